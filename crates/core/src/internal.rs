@@ -16,8 +16,9 @@ pub use crate::{
         snapshot::{FrozenGroup, SavedEntry, ThawingGroup},
     },
     message::{
-        BackupOp, BackupReply, BackupStatus, CopyLabel, CopyPage, CopyReceipt, CopyUpdate, Coverage, FoundCopies,
-        KnownCopy, LockPromise, LockReport, LogPosition, PushedPiece, RunEnd, RunReport, Testimony, WatchCall,
+        BackupOp, BackupReply, BackupStatus, ChangePage, CopyLabel, CopyPage, CopyReceipt, CopyStart, CopyUpdate,
+        Coverage, FoundCopies, HandedCopy, KnownCopy, LockPromise, LockReport, LogPosition, PushedPiece, RunEnd,
+        RunReport, SlotTakeover, Testimony, WatchCall,
     },
     node::{
         groups::{OriginWrites, add_scoped_editor, copy_stats, open_group, open_prepared_group, update_group_settings},

@@ -31,6 +31,8 @@ fn generate() -> Files {
         "Request.op.begin_copy",
         "Request.op.update_copy",
         "Request.op.fetch_copy",
+        "Request.op.move_copy",
+        "Request.op.read_copy",
         "Answer.outcome.copy_page",
     ];
     let peer = large

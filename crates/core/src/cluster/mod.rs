@@ -43,6 +43,7 @@ pub(crate) use self::{
     contact::QUORUM_TTL,
     failover::report_refusals,
     known_members::{ContactFailure, NewMembers, REPORT_TTL, ServingStatus},
+    runs::EndedRun,
     view::{KeyRoute, no_owner_error},
     witness::NodeRun,
 };

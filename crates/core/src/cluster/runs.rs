@@ -2,12 +2,15 @@
 //!
 //! A static list shows no restarts, so the log also tracks the incarnations that members send in their messages.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{
+    collections::{HashMap, VecDeque},
+    sync::Arc,
+};
 
 use parking_lot::Mutex;
 
 use super::NodeRun;
-use crate::{Member, Moment};
+use crate::{Member, Moment, types::MEMBERS_MAX};
 
 #[derive(Default)]
 pub(crate) struct RunLog(Mutex<Runs>);
@@ -16,16 +19,23 @@ pub(crate) struct RunLog(Mutex<Runs>);
 struct Runs {
     /// The incarnations that listed members have given.
     current: HashMap<Arc<str>, u32>,
-    /// The last two different runs that have ended, the later first. No caller allows for more than one.
-    ended: [Option<(NodeRun, Moment)>; 2],
+    /// The last [`MEMBERS_MAX`] different runs that have ended, the latest first.
+    ended: VecDeque<EndedRun>,
+}
+
+#[derive(Clone)]
+pub(crate) struct EndedRun {
+    pub(crate) run: NodeRun,
+    pub(crate) zone: Arc<str>,
+    ended_at: Moment,
 }
 
 impl Runs {
-    fn end(&mut self, run: NodeRun, now: Moment) {
-        if self.ended[0].as_ref().is_none_or(|(last, _)| *last != run) {
-            self.ended.swap(0, 1);
-        }
-        self.ended[0] = Some((run, now));
+    fn end(&mut self, member: &Member, incarnation: u32, now: Moment) {
+        let run = (member.name.clone(), incarnation);
+        self.ended.retain(|ended| ended.run != run);
+        self.ended.push_front(EndedRun { run, zone: member.zone.clone(), ended_at: now });
+        self.ended.truncate(MEMBERS_MAX);
     }
 }
 
@@ -38,7 +48,7 @@ impl RunLog {
             && let Some(earlier) = runs.current.insert(member.name.clone(), incarnation)
             && earlier != incarnation
         {
-            runs.end((member.name.clone(), earlier), now);
+            runs.end(member, earlier, now);
         }
     }
 
@@ -46,7 +56,7 @@ impl RunLog {
     pub(super) fn remove(&self, member: &Member, now: Moment) {
         let mut runs = self.0.lock();
         let incarnation = runs.current.remove(&member.name).unwrap_or(member.incarnation);
-        runs.end((member.name.clone(), incarnation), now);
+        runs.end(member, incarnation, now);
     }
 
     /// Returns the incarnation of a listed member, or 0 if it is unknown.
@@ -54,8 +64,10 @@ impl RunLog {
         self.0.lock().current.get(&member.name).copied().unwrap_or(member.incarnation)
     }
 
-    /// Returns whether any run but `except` has ended at `since` or later.
-    pub(crate) fn has_lost_other(&self, except: &NodeRun, since: Moment) -> bool {
-        self.0.lock().ended.iter().flatten().any(|(run, ended_at)| since <= *ended_at && run != except)
+    /// Returns the runs that have ended at `since` or later, or `None` if some may have been forgotten.
+    pub(crate) fn ended_since(&self, since: Moment) -> Option<Vec<EndedRun>> {
+        let runs = self.0.lock();
+        let ended: Vec<_> = runs.ended.iter().take_while(|ended| since <= ended.ended_at).cloned().collect();
+        (ended.len() < MEMBERS_MAX).then_some(ended)
     }
 }

@@ -73,7 +73,8 @@ impl TicketIssuer {
         };
         loop {
             self.admission.admit_ticket(key, slot, deadline).await?;
-            self.handoff.pull_from_previous_owner(key, slot).await?;
+            let pulled = timeout_at(deadline, self.handoff.pull_from_previous_owner(key, slot)).await;
+            pulled.map_err(|_| Error::timed_out("the key was read"))??;
             // Under the key's lock, a concurrent put is either seen here or closes the new ticket.
             let issued = self.cache.loads().with_key_locked(key, || {
                 let is_known = |hit: Hit| hit.bytes().is_some() || self.cache.trusts_not_found(has_waited);

@@ -85,6 +85,7 @@ mod admission;
 mod alias;
 pub(crate) mod answer;
 mod cache;
+mod changes;
 pub(crate) mod config;
 pub(crate) mod copies;
 pub(crate) mod edit;
@@ -105,6 +106,7 @@ mod issuer;
 pub(crate) mod journal;
 mod limits;
 mod marks;
+mod merge;
 mod origin_calls;
 mod parts;
 mod read;
@@ -132,6 +134,7 @@ pub use self::{
     write::{INVALIDATE_MANY_MAX, WriteOptions},
 };
 pub(crate) use self::{
+    copies::MoveMethod,
     editor::Editors,
     handle::{extras, snapshot},
     handoff::{OutgoingEntry, PushFailure, PushSource},

@@ -15,6 +15,7 @@ use super::{
     journal::{GroupJournal, Replicas},
     limits::TIMEOUT_DEFAULT,
     marks::GroupMarks,
+    merge::SplitMerger,
     origin_calls::OriginCalls,
     write_state::WriteState,
 };
@@ -49,6 +50,8 @@ pub(super) struct GroupParts {
     /// `None` unless the group keeps second copies.
     pub(super) copies: Option<Arc<GroupCopies>>,
     pub(super) handoff: Arc<GroupHandoff>,
+    /// `None` unless two sides of a split can have values that exist nowhere else.
+    pub(super) merger: Option<SplitMerger>,
     pub(super) write_state: Arc<WriteState>,
     pub(super) admission: Arc<GroupAdmission>,
     pub(super) completer: Arc<LoadCompleter>,
@@ -105,6 +108,7 @@ impl GroupParts {
             issuer: Arc::new(TicketIssuer::new(host, &cache, &marks, &handoff, &admission)),
             spans: Arc::new(GroupSpans::new(host, &cache)),
             curve: Arc::new(CurveCounters::new(&cache)),
+            merger: SplitMerger::new(host, &cache, &marks, copies.clone(), &handoff),
             counters: Arc::new(RequestCounters::new(&cache, &origin)),
             cache,
             origin,

@@ -16,12 +16,13 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-use super::{cache::LocalCache, errors::unreachable_error, marks::FAN_OUT_MAX, parts::GroupParts};
+use super::{cache::LocalCache, copies::GroupCopies, errors::unreachable_error, marks::FAN_OUT_MAX, parts::GroupParts};
 use crate::{
     Error, ErrorKind, KEY_LEN_MAX, Key, View,
     cluster::{Cluster, no_owner_error},
     message::{ControlCall, ControlReply, PeerError, ScanReply, ScanRequest, TIMEOUT_MAX},
     ownership::SlotGate,
+    placement::Slot,
     store::SCAN_POSITION_BITS,
     support::CRC_64,
 };
@@ -58,12 +59,18 @@ pub struct ScanPage {
 pub(crate) struct KeyScanner {
     cluster: Arc<Cluster>,
     gate: Arc<SlotGate>,
+    copies: Option<Arc<GroupCopies>>,
     cache: Arc<LocalCache>,
 }
 
 impl KeyScanner {
     pub(super) fn new(parts: &GroupParts) -> Self {
-        Self { cluster: parts.cluster.clone(), gate: parts.gate.clone(), cache: parts.cache.clone() }
+        Self {
+            cluster: parts.cluster.clone(),
+            gate: parts.gate.clone(),
+            copies: parts.copies.clone(),
+            cache: parts.cache.clone(),
+        }
     }
 
     pub(super) async fn scan(
@@ -175,7 +182,10 @@ impl KeyScanner {
             return Err(unreachable_error("it has another member list: try again once the nodes agree"));
         }
         let mut reply = ScanReply { next: Some(request.position), ..ScanReply::default() };
-        if !self.gate.has_all_entries(&view) {
+        let owned = || Slot::all().filter(|slot| view.is_mine(*slot, &[])).collect();
+        if !self.gate.has_all_entries(&view)
+            || self.copies.as_ref().is_some_and(|it| !it.lacking_values(&owned()).is_empty())
+        {
             return Ok(reply);
         }
         let (now, is_listing, mut len) = (self.cache.now(), request.count > 0, 0);

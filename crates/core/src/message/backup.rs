@@ -1,4 +1,4 @@
-//! The messages that keep a second copy of a group's values, and bring it back after a crash (K1 to K4).
+//! The messages that keep the values of a group without an origin through crashes, moves and splits (K1 to K7, M1).
 
 use std::sync::Arc;
 
@@ -42,8 +42,27 @@ pub struct CopyUpdate {
     pub refused_count: u32,
     /// The slots that the owner has given up since the last receipt. Their next owner may keep no copies.
     pub ended: SlotSet,
+    /// Like `ended`, but the holder keeps their values until it hears of a later copy.
+    pub frozen: SlotSet,
+    /// Whether the copy may still lack values.
+    pub is_partial: bool,
+    /// Whether the owner would move the copy only to a member outside its own zone (K3).
+    pub stays_outside_zone: bool,
     /// The changes.
     pub page: CopyPage,
+}
+
+/// What the receiver of a [`BackupOp::Begin`] does with the new copy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CopyStart {
+    /// Another member holds it.
+    Elsewhere,
+    /// The receiver holds it, at first without any values.
+    Empty,
+    /// Like `Empty`, but an earlier copy stays the latest until this one is continued (K5).
+    Staged,
+    /// The receiver holds it, with the values of its copy that has this ID. It refuses the slots that it lacks.
+    Continued(Version),
 }
 
 /// A request about the copies of a group.
@@ -55,8 +74,8 @@ pub enum BackupOp {
         label: CopyLabel,
         /// Its slots.
         slots: SlotSet,
-        /// Whether the receiver is to hold the copy.
-        is_holder: bool,
+        /// The receiver's part.
+        start: CopyStart,
     },
     /// Updates a copy that the receiver holds.
     Update(CopyUpdate),
@@ -77,6 +96,31 @@ pub enum BackupOp {
         /// Where the page starts: 0, or the end of the last one.
         position: u32,
     },
+    /// Asks the holder for a page with one key of a copy.
+    Read {
+        /// The copy.
+        label: CopyLabel,
+        /// The key.
+        key: Key,
+    },
+    /// Asks the node that has released slots where their values are (K6). Without slots, it only shows whether the
+    /// receiver moves the group's values in this way.
+    Take {
+        /// The term of the release.
+        term: Version,
+        /// The slots.
+        slots: SlotSet,
+    },
+    /// Tells a member that the sender holds no copy and accepts none, so that its departure loses nothing (K7).
+    Leave,
+    /// Asks the node that has released slots which keys have changed since they were taken over (M1). Unlike the other
+    /// requests, this also applies to a group without copies.
+    Changes {
+        /// The slots.
+        slots: SlotSet,
+        /// The last key of the previous page.
+        after: Option<Key>,
+    },
 }
 
 /// A holder's answer to the owner of a copy.
@@ -90,6 +134,8 @@ pub struct CopyReceipt {
     pub is_trusted: bool,
     /// Rises whenever the holder has had no room for a value.
     pub gap_count: u64,
+    /// Whether the holder can stage, continue and freeze a copy, which older releases can't.
+    pub can_move: bool,
 }
 
 /// The latest copy of some slots that a node knows of.
@@ -99,8 +145,45 @@ pub struct KnownCopy {
     pub label: CopyLabel,
     /// The slots of which it is the latest.
     pub slots: SlotSet,
-    /// The name of the copy's owner, if this node holds the copy and has no reason to doubt it.
+    /// Set if this node holds the copy and has no reason to doubt it. Names the one member that need not reply.
     pub offered_for: Option<Arc<str>>,
+    /// Whether the offered copy may lack values.
+    pub is_partial: bool,
+}
+
+/// A complete copy that a node has of slots that it has released.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct HandedCopy {
+    /// The copy.
+    pub label: CopyLabel,
+    /// Its slots.
+    pub slots: SlotSet,
+    /// Another member that holds the same copy.
+    pub also_on: Option<Arc<str>>,
+}
+
+/// Says when and from whom slots were taken without a release.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct SlotTakeover {
+    /// A version from the time of the takeover.
+    pub since: Version,
+    /// The name and incarnation of the node that should have released them, or `None` if they had no owner.
+    pub from: Option<(Arc<str>, u32)>,
+    /// Whether all keys that have changed since are known.
+    pub is_recorded: bool,
+}
+
+/// The keys that have changed since takeovers, in one message.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct ChangePage {
+    /// The last takeovers, with their slots.
+    pub takeovers: Vec<(SlotTakeover, SlotSet)>,
+    /// The copies from which the responder has restored slots.
+    pub restored: Vec<(CopyLabel, SlotSet)>,
+    /// In ascending order.
+    pub keys: Vec<Key>,
+    /// Whether another page follows.
+    pub has_more: bool,
 }
 
 /// What a member knows of the copies of some slots.
@@ -113,17 +196,25 @@ pub struct FoundCopies {
     /// If it offers a copy, the other members that it lists, any of which may know a later one. Each has its
     /// incarnation, or 0 if that is unknown.
     pub witnesses: Vec<(Arc<str>, u32)>,
+    /// The slots that it has released, and is about to hold a copy of.
+    pub pending: SlotSet,
+    /// See [`CopyReceipt::can_move`].
+    pub can_move: bool,
 }
 
 /// The reply to a [`BackupOp`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum BackupReply {
-    /// The reply to [`BackupOp::Begin`] and [`BackupOp::Update`].
+    /// The reply to [`BackupOp::Begin`], [`BackupOp::Update`] and [`BackupOp::Leave`].
     Receipt(CopyReceipt),
     /// The reply to [`BackupOp::Find`].
     Found(FoundCopies),
-    /// The reply to [`BackupOp::Fetch`], with the position of the next page if there is one.
+    /// The reply to [`BackupOp::Fetch`] and [`BackupOp::Read`], with the position of the next page if there is one.
     Page(CopyPage, Option<u32>),
+    /// The reply to [`BackupOp::Take`].
+    Handed(Vec<HandedCopy>),
+    /// The reply to [`BackupOp::Changes`].
+    Changes(ChangePage),
 }
 
 /// How far a node has got with the copies of its slots.

@@ -141,6 +141,8 @@ pub struct ReleasedState {
     pub write_outcomes: Vec<PastWrite>,
     /// The locks in the released slots, or `None` if the releaser did not report them.
     pub locks: Option<CarriedLocks>,
+    /// Whether the releaser has a record of changed keys for some of the slots, which the claimer must carry on (M1).
+    pub has_changes: bool,
 }
 
 /// The outcome of a write with an idempotency key, or a marker for an indeterminate write that may still reach the

@@ -14,7 +14,8 @@ mod scan;
 
 pub use self::{
     backup::{
-        BackupOp, BackupReply, BackupStatus, CopyLabel, CopyPage, CopyReceipt, CopyUpdate, FoundCopies, KnownCopy,
+        BackupOp, BackupReply, BackupStatus, ChangePage, CopyLabel, CopyPage, CopyReceipt, CopyStart, CopyUpdate,
+        FoundCopies, HandedCopy, KnownCopy, SlotTakeover,
     },
     claim::{
         CARRIED_LEN_MAX, ClaimResponse, ClaimWaiver, GUARDS_MAX, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX,

@@ -36,7 +36,7 @@ use crate::{
     support::NodeRuntime,
     trace::Tracer,
     transfer::{
-        ClaimDriver, Claimer, HandoffReceiver, NodeState, ProofFollower, Quorum, Reconciler, Releaser, Restorer,
+        ClaimDriver, Claimer, CopyWatch, HandoffReceiver, NodeState, ProofFollower, Quorum, Reconciler, Releaser,
         ViewChanger,
     },
 };
@@ -81,7 +81,7 @@ struct NodeInner {
     releaser: Arc<Releaser>,
     receiver: Arc<HandoffReceiver>,
     reconciler: Arc<Reconciler>,
-    restorer: Arc<Restorer>,
+    copy_watch: Arc<CopyWatch>,
     driver: Arc<ClaimDriver>,
     proofs: ProofFollower,
     quorum: Arc<Quorum>,
@@ -141,11 +141,11 @@ impl Node {
         let state = NodeState { cluster, ownership, authority, gate, locks, groups, write_behind: Arc::default() };
 
         let reconciler = Arc::new(Reconciler::new(&state));
-        let restorer = Arc::new(Restorer::new(&state));
-        let receiver = Arc::new(HandoffReceiver::new(&state, restorer.clone()));
+        let copy_watch = Arc::new(CopyWatch::new(&state));
+        let receiver = Arc::new(HandoffReceiver::new(&state, copy_watch.clone()));
         let releaser = Arc::new(Releaser::new(&state, receiver.clone()));
         let quorum = Arc::new(Quorum::new(&state));
-        let claimer = Arc::new(Claimer::new(&state, reconciler.clone(), restorer.clone(), quorum.clone()));
+        let claimer = Arc::new(Claimer::new(&state, reconciler.clone(), quorum.clone()));
         let views = Arc::new(ViewChanger::new(&state, reconciler.clone()));
         let driver = Arc::new(ClaimDriver::new(&state, reconciler.clone(), claimer, releaser.clone()));
         let proofs = ProofFollower::new(&state, reconciler.clone(), views.clone());
@@ -166,7 +166,7 @@ impl Node {
             releaser,
             receiver,
             reconciler,
-            restorer,
+            copy_watch,
             driver,
             proofs,
             quorum,

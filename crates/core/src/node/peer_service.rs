@@ -229,12 +229,9 @@ impl PeerService for NodePeerService {
                     ControlReply::LockSlots(node.0.locks.slots_with_possible_locks(&from, incarnation))
                 }
                 ControlCall::Backup { group, op } => {
-                    let group = node.group(&group)?;
-                    let copies =
-                        group.copies().ok_or_else(|| Error::new(ErrorKind::Invalid, "the group has no copies"))?;
-                    ControlReply::Backup(Box::pin(copies.holder().handle((from, incarnation), op)).await?)
+                    ControlReply::Backup(Box::pin(node.group(&group)?.handle_backup((from, incarnation), op)).await?)
                 }
-                ControlCall::BackupStatus => ControlReply::BackupStatus(node.0.restorer.status()),
+                ControlCall::BackupStatus => ControlReply::BackupStatus(node.0.copy_watch.status()),
                 ControlCall::Watch(call) => {
                     ControlReply::Watch(Box::new(node.0.locks.handle_watch_call(&(from, incarnation), call)?))
                 }

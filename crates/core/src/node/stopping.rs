@@ -122,7 +122,13 @@ impl<'a> StoppingNode<'a> {
 
     /// Waits until the slots and copies that this node has given up have copies again.
     pub async fn wait_for_copies(&self) {
-        self.0.0.restorer.wait_for_copies().await;
+        self.0.0.copy_watch.wait_until_unneeded().await;
+    }
+
+    /// Tells the members that this node holds no more copies, if that is so. They would otherwise count its departure as
+    /// a failure.
+    pub async fn retire_as_holder(&self) {
+        self.0.0.copy_watch.retire().await;
     }
 
     /// Waits until this node has the write-behind records of all slots that it holds or is about to receive.

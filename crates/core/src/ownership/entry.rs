@@ -25,8 +25,6 @@ pub(super) struct SlotEntry {
     pub(super) handoff_window: Option<HandoffWindow>,
     /// The number of unfinished purges of the slot's cached entries. No claim is sent until this is zero.
     pub(super) pending_purges: u8,
-    /// Whether this node has taken the slot over, and still looks for the copies of its values (K2).
-    pub(super) is_restoring: bool,
     /// Whether the local data is still complete, because no node has claimed the slot since this node served it.
     pub(super) is_intact: bool,
     /// Whether the previous owner served the slot concurrently with this node, so that its entries may be older than
@@ -101,7 +99,6 @@ impl SlotEntry {
         is_first: false,
         handoff_window: None,
         pending_purges: 0,
-        is_restoring: false,
         is_intact: false,
         is_split: false,
         distrust_heir: None,
@@ -123,7 +120,6 @@ impl SlotEntry {
     /// Derives the phase from the current state. Requests see it only once it is published.
     pub(super) fn phase(&self) -> SlotPhase {
         match self.state.role() {
-            SlotRole::Active { .. } if self.is_restoring => SlotPhase::ReadOnly,
             SlotRole::Active { .. } => SlotPhase::Active,
             SlotRole::Released { .. } | SlotRole::Claiming(_) if self.is_mine && self.grace_until.is_some() => {
                 SlotPhase::Claiming

@@ -66,9 +66,24 @@ impl SlotStates {
         self.by_term(&self.lost)
     }
 
-    /// Like [`lost_by_term`](Self::lost_by_term), for the slots that accept writes.
-    pub(crate) fn served_by_term(&self) -> SlotsByTerm {
-        self.by_term(&self.active().intersection(&self.served))
+    /// Returns the slots that accept writes.
+    pub(crate) fn served(&self) -> &SlotSet {
+        &self.served
+    }
+
+    /// Returns the slots that this node is active for although no node has released them.
+    pub(crate) fn taken_without_release(&self) -> SlotSet {
+        self.matching(&self.held, |entry| *entry.state.role() == SlotRole::Active { unilateral: true })
+    }
+
+    /// Returns those of `slots` whose previous owner has just begun to push entries that have no origin.
+    pub(crate) fn pinned(&self, slots: &SlotSet, now: Moment) -> SlotSet {
+        self.matching(slots, |entry| entry.is_pinned(now))
+    }
+
+    /// Returns those of `slots` whose entries this node has kept from an earlier term.
+    pub(crate) fn intact(&self, slots: &SlotSet) -> SlotSet {
+        self.matching(slots, |entry| entry.is_intact)
     }
 
     /// Returns those of `slots` that this node has held ever since it acquired them in `term`.
@@ -76,15 +91,13 @@ impl SlotStates {
         self.matching(slots, |entry| entry.held_term().is_some() && entry.acquired_term() == term)
     }
 
-    /// Returns whether the next owner has confirmed the release of a slot that this node acquired in `term`.
-    pub(crate) fn has_passed_on(&self, slot: Slot, term: Version) -> bool {
-        let entry = self.get(slot);
-        entry.acquired_term() == term
-            && matches!(entry.state.role(), SlotRole::Released { .. })
-            && !entry.state.is_in_transit()
+    /// Returns whether the next owner has confirmed the release of `slot`.
+    pub(crate) fn has_passed_on(&self, slot: Slot) -> bool {
+        let state = self.get(slot).state;
+        matches!(state.role(), SlotRole::Released { .. }) && !state.is_in_transit()
     }
 
-    pub(super) fn by_term(&self, slots: &SlotSet) -> SlotsByTerm {
+    pub(crate) fn by_term(&self, slots: &SlotSet) -> SlotsByTerm {
         let mut by_term: SlotsByTerm = BTreeMap::new();
         for (entry, slots) in self.entries(slots) {
             let merged = by_term.entry(entry.acquired_term()).or_default();

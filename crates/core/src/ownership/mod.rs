@@ -40,7 +40,6 @@ pub(crate) use self::{
     authority::{AcceptedProof, Authority},
     gate::{AUTHORITY_WAIT, MembershipCheck, SlotGate},
     handoff_queue::Handoff,
-    holdings::SlotsByTerm,
     outcomes::{ClaimProgress, PurgeExemptions, ReconcileOutcome, ReleaseOutcome},
     phases::SlotPhase,
     shared::SlotOwnership,

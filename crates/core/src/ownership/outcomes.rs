@@ -1,6 +1,6 @@
 //! The results of claim transitions that apply to many slots at once.
 
-use crate::{message::ClaimResponse, placement::SlotSet};
+use crate::{Moment, message::ClaimResponse, placement::SlotSet};
 
 /// The effects of a peer's response to a claim.
 #[derive(Debug, Default)]
@@ -38,6 +38,11 @@ pub(crate) struct PurgeExemptions {
     /// Whether the `intact` slots have been unclaimed for so long that a peer may take them over unnoticed. Strong
     /// groups do not keep them then.
     pub(crate) is_overdue: bool,
+    /// This node has served these slots and has not released them. Groups without an origin keep their values aside, to
+    /// merge them with those of the node that has served the slots too (M1).
+    pub(crate) contested: SlotSet,
+    /// If set, no other node has served the slots before this time. Groups with copies keep their values as a copy.
+    pub(crate) exclusive_until: Option<Moment>,
 }
 
 /// The effects of learning that a peer also served some of this node's slots.

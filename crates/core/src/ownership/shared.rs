@@ -151,12 +151,6 @@ impl SlotOwnership {
         self.slots().held.clone()
     }
 
-    /// Returns the slots that this node is or was active for and that no peer is known to have received.
-    pub(crate) fn not_passed_on(&self) -> SlotSet {
-        let slots = self.slots();
-        slots.held.union(&slots.matching(&slots.retained.union_where(|_| true), |entry| entry.state.is_in_transit()))
-    }
-
     /// Returns the slots that this node lost in a view change and that no peer has claimed yet.
     pub(crate) fn lost(&self) -> SlotSet {
         self.slots().lost.clone()

@@ -35,6 +35,26 @@ impl<K: Ord> SlotsBy<K> {
         }
     }
 
+    /// Moves `slots` to the set keyed `to`, wherever they are.
+    pub(crate) fn assign(&mut self, slots: &SlotSet, to: Option<K>) {
+        self.0.retain(|_, present| {
+            *present = present.difference(slots);
+            !present.is_empty()
+        });
+        if !slots.is_empty() {
+            self.move_slots(slots, None, to);
+        }
+    }
+
+    /// Returns the parts of `slots` that are in a set, each with its key.
+    pub(crate) fn within(&self, slots: &SlotSet) -> Vec<(K, SlotSet)>
+    where
+        K: Clone,
+    {
+        let parts = self.0.iter().map(|(key, present)| (key.clone(), present.intersection(slots)));
+        parts.filter(|(_, slots)| !slots.is_empty()).collect()
+    }
+
     /// Returns the slots grouped under `key`, if there are any.
     pub(crate) fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&SlotSet>
     where

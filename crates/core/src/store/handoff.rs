@@ -115,12 +115,43 @@ impl MemoryStore {
         found
     }
 
+    /// Returns the rank of the key's entry, if it has one.
+    pub(crate) fn rank_of(&self, key: &[u8], now: Moment) -> Option<EvictionRank> {
+        let hash = self.hasher.hash(key);
+        let mut shard = self.lock_for(hash);
+        shard.advance_time(now);
+        shard.pinned_index().find(hash.locator(), key).map(|entry| shard.rank(&entry))
+    }
+
     /// Gives the key's entry the rank that it had in another store. A rank of another policy is ignored.
     pub(crate) fn restore_rank(&self, key: &[u8], rank: EvictionRank, now: Moment) {
         let hash = self.hasher.hash(key);
         let mut shard = self.lock_for(hash);
         shard.advance_time(now);
         shard.restore_rank(hash.locator(), key, rank);
+    }
+
+    /// Puts the values that clients have put back into the order of their writes. Values from another store arrive in
+    /// any order, and a rank says only in which half they belong. Those that were read keep their second chance.
+    pub(crate) fn sort_puts_by_age(&self, now: Moment) {
+        let mut position = Hottest::in_any_order();
+        while !position.is_at_end() {
+            let (shard, mut puts) = (position.shard, Vec::new());
+            while position.shard == shard && !position.is_at_end() {
+                for (hit, rank) in self.next_ranked(&mut position, TOUCHED_MAX, now, |_| true) {
+                    if let EvictionRank::Put { heat, .. } = rank {
+                        puts.push((hit, heat));
+                    }
+                }
+            }
+            puts.sort_by_cached_key(|(hit, _)| hit.meta().version);
+            let inactive_bytes = puts.iter().map(|(hit, _)| hit.entry().cost()).sum::<u64>() / 2;
+            let mut older_bytes = 0;
+            for (hit, heat) in puts {
+                self.restore_rank(hit.key(), EvictionRank::Put { is_active: older_bytes >= inactive_bytes, heat }, now);
+                older_bytes += hit.entry().cost();
+            }
+        }
     }
 
     /// Removes an entry that another node now has, unless it has been replaced.

@@ -99,10 +99,14 @@ rules! {
     K1,
     /// A copy is used only if no member knows a later one.
     K2,
-    /// A copy is used only if no node but its owner has been lost since the owner last relied on it.
+    /// A copy is used only if no later one can have been lost together with its owner.
     K3,
     /// A member that was asked for copies accepts no more updates from an earlier owner.
     K4,
+    /// A copy stays current until the one on a better holder has filled.
+    K5,
+    /// After a split, the keys that neither side has changed keep their values.
+    M1,
     /// A group whose entries are being saved acknowledges no invalidation of a tag or of the whole group.
     N1,
     /// A node that restores saved entries advances its clock past them.

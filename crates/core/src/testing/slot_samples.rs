@@ -6,10 +6,11 @@ use super::peer::sample_version;
 use crate::{
     Change, Key, MemberState, Value, Version,
     message::{
-        BackupOp, BackupReply, BackupStatus, ControlCall, ControlReply, CopyLabel, CopyPage, CopyReceipt, CopyUpdate,
-        FetchCursor, FoundCopies, KnownCopy, LockCall, LockPromise, LockReport, LogPosition, Mark as RecordMark,
-        PIECE_LEN, PUSH_LEN, PeerMeta, PushedEntry, PushedPiece, RECORDS_MAX, Record, RecordKey, RecordsCall,
-        RecordsOp, RollEntry, RunEnd, RunReport, SentRecord, SlotsClaim, TicketCall, TicketOp, WatchCall,
+        BackupOp, BackupReply, BackupStatus, ChangePage, ControlCall, ControlReply, CopyLabel, CopyPage, CopyReceipt,
+        CopyStart, CopyUpdate, FetchCursor, FoundCopies, HandedCopy, KnownCopy, LockCall, LockPromise, LockReport,
+        LogPosition, Mark as RecordMark, PIECE_LEN, PUSH_LEN, PeerMeta, PushedEntry, PushedPiece, RECORDS_MAX, Record,
+        RecordKey, RecordsCall, RecordsOp, RollEntry, RunEnd, RunReport, SentRecord, SlotTakeover, SlotsClaim,
+        TicketCall, TicketOp, WatchCall,
     },
     placement::{Slot, SlotSet},
     store::{EvictionRank, Mark, Tag},
@@ -48,7 +49,7 @@ pub(super) fn sample_token() -> LockToken {
 }
 
 /// Returns one control call of each kind.
-pub(super) fn sample_calls() -> [ControlCall; 38] {
+pub(super) fn sample_calls() -> [ControlCall; 45] {
     let (label, backup) = (sample_label(), |op| ControlCall::Backup { group: "users".into(), op });
     let (ttl, wait) = (Duration::from_millis(100), Duration::from_secs(60));
     [
@@ -96,17 +97,27 @@ pub(super) fn sample_calls() -> [ControlCall; 38] {
         ControlCall::Feed { group: "g".into() },
         ControlCall::Journals,
         ControlCall::LockSlots,
-        backup(BackupOp::Begin { label, slots: sample_slots(), is_holder: true }),
+        backup(BackupOp::Begin { label, slots: sample_slots(), start: CopyStart::Elsewhere }),
+        backup(BackupOp::Begin { label, slots: sample_slots(), start: CopyStart::Empty }),
+        backup(BackupOp::Begin { label, slots: sample_slots(), start: CopyStart::Staged }),
+        backup(BackupOp::Begin { label, slots: sample_slots(), start: CopyStart::Continued(sample_version()) }),
         backup(BackupOp::Update(CopyUpdate {
             label,
             number: 7,
             seen_clock: 8,
             refused_count: 9,
             ended: sample_slots(),
+            frozen: sample_slots(),
+            is_partial: true,
+            stays_outside_zone: true,
             page: sample_page(),
         })),
         backup(BackupOp::Find { term: sample_version(), slots: sample_slots() }),
         backup(BackupOp::Fetch { label, slots: sample_slots(), position: 7 }),
+        backup(BackupOp::Read { label, key: make_key(b"k") }),
+        backup(BackupOp::Take { term: sample_version(), slots: sample_slots() }),
+        backup(BackupOp::Leave),
+        backup(BackupOp::Changes { slots: sample_slots(), after: Some(make_key(b"k")) }),
         ControlCall::BackupStatus,
         ControlCall::Watch(WatchCall::Promise),
         ControlCall::Watch(WatchCall::Raise(SAMPLE_PROMISE)),
@@ -132,15 +143,35 @@ pub(super) fn sample_backup_reply(call: &ControlCall) -> ControlReply {
         let groups = vec!["users".into(), "carts".into()];
         return ControlReply::BackupStatus(BackupStatus { view: u64::MAX, groups, is_copying: true });
     };
+    let label = sample_label();
     ControlReply::Backup(match op {
-        BackupOp::Begin { .. } | BackupOp::Update(_) => {
-            BackupReply::Receipt(CopyReceipt { refused: sample_slots(), clock: 7, is_trusted: true, gap_count: 8 })
+        BackupOp::Begin { .. } | BackupOp::Update(_) | BackupOp::Leave => BackupReply::Receipt(CopyReceipt {
+            refused: sample_slots(),
+            clock: 7,
+            is_trusted: true,
+            gap_count: 8,
+            can_move: true,
+        }),
+        BackupOp::Find { .. } => BackupReply::Found(FoundCopies {
+            incarnation: 7,
+            copies: vec![KnownCopy { label, slots: sample_slots(), offered_for: Some("a".into()), is_partial: true }],
+            witnesses: vec![("b".into(), 8)],
+            pending: sample_slots(),
+            can_move: true,
+        }),
+        BackupOp::Fetch { .. } | BackupOp::Read { .. } => BackupReply::Page(sample_page(), Some(7)),
+        BackupOp::Take { .. } => {
+            BackupReply::Handed(vec![HandedCopy { label, slots: sample_slots(), also_on: Some("b".into()) }])
         }
-        BackupOp::Find { .. } => {
-            let copy = KnownCopy { label: sample_label(), slots: sample_slots(), offered_for: Some("a".into()) };
-            BackupReply::Found(FoundCopies { incarnation: 7, copies: vec![copy], witnesses: vec![("b".into(), 8)] })
-        }
-        BackupOp::Fetch { .. } => BackupReply::Page(sample_page(), Some(7)),
+        BackupOp::Changes { .. } => BackupReply::Changes(ChangePage {
+            takeovers: vec![(
+                SlotTakeover { since: sample_version(), from: Some(("b".into(), 8)), is_recorded: true },
+                sample_slots(),
+            )],
+            restored: vec![(label, sample_slots())],
+            keys: vec![make_key(b"k")],
+            has_more: true,
+        }),
     })
 }
 

@@ -9,10 +9,11 @@
 //! - [`Reconciler`] finds and repairs the slots that two nodes served during a pause or partition.
 //! - [`ClaimDriver`] is the background task that runs those three.
 //! - [`Quorum`] keeps two nodes from serving a slot in the first place, if `min_members` is set.
-//! - [`Restorer`] brings back the values of slots whose owner has crashed, if they have copies.
+//! - [`CopyWatch`] tells a starting or stopping node when the second copies are complete.
 //! - [`ProofFollower`] receives the registry's proofs.
 
 mod claimer;
+mod copy_watch;
 mod driver;
 mod log_positions;
 mod proofs;
@@ -20,7 +21,6 @@ mod quorum;
 mod receiver;
 mod reconciler;
 mod releaser;
-mod restorer;
 mod view_change;
 
 use std::sync::Arc;
@@ -28,8 +28,8 @@ use std::sync::Arc;
 #[cfg(test)]
 pub(crate) use self::driver::CLAIM_BACK_INTERVAL;
 pub(crate) use self::{
-    claimer::Claimer, driver::ClaimDriver, proofs::ProofFollower, quorum::Quorum, receiver::HandoffReceiver,
-    reconciler::Reconciler, releaser::Releaser, restorer::Restorer, view_change::ViewChanger,
+    claimer::Claimer, copy_watch::CopyWatch, driver::ClaimDriver, proofs::ProofFollower, quorum::Quorum,
+    receiver::HandoffReceiver, reconciler::Reconciler, releaser::Releaser, view_change::ViewChanger,
 };
 use crate::{
     cluster::Cluster,

@@ -19,7 +19,7 @@ use crate::{
     Error, ErrorKind, Moment,
     cluster::{NodeRun, QUORUM_TTL},
     message::{Consent, ControlCall, ControlReply, Coverage, LogPosition, PeerError, Testimony},
-    ownership::CLAIM_WAIT,
+    ownership::{CLAIM_WAIT, PurgeExemptions},
     placement::{Slot, SlotSet},
 };
 
@@ -70,7 +70,7 @@ impl Quorum {
             if is_confirmed {
                 if has_lapsed() {
                     cluster.contact().count_doubt();
-                    self.forfeit(round.slots_at_risk()).await;
+                    self.forfeit(round.slots_at_risk(), expiry.map(|expiry| expiry.before(QUORUM_TTL))).await;
                 }
                 if cluster.confirm_quorum(sent) {
                     ownership.signals.notify_all();
@@ -109,8 +109,9 @@ impl Quorum {
         self.peers().into_iter().map(ask).collect::<FuturesUnordered<_>>().filter_map(ready)
     }
 
-    /// Drops all that this node has of `slots`, as a restart would, and claims its own among them again.
-    async fn forfeit(&self, slots: SlotSet) {
+    /// Drops all that this node has of `slots`, as a restart would, and claims its own among them again. Its last
+    /// confirmation was from `confirmed_at`.
+    async fn forfeit(&self, slots: SlotSet, confirmed_at: Option<Moment>) {
         let NodeState { cluster, ownership, locks, groups, write_behind, .. } = &self.node;
         if slots.is_empty() {
             return;
@@ -130,7 +131,8 @@ impl Quorum {
             write_behind.forfeit_records(&slots, term);
             locks.forfeit_locks(&slots);
         }
-        groups.drop_slots(slots.clone()).await;
+        let kept = PurgeExemptions { exclusive_until: confirmed_at, ..PurgeExemptions::default() };
+        groups.drop_slots_except(slots.clone(), kept).await;
         ownership.claims().mark_purged(&slots);
     }
 

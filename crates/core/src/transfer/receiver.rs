@@ -11,7 +11,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::{NodeState, Restorer};
+use super::{CopyWatch, NodeState};
 use crate::{
     Error, ErrorKind, Group, Version,
     cluster::Cluster,
@@ -38,21 +38,21 @@ pub(crate) struct HandoffReceiver {
     ownership: Arc<SlotOwnership>,
     gate: Arc<SlotGate>,
     groups: Arc<GroupRegistry>,
-    restorer: Arc<Restorer>,
+    copy_watch: Arc<CopyWatch>,
     /// When the last push arrived.
     pushed_at: Mutex<Option<Instant>>,
     has_first_entries: AtomicBool,
 }
 
 impl HandoffReceiver {
-    pub(crate) fn new(state: &NodeState, restorer: Arc<Restorer>) -> Self {
+    pub(crate) fn new(state: &NodeState, copy_watch: Arc<CopyWatch>) -> Self {
         let NodeState { cluster, ownership, gate, groups, .. } = state.clone();
         Self {
             cluster,
             ownership,
             gate,
             groups,
-            restorer,
+            copy_watch,
             pushed_at: Mutex::default(),
             has_first_entries: AtomicBool::new(false),
         }
@@ -137,7 +137,7 @@ impl HandoffReceiver {
         let _in_time = timeout(LISTING_WAIT, self.ownership.wait_until(has_slots)).await;
         self.ownership.wait_until(is_serving).await;
         self.wait_for_entries(&Slot::all().collect(), PUSH_SILENCE_MAX).await;
-        if timeout(COPIES_WAIT, self.restorer.wait_for_copies()).await.is_err() {
+        if timeout(COPIES_WAIT, self.copy_watch.wait_for_copies()).await.is_err() {
             tracing::warn!("this node is ready although some slots still lack a copy");
         }
         self.has_first_entries.store(true, Ordering::Relaxed);

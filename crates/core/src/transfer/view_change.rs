@@ -98,12 +98,19 @@ impl ViewChanger {
         self.locks.redirect_lock_waiters(|slot| !new.is_mine(slot, &[]));
         self.locks.forget_locks(&gained);
         // Slots that return before any peer has claimed them keep their entries.
-        let intact = if old.is_serving() { gained.intersection(&ownership.lost()) } else { SlotSet::default() };
-        let kept = PurgeExemptions { intact, ..PurgeExemptions::default() };
+        let unclaimed = gained.intersection(&ownership.lost());
+        let intact = if old.is_serving() { unclaimed.clone() } else { SlotSet::default() };
+        // A starting node that sees no owner may only have missed the others.
+        let has_owners = old.members().iter().any(Member::takes_keys);
+        let unowned = if has_owners { SlotSet::default() } else { gained.difference(&unclaimed) };
+        let kept = PurgeExemptions { intact, contested: unclaimed, ..PurgeExemptions::default() };
         for group in self.groups.all() {
             group.change_view(&old, &new);
             if is_enabled(Rule::W4) {
-                group.cache().drop_slots_except(&gained, &kept);
+                group.purge(&gained, &kept);
+            }
+            if let Some(merger) = group.merger() {
+                merger.note_takeover(&unowned, None);
             }
             if !self.cluster.uses_claims() {
                 group.cache().drop_unowned_entries(&new);
@@ -163,7 +170,7 @@ impl ViewChanger {
             let others = Slot::all().collect::<SlotSet>().difference(&self.ownership.unclaimed());
             for group in self.groups.all() {
                 group.cache().detach_all_flights();
-                group.cache().drop_slots(&others);
+                group.purge(&others, &PurgeExemptions::default());
             }
             self.reconciler.reconcile_later(self.cluster.name().clone());
         }

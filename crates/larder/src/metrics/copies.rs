@@ -46,7 +46,7 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         name: "larder_lost_slots",
         kind: MetricType::Counter,
         labels: &["group"],
-        help: "Slots that this node has taken over empty, because their copy was gone or could be outdated",
+        help: "Slots in which this node has lost values, because their copy was gone, incomplete or possibly outdated",
         read: |sources, samples| sources.each_copied(|name, it| samples.count(&[name], it.lost_slots)),
     },
 ];

@@ -116,7 +116,7 @@ section! {
         zone: String = formats::LABEL, Default("");
         /// The maximum bytes of keys and values that this node sends to new owners per handoff, hottest first. 0B
         /// disables both sending and requesting: slots start empty, and groups without an origin lose the values in
-        /// them.
+        /// them. It does not apply to groups with `copies = 2`.
         handoff: usize = SizeRange { min: 0_usize, max: 1 << 44 }, Default("1GiB"), live;
         /// How long a stopping node may take to hand over its slots, finish in-flight requests and leave.
         drain_timeout: Duration = up_to(HOUR), Default("10s");

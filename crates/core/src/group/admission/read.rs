@@ -115,7 +115,7 @@ impl GroupAdmission {
     #[inline]
     pub(in crate::group) fn is_store_authoritative(&self, slot: Slot) -> bool {
         !self.cache.has_origin()
-            && self.gate.is_settled_at(slot)
+            && !self.handoff.is_open(slot)
             && self.cluster.contact().is_confirmed(|| self.cache.now())
             && self.is_proven(slot)
     }

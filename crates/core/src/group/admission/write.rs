@@ -133,6 +133,9 @@ impl GroupAdmission {
                 ));
             }
         }
+        if let Some(copies) = self.handoff.unready_copies(slot) {
+            Box::pin(copies.wait_until_writable(slot, write.deadline)).await?;
+        }
         if self.cache.is_strong() {
             self.wait_for_proof(slot, write.key.as_bytes(), write.deadline).await?;
             return Ok(AdmittedWrite(slot));
@@ -152,7 +155,8 @@ impl GroupAdmission {
     #[inline]
     pub(in crate::group) fn admit_write_now(&self, key: &[u8], slot: Slot) -> Option<AdmittedWrite> {
         let has_no_old_leases = || self.cluster.startup_lease_expiry(self.cache.config().hot_lease) <= self.cache.now();
-        let is_plain = !self.cache.is_strong() && !self.cache.writes_behind();
+        let is_plain =
+            !self.cache.is_strong() && !self.cache.writes_behind() && self.handoff.unready_copies(slot).is_none();
         (is_plain && self.gate.is_active_now(slot, key) && self.cluster.check_may_wait().is_ok() && has_no_old_leases())
             .then_some(AdmittedWrite(slot))
     }

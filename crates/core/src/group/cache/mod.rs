@@ -307,8 +307,8 @@ impl LocalCache {
         }
     }
 
-    /// Drops the cached entries in `slots`, except for the slots that `kept` exempts for this kind of group.
-    pub(crate) fn drop_slots_except(&self, slots: &SlotSet, kept: &PurgeExemptions) {
+    /// Returns those of `slots` that `kept` does not exempt from a purge in this kind of group.
+    pub(super) fn unexempted(&self, slots: &SlotSet, kept: &PurgeExemptions) -> SlotSet {
         let mut dropped = slots.clone();
         if self.is_strong() {
             dropped = dropped.difference(&kept.proven);
@@ -317,10 +317,7 @@ impl LocalCache {
         if !self.has_origin() && !may_be_stale {
             dropped = dropped.difference(&kept.intact);
         }
-        if !dropped.is_empty() {
-            let is_kept = |tier| kept.keeps_stand_in_copies && tier == Tier::StandIn;
-            self.store.drop_where(|slot, tier| dropped.contains(slot) && !is_kept(tier));
-        }
+        dropped
     }
 
     /// Drops the entries that other nodes own. Used when no handoff takes place.

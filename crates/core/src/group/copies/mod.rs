@@ -1,49 +1,71 @@
-//! Keeps a second copy of each value on another node, so that a crash loses none (K1 to K4).
+//! Keeps a second copy of each value on another node, so that a crash loses none (K1 to K7).
 //!
-//! **A copy has to be current, but not complete.** A key that is missing from the copy only causes a miss, whereas an
-//! outdated value would undo an acknowledged write.
+//! **A complete copy stays until its successor is complete**, also while slots and copies move.
 //!
-//! - The owner sends the state of each changed key to the slot's *holder* (`sender.rs`), and acknowledges a write once
-//!   the holder has confirmed it.
-//! - Whenever a slot gets another owner or holder, the owner begins a new copy under a higher *label* (`routes.rs`).
-//! - The holder keeps its copies in a store of their own, which no request reads (`holder.rs`).
-//! - A node that takes a slot over without a release asks all members for the highest label, and fetches that copy
-//!   before it serves the slot (`restore.rs`).
+//! - The owner sends the state of each changed key to the slot's *holder*, and acknowledges a write once the holder has
+//!   confirmed it (`sender.rs`, `stream.rs`).
+//! - Whenever a slot gets another owner or holder, its copy gets a higher *label*. A better holder is filled while the
+//!   old one stays current (`planner.rs`).
+//! - The holder keeps its copies in a store of their own, which no request reads (`holder.rs`, `ledger.rs`).
+//! - The values of a released slot become one more copy (`departure.rs`).
+//! - A new owner fills its store from a copy, and goes on updating one (`arrival.rs`). If the previous owner has failed,
+//!   it asks all members for the highest label (`search.rs`, `trust.rs`).
+//! - With a node that runs an older release or keeps no copies, the values are pushed instead (`pushes.rs`).
 
+mod arrival;
+mod contents;
+mod departure;
+mod history;
 mod holder;
+mod ledger;
+mod members;
 mod outbox;
 mod page;
-mod restore;
+mod planner;
+mod pushes;
 mod routes;
+mod search;
 mod sender;
+mod stores;
 mod stream;
+mod streams;
+mod trust;
 
 use std::{sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::{
     sync::oneshot,
-    time::{Instant, sleep, timeout_at},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 
+pub(super) use self::page::{fetch_large, store_entry, store_hit};
+pub(crate) use self::pushes::MoveMethod;
 use self::{
+    contents::StoreContents,
+    history::SlotHistory,
     holder::CopyHolder,
     outbox::{ChangedKey, CopyCause, CopyOutbox, WaitingWrite},
+    page::{PageWriter, fresh_value},
     sender::CopySender,
 };
-use super::{cache::LocalCache, host::GroupHost};
+use super::{cache::LocalCache, errors::unreachable_error, host::GroupHost};
 use crate::{
-    Error, ErrorKind, Key, Version,
-    cluster::Cluster,
-    message::{BackupOp, BackupReply, ControlCall, ControlReply, PeerError},
-    ownership::SlotOwnership,
+    Error, ErrorKind, Key, Moment, Version,
+    cluster::{Cluster, NodeRun},
+    message::{BackupOp, BackupReply, ControlCall, ControlReply, CopyLabel, FoundCopies, PeerError},
+    ownership::{SlotGate, SlotOwnership},
     placement::{Slot, SlotSet},
     stats::Counter,
-    store::EvictionReason,
+    store::{EvictionReason, Hit},
     support::{Rule, is_enabled},
 };
 
 /// How long a write whose copy was refused waits before it checks again who owns the slot.
 const REFUSAL_BACKOFF: Duration = Duration::from_millis(10);
+
+/// How often a write that waits for its slot's copy checks whether the slot has moved on.
+const OWNER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How well a group's values are protected on this node, and what its takeovers have found.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -61,14 +83,21 @@ pub struct CopyStats {
     pub restored_slots: u64,
     /// The values in those slots.
     pub restored_values: u64,
-    /// The slots that this node has taken over empty, because their copy was gone or could be outdated.
+    /// The slots in which this node has found values to be lost, because no complete and current copy was left.
     pub lost_slots: u64,
 }
 
-pub(crate) struct GroupCopies {
+pub(crate) struct GroupCopies(Arc<CopyParts>);
+
+/// What a group's requests share with the tasks that send and fetch its copies.
+struct CopyParts {
     cluster: Arc<Cluster>,
     ownership: Arc<SlotOwnership>,
+    gate: Arc<SlotGate>,
     cache: Arc<LocalCache>,
+    contents: StoreContents,
+    /// Locked after the contents, and before the holder's ledger.
+    history: Mutex<SlotHistory>,
     outbox: Arc<CopyOutbox>,
     holder: Arc<CopyHolder>,
     restored_slots: Counter,
@@ -76,10 +105,18 @@ pub(crate) struct GroupCopies {
     lost_slots: Counter,
 }
 
+/// A write that may have committed, and has to be [confirmed](Self::confirm). Its slot is not sealed meanwhile.
+pub(super) struct UnconfirmedWrite<'a> {
+    copies: &'a GroupCopies,
+    slot: Slot,
+    tenure: u32,
+}
+
+/// What requests need.
 impl GroupCopies {
     /// Starts the task that sends the copies. It ends when this is dropped.
     pub(super) fn start(host: &GroupHost, cache: &Arc<LocalCache>) -> Self {
-        let (outbox, holder) = (Arc::new(CopyOutbox::default()), Arc::new(CopyHolder::new(host, cache)));
+        let outbox = Arc::new(CopyOutbox::default());
         let listener = outbox.clone();
         // Nobody reads a copy, so its holder would otherwise evict the values that are read most.
         cache.store().listen(move |key, reason| {
@@ -89,53 +126,105 @@ impl GroupCopies {
                 listener.push(ChangedKey { key, cause: CopyCause::Removal });
             }
         });
-        host.cluster.runtime().spawn(CopySender::new(host, cache, &outbox, &holder).run());
-        Self {
+        let parts = Arc::new(CopyParts {
             cluster: host.cluster.clone(),
             ownership: host.ownership.clone(),
+            gate: host.gate.clone(),
             cache: cache.clone(),
+            contents: StoreContents::default(),
+            history: Mutex::default(),
             outbox,
-            holder,
+            holder: Arc::new(CopyHolder::new(host, cache)),
             restored_slots: Counter::default(),
             restored_values: Counter::default(),
             lost_slots: Counter::default(),
+        });
+        host.cluster.runtime().spawn(CopySender::new(parts.clone()).run());
+        Self(parts)
+    }
+
+    /// Returns whether the store has all values of `slot`.
+    #[inline]
+    pub(super) fn is_complete(&self, slot: Slot) -> bool {
+        self.0.contents.is_complete(slot)
+    }
+
+    /// Returns those of `slots` of which the store may lack values.
+    pub(super) fn lacking_values(&self, slots: &SlotSet) -> SlotSet {
+        slots.difference(&self.0.contents.complete())
+    }
+
+    pub(super) fn is_arriving(&self, slot: Slot) -> bool {
+        !self.is_complete(slot) && self.0.contents.present().contains(slot)
+    }
+
+    /// Returns whether the previous owner of `slot` pushes its values, so that a miss has to ask it (H1).
+    pub(super) fn is_pushed(&self, slot: Slot) -> bool {
+        self.0.history.lock().pushed.contains(slot)
+    }
+
+    /// Makes sure that the store has the current state of `key`, even if its slot is still arriving.
+    pub(super) async fn pull(&self, key: &Key, slot: Slot) -> Result<(), Error> {
+        if self.is_complete(slot) { Ok(()) } else { Box::pin(self.0.pull(key, slot)).await }
+    }
+
+    #[inline]
+    pub(super) fn is_writable(&self, slot: Slot) -> bool {
+        self.0.contents.is_writable(slot)
+    }
+
+    /// Waits until a write of `slot` could get its copy. Fails if the slot moves on, or at the deadline.
+    pub(super) async fn wait_until_writable(&self, slot: Slot, deadline: Instant) -> Result<(), Error> {
+        while Instant::now() < deadline {
+            let is_writable = self.0.contents.wait_until(|contents| contents.is_writable(slot));
+            if timeout(OWNER_CHECK_INTERVAL.min(deadline - Instant::now()), is_writable).await.is_ok() {
+                return Ok(());
+            }
+            if !self.0.ownership.holds(slot) {
+                return Err(Error::not_owner());
+            }
         }
+        Err(unreachable_error("the key's owner is still restoring its values: nothing was written, try again"))
     }
 
-    pub(crate) fn holder(&self) -> &Arc<CopyHolder> {
-        &self.holder
+    /// Call this before a write commits.
+    pub(super) fn begin_write(&self, slot: Slot) -> UnconfirmedWrite<'_> {
+        self.0.contents.begin_write(slot);
+        UnconfirmedWrite { copies: self, slot, tenure: self.0.contents.tenure(slot) }
     }
 
-    /// Returns what a write must know before it commits, in order to [confirm](Self::confirm) its copy afterwards.
-    pub(super) fn term(&self, slot: Slot) -> Version {
-        self.ownership.acquired_term(slot)
+    /// Keeps an arriving value from replacing the key's new state. Called under the key's lock in the flight table.
+    #[inline]
+    pub(super) fn note_write(&self, key: &Key, slot: Slot) {
+        self.0.contents.note_write(key, slot);
     }
 
     /// Copies a key that has changed, without waiting.
     pub(super) fn note_change(&self, key: &Key) {
-        self.outbox.push(ChangedKey { key: key.clone().detached(), cause: CopyCause::Fill });
+        self.0.outbox.push(ChangedKey { key: key.clone().detached(), cause: CopyCause::Fill });
     }
+}
 
+impl UnconfirmedWrite<'_> {
     /// Waits until a write that has just committed would survive a crash of this node (K1).
     ///
-    /// The holder gets the key's state at some later time. That includes the write only if this node has not acquired
-    /// the slot again since `term`.
-    pub(super) async fn confirm(&self, key: &Key, slot: Slot, term: Version, deadline: Instant) -> Result<(), Error> {
+    /// The holder gets the key's state at some later time. That includes the write only if the store has kept the
+    /// slot's values until then.
+    pub(super) async fn confirm(&self, key: &Key, deadline: Instant) -> Result<(), Error> {
         if !is_enabled(Rule::K1) {
-            self.note_change(key);
+            self.copies.note_change(key);
             return Ok(());
         }
+        let (CopyParts { outbox, contents, .. }, slot) = (&*self.copies.0, self.slot);
         let is_safe = async {
             loop {
                 let (done, is_done) = oneshot::channel();
-                self.outbox
-                    .push(ChangedKey { key: key.clone(), cause: CopyCause::Write(WaitingWrite { slot, term, done }) });
+                outbox.push(ChangedKey { key: key.clone(), cause: CopyCause::Write(WaitingWrite { slot, done }) });
                 let is_copied = is_done.await.is_ok();
-                if self.term(slot) != term {
-                    return false;
+                if contents.tenure(slot) != self.tenure {
+                    return Box::pin(self.is_pushed_to_next_owner()).await;
                 }
-                // The copy of a released slot gives way to the next owner's, and the write moves with the handoff.
-                if is_copied || self.ownership.slots().has_passed_on(slot, term) {
+                if is_copied {
                     return true;
                 }
                 sleep(REFUSAL_BACKOFF).await;
@@ -147,11 +236,81 @@ impl GroupCopies {
         let message = "no member confirmed the second copy of the write: read the key to see whether it was applied";
         Err(Error::new(ErrorKind::Indeterminate, message))
     }
+}
+
+impl Drop for UnconfirmedWrite<'_> {
+    fn drop(&mut self) {
+        self.copies.0.contents.end_write(self.slot);
+    }
+}
+
+/// What peers and the rest of the node need.
+impl GroupCopies {
+    /// Handles a request from the run `from` of a peer.
+    pub(super) async fn handle(&self, from: NodeRun, op: BackupOp) -> Result<BackupReply, Error> {
+        let CopyParts { cluster, cache, contents, holder, .. } = &*self.0;
+        cluster.hear_run(&from.0, from.1);
+        Ok(match op {
+            BackupOp::Begin { label, slots, start } => {
+                BackupReply::Receipt(holder.begin(from, label, slots, start).await?)
+            }
+            BackupOp::Update(update) => BackupReply::Receipt(holder.update(&from.0, update).await?),
+            BackupOp::Find { term, slots } => {
+                cluster.identity().observe(term.reading())?;
+                // In this order, a slot that is just being sealed is either pending or offered.
+                let pending = contents.released().intersection(&slots);
+                BackupReply::Found(FoundCopies { pending, ..holder.find(term, &slots) })
+            }
+            BackupOp::Fetch { label, slots, position } => {
+                let (page, next) = holder.page(label, &slots, position)?;
+                BackupReply::Page(page, next)
+            }
+            BackupOp::Read { label, key } => {
+                let mut writer = PageWriter::new(cache);
+                writer.add(&key, holder.value(label.id, &key)?, None);
+                BackupReply::Page(writer.page, None)
+            }
+            BackupOp::Take { term, slots } => BackupReply::Handed(self.hand_over(term, &slots).await?),
+            BackupOp::Leave => {
+                holder.note_retired(from);
+                BackupReply::Receipt(holder.empty_receipt())
+            }
+            BackupOp::Changes { .. } => return Err(Error::new(ErrorKind::Invalid, "the request is not about copies")),
+        })
+    }
+
+    /// Returns the value of `key` in the copy `id`, if this node holds that copy or is its owner.
+    pub(super) fn peek(&self, id: Version, key: &Key) -> Option<Hit> {
+        let is_own = id.incarnation() == self.0.cluster.identity().incarnation();
+        let own = || fresh_value(self.0.cache.store(), key.as_bytes(), self.0.cache.now()).filter(|_| is_own);
+        self.0.holder.value(id, key).unwrap_or_else(|_| own())
+    }
+
+    /// Declares that the store has all values of `slots`, which have just been acquired and are not served yet.
+    pub(super) fn mark_complete(&self, slots: &SlotSet) {
+        self.0.history.lock().forget_earlier_tenure(slots);
+        self.0.end_arrival(self.0.contents.begin_arrival(slots));
+    }
+
+    /// Returns the labels under which this node has last been able to acknowledge writes of `slots`.
+    pub(super) fn own_labels(&self, slots: &SlotSet) -> Vec<(CopyLabel, SlotSet)> {
+        self.0.history.lock().opened.within(slots)
+    }
+
+    /// Returns the complete copies from which this node has restored some of `slots`.
+    pub(super) fn restored_from(&self, slots: &SlotSet) -> Vec<(CopyLabel, SlotSet)> {
+        self.0.history.lock().restored.within(slots)
+    }
+
+    pub(super) fn count_lost(&self, slots: &SlotSet) {
+        self.0.lost_slots.add(slots.len() as u64);
+        self.0.history.lock().take_dropped(slots);
+    }
 
     pub(crate) fn stats(&self) -> CopyStats {
-        let (view, held) = (self.cluster.view(), self.holder.store_stats());
+        let (view, held) = (self.0.cluster.view(), self.0.holder.stores.copies.stats());
         let owned: SlotSet = Slot::all().filter(|slot| view.is_mine(*slot, &[])).collect();
-        let progress = self.outbox.progress();
+        let progress = self.0.outbox.progress();
         // A view that the sender has not seen may have removed a holder.
         let lacking = if progress.view == view.number() { owned.difference(&progress.copied) } else { owned };
         CopyStats {
@@ -159,33 +318,57 @@ impl GroupCopies {
             slots_without_holder: lacking.intersection(&progress.uncopyable).len(),
             held_values: held.items(),
             held_bytes: held.bytes(),
-            restored_slots: self.restored_slots.sum(),
-            restored_values: self.restored_values.sum(),
-            lost_slots: self.lost_slots.sum(),
+            restored_slots: self.0.restored_slots.sum(),
+            restored_values: self.0.restored_values.sum(),
+            lost_slots: self.0.lost_slots.sum(),
         }
     }
 
-    /// Returns whether some slots lack a copy that they are going to get.
+    /// Returns whether some slots lack a copy that they are going to get, or are about to change their holder.
     pub(crate) fn is_copying(&self) -> bool {
         let stats = self.stats();
-        stats.slots_without_copy > stats.slots_without_holder
+        stats.slots_without_copy > stats.slots_without_holder || self.0.outbox.progress().is_moving
+    }
+
+    /// Frees up to `entries_max` expired entries of the copies that this node holds.
+    pub(super) fn sweep(&self, now: Moment, entries_max: usize) {
+        self.0.holder.stores.copies.sweep(now, entries_max);
     }
 
     /// Stops sending, and frees the copies that this node holds.
     pub(super) fn close(&self) {
-        self.outbox.close();
-        self.holder.clear();
+        self.0.close();
+        self.0.holder.clear();
     }
 }
 
 impl Drop for GroupCopies {
     fn drop(&mut self) {
-        self.outbox.close();
+        self.0.close();
     }
 }
 
-/// Sends a request about the copies of `cache`'s group.
-async fn call_backup(
+impl CopyParts {
+    /// Sends a request about this group's copies.
+    async fn call(&self, to: &str, op: BackupOp, timeout: Duration) -> Result<BackupReply, PeerError> {
+        call_backup(&self.cluster, &self.cache, to, op, timeout).await
+    }
+
+    fn report_loss(&self, slots: &SlotSet, reason: &str) {
+        if !slots.is_empty() {
+            self.lost_slots.add(slots.len() as u64);
+            tracing::error!(group = %self.cache.name(), slots = slots.len(), "values are lost, because {reason}");
+        }
+    }
+
+    fn close(&self) {
+        self.outbox.close();
+        self.contents.close();
+    }
+}
+
+/// Sends a request about the values of `cache`'s group.
+pub(super) async fn call_backup(
     cluster: &Cluster,
     cache: &LocalCache,
     to: &str,

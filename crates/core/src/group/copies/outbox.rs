@@ -4,7 +4,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
 use crate::{
-    Key, Version,
+    Key,
     placement::{Slot, SlotSet},
 };
 
@@ -29,8 +29,6 @@ pub(super) enum CopyCause {
 /// A write that waits for the holder. Dropping this makes it try again.
 pub(super) struct WaitingWrite {
     pub(super) slot: Slot,
-    /// The term in which this node had acquired the slot.
-    pub(super) term: Version,
     pub(super) done: oneshot::Sender<()>,
 }
 
@@ -50,6 +48,8 @@ pub(super) struct CopyProgress {
     pub(super) copied: SlotSet,
     /// The slots that can't get one.
     pub(super) uncopyable: SlotSet,
+    /// Whether some complete copies are about to be replaced by ones on better holders.
+    pub(super) is_moving: bool,
 }
 
 #[derive(Default)]

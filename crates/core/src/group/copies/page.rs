@@ -9,13 +9,13 @@ use futures_util::{
 use tokio::time::Instant;
 
 use crate::{
-    Key, Moment, Peer, Value,
+    Key, Moment, Peer, Value, Version,
     group::cache::LocalCache,
     message::{
-        CopyLabel, CopyPage, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX, PeerError, PeerMeta, PeerResponse,
-        PushedEntry, ReceiverRole,
+        CopyPage, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX, PeerError, PeerMeta, PeerResponse, PushedEntry,
+        ReceiverRole,
     },
-    store::{Hit, Inserted, MemoryStore, Meta, Provenance, Tier},
+    store::{EvictionRank, Hit, Inserted, MemoryStore, Meta, Provenance, Tier},
 };
 
 /// The time for a page, which its receiver only has to store.
@@ -44,7 +44,6 @@ pub(super) fn fresh_value(store: &MemoryStore, key: &[u8], now: Moment) -> Optio
 /// Fills a page with the current state of keys.
 pub(super) struct PageWriter<'a> {
     cache: &'a LocalCache,
-    store: &'a MemoryStore,
     now: Moment,
     len: usize,
     pub(super) large_len: usize,
@@ -52,8 +51,8 @@ pub(super) struct PageWriter<'a> {
 }
 
 impl<'a> PageWriter<'a> {
-    pub(super) fn new(cache: &'a LocalCache, store: &'a MemoryStore) -> Self {
-        Self { cache, store, now: cache.now(), len: 0, large_len: 0, page: CopyPage::default() }
+    pub(super) fn new(cache: &'a LocalCache) -> Self {
+        Self { cache, now: cache.now(), len: 0, large_len: 0, page: CopyPage::default() }
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -69,10 +68,14 @@ impl<'a> PageWriter<'a> {
         self.len * part >= PUSH_LEN || self.large_len * part >= LARGE_LEN || count * part >= PUSH_ENTRIES_MAX
     }
 
-    /// Adds a key. A full page takes it too, but not its value.
-    pub(super) fn add(&mut self, key: &Key) {
-        let hit = fresh_value(self.store, key.as_bytes(), self.now);
-        let entry = hit.and_then(|hit| self.cache.describe(&hit, None, self.now));
+    /// Adds a key that is not new, with its place in the order of eviction.
+    pub(super) fn add_ranked(&mut self, store: &MemoryStore, key: &Key) {
+        self.add(key, fresh_value(store, key.as_bytes(), self.now), store.rank_of(key.as_bytes(), self.now));
+    }
+
+    /// Adds a key with its entry. A full page takes it too, but not its value.
+    pub(super) fn add(&mut self, key: &Key, hit: Option<Hit>, rank: Option<EvictionRank>) {
+        let entry = hit.and_then(|hit| self.cache.describe(&hit, rank, self.now));
         let len = entry.as_ref().and_then(|entry| entry.value.as_ref()).map_or(0, len_with_metadata);
         match entry {
             None => self.page.removed.push(key.clone()),
@@ -94,30 +97,26 @@ fn len_with_metadata(value: &Value) -> usize {
     value.len_with_tags() + value.header_lines().len() + text
 }
 
-/// Gets the `keys` of a page's large values from its `sender`. A key that has gone meanwhile yields no entry.
-pub(super) fn fetch_large<'a>(
+/// Gets `keys` one by one from the `sender` of the copy or the release with this `id`. A key without a value yields no
+/// entry.
+pub(in crate::group) fn fetch_large<'a>(
     cache: &'a LocalCache,
     sender: Arc<Peer>,
-    label: CopyLabel,
+    id: Version,
     keys: Vec<Key>,
 ) -> BoxStream<'a, Result<(Key, Option<PushedEntry>), PeerError>> {
     let fetch = move |key: Key| {
         let sender = sender.clone();
         async move {
             let deadline = Instant::now() + page_timeout(cache.settings().value_len_max().max(LARGE_LEN));
-            match sender.get(cache.peer_request(&key, ReceiverRole::Before(label.id), deadline)).await {
+            match sender.get(cache.peer_request(&key, ReceiverRole::Before(id), deadline)).await {
                 Ok(PeerResponse::Found { value: value @ Some(_), meta: Some(meta), .. }) => {
                     Ok((key.clone(), Some(PushedEntry { key, value, meta, stale_for: Duration::ZERO, rank: None })))
                 }
                 Ok(_) => Ok((key, None)),
                 // This must not hold up the other keys. An entry without a value counts as a gap.
                 Err(PeerError::Remote(error)) if error.is_too_large() => {
-                    let meta = PeerMeta {
-                        version: label.id,
-                        age: Duration::ZERO,
-                        ttl_left: None,
-                        load_start: label.id.reading(),
-                    };
+                    let meta = PeerMeta { version: id, age: Duration::ZERO, ttl_left: None, load_start: id.reading() };
                     Ok((
                         key.clone(),
                         Some(PushedEntry { key, value: None, meta, stale_for: Duration::ZERO, rank: None }),
@@ -132,15 +131,41 @@ pub(super) fn fetch_large<'a>(
 
 /// Stores an entry of a page, and returns whether it fit. As in a handoff, its ttl counts from its arrival, so it never
 /// expires early.
-pub(super) fn store_entry(cache: &LocalCache, store: &MemoryStore, entry: &PushedEntry, now: Moment) -> bool {
-    let PushedEntry { key, value, meta: PeerMeta { version, ttl_left, load_start, .. }, .. } = entry;
+pub(in crate::group) fn store_entry(cache: &LocalCache, store: &MemoryStore, entry: &PushedEntry, now: Moment) -> bool {
+    let PushedEntry { key, value, meta: PeerMeta { version, ttl_left, load_start, .. }, rank, .. } = entry;
     let fresh_until = ttl_left.map_or(Moment::NEVER, |left| now + left);
     let (slot, keep_until) = (cache.slot_of(key), cache.retained_until(fresh_until));
     let meta = Meta { slot, tier: Tier::Main, version: *version, load_start: *load_start, fresh_until, keep_until };
-    let write = |value| store.write(key.as_bytes(), value, Provenance::Put, &meta, now) != Inserted::TooLarge;
-    let is_stored = value.as_ref().is_some_and(write);
+    let is_stored = value.as_ref().is_some_and(|value| store_ranked(store, key.as_bytes(), value, &meta, *rank, now));
     if !is_stored {
         store.remove(key.as_bytes());
     }
     is_stored
+}
+
+/// Stores an entry that comes from this node's memory, if it has a value.
+pub(in crate::group) fn store_hit(store: &MemoryStore, hit: &Hit, rank: Option<EvictionRank>, now: Moment) {
+    if let Some(value) = hit.clone().into_value() {
+        store_ranked(store, hit.key(), &value, &hit.meta(), rank, now);
+    }
+}
+
+/// Without its rank, an old value would pass for a new one, and newer values would be evicted before it.
+fn store_ranked(
+    store: &MemoryStore,
+    key: &[u8],
+    value: &Value,
+    meta: &Meta,
+    rank: Option<EvictionRank>,
+    now: Moment,
+) -> bool {
+    let was_filled_in = matches!(rank, Some(EvictionRank::S3Fifo { .. }));
+    let provenance = if was_filled_in { Provenance::Loaded } else { Provenance::Put };
+    if store.write(key, value, provenance, meta, now) == Inserted::TooLarge {
+        return false;
+    }
+    if let Some(rank) = rank {
+        store.restore_rank(key, rank, now);
+    }
+    true
 }

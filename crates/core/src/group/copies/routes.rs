@@ -4,6 +4,7 @@ use std::{hash::BuildHasher, sync::Arc};
 
 use foldhash::quality::FixedState;
 
+use super::trust::MEMBERS_OUTSIDE_ZONE_MIN;
 use crate::{Member, MemberState, View, placement::Slot};
 
 /// What this node has found out about a member as a holder.
@@ -21,6 +22,9 @@ pub(super) enum HolderHealth {
 pub(super) struct HolderChoice<'a> {
     view: &'a View,
     best: Vec<&'a Member>,
+    /// Whether only members in other zones qualify, even silent ones. Then the loss of this node's whole zone can't
+    /// hide a later copy (K3).
+    pub(super) stays_outside_zone: bool,
 }
 
 impl<'a> HolderChoice<'a> {
@@ -33,9 +37,18 @@ impl<'a> HolderChoice<'a> {
             let state = [MemberState::Serving, MemberState::Joining].iter().position(|state| *state == member.state);
             (health(&member.name), state.unwrap_or(usize::MAX), Some(&member.zone) == zone)
         };
+        // A static list would never remove a silent zone, so writes would wait for it for ever.
+        let is_outside = |member: &Member| Some(&member.zone) != zone && member.takes_keys() && member.incarnation != 0;
         let candidates = view.members().iter().filter(can_hold);
+        let stays_outside_zone = candidates.clone().filter(|it| is_outside(it)).count() >= MEMBERS_OUTSIDE_ZONE_MIN;
+        let candidates = candidates.filter(|member| !stays_outside_zone || is_outside(member));
         let best_rank = candidates.clone().map(rank).min();
-        Self { view, best: candidates.filter(|member| Some(rank(member)) == best_rank).collect() }
+        let best = candidates.filter(|member| Some(rank(member)) == best_rank).collect();
+        Self { view, best, stays_outside_zone }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.best.is_empty()
     }
 
     /// Returns the slot's stand-in if that is among the best, because it will be the slot's next owner. Otherwise the

@@ -1,21 +1,28 @@
 //! [`CopyStream`]: the owner's side of one copy. It has one message in flight at a time, so the holder sees each key's
 //! states in order.
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    mem::take,
+    sync::Arc,
+    time::Duration,
+};
 
 use tokio::time::Instant;
 
 use super::{
+    contents::{KeyLocation, StoreContents, take_from},
     outbox::{ChangedKey, CopyCause},
-    page::{PageWriter, page_timeout},
+    page::{PageWriter, fresh_value, page_timeout},
 };
 use crate::{
+    Version,
     group::cache::LocalCache,
-    message::{BackupOp, CopyLabel, CopyReceipt, CopyUpdate, PUSH_ENTRIES_MAX},
+    message::{BackupOp, CopyLabel, CopyReceipt, CopyStart, CopyUpdate, PUSH_ENTRIES_MAX},
     placement::SlotSet,
 };
 
-/// How often an idle copy is confirmed. After any node has left, a copy is of no use until that has happened twice.
+/// How often an idle copy is confirmed. After any node is lost, a copy is of no use until that has happened twice.
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The delay before a copy that its holder doubts is confirmed again.
@@ -32,62 +39,100 @@ const OTHERS_PER_PAGE: usize = PUSH_ENTRIES_MAX / 2;
 const REFILL_DELAY_MIN: Duration = Duration::from_secs(2);
 const REFILL_DELAY_MAX: Duration = Duration::from_secs(60);
 
+/// What the writes of a stream's slots rely on (K5).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum StreamRole {
+    /// They wait for another stream, and this one follows at its own pace.
+    Staged,
+    /// They wait for this stream, which first has to send the changes that it has missed.
+    CatchingUp,
+    /// They wait for this stream.
+    Current,
+}
+
+/// How many of the slots' values the holder has.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum FillState {
+    /// The store has to be searched for their keys.
+    Unscanned,
+    Scanning,
+    /// All keys have been queued.
+    Sending,
+    Full,
+    /// The holder has lacked room, and all values are sent again at this time.
+    HasGaps(Instant),
+}
+
 pub(super) struct CopyStream {
     pub(super) label: CopyLabel,
     /// `None` if no member can hold the copy. Writes are then acknowledged without one.
     pub(super) holder: Option<Arc<str>>,
-    /// The slots for which this is still the latest copy that this node has begun.
+    pub(super) role: StreamRole,
     pub(super) slots: SlotSet,
     /// The slots for which a member knows a later copy or owner.
     pub(super) refused: SlotSet,
-    /// The slots that this node has given up, and how many of them the holder has been told of or is being told of.
-    ended: SlotSet,
-    ended_told: usize,
-    ended_in_flight: usize,
-    /// Whether the store has been searched for the keys that the copy began without.
-    pub(super) is_scanned: bool,
+    /// The members that have been told of this copy, and have dropped older ones.
+    pub(super) told: BTreeSet<Arc<str>>,
     pub(super) failures: u32,
-    writes: VecDeque<ChangedKey>,
-    others: VecDeque<ChangedKey>,
-    /// How many keys with [`CopyCause::Fill`] are queued or in flight.
-    fills: usize,
-    in_flight: Option<Vec<ChangedKey>>,
+    /// How the copy begins, until the holder has confirmed that.
+    start: Option<CopyStart>,
+    fill: FillState,
+    unsent: StreamUpdate,
+    in_flight: Option<StreamUpdate>,
+    /// How many of the unsent keys have [`CopyCause::Fill`].
+    unsent_fills: usize,
+    /// How many of the unsent fills and removals have to be sent before the copy is full, or has caught up.
+    backlog: usize,
+    /// Whether the message in flight has the last values that the copy lacks.
+    is_finishing: bool,
     /// Whether large fills have left no room for a write in the last page.
     has_skipped_writes: bool,
     number: u64,
-    /// The holder's last receipt, once it has confirmed the label.
-    receipt: Option<CopyReceipt>,
+    receipt: CopyReceipt,
     refused_count: u32,
-    /// The holder's count of gaps when the last scan began, and when to scan again if it has risen.
-    gaps_before_scan: u64,
-    refill_at: Option<Instant>,
     refill_delay: Duration,
     /// When to send a message even if no key has changed. After a failure, none is sent earlier.
     due_at: Instant,
 }
 
+/// What the holder has to be told.
+#[derive(Default)]
+struct StreamUpdate {
+    writes: VecDeque<ChangedKey>,
+    others: VecDeque<ChangedKey>,
+    /// The slots that have left the stream, and whose values the holder is to keep or to drop.
+    frozen: SlotSet,
+    ended: SlotSet,
+}
+
+impl StreamUpdate {
+    fn keys(&self) -> impl Iterator<Item = &ChangedKey> {
+        self.writes.iter().chain(&self.others)
+    }
+}
+
 impl CopyStream {
-    pub(super) fn new(label: CopyLabel, holder: Option<Arc<str>>, slots: SlotSet, refused: SlotSet) -> Self {
+    pub(super) fn new(label: CopyLabel, holder: Option<Arc<str>>, slots: SlotSet, start: CopyStart) -> Self {
+        let has_values = holder.is_none() || matches!(start, CopyStart::Continued(_));
         Self {
             label,
-            is_scanned: holder.is_none(),
+            role: if start == CopyStart::Staged { StreamRole::Staged } else { StreamRole::Current },
+            start: holder.is_some().then_some(start),
             holder,
             slots,
-            refused,
-            ended: SlotSet::default(),
-            ended_told: 0,
-            ended_in_flight: 0,
+            refused: SlotSet::default(),
+            told: BTreeSet::new(),
             failures: 0,
-            writes: VecDeque::new(),
-            others: VecDeque::new(),
-            fills: 0,
+            fill: if has_values { FillState::Full } else { FillState::Unscanned },
+            unsent: StreamUpdate::default(),
             in_flight: None,
+            unsent_fills: 0,
+            backlog: 0,
+            is_finishing: false,
             has_skipped_writes: false,
             number: 0,
-            receipt: None,
+            receipt: CopyReceipt::default(),
             refused_count: 0,
-            gaps_before_scan: 0,
-            refill_at: None,
             refill_delay: REFILL_DELAY_MIN,
             due_at: Instant::now(),
         }
@@ -98,34 +143,43 @@ impl CopyStream {
             CopyCause::Write(ref write) if self.refused.contains(write.slot) => {}
             CopyCause::Write(write) if self.holder.is_none() => write.confirm(),
             _ if self.holder.is_none() => {}
-            CopyCause::Write(_) => self.writes.push_back(changed),
+            CopyCause::Write(_) => self.unsent.writes.push_back(changed),
             CopyCause::Fill | CopyCause::Removal => {
-                self.fills += usize::from(matches!(changed.cause, CopyCause::Fill));
-                self.others.push_back(changed);
+                self.unsent_fills += usize::from(matches!(changed.cause, CopyCause::Fill));
+                self.unsent.others.push_back(changed);
             }
         }
     }
 
-    /// Ends the copy of the slots that this node no longer holds. Its messages would otherwise keep vouching for them.
-    pub(super) fn keep_only(&mut self, held: &SlotSet) {
-        let ended = self.slots.difference(held);
-        if !ended.is_empty() {
-            (self.ended, self.refused) = (self.ended.union(&ended), self.refused.union(&ended));
+    /// Takes `slots` out of the stream. The holder is told with the next message, which would otherwise vouch for them.
+    /// Their waiting writes try again.
+    pub(super) fn give_up(&mut self, slots: &SlotSet) {
+        let given_up = take_from(&mut self.slots, slots);
+        if given_up.is_empty() {
+            return;
         }
+        // An older release can't freeze a copy.
+        let told =
+            if self.is_open() && !self.receipt.can_move { &mut self.unsent.ended } else { &mut self.unsent.frozen };
+        *told = told.union(&given_up);
+        let stays =
+            |changed: &ChangedKey| !matches!(&changed.cause, CopyCause::Write(it) if given_up.contains(it.slot));
+        self.unsent.writes.retain(stays);
+    }
+
+    /// Returns the slots for which this is the latest copy, as far as this node knows.
+    pub(super) fn accepted(&self) -> SlotSet {
+        self.slots.difference(&self.refused)
     }
 
     pub(super) fn queued(&self) -> usize {
-        self.writes.len() + self.others.len()
+        self.unsent.writes.len() + self.unsent.others.len()
     }
 
-    pub(super) fn has_writes(&self) -> bool {
-        let is_write = |changed: &ChangedKey| matches!(changed.cause, CopyCause::Write(_));
-        !self.writes.is_empty() || self.in_flight.iter().flatten().any(is_write)
-    }
-
-    /// Takes the queued writes, whose slots may have got another copy.
-    pub(super) fn take_writes(&mut self) -> VecDeque<ChangedKey> {
-        std::mem::take(&mut self.writes)
+    /// Returns the slots with a change that the holder has not confirmed.
+    pub(super) fn unconfirmed(&self, cache: &LocalCache) -> SlotSet {
+        let keys = self.unsent.keys().chain(self.in_flight.iter().flat_map(StreamUpdate::keys));
+        keys.map(|changed| cache.slot_of(&changed.key)).collect()
     }
 
     pub(super) fn due_at(&self) -> Option<Instant> {
@@ -134,84 +188,208 @@ impl CopyStream {
 
     /// Confirms the copy at once, because a node has left.
     pub(super) fn distrust(&mut self) {
-        if let Some(receipt) = &mut self.receipt {
-            (receipt.is_trusted, self.due_at) = (false, Instant::now());
-        }
+        self.receipt.is_trusted = false;
+        self.due_at = Instant::now();
+    }
+
+    /// Returns whether the holder has made this the latest copy, so that it can confirm writes.
+    pub(super) fn is_open(&self) -> bool {
+        self.role == StreamRole::Current && self.start.is_none()
+    }
+
+    /// Returns whether the holder has all values, or only has to be told that it has.
+    pub(super) fn is_full(&self) -> bool {
+        self.holder.is_some() && self.fill == FillState::Full
     }
 
     /// Returns whether the holder has all values, and would offer them.
     pub(super) fn is_complete(&self) -> bool {
-        let is_sound = self.receipt.as_ref().is_some_and(|receipt| receipt.is_trusted) && self.can_complete();
-        is_sound && self.is_scanned && self.fills == 0 && self.failures == 0
+        self.is_open() && self.is_full() && self.receipt.is_trusted && self.unsent_fills == 0 && self.failures == 0
     }
 
     pub(super) fn can_complete(&self) -> bool {
-        self.holder.is_some() && self.refill_at.is_none()
+        self.holder.is_some() && !matches!(self.fill, FillState::HasGaps(_))
+    }
+
+    /// Returns whether a new owner can go on with this copy.
+    pub(super) fn can_be_continued(&self) -> bool {
+        self.is_open() && self.is_full() && self.receipt.can_move && self.failures == 0
+    }
+
+    pub(super) fn needs_scan(&self) -> bool {
+        self.fill == FillState::Unscanned
+    }
+
+    /// Returns the stream's ID.
+    pub(super) fn begin_scan(&mut self) -> Version {
+        self.fill = FillState::Scanning;
+        self.label.id
+    }
+
+    /// Ends a scan, which does not count if the holder has lacked room meanwhile.
+    pub(super) fn end_scan(&mut self) {
+        if self.fill == FillState::Scanning {
+            self.fill = FillState::Sending;
+            self.backlog = self.unsent.others.len();
+        }
+    }
+
+    /// Makes writes wait for this staged stream, behind the changes that it has queued so far.
+    pub(super) fn promote(&mut self) {
+        self.role = StreamRole::CatchingUp;
+        self.backlog = self.unsent.others.len();
+    }
+
+    /// Returns whether this staged copy lacks at most a page of changes.
+    pub(super) fn has_nearly_caught_up(&self) -> bool {
+        let has_all_keys = matches!(self.fill, FillState::Sending | FillState::Full);
+        self.start.is_none() && has_all_keys && self.failures == 0 && self.queued() <= PUSH_ENTRIES_MAX
     }
 
     /// Returns the next message and its timeout, if one is due. The keys' states are read now.
-    pub(super) fn next_message(&mut self, cache: &LocalCache, now: Instant) -> Option<(BackupOp, Duration)> {
-        let has_work = self.queued() > 0 && self.failures == 0;
-        self.due_at().filter(|due_at| has_work || *due_at <= now)?;
-        let (label, sent) = (self.label, self.in_flight.insert(Vec::new()));
-        let Some(receipt) = &self.receipt else {
-            return Some((BackupOp::Begin { label, slots: self.slots.clone(), is_holder: true }, page_timeout(0)));
-        };
-        let mut writer = PageWriter::new(cache, cache.store());
-        let mut others_first = if self.has_skipped_writes { 0 } else { self.others.len().min(OTHERS_PER_PAGE) };
-        let waiting_writes = self.writes.len();
-        while !writer.is_full() {
-            let is_other = others_first > 0 && !writer.is_half_full() || self.writes.is_empty();
-            others_first = others_first.saturating_sub(1);
-            let Some(changed) = if is_other { &mut self.others } else { &mut self.writes }.pop_front() else { break };
-            // A busy counter needs only its latest value.
-            if sent.last().is_none_or(|last| last.key != changed.key) {
-                writer.add(&changed.key);
-            }
-            sent.push(changed);
+    pub(super) fn next_message(
+        &mut self,
+        (cache, contents): (&LocalCache, &StoreContents),
+        stays_outside_zone: bool,
+        now: Instant,
+    ) -> Option<(BackupOp, Duration)> {
+        let has_news = self.queued() > 0 || self.fill == FillState::Sending || !self.is_open_or_staged();
+        self.due_at().filter(|due_at| (has_news && self.failures == 0) || *due_at <= now)?;
+        if self.role == StreamRole::CatchingUp && self.backlog == 0 && self.fill != FillState::Sending {
+            self.role = StreamRole::Current;
+            self.start = Some(CopyStart::Continued(self.label.id));
         }
-        self.has_skipped_writes = waiting_writes > 0 && self.writes.len() == waiting_writes;
+        if let Some(start) = self.start {
+            self.in_flight = Some(StreamUpdate::default());
+            return Some((BackupOp::Begin { label: self.label, slots: self.slots.clone(), start }, page_timeout(0)));
+        }
+        let mut writer = PageWriter::new(cache);
+        let mut sent = self.fill_page(&mut writer, cache, contents);
+        sent.frozen = take(&mut self.unsent.frozen);
+        sent.ended = take(&mut self.unsent.ended);
         self.number += 1;
-        let (number, seen_clock, refused_count) = (self.number, receipt.clock, self.refused_count);
-        self.ended_in_flight = self.ended.len();
-        let ended = if self.ended_told < self.ended.len() { self.ended.clone() } else { SlotSet::default() };
-        let update = CopyUpdate { label, number, seen_clock, refused_count, ended, page: writer.page };
+        // The page has skipped the keys of any slot that has just been sealed or purged.
+        let has_all_slots = || self.slots.difference(&contents.complete()).is_empty();
+        self.is_finishing = self.fill == FillState::Sending && self.backlog == 0 && has_all_slots();
+        let update = CopyUpdate {
+            label: self.label,
+            number: self.number,
+            seen_clock: self.receipt.clock,
+            refused_count: self.refused_count,
+            ended: sent.ended.clone(),
+            frozen: sent.frozen.clone(),
+            is_partial: self.fill != FillState::Full && !self.is_finishing,
+            stays_outside_zone,
+            page: writer.page,
+        };
+        self.in_flight = Some(sent);
         Some((BackupOp::Update(update), page_timeout(writer.large_len)))
+    }
+
+    fn is_open_or_staged(&self) -> bool {
+        self.start.is_none() && self.role != StreamRole::CatchingUp
+    }
+
+    /// Adds the next queued keys to a page, and returns them.
+    fn fill_page(&mut self, writer: &mut PageWriter<'_>, cache: &LocalCache, contents: &StoreContents) -> StreamUpdate {
+        let mut sent = StreamUpdate::default();
+        let mut others_first = if self.has_skipped_writes { 0 } else { OTHERS_PER_PAGE };
+        let may_send_writes = self.role == StreamRole::Current;
+        while !writer.is_full() {
+            let has_writes = may_send_writes && !self.unsent.writes.is_empty();
+            let prefers_other = others_first > 0 && !writer.is_half_full() && !self.unsent.others.is_empty();
+            let (from, to) = if has_writes && !prefers_other {
+                (&mut self.unsent.writes, &mut sent.writes)
+            } else {
+                others_first = others_first.saturating_sub(1);
+                (&mut self.unsent.others, &mut sent.others)
+            };
+            let Some(changed) = from.pop_front() else { break };
+            self.unsent_fills -= usize::from(matches!(changed.cause, CopyCause::Fill));
+            // A busy counter needs only its latest value.
+            if to.back().is_none_or(|last| last.key != changed.key) {
+                add_current_state(writer, &changed, cache, contents);
+            }
+            to.push_back(changed);
+        }
+        self.backlog = self.backlog.saturating_sub(sent.others.len());
+        self.has_skipped_writes = may_send_writes && sent.writes.is_empty() && !self.unsent.writes.is_empty();
+        sent
     }
 
     /// Ends the message in flight. The writes of refused slots are dropped, so that they ask who owns the slot.
     pub(super) fn confirm(&mut self, mut receipt: CopyReceipt) {
-        let refused = std::mem::take(&mut receipt.refused);
+        let refused = take(&mut receipt.refused);
         if !refused.is_empty() {
-            (self.refused, self.refused_count) = (self.refused.union(&refused), refused.len() as u32);
+            self.refused = self.refused.union(&refused);
+            self.refused_count = refused.len() as u32;
         }
-        for ChangedKey { cause, .. } in self.in_flight.take().into_iter().flatten() {
-            match cause {
-                CopyCause::Write(write) if !self.refused.contains(write.slot) => write.confirm(),
-                CopyCause::Fill => self.fills -= 1,
-                CopyCause::Write(_) | CopyCause::Removal => {}
+        for changed in self.in_flight.take().into_iter().flat_map(|sent| sent.writes) {
+            if let CopyCause::Write(write) = changed.cause
+                && !self.refused.contains(write.slot)
+            {
+                write.confirm();
             }
         }
-        self.ended_told = self.ended_in_flight;
-        if receipt.gap_count > self.gaps_before_scan
-            && *self.refill_at.get_or_insert_with(|| Instant::now() + self.refill_delay) <= Instant::now()
-        {
-            (self.gaps_before_scan, self.refill_at, self.is_scanned) = (receipt.gap_count, None, false);
-            self.refill_delay = (2 * self.refill_delay).min(REFILL_DELAY_MAX);
+        if self.start.take().is_some() {
+            // The receipt of a beginning has no count of gaps.
+            receipt.gap_count = self.receipt.gap_count;
         }
+        self.update_fill(receipt.gap_count > self.receipt.gap_count);
         // The next message shows the holder that this node has relied on the copy since the receipt.
-        let is_urgent = !receipt.is_trusted && self.slots != self.refused.intersection(&self.slots);
+        let is_urgent = !receipt.is_trusted && !self.accepted().is_empty();
         self.due_at = Instant::now() + if is_urgent { CONFIRM_DELAY } else { HEARTBEAT_INTERVAL };
-        (self.receipt, self.failures) = (Some(receipt), 0);
+        self.receipt = receipt;
+        self.failures = 0;
     }
 
-    /// Queues the keys of the message in flight again.
-    pub(super) fn fail(&mut self) {
-        for changed in self.in_flight.take().into_iter().flatten().rev() {
-            let is_write = matches!(changed.cause, CopyCause::Write(_));
-            if is_write { &mut self.writes } else { &mut self.others }.push_front(changed);
+    fn update_fill(&mut self, has_new_gaps: bool) {
+        let (is_finished, now) = (take(&mut self.is_finishing), Instant::now());
+        match self.fill {
+            FillState::HasGaps(refill_at) if refill_at <= now => {
+                self.fill = FillState::Unscanned;
+                self.refill_delay = (2 * self.refill_delay).min(REFILL_DELAY_MAX);
+            }
+            FillState::HasGaps(_) => {}
+            _ if has_new_gaps => self.fill = FillState::HasGaps(now + self.refill_delay),
+            FillState::Sending if is_finished => self.fill = FillState::Full,
+            FillState::Unscanned | FillState::Scanning | FillState::Sending | FillState::Full => {}
         }
+    }
+
+    /// Queues the changes of the message in flight again.
+    pub(super) fn fail(&mut self) {
+        let StreamUpdate { writes, others, frozen, ended } = self.in_flight.take().unwrap_or_default();
+        for changed in writes.into_iter().rev() {
+            if matches!(&changed.cause, CopyCause::Write(write) if self.slots.contains(write.slot)) {
+                self.unsent.writes.push_front(changed);
+            }
+        }
+        self.backlog += others.len();
+        for changed in others.into_iter().rev() {
+            self.unsent_fills += usize::from(matches!(changed.cause, CopyCause::Fill));
+            self.unsent.others.push_front(changed);
+        }
+        self.unsent.frozen = self.unsent.frozen.union(&frozen);
+        self.unsent.ended = self.unsent.ended.union(&ended);
+        self.is_finishing = false;
         self.failures += 1;
         self.due_at = Instant::now() + if self.failures == 1 { Duration::ZERO } else { RETRY_BACKOFF };
+    }
+}
+
+/// Adds a key to a page, unless the store does not know its state. A key that has yet to arrive, or whose slot is being
+/// purged, would look deleted, and the holder would drop what may be the last copy of its value.
+fn add_current_state(writer: &mut PageWriter<'_>, changed: &ChangedKey, cache: &LocalCache, contents: &StoreContents) {
+    let (key, store, now) = (&changed.key, cache.store(), cache.now());
+    let slot = cache.slot_of(key);
+    let tenure = contents.tenure(slot);
+    if !matches!(contents.locate(key, slot), KeyLocation::OwnStore) {
+        return;
+    }
+    let hit = fresh_value(store, key.as_bytes(), now);
+    let rank = matches!(changed.cause, CopyCause::Fill).then(|| store.rank_of(key.as_bytes(), now));
+    if contents.tenure(slot) == tenure {
+        writer.add(key, hit, rank.flatten());
     }
 }

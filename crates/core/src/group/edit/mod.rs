@@ -25,7 +25,7 @@ use super::{
     admission::GroupAdmission,
     answer::{Answer, Outcome},
     cache::LocalCache,
-    copies::GroupCopies,
+    copies::{GroupCopies, UnconfirmedWrite},
     editor::{Draft, EditScope, Editors, ScopedEditor},
     handoff::GroupHandoff,
     hot::HotCopies,
@@ -35,7 +35,7 @@ use super::{
     write::WritePath,
 };
 use crate::{
-    Error, ErrorKind, Key, Version,
+    Error, ErrorKind, Key,
     cluster::{Cluster, KeyRoute, no_owner_error},
     message::{Condition, ControlCall, EDIT_RESULTS_LEN_MAX, EditCall, PeerError, PeerWrite, TIMEOUT_MAX, WriteOp},
     placement::Slot,
@@ -182,25 +182,25 @@ impl EditPath {
             EditScope::Keys(keys) => return Box::pin(self.edit_together(editor, call, &keys, results_len_max)).await,
             EditScope::Key => {}
         }
-        let (slot, committed_in) = (self.cache.slot_of(&call.key), OnceLock::new());
-        let edit = self.retry_edit(call, || self.try_edit_as_owner(editor, call, slot, results_len_max, &committed_in));
+        let (slot, unconfirmed) = (self.cache.slot_of(&call.key), OnceLock::new());
+        let edit = self.retry_edit(call, || self.try_edit_as_owner(editor, call, slot, results_len_max, &unconfirmed));
         // Nothing is awaited after the commit, so an edit that is cut short has had no effect.
         let results = timeout_at(call.deadline, edit).await.map_err(|_| timed_out_error())??;
-        if let (Some(copies), Some(term)) = (&self.copies, committed_in.get()) {
-            Box::pin(copies.confirm(&call.key, slot, *term, call.deadline)).await?;
+        if let Some(write) = unconfirmed.get() {
+            Box::pin(write.confirm(&call.key, call.deadline)).await?;
         }
         Ok(results)
     }
 
     /// Runs an edit from admission to commit. Returns `None` if it had no effect and must start over. If the
-    /// results have to wait for a copy, the slot's term goes into `committed_in`.
-    async fn try_edit_as_owner(
-        &self,
+    /// results have to wait for a copy, the write goes into `unconfirmed`.
+    async fn try_edit_as_owner<'a>(
+        &'a self,
         editor: &dyn ScopedEditor,
         call: &EditCall,
         slot: Slot,
         results_len_max: usize,
-        committed_in: &OnceLock<Version>,
+        unconfirmed: &OnceLock<UnconfirmedWrite<'a>>,
     ) -> Result<Option<Bytes>, Error> {
         // 1. Wait for the key's earlier writes. The operation is not known yet, and admission treats all changes alike.
         let (key, write) = (&call.key, call.to_write(WriteOp::Delete, Condition::Always));
@@ -220,10 +220,12 @@ impl EditPath {
         let kept = stored.map(|stored| draft.kept_of(stored)).unwrap_or_default();
         let Some(op) = draft.into_op().filter(|_| results.is_ok()) else {
             // The retry of a removal finds nothing to do, and must not succeed while the holder still has the value.
-            let term = self.copies.as_ref().map(|copies| copies.term(slot));
-            let has_kept_slot = self.admission.has_kept_slot(key, &locked).await;
-            term.into_iter().for_each(|term| _ = committed_in.get_or_init(|| term));
-            return if has_kept_slot { results.map(Some) } else { Err(Error::not_owner()) };
+            let write = self.copies.as_ref().map(|copies| copies.begin_write(slot));
+            if !self.admission.has_kept_slot(key, &locked).await {
+                return Err(Error::not_owner());
+            }
+            write.into_iter().for_each(|write| _ = unconfirmed.get_or_init(|| write));
+            return results.map(Some);
         };
 
         // 4. Revoke the hot copies and commit. The condition fails if the entry has expired, or was evicted or
@@ -231,12 +233,12 @@ impl EditPath {
         let write = PeerWrite { op, condition, ..write };
         self.writes.check_write(&write)?;
         self.hot_copies.end_leases(key, slot, Some(call.deadline)).await?;
-        let term = self.copies.as_ref().map(|copies| copies.term(slot));
+        let begun = self.copies.as_ref().map(|copies| copies.begin_write(slot));
         match self.writes.commit_to_store(&write, kept, locked, &|_| {}).await {
             Err(error) if error.kind() == ErrorKind::VersionMismatch => Ok(None),
             committed => {
                 self.writes.count_write(committed)?;
-                term.into_iter().for_each(|term| _ = committed_in.get_or_init(|| term));
+                begun.into_iter().for_each(|write| _ = unconfirmed.get_or_init(|| write));
                 results.map(Some)
             }
         }

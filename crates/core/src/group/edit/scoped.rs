@@ -6,10 +6,11 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{EditPath, check_results_len, timed_out_error};
 use crate::{
-    Error, ErrorKind, Key, Version,
+    Error, ErrorKind, Key,
     cluster::KeyRoute,
     group::{
         answer::Answer,
+        copies::UnconfirmedWrite,
         editor::{Draft, ScopedEditor},
     },
     message::{Condition, ControlCall, EDIT_RESULTS_LEN_MAX, EditCall, PeerWrite, WriteOp},
@@ -56,21 +57,21 @@ impl EditPath {
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let edit = self.retry_edit(call, || self.try_edit_together(editor, call, keys, results_len_max));
-        let (results, term) = timeout_at(call.deadline, edit).await.map_err(|_| timed_out_error())??;
-        if let Some((copies, term)) = self.copies.as_ref().zip(term) {
-            try_join_all(keys.iter().map(|key| copies.confirm(key, slot, term, call.deadline))).await?;
+        let (results, unconfirmed) = timeout_at(call.deadline, edit).await.map_err(|_| timed_out_error())??;
+        if let Some(write) = unconfirmed {
+            try_join_all(keys.iter().map(|key| write.confirm(key, call.deadline))).await?;
         }
         Ok(results)
     }
 
-    /// Returns the results and the term in which their copies must be confirmed, or `None` to start over.
+    /// Returns the results and the write whose copies must be confirmed, or `None` to start over.
     async fn try_edit_together(
         &self,
         editor: &dyn ScopedEditor,
         call: &EditCall,
         keys: &[Key],
         results_len_max: usize,
-    ) -> Result<Option<(Bytes, Option<Version>)>, Error> {
+    ) -> Result<Option<(Bytes, Option<UnconfirmedWrite<'_>>)>, Error> {
         let slot = self.cache.slot_of(&call.key);
         let write_of = |key: &Key, op| PeerWrite { key: key.clone(), ..call.to_write(op, Condition::Always) };
 
@@ -113,10 +114,10 @@ impl EditPath {
 
         // 4. Commit after one final check. A condition fails if any key has expired, or was evicted or invalidated by
         //    a mark, since step 2.
-        let term = self.copies.as_ref().map(|copies| copies.term(slot));
+        let unconfirmed = self.copies.as_ref().map(|copies| copies.begin_write(slot));
         match self.writes.commit_together(&conditions, writes, &turns).await {
             Err(error) if error.kind() == ErrorKind::VersionMismatch => Ok(None),
-            committed => committed.and(results).map(|results| Some((results, term))),
+            committed => committed.and(results).map(|results| Some((results, unconfirmed))),
         }
     }
 }

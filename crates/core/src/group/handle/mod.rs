@@ -2,6 +2,7 @@
 
 pub(crate) mod extras;
 mod gets;
+mod moves;
 mod reports;
 pub(crate) mod snapshot;
 mod writes;
@@ -21,6 +22,7 @@ use super::{
     hot::HotCopies,
     issuer::needless_ticket_error,
     marks::GroupMarks,
+    merge::SplitMerger,
     parts::{GroupParts, GroupWriteMode},
     read::{GetServer, LoadLocks, ReadPath},
     scan::KeyScanner,
@@ -158,6 +160,10 @@ impl Group {
         self.0.parts.copies.as_deref()
     }
 
+    pub(crate) fn merger(&self) -> Option<&SplitMerger> {
+        self.0.parts.merger.as_ref()
+    }
+
     pub(crate) fn paths(&self) -> &GroupPaths {
         &self.0.paths
     }
@@ -216,7 +222,8 @@ impl Group {
         self.0.parts.cache.tickets().sweep(now);
         self.0.parts.counters.hot_keys.maintain(now);
         self.0.parts.curve.update(now);
-        self.copies().into_iter().for_each(|copies| copies.holder().sweep(now, entries_max));
+        self.copies().into_iter().for_each(|copies| copies.sweep(now, entries_max));
+        self.merger().into_iter().for_each(|merger| merger.sweep(now));
         self.0.parts.cache.store().sweep(now, entries_max)
     }
 

@@ -26,15 +26,15 @@ pub(crate) use self::{
     sender::{OutgoingEntry, PushFailure},
 };
 use super::{
-    answer::Answer, cache::LocalCache, copies::GroupCopies, errors::unreachable_error, host::GroupHost,
-    journal::GroupJournal,
+    answer::Answer, cache::LocalCache, changes::ChangeRecord, copies::GroupCopies, errors::unreachable_error,
+    host::GroupHost, journal::GroupJournal,
 };
 use crate::{
     Error, Key, Moment, Value, Version,
     cluster::Cluster,
     message::{PeerError, PeerMeta, PeerResponse, ReceivedGet, ReceiverRole},
     ownership::{Authority, SlotGate, SlotOwnership},
-    placement::Slot,
+    placement::{Slot, SlotSet, SlotsBy},
     ports::transport::ServeResult,
     stats::Direction,
     store::{ConditionalInsert, EvictionRank, Hit, Meta, Provenance, Tier},
@@ -90,8 +90,9 @@ pub(crate) struct GroupHandoff {
     sender: EntrySender,
     incoming_values: IncomingValues,
     losses: Mutex<HandoffLosses>,
-    /// The term of the last release whose sender has left the view, and has been silent since a peek failed.
-    lost_release: Mutex<Option<Version>>,
+    changes: Arc<ChangeRecord>,
+    /// The releases whose entries this node does not want, by term, because it has merged them with its own (M2).
+    ignored: Mutex<SlotsBy<Version>>,
 }
 
 impl GroupHandoff {
@@ -109,7 +110,8 @@ impl GroupHandoff {
             cache: cache.clone(),
             journal: journal.clone(),
             copies,
-            lost_release: Mutex::default(),
+            changes: Arc::new(ChangeRecord::new(host, cache)),
+            ignored: Mutex::default(),
             tombstones: Tombstones::default(),
             sender: EntrySender::new(host, cache),
             incoming_values: IncomingValues::default(),
@@ -121,10 +123,28 @@ impl GroupHandoff {
         &self.sender
     }
 
-    /// Returns whether the previous owner of `slot` may still have entries that this node lacks.
+    pub(super) fn changes(&self) -> &Arc<ChangeRecord> {
+        &self.changes
+    }
+
+    /// Returns whether another node may still have entries of `slot` that this node lacks.
     #[inline]
     pub(super) fn is_open(&self, slot: Slot) -> bool {
-        !self.gate.is_settled_at(slot)
+        !self.gate.is_settled_at(slot) || self.copies.as_ref().is_some_and(|copies| !copies.is_complete(slot))
+    }
+
+    /// Returns the group's copies if a write of `slot` has to wait for them.
+    #[inline]
+    pub(super) fn unready_copies(&self, slot: Slot) -> Option<&GroupCopies> {
+        self.copies.as_deref().filter(|copies| !copies.is_writable(slot))
+    }
+
+    /// Fetches `key` from a copy, if the group has copies and `slot` is still arriving (K6). Returns whether the store
+    /// has the key's current state then. Otherwise the previous owner may have it.
+    pub(super) async fn pull_from_copy(&self, key: &Key, slot: Slot) -> Result<bool, Error> {
+        let Some(copies) = &self.copies else { return Ok(false) };
+        copies.pull(key, slot).await?;
+        Ok(!copies.is_pushed(slot))
     }
 
     /// Returns whether this node may use the previous owner's entries for `slot`. In a strong group, the membership
@@ -139,10 +159,20 @@ impl GroupHandoff {
     pub(super) fn serve_peek(self: &Arc<Self>, request: ReceivedGet, slot: Slot, term: Version) -> ServeResult {
         let now = self.cache.now();
         // A value that is too large for a page of a copy is requested in the same way, with the copy's ID for a term.
-        if let Some(hit) = self.copies.as_ref().and_then(|copies| copies.holder().peek(term, &request.key)) {
+        if let Some(hit) = self.copies.as_ref().and_then(|copies| copies.peek(term, &request.key)) {
             return ServeResult::Now(Ok(
                 Answer::from_store(hit, now).into_peer_response(self.cluster.clock().wall_ms())
             ));
+        }
+        if let Some(copies) = self.copies.clone().filter(|copies| copies.is_arriving(slot)) {
+            // The slot has gone on to a node that keeps no copies, before its values have arrived here.
+            let this = self.clone();
+            return ServeResult::Later(Box::pin(async move {
+                copies.pull(&request.key, slot).await?;
+                let hit = this.retained_entry(&request.key, slot, term);
+                let hit = hit.filter(|hit| this.cache.now() < hit.meta().fresh_until);
+                Ok(hit.map_or(PeerResponse::NotHeld, |hit| this.peek_response(hit, this.cache.now())))
+            }));
         }
         match (self.retained_entry(&request.key, slot, term), request.asker.clone()) {
             (Some(hit), _) if now < hit.meta().fresh_until => ServeResult::Now(Ok(self.peek_response(hit, now))),
@@ -223,9 +253,6 @@ impl GroupHandoff {
     }
 
     /// Looks up `key` on the node that has released its slot to this one for `term`. Returns `None` if that node is gone.
-    ///
-    /// An owner that resumes from a pause may release its slots after its removal. Their copies are then not restored,
-    /// so it is asked as long as it answers.
     async fn ask_releaser(
         &self,
         name: &str,
@@ -233,24 +260,8 @@ impl GroupHandoff {
         term: Version,
         deadline: Instant,
     ) -> Option<Result<PeerResponse, PeerError>> {
-        let request = || self.cache.peer_request(key, ReceiverRole::Before(term), deadline);
-        if let Some(member) = self.cluster.link_to_previous_owner(name) {
-            return Some(member.get(request()).await);
-        }
-        let is_asked = self.copies.is_some() && *self.lost_release.lock() != Some(term);
-        let departed = self.cluster.link_to(name).filter(|_| is_asked)?;
-        loop {
-            let may_recover = || !departed.refuses_connections() && Instant::now() + 2 * PEEK_BACKOFF < deadline;
-            match departed.get(request()).await {
-                // The link may still be in backoff after the pause.
-                Err(PeerError::Unreachable { .. }) if may_recover() => sleep(PEEK_BACKOFF).await,
-                Err(PeerError::Unreachable { .. } | PeerError::TimedOut) => {
-                    *self.lost_release.lock() = Some(term);
-                    return None;
-                }
-                response => return Some(response),
-            }
-        }
+        let member = self.cluster.link_to_previous_owner(name)?;
+        Some(member.get(self.cache.peer_request(key, ReceiverRole::Before(term), deadline)).await)
     }
 
     /// Returns whether an invalidation that reached this node before it reached the sender applies to `entry`. It may
@@ -266,12 +277,17 @@ impl GroupHandoff {
     }
 
     fn is_version_superseded(&self, key: &Key, slot: Slot, term: Version, version: Option<Version>) -> bool {
-        self.tombstones.rejects(key, term, version) || self.ownership.open_term(slot, self.cache.now()) != Some(term)
+        self.tombstones.rejects(key, term, version)
+            || self.ignored.lock().get(&term).is_some_and(|slots| slots.contains(slot))
+            || self.ownership.open_term(slot, self.cache.now()) != Some(term)
     }
 
     /// Fetches `key` from the previous owner if needed, so that a conditional write sees the same value as a get (P7).
     pub(super) async fn pull_from_previous_owner(&self, key: &Key, slot: Slot) -> Result<(), Error> {
-        if !self.is_open(slot) || self.cache.store().peek(key.as_bytes(), self.cache.now()).is_some() {
+        if !self.is_open(slot) || self.pull_from_copy(key, slot).await? {
+            return Ok(());
+        }
+        if self.cache.store().peek(key.as_bytes(), self.cache.now()).is_some() {
             return Ok(());
         }
         match self.peek_previous_owner(key, slot).await {
@@ -348,7 +364,22 @@ impl GroupHandoff {
     /// lock in the flight table.
     #[inline]
     pub(super) fn add_tombstone(&self, key: &Key, slot: Slot) {
+        self.changes.note_write(key, slot);
+        self.copies.iter().for_each(|copies| copies.note_write(key, slot));
         self.add_tombstone_except(key, slot, None);
+    }
+
+    /// Like [`add_tombstone`](Self::add_tombstone), for a slot that was released under `term` and is not served yet.
+    pub(super) fn shield_from_release(&self, key: &Key, slot: Slot, term: Version) {
+        self.add_tombstone(key, slot);
+        if !self.tombstones.add(key, Tombstone { term, spared: None }, || self.ownership.open_terms()) {
+            self.ownership.close_window(slot);
+        }
+    }
+
+    /// Accepts none of the entries of the `slots` that were released under `term`.
+    pub(super) fn ignore_release(&self, slots: &SlotSet, term: Version) {
+        self.ignored.lock().assign(slots, Some(term));
     }
 
     /// Like [`add_tombstone`](Self::add_tombstone), but still accepts a pushed entry with the `spared` version.
@@ -372,6 +403,7 @@ impl GroupHandoff {
     /// Frees what the handoffs to this node have left. Called once all their windows have closed.
     pub(crate) fn clear(&self) {
         self.tombstones.clear();
+        *self.ignored.lock() = SlotsBy::default();
         self.incoming_values.clear();
         self.report_losses();
     }

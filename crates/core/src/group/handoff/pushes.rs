@@ -35,7 +35,6 @@ impl GroupHandoff {
     /// group, `false` asks the sender to retry.
     pub(crate) async fn handle_push(&self, source: PushSource<'_>, entries: Vec<PushedEntry>) -> Result<bool, Error> {
         self.cache.store().pool_spare_capacity();
-        self.lost_release.lock().take_if(|lost| *lost == source.term);
         let (count, evictions) = (entries.len(), self.evictions());
         let unaccepted: Vec<_> = entries.into_iter().filter(|entry| !self.store_pushed_entry(source, entry)).collect();
         if !self.cache.has_origin() {

@@ -7,10 +7,9 @@ use tokio::time::Instant;
 use crate::{
     ErrorKind, Moment, Version,
     cluster::Cluster,
-    group::{cache::LocalCache, host::GroupHost, limits::ROUTE_TRIES_MAX},
+    group::{cache::LocalCache, host::GroupHost},
     message::{
-        ControlCall, ControlReply, PUSH_LEN, PUSH_TIMEOUT, PUSH_VALUE_LEN_MAX, PeerError, PeerResponse, PushedEntry,
-        PushedPiece, ReceiverRole,
+        ControlCall, ControlReply, PUSH_LEN, PUSH_TIMEOUT, PUSH_VALUE_LEN_MAX, PeerError, PushedEntry, PushedPiece,
     },
     ownership::SlotOwnership,
     placement::SlotSet,
@@ -144,29 +143,11 @@ impl EntrySender {
             match call(ControlCall::PushPiece { term, group: group(), piece: Box::new(piece) }).await {
                 Ok(true) => {}
                 Ok(false) => return Err(PushFailure::Declined),
-                Err(PeerError::Remote(error)) if error.is_invalid() => return self.make_old_node_pull(to, entry).await,
+                // The oldest builds take no pieces.
+                Err(PeerError::Remote(error)) if error.is_invalid() => return Err(PushFailure::TooLarge),
                 Err(error) => return Err(error.into()),
             }
         }
         Ok(())
-    }
-
-    /// Transfers a large value to a node of a build that takes no pieces. This node sends it a get, which misses there
-    /// and makes it fetch the value from here. With an origin, that get could cause a load that nobody needs.
-    async fn make_old_node_pull(&self, to: &str, entry: &PushedEntry) -> Result<(), PushFailure> {
-        if self.cache.has_origin() || entry.is_stale() {
-            return Err(PushFailure::TooLarge);
-        }
-        let (mut owner, deadline) = (Arc::from(to), Instant::now() + PUSH_TIMEOUT);
-        for _ in 0..ROUTE_TRIES_MAX {
-            let peer = self.cluster.link_to(&owner).ok_or(PushFailure::Unavailable)?;
-            match peer.get(self.cache.peer_request(&entry.key, ReceiverRole::Owner, deadline)).await? {
-                PeerResponse::Found { .. } => return Ok(()),
-                // The slot has moved on.
-                PeerResponse::NotOwner { to: Some(next), .. } if next != *self.cluster.name() => owner = next,
-                PeerResponse::NotOwner { .. } | PeerResponse::NotHeld => break,
-            }
-        }
-        Err(PushFailure::Declined)
     }
 }

@@ -151,6 +151,10 @@ impl HotCopies {
         if held.is_some_and(|held| held.tier == Tier::Hot && reported.version < held.version) {
             return fetched;
         }
+        // This node has just released the slot, and the entry is part of its copy (K6).
+        if held.is_some_and(|held| held.tier == Tier::Main) && self.cache.config().keeps_copies {
+            return fetched;
+        }
         let round_trip = now.moment.since(sent);
         let (fresh_until, keep_until) = (*fresh_until, lease_expiry.min(*fresh_until));
         // The owner measured the age at some point during the round trip. Assume the oldest case, or the copy could

@@ -140,8 +140,20 @@ impl ReadPath {
                         return Break(LoadOutcome::Finished(result));
                     }
 
-                    // 3. If the slot moved here recently, its previous owner may have the value (H1).
+                    // 3. If the slot moved here recently, a copy or its previous owner may have the value (K6, H1).
                     if role == LoadRole::Owner && replaces.is_none() {
+                        match self.handoff.pull_from_copy(key, slot).await {
+                            Ok(true) => {
+                                let found = self.admission.recheck_before_load(key, slot, role, None);
+                                let result = found.unwrap_or_else(|| self.result_without_origin(key));
+                                return Break(LoadOutcome::Finished(result));
+                            }
+                            Ok(false) => {}
+                            Err(error) if error.is_not_owner() => {
+                                return Break(LoadOutcome::Finished(FlightResult::Reroute));
+                            }
+                            Err(error) => return Break(self.failed_outcome(error)),
+                        }
                         match self.handoff.peek_previous_owner(key, slot).await {
                             PeekResult::Found(entry) => return Break(LoadOutcome::FromHandoff(admitted, entry)),
                             // A push may have overtaken the peek, and the previous owner drops what it has pushed.

@@ -116,7 +116,7 @@ impl GetServer {
     ) -> Vec<ServeResult> {
         self.cache.stats().server_requests.of(protocol).add(requests.len() as u64);
         self.curve.count_gets_as_owner(requests.len());
-        let keys: Vec<&[u8]> = requests.iter().map(|request| request.key.as_bytes()).collect();
+        let keys: Vec<&[u8]> = requests.iter().map(|request| self.key_to_look_up(request)).collect();
         let (now, wall_ms) = (self.cache.now(), self.cluster.clock().wall_ms());
         let (mut found, purges) = (Vec::with_capacity(keys.len()), self.cache.store().purge_count());
         self.cache.store().get_many(&keys, now, |index, hit| {
@@ -140,6 +140,14 @@ impl GetServer {
             None => self.begin_serving_miss(request, protocol, batch),
         });
         replies.collect()
+    }
+
+    /// Returns the request's key, or the empty one, which no entry has. When a holder fetches a large value for its
+    /// copy, that must not count as a read, or the value would outlive newer ones.
+    #[inline]
+    fn key_to_look_up<'a>(&self, request: &'a ReceivedGet) -> &'a [u8] {
+        let is_for_copy = matches!(request.asked_as, ReceiverRole::Before(_)) && self.cache.config().keeps_copies;
+        if is_for_copy { &[] } else { request.key.as_bytes() }
     }
 
     /// Serves one request. The task's [`TraceHeaders`] name the parent of its span.

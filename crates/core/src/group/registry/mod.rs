@@ -7,12 +7,13 @@ mod weak;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use futures_util::future::join_all;
 use parking_lot::RwLock;
 
 use self::{late_groups::LateGroups, weak::WeakGroup};
 use super::{config::GroupSettings, handle::Group};
 use crate::{
-    Error, ErrorKind, Moment,
+    Error, ErrorKind, Moment, Version,
     cluster::Cluster,
     ownership::{PurgeExemptions, SlotOwnership},
     placement::{Slot, SlotSet},
@@ -190,6 +191,24 @@ impl GroupRegistry {
         !groups.awaiting_marks.is_empty()
     }
 
+    /// Returns those of `slots` that were just released to this node, and whose values are still arriving in a group that
+    /// would merge them after a split.
+    pub(crate) fn receiving_unique_values(&self, slots: &SlotSet) -> SlotSet {
+        let released = self.ownership.slots().acquired_by_release(slots);
+        let pinned = self.ownership.slots().pinned(&released, self.cluster.now());
+        let arriving = |group: &Group| group.copies().map_or_else(SlotSet::default, |it| it.lacking_values(&released));
+        let groups = self.all();
+        let merging = groups.iter().filter(|group| group.merger().is_some());
+        merging.fold(SlotSet::default(), |all, group| all.union(&pinned).union(&arriving(group)))
+    }
+
+    /// Merges the values that the groups have set aside with those of the `slots` that `from` has released (M1).
+    pub(crate) async fn merge_sides(&self, from: &str, term: Version, slots: &SlotSet, has_changes: bool) {
+        let groups = self.all();
+        let mergers = groups.iter().filter_map(Group::merger).filter(|_| !slots.is_empty());
+        join_all(mergers.map(|merger| merger.merge(from, term, slots, has_changes))).await;
+    }
+
     /// Detaches the flights and drops the cached entries of `slots` in all groups.
     pub(crate) async fn drop_slots(&self, slots: SlotSet) {
         self.drop_slots_except(slots, PurgeExemptions::default()).await;
@@ -204,7 +223,7 @@ impl GroupRegistry {
         let dropped = spawn_blocking(move || {
             for group in groups {
                 group.0.parts.cache.detach(&slots);
-                group.0.parts.cache.drop_slots_except(&slots, &kept);
+                group.purge(&slots, &kept);
             }
         });
         if dropped.await.is_err() {

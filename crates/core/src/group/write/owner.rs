@@ -121,12 +121,12 @@ impl WritePath {
         write: PeerWrite,
         admitted: AdmittedWrite,
     ) -> Result<Acknowledgement, Error> {
-        let (slot, term) = (admitted.slot(), copies.term(admitted.slot()));
+        let unconfirmed = copies.begin_write(admitted.slot());
         let ack = match self.try_write_immediately(&write, admitted) {
             Some(result) => result?,
             None => self.spawn_queued_write(write.clone(), admitted).await?,
         };
-        copies.confirm(&write.key, slot, term, write.deadline).await.map(|()| ack)
+        unconfirmed.confirm(&write.key, write.deadline).await.map(|()| ack)
     }
 
     #[inline]

@@ -1,11 +1,11 @@
 //! The transitions for a claim whose target never held the slot, or does not answer (W5).
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use super::ClaimTable;
 use crate::{
     Moment, Version,
-    ownership::{SlotsByTerm, state::SlotRole},
+    ownership::state::SlotRole,
     placement::{Slot, SlotSet},
     types::QUIET_PERIOD,
 };
@@ -104,42 +104,42 @@ impl ClaimTable {
         })
     }
 
-    /// Holds writes and misses of newly active `slots` until [`end_restore`](Self::end_restore). Like a purge, this
-    /// also keeps the slots from moving on. Returns them by the term in which they were acquired.
-    pub(crate) fn begin_restore(&mut self, slots: &SlotSet) -> SlotsByTerm {
-        let slots = slots.intersection(&self.slots.active());
-        self.slots.change_all(&slots, |_, entry| {
-            entry.is_restoring = true;
-            entry.pending_purges += 1;
-        });
-        self.slots.by_term(&slots)
+    /// Keeps `slots` from moving on until they are [marked as purged](Self::mark_purged).
+    pub(crate) fn hold(&mut self, slots: &SlotSet) {
+        self.slots.change_all(slots, |_, entry| entry.pending_purges += 1);
     }
 
-    pub(crate) fn end_restore(&mut self, slots: &SlotSet) {
-        self.slots.change_all(slots, |_, entry| entry.is_restoring = false);
-        self.mark_purged(slots);
-        self.publish(slots);
+    /// Returns the slots that this node holds, and whose old entries have been purged.
+    pub(crate) fn clean_and_held(&self) -> SlotSet {
+        let lost = self.slots.lost.difference(&self.reserved);
+        self.slots.served.union(&self.slots.matching(&lost, |entry| entry.pending_purges == 0))
     }
 
-    /// Stops waiting for a response to the claims for `slots` and makes them active.
+    /// Groups held `slots` by the term in which they were acquired, and the node that has released them, if any.
+    pub(crate) fn acquisitions(&self, slots: &SlotSet) -> BTreeMap<(Version, Option<Arc<str>>), SlotSet> {
+        let mut acquisitions: BTreeMap<_, SlotSet> = BTreeMap::new();
+        for (entry, slots) in self.slots.entries(slots) {
+            let releaser = entry.handoff().map(|window| self.nodes.name(window.from));
+            let same = acquisitions.entry((entry.acquired_term(), releaser)).or_default();
+            *same = same.union(&slots);
+        }
+        acquisitions
+    }
+
+    /// Stops waiting for a response to the claims for `slots` and makes them active. The caller must
+    /// [publish](Self::publish) them.
     ///
-    /// Returns the nodes that may still be serving them, each with its slots. A node's first claims are left out, or
-    /// every static cluster would distrust its slots after starting node by node. If it `restores` them,
-    /// it also returns the result of [`begin_restore`](Self::begin_restore).
-    pub(crate) fn activate_unanswered_claims(
-        &mut self,
-        slots: &SlotSet,
-        restores: bool,
-    ) -> (Vec<(Arc<str>, SlotSet)>, SlotsByTerm) {
+    /// Returns them, and the nodes that may still be serving them, each with its slots. A node's first claims are left
+    /// out of those, or every static cluster would distrust its slots after starting node by node.
+    pub(crate) fn activate_unanswered_claims(&mut self, slots: &SlotSet) -> (SlotSet, Vec<(Arc<str>, SlotSet)>) {
         let later = self.slots.claims.iter().filter(|(claim, _)| !claim.is_first);
         let asked: Vec<_> = later.map(|(claim, slots)| (self.nodes.name(claim.from), slots.clone())).collect();
         let activated = self.slots_with_claim_where(|_, _| true).intersection(slots);
         self.slots.change_all(&activated, |_, entry| {
             entry.state.take_over();
         });
-        let restoring = if restores { self.begin_restore(&activated) } else { SlotsByTerm::new() };
-        self.publish(&activated);
         let taken = asked.into_iter().map(|(holder, slots)| (holder, slots.intersection(&activated)));
-        (taken.filter(|(_, slots)| !slots.is_empty()).collect(), restoring)
+        let taken = taken.filter(|(_, slots)| !slots.is_empty()).collect();
+        (activated, taken)
     }
 }

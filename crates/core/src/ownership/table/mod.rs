@@ -455,7 +455,7 @@ mod tests {
         assert!(b.mark_late_claims(|_| false, start + CLAIM_WAIT).is_empty(), "late slots are reported only once");
         assert!(b.overdue(|_| None, wait, start + wait).is_empty());
         assert!(b.overdue(|_| Some(wait), wait, start + (wait - Duration::from_nanos(1))).is_empty());
-        let (taken, _) = b.activate_unanswered_claims(&b.overdue(|_| Some(wait), wait, start + wait), false);
+        let (_, taken) = b.activate_unanswered_claims(&b.overdue(|_| Some(wait), wait, start + wait));
         assert_eq!((taken[0].1.len(), count(&b, SlotPhase::Active)), (6_384, 6_384));
     }
 

@@ -142,9 +142,10 @@ impl Claimer {
         }
         // Check again, since a response or a new view may have arrived during the search.
         let due = overdue.difference(&waiting).intersection(&self.overdue_claims());
-        let needs_restore = self.restorer.is_needed();
-        let (taken, restoring) = ownership.claims().activate_unanswered_claims(&due, needs_restore);
-        self.restorer.start(restoring);
+        let (activated, taken) = ownership.claims().activate_unanswered_claims(&due);
+        self.note_takeover(&activated, None);
+        taken.iter().for_each(|(holder, slots)| self.note_takeover(slots, Some(holder)));
+        ownership.claims().publish(&activated);
         for (holder, slots) in taken {
             if !self.cluster.needs_quorum() {
                 self.cluster.known_members().record_takeover(&holder, &slots);

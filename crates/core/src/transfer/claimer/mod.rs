@@ -9,14 +9,14 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep_until};
 
 use self::{holders::HolderSearch, recall::LeaseRecall};
-use super::{NodeState, Quorum, Restorer, reconciler::Reconciler};
+use super::{NodeState, Quorum, reconciler::Reconciler};
 use crate::{
     Excerpt, MemberState, Moment, Version,
     cluster::{Cluster, ContactFailure},
     group::GroupRegistry,
     locks::LockOwner,
     message::{ClaimResponse, ClaimWaiver, ControlCall, ControlReply, PeerError, ReleasedState, SlotsClaim},
-    ownership::{Authority, ClaimProgress, HANDOFF_HOLD_MAX, PurgeExemptions, SlotOwnership, SlotPhase, SlotsByTerm},
+    ownership::{Authority, ClaimProgress, HANDOFF_HOLD_MAX, PurgeExemptions, SlotOwnership, SlotPhase},
     placement::{Slot, SlotSet},
     support::{Rule, is_enabled},
 };
@@ -49,21 +49,15 @@ pub(crate) struct Claimer {
     locks: Arc<LockOwner>,
     groups: Arc<GroupRegistry>,
     reconciler: Arc<Reconciler>,
-    restorer: Arc<Restorer>,
     pub(super) quorum: Arc<Quorum>,
     pub(crate) recall: Arc<LeaseRecall>,
 }
 
 impl Claimer {
-    pub(crate) fn new(
-        state: &NodeState,
-        reconciler: Arc<Reconciler>,
-        restorer: Arc<Restorer>,
-        quorum: Arc<Quorum>,
-    ) -> Self {
+    pub(crate) fn new(state: &NodeState, reconciler: Arc<Reconciler>, quorum: Arc<Quorum>) -> Self {
         let NodeState { cluster, ownership, authority, locks, groups, .. } = state.clone();
         let recall = Arc::new(LeaseRecall::new(cluster.clone(), groups.clone()));
-        Self { cluster, ownership, authority, locks, groups, reconciler, restorer, quorum, recall }
+        Self { cluster, ownership, authority, locks, groups, reconciler, quorum, recall }
     }
 
     /// Sends a claim and applies the response.
@@ -207,13 +201,13 @@ impl Claimer {
         // A late response to an earlier claim must not replace or cancel the guards that a later one has brought.
         let awaited = self.ownership.claims().awaiting_response(&answered, from, term);
         self.keys_in_slots(&awaited, &carried.guards).for_each(|(group, key)| group.write_state().inherit_guard(key));
-        let needs_restore = self.restorer.is_needed();
         let transfer = self.ownership.transfer.lock();
-        let (progress, restoring) = {
+        let progress = {
             let mut claims = self.ownership.claims();
             let progress = claims.handle_response(from, term, answers, fresh, now);
-            let unreleased = progress.activated.difference(&progress.served_by_responder);
-            (progress, if needs_restore { claims.begin_restore(&unreleased) } else { SlotsByTerm::new() })
+            // Until their values are merged.
+            claims.hold(&progress.activated);
+            progress
         };
         let ClaimProgress {
             activated,
@@ -247,14 +241,32 @@ impl Claimer {
             let is_reading =
                 |slot: &Slot| self.ownership.phase(*slot) == SlotPhase::ReadOnly && !superseded.contains(*slot);
             let reads = to_purge.iter().filter(is_reading).collect();
-            let kept = PurgeExemptions { proven: reads, intact, ..Default::default() };
+            let kept = PurgeExemptions { proven: reads, intact, contested: superseded, ..Default::default() };
             self.groups.drop_slots_except(to_purge.clone(), kept).await;
+            self.groups.merge_sides(from, term, &served_by_responder, carried.has_changes).await;
+            self.note_takeover(&activated.difference(&served_by_responder), Some(from));
             self.ownership.claims().mark_purged(&to_purge);
+            self.ownership.claims().mark_purged(&activated);
             self.ownership.claims().publish(&activated);
-            self.restorer.start(restoring);
             tokio::spawn(self.clone().confirm_release(from.clone(), term, activated));
         }
         if is_refused { ClaimAttempt::Refused } else { ClaimAttempt::Answered }
+    }
+
+    /// Makes the groups record what changes in `slots`, which this node is about to serve without a release (M1). `from`
+    /// is the node that should have released them, if that is known.
+    fn note_takeover(&self, slots: &SlotSet, from: Option<&Arc<str>>) {
+        // A slot that has kept its entries goes on where it left off.
+        let slots = slots.difference(&self.ownership.slots().intact(slots));
+        let after_start = slots.difference(&self.ownership.slots().held_since_start());
+        let from = from.and_then(|name| Some((name.clone(), self.cluster.link_to(name)?.member().incarnation)));
+        for group in self.groups.all().iter().filter(|_| !slots.is_empty()) {
+            let Some(merger) = group.merger() else { continue };
+            merger.note_unknown_past(&slots);
+            if from.is_some() {
+                merger.note_takeover(&after_start, from.clone());
+            }
+        }
     }
 
     /// Tells `from` that its release has arrived. If it never hears that, it distrusts this node's entries when the

@@ -140,9 +140,12 @@ impl Reconciler {
         self.cluster.known_members().record_held_slots(from, held, self.cluster.now());
         let mine: SlotSet = mine.into_iter().collect();
         let was_partitioned = member_for.is_none_or(|time| time < REPORT_TTL || time == Duration::MAX);
+        // The claim would cut off the values that are on their way here, which the member may not have (M1).
+        let arriving = self.groups.receiving_unique_values(&mine);
         let ReconcileOutcome { is_complete, is_premature, .. } =
-            self.claim_contested_slots((from, sent), &mine, was_partitioned).await;
-        if !is_complete {
+            self.claim_contested_slots((from, sent), &mine.difference(&arriving), was_partitioned).await;
+        let is_premature = is_premature || !arriving.is_empty();
+        if !is_complete || !arriving.is_empty() {
             self.reconcile_later(from.clone());
         }
         Ok(ReconcileStatus { member_for, is_premature })
@@ -165,6 +168,7 @@ impl Reconciler {
         } else {
             SlotSet::default()
         };
+        let held = self.ownership.unclaimed();
         let proven = self.authority.exclusive_slots(&mine.union(&others));
         let reconcile = || {
             let (term, now) = (self.cluster.next_version(), self.cluster.now());
@@ -177,7 +181,8 @@ impl Reconciler {
         if !slots.is_empty() {
             tracing::info!(from = %Excerpt(&from), slots = slots.len(), "claiming slots that another node also served");
             let dirty = slots.union(&outcome.renewed);
-            let kept = PurgeExemptions { proven, intact: others, ..Default::default() };
+            let kept =
+                PurgeExemptions { proven, intact: others, contested: slots.intersection(&held), ..Default::default() };
             self.groups.drop_slots_except(dirty.clone(), kept).await;
             self.ownership.claims().mark_purged(&dirty);
             self.ownership.claims().publish(&outcome.renewed);

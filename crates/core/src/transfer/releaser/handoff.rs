@@ -4,13 +4,13 @@ use std::{mem::take, slice, sync::Arc, time::Duration};
 
 use tokio::{
     task::yield_now,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 
 use super::Releaser;
 use crate::{
     Excerpt, Group,
-    group::{OutgoingEntry, PushFailure},
+    group::{MoveMethod, OutgoingEntry, PushFailure},
     message::{ControlCall, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_TIMEOUT, PeerError},
     ownership::{HANDOFF_TIME, Handoff},
     placement::SlotSet,
@@ -54,6 +54,8 @@ struct Leftover {
     may_retry: bool,
     /// Whether the claimer is likely to take them soon.
     is_awaited: bool,
+    /// Whether they are kept as a copy, and the claimer has yet to say whether it fetches them itself.
+    is_sealed: bool,
 }
 
 /// The part of one scan of a group that goes to one claimer.
@@ -99,7 +101,8 @@ impl Releaser {
         loop {
             // Entries that can be reloaded are not worth waiting for a node that has left.
             let is_listed = self.cluster.view().lists(&progress.handoff.to);
-            let is_due = |leftover: &mut Leftover| leftover.may_retry && (is_listed || !leftover.group.has_origin());
+            let is_unique = |leftover: &Leftover| !leftover.group.has_origin() && !leftover.is_sealed;
+            let is_due = |leftover: &mut Leftover| leftover.may_retry && (is_listed || is_unique(leftover));
             if progress.advanced_at.elapsed() >= PUSH_RETRY_PERIOD || !progress.leftovers.iter_mut().any(is_due) {
                 break;
             }
@@ -112,8 +115,15 @@ impl Releaser {
             }
             self.allow_return_if_pushed(&progress);
         }
+        // The values of a group with copies stay here until their next owner has them.
+        progress.leftovers.retain(|leftover| !leftover.is_sealed);
         if self.ownership.handoff_len_max() > 0 {
             progress.leftovers.iter().for_each(|leftover| leftover.log(&progress));
+        }
+        for group in self.groups.keeping_copies() {
+            if let Some(copies) = group.copies() {
+                let _in_time = timeout(HANDOFF_TIME, copies.wait_until_sealed(&progress.slots)).await;
+            }
         }
         if progress.started_at.elapsed() >= HANDOFF_TIME && self.groups.any_lacks_origin() {
             tracing::error!(
@@ -126,15 +136,25 @@ impl Releaser {
 
     /// Lets the slots come back to this node, unless that would drop values that the claimer is about to get.
     fn allow_return_if_pushed(&self, progress: &HandoffProgress) {
-        if !progress.leftovers.iter().any(|leftover| leftover.is_awaited && !leftover.group.has_origin()) {
+        let is_awaited = |leftover: &Leftover| leftover.is_awaited && !leftover.group.has_origin();
+        let is_sealed = |group: &Group| group.copies().is_none_or(|copies| copies.has_sealed(&progress.slots));
+        if !progress.leftovers.iter().any(is_awaited) && self.groups.all().iter().all(is_sealed) {
             self.ownership.claims().allow_return(&progress.slots, progress.handoff.term, self.cluster.now());
         }
     }
 
     /// Pushes a group's entries, and adds a leftover to each handoff that did not get all of its own.
     async fn push_group(&self, group: &Group, handoffs: &mut [HandoffProgress]) {
-        let slots = handoffs.iter().fold(SlotSet::default(), |all, progress| all.union(&progress.slots));
-        let mut pushes: Vec<_> = handoffs.iter_mut().map(|progress| GroupPush::new(group, progress)).collect();
+        let mut pushes = Vec::new();
+        for progress in handoffs {
+            if progress.needs_push(group).await {
+                pushes.push(GroupPush::new(group, progress));
+            }
+        }
+        if pushes.is_empty() {
+            return;
+        }
+        let slots = pushes.iter().fold(SlotSet::default(), |all, push| all.union(&push.progress.slots));
         let sender = group.handoff().sender();
         for mut scan in sender.scans(self.ownership.handoff_len_max()) {
             // The last scan sees again whatever an earlier one has left.
@@ -190,9 +210,29 @@ impl Releaser {
     }
 }
 
+impl HandoffProgress {
+    /// Returns whether the group's entries have to be pushed. With copies, the claimer normally fetches them (K6).
+    async fn needs_push(&mut self, group: &Group) -> bool {
+        let Some(copies) = group.copies() else { return true };
+        match copies.move_method_for(&self.handoff.to).await {
+            MoveMethod::Fetched => false,
+            MoveMethod::Pushed => {
+                copies.void_copies(&self.slots).await;
+                true
+            }
+            MoveMethod::Unknown => {
+                let group = group.clone();
+                self.leftovers.push(Leftover { group, count: 0, may_retry: true, is_awaited: false, is_sealed: true });
+                false
+            }
+        }
+    }
+}
+
 impl<'a> GroupPush<'a> {
     fn new(group: &Group, progress: &'a mut HandoffProgress) -> Self {
-        let leftover = Leftover { group: group.clone(), count: 0, may_retry: false, is_awaited: false };
+        let leftover =
+            Leftover { group: group.clone(), count: 0, may_retry: false, is_awaited: false, is_sealed: false };
         Self { progress, leftover, batch: Vec::new(), batch_len: 0, is_refused: false }
     }
 

@@ -6,7 +6,7 @@ use std::{collections::HashMap, sync::Arc};
 
 use super::{HandoffReceiver, NodeState};
 use crate::{
-    Excerpt, Moment, Version, View,
+    Excerpt, Group, Moment, Version, View,
     cluster::Cluster,
     group::GroupRegistry,
     locks::LockOwner,
@@ -90,6 +90,7 @@ impl Releaser {
         // Include slots that this node had already stopped serving: it was still flushing their writes to the origin.
         self.write_behind.release_records(&stopped.union(&hands_over), claim);
         if !hands_over.is_empty() {
+            self.groups.keeping_copies().iter().filter_map(Group::copies).for_each(|it| it.note_release(&hands_over));
             tracing::info!(to = %Excerpt(&claimer), slots = hands_over.len(), "released slots");
         }
         let slots_where = |is_chosen: fn(&ClaimResponse) -> bool| {
@@ -101,7 +102,9 @@ impl Releaser {
         // If this node no longer held a slot, another node may have served it since, so the proof does not apply.
         let held = slots_where(|response| *response == ClaimResponse::Released { was_active: true });
         let proven = proven.intersection(&held);
+        let has_record = |group: &Group| group.merger().is_some_and(|merger| merger.record.is_worth_passing_on(&held));
         let released_state = ReleasedState {
+            has_changes: self.groups.all().iter().any(has_record),
             distrusted,
             proof_left: self.authority.proof_left(&proven, now),
             proven,

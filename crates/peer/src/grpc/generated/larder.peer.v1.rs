@@ -88,7 +88,7 @@ pub struct Request {
     /// The operation. A missing or unknown operation is rejected as `bad-request`.
     #[prost(
         oneof = "request::Op",
-        tags = "5, 6, 57, 7, 8, 11, 12, 52, 13, 14, 29, 30, 35, 80, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 85, 56, 45, 46, 47, 48, 49, 70, 71, 72, 73, 74"
+        tags = "5, 6, 57, 7, 8, 11, 12, 52, 13, 14, 29, 30, 35, 80, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 85, 56, 45, 46, 47, 48, 49, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79"
     )]
     pub op: ::core::option::Option<request::Op>,
 }
@@ -213,6 +213,17 @@ pub mod request {
         FetchCopy(::prost::alloc::boxed::Box<super::FetchCopy>),
         #[prost(message, tag = "74")]
         AskBackupStatus(super::AskBackupStatus),
+        /// A `BeginCopy` with `is_staged` or `continues`, which an older build must not take for an empty copy.
+        #[prost(message, tag = "75")]
+        MoveCopy(::prost::alloc::boxed::Box<super::BeginCopy>),
+        #[prost(message, tag = "76")]
+        TakeCopies(super::TakeCopies),
+        #[prost(message, tag = "77")]
+        ReadCopy(::prost::alloc::boxed::Box<super::ReadCopy>),
+        #[prost(message, tag = "78")]
+        LeaveCopies(super::LeaveCopies),
+        #[prost(message, tag = "79")]
+        AskChanges(super::AskChanges),
     }
 }
 /// Requests the value of a key.
@@ -793,7 +804,7 @@ pub struct Answer {
     pub id: u64,
     #[prost(
         oneof = "answer::Outcome",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 85, 40, 31, 32, 33, 34, 70, 71, 72, 73"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 85, 40, 31, 32, 33, 34, 70, 71, 72, 73, 74, 75"
     )]
     pub outcome: ::core::option::Option<answer::Outcome>,
 }
@@ -915,6 +926,12 @@ pub mod answer {
         /// The response to `ask_backup_status`.
         #[prost(message, tag = "73")]
         BackupStatus(super::BackupStatus),
+        /// Response to `TakeCopies`.
+        #[prost(message, tag = "74")]
+        HandedCopies(super::HandedCopies),
+        /// Response to `AskChanges`.
+        #[prost(message, tag = "75")]
+        Changes(super::Changes),
     }
 }
 /// The result of a successful get: a value, or "not found".
@@ -1008,6 +1025,9 @@ pub struct ReleasedState {
     /// Milliseconds for which the previous owner's proofs of all `proven` slots remain valid. Older versions send 0.
     #[prost(uint64, tag = "8")]
     pub proof_left_ms: u64,
+    /// Whether the previous owner has a record of changed keys for some of the slots. See `AskChanges`.
+    #[prost(bool, tag = "9")]
+    pub has_changes: bool,
 }
 /// The lock state that moves with released slots.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1680,6 +1700,12 @@ pub struct BeginCopy {
     /// Whether the receiver is to hold the copy.
     #[prost(bool, tag = "3")]
     pub is_holder: bool,
+    /// Whether the copy only fills for now, while another stays the latest (K5).
+    #[prost(bool, tag = "4")]
+    pub is_staged: bool,
+    /// The `id` of a copy on the receiver whose values become those of the new one (K5, K6).
+    #[prost(message, optional, tag = "5")]
+    pub continues: ::core::option::Option<Version>,
 }
 /// Brings a copy that the receiver holds up to date (K1).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1702,6 +1728,15 @@ pub struct UpdateCopy {
     /// The slots that the sender has given up, as in `Claim`. Empty if the receiver knows them all.
     #[prost(bytes = "bytes", tag = "6")]
     pub ended: ::prost::bytes::Bytes,
+    /// Like `ended`, but the receiver keeps their values until it hears of a later copy.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub frozen: ::prost::bytes::Bytes,
+    /// Whether the copy may still lack values.
+    #[prost(bool, tag = "8")]
+    pub is_partial: bool,
+    /// Whether the sender would move the copy only to a member outside its own zone (K3).
+    #[prost(bool, tag = "9")]
+    pub stays_outside_zone: bool,
 }
 /// The current state of some keys. The lists are encoded, so that the receiver can count their elements first.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1734,6 +1769,9 @@ pub struct CopyReceipt {
     /// Rises whenever the responder has had no room for a value.
     #[prost(uint64, tag = "4")]
     pub gap_count: u64,
+    /// Whether the responder knows `move_copy`, `ReadCopy` and `UpdateCopy.frozen`.
+    #[prost(bool, tag = "5")]
+    pub can_move: bool,
 }
 /// Asks for the latest copies of slots that the sender has taken over, and ends their updates by earlier owners (K4).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1754,6 +1792,12 @@ pub struct FoundCopies {
     /// An encoded `KnownCopies` message.
     #[prost(bytes = "bytes", tag = "2")]
     pub lists: ::prost::bytes::Bytes,
+    /// The slots, as in `Claim`, that the responder has released and is about to hold a copy of. May be empty.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub pending: ::prost::bytes::Bytes,
+    /// See `CopyReceipt.can_move`.
+    #[prost(bool, tag = "4")]
+    pub can_move: bool,
 }
 /// The lists of a `FoundCopies`.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1774,9 +1818,12 @@ pub struct KnownCopy {
     /// The numbers of the slots, each in 16 bits, little-endian.
     #[prost(bytes = "bytes", tag = "2")]
     pub slots: ::prost::bytes::Bytes,
-    /// The name of the copy's owner, if the responder holds the copy and has no reason to doubt it.
+    /// Present if the responder holds the copy and has no reason to doubt it. Names the one member that need not reply.
     #[prost(string, optional, tag = "3")]
     pub offered_for: ::core::option::Option<::prost::alloc::string::String>,
+    /// Whether the offered copy may lack values.
+    #[prost(bool, tag = "4")]
+    pub is_partial: bool,
 }
 /// A run of a member.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1800,6 +1847,107 @@ pub struct FetchCopy {
     /// 0, or the `next` of the last page.
     #[prost(uint32, tag = "3")]
     pub position: u32,
+}
+/// Asks the holder of a copy for one key. The response is a `CopyPage`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadCopy {
+    /// The copy.
+    #[prost(message, optional, tag = "1")]
+    pub label: ::core::option::Option<CopyLabel>,
+    /// The key.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: ::prost::bytes::Bytes,
+}
+/// Asks the node that has released slots where their values are (K6). Without slots, it only shows whether the receiver
+/// moves the group's values in this way.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TakeCopies {
+    /// The term of the release.
+    #[prost(message, optional, tag = "1")]
+    pub term: ::core::option::Option<Version>,
+    /// The slots, as in `Claim`. May be empty.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub slots: ::prost::bytes::Bytes,
+}
+/// The copies that a previous owner has of the slots that it has released.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HandedCopies {
+    /// An encoded `HandedCopyList` message.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub list: ::prost::bytes::Bytes,
+}
+/// The list of a `HandedCopies`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HandedCopyList {
+    /// Their slots are disjoint.
+    #[prost(message, repeated, tag = "1")]
+    pub copies: ::prost::alloc::vec::Vec<HandedCopy>,
+}
+/// A complete copy on the responder.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HandedCopy {
+    /// The copy.
+    #[prost(message, optional, tag = "1")]
+    pub label: ::core::option::Option<CopyLabel>,
+    /// The slots, as in `KnownCopy`.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub slots: ::prost::bytes::Bytes,
+    /// Another member that holds the same copy.
+    #[prost(string, optional, tag = "3")]
+    pub also_on: ::core::option::Option<::prost::alloc::string::String>,
+}
+/// Tells a member that the sender holds no copy of the group and accepts none, so its departure loses nothing (K7). The
+/// response is an empty `CopyReceipt`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaveCopies {}
+/// Asks the node that has released slots which keys have changed since they were taken over without a release (M1).
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AskChanges {
+    /// The slots, as in `Claim`.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub slots: ::prost::bytes::Bytes,
+    /// The last key of the previous page.
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub after: ::core::option::Option<::prost::bytes::Bytes>,
+}
+/// A page of changed keys.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Changes {
+    /// An encoded `ChangeLists` message.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub lists: ::prost::bytes::Bytes,
+    /// An encoded `Keys` message, in ascending order.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub keys: ::prost::bytes::Bytes,
+    /// Whether another page follows.
+    #[prost(bool, tag = "3")]
+    pub has_more: bool,
+}
+/// The lists of a `Changes`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ChangeLists {
+    /// The last takeovers of the slots.
+    #[prost(message, repeated, tag = "1")]
+    pub takeovers: ::prost::alloc::vec::Vec<SlotTakeover>,
+    /// The copies from which the responder has restored slots.
+    #[prost(message, repeated, tag = "2")]
+    pub restored: ::prost::alloc::vec::Vec<KnownCopy>,
+}
+/// Slots that a node has taken without a release.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SlotTakeover {
+    /// When that happened.
+    #[prost(message, optional, tag = "1")]
+    pub since: ::core::option::Option<Version>,
+    /// The node that should have released them. Absent if they had no owner.
+    #[prost(message, optional, tag = "2")]
+    pub from: ::core::option::Option<Witness>,
+    /// The slots, as in `KnownCopy`.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub slots: ::prost::bytes::Bytes,
+    /// Whether the responder knows all changes since.
+    #[prost(bool, tag = "4")]
+    pub is_recorded: bool,
 }
 /// Asks which groups have second copies, and whether those are complete.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

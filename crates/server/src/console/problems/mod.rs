@@ -104,7 +104,7 @@ impl FindingKind {
                 "Check its machine and the network: it may be paused, cut off or down. `copies = 2` protects a group without an origin. This notice ends after 10 minutes."
             }
             Self::LostValues => {
-                "Find out why two nodes failed or left together. Clients must write the values again. This notice ends after 10 minutes."
+                "Look in the logs for two nodes that failed together, or for a network split without `min_members`. Clients must write the values again. This notice ends after 10 minutes."
             }
             Self::Copies => {
                 "Don't stop any node until this clears. Copies need a second member with `copies = 2` and room in the group's `capacity`."

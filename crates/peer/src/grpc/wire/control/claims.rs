@@ -96,7 +96,17 @@ fn parse_claim_outcome(response: proto::ClaimResponse) -> Result<Option<(SlotSet
 }
 
 fn encode_carried(carried: &ReleasedState) -> Bytes {
-    let ReleasedState { proven, proof_left, distrusted, leased, leases_left, guards, write_outcomes, locks } = carried;
+    let ReleasedState {
+        proven,
+        proof_left,
+        distrusted,
+        leased,
+        leases_left,
+        guards,
+        write_outcomes,
+        locks,
+        has_changes,
+    } = carried;
     let group_key = |group: &Arc<str>, key: &Key| proto::GroupKey { group: group.to_string(), key: key.to_bytes() };
     let write_outcomes =
         write_outcomes.iter().map(|PastWrite { group, key, idempotency_key, version, fingerprint, age }| {
@@ -112,6 +122,7 @@ fn encode_carried(carried: &ReleasedState) -> Bytes {
         proven: encode_optional_slots(proven),
         proof_left_ms: millis(*proof_left),
         distrusted: encode_optional_slots(distrusted),
+        has_changes: *has_changes,
         leased: encode_optional_slots(leased),
         leases_left_ms: millis(*leases_left),
         guards: guards.iter().map(|(group, key)| group_key(group, key)).collect(),
@@ -127,6 +138,7 @@ fn parse_carried(carried: Bytes) -> Result<ReleasedState, Error> {
         proven,
         proof_left_ms,
         distrusted,
+        has_changes,
         leased,
         leases_left_ms,
         guards,
@@ -150,6 +162,7 @@ fn parse_carried(carried: Bytes) -> Result<ReleasedState, Error> {
         proven: parse_optional_slots(&proven)?,
         proof_left: Duration::from_millis(proof_left_ms),
         distrusted: parse_optional_slots(&distrusted)?,
+        has_changes,
         leased: parse_optional_slots(&leased)?,
         leases_left: Duration::from_millis(leases_left_ms),
         guards: guards.into_iter().map(group_key).collect::<Result<_, Error>>()?,

@@ -166,9 +166,15 @@ pub(super) fn parse(
         Op::AskReport(op) => ControlCall::Report(Bytes::copy_from_slice(&op.json)),
         Op::Roll(op) => ControlCall::Roll(members::parse_roll(op)?),
         Op::AskFeed(_) => ControlCall::Feed { group: group()? },
-        op @ (Op::BeginCopy(_) | Op::UpdateCopy(_) | Op::FindCopies(_) | Op::FetchCopy(_)) => {
-            ControlCall::Backup { group: group()?, op: backups::parse_op(op)? }
-        }
+        op @ (Op::BeginCopy(_)
+        | Op::UpdateCopy(_)
+        | Op::FindCopies(_)
+        | Op::FetchCopy(_)
+        | Op::MoveCopy(_)
+        | Op::TakeCopies(_)
+        | Op::ReadCopy(_)
+        | Op::LeaveCopies(_)
+        | Op::AskChanges(_)) => ControlCall::Backup { group: group()?, op: backups::parse_op(op)? },
         Op::AskBackupStatus(_) => ControlCall::BackupStatus,
         Op::AskJournals(_) => ControlCall::Journals,
         Op::AskLockSlots(_) => ControlCall::LockSlots,

@@ -95,6 +95,7 @@ fn released_state() -> ReleasedState {
         proven: slots(6),
         proof_left: Duration::ZERO,
         distrusted: SlotSet::default(),
+        has_changes: false,
         leased: slots(7),
         leases_left: ms(999),
         guards: vec![(group(), key())],

@@ -1,4 +1,7 @@
-//! Groups with a second copy of each value, through crashes, pauses, joins and drains (K1 to K4).
+//! Groups with a second copy of each value, through crashes, pauses, joins and drains (K1 to K7).
+
+mod moves;
+mod splits;
 
 use larder_core::{
     ErrorKind, Key,
@@ -262,35 +265,88 @@ async fn replaced_owner_gets_no_write_confirmed_that_its_successor_has_missed() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn owner_that_releases_its_slots_after_its_removal_is_asked_for_their_values() {
+async fn owner_that_releases_its_slots_after_its_removal_hands_their_values_over() {
     let cluster = start(3).await;
     let [owner, stand_in, third] = cluster.roles("k");
     cluster.put(owner, "k", "1").await.unwrap();
     cluster.wait_for_copies(0..3).await;
-    // The owner still answers, as after a pause, so its successor restores nothing. Its pushes are slow.
-    MessageFilter::install(&cluster, stand_in, |call| matches!(call, ControlCall::Push { .. }));
+    // The owner still answers, as after a pause.
     cluster.remove(owner, &[stand_in, third]);
     assert_eq!(cluster.read(stand_in, "k").await.as_deref(), Some("1"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn removed_owner_that_falls_silent_is_asked_again_once_it_pushes() {
-    let cluster = start(3).await;
-    let (roles @ [owner, stand_in, third], name) = (cluster.roles("k"), cluster.nodes[cluster.owner("k")].name());
-    let [first, second] = [0, 1].map(|index| keys().filter(|key| cluster.roles(key) == roles).nth(index).unwrap());
-    cluster.put(owner, "k", "1").await.unwrap();
-    let pushes = MessageFilter::install(&cluster, stand_in, |call| matches!(call, ControlCall::Push { .. }));
-    cluster.remove(owner, &[stand_in, third]);
-    sleep(GroupConfig::default().hot_lease + Duration::from_millis(100)).await;
-    cluster.network.hold(name);
-    assert_eq!(cluster.read(stand_in, &first).await, None);
-    let given_up_at = Instant::now();
-    assert_eq!(cluster.read(stand_in, &second).await, None);
-    assert_eq!(given_up_at.elapsed(), Duration::ZERO, "only one get waits for the silent node");
+async fn loss_of_a_whole_zone_loses_no_value() {
+    let listed = names(6).into_iter().zip(["a", "a", "b", "b", "c", "c"]).zip(1..);
+    let listed = listed.map(|((name, zone), incarnation)| Member {
+        zone: zone.into(),
+        incarnation,
+        ..Member::new(name.as_str(), name.as_str())
+    });
+    let cluster = start_with(Members::new(listed).unwrap(), open).await;
+    cluster.put_all(2, "v").await;
+    cluster.wait_for_copies(0..6).await;
+    cluster.crash(0);
+    cluster.crash(1);
+    cluster.remove(0, &[2, 3, 4, 5]);
+    sleep(Duration::from_secs(4)).await;
+    cluster.remove(1, &[2, 3, 4, 5]);
+    cluster.assert_all(2, "v").await;
+    assert!((2..6).all(|index| cluster.copies(index).lost_slots == 0));
+}
 
-    pushes.deliver_first().await;
-    assert_eq!(cluster.read(stand_in, &second).await, None);
-    assert!(given_up_at.elapsed() > Duration::ZERO, "a node that pushes may have the key");
+#[tokio::test(start_paused = true)]
+async fn restore_of_a_copy_that_had_not_filled_is_reported_as_a_loss() {
+    let cluster = start(3).await;
+    cluster.put_all(2, "v").await;
+    let has_values = |call: &ControlCall| matches!(call, ControlCall::Backup { op: BackupOp::Update(update), .. } if !update.page.entries.is_empty());
+    MessageFilter::install(&cluster, 2, has_values);
+    for index in 0..2 {
+        cluster.crash(index);
+        cluster.remove(index, &Vec::from_iter(index + 1..3));
+        sleep(Duration::from_millis(1_500)).await;
+    }
+    let key = keys().next().unwrap();
+    cluster.read(2, &key).await;
+    assert!(cluster.groups[2].store_stats().main.items < 200);
+    assert!(cluster.copies(2).lost_slots > 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_group_evicts_its_oldest_values_after_a_crash() {
+    // With zones, some values are fetched from another node.
+    for zones in [&["", "", ""][..], &["a", "a", "b", "b"]] {
+        check_eviction_after_a_crash(zones).await;
+    }
+}
+
+async fn check_eviction_after_a_crash(zones: &[&str]) {
+    let open = |node: &Node| open_with(node, GroupConfig { capacity_bytes: 16 << 20, ..GroupConfig::default() });
+    let listed = names(zones.len()).into_iter().zip(zones);
+    let listed =
+        listed.map(|(name, zone)| Member { zone: (*zone).into(), ..Member::new(name.as_str(), name.as_str()) });
+    let cluster = start_with(Members::new(listed).unwrap(), open).await;
+    let (session, report) = ("x".repeat(10_000), "x".repeat(600_000));
+    for number in 0..4_000 {
+        cluster.put(1, &format!("old{number}"), if number % 200 == 0 { &report } else { &session }).await.unwrap();
+    }
+    let locks = || (0..600).map(|number| format!("lock{number}"));
+    for lock in locks() {
+        cluster.put(1, &lock, "held").await.unwrap();
+    }
+    cluster.wait_for_copies(0..zones.len()).await;
+    let before = cluster.groups[1].store_stats().main.evictions.capacity;
+    cluster.crash(0);
+    cluster.remove(0, &Vec::from_iter(1..zones.len()));
+    sleep(FAILOVER_TIME).await;
+    assert!(cluster.groups[1].store_stats().main.evictions.capacity > before);
+    let mut evicted = Vec::new();
+    for lock in locks() {
+        if cluster.read(1, &lock).await.is_none() {
+            evicted.push(lock);
+        }
+    }
+    assert_eq!(evicted.len(), 0, "{zones:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -375,6 +431,23 @@ async fn owner_that_is_cut_off_from_its_quorum_acknowledges_no_write_without_a_c
     sleep(Duration::from_millis(10)).await;
     cluster.set_views(&[0], &[0]);
     assert_eq!(put.await.unwrap().unwrap_err().kind(), ErrorKind::Indeterminate);
+}
+
+#[tokio::test(start_paused = true)]
+async fn survivor_keeps_its_values_if_a_crash_costs_it_the_quorum_and_the_peer_returns_without_its_log() {
+    let (mut cluster, mut mesh) = (Cluster::with_claims(0, &GroupConfig::default()), Mesh::new(2));
+    (0..2).for_each(|_| _ = mesh.add_node(&mut cluster, members(&names(2)), open));
+    mesh.connect(&[0, 1]);
+    sleep(FAILOVER_TIME).await;
+    cluster.put_all(0, "v").await;
+    mesh.cut_off(1);
+    sleep(FAILOVER_TIME).await;
+    mesh.restart(&mut cluster, 1, members(&names(2)));
+    cluster.nodes[1].close_groups(&["g".into()]).unwrap();
+    cluster.groups[1] = open(&cluster.nodes[1]).unwrap();
+    mesh.connect(&[0, 1]);
+    sleep(FAILOVER_TIME).await;
+    cluster.assert_all(0, "v").await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,0 +1,355 @@
+//! Fills the store with the values of slots that this node has acquired (K6).
+//!
+//! The values always come from a current copy. After a release, the previous owner names it. Otherwise the members are
+//! searched for it (`search.rs`). Requests don't wait for the whole copy: a miss reads its key from there.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::StreamExt;
+use tokio::{
+    task::yield_now,
+    time::{Instant, sleep, timeout},
+};
+
+use super::{
+    CopyParts,
+    contents::{ArrivalId, CopySource, KeyLocation, SourceHolder},
+    holder::run_in_background,
+    keeps_no_copies, mismatch_error,
+    page::{fetch_large, page_timeout, store_entry},
+    search::find_copies,
+};
+use crate::{
+    Error, ErrorKind, Excerpt, Key, Version,
+    group::errors::unreachable_error,
+    message::{BackupOp, BackupReply, CopyLabel, CopyPage, HandedCopy, PUSH_VALUE_LEN_MAX, PeerError, PushedEntry},
+    placement::{Slot, SlotSet},
+    stats::Direction,
+    store::{EvictionRank, Policy},
+};
+
+/// The delay before a member is asked again.
+pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(50);
+
+/// How long a copy is waited for while none of its holders sends anything. A silent member is removed sooner.
+const SILENCE_MAX: Duration = Duration::from_secs(20);
+
+/// How long a holder has to send one key. Another holder may have it too.
+const READ_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How the values of an arrival are counted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Handoff,
+    Restore,
+    /// A restore of a copy that had not filled yet.
+    PartialRestore,
+}
+
+/// What a node says of the slots that it has released.
+enum ReleaserReply {
+    /// The slots that these don't cover have to be searched for.
+    Copies(Vec<HandedCopy>),
+    /// It runs an older release or keeps no copies, and pushes the values instead (H1).
+    Pushes,
+}
+
+/// Begins to fill the slots that this node has acquired since the last call.
+pub(super) fn start_arrivals(parts: &Arc<CopyParts>) {
+    let absent = parts.ownership.claims().clean_and_held().difference(&parts.contents.present());
+    if absent.is_empty() {
+        return;
+    }
+    let acquisitions = parts.ownership.claims().acquisitions(&absent);
+    for ((term, releaser), slots) in acquisitions {
+        let id = parts.contents.begin_arrival(&slots);
+        // A purge ends the arrivals that it finds. One that has come just before this arrival shows here.
+        let clean = parts.ownership.claims().clean_and_held();
+        let kept = parts.ownership.slots().held_since(&slots.intersection(&clean), term);
+        parts.contents.end(&slots.difference(&kept), |key| parts.cache.slot_of(key), |_| {});
+        parts.history.lock().forget_earlier_tenure(&slots);
+        tokio::spawn(receive(parts.clone(), id, term, releaser));
+    }
+}
+
+async fn receive(parts: Arc<CopyParts>, id: ArrivalId, term: Version, releaser: Option<Arc<str>>) {
+    // A slot that returns before another node has served it may still have its sealed values in the store.
+    while parts.holder.start_moving(&parts.contents.arriving(id)) {
+        sleep(RETRY_BACKOFF).await;
+    }
+    if let Some(releaser) = releaser {
+        match parts.ask_releaser(id, term, &releaser).await {
+            ReleaserReply::Pushes => {
+                let slots = parts.contents.arriving(id);
+                parts.history.lock().note_pushed(&slots);
+                parts.end_arrival(id);
+                return;
+            }
+            ReleaserReply::Copies(copies) => {
+                for HandedCopy { label, slots, also_on } in copies {
+                    // The releaser's values may have to change stores first, so it comes last.
+                    let names = also_on.into_iter().chain([releaser.clone()]);
+                    let holders = names.map(|name| SourceHolder { name, can_move: true }).collect();
+                    parts.start_fill(id, &slots, CopySource { label, holders }, Purpose::Handoff);
+                }
+            }
+        }
+    }
+    let found = find_copies(&parts, id, term).await;
+    for copy in found.usable {
+        let purpose = if copy.is_partial { Purpose::PartialRestore } else { Purpose::Restore };
+        parts.start_fill(id, &copy.slots, copy.source, purpose);
+    }
+    let empty = parts.contents.arriving(id);
+    let dropped = parts.history.lock().take_dropped(&empty);
+    let lost = found.had_values.union(&dropped).intersection(&empty);
+    parts.report_loss(&lost, "no current copy of them is left, since several nodes have failed or were cut off");
+    parts.end_arrival(id);
+}
+
+impl CopyParts {
+    pub(super) fn end_arrival(&self, id: ArrivalId) -> SlotSet {
+        let slots = self.contents.end_arrival(id, |key| self.cache.slot_of(key));
+        self.history.lock().take_dropped(&slots);
+        slots
+    }
+
+    async fn ask_releaser(&self, id: ArrivalId, term: Version, releaser: &str) -> ReleaserReply {
+        let until = Instant::now() + SILENCE_MAX;
+        loop {
+            let slots = self.contents.arriving(id);
+            if slots.is_empty() || until <= Instant::now() {
+                return ReleaserReply::Copies(Vec::new());
+            }
+            match self.call(releaser, BackupOp::Take { term, slots }, page_timeout(0)).await {
+                Ok(BackupReply::Handed(copies)) => return ReleaserReply::Copies(copies),
+                Err(PeerError::Remote(error)) if error.is_invalid() => return ReleaserReply::Pushes,
+                Err(PeerError::Remote(error)) if error.kind() == ErrorKind::UnknownGroup => {
+                    return ReleaserReply::Copies(Vec::new());
+                }
+                // It still waits for its last writes, or for the values themselves.
+                Err(PeerError::Remote(_)) => {}
+                // A search would cut off those writes, so it is only for a releaser that has failed.
+                Ok(_) | Err(_) if self.has_failed(releaser) => return ReleaserReply::Copies(Vec::new()),
+                Ok(_) | Err(_) => {}
+            }
+            sleep(RETRY_BACKOFF).await;
+        }
+    }
+
+    /// Returns whether a node has left the view, or can't be reached.
+    fn has_failed(&self, name: &str) -> bool {
+        self.cluster.view().peer(name).is_none_or(|peer| peer.refuses_connections() || peer.unreached_for().is_some())
+    }
+
+    fn start_fill(self: &Arc<Self>, id: ArrivalId, slots: &SlotSet, mut source: CopySource, purpose: Purpose) {
+        if self.cluster.identity().observe(source.label.term.max(source.label.id).reading()).is_err() {
+            return;
+        }
+        source.holders.sort_by_key(|holder| holder.name != *self.cluster.name());
+        let source = Arc::new(source);
+        let id = self.contents.set_source(id, slots, source.clone());
+        // An older copy here would only take the room of the values that arrive.
+        let slots = self.contents.arriving(id);
+        self.holder.with_ledger(|ledger| ledger.drop_where(&slots, |copy| copy.label < source.label));
+        if purpose == Purpose::Restore {
+            self.history.lock().note_restored(&slots, source.label);
+        }
+        tokio::spawn(self.clone().fill(id, source, purpose));
+    }
+
+    /// Stores the values of a copy, and then marks its slots as complete.
+    async fn fill(self: Arc<Self>, id: ArrivalId, source: Arc<CopySource>, purpose: Purpose) {
+        let is_local = source.holders.first().is_some_and(|holder| holder.name == *self.cluster.name());
+        let room = is_local.then(|| self.holder.stores.make_room_for_move());
+        if is_local {
+            self.contents.with_arriving(id, |slots| self.holder.with_ledger(|ledger| ledger.begin_promotion(slots)));
+        }
+        let fetched = self.fetch_from_any(id, &source).await;
+        // A local copy can be stored before the sender has run. It would then find complete slots without a copy, and
+        // begin an empty one whose label ends the complete copy on the previous owner.
+        self.contents.wait_until_planned(id).await;
+        let slots = self.contents.arriving(id);
+        match (fetched, purpose) {
+            _ if slots.is_empty() => {}
+            (None, _) => self.report_loss(&slots, "the members that held their copy have failed"),
+            (Some(values), Purpose::Handoff) => self.cache.stats().handoffs.of(Direction::In).add(values),
+            (Some(values), Purpose::Restore | Purpose::PartialRestore) => {
+                self.restored_slots.add(slots.len() as u64);
+                self.restored_values.add(values);
+                let group = self.cache.name();
+                tracing::info!(%group, slots = slots.len(), values, "restored values from their copies");
+                if purpose == Purpose::PartialRestore {
+                    self.report_loss(&slots, "their owner has failed while their copy was incomplete");
+                }
+            }
+        }
+        self.end_arrival(id);
+        if fetched.is_some_and(|values| values > 0) && self.holder.stores.may_evict_soon() {
+            // The store shrinks again only afterwards, and then evicts the oldest values.
+            run_in_background(move || {
+                self.cache.store().sort_puts_by_age(self.cache.now());
+                drop(room);
+            });
+        }
+    }
+
+    /// Returns how many values were stored, or `None` if no holder has sent them all.
+    async fn fetch_from_any(&self, id: ArrivalId, source: &CopySource) -> Option<u64> {
+        // Each holder has the keys in an order of its own.
+        let mut cursors: Vec<_> = source.holders.iter().map(|holder| (&holder.name, 0)).collect();
+        let (mut stored, mut advanced_at) = (0, Instant::now());
+        self.cache.store().pool_spare_capacity();
+        while let Some(&(holder, position)) = cursors.first().filter(|_| advanced_at.elapsed() < SILENCE_MAX) {
+            let slots = self.contents.arriving(id);
+            if slots.is_empty() {
+                return None;
+            }
+            let is_local = holder == self.cluster.name();
+            match self.fetch_page(holder, source.label, slots, position).await {
+                // The holder is still moving the values to its store of copies.
+                Ok((_, Some(next))) if next == position => {
+                    advanced_at = Instant::now();
+                    sleep(RETRY_BACKOFF).await;
+                }
+                Ok((entries, next)) => {
+                    stored += self.store_page(id, &entries, is_local);
+                    let Some(next) = next else { return Some(stored) };
+                    cursors[0].1 = next;
+                    advanced_at = Instant::now();
+                    yield_now().await;
+                }
+                Err(error) => {
+                    tracing::debug!(holder = %Excerpt(holder), %error, "failed to fetch a copy");
+                    let failed = cursors.remove(0);
+                    let is_gone = self.cluster.view().peer(holder).is_none() || keeps_no_copies(&error);
+                    cursors.extend((!is_gone).then_some(failed));
+                    sleep(RETRY_BACKOFF).await;
+                }
+            }
+        }
+        None
+    }
+
+    async fn fetch_page(
+        &self,
+        holder: &str,
+        label: CopyLabel,
+        slots: SlotSet,
+        position: u32,
+    ) -> Result<(Vec<PushedEntry>, Option<u32>), PeerError> {
+        if *holder != **self.cluster.name() {
+            return self.request_page(holder, label, BackupOp::Fetch { label, slots, position }, page_timeout(0)).await;
+        }
+        let (CopyPage { mut entries, large, .. }, next) =
+            self.holder.page(label, &slots, position).map_err(PeerError::Remote)?;
+        for key in large {
+            entries.extend(self.read_local(label, &key)?);
+        }
+        Ok((entries, next))
+    }
+
+    fn read_local(&self, label: CopyLabel, key: &Key) -> Result<Option<PushedEntry>, PeerError> {
+        let hit = self.holder.value(label.id, key).map_err(PeerError::Remote)?;
+        let rank = self.holder.stores.copies.rank_of(key.as_bytes(), self.cache.now());
+        Ok(hit.and_then(|hit| self.cache.describe(&hit, rank, self.cache.now())))
+    }
+
+    /// Returns the entries of the page that `op` asks for, with its large values.
+    async fn request_page(
+        &self,
+        holder: &str,
+        label: CopyLabel,
+        op: BackupOp,
+        timeout: Duration,
+    ) -> Result<(Vec<PushedEntry>, Option<u32>), PeerError> {
+        let BackupReply::Page(CopyPage { mut entries, large, .. }, next) = self.call(holder, op, timeout).await? else {
+            return Err(mismatch_error());
+        };
+        let peer = self.cluster.link_to(holder).ok_or_else(|| PeerError::not_sent("the holder has left"))?;
+        let mut large = fetch_large(&self.cache, peer, label.id, large);
+        while let Some(fetched) = large.next().await {
+            entries.extend(fetched?.1.map(|entry| self.ranked_as_old(entry)));
+        }
+        Ok((entries, next))
+    }
+
+    /// A large value travels without its rank. If it passed for a new one, it would displace many that are newer.
+    fn ranked_as_old(&self, entry: PushedEntry) -> PushedEntry {
+        let rank = match self.cache.config().policy {
+            Policy::Lru => EvictionRank::Lru { idle: entry.meta.age },
+            _ => EvictionRank::Put { is_active: false, heat: 0 },
+        };
+        PushedEntry { rank: Some(rank), ..entry }
+    }
+
+    /// Returns how many of the entries were stored.
+    fn store_page(&self, id: ArrivalId, entries: &[PushedEntry], is_moved: bool) -> u64 {
+        let mut stored = 0;
+        for (index, entry) in entries.iter().enumerate() {
+            stored += u64::from(self.store_arrived(id, entry, is_moved));
+            // The large values of one page may be more than the room for a move.
+            let is_large = entry.value.as_ref().is_some_and(|value| value.len() > PUSH_VALUE_LEN_MAX);
+            if is_moved && (is_large || index + 1 == entries.len()) {
+                self.holder.stores.resize();
+            }
+        }
+        stored
+    }
+
+    /// Stores a value of a copy, unless the key has been written here or has the value already. If it `is_moved`, it
+    /// leaves this node's store of copies.
+    fn store_arrived(&self, id: ArrivalId, entry: &PushedEntry, is_moved: bool) -> bool {
+        let (key, store, now) = (&entry.key, self.cache.store(), self.cache.now());
+        let store_if_newer = || {
+            if self.cache.peek_main(key).is_none_or(|hit| hit.meta().version < entry.meta.version) {
+                store_entry(&self.cache, store, entry, now);
+            }
+            if is_moved {
+                self.holder.stores.copies.remove(key.as_bytes());
+            }
+        };
+        let slot = self.cache.slot_of(key);
+        self.cache.loads().with_key_locked(key, || self.contents.store_arrived(id, key, slot, store_if_newer))
+    }
+
+    /// Makes sure that the store has the current state of `key`, even if its slot is still arriving.
+    pub(super) async fn pull(&self, key: &Key, slot: Slot) -> Result<(), Error> {
+        let until = Instant::now() + SILENCE_MAX;
+        while Instant::now() < until {
+            let mut changes = self.contents.changes();
+            match self.contents.locate(key, slot) {
+                KeyLocation::OwnStore => return Ok(()),
+                KeyLocation::Copy(..) if self.cache.fresh_entry(key).is_some() => return Ok(()),
+                KeyLocation::Copy(id, source) => {
+                    if let Some(entry) = self.read_from_any(&source, key).await {
+                        entry.iter().for_each(|entry| _ = self.store_arrived(id, entry, false));
+                        return Ok(());
+                    }
+                }
+                KeyLocation::Unknown if self.ownership.held_term(slot).is_none() => return Err(Error::not_owner()),
+                KeyLocation::Unknown => {}
+            }
+            // Look again after either a change or the delay.
+            drop(timeout(RETRY_BACKOFF, changes.changed()).await);
+        }
+        Err(unreachable_error("the members that have the key's value do not respond: try again"))
+    }
+
+    /// Returns the key's entry in a copy, or `None` if no holder has answered.
+    async fn read_from_any(&self, source: &CopySource, key: &Key) -> Option<Option<PushedEntry>> {
+        let label = source.label;
+        for holder in source.holders.iter().filter(|holder| holder.can_move) {
+            let read = if holder.name == *self.cluster.name() {
+                self.read_local(label, key)
+            } else {
+                let op = BackupOp::Read { label, key: key.clone() };
+                self.request_page(&holder.name, label, op, READ_TIMEOUT).await.map(|(mut entries, _)| entries.pop())
+            };
+            if let Ok(entry) = read {
+                return Some(entry);
+            }
+        }
+        None
+    }
+}

@@ -1,0 +1,133 @@
+//! What happens to the values of slots that leave this node, and to its copies when it leaves itself (K6, K7).
+//!
+//! The values of a released slot are never just dropped. They are *sealed*: they become a copy that this node holds for
+//! the next owner, like any other.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{StreamExt, stream};
+use tokio::time::{sleep, timeout};
+
+use super::{
+    CopyParts, GroupCopies,
+    arrival::RETRY_BACKOFF,
+    contents::{EndedSlots, take_from},
+    keeps_no_copies,
+};
+use crate::{
+    Error, Moment, Version,
+    group::errors::unreachable_error,
+    message::{BackupOp, CopyLabel, HandedCopy},
+    placement::SlotSet,
+    types::CONCURRENT_CALLS_MAX,
+};
+
+/// How long a request for the copies of released slots waits for them to be sealed. It is then sent again.
+const SEAL_WAIT: Duration = Duration::from_secs(1);
+
+/// How long a member has to answer a request that costs it no work.
+const NOTICE_TIMEOUT: Duration = Duration::from_millis(500);
+
+impl GroupCopies {
+    /// Records that a peer has claimed `slots`. Their last writes still get their copies, and then they are sealed.
+    pub(crate) fn note_release(&self, slots: &SlotSet) {
+        // If this node never got the values, what it has sealed earlier is not what it releases now.
+        let absent = slots.difference(&self.0.contents.present());
+        take_from(&mut self.0.history.lock().sealed, &absent);
+        self.0.contents.release(slots, self.0.cache.now());
+    }
+
+    /// Saves what a later owner may need of `slots`, which are about to be purged from the group's store. Returns the
+    /// slots that were complete and that no peer had claimed.
+    ///
+    /// If no other node has served the slots before `exclusive_until`, they are sealed too. The search for their copies
+    /// then shows whether any has served them since (Q3).
+    pub(in crate::group) fn prepare_purge(&self, slots: &SlotSet, exclusive_until: Option<Moment>) -> SlotSet {
+        let contents = &self.0.contents;
+        let unclaimed = slots.intersection(&contents.complete()).difference(&contents.released());
+        if !unclaimed.is_empty() && self.0.cache.store().stats().main.items > 0 {
+            self.0.history.lock().note_dropped(&unclaimed);
+        }
+        if let Some(until) = exclusive_until {
+            contents.release(slots, until);
+        }
+        let arriving = slots.intersection(&contents.present()).difference(&contents.complete());
+        self.0.seal(slots, None, None);
+        self.0.holder.with_ledger(|ledger| ledger.cancel_promotion(&arriving));
+        self.0.holder.move_sealed(slots);
+        unclaimed
+    }
+
+    /// Returns whether all of the released `slots` have been sealed.
+    pub(crate) fn has_sealed(&self, slots: &SlotSet) -> bool {
+        self.0.contents.released().is_disjoint(slots)
+    }
+
+    pub(crate) async fn wait_until_sealed(&self, slots: &SlotSet) {
+        self.0.contents.wait_until(|contents| contents.released().is_disjoint(slots)).await;
+    }
+
+    /// Answers [`BackupOp::Take`].
+    pub(super) async fn hand_over(&self, term: Version, slots: &SlotSet) -> Result<Vec<HandedCopy>, Error> {
+        let slots = self.0.ownership.released_under(slots, term);
+        timeout(SEAL_WAIT, self.wait_until_sealed(&slots))
+            .await
+            .map_err(|_| unreachable_error("the slots' last writes are still running: try again"))?;
+        let slots = slots.intersection(&self.0.history.lock().sealed);
+        self.0.holder.start_moving(&slots);
+        Ok(self.0.holder.sealed_copies(&slots))
+    }
+
+    /// Returns whether another node may still need values from this one. The `settled` members have said that they
+    /// don't, as far as their own slots go.
+    pub(crate) fn is_needed(&self, settled: &[Arc<str>]) -> bool {
+        !self.0.contents.released().is_empty() || self.0.holder.is_needed(settled)
+    }
+
+    /// Tells the members that this node's departure loses nothing, if that is so (K7).
+    pub(crate) async fn retire(&self) {
+        if self.0.contents.present().is_empty() && self.0.holder.try_retire() {
+            tracing::debug!(group = %self.0.cache.name(), "this node holds no more copies");
+            self.0.tell_all(&BackupOp::Leave, 1).await;
+        }
+    }
+}
+
+impl CopyParts {
+    /// Marks `slots` as absent, and makes a copy of those that were complete and released. That gets `label`, or else a
+    /// new one.
+    pub(super) fn seal(&self, slots: &SlotSet, label: Option<CopyLabel>, also_on: Option<Arc<str>>) {
+        if slots.is_empty() {
+            return;
+        }
+        let label = label.unwrap_or_else(|| self.label_above_own(slots));
+        let keep = |EndedSlots { released, released_at }| {
+            let mut history = self.history.lock();
+            history.sealed = history.sealed.union(&released);
+            if !released.is_empty() {
+                self.holder.seal(label, released, also_on, released_at);
+            }
+        };
+        self.contents.end(slots, |key| self.cache.slot_of(key), keep);
+    }
+
+    /// Returns a label that is higher than all that this node has used for `slots`.
+    pub(super) fn label_above_own(&self, slots: &SlotSet) -> CopyLabel {
+        let own = self.history.lock().opened.within(slots);
+        self.new_label(slots, own.iter().map(|(label, _)| label.term).max().unwrap_or(Version::ZERO))
+    }
+
+    pub(super) async fn tell_all(&self, op: &BackupOp, tries_max: u32) {
+        let tell = |name: Arc<str>| async move {
+            for _ in 0..tries_max {
+                match self.call(&name, op.clone(), NOTICE_TIMEOUT).await {
+                    Err(error) if !keeps_no_copies(&error) && self.cluster.view().lists(&name) => {
+                        sleep(RETRY_BACKOFF).await;
+                    }
+                    Ok(_) | Err(_) => return,
+                }
+            }
+        };
+        stream::iter(self.cluster.view().peer_names()).for_each_concurrent(CONCURRENT_CALLS_MAX, tell).await;
+    }
+}

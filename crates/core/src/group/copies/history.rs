@@ -1,0 +1,47 @@
+//! [`SlotHistory`]: how this node got each slot's values, and what became of them.
+
+use super::contents::take_from;
+use crate::{
+    message::CopyLabel,
+    placement::{SlotSet, SlotsBy},
+};
+
+#[derive(Default)]
+pub(super) struct SlotHistory {
+    /// The slots whose previous owner pushes their values, as an older release does (H1).
+    pub(super) pushed: SlotSet,
+    /// The complete copies from which slots were restored.
+    pub(super) restored: SlotsBy<CopyLabel>,
+    /// The last copies of this node's own that could confirm writes.
+    pub(super) opened: SlotsBy<CopyLabel>,
+    /// The slots whose sealed copy has the values of their last release.
+    pub(super) sealed: SlotSet,
+    /// The slots whose values were purged without a release, and have not come back from anywhere.
+    dropped: SlotSet,
+}
+
+impl SlotHistory {
+    /// Called when `slots` begin to arrive again.
+    pub(super) fn forget_earlier_tenure(&mut self, slots: &SlotSet) {
+        take_from(&mut self.pushed, slots);
+        take_from(&mut self.sealed, slots);
+        self.restored.assign(slots, None);
+        self.opened.assign(slots, None);
+    }
+
+    pub(super) fn note_pushed(&mut self, slots: &SlotSet) {
+        self.pushed = self.pushed.union(slots);
+    }
+
+    pub(super) fn note_restored(&mut self, slots: &SlotSet, label: CopyLabel) {
+        self.restored.assign(slots, Some(label));
+    }
+
+    pub(super) fn note_dropped(&mut self, slots: &SlotSet) {
+        self.dropped = self.dropped.union(slots);
+    }
+
+    pub(super) fn take_dropped(&mut self, slots: &SlotSet) -> SlotSet {
+        take_from(&mut self.dropped, slots)
+    }
+}

@@ -1,0 +1,253 @@
+//! [`CopyLedger`]: the copies that this node holds, and the latest label that it knows for each slot. It touches no
+//! store, and only says which slots' values have to be purged or moved.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use super::contents::take_from;
+use crate::{
+    Moment, Version,
+    cluster::NodeRun,
+    message::{CopyLabel, CopyStart},
+    placement::{Slot, SlotSet},
+};
+
+pub(super) struct CopyLedger {
+    /// For each slot, the highest label that this node has issued or heard of. Staged copies don't count.
+    labels: Box<[CopyLabel]>,
+    /// For each slot, the latest term in which a node has taken it over and asked for its copy.
+    takeovers: Box<[Version]>,
+    /// Their slots are disjoint, so there are no more of them than slots.
+    pub(super) held: Vec<HeldCopy>,
+    /// The slots of replaced copies, whose values are still in the store of copies.
+    pub(super) outdated: SlotSet,
+    /// The slots of this node's own sealed copies, whose values may still be in the group's own store.
+    pub(super) unmoved: SlotSet,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum CopyStage {
+    /// It fills, while its owner still relies on another copy (K5).
+    Staged,
+    /// Its owner sends every write.
+    Live,
+    /// It takes no more updates, and waits for a later copy.
+    Frozen,
+}
+
+#[derive(Clone)]
+pub(super) struct HeldCopy {
+    pub(super) label: CopyLabel,
+    /// The ID of the copy whose values it has begun with.
+    continues: Option<Version>,
+    pub(super) owner: NodeRun,
+    pub(super) slots: SlotSet,
+    pub(super) stage: CopyStage,
+    /// The slots that it has lost or never got, which its owner must hear of.
+    pub(super) refused: SlotSet,
+    pub(super) last_number: u64,
+    /// A time after which the owner has still relied on this copy.
+    pub(super) relied_on_at: Moment,
+    /// When it was last updated or read.
+    pub(super) used_at: Moment,
+    pub(super) gap_count: u64,
+    pub(super) is_partial: bool,
+    /// Whether this node has acquired its slots, and is moving its values to the group's own store.
+    pub(super) is_being_promoted: bool,
+    /// The owner's zone, if it would move the copy only to a member outside it (K3).
+    pub(super) avoided_zone: Option<Arc<str>>,
+    /// For a copy that this node has sealed, the other member that holds it.
+    pub(super) also_on: Option<Arc<str>>,
+}
+
+impl HeldCopy {
+    pub(super) fn new(label: CopyLabel, owner: NodeRun, slots: SlotSet, stage: CopyStage, now: Moment) -> Self {
+        Self {
+            label,
+            continues: None,
+            owner,
+            slots,
+            stage,
+            refused: SlotSet::default(),
+            last_number: 0,
+            // The owner acknowledges nothing under a label before it has the receipt.
+            relied_on_at: now,
+            used_at: now,
+            gap_count: 0,
+            is_partial: true,
+            is_being_promoted: false,
+            avoided_zone: None,
+            also_on: None,
+        }
+    }
+
+    /// Returns whether it has the values of the copy with this ID, or later ones.
+    pub(super) fn answers_for(&self, id: Version) -> bool {
+        self.stage != CopyStage::Staged && (self.label.id == id || self.continues == Some(id))
+    }
+
+    pub(super) fn takes_updates_as(&self, id: Version) -> bool {
+        self.stage != CopyStage::Frozen && self.label.id == id
+    }
+
+    /// Removes `slots` from the copy, and returns those that it had.
+    fn give_up(&mut self, slots: &SlotSet) -> SlotSet {
+        let given_up = take_from(&mut self.slots, slots);
+        self.refused = self.refused.union(&given_up);
+        given_up
+    }
+}
+
+impl CopyLedger {
+    pub(super) fn new() -> Self {
+        Self {
+            labels: Slot::all().map(|_| CopyLabel::NONE).collect(),
+            takeovers: Slot::all().map(|_| Version::ZERO).collect(),
+            held: Vec::new(),
+            outdated: SlotSet::default(),
+            unmoved: SlotSet::default(),
+        }
+    }
+
+    /// Groups `slots` by their latest labels.
+    pub(super) fn latest(&self, slots: &SlotSet) -> BTreeMap<CopyLabel, SlotSet> {
+        let mut latest: BTreeMap<CopyLabel, SlotSet> = BTreeMap::new();
+        slots.for_each(|slot| latest.entry(self.labels[index(slot)]).or_default().insert(slot));
+        latest
+    }
+
+    /// Returns whether `copy` is the latest of any of its slots.
+    pub(super) fn is_latest(&self, copy: &HeldCopy) -> bool {
+        copy.slots.iter().any(|slot| self.labels[index(slot)] == copy.label)
+    }
+
+    /// Returns those of `slots` that have a later copy than `label`, or a later owner.
+    pub(super) fn outranking(&self, label: CopyLabel, slots: &SlotSet) -> SlotSet {
+        let is_later = |slot: &Slot| label < self.labels[index(*slot)] || label.term < self.takeovers[index(*slot)];
+        slots.iter().filter(is_later).collect()
+    }
+
+    /// Makes `label` the latest of those of `slots` that have no later one. Older copies stay.
+    pub(super) fn record(&mut self, label: CopyLabel, slots: &SlotSet) {
+        slots.for_each(|slot| self.labels[index(slot)] = label.max(self.labels[index(slot)]));
+    }
+
+    /// Returns the copy with this ID that takes updates.
+    pub(super) fn updated_copy(&mut self, id: Version) -> Option<&mut HeldCopy> {
+        self.held.iter_mut().find(|copy| copy.takes_updates_as(id))
+    }
+
+    /// Handles the beginning of a copy, which may be a repetition. Returns the slots that this node refuses.
+    pub(super) fn begin(&mut self, new: HeldCopy, start: CopyStart) -> SlotSet {
+        let (label, asked) = (new.label, new.slots.clone());
+        let allowed = asked.difference(&self.outranking(label, &asked));
+        let begun_stage = self.updated_copy(label.id).map(|copy| copy.stage);
+        match (start, begun_stage) {
+            (CopyStart::Elsewhere, _) => {
+                self.record(label, &allowed);
+                self.drop_where(&allowed, |copy| copy.label < label);
+                return asked.difference(&allowed);
+            }
+            (CopyStart::Continued(_), Some(CopyStage::Staged)) => {
+                self.drop_where(&Slot::all().collect::<SlotSet>().difference(&allowed), |copy| copy.label == label);
+                self.updated_copy(label.id).into_iter().for_each(|copy| copy.stage = CopyStage::Live);
+            }
+            (_, Some(_)) => {}
+            (CopyStart::Continued(id), None) => self.continue_copy(id, HeldCopy { slots: allowed, ..new }),
+            (CopyStart::Empty | CopyStart::Staged, None) => {
+                self.drop_where(&allowed, |copy| copy.label < label);
+                let slots = self.held.iter().fold(allowed, |free, copy| free.difference(&copy.slots));
+                self.add(HeldCopy { slots, ..new });
+            }
+        }
+        let Some(copy) = self.updated_copy(label.id) else { return asked };
+        copy.refused = copy.refused.union(&asked.difference(&copy.slots));
+        let (slots, stage) = (copy.slots.clone(), copy.stage);
+        if stage == CopyStage::Live {
+            self.record(label, &slots);
+        }
+        asked.difference(&slots)
+    }
+
+    /// Gives `new` the values of the copy with this `id`, in the slots that both have.
+    fn continue_copy(&mut self, id: Version, new: HeldCopy) {
+        let mut slots = SlotSet::default();
+        let mut is_partial = false;
+        // A repeated request must not revive a copy that has been frozen since.
+        let is_source = |copy: &&mut HeldCopy| {
+            copy.label.id == id && copy.label < new.label && copy.stage != CopyStage::Staged && !copy.is_being_promoted
+        };
+        for source in self.held.iter_mut().filter(is_source) {
+            let taken = source.give_up(&new.slots);
+            is_partial |= source.is_partial && !taken.is_empty();
+            slots = slots.union(&taken);
+        }
+        self.add(HeldCopy { slots, is_partial, continues: Some(id), ..new });
+    }
+
+    /// Holds `copy`, whose values are in the group's own store, in place of any other copy of its slots.
+    pub(super) fn add_own(&mut self, copy: HeldCopy) {
+        self.drop_where(&copy.slots, |_| true);
+        self.record(copy.label, &copy.slots);
+        self.unmoved = self.unmoved.union(&copy.slots);
+        self.add(copy);
+    }
+
+    fn add(&mut self, copy: HeldCopy) {
+        self.held.push(copy);
+        self.held.retain(|copy| !copy.slots.is_empty());
+    }
+
+    /// Records that a node has taken `slots` over in `term`, and accepts no more updates from earlier owners (K4).
+    pub(super) fn fence(&mut self, term: Version, slots: &SlotSet) {
+        slots.for_each(|slot| self.takeovers[index(slot)] = term.max(self.takeovers[index(slot)]));
+        self.freeze_where(slots, |copy| copy.label.term < term);
+    }
+
+    /// Splits `slots` off the chosen copies, so that their owners' messages neither change them nor vouch for them.
+    pub(super) fn freeze_where(&mut self, slots: &SlotSet, is_chosen: impl Fn(&HeldCopy) -> bool) {
+        self.drop_where(slots, |copy| copy.stage == CopyStage::Staged && is_chosen(copy));
+        self.split_off(slots, |copy| copy.stage == CopyStage::Live && is_chosen(copy), false);
+    }
+
+    /// Records that the values of the copies of `slots` are moving to the group's own store.
+    pub(super) fn begin_promotion(&mut self, slots: &SlotSet) {
+        self.split_off(slots, |_| true, true);
+    }
+
+    /// Records that the values that have moved have to move back, because the group's own store is about to be purged.
+    pub(super) fn cancel_promotion(&mut self, slots: &SlotSet) {
+        let cancelled = self.split_off(slots, |copy| copy.is_being_promoted, false);
+        self.unmoved = self.unmoved.union(&cancelled);
+    }
+
+    /// Makes frozen copies of the parts that the chosen copies have of `slots`, and returns the slots of all parts.
+    fn split_off(
+        &mut self,
+        slots: &SlotSet,
+        is_chosen: impl Fn(&HeldCopy) -> bool,
+        is_being_promoted: bool,
+    ) -> SlotSet {
+        let mut parts = Vec::new();
+        for copy in self.held.iter_mut().filter(|copy| is_chosen(copy)) {
+            let slots = copy.give_up(slots);
+            parts.push(HeldCopy { slots, stage: CopyStage::Frozen, is_being_promoted, ..copy.clone() });
+        }
+        let all = parts.iter().fold(SlotSet::default(), |all, part| all.union(&part.slots));
+        parts.into_iter().for_each(|part| self.add(part));
+        all
+    }
+
+    /// Drops `slots` from the chosen copies.
+    pub(super) fn drop_where(&mut self, slots: &SlotSet, is_chosen: impl Fn(&HeldCopy) -> bool) {
+        for copy in self.held.iter_mut().filter(|copy| is_chosen(copy)) {
+            let dropped = copy.give_up(slots);
+            take_from(&mut self.unmoved, &dropped);
+            self.outdated = self.outdated.union(&dropped);
+        }
+        self.held.retain(|copy| !copy.slots.is_empty());
+    }
+}
+
+fn index(slot: Slot) -> usize {
+    usize::from(slot.number())
+}

@@ -1,0 +1,113 @@
+//! [`CopyTrust`] decides whether a held copy is provably current (K3).
+//!
+//! A copy is outdated if a write was acknowledged under a later label. That label is known to its owner and to its
+//! holder, so a restore finds it unless both are lost:
+//!
+//! 1. The owner can't reach this node, and begins a copy on another.
+//! 2. It acknowledges a write.
+//! 3. Both crash, and this node's copy has the highest label that is left.
+
+use std::{collections::VecDeque, sync::Arc, time::Duration};
+
+use super::ledger::HeldCopy;
+use crate::{
+    Member, Moment,
+    cluster::{Cluster, EndedRun, NodeRun},
+    support::{Rule, is_enabled},
+    types::MEMBERS_MAX,
+};
+
+/// After standing still for this long, this node may have been removed, and its copies given up without its knowledge.
+const STALL_MAX: Duration = Duration::from_secs(2);
+
+/// How many members an owner needs outside its zone to promise that its copies stay there. With only one, that
+/// member's silence would stop all writes.
+pub(super) const MEMBERS_OUTSIDE_ZONE_MIN: usize = 2;
+
+pub(super) struct CopyTrust {
+    cluster: Arc<Cluster>,
+    /// When this node was last seen running, and when it last found that it had stood still.
+    seen_at: Moment,
+    stalled_at: Option<Moment>,
+    /// The latest runs that have said that they hold no copy and accept none (K7).
+    retired: VecDeque<NodeRun>,
+}
+
+impl CopyTrust {
+    pub(super) fn new(cluster: Arc<Cluster>) -> Self {
+        Self { seen_at: cluster.now(), cluster, stalled_at: None, retired: VecDeque::new() }
+    }
+
+    /// Notices a pause. Call it several times a second, and before any question.
+    pub(super) fn look(&mut self, now: Moment) {
+        if now.since(self.seen_at) > STALL_MAX {
+            self.stalled_at = Some(now);
+        }
+        self.seen_at = self.seen_at.max(now);
+    }
+
+    pub(super) fn retire(&mut self, run: NodeRun) {
+        if !self.retired.contains(&run) {
+            self.retired.push_front(run);
+            self.retired.truncate(MEMBERS_MAX);
+        }
+    }
+
+    /// Returns the members that may know a later copy, with their incarnations, or 0 where that is unknown.
+    pub(super) fn witnesses(&self) -> Vec<NodeRun> {
+        let view = self.cluster.view();
+        // A member without weight holds no copies.
+        let members = view.members().iter().filter(|member| member.weight > 0);
+        let runs = members.map(|member| (member.name.clone(), self.cluster.runs().incarnation_of(member)));
+        runs.filter(|run| !self.retired.contains(run)).collect()
+    }
+
+    /// Returns `None` if `copy` could be outdated without any running member's knowledge. Otherwise it is current if
+    /// no member knows a later label, and this names the one member that need not be asked.
+    pub(super) fn judge(&self, copy: &HeldCopy) -> Option<Arc<str>> {
+        if !is_enabled(Rule::K3) {
+            return Some(copy.owner.0.clone());
+        }
+        let ended = self.ended_runs(copy)?;
+        let lost: Vec<_> = ended.iter().filter(|ended| !self.retired.contains(&ended.run)).collect();
+        match &lost[..] {
+            [] => Some(copy.owner.0.clone()),
+            [only] => Some(only.run.0.clone()),
+            _ if self.is_loss_of_owners_zone(copy, &ended) => Some(copy.owner.0.clone()),
+            _ => None,
+        }
+    }
+
+    /// Returns whether `copy` would be offered if its owner crashed now.
+    pub(super) fn would_survive_owner(&self, copy: &HeldCopy) -> bool {
+        let is_harmless = |ended: &EndedRun| ended.run == copy.owner || self.retired.contains(&ended.run);
+        self.ended_runs(copy).is_some_and(|ended| ended.iter().all(is_harmless))
+    }
+
+    /// Returns the runs that have ended since the owner last relied on `copy`, or `None` if this node may have missed
+    /// some. After a pause it may also have been removed, and the owner may have gone on without any copy.
+    fn ended_runs(&self, copy: &HeldCopy) -> Option<Vec<EndedRun>> {
+        if self.stalled_at >= Some(copy.relied_on_at) {
+            return None;
+        }
+        let view = self.cluster.view();
+        let mut ended = self.cluster.runs().ended_since(copy.relied_on_at)?;
+        // A run that is listed again has forgotten nothing, and is asked like any other.
+        let is_listed = |(name, incarnation): &NodeRun| {
+            view.peer(name).is_some_and(|peer| self.cluster.runs().incarnation_of(peer.member()) == *incarnation)
+        };
+        ended.retain(|ended| ended.run.1 == 0 || !is_listed(&ended.run));
+        Some(ended)
+    }
+
+    /// Returns whether all `ended` runs were in the owner's zone, while any later copy must be outside it.
+    fn is_loss_of_owners_zone(&self, copy: &HeldCopy, ended: &[EndedRun]) -> bool {
+        let Some(zone) = &copy.avoided_zone else { return false };
+        let view = self.cluster.view();
+        let is_outside = |member: &&Member| member.zone != *zone && member.takes_keys();
+        let survivors = view.members().iter().filter(is_outside).count();
+        // Otherwise the zone may have had the quorum, and may have gone on without the others.
+        let had_no_quorum = ended.len() < self.cluster.min_members() || survivors >= self.cluster.min_members();
+        ended.iter().all(|ended| ended.zone == *zone) && survivors >= MEMBERS_OUTSIDE_ZONE_MIN && had_no_quorum
+    }
+}

@@ -1,0 +1,368 @@
+//! [`SplitMerger`] keeps the values of a group without an origin when two nodes have served a slot at once (M1, M2).
+//!
+//! The slot's owner purges its values and claims the slot from the other node, which may have none of them. So it sets
+//! them aside first. One of the two nodes has taken the slot over, and has a record of the keys that it has changed
+//! since. The result is the other node's values with those changes on top.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::TryStreamExt;
+use parking_lot::Mutex;
+use tokio::{task::yield_now, time::sleep};
+
+use super::{
+    cache::LocalCache,
+    changes::{ChangeRecord, RECORDED_KEYS_MAX, RecordedChanges},
+    copies::{GroupCopies, call_backup, fetch_large, store_entry, store_hit},
+    handoff::GroupHandoff,
+    host::GroupHost,
+    marks::GroupMarks,
+};
+use crate::{
+    Key, Moment, Version,
+    cluster::{Cluster, NodeRun},
+    message::{BackupOp, BackupReply, ChangePage, CopyLabel, PeerError, PushedEntry, SlotTakeover},
+    ownership::SlotOwnership,
+    placement::{Slot, SlotSet, SlotsBy},
+    store::{EvictionRank, Hit, Hottest, Tier},
+    support::{Rule, is_enabled},
+};
+
+/// How long values stay set aside if their slots are not released to this node. A claim normally ends within seconds.
+const SET_ASIDE_TIME: Duration = Duration::from_secs(60);
+
+/// The time for a page of changed keys, how often it is requested, and the delay between the attempts. The slots'
+/// requests wait meanwhile.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(1);
+const PAGE_TRIES_MAX: u32 = 3;
+const PAGE_BACKOFF: Duration = Duration::from_millis(50);
+
+/// How many entries are examined under one lock.
+const SCAN_BATCH_MAX: usize = 512;
+
+pub(crate) struct SplitMerger {
+    cluster: Arc<Cluster>,
+    ownership: Arc<SlotOwnership>,
+    cache: Arc<LocalCache>,
+    marks: Arc<GroupMarks>,
+    copies: Option<Arc<GroupCopies>>,
+    handoff: Arc<GroupHandoff>,
+    pub(crate) record: Arc<ChangeRecord>,
+    set_aside: Mutex<SetAside>,
+}
+
+/// This node's side of the slots that another node has served too.
+#[derive(Default)]
+struct SetAside {
+    slots: SlotSet,
+    values: Vec<(Hit, EvictionRank)>,
+    /// The labels of the copies that have confirmed this node's last writes.
+    labels: SlotsBy<CopyLabel>,
+    until: Moment,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Side {
+    Own,
+    Other,
+}
+
+/// What the other node says of its side.
+#[derive(Default)]
+struct OtherSide {
+    changes: RecordedChanges,
+    restored: Vec<(CopyLabel, SlotSet)>,
+}
+
+impl SplitMerger {
+    /// Returns `None` for a group that needs no merge: an origin has its values, or proofs keep it to one owner.
+    pub(super) fn new(
+        host: &GroupHost,
+        cache: &Arc<LocalCache>,
+        marks: &Arc<GroupMarks>,
+        copies: Option<Arc<GroupCopies>>,
+        handoff: &Arc<GroupHandoff>,
+    ) -> Option<Self> {
+        let cluster = host.cluster.clone();
+        if cache.has_origin() || cache.is_strong() || cluster.needs_quorum() || !cluster.uses_claims() {
+            return None;
+        }
+        let merger = Self {
+            cluster,
+            ownership: host.ownership.clone(),
+            cache: cache.clone(),
+            marks: marks.clone(),
+            copies,
+            handoff: handoff.clone(),
+            record: handoff.changes().clone(),
+            set_aside: Mutex::default(),
+        };
+        // A program may open its groups after the node has begun to serve.
+        if merger.cluster.departures() == 0 {
+            let unreleased = merger.ownership.slots().taken_without_release();
+            merger.note_takeover(&unreleased, None);
+        }
+        Some(merger)
+    }
+
+    /// Begins a record for `slots`, which this node is about to serve without a release by the run `from`.
+    pub(crate) fn note_takeover(&self, slots: &SlotSet, from: Option<NodeRun>) {
+        // In a static list, a slot without an owner is one that this node has served before its restart.
+        let may_have_other_side = from.is_some() || self.cluster.view().me().is_some_and(|me| me.incarnation != 0);
+        self.restart_record(slots, from, may_have_other_side);
+    }
+
+    /// Like [`note_takeover`](Self::note_takeover), if it is unknown what has happened to `slots` before.
+    pub(crate) fn note_unknown_past(&self, slots: &SlotSet) {
+        self.restart_record(slots, None, false);
+    }
+
+    fn restart_record(&self, slots: &SlotSet, from: Option<NodeRun>, is_recorded: bool) {
+        if slots.is_empty() {
+            return;
+        }
+        let mut record = RecordedChanges::default();
+        record.takeovers.assign(slots, Some(SlotTakeover { since: self.cluster.next_version(), from, is_recorded }));
+        self.record.replace(slots, &record);
+        let abandoned = self.take_set_aside(slots);
+        // With copies, the search for them decides whether anything is lost.
+        if self.copies.is_none() {
+            self.report_loss(&abandoned, &abandoned.slots);
+        }
+    }
+
+    /// Called before `slots` are purged. Keeps the values of the `contested` ones, and ends the record of the others.
+    pub(super) fn prepare_purge(&self, slots: &SlotSet, contested: &SlotSet) {
+        self.set_aside(contested);
+        let ended = slots.difference(&self.set_aside.lock().slots);
+        self.record.replace(&ended, &RecordedChanges::default());
+    }
+
+    fn set_aside(&self, slots: &SlotSet) {
+        let mut set_aside = self.set_aside.lock();
+        let slots = slots.difference(&set_aside.slots);
+        if slots.is_empty() || !is_enabled(Rule::M1) {
+            return;
+        }
+        let (mut scan, now) = (Hottest::in_any_order(), self.cache.now());
+        while !scan.is_at_end() {
+            let found = self.cache.store().next_ranked(&mut scan, SCAN_BATCH_MAX, now, |slot| slots.contains(slot));
+            set_aside.values.extend(found.into_iter().filter(|(hit, _)| hit.meta().tier == Tier::Main));
+        }
+        for (label, slots) in self.copies.iter().flat_map(|copies| copies.own_labels(&slots)) {
+            set_aside.labels.assign(&slots, Some(label));
+        }
+        set_aside.slots = set_aside.slots.union(&slots);
+        set_aside.until = now + SET_ASIDE_TIME;
+    }
+
+    fn take_set_aside(&self, slots: &SlotSet) -> SetAside {
+        let mut all = self.set_aside.lock();
+        let mut taken = SetAside { slots: all.slots.intersection(slots), ..SetAside::default() };
+        if !taken.slots.is_empty() {
+            all.slots = all.slots.difference(slots);
+            taken.values = all.values.extract_if(.., |(hit, _)| slots.contains(hit.meta().slot)).collect();
+            all.values.shrink_to_fit();
+            for (label, slots) in all.labels.within(slots) {
+                taken.labels.assign(&slots, Some(label));
+            }
+            all.labels.assign(slots, None);
+        }
+        taken
+    }
+
+    /// Drops the values that have been set aside for too long.
+    pub(super) fn sweep(&self, now: Moment) {
+        let expired = self.set_aside.try_lock().filter(|it| it.until <= now && !it.slots.is_empty());
+        if let Some(expired) = expired.map(|mut set_aside| std::mem::take(&mut *set_aside)) {
+            self.report_loss(&expired, &expired.slots);
+        }
+    }
+
+    /// Answers [`BackupOp::Changes`].
+    pub(super) fn report_changes(&self, slots: &SlotSet, after: Option<&Key>) -> ChangePage {
+        let restored = self.copies.iter().flat_map(|copies| copies.restored_from(slots)).collect();
+        ChangePage { restored, ..self.record.page(slots, after) }
+    }
+
+    /// Prepares the `slots` that `from` has just released under `term`, before this node serves them. `has_changes`
+    /// says whether that node has a record of them.
+    pub(crate) async fn merge(&self, from: &str, term: Version, slots: &SlotSet, has_changes: bool) {
+        let mine = self.take_set_aside(slots);
+        if mine.slots.is_empty() && !has_changes {
+            return self.record.replace(slots, &RecordedChanges::default());
+        }
+        let own_changes = self.record.of(&mine.slots);
+        let theirs = match self.ask_for_changes(from, slots).await {
+            Ok(theirs) => theirs,
+            Err(error) => {
+                tracing::debug!(%from, %error, "failed to get the keys that a previous owner has changed");
+                self.note_unknown_past(slots);
+                return self.report_loss(&mine, &mine.slots);
+            }
+        };
+        self.record.replace(slots, &theirs.changes);
+        let contested = mine.slots.difference(&restored_whole(&mine, &theirs));
+        if contested.is_empty() {
+            return;
+        }
+        let (own_base, their_base) = self.choose_bases(&contested, &own_changes, &theirs.changes);
+        let merged = self.merge_onto_mine(from, term, &own_base, (&mine, &own_changes), &theirs.changes).await;
+        self.merge_onto_theirs(term, &their_base, (&mine, &own_changes));
+        self.report_loss(&mine, &contested.difference(&merged).difference(&their_base));
+    }
+
+    async fn ask_for_changes(&self, from: &str, slots: &SlotSet) -> Result<OtherSide, PeerError> {
+        let (mut side, mut tries) = (OtherSide::default(), 1);
+        loop {
+            let op = BackupOp::Changes { slots: slots.clone(), after: side.changes.keys.last().cloned() };
+            let page = match call_backup(&self.cluster, &self.cache, from, op, PAGE_TIMEOUT).await {
+                Ok(BackupReply::Changes(page)) => page,
+                Ok(_) => return Err(PeerError::interrupted("the response does not match the request")),
+                Err(error @ PeerError::Remote(_)) => return Err(error),
+                Err(error) if tries == PAGE_TRIES_MAX => return Err(error),
+                Err(_) => {
+                    tries += 1;
+                    sleep(PAGE_BACKOFF).await;
+                    continue;
+                }
+            };
+            let known = side.changes.keys.len();
+            side.changes.keys.extend(page.keys);
+            if !page.has_more {
+                // A record may have been dropped between two pages, so only the last one counts.
+                for (takeover, slots) in page.takeovers {
+                    side.changes.takeovers.assign(&slots, Some(takeover));
+                }
+                return Ok(OtherSide { restored: page.restored, ..side });
+            }
+            if side.changes.keys.len() == known || side.changes.keys.len() > RECORDED_KEYS_MAX {
+                return Err(PeerError::interrupted("the list of changed keys does not end"));
+            }
+        }
+    }
+
+    /// Returns the slots in which the other node's changes go on top of this node's values, and those in which it is
+    /// the other way round. If both have taken a slot over, the later takeover has split it.
+    fn choose_bases(&self, slots: &SlotSet, own: &RecordedChanges, theirs: &RecordedChanges) -> (SlotSet, SlotSet) {
+        let own = own.takeovers.within(slots).into_iter().map(|(takeover, slots)| (takeover, Side::Own, slots));
+        let theirs = theirs.takeovers.within(slots).into_iter().map(|(takeover, slots)| (takeover, Side::Other, slots));
+        let mut takeovers: Vec<_> = own.chain(theirs).collect();
+        takeovers.sort_by_key(|(takeover, ..)| takeover.since);
+        let mut on_top = SlotsBy::default();
+        for (takeover, side, slots) in takeovers {
+            on_top.assign(&slots, self.covers_whole_side(&takeover).then_some(side));
+        }
+        (on_top.union_where(|side| *side == Side::Other), on_top.union_where(|side| *side == Side::Own))
+    }
+
+    /// Returns whether the record of a takeover has all changes of its side. If the slots were taken from a node that
+    /// has died since, that node may have changed them too.
+    fn covers_whole_side(&self, takeover: &SlotTakeover) -> bool {
+        let view = self.cluster.view();
+        let is_running = |(name, incarnation): &NodeRun| {
+            let is_me = name == self.cluster.name() && [0, self.cluster.identity().incarnation()].contains(incarnation);
+            is_me || view.peer(name).is_some_and(|peer| peer.member().matches_incarnation(*incarnation))
+        };
+        takeover.is_recorded && takeover.from.as_ref().is_none_or(is_running)
+    }
+
+    /// Stores this node's values of `slots` again, with the other node's changes on top. Returns the slots in which that
+    /// has succeeded.
+    async fn merge_onto_mine(
+        &self,
+        from: &str,
+        term: Version,
+        slots: &SlotSet,
+        (mine, own_changes): (&SetAside, &RecordedChanges),
+        theirs: &RecordedChanges,
+    ) -> SlotSet {
+        // The other side's invalidations of tags and of the whole group are changes too.
+        if slots.is_empty() || !self.marks.exchange_with(from).await {
+            return SlotSet::default();
+        }
+        let keys: Vec<_> = theirs.keys.iter().filter(|key| slots.contains(self.cache.slot_of(key))).cloned().collect();
+        let Some(peer) = self.cluster.link_to(from) else { return SlotSet::default() };
+        let Ok(changed) = fetch_large(&self.cache, peer, term, keys).try_collect::<Vec<_>>().await else {
+            return SlotSet::default();
+        };
+        let slots = self.ownership.slots().held_since(slots, term);
+        let store = self.cache.store();
+        store.pool_spare_capacity();
+        for batch in mine.values.chunks(SCAN_BATCH_MAX) {
+            for (hit, rank) in batch.iter().filter(|(hit, _)| slots.contains(hit.meta().slot)) {
+                store_hit(store, hit, Some(*rank), self.cache.now());
+            }
+            yield_now().await;
+        }
+        // A slot may have been purged again meanwhile, before some of its values were stored.
+        let kept = self.ownership.slots().held_since(&slots, term);
+        self.cache.drop_slots(&slots.difference(&kept));
+        let slots = kept;
+        self.handoff.ignore_release(&slots, term);
+        self.record.replace(&slots, own_changes);
+        for (key, entry) in changed {
+            let slot = self.cache.slot_of(&key);
+            if slots.contains(slot) {
+                self.apply_change(&key, entry, split_time(theirs, slot));
+                self.record.note_write(&key, slot);
+            }
+        }
+        self.copies.iter().for_each(|copies| copies.mark_complete(&slots));
+        tracing::info!(group = %self.cache.name(), slots = slots.len(), "merged the values of two sides of a split");
+        slots
+    }
+
+    /// Applies the other node's state of a key that it has changed after `split_at`.
+    fn apply_change(&self, key: &Key, theirs: Option<PushedEntry>, split_at: Version) {
+        let store = self.cache.store();
+        let Some(theirs) = theirs else { return drop(store.remove(key.as_bytes())) };
+        let is_wanted = match self.cache.peek_main(key) {
+            Some(mine) => mine.meta().version < theirs.meta.version,
+            // An edit keeps the load start. So this side has removed a value that the other has only edited.
+            None => theirs.meta.load_start >= split_at.reading(),
+        };
+        if is_wanted {
+            store_entry(&self.cache, store, &theirs, self.cache.now());
+        }
+    }
+
+    /// Stores this node's changes of `slots` again, and keeps the other node's values from replacing them.
+    fn merge_onto_theirs(&self, term: Version, slots: &SlotSet, (mine, own_changes): (&SetAside, &RecordedChanges)) {
+        let slots = self.ownership.slots().held_since(slots, term);
+        let is_changed = |hit: &Hit| slots.contains(hit.meta().slot) && own_changes.keys.contains(hit.key());
+        for (hit, rank) in mine.values.iter().filter(|(hit, _)| is_changed(hit)) {
+            store_hit(self.cache.store(), hit, Some(*rank), self.cache.now());
+        }
+        for key in own_changes.keys.iter().filter(|key| slots.contains(self.cache.slot_of(key))) {
+            self.handoff.shield_from_release(key, self.cache.slot_of(key), term);
+        }
+    }
+
+    /// Reports those of `slots` in which `dropped` has values.
+    fn report_loss(&self, dropped: &SetAside, slots: &SlotSet) {
+        let lost: SlotSet = dropped.values.iter().map(|(hit, _)| hit.meta().slot).collect();
+        let lost = lost.intersection(slots);
+        if lost.is_empty() {
+            return;
+        }
+        self.copies.iter().for_each(|copies| copies.count_lost(&lost));
+        tracing::error!(
+            group = %self.cache.name(),
+            slots = lost.len(),
+            "values may be lost, because another node has served their slots too, and it is unknown which keys it has \
+             changed: set min_members"
+        );
+    }
+}
+
+/// Returns the slots that the other node has restored from this node's last copy. It has all acknowledged writes then.
+fn restored_whole(mine: &SetAside, theirs: &OtherSide) -> SlotSet {
+    let same = theirs.restored.iter().filter_map(|(label, slots)| Some(mine.labels.get(label)?.intersection(slots)));
+    same.fold(SlotSet::default(), |all, slots| all.union(&slots))
+}
+
+fn split_time(changes: &RecordedChanges, slot: Slot) -> Version {
+    let takeover = changes.takeovers.iter().find(|(_, slots)| slots.contains(slot));
+    takeover.map_or(Version::ZERO, |(takeover, _)| takeover.since)
+}

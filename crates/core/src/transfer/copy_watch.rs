@@ -1,0 +1,102 @@
+//! [`CopyWatch`] tells a starting or stopping node when the cluster's copies are complete (K7).
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{StreamExt, future::join_all, stream};
+use tokio::time::{Instant, sleep};
+
+use super::NodeState;
+use crate::{
+    Group, Peer,
+    cluster::Cluster,
+    group::GroupRegistry,
+    message::{BackupStatus, ControlCall, ControlReply},
+    ownership::CLAIM_WAIT,
+    types::CONCURRENT_CALLS_MAX,
+};
+
+/// How often the members are asked whether their copies are complete.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long a member with another view is waited for. Static lists may never agree.
+const VIEW_WAIT: Duration = Duration::from_secs(2);
+
+/// The statuses of the peers that have answered, by name.
+type Statuses = Vec<(Arc<str>, BackupStatus)>;
+
+pub(crate) struct CopyWatch {
+    cluster: Arc<Cluster>,
+    groups: Arc<GroupRegistry>,
+}
+
+impl CopyWatch {
+    pub(crate) fn new(state: &NodeState) -> Self {
+        Self { cluster: state.cluster.clone(), groups: state.groups.clone() }
+    }
+
+    pub(crate) fn status(&self) -> BackupStatus {
+        let groups = self.groups.keeping_copies();
+        BackupStatus {
+            view: self.cluster.peek_view().digest(),
+            is_copying: groups.iter().filter_map(Group::copies).any(|copies| copies.is_copying()),
+            groups: groups.iter().map(|group| group.name().clone()).collect(),
+        }
+    }
+
+    async fn peer_statuses(&self) -> Statuses {
+        let ask = |name: Arc<str>| async move {
+            match self.cluster.call_peer(&name, ControlCall::BackupStatus, Instant::now() + CLAIM_WAIT).await {
+                Ok(ControlReply::BackupStatus(status)) => Some((name, status)),
+                // The peer is down or of an older build.
+                Ok(_) | Err(_) => None,
+            }
+        };
+        let asked = stream::iter(self.cluster.view().peer_names()).map(ask).buffer_unordered(CONCURRENT_CALLS_MAX);
+        asked.collect::<Vec<_>>().await.into_iter().flatten().collect()
+    }
+
+    /// Waits until every slot in the cluster that can have a copy has one. A join or a drain also moves the copies of
+    /// slots that keep their owner. The caller limits the wait.
+    pub(crate) async fn wait_for_copies(&self) {
+        self.wait_until_copied_and(|_| true).await;
+    }
+
+    /// Like [`wait_for_copies`](Self::wait_for_copies), and also waits until no slot's next owner needs a copy that this
+    /// node holds. If a member has just crashed, this node may have the only values of its slots.
+    pub(crate) async fn wait_until_unneeded(&self) {
+        self.wait_until_copied_and(|peers| !self.groups.keeping_copies().iter().any(|it| self.is_needed(it, peers)))
+            .await;
+    }
+
+    async fn wait_until_copied_and(&self, condition: impl Fn(&Statuses) -> bool) {
+        let started_at = Instant::now();
+        while !self.groups.keeping_copies().is_empty() {
+            let (peers, own) = (self.peer_statuses().await, self.status());
+            let lags = |peer: &BackupStatus| peer.view != own.view && started_at.elapsed() < VIEW_WAIT;
+            if !own.is_copying && !peers.iter().any(|(_, peer)| peer.is_copying || lags(peer)) && condition(&peers) {
+                return;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn is_needed(&self, group: &Group, peers: &Statuses) -> bool {
+        let view = self.cluster.view();
+        let with_group = peers.iter().filter(|(_, status)| status.groups.contains(group.name()));
+        let with_group: Vec<_> = with_group.map(|(name, _)| name.clone()).collect();
+        // A member that is silent now may be back in time to take the values.
+        let may_take_over = |peer: &Arc<Peer>| {
+            let name = &peer.member().name;
+            let has_answered = peers.iter().any(|(other, _)| other == name);
+            let is_able = if has_answered { with_group.contains(name) } else { !peer.refuses_connections() };
+            peer.member().takes_keys() && is_able
+        };
+        view.peers().any(may_take_over) && group.copies().is_some_and(|it| it.is_needed(&with_group))
+    }
+
+    /// Tells the members of each group whose copies this node no longer holds.
+    pub(crate) async fn retire(&self) {
+        let groups = self.groups.keeping_copies();
+        join_all(groups.iter().filter_map(Group::copies).map(|copies| copies.retire())).await;
+    }
+}

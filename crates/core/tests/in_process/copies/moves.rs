@@ -1,0 +1,162 @@
+//! Joins and drains of a group with copies, and crashes in the middle of them (K5 to K7).
+
+use std::collections::BTreeMap;
+
+use larder_core::internal::StoppingNode;
+use parking_lot::Mutex;
+use tokio::time::timeout;
+
+use super::*;
+
+/// The states of the members before and after a change of `n0`.
+type Change = [&'static [(usize, MemberState)]; 2];
+
+const JOIN: Change = [&[(0, MemberState::Joining)], &[]];
+const DRAIN: Change = [&[], &[(0, MemberState::Draining)]];
+
+async fn start_before([before, _]: Change) -> Cluster {
+    let state_of = |index| before.iter().find(|it| it.0 == index).map_or(MemberState::Serving, |it| it.1);
+    let listed = names(3).into_iter().enumerate();
+    let listed = listed.map(|(index, name)| Member { state: state_of(index), ..Member::new(&*name, &*name) });
+    let cluster = start_with(Members::new(listed).unwrap(), open).await;
+    cluster.put_all(1, "old").await;
+    cluster.wait_for_copies(0..3).await;
+    cluster
+}
+
+fn is_fetch(call: &ControlCall) -> bool {
+    matches!(call, ControlCall::Backup { op: BackupOp::Fetch { .. }, .. })
+}
+
+/// Crashes `victim` at each step of a change, while a client writes and deletes every other key.
+async fn crash_during(change: Change, victim: usize) {
+    let survivors: Vec<_> = (0..3).filter(|index| *index != victim).collect();
+    // A message takes a millisecond, and a move a few round trips.
+    for delay in [0, 3, 6, 9, 12, 16, 24].map(Duration::from_millis) {
+        let cluster = start_before(change).await;
+        let (client, acknowledged) = (survivors[1], Mutex::new(BTreeMap::new()));
+        let write = async |(number, key): (u64, String)| {
+            sleep(Duration::from_millis(number / 4)).await;
+            let (is_done, value) = match number % 2 {
+                0 => (cluster.put(client, &key, "new").await.is_ok(), Some("new".to_owned())),
+                _ => (cluster.groups[client].delete(&key, Condition::Always, TIMEOUT).await.is_ok(), None),
+            };
+            acknowledged.lock().insert(key, is_done.then_some(value));
+        };
+        let crash = async {
+            cluster.set_states(change[1]);
+            sleep(delay).await;
+            cluster.crash(victim);
+            cluster.remove(victim, &survivors);
+        };
+        tokio::join!(futures_util::future::join_all((0..).zip(keys().step_by(2)).map(write)), crash);
+
+        let acknowledged = acknowledged.into_inner();
+        for key in keys() {
+            let found = cluster.read(client, &key).await;
+            // A write that has failed may or may not have been applied.
+            if let Some(expected) = acknowledged.get(&key).cloned().unwrap_or(Some(Some("old".to_owned()))) {
+                assert_eq!(found, expected, "{key}, after a crash at {delay:?}");
+            }
+        }
+        assert!(acknowledged.values().any(Option::is_some));
+        assert!(survivors.iter().all(|index| cluster.copies(*index).lost_slots == 0), "{delay:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn crash_of_a_joining_node_loses_nothing() {
+    crash_during(JOIN, 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn crash_of_a_peer_during_a_join_loses_nothing() {
+    crash_during(JOIN, 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn crash_of_a_draining_node_loses_nothing() {
+    crash_during(DRAIN, 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn crash_of_a_peer_during_a_drain_loses_nothing() {
+    crash_during(DRAIN, 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn drain_promotes_the_copies_of_the_next_owners_whatever_the_limit_on_handoffs() {
+    let cluster = start_before(DRAIN).await;
+    cluster.nodes[0].limit_handoffs(1);
+    let sends_values = |call: &ControlCall| is_fetch(call) || matches!(call, ControlCall::Push { .. });
+    let filters = [0, 1, 2].map(|index| MessageFilter::install(&cluster, index, sends_values));
+    cluster.set_states(DRAIN[1]);
+    cluster.nodes[0].handed_over().await;
+    timeout(Duration::from_secs(1), StoppingNode::new(&cluster.nodes[0]).wait_for_copies()).await.unwrap();
+    filters.iter().for_each(|filter| filter.disable());
+    cluster.crash(0);
+    cluster.assert_all(1, "old").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn joiner_serves_its_keys_before_their_values_have_arrived() {
+    let cluster = start_before(JOIN).await;
+    let filters = [1, 2].map(|index| MessageFilter::install(&cluster, index, is_fetch));
+    cluster.set_states(JOIN[1]);
+    let moved: Vec<_> = keys().filter(|key| cluster.owner(key) == 0).collect();
+    let started_at = Instant::now();
+    assert_eq!(cluster.read(1, &moved[0]).await.as_deref(), Some("old"));
+    let refused = cluster.groups[1].put(&moved[1], "new".into(), None, Condition::IfAbsent, TIMEOUT).await;
+    assert_eq!(refused.unwrap_err().kind(), ErrorKind::VersionMismatch);
+    cluster.groups[1].delete(&moved[2], Condition::Always, TIMEOUT).await.unwrap();
+    assert!(started_at.elapsed() < Duration::from_millis(100), "{:?}", started_at.elapsed());
+    assert_eq!(cluster.groups[0].store_stats().main.items, 2);
+
+    filters.iter().for_each(|filter| filter.disable());
+    cluster.wait_for_copies(0..3).await;
+    assert_eq!(cluster.groups[0].store_stats().main.items, moved.len() as u64 - 1);
+    assert_eq!(cluster.read(1, &moved[2]).await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_owner_keeps_its_values_if_its_first_peer_crashes_while_it_joins() {
+    let member = |name: &str, state| Member { state, ..Member::new(name, name) };
+    let listed = [member("n0", MemberState::Joining), member("n1", MemberState::Serving)];
+    let cluster = start_with(Members::new(listed).unwrap(), open).await;
+    cluster.put_all(1, "v").await;
+    MessageFilter::install(&cluster, 1, |call| matches!(call, ControlCall::Backup { op: BackupOp::Take { .. }, .. }));
+    cluster.set_states(&[]);
+    sleep(Duration::from_millis(20)).await;
+    cluster.crash(0);
+    cluster.remove(0, &[1]);
+    cluster.assert_all(1, "v").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn draining_node_stays_until_the_copies_of_a_crashed_peer_have_been_restored() {
+    let cluster = start_before(DRAIN).await;
+    cluster.crash(1);
+    cluster.set_states(DRAIN[1]);
+    let stopping = StoppingNode::new(&cluster.nodes[0]);
+    assert!(timeout(Duration::from_secs(5), stopping.wait_for_copies()).await.is_err());
+    cluster.remove(1, &[0, 2]);
+    timeout(FAILOVER_TIME, stopping.wait_for_copies()).await.unwrap();
+    cluster.crash(0);
+    cluster.remove(0, &[2]);
+    cluster.assert_all(2, "old").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn crash_at_the_moment_that_a_drained_node_leaves_loses_nothing() {
+    let cluster = start_before(DRAIN).await;
+    cluster.set_states(DRAIN[1]);
+    cluster.nodes[0].handed_over().await;
+    let stopping = StoppingNode::new(&cluster.nodes[0]);
+    stopping.wait_for_copies().await;
+    stopping.retire_as_holder().await;
+    for index in 0..2 {
+        cluster.crash(index);
+        cluster.remove(index, &[2]);
+    }
+    cluster.assert_all(2, "old").await;
+}

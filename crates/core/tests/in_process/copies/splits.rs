@@ -1,0 +1,173 @@
+//! What a group without an origin keeps when two sides of a split meet again (M1, M2).
+
+use super::*;
+
+const MERGE_TIME: Duration = Duration::from_secs(3);
+
+type Open = fn(&Node) -> Result<Group, Error>;
+
+fn open_without_copies(node: &Node) -> Result<Group, Error> {
+    node.open_group("g", GroupConfig::default(), None)
+}
+
+/// Returns a list of these nodes of a [`Mesh`], with their incarnations.
+fn listed(indexes: &[usize]) -> Members {
+    let member = |index: &usize| {
+        let name = format!("n{index}");
+        Member { incarnation: *index as u32 + 1, ..Member::new(&*name, &*name) }
+    };
+    Members::new(indexes.iter().map(member)).unwrap()
+}
+
+struct Split {
+    cluster: Cluster,
+    mesh: Mesh,
+}
+
+impl Split {
+    /// Starts three nodes on which every key has the value "old".
+    async fn start(open: Open) -> Self {
+        let (mut cluster, mut mesh) = (Cluster::with_claims(0, &GroupConfig::default()), Mesh::new(1));
+        (0..3).for_each(|_| _ = mesh.add_node(&mut cluster, listed(&[0, 1, 2]), open));
+        mesh.connect(&[0, 1, 2]);
+        sleep(MERGE_TIME).await;
+        let tags: Tags = [Tag::of(b"first")].into_iter().collect();
+        cluster.put_all(0, "old").await;
+        cluster.groups[0]
+            .put("tagged", Value::from("old").with_tags(tags), None, Condition::Always, TIMEOUT)
+            .await
+            .unwrap();
+        sleep(Duration::from_secs(1)).await;
+        Self { cluster, mesh }
+    }
+
+    async fn cut_off_last_node(&self) {
+        self.mesh.cut_off(2);
+        // The members are removed one by one, as gossip does it.
+        self.cluster.change_views(&[2], &listed(&[1, 2]));
+        self.cluster.change_views(&[2], &listed(&[2]));
+        self.cluster.change_views(&[0, 1], &listed(&[0, 1]));
+        sleep(2 * MERGE_TIME).await;
+    }
+
+    /// Starts the last of these `members`, without copies.
+    async fn join(&mut self, members: &[usize]) {
+        self.mesh.add_node(&mut self.cluster, listed(members), open_without_copies);
+        self.mesh.connect(members);
+        self.cluster.change_views(members, &listed(members));
+        sleep(MERGE_TIME).await;
+    }
+
+    async fn heal(&self) {
+        let all = Vec::from_iter(0..self.cluster.nodes.len());
+        self.mesh.connect(&all);
+        self.cluster.change_views(&all, &listed(&all));
+        sleep(MERGE_TIME).await;
+    }
+
+    async fn delete(&self, index: usize, key: &str) {
+        self.cluster.groups[index].delete(key, Condition::Always, TIMEOUT).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn merge_keeps_every_unchanged_value_and_applies_the_changes_of_both_sides() {
+    for open in [open, open_without_copies] {
+        let split = Split::start(open).await;
+        split.cut_off_last_node().await;
+        // Each side reads all keys, and writes and deletes some of every owner.
+        let mut expected = Vec::new();
+        for (number, key) in keys().enumerate() {
+            let side = if number % 2 == 0 { 0 } else { 2 };
+            split.cluster.read(side, &key).await;
+            expected.push(match number % 10 {
+                0 | 1 => split.cluster.put(side, &key, "new").await.map(|_| Some("new")).unwrap(),
+                2 | 3 => {
+                    split.delete(side, &key).await;
+                    None
+                }
+                _ => Some("old"),
+            });
+        }
+        split.cluster.groups[2].invalidate_tags(&[b"first"], TIMEOUT).await.unwrap();
+        split.heal().await;
+
+        for (key, expected) in keys().zip(expected) {
+            assert_eq!(split.cluster.read(1, &key).await.as_deref(), expected, "{key}");
+        }
+        assert_eq!(split.cluster.read(1, "tagged").await, None);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn value_that_one_side_has_deleted_stays_deleted_although_the_other_has_extended_its_ttl() {
+    let split = Split::start(open).await;
+    let key = keys().find(|key| split.cluster.owner(key) == 2).unwrap();
+    split.cut_off_last_node().await;
+    split.delete(2, &key).await;
+    let session = Key::new(key.clone()).unwrap();
+    assert!(split.cluster.groups[0].set_ttl(&session, Some(Duration::from_secs(600)), TIMEOUT).await.unwrap());
+    split.heal().await;
+    assert_eq!(split.cluster.read(0, &key).await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn deleted_value_does_not_come_back_if_its_side_has_changed_too_many_keys_to_remember() {
+    let split = Split::start(open).await;
+    let (key, view) = (keys().find(|key| split.cluster.owner(key) == 0).unwrap(), split.cluster.nodes[0].view());
+    split.cut_off_last_node().await;
+    split.delete(2, &key).await;
+    let taken_over = (0..).map(|number| format!("absent{number}")).filter(|key| view.is_mine(slot(key), &[]));
+    for key in taken_over.take(65_536) {
+        split.delete(2, &key).await;
+    }
+    split.heal().await;
+    assert_eq!(split.cluster.read(1, &key).await, None);
+    assert!(split.cluster.copies(0).lost_slots > 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn deleted_value_does_not_come_back_if_its_slot_moves_on_after_its_side_has_stopped_recording() {
+    // The first node has started alone, so it has a record of its own, with all keys in it.
+    let mut split = Split { cluster: Cluster::with_claims(0, &GroupConfig::default()), mesh: Mesh::new(1) };
+    split.join(&[0]).await;
+    split.cluster.put_all(0, "old").await;
+    split.join(&[0, 1]).await;
+    split.mesh.cut_off(0);
+    split.cluster.change_views(&[0], &listed(&[0]));
+    split.cluster.change_views(&[1], &listed(&[1]));
+    sleep(Duration::from_secs(16 * 60)).await;
+    for key in keys() {
+        split.delete(1, &key).await;
+    }
+    split.join(&[1, 2]).await;
+    split.heal().await;
+    for key in keys().filter(|key| split.cluster.owner(key) == 0) {
+        assert_eq!(split.cluster.read(0, &key).await, None, "{key}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_that_starts_with_an_empty_member_list_wipes_nothing() {
+    for open in [open, open_without_copies] {
+        let mut split = Split::start(open).await;
+        split.mesh.add_node(&mut split.cluster, listed(&[3]), open);
+        sleep(MERGE_TIME).await;
+        let deleted: Vec<_> = keys().step_by(10).collect();
+        for key in &deleted {
+            split.delete(3, key).await;
+        }
+        // The others register again one after the other, and all see each list.
+        split.mesh.connect(&[0, 1, 2, 3]);
+        for registered in [&[0, 3][..], &[0, 1, 3]] {
+            split.cluster.change_views(registered, &listed(registered));
+            sleep(Duration::from_millis(200)).await;
+        }
+        split.heal().await;
+        sleep(MERGE_TIME).await;
+        for key in keys() {
+            let expected = (!deleted.contains(&key)).then_some("old");
+            assert_eq!(split.cluster.read(0, &key).await.as_deref(), expected, "{key}");
+        }
+    }
+}
