@@ -30,6 +30,9 @@ const LOCK_TURNS: u64 = 56;
 /// The number of nodes that are killed in a cluster with copies.
 const KILLS: u64 = 50;
 
+/// The number of rolling restarts of such a cluster, each with one kill.
+const RESTARTS: u64 = 20;
+
 /// Checks client histories against the consistency guarantees. Accepts `[--seconds N] [--seed S]`.
 pub(crate) fn torture(arguments: &[&str]) -> TaskResult {
     let (seconds, seed) = parse_seconds_and_seed(arguments)?;
@@ -42,13 +45,21 @@ pub(crate) fn torture(arguments: &[&str]) -> TaskResult {
         command.env("LARDER_LOCK_TURNS", LOCK_TURNS.to_string());
         command.env("LARDER_POISON_WRITES", POISON_WRITES.to_string());
         command.env("LARDER_KILLS", (seconds * KILLS).div_ceil(DEFAULT_TORTURE_SECONDS).to_string());
+        command.env("LARDER_RESTARTS", (seconds * RESTARTS).div_ceil(DEFAULT_TORTURE_SECONDS).to_string());
         if let Some(seed) = seed {
             command.env("LARDER_TORTURE_SEED", seed.to_string());
         }
         run(&mut command)
     };
     // Run these sequentially, because each needs the whole machine.
-    torture(&["history::", "nine_contenders", "poison::", "copies::kills_", "--test-threads=1"])?;
+    torture(&[
+        "history::",
+        "nine_contenders",
+        "poison::",
+        "copies::kills_",
+        "copies::rolling_restarts_",
+        "--test-threads=1",
+    ])?;
     torture(&["behind::torture::", "behind::restarts::three_nodes", "--test-threads=3"])
 }
 

@@ -1,8 +1,9 @@
 //! Redis clients write through all nodes of a cluster with `copies = 2`, while nodes are killed and restarted.
 //!
-//! `LARDER_KILLS` sets the number of kills, and `LARDER_TORTURE_SEED` the random seed.
+//! `LARDER_KILLS` sets the number of kills, `LARDER_RESTARTS` that of rolling restarts, and `LARDER_TORTURE_SEED` the
+//! random seed.
 
-use std::{collections::BTreeMap, io, net::SocketAddr};
+use std::{collections::BTreeMap, io, net::SocketAddr, time::Duration};
 
 use larder_testkit::{
     daemon::Daemon,
@@ -10,6 +11,7 @@ use larder_testkit::{
     http::client::within,
     poll::{POLL_INTERVAL, poll_every},
 };
+use rustix::process::Signal;
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
     net::TcpStream,
@@ -25,10 +27,17 @@ use crate::{
 };
 
 const GROUP_TABLE: &str = "[groups.default]\n";
-const GROUP_WITH_COPIES: &str = "[groups.default]\ncopies = 2\n";
+pub(crate) const GROUP_WITH_COPIES: &str = "[groups.default]\ncopies = 2\n";
 
 /// The number of writes that are acknowledged before and after each fault.
 const WRITES_PER_PHASE: u64 = 100;
+
+/// About how long a drain and a join take.
+const DRAIN_TIME_MS: u64 = 400;
+const JOIN_TIME_MS: u64 = 1_200;
+
+/// More than the daemon's `drain_timeout`, and than a starting node waits for copies.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// A client writes to its latest few keys, so that a later write does not cover up the loss of an earlier one.
 const WINDOW_LEN: u64 = 4;
@@ -58,6 +67,68 @@ async fn kills_of_random_nodes_lose_no_acknowledged_write() {
     }
     assert_values(&cluster[0], &all_keys).await;
     assert_eq!(cluster.metric("larder_lost_slots_total").await, 0);
+}
+
+#[tokio::test]
+#[ignore = "needs an idle machine"]
+async fn rolling_restarts_with_one_kill_each_lose_no_acknowledged_write() {
+    let seed = env_number("LARDER_TORTURE_SEED").unwrap_or(1);
+    eprintln!("seed {seed}");
+    let (mut rng, data) = (fastrand::Rng::with_seed(seed), tempfile::tempdir().unwrap());
+    let config = format!("min_members = 2\n{REDIS_PORT}{GROUP_WITH_COPIES}");
+    let mut cluster = Cluster::with_gossip(3, &config, data.path()).await;
+    let mut all_keys = PossibleValues::new();
+    wait_for_copies(&cluster).await;
+    for round in 0..env_number("LARDER_RESTARTS").unwrap_or(1) {
+        let mut writers = RedisWriters::start(&cluster, rng.fork()).await;
+        let (disturbed, victim) = (rng.usize(..3), rng.usize(..3));
+        let moment = match rng.bool() {
+            true => KillMoment::Drain(Duration::from_millis(rng.u64(..DRAIN_TIME_MS))),
+            false => KillMoment::Join(Duration::from_millis(rng.u64(..JOIN_TIME_MS))),
+        };
+        eprintln!("restart {round}: killing node {victim} at {moment:?} of node {disturbed}");
+        for index in 0..3 {
+            restart_node(&mut cluster, index, (index == disturbed).then_some((victim, moment))).await;
+            writers.add(&cluster[index]).await;
+        }
+        let keys = writers.stop().await;
+        assert_values(&cluster[victim], &keys).await;
+        assert_eq!(cluster.metric("larder_lost_slots_total").await, 0);
+        all_keys.extend(keys);
+    }
+    assert_values(&cluster[0], &all_keys).await;
+    eprintln!("{} keys checked", all_keys.len());
+}
+
+/// When a node is killed: so long after one has been told to stop, or has started again.
+#[derive(Clone, Copy, Debug)]
+enum KillMoment {
+    Drain(Duration),
+    Join(Duration),
+}
+
+/// Restarts a node as an orchestrator does, which also restarts a killed node at once. Waits only for readiness.
+async fn restart_node(cluster: &mut Cluster, index: usize, kill: Option<(usize, KillMoment)>) {
+    cluster[index].signal(Signal::TERM);
+    let mut is_draining = true;
+    if let Some((victim, KillMoment::Drain(delay))) = kill {
+        sleep(delay).await;
+        cluster[victim].kill();
+        cluster.restart_unready(victim).await;
+        is_draining = victim != index;
+    }
+    if is_draining {
+        assert_eq!(within(RESTART_TIMEOUT, "the drain", cluster[index].exit_code()).await, Some(0));
+        cluster.restart_unready(index).await;
+    }
+    if let Some((victim, KillMoment::Join(delay))) = kill {
+        sleep(delay).await;
+        cluster[victim].kill();
+        cluster.restart_unready(victim).await;
+    }
+    for node in cluster.iter() {
+        poll_every(POLL_INTERVAL, RESTART_TIMEOUT, "readiness", async || node.readiness_status().await == 200).await;
+    }
 }
 
 #[tokio::test]
@@ -92,9 +163,9 @@ pub(crate) async fn wait_for_copies(cluster: &Cluster) {
 }
 
 /// The values that each key may have. It has two after a write of unknown outcome, and is then not written again.
-type PossibleValues = BTreeMap<String, Vec<Option<u64>>>;
+pub(crate) type PossibleValues = BTreeMap<String, Vec<Option<u64>>>;
 
-async fn assert_values(node: &Daemon, keys: &PossibleValues) {
+pub(crate) async fn assert_values(node: &Daemon, keys: &PossibleValues) {
     let mut client = RedisClient::connect(node).await;
     for batch in Vec::from_iter(keys).chunks(100) {
         client.send_raw(&String::from_iter(batch.iter().map(|(key, _)| ["GET ", key, "\r\n"].concat()))).await;
@@ -107,7 +178,7 @@ async fn assert_values(node: &Daemon, keys: &PossibleValues) {
 }
 
 /// Clients that each write their own keys through one node, until that closes the connection.
-struct RedisWriters {
+pub(crate) struct RedisWriters {
     clients: JoinSet<PossibleValues>,
     /// The number of acknowledged writes, or `None` to stop the clients.
     progress: watch::Sender<Option<u64>>,
@@ -115,7 +186,7 @@ struct RedisWriters {
 }
 
 impl RedisWriters {
-    async fn start(nodes: &[Daemon], rng: fastrand::Rng) -> Self {
+    pub(crate) async fn start(nodes: &[Daemon], rng: fastrand::Rng) -> Self {
         let mut writers = Self { clients: JoinSet::new(), progress: watch::Sender::new(Some(0)), rng };
         for node in nodes {
             writers.add(node).await;
@@ -124,7 +195,7 @@ impl RedisWriters {
     }
 
     /// Connects two more clients, and waits for a phase's writes.
-    async fn add(&mut self, node: &Daemon) {
+    pub(crate) async fn add(&mut self, node: &Daemon) {
         for _ in 0..2 {
             self.clients.spawn(write_keys(node.redis_address.unwrap(), self.rng.fork(), self.progress.clone()));
         }
@@ -132,7 +203,7 @@ impl RedisWriters {
         within(CONVERGENCE_TIMEOUT, "the writes", progress.wait_for(|count| *count >= goal)).await.unwrap();
     }
 
-    async fn stop(self) -> PossibleValues {
+    pub(crate) async fn stop(self) -> PossibleValues {
         self.progress.send_replace(None);
         self.clients.join_all().await.into_iter().flatten().collect()
     }
@@ -147,9 +218,12 @@ async fn write_keys(node: SocketAddr, mut rng: fastrand::Rng, progress: watch::S
         let possible = keys.entry(key.clone()).or_insert_with(|| vec![None]);
         let [old] = possible[..] else { continue };
         let sum = old.unwrap_or(0) + 1;
-        let (command, new, expected) = match rng.u8(..4) {
+        let (command, new, expected) = match rng.u8(..5) {
             0 => (format!("SET {key} {}", step * 1_000), Some(step * 1_000), "+OK".to_owned()),
             1 => (format!("DEL {key}"), None, format!(":{}", u8::from(old.is_some()))),
+            // A lock is granted only if nobody holds it.
+            2 if old.is_some() => (format!("SET {key} 0 NX"), old, "$-1".to_owned()),
+            2 => (format!("SET {key} 0 NX"), Some(0), "+OK".to_owned()),
             _ => (format!("INCR {key}"), Some(sum), format!(":{sum}")),
         };
         match send_inline(&mut connection, &command).await {

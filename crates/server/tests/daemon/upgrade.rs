@@ -16,7 +16,7 @@ use std::{
 use futures_util::future::join_all;
 use http::Method;
 use larder_testkit::{
-    daemon::{Daemon, binary, command_for},
+    daemon::{Daemon, binary, command_for, write_config},
     http::client::{HttpResponse, request, send_request, within},
     poll::{POLL_INTERVAL, poll_until},
 };
@@ -30,6 +30,7 @@ use tokio::{
 
 use crate::{
     cluster::{Cluster, TransportKind},
+    copies::{GROUP_WITH_COPIES, RedisWriters, assert_values},
     gossip::{NAMES, wait_for_members, wait_until_settled},
     locks::services::{acquire_request, parse_grant, renew_request},
     support::{
@@ -121,6 +122,35 @@ async fn hashes_stay_readable_and_writable_on_both_builds() {
             use_all(&mut RedisClient::connect(node).await).await;
         }
     }
+}
+
+#[tokio::test]
+#[ignore = "run by `cargo xtask upgrade`, with an old binary"]
+async fn group_with_copies_loses_nothing_in_an_upgrade_and_a_rollback() {
+    let (old, data) = (old_binary(), tempfile::tempdir().unwrap());
+    let Cluster { configs, .. } =
+        &Cluster::configure_gossip(3, &format!("{REDIS_PORT}{GROUP_WITH_COPIES}"), data.path()).await;
+    let (_dir, config_file) = write_config(&configs[0]);
+    if !command_for(&old).args(["check", "--config", &config_file]).output().unwrap().status.success() {
+        return eprintln!("the old build keeps no copies");
+    }
+    let mut nodes = Vec::new();
+    for config in configs {
+        nodes.push(Daemon::serve(&mut command_for(&old), config, &["--first-start"]).ready().await);
+    }
+    settle(&nodes).await;
+    let mut writers = RedisWriters::start(&nodes, fastrand::Rng::with_seed(1)).await;
+    for to in [binary(), old] {
+        for index in 0..3 {
+            nodes[index].stop_within(RECOVERY_TIMEOUT).await;
+            nodes[index] = Daemon::serve(&mut command_for(&to), &configs[index], &[]).ready().await;
+            writers.add(&nodes[index]).await;
+        }
+        for node in &nodes {
+            assert_eq!(node.metric("larder_lost_slots_total").await, 0, "{}", node.stderr());
+        }
+    }
+    assert_values(&nodes[0], &writers.stop().await).await;
 }
 
 fn old_binary() -> PathBuf {
