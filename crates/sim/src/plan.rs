@@ -198,6 +198,11 @@ impl Plan {
         match rng.u8(..20) {
             _ if mode == Mode::Rollout => plan.add_faults(rng, start, true),
             _ if plan.has_copies() && copies_rng.u8(..4) == 0 => plan.add_outdated_copy(copies_rng, start),
+            _ if plan.has_copies() && discovery != Discovery::Static && copies_rng.u8(..5) < 2 => {
+                plan.add_interrupted_move(copies_rng, start);
+            }
+            _ if plan.can_split_at_registry() && copies_rng.u8(..4) == 0 => plan.add_start_in_outage(copies_rng, start),
+            _ if plan.can_lose_zone() && copies_rng.bool() => plan.add_zone_loss(copies_rng, start),
             0 => plan.add_blackout(rng, start),
             kind => plan.add_faults(rng, start, kind <= 4 && discovery != Discovery::Static),
         }
@@ -256,6 +261,55 @@ impl Plan {
         add(start, end, Fault::Cut { from: owner, to: next });
         for node in [owner, third].into_iter().take(rng.usize(1..=2)) {
             add(lost_at, lost_at + fault_length(rng), Fault::Crash { node, keeps_disk: true, moves: false });
+        }
+    }
+
+    /// Kills or pauses any node while one joins or drains, including that node. Random faults rarely hit that moment.
+    fn add_interrupted_move(&mut self, rng: &mut Rng, start: Duration) {
+        self.groups = vec![COPIED];
+        let may_grow = self.nodes + 1 < 2 * self.min_members || self.min_members == 1;
+        let (moving, change) = match rng.usize(..self.nodes) {
+            _ if may_grow && rng.bool() => (self.nodes, Fault::Join { node: self.nodes }),
+            node => (node, Fault::Drain { node, returns: true }),
+        };
+        let node = if rng.bool() { moving } else { rng.usize(..self.nodes) };
+        let delay = pick(rng, [5..80, 80..300, 300..1_000]);
+        let failed_at = start + millis(rng, delay);
+        let end = failed_at + fault_length(rng);
+        let failure = match rng.u8(..4) {
+            0 => Fault::Pause { node },
+            kind => Fault::Crash { node, keeps_disk: true, moves: kind == 1 },
+        };
+        self.faults.push(PlannedFault { start, end, fault: change });
+        self.faults.push(PlannedFault { start: failed_at, end, fault: failure });
+    }
+
+    fn can_split_at_registry(&self) -> bool {
+        let merges = |group: &GroupPlan| group.backing == Backing::None && !group.is_strong;
+        self.discovery == Discovery::Registry && self.min_members == 1 && self.groups.iter().any(merges)
+    }
+
+    /// Starts a node while the registry is down and all registrations expire. It may then be the first to register.
+    fn add_start_in_outage(&mut self, rng: &mut Rng, start: Duration) {
+        self.groups.retain(|group| group.backing == Backing::None && !group.is_strong);
+        let end = start + LEASE_TTL + millis(rng, 1_000..4_000);
+        self.faults.push(PlannedFault { start, end, fault: Fault::RegistryDown });
+        let start = end - millis(rng, 0..1_000);
+        self.faults.push(PlannedFault { start, end, fault: Fault::Join { node: self.nodes } });
+    }
+
+    /// Returns whether the copies of one zone's values are all in the other, and two members are left to restore them.
+    pub(crate) fn can_lose_zone(&self) -> bool {
+        self.has_zones && self.nodes == 4 && self.min_members == 1 && self.discovery != Discovery::Static
+    }
+
+    /// Kills both nodes of one zone at once.
+    fn add_zone_loss(&mut self, rng: &mut Rng, start: Duration) {
+        self.groups = vec![COPIED];
+        let (first, moves) = (rng.usize(..2), rng.bool());
+        for node in [first, first + 2] {
+            let fault = Fault::Crash { node, keeps_disk: true, moves };
+            self.faults.push(PlannedFault { start, end: start + fault_length(rng), fault });
         }
     }
 

@@ -7,7 +7,9 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::operation::{Allowances, OpKind, Operation, Outcome, Period, Version, Violation, WriteId, ids_by_version};
+use super::operation::{
+    Allowances, OpKind, Operation, Outcome, Period, Version, Violation, WriteId, ids_by_version, overlap,
+};
 
 /// Checks the operations on one key, which must be sorted by start time. Returns the first violation.
 pub fn check(operations: &[Operation], allowances: &Allowances) -> Result<(), Violation> {
@@ -70,6 +72,9 @@ impl<'a> WriteIndex<'a> {
 
     /// A key is missing from the start, after a delete, after an allowed loss, or once its value has expired.
     fn check_missing(&self, read: &Operation) -> Result<(), String> {
+        if self.allowances.absences.iter().any(|absence| overlap(absence, &read.period())) {
+            return Ok(());
+        }
         let deletes = &self.deletes[..self.deletes.partition_point(|delete| delete.began <= read.ended)];
         let losses = self.allowances.losses.iter().filter(|loss| loss.start <= read.ended).cloned();
         let has_expired =
@@ -141,6 +146,15 @@ mod tests {
         let lost = [deleted(0, 1), put(2, 3, 1), get_not_found(6, 7)];
         let passes = |loss| check(&lost, &Allowances { losses: vec![loss], ..Allowances::default() }).is_ok();
         assert!(passes(ms(4)..ms(5)) && !passes(ms(0)..ms(1)) && !passes(ms(8)..ms(9)));
+    }
+
+    #[test]
+    fn value_must_be_back_after_an_absence() {
+        let passes = |read_at| {
+            let operations = [put(1, 2, 1), get_not_found(read_at, read_at + 1)];
+            check(&operations, &Allowances { absences: vec![ms(2)..ms(5)], ..Allowances::default() }).is_ok()
+        };
+        assert!(passes(3) && !passes(6));
     }
 
     #[test]

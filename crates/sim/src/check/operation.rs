@@ -130,6 +130,8 @@ pub struct Allowances {
     pub staleness: Vec<(Period, Duration)>,
     /// When the value may disappear without a delete.
     pub losses: Vec<Period>,
+    /// When a node may lack the value, although another still has it.
+    pub absences: Vec<Period>,
     /// When two nodes may each act as the owner.
     pub splits: Vec<Period>,
     /// Whether an origin has the value. A reload may give it a new version, and a merge cannot undo a write.

@@ -12,7 +12,7 @@ use crate::{
     },
     plan::Backing,
     workload::{History, KeyHistory, Usage, parse_id},
-    world::World,
+    world::{Event, World},
 };
 
 /// A broken promise.
@@ -47,6 +47,9 @@ fn check_key(world: &World, history: &KeyHistory, exceptions: &Exceptions<'_>) -
     };
     let keeps = |promise, result| keeps_in(&operations, promise, result);
     keeps("freshness", freshness::check(&operations, &allowances))?;
+    if group.has_copies && *usage != Usage::Lock {
+        keeps("reporting", check_reporting(world, history, &operations, exceptions))?;
+    }
     keeps("expiry", expiry::check(&operations, &allowances))?;
     keeps("counters", counters::check(&operations, &allowances))?;
     keeps("exclusion", exclusion::check(&operations, &exceptions.allowances_without_copies(history)))?;
@@ -65,6 +68,27 @@ fn check_key(world: &World, history: &KeyHistory, exceptions: &Exceptions<'_>) -
     let failed = history.operations.iter().rposition(|it| matches!(it.outcome, Outcome::Failed | Outcome::Unknown(_)));
     let violation = Violation::new(failed.unwrap_or(0), "requests still fail long after the last fault");
     keeps_in(&history.operations, "recovery", Err(violation))
+}
+
+/// Returns the first read that shows a loss, if no node has reported one.
+fn check_reporting(
+    world: &World,
+    history: &KeyHistory,
+    operations: &[Operation],
+    exceptions: &Exceptions<'_>,
+) -> Result<(), Violation> {
+    if world.timeline().iter().any(|(_, event)| matches!(event, Event::ReportsLoss { .. })) {
+        return Ok(());
+    }
+    let mut allowances = exceptions.allowances(history);
+    let reported = exceptions.reported_losses(history);
+    allowances.losses.retain(|loss| !reported.contains(loss) || exceptions.replaces_all_nodes(loss));
+    freshness::check(operations, &allowances).and_then(|()| counters::check(operations, &allowances)).map_err(
+        |mut loss| {
+            loss.message = format!("no node has reported that {}", loss.message);
+            loss
+        },
+    )
 }
 
 /// Returns the first request that failed outside an outage.

@@ -82,6 +82,10 @@ pub(crate) enum Event {
         node: usize,
         slots: usize,
     },
+    /// The node's metric shows that it has found values to be lost.
+    ReportsLoss {
+        node: usize,
+    },
     /// The node adopted a view. Each member has its number, state and incarnation.
     View {
         node: usize,
@@ -189,6 +193,14 @@ impl World {
         }
     }
 
+    /// Records whether a node that is about to stop, or whose run is over, has counted lost values.
+    fn note_reported_loss(&self, node: usize) {
+        let groups = self.open_nodes.lock()[node].as_ref().map(|(core, _)| core.groups()).unwrap_or_default();
+        if groups.iter().filter_map(copy_stats).any(|stats| stats.lost_slots > 0) {
+            self.record(Event::ReportsLoss { node });
+        }
+    }
+
     fn has_fault(&self, fault: Fault) -> bool {
         self.faults().any(|active| active == fault)
     }
@@ -217,6 +229,7 @@ impl fmt::Display for Event {
                 write!(f, "n{node} loses its copy of {key:?}, and {holders:?} keep theirs")
             }
             Self::LacksCopies { node, slots } => write!(f, "n{node} has {slots} slots without a copy"),
+            Self::ReportsLoss { node } => write!(f, "n{node} has reported lost values"),
             Self::View { node, members, .. } => {
                 write!(f, "n{node} lists")?;
                 members.iter().try_for_each(|(member, state, incarnation)| match state {

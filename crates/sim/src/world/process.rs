@@ -95,6 +95,7 @@ impl Process {
             unfinished_work(&endpoint).stay_member_meanwhile();
         }
         let close_ports = |until| async move {
+            world.note_reported_loss(self.node);
             world.open_nodes.lock()[self.node] = None;
             let unfinished = unfinished_work(&endpoint).hold();
             drop(port);

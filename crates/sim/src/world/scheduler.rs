@@ -71,6 +71,7 @@ impl Scheduler {
             }
             world.now_ns.store((now + TICK).as_nanos() as u64, Relaxed);
         }
+        (0..NODES_MAX).for_each(|node| world.note_reported_loss(node));
         Ok(self.outside.block_on(clients)?)
     }
 
@@ -154,6 +155,7 @@ impl Scheduler {
 
     fn kill(&mut self, node: usize) {
         self.world.current_node.store(node, Relaxed);
+        self.world.note_reported_loss(node);
         self.world.open_nodes.lock()[node] = None;
         self.hosts[node].running = None;
         self.world.record(Event::Stopped { node });

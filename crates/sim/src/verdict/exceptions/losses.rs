@@ -9,7 +9,7 @@ use larder_core::{MemberState, placement::Slot};
 
 use super::{Exceptions, RETRY_TIME, breaks_links, cuts_registry, fails_node, until_recovered};
 use crate::{
-    check::{Period, overlap},
+    check::{OpKind, Outcome, Period, overlap},
     plan::{Discovery, Fault, LEASE_TTL, NODES_MAX},
     workload::KeyHistory,
     world::Event,
@@ -31,7 +31,37 @@ impl Exceptions<'_> {
             .chain(self.broken_handoffs(key))
             .chain(gaps)
             .chain(self.starts_during_lapses(key))
+            .chain(self.unmerged_splits(key))
             .collect()
+    }
+
+    /// Returns whether the two sides of a split can both serve the key, and merge their values afterwards.
+    fn merges_splits(&self, key: &KeyHistory) -> bool {
+        self.world.plan.min_members == 1 && !key.group.is_strong
+    }
+
+    /// Returns the removals of running nodes during which the key got another owner in some node's view.
+    fn removals_of(&self, key: &KeyHistory) -> Vec<Period> {
+        let changes = self.owner_changes(key);
+        let moves_key = |removal: &&Period| changes.iter().any(|(at, ..)| (removal.start..=removal.end).contains(at));
+        self.removals.iter().filter(moves_key).cloned().collect()
+    }
+
+    /// "Until the sides have merged, a side may lack values that the other has."
+    pub(super) fn splits_of(&self, key: &KeyHistory) -> Vec<Period> {
+        if self.merges_splits(key) { self.removals_of(key) } else { Vec::new() }
+    }
+
+    /// A merge loses "only keys that were written, deleted or invalidated during the split", unless "a node stops
+    /// before the sides have merged".
+    fn unmerged_splits(&self, key: &KeyHistory) -> Vec<Period> {
+        let stops_node = |split: &Period| {
+            let is_stop = |event: &Event| matches!(event, Event::Stopped { .. });
+            self.timeline.iter().any(|(at, event)| is_stop(event) && split.contains(at))
+        };
+        let mut splits = self.splits_of(key);
+        splits.retain(|split| is_changed_during(key, split) || stops_node(split));
+        splits
     }
 
     /// Values are "lost with their owner": in a crash, a removal, or "any stop of a node in a static list, or of the
@@ -56,7 +86,8 @@ impl Exceptions<'_> {
             }
             _ => None,
         });
-        stops.chain(self.removals.iter().cloned())
+        // Where a quorum or a proof rules a second side out, a removed owner drops its values.
+        stops.chain(self.removals_of(key).into_iter().filter(|_| !self.merges_splits(key)).collect::<Vec<_>>())
     }
 
     /// A handoff "can't finish, because it exceeds `node.handoff`, `drain_timeout` or 30 seconds, or because the new
@@ -166,4 +197,9 @@ impl Exceptions<'_> {
         };
         self.lost_owners(key).chain([self.formation()]).map(until_heard).collect()
     }
+}
+
+pub(super) fn is_changed_during(key: &KeyHistory, period: &Period) -> bool {
+    let mut changes = key.operations.iter().filter(|it| it.op != OpKind::Get && it.outcome != Outcome::Failed);
+    changes.any(|change| overlap(&change.period(), period))
 }

@@ -129,6 +129,7 @@ impl<'a> Exceptions<'a> {
         Allowances {
             staleness: if key.group.is_strong { Vec::new() } else { self.stale_gets(key) },
             losses: if has_origin { Vec::new() } else { self.lost_values(key) },
+            absences: if has_origin { Vec::new() } else { self.splits_of(key) },
             splits: if key.group.is_strong { Vec::new() } else { self.two_sides() },
             has_origin,
             // Times are accurate to a tick.
