@@ -30,7 +30,7 @@ use crate::{
     Error, ErrorKind, Peer, View,
     cluster::Cluster,
     message::{ControlCall, ControlReply, MARKS_MAX, PeerError, TIMEOUT_MAX},
-    ownership::Authority,
+    ownership::{Authority, SlotGate},
     store::{Mark, NAMES_PER_NUMBER_MAX, TAG_COUNT, Tag},
     types::HybridTime,
 };
@@ -72,6 +72,7 @@ pub(super) fn marks_for_tags<T: AsRef<[u8]>>(tags: &[T]) -> Vec<Mark> {
 pub(crate) struct GroupMarks {
     cluster: Arc<Cluster>,
     authority: Arc<Authority>,
+    gate: Arc<SlotGate>,
     cache: Arc<LocalCache>,
     /// Whether the group has fetched the marks of the members that existed when it was opened.
     is_synced: AtomicBool,
@@ -85,6 +86,7 @@ impl GroupMarks {
         Self {
             cluster: host.cluster.clone(),
             authority: host.authority.clone(),
+            gate: host.gate.clone(),
             cache: cache.clone(),
             is_synced: AtomicBool::default(),
             is_frozen: AtomicBool::default(),
@@ -93,8 +95,12 @@ impl GroupMarks {
     }
 
     pub(super) async fn invalidate(&self, marks: &[Mark], timeout: Duration) -> Result<(), Error> {
-        self.cluster.check_running()?;
         let (deadline, mut quorum) = (Instant::now() + timeout.min(TIMEOUT_MAX), MarkQuorum::Any);
+        if !self.cluster.has_quorum() {
+            // A node that has just started or resumed gets its quorum within a round trip.
+            let _in_time = timeout_at(deadline, self.gate.confirm_membership()).await;
+        }
+        self.cluster.check_running()?;
         loop {
             match self.try_invalidate(mem::replace(&mut quorum, MarkQuorum::All), marks, deadline).await {
                 // Retry, since the unresponsive node may soon be removed from the view.

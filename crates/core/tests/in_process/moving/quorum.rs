@@ -124,10 +124,13 @@ async fn requests_wait_out_a_short_lapse() {
     mesh.cut_off(0);
     sleep(2 * SECOND).await;
     let (get, put) = (cluster.spawn_get(0, &key), cluster.spawn_put(0, &key, "old"));
+    let group = cluster.groups[0].clone();
+    let invalidation = tokio::spawn(async move { group.invalidate_tags(&[b"other"], TIMEOUT).await });
     sleep(SECOND / 10).await;
     heal(&cluster, &mesh).await;
     assert_eq!(text(&get.await.unwrap().unwrap()), "old");
     put.await.unwrap().unwrap();
+    invalidation.await.unwrap().unwrap();
 }
 
 #[tokio::test(start_paused = true)]
