@@ -84,14 +84,18 @@ impl CopyWatch {
         let view = self.cluster.view();
         let with_group = peers.iter().filter(|(_, status)| status.groups.contains(group.name()));
         let with_group: Vec<_> = with_group.map(|(name, _)| name.clone()).collect();
+        let has_answered = |peer: &Arc<Peer>| peers.iter().any(|(name, _)| *name == peer.member().name);
+        // A link knows only the state that its member had when the link was made.
+        let serving = view.members().iter().filter(|member| member.takes_keys());
+        let owners: Vec<_> = serving.filter_map(|member| view.peer(&member.name)).collect();
         // A member that is silent now may be back in time to take the values.
         let may_take_over = |peer: &Arc<Peer>| {
-            let name = &peer.member().name;
-            let has_answered = peers.iter().any(|(other, _)| other == name);
-            let is_able = if has_answered { with_group.contains(name) } else { !peer.refuses_connections() };
-            peer.member().takes_keys() && is_able
+            if has_answered(peer) { with_group.contains(&peer.member().name) } else { !peer.refuses_connections() }
         };
-        view.peers().any(may_take_over) && group.copies().is_some_and(|it| it.is_needed(&with_group))
+        // A node that leaves with a latest copy counts as lost (K3). If a member has just crashed, that would be the
+        // second loss, and would make the copies of that member's slots unusable before they are restored.
+        let settled = if owners.iter().copied().all(has_answered) { &with_group[..] } else { &[] };
+        owners.into_iter().any(may_take_over) && group.copies().is_some_and(|it| it.is_needed(settled))
     }
 
     /// Tells the members of each group whose copies this node no longer holds.

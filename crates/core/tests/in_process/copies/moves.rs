@@ -134,7 +134,11 @@ async fn only_owner_keeps_its_values_if_its_first_peer_crashes_while_it_joins() 
 
 #[tokio::test(start_paused = true)]
 async fn draining_node_stays_until_the_copies_of_a_crashed_peer_have_been_restored() {
-    let cluster = start_before(DRAIN).await;
+    // As in a real cluster, the survivor was still joining when the draining node first saw it.
+    let cluster = start_before([&[(2, MemberState::Joining)], &[]]).await;
+    cluster.set_states(&[]);
+    sleep(FAILOVER_TIME).await;
+    cluster.wait_for_copies(0..3).await;
     cluster.crash(1);
     cluster.set_states(DRAIN[1]);
     let stopping = StoppingNode::new(&cluster.nodes[0]);
