@@ -13,9 +13,7 @@ use std::{collections::VecDeque, fmt, fs, process::Command, sync::Mutex, thread}
 use crate::{
     TaskResult,
     command::{OPTIMIZED, cargo, run},
-    needs,
-    suite::Level,
-    workspace,
+    needs, workspace,
 };
 
 /// The cache sizes to measure, in keys. The cost of a request must not depend on the size.
@@ -64,30 +62,30 @@ pub(crate) fn count(arguments: &[&str]) -> TaskResult {
     let (options, requests): (Vec<&str>, Vec<&str>) = arguments.iter().partition(|argument| argument.starts_with("--"));
     needs::VALGRIND.require()?;
     match options.as_slice() {
-        [] => compare(&requests, Level::Full),
+        [] => compare(&requests),
         ["--update"] => update(&requests),
         ["--long"] => {
-            let figures = measure(&requests, KEYS_LONG, Level::Full)?;
+            let figures = measure(&requests, KEYS_LONG)?;
             fail_if_any(&growth_errors(&figures))
         }
         _ => Err("`count` takes --update or --long, and the names of requests.".into()),
     }
 }
 
-/// Runs the comparison as a step of `cargo xtask test`. Only the full level builds the daemon for it.
-pub(crate) fn check(level: Level, without: &needs::SkipList) -> TaskResult {
+/// Runs the comparison as a step of `cargo xtask test`.
+pub(crate) fn check(without: &needs::SkipList) -> TaskResult {
     if without.contains(&needs::VALGRIND) {
         println!("Skipped: counting instructions requires valgrind.");
         return Ok(());
     }
-    compare(&[], level)
+    compare(&[])
 }
 
-fn compare(requests: &[&str], level: Level) -> TaskResult {
+fn compare(requests: &[&str]) -> TaskResult {
     let (record, compiler) = (Baseline::read()?, compiler()?);
-    let figures = measure(requests, KEYS, level)?;
+    let figures = measure(requests, KEYS)?;
     let mut errors = growth_errors(&figures);
-    let differing = record.deviations(&figures, requests.is_empty() && level == Level::Full);
+    let differing = record.deviations(&figures, requests.is_empty());
     if record.compiler == compiler {
         errors.extend(differing);
     } else if !differing.is_empty() {
@@ -106,7 +104,7 @@ fn update(requests: &[&str]) -> TaskResult {
     if record.is_none() && !requests.is_empty() {
         return Err("The recorded figures are from another compiler: record all of them.".into());
     }
-    let figures = measure(requests, KEYS, Level::Full)?;
+    let figures = measure(requests, KEYS)?;
     let errors = growth_errors(&figures);
     let record = Baseline {
         compiler,
@@ -233,8 +231,8 @@ fn compiler() -> TaskResult<String> {
 }
 
 /// Measures the named requests, or all if none is named, and prints the results.
-fn measure(requests: &[&str], keys: [usize; 2], level: Level) -> TaskResult<Vec<RequestCost>> {
-    run(build().args((level == Level::Ordinary).then_some("--no-default-features")))?;
+fn measure(requests: &[&str], keys: [usize; 2]) -> TaskResult<Vec<RequestCost>> {
+    run(&mut build())?;
     let program = Command::new(program()).output()?;
     let known = String::from_utf8(program.stdout)?;
     if let Some(unknown) = requests.iter().find(|request| known.lines().all(|known| known != **request)) {

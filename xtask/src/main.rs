@@ -185,7 +185,7 @@ fn test(level: Level) -> ExitCode {
         .step("public API", api::check)
         .step("doc tests", run_doc_tests)
         .step("lock file", compare::check_lock_file)
-        .step("count", || count::check(level, &skipped));
+        .step("count", || count::check(&skipped));
     if level == Level::Ordinary {
         return steps.finish();
     }

@@ -10,12 +10,10 @@
 #![expect(clippy::expect_used, reason = "a path that can't be measured as described must not be counted")]
 
 mod claims;
-#[cfg(feature = "daemon")]
 mod http;
 mod leases;
 mod local;
 mod node;
-#[cfg(feature = "daemon")]
 mod redis;
 mod remote;
 
@@ -39,17 +37,11 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("miss", local::miss),
     ("put", local::overwrite),
     ("get-many-64", local::get_many),
-    #[cfg(feature = "daemon")]
     ("http-hit", http::hit),
-    #[cfg(feature = "daemon")]
     ("redis-get", redis::get),
-    #[cfg(feature = "daemon")]
     ("redis-set", redis::set),
-    #[cfg(feature = "daemon")]
     ("redis-incr", redis::incr),
-    #[cfg(feature = "daemon")]
     ("redis-hset", redis::hset),
-    #[cfg(feature = "daemon")]
     ("redis-eval", redis::eval),
     ("ask", remote::request_one),
     ("ask-64", remote::request_batch),
