@@ -140,7 +140,10 @@ impl CopyHolder {
         copy.last_number = update.number;
         copy.used_at = now;
         copy.relied_on_at = copy.relied_on_at.max(Moment::from_nanos(update.seen_clock).min(now));
-        let zone_of_owner = || self.cluster.peek_view().peer(from).map(|peer| peer.member().zone.clone());
+        let zone_of_owner = || {
+            let view = self.cluster.peek_view();
+            view.members().position(from).map(|index| view.members()[index].zone.clone())
+        };
         copy.avoided_zone = update.stays_outside_zone.then(zone_of_owner).flatten();
         let has_news = copy.refused.len() > update.refused_count as usize;
         Ok(CopyReceipt {

@@ -167,7 +167,8 @@ impl NodeCheck<'_> {
         let Some(stats) = copy_stats(group) else { return };
         if stats.slots_without_copy > 0 {
             let view = group.node().view();
-            let holders = || view.peers().filter(|peer| peer.member().weight > 0);
+            let weighted = || view.members().iter().filter(|member| member.weight > 0);
+            let holders = || weighted().filter_map(|member| view.peer(&member.name));
             let reason = if holders().next().is_none() {
                 "there is no other member"
             } else if holders().all(|peer| peer.unreached_for().is_some()) {
