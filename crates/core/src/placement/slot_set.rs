@@ -15,38 +15,44 @@ const WORDS: usize = SLOT_COUNT as usize / 64;
 /// assert!(slots.contains(Slot::of("users", b"42")));
 /// assert_eq!(SlotSet::from_bytes(&slots.to_bytes()), Some(slots));
 /// ```
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, Default)]
 pub struct SlotSet {
-    words: Box<[u64; WORDS]>,
+    /// `None` stands for no slots. Most sets in messages are empty, and then cost no allocation.
+    words: Option<Box<[u64; WORDS]>>,
     len: usize,
 }
 
-impl Default for SlotSet {
-    fn default() -> Self {
-        Self { words: Box::new([0; WORDS]), len: 0 }
+impl PartialEq for SlotSet {
+    fn eq(&self, other: &Self) -> bool {
+        self.len == other.len && self.words() == other.words()
     }
 }
+
+impl Eq for SlotSet {}
 
 impl SlotSet {
     /// Adds a slot to the set.
     pub fn insert(&mut self, slot: Slot) {
         let (word, bit) = bit_position(slot);
-        self.len += usize::from(self.words[word] & bit == 0);
-        self.words[word] |= bit;
+        let words = self.words.get_or_insert_with(|| Box::new([0; WORDS]));
+        self.len += usize::from(words[word] & bit == 0);
+        words[word] |= bit;
     }
 
     /// Removes a slot from the set.
     pub fn remove(&mut self, slot: Slot) {
         let (word, bit) = bit_position(slot);
-        self.len -= usize::from(self.words[word] & bit != 0);
-        self.words[word] &= !bit;
+        if let Some(words) = &mut self.words {
+            self.len -= usize::from(words[word] & bit != 0);
+            words[word] &= !bit;
+        }
     }
 
     /// Returns true if the set contains `slot`.
     #[must_use]
     pub fn contains(&self, slot: Slot) -> bool {
         let (word, bit) = bit_position(slot);
-        self.words[word] & bit != 0
+        self.words()[word] & bit != 0
     }
 
     /// Returns the number of slots in the set.
@@ -68,7 +74,7 @@ impl SlotSet {
 
     /// Iterates over the slots in order, in time proportional to their number.
     pub fn iter(&self) -> impl Iterator<Item = Slot> + '_ {
-        let words = self.words.iter().enumerate().filter(|(_, word)| **word != 0);
+        let words = self.words().iter().enumerate().filter(|(_, word)| **word != 0);
         words.flat_map(|(index, word)| {
             let without_lowest = |bits: &u64| Some(bits & (bits - 1)).filter(|left| *left != 0);
             let rests = std::iter::successors(Some(*word), without_lowest);
@@ -79,7 +85,7 @@ impl SlotSet {
     /// Calls `visit` for every slot in order. Intended for loops over thousands of slots while a lock is held.
     #[inline]
     pub fn for_each(&self, mut visit: impl FnMut(Slot)) {
-        for (index, word) in self.words.iter().enumerate() {
+        for (index, word) in self.words().iter().enumerate() {
             let mut rest = *word;
             while rest != 0 {
                 if let Some(slot) = Slot::new((index * 64) as u16 + rest.trailing_zeros() as u16) {
@@ -111,12 +117,16 @@ impl SlotSet {
     /// Returns true if the sets have no slot in common.
     #[must_use]
     pub fn is_disjoint(&self, other: &Self) -> bool {
-        self.words.iter().zip(&*other.words).all(|(mine, theirs)| mine & theirs == 0)
+        self.words().iter().zip(other.words()).all(|(mine, theirs)| mine & theirs == 0)
+    }
+
+    fn words(&self) -> &[u64; WORDS] {
+        self.words.as_deref().unwrap_or(&[0; WORDS])
     }
 
     fn combined(&self, other: &Self, combine: impl Fn(u64, u64) -> u64) -> Self {
-        let mut words = self.words.clone();
-        for (mine, theirs) in words.iter_mut().zip(&*other.words) {
+        let mut words = Box::new(*self.words());
+        for (mine, theirs) in words.iter_mut().zip(other.words()) {
             *mine = combine(*mine, *theirs);
         }
         Self::new(words)
@@ -124,13 +134,13 @@ impl SlotSet {
 
     fn new(words: Box<[u64; WORDS]>) -> Self {
         let len = words.iter().map(|word| word.count_ones() as usize).sum();
-        Self { words, len }
+        Self { words: (len > 0).then_some(words), len }
     }
 
     /// Encodes the set for the wire: one bit per slot, with slot 0 in the lowest bit of the first byte.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        self.words.iter().flat_map(|word| word.to_le_bytes()).collect()
+        self.words().iter().flat_map(|word| word.to_le_bytes()).collect()
     }
 
     /// Decodes the output of [`to_bytes`](Self::to_bytes). Returns `None` if the length is wrong.
