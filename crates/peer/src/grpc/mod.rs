@@ -22,6 +22,7 @@ pub(crate) mod endpoint;
 pub mod limits;
 pub(crate) mod link;
 pub(crate) mod serve;
+mod shared_task;
 #[doc(hidden)]
 pub mod status;
 mod streams;

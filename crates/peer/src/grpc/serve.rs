@@ -5,17 +5,21 @@
 use std::{
     convert::Infallible,
     pin::pin,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::{HeaderValue, Request, Response, header::CONTENT_TYPE};
 use http_body_util::BodyExt;
-use hyper::{body::Incoming, server::conn::http2, service::service_fn};
+use hyper::{body::Incoming, rt::Executor, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use larder_core::{Locks, Node, NodeIdentity, PeerService, stats::Protocol};
 use tokio::{
+    io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpStream},
     sync::watch,
     time::timeout,
@@ -26,6 +30,7 @@ use super::{
     api::client_services::{ClientServices, ConnectionPermit, too_many_connections, unimplemented},
     limits,
     link::exchange::{Closing, Exchange, UnfinishedWork},
+    shared_task::{SharedExecutor, SharedTask},
     status,
     streams::{CloseMode, StreamGuard, StreamTracker},
     wire::{
@@ -175,9 +180,21 @@ async fn serve_connection(stream: TcpStream, context: ListenerContext, mut drain
         () = &mut draining => None,
     };
     let Some((stream, remote)) = accepted else { return };
+    let task = SharedTask::default();
+    let executor = StreamExecutor { shared: task.executor(), is_next_an_exchange: Arc::default() };
+    task.run(serve_streams(stream, remote, context, executor, draining)).await;
+}
+
+async fn serve_streams(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    remote: RemoteEnd,
+    context: ListenerContext,
+    executor: StreamExecutor,
+    draining: DrainSignal,
+) {
     let streams = StreamTracker::new();
     let connection = ConnectionRouter::new(context, remote, streams.clone());
-    let mut http = http2::Builder::new(TokioExecutor::new());
+    let mut http = http2::Builder::new(executor.clone());
     http.timer(TokioTimer::new())
         .initial_stream_window_size(limits::STREAM_WINDOW)
         .initial_connection_window_size(limits::CONNECTION_WINDOW)
@@ -186,7 +203,10 @@ async fn serve_connection(stream: TcpStream, context: ListenerContext, mut drain
         .max_header_list_size(limits::HEADERS_LEN_MAX)
         .keep_alive_interval(limits::KEEP_ALIVE_EVERY)
         .keep_alive_timeout(limits::KEEP_ALIVE_TIMEOUT);
-    let service = service_fn(|request| connection.clone().handle(request));
+    let service = service_fn(|request: Request<Incoming>| {
+        executor.is_next_an_exchange.store(request.uri().path() == EXCHANGE_PATH, Relaxed);
+        connection.clone().handle(request)
+    });
     let mut http = pin!(http.serve_connection(TokioIo::new(stream), service));
     // The connection future completes if the remote side disconnects or fails. Neither needs handling here.
     tokio::select! {
@@ -201,6 +221,25 @@ async fn serve_connection(stream: TcpStream, context: ListenerContext, mut drain
     tokio::select! {
         _ = http => {}
         () = streams.wait_until_drained() => {}
+    }
+}
+
+/// Runs a peer's exchange in the task of its connection, because it has the connection to itself. The calls of a client
+/// get tasks, so that they can run in parallel.
+#[derive(Clone)]
+struct StreamExecutor {
+    shared: SharedExecutor,
+    /// hyper calls the service for a request, and then passes the stream's future to the executor.
+    is_next_an_exchange: Arc<AtomicBool>,
+}
+
+impl<F: Future<Output: Send> + Send + 'static> Executor<F> for StreamExecutor {
+    fn execute(&self, stream: F) {
+        if self.is_next_an_exchange.load(Relaxed) {
+            self.shared.execute(stream);
+        } else {
+            TokioExecutor::new().execute(stream);
+        }
     }
 }
 

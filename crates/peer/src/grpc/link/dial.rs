@@ -2,7 +2,6 @@
 
 use std::{
     io,
-    sync::Arc,
     task::{Context, Poll},
 };
 
@@ -12,9 +11,7 @@ use http::{Request, Response, Uri, uri::PathAndQuery};
 use hyper::{body::Incoming, client::conn::http2, rt::Executor};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use larder_core::{Member, NodeIdentity};
-use parking_lot::Mutex;
 use prost::Message;
-use tokio::task::JoinSet;
 use tonic::{Code, Streaming, body::Body, client::Grpc};
 use tower_service::Service;
 
@@ -22,6 +19,7 @@ use crate::{
     grpc::{
         limits,
         serve::EXCHANGE_PATH,
+        shared_task::{SharedExecutor, SharedTask},
         wire::{
             codec::{RawCodec, RawFrame},
             convert,
@@ -55,10 +53,9 @@ impl From<String> for DialError {
     }
 }
 
-/// A connection with an open exchange. Dropping it closes the connection immediately.
+/// A connection with an open exchange. It works while its [`SharedTask`] runs, and closes when that ends.
 pub(super) struct PeerConnection {
     pub(super) frames: Streaming<RawFrame>,
-    _tasks: ConnectionTasks,
 }
 
 impl PeerConnection {
@@ -96,8 +93,9 @@ pub(super) async fn handshake(
     // Keep the request stream open until the peer has replied.
     let hello = convert::hello_frame(identity).encode_to_vec().into();
     let hello = stream::once(ready(hello)).chain(stream::pending());
-    dial(&member.address, uri, security, hello).await?.receive_hello(identity, member).await?;
-    Ok(())
+    let task = SharedTask::default();
+    let dialled = dial(&member.address, uri, security, task.executor(), hello);
+    task.run(async { dialled.await?.receive_hello(identity, member).await.map(drop) }).await
 }
 
 /// Connects to `address` and opens an exchange that sends the encoded frames from `outgoing`.
@@ -109,6 +107,7 @@ pub(super) async fn dial<S>(
     address: &str,
     uri: &Uri,
     security: &Security,
+    executor: SharedExecutor,
     outgoing: S,
 ) -> Result<PeerConnection, DialError>
 where
@@ -117,7 +116,7 @@ where
     #[cfg(feature = "simulation")]
     if super::simulation::CONNECT.with_borrow(Option::is_some) {
         let frames = super::simulation::dial(address, outgoing).await?;
-        return Ok(PeerConnection { frames, _tasks: ConnectionTasks::default() });
+        return Ok(PeerConnection { frames });
     }
     let stream = security.connect(address, HttpVersion::Two).await.map_err(|error| DialError {
         reason: format!("connecting failed: {error}"),
@@ -127,8 +126,7 @@ where
             _ => DialCause::Other,
         },
     })?;
-    let tasks = ConnectionTasks::default();
-    let (sender, connection) = http2::Builder::new(ConnectionExecutor(tasks.0.clone()))
+    let (sender, connection) = http2::Builder::new(executor.clone())
         .timer(TokioTimer::new())
         .initial_stream_window_size(limits::STREAM_WINDOW)
         .initial_connection_window_size(limits::CONNECTION_WINDOW)
@@ -136,7 +134,7 @@ where
         .handshake(TokioIo::new(stream))
         .await
         .map_err(|error| format!("the HTTP/2 handshake failed: {error}"))?;
-    ConnectionExecutor(tasks.0.clone()).execute(connection);
+    executor.execute(connection);
     let mut client =
         Grpc::with_origin(Http2Service(sender), uri.clone()).max_decoding_message_size(limits::RESPONSE_FRAME_LEN_MAX);
     client.ready().await.map_err(|error| format!("the HTTP/2 handshake failed: {error}"))?;
@@ -146,32 +144,7 @@ where
         reason: format!("the peer refused: {}", status.message()),
         cause: if status.code() == Code::PermissionDenied { DialCause::Forbidden } else { DialCause::Other },
     })?;
-    Ok(PeerConnection { frames: response.into_inner(), _tasks: tasks })
-}
-
-/// The background tasks of a connection, aborted on drop.
-#[derive(Default)]
-struct ConnectionTasks(Arc<Mutex<JoinSet<()>>>);
-
-impl Drop for ConnectionTasks {
-    fn drop(&mut self) {
-        // The tasks keep the set alive through their executor, so they must be aborted explicitly.
-        self.0.lock().abort_all();
-    }
-}
-
-#[derive(Clone)]
-struct ConnectionExecutor(Arc<Mutex<JoinSet<()>>>);
-
-impl<F> Executor<F> for ConnectionExecutor
-where
-    F: Future + Send + 'static,
-{
-    fn execute(&self, future: F) {
-        self.0.lock().spawn(async {
-            future.await;
-        });
-    }
+    Ok(PeerConnection { frames: response.into_inner() })
 }
 
 /// Adapts a hyper connection to the `Service` trait that tonic's client requires.

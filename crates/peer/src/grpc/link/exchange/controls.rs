@@ -19,7 +19,7 @@ const SHORT_REPLY_LEN_MAX: usize = 256;
 
 impl Exchange {
     pub(super) fn start_control(&mut self, id: u64, request: ControlRequest, deadline: Instant) {
-        let is_edit = matches!(request.op, Op::Edit(_));
+        let is_quick = matches!(request.op, Op::Edit(_) | Op::UpdateCopy(_));
         let mut reply = match control::serve(self.service.clone(), self.requester.clone(), request, deadline) {
             Ok(reply) => Box::pin(reply),
             Err(error) => return self.respond(id, convert::encode_error(&error)),
@@ -27,7 +27,7 @@ impl Exchange {
         if !self.admit_task(id) {
             return;
         }
-        if is_edit && let Some(reply) = self.inline_edits.try_finish(reply.as_mut()) {
+        if is_quick && let Some(reply) = self.inline_edits.try_finish(reply.as_mut()) {
             return self.respond(id, reply.unwrap_or_else(|error| convert::encode_error(&error)));
         }
         let budget = self.task_budget.clone();

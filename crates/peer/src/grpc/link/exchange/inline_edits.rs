@@ -1,4 +1,4 @@
-//! [`InlineEdits`] lets an exchange run edits without a task, for as long as they are quick.
+//! [`InlineEdits`] lets an exchange run edits and store pages of copies without a task, for as long as they are quick.
 //!
 //! Most edits finish in a few microseconds, and a task would cost more than that. But the peer's pings and gets wait
 //! while the exchange runs one, so slow edits get tasks, which other workers can take.

@@ -17,6 +17,7 @@ use crate::grpc::{
         dial::{DialCause, DialError, PeerConnection, dial},
         transit::READING_INTERVAL,
     },
+    shared_task::{SharedExecutor, SharedTask},
     wire::convert,
 };
 
@@ -32,20 +33,9 @@ impl Lane {
     /// Connects to the peer, and reconnects while there are requests to send.
     pub(super) async fn stay_connected(self: &Arc<Self>) {
         loop {
-            let (disconnect, status) = match timeout(limits::CONNECT_TIMEOUT, self.connect()).await {
-                Ok(Ok(connection)) => {
-                    self.report(LinkStatus::Open);
-                    (self.run_exchange(connection).await, LinkStatus::Broken)
-                }
-                Ok(Err(DialError { reason, cause })) => {
-                    let is_refused = matches!(cause, DialCause::Down | DialCause::Replaced);
-                    (
-                        Disconnect::Failed(LinkFailure::new(reason)),
-                        if is_refused { LinkStatus::Refused } else { LinkStatus::Broken },
-                    )
-                }
-                Err(_) => (Disconnect::Failed(LinkFailure::new("the handshake timed out")), LinkStatus::Broken),
-            };
+            let task = SharedTask::default();
+            let connected = self.connect_once(task.executor());
+            let (disconnect, status) = task.run(connected).await;
             // Report first, so that the caller of a request that fails can see why.
             self.report(status);
             if !self.handle_disconnect(disconnect) {
@@ -54,20 +44,36 @@ impl Lane {
         }
     }
 
+    /// Opens a connection, and serves it until it ends.
+    async fn connect_once(self: &Arc<Self>, executor: SharedExecutor) -> (Disconnect, LinkStatus) {
+        match timeout(limits::CONNECT_TIMEOUT, self.connect(executor)).await {
+            Ok(Ok(connection)) => {
+                self.report(LinkStatus::Open);
+                (self.run_exchange(connection).await, LinkStatus::Broken)
+            }
+            Ok(Err(DialError { reason, cause })) => {
+                let is_refused = matches!(cause, DialCause::Down | DialCause::Replaced);
+                let status = if is_refused { LinkStatus::Refused } else { LinkStatus::Broken };
+                (Disconnect::Failed(LinkFailure::new(reason)), status)
+            }
+            Err(_) => (Disconnect::Failed(LinkFailure::new("the handshake timed out")), LinkStatus::Broken),
+        }
+    }
+
     fn report(&self, new: LinkStatus) {
         self.status.send_if_modified(|status| std::mem::replace(status, new) != new);
     }
 
-    async fn connect(self: &Arc<Self>) -> Result<PeerConnection, DialError> {
+    async fn connect(self: &Arc<Self>, executor: SharedExecutor) -> Result<PeerConnection, DialError> {
         let generation = {
             let mut table = self.table.lock();
             table.generation += 1;
             table.generation
         };
         let hello = convert::hello_frame(&self.identity).encode_to_vec().into();
-        let buffer = BytesMut::new();
-        let outgoing = FrameStream { lane: self.clone(), generation, hello: Some(hello), buffer, was_idle: false };
-        let mut connection = dial(&self.member.address, &self.uri, &self.security, outgoing).await?;
+        let (lane, task, buffer) = (self.clone(), executor.clone(), BytesMut::new());
+        let outgoing = FrameStream { lane, task, generation, hello: Some(hello), buffer, was_idle: false };
+        let mut connection = dial(&self.member.address, &self.uri, &self.security, executor, outgoing).await?;
         let responder_time = connection.receive_hello(&self.identity, &self.member).await?;
         self.responder_clock.reset();
         self.responder_clock.observe(responder_time, self.identity.moment());

@@ -1,7 +1,7 @@
 //! One connection to a peer, with its pending requests and its background task.
 //!
 //! Callers push gets into the [`Inbox`]. HTTP/2 polls [`FrameStream`], which batches the queued requests into a frame.
-//! The lane's task connects, dispatches responses, expires requests and detects an unresponsive peer. A get needs no
+//! The lane's task connects, drives HTTP/2, dispatches responses, expires requests and detects an unresponsive peer. A get needs no
 //! task, timer or channel of its own.
 //!
 //! The inbox has a separate lock because the table stays locked while a frame is built, which takes one of the
@@ -46,6 +46,7 @@ use crate::{
     grpc::{
         limits,
         proto::{Answer, Chunk, Frame},
+        shared_task::SharedExecutor,
         wire::{chunks, codec::RawFrame, convert, fast_path::ResponseFrame},
     },
     security::Security,
@@ -415,6 +416,7 @@ async fn run(mut guard: LaneTaskGuard) {
 /// The stream of encoded request frames that HTTP/2 polls for one connection.
 struct FrameStream {
     lane: Arc<Lane>,
+    task: SharedExecutor,
     generation: u64,
     hello: Option<Bytes>,
     /// The encoding buffer, reused across frames.
@@ -478,10 +480,16 @@ impl Stream for FrameStream {
         if let Some(hello) = self.hello.take() {
             return Poll::Ready(Some(hello));
         }
-        // Tokio runs a woken task right after its waker, so the frame would hold that one request. Go to the back of the
-        // run queue once, and let the callers that are ready add theirs.
-        if std::mem::take(&mut self.was_idle) && self.lane.inbox.lock().send_waker.is_none() {
-            cx.waker().wake_by_ref();
+        if self.was_idle {
+            // HTTP/2 polls its body for reasons of its own too. A request would have taken the waker.
+            match &self.lane.inbox.lock().send_waker {
+                Some(waker) if waker.will_wake(cx.waker()) => return Poll::Pending,
+                Some(_) | None => {}
+            }
+            // Tokio runs a woken task right after its waker, so the frame would hold that one request. Go to the back of
+            // the run queue once, and let the callers that are ready add theirs.
+            self.was_idle = false;
+            self.task.yield_to_other_tasks(cx);
             return Poll::Pending;
         }
         let (mut requests, mut abandoned) = (FrameBuilder::new(std::mem::take(&mut self.buffer)), Vec::new());
