@@ -9,7 +9,7 @@
 //!   key itself and, if it is watched, the version that it must have. The commands are whole requests. An extra first
 //!   reply says whether they ran.
 
-use std::sync::Arc;
+use std::{cell::Cell, sync::Arc};
 
 use bytes::{Buf, BufMut, Bytes};
 use larder_core::{
@@ -31,6 +31,9 @@ pub(crate) const NAME: &str = "redis-2";
 
 const READ: u8 = b'r';
 const SEVERAL: u8 = b's';
+
+/// After longer steps than these, a thread frees the buffers that they have grown.
+const KEPT_STEPS_LEN_MAX: usize = 16 << 10;
 
 /// Stands for the version of a key that is not watched. That of a missing key is empty.
 pub(crate) const ANY_VERSION: &[u8] = b"*";
@@ -103,6 +106,19 @@ pub(crate) struct CommandEditor {
     pub(crate) context: Arc<KeyContext>,
 }
 
+/// What an edit needs to parse its steps and encode its replies. Allocating it takes longer than most commands run.
+#[derive(Default)]
+struct EditBuffers {
+    parser: Parser,
+    input: Vec<u8>,
+    /// Empty between replies.
+    output: Output,
+}
+
+thread_local! {
+    static BUFFERS: Cell<Option<Box<EditBuffers>>> = const { Cell::new(None) };
+}
+
 impl ScopedEditor for CommandEditor {
     fn name(&self) -> &'static str {
         self.name
@@ -124,20 +140,32 @@ impl ScopedEditor for CommandEditor {
     }
 
     fn apply(&self, steps: &[u8], drafts: &mut [Draft]) -> std::result::Result<Bytes, Error> {
+        let mut buffers = BUFFERS.take().unwrap_or_default();
+        let results = self.run(steps, drafts, &mut buffers);
+        if steps.len() <= KEPT_STEPS_LEN_MAX {
+            buffers.parser.reset();
+            BUFFERS.set(Some(buffers));
+        }
+        results
+    }
+}
+
+impl CommandEditor {
+    fn run(&self, steps: &[u8], drafts: &mut [Draft], buffers: &mut EditBuffers) -> std::result::Result<Bytes, Error> {
+        let EditBuffers { parser, input, output } = buffers;
         let has_several = steps.starts_with(&[SEVERAL]);
-        let (mut parser, mut steps) =
-            (Parser::default(), steps[usize::from(has_several || steps.starts_with(&[READ]))..].to_vec());
-        let requests = parser.parse_all(&mut steps).map_err(|_| malformed())?;
+        steps[usize::from(has_several || steps.starts_with(&[READ]))..].clone_into(input);
+        let requests = parser.parse_all(input).map_err(|_| malformed())?;
         let mut requests = requests.iter();
         let Some([[protocol], wall_ms, keys @ ..]) = requests.next() else { return Err(malformed()) };
         let (wall_ms, keys) = (integer(wall_ms).map_err(|_| malformed())?, keys.as_chunks().0);
-        let (mut output, mut result) = (Output::default(), Vec::with_capacity(32));
+        let mut result = Vec::with_capacity(32);
         output.protocol = if *protocol == Protocol::Resp3 as u8 { Protocol::Resp3 } else { Protocol::Resp2 };
         let mut add_reply = |reply: Reply| {
             output.push(reply);
             // `Target` keeps a reply far below 4 GiB.
             result.put_u32(output.remaining() as u32);
-            result.put(&mut output);
+            result.put(&mut *output);
             if result.len() > COST_MAX { Err(cost_error()) } else { Ok(()) }
         };
         let is_unchanged = keys

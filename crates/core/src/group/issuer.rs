@@ -168,7 +168,7 @@ impl TicketIssuer {
     /// Describes the key's ticket, for the model checker.
     #[cfg(test)]
     pub(super) fn state_key(&self, key: &Key) -> Option<(Version, bool)> {
-        let ticket = self.cache.tickets().get(key, self.cache.now());
+        let ticket = self.cache.tickets().get(key, || self.cache.now());
         ticket.map(|ticket| (ticket.id, ticket.mark_epoch == self.marks.epoch()))
     }
 }

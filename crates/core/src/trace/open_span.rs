@@ -174,6 +174,11 @@ impl SpanHandle {
         self.end_with(|_| {});
     }
 
+    /// Ends the span without a record, because its operation has not run.
+    pub(crate) fn discard(&self) {
+        self.0.record.lock().take();
+    }
+
     /// Ends the span as a failure. The message may quote a key, so by default only the kind is recorded.
     pub(crate) fn fail(&self, kind: &'static str, message: &dyn fmt::Display) {
         self.end_with(|span| {

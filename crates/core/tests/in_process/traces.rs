@@ -1,6 +1,6 @@
 //! Spans, as an application receives them.
 
-use std::{cell::RefCell, collections::HashSet, iter::from_fn, sync::Arc};
+use std::{cell::RefCell, collections::HashSet, iter::from_fn, sync::Arc, time::Duration};
 
 use larder_core::{
     GroupConfig,
@@ -11,7 +11,10 @@ use larder_core::{
     trace::{QUEUED_SPANS_MAX, Span, SpanQueue, TraceConfig, TraceContext},
 };
 
-use crate::{Cluster, TIMEOUT, run_ready_tasks};
+use crate::{
+    Cluster, TIMEOUT, run_ready_tasks,
+    writing::batches::{Replace, replace_here},
+};
 
 /// Starts a cluster whose origin takes batches, and returns each node's spans.
 fn traced_cluster(count: usize, config: TraceConfig) -> (Cluster, Vec<SpanQueue>) {
@@ -135,4 +138,20 @@ async fn cancelled_get_still_ends_its_span() {
 async fn tracing_cannot_start_after_a_group_has_opened() {
     let cluster = Cluster::new(1);
     assert!(cluster.nodes[0].start_tracing(everything()).unwrap_err().is_invalid());
+}
+
+#[tokio::test(start_paused = true)]
+async fn batch_of_a_traced_node_runs_in_place_with_a_span_for_each_sampled_edit() {
+    for (sample_ratio, span_count) in [(0.0, 0), (1.0, 1)] {
+        let queues = RefCell::new(Vec::new());
+        let cluster = Cluster::with_groups(&FakeNetwork::default(), 2, FakeOrigin::new(1), |node| {
+            queues.borrow_mut().push(node.start_tracing(TraceConfig::default().sample_ratio(sample_ratio))?);
+            node.open_group("g", GroupConfig { hot_lease: Duration::ZERO, ..GroupConfig::default() }, None)
+        });
+        let (own, other) = (cluster.key_owned_by(0), cluster.key_owned_by(1));
+        let mut edits = [Replace::new(&own, "v"), Replace::new(&other, "v")];
+        assert_eq!(replace_here(&cluster.groups[0], &mut edits).await, [Some(Ok(())), None]);
+        let spans = drain(&mut queues.borrow_mut()[0]);
+        assert_eq!((spans.len(), named(&spans, "larder.write").len()), (span_count, span_count), "{spans:#?}");
+    }
 }

@@ -1,24 +1,22 @@
 //! [`Batch`] runs the commands of a pipeline or a transaction.
 //!
 //! A command has one step for each of its keys. All steps of a key become one get, put or edit, so they are ordered and
-//! atomic. Different keys run concurrently, and keys with the same owner share frames. Two fast paths avoid that
-//! overhead: a write runs in place if this node owns the key and need not wait, and the reads at the start of a
-//! pipeline run one by one for as long as they are cache hits.
+//! atomic. Different keys run concurrently, and the writes of one owner share a request and wait once for their copies.
+//! The reads at the start of a pipeline run one by one for as long as they are cache hits, which is cheaper still.
+//!
+//! Outside a transaction, scripts keep their order. So they get batches of their own.
 
 mod budget;
+mod owners;
 mod write;
 
-use std::{borrow::Cow, mem, ops::Range, sync::Arc};
+use std::{borrow::Cow, mem, ops::Range};
 
 use bytes::Bytes;
-use futures_util::{
-    FutureExt, StreamExt,
-    future::{OptionFuture, join, join_all, join3},
-    stream::FuturesUnordered,
-};
+use futures_util::future::{OptionFuture, join_all, join3};
 use indexmap::IndexMap;
 use larder_core::{
-    Group, Key, Peer,
+    Group, Key,
     group::GET_MANY_MAX,
     internal::{is_private, is_remote},
     peer::Condition,
@@ -28,7 +26,10 @@ use smallvec::SmallVec;
 use tokio::task::yield_now;
 
 pub(crate) use self::budget::Budget;
-use self::write::StepRunner;
+use self::{
+    owners::{write_all, write_next},
+    write::StepRunner,
+};
 use crate::{
     commands::{Access, KeyCommand, Keys, SCRIPT, WithOrigin},
     key::strings::Options,
@@ -52,6 +53,10 @@ pub(crate) struct Batch<'a> {
     pub(crate) reads_at_owners: bool,
     /// Whether all steps of a key must see one state of it.
     pub(crate) is_transaction: bool,
+    /// Whether the steps are scripts that run in their order.
+    pub(crate) is_of_scripts: bool,
+    /// How many of those have run.
+    scripts_run: usize,
     groups: Vec<Group>,
     steps: Vec<Step<'a>>,
     commands: Vec<PendingReply>,
@@ -88,6 +93,8 @@ impl<'a> Batch<'a> {
             budget,
             reads_at_owners: true,
             is_transaction: false,
+            is_of_scripts: false,
+            scripts_run: 0,
             groups: Vec::new(),
             steps: Vec::with_capacity(capacity),
             commands: Vec::with_capacity(capacity),
@@ -130,9 +137,28 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
-    /// Runs the commands, appends their replies to `output`, and leaves the batch empty.
+    /// Runs the next scripts. Stops at one that has to run again as a sweep, and returns its source, its arguments and
+    /// the place for its reply.
+    pub(crate) async fn run_scripts(&mut self, protocol: Protocol) -> Option<(Bytes, Args<'a>, &mut Reply)> {
+        while self.scripts_run < self.steps.len() {
+            let (groups, budget, wall_ms) = (&self.groups[..], self.budget, self.server.wall_ms());
+            let runner = StepRunner { groups, budget, context: &self.server.context, protocol, wall_ms };
+            self.scripts_run += write_next(&runner, &mut self.steps[self.scripts_run..]).await;
+            if matches!(&self.steps[self.scripts_run - 1].reply, Reply::Error(error) if script::needs_sweep(error)) {
+                let last = &mut self.steps[self.scripts_run - 1];
+                return Some((last.script.clone().unwrap_or_default(), last.args, &mut last.reply));
+            }
+        }
+        None
+    }
+
+    /// Runs the commands, appends their replies to `output`, and leaves the batch empty. A batch of scripts has to be
+    /// through [`run_scripts`](Self::run_scripts).
     pub(crate) async fn run(&mut self, output: &mut Output) {
-        self.run_steps(output.protocol).await;
+        if !self.is_of_scripts {
+            self.run_steps(output.protocol).await;
+        }
+        self.scripts_run = 0;
         for command in self.commands.drain(..) {
             let reply = command.into_reply(&mut self.steps);
             if let Reply::Error(error) = &reply {
@@ -180,7 +206,7 @@ impl<'a> Batch<'a> {
             let parts = OptionFuture::from((!parts.is_empty()).then(|| Box::pin(read_parts(&runner, parts))));
             join3(read_all(&runner, reads), parts, write_all(&runner, writes)).await;
             for steps in scripts {
-                write_all(&runner, [steps]).await;
+                write_all(&runner, vec![steps]).await;
             }
         }
     }
@@ -334,61 +360,6 @@ async fn read_once<'s, 'a>(runner: &StepRunner<'_>, mut reads: Vec<KeySteps<'s, 
         }
     }
     turned_away
-}
-
-/// Runs each key's steps in the cheapest way that is open to them: in place, in a batch for their owner, or alone.
-async fn write_all<'s, 'a: 's>(runner: &StepRunner<'_>, writes: impl IntoIterator<Item = KeySteps<'s, 'a>>) {
-    let (mut alone, mut batches) = (Vec::new(), Vec::<(Arc<Peer>, Vec<KeySteps<'s, 'a>>)>::new());
-    let mut writes = writes.into_iter().peekable();
-    while let Some(mut steps) = writes.next() {
-        if runner.write_in_place(&mut steps).await {
-            tokio::task::coop::consume_budget().await;
-            continue;
-        }
-        let has_company = !batches.is_empty() || writes.peek().is_some();
-        match has_company.then(|| runner.batch_owner(&steps)).flatten() {
-            Some(owner) => {
-                match batches.iter_mut().find(|it| Arc::ptr_eq(&it.0, &owner) && it.1[0][0].group == steps[0].group) {
-                    Some((_, batch)) => batch.push(steps),
-                    None => batches.push((owner, vec![steps])),
-                }
-            }
-            None => alone.push(steps),
-        }
-    }
-    if batches.is_empty() {
-        return write_each(runner, alone, CONCURRENT_STEPS_MAX).await;
-    }
-    // No key waits for another owner than its own.
-    let (steps_max, mut running) = (CONCURRENT_STEPS_MAX / (batches.len() + 1), Vec::new());
-    for (owner, batch) in batches {
-        let write = async move { write_each(runner, runner.write_at_owner(&owner, batch).await, steps_max).await };
-        running.push(Box::pin(write));
-    }
-    join(write_each(runner, alone, steps_max), join_all(running)).await;
-}
-
-/// Keeps up to `steps_max` steps under way, unless one key has more.
-async fn write_each(runner: &StepRunner<'_>, writes: Vec<KeySteps<'_, '_>>, steps_max: usize) {
-    if writes.is_empty() {
-        return;
-    }
-    let (mut running, mut steps_running) = (FuturesUnordered::new(), 0);
-    for steps in writes {
-        let count = steps.len();
-        while steps_running + count > steps_max
-            && let Some(done) = running.next().await
-        {
-            steps_running -= done;
-        }
-        let mut write = Box::pin(runner.write(steps));
-        if write.as_mut().now_or_never().is_none() {
-            running.push(write.map(move |()| count));
-            steps_running += count;
-        }
-        tokio::task::coop::consume_budget().await;
-    }
-    while running.next().await.is_some() {}
 }
 
 fn fail(steps: &mut KeySteps<'_, '_>, error: &ReplyError) {

@@ -1,12 +1,14 @@
-//! Runs the steps of one key. Reads use the value that a get has returned. Writes run in place if this node owns the
-//! key and need not wait, and otherwise as a put or an edit.
+//! Runs the steps of one key. Reads use the value that a get has returned. Writes run in a batch on the key's owner. A
+//! write runs alone, as a put or an edit, if it has to wait for other writes or for an origin, or is large.
 
 use std::{sync::Arc, time::Duration};
 
 use larder_core::{
     Answer, ErrorKind, Group, Peer,
     edit::Draft,
-    internal::{KeyInPlace, batch_owner, draft_of, edit_batch, in_place},
+    internal::{
+        BatchOwner, EditOrder, EditOutcome, EditOutcomes, LocalEdit, batch_owner, draft_of, edit_at_peer, edit_here,
+    },
     peer::Condition,
 };
 use smallvec::SmallVec;
@@ -18,6 +20,9 @@ use crate::{
     key::{KeyContext, Target},
     wire::{Protocol, Reply, Result, encode_request},
 };
+
+/// How many keys are offered to a batch at once. It takes no more.
+const BATCHED_KEYS_MAX: usize = 256;
 
 /// The size up to which the steps of a key share a request with other keys. Beyond that, sharing saves little.
 const BATCHED_LEN_MAX: usize = 8 << 10;
@@ -45,89 +50,66 @@ impl StepRunner<'_> {
         }
     }
 
-    /// Runs the steps if this node owns their key and need not wait. Otherwise returns `false`, and has changed nothing.
-    pub(super) async fn write_in_place(&self, steps: &mut KeySteps<'_, '_>) -> bool {
-        let group = &self.groups[steps[0].group];
-        let Some(key) = in_place(group, &steps[0].key).filter(|_| self.budget.check().is_ok()) else {
-            return false;
-        };
-        let result = match (steps[0].put, &mut steps[..]) {
-            (Some(condition), [step]) => {
-                self.put_in_place(key, step, condition).map(|result| result.map(|reply| step.reply = reply))
-            }
-            (_, steps) => key.edit(|draft| self.apply_all(steps, draft)).await.map(|result| Ok(result?)),
-        };
-        match result {
-            None => return false,
-            Some(Ok(())) => {}
-            Some(Err(error)) => fail(steps, &error),
-        }
-        self.budget.spend(steps.iter().map(|step| step.reply.cost()).sum());
-        true
+    /// Returns the key's owner if the steps can share a batch with those of its other keys.
+    pub(super) fn batch_owner(&self, steps: &KeySteps<'_, '_>) -> Option<BatchOwner> {
+        let len = || steps.iter().flat_map(|step| step.args).map(|word| word.len() + WORD_OVERHEAD_LEN).sum::<usize>();
+        let owner = batch_owner(&self.groups[steps[0].group], &steps[0].key)?;
+        (owner == BatchOwner::ThisNode || len() <= BATCHED_LEN_MAX).then_some(owner)
     }
 
-    fn put_in_place(&self, key: KeyInPlace<'_>, step: &Step<'_>, condition: Condition) -> Option<Result> {
-        let mut draft = Draft::new(None, None);
-        let reply = self.apply(step, &mut draft).ok()?;
-        Some(match key.put(draft.value()?.clone(), draft.ttl(), condition)? {
-            Ok(()) => Ok(reply),
-            Err(error) if error.kind() == ErrorKind::VersionMismatch => self.apply(step, &mut draft),
-            Err(error) => Err(error.into()),
-        })
-    }
-
-    /// Does for this node's own client what [`CommandEditor`](editor::CommandEditor) does for encoded steps.
-    fn apply_all(&self, steps: &mut [&mut Step<'_>], draft: &mut Draft) -> std::result::Result<(), larder_core::Error> {
-        let mut target = Target::new(draft, self.context, self.wall_ms);
-        for step in steps {
-            let result = match &step.script {
-                Some(source) => {
-                    let args =
-                        SmallVec::<[_; 8]>::from_iter([&source[..]].into_iter().chain(step.args[1..].iter().copied()));
-                    target.apply(step.command, &args)
-                }
-                None => target.apply(step.command, step.args),
-            };
-            step.reply = result.into();
-        }
-        target.finish()
-    }
-
-    /// Returns the key's owner if the steps can share a request with those of its other keys.
-    pub(super) fn batch_owner(&self, steps: &KeySteps<'_, '_>) -> Option<Arc<Peer>> {
-        let len: usize = steps.iter().flat_map(|step| step.args).map(|word| word.len() + WORD_OVERHEAD_LEN).sum();
-        (len <= BATCHED_LEN_MAX).then(|| batch_owner(&self.groups[steps[0].group], &steps[0].key))?
-    }
-
-    /// Sends writes of one group to their owner in batches. Returns those that have to be sent alone.
-    pub(super) async fn write_at_owner<'s, 'k>(
+    /// Runs the first of `writes`, which have one group and one owner, as a batch. Returns how many it has dealt with,
+    /// and those of them that have had no effect and must run alone.
+    pub(super) async fn write_batch<'s, 'k>(
         &self,
-        owner: &Arc<Peer>,
-        writes: Vec<KeySteps<'s, 'k>>,
-    ) -> Vec<KeySteps<'s, 'k>> {
-        let (group, header) = (&self.groups[writes[0][0].group], Edit::new(self.protocol, self.wall_ms));
-        let (mut writes, mut left) = (writes.into_iter(), Vec::new());
-        while writes.len() > 1 && self.budget.check().is_ok() {
-            let edits = encoded(writes.as_slice(), header.steps());
-            let results = edit_batch(group, (owner, editor::NAME), edits, group.default_timeout()).await;
-            for (results, mut steps) in results.into_iter().zip(&mut writes) {
-                match results.map(|results| results.map(EditReplies)) {
-                    Some(Ok(mut replies)) => steps.iter_mut().for_each(|step| step.reply = replies.next_reply()),
-                    Some(Err(error)) => fail(&mut steps, &error.into()),
-                    None => {
-                        left.push(steps);
-                        continue;
-                    }
-                }
-                self.budget.spend(steps.iter().map(|step| step.reply.cost()).sum());
+        owner: &BatchOwner,
+        writes: &mut [KeySteps<'s, 'k>],
+        order: EditOrder,
+    ) -> (usize, Vec<KeySteps<'s, 'k>>) {
+        let outcomes = match owner {
+            _ if self.budget.check().is_err() => EditOutcomes::from_elem(EditOutcome::Skipped, 1),
+            BatchOwner::ThisNode => self.write_here(writes, order).await,
+            // The owner makes a batch of a single write too, and need not send it back if it has to wait.
+            BatchOwner::Peer(_) if writes.len() == 1 => EditOutcomes::from_elem(EditOutcome::Skipped, 1),
+            BatchOwner::Peer(peer) => Box::pin(self.write_at_peer(peer, writes, order)).await,
+        };
+        let (count, mut alone) = (outcomes.len(), Vec::new());
+        for (outcome, steps) in outcomes.into_iter().zip(writes) {
+            match outcome {
+                EditOutcome::Done(()) => self.budget.spend(steps.iter().map(|step| step.reply.cost()).sum()),
+                EditOutcome::Failed(error) => fail(steps, &error.into()),
+                EditOutcome::Skipped => alone.push(std::mem::take(steps)),
             }
         }
-        left.extend(writes);
-        left
+        (count, alone)
     }
 
-    /// The rarer paths are boxed, to keep the future of a plain `SET` small.
-    pub(super) async fn write(&self, mut steps: KeySteps<'_, '_>) {
+    async fn write_here(&self, writes: &mut [KeySteps<'_, '_>], order: EditOrder) -> EditOutcomes {
+        let group = &self.groups[writes[0][0].group];
+        let mut edits = SmallVec::<[_; 16]>::new();
+        for steps in writes.iter_mut().take(BATCHED_KEYS_MAX) {
+            edits.push(OwnEdit { runner: self, steps });
+        }
+        edit_here(group, &mut edits, order, group.default_timeout()).await
+    }
+
+    async fn write_at_peer(&self, peer: &Arc<Peer>, writes: &mut [KeySteps<'_, '_>], order: EditOrder) -> EditOutcomes {
+        let (group, header) = (&self.groups[writes[0][0].group], Edit::new(self.protocol, self.wall_ms));
+        let edits = encoded(writes, header.steps());
+        let outcomes = edit_at_peer(group, (peer, editor::NAME), edits, order, group.default_timeout()).await;
+        let decode = |(outcome, steps): (_, &mut KeySteps<'_, '_>)| match outcome {
+            EditOutcome::Done(results) => {
+                let mut replies = EditReplies(results);
+                steps.iter_mut().for_each(|step| step.reply = replies.next_reply());
+                EditOutcome::Done(())
+            }
+            EditOutcome::Failed(error) => EditOutcome::Failed(error),
+            EditOutcome::Skipped => EditOutcome::Skipped,
+        };
+        outcomes.into_iter().zip(writes).map(decode).collect()
+    }
+
+    /// Runs the steps outside a batch. The rarer paths are boxed, to keep the future of a plain `SET` small.
+    pub(super) async fn write_alone(&self, mut steps: KeySteps<'_, '_>) {
         let group = &self.groups[steps[0].group];
         if group.has_origin() || steps.len() == 1 && steps[0].put.is_some() {
             for step in &mut steps {
@@ -224,6 +206,34 @@ impl StepRunner<'_> {
 
     fn apply(&self, step: &Step<'_>, draft: &mut Draft) -> Result {
         Target::new(draft, self.context, self.wall_ms).apply(step.command, step.args)
+    }
+}
+
+/// The steps of a key that this node owns. This does for the node's own client what
+/// [`CommandEditor`](editor::CommandEditor) does for encoded steps.
+struct OwnEdit<'w, 's, 'k> {
+    runner: &'w StepRunner<'w>,
+    steps: &'w mut KeySteps<'s, 'k>,
+}
+
+impl LocalEdit for OwnEdit<'_, '_, '_> {
+    fn key(&self) -> &[u8] {
+        &self.steps[0].key
+    }
+
+    fn apply(&mut self, draft: &mut Draft) -> std::result::Result<(), larder_core::Error> {
+        let mut target = Target::new(draft, self.runner.context, self.runner.wall_ms);
+        for step in self.steps.iter_mut() {
+            let result = match &step.script {
+                Some(source) => {
+                    let words = [&source[..]].into_iter().chain(step.args[1..].iter().copied());
+                    target.apply(step.command, &SmallVec::<[_; 8]>::from_iter(words))
+                }
+                None => target.apply(step.command, step.args),
+            };
+            step.reply = result.into();
+        }
+        target.finish()
     }
 }
 

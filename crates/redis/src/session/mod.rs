@@ -70,7 +70,22 @@ impl<'s> Session<'s> {
                 break;
             }
         }
+        self.run_pending(&mut batch).await;
+    }
+
+    /// Runs what `batch` has collected, and appends the replies to the output.
+    async fn run_pending(&mut self, batch: &mut Batch<'_>) {
+        if batch.is_of_scripts {
+            Box::pin(self.run_scripts(batch)).await;
+        }
         batch.run(&mut self.output).await;
+    }
+
+    async fn run_scripts(&self, batch: &mut Batch<'_>) {
+        while let Some((source, args, reply)) = batch.run_scripts(self.output.protocol).await {
+            let swept = async { sweep::sweep(&self.keyspace()?, source, args).await };
+            *reply = Box::pin(swept).await.into();
+        }
     }
 
     #[cold]
@@ -98,7 +113,13 @@ impl<'s> Session<'s> {
         let kind = &COMMANDS
             [index.and_then(|index| login.map(|()| index)).inspect_err(|_| abort(&mut self.transaction))?]
         .kind;
+        let is_script = self.transaction.is_none() && is_script_of_one_key(kind, request);
+        if is_script != batch.is_of_scripts {
+            Box::pin(self.run_pending(batch)).await;
+            batch.is_of_scripts = is_script;
+        }
         match (kind, &mut self.transaction) {
+            (Kind::Session(command), None) if is_script => Box::pin(self.execute(*command, request, true, batch)).await,
             (Kind::Key(command), None) => batch.add(command, &request[1..], self.client.db, self.login.caller()?),
             (Kind::Session(Exec), transaction) if request.len() > 1 => {
                 (*transaction, self.watches) = (None, Watches::default());
@@ -166,7 +187,8 @@ impl<'s> Session<'s> {
         Ok(commands.run(self.output.protocol).await?.map_or(Reply::NullArray, Reply::Array))
     }
 
-    /// Runs a command, or adds it to `batch`. That is empty unless the command `is_queued` in a transaction.
+    /// Runs a command, or adds it to `batch`. That is empty unless the command `is_queued`, in a transaction or behind
+    /// other scripts.
     async fn execute<'a>(
         &mut self,
         command: SessionCommand,
@@ -262,13 +284,7 @@ impl<'s> Session<'s> {
                 let args = [&[&source[..]], &args[1..]].concat();
                 Target::new(&mut Draft::new(None, None), context, self.server.wall_ms()).apply(&SCRIPT, &args)
             }
-            [_] => {
-                batch.add_script(source.clone(), args, keyspace.db, keyspace.caller)?;
-                if is_queued {
-                    return Ok(());
-                }
-                batch.run_one(protocol).await
-            }
+            [_] => return batch.add_script(source, args, keyspace.db, keyspace.caller),
             _ => {
                 batch.run(&mut self.output).await;
                 let mut commands = AtomicCommands::new(&keyspace);
@@ -315,6 +331,11 @@ impl<'s> Session<'s> {
     fn keyspace(&self) -> Result<Keyspace<'_>> {
         Ok(Keyspace { server: self.server, db: self.client.db, caller: self.login.caller()? })
     }
+}
+
+fn is_script_of_one_key(kind: &Kind, request: Args<'_>) -> bool {
+    matches!(kind, Kind::Session(SessionCommand::Eval | SessionCommand::EvalSha))
+        && matches!(script::split_args(&request[1..]), Ok(([_], _)))
 }
 
 /// Returns whether a request that failed is a well-formed scan. phpredis 5 doesn't read the error of a scan, and would

@@ -114,6 +114,56 @@ async fn a_script_waits_only_so_long_for_its_turn_to_list_keys() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn consecutive_scripts_for_one_owner_share_a_request() {
+    let cluster = Cluster::new().await;
+    let scripts = numbered(r#"EVAL "return redis.call('incr', KEYS[1])" 1 {tag}n"#, 20, "; ");
+    let mut requests = Vec::new();
+    for node in 0..3 {
+        let (mut client, view) = (cluster.connect(node), cluster.servers[node].0.node.view());
+        let sent = || view.peers().map(|peer| peer.stats().duration.snapshot().count).sum::<u64>();
+        // The first run tells the script's keeper.
+        client.ask(&format!("{scripts}; DEL {{tag}}n")).await;
+        let before = sent();
+        assert_eq!(client.ask(&scripts).await, Vec::from_iter((1..=20).map(|sum| sum.to_string())).join("; "));
+        requests.push(sent() - before);
+    }
+    requests.sort_unstable();
+    assert_eq!(requests, [0, 1, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_script_does_not_overtake_an_earlier_one() {
+    let cluster = Cluster::new().await;
+    let group = cluster.servers[0].0.node.group("db0").unwrap();
+    let key_at = |owner: &str| {
+        let is_owned = |key: &String| group.node().place("db0", key.as_bytes()).owner.as_deref() == Some(owner);
+        (0..).map(|number| format!("k{number}")).find(is_owned).unwrap()
+    };
+    let (held_up, own) = (key_at("n1"), key_at("n0"));
+    let set = |key: &str| format!(r#"EVAL "return redis.call('set', KEYS[1], 1)" 1 {key}"#);
+    let mut client = cluster.connect(0);
+    assert_eq!(client.ask(&set("other")).await, "OK");
+    cluster.network.hold("n1");
+    client.send(&format!("{}\n{}\n", set(&held_up), set(&own))).await;
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    assert_eq!(cluster.connect(0).ask(&format!("EXISTS {own}")).await, "0");
+    cluster.network.release("n1");
+    assert_eq!([client.reply().await, client.reply().await], ["OK", "OK"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_script_that_lists_keys_keeps_its_place_among_others() {
+    let cluster = Cluster::with(Duration::ZERO, 1 << 30).await;
+    let incr = r#"EVAL "return redis.call('incr', KEYS[1])" 1 n"#;
+    let sweep = r#"EVAL "return redis.call('del', unpack(redis.call('keys', KEYS[1])))" 1 n"#;
+    for node in 0..3 {
+        let pipeline = format!("{incr}; {incr}; {sweep}; {incr}; EVALSHA unknown 1 n; {incr}; GETDEL n");
+        let replies = cluster.connect(node).ask(&pipeline).await;
+        assert!(replies.starts_with("1; 2; 1; 1; -NOSCRIPT") && replies.ends_with("; 2; 2"), "{replies}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_script_that_lists_keys_deletes_them_on_all_nodes() {
     let cluster = Cluster::with(Duration::ZERO, 1 << 30).await;
     let by_scan = "local at, n = 0, 0 repeat local page = redis.call('SCAN', at, 'MATCH', KEYS[1]) at = page[1] \

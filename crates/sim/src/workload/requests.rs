@@ -11,7 +11,7 @@ use fastrand::Rng;
 use larder_core::{
     Answer, Error, ErrorKind, Group, Key, LockService, Node, Version,
     group::{Fill, FillTicket},
-    internal::{batch_owner, edit_batch},
+    internal::{BatchOwner, EditOrder, EditOutcome, batch_owner, edit_at_peer},
     lock::{Acquired, ClusterLocks, Hold, LockName, LockRequest},
     peer::Condition,
     version::HybridTime,
@@ -187,15 +187,20 @@ impl Call {
             let (key, deadline) = (Key::new(self.client.key.clone())?, Instant::now() + self.timeout);
             let batched = match batch_owner(&self.group, key.as_bytes()).filter(|_| is_batched) {
                 // This is how the Redis port sends the writes of a pipeline.
-                Some(owner) => {
+                Some(BatchOwner::Peer(owner)) => {
                     let edits = iter::once((key.as_bytes(), |steps: &mut Vec<u8>| steps.extend(by.to_be_bytes())));
-                    edit_batch(&self.group, (&owner, "larder.increment"), edits, self.timeout).await.remove(0)
+                    let target = (&owner, "larder.increment");
+                    edit_at_peer(&self.group, target, edits, EditOrder::Any, self.timeout).await.remove(0)
                 }
-                None => None,
+                // A batch on this node is what `increment` makes.
+                Some(BatchOwner::ThisNode) | None => EditOutcome::Skipped,
             };
             Ok(Outcome::Sum(match batched {
-                Some(sum) => sum?.get_u64(),
-                None => self.group.increment(&key, by as i64, None, deadline - Instant::now()).await? as u64,
+                EditOutcome::Done(mut sum) => sum.get_u64(),
+                EditOutcome::Failed(error) => return Err(error),
+                EditOutcome::Skipped => {
+                    self.group.increment(&key, by as i64, None, deadline - Instant::now()).await? as u64
+                }
             }))
         };
         self.record_write(OpKind::Increment(by), increment).await

@@ -155,9 +155,9 @@ impl GroupAdmission {
     #[inline]
     pub(in crate::group) fn admit_write_now(&self, key: &[u8], slot: Slot) -> Option<AdmittedWrite> {
         let has_no_old_leases = || self.cluster.startup_lease_expiry(self.cache.config().hot_lease) <= self.cache.now();
-        let is_plain =
-            !self.cache.is_strong() && !self.cache.writes_behind() && self.handoff.unready_copies(slot).is_none();
-        (is_plain && self.gate.is_active_now(slot, key) && self.cluster.check_may_wait().is_ok() && has_no_old_leases())
+        let is_group_ready = !self.cache.writes_behind() && self.handoff.unready_copies(slot).is_none();
+        let is_owner = || self.gate.is_active_now(slot, key) && self.is_proven(slot);
+        (is_group_ready && is_owner() && self.cluster.check_may_wait().is_ok() && has_no_old_leases())
             .then_some(AdmittedWrite(slot))
     }
 

@@ -273,7 +273,7 @@ impl LocalCache {
 
     /// Returns the key's open ticket, if that is `id`.
     pub(super) fn open_ticket(&self, key: &Key, id: Version) -> Option<OpenTicket> {
-        if self.has_origin() { None } else { self.tickets.get(key, self.now()).filter(|ticket| ticket.id == id) }
+        if self.has_origin() { None } else { self.tickets.get(key, || self.now()).filter(|ticket| ticket.id == id) }
     }
 
     /// Closes the ticket of a key that was just written. Otherwise this race would undo the write (F2):

@@ -84,8 +84,12 @@ impl TicketTable {
     }
 
     /// Returns the key's ticket if it has not expired.
-    pub(in crate::group) fn get(&self, key: &Key, now: Moment) -> Option<OpenTicket> {
-        self.lock(key).by_key.get(key).map(|(ticket, _)| *ticket).filter(|ticket| now < ticket.expires_at)
+    pub(in crate::group) fn get(&self, key: &Key, now: impl FnOnce() -> Moment) -> Option<OpenTicket> {
+        if self.len.load(Ordering::Relaxed) == 0 {
+            return None;
+        }
+        let ticket = self.lock(key).by_key.get(key).map(|(ticket, _)| *ticket)?;
+        (now() < ticket.expires_at).then_some(ticket)
     }
 
     /// Closes the key's ticket, if any. Call this under the key's lock in the flight table.

@@ -3,7 +3,7 @@
 //! **A complete copy stays until its successor is complete**, also while slots and copies move.
 //!
 //! - The owner sends the state of each changed key to the slot's *holder*, and acknowledges a write once the holder has
-//!   confirmed it (`sender.rs`, `stream.rs`).
+//!   confirmed it (`confirmation.rs`, `sender.rs`, `stream.rs`).
 //! - Whenever a slot gets another owner or holder, its copy gets a higher *label*. A better holder is filled while the
 //!   old one stays current (`planner.rs`).
 //! - The holder keeps its copies in a store of their own, which no request reads (`holder.rs`, `ledger.rs`).
@@ -13,6 +13,7 @@
 //! - With a node that runs an older release or keeps no copies, the values are pushed instead (`pushes.rs`).
 
 mod arrival;
+mod confirmation;
 mod contents;
 mod departure;
 mod history;
@@ -34,18 +35,18 @@ mod trust;
 use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
-use tokio::{
-    sync::oneshot,
-    time::{Instant, sleep, timeout, timeout_at},
-};
+use tokio::time::{Instant, timeout};
 
-pub(super) use self::page::{fetch_large, store_entry, store_hit};
 pub(crate) use self::pushes::MoveMethod;
+pub(super) use self::{
+    confirmation::{CopyBatch, UnconfirmedWrite},
+    page::{fetch_large, store_entry, store_hit},
+};
 use self::{
     contents::StoreContents,
     history::SlotHistory,
     holder::CopyHolder,
-    outbox::{ChangedKey, CopyCause, CopyOutbox, WaitingWrite},
+    outbox::{ChangedKey, CopyCause, CopyOutbox},
     page::{PageWriter, fresh_value},
     sender::CopySender,
 };
@@ -58,11 +59,7 @@ use crate::{
     placement::{Slot, SlotSet},
     stats::Counter,
     store::{EvictionReason, Hit},
-    support::{Rule, is_enabled},
 };
-
-/// How long a write whose copy was refused waits before it checks again who owns the slot.
-const REFUSAL_BACKOFF: Duration = Duration::from_millis(10);
 
 /// How often a write that waits for its slot's copy checks whether the slot has moved on.
 const OWNER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -103,13 +100,6 @@ struct CopyParts {
     restored_slots: Counter,
     restored_values: Counter,
     lost_slots: Counter,
-}
-
-/// A write that may have committed, and has to be [confirmed](Self::confirm). Its slot is not sealed meanwhile.
-pub(super) struct UnconfirmedWrite<'a> {
-    copies: &'a GroupCopies,
-    slot: Slot,
-    tenure: u32,
 }
 
 /// What requests need.
@@ -187,12 +177,6 @@ impl GroupCopies {
         Err(unreachable_error("the key's owner is still restoring its values: nothing was written, try again"))
     }
 
-    /// Call this before a write commits.
-    pub(super) fn begin_write(&self, slot: Slot) -> UnconfirmedWrite<'_> {
-        self.0.contents.begin_write(slot);
-        UnconfirmedWrite { copies: self, slot, tenure: self.0.contents.tenure(slot) }
-    }
-
     /// Keeps an arriving value from replacing the key's new state. Called under the key's lock in the flight table.
     #[inline]
     pub(super) fn note_write(&self, key: &Key, slot: Slot) {
@@ -202,45 +186,6 @@ impl GroupCopies {
     /// Copies a key that has changed, without waiting.
     pub(super) fn note_change(&self, key: &Key) {
         self.0.outbox.push(ChangedKey { key: key.clone().detached(), cause: CopyCause::Fill });
-    }
-}
-
-impl UnconfirmedWrite<'_> {
-    /// Waits until a write that has just committed would survive a crash of this node (K1).
-    ///
-    /// The holder gets the key's state at some later time. That includes the write only if the store has kept the
-    /// slot's values until then.
-    pub(super) async fn confirm(&self, key: &Key, deadline: Instant) -> Result<(), Error> {
-        if !is_enabled(Rule::K1) {
-            self.copies.note_change(key);
-            return Ok(());
-        }
-        let (CopyParts { outbox, contents, .. }, slot) = (&*self.copies.0, self.slot);
-        let is_safe = async {
-            loop {
-                let (done, is_done) = oneshot::channel();
-                outbox.push(ChangedKey { key: key.clone(), cause: CopyCause::Write(WaitingWrite { slot, done }) });
-                let is_copied = is_done.await.is_ok();
-                if contents.tenure(slot) != self.tenure {
-                    return Box::pin(self.is_pushed_to_next_owner()).await;
-                }
-                if is_copied {
-                    return true;
-                }
-                sleep(REFUSAL_BACKOFF).await;
-            }
-        };
-        if timeout_at(deadline, is_safe).await == Ok(true) {
-            return Ok(());
-        }
-        let message = "no member confirmed the second copy of the write: read the key to see whether it was applied";
-        Err(Error::new(ErrorKind::Indeterminate, message))
-    }
-}
-
-impl Drop for UnconfirmedWrite<'_> {
-    fn drop(&mut self) {
-        self.copies.0.contents.end_write(self.slot);
     }
 }
 

@@ -1,7 +1,10 @@
 //! [`CopyOutbox`]: the state that a group's requests share with the task that sends its copies.
 
+use std::sync::Arc;
+
 use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot};
+use smallvec::SmallVec;
+use tokio::sync::Notify;
 
 use crate::{
     Key,
@@ -29,13 +32,73 @@ pub(super) enum CopyCause {
 /// A write that waits for the holder. Dropping this makes it try again.
 pub(super) struct WaitingWrite {
     pub(super) slot: Slot,
-    pub(super) done: oneshot::Sender<()>,
+    /// The write's place in its batch.
+    index: usize,
+    replies: Arc<CopyReplies>,
+    reply: CopyReply,
 }
 
 impl WaitingWrite {
-    pub(super) fn confirm(self) {
-        // The writer may have given up.
-        let _unheard = self.done.send(());
+    pub(super) fn new(slot: Slot, index: usize, replies: Arc<CopyReplies>) -> Self {
+        Self { slot, index, replies, reply: CopyReply::TryAgain }
+    }
+
+    pub(super) fn confirm(mut self) {
+        self.reply = CopyReply::Copied;
+    }
+}
+
+impl Drop for WaitingWrite {
+    fn drop(&mut self) {
+        self.replies.add(self.index, self.reply);
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum CopyReply {
+    Copied,
+    TryAgain,
+}
+
+/// Collects the replies to the writes of one batch. It wakes the batch once all are there, or if one has to try again.
+#[derive(Default)]
+pub(super) struct CopyReplies {
+    collected: Mutex<CollectedReplies>,
+    news: Notify,
+}
+
+#[derive(Default)]
+struct CollectedReplies {
+    /// Each with the index of its write.
+    replies: SmallVec<[(usize, CopyReply); 1]>,
+    awaited: usize,
+}
+
+impl CopyReplies {
+    /// Call this before `count` writes are queued.
+    pub(super) fn await_more(&self, count: usize) {
+        let mut collected = self.collected.lock();
+        collected.awaited += count;
+        collected.replies.reserve(count);
+    }
+
+    fn add(&self, index: usize, reply: CopyReply) {
+        let mut collected = self.collected.lock();
+        collected.replies.push((index, reply));
+        collected.awaited -= 1;
+        let is_news = collected.awaited == 0 || reply == CopyReply::TryAgain;
+        drop(collected);
+        if is_news {
+            self.news.notify_one();
+        }
+    }
+
+    pub(super) async fn wait_for_news(&self) {
+        self.news.notified().await;
+    }
+
+    pub(super) fn take(&self) -> impl Iterator<Item = (usize, CopyReply)> + use<> {
+        std::mem::take(&mut self.collected.lock().replies).into_iter()
     }
 }
 
@@ -69,14 +132,21 @@ pub(super) struct PendingKeys {
 impl CopyOutbox {
     /// The store calls this under a shard's lock, so it must not call the store.
     pub(super) fn push(&self, changed: ChangedKey) {
+        self.push_all([changed]);
+    }
+
+    pub(super) fn push_all(&self, keys: impl IntoIterator<Item = ChangedKey>) {
         let mut pending = self.pending.lock();
-        if pending.is_closed || pending.keys.len() == CHANGED_KEYS_MAX {
-            pending.has_overflowed = true;
-            return;
+        let was_empty = pending.keys.is_empty();
+        for changed in keys {
+            if pending.is_closed || pending.keys.len() == CHANGED_KEYS_MAX {
+                pending.has_overflowed = true;
+            } else {
+                pending.keys.push(changed);
+            }
         }
-        pending.keys.push(changed);
-        if pending.keys.len() == 1 {
-            drop(pending);
+        drop(pending);
+        if was_empty {
             self.added.notify_one();
         }
     }

@@ -5,7 +5,7 @@
 
 use tokio::time::sleep;
 
-use super::{CopyParts, GroupCopies, REFUSAL_BACKOFF, UnconfirmedWrite, page::page_timeout};
+use super::{CopyParts, GroupCopies, UnconfirmedWrite, confirmation::REFUSAL_BACKOFF, page::page_timeout};
 use crate::{
     Version,
     message::{BackupOp, CopyStart, PeerError},

@@ -1,104 +1,187 @@
-//! Puts and edits that finish at once, because this node owns the key and has nothing to wait for (P9).
+//! Runs a batch of edits on their keys' owner, without the keys' write queues (P9).
 //!
-//! Such an edit bypasses the key's write queue. It commits only if the entry has not changed since the edit read it,
-//! and no handoff could replace the entry. Otherwise the edit has no effect, and its caller takes the queued path,
-//! where edits cannot starve each other.
+//! Such an edit commits only if the entry has not changed since the edit read it, and no handoff could replace the
+//! entry. Otherwise it is *skipped*: it has no effect, and its caller takes the queued path, where edits cannot starve
+//! each other.
 
-use std::{slice, time::Duration};
+use std::{
+    slice,
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    time::Duration,
+};
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use super::{EditPath, check_results_len, timed_out_error};
 use crate::{
-    Error, ErrorKind, Key, Value,
+    Error, ErrorKind, Key,
     group::{
         admission::AdmittedWrite,
-        editor::{Draft, EditScope, KeptMeta, ScopedEditor, without_panics},
+        editor::{Draft, EditScope, ScopedEditor, without_panics},
+        write::{WriteBatch, unconfirmed_error},
     },
-    message::{Condition, PeerWrite, WriteOp},
+    message::PeerWrite,
 };
 
-/// A key that this node may write right now. A method that returns `None` has had no effect.
-pub struct KeyInPlace<'a> {
-    path: &'a EditPath,
-    key: Key,
-    admitted: AdmittedWrite,
+/// The most edits in a batch.
+pub(super) const BATCHED_EDITS_MAX: usize = 256;
+
+/// After this time a batch takes no further edits, so that slow ones don't hold back the results of finished ones.
+const RUN_TIME_MAX: Duration = Duration::from_millis(20);
+
+/// An edit of one key that runs on this node.
+pub trait LocalEdit {
+    /// Returns the key.
+    fn key(&self) -> &[u8];
+
+    /// Returns whether the edit concerns only its own key, as all edits of a batch must.
+    fn is_of_one_key(&self) -> bool {
+        true
+    }
+
+    /// Changes the draft, and keeps the results. They hold only if the edit ends as [`EditOutcome::Done`].
+    ///
+    /// # Errors
+    ///
+    /// After any error, the draft is dropped.
+    fn apply(&mut self, draft: &mut Draft) -> Result<(), Error>;
+}
+
+/// How an edit of a batch has ended.
+#[derive(Clone, Debug)]
+pub enum EditOutcome<R = ()> {
+    /// It has taken effect, and has these results.
+    Done(R),
+    /// It has had no effect, and is left to [`Group::edit`](crate::Group::edit).
+    Skipped,
+    /// It must not be repeated. It may have taken effect only if the error is [`ErrorKind::Indeterminate`].
+    Failed(Error),
+}
+
+/// The outcomes of the first edits of a list. The others have not run, and belong into another batch.
+pub type EditOutcomes<R = ()> = SmallVec<[EditOutcome<R>; 1]>;
+
+/// Whether an edit of a batch may overtake an earlier one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum EditOrder {
+    /// The edits are independent.
+    Any,
+    /// The batch ends with the first edit that is skipped or fails.
+    AsGiven,
+}
+
+/// An edit whose steps an editor interprets.
+pub(super) struct EncodedEdit<'a> {
+    pub(super) editor: &'a dyn ScopedEditor,
+    pub(super) key: &'a [u8],
+    pub(super) steps: &'a [u8],
+    pub(super) deadline: Instant,
+    pub(super) results: Bytes,
+    /// How many bytes of results this edit and the later ones of its batch may still have.
+    pub(super) room: &'a AtomicUsize,
+}
+
+impl LocalEdit for EncodedEdit<'_> {
+    fn key(&self) -> &[u8] {
+        self.key
+    }
+
+    fn is_of_one_key(&self) -> bool {
+        matches!(self.editor.scope(self.steps), Ok(EditScope::Key))
+    }
+
+    fn apply(&mut self, draft: &mut Draft) -> Result<(), Error> {
+        self.results = self.editor.apply(self.steps, slice::from_mut(draft))?;
+        check_results_len(&self.results, self.room.load(Relaxed))?;
+        self.room.fetch_sub(self.results.len(), Relaxed);
+        if Instant::now() < self.deadline { Ok(()) } else { Err(timed_out_error()) }
+    }
 }
 
 impl EditPath {
-    pub(in crate::group) fn in_place(&self, key: &[u8]) -> Option<KeyInPlace<'_>> {
-        let admitted = self.writes.admit_in_place(key)?;
-        Some(KeyInPlace { path: self, key: Key::copy_from(key).ok()?, admitted })
-    }
-
-    /// Runs an editor's `steps`. Returns `None` if that has had no effect, and the edit has to be queued.
+    /// Runs as many of `edits` as fit into a batch, and at least one. Then waits for their copies.
     pub(super) async fn edit_in_place(
         &self,
-        editor: &dyn ScopedEditor,
-        (key, steps): (&[u8], &[u8]),
+        edits: &mut [impl LocalEdit],
+        order: EditOrder,
         deadline: Instant,
-        results_len_max: usize,
-    ) -> Option<Result<Bytes, Error>> {
-        if !matches!(editor.scope(steps), Ok(EditScope::Key)) {
-            return None;
+    ) -> EditOutcomes {
+        let (mut batch, mut outcomes) = (self.writes.new_batch(), EditOutcomes::new());
+        let mut now = Instant::now();
+        let last_start = now + RUN_TIME_MAX;
+        outcomes.reserve(edits.len().min(BATCHED_EDITS_MAX));
+        for (number, edit) in edits.iter_mut().enumerate().take(BATCHED_EDITS_MAX) {
+            let outcome = match self.admit_edit(edit) {
+                Some(admitted) => self.run_edit(&mut batch, (number, edit), admitted, deadline),
+                None => EditOutcome::Skipped,
+            };
+            let is_last = order == EditOrder::AsGiven && !matches!(outcome, EditOutcome::Done(()));
+            outcomes.push(outcome);
+            now = self.editors.yield_if_slow(now).await;
+            if is_last || now >= last_start {
+                break;
+            }
         }
-        let apply = |draft: &mut Draft| {
-            let results = editor.apply(steps, slice::from_mut(draft))?;
-            check_results_len(&results, results_len_max)?;
-            if Instant::now() < deadline { Ok(results) } else { Err(timed_out_error()) }
+        for number in batch.finish(deadline).await {
+            outcomes[number] = EditOutcome::Failed(unconfirmed_error());
+        }
+        outcomes
+    }
+
+    #[inline]
+    fn admit_edit(&self, edit: &impl LocalEdit) -> Option<AdmittedWrite> {
+        let may_run = edit.is_of_one_key() && self.editors.has_room();
+        may_run.then(|| self.writes.admit_in_place(edit.key())).flatten()
+    }
+
+    fn run_edit<'a>(
+        &'a self,
+        batch: &mut WriteBatch<'a>,
+        (number, edit): (usize, &mut impl LocalEdit),
+        admitted: AdmittedWrite,
+        deadline: Instant,
+    ) -> EditOutcome {
+        let slot = admitted.slot();
+        let Ok(key) = Key::copy_from(edit.key()) else { return EditOutcome::Skipped };
+        // The commit checks for queued writes again. This check saves running the editor twice.
+        if self.cache.loads().unless_guarded(&key, || ()).is_none() {
+            return EditOutcome::Skipped;
+        }
+        let begun = self.writes.begin_write(slot);
+        let Ok((mut draft, condition, stored)) = self.stored_draft(&key) else { return EditOutcome::Skipped };
+        // The slot may have left between the admission and the read, and taken the entry along.
+        if !self.admission.is_store_authoritative(slot) {
+            return EditOutcome::Skipped;
+        }
+        if let Err(error) = without_panics(|| edit.apply(&mut draft)) {
+            return EditOutcome::Failed(error);
+        }
+        let kept = stored.map(|stored| draft.kept_of(stored)).unwrap_or_default();
+        let Some(op) = draft.into_op() else {
+            batch.add_unchanged((number, &key), begun);
+            return EditOutcome::Done(());
         };
-        self.in_place(key)?.edit(apply).await
+        let group = self.cache.name().clone();
+        let write = PeerWrite { group, key, op, condition, idempotency_key: None, deadline, trace: None };
+        if let Err(error) = self.writes.check_write(&write) {
+            return EditOutcome::Failed(error);
+        }
+        // If the slot has left and returned meanwhile, a newer value may still be on its way here.
+        let committed = match batch.try_commit((&write, kept), admitted, || self.handoff.is_open(slot)) {
+            Some(Err(error)) if is_lost_race(&error) => return EditOutcome::Skipped,
+            Some(committed) => committed,
+            None => return EditOutcome::Skipped,
+        };
+        match batch.add((number, &write.key), begun, committed) {
+            Ok(_) => EditOutcome::Done(()),
+            Err(error) => EditOutcome::Failed(error),
+        }
     }
 }
 
-impl KeyInPlace<'_> {
-    /// Like [`Group::put`](crate::Group::put).
-    #[must_use]
-    pub fn put(self, value: Value, ttl: Option<Duration>, condition: Condition) -> Option<Result<(), Error>> {
-        let (path, admitted) = (self.path, self.admitted);
-        let write = self.into_write(WriteOp::Put { value, ttl }, condition, Instant::now());
-        if let Err(error) = path.writes.check_write(&write) {
-            return Some(Err(error));
-        }
-        let committed = path.writes.commit_in_place(&write, KeptMeta::default(), admitted, || false)?;
-        Some(path.writes.count_write(committed).map(drop))
-    }
-
-    /// Like [`Group::edit`](crate::Group::edit), with `apply` as the editor.
-    pub async fn edit<R>(self, apply: impl FnOnce(&mut Draft) -> Result<R, Error>) -> Option<Result<R, Error>> {
-        self.path.editors.run_if_free(|start| self.edit_now(apply, start)).await
-    }
-
-    fn edit_now<R>(
-        self,
-        apply: impl FnOnce(&mut Draft) -> Result<R, Error>,
-        start: Instant,
-    ) -> Option<Result<R, Error>> {
-        let (path, admitted, slot) = (self.path, self.admitted, self.admitted.slot());
-        // The commit checks for queued writes again. This check only saves running the editor twice.
-        path.cache.loads().unless_guarded(&self.key, || ())?;
-        let (mut draft, condition, stored) = path.stored_draft(&self.key).ok()?;
-        // The slot may have left between the admission and the read, and taken the entry along.
-        if !path.admission.is_store_authoritative(slot) {
-            return None;
-        }
-        let results = without_panics(|| apply(&mut draft));
-        let kept = stored.map(|stored| draft.kept_of(stored)).unwrap_or_default();
-        let Some(op) = draft.into_op().filter(|_| results.is_ok()) else { return Some(results) };
-        let write = self.into_write(op, condition, start);
-        if let Err(error) = path.writes.check_write(&write) {
-            return Some(Err(error));
-        }
-        // If the slot has left and returned meanwhile, a newer value may still be on its way here.
-        match path.writes.commit_in_place(&write, kept, admitted, || path.handoff.is_open(slot))? {
-            Err(error) if error.kind() == ErrorKind::VersionMismatch => None,
-            committed => Some(path.writes.count_write(committed).and(results)),
-        }
-    }
-
-    fn into_write(self, op: WriteOp, condition: Condition, deadline: Instant) -> PeerWrite {
-        let (group, key) = (self.path.cache.name().clone(), self.key);
-        PeerWrite { group, key, op, condition, idempotency_key: None, deadline, trace: None }
-    }
+/// Returns whether a commit has failed because the entry, the slot's owner or its proof has changed since the read.
+fn is_lost_race(error: &Error) -> bool {
+    error.is_not_owner() || matches!(error.kind(), ErrorKind::VersionMismatch | ErrorKind::NoAuthority)
 }

@@ -10,7 +10,7 @@ mod scoped;
 use std::{
     future::Future,
     slice,
-    sync::{Arc, OnceLock},
+    sync::{Arc, atomic::AtomicUsize},
     time::Duration,
 };
 
@@ -19,26 +19,28 @@ use futures_util::{FutureExt, future::BoxFuture};
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::Instrument;
 
-use self::batch::BATCH_EDITOR;
-pub use self::{in_place::KeyInPlace, scoped::EDITED_KEYS_MAX};
+use self::in_place::EncodedEdit;
+pub use self::{
+    batch::BatchOwner,
+    in_place::{EditOrder, EditOutcome, EditOutcomes, LocalEdit},
+    scoped::EDITED_KEYS_MAX,
+};
 use super::{
     admission::GroupAdmission,
     answer::{Answer, Outcome},
     cache::LocalCache,
-    copies::{GroupCopies, UnconfirmedWrite},
     editor::{Draft, EditScope, Editors, ScopedEditor},
     handoff::GroupHandoff,
     hot::HotCopies,
     insight::{GroupSpans, RequestCounters, run_in},
     parts::GroupParts,
     read::ReadPath,
-    write::WritePath,
+    write::{WriteBatch, WritePath},
 };
 use crate::{
     Error, ErrorKind, Key,
     cluster::{Cluster, KeyRoute, no_owner_error},
     message::{Condition, ControlCall, EDIT_RESULTS_LEN_MAX, EditCall, PeerError, PeerWrite, TIMEOUT_MAX, WriteOp},
-    placement::Slot,
     stats::Protocol,
     store::{Meta, Tier},
     trace::SpanHandle,
@@ -55,7 +57,6 @@ const EDIT_TRIES_MAX: u32 = 2_000;
 pub(crate) struct EditPath {
     cluster: Arc<Cluster>,
     cache: Arc<LocalCache>,
-    copies: Option<Arc<GroupCopies>>,
     handoff: Arc<GroupHandoff>,
     admission: Arc<GroupAdmission>,
     hot_copies: Arc<HotCopies>,
@@ -76,7 +77,6 @@ impl EditPath {
         Self {
             cluster: parts.cluster.clone(),
             cache: parts.cache.clone(),
-            copies: parts.copies.clone(),
             handoff: parts.handoff.clone(),
             admission: parts.admission.clone(),
             hot_copies: parts.hot_copies.clone(),
@@ -106,7 +106,7 @@ impl EditPath {
             deadline,
         };
         let route = || async {
-            match self.spans.start_edit(key) {
+            match self.spans.start_edit(key.as_bytes()) {
                 Some(span) => run_in(span, self.route_edit(&editor, &call).boxed(), |_, _| {}).await,
                 None => self.route_edit(&editor, &call).await,
             }
@@ -117,8 +117,8 @@ impl EditPath {
 
     /// Executes a peer's edit. It is never forwarded again.
     pub(crate) async fn serve_edit(&self, call: &EditCall, protocol: Protocol) -> Result<Bytes, Error> {
-        if call.editor == BATCH_EDITOR {
-            return self.serve_batch(call, protocol).await;
+        if let Some(order) = EditOrder::of_editor(&call.editor) {
+            return self.serve_batch(call, order, protocol).await;
         }
         self.cache.stats().server_requests.of(protocol).add(1);
         self.check_editable()?;
@@ -165,9 +165,13 @@ impl EditPath {
         call: &EditCall,
         results_len_max: usize,
     ) -> Result<Bytes, Error> {
-        match self.edit_in_place(editor, (call.key.as_bytes(), &call.steps), call.deadline, results_len_max).await {
-            Some(results) => results,
-            None => Box::pin(self.edit_queued(editor, call, results_len_max)).await,
+        let (key, steps, deadline) = (call.key.as_bytes(), &*call.steps, call.deadline);
+        let room = &AtomicUsize::new(results_len_max);
+        let mut edit = EncodedEdit { editor, key, steps, deadline, results: Bytes::new(), room };
+        match self.edit_in_place(slice::from_mut(&mut edit), EditOrder::Any, deadline).await.pop() {
+            Some(EditOutcome::Done(())) => Ok(edit.results),
+            Some(EditOutcome::Failed(error)) => Err(error),
+            Some(EditOutcome::Skipped) | None => Box::pin(self.edit_queued(editor, call, results_len_max)).await,
         }
     }
 
@@ -182,26 +186,22 @@ impl EditPath {
             EditScope::Keys(keys) => return Box::pin(self.edit_together(editor, call, &keys, results_len_max)).await,
             EditScope::Key => {}
         }
-        let (slot, unconfirmed) = (self.cache.slot_of(&call.key), OnceLock::new());
-        let edit = self.retry_edit(call, || self.try_edit_as_owner(editor, call, slot, results_len_max, &unconfirmed));
+        let edit = self.retry_edit(call, || self.try_edit_as_owner(editor, call, results_len_max));
         // Nothing is awaited after the commit, so an edit that is cut short has had no effect.
-        let results = timeout_at(call.deadline, edit).await.map_err(|_| timed_out_error())??;
-        if let Some(write) = unconfirmed.get() {
-            Box::pin(write.confirm(&call.key, call.deadline)).await?;
-        }
-        Ok(results)
+        let (results, mut batch) = timeout_at(call.deadline, edit).await.map_err(|_| timed_out_error())??;
+        batch.finish_all(call.deadline).await.map(|()| results)
     }
 
-    /// Runs an edit from admission to commit. Returns `None` if it had no effect and must start over. If the
-    /// results have to wait for a copy, the write goes into `unconfirmed`.
-    async fn try_edit_as_owner<'a>(
-        &'a self,
+    /// Runs an edit from admission to commit. Returns its results and the batch that they have to wait for, or `None`
+    /// if it had no effect and must start over.
+    async fn try_edit_as_owner(
+        &self,
         editor: &dyn ScopedEditor,
         call: &EditCall,
-        slot: Slot,
         results_len_max: usize,
-        unconfirmed: &OnceLock<UnconfirmedWrite<'a>>,
-    ) -> Result<Option<Bytes>, Error> {
+    ) -> Result<Option<(Bytes, WriteBatch<'_>)>, Error> {
+        let (slot, mut batch) = (self.cache.slot_of(&call.key), self.writes.new_batch());
+
         // 1. Wait for the key's earlier writes. The operation is not known yet, and admission treats all changes alike.
         let (key, write) = (&call.key, call.to_write(WriteOp::Delete, Condition::Always));
         let admitted = self.admission.admit_write(&write, slot).await?;
@@ -219,13 +219,13 @@ impl EditPath {
         // 3. Without a change, the results hold if no other node has owned the key meanwhile.
         let kept = stored.map(|stored| draft.kept_of(stored)).unwrap_or_default();
         let Some(op) = draft.into_op().filter(|_| results.is_ok()) else {
-            // The retry of a removal finds nothing to do, and must not succeed while the holder still has the value.
-            let write = self.copies.as_ref().map(|copies| copies.begin_write(slot));
+            let begun = self.writes.begin_write(slot);
             if !self.admission.has_kept_slot(key, &locked).await {
                 return Err(Error::not_owner());
             }
-            write.into_iter().for_each(|write| _ = unconfirmed.get_or_init(|| write));
-            return results.map(Some);
+            let results = results?;
+            batch.add_unchanged((0, key), begun);
+            return Ok(Some((results, batch)));
         };
 
         // 4. Revoke the hot copies and commit. The condition fails if the entry has expired, or was evicted or
@@ -233,13 +233,12 @@ impl EditPath {
         let write = PeerWrite { op, condition, ..write };
         self.writes.check_write(&write)?;
         self.hot_copies.end_leases(key, slot, Some(call.deadline)).await?;
-        let begun = self.copies.as_ref().map(|copies| copies.begin_write(slot));
+        let begun = self.writes.begin_write(slot);
         match self.writes.commit_to_store(&write, kept, locked, &|_| {}).await {
             Err(error) if error.kind() == ErrorKind::VersionMismatch => Ok(None),
             committed => {
-                self.writes.count_write(committed)?;
-                begun.into_iter().for_each(|write| _ = unconfirmed.get_or_init(|| write));
-                results.map(Some)
+                batch.add((0, key), begun, committed)?;
+                Ok(Some((results?, batch)))
             }
         }
     }

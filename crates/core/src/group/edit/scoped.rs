@@ -10,8 +10,8 @@ use crate::{
     cluster::KeyRoute,
     group::{
         answer::Answer,
-        copies::UnconfirmedWrite,
         editor::{Draft, ScopedEditor},
+        write::WriteBatch,
     },
     message::{Condition, ControlCall, EDIT_RESULTS_LEN_MAX, EditCall, PeerWrite, WriteOp},
     placement::Slot,
@@ -57,21 +57,18 @@ impl EditPath {
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let edit = self.retry_edit(call, || self.try_edit_together(editor, call, keys, results_len_max));
-        let (results, unconfirmed) = timeout_at(call.deadline, edit).await.map_err(|_| timed_out_error())??;
-        if let Some(write) = unconfirmed {
-            try_join_all(keys.iter().map(|key| write.confirm(key, call.deadline))).await?;
-        }
-        Ok(results)
+        let (results, mut batch) = timeout_at(call.deadline, edit).await.map_err(|_| timed_out_error())??;
+        batch.finish_all(call.deadline).await.map(|()| results)
     }
 
-    /// Returns the results and the write whose copies must be confirmed, or `None` to start over.
+    /// Returns the results and the batch that they have to wait for, or `None` to start over.
     async fn try_edit_together(
         &self,
         editor: &dyn ScopedEditor,
         call: &EditCall,
         keys: &[Key],
         results_len_max: usize,
-    ) -> Result<Option<(Bytes, Option<UnconfirmedWrite<'_>>)>, Error> {
+    ) -> Result<Option<(Bytes, WriteBatch<'_>)>, Error> {
         let slot = self.cache.slot_of(&call.key);
         let write_of = |key: &Key, op| PeerWrite { key: key.clone(), ..call.to_write(op, Condition::Always) };
 
@@ -114,10 +111,26 @@ impl EditPath {
 
         // 4. Commit after one final check. A condition fails if any key has expired, or was evicted or invalidated by
         //    a mark, since step 2.
-        let unconfirmed = self.copies.as_ref().map(|copies| copies.begin_write(slot));
-        match self.writes.commit_together(&conditions, writes, &turns).await {
-            Err(error) if error.kind() == ErrorKind::VersionMismatch => Ok(None),
-            committed => committed.and(results).map(|results| Some((results, unconfirmed))),
+        let begun = Vec::from_iter(keys.iter().map(|_| self.writes.begin_write(slot)));
+        let committed = match self.writes.commit_together(&conditions, &writes, &turns).await {
+            Err(error) if error.kind() == ErrorKind::VersionMismatch => return Ok(None),
+            committed => committed?,
+        };
+        let results = results?;
+
+        // 5. Put all keys into one batch. The writes are in the order of their keys.
+        let (mut batch, mut failure) = (self.writes.new_batch(), None);
+        let mut committed = writes.iter().map(|(write, _)| &write.key).zip(committed).peekable();
+        for (number, (key, begun)) in keys.iter().zip(begun).enumerate() {
+            match committed.next_if(|(written, _)| *written == key) {
+                Some((_, result)) => failure = failure.or(batch.add((number, key), begun, result).err()),
+                None => batch.add_unchanged((number, key), begun),
+            }
         }
+        if let Some(error) = failure {
+            let message = format!("only some keys may have been written: {}", error.message());
+            return Err(Error::new(ErrorKind::Indeterminate, message));
+        }
+        Ok(Some((results, batch)))
     }
 }

@@ -161,16 +161,21 @@ impl Editors {
         results
     }
 
-    /// Runs an edit in place, unless it would have to wait for other editors. `edit` gets the time of its start.
-    pub(super) async fn run_if_free<R>(&self, edit: impl FnOnce(Instant) -> Option<R>) -> Option<R> {
-        let start = (self.running.available_permits() > 0).then(Instant::now)?;
-        let result = edit(start);
-        // Only a slow edit takes a permit, because all workers would contend for the semaphore.
-        if start.elapsed() >= SLOW_RUN {
-            let _permit = self.running.try_acquire();
-            yield_now().await;
+    /// Returns whether an edit may run in place, because it need not wait for other editors.
+    pub(super) fn has_room(&self) -> bool {
+        self.running.available_permits() > 0
+    }
+
+    /// Lets other tasks run if an edit in place that began at `start` was slow. Returns the time afterwards.
+    pub(super) async fn yield_if_slow(&self, start: Instant) -> Instant {
+        let end = Instant::now();
+        if end < start + SLOW_RUN {
+            return end;
         }
-        result
+        // Only a slow edit takes a permit, because all workers would contend for the semaphore.
+        let _permit = self.running.try_acquire();
+        yield_now().await;
+        Instant::now()
     }
 
     /// Keeps this node's conditional writes of one key from defeating each other.

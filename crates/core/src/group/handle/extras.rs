@@ -10,7 +10,7 @@ use super::Group;
 use crate::{
     Error, Key, Moment, Value,
     cluster::Peer,
-    group::edit::KeyInPlace,
+    group::edit::{BatchOwner, EditOrder, EditOutcomes, LocalEdit},
     message::EditCall,
     trace::{AttributeValue, OpenSpan, SpanHandle, SpanKind, TraceHeaders},
     types::HybridTime,
@@ -25,27 +25,32 @@ pub fn is_remote(group: &Group, key: &[u8]) -> bool {
     group.0.paths.edits.is_remote(key)
 }
 
-/// Returns `key` for a put or an edit that does not wait, if this node can run one.
+/// Returns the node that owns `key`, if the key can be edited in a batch.
 #[must_use]
-pub fn in_place<'a>(group: &'a Group, key: &[u8]) -> Option<KeyInPlace<'a>> {
-    group.0.paths.edits.in_place(key)
-}
-
-/// Returns the peer that owns `key`, if the group's edits can travel in batches.
-#[must_use]
-pub fn batch_owner(group: &Group, key: &[u8]) -> Option<Arc<Peer>> {
+pub fn batch_owner(group: &Group, key: &[u8]) -> Option<BatchOwner> {
     group.0.paths.edits.batch_owner(key)
 }
 
+/// Runs as many of `edits` as fit into one batch, and at least one. Their keys should be this node's.
+pub async fn edit_here(
+    group: &Group,
+    edits: &mut [impl LocalEdit],
+    order: EditOrder,
+    timeout: Duration,
+) -> EditOutcomes {
+    group.0.paths.edits.edit_here(edits, order, timeout).await
+}
+
 /// Sends as many of `edits` as fit into one request, for an owner and an editor. Each is a key and a function that writes
-/// its steps. Returns their results. After `None` an edit has had no effect, and is left to [`Group::edit`].
-pub async fn edit_batch<'k>(
+/// its steps.
+pub async fn edit_at_peer<'k>(
     group: &Group,
     target: (&Arc<Peer>, &'static str),
     edits: impl Iterator<Item = (&'k [u8], impl FnOnce(&mut Vec<u8>))>,
+    order: EditOrder,
     timeout: Duration,
-) -> Vec<Option<Result<Bytes, Error>>> {
-    group.0.parts.cluster.runtime().run(|| group.0.paths.edits.edit_batch(target, edits, timeout)).await
+) -> EditOutcomes<Bytes> {
+    group.0.parts.cluster.runtime().run(|| group.0.paths.edits.edit_at_peer(target, edits, order, timeout)).await
 }
 
 /// Returns a value with these bytes that shares the metadata of `model`, which saves two allocations.

@@ -93,8 +93,8 @@ impl GroupSpans {
     }
 
     /// Starts the span of a caller's edit, if it is traced.
-    pub(in crate::group) fn start_edit(&self, key: &Key) -> Option<OpenSpan> {
-        self.start("larder.write", Some(key.as_bytes())).inspect(|span| span.set("larder.operation", "edit"))
+    pub(in crate::group) fn start_edit(&self, key: &[u8]) -> Option<OpenSpan> {
+        self.start("larder.write", Some(key)).inspect(|span| span.set("larder.operation", "edit"))
     }
 
     /// Starts the span of a write that a peer forwarded, if it is traced.

@@ -1,7 +1,8 @@
 //! Put, delete and invalidate. Any node accepts a write and routes it to the key's owner, which executes it
-//! (`owner.rs`).
+//! (`owner.rs`) in a batch (`batch.rs`).
 
 mod alias;
+mod batch;
 mod behind;
 mod owner;
 
@@ -10,6 +11,7 @@ use std::{future::Future, sync::Arc, time::Duration};
 use futures_util::{StreamExt, TryStreamExt, future::BoxFuture, stream};
 use tokio::time::{Instant, sleep};
 
+pub(super) use self::batch::{WriteBatch, unconfirmed_error};
 use super::{
     admission::GroupAdmission,
     cache::LocalCache,
@@ -133,23 +135,42 @@ impl WritePath {
         let (group, key) = (self.cache.name().clone(), Key::copy_from(key)?);
         let write = PeerWrite { group, key, op, condition, idempotency_key, deadline, trace: None };
         self.check_write(&write)?;
-        if write.idempotency_key.is_none()
-            && !matches!(write.op, WriteOp::Invalidate { .. })
-            && let Some(admitted) = self.admit_in_place(write.key.as_bytes())
-            && let Some(result) = self.commit_in_place(&write, KeptMeta::default(), admitted, || false)
-        {
-            return self.count_write(result).map(Some);
-        }
-        let route = move || async move {
-            if let Some(permit) = CallPermit::current() {
-                self.write_nested(permit, write).await
-            } else if let Some(span) = self.spans.start_write(&write) {
-                self.route_write_traced(span, write).await
-            } else {
-                self.route_write(write).await
-            }
+        let span = self.spans.start_write(&write);
+        let mut batch = self.new_batch();
+        // A sampled write reaches the same steps through its route, which runs within its span.
+        let in_place = if span.is_none() { self.write_in_place(&mut batch, &write) } else { None };
+        let written = match in_place {
+            Some(Ok(version)) => batch.finish_all(deadline).await.map(|()| Some(version)),
+            Some(Err(error)) => Err(error),
+            None => self.cluster.runtime().run(|| self.route_own_write(span, write)).await,
         };
-        self.cluster.runtime().run(route).await.inspect_err(|error| self.counters.failed.writes.add_request(error))
+        written.inspect_err(|error| self.counters.failed.writes.add_request(error))
+    }
+
+    /// Commits a caller's write without routing it. Returns `None` if that has had no effect, and it has to be routed.
+    #[inline]
+    fn write_in_place<'a>(&'a self, batch: &mut WriteBatch<'a>, write: &PeerWrite) -> Option<Result<Version, Error>> {
+        if write.idempotency_key.is_some() || matches!(write.op, WriteOp::Invalidate { .. }) {
+            return None;
+        }
+        let admitted = self.admit_in_place(write.key.as_bytes())?;
+        let begun = self.begin_write(admitted.slot());
+        match batch.try_commit((write, KeptMeta::default()), admitted, || false)? {
+            Err(error) if error.is_not_owner() || error.kind() == ErrorKind::NoAuthority => None,
+            committed => Some(batch.add((0, &write.key), begun, committed)),
+        }
+    }
+
+    async fn route_own_write(
+        self: &Arc<Self>,
+        span: Option<OpenSpan>,
+        write: PeerWrite,
+    ) -> Result<Option<Version>, Error> {
+        match (CallPermit::current(), span) {
+            (Some(permit), span) => self.write_nested(permit, span, write).await,
+            (None, Some(span)) => self.route_write_traced(span, write).await,
+            (None, None) => self.route_write(write).await,
+        }
     }
 
     pub(super) async fn invalidate(self: &Arc<Self>, key: &[u8], timeout: Duration) -> Result<(), Error> {
@@ -179,13 +200,15 @@ impl WritePath {
     fn write_nested(
         self: &Arc<Self>,
         permit: Arc<CallPermit>,
+        span: Option<OpenSpan>,
         write: PeerWrite,
     ) -> BoxFuture<'_, Result<Option<Version>, Error>> {
         Box::pin(async move {
             if let Some(origin) = self.origin.get() {
-                OriginCall::check_not_writing(origin, write.key.as_bytes())?;
+                let checked = OriginCall::check_not_writing(origin, write.key.as_bytes());
+                checked.inspect_err(|error| span.iter().for_each(|span| span.end_with_error(Some(error))))?;
             }
-            match self.spans.start_write(&write) {
+            match span {
                 Some(span) => permit.free_during(self.route_write_traced(span, write)).await,
                 None => permit.free_during(self.route_write(write)).await,
             }

@@ -22,7 +22,6 @@ use crate::{
             Acknowledgement, AdmittedWrite, CommitPermit, LockedWrite, OnSuccess, StorePermit, unproven_write_error,
         },
         alias,
-        copies::GroupCopies,
         editor::KeptMeta,
         errors::{capacity_error, version_mismatch_error},
         fingerprint::WriteFingerprint,
@@ -104,29 +103,15 @@ impl WritePath {
         if self.origin.may_be_alias(&write.key) {
             return self.write_alias(write, admitted).await;
         }
-        if let Some(copies) = &self.copies {
-            return self.count_write(Box::pin(self.write_with_copy(copies, write, admitted)).await);
-        }
-        if let Some(result) = self.try_write_immediately(&write, admitted) {
-            return self.count_write(result);
-        }
-        let result = self.spawn_queued_write(write, admitted).await;
-        self.count_write(result)
-    }
-
-    /// Executes a write and waits for its copy (K1). The key is free meanwhile, so later writes need not wait.
-    async fn write_with_copy(
-        self: &Arc<Self>,
-        copies: &GroupCopies,
-        write: PeerWrite,
-        admitted: AdmittedWrite,
-    ) -> Result<Acknowledgement, Error> {
-        let unconfirmed = copies.begin_write(admitted.slot());
-        let ack = match self.try_write_immediately(&write, admitted) {
-            Some(result) => result?,
-            None => self.spawn_queued_write(write.clone(), admitted).await?,
+        let (mut batch, begun) = (self.new_batch(), self.begin_write(slot));
+        let in_place = || batch.try_commit((&write, KeptMeta::default()), admitted, || false);
+        let committed = match self.may_skip_queue(&write, slot).then(in_place).flatten() {
+            Some(committed) => committed,
+            None => self.spawn_queued_write(write.clone(), admitted).await,
         };
-        unconfirmed.confirm(&write.key, write.deadline).await.map(|()| ack)
+        // The key is free while the write waits for its copy, so later writes need not wait.
+        let version = batch.add((0, &write.key), begun, committed)?;
+        batch.finish_all(write.deadline).await.map(|()| version)
     }
 
     #[inline]
@@ -161,71 +146,24 @@ impl WritePath {
         })
     }
 
-    /// Tries to apply a write without waiting. Returns `None` if it has to be queued.
-    fn try_write_immediately(
-        &self,
-        write: &PeerWrite,
-        admitted: AdmittedWrite,
-    ) -> Option<Result<Acknowledgement, Error>> {
+    /// Returns whether a write needs nothing but this node's store.
+    fn may_skip_queue(&self, write: &PeerWrite, slot: Slot) -> bool {
         let reaches_origin = (self.origin.is_writable() || self.cache.writes_behind())
             && !matches!(write.op, WriteOp::Invalidate { .. });
         let needs_read =
-            write.condition != Condition::Always && (self.cache.has_origin() || self.handoff.is_open(admitted.slot()));
-        if reaches_origin || needs_read || write.idempotency_key.is_some() {
-            return None;
-        }
-        self.commit_unqueued(write, KeptMeta::default(), admitted, || false)
+            write.condition != Condition::Always && (self.cache.has_origin() || self.handoff.is_open(slot));
+        !reaches_origin && !needs_read && write.idempotency_key.is_none()
     }
 
-    #[inline]
-    fn commit_unqueued(
-        &self,
-        write: &PeerWrite,
-        kept: KeptMeta,
-        admitted: AdmittedWrite,
-        must_queue: impl FnOnce() -> bool,
-    ) -> Option<Result<Acknowledgement, Error>> {
-        let slot = admitted.slot();
-        let is_leased = || match self.admission.is_fill(write) {
-            true => self.hot_copies.has_granted_lease(&write.key),
-            false => self.hot_copies.is_leased(&write.key, slot),
-        };
-        self.admission.try_commit_unqueued(
-            write,
-            admitted,
-            || is_leased() || must_queue(),
-            |version, permit| self.apply_to_store(write, kept, slot, version, permit),
-        )
-    }
-
-    /// Returns whether the group's writes change only their owner's store, and need no span.
-    #[inline]
-    pub(in crate::group) fn may_write_in_place(&self) -> bool {
-        !self.cache.has_origin() && !self.cache.is_strong() && self.copies.is_none() && !self.spans.is_tracing()
-    }
-
-    /// Admits a caller's write if it changes only this node's store, and needs no routing, span or wait.
+    /// Admits a write of a key that this node owns, if the group has no origin and there is nothing to wait for.
     #[inline]
     pub(in crate::group) fn admit_in_place(&self, key: &[u8]) -> Option<AdmittedWrite> {
-        if !self.may_write_in_place() {
+        if self.cache.has_origin() {
             return None;
         }
         let slot = Slot::of(self.cache.name(), key);
         let is_here = matches!(self.admission.locate_owner(slot, key), KeyRoute::Local) && !self.handoff.is_open(slot);
         is_here.then(|| self.admission.admit_write_now(key, slot)).flatten()
-    }
-
-    /// Applies such a write. Returns `None` if it has to be queued or routed after all. `must_queue` is asked
-    /// under the key's lock.
-    pub(in crate::group) fn commit_in_place(
-        &self,
-        write: &PeerWrite,
-        kept: KeptMeta,
-        admitted: AdmittedWrite,
-        must_queue: impl FnOnce() -> bool,
-    ) -> Option<Result<Acknowledgement, Error>> {
-        self.commit_unqueued(write, kept, admitted, must_queue)
-            .filter(|result| !result.as_ref().is_err_and(Error::is_not_owner))
     }
 
     /// Runs an admitted write from the key's queue to its acknowledgement.
@@ -503,13 +441,13 @@ impl WritePath {
         }
     }
 
-    /// Commits the writes of an edit of several keys, if all `conditions` hold.
+    /// Commits the writes of an edit of several keys, if all `conditions` hold. Returns the result of each.
     pub(in crate::group) async fn commit_together(
         &self,
         conditions: &[(&Key, Condition)],
-        writes: Vec<(PeerWrite, KeptMeta)>,
+        writes: &[(PeerWrite, KeptMeta)],
         turns: &[(&Key, LockedWrite)],
-    ) -> Result<(), Error> {
+    ) -> Result<Vec<Result<Acknowledgement, Error>>, Error> {
         let (slot, store) = (turns[0].1.slot(), self.cache.store());
         let are_met = || {
             let now = self.cache.now();
@@ -518,10 +456,7 @@ impl WritePath {
         let apply = |(write, kept): &(PeerWrite, KeptMeta), version, permit: &StorePermit| {
             self.apply_to_store(write, *kept, slot, version, permit)
         };
-        let results = self.admission.commit_together(&writes, turns, are_met, apply).await?;
-        results.into_iter().try_for_each(|result| self.count_write(result).map(drop)).map_err(|error| {
-            Error::new(ErrorKind::Indeterminate, format!("only some keys may have been written: {}", error.message()))
-        })
+        self.admission.commit_together(writes, turns, are_met, apply).await
     }
 
     /// Applies a write to the local store if its condition holds. Called under the key's lock in the flight table,

@@ -1,5 +1,6 @@
 //! Groups with a second copy of each value, through crashes, pauses, joins and drains (K1 to K7).
 
+mod batches;
 mod moves;
 mod splits;
 

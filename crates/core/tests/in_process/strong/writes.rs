@@ -3,6 +3,7 @@
 use larder_core::testing::table::FakeWriteMode;
 
 use super::*;
+use crate::writing::batches::{Replace, replace_here};
 
 #[tokio::test(start_paused = true)]
 async fn queued_write_does_not_reach_the_origin_after_the_proof_expires() {
@@ -345,4 +346,14 @@ async fn late_report_of_a_write_whose_guard_was_lost_does_not_end_another_guard(
         })
     });
     assert!(second.is_err(), "{first:?} {second:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn batch_runs_in_place_only_while_its_owner_has_a_proof() {
+    let strong = StrongCluster::without_origin().await;
+    let (group, key) = (&strong.cluster.groups[0], strong.cluster.key_owned_by(0));
+    assert_eq!(replace_here(group, &mut [Replace::new(&key, "proven")]).await, [Some(Ok(()))]);
+    let mut outlasting = [Replace { run_time: LEASE_TTL, ..Replace::new(&key, "late") }];
+    assert_eq!(replace_here(group, &mut outlasting).await, [None]);
+    assert_eq!(replace_here(group, &mut [Replace::new(&key, "unproven")]).await, [None]);
 }

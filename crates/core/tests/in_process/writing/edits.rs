@@ -8,11 +8,12 @@ use larder_core::{
     ErrorKind, Key,
     claim::ControlCall,
     edit::{Draft, Editor},
-    internal::{batch_owner, edit_batch, in_place},
+    internal::EditOrder,
     testing::slots::ControlCallHandler,
 };
 use tokio::time::{Instant, sleep};
 
+use super::batches::{Replace, edit_at_owner, replace_here};
 use crate::{getting::leases::make_hot, message_filter::MessageFilter, moving::handoff::start_with_joiner, *};
 
 const LATENCY: Duration = Duration::from_millis(1);
@@ -64,10 +65,7 @@ async fn batch(
     editor: &'static str,
     edits: &[(&str, &[u8])],
 ) -> Vec<Option<Result<Bytes, ErrorKind>>> {
-    let (group, owner) = (&cluster.groups[1], batch_owner(&cluster.groups[1], edits[0].0.as_bytes()).unwrap());
-    let edits = edits.iter().map(|(key, steps)| (key.as_bytes(), |buffer: &mut Vec<u8>| buffer.extend(*steps)));
-    let results = edit_batch(group, (&owner, editor), edits, TIMEOUT).await;
-    results.into_iter().map(|result| result.map(|result| result.map_err(|error| error.kind()))).collect()
+    edit_at_owner(&cluster.groups[1], editor, edits, EditOrder::Any, TIMEOUT).await
 }
 
 async fn ttl_at(cluster: &Cluster, index: usize, key: &str) -> Option<Duration> {
@@ -225,6 +223,16 @@ async fn owner_skips_the_edits_of_a_batch_that_would_wait_or_fail() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn ordered_batch_ends_with_the_first_edit_that_is_skipped() {
+    let (cluster, key) = start(&GroupConfig::default()).await;
+    cluster.nodes[0].add_editor(Arc::new(Append));
+    let edits = [(&*key, &b"a"[..]), (&key, b"b"), (&key, b"fail"), (&key, b"c")];
+    let outcomes = edit_at_owner(&cluster.groups[1], "append", &edits, EditOrder::AsGiven, TIMEOUT).await;
+    assert_eq!(outcomes, [Some(Ok("a".into())), Some(Ok("ab".into())), None]);
+    cluster.assert_read(0..1, &key, "ab").await;
+}
+
 /// Takes 15 ms of paused time.
 struct Slow;
 
@@ -350,13 +358,18 @@ async fn other_tasks_overtake_a_backlog_of_slow_edits() {
     let edits = tokio::task::unconstrained(join_all(names(100).into_iter().map(edit)));
     let (_, runs_before) = tokio::join!(edits, other_task);
     assert!(runs_before < 100);
+}
 
-    // Edits in place share the limit, and leave the rest to the queue.
+#[tokio::test(start_paused = true)]
+async fn slow_edits_in_place_share_the_limit_of_editors_and_leave_the_rest_to_the_queue() {
+    let config = GroupConfig { hot_lease: Duration::ZERO, ..GroupConfig::default() };
+    let cluster = Cluster::start(1, &config, FakeOrigin::new(1), None);
     let edit = async |key: String| {
-        in_place(&cluster.groups[0], key.as_bytes()).unwrap().edit(|draft| Spin::default().apply(&[], draft)).await
+        let slow = Replace { run_time: Duration::from_millis(1), ..Replace::new(&key, "v") };
+        replace_here(&cluster.groups[0], &mut [slow]).await
     };
-    let done = tokio::task::unconstrained(join_all(names(30).into_iter().map(edit))).await;
-    assert_eq!(done.iter().flatten().count(), 16);
+    let outcomes = tokio::task::unconstrained(join_all(names(30).into_iter().map(edit))).await;
+    assert_eq!(outcomes.iter().flatten().flatten().count(), 16);
 }
 
 #[tokio::test]

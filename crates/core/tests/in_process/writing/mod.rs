@@ -1,5 +1,6 @@
 //! Puts, deletes, edits and invalidations.
 
+pub(crate) mod batches;
 pub(crate) mod behind;
 mod changes;
 mod edits;
