@@ -10,6 +10,7 @@
 #![expect(clippy::expect_used, reason = "a path that can't be measured as described must not be counted")]
 
 mod claims;
+mod cluster;
 mod http;
 mod leases;
 mod local;
@@ -43,6 +44,10 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("redis-incr", redis::incr),
     ("redis-hset", redis::hset),
     ("redis-eval", redis::eval),
+    ("redis-traced-incr", redis::traced_incr),
+    ("copies-set", redis::copied_set),
+    ("copies-incr", redis::copied_incr),
+    ("copies-lone-incr", redis::copied_lone_incr),
     ("ask", remote::request_one),
     ("ask-64", remote::request_batch),
     ("ask-many-64", remote::request_many),

@@ -1,17 +1,19 @@
-//! Measures pipelined Redis commands at their keys' owner, from parsing the request to writing the reply.
+//! Measures Redis commands from parsing the request to writing the reply, on all nodes that take part.
 
 use std::future::pending;
 
-use larder_core::GroupConfig;
 use larder_redis::{RedisConfig, RedisServer};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
+    runtime::Builder,
 };
 
 use crate::{
-    REQUESTS, count_instructions,
-    node::{NodeFixture, config_for, keys, sample_evenly},
+    REQUESTS,
+    cluster::{self, Deployment},
+    count_instructions,
+    node::{keys, sample_evenly},
 };
 
 const PIPELINE_LEN: usize = 16;
@@ -23,40 +25,68 @@ const LIMITER: &str =
 const KEY: &str = "KEY";
 const VALUE: &str = "VALUE";
 
-const SET: &[&str] = &["set", KEY, VALUE, "ex", "600"];
-const INCR: &[&str] = &["incr", KEY];
+/// A command with its reply.
+type Exchange<'a> = (&'a [&'a str], &'a str);
+
+const SET: Exchange<'_> = (&["set", KEY, VALUE, "ex", "600"], "+OK\r\n");
+const FIRST_INCR: Exchange<'_> = (&["incr", KEY], ":1\r\n");
+const SECOND_INCR: Exchange<'_> = (&["incr", KEY], ":2\r\n");
 
 pub(crate) fn get(count: usize) -> usize {
-    measure(count, (SET, "+OK\r\n"), (&["get", KEY], &format!("$100\r\n{}\r\n", value())))
+    measure(Deployment::OneNode, count, PIPELINE_LEN, SET, (&["get", KEY], &format!("$100\r\n{}\r\n", value())))
 }
 
 pub(crate) fn set(count: usize) -> usize {
-    measure(count, (SET, "+OK\r\n"), (SET, "+OK\r\n"))
+    measure(Deployment::OneNode, count, PIPELINE_LEN, SET, SET)
 }
 
 pub(crate) fn incr(count: usize) -> usize {
-    measure(count, (INCR, ":1\r\n"), (INCR, ":2\r\n"))
+    measure(Deployment::OneNode, count, PIPELINE_LEN, FIRST_INCR, SECOND_INCR)
 }
 
 pub(crate) fn hset(count: usize) -> usize {
-    measure(count, (&["hset", KEY, "f", VALUE, "g", "1"], ":2\r\n"), (&["hset", KEY, "f", VALUE, "g", "2"], ":0\r\n"))
+    let fill: Exchange<'_> = (&["hset", KEY, "f", VALUE, "g", "1"], ":2\r\n");
+    measure(Deployment::OneNode, count, PIPELINE_LEN, fill, (&["hset", KEY, "f", VALUE, "g", "2"], ":0\r\n"))
 }
 
 pub(crate) fn eval(count: usize) -> usize {
-    measure(count, (INCR, ":1\r\n"), (&["eval", LIMITER, "1", KEY, "60000"], ":2\r\n"))
+    measure(Deployment::OneNode, count, PIPELINE_LEN, FIRST_INCR, (&["eval", LIMITER, "1", KEY, "60000"], ":2\r\n"))
 }
 
-/// Runs `fill` on all keys, and counts `measured` on some. Each is a command with its reply.
-fn measure(count: usize, fill: (&[&str], &str), measured: (&[&str], &str)) -> usize {
-    let setup = NodeFixture::standalone(GroupConfig::default());
-    let (node, config) = (setup.group.node(), config_for(count));
-    let _database = node.open_group("default", config, None).expect("the settings are valid");
-    let server = RedisServer::new(node.clone(), RedisConfig::default());
+pub(crate) fn traced_incr(count: usize) -> usize {
+    measure(Deployment::Traced, count, PIPELINE_LEN, FIRST_INCR, SECOND_INCR)
+}
+
+pub(crate) fn copied_set(count: usize) -> usize {
+    measure(Deployment::WithCopies, count, PIPELINE_LEN, SET, SET)
+}
+
+pub(crate) fn copied_incr(count: usize) -> usize {
+    measure(Deployment::WithCopies, count, PIPELINE_LEN, FIRST_INCR, SECOND_INCR)
+}
+
+pub(crate) fn copied_lone_incr(count: usize) -> usize {
+    measure(Deployment::WithCopies, count, 1, FIRST_INCR, SECOND_INCR)
+}
+
+/// Runs `fill` on `count` keys through the first node, and counts `measured` on some, in pipelines of `pipeline_len`.
+fn measure(
+    deployment: Deployment,
+    count: usize,
+    pipeline_len: usize,
+    fill: Exchange<'_>,
+    measured: Exchange<'_>,
+) -> usize {
+    let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let groups = runtime.block_on(cluster::start(deployment, count));
+    let new_server = |group: &larder_core::Group| RedisServer::new(group.node().clone(), RedisConfig::default());
+    let servers = Vec::from_iter(groups.iter().map(new_server));
+    let server = servers[0].clone();
     // A slow edit yields to other tasks, so with a running clock the count would depend on the speed of the machine.
     // While a blocking task runs, tokio does not advance a paused clock.
     let (_keep_paused, ended) = std::sync::mpsc::channel::<()>();
-    setup.runtime.spawn_blocking(move || ended.recv());
-    let mut client = setup.runtime.block_on(async {
+    runtime.spawn_blocking(move || ended.recv());
+    let mut client = runtime.block_on(async {
         tokio::time::pause();
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let client = TcpStream::connect(listener.local_addr().expect("an address")).await.expect("the port listens");
@@ -64,7 +94,7 @@ fn measure(count: usize, fill: (&[&str], &str), measured: (&[&str], &str)) -> us
         client
     });
     let mut send = |pipelines: &[(String, String)]| {
-        setup.runtime.block_on(async {
+        runtime.block_on(async {
             for (requests, expected) in pipelines {
                 let mut replies = vec![0; expected.len()];
                 client.write_all(requests.as_bytes()).await.expect("the server reads");
@@ -74,15 +104,15 @@ fn measure(count: usize, fill: (&[&str], &str), measured: (&[&str], &str)) -> us
         });
     };
     let keys = keys(0, count);
-    send(&pipelines(&Vec::from_iter(&keys), fill));
+    send(&pipelines(&Vec::from_iter(&keys), PIPELINE_LEN, fill));
     let requested = sample_evenly(&keys, REQUESTS / PIPELINE_LEN * PIPELINE_LEN);
-    let measured = pipelines(&requested, measured);
+    let measured = pipelines(&requested, pipeline_len, measured);
     count_instructions(&mut || send(&measured));
     requested.len()
 }
 
 /// Returns the requests and the replies of each pipeline.
-fn pipelines(keys: &[&String], (command, reply): (&[&str], &str)) -> Vec<(String, String)> {
+fn pipelines(keys: &[&String], len: usize, (command, reply): Exchange<'_>) -> Vec<(String, String)> {
     let request = |key: &&String| {
         let words = command.iter().map(|word| word.replace(VALUE, &value())).map(|word| match word == KEY {
             true => format!("${}\r\n{key}\r\n", key.len()),
@@ -90,7 +120,7 @@ fn pipelines(keys: &[&String], (command, reply): (&[&str], &str)) -> Vec<(String
         });
         format!("*{}\r\n{}", command.len(), String::from_iter(words))
     };
-    keys.chunks(PIPELINE_LEN).map(|keys| (keys.iter().map(request).collect(), reply.repeat(keys.len()))).collect()
+    keys.chunks(len).map(|keys| (keys.iter().map(request).collect(), reply.repeat(keys.len()))).collect()
 }
 
 fn value() -> String {
