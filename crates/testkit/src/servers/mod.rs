@@ -5,6 +5,7 @@
 mod consul;
 mod etcd;
 pub mod go;
+mod nutcracker;
 pub mod postgres;
 mod process;
 mod redis;
@@ -14,7 +15,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-pub use self::{consul::ConsulServer, etcd::EtcdServer, process::Server, redis::RedisServer};
+pub use self::{consul::ConsulServer, etcd::EtcdServer, nutcracker::Nutcracker, process::Server, redis::RedisServer};
 
 /// Returns the directory for files that are slow to make, and that later tests reuse.
 fn cache_dir() -> PathBuf {

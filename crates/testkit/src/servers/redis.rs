@@ -39,9 +39,9 @@ impl RedisServer {
         Self::start_in(PROGRAM, Process::new(), SECRET, &[&["--save", "", "--masterauth", SECRET], args].concat())
     }
 
-    /// Starts `program`, such as `valkey-server`, without a password. It saves nothing.
-    pub fn without_persistence(program: &'static str) -> Self {
-        Self::start_in(program, Process::new(), "", &["--save", ""])
+    /// Starts `program`, such as `valkey-server`, without a password and with further arguments. It saves nothing.
+    pub fn without_persistence(program: &'static str, args: &[&str]) -> Self {
+        Self::start_in(program, Process::new(), "", &[&["--save", ""], args].concat())
     }
 
     /// Starts a Sentinel that requires [`SECRET`].

@@ -40,7 +40,7 @@ async fn libraries_work_as_with_redis() {
         ("node".into(), "trials.mjs", include_str!("trials.mjs")),
         ("php".into(), "trials.php", include_str!("trials.php")),
     ];
-    let (redis, cluster) = (RedisServer::without_persistence("redis-server"), start_three_nodes().await);
+    let (redis, cluster) = (RedisServer::without_persistence("redis-server", &[]), start_three_nodes().await);
     let nodes = [0, 1, 2].map(|node| cluster[node].redis_address.unwrap());
     let mut surprises = Vec::new();
     println!("\n| Trial | On Larder |\n|---|---|");

@@ -3,6 +3,8 @@
 //! The servers take turns, so that a slow moment of the machine affects all alike. With few cores the client can limit
 //! the rate, so the tables also give the servers' CPU time.
 
+mod clusters;
+
 use std::{any::Any, fs, net::SocketAddr, process::Command, time::Duration};
 
 use larder_testkit::{
@@ -53,10 +55,9 @@ async fn larder_redis_and_valkey_serve_redis_benchmark() {
         assert!(version.starts_with(name), "{program} is another server under that name: {version}");
         print!("{version}");
     }
-    let flags = [&FLAGS[..], &["--set=groups.default.copies=2"]].concat();
-    let clusters = [start_three_nodes().await, Cluster::with_flags(TransportKind::Grpc, &["abc"; 3], "", &flags).await];
+    let clusters = [start_three_nodes().await.nodes, start_nodes_with_copies().await];
     let mut all = Vec::from(start_single_servers().await);
-    all.extend(clusters.map(|cluster| MeasuredServer::of_nodes(cluster.nodes)));
+    all.extend(clusters.map(MeasuredServer::of_nodes));
     for server in &all {
         fill(server.address, KEYS).await;
     }
@@ -87,6 +88,17 @@ async fn larder_redis_and_valkey_serve_redis_benchmark() {
         }
         println!();
     }
+}
+
+#[tokio::test]
+#[ignore = "run by `cargo xtask compare redis`"]
+async fn nodes_with_copies_valkey_cluster_and_nutcracker_serve_the_same_callers() {
+    clusters::compare().await;
+}
+
+async fn start_nodes_with_copies() -> Vec<Daemon> {
+    let flags = [&FLAGS[..], &["--set=groups.default.copies=2"]].concat();
+    Cluster::with_flags(TransportKind::Grpc, &["abc"; 3], "", &flags).await.nodes
 }
 
 /// The processes of one server or cluster.
@@ -135,7 +147,8 @@ impl MeasuredServer {
 
 /// Starts Valkey, Redis and one node.
 async fn start_single_servers() -> [MeasuredServer; 3] {
-    let [valkey, redis] = ["valkey-server", "redis-server"].map(RedisServer::without_persistence).map(|server| {
+    let [valkey, redis] = ["valkey-server", "redis-server"].map(|program| {
+        let server = RedisServer::without_persistence(program, &[]);
         MeasuredServer { address: server.address(), pids: vec![server.pid()], _running: Box::new(server) }
     });
     [valkey, redis, MeasuredServer::of_nodes(vec![start_single_node().await])]
@@ -161,7 +174,7 @@ async fn fill(address: SocketAddr, keys: usize) {
     assert_eq!(client.call("DBSIZE").await, format!(":{keys}"));
 }
 
-fn median(rounds: &[Vec<Sample>], figure: impl Fn(&[Sample]) -> f64) -> f64 {
+fn median<S>(rounds: &[Vec<S>], figure: impl Fn(&[S]) -> f64) -> f64 {
     let mut figures = Vec::from_iter(rounds.iter().map(|round| figure(round)));
     figures.sort_by(f64::total_cmp);
     figures[figures.len() / 2]
