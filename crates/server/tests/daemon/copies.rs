@@ -39,6 +39,10 @@ const JOIN_TIME_MS: u64 = 1_200;
 /// More than the daemon's `drain_timeout`, and than a starting node waits for copies.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(45);
 
+/// About how many keys the clients leave behind in one rolling restart, and the size of each with its value.
+const KEYS_PER_RESTART: u64 = 600;
+const WRITTEN_ENTRY_LEN: usize = 26;
+
 /// A client writes to its latest few keys, so that a later write does not cover up the loss of an earlier one.
 const WINDOW_LEN: u64 = 4;
 
@@ -75,11 +79,13 @@ async fn rolling_restarts_with_one_kill_each_lose_no_acknowledged_write() {
     let seed = env_number("LARDER_TORTURE_SEED").unwrap_or(1);
     eprintln!("seed {seed}");
     let (mut rng, data) = (fastrand::Rng::with_seed(seed), tempfile::tempdir().unwrap());
-    let config = format!("min_members = 2\n{REDIS_PORT}{GROUP_WITH_COPIES}");
+    let restarts = env_number("LARDER_RESTARTS").unwrap_or(1);
+    let config = format!("min_members = 2\n{REDIS_PORT}{GROUP_WITH_COPIES}capacity = {}\n", capacity_for(restarts));
     let mut cluster = Cluster::with_gossip(3, &config, data.path()).await;
     let mut all_keys = PossibleValues::new();
     wait_for_copies(&cluster).await;
-    for round in 0..env_number("LARDER_RESTARTS").unwrap_or(1) {
+    store_resting_values(&cluster[0]).await;
+    for round in 0..restarts {
         let mut writers = RedisWriters::start(&cluster, rng.fork()).await;
         let (disturbed, victim) = (rng.usize(..3), rng.usize(..3));
         let moment = match rng.bool() {
@@ -97,7 +103,36 @@ async fn rolling_restarts_with_one_kill_each_lose_no_acknowledged_write() {
         all_keys.extend(keys);
     }
     assert_values(&cluster[0], &all_keys).await;
+    assert_resting_values(&cluster[1]).await;
     eprintln!("{} keys checked", all_keys.len());
+}
+
+/// Returns the keys and sizes of the values that fill the group, and that nobody writes during the restarts.
+fn resting_values() -> impl Iterator<Item = (String, usize)> {
+    (0..3_000).map(|number| (format!("resting-{number}"), if number % 1_000 == 0 { 600_000 } else { 1_000 }))
+}
+
+/// Returns the capacity that the manual's formula gives for three nodes with two copies.
+fn capacity_for(restarts: u64) -> u64 {
+    let resting = resting_values().map(|(key, len)| key.len() + len);
+    let written = (0..restarts * KEYS_PER_RESTART).map(|_| WRITTEN_ENTRY_LEN);
+    let charged: f64 = resting.chain(written).map(|len| 1.25 * len as f64 + 100.0).sum();
+    (1.1 * charged) as u64
+}
+
+async fn store_resting_values(node: &Daemon) {
+    let mut client = RedisClient::connect(node).await;
+    for (key, len) in resting_values() {
+        client.send(&["SET", &key, &"x".repeat(len), "EX", "3600"]).await;
+        assert_eq!(client.reply().await.unwrap(), "+OK");
+    }
+}
+
+async fn assert_resting_values(node: &Daemon) {
+    let mut client = RedisClient::connect(node).await;
+    for (key, len) in resting_values() {
+        assert_eq!(client.call(&format!("STRLEN {key}")).await, format!(":{len}"), "{key}");
+    }
 }
 
 /// When a node is killed: so long after one has been told to stop, or has started again.
