@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::StreamExt;
 use parking_lot::{Mutex, MutexGuard};
+use smallvec::SmallVec;
 
 use super::{
     ledger::{CopyLedger, CopyStage, HeldCopy},
@@ -103,6 +104,7 @@ impl CopyHolder {
 
     pub(super) async fn update(&self, from: &str, mut update: CopyUpdate) -> Result<CopyReceipt, Error> {
         let CopyPage { entries, removed, .. } = self.with_large_values(from, update.label, &mut update.page).await?;
+        self.stores.copies.prefetch(&entries.iter().map(|entry| entry.key.as_bytes()).collect::<SmallVec<[_; 16]>>());
         let (id, now) = (update.label.id, self.cache.now());
         let HolderState { ledger, trust, .. } = &mut *self.state.lock();
         trust.look(now);
