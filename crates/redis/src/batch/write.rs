@@ -221,6 +221,10 @@ impl LocalEdit for OwnEdit<'_, '_, '_> {
         &self.steps[0].key
     }
 
+    fn reads_value(&self) -> bool {
+        !matches!(&self.steps[..], [step] if step.put == Some(Condition::Always))
+    }
+
     fn apply(&mut self, draft: &mut Draft) -> std::result::Result<(), larder_core::Error> {
         let mut target = Target::new(draft, self.runner.context, self.runner.wall_ms);
         for step in self.steps.iter_mut() {

@@ -22,7 +22,7 @@ use crate::{
         editor::{Draft, EditScope, ScopedEditor, without_panics},
         write::{WriteBatch, unconfirmed_error},
     },
-    message::PeerWrite,
+    message::{Condition, PeerWrite},
 };
 
 /// The most edits in a batch.
@@ -38,6 +38,12 @@ pub trait LocalEdit {
 
     /// Returns whether the edit concerns only its own key, as all edits of a batch must.
     fn is_of_one_key(&self) -> bool {
+        true
+    }
+
+    /// Returns false if the edit replaces or removes the key whatever it holds. It then gets an empty draft, so the old
+    /// value is not looked up and does not count as read.
+    fn reads_value(&self) -> bool {
         true
     }
 
@@ -150,7 +156,11 @@ impl EditPath {
             return EditOutcome::Skipped;
         }
         let begun = self.writes.begin_write(slot);
-        let Ok((mut draft, condition, stored)) = self.stored_draft(&key) else { return EditOutcome::Skipped };
+        let read = match edit.reads_value() {
+            true => self.stored_draft(&key),
+            false => self.draft_of(None).map(|(draft, _)| (draft, Condition::Always, None)),
+        };
+        let Ok((mut draft, condition, stored)) = read else { return EditOutcome::Skipped };
         // The slot may have left between the admission and the read, and taken the entry along.
         if !self.admission.is_store_authoritative(slot) {
             return EditOutcome::Skipped;
