@@ -189,7 +189,8 @@ impl SlotEntry {
     /// Forgets the slot's history, and waits for a purge (Q3).
     pub(super) fn forfeit(&mut self) {
         let (state, pending_purges) = (self.state.forfeited(), self.pending_purges.saturating_add(1));
-        *self = Self { state, pending_purges, leased_until: self.leased_until, ..Self::NEW };
+        // The slot's values are as old as its acquisition, and must not be sealed under the term of a renewal (K4).
+        *self = Self { state, pending_purges, leased_until: self.leased_until, renewal: self.renewal, ..Self::NEW };
     }
 
     /// Resets the obsolete fields of a slot that another node holds, so that slots with different histories can share

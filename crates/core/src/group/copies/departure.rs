@@ -100,7 +100,13 @@ impl CopyParts {
         if slots.is_empty() {
             return;
         }
-        let label = label.unwrap_or_else(|| self.label_above_own(slots));
+        let Some(label) = label else {
+            // One label for all would lend the term of a recent slot to those that a successor has served meanwhile.
+            for slots in self.split_by_own_term(slots) {
+                self.seal(&slots, Some(self.label_above_own(&slots)), also_on.clone());
+            }
+            return;
+        };
         let keep = |EndedSlots { released, released_at }| {
             let mut history = self.history.lock();
             history.sealed = history.sealed.union(&released);
@@ -109,6 +115,18 @@ impl CopyParts {
             }
         };
         self.contents.end(slots, |key| self.cache.slot_of(key), keep);
+    }
+
+    /// Groups `slots` by the latest term in which this node has acquired them, or has had a copy of them.
+    fn split_by_own_term(&self, slots: &SlotSet) -> Vec<SlotSet> {
+        let opened = self.history.lock().opened.within(slots);
+        let mut by_term = self.ownership.slots().by_term(slots);
+        for (label, slots) in opened {
+            let of_term = by_term.entry(label.term).or_default();
+            *of_term = of_term.union(&slots);
+        }
+        let mut rest = slots.clone();
+        by_term.values().rev().map(|slots| take_from(&mut rest, slots)).collect()
     }
 
     /// Returns a label that is higher than all that this node has used for `slots`.

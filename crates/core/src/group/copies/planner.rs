@@ -77,6 +77,12 @@ impl CopyPlanner {
         self.lacks_any_holder = choice.is_empty();
         self.continue_copies(&choice);
 
+        // Without a quorum this node may have been replaced, and a new copy could outrank that of its successor (K4).
+        if !parts.cluster.has_quorum() {
+            self.needs_plan = true;
+            return;
+        }
+
         let complete = parts.contents.complete();
         let served = parts.ownership.slots().served().intersection(&complete);
         let unprotected = served.difference(&self.streams.accepted_where(|it| it.role != StreamRole::Staged));

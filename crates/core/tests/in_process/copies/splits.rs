@@ -171,3 +171,28 @@ async fn node_that_starts_with_an_empty_member_list_wipes_nothing() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn owner_that_returns_without_a_quorum_does_not_replace_the_copy_of_its_successor() {
+    let (mut cluster, mut mesh) = (Cluster::with_claims(0, &GroupConfig::default()), Mesh::new(2));
+    (0..3).for_each(|_| _ = mesh.add_node(&mut cluster, listed(&[0, 1, 2]), open));
+    mesh.connect(&[0, 1, 2]);
+    sleep(FAILOVER_TIME).await;
+    cluster.put_all(0, "old").await;
+    mesh.cut_off(0);
+    cluster.change_views(&[0], &listed(&[0]));
+    cluster.change_views(&[1, 2], &listed(&[1, 2]));
+    sleep(FAILOVER_TIME).await;
+    cluster.put_all(1, "new").await;
+
+    // Node 0 can send copies to node 2 for a while before it learns that it has been replaced.
+    mesh.cut_off(1);
+    mesh.connect(&[0, 2]);
+    let filter = MessageFilter::install(&cluster, 2, |call| matches!(call, ControlCall::Vouch { .. }));
+    mesh.networks[0].add("n2", filter.clone());
+    cluster.change_views(&[0, 2], &listed(&[0, 2]));
+    sleep(MERGE_TIME).await;
+    filter.disable();
+    sleep(FAILOVER_TIME).await;
+    cluster.assert_all(2, "new").await;
+}
