@@ -3,12 +3,18 @@
 //! This module adds HTTP/1.1 to the shared accept loop, [`accept_until`]: it limits the time to send headers
 //! ([`GuardedSocket`]) and responds with 503 when there are too many connections. It knows nothing about paths or groups.
 
-use std::{convert::Infallible, error::Error, pin::pin, time::Duration};
+use std::{
+    convert::Infallible,
+    error::Error,
+    pin::pin,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures_util::{
     FutureExt,
-    future::{Either, FusedFuture, ready},
+    future::{Either, FusedFuture, OptionFuture, ready},
 };
 use http::{HeaderValue, Method, StatusCode, header};
 use hyper::{body::Body as HttpBody, server::conn::http1, service::service_fn};
@@ -24,7 +30,7 @@ use larder_core::ErrorKind;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
-    time::Instant,
+    time::{Instant, timeout},
 };
 
 use super::{
@@ -112,6 +118,10 @@ pub(crate) trait Responder: Clone + Send + Sync + 'static {
     /// never acknowledges the end, and would otherwise use up the whole drain timeout.
     const DRAIN_STALL_MAX: Duration = Duration::from_secs(1);
 
+    /// How long a draining connection of HTTP/1 stays open for one more request, whose response then closes it. A pooled
+    /// client may send a request just as the connection closes, and can't repeat one that is not idempotent.
+    const LAST_REQUEST_WAIT: Duration = Duration::ZERO;
+
     /// A 101 must have the upstream's [`OnUpgrade`](hyper::upgrade::OnUpgrade), to which the client is then connected.
     fn respond(&self, request: Request) -> impl Future<Output = http::Response<Self::Body>> + Send;
 
@@ -193,6 +203,7 @@ pub(crate) async fn serve_http1<R: Responder>(
 ) {
     let mut draining = draining.fuse();
     let (handler, progress) = (&handler, &ConnectionProgress::default());
+    let is_draining = &AtomicBool::new(false);
     let (ended, client_eof) = ClientEof::new();
     let mut socket = GuardedSocket::new(io, &limits, progress, ended);
     let service = service_fn(move |mut request: Request| {
@@ -207,7 +218,8 @@ pub(crate) async fn serve_http1<R: Responder>(
         async move {
             let mut response = answer.await;
             // Unread body bytes would be mistaken for the next request, so close the connection.
-            if is_last || body.is_some_and(|number| progress.is_body_incomplete(number)) {
+            let has_unread_body = body.is_some_and(|number| progress.is_body_incomplete(number));
+            if is_last || has_unread_body || is_draining.load(Relaxed) {
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
             if response.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -229,8 +241,14 @@ pub(crate) async fn serve_http1<R: Responder>(
             biased;
             outcome = connection.as_mut() => outcome,
             () = &mut draining => {
-                connection.as_mut().graceful_shutdown();
-                connection.await
+                is_draining.store(true, Relaxed);
+                let last_request = (!R::LAST_REQUEST_WAIT.is_zero()).then(|| timeout(R::LAST_REQUEST_WAIT, connection.as_mut()));
+                if let Some(Ok(outcome)) = OptionFuture::from(last_request).await {
+                    outcome
+                } else {
+                    connection.as_mut().graceful_shutdown();
+                    connection.await
+                }
             }
         }
     };
@@ -245,4 +263,47 @@ pub(crate) async fn serve_http1<R: Responder>(
         }
     }
     socket.close(outcome.is_err()).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt, duplex},
+        time::sleep,
+    };
+
+    use super::*;
+
+    #[derive(Clone)]
+    struct BehindBalancer;
+
+    impl Responder for BehindBalancer {
+        type Body = Body;
+
+        const LAST_REQUEST_WAIT: Duration = Duration::from_secs(1);
+
+        fn respond(&self, _: Request) -> impl Future<Output = Response> + Send {
+            ready(Response::default())
+        }
+
+        fn overloaded() -> Response {
+            Response::default()
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn draining_connection_answers_one_last_request_or_closes_after_its_wait() {
+        for has_request in [true, false] {
+            let (mut client, server) = duplex(4_096);
+            tokio::spawn(serve_http1(server, BehindBalancer, HttpLimits::default(), false, ready(())));
+            sleep(BehindBalancer::LAST_REQUEST_WAIT / 2).await;
+            if has_request {
+                client.write_all(b"POST / HTTP/1.1\r\nhost: a\r\n\r\n").await.unwrap();
+            }
+            let mut response = String::new();
+            timeout(BehindBalancer::LAST_REQUEST_WAIT, client.read_to_string(&mut response)).await.unwrap().unwrap();
+            let is_answered = response.starts_with("HTTP/1.1 200") && response.contains("connection: close");
+            assert_eq!(is_answered, has_request, "{response}");
+        }
+    }
 }

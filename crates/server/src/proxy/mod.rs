@@ -204,6 +204,9 @@ impl Responder for ProxyConnection {
     // A slow download may pause this long between two updates of its window.
     const DRAIN_STALL_MAX: Duration = Duration::from_secs(5);
 
+    // A busy balancer uses its open connections within this time, and a stop takes longer anyway.
+    const LAST_REQUEST_WAIT: Duration = Duration::from_millis(250);
+
     fn respond(&self, request: Request) -> impl Future<Output = ProxyResponse> + Send {
         let (proxy, client, address) = &*self.0;
         let Some(ProxyNode { group, api, .. }) = proxy.node.get() else { return self.answer(request).left_future() };
