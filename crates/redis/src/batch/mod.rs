@@ -27,7 +27,7 @@ use tokio::task::yield_now;
 
 pub(crate) use self::budget::Budget;
 use self::{
-    owners::{write_all, write_next},
+    owners::{write_all, write_in_order},
     write::StepRunner,
 };
 use crate::{
@@ -140,16 +140,14 @@ impl<'a> Batch<'a> {
     /// Runs the next scripts. Stops at one that has to run again as a sweep, and returns its source, its arguments and
     /// the place for its reply.
     pub(crate) async fn run_scripts(&mut self, protocol: Protocol) -> Option<(Bytes, Args<'a>, &mut Reply)> {
-        while self.scripts_run < self.steps.len() {
-            let (groups, budget, wall_ms) = (&self.groups[..], self.budget, self.server.wall_ms());
-            let runner = StepRunner { groups, budget, context: &self.server.context, protocol, wall_ms };
-            self.scripts_run += write_next(&runner, &mut self.steps[self.scripts_run..]).await;
-            if matches!(&self.steps[self.scripts_run - 1].reply, Reply::Error(error) if script::needs_sweep(error)) {
-                let last = &mut self.steps[self.scripts_run - 1];
-                return Some((last.script.clone().unwrap_or_default(), last.args, &mut last.reply));
-            }
-        }
-        None
+        let (groups, budget, server) = (&self.groups[..], self.budget, self.server);
+        let mut runner = StepRunner { groups, budget, context: &server.context, protocol, wall_ms: 0 };
+        let needs_sweep = |step: &Step<'_>| matches!(&step.reply, Reply::Error(error) if script::needs_sweep(error));
+        let rest = &mut self.steps[self.scripts_run..];
+        let count = write_in_order(&mut runner, rest, || server.wall_ms(), needs_sweep).await;
+        self.scripts_run += count;
+        let last = rest[..count].last_mut().filter(|step| needs_sweep(step))?;
+        Some((last.script.clone().unwrap_or_default(), last.args, &mut last.reply))
     }
 
     /// Runs the commands, appends their replies to `output`, and leaves the batch empty. A batch of scripts has to be

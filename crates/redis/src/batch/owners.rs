@@ -50,9 +50,38 @@ async fn write_share(runner: &StepRunner<'_>, Share { owner, mut writes, .. }: S
     write_each(runner, alone, steps_max).await;
 }
 
-/// Runs the first of `steps` in their order, as far as they can share a batch, and returns their number. Only the last
-/// of those can have failed without effect.
-pub(super) async fn write_next(runner: &StepRunner<'_>, steps: &mut [Step<'_>]) -> usize {
+/// Runs steps in their order, and returns how many it has run. It stops after one that `is_last`, which must have failed
+/// without effect.
+pub(super) async fn write_in_order(
+    runner: &mut StepRunner<'_>,
+    steps: &mut [Step<'_>],
+    wall_ms: impl Fn() -> i64,
+    is_last: impl Fn(&Step<'_>) -> bool,
+) -> usize {
+    let (mut done, mut may_share) = (0, true);
+    while done < steps.len() {
+        let end = if may_share { steps.len() } else { done + 1 };
+        runner.wall_ms = wall_ms();
+        let batch = write_next(runner, &mut steps[done..end]).await;
+        // An older owner refuses every such batch, and each refusal costs a round trip.
+        may_share &= !batch.was_in_vain;
+        done += batch.count;
+        if is_last(&steps[done - 1]) {
+            break;
+        }
+    }
+    done
+}
+
+struct OrderedBatch {
+    /// How many steps have run. Only the last of them can have failed without effect.
+    count: usize,
+    /// Whether several steps were offered, and the first had to run alone.
+    was_in_vain: bool,
+}
+
+/// Runs the first of `steps`, as far as they can share a batch.
+async fn write_next(runner: &StepRunner<'_>, steps: &mut [Step<'_>]) -> OrderedBatch {
     let (mut writes, mut way) = (Vec::new(), None);
     for step in steps {
         let steps = KeySteps::from_buf([step]);
@@ -63,13 +92,15 @@ pub(super) async fn write_next(runner: &StepRunner<'_>, steps: &mut [Step<'_>]) 
         way = Some(own_way);
         writes.push(steps);
     }
+    let offered = writes.len();
     let (count, alone) = match way {
         Some((_, Some(owner))) => runner.write_batch(&owner, &mut writes, EditOrder::AsGiven).await,
         Some((_, None)) | None => (writes.len(), writes),
     };
+    let was_in_vain = offered > 1 && alone.len() == count;
     write_each(runner, alone, 1).await;
     consume_budget().await;
-    count
+    OrderedBatch { count, was_in_vain }
 }
 
 /// Runs writes alone, and keeps up to `steps_max` steps under way, unless one key has more.

@@ -52,9 +52,15 @@ impl StepRunner<'_> {
 
     /// Returns the key's owner if the steps can share a batch with those of its other keys.
     pub(super) fn batch_owner(&self, steps: &KeySteps<'_, '_>) -> Option<BatchOwner> {
-        let len = || steps.iter().flat_map(|step| step.args).map(|word| word.len() + WORD_OVERHEAD_LEN).sum::<usize>();
-        let owner = batch_owner(&self.groups[steps[0].group], &steps[0].key)?;
-        (owner == BatchOwner::ThisNode || len() <= BATCHED_LEN_MAX).then_some(owner)
+        let group = &self.groups[steps[0].group];
+        let owner = batch_owner(group, &steps[0].key)?;
+        if owner == BatchOwner::ThisNode {
+            return Some(owner);
+        }
+        // As an edit, a put that fails would get another error, or wait for its key's copy without being a conflict.
+        let is_conditional_put = put_condition(steps) == Some(Condition::IfAbsent);
+        let len: usize = steps.iter().flat_map(|step| step.args).map(|word| word.len() + WORD_OVERHEAD_LEN).sum();
+        (!is_conditional_put && len <= BATCHED_LEN_MAX.min(group.config().value_len_max)).then_some(owner)
     }
 
     /// Runs the first of `writes`, which have one group and one owner, as a batch. Returns how many it has dealt with,
@@ -66,16 +72,17 @@ impl StepRunner<'_> {
         order: EditOrder,
     ) -> (usize, Vec<KeySteps<'s, 'k>>) {
         let outcomes = match owner {
-            _ if self.budget.check().is_err() => EditOutcomes::from_elem(EditOutcome::Skipped, 1),
             BatchOwner::ThisNode => self.write_here(writes, order).await,
             // The owner makes a batch of a single write too, and need not send it back if it has to wait.
-            BatchOwner::Peer(_) if writes.len() == 1 => EditOutcomes::from_elem(EditOutcome::Skipped, 1),
+            BatchOwner::Peer(_) if writes.len() == 1 || self.budget.check().is_err() => {
+                EditOutcomes::from_elem(EditOutcome::Skipped, 1)
+            }
             BatchOwner::Peer(peer) => Box::pin(self.write_at_peer(peer, writes, order)).await,
         };
         let (count, mut alone) = (outcomes.len(), Vec::new());
         for (outcome, steps) in outcomes.into_iter().zip(writes) {
             match outcome {
-                EditOutcome::Done(()) => self.budget.spend(steps.iter().map(|step| step.reply.cost()).sum()),
+                EditOutcome::Done(()) => {}
                 EditOutcome::Failed(error) => fail(steps, &error.into()),
                 EditOutcome::Skipped => alone.push(std::mem::take(steps)),
             }
@@ -100,6 +107,7 @@ impl StepRunner<'_> {
             EditOutcome::Done(results) => {
                 let mut replies = EditReplies(results);
                 steps.iter_mut().for_each(|step| step.reply = replies.next_reply());
+                self.spend_replies(steps);
                 EditOutcome::Done(())
             }
             EditOutcome::Failed(error) => EditOutcome::Failed(error),
@@ -111,7 +119,7 @@ impl StepRunner<'_> {
     /// Runs the steps outside a batch. The rarer paths are boxed, to keep the future of a plain `SET` small.
     pub(super) async fn write_alone(&self, mut steps: KeySteps<'_, '_>) {
         let group = &self.groups[steps[0].group];
-        if group.has_origin() || steps.len() == 1 && steps[0].put.is_some() {
+        if group.has_origin() || put_condition(&steps).is_some() {
             for step in &mut steps {
                 step.reply = match (self.budget.check(), step.put) {
                     (Err(error), _) => Reply::Error(error),
@@ -126,6 +134,10 @@ impl StepRunner<'_> {
             Ok(mut replies) => steps.iter_mut().for_each(|step| step.reply = replies.next_reply()),
             Err(error) => fail(&mut steps, &error),
         }
+        self.spend_replies(&steps);
+    }
+
+    fn spend_replies(&self, steps: &KeySteps<'_, '_>) {
         self.budget.spend(steps.iter().map(|step| step.reply.cost()).sum());
     }
 
@@ -140,7 +152,7 @@ impl StepRunner<'_> {
             return Some(steps);
         };
         steps.iter_mut().for_each(|step| step.reply = replies.next_reply());
-        self.budget.spend(steps.iter().map(|step| step.reply.cost()).sum());
+        self.spend_replies(&steps);
         None
     }
 
@@ -221,8 +233,12 @@ impl LocalEdit for OwnEdit<'_, '_, '_> {
         &self.steps[0].key
     }
 
-    fn reads_value(&self) -> bool {
-        !matches!(&self.steps[..], [step] if step.put == Some(Condition::Always))
+    fn may_run(&self) -> bool {
+        self.runner.budget.check().is_ok()
+    }
+
+    fn put_condition(&self) -> Option<Condition> {
+        put_condition(self.steps)
     }
 
     fn apply(&mut self, draft: &mut Draft) -> std::result::Result<(), larder_core::Error> {
@@ -237,7 +253,16 @@ impl LocalEdit for OwnEdit<'_, '_, '_> {
             };
             step.reply = result.into();
         }
+        self.runner.spend_replies(self.steps);
         target.finish()
+    }
+}
+
+/// Returns the condition of the put that equals all steps of a key, if there is such a put.
+fn put_condition(steps: &KeySteps<'_, '_>) -> Option<Condition> {
+    match &steps[..] {
+        [step] => step.put,
+        _ => None,
     }
 }
 

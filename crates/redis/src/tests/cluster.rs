@@ -3,6 +3,7 @@
 use futures_util::future::join_all;
 use larder_core::{
     internal::{BatchOwner, batch_owner},
+    stats::WriteResult,
     testing::slots::ControlCallHandler,
 };
 use tokio::time::{Instant, advance};
@@ -153,4 +154,22 @@ async fn commands_in_place_give_the_replies_of_forwarded_ones() {
         replies.push(batched.join("; "));
     }
     assert!(replies.iter().all(|reply| *reply == replies[0]), "{replies:#?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_put_that_fails_does_so_alike_on_every_node() {
+    let cluster = Cluster::new().await;
+    let group_of = |server: &RedisServer| server.0.node.group("db0").unwrap();
+    let conflicts =
+        || cluster.servers.iter().map(|it| group_of(it).stats().writes.of(WriteResult::Conflict).sum()).sum::<u64>();
+    cluster.connect(0).ask(&numbered("SET k# 1", 12, "; ")).await;
+    let too_large = "x".repeat(GroupConfig::default().value_len_max + 1);
+    for node in 0..3 {
+        let (mut client, before) = (cluster.connect(node), conflicts());
+        assert_eq!(client.ask(&numbered("SET k# 2 NX", 12, "; ")).await, numbered("nil", 12, "; "));
+        assert_eq!(conflicts() - before, 12);
+        client.send(&format!("*3\r\n$3\r\nSET\r\n$1\r\na\r\n${}\r\n{too_large}\r\n", too_large.len())).await;
+        let reply = client.reply().await;
+        assert!(reply.starts_with("-ERR too-large"), "{reply}");
+    }
 }

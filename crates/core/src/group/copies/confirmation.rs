@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use smallvec::SmallVec;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::{
     GroupCopies,
@@ -18,18 +18,23 @@ use crate::{
 /// How long a write whose copy was refused waits before it tries again.
 pub(super) const REFUSAL_BACKOFF: Duration = Duration::from_millis(10);
 
+/// How often a batch that still waits lets go of its confirmed writes, whose slots may be about to move. A silent holder
+/// would otherwise hold up the slots of the other holders too.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
 /// A write that may commit, or has committed and is not confirmed yet. Its slot is not sealed meanwhile.
 pub(in crate::group) struct UnconfirmedWrite<'a> {
     pub(super) copies: &'a GroupCopies,
     pub(super) slot: Slot,
     pub(super) tenure: u32,
+    is_running: bool,
 }
 
 impl GroupCopies {
     /// Call this before a write commits.
     pub(in crate::group) fn begin_write(&self, slot: Slot) -> UnconfirmedWrite<'_> {
         self.0.contents.begin_write(slot);
-        UnconfirmedWrite { copies: self, slot, tenure: self.0.contents.tenure(slot) }
+        UnconfirmedWrite { copies: self, slot, tenure: self.0.contents.tenure(slot), is_running: true }
     }
 }
 
@@ -39,11 +44,18 @@ impl UnconfirmedWrite<'_> {
     fn has_kept_slot(&self) -> bool {
         self.copies.0.contents.tenure(self.slot) == self.tenure
     }
+
+    /// Lets the slot be sealed.
+    fn end(&mut self) {
+        if std::mem::take(&mut self.is_running) {
+            self.copies.0.contents.end_write(self.slot);
+        }
+    }
 }
 
 impl Drop for UnconfirmedWrite<'_> {
     fn drop(&mut self) {
-        self.copies.0.contents.end_write(self.slot);
+        self.end();
     }
 }
 
@@ -97,24 +109,24 @@ impl<'a, T> CopyBatch<'a, T> {
             return;
         }
         let replies = Arc::new(CopyReplies::default());
-        if timeout_at(deadline, self.wait_for_holders(&replies)).await.is_err() {
-            // One silent holder must not fail the writes that the others have confirmed.
+        self.queue(&replies);
+        loop {
+            let check_at = deadline.min(Instant::now() + CHECK_INTERVAL);
+            // Some replies may have come even if there is no news.
+            let _has_news = timeout_at(check_at, replies.wait_for_news()).await;
             self.take_replies(&replies);
-        }
-    }
-
-    async fn wait_for_holders(&mut self, replies: &Arc<CopyReplies>) {
-        self.queue(replies);
-        while self.has_any(ConfirmationStage::Queued) {
-            replies.wait_for_news().await;
-            self.take_replies(replies);
-            if self.has_any(ConfirmationStage::Unqueued) {
-                sleep(REFUSAL_BACKOFF).await;
-                self.queue(replies);
+            let must_retry = self.has_any(ConfirmationStage::Unqueued);
+            let is_waiting = must_retry || self.has_any(ConfirmationStage::Queued);
+            if !is_waiting || deadline <= Instant::now() {
+                break;
+            }
+            if must_retry {
+                sleep_until(deadline.min(Instant::now() + REFUSAL_BACKOFF)).await;
+                self.queue(&replies);
             }
         }
         for moved in self.writes.iter_mut().filter(|it| it.stage == ConfirmationStage::Moved) {
-            if Box::pin(moved.write.is_pushed_to_next_owner()).await {
+            if timeout_at(deadline, Box::pin(moved.write.is_pushed_to_next_owner())).await == Ok(true) {
                 moved.stage = ConfirmationStage::Confirmed;
             }
         }
@@ -144,6 +156,9 @@ impl<'a, T> CopyBatch<'a, T> {
                 CopyReply::Copied => ConfirmationStage::Confirmed,
                 CopyReply::TryAgain => ConfirmationStage::Unqueued,
             };
+            if committed.stage == ConfirmationStage::Confirmed {
+                committed.write.end();
+            }
         }
     }
 }

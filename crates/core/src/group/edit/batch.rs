@@ -212,8 +212,10 @@ impl EditPath {
         }));
         let reply_by = call.deadline - call.deadline.saturating_duration_since(Instant::now()) / REPLY_TIME_DIVISOR;
         let outcomes = self.edit_in_place(&mut edits, order, reply_by).await;
-        let done = outcomes.iter().filter(|outcome| matches!(outcome, EditOutcome::Done(()))).count();
-        self.cache.stats().server_requests.of(protocol).add(done as u64);
+        // The others come again as requests of their own.
+        let has_ended =
+            |outcome: &&EditOutcome| matches!(outcome, EditOutcome::Done(())) || doubt_of(outcome).is_some();
+        self.cache.stats().server_requests.of(protocol).add(outcomes.iter().filter(has_ended).count() as u64);
         Ok(encode_reply(&edits, &outcomes))
     }
 }
@@ -234,17 +236,26 @@ fn encode_request<'k>(edits: impl Iterator<Item = (&'k [u8], impl FnOnce(&mut Ve
     (request, count)
 }
 
+/// Returns the error of an edit that may have taken effect.
+fn doubt_of(outcome: &EditOutcome) -> Option<&Error> {
+    match outcome {
+        EditOutcome::Failed(error) if error.kind() == ErrorKind::Indeterminate => Some(error),
+        EditOutcome::Done(()) | EditOutcome::Skipped | EditOutcome::Failed(_) => None,
+    }
+}
+
 fn encode_reply(edits: &[EncodedEdit<'_>], outcomes: &[EditOutcome]) -> Bytes {
     let (mut reply, mut reason) = (Vec::with_capacity(128), None);
     for (number, edit) in edits.iter().enumerate() {
-        match outcomes.get(number) {
-            Some(EditOutcome::Done(())) => put_field(&mut reply, &[&[HAS_RUN], &edit.results]),
-            Some(EditOutcome::Failed(error)) if error.kind() == ErrorKind::Indeterminate => {
-                put_field(&mut reply, &[&[IS_INDETERMINATE]]);
-                reason = Some(error.message().as_bytes());
-            }
+        let outcome = outcomes.get(number).unwrap_or(&EditOutcome::Skipped);
+        if matches!(outcome, EditOutcome::Done(())) {
+            put_field(&mut reply, &[&[HAS_RUN], &edit.results]);
+        } else if let Some(doubt) = doubt_of(outcome) {
+            put_field(&mut reply, &[&[IS_INDETERMINATE]]);
+            reason = Some(doubt.message().as_bytes());
+        } else {
             // Any other failure has had no effect, and the requester learns of it when it sends the edit alone.
-            Some(EditOutcome::Failed(_) | EditOutcome::Skipped) | None => put_field(&mut reply, &[]),
+            put_field(&mut reply, &[]);
         }
     }
     if let Some(reason) = reason {

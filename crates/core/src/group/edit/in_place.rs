@@ -23,6 +23,8 @@ use crate::{
         write::{WriteBatch, unconfirmed_error},
     },
     message::{Condition, PeerWrite},
+    placement::Slot,
+    store::Meta,
 };
 
 /// The most edits in a batch.
@@ -36,15 +38,15 @@ pub trait LocalEdit {
     /// Returns the key.
     fn key(&self) -> &[u8];
 
-    /// Returns whether the edit concerns only its own key, as all edits of a batch must.
-    fn is_of_one_key(&self) -> bool {
+    /// Returns false if the edit has to be skipped.
+    fn may_run(&self) -> bool {
         true
     }
 
-    /// Returns false if the edit replaces or removes the key whatever it holds. It then gets an empty draft, so the old
-    /// value is not looked up and does not count as read.
-    fn reads_value(&self) -> bool {
-        true
+    /// Returns a condition if the edit is a put, which does not depend on the key's value. It then gets an empty draft,
+    /// so the old value is not looked up and does not count as read. It is skipped if the condition does not hold.
+    fn put_condition(&self) -> Option<Condition> {
+        None
     }
 
     /// Changes the draft, and keeps the results. They hold only if the edit ends as [`EditOutcome::Done`].
@@ -94,7 +96,7 @@ impl LocalEdit for EncodedEdit<'_> {
         self.key
     }
 
-    fn is_of_one_key(&self) -> bool {
+    fn may_run(&self) -> bool {
         matches!(self.editor.scope(self.steps), Ok(EditScope::Key))
     }
 
@@ -138,7 +140,7 @@ impl EditPath {
 
     #[inline]
     fn admit_edit(&self, edit: &impl LocalEdit) -> Option<AdmittedWrite> {
-        let may_run = edit.is_of_one_key() && self.editors.has_room();
+        let may_run = edit.may_run() && self.editors.has_room();
         may_run.then(|| self.writes.admit_in_place(edit.key())).flatten()
     }
 
@@ -156,15 +158,9 @@ impl EditPath {
             return EditOutcome::Skipped;
         }
         let begun = self.writes.begin_write(slot);
-        let read = match edit.reads_value() {
-            true => self.stored_draft(&key),
-            false => self.draft_of(None).map(|(draft, _)| (draft, Condition::Always, None)),
-        };
-        let Ok((mut draft, condition, stored)) = read else { return EditOutcome::Skipped };
-        // The slot may have left between the admission and the read, and taken the entry along.
-        if !self.admission.is_store_authoritative(slot) {
+        let Some((mut draft, condition, stored)) = self.draft_for(edit, &key, slot) else {
             return EditOutcome::Skipped;
-        }
+        };
         if let Err(error) = without_panics(|| edit.apply(&mut draft)) {
             return EditOutcome::Failed(error);
         }
@@ -188,6 +184,19 @@ impl EditPath {
             Ok(_) => EditOutcome::Done(()),
             Err(error) => EditOutcome::Failed(error),
         }
+    }
+
+    /// Like [`stored_draft`](Self::stored_draft). Returns `None` if the store may not have the key's current state.
+    #[inline]
+    fn draft_for(&self, edit: &impl LocalEdit, key: &Key, slot: Slot) -> Option<(Draft, Condition, Option<Meta>)> {
+        if let Some(condition) = edit.put_condition() {
+            return Some((Draft::new(None, None), condition, None));
+        }
+        let purges = self.cache.store().purge_count();
+        let read = self.stored_draft(key).ok()?;
+        // The slot may have left between the admission and the read, and taken the entry along. It may even be back.
+        let has_kept_slot = self.admission.is_store_authoritative(slot) && self.cache.store().purge_count() == purges;
+        has_kept_slot.then_some(read)
     }
 }
 

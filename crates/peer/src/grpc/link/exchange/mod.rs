@@ -16,7 +16,7 @@ mod writes;
 use std::{
     collections::VecDeque,
     mem,
-    pin::Pin,
+    pin::{Pin, pin},
     sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
@@ -31,7 +31,7 @@ use larder_core::{
     peer::{Condition, PeerResponse, PeerWrite, ServeResult, WriteOp},
 };
 use tokio::{
-    task::JoinSet,
+    task::{JoinSet, yield_now},
     time::{Instant, timeout_at},
 };
 use tonic::{Code, Status, Streaming};
@@ -472,7 +472,8 @@ impl Exchange {
                 Poll::Ready(Some(frame)) => self.receive_frame(frame?)?,
             }
         }
-        cx.waker().wake_by_ref();
+        // This wakes the exchange once other tasks have run. Its connection would follow a plain wake-up at once.
+        let _pending = pin!(yield_now()).poll(cx);
         Ok(ReadProgress::Paused)
     }
 
