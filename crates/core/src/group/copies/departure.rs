@@ -117,12 +117,12 @@ impl CopyParts {
         self.contents.end(slots, |key| self.cache.slot_of(key), keep);
     }
 
-    /// Groups `slots` by the latest term in which this node has acquired them, or has had a copy of them.
+    /// Groups `slots` by the latest term in which this node has acquired them, or has begun a copy of them.
     fn split_by_own_term(&self, slots: &SlotSet) -> Vec<SlotSet> {
-        let opened = self.history.lock().opened.within(slots);
+        let begun = self.history.lock().begun_terms(slots);
         let mut by_term = self.ownership.slots().by_term(slots);
-        for (label, slots) in opened {
-            let of_term = by_term.entry(label.term).or_default();
+        for (term, slots) in begun {
+            let of_term = by_term.entry(term).or_default();
             *of_term = of_term.union(&slots);
         }
         let mut rest = slots.clone();
@@ -131,8 +131,8 @@ impl CopyParts {
 
     /// Returns a label that is higher than all that this node has used for `slots`.
     pub(super) fn label_above_own(&self, slots: &SlotSet) -> CopyLabel {
-        let own = self.history.lock().opened.within(slots);
-        self.new_label(slots, own.iter().map(|(label, _)| label.term).max().unwrap_or(Version::ZERO))
+        let begun = self.history.lock().begun_terms(slots);
+        self.new_label(slots, begun.iter().map(|(term, _)| *term).max().unwrap_or(Version::ZERO))
     }
 
     pub(super) async fn tell_all(&self, op: &BackupOp, tries_max: u32) {

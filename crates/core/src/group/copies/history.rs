@@ -2,6 +2,7 @@
 
 use super::contents::take_from;
 use crate::{
+    Version,
     message::CopyLabel,
     placement::{SlotSet, SlotsBy},
 };
@@ -14,6 +15,8 @@ pub(super) struct SlotHistory {
     pub(super) restored: SlotsBy<CopyLabel>,
     /// The last copies of this node's own that could confirm writes.
     pub(super) opened: SlotsBy<CopyLabel>,
+    /// The highest terms under which this node has begun copies. A holder may know one whose receipt never came.
+    begun: SlotsBy<Version>,
     /// The slots whose sealed copy has the values of their last release.
     pub(super) sealed: SlotSet,
     /// The slots whose values were purged without a release, and have not come back from anywhere.
@@ -27,6 +30,18 @@ impl SlotHistory {
         take_from(&mut self.sealed, slots);
         self.restored.assign(slots, None);
         self.opened.assign(slots, None);
+        self.begun.assign(slots, None);
+    }
+
+    pub(super) fn note_begun(&mut self, slots: &SlotSet, term: Version) {
+        let higher = self.begun.within(slots).into_iter().filter(|(earlier, _)| *earlier > term);
+        let raised = higher.fold(slots.clone(), |raised, (_, slots)| raised.difference(&slots));
+        self.begun.assign(&raised, Some(term));
+    }
+
+    /// Groups those of `slots` that have had a copy by the highest term of any.
+    pub(super) fn begun_terms(&self, slots: &SlotSet) -> Vec<(Version, SlotSet)> {
+        self.begun.within(slots)
     }
 
     pub(super) fn note_pushed(&mut self, slots: &SlotSet) {

@@ -292,7 +292,7 @@ impl CopyHolder {
         copy.relied_on_at = since;
         copy.is_partial = false;
         copy.also_on = also_on;
-        self.with_ledger(|ledger| ledger.add_own(copy));
+        self.with_ledger(|ledger| ledger.add_own(copy, self.cluster.needs_quorum()));
     }
 
     /// Moves the values of the sealed ones of `slots` to the store of copies, in the background. Returns whether any

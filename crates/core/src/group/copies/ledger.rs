@@ -185,7 +185,13 @@ impl CopyLedger {
     }
 
     /// Holds `copy`, whose values are in the group's own store, in place of any other copy of its slots.
-    pub(super) fn add_own(&mut self, copy: HeldCopy) {
+    ///
+    /// In a cluster with a quorum, a copy with a higher label stays, because it comes from this node's successor. Without
+    /// one it may come from the other side of a split, and lack all values that only this side has (M1).
+    pub(super) fn add_own(&mut self, mut copy: HeldCopy, needs_quorum: bool) {
+        for later in self.held.iter().filter(|held| needs_quorum && held.label > copy.label) {
+            take_from(&mut copy.slots, &later.slots);
+        }
         self.drop_where(&copy.slots, |_| true);
         self.record(copy.label, &copy.slots);
         self.unmoved = self.unmoved.union(&copy.slots);
@@ -250,4 +256,34 @@ impl CopyLedger {
 
 fn index(slot: Slot) -> usize {
     usize::from(slot.number())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::HybridTime;
+
+    fn copy_of(owner: &str, term: u64, slots: &SlotSet) -> HeldCopy {
+        let term = Version::new(HybridTime::from_bits(term), 1);
+        HeldCopy::new(
+            CopyLabel { term, id: term },
+            (owner.into(), 1),
+            slots.clone(),
+            CopyStage::Live,
+            Moment::default(),
+        )
+    }
+
+    #[test]
+    fn sealed_values_replace_a_later_copy_only_if_the_cluster_can_split() {
+        let (taken_over, all): (SlotSet, SlotSet) = (Slot::all().take(2).collect(), Slot::all().take(5).collect());
+        let mut ledger = CopyLedger::new();
+        ledger.begin(copy_of("successor", 2, &taken_over), CopyStart::Empty);
+        ledger.add_own(copy_of("me", 1, &all), true);
+        let held = Vec::from_iter(ledger.held.iter().map(|copy| (&*copy.owner.0, copy.slots.clone())));
+        assert_eq!(held, [("successor", taken_over.clone()), ("me", all.difference(&taken_over))]);
+
+        ledger.add_own(copy_of("me", 1, &all), false);
+        assert!(matches!(&ledger.held[..], [only] if only.slots == all));
+    }
 }

@@ -18,6 +18,7 @@ use crate::{
     message::{CopyLabel, CopyStart},
     placement::{Slot, SlotSet},
     support::{Rule, is_enabled},
+    types::HybridTime,
 };
 
 pub(super) struct CopyPlanner {
@@ -203,8 +204,11 @@ impl CopyPlanner {
             let wanted = holders.iter().find(|holder| Some(**holder) == choice.holder_of(slot));
             by_holder.entry(wanted.unwrap_or(first)).or_default().insert(slot);
         }
+        // A claim can be older than the previous owner's last copy. Under that copy's term, the values that its owner
+        // seals after a partition would outrank this node's (K4).
+        let least_term = term_after(source.label.term);
         for (holder, slots) in by_holder {
-            self.begin(Some(holder), slots, CopyStart::Continued(source.label.id), source.label.term);
+            self.begin(Some(holder), slots, CopyStart::Continued(source.label.id), least_term);
         }
         // The merge after a split stores keys before there is a stream for them.
         for key in self.parts.contents.written_keys() {
@@ -220,6 +224,7 @@ impl CopyPlanner {
         let earlier = self.streams.iter().filter(|stream| !stream.slots.is_disjoint(&slots));
         let least_term = earlier.map(|stream| stream.label.term).fold(least_term, Ord::max);
         let label = self.parts.new_label(&slots, least_term);
+        self.parts.history.lock().note_begun(&slots, label.term);
         let refused = self.parts.holder.with_ledger(|ledger| ledger.outranking(label, &slots));
         let mut stream = CopyStream::new(label, holder.cloned(), slots, start);
         self.needs_plan |= !refused.is_empty();
@@ -273,6 +278,11 @@ impl CopyPlanner {
         self.parts.seal(&unstreamed.difference(&busy), None, None);
         !busy.is_disjoint(&released)
     }
+}
+
+/// Returns the next possible term. One from the clock could outrank a node that has replaced this one meanwhile.
+fn term_after(term: Version) -> Version {
+    Version::new(HybridTime::from_bits(term.reading().to_bits().saturating_add(1)), term.incarnation())
 }
 
 impl CopyParts {
