@@ -74,7 +74,7 @@ To measure
   bench     [NAME]: list the benchmarks, or run one
   compare   all [--traces DIR] [--charts DIR]: measure what BENCHMARKS.md shows
             store|memory|latency|hit-ratio|typed|peer|churn|proxies|hop|workers [--help]: one comparison
-            redis [--binary FILE]: the Redis port vs. the redis-server and valkey-server on PATH
+            redis [--binary FILE]: the Redis port vs. the redis-server, valkey-server and nutcracker on PATH
 
 Before a release
   release-check  run all long checks in turn; at the same commit, repeat only those that have not passed

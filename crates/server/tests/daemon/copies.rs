@@ -43,6 +43,9 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(45);
 const KEYS_PER_RESTART: u64 = 600;
 const WRITTEN_ENTRY_LEN: usize = 26;
 
+/// How many other writes share a pipeline with half of the commands. Most of those then travel in a batch.
+const COMPANIONS: usize = 5;
+
 /// A client writes to its latest few keys, so that a later write does not cover up the loss of an earlier one.
 const WINDOW_LEN: u64 = 4;
 
@@ -261,7 +264,8 @@ async fn write_keys(node: SocketAddr, mut rng: fastrand::Rng, progress: watch::S
             2 => (format!("SET {key} 0 NX"), Some(0), "+OK".to_owned()),
             _ => (format!("INCR {key}"), Some(sum), format!(":{sum}")),
         };
-        match send_inline(&mut connection, &command).await {
+        let companions = if rng.bool() { COMPANIONS } else { 0 };
+        match send_inline(&mut connection, &command, companions).await {
             Ok(reply) if reply.starts_with("-ERR indeterminate") => possible.push(new),
             // Any other error promises that the write was not applied.
             Ok(reply) if reply.starts_with('-') => {}
@@ -279,8 +283,14 @@ async fn write_keys(node: SocketAddr, mut rng: fastrand::Rng, progress: watch::S
     keys
 }
 
-/// Returns a command's reply of one line. Unlike [`RedisClient`], this expects the connection to break.
-async fn send_inline(connection: &mut BufReader<TcpStream>, command: &str) -> io::Result<String> {
-    connection.write_all(format!("{command}\r\n").as_bytes()).await?;
-    connection.lines().next_line().await?.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+/// Sends a command in a pipeline with some removals of missing keys, and returns its reply of one line. Unlike
+/// [`RedisClient`], this expects the connection to break.
+async fn send_inline(connection: &mut BufReader<TcpStream>, command: &str, companions: usize) -> io::Result<String> {
+    let removals = String::from_iter((0..companions).map(|number| format!("DEL missing-{number}\r\n")));
+    connection.write_all(format!("{command}\r\n{removals}").as_bytes()).await?;
+    let (mut lines, mut replies) = (connection.lines(), Vec::new());
+    for _ in 0..=companions {
+        replies.push(lines.next_line().await?.ok_or(io::ErrorKind::UnexpectedEof)?);
+    }
+    Ok(replies.swap_remove(0))
 }
