@@ -120,6 +120,7 @@ pub(crate) struct Cluster {
     witness: QuorumWitness,
     /// Whether this node has tried for a while to get a quorum. Until then, requests wait for one.
     is_isolated: AtomicBool,
+    has_stopped_claiming: AtomicBool,
     /// The number of members that have left or restarted.
     departures: Counter,
     pub(crate) departure_log: DepartureLog,
@@ -164,6 +165,7 @@ impl Cluster {
             min_members,
             witness: QuorumWitness::new(now),
             is_isolated: AtomicBool::new(false),
+            has_stopped_claiming: AtomicBool::default(),
             departures: Counter::default(),
             departure_log: DepartureLog::default(),
             failover: Failover::default(),
@@ -478,6 +480,15 @@ impl Cluster {
         let Some(peer) = self.link_to_address(self.name(), address) else { return false };
         self.known_members().keep_link_as_departed(&peer, self.now());
         true
+    }
+
+    /// Takes no more slots from peers, whatever the views say, because this node is about to stop.
+    pub(crate) fn stop_claiming(&self) {
+        self.has_stopped_claiming.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn has_stopped_claiming(&self) -> bool {
+        self.has_stopped_claiming.load(Ordering::Relaxed)
     }
 
     /// Sends a control message to a current or recently departed member, and waits for the reply.

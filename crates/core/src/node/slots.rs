@@ -102,6 +102,6 @@ impl Node {
     /// Claims no more slots. Call this after the handoff: a view from before the drain may still arrive, and the slots
     /// that it assigns to this node would leave with it (H3).
     pub fn stop_claiming(&self) {
-        self.0.driver.stop_claiming();
+        self.0.cluster.stop_claiming();
     }
 }

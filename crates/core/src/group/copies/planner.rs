@@ -36,6 +36,8 @@ pub(super) struct CopyPlanner {
     planned: SlotSet,
     /// When refused slots last got a new copy. Two nodes that both serve a slot would otherwise never stop.
     relabelled_at: Option<Instant>,
+    /// When a refused staged copy last began again. It may be refused again at once.
+    restaged_at: Option<Instant>,
 }
 
 /// What a slot needs. Slots that need the same get one stream.
@@ -52,6 +54,13 @@ enum Step<'a> {
     },
 }
 
+/// Whether the slots whose current or staged copy was refused get a new one in this plan.
+#[derive(Clone, Copy)]
+struct Retries {
+    may_relabel: bool,
+    may_restage: bool,
+}
+
 impl CopyPlanner {
     pub(super) fn new(parts: Arc<CopyParts>) -> Self {
         Self {
@@ -64,6 +73,7 @@ impl CopyPlanner {
             needs_plan: true,
             planned: SlotSet::default(),
             relabelled_at: None,
+            restaged_at: None,
         }
     }
 
@@ -92,11 +102,14 @@ impl CopyPlanner {
         }
         // A slot that is on its way to another node needs a copy only for its last writes.
         let leaving = parts.contents.being_written(&complete.difference(&served));
-        let may_relabel =
-            self.relabelled_at.is_none_or(|at| at + HEARTBEAT_INTERVAL <= now) && !parts.cluster.needs_confirmation();
+        let may_retry = |last: Option<Instant>| {
+            last.is_none_or(|at| at + HEARTBEAT_INTERVAL <= now) && !parts.cluster.needs_confirmation()
+        };
+        let may_relabel = may_retry(self.relabelled_at);
+        let retries = Retries { may_relabel, may_restage: may_relabel && may_retry(self.restaged_at) };
         let mut steps: BTreeMap<Step<'_>, SlotSet> = BTreeMap::new();
         for slot in served.iter().chain(leaving.iter()) {
-            let step = self.next_step(slot, served.contains(slot), choice.holder_of(slot), may_relabel);
+            let step = self.next_step(slot, served.contains(slot), choice.holder_of(slot), retries);
             steps.entry(step).or_default().insert(slot);
         }
         let staged = self.streams.accepted_where(|it| it.role == StreamRole::Staged);
@@ -105,7 +118,7 @@ impl CopyPlanner {
         for (step, slots) in steps {
             match step {
                 Step::Keep | Step::KeepStaged => {}
-                Step::Stage(holder) => self.begin(Some(holder), slots, CopyStart::Staged, Version::ZERO),
+                Step::Stage(holder) => self.stage(holder, slots, now),
                 Step::Replace { holder, is_served } => self.replace(holder, slots, is_served, now),
             }
         }
@@ -141,23 +154,25 @@ impl CopyPlanner {
         cluster.peek_view().members().len() < cluster.min_members() || !cluster.has_quorum()
     }
 
-    fn next_step<'a>(&self, slot: Slot, is_served: bool, wanted: Option<&'a Arc<str>>, may_relabel: bool) -> Step<'a> {
+    fn next_step<'a>(&self, slot: Slot, is_served: bool, wanted: Option<&'a Arc<str>>, retries: Retries) -> Step<'a> {
         let replace = match wanted {
             None if self.is_cut_off() => Step::Keep,
             holder => Step::Replace { holder, is_served },
         };
         let Some(current) = self.streams.current(slot) else { return replace };
         if current.refused.contains(slot) {
-            return if is_served && may_relabel { replace } else { Step::Keep };
+            return if is_served && retries.may_relabel { replace } else { Step::Keep };
         }
         if current.holder.as_ref() == wanted {
             return Step::Keep;
         }
         let (Some(holder), Some(wanted)) = (&current.holder, wanted) else { return replace };
         if !self.is_usable(holder) {
-            // A silent holder still has the values, and another silent one would have none.
+            // A silent holder still has the values. Another silent one would have none, and neither would the holder of a
+            // copy that this node begins just before it closes its ports.
+            let can_fill = self.is_usable(wanted) && !self.parts.cluster.has_stopped_claiming();
             let is_silent = self.members.health(holder) == HolderHealth::Silent;
-            return if is_silent && !self.is_usable(wanted) { Step::Keep } else { replace };
+            return if is_silent && !can_fill { Step::Keep } else { replace };
         }
         let is_switching = current.is_full() && !current.is_open() || current.role == StreamRole::CatchingUp;
         if !is_served || is_switching || !self.is_usable(wanted) {
@@ -170,9 +185,17 @@ impl CopyPlanner {
             Some(staged) if staged.holder.as_ref() == Some(wanted) && !staged.refused.contains(slot) => {
                 Step::KeepStaged
             }
-            Some(staged) if staged.refused.contains(slot) && !may_relabel => Step::KeepStaged,
+            Some(staged) if staged.refused.contains(slot) && !retries.may_restage => Step::KeepStaged,
             _ => Step::Stage(wanted),
         }
+    }
+
+    fn stage(&mut self, holder: &Arc<str>, slots: SlotSet, now: Instant) {
+        let is_refused = |slot| self.streams.staged(slot).is_some_and(|it| it.refused.contains(slot));
+        if slots.iter().any(is_refused) {
+            self.restaged_at = Some(now);
+        }
+        self.begin(Some(holder), slots, CopyStart::Staged, Version::ZERO);
     }
 
     fn replace(&mut self, holder: Option<&Arc<str>>, slots: SlotSet, is_served: bool, now: Instant) {

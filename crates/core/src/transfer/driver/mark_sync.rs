@@ -1,9 +1,6 @@
 //! Brings the groups' invalidation marks up to date with those of other members (T2).
 
-use std::{
-    future::ready,
-    sync::{Arc, atomic::Ordering},
-};
+use std::{future::ready, sync::Arc};
 
 use futures_util::{StreamExt, stream};
 
@@ -21,7 +18,7 @@ impl ClaimDriver {
     /// its invalidations would wait for a node that never comes.
     pub(crate) async fn sync_marks_with(&self, members: Vec<Arc<str>>) {
         let is_draining = self.cluster.view().me().is_some_and(|me| me.state == MemberState::Draining);
-        if !is_draining && !self.has_stopped_claiming.load(Ordering::Relaxed) {
+        if !is_draining && !self.cluster.has_stopped_claiming() {
             self.exchange_group_marks(&self.groups.all(), members).await;
         }
     }

@@ -3,14 +3,7 @@
 mod mark_sync;
 mod retries;
 
-use std::{
-    panic::AssertUnwindSafe,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, future::join_all};
 use tokio::{
@@ -77,7 +70,6 @@ pub(crate) struct ClaimDriver {
     reconciler: Arc<Reconciler>,
     claimer: Arc<Claimer>,
     releaser: Arc<Releaser>,
-    has_stopped_claiming: AtomicBool,
 }
 
 impl ClaimDriver {
@@ -88,26 +80,11 @@ impl ClaimDriver {
         releaser: Arc<Releaser>,
     ) -> Self {
         let NodeState { cluster, ownership, authority, locks, groups, .. } = state.clone();
-        Self {
-            cluster,
-            ownership,
-            authority,
-            locks,
-            groups,
-            reconciler,
-            claimer,
-            releaser,
-            has_stopped_claiming: AtomicBool::new(false),
-        }
-    }
-
-    /// Takes no more slots from peers, whatever the views say.
-    pub(crate) fn stop_claiming(&self) {
-        self.has_stopped_claiming.store(true, Ordering::Relaxed);
+        Self { cluster, ownership, authority, locks, groups, reconciler, claimer, releaser }
     }
 
     fn may_claim(&self) -> bool {
-        self.cluster.has_quorum() && !self.has_stopped_claiming.load(Ordering::Relaxed)
+        self.cluster.has_quorum() && !self.cluster.has_stopped_claiming()
     }
 
     /// Runs the claim driver until the future is dropped.

@@ -164,3 +164,20 @@ async fn crash_at_the_moment_that_a_drained_node_leaves_loses_nothing() {
     }
     cluster.assert_all(2, "old").await;
 }
+
+/// The holders of a node that has closed its ports can't fetch large values from it, and so confirm no page.
+#[tokio::test(start_paused = true)]
+async fn stopping_owner_does_not_give_up_a_complete_copy_for_one_that_it_cannot_fill() {
+    let cluster = start(3).await;
+    cluster.put_all(0, "kept").await;
+    let is_page = |call: &ControlCall| matches!(call, ControlCall::Backup { op: BackupOp::Update(update), .. } if !update.page.entries.is_empty());
+    let filters = [1, 2].map(|index| MessageFilter::install(&cluster, index, is_page));
+    cluster.nodes[0].stop_claiming();
+    let last =
+        cluster.groups[0].put(cluster.key_owned_by(0), "kept".into(), None, Condition::Always, FAILOVER_TIME).await;
+    assert_eq!(last.unwrap_err().kind(), ErrorKind::Indeterminate);
+    cluster.crash(0);
+    filters.iter().for_each(|filter| filter.disable());
+    cluster.remove(0, &[1, 2]);
+    cluster.assert_all(1, "kept").await;
+}
