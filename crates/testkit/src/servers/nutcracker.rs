@@ -43,7 +43,7 @@ impl Server for Nutcracker {
         let mut command = Command::new("nutcracker");
         command.args(["--conf-file", CONFIG_FILE, "--stats-addr", "127.0.0.1", "--stats-port"]);
         command.arg(self.statistics_port.address().port().to_string());
-        self.process.start_and_wait(&mut command, "started on pid");
+        self.process.start(command.args(["--output", "/dev/stderr"]));
     }
 
     fn process(&self) -> &Process {
