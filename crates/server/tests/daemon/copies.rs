@@ -83,7 +83,7 @@ async fn rolling_restarts_with_one_kill_each_lose_no_acknowledged_write() {
     eprintln!("seed {seed}");
     let (mut rng, data) = (fastrand::Rng::with_seed(seed), tempfile::tempdir().unwrap());
     let restarts = env_number("LARDER_RESTARTS").unwrap_or(1);
-    let config = format!("min_members = 2\n{REDIS_PORT}{GROUP_WITH_COPIES}capacity = {}\n", capacity_for(restarts));
+    let config = format!("min_members = 2\n{REDIS_PORT}{GROUP_WITH_COPIES}capacity = '{}B'\n", capacity_for(restarts));
     let mut cluster = Cluster::with_gossip(3, &config, data.path()).await;
     let mut all_keys = PossibleValues::new();
     wait_for_copies(&cluster).await;
