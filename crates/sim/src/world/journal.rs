@@ -1,6 +1,7 @@
 //! [`FakeJournal`]: the real flusher over a disk in memory, whose commits take time. Flush marks never expire in it.
 
 use std::{
+    any::Any,
     collections::BTreeMap,
     future::{pending, ready},
     sync::{Arc, OnceLock},
@@ -11,7 +12,7 @@ use futures_util::{
     FutureExt,
     future::{BoxFuture, OptionFuture, try_join_all},
 };
-use larder::origin::flush::{Flush, FlushConfig, Ledger};
+use larder::origin::flush::{Flush, FlushConfig, FlushLimit, Ledger};
 use larder_core::{
     Error, Group, Store, Version,
     behind::{Appended, Holder, JournalIds, Mark, Record, RecordId, RecordKey, RecordStats, Records, Settlement},
@@ -20,7 +21,7 @@ use larder_core::{
     version::HybridTime,
 };
 use tokio::{
-    sync::{Mutex, Semaphore},
+    sync::Mutex,
     time::{Instant, sleep_until},
 };
 
@@ -154,8 +155,7 @@ impl Records for FakeJournal {
     fn open(&self, group: &Group, store: Arc<dyn Store>, write_delay: Duration) {
         let config = FlushConfig { write_delay, timeout: group.config().hard_timeout, seed: self.world.rng().u64(..) };
         let ledger = Arc::new(DiskLedger { disk: self.disk.clone(), group: group.clone() });
-        let limit = Arc::new(Semaphore::new(group.config().origin_concurrency));
-        let flush = Flush::new(group.name().clone(), config, store, ledger, Arc::new(limit));
+        let flush = Flush::new(group.name().clone(), config, store, ledger.clone(), ledger);
         tokio::spawn(flush.clone().run(pending()));
         assert!(self.flush.set(flush).is_ok(), "the plan has two write-behind groups");
     }
@@ -202,5 +202,12 @@ impl Ledger for DiskLedger {
     fn older_version(&self, id: &RecordId) -> Option<Version> {
         let mut ids = self.disk.all_records().into_iter().map(|record| record.id);
         ids.rfind(|other| other.place == id.place && other < id).map(|other| other.version)
+    }
+}
+
+/// As with the real journal, a flush waits until the node is sure that it still owns its keys (A1, Q1).
+impl FlushLimit for DiskLedger {
+    fn turn(&self) -> BoxFuture<'_, Box<dyn Any + Send>> {
+        self.group.origin_turn()
     }
 }

@@ -117,6 +117,7 @@ impl Store for OriginClient {
             if world.has_fault(Fault::OriginDown) {
                 return Err(UpdateError::unreached("connection refused"));
             }
+            tracing::debug!(key = ?update.key, version = %update.version, "sent a write to the origin");
             // A request that has been sent goes on if its node pauses or dies.
             let send = |delay_max| world.outside.spawn(self.clone().apply_within(delay_max, update));
             if world.has_fault(Fault::OriginLate) && world.one_in(2) {
