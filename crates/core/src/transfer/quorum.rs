@@ -48,6 +48,8 @@ impl Quorum {
     pub(super) async fn keep(self: Arc<Self>) {
         let NodeState { cluster, ownership, .. } = &self.node;
         let mut trying_since = None;
+        // The start of the last round in which this node was still confirmed, and any peer vouched for it.
+        let mut in_touch_at = self.expiry.lock().map(|expiry| expiry.before(QUORUM_TTL));
         loop {
             let (start, sent, expiry) = (Instant::now(), cluster.now(), *self.expiry.lock());
             trying_since = trying_since.or(Some(start)).filter(|_| !cluster.has_quorum());
@@ -70,13 +72,16 @@ impl Quorum {
             if is_confirmed {
                 if has_lapsed() {
                     cluster.contact().count_doubt();
-                    self.forfeit(round.slots_at_risk(), expiry.map(|expiry| expiry.before(QUORUM_TTL))).await;
+                    self.forfeit(round.slots_at_risk(), in_touch_at).await;
                 }
                 if cluster.confirm_quorum(sent) {
                     ownership.signals.notify_all();
                 }
                 *self.expiry.lock() = Some(sent + QUORUM_TTL);
                 (trying_since, interval) = (None, RENEWAL_INTERVAL);
+            }
+            if is_confirmed || (!round.replies.is_empty() && !has_lapsed()) {
+                in_touch_at = Some(sent);
             }
             if cluster.set_isolated(trying_since.is_some_and(|since| since.elapsed() >= VOUCH_TIMEOUT)) {
                 match cluster.check_quorum() {
@@ -109,9 +114,12 @@ impl Quorum {
         self.peers().into_iter().map(ask).collect::<FuturesUnordered<_>>().filter_map(ready)
     }
 
-    /// Drops all that this node has of `slots`, as a restart would, and claims its own among them again. Its last
-    /// confirmation was from `confirmed_at`.
-    async fn forfeit(&self, slots: SlotSet, confirmed_at: Option<Moment>) {
+    /// Drops all that this node has of `slots`, as a restart would, and claims its own among them again.
+    ///
+    /// The values of a group with copies become a copy, which is trusted unless several nodes were lost after
+    /// `in_touch_at` (K3). The end of the confirmation would be too late for that, because a node that is cut off from
+    /// all peers removes members that are still running.
+    async fn forfeit(&self, slots: SlotSet, in_touch_at: Option<Moment>) {
         let NodeState { cluster, ownership, locks, groups, write_behind, .. } = &self.node;
         if slots.is_empty() {
             return;
@@ -131,7 +139,7 @@ impl Quorum {
             write_behind.forfeit_records(&slots, term);
             locks.forfeit_locks(&slots);
         }
-        let kept = PurgeExemptions { exclusive_until: confirmed_at, ..PurgeExemptions::default() };
+        let kept = PurgeExemptions { exclusive_until: in_touch_at, ..PurgeExemptions::default() };
         groups.drop_slots_except(slots.clone(), kept).await;
         ownership.claims().mark_purged(&slots);
     }

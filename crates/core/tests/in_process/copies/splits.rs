@@ -196,3 +196,28 @@ async fn owner_that_returns_without_a_quorum_does_not_replace_the_copy_of_its_su
     sleep(FAILOVER_TIME).await;
     cluster.assert_all(2, "new").await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn owner_that_loses_its_quorum_to_a_crash_and_a_pause_keeps_its_values() {
+    let (mut cluster, mut mesh) = (Cluster::with_claims(0, &GroupConfig::default()), Mesh::new(3));
+    (0..4).for_each(|_| _ = mesh.add_node(&mut cluster, listed(&[0, 1, 2, 3]), open));
+    mesh.connect(&[0, 1, 2, 3]);
+    sleep(FAILOVER_TIME).await;
+    cluster.put_all(0, "old").await;
+    let survivors_keys = Vec::from_iter(keys().filter(|key| cluster.owner(key) < 2));
+
+    // The crashed node is removed at once, and the paused one only after the quorum has lapsed.
+    mesh.cut_off(2);
+    mesh.cut_off(3);
+    sleep(Duration::from_millis(300)).await;
+    cluster.change_views(&[0, 1], &listed(&[0, 1, 2]));
+    sleep(MERGE_TIME).await;
+    // A new node can't rule out a takeover, so the survivors forfeit their slots.
+    mesh.add_node(&mut cluster, listed(&[0, 1, 4]), open);
+    mesh.connect(&[0, 1, 4]);
+    cluster.change_views(&[0, 1], &listed(&[0, 1, 4]));
+    sleep(FAILOVER_TIME).await;
+    for key in survivors_keys {
+        assert_eq!(cluster.read(0, &key).await.as_deref(), Some("old"), "{key}");
+    }
+}
