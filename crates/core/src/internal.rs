@@ -9,9 +9,8 @@ pub use crate::{
         edit::{BatchOwner, EDITED_KEYS_MAX, EditOrder, EditOutcome, EditOutcomes, LocalEdit},
         editor::{EditScope, ScopedEditor, draft_of, version_of},
         extras::{
-            RequestSpan, batch_owner, clock_reading, count_keys_with_prefix, edit_at_peer, edit_here,
-            has_lost_a_member, in_current_trace, is_invalidated_since, is_remote, probe_owner, read_at_owner,
-            sample_keys, value_like,
+            RequestSpan, batch_owner, clock_reading, count_keys_with_prefix, edit_at_peer, edit_here, in_current_trace,
+            is_invalidated_since, is_remote, probe_owner, read_at_owner, sample_keys, value_like,
         },
         snapshot::{FrozenGroup, SavedEntry, ThawingGroup},
     },

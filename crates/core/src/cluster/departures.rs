@@ -68,11 +68,6 @@ impl DepartureLog {
         if recent.len() < DEPARTURES_MAX { recent } else { Vec::new() }
     }
 
-    /// Returns whether any process has left less than `age` ago.
-    pub(crate) fn has_any_within(&self, age: Duration, now: Moment) -> bool {
-        self.0.lock().iter().next_back().is_some_and(|it| now < it.at + age)
-    }
-
     /// Returns when the last process was found gone, if that was less than `age` ago.
     pub(crate) fn last_crash(&self, age: Duration, now: Moment) -> Option<Moment> {
         let log = self.0.lock();

@@ -274,7 +274,7 @@ impl Peer {
     }
 
     /// Probes the peer unless a recent result is cached. Concurrent callers share one probe.
-    async fn is_alive(&self) -> bool {
+    pub(crate) async fn is_alive(&self) -> bool {
         let mut last = self.last_probe.lock().await;
         let now = Instant::now();
         match *last {

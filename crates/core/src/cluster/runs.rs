@@ -64,6 +64,11 @@ impl RunLog {
         self.0.lock().current.get(&member.name).copied().unwrap_or(member.incarnation)
     }
 
+    /// Returns whether `run` is known to have ended at `since` or later.
+    pub(crate) fn has_ended_since(&self, run: &NodeRun, since: Moment) -> bool {
+        self.ended_since(since).is_some_and(|ended| ended.iter().any(|ended| ended.run == *run))
+    }
+
     /// Returns the runs that have ended at `since` or later, or `None` if some may have been forgotten.
     pub(crate) fn ended_since(&self, since: Moment) -> Option<Vec<EndedRun>> {
         let runs = self.0.lock();

@@ -1,8 +1,9 @@
 //! The owner's side of fill tickets: issues them, makes other callers wait, and stores what the holder loaded.
 
-use std::{iter, sync::Arc, time::Duration};
+use std::{future::pending, iter, pin::pin, sync::Arc, time::Duration};
 
-use tokio::time::{Instant, timeout_at};
+use futures_util::future::select;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{
     admission::{GroupAdmission, StorePermit},
@@ -14,7 +15,7 @@ use super::{
 };
 use crate::{
     Error, ErrorKind, Key, Moment, Value, Version,
-    cluster::Cluster,
+    cluster::{Cluster, NodeRun},
     message::{PeerWrite, TIMEOUT_MAX, WriteOp},
     placement::Slot,
     stats::Source,
@@ -29,6 +30,9 @@ pub const FILL_TIME_MAX: Duration = TIMEOUT_MAX;
 
 /// How long "not found" is kept at least, so that the ticket's waiters on other nodes can still get it.
 const NOT_FOUND_TTL_MIN: Duration = Duration::from_millis(250);
+
+/// How often the owner checks on the node of a ticket's holder, while another caller waits.
+const HOLDER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Issues and redeems the tickets of the keys that this node owns.
 pub(super) struct TicketIssuer {
@@ -62,6 +66,7 @@ impl TicketIssuer {
         &self,
         key: &Key,
         slot: Slot,
+        requester: Option<NodeRun>,
         fill_time: Duration,
         deadline: Instant,
     ) -> Result<Option<Version>, Error> {
@@ -69,7 +74,14 @@ impl TicketIssuer {
         let create = |now: Moment| {
             let (mark_epoch, id, version) =
                 (self.marks.epoch(), self.cluster.next_version(), self.cluster.next_version());
-            OpenTicket { id, version, expires_at: now + fill_time, mark_epoch }
+            OpenTicket {
+                id,
+                version,
+                requester: requester.clone(),
+                issued_at: now,
+                expires_at: now + fill_time,
+                mark_epoch,
+            }
         };
         loop {
             self.admission.admit_ticket(key, slot, deadline).await?;
@@ -88,10 +100,10 @@ impl TicketIssuer {
                     self.admission.confirm_ticket(key, slot).inspect_err(|_| tickets.close_by_id(key, id))?;
                     return Ok(Some(id));
                 }
-                Some(Issue::Held(expires_at, closed)) => {
-                    let until = deadline.min(Instant::now() + expires_at.since(self.cache.now()));
+                Some(Issue::Held(ticket, closed)) => {
+                    let until = deadline.min(Instant::now() + ticket.expires_at.since(self.cache.now()));
                     // Look again after either the end of the ticket or the timeout.
-                    drop(timeout_at(until, closed).await);
+                    drop(timeout_at(until, select(closed, pin!(self.close_once_orphaned(key, ticket)))).await);
                     if deadline <= Instant::now() {
                         return Ok(None);
                     }
@@ -103,6 +115,22 @@ impl TicketIssuer {
                 }
             }
         }
+    }
+
+    /// Closes `ticket` when the peer that has asked for it leaves, restarts or stops answering. Its holder has probably
+    /// ended with that node. If it has not, its fill is refused, which costs one load (F2).
+    async fn close_once_orphaned(&self, key: &Key, ticket: OpenTicket) {
+        let Some(requester) = &ticket.requester else { return pending().await };
+        while !self.cluster.runs().has_ended_since(requester, ticket.issued_at) {
+            sleep(HOLDER_CHECK_INTERVAL).await;
+            let peer = self.cluster.view().peer(&requester.0).cloned();
+            if let Some(peer) = peer
+                && !peer.is_alive().await
+            {
+                break;
+            }
+        }
+        self.cache.tickets().close_by_id(key, ticket.id);
     }
 
     /// Applies a put or delete whose condition names the key's open ticket, and closes the ticket. Returns `None` if
@@ -120,7 +148,7 @@ impl TicketIssuer {
             WriteOp::Delete => (None, None),
             WriteOp::Invalidate { .. } => return None,
         };
-        let stored = self.store_filled(&write.key, slot, ticket, value, ttl);
+        let stored = self.store_filled(&write.key, slot, &ticket, value, ttl);
         self.cache.tickets().close_by_id(&write.key, id);
         Some(stored.map(|()| ticket.version))
     }
@@ -129,7 +157,7 @@ impl TicketIssuer {
         &self,
         key: &Key,
         slot: Slot,
-        ticket: OpenTicket,
+        ticket: &OpenTicket,
         value: Option<&Value>,
         ttl: Option<Duration>,
     ) -> Result<(), Error> {
@@ -159,7 +187,7 @@ impl TicketIssuer {
 
     /// Returns whether the group, or a tag of `value`, was invalidated since the ticket was issued. "Not found" has no
     /// tags, so any invalidation may apply to it.
-    fn was_invalidated_since(&self, ticket: OpenTicket, value: Option<&Value>) -> bool {
+    fn was_invalidated_since(&self, ticket: &OpenTicket, value: Option<&Value>) -> bool {
         let Some(tags) = value.map(Value::tag_list) else { return ticket.mark_epoch != self.marks.epoch() };
         let mut marks = iter::once(Mark::All).chain(tags.iter().copied().map(Mark::Tag));
         marks.any(|mark| ticket.version.reading() <= self.cache.store().mark(mark))

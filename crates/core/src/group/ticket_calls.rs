@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     Error, ErrorKind, Key, Version,
-    cluster::{Cluster, KeyRoute, no_owner_error},
+    cluster::{Cluster, KeyRoute, NodeRun, no_owner_error},
     message::{Condition, ControlCall, ControlReply, PeerError, PeerWrite, TIMEOUT_MAX, TicketCall, TicketOp, WriteOp},
     placement::Slot,
 };
@@ -91,7 +91,7 @@ impl TicketCalls {
         deadline: Instant,
     ) -> Result<Option<Version>, PeerError> {
         let peer = match target {
-            KeyRoute::Local => return self.serve_ticket_call(key, op).await.map_err(PeerError::Remote),
+            KeyRoute::Local => return self.serve_ticket_call(None, key, op).await.map_err(PeerError::Remote),
             KeyRoute::NoOwner => return Err(PeerError::Remote(no_owner_error())),
             KeyRoute::Remote(peer) => peer,
         };
@@ -103,7 +103,12 @@ impl TicketCalls {
     }
 
     /// Handles a ticket request from a peer or from a caller on this node. Returns the ID of a ticket that it issued.
-    pub(crate) async fn serve_ticket_call(&self, key: &Key, op: TicketOp) -> Result<Option<Version>, Error> {
+    pub(crate) async fn serve_ticket_call(
+        &self,
+        from: Option<NodeRun>,
+        key: &Key,
+        op: TicketOp,
+    ) -> Result<Option<Version>, Error> {
         let slot = Slot::of(self.cache.name(), key.as_bytes());
         match op {
             TicketOp::Acquire { fill_time, wait } => {
@@ -111,7 +116,7 @@ impl TicketCalls {
                 if self.cache.has_origin() {
                     return Err(needless_ticket_error());
                 }
-                self.issuer.issue(key, slot, fill_time, Instant::now() + wait.min(TIMEOUT_MAX)).await
+                self.issuer.issue(key, slot, from, fill_time, Instant::now() + wait.min(TIMEOUT_MAX)).await
             }
             TicketOp::Reject(version) => Box::pin(self.serve_rejection(key, version)).await,
             TicketOp::Abandon(id) if self.cache.open_ticket(key, id).is_some() => {

@@ -191,7 +191,8 @@ impl PeerService for NodePeerService {
                 ControlCall::Ticket(call) => {
                     // The call carries no deadline, but the transport ends it at the caller's.
                     let group = self.group_once_open(&call.group, Instant::now() + TIMEOUT_MAX).await?;
-                    ControlReply::Ticket(group.paths().ticket_calls.serve_ticket_call(&call.key, call.op).await?)
+                    let from = Some((from, incarnation));
+                    ControlReply::Ticket(group.paths().ticket_calls.serve_ticket_call(from, &call.key, call.op).await?)
                 }
                 ControlCall::Edit(call) => {
                     let group = self.group_once_open(&call.group, call.deadline).await?;

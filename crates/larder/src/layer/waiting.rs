@@ -6,10 +6,7 @@
 use std::{pin::pin, time::Duration};
 
 use futures_util::future::{Either, select};
-use larder_core::{
-    Error, ErrorKind,
-    internal::{has_lost_a_member, probe_owner},
-};
+use larder_core::{Error, ErrorKind, internal::probe_owner};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{CacheLayer, entry::EntryKey};
@@ -50,7 +47,7 @@ impl CacheLayer {
         let watch = async {
             let (mut pause, mut time_max) = (FIRST_PROBE_DELAY, REACH_TIME_MAX - FIRST_PROBE_DELAY);
             let brief_until = Instant::now() + BRIEF_WAIT_MAX;
-            while Instant::now() < brief_until || wait == FillWait::Full && !self.may_have_lost_a_ticket() {
+            while Instant::now() < brief_until || wait == FillWait::Full {
                 sleep(pause).await;
                 // The probe is shared with others, and must not fail them at this request's deadline.
                 let probe = timeout(time_max, probe_owner(&self.group, key.as_ref(), self.timeout)).await;
@@ -63,11 +60,5 @@ impl CacheLayer {
             Either::Left((result, _)) => result.map(Some),
             Either::Right((result, _)) => result,
         }
-    }
-
-    /// Returns whether a member has lately failed or left. Its tickets stay open until they expire.
-    fn may_have_lost_a_ticket(&self) -> bool {
-        has_lost_a_member(&self.group, self.fill_time)
-            || self.group.node().view().peers().any(|peer| peer.unreached_for().is_some())
     }
 }

@@ -11,7 +11,7 @@ use std::{
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-use crate::{Key, Moment, Version, flight::FLIGHTS_MAX, support::RandomState};
+use crate::{Key, Moment, Version, cluster::NodeRun, flight::FLIGHTS_MAX, support::RandomState};
 
 /// The maximum number of open tickets per group and node. A ticket stands for one load, like a flight.
 const TICKETS_MAX: usize = FLIGHTS_MAX;
@@ -23,13 +23,16 @@ const SHARD_COUNT: usize = 16;
 const REMOVALS_MAX: usize = 64;
 
 /// A ticket that was issued and not yet closed.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(in crate::group) struct OpenTicket {
     /// Identifies the ticket. No value has this version.
     pub(in crate::group) id: Version,
     /// The version that the value will have. It is assigned before the holder starts to load, so it also dates the
     /// load for invalidations of tags, on this node and after a handoff (F2).
     pub(in crate::group) version: Version,
+    /// The peer that has asked for it, or `None` for this node.
+    pub(in crate::group) requester: Option<NodeRun>,
+    pub(in crate::group) issued_at: Moment,
     pub(in crate::group) expires_at: Moment,
     /// The value of `GroupMarks::epoch` when the ticket was issued.
     pub(in crate::group) mark_epoch: u64,
@@ -38,8 +41,8 @@ pub(in crate::group) struct OpenTicket {
 /// The result of [`TicketTable::issue`].
 pub(in crate::group) enum Issue {
     Granted(Version),
-    /// Another caller's ticket is open until this time, unless the channel closes first.
-    Held(Moment, oneshot::Receiver<()>),
+    /// Another caller's ticket is open until it expires or the channel closes.
+    Held(OpenTicket, oneshot::Receiver<()>),
     Full,
 }
 
@@ -69,7 +72,7 @@ impl TicketTable {
             let (waiter, closed) = oneshot::channel();
             waiters.retain(|waiter| !waiter.is_closed());
             waiters.push(waiter);
-            return Issue::Held(ticket.expires_at, closed);
+            return Issue::Held(ticket.clone(), closed);
         }
         self.remove(&mut shard, key);
         self.remove_expired(&mut shard, now);
@@ -77,7 +80,7 @@ impl TicketTable {
             return Issue::Full;
         }
         let ticket = create();
-        shard.by_key.insert(key.clone(), (ticket, Vec::new()));
+        shard.by_key.insert(key.clone(), (ticket.clone(), Vec::new()));
         shard.by_expiry.insert((ticket.expires_at, ticket.id), key.clone());
         self.len.fetch_add(1, Ordering::Relaxed);
         Issue::Granted(ticket.id)
@@ -88,7 +91,7 @@ impl TicketTable {
         if self.len.load(Ordering::Relaxed) == 0 {
             return None;
         }
-        let ticket = self.lock(key).by_key.get(key).map(|(ticket, _)| *ticket)?;
+        let ticket = self.lock(key).by_key.get(key).map(|(ticket, _)| ticket.clone())?;
         (now() < ticket.expires_at).then_some(ticket)
     }
 
@@ -152,7 +155,7 @@ mod tests {
     fn issue(table: &TicketTable, number: usize, now: u64) -> Issue {
         let (now, id) = (Moment::from_nanos(now), Version::new(HybridTime::from_bits(number as u64), 1));
         let expires_at = now + std::time::Duration::from_nanos(10);
-        let ticket = OpenTicket { id, version: id, expires_at, mark_epoch: 0 };
+        let ticket = OpenTicket { id, version: id, requester: None, issued_at: now, expires_at, mark_epoch: 0 };
         table.issue(&Key::new(number.to_string()).unwrap(), now, || ticket)
     }
 

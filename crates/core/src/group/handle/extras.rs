@@ -116,12 +116,6 @@ pub async fn probe_owner(group: &Group, key: &[u8], timeout: Duration) -> Result
     Box::pin(group.0.parts.cluster.runtime().run(get)).await.map(drop)
 }
 
-/// Returns whether a member has left or restarted less than `age` ago.
-#[must_use]
-pub fn has_lost_a_member(group: &Group, age: Duration) -> bool {
-    group.0.parts.cluster.departure_log.has_any_within(age, group.0.parts.cache.now())
-}
-
 /// Keeps `work` within the running task's span or trace when another task runs it.
 #[must_use]
 pub fn in_current_trace<T: Send + 'static>(work: BoxFuture<'static, T>) -> BoxFuture<'static, T> {

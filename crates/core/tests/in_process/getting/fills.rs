@@ -183,6 +183,24 @@ async fn hung_holder_is_replaced_when_its_time_is_up_and_its_late_put_is_refused
 }
 
 #[tokio::test(start_paused = true)]
+async fn ticket_ends_with_its_holders_node_whether_or_not_that_is_removed() {
+    for is_removed in [false, true] {
+        let cluster = start(&GroupConfig::default()).await;
+        let [owner, holder, other] = roles(&cluster, "k");
+        let _held = ticket(&cluster, holder, "k").await;
+        let waiter = spawn_waiter(&cluster, other, "k").await;
+        let killed_at = Instant::now();
+        cluster.kill(holder);
+        if is_removed {
+            cluster.set_views(&[owner, other], &[owner, other]);
+        }
+        let next = expect_ticket(waiter.await.unwrap());
+        assert!(killed_at.elapsed() < FILL_TIME / 4, "{:?}", killed_at.elapsed());
+        assert!(next.fill("new".into(), None).await.unwrap());
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn waiter_times_out_at_its_own_deadline() {
     let cluster = start(&GroupConfig::default()).await;
     let (_ticket, started) = (ticket(&cluster, 0, "k").await, Instant::now());
