@@ -7,16 +7,18 @@ use std::time::Duration;
 use hyper::body::Body;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::{
-    client::legacy::{self, connect::HttpConnector},
+    client::legacy,
     rt::{TokioExecutor, TokioTimer},
 };
 use rustls::ClientConfig;
 
+pub use crate::connector::TcpConnector;
+
 /// A client for `http` and `https` URLs, with request bodies of type `B`. Clones share the connection pool.
-pub type HttpClient<B> = legacy::Client<HttpsConnector<HttpConnector>, B>;
+pub type HttpClient<B> = legacy::Client<HttpsConnector<TcpConnector>, B>;
 
 /// The connector of an [`HttpClient`].
-pub type HttpsOrPlain = HttpsConnector<HttpConnector>;
+pub type HttpsOrPlain = HttpsConnector<TcpConnector>;
 
 /// Builds [`HttpClient`]s, each with a pool of its own.
 #[derive(Clone, Debug)]
@@ -24,21 +26,21 @@ pub type HttpsOrPlain = HttpsConnector<HttpConnector>;
 pub struct HttpClientBuilder {
     /// The settings of the pool and the protocol.
     pub options: legacy::Builder,
-    connector: HttpsConnector<HttpConnector>,
+    connector: HttpsConnector<TcpConnector>,
 }
 
 impl HttpClientBuilder {
     /// Starts a client for HTTP/1.1. All addresses of a host share `connect_time_max`.
     pub fn http1(tls: ClientConfig, connect_time_max: Option<Duration>) -> Self {
         let https = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1();
-        Self::new(https.wrap_connector(tcp_connector(connect_time_max)))
+        Self::new(https.wrap_connector(TcpConnector::new(connect_time_max)))
     }
 
     /// Like [`http1`](Self::http1), for HTTP/2 only.
     #[cfg(feature = "http2")]
     pub fn http2(tls: ClientConfig, connect_time_max: Option<Duration>) -> Self {
         let https = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http2();
-        let mut builder = Self::new(https.wrap_connector(tcp_connector(connect_time_max)));
+        let mut builder = Self::new(https.wrap_connector(TcpConnector::new(connect_time_max)));
         builder.options.http2_only(true);
         builder
     }
@@ -53,17 +55,9 @@ impl HttpClientBuilder {
         self.connector.clone()
     }
 
-    fn new(connector: HttpsConnector<HttpConnector>) -> Self {
+    fn new(connector: HttpsConnector<TcpConnector>) -> Self {
         let mut options = legacy::Client::builder(TokioExecutor::new());
         options.timer(TokioTimer::new()).pool_timer(TokioTimer::new());
         Self { options, connector }
     }
-}
-
-fn tcp_connector(connect_time_max: Option<Duration>) -> HttpConnector {
-    let mut tcp = HttpConnector::new();
-    tcp.enforce_http(false);
-    tcp.set_nodelay(true);
-    tcp.set_connect_timeout(connect_time_max);
-    tcp
 }

@@ -9,6 +9,8 @@
 pub mod causes;
 #[cfg(feature = "client")]
 pub mod client;
+#[cfg(feature = "client")]
+mod connector;
 pub mod der;
 mod file;
 #[cfg(feature = "headers")]
