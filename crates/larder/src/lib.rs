@@ -143,7 +143,7 @@ pub mod internal {
     #[cfg(feature = "http-api")]
     pub use crate::http_api::api::set_proxy_source;
     #[cfg(feature = "tower")]
-    pub use crate::layer::{is_event_stream, is_failure, proxy_layer};
+    pub use crate::layer::proxy::*;
     pub use crate::{metrics::ProxyStats, snapshot::Snapshots};
 }
 

@@ -20,6 +20,9 @@ use tokio::{sync::mpsc, time::timeout};
 /// What a piece of a body costs beyond its bytes while it waits for the client.
 const PIECE_OVERHEAD: usize = 64;
 
+/// From this size, a body does not fit into a socket's buffer, so a slow client keeps it in memory.
+pub const LARGE_BODY_LEN: usize = 64 << 10;
+
 /// The body of a response from a [`CacheService`](super::CacheService): cached bytes, or the handler's body `B`.
 pub struct CacheBody<B: Body> {
     /// The bytes to send first.
@@ -162,24 +165,27 @@ impl<B: Body<Data = Bytes>> Body for CacheBody<B> {
     }
 }
 
-/// A share of the memory that a layer has for bodies outside the cache.
-pub(super) struct BufferSpace {
+/// Takes the bytes out of a body that is in memory as a whole.
+pub fn take_whole_body<B: Body>(body: &mut CacheBody<B>) -> Option<Bytes> {
+    let is_whole = body.relay.is_none() && body.held.is_none() && body.rest.is_none();
+    is_whole.then(|| mem::take(&mut body.buffered))
+}
+
+/// A share of the limited space for bodies outside the cache. Dropping it frees the share.
+pub struct BufferSpace {
     total: Arc<AtomicUsize>,
     total_max: usize,
     len: usize,
 }
 
 impl BufferSpace {
-    pub(super) fn new(total: Arc<AtomicUsize>, total_max: usize) -> Self {
+    /// Creates an empty share, which counts towards `total`.
+    pub fn new(total: Arc<AtomicUsize>, total_max: usize) -> Self {
         Self { total, total_max, len: 0 }
     }
 
-    /// Counts `bytes` until they are dropped. Returns `None` if there is no room.
-    pub(super) fn hold(mut self, bytes: Bytes) -> Option<Bytes> {
-        self.grow(bytes.len()).then(|| Bytes::from_owner(CountedBytes { bytes, _space: self }))
-    }
-
-    fn grow(&mut self, len: usize) -> bool {
+    /// Adds `len` bytes to the share. Returns `false` if there is no room.
+    pub fn grow(&mut self, len: usize) -> bool {
         let add = |total: usize| Some(total + len).filter(|total| *total <= self.total_max);
         let has_room = self.total.fetch_update(Relaxed, Relaxed, add).is_ok();
         self.len += if has_room { len } else { 0 };

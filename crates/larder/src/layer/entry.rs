@@ -8,13 +8,15 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use larder_core::Version;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
-use super::{rules::Freshness, variants::VariantIndex};
+use super::{body::LARGE_BODY_LEN, rules::Freshness, variants::VariantIndex};
 
 /// Part of every key. All releases use the same keys, so that their invalidations reach each other's entries.
 const KEY_PREFIX: &[u8] = b"larder response 1";
 
 /// The first byte of each kind of value. A release takes a kind that it does not know for a miss, and replaces it.
 const RESPONSE: u8 = b'R';
+const COMPRESSIBLE_RESPONSE: u8 = b'P';
+const COMPRESSED_RESPONSE: u8 = b'Z';
 const INDEX: u8 = b'i';
 const INDEX_WITH_ENCODING: u8 = b'e';
 const UNCACHEABLE: u8 = b'u';
@@ -78,7 +80,20 @@ pub(super) struct StoredResponse {
     pub(super) requested_at: u64,
     pub(super) status: StatusCode,
     pub(super) headers: HeaderMap,
+    pub(super) coding: BodyCoding,
     pub(super) body: Bytes,
+}
+
+/// What the proxy has done to a stored body.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum BodyCoding {
+    /// Every client gets the handler's bytes.
+    AsSent,
+    /// These are the handler's bytes, but the first client that accepts gzip has them compressed.
+    Compressible,
+    Gzip {
+        plain_len: usize,
+    },
 }
 
 impl LayerEntry {
@@ -93,8 +108,15 @@ impl LayerEntry {
                 encoding.iter().for_each(|encoding| put_field(&mut out, encoding));
                 names.iter().for_each(|name| put_field(&mut out, name.as_ref()));
             }
-            Self::Response(StoredResponse { freshness, requested_at, status, headers, body }) => {
-                out.put_u8(RESPONSE);
+            Self::Response(StoredResponse { freshness, requested_at, status, headers, coding, body }) => {
+                match coding {
+                    BodyCoding::AsSent => out.put_u8(RESPONSE),
+                    BodyCoding::Compressible => out.put_u8(COMPRESSIBLE_RESPONSE),
+                    BodyCoding::Gzip { plain_len } => {
+                        out.put_u8(COMPRESSED_RESPONSE);
+                        out.put_u32(*plain_len as u32);
+                    }
+                }
                 out.put_u64(*requested_at);
                 out.put_u64(freshness.while_revalidating_ms);
                 out.put_u64(freshness.if_error_ms);
@@ -115,7 +137,7 @@ impl LayerEntry {
         out
     }
 
-    /// Returns `None` if the layer did not write `bytes`. The body and the header values are not copied.
+    /// Returns `None` if the layer did not write `bytes`. The body is not copied.
     pub(super) fn decode(bytes: &Bytes) -> Option<Self> {
         let rest = &mut &bytes[..];
         match rest.try_get_u8().ok()? {
@@ -129,8 +151,13 @@ impl LayerEntry {
                 }
                 Some(Self::Index(VariantIndex { id, names, encoding }))
             }
-            kind @ (RESPONSE | FRESH_RESPONSE) => {
-                let mut added = |default| if kind == RESPONSE { rest.try_get_u64().ok() } else { Some(default) };
+            kind @ (RESPONSE | COMPRESSIBLE_RESPONSE | COMPRESSED_RESPONSE | FRESH_RESPONSE) => {
+                let coding = match kind {
+                    COMPRESSIBLE_RESPONSE => BodyCoding::Compressible,
+                    COMPRESSED_RESPONSE => BodyCoding::Gzip { plain_len: rest.try_get_u32().ok()? as usize },
+                    _ => BodyCoding::AsSent,
+                };
+                let mut added = |default| if kind == FRESH_RESPONSE { Some(default) } else { rest.try_get_u64().ok() };
                 let requested_at = added(u64::MAX)?;
                 let freshness = Freshness {
                     while_revalidating_ms: added(0)?,
@@ -146,9 +173,15 @@ impl LayerEntry {
                     let name = take_field(rest)?;
                     if name.is_empty() {
                         let body = bytes.slice_ref(rest);
-                        return Some(Self::Response(StoredResponse { freshness, requested_at, status, headers, body }));
+                        let response = StoredResponse { freshness, requested_at, status, headers, coding, body };
+                        return Some(Self::Response(response));
                     }
-                    let value = HeaderValue::from_maybe_shared(bytes.slice_ref(take_field(rest)?)).ok()?;
+                    // A connection of HTTP/2 remembers the headers that it has sent, and must not keep a large body alive.
+                    let value = match take_field(rest)? {
+                        value if bytes.len() < LARGE_BODY_LEN => bytes.slice_ref(value),
+                        value => Bytes::copy_from_slice(value),
+                    };
+                    let value = HeaderValue::from_maybe_shared(value).ok()?;
                     headers.try_append(HeaderName::from_bytes(name).ok()?, value).ok()?;
                 }
             }
@@ -158,12 +191,12 @@ impl LayerEntry {
 }
 
 /// Appends `field` after its length. A group rejects a value long before a length could overflow.
-fn put_field(out: &mut Vec<u8>, field: &[u8]) {
+pub(super) fn put_field(out: &mut Vec<u8>, field: &[u8]) {
     out.put_u32(field.len() as u32);
     out.put_slice(field);
 }
 
-fn take_field<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+pub(super) fn take_field<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let len = bytes.try_get_u32().ok()? as usize;
     bytes.split_off(..len)
 }
@@ -188,8 +221,14 @@ mod tests {
         let freshness = Freshness { while_revalidating_ms: 3, if_error_ms: 4, ..FRESHNESS };
         let links = [&b"a"[..], b"", b"\xff"].map(|value| (LINK, HeaderValue::from_bytes(value).unwrap()));
         let (status, headers) = (StatusCode::GONE, HeaderMap::from_iter(links));
-        let response =
-            LayerEntry::Response(StoredResponse { freshness, requested_at: 5, status, headers, body: "b".into() });
+        let response = LayerEntry::Response(StoredResponse {
+            freshness,
+            requested_at: 5,
+            status,
+            headers,
+            coding: BodyCoding::Gzip { plain_len: 6 },
+            body: "b".into(),
+        });
         let encoded = Bytes::from(response.encode());
         assert!((0..encoded.len() - 1).all(|len| LayerEntry::decode(&encoded.slice(..len)).is_none()));
         let index = |encoding| LayerEntry::Index(VariantIndex::new(vec![ACCEPT, LINK], encoding).unwrap());
@@ -202,8 +241,14 @@ mod tests {
     fn response_of_an_earlier_release_is_read_whole() {
         let written = b"r\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\0\x01\0\xc8\0\0\0\x04link\0\0\0\x01a\0\0\0\0body";
         let (status, headers) = (StatusCode::OK, HeaderMap::from_iter([(LINK, HeaderValue::from_static("a"))]));
-        let expected =
-            StoredResponse { freshness: FRESHNESS, requested_at: u64::MAX, status, headers, body: "body".into() };
+        let expected = StoredResponse {
+            freshness: FRESHNESS,
+            requested_at: u64::MAX,
+            status,
+            headers,
+            coding: BodyCoding::AsSent,
+            body: "body".into(),
+        };
         assert_eq!(LayerEntry::decode(&Bytes::from_static(written)), Some(LayerEntry::Response(expected)));
     }
 

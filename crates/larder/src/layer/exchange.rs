@@ -1,21 +1,23 @@
 //! Decides how one request is answered: from the cache, after a wait for another request, or by the handler.
 
-use std::sync::Arc;
+use std::{future::pending, sync::Arc};
 
 use bytes::Bytes;
-use futures_util::FutureExt;
 use http::{Method, Request, Response, header, request::Parts};
 use http_body::Body;
+use tokio::time::{sleep, timeout};
 
 use super::{
     CacheBody, CacheLayer,
-    entry::{EntryKey, LayerEntry, StoredResponse},
+    entry::{BodyCoding, EntryKey, LayerEntry, StoredResponse},
+    fetch::PageMiss,
     invalidation::PendingInvalidation,
-    lookup::EntryLookup,
+    lookup::{EntryLookup, LocalLookup},
+    partial,
     reply::{self, with_status},
     rules::RequestRules,
     target,
-    waiting::{FillWait, REACH_TIME_MAX},
+    waiting::{FillWait, REACH_TIME_MAX, silent_owner_error},
     writer::{EntryWriter, Turn},
 };
 
@@ -66,20 +68,50 @@ where
     In: Body + Send + 'static,
     Out: Body<Data = Bytes, Error: Send> + Send + 'static,
 {
-    let (request, body) = request.into_parts();
+    let (mut request, body) = request.into_parts();
     let is_read = matches!(request.method, Method::GET | Method::HEAD);
-    if !is_read || target::must_bypass(&request, &body) {
+    if !is_read || target::must_bypass(&request, &body) || cache.filter.bypasses(&request) {
         let reason = if is_read { "fwd=bypass" } else { "fwd=method" };
         return Ok(with_status(Box::pin(pass(cache, request, ServiceCall(service, body))).await?, reason));
     }
-    let (key, rules) = (cache.key(&request, target::uri(&request)), RequestRules::new(&cache, &request));
-    let (found, now_ms) = (cache.lookup(key, &request.headers, rules.wait).await, cache.now_ms());
+    cache.filter.remove_ignored(&mut request);
+    let key = cache.key(&request, target::path_and_query(target::uri(&request)));
+    let rules = RequestRules::new(&cache, &request);
+    let found = match cache.lookup_here(key, &request.headers) {
+        LocalLookup::Found(found) => Some(found),
+        LocalLookup::EndedAt(key, path) if cache.policy.is_proxy && partial::may_need_part(&request) => {
+            match Box::pin(timeout(REACH_TIME_MAX, cache.partial_hit(key, &request, &rules))).await {
+                Ok(Some(response)) => return Ok(response),
+                Ok(None) => cache.continue_lookup(key, path, &request.headers, rules.wait).await,
+                Err(_) => cache.or_warn(Err(silent_owner_error())),
+            }
+        }
+        LocalLookup::EndedAt(key, path) => cache.continue_lookup(key, path, &request.headers, rules.wait).await,
+    };
+    let now_ms = cache.now_ms();
     match found {
-        Some(EntryLookup { entry: Some(LayerEntry::Response(stored)), .. }) if rules.is_hit(&stored, now_ms) => {
-            Ok(reply::hit(stored, &request, now_ms))
+        Some(EntryLookup { entry: Some(LayerEntry::Response(mut stored)), writer })
+            if rules.is_hit(&stored, now_ms) =>
+        {
+            if stored.coding == BodyCoding::Compressible && cache.sends_gzip(&request.headers) {
+                Box::pin(compress_entry(&cache, &mut stored, writer, &request)).await;
+            }
+            Ok(reply::hit(&cache, stored, &request, now_ms).await)
         }
         found => Box::pin(PageRequest { cache, key, request, rules }.miss(found, ServiceCall(service, body))).await,
     }
+}
+
+/// Compresses a page for the first of its clients that accepts gzip, and replaces its entry in the background.
+async fn compress_entry(cache: &Arc<CacheLayer>, stored: &mut StoredResponse, writer: EntryWriter, request: &Parts) {
+    let Some(mut writer) = writer.with_url_tags(cache, request) else { return };
+    let Some(running) = BackgroundFetch::begin(cache, writer.key()) else { return };
+    cache.recode(stored, &request.headers).await;
+    let (layer, stored, request) = (cache.clone(), stored.clone(), request.headers.clone());
+    cache.spawn(async move {
+        writer.store(&layer, stored, &request).await;
+        drop(running);
+    });
 }
 
 /// Runs the handler for a request that the cache cannot answer.
@@ -108,12 +140,17 @@ impl PageRequest {
             let reason = forward_reason(found.as_ref(), now_ms);
             let (entry, writer) = found.map_or((None, None), |found| (found.entry, Some(found.writer)));
             let is_failing = matches!(entry, Some(LayerEntry::Failing)) && self.rules.is_anonymous();
+            let (usable_until_ms, is_marked) = match &entry {
+                Some(LayerEntry::Response(stored)) => (stored.freshness.usable_until_ms(), false),
+                other => (0, other.is_some()),
+            };
+            let may_fill = writer.is_some() && !is_marked;
             let (stored, mut writer) = match (self.shared_response(entry), writer) {
                 (Some(stored), _) if self.rules.is_hit(&stored, now_ms) => {
-                    return Ok(reply::hit(stored, &self.request, now_ms));
+                    return Ok(reply::hit(&self.cache, stored, &self.request, now_ms).await);
                 }
                 (Some(stored), Some(writer)) if self.rules.takes_while_revalidating(&stored.freshness, now_ms) => {
-                    let response = reply::hit(stored.clone(), &self.request, now_ms);
+                    let response = reply::hit(&self.cache, stored.clone(), &self.request, now_ms).await;
                     self.refresh_in_background(stored, writer, handler);
                     return Ok(response);
                 }
@@ -127,33 +164,77 @@ impl PageRequest {
             }
             // A response without a lifetime serves only the request that has validated it, so waiting is of no use.
             let has_expired = stored.as_ref().is_some_and(|it| it.freshness.has_outlived_a_lifetime(now_ms));
+            let has_fallback = stored.as_ref().is_some_and(|it| self.rules.takes_on_error(&it.freshness, now_ms));
             if let Some(writer) = writer.as_mut().filter(|_| (has_expired || is_failing) && turns < TURNS_MAX) {
                 turns += 1;
-                let has_fallback = stored.as_ref().is_some_and(|it| self.rules.takes_on_error(&it.freshness, now_ms));
-                match writer
-                    .wait_for_turn(&self.cache, if has_fallback { FillWait::Brief } else { self.rules.wait })
-                    .await
-                {
+                let wait = if has_fallback && self.rules.is_anonymous() { FillWait::Brief } else { self.rules.wait };
+                match writer.wait_for_turn(&self.cache, wait).await {
                     Turn::Mine => {}
+                    // So short a wait is no sign of a failure.
+                    Turn::TimedOut if wait == FillWait::Personal => {}
                     Turn::Over => {
                         found = self.cache.lookup(self.key, &self.request.headers, self.rules.wait).await;
                         continue;
                     }
-                    Turn::Failed => {
+                    Turn::Failed | Turn::TimedOut => {
                         if let Some(response) = self.instead_of_error().await {
                             return Ok(response);
                         }
                     }
                 }
             }
-            // The request goes on if its client leaves. Otherwise a page that takes longer than clients wait stays cold.
-            let awaited = writer.as_ref().filter(|writer| self.cache.policy.is_proxy && writer.has_waiters());
-            let Some(running) = awaited.and_then(|writer| BackgroundFetch::begin(&self.cache, writer.key())) else {
-                return self.fetch(handler, stored, writer, reason).await;
+            let miss = PageMiss { stored, writer, usable_until_ms, reason };
+            if !self.cache.policy.is_proxy {
+                return self.fetch(handler, miss).await;
+            }
+            let this = Arc::new(self);
+            let mut response = tokio::select! {
+                biased;
+                response = this.clone().fetch_for_waiters(handler, miss) => response?,
+                stale = this.stale_once_overdue(), if has_fallback => return Ok(stale),
             };
-            let task = self.cache.clone().spawn(self.fetch(handler, stored, writer, reason).inspect(|_| drop(running)));
-            return task.await.unwrap_or_else(|_| Ok(reply::held_back()));
+            if may_fill && let Some(whole_file) = this.request_for_whole_file(&response) {
+                response.extensions_mut().insert(whole_file);
+            }
+            return Ok(response);
         }
+    }
+
+    /// A request that others wait for goes on if its client leaves. Otherwise a page that takes longer than clients
+    /// wait would stay cold.
+    async fn fetch_for_waiters<H: PageHandler>(self: Arc<Self>, handler: H, miss: PageMiss) -> HandlerResult<H> {
+        let awaited = miss.writer.as_ref().filter(|writer| writer.has_waiters());
+        let Some(running) = awaited.and_then(|writer| BackgroundFetch::begin(&self.cache, writer.key())) else {
+            return self.fetch(handler, miss).await;
+        };
+        let task = self.cache.clone().spawn(async move {
+            let _running = running;
+            self.fetch(handler, miss).await
+        });
+        task.await.unwrap_or_else(|_| Ok(reply::held_back()))
+    }
+
+    /// Never returns if the stale page is gone by then.
+    async fn stale_once_overdue<B: Body<Data = Bytes>>(&self) -> Response<CacheBody<B>> {
+        sleep(self.cache.revalidation_time_max()).await;
+        match self.instead_of_error().await {
+            Some(response) => response,
+            None => pending().await,
+        }
+    }
+
+    /// Returns a request that would cache the file, if this one was for a range of a file that can be cached.
+    fn request_for_whole_file<B>(&self, response: &Response<B>) -> Option<WholeFileRequest> {
+        let is_for_part = self.request.method == Method::GET && self.rules.wait == FillWait::Never;
+        if !is_for_part || !self.could_store_whole(response) {
+            return None;
+        }
+        let running = Arc::new(BackgroundFetch::begin(&self.cache, self.key)?);
+        let mut request = self.request.clone();
+        for name in [header::RANGE, header::IF_RANGE, header::IF_NONE_MATCH, header::IF_MODIFIED_SINCE] {
+            request.headers.remove(name);
+        }
+        Some(WholeFileRequest { request, _running: running })
     }
 
     fn shared_response(&self, entry: Option<LayerEntry>) -> Option<StoredResponse> {
@@ -168,7 +249,10 @@ impl PageRequest {
         let stored =
             self.shared_response(self.cache.lookup(self.key, &self.request.headers, FillWait::Never).await?.entry)?;
         let now_ms = self.cache.now_ms();
-        self.rules.takes_on_error(&stored.freshness, now_ms).then(|| reply::hit(stored, &self.request, now_ms))
+        if !self.rules.takes_on_error(&stored.freshness, now_ms) {
+            return None;
+        }
+        Some(reply::hit(&self.cache, stored, &self.request, now_ms).await)
     }
 
     /// Revalidates a response that was served stale. The client has no more use for its request, so that is sent.
@@ -181,8 +265,11 @@ impl PageRequest {
         self.request.headers.remove(header::RANGE);
         self.cache.clone().spawn(async move {
             if writer.wait_for_turn(&self.cache, FillWait::Brief).await == Turn::Mine {
+                let usable_until_ms = stored.freshness.usable_until_ms();
+                let miss =
+                    PageMiss { stored: Some(stored), writer: Some(writer), usable_until_ms, reason: "fwd=stale" };
                 // The entry and the turn record the outcome, and no client waits for it.
-                drop(self.fetch(handler, Some(stored), Some(writer), "fwd=stale").await);
+                drop(self.fetch(handler, miss).await);
             }
             drop(refresh);
         });
@@ -202,6 +289,16 @@ fn forward_reason(found: Option<&EntryLookup>, now_ms: u64) -> &'static str {
         Some(found) if found.writer.is_variant() => "fwd=vary-miss",
         Some(_) => "fwd=uri-miss",
     }
+}
+
+/// Comes with the response to a range of a file that the cache should have. Video players never ask for a whole file, so
+/// the proxy sends this request itself. The layer can't, because it can't make a request's body.
+#[derive(Clone)]
+pub struct WholeFileRequest {
+    /// The request, to be sent through the layer.
+    pub request: Parts,
+    /// Until this is dropped, further ranges ask for no such request.
+    _running: Arc<BackgroundFetch>,
 }
 
 /// Counts a request that needs no client, and keeps this node from starting another for the same entry.

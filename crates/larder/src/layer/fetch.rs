@@ -1,17 +1,21 @@
 //! Runs the handler for a request that may be cached, and stores or revalidates the response.
 
-use std::{mem, time::Duration};
+use std::{mem, pin::pin, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use bytes::Bytes;
-use http::{HeaderMap, Response, StatusCode, header};
+use futures_util::future::join;
+use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use http_body::Body;
 use larder_core::internal::clock_reading;
+use tokio::time::timeout;
 
 use super::{
     CacheBody,
-    entry::StoredResponse,
+    body::LARGE_BODY_LEN,
+    compression::add_missing_vary,
+    entry::{BodyCoding, StoredResponse},
     exchange::{HandlerResult, PageHandler, PageRequest},
-    reply::{apply_conditions, apply_whole_range, with_status},
+    reply::{ReplyHead, apply_conditions, apply_whole_range, with_status},
     rules,
     waiting::BRIEF_WAIT_MAX,
     writer::EntryWriter,
@@ -29,21 +33,23 @@ struct CallTime {
     reading: u64,
 }
 
+/// What the cache has for a request that has to run the handler.
+pub(super) struct PageMiss {
+    /// The response for this client, although it can't be used as it is.
+    pub(super) stored: Option<StoredResponse>,
+    pub(super) writer: Option<EntryWriter>,
+    /// Until when any client can use the stored response without the handler.
+    pub(super) usable_until_ms: u64,
+    /// The parameter of `Cache-Status`.
+    pub(super) reason: &'static str,
+}
+
 impl PageRequest {
-    /// `stored` is the response that the cache has for this client, although it can't be used as it is.
-    pub(super) async fn fetch<H: PageHandler>(
-        self,
-        handler: H,
-        stored: Option<StoredResponse>,
-        writer: Option<EntryWriter>,
-        reason: &str,
-    ) -> HandlerResult<H> {
+    pub(super) async fn fetch<H: PageHandler>(&self, handler: H, miss: PageMiss) -> HandlerResult<H> {
+        let PageMiss { stored, writer, usable_until_ms, reason } = miss;
         let mut sent = self.request.clone();
         let mut evaluates_conditions = false;
-        let writer = writer.and_then(|mut writer| {
-            writer.url_tags = self.cache.url_tags(&self.request)?;
-            Some(writer)
-        });
+        let mut writer = writer.and_then(|writer| writer.with_url_tags(&self.cache, &self.request));
         if let Some(writer) = &writer {
             let validators = stored
                 .iter()
@@ -58,11 +64,11 @@ impl PageRequest {
                 sent.headers.extend(validators);
             }
         }
-        let mut called = CallTime { wall_ms: self.cache.now_ms(), reading: clock_reading(&self.cache.group) };
-        let result = handler.call(sent).await;
-        let is_usable = stored.as_ref().is_some_and(|stored| self.cache.now_ms() < stored.freshness.usable_until_ms());
+        let called = CallTime { wall_ms: self.cache.now_ms(), reading: clock_reading(&self.cache.group) };
+        let result = self.watch_call(handler.call(sent), writer.as_mut(), stored.as_ref()).await;
+        let is_usable = self.cache.now_ms() < usable_until_ms;
         let mut response = match result {
-            Ok(response) if !rules::is_failure(response.status()) => response,
+            Ok(response) if !self.is_failure(&response, called, is_usable) => response,
             failure => {
                 self.give_up(writer, true, is_usable).await;
                 if is_usable && let Some(response) = self.instead_of_error().await {
@@ -71,23 +77,26 @@ impl PageRequest {
                 return Ok(with_status(failure?, reason));
             }
         };
-        let mut outcome = "";
-        if let Some(writer) = writer {
-            let confirmed = stored.filter(|_| evaluates_conditions && response.status() == StatusCode::NOT_MODIFIED);
-            let is_confirmed = confirmed.is_some();
-            if let Some(StoredResponse { status, headers, body, requested_at, .. }) = confirmed {
-                // The body is as old as before, and a purge that has begun may not have reached its owner yet.
-                called.reading = called.reading.min(requested_at);
-                let headers = rules::updated_headers(headers, mem::take(response.headers_mut()));
-                response = Response::new(CacheBody::whole(body));
-                (*response.status_mut(), *response.headers_mut()) = (status, headers);
+        self.cache.shared.is_handler_hanging.store(false, Relaxed);
+        let Some(writer) = writer else { return Ok(with_status(response, reason)) };
+        let confirmed = stored.filter(|_| evaluates_conditions && response.status() == StatusCode::NOT_MODIFIED);
+        if let Some(stored) = confirmed {
+            let (renewed, is_stored) = self.renew(writer, stored, mem::take(response.headers_mut()), called).await;
+            let outcome = if is_stored { "; stored" } else { "" };
+            return Ok(with_status(self.reply_with(renewed).await, format_args!("{reason}; fwd-status=304{outcome}")));
+        }
+        if self.cache.policy.is_proxy {
+            add_missing_vary(response.headers_mut(), &self.request.headers);
+        }
+        let whole = self.store(writer, &mut response, called, is_usable).await;
+        let outcome = if matches!(whole, Some((_, true))) { "; stored" } else { "" };
+        match whole {
+            Some((whole, _)) if self.cache.policy.is_proxy => {
+                return Ok(with_status(self.reply_with(whole).await, format_args!("{reason}{outcome}")));
             }
-            outcome = match (is_confirmed, self.store(writer, &mut response, called, is_confirmed, is_usable).await) {
-                (true, true) => "; fwd-status=304; stored",
-                (true, false) => "; fwd-status=304",
-                (false, true) => "; stored",
-                (false, false) => "",
-            };
+            // The handler's own client keeps the response's extensions.
+            Some((whole, _)) => *response.body_mut() = CacheBody::whole(whole.body),
+            None => {}
         }
         if evaluates_conditions && !apply_conditions(&mut response, &self.request.headers) {
             apply_whole_range(&mut response, &self.request.headers);
@@ -95,7 +104,80 @@ impl PageRequest {
         Ok(with_status(response, format_args!("{reason}{outcome}")))
     }
 
-    /// Stores the response if the rules allow it, and releases the waiters. Returns whether it is stored by now.
+    /// Waits for the handler. If the proxy's revalidation of `stored` takes too long, its waiters get that page.
+    async fn watch_call<T>(
+        &self,
+        call: impl Future<Output = T>,
+        writer: Option<&mut EntryWriter>,
+        stored: Option<&StoredResponse>,
+    ) -> T {
+        let mut call = pin!(call);
+        let awaited = writer.filter(|writer| self.cache.policy.is_proxy && writer.has_waiters());
+        let Some((writer, stored)) = awaited.zip(stored) else { return call.await };
+        if let Ok(result) = timeout(self.cache.revalidation_time_max(), &mut call).await {
+            return result;
+        }
+        self.cache.shared.is_handler_hanging.store(true, Relaxed);
+        let window = Duration::from_millis(stored.freshness.if_error_ms.saturating_sub(self.cache.now_ms()));
+        if window.is_zero() {
+            return call.await;
+        }
+        join(call, writer.announce_overdue(&self.cache, window)).await.0
+    }
+
+    /// Returns whether a response is an error that is not to be cached. None replaces a page that `is_usable`.
+    fn is_failure<B>(&self, response: &Response<B>, called: CallTime, is_usable: bool) -> bool {
+        let status = response.status();
+        let is_cacheable_error = status.as_u16() >= 400
+            && self.cache.policy.caches_as_error(status)
+            && self.storable(status, response.headers(), called).is_some();
+        if is_cacheable_error { is_usable } else { rules::is_failure(status) }
+    }
+
+    async fn reply_with<B: Body<Data = Bytes>>(&self, mut whole: StoredResponse) -> Response<CacheBody<B>> {
+        let body = mem::take(&mut whole.body);
+        ReplyHead::new(&self.cache, whole, body.len(), &self.request).with_body(&self.cache, body).await
+    }
+
+    /// Stores a response again that a 304 has confirmed, and releases the waiters. Returns the response with its new
+    /// headers, and whether it is stored by now.
+    async fn renew(
+        &self,
+        mut writer: EntryWriter,
+        mut confirmed: StoredResponse,
+        not_modified: HeaderMap,
+        mut called: CallTime,
+    ) -> (StoredResponse, bool) {
+        // The body is as old as before, and a purge that has begun may not have reached its owner yet.
+        called.reading = called.reading.min(confirmed.requested_at);
+        confirmed.headers = rules::updated_headers(&self.cache, confirmed.headers, not_modified);
+        if self.cache.policy.is_proxy {
+            add_missing_vary(&mut confirmed.headers, &self.request.headers);
+        }
+        let old_coding = confirmed.coding;
+        self.cache.recode(&mut confirmed, &self.request.headers).await;
+        let Some(head) = self.storable(confirmed.status, &confirmed.headers, called) else {
+            self.give_up(Some(writer), false, false).await;
+            return (confirmed, false);
+        };
+        // A response that each request has to validate gains nothing from being stored again.
+        let is_always_validated = head.freshness.usable_until_ms() <= self.cache.now_ms();
+        if is_always_validated && !writer.has_waiters() && confirmed.coding == old_coding {
+            return (confirmed, false);
+        }
+        let renewed = StoredResponse { coding: confirmed.coding, body: confirmed.body.clone(), ..head };
+        let (cache, request) = (self.cache.clone(), self.request.headers.clone());
+        let task = self.cache.spawn(async move {
+            let is_stored = writer.store(&cache, renewed, &request).await;
+            writer.release_waiters(&cache, false, false).await;
+            is_stored
+        });
+        let is_stored = super::wait_for(task, self.cache.policy.is_proxy.then_some(HOLD_TIME_MAX)).await;
+        (confirmed, is_stored == Some(true))
+    }
+
+    /// Stores the response if the rules allow it, and releases the waiters. If the body has arrived in time, returns the
+    /// whole response and whether it was stored.
     ///
     /// A task of its own reads the body, so that the waiters depend neither on this client's speed nor on its patience.
     async fn store<B: Body<Data = Bytes, Error: Send> + Send + 'static>(
@@ -103,26 +185,16 @@ impl PageRequest {
         mut writer: EntryWriter,
         response: &mut Response<CacheBody<B>>,
         called: CallTime,
-        is_confirmed: bool,
         is_usable: bool,
-    ) -> bool {
+    ) -> Option<(StoredResponse, bool)> {
         let (cache, headers) = (self.cache.clone(), response.headers());
         let declared_len = headers.get(header::CONTENT_LENGTH).and_then(|len| len.to_str().ok()?.parse().ok());
         let len = response.body().size_hint().upper().or(declared_len);
-        let len_max = cache.body_len_max.min(cache.group.config().value_len_max);
+        let len_max = cache.stored_len_max();
         let fits = len.map_or(cache.buffers_streams && !is_event_stream(headers), |len| len <= len_max as u64);
-        let mut stored = match self.storable(response, called) {
-            // A response that each request has to validate gains nothing from being stored again.
-            Some(stored)
-                if is_confirmed && !writer.has_waiters() && stored.freshness.usable_until_ms() <= cache.now_ms() =>
-            {
-                return false;
-            }
-            Some(stored) if fits => stored,
-            _ => {
-                self.give_up(Some(writer), false, is_usable).await;
-                return false;
-            }
+        let Some(mut stored) = self.storable(response.status(), headers, called).filter(|_| fits) else {
+            self.give_up(Some(writer), false, is_usable).await;
+            return None;
         };
         // A body that states neither a length nor a lifetime may never end.
         let may_be_endless = len.is_none() && !stored.freshness.is_explicit;
@@ -132,30 +204,56 @@ impl PageRequest {
         let reading = response.body_mut().tee(cache.reserve(), len_max, time_max);
         let request = self.request.headers.clone();
         let task = self.cache.spawn(async move {
-            let (mut is_stored, body) = (false, reading.await);
+            let body = reading.await;
             // A body that ended early must not be served as a whole one (RFC 9111, section 3.3).
             let has_failed = body.has_failed
                 || body.whole.as_ref().zip(declared_len).is_some_and(|(body, len)| body.len() as u64 != len);
-            if let Some(whole) = body.whole.clone().filter(|_| !has_failed) {
+            let mut outcome = None;
+            if let Some(whole) = body.whole.filter(|_| !has_failed) {
                 stored.body = whole;
-                is_stored = writer.store(&cache, stored, &request).await;
+                cache.recode(&mut stored, &request).await;
+                let is_stored = writer.store(&cache, stored.clone(), &request).await;
+                // The proxy counts the bodies that wait for its clients, so they must not occupy the buffer too.
+                if cache.policy.is_proxy && stored.body.len() >= LARGE_BODY_LEN {
+                    stored.body = Bytes::copy_from_slice(&stored.body);
+                }
+                outcome = Some((stored, is_stored));
             }
             writer.release_waiters(&cache, has_failed, is_usable).await;
-            (body.whole, is_stored)
+            outcome
         });
-        let Some((Some(whole), is_stored)) = super::wait_for(task, hold_time).await else { return false };
-        *response.body_mut() = CacheBody::whole(whole);
-        is_stored
+        super::wait_for(task, hold_time).await?
+    }
+
+    /// Returns whether the response to a request for a range shows a file that could be cached as a whole.
+    pub(super) fn could_store_whole<B>(&self, response: &Response<B>) -> bool {
+        let text = |name| response.headers().get(name).and_then(|value: &HeaderValue| value.to_str().ok());
+        let len = match response.status() {
+            StatusCode::PARTIAL_CONTENT => text(header::CONTENT_RANGE).and_then(|range| range.rsplit('/').next()),
+            StatusCode::OK => text(header::CONTENT_LENGTH),
+            _ => None,
+        };
+        let fits = len.and_then(|len| len.parse().ok()).is_some_and(|len: usize| len < self.cache.stored_len_max());
+        let now = CallTime { wall_ms: self.cache.now_ms(), reading: 0 };
+        let head = self.storable(StatusCode::OK, response.headers(), now);
+        fits && head.is_some_and(|head| head.freshness.is_fresh(now.wall_ms))
     }
 
     /// Returns what to store of a response, without its body, or `None` if the rules forbid it.
-    fn storable<B>(&self, response: &Response<B>, called: CallTime) -> Option<StoredResponse> {
-        let (status, now_ms, config) = (response.status(), self.cache.now_ms(), self.cache.group.config());
+    fn storable(&self, status: StatusCode, headers: &HeaderMap, called: CallTime) -> Option<StoredResponse> {
+        let (now_ms, config) = (self.cache.now_ms(), self.cache.group.config());
         let windows = [config.stale_while_revalidate, config.stale_if_error];
-        let freshness = self.cache.policy.freshness(status, response.headers(), windows, called.wall_ms..now_ms)?;
-        (self.rules.may_share(&freshness) && rules::vary(response.headers()).is_some()).then(|| {
-            let headers = rules::stored_headers(response.headers(), now_ms);
-            StoredResponse { freshness, requested_at: called.reading, status, headers, body: Bytes::new() }
+        let freshness = self.cache.policy.freshness(status, headers, windows, called.wall_ms..now_ms)?;
+        (self.rules.may_share(&freshness) && rules::vary(headers).is_some()).then(|| {
+            let headers = rules::stored_headers(headers, now_ms);
+            StoredResponse {
+                freshness,
+                requested_at: called.reading,
+                status,
+                headers,
+                coding: BodyCoding::AsSent,
+                body: Bytes::new(),
+            }
         })
     }
 

@@ -18,7 +18,7 @@ pub(super) struct PendingInvalidation {
 
 impl PendingInvalidation {
     pub(super) fn new(cache: Arc<CacheLayer>, request: &Parts) -> Self {
-        Self { keys: vec![cache.key(request, target::uri(request))], cache, request: request.clone() }
+        Self { keys: vec![cache.plain_key(request, target::uri(request))], cache, request: request.clone() }
     }
 
     /// Invalidates the target and the URIs on the same host that the response names, unless it reports an error.
@@ -34,7 +34,7 @@ impl PendingInvalidation {
         };
         let named = [header::LOCATION, header::CONTENT_LOCATION].into_iter();
         let named = named.filter_map(|name| Uri::try_from(response.headers().get(name)?.as_bytes()).ok());
-        self.keys.extend(named.filter(is_local).map(|uri| self.cache.key(&self.request, &uri)));
+        self.keys.extend(named.filter(is_local).map(|uri| self.cache.plain_key(&self.request, &uri)));
         Some(self.start())
     }
 

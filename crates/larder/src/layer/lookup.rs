@@ -1,11 +1,12 @@
 //! Follows a request from its URI's key to its entry.
 
 use http::HeaderMap;
-use larder_core::{Answer, Error, ErrorKind, Outcome, group::Fill, internal::is_invalidated_since};
+use larder_core::{Answer, Error, ErrorKind, group::Fill, internal::is_invalidated_since};
 
 use super::{
     CacheLayer,
-    entry::{EntryKey, LayerEntry},
+    body::LARGE_BODY_LEN,
+    entry::{BodyCoding, EntryKey, LayerEntry, StoredResponse},
     variants::VariantPath,
     waiting::FillWait,
     writer::{EntryWriter, WriteRight},
@@ -13,10 +14,7 @@ use super::{
 
 /// The maximum number of entries that one request reads. It needs one for the chosen headers, one for `Vary` and one
 /// for the response. The rest allow for further encodings, a `Vary` that grows, and races with invalidations.
-const READS_MAX: usize = 10;
-
-/// From this size, a body that another node has sent counts against the proxy's buffers until its client has it.
-const LARGE_BODY_LEN: usize = 64 << 10;
+pub(super) const READS_MAX: usize = 10;
 
 /// The end of a request's path through the indexes.
 pub(super) struct EntryLookup {
@@ -25,22 +23,48 @@ pub(super) struct EntryLookup {
     pub(super) writer: EntryWriter,
 }
 
+/// How far a request gets with the entries on this node.
+#[expect(clippy::large_enum_variant, reason = "a hit should not allocate")]
+pub(super) enum LocalLookup {
+    Found(EntryLookup),
+    EndedAt(EntryKey, VariantPath),
+}
+
 impl CacheLayer {
     /// Finds the entry for a request. If it is missing, and unless `wait` forbids it, this either waits for another
     /// request's response or obtains the ticket. Returns `None` if the cache has failed.
-    pub(super) async fn lookup(&self, mut key: EntryKey, request: &HeaderMap, wait: FillWait) -> Option<EntryLookup> {
+    pub(super) async fn lookup(&self, key: EntryKey, request: &HeaderMap, wait: FillWait) -> Option<EntryLookup> {
+        match self.lookup_here(key, request) {
+            LocalLookup::Found(found) => Some(found),
+            LocalLookup::EndedAt(key, path) => self.continue_lookup(key, path, request, wait).await,
+        }
+    }
+
+    /// The first part of a lookup. Most requests are hits on this node, which need no timer.
+    #[inline]
+    pub(super) fn lookup_here(&self, mut key: EntryKey, request: &HeaderMap) -> LocalLookup {
         let mut path = VariantPath::default();
-        // Most requests are hits on this node, which need no timer.
         for _ in 0..READS_MAX {
             let Some(answer) = self.group.get_now(key.as_ref()) else { break };
             match self.decode(answer) {
                 (Some(LayerEntry::Index(index)), _) => key = index.follow(request, &mut path),
-                (entry @ Some(_), right) if path.missing(&self.vary).is_empty() => {
-                    return Some(EntryLookup { entry, writer: EntryWriter::new(key, path, right) });
+                (Some(entry), right) if path.missing(&self.vary).is_empty() && self.has_room_for(&entry) => {
+                    let writer = EntryWriter::new(key, path, right);
+                    return LocalLookup::Found(EntryLookup { entry: Some(entry), writer });
                 }
                 _ => break,
             }
         }
+        LocalLookup::EndedAt(key, path)
+    }
+
+    pub(super) async fn continue_lookup(
+        &self,
+        key: EntryKey,
+        path: VariantPath,
+        request: &HeaderMap,
+        wait: FillWait,
+    ) -> Option<EntryLookup> {
         self.or_warn(Box::pin(self.in_time(self.lookup_anywhere(key, path, request, wait))).await)
     }
 
@@ -58,6 +82,9 @@ impl CacheLayer {
             if let Some(LayerEntry::Index(index)) = entry {
                 key = index.follow(request, &mut path);
                 continue;
+            }
+            if entry.as_ref().is_some_and(|entry| !self.has_room_for(entry)) {
+                return Err(Error::new(ErrorKind::Overloaded, "slow clients occupy all buffers for responses"));
             }
             let missing = path.missing(&self.vary);
             let mut writer = EntryWriter::new(key, path, right);
@@ -81,17 +108,18 @@ impl CacheLayer {
         } else {
             self.group.get(key.as_ref(), self.timeout).await?
         };
-        let is_copy = matches!(answer.outcome, Outcome::Miss { .. });
-        let (mut entry, right) = self.decode(answer);
-        if let Some(LayerEntry::Response(stored)) = &mut entry
-            && self.policy.is_proxy
-            && is_copy
-            && stored.body.len() >= LARGE_BODY_LEN
-        {
-            let full = || Error::new(ErrorKind::Overloaded, "slow clients occupy all buffers for responses");
-            stored.body = self.reserve().hold(stored.body.clone()).ok_or_else(full)?;
-        }
-        Ok((entry, right))
+        Ok(self.decode(answer))
+    }
+
+    /// Returns whether the entry's body could wait in memory for a slow client. The proxy moves such bodies to files
+    /// long before its memory is used up, so it lacks room only if the files are full too.
+    fn has_room_for(&self, entry: &LayerEntry) -> bool {
+        let len = match entry {
+            LayerEntry::Response(StoredResponse { coding: BodyCoding::Gzip { plain_len }, .. }) => *plain_len,
+            LayerEntry::Response(stored) => stored.body.len(),
+            _ => 0,
+        };
+        len < LARGE_BODY_LEN || !self.policy.is_proxy || self.reserve().grow(len)
     }
 
     fn decode(&self, answer: Answer) -> (Option<LayerEntry>, WriteRight) {

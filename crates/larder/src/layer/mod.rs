@@ -1,19 +1,24 @@
 //! A tower layer that caches a handler's responses in a [`Group`], by RFC 9111's rules for a shared cache.
 //!
-//! `exchange.rs` takes a request through these steps: `target.rs` names its page, `lookup.rs` finds the entry
-//! (`variants.rs` handles `Vary`), and `reply.rs` answers a hit. Otherwise `fetch.rs` runs the handler, `rules.rs`
-//! decides what may be stored, and `writer.rs` stores it. `entry.rs` defines the keys and values.
+//! `exchange.rs` takes a request through these steps: `filter.rs` removes what makes no difference to its page,
+//! `target.rs` names the page, `lookup.rs` finds the entry (`variants.rs` handles `Vary`), and `reply.rs` answers a
+//! hit. Otherwise `fetch.rs` runs the handler, `rules.rs` decides what may be stored, and `writer.rs` stores it.
+//! `entry.rs` defines the keys and values.
 //!
-//! The daemon's proxy is this layer around an HTTP client.
+//! The daemon's proxy is this layer around an HTTP client (`proxy.rs`). Only it uses `compression.rs` and `partial.rs`.
 
 mod body;
+mod compression;
 mod entry;
 mod exchange;
 mod fetch;
+mod filter;
 #[cfg(test)]
 mod fuzz;
 mod invalidation;
 mod lookup;
+mod partial;
+pub(crate) mod proxy;
 mod reply;
 mod rules;
 mod target;
@@ -26,7 +31,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc,
-        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     task::{Context, Poll},
     time::Duration,
@@ -46,13 +51,15 @@ use tokio::sync::oneshot;
 use tower_layer::Layer;
 use tower_service::Service;
 
-use self::{body::BufferSpace, entry::EntryKey, rules::StoragePolicy};
-pub use self::{body::CacheBody, fetch::is_event_stream, rules::is_failure};
+pub use self::body::CacheBody;
+use self::{
+    body::BufferSpace, compression::CodingThreads, entry::EntryKey, filter::RequestFilter, rules::StoragePolicy,
+};
 use crate::{Group, page_tags};
 
 /// The memory for bodies that are being stored or wait for their clients, unless eight of the largest need more. While
 /// it is used up, responses pass through without being cached.
-const BUFFERS_LEN_MAX: usize = 256 << 20;
+pub const BUFFERS_LEN_MAX: usize = 256 << 20;
 
 /// The default size limit of a cached body. It covers pages and API responses, and a node holds one such buffer for
 /// each response that it is about to store.
@@ -99,6 +106,7 @@ pub struct CacheLayer {
     group: larder_core::Group,
     /// The request headers that are always part of the key.
     vary: Vec<HeaderName>,
+    filter: RequestFilter,
     policy: StoragePolicy,
     body_len_max: usize,
     buffers_streams: bool,
@@ -117,15 +125,9 @@ struct LayerState {
     buffered_len: Arc<AtomicUsize>,
     /// The entries that this node requests in the background.
     refreshing: Mutex<HashSet<EntryKey>>,
-}
-
-/// Creates the layer of the daemon's proxy. Beyond the public options, its key covers the `X-Forwarded-*` headers, it
-/// does not wait for an unreachable owner, and it protects a failing handler.
-pub fn proxy_layer(group: larder_core::Group, default_ttl: Option<Duration>) -> CacheLayer {
-    let policy = StoragePolicy { default_ttl, serves_stale: true, reads_cdn_headers: true, is_proxy: true };
-    let layer = CacheLayer { policy, body_len_max: usize::MAX, ..CacheLayer::with_defaults(group) };
-    let layer = layer.fill_time(FILL_TIME_MAX - (TIMEOUT_DEFAULT - FILL_TIME_DEFAULT)).timeout(FILL_TIME_MAX);
-    layer.buffer_streams().ignore_request_cache_control()
+    /// Whether a revalidation was overdue, and the handler has answered no miss since.
+    is_handler_hanging: AtomicBool,
+    coders: CodingThreads,
 }
 
 /// Waits for a task, which goes on after `time_max`. A task that has panicked has already reported that.
@@ -153,6 +155,7 @@ impl CacheLayer {
         Self {
             group,
             vary: Vec::new(),
+            filter: RequestFilter::default(),
             policy: StoragePolicy::default(),
             body_len_max: BODY_LEN_DEFAULT,
             buffers_streams: false,
@@ -168,6 +171,33 @@ impl CacheLayer {
     /// `Vary` select its variants too, without this call.
     pub fn vary(mut self, headers: impl IntoIterator<Item = HeaderName>) -> Self {
         self.vary.extend(headers);
+        self
+    }
+
+    /// Sends requests with one of these cookies to the handler unchanged, and does not store their responses. Name the
+    /// cookies that make a page personal. In these names and those below, `*` stands for any text.
+    pub fn bypass_cookies(mut self, names: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
+        self.filter.bypass_cookies.add(names);
+        self
+    }
+
+    /// Removes these cookies from each request that the cache may answer, so that neither the key nor the handler sees
+    /// them. A cookie that [`bypass_cookies`](Self::bypass_cookies) matches too is ignored only if this list names it
+    /// and that one matches it with nothing but a bare `*`.
+    pub fn ignore_cookies(mut self, names: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
+        self.filter.ignore_cookies.add(names);
+        self
+    }
+
+    /// Removes these query parameters, such as `utm_*`, from each request that the cache may answer.
+    pub fn ignore_query(mut self, names: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
+        self.filter.ignore_query.add(names);
+        self
+    }
+
+    /// Like [`bypass_cookies`](Self::bypass_cookies), for whole paths without their queries, such as `/admin/*`.
+    pub fn bypass_paths(mut self, paths: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
+        self.filter.bypass_paths.add(paths);
         self
     }
 
@@ -244,7 +274,7 @@ impl CacheLayer {
     ///
     /// As for [`Group::invalidate`].
     pub async fn invalidate(&self, host: &str, path_and_query: &str) -> Result<(), Error> {
-        let key = EntryKey::of_uri(self.keyed_host(host.as_bytes()), path_and_query, &[]);
+        let key = EntryKey::of_uri(self.keyed_host(host.as_bytes()), &self.filter.plain_target(path_and_query), &[]);
         self.group.invalidate(key, self.timeout).await
     }
 
@@ -258,9 +288,12 @@ impl CacheLayer {
         self.group.invalidate_tags(&[tag], self.timeout).await
     }
 
+    fn stored_len_max(&self) -> usize {
+        self.body_len_max.min(self.group.config().value_len_max)
+    }
+
     fn reserve(&self) -> BufferSpace {
-        let len_max = self.body_len_max.min(self.group.config().value_len_max);
-        BufferSpace::new(self.shared.buffered_len.clone(), BUFFERS_LEN_MAX.max(len_max.saturating_mul(8)))
+        BufferSpace::new(self.shared.buffered_len.clone(), BUFFERS_LEN_MAX.max(self.stored_len_max().saturating_mul(8)))
     }
 
     /// Runs work that outlives its request, within the request's trace.

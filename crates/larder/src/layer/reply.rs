@@ -1,43 +1,117 @@
 //! Builds the responses that the layer sends without the handler: hits (including 304 and range responses) and errors.
 
-use std::fmt::{Display, Write};
+use std::{
+    fmt::{Display, Write},
+    mem,
+    ops::Range,
+};
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header, request::Parts};
 use http_body::Body;
 
-use super::{CacheBody, entry::StoredResponse, rules};
+use super::{
+    CacheBody, CacheLayer, compression,
+    entry::{BodyCoding, StoredResponse},
+    rules,
+};
 use crate::range;
 
 /// The headers that describe a body, which a 304 does not have.
 const BODY_HEADERS: [HeaderName; 4] =
     [header::CONTENT_LENGTH, header::CONTENT_TYPE, header::CONTENT_ENCODING, header::CONTENT_LANGUAGE];
 
+/// The answer to a request for a whole response, before its body is read.
+pub(super) struct ReplyHead<B: Body> {
+    response: Response<CacheBody<B>>,
+    /// The bytes of the body that the client gets.
+    pub(super) part: Range<usize>,
+    /// If the stored body has to be decompressed first, its length afterwards.
+    pub(super) decompressed_len: Option<usize>,
+}
+
+impl<B: Body<Data = Bytes>> ReplyHead<B> {
+    /// Applies the request's conditions, range and encodings to a response whose stored body has `stored_len` bytes.
+    pub(super) fn new(cache: &CacheLayer, stored: StoredResponse, stored_len: usize, request: &Parts) -> Self {
+        let mut response = Response::new(CacheBody::whole(Bytes::new()));
+        *response.status_mut() = stored.status;
+        *response.headers_mut() = stored.headers;
+        if stored.coding != BodyCoding::AsSent {
+            compression::vary_by_encoding(response.headers_mut());
+        }
+        if apply_conditions(&mut response, &request.headers) || stored.status == StatusCode::NO_CONTENT {
+            return Self { response, part: 0..0, decompressed_len: None };
+        }
+        let mut decompressed_len = None;
+        if let BodyCoding::Gzip { plain_len } = stored.coding {
+            if cache.sends_gzip(&request.headers) {
+                compression::describe_as_gzip(response.headers_mut());
+            } else {
+                decompressed_len = Some(plain_len);
+            }
+        }
+        let len = decompressed_len.unwrap_or(stored_len);
+        let is_head = request.method == Method::HEAD;
+        let has_ranges = stored.status == StatusCode::OK && !is_head;
+        let part = if has_ranges { apply_range(&mut response, len, &request.headers) } else { 0..len };
+        response.headers_mut().insert(header::CONTENT_LENGTH, part.len().into());
+        if is_head || part.is_empty() {
+            return Self { response, part: 0..0, decompressed_len: None };
+        }
+        Self { response, part, decompressed_len }
+    }
+
+    /// Like [`new`](Self::new), for a response from the cache, which may be stale.
+    pub(super) fn of_hit(
+        cache: &CacheLayer,
+        mut stored: StoredResponse,
+        stored_len: usize,
+        request: &Parts,
+        now_ms: u64,
+    ) -> Self {
+        let freshness = stored.freshness;
+        stored.headers.insert(header::AGE, freshness.age(now_ms).as_secs().into());
+        let head = Self::new(cache, stored, stored_len, request);
+        let response = if freshness.is_fresh(now_ms) {
+            with_status(head.response, format_args!("hit; ttl={}", freshness.ttl(now_ms).as_secs()))
+        } else {
+            let seconds = now_ms.saturating_sub(freshness.expires_ms) / 1_000 + 1;
+            with_status(head.response, format_args!("hit; ttl=-{seconds}; detail=stale"))
+        };
+        Self { response, ..head }
+    }
+
+    /// Completes the response from the whole stored body.
+    pub(super) async fn with_body(self, cache: &CacheLayer, mut body: Bytes) -> Response<CacheBody<B>> {
+        if let Some(len) = self.decompressed_len {
+            let Some(plain) = Box::pin(cache.decompress(body, len)).await else { return held_back() };
+            body = plain;
+        }
+        let part = match self.part.len() {
+            len if len == body.len() => body,
+            // A slow client of a small part must not keep the whole body in memory.
+            len if len < body.len() / 2 => Bytes::copy_from_slice(&body[self.part.clone()]),
+            _ => body.slice(self.part.clone()),
+        };
+        self.with_part(part)
+    }
+
+    /// Completes the response with the bytes of its [`part`](Self::part).
+    pub(super) fn with_part(mut self, part: Bytes) -> Response<CacheBody<B>> {
+        *self.response.body_mut() = CacheBody::whole(part);
+        self.response
+    }
+}
+
 /// Answers `request` with a stored response, which may be stale.
-pub(super) fn hit<B>(stored: StoredResponse, request: &Parts, now_ms: u64) -> Response<CacheBody<B>>
-where
-    B: Body<Data = Bytes>,
-{
-    let StoredResponse { freshness, status, mut headers, mut body, .. } = stored;
-    let is_head = request.method == Method::HEAD;
-    headers.insert(header::AGE, freshness.age(now_ms).as_secs().into());
-    let mut response = Response::new(CacheBody::whole(Bytes::new()));
-    (*response.status_mut(), *response.headers_mut()) = (status, headers);
-    if !apply_conditions(&mut response, &request.headers) && status != StatusCode::NO_CONTENT {
-        if status == StatusCode::OK && !is_head {
-            apply_range(&mut response, &mut body, &request.headers);
-        }
-        response.headers_mut().insert(header::CONTENT_LENGTH, body.len().into());
-        if !is_head {
-            *response.body_mut() = CacheBody::whole(body);
-        }
-    }
-    if freshness.is_fresh(now_ms) {
-        with_status(response, format_args!("hit; ttl={}", freshness.ttl(now_ms).as_secs()))
-    } else {
-        let seconds = now_ms.saturating_sub(freshness.expires_ms) / 1_000 + 1;
-        with_status(response, format_args!("hit; ttl=-{seconds}; detail=stale"))
-    }
+pub(super) fn hit<B: Body<Data = Bytes>>(
+    cache: &CacheLayer,
+    mut stored: StoredResponse,
+    request: &Parts,
+    now_ms: u64,
+) -> impl Future<Output = Response<CacheBody<B>>> {
+    let body = mem::take(&mut stored.body);
+    ReplyHead::of_hit(cache, stored, body.len(), request, now_ms).with_body(cache, body)
 }
 
 /// Turns a response into a 304 if the client already has it, and returns whether it did.
@@ -52,27 +126,29 @@ where
         for name in BODY_HEADERS {
             response.headers_mut().remove(name);
         }
+        if compression::has_gzip_tag(request) {
+            compression::tag_as_gzip(response.headers_mut());
+        }
     }
     is_not_modified
 }
 
-/// Cuts `body` to the range that the client asks for, if any.
-fn apply_range<B>(response: &mut Response<B>, body: &mut Bytes, request: &HeaderMap) {
-    let Some(part) =
-        range::requested(request, body.len(), |validator| rules::is_current(validator, response.headers()))
+/// Returns the part of a body of `len` bytes that the client asks for, and says so in the response.
+fn apply_range<B>(response: &mut Response<B>, len: usize, request: &HeaderMap) -> Range<usize> {
+    let Some(part) = range::requested(request, len, |validator| rules::is_current(validator, response.headers()))
     else {
-        return;
+        return 0..len;
     };
     let (status, range) = if part.is_empty() {
         // Without the page's lifetime, no other cache keeps the error.
         response.headers_mut().clear();
-        (StatusCode::RANGE_NOT_SATISFIABLE, format!("bytes */{}", body.len()))
+        (StatusCode::RANGE_NOT_SATISFIABLE, format!("bytes */{len}"))
     } else {
-        (StatusCode::PARTIAL_CONTENT, format!("bytes {}-{}/{}", part.start, part.end - 1, body.len()))
+        (StatusCode::PARTIAL_CONTENT, format!("bytes {}-{}/{len}", part.start, part.end - 1))
     };
     *response.status_mut() = status;
     response.headers_mut().extend(HeaderValue::try_from(range).map(|range| (header::CONTENT_RANGE, range)));
-    *body = body.slice(part);
+    part
 }
 
 /// Makes a response to a request without its `Range: bytes=0-` look like one to the request that the client has sent.

@@ -8,7 +8,7 @@ use std::{
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header, request::Parts};
 use larder_net::headers::{CacheControl, age, list, remove_hop_by_hop};
 
-use super::{CacheLayer, entry::StoredResponse, target, waiting::FillWait};
+use super::{CacheLayer, compression::plain_tag, entry::StoredResponse, waiting::FillWait};
 use crate::clock::millis;
 
 /// The statuses that may be cached without an explicit lifetime (RFC 9110, section 15.1), except for 206.
@@ -16,6 +16,9 @@ const CACHEABLE_STATUSES: [u16; 11] = [200, 203, 204, 300, 301, 308, 404, 405, 4
 
 /// The statuses that are cached only with an explicit lifetime.
 const TEMPORARY_REDIRECTS: [u16; 3] = [302, 303, 307];
+
+/// The statuses that are about one client or its request's conditions, whatever lifetime they state.
+const UNSHARED_STATUSES: [u16; 8] = [206, 304, 401, 403, 407, 412, 416, 429];
 
 /// The headers of a stored response that a 304 does not change, because they describe the stored body (section 3.2).
 const UNCHANGED_HEADERS: [&str; 5] = ["content-length", "content-encoding", "content-range", "content-md5", "etag"];
@@ -28,7 +31,12 @@ const REVALIDATION_WINDOW: Duration = Duration::from_secs(600);
 pub(super) struct StoragePolicy {
     pub(super) default_ttl: Option<Duration>,
     pub(super) serves_stale: bool,
+    pub(super) s_maxage_allows_stale: bool,
+    pub(super) caches_errors: bool,
+    pub(super) compresses: bool,
     pub(super) reads_cdn_headers: bool,
+    /// Whether the tag headers of WordPress, Drupal and Magento count.
+    pub(super) reads_cms_tags: bool,
     /// Whether the layer is the daemon's proxy, and the handler its upstream.
     pub(super) is_proxy: bool,
 }
@@ -101,7 +109,7 @@ impl RequestRules {
         let has_cookie = headers.contains_key(header::COOKIE) && !cache.vary.contains(&header::COOKIE);
         let wait = match () {
             () if !is_whole || directives.no_store || directives.only_if_cached => FillWait::Never,
-            () if has_authorization || has_cookie => FillWait::Brief,
+            () if has_authorization || has_cookie => FillWait::Personal,
             () => FillWait::Full,
         };
         Self { directives, wait, has_authorization, has_cookie }
@@ -140,6 +148,13 @@ impl RequestRules {
 }
 
 impl StoragePolicy {
+    /// Returns whether a status can be stored only because errors and unknown statuses are.
+    pub(super) fn caches_as_error(&self, status: StatusCode) -> bool {
+        let is_listed = |list: &[u16]| list.contains(&status.as_u16());
+        let is_ordinary = is_listed(&CACHEABLE_STATUSES) || is_listed(&TEMPORARY_REDIRECTS);
+        self.caches_errors && !is_ordinary && !is_listed(&UNSHARED_STATUSES) && !status.is_informational()
+    }
+
     /// Returns the freshness of a response, or `None` if it must not be stored (section 3). `windows` are the group's
     /// `stale_while_revalidate` and `stale_if_error`. `handled_ms` is the time from calling the handler to its response.
     pub(super) fn freshness(
@@ -167,6 +182,7 @@ impl StoragePolicy {
         let lifetime = match status.as_u16() {
             status if CACHEABLE_STATUSES.contains(&status) => explicit.or(self.default_ttl)?,
             status if TEMPORARY_REDIRECTS.contains(&status) => explicit?,
+            _ if self.caches_as_error(status) => explicit?,
             _ => return None,
         };
         // Section 4.2.3. Only a response with an age came from another server, and may have spent time in transit.
@@ -178,9 +194,11 @@ impl StoragePolicy {
 
         // Section 4.2.4. `s-maxage` also forbids stale responses, but a window beside it is plainly meant for us.
         let CacheControl { no_cache, must_revalidate, proxy_revalidate, s_maxage, .. } = directives;
-        let allows_stale = self.serves_stale && !no_cache && !must_revalidate && !proxy_revalidate;
+        let outlives_expiry = self.serves_stale && !self.caches_as_error(status);
+        let takes_group_windows = is_fresh && (s_maxage.is_none() || self.s_maxage_allows_stale);
+        let allows_stale = outlives_expiry && !no_cache && !must_revalidate && !proxy_revalidate;
         let window_end = |own: Option<Duration>, groups| {
-            let window = own.or((is_fresh && s_maxage.is_none()).then_some(groups)).filter(|_| allows_stale);
+            let window = own.or(takes_group_windows.then_some(groups)).filter(|_| allows_stale);
             window.filter(|window| !window.is_zero()).map_or(0, |window| expires_ms.saturating_add(millis(window)))
         };
         // A server's validators often ignore who asks, so a response that is stale from the start is for anonymous clients.
@@ -192,7 +210,7 @@ impl StoragePolicy {
             is_explicit: is_fresh && explicit.is_some(),
             is_public: is_fresh && (directives.public || must_revalidate || s_maxage.is_some()),
         };
-        let can_revalidate = self.serves_stale && validators(response, &freshness).next().is_some();
+        let can_revalidate = outlives_expiry && validators(response, &freshness).next().is_some();
         (freshness.usable_until_ms() > now_ms || can_revalidate).then_some(freshness)
     }
 }
@@ -234,8 +252,8 @@ pub(super) fn validators<'a>(
 }
 
 /// Returns the headers of a stored response after a 304 has confirmed it (section 4.3.4).
-pub(super) fn updated_headers(mut stored: HeaderMap, mut not_modified: HeaderMap) -> HeaderMap {
-    target::add_tags(&mut stored, &mut not_modified);
+pub(super) fn updated_headers(cache: &CacheLayer, mut stored: HeaderMap, mut not_modified: HeaderMap) -> HeaderMap {
+    cache.add_tags(&mut stored, &mut not_modified);
     for name in UNCHANGED_HEADERS {
         not_modified.remove(name);
     }
@@ -277,7 +295,8 @@ pub(super) fn is_not_modified(request: &HeaderMap, status: StatusCode, response:
     }
     if request.contains_key(header::IF_NONE_MATCH) {
         let etag = response.get(header::ETAG).map(|etag| weak(etag.as_bytes()));
-        return list(request, &header::IF_NONE_MATCH).any(|tag| tag == b"*" || Some(weak(tag)) == etag);
+        let is_same = |tag: &[u8]| Some(weak(plain_tag(tag).as_deref().unwrap_or(tag))) == etag;
+        return list(request, &header::IF_NONE_MATCH).any(|tag| tag == b"*" || is_same(tag));
     }
     date_ms(request, &header::IF_MODIFIED_SINCE).is_some_and(|since_ms| {
         let modified_ms = date_ms(response, &header::LAST_MODIFIED).or_else(|| date_ms(response, &header::DATE));
@@ -340,6 +359,13 @@ mod tests {
             assert_eq!(ends(true, directives), Some(expected), "{directives}");
         }
         assert_eq!([ends(false, "max-age=1, stale-if-error=5"), ends(false, "no-cache")], [Some([0, 0]), None]);
+    }
+
+    #[test]
+    fn group_windows_apply_to_s_maxage_on_request() {
+        let policy = StoragePolicy { serves_stale: true, s_maxage_allows_stale: true, ..StoragePolicy::default() };
+        let end = |directives| freshness(policy, 200, &format!("cache-control: {directives}")).unwrap().if_error_ms;
+        assert_eq!(["s-maxage=1", "s-maxage=1, must-revalidate"].map(end), [NOW_MS + 201_000, 0]);
     }
 
     #[test]

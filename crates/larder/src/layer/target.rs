@@ -25,12 +25,22 @@ static X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host"
 /// The response headers that list tags, each with its separators. As in a PUT, our own may contain spaces.
 const TAG_HEADERS: [(&str, &[u8]); 3] = [("larder-tags", b","), ("surrogate-key", b", \t"), ("cache-tag", b", \t")];
 
+/// Those of WordPress, Drupal and Magento. Many sites send them without purging by them, and with more tags than a
+/// cached page may have.
+const CMS_TAG_HEADERS: [&str; 5] =
+    ["x-cache-tags", "cache-tags", "purge-cache-tags", "x-drupal-cache-tags", "x-magento-tags"];
+
 impl CacheLayer {
-    /// Returns the key of a URI on the host of `request`.
-    pub(super) fn key(&self, request: &Parts, uri: &Uri) -> EntryKey {
+    /// Like [`key`](Self::key), for a URI that may still have ignored parameters.
+    pub(super) fn plain_key(&self, request: &Parts, uri: &Uri) -> EntryKey {
+        self.key(request, &self.filter.plain_target(path_and_query(uri)))
+    }
+
+    /// Returns the key of a page on the host of `request`.
+    pub(super) fn key(&self, request: &Parts, path_and_query: &str) -> EntryKey {
         let host = self.keyed_host(host(request));
         if !self.policy.is_proxy {
-            return EntryKey::of_uri(host, path_and_query(uri), &[]);
+            return EntryKey::of_uri(host, path_and_query, &[]);
         }
         // The proxy has replaced these headers unless it trusts their sender. A value cannot contain a line feed.
         let mut parts = SmallVec::<[(usize, &[u8]); 4]>::new();
@@ -48,7 +58,7 @@ impl CacheLayer {
             origin.extend_from_slice(value);
             origin.push(b'\n');
         }
-        EntryKey::of_uri(host, path_and_query(uri), &origin)
+        EntryKey::of_uri(host, path_and_query, &origin)
     }
 
     pub(super) fn keyed_host<'a>(&self, host: &'a [u8]) -> &'a [u8] {
@@ -75,28 +85,33 @@ impl CacheLayer {
         let names = |host| page_tags::of_directories(host, path).into_iter().chain([page_tags::of_url(host, path)]);
         (hosts.len() <= HOSTS_MAX).then(|| hosts.into_iter().flat_map(names).map(|name| Tag::of(&name)).collect())
     }
-}
 
-/// Moves the tags of a 304 to the response that it confirms. That keeps its own, because an application that renders
-/// nothing may not know what the page depends on.
-pub(super) fn add_tags(stored: &mut HeaderMap, not_modified: &mut HeaderMap) {
-    let known = HashSet::<_>::from_iter(response_tags(stored));
-    let has_news = response_tags(not_modified).any(|tag| !known.contains(tag));
-    for (name, _) in TAG_HEADERS {
-        for line in not_modified.get_all(name).iter().filter(|_| has_news) {
-            stored.append(name, line.clone());
+    /// Moves the tags of a 304 to the response that it confirms. That keeps its own, because an application that
+    /// renders nothing may not know what the page depends on.
+    pub(super) fn add_tags(&self, stored: &mut HeaderMap, not_modified: &mut HeaderMap) {
+        let known = HashSet::<_>::from_iter(self.response_tags(stored));
+        let has_news = self.response_tags(not_modified).any(|tag| !known.contains(tag));
+        for (name, _) in self.tag_headers() {
+            for line in not_modified.get_all(name).iter().filter(|_| has_news) {
+                stored.append(name, line.clone());
+            }
+            not_modified.remove(name);
         }
-        not_modified.remove(name);
     }
-}
 
-/// Returns the tags that a response names.
-pub(super) fn response_tags(response: &HeaderMap) -> impl Iterator<Item = &[u8]> {
-    let names = TAG_HEADERS.into_iter().flat_map(|(name, separators)| {
-        let lines = response.get_all(name).into_iter();
-        lines.flat_map(move |line| line.as_bytes().split(move |byte| separators.contains(byte)))
-    });
-    names.map(<[u8]>::trim_ascii).filter(|name| !name.is_empty())
+    /// Returns the tags that a response names.
+    pub(super) fn response_tags<'a>(&self, response: &'a HeaderMap) -> impl Iterator<Item = &'a [u8]> {
+        let names = self.tag_headers().flat_map(|(name, separators)| {
+            let lines = response.get_all(name).into_iter();
+            lines.flat_map(move |line| line.as_bytes().split(move |byte| separators.contains(byte)))
+        });
+        names.map(<[u8]>::trim_ascii).filter(|name| !name.is_empty())
+    }
+
+    fn tag_headers(&self) -> impl Iterator<Item = (&'static str, &'static [u8])> {
+        let of_cms = CMS_TAG_HEADERS.into_iter().filter(|_| self.policy.reads_cms_tags);
+        TAG_HEADERS.into_iter().chain(of_cms.map(|name| (name, &b", \t"[..])))
+    }
 }
 
 /// Returns the parameters of all elements of `Forwarded` (RFC 7239).
@@ -155,6 +170,6 @@ fn has_two_hosts(request: &Parts) -> bool {
     request.headers.get_all(header::HOST).iter().any(|other| !other.as_bytes().eq_ignore_ascii_case(host(request)))
 }
 
-fn path_and_query(uri: &Uri) -> &str {
+pub(super) fn path_and_query(uri: &Uri) -> &str {
     uri.path_and_query().map_or("/", |path| path.as_str())
 }

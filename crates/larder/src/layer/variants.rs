@@ -93,7 +93,7 @@ fn normalized(request: &HeaderMap, name: &HeaderName) -> Option<Vec<u8>> {
 }
 
 /// Returns whether `Accept-Encoding` names `encoding` with a weight above zero.
-fn accepts(request: &HeaderMap, encoding: &[u8]) -> bool {
+pub(super) fn accepts(request: &HeaderMap, encoding: &[u8]) -> bool {
     list(request, &header::ACCEPT_ENCODING).any(|member| {
         let mut parts = member.splitn(2, |byte| *byte == b';').map(<[u8]>::trim_ascii);
         !encoding.is_empty()

@@ -10,10 +10,10 @@
 
 use std::{collections::BTreeSet, mem, time::Duration};
 
-use http::{HeaderMap, HeaderName};
+use http::{HeaderMap, HeaderName, request::Parts};
 use larder_core::{
     Error, ErrorKind, Value, Version,
-    group::{Fill, FillTicket},
+    group::{FILL_TIME_MAX, Fill, FillTicket},
     internal::is_invalidated_since,
     peer::Condition,
     store::{Tag, TagList},
@@ -22,7 +22,7 @@ use larder_core::{
 use super::{
     CacheLayer,
     entry::{EntryKey, LayerEntry, StoredResponse},
-    rules, target,
+    rules,
     variants::{VariantIndex, VariantPath},
     waiting::FillWait,
 };
@@ -43,10 +43,10 @@ pub(super) struct EntryWriter {
     key: EntryKey,
     path: VariantPath,
     right: WriteRight,
-    turn: Option<FillTicket>,
+    turn: Option<HeldTurn>,
     /// Whether other requests wait for this one to write the entry.
     has_waiters: bool,
-    pub(super) url_tags: Vec<Tag>,
+    url_tags: Vec<Tag>,
 }
 
 pub(super) enum WriteRight {
@@ -57,20 +57,34 @@ pub(super) enum WriteRight {
     None,
 }
 
+/// The right to tell the waiters how a revalidation has ended.
+struct HeldTurn {
+    key: EntryKey,
+    /// `None` once they have been told that it is overdue.
+    ticket: Option<FillTicket>,
+}
+
 /// The end of a wait to replace an entry.
 #[derive(PartialEq)]
 pub(super) enum Turn {
     Mine,
     /// Another request has had its turn, and has probably replaced the entry.
     Over,
-    /// The entry stays as it is, because the handler or the cache has failed or takes too long.
+    /// The entry stays as it is, because the handler or the cache has failed, or the handler is overdue.
     Failed,
+    /// Another request still has its turn.
+    TimedOut,
 }
 
 impl EntryWriter {
     pub(super) fn new(key: EntryKey, path: VariantPath, right: WriteRight) -> Self {
         let has_waiters = matches!(right, WriteRight::Ticket(_));
         Self { key, path, right, turn: None, has_waiters, url_tags: Vec::new() }
+    }
+
+    /// Adds the tags by which the page of `request` is purged. Returns `None` if the page can't have them.
+    pub(super) fn with_url_tags(self, cache: &CacheLayer, request: &Parts) -> Option<Self> {
+        Some(Self { url_tags: cache.url_tags(request)?, ..self })
     }
 
     pub(super) fn key(&self) -> EntryKey {
@@ -90,16 +104,25 @@ impl EntryWriter {
         let WriteRight::Replace(version) = self.right else { return Turn::Mine };
         let key = self.key.of_turn(version);
         let turn = cache.watched(key, wait, cache.group.get_or_ticket(key, cache.fill_time, cache.timeout));
-        match cache.or_warn(turn.await).flatten() {
+        let Some(turn) = cache.or_warn(turn.await) else { return Turn::Failed };
+        match turn {
             Some(Fill::Ticket(ticket)) => {
-                (self.turn, self.has_waiters) = (Some(ticket), true);
+                self.turn = Some(HeldTurn { key, ticket: Some(ticket) });
+                self.has_waiters = true;
                 Turn::Mine
             }
             Some(Fill::Found(answer)) => match answer.value.and_then(|value| LayerEntry::decode(&value.into_bytes())) {
                 Some(LayerEntry::Failing) => Turn::Failed,
                 _ => Turn::Over,
             },
-            None => Turn::Failed,
+            None => Turn::TimedOut,
+        }
+    }
+
+    /// Lets all requests take the stale page without waiting, until this turn ends or for at most `ttl`.
+    pub(super) async fn announce_overdue(&mut self, cache: &CacheLayer, ttl: Duration) {
+        if let Some(ticket) = self.turn.as_mut().and_then(|turn| turn.ticket.take()) {
+            cache.or_warn(ticket.fill(LayerEntry::Failing.encode().into(), Some(ttl.min(FILL_TIME_MAX))).await);
         }
     }
 
@@ -124,7 +147,7 @@ impl EntryWriter {
         response: StoredResponse,
         request: &HeaderMap,
     ) -> Result<bool, Error> {
-        let mut tags = BTreeSet::from_iter(target::response_tags(&response.headers).map(Tag::of));
+        let mut tags = BTreeSet::from_iter(cache.response_tags(&response.headers).map(Tag::of));
         tags.extend(&self.url_tags);
         let Some(tags) = TagList::from_tags(tags) else {
             return Err(Error::new(ErrorKind::Invalid, "a response has more than 1024 tags, so it is not cached"));
@@ -166,7 +189,11 @@ impl EntryWriter {
         }
         if let Some(turn) = self.turn {
             let outcome = if keeps_entry { LayerEntry::Failing } else { LayerEntry::Uncacheable };
-            cache.or_warn(turn.fill(outcome.encode().into(), Some(TURN_TTL)).await);
+            let outcome = outcome.encode().into();
+            cache.or_warn(match turn.ticket {
+                Some(ticket) => ticket.fill(outcome, Some(TURN_TTL)).await,
+                None => put(cache, turn.key, outcome, TURN_TTL, Condition::Always).await,
+            });
         }
     }
 

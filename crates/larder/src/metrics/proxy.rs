@@ -11,6 +11,10 @@ pub struct ProxyStats {
     pub upstream_requests: Vec<(&'static str, u64)>,
     /// Requests whose response the upstream has not finished.
     pub open_requests: u64,
+    /// Purges on the proxy's port, by their result.
+    pub purges: Vec<(&'static str, u64)>,
+    /// The bytes of bodies outside the cache, by where they are kept.
+    pub buffered_bytes: [(&'static str, u64); 2],
 }
 
 pub(super) const FAMILIES: &[MetricFamily] = &[
@@ -39,5 +43,23 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         labels: &[],
         help: "Requests of the proxy whose response the upstream has not finished",
         read: |sources, samples| sources.proxy.iter().try_for_each(|it| samples.gauge(&[], it.open_requests)),
+    },
+    MetricFamily {
+        name: "larder_proxy_purges",
+        kind: MetricType::Counter,
+        labels: &["result"],
+        help: "Purges that were sent to the proxy's port",
+        read: |sources, samples| {
+            sources.proxy.iter().flat_map(|it| &it.purges).try_for_each(|(result, n)| samples.count(&[result], *n))
+        },
+    },
+    MetricFamily {
+        name: "larder_proxy_buffered_bytes",
+        kind: MetricType::Gauge,
+        labels: &["place"],
+        help: "Bodies that the proxy holds outside the cache, mostly for slow clients",
+        read: |sources, samples| {
+            sources.proxy.iter().flat_map(|it| it.buffered_bytes).try_for_each(|(place, n)| samples.gauge(&[place], n))
+        },
     },
 ];

@@ -100,7 +100,12 @@ fn bind(address: SocketAddr, key: &str) -> Result<TcpListener, Failure> {
 }
 
 fn bind_error(address: SocketAddr, key: &str, error: &io::Error) -> Failure {
-    Failure::failed(format!("can't listen on {address}: {error}; set {key} to another address, or port 0"))
+    let advice = if error.kind() == io::ErrorKind::PermissionDenied && address.port() < 1024 {
+        format!("give the process the capability CAP_NET_BIND_SERVICE, or set {key} to a port from 1024")
+    } else {
+        format!("set {key} to another address")
+    };
+    Failure::failed(format!("can't listen on {address}: {error}; {advice}"))
 }
 
 /// The addresses that a daemon listens on.

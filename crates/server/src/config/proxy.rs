@@ -7,7 +7,9 @@ use std::{
     time::Duration,
 };
 
+use http::HeaderName;
 use ipnet::IpNet;
+use larder_net::headers::is_hop_by_hop;
 
 use super::{
     TracingConfig,
@@ -19,7 +21,7 @@ use super::{
     section::{Default, Key, Optional, Presence, Reader, Section, defaults, section},
     values::{
         formats,
-        kind::{List, ListenAddress, Text},
+        kind::{Boolean, List, ListenAddress, SizeRange, Text},
     },
 };
 
@@ -37,6 +39,27 @@ const UPSTREAM: Text = Text {
 const NETWORK: Text =
     Text { expected: r#"an IP address or a network such as "10.0.0.0/8""#, is_valid: |text| network(text).is_some() };
 
+/// The most names or patterns in a list. Each request is compared with all of them.
+const PATTERNS_MAX: usize = 1_024;
+
+const NAME_PATTERN: Text = Text {
+    expected: r#"a name in which * stands for any text, such as "utm_*", and no regular expression"#,
+    is_valid: |text| !text.is_empty() && !text.contains([' ', '=', ';', ',', '&', '?', '^', '|', '\\']),
+};
+
+const PATH_PATTERN: Text = Text {
+    expected: r#"a path without a query, in which * stands for any text, such as "/admin/*""#,
+    is_valid: |text| text.starts_with(['/', '*']) && !text.contains(['?', '|', '\\']),
+};
+
+const HIDDEN_HEADER: Text = Text {
+    expected: r#"the whole name of a header that clients don't need to read the body, such as "Surrogate-Key""#,
+    is_valid: |text| {
+        let is_needed = |name: &str| is_hop_by_hop(name) || matches!(name, "content-length" | "content-encoding");
+        !text.contains('*') && text.parse().is_ok_and(|name: HeaderName| !is_needed(name.as_str()))
+    },
+};
+
 section! {
     /// A [caching proxy](../proxy.md) in front of one web application. Give all nodes the same table.
     pub(crate) struct ProxyConfig {
@@ -50,6 +73,32 @@ section! {
         group: String = formats::GROUP_NAME, Default("pages");
         /// The lifetime of responses that state none, for requests without `Cookie` and `Authorization`.
         default_ttl: Option<Duration> = from_1ms_to(YEAR), Optional("they are not cached");
+        /// The cookies that make a page personal. A request with one of them is neither served from the cache nor
+        /// stored. In this list and the next three, `*` stands for any text.
+        bypass_cookies: Vec<String> = List { element: NAME_PATTERN, len_max: PATTERNS_MAX }, Default("[]");
+        /// The cookies that are removed from a cacheable request, so that neither the cache nor the application sees
+        /// them.
+        ignore_cookies: Vec<String> = List { element: NAME_PATTERN, len_max: PATTERNS_MAX }, Default("[]");
+        /// The query parameters that are removed from a cacheable request.
+        ignore_query: Vec<String> = List { element: NAME_PATTERN, len_max: PATTERNS_MAX }, Default("[]");
+        /// The paths that are neither served from the cache nor stored.
+        bypass_paths: Vec<String> = List { element: PATH_PATTERN, len_max: PATTERNS_MAX }, Default("[]");
+        /// The addresses that may send [purge requests](proxy.md#purge-requests). Others get 403. If the list is empty,
+        /// such requests go to the application. Never list a load balancer that hides its clients' addresses.
+        purge_from: Vec<String> = List { element: NETWORK, len_max: NETWORKS_MAX }, Default("[]");
+        /// The response headers that clients don't get, such as those with tags.
+        hide_headers: Vec<String> = List { element: HIDDEN_HEADER, len_max: PATTERNS_MAX }, Default("[]");
+        /// Whether cached text is compressed with gzip, for the clients that accept it.
+        compress: bool = Boolean, Default("true");
+        /// Whether requests and responses get a `Via` header. By default, nginx compresses nothing for such a request.
+        via: bool = Boolean, Default("true");
+        /// Whether the group's stale windows also apply to responses with `s-maxage`.
+        s_maxage_allows_stale: bool = Boolean, Default("false");
+        /// Whether errors and unknown statuses are cached if they state a lifetime. 401, 403, 407 and 429 never are.
+        cache_errors: bool = Boolean, Default("false");
+        /// The disk space for the bodies of [slow clients](proxy.md#slow-clients), in the directory that `TMPDIR` names.
+        /// With 0, uploads and downloads pass at their clients' speed.
+        buffer_files: usize = SizeRange { min: 0_usize, max: 1 << 44 }, Default("1GiB");
         /// How long the upstream may be silent, before or within a response, and a client within a request's body.
         timeout: Duration = from_1ms_to(HOUR), Default("60s");
         /// The load balancers whose `Forwarded` and `X-Forwarded-*` headers are passed on. Those of other clients are
@@ -95,8 +144,20 @@ impl ProxyConfig {
     }
 
     pub(crate) fn trusts(&self, client: IpAddr) -> bool {
-        self.trusted_proxies.iter().filter_map(|text| network(text)).any(|network| network.contains(&client))
+        is_listed(client, &self.trusted_proxies)
     }
+
+    pub(crate) fn accepts_purges(&self) -> bool {
+        !self.purge_from.is_empty()
+    }
+
+    pub(crate) fn may_purge(&self, client: IpAddr) -> bool {
+        is_listed(client, &self.purge_from)
+    }
+}
+
+fn is_listed(address: IpAddr, networks: &[String]) -> bool {
+    networks.iter().filter_map(|text| network(text)).any(|network| network.contains(&address))
 }
 
 fn network(text: &str) -> Option<IpNet> {

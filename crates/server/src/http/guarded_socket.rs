@@ -28,7 +28,7 @@ use tokio::{
 use super::{
     HttpLimits,
     framing::{self, Framing, HeaderScan},
-    tunnel,
+    request_line, tunnel,
 };
 
 /// Invalid input that replaces a rejected request, so that hyper responds with 400 and closes the connection.
@@ -111,6 +111,7 @@ impl Drop for BusyGuard<'_> {
 pub(super) struct GuardedSocket<'a, Io> {
     io: Io,
     stage: ReadStage,
+    pub(super) escapes_targets: bool,
     /// Bytes read from the socket but not yet passed to hyper.
     buffer: BytesMut,
     /// The number of buffered bytes that are ready to pass to hyper.
@@ -145,6 +146,7 @@ impl<'a, Io: AsyncRead + AsyncWrite + Unpin> GuardedSocket<'a, Io> {
         Self {
             io,
             stage: ReadStage::Headers,
+            escapes_targets: false,
             buffer: BytesMut::new(),
             ready_len: 0,
             scanned: 0,
@@ -192,6 +194,9 @@ impl<'a, Io: AsyncRead + AsyncWrite + Unpin> GuardedSocket<'a, Io> {
                 match framing::scan_headers(&self.buffer, self.scanned) {
                     HeaderScan::Complete { len, framing } => {
                         self.ready_len = len;
+                        if self.escapes_targets && request_line::needs_escaping(&self.buffer) {
+                            self.ready_len += request_line::escape(&mut self.buffer);
+                        }
                         self.finish_headers(framing);
                     }
                     HeaderScan::Partial { .. } if self.buffer.len() >= self.head_len_max => {
@@ -242,6 +247,7 @@ impl<'a, Io: AsyncRead + AsyncWrite + Unpin> GuardedSocket<'a, Io> {
     fn split_input(&mut self, read: &mut ReadBuf<'_>, before: usize) {
         let new = &read.filled()[before..];
         let keep = match self.stage {
+            ReadStage::Headers if self.escapes_targets && request_line::needs_escaping(new) => 0,
             ReadStage::Headers => match framing::scan_headers(new, 0) {
                 // Fast path: on a busy connection, nearly every read contains one request's complete headers.
                 HeaderScan::Complete { len, framing } if self.buffer.is_empty() && !new.starts_with(b"\r\n") => {

@@ -74,6 +74,8 @@ pub(crate) async fn serve_http2<R: Responder>(
         http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
             .max_concurrent_streams(STREAMS_MAX)
+            // A browser cancels all its requests at once when it leaves a page.
+            .max_pending_accept_reset_streams(STREAMS_MAX as usize)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .max_header_list_size(u32::try_from(limits.head_len_max).unwrap_or(u32::MAX))

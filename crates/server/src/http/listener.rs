@@ -122,6 +122,9 @@ pub(crate) trait Responder: Clone + Send + Sync + 'static {
     /// client may send a request just as the connection closes, and can't repeat one that is not idempotent.
     const LAST_REQUEST_WAIT: Duration = Duration::ZERO;
 
+    /// Whether the characters that a URL may not contain are percent-encoded, instead of being refused with 400.
+    const ESCAPES_TARGETS: bool = false;
+
     /// A 101 must have the upstream's [`OnUpgrade`](hyper::upgrade::OnUpgrade), to which the client is then connected.
     fn respond(&self, request: Request) -> impl Future<Output = http::Response<Self::Body>> + Send;
 
@@ -206,6 +209,7 @@ pub(crate) async fn serve_http1<R: Responder>(
     let is_draining = &AtomicBool::new(false);
     let (ended, client_eof) = ClientEof::new();
     let mut socket = GuardedSocket::new(io, &limits, progress, ended);
+    socket.escapes_targets = R::ESCAPES_TARGETS;
     let service = service_fn(move |mut request: Request| {
         if request.method() == Method::POST {
             request.extensions_mut().insert(client_eof.clone());

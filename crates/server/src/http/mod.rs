@@ -18,6 +18,7 @@ mod guarded_socket;
 mod http2;
 mod listener;
 mod reference;
+mod request_line;
 mod tunnel;
 
 pub use admin::{Admin, Operations};

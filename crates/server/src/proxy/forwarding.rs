@@ -24,6 +24,7 @@ pub(super) struct ProxyClient {
     scheme: HeaderValue,
     /// Whether it is a proxy whose word about its own client counts.
     pub(super) is_trusted: bool,
+    adds_via: bool,
 }
 
 impl ProxyClient {
@@ -33,6 +34,7 @@ impl ProxyClient {
             address: ip.to_string().try_into().unwrap_or(HeaderValue::from_static("unknown")),
             scheme: HeaderValue::from_static(if config.cert.is_some() { "https" } else { "http" }),
             is_trusted: config.trusts(ip),
+            adds_via: config.via,
         }
     }
 
@@ -72,7 +74,9 @@ impl ProxyClient {
             headers.entry(&X_FORWARDED_HOST).or_insert_with(|| host.clone());
             headers.insert(header::HOST, host);
         }
-        headers.append(header::VIA, via(version));
+        if self.adds_via {
+            headers.append(header::VIA, via(version));
+        }
         Ok(())
     }
 
@@ -133,7 +137,12 @@ mod tests {
         let request = Request::builder().method(method).uri(uri).version(version);
         let request = lines.map(|line| line.split_once(": ").unwrap()).fold(request, |to, it| to.header(it.0, it.1));
         let mut request = request.body(()).unwrap();
-        let client = ProxyClient { address: "::1".parse().unwrap(), scheme: "http".parse().unwrap(), is_trusted };
+        let client = ProxyClient {
+            address: "::1".parse().unwrap(),
+            scheme: "http".parse().unwrap(),
+            is_trusted,
+            adds_via: true,
+        };
         client.prepare(&mut request).map_err(|(status, _)| status.as_u16())?;
         let mut headers = Vec::from_iter(request.headers().iter().map(|(name, value)| format!("{name}={value:?}")));
         headers.sort();

@@ -2,11 +2,14 @@
 //!
 //! This file accepts connections and reports each request. `forwarding.rs` sets the headers that identify the client.
 //! The layer then either answers from the cache or passes the request to `upstream.rs`, which sends it to the
-//! application.
+//! application. Bodies wait for slow clients in `buffers.rs` and `spool.rs`. `purge/` answers purges.
 
 mod bodies;
+mod buffers;
 mod connector;
 mod forwarding;
+mod purge;
+mod spool;
 mod stats;
 mod upstream;
 
@@ -18,11 +21,11 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{FutureExt, future::ready};
-use http::{HeaderValue, Response, StatusCode, header};
-use http_body_util::Either;
+use http::{HeaderName, HeaderValue, Response, StatusCode, Version, header};
+use hyper::body::Body;
 use larder::{
-    CacheBody, CacheService,
-    internal::proxy_layer,
+    CacheBody, CacheLayer, CacheService,
+    internal::{LARGE_BODY_LEN, ProxyOptions, WholeFileRequest, proxy_layer, take_whole_body},
     peer::{
         accept::{DrainSignal, accept_until},
         http::headers,
@@ -33,7 +36,7 @@ use larder_net::tls::server_config;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpStream},
-    sync::{oneshot, watch},
+    sync::{Semaphore, oneshot, watch},
     task::JoinSet,
     time::{Instant, sleep, timeout},
 };
@@ -42,7 +45,14 @@ use tower_layer::Layer;
 use tower_service::Service;
 
 pub(crate) use self::stats::ProxyCounters;
-use self::{bodies::Download, forwarding::ProxyClient, stats::cache_outcome, upstream::Upstream};
+use self::{
+    bodies::{ProxyBody, boxed, empty},
+    forwarding::ProxyClient,
+    purge::{PURGES_MAX, is_purge},
+    spool::Spool,
+    stats::cache_outcome,
+    upstream::Upstream,
+};
 use crate::{
     config::ProxyConfig,
     http::{Api, HttpLimits, Request, Responder, serve_http1, serve_http2},
@@ -65,7 +75,7 @@ const QUEUE_TIME: Duration = Duration::from_secs(3);
 /// The `Cache-Status` while the node starts, which is the layer's for a cache that has failed.
 const WITHOUT_CACHE: &str = "larder; fwd=miss; detail=error";
 
-type ProxyResponse = Response<Either<CacheBody<Download>, Download>>;
+type ProxyResponse = Response<ProxyBody>;
 
 /// The proxy's port. It serves even while its node waits to join, so that a registry's outage does not stop the site.
 pub(crate) struct ProxyPort {
@@ -86,7 +96,15 @@ impl ProxyPort {
         let url = format!("{}://{address}", if tls.is_some() { "https" } else { "http" });
         let upstream = Upstream::new(config, closing.subscribe())?;
         let limits = HttpLimits { idle_time_max: IDLE_TIME_MIN.max(config.timeout), ..HttpLimits::default() };
-        let proxy = Arc::new(Proxy { upstream, node: OnceLock::new(), config: config.clone(), tls, limits });
+        let proxy = Arc::new(Proxy {
+            upstream,
+            node: OnceLock::new(),
+            config: config.clone(),
+            hidden_headers: config.hide_headers.iter().filter_map(|name| name.parse().ok()).collect(),
+            purges: Semaphore::new(PURGES_MAX),
+            tls,
+            limits,
+        });
         let ((attached, is_attached), (close, closed)) = (oneshot::channel(), oneshot::channel());
         let (mut task, served) = (JoinSet::new(), proxy.clone());
         task.spawn(async move {
@@ -115,8 +133,9 @@ impl ProxyPort {
 
     /// Caches in `group` until `shutdown` gives the deadline of the drain. Returns how many connections that has cut.
     pub(crate) async fn serve(self, group: Group, api: Api, shutdown: impl Future<Output = Instant>) -> usize {
-        let cache = proxy_layer(group.clone(), self.proxy.config.default_ttl).layer(self.proxy.upstream.clone());
-        self.proxy.node.get_or_init(|| ProxyNode { cache, group, api });
+        let layer = self.proxy.layer(group.clone());
+        let cache = layer.layer(self.proxy.upstream.clone());
+        self.proxy.node.get_or_init(|| ProxyNode { layer, cache, group, api });
         self.serve_until(shutdown).await
     }
 
@@ -148,11 +167,15 @@ struct Proxy {
     /// Empty while the node starts.
     node: OnceLock<ProxyNode>,
     config: ProxyConfig,
+    hidden_headers: Vec<HeaderName>,
+    /// Limits the purges that are under way.
+    purges: Semaphore,
     tls: Option<TlsAcceptor>,
     limits: HttpLimits,
 }
 
 struct ProxyNode {
+    layer: CacheLayer,
     cache: CacheService<Upstream>,
     group: Group,
     api: Api,
@@ -163,6 +186,45 @@ trait ClientSocket: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ClientSocket for T {}
 
 impl Proxy {
+    fn layer(&self, group: Group) -> CacheLayer {
+        let config = &self.config;
+        let options = ProxyOptions {
+            default_ttl: config.default_ttl,
+            s_maxage_allows_stale: config.s_maxage_allows_stale,
+            caches_errors: config.cache_errors,
+            compresses: config.compress,
+            reads_cms_tags: config.accepts_purges(),
+            buffered_len: self.upstream.counters().buffers.memory_len.clone(),
+        };
+        proxy_layer(group, options)
+            .bypass_cookies(&config.bypass_cookies)
+            .ignore_cookies(&config.ignore_cookies)
+            .ignore_query(&config.ignore_query)
+            .bypass_paths(&config.bypass_paths)
+    }
+
+    /// Turns the layer's response into one that costs neither the application nor much memory if its client is slow.
+    fn deliver(&self, mut response: Response<CacheBody<ProxyBody>>, version: Version) -> ProxyResponse {
+        if let Some(bytes) = take_whole_body(response.body_mut()) {
+            return response.map(|_| self.upstream.counters().buffers.send_whole(bytes, self.limits.idle_time_max));
+        }
+        if let Some((whole_file, node)) = response.extensions_mut().remove::<WholeFileRequest>().zip(self.node.get()) {
+            // The layer stores the file although nobody reads this response.
+            let fetch = node.cache.clone().call(http::Request::from_parts(whole_file.request.clone(), empty()));
+            tokio::spawn(fetch.map(|_| drop(whole_file)));
+        }
+        response.map(|body| self.relay(boxed(body), version))
+    }
+
+    fn relay(&self, body: ProxyBody, version: Version) -> ProxyBody {
+        // The socket takes a small body at once, but a stream of HTTP/2 need not.
+        let is_small = body.size_hint().upper().is_some_and(|len| len < LARGE_BODY_LEN as u64);
+        if is_small && version != Version::HTTP_2 {
+            return body;
+        }
+        Spool::new(&self.upstream.counters().buffers).relay(body, self.limits.idle_time_max)
+    }
+
     async fn serve_connection(self: Arc<Self>, stream: TcpStream, is_full: bool, draining: DrainSignal) {
         let (Ok(address), draining) = (stream.peer_addr(), draining.shared()) else { return };
         let greeted = tokio::select! {
@@ -199,7 +261,7 @@ impl Proxy {
 struct ProxyConnection(Arc<(Arc<Proxy>, ProxyClient, SocketAddr)>);
 
 impl Responder for ProxyConnection {
-    type Body = Either<CacheBody<Download>, Download>;
+    type Body = ProxyBody;
 
     // A slow download may pause this long between two updates of its window.
     const DRAIN_STALL_MAX: Duration = Duration::from_secs(5);
@@ -207,7 +269,26 @@ impl Responder for ProxyConnection {
     // A busy balancer uses its open connections within this time, and a stop takes longer anyway.
     const LAST_REQUEST_WAIT: Duration = Duration::from_millis(250);
 
+    const ESCAPES_TARGETS: bool = true;
+
     fn respond(&self, request: Request) -> impl Future<Output = ProxyResponse> + Send {
+        let (proxy, ..) = &*self.0;
+        self.answer_and_report(request).map(|mut response| {
+            for name in &proxy.hidden_headers {
+                response.headers_mut().remove(name);
+            }
+            response
+        })
+    }
+
+    fn overloaded() -> ProxyResponse {
+        text(StatusCode::SERVICE_UNAVAILABLE, "The server has too many connections. Try again in a moment.\n")
+    }
+}
+
+impl ProxyConnection {
+    /// Answers a request, with its span and its line in the access log.
+    fn answer_and_report(&self, request: Request) -> impl Future<Output = ProxyResponse> + Send {
         let (proxy, client, address) = &*self.0;
         let Some(ProxyNode { group, api, .. }) = proxy.node.get() else { return self.answer(request).left_future() };
         let (line, is_tracing) = (api.access_line(&request, Some(*address)), group.node().trace_stats().is_some());
@@ -228,26 +309,22 @@ impl Responder for ProxyConnection {
         observed.boxed().right_future()
     }
 
-    fn overloaded() -> ProxyResponse {
-        text(StatusCode::SERVICE_UNAVAILABLE, "The server has too many connections. Try again in a moment.\n")
-            .map(Either::Right)
-    }
-}
-
-impl ProxyConnection {
     /// Neither the layer nor the upstream has to be asked whether it is ready.
     fn answer(&self, mut request: Request) -> impl Future<Output = ProxyResponse> + Send {
         let (proxy, client, _) = &*self.0;
-        let response = match (client.prepare(&mut request), proxy.node.get()) {
-            (Ok(()), Some(node)) => node.cache.clone().call(request).map(|Ok(it)| it.map(Either::Left)).left_future(),
-            (Ok(()), None) => {
-                let uncached = proxy.upstream.clone().call(request).map(|Ok(mut response)| {
-                    response.headers_mut().append(header::CACHE_STATUS, HeaderValue::from_static(WITHOUT_CACHE));
-                    response.map(Either::Right)
-                });
-                uncached.boxed().right_future()
-            }
-            (Err((status, reason)), _) => ready(text(status, reason).map(Either::Right)).boxed().right_future(),
+        let version = request.version();
+        let response = if proxy.config.accepts_purges() && is_purge(request.method()) {
+            self.purge(request).boxed().right_future()
+        } else if let Err((status, reason)) = client.prepare(&mut request) {
+            ready(text(status, reason)).boxed().right_future()
+        } else if let Some(node) = proxy.node.get() {
+            node.cache.clone().call(request.map(boxed)).map(move |Ok(it)| proxy.deliver(it, version)).left_future()
+        } else {
+            let uncached = proxy.upstream.clone().call(request.map(boxed)).map(move |Ok(mut response)| {
+                response.headers_mut().append(header::CACHE_STATUS, HeaderValue::from_static(WITHOUT_CACHE));
+                response.map(|body| proxy.relay(body, version))
+            });
+            uncached.boxed().right_future()
         };
         response.inspect(|response| proxy.upstream.counters().count_response(response))
     }
@@ -265,8 +342,8 @@ impl ProxyConnection {
 }
 
 /// Builds one of the proxy's own error pages. They are public, and so say nothing about the cause.
-fn text(status: StatusCode, text: &'static str) -> Response<Download> {
-    let mut response = Response::new(Bytes::from_static(text.as_bytes()).into());
+fn text(status: StatusCode, text: &'static str) -> ProxyResponse {
+    let mut response = Response::new(ProxyBody::Left(Bytes::from_static(text.as_bytes()).into()));
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain"));
     response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));

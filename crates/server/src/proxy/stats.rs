@@ -11,6 +11,9 @@ use tokio::{
     time::Instant,
 };
 
+use super::buffers::BodyBuffers;
+use crate::config::ProxyConfig;
+
 /// The most requests that are open at the upstream, each with a connection. Further ones get 503. It equals the number
 /// of clients' connections, which only HTTP/2 can exceed.
 const OPEN_REQUESTS_MAX: usize = 10_000;
@@ -38,26 +41,61 @@ pub(super) enum UpstreamResult {
     Overloaded,
 }
 
+/// The labels of [`PurgeResult`], in its order.
+const PURGE_RESULTS: [&str; 4] = ["ok", "forbidden", "unsupported", "failed"];
+
+#[derive(Clone, Copy)]
+pub(super) enum PurgeResult {
+    Ok,
+    Forbidden,
+    Unsupported,
+    Failed,
+}
+
 pub(crate) struct ProxyCounters {
     requests: [[Counter; STATUS_CLASSES.len()]; CACHE_OUTCOMES.len()],
     upstream: [Counter; UPSTREAM_RESULTS.len()],
     open_requests: Arc<Semaphore>,
-    /// The cause of the latest failure, and when one was last logged.
-    latest_failure: Mutex<(String, Option<Instant>)>,
+    upstream_failures: FailureLog,
+    purges: [Counter; PURGE_RESULTS.len()],
+    purge_failures: FailureLog,
+    forbidden_purges: FailureLog,
+    pub(super) buffers: Arc<BodyBuffers>,
 }
 
-impl Default for ProxyCounters {
-    fn default() -> Self {
-        Self {
-            requests: Default::default(),
-            upstream: Default::default(),
-            open_requests: Arc::new(Semaphore::new(OPEN_REQUESTS_MAX)),
-            latest_failure: Mutex::default(),
+/// The cause of the latest failure of one kind, and when one was last logged.
+#[derive(Default)]
+pub(super) struct FailureLog(Mutex<(String, Option<Instant>)>);
+
+impl FailureLog {
+    pub(super) fn add(&self, summary: &str, cause: String) {
+        let (latest, warned_at) = &mut *self.0.lock();
+        if warned_at.is_none_or(|at| at.elapsed() >= WARNING_PAUSE) {
+            *warned_at = Some(Instant::now());
+            tracing::warn!("{summary}: {cause}");
         }
+        *latest = cause;
+    }
+
+    fn latest(&self) -> String {
+        self.0.lock().0.clone()
     }
 }
 
 impl ProxyCounters {
+    pub(super) fn new(config: &ProxyConfig) -> Self {
+        Self {
+            requests: Default::default(),
+            upstream: Default::default(),
+            open_requests: Arc::new(Semaphore::new(OPEN_REQUESTS_MAX)),
+            upstream_failures: FailureLog::default(),
+            purges: Default::default(),
+            purge_failures: FailureLog::default(),
+            forbidden_purges: FailureLog::default(),
+            buffers: Arc::new(BodyBuffers::new(config.buffer_files)),
+        }
+    }
+
     pub(super) fn count_response<B>(&self, response: &Response<B>) {
         let class = usize::from(response.status().as_u16() / 100).min(STATUS_CLASSES.len()) - 1;
         self.requests[cache_outcome(response.headers()).0][class].add(1);
@@ -77,18 +115,29 @@ impl ProxyCounters {
 
     pub(super) fn count_failure(&self, result: UpstreamResult, cause: String) {
         self.upstream[result as usize].add(1);
-        let (latest, warned_at) = &mut *self.latest_failure.lock();
-        if warned_at.is_none_or(|at| at.elapsed() >= WARNING_PAUSE) {
-            *warned_at = Some(Instant::now());
-            tracing::warn!("the proxy's upstream has failed a request: {cause}");
+        self.upstream_failures.add("the proxy's upstream has failed a request", cause);
+    }
+
+    pub(super) fn count_purge(&self, result: PurgeResult, cause: String) {
+        self.purges[result as usize].add(1);
+        match result {
+            PurgeResult::Ok => {}
+            PurgeResult::Forbidden => self.forbidden_purges.add("refused a purge", cause),
+            PurgeResult::Unsupported | PurgeResult::Failed => self.purge_failures.add("a purge has failed", cause),
         }
-        *latest = cause;
+    }
+
+    /// Returns how many permitted purges have not been carried out, and why the latest has not. Any stranger can send a
+    /// forbidden one, so those are no problem of the node.
+    pub(crate) fn failed_purges(&self) -> (u64, String) {
+        let [.., unsupported, failed] = self.purges.each_ref().map(Counter::sum);
+        (unsupported + failed, self.purge_failures.latest())
     }
 
     /// Returns the numbers of the upstream's failures and successes, and the cause of the latest failure.
     pub(crate) fn upstream_health(&self) -> (u64, u64, String) {
         let [successes, failures @ ..] = self.upstream.each_ref().map(Counter::sum);
-        (failures.iter().sum(), successes, self.latest_failure.lock().0.clone())
+        (failures.iter().sum(), successes, self.upstream_failures.latest())
     }
 
     pub(crate) fn snapshot(&self) -> ProxyStats {
@@ -99,6 +148,8 @@ impl ProxyCounters {
             requests: requests.collect(),
             upstream_requests: UPSTREAM_RESULTS.into_iter().zip(self.upstream.iter().map(Counter::sum)).collect(),
             open_requests: (OPEN_REQUESTS_MAX - self.open_requests.available_permits()) as u64,
+            purges: PURGE_RESULTS.into_iter().zip(self.purges.iter().map(Counter::sum)).collect(),
+            buffered_bytes: self.buffers.usage(),
         }
     }
 }

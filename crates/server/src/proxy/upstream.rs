@@ -10,9 +10,10 @@ use std::{
 
 use futures_util::{FutureExt, future::BoxFuture};
 use http::{HeaderName, HeaderValue, Method, Response, StatusCode, Uri, Version, header, request::Parts};
+use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
 use hyper_util::client::legacy::Client;
-use larder::internal::{is_event_stream, is_failure};
+use larder::internal::{is_event_stream, is_failure, restore_entity_tags};
 use larder_core::{internal::RequestSpan, trace::TraceHeaders};
 use larder_net::{
     causes::format_error_chain,
@@ -24,13 +25,14 @@ use tokio::{sync::watch, time::timeout};
 use tower_service::Service;
 
 use super::{
-    bodies::{Download, SILENT, Upload, UploadState},
+    bodies::{Download, ProxyBody, SILENT, Upload, UploadState, boxed, empty},
     connector::KeepsReading,
     forwarding::via,
+    spool::Spool,
     stats::{ProxyCounters, UpstreamResult},
     text,
 };
-use crate::{config::ProxyConfig, http::Request};
+use crate::config::ProxyConfig;
 
 /// How long connecting may take. A lost packet is sent again after one second and after three.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
@@ -43,11 +45,20 @@ const POOL_IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 const HEADERS_MAX: usize = 256;
 const BUFFER_LEN_MAX: usize = 128 << 10;
 
+/// The media types of forms. No client expects a response before it has sent the whole form.
+const FORM_TYPES: [&str; 2] = ["multipart/form-data", "application/x-www-form-urlencoded"];
+
+type Request = http::Request<ProxyBody>;
+type UploadClient = Client<KeepsReading<HttpsOrPlain>, Upload>;
+
 #[derive(Clone)]
 pub(super) struct Upstream(Arc<UpstreamClient>);
 
 struct UpstreamClient {
-    client: Client<KeepsReading<HttpsOrPlain>, Upload>,
+    pooled: UploadClient,
+    /// Opens a connection for each request.
+    unpooled: UploadClient,
+    adds_via: bool,
     url: Uri,
     timeout: Duration,
     counters: Arc<ProxyCounters>,
@@ -74,8 +85,19 @@ impl Upstream {
         );
         builder.options.pool_idle_timeout(POOL_IDLE_TIME_MAX);
         builder.options.http1_max_headers(HEADERS_MAX).http1_max_buf_size(BUFFER_LEN_MAX);
-        let (client, counters) = (builder.options.build(KeepsReading(builder.connector())), Arc::default());
-        Ok(Self(Arc::new(UpstreamClient { client, url, timeout: config.timeout, counters, closing })))
+        let connector = KeepsReading(builder.connector());
+        let pooled = builder.options.build(connector.clone());
+        let unpooled = builder.options.pool_max_idle_per_host(0).build(connector);
+        let counters = Arc::new(ProxyCounters::new(config));
+        Ok(Self(Arc::new(UpstreamClient {
+            pooled,
+            unpooled,
+            adds_via: config.via,
+            url,
+            timeout: config.timeout,
+            counters,
+            closing,
+        })))
     }
 
     pub(super) fn counters(&self) -> &Arc<ProxyCounters> {
@@ -84,7 +106,7 @@ impl Upstream {
 }
 
 impl Service<Request> for Upstream {
-    type Response = Response<Download>;
+    type Response = Response<ProxyBody>;
     type Error = Infallible;
     type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
 
@@ -107,13 +129,13 @@ impl Service<Request> for Upstream {
 }
 
 impl UpstreamClient {
-    async fn forward(&self, request: Request) -> Response<Download> {
+    async fn forward(&self, request: Request) -> Response<ProxyBody> {
         let Some(open) = self.counters.open_request() else {
             self.counters.count_failure(UpstreamResult::Overloaded, "too many requests are open".into());
             return text(StatusCode::SERVICE_UNAVAILABLE, "The server is overloaded. Try again in a moment.\n");
         };
         let (request, body) = request.into_parts();
-        let (is_get, is_http2) = (request.method == Method::GET, request.version == Version::HTTP_2);
+        let is_get = request.method == Method::GET;
         let Some(request) = self.address(request, &body) else {
             return text(StatusCode::BAD_REQUEST, "The request's target is not a path.\n");
         };
@@ -138,20 +160,21 @@ impl UpstreamClient {
         if status != StatusCode::SWITCHING_PROTOCOLS {
             remove_hop_by_hop(headers);
         }
-        headers.append(header::VIA, via(version));
+        if self.adds_via {
+            headers.append(header::VIA, via(version));
+        }
         // A browser reconnects by itself, and the stream would otherwise use up the whole drain.
         let is_endless = is_get && is_event_stream(headers) && !headers.contains_key(header::CONTENT_LENGTH);
         let closing = is_endless.then(|| self.closing.clone());
-        let response = response.map(|body| Download::new(body, self.timeout, closing, (open, self.counters.clone())));
-        // HTTP/1.1 closes a connection whose client does not read, but other streams keep one of HTTP/2 open.
-        if is_http2 { response.map(Download::ending_if_unread) } else { response }
+        response.map(|body| boxed(Download::new(body, self.timeout, closing, (open, self.counters.clone()))))
     }
 
     /// Points a request at the upstream, whatever its `Host`.
-    fn address(&self, mut request: Parts, body: &Incoming) -> Option<Parts> {
+    fn address(&self, mut request: Parts, body: &ProxyBody) -> Option<Parts> {
         let mut url = self.url.clone().into_parts();
         url.path_and_query = Some(request.uri.path_and_query()?.clone());
         (request.uri, request.version) = (Uri::from_parts(url).ok()?, Version::HTTP_11);
+        restore_entity_tags(&mut request.headers);
         // This server has told the client to continue.
         request.headers.remove(header::EXPECT);
         if !body.is_end_stream() && !request.headers.contains_key(header::CONTENT_LENGTH) {
@@ -163,12 +186,40 @@ impl UpstreamClient {
         Some(request)
     }
 
-    async fn exchange(&self, request: Parts, body: Incoming) -> Result<Response<Incoming>, NoResponse> {
+    /// Receives an upload before the application hears of it, as far as there is room. A body of unknown length may be
+    /// a stream whose client waits for the response, so it is not held back unless it is a form.
+    async fn receive(&self, request: &Parts, mut body: ProxyBody) -> Result<ProxyBody, NoResponse> {
+        let buffers = &self.counters.buffers;
+        let content_type = request.headers.get(header::CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
+        let is_held_back = match body.size_hint().exact() {
+            Some(len) => (1..=buffers.file_len_max() as u64).contains(&len),
+            None => FORM_TYPES.iter().any(|form| content_type.starts_with(form.as_bytes())),
+        };
+        if !is_held_back {
+            return Ok(body);
+        }
+        let mut spool = Spool::new(buffers);
+        while spool.has_room() && !body.is_end_stream() {
+            match timeout(self.timeout, body.frame()).await {
+                Ok(Some(Ok(frame))) => spool.push(&frame.into_data().unwrap_or_default()).await,
+                Ok(None) => body = empty(),
+                Ok(Some(Err(_))) | Err(_) => return Err(NoResponse::Abandoned),
+            }
+        }
+        // The request's own time limit comes first, so that a silent application is not taken for a silent client.
+        Ok(spool.relay(body, 2 * self.timeout))
+    }
+
+    async fn exchange(&self, request: Parts, body: ProxyBody) -> Result<Response<Incoming>, NoResponse> {
+        let body = self.receive(&request, body).await?;
         let may_upgrade = request.headers.contains_key(header::UPGRADE);
-        // An application that restarts closes its idle connections, perhaps just as a request is sent on one.
+        // An application that restarts closes its idle connections, perhaps just as a request is sent on one. The
+        // others in the pool are then no better.
         let again = (request.method.is_safe() && body.is_end_stream()).then(|| request.clone());
-        let response = match (self.send(request, Some(body)).await, again) {
-            (Err(NoResponse::Upstream(UpstreamResult::Broken, _)), Some(again)) => self.send(again, None).await?,
+        let response = match (self.send(&self.pooled, request, body).await, again) {
+            (Err(NoResponse::Upstream(UpstreamResult::Broken, _)), Some(again)) => {
+                self.send(&self.unpooled, again, empty()).await?
+            }
             (result, _) => result?,
         };
         if response.status() == StatusCode::SWITCHING_PROTOCOLS && !may_upgrade {
@@ -178,10 +229,15 @@ impl UpstreamClient {
     }
 
     /// Waits for the head of the response. The time limit starts again with each piece of the request's body.
-    async fn send(&self, request: Parts, body: Option<Incoming>) -> Result<Response<Incoming>, NoResponse> {
+    async fn send(
+        &self,
+        client: &UploadClient,
+        request: Parts,
+        body: ProxyBody,
+    ) -> Result<Response<Incoming>, NoResponse> {
         let (progress, mut state) = watch::channel(UploadState::Flowing);
         let upload = Upload { body, state: progress.clone() };
-        let mut response = pin!(self.client.request(http::Request::from_parts(request, upload)));
+        let mut response = pin!(client.request(http::Request::from_parts(request, upload)));
         loop {
             tokio::select! {
                 response = &mut response => return response.map_err(|error| match *progress.borrow() {

@@ -5,7 +5,10 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use axum::{Router, body::Body, extract::Request, http::HeaderMap, routing::get};
 use futures_util::{StreamExt, future::join_all, stream};
 use larder::{
-    CacheLayer, Group, Member, Node, TestCluster, cluster::Static, core::peer::Condition, internal::proxy_layer,
+    CacheLayer, Group, Member, Node, TestCluster,
+    cluster::Static,
+    core::peer::Condition,
+    internal::{ProxyOptions, proxy_layer},
 };
 use tokio::{
     net::TcpListener,
@@ -28,11 +31,11 @@ async fn three_proxies() -> [App; 3] {
 }
 
 fn as_proxy(pages: &Group) -> CacheLayer {
-    proxy_layer(pages.core().clone(), None)
+    proxy_layer(pages.core().clone(), ProxyOptions::default())
 }
 
 /// Sends thirty requests at once, spread over the nodes.
-async fn crowd(apps: &[App], head: &str) -> Vec<Outcome> {
+pub(super) async fn crowd(apps: &[App], head: &str) -> Vec<Outcome> {
     join_all(apps.iter().cycle().take(30).map(|app| app.send(head))).await
 }
 
@@ -146,11 +149,11 @@ async fn slow_page_is_requested_once_even_if_its_first_client_leaves() {
     let with_cookie = async { (apps[1].send("GET /a\ncookie: a").await.run, started.elapsed().as_secs()) };
     let (replies, with_cookie) = tokio::join!(crowd(&apps, &slow), with_cookie);
     assert!(replies.iter().all(|it| it.run == Some(1)));
-    assert_eq!((with_cookie, started.elapsed().as_secs()), ((Some(2), 11), 30));
+    assert_eq!((with_cookie, started.elapsed().as_secs()), ((Some(2), 1), 30));
 }
 
 #[tokio::test(start_paused = true)]
-async fn wait_is_brief_after_a_member_has_left_with_its_ticket() {
+async fn nobody_waits_for_the_ticket_of_a_member_that_has_left() {
     // One of these pages has an owner that stays.
     let (apps, pages) = (three_proxies().await, Vec::from_iter((0..8).map(|page| format!("GET /{page}\n{FRESH}"))));
     for page in &pages {
@@ -160,7 +163,7 @@ async fn wait_is_brief_after_a_member_has_left_with_its_ticket() {
     node.shutdown().await;
     let started = Instant::now();
     join_all(pages.iter().map(|page| survivor.send(page))).await;
-    assert_eq!(started.elapsed().as_secs(), 10);
+    assert_eq!(started.elapsed().as_secs(), 0);
 }
 
 #[tokio::test(start_paused = true)]

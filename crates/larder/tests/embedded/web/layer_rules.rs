@@ -10,9 +10,9 @@ use std::{
 
 use axum::{
     Router,
-    body::{Body, to_bytes},
+    body::{Body, Bytes, to_bytes},
     extract::Request,
-    http::{HeaderMap, HeaderName, StatusCode, header},
+    http::{HeaderMap, HeaderName, StatusCode, Uri, header},
     response::Response,
     routing::any,
 };
@@ -25,7 +25,8 @@ pub(super) const FRESH: &str = "x-cache-control: max-age=60";
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 
 /// A cached handler that responds with the number of its run. It copies each request header `x-NAME` to the response
-/// as `NAME`, except that `status` sets the status, `seconds` a delay and `len` the body's length.
+/// as `NAME`, except that `status` sets the status, `seconds` a delay and `len` the body's length. The header `seen`
+/// has the URI and the cookies that it got.
 pub(super) struct App {
     router: Router,
     pub(super) cache: CacheLayer,
@@ -39,6 +40,7 @@ pub(super) struct Outcome {
     pub(super) headers: HeaderMap,
     /// The run of the handler that produced the body.
     pub(super) run: Option<usize>,
+    pub(super) body: Bytes,
 }
 
 impl Outcome {
@@ -57,7 +59,7 @@ impl App {
     pub(super) fn on(node: Node, runs: &Arc<AtomicUsize>, layer: impl FnOnce(&Group) -> CacheLayer) -> Self {
         let pages = node.plain_group("pages").open().unwrap();
         let (cache, counter) = (layer(&pages), runs.clone());
-        let handler = any(move |request: HeaderMap| handle(counter.fetch_add(1, Relaxed) + 1, request));
+        let handler = any(move |uri: Uri, request: HeaderMap| handle(counter.fetch_add(1, Relaxed) + 1, uri, request));
         let inner = Router::new().route("/{*path}", handler).layer(cache.clone());
         Self { router: inner.clone().nest("/nested", inner), cache, pages, runs: runs.clone(), node }
     }
@@ -81,7 +83,8 @@ impl App {
         Outcome {
             status: parts.status.as_u16(),
             headers: parts.headers,
-            run: str::from_utf8(&body).unwrap().parse().ok(),
+            run: str::from_utf8(&body).ok().and_then(|body| body.parse().ok()),
+            body,
         }
     }
 
@@ -94,7 +97,7 @@ impl App {
     }
 }
 
-async fn handle(run: usize, request: HeaderMap) -> Response {
+async fn handle(run: usize, uri: Uri, request: HeaderMap) -> Response {
     let number = |name| request.get(name).map(|value| value.to_str().unwrap().parse::<u16>().unwrap());
     sleep(SECOND * number("x-seconds").unwrap_or(0).into()).await;
     let mut response = Response::new(Body::from(format!("{run:00$}", number("x-len").unwrap_or(1).into())));
@@ -104,6 +107,8 @@ async fn handle(run: usize, request: HeaderMap) -> Response {
             response.headers_mut().append(name.parse::<HeaderName>().unwrap(), value.clone());
         }
     }
+    let cookie = request.get(header::COOKIE).map_or("-", |cookie| cookie.to_str().unwrap());
+    response.headers_mut().insert("seen", format!("{uri} {cookie}").parse().unwrap());
     if request.contains_key(header::IF_NONE_MATCH) {
         (*response.status_mut(), *response.body_mut()) = (StatusCode::NOT_MODIFIED, Body::empty());
     }

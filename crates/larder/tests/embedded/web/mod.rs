@@ -4,5 +4,6 @@ mod edits;
 mod layer_cluster;
 mod layer_reuse;
 mod layer_rules;
+mod layer_sites;
 mod router;
 pub(crate) mod server;

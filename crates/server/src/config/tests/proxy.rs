@@ -44,6 +44,9 @@ fn each_mistake_in_the_proxy_table_is_reported_once() {
         (with("proxy.cert = 'a.pem'"), "both required"),
         (with("proxy.upstream_ca = 'a.pem'"), "begin proxy.upstream with https://"),
         (with("proxy.trusted_proxies = ['10.0.0.0/33']"), "a network such as"),
+        (with("proxy.bypass_cookies = ['^(a|b)']"), "no regular expression"),
+        (with("proxy.bypass_paths = ['admin/']"), "a path without a query"),
+        (with("proxy.hide_headers = ['Content-Encoding']"), "don't need to read the body"),
     ] {
         let errors = Settings::parse(&text, &[]).unwrap_err().to_string();
         assert!(errors.contains(expected) && errors.lines().count() == 1, "{text}: {errors}");

@@ -31,6 +31,9 @@ const QUIET_TIME: Duration = Duration::from_secs(5);
 /// How long an origin counts as failing if it has not been asked since.
 const UNASKED_TIME_MAX: Duration = Duration::from_secs(60);
 
+/// How long a purge that has failed is listed. Its pages stay old, even if later purges succeed.
+const PURGE_NOTICE_TIME: Duration = Duration::from_secs(600);
+
 /// How long a write may wait beyond its group's `write_delay`.
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(5);
 
@@ -78,6 +81,7 @@ impl NodeChecks {
         check.settings(console, daemon);
         check.redis_clients(daemon);
         check.upstream(daemon);
+        check.purges(daemon);
         let mut other_letters = console.journal.as_ref().map_or(0, |journal| journal.stats().held.dead_letters);
         for group in node.groups() {
             check.requests(&group);
@@ -132,6 +136,17 @@ impl NodeCheck<'_> {
     fn upstream(&mut self, daemon: &DaemonParts) {
         let Some((failures, successes, latest)) = daemon.proxy.as_ref().map(|it| it.upstream_health()) else { return };
         self.follow_run(FindingKind::Upstream.of_node(), failures, Some(successes), || latest);
+    }
+
+    fn purges(&mut self, daemon: &DaemonParts) {
+        let Some((failures, latest)) = daemon.proxy.as_ref().map(|it| it.failed_purges()) else { return };
+        let topic = FindingKind::Purges.of_node();
+        let mut run = self.last.runs.remove(&topic).unwrap_or_default();
+        run.add_new(failures);
+        if let count @ 1.. = run.end_after(PURGE_NOTICE_TIME) {
+            self.found(topic.clone(), count, Some(latest));
+        }
+        self.next.runs.insert(topic, run);
     }
 
     fn members(&mut self, console: &Console) {

@@ -37,6 +37,7 @@ pub(super) enum FindingKind {
     Flush,
     DeadLetters,
     Copies,
+    Purges,
     Unsupported,
     Reload,
     Certificate,
@@ -52,7 +53,7 @@ pub(super) enum FindingKind {
 impl FindingKind {
     /// Each kind with its label in the metrics and its alert. A doubtful setting is no reason for an alert, nor is
     /// a wait that ends by itself.
-    const KNOWN: [(Self, &str, &str); 19] = [
+    const KNOWN: [(Self, &str, &str); 20] = [
         (Self::Recovery, "recovery", "LarderRecoveryWaiting"),
         (Self::Member, "member", "LarderNodeUnreachable"),
         (Self::Crash, "crash", "LarderNodeDown"),
@@ -68,6 +69,7 @@ impl FindingKind {
         (Self::Flush, "flush", "LarderWriteBehindLagging"),
         (Self::DeadLetters, "dead_letters", "LarderDeadLetters"),
         (Self::Copies, "copies", "LarderCopiesMissing"),
+        (Self::Purges, "purges", ""),
         (Self::Unsupported, "unsupported", ""),
         (Self::Reload, "reload", "LarderReloadFailed"),
         (Self::Certificate, "certificate", "LarderCertificateExpiring"),
@@ -81,6 +83,9 @@ impl FindingKind {
         }
         if self == Self::Unsupported {
             return format!("{MANUAL}/redis.md#trying-an-application");
+        }
+        if self == Self::Purges {
+            return format!("{MANUAL}/reference/proxy.md#purge-requests");
         }
         if self == Self::Locks {
             return format!("{MANUAL}/concepts/locks.md#after-a-crash");
@@ -131,6 +136,9 @@ impl FindingKind {
             }
             Self::Unsupported => {
                 "Check whether the application swallows these errors, and keep that part of it on Redis. The log has the reasons. This notice ends 5 minutes after the last one."
+            }
+            Self::Purges => {
+                "Visitors may get old pages: purge them with `larder invalidate`. If a pattern is not supported, have the plugin send URLs, directories or tags. This notice ends 10 minutes after the last one."
             }
             Self::Reload => "Fix the cause and run `larder reload`. Until then, a restart may fail too.",
             Self::Certificate => "Renew it. The node picks up the new files without a restart.",
@@ -198,6 +206,7 @@ impl Finding {
             FindingKind::Unsupported => {
                 format!("Redis clients have sent {} that Larder does not support", counted("request"))
             }
+            FindingKind::Purges => format!("The proxy could not carry out {}", counted("purge")),
             FindingKind::Reload => "The last reload of the configuration failed".to_owned(),
             FindingKind::Certificate => format!("The certificate of {name} needs renewal"),
             FindingKind::PrivateResponses => format!(

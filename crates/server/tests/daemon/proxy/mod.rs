@@ -1,5 +1,8 @@
 //! The proxy's port, with real sockets on both sides. The library's tests cover the rules of caching.
 
+mod clients;
+mod sites;
+
 use std::{
     collections::HashMap,
     net::SocketAddr,
@@ -186,8 +189,8 @@ async fn bodies_events_and_websockets_stream_and_the_endless_ones_end_with_a_dra
     read_until(&mut events, "data: 1\n\n").await;
 
     let (mut upload, mut upload_server, _) =
-        connect_through(&node, &upstream, "PUT /file HTTP/1.1\r\ncontent-length: 8").await;
-    upload.write_all(b"half").await.unwrap();
+        connect_through(&node, &upstream, "PUT /file HTTP/1.1\r\ntransfer-encoding: chunked").await;
+    upload.write_all(b"4\r\nhalf\r\n").await.unwrap();
     read_until(&mut upload_server, "half").await;
 
     assert_eq!(node.get_admin("/readyz/proxy").await.status, 200);
@@ -195,7 +198,7 @@ async fn bodies_events_and_websockets_stream_and_the_endless_ones_end_with_a_dra
     read_until(&mut events, "\r\n0\r\n\r\n").await;
     assert_eq!(node.get_admin("/readyz/proxy").await.status, 503);
     assert_eq!(within(TIME_MAX, "the tunnel's end", chat.read(&mut [0])).await.unwrap(), 0);
-    upload.write_all(b"rest").await.unwrap();
+    upload.write_all(b"4\r\nrest\r\n0\r\n\r\n").await.unwrap();
     read_until(&mut upload_server, "rest").await;
     upload_server.write_all(b"HTTP/1.1 201 Created\r\ncontent-length: 0\r\n\r\n").await.unwrap();
     read_until(&mut upload, "201 Created").await;

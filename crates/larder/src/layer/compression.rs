@@ -1,0 +1,173 @@
+//! Compresses the proxy's text pages with gzip, once for all clients.
+//!
+//! A page has one entry, whatever its clients accept. It is compressed as soon as one of them accepts gzip, and from
+//! then on decompressed for the few that don't. The entry keeps the application's own headers, so that revalidation
+//! need not know of this.
+
+use std::io::{self, Read};
+
+use bytes::Bytes;
+use flate2::{
+    Compression,
+    bufread::{GzDecoder, GzEncoder},
+};
+use http::{HeaderMap, HeaderValue, header};
+use larder_core::{Error, ErrorKind};
+use larder_net::headers::list;
+use tokio::{sync::Semaphore, task::spawn_blocking};
+
+use super::{
+    CacheLayer,
+    body::LARGE_BODY_LEN,
+    entry::{BodyCoding, StoredResponse},
+    variants::accepts,
+};
+
+/// A smaller body fits into one packet anyway.
+const COMPRESSED_LEN_MIN: usize = 1_024;
+
+/// How many threads compress or decompress at once, each with a whole body in memory.
+const THREADS_MAX: usize = 4;
+
+/// The endings of the media types that are worth compressing, apart from `text/*`.
+const TEXT_TYPES: [&str; 8] = ["json", "/xml", "+xml", "javascript", "/wasm", "/ttf", "/otf", "icon"];
+
+/// These describe the exact bytes of a body.
+const BYTE_HEADERS: [&str; 5] = ["content-encoding", "content-digest", "repr-digest", "digest", "content-md5"];
+
+/// Ends the strong entity tag of a compressed page. A weak tag would do for caches, but would fail every `If-Match`.
+const GZIP_TAG_END: &[u8] = b"-larder-gzip\"";
+
+#[derive(Debug)]
+pub(super) struct CodingThreads(Semaphore);
+
+impl Default for CodingThreads {
+    fn default() -> Self {
+        Self(Semaphore::new(THREADS_MAX))
+    }
+}
+
+impl CodingThreads {
+    async fn read_all(&self, coder: impl Read + Send + 'static) -> io::Result<Bytes> {
+        let _thread = self.0.acquire().await.map_err(io::Error::other)?;
+        spawn_blocking(|| read_all(coder)).await?
+    }
+}
+
+fn read_all(mut coder: impl Read) -> io::Result<Bytes> {
+    let mut bytes = Vec::new();
+    coder.read_to_end(&mut bytes)?;
+    Ok(bytes.into_boxed_slice().into())
+}
+
+impl CacheLayer {
+    /// Returns whether a request gets compressed pages. A range always refers to the application's own bytes.
+    pub(super) fn sends_gzip(&self, request: &HeaderMap) -> bool {
+        self.policy.compresses
+            && accepts(request, b"gzip")
+            && !request.contains_key(header::RANGE)
+            && !forbids_changes(request)
+    }
+
+    /// Gives the response to `request` the coding in which it should be stored.
+    pub(super) async fn recode(&self, response: &mut StoredResponse, request: &HeaderMap) {
+        let may_compress = self.policy.compresses && is_compressible(&response.headers);
+        let plain_len = response.body.len();
+        match response.coding {
+            BodyCoding::Gzip { .. } if may_compress => {}
+            // A revalidation has changed the headers.
+            BodyCoding::Gzip { plain_len } => {
+                if let Some(plain) = self.decompress(response.body.clone(), plain_len).await {
+                    response.body = plain;
+                    response.coding = BodyCoding::AsSent;
+                }
+            }
+            _ if !may_compress || plain_len < COMPRESSED_LEN_MIN => response.coding = BodyCoding::AsSent,
+            _ if !self.sends_gzip(request) => response.coding = BodyCoding::Compressible,
+            _ => {
+                let encoder = GzEncoder::new(io::Cursor::new(response.body.clone()), Compression::default());
+                let compressed = self.or_warn(self.shared.coders.read_all(encoder).await.map_err(coding_error));
+                response.coding = BodyCoding::AsSent;
+                if let Some(compressed) = compressed.filter(|compressed| compressed.len() < plain_len) {
+                    response.body = compressed;
+                    response.coding = BodyCoding::Gzip { plain_len };
+                    response.headers.remove(header::CONTENT_LENGTH);
+                }
+            }
+        }
+    }
+
+    /// Returns `None` if the entry is damaged, which any writer of the group could cause.
+    pub(super) async fn decompress(&self, body: Bytes, plain_len: usize) -> Option<Bytes> {
+        let decoder = GzDecoder::new(io::Cursor::new(body)).take(plain_len as u64);
+        let plain =
+            if plain_len < LARGE_BODY_LEN { read_all(decoder) } else { self.shared.coders.read_all(decoder).await };
+        self.or_warn(plain.map_err(coding_error)).filter(|plain| plain.len() == plain_len)
+    }
+}
+
+fn coding_error(error: impl std::fmt::Display) -> Error {
+    Error::new(ErrorKind::Invalid, format!("gzip has failed on a page: {error}"))
+}
+
+fn is_compressible(response: &HeaderMap) -> bool {
+    let content_type = response.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let media_type = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+    let is_text = media_type.starts_with("text/") || TEXT_TYPES.iter().any(|end| media_type.ends_with(end));
+    is_text && !forbids_changes(response) && !BYTE_HEADERS.iter().any(|name| response.contains_key(*name))
+}
+
+fn forbids_changes(headers: &HeaderMap) -> bool {
+    list(headers, &header::CACHE_CONTROL).any(|directive| directive.eq_ignore_ascii_case(b"no-transform"))
+}
+
+/// Tells caches that the response depends on `Accept-Encoding`.
+pub(super) fn vary_by_encoding(response: &mut HeaderMap) {
+    if !list(response, &header::VARY).any(|name| name.eq_ignore_ascii_case(b"accept-encoding")) {
+        response.append(header::VARY, const { HeaderValue::from_static("Accept-Encoding") });
+    }
+}
+
+/// Adds the `Vary` that a server has left out of a compressed response, as nginx does by default. The response would
+/// otherwise reach clients that can't read it.
+pub(super) fn add_missing_vary(response: &mut HeaderMap, request: &HeaderMap) {
+    if response.contains_key(header::CONTENT_ENCODING) && request.contains_key(header::ACCEPT_ENCODING) {
+        vary_by_encoding(response);
+    }
+}
+
+/// Makes the application's headers describe the compressed body.
+pub(super) fn describe_as_gzip(response: &mut HeaderMap) {
+    response.insert(header::CONTENT_ENCODING, const { HeaderValue::from_static("gzip") });
+    response.remove(header::ACCEPT_RANGES);
+    tag_as_gzip(response);
+}
+
+pub(super) fn tag_as_gzip(response: &mut HeaderMap) {
+    if let Some(etag) = response.get_mut(header::ETAG)
+        && let Some(start @ [b'"', ..]) = etag.as_bytes().strip_suffix(b"\"")
+        && let Ok(marked) = HeaderValue::try_from([start, GZIP_TAG_END].concat())
+    {
+        *etag = marked;
+    }
+}
+
+/// Returns whether a client asks about the compressed form of a page.
+pub(super) fn has_gzip_tag(request: &HeaderMap) -> bool {
+    list(request, &header::IF_NONE_MATCH).any(|tag| tag.ends_with(GZIP_TAG_END))
+}
+
+/// Returns the application's own entity tag, if `tag` is that of a page that the proxy has compressed.
+pub(super) fn plain_tag(tag: &[u8]) -> Option<Vec<u8>> {
+    Some([tag.strip_suffix(GZIP_TAG_END)?, b"\""].concat())
+}
+
+/// Gives the conditions of a request the entity tags that the application knows.
+pub fn restore_entity_tags(request: &mut HeaderMap) {
+    for name in [header::IF_MATCH, header::IF_NONE_MATCH] {
+        if list(request, &name).any(|tag| tag.ends_with(GZIP_TAG_END)) {
+            let tags = Vec::from_iter(list(request, &name).map(|tag| plain_tag(tag).unwrap_or_else(|| tag.to_vec())));
+            request.extend(HeaderValue::try_from(tags.join(&b", "[..])).map(|tags| (name, tags)));
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! Answers a `HEAD`, a conditional request or a small range without moving the whole page from its owner.
+//!
+//! The owner only cuts bytes out of a value, so all rules of HTTP stay with the node that has the request. Whatever
+//! goes wrong here, such as an owner of an earlier release, leads to an ordinary lookup.
+
+use std::ops::Range;
+
+use bytes::{Buf, BufMut, Bytes};
+use futures_util::future::join_all;
+use http::{Method, Response, header, request::Parts};
+use http_body::Body;
+use larder_core::{
+    Error, ErrorKind, Key, Value,
+    edit::Draft,
+    internal::{EditScope, ScopedEditor, is_invalidated_since, is_remote, read_at_owner, version_of},
+    store::{Tag, TagList},
+};
+
+use super::{
+    CacheBody, CacheLayer,
+    entry::{EntryKey, LayerEntry, StoredResponse, put_field, take_field},
+    lookup::READS_MAX,
+    reply::ReplyHead,
+    rules::RequestRules,
+    variants::VariantPath,
+};
+
+const EDITOR: &str = "value-slice";
+
+/// How much of an entry is read for its headers. That is enough for a thousand tags.
+const HEAD_LEN_MAX: usize = 24 << 10;
+
+/// The most bytes of one read. With the tags, they fit into the reply to an edit.
+const SLICE_LEN_MAX: usize = 48 << 10;
+
+/// For a longer range, the reads would cost more than one get of the whole page.
+const RANGE_LEN_MAX: usize = 2 << 20;
+
+/// Returns whether a request may need less than the whole body.
+pub(super) fn may_need_part(request: &Parts) -> bool {
+    let is_selective = |name| matches!(name, &header::RANGE | &header::IF_NONE_MATCH | &header::IF_MODIFIED_SINCE);
+    request.method == Method::HEAD || request.headers.keys().any(is_selective)
+}
+
+/// Some bytes of a value.
+struct ValueSlice {
+    version: Bytes,
+    /// The length of the whole value.
+    value_len: usize,
+    /// The bytes, with the tags of the whole value.
+    bytes: Value,
+}
+
+impl CacheLayer {
+    /// Returns the response if it is a fresh hit that needs little of another node's entry.
+    pub(super) async fn partial_hit<B: Body<Data = Bytes>>(
+        &self,
+        key: EntryKey,
+        request: &Parts,
+        rules: &RequestRules,
+    ) -> Option<Response<CacheBody<B>>> {
+        let (key, first, stored) = self.read_head(key, request).await?;
+        let now_ms = self.now_ms();
+        if !rules.is_hit(&stored, now_ms) || is_invalidated_since(&self.group, &first.bytes, stored.requested_at) {
+            return None;
+        }
+        let body_start = first.bytes.len() - stored.body.len();
+        let body_len = first.value_len.checked_sub(body_start)?;
+        let head = ReplyHead::of_hit(self, stored, body_len, request, now_ms);
+        if head.decompressed_len.is_some() || head.part.len() > RANGE_LEN_MAX.min(body_len / 2) {
+            return None;
+        }
+        let end = body_start + head.part.end;
+        let starts = (body_start + head.part.start..end).step_by(SLICE_LEN_MAX);
+        let mut part = Vec::with_capacity(head.part.len());
+        for slice in join_all(starts.map(|start| self.read_slice(key, start..end.min(start + SLICE_LEN_MAX)))).await {
+            part.extend_from_slice(&slice.filter(|slice| slice.version == first.version)?.bytes);
+        }
+        Some(head.with_part(part.into()))
+    }
+
+    /// Follows the indexes to a response that only another node has. Its body is cut short.
+    async fn read_head(&self, mut key: EntryKey, request: &Parts) -> Option<(EntryKey, ValueSlice, StoredResponse)> {
+        for _ in 0..READS_MAX {
+            let (value, slice) = match self.group.get_now(key.as_ref()) {
+                Some(answer) => (answer.value?, None),
+                None if is_remote(&self.group, key.as_ref()) => {
+                    let slice = self.read_slice(key, 0..HEAD_LEN_MAX).await?;
+                    (slice.bytes.clone(), Some(slice))
+                }
+                None => return None,
+            };
+            match LayerEntry::decode(&value.into_bytes())? {
+                LayerEntry::Index(index) => key = index.follow(&request.headers, &mut VariantPath::default()),
+                LayerEntry::Response(stored) => return Some((key, slice?, stored)),
+                LayerEntry::Uncacheable | LayerEntry::Failing => return None,
+            }
+        }
+        None
+    }
+
+    async fn read_slice(&self, key: EntryKey, range: Range<usize>) -> Option<ValueSlice> {
+        let steps = [range.start, range.end].map(|offset| (offset as u64).to_be_bytes()).concat();
+        let reply = read_at_owner(&self.group, Key::copy_from(key.as_ref()).ok()?, EDITOR, steps.into()).await?;
+        let rest = &mut &reply[..];
+        let value_len = usize::try_from(rest.try_get_u64().ok()?).ok()?;
+        let version = reply.slice_ref(take_field(rest)?);
+        let tags: Vec<_> = take_field(rest)?.as_chunks().0.iter().map(decode_tag).collect::<Option<_>>()?;
+        let bytes = Value::from(reply.slice_ref(rest)).with_tag_list(TagList::from_tags(tags)?);
+        Some(ValueSlice { version, value_len, bytes })
+    }
+}
+
+/// The owner's side of [`CacheLayer::read_slice`]. Its reply for a missing key is empty.
+pub(super) struct SliceReader;
+
+impl ScopedEditor for SliceReader {
+    fn name(&self) -> &'static str {
+        EDITOR
+    }
+
+    fn scope(&self, _: &[u8]) -> Result<EditScope, Error> {
+        Ok(EditScope::Read)
+    }
+
+    fn apply(&self, mut steps: &[u8], drafts: &mut [Draft]) -> Result<Bytes, Error> {
+        let Some((value, version)) = drafts[0].value().zip(version_of(&drafts[0])) else { return Ok(Bytes::new()) };
+        let mut offset = || Some(steps.try_get_u64().ok()?.min(value.len() as u64) as usize);
+        let bytes = offset().zip(offset()).and_then(|(start, end)| value.get(start..end));
+        let bytes = bytes.ok_or_else(|| Error::new(ErrorKind::Invalid, "the range of a slice is malformed"))?;
+        let mut reply = Vec::new();
+        reply.put_u64(value.len() as u64);
+        put_field(&mut reply, version.to_string().as_bytes());
+        put_field(&mut reply, &Vec::from_iter(value.tag_list().iter().flat_map(encode_tag)));
+        reply.put_slice(bytes);
+        Ok(reply.into())
+    }
+}
+
+fn encode_tag(tag: &Tag) -> [u8; 8] {
+    ((u64::from(tag.number()) << 32) | u64::from(tag.fingerprint().unwrap_or(0))).to_be_bytes()
+}
+
+fn decode_tag(bytes: &[u8; 8]) -> Option<Tag> {
+    let bits = u64::from_be_bytes(*bytes);
+    Some(Tag::new((bits >> 32) as u16)?.with_fingerprint(bits as u32))
+}

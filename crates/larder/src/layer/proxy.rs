@@ -1,0 +1,68 @@
+//! What the daemon's proxy needs of the layer beyond its public options.
+
+use std::{
+    sync::{Arc, atomic::AtomicUsize},
+    time::Duration,
+};
+
+use http::request::Parts;
+use larder_core::{Error, Group, group::FILL_TIME_MAX, internal::add_scoped_editor};
+
+pub use super::{
+    BUFFERS_LEN_MAX,
+    body::{BufferSpace, LARGE_BODY_LEN, take_whole_body},
+    compression::restore_entity_tags,
+    exchange::WholeFileRequest,
+    fetch::is_event_stream,
+    rules::is_failure,
+};
+use super::{CacheLayer, FILL_TIME_DEFAULT, LayerState, TIMEOUT_DEFAULT, partial::SliceReader, rules::StoragePolicy};
+use crate::page_tags;
+
+/// The settings that only the proxy has.
+#[derive(Default)]
+pub struct ProxyOptions {
+    /// As for [`CacheLayer::default_ttl`].
+    pub default_ttl: Option<Duration>,
+    /// Whether the group's stale windows apply to responses with `s-maxage`.
+    pub s_maxage_allows_stale: bool,
+    /// Whether errors and unknown statuses are stored if they state a lifetime.
+    pub caches_errors: bool,
+    /// Whether text is compressed for the clients that accept gzip.
+    pub compresses: bool,
+    /// Whether the tag headers of WordPress, Drupal and Magento count.
+    pub reads_cms_tags: bool,
+    /// The memory that bodies take outside the cache. The proxy adds those that wait for its clients.
+    pub buffered_len: Arc<AtomicUsize>,
+}
+
+/// Creates the layer of the daemon's proxy. Beyond the public options, its key covers the `X-Forwarded-*` headers, it
+/// does not wait for an unreachable owner, and it protects a failing handler.
+pub fn proxy_layer(group: Group, options: ProxyOptions) -> CacheLayer {
+    add_scoped_editor(group.node(), Arc::new(SliceReader));
+    let policy = StoragePolicy {
+        default_ttl: options.default_ttl,
+        serves_stale: true,
+        s_maxage_allows_stale: options.s_maxage_allows_stale,
+        caches_errors: options.caches_errors,
+        compresses: options.compresses,
+        reads_cdn_headers: true,
+        reads_cms_tags: options.reads_cms_tags,
+        is_proxy: true,
+    };
+    let shared = Arc::new(LayerState { buffered_len: options.buffered_len, ..LayerState::default() });
+    let layer = CacheLayer { policy, shared, body_len_max: usize::MAX, ..CacheLayer::with_defaults(group) };
+    let layer = layer.fill_time(FILL_TIME_MAX - (TIMEOUT_DEFAULT - FILL_TIME_DEFAULT)).timeout(FILL_TIME_MAX);
+    layer.buffer_streams().ignore_request_cache_control()
+}
+
+/// Returns the tags that purge a page on the hosts of `request`.
+pub fn tags_of_page(cache: &CacheLayer, request: &Parts, path_and_query: &str) -> Vec<Vec<u8>> {
+    let plain = cache.filter.plain_target(path_and_query);
+    cache.hosts(request).into_iter().map(|host| page_tags::of_url(host, &plain)).collect()
+}
+
+/// Returns the tags that purge all pages below `prefix` on the hosts of `request`. Fails unless that is a directory.
+pub fn tags_of_prefix(cache: &CacheLayer, request: &Parts, prefix: &str) -> Result<Vec<Vec<u8>>, Error> {
+    cache.hosts(request).into_iter().map(|host| page_tags::of_prefix(host, prefix)).collect()
+}
