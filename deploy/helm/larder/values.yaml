@@ -42,6 +42,9 @@ proxy:
   trustedProxies: []
   # A secret with the site's tls.crt and tls.key. Without it the port speaks plain HTTP, whatever `tls` says.
   tlsSecret: ""
+  # Keeps a running pod ready when it loses its quorum, because it can still serve the site without the cache. The pod
+  # then also stays in the service of the API and the Redis port, which refuse requests without a quorum.
+  readyWithoutQuorum: true
   service:
     type: ClusterIP
     annotations: {}

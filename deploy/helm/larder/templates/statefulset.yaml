@@ -79,6 +79,7 @@ spec:
             {{- with $proxy }}
             - { name: LARDER_PROXY_LISTEN, value: "{{ $.Values.bindAddress }}:8080" }
             - { name: LARDER_PROXY_UPSTREAM, value: {{ quote .upstream }} }
+            - { name: TMPDIR, value: /var/cache/larder }
             {{- with .defaultTtl }}
             - { name: LARDER_PROXY_DEFAULT_TTL, value: {{ quote . }} }
             {{- end }}
@@ -131,7 +132,16 @@ spec:
             {{- if $proxy }}
             - { name: proxy, containerPort: 8080 }
             {{- end }}
-          # A starting node passes this too, so it needs no startup probe.
+          {{- $staysReady := and (not (empty $proxy)) (ne (toString $proxy.readyWithoutQuorum) "false") }}
+          {{- if $staysReady }}
+          # A rollout must still wait until the pod has joined and has its entries. It gets a day for that.
+          startupProbe:
+            httpGet: { path: /readyz, port: admin, scheme: {{ $scheme }} }
+            periodSeconds: 3
+            timeoutSeconds: 3
+            failureThreshold: 28800
+          {{- end }}
+          # A starting node passes this too.
           livenessProbe:
             httpGet: { path: /healthz, port: admin, scheme: {{ $scheme }} }
             periodSeconds: 10
@@ -139,7 +149,7 @@ spec:
             failureThreshold: 6
           # One failure means little: every node is unready for a moment when it gains slots.
           readinessProbe:
-            httpGet: { path: /readyz, port: admin, scheme: {{ $scheme }} }
+            httpGet: { path: {{ ternary "/readyz/proxy" "/readyz" $staysReady }}, port: admin, scheme: {{ $scheme }} }
             periodSeconds: 3
             timeoutSeconds: 3
             failureThreshold: 3
@@ -152,6 +162,9 @@ spec:
           volumeMounts:
             - { name: config, mountPath: /etc/larder, readOnly: true }
             - { name: data, mountPath: /var/lib/larder }
+            {{- if $proxy }}
+            - { name: proxy-buffers, mountPath: /var/cache/larder }
+            {{- end }}
             {{- with .Values.extraVolumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
       volumes:
         - name: config
@@ -181,6 +194,9 @@ spec:
               {{- end }}
         {{- if not .Values.persistence.enabled }}
         - { name: data, emptyDir: {} }
+        {{- end }}
+        {{- if $proxy }}
+        - { name: proxy-buffers, emptyDir: {} }
         {{- end }}
         {{- with .Values.extraVolumes }}{{ toYaml . | nindent 8 }}{{ end }}
   {{- if .Values.persistence.enabled }}

@@ -125,6 +125,28 @@ async fn proxy_caches_behind_a_service_that_has_no_other_port() {
 
 #[tokio::test]
 #[ignore = "run by `cargo xtask deploy`"]
+async fn proxy_pod_needs_a_quorum_to_become_ready_but_not_to_stay_ready() {
+    let (server, upstream) = (ApiServer::start().await, Origin::start().await);
+    let mut values = values("insecure", json!(true));
+    values["resources"] = json!({ "limits": { "memory": "1Gi" } });
+    values["proxy"] = json!({ "enabled": true, "upstream": upstream.url() });
+    server.install(&values);
+    let set = server.get("statefulset", NAME);
+    let survivor = Pod::start(&server, &set, 0, &[]).await;
+    assert!(!survivor.is_ready().await);
+    let other = Pod::start(&server, &set, 1, std::slice::from_ref(&survivor)).await;
+    survivor.wait_until_ready().await;
+
+    other.delete().await;
+    survivor.wait_until_quorum_is_lost().await;
+    assert!(survivor.is_ready().await);
+    let endpoint = survivor.endpoint(&server.get("service", "cache-larder-proxy"), "http");
+    let output = output_of(server.command(&format!("curl -sS --fail --connect-to ::{endpoint} http://shop/p"))).await;
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[tokio::test]
+#[ignore = "run by `cargo xtask deploy`"]
 async fn new_release_has_a_quorum_and_an_existing_one_keeps_its_policy() {
     let server = ApiServer::start().await;
     let upgrade = |release: &str, values: &str| {

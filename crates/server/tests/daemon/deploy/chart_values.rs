@@ -17,7 +17,8 @@ use crate::monitoring::{read_from_repository, repository_path, run};
 /// The values that change only Kubernetes' objects, with all the values below them.
 const KUBERNETES_VALUES: &str = "affinity allowQuorumLoss dashboard enabled global image imagePullSecrets nodeSelector \
     persistence podAnnotations podDisruptionBudget podSecurityContext priorityClassName prometheusRule proxy.port \
-    proxy.service resources serviceAccountName serviceMonitor tolerations topologySpreadConstraints";
+    proxy.readyWithoutQuorum proxy.service resources serviceAccountName serviceMonitor tolerations \
+    topologySpreadConstraints";
 
 /// The values that `pods_with_tls_are_probed_scraped_and_rolled` checks, by connecting to running nodes.
 const CERTIFICATE_VALUES: &str = "tls.certManager tls.caConfigMap";

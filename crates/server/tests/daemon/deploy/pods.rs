@@ -9,6 +9,7 @@ use std::{
     os::unix::fs::PermissionsExt,
     path::Path,
     process::Command,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
     time::Duration,
 };
 
@@ -34,6 +35,8 @@ pub(super) struct Pod {
     template: Value,
     sandbox: Sandbox,
     daemon: Daemon,
+    /// Whether it has passed its startup probe, if it has one.
+    has_started: AtomicBool,
 }
 
 impl Pod {
@@ -56,6 +59,8 @@ impl Pod {
                 let source = dir.join(format!("{ip}-{volume}"));
                 project(server, &template, files, &source);
                 sandbox.mount(source, at);
+            } else if named(&template["spec"]["volumes"], volume).is_some_and(|it| it["emptyDir"].is_object()) {
+                sandbox.mount_writable(&dir.join(format!("{ip}-{volume}")), at);
             } else {
                 assert_eq!(set["spec"]["volumeClaimTemplates"][0]["metadata"]["name"], volume);
                 sandbox.mount_writable(&dir.join(&name), at);
@@ -88,7 +93,8 @@ impl Pod {
         }
         let arguments = Vec::from_iter(list(&container["args"]).iter().map(text)).join(" ");
         let daemon = sandbox.start(&format!("larder {arguments}")).await;
-        let pod = Self { name, ip, template, sandbox, daemon };
+        let has_started = container["startupProbe"].is_null().into();
+        let pod = Self { name, ip, template, sandbox, daemon, has_started };
         assert_eq!(pod.probe("livenessProbe").await, "200");
         pod
     }
@@ -97,8 +103,16 @@ impl Pod {
         poll_every(CHECK_INTERVAL, PATIENCE, "readiness", async || self.is_ready().await).await;
     }
 
+    /// For a pod with the proxy, whose startup probe is the readiness probe of other pods.
+    pub(super) async fn wait_until_quorum_is_lost(&self) {
+        poll_every(CHECK_INTERVAL, PATIENCE, "the lapse", async || self.probe("startupProbe").await == "503").await;
+    }
+
     pub(super) async fn is_ready(&self) -> bool {
-        self.probe("readinessProbe").await == "200"
+        if !self.has_started.load(Relaxed) {
+            self.has_started.store(self.probe("startupProbe").await == "200", Relaxed);
+        }
+        self.has_started.load(Relaxed) && self.probe("readinessProbe").await == "200"
     }
 
     pub(super) fn client_address(&self) -> SocketAddr {
