@@ -48,12 +48,15 @@ impl Quorum {
     pub(super) async fn keep(self: Arc<Self>) {
         let NodeState { cluster, ownership, .. } = &self.node;
         let mut trying_since = None;
-        // The start of the last round in which this node was still confirmed, and any peer vouched for it.
+        // The start of the last round in which this node was still confirmed, and the members that did not vouch for it
+        // were too few for a quorum of their own.
         let mut in_touch_at = self.expiry.lock().map(|expiry| expiry.before(QUORUM_TTL));
+        let mut members_when_confirmed = usize::MAX;
         loop {
             let (start, sent, expiry) = (Instant::now(), cluster.now(), *self.expiry.lock());
             trying_since = trying_since.or(Some(start)).filter(|_| !cluster.has_quorum());
             let lapse = expiry.map_or(Duration::ZERO, |expiry| sent.since(expiry));
+            let member_count = cluster.view().members().len();
             let mut interval = RETRY_INTERVAL;
             let mut round = VouchRound {
                 pending: Box::pin(self.ask_to_vouch(lapse + VOUCH_TIMEOUT, start + VOUCH_TIMEOUT)),
@@ -78,9 +81,11 @@ impl Quorum {
                     ownership.signals.notify_all();
                 }
                 *self.expiry.lock() = Some(sent + QUORUM_TTL);
+                members_when_confirmed = member_count;
                 (trying_since, interval) = (None, RENEWAL_INTERVAL);
             }
-            if is_confirmed || (!round.replies.is_empty() && !has_lapsed()) {
+            let out_of_touch = members_when_confirmed.max(member_count).saturating_sub(round.replies.len() + 1);
+            if is_confirmed || (out_of_touch < cluster.min_members() && !has_lapsed()) {
                 in_touch_at = Some(sent);
             }
             if cluster.set_isolated(trying_since.is_some_and(|since| since.elapsed() >= VOUCH_TIMEOUT)) {
@@ -118,7 +123,7 @@ impl Quorum {
     ///
     /// The values of a group with copies become a copy, which is trusted unless several nodes were lost after
     /// `in_touch_at` (K3). The end of the confirmation would be too late for that, because a node that is cut off from
-    /// all peers removes members that are still running.
+    /// a quorum removes members that are still running.
     async fn forfeit(&self, slots: SlotSet, in_touch_at: Option<Moment>) {
         let NodeState { cluster, ownership, locks, groups, write_behind, .. } = &self.node;
         if slots.is_empty() {

@@ -221,3 +221,30 @@ async fn owner_that_loses_its_quorum_to_a_crash_and_a_pause_keeps_its_values() {
         assert_eq!(cluster.read(0, &key).await.as_deref(), Some("old"), "{key}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn minority_that_has_removed_its_successors_early_does_not_restore_what_they_have_overwritten() {
+    let (mut cluster, mut mesh) = (Cluster::with_claims(0, &GroupConfig::default()), Mesh::new(3));
+    (0..5).for_each(|_| _ = mesh.add_node(&mut cluster, listed(&[0, 1, 2, 3, 4]), open));
+    mesh.connect(&[0, 1, 2, 3, 4]);
+    sleep(FAILOVER_TIME).await;
+    cluster.put_all(0, "old").await;
+    let minoritys_keys = Vec::from_iter(keys().filter(|key| cluster.owner(key) < 2));
+
+    // A firewall that rejects connections makes running members look gone.
+    (0..2).for_each(|index| mesh.cut_off(index));
+    mesh.connect(&[0, 1]);
+    sleep(Duration::from_millis(300)).await;
+    cluster.change_views(&[0, 1], &listed(&[0, 1]));
+    cluster.change_views(&[2, 3, 4], &listed(&[2, 3, 4]));
+    sleep(FAILOVER_TIME).await;
+    cluster.put_all(2, "new").await;
+
+    mesh.add_node(&mut cluster, listed(&[0, 1, 5]), open);
+    mesh.connect(&[0, 1, 5]);
+    cluster.change_views(&[0, 1], &listed(&[0, 1, 5]));
+    sleep(FAILOVER_TIME).await;
+    for key in minoritys_keys {
+        assert_eq!(cluster.read(0, &key).await, None, "{key}");
+    }
+}
