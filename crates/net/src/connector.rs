@@ -91,9 +91,11 @@ impl TcpConnector {
         }
         let host = self.host(name);
         let tried = self.addresses(&host, DOUBTFUL_AGE).await?;
+        let mut attempt = ConnectAttempt { host: &host, failed: &tried[..1] };
         let error = match self.connect_to(&tried, uri.clone()).await {
             Ok(stream) => {
-                host.state.lock().avoid_those_before(stream.inner().peer_addr()?.ip(), &tried);
+                let connected = stream.inner().peer_addr()?.ip();
+                attempt.failed = &tried[..tried.iter().position(|address| *address == connected).unwrap_or(0)];
                 return Ok(stream);
             }
             Err(error) => error,
@@ -187,9 +189,20 @@ impl HostAddresses {
         Ok(addresses)
     }
 
-    fn avoid_those_before(&mut self, connected: IpAddr, tried: &[IpAddr]) {
-        let failed = tried.iter().take_while(|address| **address != connected);
-        self.avoided_until.extend(failed.map(|address| (*address, Instant::now() + AVOID_TIME)));
+    fn avoid(&mut self, failed: &[IpAddr]) {
+        self.avoided_until.extend(failed.iter().map(|address| (*address, Instant::now() + AVOID_TIME)));
+    }
+}
+
+/// Records the addresses that have failed, also if the caller gives up while the first is still silent.
+struct ConnectAttempt<'a> {
+    host: &'a KnownHost,
+    failed: &'a [IpAddr],
+}
+
+impl Drop for ConnectAttempt<'_> {
+    fn drop(&mut self) {
+        self.host.state.lock().avoid(self.failed);
     }
 }
 
@@ -275,7 +288,7 @@ mod tests {
     async fn connections_take_the_addresses_in_turn_and_avoid_one_that_has_failed() {
         let [a, b, c] = [1, 2, 3].map(|last| IpAddr::from([127, 0, 0, last]));
         let mut host = HostAddresses { addresses: vec![a, b, c], ..HostAddresses::default() };
-        host.avoid_those_before(b, &[a, b, c]);
+        host.avoid(&[a]);
         assert_eq!([(); 3].map(|()| host.in_order().unwrap()[0]), [b, c, b]);
         advance(AVOID_TIME).await;
         assert_eq!(host.in_order().unwrap(), [a, b, c]);

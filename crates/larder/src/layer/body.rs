@@ -184,6 +184,13 @@ impl BufferSpace {
         Self { total, total_max, len: 0 }
     }
 
+    /// Adds `len` bytes to the share, whether or not there is room.
+    pub(super) fn beyond_limit(mut self, len: usize) -> Self {
+        self.total.fetch_add(len, Relaxed);
+        self.len += len;
+        self
+    }
+
     /// Adds `len` bytes to the share. Returns `false` if there is no room.
     pub fn grow(&mut self, len: usize) -> bool {
         let add = |total: usize| Some(total + len).filter(|total| *total <= self.total_max);

@@ -100,8 +100,13 @@ impl CacheLayer {
     /// Returns `None` if the entry is damaged, which any writer of the group could cause.
     pub(super) async fn decompress(&self, body: Bytes, plain_len: usize) -> Option<Bytes> {
         let decoder = GzDecoder::new(io::Cursor::new(body)).take(plain_len as u64);
-        let plain =
-            if plain_len < LARGE_BODY_LEN { read_all(decoder) } else { self.shared.coders.read_all(decoder).await };
+        let plain = if plain_len < LARGE_BODY_LEN {
+            read_all(decoder)
+        } else {
+            // The lookup has found room. Taking it now keeps a burst of requests from counting on the same room.
+            let _space = self.reserve().beyond_limit(plain_len);
+            self.shared.coders.read_all(decoder).await
+        };
         self.or_warn(plain.map_err(coding_error)).filter(|plain| plain.len() == plain_len)
     }
 }

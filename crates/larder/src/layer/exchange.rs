@@ -5,7 +5,7 @@ use std::{future::pending, sync::Arc};
 use bytes::Bytes;
 use http::{Method, Request, Response, header, request::Parts};
 use http_body::Body;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::{
     CacheBody, CacheLayer,
@@ -190,7 +190,7 @@ impl PageRequest {
             let this = Arc::new(self);
             let mut response = tokio::select! {
                 biased;
-                response = this.clone().fetch_for_waiters(handler, miss) => response?,
+                response = this.clone().fetch_to_the_end(handler, miss) => response?,
                 stale = this.stale_once_overdue(), if has_fallback => return Ok(stale),
             };
             if may_fill && let Some(whole_file) = this.request_for_whole_file(&response) {
@@ -200,10 +200,11 @@ impl PageRequest {
         }
     }
 
-    /// A request that others wait for goes on if its client leaves. Otherwise a page that takes longer than clients
-    /// wait would stay cold.
-    async fn fetch_for_waiters<H: PageHandler>(self: Arc<Self>, handler: H, miss: PageMiss) -> HandlerResult<H> {
-        let awaited = miss.writer.as_ref().filter(|writer| writer.has_waiters());
+    /// A request that others wait for, or that replaces a stale page, goes on without its client. Otherwise a page that
+    /// takes longer than clients wait would stay cold or stale.
+    async fn fetch_to_the_end<H: PageHandler>(self: Arc<Self>, handler: H, miss: PageMiss) -> HandlerResult<H> {
+        let replaces_page = miss.stored.is_some() && self.cache.now_ms() < miss.usable_until_ms;
+        let awaited = miss.writer.as_ref().filter(|writer| writer.has_waiters() || replaces_page);
         let Some(running) = awaited.and_then(|writer| BackgroundFetch::begin(&self.cache, writer.key())) else {
             return self.fetch(handler, miss).await;
         };
@@ -216,7 +217,7 @@ impl PageRequest {
 
     /// Never returns if the stale page is gone by then.
     async fn stale_once_overdue<B: Body<Data = Bytes>>(&self) -> Response<CacheBody<B>> {
-        sleep(self.cache.revalidation_time_max()).await;
+        self.cache.wait_until_overdue().await;
         match self.instead_of_error().await {
             Some(response) => response,
             None => pending().await,

@@ -7,7 +7,6 @@ use futures_util::future::join;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use http_body::Body;
 use larder_core::internal::clock_reading;
-use tokio::time::timeout;
 
 use super::{
     CacheBody,
@@ -114,10 +113,11 @@ impl PageRequest {
         let mut call = pin!(call);
         let awaited = writer.filter(|writer| self.cache.policy.is_proxy && writer.has_waiters());
         let Some((writer, stored)) = awaited.zip(stored) else { return call.await };
-        if let Ok(result) = timeout(self.cache.revalidation_time_max(), &mut call).await {
-            return result;
+        tokio::select! {
+            biased;
+            result = &mut call => return result,
+            () = self.cache.wait_until_overdue() => {}
         }
-        self.cache.shared.is_handler_hanging.store(true, Relaxed);
         let window = Duration::from_millis(stored.freshness.if_error_ms.saturating_sub(self.cache.now_ms()));
         if window.is_zero() {
             return call.await;

@@ -40,9 +40,13 @@ pub(super) enum FillWait {
 }
 
 impl CacheLayer {
-    /// Returns how long a revalidation may take before the proxy serves the stale page, as it would after an error.
-    pub(super) fn revalidation_time_max(&self) -> Duration {
-        if self.shared.is_handler_hanging.load(Relaxed) { SHORT_WAIT_MAX } else { BRIEF_WAIT_MAX }
+    /// Waits for as long as a revalidation may take before the proxy serves the stale page, as it would after an error.
+    pub(super) async fn wait_until_overdue(&self) {
+        if self.shared.is_handler_hanging.load(Relaxed) {
+            return sleep(SHORT_WAIT_MAX).await;
+        }
+        sleep(BRIEF_WAIT_MAX).await;
+        self.shared.is_handler_hanging.store(true, Relaxed);
     }
 
     /// Runs an operation on `key` that may wait for another request. Returns `None` if that has taken too long.

@@ -24,6 +24,9 @@ use super::{
 };
 use crate::config::{Settings, TracingConfig};
 
+/// The receiver's addresses share this time, so that a silent one does not fail an export.
+const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
+
 /// The time limit of one request, OTLP's default.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
 
@@ -89,7 +92,7 @@ impl OtlpClient {
         let default_roots = if url.scheme_str() == Some("https") { Roots::System } else { Roots::Empty };
         let roots = config.ca_file.as_deref().map_or(default_roots, Roots::UsableInFile);
         let tls = client_config(roots, None).map_err(|error| format!("tracing.ca_file: {error}"))?;
-        Ok(Some(Self { client: HttpClientBuilder::http1(tls, None).build(), url, headers }))
+        Ok(Some(Self { client: HttpClientBuilder::http1(tls, Some(CONNECT_TIME_MAX)).build(), url, headers }))
     }
 
     pub(super) async fn send(&self, body: Bytes) -> Result<(), ExportError> {

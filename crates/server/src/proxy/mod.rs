@@ -313,7 +313,8 @@ impl ProxyConnection {
     fn answer(&self, mut request: Request) -> impl Future<Output = ProxyResponse> + Send {
         let (proxy, client, _) = &*self.0;
         let version = request.version();
-        let response = if proxy.config.accepts_purges() && is_purge(request.method()) {
+        let is_purge = proxy.config.accepts_purges() && is_purge(request.method());
+        let response = if is_purge {
             self.purge(request).boxed().right_future()
         } else if let Err((status, reason)) = client.prepare(&mut request) {
             ready(text(status, reason)).boxed().right_future()
@@ -326,7 +327,12 @@ impl ProxyConnection {
             });
             uncached.boxed().right_future()
         };
-        response.inspect(|response| proxy.upstream.counters().count_response(response))
+        response.inspect(move |response| {
+            // Purges have their own metric, and would lower the hit ratio.
+            if !is_purge {
+                proxy.upstream.counters().count_response(response);
+            }
+        })
     }
 
     async fn answer_in_span(&self, group: &Group, request: Request) -> ProxyResponse {

@@ -134,12 +134,12 @@ spec:
             {{- end }}
           {{- $staysReady := and (not (empty $proxy)) (ne (toString $proxy.readyWithoutQuorum) "false") }}
           {{- if $staysReady }}
-          # A rollout must still wait until the pod has joined and has its entries. It gets a day for that.
+          # A rollout must still wait until the pod has joined and has its entries. After ten minutes, it starts again.
           startupProbe:
             httpGet: { path: /readyz, port: admin, scheme: {{ $scheme }} }
             periodSeconds: 3
             timeoutSeconds: 3
-            failureThreshold: 28800
+            failureThreshold: 200
           {{- end }}
           # A starting node passes this too.
           livenessProbe:

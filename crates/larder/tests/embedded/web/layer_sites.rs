@@ -146,3 +146,11 @@ async fn head_condition_and_range_do_not_fetch_the_page_from_its_owner() {
     }
     assert_ne!(fetches(), before);
 }
+
+#[tokio::test(start_paused = true)]
+async fn slow_page_without_a_lifetime_is_refreshed_after_its_client_has_got_the_old_one() {
+    let ([app, _b, _c], page) = (three_proxies().await, "GET /a\nx-cache-control: max-age=0, stale-if-error=600");
+    app.expect(&[(page, 1), (&format!("{page}\nx-seconds: 11"), 1)]).await;
+    sleep(SECOND * 2).await;
+    app.expect(&[("GET /a\nx-status: 500", 2), (&format!("{page}\nx-seconds: 1"), 4)]).await;
+}

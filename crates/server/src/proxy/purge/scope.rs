@@ -55,15 +55,16 @@ impl PurgeScope {
             return Err(format!("the header {name}"));
         }
         let target = request.uri.path_and_query().map_or("/", |target| target.as_str());
+        let has_wildcard = [".*", "/.+", "(.+)", "\\.", "]+", "]*"].into_iter().any(|sign| target.contains(sign));
         let is_pattern = match lines("x-purge-method").next().map(|method| method.to_lowercase()).as_deref() {
             Some("regex") => true,
             Some("default" | "exact") => target.ends_with("/.*"),
             Some(other) => return Err(format!("x-purge-method: {other}")),
             // Drupal's purgers send this if they name their pages in a header of the site's own choosing.
             None if request.method == "BAN" && target == "/" => return Err("BAN / without tags".into()),
-            None if request.method == "BAN" => target.contains('*'),
+            None if request.method == "BAN" => target.replace(['?', '+'], "").contains(OPERATORS) || has_wildcard,
             // The title of a wiki's page may contain a star or parentheses.
-            None => target.ends_with("/*") || target.contains(".*") || target.contains("\\."),
+            None => target.ends_with("/*") || has_wildcard,
         };
         if is_pattern { Self::of_pattern(target).ok_or_else(|| target.into()) } else { Ok(Self::Page(target.into())) }
     }
@@ -148,6 +149,8 @@ mod tests {
             "PURGE /\nx-pool: a",
             "BAN /tags\ncache-tags: ",
             "BAN /",
+            "BAN /(a|b)",
+            "PURGE /b/.+",
         ] {
             assert!(scope(head).is_err(), "{head}");
         }
