@@ -52,7 +52,7 @@ pub(super) enum FindingKind {
 
 impl FindingKind {
     /// Each kind with its label in the metrics and its alert. A doubtful setting is no reason for an alert, nor is
-    /// a wait that ends by itself.
+    /// a wait that ends by itself. A purge fails because of a setting, or of a member that has its own alert.
     const KNOWN: [(Self, &str, &str); 20] = [
         (Self::Recovery, "recovery", "LarderRecoveryWaiting"),
         (Self::Member, "member", "LarderNodeUnreachable"),
@@ -294,7 +294,10 @@ mod tests {
                     && has_alert
                         == !matches!(
                             kind,
-                            FindingKind::Locks | FindingKind::Unsupported | FindingKind::PrivateResponses
+                            FindingKind::Locks
+                                | FindingKind::Purges
+                                | FindingKind::Unsupported
+                                | FindingKind::PrivateResponses
                         ),
                 "{kind:?}"
             );

@@ -62,7 +62,7 @@ impl PurgeScope {
             Some(other) => return Err(format!("x-purge-method: {other}")),
             // Drupal's purgers send this if they name their pages in a header of the site's own choosing.
             None if request.method == "BAN" && target == "/" => return Err("BAN / without tags".into()),
-            None if request.method == "BAN" => target.replace(['?', '+'], "").contains(OPERATORS) || has_wildcard,
+            None if request.method == "BAN" => target.contains(['*', '|', '^', '$', '\\']) || has_wildcard,
             // The title of a wiki's page may contain a star or parentheses.
             None => target.ends_with("/*") || has_wildcard,
         };
@@ -128,6 +128,7 @@ mod tests {
             ("PURGE /a\\.xml$\nx-purge-method: regex", Page("/a.xml".into())),
             ("PURGE /v1.2/.*\nx-purge-method: regex", Prefix("/v1.2/".into())),
             ("PURGE /.*", Prefix("/".into())),
+            ("BAN /report(1).pdf?f[0]=a", Page("/report(1).pdf?f[0]=a".into())),
             ("BAN /news/*", Prefix("/news/".into())),
             ("PURGE /\nx-purge-method: tags\nx-cache-tags-pattern: p-12|home", tags("p-12 home")),
             ("BAN /tags\ncache-tags: node:1 config:system.site", tags("node:1 config:system.site")),
