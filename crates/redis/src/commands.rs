@@ -10,7 +10,7 @@ use self::{
 };
 use crate::{
     key::{
-        self, Target,
+        self, JointCommand, Target,
         expiry::{
             self,
             Unit::{Ex, ExAt, Px, PxAt},
@@ -143,6 +143,15 @@ pub(crate) static COMMANDS: &[Command] = &[
     recent("zpopmax", AtLeast(1), One, Both, |key, args| zsets::zpop(key, args, true)),
     recent("zrandmember", AtLeast(1), One, Part, zsets::zrandmember),
     recent("zscan", AtLeast(2), One, Read, zsets::zscan),
+    joint("msetnx", AtLeast(2), JointCommand::MSetNx),
+    joint("smove", Exactly(3), JointCommand::SMove),
+    joint("sunionstore", AtLeast(2), JointCommand::StoreSet(SetOperation::Union)),
+    joint("sinterstore", AtLeast(2), JointCommand::StoreSet(SetOperation::Intersection)),
+    joint("sdiffstore", AtLeast(2), JointCommand::StoreSet(SetOperation::Difference)),
+    joint("zunionstore", AtLeast(3), JointCommand::StoreSortedSet(SetOperation::Union)),
+    joint("zinterstore", AtLeast(3), JointCommand::StoreSortedSet(SetOperation::Intersection)),
+    joint("zdiffstore", AtLeast(3), JointCommand::StoreSortedSet(SetOperation::Difference)),
+    on_session("command", AtLeast(0), SessionCommand::Command),
 ];
 
 /// What `EVAL` and `EVALSHA` become once the session has found their source and key.
@@ -161,12 +170,12 @@ pub(crate) const MEMORY_USAGE: KeyCommand = KeyCommand {
 
 pub(crate) struct Command {
     pub(crate) name: &'static str,
-    arity: Arity,
+    pub(crate) arity: Arity,
     pub(crate) kind: Kind,
 }
 
 /// The number of arguments after the name.
-enum Arity {
+pub(crate) enum Arity {
     Exactly(usize),
     AtLeast(usize),
 }
@@ -224,7 +233,9 @@ impl Kind {
     pub(crate) fn writes(&self) -> bool {
         match self {
             Self::Key(command) => command.access.writes(),
-            Self::Session(command) => matches!(command, SessionCommand::Rename | SessionCommand::RenameNx),
+            Self::Session(command) => {
+                matches!(command, SessionCommand::Rename | SessionCommand::RenameNx | SessionCommand::Joint(_))
+            }
         }
     }
 }
@@ -270,6 +281,14 @@ pub(crate) enum SessionCommand {
     Rename,
     RenameNx,
     Memory,
+    Command,
+    Joint(JointCommand),
+}
+
+/// Returns whether a command removes keys or members, with a result that does not depend on the order of such commands.
+pub(crate) fn is_removal(name: &[u8]) -> bool {
+    let removals = ["del", "unlink", "hdel", "srem", "zrem", "zremrangebyscore", "zremrangebylex"];
+    removals.iter().any(|removal| removal.as_bytes().eq_ignore_ascii_case(name))
 }
 
 /// Returns the index of a request's command in [`COMMANDS`], after checking the number of its arguments.
@@ -335,6 +354,10 @@ const fn recent(name: &'static str, arity: Arity, keys: Keys, access: Access, ap
 
 const fn on_session(name: &'static str, arity: Arity, command: SessionCommand) -> Command {
     Command { name, arity, kind: Kind::Session(command) }
+}
+
+const fn joint(name: &'static str, arity: Arity, command: JointCommand) -> Command {
+    on_session(name, arity, SessionCommand::Joint(command))
 }
 
 #[cold]

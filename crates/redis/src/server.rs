@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{TryFutureExt, future::BoxFuture};
+use futures_util::{FutureExt, TryFutureExt, future::BoxFuture};
 use larder_core::{Group, Node, internal::add_scoped_editor, stats::Striped};
 use larder_peer::{
     RedisStats,
@@ -130,7 +130,11 @@ impl RedisServer {
     ) -> usize {
         let accepted_max = self.0.config.connections_max.saturating_add(OVERFLOW_CONNECTIONS_MAX);
         let serve = |accepted| self.clone().serve_connection(accepted, security.clone());
-        let (connections, deadline) = accept_until(listener, accepted_max, shutdown, serve).await;
+        let fetch_scripts = self.0.fetch_scripts().then(|()| pending());
+        let (connections, deadline) = tokio::select! {
+            accepted = accept_until(listener, accepted_max, shutdown, serve) => accepted,
+            never = fetch_scripts => never,
+        };
         connections.drain_until(deadline).await
     }
 
@@ -229,6 +233,10 @@ impl Shared {
             );
         }
         Err("ERR overloaded: this node buffers too much for its clients: send less at once".into())
+    }
+
+    pub(crate) fn fetch_scripts(&self) -> BoxFuture<'_, ()> {
+        self.scripts.fetch_all(|| self.script_group()).boxed()
     }
 
     /// Returns the group through which nodes exchange scripts.

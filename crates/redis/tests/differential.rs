@@ -91,6 +91,11 @@ const OTHERS: &[&str] = &[
     "KEYS $pattern",
     "SUNION|SINTER|SDIFF $key $key -|$key",
     "RENAME|RENAMENX $key $key",
+    "MSETNX $tagged $value -|$tagged,$value",
+    "SMOVE $tagged $tagged $field",
+    "SUNIONSTORE|SINTERSTORE|SDIFFSTORE $tagged $tagged -|$tagged",
+    "ZUNIONSTORE|ZINTERSTORE|ZDIFFSTORE $tagged 2|2|2|0|1 $tagged $tagged -|WEIGHTS,2,1 -|-|AGGREGATE,min|AGGREGATE,MAX",
+    "EVAL $removal 0|1|2 $key $key $key",
     "EVAL $script 2 {a} {a}b $value",
     "EVAL $lua 0",
     "EVAL $script 1 $key $value",
@@ -113,6 +118,9 @@ const SCRIPTS: &[&str] = &[
     "#!lua flags=no-writes\nreturn redis.pcall('del', KEYS[1])",
 ];
 
+/// Needs neither a hash tag nor declared keys.
+const REMOVAL: &str = "return {redis.call('del', unpack(ARGV)), KEYS[1] and redis.call('unlink', unpack(KEYS))}";
+
 /// Scripts that need no key.
 const LUA: &[&str] = &[
     "#!lua\nredis.log(redis.LOG_DEBUG, 'a') return redis.replicate_commands()",
@@ -126,6 +134,9 @@ const LUA: &[&str] = &[
     "local t = {3, 1, 2} table.sort(t) local u = {'a', 'c', 'b'} table.sort(u, function(a, b) return a > b end) return {t, u}",
     r#"return cjson.encode({1, 2.5, 1e15, 1/3, 'a/"\n\1é', true, cjson.null, {}, {a = {1}}, {[2] = 1}, {[1.5] = 0}})"#,
     r#"local t = cjson.decode('{"a":[1,null,"\\u00e9"],"b":1e3}') return {t.a[2] == cjson.null, t.a[3], t.b, (pcall(cjson.decode, '{'))}"#,
+    "return cmsgpack.pack({1, -33, 300, 2^40, 0.5, 0.1, '\\255', true, {}, {a = {1}}, {[2] = 1}}, nil, ('a'):rep(40))",
+    "local t = {} t[1] = t return {cmsgpack.pack(t), (pcall(cmsgpack.unpack, '\\146\\1'))}",
+    "local t, n = cmsgpack.unpack(cmsgpack.pack({a = {'\\255', false}}, -7)) return {t.a, n}",
     "return {bit.band(255, 15, 6), bit.bor(1, 2^32 + 2), bit.bxor(-1, 1), bit.lshift(1, 31), bit.rshift(-1, 28)}",
     "return {bit.arshift(-16, 2), bit.rol(2^31, 1), bit.ror(1, 1), bit.bnot(0), bit.bswap(1), bit.tohex(255, -4)}",
     "local f = '>hB<i3dfxsc2' local s = struct.pack(f, -2, 255, -70000, 1e9, 2, 'ab', 'xyz') return {s, struct.unpack(f, s)}",
@@ -400,6 +411,8 @@ impl Generator {
             0..3 if command[0].ends_with("SCAN") || matches!(command[0].as_str(), "SCRIPT" | "EVALSHA") => {}
             // These would choose a member at random, stay without a database, or mix the scores of `{a}lex`.
             0..3 if template.starts_with("SPOP") || command[0] == "SELECT" || template.contains("{a}") => {}
+            // These would get a key without the hash tag, or an error of Lua's own wording.
+            0..3 if template.contains("$tagged") || template.contains("$removal") => {}
             0 => command.push(JUNK.into()),
             1 if len > 1 => command.truncate(self.rng.usize(1..len)),
             2 if len > 1 => command[self.rng.usize(1..len)] = JUNK.into(),
@@ -421,6 +434,8 @@ impl Generator {
                     "-" => Vec::new(),
                     "$key" => self.one_of(&KEYS[..self.key_count]),
                     "$script" => self.one_of(SCRIPTS),
+                    "$tagged" => self.one_of(&KEYS[..2]),
+                    "$removal" => vec![REMOVAL.into()],
                     "$lua" => self.one_of(LUA),
                     "$score" => self.one_of(&["0", "1", "1", "-2.5", "1e19", "inf", "-inf"]),
                     "$bound" => self.one_of(&["-inf", "+inf", "+inf", "0", "(0", "1", "(1", "(-2.5"]),

@@ -170,12 +170,10 @@ impl<'a> Batch<'a> {
         self.steps.clear();
     }
 
-    /// Runs a batch of one command, and returns its reply.
-    pub(crate) async fn run_one(&mut self, protocol: Protocol) -> Result {
-        self.run_steps(protocol).await;
-        let reply = self.commands.pop().map(|command| command.into_reply(&mut self.steps));
-        self.steps.clear();
-        reply.unwrap_or_default().into_result()
+    /// Runs the commands that a script has called, and returns their replies. Fails if any of them does.
+    pub(crate) async fn run_for_script(mut self) -> Result<Vec<Reply>> {
+        self.run_steps(Protocol::Resp2).await;
+        self.commands.into_iter().map(|command| command.into_reply(&mut self.steps).into_result()).collect()
     }
 
     async fn run_steps(&mut self, protocol: Protocol) {

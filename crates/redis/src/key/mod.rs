@@ -6,6 +6,7 @@
 mod collection;
 pub(crate) mod expiry;
 pub(crate) mod hashes;
+mod joint;
 mod members;
 mod numbers;
 pub(crate) mod sets;
@@ -19,7 +20,7 @@ use bytes::Bytes;
 use larder_core::{Error, ErrorKind, Value, edit::Draft, internal::version_of, stats::Striped};
 
 use self::collection::{Collection, CollectionKind, CollectionModels, KeptIndexes};
-pub(crate) use self::several::NamedTargets;
+pub(crate) use self::{joint::JointCommand, several::NamedTargets};
 use crate::{
     commands::KeyCommand,
     unsupported::Unsupported,

@@ -11,7 +11,7 @@ use super::{
 use crate::wire::{Args, Reply, Result};
 
 /// How the sets of several keys are combined.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 pub(crate) enum SetOperation {
     Union,
     Intersection,

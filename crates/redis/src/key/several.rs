@@ -29,6 +29,10 @@ impl NamedTargets<'_, '_> {
             Kind::Session(command @ (SessionCommand::Rename | SessionCommand::RenameNx)) => {
                 self.rename(self.index_of(args[0])?, self.index_of(args[1])?, *command == SessionCommand::Rename)
             }
+            Kind::Session(SessionCommand::Joint(joint)) => {
+                joint.keys(command.name, args)?.into_iter().try_for_each(|name| self.index_of(name).map(drop))?;
+                joint.run(self, command.name, args)
+            }
             Kind::Session(SessionCommand::Time) => Ok(script::time(self.targets[0].wall_ms)),
             Kind::Session(_) => Err(ReplyError::unsupported(format!("{} is not allowed from a script", command.name))),
         }

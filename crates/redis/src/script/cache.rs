@@ -1,134 +1,101 @@
-//! [`Scripts`] finds a script's source by its digest.
-//!
-//! Behind a load balancer, a client's `SCRIPT LOAD` and its `EVALSHA` may reach different nodes. So a loaded script
-//! also goes to its *keeper*, the node that owns the digest as a key, and other nodes fetch it from the keeper. These
-//! messages are sent as edits that change no value, so scripts don't appear among a database's keys.
+//! [`Scripts`] finds a script's source by its digest. `sharing.rs` gives all nodes the same scripts.
 
-use std::{collections::HashSet, mem, time::Duration};
+use std::{collections::HashMap, mem};
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
 use indexmap::IndexMap;
-use larder_core::{
-    Error, ErrorKind, Group, Key,
-    edit::{Draft, Editor},
-};
 use parking_lot::RwLock;
 use ring::digest::SHA1_FOR_LEGACY_USE_ONLY;
 
-use super::{sandbox::MeterLimits, warm::with_sandbox};
-use crate::wire::Result;
+use crate::commands::{COMMANDS, is_removal};
 
 /// How many scripts a node keeps. The oldest goes first, and its client loads it again.
 const SCRIPTS_MAX: usize = 1_000;
 
-/// The size limit of a script. It travels with each of its calls.
-const SOURCE_LEN_MAX: usize = 64 << 10;
-
-/// How long to wait for a keeper. Some clients give up after a second.
-const KEEPER_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// The first byte of a message to a keeper. A source follows `LOAD`, and a digest the others.
-const LOAD: u8 = b'+';
-const FIND: u8 = b'?';
-const FORGET: u8 = b'-';
-
-#[derive(Default)]
-pub(crate) struct Scripts(RwLock<KeptScripts>);
-
-#[derive(Default)]
-struct KeptScripts {
-    by_digest: IndexMap<Vec<u8>, Bytes>,
-    /// Spares `EVAL` the digest, which takes longer than a short script runs.
-    sources: HashSet<Bytes, foldhash::fast::RandomState>,
+#[derive(Clone)]
+pub(crate) struct KeptScript {
+    pub(crate) source: Bytes,
+    /// Whether it quotes the name of a removal, and of no other command. Only such scripts are worth a rehearsal.
+    pub(crate) may_only_remove: bool,
 }
 
-impl KeptScripts {
-    fn forget(&mut self, index: Option<usize>) {
-        if let Some((_, source)) = index.and_then(|index| self.by_digest.shift_remove_index(index)) {
-            self.sources.remove(&source);
+impl KeptScript {
+    fn new(source: &[u8]) -> Self {
+        let is_command = |text: &&[u8]| COMMANDS.iter().any(|it| it.name.as_bytes().eq_ignore_ascii_case(text));
+        let mut commands = source.split(|byte| matches!(byte, b'\'' | b'"')).filter(is_command).peekable();
+        let may_only_remove = commands.peek().is_some() && commands.all(is_removal);
+        Self { source: Bytes::copy_from_slice(source), may_only_remove }
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Scripts(RwLock<ScriptTables>);
+
+#[derive(Default)]
+struct ScriptTables {
+    by_digest: IndexMap<Vec<u8>, KeptScript>,
+    /// Spares `EVAL` the digest, which takes longer than a short script runs.
+    by_source: HashMap<Bytes, KeptScript, foldhash::fast::RandomState>,
+}
+
+impl ScriptTables {
+    fn renew(&mut self, digest: &[u8]) {
+        if let Some(index) = self.by_digest.get_index_of(digest) {
+            self.by_digest.move_index(index, self.by_digest.len() - 1);
+        }
+    }
+
+    fn forget(&mut self, index: usize) {
+        if let Some((_, script)) = self.by_digest.shift_remove_index(index) {
+            self.by_source.remove(&script.source);
         }
     }
 }
 
 impl Scripts {
-    /// Keeps a script on this node and, if it is new here or `is_explicit`, at its keeper. Returns its digest.
-    pub(crate) async fn load(&self, source: &[u8], is_explicit: bool, group: Option<&Group>) -> Result<String> {
-        if source.len() > SOURCE_LEN_MAX {
-            return Err(format!("ERR the script is too long: the limit is {SOURCE_LEN_MAX} bytes").into());
+    /// Renews a script that is halfway to being forgotten, because its client may never load it again.
+    pub(crate) fn by_digest(&self, digest: &[u8]) -> Option<KeptScript> {
+        let tables = self.0.read();
+        let (index, _, script) = tables.by_digest.get_full(digest)?;
+        let (script, is_old) = (script.clone(), tables.by_digest.len() - index > SCRIPTS_MAX / 2);
+        drop(tables);
+        if is_old {
+            self.0.write().renew(digest);
         }
-        let digest = digest(source);
-        if is_explicit || self.get(digest.as_bytes()).is_none() {
-            with_sandbox(MeterLimits::for_edit(Duration::ZERO), |sandbox| sandbox.compile(source).map(drop))?;
-            self.insert(source);
-            if let Err(error) = self.ask_keeper(group, digest.as_bytes(), LOAD, source).await {
-                tracing::debug!(%error, "a script is loaded on this node only");
-            }
+        Some(script)
+    }
+
+    pub(crate) fn by_source(&self, source: &[u8]) -> Option<KeptScript> {
+        self.0.read().by_source.get(source).cloned()
+    }
+
+    pub(super) fn digests(&self) -> Vec<Vec<u8>> {
+        self.0.read().by_digest.keys().cloned().collect()
+    }
+
+    pub(super) fn insert(&self, source: &[u8]) -> KeptScript {
+        let (digest, script) = (digest(source), KeptScript::new(source));
+        let mut tables = self.0.write();
+        if let Some(replaced) = tables.by_digest.insert(digest.into(), script.clone()) {
+            tables.by_source.remove(&replaced.source);
         }
-        Ok(digest)
-    }
-
-    /// Returns this node's copy of `source`, if it keeps one.
-    pub(crate) fn kept(&self, source: &[u8]) -> Option<Bytes> {
-        self.0.read().sources.get(source).cloned()
-    }
-
-    /// Returns `None` also if the keeper is unreachable, since the client then sends the source.
-    pub(crate) async fn find(&self, wanted: &[u8], group: Option<&Group>) -> Option<Bytes> {
-        let wanted = wanted.to_ascii_lowercase();
-        if let Some(source) = self.get(&wanted) {
-            return Some(source);
+        tables.by_source.insert(script.source.clone(), script.clone());
+        if tables.by_digest.len() > SCRIPTS_MAX {
+            tables.forget(0);
         }
-        let source = self.ask_keeper(group, &wanted, FIND, &wanted).await.ok();
-        source.filter(|source| digest(source).as_bytes() == wanted).inspect(|source| self.insert(source))
+        script
     }
 
-    /// Forgets this node's scripts, here and at their keepers.
-    pub(crate) async fn flush(&self, group: Option<&Group>) -> Result<()> {
-        let scripts = mem::take(&mut *self.0.write()).by_digest;
-        let calls: Vec<_> = scripts.keys().map(|digest| self.ask_keeper(group, digest, FORGET, digest)).collect();
-        try_join_all(calls).await.map(drop)
-    }
-
-    async fn ask_keeper(&self, group: Option<&Group>, digest: &[u8], verb: u8, body: &[u8]) -> Result<Bytes> {
-        let Some(group) = group else { return Ok(Bytes::new()) };
-        Ok(group.edit(&Key::copy_from(digest)?, self.name(), [&[verb], body].concat().into(), KEEPER_TIMEOUT).await?)
-    }
-
-    pub(crate) fn get(&self, digest: &[u8]) -> Option<Bytes> {
-        self.0.read().by_digest.get(digest).cloned()
-    }
-
-    fn insert(&self, source: &[u8]) {
-        let (digest, mut scripts) = (digest(source), self.0.write());
-        let source = Bytes::copy_from_slice(source);
-        scripts.sources.replace(source.clone());
-        if let Some(other) = scripts.by_digest.insert(digest.into(), source.clone()).filter(|other| *other != source) {
-            scripts.sources.remove(&other);
-        }
-        if scripts.by_digest.len() > SCRIPTS_MAX {
-            scripts.forget(Some(0));
+    pub(super) fn forget(&self, digest: &[u8]) {
+        let mut tables = self.0.write();
+        if let Some(index) = tables.by_digest.get_index_of(digest) {
+            tables.forget(index);
         }
     }
-}
 
-impl Editor for Scripts {
-    fn name(&self) -> &'static str {
-        "redis-scripts"
-    }
-
-    fn apply(&self, message: &[u8], _: &mut Draft) -> std::result::Result<Bytes, Error> {
-        match message {
-            [FIND, digest @ ..] => return Ok(self.get(digest).unwrap_or_default()),
-            [LOAD, source @ ..] if source.len() <= SOURCE_LEN_MAX => self.insert(source),
-            [FORGET, digest @ ..] => {
-                let mut scripts = self.0.write();
-                let index = scripts.by_digest.get_index_of(digest);
-                scripts.forget(index);
-            }
-            _ => return Err(Error::new(ErrorKind::Invalid, "the message about a script is malformed")),
-        }
-        Ok(Bytes::new())
+    /// Returns the digests of the scripts that it has removed.
+    pub(super) fn clear(&self) -> Vec<Vec<u8>> {
+        mem::take(&mut *self.0.write()).by_digest.into_keys().collect()
     }
 }
 

@@ -1,4 +1,4 @@
-//! The libraries `bit`, `cjson` and `struct`, which Redis adds to Lua.
+//! The libraries `bit`, `cjson`, `cmsgpack` and `struct`, which Redis adds to Lua.
 
 use std::rc::Rc;
 
@@ -6,33 +6,31 @@ use mlua::{
     Error, FromLuaMulti, IntoLua, IntoLuaMulti, Lua, LuaString, MultiValue, Nil, Result, Table, Value as LuaValue,
     Variadic,
 };
-use serde_json::Value as Json;
 
-use super::sandbox::{Limit, MEMORY_MAX, Meter};
+use super::{
+    decode::{NESTING_MAX, decode},
+    msgpack,
+    sandbox::{Limit, MEMORY_MAX, Meter},
+};
 use crate::wire::format_float;
-
-/// The longest JSON text that is decoded. Its tree can take sixteen times as much before Lua counts it.
-const JSON_LEN_MAX: usize = 4 << 20;
-
-/// How deeply a table may nest to be encoded, which is as deeply as serde_json decodes. A table can contain itself.
-const JSON_DEPTH_MAX: usize = 128;
 
 /// Returns the library that is called `name`, if there is one.
 pub(super) fn library(lua: &Lua, name: &[u8], meter: &Rc<Meter>) -> Result<LuaValue> {
     let table = match name {
         b"bit" => bit(lua)?,
-        b"cjson" => {
-            let values_meter = meter.clone();
-            lua.create_table_from([
-                ("encode", metered(lua, meter, move |lua, value| encode_json(lua, &value, &values_meter))?),
-                ("decode", metered(lua, meter, |lua, text| decode_json(lua, &text))?),
-                ("null", LuaValue::NULL),
-            ])?
-        }
+        b"cjson" => lua.create_table_from([
+            ("encode", metered(lua, meter, |lua, value, meter| encode_json(lua, &value, meter))?),
+            ("decode", metered(lua, meter, |lua, text: LuaString, meter| decode_json(lua, &text.as_bytes(), meter))?),
+            ("null", LuaValue::NULL),
+        ])?,
+        b"cmsgpack" => lua.create_table_from([
+            ("pack", metered(lua, meter, |lua, values, meter| msgpack::pack(lua, &values, meter))?),
+            ("unpack", metered(lua, meter, |lua, it: LuaString, meter| msgpack::unpack(lua, &it.as_bytes(), meter))?),
+        ])?,
         b"struct" => lua.create_table_from([
-            ("pack", metered(lua, meter, pack)?),
-            ("unpack", metered(lua, meter, unpack)?),
-            ("size", metered(lua, meter, |_, format| Ok(fields(&format)?.iter().map(|it| it.len).sum::<usize>()))?),
+            ("pack", metered(lua, meter, |lua, args, _| pack(lua, args))?),
+            ("unpack", metered(lua, meter, |lua, args, _| unpack(lua, args))?),
+            ("size", metered(lua, meter, |_, format, _| Ok(fields(&format)?.iter().map(|it| it.len).sum::<usize>()))?),
         ])?,
         _ => return Ok(Nil),
     };
@@ -43,10 +41,11 @@ pub(super) fn library(lua: &Lua, name: &[u8], meter: &Rc<Meter>) -> Result<LuaVa
 fn metered<A: FromLuaMulti, R: IntoLuaMulti>(
     lua: &Lua,
     meter: &Rc<Meter>,
-    function: impl Fn(&Lua, A) -> Result<R> + 'static,
+    function: impl Fn(&Lua, A, &Meter) -> Result<R> + 'static,
 ) -> Result<LuaValue> {
     let meter = meter.clone();
-    lua.create_function(move |lua, args| meter.charge(1).and_then(|()| function(lua, args))).map(LuaValue::Function)
+    lua.create_function(move |lua, args| meter.charge(1).and_then(|()| function(lua, args, &meter)))
+        .map(LuaValue::Function)
 }
 
 fn bit(lua: &Lua) -> Result<Table> {
@@ -106,7 +105,7 @@ fn write_json(text: &mut Vec<u8>, value: &LuaValue, depth: usize, meter: &Meter)
             }
             text.push(b'"');
         }
-        LuaValue::Table(_) if depth == JSON_DEPTH_MAX => return cannot("a table that nests so deeply"),
+        LuaValue::Table(_) if depth == NESTING_MAX => return cannot("a table that nests so deeply"),
         LuaValue::Table(table) => {
             let (mut count, mut last) = (0, Some(0));
             table.for_each(|key: LuaValue, _: LuaValue| {
@@ -143,28 +142,10 @@ fn write_json(text: &mut Vec<u8>, value: &LuaValue, depth: usize, meter: &Meter)
     Ok(())
 }
 
-fn decode_json(lua: &Lua, text: &LuaString) -> Result<LuaValue> {
-    fn convert(lua: &Lua, json: Json) -> Result<LuaValue> {
-        let table = |pairs: &mut dyn Iterator<Item = (Result<LuaValue>, Json)>| {
-            let table = lua.create_table()?;
-            for (key, value) in pairs {
-                table.raw_set(key?, convert(lua, value)?)?;
-            }
-            Ok(LuaValue::Table(table))
-        };
-        match json {
-            Json::Null => Ok(LuaValue::NULL),
-            Json::Bool(is_true) => is_true.into_lua(lua),
-            Json::Number(number) => number.as_f64().into_lua(lua),
-            Json::String(text) => text.into_lua(lua),
-            Json::Array(items) => table(&mut (1..).map(|index| Ok(LuaValue::Integer(index))).zip(items)),
-            Json::Object(members) => table(&mut members.into_iter().map(|(name, value)| (name.into_lua(lua), value))),
-        }
-    }
-    if text.as_bytes().len() > JSON_LEN_MAX {
-        return Err(Error::runtime(format!("cjson decodes up to {} MiB", JSON_LEN_MAX >> 20)));
-    }
-    convert(lua, serde_json::from_slice(&text.as_bytes()).map_err(Error::runtime)?)
+fn decode_json(lua: &Lua, text: &[u8], meter: &Meter) -> Result<LuaValue> {
+    let mut input = serde_json::Deserializer::from_slice(text);
+    let value = decode(lua, meter, &LuaValue::NULL, &mut input)?;
+    input.end().map(|()| value).map_err(Error::runtime)
 }
 
 /// One field of a format of `struct`.

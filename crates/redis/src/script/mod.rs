@@ -1,24 +1,30 @@
 //! Lua scripts. Each script starts with a clean interpreter and can access only the keys that it declares. The
-//! exception is a *sweep*, a script that lists keys and deletes them (`session/sweep.rs`).
+//! exceptions are a *sweep*, a script that lists keys and deletes them (`session/sweep.rs`), and a script that does
+//! nothing but remove (`session/removals.rs`).
 
 mod cache;
 mod convert;
+mod decode;
 mod libraries;
+mod msgpack;
 mod patterns;
 mod sandbox;
+mod sharing;
 mod warm;
+mod work_clock;
 
 use std::{
     cell::{Cell, RefCell},
     rc::Rc,
     slice,
+    time::Duration,
 };
 
 use larder_core::{Error, ErrorKind, Excerpt};
 use mlua::{Lua, LuaString, MultiValue, Table, Value as LuaValue, Variadic};
 use smallvec::SmallVec;
 
-pub(crate) use self::cache::{Scripts, digest};
+pub(crate) use self::cache::{KeptScript, Scripts, digest};
 use self::{
     sandbox::{Limit, MeterLimits, Sandbox},
     warm::with_sandbox,
@@ -71,6 +77,11 @@ pub(crate) fn sweep(context: &KeyContext, args: Args<'_>, runner: CommandRunner<
     let sandbox = Sandbox::new()?;
     sandbox.meter.restart(MeterLimits::for_sweep());
     run(&sandbox, context, args, true, runner)?
+}
+
+/// Runs `EVAL` on no keys. `runner` makes up the replies to its calls.
+pub(crate) fn rehearse(context: &KeyContext, args: Args<'_>, runner: CommandRunner<'_>) -> Result {
+    with_sandbox(MeterLimits::for_edit(Duration::ZERO), |sandbox| run(sandbox, context, args, false, runner))?
 }
 
 /// Returns the reply to `TIME`.

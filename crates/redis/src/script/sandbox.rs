@@ -19,7 +19,7 @@ use mlua::{
 };
 use tokio::time::Instant;
 
-use super::{libraries, patterns, redis_library, warm::Facades};
+use super::{libraries, patterns, redis_library, warm::Facades, work_clock::thread_time};
 use crate::wire::{Args, Protocol, ReplyError};
 
 /// Several copies of a value of the default `max_value`.
@@ -122,21 +122,43 @@ pub(super) struct MeterLimits {
     instructions_max: u64,
     time_before: Duration,
     time_max: Duration,
-    start: Instant,
+    start: MeterStart,
+}
+
+#[derive(Clone, Copy)]
+enum MeterStart {
+    /// Only the script's own work counts.
+    ThreadTime(Duration),
+    /// A sweep's waits for other nodes count too.
+    RealTime(Instant),
 }
 
 impl MeterLimits {
     /// For a script whose predecessors in an edit have taken `time_before`.
     pub(super) fn for_edit(time_before: Duration) -> Self {
-        Self { instructions_max: INSTRUCTIONS_MAX, time_before, time_max: TIME_MAX, start: Instant::now() }
+        Self {
+            instructions_max: INSTRUCTIONS_MAX,
+            time_before,
+            time_max: TIME_MAX,
+            start: MeterStart::ThreadTime(thread_time()),
+        }
     }
 
     pub(super) fn for_sweep() -> Self {
-        Self { instructions_max: SWEEP_INSTRUCTIONS_MAX, time_max: TIMEOUT_MAX, ..Self::for_edit(Duration::ZERO) }
+        Self {
+            instructions_max: SWEEP_INSTRUCTIONS_MAX,
+            time_before: Duration::ZERO,
+            time_max: TIMEOUT_MAX,
+            start: MeterStart::RealTime(Instant::now()),
+        }
     }
 
     pub(super) fn time_used(&self) -> Duration {
-        self.time_before + self.start.elapsed()
+        let own = match self.start {
+            MeterStart::ThreadTime(start) => thread_time().saturating_sub(start),
+            MeterStart::RealTime(start) => start.elapsed(),
+        };
+        self.time_before + own
     }
 }
 
@@ -368,3 +390,16 @@ impl fmt::Display for Limit {
 }
 
 impl std::error::Error for Limit {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn time_in_which_the_thread_does_not_run_counts_only_for_a_sweep() {
+        let limits = [MeterLimits::for_edit(Duration::ZERO), MeterLimits::for_sweep()];
+        tokio::time::advance(2 * TIMEOUT_MAX).await;
+        assert_eq!(limits.map(|it| it.time_used() > it.time_max), [false, true]);
+        assert!(!limits[0].time_used().is_zero());
+    }
+}

@@ -18,7 +18,7 @@ const KEPT_MEMORY_MAX: usize = 2 << 20;
 /// The end of the names of the functions that reach the interpreter's shared tables.
 const REFLECTION: &[u8] = b"etmetatable";
 
-const LIBRARIES: [&[u8]; 7] = [b"bit", b"cjson", b"math", b"redis", b"string", b"struct", b"table"];
+const LIBRARIES: [&[u8]; 8] = [b"bit", b"cjson", b"cmsgpack", b"math", b"redis", b"string", b"struct", b"table"];
 
 thread_local! {
     static KEPT: Cell<Option<Sandbox>> = const { Cell::new(None) };

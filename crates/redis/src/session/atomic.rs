@@ -73,17 +73,20 @@ impl<'a> AtomicCommands<'a> {
     }
 
     pub(super) async fn add(&mut self, request: Args<'a>) -> Result<()> {
-        use SessionCommand::{Eval, EvalSha, Rename, RenameNx};
+        use SessionCommand::{Eval, EvalSha, Joint, Rename, RenameNx};
         let (command, args) = (&COMMANDS[commands::find(request)?], &request[1..]);
         let (names, source) = match &command.kind {
             // The owner reports the wrong number of arguments.
             Kind::Key(command) => (command.split(args).into_iter().flatten().map(|args| args[0]).collect(), None),
             Kind::Session(Rename | RenameNx) => (args.to_vec(), None),
+            Kind::Session(Joint(joint)) => (joint.keys(command.name, args)?, None),
             Kind::Session(command @ (Eval | EvalSha)) => {
-                let source = self.keyspace.script_source(args[0], *command == EvalSha).await?;
+                let source = self.keyspace.script(args[0], *command == EvalSha).await?.source;
                 (script::split_args(args)?.0.to_vec(), Some(source))
             }
-            Kind::Session(_) => return Err(ReplyError::unsupported(format!("{} after WATCH", command.name))),
+            Kind::Session(_) => {
+                return Err(ReplyError::unsupported(format!("{} after WATCH", command.name)));
+            }
         };
         for name in names {
             let (group, key) = self.keyspace.locate_for_edit(name)?;
@@ -124,14 +127,16 @@ impl<'a> AtomicCommands<'a> {
     }
 
     /// Runs a single command without watches.
-    pub(super) async fn run_one(self, protocol: Protocol) -> Result {
-        self.run(protocol).await?.into_iter().flatten().next().unwrap_or_default().into_result()
+    pub(super) async fn run_one(keyspace: &'a Keyspace<'a>, request: Args<'a>, protocol: Protocol) -> Result {
+        let mut commands = Self::new(keyspace);
+        commands.add(request).await?;
+        commands.run(protocol).await?.into_iter().flatten().next().unwrap_or_default().into_result()
     }
 
     fn add_key(&mut self, group: &Group, key: Key) -> Result<&mut EditedKey<'a>> {
         let first_group = self.group.get_or_insert_with(|| group.clone());
         if self.keys.first().is_some_and(|first| !have_one_owner((first_group, &first.key), (group, &key))) {
-            let reason = "keys live on different nodes, so a script or WATCH covers only keys with the same {hash tag}";
+            let reason = "keys live on different nodes, so an atomic step covers only keys with the same {hash tag}";
             return Err(ReplyError::unsupported(reason));
         }
         let index = self.keys.iter().position(|known| known.key == key).unwrap_or(self.keys.len());
@@ -165,5 +170,5 @@ fn explain(error: ReplyError) -> ReplyError {
 }
 
 fn too_many_keys() -> ReplyError {
-    ReplyError::unsupported(format!("a script or WATCH covers up to {EDITED_KEYS_MAX} keys"))
+    ReplyError::unsupported(format!("an atomic step covers up to {EDITED_KEYS_MAX} keys"))
 }

@@ -1,6 +1,5 @@
 //! [`Keyspace`]: a client's database, with the commands that need more than one owner.
 
-use bytes::Bytes;
 use indexmap::IndexSet;
 use larder_core::{
     ErrorKind, Group, Key,
@@ -16,6 +15,7 @@ use crate::{
     database::{Database, SHARED_MARK},
     glob::{Glob, ScanArgs},
     key::type_name,
+    script::KeptScript,
     server::Shared,
     wire::{Args, Protocol, Reply, ReplyError, Result},
 };
@@ -87,9 +87,7 @@ impl Keyspace<'_> {
     pub(super) async fn rename(&self, request: Args<'_>, may_replace: bool, protocol: Protocol) -> Result {
         let ((source, from), (target, to)) = (self.locate_for_edit(request[1])?, self.locate_for_edit(request[2])?);
         if have_one_owner((&source, &from), (&target, &to)) {
-            let mut commands = AtomicCommands::new(self);
-            commands.add(request).await?;
-            return commands.run_one(protocol).await;
+            return AtomicCommands::run_one(self, request, protocol).await;
         }
         [&source, &target]
             .iter()
@@ -124,12 +122,12 @@ impl Keyspace<'_> {
         Ok((group, Key::copy_from(&key)?))
     }
 
-    /// Returns the source of a script that is given by its source or digest. Only writers may run code on a node.
-    pub(super) async fn script_source(&self, script: &[u8], is_digest: bool) -> Result<Bytes> {
+    /// Returns a script that is given by its source or digest. Only writers may run code on a node.
+    pub(super) async fn script(&self, script: &[u8], is_digest: bool) -> Result<KeptScript> {
         self.caller.require(Permission::Write)?;
         let scripts = &self.server.scripts;
-        if let Some(source) = if is_digest { scripts.get(script) } else { scripts.kept(script) } {
-            return Ok(source);
+        if let Some(kept) = if is_digest { scripts.by_digest(script) } else { scripts.by_source(script) } {
+            return Ok(kept);
         }
         let group = self.server.script_group();
         if is_digest {
@@ -138,7 +136,7 @@ impl Keyspace<'_> {
                 .await
                 .ok_or("NOSCRIPT No matching script. Please use EVAL.")?);
         }
-        scripts.load(script, false, group.as_ref()).await.map(|_| Bytes::copy_from_slice(script))
+        scripts.load(script, group.as_ref()).await
     }
 
     /// Returns the next cursor and the matching names. A pattern that begins with a group's prefix scans that group.

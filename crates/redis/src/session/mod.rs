@@ -2,9 +2,11 @@
 
 mod atomic;
 mod client;
+mod command_list;
 mod info;
 mod keyspace;
 mod login;
+mod removals;
 mod sweep;
 mod transaction;
 
@@ -16,6 +18,7 @@ use self::{
     atomic::{AtomicCommands, Watches},
     client::Client,
     keyspace::Keyspace,
+    removals::Removals,
     transaction::Transaction,
 };
 use crate::{
@@ -23,7 +26,7 @@ use crate::{
     commands::{self, COMMANDS, Kind, MEMORY_USAGE, SCRIPT, SessionCommand},
     glob::ScanArgs,
     key::Target,
-    script,
+    script::{self, KeptScript},
     server::Shared,
     wire::{Args, Output, Parser, Protocol, Reply, ReplyError, Requests, Result, lower},
 };
@@ -145,14 +148,14 @@ impl<'s> Session<'s> {
 
     /// Runs the open transaction as one batch.
     async fn exec(&mut self, earlier: &mut Batch<'_>) -> Result<()> {
-        use SessionCommand::{DbSize, FlushAll, FlushDb, Hello, Keys, Rename, RenameNx, Scan};
+        use SessionCommand::{DbSize, FlushAll, FlushDb, Hello, Joint, Keys, Rename, RenameNx, Scan};
         earlier.run(&mut self.output).await;
         let (watches, mut parser) = (std::mem::take(&mut self.watches), Parser::default());
         let mut queued = self.transaction.take().unwrap_or_default().into_requests()?;
         let requests = parser.parse_all(&mut queued)?;
-        if !watches.is_empty() {
+        if !watches.is_empty() || self.needs_one_edit(&requests).await? {
             earlier.budget.check()?;
-            earlier.add_reply(self.exec_watched(&requests, watches).await?);
+            earlier.add_reply(self.exec_atomically(&requests, watches).await?);
             return Ok(());
         }
         let mut batch = Batch::new(self.server, earlier.budget, requests.iter().len());
@@ -163,7 +166,7 @@ impl<'s> Session<'s> {
                 match &COMMANDS[commands::find(request)?].kind {
                     Kind::Key(command) => batch.add(command, &request[1..], self.client.db, self.login.caller()?),
                     Kind::Session(
-                        command @ (Scan | Keys | DbSize | FlushDb | FlushAll | Hello | Rename | RenameNx),
+                        command @ (Scan | Keys | DbSize | FlushDb | FlushAll | Hello | Rename | RenameNx | Joint(_)),
                     ) => self.run_alone(*command, request, &mut batch).await,
                     Kind::Session(command) => self.execute(*command, request, true, &mut batch).await,
                 }
@@ -176,8 +179,36 @@ impl<'s> Session<'s> {
         Ok(())
     }
 
-    /// Runs a watched transaction as one edit. A null would make clients try again, so what can't be checked is an error.
-    async fn exec_watched(&self, requests: &Requests<'_>, watches: Watches) -> Result {
+    /// Returns whether a transaction has a joint command and fits into one edit. Fails if that command alone does not,
+    /// because the following ones may delete its sources.
+    async fn needs_one_edit(&self, requests: &Requests<'_>) -> Result<bool> {
+        let is_joint = |request: &Args<'_>| {
+            commands::find(request)
+                .is_ok_and(|index| matches!(COMMANDS[index].kind, Kind::Session(SessionCommand::Joint(_))))
+        };
+        let joint = Vec::from_iter(requests.iter().filter(is_joint));
+        if joint.is_empty() {
+            return Ok(false);
+        }
+        let keyspace = self.keyspace()?;
+        for request in joint {
+            if let Err(error) = AtomicCommands::new(&keyspace).add(request).await
+                && error.unsupported_reason().is_some()
+            {
+                return Err(error);
+            }
+        }
+        let mut together = AtomicCommands::new(&keyspace);
+        for request in requests.iter() {
+            if together.add(request).await.is_err() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Runs a transaction as one edit. A null would make clients try again, so what can't be checked is an error.
+    async fn exec_atomically(&self, requests: &Requests<'_>, watches: Watches) -> Result {
         let keyspace = self.keyspace()?;
         let mut commands = AtomicCommands::new(&keyspace);
         commands.watch(watches)?;
@@ -211,6 +242,8 @@ impl<'s> Session<'s> {
             Is::Rename | Is::RenameNx => {
                 self.keyspace()?.rename(request, command == Is::Rename, self.output.protocol).await?
             }
+            Is::Joint(_) => AtomicCommands::run_one(&self.keyspace()?, request, self.output.protocol).await?,
+            Is::Command => command_list::command(args)?,
             Is::Watch if self.transaction.is_some() => return Err("ERR WATCH inside MULTI is not allowed".into()),
             Is::Watch => {
                 let keyspace = Keyspace { server: self.server, db: self.client.db, caller: self.login.caller()? };
@@ -274,10 +307,16 @@ impl<'s> Session<'s> {
         is_queued: bool,
         batch: &mut Batch<'a>,
     ) -> Result<()> {
-        let keyspace = Keyspace { server: self.server, db: self.client.db, caller: self.login.caller()? };
         let (args, protocol, context) = (&request[1..], self.output.protocol, &self.server.context);
         let (keys, _) = script::split_args(args)?;
-        let source = keyspace.script_source(args[0], is_digest).await?;
+        let KeptScript { source, may_only_remove } = self.keyspace()?.script(args[0], is_digest).await?;
+        let removals = if may_only_remove { Removals::of_script(&self.keyspace()?, &source, args).await } else { None };
+        if let Some(removals) = removals {
+            Box::pin(self.run_pending(batch)).await;
+            batch.add_reply(Box::pin(removals.run(&self.keyspace()?)).await.into());
+            return Ok(());
+        }
+        let keyspace = Keyspace { server: self.server, db: self.client.db, caller: self.login.caller()? };
         let result = match keys {
             [] => {
                 tokio::task::yield_now().await;
@@ -287,12 +326,7 @@ impl<'s> Session<'s> {
             [_] => return batch.add_script(source, args, keyspace.db, keyspace.caller),
             _ => {
                 batch.run(&mut self.output).await;
-                let mut commands = AtomicCommands::new(&keyspace);
-                let result = async {
-                    commands.add(request).await?;
-                    commands.run_one(protocol).await
-                }
-                .await;
+                let result = AtomicCommands::run_one(&keyspace, request, protocol).await;
                 if let Some(reason) = result.as_ref().err().and_then(ReplyError::unsupported_reason) {
                     context.unsupported.note_script(&source, reason);
                 }
@@ -312,7 +346,9 @@ impl<'s> Session<'s> {
         self.login.caller()?.require(Permission::Write)?;
         let (scripts, group) = (&self.server.scripts, self.server.script_group());
         match (&*lower(args[0]), &args[1..]) {
-            (b"load", [source]) => scripts.load(source, true, group.as_ref()).await.map(Reply::bulk),
+            (b"load", [source]) => {
+                scripts.load(source, group.as_ref()).await.map(|_| Reply::bulk(script::digest(source)))
+            }
             (b"exists", digests @ [_, ..]) => {
                 let mut found = Vec::new();
                 for digest in digests {

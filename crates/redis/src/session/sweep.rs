@@ -16,7 +16,7 @@ use crate::{
     batch::{Batch, Budget},
     commands::{self, COMMANDS, Kind, SessionCommand},
     script,
-    wire::{Args, Protocol, ReplyError, Result},
+    wire::{Args, ReplyError, Result},
 };
 
 /// `args` are those of `EVAL`.
@@ -57,7 +57,7 @@ async fn call(keyspace: &Keyspace<'_>, request: Args<'_>) -> Result {
             // An owner would encode its replies for a client.
             batch.reads_at_owners = false;
             batch.add(command, args, keyspace.db, keyspace.caller)?;
-            batch.run_one(Protocol::Resp2).await
+            Ok(batch.run_for_script().await?.pop().unwrap_or_default())
         }
         Kind::Session(SessionCommand::Scan) => keyspace.scan(args).await,
         Kind::Session(SessionCommand::Keys) => keyspace.keys(args[0]).await,

@@ -89,3 +89,15 @@ async fn a_watch_that_cannot_be_kept_fails_its_transaction() {
     }
     assert_eq!(client.ask("WATCH {t}a; MULTI; MSET {t}b 1 {t}c 2; EXEC").await, "OK; OK; QUEUED; [OK]");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_transaction_with_a_store_command_runs_whole_or_not_at_all() {
+    let cluster = Cluster::new().await;
+    let mut client = cluster.connect(0);
+    client.ask("SADD {t}a 1; SADD {t}b 2").await;
+    let replies = client.ask("MULTI; SUNIONSTORE all {t}a {t}b; DEL {t}a {t}b; EXEC; EXISTS {t}a {t}b").await;
+    assert!(replies.contains("same {hash tag}") && replies.ends_with("; 2"), "{replies}");
+    let replies = client.ask("MULTI; SUNIONSTORE {t}all {t}a {t}b; DEL {t}a {t}b; EXEC").await;
+    assert_eq!(replies, "OK; QUEUED; QUEUED; [2 2]");
+    client.assert_fails(&format!("SUNIONSTORE {{t}}a{}", " {t}all".repeat(65)), "reads up to").await;
+}

@@ -173,3 +173,9 @@ async fn fuzz_commands_never_panic() {
         assert!(replies.ends_with(b"\r\n") || replies.is_empty() && !case.is_intact);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn command_tells_arities_and_the_positions_of_keys() {
+    let reply = Cluster::new().await.connect(0).ask("COMMAND INFO GET msetnx lpush").await;
+    assert_eq!(reply, "[[get 2 [readonly] 1 1 1 [] [] [] []] [msetnx -3 [write] 1 -1 2 [] [] [] []] nil]");
+}

@@ -5,17 +5,89 @@ use super::*;
 #[tokio::test(start_paused = true)]
 async fn a_script_that_one_node_has_loaded_runs_at_all() {
     let cluster = Cluster::new().await;
-    // Their digests have different keepers.
-    for number in 0..10 {
-        let digest = cluster.connect(0).ask(&format!("SCRIPT LOAD 'return {number}'")).await;
-        for node in [1, 2] {
-            assert_eq!(
-                cluster.connect(node).ask(&format!("EVALSHA {digest} 1 a; DBSIZE")).await,
-                format!("{number}; 0")
-            );
-        }
-        assert_eq!(cluster.connect(1).ask(&format!("SCRIPT FLUSH; SCRIPT EXISTS {digest}")).await, "OK; [0]");
+    let digest = cluster.connect(0).ask("SCRIPT LOAD 'return 7'").await;
+    assert!(cluster.servers.iter().all(|server| server.0.scripts.by_digest(digest.as_bytes()).is_some()));
+    assert_eq!(cluster.connect(2).ask(&format!("EVALSHA {digest} 1 a; DBSIZE; SCRIPT FLUSH")).await, "7; 0; OK");
+    for node in 0..3 {
+        assert_eq!(cluster.connect(node).ask(&format!("SCRIPT EXISTS {digest}")).await, "[0]");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_script_outlasts_the_restart_of_every_node() {
+    let mut cluster = Cluster::new().await;
+    let digest = cluster.connect(0).ask("SCRIPT LOAD 'return 7'").await;
+    let restart = |server: &mut RedisServer| *server = RedisServer::new(server.0.node.clone(), server.0.config.clone());
+    for server in &mut cluster.servers {
+        restart(server);
+        server.0.fetch_scripts().await;
+    }
+    // These two have yet to fetch it.
+    cluster.servers[..2].iter_mut().for_each(restart);
+    assert_eq!(cluster.connect(0).ask(&format!("EVALSHA {digest} 0")).await, "7");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_script_in_use_outlasts_many_others() {
+    let cluster = Cluster::new().await;
+    let mut client = cluster.connect(0);
+    let digest = client.ask("SCRIPT LOAD 'return 7'").await;
+    for round in 0..4 {
+        client.ask(&numbered(&format!("EVAL 'return {round} + #' 0"), 300, "; ")).await;
+        assert_eq!(client.ask(&format!("EVALSHA {digest} 0")).await, "7");
+    }
+}
+
+/// Deletes its keys, and takes them out of the indexes that its arguments name, as Laravel's flush of tags does.
+const FLUSH: &str = "for n = 1, #KEYS do redis.call('DEL', KEYS[n]) \
+                     for m = 1, #ARGV do redis.pcall('ZREM', ARGV[m], (KEYS[n]:gsub('app%-', ''))) end end";
+
+#[tokio::test(start_paused = true)]
+async fn a_script_that_only_removes_needs_neither_a_hash_tag_nor_declared_keys() {
+    let cluster = Cluster::new().await;
+    for (node, count) in [(0, 1), (1, 1), (2, 1_000)] {
+        let mut client = cluster.connect(node);
+        let [keys, values, members] = ["app-#", "app-# v", "0 #"].map(|text| numbered(text, count, " "));
+        client.ask(&format!("SELECT 1; MSET {values}; ZADD red {members}; ZADD blue 0 kept {members}")).await;
+        let earlier = r#"EVAL "return redis.call('get', KEYS[1])" 1 app-0"#;
+        let pipeline = format!("{earlier}; EVAL \"{FLUSH}\" {count} {keys} red blue; KEYS *; ZRANGE blue 0 -1");
+        assert_eq!(client.ask(&pipeline).await, "v; nil; [blue]; [kept]");
+        assert_eq!(cluster.servers[node].stats().unsupported, []);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_script_whose_removals_depend_on_the_data_is_refused_before_it_removes_anything() {
+    let cluster = Cluster::new().await;
+    let mut client = cluster.connect(0);
+    client.ask("MSET a 1 b 1").await;
+    for script in [
+        "if redis.call('get', KEYS[1]) == '1' then redis.call('del', unpack(KEYS)) end",
+        "if redis.call('del', KEYS[1]) == 1 then redis.call('del', KEYS[2]) end",
+        "if redis.call('zremrangebyscore', 'z', 0, 9) < 100 then redis.call('del', KEYS[2]) end",
+        "if redis.call('del', 'x') == redis.call('del', 'y') then redis.call('del', KEYS[2]) end",
+        "redis.call('del', KEYS[1]) redis.pcall(ARGV[1], KEYS[2])",
+    ] {
+        client.assert_fails(&format!("EVAL \"{script}\" 2 a b incr"), "same {hash tag}").await;
+        assert_eq!(client.ask("MGET a b").await, "[1 1]");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_index_still_lists_a_key_that_a_flush_could_not_delete() {
+    let cluster = Cluster::new().await;
+    let [key, index] = ["n1", "n0"].map(|owner| key_at(&cluster, owner));
+    let mut client = cluster.connect(0);
+    client.ask(&format!("SET {key} v; ZADD {index} 0 {key}")).await;
+    cluster.network.hold("n1");
+    client.assert_fails(&format!("EVAL \"{FLUSH}\" 1 {key} {index}"), "ERR").await;
+    assert_eq!(client.ask(&format!("ZCARD {index}")).await, "1");
+}
+
+fn key_at(cluster: &Cluster, owner: &str) -> String {
+    let is_owned =
+        |key: &String| cluster.servers[0].0.node.place("db0", key.as_bytes()).owner.as_deref() == Some(owner);
+    (0..).map(|number| format!("k{number}")).find(is_owned).unwrap()
 }
 
 #[tokio::test(start_paused = true)]
@@ -32,6 +104,8 @@ async fn a_script_that_exceeds_a_limit_changes_nothing() {
         ("local t = string.rep('x', 1e5) for i = 1, 40 do t = {t, t} end pcall(cjson.encode, t)", "MiB"),
         ("pcall(function() local s = 'x' while true do s = s .. s end end)", "MiB"),
         ("local t = {} for i = 1, 1e5 do t[i] = true end for i = 1, 60 do cjson.encode(t) end", "instructions"),
+        ("local s = ('x'):rep(1e6):rep(20) pcall(cjson.decode, '[' .. ('[[]],'):rep(1e6) .. '1]')", "MiB"),
+        ("local t = string.rep('x', 1e5) for i = 1, 15 do t = {t, t} end pcall(cmsgpack.pack, t)", "MiB"),
         ("local s = 'x' while true do s = s .. s end", "MiB"),
         ("local t = string.rep('x', 1e6) for i = 1, 40 do t = {t, t} end return t", "MiB"),
     ] {
@@ -88,7 +162,7 @@ async fn a_script_reaches_only_its_key() {
         client.assert_fails(&format!("EVAL 'return {name}' 0"), "nonexistent global").await;
     }
     for (script, reason) in [
-        ("redis.call('del', KEYS[1], 'b')", "other than its KEYS"),
+        ("redis.call('mget', KEYS[1], 'b')", "other than its KEYS"),
         ("left = 1", "readonly"),
         ("redis.call('flushall')", "not allowed"),
         ("string.dump(type)", "nil value"),
@@ -121,7 +195,7 @@ async fn consecutive_scripts_for_one_owner_share_a_request() {
     for node in 0..3 {
         let (mut client, view) = (cluster.connect(node), cluster.servers[node].0.node.view());
         let sent = || view.peers().map(|peer| peer.stats().duration.snapshot().count).sum::<u64>();
-        // The first run tells the script's keeper.
+        // The first run sends the script to the peers.
         client.ask(&format!("{scripts}; DEL {{tag}}n")).await;
         let before = sent();
         assert_eq!(client.ask(&scripts).await, Vec::from_iter((1..=20).map(|sum| sum.to_string())).join("; "));
@@ -134,12 +208,7 @@ async fn consecutive_scripts_for_one_owner_share_a_request() {
 #[tokio::test(start_paused = true)]
 async fn a_script_does_not_overtake_an_earlier_one() {
     let cluster = Cluster::new().await;
-    let group = cluster.servers[0].0.node.group("db0").unwrap();
-    let key_at = |owner: &str| {
-        let is_owned = |key: &String| group.node().place("db0", key.as_bytes()).owner.as_deref() == Some(owner);
-        (0..).map(|number| format!("k{number}")).find(is_owned).unwrap()
-    };
-    let (held_up, own) = (key_at("n1"), key_at("n0"));
+    let [held_up, own] = ["n1", "n0"].map(|owner| key_at(&cluster, owner));
     let set = |key: &str| format!(r#"EVAL "return redis.call('set', KEYS[1], 1)" 1 {key}"#);
     let mut client = cluster.connect(0);
     assert_eq!(client.ask(&set("other")).await, "OK");
