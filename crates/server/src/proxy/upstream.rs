@@ -48,7 +48,7 @@ const BUFFER_LEN_MAX: usize = 128 << 10;
 /// The media types of forms. No client expects a response before it has sent the whole form.
 const FORM_TYPES: [&str; 2] = ["multipart/form-data", "application/x-www-form-urlencoded"];
 
-type Request = http::Request<ProxyBody>;
+type ProxyRequest = http::Request<ProxyBody>;
 type UploadClient = Client<KeepsReading<HttpsOrPlain>, Upload>;
 
 #[derive(Clone)]
@@ -105,7 +105,7 @@ impl Upstream {
     }
 }
 
-impl Service<Request> for Upstream {
+impl Service<ProxyRequest> for Upstream {
     type Response = Response<ProxyBody>;
     type Error = Infallible;
     type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
@@ -114,7 +114,7 @@ impl Service<Request> for Upstream {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request) -> Self::Future {
+    fn call(&mut self, request: ProxyRequest) -> Self::Future {
         let upstream = self.0.clone();
         Box::pin(async move {
             let Some(span) = RequestSpan::calling("larder.upstream") else {
@@ -129,7 +129,7 @@ impl Service<Request> for Upstream {
 }
 
 impl UpstreamClient {
-    async fn forward(&self, request: Request) -> Response<ProxyBody> {
+    async fn forward(&self, request: ProxyRequest) -> Response<ProxyBody> {
         let Some(open) = self.counters.open_request() else {
             self.counters.count_failure(UpstreamResult::Overloaded, "too many requests are open".into());
             return text(StatusCode::SERVICE_UNAVAILABLE, "The server is overloaded. Try again in a moment.\n");
