@@ -11,13 +11,14 @@ use larder_core::{
 use larder_peer::grpc::{GrpcTransport, serve};
 use tokio::{
     net::TcpListener,
-    time::{interval, timeout},
+    time::{advance, timeout},
 };
 
 use crate::node::{ManualClock, TIMEOUT, config_for};
 
-/// How often the set-up checks whether the cluster is at rest.
-const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+/// How far the set-up advances the paused clocks in each turn of the runtime. In real time, a stall could leave a node
+/// waiting for a timer, which would never fire once the clocks stand still.
+const TIME_STEP: Duration = Duration::from_millis(1);
 
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Deployment {
@@ -56,10 +57,9 @@ pub(crate) async fn start(deployment: Deployment, count: usize) -> Vec<Group> {
         tokio::spawn(node.claim_slots());
     }
     let at_rest = async {
-        let mut checks = interval(CHECK_INTERVAL);
         while !groups.iter().all(is_at_rest) {
-            checks.tick().await;
-            clock.advance(CHECK_INTERVAL);
+            clock.advance(TIME_STEP);
+            advance(TIME_STEP).await;
         }
     };
     timeout(TIMEOUT, at_rest).await.expect("the cluster comes to rest");

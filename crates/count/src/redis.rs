@@ -77,17 +77,16 @@ fn measure(
     fill: Exchange<'_>,
     measured: Exchange<'_>,
 ) -> usize {
-    let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
-    let groups = runtime.block_on(cluster::start(deployment, count));
-    let new_server = |group: &larder_core::Group| RedisServer::new(group.node().clone(), RedisConfig::default());
-    let servers = Vec::from_iter(groups.iter().map(new_server));
-    let server = servers[0].clone();
+    let runtime = Builder::new_current_thread().enable_all().start_paused(true).build().expect("a runtime");
     // A slow edit yields to other tasks, so with a running clock the count would depend on the speed of the machine.
     // While a blocking task runs, tokio does not advance a paused clock.
     let (_keep_paused, ended) = std::sync::mpsc::channel::<()>();
     runtime.spawn_blocking(move || ended.recv());
+    let groups = runtime.block_on(cluster::start(deployment, count));
+    let new_server = |group: &larder_core::Group| RedisServer::new(group.node().clone(), RedisConfig::default());
+    let servers = Vec::from_iter(groups.iter().map(new_server));
+    let server = servers[0].clone();
     let mut client = runtime.block_on(async {
-        tokio::time::pause();
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let client = TcpStream::connect(listener.local_addr().expect("an address")).await.expect("the port listens");
         tokio::spawn(async move { server.serve(listener, Default::default(), pending()).await });
