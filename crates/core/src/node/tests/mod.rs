@@ -147,7 +147,14 @@ async fn claim_that_races_with_a_release_gets_its_locks_and_proof() {
         }
         node.0.ownership.claims().lose_unowned_slots(&SlotSet::default(), |_| true, now, Duration::ZERO);
         node.0.ownership.claims().end_handoff(&next.slots, claim.term, true);
-        node.0.releaser.handle_claim(&claimer, &next).1
+        // The node refuses to release slots until it has merged their values, and a claimer then asks again.
+        loop {
+            let is_applied = applying.is_closed();
+            let (answers, state) = node.0.releaser.handle_claim(&claimer, &next);
+            if is_applied || answers.iter().any(|(_, answer)| !matches!(answer, ClaimResponse::Refused { .. })) {
+                break state;
+            }
+        }
     });
     has_started.await.expect("it starts");
     let answers = vec![(claim.slots.clone(), ClaimResponse::Released { was_active: true })];

@@ -5,6 +5,7 @@ use std::{io::read_to_string, sync::Arc};
 use flate2::read::GzDecoder;
 use larder::{
     TestCluster,
+    core::stats::Source,
     internal::{ProxyOptions, proxy_layer},
 };
 use tokio::time::{Instant, advance, sleep};
@@ -132,15 +133,18 @@ async fn head_condition_and_range_do_not_fetch_the_page_from_its_owner() {
     let apps = three_proxies().await;
     let page = format!("GET /a\n{FRESH}\nx-len: 60000\nx-etag: \"v\"\nx-vary: a");
     apps[0].send(&page).await;
-    let fetches =
-        || apps.each_ref().map(|app| app.pages.core().stats().loads.of(larder::core::stats::Source::Peer).sum());
+    // The page's owner is left out, because it may fetch the small index of the variants from another node.
+    let groups = apps.iter().map(|app| app.pages.core());
+    let others = Vec::from_iter(groups.filter(|pages| pages.store_stats().bytes() < 60_000));
+    assert_eq!(others.len(), 2);
+    let fetches = || Vec::from_iter(others.iter().map(|pages| pages.stats().loads.of(Source::Peer).sum()));
     let before = fetches();
     for app in &apps {
         assert_eq!(app.send("HEAD /a").await.headers["content-length"], "60000");
         assert_eq!(app.send("GET /a\nif-none-match: \"v\"").await.status, 304);
         assert_eq!(app.send("GET /a\nrange: bytes=59997-").await.body, "001");
     }
-    assert_eq!((fetches(), apps[0].run_count()), (before, 1));
+    assert_eq!((fetches(), apps[0].run_count()), (before.clone(), 1));
     for app in &apps {
         assert_eq!(app.send("GET /a\nif-none-match: \"other\"").await.run, Some(1));
     }
