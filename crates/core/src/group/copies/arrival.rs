@@ -56,7 +56,7 @@ enum ReleaserReply {
 
 /// Begins to fill the slots that this node has acquired since the last call.
 pub(super) fn start_arrivals(parts: &Arc<CopyParts>) {
-    let absent = parts.ownership.claims().clean_and_held().difference(&parts.contents.present());
+    let absent = parts.ownership.claims().ready_for_values().difference(&parts.contents.present());
     if absent.is_empty() {
         return;
     }
@@ -64,7 +64,7 @@ pub(super) fn start_arrivals(parts: &Arc<CopyParts>) {
     for ((term, releaser), slots) in acquisitions {
         let id = parts.contents.begin_arrival(&slots);
         // A purge ends the arrivals that it finds. One that has come just before this arrival shows here.
-        let clean = parts.ownership.claims().clean_and_held();
+        let clean = parts.ownership.claims().ready_for_values();
         let kept = parts.ownership.slots().held_since(&slots.intersection(&clean), term);
         parts.contents.end(&slots.difference(&kept), |key| parts.cache.slot_of(key), |_| {});
         parts.history.lock().forget_earlier_tenure(&slots);

@@ -110,9 +110,13 @@ impl ClaimTable {
     }
 
     /// Returns the slots that this node holds, and whose old entries have been purged.
-    pub(crate) fn clean_and_held(&self) -> SlotSet {
+    ///
+    /// A starting node may still give up the slots that nobody has released to it, and then hands nothing over. Its
+    /// copies of them would look like those of a failed owner, so it waits.
+    pub(crate) fn ready_for_values(&self) -> SlotSet {
         let lost = self.slots.lost.difference(&self.reserved);
-        self.slots.served.union(&self.slots.matching(&lost, |entry| entry.pending_purges == 0))
+        let clean = self.slots.served.union(&self.slots.matching(&lost, |entry| entry.pending_purges == 0));
+        if self.reconciliation.is_starting() { self.slots.acquired_by_release(&clean) } else { clean }
     }
 
     /// Groups held `slots` by the term in which they were acquired, and the node that has released them, if any.

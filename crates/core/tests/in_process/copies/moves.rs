@@ -181,3 +181,26 @@ async fn stopping_owner_does_not_give_up_a_complete_copy_for_one_that_it_cannot_
     cluster.remove(0, &[1, 2]);
     cluster.assert_all(1, "kept").await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn node_that_gives_slots_up_before_it_has_served_them_leaves_no_copies_of_them() {
+    let with_serving = |count: usize| {
+        let state = |index| if index < count { MemberState::Serving } else { MemberState::Joining };
+        let member = |(index, name): (usize, String)| Member { state: state(index), ..Member::new(&*name, &*name) };
+        Members::new(names(3).into_iter().enumerate().map(member)).unwrap()
+    };
+    let network = FakeNetwork::with_claims().with_latency(Duration::from_millis(1));
+    let cluster = Cluster::with_views(&network, &names(3), FakeOrigin::new(1), |_| with_serving(0), open);
+    let _claims = Vec::from_iter((0..3).map(|index| cluster.spawn_claims(index)));
+    // The first node takes all slots, and may not serve them before the last has said that it has none.
+    let slow = MessageFilter::install(&cluster, 2, |call| matches!(call, ControlCall::Reconcile { .. }));
+    cluster.change_views(&[0, 1, 2], &with_serving(1));
+    sleep(Duration::from_millis(100)).await;
+    slow.disable();
+    cluster.change_views(&[0, 1, 2], &with_serving(3));
+
+    cluster.wait_for_copies(0..3).await;
+    for stats in (0..3).map(|index| cluster.copies(index)) {
+        assert_eq!((stats.restored_slots, stats.lost_slots), (0, 0));
+    }
+}

@@ -57,5 +57,6 @@ async fn drained_member_has_left_and_a_paused_one_is_silent_and_leaves_no_holder
     assert_says(&copies, "summary", "The group g has 16384 slots without a copy");
     assert_says(&copies, "detail", "there is no other member");
     assert_eq!(departure_of(&cluster[0].get_admin("/v1/overview").await.json(), "b"), "silent");
-    assert_eq!(cluster[0].metric("larder_slots_without_holder").await, 16_384);
+    // The slots count once this node has taken them over and has looked for a holder.
+    wait_until("the gauge", async || cluster[0].metric("larder_slots_without_holder").await == 16_384).await;
 }
