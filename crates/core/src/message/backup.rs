@@ -36,7 +36,7 @@ pub struct CopyUpdate {
     pub label: CopyLabel,
     /// Rises with each message, so that a late one undoes nothing.
     pub number: u64,
-    /// The [clock](CopyReceipt::clock) in the last receipt.
+    /// The [clock](CopyReceipt::clock) in the last receipt, or 0 if the owner has no quorum.
     pub seen_clock: u64,
     /// How many slots the last receipt has named as refused.
     pub refused_count: u32,

@@ -10,7 +10,7 @@ use super::{
     ledger::{CopyLedger, CopyStage, HeldCopy},
     page::{PageWriter, fetch_large, fresh_value, store_entry, store_hit},
     stores::CopyStores,
-    trust::CopyTrust,
+    trust::{CopyTrust, is_cut_off},
 };
 use crate::{
     Error, ErrorKind, Key, Moment, Version,
@@ -141,7 +141,9 @@ impl CopyHolder {
         copy.is_partial = update.is_partial || gap_count > 0;
         copy.last_number = update.number;
         copy.used_at = now;
-        copy.relied_on_at = copy.relied_on_at.max(Moment::from_nanos(update.seen_clock).min(now));
+        if !is_cut_off(&self.cluster) {
+            copy.relied_on_at = copy.relied_on_at.max(Moment::from_nanos(update.seen_clock).min(now));
+        }
         let zone_of_owner = || {
             let view = self.cluster.peek_view();
             view.members().position(from).map(|index| view.members()[index].zone.clone())

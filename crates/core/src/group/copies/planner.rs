@@ -12,6 +12,7 @@ use super::{
     routes::{HolderChoice, HolderHealth},
     stream::{CopyStream, HEARTBEAT_INTERVAL, StreamRole},
     streams::CopyStreams,
+    trust::is_cut_off,
 };
 use crate::{
     Version, View,
@@ -147,16 +148,10 @@ impl CopyPlanner {
         stream.holder.as_ref().is_some_and(|holder| self.is_usable(holder))
     }
 
-    /// Returns whether this node finds no holder only because it has lost its quorum. The others will then restore its
-    /// last copy, so it must not go on without one.
-    pub(super) fn is_cut_off(&self) -> bool {
-        let cluster = &self.parts.cluster;
-        cluster.peek_view().members().len() < cluster.min_members() || !cluster.has_quorum()
-    }
-
     fn next_step<'a>(&self, slot: Slot, is_served: bool, wanted: Option<&'a Arc<str>>, retries: Retries) -> Step<'a> {
         let replace = match wanted {
-            None if self.is_cut_off() => Step::Keep,
+            // The others will restore this node's last copy, so it must not go on without one.
+            None if is_cut_off(&self.parts.cluster) => Step::Keep,
             holder => Step::Replace { holder, is_served },
         };
         let Some(current) = self.streams.current(slot) else { return replace };

@@ -16,7 +16,8 @@ use super::{
     page::page_timeout,
     planner::CopyPlanner,
     routes::HolderHealth,
-    stream::{CopyStream, HEARTBEAT_INTERVAL, StreamRole},
+    stream::{CopyStream, HEARTBEAT_INTERVAL, OwnerStanding, StreamRole},
+    trust::is_cut_off,
 };
 use crate::{
     Excerpt, Key, Version,
@@ -130,7 +131,7 @@ impl CopySender {
         // Without a holder, the write is acknowledged at once, so this must not rely on an old plan.
         let is_plan_current =
             || !self.planner.needs_plan && self.planner.view.number() == self.parts.cluster.peek_view().number();
-        let may_go_without = || is_plan_current() && self.planner.lacks_any_holder && !self.planner.is_cut_off();
+        let may_go_without = || is_plan_current() && self.planner.lacks_any_holder && !is_cut_off(&self.parts.cluster);
         stream.holder.is_some() || may_go_without()
     }
 
@@ -164,13 +165,14 @@ impl CopySender {
     }
 
     fn send_updates(&mut self, now: Instant) {
-        let (stores, stays_outside_zone) =
-            ((&*self.parts.cache, &self.parts.contents), self.planner.stays_outside_zone);
+        let stores = (&*self.parts.cache, &self.parts.contents);
+        let standing = OwnerStanding {
+            stays_outside_zone: self.planner.stays_outside_zone,
+            is_cut_off: is_cut_off(&self.parts.cluster),
+        };
         let mut due = Vec::new();
         for stream in self.planner.streams.iter_mut() {
-            if let Some((message, holder)) =
-                stream.next_message(stores, stays_outside_zone, now).zip(stream.holder.clone())
-            {
+            if let Some((message, holder)) = stream.next_message(stores, standing, now).zip(stream.holder.clone()) {
                 due.push((holder, stream.label.id, message));
             }
         }
@@ -242,7 +244,7 @@ impl CopySender {
             return;
         }
         let was_open = stream.is_open();
-        stream.confirm(receipt);
+        stream.confirm(receipt, || is_cut_off(&self.parts.cluster));
         if stream.is_open() && !was_open {
             self.parts.note_opened(stream);
         }

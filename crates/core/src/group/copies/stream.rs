@@ -63,6 +63,13 @@ enum FillState {
     HasGaps(Instant),
 }
 
+/// What an owner's updates say about the owner itself (K3).
+#[derive(Clone, Copy)]
+pub(super) struct OwnerStanding {
+    pub(super) stays_outside_zone: bool,
+    pub(super) is_cut_off: bool,
+}
+
 pub(super) struct CopyStream {
     pub(super) label: CopyLabel,
     /// `None` if no member can hold the copy. Writes are then acknowledged without one.
@@ -250,7 +257,7 @@ impl CopyStream {
     pub(super) fn next_message(
         &mut self,
         (cache, contents): (&LocalCache, &StoreContents),
-        stays_outside_zone: bool,
+        OwnerStanding { stays_outside_zone, is_cut_off }: OwnerStanding,
         now: Instant,
     ) -> Option<(BackupOp, Duration)> {
         let has_news = self.queued() > 0 || self.fill == FillState::Sending || !self.is_open_or_staged();
@@ -274,7 +281,7 @@ impl CopyStream {
         let update = CopyUpdate {
             label: self.label,
             number: self.number,
-            seen_clock: self.receipt.clock,
+            seen_clock: if is_cut_off { 0 } else { self.receipt.clock },
             refused_count: self.refused_count,
             ended: sent.ended.clone(),
             frozen: sent.frozen.clone(),
@@ -318,7 +325,7 @@ impl CopyStream {
     }
 
     /// Ends the message in flight. The writes of refused slots are dropped, so that they ask who owns the slot.
-    pub(super) fn confirm(&mut self, mut receipt: CopyReceipt) {
+    pub(super) fn confirm(&mut self, mut receipt: CopyReceipt, is_cut_off: impl FnOnce() -> bool) {
         let refused = take(&mut receipt.refused);
         if !refused.is_empty() {
             self.refused = self.refused.union(&refused);
@@ -337,7 +344,7 @@ impl CopyStream {
         }
         self.update_fill(receipt.gap_count > self.receipt.gap_count);
         // The next message shows the holder that this node has relied on the copy since the receipt.
-        let is_urgent = !receipt.is_trusted && !self.accepted().is_empty();
+        let is_urgent = !receipt.is_trusted && !self.accepted().is_empty() && !is_cut_off();
         self.due_at = Instant::now() + if is_urgent { CONFIRM_DELAY } else { HEARTBEAT_INTERVAL };
         self.receipt = receipt;
         self.failures = 0;

@@ -24,6 +24,12 @@ const STALL_MAX: Duration = Duration::from_secs(2);
 /// member's silence would stop all writes.
 pub(super) const MEMBERS_OUTSIDE_ZONE_MIN: usize = 2;
 
+/// Returns whether this node lacks a quorum, so that other nodes may be serving its slots. An update then does not show
+/// that a copy is current, because its owner and its holder may have been cut off together.
+pub(super) fn is_cut_off(cluster: &Cluster) -> bool {
+    cluster.needs_quorum() && (cluster.peek_view().members().len() < cluster.min_members() || !cluster.has_quorum())
+}
+
 pub(super) struct CopyTrust {
     cluster: Arc<Cluster>,
     /// When this node was last seen running, and when it last found that it had stood still.

@@ -222,8 +222,8 @@ async fn owner_that_loses_its_quorum_to_a_crash_and_a_pause_keeps_its_values() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn minority_that_has_removed_its_successors_early_does_not_restore_what_they_have_overwritten() {
+/// Cuts the first two of five nodes off, and overwrites all values on the others. Returns the minority's keys too.
+async fn outdate_minority() -> (Split, Vec<String>) {
     let (mut cluster, mut mesh) = (Cluster::with_claims(0, &GroupConfig::default()), Mesh::new(3));
     (0..5).for_each(|_| _ = mesh.add_node(&mut cluster, listed(&[0, 1, 2, 3, 4]), open));
     mesh.connect(&[0, 1, 2, 3, 4]);
@@ -239,7 +239,25 @@ async fn minority_that_has_removed_its_successors_early_does_not_restore_what_th
     cluster.change_views(&[2, 3, 4], &listed(&[2, 3, 4]));
     sleep(FAILOVER_TIME).await;
     cluster.put_all(2, "new").await;
+    (Split { cluster, mesh }, minoritys_keys)
+}
 
+#[tokio::test(start_paused = true)]
+async fn copy_whose_owner_was_cut_off_with_its_holder_is_not_restored() {
+    let (Split { mut cluster, mut mesh }, minoritys_keys) = outdate_minority().await;
+    mesh.cut_off(0);
+    (0..2).for_each(|_| _ = mesh.add_node(&mut cluster, listed(&[1, 5, 6]), open));
+    mesh.connect(&[1, 5, 6]);
+    cluster.change_views(&[1], &listed(&[1, 5, 6]));
+    sleep(FAILOVER_TIME).await;
+    for key in minoritys_keys {
+        assert_eq!(cluster.read(1, &key).await, None, "{key}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn minority_that_has_removed_its_successors_early_does_not_restore_what_they_have_overwritten() {
+    let (Split { mut cluster, mut mesh }, minoritys_keys) = outdate_minority().await;
     mesh.add_node(&mut cluster, listed(&[0, 1, 5]), open);
     mesh.connect(&[0, 1, 5]);
     cluster.change_views(&[0, 1], &listed(&[0, 1, 5]));
