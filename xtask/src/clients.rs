@@ -1,10 +1,10 @@
 //! `suites` and `compare redis`: run third-party programs against the daemon's client ports.
 
-use std::{fs, path::PathBuf, process::Command};
+use std::{env, ffi::OsString, fs, path::PathBuf, process::Command};
 
 use crate::{
     TaskResult,
-    command::{WORKSPACE, cargo, run},
+    command::{WORKSPACE, cargo, run, succeeds},
     dist::build_daemon,
     needs,
     suite::tests_in,
@@ -24,6 +24,13 @@ const HTTP_SUITE: [&str; 2] = ["http-cache-tests@0.4.5", "node-fetch@2.7.0"];
 /// nodes with the driver, and that of users makes both possible without root.
 const NAMESPACES: [&str; 5] = ["--map-root-user", "--net", "--pid", "--fork", "--kill-child"];
 
+/// Succeeds if Python is new enough for Django, and Node.js for Keyv.
+const RUNTIMES_PROBE: &str = "python3 -c 'import sys; sys.exit(sys.version_info < (3, 12))' && node -e \
+    'const [major, minor] = process.versions.node.split(`.`); process.exit(+((major - 22 || minor - 19) < 0))'";
+
+/// The packages in conda-forge that stand in for older runtimes.
+const RUNTIMES: [&str; 2] = ["python=3.13", "nodejs=24"];
+
 /// Lets schemathesis compare a daemon with its `/openapi.json`.
 pub(crate) fn openapi() -> TaskResult {
     let venv = workspace::root().join("target/schemathesis");
@@ -37,7 +44,25 @@ pub(crate) fn openapi() -> TaskResult {
 pub(crate) fn redis_suites(arguments: &[&str]) -> TaskResult {
     let mut tests = with_binary("redis_programs::suites::", arguments)?;
     needs::REDIS_TRIALS.iter().try_for_each(needs::Prerequisite::require)?;
-    run(tests.arg("redis_programs::trials::"))
+    run(tests.arg("redis_programs::trials::").env("PATH", path_with_current_runtimes()?))
+}
+
+/// Installs Python and Node.js under `target/` if the machine's own are too old for the Redis libraries.
+fn path_with_current_runtimes() -> TaskResult<OsString> {
+    let path = env::var_os("PATH").unwrap_or_default();
+    if succeeds(RUNTIMES_PROBE) {
+        return Ok(path);
+    }
+    let prefix = workspace::root().join("target/needs/runtimes");
+    let bin = prefix.join("bin");
+    if !["python3", "node"].iter().all(|program| bin.join(program).exists()) {
+        let mut install = Command::new("micromamba");
+        install.args(["create", "--yes", "--quiet", "--channel", "conda-forge", "--prefix"]).arg(&prefix);
+        run(install.args(RUNTIMES)).map_err(|error| {
+            format!("Put at least Python 3.12 and Node.js 22.19 on PATH, or install micromamba. {error}")
+        })?;
+    }
+    Ok(env::join_paths([bin].into_iter().chain(env::split_paths(&path)))?)
 }
 
 /// Runs the HTTP cache tests against the proxy. Accepts `[--binary FILE]`.

@@ -19,3 +19,20 @@ async fn start_single_node() -> Daemon {
 async fn start_three_nodes() -> Cluster {
     Cluster::with_flags(TransportKind::Grpc, &["abc"; 3], "", &FLAGS).await
 }
+
+/// How a cluster places the keys of its databases.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Layout {
+    Sharded,
+    Unsharded,
+}
+
+impl Layout {
+    async fn start_three_nodes(self) -> Cluster {
+        let groups = match self {
+            Self::Sharded => return start_three_nodes().await,
+            Self::Unsharded => "[groups.default]\nsharded = false\n[groups.db1]\nsharded = false\n",
+        };
+        Cluster::with_flags(TransportKind::Grpc, &["abc"; 3], groups, &FLAGS).await
+    }
+}

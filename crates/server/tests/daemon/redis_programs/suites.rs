@@ -1,7 +1,7 @@
 //! Runs the tests of Redis clients and cache frameworks against three nodes.
 //!
 //! The suites come from PyPI and npm, and stay under `target/`. Only their ports are changed. Every selected test runs,
-//! and a failure is accepted only if [`EXCLUSIONS`] names the test.
+//! and a failure is accepted only if [`EXCLUSIONS`] or [`SHARDED_EXCLUSIONS`] names the test.
 
 use std::{
     collections::BTreeMap,
@@ -11,11 +11,11 @@ use std::{
     process::{Command, Stdio},
 };
 
-use super::start_three_nodes;
+use super::Layout;
 use crate::monitoring::{repository_path, run};
 
-/// Python packages whose source archives hold the tests. Django 6 would need Python 3.12.
-pub(super) const DJANGO: &str = "django==5.2.20";
+/// Python packages whose source archives hold the tests.
+pub(super) const DJANGO: &str = "django==6.1.4";
 pub(super) const DJANGO_REDIS: &str = "django_redis==7.0.0";
 const CACHELIB: &str = "cachelib==0.17.2";
 pub(super) const REDIS_PY: &str = "redis==8.2.1";
@@ -23,6 +23,7 @@ pub(super) const REDIS_PY: &str = "redis==8.2.1";
 /// pytest and what the suites import. pytest-tap fails to load in pytest 9.2.
 const PYTEST: &str = "pytest==9.0.3 pytest-django==4.14.0 pytest-mock==3.17.0 pytest-tap==3.5 pytest-xdist==3.9.0 \
     pytest-xprocess==1.0.2 msgpack==1.2.4";
+/// The suite requires Keyv 5, so a trial covers the current release.
 const KEYV_SUITE: &str = "@keyv/test-suite@2.1.2";
 const KEYV: &str = "keyv@5.6.0 @keyv/redis@5.1.6 @redis/client@5.12.5 vitest@4.1.12";
 
@@ -32,18 +33,27 @@ const REDIS_PY_SUBJECTS: &str = "append binary_get dbsize decr del exists expire
     pipeline.py psetex pttl rename sadd scan scard scripting.py sdiff set sinter sismember smembers smismember smove \
     spop srandmember srem sscan strlen substr sunion ttl type unlink z";
 
-/// Reasons, each with the starts of the names of the tests that may fail for it.
+/// Reasons, each with the starts of the names of the tests that may fail for it. A `$` marks the end of a name.
 const EXCLUSIONS: &[(&str, &str)] = &[
     (
-        "commands over several keys",
-        "msetnx lcs sdiffstore sintercard sinterstore interstore smove sunionstore zaggregate zdiff zinter zmpop \
-         zrangestore zunion",
+        "missing commands over several keys",
+        "lcs sintercard zaggregate_mapping_weights[zinter- zaggregate_mapping_weights[zunion- zdiff$ zinter$ \
+         zintercard zmpop zrangestore zunion$",
     ),
-    ("WATCH of unrelated keys", "watch_succeed watch_failure transaction_callable"),
     ("lists or bitmaps", "scan_type type exec_error_in_response get_set_bit pipeline_with_bitfield"),
     ("MONITOR or ACL", "watch_exec_no_unwatch watch_reset_unwatch exec_error_in_pipeline_redacts_credentials"),
     ("EVAL_RO", "eval_ro evalsha_ro"),
+    ("CLIENT INFO", "client_driver_info"),
     ("an expiry more than 580 years ahead", "expiretime pexpiretime"),
+];
+
+/// More exclusions, of tests that must pass in an unsharded database.
+const SHARDED_EXCLUSIONS: &[(&str, &str)] = &[
+    (
+        "commands over unrelated keys",
+        "msetnx sdiffstore sinterstore interstore smove sunionstore zaggregate zdiffstore zinterstore zunionstore",
+    ),
+    ("WATCH of unrelated keys", "watch_succeed watch_failure transaction_callable"),
 ];
 
 /// Prepares a suite in a folder, and returns a command that runs it against an address and prints TAP.
@@ -61,16 +71,28 @@ const SUITES: [(&str, &str, PrepareSuite); 6] = [
 #[tokio::test]
 #[ignore = "run by `cargo xtask suites redis`"]
 async fn suites_of_redis_clients_and_cache_frameworks_pass() {
+    run_suites(Layout::Sharded, &SUITES).await;
+}
+
+#[tokio::test]
+#[ignore = "run by `cargo xtask suites redis`"]
+async fn suites_with_unrelated_keys_pass_in_unsharded_databases() {
+    let suites =
+        Vec::from_iter(SUITES.into_iter().filter(|(_, package, _)| [DJANGO_REDIS, REDIS_PY].contains(package)));
+    run_suites(Layout::Unsharded, &suites).await;
+}
+
+async fn run_suites(layout: Layout, suites: &[(&str, &str, PrepareSuite)]) {
     let dir = repository_path("target/redis-suites");
     install(&dir);
     let mut failures = Vec::new();
     println!("\n| Suite | Package | Passed | Failed | Excluded |\n|---|---|--:|--:|---|");
-    for (name, package, prepare) in SUITES {
-        let cluster = start_three_nodes().await;
+    for (name, package, prepare) in suites {
+        let cluster = layout.start_three_nodes().await;
         let output = prepare(&dir, cluster[0].redis_address.unwrap()).stderr(Stdio::inherit()).output().unwrap();
-        let (tap, log) = (String::from_utf8_lossy(&output.stdout), dir.join(format!("{name}.log")));
+        let (tap, log) = (String::from_utf8_lossy(&output.stdout), dir.join(format!("{name}.{layout:?}.log")));
         fs::write(&log, &output.stdout).unwrap();
-        let SuiteTally { passed, failed, excluded } = SuiteTally::from_tap(&tap);
+        let SuiteTally { passed, failed, excluded } = SuiteTally::from_tap(&tap, layout);
         let excluded = Vec::from_iter(excluded.iter().map(|(reason, count)| format!("{count}: {reason}")));
         println!("| {name} | {package} | {passed} | {} | {} |", failed.len(), excluded.join("; "));
         if !failed.is_empty() {
@@ -81,7 +103,7 @@ async fn suites_of_redis_clients_and_cache_frameworks_pass() {
 }
 
 fn install(dir: &Path) {
-    run(Command::new("python3").args(["-m", "venv"]).arg(dir));
+    create_venv(dir);
     run(pip(dir, "install").args([DJANGO, DJANGO_REDIS, CACHELIB, REDIS_PY]).args(PYTEST.split(' ')));
     run(npm_install(&dir.join("keyv")).arg(KEYV_SUITE).args(KEYV.split(' ')));
 }
@@ -139,6 +161,14 @@ fn keyv(dir: &Path, address: SocketAddr) -> Command {
     command
 }
 
+/// Starts afresh if the folder is from another Python, whose interpreter `venv` would leave in place.
+pub(super) fn create_venv(dir: &Path) {
+    let version = |python: &Path| Command::new(python).arg("--version").output().ok().map(|output| output.stdout);
+    if !dir.join("bin/pip").exists() || version(&dir.join("bin/python")) != version(Path::new("python3")) {
+        run(Command::new("python3").args(["-m", "venv", "--clear"]).arg(dir));
+    }
+}
+
 pub(super) fn npm_install(dir: &Path) -> Command {
     let mut command = Command::new("npm");
     command.args(["install", "--ignore-scripts", "--no-audit", "--loglevel=error", "--prefix"]).arg(dir);
@@ -185,7 +215,7 @@ struct SuiteTally<'a> {
 }
 
 impl<'a> SuiteTally<'a> {
-    fn from_tap(tap: &'a str) -> Self {
+    fn from_tap(tap: &'a str, layout: Layout) -> Self {
         let mut tally = Self::default();
         let results = Vec::from_iter(tap.lines().filter(|line| line.starts_with("ok ") || line.starts_with("not ok ")));
         // Each subtest has a line with its test's name.
@@ -193,7 +223,7 @@ impl<'a> SuiteTally<'a> {
         let tests = Vec::from_iter(results.chunk_by(|a, b| name(a) == name(b)));
         for lines in &tests {
             let line = lines.iter().find(|line| line.starts_with("not ")).unwrap_or(&lines[0]);
-            match exclusion(line) {
+            match exclusion(line, layout) {
                 Some(reason) => *tally.excluded.entry(reason).or_default() += 1,
                 None if line.starts_with("ok ") => tally.passed += 1,
                 None => tally.failed.push(line),
@@ -208,13 +238,16 @@ impl<'a> SuiteTally<'a> {
 }
 
 /// Returns the reason why a line of TAP counts as neither passed nor failed.
-fn exclusion(line: &str) -> Option<&'static str> {
+fn exclusion(line: &str, layout: Layout) -> Option<&'static str> {
     if let Some((_, reason)) = line.split_once("# SKIP") {
         let is_for_version = reason.contains("Redis version");
         return Some(if is_for_version { "skipped for Redis 7.0 too" } else { "skipped for any Redis" });
     }
     let (_, name) = line.strip_prefix("not ok ")?.rsplit_once("test_")?;
-    let found = EXCLUSIONS.iter().find(|(_, starts)| starts.split(' ').any(|start| name.starts_with(start)));
+    let name = format!("{name}$");
+    let more = if layout == Layout::Sharded { SHARDED_EXCLUSIONS } else { &[] };
+    let found =
+        EXCLUSIONS.iter().chain(more).find(|(_, starts)| starts.split(' ').any(|start| name.starts_with(start)));
     found.map(|(reason, _)| *reason)
 }
 
@@ -222,13 +255,19 @@ fn exclusion(line: &str) -> Option<&'static str> {
 fn only_listed_failures_are_excluded() {
     let tap = "1..4\nok 1 T.test_type\nnot ok 2 T.test_smove\nok 3 T.test_get\nnot ok 4 T.test_get\n\
                    ok 5 T.test_cull # SKIP no\n";
-    let tally = SuiteTally::from_tap(tap);
+    let tally = SuiteTally::from_tap(tap, Layout::Sharded);
     assert_eq!((tally.passed, tally.excluded.len(), tally.failed), (1, 2, vec!["not ok 4 T.test_get"]));
+}
+
+#[test]
+fn unrelated_keys_excuse_no_failure_without_sharding() {
+    let tap = "1..3\nok 1 T.test_get\nnot ok 2 T.test_zunion\nnot ok 3 T.test_zunionstore_sum\n";
+    assert_eq!(SuiteTally::from_tap(tap, Layout::Unsharded).failed, ["not ok 3 T.test_zunionstore_sum"]);
 }
 
 #[test]
 fn suite_that_ends_early_fails() {
     for tap in ["", "1..0\n", "1..2\nok 1 T.test_get\n"] {
-        assert_eq!(SuiteTally::from_tap(tap).failed.len(), 1, "{tap}");
+        assert_eq!(SuiteTally::from_tap(tap, Layout::Sharded).failed.len(), 1, "{tap}");
     }
 }

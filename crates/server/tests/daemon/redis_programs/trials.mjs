@@ -1,16 +1,45 @@
 // Short trials of Node.js libraries. Takes the addresses of three nodes, and prints TAP.
 
-import { deepStrictEqual as expect } from 'node:assert';
+import { deepStrictEqual as expect, rejects } from 'node:assert';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import createNextHandler from '@fortedigital/nextjs-cache-handler/redis-strings';
+import KeyvRedis from '@keyv/redis';
 import { ThrottlerStorageRedisService } from '@nest-lab/throttler-storage-redis';
-import { createClient } from '@redis/client';
+import { createCache } from 'async-cache-dedupe';
+import { RedisStore } from 'connect-redis';
 import Redis from 'ioredis';
+import Keyv from 'keyv';
+import { createClient } from 'redis';
+import Redlock from 'redlock';
 
 const URLS = process.argv.slice(2).map((address) => `redis://${address}`);
 const range = (length) => [...Array(length).keys()];
 const connect = (node, database = 0) => new Redis(`${URLS[node % 3]}/${database}`);
+const connectNodeRedis = () => Promise.all(URLS.map((url) => createClient({ url }).connect()));
+
+async function checkRedlock(resources) {
+  const [holder, rival] = range(2).map((node) => new Redlock([connect(node)], { retryCount: 0 }));
+  const lock = await holder.lock(resources, 600_000);
+  for (const resource of resources) await rejects(rival.lock(resource, 600_000));
+  await lock.extend(900_000);
+  await lock.unlock();
+  await rival.lock(resources, 600_000);
+}
+
+// The library swallows errors, so only the number of loads shows whether it caches.
+async function checkDedupe(query) {
+  let loads = 0;
+  const caches = range(3).map((node) => {
+    const storage = { type: 'redis', options: { client: connect(node), invalidation: true } };
+    return createCache({ ttl: 600, storage }).define('search', { references: () => ['user:1'] }, async () => ++loads);
+  });
+  for (const [round, reference] of ['user:1', 'user:*'].entries()) {
+    for (const cache of caches) expect(await cache.search(query), round + 1);
+    await caches[1].invalidateAll(reference);
+  }
+  expect(await caches[2].search(query), 3);
+}
 
 const TRIALS = {
   async ioredis_databases_are_separate() {
@@ -66,7 +95,7 @@ const TRIALS = {
   },
 
   async nextjs_handler_revalidates_a_tag() {
-    const clients = await Promise.all(URLS.map((url) => createClient({ url }).connect()));
+    const clients = await connectNodeRedis();
     const handlers = clients.map((client) => createNextHandler({ client, keyPrefix: 'next:' }));
     const lifespan = { expireAt: Math.floor(Date.now() / 1000) + 600 };
     for (const page of range(40)) {
@@ -79,6 +108,35 @@ const TRIALS = {
     await handlers[1].revalidateTag('_N_T_/');
     expect(await read(1), undefined);
   },
+
+  async connect_redis_keeps_sessions() {
+    const stores = (await connectNodeRedis()).map((client) => new RedisStore({ client }));
+    const session = (user) => ({ cookie: {}, user });
+    for (const user of range(20)) await stores[0].set(`id${user}`, session(user));
+    await stores[1].touch('id1', session(1));
+    await stores[1].destroy('id2');
+    expect([await stores[2].get('id1'), await stores[2].get('id2')], [session(1), null]);
+    expect((await stores[0].all()).length, 19);
+    await stores[1].clear();
+    expect(await stores[2].length(), 0);
+  },
+
+  async keyv_clears_a_namespace() {
+    const open = (node, namespace) => new Keyv({ store: new KeyvRedis(URLS[node]), namespace });
+    const [stores, other] = [range(3).map((node) => open(node, 'users')), open(0, 'pages')];
+    await other.set('key1', 'kept', 600_000);
+    await stores[0].setMany(range(20).map((value) => ({ key: `key${value}`, value, ttl: 600_000 })));
+    await stores[1].delete('key2');
+    expect(await stores[2].getMany(['key1', 'key2']), [1, undefined]);
+    expect((await Array.fromAsync(stores[0].iterator())).length, 19);
+    await stores[1].clear();
+    expect([await stores[2].has('key1'), await other.get('key1')], [false, 'kept']);
+  },
+
+  redlock_on_one_resource: () => checkRedlock(['job']),
+  redlock_on_two_resources: () => checkRedlock(['job', 'file']),
+  async_cache_dedupe_invalidates: () => checkDedupe('short'),
+  async_cache_dedupe_with_a_long_key: () => checkDedupe('long'.repeat(4000)),
 };
 
 console.log(`1..${Object.keys(TRIALS).length}`);

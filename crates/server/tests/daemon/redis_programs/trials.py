@@ -7,15 +7,27 @@ import time
 import traceback
 
 import cashews
+import django
 import limits
+import pyrate_limiter
 import redis
 from django.conf import settings
 from django.core.cache import caches
+from django.db import connection, models
 from fastapi_cache import FastAPICache
 from fastapi_cache.backends.redis import RedisBackend
 
 URLS = [f"redis://{address}/0" for address in sys.argv[1:]]
 TRIALS = []
+
+settings.configure(
+    CACHES={url: {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": url} for url in URLS},
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
+    INSTALLED_APPS=["cacheops", __name__],
+    CACHEOPS_REDIS=URLS[0],
+    CACHEOPS={"*.*": {"ops": "all", "timeout": 600}},
+)
+django.setup()
 
 
 def trial(function):
@@ -104,13 +116,43 @@ async def cashews_deletes_by_tag_and_pattern():
 
 @trial
 def django_redis_sets():
-    settings.configure(CACHES={url: {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": url} for url in URLS})
     first, second, third = (caches[url] for url in URLS)
     expect([first.sadd("left", "a", "b", 3), first.sadd("right", "b", 3, "d")], [3, 3])
     expect(second.sinter("left", "right"), {"b", 3})
     expect(second.srem("left", "b"), 1)
     expect(third.smembers("left"), {"a", 3})
     expect(third.sunion("left", "right"), {"a", "b", 3, "d"})
+
+
+@trial
+def django_cacheops_invalidates_queries():
+    class Product(models.Model):
+        shelf = models.IntegerField()
+        price = models.IntegerField()
+
+    def prices():
+        return [Product.objects.get(shelf=shelf).price for shelf in range(3)]
+
+    with connection.schema_editor() as editor:
+        editor.create_model(Product)
+    products = [Product.objects.create(shelf=shelf, price=10) for shelf in range(3)]
+    expect(prices(), [10, 10, 10])
+    # A bulk update invalidates nothing, so an old price shows that a query is still cached.
+    Product.objects.update(price=20)
+    products[1].price = 30
+    products[1].save()
+    expect(prices(), [10, 30, 10])
+
+
+@trial
+def pyrate_limiter_loads_its_script_once():
+    nodes = [redis.from_url(url) for url in URLS]
+    bucket = pyrate_limiter.RedisBucket.init([pyrate_limiter.Rate(4, 60_000)], nodes[0], "bucket")
+    for hit in range(6):
+        # A load balancer may send each new connection to another node.
+        bucket.redis = nodes[hit % 3]
+        expect(bucket.put(pyrate_limiter.RateItem("ada", bucket.now())), hit < 4)
+    expect([bucket.leak(bucket.now() + 120_000), bucket.count()], [4, 0])
 
 
 print(f"1..{len(TRIALS)}")
