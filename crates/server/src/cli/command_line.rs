@@ -17,7 +17,7 @@ use super::{
 use crate::{
     commands::{
         self, Failure, NodeUrl, cert::CertCommand, check::CheckOptions, control, dead_letters, demo::DemoOptions,
-        top::TopArgs,
+        import::ImportArgs, top::TopArgs,
     },
     config::Override,
 };
@@ -77,6 +77,8 @@ enum Action {
         #[arg(long = "prefix", value_name = "URL")]
         prefixes: Vec<String>,
     },
+    /// Copies strings, hashes, sets and sorted sets, with their expiries, from a running Redis or Valkey.
+    Import(ImportArgs),
     /// Shows which node owns a key.
     Owner(OwnerArgs),
     /// Runs a command while a lock is held.
@@ -217,6 +219,7 @@ pub(super) fn run(matches: &ArgMatches) -> Result<ExitCode, Failure> {
         Action::Set { args, ttl } => commands::set::run_with_ttl(args, ttl),
         Action::Rm(args) => commands::rm::run(&args),
         Action::Invalidate { args, urls, prefixes } => commands::invalidate::run_with_pages(&args, &urls, &prefixes),
+        Action::Import(args) => commands::import::run(&args, &credentials::read(matches)?),
         Action::Owner(args) => commands::owner::run(&args),
         Action::Lock(args) => return commands::lock::run(&args).map(ExitCode::from),
         Action::Status(args) => commands::status::run(&args),
@@ -241,7 +244,7 @@ impl Action {
     fn node_url(&mut self) -> Result<Option<&mut NodeUrl>, Failure> {
         Ok(Some(match self {
             Self::Serve { .. } | Self::Demo { .. } | Self::Check(_) | Self::Journal(_) => return Ok(None),
-            Self::Cert(_) | Self::Completions { .. } | Self::Man { .. } => return Ok(None),
+            Self::Import(_) | Self::Cert(_) | Self::Completions { .. } | Self::Man { .. } => return Ok(None),
             Self::Bench(options) if options.args.peer.is_some() => return Ok(None),
             Self::Bench(BenchOptions { args, .. }) => {
                 let node = args.node().map_err(|error| Failure::usage(format!("LARDER_NODE: {error}")))?;

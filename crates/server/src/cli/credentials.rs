@@ -18,7 +18,7 @@ pub(super) fn add_options(command: Command) -> Command {
     let token = Arg::new("token").long("token").value_name("TOKEN").env("LARDER_TOKEN").hide_env_values(true);
     let token = token.help("The token to send. Prefer the variable, since other users can see arguments");
     let ca = Arg::new("ca").long("ca").value_name("FILE").env("LARDER_CA").value_parser(OsStringValueParser::new());
-    let ca = ca.help("The CA certificate to verify the node with. An address without a scheme then uses https");
+    let ca = ca.help("The CA certificate to verify the node with. An address without a scheme then uses TLS");
     let token = (command.get_name() != "ready").then(|| token.allow_hyphen_values(true));
     command.args(token).arg(ca)
 }

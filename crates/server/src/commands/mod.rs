@@ -24,6 +24,7 @@ mod credentials;
 pub mod dead_letters;
 pub mod demo;
 pub mod get;
+pub(crate) mod import;
 pub mod invalidate;
 pub mod journal;
 pub mod lock;

@@ -15,7 +15,7 @@ mod problems;
 mod report;
 mod routes;
 mod samples;
-mod text;
+pub(crate) mod text;
 
 use std::{
     convert::Infallible,

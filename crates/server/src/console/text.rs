@@ -12,7 +12,7 @@ const MASK_LEN: usize = 6;
 ///
 /// A backslash is doubled. Invalid UTF-8 becomes `\xNN`, as do the bytes of control characters and invisible ones, such
 /// as those that change the direction of text. Different keys therefore give different texts.
-pub(super) fn escape(bytes: &[u8]) -> String {
+pub(crate) fn escape(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     let push_bytes = |text: &mut String, bytes: &[u8]| {
         // Writing to a String does not fail.

@@ -3,6 +3,7 @@
 mod bench;
 mod cli;
 mod control;
+mod import;
 mod lock;
 pub(super) mod real_nodes;
 mod streams;

@@ -1,0 +1,136 @@
+//! [`SourceReader`] lists and reads the keys of one database, in steps that don't block the server for long.
+
+use redis::{FromRedisValue, Pipeline, pipe};
+use tokio::{
+    sync::{Mutex, MutexGuard},
+    time::Instant,
+};
+
+use super::{
+    connection::ImportConnection,
+    entry::{CollectionType, ImportedEntry, MemberPage, NotCopied, RedisType},
+    survey::SourceDatabase,
+};
+use crate::commands::Failure;
+
+/// The most keys or members that a scan asks for. Redis needs about a millisecond for them.
+const PAGE_LEN_MAX: usize = 1024;
+
+/// The members in a collection's first page. Their size is unknown, so pages start small and double.
+const FIRST_PAGE_LEN: usize = 16;
+
+/// Values over this size are copied one at a time, which bounds our memory and spares the node's buffers.
+const CONCURRENT_BYTES_MAX: usize = 256 << 10;
+
+/// The size at which reading a value is given up. Nodes forward no larger one.
+const VALUE_BYTES_MAX: usize = 64 << 20;
+
+/// The most members of a collection. With their values or scores, they just fit into one transaction.
+const MEMBERS_MAX: usize = 1_000_000;
+
+pub(super) struct SourceReader {
+    connection: ImportConnection,
+    large_values: Mutex<()>,
+}
+
+impl SourceReader {
+    pub(super) async fn open(database: &SourceDatabase) -> Result<Self, Failure> {
+        let connection = ImportConnection::open(&database.server, database.number).await?;
+        Ok(Self { connection, large_values: Mutex::new(()) })
+    }
+
+    /// Returns the next cursor, which is 0 at the end, and a page of keys.
+    pub(super) async fn scan(&self, cursor: u64, pattern: Option<&[u8]>) -> Result<(u64, Vec<Vec<u8>>), Failure> {
+        let mut scan = pipe();
+        scan.cmd("SCAN").arg(cursor).arg("COUNT").arg(PAGE_LEN_MAX).arg(pattern.map(|pattern| ("MATCH", pattern)));
+        let (page,) = self.connection.send(&scan).await?;
+        Ok(page)
+    }
+
+    pub(super) async fn kind_of(&self, key: &[u8]) -> Result<RedisType, NotCopied> {
+        let (name,): (String,) = self.read(pipe().cmd("TYPE").arg(key)).await?;
+        match name.as_str() {
+            "string" => Ok(RedisType::String),
+            "hash" => Ok(RedisType::Collection(CollectionType::Hash)),
+            "set" => Ok(RedisType::Collection(CollectionType::Set)),
+            "zset" => Ok(RedisType::Collection(CollectionType::SortedSet)),
+            "none" => Err(NotCopied::Gone),
+            _ => Err(NotCopied::Skipped(format!("unsupported type: {name}"))),
+        }
+    }
+
+    pub(super) async fn read_string(&self, key: &[u8]) -> Result<ImportedEntry<'_, Vec<u8>>, NotCopied> {
+        let (bytes,) = self.read(pipe().cmd("STRLEN").arg(key)).await?;
+        let turn = self.admit(bytes, None).await?;
+        let asked_at = Instant::now();
+        let (value, pttl): (Option<_>, _) = self.read(pipe().cmd("GET").arg(key).cmd("PTTL").arg(key)).await?;
+        Ok(ImportedEntry { value: value.ok_or(NotCopied::Gone)?, pttl, asked_at, _turn: turn })
+    }
+
+    pub(super) async fn read_collection(
+        &self,
+        key: &[u8],
+        kind: CollectionType,
+    ) -> Result<ImportedEntry<'_, Vec<MemberPage>>, NotCopied> {
+        let (scan, words_per_member) = match kind {
+            CollectionType::Hash => ("HSCAN", 2),
+            CollectionType::Set => ("SSCAN", 1),
+            CollectionType::SortedSet => ("ZSCAN", 2),
+        };
+        let mut pages = Vec::new();
+        let mut turn = None;
+        let mut page_len = FIRST_PAGE_LEN;
+        let (mut cursor, mut members, mut bytes) = (0, 0, 0);
+        loop {
+            // The scan of a key that has vanished ends like a complete one. Only the `PTTL` behind it tells them apart.
+            let mut commands = pipe();
+            commands.cmd(scan).arg(key).arg(cursor).arg("COUNT").arg(page_len).cmd("PTTL").arg(key);
+            let asked_at = Instant::now();
+            let ((next, mut page), pttl): ((u64, MemberPage), _) = self.read(&commands).await?;
+
+            members += page.len() / words_per_member;
+            if members > MEMBERS_MAX {
+                return Err(NotCopied::Skipped(format!("too large: over {MEMBERS_MAX} members")));
+            }
+            bytes += page.iter().map(Vec::len).sum::<usize>();
+            turn = self.admit(bytes, turn).await?;
+
+            if kind == CollectionType::SortedSet {
+                // `ZADD` takes the score first.
+                page.chunks_exact_mut(2).for_each(<[_]>::reverse);
+            }
+            if !page.is_empty() {
+                pages.push(page);
+            }
+            match next {
+                0 if pages.is_empty() => return Err(NotCopied::Gone),
+                0 => return Ok(ImportedEntry { value: pages, pttl, asked_at, _turn: turn }),
+                _ => cursor = next,
+            }
+            page_len = PAGE_LEN_MAX.min(page_len * 2);
+        }
+    }
+
+    /// Checks a value's size so far. A large value waits for its turn, unless it already has it.
+    async fn admit<'a>(
+        &'a self,
+        bytes: usize,
+        turn: Option<MutexGuard<'a, ()>>,
+    ) -> Result<Option<MutexGuard<'a, ()>>, NotCopied> {
+        if bytes > VALUE_BYTES_MAX {
+            return Err(NotCopied::Skipped(format!("too large: over {} MiB", VALUE_BYTES_MAX >> 20)));
+        }
+        if bytes > CONCURRENT_BYTES_MAX && turn.is_none() {
+            return Ok(Some(self.large_values.lock().await));
+        }
+        Ok(turn)
+    }
+
+    async fn read<T: FromRedisValue>(&self, commands: &Pipeline) -> Result<T, NotCopied> {
+        self.connection.try_send(commands).await?.map_err(|reply| match &*reply.code {
+            "WRONGTYPE" => NotCopied::Skipped("its type changed while it was read".into()),
+            "MOVED" | "ASK" => NotCopied::Skipped("it moved to another node while it was read".into()),
+            _ => self.connection.failure(&reply).into(),
+        })
+    }
+}

@@ -1,0 +1,89 @@
+//! Credentials, TLS, Redis Cluster and wrong addresses.
+
+use larder_testkit::{certificates::Authority, loopback::ReservedPort, poll::poll_until};
+
+use super::*;
+use crate::gossip::CONVERGENCE_TIMEOUT;
+
+const TOKEN: &str = "secret-token-0123456789-0123456789";
+
+fn token_table(permissions: &str) -> String {
+    format!("[[security.tokens]]\nname = 'import'\ntoken = '{TOKEN}'\nmay = [{permissions}]\n")
+}
+
+#[tokio::test]
+#[ignore = "needs redis"]
+async fn read_only_user_imports_over_tls_with_passwords_from_variables() {
+    let authority = Authority::new();
+    let [cert, key] = authority.issue_for("127.0.0.1");
+    let ca = authority.ca();
+    let source = redis_with("SET a v; HSET b f v; SADD c m; ZADD d 1 m; ACL SETUSER reader on >secret ~* +@read -dump");
+    let url = source.serve_tls(&ca, &cert, &key).replace("//", "//reader@");
+    source.exec("CONFIG SET requirepass another");
+    let security =
+        format!("[security]\ncert = {cert:?}\nkey = {key:?}\nca = {ca:?}\n{}", token_table("'read', 'write'"));
+    let node = Daemon::serve(&mut larder(), &format!("{FREE_PORTS}{REDIS_PORT}{security}"), &[]).listening().await;
+
+    let run = async |url: &str, trusted: &Authority| {
+        let mut command = larder();
+        command.args(["import", url, "--to", &node.redis_address.unwrap().to_string()]);
+        command.arg("--source-ca").arg(trusted.ca()).arg("--source-cert").arg(&cert).arg("--source-key").arg(&key);
+        command.env("REDISCLI_AUTH", "secret").env("LARDER_TOKEN", TOKEN).env("LARDER_CA", &ca);
+        output_of(command).await
+    };
+    assert_fails(&run(&url, &Authority::new()).await, 4, "invalid peer certificate");
+    assert_fails(&run(&url, &authority).await, 1, "can't list the databases");
+    assert_totals(&run(&format!("{url}/0"), &authority).await, [4, 0, 0, 0]);
+    assert_fails(&import(&url, &url_of(&node), &["--source-ca", ca.to_str().unwrap()]).await, 1, "rediss://");
+}
+
+#[tokio::test]
+#[ignore = "needs redis"]
+async fn wrong_servers_and_credentials_are_explained_without_the_password() {
+    let server = redis_with("SET k v; CONFIG SET requirepass secret");
+    let (node, anonymous) = node_with(&token_table("'read'")).await;
+    let closed = ReservedPort::reserve();
+    let redis = format!("redis://:secret@{}", server.address());
+    let larder = anonymous.replace("//", &format!("//:{TOKEN}@"));
+    for (source, target, code, message) in [
+        (&redis, &redis, 2, "is not a Larder node"),
+        (&larder, &larder, 2, "is a Larder node"),
+        (&server.url(), &larder, 1, "requires a password"),
+        (&redis, &anonymous, 1, "requires a password"),
+        (&redis.replace("secret", "secret2"), &larder, 1, "rejects the user or the password"),
+        (&server.socket_url("secret"), &larder, 1, "NOPERM"),
+        (&redis.replace("secret", "secret/2"), &larder, 2, "must be a URL"),
+        (&format!("{redis}?db=1"), &larder, 2, "must be a URL"),
+        (&format!("redis://:secret@{}", closed.address()), &larder, 4, "the source at"),
+        (&redis, &node.client_address.to_string(), 4, "check that it is a Redis port"),
+    ] {
+        let output = import(source, target, &[]).await;
+        assert_fails(&output, code, message);
+        assert!(!format!("{output:?}").contains("secret"), "{output:?}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs redis"]
+async fn one_address_imports_all_primaries_of_a_redis_cluster() {
+    let [(first, _), (second, bus)] = ["0 99 8000 16383", "100 7999"].map(|slots| {
+        let port = ReservedPort::reserve();
+        let bus = port.address().port().to_string();
+        let mut server =
+            RedisServer::without_persistence("redis-server", &["--cluster-enabled", "yes", "--cluster-port", &bus]);
+        server.keep_port(port);
+        server.exec(&format!("CLUSTER ADDSLOTSRANGE {slots}"));
+        (server, bus)
+    });
+    first.exec(&format!("CLUSTER MEET 127.0.0.1 {} {bus}", second.address().port()));
+    for (server, write) in [(&first, "SET a 1"), (&second, "SET b 2")] {
+        poll_until(CONVERGENCE_TIMEOUT, "the cluster", async || server.reply_contains(write, "OK")).await;
+    }
+    let (_node, target) = node_with("").await;
+    assert_totals(&import(&first.url(), &target, &[]).await, [2, 0, 0, 0]);
+    assert_eq!(call::<Vec<String>>(&target, "MGET a b"), ["1", "2"]);
+
+    // One node's keys must not pass for all of them.
+    first.exec("ACL SETUSER default -cluster");
+    assert_fails(&import(&first.url(), &target, &[]).await, 1, "NOPERM");
+}
