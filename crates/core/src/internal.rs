@@ -4,13 +4,15 @@ pub use crate::{
     cluster::{CONSENT_LOG_LEN_MAX, DepartureCause, FAILOVER_WAIT_DEFAULT},
     group::{
         answer::is_private,
+        cache::sharding::UNSHARDED_NAME_LEN_MAX,
         config::GroupSettings,
         copies::CopyStats,
         edit::{BatchOwner, EDITED_KEYS_MAX, EditOrder, EditOutcome, EditOutcomes, LocalEdit},
-        editor::{EditScope, ScopedEditor, draft_of, version_of},
+        editor::{EditScope, KeyOpener, KeyScope, ScopedEditor, draft_of, version_of},
         extras::{
-            RequestSpan, batch_owner, clock_reading, count_keys_with_prefix, edit_at_peer, edit_here, in_current_trace,
-            is_invalidated_since, is_remote, probe_owner, read_at_owner, sample_keys, value_like,
+            RequestSpan, batch_owner, call_editor_at, check_sharding, clock_reading, count_keys_with_prefix,
+            edit_at_peer, edit_here, has_one_owner, in_current_trace, is_invalidated_since, is_remote, is_unsharded,
+            probe_owner, read_at_owner, sample_keys, tree_like, tree_of, value_like,
         },
         snapshot::{FrozenGroup, SavedEntry, ThawingGroup},
     },
@@ -29,7 +31,10 @@ pub use crate::{
         stopping::{PeerPlan, StoppingNode},
     },
     ports::{loader::KeySpelling, origin_store::Applied, transport::LinkStatus},
-    store::handoff::EvictionRank,
+    store::{
+        handoff::EvictionRank,
+        items::{ItemTree, item_at, put_item},
+    },
     support::{NodeRuntime, crc_32},
     types::{causes_of, has_successor, http_status_and_title, is_listed_as_serving, with_remote_causes},
 };

@@ -308,6 +308,15 @@ impl<'a> GroupBuilder<'a> {
         self
     }
 
+    /// Sets whether the keys are spread over the nodes, as they are by default. With `false`, one node owns them all, so
+    /// that the scripts and transactions of Redis clients are atomic over any of them.
+    ///
+    /// The group must have no loader. It refuses all requests while the nodes disagree about this setting.
+    pub fn sharded(mut self, is_sharded: bool) -> Self {
+        self.settings.is_unsharded = !is_sharded;
+        self
+    }
+
     /// Allows puts that change only the cache, for a program that writes to the origin itself. By default, a group with
     /// a loader rejects them, because the value is lost when it is evicted. HTTP clients can never put here.
     pub fn cache_aside(mut self) -> Self {

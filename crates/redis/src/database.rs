@@ -5,6 +5,9 @@
 
 use std::borrow::Cow;
 
+use larder_core::KEY_LEN_MAX;
+use ring::digest::{SHA256, digest};
+
 use crate::{RedisConfig, wire::Result};
 
 /// How the prefixes of the further databases begin.
@@ -12,6 +15,29 @@ pub(crate) const SHARED_MARK: &[u8] = b"~db~";
 
 /// The number of a connection's database after a failed `SELECT`.
 pub(crate) const NO_DATABASE: usize = usize::MAX;
+
+/// Stands for the empty key, which the store can't have.
+pub(crate) const EMPTY_KEY: &[u8] = b"~empty~key~";
+
+/// How much of a long key's start and end its short form keeps, so that the usual patterns still match it.
+const HEAD_LEN: usize = 700;
+const TAIL_LEN: usize = 250;
+
+/// Returns the form of `key` that a group without an origin stores. In a key that is too long, a digest replaces the
+/// middle. The result is a name for the same key, so a client can use what a scan returns.
+pub(crate) fn storable(key: Cow<'_, [u8]>) -> Cow<'_, [u8]> {
+    match key.len() {
+        0 => EMPTY_KEY.into(),
+        1..=KEY_LEN_MAX => key,
+        len => {
+            let boundary = |at: usize| {
+                str::from_utf8(&key).map_or(at, |text| (0..=at).rfind(|at| text.is_char_boundary(*at)).unwrap_or(at))
+            };
+            let middle = format!("~{}~", data_encoding::HEXLOWER.encode(digest(&SHA256, &key).as_ref()));
+            [&key[..boundary(HEAD_LEN)], middle.as_bytes(), &key[boundary(len - TAIL_LEN)..]].concat().into()
+        }
+    }
+}
 
 pub(crate) struct Databases {
     pub(crate) all: Vec<Database>,

@@ -7,7 +7,9 @@
 //! - After [`READ`], the commands only read.
 //! - After [`SEVERAL`], the edit covers several keys. For each key, the header also holds the client's name for it, the
 //!   key itself and, if it is watched, the version that it must have. The commands are whole requests. An extra first
-//!   reply says whether they ran.
+//!   reply says whether they ran. The header ends with the client's database and the keys' group, from which the owner
+//!   finds the keys that a script has not declared.
+//! - [`READ_SEVERAL`] is the same for commands that only read. Releases without unsharded groups don't know it.
 
 use std::{cell::Cell, sync::Arc};
 
@@ -15,12 +17,14 @@ use bytes::{Buf, BufMut, Bytes};
 use larder_core::{
     Error, ErrorKind, Group, Key,
     edit::Draft,
-    internal::{EditScope, ScopedEditor, read_at_owner, version_of},
+    internal::{EditScope, KeyOpener, KeyScope, ScopedEditor, read_at_owner, version_of},
 };
+use typed_arena::Arena;
 
 use crate::{
     commands::{self, COMMANDS, Kind, SCRIPT, SessionCommand},
-    key::{COST_MAX, KeyContext, NamedTargets, Target, cost_error},
+    database::{Databases, storable},
+    key::{COST_MAX, KeyContext, NamedTargets, Target, TargetTable, cost_error},
     script,
     wire::{Args, Output, Parser, Protocol, Reply, Result, encode_request, integer},
 };
@@ -31,6 +35,7 @@ pub(crate) const NAME: &str = "redis-2";
 
 const READ: u8 = b'r';
 const SEVERAL: u8 = b's';
+const READ_SEVERAL: u8 = b'm';
 
 /// After longer steps than these, a thread frees the buffers that they have grown.
 const KEPT_STEPS_LEN_MAX: usize = 16 << 10;
@@ -58,9 +63,9 @@ impl Edit {
         Self::with_header(&[READ], protocol, wall_ms, &[])
     }
 
-    /// `keys` has a name, a key and a version for each.
-    pub(crate) fn of_several(protocol: Protocol, wall_ms: i64, keys: Args<'_>) -> Self {
-        Self::with_header(&[SEVERAL], protocol, wall_ms, keys)
+    /// `keys` has a name, a key and a version for each, and then the database and the group.
+    pub(crate) fn of_several(protocol: Protocol, wall_ms: i64, keys: Args<'_>, is_read_only: bool) -> Self {
+        Self::with_header(&[if is_read_only { READ_SEVERAL } else { SEVERAL }], protocol, wall_ms, keys)
     }
 
     fn with_header(scope: &[u8], protocol: Protocol, wall_ms: i64, rest: Args<'_>) -> Self {
@@ -70,15 +75,15 @@ impl Edit {
         Self { steps, editor: NAME }
     }
 
-    pub(crate) fn push(&mut self, head: Args<'_>, tail: Args<'_>) -> Result<()> {
+    pub(crate) fn push(&mut self, head: Args<'_>, tail: Args<'_>) -> std::result::Result<(), Error> {
         encode_request(&mut self.steps, head, tail);
         if self.steps.len() > COST_MAX {
-            return Err("ERR too-large: the commands for this key are too long: send fewer at once".into());
+            return Err(Error::new(ErrorKind::TooLarge, "the commands for this key are too long: send fewer at once"));
         }
         Ok(())
     }
 
-    pub(crate) async fn send(self, group: &Group, key: &[u8]) -> Result<EditReplies> {
+    pub(crate) async fn send(self, group: &Group, key: &[u8]) -> std::result::Result<EditReplies, Error> {
         let (key, timeout) = (Key::copy_from(key)?, group.default_timeout());
         Ok(EditReplies(group.edit(&key, self.editor, self.steps.into(), timeout).await?))
     }
@@ -104,6 +109,7 @@ impl EditReplies {
 pub(crate) struct CommandEditor {
     pub(crate) name: &'static str,
     pub(crate) context: Arc<KeyContext>,
+    pub(crate) databases: Databases,
 }
 
 /// What an edit needs to parse its steps and encode its replies. Allocating it takes longer than most commands run.
@@ -127,67 +133,129 @@ impl ScopedEditor for CommandEditor {
     fn scope(&self, steps: &[u8]) -> std::result::Result<EditScope, Error> {
         match steps {
             [READ, ..] => Ok(EditScope::Read),
-            [SEVERAL, requests @ ..] => {
+            [scope @ (SEVERAL | READ_SEVERAL), requests @ ..] => {
                 let (mut parser, mut requests) = (Parser::default(), requests.to_vec());
                 parser.parse(&mut requests, 1).map_err(|_| malformed())?;
                 let requests = parser.requests(&requests);
                 let Some([_, _, keys @ ..]) = requests.iter().next() else { return Err(malformed()) };
                 let keys = keys.as_chunks().0.iter().map(|[_, key, _]| Key::copy_from(key));
-                Ok(EditScope::Keys(keys.collect::<std::result::Result<_, _>>()?))
+                let keys = keys.collect::<std::result::Result<_, _>>()?;
+                Ok(EditScope::Keys(KeyScope { keys, is_read_only: *scope == READ_SEVERAL }))
             }
             _ => Ok(EditScope::Key),
         }
     }
 
     fn apply(&self, steps: &[u8], drafts: &mut [Draft]) -> std::result::Result<Bytes, Error> {
+        self.run(steps, drafts, None)
+    }
+
+    fn apply_and_open(
+        &self,
+        steps: &[u8],
+        drafts: &mut Vec<Draft>,
+        open: KeyOpener<'_>,
+    ) -> std::result::Result<Bytes, Error> {
+        let opened = Arena::new();
+        let results = self.run(steps, drafts, Some((open, &opened)));
+        drafts.append(&mut opened.into_vec());
+        results
+    }
+}
+
+/// Where an edit gets further drafts, and where it keeps them.
+type DraftSource<'a> = Option<(KeyOpener<'a>, &'a Arena<Draft>)>;
+
+struct EncodedReplies<'a> {
+    output: &'a mut Output,
+    bytes: Vec<u8>,
+}
+
+impl EncodedReplies<'_> {
+    fn add(&mut self, reply: Reply) -> std::result::Result<(), Error> {
+        self.output.push(reply);
+        // `Target` keeps a reply far below 4 GiB.
+        self.bytes.put_u32(self.output.remaining() as u32);
+        self.bytes.put(&mut *self.output);
+        if self.bytes.len() > COST_MAX { Err(cost_error()) } else { Ok(()) }
+    }
+}
+
+impl CommandEditor {
+    fn run(&self, steps: &[u8], drafts: &mut [Draft], source: DraftSource<'_>) -> std::result::Result<Bytes, Error> {
         let mut buffers = BUFFERS.take().unwrap_or_default();
-        let results = self.run(steps, drafts, &mut buffers);
+        let results = self.run_with(steps, drafts, source, &mut buffers);
         if steps.len() <= KEPT_STEPS_LEN_MAX {
             buffers.parser.reset();
             BUFFERS.set(Some(buffers));
         }
         results
     }
-}
 
-impl CommandEditor {
-    fn run(&self, steps: &[u8], drafts: &mut [Draft], buffers: &mut EditBuffers) -> std::result::Result<Bytes, Error> {
-        let EditBuffers { parser, input, output } = buffers;
-        let has_several = steps.starts_with(&[SEVERAL]);
+    fn run_with(
+        &self,
+        steps: &[u8],
+        drafts: &mut [Draft],
+        source: DraftSource<'_>,
+        EditBuffers { parser, input, output }: &mut EditBuffers,
+    ) -> std::result::Result<Bytes, Error> {
+        let has_several = matches!(steps, [SEVERAL | READ_SEVERAL, ..]);
         steps[usize::from(has_several || steps.starts_with(&[READ]))..].clone_into(input);
         let requests = parser.parse_all(input).map_err(|_| malformed())?;
         let mut requests = requests.iter();
         let Some([[protocol], wall_ms, keys @ ..]) = requests.next() else { return Err(malformed()) };
-        let (wall_ms, keys) = (integer(wall_ms).map_err(|_| malformed())?, keys.as_chunks().0);
-        let mut result = Vec::with_capacity(32);
+        let wall_ms = integer(wall_ms).map_err(|_| malformed())?;
         output.protocol = if *protocol == Protocol::Resp3 as u8 { Protocol::Resp3 } else { Protocol::Resp2 };
-        let mut add_reply = |reply: Reply| {
-            output.push(reply);
-            // `Target` keeps a reply far below 4 GiB.
-            result.put_u32(output.remaining() as u32);
-            result.put(&mut *output);
-            if result.len() > COST_MAX { Err(cost_error()) } else { Ok(()) }
-        };
+        let mut replies = EncodedReplies { output, bytes: Vec::with_capacity(32) };
+        if has_several {
+            self.run_on_several((keys, wall_ms), requests, drafts, source, &mut replies)?;
+        } else {
+            let mut target = Target::new(&mut drafts[0], &self.context, wall_ms);
+            requests.try_for_each(|request| replies.add(run_step(&mut target, request).into()))?;
+            target.finish()?;
+        }
+        Ok(replies.bytes.into())
+    }
+
+    fn run_on_several<'r>(
+        &self,
+        (keys, wall_ms): (Args<'_>, i64),
+        requests: impl Iterator<Item = Args<'r>>,
+        drafts: &mut [Draft],
+        mut source: DraftSource<'_>,
+        replies: &mut EncodedReplies<'_>,
+    ) -> std::result::Result<(), Error> {
+        let (keys, database) = keys.as_chunks();
         let is_unchanged = keys
             .iter()
             .zip(&*drafts)
             .all(|([_, _, watched], draft)| *watched == ANY_VERSION || *watched == version_text(draft).as_bytes());
-        if has_several {
-            add_reply(Reply::count(is_unchanged))?;
+        replies.add(Reply::count(is_unchanged))?;
+        if !is_unchanged {
+            return Ok(());
         }
-        let names: Vec<_> = keys.iter().map(|[name, ..]| *name).collect();
-        let mut targets: smallvec::SmallVec<[_; 1]> =
-            drafts.iter_mut().map(|draft| Target::new(draft, &self.context, wall_ms)).collect();
-        for request in requests.filter(|_| is_unchanged) {
-            let reply = if has_several {
-                run_request(&mut NamedTargets { names: &names, targets: &mut targets }, request)
-            } else {
-                run_step(&mut targets[0], request)
-            };
-            add_reply(reply.into())?;
+        let locate = |name: &[u8]| self.locate(database, name);
+        let mut open = |key| {
+            let &mut (ref mut open, opened) = source.as_mut()?;
+            Some(open(key).map(|draft| Target::new(opened.alloc(draft), &self.context, wall_ms)))
+        };
+        let mut table =
+            TargetTable { targets: Default::default(), declared: Default::default(), locate: &locate, open: &mut open };
+        for ([name, key, _], draft) in keys.iter().zip(drafts) {
+            // A key that is only watched has no name.
+            table.declared.extend((!name.is_empty()).then_some((*name, table.targets.len())));
+            table.targets.insert(Key::copy_from(key)?, Target::new(draft, &self.context, wall_ms));
         }
-        targets.into_iter().try_for_each(Target::finish)?;
-        Ok(result.into())
+        for request in requests {
+            replies.add(run_request(&mut NamedTargets::Several(&mut table), request).into())?;
+        }
+        table.targets.into_values().try_for_each(Target::finish)
+    }
+
+    fn locate(&self, database: Args<'_>, name: &[u8]) -> Option<Key> {
+        let [db, edited_group] = database else { return None };
+        let (group, key) = self.databases.locate(integer(db).ok()?.try_into().ok()?, name).ok()?;
+        Key::copy_from(&storable(key)).ok().filter(|_| group.as_bytes() == *edited_group)
     }
 }
 
@@ -207,6 +275,7 @@ fn run_step(target: &mut Target<'_>, request: Args<'_>) -> Result {
 fn run_request(targets: &mut NamedTargets<'_, '_>, request: Args<'_>) -> Result {
     match &COMMANDS[commands::find(request)?].kind {
         Kind::Session(SessionCommand::Eval) => script::eval_on(targets, &request[1..]),
+        Kind::Session(SessionCommand::Unwatch) => Ok(Reply::OK),
         _ => targets.run(request),
     }
 }

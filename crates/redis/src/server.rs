@@ -110,9 +110,12 @@ impl RedisServer {
         let scripts = Arc::new(Scripts::default());
         let context = Arc::new(KeyContext::default());
         for name in [editor::FIRST_NAME, editor::NAME] {
-            add_scoped_editor(&node, Arc::new(CommandEditor { name, context: context.clone() }));
+            add_scoped_editor(
+                &node,
+                Arc::new(CommandEditor { name, context: context.clone(), databases: Databases::new(&config) }),
+            );
         }
-        node.add_editor(scripts.clone());
+        add_scoped_editor(&node, scripts.clone());
         let counters =
             Counters { commands: COMMANDS.iter().map(|_| Striped::default()).collect(), ..Counters::default() };
         let (databases, sweeps) = (Databases::new(&config), Arc::new(Semaphore::new(SWEEPS_MAX)));

@@ -19,7 +19,8 @@ use std::{
 
 use fastrand::Rng;
 use larder_core::{
-    Clock, GroupConfig, Moment, Node, NodeConfig,
+    Clock, Moment, Node, NodeConfig,
+    internal::{GroupSettings, OriginWrites, open_group},
     stats::Protocol,
     testing::{
         clock::TokioClock,
@@ -68,7 +69,7 @@ const ONE_KEY: &[&str] = &[
     "HSCAN $key 0 -|MATCH,$pattern -|COUNT,100",
     "SADD|SADD|SREM|SMISMEMBER $key $field -|$field",
     "SMEMBERS,$key|SCARD,$key|SISMEMBER,$key,$field|SSCAN,$key,0,MATCH,$pattern",
-    "SPOP|SRANDMEMBER|HRANDFIELD|ZRANDMEMBER $key 0|99",
+    "SPOP|SRANDMEMBER|HRANDFIELD|ZRANDMEMBER $key 0|999",
     "ZADD $key $score $field $score $field -|$score,$field",
     "ZADD $key -|NX|xx -|GT|LT -|CH|INCR $score $field -|$score,$field",
     "ZINCRBY $key $score $field",
@@ -96,7 +97,7 @@ const OTHERS: &[&str] = &[
     "SUNIONSTORE|SINTERSTORE|SDIFFSTORE $tagged $tagged -|$tagged",
     "ZUNIONSTORE|ZINTERSTORE|ZDIFFSTORE $tagged 2|2|2|0|1 $tagged $tagged -|WEIGHTS,2,1 -|-|AGGREGATE,min|AGGREGATE,MAX",
     "EVAL $removal 0|1|2 $key $key $key",
-    "EVAL $script 2 {a} {a}b $value",
+    "EVAL $script 2 $tagged $tagged $value",
     "EVAL $lua 0",
     "EVAL $script 1 $key $value",
     "EVAL $script 1 $key $value",
@@ -149,7 +150,7 @@ const LUA: &[&str] = &[
 ];
 
 /// The first two have the same hash tag.
-const KEYS: [&str; 4] = ["{a}", "{a}b", "a", "b"];
+const KEYS: [&str; 5] = ["{a}", "{a}b", "a", "b", ""];
 /// The commands whose replies are in no particular order.
 const UNORDERED: [&str; 10] =
     ["KEYS", "SMEMBERS", "SSCAN", "SUNION", "SINTER", "SDIFF", "SPOP", "SRANDMEMBER", "HRANDFIELD", "ZRANDMEMBER"];
@@ -161,9 +162,32 @@ type Command = Vec<String>;
 #[tokio::test(start_paused = true)]
 #[ignore = "needs redis"]
 async fn random_commands_get_the_same_replies_as_from_redis() {
+    compare_with_redis(Layout::Sharded).await;
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "needs redis"]
+async fn scripts_and_transactions_over_any_keys_of_an_unsharded_group_get_the_same_replies() {
+    compare_with_redis(Layout::Unsharded).await;
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "needs redis"]
+async fn scripts_and_transactions_over_any_keys_of_a_single_node_get_the_same_replies() {
+    compare_with_redis(Layout::SingleNode).await;
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Layout {
+    Sharded,
+    Unsharded,
+    SingleNode,
+}
+
+async fn compare_with_redis(layout: Layout) {
     let redis = servers::RedisServer::start();
     let (now_s, _): (u64, u64) = redis.run(&[b"TIME"]);
-    let nodes = start_nodes(now_s).await;
+    let nodes = start_nodes(now_s, layout).await;
     let first = env_number("LARDER_FUZZ_SEED").unwrap_or(0);
     let seeds = first..first + env_number("LARDER_FUZZ_ROUNDS").unwrap_or(SEQUENCES);
 
@@ -171,7 +195,7 @@ async fn random_commands_get_the_same_replies_as_from_redis() {
     let differences = task::spawn_blocking(move || {
         let differences = seeds.filter_map(|seed| {
             let mut rng = Rng::with_seed(seed);
-            let commands = Generator::new(rng.fork(), now_s).sequence();
+            let commands = Generator::new(rng.fork(), now_s, layout).sequence();
             let (protocol, pipeline) = (rng.u8(2..=3), 1 << rng.u8(..7));
             let context = format!("seed {seed}, RESP{protocol}, pipelines of {pipeline}");
             let [ours, theirs] = [*rng.choice(&nodes).unwrap(), redis.address()].map(|address| {
@@ -192,21 +216,23 @@ async fn random_commands_get_the_same_replies_as_from_redis() {
     assert!(differences.is_empty(), "{differences}");
 }
 
-async fn start_nodes(now_s: u64) -> Vec<SocketAddr> {
-    let (network, names) = (FakeNetwork::with_claims(), ["n0", "n1", "n2"]);
+async fn start_nodes(now_s: u64, layout: Layout) -> Vec<SocketAddr> {
+    let network = FakeNetwork::with_claims();
+    let names = if layout == Layout::SingleNode { &["n0"][..] } else { &["n0", "n1", "n2"] };
     let mut config = RedisConfig::default();
     (config.groups, config.databases) = (vec!["db0".into(), "db1".into()], 16);
-    let nodes = names.map(|name| {
+    let nodes = Vec::from_iter(names.iter().map(|&name| {
         let clock = Arc::new(ClockAtDate { monotonic: TokioClock::new(), wall_ms: now_s * 1000 });
         let node =
-            Node::new(NodeConfig { clock, ..node_config(name, network.for_new_node()) }, members(&names)).unwrap();
+            Node::new(NodeConfig { clock, ..node_config(name, network.for_new_node()) }, members(names)).unwrap();
         for group in &config.groups {
-            node.open_group(group, GroupConfig::default(), None).unwrap();
+            let settings = GroupSettings { is_unsharded: layout == Layout::Unsharded, ..GroupSettings::default() };
+            open_group(&node, group, settings, None, OriginWrites::None).unwrap();
         }
         network.add(name, node.service(Protocol::Grpc));
         tokio::spawn(node.clone().claim_slots());
         node
-    });
+    }));
     // New nodes wait for the leases of earlier ones to end.
     time::sleep(Duration::from_secs(60)).await;
     assert!(nodes.iter().all(Node::is_settled));
@@ -339,6 +365,7 @@ impl fmt::Debug for RawReply {
 }
 
 struct Generator {
+    layout: Layout,
     rng: Rng,
     now_s: u64,
     /// Each is used once, because GT and LT would compare equal ttls by when they were set.
@@ -351,18 +378,23 @@ struct Generator {
 }
 
 impl Generator {
-    fn new(mut rng: Rng, now_s: u64) -> Self {
+    fn new(mut rng: Rng, now_s: u64, layout: Layout) -> Self {
         let mut unused_hours = Vec::from_iter((1..200).map(|root| root * root));
         rng.shuffle(&mut unused_hours);
         let start = *rng.choice(&["", "H", "S", "Z", "Z"]).unwrap();
         let family =
             ONE_KEY.iter().copied().filter(|template| template.starts_with(start) || rng.u8(..8) == 0).collect();
-        Self { has_floats: rng.bool(), key_count: rng.usize(2..=KEYS.len()), family, rng, now_s, unused_hours }
+        Self { has_floats: rng.bool(), key_count: rng.usize(2..=KEYS.len()), family, rng, now_s, unused_hours, layout }
     }
 
     /// Returns commands that start from empty databases, and end by reading all that is left.
     fn sequence(mut self) -> Vec<Command> {
         let mut commands = vec![self.expand("FLUSHALL")];
+        if self.rng.u8(..4) == 0 {
+            // A collection of this size is a tree. Redis scans it in one page only with short members, and up to 128.
+            let members = (0..100).flat_map(|number| [(number % 7).to_string(), format!("{number:b<40}")]);
+            commands.push(self.expand("ZADD $key").into_iter().chain(members).collect());
+        }
         for _ in 0..STEPS_PER_SEQUENCE {
             if self.rng.u8(..10) == 0 {
                 commands.push(self.expand("MULTI"));
@@ -378,7 +410,7 @@ impl Generator {
                 ];
                 let queued = [
                     "INCR,{a}|SADD,{a}b,x|EVAL,$script,1,{a},1",
-                    "MGET,{a},{a}b|RENAME,{a},{a}b|WATCH,{a}",
+                    "MGET,{a},$tagged|RENAME,{a},$tagged|PING|WATCH,{a}",
                     "EXEC|EXEC|DISCARD",
                 ];
                 commands.extend(watched.into_iter().chain(queued).map(|template| self.expand(template)));
@@ -420,6 +452,9 @@ impl Generator {
                 let call = if self.rng.bool() { "call" } else { "pcall" };
                 let eval = ["EVAL", &format!("return redis.{call}(unpack(ARGV))"), "1", &command[1]].map(String::from);
                 command.splice(..0, eval);
+                if self.layout != Layout::Sharded {
+                    command.splice(2..4, self.expand("0|1,$key|2,$key,$key"));
+                }
             }
             _ => {}
         }
@@ -434,7 +469,8 @@ impl Generator {
                     "-" => Vec::new(),
                     "$key" => self.one_of(&KEYS[..self.key_count]),
                     "$script" => self.one_of(SCRIPTS),
-                    "$tagged" => self.one_of(&KEYS[..2]),
+                    "$tagged" if self.layout == Layout::Sharded => self.one_of(&KEYS[..2]),
+                    "$tagged" => self.one_of(&KEYS),
                     "$removal" => vec![REMOVAL.into()],
                     "$lua" => self.one_of(LUA),
                     "$score" => self.one_of(&["0", "1", "1", "-2.5", "1e19", "inf", "-inf"]),

@@ -167,6 +167,8 @@ pub struct GroupSettings {
     pub names_failed_keys: bool,
     /// Whether a second node keeps a copy of each value. Only for eventual groups without an origin.
     pub keeps_copies: bool,
+    /// Whether all keys have one owner, so that an edit can cover any of them. Only for groups without an origin.
+    pub is_unsharded: bool,
 }
 
 impl Deref for GroupSettings {
@@ -190,6 +192,7 @@ impl GroupSettings {
             ("hot_lease", self.hot_lease == new.hot_lease),
             ("consistency", self.consistency == new.consistency),
             ("copies", self.keeps_copies == new.keeps_copies),
+            ("sharded", self.is_unsharded == new.is_unsharded),
             ("names_failed_keys", self.names_failed_keys == new.names_failed_keys),
         ];
         let changed = fixed.iter().find(|(_, same)| !same);

@@ -34,3 +34,7 @@ pub(super) fn version_mismatch_error() -> Error {
     let message = "the key's version does not match the condition: read it and try again";
     Error::new(ErrorKind::VersionMismatch, message)
 }
+
+pub(crate) fn unknown_group_error(name: &str) -> Error {
+    Error::new(ErrorKind::UnknownGroup, format!("there is no group {name:?}: check the name, or add the group"))
+}

@@ -101,6 +101,7 @@ impl GroupMarks {
             let _in_time = timeout_at(deadline, self.gate.confirm_membership()).await;
         }
         self.cluster.check_running()?;
+        self.cache.check_sharding()?;
         loop {
             match self.try_invalidate(mem::replace(&mut quorum, MarkQuorum::All), marks, deadline).await {
                 // Retry, since the unresponsive node may soon be removed from the view.
@@ -178,7 +179,7 @@ impl GroupMarks {
         // This timestamp is later than the start of every load so far, on any member.
         let to = self.cluster.next_version().reading();
         self.raise_locally(marks.iter().map(|mark| (*mark, to)));
-        let call = || ControlCall::Raise { group: self.cache.name().clone(), marks: marks.to_vec(), to };
+        let call = || ControlCall::Raise { group: self.cache.peer_name().clone(), marks: marks.to_vec(), to };
         let raise = || self.broadcast(&view, deadline, call, |reply| matches!(reply, ControlReply::Raised { .. }));
         let mut raised = raise().await;
         if let Some((removed, left)) = self.removed_owner() {
@@ -344,7 +345,7 @@ impl GroupMarks {
         let (mut ours, mut theirs) = (0, 0);
         while ours < TAG_COUNT || theirs < TAG_COUNT {
             let (marks, our_next_page) = self.mark_page(ours);
-            let call = ControlCall::Marks { group: self.cache.name().clone(), marks, page: Some(theirs) };
+            let call = ControlCall::Marks { group: self.cache.peer_name().clone(), marks, page: Some(theirs) };
             match self.cluster.call_peer(member, call, Instant::now() + CALL_TIMEOUT).await {
                 Ok(ControlReply::Marks { marks, next_page }) if next_page.is_none_or(|next| next > theirs) => {
                     if self.merge(&marks).is_err() {
@@ -352,8 +353,14 @@ impl GroupMarks {
                     }
                     (ours, theirs) = (our_next_page.unwrap_or(TAG_COUNT), next_page.unwrap_or(TAG_COUNT));
                 }
-                // A peer without this group has no marks for it.
-                Err(PeerError::Remote(error)) => return error.kind() == ErrorKind::UnknownGroup,
+                // A peer without this group has no marks for it, but it may shard the group differently (P12).
+                Err(error) if error.is_unknown_group() => {
+                    let is_dissenter = self.cache.is_dissenter(member).await;
+                    if is_dissenter == Some(true) {
+                        self.cache.note_dissenter(member.into());
+                    }
+                    return is_dissenter.is_some();
+                }
                 Ok(_) | Err(_) => return false,
             }
         }

@@ -84,7 +84,7 @@
 mod admission;
 mod alias;
 pub(crate) mod answer;
-mod cache;
+pub(crate) mod cache;
 mod changes;
 pub(crate) mod config;
 pub(crate) mod copies;
@@ -136,13 +136,14 @@ pub use self::{
 pub(crate) use self::{
     copies::MoveMethod,
     editor::Editors,
+    errors::unknown_group_error,
     handle::{extras, snapshot},
     handoff::{OutgoingEntry, PushFailure, PushSource},
     host::GroupHost,
     journal::{CoverageLease, RecordDurability, RecordStats, Replicas, unconfirmed_replica_error},
     marks::FAN_OUT_MAX,
     parts::GroupWriteMode,
-    registry::{GroupRegistry, unknown_group_error},
+    registry::GroupRegistry,
 };
 pub use crate::message::TIMEOUT_MAX;
 #[doc(hidden)]

@@ -80,6 +80,7 @@ impl KeyScanner {
         count: usize,
         timeout: Duration,
     ) -> Result<ScanPage, Error> {
+        self.cache.check_sharding()?;
         if prefix.len() > KEY_LEN_MAX {
             return Ok(ScanPage { keys: Vec::new(), cursor: 0 });
         }
@@ -89,7 +90,8 @@ impl KeyScanner {
         loop {
             let owners = KeyOwners::of(&self.cluster.view())?;
             let (index, position) = owners.locate(page.cursor);
-            let (group, prefix, wanted) = (self.cache.name().clone(), prefix.clone(), (count - page.keys.len()) as u32);
+            let (group, prefix, wanted) =
+                (self.cache.peer_name().clone(), prefix.clone(), (count - page.keys.len()) as u32);
             let request = ScanRequest { group, view: owners.digest, position, prefix, count: wanted };
             let reply = self.request_keys(&owners.names[index], request, deadline).await;
             let may_retry = Instant::now() < retry_until;
@@ -125,10 +127,11 @@ impl KeyScanner {
     }
 
     async fn count_keys_at(&self, owner: Arc<str>, prefix: &[u8], view: u64, deadline: Instant) -> Result<u64, Error> {
+        self.cache.check_sharding()?;
         let (mut total, mut next) = (0, Some(0));
         while let Some(position) = next {
             let request = ScanRequest {
-                group: self.cache.name().clone(),
+                group: self.cache.peer_name().clone(),
                 view,
                 position,
                 prefix: Bytes::copy_from_slice(prefix),

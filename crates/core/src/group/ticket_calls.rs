@@ -53,7 +53,7 @@ impl TicketCalls {
         op: TicketOp,
         deadline: Instant,
     ) -> Result<Option<Version>, Error> {
-        let slot = Slot::of(self.cache.name(), key.as_bytes());
+        let slot = Slot::of(self.cache.peer_name(), key.as_bytes());
         if !self.cluster.can_broadcast_marks() {
             let message = "fill tickets don't work over the HTTP peer transport: set node.transport to \"grpc\"";
             return Err(Error::new(ErrorKind::Invalid, message));
@@ -95,7 +95,7 @@ impl TicketCalls {
             KeyRoute::NoOwner => return Err(PeerError::Remote(no_owner_error())),
             KeyRoute::Remote(peer) => peer,
         };
-        let call = ControlCall::Ticket(TicketCall { group: self.cache.name().clone(), key: key.clone(), op });
+        let call = ControlCall::Ticket(TicketCall { group: self.cache.peer_name().clone(), key: key.clone(), op });
         match self.cluster.call_peer(&peer.member().name, call, deadline).await? {
             ControlReply::Ticket(granted) => Ok(granted),
             _ => Err(PeerError::interrupted("the response does not match the request")),
@@ -109,7 +109,7 @@ impl TicketCalls {
         key: &Key,
         op: TicketOp,
     ) -> Result<Option<Version>, Error> {
-        let slot = Slot::of(self.cache.name(), key.as_bytes());
+        let slot = Slot::of(self.cache.peer_name(), key.as_bytes());
         match op {
             TicketOp::Acquire { fill_time, wait } => {
                 check_fill_time(fill_time)?;
@@ -131,7 +131,8 @@ impl TicketCalls {
     /// Handles a report that a caller can't decode the value with this `version`. Returns the version if this node
     /// keeps the value, and `None` if the caller should get the key again.
     async fn serve_rejection(&self, key: &Key, version: Version) -> Result<Option<Version>, Error> {
-        let (slot, deadline) = (Slot::of(self.cache.name(), key.as_bytes()), Instant::now() + self.default_timeout);
+        let (slot, deadline) =
+            (Slot::of(self.cache.peer_name(), key.as_bytes()), Instant::now() + self.default_timeout);
         self.admission.admit_ticket(key, slot, deadline).await?;
         self.journal.wait_for_records(slot, key.as_bytes(), deadline).await?;
         // The origin has an older value than a record, so nobody may load it (B3).
@@ -145,7 +146,7 @@ impl TicketCalls {
         if origin.can_read(&value) {
             return Ok(Some(version));
         }
-        let (group, key, op) = (self.cache.name().clone(), key.clone(), WriteOp::Invalidate { ends_guard: false });
+        let (group, key, op) = (self.cache.peer_name().clone(), key.clone(), WriteOp::Invalidate { ends_guard: false });
         let invalidation =
             PeerWrite { group, key, op, condition: Condition::Always, idempotency_key: None, deadline, trace: None };
         self.writes.write_as_owner(invalidation, slot).await.map(|_| None)

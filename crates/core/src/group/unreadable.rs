@@ -125,7 +125,7 @@ impl Substitutes {
             this.cache.stats().loads.of(Source::StandIn).add(1);
             let ttl = this.cache.effective_ttl(value.is_some(), ttl).map_or(ttl_max, |ttl| ttl.min(ttl_max));
             let (load_start, fresh_until) = (start.timestamp, start.moment + ttl);
-            let (slot, tier) = (Slot::of(this.cache.name(), key.as_bytes()), Tier::StandIn);
+            let (slot, tier) = (Slot::of(this.cache.peer_name(), key.as_bytes()), Tier::StandIn);
             let meta = Meta { slot, tier, version, load_start, fresh_until, keep_until: fresh_until };
             // "Not found" has no tags, so an invalidation of tags would miss it.
             let stored = value.is_some()

@@ -27,6 +27,8 @@ pub struct CopyPage {
     pub removed: Vec<Key>,
     /// The keys whose values do not fit into the page. The receiver gets them from the sender one by one.
     pub large: Vec<Key>,
+    /// The changes to collections that the receiver has (K9).
+    pub patches: Vec<PushedEntry>,
 }
 
 /// The next changes of a copy. Without any, it only shows that the owner still relies on the copy.
@@ -48,6 +50,10 @@ pub struct CopyUpdate {
     pub is_partial: bool,
     /// Whether the owner would move the copy only to a member outside its own zone (K3).
     pub stays_outside_zone: bool,
+    /// How many earlier pages take effect together with this one (K8).
+    pub earlier_pages: u32,
+    /// Whether this page takes effect only together with the next.
+    pub has_more: bool,
     /// The changes.
     pub page: CopyPage,
 }
@@ -136,6 +142,8 @@ pub struct CopyReceipt {
     pub gap_count: u64,
     /// Whether the holder can stage, continue and freeze a copy, which older releases can't.
     pub can_move: bool,
+    /// Whether the holder knows [`CopyPage::patches`].
+    pub can_patch: bool,
 }
 
 /// The latest copy of some slots that a node knows of.

@@ -12,6 +12,9 @@ use crate::Key;
 /// even if its buffers are full: the edit has taken effect.
 pub(crate) const EDIT_RESULTS_LEN_MAX: usize = 64 * 1024;
 
+/// The same for an edit of several keys, which its requester can't run instead. It fits into a transport's largest reply.
+pub(crate) const JOINT_RESULTS_LEN_MAX: usize = 3 << 20;
+
 /// An edit on its way to the key's owner.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct EditCall {

@@ -40,4 +40,7 @@ pub use self::{
     },
     scan::{ScanReply, ScanRequest},
 };
-pub(crate) use self::{claim::PUSH_TIMEOUT, edit::EDIT_RESULTS_LEN_MAX};
+pub(crate) use self::{
+    claim::PUSH_TIMEOUT,
+    edit::{EDIT_RESULTS_LEN_MAX, JOINT_RESULTS_LEN_MAX},
+};

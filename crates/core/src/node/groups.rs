@@ -23,6 +23,7 @@ use crate::{
     Error, ErrorKind, GroupsExpected, Loader, Locks, Store,
     group::{
         Consistency, Group, GroupConfig, GroupHost, GroupWriteMode,
+        cache::{plain_name_of, sharding::UNSHARDED_NAME_LEN_MAX},
         config::GroupSettings,
         copies::{CopyStats, GroupCopies},
         editor::{Editor, ScopedEditor},
@@ -142,6 +143,10 @@ impl Node {
         group.ok_or_else(|| unknown_group_error(name))
     }
 
+    pub(super) fn group_for_peer(&self, peer_name: &str) -> Result<Group, Error> {
+        self.group(plain_name_of(peer_name))?.if_known_as(peer_name)
+    }
+
     /// Opens a group. Without a loader, the group contains only the values put into it.
     ///
     /// # Errors
@@ -192,6 +197,15 @@ impl Node {
         }
         if config.keeps_copies && !cluster.can_broadcast_marks() {
             return Err(Error::new(ErrorKind::Invalid, "2 copies need the gRPC peer transport and the ring of slots"));
+        }
+        if config.is_unsharded
+            && (loader.is_some() || !cluster.can_broadcast_marks() || name.len() > UNSHARDED_NAME_LEN_MAX)
+        {
+            let message = format!(
+                "an unsharded group needs the gRPC peer transport, the ring of slots, no origin, and a name of up to \
+                 {UNSHARDED_NAME_LEN_MAX} characters"
+            );
+            return Err(Error::new(ErrorKind::Invalid, message));
         }
         let create = |name, config| {
             let host = GroupHost {

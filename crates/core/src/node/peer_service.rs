@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::Node;
 use crate::{
     Error, ErrorKind, Group, PeerService, Version,
-    group::TIMEOUT_MAX,
+    group::{TIMEOUT_MAX, cache::plain_name_of},
     message::{
         ClaimResponse, ControlCall, ControlMessage, ControlReply, PeerResponse, PeerWrite, ReceivedGet, RecordsOp,
         ReleasedState,
@@ -29,7 +29,7 @@ impl NodePeerService {
     /// Serves a batch of requests that all belong to one group.
     fn serve_group_batch(&self, requests: Vec<ReceivedGet>) -> Vec<ServeResult> {
         let Some(first) = requests.first() else { return Vec::new() };
-        match self.node.group(&first.group) {
+        match self.node.group_for_peer(&first.group) {
             Ok(group) => group.serve_all(requests, self.protocol),
             Err(_) if self.node.0.groups.is_expecting_groups() => {
                 requests.into_iter().map(|request| ServeResult::Later(self.serve_once_open(request))).collect()
@@ -47,7 +47,7 @@ impl NodePeerService {
 
     /// Returns a group, after waiting for it if it is about to open.
     async fn group_once_open(&self, name: &Arc<str>, deadline: Instant) -> Result<Group, Error> {
-        match self.node.group(name) {
+        match self.node.group_for_peer(name) {
             Ok(group) => Ok(group),
             Err(_) => self.node.0.groups.wait_for_group(name, deadline).await,
         }
@@ -87,7 +87,7 @@ impl NodePeerService {
 
 impl PeerService for NodePeerService {
     fn serve_get(&self, request: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>> {
-        match self.node.group(&request.group) {
+        match self.node.group_for_peer(&request.group) {
             Ok(group) => Box::pin(async move { group.serve(request, self.protocol).await }),
             Err(_) => self.serve_once_open(request),
         }
@@ -117,7 +117,7 @@ impl PeerService for NodePeerService {
         let mut rest = requests.into_iter();
         while let Some((first, _)) = rest.as_slice().first() {
             let len = rest.as_slice().iter().take_while(|(request, _)| request.group == first.group).count();
-            let (group, run) = (self.node.group(&first.group), rest.by_ref().take(len));
+            let (group, run) = (self.node.group_for_peer(&first.group), rest.by_ref().take(len));
             replies.append(&mut match group {
                 Ok(group) => group.paths().server.serve_all_traced(run.collect(), self.protocol),
                 Err(_) => self.serve_group_batch(run.map(|(request, _)| request).collect()),
@@ -185,7 +185,7 @@ impl PeerService for NodePeerService {
                     ControlReply::Confirmed
                 }
                 ControlCall::Revoke { group, key } => {
-                    node.group(&group)?.hot_copies().handle_revoke(&key);
+                    node.group_for_peer(&group)?.hot_copies().handle_revoke(&key);
                     ControlReply::Revoked
                 }
                 ControlCall::Ticket(call) => {
@@ -206,14 +206,18 @@ impl PeerService for NodePeerService {
                 // Take a fresh timestamp. Copies of peers' values are stamped with the wall clock, which may be ahead
                 // of every version that this node has issued or seen.
                 ControlCall::Clock => ControlReply::Clock { reading: node.0.cluster.next_version().reading() },
-                ControlCall::Raise { group, marks, to } => {
-                    ControlReply::Raised { known: node.group(&group)?.marks().confirm_invalidation(&marks, to)? }
-                }
+                ControlCall::Raise { group, marks, to } => ControlReply::Raised {
+                    known: node.group_for_peer(&group)?.marks().confirm_invalidation(&marks, to)?,
+                },
                 ControlCall::Marks { group, marks, page } => {
                     // The sender may not be a member yet. Note it before replying, so that any later invalidation waits
                     // for it to join.
                     node.0.cluster.note_marks_fetched_by(&from);
-                    node.group(&group)?.marks().exchange(&marks, page)?
+                    let own = node.group(plain_name_of(&group))?;
+                    if *own.peer_name() != group {
+                        own.cache().note_dissenter(from);
+                    }
+                    own.if_known_as(&group)?.marks().exchange(&marks, page)?
                 }
                 ControlCall::Copies { view, dropped } => {
                     let server = node.0.write_behind.get().map(|replication| replication.server());
@@ -221,7 +225,7 @@ impl PeerService for NodePeerService {
                     ControlReply::Copies { slots: covered.unwrap_or_default() }
                 }
                 ControlCall::Roll(entries) => ControlReply::Roll(node.handle_roll(entries)?),
-                ControlCall::Feed { group } => ControlReply::Feed(node.group(&group)?.paths().feed.status()),
+                ControlCall::Feed { group } => ControlReply::Feed(node.group_for_peer(&group)?.paths().feed.status()),
                 // Not `Invalid`, so that the peer asks again. A reload may give this node a journal.
                 ControlCall::Journals => {
                     ControlReply::Journals(node.replication(ErrorKind::UnknownGroup)?.report_journal_ids().await?)
@@ -229,9 +233,9 @@ impl PeerService for NodePeerService {
                 ControlCall::LockSlots => {
                     ControlReply::LockSlots(node.0.locks.slots_with_possible_locks(&from, incarnation))
                 }
-                ControlCall::Backup { group, op } => {
-                    ControlReply::Backup(Box::pin(node.group(&group)?.handle_backup((from, incarnation), op)).await?)
-                }
+                ControlCall::Backup { group, op } => ControlReply::Backup(
+                    Box::pin(node.group_for_peer(&group)?.handle_backup((from, incarnation), op)).await?,
+                ),
                 ControlCall::BackupStatus => ControlReply::BackupStatus(node.0.copy_watch.status()),
                 ControlCall::Watch(call) => {
                     ControlReply::Watch(Box::new(node.0.locks.handle_watch_call(&(from, incarnation), call)?))

@@ -30,7 +30,7 @@ use std::{
 };
 
 use super::{
-    Meta, Tier,
+    ItemTree, Meta, Tier,
     value::{
         ValueMetadata,
         tag::{TAGS_MAX, Tag},
@@ -178,7 +178,7 @@ unsafe impl Sync for Entry {}
 impl Entry {
     /// Allocates an entry, or returns `None` if the key or value is too long.
     pub(super) fn new(key: &[u8], value: Option<&Value>, meta: &Meta) -> Option<Self> {
-        let (bytes, value_metadata) = (value.map_or(&[][..], |value| value), value.and_then(Value::metadata));
+        let (bytes, value_metadata) = (value.map_or(&[][..], Value::plain_bytes), value.and_then(Value::metadata));
         let value_len = u32::try_from(bytes.len()).ok()?;
         if key.len() > KEY_LEN_MAX {
             return None;
@@ -220,10 +220,7 @@ impl Entry {
             let Some(at) = NonNull::new(alloc(layout).cast::<EntryHeader>()) else { handle_alloc_error(layout) };
             let parts = at.as_ptr().add(1).cast::<u8>();
             if let Some(value_metadata) = value_metadata {
-                parts
-                    .add(header.offset(HAS_VALUE_METADATA))
-                    .cast::<Arc<ValueMetadata>>()
-                    .write(Arc::clone(value_metadata));
+                parts.add(header.offset(HAS_VALUE_METADATA)).cast::<Arc<ValueMetadata>>().write(value_metadata.share());
             }
             if header.has(HAS_KEEP_UNTIL) {
                 parts.add(header.offset(HAS_KEEP_UNTIL)).cast::<u64>().write(meta.keep_until.as_nanos());
@@ -314,7 +311,12 @@ impl Entry {
         !self.header().has(NO_VALUE)
     }
 
-    /// Returns the value's bytes, which are empty for a cached "not found".
+    #[inline]
+    pub(super) fn has_bytes(&self) -> bool {
+        self.header().value_len > 0
+    }
+
+    /// Returns the value's bytes, which are empty for a cached "not found" and for an [`ItemTree`].
     #[inline]
     pub(crate) fn value(&self) -> &[u8] {
         let header = self.header();
@@ -427,7 +429,8 @@ impl Entry {
 
     /// Returns the entry's memory cost in bytes, including index and queue overhead.
     pub(super) fn cost(&self) -> u64 {
-        let value_metadata = self.value_metadata().map_or(0, |value_metadata| value_metadata.cost());
+        let with_tree = |it: &Arc<ValueMetadata>| it.cost() + it.tree().map_or(0, ItemTree::memory_len);
+        let value_metadata = self.value_metadata().map_or(0, with_tree);
         size_class(self.header().len()) + ENTRY_BOOKKEEPING_BYTES + value_metadata as u64
     }
 
@@ -506,7 +509,7 @@ impl Entry {
 }
 
 /// Rounds `len` up to a jemalloc size class (four per doubling). Other allocators use about the same or less.
-const fn size_class(len: usize) -> u64 {
+pub(super) const fn size_class(len: usize) -> u64 {
     let len = len as u64;
     if len <= 128 {
         return len.next_multiple_of(16);

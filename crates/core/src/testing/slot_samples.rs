@@ -102,6 +102,8 @@ pub(super) fn sample_calls() -> [ControlCall; 45] {
         backup(BackupOp::Begin { label, slots: sample_slots(), start: CopyStart::Staged }),
         backup(BackupOp::Begin { label, slots: sample_slots(), start: CopyStart::Continued(sample_version()) }),
         backup(BackupOp::Update(CopyUpdate {
+            earlier_pages: 2,
+            has_more: true,
             label,
             number: 7,
             seen_clock: 8,
@@ -135,7 +137,12 @@ fn sample_label() -> CopyLabel {
 
 fn sample_page() -> CopyPage {
     let entries = vec![entry("k", Some("v".into()), None)];
-    CopyPage { entries, removed: vec![make_key(b"gone")], large: vec![make_key(b"large")] }
+    CopyPage {
+        patches: Vec::clone(&entries),
+        entries,
+        removed: vec![make_key(b"gone")],
+        large: vec![make_key(b"large")],
+    }
 }
 
 pub(super) fn sample_backup_reply(call: &ControlCall) -> ControlReply {
@@ -146,6 +153,7 @@ pub(super) fn sample_backup_reply(call: &ControlCall) -> ControlReply {
     let label = sample_label();
     ControlReply::Backup(match op {
         BackupOp::Begin { .. } | BackupOp::Update(_) | BackupOp::Leave => BackupReply::Receipt(CopyReceipt {
+            can_patch: true,
             refused: sample_slots(),
             clock: 7,
             is_trusted: true,

@@ -32,7 +32,8 @@ use self::{
 };
 use crate::{
     commands::{Access, KeyCommand, Keys, SCRIPT, WithOrigin},
-    key::strings::Options,
+    database::storable,
+    key::{needs_other_keys, strings::Options},
     script,
     server::{FREE_LEN_MAX, Shared},
     wire::{Args, Output, Protocol, Reply, ReplyError, Result},
@@ -137,16 +138,19 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
-    /// Runs the next scripts. Stops at one that has to run again as a sweep, and returns its source, its arguments and
-    /// the place for its reply.
+    /// Runs the next scripts. Stops at one that has to run again in another way, and returns its source, its arguments
+    /// and its reply.
     pub(crate) async fn run_scripts(&mut self, protocol: Protocol) -> Option<(Bytes, Args<'a>, &mut Reply)> {
         let (groups, budget, server) = (&self.groups[..], self.budget, self.server);
         let mut runner = StepRunner { groups, budget, context: &server.context, protocol, wall_ms: 0 };
-        let needs_sweep = |step: &Step<'_>| matches!(&step.reply, Reply::Error(error) if script::needs_sweep(error));
+        let must_run_again = |step: &Step<'_>| match &step.reply {
+            Reply::Error(error) => script::needs_sweep(error) || needs_other_keys(error),
+            _ => false,
+        };
         let rest = &mut self.steps[self.scripts_run..];
-        let count = write_in_order(&mut runner, rest, || server.wall_ms(), needs_sweep).await;
+        let count = write_in_order(&mut runner, rest, || server.wall_ms(), must_run_again).await;
         self.scripts_run += count;
-        let last = rest[..count].last_mut().filter(|step| needs_sweep(step))?;
+        let last = rest[..count].last_mut().filter(|step| must_run_again(step))?;
         Some((last.script.clone().unwrap_or_default(), last.args, &mut last.reply))
     }
 
@@ -163,6 +167,8 @@ impl<'a> Batch<'a> {
                 self.server.counters.errors.add(1);
                 if script::needs_sweep(error) {
                     self.server.context.unsupported.note("eval", "a script can list keys only outside a transaction");
+                } else if needs_other_keys(error) {
+                    self.server.context.unsupported.note("eval", &error.0);
                 }
             }
             output.push(reply);
@@ -237,10 +243,16 @@ impl<'a> Batch<'a> {
         if command.access != Access::Write || options.get {
             caller.require_in(Permission::Read, group_name.as_bytes())?;
         }
-        Key::check(&step.key)?;
         match self.groups.iter().position(|group| **group.name() == *group_name) {
             Some(index) => step.group = index,
             None => self.groups.push(self.server.node.group(group_name)?),
+        }
+        if let Err(error) = Key::check(&step.key) {
+            // An origin would be asked for another key.
+            if self.groups[step.group].has_origin() {
+                return Err(error.into());
+            }
+            step.key = storable(step.key);
         }
         if command.with_origin == WithOrigin::Refuse && self.groups[step.group].has_origin() {
             return Err(origin_error(&command.name.to_uppercase(), group_name));

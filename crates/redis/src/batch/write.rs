@@ -142,7 +142,7 @@ impl StepRunner<'_> {
     }
 
     async fn edit(&self, group: &Group, steps: &KeySteps<'_, '_>) -> Result<EditReplies> {
-        self.encode(Edit::new(self.protocol, self.wall_ms), steps)?.send(group, &steps[0].key).await
+        Ok(self.encode(Edit::new(self.protocol, self.wall_ms), steps)?.send(group, &steps[0].key).await?)
     }
 
     /// Has the owner run steps that only read. Returns them if this node has to run them instead.

@@ -1,28 +1,22 @@
-//! [`Collection`]: the stored form of hashes, sets and sorted sets.
+//! [`Collection`]: a hash, a set or a sorted set, while commands work on it.
 //!
 //! A collection is one value, which holds its items' names and values alternately, each prefixed with its length as
 //! four big-endian bytes. Its media type says which kind it is. HTTP clients, other releases and snapshots see these
 //! bytes, so a change of layout needs a new media type.
 //!
-//! The layout has no table of offsets, so a node builds an index of a large value once per version and keeps it beside
-//! the store. A lookup is then a binary search. Changes are collected and applied in one copy of the value.
+//! A change to a small collection copies its bytes. The first change to a large one makes it a tree, which the store
+//! keeps in place of the bytes.
 
-use std::{collections::BTreeMap, ops::Range, sync::Arc};
+use std::ops::Range;
 
-use bytes::{BufMut, Bytes};
-use indexmap::IndexMap;
-use larder_core::{Value, Version, internal::value_like};
-use parking_lot::Mutex;
-use smallvec::SmallVec;
+use bytes::Bytes;
+use larder_core::{
+    Value,
+    edit::Draft,
+    internal::{ItemTree, tree_like, tree_of, value_like, version_of},
+};
 
-/// A hash with up to this many fields keeps them in the order of their insertion, as in Redis. A larger one is sorted.
-const ORDERED_FIELDS_MAX: usize = 512;
-
-/// A shorter value is indexed again for each use, which takes about as long as finding a kept index.
-const KEPT_INDEX_LEN_MIN: usize = 1 << 10;
-
-/// The memory for the kept indexes of a node. An item takes four bytes, and an index about a hundred more.
-const KEPT_INDEXES_LEN_MAX: usize = 16 << 20;
+use super::flat::{FlatCollection, KeptIndexes, TREE_LEN_MIN};
 
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum CollectionKind {
@@ -69,292 +63,117 @@ impl CollectionModels {
     }
 }
 
-/// Where the items of a value begin, in the order of their names.
-#[derive(Default)]
-pub(super) struct ItemIndex {
-    offsets: Box<[u32]>,
-    /// Whether the value has its items in that order, so that a range of them can be copied at once.
-    is_sorted: bool,
-}
-
-impl ItemIndex {
-    /// Returns `None` if the bytes are no collection. Of items with the same name, the last one counts.
-    fn of(bytes: &[u8]) -> Option<Self> {
-        let (mut offsets, mut offset, mut last, mut is_sorted) = (Vec::new(), 0, None, true);
-        while offset < bytes.len() {
-            let (name, value) = item_at(bytes, offset)?;
-            offsets.push(u32::try_from(offset).ok()?);
-            is_sorted &= last < Some(&bytes[name.clone()]);
-            (offset, last) = (value.end, Some(&bytes[name]));
-        }
-        if !is_sorted {
-            offsets.reverse();
-            offsets.sort_by_key(|offset| name_at(bytes, *offset));
-            offsets.dedup_by_key(|offset| name_at(bytes, *offset));
-        }
-        Some(Self { offsets: offsets.into(), is_sorted })
-    }
-
-    fn memory_len(&self) -> usize {
-        size_of_val(&*self.offsets) + 100
-    }
-}
-
-/// The indexes of the large values that this node has read lately, with the memory that they take.
-#[derive(Default)]
-pub(super) struct KeptIndexes(Mutex<(IndexMap<Version, Arc<ItemIndex>>, usize)>);
-
-impl KeptIndexes {
-    fn index_of(&self, bytes: &[u8], version: Option<Version>) -> Option<Arc<ItemIndex>> {
-        let Some(version) = version else { return ItemIndex::of(bytes).map(Arc::new) };
-        if let Some(index) = self.0.lock().0.get(&version) {
-            return Some(index.clone());
-        }
-        let index = Arc::new(ItemIndex::of(bytes)?);
-        let (indexes, len) = &mut *self.0.lock();
-        while *len + index.memory_len() > KEPT_INDEXES_LEN_MAX && !indexes.is_empty() {
-            // The victim is as good as random, so a loop over too many values still finds some.
-            let victim = std::hash::BuildHasher::hash_one(indexes.hasher(), version) as usize % indexes.len();
-            *len -= indexes.swap_remove_index(victim).map_or(0, |(_, index)| index.memory_len());
-        }
-        if indexes.insert(version, index.clone()).is_none() {
-            *len += index.memory_len();
-        }
-        Some(index)
-    }
-
-    fn forget(&self, version: Version) {
-        let (indexes, len) = &mut *self.0.lock();
-        *len -= indexes.swap_remove(&version).map_or(0, |index| index.memory_len());
-    }
-}
-
-/// A stored collection, and the changes that have not been applied to it yet.
 pub(super) struct Collection {
     pub(super) kind: CollectionKind,
-    bytes: Bytes,
-    index: Arc<ItemIndex>,
-    /// The version under which the index is kept.
-    kept_as: Option<Version>,
-    changes: BTreeMap<Bytes, ChangedItem>,
-    len: usize,
-    added_count: usize,
-    is_changed: bool,
+    form: CollectionForm,
 }
 
-struct ChangedItem {
-    /// `None` if the item is removed.
-    value: Option<Bytes>,
-    /// The item's place among the added ones, unless it keeps that of a stored item.
-    added_as: Option<usize>,
+enum CollectionForm {
+    Flat(FlatCollection),
+    Tree { tree: ItemTree, is_changed: bool },
 }
 
 impl Collection {
-    /// Returns `None` if the bytes are no collection.
-    pub(super) fn open(
-        kind: CollectionKind,
-        bytes: Bytes,
-        version: Option<Version>,
-        kept: &KeptIndexes,
-    ) -> Option<Self> {
-        let kept_as = version.filter(|_| bytes.len() >= KEPT_INDEX_LEN_MIN);
-        let index = kept.index_of(&bytes, kept_as)?;
-        let len = index.offsets.len();
-        Some(Self { kind, bytes, index, kept_as, changes: BTreeMap::new(), len, added_count: 0, is_changed: false })
+    /// Returns `None` if the draft's bytes are no collection.
+    pub(super) fn open(kind: CollectionKind, draft: &Draft, kept: &KeptIndexes) -> Option<Self> {
+        if let Some(tree) = draft.value().and_then(tree_of) {
+            return Some(Self { kind, form: CollectionForm::Tree { tree: tree.clone(), is_changed: false } });
+        }
+        let bytes = draft.value().map(Value::to_bytes).unwrap_or_default();
+        Some(Self { kind, form: CollectionForm::Flat(FlatCollection::open(kind, bytes, version_of(draft), kept)?) })
     }
 
     pub(super) fn len(&self) -> usize {
-        self.len
+        match &self.form {
+            CollectionForm::Flat(flat) => flat.len(),
+            CollectionForm::Tree { tree, .. } => tree.count(),
+        }
     }
 
     pub(super) fn get(&self, name: &[u8]) -> Option<Bytes> {
-        match self.changes.get(name) {
-            Some(change) => change.value.clone(),
-            None => self.search(name).ok().map(|rank| self.item(rank).1),
+        match &self.form {
+            CollectionForm::Flat(flat) => flat.get(name),
+            CollectionForm::Tree { tree, .. } => tree.get(name),
         }
     }
 
-    /// Returns whether the name is new.
-    pub(super) fn insert(&mut self, name: &[u8], value: &[u8]) -> bool {
-        let old = self.get(name);
-        if old.as_deref() != Some(value) {
-            let place = self.changes.get(name).and_then(|change| change.added_as);
-            let added_as = if old.is_some() { place } else { Some(self.added_count) };
-            let change = ChangedItem { value: Some(Bytes::copy_from_slice(value)), added_as };
-            self.changes.insert(Bytes::copy_from_slice(name), change);
+    /// Adds or replaces an item, or removes it if there is no `value`. Returns whether the name was there.
+    pub(super) fn set(&mut self, name: &[u8], value: Option<&[u8]>) -> bool {
+        match &mut self.form {
+            CollectionForm::Flat(flat) => {
+                let was_there = match value {
+                    Some(value) => !flat.insert(name, value),
+                    None => flat.remove(name),
+                };
+                if flat.is_changed
+                    && flat.is_worth_a_tree()
+                    && let Some(tree) = flat.to_tree()
+                {
+                    self.form = CollectionForm::Tree { tree, is_changed: true };
+                }
+                was_there
+            }
+            CollectionForm::Tree { tree, is_changed } => {
+                let old = tree.get(name);
+                // A client that watches the key must notice a write of a field's own value, as in Redis.
+                if old.as_deref() != value || (self.kind == CollectionKind::Hash && value.is_some()) {
+                    tree.set(name, value);
+                    *is_changed = true;
+                }
+                old.is_some()
+            }
         }
-        (self.len, self.added_count) = (self.len + usize::from(old.is_none()), self.added_count + 1);
-        // A client that watches the key must notice a write of a field's own value, as in Redis.
-        self.is_changed |= self.kind == CollectionKind::Hash || !self.changes.is_empty();
-        old.is_none()
     }
 
-    /// Returns whether the name was there.
-    pub(super) fn remove(&mut self, name: &[u8]) -> bool {
-        let exists = self.get(name).is_some();
-        if exists {
-            self.changes.insert(Bytes::copy_from_slice(name), ChangedItem { value: None, added_as: None });
-            (self.len, self.is_changed) = (self.len - 1, true);
-        }
-        exists
-    }
-
-    /// Applies the changes, which the methods that take or return ranks need. Returns how many bytes it has copied.
+    /// Prepares for the methods that take or return ranks. Returns how many bytes it has copied.
     pub(super) fn settle(&mut self) -> usize {
-        if self.changes.is_empty() {
-            return 0;
+        match &mut self.form {
+            CollectionForm::Flat(flat) => flat.settle(),
+            CollectionForm::Tree { .. } => 0,
         }
-        self.bytes = self.pack();
-        self.index = Arc::new(ItemIndex::of(&self.bytes).unwrap_or_default());
-        self.changes.clear();
-        self.bytes.len()
     }
 
     /// Returns the name and the value of the item with this rank by name.
     pub(super) fn item(&self, rank: usize) -> (Bytes, Bytes) {
-        self.item_from(self.index.offsets[rank])
+        match &self.form {
+            CollectionForm::Flat(flat) => flat.item(rank),
+            CollectionForm::Tree { .. } => self.items_in(rank..rank + 1).pop().unwrap_or_default(),
+        }
+    }
+
+    pub(super) fn items_in(&self, ranks: Range<usize>) -> Vec<(Bytes, Bytes)> {
+        let mut items = Vec::with_capacity(ranks.len());
+        match &self.form {
+            CollectionForm::Flat(flat) => items.extend(ranks.map(|rank| flat.item(rank))),
+            CollectionForm::Tree { tree, .. } => tree.collect(ranks, &mut items),
+        }
+        items
     }
 
     pub(super) fn items(&self) -> impl Iterator<Item = (Bytes, Bytes)> {
-        let (mut items, stored) = (Vec::with_capacity(self.len), self.bytes.as_ptr_range());
-        let share = |part: &[u8]| match stored.contains(&part.as_ptr()) {
-            true => self.bytes.slice_ref(part),
-            false => Bytes::copy_from_slice(part),
-        };
-        self.for_each_item(|name, value| items.push((share(name), share(value))));
-        items.into_iter()
-    }
-
-    /// Visits the stored items in their order, and then the added ones in theirs.
-    fn for_each_item(&self, mut visit: impl FnMut(&[u8], &[u8])) {
-        let mut offsets = SmallVec::<[_; 16]>::from_slice(&self.index.offsets);
-        offsets.sort_unstable();
-        for (name, stored) in offsets.into_iter().filter_map(|offset| item_at(&self.bytes, offset as usize)) {
-            let name = &self.bytes[name];
-            match self.changes.get(name) {
-                None => visit(name, &self.bytes[stored]),
-                Some(ChangedItem { value: Some(value), added_as: None }) => visit(name, value),
-                Some(_) => {}
-            }
+        match &self.form {
+            CollectionForm::Flat(flat) => flat.items().into_iter(),
+            CollectionForm::Tree { tree, .. } => self.items_in(0..tree.count()).into_iter(),
         }
-        let added = self.changes.iter().filter_map(|(name, it)| Some((it.added_as?, name, it.value.as_ref()?)));
-        let mut added = SmallVec::<[_; 8]>::from_iter(added);
-        added.sort_unstable_by_key(|(place, ..)| *place);
-        added.into_iter().for_each(|(_, name, value)| visit(name, value));
     }
 
     /// Returns the rank of the first item whose name is not `is_before`.
     pub(super) fn partition_point(&self, is_before: impl Fn(&[u8]) -> bool) -> usize {
-        self.index.offsets.partition_point(|offset| is_before(name_at(&self.bytes, *offset)))
-    }
-
-    /// Returns the bytes to store, if anything has changed.
-    pub(super) fn into_changed_bytes(self, kept: &KeptIndexes) -> Option<Bytes> {
-        self.is_changed.then(|| {
-            self.kept_as.into_iter().for_each(|version| kept.forget(version));
-            if self.changes.is_empty() { self.bytes.clone() } else { self.pack() }
-        })
-    }
-
-    fn search(&self, name: &[u8]) -> Result<usize, usize> {
-        self.index.offsets.binary_search_by(|offset| name_at(&self.bytes, *offset).cmp(name))
-    }
-
-    fn item_from(&self, offset: u32) -> (Bytes, Bytes) {
-        let (name, value) = item_at(&self.bytes, offset as usize).unwrap_or_default();
-        (self.bytes.slice(name), self.bytes.slice(value))
-    }
-
-    fn pack(&self) -> Bytes {
-        let added =
-            self.changes.iter().map(|(name, change)| 8 + name.len() + change.value.as_ref().map_or(0, Bytes::len));
-        let mut packed = Vec::with_capacity(self.bytes.len() + added.sum::<usize>());
-        if self.kind == CollectionKind::Hash && self.len <= ORDERED_FIELDS_MAX {
-            self.for_each_item(|name, value| put_item(&mut packed, name, value));
-            return packed.into();
+        match &self.form {
+            CollectionForm::Flat(flat) => flat.partition_point(is_before),
+            CollectionForm::Tree { tree, .. } => tree.partition_point(&is_before),
         }
-        let mut next = 0;
-        for (name, change) in &self.changes {
-            let found = self.search(name);
-            let (Ok(rank) | Err(rank)) = found;
-            self.copy_items(next..rank, &mut packed);
-            next = rank + usize::from(found.is_ok());
-            change.value.iter().for_each(|value| put_item(&mut packed, name, value));
-        }
-        self.copy_items(next..self.index.offsets.len(), &mut packed);
-        packed.into()
     }
 
-    fn copy_items(&self, ranks: Range<usize>, packed: &mut Vec<u8>) {
-        if self.index.is_sorted {
-            let start_of =
-                |rank| self.index.offsets.get(rank).map_or(self.bytes.len(), |offset: &u32| *offset as usize);
-            return packed.put_slice(&self.bytes[start_of(ranks.start)..start_of(ranks.end)]);
-        }
-        ranks.map(|rank| self.item(rank)).for_each(|(name, value)| put_item(packed, &name, &value));
-    }
-}
-
-/// Returns where the name and the value of the item at `offset` are.
-#[inline]
-fn item_at(bytes: &[u8], offset: usize) -> Option<(Range<usize>, Range<usize>)> {
-    let part_at = |offset: usize| {
-        let end = (offset + 4).checked_add(u32::from_be_bytes(*bytes.get(offset..)?.first_chunk()?) as usize)?;
-        (end <= bytes.len()).then_some(offset + 4..end)
-    };
-    let name = part_at(offset)?;
-    Some((name.clone(), part_at(name.end)?))
-}
-
-fn name_at(bytes: &[u8], offset: u32) -> &[u8] {
-    item_at(bytes, offset as usize).map_or(&[], |(name, _)| &bytes[name])
-}
-
-fn put_item(packed: &mut Vec<u8>, name: &[u8], value: &[u8]) {
-    for part in [name, value] {
-        // A request is far shorter than 4 GiB.
-        packed.put_u32(part.len() as u32);
-        packed.put_slice(part);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn hash_agrees_with_a_map_while_it_grows_and_shrinks_past_the_ordered_size() {
-        let (mut rng, kept) = (fastrand::Rng::with_seed(1), KeptIndexes::default());
-        let (mut bytes, mut model) = (Bytes::new(), BTreeMap::new());
-        for round in 0..120 {
-            let mut hash = Collection::open(CollectionKind::Hash, bytes.clone(), None, &kept).unwrap();
-            for _ in 0..rng.usize(..100) {
-                let (name, value) =
-                    (Bytes::from(rng.u16(..900).to_string()), Bytes::from(vec![rng.u8(..); rng.usize(..4)]));
-                if rng.u8(..10) < if round < 60 { 8 } else { 1 } {
-                    assert_eq!(hash.insert(&name, &value), model.insert(name, value).is_none());
-                } else {
-                    assert_eq!(hash.remove(&name), model.remove(&name).is_some());
-                }
+    /// Returns the value to store, if anything has changed.
+    pub(super) fn into_changed_value(self, models: &CollectionModels, kept: &KeptIndexes) -> Option<Value> {
+        match self.form {
+            CollectionForm::Flat(flat) => Some(models.value_of(self.kind, flat.into_changed_bytes(kept)?)),
+            CollectionForm::Tree { is_changed: false, .. } => None,
+            CollectionForm::Tree { tree, .. } if tree.encoded_len() < TREE_LEN_MIN / 2 => {
+                Some(models.value_of(self.kind, tree.encode().into()))
             }
-            if rng.bool() {
-                hash.settle();
-                assert!((0..hash.len()).map(|rank| hash.item(rank)).eq(model.clone()), "round {round}");
-            }
-            assert!(round != 60 || hash.len() > ORDERED_FIELDS_MAX);
-            bytes = hash.into_changed_bytes(&kept).unwrap_or(bytes);
+            CollectionForm::Tree { tree, .. } => Some(tree_like(&models.0[self.kind as usize], tree)),
         }
-    }
-
-    #[test]
-    fn last_of_two_items_with_one_name_counts_and_a_cut_value_is_none() {
-        let mut bytes = Vec::new();
-        [("b", "1"), ("a", "2"), ("b", "3")]
-            .iter()
-            .for_each(|(name, it)| put_item(&mut bytes, name.as_bytes(), it.as_bytes()));
-        let open =
-            |len| Collection::open(CollectionKind::Hash, bytes[..len].to_vec().into(), None, &KeptIndexes::default());
-        assert_eq!(open(30).map(|hash| (hash.len(), hash.get(b"b"))), Some((2, Some("3".into()))));
-        assert!((21..30).all(|len| open(len).is_none()));
     }
 }

@@ -36,7 +36,6 @@ impl JointCommand {
             Self::MSetNx => {
                 let are_missing = matches!(call(keys, b"exists", &self.keys(name, args)?)?, Reply::Integer(0));
                 if are_missing {
-                    args.iter().skip(1).step_by(2).try_for_each(|value| keys.targets[0].check_len(value.len()))?;
                     call(keys, b"mset", args)?;
                 }
                 Ok(Reply::count(are_missing))

@@ -5,6 +5,7 @@
 
 mod collection;
 pub(crate) mod expiry;
+mod flat;
 pub(crate) mod hashes;
 mod joint;
 mod members;
@@ -17,10 +18,16 @@ pub(crate) mod strings;
 use std::time::Duration;
 
 use bytes::Bytes;
-use larder_core::{Error, ErrorKind, Value, edit::Draft, internal::version_of, stats::Striped};
+use larder_core::{Error, ErrorKind, Value, edit::Draft, stats::Striped};
 
-use self::collection::{Collection, CollectionKind, CollectionModels, KeptIndexes};
-pub(crate) use self::{joint::JointCommand, several::NamedTargets};
+use self::{
+    collection::{Collection, CollectionKind, CollectionModels},
+    flat::KeptIndexes,
+};
+pub(crate) use self::{
+    joint::JointCommand,
+    several::{NamedTargets, TargetTable, needs_other_keys},
+};
 use crate::{
     commands::KeyCommand,
     unsupported::Unsupported,
@@ -86,9 +93,8 @@ impl<'a> Target<'a> {
 
     fn store_collection(&mut self) {
         let Some(collection) = self.collection.take() else { return };
-        let kind = collection.kind;
-        if let Some(bytes) = collection.into_changed_bytes(&self.context.indexes) {
-            self.draft.update(self.context.models.value_of(kind, bytes));
+        if let Some(value) = collection.into_changed_value(&self.context.models, &self.context.indexes) {
+            self.draft.update(value);
         }
     }
 
@@ -97,10 +103,7 @@ impl<'a> Target<'a> {
         if self.draft.value().is_some_and(|value| CollectionKind::of(value) != Some(kind)) {
             return Err(WRONG_TYPE.into());
         }
-        let open = || {
-            let bytes = self.draft.value().map(Value::to_bytes).unwrap_or_default();
-            Collection::open(kind, bytes, version_of(self.draft), &self.context.indexes).map(Box::new)
-        };
+        let open = || Collection::open(kind, self.draft, &self.context.indexes).map(Box::new);
         let collection = self.collection.take().filter(|it| it.kind == kind).or_else(open).ok_or(WRONG_TYPE)?;
         Ok(self.collection.insert(collection))
     }
@@ -119,13 +122,13 @@ impl<'a> Target<'a> {
             // Later commands see the key's type and ttl in the draft. `finish` adds the items.
             self.draft.put(self.context.models.value_of(kind, Bytes::new()));
         }
-        Ok(self.collection(kind)?.insert(name, value))
+        Ok(!self.collection(kind)?.set(name, Some(value)))
     }
 
     /// Returns how many of the items were there. The key goes with its last item.
     fn remove_items(&mut self, kind: CollectionKind, names: &[impl AsRef<[u8]>]) -> Result<usize> {
         let collection = self.collection(kind)?;
-        let count = names.iter().filter(|name| collection.remove(name.as_ref())).count();
+        let count = names.iter().filter(|name| collection.set(name.as_ref(), None)).count();
         if collection.len() == 0 && self.exists() {
             self.remove();
         }

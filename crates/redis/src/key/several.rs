@@ -1,58 +1,131 @@
 //! [`NamedTargets`] runs whole commands on the keys of one edit, for scripts and atomic transactions.
 
+use std::collections::HashMap;
+
+use foldhash::fast::RandomState;
+use indexmap::IndexMap;
+use larder_core::{Error, ErrorKind, Key};
 use smallvec::SmallVec;
 
 use super::Target;
 use crate::{
-    commands::{self, COMMANDS, Kind, SessionCommand},
+    commands::{self, COMMANDS, KeyCommand, Keys, Kind, SessionCommand},
     script,
     wire::{Args, Reply, ReplyError, Result},
 };
 
-pub(crate) struct NamedTargets<'t, 'a> {
-    /// The client's name for each target. A script without keys has a target, but no name.
-    pub(crate) names: Args<'t>,
-    pub(crate) targets: &'t mut [Target<'a>],
+const OTHER_KEY: &str = "a script can't use a key other than its KEYS, except within a group that has sharded = false";
+
+pub(crate) enum NamedTargets<'t, 'a> {
+    /// A script's only key, and its name. A script without keys has a target, but no name.
+    One(&'t mut Target<'a>, Option<&'t [u8]>),
+    Several(&'t mut TargetTable<'a>),
 }
 
-impl NamedTargets<'_, '_> {
+type KeyLocator<'a> = &'a dyn Fn(&[u8]) -> Option<Key>;
+type TargetOpener<'a> = &'a mut dyn FnMut(Key) -> Option<std::result::Result<Target<'a>, Error>>;
+
+/// The keys of an edit of several. There is at least one.
+pub(crate) struct TargetTable<'a> {
+    pub(crate) targets: IndexMap<Key, Target<'a>, RandomState>,
+    /// The indexes of the keys that the client has declared, by its names for them.
+    pub(crate) declared: HashMap<&'a [u8], usize, RandomState>,
+    /// Returns the key that any other name stands for, if it is in the same group.
+    pub(crate) locate: KeyLocator<'a>,
+    /// Returns `None` unless this node has the whole group.
+    pub(crate) open: TargetOpener<'a>,
+}
+
+impl TargetTable<'_> {
+    fn index_of(&mut self, name: &[u8]) -> Result<usize> {
+        if let Some(index) = self.declared.get(name) {
+            return Ok(*index);
+        }
+        let key = (self.locate)(name).ok_or_else(|| ReplyError::unsupported(OTHER_KEY))?;
+        if let Some(index) = self.targets.get_index_of(&key) {
+            return Ok(index);
+        }
+        match (self.open)(key.clone()) {
+            Some(Ok(target)) => Ok(self.targets.insert_full(key, target).0),
+            Some(Err(error)) => Err(self.targets[0].exceeded.insert(error).clone().into()),
+            None => Err(ReplyError::unsupported(OTHER_KEY)),
+        }
+    }
+}
+
+/// Returns whether a script has ended without effect, and has to run again as an edit of several keys.
+pub(crate) fn needs_other_keys(error: &ReplyError) -> bool {
+    error.0 == ReplyError::from(other_key_error()).0
+}
+
+fn other_key_error() -> Error {
+    Error::new(ErrorKind::Invalid, format!("{OTHER_KEY}: nothing was written"))
+}
+
+impl<'a> NamedTargets<'_, 'a> {
     pub(crate) fn run(&mut self, request: Args<'_>) -> Result {
         let (command, args) = (&COMMANDS[commands::find(request)?], &request[1..]);
         match &command.kind {
             Kind::Key(command) => {
                 let steps = command.split(args)?.map(|args| Ok((self.index_of(args[0])?, args)));
                 let steps = steps.collect::<Result<SmallVec<[_; 2]>>>()?;
-                command
-                    .keys
-                    .combine(steps.into_iter().map(|(index, args)| self.targets[index].apply(command, args).into()))
+                if matches!(command.keys, Keys::Pairs) {
+                    steps.iter().try_for_each(|(_, args)| self.first().check_len(args[1].len()))?;
+                }
+                command.keys.combine(steps.into_iter().map(|(index, args)| self.apply(index, command, args).into()))
             }
             Kind::Session(command @ (SessionCommand::Rename | SessionCommand::RenameNx)) => {
-                self.rename(self.index_of(args[0])?, self.index_of(args[1])?, *command == SessionCommand::Rename)
+                let (from, to) = (self.index_of(args[0])?, self.index_of(args[1])?);
+                self.rename(from, to, *command == SessionCommand::Rename)
             }
             Kind::Session(SessionCommand::Joint(joint)) => {
                 joint.keys(command.name, args)?.into_iter().try_for_each(|name| self.index_of(name).map(drop))?;
                 joint.run(self, command.name, args)
             }
-            Kind::Session(SessionCommand::Time) => Ok(script::time(self.targets[0].wall_ms)),
+            Kind::Session(SessionCommand::Time) => Ok(script::time(self.first().wall_ms)),
+            Kind::Session(SessionCommand::Ping | SessionCommand::Echo) => Reply::echo(args),
             Kind::Session(_) => Err(ReplyError::unsupported(format!("{} is not allowed from a script", command.name))),
         }
     }
 
-    fn index_of(&self, name: &[u8]) -> Result<usize> {
-        let index = self.names.iter().position(|known| *known == name);
-        index.ok_or_else(|| ReplyError::unsupported("a script can't use a key other than its KEYS"))
+    /// Returns the target that counts the cost and the time of all.
+    pub(crate) fn first(&mut self) -> &mut Target<'a> {
+        self.target(0)
+    }
+
+    fn target(&mut self, index: usize) -> &mut Target<'a> {
+        match self {
+            Self::One(target, _) => target,
+            Self::Several(table) => &mut table.targets[index],
+        }
+    }
+
+    fn apply(&mut self, index: usize, command: &KeyCommand, args: Args<'_>) -> Result {
+        self.target(index).cost = self.first().cost;
+        let result = self.target(index).apply(command, args);
+        self.first().cost = self.target(index).cost;
+        result
+    }
+
+    fn index_of(&mut self, name: &[u8]) -> Result<usize> {
+        match self {
+            Self::One(_, known) if *known == Some(name) => Ok(0),
+            Self::One(target, _) => Err(target.exceeded.insert(other_key_error()).clone().into()),
+            Self::Several(table) => table.index_of(name),
+        }
     }
 
     fn rename(&mut self, from: usize, to: usize, may_replace: bool) -> Result {
-        self.targets[from].store_collection();
-        let draft = &self.targets[from].draft;
-        let (value, ttl) = (draft.value().cloned().ok_or(ReplyError::NO_SUCH_KEY)?, draft.ttl());
-        let moves = from != to && (may_replace || !self.targets[to].exists());
+        let source = self.target(from);
+        source.store_collection();
+        let (value, ttl) = (source.draft.value().cloned().ok_or(ReplyError::NO_SUCH_KEY)?, source.draft.ttl());
+        let moves = from != to && (may_replace || !self.target(to).exists());
         if moves {
-            self.targets[from].remove();
-            self.targets[to].remove();
-            self.targets[to].draft.put(value);
-            self.targets[to].draft.set_ttl(ttl);
+            self.target(from).remove();
+            let target = self.target(to);
+            target.remove();
+            target.draft.put(value);
+            target.draft.set_ttl(ttl);
         }
         Ok(if may_replace { Reply::OK } else { Reply::count(moves) })
     }

@@ -201,7 +201,8 @@ pub(crate) fn zrange(key: &mut Target<'_>, args: Args<'_>, fixed: Option<(RangeB
 
 pub(crate) fn zremrange(key: &mut Target<'_>, args: Args<'_>, by: RangeBy) -> Result {
     let (ends, set) = (RangeEnds::parse(by, args[1], args[2])?, key.settled(SortedSet)?);
-    let members: Vec<_> = ends.ranks(set, false).map(|rank| member_at(set, rank).0).collect();
+    let members: Vec<_> =
+        members_in(set, ends.ranks(set, false), false, 0, usize::MAX).map(|(member, _)| member).collect();
     remove(key, &members).map(Reply::count)
 }
 
@@ -216,7 +217,7 @@ pub(crate) fn zpop(key: &mut Target<'_>, args: Args<'_>, is_reversed: bool) -> R
 pub(crate) fn zscan(key: &mut Target<'_>, args: Args<'_>) -> Result {
     scan(key, args, |key| {
         let set = key.settled(SortedSet)?;
-        let members = (0..set.len() / 2).map(|rank| member_at(set, rank));
+        let members = members_in(set, 0..set.len() / 2, false, 0, usize::MAX);
         Ok(members.map(|(member, score)| (member, Some(format_float(score, None).into()))).collect())
     })
 }
@@ -224,7 +225,7 @@ pub(crate) fn zscan(key: &mut Target<'_>, args: Args<'_>) -> Result {
 pub(crate) fn zrandmember(key: &mut Target<'_>, args: Args<'_>) -> Result {
     let choice = random_ranks(key, SortedSet, &args[1..], Some(b"withscores"))?;
     let set = key.settled(SortedSet)?;
-    Ok(choice.reply(|rank| replies_of(member_at(set, rank))))
+    Ok(choice.reply(|rank| replies_of(member_of(&set.item(set.len() / 2 + rank).0))))
 }
 
 fn members_in(
@@ -235,7 +236,12 @@ fn members_in(
     limit: usize,
 ) -> impl Iterator<Item = (Bytes, f64)> {
     let places = offset.min(ranks.len())..offset.saturating_add(limit).min(ranks.len());
-    places.map(move |place| member_at(set, if is_reversed { ranks.end - 1 - place } else { ranks.start + place }))
+    let first = set.len() / 2 + if is_reversed { ranks.end - places.end } else { ranks.start + places.start };
+    let mut items = set.items_in(first..first + places.len());
+    if is_reversed {
+        items.reverse();
+    }
+    items.into_iter().map(|(name, _)| member_of(&name))
 }
 
 fn with_scores(members: impl Iterator<Item = (Bytes, f64)>) -> Vec<Reply> {
@@ -259,8 +265,7 @@ fn score_of(set: &Collection, member: &[u8]) -> Option<f64> {
 }
 
 /// An HTTP client can store any items under this media type, so a name may be too short.
-fn member_at(set: &Collection, rank: usize) -> (Bytes, f64) {
-    let (name, _) = set.item(set.len() / 2 + rank);
+fn member_of(name: &Bytes) -> (Bytes, f64) {
     (name.slice(name.len().min(1 + SCORE_LEN)..), decode(name.get(1..).unwrap_or_default()))
 }
 

@@ -17,6 +17,8 @@ pub(crate) struct KeptScript {
     pub(crate) source: Bytes,
     /// Whether it quotes the name of a removal, and of no other command. Only such scripts are worth a rehearsal.
     pub(crate) may_only_remove: bool,
+    /// Whether it has used a key that it hadn't declared, so that a run on the declared one is likely to be in vain.
+    pub(crate) uses_other_keys: bool,
 }
 
 impl KeptScript {
@@ -24,7 +26,7 @@ impl KeptScript {
         let is_command = |text: &&[u8]| COMMANDS.iter().any(|it| it.name.as_bytes().eq_ignore_ascii_case(text));
         let mut commands = source.split(|byte| matches!(byte, b'\'' | b'"')).filter(is_command).peekable();
         let may_only_remove = commands.peek().is_some() && commands.all(is_removal);
-        Self { source: Bytes::copy_from_slice(source), may_only_remove }
+        Self { source: Bytes::copy_from_slice(source), may_only_remove, uses_other_keys: false }
     }
 }
 
@@ -67,6 +69,14 @@ impl Scripts {
 
     pub(crate) fn by_source(&self, source: &[u8]) -> Option<KeptScript> {
         self.0.read().by_source.get(source).cloned()
+    }
+
+    pub(crate) fn note_other_keys(&self, source: &[u8]) {
+        let digest = digest(source);
+        let ScriptTables { by_digest, by_source } = &mut *self.0.write();
+        for script in [by_digest.get_mut(digest.as_bytes()), by_source.get_mut(source)].into_iter().flatten() {
+            script.uses_other_keys = true;
+        }
     }
 
     pub(super) fn digests(&self) -> Vec<Vec<u8>> {

@@ -1,6 +1,6 @@
-//! Lua scripts. Each script starts with a clean interpreter and can access only the keys that it declares. The
-//! exceptions are a *sweep*, a script that lists keys and deletes them (`session/sweep.rs`), and a script that does
-//! nothing but remove (`session/removals.rs`).
+//! Lua scripts. Each script starts with a clean interpreter and runs as one edit. The exceptions are a *sweep*, a
+//! script that lists keys and deletes them (`session/sweep.rs`), and a script that does nothing but remove keys of
+//! several owners (`session/removals.rs`).
 
 mod cache;
 mod convert;
@@ -16,7 +16,6 @@ mod work_clock;
 use std::{
     cell::{Cell, RefCell},
     rc::Rc,
-    slice,
     time::Duration,
 };
 
@@ -51,15 +50,15 @@ pub(crate) fn split_args(args: Args<'_>) -> Result<(Args<'_>, Args<'_>)> {
 /// Runs `EVAL` with one key or none.
 pub(crate) fn eval(target: &mut Target<'_>, args: Args<'_>) -> Result {
     let (keys, _) = split_args(args)?;
-    eval_on(&mut NamedTargets { names: &keys[..keys.len().min(1)], targets: slice::from_mut(target) }, args)
+    eval_on(&mut NamedTargets::One(target, keys.first().copied()), args)
 }
 
 /// Runs `EVAL`. As in Redis, a script that fails keeps its earlier changes. One that exceeds a limit changes nothing.
 pub(crate) fn eval_on(targets: &mut NamedTargets<'_, '_>, args: Args<'_>) -> Result {
-    let (context, limits) = (targets.targets[0].context, MeterLimits::for_edit(targets.targets[0].script_time));
+    let (context, limits) = (targets.first().context, MeterLimits::for_edit(targets.first().script_time));
     let result =
         with_sandbox(limits, |sandbox| run(sandbox, context, args, false, &mut |request| targets.run(request)));
-    let first = &mut targets.targets[0];
+    let first = targets.first();
     first.script_time = limits.time_used();
     if let Some(limit) = result.as_ref().err().and_then(sandbox::exceeded_limit) {
         return Err(first.exceeded.insert(limit_error(limit)).clone().into());

@@ -2,10 +2,9 @@
 //!
 //! Behind a load balancer, a client's `SCRIPT LOAD` and its `EVALSHA` may reach different nodes, and some libraries load
 //! their scripts only once. So a new script goes to all peers, a starting node fetches theirs, and a node that still
-//! lacks one asks for it. A message to a peer is an edit of one of its keys that changes no value, so scripts don't
-//! appear among a database's keys.
+//! lacks one asks for it.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{
@@ -14,8 +13,9 @@ use futures_util::{
     stream::FuturesUnordered,
 };
 use larder_core::{
-    Error, ErrorKind, Group, Key,
-    edit::{Draft, Editor},
+    Error, ErrorKind, Group, Key, Peer,
+    edit::Draft,
+    internal::{EditScope, ScopedEditor, call_editor_at, is_unsharded},
 };
 use tokio::time::{Instant, sleep};
 
@@ -115,35 +115,31 @@ impl Scripts {
     }
 }
 
-/// A peer, addressed by one of its keys.
 struct ScriptPeer<'a> {
     group: &'a Group,
-    key: String,
-    is_reachable: bool,
+    peer: Arc<Peer>,
 }
 
 impl<'a> ScriptPeer<'a> {
     fn all(group: Option<&'a Group>) -> Vec<Self> {
         let Some(group) = group else { return Vec::new() };
-        let (node, view) = (group.node(), group.node().view());
-        let owners = view.members().iter().filter(|member| member.takes_keys() && member.name != *node.name());
-        let owner_count = owners.count();
-        let mut peers = BTreeMap::new();
-        for number in 0..TRIED_KEYS_MAX {
-            if peers.len() == owner_count {
-                break;
-            }
-            let key = format!("~scripts~{number}");
-            let Some(owner) = node.place(group.name(), key.as_bytes()).owner else { break };
-            if let Some(peer) = view.peer(&owner) {
-                peers.entry(owner).or_insert(Self { group, key, is_reachable: peer.unreached_for().is_none() });
-            }
-        }
-        peers.into_values().collect()
+        let view = group.node().view();
+        let owners = view.members().iter().filter(|member| member.takes_keys());
+        owners.filter_map(|member| Some(Self { group, peer: view.peer(&member.name)?.clone() })).collect()
     }
 
     fn reachable(group: Option<&'a Group>) -> Vec<Self> {
-        Self::all(group).into_iter().filter(|peer| peer.is_reachable).collect()
+        Self::all(group).into_iter().filter(|it| it.peer.unreached_for().is_none()).collect()
+    }
+
+    /// A peer of an earlier release takes a message only as an edit of a key that it owns. It has no unsharded groups.
+    fn key(&self) -> Result<Key> {
+        let is_accepted = |key: &String| {
+            let owner = self.group.node().place(self.group.name(), key.as_bytes()).owner;
+            is_unsharded(self.group) || owner.as_ref() == Some(&self.peer.member().name)
+        };
+        let key = (0..TRIED_KEYS_MAX).map(|number| format!("~scripts~{number}")).find(is_accepted);
+        Ok(Key::copy_from(key.as_deref().unwrap_or("~scripts~").as_bytes())?)
     }
 
     /// A peer of an earlier release does not confirm the first message, and can forget only the `known` scripts.
@@ -157,17 +153,21 @@ impl<'a> ScriptPeer<'a> {
     }
 
     async fn ask(&self, verb: u8, body: &[u8]) -> Result<Bytes> {
-        let key = Key::copy_from(self.key.as_bytes())?;
-        Ok(self.group.edit(&key, EDITOR, [&[verb], body].concat().into(), PEER_TIMEOUT).await?)
+        let message = (self.key()?, [&[verb], body].concat().into());
+        Ok(call_editor_at(self.group, (&self.peer, EDITOR), message, PEER_TIMEOUT).await?)
     }
 }
 
-impl Editor for Scripts {
+impl ScopedEditor for Scripts {
     fn name(&self) -> &'static str {
         EDITOR
     }
 
-    fn apply(&self, message: &[u8], _: &mut Draft) -> std::result::Result<Bytes, Error> {
+    fn scope(&self, _: &[u8]) -> std::result::Result<EditScope, Error> {
+        Ok(EditScope::Node)
+    }
+
+    fn apply(&self, message: &[u8], _: &mut [Draft]) -> std::result::Result<Bytes, Error> {
         match message {
             [FIND] => return Ok(self.digests().concat().into()),
             [FIND, digest @ ..] => return Ok(self.by_digest(digest).map(|script| script.source).unwrap_or_default()),

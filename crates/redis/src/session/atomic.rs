@@ -1,22 +1,30 @@
-//! [`AtomicCommands`] runs commands on keys with one hash tag as one edit. [`Watches`] holds what `WATCH` has read.
+//! [`AtomicCommands`] runs commands on keys with one owner as one edit. [`Watches`] holds what `WATCH` has read.
 
 use std::borrow::Cow;
 
 use bytes::Bytes;
+use foldhash::fast::RandomState;
+use indexmap::IndexMap;
 use larder_core::{
-    Group, Key,
-    internal::{EDITED_KEYS_MAX, draft_of},
+    Error, Group, Key,
+    internal::{EDITED_KEYS_MAX, draft_of, has_one_owner, is_unsharded},
     placement::Slot,
 };
 use larder_peer::security::Permission;
 
 use super::keyspace::Keyspace;
 use crate::{
-    commands::{self, COMMANDS, Kind, SessionCommand},
-    editor::{ANY_VERSION, Edit, version_text},
+    commands::{self, Access, COMMANDS, Command, Kind, SessionCommand},
+    editor::{ANY_VERSION, Edit, EditReplies, version_text},
     script,
     wire::{Args, Protocol, Reply, ReplyError, Result},
 };
+
+/// An edit needs a key, so this name stands in if its scripts declare none.
+pub(super) const NO_KEY: &[u8] = b"~script~";
+
+/// The most keys that a connection watches. Each costs a round trip, and memory until the transaction ends.
+const WATCHED_KEYS_MAX: usize = 1_024;
 
 #[derive(Default)]
 pub(super) struct Watches {
@@ -42,8 +50,8 @@ impl Watches {
             if self.keys.iter().any(|known| known.0.name() == group.name() && known.1 == key) {
                 continue;
             }
-            if self.keys.len() == EDITED_KEYS_MAX {
-                return Err(too_many_keys());
+            if self.keys.len() == WATCHED_KEYS_MAX {
+                return Err(ReplyError::unsupported(format!("a connection watches up to {WATCHED_KEYS_MAX} keys")));
             }
             let version = version_text(&draft_of(group.get(&key, group.default_timeout()).await?));
             self.keys.push((group, key, version));
@@ -55,25 +63,25 @@ impl Watches {
 pub(super) struct AtomicCommands<'a> {
     keyspace: &'a Keyspace<'a>,
     group: Option<Group>,
-    keys: Vec<EditedKey<'a>>,
+    keys: IndexMap<Key, EditedKey<'a>, RandomState>,
     /// Each with the source of its script, which the request may name only by its digest.
     requests: Vec<(Args<'a>, Option<Bytes>)>,
+    may_write: bool,
 }
 
 struct EditedKey<'a> {
     /// Empty if no command names the key.
     name: &'a [u8],
-    key: Key,
     version: Cow<'static, [u8]>,
 }
 
 impl<'a> AtomicCommands<'a> {
     pub(super) fn new(keyspace: &'a Keyspace<'a>) -> Self {
-        Self { keyspace, group: None, keys: Vec::new(), requests: Vec::new() }
+        Self { keyspace, group: None, keys: IndexMap::default(), requests: Vec::new(), may_write: false }
     }
 
     pub(super) async fn add(&mut self, request: Args<'a>) -> Result<()> {
-        use SessionCommand::{Eval, EvalSha, Joint, Rename, RenameNx};
+        use SessionCommand::{Echo, Eval, EvalSha, Joint, Ping, Rename, RenameNx, Time, Unwatch};
         let (command, args) = (&COMMANDS[commands::find(request)?], &request[1..]);
         let (names, source) = match &command.kind {
             // The owner reports the wrong number of arguments.
@@ -84,16 +92,50 @@ impl<'a> AtomicCommands<'a> {
                 let source = self.keyspace.script(args[0], *command == EvalSha).await?.source;
                 (script::split_args(args)?.0.to_vec(), Some(source))
             }
+            Kind::Session(Ping | Echo | Time | Unwatch) => (Vec::new(), None),
             Kind::Session(_) => {
                 return Err(ReplyError::unsupported(format!("{} after WATCH", command.name)));
             }
         };
+        let permission = if reveals_values(command, args) { Permission::Read } else { Permission::Write };
         for name in names {
-            let (group, key) = self.keyspace.locate_for_edit(name)?;
+            let (group, key) = self.keyspace.locate_with(name, permission)?;
             self.add_key(&group, key)?.name = name;
         }
+        self.may_write |= command.kind.writes() || source.is_some();
         self.requests.push((request, source));
         Ok(())
+    }
+
+    fn has_script(&self) -> bool {
+        self.requests.iter().any(|(_, source)| source.is_some())
+    }
+
+    /// Runs commands that can also run key by key, if their group has one owner. Returns `None` if they have had no
+    /// effect, and are left to a batch.
+    pub(super) async fn run_if_possible(
+        keyspace: &'a Keyspace<'a>,
+        requests: &[Args<'a>],
+        protocol: Protocol,
+    ) -> Option<Result<Vec<Reply>>> {
+        let mut commands = Self::new(keyspace);
+        for request in requests {
+            commands.add(request).await.ok()?;
+            if commands.group.as_ref().is_some_and(|group| !has_one_owner(group)) {
+                return None;
+            }
+        }
+        // A batch is atomic for one key, and faster.
+        if commands.keys.len() <= 1 && !commands.has_script() {
+            return None;
+        }
+        let group = commands.checked_group().ok().filter(has_one_owner)?;
+        // A single node has always run what is too large for one edit, and it may have just got a peer.
+        let must_be_atomic = is_unsharded(&group) && commands.may_write;
+        match commands.send(&group, protocol).await {
+            Err(error) if !must_be_atomic && (error.is_invalid() || error.is_too_large()) => None,
+            sent => Some(commands.replies_of(sent).map(Option::unwrap_or_default)),
+        }
     }
 
     pub(super) fn watch(&mut self, watches: Watches) -> Result<()> {
@@ -106,19 +148,46 @@ impl<'a> AtomicCommands<'a> {
         Ok(())
     }
 
-    /// Returns the replies, or `None` if a watched key has changed. There must be a key.
-    pub(super) async fn run(self, protocol: Protocol) -> Result<Option<Vec<Reply>>> {
-        let Some((group, first)) = self.group.as_ref().zip(self.keys.first()) else { return Err(ReplyError::SYNTAX) };
-        self.keyspace.caller.require_in(Permission::Write, group.name().as_bytes())?;
-        let keys: Vec<_> = self.keys.iter().flat_map(|it| [it.name, it.key.as_bytes(), &it.version]).collect();
-        let mut edit = Edit::of_several(protocol, self.keyspace.server.wall_ms(), &keys);
+    /// Returns the replies, or `None` if a watched key has changed.
+    pub(super) async fn run(mut self, protocol: Protocol) -> Result<Option<Vec<Reply>>> {
+        let group = self.checked_group()?;
+        self.replies_of(self.send(&group, protocol).await)
+    }
+
+    /// Returns the keys' group, if the caller may run the commands there. Afterwards there is at least one key.
+    fn checked_group(&mut self) -> Result<Group> {
+        let group = match self.group.clone() {
+            Some(group) => group,
+            None => {
+                let (group, key) = self.keyspace.locate_for_edit(NO_KEY)?;
+                self.add_key(&group, key)?;
+                group
+            }
+        };
+        let needed = [(self.may_write, Permission::Write), (self.has_script(), Permission::Read)];
+        for (_, permission) in needed.into_iter().filter(|(is_needed, _)| *is_needed) {
+            self.keyspace.caller.require_in(permission, group.name().as_bytes())?;
+        }
+        Ok(group)
+    }
+
+    async fn send(&self, group: &Group, protocol: Protocol) -> std::result::Result<EditReplies, Error> {
+        let db = self.keyspace.db.to_string();
+        let mut keys: Vec<_> = self.keys.iter().flat_map(|(key, it)| [it.name, key.as_bytes(), &it.version]).collect();
+        keys.extend([db.as_bytes(), group.name().as_bytes()]);
+        let is_read_only = !self.may_write && is_unsharded(group);
+        let mut edit = Edit::of_several(protocol, self.keyspace.server.wall_ms(), &keys, is_read_only);
         for (request, source) in &self.requests {
             match source {
                 Some(source) => edit.push(&[b"eval", source], &request[2..])?,
                 None => edit.push(request, &[])?,
             }
         }
-        let mut replies = edit.send(group, first.key.as_bytes()).await.map_err(explain)?;
+        edit.send(group, self.keys.keys()[0].as_bytes()).await
+    }
+
+    fn replies_of(&self, sent: std::result::Result<EditReplies, Error>) -> Result<Option<Vec<Reply>>> {
+        let mut replies = sent.map_err(|error| explain(error.into()))?;
         match replies.next_reply() {
             Reply::Error(error) => Err(error),
             Reply::Integer(0) => Ok(None),
@@ -135,25 +204,30 @@ impl<'a> AtomicCommands<'a> {
 
     fn add_key(&mut self, group: &Group, key: Key) -> Result<&mut EditedKey<'a>> {
         let first_group = self.group.get_or_insert_with(|| group.clone());
-        if self.keys.first().is_some_and(|first| !have_one_owner((first_group, &first.key), (group, &key))) {
-            let reason = "keys live on different nodes, so an atomic step covers only keys with the same {hash tag}";
-            return Err(ReplyError::unsupported(reason));
+        if first_group.name() != group.name() {
+            return Err(ReplyError::unsupported("an atomic step covers the keys of only one group"));
         }
-        let index = self.keys.iter().position(|known| known.key == key).unwrap_or(self.keys.len());
-        if index == EDITED_KEYS_MAX {
+        if self.keys.first().is_some_and(|(first, _)| !have_one_owner((group, first), (group, &key))) {
+            return Err(ReplyError::unsupported(
+                "keys live on different nodes: give them the same {hash tag}, or set sharded = false for their group",
+            ));
+        }
+        if self.keys.len() == EDITED_KEYS_MAX && !self.keys.contains_key(&key) {
             return Err(too_many_keys());
         }
-        if index == self.keys.len() {
-            self.keys.push(EditedKey { name: &[], key, version: ANY_VERSION.into() });
-        }
-        Ok(&mut self.keys[index])
+        Ok(self.keys.entry(key).or_insert(EditedKey { name: &[], version: ANY_VERSION.into() }))
     }
 }
 
+fn reveals_values(command: &Command, args: Args<'_>) -> bool {
+    let returns_old_value = command.name == "set" && args[2..].iter().any(|option| option.eq_ignore_ascii_case(b"get"));
+    returns_old_value || !matches!(&command.kind, Kind::Key(command) if command.access == Access::Write)
+}
+
 /// Returns whether two keys can be in one edit.
-pub(super) fn have_one_owner(one: (&Group, &Key), other: (&Group, &Key)) -> bool {
-    let [one, other] = [one, other].map(|(group, key)| (group.name(), Slot::of(group.name(), key.as_bytes())));
-    one == other
+pub(super) fn have_one_owner((group, one): (&Group, &Key), (other_group, other): (&Group, &Key)) -> bool {
+    let slot_of = |key: &Key| Slot::of(group.name(), key.as_bytes());
+    group.name() == other_group.name() && (has_one_owner(group) || slot_of(one) == slot_of(other))
 }
 
 /// Rewords the errors of an edit that another node owns, and that this one can't run in its place.
@@ -161,9 +235,9 @@ fn explain(error: ReplyError) -> ReplyError {
     if error.0.contains("has no editor") {
         return ReplyError::unsupported("several keys need an owner that runs this release, and nothing was written");
     }
-    if error.0.contains("slot message exceeds") || error.0.contains("do not fit into a reply") {
+    if error.0.contains("do not fit into a reply") {
         return ReplyError::unsupported(
-            "commands on several keys may send 512 KiB and return 64 KiB, and nothing was written",
+            "commands on several keys may return 3 MiB through a node that doesn't own them, and nothing was written",
         );
     }
     error

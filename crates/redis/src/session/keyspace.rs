@@ -4,7 +4,7 @@ use indexmap::IndexSet;
 use larder_core::{
     ErrorKind, Group, Key,
     group::{GET_MANY_MAX, INVALIDATE_MANY_MAX, TIMEOUT_MAX},
-    internal::count_keys_with_prefix,
+    internal::{count_keys_with_prefix, has_one_owner},
     peer::Condition,
 };
 use larder_peer::security::{Caller, Permission};
@@ -12,7 +12,7 @@ use tokio::{task::yield_now, time::Instant};
 
 use super::atomic::{AtomicCommands, have_one_owner};
 use crate::{
-    database::{Database, SHARED_MARK},
+    database::{Database, EMPTY_KEY, SHARED_MARK, storable},
     glob::{Glob, ScanArgs},
     key::type_name,
     script::KeptScript,
@@ -83,7 +83,7 @@ impl Keyspace<'_> {
         Ok(Reply::OK)
     }
 
-    /// Runs `RENAME`, or `RENAMENX` unless it `may_replace`. It is atomic only for keys with the same hash tag.
+    /// Runs `RENAME`, or `RENAMENX` unless it `may_replace`. It is atomic only if one edit can cover both keys.
     pub(super) async fn rename(&self, request: Args<'_>, may_replace: bool, protocol: Protocol) -> Result {
         let ((source, from), (target, to)) = (self.locate_for_edit(request[1])?, self.locate_for_edit(request[2])?);
         if have_one_owner((&source, &from), (&target, &to)) {
@@ -112,14 +112,23 @@ impl Keyspace<'_> {
         Ok(if may_replace { Reply::OK } else { Reply::Integer(1) })
     }
 
+    /// Returns the group of a name, if one edit can cover any of its keys.
+    pub(super) fn group_with_one_owner(&self, name: &[u8]) -> Option<Group> {
+        self.server.node.group(self.server.databases.locate(self.db, name).ok()?.0).ok().filter(has_one_owner)
+    }
+
     /// Returns the group and the key of a name whose value the caller may read, and that can be edited.
     pub(super) fn locate_for_edit(&self, name: &[u8]) -> Result<(Group, Key)> {
+        self.locate_with(name, Permission::Read)
+    }
+
+    pub(super) fn locate_with(&self, name: &[u8], permission: Permission) -> Result<(Group, Key)> {
         let (group, key) = self.server.databases.locate(self.db, name)?;
-        let group = self.group(group, Permission::Read)?;
+        let group = self.group(group, permission)?;
         if group.has_origin() {
             return Err(ReplyError::unsupported("scripts, WATCH and RENAME don't work in a group that has an origin"));
         }
-        Ok((group, Key::copy_from(&key)?))
+        Ok((group, Key::copy_from(&storable(key))?))
     }
 
     /// Returns a script that is given by its source or digest. Only writers may run code on a node.
@@ -145,7 +154,10 @@ impl Keyspace<'_> {
         let (group, key_prefix) = self.server.databases.locate(self.db, &prefix)?;
         let group = self.group(group, Permission::Read)?;
         let mut page = group.scan(scan.cursor, &key_prefix, scan.count, group.default_timeout()).await?;
-        let name_of = |key: &Key| [&prefix, &key.as_bytes()[key_prefix.len()..]].concat();
+        let name_of = |key: &Key| match key.as_bytes() {
+            EMPTY_KEY if key_prefix.is_empty() => prefix.clone(),
+            key => [&prefix, &key[key_prefix.len()..]].concat(),
+        };
         let is_listed =
             |name: Vec<u8>| scan.glob.matches(&name) && self.server.databases.locate(self.db, &name).is_ok();
         page.keys.retain(|key| is_listed(name_of(key)));

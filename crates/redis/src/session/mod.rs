@@ -7,26 +7,24 @@ mod info;
 mod keyspace;
 mod login;
 mod removals;
+mod scripts;
 mod sweep;
 mod transaction;
 
-use larder_core::edit::Draft;
-use larder_peer::security::Permission;
+use larder_core::internal::is_unsharded;
 
 pub(crate) use self::login::Login;
 use self::{
     atomic::{AtomicCommands, Watches},
     client::Client,
     keyspace::Keyspace,
-    removals::Removals,
     transaction::Transaction,
 };
 use crate::{
     batch::{Batch, Budget},
-    commands::{self, COMMANDS, Kind, MEMORY_USAGE, SCRIPT, SessionCommand},
+    commands::{self, COMMANDS, KeyCommand, Keys, Kind, MEMORY_USAGE, SessionCommand},
     glob::ScanArgs,
-    key::Target,
-    script::{self, KeptScript},
+    script,
     server::Shared,
     wire::{Args, Output, Parser, Protocol, Reply, ReplyError, Requests, Result, lower},
 };
@@ -84,13 +82,6 @@ impl<'s> Session<'s> {
         batch.run(&mut self.output).await;
     }
 
-    async fn run_scripts(&self, batch: &mut Batch<'_>) {
-        while let Some((source, args, reply)) = batch.run_scripts(self.output.protocol).await {
-            let swept = async { sweep::sweep(&self.keyspace()?, source, args).await };
-            *reply = Box::pin(swept).await.into();
-        }
-    }
-
     #[cold]
     fn fail(&mut self, request: Args<'_>, error: ReplyError, batch: &mut Batch<'_>) {
         if request[0].eq_ignore_ascii_case(b"watch") && self.transaction.is_none() {
@@ -121,8 +112,13 @@ impl<'s> Session<'s> {
             Box::pin(self.run_pending(batch)).await;
             batch.is_of_scripts = is_script;
         }
+        if let (Kind::Key(command), None) = (kind, &self.transaction)
+            && self.is_atomic_over_keys(command, request)
+        {
+            return Box::pin(self.run_over_keys(command, request, batch)).await;
+        }
         match (kind, &mut self.transaction) {
-            (Kind::Session(command), None) if is_script => Box::pin(self.execute(*command, request, true, batch)).await,
+            (Kind::Session(command), None) if is_script => Box::pin(self.execute(*command, request, batch)).await,
             (Kind::Key(command), None) => batch.add(command, &request[1..], self.client.db, self.login.caller()?),
             (Kind::Session(Exec), transaction) if request.len() > 1 => {
                 (*transaction, self.watches) = (None, Watches::default());
@@ -138,15 +134,41 @@ impl<'s> Session<'s> {
         }
     }
 
+    /// Returns whether a command has several keys that have to be in one edit. A single node reads them at one moment
+    /// without that.
+    #[inline]
+    fn is_atomic_over_keys(&self, command: &KeyCommand, request: Args<'_>) -> bool {
+        if matches!(command.keys, Keys::One) || !command.split(&request[1..]).is_ok_and(|steps| steps.len() > 1) {
+            return false;
+        }
+        let group = self.keyspace().ok().and_then(|keyspace| keyspace.group_with_one_owner(request[1]));
+        group.is_some_and(|group| command.access.writes() || is_unsharded(&group))
+    }
+
+    async fn run_over_keys<'a>(
+        &mut self,
+        command: &'static KeyCommand,
+        request: Args<'a>,
+        batch: &mut Batch<'a>,
+    ) -> Result<()> {
+        batch.run(&mut self.output).await;
+        batch.budget.check()?;
+        match AtomicCommands::run_if_possible(&self.keyspace()?, &[request], self.output.protocol).await {
+            Some(replies) => batch.add_reply(replies?.pop().unwrap_or_default()),
+            None => batch.add(command, &request[1..], self.client.db, self.login.caller()?)?,
+        }
+        Ok(())
+    }
+
     /// Runs a command after all earlier ones, and before all later ones.
     async fn run_alone<'a>(&mut self, command: SessionCommand, request: Args<'a>, batch: &mut Batch<'a>) -> Result<()> {
         batch.run(&mut self.output).await;
-        self.execute(command, request, false, batch).await?;
+        self.execute(command, request, batch).await?;
         batch.run(&mut self.output).await;
         Ok(())
     }
 
-    /// Runs the open transaction as one batch.
+    /// Runs the open transaction as one edit, or else as one batch.
     async fn exec(&mut self, earlier: &mut Batch<'_>) -> Result<()> {
         use SessionCommand::{DbSize, FlushAll, FlushDb, Hello, Joint, Keys, Rename, RenameNx, Scan};
         earlier.run(&mut self.output).await;
@@ -156,6 +178,13 @@ impl<'s> Session<'s> {
         if !watches.is_empty() || self.needs_one_edit(&requests).await? {
             earlier.budget.check()?;
             earlier.add_reply(self.exec_atomically(&requests, watches).await?);
+            return Ok(());
+        }
+        let all = Vec::from_iter(requests.iter());
+        if earlier.budget.check().is_ok()
+            && let Some(replies) = AtomicCommands::run_if_possible(&self.keyspace()?, &all, self.output.protocol).await
+        {
+            earlier.add_reply(Reply::Array(replies?));
             return Ok(());
         }
         let mut batch = Batch::new(self.server, earlier.budget, requests.iter().len());
@@ -168,7 +197,7 @@ impl<'s> Session<'s> {
                     Kind::Session(
                         command @ (Scan | Keys | DbSize | FlushDb | FlushAll | Hello | Rename | RenameNx | Joint(_)),
                     ) => self.run_alone(*command, request, &mut batch).await,
-                    Kind::Session(command) => self.execute(*command, request, true, &mut batch).await,
+                    Kind::Session(command) => self.execute(*command, request, &mut batch).await,
                 }
             };
             if let Err(error) = added.await {
@@ -218,15 +247,9 @@ impl<'s> Session<'s> {
         Ok(commands.run(self.output.protocol).await?.map_or(Reply::NullArray, Reply::Array))
     }
 
-    /// Runs a command, or adds it to `batch`. That is empty unless the command `is_queued`, in a transaction or behind
+    /// Runs a command, or adds it to `batch`. That is empty unless the command is queued, in a transaction or behind
     /// other scripts.
-    async fn execute<'a>(
-        &mut self,
-        command: SessionCommand,
-        request: Args<'a>,
-        is_queued: bool,
-        batch: &mut Batch<'a>,
-    ) -> Result<()> {
+    async fn execute<'a>(&mut self, command: SessionCommand, request: Args<'a>, batch: &mut Batch<'a>) -> Result<()> {
         use SessionCommand as Is;
         let args = &request[1..];
         // Refusing `MULTI` or `SELECT` would change the meaning of the commands that follow.
@@ -234,11 +257,12 @@ impl<'s> Session<'s> {
             batch.budget.check()?;
         }
         let reply = match command {
-            Is::Eval | Is::EvalSha => return self.eval(request, command == Is::EvalSha, is_queued, batch).await,
+            Is::Eval | Is::EvalSha => return self.eval(args, command == Is::EvalSha, batch).await,
             Is::Memory if args.len() > 1 && args[0].eq_ignore_ascii_case(b"usage") => {
                 return batch.add(&MEMORY_USAGE, &args[1..], self.client.db, self.login.caller()?);
             }
-            Is::Memory => return Err(ReplyError::subcommand("memory", args[0], &["usage"])),
+            Is::Memory if args.len() == 1 && args[0].eq_ignore_ascii_case(b"purge") => Reply::OK,
+            Is::Memory => return Err(ReplyError::subcommand("memory", args[0], &["usage", "purge"])),
             Is::Rename | Is::RenameNx => {
                 self.keyspace()?.rename(request, command == Is::Rename, self.output.protocol).await?
             }
@@ -272,11 +296,7 @@ impl<'s> Session<'s> {
                 self.watches = Watches::default();
                 Reply::OK
             }
-            Is::Ping | Is::Echo => match args {
-                [] => Reply::Status("PONG".into()),
-                [text] => Reply::bulk(text.to_vec()),
-                _ => return Err(ReplyError::arity("ping")),
-            },
+            Is::Ping | Is::Echo => Reply::echo(args)?,
             Is::Time => script::time(self.server.wall_ms()),
             Is::Auth => self.login.auth(args).await?,
             Is::Hello => self.client.hello(args, &mut self.login, &mut self.output.protocol).await?,
@@ -298,70 +318,6 @@ impl<'s> Session<'s> {
         };
         batch.add_reply(reply);
         Ok(())
-    }
-
-    async fn eval<'a>(
-        &mut self,
-        request: Args<'a>,
-        is_digest: bool,
-        is_queued: bool,
-        batch: &mut Batch<'a>,
-    ) -> Result<()> {
-        let (args, protocol, context) = (&request[1..], self.output.protocol, &self.server.context);
-        let (keys, _) = script::split_args(args)?;
-        let KeptScript { source, may_only_remove } = self.keyspace()?.script(args[0], is_digest).await?;
-        let removals = if may_only_remove { Removals::of_script(&self.keyspace()?, &source, args).await } else { None };
-        if let Some(removals) = removals {
-            Box::pin(self.run_pending(batch)).await;
-            batch.add_reply(Box::pin(removals.run(&self.keyspace()?)).await.into());
-            return Ok(());
-        }
-        let keyspace = Keyspace { server: self.server, db: self.client.db, caller: self.login.caller()? };
-        let result = match keys {
-            [] => {
-                tokio::task::yield_now().await;
-                let args = [&[&source[..]], &args[1..]].concat();
-                Target::new(&mut Draft::new(None, None), context, self.server.wall_ms()).apply(&SCRIPT, &args)
-            }
-            [_] => return batch.add_script(source, args, keyspace.db, keyspace.caller),
-            _ => {
-                batch.run(&mut self.output).await;
-                let result = AtomicCommands::run_one(&keyspace, request, protocol).await;
-                if let Some(reason) = result.as_ref().err().and_then(ReplyError::unsupported_reason) {
-                    context.unsupported.note_script(&source, reason);
-                }
-                result
-            }
-        };
-        batch.add_reply(match result {
-            Err(error) if !is_queued && script::needs_sweep(&error) => {
-                sweep::sweep(&keyspace, source, args).await.into()
-            }
-            result => result.into(),
-        });
-        Ok(())
-    }
-
-    async fn script(&self, args: Args<'_>) -> Result {
-        self.login.caller()?.require(Permission::Write)?;
-        let (scripts, group) = (&self.server.scripts, self.server.script_group());
-        match (&*lower(args[0]), &args[1..]) {
-            (b"load", [source]) => {
-                scripts.load(source, group.as_ref()).await.map(|_| Reply::bulk(script::digest(source)))
-            }
-            (b"exists", digests @ [_, ..]) => {
-                let mut found = Vec::new();
-                for digest in digests {
-                    found.push(Reply::count(scripts.find(digest, group.as_ref()).await.is_some()));
-                }
-                Ok(Reply::Array(found))
-            }
-            (b"flush", mode) => {
-                check_flush_mode(mode)?;
-                scripts.flush(group.as_ref()).await.map(|()| Reply::OK)
-            }
-            _ => Err(ReplyError::subcommand("script", args[0], &["load", "exists", "flush"])),
-        }
     }
 
     fn keyspace(&self) -> Result<Keyspace<'_>> {

@@ -64,7 +64,10 @@ impl<'a> Removals<'a> {
         let (declared, _) = script::split_args(args).ok()?;
         let calls = rehearse(keyspace, &script, NOTHING_EXISTS).await?;
         let used = Vec::from_iter(calls.iter().flat_map(RemovalCall::keys));
-        if can_edit_together(keyspace, declared).ok()? && used.iter().all(|name| declared.contains(&name.as_slice())) {
+        let declared = HashSet::from_iter(declared.iter().copied());
+        let all = HashSet::from_iter(used.iter().map(|name| name.as_slice()).chain(declared.iter().copied()));
+        let may_open = |name: &&[u8]| keyspace.group_with_one_owner(name).is_some();
+        if can_edit_together(keyspace, &all).ok()? && all.difference(&declared).all(may_open) {
             return None;
         }
         for count in [EVERYTHING_EXISTS, LARGE_AND_UNEQUAL] {
@@ -97,10 +100,9 @@ impl<'a> Removals<'a> {
     }
 }
 
-fn can_edit_together(keyspace: &Keyspace<'_>, names: Args<'_>) -> Result<bool> {
-    let names = HashSet::<_>::from_iter(names);
-    let keys = names.into_iter().map(|name| keyspace.locate_for_edit(name)).collect::<Result<Vec<_>>>()?;
-    Ok(keys.len() <= EDITED_KEYS_MAX && keys.iter().all(|it| have_one_owner((&keys[0].0, &keys[0].1), (&it.0, &it.1))))
+fn can_edit_together(keyspace: &Keyspace<'_>, names: &HashSet<&[u8]>) -> Result<bool> {
+    let keys = names.iter().map(|name| keyspace.locate_for_edit(name)).collect::<Result<Vec<_>>>()?;
+    Ok(keys.len() < EDITED_KEYS_MAX && keys.iter().all(|it| have_one_owner((&keys[0].0, &keys[0].1), (&it.0, &it.1))))
 }
 
 /// Returns the script's calls if they are all removals and it succeeds. Each gets `count` as its reply.

@@ -18,7 +18,9 @@ async fn a_script_is_atomic_for_keys_with_one_hash_tag() {
     let mut client = cluster.connect(0);
     let too_long = "redis.call('mset', KEYS[1], 7, KEYS[2], 7) while true do end";
     client.assert_fails(&format!("EVAL \"{too_long}\" 2 {{t}}a {{t}}b"), "nothing was written").await;
-    client.assert_fails(&format!("EVAL 'return 1' 65 {}", numbered("{t}#", 65, " ")), "up to 64 keys").await;
+    let keys = String::from_iter((10_000..42_769).map(|number| format!("$8\r\n{{t}}{number}\r\n")));
+    client.send(&format!("*32772\r\n$4\r\nEVAL\r\n$6\r\nreturn\r\n$5\r\n32769\r\n{keys}")).await;
+    assert!(client.reply().await.contains("up to 32768 keys"));
     assert_eq!(client.ask("MGET {t}a {t}b").await, "[0 0]");
 }
 
@@ -68,7 +70,7 @@ async fn a_watched_transaction_runs_only_if_its_key_is_unchanged() {
 #[tokio::test(start_paused = true)]
 async fn large_replies_need_the_owner_only_for_several_keys() {
     let (cluster, mut refusals) = (Cluster::new().await, 0);
-    cluster.connect(0).ask("SETRANGE {t}a 99999 x").await;
+    cluster.connect(0).ask("SETRANGE {t}a 3999999 x").await;
     for node in 0..3 {
         let mut client = cluster.connect(node);
         assert!(client.ask("WATCH {t}a; MULTI; GETEX {t}a EX 99; EXEC").await.len() > 100_000);
@@ -99,5 +101,6 @@ async fn a_transaction_with_a_store_command_runs_whole_or_not_at_all() {
     assert!(replies.contains("same {hash tag}") && replies.ends_with("; 2"), "{replies}");
     let replies = client.ask("MULTI; SUNIONSTORE {t}all {t}a {t}b; DEL {t}a {t}b; EXEC").await;
     assert_eq!(replies, "OK; QUEUED; QUEUED; [2 2]");
-    client.assert_fails(&format!("SUNIONSTORE {{t}}a{}", " {t}all".repeat(65)), "reads up to").await;
+    client.ask(&format!("SADD {{t}}all {}", numbered("#", 1_000, " "))).await;
+    client.assert_fails(&format!("SUNIONSTORE {{t}}a{}", " {t}all".repeat(501)), "reads up to").await;
 }

@@ -124,7 +124,7 @@ async fn a_hash_has_its_plain_encoding_in_the_store() {
 async fn a_bad_key_or_size_changes_nothing() {
     let cluster = Cluster::new().await;
     let mut client = cluster.connect(0);
-    client.assert_fails(&format!("MSET a 1 {} 2", "k".repeat(1_025)), "1024").await;
+    client.assert_fails(&format!("MSET a 1 users:{} 2", "k".repeat(1_025)), "1024").await;
     client.assert_fails("SETRANGE a 8388608 x", "max_value").await;
     assert_eq!(client.ask("DBSIZE; SETRANGE a 8388607 x").await, "0; 8388608");
     let replies = client.ask(&format!("MGET {}; EVAL 'return 1' 0; SET b 1", numbered("a", 65, " "))).await;

@@ -50,3 +50,19 @@ async fn info_of_all_nodes_adds_up() {
     assert_eq!(fields.map(sum), [20, 0, 30, 30, 20, 5, 79]);
     assert_eq!(cluster.connect(2).ask("MEMORY USAGE a1 SAMPLES 0; MEMORY USAGE none").await, "83; nil");
 }
+
+#[tokio::test(start_paused = true)]
+async fn long_keys_stay_apart_and_a_scan_names_them_in_a_form_that_works() {
+    let cluster = Cluster::new().await;
+    let mut client = cluster.connect(0);
+    let [one, other] = [1, 2].map(|middle| format!("start{0}{middle}{0}end", "é".repeat(4_500)));
+    for db in [0, 5] {
+        assert_eq!(client.ask(&format!("SELECT {db}; SET {one} 1; INCRBY {other} 2")).await, "OK; OK; 2");
+        assert_eq!(
+            client.ask(&format!("GET {one}; EVAL \"return redis.call('get', KEYS[1])\" 1 {other}")).await,
+            "1; 2"
+        );
+        let listed = client.ask("KEYS start*end").await;
+        assert_eq!(client.ask(&format!("DEL {}; EXISTS {one}", listed.trim_matches(['[', ']']))).await, "2; 0");
+    }
+}

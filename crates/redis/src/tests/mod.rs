@@ -2,15 +2,18 @@
 
 mod atomic;
 mod cluster;
+mod collections;
 mod connections;
 mod databases;
+mod one_owner;
 mod origins;
 mod scripts;
 
 use std::{future::pending, sync::Arc, time::Duration};
 
 use larder_core::{
-    GroupConfig, Node,
+    Group, GroupConfig, Node,
+    internal::{GroupSettings, OriginWrites, copy_stats, open_group},
     stats::Protocol,
     testing::{
         fake_peer::FakeNetwork,
@@ -28,6 +31,7 @@ struct Cluster {
     servers: [RedisServer; 3],
     network: FakeNetwork,
     table: Arc<FakeTable>,
+    claims: Vec<tokio::task::JoinHandle<()>>,
 }
 
 impl Cluster {
@@ -37,17 +41,28 @@ impl Cluster {
 
     /// Paused time stands still while a sweep has a thread, so a test of one needs a network without latency.
     async fn with(latency: Duration, buffered_bytes_max: usize) -> Self {
+        Self::start(latency, buffered_bytes_max, &GroupSettings::default()).await
+    }
+
+    /// Database 0 has one owner and two copies.
+    async fn unsharded() -> Self {
+        let settings = GroupSettings { is_unsharded: true, keeps_copies: true, ..GroupSettings::default() };
+        Self::start(Duration::from_millis(1), RedisConfig::default().buffered_bytes_max, &settings).await
+    }
+
+    async fn start(latency: Duration, buffered_bytes_max: usize, db0: &GroupSettings) -> Self {
         let (names, table) = (["n0", "n1", "n2"], Arc::new(FakeTable::new()));
         let network = FakeNetwork::with_claims();
         let network = if latency.is_zero() { network } else { network.with_latency(latency) };
+        let mut claims = Vec::new();
         let servers = names.map(|name| {
             let node = Node::new(node_config(name, network.for_new_node()), members(&names)).unwrap();
-            node.open_group("db0", GroupConfig::default(), None).unwrap();
+            open_group(&node, "db0", db0.clone(), None, OriginWrites::None).unwrap();
             node.open_group("db1", GroupConfig::default(), None).unwrap();
             node.open_group("reports", GroupConfig::default(), Some(table.clone())).unwrap();
             node.open_group_through("users", GroupConfig::default(), table.clone(), table.clone()).unwrap();
             network.add(name, node.service(Protocol::Grpc));
-            tokio::spawn(node.clone().claim_slots());
+            claims.push(tokio::spawn(node.clone().claim_slots()));
             let (groups, prefixes) = (vec!["db0".into(), "db1".into()], vec!["users".into(), "reports".into()]);
             RedisServer::new(
                 node,
@@ -55,7 +70,27 @@ impl Cluster {
             )
         });
         tokio::time::sleep(Duration::from_secs(10)).await;
-        Self { servers, network, table }
+        Self { servers, network, table, claims }
+    }
+
+    fn db0(&self, node: usize) -> Group {
+        self.servers[node].0.node.group("db0").unwrap()
+    }
+
+    /// Returns the owner of an unsharded database 0, and another node.
+    fn owner_and_other(&self) -> (usize, usize) {
+        let owner = self.servers[0].0.node.place("db0", b"any").owner.unwrap()[1..].parse().unwrap();
+        (owner, (owner + 1) % 3)
+    }
+
+    fn crash(&self, index: usize) {
+        let node = &self.servers[index].0.node;
+        self.network.kill(node.name());
+        self.claims[index].abort();
+        node.close_groups(&["db0".into()]).unwrap();
+        let others = Vec::from_iter(self.servers.iter().map(|it| &it.0.node).filter(|it| it.name() != node.name()));
+        let view = members(&Vec::from_iter(others.iter().map(|it| &**it.name())));
+        others.iter().for_each(|other| other.change_view(view.clone()).unwrap());
     }
 
     fn connect(&self, node: usize) -> TestClient {

@@ -54,6 +54,15 @@ impl Reply {
         Self::Integer(count.try_into().unwrap_or(i64::MAX))
     }
 
+    /// Returns the reply to `PING` or `ECHO`.
+    pub(crate) fn echo(args: super::Args<'_>) -> Result {
+        match args {
+            [] => Ok(Self::Status("PONG".into())),
+            [text] => Ok(Self::bulk(text.to_vec())),
+            _ => Err(ReplyError::arity("ping")),
+        }
+    }
+
     /// Decodes integers and errors, which a command with several keys combines, and leaves the rest as it is.
     pub(crate) fn from_encoded(encoded: Bytes) -> Self {
         match &*encoded {

@@ -280,6 +280,10 @@ section! {
         /// it [survives a crash](../concepts/consistency.md#a-second-copy). That requires a group without an origin,
         /// eventual consistency and `transport = "grpc"`. The copies count against `capacity`.
         copies: usize = IntegerRange { min: 1_usize, max: 2 }, Default("1");
+        /// Whether the keys are spread over the nodes. With `false`, [one node owns them all](../redis.md#scripts-over-any-keys),
+        /// so that Redis scripts and transactions are atomic over any of them. That requires a group without an origin,
+        /// `transport = "grpc"`, and the same setting on all nodes.
+        sharded: bool = Boolean, Default("true");
     } and {
         pub(crate) origin_options: Option<OriginOptions>,
         /// Whether `negative_ttl` is written out, which makes even its default a limit.
@@ -359,6 +363,7 @@ impl GroupSection {
             is_negative_ttl_set,
             names_failed_keys: !masks_keys,
             keeps_copies: self.copies > 1,
+            is_unsharded: !self.sharded,
         }
     }
 }

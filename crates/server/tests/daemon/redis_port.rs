@@ -177,3 +177,17 @@ async fn each_pipelined_get_of_a_private_response_asks_the_origin() {
     }
     assert_eq!(origin.loads(key), 27);
 }
+
+#[tokio::test]
+async fn script_over_any_keys_sends_and_returns_megabytes_through_every_node() {
+    let config = format!("{REDIS_PORT}[groups.default]\nsharded = false\ncopies = 2");
+    let cluster = Cluster::start(TransportKind::Grpc, 3, &config).await;
+    let page = String::from_iter((0..300_000).map(|number| number.to_string()));
+    let script = "redis.call('hset', 'page', 'body', ARGV[1]) return {redis.call('incr', 'saves'), ARGV[1]}";
+    for (number, client) in clients_of(&cluster, 3).await.iter_mut().enumerate() {
+        client.send(&["EVAL", script, "0", &page]).await;
+        let reply = client.reply().await.unwrap();
+        assert!(reply == format!(":{} {page}", number + 1), "{reply:.200}");
+        assert!(client.call("HGET page body").await == page);
+    }
+}

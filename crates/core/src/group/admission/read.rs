@@ -108,16 +108,26 @@ impl GroupAdmission {
         purges: PurgeCount,
         now: impl FnOnce() -> Moment,
     ) -> bool {
-        self.can_serve(key, meta, now) && self.is_proven(meta.slot) && self.cache.store().purge_count() == purges
+        self.can_serve(key, meta, now)
+            && self.is_store_readable()
+            && self.is_proven(meta.slot)
+            && self.cache.store().purge_count() == purges
     }
 
     /// Returns whether the local store holds every value that exists in `slot`.
     #[inline]
     pub(in crate::group) fn is_store_authoritative(&self, slot: Slot) -> bool {
         !self.cache.has_origin()
+            && self.is_store_readable()
             && !self.handoff.is_open(slot)
             && self.cluster.contact().is_confirmed(|| self.cache.now())
             && self.is_proven(slot)
+    }
+
+    /// If not, a get goes the way of a miss, where it waits for the writes of its key (P10) or fails (P12).
+    #[inline]
+    fn is_store_readable(&self) -> bool {
+        !self.cache.joint_commits().is_running() && !self.cache.is_sharding_disputed()
     }
 
     /// Returns whether this node may lease a hot copy of `key` to a peer.
@@ -160,6 +170,7 @@ impl GroupAdmission {
         replaces: Option<HybridTime>,
     ) -> Result<AdmittedLoad, FlightResult> {
         let (slot, key) = (load.slot, load.key.as_bytes());
+        self.cache.check_sharding().map_err(|error| self.cache.fail_flight(error))?;
         self.cluster.check_not_isolated().map_err(|error| self.cache.fail_flight(error))?;
         if conditions.role == LoadRole::Owner {
             self.cluster.check_may_wait().map_err(|error| self.cache.fail_flight(error))?;

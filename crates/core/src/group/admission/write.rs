@@ -9,6 +9,7 @@
 //! ```
 
 use std::{
+    collections::BTreeMap,
     future::Future,
     sync::{Arc, atomic::Ordering::SeqCst},
 };
@@ -122,6 +123,7 @@ impl GroupAdmission {
             return Ok(admitted);
         }
         self.cluster.check_may_wait()?;
+        self.cache.check_sharding()?;
         let is_active = timeout_at(write.deadline, self.gate.wait_until_active(slot, write.key.as_bytes())).await;
         self.cluster.check_quorum()?;
         match is_active {
@@ -155,7 +157,9 @@ impl GroupAdmission {
     #[inline]
     pub(in crate::group) fn admit_write_now(&self, key: &[u8], slot: Slot) -> Option<AdmittedWrite> {
         let has_no_old_leases = || self.cluster.startup_lease_expiry(self.cache.config().hot_lease) <= self.cache.now();
-        let is_group_ready = !self.cache.writes_behind() && self.handoff.unready_copies(slot).is_none();
+        let is_group_ready = !self.cache.writes_behind()
+            && !self.cache.is_sharding_disputed()
+            && self.handoff.unready_copies(slot).is_none();
         let is_owner = || self.gate.is_active_now(slot, key) && self.is_proven(slot);
         (is_group_ready && is_owner() && self.cluster.check_may_wait().is_ok() && has_no_old_leases())
             .then_some(AdmittedWrite(slot))
@@ -322,17 +326,17 @@ impl GroupAdmission {
         })
     }
 
-    /// Like [`commit_to_store`](Self::commit_to_store), for keys of one slot. All stay locked from the check until the
+    /// Like [`commit_to_store`](Self::commit_to_store), for several keys. All stay locked from the check until the
     /// last write, so a claim hands over all of the writes or none (P10).
     pub(in crate::group) async fn commit_together<W>(
         &self,
         writes: &[(PeerWrite, W)],
-        turns: &[(&Key, LockedWrite)],
+        turns: &BTreeMap<Key, LockedWrite>,
         are_conditions_met: impl FnOnce() -> bool,
-        apply: impl Fn(&(PeerWrite, W), Version, &StorePermit) -> Result<Version, Error>,
+        apply: impl Fn(&(PeerWrite, W), Slot, Version, &StorePermit) -> Result<Version, Error>,
     ) -> Result<Vec<Result<Acknowledgement, Error>>, Error> {
         self.gate.confirm_membership().await;
-        Writer::with_all_locked(turns.iter().map(|(_, locked)| &locked.writer), || {
+        Writer::with_all_locked(turns.values().map(|locked| &locked.writer), || {
             for (key, locked) in turns {
                 if !self.is_still_active(key, locked.held) {
                     return Err(Error::not_owner());
@@ -345,11 +349,12 @@ impl GroupAdmission {
             if !are_conditions_met() {
                 return Err(version_mismatch_error());
             }
-            let slot = turns[0].1.slot();
-            Ok(writes
-                .iter()
-                .map(|it| self.apply_with_proof(slot, |version, permit| apply(it, version, permit)))
-                .collect())
+            let commit = |write: &(PeerWrite, W)| {
+                let slot = turns[&write.0.key].slot();
+                self.apply_with_proof(slot, |version, permit| apply(write, slot, version, permit))
+            };
+            let commit_all = || writes.iter().map(commit).collect();
+            Ok(if writes.len() > 1 { self.cache.joint_commits().run(commit_all) } else { commit_all() })
         })
     }
 

@@ -4,9 +4,11 @@
 
 mod batched_gets;
 mod jitter;
+mod joint_commits;
 mod private_keys;
 mod retention;
 mod settings;
+pub(crate) mod sharding;
 mod tickets;
 
 use std::{sync::Arc, time::Duration};
@@ -14,8 +16,10 @@ use std::{sync::Arc, time::Duration};
 use arc_swap::Guard;
 use tokio::time::Instant;
 
+pub(crate) use self::sharding::plain_name_of;
 use self::{
-    batched_gets::BatchedGets, jitter::Jitter, private_keys::PrivateKeys, settings::LiveConfig, tickets::TicketTable,
+    batched_gets::BatchedGets, jitter::Jitter, joint_commits::JointCommits, private_keys::PrivateKeys,
+    settings::LiveConfig, sharding::Sharding, tickets::TicketTable,
 };
 pub(super) use self::{
     batched_gets::KeyReservation,
@@ -45,6 +49,8 @@ use crate::{
 pub(crate) struct LocalCache {
     cluster: Arc<Cluster>,
     name: Arc<str>,
+    sharding: Sharding,
+    joint_commits: JointCommits,
     is_strong: bool,
     has_origin: bool,
     writes_behind: bool,
@@ -81,6 +87,8 @@ impl LocalCache {
         }
         Self {
             cluster: host.cluster.clone(),
+            sharding: Sharding::new(&name, config.is_unsharded),
+            joint_commits: JointCommits::default(),
             name,
             is_strong: config.consistency == Consistency::Strong,
             has_origin,
@@ -102,6 +110,28 @@ impl LocalCache {
     #[inline]
     pub(super) fn name(&self) -> &Arc<str> {
         &self.name
+    }
+
+    /// Returns the group's name in messages to peers, from which the slots of its keys follow.
+    #[inline]
+    pub(super) fn peer_name(&self) -> &Arc<str> {
+        &self.sharding.peer_name
+    }
+
+    #[inline]
+    pub(super) fn is_unsharded(&self) -> bool {
+        self.sharding.is_unsharded
+    }
+
+    /// Returns whether one edit can cover any keys of the group.
+    #[inline]
+    pub(super) fn has_one_owner(&self) -> bool {
+        self.is_unsharded() || !self.has_origin && !self.cluster.peek_view().has_peers()
+    }
+
+    #[inline]
+    pub(super) fn joint_commits(&self) -> &JointCommits {
+        &self.joint_commits
     }
 
     #[inline]
@@ -187,7 +217,7 @@ impl LocalCache {
 
     #[inline]
     pub(super) fn slot_of(&self, key: &Key) -> Slot {
-        Slot::of(&self.name, key.as_bytes())
+        Slot::of(self.peer_name(), key.as_bytes())
     }
 
     pub(super) fn age_of(&self, load_start: HybridTime) -> Duration {
@@ -241,7 +271,7 @@ impl LocalCache {
     #[inline]
     pub(super) fn peer_request(&self, key: &Key, asked_as: ReceiverRole, deadline: Instant) -> PeerGet {
         let value_len_max = self.settings.value_len_max();
-        PeerGet { group: self.name().clone(), key: key.clone(), role: asked_as, value_len_max, deadline }
+        PeerGet { group: self.peer_name().clone(), key: key.clone(), role: asked_as, value_len_max, deadline }
     }
 
     pub(super) fn count_failure(&self, error: &Error) {

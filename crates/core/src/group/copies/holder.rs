@@ -10,6 +10,7 @@ use super::{
     ledger::{CopyLedger, CopyStage, HeldCopy},
     page::{PageWriter, fetch_large, fresh_value, store_entry, store_hit},
     stores::CopyStores,
+    stream::apply_patch,
     trust::{CopyTrust, is_cut_off},
 };
 use crate::{
@@ -99,12 +100,14 @@ impl CopyHolder {
     }
 
     pub(super) fn empty_receipt(&self) -> CopyReceipt {
-        CopyReceipt { clock: self.cache.now().as_nanos(), can_move: true, ..CopyReceipt::default() }
+        CopyReceipt { clock: self.cache.now().as_nanos(), can_move: true, can_patch: true, ..CopyReceipt::default() }
     }
 
     pub(super) async fn update(&self, from: &str, mut update: CopyUpdate) -> Result<CopyReceipt, Error> {
-        let CopyPage { entries, removed, .. } = self.with_large_values(from, update.label, &mut update.page).await?;
-        self.stores.copies.prefetch(&entries.iter().map(|entry| entry.key.as_bytes()).collect::<SmallVec<[_; 16]>>());
+        let page = self.with_whole_values(from, update.label, &mut update.page).await?;
+        self.stores
+            .copies
+            .prefetch(&page.entries.iter().map(|entry| entry.key.as_bytes()).collect::<SmallVec<[_; 16]>>());
         let (id, now) = (update.label.id, self.cache.now());
         let HolderState { ledger, trust, .. } = &mut *self.state.lock();
         trust.look(now);
@@ -121,6 +124,12 @@ impl CopyHolder {
         let Some(copy) = held.iter_mut().find(|copy| copy.takes_updates_as(id)) else {
             return Ok(CopyReceipt { refused: Slot::all().collect(), ..self.empty_receipt() });
         };
+        let mut pages = if update.earlier_pages == 0 { Vec::new() } else { std::mem::take(&mut copy.held_back) };
+        if pages.len() != update.earlier_pages as usize {
+            return Err(Error::timed_out("the earlier pages of a copy were on their way"));
+        }
+        pages.push(page);
+        copy.held_back = if update.has_more { std::mem::take(&mut pages) } else { Vec::new() };
         let is_accepted = |key: &Key| copy.slots.contains(self.cache.slot_of(key));
         // The older value may still be in the group's own store, from where it would be moved over the new one.
         let remove_unmoved = |key: &Key| {
@@ -128,12 +137,12 @@ impl CopyHolder {
                 self.stores.own().remove_if(key.as_bytes(), |hit| hit.meta().tier == Tier::Main);
             }
         };
-        for key in removed.iter().filter(|key| is_accepted(key)) {
+        for key in pages.iter().flat_map(|page| &page.removed).filter(|key| is_accepted(key)) {
             remove_unmoved(key);
             self.stores.copies.remove(key.as_bytes());
         }
         let mut gap_count = 0;
-        for entry in entries.iter().filter(|entry| is_accepted(&entry.key)) {
+        for entry in pages.iter().flat_map(|page| &page.entries).filter(|entry| is_accepted(&entry.key)) {
             remove_unmoved(&entry.key);
             gap_count += u64::from(!store_entry(&self.cache, &self.stores.copies, entry, now));
         }
@@ -156,12 +165,20 @@ impl CopyHolder {
             is_trusted: trust.would_survive_owner(copy),
             gap_count: copy.gap_count,
             can_move: true,
+            can_patch: true,
         })
     }
 
-    /// Takes `page`, and adds the values that its sender has left out for their size.
-    async fn with_large_values(&self, from: &str, label: CopyLabel, page: &mut CopyPage) -> Result<CopyPage, Error> {
-        let CopyPage { mut entries, mut removed, large } = std::mem::take(page);
+    /// Takes `page`, applies its patches, and adds the values that its sender has left out for their size.
+    async fn with_whole_values(&self, from: &str, label: CopyLabel, page: &mut CopyPage) -> Result<CopyPage, Error> {
+        let CopyPage { mut entries, mut removed, mut large, patches } = std::mem::take(page);
+        for patch in patches {
+            let held = self.stores.copies.peek(patch.key.as_bytes(), self.cache.now());
+            match held.and_then(|held| apply_patch(&patch, held)) {
+                Some(entry) => entries.push(entry),
+                None => large.push(patch.key),
+            }
+        }
         if !large.is_empty() {
             let unreached = || unreachable_error("the holder of the copy can't get a large value from its owner");
             let owner = self.cluster.link_to(from).ok_or_else(unreached)?;
@@ -173,7 +190,7 @@ impl CopyHolder {
                 }
             }
         }
-        Ok(CopyPage { entries, removed, large: Vec::new() })
+        Ok(CopyPage { entries, removed, ..CopyPage::default() })
     }
 
     pub(super) fn note_retired(&self, run: NodeRun) {

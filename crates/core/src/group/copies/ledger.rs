@@ -7,7 +7,7 @@ use super::contents::take_from;
 use crate::{
     Moment, Version,
     cluster::NodeRun,
-    message::{CopyLabel, CopyStart},
+    message::{CopyLabel, CopyPage, CopyStart},
     placement::{Slot, SlotSet},
 };
 
@@ -45,6 +45,8 @@ pub(super) struct HeldCopy {
     /// The slots that it has lost or never got, which its owner must hear of.
     pub(super) refused: SlotSet,
     pub(super) last_number: u64,
+    /// The pages of a round whose last page has yet to come (K8). They hold at most what the owner's store does.
+    pub(super) held_back: Vec<CopyPage>,
     /// A time after which the owner has still relied on this copy.
     pub(super) relied_on_at: Moment,
     /// When it was last updated or read.
@@ -69,6 +71,7 @@ impl HeldCopy {
             stage,
             refused: SlotSet::default(),
             last_number: 0,
+            held_back: Vec::new(),
             // The owner acknowledges nothing under a label before it has the receipt.
             relied_on_at: now,
             used_at: now,
@@ -236,7 +239,13 @@ impl CopyLedger {
         let mut parts = Vec::new();
         for copy in self.held.iter_mut().filter(|copy| is_chosen(copy)) {
             let slots = copy.give_up(slots);
-            parts.push(HeldCopy { slots, stage: CopyStage::Frozen, is_being_promoted, ..copy.clone() });
+            parts.push(HeldCopy {
+                slots,
+                stage: CopyStage::Frozen,
+                is_being_promoted,
+                held_back: Vec::new(),
+                ..copy.clone()
+            });
         }
         let all = parts.iter().fold(SlotSet::default(), |all, part| all.union(&part.slots));
         parts.into_iter().for_each(|part| self.add(part));

@@ -1,9 +1,11 @@
-//! Keeps a second copy of each value on another node, so that a crash loses none (K1 to K7).
+//! Keeps a second copy of each value on another node, so that a crash loses none (K1 to K9).
 //!
 //! **A complete copy stays until its successor is complete**, also while slots and copies move.
 //!
 //! - The owner sends the state of each changed key to the slot's *holder*, and acknowledges a write once the holder has
-//!   confirmed it (`confirmation.rs`, `sender.rs`, `stream.rs`).
+//!   confirmed it (`confirmation.rs`, `sender.rs`, `stream/`).
+//! - The keys of one edit take effect on the holder together (`stream/round.rs`), and a large collection travels as its changes
+//!   (`stream/patches.rs`).
 //! - Whenever a slot gets another owner or holder, its copy gets a higher *label*. A better holder is filled while the
 //!   old one stays current (`planner.rs`).
 //! - The holder keeps its copies in a store of their own, which no request reads (`holder.rs`, `ledger.rs`).
@@ -49,6 +51,7 @@ use self::{
     outbox::{ChangedKey, CopyCause, CopyOutbox},
     page::{PageWriter, fresh_value},
     sender::CopySender,
+    stream::PinnedValues,
 };
 use super::{cache::LocalCache, errors::unreachable_error, host::GroupHost};
 use crate::{
@@ -96,6 +99,7 @@ struct CopyParts {
     /// Locked after the contents, and before the holder's ledger.
     history: Mutex<SlotHistory>,
     outbox: Arc<CopyOutbox>,
+    pinned: PinnedValues,
     holder: Arc<CopyHolder>,
     restored_slots: Counter,
     restored_values: Counter,
@@ -124,6 +128,7 @@ impl GroupCopies {
             contents: StoreContents::default(),
             history: Mutex::default(),
             outbox,
+            pinned: PinnedValues::default(),
             holder: Arc::new(CopyHolder::new(host, cache)),
             restored_slots: Counter::default(),
             restored_values: Counter::default(),
@@ -183,6 +188,11 @@ impl GroupCopies {
         self.0.contents.note_write(key, slot);
     }
 
+    /// Makes the holder get `key` together with the other keys of the joint commit that is running (K8).
+    pub(super) fn note_joint_write(&self, key: &Key) {
+        self.0.outbox.push_joint(key.clone().detached());
+    }
+
     /// Copies a key that has changed, without waiting.
     pub(super) fn note_change(&self, key: &Key) {
         self.0.outbox.push(ChangedKey { key: key.clone().detached(), cause: CopyCause::Fill });
@@ -228,7 +238,7 @@ impl GroupCopies {
     pub(super) fn peek(&self, id: Version, key: &Key) -> Option<Hit> {
         let is_own = id.incarnation() == self.0.cluster.identity().incarnation();
         let own = || fresh_value(self.0.cache.store(), key.as_bytes(), self.0.cache.now()).filter(|_| is_own);
-        self.0.holder.value(id, key).unwrap_or_else(|_| own())
+        self.0.pinned.get(id, key).or_else(|| self.0.holder.value(id, key).unwrap_or_else(|_| own()))
     }
 
     /// Declares that the store has all values of `slots`, which have just been acquired and are not served yet.
@@ -300,6 +310,7 @@ impl CopyParts {
     }
 
     fn report_loss(&self, slots: &SlotSet, reason: &str) {
+        let slots = self.cache.slots_in_use(slots);
         if !slots.is_empty() {
             self.lost_slots.add(slots.len() as u64);
             tracing::error!(group = %self.cache.name(), slots = slots.len(), "values are lost, because {reason}");
@@ -320,7 +331,7 @@ pub(super) async fn call_backup(
     op: BackupOp,
     timeout: Duration,
 ) -> Result<BackupReply, PeerError> {
-    let call = ControlCall::Backup { group: cache.name().clone(), op };
+    let call = ControlCall::Backup { group: cache.peer_name().clone(), op };
     match cluster.call_peer(to, call, Instant::now() + timeout).await? {
         ControlReply::Backup(reply) => Ok(reply),
         _ => Err(mismatch_error()),

@@ -118,6 +118,8 @@ pub(super) struct CopyProgress {
 #[derive(Default)]
 pub(super) struct CopyOutbox {
     pending: Mutex<PendingKeys>,
+    /// The keys of joint commits. Their writes follow in `pending`, and wake the sender.
+    joint: Mutex<Vec<Key>>,
     added: Notify,
     progress: Mutex<CopyProgress>,
 }
@@ -149,6 +151,16 @@ impl CopyOutbox {
         if was_empty {
             self.added.notify_one();
         }
+    }
+
+    pub(super) fn push_joint(&self, key: Key) {
+        if !self.pending.lock().is_closed {
+            self.joint.lock().push(key);
+        }
+    }
+
+    pub(super) fn take_joint(&self) -> Vec<Key> {
+        std::mem::take(&mut self.joint.lock())
     }
 
     pub(super) fn take(&self) -> PendingKeys {

@@ -8,6 +8,7 @@ use futures_util::{
 };
 use tokio::time::Instant;
 
+use super::stream::{CopiedState, PatchBases};
 use crate::{
     Key, Moment, Peer, Value, Version,
     group::cache::LocalCache,
@@ -48,11 +49,13 @@ pub(super) struct PageWriter<'a> {
     len: usize,
     pub(super) large_len: usize,
     pub(super) page: CopyPage,
+    /// The values that the receiver may ask for: the large ones, and those whose patches it can't apply.
+    pub(super) pinned: Vec<(Key, Hit)>,
 }
 
 impl<'a> PageWriter<'a> {
     pub(super) fn new(cache: &'a LocalCache) -> Self {
-        Self { cache, now: cache.now(), len: 0, large_len: 0, page: CopyPage::default() }
+        Self { cache, now: cache.now(), len: 0, large_len: 0, page: CopyPage::default(), pinned: Vec::new() }
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -64,7 +67,7 @@ impl<'a> PageWriter<'a> {
     }
 
     fn has_part(&self, part: usize) -> bool {
-        let count = self.page.entries.len() + self.page.removed.len() + self.page.large.len();
+        let count = self.page.entries.len() + self.page.removed.len() + self.page.large.len() + self.page.patches.len();
         self.len * part >= PUSH_LEN || self.large_len * part >= LARGE_LEN || count * part >= PUSH_ENTRIES_MAX
     }
 
@@ -75,7 +78,29 @@ impl<'a> PageWriter<'a> {
 
     /// Adds a key with its entry. A full page takes it too, but not its value.
     pub(super) fn add(&mut self, key: &Key, hit: Option<Hit>, rank: Option<EvictionRank>) {
-        let entry = hit.and_then(|hit| self.cache.describe(&hit, rank, self.now));
+        self.add_entry(key, hit.and_then(|hit| self.cache.describe(&hit, rank, self.now)));
+    }
+
+    /// Adds a key for the holder that has these `bases`. The page must not be full.
+    pub(super) fn add_state(&mut self, key: &Key, CopiedState { hit, rank, .. }: CopiedState, bases: &mut PatchBases) {
+        if self.pinned.iter().any(|(pinned, _)| pinned == key) {
+            return;
+        }
+        let entry = hit.as_ref().and_then(|hit| self.cache.describe(hit, rank, self.now));
+        let may_be_fetched = |value: &Value| value.tree().is_some() || len_with_metadata(value) > PUSH_VALUE_LEN_MAX;
+        if entry.as_ref().and_then(|entry| entry.value.as_ref()).is_some_and(may_be_fetched) {
+            self.pinned.extend(hit.map(|hit| (key.clone(), hit)));
+        }
+        match (bases.advance(key, entry.as_ref()), entry) {
+            (Some(patch), Some(entry)) if len_with_metadata(&patch) <= PUSH_VALUE_LEN_MAX => {
+                self.len += key.as_bytes().len() + len_with_metadata(&patch);
+                self.page.patches.push(PushedEntry { value: Some(patch), ..entry });
+            }
+            (_, entry) => self.add_entry(key, entry),
+        }
+    }
+
+    fn add_entry(&mut self, key: &Key, entry: Option<PushedEntry>) {
         let len = entry.as_ref().and_then(|entry| entry.value.as_ref()).map_or(0, len_with_metadata);
         match entry {
             None => self.page.removed.push(key.clone()),

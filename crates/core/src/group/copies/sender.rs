@@ -165,17 +165,23 @@ impl CopySender {
     }
 
     fn send_updates(&mut self, now: Instant) {
-        let stores = (&*self.parts.cache, &self.parts.contents);
         let standing = OwnerStanding {
             stays_outside_zone: self.planner.stays_outside_zone,
             is_cut_off: is_cut_off(&self.parts.cluster),
         };
         let mut due = Vec::new();
+        // A page that shows one key of a joint commit must know of all the others (K8).
+        let paused = self.parts.cache.joint_commits().pause();
+        for key in self.parts.outbox.take_joint() {
+            self.planner.streams.push_joint(self.parts.cache.slot_of(&key), &key);
+        }
         for stream in self.planner.streams.iter_mut() {
-            if let Some((message, holder)) = stream.next_message(stores, standing, now).zip(stream.holder.clone()) {
+            if let Some((message, holder)) = stream.next_message(&self.parts, standing, now).zip(stream.holder.clone())
+            {
                 due.push((holder, stream.label.id, message));
             }
         }
+        drop(paused);
         for (holder, id, (op, timeout)) in due {
             self.call(holder, id, op, timeout);
         }
@@ -216,6 +222,9 @@ impl CopySender {
                 Ok(_) => Err(mismatch_error()),
                 Err(error) => Err(error),
             };
+            if is_holder {
+                parts.pinned.release(stream);
+            }
             if result.as_ref().is_ok_and(|receipt| !receipt.refused.is_empty()) {
                 // This node may have been paused and replaced, and must then not outrank its successor (A1).
                 parts.gate.confirm_membership().await;

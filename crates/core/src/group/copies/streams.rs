@@ -7,7 +7,7 @@ use super::{
     stream::{CopyStream, StreamRole},
 };
 use crate::{
-    Version,
+    Key, Version,
     placement::{Slot, SlotSet},
 };
 
@@ -108,6 +108,13 @@ impl CopyStreams {
         }
         if let Some(id) = self.current(slot).map(|stream| stream.label.id) {
             self.push_to(id, changed);
+        }
+    }
+
+    pub(super) fn push_joint(&mut self, slot: Slot, key: &Key) {
+        let ids = [self.staged(slot), self.current(slot)].map(|stream| Some(stream?.label.id));
+        for id in ids.into_iter().flatten() {
+            self.get_mut(id).into_iter().for_each(|stream| stream.push_joint(key.clone()));
         }
     }
 

@@ -101,7 +101,7 @@ impl EditPath {
         if !self.cluster.peek_view().has_peers() {
             return Some(BatchOwner::ThisNode);
         }
-        match self.admission.locate_owner(Slot::of(self.cache.name(), key), key) {
+        match self.admission.locate_owner(Slot::of(self.cache.peer_name(), key), key) {
             KeyRoute::Local => Some(BatchOwner::ThisNode),
             KeyRoute::Remote(owner) => self.cluster.check_not_isolated().is_ok().then_some(BatchOwner::Peer(owner)),
             KeyRoute::NoOwner => None,
@@ -154,7 +154,8 @@ impl EditPath {
         order: EditOrder,
         deadline: Instant,
     ) -> Result<Bytes, PeerError> {
-        let (group, key) = (self.cache.name().clone(), Key::copy_from(editor.as_bytes()).map_err(PeerError::Remote)?);
+        let (group, key) =
+            (self.cache.peer_name().clone(), Key::copy_from(editor.as_bytes()).map_err(PeerError::Remote)?);
         let call = EditCall { group, key, editor: Cow::Borrowed(order.editor()), steps: request.into(), deadline };
         owner.edit(self.cluster.control_message(ControlCall::Edit(call)), deadline).await
     }

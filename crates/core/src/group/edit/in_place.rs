@@ -169,7 +169,7 @@ impl EditPath {
             batch.add_unchanged((number, &key), begun);
             return EditOutcome::Done(());
         };
-        let group = self.cache.name().clone();
+        let group = self.cache.peer_name().clone();
         let write = PeerWrite { group, key, op, condition, idempotency_key: None, deadline, trace: None };
         if let Err(error) = self.writes.check_write(&write) {
             return EditOutcome::Failed(error);

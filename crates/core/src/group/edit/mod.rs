@@ -6,6 +6,8 @@
 mod batch;
 mod in_place;
 mod scoped;
+mod together;
+mod uploads;
 
 use std::{
     future::Future,
@@ -19,11 +21,14 @@ use futures_util::{FutureExt, future::BoxFuture};
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::Instrument;
 
-use self::in_place::EncodedEdit;
 pub use self::{
     batch::BatchOwner,
     in_place::{EditOrder, EditOutcome, EditOutcomes, LocalEdit},
-    scoped::EDITED_KEYS_MAX,
+    together::EDITED_KEYS_MAX,
+};
+use self::{
+    in_place::EncodedEdit,
+    uploads::{UPLOAD_EDITOR, Uploads},
 };
 use super::{
     admission::GroupAdmission,
@@ -40,7 +45,10 @@ use super::{
 use crate::{
     Error, ErrorKind, Key,
     cluster::{Cluster, KeyRoute, no_owner_error},
-    message::{Condition, ControlCall, EDIT_RESULTS_LEN_MAX, EditCall, PeerError, PeerWrite, TIMEOUT_MAX, WriteOp},
+    message::{
+        Condition, ControlCall, EDIT_RESULTS_LEN_MAX, EditCall, JOINT_RESULTS_LEN_MAX, PeerError, PeerWrite,
+        TIMEOUT_MAX, WriteOp,
+    },
     stats::Protocol,
     store::{Meta, Tier},
     trace::SpanHandle,
@@ -65,6 +73,7 @@ pub(crate) struct EditPath {
     reads: Arc<ReadPath>,
     writes: Arc<WritePath>,
     editors: Arc<Editors>,
+    uploads: Uploads,
 }
 
 impl EditPath {
@@ -85,6 +94,7 @@ impl EditPath {
             reads: reads.clone(),
             writes: writes.clone(),
             editors: editors.clone(),
+            uploads: Uploads::default(),
         }
     }
 
@@ -99,7 +109,7 @@ impl EditPath {
         let editor = self.editors.get(editor)?;
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
         let call = EditCall {
-            group: self.cache.name().clone(),
+            group: self.cache.peer_name().clone(),
             key: key.clone(),
             editor: editor.name().into(),
             steps,
@@ -120,6 +130,14 @@ impl EditPath {
         if let Some(order) = EditOrder::of_editor(&call.editor) {
             return self.serve_batch(call, order, protocol).await;
         }
+        let uploaded;
+        let call = if call.editor == UPLOAD_EDITOR {
+            let Some(whole) = self.uploads.add(call)? else { return Ok(Bytes::new()) };
+            uploaded = Box::new(whole);
+            &uploaded
+        } else {
+            call
+        };
         self.cache.stats().server_requests.of(protocol).add(1);
         self.check_editable()?;
         let editor = self.editors.get(&call.editor)?;
@@ -151,10 +169,16 @@ impl EditPath {
                 return detached(edit.boxed()).await.map(Some).map_err(PeerError::Remote);
             }
         };
-        let has_fallback = || !matches!(editor.scope(&call.steps), Ok(EditScope::Keys(keys)) if keys.len() > 1);
+        let has_fallback = || match editor.scope(&call.steps) {
+            Ok(EditScope::Keys(scope)) => scope.keys.len() == 1 && !self.cache.is_unsharded(),
+            Ok(EditScope::Read | EditScope::Key | EditScope::Node) | Err(_) => true,
+        };
         match owner.edit(self.cluster.control_message(ControlCall::Edit(call.clone())), call.deadline).await {
             // Nothing was written. If the error is the editor's own, it comes up again on this node.
             Err(PeerError::Remote(error)) if (error.is_invalid() || error.is_too_large()) && has_fallback() => Ok(None),
+            Err(PeerError::Remote(error)) if error.is_too_large() && call.steps.len() > uploads::PIECE_LEN => {
+                Box::pin(self.edit_in_pieces(&owner, call)).await.map(Some)
+            }
             results => results.map(Some),
         }
     }
@@ -183,7 +207,11 @@ impl EditPath {
     ) -> Result<Bytes, Error> {
         match editor.scope(&call.steps)? {
             EditScope::Read => return Box::pin(self.serve_read(editor, call)).await,
-            EditScope::Keys(keys) => return Box::pin(self.edit_together(editor, call, &keys, results_len_max)).await,
+            EditScope::Keys(scope) => {
+                let results_len_max = results_len_max.max(JOINT_RESULTS_LEN_MAX);
+                return Box::pin(self.edit_together(editor, call, &scope, results_len_max)).await;
+            }
+            EditScope::Node => return self.editors.run(editor, &call.steps, &mut []).await,
             EditScope::Key => {}
         }
         let edit = self.retry_edit(call, || self.try_edit_as_owner(editor, call, results_len_max));

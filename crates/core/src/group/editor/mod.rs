@@ -72,9 +72,23 @@ pub enum EditScope {
     Read,
     /// They may change the edit's key.
     Key,
-    /// They may change these keys, which have the slot of the edit's key.
-    Keys(Vec<Key>),
+    /// They cover several keys in one step.
+    Keys(KeyScope),
+    /// They are a message to the editor itself, so any node runs them, and without a draft.
+    Node,
 }
+
+/// The keys that an edit names.
+#[derive(Debug)]
+pub struct KeyScope {
+    /// They have the slot of the edit's key, unless the whole group has one owner.
+    pub keys: Vec<Key>,
+    /// Whether the steps can't change a key, and so need not wait for its copy.
+    pub is_read_only: bool,
+}
+
+/// Returns the draft of a key that an edit does not have yet.
+pub type KeyOpener<'a> = &'a mut dyn FnMut(Key) -> Result<Draft, Error>;
 
 /// An [`Editor`] whose steps say what they touch. The owner learns that from the steps, so no message has to.
 pub trait ScopedEditor: Send + Sync + 'static {
@@ -94,6 +108,16 @@ pub trait ScopedEditor: Send + Sync + 'static {
     ///
     /// An error discards all drafts and goes to the caller.
     fn apply(&self, steps: &[u8], drafts: &mut [Draft]) -> Result<Bytes, Error>;
+
+    /// As [`apply`](Self::apply), for the scope [`EditScope::Keys`] on the owner of a whole group. The editor may open
+    /// further keys, each only once, and appends their drafts in that order.
+    ///
+    /// # Errors
+    ///
+    /// As for [`apply`](Self::apply).
+    fn apply_and_open(&self, steps: &[u8], drafts: &mut Vec<Draft>, _open: KeyOpener<'_>) -> Result<Bytes, Error> {
+        self.apply(steps, drafts)
+    }
 }
 
 impl ScopedEditor for Arc<dyn Editor> {
@@ -152,9 +176,13 @@ impl Editors {
         steps: &[u8],
         drafts: &mut [Draft],
     ) -> Result<Bytes, Error> {
+        self.run_with(|| editor.apply(steps, drafts)).await
+    }
+
+    pub(super) async fn run_with(&self, apply: impl FnOnce() -> Result<Bytes, Error>) -> Result<Bytes, Error> {
         // The semaphore is never closed.
         let _permit = self.running.acquire().await;
-        let (start, results) = (Instant::now(), without_panics(|| editor.apply(steps, drafts)));
+        let (start, results) = (Instant::now(), without_panics(apply));
         if start.elapsed() >= SLOW_RUN {
             yield_now().await;
         }

@@ -12,6 +12,7 @@ use crate::{
     cluster::Peer,
     group::edit::{BatchOwner, EditOrder, EditOutcomes, LocalEdit},
     message::EditCall,
+    store::ItemTree,
     trace::{AttributeValue, OpenSpan, SpanHandle, SpanKind, TraceHeaders},
     types::HybridTime,
 };
@@ -59,11 +60,61 @@ pub fn value_like(model: &Value, bytes: Bytes) -> Value {
     model.with_bytes(bytes)
 }
 
+/// Like [`value_like`], for a large collection.
+#[must_use]
+pub fn tree_like(model: &Value, tree: ItemTree) -> Value {
+    model.with_tree(tree)
+}
+
+/// Returns the tree of a value that has one. Reading its bytes instead would encode the whole collection.
+#[inline]
+#[must_use]
+pub fn tree_of(value: &Value) -> Option<&ItemTree> {
+    value.tree()
+}
+
+/// Returns whether the group has `sharded = false`.
+#[must_use]
+pub fn is_unsharded(group: &Group) -> bool {
+    group.0.parts.cache.is_unsharded()
+}
+
+/// Returns whether one edit can cover any keys of the group: it is unsharded, or has no origin and its node no peers.
+#[must_use]
+pub fn has_one_owner(group: &Group) -> bool {
+    group.0.parts.cache.has_one_owner()
+}
+
+/// Checks that no member disagrees about whether the group is sharded.
+///
+/// # Errors
+///
+/// With the error that the group's requests get.
+pub fn check_sharding(group: &Group) -> Result<(), Error> {
+    group.0.parts.cache.check_sharding()
+}
+
+/// Has `peer` run steps whose scope is [`Node`](crate::internal::EditScope::Node). An earlier release must own `key`.
+///
+/// # Errors
+///
+/// If the peer fails or doesn't answer in time.
+pub async fn call_editor_at(
+    group: &Group,
+    (peer, editor): (&Arc<Peer>, &'static str),
+    (key, steps): (Key, Bytes),
+    timeout: Duration,
+) -> Result<Bytes, Error> {
+    let deadline = Instant::now() + timeout;
+    let call = EditCall { group: group.peer_name().clone(), key, editor: editor.into(), steps, deadline };
+    group.0.parts.cluster.runtime().run(|| group.0.paths.edits.send_once(peer, call)).await
+}
+
 /// Has another node that owns `key` run steps whose scope is [`Read`](crate::internal::EditScope::Read), so that only
 /// their results travel. After `None`, the caller has to get the value, which also waits for a failover.
 pub async fn read_at_owner(group: &Group, key: Key, editor: &'static str, steps: Bytes) -> Option<Bytes> {
     let deadline = Instant::now() + group.default_timeout() / 2;
-    let call = EditCall { group: group.name().clone(), key, editor: editor.into(), steps, deadline };
+    let call = EditCall { group: group.peer_name().clone(), key, editor: editor.into(), steps, deadline };
     group.0.paths.edits.read_at_owner(call).await
 }
 

@@ -136,7 +136,7 @@ impl Group {
         }
     }
 
-    pub(crate) fn cache(&self) -> &LocalCache {
+    pub(crate) fn cache(&self) -> &Arc<LocalCache> {
         &self.0.parts.cache
     }
 
@@ -227,11 +227,22 @@ impl Group {
         self.0.parts.cache.store().sweep(now, entries_max)
     }
 
+    #[inline]
+    pub(crate) fn peer_name(&self) -> &Arc<str> {
+        self.0.parts.cache.peer_name()
+    }
+
+    /// Returns the group if a peer's request means it, and not one that is sharded differently (P12).
+    #[inline]
+    pub(crate) fn if_known_as(self, peer_name: &str) -> Result<Self, Error> {
+        if **self.peer_name() == *peer_name { Ok(self) } else { Err(super::errors::unknown_group_error(peer_name)) }
+    }
+
     /// Handles a new member list. Running fetches of keys that this node lost or gained may no longer cache their
     /// results (W3, W4). The node's share of `origin_budget` is recomputed.
     pub(crate) fn change_view(&self, old: &View, new: &View) {
         let moved = |key: &Key| {
-            let slot = Slot::of(self.name(), key.as_bytes());
+            let slot = Slot::of(self.peer_name(), key.as_bytes());
             old.is_mine(slot, key.as_bytes()) != new.is_mine(slot, key.as_bytes())
         };
         self.0.parts.cache.detach_where(moved);

@@ -143,7 +143,7 @@ impl<'a> ThawingGroup<'a> {
         if expiry_ms.is_some() && !is_live || is_too_large || has_record(self.group, key) {
             return false;
         }
-        let slot = Slot::of(cache.name(), key);
+        let slot = Slot::of(cache.peer_name(), key);
         let meta = Meta { slot, tier: Tier::Main, version, load_start, fresh_until, keep_until };
         let is_loaded = cache.has_origin() || value.is_none() || matches!(rank, EvictionRank::S3Fifo { .. });
         let provenance = if is_loaded { Provenance::Loaded } else { Provenance::Put };

@@ -34,11 +34,11 @@ impl OutgoingEntry {
 
     /// Returns whether the entry needs a push of its own.
     pub(crate) fn is_large(&self) -> bool {
-        self.hit.bytes().is_some_and(is_large)
+        self.hit.clone().into_value().as_ref().is_some_and(is_large)
     }
 }
 
-pub(super) fn is_large(value: &[u8]) -> bool {
+pub(super) fn is_large(value: &crate::Value) -> bool {
     value.len() > PUSH_VALUE_LEN_MAX
 }
 
@@ -118,7 +118,7 @@ impl EntrySender {
         as_of: Moment,
         timeout: Duration,
     ) -> Result<(), PushFailure> {
-        let group = || self.cache.name().clone();
+        let group = || self.cache.peer_name().clone();
         let call = async |call| match self.cluster.call_peer(to, call, Instant::now() + timeout).await? {
             ControlReply::Pushed { wants_more } => Ok::<_, PeerError>(wants_more),
             _ => Ok(false),

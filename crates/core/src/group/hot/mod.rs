@@ -221,7 +221,7 @@ impl HotCopies {
                 if left.is_zero() {
                     return false;
                 }
-                let call = ControlCall::Revoke { group: self.cache.name().clone(), key: key.clone() };
+                let call = ControlCall::Revoke { group: self.cache.peer_name().clone(), key: key.clone() };
                 if let Ok(ControlReply::Revoked) =
                     self.cluster.call_peer(&holder, call, Instant::now() + REVOKE_TIMEOUT.min(left)).await
                 {

@@ -46,18 +46,31 @@ impl ReadPath {
 
     async fn get_all<K: AsRef<[u8]>>(self: &Arc<Self>, keys: &[K], timeout: Duration) -> Vec<Result<Answer, Error>> {
         let mut has_misses = false;
+        let has_one_owner = keys.len() > 1 && self.cache.has_one_owner();
         let look_up = |key: &K| {
-            let Some(answer) = self.lookup_local(key.as_ref()) else {
+            let known_miss = || has_one_owner.then(|| self.answer_as_owner(key.as_ref())).flatten();
+            let Some(answer) = self.lookup_local(key.as_ref()).or_else(known_miss) else {
                 has_misses = true;
                 return None;
             };
             Some(self.counters.count_get_result(key.as_ref(), Ok(answer)))
         };
-        let mut answers: Vec<_> = keys.iter().map(look_up).collect();
+        let mut answers: Vec<_> = {
+            // The owner of all keys shows each edit of several of them whole or not at all (P10).
+            let _paused = has_one_owner.then(|| self.cache.joint_commits().pause());
+            keys.iter().map(look_up).collect()
+        };
         if has_misses {
             self.cluster.runtime().run(|| self.fetch_missing(keys, &mut answers, timeout)).await;
         }
         answers.into_iter().map(|answer| answer.unwrap_or_else(|| Err(wait_error(WaitError::LeaderLost)))).collect()
+    }
+
+    fn answer_as_owner(&self, key: &[u8]) -> Option<Answer> {
+        let key = Key::copy_from(key).ok()?;
+        let slot = self.cache.slot_of(&key);
+        let KeyRoute::Local = self.admission.locate_owner(slot, key.as_bytes()) else { return None };
+        self.authoritative_answer(&key, slot).inspect(|_| self.curve.count_gets_as_owner(1))
     }
 
     /// Fetches the keys that have no answer yet.
@@ -108,6 +121,7 @@ impl ReadPath {
         remote: &mut RemoteBatch<'_>,
     ) -> Result<Option<GetProgress>, Error> {
         self.cluster.check_not_isolated()?;
+        self.cache.check_sharding()?;
         let key = Key::copy_from(key)?;
         self.origin.check_not_loading(key.as_bytes())?;
         let slot = self.cache.slot_of(&key);

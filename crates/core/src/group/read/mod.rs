@@ -178,8 +178,9 @@ impl ReadPath {
         was_turned_away: bool,
     ) -> Result<GetProgress, Error> {
         self.cluster.check_not_isolated()?;
+        self.cache.check_sharding()?;
         let key = Key::copy_from(key)?;
-        let slot = Slot::of(self.cache.name(), key.as_bytes());
+        let slot = Slot::of(self.cache.peer_name(), key.as_bytes());
         match self.admission.locate_owner(slot, key.as_bytes()) {
             KeyRoute::Local => {
                 self.curve.count_gets_as_owner(1);

@@ -60,7 +60,7 @@ impl ReadPath {
         key: &[u8],
         deadline: Instant,
     ) -> Result<Option<Answer>, Error> {
-        let (key, slot) = (Key::copy_from(key)?, Slot::of(self.cache.name(), key));
+        let (key, slot) = (Key::copy_from(key)?, Slot::of(self.cache.peer_name(), key));
         let owner = match self.admission.locate_owner(slot, key.as_bytes()) {
             KeyRoute::Remote(owner) => owner,
             KeyRoute::NoOwner => return Err(no_owner_error()),

@@ -177,7 +177,7 @@ impl GetServer {
         // Copy the key, so that a waiting request does not keep its whole frame in memory.
         request.key = request.key.detached();
         let ReceivedGet { key, deadline, .. } = &request;
-        let slot = Slot::of(self.cache.name(), key.as_bytes());
+        let slot = Slot::of(self.cache.peer_name(), key.as_bytes());
         if let ReceiverRole::Before(term) = request.asked_as {
             return self.handoff.serve_peek(request, slot, term);
         }
@@ -299,7 +299,7 @@ impl GetServer {
             Err(PeerError::TimedOut) => Err(Error::timed_out("the request was forwarded to the owner")),
             Err(error) if error.is_unknown_group() && self.reads.can_rely_on_stand_in() => Ok(None),
             Err(error) if error.is_unknown_group() => {
-                Err(self.admission.missing_at_owner_error(Slot::of(self.cache.name(), key.as_bytes()), key))
+                Err(self.admission.missing_at_owner_error(Slot::of(self.cache.peer_name(), key.as_bytes()), key))
             }
             Err(PeerError::Remote(error)) => Err(error),
         }

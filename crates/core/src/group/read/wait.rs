@@ -133,7 +133,7 @@ impl ReadPath {
         if self.cache.config().stale_if_error.is_zero() || !grace.contains(&Instant::now()) {
             return None;
         }
-        let KeyRoute::Remote(owner) = self.admission.locate_owner(Slot::of(self.cache.name(), key), key) else {
+        let KeyRoute::Remote(owner) = self.admission.locate_owner(Slot::of(self.cache.peer_name(), key), key) else {
             return None;
         };
         let request = self.cache.peer_request(&Key::copy_from(key).ok()?, ReceiverRole::Owner, grace.end);

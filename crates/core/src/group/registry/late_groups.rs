@@ -26,7 +26,7 @@ use tokio::{
 use super::GroupRegistry;
 use crate::{
     Error, ErrorKind, Key, Moment,
-    group::handle::Group,
+    group::{cache::plain_name_of, handle::Group},
     message::{GUARDS_MAX, PUSH_TIMEOUT, PastWrite, REMEMBERED_MAX, ReleasedState},
     placement::{Slot, SlotSet},
 };
@@ -107,7 +107,7 @@ impl GroupRegistry {
             let mut changes = this.late_groups.expectations.subscribe();
             loop {
                 let is_expected = *changes.borrow_and_update() > 0;
-                let group = this.get(&name);
+                let group = this.get_for_peer(&name);
                 if group.is_ok() || !is_expected || timeout_at(deadline, changes.changed()).await.is_err() {
                     return group;
                 }
@@ -122,7 +122,7 @@ impl GroupRegistry {
     /// 3. The group opens, stores the entry and serves it.
     pub(crate) async fn group_for_push(self: &Arc<Self>, name: &Arc<str>) -> Result<Group, Error> {
         if !self.is_expecting_groups() {
-            return self.get(name);
+            return self.get_for_peer(name);
         }
         let deadline = Instant::now() + PUSH_WAIT_MAX;
         let group = self.wait_for_group(name, deadline).await?;
@@ -148,7 +148,7 @@ impl GroupRegistry {
         // The list is newest first, and the newest must be imported last.
         let outcomes = carried.write_outcomes.iter().rev().map(|write| (&write.group, &write.key, Some(write)));
         let late = guards.chain(outcomes).filter(|(group, key, _)| {
-            !groups.by_name.contains_key(*group) && slots.contains(Slot::of(group, key.as_bytes()))
+            !groups.by_name.contains_key(plain_name_of(group)) && slots.contains(Slot::of(group, key.as_bytes()))
         });
         let room = KEPT_MAX.saturating_sub(kept.len());
         kept.extend(late.take(room).map(|(group, key, outcome)| KeptWriteState {
@@ -181,7 +181,8 @@ impl GroupRegistry {
 
     /// Gives a new group the write state that was kept for it. Call this before requests can find the group.
     pub(super) fn import_kept_write_state(&self, group: &Group) {
-        let kept: Vec<_> = self.late_groups.kept.lock().extract_if(.., |kept| kept.group == *group.name()).collect();
+        let kept: Vec<_> =
+            self.late_groups.kept.lock().extract_if(.., |kept| kept.group == *group.peer_name()).collect();
         for KeptWriteState { key, outcome, received_at, runtime, .. } in kept {
             match outcome {
                 Some(write) => {
@@ -189,7 +190,11 @@ impl GroupRegistry {
                     group.0.parts.write_state.import_write_outcome(&PastWrite { age, ..write });
                 }
                 // If the slot has moved on, the previous owner reports the end of its write to another node.
-                None if self.cluster.peek_view().is_mine(Slot::of(group.name(), key.as_bytes()), key.as_bytes()) => {
+                None if self
+                    .cluster
+                    .peek_view()
+                    .is_mine(Slot::of(group.peer_name(), key.as_bytes()), key.as_bytes()) =>
+                {
                     let _context = runtime.enter();
                     group.0.parts.write_state.inherit_guard(&key);
                 }

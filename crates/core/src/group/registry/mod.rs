@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use parking_lot::RwLock;
 
 use self::{late_groups::LateGroups, weak::WeakGroup};
-use super::{config::GroupSettings, handle::Group};
+use super::{cache::plain_name_of, config::GroupSettings, errors::unknown_group_error, handle::Group};
 use crate::{
     Error, ErrorKind, Moment, Version,
     cluster::Cluster,
@@ -81,6 +81,10 @@ impl GroupRegistry {
     pub(crate) fn get(&self, name: &str) -> Result<Group, Error> {
         let group = self.table.read().by_name.get(name).and_then(WeakGroup::upgrade);
         group.ok_or_else(|| unknown_group_error(name))
+    }
+
+    pub(crate) fn get_for_peer(&self, peer_name: &str) -> Result<Group, Error> {
+        self.get(plain_name_of(peer_name))?.if_known_as(peer_name)
     }
 
     /// Opens the group that `create` returns. `keep` gets it once it is ready for requests.
@@ -230,10 +234,6 @@ impl GroupRegistry {
             tracing::error!("failed to drop the outdated entries of moved slots");
         }
     }
-}
-
-pub(crate) fn unknown_group_error(name: &str) -> Error {
-    Error::new(ErrorKind::UnknownGroup, format!("there is no group {name:?}: check the name, or add the group"))
 }
 
 /// Checks that `name` is a valid group name: `[a-z0-9][a-z0-9_-]{0,63}`.

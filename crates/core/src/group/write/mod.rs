@@ -132,7 +132,7 @@ impl WritePath {
     ) -> Result<Option<Version>, Error> {
         let WriteOptions { condition, idempotency_key, timeout } = options;
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
-        let (group, key) = (self.cache.name().clone(), Key::copy_from(key)?);
+        let (group, key) = (self.cache.peer_name().clone(), Key::copy_from(key)?);
         let write = PeerWrite { group, key, op, condition, idempotency_key, deadline, trace: None };
         self.check_write(&write)?;
         let span = self.spans.start_write(&write);
@@ -216,7 +216,7 @@ impl WritePath {
     }
 
     pub(super) async fn route_write(self: &Arc<Self>, write: PeerWrite) -> Result<Option<Version>, Error> {
-        let slot = Slot::of(self.cache.name(), write.key.as_bytes());
+        let slot = Slot::of(self.cache.peer_name(), write.key.as_bytes());
         self.route_to_owner(&write.key, slot, write.deadline, |target| self.write_at(target, write.clone(), slot)).await
     }
 
@@ -233,6 +233,7 @@ impl WritePath {
         let mut owner_error = None;
         loop {
             self.cluster.check_not_isolated()?;
+            self.cache.check_sharding()?;
             // Until every static member list includes a new owner, the next member in line keeps the key (C4). So try
             // that member after a refusal. This is safe: it rejects the write unless it really serves the key. The
             // last attempt is the owner's, whose view has had the most time to catch up by then.
@@ -317,7 +318,7 @@ impl WritePath {
     pub(super) async fn serve_write(self: &Arc<Self>, write: PeerWrite, protocol: Protocol) -> Result<Version, Error> {
         self.cache.stats().server_requests.of(protocol).add(1);
         self.check_write(&write)?;
-        let slot = Slot::of(self.cache.name(), write.key.as_bytes());
+        let slot = Slot::of(self.cache.peer_name(), write.key.as_bytes());
         if let Some(span) = self.spans.start_served_write(&write) {
             return run_in(span, Box::pin(self.write_as_owner(write, slot)), |_, _| {}).await;
         }

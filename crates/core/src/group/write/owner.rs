@@ -7,7 +7,7 @@
 //! queued the key is guarded: no load starts, no loaded value is cached and no lease is granted. A queued write
 //! continues if its caller cancels, because it cannot be undone.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
@@ -161,7 +161,7 @@ impl WritePath {
         if self.cache.has_origin() {
             return None;
         }
-        let slot = Slot::of(self.cache.name(), key);
+        let slot = Slot::of(self.cache.peer_name(), key);
         let is_here = matches!(self.admission.locate_owner(slot, key), KeyRoute::Local) && !self.handoff.is_open(slot);
         is_here.then(|| self.admission.admit_write_now(key, slot)).flatten()
     }
@@ -441,19 +441,24 @@ impl WritePath {
         }
     }
 
+    /// Returns whether the key's entry meets `condition`.
+    pub(in crate::group) fn holds_now(&self, key: &Key, condition: Condition) -> bool {
+        let now = self.cache.now();
+        is_condition_met(condition, self.cache.store().peek(key.as_bytes(), now).as_ref(), now)
+    }
+
     /// Commits the writes of an edit of several keys, if all `conditions` hold. Returns the result of each.
     pub(in crate::group) async fn commit_together(
         &self,
         conditions: &[(&Key, Condition)],
         writes: &[(PeerWrite, KeptMeta)],
-        turns: &[(&Key, LockedWrite)],
+        turns: &BTreeMap<Key, LockedWrite>,
     ) -> Result<Vec<Result<Acknowledgement, Error>>, Error> {
-        let (slot, store) = (turns[0].1.slot(), self.cache.store());
-        let are_met = || {
-            let now = self.cache.now();
-            conditions.iter().all(|(key, it)| is_condition_met(*it, store.peek(key.as_bytes(), now).as_ref(), now))
-        };
-        let apply = |(write, kept): &(PeerWrite, KeptMeta), version, permit: &StorePermit| {
+        let are_met = || conditions.iter().all(|(key, condition)| self.holds_now(key, *condition));
+        let apply = |(write, kept): &(PeerWrite, KeptMeta), slot, version, permit: &StorePermit| {
+            if let Some(copies) = self.copies.as_ref().filter(|_| writes.len() > 1) {
+                copies.note_joint_write(&write.key);
+            }
             self.apply_to_store(write, *kept, slot, version, permit)
         };
         self.admission.commit_together(writes, turns, are_met, apply).await

@@ -115,7 +115,7 @@ impl WriteState {
     /// result may still reach the origin (P3). These keys have priority over idempotency results, but leave half the
     /// space.
     pub(crate) fn export_uncacheable_keys(&self, slots: &SlotSet, carried: &mut ReleasedState, room: &mut usize) {
-        let name = self.cache.name();
+        let name = self.cache.peer_name();
         let (keys, mut all_left) =
             self.uncacheable.matching(|key| slots.contains(self.cache.slot_of(key)), self.cache.now());
         let hard_timeout = self.cache.config().hard_timeout;
@@ -146,7 +146,7 @@ impl WriteState {
 
     /// Adds the write guards of `slots` to a release, using at most `room` bytes.
     pub(crate) fn export_guards(&self, slots: &SlotSet, carried: &mut ReleasedState, room: &mut usize) {
-        let name = self.cache.name();
+        let name = self.cache.peer_name();
 
         for key in self.cache.loads().committing_keys(|key| slots.contains(self.cache.slot_of(key))) {
             carried.add_guard(name, key, room);
@@ -155,7 +155,7 @@ impl WriteState {
 
     /// Returns the newest idempotency results of `slots`, as many as a release can take.
     pub(crate) fn recent_writes(&self, slots: &SlotSet) -> Vec<PastWrite> {
-        let name = self.cache.name();
+        let name = self.cache.peer_name();
         let mut writes = Vec::new();
         let in_slots = |key: &Key| slots.contains(self.cache.slot_of(key));
         self.idempotency.visit(

@@ -2,6 +2,7 @@
 
 pub(crate) mod directives;
 pub(super) mod tag;
+mod tree_bytes;
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -10,8 +11,9 @@ use bytes::Bytes;
 use self::{
     directives::Reuse,
     tag::{Tag, TagList, Tags},
+    tree_bytes::TreeBytes,
 };
-use crate::store::Entry;
+use crate::store::{Entry, ItemTree};
 
 /// Ends the media type of a typed caller's write. As a parameter, it passes through every link and journal format.
 const TYPED_MARK: &str = ";larder=typed";
@@ -34,7 +36,7 @@ pub struct Value(ValueRepr);
 /// The storage behind a [`Value`].
 #[derive(Clone)]
 enum ValueRepr {
-    /// The buffer that the value was created from.
+    /// The buffer that the value was created from. It is empty if the metadata holds a tree instead.
     Bytes { bytes: Bytes, metadata: Option<Arc<ValueMetadata>> },
     /// An entry shared with the in-memory store.
     Entry(Entry),
@@ -57,9 +59,26 @@ pub(crate) struct ValueMetadata {
 struct RareMetadata {
     header_lines: Box<[u8]>,
     expiry: Option<Duration>,
+    tree: Option<Box<TreeBytes>>,
 }
 
 impl ValueMetadata {
+    #[inline]
+    pub(crate) fn tree(&self) -> Option<&ItemTree> {
+        self.tree_bytes().map(TreeBytes::tree)
+    }
+
+    #[inline]
+    fn tree_bytes(&self) -> Option<&TreeBytes> {
+        self.rare.as_ref()?.tree.as_deref()
+    }
+
+    /// Returns a handle for the store or from it. The bytes that a reader makes of a tree must not stay in the store.
+    #[inline]
+    pub(crate) fn share(self: &Arc<Self>) -> Arc<Self> {
+        if self.tree().is_some() { Arc::new(Self::clone(self)) } else { self.clone() }
+    }
+
     pub(crate) fn tags(&self) -> &[Tag] {
         &self.tags
     }
@@ -87,8 +106,58 @@ impl Value {
     }
 
     /// Creates a value that shares its bytes with a store entry.
-    pub(crate) const fn from_entry(entry: Entry) -> Self {
-        Self(ValueRepr::Entry(entry))
+    #[inline]
+    pub(crate) fn from_entry(entry: Entry) -> Self {
+        if entry.has_bytes() { Self(ValueRepr::Entry(entry)) } else { Self::from_empty_entry(&entry) }
+    }
+
+    #[cold]
+    fn from_empty_entry(entry: &Entry) -> Self {
+        Self(ValueRepr::Bytes { bytes: Bytes::new(), metadata: entry.value_metadata().map(ValueMetadata::share) })
+    }
+
+    /// Returns the number of bytes.
+    #[inline]
+    #[must_use]
+    pub fn len(&self) -> usize {
+        match self.plain_bytes().len() {
+            0 => self.tree().map_or(0, ItemTree::encoded_len),
+            len => len,
+        }
+    }
+
+    /// Returns whether the value has no bytes.
+    #[inline]
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns the bytes, unless the value is a tree.
+    #[inline]
+    pub(crate) fn plain_bytes(&self) -> &[u8] {
+        match &self.0 {
+            ValueRepr::Bytes { bytes, .. } => bytes,
+            ValueRepr::Entry(entry) => entry.value(),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn tree(&self) -> Option<&ItemTree> {
+        self.tree_bytes().map(TreeBytes::tree)
+    }
+
+    #[inline]
+    fn tree_bytes(&self) -> Option<&TreeBytes> {
+        match &self.0 {
+            ValueRepr::Bytes { metadata, .. } => metadata.as_ref()?.tree_bytes(),
+            ValueRepr::Entry(_) => None,
+        }
+    }
+
+    /// Returns a value with the bytes of `tree` and the same metadata.
+    pub(crate) fn with_tree(&self, tree: ItemTree) -> Self {
+        self.with_bytes(Bytes::new()).with_rare_metadata(|rare| rare.tree = Some(Box::new(TreeBytes::new(tree))))
     }
 
     /// Sets the media type (RFC 9110, section 8.3).
@@ -178,7 +247,10 @@ impl Value {
     }
 
     fn with_metadata(self, change: impl FnOnce(&mut ValueMetadata)) -> Self {
-        let (mut metadata, bytes) = (self.metadata().cloned(), self.into_bytes());
+        let (mut metadata, bytes) = match self.0 {
+            ValueRepr::Bytes { bytes, metadata } => (metadata, bytes),
+            ValueRepr::Entry(_) => (self.metadata().cloned(), Bytes::from_owner(self)),
+        };
         change(Arc::make_mut(metadata.get_or_insert_default()));
         metadata.take_if(|metadata| **metadata == ValueMetadata::default());
         Self(ValueRepr::Bytes { bytes, metadata })
@@ -186,7 +258,8 @@ impl Value {
 
     /// Returns a value with these bytes and the same metadata.
     pub(crate) fn with_bytes(&self, bytes: Bytes) -> Self {
-        Self(ValueRepr::Bytes { bytes, metadata: self.metadata().cloned() })
+        let value = Self(ValueRepr::Bytes { bytes, metadata: self.metadata().cloned() });
+        if value.tree().is_some() { value.with_rare_metadata(|rare| rare.tree = None) } else { value }
     }
 
     pub(crate) fn metadata(&self) -> Option<&Arc<ValueMetadata>> {
@@ -291,6 +364,7 @@ impl Value {
     #[must_use]
     pub fn into_bytes(self) -> Bytes {
         match self.0 {
+            ValueRepr::Bytes { .. } if self.tree().is_some() => Bytes::from_owner(self),
             ValueRepr::Bytes { bytes, .. } => bytes,
             ValueRepr::Entry(_) => Bytes::from_owner(self),
         }
@@ -309,6 +383,7 @@ impl std::ops::Deref for Value {
     #[inline]
     fn deref(&self) -> &[u8] {
         match &self.0 {
+            ValueRepr::Bytes { bytes, .. } if bytes.is_empty() => self.tree_bytes().map_or(&[], TreeBytes::bytes),
             ValueRepr::Bytes { bytes, .. } => bytes,
             ValueRepr::Entry(entry) => entry.value(),
         }

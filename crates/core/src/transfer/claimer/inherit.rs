@@ -38,7 +38,7 @@ impl Claimer {
         // The list is newest first. Insert in reverse, so that the newest are evicted last.
         for write_outcomes in write_outcomes.iter().rev() {
             if slots.contains(Slot::of(&write_outcomes.group, write_outcomes.key.as_bytes()))
-                && let Ok(group) = self.groups.get(&write_outcomes.group)
+                && let Ok(group) = self.groups.get_for_peer(&write_outcomes.group)
             {
                 group.write_state().import_write_outcome(write_outcomes);
             }
@@ -61,6 +61,6 @@ impl Claimer {
         keys: &'a [(Arc<str>, Key)],
     ) -> impl Iterator<Item = (Group, &'a Key)> {
         let keys = keys.iter().filter(|(group, key)| slots.contains(Slot::of(group, key.as_bytes())));
-        keys.filter_map(|(group, key)| Some((self.groups.get(group).ok()?, key)))
+        keys.filter_map(|(group, key)| Some((self.groups.get_for_peer(group).ok()?, key)))
     }
 }

@@ -1737,6 +1737,12 @@ pub struct UpdateCopy {
     /// Whether the sender would move the copy only to a member outside its own zone (K3).
     #[prost(bool, tag = "9")]
     pub stays_outside_zone: bool,
+    /// How many earlier pages take effect together with this one (K8).
+    #[prost(uint32, tag = "10")]
+    pub earlier_pages: u32,
+    /// Whether this page takes effect only together with the next.
+    #[prost(bool, tag = "11")]
+    pub has_more: bool,
 }
 /// The current state of some keys. The lists are encoded, so that the receiver can count their elements first.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1753,6 +1759,9 @@ pub struct CopyPage {
     /// In the response to a fetch, where the next page starts. Absent after the last.
     #[prost(uint32, optional, tag = "4")]
     pub next: ::core::option::Option<u32>,
+    /// An encoded `Entries` message whose values are changes to collections that the receiver has (K9).
+    #[prost(bytes = "bytes", tag = "5")]
+    pub patches: ::prost::bytes::Bytes,
 }
 /// A member has recorded a label or applied an update.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1772,6 +1781,9 @@ pub struct CopyReceipt {
     /// Whether the responder knows `move_copy`, `ReadCopy` and `UpdateCopy.frozen`.
     #[prost(bool, tag = "5")]
     pub can_move: bool,
+    /// Whether the responder knows `CopyPage.patches`.
+    #[prost(bool, tag = "6")]
+    pub can_patch: bool,
 }
 /// Asks for the latest copies of slots that the sender has taken over, and ends their updates by earlier owners (K4).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

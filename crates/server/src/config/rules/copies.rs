@@ -1,11 +1,26 @@
-//! The rules of a group's `copies`.
+//! The rules of a group's `copies` and `sharded`.
 
-use larder_core::group::Consistency;
+use larder_core::{group::Consistency, internal::UNSHARDED_NAME_LEN_MAX};
 
 use super::RuleChecker;
 use crate::config::{Transport, origin::OriginConfig};
 
 impl RuleChecker<'_> {
+    pub(super) fn check_sharding(&mut self) {
+        for (name, group) in self.config.groups.iter().filter(|(_, group)| !group.sharded) {
+            let key = format!("groups.{name}.sharded");
+            if group.origin != OriginConfig::None {
+                self.report(&key, "sharded = false is for groups without an origin: leave it out");
+            }
+            if self.config.node.transport == Transport::Http {
+                self.report(&key, "sharded = false needs node.transport = \"grpc\"");
+            }
+            if name.len() > UNSHARDED_NAME_LEN_MAX {
+                self.report(&key, format!("sharded = false needs a name of up to {UNSHARDED_NAME_LEN_MAX} characters"));
+            }
+        }
+    }
+
     pub(super) fn check_copies(&mut self) {
         for (name, group) in self.config.groups.iter().filter(|(_, group)| group.copies > 1) {
             let conflicts = [

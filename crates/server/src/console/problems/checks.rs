@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, mem, time::Duration};
 use humantime::format_duration;
 use larder_core::{
     ErrorKind, Excerpt, Group, MemberState,
-    internal::{copy_stats, refused_locks},
+    internal::{check_sharding, copy_stats, refused_locks},
     stats::{Failures, RequestResult},
 };
 use tokio::time::Instant;
@@ -86,6 +86,9 @@ impl NodeChecks {
         for group in node.groups() {
             check.requests(&group);
             check.copies(&group);
+            if let Err(error) = check_sharding(&group) {
+                check.found(FindingKind::Sharding.of_group(&group), 1, Some(error.message().to_owned()));
+            }
             check.private_responses(&group, daemon);
             other_letters = other_letters.saturating_sub(check.records(&group, daemon));
         }

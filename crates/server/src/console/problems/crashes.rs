@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
 use larder_core::{
     Excerpt, Member, Node, View,
-    internal::{DepartureCause, copy_stats, departure_cause},
+    internal::{DepartureCause, copy_stats, departure_cause, is_unsharded},
 };
 use tokio::time::Instant;
 
@@ -54,7 +54,7 @@ impl CrashWatch {
                 Some(DepartureCause::Silent) => FindingKind::Silence,
                 Some(DepartureCause::Orderly) | None => continue,
             };
-            let owned = groups.iter().filter(|_| member.weight > 0);
+            let owned = groups.iter().filter(|(group, _)| owned_keys(node, &old, member, group));
             let groups = owned.map(|(name, restored)| (name.clone(), restored.map(|_| 0))).collect();
             let seen = Some((kind, member.address.clone()));
             self.add(CrashNotice { at: Instant::now(), member: member.name.clone(), seen, groups });
@@ -115,6 +115,14 @@ impl CrashWatch {
             }))
         })
     }
+}
+
+/// Returns whether `member` has owned keys of a group in the `old` view.
+fn owned_keys(node: &Node, old: &View, member: &Member, group: &str) -> bool {
+    if node.group(group).is_ok_and(|group| is_unsharded(&group)) {
+        return old.owner(node.place(group, &[]).slot, &[]).is_some_and(|owner| owner.name == member.name);
+    }
+    member.weight > 0
 }
 
 #[cfg(test)]

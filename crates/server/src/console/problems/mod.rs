@@ -27,6 +27,7 @@ pub(super) enum FindingKind {
     Crash,
     Silence,
     LostValues,
+    Sharding,
     NotReady,
     Locks,
     Origin,
@@ -53,7 +54,7 @@ pub(super) enum FindingKind {
 impl FindingKind {
     /// Each kind with its label in the metrics and its alert. A doubtful setting is no reason for an alert, nor is
     /// a wait that ends by itself. A purge fails because of a setting, or of a member that has its own alert.
-    const KNOWN: [(Self, &str, &str); 20] = [
+    const KNOWN: [(Self, &str, &str); 21] = [
         (Self::Recovery, "recovery", "LarderRecoveryWaiting"),
         (Self::Member, "member", "LarderNodeUnreachable"),
         (Self::Crash, "crash", "LarderNodeDown"),
@@ -69,6 +70,7 @@ impl FindingKind {
         (Self::Flush, "flush", "LarderWriteBehindLagging"),
         (Self::DeadLetters, "dead_letters", "LarderDeadLetters"),
         (Self::Copies, "copies", "LarderCopiesMissing"),
+        (Self::Sharding, "sharding", ""),
         (Self::Purges, "purges", ""),
         (Self::Unsupported, "unsupported", ""),
         (Self::Reload, "reload", "LarderReloadFailed"),
@@ -83,6 +85,9 @@ impl FindingKind {
         }
         if self == Self::Unsupported {
             return format!("{MANUAL}/redis.md#trying-an-application");
+        }
+        if self == Self::Sharding {
+            return format!("{MANUAL}/redis.md#changing-the-setting");
         }
         if self == Self::Purges {
             return format!("{MANUAL}/reference/proxy.md#purge-requests");
@@ -135,11 +140,12 @@ impl FindingKind {
                 "Run `larder dead-letters list --cluster` and fix the cause. Then `retry --all`, and `drop` the rest."
             }
             Self::Unsupported => {
-                "Check whether the application swallows these errors, and keep that part of it on Redis. The log has the reasons. This notice ends 5 minutes after the last one."
+                "The log has the reasons. If keys live on different nodes, set `sharded = false` for their group. Otherwise keep that part of the application on Redis. This notice ends 5 minutes after the last one."
             }
             Self::Purges => {
                 "Visitors may get old pages: purge them with `larder invalidate`. If a pattern is not supported, have the plugin send URLs, directories or tags. This notice ends 10 minutes after the last one."
             }
+            Self::Sharding => "Give the group the same setting on all nodes, and restart those that you change.",
             Self::Reload => "Fix the cause and run `larder reload`. Until then, a restart may fail too.",
             Self::Certificate => "Renew it. The node picks up the new files without a restart.",
             Self::PrivateResponses => {
@@ -191,6 +197,9 @@ impl Finding {
             FindingKind::Restored => format!("{} of {name}", counted("value")),
             FindingKind::LostValues => format!("The group {name} has lost the values of {}", counted("slot")),
             FindingKind::Copies => format!("The group {name} has {} without a copy", counted("slot")),
+            FindingKind::Sharding => {
+                format!("The group {name} refuses all requests, because nodes disagree on `sharded`")
+            }
             FindingKind::NotReady => format!("The member {name} is not ready"),
             FindingKind::Locks => {
                 format!("Cluster locks are refused in {} until earlier locks have expired", counted("slot"))
@@ -296,6 +305,7 @@ mod tests {
                             kind,
                             FindingKind::Locks
                                 | FindingKind::Purges
+                                | FindingKind::Sharding
                                 | FindingKind::Unsupported
                                 | FindingKind::PrivateResponses
                         ),

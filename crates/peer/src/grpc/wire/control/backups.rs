@@ -40,6 +40,8 @@ pub(super) fn encode_op(op: &BackupOp) -> Op {
             frozen: encode_optional_slots(&update.frozen),
             is_partial: update.is_partial,
             stays_outside_zone: update.stays_outside_zone,
+            earlier_pages: update.earlier_pages,
+            has_more: update.has_more,
             page: Some(encode_page(&update.page, None)),
         })),
         BackupOp::Find { term, slots } => {
@@ -100,6 +102,8 @@ pub(super) fn parse_op(op: Op) -> Result<BackupOp, Error> {
             frozen: parse_optional_slots(&op.frozen)?,
             is_partial: op.is_partial,
             stays_outside_zone: op.stays_outside_zone,
+            earlier_pages: op.earlier_pages,
+            has_more: op.has_more,
             page: parse_page(op.page.unwrap_or_default())?,
         }),
         Op::FindCopies(op) => BackupOp::Find { term: parse_term(op.term)?, slots: parse_slots(&op.slots)? },
@@ -119,9 +123,9 @@ pub(super) fn parse_op(op: Op) -> Result<BackupOp, Error> {
 
 pub(super) fn encode_reply(reply: BackupReply) -> Outcome {
     match reply {
-        BackupReply::Receipt(CopyReceipt { refused, clock, is_trusted, gap_count, can_move }) => {
+        BackupReply::Receipt(CopyReceipt { refused, clock, is_trusted, gap_count, can_move, can_patch }) => {
             let refused = encode_optional_slots(&refused);
-            Outcome::CopyReceipt(proto::CopyReceipt { refused, clock, is_trusted, gap_count, can_move })
+            Outcome::CopyReceipt(proto::CopyReceipt { refused, clock, is_trusted, gap_count, can_move, can_patch })
         }
         BackupReply::Found(FoundCopies { incarnation, copies, witnesses, pending, can_move }) => {
             let lists = proto::KnownCopies {
@@ -144,9 +148,9 @@ pub(super) fn encode_reply(reply: BackupReply) -> Outcome {
 pub(super) fn parse_reply(op: &BackupOp, outcome: Outcome) -> Result<BackupReply, Error> {
     Ok(match (op, outcome) {
         (BackupOp::Begin { .. } | BackupOp::Update(_) | BackupOp::Leave, Outcome::CopyReceipt(receipt)) => {
-            let proto::CopyReceipt { refused, clock, is_trusted, gap_count, can_move } = receipt;
+            let proto::CopyReceipt { refused, clock, is_trusted, gap_count, can_move, can_patch } = receipt;
             let refused = parse_optional_slots(&refused)?;
-            BackupReply::Receipt(CopyReceipt { refused, clock, is_trusted, gap_count, can_move })
+            BackupReply::Receipt(CopyReceipt { refused, clock, is_trusted, gap_count, can_move, can_patch })
         }
         (BackupOp::Find { .. }, Outcome::FoundCopies(found)) => {
             let proto::FoundCopies { incarnation, lists, pending, can_move } = found;
@@ -262,13 +266,20 @@ fn parse_label(label: Option<proto::CopyLabel>) -> Result<CopyLabel, Error> {
     Ok(CopyLabel { term: parse_term(label.term)?, id: parse_term(label.id)? })
 }
 
-fn encode_page(CopyPage { entries, removed, large }: &CopyPage, next: Option<u32>) -> proto::CopyPage {
+fn encode_page(CopyPage { entries, removed, large, patches }: &CopyPage, next: Option<u32>) -> proto::CopyPage {
     let entries = entries::encode(entries);
-    proto::CopyPage { entries, removed: encode_keys(removed), large: encode_keys(large), next }
+    let patches = if patches.is_empty() { Bytes::new() } else { entries::encode(patches) };
+    proto::CopyPage { entries, removed: encode_keys(removed), large: encode_keys(large), next, patches }
 }
 
-fn parse_page(proto::CopyPage { entries, removed, large, .. }: proto::CopyPage) -> Result<CopyPage, Error> {
-    Ok(CopyPage { entries: entries::parse(entries)?, removed: parse_keys(removed)?, large: parse_keys(large)? })
+fn parse_page(proto::CopyPage { entries, removed, large, patches, .. }: proto::CopyPage) -> Result<CopyPage, Error> {
+    let patches = if patches.is_empty() { Vec::new() } else { entries::parse(patches)? };
+    Ok(CopyPage {
+        entries: entries::parse(entries)?,
+        removed: parse_keys(removed)?,
+        large: parse_keys(large)?,
+        patches,
+    })
 }
 
 fn encode_keys(keys: &[Key]) -> Bytes {

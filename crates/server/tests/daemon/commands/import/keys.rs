@@ -91,21 +91,20 @@ async fn pattern_and_urls_select_keys_and_databases() {
 async fn skipped_keys_are_listed_and_the_others_are_copied() {
     let long = "x".repeat(100_000);
     let source = redis_with(&format!(
-        "SET fine v; XADD stream * f v; SET string {long}; HSET hash a b f {long}; SET {long} v; SETRANGE huge 67108864 x"
+        "SET fine v; XADD stream * f v; SET string {long}; HSET hash a b f {long}; SETRANGE huge 67108864 x"
     ));
     source.run::<()>(&[b"LPUSH", b"\x1b[2J\n\xff", b"job"]);
     let (_node, target) = node_with("[groups.default]\nmax_value = '1KiB'").await;
     for flags in [&[][..], &["--replace"]] {
         let output = import(&source.url(), &target, flags).await;
-        assert_totals(&output, [1, 0, 0, 6]);
-        let stdout = String::from_utf8(output.stdout).unwrap().replace(&long, "long");
+        assert_totals(&output, [1, 0, 0, 5]);
+        let stdout = String::from_utf8(output.stdout).unwrap();
         for line in [
             "\\x1b[2J\\x0a\\xff\tunsupported type: list",
             "stream\tunsupported type: stream",
             "string\ttoo-large",
             "hash\ttoo-large",
             "huge\ttoo large: over 64 MiB",
-            "long\t",
         ] {
             assert!(stdout.contains(&format!("skipped\tdb0\t{line}")), "{line}: {stdout}");
         }

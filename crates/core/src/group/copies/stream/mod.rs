@@ -1,6 +1,9 @@
 //! [`CopyStream`]: the owner's side of one copy. It has one message in flight at a time, so the holder sees each key's
 //! states in order.
 
+mod patches;
+mod round;
+
 use std::{
     collections::{BTreeSet, VecDeque},
     mem::take,
@@ -10,15 +13,21 @@ use std::{
 
 use tokio::time::Instant;
 
+use self::round::PageRound;
+pub(super) use self::{
+    patches::{PatchBases, apply_patch},
+    round::{CopiedState, PinnedValues},
+};
 use super::{
-    contents::{KeyLocation, StoreContents, take_from},
+    CopyParts,
+    contents::take_from,
     outbox::{ChangedKey, CopyCause},
-    page::{PageWriter, fresh_value, page_timeout},
+    page::{PageWriter, page_timeout},
 };
 use crate::{
-    Version,
+    Key, Version,
     group::cache::LocalCache,
-    message::{BackupOp, CopyLabel, CopyReceipt, CopyStart, CopyUpdate, PUSH_ENTRIES_MAX},
+    message::{BackupOp, CopyLabel, CopyReceipt, CopyStart, CopyUpdate, PUSH_ENTRIES_MAX, PUSH_LEN},
     placement::SlotSet,
 };
 
@@ -85,7 +94,11 @@ pub(super) struct CopyStream {
     start: Option<CopyStart>,
     fill: FillState,
     unsent: StreamUpdate,
-    in_flight: Option<StreamUpdate>,
+    /// What the holder has not confirmed yet, including the later pages of a round.
+    sent: StreamUpdate,
+    is_in_flight: bool,
+    round: PageRound,
+    bases: PatchBases,
     /// How many of the unsent keys have [`CopyCause::Fill`].
     unsent_fills: usize,
     /// How many of the unsent fills and removals have to be sent before the copy is full, or has caught up.
@@ -107,6 +120,8 @@ pub(super) struct CopyStream {
 struct StreamUpdate {
     writes: VecDeque<ChangedKey>,
     others: VecDeque<ChangedKey>,
+    /// The keys of joint commits, which must all be in the next round.
+    joint: Vec<ChangedKey>,
     /// The slots that have left the stream, and whose values the holder is to keep or to drop.
     frozen: SlotSet,
     ended: SlotSet,
@@ -114,7 +129,7 @@ struct StreamUpdate {
 
 impl StreamUpdate {
     fn keys(&self) -> impl Iterator<Item = &ChangedKey> {
-        self.writes.iter().chain(&self.others)
+        self.writes.iter().chain(&self.others).chain(&self.joint)
     }
 }
 
@@ -132,7 +147,10 @@ impl CopyStream {
             failures: 0,
             fill: if has_values { FillState::Full } else { FillState::Unscanned },
             unsent: StreamUpdate::default(),
-            in_flight: None,
+            sent: StreamUpdate::default(),
+            is_in_flight: false,
+            round: PageRound::default(),
+            bases: PatchBases::default(),
             unsent_fills: 0,
             backlog: 0,
             is_finishing: false,
@@ -158,6 +176,12 @@ impl CopyStream {
         }
     }
 
+    pub(super) fn push_joint(&mut self, key: Key) {
+        if self.holder.is_some() {
+            self.unsent.joint.push(ChangedKey { key, cause: CopyCause::Fill });
+        }
+    }
+
     /// Takes `slots` out of the stream. The holder is told with the next message, which would otherwise vouch for them.
     /// Their waiting writes try again.
     pub(super) fn give_up(&mut self, slots: &SlotSet) {
@@ -180,17 +204,17 @@ impl CopyStream {
     }
 
     pub(super) fn queued(&self) -> usize {
-        self.unsent.writes.len() + self.unsent.others.len()
+        self.unsent.writes.len().max(self.unsent.joint.len()) + self.unsent.others.len()
     }
 
     /// Returns the slots with a change that the holder has not confirmed.
     pub(super) fn unconfirmed(&self, cache: &LocalCache) -> SlotSet {
-        let keys = self.unsent.keys().chain(self.in_flight.iter().flat_map(StreamUpdate::keys));
+        let keys = self.unsent.keys().chain(self.sent.keys());
         keys.map(|changed| cache.slot_of(&changed.key)).collect()
     }
 
     pub(super) fn due_at(&self) -> Option<Instant> {
-        (self.holder.is_some() && self.in_flight.is_none()).then_some(self.due_at)
+        (self.holder.is_some() && !self.is_in_flight).then_some(self.due_at)
     }
 
     /// Confirms the copy at once, because a node has left.
@@ -256,40 +280,58 @@ impl CopyStream {
     /// Returns the next message and its timeout, if one is due. The keys' states are read now.
     pub(super) fn next_message(
         &mut self,
-        (cache, contents): (&LocalCache, &StoreContents),
+        parts: &CopyParts,
         OwnerStanding { stays_outside_zone, is_cut_off }: OwnerStanding,
         now: Instant,
     ) -> Option<(BackupOp, Duration)> {
-        let has_news = self.queued() > 0 || self.fill == FillState::Sending || !self.is_open_or_staged();
+        let is_in_round = !self.round.states.is_empty();
+        let has_news = is_in_round || self.queued() > 0 || self.fill == FillState::Sending || !self.is_open_or_staged();
         self.due_at().filter(|due_at| (has_news && self.failures == 0) || *due_at <= now)?;
-        if self.role == StreamRole::CatchingUp && self.backlog == 0 && self.fill != FillState::Sending {
+        self.is_in_flight = true;
+        let has_caught_up = self.backlog == 0 && self.fill != FillState::Sending && !is_in_round;
+        if self.role == StreamRole::CatchingUp && has_caught_up {
             self.role = StreamRole::Current;
             self.start = Some(CopyStart::Continued(self.label.id));
         }
         if let Some(start) = self.start {
-            self.in_flight = Some(StreamUpdate::default());
             return Some((BackupOp::Begin { label: self.label, slots: self.slots.clone(), start }, page_timeout(0)));
         }
-        let mut writer = PageWriter::new(cache);
-        let mut sent = self.fill_page(&mut writer, cache, contents);
-        sent.frozen = take(&mut self.unsent.frozen);
-        sent.ended = take(&mut self.unsent.ended);
+        self.bases.tidy(&parts.cache, now);
+        let mut writer = PageWriter::new(&parts.cache);
+        if is_in_round {
+            self.continue_round(&mut writer);
+        } else if self.unsent.joint.is_empty() {
+            self.fill_page(&mut writer, parts);
+        } else {
+            self.begin_round(parts);
+            self.continue_round(&mut writer);
+        }
+        let has_more = !self.round.states.is_empty();
+        // The holder learns of slots that have left only at the start of a round, or it would skip writes that it then
+        // confirms. So the later pages must not vouch for the copy.
+        if !is_in_round {
+            self.sent.frozen = take(&mut self.unsent.frozen);
+            self.sent.ended = take(&mut self.unsent.ended);
+        }
         self.number += 1;
         // The page has skipped the keys of any slot that has just been sealed or purged.
-        let has_all_slots = || self.slots.difference(&contents.complete()).is_empty();
-        self.is_finishing = self.fill == FillState::Sending && self.backlog == 0 && has_all_slots();
+        let has_all_slots = || self.slots.difference(&parts.contents.complete()).is_empty();
+        self.is_finishing = self.fill == FillState::Sending && self.backlog == 0 && !has_more && has_all_slots();
         let update = CopyUpdate {
             label: self.label,
             number: self.number,
-            seen_clock: if is_cut_off { 0 } else { self.receipt.clock },
+            seen_clock: if is_cut_off || is_in_round { 0 } else { self.receipt.clock },
             refused_count: self.refused_count,
-            ended: sent.ended.clone(),
-            frozen: sent.frozen.clone(),
+            ended: self.sent.ended.clone(),
+            frozen: self.sent.frozen.clone(),
             is_partial: self.fill != FillState::Full && !self.is_finishing,
             stays_outside_zone,
+            earlier_pages: self.round.sent_pages,
+            has_more,
             page: writer.page,
         };
-        self.in_flight = Some(sent);
+        self.round.sent_pages = if has_more { self.round.sent_pages + 1 } else { 0 };
+        parts.pinned.pin(self.label.id, writer.pinned);
         Some((BackupOp::Update(update), page_timeout(writer.large_len)))
     }
 
@@ -297,9 +339,39 @@ impl CopyStream {
         self.start.is_none() && self.role != StreamRole::CatchingUp
     }
 
-    /// Adds the next queued keys to a page, and returns them.
-    fn fill_page(&mut self, writer: &mut PageWriter<'_>, cache: &LocalCache, contents: &StoreContents) -> StreamUpdate {
-        let mut sent = StreamUpdate::default();
+    /// Reads the keys of all joint commits and waiting writes, and about half a page of others.
+    fn begin_round(&mut self, parts: &CopyParts) {
+        self.sent.joint = take(&mut self.unsent.joint);
+        if self.role == StreamRole::Current {
+            self.sent.writes = take(&mut self.unsent.writes);
+        }
+        self.sent.keys().for_each(|changed| _ = self.round.add(parts, changed));
+        let count_max = self.round.states.len() + OTHERS_PER_PAGE.max(self.round.states.len());
+        let mut others_len = 0;
+        while self.round.states.len() < count_max
+            && others_len < PUSH_LEN / 2
+            && let Some(changed) = self.unsent.others.pop_front()
+        {
+            self.unsent_fills -= usize::from(matches!(changed.cause, CopyCause::Fill));
+            let len = self.round.add(parts, &changed);
+            others_len += if self.bases.has(&changed.key) { 0 } else { len };
+            self.sent.others.push_back(changed);
+        }
+        self.backlog = self.backlog.saturating_sub(self.sent.others.len());
+        self.round.drop_purged_slots(parts);
+    }
+
+    fn continue_round(&mut self, writer: &mut PageWriter<'_>) {
+        while !writer.is_full()
+            && let Some((key, state)) = self.round.states.pop_first()
+        {
+            writer.add_state(&key, state, &mut self.bases);
+        }
+    }
+
+    /// Adds the next queued keys to a page.
+    fn fill_page(&mut self, writer: &mut PageWriter<'_>, parts: &CopyParts) {
+        let sent = &mut self.sent;
         let mut others_first = if self.has_skipped_writes { 0 } else { OTHERS_PER_PAGE };
         let may_send_writes = self.role == StreamRole::Current;
         while !writer.is_full() {
@@ -314,14 +386,15 @@ impl CopyStream {
             let Some(changed) = from.pop_front() else { break };
             self.unsent_fills -= usize::from(matches!(changed.cause, CopyCause::Fill));
             // A busy counter needs only its latest value.
-            if to.back().is_none_or(|last| last.key != changed.key) {
-                add_current_state(writer, &changed, cache, contents);
+            if to.back().is_none_or(|last| last.key != changed.key)
+                && let Some(state) = CopiedState::read(parts, &changed)
+            {
+                writer.add_state(&changed.key, state, &mut self.bases);
             }
             to.push_back(changed);
         }
         self.backlog = self.backlog.saturating_sub(sent.others.len());
         self.has_skipped_writes = may_send_writes && sent.writes.is_empty() && !self.unsent.writes.is_empty();
-        sent
     }
 
     /// Ends the message in flight. The writes of refused slots are dropped, so that they ask who owns the slot.
@@ -331,7 +404,17 @@ impl CopyStream {
             self.refused = self.refused.union(&refused);
             self.refused_count = refused.len() as u32;
         }
-        for changed in self.in_flight.take().into_iter().flat_map(|sent| sent.writes) {
+        self.is_in_flight = false;
+        if !self.round.states.is_empty() {
+            self.due_at = Instant::now();
+            return;
+        }
+        if receipt.can_patch {
+            self.bases.confirm();
+        } else {
+            self.bases.discard_in_flight();
+        }
+        for changed in take(&mut self.sent).writes {
             if let CopyCause::Write(write) = changed.cause
                 && !self.refused.contains(write.slot)
             {
@@ -364,9 +447,13 @@ impl CopyStream {
         }
     }
 
-    /// Queues the changes of the message in flight again.
+    /// Queues the changes of the message in flight again, with those of its whole round.
     pub(super) fn fail(&mut self) {
-        let StreamUpdate { writes, others, frozen, ended } = self.in_flight.take().unwrap_or_default();
+        let StreamUpdate { writes, others, joint, frozen, ended } = take(&mut self.sent);
+        self.is_in_flight = false;
+        self.round = PageRound::default();
+        self.bases.discard_in_flight();
+        self.unsent.joint.extend(joint);
         for changed in writes.into_iter().rev() {
             if matches!(&changed.cause, CopyCause::Write(write) if self.slots.contains(write.slot)) {
                 self.unsent.writes.push_front(changed);
@@ -382,21 +469,5 @@ impl CopyStream {
         self.is_finishing = false;
         self.failures += 1;
         self.due_at = Instant::now() + if self.failures == 1 { Duration::ZERO } else { RETRY_BACKOFF };
-    }
-}
-
-/// Adds a key to a page, unless the store does not know its state. A key that has yet to arrive, or whose slot is being
-/// purged, would look deleted, and the holder would drop what may be the last copy of its value.
-fn add_current_state(writer: &mut PageWriter<'_>, changed: &ChangedKey, cache: &LocalCache, contents: &StoreContents) {
-    let (key, store, now) = (&changed.key, cache.store(), cache.now());
-    let slot = cache.slot_of(key);
-    let tenure = contents.tenure(slot);
-    if !matches!(contents.locate(key, slot), KeyLocation::OwnStore) {
-        return;
-    }
-    let hit = fresh_value(store, key.as_bytes(), now);
-    let rank = matches!(changed.cause, CopyCause::Fill).then(|| store.rank_of(key.as_bytes(), now));
-    if contents.tenure(slot) == tenure {
-        writer.add(key, hit, rank.flatten());
     }
 }

@@ -1,0 +1,81 @@
+//! Sends only what has changed in a large collection (K9).
+//!
+//! A patch travels as an entry whose bytes are the version that it applies to, followed by the changes.
+
+use std::{collections::HashMap, time::Duration};
+
+use bytes::{Buf, BufMut};
+use tokio::time::Instant;
+
+use crate::{
+    Key, Value, Version,
+    group::cache::LocalCache,
+    message::{PUSH_VALUE_LEN_MAX, PushedEntry},
+    store::{Hit, ItemTree},
+    support::RandomState,
+    types::HybridTime,
+};
+
+/// Leaves room for the version and the value's metadata.
+const PATCH_LEN_MAX: usize = PUSH_VALUE_LEN_MAX - (1 << 10);
+
+/// How often an owner forgets the collections that have expired or moved away.
+const TIDY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The version of each large collection that one holder has. They share their memory with the owner's own values.
+#[derive(Default)]
+pub(in crate::group::copies) struct PatchBases {
+    confirmed: HashMap<Key, (Version, ItemTree), RandomState>,
+    in_flight: Vec<(Key, (Version, ItemTree))>,
+    tidied_at: Option<Instant>,
+}
+
+impl PatchBases {
+    /// Records that the holder is about to get this state of `key`. Returns a patch, if one will do.
+    #[inline]
+    pub(in crate::group::copies) fn advance(&mut self, key: &Key, entry: Option<&PushedEntry>) -> Option<Value> {
+        let base = if self.confirmed.is_empty() { None } else { self.confirmed.remove(key) };
+        let (value, version) = (entry?.value.as_ref()?, entry?.meta.version);
+        let tree = value.tree()?;
+        self.in_flight.push((key.clone().detached(), (version, tree.clone())));
+        let (base_version, base_tree) = base?;
+        let mut patch = Vec::new();
+        patch.put_u64(base_version.reading().to_bits());
+        patch.put_u32(base_version.incarnation());
+        patch.extend(tree.patch_from(&base_tree, PATCH_LEN_MAX)?);
+        Some(value.with_bytes(patch.into()))
+    }
+
+    pub(in crate::group::copies) fn has(&self, key: &Key) -> bool {
+        self.confirmed.contains_key(key)
+    }
+
+    pub(in crate::group::copies) fn confirm(&mut self) {
+        self.confirmed.extend(self.in_flight.drain(..));
+    }
+
+    /// The holder may have either version now, or may not know patches. So it gets the whole collections next.
+    pub(in crate::group::copies) fn discard_in_flight(&mut self) {
+        self.in_flight.clear();
+    }
+
+    pub(in crate::group::copies) fn tidy(&mut self, cache: &LocalCache, now: Instant) {
+        if !self.confirmed.is_empty() && self.tidied_at.is_none_or(|at| at + TIDY_INTERVAL <= now) {
+            self.tidied_at = Some(now);
+            self.confirmed.retain(|key, (_, tree)| tree.is_shared() || cache.peek_main(key).is_some());
+        }
+    }
+}
+
+/// Returns the entry that `patch` makes of the `held` one, or `None` if it is for another version.
+pub(in crate::group::copies) fn apply_patch(patch: &PushedEntry, held: Hit) -> Option<PushedEntry> {
+    let value = patch.value.as_ref()?;
+    let mut changes = &value[..];
+    let base = Version::new(HybridTime::from_bits(changes.try_get_u64().ok()?), changes.try_get_u32().ok()?);
+    if held.meta().version != base {
+        return None;
+    }
+    let held = held.into_value()?;
+    let tree = held.tree().cloned().or_else(|| ItemTree::parse(&held))?;
+    Some(PushedEntry { value: Some(value.with_tree(tree.patched(changes)?)), ..patch.clone() })
+}

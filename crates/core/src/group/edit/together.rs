@@ -1,0 +1,221 @@
+//! Edits that change several keys in one step (P10).
+//!
+//! An edit takes the turns of the keys that its scope names. If this node has the whole group, the editor may open
+//! further keys as it runs. Their turns are taken afterwards, and the editor runs again if any of them has changed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use tokio::{task::coop::consume_budget, time::timeout_at};
+
+use super::{EditPath, check_results_len, timed_out_error};
+use crate::{
+    Error, ErrorKind, Key,
+    group::{
+        admission::LockedWrite,
+        editor::{Draft, KeptMeta, KeyScope, ScopedEditor},
+        write::WriteBatch,
+    },
+    message::{Condition, EditCall, PeerWrite, WriteOp},
+    store::Meta,
+    types::CONCURRENT_CALLS_MAX,
+};
+
+/// The most keys in one edit. Their commit takes some tens of milliseconds.
+pub const EDITED_KEYS_MAX: usize = 32_768;
+
+/// How often an editor runs while its edit keeps its turns. Each run follows a chain of keys one step further.
+const RUNS_MAX: usize = 64;
+
+/// One attempt at an edit.
+struct JointEdit<'p, 'c> {
+    path: &'p EditPath,
+    editor: &'c dyn ScopedEditor,
+    call: &'c EditCall,
+    scope: &'c KeyScope,
+    turns: BTreeMap<Key, LockedWrite>,
+}
+
+/// What one run of the editor has done.
+struct EditorRun {
+    results: Result<Bytes, Error>,
+    /// The keys of the scope, and then those that the editor has opened.
+    keys: Vec<ReadKey>,
+    drafts: Vec<Draft>,
+}
+
+struct ReadKey {
+    key: Key,
+    /// Holds while the key is as the editor has found it.
+    condition: Condition,
+    stored: Option<Meta>,
+}
+
+impl EditPath {
+    /// Edits keys that this node owns in one step.
+    pub(super) async fn edit_together(
+        &self,
+        editor: &dyn ScopedEditor,
+        call: &EditCall,
+        scope: &KeyScope,
+        results_len_max: usize,
+    ) -> Result<Bytes, Error> {
+        let named = BTreeSet::from_iter(scope.keys.iter().cloned());
+        if named.len() != scope.keys.len() || !(1..=EDITED_KEYS_MAX).contains(&named.len()) {
+            return Err(too_many_keys());
+        }
+        let slot = self.cache.slot_of(&call.key);
+        if !self.cache.has_one_owner() && named.iter().any(|key| self.cache.slot_of(key) != slot) {
+            return Err(Error::new(ErrorKind::Invalid, "the keys of an edit need one hash tag: nothing was written"));
+        }
+        // An attempt that finds an opened key taken leaves it here, so that the next one waits for its turn.
+        let expected = parking_lot::Mutex::new(named);
+        let attempt = || async {
+            let mut edit = JointEdit { path: self, editor, call, scope, turns: BTreeMap::new() };
+            let keys = expected.lock().clone();
+            if !edit.wait_for_turns(keys).await? {
+                return Ok(None);
+            }
+            for _ in 0..RUNS_MAX {
+                let run = edit.run_editor(results_len_max).await?;
+                let opened = Vec::from_iter(run.keys.iter().filter(|read| !edit.turns.contains_key(&read.key)));
+                if !edit.take_free_turns(&opened).await? {
+                    *expected.lock() = run.keys.into_iter().map(|read| read.key).collect();
+                    return Ok(None);
+                }
+                if opened.iter().all(|read| self.writes.holds_now(&read.key, read.condition)) {
+                    return edit.commit(run).await;
+                }
+            }
+            Ok(None)
+        };
+        let edit = timeout_at(call.deadline, self.retry_edit(call, attempt));
+        let (results, mut batch) = edit.await.map_err(|_| timed_out_error())??;
+        batch.finish_all(call.deadline).await.map(|()| results)
+    }
+}
+
+impl<'p> JointEdit<'p, '_> {
+    fn write_of(&self, key: &Key, op: WriteOp) -> PeerWrite {
+        PeerWrite { key: key.clone(), ..self.call.to_write(op, Condition::Always) }
+    }
+
+    /// Takes the turns in sorted order, so that two edits can't wait for each other. Returns false if a queue is full.
+    async fn wait_for_turns(&mut self, keys: BTreeSet<Key>) -> Result<bool, Error> {
+        for key in &keys {
+            let write = self.write_of(key, WriteOp::Delete);
+            let admitted = self.path.admission.admit_write(&write, self.path.cache.slot_of(key)).await?;
+            match self.path.writes.wait_for_turn(&write, admitted).await {
+                Err(error) if error.kind() == ErrorKind::Overloaded => return Ok(false),
+                locked => self.turns.insert(write.key, locked?),
+            };
+            consume_budget().await;
+        }
+        self.pull(keys.iter().collect()).await.map(|()| true)
+    }
+
+    /// These turns are out of order, so the edit must not wait for them. Returns false if one is taken.
+    async fn take_free_turns(&mut self, opened: &[&ReadKey]) -> Result<bool, Error> {
+        for ReadKey { key, .. } in opened {
+            let write = self.write_of(key, WriteOp::Delete);
+            let admitted = self.path.admission.admit_write(&write, self.path.cache.slot_of(key)).await?;
+            let Some(Ok(locked)) = self.path.writes.wait_for_turn(&write, admitted).now_or_never() else {
+                return Ok(false);
+            };
+            self.turns.insert(write.key, locked);
+        }
+        self.pull(opened.iter().map(|read| &read.key).collect()).await.map(|()| true)
+    }
+
+    /// Makes sure that the store has the values that gets would return.
+    async fn pull(&self, mut keys: Vec<&Key>) -> Result<(), Error> {
+        let (handoff, slot_of) = (&self.path.handoff, |key: &Key| self.turns[key].slot());
+        keys.retain(|key| handoff.is_open(slot_of(key)));
+        run_all(keys.into_iter().map(|key| handoff.pull_from_previous_owner(key, slot_of(key))).collect()).await
+    }
+
+    async fn run_editor(&self, results_len_max: usize) -> Result<EditorRun, Error> {
+        let mut keys = Vec::with_capacity(self.scope.keys.len());
+        let mut open = |key: Key| {
+            if keys.len() == EDITED_KEYS_MAX {
+                return Err(too_many_keys());
+            }
+            let (draft, condition, stored) = self.path.stored_draft(&key)?;
+            keys.push(ReadKey { key, condition, stored });
+            Ok(draft)
+        };
+        let mut drafts = self.scope.keys.iter().cloned().map(&mut open).collect::<Result<Vec<_>, _>>()?;
+        let apply = || match self.path.cache.has_one_owner() {
+            true => self.editor.apply_and_open(&self.call.steps, &mut drafts, &mut open),
+            false => self.editor.apply(&self.call.steps, &mut drafts),
+        };
+        let results = self.path.editors.run_with(apply).await;
+        let results = results.and_then(|results| check_results_len(&results, results_len_max).map(|()| results));
+        Ok(EditorRun { results, keys, drafts })
+    }
+
+    /// Returns the results and the batch that they have to wait for, or `None` to start over.
+    async fn commit(
+        self,
+        EditorRun { results, keys, drafts }: EditorRun,
+    ) -> Result<Option<(Bytes, WriteBatch<'p>)>, Error> {
+        let mut writes = Vec::new();
+        for (draft, read) in drafts.into_iter().zip(&keys).filter(|_| results.is_ok()) {
+            let kept = read.stored.map(|stored| draft.kept_of(stored)).unwrap_or_default();
+            writes.extend(draft.into_op().map(|op| (self.write_of(&read.key, op), kept)));
+        }
+        self.prepare(&writes).await?;
+
+        // A condition fails if any key has expired, or was evicted or invalidated by a mark, since the editor has run.
+        let path = &self.path.writes;
+        let conditions = Vec::from_iter(keys.iter().map(|read| (&read.key, read.condition)));
+        let begun = Vec::from_iter(keys.iter().map(|read| path.begin_write(self.turns[&read.key].slot())));
+        let committed = match path.commit_together(&conditions, &writes, &self.turns).await {
+            Err(error) if error.kind() == ErrorKind::VersionMismatch => return Ok(None),
+            committed => committed?,
+        };
+        let results = results?;
+
+        // The writes are in the order of the keys.
+        let mut batch = path.new_batch();
+        let mut failure = None;
+        let mut committed = writes.iter().map(|(write, _)| &write.key).zip(committed).peekable();
+        for (number, (ReadKey { key, .. }, begun)) in keys.iter().zip(begun).enumerate() {
+            match committed.next_if(|(written, _)| *written == key) {
+                Some((_, result)) => failure = failure.or(batch.add((number, key), begun, result).err()),
+                None if self.scope.is_read_only => {}
+                None => batch.add_unchanged((number, key), begun),
+            }
+        }
+        if let Some(error) = failure {
+            let message = format!("only some keys may have been written: {}", error.message());
+            return Err(Error::new(ErrorKind::Indeterminate, message));
+        }
+        Ok(Some((results, batch)))
+    }
+
+    /// Checks the writes, and revokes the hot copies of their keys.
+    async fn prepare(&self, writes: &[(PeerWrite, KeptMeta)]) -> Result<(), Error> {
+        let mut revocations = Vec::new();
+        for (write, _) in writes {
+            self.path.writes.check_write(write)?;
+            let slot = self.turns[&write.key].slot();
+            if self.path.hot_copies.is_leased(&write.key, slot) {
+                revocations.push(self.path.hot_copies.end_leases(&write.key, slot, Some(self.call.deadline)));
+            }
+        }
+        run_all(revocations).await
+    }
+}
+
+async fn run_all(calls: Vec<impl Future<Output = Result<(), Error>>>) -> Result<(), Error> {
+    if calls.is_empty() {
+        return Ok(());
+    }
+    stream::iter(calls).buffer_unordered(CONCURRENT_CALLS_MAX).try_collect().await
+}
+
+fn too_many_keys() -> Error {
+    Error::new(ErrorKind::TooLarge, format!("an atomic step covers up to {EDITED_KEYS_MAX} keys: nothing was written"))
+}

@@ -1,0 +1,126 @@
+//! Unsharded groups: scripts and transactions over any keys, through moves and crashes (P10, P12, K8).
+
+use futures_util::future::join_all;
+use larder_core::{Member, MemberState, Members};
+use tokio::time::sleep;
+
+use super::*;
+
+/// Counts in keys that it does not declare. They take three pages of a copy, and the last two values fit into none.
+const COUNT_EVERYWHERE: &str = "EVAL \"local n = redis.call('incr', 'n') \
+    for i = 1, 12 do redis.call('set', 'k' .. i, n .. (' '):rep(i > 10 and 70000 or 60000)) end \
+    redis.call('sadd', 'set', n .. (' '):rep(3000)) redis.call('set', 'only' .. n, 1) redis.call('del', 'only' .. n - 1) \
+    return n\" 0";
+
+/// Returns the count, or an error unless all keys agree on it.
+const READ_COUNT: &str = "EVAL \"local n = tonumber(redis.call('get', 'n')) \
+    for i = 1, 12 do assert(tonumber(redis.call('get', 'k' .. i)) == n, i) end \
+    assert(redis.call('scard', 'set') == n and redis.call('exists', 'only' .. n - 1, 'only' .. n + 1) == 0) \
+    return redis.call('exists', 'only' .. n) * n\" 1 n";
+
+/// Returns the acknowledged counts, and how many calls have an unknown result.
+async fn count_concurrently(cluster: &Cluster, nodes: [usize; 3]) -> (Vec<usize>, usize) {
+    let count = async |node: usize| {
+        let (mut client, mut replies) = (cluster.connect(node), Vec::new());
+        for _ in 0..8 {
+            replies.push(client.ask(COUNT_EVERYWHERE).await);
+            let read = client.ask(READ_COUNT).await;
+            assert!(
+                read.starts_with("-ERR indeterminate") || read.parse::<usize>().is_ok_and(|count| count > 0),
+                "{read}"
+            );
+        }
+        replies
+    };
+    let (unknown, known): (Vec<_>, Vec<_>) =
+        join_all(nodes.map(count)).await.into_iter().flatten().partition(|it| it.starts_with("-ERR indeterminate"));
+    let mut counts = Vec::from_iter(known.iter().map(|reply| reply.parse::<usize>().expect(reply)));
+    counts.sort_unstable();
+    (counts, unknown.len())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crash_leaves_each_script_whole_or_undone() {
+    // A script's pages take about 8 ms, so the crash falls between any two of their messages.
+    for delay in 30..39 {
+        let cluster = Cluster::unsharded().await;
+        let (owner, other) = cluster.owner_and_other();
+        let crash = async {
+            sleep(Duration::from_millis(delay)).await;
+            cluster.crash(owner);
+            let read = cluster.connect(other).ask(READ_COUNT).await;
+            assert!(read.parse::<usize>().is_ok_and(|count| count > 0), "after {delay} ms: {read}");
+        };
+        let ((counts, unknown), ()) = tokio::join!(count_concurrently(&cluster, [other; 3]), crash);
+        assert!(counts.windows(2).all(|pair| pair[0] < pair[1]), "an acknowledged script was undone: {counts:?}");
+        let last: usize = cluster.connect(other).ask(READ_COUNT).await.parse().unwrap();
+        assert!((counts.len()..=counts.len() + unknown).contains(&last), "{last} after {counts:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_script_runs_once_while_the_database_moves() {
+    let cluster = Cluster::unsharded().await;
+    let (owner, _) = cluster.owner_and_other();
+    let drain_and_rejoin = async {
+        for state in [MemberState::Draining, MemberState::Serving] {
+            sleep(Duration::from_millis(40)).await;
+            let mut members = ["n0", "n1", "n2"].map(|name| Member::new(name, name));
+            members[owner].state = state;
+            let view = Members::new(members).unwrap();
+            cluster.servers.iter().for_each(|server| server.0.node.change_view(view.clone()).unwrap());
+        }
+    };
+    let (history, ()) = tokio::join!(count_concurrently(&cluster, [0, 1, 2]), drain_and_rejoin);
+    assert_eq!(history, (Vec::from_iter(1..=24), 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn scripts_that_open_each_others_keys_and_transactions_take_turns() {
+    let cluster = Cluster::unsharded().await;
+    let run = async |index: usize| {
+        let (from, to) = (index % 4, (index * 7 + 1) % 4);
+        let script = "redis.call('decr', KEYS[1]) redis.call('incr', ARGV[1]) return 1";
+        let mut client = cluster.connect(index % 3);
+        assert_eq!(client.ask(&format!("EVAL \"{script}\" 1 k{from} k{to}")).await, "1");
+        client.ask(&format!("MULTI; DECRBY k{from} 5; PING; INCRBY k{to} 5; EXEC")).await;
+        let all = client.ask("MGET k0 k1 k2 k3").await;
+        all.split(['[', ' ', ']']).flat_map(str::parse::<i64>).sum::<i64>()
+    };
+    assert_eq!(join_all((0..30).map(run)).await, [0; 30]);
+    assert!(cluster.servers.iter().all(|server| server.stats().unsupported.is_empty()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_script_stays_within_its_group_and_a_sharded_one_names_the_setting() {
+    let cluster = Cluster::unsharded().await;
+    let mut client = cluster.connect(0);
+    client.assert_fails("EVAL \"return redis.call('get', 'users:1')\" 0", "other than its KEYS").await;
+    client.ask("SELECT 1").await;
+    client.assert_fails("EVAL 'return 1' 2 a b", "sharded = false").await;
+    client.assert_fails("EVAL \"return redis.call('get', 'b')\" 1 a", "sharded = false").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_node_serves_a_group_while_they_disagree_about_its_sharding() {
+    let cluster = Cluster::unsharded().await;
+    let (_, other) = cluster.owner_and_other();
+    cluster.connect(0).ask("SET a 1").await;
+    let reopen = async |is_unsharded| {
+        let node = &cluster.servers[other].0.node;
+        node.close_groups(&["db0".into()]).unwrap();
+        let settings = GroupSettings { is_unsharded, keeps_copies: true, ..GroupSettings::default() };
+        open_group(node, "db0", settings, None, OriginWrites::None).unwrap();
+        sleep(Duration::from_secs(2)).await;
+    };
+    reopen(false).await;
+    for node in 0..3 {
+        for command in ["GET a", "GET b", "STRLEN a", "SET a 2", "INCR c", "MGET a b", "DBSIZE", "FLUSHDB"] {
+            cluster.connect(node).assert_fails(command, "once all nodes agree").await;
+        }
+    }
+    reopen(true).await;
+    for node in 0..3 {
+        assert_eq!(cluster.connect(node).ask("GET a").await, "1");
+    }
+}
