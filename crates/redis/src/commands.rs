@@ -158,6 +158,10 @@ pub(crate) static COMMANDS: &[Command] = &[
 pub(crate) static SCRIPT: KeyCommand =
     KeyCommand { name: "eval", keys: One, access: Both, with_origin: Refuse, is_recent: false, apply: script::eval };
 
+/// The same in a group with one owner, where a script may turn out to need further keys.
+pub(crate) static OPEN_SCRIPT: KeyCommand =
+    KeyCommand { name: "eval|open", apply: script::eval_or_ask_for_keys, ..SCRIPT };
+
 /// What `MEMORY USAGE` becomes, because its key is its second argument.
 pub(crate) const MEMORY_USAGE: KeyCommand = KeyCommand {
     name: "memory|usage",

@@ -22,7 +22,7 @@ use larder_core::{
 use typed_arena::Arena;
 
 use crate::{
-    commands::{self, COMMANDS, Kind, SCRIPT, SessionCommand},
+    commands::{self, COMMANDS, Kind, OPEN_SCRIPT, SCRIPT, SessionCommand},
     database::{Databases, storable},
     key::{COST_MAX, KeyContext, NamedTargets, Target, TargetTable, cost_error},
     script,
@@ -39,6 +39,9 @@ const READ_SEVERAL: u8 = b'm';
 
 /// After longer steps than these, a thread frees the buffers that they have grown.
 const KEPT_STEPS_LEN_MAX: usize = 16 << 10;
+
+/// Unlike the replies of a batch, those of an edit are copies of the values. This is as much as a script can hold.
+const JOINT_REPLIES_LEN_MAX: usize = 64 << 20;
 
 /// Stands for the version of a key that is not watched. That of a missing key is empty.
 pub(crate) const ANY_VERSION: &[u8] = b"*";
@@ -247,7 +250,13 @@ impl CommandEditor {
             table.targets.insert(Key::copy_from(key)?, Target::new(draft, &self.context, wall_ms));
         }
         for request in requests {
-            replies.add(run_request(&mut NamedTargets::Several(&mut table), request).into())?;
+            let reply = Reply::from(run_request(&mut NamedTargets::Several(&mut table), request));
+            if replies.bytes.len() + reply.cost() > JOINT_REPLIES_LEN_MAX {
+                let message =
+                    format!("an atomic step returns up to {} MiB: nothing was written", JOINT_REPLIES_LEN_MAX >> 20);
+                return Err(Error::new(ErrorKind::TooLarge, message));
+            }
+            replies.add(reply)?;
         }
         table.targets.into_values().try_for_each(Target::finish)
     }
@@ -265,6 +274,9 @@ pub(crate) fn version_text(draft: &Draft) -> String {
 }
 
 fn run_step(target: &mut Target<'_>, request: Args<'_>) -> Result {
+    if request[0] == OPEN_SCRIPT.name.as_bytes() && request.len() > 2 {
+        return target.apply(&OPEN_SCRIPT, &request[1..]);
+    }
     match &COMMANDS[commands::find(request)?].kind {
         Kind::Key(command) => target.apply(command, &request[1..]),
         Kind::Session(SessionCommand::Eval) => target.apply(&SCRIPT, &request[1..]),

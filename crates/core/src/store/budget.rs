@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{
-    MemoryStore,
+    Entry, MemoryStore, Value,
     hash::KeyHash,
     shard::{BULKY_ENTRY_BYTES, LockedShard},
 };
@@ -94,6 +94,11 @@ impl Drop for CapacityReservation<'_> {
 }
 
 impl MemoryStore {
+    /// Returns whether the entry would fit into the capacity.
+    pub(crate) fn can_hold(&self, key: &[u8], value: &Value) -> bool {
+        Entry::cost_max(key, value) <= self.budget.capacity()
+    }
+
     /// Makes room for an entry in a full shard, possibly releasing the lock in between. For entries below
     /// [`BULKY_ENTRY_BYTES`], eviction may be left to the insert itself. Also returns whether it evicted in the
     /// insert's place. That excludes a large entry, which would overflow the policy's queue for newcomers.

@@ -18,7 +18,7 @@ use indexmap::IndexMap;
 use larder_core::{
     Group, Key,
     group::GET_MANY_MAX,
-    internal::{is_private, is_remote},
+    internal::{has_one_owner, is_private, is_remote},
     peer::Condition,
 };
 use larder_peer::security::{Caller, Permission};
@@ -31,7 +31,7 @@ use self::{
     write::StepRunner,
 };
 use crate::{
-    commands::{Access, KeyCommand, Keys, SCRIPT, WithOrigin},
+    commands::{Access, KeyCommand, Keys, OPEN_SCRIPT, SCRIPT, WithOrigin},
     database::storable,
     key::{needs_other_keys, strings::Options},
     script,
@@ -132,7 +132,10 @@ impl<'a> Batch<'a> {
 
     /// Adds an `EVAL` or `EVALSHA` that has one key.
     pub(crate) fn add_script(&mut self, source: Bytes, args: Args<'a>, db: usize, caller: &Caller) -> Result<()> {
-        let step = Step { script: Some(source), ..self.step(&SCRIPT, args[2], args, db, caller)? };
+        let mut step = Step { script: Some(source), ..self.step(&SCRIPT, args[2], args, db, caller)? };
+        if has_one_owner(&self.groups[step.group]) {
+            step.command = &OPEN_SCRIPT;
+        }
         self.commands.push(PendingReply::Steps(Keys::One, self.steps.len()..self.steps.len() + 1));
         self.steps.push(step);
         Ok(())
@@ -167,8 +170,6 @@ impl<'a> Batch<'a> {
                 self.server.counters.errors.add(1);
                 if script::needs_sweep(error) {
                     self.server.context.unsupported.note("eval", "a script can list keys only outside a transaction");
-                } else if needs_other_keys(error) {
-                    self.server.context.unsupported.note("eval", &error.0);
                 }
             }
             output.push(reply);

@@ -105,11 +105,8 @@ impl Collection {
                     Some(value) => !flat.insert(name, value),
                     None => flat.remove(name),
                 };
-                if flat.is_changed
-                    && flat.is_worth_a_tree()
-                    && let Some(tree) = flat.to_tree()
-                {
-                    self.form = CollectionForm::Tree { tree, is_changed: true };
+                if flat.is_changed {
+                    self.become_tree_if_large();
                 }
                 was_there
             }
@@ -122,6 +119,16 @@ impl Collection {
                 }
                 old.is_some()
             }
+        }
+    }
+
+    /// That counts as a change, so it is only for a key that is being written anyway.
+    pub(super) fn become_tree_if_large(&mut self) {
+        if let CollectionForm::Flat(flat) = &self.form
+            && flat.is_worth_a_tree()
+            && let Some(tree) = flat.to_tree()
+        {
+            self.form = CollectionForm::Tree { tree, is_changed: true };
         }
     }
 

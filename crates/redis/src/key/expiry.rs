@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::Target;
+use super::{Target, collection::CollectionKind, flat::TREE_LEN_MIN};
 use crate::wire::{Args, Reply, ReplyError, Result, excerpt, integer, lower};
 
 /// How a command states an expiry. The variants are named after the options of `SET`.
@@ -51,7 +51,16 @@ impl Unit {
 
 impl Target<'_> {
     pub(super) fn expire_in(&mut self, ttl: Duration) {
-        if ttl.is_zero() { self.remove() } else { self.draft.set_ttl(Some(ttl)) }
+        if ttl.is_zero() { self.remove() } else { self.change_ttl(Some(ttl)) }
+    }
+
+    /// A new ttl makes a new entry, which copies the value unless that is a tree.
+    fn change_ttl(&mut self, ttl: Option<Duration>) {
+        self.draft.set_ttl(ttl);
+        let kind = self.draft.value().filter(|value| value.len() >= TREE_LEN_MIN).and_then(CollectionKind::of);
+        if let Some(Ok(collection)) = kind.map(|kind| self.collection(kind)) {
+            collection.become_tree_if_large();
+        }
     }
 }
 
@@ -99,7 +108,7 @@ pub(crate) fn ttl(key: &Target<'_>, unit: Unit) -> Result {
 pub(crate) fn persist(key: &mut Target<'_>, _: Args<'_>) -> Result {
     let expires = key.exists() && key.draft.ttl().is_some();
     if expires {
-        key.draft.set_ttl(None);
+        key.change_ttl(None);
     }
     Ok(Reply::count(expires))
 }

@@ -19,6 +19,8 @@ const OTHER_KEY: &str = "a script can't use a key other than its KEYS, except wi
 pub(crate) enum NamedTargets<'t, 'a> {
     /// A script's only key, and its name. A script without keys has a target, but no name.
     One(&'t mut Target<'a>, Option<&'t [u8]>),
+    /// The same in a group with one owner. Any other key ends the edit, so that the script can run again on several.
+    OneAtFirst(&'t mut Target<'a>, Option<&'t [u8]>),
     Several(&'t mut TargetTable<'a>),
 }
 
@@ -59,7 +61,7 @@ pub(crate) fn needs_other_keys(error: &ReplyError) -> bool {
 }
 
 fn other_key_error() -> Error {
-    Error::new(ErrorKind::Invalid, format!("{OTHER_KEY}: nothing was written"))
+    Error::new(ErrorKind::Invalid, "the script needs further keys: nothing was written")
 }
 
 impl<'a> NamedTargets<'_, 'a> {
@@ -95,7 +97,7 @@ impl<'a> NamedTargets<'_, 'a> {
 
     fn target(&mut self, index: usize) -> &mut Target<'a> {
         match self {
-            Self::One(target, _) => target,
+            Self::One(target, _) | Self::OneAtFirst(target, _) => target,
             Self::Several(table) => &mut table.targets[index],
         }
     }
@@ -109,8 +111,9 @@ impl<'a> NamedTargets<'_, 'a> {
 
     fn index_of(&mut self, name: &[u8]) -> Result<usize> {
         match self {
-            Self::One(_, known) if *known == Some(name) => Ok(0),
-            Self::One(target, _) => Err(target.exceeded.insert(other_key_error()).clone().into()),
+            Self::One(_, known) | Self::OneAtFirst(_, known) if *known == Some(name) => Ok(0),
+            Self::One(..) => Err(ReplyError::unsupported(OTHER_KEY)),
+            Self::OneAtFirst(target, _) => Err(target.exceeded.insert(other_key_error()).clone().into()),
             Self::Several(table) => table.index_of(name),
         }
     }

@@ -53,6 +53,12 @@ pub(crate) fn eval(target: &mut Target<'_>, args: Args<'_>) -> Result {
     eval_on(&mut NamedTargets::One(target, keys.first().copied()), args)
 }
 
+/// Like [`eval`], but fails without effect if the script uses any other key.
+pub(crate) fn eval_or_ask_for_keys(target: &mut Target<'_>, args: Args<'_>) -> Result {
+    let (keys, _) = split_args(args)?;
+    eval_on(&mut NamedTargets::OneAtFirst(target, keys.first().copied()), args)
+}
+
 /// Runs `EVAL`. As in Redis, a script that fails keeps its earlier changes. One that exceeds a limit changes nothing.
 pub(crate) fn eval_on(targets: &mut NamedTargets<'_, '_>, args: Args<'_>) -> Result {
     let (context, limits) = (targets.first().context, MeterLimits::for_edit(targets.first().script_time));
@@ -61,6 +67,9 @@ pub(crate) fn eval_on(targets: &mut NamedTargets<'_, '_>, args: Args<'_>) -> Res
     let first = targets.first();
     first.script_time = limits.time_used();
     if let Some(limit) = result.as_ref().err().and_then(sandbox::exceeded_limit) {
+        if !matches!(limit, Limit::Listing) {
+            context.unsupported.note_script(args[0], &limit.to_string());
+        }
         return Err(first.exceeded.insert(limit_error(limit)).clone().into());
     }
     result?

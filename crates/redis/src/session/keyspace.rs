@@ -155,12 +155,12 @@ impl Keyspace<'_> {
         let group = self.group(group, Permission::Read)?;
         let mut page = group.scan(scan.cursor, &key_prefix, scan.count, group.default_timeout()).await?;
         let name_of = |key: &Key| match key.as_bytes() {
-            EMPTY_KEY if key_prefix.is_empty() => prefix.clone(),
+            EMPTY_KEY => prefix.clone(),
             key => [&prefix, &key[key_prefix.len()..]].concat(),
         };
         let is_listed =
             |name: Vec<u8>| scan.glob.matches(&name) && self.server.databases.locate(self.db, &name).is_ok();
-        page.keys.retain(|key| is_listed(name_of(key)));
+        page.keys.retain(|key| is_listed(name_of(key)) && (key_prefix.is_empty() || key.as_bytes() != EMPTY_KEY));
         if let Some(wanted) = scan.type_name {
             page.keys = keys_of_type(&group, page.keys, wanted).await?;
         }

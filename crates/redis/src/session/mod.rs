@@ -184,7 +184,9 @@ impl<'s> Session<'s> {
         if earlier.budget.check().is_ok()
             && let Some(replies) = AtomicCommands::run_if_possible(&self.keyspace()?, &all, self.output.protocol).await
         {
-            earlier.add_reply(Reply::Array(replies?));
+            let replies = replies?;
+            self.server.counters.errors.add(replies.iter().filter(|it| matches!(it, Reply::Error(_))).count() as u64);
+            earlier.add_reply(Reply::Array(replies));
             return Ok(());
         }
         let mut batch = Batch::new(self.server, earlier.budget, requests.iter().len());

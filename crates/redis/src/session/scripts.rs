@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     batch::Batch,
-    commands::SCRIPT,
+    commands::{KeyCommand, OPEN_SCRIPT, SCRIPT},
     key::{Target, needs_other_keys},
     script::{self, KeptScript},
     wire::{Args, Reply, ReplyError, Result, lower},
@@ -32,9 +32,13 @@ impl Session<'_> {
             batch.add_reply(Box::pin(removals.run(&self.keyspace()?)).await.into());
             return Ok(());
         }
-        let opens_keys = uses_other_keys && keyspace.group_with_one_owner(keys.first().unwrap_or(&NO_KEY)).is_some();
+        let has_one_owner = || keyspace.group_with_one_owner(keys.first().unwrap_or(&NO_KEY)).is_some();
+        // In a transaction, a second run would come too late.
+        let opens_keys = (uses_other_keys || batch.is_transaction) && has_one_owner();
         let mut result = match keys {
-            [] if !opens_keys => self.run_without_keys(&source, args).await,
+            [] if !opens_keys => {
+                self.run_without_keys(if has_one_owner() { &OPEN_SCRIPT } else { &SCRIPT }, &source, args).await
+            }
             [_] if !opens_keys => return batch.add_script(source, args, keyspace.db, keyspace.caller),
             _ => {
                 Box::pin(self.run_pending(batch)).await;
@@ -66,11 +70,11 @@ impl Session<'_> {
         result
     }
 
-    async fn run_without_keys(&self, source: &[u8], args: Args<'_>) -> Result {
+    async fn run_without_keys(&self, command: &KeyCommand, source: &[u8], args: Args<'_>) -> Result {
         tokio::task::yield_now().await;
         let mut draft = Draft::new(None, None);
         let mut target = Target::new(&mut draft, &self.server.context, self.server.wall_ms());
-        let result = target.apply(&SCRIPT, &[&[source], &args[1..]].concat());
+        let result = target.apply(command, &[&[source], &args[1..]].concat());
         target.finish()?;
         result
     }

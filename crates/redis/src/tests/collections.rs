@@ -31,3 +31,15 @@ async fn a_write_to_a_large_collection_sends_only_its_change_and_survives_a_cras
     let replies = cluster.connect(other).ask("HMGET h new first7 later7; HLEN h; EXPIRE h 5000 NX").await;
     assert_eq!(replies, "[1 nil changed]; 6000; 0");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_collection_that_was_written_at_once_is_not_sent_again_for_each_write() {
+    let cluster = Cluster::unsharded().await;
+    let (owner, _) = cluster.owner_and_other();
+    let mut client = cluster.connect(owner);
+    client.ask(&format!("SADD s {}", numbered("m#", 8_000, " "))).await;
+    for (write, fetches) in [("SADD s m1", 1), ("EXPIRE s 90", 2), ("EXPIRE s 99", 2), ("SADD s new", 2)] {
+        client.ask(write).await;
+        assert_eq!(cluster.db0(owner).stats().server_requests.of(Protocol::Grpc).sum(), fetches, "{write}");
+    }
+}

@@ -124,3 +124,35 @@ async fn no_node_serves_a_group_while_they_disagree_about_its_sharding() {
         assert_eq!(cluster.connect(node).ask("GET a").await, "1");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_transaction_with_a_value_beyond_the_capacity_writes_nothing() {
+    let cluster = Cluster::unsharded().await;
+    let (owner, other) = cluster.owner_and_other();
+    cluster.db0(owner).set_config(GroupConfig { capacity_bytes: 1 << 20, ..GroupConfig::default() }).unwrap();
+    let replies = cluster.connect(other).ask("MULTI; INCR a; SETRANGE b 2000000 x; INCR c; EXEC; EXISTS a b c").await;
+    assert!(replies.contains("-ERR too-large") && replies.ends_with("; 0"), "{replies}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_key_that_expires_while_its_edit_waits_does_not_make_it_start_over() {
+    let cluster = Cluster::unsharded().await;
+    let (owner, other) = cluster.owner_and_other();
+    let (mut client, mut reader) = (cluster.connect(owner), cluster.connect(other));
+    client.ask("SET hot 1").await;
+    while cluster.db0(owner).stats().leases.sum() == 0 {
+        reader.ask("GET hot").await;
+    }
+    // The copy of the first write takes 2 ms, and so does the revocation that the second needs.
+    assert_eq!(client.ask("SET brief 1 PX 3; DEL hot brief").await, "OK; 2");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_undeclared_key_does_not_fail_the_rest_of_a_transaction_that_runs_key_by_key() {
+    let cluster = Cluster::unsharded().await;
+    for (db, reply_type) in [(0, "boolean"), (1, "table")] {
+        let commands = format!("MULTI; SELECT {db}; SET a 5; EVAL \"return type(redis.pcall('get', 'b'))\" 1 a; EXEC");
+        let replies = cluster.connect(0).ask(&commands).await;
+        assert!(replies.ends_with(&format!("[OK OK {reply_type}]")), "{replies}");
+    }
+}

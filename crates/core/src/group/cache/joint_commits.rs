@@ -15,9 +15,8 @@ impl JointCommits {
     pub(in crate::group) fn run<R>(&self, commit: impl FnOnce() -> R) -> R {
         let _exclusive = self.lock.write();
         self.is_running.store(true, SeqCst);
-        let result = commit();
-        self.is_running.store(false, SeqCst);
-        result
+        let _running = RunningCommit(&self.is_running);
+        commit()
     }
 
     /// Returns whether an entry that has just been read may belong to a commit that is not complete.
@@ -26,8 +25,17 @@ impl JointCommits {
         self.is_running.load(SeqCst)
     }
 
-    /// Delays all joint commits while the caller reads several keys.
+    /// Delays all joint commits while the caller reads several keys. It must not lock a key meanwhile.
     pub(in crate::group) fn pause(&self) -> RwLockReadGuard<'_, ()> {
         self.lock.read()
+    }
+}
+
+/// Clears the flag even if the commit panics.
+struct RunningCommit<'a>(&'a AtomicBool);
+
+impl Drop for RunningCommit<'_> {
+    fn drop(&mut self) {
+        self.0.store(false, SeqCst);
     }
 }

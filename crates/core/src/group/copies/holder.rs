@@ -174,6 +174,9 @@ impl CopyHolder {
         let CopyPage { mut entries, mut removed, mut large, patches } = std::mem::take(page);
         for patch in patches {
             let held = self.stores.copies.peek(patch.key.as_bytes(), self.cache.now());
+            if held.as_ref().is_some_and(|held| held.meta().version == patch.meta.version) {
+                continue;
+            }
             match held.and_then(|held| apply_patch(&patch, held)) {
                 Some(entry) => entries.push(entry),
                 None => large.push(patch.key),

@@ -32,6 +32,8 @@ impl GroupCopies {
         match self.0.call(claimer, probe, page_timeout(0)).await {
             Ok(_) => MoveMethod::Fetched,
             Err(PeerError::Remote(error)) if error.is_invalid() => MoveMethod::Pushed,
+            // Waiting won't help. The values stay sealed, in case the claimer's setting is corrected (P12).
+            Err(error) if error.is_unknown_group() && self.0.cache.is_sharding_disputed() => MoveMethod::Fetched,
             Err(_) => MoveMethod::Unknown,
         }
     }

@@ -38,6 +38,7 @@ use super::{
     handoff::GroupHandoff,
     hot::HotCopies,
     insight::{GroupSpans, RequestCounters, run_in},
+    marks::GroupMarks,
     parts::GroupParts,
     read::ReadPath,
     write::{WriteBatch, WritePath},
@@ -73,6 +74,7 @@ pub(crate) struct EditPath {
     reads: Arc<ReadPath>,
     writes: Arc<WritePath>,
     editors: Arc<Editors>,
+    marks: Arc<GroupMarks>,
     uploads: Uploads,
 }
 
@@ -94,6 +96,7 @@ impl EditPath {
             reads: reads.clone(),
             writes: writes.clone(),
             editors: editors.clone(),
+            marks: parts.marks.clone(),
             uploads: Uploads::default(),
         }
     }

@@ -15,6 +15,7 @@ use crate::{
     group::{
         admission::LockedWrite,
         editor::{Draft, KeptMeta, KeyScope, ScopedEditor},
+        errors::capacity_error,
         write::WriteBatch,
     },
     message::{Condition, EditCall, PeerWrite, WriteOp},
@@ -43,6 +44,8 @@ struct EditorRun {
     /// The keys of the scope, and then those that the editor has opened.
     keys: Vec<ReadKey>,
     drafts: Vec<Draft>,
+    /// The count of invalidations before the first key was read.
+    mark_epoch: u64,
 }
 
 struct ReadKey {
@@ -136,6 +139,7 @@ impl<'p> JointEdit<'p, '_> {
     }
 
     async fn run_editor(&self, results_len_max: usize) -> Result<EditorRun, Error> {
+        let mark_epoch = self.path.marks.epoch();
         let mut keys = Vec::with_capacity(self.scope.keys.len());
         let mut open = |key: Key| {
             if keys.len() == EDITED_KEYS_MAX {
@@ -152,13 +156,13 @@ impl<'p> JointEdit<'p, '_> {
         };
         let results = self.path.editors.run_with(apply).await;
         let results = results.and_then(|results| check_results_len(&results, results_len_max).map(|()| results));
-        Ok(EditorRun { results, keys, drafts })
+        Ok(EditorRun { results, keys, drafts, mark_epoch })
     }
 
     /// Returns the results and the batch that they have to wait for, or `None` to start over.
     async fn commit(
         self,
-        EditorRun { results, keys, drafts }: EditorRun,
+        EditorRun { results, keys, drafts, mark_epoch }: EditorRun,
     ) -> Result<Option<(Bytes, WriteBatch<'p>)>, Error> {
         let mut writes = Vec::new();
         for (draft, read) in drafts.into_iter().zip(&keys).filter(|_| results.is_ok()) {
@@ -167,11 +171,15 @@ impl<'p> JointEdit<'p, '_> {
         }
         self.prepare(&writes).await?;
 
-        // A condition fails if any key has expired, or was evicted or invalidated by a mark, since the editor has run.
+        // With its turn taken, a key can only vanish. If it has expired or was evicted, that counts as happening after the
+        // edit, which could otherwise never commit many keys. But nothing that was invalidated may reach another key.
         let path = &self.path.writes;
-        let conditions = Vec::from_iter(keys.iter().map(|read| (&read.key, read.condition)));
+        let is_as_read = |read: &ReadKey| {
+            let has_lapsed = || path.holds_now(&read.key, Condition::IfAbsent) && self.path.marks.epoch() == mark_epoch;
+            path.holds_now(&read.key, read.condition) || has_lapsed()
+        };
         let begun = Vec::from_iter(keys.iter().map(|read| path.begin_write(self.turns[&read.key].slot())));
-        let committed = match path.commit_together(&conditions, &writes, &self.turns).await {
+        let committed = match path.commit_together(|| keys.iter().all(is_as_read), &writes, &self.turns).await {
             Err(error) if error.kind() == ErrorKind::VersionMismatch => return Ok(None),
             committed => committed?,
         };
@@ -200,6 +208,11 @@ impl<'p> JointEdit<'p, '_> {
         let mut revocations = Vec::new();
         for (write, _) in writes {
             self.path.writes.check_write(write)?;
+            if let WriteOp::Put { value, .. } = &write.op
+                && !self.path.cache.store().can_hold(write.key.as_bytes(), value)
+            {
+                return Err(capacity_error());
+            }
             let slot = self.turns[&write.key].slot();
             if self.path.hot_copies.is_leased(&write.key, slot) {
                 revocations.push(self.path.hot_copies.end_leases(&write.key, slot, Some(self.call.deadline)));

@@ -252,7 +252,7 @@ impl ReadPath {
             Tier::Main | Tier::Hot | Tier::StandIn => return None,
         }
         if now < hit.meta().fresh_until {
-            if settings.refreshes_ahead() && self.cache.is_refresh_due(&hit, now) {
+            if settings.refreshes_ahead() && self.cache.has_origin() && self.cache.is_refresh_due(&hit, now) {
                 self.refresh_in_background(key, &hit);
             }
             return Some(Answer::from_store(hit, now));

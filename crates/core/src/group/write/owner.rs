@@ -447,21 +447,20 @@ impl WritePath {
         is_condition_met(condition, self.cache.store().peek(key.as_bytes(), now).as_ref(), now)
     }
 
-    /// Commits the writes of an edit of several keys, if all `conditions` hold. Returns the result of each.
+    /// Commits the writes of an edit of several keys, if its conditions hold. Returns the result of each.
     pub(in crate::group) async fn commit_together(
         &self,
-        conditions: &[(&Key, Condition)],
+        are_conditions_met: impl FnOnce() -> bool,
         writes: &[(PeerWrite, KeptMeta)],
         turns: &BTreeMap<Key, LockedWrite>,
     ) -> Result<Vec<Result<Acknowledgement, Error>>, Error> {
-        let are_met = || conditions.iter().all(|(key, condition)| self.holds_now(key, *condition));
         let apply = |(write, kept): &(PeerWrite, KeptMeta), slot, version, permit: &StorePermit| {
             if let Some(copies) = self.copies.as_ref().filter(|_| writes.len() > 1) {
                 copies.note_joint_write(&write.key);
             }
             self.apply_to_store(write, *kept, slot, version, permit)
         };
-        self.admission.commit_together(writes, turns, are_met, apply).await
+        self.admission.commit_together(writes, turns, are_conditions_met, apply).await
     }
 
     /// Applies a write to the local store if its condition holds. Called under the key's lock in the flight table,

@@ -1527,7 +1527,7 @@ pub struct Edit {
 /// An edit has taken effect.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Edited {
-    /// The editor's output, at most 64 KiB.
+    /// The editor's output, at most 64 KiB, or 3 MiB for an edit of several keys.
     #[prost(bytes = "bytes", tag = "1")]
     pub results: ::prost::bytes::Bytes,
 }

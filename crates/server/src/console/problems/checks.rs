@@ -85,9 +85,10 @@ impl NodeChecks {
         let mut other_letters = console.journal.as_ref().map_or(0, |journal| journal.stats().held.dead_letters);
         for group in node.groups() {
             check.requests(&group);
-            check.copies(&group);
-            if let Err(error) = check_sharding(&group) {
-                check.found(FindingKind::Sharding.of_group(&group), 1, Some(error.message().to_owned()));
+            match check_sharding(&group) {
+                Ok(()) => check.copies(&group),
+                // The advice on missing copies, to stop no node, would keep the group down.
+                Err(error) => check.found(FindingKind::Sharding.of_group(&group), 1, Some(error.message().to_owned())),
             }
             check.private_responses(&group, daemon);
             other_letters = other_letters.saturating_sub(check.records(&group, daemon));

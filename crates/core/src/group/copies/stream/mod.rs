@@ -254,6 +254,8 @@ impl CopyStream {
     /// Returns the stream's ID.
     pub(super) fn begin_scan(&mut self) -> Version {
         self.fill = FillState::Scanning;
+        // The holder may have lacked room for any of them.
+        self.bases = PatchBases::default();
         self.label.id
     }
 

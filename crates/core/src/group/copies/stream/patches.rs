@@ -22,11 +22,14 @@ const PATCH_LEN_MAX: usize = PUSH_VALUE_LEN_MAX - (1 << 10);
 /// How often an owner forgets the collections that have expired or moved away.
 const TIDY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The version of each large collection that one holder has. They share their memory with the owner's own values.
+/// A value without a tree can only be confirmed as unchanged.
+type PatchBase = (Version, Option<ItemTree>);
+
+/// The version of each large value that one holder has. The trees share their memory with the owner's own values.
 #[derive(Default)]
 pub(in crate::group::copies) struct PatchBases {
-    confirmed: HashMap<Key, (Version, ItemTree), RandomState>,
-    in_flight: Vec<(Key, (Version, ItemTree))>,
+    confirmed: HashMap<Key, PatchBase, RandomState>,
+    in_flight: Vec<(Key, PatchBase)>,
     tidied_at: Option<Instant>,
 }
 
@@ -36,18 +39,22 @@ impl PatchBases {
     pub(in crate::group::copies) fn advance(&mut self, key: &Key, entry: Option<&PushedEntry>) -> Option<Value> {
         let base = if self.confirmed.is_empty() { None } else { self.confirmed.remove(key) };
         let (value, version) = (entry?.value.as_ref()?, entry?.meta.version);
-        let tree = value.tree()?;
-        self.in_flight.push((key.clone().detached(), (version, tree.clone())));
+        if value.tree().is_none() && value.len() <= PUSH_VALUE_LEN_MAX {
+            return None;
+        }
+        self.in_flight.push((key.clone().detached(), (version, value.tree().cloned())));
         let (base_version, base_tree) = base?;
         let mut patch = Vec::new();
         patch.put_u64(base_version.reading().to_bits());
         patch.put_u32(base_version.incarnation());
-        patch.extend(tree.patch_from(&base_tree, PATCH_LEN_MAX)?);
+        if version != base_version {
+            patch.extend(value.tree()?.patch_from(&base_tree?, PATCH_LEN_MAX)?);
+        }
         Some(value.with_bytes(patch.into()))
     }
 
     pub(in crate::group::copies) fn has(&self, key: &Key) -> bool {
-        self.confirmed.contains_key(key)
+        self.confirmed.get(key).is_some_and(|(_, tree)| tree.is_some())
     }
 
     pub(in crate::group::copies) fn confirm(&mut self) {
@@ -62,7 +69,9 @@ impl PatchBases {
     pub(in crate::group::copies) fn tidy(&mut self, cache: &LocalCache, now: Instant) {
         if !self.confirmed.is_empty() && self.tidied_at.is_none_or(|at| at + TIDY_INTERVAL <= now) {
             self.tidied_at = Some(now);
-            self.confirmed.retain(|key, (_, tree)| tree.is_shared() || cache.peek_main(key).is_some());
+            self.confirmed.retain(|key, (_, tree)| {
+                tree.as_ref().is_some_and(ItemTree::is_shared) || cache.peek_main(key).is_some()
+            });
         }
     }
 }
