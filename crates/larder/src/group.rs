@@ -308,6 +308,15 @@ impl<'a> GroupBuilder<'a> {
         self
     }
 
+    /// Makes a write that needs room fail as [`ErrorKind::Overloaded`], instead of evicting other values.
+    ///
+    /// The group must have no loader. It keeps the values that it takes over from other nodes even beyond its
+    /// [capacity](Self::capacity), up to twice that.
+    pub fn reject_when_full(mut self) -> Self {
+        self.settings.rejects_when_full = true;
+        self
+    }
+
     /// Sets whether the keys are spread over the nodes, as they are by default. With `false`, one node owns them all, so
     /// that the scripts and transactions of Redis clients are atomic over any of them.
     ///

@@ -16,7 +16,7 @@ pub mod http;
 mod redis_stats;
 pub mod security;
 
-pub use redis_stats::RedisStats;
+pub use redis_stats::{RedisStats, SlowCommand};
 
 /// Items that only Larder's own crates need. They are not offered to users, and may change in any release.
 #[doc(hidden)]

@@ -1,6 +1,10 @@
 //! The counters of the Redis port. `larder-redis` collects them and `larder` exports them as metrics. Neither crate
 //! depends on the other, so their shared type is defined here. Users know it as `larder_redis::RedisStats`.
 
+use std::time::Duration;
+
+use larder_core::stats::HistogramSnapshot;
+
 /// A snapshot of a Redis server's counters.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
@@ -19,4 +23,32 @@ pub struct RedisStats {
     pub unsupported: Vec<(String, u64)>,
     /// Those of the names that were refused within the last five minutes.
     pub recently_unsupported: Vec<String>,
+    /// The attempts to log in with a wrong password.
+    pub wrong_passwords: u64,
+    /// How long commands have waited for their replies. Those of a pipeline all wait for the slowest.
+    pub durations: HistogramSnapshot,
+    /// The latest commands that were slow, the newest first.
+    pub slow_commands: Vec<SlowCommand>,
+}
+
+/// An entry of `SLOWLOG`. It has no values, which may be secret.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct SlowCommand {
+    /// Rises by one with each entry.
+    pub id: u64,
+    /// When the command ended, in milliseconds since the Unix epoch.
+    pub wall_ms: u64,
+    /// How long it took.
+    pub duration: Duration,
+    /// The command's name. That of a script is followed by a space and its digest.
+    pub name: String,
+    /// The start of its first key or its pattern. It is client data, so escape it before showing it.
+    pub key: Option<Vec<u8>>,
+    /// How many other commands have run together with it.
+    pub other_commands: usize,
+    /// The client's address.
+    pub client_address: String,
+    /// The name that the client has given itself.
+    pub client_name: String,
 }

@@ -151,6 +151,7 @@ pub(crate) static COMMANDS: &[Command] = &[
     joint("zunionstore", AtLeast(3), JointCommand::StoreSortedSet(SetOperation::Union)),
     joint("zinterstore", AtLeast(3), JointCommand::StoreSortedSet(SetOperation::Intersection)),
     joint("zdiffstore", AtLeast(3), JointCommand::StoreSortedSet(SetOperation::Difference)),
+    on_session("slowlog", AtLeast(1), SessionCommand::SlowLog),
     on_session("command", AtLeast(0), SessionCommand::Command),
 ];
 
@@ -285,6 +286,7 @@ pub(crate) enum SessionCommand {
     Rename,
     RenameNx,
     Memory,
+    SlowLog,
     Command,
     Joint(JointCommand),
 }

@@ -15,6 +15,7 @@
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod batch;
+mod clients;
 mod commands;
 mod connection;
 mod database;
@@ -26,11 +27,12 @@ mod server;
 mod session;
 #[cfg(test)]
 mod tests;
+mod timing;
 mod unsupported;
 mod wire;
 
 #[doc(inline)]
-pub use larder_peer::RedisStats;
+pub use larder_peer::{RedisStats, SlowCommand};
 pub use server::{RedisConfig, RedisServer};
 
 /// Items that only Larder's own crates need. They are not offered to users, and may change in any release.

@@ -28,6 +28,7 @@ use tokio::{
 };
 
 use crate::{
+    clients::ClientList,
     commands::COMMANDS,
     connection::Connection,
     database::Databases,
@@ -35,6 +36,7 @@ use crate::{
     key::KeyContext,
     script::Scripts,
     session::Login,
+    timing::CommandTimes,
     wire::Result,
 };
 
@@ -120,7 +122,19 @@ impl RedisServer {
             Counters { commands: COMMANDS.iter().map(|_| Striped::default()).collect(), ..Counters::default() };
         let (databases, sweeps) = (Databases::new(&config), Arc::new(Semaphore::new(SWEEPS_MAX)));
         let (started_at, warned_at) = (Instant::now(), Mutex::default());
-        Self(Arc::new(Shared { node, config, databases, scripts, context, sweeps, counters, started_at, warned_at }))
+        Self(Arc::new(Shared {
+            node,
+            config,
+            databases,
+            scripts,
+            context,
+            sweeps,
+            counters,
+            times: CommandTimes::new(),
+            clients: ClientList::default(),
+            started_at,
+            warned_at,
+        }))
     }
 
     /// Serves connections until `shutdown` completes. They then have until the time that it returns to finish their
@@ -151,6 +165,9 @@ impl RedisServer {
         stats.connections_refused = counters.refused.load(Ordering::Relaxed);
         stats.commands = commands.filter(|(_, count)| *count > 0).collect();
         stats.errors = counters.errors.sum();
+        stats.wrong_passwords = counters.wrong_passwords.load(Ordering::Relaxed);
+        stats.durations = self.0.times.durations.snapshot();
+        stats.slow_commands = self.0.times.slow_commands();
         stats.buffered_bytes = counters.buffered_len.load(Ordering::Relaxed) as u64;
         for (name, count, is_recent) in self.0.context.unsupported.counts() {
             stats.recently_unsupported.extend(is_recent.then(|| name.clone()));
@@ -204,6 +221,8 @@ pub(crate) struct Shared {
     pub(crate) context: Arc<KeyContext>,
     pub(crate) sweeps: Arc<Semaphore>,
     pub(crate) counters: Counters,
+    pub(crate) times: CommandTimes,
+    pub(crate) clients: ClientList,
     pub(crate) started_at: Instant,
     warned_at: Mutex<Option<Instant>>,
 }
@@ -216,6 +235,7 @@ pub(crate) struct Counters {
     /// In the order of [`COMMANDS`].
     pub(crate) commands: Vec<Striped>,
     pub(crate) errors: Striped,
+    pub(crate) wrong_passwords: AtomicU64,
     pub(crate) buffered_len: AtomicUsize,
 }
 

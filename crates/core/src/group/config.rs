@@ -169,6 +169,8 @@ pub struct GroupSettings {
     pub keeps_copies: bool,
     /// Whether all keys have one owner, so that an edit can cover any of them. Only for groups without an origin.
     pub is_unsharded: bool,
+    /// Whether a write that needs room fails, instead of evicting other values. Only for groups without an origin.
+    pub rejects_when_full: bool,
 }
 
 impl Deref for GroupSettings {
@@ -184,6 +186,12 @@ impl GroupSettings {
         Self { config, ..Self::default() }
     }
 
+    /// Returns the size at which the store evicts. A group that rejects writes gets there only if it has to take over the
+    /// values of half the cluster.
+    pub(super) fn store_capacity(&self) -> u64 {
+        if self.rejects_when_full { self.capacity_bytes.saturating_mul(2) } else { self.capacity_bytes }
+    }
+
     /// Checks that `new` changes no setting that is fixed while the group is open.
     pub(super) fn check_change(&self, new: &Self) -> Result<(), Error> {
         let fixed = [
@@ -193,6 +201,7 @@ impl GroupSettings {
             ("consistency", self.consistency == new.consistency),
             ("copies", self.keeps_copies == new.keeps_copies),
             ("sharded", self.is_unsharded == new.is_unsharded),
+            ("when_full", self.rejects_when_full == new.rejects_when_full),
             ("names_failed_keys", self.names_failed_keys == new.names_failed_keys),
         ];
         let changed = fixed.iter().find(|(_, same)| !same);

@@ -116,7 +116,7 @@ mod scan;
 mod tests;
 mod ticket_calls;
 mod unreadable;
-mod write;
+pub(crate) mod write;
 mod write_state;
 
 #[doc(hidden)]
@@ -137,7 +137,7 @@ pub(crate) use self::{
     copies::MoveMethod,
     editor::Editors,
     errors::unknown_group_error,
-    handle::{extras, snapshot},
+    handle::{extras, largest, snapshot},
     handoff::{OutgoingEntry, PushFailure, PushSource},
     host::GroupHost,
     journal::{CoverageLease, RecordDurability, RecordStats, Replicas, unconfirmed_replica_error},

@@ -198,6 +198,12 @@ impl Node {
         if config.keeps_copies && !cluster.can_broadcast_marks() {
             return Err(Error::new(ErrorKind::Invalid, "2 copies need the gRPC peer transport and the ring of slots"));
         }
+        if config.rejects_when_full && loader.is_some() {
+            return Err(Error::new(
+                ErrorKind::Invalid,
+                "only a group without an origin can reject writes when it is full",
+            ));
+        }
         if config.is_unsharded
             && (loader.is_some() || !cluster.can_broadcast_marks() || name.len() > UNSHARDED_NAME_LEN_MAX)
         {

@@ -39,7 +39,7 @@ pub struct Histogram {
 }
 
 /// A point-in-time copy of a [`Histogram`].
-#[derive(Clone, PartialEq, Debug)]
+#[derive(Clone, PartialEq, Default, Debug)]
 pub struct HistogramSnapshot {
     /// The number of observations at or below each bucket bound.
     pub cumulative: [u64; BOUNDS_SECONDS.len()],
@@ -52,10 +52,16 @@ pub struct HistogramSnapshot {
 impl Histogram {
     /// Records a duration.
     pub fn observe(&self, duration: Duration) {
+        self.observe_many(duration, 1);
+    }
+
+    /// Records the same duration `count` times.
+    #[inline]
+    pub fn observe_many(&self, duration: Duration, count: u64) {
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         let bucket = BOUNDS_NANOS.partition_point(|bound| *bound < nanos);
-        self.buckets[bucket].fetch_add(1, Ordering::Relaxed);
-        self.sum_nanos.fetch_add(nanos, Ordering::Relaxed);
+        self.buckets[bucket].fetch_add(count, Ordering::Relaxed);
+        self.sum_nanos.fetch_add(nanos.saturating_mul(count), Ordering::Relaxed);
     }
 
     /// Returns a copy of the current counts.

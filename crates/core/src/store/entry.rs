@@ -428,7 +428,7 @@ impl Entry {
     }
 
     /// Returns the most that an entry of this key and value can [cost](Self::cost).
-    pub(super) fn cost_max(key: &[u8], value: &Value) -> u64 {
+    pub(crate) fn cost_max(key: &[u8], value: &Value) -> u64 {
         let header_len = size_of::<EntryHeader>() + OPTIONAL_PARTS.count_ones() as usize * WORD;
         let outside = value.overhead() + value.tree().map_or(0, ItemTree::memory_len);
         size_class(header_len + key.len() + value.plain_bytes().len()) + ENTRY_BOOKKEEPING_BYTES + outside as u64

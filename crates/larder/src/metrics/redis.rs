@@ -43,6 +43,20 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         read: |sources, samples| sources.redis.iter().try_for_each(|it| samples.count(&[], it.errors)),
     },
     MetricFamily {
+        name: "larder_redis_wrong_passwords",
+        kind: MetricType::Counter,
+        labels: &[],
+        help: "Attempts of Redis clients to log in with a wrong password",
+        read: |sources, samples| sources.redis.iter().try_for_each(|it| samples.count(&[], it.wrong_passwords)),
+    },
+    MetricFamily {
+        name: "larder_redis_command_duration_seconds",
+        kind: MetricType::Histogram,
+        labels: &[],
+        help: "Time from reading a Redis command until its reply is ready",
+        read: |sources, samples| sources.redis.iter().try_for_each(|it| samples.histogram(&[], &it.durations)),
+    },
+    MetricFamily {
         name: "larder_redis_buffered_bytes",
         kind: MetricType::Gauge,
         labels: &[],

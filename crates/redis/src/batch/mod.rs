@@ -18,7 +18,7 @@ use indexmap::IndexMap;
 use larder_core::{
     Group, Key,
     group::GET_MANY_MAX,
-    internal::{has_one_owner, is_private, is_remote},
+    internal::{count_read, has_one_owner, is_private, is_remote},
     peer::Condition,
 };
 use larder_peer::security::{Caller, Permission};
@@ -358,6 +358,9 @@ async fn read_once<'s, 'a>(runner: &StepRunner<'_>, mut reads: Vec<KeySteps<'s, 
                 Ok(answer) => {
                     if steps.len() > 1 && is_private(&answer) {
                         turned_away.extend(steps.drain(1..).map(|step| KeySteps::from_iter([step])));
+                    }
+                    for step in &steps[1..] {
+                        count_read(&groups[index], &step.key, answer.is_cluster_hit());
                     }
                     runner.read(answer, steps);
                 }

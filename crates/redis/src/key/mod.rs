@@ -18,7 +18,7 @@ pub(crate) mod strings;
 use std::time::Duration;
 
 use bytes::Bytes;
-use larder_core::{Error, ErrorKind, Value, edit::Draft, stats::Striped};
+use larder_core::{Error, ErrorKind, Value, edit::Draft, internal::uses_of, stats::Striped};
 
 use self::{
     collection::{Collection, CollectionKind, CollectionModels},
@@ -29,7 +29,7 @@ pub(crate) use self::{
     several::{NamedTargets, TargetTable, needs_other_keys},
 };
 use crate::{
-    commands::KeyCommand,
+    commands::{Access, KeyCommand},
     unsupported::Unsupported,
     wire::{Args, Reply, ReplyError, Result, integer},
 };
@@ -77,12 +77,28 @@ impl<'a> Target<'a> {
     #[inline]
     pub(crate) fn apply(&mut self, command: &KeyCommand, args: Args<'_>) -> Result {
         self.charge(0)?;
-        if !command.access.writes() {
-            if self.exists() { &self.context.hits } else { &self.context.misses }.add(1);
-        }
+        self.count(command);
         let reply = (command.apply)(self, args)?;
         self.charge(reply.cost())?;
         Ok(reply)
+    }
+
+    /// As in Redis, a command that returns the value is a read, and a script counts by its calls.
+    #[inline]
+    fn count(&mut self, command: &KeyCommand) {
+        match (command.access, command.name) {
+            (Access::Both, "eval" | "eval|open") => {}
+            (Access::Read | Access::Part, _) | (Access::Both, "getex" | "getdel" | "getset") => {
+                if self.exists() {
+                    self.context.hits.add(1);
+                    uses_of(self.draft).hits += 1;
+                } else {
+                    self.context.misses.add(1);
+                    uses_of(self.draft).misses += 1;
+                }
+            }
+            (Access::Write | Access::Both, _) => uses_of(self.draft).writes += 1,
+        }
     }
 
     /// Completes the draft.

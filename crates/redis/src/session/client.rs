@@ -1,7 +1,13 @@
 //! [`Client`]: what a connection sets in its handshake.
 
+use std::{collections::BTreeSet, sync::Arc};
+
+use larder_peer::security::{Caller, Permission};
+use parking_lot::Mutex;
+
 use super::Login;
 use crate::{
+    clients::{ClientList, ClientRow},
     database::NO_DATABASE,
     server::{REDIS_VERSION, Shared},
     wire::{Args, Protocol, Reply, ReplyError, Result, excerpt, integer, lower},
@@ -10,15 +16,21 @@ use crate::{
 /// The size limit of a connection's name, which is usually that of a host.
 const NAME_LEN_MAX: usize = 1_024;
 
+/// How much of a library's name or version is kept.
+const LIBRARY_LEN_MAX: usize = 128;
+
 pub(super) struct Client {
     pub(super) id: u64,
     pub(super) db: usize,
-    name: Option<Vec<u8>>,
+    pub(super) row: Arc<Mutex<ClientRow>>,
 }
 
 impl Client {
-    pub(super) fn new(id: u64) -> Self {
-        Self { id, db: 0, name: None }
+    pub(super) fn reset(&mut self) {
+        self.db = 0;
+        let mut row = self.row.lock();
+        row.db = 0;
+        row.name.clear();
     }
 
     pub(super) async fn hello(&mut self, mut args: Args<'_>, login: &mut Login, protocol: &mut Protocol) -> Result {
@@ -42,7 +54,7 @@ impl Client {
         }
         login.check().await?;
         if let Some(name) = name {
-            self.set_name(name)?;
+            self.row.lock().name = checked_name(name)?;
         }
         *protocol = wanted;
         let fields = [
@@ -66,32 +78,62 @@ impl Client {
             return Err(ReplyError::unsupported("this database would share a group that has an origin"));
         }
         self.db = db;
+        self.row.lock().db = db;
         Ok(Reply::OK)
     }
 
     /// Runs `CLIENT`.
-    pub(super) fn command(&mut self, args: Args<'_>) -> Result {
+    pub(super) fn command(&self, args: Args<'_>, server: &Shared, caller: &Caller) -> Result {
         match (&*lower(args[0]), &args[1..]) {
-            (b"id", []) => Ok(Reply::count(self.id)),
-            (b"getname", []) => Ok(Reply::bulk_or_null(self.name.clone())),
-            (b"setname", [name]) => self.set_name(name),
-            // Only `CLIENT LIST` would show these. Refusing them would count two errors for each connection.
-            (b"setinfo", [attribute, _]) => match &*lower(attribute) {
-                b"lib-name" | b"lib-ver" => Ok(Reply::OK),
-                _ => Err(format!("ERR Unrecognized option '{}'", excerpt(attribute)).into()),
-            },
-            _ => Err(ReplyError::subcommand("client", args[0], &["id", "getname", "setname", "setinfo"])),
+            (b"id", []) => return Ok(Reply::count(self.id)),
+            (b"getname", []) => {
+                return Ok(Reply::bulk_or_null(Some(self.row.lock().name.clone()).filter(|it| !it.is_empty())));
+            }
+            (b"info", []) => return Ok(Reply::bulk(self.row.lock().to_string())),
+            (b"list", filter) => {
+                caller.require_everywhere(Permission::Read)?;
+                return list(&server.clients, filter).map(Reply::bulk);
+            }
+            (b"setname", [name]) => self.row.lock().name = checked_name(name)?,
+            (b"setinfo", [attribute, text]) => {
+                let printable = text.iter().map(|byte| if byte.is_ascii_graphic() { char::from(*byte) } else { '_' });
+                let text = printable.take(LIBRARY_LEN_MAX).collect();
+                match &*lower(attribute) {
+                    b"lib-name" => self.row.lock().library = text,
+                    b"lib-ver" => self.row.lock().library_version = text,
+                    _ => return Err(format!("ERR Unrecognized option '{}'", excerpt(attribute)).into()),
+                }
+            }
+            _ => {
+                return Err(ReplyError::subcommand(
+                    "client",
+                    args[0],
+                    &["id", "getname", "setname", "setinfo", "info", "list"],
+                ));
+            }
         }
-    }
-
-    fn set_name(&mut self, name: &[u8]) -> Result {
-        if name.len() > NAME_LEN_MAX {
-            return Err(format!("ERR the name is too long: the limit is {NAME_LEN_MAX} bytes").into());
-        }
-        if !name.iter().all(u8::is_ascii_graphic) {
-            return Err("ERR Client names cannot contain spaces, newlines or special characters.".into());
-        }
-        self.name = (!name.is_empty()).then(|| name.to_vec());
         Ok(Reply::OK)
     }
+}
+
+fn list(clients: &ClientList, filter: Args<'_>) -> Result<String> {
+    let [option, words @ ..] = filter else { return Ok(clients.lines(|_| true)) };
+    match (&*lower(option), words) {
+        (b"type", [kind]) => Ok(clients.lines(|_| kind.eq_ignore_ascii_case(b"normal"))),
+        (b"id", [_, ..]) => {
+            let ids = words.iter().map(|id| integer(id)).collect::<Result<BTreeSet<_>>>()?;
+            Ok(clients.lines(|id| ids.contains(&id.cast_signed())))
+        }
+        _ => Err(ReplyError::SYNTAX),
+    }
+}
+
+fn checked_name(name: &[u8]) -> Result<String> {
+    if name.len() > NAME_LEN_MAX {
+        return Err(format!("ERR the name is too long: the limit is {NAME_LEN_MAX} bytes").into());
+    }
+    if !name.iter().all(u8::is_ascii_graphic) {
+        return Err("ERR Client names cannot contain spaces, newlines or special characters.".into());
+    }
+    Ok(String::from_utf8_lossy(name).into_owned())
 }

@@ -4,67 +4,73 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use larder_core::{
     Group,
-    internal::{copy_stats, sample_keys},
+    internal::{copy_stats, rejects_when_full, sample_keys},
     stats::Striped,
 };
 use larder_peer::security::Caller;
 
+use super::keyspace::Keyspace;
 use crate::{
+    commands::COMMANDS,
     glob::Glob,
     server::{REDIS_VERSION, Shared},
+    timing::{SLOW_COMMANDS_MAX, SLOW_TIME_MIN},
     wire::{Args, Reply, ReplyError, Result, lower},
 };
 
-/// Tells clients that any key may be evicted.
-const POLICY: &str = "allkeys-lru";
-
 /// Returns the fields of a section, with spaces between them.
-type InfoSection = fn(&Shared, &Caller) -> String;
+type InfoSection = fn(&Keyspace<'_>) -> String;
 
-const SECTIONS: [(&str, InfoSection); 8] = [
+const SECTIONS: [(&str, InfoSection); 9] = [
     ("Server", server_fields),
-    ("Clients", |server, _| {
+    ("Clients", |Keyspace { server, .. }| {
         let (clients, max) = (server.counters.connections.load(Relaxed), server.config.connections_max);
         format!("connected_clients:{clients} maxclients:{max} blocked_clients:0")
     }),
     ("Memory", memory_fields),
-    ("Persistence", |_, _| "loading:0 rdb_bgsave_in_progress:0 aof_enabled:0 aof_rewrite_in_progress:0".into()),
+    ("Persistence", |_| "loading:0 rdb_bgsave_in_progress:0 aof_enabled:0 aof_rewrite_in_progress:0".into()),
     ("Stats", stats_fields),
-    ("Replication", |_, _| "role:master connected_slaves:0".into()),
-    ("Cluster", |_, _| "cluster_enabled:0".into()),
+    ("Replication", |_| "role:master connected_slaves:0".into()),
+    ("Commandstats", command_fields),
+    ("Cluster", |_| "cluster_enabled:0".into()),
     ("Keyspace", keyspace_fields),
 ];
 
-pub(super) fn info(server: &Shared, caller: &Caller, wanted: Args<'_>) -> Reply {
+pub(super) fn info(keyspace: &Keyspace<'_>, wanted: Args<'_>) -> Reply {
     let is_named = |name: &str| wanted.iter().any(|word| word.eq_ignore_ascii_case(name.as_bytes()));
-    let wants_all = wanted.is_empty() || ["all", "default", "everything"].into_iter().any(is_named);
-    let texts = SECTIONS.iter().filter(|(name, _)| wants_all || is_named(name)).map(|(name, fields)| {
-        let lines = String::from_iter(fields(server, caller).split_whitespace().flat_map(|field| [field, "\r\n"]));
-        format!("# {name}\r\n{lines}")
-    });
+    let wants_all = is_named("all") || is_named("everything");
+    let is_default = |name: &str| (wanted.is_empty() || is_named("default")) && name != "Commandstats";
+    let texts =
+        SECTIONS.iter().filter(|(name, _)| wants_all || is_default(name) || is_named(name)).map(|(name, fields)| {
+            let lines = String::from_iter(fields(keyspace).split_whitespace().flat_map(|field| [field, "\r\n"]));
+            format!("# {name}\r\n{lines}")
+        });
     Reply::bulk(Vec::from_iter(texts).join("\r\n"))
 }
 
-pub(super) fn config(server: &Shared, caller: &Caller, args: Args<'_>) -> Result {
+pub(super) fn config(keyspace: &Keyspace<'_>, args: Args<'_>) -> Result {
     let (b"get", patterns @ [_, ..]) = (&*lower(args[0]), &args[1..]) else {
         return Err(ReplyError::subcommand("config", args[0], &["get"]));
     };
     let patterns: Vec<_> = patterns.iter().map(|pattern| pattern.to_ascii_lowercase()).collect();
     let globs = patterns.iter().map(|pattern| Glob::new(pattern)).collect::<Result<Vec<_>>>()?;
+    let server = keyspace.server;
     let settings = [
         ("appendonly", "no".into()),
         ("databases", server.databases.all.len().to_string()),
         ("maxclients", server.config.connections_max.to_string()),
-        ("maxmemory", capacity(server, caller).to_string()),
-        ("maxmemory-policy", POLICY.into()),
+        ("maxmemory", fullest(keyspace).1.to_string()),
+        ("maxmemory-policy", policy(keyspace).into()),
         ("save", String::new()),
+        ("slowlog-log-slower-than", SLOW_TIME_MIN.as_micros().to_string()),
+        ("slowlog-max-len", SLOW_COMMANDS_MAX.to_string()),
         ("timeout", "0".into()),
     ];
     let matching = settings.into_iter().filter(|(name, _)| globs.iter().any(|glob| glob.matches(name.as_bytes())));
     Ok(Reply::Map(matching.flat_map(|(name, value)| [Reply::bulk(name), Reply::bulk(value)]).collect()))
 }
 
-fn server_fields(server: &Shared, _: &Caller) -> String {
+fn server_fields(Keyspace { server, .. }: &Keyspace<'_>) -> String {
     let (version, bits, uptime) = (env!("CARGO_PKG_VERSION"), usize::BITS, server.started_at.elapsed().as_secs());
     format!(
         "redis_version:{REDIS_VERSION} larder_version:{version} redis_mode:standalone os:{} arch_bits:{bits} \
@@ -75,17 +81,46 @@ fn server_fields(server: &Shared, _: &Caller) -> String {
     )
 }
 
-fn memory_fields(server: &Shared, caller: &Caller) -> String {
-    let used = |group: &Group| group.store_stats().bytes() + copy_stats(group).map_or(0, |copies| copies.held_bytes);
-    let (used, capacity) = (total(server, caller, used), capacity(server, caller));
+/// Each group fills up on its own, so an alert on the sum of all would stay silent. These are the fullest group's figures.
+fn memory_fields(keyspace: &Keyspace<'_>) -> String {
+    let (used, capacity) = fullest(keyspace);
     let [used_mib, capacity_mib] = [used, capacity].map(|bytes| bytes as f64 / f64::from(1 << 20));
     format!(
-        "used_memory:{used} used_memory_human:{used_mib:.2}M maxmemory:{capacity} maxmemory_human:{capacity_mib:.2}M \
-         maxmemory_policy:{POLICY}"
+        "used_memory:{used} used_memory_human:{used_mib:.2}M used_memory_dataset:{} maxmemory:{capacity} \
+         maxmemory_human:{capacity_mib:.2}M maxmemory_policy:{}",
+        total(keyspace.server, keyspace.caller, used_bytes),
+        policy(keyspace),
     )
 }
 
-fn stats_fields(server: &Shared, caller: &Caller) -> String {
+/// Returns the used bytes and the capacity of the fullest group, or of the first if all are empty.
+fn fullest(Keyspace { server, caller, .. }: &Keyspace<'_>) -> (u64, u64) {
+    let share = |(used, capacity): (u64, u64)| used as f64 / capacity as f64;
+    let sizes = groups(server, caller).map(|group| (used_bytes(&group), group.config().capacity_bytes));
+    sizes.reduce(|fullest, next| if share(next) > share(fullest) { next } else { fullest }).unwrap_or_default()
+}
+
+fn used_bytes(group: &Group) -> u64 {
+    group.store_stats().bytes() + copy_stats(group).map_or(0, |copies| copies.held_bytes)
+}
+
+/// Some libraries check this before they rely on a key, so it is that of their own database.
+fn policy(Keyspace { server, db, .. }: &Keyspace<'_>) -> &'static str {
+    let group = server.databases.get(*db).ok().and_then(|database| server.node.group(&database.group).ok());
+    if group.as_ref().is_some_and(rejects_when_full) { "noeviction" } else { "allkeys-lru" }
+}
+
+fn command_fields(Keyspace { server, .. }: &Keyspace<'_>) -> String {
+    let fields = COMMANDS.iter().enumerate().filter_map(|(index, command)| {
+        let calls = server.counters.commands[index].sum();
+        let usec = server.times.totals[index].sum() / 1_000;
+        let mean = usec as f64 / calls as f64;
+        (calls > 0).then(|| format!("cmdstat_{}:calls={calls},usec={usec},usec_per_call={mean:.2}", command.name))
+    });
+    Vec::from_iter(fields).join(" ")
+}
+
+fn stats_fields(Keyspace { server, caller, .. }: &Keyspace<'_>) -> String {
     let (counters, context) = (&server.counters, &server.context);
     let fields = [
         ("total_connections_received", counters.accepted.load(Relaxed)),
@@ -95,13 +130,14 @@ fn stats_fields(server: &Shared, caller: &Caller) -> String {
         ("evicted_keys", total(server, caller, |group| group.store_stats().main.evictions.capacity)),
         ("keyspace_hits", context.hits.sum()),
         ("keyspace_misses", context.misses.sum()),
+        ("acl_access_denied_auth", counters.wrong_passwords.load(Relaxed)),
         ("total_error_replies", counters.errors.sum()),
     ];
     fields.map(|(name, count)| format!("{name}:{count}")).join(" ")
 }
 
 /// The figures of a large group are estimated from a sample, because the store doesn't count by database or by ttl.
-fn keyspace_fields(server: &Shared, caller: &Caller) -> String {
+fn keyspace_fields(Keyspace { server, caller, .. }: &Keyspace<'_>) -> String {
     let mut fields = Vec::new();
     for group in groups(server, caller) {
         let (sample, weight) = sample_keys(&group);
@@ -114,10 +150,6 @@ fn keyspace_fields(server: &Shared, caller: &Caller) -> String {
         }
     }
     fields.join(" ")
-}
-
-fn capacity(server: &Shared, caller: &Caller) -> u64 {
-    total(server, caller, |group| group.config().capacity_bytes)
 }
 
 fn total(server: &Shared, caller: &Caller, figure: fn(&Group) -> u64) -> u64 {

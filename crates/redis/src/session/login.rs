@@ -5,7 +5,7 @@ use larder_peer::security::{Caller, RemoteEnd, Security};
 
 use crate::wire::{Args, Reply, ReplyError, Result};
 
-const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
+pub(super) const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 
 pub(crate) struct Login {
     security: Security,
@@ -18,6 +18,11 @@ pub(crate) struct Login {
 impl Login {
     pub(crate) fn new(security: Security, remote: RemoteEnd) -> Self {
         Self { security, remote, headers: HeaderMap::new(), caller: None }
+    }
+
+    /// Returns the client's address, in the form of one that is unspecified if the connection is no socket.
+    pub(super) fn address(&self) -> String {
+        self.remote.address().map_or_else(|| "0.0.0.0:0".into(), |address| address.to_string())
     }
 
     /// Returns the result of the last [`check`](Self::check).

@@ -11,7 +11,10 @@ mod scripts;
 mod sweep;
 mod transaction;
 
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
+
 use larder_core::internal::is_unsharded;
+use tokio::time::Instant;
 
 pub(crate) use self::login::Login;
 use self::{
@@ -26,6 +29,7 @@ use crate::{
     glob::ScanArgs,
     script,
     server::Shared,
+    timing::{SLOW_TIME_MIN, describe_slowest},
     wire::{Args, Output, Parser, Protocol, Reply, ReplyError, Requests, Result, lower},
 };
 
@@ -37,18 +41,28 @@ pub(crate) struct Session<'s> {
     client: Client,
     transaction: Option<Transaction>,
     watches: Watches,
+    /// The commands that are running, as indexes into [`COMMANDS`].
+    running: Vec<usize>,
+}
+
+impl Drop for Session<'_> {
+    fn drop(&mut self) {
+        self.server.clients.remove(self.client.id);
+    }
 }
 
 impl<'s> Session<'s> {
     pub(crate) fn new(server: &'s Shared, login: Login, id: u64) -> Self {
+        let client = Client { id, db: 0, row: server.clients.add(id, login.address()) };
         Self {
             server,
             login,
             output: Output::default(),
             has_quit: false,
-            client: Client::new(id),
+            client,
             transaction: None,
             watches: Watches::default(),
+            running: Vec::new(),
         }
     }
 
@@ -59,6 +73,7 @@ impl<'s> Session<'s> {
 
     /// Runs `requests`, and appends their replies to the output.
     pub(crate) async fn run(&mut self, requests: &Requests<'_>) {
+        let started_at = Instant::now();
         let budget = Budget::new(self.server);
         let mut batch = Batch::new(self.server, &budget, requests.iter().len());
         self.login.expire();
@@ -72,6 +87,32 @@ impl<'s> Session<'s> {
             }
         }
         self.run_pending(&mut batch).await;
+        self.record_time(requests, started_at);
+    }
+
+    fn record_time(&mut self, requests: &Requests<'_>, started_at: Instant) {
+        let Some(&last) = self.running.last() else { return };
+        let duration = started_at.elapsed();
+        self.server.times.observe(&self.running, duration);
+        self.running.clear();
+        if duration >= SLOW_TIME_MIN && self.login.caller().is_ok() {
+            self.note_slow(requests, duration);
+        }
+        let mut row = self.client.row.lock();
+        row.active_at = started_at;
+        row.last_command = COMMANDS[last].name;
+        row.protocol = self.output.protocol as u8;
+    }
+
+    #[cold]
+    fn note_slow(&self, requests: &Requests<'_>, duration: Duration) {
+        let Some(mut slow) = describe_slowest(requests) else { return };
+        let row = self.client.row.lock();
+        slow.duration = duration;
+        slow.wall_ms = self.server.node.clock().wall_ms();
+        slow.client_address.clone_from(&row.address);
+        slow.client_name.clone_from(&row.name);
+        self.server.times.note_slow(slow);
     }
 
     /// Runs what `batch` has collected, and appends the replies to the output.
@@ -86,6 +127,9 @@ impl<'s> Session<'s> {
     fn fail(&mut self, request: Args<'_>, error: ReplyError, batch: &mut Batch<'_>) {
         if request[0].eq_ignore_ascii_case(b"watch") && self.transaction.is_none() {
             self.watches.fail(&error);
+        }
+        if error.0 == login::WRONG_PASSWORD {
+            self.server.counters.wrong_passwords.fetch_add(1, Relaxed);
         }
         if self.login.caller().is_ok() {
             self.server.context.unsupported.note_request(request, &error);
@@ -103,7 +147,10 @@ impl<'s> Session<'s> {
             Ok(Kind::Session(Auth | Hello | Reset | Quit))
         );
         let login = if is_open || self.login.caller().is_ok() { Ok(()) } else { self.login.check().await };
-        let index = found.inspect(|index| self.server.counters.commands[*index].add(1));
+        let index = found.inspect(|index| {
+            self.server.counters.commands[*index].add(1);
+            self.running.push(*index);
+        });
         let kind = &COMMANDS
             [index.and_then(|index| login.map(|()| index)).inspect_err(|_| abort(&mut self.transaction))?]
         .kind;
@@ -303,12 +350,15 @@ impl<'s> Session<'s> {
             Is::Auth => self.login.auth(args).await?,
             Is::Hello => self.client.hello(args, &mut self.login, &mut self.output.protocol).await?,
             Is::Select => self.client.select(args[0], self.server)?,
-            Is::Client => self.client.command(args)?,
-            Is::Info => info::info(self.server, self.login.caller()?, args),
-            Is::Config => info::config(self.server, self.login.caller()?, args)?,
+            Is::Client => self.client.command(args, self.server, self.login.caller()?)?,
+            Is::SlowLog => self.server.times.slowlog(self.login.caller()?, args)?,
+            Is::Info => info::info(&self.keyspace()?, args),
+            Is::Config => info::config(&self.keyspace()?, args)?,
             Is::Cluster => return Err("ERR This instance has cluster support disabled".into()),
             Is::Reset => {
-                (self.client, self.transaction, self.watches) = (Client::new(self.client.id), None, Watches::default());
+                self.client.reset();
+                self.transaction = None;
+                self.watches = Watches::default();
                 self.output.protocol = Protocol::Resp2;
                 self.login.log_out();
                 Reply::Status("RESET".into())

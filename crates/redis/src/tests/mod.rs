@@ -5,6 +5,8 @@ mod cluster;
 mod collections;
 mod connections;
 mod databases;
+mod full;
+mod monitoring;
 mod one_owner;
 mod origins;
 mod scripts;

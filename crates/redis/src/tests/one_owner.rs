@@ -41,8 +41,8 @@ async fn count_concurrently(cluster: &Cluster, nodes: [usize; 3]) -> (Vec<usize>
 
 #[tokio::test(start_paused = true)]
 async fn a_crash_leaves_each_script_whole_or_undone() {
-    // A script's pages take about 8 ms, so the crash falls between any two of their messages.
-    for delay in 30..39 {
+    // A script's pages take about 4 ms, so the crash falls between any two of their messages.
+    for delay in 15..21 {
         let cluster = Cluster::unsharded().await;
         let (owner, other) = cluster.owner_and_other();
         let crash = async {
@@ -64,7 +64,7 @@ async fn each_script_runs_once_while_the_database_moves() {
     let (owner, _) = cluster.owner_and_other();
     let drain_and_rejoin = async {
         for state in [MemberState::Draining, MemberState::Serving] {
-            sleep(Duration::from_millis(40)).await;
+            sleep(Duration::from_millis(20)).await;
             let mut members = ["n0", "n1", "n2"].map(|name| Member::new(name, name));
             members[owner].state = state;
             let view = Members::new(members).unwrap();
@@ -143,8 +143,8 @@ async fn a_key_that_expires_while_its_edit_waits_does_not_make_it_start_over() {
     while cluster.db0(owner).stats().leases.sum() == 0 {
         reader.ask("GET hot").await;
     }
-    // The copy of the first write takes 2 ms, and so does the revocation that the second needs.
-    assert_eq!(client.ask("SET brief 1 PX 3; DEL hot brief").await, "OK; 2");
+    // The copy of the first write takes 1 ms, and so does the revocation that the second needs.
+    assert_eq!(client.ask("SET brief 1 PX 2; DEL hot brief").await, "OK; 2");
 }
 
 #[tokio::test(start_paused = true)]

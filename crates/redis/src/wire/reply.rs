@@ -3,7 +3,7 @@
 use std::{borrow::Cow, fmt};
 
 use bytes::Bytes;
-use larder_core::{Error, ErrorKind, Value};
+use larder_core::{Error, ErrorKind, Value, internal::is_full_error};
 
 /// How much of a client's text an error repeats, as in Redis.
 const EXCERPT_LEN_MAX: usize = 128;
@@ -166,6 +166,7 @@ impl From<Error> for ReplyError {
         match error.kind() {
             ErrorKind::Unauthenticated => "NOAUTH Authentication required.".into(),
             ErrorKind::Forbidden => format!("NOPERM {}", error.message()).into(),
+            _ if is_full_error(&error) => format!("OOM {}", error.message()).into(),
             kind => format!("ERR {}: {}", kind.slug(), error.message()).into(),
         }
     }

@@ -269,6 +269,12 @@ section! {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum WhenFull {
+    Evict,
+    Reject,
+}
+
 section! {
     /// A group of keys with its own origin and limits. Its name has up to 64 lower-case letters, digits, `_` and `-`,
     /// and starts with a letter or digit.
@@ -284,6 +290,9 @@ section! {
         /// so that Redis scripts and transactions are atomic over any of them. That requires a group without an origin,
         /// `transport = "grpc"`, and the same setting on all nodes.
         sharded: bool = Boolean, Default("true");
+        /// What a write does that needs room in a [full group](sizing.md#when-a-group-is-full): evict other values, or
+        /// fail. `"reject"` requires a group without an origin.
+        when_full: WhenFull = Choice(&[Keyword("evict", WhenFull::Evict), Keyword("reject", WhenFull::Reject)]), Default("evict");
     } and {
         pub(crate) origin_options: Option<OriginOptions>,
         /// Whether `negative_ttl` is written out, which makes even its default a limit.
@@ -364,6 +373,7 @@ impl GroupSection {
             names_failed_keys: !masks_keys,
             keeps_copies: self.copies > 1,
             is_unsharded: !self.sharded,
+            rejects_when_full: self.when_full == WhenFull::Reject,
         }
     }
 }

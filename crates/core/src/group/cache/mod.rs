@@ -80,8 +80,10 @@ impl LocalCache {
         writes_behind: bool,
         (hash_seed, jitter_seed): (u64, u64),
     ) -> Self {
-        let (capacity_bytes, policy) = (config.capacity_bytes, config.policy);
-        let store = MemoryStore::new(StoreConfig { capacity_bytes, policy, shards: None, hash_seed }).simulating();
+        let (capacity_bytes, policy) = (config.store_capacity(), config.policy);
+        let store = MemoryStore::new(StoreConfig { capacity_bytes, policy, shards: None, hash_seed });
+        // Without evictions, the hit ratio does not depend on the capacity.
+        let store = if config.rejects_when_full { store } else { store.simulating() };
         if has_origin {
             store.remember_expired();
         }

@@ -93,7 +93,7 @@ impl LiveConfig {
         new.check()?;
         old.check_change(&new)?;
         if new.capacity_bytes != old.capacity_bytes {
-            store.set_capacity(new.capacity_bytes);
+            store.set_capacity(new.store_capacity());
         }
         self.hot_path.set(&new);
         self.public.store(Arc::new(new.config.clone()));

@@ -262,6 +262,10 @@ impl GroupCopies {
         self.0.history.lock().take_dropped(slots);
     }
 
+    pub(super) fn held_bytes(&self) -> u64 {
+        self.0.holder.stores.copies.stats().bytes()
+    }
+
     pub(crate) fn stats(&self) -> CopyStats {
         let (view, held) = (self.0.cluster.view(), self.0.holder.stores.copies.stats());
         let owned: SlotSet = Slot::all().filter(|slot| view.is_mine(*slot, &[])).collect();

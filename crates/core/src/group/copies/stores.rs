@@ -45,7 +45,7 @@ pub(super) struct MoveRoom(Arc<CopyStores>);
 
 impl CopyStores {
     pub(super) fn new(cache: &Arc<LocalCache>, hash_seed: u64) -> Self {
-        let (capacity, policy) = (cache.config().capacity_bytes, cache.config().policy);
+        let (capacity, policy) = (cache.config().store_capacity(), cache.config().policy);
         Self {
             cache: cache.clone(),
             copies: MemoryStore::new(StoreConfig { capacity_bytes: capacity, policy, shards: None, hash_seed }),
@@ -59,7 +59,7 @@ impl CopyStores {
 
     /// Returns whether the stores are so full that the copies of a failed node could make them evict.
     pub(super) fn may_evict_soon(&self) -> bool {
-        self.own().stats().bytes() + self.copies.stats().bytes() > self.cache.config().capacity_bytes / 2
+        self.own().stats().bytes() + self.copies.stats().bytes() > self.cache.config().store_capacity() / 2
     }
 
     pub(super) fn needs_resize(&self) -> bool {
@@ -78,7 +78,7 @@ impl CopyStores {
 
     /// Returns the limits that the stores should have, if they differ enough from the last ones.
     fn new_limits(&self, Sizing { limits: last, moves }: &Sizing) -> Option<Limits> {
-        let capacity = self.cache.config().capacity_bytes;
+        let capacity = self.cache.config().store_capacity();
         let total = if *moves > 0 { capacity + capacity / MOVE_SLACK_PARTS } else { capacity };
         let copy_share = capacity / 4 * COPY_QUARTERS_MAX;
         let own = (total - self.copies.stats().bytes().min(copy_share)).min(capacity);

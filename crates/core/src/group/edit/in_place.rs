@@ -165,7 +165,9 @@ impl EditPath {
             return EditOutcome::Failed(error);
         }
         let kept = stored.map(|stored| draft.kept_of(stored)).unwrap_or_default();
+        let uses = draft.final_uses();
         let Some(op) = draft.into_op() else {
+            self.count_uses(&key, uses);
             batch.add_unchanged((number, &key), begun);
             return EditOutcome::Done(());
         };
@@ -181,7 +183,10 @@ impl EditPath {
             None => return EditOutcome::Skipped,
         };
         match batch.add((number, &write.key), begun, committed) {
-            Ok(_) => EditOutcome::Done(()),
+            Ok(_) => {
+                self.count_uses(&write.key, uses);
+                EditOutcome::Done(())
+            }
             Err(error) => EditOutcome::Failed(error),
         }
     }

@@ -34,10 +34,10 @@ use super::{
     admission::GroupAdmission,
     answer::{Answer, Outcome},
     cache::LocalCache,
-    editor::{Draft, EditScope, Editors, ScopedEditor},
+    editor::{Draft, EditScope, Editors, KeyUses, ScopedEditor},
     handoff::GroupHandoff,
     hot::HotCopies,
-    insight::{GroupSpans, RequestCounters, run_in},
+    insight::{CurveCounters, GroupSpans, RequestCounters, run_in},
     marks::GroupMarks,
     parts::GroupParts,
     read::ReadPath,
@@ -75,6 +75,7 @@ pub(crate) struct EditPath {
     writes: Arc<WritePath>,
     editors: Arc<Editors>,
     marks: Arc<GroupMarks>,
+    curve: Arc<CurveCounters>,
     uploads: Uploads,
 }
 
@@ -97,6 +98,7 @@ impl EditPath {
             writes: writes.clone(),
             editors: editors.clone(),
             marks: parts.marks.clone(),
+            curve: parts.curve.clone(),
             uploads: Uploads::default(),
         }
     }
@@ -249,6 +251,7 @@ impl EditPath {
 
         // 3. Without a change, the results hold if no other node has owned the key meanwhile.
         let kept = stored.map(|stored| draft.kept_of(stored)).unwrap_or_default();
+        let uses = draft.final_uses();
         let Some(op) = draft.into_op().filter(|_| results.is_ok()) else {
             let begun = self.writes.begin_write(slot);
             if !self.admission.has_kept_slot(key, &locked).await {
@@ -256,6 +259,7 @@ impl EditPath {
             }
             let results = results?;
             batch.add_unchanged((0, key), begun);
+            self.count_uses(key, uses);
             return Ok(Some((results, batch)));
         };
 
@@ -269,6 +273,7 @@ impl EditPath {
             Err(error) if error.kind() == ErrorKind::VersionMismatch => Ok(None),
             committed => {
                 batch.add((0, key), begun, committed)?;
+                self.count_uses(key, uses);
                 Ok(Some((results?, batch)))
             }
         }
@@ -294,6 +299,22 @@ impl EditPath {
             }
         };
         self.retry_edit(call, attempt).await
+    }
+
+    /// Counts the requests of an edit that has taken effect on this node.
+    #[inline]
+    fn count_uses(&self, key: &Key, KeyUses { hits, misses, writes }: KeyUses) {
+        for _ in 0..writes {
+            self.counters.count_write(key.as_bytes());
+        }
+        for _ in 0..hits {
+            self.counters.count_read(key.as_bytes(), true);
+        }
+        for _ in 0..misses {
+            self.counters.count_read(key.as_bytes(), false);
+            self.curve.count_gets_as_owner(1);
+            self.curve.count_owner_miss(key);
+        }
     }
 
     /// Repeats `attempt` while it returns `None`.

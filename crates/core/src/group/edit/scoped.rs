@@ -1,6 +1,6 @@
 //! Edits that change nothing: reads of a part of a value (P10), and messages to a peer's editor.
 
-use std::sync::Arc;
+use std::{slice, sync::Arc};
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -37,8 +37,12 @@ impl EditPath {
     /// Runs the editor on the answer to an ordinary get, so a read has the guarantees of a get and waits for no write.
     pub(super) async fn serve_read(&self, editor: &dyn ScopedEditor, call: &EditCall) -> Result<Bytes, Error> {
         let timeout = call.deadline.saturating_duration_since(Instant::now());
-        let draft = Draft::of_answer(self.reads.get(call.key.as_bytes(), timeout).await?);
-        let results = self.editors.run(editor, &call.steps, &mut [draft]).await?;
+        let mut draft = Draft::of_answer(self.reads.get(call.key.as_bytes(), timeout).await?);
+        let results = self.editors.run(editor, &call.steps, slice::from_mut(&mut draft)).await?;
+        // The get has counted as the first read.
+        for _ in 1..draft.uses.hits + draft.uses.misses {
+            self.counters.count_read(call.key.as_bytes(), draft.value().is_some());
+        }
         check_results_len(&results, EDIT_RESULTS_LEN_MAX).map(|()| results)
     }
 }

@@ -164,6 +164,7 @@ impl<'p> JointEdit<'p, '_> {
         self,
         EditorRun { results, keys, drafts, mark_epoch }: EditorRun,
     ) -> Result<Option<(Bytes, WriteBatch<'p>)>, Error> {
+        let uses = Vec::from_iter(drafts.iter().map(Draft::final_uses));
         let mut writes = Vec::new();
         for (draft, read) in drafts.into_iter().zip(&keys).filter(|_| results.is_ok()) {
             let kept = read.stored.map(|stored| draft.kept_of(stored)).unwrap_or_default();
@@ -184,6 +185,7 @@ impl<'p> JointEdit<'p, '_> {
             committed => committed?,
         };
         let results = results?;
+        keys.iter().zip(uses).for_each(|(read, uses)| self.path.count_uses(&read.key, uses));
 
         // The writes are in the order of the keys.
         let mut batch = path.new_batch();
@@ -205,6 +207,7 @@ impl<'p> JointEdit<'p, '_> {
 
     /// Checks the writes, and revokes the hot copies of their keys.
     async fn prepare(&self, writes: &[(PeerWrite, KeptMeta)]) -> Result<(), Error> {
+        self.path.writes.check_room(writes.iter().map(|(write, _)| write))?;
         let mut revocations = Vec::new();
         for (write, _) in writes {
             self.path.writes.check_write(write)?;

@@ -28,6 +28,24 @@ pub struct Draft {
     is_replaced: bool,
     group_ttl: Option<Duration>,
     value_len_max: usize,
+    pub(in crate::group) uses: KeyUses,
+}
+
+/// What clients have asked of a key in one edit. It enters the group's statistics if the edit takes effect.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct KeyUses {
+    /// The reads that have found a value.
+    pub hits: u32,
+    /// The reads that have found none.
+    pub misses: u32,
+    /// The writes, whether or not they have changed the key.
+    pub writes: u32,
+}
+
+/// Lets an editor count its steps. An edit that counts none is one write if it changes the key.
+#[inline]
+pub fn uses_of(draft: &mut Draft) -> &mut KeyUses {
+    &mut draft.uses
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -76,6 +94,7 @@ impl Draft {
             is_replaced: false,
             group_ttl: None,
             value_len_max: usize::MAX,
+            uses: KeyUses::default(),
         }
     }
 
@@ -133,6 +152,14 @@ impl Draft {
     /// Deletes the key.
     pub fn remove(&mut self) {
         (self.value, self.version, self.is_changed) = (None, None, true);
+    }
+
+    #[inline]
+    pub(in crate::group) fn final_uses(&self) -> KeyUses {
+        match self.uses {
+            KeyUses { hits: 0, misses: 0, writes: 0 } => KeyUses { writes: self.is_changed.into(), ..self.uses },
+            uses => uses,
+        }
     }
 
     /// Returns what the edited entry takes over from the `stored` one.

@@ -73,6 +73,24 @@ pub fn tree_of(value: &Value) -> Option<&ItemTree> {
     value.tree()
 }
 
+/// Counts a read that shares the get of another.
+pub fn count_read(group: &Group, key: &[u8], is_hit: bool) {
+    group.0.parts.counters.count_read(key, is_hit);
+}
+
+/// Returns how many writes this node has answered as their owner, without failures. Each Redis command counts once for
+/// each of its keys.
+#[must_use]
+pub fn client_writes(group: &Group) -> u64 {
+    group.0.parts.counters.writes.sum()
+}
+
+/// Returns whether the group has `when_full = "reject"`.
+#[must_use]
+pub fn rejects_when_full(group: &Group) -> bool {
+    group.0.parts.cache.config().rejects_when_full
+}
+
 /// Returns whether the group has `sharded = false`.
 #[must_use]
 pub fn is_unsharded(group: &Group) -> bool {

@@ -2,6 +2,7 @@
 
 pub(crate) mod extras;
 mod gets;
+pub(crate) mod largest;
 mod moves;
 mod reports;
 pub(crate) mod snapshot;

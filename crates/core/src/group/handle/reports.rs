@@ -22,7 +22,7 @@ impl Group {
     /// Returns the size and eviction statistics of the local store.
     #[must_use]
     pub fn store_stats(&self) -> StoreStats {
-        self.0.parts.cache.store().stats()
+        StoreStats { capacity_bytes: self.config().capacity_bytes, ..self.0.parts.cache.store().stats() }
     }
 
     /// Returns the number of origin requests in flight.
@@ -57,6 +57,7 @@ impl Group {
 
     /// Returns up to `count` of the keys that this node's callers requested most in the last seconds, highest rate
     /// first. Rates are sampled, so keys with less than about 0.2% of the group's gets may be missing or misplaced.
+    /// A write counts too, on the key's owner.
     #[must_use]
     pub fn hot_keys(&self, count: usize) -> Vec<HotKey> {
         self.0.parts.counters.hot_keys.hottest(count)

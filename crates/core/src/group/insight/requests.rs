@@ -28,6 +28,8 @@ pub(in crate::group) struct RequestCounters {
     origin: Arc<OriginCalls>,
     /// The misses that the owner answered from its store.
     owner_hits: Striped,
+    /// The writes that this node has answered as their owner, without failures. Each command of an edit counts.
+    pub(in crate::group) writes: Striped,
     pub(in crate::group) hot_keys: HotKeyTracker,
     pub(in crate::group) failed: FailedRequests,
     pub(in crate::group) undecodable: Counter,
@@ -39,6 +41,7 @@ impl RequestCounters {
             cache: cache.clone(),
             origin: origin.clone(),
             owner_hits: Striped::default(),
+            writes: Striped::default(),
             hot_keys: HotKeyTracker::new(cache),
             failed: FailedRequests::default(),
             undecodable: Counter::default(),
@@ -80,6 +83,17 @@ impl RequestCounters {
             Err(error) => self.count_miss(key, Some(error)),
         }
         answer
+    }
+
+    #[inline]
+    pub(in crate::group) fn count_write(&self, key: &[u8]) {
+        self.hot_keys.sample_get(key, self.writes.increment());
+    }
+
+    /// Counts a read that is no get of its own.
+    pub(in crate::group) fn count_read(&self, key: &[u8], is_hit: bool) {
+        let stats = self.cache.stats();
+        self.hot_keys.sample_get(key, if is_hit { &stats.hits_main } else { &stats.misses }.increment());
     }
 
     pub(in crate::group) fn cluster_hits(&self) -> u64 {

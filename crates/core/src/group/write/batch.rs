@@ -65,7 +65,10 @@ impl<'a> WriteBatch<'a> {
             write,
             admitted,
             || is_leased() || must_queue(),
-            |version, permit| path.apply_to_store(write, kept, slot, version, permit),
+            |version, permit| {
+                path.check_room([write].into_iter())?;
+                path.apply_to_store(write, kept, slot, version, permit)
+            },
         )
     }
 
@@ -88,6 +91,20 @@ impl<'a> WriteBatch<'a> {
             }
             (committed, _) => self.path.count_write(committed),
         }
+    }
+
+    /// Like [`add`](Self::add), for a put or a delete. It counts as a client's write even if its condition has failed.
+    #[inline]
+    pub(super) fn add_only(
+        &mut self,
+        key: &Key,
+        begun: BegunWrite<'a>,
+        committed: Result<Acknowledgement, Error>,
+    ) -> Result<Version, Error> {
+        if committed.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::VersionMismatch) {
+            self.path.counters.count_write(key.as_bytes());
+        }
+        self.add((0, key), begun, committed)
     }
 
     /// Adds an edit that has changed nothing. It waits for the key's copy too, because it may be the retry of a removal,

@@ -5,6 +5,7 @@ mod alias;
 mod batch;
 mod behind;
 mod owner;
+pub(crate) mod room;
 
 use std::{future::Future, sync::Arc, time::Duration};
 
@@ -100,6 +101,8 @@ pub(super) struct WritePath {
     issuer: Arc<TicketIssuer>,
     spans: Arc<GroupSpans>,
     counters: Arc<RequestCounters>,
+    /// Only a group that rejects writes when it is full has this.
+    room: Option<room::KnownRoom>,
     is_cache_aside: bool,
     _node: NodeHandle,
 }
@@ -119,6 +122,7 @@ impl WritePath {
             issuer: parts.issuer.clone(),
             spans: parts.spans.clone(),
             counters: parts.counters.clone(),
+            room: parts.cache.config().rejects_when_full.then(Default::default),
             is_cache_aside: parts.is_cache_aside,
             _node: parts.node.clone(),
         }
@@ -157,7 +161,7 @@ impl WritePath {
         let begun = self.begin_write(admitted.slot());
         match batch.try_commit((write, KeptMeta::default()), admitted, || false)? {
             Err(error) if error.is_not_owner() || error.kind() == ErrorKind::NoAuthority => None,
-            committed => Some(batch.add((0, &write.key), begun, committed)),
+            committed => Some(batch.add_only(&write.key, begun, committed)),
         }
     }
 

@@ -110,7 +110,7 @@ impl WritePath {
             None => self.spawn_queued_write(write.clone(), admitted).await,
         };
         // The key is free while the write waits for its copy, so later writes need not wait.
-        let version = batch.add((0, &write.key), begun, committed)?;
+        let version = batch.add_only(&write.key, begun, committed)?;
         batch.finish_all(write.deadline).await.map(|()| version)
     }
 
@@ -311,6 +311,7 @@ impl WritePath {
         on_success: OnSuccess<'_>,
     ) -> Result<Acknowledgement, Error> {
         let slot = locked.slot();
+        self.check_room([write].into_iter())?;
         let apply = |version, permit: &StorePermit| self.apply_to_store(write, kept, slot, version, permit);
         self.admission.commit_to_store(write, locked, on_success, apply).await
     }

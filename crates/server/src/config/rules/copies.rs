@@ -1,9 +1,9 @@
-//! The rules of a group's `copies` and `sharded`.
+//! The rules of a group's `copies`, `sharded` and `when_full`.
 
 use larder_core::{group::Consistency, internal::UNSHARDED_NAME_LEN_MAX};
 
 use super::RuleChecker;
-use crate::config::{Transport, origin::OriginConfig};
+use crate::config::{Transport, keys::WhenFull, origin::OriginConfig};
 
 impl RuleChecker<'_> {
     pub(super) fn check_sharding(&mut self) {
@@ -17,6 +17,15 @@ impl RuleChecker<'_> {
             }
             if name.len() > UNSHARDED_NAME_LEN_MAX {
                 self.report(&key, format!("sharded = false needs a name of up to {UNSHARDED_NAME_LEN_MAX} characters"));
+            }
+        }
+    }
+
+    pub(super) fn check_when_full(&mut self) {
+        for (name, group) in &self.config.groups {
+            if group.when_full == WhenFull::Reject && group.origin != OriginConfig::None {
+                let message = "\"reject\" is for groups without an origin: this group can load evicted values again";
+                self.report(&format!("groups.{name}.when_full"), message);
             }
         }
     }

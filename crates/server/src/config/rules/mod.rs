@@ -58,6 +58,7 @@ pub(super) fn check(config: &Settings, document: &Document, parse_errors: &Valid
     rules.check_timeouts();
     rules.check_consistency();
     rules.check_copies();
+    rules.check_when_full();
     rules.check_sharding();
     rules.check_write_modes();
     rules.check_statements();

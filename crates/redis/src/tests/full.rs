@@ -1,0 +1,39 @@
+//! Groups that reject writes when they are full.
+
+use super::*;
+
+#[tokio::test(start_paused = true)]
+async fn a_full_group_rejects_only_what_needs_room_and_loses_nothing_to_a_crash() {
+    let config = GroupConfig { capacity_bytes: 256 << 10, ..GroupConfig::default() };
+    let settings = GroupSettings { config, keeps_copies: true, rejects_when_full: true, ..GroupSettings::default() };
+    let cluster = Cluster::start(Duration::from_millis(1), 1 << 30, &settings).await;
+    let (mut client, value) = (cluster.connect(0), "x".repeat(1_000));
+    let mut stored = Vec::new();
+    for key in (0..400).map(|number| format!("k{number}")) {
+        match client.ask(&format!("SET {key} {value} EX 600")).await.as_str() {
+            "OK" => stored.push(key),
+            error => assert!(error.starts_with("-OOM ") && error.contains("groups.db0.capacity"), "{error}"),
+        }
+    }
+    assert!((250..350).contains(&stored.len()), "{}", stored.len());
+    let info = client.ask("INFO memory").await;
+    let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)).unwrap();
+    assert_eq!([field("maxmemory:"), field("maxmemory_policy:")], ["262144", "noeviction"]);
+    assert!(field("used_memory:").parse::<u64>().unwrap() > 250_000, "{info}");
+
+    cluster.crash(2);
+    tokio::time::sleep(Duration::from_secs(15)).await;
+    assert!((0..2).all(|node| copy_stats(&cluster.db0(node)).unwrap().slots_without_copy == 0));
+    assert_eq!(client.ask(&format!("EXISTS {}", stored.join(" "))).await, stored.len().to_string());
+    for growing in ["APPEND k1 x", "SADD new x", "MSETNX {t}a 1 {t}b 1"] {
+        client.assert_fails(growing, "OOM").await;
+    }
+    assert_eq!(
+        client.ask(&format!("EXPIRE k0 9; SET k1 {value}; SET k2 x; DEL k3; SETNX k4 x{value}")).await,
+        "1; OK; OK; 1; 0"
+    );
+
+    tokio::time::sleep(Duration::from_secs(600)).await;
+    (0..2).for_each(|node| _ = cluster.db0(node).sweep(usize::MAX));
+    assert_eq!(client.ask("SADD new x").await, "1");
+}
