@@ -187,9 +187,9 @@ impl GroupSettings {
     }
 
     /// Returns the size at which the store evicts. A group that rejects writes gets there only if it has to take over the
-    /// values of half the cluster.
+    /// values of more than half the cluster.
     pub(super) fn store_capacity(&self) -> u64 {
-        if self.rejects_when_full { self.capacity_bytes.saturating_mul(2) } else { self.capacity_bytes }
+        if self.rejects_when_full { self.capacity_bytes.saturating_mul(9) / 4 } else { self.capacity_bytes }
     }
 
     /// Checks that `new` changes no setting that is fixed while the group is open.

@@ -144,6 +144,8 @@ pub struct CopyReceipt {
     pub can_move: bool,
     /// Whether the holder knows [`CopyPage::patches`].
     pub can_patch: bool,
+    /// Whether the holder has no room for more, in a group that rejects writes when it is full.
+    pub is_full: bool,
 }
 
 /// The latest copy of some slots that a node knows of.

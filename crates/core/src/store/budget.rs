@@ -94,6 +94,11 @@ impl Drop for CapacityReservation<'_> {
 }
 
 impl MemoryStore {
+    /// Makes the store evict only when it is full as a whole, which is slower once it is.
+    pub(crate) fn evicting_last(self, evicts_last: bool) -> Self {
+        Self { evicts_last, ..self }
+    }
+
     /// Returns whether the entry would fit into the capacity.
     pub(crate) fn can_hold(&self, key: &[u8], value: &Value) -> bool {
         Entry::cost_max(key, value) <= self.budget.capacity()
@@ -115,6 +120,10 @@ impl MemoryStore {
         if !is_large {
             let taken = self.budget.take_from_pool(cost.max(share / SPARE_DIVISOR));
             shard.set_limit(shard.limit() + taken);
+        }
+        if self.evicts_last && !shard.fits(cost) {
+            drop(shard);
+            return (self.reserve_across_shards(hash, key, cost), false);
         }
         if !is_large && cost < BULKY_ENTRY_BYTES && cost <= shard.limit() {
             return (shard, false);

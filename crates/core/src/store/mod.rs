@@ -152,6 +152,8 @@ pub struct MemoryStore {
     simulation: CapacitySimulation,
     /// True if the policy reorders entries on every read, so that readers must lock the shard.
     reads_need_lock: bool,
+    /// Whether a full shard takes the unused room of the others before it evicts.
+    evicts_last: bool,
     sweep_position: Mutex<SweepPosition>,
     /// Whether a mark was raised since the last sweep began.
     has_new_marks: AtomicBool,
@@ -193,6 +195,7 @@ impl MemoryStore {
             purges: AtomicUsize::new(0),
             simulation: CapacitySimulation::new(policy, capacity_bytes),
             reads_need_lock: policy == Policy::Lru,
+            evicts_last: false,
             sweep_position: Mutex::default(),
             has_new_marks: AtomicBool::new(false),
             walked_max: AtomicUsize::new(0),

@@ -154,6 +154,7 @@ pub(super) fn sample_backup_reply(call: &ControlCall) -> ControlReply {
     ControlReply::Backup(match op {
         BackupOp::Begin { .. } | BackupOp::Update(_) | BackupOp::Leave => BackupReply::Receipt(CopyReceipt {
             can_patch: true,
+            is_full: true,
             refused: sample_slots(),
             clock: 7,
             is_trusted: true,

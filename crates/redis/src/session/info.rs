@@ -93,10 +93,15 @@ fn memory_fields(keyspace: &Keyspace<'_>) -> String {
     )
 }
 
-/// Returns the used bytes and the capacity of the fullest group, or of the first if all are empty.
+/// Returns the used bytes and the capacity of the fullest group, or of the first if all are empty. A cache is
+/// normally full, so it is left out if other groups must not lose values.
 fn fullest(Keyspace { server, caller, .. }: &Keyspace<'_>) -> (u64, u64) {
     let share = |(used, capacity): (u64, u64)| used as f64 / capacity as f64;
-    let sizes = groups(server, caller).map(|group| (used_bytes(&group), group.config().capacity_bytes));
+    let keeps_values = |group: &Group| rejects_when_full(group) || copy_stats(group).is_some();
+    let (keepers, caches): (Vec<_>, Vec<_>) = groups(server, caller).partition(keeps_values);
+    let sizes = if keepers.is_empty() { caches } else { keepers }
+        .into_iter()
+        .map(|group| (used_bytes(&group), group.config().capacity_bytes));
     sizes.reduce(|fullest, next| if share(next) > share(fullest) { next } else { fullest }).unwrap_or_default()
 }
 

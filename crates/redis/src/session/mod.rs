@@ -231,9 +231,7 @@ impl<'s> Session<'s> {
         if earlier.budget.check().is_ok()
             && let Some(replies) = AtomicCommands::run_if_possible(&self.keyspace()?, &all, self.output.protocol).await
         {
-            let replies = replies?;
-            self.server.counters.errors.add(replies.iter().filter(|it| matches!(it, Reply::Error(_))).count() as u64);
-            earlier.add_reply(Reply::Array(replies));
+            earlier.add_reply(self.reply_to_exec(replies?));
             return Ok(());
         }
         let mut batch = Batch::new(self.server, earlier.budget, requests.iter().len());
@@ -293,7 +291,12 @@ impl<'s> Session<'s> {
         for request in requests.iter() {
             commands.add(request).await?;
         }
-        Ok(commands.run(self.output.protocol).await?.map_or(Reply::NullArray, Reply::Array))
+        Ok(commands.run(self.output.protocol).await?.map_or(Reply::NullArray, |replies| self.reply_to_exec(replies)))
+    }
+
+    fn reply_to_exec(&self, replies: Vec<Reply>) -> Reply {
+        self.server.counters.errors.add(replies.iter().filter(|it| matches!(it, Reply::Error(_))).count() as u64);
+        Reply::Array(replies)
     }
 
     /// Runs a command, or adds it to `batch`. That is empty unless the command is queued, in a transaction or behind

@@ -35,5 +35,36 @@ async fn a_full_group_rejects_only_what_needs_room_and_loses_nothing_to_a_crash(
 
     tokio::time::sleep(Duration::from_secs(600)).await;
     (0..2).for_each(|node| _ = cluster.db0(node).sweep(usize::MAX));
+    tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(client.ask("SADD new x").await, "1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_values_are_not_evicted_from_their_shards_and_a_flush_makes_room_at_once() {
+    let config = GroupConfig { capacity_bytes: 16 << 20, ..GroupConfig::default() };
+    let settings = GroupSettings { config, is_unsharded: true, rejects_when_full: true, ..GroupSettings::default() };
+    let cluster = Cluster::start(Duration::from_millis(1), 1 << 30, &settings).await;
+    let mut client = cluster.connect(0);
+    client.ask(&numbered("SETRANGE large# 900000 x", 4, "; ")).await;
+    let replies = client.ask(&numbered("SETRANGE small# 39999 x", 400, "; ")).await;
+    assert!(replies.contains("OOM"));
+    assert_eq!(client.ask("DBSIZE").await, (4 + replies.matches("40000").count()).to_string());
+    assert_eq!(client.ask("FLUSHDB; SETRANGE new 39999 x").await, "OK; 40000");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_owner_with_room_rejects_writes_while_its_holder_is_full() {
+    let settings =
+        GroupSettings { is_unsharded: true, keeps_copies: true, rejects_when_full: true, ..GroupSettings::default() };
+    let cluster = Cluster::start(Duration::from_millis(1), 1 << 30, &settings).await;
+    let (owner, other) = cluster.owner_and_other();
+    for holder in (0..3).filter(|node| *node != owner) {
+        cluster.db0(holder).set_config(GroupConfig { capacity_bytes: 256 << 10, ..GroupConfig::default() }).unwrap();
+    }
+    let mut client = cluster.connect(other);
+    for (first, then) in [("SETRANGE a 300000 x", "-OOM"), ("DEL a", "OK")] {
+        client.ask(first).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert!(client.ask("SET b 1").await.starts_with(then), "after {first}");
+    }
 }

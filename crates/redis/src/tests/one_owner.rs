@@ -135,7 +135,7 @@ async fn a_transaction_with_a_value_beyond_the_capacity_writes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_that_expires_while_its_edit_waits_does_not_make_it_start_over() {
+async fn a_key_that_expires_while_a_large_edit_waits_does_not_make_it_start_over() {
     let cluster = Cluster::unsharded().await;
     let (owner, other) = cluster.owner_and_other();
     let (mut client, mut reader) = (cluster.connect(owner), cluster.connect(other));
@@ -144,7 +144,7 @@ async fn a_key_that_expires_while_its_edit_waits_does_not_make_it_start_over() {
         reader.ask("GET hot").await;
     }
     // The copy of the first write takes 1 ms, and so does the revocation that the second needs.
-    assert_eq!(client.ask("SET brief 1 PX 2; DEL hot brief").await, "OK; 2");
+    assert_eq!(client.ask(&format!("SET brief 1 PX 2; DEL hot brief {}", numbered("k#", 100, " "))).await, "OK; 2");
 }
 
 #[tokio::test(start_paused = true)]

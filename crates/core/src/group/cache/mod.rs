@@ -83,7 +83,7 @@ impl LocalCache {
         let (capacity_bytes, policy) = (config.store_capacity(), config.policy);
         let store = MemoryStore::new(StoreConfig { capacity_bytes, policy, shards: None, hash_seed });
         // Without evictions, the hit ratio does not depend on the capacity.
-        let store = if config.rejects_when_full { store } else { store.simulating() };
+        let store = if config.rejects_when_full { store.evicting_last(true) } else { store.simulating() };
         if has_origin {
             store.remember_expired();
         }

@@ -52,6 +52,8 @@ struct HolderState {
     evictions: u64,
     /// Whether this node has told the members that it accepts no more copies (K7).
     has_retired: bool,
+    /// Whether the stores were overfull when they were last checked.
+    is_full: bool,
 }
 
 /// The requests of owners.
@@ -63,7 +65,13 @@ impl CopyHolder {
             cluster: host.cluster.clone(),
             cache: cache.clone(),
             stores: Arc::new(CopyStores::new(cache, hash_seed)),
-            state: Mutex::new(HolderState { ledger: CopyLedger::new(), trust, evictions: 0, has_retired: false }),
+            state: Mutex::new(HolderState {
+                ledger: CopyLedger::new(),
+                trust,
+                evictions: 0,
+                has_retired: false,
+                is_full: false,
+            }),
             purging: Mutex::default(),
             moving: Mutex::default(),
         }
@@ -109,7 +117,7 @@ impl CopyHolder {
             .copies
             .prefetch(&page.entries.iter().map(|entry| entry.key.as_bytes()).collect::<SmallVec<[_; 16]>>());
         let (id, now) = (update.label.id, self.cache.now());
-        let HolderState { ledger, trust, .. } = &mut *self.state.lock();
+        let HolderState { ledger, trust, is_full, .. } = &mut *self.state.lock();
         trust.look(now);
         if ledger.updated_copy(id).is_some_and(|copy| update.number <= copy.last_number) {
             return Err(Error::timed_out("the update of a copy was on its way"));
@@ -166,6 +174,7 @@ impl CopyHolder {
             gap_count: copy.gap_count,
             can_move: true,
             can_patch: true,
+            is_full: *is_full,
         })
     }
 
@@ -384,6 +393,7 @@ impl CopyHolder {
         let (now, evicted) = (self.cache.now(), self.stores.copies.stats().main.evictions.capacity);
         let mut state = self.state.lock();
         state.trust.look(now);
+        state.is_full = self.stores.is_overfull();
         if std::mem::replace(&mut state.evictions, evicted) < evicted {
             for copy in &mut state.ledger.held {
                 copy.gap_count += 1;

@@ -262,6 +262,10 @@ impl GroupCopies {
         self.0.history.lock().take_dropped(slots);
     }
 
+    pub(super) fn is_holder_full(&self, slot: Slot) -> bool {
+        self.0.outbox.is_holder_full(slot)
+    }
+
     pub(super) fn held_bytes(&self) -> u64 {
         self.0.holder.stores.copies.stats().bytes()
     }

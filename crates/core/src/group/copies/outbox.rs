@@ -111,6 +111,8 @@ pub(super) struct CopyProgress {
     pub(super) copied: SlotSet,
     /// The slots that can't get one.
     pub(super) uncopyable: SlotSet,
+    /// The slots whose holder has no room for more.
+    pub(super) without_room: SlotSet,
     /// Whether some complete copies are about to be replaced by ones on better holders.
     pub(super) is_moving: bool,
 }
@@ -180,6 +182,10 @@ impl CopyOutbox {
 
     pub(super) fn progress(&self) -> CopyProgress {
         self.progress.lock().clone()
+    }
+
+    pub(super) fn is_holder_full(&self, slot: Slot) -> bool {
+        self.progress.lock().without_room.contains(slot)
     }
 
     pub(super) fn report(&self, progress: CopyProgress) {

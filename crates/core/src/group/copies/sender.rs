@@ -238,7 +238,8 @@ impl CopySender {
         let EndedCall { to, stream: id, is_holder, result } = call;
         self.has_progressed |= !is_holder;
         let Some(stream) = self.planner.streams.get_mut(id) else { return };
-        let progress = |stream: &CopyStream| (stream.is_open(), stream.is_full(), stream.can_complete());
+        let progress =
+            |stream: &CopyStream| (stream.is_open(), stream.is_full(), stream.can_complete(), stream.is_holder_full());
         let before = progress(stream);
         let Ok(receipt) = result else {
             if is_holder {
@@ -298,7 +299,14 @@ impl CopySender {
         let usable: Vec<_> = planner.view.peer_names().into_iter().filter(|name| planner.is_usable(name)).collect();
         let is_telling = |it: &CopyStream| it.is_open() && usable.iter().any(|name| is_untold(it, name));
         let is_moving = planner.streams.iter().any(|it| is_staging(it) || is_telling(it));
-        self.parts.outbox.report(CopyProgress { view: planner.view.number(), copied, uncopyable, is_moving });
+        let without_room = planner.streams.accepted_where(CopyStream::is_holder_full);
+        self.parts.outbox.report(CopyProgress {
+            view: planner.view.number(),
+            copied,
+            uncopyable,
+            without_room,
+            is_moving,
+        });
     }
 }
 

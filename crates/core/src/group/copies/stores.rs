@@ -48,7 +48,8 @@ impl CopyStores {
         let (capacity, policy) = (cache.config().store_capacity(), cache.config().policy);
         Self {
             cache: cache.clone(),
-            copies: MemoryStore::new(StoreConfig { capacity_bytes: capacity, policy, shards: None, hash_seed }),
+            copies: MemoryStore::new(StoreConfig { capacity_bytes: capacity, policy, shards: None, hash_seed })
+                .evicting_last(cache.config().rejects_when_full),
             sizing: Mutex::new(Sizing { limits: Limits { capacity, own: capacity, copies: capacity }, moves: 0 }),
         }
     }
@@ -60,6 +61,14 @@ impl CopyStores {
     /// Returns whether the stores are so full that the copies of a failed node could make them evict.
     pub(super) fn may_evict_soon(&self) -> bool {
         self.own().stats().bytes() + self.copies.stats().bytes() > self.cache.config().store_capacity() / 2
+    }
+
+    /// Returns whether the owners of the copies should reject writes. With uneven zones, a node holds the copies of several
+    /// others, and fills up before them. The margin leaves the decision to the owners otherwise.
+    pub(super) fn is_overfull(&self) -> bool {
+        let config = self.cache.config();
+        let limit = config.capacity_bytes + config.capacity_bytes / MOVE_SLACK_PARTS;
+        config.rejects_when_full && self.own().stats().main.bytes + self.copies.stats().bytes() > limit
     }
 
     pub(super) fn needs_resize(&self) -> bool {

@@ -38,7 +38,6 @@ use super::{
     handoff::GroupHandoff,
     hot::HotCopies,
     insight::{CurveCounters, GroupSpans, RequestCounters, run_in},
-    marks::GroupMarks,
     parts::GroupParts,
     read::ReadPath,
     write::{WriteBatch, WritePath},
@@ -74,7 +73,6 @@ pub(crate) struct EditPath {
     reads: Arc<ReadPath>,
     writes: Arc<WritePath>,
     editors: Arc<Editors>,
-    marks: Arc<GroupMarks>,
     curve: Arc<CurveCounters>,
     uploads: Uploads,
 }
@@ -97,7 +95,6 @@ impl EditPath {
             reads: reads.clone(),
             writes: writes.clone(),
             editors: editors.clone(),
-            marks: parts.marks.clone(),
             curve: parts.curve.clone(),
             uploads: Uploads::default(),
         }

@@ -11,7 +11,7 @@ use tokio::{task::coop::consume_budget, time::timeout_at};
 
 use super::{EditPath, check_results_len, timed_out_error};
 use crate::{
-    Error, ErrorKind, Key,
+    Error, ErrorKind, Key, Value,
     group::{
         admission::LockedWrite,
         editor::{Draft, KeptMeta, KeyScope, ScopedEditor},
@@ -29,6 +29,10 @@ pub const EDITED_KEYS_MAX: usize = 32_768;
 /// How often an editor runs while its edit keeps its turns. Each run follows a chain of keys one step further.
 const RUNS_MAX: usize = 64;
 
+/// An edit of up to this many keys starts over if one expires or is evicted while it runs. A larger one might never end
+/// that way, so it commits what it has read, although a get may have missed the key meanwhile.
+const RESTARTED_KEYS_MAX: usize = 64;
+
 /// One attempt at an edit.
 struct JointEdit<'p, 'c> {
     path: &'p EditPath,
@@ -44,8 +48,6 @@ struct EditorRun {
     /// The keys of the scope, and then those that the editor has opened.
     keys: Vec<ReadKey>,
     drafts: Vec<Draft>,
-    /// The count of invalidations before the first key was read.
-    mark_epoch: u64,
 }
 
 struct ReadKey {
@@ -53,6 +55,7 @@ struct ReadKey {
     /// Holds while the key is as the editor has found it.
     condition: Condition,
     stored: Option<Meta>,
+    value: Option<Value>,
 }
 
 impl EditPath {
@@ -139,14 +142,13 @@ impl<'p> JointEdit<'p, '_> {
     }
 
     async fn run_editor(&self, results_len_max: usize) -> Result<EditorRun, Error> {
-        let mark_epoch = self.path.marks.epoch();
         let mut keys = Vec::with_capacity(self.scope.keys.len());
         let mut open = |key: Key| {
             if keys.len() == EDITED_KEYS_MAX {
                 return Err(too_many_keys());
             }
             let (draft, condition, stored) = self.path.stored_draft(&key)?;
-            keys.push(ReadKey { key, condition, stored });
+            keys.push(ReadKey { key, condition, stored, value: draft.value().cloned() });
             Ok(draft)
         };
         let mut drafts = self.scope.keys.iter().cloned().map(&mut open).collect::<Result<Vec<_>, _>>()?;
@@ -156,13 +158,13 @@ impl<'p> JointEdit<'p, '_> {
         };
         let results = self.path.editors.run_with(apply).await;
         let results = results.and_then(|results| check_results_len(&results, results_len_max).map(|()| results));
-        Ok(EditorRun { results, keys, drafts, mark_epoch })
+        Ok(EditorRun { results, keys, drafts })
     }
 
     /// Returns the results and the batch that they have to wait for, or `None` to start over.
     async fn commit(
         self,
-        EditorRun { results, keys, drafts, mark_epoch }: EditorRun,
+        EditorRun { results, keys, drafts }: EditorRun,
     ) -> Result<Option<(Bytes, WriteBatch<'p>)>, Error> {
         let uses = Vec::from_iter(drafts.iter().map(Draft::final_uses));
         let mut writes = Vec::new();
@@ -172,12 +174,14 @@ impl<'p> JointEdit<'p, '_> {
         }
         self.prepare(&writes).await?;
 
-        // With its turn taken, a key can only vanish. If it has expired or was evicted, that counts as happening after the
-        // edit, which could otherwise never commit many keys. But nothing that was invalidated may reach another key.
-        let path = &self.path.writes;
+        // With its turn taken, a key can only vanish. Nothing that was invalidated may reach another key.
+        let (path, store) = (&self.path.writes, self.path.cache.store());
+        let has_lapsed = |ReadKey { key, stored, value, .. }: &ReadKey| {
+            path.holds_now(key, Condition::IfAbsent)
+                && stored.is_some_and(|it| !store.is_invalidated(value.as_ref(), it.load_start))
+        };
         let is_as_read = |read: &ReadKey| {
-            let has_lapsed = || path.holds_now(&read.key, Condition::IfAbsent) && self.path.marks.epoch() == mark_epoch;
-            path.holds_now(&read.key, read.condition) || has_lapsed()
+            path.holds_now(&read.key, read.condition) || keys.len() > RESTARTED_KEYS_MAX && has_lapsed(read)
         };
         let begun = Vec::from_iter(keys.iter().map(|read| path.begin_write(self.turns[&read.key].slot())));
         let committed = match path.commit_together(|| keys.iter().all(is_as_read), &writes, &self.turns).await {

@@ -7,13 +7,16 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use super::WritePath;
 use crate::{
-    Error, ErrorKind,
-    message::{Condition, PeerWrite, WriteOp},
+    Error, ErrorKind, Value,
+    message::{PeerWrite, WriteOp},
     store::{Entry, Hit},
 };
 
 /// The store is measured again after this part of the capacity has been written, because copies arrive meanwhile.
 const MEASURED_PARTS: u64 = 256;
+
+/// How many entries are examined before a write is rejected, in case they have expired or were flushed.
+const SWEPT_MAX: usize = 1_024;
 
 /// How the message of a rejection begins. No kind of error stands for it, because clients know a fixed set of those.
 const FULL: &str = "the group is full";
@@ -30,10 +33,17 @@ pub fn is_full_error(error: &Error) -> bool {
 
 impl WritePath {
     #[inline]
-    pub(in crate::group) fn check_room<'a>(&self, writes: impl Iterator<Item = &'a PeerWrite>) -> Result<(), Error> {
+    pub(in crate::group) fn check_room<'a>(
+        &self,
+        mut writes: impl Iterator<Item = &'a PeerWrite> + Clone,
+    ) -> Result<(), Error> {
         let Some(room) = &self.room else { return Ok(()) };
-        match u64::try_from(writes.map(|write| self.growth_by(write)).sum::<i64>()) {
+        let is_holder_full = |write: &PeerWrite| {
+            self.copies.as_ref().is_some_and(|it| it.is_holder_full(self.cache.slot_of(&write.key)))
+        };
+        match u64::try_from(writes.clone().map(|write| self.growth_by(write)).sum::<i64>()) {
             Ok(0) | Err(_) => Ok(()),
+            Ok(_) if writes.any(is_holder_full) => Err(self.full_error("the node that holds the key's copy")),
             Ok(needed) => self.take_room(room, needed),
         }
     }
@@ -42,9 +52,10 @@ impl WritePath {
     fn growth_by(&self, write: &PeerWrite) -> i64 {
         let old = self.cache.peek_main(&write.key).and_then(Hit::into_value);
         let cost_of = |value| Entry::cost_max(write.key.as_bytes(), value).cast_signed();
+        let len_of = |value: &Value| (value.len_with_tags() + value.content_type().map_or(0, str::len)) as i64;
         match (&write.op, &old) {
-            (WriteOp::Put { .. }, Some(_)) if write.condition == Condition::IfAbsent => 0,
-            (WriteOp::Put { value, .. }, Some(old)) => value.len() as i64 - old.len() as i64,
+            (WriteOp::Put { .. }, Some(_)) if !self.holds_now(&write.key, write.condition) => 0,
+            (WriteOp::Put { value, .. }, Some(old)) => len_of(value) - len_of(old),
             (WriteOp::Put { value, .. }, None) => cost_of(value),
             (WriteOp::Delete | WriteOp::Invalidate { .. }, old) => -old.as_ref().map_or(0, cost_of),
         }
@@ -55,15 +66,22 @@ impl WritePath {
             return Ok(());
         }
         let capacity = self.cache.config().capacity_bytes;
-        let used = self.cache.store().stats().main.bytes + self.copies.as_ref().map_or(0, |copies| copies.held_bytes());
-        let left = capacity.checked_sub(used + needed);
+        let measure = || {
+            let held = self.copies.as_ref().map_or(0, |copies| copies.held_bytes());
+            capacity.checked_sub(self.cache.store().stats().main.bytes + held + needed)
+        };
+        let left = measure().or_else(|| {
+            self.cache.store().sweep(self.cache.now(), SWEPT_MAX);
+            self.copies.iter().for_each(|copies| copies.sweep(self.cache.now(), SWEPT_MAX));
+            measure()
+        });
         room.store(left.unwrap_or(0).min(capacity / MEASURED_PARTS), Relaxed);
-        if left.is_some() {
-            return Ok(());
-        }
-        let (group, node) = (self.cache.name(), self.cluster.name());
-        let message =
-            format!("{FULL} on node {node:?}: nothing was written, delete keys or raise groups.{group}.capacity");
-        Err(Error::new(ErrorKind::Overloaded, message))
+        left.map(drop).ok_or_else(|| self.full_error(&format!("node {:?}", self.cluster.name())))
+    }
+
+    fn full_error(&self, place: &str) -> Error {
+        let group = self.cache.name();
+        let message = format!("{FULL} on {place}: nothing was written, delete keys or raise groups.{group}.capacity");
+        Error::new(ErrorKind::Overloaded, message)
     }
 }

@@ -1784,6 +1784,9 @@ pub struct CopyReceipt {
     /// Whether the responder knows `CopyPage.patches`.
     #[prost(bool, tag = "6")]
     pub can_patch: bool,
+    /// Whether the responder has no room for more, in a group that rejects writes when it is full.
+    #[prost(bool, tag = "7")]
+    pub is_full: bool,
 }
 /// Asks for the latest copies of slots that the sender has taken over, and ends their updates by earlier owners (K4).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

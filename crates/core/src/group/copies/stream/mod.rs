@@ -238,6 +238,10 @@ impl CopyStream {
         self.is_open() && self.is_full() && self.receipt.is_trusted && self.unsent_fills == 0 && self.failures == 0
     }
 
+    pub(super) fn is_holder_full(&self) -> bool {
+        self.receipt.is_full
+    }
+
     pub(super) fn can_complete(&self) -> bool {
         self.holder.is_some() && !matches!(self.fill, FillState::HasGaps(_))
     }

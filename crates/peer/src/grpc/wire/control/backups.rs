@@ -123,9 +123,17 @@ pub(super) fn parse_op(op: Op) -> Result<BackupOp, Error> {
 
 pub(super) fn encode_reply(reply: BackupReply) -> Outcome {
     match reply {
-        BackupReply::Receipt(CopyReceipt { refused, clock, is_trusted, gap_count, can_move, can_patch }) => {
+        BackupReply::Receipt(CopyReceipt { refused, clock, is_trusted, gap_count, can_move, can_patch, is_full }) => {
             let refused = encode_optional_slots(&refused);
-            Outcome::CopyReceipt(proto::CopyReceipt { refused, clock, is_trusted, gap_count, can_move, can_patch })
+            Outcome::CopyReceipt(proto::CopyReceipt {
+                refused,
+                clock,
+                is_trusted,
+                gap_count,
+                can_move,
+                can_patch,
+                is_full,
+            })
         }
         BackupReply::Found(FoundCopies { incarnation, copies, witnesses, pending, can_move }) => {
             let lists = proto::KnownCopies {
@@ -148,9 +156,9 @@ pub(super) fn encode_reply(reply: BackupReply) -> Outcome {
 pub(super) fn parse_reply(op: &BackupOp, outcome: Outcome) -> Result<BackupReply, Error> {
     Ok(match (op, outcome) {
         (BackupOp::Begin { .. } | BackupOp::Update(_) | BackupOp::Leave, Outcome::CopyReceipt(receipt)) => {
-            let proto::CopyReceipt { refused, clock, is_trusted, gap_count, can_move, can_patch } = receipt;
+            let proto::CopyReceipt { refused, clock, is_trusted, gap_count, can_move, can_patch, is_full } = receipt;
             let refused = parse_optional_slots(&refused)?;
-            BackupReply::Receipt(CopyReceipt { refused, clock, is_trusted, gap_count, can_move, can_patch })
+            BackupReply::Receipt(CopyReceipt { refused, clock, is_trusted, gap_count, can_move, can_patch, is_full })
         }
         (BackupOp::Find { .. }, Outcome::FoundCopies(found)) => {
             let proto::FoundCopies { incarnation, lists, pending, can_move } = found;
