@@ -351,6 +351,41 @@ tests:
           - labels: 'ALERTS{alertstate="firing",job="larder",alertname="LarderValuesLost",severity="warning",group="new"}'
             value: 1
 
+  - name: evictions fire in a group that has copies or rejects writes, unlike expiry or evictions in a cache
+    interval: 1m
+    input_series:
+      - series: 'larder_evictions_total{job="larder",instance="a",group="copied",tier="main",reason="capacity"}'
+        values: 0 0 0 50+0x6
+      - series: 'larder_slots_without_copy{job="larder",instance="a",group="copied"}'
+        values: 0+0x9
+      - series: 'larder_evictions_total{job="larder",instance="a",group="expiring",tier="main",reason="expired"}'
+        values: 0 0 0 50+0x6
+      - series: 'larder_slots_without_copy{job="larder",instance="a",group="expiring"}'
+        values: 0+0x9
+      - series: 'larder_evictions_total{job="larder",instance="a",group="rejecting",tier="main",reason="capacity"}'
+        values: 0 0 0 50+0x6
+      - series: 'larder_cache_bytes{job="larder",instance="a",group="rejecting",tier="main"}'
+        values: 1990+0x9
+      - series: 'larder_cache_capacity_bytes{job="larder",instance="a",group="rejecting"}'
+        values: 1000+0x9
+      - series: 'larder_evictions_total{job="larder",instance="a",group="cache",tier="main",reason="capacity"}'
+        values: 0 0 0 50+0x6
+      - series: 'larder_cache_bytes{job="larder",instance="a",group="cache",tier="main"}'
+        values: 1000+0x9
+      - series: 'larder_cache_capacity_bytes{job="larder",instance="a",group="cache"}'
+        values: 1000+0x9
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 3m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 4m
+        exp_samples:
+          - labels: 'ALERTS{alertstate="firing",job="larder",alertname="LarderValuesEvicted",severity="warning",group="copied"}'
+            value: 1
+          - labels: 'ALERTS{alertstate="firing",job="larder",alertname="LarderValuesEvicted",severity="warning",group="rejecting"}'
+            value: 1
+
   - name: a failed reload fires, unless it is mended soon
     interval: 1m
     input_series:

@@ -151,6 +151,21 @@ groups:
           summary: "Values of {{ $labels.group }} were lost together with their copies."
           runbook_url: https://github.com/larder-cache/larder/blob/main/docs/operating/runbook.md#lardervalueslost
 
+      # Only groups with copies have larder_slots_without_copy, and only those that reject writes outgrow their capacity.
+      - alert: LarderValuesEvicted
+        expr: |
+          sum by (job, group) (increase(larder_evictions_total{tier="main",reason="capacity"}[5m])) > 0
+          and on (job, group) (
+            larder_slots_without_copy
+            or sum without (tier) (larder_cache_bytes) > 1.25 * larder_cache_capacity_bytes
+          )
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The full group {{ $labels.group }} has evicted values that can't be loaded again."
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/operating/runbook.md#lardervaluesevicted
+
       - alert: LarderSplitViews
         expr: count by (job) (count_values by (job) ("digest", larder_view_digest)) > 1
         for: 5m

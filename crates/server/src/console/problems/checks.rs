@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, mem, time::Duration};
 use humantime::format_duration;
 use larder_core::{
     ErrorKind, Excerpt, Group, MemberState,
-    internal::{check_sharding, copy_stats, refused_locks},
+    internal::{check_sharding, copy_stats, refused_locks, rejects_when_full},
     stats::{Failures, RequestResult},
 };
 use tokio::time::Instant;
@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use super::{
     Finding, FindingKind, FindingTopic,
     crashes::{CRASH_NOTICE_TIME, CrashWatch},
+    evictions::EvictionLog,
 };
 use crate::console::{Console, DaemonParts};
 
@@ -34,6 +35,12 @@ const UNASKED_TIME_MAX: Duration = Duration::from_secs(60);
 /// How long a purge that has failed is listed. Its pages stay old, even if later purges succeed.
 const PURGE_NOTICE_TIME: Duration = Duration::from_secs(600);
 
+/// How long evictions are listed after the last one, as in the alert.
+const EVICTION_NOTICE_TIME: Duration = Duration::from_secs(300);
+
+/// What a write's error says if `when_full` has rejected it. Only the text of a failure is kept.
+const FULL_ERROR: &str = "the group is full";
+
 /// How long a write may wait beyond its group's `write_delay`.
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(5);
 
@@ -49,6 +56,7 @@ pub(in crate::console) struct NodeChecks {
     runs: BTreeMap<FindingTopic, FailureRun>,
     certificate: CertificateWatch,
     crashes: CrashWatch,
+    eviction_logs: BTreeMap<FindingTopic, EvictionLog>,
 }
 
 impl NodeChecks {
@@ -85,6 +93,7 @@ impl NodeChecks {
         let mut other_letters = console.journal.as_ref().map_or(0, |journal| journal.stats().held.dead_letters);
         for group in node.groups() {
             check.requests(&group);
+            check.evictions(&group);
             match check_sharding(&group) {
                 Ok(()) => check.copies(&group),
                 // The advice on missing copies, to stop no node, would keep the group down.
@@ -125,7 +134,8 @@ impl NodeCheck<'_> {
         let earlier = self.last.findings.get(&topic).map(|(found_at, finding)| (*found_at, finding.since_ms));
         let (found_at, since_ms) = earlier.unwrap_or((Instant::now(), self.now_ms));
         let detail = detail.map(|detail| Excerpt(detail).to_string());
-        self.next.findings.insert(topic.clone(), (found_at, Finding { topic, since_ms, count, detail }));
+        let finding = Finding { topic: topic.clone(), since_ms, count, detail, is_group_full: false };
+        self.next.findings.insert(topic, (found_at, finding));
     }
 
     fn redis_clients(&mut self, daemon: &DaemonParts) {
@@ -207,6 +217,23 @@ impl NodeCheck<'_> {
         self.next.runs.insert(topic, run);
     }
 
+    /// Lists and logs the evictions of a group whose settings show that it is more than a cache.
+    fn evictions(&mut self, group: &Group) {
+        if !rejects_when_full(group) && copy_stats(group).is_none() {
+            return;
+        }
+        let topic = FindingKind::Evictions.of_group(group);
+        let mut run = self.last.runs.remove(&topic).unwrap_or_default();
+        let mut log = self.last.eviction_logs.remove(&topic).unwrap_or_default();
+        let new = run.add_new(group.store_stats().main.evictions.capacity);
+        log.update(group.name(), new);
+        if let len @ 1.. = run.end_after(EVICTION_NOTICE_TIME) {
+            self.found(topic.clone(), len, None);
+        }
+        self.next.runs.insert(topic.clone(), run);
+        self.next.eviction_logs.insert(topic, log);
+    }
+
     fn settings(&mut self, console: &Console, daemon: &DaemonParts) {
         if let Some(failure) = daemon.reload.last_failure() {
             self.found(FindingKind::Reload.of_node(), 1, Some(failure.to_string().replace('\n', "; ")));
@@ -225,7 +252,7 @@ impl NodeCheck<'_> {
 
     fn requests(&mut self, group: &Group) {
         self.failures(FindingKind::Gets.of_group(group), &group.failed_requests().gets, None);
-        self.failures(FindingKind::Writes.of_group(group), &group.failed_requests().writes, None);
+        self.writes(group);
         if let Some(failures) = group.origin_failures() {
             let calls = [&group.stats().origin_load, &group.stats().origin_load_many, &group.stats().origin_write];
             let successes = calls.iter().map(|calls| calls.results.of(RequestResult::Ok).sum()).sum();
@@ -233,6 +260,16 @@ impl NodeCheck<'_> {
         }
         if let Some(error) = group.feed_failure() {
             self.found(FindingKind::ChangeFeed.of_group(group), 1, Some(error));
+        }
+    }
+
+    fn writes(&mut self, group: &Group) {
+        let topic = FindingKind::Writes.of_group(group);
+        self.failures(topic.clone(), &group.failed_requests().writes, None);
+        if rejects_when_full(group)
+            && let Some((_, finding)) = self.next.findings.get_mut(&topic)
+        {
+            finding.is_group_full = finding.detail.as_ref().is_some_and(|error| error.contains(FULL_ERROR));
         }
     }
 
@@ -305,11 +342,13 @@ impl FailureRun {
         self.end_after(if self.has_succeeded { QUIET_TIME } else { UNASKED_TIME_MAX })
     }
 
-    fn add_new(&mut self, failures: u64) {
+    /// Returns how many of the `failures` are new.
+    fn add_new(&mut self, failures: u64) -> u64 {
         let new = failures.saturating_sub(mem::replace(&mut self.failures, failures));
         if new > 0 {
             (self.len, self.failed_at, self.has_succeeded) = (self.len + new, Some(Instant::now()), false);
         }
+        new
     }
 
     /// Ends the run if its last failure is `quiet_time` ago, and returns its length.

@@ -5,6 +5,7 @@
 
 mod checks;
 mod crashes;
+mod evictions;
 
 use std::collections::BTreeMap;
 
@@ -35,6 +36,7 @@ pub(super) enum FindingKind {
     ChangeFeed,
     Gets,
     Writes,
+    Evictions,
     Flush,
     DeadLetters,
     Copies,
@@ -54,7 +56,7 @@ pub(super) enum FindingKind {
 impl FindingKind {
     /// Each kind with its label in the metrics and its alert. A doubtful setting is no reason for an alert, nor is
     /// a wait that ends by itself. A purge fails because of a setting, or of a member that has its own alert.
-    const KNOWN: [(Self, &str, &str); 21] = [
+    const KNOWN: [(Self, &str, &str); 22] = [
         (Self::Recovery, "recovery", "LarderRecoveryWaiting"),
         (Self::Member, "member", "LarderNodeUnreachable"),
         (Self::Crash, "crash", "LarderNodeDown"),
@@ -67,6 +69,7 @@ impl FindingKind {
         (Self::ChangeFeed, "change_feed", "LarderChangeFeedDown"),
         (Self::Gets, "gets", "LarderRequestsFailing"),
         (Self::Writes, "writes", "LarderRequestsFailing"),
+        (Self::Evictions, "evictions", "LarderValuesEvicted"),
         (Self::Flush, "flush", "LarderWriteBehindLagging"),
         (Self::DeadLetters, "dead_letters", "LarderDeadLetters"),
         (Self::Copies, "copies", "LarderCopiesMissing"),
@@ -133,6 +136,9 @@ impl FindingKind {
             Self::Gets | Self::Writes => {
                 "Read the error for the cause. If an origin or a member is also failing, fix that first."
             }
+            Self::Evictions => {
+                "Raise the group's `capacity` and run `larder reload`, or add nodes. With `when_full = \"reject\"`, new writes fail instead, and a node evicts only beyond twice the capacity. This notice ends 5 minutes after the last eviction."
+            }
             Self::Flush => {
                 "Check that the origin keeps up. After an outage, allow 30 s for the retries. Keep the data_dir."
             }
@@ -181,9 +187,20 @@ pub(super) struct Finding {
     count: u64,
     /// The latest error, or other particulars.
     pub(super) detail: Option<String>,
+    /// Whether the latest failed write was rejected for lack of room. Unlike the detail, any token may see this.
+    #[serde(default)]
+    is_group_full: bool,
 }
 
 impl Finding {
+    const fn action(&self) -> &'static str {
+        if self.is_group_full {
+            "Raise the group's `capacity` and run `larder reload`, or delete keys. If a node is down, bring it back. Reads and deletes still work."
+        } else {
+            self.topic.kind.action()
+        }
+    }
+
     fn summary(&self) -> String {
         let FindingTopic { kind, group, member } = &self.topic;
         let name = group.as_deref().or(member.as_deref()).unwrap_or_default();
@@ -208,7 +225,13 @@ impl Finding {
             FindingKind::Upstream => format!("The proxy's upstream has failed {}", counted("request")),
             FindingKind::ChangeFeed => format!("The change feed of {name} is down"),
             FindingKind::Gets => format!("{} of {name} failed", counted("get")),
+            FindingKind::Writes if self.is_group_full => {
+                format!("The group {name} is full, and {} failed", counted("write"))
+            }
             FindingKind::Writes => format!("{} to {name} failed", counted("write")),
+            FindingKind::Evictions => {
+                format!("The full group {name} has evicted {} that can't be loaded again", counted("value"))
+            }
             FindingKind::Flush => format!("The flush of {name} is overdue, with {}", counted("pending write")),
             FindingKind::DeadLetters if group.is_none() => format!("Former groups have {}", counted("dead letter")),
             FindingKind::DeadLetters => format!("The group {name} has {}", counted("dead letter")),
@@ -247,7 +270,7 @@ pub(super) fn list<'a>(findings: impl Iterator<Item = (&'a str, Finding)>) -> Va
             "since_ms": finding.since_ms,
             "summary": finding.summary(),
             "detail": finding.detail,
-            "action": topic.kind.action(),
+            "action": finding.action(),
             "runbook": topic.kind.runbook(),
         })
     });

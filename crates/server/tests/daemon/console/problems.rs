@@ -199,3 +199,61 @@ async fn cached_private_response_is_a_problem_that_names_the_setting() {
     assert_says(&overview["problems"][0], "summary", "The group g has cached 1 response meant for one client");
     assert_says(&overview["problems"][0], "action", "respect_cache_control");
 }
+
+/// Puts 2 MiB into a group.
+pub(crate) async fn fill(node: &Daemon, group: &str) {
+    for key in 0..128 {
+        let put = request(Method::PUT, &format!("/v1/groups/{group}/keys/{key}"), &[], vec![0; 16 << 10]);
+        assert_eq!(node.send(put).await.status, 204);
+    }
+}
+
+#[tokio::test]
+async fn evictions_are_a_problem_only_in_groups_that_should_keep_their_values() {
+    let config = format!(
+        "{FREE_PORTS}[groups.cache]\ncapacity = '512KiB'\n\
+         [groups.copied]\ncapacity = '512KiB'\ncopies = 2\n\
+         [groups.rejecting]\nwhen_full = 'reject'\n"
+    );
+    let node = Daemon::start(&config).await;
+    for group in ["cache", "copied", "rejecting"] {
+        fill(&node, group).await;
+    }
+    node.rewrite_config(&format!("{config}capacity = '512KiB'"));
+    assert_eq!(node.post_admin("/v1/reload").await.status, 200);
+
+    wait_until("both problems", async || {
+        let evictions = problems(&node).await.into_iter().filter(|problem| problem["kind"] == "evictions");
+        evictions.map(|problem| problem["group"].clone()).eq(["copied", "rejecting"])
+    })
+    .await;
+    let problem = named(&node, "evictions").await;
+    assert_says(&problem, "summary", "copied has evicted");
+    assert_says(&problem, "action", "`capacity`");
+    wait_until("the log line", async || node.stderr().contains("group=copied evicted=")).await;
+}
+
+#[tokio::test]
+async fn rejected_writes_are_a_problem_that_says_that_the_group_is_full() {
+    let group = "[groups.g]\ncapacity = '512KiB'\nwhen_full = 'reject'\n";
+    let cluster = Cluster::start(TransportKind::Grpc, 2, group).await;
+    let mut count = 0;
+    // Only the other node is full, so the error has to cross the link.
+    let mut put_another = async || {
+        count += 1;
+        let key = cluster.key_owned_by(1, &format!("k{count}-")).await;
+        cluster[0].send(put_key(key, vec![0; 32 << 10])).await
+    };
+    wait_until("a full group", async || put_another().await.status != 204).await;
+
+    let mut found = None;
+    poll_every(CHECK_INTERVAL, PATIENCE, "the problem", async || {
+        assert_eq!(put_another().await.problem(), (503, "overloaded".to_owned()));
+        found = problems(&cluster[1]).await.into_iter().find(|problem| problem["kind"] == "writes");
+        found.is_some()
+    })
+    .await;
+    let problem = found.unwrap();
+    assert_says(&problem, "summary", "The group g is full");
+    assert_says(&problem, "action", "`capacity`");
+}

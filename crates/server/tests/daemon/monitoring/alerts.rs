@@ -21,7 +21,13 @@ use super::{
     watched_cluster::{GROUPS, WatchedCluster, issue_certificate},
     workload::{KeyFaults, Workload, fail_upstream},
 };
-use crate::support::sink::{SinkMode, wait_for_metric};
+use crate::{
+    console::problems::fill,
+    support::{
+        redis_client::RedisClient,
+        sink::{SinkMode, wait_for_metric},
+    },
+};
 
 #[tokio::test]
 #[ignore = "needs promtool, redis, minutes"]
@@ -38,6 +44,8 @@ async fn each_alert_fires_for_its_fault_alone_and_every_panel_has_data() {
     prometheus.wait_for("count_over_time(job_group:larder_hit_ratio:rate5m{group='pages'}[1h]) >= 15").await;
     watch.expect_silence(&cluster).await;
 
+    // A latency has no value without a command between two scrapes.
+    RedisClient::connect(&cluster.nodes[0]).await.call("PING").await;
     fail_each_group(&cluster, &workload, &mut watch).await;
     misconfigure(&mut cluster, &mut watch).await;
     assert_counts_agree(&cluster, &prometheus, workload.stop().await).await;
@@ -49,6 +57,9 @@ async fn each_alert_fires_for_its_fault_alone_and_every_panel_has_data() {
     workload.stop().await;
     watch.expect_silence(&cluster).await;
     remove_two_lost_nodes(&mut cluster, &mut watch).await;
+    // This comes last, because a full group evicts again whenever the members change.
+    fill(&cluster.nodes[0], "kept").await;
+    watch.expect_firing(&cluster, &["LarderValuesEvicted kept"]).await;
 
     assert_eq!(watch.fired, rule_names("alert").into_iter().collect(), "an alert has no fault in this test");
     for name in rule_names("record") {
@@ -155,7 +166,7 @@ async fn remove_two_lost_nodes(cluster: &mut WatchedCluster, watch: &mut AlertWa
 
 /// Asserts that Prometheus has counted what the clients sent and the origins received, once the load has stopped.
 async fn assert_counts_agree(cluster: &WatchedCluster, prometheus: &Prometheus, gets: u64) {
-    prometheus.wait_for(&format!("sum(larder_gets_total) == {gets}")).await;
+    prometheus.wait_for(&format!("sum(larder_gets_total{{group!='site'}}) == {gets}")).await;
     let by_node = |name: &str| format!("sum by (instance, group) (larder_{name}_total)");
     let [all, hits, stale, misses] = ["gets", "hits", "stale_hits", "misses"].map(by_node);
     let agreeing = prometheus.query(&format!("{all} == {hits} + {stale} + {misses}")).await;

@@ -43,7 +43,7 @@ impl WatchedCluster {
         let tables = format!(
             "[redis]\nlisten = '127.0.0.1:0'\ngroups = ['sessions']\n\
              [proxy]\nlisten = '127.0.0.1:0'\nupstream = '{upstream}'\ngroup = 'site'\n[groups.site]\n\
-             [groups.kept]\ncopies = 2\n\
+             [groups.kept]\ncopies = 2\ncapacity = '512KiB'\n\
              [groups.pages]\n{plentiful}\n\
              [groups.users]\n{plentiful}\n\
              [groups.reports]\norigin_budget = 3\nhard_timeout = '5m'\n{scarce}\n\
