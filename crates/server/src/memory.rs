@@ -7,7 +7,7 @@ use std::{
 
 use bytesize::ByteSize;
 
-use crate::config::Settings;
+use crate::config::{Discovery, Settings, WhenFull};
 
 /// A limit on this process's memory, and its source.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -29,6 +29,11 @@ pub(crate) fn capacity_warning(config: &Settings) -> Option<String> {
     capacity_warning_at(Path::new("/"), config)
 }
 
+/// Returns advice if taking over the values of other nodes could push the groups beyond the memory limit.
+pub(crate) fn takeover_hint(config: &Settings) -> Option<String> {
+    takeover_hint_at(Path::new("/"), config)
+}
+
 /// Returns how much memory is left for clients' buffers once the groups are full, by the manual's sizing formula.
 pub(crate) fn room_for_buffers(config: &Settings, max: usize) -> usize {
     room_for_buffers_at(Path::new("/"), config, max)
@@ -38,13 +43,36 @@ fn room_for_buffers_at(root: &Path, config: &Settings, max: usize) -> usize {
     const PROCESS_BYTES: u64 = 64 << 20;
     /// A request and its reply with a value of the largest size must fit, even if the groups are too large.
     const ROOM_MIN: u64 = 128 << 20;
-    let needed = (total_capacity(config) / 10).saturating_mul(13).saturating_add(PROCESS_BYTES);
+    let needed = (peak_capacity(config) / 10).saturating_mul(13).saturating_add(PROCESS_BYTES);
     let room = effective_limit(root).map(|limit| limit.bytes.saturating_sub(needed).max(ROOM_MIN));
     room.and_then(|room| room.try_into().ok()).unwrap_or(max).min(max)
 }
 
 fn total_capacity(config: &Settings) -> u64 {
     config.groups.values().fold(0, |sum, group| sum.saturating_add(group.capacity))
+}
+
+/// Returns the name and capacity of each group that may grow to twice its capacity, rather than evict the values of a
+/// lost node.
+fn doubling_groups(config: &Settings) -> impl Iterator<Item = (&String, u64)> {
+    let has_peers = config.cluster.discovery != Discovery::None;
+    let groups = config.groups.iter().filter(move |(_, group)| has_peers && group.when_full == WhenFull::Reject);
+    groups.map(|(name, group)| (name, group.capacity))
+}
+
+fn peak_capacity(config: &Settings) -> u64 {
+    doubling_groups(config).fold(total_capacity(config), |sum, (_, capacity)| sum.saturating_add(capacity))
+}
+
+fn takeover_hint_at(root: &Path, config: &Settings) -> Option<String> {
+    let (name, _) = doubling_groups(config).max_by_key(|(_, capacity)| *capacity)?;
+    let peak = peak_capacity(config);
+    let grant = effective_limit(root).filter(|grant| peak > grant.bytes)?;
+    Some(format!(
+        "groups.{name}.when_full: with \"reject\", a group uses up to twice its capacity while other nodes are down, so \
+         the groups may take {}, but this process is granted {grant}: add memory, or lower the capacity",
+        ByteSize(peak)
+    ))
 }
 
 /// Like [`capacity_warning`], but reads the system files under `root`.
@@ -170,6 +198,22 @@ mod tests {
             room_for_buffers_at(root.path(), &config, 1 << 30) >> 20
         };
         assert_eq!(["1GiB", "2560MiB", "5GiB"].map(room_mib), [1_024, 704, 128]);
+    }
+
+    #[test]
+    fn rejecting_group_counts_twice_in_a_cluster_but_draws_no_warning() {
+        let root = fake_root(&[]);
+        for (discovery, when_full, gib, has_hint) in [
+            ("gossip", "reject", 3, true),
+            ("gossip", "reject", 2, false),
+            ("gossip", "evict", 3, false),
+            ("none", "reject", 3, false),
+        ] {
+            let group = format!("[groups.a]\ncapacity = '{gib}GiB'\nwhen_full = '{when_full}'");
+            let config = Settings::parse(&format!("cluster.discovery = '{discovery}'\n{group}"), &[]).unwrap();
+            assert_eq!(takeover_hint_at(root.path(), &config).is_some(), has_hint, "{discovery} {group}");
+            assert_eq!(capacity_warning_at(root.path(), &config), None);
+        }
     }
 
     #[test]

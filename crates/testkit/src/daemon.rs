@@ -65,11 +65,11 @@ pub async fn run_larder(args: &[&str]) -> Output {
 pub fn command_for(binary: &Path) -> Command {
     raise_file_limit();
     let mut command = Command::new(binary);
-    for (name, _) in env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("OTEL_")) {
+    let is_read = |name: &str| name.starts_with("LARDER_") || name.starts_with("OTEL_");
+    for (name, _) in env::vars_os().filter(|(name, _)| is_read(&name.to_string_lossy())) {
         command.env_remove(name);
     }
-    command.env_remove("LARDER_CA").env_remove("LARDER_TOKEN").env_remove(BINARY_ENV);
-    command.env_remove("LARDER_NODE").env_remove("LARDER_ADMIN").env_remove("LARDER_LOG").stdin(Stdio::null());
+    command.stdin(Stdio::null());
     command
 }
 

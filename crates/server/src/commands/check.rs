@@ -66,6 +66,7 @@ pub(crate) fn run_with(options: &CheckOptions) -> Result<(), Failure> {
     }
     warnings.iter().for_each(|warning| print_error(&format!("warning: {warning}")));
     let hints = hints(config).chain(missing_quorum(config)).chain(unwritable_data_dir(config));
+    let hints = hints.chain(memory::takeover_hint(config)).chain(config.variable_hints.iter().cloned());
     hints.for_each(|hint| print_error(&format!("hint: {hint}")));
     if fails { Err(Failure::failed("--strict allows no warnings")) } else { Ok(()) }
 }

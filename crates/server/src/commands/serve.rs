@@ -34,9 +34,9 @@ pub fn run(args: &ServeArgs) -> Result<(), Failure> {
     logging::start(&args.log.level, args.log.format)?;
     descriptors::make_room();
     advertised_host::check(config)?;
-    for warning in
-        memory::capacity_warning(config).into_iter().chain(config.security_warnings()).chain(config.warnings())
-    {
+    let warnings = memory::capacity_warning(config).into_iter().chain(memory::takeover_hint(config));
+    let warnings = warnings.chain(config.security_warnings()).chain(config.warnings());
+    for warning in warnings.chain(config.variable_hints.iter().cloned()) {
         tracing::warn!("{warning}");
     }
     let mut runtime = tokio::runtime::Builder::new_multi_thread();

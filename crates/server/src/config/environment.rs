@@ -21,6 +21,23 @@ const ANY_GROUP: &str = "groups.NAME.";
 /// The tables with free names, each with the character that separates the words of such a name.
 const NAME_MAPS: [(&str, &str); 2] = [(".headers", "-"), (".options", "_")];
 
+/// The variables that the commands and the build read or set, without their prefix.
+const COMMAND_VARIABLES: [&str; 7] = ["admin", "ca", "commit", "fence", "log", "node", "token"];
+
+/// A variable that ends in one of these words is probably meant to protect a port.
+const PASSWORD_WORDS: [&str; 6] = ["auth", "pass", "password", "requirepass", "secret", "token"];
+
+const GENERAL_ADVICE: &str = "see docs/reference/configuration.md";
+
+/// A message for each variable that sets no key.
+#[derive(Default)]
+pub(super) struct IgnoredVariables {
+    /// For the variables that look like a misspelt key.
+    pub(super) warnings: Vec<String>,
+    /// For the others, which may belong to another program, and so must not fail a strict check.
+    pub(super) hints: Vec<String>,
+}
+
 /// A variable's name and value. The name is static, because it becomes a [`Location`].
 pub(super) type Variable = (&'static str, OsString);
 
@@ -33,13 +50,12 @@ pub(super) fn of_process() -> Vec<Variable> {
 }
 
 /// Sets the keys that `variables` name in `file`. `flags` are not applied, but they may name groups and read variables.
-/// Returns a warning for each variable that looks like a misspelt key.
 pub(super) fn apply(
     variables: &[Variable],
     flags: &[Override],
     file: &mut Document,
     errors: &mut ValidationErrors,
-) -> Vec<String> {
+) -> IgnoredVariables {
     let mut referenced = BTreeSet::new();
     collect_references(&file.root.value, &mut referenced);
     for text in flags.iter().map(|flag| &*flag.value).chain(variables.iter().filter_map(|(_, value)| value.to_str())) {
@@ -63,21 +79,24 @@ pub(super) fn apply(
     set_keys(&variables, &keys, file, errors)
 }
 
-/// Sets the key of each variable in `file`, and returns the warnings about variables without a key.
+/// Sets the key of each variable in `file`.
 fn set_keys(
     variables: &[Variable],
     keys: &KeyFinder,
     file: &mut Document,
     errors: &mut ValidationErrors,
-) -> Vec<String> {
-    let (mut overrides, mut warnings) = (Vec::new(), Vec::new());
+) -> IgnoredVariables {
+    let (mut overrides, mut ignored) = (Vec::new(), IgnoredVariables::default());
     for &(name, ref value) in variables {
         let words = words_of(name);
         match (keys.find(&words).as_slice(), value.to_str()) {
+            ([], _) if COMMAND_VARIABLES.contains(&words.as_str()) => {}
             ([], _) => {
-                warnings.extend(
-                    keys.advice(&words).map(|it| format!("{name} matches no configuration key and is ignored; {it}")),
-                );
+                let message = |advice| format!("{name} matches no configuration key and is ignored; {advice}");
+                match keys.advice(&words) {
+                    Some(advice) => ignored.warnings.push(message(advice)),
+                    None => ignored.hints.push(message(keys.guess(&words))),
+                }
             }
             ([key], Some(value)) => overrides.push(Override::new(name, key, value.trim_end())),
             ([key], None) => errors.add(Location::Flag(name), key, "expected UTF-8 text"),
@@ -90,7 +109,7 @@ fn set_keys(
     // A whole table goes before the keys in it.
     overrides.sort_by(|one, other| one.key.cmp(&other.key));
     overrides.iter().for_each(|variable| file.set(variable, errors));
-    warnings
+    ignored
 }
 
 fn words_of(name: &str) -> String {
@@ -160,18 +179,41 @@ impl KeyFinder {
         names.filter(move |name| name.eq_ignore_ascii_case(words) || name.replace('-', "_").eq_ignore_ascii_case(words))
     }
 
-    /// Returns advice if `words` start with a table's name. Any other variable is not meant for the configuration.
+    /// Returns advice if `words` start with a table's name. Any other variable may be meant for another program.
     fn advice(&self, words: &str) -> Option<String> {
         let (table, key) = words.split_once('_')?;
         let mut keys = self.paths.iter().filter_map(|path| path.strip_prefix(table)?.strip_prefix('.')).peekable();
         keys.peek()?;
         Some(match nearest(key, keys.filter(|key| !key.contains('.'))) {
-            Some(near) => format!("did you mean {PREFIX}{}?", format!("{table}_{near}").to_ascii_uppercase()),
+            Some(near) => suggest(&format!("{table}.{near}")),
             // A name such as `LARDER_REDIS_URL` is more likely about an origin or a lock service.
             None if table == "redis" => return None,
-            None => "see docs/reference/configuration.md".to_owned(),
+            None => self.guess(words),
         })
     }
+
+    /// Returns advice that names the nearest setting in any table.
+    fn guess(&self, words: &str) -> String {
+        let paths = || self.paths.iter().map(String::as_str);
+        let without_table = format!(".{words}");
+        if let Some(path) = paths().find(|path| path.ends_with(&without_table) && !path.contains(".origin.")) {
+            return suggest(path);
+        }
+        let (table, last_word) = words.rsplit_once('_').unwrap_or(("node", words));
+        let listener = format!("{table}.listen");
+        let has_listener = self.paths.contains(&listener);
+        if has_listener && ["host", "port"].contains(&last_word) {
+            return suggest(&listener);
+        }
+        if ["admin", "node", "redis", "security"].contains(&table) && PASSWORD_WORDS.contains(&last_word) {
+            return format!("it protects no port: set security.tokens or {PREFIX}SECURITY_TOKENS");
+        }
+        nearest(words, paths().chain(COMMAND_VARIABLES)).map_or_else(|| GENERAL_ADVICE.to_owned(), suggest)
+    }
+}
+
+fn suggest(path: &str) -> String {
+    format!("did you mean {PREFIX}{}?", path.replace('.', "_").to_ascii_uppercase())
 }
 
 /// Collects the variables that `value` reads with `env:`.

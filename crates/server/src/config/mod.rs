@@ -40,7 +40,7 @@ pub(crate) use document::without_credentials;
 pub use error::{ERRORS_MAX, Location, ValidationError, ValidationErrors};
 #[doc(hidden)]
 pub use keys::{ClusterConfig, GroupConfig, NodeConfig};
-pub(crate) use keys::{ClusterSection, GroupSection};
+pub(crate) use keys::{ClusterSection, GroupSection, WhenFull};
 pub use keys::{Discovery, LockBackend, Transport, WriteMode};
 pub(crate) use observability::TracingConfig;
 pub(crate) use origin::DEFAULT_GROUP;

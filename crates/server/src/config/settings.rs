@@ -16,7 +16,7 @@ use super::{
     access::{AccessConfig, ConfiguredToken, TOKEN_LEN_ADVISED},
     difference::Differences,
     document::{Document, Entry, Table, Value},
-    environment::{self, Variable},
+    environment::{self, IgnoredVariables, Variable},
     error::Location,
     expand_home,
     keys::{ClusterSection, GroupSection, NodeSection},
@@ -80,6 +80,8 @@ section! {
         secret_files: Vec<(String, PathBuf)>,
         /// The warnings about the file and the environment themselves.
         source_warnings: Vec<String>,
+        /// Advice on the ignored variables that may be meant for another program.
+        pub(crate) variable_hints: Vec<String>,
     }
 }
 
@@ -113,7 +115,8 @@ impl Settings {
         let mut errors = ValidationErrors::default();
         let mut document = Document::parse(text, &mut errors);
         let empty_file = path.filter(|_| document.root.value.as_table().is_some_and(Table::is_empty));
-        let mut warnings = environment::apply(variables, overrides, &mut document, &mut errors);
+        let IgnoredVariables { mut warnings, hints } =
+            environment::apply(variables, overrides, &mut document, &mut errors);
         warnings.extend(empty_file.map(|path| format!("{} is empty: check that it is the right file", path.display())));
         for flag in overrides {
             document.set(flag, &mut errors);
@@ -127,6 +130,7 @@ impl Settings {
             errors.append(violations);
             find_secret_files("", &document.root, path, &mut settings.secret_files);
             (settings.written, settings.source_warnings) = (WrittenConfig::new(&document), warnings);
+            settings.variable_hints = hints;
         }
         errors.sort();
         settings.filter(|_| errors.is_empty()).ok_or(errors)

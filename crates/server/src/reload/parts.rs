@@ -73,6 +73,7 @@ impl LiveParts {
             api.serve_open_groups(&running.max_ages());
         }
         memory::capacity_warning(new).iter().for_each(|warning| tracing::warn!("{warning}"));
+        memory::takeover_hint(new).iter().for_each(|hint| tracing::warn!("{hint}"));
         opened.map(|()| changed)
     }
 }

@@ -70,8 +70,8 @@ fn variables_of_kubernetes_and_of_the_commands_change_nothing() {
         "LARDER_ADMIN=a:5276",
         "LARDER_TOKEN=x",
         "LARDER_LOG=info",
-        "LARDER_GROUPS=a",
-        "LARDER_=x",
+        "LARDER_CA=ca.pem",
+        "LARDER_FENCE=1",
     ];
     assert_same("", &variables, &[]);
 }
@@ -108,8 +108,8 @@ fn error_names_the_variable() {
 }
 
 #[test]
-fn redis_variables_open_the_port_and_those_of_other_servers_are_left_alone() {
-    let variables = ["LARDER_REDIS_LISTEN=localhost:1", "LARDER_REDIS_GROUPS=a,db1", "LARDER_REDIS_URL=redis://x"];
+fn redis_variables_open_the_port() {
+    let variables = ["LARDER_REDIS_LISTEN=localhost:1", "LARDER_REDIS_GROUPS=a,db1"];
     assert_same("[groups.a]", &variables, &["redis.listen=127.0.0.1:1", "redis.groups=['a', 'db1']"]);
     assert!(parse("", &["LARDER_REDIS_GROUP=a"], &[]).unwrap().warnings()[0].contains("LARDER_REDIS_GROUPS?"));
 }

@@ -103,6 +103,30 @@ fn variables_configure_the_groups_that_need_no_table() {
 }
 
 #[test]
+fn unknown_variable_draws_a_hint_that_passes_a_strict_check() {
+    let check = |name: &str| texts(larder().args(["check", "--strict"]).env(name, TOKEN).output().unwrap(), 0).1;
+    for (name, advice) in [
+        ("LARDER_REDIS_PASSWORD", "security.tokens"),
+        ("LARDER_PASSWORD", "security.tokens"),
+        ("LARDER_ETCD_PASSWORD", "LARDER_CLUSTER_ETCD_PASSWORD?"),
+        ("LARDER_REDIS_PORT", "LARDER_REDIS_LISTEN?"),
+        ("LARDER_LISTEN", "LARDER_NODE_LISTEN?"),
+        ("LARDER_CAPACITY", "LARDER_GROUPS_NAME_CAPACITY?"),
+        ("LARDER_CLUSTR_SEEDS", "LARDER_CLUSTER_SEEDS?"),
+        ("LARDER_TOKN", "LARDER_TOKEN?"),
+        ("LARDER_REDIS_URL", "configuration.md"),
+        ("LARDER_GROUPS", "is ignored"),
+        ("LARDER_", "configuration.md"),
+    ] {
+        let hint = check(name);
+        assert!(hint.contains(&format!("hint: {name} ")) && hint.contains(advice) && !hint.contains(TOKEN), "{hint}");
+    }
+    for name in ["LARDER_TOKEN", "LARDER_FENCE", "LARDER_SERVICE_HOST", "LARDER_PORT_5273_TCP_ADDR"] {
+        assert_eq!(check(name), "");
+    }
+}
+
+#[test]
 fn warnings_fail_only_a_strict_check() {
     let token = "[groups.users]\n[[security.tokens]]\nname = 'web'\ntoken = 'env:WEB'\nmay = ['read']\ngroups = ";
     for (text, warning) in [
