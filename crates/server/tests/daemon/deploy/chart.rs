@@ -20,7 +20,7 @@ use super::{
     api_server::{ApiServer, assert_selects, list, named, text},
     pods::Pod,
 };
-use crate::monitoring::{read_from_repository, repository_path, run};
+use crate::monitoring::{between, read_from_repository, repository_path, run};
 
 /// The number of values that must survive a rollout. Their group has no origin.
 const KEYS: usize = 100;
@@ -216,6 +216,55 @@ fn missing_and_misspelt_values_are_named() {
         let output = Command::new("helm").args(["template", "--set", values]).arg(chart).output().unwrap();
         assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains(advice), "{values}");
     }
+}
+
+#[tokio::test]
+#[ignore = "run by `cargo xtask deploy`"]
+async fn notes_warn_of_capacities_beyond_the_memory_limit() {
+    let server = ApiServer::start().await;
+    let large = "[groups.a]\ncapacity = \"4GiB\"";
+    let limited = |memory: Value| json!({ "config": large, "resources": { "limits": { "memory": memory } } });
+    let variable = json!({ "name": "LARDER_GROUPS_DEFAULT_CAPACITY", "value": "1GiB" });
+    for (mut values, expected) in [
+        (json!({}), None),
+        (json!({ "config": large }), Some("4096Mi")),
+        (limited(json!("4G")), Some("4096Mi")),
+        (limited(json!(1 << 30)), Some("4096Mi")),
+        (limited(json!("5.5Gi")), None),
+        (limited(Value::Null), None),
+        (
+            json!({ "config": "groups.a.capacity = '1.5 GiB'\n[groups]\na-b = { capacity = 1_048_576 }" }),
+            Some("1537Mi"),
+        ),
+        (json!({ "config": "[groups.a] # capacity = '4GiB'\n[groups.b]\ncapacity = 'env:SIZE'" }), None),
+        (json!({ "config": "groups.a.when_full = 'reject'" }), Some("512Mi")),
+        (json!({ "config": "groups.a.when_full = 'reject'", "replicaCount": 1 }), None),
+        (json!({ "config": "groups.db1.sharded = false", "redis": { "enabled": true } }), Some("512Mi")),
+        (json!({ "extraEnv": [variable] }), Some("1024Mi")),
+    ] {
+        values["image"] = json!({ "repository": "larder" });
+        values["insecure"] = json!(true);
+        let output = dry_run(&server, &values.to_string());
+        assert_eq!(between(&output, "WARNING: The groups may take ", ",").next(), expected, "{values}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "run by `cargo xtask deploy`"]
+async fn examples_of_the_manual_work_in_one_file() {
+    let page = read_from_repository("docs/operating/kubernetes.md");
+    let output = dry_run(&ApiServer::start().await, &String::from_iter(between(&page, "```yaml\n", "```")));
+    for part in ["[groups.users]", "LARDER_GROUPS_DB1_COPIES", "LARDER_PROXY_UPSTREAM"] {
+        assert!(output.contains(part), "no {part} in {output}");
+    }
+    assert!(!output.contains("WARNING"), "{output}");
+}
+
+/// Returns the objects and the notes of a new release.
+fn dry_run(server: &ApiServer, values: &str) -> String {
+    server.write("trial.yaml", values);
+    let mut helm = server.command("helm install cache --dry-run=server --values=trial.yaml");
+    run(helm.arg(repository_path("deploy/helm/larder")))
 }
 
 /// Returns the values that all tests use, and one more.

@@ -105,6 +105,24 @@ fn copies_cases() -> Vec<Case> {
             values: json!({ "redis": { "enabled": true } }),
             expected: json!({ "copies": { "default": 1, "db1": 1 } }),
         },
+        Case {
+            values: json!({
+                "copies": 2,
+                "redis": { "enabled": true },
+                "config": "[groups.db1]\nsharded = false\nwhen_full = 'reject'",
+                "extraEnv": [
+                    { "name": "LARDER_GROUPS_DEFAULT_SHARDED", "value": "false" },
+                    { "name": "LARDER_GROUPS_DEFAULT_WHEN_FULL", "value": "reject" },
+                ],
+            }),
+            expected: json!({
+                "copies": databases(),
+                "config.groups.default.sharded": false,
+                "config.groups.default.when_full": "reject",
+                "config.groups.db1.sharded": false,
+                "config.groups.db1.when_full": "reject",
+            }),
+        },
         with_redis("", databases()),
         with_redis(&format!("[groups.users]\n{ORIGIN}"), json!({ "users": 1, "default": 2, "db1": 2 })),
         with_redis(&format!("[groups.default]\n{ORIGIN}"), json!({ "default": 1, "db0": 2, "db1": 2 })),
