@@ -228,6 +228,7 @@ impl NodeApi {
             ClientRoute::Groups => Ok(json(&node_info::groups(&self.groups_covered_by(&caller)))),
             ClientRoute::Cluster => {
                 let mut cluster = node_info::cluster(node).await;
+                cluster["may_lock"] = caller.may(Permission::Lock).into();
                 let wants_problems = parts.uri.query().unwrap_or_default().split('&').any(|it| it == "problems=true");
                 if let Some(source) = self.problem_source().filter(|_| wants_problems) {
                     cluster["problems"] = source.list_all(&caller).await;

@@ -53,7 +53,7 @@ const CLUSTER: Endpoint = Endpoint {
     path: "/v1/cluster",
     methods: READ_METHODS,
     description: "The members as this node sees them. `unreached_ms` is how long a member has been unreachable, or null. `http` is empty until the member reports its API address. \
-     `journal_failure` holds the error if the journal's disk has failed. With `?problems=true`, a daemon adds the whole cluster's `problems` (`docs/operating/console.md`).",
+     `journal_failure` holds the error if the journal's disk has failed. `may_lock` says whether the caller may use and list locks. With `?problems=true`, a daemon adds the whole cluster's `problems` (`docs/operating/console.md`).",
 };
 const OWNER: Endpoint = Endpoint {
     path: "/v1/cluster/owner/{group}/{key}",

@@ -21,14 +21,20 @@ use crate::cli::StatusArgs;
 pub fn run(args: &StatusArgs) -> Result<(), Failure> {
     let (cluster, groups, locks) = run_single_threaded(async {
         let node = &args.node.url;
+        let cluster = get_json(node, "/v1/cluster?problems=true").await?;
         let locks = async {
+            // The node would log and count the refusal.
+            if cluster["may_lock"] == false {
+                return Ok(Value::Null);
+            }
             match get_json(node, "/v1/locks").await {
-                // A token that may not use locks still gets the rest.
+                // An older node does not say whether the token may use locks.
                 Err(Failure { refusal: Some((http::StatusCode::FORBIDDEN, _)), .. }) => Ok(Value::Null),
                 locks => locks,
             }
         };
-        tokio::try_join!(get_json(node, "/v1/cluster?problems=true"), get_json(node, "/v1/groups"), locks)
+        let (groups, locks) = tokio::try_join!(get_json(node, "/v1/groups"), locks)?;
+        Ok((cluster, groups, locks))
     })
     .map_err(|failure| Attempt::read("the status").explain(failure))?;
     if args.json {

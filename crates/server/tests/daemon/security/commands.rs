@@ -57,6 +57,32 @@ async fn commands_in_the_refusal_lead_to_a_closed_node_that_the_cli_can_use() {
     assert!(!String::from_utf8(run(dir, "get --help", &variables).stdout).unwrap().contains(token.trim()));
 }
 
+#[tokio::test]
+async fn command_that_succeeds_causes_no_refusal() {
+    let (authority, client) = authority_and_client();
+    let tokens = ["admin", "read", "write", "lock"].map(|it| token(it, &format!("may = ['{it}']"))).concat();
+    let node = client.start(&format!("[node]\n{FREE_PORTS}{}{tokens}", security(&authority, "a", ""))).await;
+    let [address, admin] = [node.client_address, node.admin_address].map(|it| it.to_string());
+    for (permission, lines) in [
+        ("admin", &["status", "top", "ready", "reload", "dead-letters list", "dead-letters list --cluster"][..]),
+        ("write", &["status", "rm default k", "invalidate default --all", "set default k v"]),
+        ("read", &["status", "get default k", "owner default k"]),
+        ("lock", &["status", "lock job -- true"]),
+    ] {
+        let token = secret(permission);
+        let variables =
+            [("LARDER_CA", "ca.pem"), ("LARDER_TOKEN", &token), ("LARDER_NODE", &address), ("LARDER_ADMIN", &admin)];
+        for line in lines {
+            let output = run(authority.dir(), line, &variables);
+            assert!(output.status.success(), "{line}: {output:?}");
+            assert_eq!(client.metric(&node, &failures("forbidden")).await, 0, "{line} with {permission}");
+        }
+        let status = run(authority.dir(), "status --json", &variables).stdout;
+        let status: serde_json::Value = serde_json::from_slice(&status).unwrap();
+        assert_eq!(status["locks"].is_object(), permission == "lock");
+    }
+}
+
 #[test]
 fn cert_keeps_secrets_private_and_never_replaces_an_authority_or_a_token() {
     let dir = tempfile::tempdir().unwrap();
