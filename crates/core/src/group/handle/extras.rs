@@ -145,6 +145,18 @@ pub async fn count_keys_with_prefix(group: &Group, prefix: &[u8], timeout: Durat
     group.0.paths.scanner.count_keys(prefix, timeout).await
 }
 
+/// Returns the values that this node owns, in no order. A large store takes too long for a worker thread.
+pub fn owned_values(group: &Group) -> impl Iterator<Item = Value> {
+    let cache = group.cache();
+    let mut next = Some(0);
+    let steps = std::iter::from_fn(move || {
+        let mut keys = Vec::new();
+        (_, next) = cache.store().scan(next?, cache.now(), |_, key| keys.extend(Key::copy_from(key)));
+        Some(keys)
+    });
+    steps.flatten().filter_map(move |key| cache.fresh_entry(&key)?.into_value())
+}
+
 /// Returns some of this node's keys with their remaining ttls, and how many keys each stands for. That is 1 unless the
 /// group is large.
 #[must_use]
