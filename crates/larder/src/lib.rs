@@ -144,7 +144,10 @@ pub mod internal {
     pub use crate::http_api::api::set_proxy_source;
     #[cfg(feature = "tower")]
     pub use crate::layer::proxy::*;
-    pub use crate::{metrics::ProxyStats, snapshot::Snapshots};
+    pub use crate::{
+        metrics::{ClientCounts, ProxyStats},
+        snapshot::Snapshots,
+    };
 }
 
 // Runs the manual's Rust examples as doc tests.

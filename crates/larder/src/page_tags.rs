@@ -9,6 +9,15 @@ use percent_encoding::percent_decode_str;
 /// The most directories of a path that get a tag. A deeper prefix purges its ancestor at this depth.
 const DEPTH_MAX: usize = 32;
 
+/// Returns the host of a URL that a person has written, and its path and query. The host may be empty.
+pub(crate) fn split_url(url: &str) -> (&str, String) {
+    let url = url.trim().split('#').next().unwrap_or_default();
+    let is_scheme = |scheme: &str| ["http", "https"].iter().any(|known| scheme.eq_ignore_ascii_case(known));
+    let url = url.split_once("://").filter(|(scheme, _)| is_scheme(scheme)).map_or(url, |(_, rest)| rest);
+    let (host, path) = url.split_at(url.find(['/', '?']).unwrap_or(url.len()));
+    (host, format!("{}{path}", if path.starts_with('/') { "" } else { "/" }))
+}
+
 /// Returns the tag of all variants of one URL.
 pub(crate) fn of_url(host: &[u8], path_and_query: &str) -> Vec<u8> {
     name(b'u', host, &Vec::from_iter(percent_decode_str(path_and_query)))

@@ -225,7 +225,12 @@ impl NodeApi {
             ClientRoute::SetTtl(target) => self.prepare_edit(target, parts)?.set_ttl(&self.uploads, body).await,
             ClientRoute::GetMany(group) => self.get_many(group, &parts.headers, body).await,
             ClientRoute::Invalidate(group) => self.invalidate(group, &parts.headers, body).await,
-            ClientRoute::Groups => Ok(json(&node_info::groups(&self.groups_covered_by(&caller)))),
+            ClientRoute::Groups => {
+                let proxy = self.proxy_source.get().map(|source| source());
+                // The port's figures span the groups, and only a token for all groups covers the empty name.
+                let redis = self.redis_source.get().filter(|_| caller.covers(b"")).map(|source| source());
+                Ok(json(&node_info::groups(&self.groups_covered_by(&caller), proxy.as_ref(), redis.as_ref())))
+            }
             ClientRoute::Cluster => {
                 let mut cluster = node_info::cluster(node).await;
                 cluster["may_lock"] = caller.may(Permission::Lock).into();

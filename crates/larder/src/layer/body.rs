@@ -58,6 +58,8 @@ pub(super) struct BufferedBody {
     /// `None` if the body was too large or too slow, failed or had trailers.
     pub(super) whole: Option<Bytes>,
     pub(super) has_failed: bool,
+    /// Whether it exceeded the size limit, or the memory that was left.
+    pub(super) is_too_large: bool,
 }
 
 // No field is ever pinned in place.
@@ -109,11 +111,12 @@ impl<B: Body<Data = Bytes>> CacheBody<B> {
             };
             let stopped_at = timeout(time_max, read).await;
             let (is_whole, has_failed) = (matches!(stopped_at, Ok(None)), matches!(stopped_at, Ok(Some(Err(_)))));
+            let is_too_large = matches!(&stopped_at, Ok(Some(Ok(frame))) if frame.is_data());
             source.held = stopped_at.unwrap_or(None);
             source.rest.take_if(|_| is_whole);
             let buffer = Bytes::from_owner(CountedBytes { bytes: bytes.into(), _space: space });
             drop(pieces.send(BodyPiece::End { rest: source, _buffer: buffer.clone() }));
-            BufferedBody { whole: is_whole.then_some(buffer), has_failed }
+            BufferedBody { whole: is_whole.then_some(buffer), has_failed, is_too_large }
         }
     }
 }

@@ -44,6 +44,11 @@ impl EntryKey {
         Self::hash([&self.0, version.to_string().as_bytes()])
     }
 
+    /// Returns the first 64 bits.
+    pub(super) fn prefix(self) -> u64 {
+        self.0.first_chunk().copied().map_or(0, u64::from_le_bytes)
+    }
+
     pub(super) fn hash<'a>(fields: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let mut context = Context::new(&SHA256);
         for field in fields {

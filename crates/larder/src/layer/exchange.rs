@@ -11,6 +11,7 @@ use super::{
     CacheBody, CacheLayer,
     entry::{BodyCoding, EntryKey, LayerEntry, StoredResponse},
     fetch::PageMiss,
+    insight::reasons::MissReason,
     invalidation::PendingInvalidation,
     lookup::{EntryLookup, LocalLookup},
     partial,
@@ -117,7 +118,12 @@ async fn compress_entry(cache: &Arc<CacheLayer>, stored: &mut StoredResponse, wr
 /// Runs the handler for a request that the cache cannot answer.
 async fn pass<H: PageHandler>(cache: Arc<CacheLayer>, request: Parts, handler: H) -> HandlerResult<H> {
     let invalidation = (!request.method.is_safe()).then(|| PendingInvalidation::new(cache.clone(), &request));
-    let response = handler.call(request).await?;
+    let (reason, names) = match request.method {
+        Method::GET | Method::HEAD => cache.filter.bypass_reason(&request),
+        _ => (MissReason::Method, Vec::new()),
+    };
+    let mut response = handler.call(request).await?;
+    cache.attach_cause(&mut response, reason, names);
     if let Some(task) = invalidation.and_then(|invalidation| invalidation.finish(&response)) {
         super::wait_for(task, cache.policy.is_proxy.then_some(REACH_TIME_MAX)).await;
     }
@@ -137,7 +143,8 @@ impl PageRequest {
         let mut turns = 0;
         loop {
             let now_ms = self.cache.now_ms();
-            let reason = forward_reason(found.as_ref(), now_ms);
+            let forward = forward_reason(found.as_ref(), now_ms);
+            let reason = self.lookup_reason(found.as_ref(), now_ms);
             let (entry, writer) = found.map_or((None, None), |found| (found.entry, Some(found.writer)));
             let is_failing = matches!(entry, Some(LayerEntry::Failing)) && self.rules.is_anonymous();
             let (usable_until_ms, is_marked) = match &entry {
@@ -183,7 +190,7 @@ impl PageRequest {
                     }
                 }
             }
-            let miss = PageMiss { stored, writer, usable_until_ms, reason };
+            let miss = PageMiss { stored, writer, usable_until_ms, forward, reason };
             if !self.cache.policy.is_proxy {
                 return self.fetch(handler, miss).await;
             }
@@ -267,8 +274,13 @@ impl PageRequest {
         self.cache.clone().spawn(async move {
             if writer.wait_for_turn(&self.cache, FillWait::Brief).await == Turn::Mine {
                 let usable_until_ms = stored.freshness.usable_until_ms();
-                let miss =
-                    PageMiss { stored: Some(stored), writer: Some(writer), usable_until_ms, reason: "fwd=stale" };
+                let miss = PageMiss {
+                    stored: Some(stored),
+                    writer: Some(writer),
+                    usable_until_ms,
+                    forward: "fwd=stale",
+                    reason: MissReason::Expired,
+                };
                 // The entry and the turn record the outcome, and no client waits for it.
                 drop(self.fetch(handler, miss).await);
             }

@@ -1,6 +1,6 @@
 //! Runs the handler for a request that may be cached, and stores or revalidates the response.
 
-use std::{mem, pin::pin, sync::atomic::Ordering::Relaxed, time::Duration};
+use std::{fmt::Display, mem, pin::pin, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::join;
@@ -14,6 +14,7 @@ use super::{
     compression::add_missing_vary,
     entry::{BodyCoding, StoredResponse},
     exchange::{HandlerResult, PageHandler, PageRequest},
+    insight::reasons::MissReason,
     reply::{ReplyHead, apply_conditions, apply_whole_range, with_status},
     rules,
     waiting::BRIEF_WAIT_MAX,
@@ -40,12 +41,13 @@ pub(super) struct PageMiss {
     /// Until when any client can use the stored response without the handler.
     pub(super) usable_until_ms: u64,
     /// The parameter of `Cache-Status`.
-    pub(super) reason: &'static str,
+    pub(super) forward: &'static str,
+    pub(super) reason: MissReason,
 }
 
 impl PageRequest {
     pub(super) async fn fetch<H: PageHandler>(&self, handler: H, miss: PageMiss) -> HandlerResult<H> {
-        let PageMiss { stored, writer, usable_until_ms, reason } = miss;
+        let PageMiss { stored, writer, usable_until_ms, forward, mut reason } = miss;
         let mut sent = self.request.clone();
         let mut evaluates_conditions = false;
         let mut writer = writer.and_then(|writer| writer.with_url_tags(&self.cache, &self.request));
@@ -73,25 +75,37 @@ impl PageRequest {
                 if is_usable && let Some(response) = self.instead_of_error().await {
                     return Ok(response);
                 }
-                return Ok(with_status(failure?, reason));
+                return Ok(self.forwarded(failure?, forward, reason.or_refusal(MissReason::UpstreamError)));
             }
         };
         self.cache.shared.is_handler_hanging.store(false, Relaxed);
-        let Some(writer) = writer else { return Ok(with_status(response, reason)) };
+        let Some(writer) = writer else {
+            return Ok(self.forwarded(response, forward, reason.or_refusal(MissReason::Partial)));
+        };
         let confirmed = stored.filter(|_| evaluates_conditions && response.status() == StatusCode::NOT_MODIFIED);
         if let Some(stored) = confirmed {
             let (renewed, is_stored) = self.renew(writer, stored, mem::take(response.headers_mut()), called).await;
             let outcome = if is_stored { "; stored" } else { "" };
-            return Ok(with_status(self.reply_with(renewed).await, format_args!("{reason}; fwd-status=304{outcome}")));
+            return Ok(self.forwarded(
+                self.reply_with(renewed).await,
+                format_args!("{forward}; fwd-status=304{outcome}"),
+                reason,
+            ));
         }
         if self.cache.policy.is_proxy {
             add_missing_vary(response.headers_mut(), &self.request.headers);
         }
+        let key = writer.key();
         let whole = self.store(writer, &mut response, called, is_usable).await;
+        // A body of unknown length may have turned out too large only while it was read.
+        if let Some(refusal) = whole.as_ref().err().copied().or_else(|| self.cache.shared.seen.fate(key)) {
+            reason = reason.or_refusal(refusal);
+        }
+        let whole = whole.unwrap_or(None);
         let outcome = if matches!(whole, Some((_, true))) { "; stored" } else { "" };
         match whole {
             Some((whole, _)) if self.cache.policy.is_proxy => {
-                return Ok(with_status(self.reply_with(whole).await, format_args!("{reason}{outcome}")));
+                return Ok(self.forwarded(self.reply_with(whole).await, format_args!("{forward}{outcome}"), reason));
             }
             // The handler's own client keeps the response's extensions.
             Some((whole, _)) => *response.body_mut() = CacheBody::whole(whole.body),
@@ -100,7 +114,12 @@ impl PageRequest {
         if evaluates_conditions && !apply_conditions(&mut response, &self.request.headers) {
             apply_whole_range(&mut response, &self.request.headers);
         }
-        Ok(with_status(response, format_args!("{reason}{outcome}")))
+        Ok(self.forwarded(response, format_args!("{forward}{outcome}"), reason))
+    }
+
+    fn forwarded<B>(&self, mut response: Response<B>, status: impl Display, reason: MissReason) -> Response<B> {
+        self.explain(&mut response, reason);
+        with_status(response, status)
     }
 
     /// Waits for the handler. If the proxy's revalidation of `stored` takes too long, its waiters get that page.
@@ -130,7 +149,7 @@ impl PageRequest {
         let status = response.status();
         let is_cacheable_error = status.as_u16() >= 400
             && self.cache.policy.caches_as_error(status)
-            && self.storable(status, response.headers(), called).is_some();
+            && self.storable(status, response.headers(), called).is_ok();
         if is_cacheable_error { is_usable } else { rules::is_failure(status) }
     }
 
@@ -156,7 +175,7 @@ impl PageRequest {
         }
         let old_coding = confirmed.coding;
         self.cache.recode(&mut confirmed, &self.request.headers).await;
-        let Some(head) = self.storable(confirmed.status, &confirmed.headers, called) else {
+        let Ok(head) = self.storable(confirmed.status, &confirmed.headers, called) else {
             self.give_up(Some(writer), false, false).await;
             return (confirmed, false);
         };
@@ -186,15 +205,23 @@ impl PageRequest {
         response: &mut Response<CacheBody<B>>,
         called: CallTime,
         is_usable: bool,
-    ) -> Option<(StoredResponse, bool)> {
+    ) -> Result<Option<(StoredResponse, bool)>, MissReason> {
         let (cache, headers) = (self.cache.clone(), response.headers());
         let declared_len = headers.get(header::CONTENT_LENGTH).and_then(|len| len.to_str().ok()?.parse().ok());
         let len = response.body().size_hint().upper().or(declared_len);
         let len_max = cache.stored_len_max();
-        let fits = len.map_or(cache.buffers_streams && !is_event_stream(headers), |len| len <= len_max as u64);
-        let Some(mut stored) = self.storable(response.status(), headers, called).filter(|_| fits) else {
-            self.give_up(Some(writer), false, is_usable).await;
-            return None;
+        let storable = self.storable(response.status(), headers, called).and_then(|stored| match len {
+            Some(len) if len > len_max as u64 => Err(MissReason::TooLarge),
+            None if !cache.buffers_streams || is_event_stream(headers) => Err(MissReason::Stream),
+            _ => Ok(stored),
+        });
+        let mut stored = match storable {
+            Ok(stored) => stored,
+            Err(refusal) => {
+                self.give_up(Some(writer), false, is_usable).await;
+                let is_conditional = response.status() == StatusCode::NOT_MODIFIED;
+                return Err(if is_conditional { MissReason::Partial } else { refusal });
+            }
         };
         // A body that states neither a length nor a lifetime may never end.
         let may_be_endless = len.is_none() && !stored.freshness.is_explicit;
@@ -208,6 +235,10 @@ impl PageRequest {
             // A body that ended early must not be served as a whole one (RFC 9111, section 3.3).
             let has_failed = body.has_failed
                 || body.whole.as_ref().zip(declared_len).is_some_and(|(body, len)| body.len() as u64 != len);
+            if body.whole.is_none() && !has_failed {
+                let refusal = if body.is_too_large { MissReason::TooLarge } else { MissReason::Stream };
+                cache.shared.seen.note_refused(writer.key(), refusal);
+            }
             let mut outcome = None;
             if let Some(whole) = body.whole.filter(|_| !has_failed) {
                 stored.body = whole;
@@ -222,7 +253,7 @@ impl PageRequest {
             writer.release_waiters(&cache, has_failed, is_usable).await;
             outcome
         });
-        super::wait_for(task, hold_time).await?
+        Ok(super::wait_for(task, hold_time).await.flatten())
     }
 
     /// Returns whether the response to a request for a range shows a file that could be cached as a whole.
@@ -236,24 +267,28 @@ impl PageRequest {
         let fits = len.and_then(|len| len.parse().ok()).is_some_and(|len: usize| len < self.cache.stored_len_max());
         let now = CallTime { wall_ms: self.cache.now_ms(), reading: 0 };
         let head = self.storable(StatusCode::OK, response.headers(), now);
-        fits && head.is_some_and(|head| head.freshness.is_fresh(now.wall_ms))
+        fits && head.is_ok_and(|head| head.freshness.is_fresh(now.wall_ms))
     }
 
-    /// Returns what to store of a response, without its body, or `None` if the rules forbid it.
-    fn storable(&self, status: StatusCode, headers: &HeaderMap, called: CallTime) -> Option<StoredResponse> {
+    /// Returns what to store of a response, without its body, or why the rules forbid it.
+    fn storable(
+        &self,
+        status: StatusCode,
+        headers: &HeaderMap,
+        called: CallTime,
+    ) -> Result<StoredResponse, MissReason> {
         let (now_ms, config) = (self.cache.now_ms(), self.cache.group.config());
         let windows = [config.stale_while_revalidate, config.stale_if_error];
         let freshness = self.cache.policy.freshness(status, headers, windows, called.wall_ms..now_ms)?;
-        (self.rules.may_share(&freshness) && rules::vary(headers).is_some()).then(|| {
-            let headers = rules::stored_headers(headers, now_ms);
-            StoredResponse {
-                freshness,
-                requested_at: called.reading,
-                status,
-                headers,
-                coding: BodyCoding::AsSent,
-                body: Bytes::new(),
-            }
+        self.rules.check_sharing(&freshness)?;
+        rules::vary(headers).ok_or(MissReason::Vary)?;
+        Ok(StoredResponse {
+            freshness,
+            requested_at: called.reading,
+            status,
+            headers: rules::stored_headers(headers, now_ms),
+            coding: BodyCoding::AsSent,
+            body: Bytes::new(),
         })
     }
 

@@ -9,7 +9,10 @@ use std::borrow::Cow;
 use http::{HeaderMap, HeaderValue, Uri, header, request::Parts};
 use percent_encoding::percent_decode_str;
 
-use super::target;
+use super::{
+    insight::{names::cookie_names, reasons::MissReason},
+    target,
+};
 
 #[derive(Clone, Default, Debug)]
 pub(super) struct RequestFilter {
@@ -22,6 +25,18 @@ pub(super) struct RequestFilter {
 impl RequestFilter {
     pub(super) fn bypasses(&self, request: &Parts) -> bool {
         self.has_bypass_cookie(&request.headers) || self.is_bypass_path(target::uri(request).path())
+    }
+
+    /// Returns why a `GET` or `HEAD` has bypassed the cache, and the names of the cookies that made it.
+    pub(super) fn bypass_reason(&self, request: &Parts) -> (MissReason, Vec<String>) {
+        if self.is_bypass_path(target::uri(request).path()) {
+            (MissReason::BypassPath, Vec::new())
+        } else if self.has_bypass_cookie(&request.headers) {
+            let bypassed = cookies(&request.headers).filter(|cookie| self.is_bypass_cookie(cookie));
+            (MissReason::BypassCookie, cookie_names(bypassed))
+        } else {
+            (MissReason::Request, Vec::new())
+        }
     }
 
     /// Removes the ignored cookies and parameters from a request that does not bypass the cache.
@@ -53,10 +68,12 @@ impl RequestFilter {
     }
 
     fn has_bypass_cookie(&self, request: &HeaderMap) -> bool {
-        let is_bypassed = |name| {
-            self.bypass_cookies.names(name) || (self.bypass_cookies.has_catch_all && !self.ignore_cookies.names(name))
-        };
-        !self.bypass_cookies.is_empty() && cookies(request).map(cookie_name).any(is_bypassed)
+        !self.bypass_cookies.is_empty() && cookies(request).any(|cookie| self.is_bypass_cookie(cookie))
+    }
+
+    fn is_bypass_cookie(&self, cookie: &[u8]) -> bool {
+        let name = cookie_name(cookie);
+        self.bypass_cookies.names(name) || (self.bypass_cookies.has_catch_all && !self.ignore_cookies.names(name))
     }
 
     fn is_bypass_path(&self, path: &str) -> bool {
@@ -99,7 +116,7 @@ impl RequestFilter {
 }
 
 /// Quotes have no meaning here. A cookie with an unmatched one must not hide the session cookie after it.
-fn cookies(request: &HeaderMap) -> impl Iterator<Item = &[u8]> {
+pub(super) fn cookies(request: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     let lines = request.get_all(header::COOKIE).into_iter();
     let cookies = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
     cookies.map(<[u8]>::trim_ascii).filter(|cookie| !cookie.is_empty())

@@ -40,6 +40,7 @@ impl PendingInvalidation {
 
     fn start(&mut self) -> oneshot::Receiver<()> {
         let (cache, keys) = (self.cache.clone(), mem::take(&mut self.keys));
+        keys.iter().for_each(|key| cache.shared.seen.note_purged(*key));
         self.cache.spawn(async move {
             for result in join_all(keys.iter().map(|key| cache.group.invalidate(key, cache.timeout))).await {
                 if let Err(error) = result {

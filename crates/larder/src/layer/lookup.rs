@@ -46,7 +46,7 @@ impl CacheLayer {
         let mut path = VariantPath::default();
         for _ in 0..READS_MAX {
             let Some(answer) = self.group.get_now(key.as_ref()) else { break };
-            match self.decode(answer) {
+            match self.decode(key, answer) {
                 (Some(LayerEntry::Index(index)), _) => key = index.follow(request, &mut path),
                 (Some(entry), right) if path.missing(&self.vary).is_empty() && self.has_room_for(&entry) => {
                     let writer = EntryWriter::new(key, path, right);
@@ -108,7 +108,7 @@ impl CacheLayer {
         } else {
             self.group.get(key.as_ref(), self.timeout).await?
         };
-        Ok(self.decode(answer))
+        Ok(self.decode(key, answer))
     }
 
     /// Returns whether the entry's body could wait in memory for a slow client. The proxy moves such bodies to files
@@ -122,11 +122,23 @@ impl CacheLayer {
         len < LARGE_BODY_LEN || !self.policy.is_proxy || self.reserve().grow(len)
     }
 
-    fn decode(&self, answer: Answer) -> (Option<LayerEntry>, WriteRight) {
-        let entry = answer.value.and_then(|value| match LayerEntry::decode(&value.to_bytes())? {
-            // The store dates a put from its arrival, and so misses a purge that it has only just followed.
-            LayerEntry::Response(it) if is_invalidated_since(&self.group, &value, it.requested_at) => None,
-            entry => Some(entry),
+    fn decode(&self, key: EntryKey, answer: Answer) -> (Option<LayerEntry>, WriteRight) {
+        let entry = answer.value.and_then(|value| {
+            let entry = LayerEntry::decode(&value.to_bytes())?;
+            match (&entry, answer.version) {
+                (LayerEntry::Response(stored), _) => {
+                    self.shared.seen.note(key, &value, stored.requested_at, stored.freshness.expires_ms);
+                    // The store dates a put from its arrival, and so misses a purge that it has only just followed.
+                    if is_invalidated_since(&self.group, &value, stored.requested_at) {
+                        return None;
+                    }
+                }
+                (LayerEntry::Index(_), Some(version)) => {
+                    self.shared.seen.note(key, &value, version.reading().to_bits(), u64::MAX);
+                }
+                _ => {}
+            }
+            Some(entry)
         });
         (entry, answer.version.map_or(WriteRight::None, WriteRight::Replace))
     }

@@ -5,7 +5,8 @@
 //! hit. Otherwise `fetch.rs` runs the handler, `rules.rs` decides what may be stored, and `writer.rs` stores it.
 //! `entry.rs` defines the keys and values.
 //!
-//! The daemon's proxy is this layer around an HTTP client (`proxy.rs`). Only it uses `compression.rs` and `partial.rs`.
+//! The daemon's proxy is this layer around an HTTP client (`proxy.rs`). Only it uses `compression.rs`, `partial.rs`
+//! and `insight/`.
 
 mod body;
 mod compression;
@@ -15,6 +16,7 @@ mod fetch;
 mod filter;
 #[cfg(test)]
 mod fuzz;
+mod insight;
 mod invalidation;
 mod lookup;
 mod partial;
@@ -53,7 +55,8 @@ use tower_service::Service;
 
 pub use self::body::CacheBody;
 use self::{
-    body::BufferSpace, compression::CodingThreads, entry::EntryKey, filter::RequestFilter, rules::StoragePolicy,
+    body::BufferSpace, compression::CodingThreads, entry::EntryKey, filter::RequestFilter, insight::seen::SeenEntries,
+    rules::StoragePolicy,
 };
 use crate::{Group, page_tags};
 
@@ -128,6 +131,7 @@ struct LayerState {
     /// Whether a revalidation was overdue, and the handler has answered no miss since.
     is_handler_hanging: AtomicBool,
     coders: CodingThreads,
+    seen: SeenEntries,
 }
 
 /// Waits for a task, which goes on after `time_max`. A task that has panicked has already reported that.

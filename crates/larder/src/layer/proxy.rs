@@ -14,9 +14,17 @@ pub use super::{
     compression::restore_entity_tags,
     exchange::WholeFileRequest,
     fetch::is_event_stream,
+    insight::{
+        names::page_name,
+        reasons::{MissCause, MissReason},
+        search::{find_pages, stored_page_name},
+    },
     rules::is_failure,
 };
-use super::{CacheLayer, FILL_TIME_DEFAULT, LayerState, TIMEOUT_DEFAULT, partial::SliceReader, rules::StoragePolicy};
+use super::{
+    CacheLayer, FILL_TIME_DEFAULT, LayerState, TIMEOUT_DEFAULT, insight::seen::SeenEntries, partial::SliceReader,
+    rules::StoragePolicy,
+};
 use crate::page_tags;
 
 /// The settings that only the proxy has.
@@ -50,7 +58,8 @@ pub fn proxy_layer(group: Group, options: ProxyOptions) -> CacheLayer {
         reads_cms_tags: options.reads_cms_tags,
         is_proxy: true,
     };
-    let shared = Arc::new(LayerState { buffered_len: options.buffered_len, ..LayerState::default() });
+    let seen = SeenEntries::with_slots();
+    let shared = Arc::new(LayerState { buffered_len: options.buffered_len, seen, ..LayerState::default() });
     let layer = CacheLayer { policy, shared, body_len_max: usize::MAX, ..CacheLayer::with_defaults(group) };
     let layer = layer.fill_time(FILL_TIME_MAX - (TIMEOUT_DEFAULT - FILL_TIME_DEFAULT)).timeout(FILL_TIME_MAX);
     layer.buffer_streams().ignore_request_cache_control()

@@ -8,7 +8,9 @@ use std::{
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header, request::Parts};
 use larder_net::headers::{CacheControl, age, list, remove_hop_by_hop};
 
-use super::{CacheLayer, compression::plain_tag, entry::StoredResponse, waiting::FillWait};
+use super::{
+    CacheLayer, compression::plain_tag, entry::StoredResponse, insight::reasons::MissReason, waiting::FillWait,
+};
 use crate::clock::millis;
 
 /// The statuses that may be cached without an explicit lifetime (RFC 9110, section 15.1), except for 206.
@@ -122,7 +124,17 @@ impl RequestRules {
     /// Returns whether this request and other clients may share a response. The RFC restricts only storing, but a
     /// client with credentials should not get the anonymous response either.
     pub(super) fn may_share(&self, freshness: &Freshness) -> bool {
-        (freshness.is_public || !self.has_authorization) && (freshness.is_explicit || !self.has_cookie)
+        self.check_sharing(freshness).is_ok()
+    }
+
+    pub(super) fn check_sharing(&self, freshness: &Freshness) -> Result<(), MissReason> {
+        if self.has_authorization && !freshness.is_public {
+            return Err(MissReason::Authorization);
+        }
+        if self.has_cookie && !freshness.is_explicit {
+            return Err(MissReason::Cookie);
+        }
+        Ok(())
     }
 
     pub(super) fn is_hit(&self, StoredResponse { freshness, .. }: &StoredResponse, now_ms: u64) -> bool {
@@ -155,7 +167,7 @@ impl StoragePolicy {
         self.caches_errors && !is_ordinary && !is_listed(&UNSHARED_STATUSES) && !status.is_informational()
     }
 
-    /// Returns the freshness of a response, or `None` if it must not be stored (section 3). `windows` are the group's
+    /// Returns the freshness of a response, or why it must not be stored (section 3). `windows` are the group's
     /// `stale_while_revalidate` and `stale_if_error`. `handled_ms` is the time from calling the handler to its response.
     pub(super) fn freshness(
         &self,
@@ -163,7 +175,7 @@ impl StoragePolicy {
         response: &HeaderMap,
         windows: [Duration; 2],
         handled_ms: Range<u64>,
-    ) -> Option<Freshness> {
+    ) -> Result<Freshness, MissReason> {
         let now_ms = handled_ms.end;
         let targeted = self.reads_cdn_headers.then(|| targeted_directives(response)).flatten();
         // Sections 4.2.1 and 5.3: a malformed `Expires` is in the past.
@@ -173,17 +185,25 @@ impl StoragePolicy {
             Duration::from_millis(expires_ms.saturating_sub(date_ms.unwrap_or(now_ms)))
         });
         let directives = targeted.unwrap_or_else(|| cache_control(response, &header::CACHE_CONTROL));
+        if directives.private {
+            return Err(MissReason::Private);
+        }
+        if directives.no_store {
+            return Err(MissReason::NoStore);
+        }
         // The RFC allows storing a cookie, but that would give one client's session to the others.
-        if directives.no_store || directives.private || response.contains_key(header::SET_COOKIE) {
-            return None;
+        if response.contains_key(header::SET_COOKIE) {
+            return Err(MissReason::SetCookie);
         }
         let explicit = directives.no_cache.then_some(Duration::ZERO);
         let explicit = explicit.or(directives.s_maxage).or(directives.max_age).or(expires);
         let lifetime = match status.as_u16() {
-            status if CACHEABLE_STATUSES.contains(&status) => explicit.or(self.default_ttl)?,
-            status if TEMPORARY_REDIRECTS.contains(&status) => explicit?,
-            _ if self.caches_as_error(status) => explicit?,
-            _ => return None,
+            status if CACHEABLE_STATUSES.contains(&status) => {
+                explicit.or(self.default_ttl).ok_or(MissReason::NoLifetime)?
+            }
+            status if TEMPORARY_REDIRECTS.contains(&status) => explicit.ok_or(MissReason::Status)?,
+            _ if self.caches_as_error(status) => explicit.ok_or(MissReason::Status)?,
+            _ => return Err(MissReason::Status),
         };
         // Section 4.2.3. Only a response with an age came from another server, and may have spent time in transit.
         let generated_ms = age(response)
@@ -211,7 +231,7 @@ impl StoragePolicy {
             is_public: is_fresh && (directives.public || must_revalidate || s_maxage.is_some()),
         };
         let can_revalidate = outlives_expiry && validators(response, &freshness).next().is_some();
-        (freshness.usable_until_ms() > now_ms || can_revalidate).then_some(freshness)
+        (freshness.usable_until_ms() > now_ms || can_revalidate).then_some(freshness).ok_or(MissReason::NoCache)
     }
 }
 
@@ -337,7 +357,7 @@ mod tests {
     /// The group's windows are 100 s while revalidating, and 200 s after an error.
     fn freshness(policy: StoragePolicy, status: u16, lines: &str) -> Option<Freshness> {
         let windows = [100, 200].map(Duration::from_secs);
-        policy.freshness(status.try_into().unwrap(), &headers(lines), windows, NOW_MS..NOW_MS)
+        policy.freshness(status.try_into().unwrap(), &headers(lines), windows, NOW_MS..NOW_MS).ok()
     }
 
     #[test]

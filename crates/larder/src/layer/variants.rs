@@ -26,11 +26,13 @@ pub(super) struct VariantIndex {
 }
 
 /// What the indexes on the way to an entry have asked about the request.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct VariantPath {
     names: Vec<HeaderName>,
     /// For each index that has asked, the encoding that all requests for the entry accept. Empty stands for none.
     encodings: Vec<Bytes>,
+    /// The [number](VariantIndex::number) of the last index, or 0.
+    pub(super) last_index: u32,
 }
 
 impl VariantIndex {
@@ -39,6 +41,11 @@ impl VariantIndex {
         let failed = |_| Error::new(ErrorKind::Overloaded, "the system's random number generator failed");
         SystemRandom::new().fill(&mut id).map_err(failed)?;
         Ok(Self { id, names, encoding })
+    }
+
+    /// Returns a short form of the ID for the labels of its variants, which is never 0.
+    pub(super) fn number(&self) -> u32 {
+        u128::from_le_bytes(self.id) as u32 | 1
     }
 
     /// Returns the key of the variant for a request, and adds this step to `path`.
@@ -53,6 +60,7 @@ impl VariantIndex {
         let key = EntryKey::hash([&self.id[..]].into_iter().chain(fields).chain(encoding.as_deref()));
         path.names.extend_from_slice(&self.names);
         path.encodings.extend(encoding);
+        path.last_index = self.number();
         key
     }
 }

@@ -22,6 +22,7 @@ use larder_core::{
 use super::{
     CacheLayer,
     entry::{EntryKey, LayerEntry, StoredResponse},
+    insight::{labels::PageLabel, reasons::MissReason},
     rules,
     variants::{VariantIndex, VariantPath},
     waiting::FillWait,
@@ -47,6 +48,8 @@ pub(super) struct EntryWriter {
     /// Whether other requests wait for this one to write the entry.
     has_waiters: bool,
     url_tags: Vec<Tag>,
+    /// Only the proxy labels its entries. It is boxed, because each hit moves a writer.
+    label: Option<Box<PageLabel>>,
 }
 
 pub(super) enum WriteRight {
@@ -79,12 +82,13 @@ pub(super) enum Turn {
 impl EntryWriter {
     pub(super) fn new(key: EntryKey, path: VariantPath, right: WriteRight) -> Self {
         let has_waiters = matches!(right, WriteRight::Ticket(_));
-        Self { key, path, right, turn: None, has_waiters, url_tags: Vec::new() }
+        Self { key, path, right, turn: None, has_waiters, url_tags: Vec::new(), label: None }
     }
 
     /// Adds the tags by which the page of `request` is purged. Returns `None` if the page can't have them.
     pub(super) fn with_url_tags(self, cache: &CacheLayer, request: &Parts) -> Option<Self> {
-        Some(Self { url_tags: cache.url_tags(request)?, ..self })
+        let label = cache.policy.is_proxy.then(|| Box::new(PageLabel::new(cache, request)));
+        Some(Self { url_tags: cache.url_tags(request)?, label, ..self })
     }
 
     pub(super) fn key(&self) -> EntryKey {
@@ -147,29 +151,36 @@ impl EntryWriter {
         response: StoredResponse,
         request: &HeaderMap,
     ) -> Result<bool, Error> {
+        let seen = &cache.shared.seen;
         let mut tags = BTreeSet::from_iter(cache.response_tags(&response.headers).map(Tag::of));
         tags.extend(&self.url_tags);
         let Some(tags) = TagList::from_tags(tags) else {
+            seen.note_refused(self.key, MissReason::TooLarge);
             return Err(Error::new(ErrorKind::Invalid, "a response has more than 1024 tags, so it is not cached"));
         };
         let (ttl, requested_at) = (rules::retention(&response, cache.now_ms()), response.requested_at);
+        let expires_ms = response.freshness.expires_ms;
         let index = self.path.next_index(request, &response.headers)?;
         let value = Value::from(LayerEntry::Response(response).encode()).with_tag_list(tags);
-        if ttl.is_zero()
-            || value.len() > cache.group.config().value_len_max
-            || is_invalidated_since(&cache.group, &value, requested_at)
-        {
+        if value.len() > cache.group.config().value_len_max {
+            seen.note_refused(self.key, MissReason::TooLarge);
             return Ok(false);
         }
-        let Some(index) = index else { return self.write(cache, value, ttl).await };
+        if ttl.is_zero() || is_invalidated_since(&cache.group, &value, requested_at) {
+            return Ok(false);
+        }
+        seen.note(self.key, &value, requested_at, expires_ms);
+        let Some(index) = index else { return self.write(cache, self.labelled(value, &self.path), ttl).await };
         // The variant comes first, so that the waiters find it. It stays unreachable if the index is refused.
-        let variant = index.follow(request, &mut VariantPath::default());
+        let mut path = self.path.clone();
+        let variant = index.follow(request, &mut path);
+        seen.note(variant, &value, requested_at, expires_ms);
         // Nobody else knows its key yet. It is filled all the same, because a put would wait for a new node's leases.
         let Fill::Ticket(ticket) = cache.group.get_or_ticket(variant, cache.fill_time, cache.timeout).await? else {
             return Ok(false);
         };
-        Ok(ticket.fill(value, Some(ttl)).await?
-            && self.write(cache, self.tagged(&LayerEntry::Index(index)), INDEX_TTL).await?)
+        let index = self.labelled(self.tagged(&LayerEntry::Index(index)), &self.path);
+        Ok(ticket.fill(self.labelled(value, &path), Some(ttl)).await? && self.write(cache, index, INDEX_TTL).await?)
     }
 
     /// Tells the waiters what has happened. If nothing was stored, a marker lets them all run the handler at once, or in
@@ -194,6 +205,13 @@ impl EntryWriter {
                 Some(ticket) => ticket.fill(outcome, Some(TURN_TTL)).await,
                 None => put(cache, turn.key, outcome, TURN_TTL, Condition::Always).await,
             });
+        }
+    }
+
+    fn labelled(&self, value: Value, path: &VariantPath) -> Value {
+        match &self.label {
+            Some(label) => label.attach(value, path),
+            None => value,
         }
     }
 

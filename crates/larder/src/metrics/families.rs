@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{MetricFamily, MetricSources, MetricType};
+use super::{ClientCounts, MetricFamily, MetricSources, MetricType};
 use larder_core::{
     Group, GroupConfig, MemberState,
     stats::{
@@ -19,14 +19,16 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         kind: MetricType::Counter,
         labels: &["group"],
         help: "Gets received from clients and local callers",
-        read: |sources, samples| sources.each_group(|name, group| samples.count(&[name], group.stats().gets())),
+        read: |sources, samples| sources.each_group(|name, group| samples.count(&[name], sources.counts(group).gets())),
     },
     MetricFamily {
         name: "larder_cluster_hits",
         kind: MetricType::Counter,
         labels: &["group"],
         help: "Gets answered from memory, this node's or the owner's",
-        read: |sources, samples| sources.each_group(|name, group| samples.count(&[name], group.cluster_hits())),
+        read: |sources, samples| {
+            sources.each_group(|name, group| samples.count(&[name], sources.counts(group).cluster_hits))
+        },
     },
     MetricFamily {
         name: "larder_hits",
@@ -35,9 +37,9 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         help: "Gets answered from the node's own store",
         read: |sources, samples| {
             sources.each_group(|name, group| {
-                let stats = group.stats();
-                samples.count(&[name, "main"], stats.hits_main.sum())?;
-                samples.count(&[name, "hot"], stats.hits_hot.sum())
+                let counts = sources.counts(group);
+                samples.count(&[name, "main"], counts.main_hits)?;
+                samples.count(&[name, "hot"], counts.hot_hits)
             })
         },
     },
@@ -46,7 +48,7 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         kind: MetricType::Counter,
         labels: &["group"],
         help: "Gets that missed the node's own store, except those that a peer answered with a stale value",
-        read: |sources, samples| sources.each_group(|name, group| samples.count(&[name], group.stats().misses.sum())),
+        read: |sources, samples| sources.each_group(|name, group| samples.count(&[name], sources.counts(group).misses)),
     },
     MetricFamily {
         name: "larder_stale_hits",
@@ -54,7 +56,7 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         labels: &["group"],
         help: "Gets answered with a stale value, from this node or a peer",
         read: |sources, samples| {
-            sources.each_group(|name, group| samples.count(&[name], group.stats().stale_hits.sum()))
+            sources.each_group(|name, group| samples.count(&[name], sources.counts(group).stale_hits))
         },
     },
     MetricFamily {
@@ -77,7 +79,11 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         read: |sources, samples| {
             sources.each_group(|name, group| {
                 Source::ALL.iter().try_for_each(|source| {
-                    samples.count(&[name, source.as_str()], group.stats().loads.of(*source).sum())
+                    let loads = match source {
+                        Source::Origin => sources.counts(group).origin_loads,
+                        _ => group.stats().loads.of(*source).sum(),
+                    };
+                    samples.count(&[name, source.as_str()], loads)
                 })
             })
         },
@@ -189,6 +195,13 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
                 })
             })
         },
+    },
+    MetricFamily {
+        name: "larder_client_writes",
+        kind: MetricType::Counter,
+        labels: &["group"],
+        help: "Writes of clients that this node answered as the owner, with each Redis command counted",
+        read: |sources, samples| sources.each_group(|name, group| samples.count(&[name], sources.counts(group).writes)),
     },
     MetricFamily {
         name: "larder_writes",
@@ -454,6 +467,10 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
 impl MetricSources {
     pub(super) fn each_group(&self, mut read: impl FnMut(&str, &Group) -> fmt::Result) -> fmt::Result {
         self.groups.iter().try_for_each(|group| read(group.name(), group))
+    }
+
+    fn counts(&self, group: &Group) -> ClientCounts {
+        ClientCounts::of(group, self.proxy.as_ref())
     }
 
     fn each_origin_config(&self, mut read: impl FnMut(&str, &GroupConfig) -> fmt::Result) -> fmt::Result {

@@ -4,6 +4,7 @@
 //! process.
 
 mod behind;
+mod clients;
 mod copies;
 mod families;
 mod process;
@@ -17,6 +18,7 @@ mod writer;
 
 use std::fmt;
 
+pub use clients::ClientCounts;
 use larder_core::{Group, Locks};
 use larder_peer::security::SecurityStats;
 pub use proxy::ProxyStats;

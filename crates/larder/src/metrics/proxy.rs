@@ -1,12 +1,20 @@
 //! The metrics of a daemon's proxy.
 
+use larder_core::stats::HistogramSnapshot;
+
 use super::{MetricFamily, MetricType};
 
 /// A snapshot of the proxy's counters.
 #[derive(Debug)]
 pub struct ProxyStats {
+    /// The group that holds the pages.
+    pub group: String,
     /// Clients' requests, by what the cache did and the class of the status.
     pub requests: Vec<([&'static str; 2], u64)>,
+    /// The time until a response began, by what the cache did.
+    pub durations: Vec<(&'static str, HistogramSnapshot)>,
+    /// The requests that were no hits, by their reason.
+    pub misses: Vec<(&'static str, u64)>,
     /// Requests to the upstream, by their result.
     pub upstream_requests: Vec<(&'static str, u64)>,
     /// Requests whose response the upstream has not finished.
@@ -25,6 +33,25 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         help: "Requests to the proxy, by what the cache did and the class of the response's status",
         read: |sources, samples| {
             sources.proxy.iter().flat_map(|it| &it.requests).try_for_each(|(labels, n)| samples.count(labels, *n))
+        },
+    },
+    MetricFamily {
+        name: "larder_proxy_request_duration_seconds",
+        kind: MetricType::Histogram,
+        labels: &["cache"],
+        help: "Time from a request to the proxy until its response begins",
+        read: |sources, samples| {
+            let mut outcomes = sources.proxy.iter().flat_map(|it| &it.durations);
+            outcomes.try_for_each(|(outcome, durations)| samples.histogram(&[outcome], durations))
+        },
+    },
+    MetricFamily {
+        name: "larder_proxy_misses",
+        kind: MetricType::Counter,
+        labels: &["reason"],
+        help: "Requests to the proxy that the cache did not answer",
+        read: |sources, samples| {
+            sources.proxy.iter().flat_map(|it| &it.misses).try_for_each(|(reason, n)| samples.count(&[reason], *n))
         },
     },
     MetricFamily {

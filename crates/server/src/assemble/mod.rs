@@ -308,6 +308,7 @@ pub(crate) async fn build_daemon(
         groups: Arc::downgrade(&groups),
         reload: reload.clone(),
         redis: redis.clone(),
+        redis_groups: config.redis.listen.map(|_| [config.redis.databases(), &config.redis.prefixes].concat()),
         proxy: proxy.as_ref().map(|proxy| proxy.counters()),
     };
     let proxy = proxy.map(|port| Ok(Box::new((*port, node.core().group(&config.proxy.group)?))));

@@ -50,6 +50,10 @@ pub fn run(args: &StatusArgs) -> Result<(), Failure> {
     let problems = problem_lines(&cluster["problems"], PLAIN_WIDTH);
     let mut output: String = problems.iter().map(|line| format!("{line}\n")).collect();
     output += &format!("{heading}\n{failure}\n{}\n\n{}\n", members_table(&cluster), counters_table(&groups));
+    if let Some(redis) = groups.get("redis") {
+        let [commands, errors, passwords] = ["commands", "errors", "wrong_passwords"].map(|name| text(&redis[name]));
+        output += &format!("\nRedis commands: {commands}, error replies: {errors}, wrong passwords: {passwords}\n");
+    }
     if let Some(held) = locks_table(&locks) {
         output += &format!("\n{held}\n");
     }
@@ -82,9 +86,14 @@ const COUNTERS: [(&str, &str); 9] = [
     ("bytes", "/counters/cache_bytes/main"),
 ];
 
+/// The counters that older nodes lack. They come last, so that the other columns keep their places.
+const LATER_COUNTERS: [&str; 3] = ["writes", "errors", "evictions"];
+
 fn counters_table(groups: &Value) -> Table {
     let names = COUNTERS.map(|(name, _)| name);
-    let columns = [&["group"], names.as_slice(), &["hits here or at owner"]].concat();
+    let later =
+        Vec::from_iter(LATER_COUNTERS.into_iter().filter(|name| groups["groups"][0]["counters"][name].is_u64()));
+    let columns = [&["group"], names.as_slice(), &["hits here or at owner"], &later].concat();
     let mut table = table(&columns, &columns[1..]);
     for group in groups["groups"].as_array().into_iter().flatten() {
         let cells = COUNTERS.map(|(_, pointer)| group.pointer(pointer).map_or("-".to_owned(), text));
@@ -92,7 +101,8 @@ fn counters_table(groups: &Value) -> Table {
             [Some(hits), Some(gets)] if gets > 0.0 => format!("{:.1}%", 100.0 * hits / gets),
             _ => "-".to_owned(),
         };
-        table.add_row(std::iter::once(text(&group["name"])).chain(cells).chain([ratio]));
+        let later = later.iter().map(|name| text(&group["counters"][name]));
+        table.add_row(std::iter::once(text(&group["name"])).chain(cells).chain([ratio]).chain(later));
     }
     table
 }

@@ -4,22 +4,32 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use larder::{Change, origin::journal::DeadLetter};
-use larder_core::{Error, Excerpt, Group, Moment, internal::copy_stats, lock::HeldLock, store::Tier};
+use larder_core::{
+    Error, Excerpt, Group, Moment,
+    internal::{copy_stats, is_unsharded},
+    lock::HeldLock,
+    store::Tier,
+};
+use larder_redis::RedisStats;
 use serde_json::{Value, json};
-use tokio::time::timeout;
+use tokio::{task::spawn_blocking, time::timeout};
 
 use super::{
     Console,
     problems::PROBLEMS_MAX,
-    report::{BehindReport, GroupReport, HOT_KEYS_MAX, LISTED_MAX, NodeReport, Question, encode},
-    text::show,
+    report::{BehindReport, GroupReport, HOT_KEYS_MAX, LISTED_MAX, NodeReport, Question, RedisReport, encode},
+    text::{mask, show},
 };
-use crate::http::DeadLetterApi;
+use crate::{
+    http::DeadLetterApi,
+    proxy::traffic::{PagesReport, SlowRequest, keep_slowest},
+};
 
-// The next two limits keep a report under `REPORT_LEN_MAX`, even with the largest number of groups.
+// The next three limits keep a report under `REPORT_LEN_MAX`, even with the largest number of groups.
 
-/// The bytes that the hot keys of all groups may take in a report.
+/// The bytes that the hot keys of all groups may take in a report, and those of the largest entries.
 const HOT_KEYS_LEN_MAX: usize = 256 << 10;
+const LARGEST_LEN_MAX: usize = 64 << 10;
 
 /// The most rows of history in a report. The next reports bring the rest.
 const HISTORY_ROWS_MAX: usize = 15_000;
@@ -33,6 +43,7 @@ impl Console {
         match question {
             Question::State { history_after } => encode(&self.describe_node(*history_after).await),
             Question::Entry { group, key } => encode(&self.describe_entry(group, key)),
+            Question::Pages { group, url } => encode(&self.find_own_pages(group, url.clone()).await?),
             Question::DeadLetter { id, is_retry } => encode(&letters.settle(*id, *is_retry).await?),
             Question::DeadLetters { after, len_max } => encode(&letters.page(*after, *len_max).await?),
         }
@@ -51,15 +62,24 @@ impl Console {
             }
         }
         let open = node.groups();
-        let mut groups: Vec<GroupReport> = open.iter().map(describe_group).collect();
-        add_hot_keys(&open, &mut groups, is_masked);
+        let largest = within_room(&self.largest_entries(open.clone()).await, LARGEST_LEN_MAX);
+        let hot_keys =
+            within_room(&Vec::from_iter(open.iter().map(|group| self.own_hot_keys(group))), HOT_KEYS_LEN_MAX);
         let mut samples = self.samples.lock();
-        samples.sample_if_due(node);
+        let ports = self.port_stats();
+        samples.sample_if_due(node, &ports);
         let history_until = samples.page_end(history_after, HISTORY_ROWS_MAX);
-        for (group, report) in open.iter().zip(&mut groups) {
-            (report.rates, report.error_rate, report.latency) = samples.recent(group);
-            report.history = samples.history(group.name(), history_after, history_until);
-        }
+        let redis_groups = self.daemon.get().and_then(|daemon| daemon.redis_groups.as_deref()).unwrap_or_default();
+        let groups = open.iter().zip(hot_keys).zip(largest).map(|((group, hot_keys), largest)| GroupReport {
+            hot_keys,
+            largest,
+            history: samples.history(group.name(), history_after, history_until),
+            serves_redis: redis_groups.iter().any(|name| **name == **group.name()),
+            pages: self.describe_pages(group),
+            ..describe_group(group, samples.recent(group, &ports))
+        });
+        let groups = groups.collect();
+        let redis = ports.redis.as_ref().map(|stats| self.describe_redis(stats, samples.recent_redis(stats)));
         drop(samples);
         let locks = self.held_locks();
         NodeReport {
@@ -74,7 +94,54 @@ impl Console {
             lock_count: locks.len() as u64,
             locks: locks.iter().take(LISTED_MAX).map(|lock| describe_lock(lock, is_masked)).collect(),
             dead_letters,
+            redis,
         }
+    }
+
+    fn own_hot_keys(&self, group: &Group) -> Vec<(String, f64)> {
+        let shown = |key: &[u8], rate| (show(key, self.masks_keys()), rate);
+        match self.proxy_of(group.name()) {
+            Some(proxy) => {
+                proxy.traffic.hot_pages(HOT_KEYS_MAX).iter().map(|(page, rate)| shown(page.as_bytes(), *rate)).collect()
+            }
+            None => {
+                group.hot_keys(HOT_KEYS_MAX).iter().map(|hot| shown(hot.key.as_bytes(), hot.gets_per_second)).collect()
+            }
+        }
+    }
+
+    async fn largest_entries(&self, groups: Vec<Group>) -> Vec<Vec<(String, u64)>> {
+        let pages = self.proxy().map(|proxy| proxy.group.clone());
+        let is_masked = self.masks_keys();
+        let nothing = vec![Vec::new(); groups.len()];
+        let mut scans = self.largest.clone().lock_owned().await;
+        spawn_blocking(move || scans.advance(&groups, pages.as_deref(), is_masked)).await.unwrap_or(nothing)
+    }
+
+    fn describe_pages(&self, group: &Group) -> Option<PagesReport> {
+        let mut report = self.proxy_of(group.name())?.traffic.report();
+        if self.masks_keys() {
+            let examples = report.misses.iter_mut().flat_map(|misses| &mut misses.examples).map(|(page, _)| page);
+            let slow = report.slow.iter_mut().filter_map(|request| request.key.as_mut());
+            examples.chain(slow).for_each(|page| *page = mask(page));
+        }
+        Some(report)
+    }
+
+    fn describe_redis(&self, stats: &RedisStats, recent: RedisReport) -> RedisReport {
+        let mut slow = Vec::from_iter(stats.slow_commands.iter().map(|command| SlowRequest {
+            at_ms: command.wall_ms,
+            duration_us: command.duration.as_micros() as u64,
+            verb: command.name.clone(),
+            key: command.key.as_ref().map(|key| show(key, self.masks_keys())),
+            detail: match command.other_commands {
+                0 => format!("from {}", command.client_address),
+                others => format!("from {}, with {others} more", command.client_address),
+            },
+            ..SlowRequest::default()
+        }));
+        keep_slowest(&mut slow, self.node().clock().wall_ms());
+        RedisReport { connections: stats.connections, wrong_passwords: stats.wrong_passwords, slow, ..recent }
     }
 
     /// Returns the locks that this node reports, those with the most waiters first. No other node reports them.
@@ -108,15 +175,17 @@ impl Console {
     }
 }
 
-fn describe_group(group: &Group) -> GroupReport {
+fn describe_group(group: &Group, recent: GroupReport) -> GroupReport {
     let (store, now_ms) = (group.store_stats(), group.node().clock().wall_ms());
     let curve = group.miss_ratio_curve();
+    let copies = copy_stats(group);
     GroupReport {
         name: group.name().to_string(),
         items: store.items(),
         // The group's own store shrinks to leave room for the copies.
-        bytes: store.bytes() + copy_stats(group).map_or(0, |copies| copies.held_bytes),
+        bytes: store.bytes() + copies.as_ref().map_or(0, |copies| copies.held_bytes),
         capacity: group.config().capacity_bytes,
+        holders: is_unsharded(group).then_some(if copies.is_some() { 2 } else { 1 }),
         curve: curve.points.iter().map(|point| (point.capacity_bytes, (point.hit_ratio * 1e4).round() / 1e4)).collect(),
         curve_gets: curve.gets,
         behind: group.record_stats().map(|stats| BehindReport {
@@ -126,23 +195,23 @@ fn describe_group(group: &Group) -> GroupReport {
             flushed: stats.flushed,
             dead_letters: stats.dead_letters,
         }),
-        ..GroupReport::default()
+        ..recent
     }
 }
 
-/// Adds every group's hottest key, then every group's second, and so on while there is room.
-fn add_hot_keys(groups: &[Group], reports: &mut [GroupReport], is_masked: bool) {
-    let hot_keys: Vec<_> = groups.iter().map(|group| group.hot_keys(HOT_KEYS_MAX)).collect();
-    let mut room = HOT_KEYS_LEN_MAX;
+/// Keeps every group's first key, then every group's second, and so on while they fit into `room` bytes.
+fn within_room<T: Copy>(lists: &[Vec<(String, T)>], mut room: usize) -> Vec<Vec<(String, T)>> {
+    let mut kept = vec![Vec::new(); lists.len()];
     for rank in 0..HOT_KEYS_MAX {
-        for (hot, report) in hot_keys.iter().zip(&mut *reports).filter_map(|(keys, to)| Some((keys.get(rank)?, to))) {
-            let key = show(hot.key.as_bytes(), is_masked);
-            // JSON may double the key's length, and adds the rate.
+        for (list, kept) in lists.iter().zip(&mut kept) {
+            let Some((key, figure)) = list.get(rank) else { continue };
+            // JSON may double the key's length, and adds the figure.
             let Some(rest) = room.checked_sub(2 * key.len() + 32) else { continue };
             room = rest;
-            report.hot_keys.push((key, hot.gets_per_second));
+            kept.push((key.clone(), *figure));
         }
     }
+    kept
 }
 
 fn describe_lock(lock: &HeldLock, is_masked: bool) -> Value {

@@ -2,20 +2,24 @@
 //!
 //! Every node samples its own counters (`samples.rs`), looks for `problems/`, and describes itself on request
 //! (`local.rs`, `report.rs`). While a viewer is asking, its node collects those reports from all members (`gather.rs`)
-//! and adds them up (`overview.rs`, `history.rs`). `routes.rs` handles the HTTP requests, and `page/` holds the
-//! browser's files.
+//! and adds them up (`overview.rs`, `totals.rs`, `rankings.rs`, `history.rs`). `routes.rs` handles the HTTP requests,
+//! and `page/` holds the browser's files.
 
 mod changes;
 mod gather;
 mod history;
+mod largest;
 mod local;
 mod overview;
 mod page;
 mod problems;
+mod rankings;
 mod report;
 mod routes;
 mod samples;
 pub(crate) mod text;
+mod totals;
+mod variants;
 
 use std::{
     convert::Infallible,
@@ -36,15 +40,21 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::{
     sync::Semaphore,
+    task::spawn_blocking,
     time::{Instant, MissedTickBehavior, interval},
 };
 
 use self::{
-    changes::MemberChanges, gather::Gatherer, overview::Overview, problems::NodeChecks, report::Question,
-    samples::Samples,
+    changes::MemberChanges,
+    gather::Gatherer,
+    largest::LargestScans,
+    overview::Overview,
+    problems::NodeChecks,
+    report::Question,
+    samples::{PortStats, Samples},
 };
 pub(crate) use self::{page::PageFile, routes::ConsoleRoute};
-use crate::{assemble::GroupHost, reload::Reload};
+use crate::{assemble::GroupHost, proxy::ProxyCounters, reload::Reload};
 
 /// How often an unwatched node looks for problems and a new view, and checks whether a sample is due.
 const RECORD_INTERVAL: Duration = Duration::from_secs(1);
@@ -65,6 +75,7 @@ pub(crate) struct Console {
     samples: Mutex<Samples>,
     changes: Mutex<MemberChanges>,
     checks: Mutex<NodeChecks>,
+    largest: Arc<tokio::sync::Mutex<LargestScans>>,
     gatherer: Gatherer,
     render_turns: Arc<Semaphore>,
     inspect_turns: Semaphore,
@@ -78,7 +89,9 @@ pub(crate) struct DaemonParts {
     pub(crate) groups: Weak<GroupHost>,
     pub(crate) reload: Reload,
     pub(crate) redis: larder_redis::RedisServer,
-    pub(crate) proxy: Option<Arc<crate::proxy::ProxyCounters>>,
+    /// The groups that Redis clients can reach, or `None` without a Redis port.
+    pub(crate) redis_groups: Option<Vec<String>>,
+    pub(crate) proxy: Option<Arc<ProxyCounters>>,
 }
 
 impl Console {
@@ -90,9 +103,10 @@ impl Console {
             journal,
             daemon: OnceLock::new(),
             started: Instant::now(),
-            samples: Mutex::new(Samples::new(&node)),
+            samples: Mutex::new(Samples::new(&node, &PortStats::default())),
             changes: Mutex::new(MemberChanges::new(node.view())),
             checks: Mutex::default(),
+            largest: Arc::default(),
             gatherer: Gatherer::default(),
             render_turns: Arc::new(Semaphore::new(RENDERS_MAX)),
             inspect_turns: Semaphore::new(INSPECTIONS_MAX),
@@ -114,7 +128,10 @@ impl Console {
                 ticks.tick().await;
                 let Some(console) = console.upgrade() else { return pending().await };
                 let node = console.node();
-                console.samples.lock().sample_if_due(node);
+                console.samples.lock().sample_if_due(node, &console.port_stats());
+                if let Some(proxy) = console.proxy() {
+                    proxy.traffic.tick();
+                }
                 console.changes.lock().note_view(node, &node.view(), node.clock().wall_ms());
                 if let Some(daemon) = console.daemon.get() {
                     console.checks.lock().repeat(&console, daemon);
@@ -129,6 +146,29 @@ impl Console {
 
     fn masks_keys(&self) -> bool {
         self.daemon.get().is_some_and(|daemon| daemon.masks_keys)
+    }
+
+    fn proxy(&self) -> Option<&ProxyCounters> {
+        self.daemon.get()?.proxy.as_deref()
+    }
+
+    /// Returns the proxy if it keeps its pages in `group`.
+    fn proxy_of(&self, group: &str) -> Option<&ProxyCounters> {
+        self.proxy().filter(|proxy| proxy.group == group)
+    }
+
+    fn port_stats(&self) -> PortStats {
+        let with_redis = self.daemon.get().filter(|daemon| daemon.redis_groups.is_some());
+        PortStats {
+            proxy: self.proxy().map(ProxyCounters::snapshot),
+            redis: with_redis.map(|daemon| daemon.redis.stats()),
+        }
+    }
+
+    async fn off_workers<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
+        // The work keeps its turn even if the client leaves.
+        let turn = self.render_turns.clone().acquire_owned().await.map_err(overloaded)?;
+        spawn_blocking(move || (work(), turn).0).await.map_err(overloaded)
     }
 
     /// Puts a question to a member, which may be this node.
@@ -170,4 +210,8 @@ impl ProblemSource for Console {
 /// Returns whether a member's error means that it cannot take part in the console.
 fn is_unsupported(error: &PeerError) -> bool {
     matches!(error, PeerError::Remote(error) if error.kind() == ErrorKind::Invalid)
+}
+
+fn overloaded(error: impl std::fmt::Display) -> Error {
+    Error::new(ErrorKind::Overloaded, error.to_string())
 }

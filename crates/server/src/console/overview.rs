@@ -1,6 +1,6 @@
 //! Adds up a round's reports into the JSON that one viewer may see.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
 use larder::peer::security::{Caller, Permission};
 use larder_core::{Member, placement::Slot, stats::BOUNDS_SECONDS};
@@ -10,9 +10,11 @@ use super::{
     changes::DEPARTURES,
     gather::{Contact, Gathering, MemberStatus, STEPS_REPEATED},
     problems,
-    report::{BehindReport, GroupReport, LISTED_MAX, NodeReport},
-    samples::{BUCKETS, STEP_MS, STEPS_MAX},
+    rankings::{GroupPart, hottest, largest, misses, page_reports, slowest},
+    report::{BehindReport, GroupReport, LISTED_MAX, NodeReport, RedisReport},
+    samples::{STEP_MS, STEPS_MAX},
     text::{escape, mask},
+    totals::{GroupTotals, latency_json, redis_json, rounded},
 };
 
 /// The number of hot keys per group in an overview.
@@ -34,70 +36,6 @@ pub(super) struct Overview<'a> {
     pub(super) is_masked: bool,
 }
 
-/// One group's report from one member.
-type GroupPart<'a> = (&'a NodeReport, &'a GroupReport);
-
-/// The sums over some groups or members.
-#[derive(Default)]
-struct GroupTotals {
-    rates: [f64; 3],
-    /// Failed gets per second.
-    error_rate: f64,
-    /// Items, bytes and capacity.
-    sizes: [u64; 3],
-    latency: [[u64; BUCKETS]; 3],
-}
-
-impl GroupTotals {
-    fn of<'a>(groups: impl Iterator<Item = &'a GroupReport>) -> Self {
-        let mut totals = Self::default();
-        for group in groups {
-            totals.rates.iter_mut().zip(group.rates).for_each(|(sum, rate)| *sum += rate);
-            totals.error_rate += group.error_rate;
-            add(&mut totals.sizes, &[group.items, group.bytes, group.capacity]);
-            totals.latency.iter_mut().zip(&group.latency).for_each(|(sums, counts)| add(sums, counts));
-        }
-        totals
-    }
-
-    fn to_json(&self) -> Value {
-        let Self { rates: [gets, hits, loads], error_rate, sizes: [items, bytes, capacity], latency } = self;
-        let mut all_gets = latency[0];
-        add(&mut all_gets, &latency[1]);
-        json!({
-            "gets_per_second": rounded(*gets),
-            "hit_ratio": (*gets > 0.0).then(|| rounded((hits / gets).min(1.0))),
-            "loads_per_second": rounded(*loads),
-            "errors_per_second": rounded(*error_rate),
-            "p99_seconds": quantile(&all_gets, 0.99),
-            "items": items,
-            "bytes": bytes,
-            "capacity_bytes": capacity,
-        })
-    }
-}
-
-fn add(sums: &mut [u64], counts: &[u64]) {
-    sums.iter_mut().zip(counts).for_each(|(sum, count)| *sum = sum.saturating_add(*count));
-}
-
-fn rounded(number: f64) -> f64 {
-    (number * 1e4).round() / 1e4
-}
-
-/// Estimates a quantile in seconds by interpolation within its bucket, as Prometheus does.
-fn quantile(counts: &[u64; BUCKETS], part: f64) -> Option<f64> {
-    let mut rank = part * counts.iter().map(|count| *count as f64).sum::<f64>();
-    let mut lower = 0.0;
-    for (count, upper) in counts.iter().map(|count| *count as f64).zip(BOUNDS_SECONDS) {
-        if count > 0.0 && rank <= count {
-            return Some(lower + (upper - lower) * rank / count);
-        }
-        (rank, lower) = (rank - count, upper);
-    }
-    (counts[BUCKETS - 1] > 0).then_some(lower)
-}
-
 impl Overview<'_> {
     fn reports(&self) -> impl Iterator<Item = (&str, &NodeReport)> {
         self.round.members.iter().filter_map(|(name, status)| Some((&**name, status.report.as_deref()?)))
@@ -105,6 +43,37 @@ impl Overview<'_> {
 
     fn groups_of<'a>(&self, report: &'a NodeReport) -> impl Iterator<Item = &'a GroupReport> {
         report.groups.iter().filter(|group| self.caller.covers(group.name.as_bytes()))
+    }
+
+    /// The figures of a Redis port span its groups, so they need a token for all groups.
+    fn redis_of<'a>(&self, report: &'a NodeReport) -> Option<&'a RedisReport> {
+        report.redis.as_ref().filter(|_| self.caller.covers(b""))
+    }
+
+    fn totals<'a>(&self, reports: impl IntoIterator<Item = &'a NodeReport>) -> Value {
+        let mut totals = GroupTotals::default();
+        for report in reports {
+            self.groups_of(report).for_each(|group| totals.add_group(group));
+            if let Some(redis) = self.redis_of(report) {
+                totals.add_redis_latency(redis);
+                totals.add_redis_errors(redis, &report.groups);
+            }
+        }
+        totals.to_json()
+    }
+
+    /// Each port has its own list, because an ordinary page takes longer than a slow command.
+    fn slow_requests(&self) -> Value {
+        let mut pages = Vec::new();
+        let mut commands = Vec::new();
+        for (node, report) in self.reports() {
+            let of_member = |request| (node, report, request);
+            pages.extend(self.groups_of(report).flat_map(|group| &group.pages).flat_map(|it| &it.slow).map(of_member));
+            commands.extend(self.redis_of(report).into_iter().flat_map(|redis| &redis.slow).map(of_member));
+        }
+        let [pages, commands] =
+            [pages, commands].map(|all| slowest(all.into_iter(), self.round.now_ms, self.masks_keys()));
+        json!({ "pages": pages, "commands": commands })
     }
 
     fn groups(&self) -> BTreeMap<&str, Vec<GroupPart<'_>>> {
@@ -139,7 +108,9 @@ impl Overview<'_> {
     pub(super) fn to_json(&self) -> Value {
         let Gathering { view, now_ms, changes, .. } = self.round;
         let is_masked = self.masks_keys();
-        let groups: Vec<Value> = self.groups().iter().map(|(name, parts)| group_json(name, parts, is_masked)).collect();
+        let redis = Vec::from_iter(self.reports().filter_map(|(_, report)| self.redis_of(report)));
+        let groups: Vec<Value> =
+            self.groups().iter().map(|(name, parts)| group_json(name, parts, &redis, is_masked)).collect();
         let changes = changes.iter().map(|it| json!({ "at_ms": it.at_ms, "member": *it.member, "what": it.what }));
         let mut overview = json!({
             "node": self.node,
@@ -147,7 +118,9 @@ impl Overview<'_> {
             "problems": self.problems(),
             "view": format!("{:016x}", view.digest()),
             "is_masked": is_masked,
-            "totals": GroupTotals::of(self.reports().flat_map(|(_, report)| self.groups_of(report))).to_json(),
+            "totals": self.totals(self.reports().map(|(_, report)| report)),
+            "redis": redis_json(&redis),
+            "slow": self.slow_requests(),
             "members": self.members(),
             "changes": changes.collect::<Vec<_>>(),
             "latency_bounds_seconds": BOUNDS_SECONDS,
@@ -209,7 +182,7 @@ impl Overview<'_> {
                 "share": member.filter(|_| view.has_slots()).map(|_| view.slot_count(index) as f64 / Slot::all().len() as f64),
                 "version": report.map(|report| &report.version),
                 "uptime_s": report.map(|report| report.uptime_s),
-                "totals": report.map(|report| GroupTotals::of(self.groups_of(report)).to_json()),
+                "totals": report.map(|report| self.totals([report])),
             }));
         }
         for change in changes.iter().filter(|change| change.at_ms + LEFT_SHOWN_MS > *now_ms) {
@@ -285,11 +258,13 @@ impl Overview<'_> {
     }
 }
 
-fn group_json(name: &str, parts: &[GroupPart<'_>], is_masked: bool) -> Value {
-    let totals = GroupTotals::of(parts.iter().map(|(_, group)| *group));
-    let latency = totals.latency.each_ref().map(|counts| {
-        json!({ "counts": counts, "p50_seconds": quantile(counts, 0.5), "p99_seconds": quantile(counts, 0.99) })
-    });
+fn group_json(name: &str, parts: &[GroupPart<'_>], redis: &[&RedisReport], is_masked: bool) -> Value {
+    let mut totals = GroupTotals::of(parts.iter().map(|(_, group)| *group));
+    // Commands are not timed by group, so each database in use shows the latency of the whole port.
+    if totals.requests_per_second() > 0.0 && parts.iter().any(|(_, group)| group.serves_redis) {
+        redis.iter().for_each(|redis| totals.add_redis_latency(redis));
+    }
+    let latency = totals.latency.each_ref().map(latency_json);
     let behind = parts.iter().filter_map(|(_, group)| group.behind).reduce(|sum, part| BehindReport {
         pending: sum.pending.saturating_add(part.pending),
         pending_bytes: sum.pending_bytes.saturating_add(part.pending_bytes),
@@ -300,24 +275,14 @@ fn group_json(name: &str, parts: &[GroupPart<'_>], is_masked: bool) -> Value {
     json!({
         "name": name,
         "totals": totals.to_json(),
-        "latency": { "hits": latency[0], "misses": latency[1], "origin": latency[2] },
+        "latency": { "hits": latency[0], "misses": latency[1], "origin": latency[2], "redis": latency[3] },
         "hot_keys": hottest(parts, HOT_KEYS_SHOWN, is_masked),
+        "largest": largest(parts, is_masked),
+        "holds_pages": page_reports(parts).next().is_some(),
+        "misses": misses(parts, is_masked),
         "curve": merge_curves(parts),
         "write_behind": behind,
     })
-}
-
-/// Adds up each key's rate over the members, and returns the `n` hottest keys.
-fn hottest(parts: &[GroupPart<'_>], n: usize, is_masked: bool) -> Vec<Value> {
-    let mut rates = HashMap::<String, f64>::new();
-    for (report, group) in parts {
-        for (key, rate) in &group.hot_keys {
-            *rates.entry(if is_masked && !report.is_masked { mask(key) } else { key.clone() }).or_default() += rate;
-        }
-    }
-    let mut rates: Vec<_> = rates.into_iter().collect();
-    rates.sort_by(|one, other| other.1.total_cmp(&one.1).then_with(|| one.0.cmp(&other.0)));
-    rates.iter().take(n).map(|(key, rate)| json!({ "key": key, "gets_per_second": rounded(*rate) })).collect()
 }
 
 /// Merges the members' curves, whose points are the same multiples of each member's capacity. The hit ratios are
@@ -329,11 +294,22 @@ fn merge_curves(parts: &[GroupPart<'_>]) -> Vec<Value> {
     };
     let measured = || groups().filter(|group| group.curve_gets > 0.0 && group.curve.len() == busiest.curve.len());
     let gets: f64 = measured().map(|group| group.curve_gets).sum();
-    let capacity: f64 = groups().map(|group| group.capacity as f64).sum();
-    let points = busiest.curve.iter().enumerate().filter(|_| gets > 0.0).map(|(index, (bytes, _))| {
+    let capacity = GroupTotals::of(groups()).capacity() as f64;
+    let hits_at = |index: usize| measured().map(|group| group.curve[index].1 * group.curve_gets).sum::<f64>();
+
+    // The proxy's curve is about lookups. It tells only how many hits another capacity would add to the real ones.
+    let requests: f64 = page_reports(parts).map(|(_, pages)| pages.requests).sum();
+    let missed: f64 = page_reports(parts).flat_map(|(_, pages)| &pages.misses).map(|misses| misses.count).sum();
+    let ratio_at = |index| match busiest.curve.iter().position(|(bytes, _)| *bytes == busiest.capacity) {
+        Some(now) if requests > 0.0 => (requests - missed + hits_at(index) - hits_at(now)) / requests,
+        _ => hits_at(index) / gets,
+    };
+    // Rare reasons are no longer reported once the traffic has ended, and would look like hits.
+    let has_traffic = if requests > 0.0 { requests >= 1.0 && gets > 0.0 } else { gets > 0.0 };
+    let points = busiest.curve.iter().enumerate().filter(|_| has_traffic).map(|(index, (bytes, _))| {
         let factor = *bytes as f64 / busiest.capacity.max(1) as f64;
-        let hits: f64 = measured().map(|group| group.curve[index].1 * group.curve_gets).sum();
-        json!({ "factor": rounded(factor), "capacity_bytes": (factor * capacity) as u64, "hit_ratio": rounded(hits / gets) })
+        let hit_ratio = rounded(ratio_at(index).clamp(0.0, 1.0));
+        json!({ "factor": rounded(factor), "capacity_bytes": (factor * capacity) as u64, "hit_ratio": hit_ratio })
     });
     points.collect()
 }
@@ -344,17 +320,6 @@ mod tests {
         super::{history::ClusterHistory, report::decode},
         *,
     };
-
-    #[test]
-    fn quantiles_are_interpolated_within_their_bucket() {
-        let mut counts = [0; BUCKETS];
-        assert_eq!(quantile(&counts, 0.99), None);
-        // 90 up to 10 µs, and 10 between 0.5 ms and 1 ms.
-        (counts[0], counts[6]) = (90, 10);
-        assert!((quantile(&counts, 0.99).unwrap() - 0.000_95).abs() < 1e-9);
-        counts[BUCKETS - 1] = 100;
-        assert_eq!(quantile(&counts, 0.99), Some(10.0));
-    }
 
     #[test]
     fn curves_are_weighted_by_gets() {
@@ -373,12 +338,13 @@ mod tests {
     fn fuzz_reports() {
         let report = r#"{"groups":[{"name":"g","rates":[9,8,1],"items":3,"capacity":100,"latency":[[5,1],[],[2]],
             "history":[[99,9,8,1]],"hot_keys":[["k",2.5]],"curve":[[50,0.5],[100,0.9]],"curve_gets":9,
+            "largest":[["k",5]],"holders":1,"pages":{"requests":4,"misses":[{"reason":"cookie","count":2,"names":[["a",1]]}]},
             "behind":{"pending":18446744073709551615}}],"history_until":99,"locks":[{"name":"a"}]}"#;
         for case in larder_core::testing::fuzz::cases(&[report], 3_000) {
             let Ok(mut report) = decode(&case.bytes).and_then(NodeReport::checked) else { continue };
             ClusterHistory::default().add("a", &mut report, 100);
             for group in &report.groups {
-                let shown = group_json(&group.name, &[(&report, group); 2], true);
+                let shown = group_json(&group.name, &[(&report, group); 2], &[], true);
                 assert!(shown["hot_keys"].as_array().unwrap().iter().all(|hot| hot["key"] != "k"));
             }
         }

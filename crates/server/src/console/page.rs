@@ -11,7 +11,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The path, media type and contents of each file.
-const FILES: [(&str, &str, &str); 9] = [
+const FILES: [(&str, &str, &str); 10] = [
     ("/", "text/html; charset=utf-8", include_str!("page/index.html")),
     ("/console/style.css", "text/css; charset=utf-8", include_str!("page/style.css")),
     ("/console/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
@@ -21,6 +21,7 @@ const FILES: [(&str, &str, &str); 9] = [
     ("/console/charts.js", SCRIPT, include_str!("page/charts.js")),
     ("/console/cluster.js", SCRIPT, include_str!("page/cluster.js")),
     ("/console/groups.js", SCRIPT, include_str!("page/groups.js")),
+    ("/console/requests.js", SCRIPT, include_str!("page/requests.js")),
 ];
 
 /// One of the page's files.

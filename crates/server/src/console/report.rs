@@ -11,15 +11,19 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
 use super::problems::{Finding, PROBLEMS_MAX};
+use crate::proxy::traffic::{PagesReport, SlowRequest};
 
 /// The most hot keys that a report has per group.
 pub(super) const HOT_KEYS_MAX: usize = 100;
 
-/// The most locks in a report, and the most dead letters.
+/// The most rows in a list of locks, dead letters, largest entries or slow requests.
 pub(super) const LISTED_MAX: usize = 20;
 
 /// The most points of a curve. It has four, and a later version may add some.
 const CURVE_POINTS_MAX: usize = 16;
+
+/// The most reasons for misses, which leaves room for those of a later version.
+const REASONS_MAX: usize = 64;
 
 #[derive(Serialize, Deserialize, Debug)]
 #[serde(rename_all = "snake_case")]
@@ -28,6 +32,8 @@ pub(super) enum Question {
     State { history_after: u64 },
     /// Asks for a description of the node's entry for a key, or null.
     Entry { group: String, key: Vec<u8> },
+    /// Asks for the node's `FoundPages` for a URL.
+    Pages { group: String, url: String },
     /// Asks the node to retry or drop one of its dead letters. The reply is a `LetterOutcome`.
     DeadLetter { id: u64, is_retry: bool },
     /// Asks for a page of the node's dead letters, as the admin API lists them.
@@ -55,6 +61,7 @@ pub(super) struct NodeReport {
     pub(super) lock_count: u64,
     /// The oldest dead letters, as the page shows them.
     pub(super) dead_letters: Vec<Value>,
+    pub(super) redis: Option<RedisReport>,
 }
 
 impl NodeReport {
@@ -65,12 +72,15 @@ impl NodeReport {
             check_group_name(&group.name).is_ok()
                 && group.curve.len() <= CURVE_POINTS_MAX
                 && group.hot_keys.len() <= HOT_KEYS_MAX
+                && group.largest.len() <= LISTED_MAX
+                && group.pages.iter().all(|pages| pages.misses.len() <= REASONS_MAX && pages.slow.len() <= LISTED_MAX)
         };
         let is_flat_row = |row: &Value| {
             row.as_object().is_some_and(|fields| !fields.values().any(|field| field.is_object() || field.is_array()))
         };
         let is_valid = self.groups.len() <= GROUPS_MAX
             && self.findings.len() <= PROBLEMS_MAX
+            && self.redis.iter().all(|redis| redis.slow.len() <= LISTED_MAX)
             && self.groups.iter().all(|group| is_plausible(group) && names.insert(&group.name))
             && [&self.locks, &self.dead_letters].iter().all(|it| it.len() <= LISTED_MAX && it.iter().all(is_flat_row));
         if is_valid { Ok(self) } else { Err(malformed("a report exceeds its limits")) }
@@ -86,9 +96,15 @@ pub(super) struct GroupReport {
     pub(super) rates: [f64; 3],
     /// Failed gets per second. Not part of `rates`, whose length nodes of other versions rely on.
     pub(super) error_rate: f64,
+    /// Successful writes, failed writes and evictions per second.
+    pub(super) write_rate: f64,
+    pub(super) write_error_rate: f64,
+    pub(super) eviction_rate: f64,
     pub(super) items: u64,
     pub(super) bytes: u64,
     pub(super) capacity: u64,
+    /// If the group is not sharded, the number of members whose capacity it can use.
+    pub(super) holders: Option<usize>,
     /// For hits, misses and origin loads, the last minute's count in each latency bucket, without trailing zeros.
     pub(super) latency: [Vec<u64>; 3],
     /// A step and its gets, hits and origin loads, for each step that had any.
@@ -100,6 +116,26 @@ pub(super) struct GroupReport {
     /// The number of gets that `curve` stands for.
     pub(super) curve_gets: f64,
     pub(super) behind: Option<BehindReport>,
+    /// Keys, escaped or masked, with the sizes of their values.
+    pub(super) largest: Vec<(String, u64)>,
+    /// Whether this node's Redis clients can reach the group.
+    pub(super) serves_redis: bool,
+    /// Only the proxy's group has this. Its keys are then the names of pages.
+    pub(super) pages: Option<PagesReport>,
+}
+
+/// A node's Redis port, over all its groups.
+#[derive(Serialize, Deserialize, Default, Debug)]
+#[serde(default)]
+pub(super) struct RedisReport {
+    /// Commands and error replies per second.
+    pub(super) command_rate: f64,
+    pub(super) error_rate: f64,
+    /// The last minute's count in each latency bucket.
+    pub(super) latency: Vec<u64>,
+    pub(super) connections: u64,
+    pub(super) wrong_passwords: u64,
+    pub(super) slow: Vec<SlowRequest>,
 }
 
 /// The state of a write-behind group.

@@ -12,12 +12,12 @@ use larder_core::{Error, ErrorKind, Excerpt, Key, group::TIMEOUT_DEFAULT, peer::
 use percent_encoding::percent_decode_str;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tokio::{task::spawn_blocking, time::Instant};
+use tokio::time::Instant;
 
 use super::{
     Console,
     gather::Gathering,
-    is_unsupported,
+    is_unsupported, overloaded,
     overview::Overview,
     report::{HOT_KEYS_MAX, Question},
     samples::STEP_MS,
@@ -138,6 +138,10 @@ impl Console {
                 Err(_) => missing.push(&*member.name),
             }
         }
+        let page = match (self.proxy_of(&group), str::from_utf8(&key)) {
+            (Some(_), Ok(url)) => self.inspect_page(&group, url).await,
+            _ => Value::Null,
+        };
         let shown = escape(&key);
         // Finding the stand-in may require computing a placement table.
         let place = self.off_workers(move || node.place(&group, &key)).await?;
@@ -148,6 +152,7 @@ impl Console {
             "stand_in": place.stand_in.as_deref(),
             "copies": copies,
             "missing": missing,
+            "page": page,
         })))
     }
 
@@ -187,16 +192,6 @@ impl Console {
             Error::new(kind, format!("node {member:?}: {}", Excerpt(error))).into()
         })
     }
-
-    async fn off_workers<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Problem> {
-        // The work keeps its turn even if the client leaves.
-        let turn = self.render_turns.clone().acquire_owned().await.map_err(overloaded)?;
-        spawn_blocking(move || (work(), turn).0).await.map_err(overloaded)
-    }
-}
-
-fn overloaded(error: impl std::fmt::Display) -> Problem {
-    Problem::new(ErrorKind::Overloaded, error.to_string())
 }
 
 /// Returns the round and the step in an event's ID, if this run of the node sent the event.

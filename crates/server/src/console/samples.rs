@@ -7,11 +7,15 @@ use std::{
     time::Duration,
 };
 
+use larder::internal::{ClientCounts, ProxyStats};
 use larder_core::{
     Group, Node,
-    stats::{BOUNDS_SECONDS, GetOutcome, Histogram, Source},
+    stats::{BOUNDS_SECONDS, GetOutcome, HistogramSnapshot},
 };
+use larder_redis::RedisStats;
 use tokio::time::Instant;
+
+use super::report::{GroupReport, RedisReport};
 
 /// The length of one step of the history. Steps are numbered by the wall clock, so that all nodes' steps line up.
 pub(super) const STEP_MS: u64 = 5_000;
@@ -28,36 +32,53 @@ const RATE_TIME_MIN: Duration = Duration::from_secs(2);
 /// One bucket per bound, and one for all longer durations.
 pub(super) const BUCKETS: usize = BOUNDS_SECONDS.len() + 1;
 
+/// The counters of the ports that the node has besides its own API.
+#[derive(Default)]
+pub(super) struct PortStats {
+    pub(super) proxy: Option<ProxyStats>,
+    pub(super) redis: Option<RedisStats>,
+}
+
 /// A group's counters at one moment.
 #[derive(Clone)]
 struct CounterReading {
     at: Instant,
     /// Gets, hits and origin loads.
     counts: [u64; 3],
-    failed_gets: u64,
+    /// Failed gets, writes, failed writes and evictions, which the history leaves out.
+    others: [u64; 4],
     /// The latency buckets of hits, misses and origin loads.
     latency: [[u64; BUCKETS]; 3],
 }
 
 impl CounterReading {
-    fn of(group: &Group) -> Self {
+    fn of(group: &Group, ports: &PortStats) -> Self {
         let stats = group.stats();
-        let hits = group.cluster_hits();
-        let gets = |outcome| stats.get_durations.of(outcome);
+        let clients = ClientCounts::of(group, ports.proxy.as_ref());
+        let gets = |outcome| stats.get_durations.of(outcome).snapshot();
         let latency = [
             buckets(&[GetOutcome::Hit, GetOutcome::Hot, GetOutcome::Stale].map(gets)),
             buckets(&[GetOutcome::Miss, GetOutcome::Error].map(gets)),
-            buckets(&[&stats.origin_load.duration, &stats.origin_load_many.duration]),
+            buckets(&[stats.origin_load.duration.snapshot(), stats.origin_load_many.duration.snapshot()]),
         ];
-        let counts = [stats.gets(), hits, stats.loads.of(Source::Origin).sum()];
-        Self { at: Instant::now(), counts, failed_gets: group.failed_requests().gets.sum(), latency }
+        let counts = [clients.gets(), clients.cluster_hits, clients.origin_loads];
+        let evictions = group.store_stats().main.evictions.capacity;
+        let others = [clients.failed_gets, clients.writes, clients.failed_writes, evictions];
+        Self { at: Instant::now(), counts, others, latency }
+    }
+
+    /// The Redis port is sampled like a group whose gets are the commands, with all latencies in the first row.
+    fn of_redis(stats: &RedisStats) -> Self {
+        let commands = stats.commands.iter().map(|(_, count)| count).sum();
+        let latency = [buckets(std::slice::from_ref(&stats.durations)), [0; BUCKETS], [0; BUCKETS]];
+        Self { at: Instant::now(), counts: [commands, 0, 0], others: [stats.errors, 0, 0, 0], latency }
     }
 }
 
 /// Adds up histograms, and returns the count in each bucket.
-fn buckets(histograms: &[&Histogram]) -> [u64; BUCKETS] {
+fn buckets(histograms: &[HistogramSnapshot]) -> [u64; BUCKETS] {
     let mut buckets = [0; BUCKETS];
-    for snapshot in histograms.iter().map(|histogram| histogram.snapshot()) {
+    for snapshot in histograms {
         let mut below = 0;
         for (bucket, sum) in buckets.iter_mut().zip(snapshot.cumulative.into_iter().chain([snapshot.count])) {
             *bucket += sum - below;
@@ -95,61 +116,80 @@ impl GroupSamples {
         }
         self.readings.push_back(reading);
     }
-}
 
-/// The readings and histories of all groups.
-pub(super) struct Samples {
-    /// The step that is in progress.
-    step: u64,
-    groups: HashMap<Arc<str>, GroupSamples>,
-}
-
-impl Samples {
-    pub(super) fn new(node: &Node) -> Self {
-        let mut samples = Self { step: node.clock().wall_ms() / STEP_MS, groups: HashMap::new() };
-        samples.sample(node, samples.step);
-        samples
-    }
-
-    /// Reads all counters if a step has ended.
-    pub(super) fn sample_if_due(&mut self, node: &Node) {
-        let step = node.clock().wall_ms() / STEP_MS;
-        if step > self.step {
-            self.sample(node, step - 1);
-            self.step = step;
-        } else if step + 1 < self.step {
-            // The wall clock was set back, so the numbers of the recorded steps would come again.
-            *self = Self::new(node);
-        }
-    }
-
-    fn sample(&mut self, node: &Node, last: u64) {
-        let mut before = std::mem::take(&mut self.groups);
-        for group in node.groups() {
-            let mut samples = before.remove(group.name()).unwrap_or_default();
-            samples.add(CounterReading::of(&group), self.step, last);
-            self.groups.insert(group.name().clone(), samples);
-        }
-    }
-
-    /// Returns a group's gets, hits and origin loads per second, its failed gets per second, and the last
-    /// minute's latencies.
-    pub(super) fn recent(&self, group: &Group) -> ([f64; 3], f64, [Vec<u64>; 3]) {
-        let Some(GroupSamples { readings, .. }) = self.groups.get(group.name()) else { return Default::default() };
-        let Some(oldest) = readings.front() else { return Default::default() };
-        let now = CounterReading::of(group);
-        let start = readings.iter().rfind(|reading| now.at - reading.at >= RATE_TIME_MIN).unwrap_or(oldest);
+    fn recent(&self, now: &CounterReading) -> GroupReport {
+        let Some(oldest) = self.readings.front() else { return GroupReport::default() };
+        let start = self.readings.iter().rfind(|reading| now.at - reading.at >= RATE_TIME_MIN).unwrap_or(oldest);
         let seconds = (now.at - start.at).as_secs_f64().max(1e-3);
         let latency = array::from_fn(|kind| {
             let counts = increase(&oldest.latency[kind], &now.latency[kind]);
             counts[..counts.iter().rposition(|count| *count > 0).map_or(0, |last| last + 1)].to_vec()
         });
         let rate = |count: u64| count as f64 / seconds;
-        (
-            increase(&start.counts, &now.counts).map(rate),
-            rate(now.failed_gets.saturating_sub(start.failed_gets)),
+        let rates = increase(&start.counts, &now.counts).map(rate);
+        let [error_rate, write_rate, write_error_rate, eviction_rate] = increase(&start.others, &now.others).map(rate);
+        GroupReport {
+            rates,
+            error_rate,
+            write_rate,
+            write_error_rate,
+            eviction_rate,
             latency,
-        )
+            ..GroupReport::default()
+        }
+    }
+}
+
+/// The readings and histories of all groups.
+#[derive(Default)]
+pub(super) struct Samples {
+    /// The step that is in progress.
+    step: u64,
+    groups: HashMap<Arc<str>, GroupSamples>,
+    redis: GroupSamples,
+}
+
+impl Samples {
+    pub(super) fn new(node: &Node, ports: &PortStats) -> Self {
+        let mut samples = Self { step: node.clock().wall_ms() / STEP_MS, ..Self::default() };
+        samples.sample(node, ports, samples.step);
+        samples
+    }
+
+    /// Reads all counters if a step has ended.
+    pub(super) fn sample_if_due(&mut self, node: &Node, ports: &PortStats) {
+        let step = node.clock().wall_ms() / STEP_MS;
+        if step > self.step {
+            self.sample(node, ports, step - 1);
+            self.step = step;
+        } else if step + 1 < self.step {
+            // The wall clock was set back, so the numbers of the recorded steps would come again.
+            *self = Self::new(node, ports);
+        }
+    }
+
+    fn sample(&mut self, node: &Node, ports: &PortStats, last: u64) {
+        let redis = CounterReading::of_redis(ports.redis.as_ref().unwrap_or(&RedisStats::default()));
+        self.redis.add(redis, self.step, last);
+        let mut before = std::mem::take(&mut self.groups);
+        for group in node.groups() {
+            let mut samples = before.remove(group.name()).unwrap_or_default();
+            samples.add(CounterReading::of(&group, ports), self.step, last);
+            self.groups.insert(group.name().clone(), samples);
+        }
+    }
+
+    /// Returns a report that has only a group's rates and the last minute's latencies.
+    pub(super) fn recent(&self, group: &Group, ports: &PortStats) -> GroupReport {
+        let samples = self.groups.get(group.name());
+        samples.map(|samples| samples.recent(&CounterReading::of(group, ports))).unwrap_or_default()
+    }
+
+    /// Returns a report that has only the Redis port's rates and the last minute's latencies.
+    pub(super) fn recent_redis(&self, stats: &RedisStats) -> RedisReport {
+        let GroupReport { rates: [command_rate, ..], error_rate, latency: [latency, ..], .. } =
+            self.redis.recent(&CounterReading::of_redis(stats));
+        RedisReport { command_rate, error_rate, latency, ..RedisReport::default() }
     }
 
     /// Returns the last step up to which the history after `after` has at most `rows_max` rows, over all groups.
@@ -171,7 +211,7 @@ mod tests {
     use super::*;
 
     fn reading(gets: u64) -> CounterReading {
-        CounterReading { at: Instant::now(), counts: [gets, gets / 2, 0], failed_gets: 0, latency: [[0; BUCKETS]; 3] }
+        CounterReading { at: Instant::now(), counts: [gets, gets / 2, 0], others: [0; 4], latency: [[0; BUCKETS]; 3] }
     }
 
     #[test]
@@ -189,7 +229,7 @@ mod tests {
     #[test]
     fn a_long_history_is_reported_in_pages() {
         let groups = (0..1_000).map(|number| (number.to_string().into(), GroupSamples::default()));
-        let samples = Samples { step: 1_001, groups: groups.collect() };
+        let samples = Samples { step: 1_001, groups: groups.collect(), ..Samples::default() };
         assert_eq!([0, 840, 995].map(|after| samples.page_end(after, 20_000)), [840, 860, 1_000]);
     }
 }

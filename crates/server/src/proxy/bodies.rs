@@ -98,7 +98,7 @@ impl Download {
     }
 
     fn fail(&mut self, result: UpstreamResult, cause: String) -> BoxedError {
-        self.request.take().into_iter().for_each(|(_, counters)| counters.count_failure(result, cause.clone()));
+        self.request.take().into_iter().for_each(|(_, counters)| counters.count_failure(result, &cause));
         cause.into()
     }
 }

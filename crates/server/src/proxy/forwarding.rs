@@ -38,8 +38,11 @@ impl ProxyClient {
         }
     }
 
-    /// Rewrites the request for the next hop, or returns the status and the text of a refusal.
-    pub(super) fn prepare<B>(&self, request: &mut Request<B>) -> Result<(), (StatusCode, &'static str)> {
+    /// Rewrites the request for the next hop and returns its host, or else the status and the text of a refusal.
+    pub(super) fn prepare<B>(
+        &self,
+        request: &mut Request<B>,
+    ) -> Result<Option<HeaderValue>, (StatusCode, &'static str)> {
         if request.method() == Method::CONNECT {
             return Err((StatusCode::NOT_IMPLEMENTED, "This server opens no tunnels.\n"));
         }
@@ -70,14 +73,14 @@ impl ProxyClient {
             headers.insert(&X_FORWARDED_FOR, self.address.clone());
         }
         headers.entry(&X_FORWARDED_PROTO).or_insert_with(|| self.scheme.clone());
-        if let Some(host) = host {
+        if let Some(host) = &host {
             headers.entry(&X_FORWARDED_HOST).or_insert_with(|| host.clone());
-            headers.insert(header::HOST, host);
+            headers.insert(header::HOST, host.clone());
         }
         if self.adds_via {
             headers.append(header::VIA, via(version));
         }
-        Ok(())
+        Ok(host)
     }
 
     fn remove_foreign_headers(&self, headers: &mut HeaderMap, may_upgrade: bool) {

@@ -3,15 +3,20 @@
 //! This file accepts connections and reports each request. `forwarding.rs` sets the headers that identify the client.
 //! The layer then either answers from the cache or passes the request to `upstream.rs`, which sends it to the
 //! application. Bodies wait for slow clients in `buffers.rs` and `spool.rs`. `purge/` answers purges.
+//! `visit.rs` counts each request in `stats.rs` for the metrics, and in `traffic.rs` for the console.
 
+pub(crate) mod advice;
 mod bodies;
 mod buffers;
 mod connector;
 mod forwarding;
 mod purge;
+pub(crate) mod ranking;
 mod spool;
 mod stats;
+pub(crate) mod traffic;
 mod upstream;
+mod visit;
 
 use std::{
     net::SocketAddr,
@@ -50,8 +55,9 @@ use self::{
     forwarding::ProxyClient,
     purge::{PURGES_MAX, is_purge},
     spool::Spool,
-    stats::cache_outcome,
+    stats::CacheOutcome,
     upstream::Upstream,
+    visit::PageVisit,
 };
 use crate::{
     config::ProxyConfig,
@@ -135,6 +141,7 @@ impl ProxyPort {
     pub(crate) async fn serve(self, group: Group, api: Api, shutdown: impl Future<Output = Instant>) -> usize {
         let layer = self.proxy.layer(group.clone());
         let cache = layer.layer(self.proxy.upstream.clone());
+        self.counters().layer.get_or_init(|| layer.clone());
         self.proxy.node.get_or_init(|| ProxyNode { layer, cache, group, api });
         self.serve_until(shutdown).await
     }
@@ -313,26 +320,32 @@ impl ProxyConnection {
     fn answer(&self, mut request: Request) -> impl Future<Output = ProxyResponse> + Send {
         let (proxy, client, _) = &*self.0;
         let version = request.version();
-        let is_purge = proxy.config.accepts_purges() && is_purge(request.method());
-        let response = if is_purge {
-            self.purge(request).boxed().right_future()
-        } else if let Err((status, reason)) = client.prepare(&mut request) {
-            ready(text(status, reason)).boxed().right_future()
-        } else if let Some(node) = proxy.node.get() {
-            node.cache.clone().call(request.map(boxed)).map(move |Ok(it)| proxy.deliver(it, version)).left_future()
-        } else {
+        if proxy.config.accepts_purges() && is_purge(request.method()) {
+            // Purges have their own metric, and would lower the hit ratio.
+            return self.purge(request).boxed().right_future();
+        }
+        let host = match client.prepare(&mut request) {
+            Ok(host) => host,
+            Err((status, reason)) => {
+                let mut refusal = text(status, reason);
+                PageVisit::begin(proxy, &request, None).finish(&mut refusal);
+                return ready(refusal).boxed().right_future();
+            }
+        };
+        let mut visit = PageVisit::begin(proxy, &request, host);
+        let Some(node) = proxy.node.get() else {
             let uncached = proxy.upstream.clone().call(request.map(boxed)).map(move |Ok(mut response)| {
                 response.headers_mut().append(header::CACHE_STATUS, HeaderValue::from_static(WITHOUT_CACHE));
+                visit.finish(&mut response);
                 response.map(|body| proxy.relay(body, version))
             });
-            uncached.boxed().right_future()
+            return uncached.boxed().right_future();
         };
-        response.inspect(move |response| {
-            // Purges have their own metric, and would lower the hit ratio.
-            if !is_purge {
-                proxy.upstream.counters().count_response(response);
-            }
-        })
+        let cached = node.cache.clone().call(request.map(boxed)).map(move |Ok(mut response)| {
+            visit.finish(&mut response);
+            proxy.deliver(response, version)
+        });
+        cached.left_future()
     }
 
     async fn answer_in_span(&self, group: &Group, request: Request) -> ProxyResponse {
@@ -341,7 +354,7 @@ impl ProxyConnection {
         span.set_key(request.uri().path().as_bytes());
         let response = span.around(self.answer(request).boxed()).await;
         span.set("http.response.status_code", usize::from(response.status().as_u16()));
-        span.set("larder.outcome", cache_outcome(response.headers()).1);
+        span.set("larder.outcome", CacheOutcome::of(response.headers()).label());
         span.end(response.status().is_server_error().then_some("upstream"));
         response
     }

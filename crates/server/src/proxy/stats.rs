@@ -1,17 +1,23 @@
 //! [`ProxyCounters`]: what the metrics, the log and the problem list say about the proxy.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
-use http::{HeaderMap, Response, StatusCode, header};
-use larder::internal::{ProxyStats, is_failure};
-use larder_core::stats::Counter;
+use http::{HeaderMap, StatusCode, header};
+use larder::{
+    CacheLayer,
+    internal::{MissReason, ProxyStats, is_failure},
+};
+use larder_core::stats::{Counter, Histogram};
 use parking_lot::Mutex;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::Instant,
 };
 
-use super::buffers::BodyBuffers;
+use super::{buffers::BodyBuffers, traffic::PageTraffic};
 use crate::config::ProxyConfig;
 
 /// The most requests that are open at the upstream, each with a connection. Further ones get 503. It equals the number
@@ -21,8 +27,20 @@ const OPEN_REQUESTS_MAX: usize = 10_000;
 /// The pause between warnings, because an outage fails every request.
 const WARNING_PAUSE: Duration = Duration::from_secs(10);
 
-/// The labels for what the cache did with a request.
+/// The labels of [`CacheOutcome`], in its order.
 const CACHE_OUTCOMES: [&str; 7] = ["hit", "stale", "revalidated", "miss", "bypass", "held_back", "error"];
+
+/// What the cache did with a request.
+#[derive(Clone, Copy)]
+pub(super) enum CacheOutcome {
+    Hit,
+    Stale,
+    Revalidated,
+    Miss,
+    Bypass,
+    HeldBack,
+    Error,
+}
 
 const STATUS_CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 
@@ -53,7 +71,15 @@ pub(super) enum PurgeResult {
 }
 
 pub(crate) struct ProxyCounters {
+    /// The name of the group that holds the pages.
+    pub(crate) group: String,
+    /// Lets the console search the pages. It is empty while the node starts.
+    pub(crate) layer: OnceLock<CacheLayer>,
+    pub(crate) traffic: PageTraffic,
     requests: [[Counter; STATUS_CLASSES.len()]; CACHE_OUTCOMES.len()],
+    durations: [Histogram; CACHE_OUTCOMES.len()],
+    misses: [Counter; MissReason::ALL.len()],
+    upstream_url: String,
     upstream: [Counter; UPSTREAM_RESULTS.len()],
     open_requests: Arc<Semaphore>,
     upstream_failures: FailureLog,
@@ -85,7 +111,13 @@ impl FailureLog {
 impl ProxyCounters {
     pub(super) fn new(config: &ProxyConfig) -> Self {
         Self {
+            group: config.group.clone(),
+            layer: OnceLock::new(),
+            traffic: PageTraffic::default(),
             requests: Default::default(),
+            durations: Default::default(),
+            misses: Default::default(),
+            upstream_url: config.upstream.clone().unwrap_or_default(),
             upstream: Default::default(),
             open_requests: Arc::new(Semaphore::new(OPEN_REQUESTS_MAX)),
             upstream_failures: FailureLog::default(),
@@ -96,9 +128,19 @@ impl ProxyCounters {
         }
     }
 
-    pub(super) fn count_response<B>(&self, response: &Response<B>) {
-        let class = usize::from(response.status().as_u16() / 100).min(STATUS_CLASSES.len()) - 1;
-        self.requests[cache_outcome(response.headers()).0][class].add(1);
+    pub(super) fn count_response(
+        &self,
+        outcome: CacheOutcome,
+        status: StatusCode,
+        reason: Option<MissReason>,
+        duration: Duration,
+    ) {
+        let class = usize::from(status.as_u16() / 100).min(STATUS_CLASSES.len()) - 1;
+        self.requests[outcome as usize][class].add(1);
+        self.durations[outcome as usize].observe(duration);
+        if let Some(reason) = reason {
+            self.misses[reason as usize].add(1);
+        }
     }
 
     /// Counts a request to the upstream until the result is dropped. Returns `None` if too many are open.
@@ -108,14 +150,15 @@ impl ProxyCounters {
 
     pub(super) fn count_status(&self, status: StatusCode) {
         match is_failure(status) {
-            true => self.count_failure(UpstreamResult::Error, format!("it has answered {status}")),
+            true => self.count_failure(UpstreamResult::Error, &format!("it has answered {status}")),
             false => self.upstream[UpstreamResult::Ok as usize].add(1),
         }
     }
 
-    pub(super) fn count_failure(&self, result: UpstreamResult, cause: String) {
+    pub(super) fn count_failure(&self, result: UpstreamResult, cause: &str) {
         self.upstream[result as usize].add(1);
-        self.upstream_failures.add("the proxy's upstream has failed a request", cause);
+        self.upstream_failures
+            .add("the proxy's upstream has failed a request", format!("{}: {cause}", self.upstream_url));
     }
 
     pub(super) fn count_purge(&self, result: PurgeResult, cause: String) {
@@ -145,7 +188,10 @@ impl ProxyCounters {
             STATUS_CLASSES.into_iter().zip(counters).map(move |(class, counter)| ([outcome, class], counter.sum()))
         });
         ProxyStats {
+            group: self.group.clone(),
             requests: requests.collect(),
+            durations: CACHE_OUTCOMES.into_iter().zip(self.durations.iter().map(Histogram::snapshot)).collect(),
+            misses: MissReason::ALL.map(|(reason, label)| (label, self.misses[reason as usize].sum())).into(),
             upstream_requests: UPSTREAM_RESULTS.into_iter().zip(self.upstream.iter().map(Counter::sum)).collect(),
             open_requests: (OPEN_REQUESTS_MAX - self.open_requests.available_permits()) as u64,
             purges: PURGE_RESULTS.into_iter().zip(self.purges.iter().map(Counter::sum)).collect(),
@@ -154,16 +200,24 @@ impl ProxyCounters {
     }
 }
 
-/// Returns the index and the label in [`CACHE_OUTCOMES`] for the layer's member of `Cache-Status`, which is the last.
-pub(super) fn cache_outcome(response: &HeaderMap) -> (usize, &'static str) {
-    let status = response.get_all(header::CACHE_STATUS).iter().next_back().map(|status| status.as_bytes());
-    let index = match status.and_then(|status| status.strip_prefix(b"larder; ")).unwrap_or_default() {
-        status if status.starts_with(b"hit") => usize::from(status.ends_with(b"detail=stale")),
-        status if status.starts_with(b"fwd=stale; fwd-status=304") => 2,
-        b"fwd=method" | b"fwd=bypass" | b"" => 4,
-        b"detail=held-back" => 5,
-        b"fwd=miss; detail=error" => 6,
-        _ => 3,
-    };
-    (index, CACHE_OUTCOMES[index])
+impl CacheOutcome {
+    /// Reads the layer's member of `Cache-Status`, which is the last.
+    pub(super) fn of(response: &HeaderMap) -> Self {
+        let status = response.get_all(header::CACHE_STATUS).iter().next_back().map(|status| status.as_bytes());
+        match status.and_then(|status| status.strip_prefix(b"larder; ")).unwrap_or_default() {
+            // Only a fresh hit ends with its ttl.
+            [b'h', b'i', b't', .., b'0'..=b'9'] => Self::Hit,
+            status if status.ends_with(b"detail=stale") => Self::Stale,
+            status if status.starts_with(b"fwd=stale; fwd-status=304") => Self::Revalidated,
+            status if status.starts_with(b"fwd=method") || status.starts_with(b"fwd=bypass") => Self::Bypass,
+            b"" => Self::Bypass,
+            b"detail=held-back" => Self::HeldBack,
+            b"fwd=miss; detail=error" => Self::Error,
+            _ => Self::Miss,
+        }
+    }
+
+    pub(super) fn label(self) -> &'static str {
+        CACHE_OUTCOMES[self as usize]
+    }
 }

@@ -16,7 +16,7 @@ use hyper_util::client::legacy::Client;
 use larder::internal::{is_event_stream, is_failure, restore_entity_tags};
 use larder_core::{internal::RequestSpan, trace::TraceHeaders};
 use larder_net::{
-    causes::format_error_chain,
+    causes::{find_source, format_error_chain},
     client::{HttpClientBuilder, HttpsOrPlain},
     headers::remove_hop_by_hop,
     tls::{Roots, client_config},
@@ -131,7 +131,7 @@ impl Service<ProxyRequest> for Upstream {
 impl UpstreamClient {
     async fn forward(&self, request: ProxyRequest) -> Response<ProxyBody> {
         let Some(open) = self.counters.open_request() else {
-            self.counters.count_failure(UpstreamResult::Overloaded, "too many requests are open".into());
+            self.counters.count_failure(UpstreamResult::Overloaded, "too many requests are open");
             return text(StatusCode::SERVICE_UNAVAILABLE, "The server is overloaded. Try again in a moment.\n");
         };
         let (request, body) = request.into_parts();
@@ -143,7 +143,7 @@ impl UpstreamClient {
             Ok(response) => response,
             Err(NoResponse::Abandoned) => return text(StatusCode::REQUEST_TIMEOUT, "The request is incomplete.\n"),
             Err(NoResponse::Upstream(result, cause)) => {
-                self.counters.count_failure(result, cause);
+                self.counters.count_failure(result, &cause);
                 return match result {
                     UpstreamResult::Timeout => text(StatusCode::GATEWAY_TIMEOUT, "The server took too long.\n"),
                     _ => text(StatusCode::BAD_GATEWAY, "The server is not available.\n"),
@@ -242,7 +242,7 @@ impl UpstreamClient {
             tokio::select! {
                 response = &mut response => return response.map_err(|error| match *progress.borrow() {
                     UploadState::Failed => NoResponse::Abandoned,
-                    _ if error.is_connect() => NoResponse::Upstream(UpstreamResult::Unreachable, format_error_chain(&error)),
+                    _ if error.is_connect() => NoResponse::Upstream(UpstreamResult::Unreachable, connect_failure(&error)),
                     _ => NoResponse::Upstream(UpstreamResult::Broken, format_error_chain(&error)),
                 }),
                 changed = timeout(self.timeout, state.changed()) => if changed.is_err() {
@@ -253,5 +253,12 @@ impl UpstreamClient {
                 },
             }
         }
+    }
+}
+
+fn connect_failure(error: &(dyn std::error::Error + 'static)) -> String {
+    match find_source(error) {
+        Some(rustls::Error::InvalidMessage(_)) => "it does not speak TLS: use http:// in proxy.upstream".to_owned(),
+        _ => format_error_chain(error),
     }
 }

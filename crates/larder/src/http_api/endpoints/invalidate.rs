@@ -55,14 +55,11 @@ pub(crate) async fn execute(group: &Group, body: &[u8], time_remaining: impl Fn(
 
 /// Returns the host of a page's URL, and its path and query. The scheme is optional, because a purge covers both.
 fn split_url(url: &str) -> Result<(&[u8], String), Problem> {
-    let url = url.trim().split('#').next().unwrap_or_default();
-    let is_scheme = |scheme: &str| ["http", "https"].iter().any(|known| scheme.eq_ignore_ascii_case(known));
-    let url = url.split_once("://").filter(|(scheme, _)| is_scheme(scheme)).map_or(url, |(_, rest)| rest);
-    let (host, path) = url.split_at(url.find(['/', '?']).unwrap_or(url.len()));
+    let (host, path) = page_tags::split_url(url);
     if host.is_empty() || host.ends_with(':') || host.contains(['@', '*', ' ']) || !host.is_ascii() {
         return Err(Problem::bad_request("A URL needs the host as clients send it, as in https://example.com/blog/."));
     }
-    Ok((host.as_bytes(), format!("{}{path}", if path.starts_with('/') { "" } else { "/" })))
+    Ok((host.as_bytes(), path))
 }
 
 fn parse(body: &[u8]) -> Result<InvalidateRequest, Problem> {

@@ -4,10 +4,13 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use larder_core::{Group, KeyPlace, Node, internal::copy_stats, stats::Source, store::Policy};
-use larder_peer::security::Caller;
+use larder_peer::{RedisStats, security::Caller};
 use serde_json::{Value, json};
 
-use crate::clock::millis;
+use crate::{
+    clock::millis,
+    metrics::{ClientCounts, ProxyStats},
+};
 
 /// The part of a daemon that knows what is wrong. An embedded node has none.
 pub trait ProblemSource: Send + Sync {
@@ -19,11 +22,18 @@ pub trait ProblemSource: Send + Sync {
 }
 
 /// Builds the response to `GET /v1/groups`.
-pub(crate) fn groups(groups: &[Group]) -> Value {
-    json!({ "groups": groups.iter().map(group).collect::<Vec<_>>() })
+pub(crate) fn groups(groups: &[Group], proxy: Option<&ProxyStats>, redis: Option<&RedisStats>) -> Value {
+    let groups = Vec::from_iter(groups.iter().map(|it| group(it, &ClientCounts::of(it, proxy))));
+    let mut response = json!({ "groups": groups });
+    if let Some(redis) = redis {
+        let commands: u64 = redis.commands.iter().map(|(_, count)| count).sum();
+        response["redis"] =
+            json!({ "commands": commands, "errors": redis.errors, "wrong_passwords": redis.wrong_passwords });
+    }
+    response
 }
 
-fn group(group: &Group) -> Value {
+fn group(group: &Group, counts: &ClientCounts) -> Value {
     let (config, stats, store) = (group.config(), group.stats(), group.store_stats());
     let loads = |source| stats.loads.of(source).sum();
     let copies = copy_stats(group);
@@ -48,18 +58,21 @@ fn group(group: &Group) -> Value {
             "origin_budget": config.origin_budget,
         },
         "counters": {
-            "gets": stats.gets(),
-            "cluster_hits": group.cluster_hits(),
-            "hits": { "main": stats.hits_main.sum(), "hot": stats.hits_hot.sum() },
-            "stale_hits": stats.stale_hits.sum(),
-            "misses": stats.misses.sum(),
+            "gets": counts.gets(),
+            "cluster_hits": counts.cluster_hits,
+            "hits": { "main": counts.main_hits, "hot": counts.hot_hits },
+            "stale_hits": counts.stale_hits,
+            "misses": counts.misses,
             "loads": {
-                "origin": loads(Source::Origin),
+                "origin": counts.origin_loads,
                 "peer": loads(Source::Peer),
                 "stand_in": loads(Source::StandIn),
                 "handoff": loads(Source::Handoff),
             },
             "loads_deduped": stats.loads_deduped.sum(),
+            "writes": counts.writes,
+            "errors": counts.failed_gets + counts.failed_writes,
+            "evictions": store.main.evictions.capacity,
             "cache_items": { "main": store.main.items, "hot": store.hot.items },
             "cache_bytes": { "main": store.main.bytes, "hot": store.hot.bytes },
             "copy_bytes": copies.map_or(0, |copies| copies.held_bytes),

@@ -7,7 +7,7 @@ use ratatui::{
 };
 use serde_json::Value;
 
-use super::problem_lines;
+use super::{details, problem_lines};
 
 /// The number of hot keys in a plain listing.
 const HOT_KEYS_PLAIN: usize = 10;
@@ -29,7 +29,7 @@ const STATE_WIDTH: usize = 13;
 
 /// Returns the lines for `overview`. With a `height`, the hot keys fill the rest of the screen.
 pub(super) fn lines(overview: &Value, width: usize, height: Option<usize>) -> Vec<Line<'static>> {
-    let (members, groups, totals) = (list(&overview["members"]), list(&overview["groups"]), &overview["totals"]);
+    let (members, groups) = (list(&overview["members"]), list(&overview["groups"]));
     let fixed = SHARE_WIDTH + TOTALS.iter().map(|(_, width)| width).sum::<usize>() + STATE_WIDTH;
     let longest = members.iter().chain(groups).map(|it| Span::raw(text(&it["name"])).width()).max().unwrap_or(0);
     let name_width = longest.min(width.saturating_sub(fixed)).max(NAME_WIDTH_MIN);
@@ -42,10 +42,9 @@ pub(super) fn lines(overview: &Value, width: usize, height: Option<usize>) -> Ve
         Line::from(fit(&format!("{titles}{last}"), width)).reversed()
     };
 
-    let [hits, gets, loads, p99, _] = total_cells(totals);
-    let summary = format!("{gets} gets/s, {hits} hits, {loads} loads/s, p99 {p99}; asked {}", text(&overview["node"]));
     let mut lines = problem_lines(&overview["problems"], width);
-    lines.extend([Line::from(fit(&summary, width)).bold(), Line::default(), heading("node", "share", "state")]);
+    lines.extend(summary(overview).iter().map(|line| Line::from(fit(line, width)).bold()));
+    lines.extend([Line::default(), heading("node", "share", "state")]);
     for member in members {
         let state = Span::raw(fit(&text(member.get("departure").unwrap_or(&member["state"])), STATE_WIDTH - 2));
         let state = match member["state"].as_str() {
@@ -63,6 +62,7 @@ pub(super) fn lines(overview: &Value, width: usize, height: Option<usize>) -> Ve
         let cells = row(&text(&group["name"]), &count(&group["totals"]["items"]), total_cells(&group["totals"]));
         lines.push(Line::from(vec![cells.into(), unflushed]));
     }
+    lines.extend(details::lines(overview, name_width, width));
 
     let mut keys: Vec<_> =
         groups.iter().flat_map(|group| list(&group["hot_keys"]).iter().map(move |key| (group, key))).collect();
@@ -79,32 +79,50 @@ pub(super) fn lines(overview: &Value, width: usize, height: Option<usize>) -> Ve
     lines
 }
 
+fn summary(overview: &Value) -> Vec<String> {
+    let totals = &overview["totals"];
+    let [hits, gets, loads, p99, _] = total_cells(totals);
+    let [writes, evictions] = ["writes_per_second", "evictions_per_second"].map(|name| count(&totals[name]));
+    let mut lines = vec![
+        format!("{gets} gets/s, {hits} hits, {loads} loads/s, p99 {p99}; asked {}", text(&overview["node"])),
+        format!("{writes} writes/s, {} errors, {evictions} evictions/s", percent(&totals["error_ratio"])),
+    ];
+    if let redis @ Value::Object(_) = &overview["redis"] {
+        let [commands, errors, passwords] =
+            ["commands_per_second", "errors_per_second", "wrong_passwords"].map(|name| count(&redis[name]));
+        lines.push(format!("Redis: {commands} commands/s, {errors} errors/s; wrong passwords: {passwords}"));
+    }
+    lines
+}
+
 fn total_cells(totals: &Value) -> [String; 5] {
     let memory = match (totals["bytes"].as_f64(), totals["capacity_bytes"].as_f64()) {
         (Some(bytes), Some(capacity)) => format!("{} {:>3.0}%", size(bytes), 100.0 * bytes / capacity.max(1.0)),
         _ => "-".to_owned(),
     };
-    let p99 = totals["p99_seconds"]
-        .as_f64()
-        .map_or("-".to_owned(), |seconds| scaled(seconds * 1e6, 1e3, &[" µs", " ms", " s"]));
+    let p99 = latency(totals["p99_seconds"].as_f64());
     [percent(&totals["hit_ratio"]), count(&totals["gets_per_second"]), count(&totals["loads_per_second"]), p99, memory]
 }
 
-fn list(value: &Value) -> &[Value] {
+pub(super) fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
 /// Returns a node's text without control characters, which a terminal would obey.
-fn text(value: &Value) -> String {
+pub(super) fn text(value: &Value) -> String {
     Excerpt(value.as_str().unwrap_or("-")).to_string()
 }
 
-fn percent(ratio: &Value) -> String {
+pub(super) fn percent(ratio: &Value) -> String {
     ratio.as_f64().map_or("-".to_owned(), |ratio| format!("{:.1}%", 100.0 * ratio))
 }
 
-fn count(number: &Value) -> String {
+pub(super) fn count(number: &Value) -> String {
     number.as_f64().map_or("-".to_owned(), |number| scaled(number, 1e3, &["", "k", "M", "G"]))
+}
+
+pub(super) fn latency(seconds: Option<f64>) -> String {
+    seconds.map_or("-".to_owned(), |seconds| scaled(seconds * 1e6, 1e3, &[" µs", " ms", " s"]))
 }
 
 fn size(bytes: f64) -> String {
@@ -122,7 +140,7 @@ fn scaled(mut number: f64, base: f64, units: &[&str]) -> String {
 }
 
 /// Pads or cuts `text` to exactly `width` columns.
-fn fit(text: &str, width: usize) -> String {
+pub(super) fn fit(text: &str, width: usize) -> String {
     let columns = |text: &str| Span::raw(text).width();
     let mut fitted = text.to_owned();
     if columns(text) > width {
@@ -169,7 +187,7 @@ mod tests {
                 assert!(line.width() <= width && !line.to_string().contains('\u{1b}'), "{line}");
             }
         }
-        let member = lines(&overview, 80, None)[3].to_string();
+        let member = lines(&overview, 80, None)[4].to_string();
         assert_eq!(member, "nnnnnnnnnnnnnn… 100.0% 100.0%    1.0M     0.4 23.4 ms  1.0 GiB  98%  unreachable");
     }
 }

@@ -1,6 +1,7 @@
 //! `larder top`: the problems, members, groups and hot keys of the whole cluster. Live on a terminal, and one plain
 //! listing otherwise.
 
+mod details;
 mod layout;
 mod problems;
 

@@ -1,6 +1,6 @@
 // The panels about the whole cluster: problems, totals, members, ownership, write-behind and locks.
 
-import { byId, clock, count, duration, empty, h, latency, percent, plural, show, size, table, term } from "./dom.js";
+import { byId, clock, count, duration, empty, h, latency, percent, plural, show, size, table, term, withCode } from "./dom.js";
 
 /** The number of colour classes in the style sheet. */
 const COLOURS = 8;
@@ -30,7 +30,6 @@ export function showCluster(overview, view) {
 }
 
 function showProblems({ problems = [], members, now_ms: now }) {
-  const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? h("code", null, part) : part));
   show("problems", problems.map(({ kind, group, member, summary, nodes, since_ms: since, detail, action, runbook }) =>
     h("li", { "data-id": `${kind} ${group ?? member}` },
       h("p", null, h("b.state.bad", null, summary), h("span.soft", null, `on ${nodes.join(", ")}, for ${duration(now - since)}`)),
@@ -46,14 +45,15 @@ function showProblems({ problems = [], members, now_ms: now }) {
 
 function showTotals({ totals }) {
   const figure = (name, value, note) => term(name, [value, note && h("small", null, note)]);
-  const { gets_per_second: gets, loads_per_second: loads, errors_per_second: errors } = totals;
+  const { gets_per_second: gets, loads_per_second: loads, errors_per_second: errors, evictions_per_second: evictions } = totals;
   show("totals",
-    figure("Gets per second", count(gets)),
+    figure("Gets/s", count(gets)),
     figure("Hit ratio", percent(totals.hit_ratio)),
-    // A get that is rejected early fails without being counted among the gets.
-    figure("Error rate", percent(gets + errors > 0 ? Math.min(1, errors / gets) : null), errors > 0 && `${count(errors)} gets/s`),
+    figure("Writes/s", count(totals.writes_per_second)),
+    figure("Error rate", percent(totals.error_ratio), errors > 0 && `${count(errors)} per second`),
     figure("Origin loads/s", count(loads), gets > 0 && `${percent(loads / gets)} of gets`),
     figure("Latency, p99", latency(totals.p99_seconds)),
+    figure("Evictions/s", count(evictions)),
     figure("Memory", size(totals.bytes), `of ${size(totals.capacity_bytes)}`));
 }
 
@@ -106,7 +106,7 @@ function showOwnership({ members, now_ms: now }, { inspection }) {
   }
   const perTile = map.owners.length / TILES;
   const isRecent = map.before && now - map.movedAt < MOVED_SHOWN_MS;
-  const marked = Math.floor(map.order.indexOf(inspection?.slot) / perTile);
+  const marked = Math.floor(map.order.indexOf(inspection?.page ? null : inspection?.slot) / perTile);
   show("slots-note", isRecent ? `${plural(map.moved, "slot")} moved at ${clock(map.movedAt)}` : `${perTile} slots per tile`);
   show("slots", Array.from({ length: TILES }, (_, tile) => {
     const slot = map.order[tile * perTile + perTile / 2];

@@ -77,6 +77,7 @@ export function table(columns, rows) {
 }
 
 export const empty = (text) => h("p.empty", null, text);
+export const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? h("code", null, part) : part));
 export const term = (name, value, classes = "") => h(`div.${classes}`, null, h("dt", null, name), h("dd", null, value));
 
 const NOTHING = "–";

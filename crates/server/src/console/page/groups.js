@@ -1,14 +1,17 @@
-// The panels about one group: its history, hot keys, latency, miss-ratio curve and the key inspector.
+// The panels about one group: its history, hot and large keys, latency, miss-ratio curve and the key inspector.
 
 import { axis, fractionAt, histogram, lineChart, roundTicks } from "./charts.js";
 import { memberLabel } from "./cluster.js";
 import { byId, clock, count, duration, empty, h, latency, percent, show, size, table, term } from "./dom.js";
+import { describePage, showMisses } from "./requests.js";
 
 /** The spans of the time axis in minutes, each with the distance between its labels. A young cluster gets a short one. */
 const SPANS = [[2, 1], [5, 1], [15, 5]];
 
 /** The width that a label on the time axis needs, in pixels. */
 const LABEL_ROOM = 80;
+const KEY_HINT = "Enter a key or pick a hot one, to see its owner and its copies. This never calls the origin.";
+const PAGE_HINT = "Enter a URL or pick a page, to see its variants and tags. This never calls the application.";
 const TIERS = { main: "owner's", hot: "hot copy", stand_in: "stand-in's" };
 
 /** For each group, the gets, hits and origin loads of each step. */
@@ -32,15 +35,36 @@ export function showGroups(overview, view) {
     h("label", { "data-id": name },
       h("input", { type: "radio", name: "group", value: name, checked: name === view.group }),
       h("b", null, name),
-      h("span", null, totals.hit_ratio == null ? "idle" : `${count(totals.gets_per_second)}/s · ${percent(totals.hit_ratio)}`))));
+      h("span", null, activity(totals)))));
   const group = overview.groups.find(({ name }) => name === view.group);
-  byId("key").placeholder = group ? `a key of ${group.name}` : "";
+  byId("key").placeholder = group?.holds_pages ? "example.com/about, or /about" : group ? `a key of ${group.name}` : "";
+  const noun = group?.holds_pages ? "Page" : "Key";
+  show("inspect-title", `${noun} inspector`);
+  show("hot-keys-title", `Hot ${noun.toLowerCase()}s`);
   show("inspect-note", group && `searches the group ${group.name}`);
   showHistories(view);
-  showHotKeys(group?.hot_keys ?? [], overview.is_masked);
-  showLatency(group?.latency, overview.latency_bounds_seconds);
+  showGroupTotals(group?.totals);
+  showMisses(group?.misses ?? [], overview.is_masked);
+  showKeys("hot-keys", group?.hot_keys ?? [], { field: "gets_per_second", format: count, colour: "c1" }, overview.is_masked);
+  showKeys("largest", group?.largest ?? [], { field: "len", format: size, colour: "c2" }, overview.is_masked);
+  showLatency(group, overview.latency_bounds_seconds);
   showCurve(group?.curve ?? []);
-  showInspection(view.inspection);
+  showInspection(view.inspection, group?.holds_pages ? PAGE_HINT : KEY_HINT);
+}
+
+function activity({ gets_per_second: gets, writes_per_second: writes, hit_ratio: ratio }) {
+  if (ratio != null) return `${count(gets)}/s · ${percent(ratio)}`;
+  return writes > 0 ? `${count(writes)} writes/s` : "idle";
+}
+
+function showGroupTotals(totals) {
+  show("group-totals", totals && [
+    term("Entries", count(totals.items)),
+    term("Memory", `${size(totals.bytes)} of ${size(totals.capacity_bytes)}`),
+    term("Writes/s", count(totals.writes_per_second)),
+    term("Evictions/s", count(totals.evictions_per_second)),
+    term("Errors", percent(totals.error_ratio)),
+  ]);
 }
 
 const wholePercent = (ratio) => `${Number((100 * ratio).toFixed(1))}%`;
@@ -86,23 +110,26 @@ function showHistory(id, { group, pointer }, { label, colour, format, tickFormat
   }));
 }
 
-function showHotKeys(keys, isMasked) {
-  byId("hot-keys-panel").hidden = !keys.length;
-  show("hot-keys", keys.map(({ key, gets_per_second: rate }) =>
-    h(`${isMasked ? "div" : "button"}.hot.c1`,
-      { "data-id": key, "data-key": !isMasked && key, title: key, "--part": percent(rate / keys[0].gets_per_second || 0) },
-      h("span.key", null, key), h("span", null, count(rate)))));
+function showKeys(id, keys, { field, format, colour }, isMasked) {
+  byId(`${id}-panel`).hidden = !keys.length;
+  show(id, keys.map(({ key, [field]: figure }) =>
+    h(`${isMasked ? "div" : "button"}.hot.${colour}`,
+      { "data-id": key, "data-key": !isMasked && key, title: key, "--part": percent(figure / keys[0][field] || 0) },
+      h("span.key", null, key), h("span", null, format(figure)))));
 }
 
-function showLatency(kinds, bounds) {
-  if (!kinds) return show("latency");
+function showLatency(group, bounds) {
+  const { hits, misses, origin, redis } = group?.latency ?? {};
+  const [hitName, missName] = group?.holds_pages ? ["Hits", "Misses"] : ["Local hits", "Other gets"];
+  const kinds = [[hitName, hits, "c0"], [missName, misses, "c1"], ["Origin", origin, "c2"], ["All Redis commands", redis, "c3"]];
+  const rows = kinds.filter(([, kind]) => kind?.p50_seconds != null);
+  byId("latency-panel").hidden = !rows.length;
   const width = byId("latency").clientWidth;
-  const rows = [["Local hits", kinds.hits, "c0"], ["Other gets", kinds.misses, "c1"], ["Origin", kinds.origin, "c2"]];
   const range = (index) => (index < bounds.length ? `up to ${latency(bounds[index])}` : `over ${latency(bounds.at(-1))}`);
   const decades = bounds.map((bound, index) => [(index + 1) / (bounds.length + 1), latency(bound)]).filter((_, index) => index % 3 === 0);
   show("latency",
     rows.map(([name, { counts, p50_seconds: p50, p99_seconds: p99 }, colour]) => [
-      h("p", null, h("b", null, name), h("span.soft", null, p50 == null ? "none" : `p50 ${latency(p50)} · p99 ${latency(p99)}`)),
+      h("p", null, h("b", null, name), h("span.soft", null, `p50 ${latency(p50)} · p99 ${latency(p99)}`)),
       histogram(width, counts, { colour, label: `Latency: ${name}`, describe: (index) => `${count(counts[index])} ${range(index)}` }),
     ]),
     axis(width, decades));
@@ -128,9 +155,10 @@ function showCurve(curve) {
   }));
 }
 
-function showInspection(inspection) {
-  if (!inspection) return show("inspection", empty("Enter a key or pick a hot one, to see its owner and its copies. This never calls the origin."));
+function showInspection(inspection, hint) {
+  if (!inspection) return show("inspection", empty(hint));
   if (inspection.error) return show("inspection", h("p.bad", null, inspection.error));
+  if (inspection.page) return show("inspection", describePage(inspection.page));
   const { slot, owner, stand_in: standIn, copies, missing } = inspection;
   const version = (copies.find(({ node }) => node === owner) ?? copies[0])?.version;
   const rows = copies.map((copy) => ({

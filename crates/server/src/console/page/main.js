@@ -4,6 +4,7 @@ import { inspect, nextEvent, settleLetter, token } from "./api.js";
 import { showCluster, updateOwners } from "./cluster.js";
 import { byId, h, show } from "./dom.js";
 import { showGroups, showHistories, updateHistory } from "./groups.js";
+import { showRequests } from "./requests.js";
 
 /** The pause before the next attempt to reach the node. */
 const RETRY_MS = 1000;
@@ -20,11 +21,12 @@ const untilResumed = () => new Promise((resolve) => (resume = resolve));
 function render() {
   if (!overview || main.hidden) return;
   if (!overview.groups.some(({ name }) => name === view.group)) {
-    const rate = (group) => group.totals.gets_per_second;
+    const rate = (group) => group.totals.gets_per_second + group.totals.writes_per_second;
     view.group = overview.groups.toSorted((one, other) => rate(other) - rate(one))[0]?.name;
   }
   showCluster(overview, view);
   showGroups(overview, view);
+  showRequests(overview, view);
 }
 
 function showConnection(tone, text) {
@@ -156,7 +158,7 @@ byId("sign-out").addEventListener("click", () => {
 byId("pause").addEventListener("click", togglePause);
 byId("theme").addEventListener("click", toggleTheme);
 byId("groups").addEventListener("change", ({ target }) => selectGroup(target.value));
-byId("hot-keys").addEventListener("click", ({ target }) => {
+main.addEventListener("click", ({ target }) => {
   const key = target.closest("[data-key]")?.dataset.key;
   if (key === undefined) return;
   byId("key").value = key;

@@ -2,6 +2,7 @@
 
 mod chromium;
 mod crashes;
+mod figures;
 mod page;
 pub(crate) mod problems;
 
@@ -41,7 +42,7 @@ async fn wait_until(what: &str, condition: impl AsyncFnMut() -> bool) {
 }
 
 /// Returns the first JSON response to `path` that satisfies `condition`.
-async fn wait_for_json(node: &Daemon, path: &str, condition: impl Fn(&Value) -> bool) -> Value {
+pub(crate) async fn wait_for_json(node: &Daemon, path: &str, condition: impl Fn(&Value) -> bool) -> Value {
     let mut latest = Value::Null;
     wait_until(path, async || {
         latest = node.get_admin(path).await.json();

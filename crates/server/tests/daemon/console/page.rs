@@ -32,7 +32,7 @@ async fn page_follows_the_members_finds_a_hot_key_and_retries_a_dead_letter() {
     assert_eq!(browser.texts("#members .name").await, ["a", "b", "c"]);
 
     // Nothing has been read or locked yet, but a group writes behind.
-    assert_eq!(browser.texts("#hot-keys-panel, #curve-panel, #locks-panel").await, [""; 0]);
+    assert_eq!(browser.texts("#hot-keys-panel, #latency-panel, #curve-panel, #locks-panel").await, [""; 0]);
     assert_eq!(browser.texts("#behind-panel h2").await, ["Write-behind"]);
 
     // Only another node sees these gets.
@@ -62,7 +62,7 @@ async fn page_follows_the_members_finds_a_hot_key_and_retries_a_dead_letter() {
     assert!(joined.max(died) < NOTICE_TIME_MAX, "the join showed after {joined:?}, and the death after {died:?}");
 
     // The first step of the history ends within five seconds.
-    browser.wait_for("#hits svg, #curve svg, #latency svg", |charts| charts.len() == 6).await;
+    browser.wait_for("#hits svg, #curve svg, #latency svg:last-child", |charts| charts.len() == 3).await;
     assert_eq!(browser.errors, [""; 0]);
 }
 

@@ -1,6 +1,7 @@
 //! The proxy's port, with real sockets on both sides. The library's tests cover the rules of caching.
 
 mod clients;
+mod misses;
 mod sites;
 
 use std::{

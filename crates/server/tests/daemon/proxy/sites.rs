@@ -31,7 +31,11 @@ async fn recipes_share_pages_among_visitors_and_keep_users_apart() {
         let public = visit("/a?utm_source=news", "_ga=2").await;
         assert!(public.text().starts_with("GET /a\n") && !public.text().contains("cookie"), "{title}");
         assert!(is_hit(&visit("/a?fbclid=1", "_ga=3").await), "{title}");
-        assert_eq!(visit("/a", &cookies).await.header("cache-status"), "larder; fwd=bypass", "{title}");
+        assert_eq!(
+            visit("/a", &cookies).await.header("cache-status"),
+            "larder; fwd=bypass; detail=bypass-cookie",
+            "{title}"
+        );
     }
 }
 

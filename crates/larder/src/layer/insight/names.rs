@@ -1,0 +1,105 @@
+//! Names for pages, cookies and query parameters that are safe to record. They are short and visible ASCII, and leave
+//! out the values of cookies and parameters, which may be tokens.
+
+use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
+
+use crate::layer::CacheLayer;
+
+/// The longest name of a page. A longer one is cut, and ends with a star.
+const PAGE_NAME_LEN_MAX: usize = 200;
+
+/// The longest name of a cookie or a parameter. A longer one is probably data.
+const NAME_LEN_MAX: usize = 80;
+
+/// A word of this length with a digit in it is taken for an ID.
+const ID_LEN_MIN: usize = 8;
+
+/// How much is kept of a name that starts with an ID, as Drupal's `SESS…` does.
+const ID_PREFIX_LEN: usize = 4;
+
+/// The parameters that usually number a page. Their values are shown if they are numbers, and shorter than an ID.
+const PAGE_NUMBERS: [&str; 6] = ["p", "page", "paged", "page_id", "cat", "id"];
+
+const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'\\');
+
+/// Returns a URL as operators see it, such as `example.com/search?q=*`. It lacks the ignored parameters.
+pub fn page_name(cache: &CacheLayer, host: &[u8], path_and_query: &str) -> String {
+    url_name(host, &cache.filter.plain_target(path_and_query))
+}
+
+fn url_name(host: &[u8], target: &str) -> String {
+    let (path, query) = target.split_once('?').unwrap_or((target, ""));
+    let mut name = percent_encode(&host.to_ascii_lowercase(), ESCAPED).to_string();
+    // Java servers put the session's ID after a semicolon.
+    let plain_path = path.split(';').next().unwrap_or_default();
+    name.extend(percent_encode(plain_path.as_bytes(), ESCAPED));
+    if plain_path != path {
+        name.push_str(";*");
+    }
+    for (index, parameter) in query.split_terminator('&').enumerate() {
+        name.push(if index == 0 { '?' } else { '&' });
+        name.push_str(&redacted(parameter));
+    }
+    if name.len() > PAGE_NAME_LEN_MAX {
+        return format!("{}*", &name[..PAGE_NAME_LEN_MAX - 1]);
+    }
+    name
+}
+
+fn redacted(parameter: &str) -> String {
+    let is_number = |value: &str| value.len() < ID_LEN_MIN && value.bytes().all(|byte| byte.is_ascii_digit());
+    match parameter.split_once('=') {
+        Some((name, value)) if PAGE_NUMBERS.contains(&name) && is_number(value) => parameter.to_owned(),
+        _ => name_of(parameter).map_or_else(|| "*".to_owned(), |name| name + "=*"),
+    }
+}
+
+pub(super) fn parameter_names(query: &str) -> Vec<String> {
+    query.split('&').filter_map(name_of).collect()
+}
+
+pub(in crate::layer) fn cookie_names<'a>(cookies: impl Iterator<Item = &'a [u8]>) -> Vec<String> {
+    cookies.filter_map(|cookie| name_of(&String::from_utf8_lossy(cookie))).collect()
+}
+
+/// Returns the name in `name=value` as a pattern for the proxy's settings, in which a star replaces an ID.
+fn name_of(pair: &str) -> Option<String> {
+    let (name, value) = pair.split_once('=')?;
+    // Without a value, the text may itself be a value, with the padding of Base64.
+    let has_value = !value.is_empty() && value != "=";
+    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-.:%[]".contains(&byte));
+    if !has_value || !is_plain || name.is_empty() || name.len() > NAME_LEN_MAX {
+        return None;
+    }
+    let mut start = 0;
+    for word in name.split(|ch: char| !ch.is_ascii_alphanumeric()) {
+        if word.len() >= ID_LEN_MIN && word.contains(|ch: char| ch.is_ascii_digit()) {
+            return Some(format!("{}*", &name[..start.max(ID_PREFIX_LEN)]));
+        }
+        start += word.len() + 1;
+    }
+    Some(name.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn page_is_named_without_its_tokens() {
+        for (target, name) in [
+            ("/?p=12&pin=1234&id=secret&secret", "h/?p=12&pin=*&id=*&*"),
+            ("/a;jsessionid=secret", "h/a;*"),
+            ("/\u{9b} \\", "h/%C2%9B%20%5C"),
+        ] {
+            assert_eq!(url_name(b"H", target), name);
+        }
+        assert_eq!(url_name(b"h", &"/é".repeat(500)).len(), PAGE_NAME_LEN_MAX);
+    }
+
+    #[test]
+    fn cookie_is_named_without_its_value_or_id() {
+        let cookies = ["_ga=1", "_ga_AB12CD34EF=1", "SESS0123abcd=1", "secret", "secret=", "secret==", "=a", "a\"b=1"];
+        assert_eq!(cookie_names(cookies.map(str::as_bytes).into_iter()), ["_ga", "_ga_*", "SESS*"]);
+    }
+}

@@ -1,0 +1,158 @@
+//! What an operator learns about pages: why they miss, what would help, and what is cached for a URL.
+
+use serde_json::{Value, json};
+
+use super::*;
+use crate::console::wait_for_json;
+
+/// Returns the reason in a response's `Cache-Status`, or "hit".
+async fn reason(node: &Daemon, path: &str, headers: &[(&str, &str)]) -> String {
+    let response = get(node, path, headers).await;
+    response.header("cache-status").split_once("; detail=").map_or("hit", |(_, reason)| reason).to_owned()
+}
+
+/// On a busy machine, a response can reach its client before the cache has dealt with it.
+async fn repeat_until(expected: &str, node: &Daemon, path: &str, headers: &[(&str, &str)]) {
+    poll_until(TIME_MAX, expected, async || reason(node, path, headers).await == expected).await;
+}
+
+fn items(array: &Value) -> impl Iterator<Item = &Value> {
+    array.as_array().into_iter().flatten()
+}
+
+#[tokio::test]
+async fn each_miss_has_its_reason_in_the_header_the_log_and_the_metric() {
+    let site = Site::start().await;
+    let settings = "bypass_cookies = ['user']\nbypass_paths = ['/bypass-path']\n[groups.pages]\nmax_value = '4KiB'";
+    let node = start_proxy(site.address, settings).await;
+    for (expected, headers) in [
+        ("not-cached", &[FRESH][..]),
+        ("no-lifetime", &[]),
+        ("set-cookie", &[FRESH, ("reply-set-cookie", "a=1")]),
+        ("private", &[("reply-cache-control", "private")]),
+        ("no-store", &[("reply-cache-control", "no-store")]),
+        ("no-cache", &[("reply-cache-control", "max-age=0")]),
+        ("authorization", &[FRESH, ("authorization", "a")]),
+        ("vary", &[FRESH, ("reply-vary", "*")]),
+        ("status", &[FRESH, ("status", "403")]),
+        ("stream", &[FRESH, ("reply-content-type", "text/event-stream")]),
+        ("partial", &[("range", "bytes=1-2")]),
+        ("bypass-cookie", &[("cookie", "user=1")]),
+        ("bypass-path", &[]),
+        ("request", &[("if-match", "*")]),
+        ("upstream-error", &[("status", "500")]),
+    ] {
+        assert_eq!(reason(&node, &format!("/{expected}"), headers).await, expected);
+        let sample = format!("larder_proxy_misses_total{{reason=\"{expected}\"}}");
+        assert_eq!(node.get_admin("/metrics").await.sample(&sample), 1, "{expected}");
+        poll_until(TIME_MAX, "the log", async || node.stderr().contains(&format!("detail={expected}\""))).await;
+    }
+    repeat_until("too-large", &node, "/large", &[FRESH, ("padding", &"a".repeat(5_000))]).await;
+    repeat_until("expired", &node, "/brief", &[("reply-cache-control", "max-age=2")]).await;
+}
+
+#[tokio::test]
+async fn page_that_is_gone_was_purged_or_evicted() {
+    let site = Site::start().await;
+    let node =
+        start_proxy(site.address, "[groups.pages]\ncapacity = '1MiB'\nmax_value = '64KiB'\npolicy = 'lru'").await;
+    repeat_until("hit", &node, "/a", &[FRESH]).await;
+    node.send(request(Method::POST, "/v1/groups/pages/invalidate", &[], r#"{"urls":["larder/a"]}"#)).await;
+    assert_eq!(reason(&node, "/a", &[FRESH]).await, "purged");
+    for number in 0..200 {
+        get(&node, &format!("/{number}"), &[FRESH, ("padding", &"a".repeat(30_000))]).await;
+    }
+    assert_eq!(reason(&node, "/a", &[FRESH]).await, "evicted");
+}
+
+#[tokio::test]
+async fn suggested_settings_make_a_blog_cacheable_and_reveal_no_values() {
+    let site = Site::start().await;
+    let reader = [("cookie", "_ga=secret; _ga_AB12CD34EF=secret")];
+    let author = [("cookie", "_ga=secret; wp-settings-1=secret; wordpress_logged_in_0123abcd=secret")];
+    let mut settings = Vec::<String>::new();
+    for _ in 0..2 {
+        let node = start_proxy(site.address, &(settings.join("\n") + "\n[groups.pages]")).await;
+        get(&node, "/a?utm_source=secret&s=secret", &[]).await;
+        get(&node, "/b", &reader).await;
+        get(&node, "/c", &author).await;
+        let overview = wait_for_json(&node, "/v1/overview", |it| it["groups"][0]["misses"][0].is_object()).await;
+        assert!(!overview.to_string().contains("secret"), "{overview}");
+        let lines = items(&overview["groups"][0]["misses"]).flat_map(|miss| items(&miss["settings"]));
+        settings.extend(lines.map(|line| line.as_str().unwrap().to_owned()));
+    }
+    let expected = [
+        r#"default_ttl = "10m""#,
+        r#"bypass_cookies = ["wordpress_logged_in_*"]"#,
+        r#"ignore_cookies = ["_ga", "_ga_*"]"#,
+        r#"ignore_query = ["utm_*"]"#,
+    ];
+    assert_eq!(settings, expected);
+    let node = start_proxy(site.address, &settings.join("\n")).await;
+    repeat_until("hit", &node, "/", &[]).await;
+    assert_eq!(reason(&node, "/?utm_medium=mail", &reader).await, "hit");
+    assert_eq!(reason(&node, "/", &author).await, "bypass-cookie");
+}
+
+#[tokio::test]
+async fn inspector_finds_the_variants_of_a_url_until_a_post_purges_them() {
+    let site = Site::start().await;
+    let nodes = start_three_nodes(&table(site.address, "")).await;
+    for language in ["de", "en"] {
+        let headers =
+            [FRESH, ("reply-vary", "accept-language"), ("reply-cache-tag", "t"), ("accept-language", language)];
+        repeat_until("hit", &nodes[0], "/a?q=1", &headers).await;
+    }
+    let inspect = async |url: &str, len| {
+        let path = format!("/v1/inspect?group=pages&key={url}");
+        wait_for_json(&nodes[1], &path, |found| items(&found["page"]["variants"]).count() == len).await
+    };
+    for url in ["https://LARDER/a?q=1", "larder/a?q=*", "/a?q=*"] {
+        let found = inspect(url, 2).await;
+        let german = items(&found["page"]["variants"]).find(|variant| variant["language"] == "de").unwrap();
+        assert_eq!([&german["url"], &german["tags"]], [&json!("larder/a?q=*"), &json!(["t"])]);
+    }
+    inspect("larder/a?q=2", 0).await;
+    send_request(nodes[2].proxy_address.unwrap(), request(Method::POST, "/a?q=1", &[], "")).await.unwrap();
+    inspect("larder/a?q=1", 0).await;
+}
+
+#[tokio::test]
+async fn hot_large_slow_and_missed_pages_are_masked_and_hidden_from_other_tokens() {
+    const TOKEN: &str = "an-admin-of-another-group";
+    let origin = larder_testkit::http::origin::Origin::start().await;
+    let node = Daemon::start(&format!(
+        "{FREE_PORTS}[proxy]\nlisten = '127.0.0.1:0'\nupstream = '{}'\ndefault_ttl = '1h'\n\
+         [redis]\nlisten = '127.0.0.1:0'\ngroups = ['rest']\n[groups.rest]\n[console]\nmask_keys = true\n\
+         [[security.tokens]]\nname = 'a'\ntoken = '{TOKEN}'\nmay = ['admin']\ngroups = ['rest']\n\
+         [[security.tokens]]\nname = 'b'\ntoken = '{TOKEN}-and-all'\nmay = ['admin']\n",
+        origin.url()
+    ))
+    .await;
+    let overview = async |token: &str| {
+        let asked = request(Method::GET, "/v1/overview", &[("authorization", &format!("Bearer {token}"))], "");
+        send_request(node.admin_address, asked).await.unwrap().json()
+    };
+    poll_until(TIME_MAX, "the lists", async || {
+        get(&node, "/late-secret", &[]).await;
+        let shown = overview(&format!("{TOKEN}-and-all")).await;
+        assert!(!shown.to_string().contains("secret"), "{shown}");
+        let (pages, slow) = (&shown["groups"][0], &shown["slow"]["pages"][0]["key"]);
+        let others = [&pages["hot_keys"][0]["key"], &pages["largest"][0]["key"], &pages["misses"][0]["examples"][0]];
+        slow.is_string() && others == [slow; 3]
+    })
+    .await;
+    let limited = overview(TOKEN).await;
+    assert_eq!([&limited["slow"]["pages"], &limited["redis"]], [&json!([]), &Value::Null]);
+}
+
+#[tokio::test]
+async fn https_to_a_plain_upstream_is_explained_with_its_address() {
+    let site = Site::start().await;
+    let ca = Authority::new();
+    let table = table(site.address, &format!("upstream_ca = {:?}", ca.ca())).replace("http:", "https:");
+    let node = Daemon::start(&format!("{FREE_PORTS}{table}")).await;
+    assert_eq!(get(&node, "/", &[]).await.status, 502);
+    let expected = format!("https://{}: it does not speak TLS", site.address);
+    wait_for_json(&node, "/v1/overview", |overview| overview["problems"].to_string().contains(&expected)).await;
+}
