@@ -236,6 +236,14 @@ impl Entry {
         }
     }
 
+    /// Returns an entry whose value a reader may keep. For a tree that is a new one, which owns the encoded bytes.
+    #[cold]
+    #[inline(never)]
+    pub(super) fn for_reader(self) -> Self {
+        let metadata = self.value_metadata().filter(|metadata| metadata.tree().is_some()).cloned();
+        metadata.and_then(|it| Self::new(&[], Some(&Value::of_metadata(it)), &self.meta())).unwrap_or(self)
+    }
+
     pub(super) const fn into_raw(self) -> NonNull<EntryHeader> {
         let header = self.0;
         mem::forget(self);

@@ -61,6 +61,17 @@ impl Hit {
         self.0.key()
     }
 
+    /// This and [`fresh_until`](Self::fresh_until) are cheaper than [`meta`](Self::meta), which reads the optional fields.
+    #[inline]
+    pub(crate) fn tier(&self) -> Tier {
+        self.0.tier()
+    }
+
+    #[inline]
+    pub(crate) fn fresh_until(&self) -> Moment {
+        self.0.fresh_until()
+    }
+
     /// Returns the entry's metadata.
     #[inline]
     #[must_use]

@@ -239,11 +239,11 @@ impl ReadPath {
 
     /// Turns a store hit into an answer if this node may serve it, and starts a refresh if one is due. `now` may be
     /// zero for an entry that never expires.
-    #[inline]
+    #[inline(always)]
     fn answer_from_hit(self: &Arc<Self>, key: &[u8], hit: Hit, purges: PurgeCount, now: Moment) -> Option<Answer> {
         let settings = self.cache.settings();
         let time = || if now == Moment::default() { self.cache.now() } else { now };
-        match hit.meta().tier {
+        match hit.tier() {
             Tier::Main if self.admission.admit_hit(key, &hit.meta(), purges, time) => {}
             // Safe to serve: the owner revokes hot copies before it acknowledges a write, and the store drops them when
             // their lease ends.
@@ -251,7 +251,7 @@ impl ReadPath {
             // A value loaded on behalf of an unreachable owner is served only after the owner fails to answer again.
             Tier::Main | Tier::Hot | Tier::StandIn => return None,
         }
-        if now < hit.meta().fresh_until {
+        if now < hit.fresh_until() {
             if settings.refreshes_ahead() && self.cache.has_origin() && self.cache.is_refresh_due(&hit, now) {
                 self.refresh_in_background(key, &hit);
             }

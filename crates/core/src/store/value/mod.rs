@@ -73,7 +73,7 @@ impl ValueMetadata {
         self.rare.as_ref()?.tree.as_deref()
     }
 
-    /// Returns a handle for the store or from it. The bytes that a reader makes of a tree must not stay in the store.
+    /// Returns a handle for a new entry. The bytes that a reader makes of a tree must not stay in the store.
     #[inline]
     pub(crate) fn share(self: &Arc<Self>) -> Arc<Self> {
         if self.tree().is_some() { Arc::new(Self::clone(self)) } else { self.clone() }
@@ -108,12 +108,11 @@ impl Value {
     /// Creates a value that shares its bytes with a store entry.
     #[inline]
     pub(crate) fn from_entry(entry: Entry) -> Self {
-        if entry.has_bytes() { Self(ValueRepr::Entry(entry)) } else { Self::from_empty_entry(&entry) }
+        Self(ValueRepr::Entry(if entry.has_bytes() { entry } else { entry.for_reader() }))
     }
 
-    #[cold]
-    fn from_empty_entry(entry: &Entry) -> Self {
-        Self(ValueRepr::Bytes { bytes: Bytes::new(), metadata: entry.value_metadata().map(ValueMetadata::share) })
+    pub(super) fn of_metadata(metadata: Arc<ValueMetadata>) -> Self {
+        Self(ValueRepr::Bytes { bytes: Bytes::new(), metadata: Some(metadata) })
     }
 
     /// Returns the number of bytes.
@@ -149,10 +148,12 @@ impl Value {
 
     #[inline]
     fn tree_bytes(&self) -> Option<&TreeBytes> {
-        match &self.0 {
-            ValueRepr::Bytes { metadata, .. } => metadata.as_ref()?.tree_bytes(),
-            ValueRepr::Entry(_) => None,
-        }
+        if self.plain_bytes().is_empty() { self.metadata()?.tree_bytes() } else { None }
+    }
+
+    #[cold]
+    fn encoded_tree(&self) -> &[u8] {
+        self.tree_bytes().map_or(&[], TreeBytes::bytes)
     }
 
     /// Returns a value with the bytes of `tree` and the same metadata.
@@ -249,6 +250,7 @@ impl Value {
     fn with_metadata(self, change: impl FnOnce(&mut ValueMetadata)) -> Self {
         let (mut metadata, bytes) = match self.0 {
             ValueRepr::Bytes { bytes, metadata } => (metadata, bytes),
+            ValueRepr::Entry(ref entry) if !entry.has_bytes() => (self.metadata().cloned(), Bytes::new()),
             ValueRepr::Entry(_) => (self.metadata().cloned(), Bytes::from_owner(self)),
         };
         change(Arc::make_mut(metadata.get_or_insert_default()));
@@ -382,10 +384,9 @@ impl std::ops::Deref for Value {
 
     #[inline]
     fn deref(&self) -> &[u8] {
-        match &self.0 {
-            ValueRepr::Bytes { bytes, .. } if bytes.is_empty() => self.tree_bytes().map_or(&[], TreeBytes::bytes),
-            ValueRepr::Bytes { bytes, .. } => bytes,
-            ValueRepr::Entry(entry) => entry.value(),
+        match self.plain_bytes() {
+            [] => self.encoded_tree(),
+            bytes => bytes,
         }
     }
 }
