@@ -97,7 +97,8 @@ fn memory_fields(keyspace: &Keyspace<'_>) -> String {
 /// normally full, so it is left out if other groups must not lose values.
 fn fullest(Keyspace { server, caller, .. }: &Keyspace<'_>) -> (u64, u64) {
     let share = |(used, capacity): (u64, u64)| used as f64 / capacity as f64;
-    let keeps_values = |group: &Group| rejects_when_full(group) || copy_stats(group).is_some();
+    let keeps_values =
+        |group: &Group| (rejects_when_full(group) || copy_stats(group).is_some()) && used_bytes(group) > 0;
     let (keepers, caches): (Vec<_>, Vec<_>) = groups(server, caller).partition(keeps_values);
     let sizes = if keepers.is_empty() { caches } else { keepers }
         .into_iter()
