@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::{
     Finding, FindingKind, FindingTopic,
     crashes::{CRASH_NOTICE_TIME, CrashWatch},
-    evictions::EvictionLog,
+    full_log::FullGroupLog,
 };
 use crate::console::{Console, DaemonParts};
 
@@ -41,6 +41,9 @@ const EVICTION_NOTICE_TIME: Duration = Duration::from_secs(300);
 /// What a write's error says if `when_full` has rejected it. Only the text of a failure is kept.
 const FULL_ERROR: &str = "the group is full";
 
+/// A group that has rejected a write counts as full until one part in this many is free. It never fills to the last byte.
+const FREE_PARTS: u64 = 10;
+
 /// How long a write may wait beyond its group's `write_delay`.
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(5);
 
@@ -56,7 +59,7 @@ pub(in crate::console) struct NodeChecks {
     runs: BTreeMap<FindingTopic, FailureRun>,
     certificate: CertificateWatch,
     crashes: CrashWatch,
-    eviction_logs: BTreeMap<FindingTopic, EvictionLog>,
+    full_logs: BTreeMap<FindingTopic, FullGroupLog>,
 }
 
 impl NodeChecks {
@@ -224,14 +227,14 @@ impl NodeCheck<'_> {
         }
         let topic = FindingKind::Evictions.of_group(group);
         let mut run = self.last.runs.remove(&topic).unwrap_or_default();
-        let mut log = self.last.eviction_logs.remove(&topic).unwrap_or_default();
+        let mut log = self.last.full_logs.remove(&topic).unwrap_or_default();
         let new = run.add_new(group.store_stats().main.evictions.capacity);
-        log.update(group.name(), new);
+        log.add_evictions(group.name(), new);
         if let len @ 1.. = run.end_after(EVICTION_NOTICE_TIME) {
             self.found(topic.clone(), len, None);
         }
         self.next.runs.insert(topic.clone(), run);
-        self.next.eviction_logs.insert(topic, log);
+        self.next.full_logs.insert(topic, log);
     }
 
     fn settings(&mut self, console: &Console, daemon: &DaemonParts) {
@@ -263,14 +266,26 @@ impl NodeCheck<'_> {
         }
     }
 
+    /// Lists failed writes. Rejected ones are logged too, and stay listed for as long as the group is full.
     fn writes(&mut self, group: &Group) {
         let topic = FindingKind::Writes.of_group(group);
-        self.failures(topic.clone(), &group.failed_requests().writes, None);
-        if rejects_when_full(group)
-            && let Some((_, finding)) = self.next.findings.get_mut(&topic)
-        {
-            finding.is_group_full = finding.detail.as_ref().is_some_and(|error| error.contains(FULL_ERROR));
+        let failures = &group.failed_requests().writes;
+        if !rejects_when_full(group) {
+            return self.failures(topic, failures, None);
         }
+        let mut run = self.last.runs.remove(&topic).unwrap_or_default();
+        let mut log = self.last.full_logs.remove(&topic).unwrap_or_default();
+        let new = run.add_new(failures.sum());
+        let latest = failures.latest();
+        let is_rejection = latest.contains(FULL_ERROR);
+        log.add_rejections(group.name(), if is_rejection { new } else { 0 });
+        let quiet_time = if is_rejection && is_full(group) { Duration::MAX } else { QUIET_TIME };
+        if let len @ 1.. = run.end_after(quiet_time) {
+            self.found(topic.clone(), len, Some(latest));
+            self.next.findings.entry(topic.clone()).and_modify(|(_, finding)| finding.is_group_full = is_rejection);
+        }
+        self.next.runs.insert(topic.clone(), run);
+        self.next.full_logs.insert(topic, log);
     }
 
     fn failures(&mut self, topic: FindingTopic, failures: &Failures, successes: Option<u64>) {
@@ -318,6 +333,12 @@ impl NodeCheck<'_> {
         }
         stats.dead_letters
     }
+}
+
+fn is_full(group: &Group) -> bool {
+    let used = group.store_stats().main.bytes + copy_stats(group).map_or(0, |copies| copies.held_bytes);
+    let capacity = group.config().capacity_bytes;
+    capacity.saturating_sub(used) < capacity / FREE_PARTS
 }
 
 /// Follows a counter of failures, to tell when they begin and end.

@@ -5,7 +5,7 @@
 
 mod checks;
 mod crashes;
-mod evictions;
+mod full_log;
 
 use std::collections::BTreeMap;
 
@@ -137,7 +137,7 @@ impl FindingKind {
                 "Read the error for the cause. If an origin or a member is also failing, fix that first."
             }
             Self::Evictions => {
-                "Raise the group's `capacity` and run `larder reload`, or add nodes. With `when_full = \"reject\"`, new writes fail instead, and a node evicts only beyond twice the capacity. This notice ends 5 minutes after the last eviction."
+                "Raise the group's `capacity` and run `larder reload` on every node, or add nodes. With `when_full = \"reject\"`, new writes fail instead, and a node evicts only beyond 2.25 times the capacity. This notice ends 5 minutes after the last eviction."
             }
             Self::Flush => {
                 "Check that the origin keeps up. After an outage, allow 30 s for the retries. Keep the data_dir."
@@ -195,7 +195,7 @@ pub(super) struct Finding {
 impl Finding {
     const fn action(&self) -> &'static str {
         if self.is_group_full {
-            "Raise the group's `capacity` and run `larder reload`, or delete keys. If a node is down, bring it back. Reads and deletes still work."
+            "Raise the group's `capacity` and run `larder reload` on every node, or delete keys. If a node is down, bring it back. Reads and deletes still work."
         } else {
             self.topic.kind.action()
         }

@@ -257,3 +257,27 @@ async fn rejected_writes_are_a_problem_that_says_that_the_group_is_full() {
     assert_says(&problem, "summary", "The group g is full");
     assert_says(&problem, "action", "`capacity`");
 }
+
+#[tokio::test]
+async fn rejecting_group_is_logged_and_stays_a_problem_until_it_has_room() {
+    let config = |capacity| {
+        format!(
+            "{FREE_PORTS}[groups.a]\nwhen_full = 'reject'\ncapacity = '512KiB'\n\
+             [groups.b]\nwhen_full = 'reject'\ncapacity = '{capacity}'\n"
+        )
+    };
+    let node = Daemon::start(&config("512KiB")).await;
+    for group in ["a", "b"] {
+        for key in 0..40 {
+            node.send(request(Method::PUT, &format!("/v1/groups/{group}/keys/{key}"), &[], vec![0; 16 << 10])).await;
+        }
+    }
+    let full_groups = async || Vec::from_iter(problems(&node).await.iter().map(|problem| problem["group"].clone()));
+    wait_until("both problems", async || full_groups().await == ["a", "b"]).await;
+    wait_until("the log line", async || node.stderr().contains("group=a rejected=")).await;
+
+    // The rejections of `a` are older, so time alone would end its problem first.
+    node.rewrite_config(&config("4MiB"));
+    assert_eq!(node.post_admin("/v1/reload").await.status, 200);
+    wait_until("one problem", async || full_groups().await == ["a"]).await;
+}
