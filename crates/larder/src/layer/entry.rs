@@ -67,6 +67,12 @@ impl AsRef<[u8]> for EntryKey {
     }
 }
 
+/// Returns whether a key looks like one of the layer's hashes, rather than a key of another client.
+#[must_use]
+pub fn is_page_key(key: &[u8]) -> bool {
+    key.len() == SHA256_OUTPUT_LEN && std::str::from_utf8(key).is_err()
+}
+
 /// A value in the group.
 #[derive(PartialEq, Debug)]
 pub(super) enum LayerEntry {

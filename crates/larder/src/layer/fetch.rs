@@ -4,7 +4,7 @@ use std::{fmt::Display, mem, pin::pin, sync::atomic::Ordering::Relaxed, time::Du
 
 use bytes::Bytes;
 use futures_util::future::join;
-use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use http_body::Body;
 use larder_core::internal::clock_reading;
 
@@ -80,7 +80,8 @@ impl PageRequest {
         };
         self.cache.shared.is_handler_hanging.store(false, Relaxed);
         let Some(writer) = writer else {
-            return Ok(self.forwarded(response, forward, reason.or_refusal(MissReason::Partial)));
+            let refusal = self.refusal_of_head(&response, called).unwrap_or(MissReason::Partial);
+            return Ok(self.forwarded(response, forward, reason.or_refusal(refusal)));
         };
         let confirmed = stored.filter(|_| evaluates_conditions && response.status() == StatusCode::NOT_MODIFIED);
         if let Some(stored) = confirmed {
@@ -115,6 +116,15 @@ impl PageRequest {
             apply_whole_range(&mut response, &self.request.headers);
         }
         Ok(self.forwarded(response, format_args!("{forward}{outcome}"), reason))
+    }
+
+    /// Returns why a `GET` would not have stored the page of a `HEAD` either. Operators ask with `curl -I`.
+    fn refusal_of_head<B>(&self, response: &Response<B>, called: CallTime) -> Option<MissReason> {
+        let is_partial = matches!(response.status(), StatusCode::PARTIAL_CONTENT | StatusCode::NOT_MODIFIED);
+        if self.request.method != Method::HEAD || is_partial {
+            return None;
+        }
+        self.storable(response.status(), response.headers(), called).err()
     }
 
     fn forwarded<B>(&self, mut response: Response<B>, status: impl Display, reason: MissReason) -> Response<B> {

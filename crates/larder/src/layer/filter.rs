@@ -173,6 +173,12 @@ impl NamePatterns {
     }
 }
 
+/// Returns whether `pattern` would match `name` in a setting such as `bypass_cookies`.
+#[must_use]
+pub fn matches_pattern(pattern: &str, name: &str) -> bool {
+    consists_of(name.as_bytes(), &Vec::from_iter(pattern.split('*').map(Vec::from)))
+}
+
 /// Returns whether `name` is `pieces` with any text between them.
 fn consists_of(name: &[u8], pieces: &[Vec<u8>]) -> bool {
     let [first, inner @ .., last] = pieces else { return pieces == [name] };

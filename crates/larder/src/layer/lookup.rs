@@ -45,7 +45,7 @@ impl CacheLayer {
     pub(super) fn lookup_here(&self, mut key: EntryKey, request: &HeaderMap) -> LocalLookup {
         let mut path = VariantPath::default();
         for _ in 0..READS_MAX {
-            let Some(answer) = self.group.get_now(key.as_ref()) else { break };
+            let Some(answer) = self.get_now(key) else { break };
             match self.decode(key, answer) {
                 (Some(LayerEntry::Index(index)), _) => key = index.follow(request, &mut path),
                 (Some(entry), right) if path.missing(&self.vary).is_empty() && self.has_room_for(&entry) => {
@@ -101,12 +101,12 @@ impl CacheLayer {
 
     async fn read(&self, key: EntryKey, may_fill: bool) -> Result<(Option<LayerEntry>, WriteRight), Error> {
         let answer = if may_fill {
-            match self.group.get_or_ticket(key.as_ref(), self.fill_time, self.timeout).await? {
+            match self.get_or_ticket(key).await? {
                 Fill::Found(answer) => answer,
                 Fill::Ticket(ticket) => return Ok((None, WriteRight::Ticket(ticket))),
             }
         } else {
-            self.group.get(key.as_ref(), self.timeout).await?
+            self.get(key).await?
         };
         Ok(self.decode(key, answer))
     }

@@ -55,7 +55,11 @@ use tower_service::Service;
 
 pub use self::body::CacheBody;
 use self::{
-    body::BufferSpace, compression::CodingThreads, entry::EntryKey, filter::RequestFilter, insight::seen::SeenEntries,
+    body::BufferSpace,
+    compression::CodingThreads,
+    entry::EntryKey,
+    filter::RequestFilter,
+    insight::{own_gets::OwnGets, seen::SeenEntries},
     rules::StoragePolicy,
 };
 use crate::{Group, page_tags};
@@ -132,6 +136,8 @@ struct LayerState {
     is_handler_hanging: AtomicBool,
     coders: CodingThreads,
     seen: SeenEntries,
+    /// Only the proxy has this.
+    own_gets: Option<Arc<OwnGets>>,
 }
 
 /// Waits for a task, which goes on after `time_max`. A task that has panicked has already reported that.

@@ -3,7 +3,7 @@
 //! The owner only cuts bytes out of a value, so all rules of HTTP stay with the node that has the request. Whatever
 //! goes wrong here, such as an owner of an earlier release, leads to an ordinary lookup.
 
-use std::ops::Range;
+use std::{ops::Range, sync::Arc};
 
 use bytes::{Buf, BufMut, Bytes};
 use futures_util::future::join_all;
@@ -19,6 +19,7 @@ use larder_core::{
 use super::{
     CacheBody, CacheLayer,
     entry::{EntryKey, LayerEntry, StoredResponse, put_field, take_field},
+    insight::own_gets::OwnGets,
     lookup::READS_MAX,
     reply::ReplyHead,
     rules::RequestRules,
@@ -82,7 +83,7 @@ impl CacheLayer {
     /// Follows the indexes to a response that only another node has. Its body is cut short.
     async fn read_head(&self, mut key: EntryKey, request: &Parts) -> Option<(EntryKey, ValueSlice, StoredResponse)> {
         for _ in 0..READS_MAX {
-            let (value, slice) = match self.group.get_now(key.as_ref()) {
+            let (value, slice) = match self.get_now(key) {
                 Some(answer) => (answer.value?, None),
                 None if is_remote(&self.group, key.as_ref()) => {
                     let slice = self.read_slice(key, 0..HEAD_LEN_MAX).await?;
@@ -112,7 +113,7 @@ impl CacheLayer {
 }
 
 /// The owner's side of [`CacheLayer::read_slice`]. Its reply for a missing key is empty.
-pub(super) struct SliceReader;
+pub(super) struct SliceReader(pub(super) Arc<OwnGets>);
 
 impl ScopedEditor for SliceReader {
     fn name(&self) -> &'static str {
@@ -124,6 +125,7 @@ impl ScopedEditor for SliceReader {
     }
 
     fn apply(&self, mut steps: &[u8], drafts: &mut [Draft]) -> Result<Bytes, Error> {
+        self.0.add_served(drafts[0].value().is_some());
         let Some((value, version)) = drafts[0].value().zip(version_of(&drafts[0])) else { return Ok(Bytes::new()) };
         let mut offset = || Some(steps.try_get_u64().ok()?.min(value.len() as u64) as usize);
         let bytes = offset().zip(offset()).and_then(|(start, end)| value.get(start..end));

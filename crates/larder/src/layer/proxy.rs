@@ -12,17 +12,22 @@ pub use super::{
     BUFFERS_LEN_MAX,
     body::{BufferSpace, LARGE_BODY_LEN, take_whole_body},
     compression::restore_entity_tags,
+    entry::is_page_key,
     exchange::WholeFileRequest,
     fetch::is_event_stream,
+    filter::matches_pattern,
     insight::{
         names::page_name,
+        own_gets::key_api_counts,
         reasons::{MissCause, MissReason},
         search::{find_pages, stored_page_name},
     },
     rules::is_failure,
 };
 use super::{
-    CacheLayer, FILL_TIME_DEFAULT, LayerState, TIMEOUT_DEFAULT, insight::seen::SeenEntries, partial::SliceReader,
+    CacheLayer, FILL_TIME_DEFAULT, LayerState, TIMEOUT_DEFAULT,
+    insight::{own_gets::OwnGets, seen::SeenEntries},
+    partial::SliceReader,
     rules::StoragePolicy,
 };
 use crate::page_tags;
@@ -47,7 +52,8 @@ pub struct ProxyOptions {
 /// Creates the layer of the daemon's proxy. Beyond the public options, its key covers the `X-Forwarded-*` headers, it
 /// does not wait for an unreachable owner, and it protects a failing handler.
 pub fn proxy_layer(group: Group, options: ProxyOptions) -> CacheLayer {
-    add_scoped_editor(group.node(), Arc::new(SliceReader));
+    let own_gets = Arc::new(OwnGets::default());
+    add_scoped_editor(group.node(), Arc::new(SliceReader(own_gets.clone())));
     let policy = StoragePolicy {
         default_ttl: options.default_ttl,
         serves_stale: true,
@@ -59,7 +65,12 @@ pub fn proxy_layer(group: Group, options: ProxyOptions) -> CacheLayer {
         is_proxy: true,
     };
     let seen = SeenEntries::with_slots();
-    let shared = Arc::new(LayerState { buffered_len: options.buffered_len, seen, ..LayerState::default() });
+    let shared = Arc::new(LayerState {
+        buffered_len: options.buffered_len,
+        seen,
+        own_gets: Some(own_gets),
+        ..LayerState::default()
+    });
     let layer = CacheLayer { policy, shared, body_len_max: usize::MAX, ..CacheLayer::with_defaults(group) };
     let layer = layer.fill_time(FILL_TIME_MAX - (TIMEOUT_DEFAULT - FILL_TIME_DEFAULT)).timeout(FILL_TIME_MAX);
     layer.buffer_streams().ignore_request_cache_control()

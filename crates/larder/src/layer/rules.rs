@@ -132,7 +132,9 @@ impl RequestRules {
             return Err(MissReason::Authorization);
         }
         if self.has_cookie && !freshness.is_explicit {
-            return Err(MissReason::Cookie);
+            // Such a response would be no hit without the cookie either.
+            let is_never_fresh = freshness.expires_ms.max(freshness.while_revalidating_ms) <= freshness.generated_ms;
+            return Err(if is_never_fresh { MissReason::NoCache } else { MissReason::Cookie });
         }
         Ok(())
     }

@@ -107,7 +107,7 @@ impl EntryWriter {
     pub(super) async fn wait_for_turn(&mut self, cache: &CacheLayer, wait: FillWait) -> Turn {
         let WriteRight::Replace(version) = self.right else { return Turn::Mine };
         let key = self.key.of_turn(version);
-        let turn = cache.watched(key, wait, cache.group.get_or_ticket(key, cache.fill_time, cache.timeout));
+        let turn = cache.watched(key, wait, cache.get_or_ticket(key));
         let Some(turn) = cache.or_warn(turn.await) else { return Turn::Failed };
         match turn {
             Some(Fill::Ticket(ticket)) => {
@@ -176,7 +176,7 @@ impl EntryWriter {
         let variant = index.follow(request, &mut path);
         seen.note(variant, &value, requested_at, expires_ms);
         // Nobody else knows its key yet. It is filled all the same, because a put would wait for a new node's leases.
-        let Fill::Ticket(ticket) = cache.group.get_or_ticket(variant, cache.fill_time, cache.timeout).await? else {
+        let Fill::Ticket(ticket) = cache.get_or_ticket(variant).await? else {
             return Ok(false);
         };
         let index = self.labelled(self.tagged(&LayerEntry::Index(index)), &self.path);

@@ -28,8 +28,8 @@ pub struct ClientCounts {
 }
 
 impl ClientCounts {
-    /// In the proxy's group, each proxied request is one get. The group's own counters would count the proxy's lookups
-    /// instead, for which even the note that a page can't be cached is a hit.
+    /// In the proxy's group, each proxied request is one get, beside those of the key API. The group's own counters would
+    /// count the proxy's lookups instead, for which even the note that a page can't be cached is a hit.
     #[must_use]
     pub fn of(group: &Group, proxy: Option<&ProxyStats>) -> Self {
         if let Some(proxy) = proxy.filter(|proxy| *proxy.group == **group.name()) {
@@ -56,18 +56,20 @@ impl ClientCounts {
     }
 
     fn of_proxy(proxy: &ProxyStats) -> Self {
-        let mut counts = Self::default();
+        let mut counts = proxy.key_api;
         for &([outcome, status], count) in &proxy.requests {
             match outcome {
                 "hit" => counts.main_hits += count,
                 "stale" => counts.stale_hits += count,
                 _ => counts.misses += count,
             }
+            if matches!(outcome, "hit" | "stale") {
+                counts.cluster_hits += count;
+            }
             if status == "5xx" {
                 counts.failed_gets += count;
             }
         }
-        counts.cluster_hits = counts.main_hits + counts.stale_hits;
         counts.origin_loads = proxy.upstream_requests.iter().map(|(_, count)| count).sum();
         counts
     }

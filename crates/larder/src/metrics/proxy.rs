@@ -2,13 +2,15 @@
 
 use larder_core::stats::HistogramSnapshot;
 
-use super::{MetricFamily, MetricType};
+use super::{ClientCounts, MetricFamily, MetricType};
 
 /// A snapshot of the proxy's counters.
 #[derive(Debug)]
 pub struct ProxyStats {
     /// The group that holds the pages.
     pub group: String,
+    /// What the clients of the key API have done in that group.
+    pub key_api: ClientCounts,
     /// Clients' requests, by what the cache did and the class of the status.
     pub requests: Vec<([&'static str; 2], u64)>,
     /// The time until a response began, by what the cache did.

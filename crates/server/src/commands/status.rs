@@ -50,6 +50,9 @@ pub fn run(args: &StatusArgs) -> Result<(), Failure> {
     let problems = problem_lines(&cluster["problems"], PLAIN_WIDTH);
     let mut output: String = problems.iter().map(|line| format!("{line}\n")).collect();
     output += &format!("{heading}\n{failure}\n{}\n\n{}\n", members_table(&cluster), counters_table(&groups));
+    if groups["groups"].as_array().into_iter().flatten().any(has_hits_at_owners) {
+        output += "\nThe misses include gets that the key's owner answered from its memory.\n";
+    }
     if let Some(redis) = groups.get("redis") {
         let [commands, errors, passwords] = ["commands", "errors", "wrong_passwords"].map(|name| text(&redis[name]));
         output += &format!("\nRedis commands: {commands}, error replies: {errors}, wrong passwords: {passwords}\n");
@@ -88,6 +91,13 @@ const COUNTERS: [(&str, &str); 9] = [
 
 /// The counters that older nodes lack. They come last, so that the other columns keep their places.
 const LATER_COUNTERS: [&str; 3] = ["writes", "errors", "evictions"];
+
+/// Returns whether a group's hit ratio is higher than its hits and misses suggest.
+fn has_hits_at_owners(group: &Value) -> bool {
+    let [hits, misses, gets] =
+        ["cluster_hits", "misses", "gets"].map(|name| group["counters"][name].as_u64().unwrap_or(0));
+    hits > gets.saturating_sub(misses)
+}
 
 fn counters_table(groups: &Value) -> Table {
     let names = COUNTERS.map(|(name, _)| name);

@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use larder::internal::stored_page_name;
+use larder::internal::{is_page_key, stored_page_name};
 use larder_core::{Group, internal::LargestEntries};
 use tokio::time::Instant;
 
@@ -36,7 +36,8 @@ impl LargestScans {
         for (group, scan) in &mut scans {
             let holds_pages = pages == Some(group.name());
             let found = scan.entries.advance(group).into_iter().filter_map(|(key, value)| {
-                let name = if holds_pages { stored_page_name(&value)?.as_bytes() } else { key.as_bytes() };
+                let is_page = holds_pages && is_page_key(key.as_bytes());
+                let name = if is_page { stored_page_name(&value)?.as_bytes() } else { key.as_bytes() };
                 Some((show(name, is_masked), value.len() as u64))
             });
             scan.found = found.collect();

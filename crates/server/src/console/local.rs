@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use larder::{Change, origin::journal::DeadLetter};
+use larder::{Change, internal::is_page_key, origin::journal::DeadLetter};
 use larder_core::{
     Error, Excerpt, Group, Moment,
     internal::{copy_stats, is_unsharded},
@@ -22,7 +22,10 @@ use super::{
 };
 use crate::{
     http::DeadLetterApi,
-    proxy::traffic::{PagesReport, SlowRequest, keep_slowest},
+    proxy::{
+        ranking::highest,
+        traffic::{PagesReport, SlowRequest, keep_slowest},
+    },
 };
 
 // The next three limits keep a report under `REPORT_LEN_MAX`, even with the largest number of groups.
@@ -100,14 +103,14 @@ impl Console {
 
     fn own_hot_keys(&self, group: &Group) -> Vec<(String, f64)> {
         let shown = |key: &[u8], rate| (show(key, self.masks_keys()), rate);
-        match self.proxy_of(group.name()) {
-            Some(proxy) => {
-                proxy.traffic.hot_pages(HOT_KEYS_MAX).iter().map(|(page, rate)| shown(page.as_bytes(), *rate)).collect()
-            }
-            None => {
-                group.hot_keys(HOT_KEYS_MAX).iter().map(|hot| shown(hot.key.as_bytes(), hot.gets_per_second)).collect()
-            }
+        let mut keys = group.hot_keys(HOT_KEYS_MAX);
+        let mut pages = Vec::new();
+        if let Some(proxy) = self.proxy_of(group.name()) {
+            keys.retain(|hot| !is_page_key(hot.key.as_bytes()));
+            pages = proxy.traffic.hot_pages(HOT_KEYS_MAX);
         }
+        let keys = keys.iter().map(|hot| shown(hot.key.as_bytes(), hot.gets_per_second));
+        highest(keys.chain(pages.iter().map(|(page, rate)| shown(page.as_bytes(), *rate))), HOT_KEYS_MAX)
     }
 
     async fn largest_entries(&self, groups: Vec<Group>) -> Vec<Vec<(String, u64)>> {

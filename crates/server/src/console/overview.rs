@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use larder::peer::security::{Caller, Permission};
+use larder::{
+    internal::MissReason,
+    peer::security::{Caller, Permission},
+};
 use larder_core::{Member, placement::Slot, stats::BOUNDS_SECONDS};
 use serde_json::{Value, json};
 
@@ -25,6 +28,9 @@ const ROWS_MAX: usize = 100;
 
 /// How long a member stays listed after it has left, so that an operator has time to notice.
 const LEFT_SHOWN_MS: u64 = 120_000;
+
+/// The misses that more memory may avoid. A node gives the last two reasons for an evicted page that it has forgotten.
+const CURABLE_MISSES: [MissReason; 3] = [MissReason::Evicted, MissReason::NotCached, MissReason::Vary];
 
 /// A round, limited to what one caller may see.
 pub(super) struct Overview<'a> {
@@ -297,11 +303,17 @@ fn merge_curves(parts: &[GroupPart<'_>]) -> Vec<Value> {
     let capacity = GroupTotals::of(groups()).capacity() as f64;
     let hits_at = |index: usize| measured().map(|group| group.curve[index].1 * group.curve_gets).sum::<f64>();
 
-    // The proxy's curve is about lookups. It tells only how many hits another capacity would add to the real ones.
+    // The proxy's curve is about lookups. It tells only how another capacity would change the real hit ratio.
     let requests: f64 = page_reports(parts).map(|(_, pages)| pages.requests).sum();
-    let missed: f64 = page_reports(parts).flat_map(|(_, pages)| &pages.misses).map(|misses| misses.count).sum();
+    let reasons = || page_reports(parts).flat_map(|(_, pages)| &pages.misses);
+    let missed: f64 = reasons().map(|misses| misses.count).sum();
+    let is_curable = |label: &str| CURABLE_MISSES.iter().any(|reason| reason.label() == label);
+    let curable: f64 = reasons().filter(|misses| is_curable(&misses.reason)).map(|misses| misses.count).sum();
     let ratio_at = |index| match busiest.curve.iter().position(|(bytes, _)| *bytes == busiest.capacity) {
-        Some(now) if requests > 0.0 => (requests - missed + hits_at(index) - hits_at(now)) / requests,
+        Some(now) if requests > 0.0 => {
+            let gained = (hits_at(index) - hits_at(now)) * requests / gets;
+            (requests - missed + gained.min(curable)) / requests
+        }
         _ => hits_at(index) / gets,
     };
     // Rare reasons are no longer reported once the traffic has ended, and would look like hits.
@@ -332,6 +344,20 @@ mod tests {
         let (node, groups) = (NodeReport::default(), [group(0.9, 300.0), group(0.5, 100.0), group(0.0, 0.0)]);
         let merged = merge_curves(&groups.each_ref().map(|group| (&node, group)));
         assert_eq!(merged, [json!({ "factor": 2.0, "capacity_bytes": 600, "hit_ratio": 0.8 })]);
+    }
+
+    #[test]
+    fn proxy_gains_no_more_than_the_misses_that_memory_can_cure() {
+        let misses = json!([{ "reason": "private", "count": 30 }, { "reason": "evicted", "count": 20 }]);
+        let group = json!({
+            "capacity": 100,
+            "curve": [[50, 0.5], [100, 0.6], [200, 0.7], [400, 1.0]],
+            "curve_gets": 200,
+            "pages": { "requests": 100, "misses": misses },
+        });
+        let group: GroupReport = serde_json::from_value(group).unwrap();
+        let merged = merge_curves(&[(&NodeReport::default(), &group)]);
+        assert_eq!([0, 1, 2, 3].map(|index| merged[index]["hit_ratio"].as_f64().unwrap()), [0.4, 0.5, 0.6, 0.7]);
     }
 
     #[test]

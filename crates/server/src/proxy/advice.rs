@@ -1,13 +1,46 @@
 //! What each reason for a miss means to an operator, and which settings would avoid it.
 
-use larder::internal::MissReason;
+use larder::internal::{MissReason, matches_pattern};
 
 /// Parts of the names of cookies that usually make a page personal.
 const LOGIN_WORDS: [&str; 11] =
     ["sess", "logged", "login", "auth", "token", "jwt", ".sid", "remember", "postpass", "cart", "basket"];
 
-/// Hotjar and Sourcebuster have "session" in the names of cookies that only their scripts read.
-const ANALYTICS_PREFIXES: [&str; 2] = ["_hj", "sbjs_"];
+/// The cookies of analytics and consent tools, which usually only their scripts read. Any other may identify a user.
+const SCRIPT_COOKIES: &[&str] = &[
+    "_ga",
+    "_ga_*",
+    "_gid",
+    "_gat",
+    "_gat_*",
+    "_gac_*",
+    "_gcl_*",
+    "__utm*",
+    "__gads",
+    "_fbp",
+    "_fbc",
+    "_hj*",
+    "_pk_*",
+    "_clck",
+    "_clsk",
+    "_uet*",
+    "_ttp",
+    "_ym_*",
+    "__hs*",
+    "hubspotutk",
+    "sbjs_*",
+    "tk_ai",
+    "AMCV_*",
+    "AMCVS_*",
+    "consent",
+    "CookieConsent",
+    "cookieconsent_*",
+    "cookielawinfo-*",
+    "cookieyes-consent",
+    "cmplz_*",
+    "euconsent*",
+    "Optanon*",
+];
 
 /// Query parameters that only say where a visitor came from. Any other may select the content, so it is not suggested.
 const TRACKING_PARAMETERS: [&str; 12] = [
@@ -27,10 +60,13 @@ const TRACKING_PARAMETERS: [&str; 12] = [
 
 /// Guesses from its name whether a cookie makes pages personal.
 pub(super) fn is_login_cookie(name: &str) -> bool {
-    let name = name.to_ascii_lowercase();
-    let is_analytics = ANALYTICS_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+    let lower = name.to_ascii_lowercase();
     // Drupal's `SSESS…` has lost its end together with its ID.
-    !is_analytics && (name == "sses*" || LOGIN_WORDS.iter().any(|word| name.contains(word)))
+    (lower == "sses*" || LOGIN_WORDS.iter().any(|word| lower.contains(word))) && !is_script_cookie(name)
+}
+
+fn is_script_cookie(name: &str) -> bool {
+    SCRIPT_COOKIES.iter().any(|pattern| matches_pattern(pattern, name))
 }
 
 /// Returns what a reason means, and what to do about it.
@@ -51,7 +87,8 @@ pub(crate) fn explain_miss(reason: MissReason) -> (&'static str, &'static str) {
         MissReason::Cookie => (
             "The request has a cookie",
             "Only you know whether a cookie is personal: this is a guess from the names. The application won't see an \
-             ignored cookie, so move any that changes the page to `bypass_cookies`.",
+             ignored cookie, so put any that changes the page in `bypass_cookies`. Do the same with an undecided one, \
+             unless you know that only scripts read it.",
         ),
         MissReason::Authorization => (
             "The request has credentials",
@@ -70,12 +107,16 @@ pub(crate) fn explain_miss(reason: MissReason) -> (&'static str, &'static str) {
         }
         MissReason::NoCache => (
             "The response is stale at once",
-            "It says `no-cache` or `max-age=0`, or has expired. `CDN-Cache-Control` can give it a lifetime here.",
+            "It says `no-cache` or `max-age=0`, or has expired. Pages for users who are logged in often do, and a \
+             lifetime would show them to everyone. Set `bypass_cookies` first, and only then give public pages a \
+             lifetime with `CDN-Cache-Control`.",
         ),
         MissReason::NoLifetime => (
             "The response states no lifetime",
-            "Have the application send `Cache-Control: max-age`, or set a default for requests without cookies. \
-             Visitors may then get a page that is this old, unless you purge it.",
+            "Set `default_ttl`, which covers only requests without cookies. Pages may then be this old, and one that \
+             depends on the client's address or on a header outside its `Vary` reaches the wrong visitors: list those \
+             in `bypass_paths`. If the application is to send `max-age` instead, set `bypass_cookies` first, or \
+             personal pages are shown to everyone.",
         ),
         MissReason::Status => (
             "The status is not cached",
@@ -94,16 +135,22 @@ pub(crate) fn explain_miss(reason: MissReason) -> (&'static str, &'static str) {
         MissReason::Request => {
             ("The request can't be cached", "It has a body, an upgrade or a precondition, or is malformed.")
         }
-        MissReason::UpstreamError => {
-            ("The application failed", "The group's `stale_if_error` serves old pages instead of errors.")
-        }
+        MissReason::UpstreamError => (
+            "The application failed",
+            "Check its log. Set the group's `stale_if_error` to serve old pages instead of errors.",
+        ),
         MissReason::CacheError => ("The cache failed", "Check the members, and the log of the nodes."),
+        MissReason::Abandoned => {
+            ("The client gave up waiting", "If this is frequent, the application is slow or hangs.")
+        }
     }
 }
 
 /// Returns the lines for the table `[proxy]` that would avoid the misses that involve `names`.
 pub(crate) fn suggest_settings(reason: MissReason, names: &[&str]) -> Vec<String> {
-    let list = |setting: &str, mut names: Vec<&str>| {
+    let list = |setting: &str, all: Vec<&str>| {
+        let is_covered = |name: &str| all.iter().any(|other| *other != name && matches_pattern(other, name));
+        let mut names = Vec::from_iter(all.iter().filter(|name| !is_covered(name)));
         // The line should not change with the ranking while someone copies it.
         names.sort_unstable();
         (!names.is_empty()).then(|| format!("{setting} = {names:?}"))
@@ -111,14 +158,14 @@ pub(crate) fn suggest_settings(reason: MissReason, names: &[&str]) -> Vec<String
     match reason {
         MissReason::NoLifetime => vec![r#"default_ttl = "10m""#.to_owned()],
         MissReason::Cookie => {
-            let (personal, others) = names.iter().partition(|name| is_login_cookie(name));
-            list("bypass_cookies", personal).into_iter().chain(list("ignore_cookies", others)).collect()
+            let (personal, others): (Vec<&str>, _) = names.iter().partition(|name| is_login_cookie(name));
+            let (ignored, undecided) = others.iter().partition(|name| is_script_cookie(name));
+            let lines =
+                [list("bypass_cookies", personal), list("ignore_cookies", ignored), list("# undecided", undecided)];
+            lines.into_iter().flatten().collect()
         }
         MissReason::NotCached => {
-            let is_used = |pattern: &&str| match pattern.strip_suffix('*') {
-                Some(prefix) => names.iter().any(|name| name.starts_with(prefix)),
-                None => names.contains(pattern),
-            };
+            let is_used = |pattern: &&str| names.iter().any(|name| matches_pattern(pattern, name));
             Vec::from_iter(list("ignore_query", TRACKING_PARAMETERS.into_iter().filter(is_used).collect()))
         }
         _ => Vec::new(),

@@ -8,7 +8,7 @@ use std::{
 use http::{HeaderMap, StatusCode, header};
 use larder::{
     CacheLayer,
-    internal::{MissReason, ProxyStats, is_failure},
+    internal::{MissReason, ProxyStats, is_failure, key_api_counts},
 };
 use larder_core::stats::{Counter, Histogram};
 use parking_lot::Mutex;
@@ -189,6 +189,7 @@ impl ProxyCounters {
         });
         ProxyStats {
             group: self.group.clone(),
+            key_api: self.layer.get().map(key_api_counts).unwrap_or_default(),
             requests: requests.collect(),
             durations: CACHE_OUTCOMES.into_iter().zip(self.durations.iter().map(Histogram::snapshot)).collect(),
             misses: MissReason::ALL.map(|(reason, label)| (label, self.misses[reason as usize].sum())).into(),

@@ -23,6 +23,9 @@ const HOT_PAGES_MAX: usize = 512;
 const EXAMPLES_MAX: usize = 64;
 const NAMES_MAX: usize = 128;
 
+/// The most names that are counted for one miss, so that one request can't flush a ranking.
+const NAMES_PER_MISS_MAX: usize = 32;
+
 /// How many pages and names are reported for a reason.
 pub(crate) const EXAMPLES_LISTED: usize = 3;
 pub(crate) const NAMES_LISTED: usize = 16;
@@ -122,17 +125,22 @@ impl PageTraffic {
         let weight = WEIGHT_MAX.min(1 + per_tick / SAMPLES_PER_TICK);
         if number.wrapping_add(self.offset.load(Relaxed)).wrapping_mul(GOLDEN_STEP) <= u32::MAX / weight {
             let page = page();
-            self.recent.lock().hot.add(&page, weight.into());
+            // A hit never waits. It would rather lose its sample.
+            if let Some(mut recent) = self.recent.try_lock() {
+                recent.hot.add(&page, weight.into());
+            }
         }
     }
 
     pub(super) fn add_miss(&self, page: &str, MissCause { reason, names }: &MissCause) {
         // The other cookies of a user who is logged in are not what keeps the request from the cache.
         let is_logged_in = *reason == MissReason::Cookie && names.iter().any(|name| is_login_cookie(name));
+        let causes = names.iter().filter(|name| !is_logged_in || is_login_cookie(name));
+        let causes = Vec::from_iter(causes.take(NAMES_PER_MISS_MAX));
         let misses = &mut self.recent.lock().misses[*reason as usize];
         misses.count += 1.0;
         misses.examples.add(page, 1.0);
-        for name in names.iter().filter(|name| !is_logged_in || is_login_cookie(name)) {
+        for name in causes {
             misses.names.add(name, 1.0);
         }
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use http::{HeaderMap, HeaderValue, Method, Request, Response, header, uri::PathAndQuery};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header, uri::PathAndQuery};
 use larder::internal::{MissCause, MissReason, page_name};
 use larder_core::{Excerpt, stats::GetOutcome};
 use tokio::time::Instant;
@@ -12,6 +12,9 @@ use super::{
     stats::CacheOutcome,
     traffic::{SLOW_TIME_MIN, SlowRequest},
 };
+
+/// A request has failed if its client gives up after this long. Sooner, the visitor has probably just moved on.
+const ABANDONED_FAILURE_TIME: Duration = Duration::from_secs(1);
 
 pub(super) struct PageVisit<'a> {
     proxy: &'a Proxy,
@@ -37,12 +40,16 @@ impl<'a> PageVisit<'a> {
     /// Counts the response, and adds the reason for a miss to its `Cache-Status`.
     pub(super) fn finish<B>(&mut self, response: &mut Response<B>) {
         self.is_answered = true;
-        let counters = self.proxy.upstream.counters();
-        let duration = self.started.elapsed();
-        let status = response.status();
         let outcome = CacheOutcome::of(response.headers());
         let cause = take_cause(response, outcome);
-        let reason = cause.as_ref().map(|cause| cause.reason);
+        self.record(outcome, response.status(), cause.as_ref());
+    }
+
+    #[inline]
+    fn record(&self, outcome: CacheOutcome, status: StatusCode, cause: Option<&MissCause>) {
+        let counters = self.proxy.upstream.counters();
+        let duration = self.started.elapsed();
+        let reason = cause.map(|cause| cause.reason);
         counters.count_response(outcome, status, reason, duration);
 
         let Some(node) = self.proxy.node.get() else { return };
@@ -54,14 +61,15 @@ impl<'a> PageVisit<'a> {
         };
         node.group.stats().get_durations.of(get_outcome).observe(duration);
         counters.traffic.add_request(|| self.page(node));
-        if let Some(cause) = &cause {
+        if let Some(cause) = cause {
             counters.traffic.add_miss(&self.page(node), cause);
         }
         if duration >= SLOW_TIME_MIN {
-            self.note_slow(
-                duration,
-                format!("{}, {}", status.as_u16(), reason.map_or(outcome.label(), MissReason::label)),
-            );
+            let detail = match reason {
+                Some(reason @ MissReason::Abandoned) => reason.label().to_owned(),
+                _ => format!("{}, {}", status.as_u16(), reason.map_or(outcome.label(), MissReason::label)),
+            };
+            self.note_slow(duration, detail);
         }
     }
 
@@ -83,13 +91,19 @@ impl<'a> PageVisit<'a> {
     }
 }
 
-/// The slowest requests are those whose clients give up.
+/// While the application hangs, clients give up before any response begins.
 impl Drop for PageVisit<'_> {
     fn drop(&mut self) {
-        if !self.is_answered && self.started.elapsed() >= SLOW_TIME_MIN {
-            self.note_slow(self.started.elapsed(), "abandoned".to_owned());
+        if !self.is_answered {
+            let cause = MissCause { reason: MissReason::Abandoned, names: Vec::new() };
+            self.record(CacheOutcome::Miss, abandoned_status(self.started.elapsed()), Some(&cause));
         }
     }
+}
+
+/// Returns the status that an abandoned request is counted with, although none was sent.
+fn abandoned_status(waited: Duration) -> StatusCode {
+    if waited < ABANDONED_FAILURE_TIME { StatusCode::REQUEST_TIMEOUT } else { StatusCode::GATEWAY_TIMEOUT }
 }
 
 /// Moves the cause of a miss from the response's extensions to its `Cache-Status`, unless that has a `detail` already.
@@ -114,5 +128,16 @@ fn append_detail(response: &mut HeaderMap, detail: &str) {
         && let Ok(longer) = [own.as_bytes(), b"; detail=", detail.as_bytes()].concat().try_into()
     {
         *own = longer;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn abandoned_request_has_failed_only_after_a_second() {
+        assert!(abandoned_status(Duration::from_millis(999)).is_client_error());
+        assert!(abandoned_status(Duration::from_secs(1)).is_server_error());
     }
 }

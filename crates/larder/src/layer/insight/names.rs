@@ -1,5 +1,5 @@
 //! Names for pages, cookies and query parameters that are safe to record. They are short and visible ASCII, and leave
-//! out the values of cookies and parameters, which may be tokens.
+//! out the values of cookies and parameters, which may be tokens, and the words of a path that look like one.
 
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 
@@ -13,6 +13,13 @@ const NAME_LEN_MAX: usize = 80;
 
 /// A word of this length with a digit in it is taken for an ID.
 const ID_LEN_MIN: usize = 8;
+
+/// A word of a path is taken for a token from this length, that of a UUID's end, if it has more digits than a year.
+const TOKEN_LEN_MIN: usize = 12;
+const YEAR_LEN: usize = 4;
+
+/// From this length, a digit and a capital suffice, because Base64 has few digits.
+const BASE64_LEN_MIN: usize = 20;
 
 /// How much is kept of a name that starts with an ID, as Drupal's `SESS…` does.
 const ID_PREFIX_LEN: usize = 4;
@@ -32,7 +39,10 @@ fn url_name(host: &[u8], target: &str) -> String {
     let mut name = percent_encode(&host.to_ascii_lowercase(), ESCAPED).to_string();
     // Java servers put the session's ID after a semicolon.
     let plain_path = path.split(';').next().unwrap_or_default();
-    name.extend(percent_encode(plain_path.as_bytes(), ESCAPED));
+    for segment in plain_path.split_inclusive('/') {
+        let masked = words(segment).any(is_token).then(|| without_ids(segment, 0));
+        name.extend(percent_encode(masked.as_deref().unwrap_or(segment).as_bytes(), ESCAPED));
+    }
     if plain_path != path {
         name.push_str(";*");
     }
@@ -66,19 +76,42 @@ pub(in crate::layer) fn cookie_names<'a>(cookies: impl Iterator<Item = &'a [u8]>
 fn name_of(pair: &str) -> Option<String> {
     let (name, value) = pair.split_once('=')?;
     // Without a value, the text may itself be a value, with the padding of Base64.
-    let has_value = !value.is_empty() && value != "=";
-    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-.:%[]".contains(&byte));
-    if !has_value || !is_plain || name.is_empty() || name.len() > NAME_LEN_MAX {
+    let may_be_base64 = pair.len().is_multiple_of(4) && has_capital(name);
+    let may_be_value = value == "=" || (value.is_empty() && may_be_base64);
+    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-.:%[]@$|~!".contains(&byte));
+    if may_be_value || !is_plain || name.is_empty() || name.len() > NAME_LEN_MAX {
         return None;
     }
+    Some(without_ids(name, ID_PREFIX_LEN))
+}
+
+/// Replaces everything from the first ID to the last with a star. Of an ID at the start, `prefix_len` bytes stay.
+fn without_ids(text: &str, prefix_len: usize) -> String {
+    let mut first_start = None;
+    let mut last_end = 0;
     let mut start = 0;
-    for word in name.split(|ch: char| !ch.is_ascii_alphanumeric()) {
-        if word.len() >= ID_LEN_MIN && word.contains(|ch: char| ch.is_ascii_digit()) {
-            return Some(format!("{}*", &name[..start.max(ID_PREFIX_LEN)]));
+    for word in words(text) {
+        if word.len() >= ID_LEN_MIN && word.iter().any(u8::is_ascii_digit) {
+            first_start.get_or_insert(if start == 0 { prefix_len } else { start });
+            last_end = start + word.len();
         }
         start += word.len() + 1;
     }
-    Some(name.to_owned())
+    first_start.map_or_else(|| text.to_owned(), |start| format!("{}*{}", &text[..start], &text[last_end..]))
+}
+
+fn words(text: &str) -> impl Iterator<Item = &[u8]> {
+    text.as_bytes().split(|byte| !byte.is_ascii_alphanumeric())
+}
+
+fn is_token(word: &[u8]) -> bool {
+    let digits = || word.iter().filter(|byte| byte.is_ascii_digit()).count();
+    (word.len() >= TOKEN_LEN_MIN && digits() > YEAR_LEN)
+        || (word.len() >= BASE64_LEN_MIN && digits() > 0 && has_capital(word))
+}
+
+fn has_capital(text: impl AsRef<[u8]>) -> bool {
+    text.as_ref().iter().any(u8::is_ascii_uppercase)
 }
 
 #[cfg(test)]
@@ -90,6 +123,8 @@ mod tests {
         for (target, name) in [
             ("/?p=12&pin=1234&id=secret&secret", "h/?p=12&pin=*&id=*&*"),
             ("/a;jsessionid=secret", "h/a;*"),
+            ("/é123e4567-e89b-12d3-a456-426614174000.pdf", "h/%C3%A9*.pdf"),
+            ("/invite/dGhpcyBpcyBhIHNlY3JldA", "h/invite/*"),
             ("/\u{9b} \\", "h/%C2%9B%20%5C"),
         ] {
             assert_eq!(url_name(b"H", target), name);
@@ -99,7 +134,8 @@ mod tests {
 
     #[test]
     fn cookie_is_named_without_its_value_or_id() {
-        let cookies = ["_ga=1", "_ga_AB12CD34EF=1", "SESS0123abcd=1", "secret", "secret=", "secret==", "=a", "a\"b=1"];
+        let cookies =
+            ["_ga=1", "_ga_AB12CD34EF=1", "SESS0123abcd=1", "secret", "c2VjcmV0cyE=", "secret==", "=a", "a\"b=1"];
         assert_eq!(cookie_names(cookies.map(str::as_bytes).into_iter()), ["_ga", "_ga_*", "SESS*"]);
     }
 }

@@ -5,9 +5,6 @@ use http::{Response, header};
 use super::names::{cookie_names, parameter_names};
 use crate::layer::{CacheLayer, entry::LayerEntry, exchange::PageRequest, filter::cookies, lookup::EntryLookup, rules};
 
-/// The most names that explain one miss. Browsers rarely send more cookies.
-const NAMES_MAX: usize = 32;
-
 /// Why the cache did not answer a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[expect(missing_docs, reason = "the proxy's reference explains each label")]
@@ -34,11 +31,12 @@ pub enum MissReason {
     Request,
     UpstreamError,
     CacheError,
+    Abandoned,
 }
 
 impl MissReason {
     /// Every reason with its label, in the order of the variants.
-    pub const ALL: [(Self, &'static str); 22] = [
+    pub const ALL: [(Self, &'static str); 23] = [
         (Self::NotCached, "not-cached"),
         (Self::Expired, "expired"),
         (Self::Evicted, "evicted"),
@@ -61,6 +59,7 @@ impl MissReason {
         (Self::Request, "request"),
         (Self::UpstreamError, "upstream-error"),
         (Self::CacheError, "error"),
+        (Self::Abandoned, "abandoned"),
     ];
 
     /// Returns the word in `Cache-Status` and in the metrics.
@@ -98,7 +97,6 @@ impl CacheLayer {
         if self.policy.is_proxy {
             names.sort();
             names.dedup();
-            names.truncate(NAMES_MAX);
             response.extensions_mut().insert(MissCause { reason, names });
         }
     }

@@ -41,10 +41,14 @@ pub fn find_pages(
 ) -> (Vec<serde_json::Value>, bool) {
     let (host, target) = page_tags::split_url(url);
     let target = cache.filter.plain_target(&target);
-    let tag = Tag::of(&page_tags::of_url(host.as_bytes(), &target));
-    let is_wanted = |name: &str| match name.strip_suffix(&*target) {
-        Some(its_host) if host.is_empty() => !its_host.contains('/'),
-        its_host => its_host == Some(host),
+    let tag_on = |host: &str| Tag::of(&page_tags::of_url(host.as_bytes(), &target));
+    let tag = tag_on(host);
+    let is_wanted = |value: &Value, name: &str| {
+        let (its_host, its_target) = name.split_at(name.find('/').unwrap_or(0));
+        match host {
+            "" => its_target == target || value.tag_list().contains(&tag_on(its_host)),
+            _ => its_host == host && its_target == target,
+        }
     };
     let started = tokio::time::Instant::now();
     let mut found = Vec::new();
@@ -52,7 +56,8 @@ pub fn find_pages(
         if found.len() == FOUND_MAX || started.elapsed() > time_max {
             return (found, false);
         }
-        if value.tag_list().contains(&tag) || read_label(&value).is_some_and(|(label, _)| is_wanted(label.name)) {
+        if value.tag_list().contains(&tag) || read_label(&value).is_some_and(|(label, _)| is_wanted(&value, label.name))
+        {
             found.extend(describe(cache, &value, &show));
         }
     }

@@ -3,6 +3,8 @@
 //! The store keeps no trace of a removed entry. This is a best effort: another key may take a slot, and another node may
 //! have replaced the entry since.
 
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
 use larder_core::{
     Group, Value,
     internal::is_invalidated_since,
@@ -19,7 +21,11 @@ const TAGS_MAX: usize = 32;
 
 /// By default it has no slots, and remembers nothing.
 #[derive(Default)]
-pub(in crate::layer) struct SeenEntries(Box<[Mutex<SeenEntry>]>);
+pub(in crate::layer) struct SeenEntries {
+    slots: Box<[Mutex<SeenEntry>]>,
+    /// Remembered, because asking the store locks all its shards.
+    has_evicted: AtomicBool,
+}
 
 #[derive(Default)]
 struct SeenEntry {
@@ -34,7 +40,7 @@ struct SeenEntry {
 
 impl SeenEntries {
     pub(in crate::layer) fn with_slots() -> Self {
-        Self((0..SLOTS).map(|_| Mutex::default()).collect())
+        Self { slots: (0..SLOTS).map(|_| Mutex::default()).collect(), ..Self::default() }
     }
 
     pub(in crate::layer) fn note(&self, key: EntryKey, value: &Value, since: u64, expires_ms: u64) {
@@ -79,7 +85,14 @@ impl SeenEntries {
         }
         // The nodes fill up alike, so this node's store stands for the owner's.
         let knows_all_tags = seen.tags.len() < TAGS_MAX;
-        (knows_all_tags && group.store_stats().main.evictions.capacity > 0).then_some(MissReason::Evicted)
+        (knows_all_tags && self.has_evicted(group)).then_some(MissReason::Evicted)
+    }
+
+    fn has_evicted(&self, group: &Group) -> bool {
+        if !self.has_evicted.load(Relaxed) && group.store_stats().main.evictions.capacity > 0 {
+            self.has_evicted.store(true, Relaxed);
+        }
+        self.has_evicted.load(Relaxed)
     }
 
     fn find(&self, key: EntryKey) -> Option<parking_lot::MutexGuard<'_, SeenEntry>> {
@@ -87,7 +100,7 @@ impl SeenEntries {
     }
 
     fn slot(&self, key: u64) -> Option<&Mutex<SeenEntry>> {
-        self.0.get(key as usize % SLOTS)
+        self.slots.get(key as usize % SLOTS)
     }
 }
 

@@ -71,7 +71,7 @@ pub(super) fn lines(overview: &Value, width: usize, height: Option<usize>) -> Ve
     let key_row = |group: &str, gets: &str, key: &str| {
         fit(&format!("{}{gets:>SHARE_WIDTH$}  {key}", fit(group, name_width)), width)
     };
-    lines.extend([Line::default(), Line::from(key_row("group", "gets/s", "hot key")).reversed()]);
+    lines.extend([Line::default(), Line::from(key_row("group", "reqs/s", "hot key")).reversed()]);
     let room = height.map_or(HOT_KEYS_PLAIN, |height| height.saturating_sub(lines.len()).max(HOT_KEYS_MIN));
     for (group, key) in keys.into_iter().take(room) {
         lines.push(key_row(&text(&group["name"]), &count(&key["gets_per_second"]), &text(&key["key"])).into());

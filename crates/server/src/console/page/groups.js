@@ -158,7 +158,7 @@ function showCurve(curve) {
 function showInspection(inspection, hint) {
   if (!inspection) return show("inspection", empty(hint));
   if (inspection.error) return show("inspection", h("p.bad", null, inspection.error));
-  if (inspection.page) return show("inspection", describePage(inspection.page));
+  if (inspection.page && !inspection.copies?.length) return show("inspection", describePage(inspection.page));
   const { slot, owner, stand_in: standIn, copies, missing } = inspection;
   const version = (copies.find(({ node }) => node === owner) ?? copies[0])?.version;
   const rows = copies.map((copy) => ({

@@ -9,10 +9,14 @@ import { showRequests } from "./requests.js";
 /** The pause before the next attempt to reach the node. */
 const RETRY_MS = 1000;
 
+/** How many times busier another group must be before the page turns to it, so that similar groups don't alternate. */
+const BUSIER_FACTOR = 2;
+
 const main = document.querySelector("main");
 let overview = null;
 /** What the viewer has chosen. `pointer` is an offset into the history charts, and `settling` holds the dead letters whose action is pending. */
 const view = { group: new URLSearchParams(location.search).get("group"), pointer: null, inspection: null, settling: new Set() };
+let isGroupPicked = view.group !== null;
 let isPaused = false;
 /** Continues `follow` after a pause or a sign-in. */
 let resume = () => {};
@@ -20,13 +24,19 @@ const untilResumed = () => new Promise((resolve) => (resume = resolve));
 
 function render() {
   if (!overview || main.hidden) return;
-  if (!overview.groups.some(({ name }) => name === view.group)) {
-    const rate = (group) => group.totals.gets_per_second + group.totals.writes_per_second;
-    view.group = overview.groups.toSorted((one, other) => rate(other) - rate(one))[0]?.name;
-  }
+  followBusiestGroup();
   showCluster(overview, view);
   showGroups(overview, view);
   showRequests(overview, view);
+}
+
+function followBusiestGroup() {
+  const current = overview.groups.find(({ name }) => name === view.group);
+  // A viewer who uses the inspector means the group that is shown.
+  if (current && (isGroupPicked || byId("key").value)) return;
+  const rate = ({ totals }) => totals.gets_per_second + totals.writes_per_second;
+  const [busiest] = overview.groups.toSorted((one, other) => rate(other) - rate(one) || other.totals.items - one.totals.items);
+  if (!current || rate(busiest) > BUSIER_FACTOR * rate(current)) Object.assign(view, { group: busiest?.name, inspection: null });
 }
 
 function showConnection(tone, text) {
@@ -77,6 +87,7 @@ async function signIn(error) {
 }
 
 function selectGroup(name) {
+  isGroupPicked = true;
   Object.assign(view, { group: name, inspection: null });
   history.replaceState(null, "", `?group=${encodeURIComponent(name)}`);
   render();
@@ -158,6 +169,8 @@ byId("sign-out").addEventListener("click", () => {
 byId("pause").addEventListener("click", togglePause);
 byId("theme").addEventListener("click", toggleTheme);
 byId("groups").addEventListener("change", ({ target }) => selectGroup(target.value));
+// Picking the group that is already shown fires no change.
+byId("groups").addEventListener("click", ({ target }) => (isGroupPicked ||= target.matches("input")));
 main.addEventListener("click", ({ target }) => {
   const key = target.closest("[data-key]")?.dataset.key;
   if (key === undefined) return;

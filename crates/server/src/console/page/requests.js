@@ -3,6 +3,9 @@
 import { memberLabel } from "./cluster.js";
 import { byId, count, duration, empty, h, latency, percent, show, size, table, term, withCode } from "./dom.js";
 
+/** Careless remedies for these show personal pages to other visitors. */
+const RISKY_REASONS = ["cookie", "no-cache", "no-lifetime"];
+
 export function showMisses(misses, isMasked) {
   byId("misses-panel").hidden = !misses.length;
   const example = (page) => h(`${isMasked ? "span" : "button"}.key`, { "data-id": page, "data-key": !isMasked && page, title: page }, page);
@@ -13,7 +16,7 @@ export function showMisses(misses, isMasked) {
         h("p.names", null, names.map((it) => h("span", null, h("code", null, it.name), " ", h("span.soft", null, percent(it.share)))))),
       h("div.examples", null, examples.map(example)),
       h("div", null,
-        h(`p.${reason === "cookie" ? "warn" : ""}`, null, withCode(action)),
+        h(`p.${RISKY_REASONS.includes(reason) ? "warn" : ""}`, null, withCode(action)),
         settings.length > 0 && h("pre.key", null, settings.join("\n"))))));
   byId("misses-help").hidden = !misses.some(({ settings }) => settings.length);
 }

@@ -80,3 +80,17 @@ async fn page_asks_for_a_token_and_shows_only_its_groups() {
     assert_eq!(browser.texts("#behind-panel").await, [""; 0]);
     assert!(browser.errors.iter().all(|error| error.contains("status of 401")), "{:?}", browser.errors);
 }
+
+#[tokio::test]
+#[ignore = "needs chromium, an idle machine"]
+async fn page_turns_from_an_idle_group_to_a_busy_one() {
+    let node = Daemon::start(&format!("{FREE_PORTS}[groups.a]\n[groups.{GROUP}]")).await;
+    let mut browser = Chromium::start().await;
+    browser.open(&format!("http://{}/", node.admin_address)).await;
+    browser.wait_for("#groups :checked + b", |groups| groups == ["a"]).await;
+    wait_until("the busy group", async || {
+        node.send(get_key("k")).await;
+        browser.texts("#groups :checked + b").await == [GROUP]
+    })
+    .await;
+}

@@ -107,7 +107,7 @@ async fn inspector_finds_the_variants_of_a_url_until_a_post_purges_them() {
         let path = format!("/v1/inspect?group=pages&key={url}");
         wait_for_json(&nodes[1], &path, |found| items(&found["page"]["variants"]).count() == len).await
     };
-    for url in ["https://LARDER/a?q=1", "larder/a?q=*", "/a?q=*"] {
+    for url in ["https://LARDER/a?q=1", "larder/a?q=*", "/a?q=*", "/a?q=1"] {
         let found = inspect(url, 2).await;
         let german = items(&found["page"]["variants"]).find(|variant| variant["language"] == "de").unwrap();
         assert_eq!([&german["url"], &german["tags"]], [&json!("larder/a?q=*"), &json!(["t"])]);
@@ -155,4 +155,90 @@ async fn https_to_a_plain_upstream_is_explained_with_its_address() {
     assert_eq!(get(&node, "/", &[]).await.status, 502);
     let expected = format!("https://{}: it does not speak TLS", site.address);
     wait_for_json(&node, "/v1/overview", |overview| overview["problems"].to_string().contains(&expected)).await;
+}
+
+/// Waits for the console's row about a reason.
+async fn miss_row(node: &Daemon, reason: &str) -> Value {
+    let find = |overview: &Value| {
+        items(&overview["groups"])
+            .flat_map(|group| items(&group["misses"]))
+            .find(|row| row["reason"] == reason)
+            .cloned()
+    };
+    find(&wait_for_json(node, "/v1/overview", |overview| find(overview).is_some()).await).unwrap()
+}
+
+#[tokio::test]
+async fn abandoned_request_is_a_miss_and_is_listed_without_its_token() {
+    let upstream = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let node = start_proxy(upstream.local_addr().unwrap(), "").await;
+    let head = "GET /summerfestival2024-tickets/c3k9-0123456789abcdef/ HTTP/1.1";
+    let (client, _server, _) = connect_through(&node, &upstream, head).await;
+    drop(client);
+    assert_eq!(miss_row(&node, "abandoned").await["examples"], json!(["h/summerfestival2024-tickets/c3k9-*/"]));
+    let metrics = node.get_admin("/metrics").await;
+    assert_eq!(metrics.sample(r#"larder_misses_total{group="pages"}"#), 1);
+    assert_eq!(metrics.sample(r#"larder_proxy_request_duration_seconds_count{cache="miss"}"#), 1);
+}
+
+#[tokio::test]
+async fn only_known_cookies_are_suggested_for_ignoring() {
+    let site = Site::start().await;
+    let node = start_proxy(site.address, "default_ttl = '1h'").await;
+    let many = Vec::from_iter((0..40).map(|number| format!("a{number}=1"))).join("; ");
+    for cookies in [
+        "sid=1; fe_typo_user=1; consent=; AMCV_x@AdobeOrg=1",
+        "shop2024_session=1; sb-abcd1234efgh-auth-token=1",
+        "comment_author_0123abcd=1; comment_author_email_0123abcd=1",
+        &format!("{many}; wordpress_logged_in_0123abcd=1"),
+    ] {
+        repeat_until("cookie", &node, "/", &[("cookie", cookies)]).await;
+    }
+    let expected = [
+        r#"bypass_cookies = ["comment_author_*", "sb-*-auth-token", "shop*_session", "wordpress_logged_in_*"]"#,
+        r#"ignore_cookies = ["AMCV_x@AdobeOrg", "consent"]"#,
+        r#"# undecided = ["fe_typo_user", "sid"]"#,
+    ];
+    assert_eq!(miss_row(&node, "cookie").await["settings"], json!(expected));
+}
+
+#[tokio::test]
+async fn neither_a_cookie_nor_a_head_hides_what_is_wrong_with_the_response() {
+    let site = Site::start().await;
+    let node = start_proxy(site.address, "").await;
+    let headers = [("reply-cache-control", "no-cache"), ("reply-etag", "\"a\""), ("cookie", "_ga=1")];
+    repeat_until("no-cache", &node, "/a", &headers).await;
+    for (expected, headers) in [("no-lifetime", &[][..]), ("partial", &[FRESH])] {
+        poll_until(TIME_MAX, expected, async || {
+            let head = request(Method::HEAD, "/b", headers, "");
+            send_request(node.proxy_address.unwrap(), head).await.unwrap().header("cache-status").ends_with(expected)
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn key_api_counts_beside_the_pages_of_its_group() {
+    let site = Site::start().await;
+    let node = start_proxy(site.address, "[groups.pages]").await;
+    let send =
+        async |method, key: &str| node.send(request(method, &format!("/v1/groups/pages/keys/{key}"), &[], "")).await;
+    assert_eq!(send(Method::PUT, "user").await.status, 204);
+    for key in ["user", "user", "gone"] {
+        send(Method::GET, key).await;
+        get(&node, "/uncached", &[]).await;
+    }
+    let metrics = node.get_admin("/metrics").await;
+    let of_group = |name| metrics.sample(&format!("larder_{name}_total{{group=\"pages\"}}"));
+    assert_eq!(["gets", "cluster_hits", "misses"].map(of_group), [6, 2, 4]);
+    poll_until(TIME_MAX, "the key and the page, without its hash", async || {
+        send(Method::GET, "user").await;
+        get(&node, "/uncached", &[]).await;
+        let hot = node.get_admin("/v1/hotkeys").await.json();
+        let mut keys = Vec::from_iter(items(&hot["groups"][0]["keys"]).filter_map(|hot| hot["key"].as_str()));
+        keys.retain(|key| *key != "gone");
+        keys.sort_unstable();
+        keys == ["larder/uncached", "user"]
+    })
+    .await;
 }
