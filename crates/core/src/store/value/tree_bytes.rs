@@ -1,6 +1,9 @@
 //! [`TreeBytes`] lets a [`Value`](super::Value) that is an [`ItemTree`] have bytes like any other.
 
-use std::sync::{Arc, OnceLock, Weak};
+use std::{
+    panic::RefUnwindSafe,
+    sync::{Arc, OnceLock, Weak},
+};
 
 use parking_lot::Mutex;
 
@@ -18,6 +21,9 @@ struct SharedTree {
     /// Concurrent readers share one encoding, which the last of them frees.
     encoded: Mutex<Weak<Vec<u8>>>,
 }
+
+/// Programs rely on this for values. The lock guards only a cache, which a panic can't leave half changed.
+impl RefUnwindSafe for SharedTree {}
 
 impl TreeBytes {
     pub(super) fn new(tree: ItemTree) -> Self {
