@@ -76,14 +76,16 @@ pub(crate) fn explain_miss(reason: MissReason) -> (&'static str, &'static str) {
             "The page was not cached yet",
             "Each query makes a page of its own. List the parameters that don't change the page in `ignore_query`.",
         ),
-        MissReason::Expired => {
-            ("The page had expired", "Give pages a longer lifetime, or set the group's `stale_while_revalidate`.")
-        }
+        MissReason::Expired => (
+            "The page had expired",
+            "Raise `default_ttl`, or set the group's `stale_while_revalidate`. Set `bypass_cookies` before the application sends a longer `max-age`.",
+        ),
         MissReason::Evicted => ("The page was evicted", "Raise the group's `capacity`."),
         MissReason::Purged => ("The page was purged", "If this is frequent, purge fewer pages at a time."),
-        MissReason::Vary => {
-            ("This variant was not cached", "Have the application name fewer headers in `Vary`, and never `*`.")
-        }
+        MissReason::Vary => (
+            "This variant was not cached",
+            "Have the application drop from `Vary` only headers that don't change the page. Without `Cookie`, `Authorization` or `*`, personal pages may be shown to everyone.",
+        ),
         MissReason::Cookie => (
             "The request has a cookie",
             "Only you know whether a cookie is personal: this is a guess from the names. The application won't see an \
