@@ -81,7 +81,8 @@ impl ConsentLog {
 
     /// Returns the position to tell a peer. It is never ahead of the disk, or a later run could reuse its number.
     pub(super) fn announce(&self) -> Option<LogPosition> {
-        let (mut state, saved) = (self.state.lock(), *self.saved.borrow());
+        let mut state = self.state.lock();
+        let saved = *self.saved.borrow();
         if saved == 0 || saved == REMOVED {
             return None;
         }
@@ -146,7 +147,8 @@ impl ConsentLog {
     }
 
     fn encode(&self) -> (u64, Vec<u8>) {
-        let (state, mut bytes) = (self.state.lock(), self.header.clone());
+        let state = self.state.lock();
+        let mut bytes = self.header.clone();
         bytes.extend(self.id.to_le_bytes());
         for (number, slots) in state.takeovers.iter() {
             bytes.extend(number.to_le_bytes());

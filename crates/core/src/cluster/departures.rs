@@ -1,14 +1,8 @@
-//! [`DepartureLog`]: the processes that have recently left this node's view, and why.
-
-use std::{collections::VecDeque, sync::Arc, time::Duration};
-
-use parking_lot::Mutex;
+//! [`Departure`]: what this node observes when a process leaves its view. [`RunLog`](super::RunLog) keeps these
+//! observations, and each reader applies its own rule to them.
 
 use super::View;
 use crate::{Member, MemberState, Moment};
-
-/// How many departures are remembered. Readers ask within seconds, in which far fewer members leave.
-const DEPARTURES_MAX: usize = 256;
 
 /// Why a member's process left the view, as far as this node can tell.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -21,63 +15,35 @@ pub enum DepartureCause {
     Silent,
 }
 
-struct Departure {
-    name: Arc<str>,
-    incarnation: u32,
-    cause: DepartureCause,
-    was_draining: bool,
-    at: Moment,
+/// A process that a view change has removed, or replaced with another incarnation.
+#[derive(Clone)]
+pub(crate) struct Departure {
+    /// Its entry in the last view that listed it.
+    pub(crate) member: Member,
+    pub(super) cause: DepartureCause,
+    pub(super) at: Moment,
 }
 
-/// The latest departures, oldest first.
-#[derive(Default)]
-pub(crate) struct DepartureLog(Mutex<VecDeque<Departure>>);
-
-impl DepartureLog {
-    /// Records that the process `member` is in the `old` view, but not in the `new` one.
-    pub(super) fn record(&self, member: &Member, old: &View, new: &View, at: Moment) {
-        let is_replaced = new.members().iter().any(|it| it.name == member.name && it.address == member.address);
-        // A member without an incarnation never announces its state.
-        let cause = if member.state != MemberState::Serving || member.incarnation == 0 {
-            DepartureCause::Orderly
-        } else if is_replaced || old.peer(&member.name).is_some_and(|peer| peer.refuses_connections()) {
-            DepartureCause::Gone
-        } else {
-            DepartureCause::Silent
-        };
-        let mut log = self.0.lock();
-        if log.len() == DEPARTURES_MAX {
-            log.pop_front();
-        }
-        let was_draining = member.state == MemberState::Draining;
-        log.push_back(Departure {
-            name: member.name.clone(),
-            incarnation: member.incarnation,
-            cause,
-            was_draining,
-            at,
-        });
+impl Departure {
+    /// Lists the processes that are in the `old` view, but not in the `new` one.
+    pub(super) fn between(old: &View, new: &View, at: Moment) -> impl Iterator<Item = Self> {
+        let departed = old.members().iter().filter(|member| !new.lists_same_run(member));
+        departed.map(move |member| Self { member: member.clone(), cause: cause(member, old, new), at })
     }
+}
 
-    /// Returns the names of the processes that left less than `age` ago, each with whether it was draining. The list
-    /// is empty if some of them may have been forgotten.
-    pub(crate) fn within(&self, age: Duration, now: Moment) -> Vec<(Arc<str>, bool)> {
-        let log = self.0.lock();
-        let recent = log.iter().rev().take_while(|it| now < it.at + age);
-        let recent: Vec<_> = recent.map(|it| (it.name.clone(), it.was_draining)).collect();
-        if recent.len() < DEPARTURES_MAX { recent } else { Vec::new() }
-    }
+/// Returns whether a member that was last listed as `member` has left in an [orderly](DepartureCause::Orderly) way.
+pub(super) fn is_orderly(member: &Member) -> bool {
+    // A member without an incarnation comes from a list that an operator keeps.
+    let can_announce_drain = member.incarnation != 0;
+    member.state != MemberState::Serving || !can_announce_drain
+}
 
-    /// Returns when the last process was found gone, if that was less than `age` ago.
-    pub(crate) fn last_crash(&self, age: Duration, now: Moment) -> Option<Moment> {
-        let log = self.0.lock();
-        let mut recent = log.iter().rev().take_while(|it| now < it.at + age);
-        recent.find(|it| it.cause == DepartureCause::Gone).map(|it| it.at)
+fn cause(member: &Member, old: &View, new: &View) -> DepartureCause {
+    if is_orderly(member) {
+        return DepartureCause::Orderly;
     }
-
-    /// Returns why the process `member` last left the view, or `None` if it has not, or did so long ago.
-    pub(crate) fn cause(&self, member: &Member) -> Option<DepartureCause> {
-        let log = self.0.lock();
-        log.iter().rfind(|it| it.name == member.name && it.incarnation == member.incarnation).map(|it| it.cause)
-    }
+    let is_replaced = new.member(&member.name).is_some_and(|successor| successor.address == member.address);
+    let is_port_closed = || old.peer(&member.name).is_some_and(|peer| peer.refuses_connections());
+    if is_replaced || is_port_closed() { DepartureCause::Gone } else { DepartureCause::Silent }
 }

@@ -95,7 +95,8 @@ impl Failover {
     /// Sleeps until the next view or retry, unless the wait that began at `since` is over. A request stops before its
     /// deadline, so that it can report that nothing was written instead of a timeout.
     async fn pause(&self, since: Instant, wait_max: Duration, deadline: Instant) -> bool {
-        let (now, wait) = (Instant::now(), wait_max.min(*self.wait.lock()));
+        let now = Instant::now();
+        let wait = wait_max.min(*self.wait.lock());
         if now.duration_since(since) >= wait || now + 2 * RETRY_INTERVAL >= deadline || !is_enabled(Rule::W8) {
             return false;
         }

@@ -126,7 +126,8 @@ impl Health {
             generation: 0,
             random,
         };
-        let (is_healthy, generation) = (AtomicBool::new(true), AtomicU64::new(0));
+        let is_healthy = AtomicBool::new(true);
+        let generation = AtomicU64::new(0);
         Self(Arc::new(HealthInner { name, is_healthy, generation, machine: Mutex::new(machine) }))
     }
 
@@ -218,7 +219,8 @@ impl HealthMachine {
         self.failures = 0;
         if self.state != HealthState::Up {
             self.state = HealthState::Up;
-            (self.back_offs, self.unreachable_since) = (0, None);
+            self.back_offs = 0;
+            self.unreachable_since = None;
             self.generation += 1;
         }
     }

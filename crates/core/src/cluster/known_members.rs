@@ -11,6 +11,10 @@ use crate::{Members, Moment, placement::SlotSet, types::MEMBERS_MAX};
 /// moved.
 pub(crate) const REPORT_TTL: Duration = Duration::from_secs(30);
 
+/// The [time as a member](KnownMembers::member_for) that is reported to a node that no view has listed. It exceeds any
+/// pause, so that node does not conclude that it was removed.
+pub(crate) const NEVER_LISTED: Duration = Duration::MAX;
+
 /// How long slots can still be claimed from a departed member. Covers the longest lease and the time a node needs to
 /// notice its removal.
 const DEPARTED_RETENTION: Duration = Duration::from_secs(60);
@@ -114,6 +118,25 @@ pub(crate) enum ServingStatus {
 }
 
 impl MemberRecord {
+    fn is_listed(&self) -> bool {
+        self.presence.as_ref().is_some_and(|presence| presence.since.is_some())
+    }
+
+    /// Records a view that does not list the member.
+    fn note_absence(&mut self, status: ServingStatus) {
+        let has_just_left = self.is_listed();
+        if let Some(presence) = &mut self.presence {
+            presence.since = None;
+        }
+        self.reported_slots = None;
+        // A removed node may serve any slot, so it must report its slots again if it returns. So must every non-member
+        // once this node starts serving. This node may then take slots without asking, and only members learn of that.
+        let has_denied_overlap = self.overlap.is_some_and(|report| !report.has_served);
+        if has_just_left || (status == ServingStatus::Starting && has_denied_overlap) {
+            self.overlap = None;
+        }
+    }
+
     fn is_empty(&self) -> bool {
         matches!(
             self,
@@ -146,19 +169,13 @@ impl KnownMembers {
             record.presence.take_if(|presence| is_full && presence.since.is_none());
             record.taken.take_if(|_| is_full && record.presence.is_none());
             if members.position(name).is_none() {
-                record.reported_slots = None;
-                let has_just_left = record.presence.as_mut().and_then(|presence| presence.since.take()).is_some();
-                // A removed node may serve any slot, so it must report its slots again if it returns. So must every
-                // non-member once this node starts serving. This node may then take slots without asking, and only
-                // members learn of that.
-                record
-                    .overlap
-                    .take_if(|report| has_just_left || status == ServingStatus::Starting && !report.has_served);
+                record.note_absence(status);
             }
         });
         let mut joined = NewMembers::default();
         for member in members.iter() {
-            let (incarnation, takes_keys) = (member.incarnation, member.takes_keys());
+            let incarnation = member.incarnation;
+            let takes_keys = member.takes_keys();
             let record = records.entry(member.name.clone()).or_default();
             // Invalidations reach it as a member now, and must not wait for it once it has left.
             record.marks_fetched_at = None;
@@ -166,13 +183,16 @@ impl KnownMembers {
                 record.presence.as_ref().is_some_and(|seen| seen.incarnation == incarnation && seen.since.is_none());
             let has_restarted = record.presence.as_ref().is_some_and(|seen| seen.incarnation != incarnation);
             record.taken.take_if(|taken| has_restarted && !taken.has_returned);
-            record.taken.iter_mut().for_each(|taken| taken.has_returned = true);
+            if let Some(taken) = &mut record.taken {
+                taken.has_returned = true;
+            }
             let before =
                 record.presence.take().filter(|before| before.incarnation == incarnation && before.since.is_some());
             if before.is_none() {
                 record.reported_slots = None;
             }
-            if before.as_ref().is_none_or(|before| takes_keys && !before.takes_keys) {
+            let starts_to_own_keys = takes_keys && before.as_ref().is_some_and(|before| !before.takes_keys);
+            if before.is_none() || starts_to_own_keys {
                 joined.all.push(member.name.clone());
                 // Membership backends that do not track incarnations report zero.
                 let is_reconciled = record.overlap.is_some_and(|report| {
@@ -195,7 +215,7 @@ impl KnownMembers {
     /// Records that this node serves `slots` although `name` has not released them.
     pub(crate) fn record_takeover(&self, name: &Arc<str>, slots: &SlotSet) {
         update(&mut self.0.lock(), name, |record| {
-            let has_returned = record.presence.as_ref().is_some_and(|seen| seen.since.is_some());
+            let has_returned = record.is_listed();
             let taken = record.taken.get_or_insert_with(|| TakenSlots { slots: SlotSet::default(), has_returned });
             taken.slots = taken.slots.union(slots);
         });
@@ -229,11 +249,11 @@ impl KnownMembers {
     }
 
     /// Returns how long this incarnation has continuously been a member, or `None` if it was removed or another
-    /// incarnation has its name. An unknown name gives `Duration::MAX`: it was never removed, and static member lists
+    /// incarnation has its name. An unknown name gives [`NEVER_LISTED`]: it was never removed, and static member lists
     /// may differ.
     pub(crate) fn member_for(&self, name: &str, incarnation: u32, now: Moment) -> Option<Duration> {
         match self.0.lock().get(name).and_then(|record| record.presence.as_ref()) {
-            None => Some(Duration::MAX),
+            None => Some(NEVER_LISTED),
             // Membership backends that do not track incarnations report zero.
             Some(seen) if seen.incarnation == incarnation || seen.incarnation == 0 => {
                 seen.since.map(|since| now.since(since))
@@ -244,7 +264,7 @@ impl KnownMembers {
     }
 
     /// Keeps the links to the members that a view change removed, for [`DEPARTED_RETENTION`].
-    pub(super) fn record_departures(&self, old: &View, new: &View, now: Moment) {
+    pub(super) fn keep_departed_links(&self, old: &View, new: &View, now: Moment) {
         let mut records = self.0.lock();
         for peer in old.peers().filter(|peer| new.peer(&peer.member().name).is_none()) {
             records.entry(peer.member().name.clone()).or_default().departure = Some((now, peer.clone()));
@@ -348,7 +368,7 @@ impl KnownMembers {
         }
         update(&mut records, name, |record| {
             // A node gives its notice only once, and this node can act on it only when that node is a member.
-            let is_member = record.presence.as_ref().is_some_and(|presence| presence.since.is_some());
+            let is_member = record.is_listed();
             let is_pending =
                 |report: OverlapReport| report.has_served && report.incarnation == incarnation && !is_member;
             let has_served = served_our_slots || record.overlap.is_some_and(is_pending);
@@ -383,7 +403,7 @@ impl KnownMembers {
     }
 
     /// Returns the members that recently [reported](Self::record_held_slots) holding slots, each with those slots.
-    pub(crate) fn reported_holders(&self, now: Moment) -> Vec<(Arc<str>, SlotSet)> {
+    pub(crate) fn reported_slots(&self, now: Moment) -> Vec<(Arc<str>, SlotSet)> {
         let recent_report = |(name, record): (&Arc<str>, &MemberRecord)| {
             let (reported_at, slots) = record.reported_slots.as_ref()?;
             (now.since(*reported_at) < REPORT_TTL).then(|| (name.clone(), slots.clone()))

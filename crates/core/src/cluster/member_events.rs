@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use super::departures::is_orderly;
 use crate::{Excerpt, Member, MemberState, Members, View};
 
 /// A difference between two member lists. Its text completes a sentence that begins with the member's name.
@@ -24,9 +25,8 @@ impl MemberEvent {
     /// Lists the members that differ, the departed ones first.
     pub fn between<'a>(old: &'a Members, new: &'a Members) -> impl Iterator<Item = (&'a Member, Self)> {
         let departures = old.iter().filter(|member| new.position(&member.name).is_none()).map(|member| {
-            // A member without an incarnation never announces its state.
-            let is_lost = member.state == MemberState::Serving && member.incarnation != 0;
-            (member, if is_lost { Self::Lost } else { Self::Left })
+            let event = if is_orderly(member) { Self::Left } else { Self::Lost };
+            (member, event)
         });
         departures.chain(new.iter().filter_map(|member| {
             let event = match old.position(&member.name).map(|index| &old[index]) {
@@ -44,7 +44,8 @@ impl MemberEvent {
         if let Some(peer) = view.peer(&member.name) {
             peer.health.set_leaving(member.state == MemberState::Draining);
         }
-        let (member, address) = (Excerpt(&member.name), Excerpt(&member.address));
+        let address = Excerpt(&member.address);
+        let member = Excerpt(&member.name);
         match self {
             Self::Lost => tracing::warn!(%member, %address, "a member left without draining: it crashed or is cut off"),
             _ => tracing::info!(%member, %address, "a member {self}"),

@@ -41,15 +41,15 @@ pub use self::{
 pub(crate) use self::{
     consent_log::ConsentLog,
     contact::QUORUM_TTL,
+    departures::Departure,
     failover::report_refusals,
-    known_members::{ContactFailure, NewMembers, REPORT_TTL, ServingStatus},
+    known_members::{ContactFailure, NEVER_LISTED, NewMembers, REPORT_TTL, ServingStatus},
     runs::EndedRun,
     view::{KeyRoute, no_owner_error},
     witness::NodeRun,
 };
 use self::{
-    contact::PeerContact, departures::DepartureLog, failover::Failover, known_members::KnownMembers, runs::RunLog,
-    witness::QuorumWitness,
+    contact::PeerContact, failover::Failover, known_members::KnownMembers, runs::RunLog, witness::QuorumWitness,
 };
 use crate::{
     Clock, Error, ErrorKind, Member, MemberState, Members, Moment, NodeIdentity, Transport, Version,
@@ -121,9 +121,8 @@ pub(crate) struct Cluster {
     /// Whether this node has tried for a while to get a quorum. Until then, requests wait for one.
     is_isolated: AtomicBool,
     has_stopped_claiming: AtomicBool,
-    /// The number of members that have left or restarted.
+    /// The number of members that have left or restarted. Requests read it without locking the log.
     departures: Counter,
-    pub(crate) departure_log: DepartureLog,
     pub(crate) failover: Failover,
     /// When this incarnation started; peers may still hold leases from the previous one. [`Moment::NEVER`] if there
     /// were no peers.
@@ -149,7 +148,8 @@ impl Cluster {
         let link = |member: &Member| config.link(member, &contact, rng.u64(..));
         let view = View::new(members, (&config.name, config.incarnation), config.ring, 0, link)?;
         identity.set_view(view.digest(), view.members());
-        let (now, has_peers) = (config.clock.now(), view.has_peers());
+        let now = config.clock.now();
+        let has_peers = view.has_peers();
         contact.set_has_peers(config.uses_claims() && has_peers, now);
         Ok(Self {
             config,
@@ -167,7 +167,6 @@ impl Cluster {
             is_isolated: AtomicBool::new(false),
             has_stopped_claiming: AtomicBool::default(),
             departures: Counter::default(),
-            departure_log: DepartureLog::default(),
             failover: Failover::default(),
             started_at: if has_peers { now } else { Moment::NEVER },
             last_greeting: tokio::sync::Mutex::default(),
@@ -374,20 +373,15 @@ impl Cluster {
         if let Some(me) = old.me().filter(|_| !new.contains_self()) {
             *self.former_address.lock() = Some(me.address.clone());
         }
-        let is_unchanged = |member: &&Member| {
-            let now = new.members().position(&member.name).map(|index| &new.members()[index]);
-            now.is_some_and(|now| now.incarnation == member.incarnation)
-        };
-        for member in old.members().iter().filter(|member| !is_unchanged(member)) {
+        for departure in Departure::between(old, new, now) {
             self.departures.add(1);
-            self.departure_log.record(member, old, new, now);
-            self.runs.remove(member, now);
-            if member.state == MemberState::Serving {
+            self.runs.record_departure(&departure);
+            if departure.member.state == MemberState::Serving {
                 self.failover.note_loss();
             }
-            on_removal(member);
+            on_removal(&departure.member);
         }
-        self.known_members.record_departures(old, new, now);
+        self.known_members.keep_departed_links(old, new, now);
     }
 
     /// Returns the number of members that have left or restarted so far.
@@ -413,7 +407,8 @@ impl Cluster {
     /// Removes and returns the members queued for reconciliation. Departed members are skipped; they are reconciled if
     /// they return.
     pub(crate) fn take_unreconciled(&self) -> Vec<Arc<str>> {
-        let (unreconciled, view) = (self.known_members().take_unreconciled(), self.peek_view());
+        let unreconciled = self.known_members().take_unreconciled();
+        let view = self.peek_view();
         unreconciled.into_iter().filter(|name| view.lists(name)).collect()
     }
 
@@ -442,7 +437,8 @@ impl Cluster {
     /// Returns a joining node that has fetched the past invalidations but is not in the view yet. It would miss a new
     /// invalidation, because those are sent only to members.
     pub(crate) fn pending_joiner(&self) -> Option<Arc<str>> {
-        let (now, view) = (self.now(), self.view());
+        let now = self.now();
+        let view = self.view();
         self.known_members().pending_joiner(&view, now)
     }
 

@@ -69,8 +69,10 @@ impl Peer {
         seed: u64,
     ) -> Self {
         let health = Health::named(member.name.clone(), seed);
-        let (stats, edits) = (PeerStats::default(), Semaphore::new(EDITS_IN_FLIGHT_MAX));
-        let (suspected_at, last_probe) = (parking_lot::Mutex::default(), Mutex::default());
+        let stats = PeerStats::default();
+        let edits = Semaphore::new(EDITS_IN_FLIGHT_MAX);
+        let suspected_at = parking_lot::Mutex::default();
+        let last_probe = Mutex::default();
         Self { member, client, health, suspected_at, last_probe, clock, contact, stats, edits }
     }
 
@@ -229,7 +231,9 @@ impl Peer {
     #[inline]
     fn admit(self: Arc<Self>, span_name: &'static str) -> Result<AdmittedRequest, PeerError> {
         let span = OpenSpan::child_of_current(span_name, SpanKind::Client);
-        span.iter().for_each(|span| self.describe_span(span));
+        if let Some(span) = &span {
+            self.describe_span(span);
+        }
         match self.health.admit(Instant::now) {
             Admission::Go(permit) => {
                 if permit.is_probe() {
@@ -239,7 +243,9 @@ impl Peer {
             }
             Admission::BackOff { .. } => {
                 let error = PeerError::not_sent(format!("node {:?} is in backoff after failures", self.member.name));
-                span.iter().for_each(|span| Self::end_span(span, Some(&error)));
+                if let Some(span) = &span {
+                    Self::end_span(span, Some(&error));
+                }
                 Err(error)
             }
         }

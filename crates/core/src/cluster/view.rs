@@ -115,6 +115,21 @@ impl View {
         self.members().position(name).is_some()
     }
 
+    /// Returns the member with this name, which may be this node.
+    pub(crate) fn member(&self, name: &str) -> Option<&Member> {
+        self.members.position(name).map(|index| &self.members[index])
+    }
+
+    /// Returns whether this view has the name of `member` with exactly the same incarnation.
+    pub(crate) fn lists_same_run(&self, member: &Member) -> bool {
+        self.member(&member.name).is_some_and(|listed| listed.incarnation == member.incarnation)
+    }
+
+    /// Returns whether any member owns keys.
+    pub(crate) fn has_owners(&self) -> bool {
+        !self.owner_indexes.is_empty()
+    }
+
     /// Returns the link to the peer with the given name.
     #[must_use]
     #[doc(hidden)]

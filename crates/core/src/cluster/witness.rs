@@ -51,7 +51,8 @@ impl QuorumWitness {
             vouched_at.retain(|_, at| now.since(*at) < VOUCHED_RETENTION);
         }
         vouched_at.entry(node).and_modify(|at| *at = now.max(*at)).or_insert(now);
-        let (recent, log) = (self.takeovers.lock().slots_where(|at| now.since(at) <= within), self.log.get());
+        let recent = self.takeovers.lock().slots_where(|at| now.since(at) <= within);
+        let log = self.log.get();
         let (consented, coverage) = if now.since(self.started_at) > within {
             (recent, Coverage::Memory)
         } else if let Some(logged) = log.zip(after).and_then(|(log, after)| log.consents_after(after)) {

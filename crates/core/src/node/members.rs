@@ -23,7 +23,7 @@ const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// Unlike a comparison of two views, this misses no drain in between.
 #[must_use]
 pub fn departure_cause(node: &Node, member: &Member) -> Option<DepartureCause> {
-    node.0.cluster.departure_log.cause(member)
+    node.0.cluster.runs().departure_cause(member)
 }
 
 /// Sets how long after an owner's failure its requests wait for a successor (W8). A new node lets none wait.

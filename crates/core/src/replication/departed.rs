@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Replication;
 use crate::{
-    Error, ErrorKind, Member, MemberState, View,
+    Error, ErrorKind, MemberState, View,
     message::{FetchCursor, PeerError, RecordsOp, RecordsReply},
     placement::SlotSet,
     types::CONCURRENT_CALLS_MAX,
@@ -32,7 +32,8 @@ impl Replication {
     /// Removes departed members from the journal once this node's slots no longer need them, so that a restart does not
     /// wait for them. Recoveries still query them.
     pub(super) async fn forget_departed_members(&self) -> Result<(), Error> {
-        let (view, remembered) = (self.cluster.view(), self.tracker.records.members().unwrap_or_default());
+        let view = self.cluster.view();
+        let remembered = self.tracker.records.members().unwrap_or_default();
         let (present, departed): (Vec<_>, Vec<_>) = remembered.into_iter().partition(|name| view.lists(name));
         // A draining node recovers nothing, so it cannot tell whether any member has taken their records over.
         let is_leaving = !self.history.is_static() && view.me().is_none_or(|me| me.state == MemberState::Draining);
@@ -43,8 +44,9 @@ impl Replication {
         // A joiner with a new journal has nothing to recover yet.
         let is_new = self.history.is_new() && view.owned_slot_count() == 0;
         let has_started = is_new || self.tracker.is_startup_recovery_done(&groups);
+        // If no member owns slots, none can have taken over the records of the departed members.
         let is_recovered =
-            !groups.is_empty() && has_started && has_owners(&view) && self.recoverer.missing_members().is_empty();
+            !groups.is_empty() && has_started && view.has_owners() && self.recoverer.missing_members().is_empty();
         if is_recovered && self.tracker.is_replicated(&view) {
             self.history.add_departed(departed);
             self.tracker.records.remember_members(present).await?;
@@ -57,7 +59,11 @@ impl Replication {
     pub(super) fn unneeded_members(&self, view: &View) -> Vec<Arc<str>> {
         self.history.retain_departed(|name| !view.lists(name));
         let departed: Vec<Arc<str>> = self.history.departed().into_iter().collect();
-        if !departed.is_empty() && has_owners(view) && self.tracker.is_replicated(view) { departed } else { Vec::new() }
+        if !departed.is_empty() && view.has_owners() && self.tracker.is_replicated(view) {
+            departed
+        } else {
+            Vec::new()
+        }
     }
 
     /// Waits until no member of `view` relies on the `departed` members. The maintenance task cancels the wait when the
@@ -84,9 +90,4 @@ impl Replication {
             backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }
-}
-
-/// Returns whether any member owns slots. If none does, nobody can have taken over the records of departed members.
-fn has_owners(view: &View) -> bool {
-    view.members().iter().any(Member::takes_keys)
 }

@@ -64,22 +64,28 @@ impl CopyWatch {
     /// Like [`wait_for_copies`](Self::wait_for_copies), and also waits until no slot's next owner needs a copy that this
     /// node holds. If a member has just crashed, this node may have the only values of its slots.
     pub(crate) async fn wait_until_unneeded(&self) {
-        self.wait_until_copied_and(|peers| !self.groups.keeping_copies().iter().any(|it| self.is_needed(it, peers)))
-            .await;
+        let is_unneeded = |peers: &Statuses| {
+            let groups = self.groups.keeping_copies();
+            !groups.iter().any(|group| self.is_needed(group, peers))
+        };
+        self.wait_until_copied_and(is_unneeded).await;
     }
 
     async fn wait_until_copied_and(&self, condition: impl Fn(&Statuses) -> bool) {
         let started_at = Instant::now();
         while !self.groups.keeping_copies().is_empty() {
-            let (peers, own) = (self.peer_statuses().await, self.status());
+            let peers = self.peer_statuses().await;
+            let own = self.status();
             let lags = |peer: &BackupStatus| peer.view != own.view && started_at.elapsed() < VIEW_WAIT;
-            if !own.is_copying && !peers.iter().any(|(_, peer)| peer.is_copying || lags(peer)) && condition(&peers) {
+            let awaits_peer = peers.iter().any(|(_, peer)| peer.is_copying || lags(peer));
+            if !own.is_copying && !awaits_peer && condition(&peers) {
                 return;
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
+    /// Returns whether a peer may still need the copies that this node keeps of `group`.
     fn is_needed(&self, group: &Group, peers: &Statuses) -> bool {
         let view = self.cluster.view();
         let with_group = peers.iter().filter(|(_, status)| status.groups.contains(group.peer_name()));
@@ -94,8 +100,10 @@ impl CopyWatch {
         };
         // A node that leaves with a latest copy counts as lost (K3). If a member has just crashed, that would be the
         // second loss, and would make the copies of that member's slots unusable before they are restored.
-        let settled = if owners.iter().copied().all(has_answered) { &with_group[..] } else { &[] };
-        owners.into_iter().any(may_take_over) && group.copies().is_some_and(|it| it.is_needed(settled))
+        let have_all_answered = owners.iter().copied().all(has_answered);
+        let settled = if have_all_answered { with_group.as_slice() } else { &[] };
+        let has_successor = owners.into_iter().any(may_take_over);
+        has_successor && group.copies().is_some_and(|copies| copies.is_needed(settled))
     }
 
     /// Tells the members of each group whose copies this node no longer holds.

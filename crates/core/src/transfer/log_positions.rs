@@ -12,18 +12,25 @@ use crate::{
 
 #[derive(Default)]
 pub(super) struct LogPositions {
-    /// Each position, and when its node reported it. The time is `None` if another node passed it on.
-    by_name: BTreeMap<Arc<str>, (LogPosition, Option<Moment>)>,
+    by_name: BTreeMap<Arc<str>, KnownPosition>,
     /// The positions of the nodes that are no longer members, the last to leave first.
     absent: Vec<(Arc<str>, LogPosition)>,
 }
 
+#[derive(Clone, Copy)]
+struct KnownPosition {
+    position: LogPosition,
+    /// When the log's own node reported the position, or `None` if another node passed it on.
+    heard_at: Option<Moment>,
+}
+
 impl LogPositions {
     pub(super) fn of(&self, name: &str) -> Option<LogPosition> {
-        self.by_name.get(name).map(|(position, _)| *position)
+        self.by_name.get(name).map(|known| known.position)
     }
 
-    /// Returns what a peer can't hear from the nodes themselves, and needs if one of them returns during its lapse.
+    /// Returns the positions of former members. A peer can't ask those nodes, and needs the position of any that
+    /// returns during the peer's lapse.
     pub(super) fn absent(&self) -> Vec<(Arc<str>, LogPosition)> {
         self.absent.clone()
     }
@@ -36,21 +43,29 @@ impl LogPositions {
         let mut passed_on = Vec::new();
         for (peer, Testimony { position, absent, .. }) in replies {
             match position {
-                Some(position) => self.by_name.insert(peer, (position, Some(now))),
+                Some(position) => self.by_name.insert(peer, KnownPosition { position, heard_at: Some(now) }),
                 None => self.by_name.remove(&peer),
             };
-            passed_on.extend(absent);
+            for (name, position) in absent {
+                passed_on.push((name, KnownPosition { position, heard_at: None }));
+            }
         }
-        let known = self.by_name.iter().filter(|(name, _)| !view.lists(name));
-        let mut known: Vec<_> = known.map(|(name, entry)| (name.clone(), *entry)).collect();
-        known.sort_by_key(|(_, (_, heard_at))| Reverse(*heard_at));
+
+        // Choose the non-members to remember. Those that this node has heard from most recently come first.
+        let unlisted = self.by_name.iter().filter(|(name, _)| !view.lists(name));
+        let mut candidates: Vec<_> = unlisted.map(|(name, known)| (name.clone(), *known)).collect();
+        candidates.sort_by_key(|(_, known)| Reverse(known.heard_at));
+        candidates.extend(passed_on);
+
         self.by_name.retain(|name, _| view.lists(name));
         self.absent.clear();
-        let room = (2 * min_members - 1).saturating_sub(view.peers().count() + 1);
-        for (name, entry) in known.into_iter().chain(passed_on.into_iter().map(|(name, at)| (name, (at, None)))) {
-            if self.absent.len() < room && !view.lists(&name) && !self.by_name.contains_key(&name) {
-                self.absent.push((name.clone(), entry.0));
-                self.by_name.insert(name, entry);
+        let nodes_max = 2 * min_members - 1;
+        let absent_max = nodes_max.saturating_sub(view.peers().count() + 1);
+        for (name, known) in candidates {
+            let is_new_absentee = !view.lists(&name) && !self.by_name.contains_key(&name);
+            if is_new_absentee && self.absent.len() < absent_max {
+                self.absent.push((name.clone(), known.position));
+                self.by_name.insert(name, known);
             }
         }
     }

@@ -35,7 +35,9 @@ use crate::{
     cluster::Cluster,
     group::GroupRegistry,
     locks::LockOwner,
+    message::{ClaimResponse, PeerError},
     ownership::{Authority, SlotGate, SlotOwnership},
+    placement::SlotSet,
     replication::WriteBehind,
 };
 
@@ -49,4 +51,18 @@ pub(crate) struct NodeState {
     pub(crate) locks: Arc<LockOwner>,
     pub(crate) groups: Arc<GroupRegistry>,
     pub(crate) write_behind: Arc<WriteBehind>,
+}
+
+/// The response to a claim, for each set of slots.
+type ClaimAnswers = Vec<(SlotSet, ClaimResponse)>;
+
+/// Returns the slots of all `answers` whose response is chosen.
+fn slots_answered(answers: &ClaimAnswers, is_chosen: impl Fn(&ClaimResponse) -> bool) -> SlotSet {
+    let chosen = answers.iter().filter(|(_, response)| is_chosen(response));
+    chosen.fold(SlotSet::default(), |all, (slots, _)| all.union(slots))
+}
+
+/// Returns whether a peer has rejected a call as invalid, which is how a build answers a call that it does not know.
+fn is_from_older_build(error: &PeerError) -> bool {
+    matches!(error, PeerError::Remote(error) if error.is_invalid())
 }

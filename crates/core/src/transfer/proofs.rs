@@ -25,6 +25,14 @@ const RECONCILE_TIMEOUT: Duration = Duration::from_millis(500);
 /// the entries of groups without an origin. Otherwise one unreachable member would block their keys forever.
 const DOUBT_TIME_MAX: Duration = Duration::from_secs(60);
 
+/// Whether peers have served this node's slots while it had no proof.
+enum GapFinding {
+    NotReplaced,
+    PossiblyReplaced,
+    /// A member has not replied, or must be reconciled with first.
+    Unknown,
+}
+
 /// Follows the proofs of a registry.
 pub(crate) struct ProofFollower {
     cluster: Arc<Cluster>,
@@ -64,12 +72,14 @@ impl ProofFollower {
 
     async fn accept_proof(&self, proof: Proof) {
         // If the proof shows a newer view, adopt that view first.
-        let (views, members) = (self.views.clone(), proof.members.clone());
-        let is_adopted = *self.cluster.view().members() == members || {
+        if *self.cluster.view().members() != proof.members {
+            let views = self.views.clone();
+            let members = proof.members.clone();
             let adopt = move || views.change_view_with(|old| (members.rank() >= old.rank()).then_some(members));
-            spawn_blocking(adopt).await.is_ok_and(|changed| changed.is_ok())
-        };
-        if !is_adopted || *self.cluster.view().members() != proof.members {
+            let Ok(Ok(())) = spawn_blocking(adopt).await else { return };
+        }
+        // A proof is valid only for the view that it shows.
+        if *self.cluster.view().members() != proof.members {
             return;
         }
         self.authority.accept(proof, |is_first| self.handle_proof_gap(is_first));
@@ -99,16 +109,17 @@ impl ProofFollower {
             drop(proofs.changed().await);
             let Some((before, current)) = self.authority.unresolved_gap() else { continue };
             let requested_at = self.cluster.now();
-            let found = self.was_replaced_between(&before, &current).await;
+            let finding = self.investigate_gap(&before, &current).await;
 
             if !self.authority.is_unbroken_since(&current) {
                 continue;
             }
-            let was_replaced = match found {
+            let was_replaced = match finding {
                 // Too early to tell: a peer could still take over using an older proof.
-                Some(false) if requested_at < current.settled_at => continue,
-                None if requested_at < current.settled_at + DOUBT_TIME_MAX => continue,
-                found => found.unwrap_or(true),
+                GapFinding::NotReplaced if requested_at < current.settled_at => continue,
+                GapFinding::NotReplaced => false,
+                GapFinding::Unknown if requested_at < current.settled_at + DOUBT_TIME_MAX => continue,
+                GapFinding::Unknown | GapFinding::PossiblyReplaced => true,
             };
             if was_replaced {
                 tracing::warn!(
@@ -117,7 +128,8 @@ impl ProofFollower {
                 self.authority.note_replacement(current.clone());
                 // Keep slots that an owner with a valid proof handed over after this node's own proofs resumed.
                 let is_old = |slot: &Slot| !self.authority.has_current_release(*slot, false);
-                let (old, mut groups): (SlotSet, _) = (Slot::all().filter(is_old).collect(), self.groups.all());
+                let old: SlotSet = Slot::all().filter(is_old).collect();
+                let mut groups = self.groups.all();
                 groups.retain(|group| group.is_strong() && !group.has_origin());
                 let dropped = spawn_blocking(move || {
                     for group in groups {
@@ -133,55 +145,49 @@ impl ProofFollower {
         }
     }
 
-    /// Returns whether peers may have served this node's slots between two proofs, or `None` if that is not known
-    /// yet.
+    /// Finds out whether peers may have served this node's slots between two proofs.
     ///
     /// A node that took over either still holds the slots or has left. A takeover also requires this node to have been
     /// off the member list, which members that stayed throughout would have seen. Without such a witness, any change
     /// in the registry may have been a node that joined and left.
-    async fn was_replaced_between(&self, before: &AcceptedProof, current: &AcceptedProof) -> Option<bool> {
-        let (view, requested_at) = (self.cluster.view(), self.cluster.now());
-        let is_member = |member: &Member| {
-            let index = view.members().position(&member.name);
-            index.is_some_and(|index| view.members()[index].incarnation == member.incarnation)
-        };
+    async fn investigate_gap(&self, before: &AcceptedProof, current: &AcceptedProof) -> GapFinding {
+        let view = self.cluster.view();
+        let requested_at = self.cluster.now();
         // A draining member owned no slots, so its departure does not matter.
-        if before.members.iter().any(|member| member.state != MemberState::Draining && !is_member(member)) {
-            return Some(true);
+        let may_have_left_with_slots =
+            |member: &Member| member.state != MemberState::Draining && !view.lists_same_run(member);
+        if before.members.iter().any(may_have_left_with_slots) {
+            return GapFinding::PossiblyReplaced;
         }
-        let has_witness = before.members.iter().any(|member| member.name != *self.cluster.name() && is_member(member));
+        let is_witness = |member: &Member| member.name != *self.cluster.name() && view.lists_same_run(member);
+        let has_witness = before.members.iter().any(is_witness);
         if !has_witness && before.members.rank() != current.members.rank() {
-            return Some(true);
+            return GapFinding::PossiblyReplaced;
         }
         let query = async |name: Arc<str>| {
-            let reply = self
-                .cluster
-                .call_peer(
-                    &name,
-                    ControlCall::Reconcile { served_your_slots: false, is_starting: false },
-                    Instant::now() + RECONCILE_TIMEOUT,
-                )
-                .await;
+            let call = ControlCall::Reconcile { served_your_slots: false, is_starting: false };
+            let reply = self.cluster.call_peer(&name, call, Instant::now() + RECONCILE_TIMEOUT).await;
             (name, reply)
         };
         let peers = view.peer_names();
         let mut replies = stream::iter(peers).map(query).buffer_unordered(CONCURRENT_CALLS_MAX);
-        let mut is_known = true;
+        let mut finding = GapFinding::NotReplaced;
         while let Some((name, reply)) = replies.next().await {
             let Ok(ControlReply::Reconciled { member_for, slots, .. }) = reply else {
-                is_known = false;
+                finding = GapFinding::Unknown;
                 continue;
             };
             let was_member = before.members.position(&name).is_some();
-            if was_member && member_for.is_none_or(|member_for| member_for < requested_at.since(before.sent)) {
-                return Some(true);
+            let was_listed_throughout = member_for.is_some_and(|time| time >= requested_at.since(before.sent));
+            if was_member && !was_listed_throughout {
+                return GapFinding::PossiblyReplaced;
             }
             if slots.iter().any(|slot| view.is_mine(slot, &[])) {
                 // Reconciliation claims the slots from that peer and drops the local entries (W5).
                 self.reconciler.reconcile_later(name);
-                is_known = false;
+                finding = GapFinding::Unknown;
             }
         }
-        is_known.then_some(false)
+        finding
     }
 }

@@ -3,6 +3,9 @@
 //! A node serves only while enough peers vouch for it (Q1), and takes a slot without a release only if enough peers
 //! consent (Q2). After a time without a quorum, the node first forfeits the slots that were taken meanwhile (Q3). These
 //! rules replace the check after a pause (A1), and leave reconciliation nothing to repair (W5).
+//!
+//! Older builds reject the requests to vouch and to consent. They count as agreeing, or the first upgraded node could
+//! not serve.
 
 use std::{collections::BTreeSet, future::ready, sync::Arc, time::Duration};
 
@@ -14,11 +17,11 @@ use futures_util::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::{NodeState, log_positions::LogPositions};
+use super::{NodeState, is_from_older_build, log_positions::LogPositions};
 use crate::{
     Error, ErrorKind, Moment,
     cluster::{NodeRun, QUORUM_TTL},
-    message::{Consent, ControlCall, ControlReply, Coverage, LogPosition, PeerError, Testimony},
+    message::{Consent, ControlCall, ControlReply, Coverage, LogPosition, Testimony},
     ownership::{CLAIM_WAIT, PurgeExemptions},
     placement::{Slot, SlotSet},
 };
@@ -47,17 +50,23 @@ impl Quorum {
     /// Keeps this node confirmed whenever its peers allow.
     pub(super) async fn keep(self: Arc<Self>) {
         let NodeState { cluster, ownership, .. } = &self.node;
+        // Since when this node has been asking without a quorum.
         let mut trying_since = None;
         // The start of the last round in which this node was still confirmed, and the members that did not vouch for it
         // were too few for a quorum of their own.
         let mut in_touch_at = self.expiry.lock().map(|expiry| expiry.before(QUORUM_TTL));
-        let mut members_when_confirmed = usize::MAX;
+        let mut members_when_confirmed: Option<usize> = None;
         loop {
-            let (start, sent, expiry) = (Instant::now(), cluster.now(), *self.expiry.lock());
-            trying_since = trying_since.or(Some(start)).filter(|_| !cluster.has_quorum());
+            let start = Instant::now();
+            let sent = cluster.now();
+            let expiry = *self.expiry.lock();
+            if cluster.has_quorum() {
+                trying_since = None;
+            } else if trying_since.is_none() {
+                trying_since = Some(start);
+            }
             let lapse = expiry.map_or(Duration::ZERO, |expiry| sent.since(expiry));
             let member_count = cluster.view().members().len();
-            let mut interval = RETRY_INTERVAL;
             let mut round = VouchRound {
                 pending: Box::pin(self.ask_to_vouch(lapse + VOUCH_TIMEOUT, start + VOUCH_TIMEOUT)),
                 replies: Vec::new(),
@@ -66,7 +75,7 @@ impl Quorum {
             // Before its first confirmation, a node has claimed nothing.
             let has_lapsed = || expiry.is_some_and(|expiry| expiry <= cluster.now());
             let is_vouched_for = round.wait_for_quorum().await;
-            if is_vouched_for && has_lapsed() && round.count(|coverage| coverage == Coverage::Memory) < round.needed {
+            if is_vouched_for && has_lapsed() && !round.quorum_remembers_lapse() {
                 // A slower peer may be able to answer for a restarted one, or know of a takeover that its log lacks.
                 round.wait_for_all(start + RENEWAL_INTERVAL).await;
             }
@@ -81,29 +90,45 @@ impl Quorum {
                     ownership.signals.notify_all();
                 }
                 *self.expiry.lock() = Some(sent + QUORUM_TTL);
-                members_when_confirmed = member_count;
-                (trying_since, interval) = (None, RENEWAL_INTERVAL);
+                members_when_confirmed = Some(member_count);
+                trying_since = None;
             }
-            let out_of_touch = members_when_confirmed.max(member_count).saturating_sub(round.replies.len() + 1);
-            if is_confirmed || (out_of_touch < cluster.min_members() && !has_lapsed()) {
+            let rules_out_rival_quorum = members_when_confirmed.is_some_and(|earlier_count| {
+                let in_touch = round.replies.len() + 1;
+                let out_of_touch = earlier_count.max(member_count).saturating_sub(in_touch);
+                out_of_touch < cluster.min_members()
+            });
+            if is_confirmed || (rules_out_rival_quorum && !has_lapsed()) {
                 in_touch_at = Some(sent);
             }
-            if cluster.set_isolated(trying_since.is_some_and(|since| since.elapsed() >= VOUCH_TIMEOUT)) {
-                match cluster.check_quorum() {
-                    Ok(()) => tracing::info!("this node reaches enough members to serve"),
-                    Err(error) => tracing::warn!("{}", error.message()),
-                }
-                ownership.signals.notify_all();
-            }
+            let is_isolated = trying_since.is_some_and(|since| since.elapsed() >= VOUCH_TIMEOUT);
+            self.report_isolation(is_isolated);
+
+            let interval = if is_confirmed { RENEWAL_INTERVAL } else { RETRY_INTERVAL };
             if is_confirmed {
                 round.wait_for_all(start + interval).await;
                 let now = cluster.now();
-                if now < sent + QUORUM_TTL {
+                let is_still_confirmed = now < sent + QUORUM_TTL;
+                if is_still_confirmed {
                     self.positions.lock().update(round.replies, &cluster.view(), cluster.min_members(), now);
                 }
             }
             sleep_until(start + interval).await;
         }
+    }
+
+    /// Records whether requests should fail instead of waiting for a quorum. A change is logged, and wakes them.
+    fn report_isolation(&self, is_isolated: bool) {
+        let NodeState { cluster, ownership, .. } = &self.node;
+        let has_changed = cluster.set_isolated(is_isolated);
+        if !has_changed {
+            return;
+        }
+        match cluster.check_quorum() {
+            Ok(()) => tracing::info!("this node reaches enough members to serve"),
+            Err(error) => tracing::warn!("{}", error.message()),
+        }
+        ownership.signals.notify_all();
     }
 
     /// Returns the testimonies of the peers that vouch, as they arrive.
@@ -138,7 +163,8 @@ impl Quorum {
         }
         {
             let _view_stays = cluster.begin_view_change();
-            let (view, term) = (cluster.view(), cluster.next_version());
+            let view = cluster.view();
+            let term = cluster.next_version();
             let stand_in = |slot: Slot| view.stand_in(slot, &[]).map(|member| member.name.clone());
             ownership.claims().forfeit(&slots, stand_in, term, cluster.now());
             write_behind.forfeit_records(&slots, term);
@@ -160,7 +186,8 @@ impl Quorum {
             return SlotSet::default();
         }
         // The previous owner must have lapsed before this round began, and its leases must be over when it ends.
-        let (within, deadline) = (QUORUM_TTL + groups.hot_lease().max(CLAIM_WAIT), Instant::now() + CLAIM_WAIT);
+        let within = QUORUM_TTL + groups.hot_lease().max(CLAIM_WAIT);
+        let deadline = Instant::now() + CLAIM_WAIT;
         let own = self.consent(slots.clone(), SlotSet::default(), within);
         let ask = |peer: Arc<str>| async move {
             let reply =
@@ -195,9 +222,9 @@ impl Quorum {
         within: Duration,
         after: Option<LogPosition>,
     ) -> Result<Testimony, Error> {
-        let (cluster, view) = (&self.node.cluster, self.node.cluster.view());
-        let member = view.members().position(&from).map(|index| &view.members()[index]);
-        if !member.is_some_and(|member| member.matches_incarnation(incarnation)) {
+        let cluster = &self.node.cluster;
+        let view = self.node.cluster.view();
+        if view.members().position_of_run(&from, incarnation).is_none() {
             return Err(Error::new(ErrorKind::NoAuthority, "the sender is not in this node's member list"));
         }
         let testimony = cluster.witness().vouch((from, incarnation), within, after, cluster.now());
@@ -249,6 +276,11 @@ impl<S: Stream<Item = (Arc<str>, Testimony)> + Unpin> VouchRound<S> {
         }
     }
 
+    /// Returns whether enough peers have answered for the whole lapse from memory, without their logs.
+    fn quorum_remembers_lapse(&self) -> bool {
+        self.count(|coverage| coverage == Coverage::Memory) >= self.needed
+    }
+
     fn count(&self, is_counted: impl Fn(Coverage) -> bool) -> usize {
         self.replies.iter().filter(|(_, testimony)| is_counted(testimony.coverage)).count()
     }
@@ -266,9 +298,9 @@ impl<S: Stream<Item = (Arc<str>, Testimony)> + Unpin> VouchRound<S> {
 /// The replies to a request for consent.
 #[derive(Default)]
 struct Tally {
-    replied: BTreeSet<(Arc<str>, u32)>,
+    replied: BTreeSet<NodeRun>,
     /// The nodes that may be confirmed.
-    vouched_for: BTreeSet<(Arc<str>, u32)>,
+    vouched_for: BTreeSet<NodeRun>,
     /// How many nodes have told all that they vouched for.
     witnesses: usize,
     in_use: SlotSet,
@@ -278,17 +310,14 @@ impl Tally {
     fn add(&mut self, name: Arc<str>, consent: Consent) {
         self.replied.insert((name, consent.incarnation));
         self.vouched_for.extend(consent.vouched_for);
-        self.witnesses += usize::from(consent.is_complete);
+        if consent.is_complete {
+            self.witnesses += 1;
+        }
         self.in_use = self.in_use.union(&consent.in_use);
     }
 
-    /// Returns whether no node that failed to reply can be confirmed.
+    /// Returns whether every node that may be confirmed has replied.
     fn rules_out_other_owners(&self, min_members: usize) -> bool {
         self.witnesses >= min_members && self.vouched_for.is_subset(&self.replied)
     }
-}
-
-/// Older builds reject both calls. They count as agreeing, or the first upgraded node could not serve.
-fn is_from_older_build(error: &PeerError) -> bool {
-    matches!(error, PeerError::Remote(error) if error.is_invalid())
 }

@@ -64,7 +64,8 @@ impl HandoffReceiver {
         entries: Vec<PushedEntry>,
     ) -> Result<ControlReply, Error> {
         let (group, source) = self.begin_push(from, term, group).await?;
-        Ok(ControlReply::Pushed { wants_more: group.handoff().handle_push(source, entries).await? })
+        let wants_more = group.handoff().handle_push(source, entries).await?;
+        Ok(ControlReply::Pushed { wants_more })
     }
 
     pub(crate) async fn handle_piece(
@@ -73,7 +74,8 @@ impl HandoffReceiver {
         piece: PushedPiece,
     ) -> Result<ControlReply, Error> {
         let (group, source) = self.begin_push(from, term, group).await?;
-        Ok(ControlReply::Pushed { wants_more: group.handoff().handle_piece(source, piece).await? })
+        let wants_more = group.handoff().handle_piece(source, piece).await?;
+        Ok(ControlReply::Pushed { wants_more })
     }
 
     async fn begin_push<'a>(
@@ -98,7 +100,9 @@ impl HandoffReceiver {
     ) -> Result<ControlReply, Error> {
         let is_early = !self.ownership.claims().awaiting_response(slots, from, term).is_empty();
         self.ownership.claims().end_handoff(slots, term, is_complete);
-        self.groups.all().iter().for_each(|group| group.handoff().report_losses());
+        for group in &self.groups.all() {
+            group.handoff().report_losses();
+        }
         if is_early {
             return Err(Error::new(ErrorKind::OwnerUnreachable, "the release has not arrived yet: try again"));
         }
@@ -113,8 +117,10 @@ impl HandoffReceiver {
         };
         let mut since = Instant::now();
         while timeout_at(since + silence_max, self.ownership.wait_until(has_entries)).await.is_err() {
-            let Some(pushed_at) = self.pushed_at.lock().filter(|pushed_at| *pushed_at > since) else { return };
-            since = pushed_at;
+            match *self.pushed_at.lock() {
+                Some(pushed_at) if pushed_at > since => since = pushed_at,
+                _ => return,
+            }
         }
     }
 
@@ -123,9 +129,12 @@ impl HandoffReceiver {
     ///
     /// Later handoffs don't count. They reach all nodes at once when a member drains, and the nodes serve meanwhile.
     pub(crate) fn is_receiving_first_entries(&self) -> bool {
-        self.cluster.uses_claims()
-            && !self.has_first_entries.load(Ordering::Relaxed)
-            && (!self.gate.has_all_entries(&self.cluster.view()) || !self.groups.keeping_copies().is_empty())
+        if !self.cluster.uses_claims() || self.has_first_entries.load(Ordering::Relaxed) {
+            return false;
+        }
+        // Only `follow_start` can tell when the copies are complete.
+        let awaits_copies = || !self.groups.keeping_copies().is_empty();
+        !self.gate.has_all_entries(&self.cluster.view()) || awaits_copies()
     }
 
     /// Runs until [`is_receiving_first_entries`](Self::is_receiving_first_entries) is over for good.

@@ -32,7 +32,9 @@ impl ViewChanger {
     /// Takes the slots of the node's first view.
     pub(crate) fn enter_first_view(&self) {
         let Self { cluster, ownership, .. } = self;
-        let (view, now, known) = (cluster.view(), cluster.now(), cluster.known_members());
+        let view = cluster.view();
+        let now = cluster.now();
+        let known = cluster.known_members();
         if cluster.needs_quorum() {
             ownership.claims().require_consent();
         }
@@ -70,13 +72,26 @@ impl ViewChanger {
         MemberEvent::between(old.members(), new.members()).for_each(|(member, event)| event.log(member, &new));
         tracing::info!(members = new.members().len(), digest = format_args!("{:016x}", new.digest()), "view changed");
         let new = Arc::new(new);
-        let ownership = &self.ownership;
         self.record_departures(&old, &new, self.cluster.now());
         // Start reconciliation before any request is served under the new view.
         let (newcomers, must_reconcile) = self.record_arrivals(&old, &new, self.cluster.now());
-        // Stop serving hits for slots that are moving in or out. This node serves a lost slot a little longer, because
-        // the new owner may not have this view yet. It stops at once if it was removed from the cluster, or if the new
-        // owner may have been serving the slot all along.
+        let gained = self.stop_serving_moved_slots(&new, must_reconcile);
+        // Fetches that start after this line see the new view. Earlier ones are dealt with per group below.
+        self.cluster.publish_view(&new);
+        self.locks.watch.note_view();
+        self.locks.redirect_lock_waiters(|slot| !new.is_mine(slot, &[]));
+        self.locks.forget_locks(&gained);
+        self.update_groups(&old, &new, &gained);
+        self.gain_slots(&gained, &old);
+        self.finish_view_change(&new, &newcomers);
+        Ok(())
+    }
+
+    /// Stops serving hits for the slots that move in or out with the `new` view. Returns the slots to claim.
+    fn stop_serving_moved_slots(&self, new: &View, must_reconcile: bool) -> SlotSet {
+        let ownership = &self.ownership;
+        // This node serves a lost slot a little longer, because the new owner may not have this view yet. It stops at
+        // once if it was removed from the cluster, or if the new owner may have been serving the slot all along.
         let allows_grace = new.contains_self() && !must_reconcile;
         let grace = if self.cluster.uses_claims() && allows_grace { self.groups.hot_lease() } else { Duration::ZERO };
         self.authority.save_proof_for_lost_slots(|slot| !new.is_mine(slot, &[]));
@@ -89,37 +104,35 @@ impl ViewChanger {
         }
         let mut gained = ownership.claims().lose_unowned_slots(&owned, is_member, self.cluster.now(), grace);
         if self.groups.any_lacks_origin() && is_enabled(Rule::H1Back) {
-            let (term, now) = (self.cluster.next_version(), self.cluster.now());
-            gained = gained.difference(&ownership.claims().expect_back(&gained, is_member, term, now));
+            let term = self.cluster.next_version();
+            let now = self.cluster.now();
+            let returning = ownership.claims().expect_back(&gained, is_member, term, now);
+            gained = gained.difference(&returning);
         }
-        // Fetches that start after this line see the new view. Earlier ones are dealt with per group below.
-        self.cluster.publish_view(&new);
-        self.locks.watch.note_view();
-        self.locks.redirect_lock_waiters(|slot| !new.is_mine(slot, &[]));
-        self.locks.forget_locks(&gained);
+        gained
+    }
+
+    /// Tells the groups of the `new` view, and drops their outdated entries of the `gained` slots (W4).
+    fn update_groups(&self, old: &View, new: &View, gained: &SlotSet) {
         // Slots that return before any peer has claimed them keep their entries.
-        let unclaimed = gained.intersection(&ownership.lost());
+        let unclaimed = gained.intersection(&self.ownership.lost());
         let intact = if old.is_serving() { unclaimed.clone() } else { SlotSet::default() };
         // A starting node that sees no owner may only have missed the others.
-        let has_owners = old.members().iter().any(Member::takes_keys);
-        let unowned = if has_owners { SlotSet::default() } else { gained.difference(&unclaimed) };
+        let unowned = if old.has_owners() { SlotSet::default() } else { gained.difference(&unclaimed) };
         let kept = PurgeExemptions { intact, contested: unclaimed, ..PurgeExemptions::default() };
         for group in self.groups.all() {
-            group.change_view(&old, &new);
+            group.change_view(old, new);
             if is_enabled(Rule::W4) {
-                group.purge(&gained, &kept);
+                group.purge(gained, &kept);
             }
             if let Some(merger) = group.merger() {
                 merger.note_takeover(&unowned, None);
             }
             if !self.cluster.uses_claims() {
-                group.cache().drop_unowned_entries(&new);
+                group.cache().drop_unowned_entries(new);
             }
         }
-        ownership.claims().keep_intact(kept.intact);
-        self.gain_slots(&gained, &old);
-        self.finish_view_change(&new, &newcomers);
-        Ok(())
+        self.ownership.claims().keep_intact(kept.intact);
     }
 
     /// Records the members of a new view. Blocks requests until those that may have served this node's slots have said
@@ -129,29 +142,29 @@ impl ViewChanger {
     /// that were not serving in the old view. Returns the new members and whether requests are blocked.
     fn record_arrivals(&self, old: &View, new: &View, now: Moment) -> (Vec<Arc<str>>, bool) {
         let known = self.cluster.known_members();
-        let was_serving =
-            |name: &str| old.members().position(name).is_some_and(|index| old.members()[index].takes_keys());
+        let was_serving = |name: &str| old.member(name).is_some_and(Member::takes_keys);
         let is_starting = new.is_serving() && !old.is_serving();
         let status = match (old.is_serving(), new.is_serving()) {
             (true, _) => ServingStatus::AlreadyServing,
             (false, true) => ServingStatus::Starting,
             (false, false) => ServingStatus::NotYet,
         };
-        let NewMembers { mut all, unreconciled: mut unknown } = known.record_view(new.members(), status, now);
+        let NewMembers { mut all, unreconciled: mut awaited } = known.record_view(new.members(), status, now);
         self.locks.set_tag(known.rank(self.cluster.name()));
         if !self.cluster.uses_claims() {
             return (Vec::new(), false);
         }
         all.retain(|name| name != self.cluster.name());
-        unknown.retain(|name| name != self.cluster.name());
+        awaited.retain(|name| name != self.cluster.name());
         if is_starting {
             let others = new.members().iter().filter(|member| member.weight > 0 && member.name != *self.cluster.name());
-            unknown = others.map(|member| &member.name).filter(|name| !was_serving(name)).cloned().collect();
+            awaited = others.map(|member| &member.name).filter(|name| !was_serving(name)).cloned().collect();
+        } else {
+            // Do not block again for a member that already failed to respond. It is retried in the background.
+            awaited.retain(|name| !known.is_unreconciled(name));
         }
-        // Do not block again for a member that already failed to respond. It is retried in the background.
-        unknown.retain(|name| is_starting || !known.is_unreconciled(name));
-        let must_wait = !unknown.is_empty();
-        self.reconciler.block_until_reconciled(unknown, is_starting, now);
+        let must_wait = !awaited.is_empty();
+        self.reconciler.block_until_reconciled(awaited, is_starting, now);
         (all, must_wait)
     }
 
@@ -178,48 +191,60 @@ impl ViewChanger {
 
     /// Starts claiming `slots`, which other nodes owned in the `old` view.
     fn gain_slots(&self, slots: &SlotSet, old: &View) {
-        let (ownership, now) = (&self.ownership, self.cluster.now());
+        let ownership = &self.ownership;
+        let now = self.cluster.now();
         if !self.cluster.uses_claims() {
             return ownership.claims().gain(slots, |_| None, self.cluster.next_version(), now, false);
         }
-        let (new, reports) = (self.cluster.view(), self.cluster.known_members().reported_holders(now));
-        let holder = |slot| reports.iter().find(|(_, slots)| slots.contains(slot)).map(|(name, _)| name.clone());
-        let owner = |slot| {
-            let owner = old.owner(slot, &[]).map(|member| member.name.clone());
+        let new = self.cluster.view();
+        let reports = self.cluster.known_members().reported_slots(now);
+        let me = self.cluster.name();
+        let listed_owner = |slot| old.owner(slot, &[]).map(|member| &member.name);
+        let previous_owner = |slot| {
+            let owner = listed_owner(slot)?;
+            if new.lists(owner) {
+                return Some(owner);
+            }
             // Another node may have taken over before this one learned that the owner had left.
-            let has_departed = owner.as_ref().is_some_and(|owner| !new.lists(owner));
-            if has_departed { holder(slot).or(owner) } else { owner }
+            match reports.iter().find(|(_, slots)| slots.contains(slot)) {
+                Some((reporter, _)) => Some(reporter),
+                None => Some(owner),
+            }
         };
-        let from_other_incarnation =
-            |slot: &_| old.has_duplicate_name() && owner(*slot).as_ref() == Some(self.cluster.name());
-        let inherited: SlotSet = slots.iter().filter(from_other_incarnation).collect();
-        let other_owner = |slot| owner(slot).filter(|owner| owner != self.cluster.name());
-        let has_other_holder = |slot: &Slot| owner(*slot).as_ref() != old.owner(*slot, &[]).map(|member| &member.name);
-        let distrusted: SlotSet = slots.iter().filter(has_other_holder).collect();
+        let other_owner = |slot| previous_owner(slot).filter(|owner| *owner != me).cloned();
+        let is_from_other_incarnation = |slot: &Slot| old.has_duplicate_name() && previous_owner(*slot) == Some(me);
+        let was_taken_over = |slot: &Slot| previous_owner(*slot) != listed_owner(*slot);
+
+        let inherited: SlotSet = slots.iter().filter(is_from_other_incarnation).collect();
+        let distrusted: SlotSet = slots.iter().filter(was_taken_over).collect();
         let trusted = slots.difference(&inherited).difference(&distrusted);
         ownership.claims().gain(&trusted, other_owner, self.cluster.next_version(), now, false);
         ownership.claims().gain_distrusted(&distrusted, other_owner, self.cluster.next_version(), now);
-        if inherited.is_empty() {
-            return;
+        if !inherited.is_empty() {
+            self.gain_from_other_incarnation(&inherited, old, now);
         }
+    }
+
+    /// Starts claiming `slots`, which another process with this node's name owned in the `old` view.
+    fn gain_from_other_incarnation(&self, slots: &SlotSet, old: &View, now: Moment) {
+        let ownership = &self.ownership;
         // Peers may still serve copies that the other process with this name allowed them to cache (C4).
-        ownership.inherit_leases(&inherited, now + self.groups.hot_lease());
+        ownership.inherit_leases(slots, now + self.groups.hot_lease());
         if self.cluster.former_address().is_some() {
             // The other incarnation took over the name and lost it again. It may still be running and have the latest
             // values.
             let own_name = |_| Some(self.cluster.name().clone());
-            return ownership.claims().gain(&inherited, own_name, self.cluster.next_version(), now, false);
+            return ownership.claims().gain(slots, own_name, self.cluster.next_version(), now, false);
         }
         // This process has just started, usually because the other one died. As after any start, ask for each slot from
         // the member that would have served it meanwhile (C1).
         let stand_in = |slot| old.stand_in(slot, &[]).map(|member| member.name.clone());
-        ownership.claims().gain(&inherited, stand_in, self.cluster.next_version(), now, true);
+        ownership.claims().gain(slots, stand_in, self.cluster.next_version(), now, true);
     }
 
     /// Counts and remembers the members that a view change removed.
     fn record_departures(&self, old: &View, new: &View, now: Moment) {
-        let has_owners = |view: &View| view.members().iter().any(Member::takes_keys);
-        if has_owners(old) && !has_owners(new) {
+        if old.has_owners() && !new.has_owners() {
             self.ownership.claims().expect_earlier_locks();
         }
         self.cluster.record_departures(old, new, now, |member| self.authority.note_removal(member, now));

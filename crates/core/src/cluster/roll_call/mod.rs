@@ -119,7 +119,8 @@ impl RollCaller {
         let listed = self.listing.members().borrow().clone();
         self.links.lock().retain(|name, _| listed.position(name).is_some());
         roll.set_listed(listed);
-        let (result, members) = (change(&mut roll), roll.members());
+        let result = change(&mut roll);
+        let members = roll.members();
         self.members.send_if_modified(|current| std::mem::replace(current, members.clone()) != members);
         result
     }
@@ -149,7 +150,8 @@ impl RollCaller {
     }
 
     async fn keep_calling(self: Arc<Self>) {
-        let (mut listed, mut rounds) = (self.listing.members(), JoinSet::new());
+        let mut listed = self.listing.members();
+        let mut rounds = JoinSet::new();
         loop {
             let is_chosen: fn(_) -> _ = tokio::select! {
                 () = self.views_differ.notified() => |_| true,
@@ -171,7 +173,8 @@ impl RollCaller {
     }
 
     async fn call(&self, peer: Member) -> bool {
-        let (from, incarnation) = (self.identity.name().clone(), self.identity.incarnation());
+        let from = self.identity.name().clone();
+        let incarnation = self.identity.incarnation();
         let request = ControlMessage { from, incarnation, call: ControlCall::Roll(self.roll.lock().entries()) };
         match async { self.link_to(&peer)?.control(request, Instant::now() + CALL_TIMEOUT).await }.await {
             Ok(ControlReply::Roll(entries)) => {

@@ -277,7 +277,7 @@ impl LoadCompleter {
     /// Limits a load that may have overtaken a dead owner's last write to the origin (W7).
     fn limit_for_late_writes(&self, slot: Slot, start: LoadStart) -> LoadStart {
         let came_with_crash = |at: &Moment| *at < self.admission.ownership.takeover_times(slot).0 + REMOVAL_SKEW_MAX;
-        let crashed_at = self.cluster.departure_log.last_crash(LATE_WRITE_TIME, start.moment).filter(came_with_crash);
+        let crashed_at = self.cluster.runs().last_crash(LATE_WRITE_TIME, start.moment).filter(came_with_crash);
         let limit = crashed_at.map_or(Moment::NEVER, |at| at + LATE_WRITE_TIME);
         LoadStart { valid_until: start.valid_until.min(limit), ..start }
     }

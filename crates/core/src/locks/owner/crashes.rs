@@ -90,7 +90,8 @@ impl LockOwner {
     pub(crate) async fn watch_for_crashes(self: Arc<Self>) {
         let watch = async {
             loop {
-                let (mut changed, next) = (self.ownership.signals.changes(), Instant::now() + WATCH_INTERVAL);
+                let mut changed = self.ownership.signals.changes();
+                let next = Instant::now() + WATCH_INTERVAL;
                 if self.cluster.uses_claims()
                     && (self.cluster.peek_view().has_peers() || self.watch.has_recent_departures())
                 {
@@ -107,16 +108,20 @@ impl LockOwner {
 
     async fn follow_quiet_periods(&self) {
         // When the last survey's wait ends. Only a longer one needs another survey.
-        let (mut surveyed_until, mut is_logged) = (Moment::default(), false);
-        let (mut survey_at, mut backoff) = (Instant::now(), CHECK_INTERVAL);
+        let mut surveyed_until = Moment::default();
+        let mut is_logged = false;
+        let mut survey_at = Instant::now();
+        let mut backoff = CHECK_INTERVAL;
         loop {
             let mut changed = self.ownership.signals.changes();
             let (slots, _) = self.ownership.slots().served_quiet_slots(surveyed_until.max(self.cluster.now()));
             if slots.is_empty() || !self.watch.has_recent_departures() {
-                (survey_at, backoff) = (Instant::now(), CHECK_INTERVAL);
+                survey_at = Instant::now();
+                backoff = CHECK_INTERVAL;
             } else if survey_at <= Instant::now() {
                 surveyed_until = self.shorten_quiet_periods(&slots).await.unwrap_or(surveyed_until);
-                (survey_at, backoff) = (Instant::now() + backoff, (backoff * 2).min(SURVEY_BACKOFF_MAX));
+                survey_at = Instant::now() + backoff;
+                backoff = (backoff * 2).min(SURVEY_BACKOFF_MAX);
             }
             let refused = self.refused_locks();
             match refused {
@@ -142,7 +147,9 @@ impl LockOwner {
 
     /// Ends the quiet periods of `slots` as soon as no earlier lock can be held, and returns that time if it is known.
     async fn shorten_quiet_periods(&self, slots: &SlotSet) -> Option<Moment> {
-        let (view, doubts, asked_at) = (self.cluster.view(), self.authority.doubt_count(), self.cluster.now());
+        let view = self.cluster.view();
+        let doubts = self.authority.doubt_count();
+        let asked_at = self.cluster.now();
         // Until this node has a proof for a slot, the previous owner may have one.
         let slots: SlotSet = slots.iter().filter(|slot| self.authority.lock_authority_lease(*slot).is_some()).collect();
         if slots.is_empty() {

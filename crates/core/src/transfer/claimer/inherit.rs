@@ -11,23 +11,28 @@ use crate::{
 };
 
 impl Claimer {
-    /// Takes over the previous owner's locks in `slots`, and records whether it had proof that it owned them.
+    /// Records whether the previous owner had proof that it owned the `activated` slots, and takes over its locks in
+    /// those that it `served`.
     pub(super) fn import_locks_and_proofs(
         &self,
-        slots: &SlotSet,
-        heard: &SlotSet,
-        ReleasedState { proven, proof_left, locks, .. }: &ReleasedState,
+        activated: &SlotSet,
+        served: &SlotSet,
+        carried: &ReleasedState,
         asked_at: Moment,
         now: Moment,
     ) {
-        if let Some(locks) = locks.as_ref().filter(|locks| self.locks.has_plausible_fences(locks)) {
+        let ReleasedState { proven, proof_left, locks, .. } = carried;
+        if let Some(locks) = locks
+            && self.locks.has_plausible_fences(locks)
+        {
             // If a registry confirms owners, trust only a confirmed owner's list of locks. Otherwise another node may
             // have granted locks after it.
             let is_trusted = |slot: &Slot| !self.authority.uses_proofs() || proven.contains(*slot);
-            self.locks.import_locks(&heard.iter().filter(is_trusted).collect(), locks, now);
+            let trusted = served.iter().filter(is_trusted).collect();
+            self.locks.import_locks(&trusted, locks, now);
         }
         // The previous owner measured the time left after the claim was sent, so its proof expires no earlier.
-        self.ownership.slots().mark_release_proven(&proven.intersection(slots), now, asked_at + *proof_left);
+        self.ownership.slots().mark_release_proven(&proven.intersection(activated), now, asked_at + *proof_left);
     }
 
     /// Imports the leases and idempotency results of slots that this node is about to hold (C2).
@@ -36,11 +41,12 @@ impl Claimer {
         self.ownership.inherit_leases(&leased.intersection(slots), now + *leases_left);
         self.groups.keep_write_state_for_late_groups(slots, carried, now);
         // The list is newest first. Insert in reverse, so that the newest are evicted last.
-        for write_outcomes in write_outcomes.iter().rev() {
-            if slots.contains(Slot::of(&write_outcomes.group, write_outcomes.key.as_bytes()))
-                && let Ok(group) = self.groups.get_for_peer(&write_outcomes.group)
+        for outcome in write_outcomes.iter().rev() {
+            let slot = Slot::of(&outcome.group, outcome.key.as_bytes());
+            if slots.contains(slot)
+                && let Ok(group) = self.groups.get_for_peer(&outcome.group)
             {
-                group.write_state().import_write_outcome(write_outcomes);
+                group.write_state().import_write_outcome(outcome);
             }
         }
     }
@@ -49,8 +55,9 @@ impl Claimer {
     /// previous owner will report the end of those writes to another node.
     pub(super) fn cancel_inherited_guards(&self, slots: &SlotSet, carried: &ReleasedState) {
         if !slots.is_empty() {
-            self.keys_in_slots(slots, &carried.guards)
-                .for_each(|(group, key)| group.write_state().cancel_inherited_guard(key));
+            for (group, key) in self.keys_in_slots(slots, &carried.guards) {
+                group.write_state().cancel_inherited_guard(key);
+            }
         }
     }
 

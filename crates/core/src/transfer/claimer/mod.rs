@@ -1,17 +1,17 @@
 //! [`Claimer`] asks previous owners for the slots that this node has gained, and applies their responses (C1, C5).
 
-mod holders;
 mod inherit;
 mod recall;
+mod search;
 
 use std::{sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep_until};
 
-use self::{holders::HolderSearch, recall::LeaseRecall};
-use super::{NodeState, Quorum, reconciler::Reconciler};
+use self::{recall::LeaseRecall, search::SearchOutcome};
+use super::{ClaimAnswers, NodeState, Quorum, reconciler::Reconciler, slots_answered};
 use crate::{
-    Excerpt, MemberState, Moment, Version,
+    Excerpt, MemberState, Moment, Version, View,
     cluster::{Cluster, ContactFailure},
     group::GroupRegistry,
     locks::LockOwner,
@@ -29,9 +29,6 @@ const CONFIRM_TRIES_MAX: u32 = 3;
 
 /// The initial backoff after a failed claim. It doubles each time, with 50% jitter.
 pub(super) const CLAIM_BACKOFF_MIN: Duration = Duration::from_millis(20);
-
-/// The response to a claim, for each set of slots.
-type ClaimAnswers = Vec<(SlotSet, ClaimResponse)>;
 
 /// The result of sending a claim, ordered from best to worst.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -62,70 +59,92 @@ impl Claimer {
 
     /// Sends a claim and applies the response.
     pub(super) async fn claim_from(self: Arc<Self>, to: Arc<str>, claim: SlotsClaim) -> ClaimAttempt {
-        let (term, count, asked_at) = (claim.term, claim.slots.len(), self.cluster.now());
-        // In this order, the proof is of no later view.
-        let (proof_expiry, view) = (self.authority.proof_expiry(), self.cluster.view());
-        match self.cluster.call_peer(&to, ControlCall::Claim(claim), Instant::now() + CLAIM_TIMEOUT).await {
-            // After a pause, the release would pass for a fresh one (C6). A retry gets it again.
-            Ok(_) if self.authority.uses_proofs() && self.cluster.now().since(asked_at) > 2 * CLAIM_TIMEOUT => {
-                ClaimAttempt::Unanswered
-            }
-            Ok(ControlReply::Claimed(answers, carried)) => {
-                self.cluster.known_members().set_claim_failure(&to, None);
-                if self
-                    .cluster
-                    .view()
-                    .members()
-                    .iter()
-                    .any(|member| member.name == to && member.state == MemberState::Draining)
-                {
-                    self.cluster.known_members().record_answer_in_drain(&to);
-                }
-                tracing::debug!(%to, slots = count, "slots were claimed");
-                if !carried.distrusted.is_empty() {
-                    // This must precede any redirect, or the holder could hand off its stale entries first (H2).
-                    let distrusted = carried.distrusted.difference(&self.ownership.unclaimed());
-                    let now = self.cluster.now();
-                    self.ownership.slots().distrust(&distrusted, now);
-                    // The responder may have served these slots until just now, and the holder does not know its
-                    // leases.
-                    self.ownership.inherit_leases(&distrusted, now + self.groups.hot_lease());
-                }
-                let (dead_ends, answers) = self.split_off_dead_ends(answers);
-                let sent = self.handle_claim_response(&to, term, asked_at, answers, &carried).await;
-                let proven = carried.proven.iter().filter(|slot| view.is_mine(*slot, &[])).collect();
-                self.authority.save_proof_for_late_releases(&proven, asked_at, proof_expiry);
-                if dead_ends.is_empty() {
-                    return sent;
-                }
-                let slots = dead_ends.iter().fold(SlotSet::default(), |all, (slots, _)| all.union(slots));
-                // Ask the other members whether they hold these slots. If one does, the claim moves to that member and
-                // the response below is ignored.
-                let HolderSearch { found, undecided } = self.find_holders(&slots, |member| member == &*to).await;
-                let unheld = slots.difference(&found).difference(&undecided);
-                let undecided = undecided.union(&unheld.difference(&self.quorum.ask_for_consent(&unheld).await));
-                // The trail of a found slot may lead back to `to`, whose response would then count.
-                let undecided = if self.cluster.needs_quorum() { undecided.union(&found) } else { undecided };
-                let decided = dead_ends.into_iter().map(|(slots, answer)| (slots.difference(&undecided), answer));
-                let decided = decided.filter(|(slots, _)| !slots.is_empty()).collect();
-                let sent = sent.max(self.handle_claim_response(&to, term, asked_at, decided, &carried).await);
-                if undecided.is_empty() { sent } else { ClaimAttempt::Unanswered }
-            }
-            Ok(_) => ClaimAttempt::Unanswered,
+        let term = claim.term;
+        let count = claim.slots.len();
+        let asked_at = self.cluster.now();
+        // Read the proof first, so that it is not of a later view than `view`.
+        let proof_expiry = self.authority.proof_expiry();
+        let view = self.cluster.view();
+        let reply = self.cluster.call_peer(&to, ControlCall::Claim(claim), Instant::now() + CLAIM_TIMEOUT).await;
+        let (answers, carried) = match reply {
+            Ok(ControlReply::Claimed(answers, carried)) => (answers, carried),
+            Ok(_) => return ClaimAttempt::Unanswered,
             Err(error) => {
-                let is_unreachable = matches!(error, PeerError::Unreachable { .. });
-                self.cluster.known_members().set_claim_failure(
-                    &to,
-                    Some(if is_unreachable { ContactFailure::Unreachable } else { ContactFailure::NoResponse }),
-                );
+                let failure = match error {
+                    PeerError::Unreachable { .. } => ContactFailure::Unreachable,
+                    _ => ContactFailure::NoResponse,
+                };
+                self.cluster.known_members().set_claim_failure(&to, Some(failure));
                 tracing::debug!(%to, slots = count, %error, "a claim was not answered");
-                ClaimAttempt::Unanswered
+                return ClaimAttempt::Unanswered;
             }
+        };
+        let was_paused = || self.cluster.now().since(asked_at) > 2 * CLAIM_TIMEOUT;
+        if self.authority.uses_proofs() && was_paused() {
+            // The release would pass for a fresh one (C6). A retry gets it again.
+            return ClaimAttempt::Unanswered;
+        }
+        self.record_answer(&to);
+        tracing::debug!(%to, slots = count, "slots were claimed");
+        // This must precede any redirect, or the next node could hand off its stale entries first (H2).
+        self.inherit_distrust(&carried.distrusted);
+
+        let (dead_ends, answers) = self.split_off_dead_ends(answers);
+        let attempt = self.handle_claim_response(&to, term, asked_at, answers, &carried).await;
+        let proven = carried.proven.iter().filter(|slot| view.is_mine(*slot, &[])).collect();
+        self.authority.save_proof_for_late_releases(&proven, asked_at, proof_expiry);
+        if dead_ends.is_empty() {
+            return attempt;
+        }
+
+        let undecided = self.search_beyond_dead_ends(&to, &dead_ends).await;
+        let decided = dead_ends.into_iter().map(|(slots, answer)| (slots.difference(&undecided), answer));
+        let decided = decided.filter(|(slots, _)| !slots.is_empty()).collect();
+        let dead_end_attempt = self.handle_claim_response(&to, term, asked_at, decided, &carried).await;
+        if undecided.is_empty() { attempt.max(dead_end_attempt) } else { ClaimAttempt::Unanswered }
+    }
+
+    fn record_answer(&self, from: &Arc<str>) {
+        let known = self.cluster.known_members();
+        known.set_claim_failure(from, None);
+        let is_draining = self.cluster.view().member(from).is_some_and(|member| member.state == MemberState::Draining);
+        if is_draining {
+            known.record_answer_in_drain(from);
         }
     }
 
+    /// Distrusts the entries of the `slots` that a responder distrusts, unless this node has the slots already.
+    fn inherit_distrust(&self, slots: &SlotSet) {
+        if slots.is_empty() {
+            return;
+        }
+        let distrusted = slots.difference(&self.ownership.unclaimed());
+        let now = self.cluster.now();
+        self.ownership.slots().distrust(&distrusted, now);
+        // The responder may have served these slots until just now, and the node that has them does not know
+        // the responder's leases.
+        self.ownership.inherit_leases(&distrusted, now + self.groups.hot_lease());
+    }
+
+    /// Asks the other members for the slots that `responder` could not locate. If a member has a slot, the claim moves
+    /// to that member, and the answer of `responder` has no effect.
+    ///
+    /// Returns the slots to which that answer must not be applied, because another node may be serving them.
+    async fn search_beyond_dead_ends(&self, responder: &str, dead_ends: &ClaimAnswers) -> SlotSet {
+        let slots = slots_answered(dead_ends, |_| true);
+        let SearchOutcome { found, undecided } = self.find_previous_owners(&slots, |member| member == responder).await;
+        let unheld = slots.difference(&found).difference(&undecided);
+        let free = self.quorum.ask_for_consent(&unheld).await;
+        let without_consent = unheld.difference(&free);
+        let undecided = undecided.union(&without_consent);
+        // The trail of a found slot may lead back to `responder`, whose answer would then count without a consent.
+        if self.cluster.needs_quorum() { undecided.union(&found) } else { undecided }
+    }
+
+    /// Claims the slots that this node owns in its view, but has left to a peer (C5).
     pub(super) async fn claim_back(&self) {
-        let (view, now) = (self.cluster.view(), self.cluster.now());
+        let view = self.cluster.view();
+        let now = self.cluster.now();
         let is_unreachable =
             |name: &str| self.cluster.known_members().claim_failure(name) == Some(ContactFailure::Unreachable);
         let is_unavailable =
@@ -138,17 +157,21 @@ impl Claimer {
                 self.ownership.slots().wait_for_listed_holders(&claimed);
             }
             // Unreachable members may keep serving these slots, so reconcile once they are back.
-            let unavailable = view.peers().map(|peer| &peer.member().name).filter(|name| is_unavailable(name));
-            unavailable.for_each(|name| self.reconciler.reconcile_later(name.clone()));
+            for name in view.peer_names() {
+                if is_unavailable(&name) {
+                    self.reconciler.reconcile_later(name);
+                }
+            }
             self.locks.forget_locks(&claimed);
             self.groups.drop_slots(claimed.clone()).await;
             self.ownership.claims().mark_purged(&claimed);
         }
     }
 
-    /// Splits a response into the parts that lead to no holder, and the others.
+    /// Splits a response into the parts that lead to no node that has the slots, and the others.
     fn split_off_dead_ends(&self, answers: ClaimAnswers) -> (ClaimAnswers, ClaimAnswers) {
-        let (mut dead_ends, mut others) = (Vec::new(), Vec::new());
+        let mut dead_ends = Vec::new();
+        let mut others = Vec::new();
         for (slots, answer) in answers {
             let ending = match &answer {
                 ClaimResponse::Released { was_active: false } => slots.clone(),
@@ -157,8 +180,12 @@ impl Claimer {
                 ClaimResponse::Released { was_active: true } | ClaimResponse::Refused { .. } => SlotSet::default(),
             };
             let rest = slots.difference(&ending);
-            dead_ends.extend((!ending.is_empty()).then(|| (ending, answer.clone())));
-            others.extend((!rest.is_empty()).then_some((rest, answer)));
+            if !ending.is_empty() {
+                dead_ends.push((ending, answer.clone()));
+            }
+            if !rest.is_empty() {
+                others.push((rest, answer));
+            }
         }
         (dead_ends, others)
     }
@@ -180,32 +207,26 @@ impl Claimer {
             {
                 return ClaimAttempt::Unanswered;
             }
-            if matches!(answer, ClaimResponse::Refused { owner: Some(_), .. }) && !is_enabled(Rule::C4Refused) {
-                *answer = ClaimResponse::Released { was_active: false };
-            }
-            // The peer named an owner that this node does not know, so treat the peer itself as the owner. If this node
-            // does not know the peer either, both sides end up serving the slot.
-            if let ClaimResponse::Refused { owner, .. } = answer
-                && owner.as_ref().is_some_and(|owner| view.peer(owner).is_none())
-            {
-                *owner = view.peer(from).map(|_| from.clone());
-            }
+            adapt_refusal(answer, from, &view);
         }
-        let (fresh, now) = (self.cluster.next_version(), self.cluster.now());
-        let is_released = |(_, answer): &&(SlotSet, ClaimResponse)| matches!(answer, ClaimResponse::Released { .. });
-        let released = answers.iter().filter(is_released).fold(SlotSet::default(), |all, (slots, _)| all.union(slots));
-        // Import before becoming the holder. From then on another node may claim the slots, and it must receive this
+        let fresh_term = self.cluster.next_version();
+        let now = self.cluster.now();
+        let released = slots_answered(&answers, |answer| matches!(answer, ClaimResponse::Released { .. }));
+        let answered = slots_answered(&answers, |_| true);
+        // Import before the slots are activated. From then on another node may claim them, and it must receive this
         // state too.
-        let answered = answers.iter().fold(SlotSet::default(), |all, (slots, _)| all.union(slots));
         self.import_write_state(&answered, carried, now);
         // A late response to an earlier claim must not replace or cancel the guards that a later one has brought.
         let awaited = self.ownership.claims().awaiting_response(&answered, from, term);
-        self.keys_in_slots(&awaited, &carried.guards).for_each(|(group, key)| group.write_state().inherit_guard(key));
+        for (group, key) in self.keys_in_slots(&awaited, &carried.guards) {
+            group.write_state().inherit_guard(key);
+        }
+
         let transfer = self.ownership.transfer.lock();
         let progress = {
             let mut claims = self.ownership.claims();
-            let progress = claims.handle_response(from, term, answers, fresh, now);
-            // Until their values are merged.
+            let progress = claims.handle_response(from, term, answers, fresh_term, now);
+            // The slots must not move on until their values are merged.
             claims.hold(&progress.activated);
             progress
         };
@@ -217,13 +238,18 @@ impl Claimer {
             to_purge,
             intact,
             superseded,
-            deferred: leaves,
+            deferred,
             is_refused,
         } = progress;
-        self.cancel_inherited_guards(&awaited.intersection(&released).difference(&activated), carried);
-        if !leaves.is_empty() {
-            tracing::info!(from = %Excerpt(&from), slots = leaves.len(), "the peer does not list this node as a member yet: leaving the slots with their current holder");
-            self.ownership.claims().publish(&leaves);
+        let released_in_vain = awaited.intersection(&released).difference(&activated);
+        self.cancel_inherited_guards(&released_in_vain, carried);
+        if !deferred.is_empty() {
+            tracing::info!(
+                from = %Excerpt(&from),
+                slots = deferred.len(),
+                "the peer does not list this node as a member yet: leaving the slots with their previous owner"
+            );
+            self.ownership.claims().publish(&deferred);
         }
         if needs_reconciliation {
             self.reconciler.block_until_reconciled(view.peer_names(), false, now);
@@ -231,11 +257,13 @@ impl Claimer {
         if !activated.is_empty() {
             self.import_locks_and_proofs(&activated, &served_by_responder, carried, asked_at, now);
             self.ownership.inherit_leases(&unaccounted, now + self.groups.hot_lease());
-            if (self.groups.any_lacks_origin() || self.groups.is_expecting_groups()) && is_enabled(Rule::H1Pin) {
+            let may_get_unique_values = self.groups.any_lacks_origin() || self.groups.is_expecting_groups();
+            if may_get_unique_values && is_enabled(Rule::H1Pin) {
                 self.ownership.claims().pin(&served_by_responder, term, now + HANDOFF_HOLD_MAX);
             }
         }
         drop(transfer);
+
         if !activated.is_empty() {
             // Strong groups load nothing while a claim is pending, so they have nothing to drop.
             let is_reading =
@@ -258,9 +286,15 @@ impl Claimer {
     fn note_takeover(&self, slots: &SlotSet, from: Option<&Arc<str>>) {
         // A slot that has kept its entries goes on where it left off.
         let slots = slots.difference(&self.ownership.slots().intact(slots));
+        if slots.is_empty() {
+            return;
+        }
         let after_start = slots.difference(&self.ownership.slots().held_since_start());
-        let from = from.and_then(|name| Some((name.clone(), self.cluster.link_to(name)?.member().incarnation)));
-        for group in self.groups.all().iter().filter(|_| !slots.is_empty()) {
+        let from = from.and_then(|name| {
+            let link = self.cluster.link_to(name)?;
+            Some((name.clone(), link.member().incarnation))
+        });
+        for group in &self.groups.all() {
             let Some(merger) = group.merger() else { continue };
             merger.note_unknown_past(&slots);
             if from.is_some() {
@@ -273,12 +307,25 @@ impl Claimer {
     /// slots return to it.
     async fn confirm_release(self: Arc<Self>, from: Arc<str>, term: Version, slots: SlotSet) {
         for _ in 0..CONFIRM_TRIES_MAX {
-            let (confirm, deadline) =
-                (ControlCall::Confirm { term, slots: slots.clone() }, Instant::now() + CLAIM_TIMEOUT);
+            let confirm = ControlCall::Confirm { term, slots: slots.clone() };
+            let deadline = Instant::now() + CLAIM_TIMEOUT;
             if self.cluster.call_peer(&from, confirm, deadline).await.is_ok() {
                 return;
             }
             sleep_until(deadline).await;
         }
+    }
+}
+
+/// Makes a refusal from `from` name only an owner that is a peer in `view`.
+fn adapt_refusal(answer: &mut ClaimResponse, from: &Arc<str>, view: &View) {
+    let ClaimResponse::Refused { owner, .. } = answer else { return };
+    let Some(named) = owner else { return };
+    if !is_enabled(Rule::C4Refused) {
+        *answer = ClaimResponse::Released { was_active: false };
+    } else if view.peer(named).is_none() {
+        // Treat the responder itself as the owner. If this node does not know the responder either, both sides end up
+        // serving the slot.
+        *owner = view.peer(from).map(|_| from.clone());
     }
 }

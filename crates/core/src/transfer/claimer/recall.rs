@@ -9,10 +9,10 @@ use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::holders::SEARCH_CONCURRENCY_MAX;
+use super::search::SEARCH_CONCURRENCY_MAX;
 use crate::{
-    Error, ErrorKind,
-    cluster::Cluster,
+    Error, ErrorKind, MemberState,
+    cluster::{Cluster, Departure},
     group::GroupRegistry,
     message::ControlCall,
     support::{Rule, is_enabled},
@@ -27,8 +27,14 @@ const RECALL_INTERVAL: Duration = Duration::from_millis(40);
 pub(crate) struct LeaseRecall {
     cluster: Arc<Cluster>,
     groups: Arc<GroupRegistry>,
-    /// The number of the last view in which every member dropped its copies, and the nodes that were gone by then.
-    completed: Mutex<Option<(u64, Vec<Arc<str>>)>>,
+    completed: Mutex<Option<CompletedRecall>>,
+}
+
+/// The last recall in which every member dropped its copies.
+struct CompletedRecall {
+    view_number: u64,
+    /// The nodes that were gone when the recall began.
+    gone: Vec<Arc<str>>,
 }
 
 impl LeaseRecall {
@@ -40,7 +46,8 @@ impl LeaseRecall {
     pub(super) fn has_ended_leases_of(&self, owner: &str) -> bool {
         let number = self.cluster.peek_view().number();
         let completed = self.completed.lock();
-        completed.as_ref().is_some_and(|(view, gone)| *view == number && gone.iter().any(|name| **name == *owner))
+        let Some(recall) = &*completed else { return false };
+        recall.view_number == number && recall.gone.iter().any(|name| **name == *owner)
     }
 
     /// Returns whether [`Self::run`] could shorten a wait.
@@ -56,21 +63,32 @@ impl LeaseRecall {
         if cluster.needs_quorum() || cluster.is_changing_view() {
             return Vec::new();
         }
-        let departed = cluster.departure_log.within(self.groups.hot_lease(), cluster.now());
-        let is_gone =
-            |name: &str| cluster.known_members().link_to_departed(name).is_some_and(|peer| peer.refuses_connections());
-        // A draining node closes its port while it still runs.
-        let are_gone = departed.iter().all(|(name, was_draining)| !was_draining && is_gone(name));
-        if departed.is_empty() || !are_gone || cluster.pending_joiner().is_some() {
+        let Some(departures) = cluster.runs().departures_within(self.groups.hot_lease(), cluster.now()) else {
+            return Vec::new();
+        };
+        let are_gone = departures.iter().all(|departure| self.is_process_gone(departure));
+        if departures.is_empty() || !are_gone || cluster.pending_joiner().is_some() {
             return Vec::new();
         }
-        departed.into_iter().map(|(name, _)| name).collect()
+        departures.into_iter().map(|departure| departure.member.name).collect()
+    }
+
+    fn is_process_gone(&self, departure: &Departure) -> bool {
+        if departure.member.state == MemberState::Draining {
+            // A draining node closes its port while it still runs.
+            return false;
+        }
+        let link = self.cluster.known_members().link_to_departed(&departure.member.name);
+        link.is_some_and(|peer| peer.refuses_connections())
     }
 
     /// Has every member drop its hot copies. Gives up if the view changes or the leases expire first.
     pub(crate) async fn run(self: Arc<Self>) {
-        let (view, gone) = (self.cluster.view(), self.gone_owners());
-        let (this, digest, number) = (&self, view.digest(), view.number());
+        let view = self.cluster.view();
+        let gone = self.gone_owners();
+        let this = &self;
+        let digest = view.digest();
+        let number = view.number();
         let recall_from = |member: Arc<str>| async move {
             while this.cluster.peek_view().number() == number && this.is_due() {
                 let call = ControlCall::DropHotCopies { view: digest };
@@ -82,19 +100,22 @@ impl LeaseRecall {
             false
         };
         let replies = stream::iter(view.peer_names()).map(recall_from).buffer_unordered(SEARCH_CONCURRENCY_MAX);
-        if replies.all(std::future::ready).await && self.drop_hot_copies(digest).is_ok() {
-            *self.completed.lock() = Some((number, gone));
+        let have_all_dropped = replies.all(std::future::ready).await;
+        if have_all_dropped && self.drop_hot_copies(digest).is_ok() {
+            *self.completed.lock() = Some(CompletedRecall { view_number: number, gone });
         }
     }
 
     /// Drops this node's hot copies for a node whose view has this `digest`. Under another view, this node may still
-    /// turn to a stand-in for the dead owner, or list a holder that the other node does not ask.
+    /// turn to a stand-in for the dead owner, or list a member with copies that the other node does not ask.
     pub(crate) fn drop_hot_copies(&self, digest: u64) -> Result<(), Error> {
         if self.cluster.peek_view().digest() != digest {
             return Err(Error::new(ErrorKind::OwnerUnreachable, "this node has another member list"));
         }
         if is_enabled(Rule::L3) {
-            self.groups.all().iter().for_each(|group| group.hot_copies().drop_all());
+            for group in &self.groups.all() {
+                group.hot_copies().drop_all();
+            }
         }
         Ok(())
     }

@@ -14,8 +14,8 @@ impl ClaimDriver {
     /// Exchanges the invalidation timestamps of all groups with new members. A member that does not reply catches up
     /// the next time it reconciles with its peers.
     ///
-    /// A draining node leaves the exchange to the new members. One that does not list it would take it for a joiner, and
-    /// its invalidations would wait for a node that never comes.
+    /// A draining node leaves the exchange to the new members. A member that does not list this node would take it for
+    /// a joiner, and would delay invalidations for a node that never comes.
     pub(crate) async fn sync_marks_with(&self, members: Vec<Arc<str>>) {
         let is_draining = self.cluster.view().me().is_some_and(|me| me.state == MemberState::Draining);
         if !is_draining && !self.cluster.has_stopped_claiming() {
@@ -36,18 +36,26 @@ impl ClaimDriver {
     }
 
     async fn exchange_group_marks(&self, groups: &[Group], members: Vec<Arc<str>>) {
-        let pairs = groups.iter().flat_map(|group| members.iter().map(|member| (group.clone(), member.clone())));
-        let exchanges = pairs.map(|(group, member)| async move {
-            for _ in 0..EXCHANGE_TRIES_MAX {
-                // A starting node claims nothing meanwhile, so it does not wait for a member that has been removed.
-                if !self.cluster.view().lists(&member) || group.marks().exchange_with(&member).await {
-                    return;
-                }
-                group.marks().back_off().await;
+        let mut exchanges = Vec::new();
+        for group in groups {
+            for member in &members {
+                exchanges.push(self.exchange_marks(group, member));
             }
-            tracing::debug!(%member, group = %group.name(), "failed to exchange invalidation marks with a member");
-        });
-        let exchanges: Vec<_> = exchanges.collect();
+        }
         stream::iter(exchanges).buffer_unordered(FAN_OUT_MAX).for_each(|()| ready(())).await;
+    }
+
+    async fn exchange_marks(&self, group: &Group, member: &Arc<str>) {
+        for _ in 0..EXCHANGE_TRIES_MAX {
+            // A starting node claims nothing meanwhile, so it does not wait for a member that has been removed.
+            if !self.cluster.view().lists(member) {
+                return;
+            }
+            if group.marks().exchange_with(member).await {
+                return;
+            }
+            group.marks().back_off().await;
+        }
+        tracing::debug!(%member, group = %group.name(), "failed to exchange invalidation marks with a member");
     }
 }

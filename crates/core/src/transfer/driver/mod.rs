@@ -11,12 +11,12 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use self::retries::ClaimRetries;
+use self::retries::{ClaimRetries, ClaimTarget};
 use super::{
     NodeState,
     claimer::{ClaimAttempt, Claimer},
     reconciler::Reconciler,
-    releaser::Releaser,
+    releaser::{HandoffProgress, Releaser},
 };
 use crate::{
     cluster::{Cluster, ContactFailure},
@@ -34,7 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How often this node tries to claim back slots that it owns but has released (C5). Until then they may be unserved,
-/// since the holder's view does not make it the owner.
+/// since the node that has them is not their owner in its own view.
 pub(crate) const CLAIM_BACK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The delay before asking a member again which slots it served (W5). It may stay unreachable for a long time.
@@ -48,16 +48,40 @@ const FIRST_PROOF_WAIT_MAX: Duration = Duration::from_millis(400);
 const PUSH_PASSES_MAX: usize = 4;
 
 /// Records the slots of a claim as in flight until it is dropped.
-struct ClaimInFlight(Arc<ClaimDriver>, usize);
+struct ClaimInFlight {
+    driver: Arc<ClaimDriver>,
+    /// The claim's key among the claims in flight.
+    key: usize,
+}
 
 impl Drop for ClaimInFlight {
     fn drop(&mut self) {
-        self.0.ownership.claims().in_flight.remove(self.1);
-        if !self.0.cluster.peek_view().is_serving() {
+        self.driver.ownership.claims().in_flight.remove(self.key);
+        if !self.driver.cluster.peek_view().is_serving() {
             // A drain may be waiting for this claim.
-            self.0.ownership.signals.notify_all();
+            self.driver.ownership.signals.notify_all();
         }
     }
+}
+
+/// The tasks that the driver has started. They are aborted when the driver stops.
+#[derive(Default)]
+struct DriverTasks {
+    // Each of these five sets has at most one task.
+    recall: JoinSet<()>,
+    announcement: JoinSet<()>,
+    takeover: JoinSet<()>,
+    reconciliation_retry: JoinSet<()>,
+    initial_marks: JoinSet<()>,
+
+    /// Tasks whose end needs no action.
+    background: JoinSet<()>,
+    /// Handoffs that have had their first pass, and are retrying or ending.
+    finishing_handoffs: JoinSet<()>,
+    /// Scans of the stores, each of which pushes the entries of several handoffs.
+    push_passes: JoinSet<Vec<HandoffProgress>>,
+    /// One round of claims for each target.
+    claims: JoinSet<(ClaimTarget, ClaimAttempt)>,
 }
 
 /// Decides when to claim, reconcile and hand off.
@@ -89,112 +113,62 @@ impl ClaimDriver {
 
     /// Runs the claim driver until the future is dropped.
     pub(crate) async fn run(self: &Arc<Self>) {
-        let (mut claims_in_flight, mut retries) = (JoinSet::new(), ClaimRetries::default());
-        let (mut pushing, mut late, mut background, mut fetching_marks) =
-            (JoinSet::new(), JoinSet::new(), JoinSet::new(), JoinSet::new());
+        let mut tasks = DriverTasks::default();
+        let mut retries = ClaimRetries::default();
         // Reconcile immediately with the members that were running before this node started.
-        let (mut reconciling, mut reconcile_at) = (JoinSet::new(), Instant::now());
-        match self.cluster.needs_quorum() {
-            true => background.spawn(self.claimer.quorum.clone().keep()),
-            false => background.spawn(self.reconciler.clone().keep_contact()),
-        };
-        background.spawn(self.releaser.receiver.clone().follow_start());
-        background.spawn(self.locks.clone().watch_for_crashes());
-        let (mut claims_back_at, mut giving_up, mut announcing) = (None, JoinSet::new(), JoinSet::new());
-        let mut recalling = JoinSet::new();
+        let mut reconcile_at = Instant::now();
+        // `None` while there are no slots to claim back.
+        let mut claim_back_at = None;
+        self.start_watchers(&mut tasks);
         loop {
-            let (now, may_claim) = (Instant::now(), self.may_claim());
+            let now = Instant::now();
+            let may_claim = self.may_claim();
             self.process_claim_timers();
-            let (overdue, misdirected) = (self.claimer.overdue_claims(), self.claimer.claims_on_drained_members());
-            if may_claim && giving_up.is_empty() && !(overdue.is_empty() && misdirected.is_empty()) {
-                giving_up.spawn(self.claimer.clone().take_over_overdue_slots(overdue, misdirected));
-            }
-            if recalling.is_empty() && self.ownership.claims().is_claiming() && self.claimer.recall.is_due() {
-                recalling.spawn(self.claimer.recall.clone().run());
-            }
-            if announcing.is_empty() && self.reconciler.has_takeovers_to_announce() {
-                announcing.spawn(self.reconciler.clone().announce_takeovers());
-            }
-            // Wait for the view change to finish. Under the old view, new members are unreachable and their replies
-            // would be misread.
-            let awaited = if self.cluster.is_changing_view() {
-                Vec::new()
-            } else {
-                self.ownership.claims().reconciliation.take_unsent()
-            };
-            if !awaited.is_empty() {
-                let reconciler = self.reconciler.clone();
-                background.spawn(async move { reconciler.reconcile_with_awaited(awaited).await });
-            }
-            let newcomers = self.cluster.known_members().take_newcomers();
-            if !newcomers.is_empty() {
-                let (driver, reconciler, members) = (self.clone(), self.reconciler.clone(), newcomers.clone());
-                background.spawn(async move { driver.sync_marks_with(members).await });
-                background.spawn(async move {
-                    // Members that do not reply are queued for a retry.
-                    reconciler.reconcile_with_all(newcomers).await;
-                });
-                self.ownership.signals.retry_claims_now();
-            }
+            self.advance_takeovers(&mut tasks, may_claim);
+            self.ask_awaited_members(&mut tasks);
+            self.ask_newcomers(&mut tasks);
             if self.ownership.signals.take_retry_request() {
-                claims_back_at = claims_back_at.map(|_| now);
+                if claim_back_at.is_some() {
+                    claim_back_at = Some(now);
+                }
                 retries.hurry_polite(now);
             }
-            if reconciling.is_empty() && now >= reconcile_at {
-                let late = self.cluster.take_unreconciled();
-                if !late.is_empty() {
-                    let reconciler = self.reconciler.clone();
-                    reconciling.spawn(async move { reconciler.reconcile_with_all(late).await });
-                }
+            if tasks.reconciliation_retry.is_empty() && now >= reconcile_at {
+                self.ask_unreconciled_members(&mut tasks);
             }
+
             // Before it claims any slot, a node must learn which tags and groups its peers have invalidated (T2).
             let lacks_marks = self.groups.is_awaiting_marks();
-            if fetching_marks.is_empty() && lacks_marks {
-                fetching_marks.spawn(self.clone().fetch_initial_marks());
+            if tasks.initial_marks.is_empty() && lacks_marks {
+                tasks.initial_marks.spawn(self.clone().fetch_initial_marks());
             }
-            if !self.ownership.slots().has_slots_to_claim_back() {
-                claims_back_at = None;
-            } else if *claims_back_at.get_or_insert(now + CLAIM_BACK_INTERVAL) <= now {
-                claims_back_at = Some(now + CLAIM_BACK_INTERVAL);
-                self.claimer.claim_back().await;
+            claim_back_at = self.claim_back_if_due(claim_back_at, now).await;
+            let pending = if may_claim && !lacks_marks { self.claims_to_send() } else { Vec::new() };
+            let is_claimed_from = |name: &str| pending.iter().any(|(to, _)| **to == *name);
+            self.cluster.known_members().retain_claim_failures(is_claimed_from);
+            for (target, claims) in retries.take_due(pending, now) {
+                self.start_claim_round(&mut tasks, target, claims);
             }
-            let asks = if lacks_marks || !may_claim { Vec::new() } else { self.claims_to_send() };
-            self.cluster.known_members().retain_claim_failures(|name| asks.iter().any(|(to, _)| **to == *name));
-            for (target, claims) in retries.take_due(asks, now) {
-                let attempts = join_all(claims.into_iter().map(|claim| self.send_claim(target.0.clone(), claim)));
-                let worst = attempts.map(|attempts| attempts.into_iter().fold(ClaimAttempt::Answered, Ord::max));
-                claims_in_flight.spawn(async move { (target, worst.await) });
-            }
-            if pushing.len() < PUSH_PASSES_MAX {
-                let handoffs = self.ownership.handoffs.lock().take_due(self.cluster.now());
-                if !handoffs.is_empty() {
-                    pushing.spawn(self.releaser.clone().push(handoffs));
-                }
-            }
+            self.start_due_handoffs(&mut tasks);
+
             let delay = self.claim_poll_delay();
             tokio::select! {
                 () = sleep(delay.unwrap_or_default()), if delay.is_some() => {}
                 () = self.ownership.signals.work.notified() => {}
-                Some(handoffs) = pushing.join_next() => {
+                Some(handoffs) = tasks.push_passes.join_next() => {
                     for handoff in handoffs.into_iter().flatten() {
-                        late.spawn(self.releaser.clone().finish(handoff));
+                        tasks.finishing_handoffs.spawn(self.releaser.clone().finish(handoff));
                     }
-                    if late.is_empty() && pushing.is_empty() {
-                        self.ownership.finish_handoffs();
-                    }
+                    self.finish_handoffs_if_idle(&tasks);
                 }
-                Some(_) = late.join_next() => {
-                    if late.is_empty() && pushing.is_empty() {
-                        self.ownership.finish_handoffs();
-                    }
-                }
-                Some(_) = background.join_next() => {}
-                Some(_) = fetching_marks.join_next() => {}
-                Some(_) = giving_up.join_next() => {}
-                Some(_) = recalling.join_next() => {}
-                Some(_) = announcing.join_next() => {}
-                Some(_) = reconciling.join_next() => reconcile_at = Instant::now() + RECONCILE_INTERVAL,
-                Some(sent) = claims_in_flight.join_next() => {
+                Some(_) = tasks.finishing_handoffs.join_next() => self.finish_handoffs_if_idle(&tasks),
+                Some(_) = tasks.background.join_next() => {}
+                Some(_) = tasks.initial_marks.join_next() => {}
+                Some(_) = tasks.takeover.join_next() => {}
+                Some(_) = tasks.recall.join_next() => {}
+                Some(_) = tasks.announcement.join_next() => {}
+                Some(_) = tasks.reconciliation_retry.join_next() => reconcile_at = Instant::now() + RECONCILE_INTERVAL,
+                Some(sent) = tasks.claims.join_next() => {
                     if let Ok((target, attempt)) = sent {
                         retries.end(&target, &attempt, &self.cluster);
                     }
@@ -203,10 +177,116 @@ impl ClaimDriver {
         }
     }
 
+    /// Starts the tasks that follow this node's membership, its start and its peers' crashes.
+    fn start_watchers(&self, tasks: &mut DriverTasks) {
+        if self.cluster.needs_quorum() {
+            tasks.background.spawn(self.claimer.quorum.clone().keep());
+        } else {
+            tasks.background.spawn(self.reconciler.clone().keep_contact());
+        }
+        tasks.background.spawn(self.releaser.receiver.clone().follow_start());
+        tasks.background.spawn(self.locks.clone().watch_for_crashes());
+    }
+
+    /// Starts the steps that are due for slots that their previous owner does not release.
+    fn advance_takeovers(&self, tasks: &mut DriverTasks, may_claim: bool) {
+        let overdue = self.claimer.overdue_claims();
+        let misdirected = self.claimer.claims_on_drained_members();
+        let has_stuck_claims = !overdue.is_empty() || !misdirected.is_empty();
+        if may_claim && tasks.takeover.is_empty() && has_stuck_claims {
+            tasks.takeover.spawn(self.claimer.clone().take_over_overdue_slots(overdue, misdirected));
+        }
+        if tasks.recall.is_empty() && self.ownership.claims().is_claiming() && self.claimer.recall.is_due() {
+            tasks.recall.spawn(self.claimer.recall.clone().run());
+        }
+        if tasks.announcement.is_empty() && self.reconciler.has_takeovers_to_announce() {
+            tasks.announcement.spawn(self.reconciler.clone().announce_takeovers());
+        }
+    }
+
+    /// Reconciles with the members for whose replies requests are waiting.
+    fn ask_awaited_members(&self, tasks: &mut DriverTasks) {
+        if self.cluster.is_changing_view() {
+            // Under the old view, new members are unreachable and their replies would be misread.
+            return;
+        }
+        let awaited = self.ownership.claims().reconciliation.take_unsent();
+        if !awaited.is_empty() {
+            let reconciler = self.reconciler.clone();
+            tasks.background.spawn(async move { reconciler.reconcile_with_awaited(awaited).await });
+        }
+    }
+
+    /// Exchanges marks and reconciles with the members that have just joined or started to serve.
+    fn ask_newcomers(self: &Arc<Self>, tasks: &mut DriverTasks) {
+        let newcomers = self.cluster.known_members().take_newcomers();
+        if newcomers.is_empty() {
+            return;
+        }
+        let driver = self.clone();
+        let members = newcomers.clone();
+        tasks.background.spawn(async move { driver.sync_marks_with(members).await });
+        self.spawn_reconciliation(&mut tasks.background, newcomers);
+        self.ownership.signals.retry_claims_now();
+    }
+
+    fn ask_unreconciled_members(&self, tasks: &mut DriverTasks) {
+        let members = self.cluster.take_unreconciled();
+        if !members.is_empty() {
+            self.spawn_reconciliation(&mut tasks.reconciliation_retry, members);
+        }
+    }
+
+    fn spawn_reconciliation(&self, tasks: &mut JoinSet<()>, members: Vec<Arc<str>>) {
+        let reconciler = self.reconciler.clone();
+        tasks.spawn(async move {
+            // Members that do not reply are queued for a retry.
+            reconciler.reconcile_with_all(members).await;
+        });
+    }
+
+    /// Claims slots back if `due_at` has come. Returns when to try next, or `None` if there are no such slots.
+    async fn claim_back_if_due(&self, due_at: Option<Instant>, now: Instant) -> Option<Instant> {
+        if !self.ownership.slots().has_slots_to_claim_back() {
+            return None;
+        }
+        let due_at = due_at.unwrap_or(now + CLAIM_BACK_INTERVAL);
+        if now < due_at {
+            return Some(due_at);
+        }
+        self.claimer.claim_back().await;
+        Some(now + CLAIM_BACK_INTERVAL)
+    }
+
+    fn start_claim_round(self: &Arc<Self>, tasks: &mut DriverTasks, target: ClaimTarget, claims: Vec<SlotsClaim>) {
+        let attempts = join_all(claims.into_iter().map(|claim| self.send_claim(target.node.clone(), claim)));
+        tasks.claims.spawn(async move {
+            let worst = attempts.await.into_iter().max().unwrap_or(ClaimAttempt::Answered);
+            (target, worst)
+        });
+    }
+
+    fn start_due_handoffs(&self, tasks: &mut DriverTasks) {
+        if tasks.push_passes.len() >= PUSH_PASSES_MAX {
+            return;
+        }
+        let handoffs = self.ownership.handoffs.lock().take_due(self.cluster.now());
+        if !handoffs.is_empty() {
+            tasks.push_passes.spawn(self.releaser.clone().push(handoffs));
+        }
+    }
+
+    fn finish_handoffs_if_idle(&self, tasks: &DriverTasks) {
+        if tasks.finishing_handoffs.is_empty() && tasks.push_passes.is_empty() {
+            self.ownership.finish_handoffs();
+        }
+    }
+
     /// Returns the pending claims, except those that wait for this node's first proof. That proof drops the entries of
     /// strong groups, and slots that arrived before it would have no authority for a lease (C6).
     fn claims_to_send(&self) -> Vec<(Arc<str>, SlotsClaim)> {
-        let (now, table) = (self.cluster.now(), self.ownership.claims());
+        let now = self.cluster.now();
+        let table = self.ownership.claims();
         let mut claims = table.claims_to_send();
         if self.authority.lacks_first_proof() {
             let waiting = table.claimed_after_start(|gained_at| now < gained_at + FIRST_PROOF_WAIT_MAX);
@@ -217,7 +297,8 @@ impl ClaimDriver {
 
     /// Sends a claim, which counts as in flight from this call until the future is dropped.
     fn send_claim(self: &Arc<Self>, to: Arc<str>, claim: SlotsClaim) -> impl Future<Output = ClaimAttempt> + use<> {
-        let in_flight = ClaimInFlight(self.clone(), self.ownership.claims().in_flight.insert(claim.slots.clone()));
+        let key = self.ownership.claims().in_flight.insert(claim.slots.clone());
+        let in_flight = ClaimInFlight { driver: self.clone(), key };
         let sent = AssertUnwindSafe(self.claimer.clone().claim_from(to, claim)).catch_unwind();
         async move {
             let _in_flight = in_flight;
@@ -246,21 +327,27 @@ impl ClaimDriver {
     fn process_claim_timers(self: &Arc<Self>) {
         let now = self.cluster.now();
         // A removed member may still be running, so it gets the full timeout unless it is known to be unreachable.
-        let lost = |name: &str| {
+        let is_unreachable = |name: &str| {
             self.cluster.link_to(name).is_none()
                 || self.cluster.known_members().claim_failure(name) == Some(ContactFailure::Unreachable)
         };
         self.locks.shorten_startup_quiet_period();
         self.ownership.claims().expire_reconciliation(now);
         let late = self.ownership.claims().reconciliation.take_late();
-        late.into_iter().for_each(|member| self.reconciler.reconcile_later(member));
-        self.ownership.claims().mark_late_claims(lost, now);
+        for member in late {
+            self.reconciler.reconcile_later(member);
+        }
+        self.ownership.claims().mark_late_claims(is_unreachable, now);
         let stopped = self.ownership.claims().expire_grace_periods(now);
         if !stopped.is_empty() {
-            self.groups.all().iter().for_each(|group| group.cache().detach(&stopped));
+            for group in &self.groups.all() {
+                group.cache().detach(&stopped);
+            }
         }
         self.ownership.claims().close_expired_windows(now, || {
-            self.groups.all().iter().for_each(|group| group.handoff().clear());
+            for group in &self.groups.all() {
+                group.handoff().clear();
+            }
         });
         let (forgotten, unclaimed) = self.ownership.slots().expire_retained(now);
         if !forgotten.is_empty() {

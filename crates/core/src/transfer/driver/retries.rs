@@ -18,16 +18,41 @@ use crate::{
 /// The maximum backoff, which bounds how late a recovered node receives the claim.
 const CLAIM_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// The node that a claim is sent to, and whether the claim is polite, meaning that the node may keep the slots. The two
-/// kinds are retried separately, so that polite claims never delay those that requests are waiting for.
-type ClaimTarget = (Arc<str>, bool);
+/// The claims that are sent and retried together.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct ClaimTarget {
+    pub(super) node: Arc<str>,
+    /// Whether the node may keep the slots. Polite claims are retried separately, so that they never delay the claims
+    /// that requests are waiting for.
+    is_polite: bool,
+}
 
 /// The retry state for one target, which has at most one round of claims in flight.
 struct ClaimRetryState {
     /// The number of unanswered attempts.
     failures: u32,
-    /// When to send the next attempt, or `None` while one is in flight.
-    retry_at: Option<Instant>,
+    round: ClaimRound,
+}
+
+#[derive(Clone, Copy)]
+enum ClaimRound {
+    InFlight,
+    DueAt(Instant),
+}
+
+impl ClaimRetryState {
+    /// Returns whether to keep this state although no claim to its target is pending.
+    fn outlives_claims(&self, now: Instant) -> bool {
+        match self.round {
+            ClaimRound::InFlight => true,
+            // After a refusal, a claim starts over at the first node it was sent to, and is soon redirected to this
+            // target again. Keep the target's backoff until then.
+            ClaimRound::DueAt(due_at) => {
+                let was_refused = self.failures == 0;
+                was_refused && now < due_at
+            }
+        }
+    }
 }
 
 type ClaimsByTarget = BTreeMap<ClaimTarget, Vec<SlotsClaim>>;
@@ -38,22 +63,31 @@ pub(super) struct ClaimRetries(HashMap<ClaimTarget, ClaimRetryState>);
 impl ClaimRetries {
     /// Ends the backoff of polite claims.
     pub(super) fn hurry_polite(&mut self, now: Instant) {
-        let polite = self.0.iter_mut().filter(|((_, is_polite), _)| *is_polite);
-        polite.for_each(|(_, retry)| retry.retry_at = retry.retry_at.map(|_| now));
+        for (target, retry) in &mut self.0 {
+            if target.is_polite
+                && let ClaimRound::DueAt(due_at) = &mut retry.round
+            {
+                *due_at = now;
+            }
+        }
     }
 
     /// Returns those of the `pending` claims that are due. Their targets count as busy until they [end](Self::end).
     pub(super) fn take_due(&mut self, pending: Vec<(Arc<str>, SlotsClaim)>, now: Instant) -> ClaimsByTarget {
         let mut claims = ClaimsByTarget::new();
-        pending.into_iter().for_each(|(to, claim)| claims.entry((to, claim.is_polite)).or_default().push(claim));
-        // After a refusal, a claim starts over at the first node it was sent to, and is soon redirected to this target
-        // again. Keep the target's backoff until then.
-        self.0.retain(|to, retry| {
-            retry.retry_at.is_none_or(|at| now < at && retry.failures == 0) || claims.contains_key(to)
-        });
-        claims.retain(|to, _| {
-            let retry = self.0.entry(to.clone()).or_insert(ClaimRetryState { failures: 0, retry_at: Some(now) });
-            retry.retry_at.take_if(|at| *at <= now).is_some()
+        for (node, claim) in pending {
+            let target = ClaimTarget { node, is_polite: claim.is_polite };
+            claims.entry(target).or_default().push(claim);
+        }
+        self.0.retain(|target, retry| claims.contains_key(target) || retry.outlives_claims(now));
+        claims.retain(|target, _| {
+            let first = ClaimRetryState { failures: 0, round: ClaimRound::DueAt(now) };
+            let retry = self.0.entry(target.clone()).or_insert(first);
+            let is_due = matches!(retry.round, ClaimRound::DueAt(due_at) if due_at <= now);
+            if is_due {
+                retry.round = ClaimRound::InFlight;
+            }
+            is_due
         });
         claims
     }
@@ -62,15 +96,18 @@ impl ClaimRetries {
     pub(super) fn end(&mut self, target: &ClaimTarget, attempt: &ClaimAttempt, cluster: &Cluster) {
         let Some(retry) = self.0.get_mut(target) else { return };
         match attempt {
-            ClaimAttempt::Answered => drop(self.0.remove(target)),
+            ClaimAttempt::Answered => {
+                self.0.remove(target);
+            }
             ClaimAttempt::Refused => {
-                let delay = if target.1 { CLAIM_BACK_INTERVAL } else { CLAIM_BACKOFF_MIN };
-                (retry.retry_at, retry.failures) = (Some(Instant::now() + delay), 0);
+                let delay = if target.is_polite { CLAIM_BACK_INTERVAL } else { CLAIM_BACKOFF_MIN };
+                retry.failures = 0;
+                retry.round = ClaimRound::DueAt(Instant::now() + delay);
             }
             ClaimAttempt::Unanswered => {
                 let doubled = CLAIM_BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(retry.failures));
                 retry.failures = retry.failures.saturating_add(1);
-                retry.retry_at = Some(Instant::now() + cluster.jittered(doubled.min(CLAIM_BACKOFF_MAX)));
+                retry.round = ClaimRound::DueAt(Instant::now() + cluster.jittered(doubled.min(CLAIM_BACKOFF_MAX)));
             }
         }
     }

@@ -18,10 +18,8 @@ use tokio::time::Instant;
 
 use super::Reconciler;
 use crate::{
-    Error, ErrorKind, Version,
-    cluster::ContactFailure,
-    message::{ControlCall, PeerError},
-    placement::SlotSet,
+    Error, ErrorKind, Version, cluster::ContactFailure, message::ControlCall, placement::SlotSet,
+    transfer::is_from_older_build,
 };
 
 /// How long the other incarnation may take to drop its old values and reply.
@@ -30,10 +28,10 @@ const GIVE_BACK_TIMEOUT: Duration = Duration::from_secs(1);
 impl Reconciler {
     /// Tells the process that has taken over this node's name which slots this one served, so that it can claim them.
     pub(super) async fn give_back(&self) -> Result<(), ContactFailure> {
-        let Some(address) = self.cluster.former_address().filter(|_| self.cluster.peek_view().has_duplicate_name())
-        else {
+        let Some(address) = self.cluster.former_address() else { return Ok(()) };
+        if !self.cluster.peek_view().has_duplicate_name() {
             return Ok(());
-        };
+        }
         if self.cluster.needs_quorum() {
             // The other process takes them over once nobody vouches for this one (Q2).
             return Ok(());
@@ -43,8 +41,7 @@ impl Reconciler {
             let call = ControlCall::GiveBack { address: address.clone(), last_active_term, slots };
             match self.cluster.call_peer(self.cluster.name(), call, Instant::now() + GIVE_BACK_TIMEOUT).await {
                 Ok(_) => {}
-                // Older Larder versions do not support this call.
-                Err(PeerError::Remote(error)) if error.is_invalid() => {
+                Err(error) if is_from_older_build(&error) => {
                     tracing::info!(%error, "the node that took over this name rejected the returned slots");
                 }
                 Err(error) => {
@@ -79,9 +76,11 @@ impl Reconciler {
         // Terms increase with each owner, so the incarnation with the later term has the newer values.
         let is_behind = |slot: &_| view.is_mine(*slot, &[]) && self.ownership.acquired_term(*slot) < last_active_term;
         let behind: SlotSet = slots.iter().filter(is_behind).collect();
-        let (this, from, sent) = (self.clone(), from.clone(), self.cluster.now());
+        let this = self.clone();
+        let from = from.clone();
+        let sent = self.cluster.now();
         // Use a separate task, so that cancelling the request cannot leave the claims half done.
-        let claimed = tokio::spawn(async move { this.claim_contested_slots((&from, sent), &behind, false).await });
+        let claimed = tokio::spawn(async move { this.claim_contested_slots(&from, sent, &behind, false).await });
         match claimed.await {
             Ok(outcome) if outcome.is_complete => Ok(()),
             Ok(_) | Err(_) => Err(not_yet()),

@@ -17,7 +17,7 @@ use self::pause_check::CHECK_TIMEOUT;
 use super::NodeState;
 use crate::{
     Excerpt, Moment,
-    cluster::{Cluster, ContactFailure, REPORT_TTL},
+    cluster::{Cluster, ContactFailure, NEVER_LISTED, REPORT_TTL},
     group::GroupRegistry,
     locks::LockOwner,
     message::{ControlCall, ControlReply, PeerError},
@@ -78,8 +78,10 @@ impl Reconciler {
             // Peers joined while the last check concluded that this node was alone.
             self.cluster.contact().set_has_peers(true, self.cluster.now());
         }
-        let (now, expires_at) = (self.cluster.now(), self.cluster.contact().expires_at());
-        if self.cluster.contact().is_alone() || now < expires_at.before(self.cluster.contact().validity() / 2) {
+        let now = self.cluster.now();
+        let expires_at = self.cluster.contact().expires_at();
+        let probe_at = expires_at.before(self.cluster.contact().validity() / 2);
+        if self.cluster.contact().is_alone() || now < probe_at {
             return;
         }
         if now >= expires_at {
@@ -131,19 +133,24 @@ impl Reconciler {
         }
         let view = self.cluster.view();
         let (mine, others): (Vec<Slot>, Vec<Slot>) = slots.iter().partition(|slot| view.is_mine(*slot, &[]));
-        // A view change in progress has resumed such a slot, and the next reply is judged under its view.
+        // This node holds a slot that it does not own if a view change in progress has resumed the slot. Ask again, so
+        // that the reply is judged under the new view.
         if others.iter().any(|slot| self.ownership.holds(*slot)) {
             self.reconcile_later(from.clone());
         }
         let is_theirs = |slot: &Slot| view.owner(*slot, &[]).is_some_and(|owner| owner.name == *from);
-        let held = others.into_iter().filter(|slot| !is_theirs(slot)).collect();
-        self.cluster.known_members().record_held_slots(from, held, self.cluster.now());
+        let of_third_nodes = others.into_iter().filter(|slot| !is_theirs(slot)).collect();
+        self.cluster.known_members().record_held_slots(from, of_third_nodes, self.cluster.now());
         let mine: SlotSet = mine.into_iter().collect();
-        let was_partitioned = member_for.is_none_or(|time| time < REPORT_TTL || time == Duration::MAX);
+        let was_partitioned = match member_for {
+            None | Some(NEVER_LISTED) => true,
+            // The member may have only just readmitted this node.
+            Some(time) => time < REPORT_TTL,
+        };
         // The claim would cut off the values that are on their way here, which the member may not have (M1).
         let arriving = self.groups.receiving_unique_values(&mine);
         let ReconcileOutcome { is_complete, is_premature, .. } =
-            self.claim_contested_slots((from, sent), &mine.difference(&arriving), was_partitioned).await;
+            self.claim_contested_slots(from, sent, &mine.difference(&arriving), was_partitioned).await;
         let is_premature = is_premature || !arriving.is_empty();
         if !is_complete || !arriving.is_empty() {
             self.reconcile_later(from.clone());
@@ -159,7 +166,8 @@ impl Reconciler {
     /// has no origin.
     pub(super) async fn claim_contested_slots(
         &self,
-        (from, sent): (&Arc<str>, Moment),
+        from: &Arc<str>,
+        sent: Moment,
         mine: &SlotSet,
         was_partitioned: bool,
     ) -> ReconcileOutcome {
@@ -171,7 +179,8 @@ impl Reconciler {
         let held = self.ownership.unclaimed();
         let proven = self.authority.exclusive_slots(&mine.union(&others));
         let reconcile = || {
-            let (term, now) = (self.cluster.next_version(), self.cluster.now());
+            let term = self.cluster.next_version();
+            let now = self.cluster.now();
             self.ownership.claims().reconcile(mine, &others, (from, sent), term, now)
         };
         let outcome = self.write_behind.stop_flushing_renewed(reconcile, |outcome| &outcome.renewed);
@@ -208,11 +217,15 @@ impl Reconciler {
     }
 
     async fn send_reconcile_request(&self, from: Arc<str>, wait: Duration) -> Result<ReconcileReport, ContactFailure> {
-        let (view, sent) = (self.cluster.view(), self.cluster.now());
+        let view = self.cluster.view();
+        let sent = self.cluster.now();
         let is_theirs = |slot| view.owner(slot, &[]).is_some_and(|owner| owner.name == from);
-        let abandoned = || self.ownership.slots().abandoned();
-        let served_your_slots = self.cluster.known_members().needs_overlap_notice(&from)
-            && self.ownership.lost().union(&abandoned()).iter().any(is_theirs);
+        let has_served_theirs = || {
+            let lost = self.ownership.lost();
+            let abandoned = self.ownership.slots().abandoned();
+            lost.union(&abandoned).iter().any(is_theirs)
+        };
+        let served_your_slots = self.cluster.known_members().needs_overlap_notice(&from) && has_served_theirs();
         let is_starting = self.ownership.claims().reconciliation.is_starting();
         let call = ControlCall::Reconcile { served_your_slots, is_starting };
         match self.cluster.call_peer(&from, call, Instant::now() + wait).await {
@@ -253,16 +266,18 @@ impl Reconciler {
         }
         let (mut slots, mut claimed) =
             self.ownership.claims().report_slots(self.cluster.name(), (from, is_member), is_starting, now);
+        let had_other_view = || !is_member || self.cluster.was_partitioned_from(from);
         if self.cluster.needs_quorum() {
             // The requester would drop its entries of a reported slot, although no other node can have served it (Q2).
             slots = if self.cluster.has_quorum() { self.ownership.unclaimed() } else { SlotSet::default() };
             claimed = SlotSet::default();
-        } else if !is_starting && (!is_member || self.cluster.was_partitioned_from(from)) {
-            // Their claimer may have given up when the partition healed, and then no node reports holding them.
-            // If only the confirmation was lost and the requester has got them by a release since, it ignores them.
+        } else if !is_starting && had_other_view() {
+            // Also report the slots whose release is unconfirmed. Their claimer may have given up when the partition
+            // healed, and then no node reports them. The requester ignores any that have been released to it since.
             let in_transit = self.ownership.claims().in_transit_to_others(from);
             let in_transit = in_transit.union(&self.ownership.slots().abandoned());
-            (slots, claimed) = (slots.union(&in_transit), claimed.union(&in_transit));
+            slots = slots.union(&in_transit);
+            claimed = claimed.union(&in_transit);
         }
         self.locks.watch.note_run(from, incarnation);
         let earlier_locks = if is_member { self.locks.earlier_locks_left(from, incarnation) } else { None };
@@ -279,7 +294,9 @@ impl Reconciler {
         }
         self.ownership.claims().start_reconciliation(members, is_starting, now);
         let held = self.ownership.unclaimed();
-        self.groups.all().iter().for_each(|group| group.cache().detach(&held));
+        for group in &self.groups.all() {
+            group.cache().detach(&held);
+        }
     }
 
     /// Queues member `name` to be asked which slots it served.

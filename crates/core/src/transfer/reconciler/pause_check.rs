@@ -35,14 +35,21 @@ struct Check {
     was_paused: bool,
     /// Whether a peer has had a view without this node since the last confirmation.
     was_removed: bool,
-    /// Whether the next round reconciles with all peers.
-    asks_all: bool,
+    next_round: RoundKind,
     /// When to assume a partition if no peer replies.
     partition_at: Instant,
     /// When to stop waiting to be readmitted.
     readmission_deadline: Instant,
     /// When to stop waiting for the last reports. Set by the first round that lacks one.
     report_deadline: Option<Instant>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RoundKind {
+    /// Asks a few peers whether they list this node.
+    Sample,
+    /// Asks all peers, and takes back the slots that they served.
+    Reconcile,
 }
 
 /// The result of a round.
@@ -66,7 +73,7 @@ enum Verdict {
     /// No peer replied.
     Partitioned,
     /// The views differ or reports are missing, and waiting has not helped or cannot help.
-    GoOn,
+    Inconclusive,
 }
 
 impl Check {
@@ -75,7 +82,7 @@ impl Check {
         Self {
             was_paused,
             was_removed: false,
-            asks_all: was_paused,
+            next_round: if was_paused { RoundKind::Reconcile } else { RoundKind::Sample },
             partition_at: now + if was_paused { AFTER_PAUSE_TIMEOUT } else { CHECK_TIMEOUT },
             readmission_deadline: now + REMOVAL_WAIT,
             report_deadline: None,
@@ -91,15 +98,19 @@ impl Check {
         }
         let listed_by = replies.iter().flatten().count();
         if listed_by == 0 && !is_serving {
-            return Verdict::GoOn;
+            return Verdict::Inconclusive;
         }
-        let shows_removal = replies.iter().any(|member_for| member_for.is_none_or(|time| time < *gap));
-        self.was_removed |= shows_removal;
+        let lists_throughout = |member_for: &Option<Duration>| member_for.is_some_and(|time| time >= *gap);
+        let shows_removal = !replies.iter().all(lists_throughout);
+        if shows_removal {
+            self.was_removed = true;
+        }
         if self.was_paused && shows_removal {
             // The peers are alive and may serve this node's slots, so a silence that follows is likely to be brief.
             self.partition_at = now + AFTER_PAUSE_TIMEOUT;
         }
-        let asked_all = std::mem::take(&mut self.asks_all);
+        let this_round = self.next_round;
+        self.next_round = RoundKind::Sample;
         if listed_by == 0 && now < self.readmission_deadline {
             self.report_deadline = None;
             return Verdict::WaitAndAskAgain;
@@ -108,18 +119,23 @@ impl Check {
             return Verdict::Confirmed;
         }
         // A report is final only if its sender lists this node. Until then, it may take over more slots.
-        self.asks_all = true;
-        if !asked_all {
+        self.next_round = RoundKind::Reconcile;
+        if this_round == RoundKind::Sample {
             return Verdict::AskAgain;
         }
-        if listed_by == *peers || (listed_by > 0 && !self.was_paused) {
+        let has_enough_reports = if self.was_paused { listed_by == *peers } else { listed_by > 0 };
+        if has_enough_reports {
             // If this round took longer than a confirmation lasts, a sample is enough for the next one.
-            (self.was_removed, self.asks_all) = (false, false);
+            self.was_removed = false;
+            self.next_round = RoundKind::Sample;
             return Verdict::Confirmed;
         }
-        let is_missing = listed_by > 0 || replies.len() < *peers;
-        let may_wait = self.was_paused && now < *self.report_deadline.get_or_insert(now + REPORT_WAIT);
-        if is_missing && may_wait { Verdict::WaitAndAskAgain } else { Verdict::GoOn }
+        if !self.was_paused {
+            return Verdict::Inconclusive;
+        }
+        let report_deadline = *self.report_deadline.get_or_insert(now + REPORT_WAIT);
+        let is_removed_by_all = listed_by == 0 && replies.len() == *peers;
+        if !is_removed_by_all && now < report_deadline { Verdict::WaitAndAskAgain } else { Verdict::Inconclusive }
     }
 }
 
@@ -132,7 +148,9 @@ impl Reconciler {
         while self.cluster.needs_confirmation() {
             let sent = watch.look();
             let gap = sent.since(contact.last());
-            if std::mem::take(&mut watch.has_stalled) || (!check.was_paused && gap > 2 * contact.validity()) {
+            let has_stalled = std::mem::take(&mut watch.has_stalled);
+            let gap_shows_pause = !check.was_paused && gap > 2 * contact.validity();
+            if has_stalled || gap_shows_pause {
                 tracing::info!(stood_still = ?gap, "this node was paused: reconciling with its peers");
                 check = Check { was_removed: check.was_removed, ..Check::new(true) };
             }
@@ -142,10 +160,9 @@ impl Reconciler {
             if is_alone {
                 peers = self.cluster.departed();
             }
-            let replies = if check.asks_all {
-                watch.during(self.reconcile_with_all(peers.clone())).await
-            } else {
-                watch.during(self.sample_membership(peers.clone())).await
+            let replies = match check.next_round {
+                RoundKind::Reconcile => watch.during(self.reconcile_with_all(peers.clone())).await,
+                RoundKind::Sample => watch.during(self.sample_membership(peers.clone())).await,
             };
             let ended = watch.last_seen;
             // After a pause, a timeout does not indicate a partition.
@@ -161,10 +178,13 @@ impl Reconciler {
                 Verdict::Partitioned => {
                     tracing::debug!("no peer confirmed the view");
                     // Keep trying to reconcile in the background.
-                    peers.into_iter().for_each(|peer| self.reconcile_later(peer));
+                    for peer in peers {
+                        self.reconcile_later(peer);
+                    }
+                    // A node without peers needs no confirmation until one joins.
                     contact.set(if is_alone { Moment::NEVER } else { ended });
                 }
-                Verdict::GoOn => {
+                Verdict::Inconclusive => {
                     if round.is_serving && round.replies.iter().all(Option::is_none) {
                         // The peers refuse this node's claims, so its requests are forwarded to them (C4).
                         tracing::warn!("this node is missing from its peers' member lists: they serve its keys");
@@ -199,7 +219,10 @@ impl StallWatch<'_> {
     /// Reads the clock.
     fn look(&mut self) -> Moment {
         let now = self.cluster.now();
-        self.has_stalled |= now.since(std::mem::replace(&mut self.last_seen, now)) > STALL_MAX;
+        if now.since(self.last_seen) > STALL_MAX {
+            self.has_stalled = true;
+        }
+        self.last_seen = now;
         now
     }
 

@@ -20,9 +20,10 @@ use tokio::time::{Instant, sleep};
 use super::Reconciler;
 use crate::{
     Error, ErrorKind, View,
-    message::{ControlCall, PeerError},
+    message::ControlCall,
     ownership::{CLAIM_WAIT, PurgeExemptions},
     placement::SlotSet,
+    transfer::is_from_older_build,
     types::CONCURRENT_CALLS_MAX,
 };
 
@@ -40,25 +41,35 @@ impl Reconciler {
 
     /// Makes one attempt to announce the takeovers from members that have returned.
     pub(crate) async fn announce_takeovers(self: Arc<Self>) {
+        if !self.try_to_announce().await {
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Returns `false` if the members have not settled under this node's view.
+    async fn try_to_announce(self: &Arc<Self>) -> bool {
         let view = self.cluster.view();
+        let known = self.cluster.known_members();
         // Ask without slots first. Otherwise each retry would purge them again on the members that do agree.
-        if self.tell_members(&view, &SlotSet::default()).await {
-            // Let the last confirmations arrive.
-            sleep(CLAIM_WAIT).await;
-            let taken = self.cluster.known_members().due_takeovers();
-            let all = taken.iter().fold(SlotSet::default(), |all, (_, slots)| all.union(slots));
-            if all.is_empty() || self.tell_members(&view, &all).await {
-                for (member, slots) in taken {
-                    match view.members().position(&member) {
-                        Some(_) => self.cluster.known_members().forget_takeover(&member, &slots),
-                        // It has missed the news, and may still be serving the slots.
-                        None => self.cluster.known_members().postpone_takeover(&member),
-                    }
-                }
-                return;
+        if !self.tell_members(&view, &SlotSet::default()).await {
+            return false;
+        }
+        // Let the last confirmations arrive.
+        sleep(CLAIM_WAIT).await;
+        let taken = known.due_takeovers();
+        let all = taken.iter().fold(SlotSet::default(), |all, (_, slots)| all.union(slots));
+        if !all.is_empty() && !self.tell_members(&view, &all).await {
+            return false;
+        }
+        for (member, slots) in taken {
+            if view.lists(&member) {
+                known.forget_takeover(&member, &slots);
+            } else {
+                // The node has missed the announcement, and may still be serving the slots.
+                known.postpone_takeover(&member);
             }
         }
-        sleep(RETRY_INTERVAL).await;
+        true
     }
 
     /// Sends `slots` to all members, including this node. Returns whether all of them are settled under `view`.
@@ -67,9 +78,7 @@ impl Reconciler {
             let call = ControlCall::TookOver { view: view.digest(), slots: slots.clone() };
             match self.cluster.call_peer(&member, call, Instant::now() + REPLY_TIMEOUT).await {
                 Ok(_) => true,
-                // Older releases reject the call.
-                Err(PeerError::Remote(error)) => error.is_invalid(),
-                Err(_) => false,
+                Err(error) => is_from_older_build(&error),
             }
         };
         let members = view.peer_names();
@@ -85,7 +94,7 @@ impl Reconciler {
     ///
     /// Fails unless this node is settled under the view with this digest. Until then, the slots may still be moving.
     pub(crate) fn handle_takeover(self: &Arc<Self>, view: u64, slots: &SlotSet) -> Result<(), Error> {
-        // Not `has_all_its_slots`, or the purges of two announcements could make each other fail.
+        // A running purge does not count as a move, or two announcements could make each other fail.
         let is_moving = self.cluster.is_changing_view()
             || !self.gate.is_settled()
             || self.ownership.slots().has_slots_to_claim_back();
@@ -98,7 +107,8 @@ impl Reconciler {
             let distrust =
                 || self.ownership.claims().distrust_held(slots, self.cluster.next_version(), self.cluster.now());
             let (held, renewed) = self.write_behind.stop_flushing_renewed(distrust, |(_, renewed)| renewed);
-            let (this, slots) = (self.clone(), slots.clone());
+            let this = self.clone();
+            let slots = slots.clone();
             // Proofs protect strong groups, and groups without an origin have nothing better.
             let kept = PurgeExemptions { proven: slots.clone(), intact: slots.clone(), ..PurgeExemptions::default() };
             // Reply at once. A large purge could outlast the call, and would then be repeated for ever.

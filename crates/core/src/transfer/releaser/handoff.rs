@@ -11,9 +11,10 @@ use super::Releaser;
 use crate::{
     Excerpt, Group,
     group::{MoveMethod, OutgoingEntry, PushFailure},
-    message::{ControlCall, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_TIMEOUT, PeerError},
+    message::{ControlCall, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_TIMEOUT},
     ownership::{HANDOFF_TIME, Handoff},
     placement::SlotSet,
+    transfer::is_from_older_build,
     types::has_successor,
 };
 
@@ -51,11 +52,19 @@ pub(crate) struct HandoffProgress {
 struct Leftover {
     group: Group,
     count: usize,
-    may_retry: bool,
-    /// Whether the claimer is likely to take them soon.
-    is_awaited: bool,
-    /// Whether they are kept as a copy, and the claimer has yet to say whether it fetches them itself.
-    is_sealed: bool,
+    state: LeftoverState,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LeftoverState {
+    /// No failure so far is worth a retry.
+    Final,
+    /// The claimer may take the entries in a later round.
+    Retryable,
+    /// The claimer is likely to take them soon.
+    Awaited,
+    /// They are kept as a copy, and the claimer has yet to say whether it fetches them itself.
+    Sealed,
 }
 
 /// The part of one scan of a group that goes to one claimer.
@@ -87,7 +96,9 @@ impl Releaser {
         for group in &unique {
             self.push_group(group, &mut handoffs).await;
         }
-        handoffs.iter().for_each(|progress| self.allow_return_if_pushed(progress));
+        for progress in &handoffs {
+            self.allow_return_if_pushed(progress);
+        }
         for group in &reloadable {
             self.push_group(group, &mut handoffs).await;
         }
@@ -99,10 +110,8 @@ impl Releaser {
         // The other claimers' pushes may have taken all the time so far.
         progress.advanced_at = Instant::now();
         loop {
-            // Entries that can be reloaded are not worth waiting for a node that has left.
             let is_listed = self.cluster.view().lists(&progress.handoff.to);
-            let is_unique = |leftover: &Leftover| !leftover.group.has_origin() && !leftover.is_sealed;
-            let is_due = |leftover: &mut Leftover| leftover.may_retry && (is_listed || is_unique(leftover));
+            let is_due = |leftover: &mut Leftover| leftover.is_worth_retrying(is_listed);
             if progress.advanced_at.elapsed() >= PUSH_RETRY_PERIOD || !progress.leftovers.iter_mut().any(is_due) {
                 break;
             }
@@ -116,9 +125,11 @@ impl Releaser {
             self.allow_return_if_pushed(&progress);
         }
         // The values of a group with copies stay here until their next owner has them.
-        progress.leftovers.retain(|leftover| !leftover.is_sealed);
+        progress.leftovers.retain(|leftover| leftover.state != LeftoverState::Sealed);
         if self.ownership.handoff_len_max() > 0 {
-            progress.leftovers.iter().for_each(|leftover| leftover.log(&progress));
+            for leftover in &progress.leftovers {
+                leftover.log(&progress);
+            }
         }
         for group in self.groups.keeping_copies() {
             if let Some(copies) = group.copies() {
@@ -136,7 +147,7 @@ impl Releaser {
 
     /// Lets the slots come back to this node, unless that would drop values that the claimer is about to get.
     fn allow_return_if_pushed(&self, progress: &HandoffProgress) {
-        let is_awaited = |leftover: &Leftover| leftover.is_awaited && !leftover.group.has_origin();
+        let is_awaited = |leftover: &Leftover| leftover.state == LeftoverState::Awaited && !leftover.group.has_origin();
         let is_sealed = |group: &Group| group.copies().is_none_or(|copies| copies.has_sealed(&progress.slots));
         if !progress.leftovers.iter().any(is_awaited) && self.groups.all().iter().all(is_sealed) {
             self.ownership.claims().allow_return(&progress.slots, progress.handoff.term, self.cluster.now());
@@ -158,7 +169,9 @@ impl Releaser {
         let sender = group.handoff().sender();
         for mut scan in sender.scans(self.ownership.handoff_len_max()) {
             // The last scan sees again whatever an earlier one has left.
-            pushes.iter_mut().for_each(|push| push.leftover.count = 0);
+            for push in &mut pushes {
+                push.leftover.count = 0;
+            }
             while !scan.is_at_end() {
                 for entry in sender.next_entries(&mut scan, &slots) {
                     let slot = entry.hit.meta().slot;
@@ -192,8 +205,7 @@ impl Releaser {
             let call = ControlCall::HandedOver { term, slots: slots.clone(), is_complete };
             match self.cluster.call_peer(&to, call, Instant::now() + PUSH_TIMEOUT / 2).await {
                 Ok(_) => return,
-                // The oldest builds don't know this call.
-                Err(PeerError::Remote(error)) if error.is_invalid() => return,
+                Err(error) if is_from_older_build(&error) => return,
                 Err(error) => tracing::debug!(%to, %error, "the end of a handoff was not confirmed"),
             }
             if !self.cluster.view().lists(&to) {
@@ -222,7 +234,7 @@ impl HandoffProgress {
             }
             MoveMethod::Unknown => {
                 let group = group.clone();
-                self.leftovers.push(Leftover { group, count: 0, may_retry: true, is_awaited: false, is_sealed: true });
+                self.leftovers.push(Leftover { group, count: 0, state: LeftoverState::Sealed });
                 false
             }
         }
@@ -231,8 +243,7 @@ impl HandoffProgress {
 
 impl<'a> GroupPush<'a> {
     fn new(group: &Group, progress: &'a mut HandoffProgress) -> Self {
-        let leftover =
-            Leftover { group: group.clone(), count: 0, may_retry: false, is_awaited: false, is_sealed: false };
+        let leftover = Leftover { group: group.clone(), count: 0, state: LeftoverState::Final };
         Self { progress, leftover, batch: Vec::new(), batch_len: 0, is_refused: false }
     }
 
@@ -276,26 +287,47 @@ impl<'a> GroupPush<'a> {
         match failure {
             PushFailure::TooLarge => {}
             PushFailure::Unavailable => {
-                (progress.is_unavailable, leftover.may_retry, leftover.is_awaited) = (true, true, true);
+                progress.is_unavailable = true;
+                leftover.state = LeftoverState::Awaited;
             }
             // A claimer has good reasons to reject entries that it can reload (H2).
             _ if leftover.group.has_origin() => *is_refused = true,
-            PushFailure::Refused => (*is_refused, leftover.may_retry) = (true, true),
-            PushFailure::Declined => {
-                leftover.may_retry = true;
-                // At first, the likely reason is that the claimer has not seen the release yet.
-                leftover.is_awaited |= progress.started_at.elapsed() < PUSH_TIMEOUT;
+            PushFailure::Refused => {
+                *is_refused = true;
+                leftover.allow_retry();
             }
+            // At first, the likely reason is that the claimer has not seen the release yet.
+            PushFailure::Declined if progress.started_at.elapsed() < PUSH_TIMEOUT => {
+                leftover.state = LeftoverState::Awaited;
+            }
+            PushFailure::Declined => leftover.allow_retry(),
         }
     }
 }
 
 impl Leftover {
+    fn allow_retry(&mut self) {
+        if self.state == LeftoverState::Final {
+            self.state = LeftoverState::Retryable;
+        }
+    }
+
+    /// A claimer that has left the view is worth waiting for only if the values would otherwise be lost.
+    fn is_worth_retrying(&self, is_claimer_listed: bool) -> bool {
+        match self.state {
+            LeftoverState::Final => false,
+            LeftoverState::Retryable | LeftoverState::Awaited => is_claimer_listed || !self.group.has_origin(),
+            LeftoverState::Sealed => is_claimer_listed,
+        }
+    }
+
     fn log(&self, progress: &HandoffProgress) {
-        let (to, group, count) = (Excerpt(&progress.handoff.to), self.group.name(), self.count);
+        let to = Excerpt(&progress.handoff.to);
+        let group = self.group.name();
+        let count = self.count;
         if self.group.has_origin() {
             tracing::info!(%to, %group, count, "some entries were not handed off, and will be loaded again");
-        } else if self.may_retry {
+        } else if self.state != LeftoverState::Final {
             tracing::error!(
                 %to, %group, count,
                 "gave up handing values over that have no origin: check that the new owner is reachable and has the group"

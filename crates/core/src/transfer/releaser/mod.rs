@@ -4,7 +4,8 @@ mod handoff;
 
 use std::{collections::HashMap, sync::Arc};
 
-use super::{HandoffReceiver, NodeState};
+pub(super) use self::handoff::HandoffProgress;
+use super::{ClaimAnswers, HandoffReceiver, NodeState, slots_answered};
 use crate::{
     Excerpt, Group, Moment, Version, View,
     cluster::Cluster,
@@ -35,10 +36,11 @@ impl Releaser {
     }
 
     /// Refuses a claim from a non-member, and names each slot's owner in this node's view (C4).
-    fn refuse_non_member(&self, view: &View, slots: &SlotSet) -> Vec<(SlotSet, ClaimResponse)> {
+    fn refuse_non_member(&self, view: &View, slots: &SlotSet) -> ClaimAnswers {
         let mut by_owner: HashMap<Option<&str>, SlotSet> = HashMap::new();
         for slot in slots.iter() {
-            by_owner.entry(view.owner(slot, &[]).map(|owner| &*owner.name)).or_default().insert(slot);
+            let owner = view.owner(slot, &[]).map(|owner| &*owner.name);
+            by_owner.entry(owner).or_default().insert(slot);
         }
         let known = self.cluster.identity().next_version();
         let refused =
@@ -47,13 +49,10 @@ impl Releaser {
     }
 
     /// Handles a peer's claim. Returns the responses and the state that moves with the released slots (C2, C3).
-    pub(crate) fn handle_claim(
-        &self,
-        claimer: &Arc<str>,
-        claim: &SlotsClaim,
-    ) -> (Vec<(SlotSet, ClaimResponse)>, ReleasedState) {
+    pub(crate) fn handle_claim(&self, claimer: &Arc<str>, claim: &SlotsClaim) -> (ClaimAnswers, ReleasedState) {
         let _transfer = self.ownership.transfer.lock();
-        let (view, now) = (self.cluster.view(), self.cluster.now());
+        let view = self.cluster.view();
+        let now = self.cluster.now();
         if !view.lists(claimer) {
             // Either the static member lists differ, or this node has not seen the claimer join yet.
             return (self.refuse_non_member(&view, &claim.slots), ReleasedState::default());
@@ -66,41 +65,41 @@ impl Releaser {
         }
         // Check the proofs before releasing: they only cover slots that this node still serves.
         let proven = self.authority.prove_release(&claim.slots, now);
-        let ReleaseOutcome { responses: mut answers, stopped, to_hand_off: hands_over, distrusted, .. } =
+        let ReleaseOutcome { responses: mut answers, stopped, to_hand_off, distrusted, .. } =
             self.ownership.handle_claim(claimer, claim, now);
         for (_, response) in &mut answers {
             if let ClaimResponse::Redirect { waiver, .. } = response {
                 // Include the incarnation, since this node cannot speak for its earlier runs.
-                waiver.last_active_term = waiver
-                    .last_active_term
-                    .max(Version::new(HybridTime::default(), self.cluster.identity().incarnation()));
+                let run_start = Version::new(HybridTime::default(), self.cluster.identity().incarnation());
+                waiver.last_active_term = waiver.last_active_term.max(run_start);
             }
         }
         // Peers may still serve copies that this node leased to them before it restarted. The claimer's writes must
         // wait until those expire (C4).
         let earlier_leases_end = self.cluster.startup_lease_expiry(self.groups.hot_lease());
         if now < earlier_leases_end {
-            self.ownership.inherit_leases(&hands_over, earlier_leases_end);
+            self.ownership.inherit_leases(&to_hand_off, earlier_leases_end);
         }
         if !stopped.is_empty() {
             // Once the claimer has the response, no flight of these slots may cache its result here.
-            self.groups.all().iter().for_each(|group| group.cache().detach(&stopped));
+            for group in &self.groups.all() {
+                group.cache().detach(&stopped);
+            }
             self.locks.redirect_lock_waiters(|slot| stopped.contains(slot));
         }
         // Include slots that this node had already stopped serving: it was still flushing their writes to the origin.
-        self.write_behind.release_records(&stopped.union(&hands_over), claim);
-        if !hands_over.is_empty() {
-            self.groups.keeping_copies().iter().filter_map(Group::copies).for_each(|it| it.note_release(&hands_over));
-            tracing::info!(to = %Excerpt(&claimer), slots = hands_over.len(), "released slots");
+        self.write_behind.release_records(&stopped.union(&to_hand_off), claim);
+        if !to_hand_off.is_empty() {
+            for copies in self.groups.keeping_copies().iter().filter_map(Group::copies) {
+                copies.note_release(&to_hand_off);
+            }
+            tracing::info!(to = %Excerpt(&claimer), slots = to_hand_off.len(), "released slots");
         }
-        let slots_where = |is_chosen: fn(&ClaimResponse) -> bool| {
-            let chosen = answers.iter().filter(|(_, response)| is_chosen(response));
-            chosen.fold(SlotSet::default(), |all, (slots, _)| all.union(slots))
-        };
-        let released = slots_where(|response| matches!(response, ClaimResponse::Released { .. }));
-        let redirected = slots_where(|response| matches!(response, ClaimResponse::Redirect { .. }));
+
+        let released = slots_answered(&answers, |response| matches!(response, ClaimResponse::Released { .. }));
+        let redirected = slots_answered(&answers, |response| matches!(response, ClaimResponse::Redirect { .. }));
         // If this node no longer held a slot, another node may have served it since, so the proof does not apply.
-        let held = slots_where(|response| *response == ClaimResponse::Released { was_active: true });
+        let held = slots_answered(&answers, |response| *response == ClaimResponse::Released { was_active: true });
         let proven = proven.intersection(&held);
         let has_record = |group: &Group| group.merger().is_some_and(|merger| merger.record.is_worth_passing_on(&held));
         let released_state = ReleasedState {
@@ -119,7 +118,9 @@ impl Releaser {
     /// Guards and uncacheable keys also go with a redirect, because this node may have lost and regained the slot while
     /// its write was at the origin.
     fn export_state(&self, released: &SlotSet, redirected: &SlotSet, now: Moment) -> ReleasedState {
-        let (mut state, mut locks, mut room) = (ReleasedState::default(), CarriedLocks::default(), CARRIED_LEN_MAX);
+        let mut state = ReleasedState::default();
+        let mut locks = CarriedLocks::default();
+        let mut room = CARRIED_LEN_MAX;
         let answered = released.union(redirected);
         if !answered.is_empty() {
             // Leases inherited from an earlier owner may still be valid.
@@ -132,14 +133,19 @@ impl Releaser {
             }
             self.locks.export_locks(released, &mut room, &mut locks);
             for slots in [released, redirected].into_iter().filter(|slots| !slots.is_empty()) {
-                groups
-                    .iter()
-                    .for_each(|group| group.write_state().export_uncacheable_keys(slots, &mut state, &mut room));
+                for group in &groups {
+                    group.write_state().export_uncacheable_keys(slots, &mut state, &mut room);
+                }
             }
             outcomes.extend(groups.iter().flat_map(|group| group.write_state().recent_writes(released)));
             // Uncacheable keys first. Then the newest results of any group, whose retries are the likeliest.
-            outcomes.sort_by_key(|write| (!write.idempotency_key.is_empty(), write.age));
-            outcomes.into_iter().for_each(|write| state.add_outcome(write, &mut room));
+            outcomes.sort_by_key(|write| {
+                let is_result = !write.idempotency_key.is_empty();
+                (is_result, write.age)
+            });
+            for write in outcomes {
+                state.add_outcome(write, &mut room);
+            }
         }
         ReleasedState { locks: Some(locks), ..state }
     }
