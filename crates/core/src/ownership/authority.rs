@@ -31,7 +31,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::shared::SlotOwnership;
+use super::{entry::EXPIRED, shared::SlotOwnership};
 use crate::{
     Member, MemberState, Members, Membership, Moment, Proof,
     cluster::Cluster,
@@ -102,12 +102,14 @@ impl AcceptedProof {
     /// releaser's proof lasts.
     fn covers_release(&self, gained: Moment, released_at: Moment) -> bool {
         let resumed_at = self.settled_at.before(self.lease());
-        released_at >= self.unbroken_since || resumed_at < gained + self.lease() / LEASE_NINTHS
+        let is_released_after_gap = released_at >= self.unbroken_since;
+        let earliest_takeover = gained + self.lease() / LEASE_NINTHS;
+        is_released_after_gap || resumed_at < earliest_takeover
     }
 
     /// Returns the time after which a registry read must be sent to let this node serve a slot. `gained` is when the
     /// slot was assigned here. `released_at` is when the previous owner gave it up while holding a proof, if it did.
-    fn earliest_send_time(&self, (gained, released_at): (Moment, Option<Moment>)) -> Moment {
+    fn earliest_send_time(&self, gained: Moment, released_at: Option<Moment>) -> Moment {
         match released_at {
             Some(released_at) if released_at >= self.unbroken_since => released_at,
             Some(released_at) => released_at.max(self.settled_at),
@@ -140,10 +142,15 @@ impl Authority {
     /// Returns when this node's authority for `slot` expires, if it has any. Later views do not shorten it, because a
     /// new owner must wait for the expiry or for a release.
     pub(crate) fn authority_until(&self, slot: Slot) -> Option<Moment> {
-        let proven = self.latest.load();
-        let proven = (*proven).as_ref().filter(|_| self.ownership.holds(slot))?;
+        let latest = self.latest.load();
+        let proof = latest.as_deref()?;
+        if !self.ownership.holds(slot) {
+            return None;
+        }
+        let (gained, released_at) = self.ownership.takeover_times(slot);
         // This also rules out proofs of views in which a peer owned the slot: they were sent before it was gained.
-        (proven.sent > proven.earliest_send_time(self.ownership.takeover_times(slot))).then_some(proven.until)
+        let is_recent_enough = proof.sent > proof.earliest_send_time(gained, released_at);
+        is_recent_enough.then_some(proof.until)
     }
 
     /// Returns the time until which no other node can serve `slot`, which this node holds.
@@ -151,20 +158,27 @@ impl Authority {
     /// This can be known before this node may serve the slot itself. The previous owner must have given it up while
     /// holding a proof, and this node must have had a valid proof ever since.
     fn exclusive_until(&self, slot: Slot) -> Option<Moment> {
-        let proven = self.latest.load();
-        let proven = (*proven).as_ref().filter(|_| self.ownership.holds(slot))?;
+        let latest = self.latest.load();
+        let proof = latest.as_deref()?;
+        if !self.ownership.holds(slot) {
+            return None;
+        }
         let (gained, released_at) = self.ownership.takeover_times(slot);
+        let is_unbroken_since_release = released_at.is_some_and(|released_at| released_at >= proof.unbroken_since);
+        if is_unbroken_since_release {
+            return Some(proof.until);
+        }
+        let is_recent_enough = proof.sent > proof.earliest_send_time(gained, released_at);
         // If a peer may have served the slot while this node had no proof, do not tell the next owner that none did.
-        let is_known = released_at.is_some_and(|released_at| released_at >= proven.unbroken_since)
-            || (proven.sent > proven.earliest_send_time((gained, released_at)) && !self.is_in_doubt());
-        is_known.then_some(proven.until)
+        if is_recent_enough && !self.is_in_doubt() { Some(proof.until) } else { None }
     }
 
     /// Saves the current proof for slots that this node is about to lose. Later proofs will show another owner.
     pub(crate) fn save_proof_for_lost_slots(&self, is_lost: impl Fn(Slot) -> bool) {
-        let Some(until) = self.latest.load().as_ref().map(|proven| proven.until) else { return };
+        let Some(until) = self.latest.load().as_ref().map(|proof| proof.until) else { return };
         // A newer proof may arrive during the scan.
-        let lost = Slot::all().filter(|slot| is_lost(*slot) && self.exclusive_until(*slot) >= Some(until)).collect();
+        let is_covered = |slot| self.exclusive_until(slot).is_some_and(|exclusive_until| exclusive_until >= until);
+        let lost = Slot::all().filter(|slot| is_lost(*slot) && is_covered(*slot)).collect();
         self.ownership.slots().set_proven_until(&lost, until);
     }
 
@@ -178,8 +192,10 @@ impl Authority {
     pub(crate) fn save_proof_for_late_releases(&self, slots: &SlotSet, asked_at: Moment, until: Moment) {
         // Under one lock, so that a slot that a peer contests meanwhile does not get its proof back.
         let mut table = self.ownership.slots();
-        let late =
-            table.matching(slots, |entry| entry.proven_release_at >= Some(asked_at) && entry.proven_until < until);
+        let late = table.matching(slots, |entry| {
+            let is_released_since = entry.proven_release_at.is_some_and(|released_at| released_at >= asked_at);
+            is_released_since && entry.proven_until < until
+        });
         table.set_proven_until(&late, until);
     }
 
@@ -195,7 +211,8 @@ impl Authority {
 
     /// Returns how long the proofs of all `slots`, which this node has released, remain valid.
     pub(crate) fn proof_left(&self, slots: &SlotSet, now: Moment) -> Duration {
-        slots.iter().map(|slot| self.ownership.proven_until(slot)).min().unwrap_or_default().since(now)
+        let first_expiry = slots.iter().map(|slot| self.ownership.proven_until(slot)).min();
+        first_expiry.map_or(Duration::ZERO, |expiry| expiry.since(now))
     }
 
     /// Returns the subset of `slots` whose entries in strong groups are provably current, even if a peer reports having
@@ -206,7 +223,8 @@ impl Authority {
     }
 
     /// Returns whether the previous owner of `slot` released it with a proof, and its entries are still as good as this
-    /// node's own. A gap ends that for a group with an origin, and otherwise a gap in which peers took over.
+    /// node's own. In a group with an origin, any later gap outdates those entries. In a group without one, only a gap
+    /// in which peers took over does.
     pub(crate) fn has_current_release(&self, slot: Slot, has_origin: bool) -> bool {
         let (gained, Some(released_at)) = self.ownership.takeover_times(slot) else { return false };
         let history = self.history.lock();
@@ -238,9 +256,8 @@ impl Authority {
     /// heard of it.
     pub(crate) async fn outwait_predecessors(&self) {
         let mut proofs = self.proofs();
-        while !self.is_established(|| true)
-            && self.latest.load().as_ref().is_some_and(|proven| self.cluster.now() < proven.settled_at)
-        {
+        let is_unsettled = || self.latest.load().as_ref().is_some_and(|proof| self.cluster.now() < proof.settled_at);
+        while !self.is_established(|| true) && is_unsettled() {
             // Cannot fail, because the node owns the sender.
             drop(proofs.changed().await);
         }
@@ -263,8 +280,8 @@ impl Authority {
         if !self.uses_proofs() {
             return Some(Duration::ZERO);
         }
-        let proven = self.latest.load();
-        let lease = (*proven).as_ref().map(|proven| proven.lease())?;
+        let latest = self.latest.load();
+        let lease = latest.as_deref()?.lease();
         self.has_authority(slot).then_some(lease)
     }
 
@@ -275,9 +292,10 @@ impl Authority {
 
     /// Returns how long this node must wait before a new registry read can prove that it alone serves `slot`.
     pub(crate) fn time_until_provable(&self, slot: Slot) -> Duration {
-        let proven = self.latest.load();
-        let from = (*proven).as_ref().map(|proven| proven.earliest_send_time(self.ownership.takeover_times(slot)));
-        from.unwrap_or_default().since(self.cluster.now())
+        let latest = self.latest.load();
+        let Some(proof) = latest.as_deref() else { return Duration::ZERO };
+        let (gained, released_at) = self.ownership.takeover_times(slot);
+        proof.earliest_send_time(gained, released_at).since(self.cluster.now())
     }
 
     /// Triggers a membership refresh to obtain a new proof.
@@ -303,20 +321,23 @@ impl Authority {
 
     /// Returns the registry's lease, or zero without a proof.
     pub(crate) fn lease(&self) -> Duration {
-        self.latest.load().as_ref().map_or(Duration::ZERO, |proven| proven.lease())
+        self.latest.load().as_ref().map_or(Duration::ZERO, |proof| proof.lease())
     }
 
     /// Returns whether the latest proof lists this node, and was requested at `time` or later.
     pub(crate) fn is_listed_since(&self, time: Moment) -> bool {
-        let lists_me = |members: &Members| {
-            let me = members.position(self.cluster.name()).map(|index| &members[index]);
-            me.is_some_and(|me| me.matches_incarnation(self.cluster.identity().incarnation()))
-        };
-        self.latest.load().as_ref().is_some_and(|proven| proven.sent >= time && lists_me(&proven.members))
+        let latest = self.latest.load();
+        let Some(proof) = latest.as_deref() else { return false };
+        if proof.sent < time {
+            return false;
+        }
+        let Some(index) = proof.members.position(self.cluster.name()) else { return false };
+        proof.members[index].matches_incarnation(self.cluster.identity().incarnation())
     }
 
+    /// Returns when the latest proof expires, or [`EXPIRED`] without a proof.
     pub(crate) fn proof_expiry(&self) -> Moment {
-        self.latest.load().as_ref().map_or_else(Moment::default, |proven| proven.until)
+        self.latest.load().as_ref().map_or(EXPIRED, |proof| proof.until)
     }
 
     pub(crate) fn proof_gap_count(&self) -> u64 {
@@ -326,7 +347,8 @@ impl Authority {
     /// Waits until the registry has confirmed this node's view in a read sent at `since` or later.
     pub(crate) async fn confirm_view(&self, since: Moment) {
         let mut proofs = self.proofs();
-        while self.uses_proofs() && self.latest.load().as_ref().is_none_or(|proven| proven.sent < since) {
+        let is_confirmed = || self.latest.load().as_ref().is_some_and(|proof| proof.sent >= since);
+        while self.uses_proofs() && !is_confirmed() {
             self.request_proof();
             // Cannot fail, because the node owns the sender.
             drop(proofs.changed().await);
@@ -378,8 +400,10 @@ impl Authority {
                 }
                 self.history.lock().gap_ended_at = sent;
                 self.gaps.fetch_add(1, Ordering::AcqRel);
+                let is_first_proof = before.is_none();
+                let leaves_doubt = on_gap(is_first_proof);
                 // An earlier gap that is still unresolved takes precedence.
-                if on_gap(before.is_none()) && !self.is_in_doubt() {
+                if leaves_doubt && !self.is_in_doubt() {
                     self.before_gap.store(before);
                 }
                 // Another node may have taken over during the gap, and its proof may last one more lease.
@@ -400,9 +424,8 @@ impl Authority {
     /// Returns whether this node has had a valid proof from `earlier` until now.
     pub(crate) fn is_unbroken_since(&self, earlier: &AcceptedProof) -> bool {
         let latest = self.latest.load();
-        (*latest)
-            .as_ref()
-            .is_some_and(|it| it.unbroken_since == earlier.unbroken_since && self.cluster.now() < it.until)
+        let Some(proof) = latest.as_deref() else { return false };
+        proof.unbroken_since == earlier.unbroken_since && self.cluster.now() < proof.until
     }
 
     /// Records that peers may have taken over in the last gap before `current`.

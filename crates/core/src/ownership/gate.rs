@@ -41,8 +41,14 @@ pub(crate) struct SlotGate {
 
 impl SlotGate {
     pub(crate) fn new(cluster: Arc<Cluster>, ownership: Arc<SlotOwnership>, authority: Arc<Authority>) -> Self {
-        let (check, checking, issues_no_tickets) = Default::default();
-        Self { cluster, ownership, authority, check, checking, issues_no_tickets }
+        Self {
+            cluster,
+            ownership,
+            authority,
+            check: OnceLock::new(),
+            checking: Arc::default(),
+            issues_no_tickets: AtomicBool::new(false),
+        }
     }
 
     pub(crate) fn set_check(&self, check: &Arc<impl MembershipCheck + 'static>) {
@@ -64,15 +70,16 @@ impl SlotGate {
         if self.cluster.peek_view().is_mine(slot, key) { SlotPhase::Active } else { SlotPhase::Inactive }
     }
 
-    /// Returns where to send a request for a key: normally its owner, but the current holder if a peer has taken one of
-    /// this node's slots.
+    /// Returns where to send a request for a key: normally its owner. If this node is the owner but a peer has taken
+    /// the slot, the request goes to that peer.
     pub(crate) fn route_to_owner(&self, slot: Slot, key: &[u8]) -> KeyRoute {
         let view = self.cluster.peek_view();
         let route = view.route_to_owner(slot, key);
         match (&route, self.phase(slot, key)) {
             (KeyRoute::Local, SlotPhase::Inactive) => {
-                let other = self.ownership.likely_holder(slot);
-                other.and_then(|other| view.peer(&other).cloned()).map_or(KeyRoute::Local, KeyRoute::Remote)
+                let taken_by = self.ownership.likely_holder(slot);
+                let peer = taken_by.and_then(|name| view.peer(&name).cloned());
+                peer.map_or(KeyRoute::Local, KeyRoute::Remote)
             }
             (_, SlotPhase::GracePeriod) => KeyRoute::Local,
             _ => route,
@@ -103,7 +110,8 @@ impl SlotGate {
         Slot::all().all(|slot| self.phase(slot, &[]) == SlotPhase::Active || !view.is_mine(slot, &[]))
     }
 
-    /// Returns whether this node [has all its slots](Self::has_all_slots), and no member is still pushing entries to it.
+    /// Returns whether this node [has all its slots](Self::has_all_slots), and no member is still pushing entries to
+    /// it.
     pub(crate) fn has_all_entries(&self, view: &View) -> bool {
         self.has_all_slots(view) && self.ownership.claims().receiving_from(|name| view.lists(name)).is_empty()
     }
@@ -181,12 +189,10 @@ impl SlotGate {
     }
 
     pub(crate) fn check_issues_tickets(&self) -> Result<(), Error> {
-        match self.issues_no_tickets.load(Ordering::SeqCst) {
-            true => self
-                .cluster
-                .check_running()
-                .and(Err(Error::new(ErrorKind::Draining, "the key's owner is shutting down"))),
-            false => Ok(()),
+        if !self.issues_no_tickets.load(Ordering::SeqCst) {
+            return Ok(());
         }
+        self.cluster.check_running()?;
+        Err(Error::new(ErrorKind::Draining, "the key's owner is shutting down"))
     }
 }

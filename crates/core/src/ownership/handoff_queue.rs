@@ -13,9 +13,24 @@ pub(crate) struct Handoff {
     pub(crate) to: Arc<str>,
     pub(crate) term: Version,
     pub(crate) slots: SlotSet,
-    /// When to start pushing: on the claimer's confirmation, or after a timeout if that is lost. The claimer would
-    /// reject earlier pushes.
-    starts_at: Moment,
+    start: HandoffStart,
+}
+
+/// When to start pushing. The claimer rejects pushes until it has applied the release.
+enum HandoffStart {
+    /// The claimer has confirmed the release.
+    Now,
+    /// On the confirmation, or at this time in case the confirmation was lost.
+    AtLatest(Moment),
+}
+
+impl Handoff {
+    fn is_due(&self, now: Moment) -> bool {
+        match self.start {
+            HandoffStart::Now => true,
+            HandoffStart::AtLatest(time) => time <= now,
+        }
+    }
 }
 
 #[derive(Default)]
@@ -28,21 +43,23 @@ pub(crate) struct HandoffQueue {
 impl HandoffQueue {
     /// Queues a handoff, which is due when the claimer [confirms](Self::confirm) or after [`CONFIRM_WAIT`].
     pub(super) fn push(&mut self, to: Arc<str>, term: Version, slots: SlotSet, now: Moment) {
-        self.waiting.push(Handoff { to, term, slots, starts_at: now + CONFIRM_WAIT });
+        self.waiting.push(Handoff { to, term, slots, start: HandoffStart::AtLatest(now + CONFIRM_WAIT) });
     }
 
     pub(super) fn confirm(&mut self, claimer: &Arc<str>, term: Version, slots: &SlotSet) {
         for handoff in &mut self.waiting {
             if handoff.to == *claimer && handoff.term == term && !handoff.slots.is_disjoint(slots) {
-                handoff.starts_at = Moment::default();
+                handoff.start = HandoffStart::Now;
             }
         }
     }
 
     /// Removes and returns the handoffs that are due. They count as in progress until [`Self::finish`].
     pub(crate) fn take_due(&mut self, now: Moment) -> Vec<Handoff> {
-        let due: Vec<Handoff> = self.waiting.extract_if(.., |handoff| handoff.starts_at <= now).collect();
-        self.is_sending |= !due.is_empty();
+        let due: Vec<Handoff> = self.waiting.extract_if(.., |handoff| handoff.is_due(now)).collect();
+        if !due.is_empty() {
+            self.is_sending = true;
+        }
         due
     }
 

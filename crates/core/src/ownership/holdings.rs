@@ -43,7 +43,7 @@ impl SlotStates {
 
     /// Returns the slots that this node holds by the claims that it made when it started.
     pub(crate) fn held_since_start(&self) -> SlotSet {
-        self.matching(&self.held, |entry| entry.is_first)
+        self.matching(&self.held, |entry| entry.is_first_claim)
     }
 
     /// Returns the subset of `slots` that a previous owner recently released to this node.
@@ -58,7 +58,7 @@ impl SlotStates {
 
     /// Keeps the claims of `slots` from timing out while their target is a member, even if it has refused them before.
     pub(crate) fn wait_for_listed_holders(&mut self, slots: &SlotSet) {
-        self.change_all(slots, |_, entry| entry.is_first = false);
+        self.change_all(slots, |_, entry| entry.is_first_claim = false);
     }
 
     /// Returns the lost slots, grouped by the term under which this node was active for them.
@@ -94,7 +94,7 @@ impl SlotStates {
     /// Returns whether the next owner has confirmed the release of `slot`.
     pub(crate) fn has_passed_on(&self, slot: Slot) -> bool {
         let state = self.get(slot).state;
-        matches!(state.role(), SlotRole::Released { .. }) && !state.is_in_transit()
+        state.is_released() && !state.is_in_transit()
     }
 
     pub(crate) fn by_term(&self, slots: &SlotSet) -> SlotsByTerm {
@@ -108,25 +108,29 @@ impl SlotStates {
 
     /// Keeps the lost slots from being [resumed](super::table::ClaimTable::resume), as a peer may have served them.
     pub(crate) fn forbid_resuming(&mut self) {
-        self.change_all(&self.lost.clone(), |_, entry| entry.resumable_until = Moment::default());
+        self.change_all(&self.lost.clone(), |_, entry| entry.resumable_until = None);
     }
 
-    /// Returns the slots that this node has released within the time that a search for their holder takes.
+    /// Returns the slots that this node has released within the time that a search for them takes.
     pub(super) fn just_released(&self, now: Moment) -> SlotSet {
+        // Retention ends `HANDOFF_TIME` after it began, so these retentions began less than `CLAIM_WAIT` ago.
         self.retained.union_where(|until| now + HANDOFF_TIME < *until + CLAIM_WAIT)
     }
 
     /// Returns the slots that this node has served and never released, but has given up regaining.
     pub(crate) fn abandoned(&self) -> SlotSet {
         self.matching(&Slot::all().collect(), |entry| {
-            entry.is_unreleased && matches!(entry.state.role(), SlotRole::GaveUp { to: None, .. })
+            entry.is_unreleased && matches!(entry.state.role(), SlotRole::Abandoned { .. })
         })
     }
 
     /// Records that the membership registry had confirmed the node that released `slots` as their owner, with a
     /// proof that expires at `until`.
     pub(crate) fn mark_release_proven(&mut self, slots: &SlotSet, now: Moment, until: Moment) {
-        self.change_all(slots, |_, entry| (entry.proven_release_at, entry.proven_until) = (Some(now), until));
+        self.change_all(slots, |_, entry| {
+            entry.proven_release_at = Some(now);
+            entry.proven_until = until;
+        });
     }
 
     /// Records, just before this node loses `slots`, that no other node can be active for them before `until`.
@@ -142,13 +146,13 @@ impl SlotStates {
         let expired = self.retained.union_where(|until| *until <= now);
         let mut forgotten = SlotSet::default();
         self.change_all(&expired, |slots, entry| {
-            (entry.retained, entry.is_pushing, entry.delays_return) = (None, false, false);
+            entry.retained = None;
             if entry.phase() != SlotPhase::Active {
                 forgotten = forgotten.union(slots);
                 entry.pending_purges += 1;
             }
             // Keep the history of a slot that this node owns in its view: the time it was gained is still needed.
-            if !entry.is_mine && matches!(entry.state.role(), SlotRole::Released { .. }) {
+            if !entry.is_mine && entry.state.is_released() {
                 entry.clear_history(now);
             }
         });

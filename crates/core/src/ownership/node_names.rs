@@ -2,7 +2,8 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use super::state::NodeId;
+/// An interned node name.
+pub(crate) type NodeId = u32;
 
 /// Maps node names to IDs and back. Entries are never removed, since a cluster sees few distinct names.
 #[derive(Default)]

@@ -12,7 +12,7 @@ pub(crate) struct ClaimProgress {
     pub(crate) needs_reconciliation: bool,
     /// Activated slots that the responder had served itself.
     pub(crate) served_by_responder: SlotSet,
-    /// Activated slots whose last holder has not said which values it let peers cache.
+    /// Activated slots whose previous owner has not said which values it let peers cache.
     pub(crate) unaccounted: SlotSet,
     /// Activated slots whose entries must be dropped, because they were loaded while the claim was pending (C4).
     pub(crate) to_purge: SlotSet,
@@ -20,7 +20,7 @@ pub(crate) struct ClaimProgress {
     pub(crate) intact: SlotSet,
     /// Slots whose local data was complete, but that another node has served since.
     pub(crate) superseded: SlotSet,
-    /// Slots that stay with their current holder, because its view does not include this node.
+    /// Slots that stay with their previous owner, because its view does not include this node.
     pub(crate) deferred: SlotSet,
     /// Whether any claim was refused and must be retried.
     pub(crate) is_refused: bool,
@@ -69,6 +69,6 @@ pub(crate) struct ReleaseOutcome {
     pub(crate) stopped: SlotSet,
     /// Slots whose cached entries should be handed off to the claimer.
     pub(crate) to_hand_off: SlotSet,
-    /// Slots that this node was itself claiming from a distrusted holder.
+    /// Slots that this node was itself claiming from a distrusted previous owner.
     pub(crate) distrusted: SlotSet,
 }

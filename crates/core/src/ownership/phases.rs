@@ -80,8 +80,14 @@ impl PublishedPhases {
     }
 
     pub(super) fn set(&self, slots: &SlotSet, phase: SlotPhase, is_warming: bool, is_blocked: bool) {
-        let flags = if is_warming { WARMING } else { 0 } | if is_blocked { BLOCKED } else { 0 };
-        slots.for_each(|slot| self.byte(slot).store(phase as u8 | flags, Ordering::Release));
+        let mut byte = phase as u8;
+        if is_warming {
+            byte |= WARMING;
+        }
+        if is_blocked {
+            byte |= BLOCKED;
+        }
+        slots.for_each(|slot| self.byte(slot).store(byte, Ordering::Release));
     }
 
     pub(super) fn set_blocked(&self, slots: &SlotSet, is_blocked: bool) {

@@ -62,7 +62,9 @@ impl Reconciliation {
             self.unsent.push(member.clone());
             self.awaited.insert(member, AwaitedMember { until, round: self.last_round });
         }
-        self.is_starting |= is_starting && self.is_pending();
+        if is_starting && self.is_pending() {
+            self.is_starting = true;
+        }
     }
 
     /// Returns whether requests are waiting for any member.
@@ -100,7 +102,7 @@ impl Reconciliation {
         if self.pending_round(member) == Some(round) {
             self.awaited.remove(member);
         }
-        self.is_starting &= self.is_pending();
+        self.finish_start_unless_pending();
     }
 
     /// Stops waiting for the members whose deadlines have passed.
@@ -112,7 +114,14 @@ impl Reconciliation {
             }
             !is_late
         });
-        self.is_starting &= self.is_pending();
+        self.finish_start_unless_pending();
+    }
+
+    /// A node serves its slots as soon as no member blocks requests, so it is no longer starting then.
+    fn finish_start_unless_pending(&mut self) {
+        if !self.is_pending() {
+            self.is_starting = false;
+        }
     }
 
     /// Takes the members that timed out, to be retried in the background.
@@ -126,7 +135,8 @@ impl Reconciliation {
     pub(super) fn should_report_slots(
         &mut self,
         me: &str,
-        (from, is_member): (&Arc<str>, bool),
+        from: &Arc<str>,
+        is_member: bool,
         is_peer_starting: bool,
         now: Moment,
     ) -> bool {
@@ -134,11 +144,15 @@ impl Reconciliation {
         if !self.is_starting || !is_member {
             return true;
         }
-        if is_peer_starting && **from < *me {
+        if !is_peer_starting {
+            // The peer keeps the slots that it already serves.
+            return false;
+        }
+        if **from < *me {
             // The peer wins the tie, but may have replied before it took its slots. Query it again.
             self.await_members([from.clone()], false, now);
         }
-        is_peer_starting && *me < **from
+        *me < **from
     }
 }
 
@@ -154,9 +168,11 @@ mod tests {
 
     #[test]
     fn smaller_name_wins_when_two_nodes_start_together() {
-        let (mut a, mut b, now) = (starting_with("b"), starting_with("a"), Moment::default());
-        assert!(a.should_report_slots("a", (&"b".into(), true), true, now));
-        assert!(!b.should_report_slots("b", (&"a".into(), true), true, now));
+        let mut a = starting_with("b");
+        let mut b = starting_with("a");
+        let now = Moment::default();
+        assert!(a.should_report_slots("a", &"b".into(), true, true, now));
+        assert!(!b.should_report_slots("b", &"a".into(), true, true, now));
     }
 
     #[test]
@@ -166,8 +182,8 @@ mod tests {
         b.await_members(["c".into()], false, now);
         let first = b.pending_round("a").unwrap();
         b.record_reply("a", first);
-        assert!(!b.should_report_slots("b", (&"c".into(), true), false, now) && b.pending_round("a").is_none());
-        assert!(!b.should_report_slots("b", (&"a".into(), true), true, now) && b.pending_round("a").is_some());
+        assert!(!b.should_report_slots("b", &"c".into(), true, false, now) && b.pending_round("a").is_none());
+        assert!(!b.should_report_slots("b", &"a".into(), true, true, now) && b.pending_round("a").is_some());
         b.record_reply("a", first);
         assert!(b.pending_round("a").is_some(), "a reply to an earlier round is ignored");
     }
@@ -177,6 +193,6 @@ mod tests {
         let mut b = starting_with("a");
         b.record_reply("a", b.pending_round("a").unwrap());
         assert!(!b.is_pending() && !b.is_starting());
-        assert!(b.should_report_slots("b", (&"a".into(), true), true, Moment::default()) && !b.is_pending());
+        assert!(b.should_report_slots("b", &"a".into(), true, true, Moment::default()) && !b.is_pending());
     }
 }

@@ -30,15 +30,17 @@ impl SlotStates {
     /// holds it under the given term (B4).
     pub(crate) fn mark_recovered(&mut self, slots: &[(Slot, Version)]) {
         let mut by_term: BTreeMap<Version, SlotSet> = BTreeMap::new();
-        slots.iter().for_each(|(slot, term)| by_term.entry(*term).or_default().insert(*slot));
+        for (slot, term) in slots {
+            by_term.entry(*term).or_default().insert(*slot);
+        }
         for (term, slots) in by_term {
-            self.change_all(&slots, |_, entry| entry.recovered_term = term);
+            self.change_all(&slots, |_, entry| entry.recovered_term = Some(term));
         }
     }
 
     /// Marks every slot as needing recovery again, because peers may hold more write-behind records.
     pub(crate) fn reset_recovered(&mut self) {
         let recorded = self.recovered.clone();
-        self.change_all(&recorded, |_, entry| entry.recovered_term = Version::ZERO);
+        self.change_all(&recorded, |_, entry| entry.recovered_term = None);
     }
 }

@@ -12,12 +12,12 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::time::timeout;
 
 use super::{
+    entry::EXPIRED,
     handoff_queue::HandoffQueue,
     outcomes::ReleaseOutcome,
     phases::{PublishedPhases, SlotPhase},
     signals::ClaimSignals,
     slots::SlotStates,
-    state::SlotRole,
     table::ClaimTable,
 };
 use crate::{
@@ -109,22 +109,20 @@ impl SlotOwnership {
 
     /// Returns whether this node has released `slot` to a peer, and not claimed it since.
     pub(crate) fn is_released(&self, slot: Slot) -> bool {
-        matches!(self.slots().get(slot).state.role(), SlotRole::Released { .. })
+        self.slots().get(slot).state.is_released()
     }
 
     /// Returns whether the previous owner's entries for `slot` may be older than writes made on this node (H2).
     pub(crate) fn is_split(&self, slot: Slot) -> bool {
-        self.slots().get(slot).is_split
+        self.slots().get(slot).is_distrusted()
     }
 
     /// Returns the peer that may hold `slot`, if this node is not active for it.
     pub(crate) fn likely_holder(&self, slot: Slot) -> Option<Arc<str>> {
         let claims = self.claims();
-        match claims.slots.get(slot).state.role() {
-            SlotRole::Released { to } | SlotRole::GaveUp { to: Some(to), .. } => Some(claims.nodes.name(*to)),
-            SlotRole::Claiming(claim) if claim.is_polite => Some(claims.nodes.name(claim.from)),
-            _ => None,
-        }
+        let state = &claims.slots.get(slot).state;
+        let peer = state.role().successor().or(state.deferred_to())?;
+        Some(claims.nodes.name(peer))
     }
 
     /// Returns when this node gained `slot` and when the previous owner released it. The second time is `None` unless
@@ -141,9 +139,9 @@ impl SlotOwnership {
     }
 
     /// Returns the time before which this node grants no locks in `slot`, because clients may still hold locks from an
-    /// earlier owner (C4). `Moment::default()` means no wait.
+    /// earlier owner (C4). [`EXPIRED`] means no wait.
     pub(crate) fn quiet_until(&self, slot: Slot) -> Moment {
-        self.slots().get(slot).quiet_until
+        self.slots().get(slot).quiet.until
     }
 
     /// Returns the slots that this node is or was active for and that no peer has claimed.
@@ -158,7 +156,7 @@ impl SlotOwnership {
 
     /// Returns when the leases that earlier owners granted for `slot` expire.
     pub(crate) fn inherited_lease_expiry(&self, slot: Slot, now: Moment) -> Moment {
-        if self.has_leases(now) { self.slots().get(slot).leased_until } else { Moment::default() }
+        if self.has_leases(now) { self.slots().get(slot).leased_until } else { EXPIRED }
     }
 
     fn has_leases(&self, now: Moment) -> bool {
@@ -267,11 +265,12 @@ impl SlotOwnership {
     /// Returns a string that distinguishes slot states that can behave differently. Times are rounded to 100 ms.
     #[cfg(test)]
     pub(crate) fn fingerprint(&self, slot: Slot, now: Moment) -> String {
-        let (byte, entry) = (self.phases.byte(slot).load(Ordering::Acquire), *self.slots().get(slot));
+        let byte = self.phases.byte(slot).load(Ordering::Acquire);
+        let entry = *self.slots().get(slot);
         let super::entry::SlotEntry {
             state,
             gained_at,
-            is_first,
+            is_first_claim,
             handoff_window,
             pending_purges,
             grace_until: grace,
@@ -282,9 +281,10 @@ impl SlotOwnership {
         let tenths = |time: Duration| (time.as_millis() + 50) / 100;
         let claimed_for = state.pending_request().map(|_| tenths(now.since(gained_at)).min(10));
         let grace = grace.map(|until| tenths(until.since(now)));
-        let (handoff_window, retained) = (handoff_window.map(|window| window.from), retained.map(|(term, _)| term));
+        let handoff_window = handoff_window.map(|window| window.from);
+        let retained = retained.map(|retention| retention.term());
         format!(
-            "{byte}{state:?}{claimed_for:?}{is_first}{pending_purges}{grace:?}{handoff_window:?}{retained:?}{}",
+            "{byte}{state:?}{claimed_for:?}{is_first_claim}{pending_purges}{grace:?}{handoff_window:?}{retained:?}{}",
             tenths(leased_until.since(now))
         )
     }
@@ -308,9 +308,10 @@ mod tests {
         thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
             let scenario = async {
-                let (clock, term) = (TokioClock::new(), |number| Version::new(HybridTime::from_bits(number), 1));
-                let (ownership, slot) =
-                    (SlotOwnership::new(&"a".into()), Slot::all().next().into_iter().collect::<SlotSet>());
+                let clock = TokioClock::new();
+                let term = |number| Version::new(HybridTime::from_bits(number), 1);
+                let ownership = SlotOwnership::new(&"a".into());
+                let slot = Slot::all().next().into_iter().collect::<SlotSet>();
                 ownership.claims().gain(&slot, |_| None, term(1), clock.now(), false);
                 let reconciled = ownership.claims().reconcile(
                     &slot,

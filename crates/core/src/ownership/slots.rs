@@ -9,9 +9,12 @@
 use std::collections::HashMap;
 
 use super::{
+    claim::{ClaimMode, ClaimRequest},
     entry::SlotEntry,
+    node_names::NodeId,
     phases::SlotPhase,
-    state::{ClaimRequest, NodeId, SlotRole},
+    retention::Retention,
+    state::SlotRole,
 };
 use crate::{
     Moment,
@@ -26,8 +29,10 @@ pub(super) struct PendingClaim {
     pub(super) from: NodeId,
     pub(super) request: ClaimRequest,
     pub(super) gained_at: Moment,
-    pub(super) is_first: bool,
-    pub(super) is_dirty: bool,
+    /// See [`SlotEntry::is_first_claim`].
+    pub(super) is_first_claim: bool,
+    /// Whether the stores have yet to purge the slots' old entries. The claim is not sent until they have.
+    pub(super) awaits_purge: bool,
     /// Whether the response is late, so that reads already proceed.
     pub(super) is_late: bool,
 }
@@ -38,7 +43,7 @@ struct SlotIndexKeys {
     is_held: bool,
     is_lost: bool,
     is_served: bool,
-    has_records: bool,
+    is_recovered: bool,
     taken_by: Option<NodeId>,
     claim: Option<PendingClaim>,
     grace_until: Option<Moment>,
@@ -48,31 +53,28 @@ struct SlotIndexKeys {
 
 impl SlotIndexKeys {
     fn from_entry(entry: &SlotEntry) -> Self {
-        let SlotEntry { state, is_mine, published, gained_at, is_first, pending_purges, .. } = *entry;
+        let SlotEntry { state, is_mine, published, gained_at, is_first_claim, pending_purges, .. } = *entry;
         let held_term = entry.held_term();
-        let taken_by = match state.role() {
-            SlotRole::Released { to } | SlotRole::GaveUp { to: Some(to), .. } if is_mine => Some(*to),
-            _ => None,
-        };
-        let is_late = matches!(state.role(), SlotRole::Claiming(claim) if claim.is_late);
+        let taken_by = if is_mine { state.role().successor() } else { None };
+        let is_late = matches!(state.role(), SlotRole::Claiming(claim) if claim.mode == ClaimMode::Late);
         let pending = |(from, request)| PendingClaim {
             from,
             request,
             gained_at,
-            is_first,
-            is_dirty: pending_purges > 0,
+            is_first_claim,
+            awaits_purge: pending_purges > 0,
             is_late,
         };
         Self {
             is_held: held_term.is_some(),
             is_lost: matches!(state.role(), SlotRole::Lost),
             is_served: published == SlotPhase::Active,
-            has_records: held_term == Some(entry.recovered_term),
+            is_recovered: held_term.is_some() && held_term == entry.recovered_term,
             taken_by,
             claim: state.pending_request().map(pending),
             grace_until: entry.grace_until,
             handoff_until: entry.handoff_window.map(|window| window.until),
-            retained_until: entry.retained.map(|(_, until)| until),
+            retained_until: entry.retained.map(Retention::until),
         }
     }
 }
@@ -100,7 +102,7 @@ pub(crate) struct SlotStates {
     pub(super) served: SlotSet,
     /// Held slots whose records have all been recovered in the current term.
     pub(super) recovered: SlotSet,
-    /// Slots that this node owns but has yet to claim back, grouped by their holder (C5).
+    /// Slots that this node owns but has yet to claim back, grouped by the peer that took them (C5).
     pub(super) taken: SlotsBy<NodeId>,
     pub(super) claims: SlotsBy<PendingClaim>,
     /// This index and the next two are ordered by expiry.
@@ -168,9 +170,16 @@ impl SlotStates {
         now: Moment,
         until: impl Fn(&SlotEntry) -> Moment,
     ) -> (SlotSet, Moment) {
-        let unexpired =
-            self.entries(slots).map(|(entry, slots)| (until(entry), slots)).filter(|(until, _)| now < *until);
-        unexpired.fold((SlotSet::default(), now), |(all, last), (until, slots)| (all.union(&slots), last.max(until)))
+        let mut unexpired = SlotSet::default();
+        let mut latest = now;
+        for (entry, slots) in self.entries(slots) {
+            let until = until(entry);
+            if now < until {
+                unexpired = unexpired.union(&slots);
+                latest = latest.max(until);
+            }
+        }
+        (unexpired, latest)
     }
 
     /// Groups `slots` by their entry.
@@ -241,7 +250,7 @@ impl SlotStates {
             (&mut self.held, before.is_held, after.is_held),
             (&mut self.lost, before.is_lost, after.is_lost),
             (&mut self.served, before.is_served, after.is_served),
-            (&mut self.recovered, before.has_records, after.has_records),
+            (&mut self.recovered, before.is_recovered, after.is_recovered),
         ] {
             match (before, after) {
                 (false, true) => *set = set.union(slots),
@@ -269,10 +278,10 @@ impl SlotStates {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Version;
 
     fn random_slots(random: &mut fastrand::Rng) -> SlotSet {
-        let (every, from) = (random.usize(1..2_000), random.usize(..16_000));
+        let every = random.usize(1..2_000);
+        let from = random.usize(..16_000);
         Slot::all().skip(from).step_by(every).collect()
     }
 
@@ -280,12 +289,14 @@ mod tests {
     #[test]
     fn random_updates_match_a_naive_model() {
         let mut random = fastrand::Rng::with_seed(7);
-        let (mut slots, mut model) = (SlotStates::default(), vec![SlotEntry::NEW; usize::from(SLOT_COUNT)]);
+        let mut slots = SlotStates::default();
+        let mut model = vec![SlotEntry::NEW; usize::from(SLOT_COUNT)];
         for _ in 0..300 {
-            let (changed, until) = (random_slots(&mut random), Moment::from_nanos(random.u64(..5)));
+            let changed = random_slots(&mut random);
+            let until = Moment::from_nanos(random.u64(..5));
             let is_published = random.bool();
             let change = |entry: &mut SlotEntry| {
-                entry.retained = (until != Moment::default()).then_some((Version::ZERO, until));
+                entry.retained = (until != Moment::default()).then_some(Retention::Unclaimed { until });
                 entry.published = if is_published { SlotPhase::Active } else { entry.published };
                 entry.leased_until = entry.leased_until.max(until);
             };
@@ -297,9 +308,8 @@ mod tests {
         let served: SlotSet = Slot::all().filter(|slot| entry(slot).published == SlotPhase::Active).collect();
         assert!(slots.served == served && !served.is_empty());
         for (until, kept) in slots.retained.iter() {
-            assert!(
-                *kept == Slot::all().filter(|slot| entry(slot).retained == Some((Version::ZERO, *until))).collect()
-            );
+            let retention = Some(Retention::Unclaimed { until: *until });
+            assert!(*kept == Slot::all().filter(|slot| entry(slot).retained == retention).collect());
         }
         let in_use = slots.classes.len() - slots.free.len();
         assert!(in_use == slots.by_entry.len() && in_use < 100, "{in_use}");

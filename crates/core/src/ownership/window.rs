@@ -4,7 +4,8 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use super::{
-    entry::{HandoffStage, SlotEntry},
+    entry::HandoffStage,
+    retention::{PushStage, Retention},
     shared::SlotOwnership,
     state::SlotRole,
     table::{CLAIM_WAIT, ClaimTable},
@@ -35,12 +36,15 @@ pub(crate) struct RelayRoute {
     pub(crate) outbound_term: Version,
 }
 
-/// The questions that requests ask. Outside a window, those that every miss or write asks take no lock.
+/// Queries for requests. Those on the path of every miss or write take no lock unless a window is open.
 impl SlotOwnership {
     /// Returns the previous owner that may still send this node entries for `slot`, and the term (claim version) under
     /// which it gave up the slot. `None` once the time for sending is over.
     pub(crate) fn handoff_source(&self, slot: Slot, now: Moment) -> Option<(Arc<str>, Version)> {
-        let claims = self.phases.is_warming(slot).then(|| self.claims())?;
+        if !self.phases.is_warming(slot) {
+            return None;
+        }
+        let claims = self.claims();
         let window = claims.slots.get(slot).handoff().filter(|window| now < window.until)?;
         Some((claims.nodes.name(window.from), window.term))
     }
@@ -48,7 +52,10 @@ impl SlotOwnership {
     /// Returns the term (claim version) under which the previous owner may still send entries for `slot`. This node may
     /// be storing those entries or forwarding them to a later owner.
     pub(crate) fn open_term(&self, slot: Slot, now: Moment) -> Option<Version> {
-        let slots = self.phases.is_warming(slot).then(|| self.slots())?;
+        if !self.phases.is_warming(slot) {
+            return None;
+        }
+        let slots = self.slots();
         slots.get(slot).open_window().filter(|window| now < window.until).map(|window| window.term)
     }
 
@@ -61,18 +68,22 @@ impl SlotOwnership {
 
     /// Returns the route for relaying entries if `slot` moved on before its handoff finished.
     pub(crate) fn relay_route(&self, slot: Slot, now: Moment) -> Option<RelayRoute> {
-        let claims = self.phases.is_warming(slot).then(|| self.claims())?;
+        if !self.phases.is_warming(slot) {
+            return None;
+        }
+        let claims = self.claims();
         let entry = claims.slots.get(slot);
         let window = entry.open_window().filter(|window| now < window.until)?;
         let to = match *entry.state.role() {
-            SlotRole::Released { to } | SlotRole::GaveUp { from: to, to: None } => to,
+            SlotRole::Released { to } | SlotRole::Abandoned { from: to } => to,
             // This node is asking for the slot back and may have been redirected since. Forward to the node that it
             // asked first.
-            SlotRole::Claiming(claim) if claim.is_polite => claim.first,
+            SlotRole::Claiming(claim) if claim.is_polite() => claim.first,
             _ => return None,
         };
-        let (outbound_term, _) = entry.retained?;
-        let (from, to) = (claims.nodes.name(window.from), claims.nodes.name(to));
+        let outbound_term = entry.retained?.term();
+        let from = claims.nodes.name(window.from);
+        let to = claims.nodes.name(to);
         Some(RelayRoute { from, inbound_term: window.term, to, outbound_term })
     }
 
@@ -86,12 +97,14 @@ impl SlotOwnership {
     pub(crate) fn accepts_handoff(&self, slot: Slot, from: &str, term: Version, now: Moment) -> bool {
         let claims = self.claims();
         let entry = claims.slots.get(slot);
-        entry.published == entry.phase() && entry.pending_purges == 0 && claims.was_released_by(slot, from, term, now)
+        let are_stores_ready = entry.published == entry.phase() && entry.pending_purges == 0;
+        are_stores_ready && claims.was_released_by(slot, from, term, now)
     }
 
     /// Stops accepting entries for `slot` from its previous owner.
     pub(crate) fn close_window(&self, slot: Slot) {
-        let (slots, mut claims) = ([slot].into_iter().collect(), self.claims());
+        let slots = [slot].into_iter().collect();
+        let mut claims = self.claims();
         claims.slots.change_all(&slots, |_, entry| entry.handoff_window = None);
         claims.publish(&slots);
     }
@@ -101,22 +114,31 @@ impl ClaimTable {
     /// Returns the nodes that handed `slots` to this node, or `None` if any slot came without a handoff or has
     /// been resumed since. Its releaser may have left long ago then.
     pub(crate) fn releasers(&self, slots: &SlotSet) -> Option<BTreeSet<Arc<str>>> {
-        let window = |entry: &SlotEntry| entry.handoff().filter(|window| entry.held_term() == Some(window.term));
-        self.slots.entries(slots).map(|(entry, _)| Some(self.nodes.name(window(entry)?.from))).collect()
+        let mut releasers = BTreeSet::new();
+        for (entry, _) in self.slots.entries(slots) {
+            let window = entry.handoff()?;
+            if entry.held_term() != Some(window.term) {
+                return None;
+            }
+            releasers.insert(self.nodes.name(window.from));
+        }
+        Some(releasers)
     }
 
     /// Returns whether `from` has recently released `slot` to this node under `term`.
     pub(crate) fn was_released_by(&self, slot: Slot, from: &str, term: Version, now: Moment) -> bool {
-        let window = self.slots.get(slot).handoff().filter(|window| now < window.until);
-        window.is_some_and(|window| **self.nodes.name_ref(window.from) == *from && window.term == term)
+        let Some(window) = self.slots.get(slot).handoff() else { return false };
+        now < window.until && window.term == term && **self.nodes.name_ref(window.from) == *from
     }
 
     /// Makes this node refuse to give up `slots` before `until`, because their entries are still arriving. Affects only
     /// slots that it acquired under `term`.
     pub(crate) fn pin(&mut self, slots: &SlotSet, term: Version, until: Moment) {
         self.slots.change_all(slots, |_, entry| {
-            if let Some(window) = entry.handoff_window.as_mut().filter(|window| window.term == term) {
-                window.pinned_until = until;
+            if let Some(window) = &mut entry.handoff_window
+                && window.term == term
+            {
+                window.pinned_until = Some(until);
             }
         });
     }
@@ -125,8 +147,10 @@ impl ClaimTable {
     pub(crate) fn end_handoff(&mut self, slots: &SlotSet, term: Version, is_complete: bool) {
         let mut ended = SlotSet::default();
         self.slots.change_all(slots, |slots, entry| {
-            let window = entry.handoff_window.as_mut();
-            if let Some(window) = window.filter(|window| window.term == term && window.stage == HandoffStage::Pushing) {
+            if let Some(window) = &mut entry.handoff_window
+                && window.term == term
+                && window.stage == HandoffStage::Pushing
+            {
                 window.stage = if is_complete { HandoffStage::Complete } else { HandoffStage::Ended };
                 ended = ended.union(slots);
             }
@@ -148,7 +172,13 @@ impl ClaimTable {
 
     /// Records that this node has finished pushing the `slots` that it released under `term`.
     pub(crate) fn end_push(&mut self, slots: &SlotSet, term: Version) {
-        self.slots.change_all(slots, |_, entry| entry.is_pushing &= !entry.is_released_under(term));
+        self.slots.change_all(slots, |_, entry| {
+            if let Some(retention) = &mut entry.retained
+                && retention.term() == term
+            {
+                retention.finish_push();
+            }
+        });
     }
 
     /// Records that this node has no more values without an origin to push for the `slots` that it released under
@@ -156,7 +186,9 @@ impl ClaimTable {
     pub(crate) fn allow_return(&mut self, slots: &SlotSet, term: Version, now: Moment) {
         let released = self.slots.matching(slots, |entry| entry.is_released_under(term));
         self.slots.change_all(&released, |_, entry| {
-            entry.delays_return = false;
+            if let Some(retention) = &mut entry.retained {
+                retention.finish_unique_values();
+            }
             entry.grace_until = entry.grace_until.map(|until| until.min(now + RETURN_WAIT));
         });
         self.signals.work.notify_one();
@@ -164,7 +196,9 @@ impl ClaimTable {
 
     /// Returns those of `slots` that this node [expects back](Self::expect_back) but must not claim yet.
     pub(super) fn expected_later(&self, slots: &SlotSet) -> SlotSet {
-        self.slots.matching(slots, |entry| entry.is_pushing && entry.delays_return && entry.grace_until.is_some())
+        self.slots.matching(slots, |entry| {
+            entry.grace_until.is_some() && entry.retained.is_some_and(Retention::is_pushing_unique_values)
+        })
     }
 
     /// Returns the `gained` slots that this node has just given to a member and is still sending entries for.
@@ -179,18 +213,26 @@ impl ClaimTable {
         now: Moment,
     ) -> SlotSet {
         let retained = self.slots.retained.union_where(|_| true).intersection(gained);
-        let (names, mut expected) = (&self.nodes, SlotSet::default());
-        self.slots.change_all(&retained, |slots, entry| {
-            // A claim-back has been abandoned if the view in between took the slot away.
-            let (SlotRole::Released { to } | SlotRole::GaveUp { from: to, to: None }) = *entry.state.role() else {
-                return;
+        let expected = self.slots.change_some(&retained, |entry| {
+            let claimer = match *entry.state.role() {
+                SlotRole::Released { to } => to,
+                // This node was already asking for the slot back when the view in between took it away.
+                SlotRole::Abandoned { from } => from,
+                _ => return false,
             };
-            if entry.is_pushing && is_member(names.name_ref(to)) {
-                entry.state.renew_abandoned_claim(term);
-                let retained_until = entry.retained.filter(|_| entry.delays_return).map(|(_, until)| until);
-                (entry.is_mine, entry.grace_until) = (true, retained_until.or(Some(now + RETURN_WAIT)));
-                expected = expected.union(slots);
+            let Some(Retention::Released { push, until, .. }) = entry.retained else { return false };
+            let wait_until = match push {
+                PushStage::UniqueValues => until,
+                PushStage::ReloadableValues => now + RETURN_WAIT,
+                PushStage::Finished => return false,
+            };
+            if !is_member(self.nodes.name_ref(claimer)) {
+                return false;
             }
+            entry.state.renew_abandoned_claim(term);
+            entry.is_mine = true;
+            entry.grace_until = Some(wait_until);
+            true
         });
         self.publish(&expected);
         expected
@@ -252,7 +294,8 @@ mod tests {
     #[test]
     fn entries_of_a_moved_slot_are_relayed_until_the_window_closes() {
         let slots: SlotSet = Slot::all().take(3).collect();
-        let (slot, now) = (Slot::all().next().expect("a slot"), Moment::default());
+        let slot = Slot::all().next().expect("a slot");
+        let now = Moment::default();
         let b = taken_over(&slots);
         assert!(b.accepts_handoff(slot, "a", version(2), now) && b.relay_route(slot, now).is_none());
         assert_eq!(claimed_by(&b, "c", &slots, 5), slots);

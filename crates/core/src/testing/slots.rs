@@ -273,7 +273,8 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
     ] = sample_calls();
     let vouched = |coverage| {
         let position = |id| LogPosition { id, number: 2 };
-        let (position, absent) = (Some(position(u64::MAX)), vec![("c".into(), position(3))]);
+        let absent = vec![("c".into(), position(3))];
+        let position = Some(position(u64::MAX));
         ControlReply::Vouched(crate::message::Testimony { consented: sample_slots(), coverage, position, absent })
     };
     let vouched_for = vec![("b".into(), 9)];
@@ -437,10 +438,12 @@ pub async fn control_calls_to_an_unresponsive_node_time_out(fixture: &impl Trans
 /// The transport never retries a control call after a disconnect. Only the caller knows whether it is still valid.
 pub async fn control_calls_are_delivered_at_most_once(fixture: &impl TransportFixture) {
     for call in sample_calls() {
-        let (arrived, call_count) = (Arc::new(Notify::new()), Arc::new(AtomicUsize::new(0)));
-        let (server_arrived, recorder) = (arrived.clone(), call_count.clone());
+        let arrived = Arc::new(Notify::new());
+        let call_count = Arc::new(AtomicUsize::new(0));
+        let server_arrived = arrived.clone();
+        let server_call_count = call_count.clone();
         let silent = ControlCallHandler(move |_| {
-            recorder.fetch_add(1, Ordering::SeqCst);
+            server_call_count.fetch_add(1, Ordering::SeqCst);
             server_arrived.notify_one();
             pending()
         });
@@ -507,7 +510,8 @@ pub async fn invalidation_keeps_its_guard_flag_and_idempotency_key(fixture: &imp
     });
     let (_node, link) = start_and_connect(fixture, writes).await;
     for (ends_guard, idempotency_key) in [(true, Some("0f3a")), (true, None), (false, None)] {
-        let (op, idempotency_key) = (WriteOp::Invalidate { ends_guard }, idempotency_key.map(Arc::from));
+        let op = WriteOp::Invalidate { ends_guard };
+        let idempotency_key = idempotency_key.map(Arc::from);
         let expected = PeerWrite { idempotency_key, ..write("k", op) };
         link.write(expected.clone()).await.expect("the write succeeds");
         let received = seen.lock().take().expect("it arrived");

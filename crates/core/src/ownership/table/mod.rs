@@ -5,8 +5,9 @@
 //!
 //! A transition [publishes](ClaimTable::publish) the new phases, unless its caller must first purge the stores.
 
-mod holders;
+mod activation;
 mod messages;
+mod previous_owners;
 mod quorum;
 mod reconcile;
 
@@ -15,12 +16,14 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use slab::Slab;
 
 use super::{
-    node_names::NodeNames,
+    entry::{EXPIRED, PreviousOwnerTrust},
+    node_names::{NodeId, NodeNames},
     phases::{PublishedPhases, SlotPhase},
     reconciliation::Reconciliation,
+    retention::Retention,
     signals::ClaimSignals,
     slots::{PendingClaim, SlotStates},
-    state::{NodeId, SlotRole},
+    state::SlotRole,
 };
 use crate::{
     Moment, Version,
@@ -116,14 +119,16 @@ impl ClaimTable {
     /// Returns the time at which reads of `slot` stop waiting for its claim or for reconciliation.
     pub(super) fn read_wait_deadline(&self, slot: Slot) -> Moment {
         let entry = self.slots.get(slot);
-        let deadline = self.reconciliation.deadline().filter(|_| entry.published == SlotPhase::Active);
-        deadline.unwrap_or(entry.gained_at + CLAIM_WAIT)
+        match self.reconciliation.deadline() {
+            Some(deadline) if entry.published == SlotPhase::Active => deadline,
+            _ => entry.gained_at + CLAIM_WAIT,
+        }
     }
 
     /// Declares that no lock has been granted so far, so this node need not wait for old locks to expire.
     pub(crate) fn assume_no_locks(&mut self) {
         self.started_without_locks = true;
-        self.slots.change_all(&Slot::all().collect(), |_, entry| entry.quiet_until = Moment::default());
+        self.slots.change_all(&Slot::all().collect(), |_, entry| entry.quiet.until = EXPIRED);
     }
 
     /// Ends [`assume_no_locks`](Self::assume_no_locks), because a slot without an owner may now have had one before.
@@ -146,7 +151,8 @@ impl ClaimTable {
         grace: Duration,
     ) -> SlotSet {
         self.lose(&Slot::all().collect::<SlotSet>().difference(owned), now, grace);
-        let (active, claimed) = (self.slots.active(), self.slots.claims.union_where(|_| true));
+        let active = self.slots.active();
+        let claimed = self.slots.claims.union_where(|_| true);
         let taken = self.slots.taken.union_where(|by| is_member(self.nodes.name_ref(*by)));
         let gained = owned.difference(&active).difference(&claimed).difference(&taken);
         self.block_requests(&gained);
@@ -157,17 +163,18 @@ impl ClaimTable {
     /// Handles a view change that assigns `slots` to peers. This node keeps serving reads until the slots are claimed
     /// or the grace period ends.
     pub(super) fn lose(&mut self, slots: &SlotSet, now: Moment, grace: Duration) {
-        let is_new = self.reconciliation.is_starting();
+        let is_starting = self.reconciliation.is_starting();
         self.slots.change_all(slots, |_, entry| {
-            let acted = matches!(entry.state.role(), SlotRole::Active { .. });
-            entry.state.on_lost(is_new);
+            let was_active = entry.state.is_active();
+            entry.state.on_lost(is_starting);
             entry.is_mine = false;
-            if acted && matches!(entry.state.role(), SlotRole::Lost) {
-                entry.retained = Some((Version::ZERO, now + HANDOFF_TIME));
+            if was_active && matches!(entry.state.role(), SlotRole::Lost) {
+                entry.retained = Some(Retention::Unclaimed { until: now + HANDOFF_TIME });
                 // Stop serving reads at once if the slot's entries are waiting to be purged. They may be older than
                 // writes that the previous owner acknowledged.
-                entry.grace_until = (!grace.is_zero() && entry.pending_purges == 0).then(|| now + grace);
-                entry.resumable_until = entry.grace_until.map_or(Moment::default(), |_| now + RESUME_TIME);
+                let keeps_serving_reads = !grace.is_zero() && entry.pending_purges == 0;
+                entry.grace_until = keeps_serving_reads.then(|| now + grace);
+                entry.resumable_until = keeps_serving_reads.then(|| now + RESUME_TIME);
             }
         });
         self.publish(slots);
@@ -178,20 +185,21 @@ impl ClaimTable {
     ///
     /// The slots get a new term, because writes and recoveries that saw the loss have stopped halfway.
     pub(crate) fn resume(&mut self, owned: &SlotSet, term: impl FnOnce() -> Version, now: Moment) {
-        let clean =
-            self.slots.matching(&self.slots.lost, |entry| now < entry.resumable_until && entry.pending_purges == 0);
-        let resumed = clean.intersection(owned);
+        let resumable = self.slots.matching(&self.slots.lost, |entry| entry.is_resumable(now));
+        let resumed = resumable.intersection(owned);
         if !resumed.is_empty() {
             let term = term();
             self.slots.change_all(&resumed, |_, entry| {
-                entry.renewal = Some((term, entry.acquired_term()));
+                entry.record_renewal(term);
                 entry.state.resume(term);
                 if entry.proven_until <= now {
                     // No proof covers the time since the loss, so strong groups and locks wait as for a new slot (C6).
-                    (entry.gained_at, entry.proven_release_at) = (now, None);
+                    entry.gained_at = now;
+                    entry.proven_release_at = None;
                 }
-                (entry.is_mine, entry.retained, entry.grace_until) = (true, None, None);
-                entry.resumable_until = Moment::default();
+                entry.is_mine = true;
+                entry.resumable_until = None;
+                entry.stop_retaining();
             });
         }
         self.publish(&resumed);
@@ -213,9 +221,9 @@ impl ClaimTable {
         previous: impl Fn(Slot) -> Option<Arc<str>>,
         term: Version,
         now: Moment,
-        is_first: bool,
+        is_first_claim: bool,
     ) {
-        self.gain_unpublished(slots, previous, term, now, is_first);
+        self.gain_unpublished(slots, previous, term, now, is_first_claim);
         self.publish(slots);
     }
 
@@ -225,7 +233,7 @@ impl ClaimTable {
         previous: impl Fn(Slot) -> Option<Arc<str>>,
         term: Version,
         now: Moment,
-        is_first: bool,
+        is_first_claim: bool,
     ) {
         let mut by_previous: BTreeMap<Option<NodeId>, SlotSet> = BTreeMap::new();
         for slot in slots.iter() {
@@ -233,21 +241,30 @@ impl ClaimTable {
         }
         for (previous, slots) in by_previous {
             let may_be_unused = self.started_without_locks && previous.is_none();
+            let target = match previous {
+                // No node answers a claim on this node's own name, so it ends in a takeover, which asks for consent.
+                None if self.needs_consent => Some(self.me),
+                previous => previous,
+            };
             self.slots.change_all(&slots, |_, entry| {
                 // A slot that never had an owner cannot have locks if there were none at startup.
                 let is_unused = may_be_unused && *entry.state.role() == SlotRole::Idle;
-                let quiet = if is_unused { Moment::default() } else { now + QUIET_PERIOD };
-                entry.is_intact = false;
                 entry.carry_over_distrust();
-                // Nobody answers a claim on this node's own name, so it ends in a takeover.
-                entry.state.on_gained(previous.or(self.needs_consent.then_some(self.me)), term);
-                (entry.is_mine, entry.gained_at, entry.is_first, entry.handoff_window) = (true, now, is_first, None);
-                (entry.retained, entry.grace_until, entry.proven_release_at) = (None, None, None);
-                (entry.quiet_until, entry.proven_until) = (quiet.max(entry.quiet_before), Moment::default());
+                entry.state.on_gained(target, term);
+                entry.begin_acquisition(now);
+                entry.stop_retaining();
+                entry.is_mine = true;
+                entry.is_first_claim = is_first_claim;
+                entry.handoff_window = None;
+                entry.quiet.until = entry.quiet.floor;
+                if !is_unused {
+                    entry.quiet.extend_to(now + QUIET_PERIOD);
+                }
             });
         }
         let intact = self.returning.intersection(slots);
-        (self.returning, self.reserved) = (self.returning.difference(slots), self.reserved.difference(slots));
+        self.returning = self.returning.difference(slots);
+        self.reserved = self.reserved.difference(slots);
         self.slots.change_all(&intact, |_, entry| entry.is_intact = true);
     }
 
@@ -257,7 +274,7 @@ impl ClaimTable {
         self.returning = slots;
     }
 
-    /// Returns whether any claim is pending, except for slots whose holder still considers itself their owner.
+    /// Returns whether any claim is pending, except for slots whose previous owner still considers itself the owner.
     pub(crate) fn is_claiming(&self) -> bool {
         self.is_claiming_from(|_| true)
     }
@@ -269,10 +286,10 @@ impl ClaimTable {
         claims.any(|claim| !claim.request.is_polite && predicate(self.nodes.name_ref(claim.from)))
     }
 
-    /// Returns the slots whose pending claim matches `predicate`. Skips slots that their holder is allowed to keep, and
+    /// Returns the slots whose pending claim matches `predicate`. Skips slots that a peer is allowed to keep, and
     /// slots whose old entries this node has yet to drop.
     fn slots_with_claim_where(&self, predicate: impl Fn(&PendingClaim, &str) -> bool) -> SlotSet {
-        let waits = |claim: &PendingClaim| !claim.is_dirty && !claim.request.is_polite;
+        let waits = |claim: &PendingClaim| !claim.awaits_purge && !claim.request.is_polite;
         self.slots.claims.union_where(|claim| waits(claim) && predicate(claim, self.nodes.name_ref(claim.from)))
     }
 
@@ -297,25 +314,30 @@ impl ClaimTable {
         let is_unreachable = |node: &NodeId| is_unreachable(self.nodes.name_ref(*node));
         let reachable = self.slots.taken.union_where(|by| !is_unreachable(by));
         // A peer that was allowed to keep a slot may have become unreachable. Claim that slot unconditionally.
-        let was_asked = |claim: &PendingClaim| claim.request.is_polite && is_unreachable(&claim.from);
-        let unreachable = self.slots.taken.union_where(is_unreachable).union(&self.slots.claims.union_where(was_asked));
+        let deferred = self.slots.claims.union_where(|claim| claim.request.is_polite && is_unreachable(&claim.from));
+        let unreachable = self.slots.taken.union_where(is_unreachable).union(&deferred);
         self.slots.change_all(&reachable, |_, entry| {
-            entry.is_split &= !matches!(entry.state.role(), SlotRole::Released { .. });
+            if entry.state.is_released() {
+                // Any distrust concerned the owner before this node, not the peer that it released the slot to.
+                entry.trust = PreviousOwnerTrust::Trusted;
+            }
             entry.state.claim_back(false, term);
-            (entry.is_first, entry.is_intact) = (false, false);
-            // Another node has held the slot in between, so the old proofs no longer apply.
-            (entry.gained_at, entry.proven_release_at, entry.proven_until) = (now, None, Moment::default());
+            entry.begin_acquisition(now);
+            entry.is_first_claim = false;
         });
         self.slots.change_all(&unreachable, |_, entry| {
-            // If the peer refused this node as a non-member, it may stay on this node's member list forever.
-            entry.is_first &= entry.state.deferred_to().is_some();
+            // A peer that refused this node as a non-member may stay on this node's member list forever, so a claim
+            // that deferred to it keeps the timeout of a first claim.
+            if entry.state.deferred_to().is_none() {
+                entry.is_first_claim = false;
+            }
             entry.carry_over_distrust();
             entry.state.claim_back(true, term);
-            (entry.gained_at, entry.retained, entry.handoff_window, entry.grace_until) = (now, None, None, None);
+            entry.begin_acquisition(now);
+            entry.stop_retaining();
+            entry.handoff_window = None;
             entry.pending_purges += 1;
-            entry.is_intact = false;
-            (entry.proven_release_at, entry.proven_until) = (None, Moment::default());
-            entry.quiet_until = now + QUIET_PERIOD;
+            entry.quiet.until = now + QUIET_PERIOD;
         });
         self.publish(&unreachable);
         unreachable
@@ -415,7 +437,8 @@ mod tests {
 
     #[test]
     fn node_that_took_over_a_slot_that_was_being_regained_is_trusted() {
-        let (mut a, all): (_, SlotSet) = (ClaimTable::new(&name("a")), Slot::all().collect());
+        let mut a = ClaimTable::new(&name("a"));
+        let all: SlotSet = Slot::all().collect();
         change_view(&mut a, "a", None, SLOT_COUNT, 1);
         change_view(&mut a, "a", Some(SLOT_COUNT), 0, 2);
         change_view(&mut a, "a", Some(0), SLOT_COUNT, 3);
@@ -424,7 +447,7 @@ mod tests {
         a.gain(&all, |_| Some(name("c")), version(5), Moment::default(), false);
         let released = vec![(all.clone(), ClaimResponse::Released { was_active: true })];
         assert_eq!(a.handle_response(&name("c"), version(5), released, version(9), Moment::default()).activated, all);
-        assert!(!all.iter().any(|slot| a.slots.get(slot).is_split));
+        assert!(!all.iter().any(|slot| a.slots.get(slot).is_distrusted()));
     }
 
     #[test]
@@ -461,8 +484,11 @@ mod tests {
 
     #[test]
     fn reconcile_reclaims_only_slots_acquired_before_the_request() {
-        let (a, mut b, c) = (name("a"), ClaimTable::new(&name("b")), name("c"));
-        let (start, none) = (Moment::default(), SlotSet::default());
+        let a = name("a");
+        let mut b = ClaimTable::new(&name("b"));
+        let c = name("c");
+        let start = Moment::default();
+        let none = SlotSet::default();
         change_view(&mut b, "b", Some(SLOT_COUNT), 10_000, 2);
         let [(_, request)] = &b.claims_to_send()[..] else { panic!("it claims from a") };
         let ReconcileOutcome { claimed: reclaimed, is_complete, .. } =
@@ -473,7 +499,8 @@ mod tests {
             "the pending claim already goes to a"
         );
 
-        let (asked, received_at) = (start, start + Duration::from_millis(1));
+        let asked = start;
+        let received_at = start + Duration::from_millis(1);
         let answers = vec![(request.slots.clone(), ClaimResponse::Released { was_active: true })];
         b.handle_response(&a, request.term, answers, version(9), received_at);
         let late = b.reconcile(&request.slots, &none, (&a, asked), version(10), received_at);
@@ -487,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn claim_back_is_polite_unless_the_holder_is_unreachable() {
+    fn claim_back_is_polite_unless_the_peer_is_unreachable() {
         let b = name("b");
         let slots: SlotSet = Slot::all().take(3).collect();
         let claim = claim_of(slots.clone());
@@ -518,8 +545,11 @@ mod tests {
     /// The caller decides later whether the locks sent with the release can be trusted.
     #[test]
     fn claimed_back_slot_grants_no_locks_until_its_locks_arrive() {
-        let (mut a, b, slot) = (ClaimTable::new(&name("a")), name("b"), Slot::new(0).unwrap());
-        let (slots, now): (SlotSet, _) = ([slot].into_iter().collect(), Moment::default() + 2 * QUIET_PERIOD);
+        let mut a = ClaimTable::new(&name("a"));
+        let b = name("b");
+        let slot = Slot::new(0).unwrap();
+        let slots: SlotSet = [slot].into_iter().collect();
+        let now = Moment::default() + 2 * QUIET_PERIOD;
         change_view(&mut a, "a", None, SLOT_COUNT, 1);
         let claim = claim_of(slots);
         a.handle_claim(&b, &claim, now);
@@ -531,7 +561,7 @@ mod tests {
             version(7),
             now,
         );
-        assert_eq!((a.slots.get(slot).phase(), a.slots.get(slot).quiet_until), (SlotPhase::Active, now + QUIET_PERIOD));
+        assert_eq!((a.slots.get(slot).phase(), a.slots.get(slot).quiet.until), (SlotPhase::Active, now + QUIET_PERIOD));
     }
 
     /// Members that join, claim slots and leave must leave no per-slot state behind except a term.

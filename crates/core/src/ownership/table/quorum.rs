@@ -17,8 +17,11 @@ impl ClaimTable {
     /// Returns those of `slots` that this node holds, claims or has just released. It won't repeat a release of the
     /// others, which would give them a second owner.
     pub(crate) fn renounce_unless_in_use(&mut self, slots: &SlotSet, now: Moment) -> SlotSet {
-        let known = self.slots.held_or_claimed().union(&self.slots.just_released(now));
-        let in_use = self.in_flight.iter().fold(known, |all, (_, slots)| all.union(slots)).intersection(slots);
+        let mut in_use = self.slots.held_or_claimed().union(&self.slots.just_released(now));
+        for (_, claimed) in &self.in_flight {
+            in_use = in_use.union(claimed);
+        }
+        let in_use = in_use.intersection(slots);
         self.slots.change_all(&slots.difference(&in_use), |_, entry| entry.state.forget_release());
         in_use
     }

@@ -6,7 +6,10 @@ use std::sync::Arc;
 use super::{ClaimTable, HANDOFF_TIME};
 use crate::{
     Moment, Version,
-    ownership::{outcomes::ReconcileOutcome, phases::SlotPhase, reconciliation::Reconciliation},
+    ownership::{
+        entry::PreviousOwnerTrust, outcomes::ReconcileOutcome, phases::SlotPhase, quiet::QuietPeriod,
+        reconciliation::Reconciliation,
+    },
     placement::SlotSet,
     types::QUIET_PERIOD,
 };
@@ -58,9 +61,10 @@ impl ClaimTable {
         is_starting: bool,
         now: Moment,
     ) -> (SlotSet, SlotSet) {
-        if !self.update_reconciliation(|reconciliation| {
-            reconciliation.should_report_slots(me, (from, is_member), is_starting, now)
-        }) {
+        let should_report = self.update_reconciliation(|reconciliation| {
+            reconciliation.should_report_slots(me, from, is_member, is_starting, now)
+        });
+        if !should_report {
             return (SlotSet::default(), SlotSet::default());
         }
         let claimed = self.slots.claims.union_where(|claim| {
@@ -79,34 +83,50 @@ impl ClaimTable {
         &mut self,
         slots: &SlotSet,
         suspect: &SlotSet,
-        (from, asked): (&Arc<str>, Moment),
+        (from, asked_at): (&Arc<str>, Moment),
         term: Version,
         now: Moment,
     ) -> ReconcileOutcome {
-        let (from, is_starting) = (self.nodes.id(from), self.reconciliation.is_starting());
-        let (mut reclaimed, mut is_complete, mut is_premature) = (SlotSet::default(), true, false);
+        let from = self.nodes.id(from);
+        let is_starting = self.reconciliation.is_starting();
+        let mut reclaimed = SlotSet::default();
+        let mut is_complete = true;
+        let mut is_premature = false;
         let names = &self.nodes;
         self.slots.change_all(slots, |slots, entry| {
             // The slot arrived after the request was sent, so the report may be stale. It came either from this peer or
             // through a third node; in the second case the peer must be asked again.
-            if let Some(window) = entry.handoff().filter(|window| window.until >= asked + HANDOFF_TIME) {
-                (is_complete, is_premature) = (is_complete && window.from == from, is_premature || window.from != from);
+            if let Some(window) = entry.handoff()
+                && window.until >= asked_at + HANDOFF_TIME
+            {
+                if window.from != from {
+                    is_complete = false;
+                    is_premature = true;
+                }
                 return;
             }
             // When several nodes start together, the one with the smallest name keeps the slots.
-            let is_left_later =
+            let defers_to_larger_name =
                 entry.state.deferred_to().is_some_and(|other| names.name_ref(from) < names.name_ref(other));
-            if entry.state.on_contested(from, is_starting, is_starting && is_left_later, term) {
-                (entry.gained_at, entry.is_first, entry.handoff_window) = (now, false, None);
+            let changes_target = is_starting && defers_to_larger_name;
+            let is_reclaimed = entry.state.on_contested(from, is_starting, changes_target, term);
+            if is_reclaimed {
+                entry.begin_acquisition(now);
+                entry.is_first_claim = false;
+                entry.handoff_window = None;
                 entry.pending_purges += 1;
-                (entry.is_split, entry.distrust_heir, entry.is_intact) = (!is_starting, None, false);
-                (entry.proven_release_at, entry.proven_until) = (None, Moment::default());
-                (entry.quiet_until, entry.quiet_before) = (now + QUIET_PERIOD, entry.quiet_until);
+                // A starting node has served nothing that the peer could lack.
+                entry.trust = if is_starting { PreviousOwnerTrust::Trusted } else { PreviousOwnerTrust::Distrusted };
+                entry.quiet = QuietPeriod { until: now + QUIET_PERIOD, floor: entry.quiet.until };
                 reclaimed = reclaimed.union(slots);
             }
-            let is_known = entry.state.expects_slot_at(from);
-            is_complete &= is_known;
-            is_premature |= !is_known && entry.state.is_claiming();
+            if !entry.state.expects_slot_at(from) {
+                // A third node may hold the slot.
+                is_complete = false;
+                if entry.state.is_claiming() {
+                    is_premature = true;
+                }
+            }
         });
         let renewed = if reclaimed.is_empty() || is_starting { SlotSet::default() } else { self.renew(suspect, term) };
         self.publish(&reclaimed);
@@ -133,7 +153,7 @@ impl ClaimTable {
     pub(super) fn renew(&mut self, slots: &SlotSet, term: Version) -> SlotSet {
         let renewed = slots.intersection(&self.slots.served).difference(&self.slots.acquired_by_release(slots));
         self.slots.change_all(&renewed, |_, entry| {
-            entry.renewal = Some((term, entry.acquired_term()));
+            entry.record_renewal(term);
             entry.state.renew(term);
             entry.pending_purges += 1;
         });

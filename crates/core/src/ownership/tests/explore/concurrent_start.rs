@@ -16,8 +16,9 @@ use super::{fingerprint, id, node_index, version};
 use crate::{
     Moment, Version,
     ownership::{
+        claim::{ClaimDecision, ClaimRequest, ClaimStep},
         reconciliation::Reconciliation,
-        state::{ClaimDecision, ClaimRequest, ClaimStep, SlotRole, SlotState},
+        state::{SlotRole, SlotState},
     },
 };
 
@@ -165,8 +166,8 @@ impl StartModel {
             let previous = self.owner(&before).filter(|previous| *previous != node).map(id);
             world.members[node].slot.on_gained(previous, term);
         } else {
-            let is_new = world.members[node].reconciliation.is_starting();
-            world.members[node].slot.on_lost(is_new);
+            let is_starting = world.members[node].reconciliation.is_starting();
+            world.members[node].slot.on_lost(is_starting);
         }
         self.send(world, node);
         Some(())
@@ -201,7 +202,8 @@ impl StartModel {
                 let before = member.reconciliation.clone();
                 let should_report = member.reconciliation.should_report_slots(
                     &name(to),
-                    (&name(from), true),
+                    &name(from),
+                    true,
                     is_starting,
                     Moment::default(),
                 );
@@ -210,7 +212,7 @@ impl StartModel {
                 }
                 let is_held = matches!(member.slot.role(), SlotRole::Active { .. } | SlotRole::Lost);
                 let is_claimed = match member.slot.role() {
-                    SlotRole::Claiming(claim) => !(claim.is_polite && node_index(claim.from) == from),
+                    SlotRole::Claiming(claim) => !(claim.is_polite() && node_index(claim.from) == from),
                     _ => false,
                 };
                 let has_slot = should_report && (is_held || (is_starting && is_claimed));
@@ -218,20 +220,25 @@ impl StartModel {
                 self.send(world, to);
             }
             StartMessage::ReconcileReply { from, to, has_slot, round } => {
-                let mut is_early = false;
+                let mut is_premature = false;
                 if has_slot && self.is_owner(world, to) {
                     let is_starting = world.members[to].reconciliation.is_starting();
-                    let is_left_later =
+                    let defers_to_larger_name =
                         world.members[to].slot.deferred_to().is_some_and(|other| from < node_index(other));
-                    let is_acting = matches!(world.members[to].slot.role(), SlotRole::Active { .. });
-                    if is_acting || (is_starting && is_left_later) {
+                    let is_active = world.members[to].slot.is_active();
+                    if is_active || (is_starting && defers_to_larger_name) {
                         let term = Self::fresh_term(world, to)?;
-                        world.members[to].slot.on_contested(id(from), is_starting, is_starting && is_left_later, term);
+                        world.members[to].slot.on_contested(
+                            id(from),
+                            is_starting,
+                            is_starting && defers_to_larger_name,
+                            term,
+                        );
                     }
                     let slot = &world.members[to].slot;
-                    is_early = !slot.expects_slot_at(id(from)) && slot.is_claiming();
+                    is_premature = !slot.expects_slot_at(id(from)) && slot.is_claiming();
                 }
-                if is_early {
+                if is_premature {
                     Self::send_reconcile(world, to, from);
                 } else if let Some(round) = round {
                     world.members[to].reconciliation.record_reply(&name(from), round);
@@ -255,7 +262,7 @@ impl StartModel {
                     .slot
                     .pending_request()
                     .is_some_and(|(at, request)| node_index(at) == from && request.term == term);
-                let is_left = member.slot.deferred_to().is_some();
+                let was_polite = member.slot.deferred_to().is_some();
                 if !waits {
                     return Some(());
                 }
@@ -268,13 +275,13 @@ impl StartModel {
                 let outcome = world.members[to].slot.handle_response(id(to), id(from), term, answer, fresh);
                 if matches!(outcome, ClaimStep::Activate | ClaimStep::Resume) {
                     world.members[from].slot.handle_confirm(id(to), term);
-                    if is_left {
+                    if was_polite {
                         let others = (0..NODES).filter(|node| *node != to).map(name);
                         world.members[to].reconciliation.await_members(others, false, Moment::default());
                     }
                 }
                 // A slot that was left to a peer is claimed again only after something changes.
-                if !(is_left && outcome == ClaimStep::RetryLater) {
+                if !(was_polite && outcome == ClaimStep::RetryLater) {
                     self.send(world, to);
                 }
             }
@@ -302,9 +309,7 @@ impl StartModel {
     }
 
     fn check_single_owner(&self, world: &StartingCluster) -> Result<(), String> {
-        let is_serving = |member: &&StartingNode| {
-            matches!(member.slot.role(), SlotRole::Active { .. }) && !member.reconciliation.is_pending()
-        };
+        let is_serving = |member: &&StartingNode| member.slot.is_active() && !member.reconciliation.is_pending();
         let count = world.members.iter().filter(is_serving).count();
         if count > 1 { Err(format!("{count} nodes serve the slot at the same time")) } else { Ok(()) }
     }
@@ -312,9 +317,7 @@ impl StartModel {
     /// Checks that no two nodes with the same view serve the slot. Among three nodes with different views, two may
     /// serve it until they discover each other and reconcile; that case is not modelled.
     fn check_single_owner_per_view(&self, world: &StartingCluster) -> Result<(), String> {
-        let is_serving = |member: &&StartingNode| {
-            matches!(member.slot.role(), SlotRole::Active { .. }) && !member.reconciliation.is_pending()
-        };
+        let is_serving = |member: &&StartingNode| member.slot.is_active() && !member.reconciliation.is_pending();
         let views: Vec<ServingView> = world.members.iter().filter(is_serving).map(|member| member.view).collect();
         let agree = views.iter().enumerate().any(|(place, seen)| views[..place].contains(seen));
         if agree { Err("two nodes with the same view serve the slot".into()) } else { Ok(()) }
@@ -334,17 +337,15 @@ impl StartModel {
                 }
                 self.check_single_owner_per_view(&world)?;
             }
-            let is_active = |node: usize| matches!(world.members[node].slot.role(), SlotRole::Active { .. });
+            let is_active = |node: usize| world.members[node].slot.is_active();
             let is_reconciled = world.members.iter().all(|member| !member.reconciliation.is_pending());
             let owner = self.order.into_iter().find(|node| *node < self.serving);
             if is_reconciled && (0..NODES).all(|node| is_active(node) == (Some(node) == owner)) {
                 return Ok(());
             }
             for node in 0..NODES {
-                let is_taken = matches!(
-                    world.members[node].slot.role(),
-                    SlotRole::Released { .. } | SlotRole::GaveUp { to: Some(_), .. }
-                );
+                let is_taken =
+                    matches!(world.members[node].slot.role(), SlotRole::Released { .. } | SlotRole::Yielded { .. });
                 if is_taken && self.is_owner(&world, node) {
                     let term = Self::fresh_term(&mut world, node).ok_or("no term")?;
                     world.members[node].slot.claim_back(false, term);
@@ -363,7 +364,8 @@ fn pairs() -> impl Iterator<Item = (usize, usize)> {
 /// Visits every reachable state. Returns the number of states, or the first violation.
 fn explore(rules: StartModel) -> Result<usize, String> {
     let initial = initial_state(TERMS);
-    let (mut seen, mut queue) = (HashSet::from([fingerprint(&initial)]), VecDeque::from([initial]));
+    let mut seen = HashSet::from([fingerprint(&initial)]);
+    let mut queue = VecDeque::from([initial]);
     let mut settled = HashSet::new();
     while let Some(world) = queue.pop_front() {
         let violation = |error: String| format!("{error}: order {:?}, {world:#?}", rules.order);
@@ -378,7 +380,8 @@ fn explore(rules: StartModel) -> Result<usize, String> {
 
 /// Checks one random path from the initial state.
 fn random_walk(rules: StartModel, seed: u64) -> Result<(), String> {
-    let (mut rng, mut world) = (fastrand::Rng::with_seed(seed), initial_state(u8::MAX));
+    let mut rng = fastrand::Rng::with_seed(seed);
+    let mut world = initial_state(u8::MAX);
     for _ in 0..WALK_LEN {
         let Some(next) = rng.choice(rules.successors(&world)) else { break };
         world = next;

@@ -10,7 +10,11 @@ use std::collections::{BTreeSet, HashSet, VecDeque};
 
 use crate::{
     Version,
-    ownership::state::{ClaimDecision, ClaimRequest, ClaimStep, NodeId, SlotRole, SlotState},
+    ownership::{
+        claim::{ClaimDecision, ClaimRequest, ClaimStep},
+        node_names::NodeId,
+        state::{SlotRole, SlotState},
+    },
     types::HybridTime,
 };
 
@@ -191,9 +195,7 @@ impl ClaimModel {
                 }
                 let answer = member.slot.handle_claim(id(claimer), request, self.is_mine(to, mine));
                 match (self.without, answer) {
-                    (DisabledClaimRule::Stopping, ClaimDecision::Released { .. })
-                        if matches!(slot.role(), SlotRole::Active { .. }) =>
-                    {
+                    (DisabledClaimRule::Stopping, ClaimDecision::Released { .. }) if slot.is_active() => {
                         member.slot = slot;
                     }
                     (DisabledClaimRule::GivingUp, ClaimDecision::Redirect { .. })
@@ -254,9 +256,9 @@ impl ClaimModel {
     fn claim_back(&self, state: &mut ClaimModelState, node: usize, is_unreachable: bool) -> Option<()> {
         let ClaimModelNode { slot, view, is_down, .. } = state.members[node];
         let released = match slot.role() {
-            SlotRole::Released { .. } | SlotRole::GaveUp { to: Some(_), .. } => true,
+            SlotRole::Released { .. } | SlotRole::Yielded { .. } => true,
             SlotRole::Claiming(claim) => {
-                claim.is_polite && is_unreachable && state.members[node_index(claim.from)].is_down
+                claim.is_polite() && is_unreachable && state.members[node_index(claim.from)].is_down
             }
             _ => false,
         };
@@ -272,7 +274,7 @@ impl ClaimModel {
     /// Lets the owner discover that `from` serves or served the slot.
     fn reconcile(&self, state: &mut ClaimModelState, node: usize, from: usize) -> Option<()> {
         let ClaimModelNode { slot, view, is_down, .. } = state.members[node];
-        let is_active = |slot: &SlotState| matches!(slot.role(), SlotRole::Active { .. });
+        let is_active = |slot: &SlotState| slot.is_active();
         let other = state.members[from].slot;
         let acted = is_active(&other) || matches!(other.role(), SlotRole::Lost);
         if is_down || node == from || !is_active(&slot) || !acted || !self.is_mine(node, view) {
@@ -333,17 +335,15 @@ impl ClaimModel {
 
     /// Checks the invariants that must hold in every state.
     fn check_safety(&self, state: &ClaimModelState) -> Result<(), String> {
-        let acting = |alone: bool| {
-            let is_active = move |member: &&ClaimModelNode| matches!(member.slot.role(), SlotRole::Active { unilateral: value } if alone || !*value);
-            state.members.iter().filter(is_active)
-        };
-        let terms: HashSet<Version> = acting(true).map(|member| member.slot.term()).collect();
-        if terms.len() < acting(true).count() {
+        let active = || state.members.iter().filter(|member| member.slot.is_active());
+        let terms: HashSet<Version> = active().map(|member| member.slot.term()).collect();
+        if terms.len() < active().count() {
             return Err("two nodes are active under the same term".into());
         }
         // A node that took over without a release may overlap with a partitioned owner. Two nodes that both got a
         // release must not overlap.
-        if acting(false).count() > 1 {
+        let by_release = active().filter(|member| *member.slot.role() == SlotRole::Active { unilateral: false });
+        if by_release.count() > 1 {
             return Err("two active nodes both received a release".into());
         }
         Ok(())
@@ -362,8 +362,7 @@ impl ClaimModel {
                 self.deliver_view(&mut state, node, VIEWS).ok_or("no term")?;
             }
         }
-        let is_active =
-            |state: &ClaimModelState, node: usize| matches!(state.members[node].slot.role(), SlotRole::Active { .. });
+        let is_active = |state: &ClaimModelState, node: usize| state.members[node].slot.is_active();
         for _ in 0..STEPS_MAX {
             let others = (0..NODES).filter(|node| *node != owner && !state.members[*node].is_down);
             if is_active(&state, owner) && others.clone().all(|node| !is_active(&state, node)) {
@@ -374,8 +373,8 @@ impl ClaimModel {
                 self.send_claim(&mut state, node);
                 self.give_up(&mut state, node);
                 let to = match *state.members[node].slot.role() {
-                    SlotRole::Released { to, .. } | SlotRole::GaveUp { to: Some(to), .. } => Some(node_index(to)),
-                    SlotRole::Claiming(claim) if claim.is_polite => Some(node_index(claim.from)),
+                    SlotRole::Released { to, .. } | SlotRole::Yielded { to, .. } => Some(node_index(to)),
+                    SlotRole::Claiming(claim) if claim.is_polite() => Some(node_index(claim.from)),
                     _ => None,
                 };
                 let is_unreachable = to.is_some_and(|to| state.members[to].is_down);

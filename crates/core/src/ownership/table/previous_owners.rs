@@ -16,7 +16,7 @@ impl ClaimTable {
     /// the same question just before it got the slots.
     ///
     /// A slot that this node is regaining without having released it counts as held. Otherwise two concurrent searches
-    /// would find no holder, and both nodes would serve it.
+    /// would find the slot nowhere, and both nodes would serve it.
     pub(crate) fn held_and_in_transit(&self, now: Moment) -> (SlotSet, SlotSet) {
         if self.reconciliation.is_starting() {
             // A starting node has served nothing yet, so it reports only slots that were released to it
@@ -46,24 +46,24 @@ impl ClaimTable {
     pub(crate) fn gain_distrusted(
         &mut self,
         slots: &SlotSet,
-        holder: impl Fn(Slot) -> Option<Arc<str>>,
+        previous_owner: impl Fn(Slot) -> Option<Arc<str>>,
         term: Version,
         now: Moment,
     ) {
-        self.gain_unpublished(slots, holder, term, now, false);
+        self.gain_unpublished(slots, previous_owner, term, now, false);
         self.slots.distrust(slots, now);
         self.publish(slots);
     }
 
-    /// Redirects the pending claims of `slots` to `holder`, and returns the redirected slots.
-    pub(crate) fn redirect(&mut self, slots: &SlotSet, holder: &Arc<str>, now: Moment) -> SlotSet {
-        let holder = self.nodes.id(holder);
+    /// Redirects the pending claims of `slots` to `previous_owner`, and returns the redirected slots.
+    pub(crate) fn redirect(&mut self, slots: &SlotSet, previous_owner: &Arc<str>, now: Moment) -> SlotSet {
+        let previous_owner = self.nodes.id(previous_owner);
         self.slots.change_some(slots, |entry| {
-            let is_redirected = entry.state.redirect(holder);
+            let is_redirected = entry.state.redirect(previous_owner);
             if is_redirected {
-                // The holder may have granted leases and locks until now.
+                // The previous owner may have granted leases and locks until now.
                 entry.gained_at = now;
-                entry.quiet_until = entry.quiet_until.max(now + QUIET_PERIOD);
+                entry.quiet.extend_to(now + QUIET_PERIOD);
             }
             is_redirected
         })
@@ -79,9 +79,9 @@ impl ClaimTable {
     /// Returns those of `slots` for which a release by `from` under `term` would take effect.
     pub(crate) fn awaiting_response(&mut self, slots: &SlotSet, from: &Arc<str>, term: Version) -> SlotSet {
         let from = self.nodes.id(from);
-        self.slots.matching(slots, |entry| {
-            entry.state.pending_request().is_some_and(|(target, request)| (target, request.term) == (from, term))
-                || entry.state.has_abandoned(from, term)
+        self.slots.matching(slots, |entry| match entry.state.pending_request() {
+            Some((target, request)) => target == from && request.term == term,
+            None => entry.state.has_abandoned(from, term),
         })
     }
 
@@ -92,14 +92,14 @@ impl ClaimTable {
 
     /// Returns the slots with a pending claim that is not from this node's start, selected by when they were gained.
     pub(crate) fn claimed_after_start(&self, is_chosen: impl Fn(Moment) -> bool) -> SlotSet {
-        self.slots_with_claim_where(|claim, _| !claim.is_first && is_chosen(claim.gained_at))
+        self.slots_with_claim_where(|claim, _| !claim.is_first_claim && is_chosen(claim.gained_at))
     }
 
     /// Returns the slots whose claims have timed out. The first claim after a start waits for `lease`. Other claims
     /// wait as long as `wait` specifies for their target, or forever if it returns `None`.
     pub(crate) fn overdue(&self, wait: impl Fn(&str) -> Option<Duration>, lease: Duration, now: Moment) -> SlotSet {
         self.slots_with_claim_where(|claim, from| {
-            let wait = if claim.is_first { Some(lease) } else { wait(from) };
+            let wait = if claim.is_first_claim { Some(lease) } else { wait(from) };
             wait.is_some_and(|wait| now >= claim.gained_at + wait)
         })
     }
@@ -133,17 +133,19 @@ impl ClaimTable {
     /// Stops waiting for a response to the claims for `slots` and makes them active. The caller must
     /// [publish](Self::publish) them.
     ///
-    /// Returns them, and the nodes that may still be serving them, each with its slots. A node's first claims are left
-    /// out of those, or every static cluster would distrust its slots after starting node by node.
+    /// Returns the activated slots, and the previous owners that may still be serving them, each with its slots. The
+    /// targets of a node's first claims are left out, or every static cluster would distrust its slots after starting
+    /// node by node.
     pub(crate) fn activate_unanswered_claims(&mut self, slots: &SlotSet) -> (SlotSet, Vec<(Arc<str>, SlotSet)>) {
-        let later = self.slots.claims.iter().filter(|(claim, _)| !claim.is_first);
-        let asked: Vec<_> = later.map(|(claim, slots)| (self.nodes.name(claim.from), slots.clone())).collect();
         let activated = self.slots_with_claim_where(|_, _| true).intersection(slots);
-        self.slots.change_all(&activated, |_, entry| {
-            entry.state.take_over();
-        });
-        let taken = asked.into_iter().map(|(holder, slots)| (holder, slots.intersection(&activated)));
-        let taken = taken.filter(|(_, slots)| !slots.is_empty()).collect();
-        (activated, taken)
+        let mut previous_owners = Vec::new();
+        for (claim, claimed) in self.slots.claims.iter().filter(|(claim, _)| !claim.is_first_claim) {
+            let taken = claimed.intersection(&activated);
+            if !taken.is_empty() {
+                previous_owners.push((self.nodes.name(claim.from), taken));
+            }
+        }
+        self.slots.change_all(&activated, |_, entry| entry.state.take_over());
+        (activated, previous_owners)
     }
 }
