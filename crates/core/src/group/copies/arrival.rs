@@ -13,10 +13,10 @@ use tokio::{
 
 use super::{
     CopyParts,
-    contents::{ArrivalId, CopySource, KeyLocation, SourceHolder},
-    holder::run_in_background,
+    backup::run_in_background,
+    contents::{ArrivalId, CopySource, KeyLocation, SourceBackup},
     keeps_no_copies, mismatch_error,
-    page::{fetch_large, page_timeout, store_entry},
+    page::{PAGE_TIMEOUT, fetch_large, store_entry},
     search::find_copies,
 };
 use crate::{
@@ -31,10 +31,10 @@ use crate::{
 /// The delay before a member is asked again.
 pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
-/// How long a copy is waited for while none of its holders sends anything. A silent member is removed sooner.
+/// How long a copy is waited for while none of its backups sends anything. A silent member is removed sooner.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 
-/// How long a holder has to send one key. Another holder may have it too.
+/// How long a backup has to send one key. Another backup may have it too.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How the values of an arrival are counted.
@@ -50,8 +50,15 @@ enum Purpose {
 enum ReleaserReply {
     /// The slots that these don't cover have to be searched for.
     Copies(Vec<HandedCopy>),
-    /// It runs an older release or keeps no copies, and pushes the values instead (H1).
+    /// It runs an older build or keeps no copies, and pushes the values instead (H1).
     Pushes,
+}
+
+/// Where the next page from a backup starts. Each backup has the keys in an order of its own.
+#[derive(Clone, Copy)]
+struct FetchCursor<'a> {
+    backup: &'a Arc<str>,
+    position: u32,
 }
 
 /// Begins to fill the slots that this node has acquired since the last call.
@@ -63,7 +70,7 @@ pub(super) fn start_arrivals(parts: &Arc<CopyParts>) {
     let acquisitions = parts.ownership.claims().acquisitions(&absent);
     for ((term, releaser), slots) in acquisitions {
         let id = parts.contents.begin_arrival(&slots);
-        // A purge ends the arrivals that it finds. One that has come just before this arrival shows here.
+        // A purge ends only the arrivals that have begun. Check again for a purge that came just before this one.
         let clean = parts.ownership.claims().ready_for_values();
         let kept = parts.ownership.slots().held_since(&slots.intersection(&clean), term);
         parts.contents.end(&slots.difference(&kept), |key| parts.cache.slot_of(key), |_| {});
@@ -72,9 +79,10 @@ pub(super) fn start_arrivals(parts: &Arc<CopyParts>) {
     }
 }
 
+/// Finds the copies of an arrival's slots, and starts to fetch them. A slot without a usable copy starts empty.
 async fn receive(parts: Arc<CopyParts>, id: ArrivalId, term: Version, releaser: Option<Arc<str>>) {
     // A slot that returns before another node has served it may still have its sealed values in the store.
-    while parts.holder.start_moving(&parts.contents.arriving(id)) {
+    while parts.backup.start_moving(&parts.contents.arriving(id)) {
         sleep(RETRY_BACKOFF).await;
     }
     if let Some(releaser) = releaser {
@@ -89,8 +97,8 @@ async fn receive(parts: Arc<CopyParts>, id: ArrivalId, term: Version, releaser: 
                 for HandedCopy { label, slots, also_on } in copies {
                     // The releaser's values may have to change stores first, so it comes last.
                     let names = also_on.into_iter().chain([releaser.clone()]);
-                    let holders = names.map(|name| SourceHolder { name, can_move: true }).collect();
-                    parts.start_fill(id, &slots, CopySource { label, holders }, Purpose::Handoff);
+                    let backups = names.map(|name| SourceBackup { name, can_move: true }).collect();
+                    parts.start_fill(id, &slots, CopySource { label, backups }, Purpose::Handoff);
                 }
             }
         }
@@ -121,7 +129,7 @@ impl CopyParts {
             if slots.is_empty() || until <= Instant::now() {
                 return ReleaserReply::Copies(Vec::new());
             }
-            match self.call(releaser, BackupOp::Take { term, slots }, page_timeout(0)).await {
+            match self.call(releaser, BackupOp::Take { term, slots }, PAGE_TIMEOUT).await {
                 Ok(BackupReply::Handed(copies)) => return ReleaserReply::Copies(copies),
                 Err(PeerError::Remote(error)) if error.is_invalid() => return ReleaserReply::Pushes,
                 Err(PeerError::Remote(error)) if error.kind() == ErrorKind::UnknownGroup => {
@@ -139,19 +147,23 @@ impl CopyParts {
 
     /// Returns whether a node has left the view, or can't be reached.
     fn has_failed(&self, name: &str) -> bool {
-        self.cluster.view().peer(name).is_none_or(|peer| peer.refuses_connections() || peer.unreached_for().is_some())
+        let view = self.cluster.view();
+        let Some(peer) = view.peer(name) else { return true };
+        peer.refuses_connections() || peer.unreached_for().is_some()
     }
 
     fn start_fill(self: &Arc<Self>, id: ArrivalId, slots: &SlotSet, mut source: CopySource, purpose: Purpose) {
-        if self.cluster.identity().observe(source.label.term.max(source.label.id).reading()).is_err() {
+        let latest_version = source.label.term.max(source.label.id);
+        if self.cluster.identity().observe(latest_version.reading()).is_err() {
             return;
         }
-        source.holders.sort_by_key(|holder| holder.name != *self.cluster.name());
+        // If this node is one of the backups, it comes first.
+        source.backups.sort_by_key(|backup| backup.name != *self.cluster.name());
         let source = Arc::new(source);
         let id = self.contents.set_source(id, slots, source.clone());
         // An older copy here would only take the room of the values that arrive.
         let slots = self.contents.arriving(id);
-        self.holder.with_ledger(|ledger| ledger.drop_where(&slots, |copy| copy.label < source.label));
+        self.backup.with_ledger(|ledger| ledger.drop_where(&slots, |copy| copy.label < source.label));
         if purpose == Purpose::Restore {
             self.history.lock().note_restored(&slots, source.label);
         }
@@ -160,10 +172,11 @@ impl CopyParts {
 
     /// Stores the values of a copy, and then marks its slots as complete.
     async fn fill(self: Arc<Self>, id: ArrivalId, source: Arc<CopySource>, purpose: Purpose) {
-        let is_local = source.holders.first().is_some_and(|holder| holder.name == *self.cluster.name());
-        let room = is_local.then(|| self.holder.stores.make_room_for_move());
+        let is_local = source.backups.first().is_some_and(|backup| backup.name == *self.cluster.name());
+        let room = is_local.then(|| self.backup.stores.make_room_for_move());
         if is_local {
-            self.contents.with_arriving(id, |slots| self.holder.with_ledger(|ledger| ledger.begin_promotion(slots)));
+            self.contents
+                .with_arriving(id, |slots| self.backup.with_ledger(|ledger| ledger.begin_move_to_own_store(slots)));
         }
         let fetched = self.fetch_from_any(id, &source).await;
         // A local copy can be stored before the sender has run. It would then find complete slots without a copy, and
@@ -185,7 +198,8 @@ impl CopyParts {
             }
         }
         self.end_arrival(id);
-        if fetched.is_some_and(|values| values > 0) && self.holder.stores.may_evict_soon() {
+        let has_stored_values = fetched.is_some_and(|values| values > 0);
+        if has_stored_values && self.backup.stores.may_evict_soon() {
             // The store shrinks again only afterwards, and then evicts the oldest values.
             run_in_background(move || {
                 self.cache.store().sort_puts_by_age(self.cache.now());
@@ -194,20 +208,23 @@ impl CopyParts {
         }
     }
 
-    /// Returns how many values were stored, or `None` if no holder has sent them all.
+    /// Returns how many values were stored, or `None` if no backup has sent them all.
     async fn fetch_from_any(&self, id: ArrivalId, source: &CopySource) -> Option<u64> {
-        // Each holder has the keys in an order of its own.
-        let mut cursors: Vec<_> = source.holders.iter().map(|holder| (&holder.name, 0)).collect();
-        let (mut stored, mut advanced_at) = (0, Instant::now());
+        let names = source.backups.iter().map(|backup| &backup.name);
+        let mut cursors: Vec<_> = names.map(|backup| FetchCursor { backup, position: 0 }).collect();
+        let mut stored = 0;
+        let mut advanced_at = Instant::now();
         self.cache.store().pool_spare_capacity();
-        while let Some(&(holder, position)) = cursors.first().filter(|_| advanced_at.elapsed() < SILENCE_MAX) {
+        while let Some(&FetchCursor { backup, position }) = cursors.first()
+            && advanced_at.elapsed() < SILENCE_MAX
+        {
             let slots = self.contents.arriving(id);
             if slots.is_empty() {
                 return None;
             }
-            let is_local = holder == self.cluster.name();
-            match self.fetch_page(holder, source.label, slots, position).await {
-                // The holder is still moving the values to its store of copies.
+            let is_local = backup == self.cluster.name();
+            match self.fetch_page(backup, source.label, slots, position).await {
+                // The backup is still moving the values to its store of copies.
                 Ok((_, Some(next))) if next == position => {
                     advanced_at = Instant::now();
                     sleep(RETRY_BACKOFF).await;
@@ -215,15 +232,17 @@ impl CopyParts {
                 Ok((entries, next)) => {
                     stored += self.store_page(id, &entries, is_local);
                     let Some(next) = next else { return Some(stored) };
-                    cursors[0].1 = next;
+                    cursors[0].position = next;
                     advanced_at = Instant::now();
                     yield_now().await;
                 }
                 Err(error) => {
-                    tracing::debug!(holder = %Excerpt(holder), %error, "failed to fetch a copy");
+                    tracing::debug!(holder = %Excerpt(backup), %error, "failed to fetch a copy");
                     let failed = cursors.remove(0);
-                    let is_gone = self.cluster.view().peer(holder).is_none() || keeps_no_copies(&error);
-                    cursors.extend((!is_gone).then_some(failed));
+                    let is_gone = self.cluster.view().peer(backup).is_none() || keeps_no_copies(&error);
+                    if !is_gone {
+                        cursors.push(failed);
+                    }
                     sleep(RETRY_BACKOFF).await;
                 }
             }
@@ -233,16 +252,16 @@ impl CopyParts {
 
     async fn fetch_page(
         &self,
-        holder: &str,
+        backup: &str,
         label: CopyLabel,
         slots: SlotSet,
         position: u32,
     ) -> Result<(Vec<PushedEntry>, Option<u32>), PeerError> {
-        if *holder != **self.cluster.name() {
-            return self.request_page(holder, label, BackupOp::Fetch { label, slots, position }, page_timeout(0)).await;
+        if *backup != **self.cluster.name() {
+            return self.request_page(backup, label, BackupOp::Fetch { label, slots, position }, PAGE_TIMEOUT).await;
         }
         let (CopyPage { mut entries, large, .. }, next) =
-            self.holder.page(label, &slots, position).map_err(PeerError::Remote)?;
+            self.backup.page(label, &slots, position).map_err(PeerError::Remote)?;
         for key in large {
             entries.extend(self.read_local(label, &key)?);
         }
@@ -250,26 +269,28 @@ impl CopyParts {
     }
 
     fn read_local(&self, label: CopyLabel, key: &Key) -> Result<Option<PushedEntry>, PeerError> {
-        let hit = self.holder.value(label.id, key).map_err(PeerError::Remote)?;
-        let rank = self.holder.stores.copies.rank_of(key.as_bytes(), self.cache.now());
+        let hit = self.backup.value(label.id, key).map_err(PeerError::Remote)?;
+        let rank = self.backup.stores.copies.rank_of(key.as_bytes(), self.cache.now());
         Ok(hit.and_then(|hit| self.cache.describe(&hit, rank, self.cache.now())))
     }
 
     /// Returns the entries of the page that `op` asks for, with its large values.
     async fn request_page(
         &self,
-        holder: &str,
+        backup: &str,
         label: CopyLabel,
         op: BackupOp,
         timeout: Duration,
     ) -> Result<(Vec<PushedEntry>, Option<u32>), PeerError> {
-        let BackupReply::Page(CopyPage { mut entries, large, .. }, next) = self.call(holder, op, timeout).await? else {
+        let BackupReply::Page(CopyPage { mut entries, large, .. }, next) = self.call(backup, op, timeout).await? else {
             return Err(mismatch_error());
         };
-        let peer = self.cluster.link_to(holder).ok_or_else(|| PeerError::not_sent("the holder has left"))?;
+        let peer = self.cluster.link_to(backup).ok_or_else(|| PeerError::not_sent("the holder has left"))?;
         let mut large = fetch_large(&self.cache, peer, label.id, large);
         while let Some(fetched) = large.next().await {
-            entries.extend(fetched?.1.map(|entry| self.ranked_as_old(entry)));
+            if let (_, Some(entry)) = fetched? {
+                entries.push(self.ranked_as_old(entry));
+            }
         }
         Ok((entries, next))
     }
@@ -287,11 +308,14 @@ impl CopyParts {
     fn store_page(&self, id: ArrivalId, entries: &[PushedEntry], is_moved: bool) -> u64 {
         let mut stored = 0;
         for (index, entry) in entries.iter().enumerate() {
-            stored += u64::from(self.store_arrived(id, entry, is_moved));
+            if self.store_arrived(id, entry, is_moved) {
+                stored += 1;
+            }
             // The large values of one page may be more than the room for a move.
             let is_large = entry.value.as_ref().is_some_and(|value| value.len() > PUSH_VALUE_LEN_MAX);
-            if is_moved && (is_large || index + 1 == entries.len()) {
-                self.holder.stores.resize();
+            let is_last = index + 1 == entries.len();
+            if is_moved && (is_large || is_last) {
+                self.backup.stores.resize();
             }
         }
         stored
@@ -300,13 +324,16 @@ impl CopyParts {
     /// Stores a value of a copy, unless the key has been written here or has the value already. If it `is_moved`, it
     /// leaves this node's store of copies.
     fn store_arrived(&self, id: ArrivalId, entry: &PushedEntry, is_moved: bool) -> bool {
-        let (key, store, now) = (&entry.key, self.cache.store(), self.cache.now());
+        let key = &entry.key;
+        let store = self.cache.store();
+        let now = self.cache.now();
         let store_if_newer = || {
-            if self.cache.peek_main(key).is_none_or(|hit| hit.meta().version < entry.meta.version) {
+            let is_newer = self.cache.peek_main(key).is_none_or(|stored| stored.meta().version < entry.meta.version);
+            if is_newer {
                 store_entry(&self.cache, store, entry, now);
             }
             if is_moved {
-                self.holder.stores.copies.remove(key.as_bytes());
+                self.backup.stores.copies.remove(key.as_bytes());
             }
         };
         let slot = self.cache.slot_of(key);
@@ -322,8 +349,7 @@ impl CopyParts {
                 KeyLocation::OwnStore => return Ok(()),
                 KeyLocation::Copy(..) if self.cache.fresh_entry(key).is_some() => return Ok(()),
                 KeyLocation::Copy(id, source) => {
-                    if let Some(entry) = self.read_from_any(&source, key).await {
-                        entry.iter().for_each(|entry| _ = self.store_arrived(id, entry, false));
+                    if self.pull_from_any(id, &source, key).await {
                         return Ok(());
                     }
                 }
@@ -336,20 +362,22 @@ impl CopyParts {
         Err(unreachable_error("the members that have the key's value do not respond: try again"))
     }
 
-    /// Returns the key's entry in a copy, or `None` if no holder has answered.
-    async fn read_from_any(&self, source: &CopySource, key: &Key) -> Option<Option<PushedEntry>> {
+    /// Reads `key` from a copy, and stores its value if it has one. Returns whether any backup has answered.
+    async fn pull_from_any(&self, id: ArrivalId, source: &CopySource, key: &Key) -> bool {
         let label = source.label;
-        for holder in source.holders.iter().filter(|holder| holder.can_move) {
-            let read = if holder.name == *self.cluster.name() {
+        for backup in source.backups.iter().filter(|backup| backup.can_move) {
+            let read = if backup.name == *self.cluster.name() {
                 self.read_local(label, key)
             } else {
                 let op = BackupOp::Read { label, key: key.clone() };
-                self.request_page(&holder.name, label, op, READ_TIMEOUT).await.map(|(mut entries, _)| entries.pop())
+                self.request_page(&backup.name, label, op, READ_TIMEOUT).await.map(|(mut entries, _)| entries.pop())
             };
-            if let Ok(entry) = read {
-                return Some(entry);
+            let Ok(entry) = read else { continue };
+            if let Some(entry) = entry {
+                self.store_arrived(id, &entry, false);
             }
+            return true;
         }
-        None
+        false
     }
 }

@@ -18,8 +18,8 @@ use crate::{
 /// How long a write whose copy was refused waits before it tries again.
 pub(super) const REFUSAL_BACKOFF: Duration = Duration::from_millis(10);
 
-/// How often a batch that still waits lets go of its confirmed writes, whose slots may be about to move. A silent holder
-/// would otherwise hold up the slots of the other holders too.
+/// How often a batch that still waits lets go of its confirmed writes, whose slots may be about to move. A silent
+/// backup would otherwise hold up the slots of the other backups too.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A write that may commit, or has committed and is not confirmed yet. Its slot is not sealed meanwhile.
@@ -39,7 +39,7 @@ impl GroupCopies {
 }
 
 impl UnconfirmedWrite<'_> {
-    /// The holder gets the key's state at some time after the commit. That includes the write only if the store has
+    /// The backup gets the key's state at some time after the commit. That includes the write only if the store has
     /// kept the slot's values until then.
     fn has_kept_slot(&self) -> bool {
         self.copies.0.contents.tenure(self.slot) == self.tenure
@@ -47,7 +47,8 @@ impl UnconfirmedWrite<'_> {
 
     /// Lets the slot be sealed.
     fn end(&mut self) {
-        if std::mem::take(&mut self.is_running) {
+        if self.is_running {
+            self.is_running = false;
             self.copies.0.contents.end_write(self.slot);
         }
     }
@@ -59,7 +60,7 @@ impl Drop for UnconfirmedWrite<'_> {
     }
 }
 
-/// Writes of one group, each with a note of type `T` for the batch's owner.
+/// Writes of one group, each with a note of type `T` for the caller.
 pub(in crate::group) struct CopyBatch<'a, T> {
     writes: SmallVec<[CommittedWrite<'a, T>; 1]>,
 }
@@ -76,7 +77,7 @@ enum ConfirmationStage {
     /// The sender does not know of the write, or has asked for another try.
     Unqueued,
     Queued,
-    /// The slot has left this node, so no holder can confirm the write any more.
+    /// The slot has left this node, so no backup can confirm the write any more.
     Moved,
     /// The write would survive a crash of this node.
     Confirmed,
@@ -126,7 +127,8 @@ impl<'a, T> CopyBatch<'a, T> {
             }
         }
         for moved in self.writes.iter_mut().filter(|it| it.stage == ConfirmationStage::Moved) {
-            if timeout_at(deadline, Box::pin(moved.write.is_pushed_to_next_owner())).await == Ok(true) {
+            let is_pushed = timeout_at(deadline, Box::pin(moved.write.is_pushed_to_next_owner())).await;
+            if is_pushed == Ok(true) {
                 moved.stage = ConfirmationStage::Confirmed;
             }
         }
@@ -139,7 +141,8 @@ impl<'a, T> CopyBatch<'a, T> {
     /// Hands the unqueued writes to the sender, under one lock.
     fn queue(&mut self, replies: &Arc<CopyReplies>) {
         let Some(copies) = self.writes.first().map(|it| it.write.copies) else { return };
-        replies.await_more(self.writes.iter().filter(|it| it.stage == ConfirmationStage::Unqueued).count());
+        let unqueued_count = self.writes.iter().filter(|it| it.stage == ConfirmationStage::Unqueued).count();
+        replies.await_more(unqueued_count);
         let unqueued = self.writes.iter_mut().enumerate().filter(|(_, it)| it.stage == ConfirmationStage::Unqueued);
         copies.0.outbox.push_all(unqueued.map(|(index, committed)| {
             committed.stage = ConfirmationStage::Queued;

@@ -38,12 +38,12 @@ pub(super) type ArrivalId = u64;
 pub(super) struct CopySource {
     pub(super) label: CopyLabel,
     /// The members that hold it, in the order in which to ask them.
-    pub(super) holders: Vec<SourceHolder>,
+    pub(super) backups: Vec<SourceBackup>,
 }
 
-pub(super) struct SourceHolder {
+pub(super) struct SourceBackup {
     pub(super) name: Arc<str>,
-    /// False for an older release, which can only send the whole copy.
+    /// False for an older build, which can only send the whole copy.
     pub(super) can_move: bool,
 }
 
@@ -92,10 +92,16 @@ struct ContentsTable {
 
 struct ArrivingSlots {
     slots: SlotSet,
-    /// `None` while the copy has yet to be found.
-    source: Option<Arc<CopySource>>,
-    /// Whether the sender has seen the source, and has continued that copy if it can.
-    is_planned: bool,
+    stage: ArrivalStage,
+}
+
+enum ArrivalStage {
+    /// The copy has yet to be found.
+    Searching,
+    /// The sender has yet to see the copy.
+    Found(Arc<CopySource>),
+    /// The sender has seen the copy, and has continued it if possible.
+    Planned(Arc<CopySource>),
 }
 
 /// The released slots that have just become absent, and whose values were all in the store.
@@ -157,10 +163,15 @@ impl StoreContents {
         if table.complete.contains(slot) {
             return KeyLocation::OwnStore;
         }
-        match table.arrivals.iter().find(|(_, arrival)| arrival.slots.contains(slot)) {
-            Some(_) if table.written.contains(key) => KeyLocation::OwnStore,
-            Some((id, ArrivingSlots { source: Some(source), .. })) => KeyLocation::Copy(*id, source.clone()),
-            Some(_) | None => KeyLocation::Unknown,
+        let Some((id, arrival)) = table.arrivals.iter().find(|(_, arrival)| arrival.slots.contains(slot)) else {
+            return KeyLocation::Unknown;
+        };
+        if table.written.contains(key) {
+            return KeyLocation::OwnStore;
+        }
+        match &arrival.stage {
+            ArrivalStage::Searching => KeyLocation::Unknown,
+            ArrivalStage::Found(source) | ArrivalStage::Planned(source) => KeyLocation::Copy(*id, source.clone()),
         }
     }
 
@@ -201,11 +212,17 @@ impl StoreContents {
         self.table.lock().present()
     }
 
+    /// Returns whether none of `slots` is still arriving.
+    pub(super) fn have_arrived(&self, slots: &SlotSet) -> bool {
+        let arriving = self.present().difference(&self.complete());
+        arriving.is_disjoint(slots)
+    }
+
     /// Marks the absent ones of `slots` as arriving.
     pub(super) fn begin_arrival(&self, slots: &SlotSet) -> ArrivalId {
         let mut table = self.table.lock();
         let slots = if table.is_closed { SlotSet::default() } else { slots.difference(&table.present()) };
-        table.add_arrival(ArrivingSlots { slots, source: None, is_planned: false })
+        table.add_arrival(ArrivingSlots { slots, stage: ArrivalStage::Searching })
     }
 
     /// Returns the slots that are left of an arrival.
@@ -223,9 +240,11 @@ impl StoreContents {
     /// Moves those of `slots` that belong to an arrival into one of their own, with their `source`.
     pub(super) fn set_source(&self, id: ArrivalId, slots: &SlotSet, source: Arc<CopySource>) -> ArrivalId {
         let mut table = self.table.lock();
-        let slots = table.arrivals.get_mut(&id).map(|arrival| take_from(&mut arrival.slots, slots));
-        let slots = slots.unwrap_or_default();
-        let id = table.add_arrival(ArrivingSlots { slots, source: Some(source), is_planned: false });
+        let slots = match table.arrivals.get_mut(&id) {
+            Some(arrival) => take_from(&mut arrival.slots, slots),
+            None => SlotSet::default(),
+        };
+        let id = table.add_arrival(ArrivingSlots { slots, stage: ArrivalStage::Found(source) });
         self.changed.send_replace(());
         id
     }
@@ -233,21 +252,33 @@ impl StoreContents {
     /// Returns the arrivals whose copies have been found, and that are not marked as planned.
     pub(super) fn unplanned_sources(&self) -> Vec<(ArrivalId, SlotSet, Arc<CopySource>)> {
         let table = self.table.lock();
-        let found = |(id, it): (&ArrivalId, &ArrivingSlots)| Some((*id, it.slots.clone(), it.source.clone()?));
-        table.arrivals.iter().filter(|(_, arrival)| !arrival.is_planned).filter_map(found).collect()
+        let mut unplanned = Vec::new();
+        for (id, arrival) in &table.arrivals {
+            if let ArrivalStage::Found(source) = &arrival.stage {
+                unplanned.push((*id, arrival.slots.clone(), source.clone()));
+            }
+        }
+        unplanned
     }
 
     pub(super) fn mark_planned(&self, id: ArrivalId) {
-        if let Some(arrival) = self.table.lock().arrivals.get_mut(&id) {
-            arrival.is_planned = true;
+        if let Some(arrival) = self.table.lock().arrivals.get_mut(&id)
+            && let ArrivalStage::Found(source) = &arrival.stage
+        {
+            arrival.stage = ArrivalStage::Planned(source.clone());
         }
         self.changed.send_replace(());
     }
 
     /// Waits until an arrival is planned or over.
     pub(super) async fn wait_until_planned(&self, id: ArrivalId) {
-        let is_done = |arrival: &ArrivingSlots| arrival.is_planned || arrival.slots.is_empty();
-        self.wait_until(|contents| contents.table.lock().arrivals.get(&id).is_none_or(is_done)).await;
+        self.wait_until(|contents| contents.is_planned_or_over(id)).await;
+    }
+
+    fn is_planned_or_over(&self, id: ArrivalId) -> bool {
+        let table = self.table.lock();
+        let Some(arrival) = table.arrivals.get(&id) else { return true };
+        matches!(arrival.stage, ArrivalStage::Planned(_)) || arrival.slots.is_empty()
     }
 
     /// Runs `store` unless the key has been written or its arrival is over, and returns whether it did. Called under
@@ -301,7 +332,8 @@ impl StoreContents {
 
     /// Records that `slots` have returned before any other node served them.
     pub(super) fn cancel_release(&self, slots: &SlotSet) {
-        if !take_from(&mut self.table.lock().released, slots).is_empty() {
+        let returned = take_from(&mut self.table.lock().released, slots);
+        if !returned.is_empty() {
             self.changed.send_replace(());
         }
     }

@@ -53,8 +53,8 @@ impl GroupCopies {
         }
         let arriving = slots.intersection(&contents.present()).difference(&contents.complete());
         self.0.seal(slots, None, None);
-        self.0.holder.with_ledger(|ledger| ledger.cancel_promotion(&arriving));
-        self.0.holder.move_sealed(slots);
+        self.0.backup.with_ledger(|ledger| ledger.cancel_move_to_own_store(&arriving));
+        self.0.backup.move_sealed(slots);
         unclaimed
     }
 
@@ -74,19 +74,19 @@ impl GroupCopies {
             .await
             .map_err(|_| unreachable_error("the slots' last writes are still running: try again"))?;
         let slots = slots.intersection(&self.0.history.lock().sealed);
-        self.0.holder.start_moving(&slots);
-        Ok(self.0.holder.sealed_copies(&slots))
+        self.0.backup.start_moving(&slots);
+        Ok(self.0.backup.sealed_copies(&slots))
     }
 
     /// Returns whether another node may still need values from this one. The `settled` members have said that they
     /// don't, as far as their own slots go.
     pub(crate) fn is_needed(&self, settled: &[Arc<str>]) -> bool {
-        !self.0.contents.released().is_empty() || self.0.holder.is_needed(settled)
+        !self.0.contents.released().is_empty() || self.0.backup.is_needed(settled)
     }
 
     /// Tells the members that this node's departure loses nothing, if that is so (K7).
     pub(crate) async fn retire(&self) {
-        if self.0.contents.present().is_empty() && self.0.holder.try_retire() {
+        if self.0.contents.present().is_empty() && self.0.backup.try_retire() {
             tracing::debug!(group = %self.0.cache.name(), "this node holds no more copies");
             self.0.tell_all(&BackupOp::Leave, 1).await;
         }
@@ -94,8 +94,8 @@ impl GroupCopies {
 }
 
 impl CopyParts {
-    /// Marks `slots` as absent, and makes a copy of those that were complete and released. That gets `label`, or else a
-    /// new one.
+    /// Marks `slots` as absent, and makes a copy of those that were complete and released. Without a `label`, the copy
+    /// gets a new one. `also_on` names a backup that has the same values.
     pub(super) fn seal(&self, slots: &SlotSet, label: Option<CopyLabel>, also_on: Option<Arc<str>>) {
         if slots.is_empty() {
             return;
@@ -103,7 +103,8 @@ impl CopyParts {
         let Some(label) = label else {
             // One label for all would lend the term of a recent slot to those that a successor has served meanwhile.
             for slots in self.split_by_own_term(slots) {
-                self.seal(&slots, Some(self.label_above_own(&slots)), also_on.clone());
+                let label = self.label_above_own(&slots);
+                self.seal(&slots, Some(label), also_on.clone());
             }
             return;
         };
@@ -111,7 +112,7 @@ impl CopyParts {
             let mut history = self.history.lock();
             history.sealed = history.sealed.union(&released);
             if !released.is_empty() {
-                self.holder.seal(label, released, also_on, released_at);
+                self.backup.seal(label, released, also_on, released_at);
             }
         };
         self.contents.end(slots, |key| self.cache.slot_of(key), keep);
@@ -125,6 +126,7 @@ impl CopyParts {
             let of_term = by_term.entry(term).or_default();
             *of_term = of_term.union(&slots);
         }
+        // A slot can be listed under two terms, and goes with the later one.
         let mut rest = slots.clone();
         by_term.values().rev().map(|slots| take_from(&mut rest, slots)).collect()
     }
@@ -132,18 +134,19 @@ impl CopyParts {
     /// Returns a label that is higher than all that this node has used for `slots`.
     pub(super) fn label_above_own(&self, slots: &SlotSet) -> CopyLabel {
         let begun = self.history.lock().begun_terms(slots);
-        self.new_label(slots, begun.iter().map(|(term, _)| *term).max().unwrap_or(Version::ZERO))
+        let highest_term = begun.iter().map(|(term, _)| *term).max();
+        self.new_label(slots, highest_term)
     }
 
     pub(super) async fn tell_all(&self, op: &BackupOp, tries_max: u32) {
         let tell = |name: Arc<str>| async move {
             for _ in 0..tries_max {
-                match self.call(&name, op.clone(), NOTICE_TIMEOUT).await {
-                    Err(error) if !keeps_no_copies(&error) && self.cluster.view().lists(&name) => {
-                        sleep(RETRY_BACKOFF).await;
-                    }
-                    Ok(_) | Err(_) => return,
+                let Err(error) = self.call(&name, op.clone(), NOTICE_TIMEOUT).await else { return };
+                let is_worth_retrying = !keeps_no_copies(&error) && self.cluster.view().lists(&name);
+                if !is_worth_retrying {
+                    return;
                 }
+                sleep(RETRY_BACKOFF).await;
             }
         };
         stream::iter(self.cluster.view().peer_names()).for_each_concurrent(CONCURRENT_CALLS_MAX, tell).await;

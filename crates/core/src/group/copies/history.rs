@@ -9,13 +9,13 @@ use crate::{
 
 #[derive(Default)]
 pub(super) struct SlotHistory {
-    /// The slots whose previous owner pushes their values, as an older release does (H1).
+    /// The slots whose previous owner pushes their values, as an older build does (H1).
     pub(super) pushed: SlotSet,
     /// The complete copies from which slots were restored.
     pub(super) restored: SlotsBy<CopyLabel>,
     /// The last copies of this node's own that could confirm writes.
     pub(super) opened: SlotsBy<CopyLabel>,
-    /// The highest terms under which this node has begun copies. A holder may know one whose receipt never came.
+    /// The highest terms under which this node has begun copies. A backup may know one whose receipt never came.
     begun: SlotsBy<Version>,
     /// The slots whose sealed copy has the values of their last release.
     pub(super) sealed: SlotSet,
@@ -34,8 +34,12 @@ impl SlotHistory {
     }
 
     pub(super) fn note_begun(&mut self, slots: &SlotSet, term: Version) {
-        let higher = self.begun.within(slots).into_iter().filter(|(earlier, _)| *earlier > term);
-        let raised = higher.fold(slots.clone(), |raised, (_, slots)| raised.difference(&slots));
+        let mut raised = slots.clone();
+        for (known_term, slots) in self.begun.within(slots) {
+            if known_term > term {
+                raised = raised.difference(&slots);
+            }
+        }
         self.begun.assign(&raised, Some(term));
     }
 

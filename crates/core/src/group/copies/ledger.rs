@@ -32,6 +32,19 @@ pub(super) enum CopyStage {
     Live,
     /// It takes no more updates, and waits for a later copy.
     Frozen,
+    /// This node has acquired its slots, and is moving its values to the group's own store. It takes no updates, and is
+    /// not offered to other nodes.
+    MovingToOwnStore,
+}
+
+impl CopyStage {
+    pub(super) fn takes_updates(self) -> bool {
+        matches!(self, Self::Staged | Self::Live)
+    }
+
+    fn can_be_continued(self) -> bool {
+        matches!(self, Self::Live | Self::Frozen)
+    }
 }
 
 #[derive(Clone)]
@@ -44,6 +57,7 @@ pub(super) struct HeldCopy {
     pub(super) stage: CopyStage,
     /// The slots that it has lost or never got, which its owner must hear of.
     pub(super) refused: SlotSet,
+    /// The number of the last update that it has accepted.
     pub(super) last_number: u64,
     /// The pages of a round whose last page has yet to come (K8). They hold at most what the owner's store does.
     pub(super) held_back: Vec<CopyPage>,
@@ -51,10 +65,9 @@ pub(super) struct HeldCopy {
     pub(super) relied_on_at: Moment,
     /// When it was last updated or read.
     pub(super) used_at: Moment,
+    /// Rises whenever it may have lost a value for lack of room.
     pub(super) gap_count: u64,
     pub(super) is_partial: bool,
-    /// Whether this node has acquired its slots, and is moving its values to the group's own store.
-    pub(super) is_being_promoted: bool,
     /// The owner's zone, if it would move the copy only to a member outside it (K3).
     pub(super) avoided_zone: Option<Arc<str>>,
     /// For a copy that this node has sealed, the other member that holds it.
@@ -77,7 +90,6 @@ impl HeldCopy {
             used_at: now,
             gap_count: 0,
             is_partial: true,
-            is_being_promoted: false,
             avoided_zone: None,
             also_on: None,
         }
@@ -89,7 +101,7 @@ impl HeldCopy {
     }
 
     pub(super) fn takes_updates_as(&self, id: Version) -> bool {
-        self.stage != CopyStage::Frozen && self.label.id == id
+        self.stage.takes_updates() && self.label.id == id
     }
 
     /// Removes `slots` from the copy, and returns those that it had.
@@ -111,10 +123,15 @@ impl CopyLedger {
         }
     }
 
-    /// Groups `slots` by their latest labels.
+    /// Groups `slots` by their latest labels, and leaves out the slots without one.
     pub(super) fn latest(&self, slots: &SlotSet) -> BTreeMap<CopyLabel, SlotSet> {
         let mut latest: BTreeMap<CopyLabel, SlotSet> = BTreeMap::new();
-        slots.for_each(|slot| latest.entry(self.labels[index(slot)]).or_default().insert(slot));
+        slots.for_each(|slot| {
+            let label = self.labels[index(slot)];
+            if label != CopyLabel::NONE {
+                latest.entry(label).or_default().insert(slot);
+            }
+        });
         latest
     }
 
@@ -125,8 +142,9 @@ impl CopyLedger {
 
     /// Returns those of `slots` that have a later copy than `label`, or a later owner.
     pub(super) fn outranking(&self, label: CopyLabel, slots: &SlotSet) -> SlotSet {
-        let is_later = |slot: &Slot| label < self.labels[index(*slot)] || label.term < self.takeovers[index(*slot)];
-        slots.iter().filter(is_later).collect()
+        let has_later_copy = |slot| label < self.labels[index(slot)];
+        let has_later_owner = |slot| label.term < self.takeovers[index(slot)];
+        slots.iter().filter(|slot| has_later_copy(*slot) || has_later_owner(*slot)).collect()
     }
 
     /// Makes `label` the latest of those of `slots` that have no later one. Older copies stay.
@@ -141,7 +159,8 @@ impl CopyLedger {
 
     /// Handles the beginning of a copy, which may be a repetition. Returns the slots that this node refuses.
     pub(super) fn begin(&mut self, new: HeldCopy, start: CopyStart) -> SlotSet {
-        let (label, asked) = (new.label, new.slots.clone());
+        let label = new.label;
+        let asked = new.slots.clone();
         let allowed = asked.difference(&self.outranking(label, &asked));
         let begun_stage = self.updated_copy(label.id).map(|copy| copy.stage);
         match (start, begun_stage) {
@@ -150,10 +169,15 @@ impl CopyLedger {
                 self.drop_where(&allowed, |copy| copy.label < label);
                 return asked.difference(&allowed);
             }
+            // The staged copy has caught up, and goes live with the allowed slots (K5).
             (CopyStart::Continued(_), Some(CopyStage::Staged)) => {
-                self.drop_where(&Slot::all().collect::<SlotSet>().difference(&allowed), |copy| copy.label == label);
-                self.updated_copy(label.id).into_iter().for_each(|copy| copy.stage = CopyStage::Live);
+                let all: SlotSet = Slot::all().collect();
+                self.drop_where(&all.difference(&allowed), |copy| copy.label == label);
+                if let Some(copy) = self.updated_copy(label.id) {
+                    copy.stage = CopyStage::Live;
+                }
             }
+            // The request is a repetition.
             (_, Some(_)) => {}
             (CopyStart::Continued(id), None) => self.continue_copy(id, HeldCopy { slots: allowed, ..new }),
             (CopyStart::Empty | CopyStart::Staged, None) => {
@@ -164,8 +188,8 @@ impl CopyLedger {
         }
         let Some(copy) = self.updated_copy(label.id) else { return asked };
         copy.refused = copy.refused.union(&asked.difference(&copy.slots));
-        let (slots, stage) = (copy.slots.clone(), copy.stage);
-        if stage == CopyStage::Live {
+        let slots = copy.slots.clone();
+        if copy.stage == CopyStage::Live {
             self.record(label, &slots);
         }
         asked.difference(&slots)
@@ -176,12 +200,13 @@ impl CopyLedger {
         let mut slots = SlotSet::default();
         let mut is_partial = false;
         // A repeated request must not revive a copy that has been frozen since.
-        let is_source = |copy: &&mut HeldCopy| {
-            copy.label.id == id && copy.label < new.label && copy.stage != CopyStage::Staged && !copy.is_being_promoted
-        };
+        let is_source =
+            |copy: &&mut HeldCopy| copy.label.id == id && copy.label < new.label && copy.stage.can_be_continued();
         for source in self.held.iter_mut().filter(is_source) {
             let taken = source.give_up(&new.slots);
-            is_partial |= source.is_partial && !taken.is_empty();
+            if source.is_partial && !taken.is_empty() {
+                is_partial = true;
+            }
             slots = slots.union(&taken);
         }
         self.add(HeldCopy { slots, is_partial, continues: Some(id), ..new });
@@ -189,11 +214,13 @@ impl CopyLedger {
 
     /// Holds `copy`, whose values are in the group's own store, in place of any other copy of its slots.
     ///
-    /// In a cluster with a quorum, a copy with a higher label stays, because it comes from this node's successor. Without
-    /// one it may come from the other side of a split, and lack all values that only this side has (M1).
+    /// In a cluster with a quorum, a copy with a higher label stays, because it comes from this node's successor.
+    /// Without one it may come from the other side of a split, and lack all values that only this side has (M1).
     pub(super) fn add_own(&mut self, mut copy: HeldCopy, needs_quorum: bool) {
-        for later in self.held.iter().filter(|held| needs_quorum && held.label > copy.label) {
-            take_from(&mut copy.slots, &later.slots);
+        if needs_quorum {
+            for later in self.held.iter().filter(|held| held.label > copy.label) {
+                take_from(&mut copy.slots, &later.slots);
+            }
         }
         self.drop_where(&copy.slots, |_| true);
         self.record(copy.label, &copy.slots);
@@ -215,40 +242,32 @@ impl CopyLedger {
     /// Splits `slots` off the chosen copies, so that their owners' messages neither change them nor vouch for them.
     pub(super) fn freeze_where(&mut self, slots: &SlotSet, is_chosen: impl Fn(&HeldCopy) -> bool) {
         self.drop_where(slots, |copy| copy.stage == CopyStage::Staged && is_chosen(copy));
-        self.split_off(slots, |copy| copy.stage == CopyStage::Live && is_chosen(copy), false);
+        self.split_off(slots, |copy| copy.stage == CopyStage::Live && is_chosen(copy), CopyStage::Frozen);
     }
 
     /// Records that the values of the copies of `slots` are moving to the group's own store.
-    pub(super) fn begin_promotion(&mut self, slots: &SlotSet) {
-        self.split_off(slots, |_| true, true);
+    pub(super) fn begin_move_to_own_store(&mut self, slots: &SlotSet) {
+        self.split_off(slots, |_| true, CopyStage::MovingToOwnStore);
     }
 
-    /// Records that the values that have moved have to move back, because the group's own store is about to be purged.
-    pub(super) fn cancel_promotion(&mut self, slots: &SlotSet) {
-        let cancelled = self.split_off(slots, |copy| copy.is_being_promoted, false);
+    /// Records that the moved values must return to the store of copies, because `slots` are about to be purged.
+    pub(super) fn cancel_move_to_own_store(&mut self, slots: &SlotSet) {
+        let cancelled = self.split_off(slots, |copy| copy.stage == CopyStage::MovingToOwnStore, CopyStage::Frozen);
         self.unmoved = self.unmoved.union(&cancelled);
     }
 
-    /// Makes frozen copies of the parts that the chosen copies have of `slots`, and returns the slots of all parts.
-    fn split_off(
-        &mut self,
-        slots: &SlotSet,
-        is_chosen: impl Fn(&HeldCopy) -> bool,
-        is_being_promoted: bool,
-    ) -> SlotSet {
+    /// Splits `slots` off the chosen copies, as separate copies in `stage`. Returns the slots that were split off.
+    fn split_off(&mut self, slots: &SlotSet, is_chosen: impl Fn(&HeldCopy) -> bool, stage: CopyStage) -> SlotSet {
         let mut parts = Vec::new();
         for copy in self.held.iter_mut().filter(|copy| is_chosen(copy)) {
             let slots = copy.give_up(slots);
-            parts.push(HeldCopy {
-                slots,
-                stage: CopyStage::Frozen,
-                is_being_promoted,
-                held_back: Vec::new(),
-                ..copy.clone()
-            });
+            parts.push(HeldCopy { slots, stage, held_back: Vec::new(), ..copy.clone() });
         }
-        let all = parts.iter().fold(SlotSet::default(), |all, part| all.union(&part.slots));
-        parts.into_iter().for_each(|part| self.add(part));
+        let mut all = SlotSet::default();
+        for part in parts {
+            all = all.union(&part.slots);
+            self.add(part);
+        }
         all
     }
 
@@ -285,7 +304,8 @@ mod tests {
 
     #[test]
     fn sealed_values_replace_a_later_copy_only_if_the_cluster_can_split() {
-        let (taken_over, all): (SlotSet, SlotSet) = (Slot::all().take(2).collect(), Slot::all().take(5).collect());
+        let taken_over: SlotSet = Slot::all().take(2).collect();
+        let all: SlotSet = Slot::all().take(5).collect();
         let mut ledger = CopyLedger::new();
         ledger.begin(copy_of("successor", 2, &taken_over), CopyStart::Empty);
         ledger.add_own(copy_of("me", 1, &all), true);

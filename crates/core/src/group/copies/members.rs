@@ -1,10 +1,10 @@
-//! [`HolderNotes`]: what an owner has found out about the members as holders of its copies.
+//! [`BackupNotes`]: what an owner has found out about the members as backups of its copies.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-use super::{keeps_no_copies, routes::HolderHealth};
+use super::{keeps_no_copies, routes::BackupHealth};
 use crate::{
     Peer, View,
     message::{CopyReceipt, PeerError},
@@ -14,24 +14,24 @@ use crate::{
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
-pub(super) struct HolderNotes(BTreeMap<Arc<str>, MemberNote>);
+pub(super) struct BackupNotes(BTreeMap<Arc<str>, MemberNote>);
 
 #[derive(Default)]
 struct MemberNote {
-    health: HolderHealth,
-    /// Whether it runs a release that can't stage a copy.
-    is_old: bool,
+    health: BackupHealth,
+    /// Whether it runs a build that can't stage a copy.
+    is_older_build: bool,
     is_being_told: bool,
     probe_at: Option<Instant>,
 }
 
-impl HolderNotes {
-    pub(super) fn health(&self, name: &str) -> HolderHealth {
+impl BackupNotes {
+    pub(super) fn health(&self, name: &str) -> BackupHealth {
         self.0.get(name).map(|note| note.health).unwrap_or_default()
     }
 
     pub(super) fn can_stage(&self, name: &str) -> bool {
-        self.0.get(name).is_none_or(|note| !note.is_old)
+        self.0.get(name).is_none_or(|note| !note.is_older_build)
     }
 
     /// Forgets the members that have left or restarted between two views, and returns their names.
@@ -45,7 +45,9 @@ impl HolderNotes {
 
     /// Returns whether the member can be told of a copy now.
     pub(super) fn may_tell(&self, name: &str, now: Instant) -> bool {
-        self.0.get(name).is_none_or(|note| !note.is_being_told && note.probe_at.is_none_or(|at| at <= now))
+        let Some(note) = self.0.get(name) else { return true };
+        let is_backing_off = note.probe_at.is_some_and(|at| now < at);
+        !note.is_being_told && !is_backing_off
     }
 
     pub(super) fn set_being_told(&mut self, name: &Arc<str>, is_being_told: bool) {
@@ -58,20 +60,24 @@ impl HolderNotes {
         peer: &Peer,
         result: &Result<CopyReceipt, PeerError>,
         has_failed_before: bool,
-    ) -> Option<HolderHealth> {
+    ) -> Option<BackupHealth> {
         let note = self.0.entry(peer.member().name.clone()).or_default();
         note.probe_at = result.is_err().then(|| Instant::now() + PROBE_INTERVAL);
         let health = match result {
             Ok(receipt) => {
-                note.is_old = !receipt.can_move;
-                HolderHealth::Usable
+                note.is_older_build = !receipt.can_move;
+                BackupHealth::Usable
             }
-            Err(error) if keeps_no_copies(error) || peer.refuses_connections() => HolderHealth::Absent,
-            Err(PeerError::Unreachable { silent: true, .. }) => HolderHealth::Silent,
+            Err(error) if keeps_no_copies(error) || peer.refuses_connections() => BackupHealth::Absent,
+            Err(PeerError::Unreachable { silent: true, .. }) => BackupHealth::Silent,
             // A new copy leaves the slots unprotected for a while, so one broken connection is no reason for it.
-            Err(_) if has_failed_before => HolderHealth::Silent,
+            Err(_) if has_failed_before => BackupHealth::Silent,
             Err(_) => note.health,
         };
-        (std::mem::replace(&mut note.health, health) != health).then_some(health)
+        if health == note.health {
+            return None;
+        }
+        note.health = health;
+        Some(health)
     }
 }

@@ -2,24 +2,24 @@
 //!
 //! **A complete copy stays until its successor is complete**, also while slots and copies move.
 //!
-//! - The owner sends the state of each changed key to the slot's *holder*, and acknowledges a write once the holder has
+//! - The owner sends the state of each changed key to the slot's *backup*, and acknowledges a write once the backup has
 //!   confirmed it (`confirmation.rs`, `sender.rs`, `stream/`).
-//! - The keys of one edit take effect on the holder together (`stream/round.rs`), and a large collection travels as its changes
-//!   (`stream/patches.rs`).
-//! - Whenever a slot gets another owner or holder, its copy gets a higher *label*. A better holder is filled while the
+//! - The keys of one edit take effect on the backup together (`stream/round.rs`), and a large collection travels as its
+//!   changes (`stream/patches.rs`).
+//! - Whenever a slot gets another owner or backup, its copy gets a higher *label*. A better backup is filled while the
 //!   old one stays current (`planner.rs`).
-//! - The holder keeps its copies in a store of their own, which no request reads (`holder.rs`, `ledger.rs`).
+//! - The backup keeps its copies in a store of their own, which no request reads (`backup.rs`, `ledger.rs`).
 //! - The values of a released slot become one more copy (`departure.rs`).
-//! - A new owner fills its store from a copy, and goes on updating one (`arrival.rs`). If the previous owner has failed,
-//!   it asks all members for the highest label (`search.rs`, `trust.rs`).
-//! - With a node that runs an older release or keeps no copies, the values are pushed instead (`pushes.rs`).
+//! - A new owner fills its store from a copy, and goes on updating one (`arrival.rs`). If the previous owner has
+//!   failed, it asks all members for the highest label (`search.rs`, `trust.rs`).
+//! - With a node that runs an older build or keeps no copies, the values are pushed instead (`pushes.rs`).
 
 mod arrival;
+mod backup;
 mod confirmation;
 mod contents;
 mod departure;
 mod history;
-mod holder;
 mod ledger;
 mod members;
 mod outbox;
@@ -40,18 +40,18 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 pub(crate) use self::pushes::MoveMethod;
-pub(super) use self::{
-    confirmation::{CopyBatch, UnconfirmedWrite},
-    page::{fetch_large, store_entry, store_hit},
-};
 use self::{
+    backup::LocalBackup,
     contents::StoreContents,
     history::SlotHistory,
-    holder::CopyHolder,
     outbox::{ChangedKey, CopyCause, CopyOutbox},
     page::{PageWriter, fresh_value},
     sender::CopySender,
     stream::PinnedValues,
+};
+pub(super) use self::{
+    confirmation::{CopyBatch, UnconfirmedWrite},
+    page::{fetch_large, store_entry, store_hit},
 };
 use super::{cache::LocalCache, errors::unreachable_error, host::GroupHost};
 use crate::{
@@ -73,7 +73,7 @@ const OWNER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 pub struct CopyStats {
     /// The slots that this node owns and that have no complete copy.
     pub slots_without_copy: usize,
-    /// How many of those can't get one, because no member can hold it or its holder has no room.
+    /// How many of those can't get one, because no member can hold it or its backup has no room.
     pub slots_without_holder: usize,
     /// The number of values that this node holds for others.
     pub held_values: u64,
@@ -96,11 +96,11 @@ struct CopyParts {
     gate: Arc<SlotGate>,
     cache: Arc<LocalCache>,
     contents: StoreContents,
-    /// Locked after the contents, and before the holder's ledger.
+    /// Locked after the contents, and before the backup's ledger.
     history: Mutex<SlotHistory>,
     outbox: Arc<CopyOutbox>,
     pinned: PinnedValues,
-    holder: Arc<CopyHolder>,
+    backup: Arc<LocalBackup>,
     restored_slots: Counter,
     restored_values: Counter,
     lost_slots: Counter,
@@ -112,7 +112,7 @@ impl GroupCopies {
     pub(super) fn start(host: &GroupHost, cache: &Arc<LocalCache>) -> Self {
         let outbox = Arc::new(CopyOutbox::default());
         let listener = outbox.clone();
-        // Nobody reads a copy, so its holder would otherwise evict the values that are read most.
+        // The backup follows the owner's evictions. It sees no reads, so on its own it could evict the hottest values.
         cache.store().listen(move |key, reason| {
             if matches!(reason, EvictionReason::Capacity | EvictionReason::Invalidated)
                 && let Ok(key) = Key::copy_from(key)
@@ -129,7 +129,7 @@ impl GroupCopies {
             history: Mutex::default(),
             outbox,
             pinned: PinnedValues::default(),
-            holder: Arc::new(CopyHolder::new(host, cache)),
+            backup: Arc::new(LocalBackup::new(host, cache)),
             restored_slots: Counter::default(),
             restored_values: Counter::default(),
             lost_slots: Counter::default(),
@@ -188,7 +188,7 @@ impl GroupCopies {
         self.0.contents.note_write(key, slot);
     }
 
-    /// Makes the holder get `key` together with the other keys of the joint commit that is running (K8).
+    /// Makes the backup get `key` together with the other keys of the joint commit that is running (K8).
     pub(super) fn note_joint_write(&self, key: &Key) {
         self.0.outbox.push_joint(key.clone().detached());
     }
@@ -203,32 +203,33 @@ impl GroupCopies {
 impl GroupCopies {
     /// Handles a request from the run `from` of a peer.
     pub(super) async fn handle(&self, from: NodeRun, op: BackupOp) -> Result<BackupReply, Error> {
-        let CopyParts { cluster, cache, contents, holder, .. } = &*self.0;
-        cluster.hear_run(&from.0, from.1);
+        let CopyParts { cluster, cache, contents, backup, .. } = &*self.0;
+        let (sender, incarnation) = &from;
+        cluster.hear_run(sender, *incarnation);
         Ok(match op {
             BackupOp::Begin { label, slots, start } => {
-                BackupReply::Receipt(holder.begin(from, label, slots, start).await?)
+                BackupReply::Receipt(backup.begin(from, label, slots, start).await?)
             }
-            BackupOp::Update(update) => BackupReply::Receipt(holder.update(&from.0, update).await?),
+            BackupOp::Update(update) => BackupReply::Receipt(backup.update(sender, update).await?),
             BackupOp::Find { term, slots } => {
                 cluster.identity().observe(term.reading())?;
                 // In this order, a slot that is just being sealed is either pending or offered.
                 let pending = contents.released().intersection(&slots);
-                BackupReply::Found(FoundCopies { pending, ..holder.find(term, &slots) })
+                BackupReply::Found(FoundCopies { pending, ..backup.find(term, &slots) })
             }
             BackupOp::Fetch { label, slots, position } => {
-                let (page, next) = holder.page(label, &slots, position)?;
+                let (page, next) = backup.page(label, &slots, position)?;
                 BackupReply::Page(page, next)
             }
             BackupOp::Read { label, key } => {
                 let mut writer = PageWriter::new(cache);
-                writer.add(&key, holder.value(label.id, &key)?, None);
+                writer.add(&key, backup.value(label.id, &key)?, None);
                 BackupReply::Page(writer.page, None)
             }
             BackupOp::Take { term, slots } => BackupReply::Handed(self.hand_over(term, &slots).await?),
             BackupOp::Leave => {
-                holder.note_retired(from);
-                BackupReply::Receipt(holder.empty_receipt())
+                backup.note_retired(from);
+                BackupReply::Receipt(backup.empty_receipt())
             }
             BackupOp::Changes { .. } => return Err(Error::new(ErrorKind::Invalid, "the request is not about copies")),
         })
@@ -236,15 +237,23 @@ impl GroupCopies {
 
     /// Returns the value of `key` in the copy `id`, if this node holds that copy or is its owner.
     pub(super) fn peek(&self, id: Version, key: &Key) -> Option<Hit> {
-        let is_own = id.incarnation() == self.0.cluster.identity().incarnation();
-        let own = || fresh_value(self.0.cache.store(), key.as_bytes(), self.0.cache.now()).filter(|_| is_own);
-        self.0.pinned.get(id, key).or_else(|| self.0.holder.value(id, key).unwrap_or_else(|_| own()))
+        let CopyParts { cluster, cache, pinned, backup, .. } = &*self.0;
+        if let Some(hit) = pinned.get(id, key) {
+            return Some(hit);
+        }
+        if let Ok(held) = backup.value(id, key) {
+            return held;
+        }
+        let is_own_copy = id.incarnation() == cluster.identity().incarnation();
+        let own_value = fresh_value(cache.store(), key.as_bytes(), cache.now());
+        if is_own_copy { own_value } else { None }
     }
 
     /// Declares that the store has all values of `slots`, which have just been acquired and are not served yet.
     pub(super) fn mark_complete(&self, slots: &SlotSet) {
         self.0.history.lock().forget_earlier_tenure(slots);
-        self.0.end_arrival(self.0.contents.begin_arrival(slots));
+        let arrival = self.0.contents.begin_arrival(slots);
+        self.0.end_arrival(arrival);
     }
 
     /// Returns the labels under which this node has last been able to acknowledge writes of `slots`.
@@ -263,18 +272,19 @@ impl GroupCopies {
     }
 
     pub(super) fn is_holder_full(&self, slot: Slot) -> bool {
-        self.0.outbox.is_holder_full(slot)
+        self.0.outbox.is_backup_full(slot)
     }
 
     pub(super) fn held_bytes(&self) -> u64 {
-        self.0.holder.stores.copies.stats().bytes()
+        self.0.backup.stores.copies.stats().bytes()
     }
 
     pub(crate) fn stats(&self) -> CopyStats {
-        let (view, held) = (self.0.cluster.view(), self.0.holder.stores.copies.stats());
+        let view = self.0.cluster.view();
+        let held = self.0.backup.stores.copies.stats();
         let owned: SlotSet = Slot::all().filter(|slot| view.is_mine(*slot, &[])).collect();
         let progress = self.0.outbox.progress();
-        // A view that the sender has not seen may have removed a holder.
+        // A view that the sender has not seen may have removed a backup.
         let lacking = if progress.view == view.number() { owned.difference(&progress.copied) } else { owned };
         CopyStats {
             slots_without_copy: lacking.len(),
@@ -287,7 +297,7 @@ impl GroupCopies {
         }
     }
 
-    /// Returns whether some slots lack a copy that they are going to get, or are about to change their holder.
+    /// Returns whether some slots lack a copy that they are going to get, or are about to change their backup.
     pub(crate) fn is_copying(&self) -> bool {
         let stats = self.stats();
         stats.slots_without_copy > stats.slots_without_holder || self.0.outbox.progress().is_moving
@@ -295,13 +305,13 @@ impl GroupCopies {
 
     /// Frees up to `entries_max` expired entries of the copies that this node holds.
     pub(super) fn sweep(&self, now: Moment, entries_max: usize) {
-        self.0.holder.stores.copies.sweep(now, entries_max);
+        self.0.backup.stores.copies.sweep(now, entries_max);
     }
 
     /// Stops sending, and frees the copies that this node holds.
     pub(super) fn close(&self) {
         self.0.close();
-        self.0.holder.clear();
+        self.0.backup.clear();
     }
 }
 

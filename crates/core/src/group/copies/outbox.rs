@@ -11,14 +11,25 @@ use crate::{
     placement::{Slot, SlotSet},
 };
 
-/// The most keys that wait to be copied, here and for each holder. That is some seconds of a busy node's writes, in
+/// The most keys that wait to be copied, here and for each backup. That is some seconds of a busy node's writes, in
 /// about 20 MB if the keys are short. Beyond it, the copies begin again.
 pub(super) const CHANGED_KEYS_MAX: usize = 262_144;
 
-/// A key whose current state its holder needs.
+/// A key whose current state its backup needs.
 pub(super) struct ChangedKey {
     pub(super) key: Key,
     pub(super) cause: CopyCause,
+}
+
+impl ChangedKey {
+    #[inline]
+    pub(super) fn is_fill(&self) -> bool {
+        matches!(self.cause, CopyCause::Fill)
+    }
+
+    pub(super) fn is_write_in(&self, slots: &SlotSet) -> bool {
+        matches!(&self.cause, CopyCause::Write(write) if slots.contains(write.slot))
+    }
 }
 
 pub(super) enum CopyCause {
@@ -29,7 +40,7 @@ pub(super) enum CopyCause {
     Removal,
 }
 
-/// A write that waits for the holder. Dropping this makes it try again.
+/// A write that waits for the backup. Dropping this makes it try again.
 pub(super) struct WaitingWrite {
     pub(super) slot: Slot,
     /// The write's place in its batch.
@@ -111,9 +122,9 @@ pub(super) struct CopyProgress {
     pub(super) copied: SlotSet,
     /// The slots that can't get one.
     pub(super) uncopyable: SlotSet,
-    /// The slots whose holder has no room for more.
+    /// The slots whose backup has no room for more.
     pub(super) without_room: SlotSet,
-    /// Whether some complete copies are about to be replaced by ones on better holders.
+    /// Whether some complete copies are about to be replaced by ones on better backups.
     pub(super) is_moving: bool,
 }
 
@@ -184,7 +195,7 @@ impl CopyOutbox {
         self.progress.lock().clone()
     }
 
-    pub(super) fn is_holder_full(&self, slot: Slot) -> bool {
+    pub(super) fn is_backup_full(&self, slot: Slot) -> bool {
         self.progress.lock().without_room.contains(slot)
     }
 

@@ -19,8 +19,8 @@ use crate::{
     store::{EvictionRank, Hit, Inserted, MemoryStore, Meta, Provenance, Tier},
 };
 
-/// The time for a page, which its receiver only has to store.
-const PAGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time for a request without large values, such as a page that its receiver only has to store.
+pub(super) const PAGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The slowest transfer of a large value that is waited for, in bytes per second.
 const TRANSFER_RATE_MIN: u64 = 4 << 20;
@@ -39,7 +39,8 @@ pub(super) fn page_timeout(len: usize) -> Duration {
 /// Returns the key's entry if it has a fresh value.
 pub(super) fn fresh_value(store: &MemoryStore, key: &[u8], now: Moment) -> Option<Hit> {
     let hit = store.peek(key, now)?;
-    (hit.meta().tier == Tier::Main && now < hit.meta().fresh_until && hit.bytes().is_some()).then_some(hit)
+    let is_fresh = hit.meta().tier == Tier::Main && now < hit.meta().fresh_until;
+    if is_fresh && hit.bytes().is_some() { Some(hit) } else { None }
 }
 
 /// Fills a page with the current state of keys.
@@ -66,6 +67,7 @@ impl<'a> PageWriter<'a> {
         self.has_part(2)
     }
 
+    /// Returns whether the page has reached `1 / part` of any of its limits.
     fn has_part(&self, part: usize) -> bool {
         let count = self.page.entries.len() + self.page.removed.len() + self.page.large.len() + self.page.patches.len();
         self.len * part >= PUSH_LEN || self.large_len * part >= LARGE_LEN || count * part >= PUSH_ENTRIES_MAX
@@ -73,7 +75,9 @@ impl<'a> PageWriter<'a> {
 
     /// Adds a key that is not new, with its place in the order of eviction.
     pub(super) fn add_ranked(&mut self, store: &MemoryStore, key: &Key) {
-        self.add(key, fresh_value(store, key.as_bytes(), self.now), store.rank_of(key.as_bytes(), self.now));
+        let hit = fresh_value(store, key.as_bytes(), self.now);
+        let rank = store.rank_of(key.as_bytes(), self.now);
+        self.add(key, hit, rank);
     }
 
     /// Adds a key with its entry. A full page takes it too, but not its value.
@@ -81,15 +85,18 @@ impl<'a> PageWriter<'a> {
         self.add_entry(key, hit.and_then(|hit| self.cache.describe(&hit, rank, self.now)));
     }
 
-    /// Adds a key for the holder that has these `bases`. The page must not be full.
+    /// Adds a key for the backup that has these `bases`. The page must not be full.
     pub(super) fn add_state(&mut self, key: &Key, CopiedState { hit, rank, .. }: CopiedState, bases: &mut PatchBases) {
         if self.pinned.iter().any(|(pinned, _)| pinned == key) {
             return;
         }
         let entry = hit.as_ref().and_then(|hit| self.cache.describe(hit, rank, self.now));
         let may_be_fetched = |value: &Value| value.tree().is_some() || len_with_metadata(value) > PUSH_VALUE_LEN_MAX;
-        if entry.as_ref().and_then(|entry| entry.value.as_ref()).is_some_and(may_be_fetched) {
-            self.pinned.extend(hit.map(|hit| (key.clone(), hit)));
+        let value = entry.as_ref().and_then(|entry| entry.value.as_ref());
+        if value.is_some_and(may_be_fetched)
+            && let Some(hit) = hit
+        {
+            self.pinned.push((key.clone(), hit));
         }
         match (bases.advance(key, entry.as_ref()), entry) {
             (Some(patch), Some(entry)) if len_with_metadata(&patch) <= PUSH_VALUE_LEN_MAX => {
@@ -134,21 +141,19 @@ pub(in crate::group) fn fetch_large<'a>(
         let sender = sender.clone();
         async move {
             let deadline = Instant::now() + page_timeout(cache.settings().value_len_max().max(LARGE_LEN));
-            match sender.get(cache.peer_request(&key, ReceiverRole::Before(id), deadline)).await {
-                Ok(PeerResponse::Found { value: value @ Some(_), meta: Some(meta), .. }) => {
-                    Ok((key.clone(), Some(PushedEntry { key, value, meta, stale_for: Duration::ZERO, rank: None })))
-                }
-                Ok(_) => Ok((key, None)),
+            let request = cache.peer_request(&key, ReceiverRole::Before(id), deadline);
+            let (value, meta) = match sender.get(request).await {
+                Ok(PeerResponse::Found { value: Some(value), meta: Some(meta), .. }) => (Some(value), meta),
+                Ok(_) => return Ok((key, None)),
                 // This must not hold up the other keys. An entry without a value counts as a gap.
                 Err(PeerError::Remote(error)) if error.is_too_large() => {
                     let meta = PeerMeta { version: id, age: Duration::ZERO, ttl_left: None, load_start: id.reading() };
-                    Ok((
-                        key.clone(),
-                        Some(PushedEntry { key, value: None, meta, stale_for: Duration::ZERO, rank: None }),
-                    ))
+                    (None, meta)
                 }
-                Err(error) => Err(error),
-            }
+                Err(error) => return Err(error),
+            };
+            let entry = PushedEntry { key: key.clone(), value, meta, stale_for: Duration::ZERO, rank: None };
+            Ok((key, Some(entry)))
         }
     };
     stream::iter(keys).map(fetch).buffer_unordered(LARGE_CONCURRENCY_MAX).boxed()
@@ -159,9 +164,13 @@ pub(in crate::group) fn fetch_large<'a>(
 pub(in crate::group) fn store_entry(cache: &LocalCache, store: &MemoryStore, entry: &PushedEntry, now: Moment) -> bool {
     let PushedEntry { key, value, meta: PeerMeta { version, ttl_left, load_start, .. }, rank, .. } = entry;
     let fresh_until = ttl_left.map_or(Moment::NEVER, |left| now + left);
-    let (slot, keep_until) = (cache.slot_of(key), cache.retained_until(fresh_until));
+    let slot = cache.slot_of(key);
+    let keep_until = cache.retained_until(fresh_until);
     let meta = Meta { slot, tier: Tier::Main, version: *version, load_start: *load_start, fresh_until, keep_until };
-    let is_stored = value.as_ref().is_some_and(|value| store_ranked(store, key.as_bytes(), value, &meta, *rank, now));
+    let is_stored = match value {
+        Some(value) => store_ranked(store, key.as_bytes(), value, &meta, *rank, now),
+        None => false,
+    };
     if !is_stored {
         store.remove(key.as_bytes());
     }
@@ -175,6 +184,8 @@ pub(in crate::group) fn store_hit(store: &MemoryStore, hit: &Hit, rank: Option<E
     }
 }
 
+/// Stores a value at its place in the order of eviction, and returns whether it fit.
+///
 /// Without its rank, an old value would pass for a new one, and newer values would be evicted before it.
 fn store_ranked(
     store: &MemoryStore,

@@ -7,9 +7,9 @@ use tokio::time::Instant;
 use super::{
     CopyParts,
     contents::CopySource,
-    members::HolderNotes,
+    members::BackupNotes,
     outbox::{ChangedKey, CopyCause},
-    routes::{HolderChoice, HolderHealth},
+    routes::{BackupChoice, BackupHealth},
     stream::{CopyStream, HEARTBEAT_INTERVAL, StreamRole},
     streams::CopyStreams,
     trust::is_cut_off,
@@ -25,17 +25,18 @@ use crate::{
 pub(super) struct CopyPlanner {
     parts: Arc<CopyParts>,
     pub(super) streams: CopyStreams,
-    pub(super) members: HolderNotes,
+    pub(super) members: BackupNotes,
     /// The view of the last plan.
     pub(super) view: Arc<View>,
     pub(super) stays_outside_zone: bool,
     /// Whether no member could hold a copy at the last plan.
-    pub(super) lacks_any_holder: bool,
+    pub(super) lacks_any_backup: bool,
     /// Set when a member's health has changed, or a write has found no usable stream.
     pub(super) needs_plan: bool,
     /// The served and complete slots of the last plan.
     planned: SlotSet,
-    /// When refused slots last got a new copy. Two nodes that both serve a slot would otherwise never stop.
+    /// When refused slots last got a new copy. Without a pause, two nodes that both serve a slot would keep outranking
+    /// each other.
     relabelled_at: Option<Instant>,
     /// When a refused staged copy last began again. It may be refused again at once.
     restaged_at: Option<Instant>,
@@ -50,16 +51,17 @@ enum Step<'a> {
     Stage(&'a Arc<str>),
     /// Give the current copy up, and begin an empty one.
     Replace {
-        holder: Option<&'a Arc<str>>,
+        backup: Option<&'a Arc<str>>,
         is_served: bool,
     },
 }
 
-/// Whether the slots whose current or staged copy was refused get a new one in this plan.
-#[derive(Clone, Copy)]
-struct Retries {
-    may_relabel: bool,
-    may_restage: bool,
+/// Which refused copies may begin again in this plan.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Retries {
+    Forbidden,
+    CurrentOnly,
+    CurrentAndStaged,
 }
 
 impl CopyPlanner {
@@ -68,9 +70,9 @@ impl CopyPlanner {
             view: parts.cluster.view(),
             parts,
             streams: CopyStreams::default(),
-            members: HolderNotes::default(),
+            members: BackupNotes::default(),
             stays_outside_zone: false,
-            lacks_any_holder: false,
+            lacks_any_backup: false,
             needs_plan: true,
             planned: SlotSet::default(),
             relabelled_at: None,
@@ -84,9 +86,9 @@ impl CopyPlanner {
         self.streams.give_up_where(&parts.contents.take_ended(), |_| true);
         self.follow_view();
         let view = self.view.clone();
-        let choice = HolderChoice::new(&view, parts.cluster.name(), |name| self.members.health(name));
+        let choice = BackupChoice::new(&view, parts.cluster.name(), |name| self.members.health(name));
         self.stays_outside_zone = choice.stays_outside_zone;
-        self.lacks_any_holder = choice.is_empty();
+        self.lacks_any_backup = choice.is_empty();
         self.continue_copies(&choice);
 
         // Without a quorum this node may have been replaced, and a new copy could outrank that of its successor (K4).
@@ -98,32 +100,45 @@ impl CopyPlanner {
         let complete = parts.contents.complete();
         let served = parts.ownership.slots().served().intersection(&complete);
         let unprotected = served.difference(&self.streams.accepted_where(|it| it.role != StreamRole::Staged));
-        if !std::mem::take(&mut self.needs_plan) && served == self.planned && unprotected.is_empty() {
+        let was_requested = std::mem::take(&mut self.needs_plan);
+        let is_up_to_date = served == self.planned && unprotected.is_empty();
+        if !was_requested && is_up_to_date {
             return;
         }
         // A slot that is on its way to another node needs a copy only for its last writes.
         let leaving = parts.contents.being_written(&complete.difference(&served));
-        let may_retry = |last: Option<Instant>| {
-            last.is_none_or(|at| at + HEARTBEAT_INTERVAL <= now) && !parts.cluster.needs_confirmation()
-        };
-        let may_relabel = may_retry(self.relabelled_at);
-        let retries = Retries { may_relabel, may_restage: may_relabel && may_retry(self.restaged_at) };
+        let retries = self.allowed_retries(now);
         let mut steps: BTreeMap<Step<'_>, SlotSet> = BTreeMap::new();
         for slot in served.iter().chain(leaving.iter()) {
-            let step = self.next_step(slot, served.contains(slot), choice.holder_of(slot), retries);
+            let step = self.next_step(slot, served.contains(slot), choice.backup_of(slot), retries);
             steps.entry(step).or_default().insert(slot);
         }
         let staged = self.streams.accepted_where(|it| it.role == StreamRole::Staged);
-        let unwanted = staged.difference(&steps.remove(&Step::KeepStaged).unwrap_or_default());
+        let still_wanted = steps.remove(&Step::KeepStaged).unwrap_or_default();
+        let unwanted = staged.difference(&still_wanted);
         self.streams.give_up_where(&unwanted, |it| it.role == StreamRole::Staged);
         for (step, slots) in steps {
             match step {
                 Step::Keep | Step::KeepStaged => {}
-                Step::Stage(holder) => self.stage(holder, slots, now),
-                Step::Replace { holder, is_served } => self.replace(holder, slots, is_served, now),
+                Step::Stage(backup) => self.stage(backup, slots, now),
+                Step::Replace { backup, is_served } => self.replace(backup, slots, is_served, now),
             }
         }
         self.planned = served;
+    }
+
+    fn allowed_retries(&self, now: Instant) -> Retries {
+        let may_retry = |last_try: Option<Instant>| {
+            let has_paused = last_try.is_none_or(|at| at + HEARTBEAT_INTERVAL <= now);
+            has_paused && !self.parts.cluster.needs_confirmation()
+        };
+        if !may_retry(self.relabelled_at) {
+            Retries::Forbidden
+        } else if may_retry(self.restaged_at) {
+            Retries::CurrentAndStaged
+        } else {
+            Retries::CurrentOnly
+        }
     }
 
     fn follow_view(&mut self) {
@@ -141,92 +156,96 @@ impl CopyPlanner {
     }
 
     pub(super) fn is_usable(&self, name: &str) -> bool {
-        self.members.health(name) == HolderHealth::Usable && self.view.peer(name).is_some()
+        self.members.health(name) == BackupHealth::Usable && self.view.peer(name).is_some()
     }
 
-    pub(super) fn has_usable_holder(&self, stream: &CopyStream) -> bool {
-        stream.holder.as_ref().is_some_and(|holder| self.is_usable(holder))
+    pub(super) fn has_usable_backup(&self, stream: &CopyStream) -> bool {
+        stream.backup.as_ref().is_some_and(|backup| self.is_usable(backup))
     }
 
+    /// Decides how the copy of `slot` gets to the `wanted` backup, which is `None` if no member can be one.
     fn next_step<'a>(&self, slot: Slot, is_served: bool, wanted: Option<&'a Arc<str>>, retries: Retries) -> Step<'a> {
         let replace = match wanted {
             // The others will restore this node's last copy, so it must not go on without one.
             None if is_cut_off(&self.parts.cluster) => Step::Keep,
-            holder => Step::Replace { holder, is_served },
+            backup => Step::Replace { backup, is_served },
         };
         let Some(current) = self.streams.current(slot) else { return replace };
         if current.refused.contains(slot) {
-            return if is_served && retries.may_relabel { replace } else { Step::Keep };
+            let may_relabel = is_served && retries != Retries::Forbidden;
+            return if may_relabel { replace } else { Step::Keep };
         }
-        if current.holder.as_ref() == wanted {
+        if current.backup.as_ref() == wanted {
             return Step::Keep;
         }
-        let (Some(holder), Some(wanted)) = (&current.holder, wanted) else { return replace };
-        if !self.is_usable(holder) {
-            // A silent holder still has the values. Another silent one would have none, and neither would the holder of a
-            // copy that this node begins just before it closes its ports.
+        let (Some(backup), Some(wanted)) = (&current.backup, wanted) else { return replace };
+        if !self.is_usable(backup) {
+            // A silent backup still has the values, so it is replaced only if the new copy can fill. That takes a
+            // backup that answers, and an owner that is not about to close its ports.
             let can_fill = self.is_usable(wanted) && !self.parts.cluster.has_stopped_claiming();
-            let is_silent = self.members.health(holder) == HolderHealth::Silent;
+            let is_silent = self.members.health(backup) == BackupHealth::Silent;
             return if is_silent && !can_fill { Step::Keep } else { replace };
         }
-        let is_switching = current.is_full() && !current.is_open() || current.role == StreamRole::CatchingUp;
+        let is_opening = current.is_filled() && !current.is_open();
+        let is_switching = is_opening || current.role == StreamRole::CatchingUp;
         if !is_served || is_switching || !self.is_usable(wanted) {
             return Step::Keep;
         }
-        if !current.is_full() || !self.members.can_stage(wanted) || !is_enabled(Rule::K5) {
+        let should_stage = current.is_filled() && self.members.can_stage(wanted) && is_enabled(Rule::K5);
+        if !should_stage {
             return replace;
         }
-        match self.streams.staged(slot) {
-            Some(staged) if staged.holder.as_ref() == Some(wanted) && !staged.refused.contains(slot) => {
-                Step::KeepStaged
-            }
-            Some(staged) if staged.refused.contains(slot) && !retries.may_restage => Step::KeepStaged,
-            _ => Step::Stage(wanted),
-        }
+        let Some(staged) = self.streams.staged(slot) else { return Step::Stage(wanted) };
+        let begins_again = if staged.refused.contains(slot) {
+            retries == Retries::CurrentAndStaged
+        } else {
+            staged.backup.as_ref() != Some(wanted)
+        };
+        if begins_again { Step::Stage(wanted) } else { Step::KeepStaged }
     }
 
-    fn stage(&mut self, holder: &Arc<str>, slots: SlotSet, now: Instant) {
+    fn stage(&mut self, backup: &Arc<str>, slots: SlotSet, now: Instant) {
         let is_refused = |slot| self.streams.staged(slot).is_some_and(|it| it.refused.contains(slot));
         if slots.iter().any(is_refused) {
             self.restaged_at = Some(now);
         }
-        self.begin(Some(holder), slots, CopyStart::Staged, Version::ZERO);
+        self.begin(Some(backup), slots, CopyStart::Staged, None);
     }
 
-    fn replace(&mut self, holder: Option<&Arc<str>>, slots: SlotSet, is_served: bool, now: Instant) {
+    fn replace(&mut self, backup: Option<&Arc<str>>, slots: SlotSet, is_served: bool, now: Instant) {
         let is_refused = |slot| self.streams.current(slot).is_some_and(|it| it.refused.contains(slot));
-        let mut least_term = Version::ZERO;
+        let mut least_term = None;
         if is_served && slots.iter().any(is_refused) {
-            // This node serves the slots, so the refusal comes from a restarted holder or from a former owner's label.
+            // This node serves the slots, so the refusal comes from a restarted backup or from a former owner's label.
             self.relabelled_at = Some(now);
-            least_term = self.parts.cluster.next_version();
+            least_term = Some(self.parts.cluster.next_version());
         }
-        self.begin(holder, slots, CopyStart::Empty, least_term);
+        self.begin(backup, slots, CopyStart::Empty, least_term);
     }
 
     /// Goes on with the copies from which the arriving slots are filled, so that they can be written at once (K6).
-    /// That happens only once, because the other holders miss the writes.
-    fn continue_copies(&mut self, choice: &HolderChoice<'_>) {
+    /// That happens only once, because the other backups miss the writes.
+    fn continue_copies(&mut self, choice: &BackupChoice<'_>) {
         for (id, slots, source) in self.parts.contents.unplanned_sources() {
             self.continue_copy(&slots, &source, choice);
             self.parts.contents.mark_planned(id);
         }
     }
 
-    fn continue_copy(&mut self, slots: &SlotSet, source: &CopySource, choice: &HolderChoice<'_>) {
-        let holders = source.holders.iter().filter(|holder| holder.can_move && self.is_usable(&holder.name));
-        let holders: Vec<_> = holders.map(|holder| &holder.name).collect();
-        let Some(first) = holders.first() else { return };
-        let mut by_holder: BTreeMap<&Arc<str>, SlotSet> = BTreeMap::new();
+    fn continue_copy(&mut self, slots: &SlotSet, source: &CopySource, choice: &BackupChoice<'_>) {
+        let backups = source.backups.iter().filter(|backup| backup.can_move && self.is_usable(&backup.name));
+        let backups: Vec<_> = backups.map(|backup| &backup.name).collect();
+        let Some(first) = backups.first() else { return };
+        let mut by_backup: BTreeMap<&Arc<str>, SlotSet> = BTreeMap::new();
         for slot in slots.iter() {
-            let wanted = holders.iter().find(|holder| Some(**holder) == choice.holder_of(slot));
-            by_holder.entry(wanted.unwrap_or(first)).or_default().insert(slot);
+            let wanted = backups.iter().find(|backup| Some(**backup) == choice.backup_of(slot));
+            by_backup.entry(wanted.unwrap_or(first)).or_default().insert(slot);
         }
         // A claim can be older than the previous owner's last copy. Under that copy's term, the values that its owner
         // seals after a partition would outrank this node's (K4).
         let least_term = term_after(source.label.term);
-        for (holder, slots) in by_holder {
-            self.begin(Some(holder), slots, CopyStart::Continued(source.label.id), least_term);
+        for (backup, slots) in by_backup {
+            self.begin(Some(backup), slots, CopyStart::Continued(source.label.id), Some(least_term));
         }
         // The merge after a split stores keys before there is a stream for them.
         for key in self.parts.contents.written_keys() {
@@ -238,16 +257,18 @@ impl CopyPlanner {
     }
 
     /// Begins a copy whose label is higher than this node's earlier ones for `slots`, and has at least `least_term`.
-    fn begin(&mut self, holder: Option<&Arc<str>>, slots: SlotSet, start: CopyStart, least_term: Version) {
+    fn begin(&mut self, backup: Option<&Arc<str>>, slots: SlotSet, start: CopyStart, least_term: Option<Version>) {
         let earlier = self.streams.iter().filter(|stream| !stream.slots.is_disjoint(&slots));
-        let least_term = earlier.map(|stream| stream.label.term).fold(least_term, Ord::max);
+        let least_term = earlier.map(|stream| stream.label.term).chain(least_term).max();
         let label = self.parts.new_label(&slots, least_term);
         self.parts.history.lock().note_begun(&slots, label.term);
-        let refused = self.parts.holder.with_ledger(|ledger| ledger.outranking(label, &slots));
-        let mut stream = CopyStream::new(label, holder.cloned(), slots, start);
-        self.needs_plan |= !refused.is_empty();
+        let refused = self.parts.backup.with_ledger(|ledger| ledger.outranking(label, &slots));
+        let mut stream = CopyStream::new(label, backup.cloned(), slots, start);
+        if !refused.is_empty() {
+            self.needs_plan = true;
+        }
         stream.refused = refused;
-        if holder.is_none() {
+        if backup.is_none() {
             self.parts.note_opened(&stream);
         }
         self.streams.insert(stream);
@@ -257,10 +278,12 @@ impl CopyPlanner {
     pub(super) fn promote_staged(&mut self) {
         let is_ready = |stream: &&CopyStream| stream.role == StreamRole::Staged && stream.has_nearly_caught_up();
         let ready: Vec<_> = self.streams.iter().filter(is_ready).map(|stream| stream.label.id).collect();
-        ready.into_iter().for_each(|id| self.streams.promote(id));
+        for id in ready {
+            self.streams.promote(id);
+        }
     }
 
-    /// Turns the values of released slots into a copy, once their last changes have reached their holders (K6).
+    /// Turns the values of released slots into a copy, once their last changes have reached their backups (K6).
     /// Returns whether some slots still have to wait.
     pub(super) fn seal_released(&mut self) -> bool {
         let CopyParts { contents, ownership, cache, .. } = &*self.parts;
@@ -272,7 +295,7 @@ impl CopyPlanner {
         contents.cancel_release(&returned);
         let released = contents.released().intersection(&contents.complete());
         let mut busy = contents.being_written(&released);
-        // The values of an older release may still be on their way here.
+        // The values that an older build pushes may still be on their way here.
         let pushed = self.parts.being_pushed().intersection(&released);
         let released = released.difference(&pushed);
         let mut unstreamed = released.clone();
@@ -282,15 +305,16 @@ impl CopyPlanner {
             unstreamed = unstreamed.difference(&stream.slots);
             // A refused write is never confirmed.
             busy = busy.difference(&stream.refused.intersection(&stream.slots));
-            let is_healthy = stream.failures == 0 && self.has_usable_holder(stream);
+            let is_healthy = stream.failures == 0 && self.has_usable_backup(stream);
             if is_healthy && !stream.is_open() {
                 busy = busy.union(&stream.accepted());
-            } else if is_healthy && stream.is_full() {
+            } else if is_healthy && stream.is_filled() {
                 busy = busy.union(&stream.unconfirmed(cache).intersection(&stream.accepted()));
             }
             let ready = stream.slots.intersection(&released).difference(&busy);
-            let holder = stream.holder.clone().filter(|_| is_healthy && stream.can_be_continued());
-            self.parts.seal(&ready.difference(&stream.refused), Some(stream.label), holder);
+            let can_be_continued = is_healthy && stream.can_be_continued();
+            let also_on = if can_be_continued { stream.backup.clone() } else { None };
+            self.parts.seal(&ready.difference(&stream.refused), Some(stream.label), also_on);
             self.parts.seal(&ready.intersection(&stream.refused), Some(stream.label), None);
         }
         self.parts.seal(&unstreamed.difference(&busy), None, None);
@@ -300,13 +324,15 @@ impl CopyPlanner {
 
 /// Returns the next possible term. One from the clock could outrank a node that has replaced this one meanwhile.
 fn term_after(term: Version) -> Version {
-    Version::new(HybridTime::from_bits(term.reading().to_bits().saturating_add(1)), term.incarnation())
+    let next_reading = term.reading().to_bits().saturating_add(1);
+    Version::new(HybridTime::from_bits(next_reading), term.incarnation())
 }
 
 impl CopyParts {
     /// Returns a new label for `slots`. Its term is at least that of their acquisition, and at least `least_term`.
-    pub(super) fn new_label(&self, slots: &SlotSet, least_term: Version) -> CopyLabel {
+    pub(super) fn new_label(&self, slots: &SlotSet, least_term: Option<Version>) -> CopyLabel {
         let acquired = self.ownership.slots().by_term(slots).into_keys();
-        CopyLabel { term: acquired.fold(least_term, Ord::max), id: self.cluster.next_version() }
+        let term = acquired.chain(least_term).max().unwrap_or(Version::ZERO);
+        CopyLabel { term, id: self.cluster.next_version() }
     }
 }

@@ -1,11 +1,11 @@
-//! Moves slots to and from a node that runs an older release or keeps no copies.
+//! Moves slots to and from a node that runs an older build or keeps no copies.
 //!
 //! Such a node neither fetches sealed values nor seals its own, so the values are pushed as in a group without copies
 //! (H1). They have no second copy on the way.
 
 use tokio::time::sleep;
 
-use super::{CopyParts, GroupCopies, UnconfirmedWrite, confirmation::REFUSAL_BACKOFF, page::page_timeout};
+use super::{CopyParts, GroupCopies, UnconfirmedWrite, confirmation::REFUSAL_BACKOFF, page::PAGE_TIMEOUT};
 use crate::{
     Version,
     message::{BackupOp, CopyStart, PeerError},
@@ -20,7 +20,7 @@ const VOID_TRIES_MAX: u32 = 10;
 pub(crate) enum MoveMethod {
     /// It fetches them from a copy.
     Fetched,
-    /// It runs an older release or keeps no copies, so they have to be pushed (H1).
+    /// It runs an older build or keeps no copies, so they have to be pushed (H1).
     Pushed,
     /// It has not answered, or has yet to open the group.
     Unknown,
@@ -29,7 +29,7 @@ pub(crate) enum MoveMethod {
 impl GroupCopies {
     pub(crate) async fn move_method_for(&self, claimer: &str) -> MoveMethod {
         let probe = BackupOp::Take { term: Version::ZERO, slots: SlotSet::default() };
-        match self.0.call(claimer, probe, page_timeout(0)).await {
+        match self.0.call(claimer, probe, PAGE_TIMEOUT).await {
             Ok(_) => MoveMethod::Fetched,
             Err(PeerError::Remote(error)) if error.is_invalid() => MoveMethod::Pushed,
             // Waiting won't help. The values stay sealed, in case the claimer's setting is corrected (P12).
@@ -43,27 +43,29 @@ impl GroupCopies {
     pub(crate) async fn void_copies(&self, slots: &SlotSet) {
         let parts = self.0.clone();
         // Only the values that have arrived here can be pushed.
-        parts
-            .contents
-            .wait_until(|contents| contents.present().difference(&contents.complete()).is_disjoint(slots))
-            .await;
-        parts.contents.end(&slots.intersection(&parts.contents.released()), |key| parts.cache.slot_of(key), |_| {});
+        parts.contents.wait_until(|contents| contents.have_arrived(slots)).await;
+        let released = slots.intersection(&parts.contents.released());
+        parts.contents.end(&released, |key| parts.cache.slot_of(key), |_| {});
         let label = parts.label_above_own(slots);
-        parts.holder.announce(label, slots);
+        parts.backup.announce(label, slots);
         let void = BackupOp::Begin { label, slots: slots.clone(), start: CopyStart::Elsewhere };
         tokio::spawn(async move { parts.tell_all(&void, VOID_TRIES_MAX).await });
     }
 }
 
 impl UnconfirmedWrite<'_> {
-    /// A next owner of an older release ends this node's copy at once, and then gets the write with the handoff.
+    /// Returns whether the write has reached the slot's next owner with the handoff. An owner that runs an older build
+    /// ends this node's copy at once, so no backup can confirm the write.
     pub(super) async fn is_pushed_to_next_owner(&self) -> bool {
-        let (CopyParts { ownership, contents, .. }, slot) = (&*self.copies.0, self.slot);
+        let CopyParts { ownership, contents, .. } = &*self.copies.0;
+        let slot = self.slot;
         let Some(claimer) = ownership.likely_holder(slot) else { return false };
         if self.copies.move_method_for(&claimer).await != MoveMethod::Pushed {
             return false;
         }
-        while contents.tenure(slot) == self.tenure.wrapping_add(1) && ownership.is_released(slot) {
+        // Voiding the copy has ended the write's tenure. After a further one, the store may have lost the write.
+        let tenure_of_handoff = self.tenure.wrapping_add(1);
+        while contents.tenure(slot) == tenure_of_handoff && ownership.is_released(slot) {
             if ownership.slots().has_passed_on(slot) {
                 return true;
             }
@@ -74,9 +76,10 @@ impl UnconfirmedWrite<'_> {
 }
 
 impl CopyParts {
-    /// Returns the slots whose previous owner, of an older release, is still pushing their values.
+    /// Returns the slots whose previous owner, of an older build, is still pushing their values.
     pub(super) fn being_pushed(&self) -> SlotSet {
-        let (pushed, view) = (self.history.lock().pushed.clone(), self.cluster.view());
+        let pushed = self.history.lock().pushed.clone();
+        let view = self.cluster.view();
         if pushed.is_empty() {
             return pushed;
         }

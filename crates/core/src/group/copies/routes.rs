@@ -4,12 +4,12 @@ use std::{hash::BuildHasher, sync::Arc};
 
 use foldhash::quality::FixedState;
 
-use super::trust::MEMBERS_OUTSIDE_ZONE_MIN;
+use super::trust::{MEMBERS_OUTSIDE_ZONE_MIN, known_incarnation};
 use crate::{Member, MemberState, View, placement::Slot};
 
-/// What this node has found out about a member as a holder.
+/// What this node has found out about a member as a backup.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
-pub(super) enum HolderHealth {
+pub(super) enum BackupHealth {
     #[default]
     Usable,
     /// It does not answer, but may still have a copy. If no member is usable, writes wait for it.
@@ -18,8 +18,16 @@ pub(super) enum HolderHealth {
     Absent,
 }
 
+/// How well a member is suited as a backup. The lowest rank is the best, and earlier fields count more.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct BackupRank {
+    health: BackupHealth,
+    state: u8,
+    is_in_own_zone: bool,
+}
+
 /// The members that are best suited to hold this node's copies.
-pub(super) struct HolderChoice<'a> {
+pub(super) struct BackupChoice<'a> {
     view: &'a View,
     best: Vec<&'a Member>,
     /// Whether only members in other zones qualify, even silent ones. Then the loss of this node's whole zone can't
@@ -27,20 +35,30 @@ pub(super) struct HolderChoice<'a> {
     pub(super) stays_outside_zone: bool,
 }
 
-impl<'a> HolderChoice<'a> {
+impl<'a> BackupChoice<'a> {
     /// Prefers members that answer, then those that are going to stay, and then those in another zone.
-    pub(super) fn new(view: &'a View, me: &str, health: impl Fn(&str) -> HolderHealth) -> Self {
+    pub(super) fn new(view: &'a View, me: &str, health: impl Fn(&str) -> BackupHealth) -> Self {
         let zone = view.me().map(|me| &me.zone);
         let can_hold =
-            |member: &&Member| *member.name != *me && member.weight > 0 && health(&member.name) != HolderHealth::Absent;
-        let rank = |member: &Member| {
-            let state = [MemberState::Serving, MemberState::Joining].iter().position(|state| *state == member.state);
-            (health(&member.name), state.unwrap_or(usize::MAX), Some(&member.zone) == zone)
+            |member: &&Member| *member.name != *me && member.weight > 0 && health(&member.name) != BackupHealth::Absent;
+        let is_in_own_zone = |member: &Member| Some(&member.zone) == zone;
+        let rank = |member: &Member| BackupRank {
+            health: health(&member.name),
+            state: match member.state {
+                MemberState::Serving => 0,
+                MemberState::Joining => 1,
+                _ => 2,
+            },
+            is_in_own_zone: is_in_own_zone(member),
         };
-        // A static list would never remove a silent zone, so writes would wait for it for ever.
-        let is_outside = |member: &Member| Some(&member.zone) != zone && member.takes_keys() && member.incarnation != 0;
+        let is_outside = |member: &Member| {
+            // A static list would never remove a silent zone, so writes would wait for it for ever.
+            let is_from_static_list = known_incarnation(member.incarnation).is_none();
+            !is_in_own_zone(member) && member.takes_keys() && !is_from_static_list
+        };
         let candidates = view.members().iter().filter(can_hold);
-        let stays_outside_zone = candidates.clone().filter(|it| is_outside(it)).count() >= MEMBERS_OUTSIDE_ZONE_MIN;
+        let outside_count = candidates.clone().filter(|member| is_outside(member)).count();
+        let stays_outside_zone = outside_count >= MEMBERS_OUTSIDE_ZONE_MIN;
         let candidates = candidates.filter(|member| !stays_outside_zone || is_outside(member));
         let best_rank = candidates.clone().map(rank).min();
         let best = candidates.filter(|member| Some(rank(member)) == best_rank).collect();
@@ -53,11 +71,16 @@ impl<'a> HolderChoice<'a> {
 
     /// Returns the slot's stand-in if that is among the best, because it will be the slot's next owner. Otherwise the
     /// slots are spread by rendezvous hashing, so that few copies move when the members change.
-    pub(super) fn holder_of(&self, slot: Slot) -> Option<&'a Arc<str>> {
-        let stand_in = self.best.first().and_then(|_| self.view.stand_in(slot, &[]));
-        let score = |member: &&&Member| FixedState::with_seed(slot.number().into()).hash_one(&member.name);
-        let chosen =
-            self.best.iter().find(|member| Some(**member) == stand_in).or_else(|| self.best.iter().max_by_key(score));
-        chosen.map(|member| &member.name)
+    pub(super) fn backup_of(&self, slot: Slot) -> Option<&'a Arc<str>> {
+        if self.best.is_empty() {
+            return None;
+        }
+        let stand_in = self.view.stand_in(slot, &[]);
+        if let Some(member) = self.best.iter().find(|member| Some(**member) == stand_in) {
+            return Some(&member.name);
+        }
+        let hasher = FixedState::with_seed(slot.number().into());
+        let chosen = self.best.iter().max_by_key(|member| hasher.hash_one(&member.name))?;
+        Some(&chosen.name)
     }
 }

@@ -8,8 +8,9 @@ use tokio::time::{Instant, sleep};
 use super::{
     CopyParts,
     arrival::RETRY_BACKOFF,
-    contents::{ArrivalId, CopySource, SourceHolder},
+    contents::{ArrivalId, CopySource, SourceBackup},
     keeps_no_copies,
+    trust::known_incarnation,
 };
 use crate::{
     Peer, Version,
@@ -26,8 +27,8 @@ const FIND_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the search goes on while no member has replied.
 const FIRST_REPLY_WAIT: Duration = Duration::from_secs(3);
 
-/// How long it goes on for a copy that a silent member may have, or keeps from being used. A registry removes a dead
-/// member within this time.
+/// How long the search waits for a silent member that may have a copy, or whose reply must prove that one is current. A
+/// registry removes a dead member within this time.
 const COPY_WAIT: Duration = Duration::from_secs(15);
 
 /// The result of a search.
@@ -47,15 +48,20 @@ pub(super) struct UsableCopy {
 
 /// The replies to one request to all members.
 struct MemberReplies {
-    /// `None` stands for a member that keeps no copies of the group.
-    replies: BTreeMap<Arc<str>, Option<FoundCopies>>,
-    /// The members that this node knows to matter.
+    /// Includes this node's own reply.
+    replies: BTreeMap<Arc<str>, SearchReply>,
+    /// The members that may know a later copy, according to this node.
     witnesses: Vec<NodeRun>,
+}
+
+enum SearchReply {
+    Found(FoundCopies),
+    KeepsNoCopies,
 }
 
 /// A member's offer of the latest copy of some slots.
 struct Offer<'a> {
-    holder: &'a Arc<str>,
+    backup: &'a Arc<str>,
     found: &'a FoundCopies,
     copy: &'a KnownCopy,
 }
@@ -80,10 +86,12 @@ pub(super) async fn find_copies(parts: &CopyParts, id: ArrivalId, term: Version)
         let is_silent =
             |peer: &Arc<Peer>| !round.replies.contains_key(&peer.member().name) && !peer.refuses_connections();
         let has_silent_member = view.peers().any(is_silent);
+        let may_find_more = !awaited.is_empty() || (lacks_values && has_silent_member);
+        let has_only_own_reply = round.replies.len() == 1;
         // A cluster that starts has no copies, and must not wait for the members that are not up yet.
-        let period = if !awaited.is_empty() || (lacks_values && has_silent_member) {
+        let period = if may_find_more {
             COPY_WAIT
-        } else if has_silent_member && round.replies.len() == 1 {
+        } else if has_silent_member && has_only_own_reply {
             FIRST_REPLY_WAIT
         } else {
             Duration::ZERO
@@ -98,21 +106,26 @@ pub(super) async fn find_copies(parts: &CopyParts, id: ArrivalId, term: Version)
 async fn ask_members(parts: &CopyParts, term: Version, slots: &SlotSet) -> MemberReplies {
     let ask = |name: Arc<str>| async move {
         match parts.call(&name, BackupOp::Find { term, slots: slots.clone() }, FIND_TIMEOUT).await {
-            Ok(BackupReply::Found(found)) => Some((name, Some(found))),
-            Err(error) if keeps_no_copies(&error) => Some((name, None)),
+            Ok(BackupReply::Found(found)) => Some((name, SearchReply::Found(found))),
+            Err(error) if keeps_no_copies(&error) => Some((name, SearchReply::KeepsNoCopies)),
             Ok(_) | Err(_) => None,
         }
     };
-    let own = parts.holder.find(term, slots);
+    let own = parts.backup.find(term, slots);
     let others = stream::iter(parts.cluster.view().peer_names()).map(ask).buffer_unordered(CONCURRENT_CALLS_MAX);
-    let others = others.collect::<Vec<_>>().await.into_iter().flatten();
+    let others: Vec<_> = others.collect().await;
+    let mut replies: BTreeMap<_, _> = others.into_iter().flatten().collect();
     let witnesses = own.witnesses.clone();
-    MemberReplies { replies: others.chain([(parts.cluster.name().clone(), Some(own))]).collect(), witnesses }
+    replies.insert(parts.cluster.name().clone(), SearchReply::Found(own));
+    MemberReplies { replies, witnesses }
 }
 
 impl MemberReplies {
     fn found(&self) -> impl Iterator<Item = (&Arc<str>, &FoundCopies)> {
-        self.replies.iter().filter_map(|(name, found)| Some((name, found.as_ref()?)))
+        self.replies.iter().filter_map(|(name, reply)| match reply {
+            SearchReply::Found(found) => Some((name, found)),
+            SearchReply::KeepsNoCopies => None,
+        })
     }
 
     /// Returns what this round has found, and the slots for which a later round may find a copy.
@@ -132,7 +145,8 @@ impl MemberReplies {
             }
             result.usable.extend(usable);
             // A running owner that offers nothing has passed the slots to a node without copies, or has had no values.
-            if !self.found().any(|(_, found)| found.incarnation == label.id.incarnation()) {
+            let is_owner_running = self.found().any(|(_, found)| found.incarnation == label.id.incarnation());
+            if !is_owner_running {
                 result.had_values = result.had_values.union(&slots);
             }
         }
@@ -141,16 +155,17 @@ impl MemberReplies {
 
     /// Groups `slots` by the highest label that any member knows. An earlier copy won't do (K2):
     ///
-    /// 1. The owner can't reach the holder, and begins a copy on another member.
+    /// 1. The owner can't reach the backup, and begins a copy on another member.
     /// 2. It acknowledges a write, and crashes.
-    /// 3. The first holder takes the slot over, and still has the older value.
+    /// 3. The first backup takes the slot over, and still has the older value.
     fn latest_labels(&self, slots: &SlotSet) -> BTreeMap<CopyLabel, SlotSet> {
         let mut known: Vec<_> = self.found().flat_map(|(_, found)| &found.copies).collect();
         known.sort_by_key(|copy| copy.label);
         if is_enabled(Rule::K2) {
             known.reverse();
         }
-        let (mut undecided, mut latest) = (slots.clone(), BTreeMap::<_, SlotSet>::new());
+        let mut undecided = slots.clone();
+        let mut latest = BTreeMap::<_, SlotSet>::new();
         for copy in known {
             let decided = copy.slots.intersection(&undecided);
             undecided = undecided.difference(&decided);
@@ -162,24 +177,31 @@ impl MemberReplies {
 
     fn offers(&self, label: CopyLabel) -> impl Iterator<Item = Offer<'_>> {
         let known =
-            self.found().flat_map(|(holder, found)| found.copies.iter().map(move |copy| Offer { holder, found, copy }));
+            self.found().flat_map(|(backup, found)| found.copies.iter().map(move |copy| Offer { backup, found, copy }));
         known.filter(move |offer| offer.copy.label == label && offer.copy.offered_for.is_some())
     }
 
-    /// Returns whether every run that could know a later copy has replied, but for the one that the holder has named
+    /// Returns whether every run that could know a later copy has replied, but for the one that the backup has named
     /// (K3).
     fn is_proven(&self, offer: &Offer<'_>) -> bool {
         let is_excused = |name: &Arc<str>| offer.copy.offered_for.as_ref() == Some(name);
-        let by_holder = offer.found.witnesses.iter().all(|run| is_excused(&run.0) || self.has_replied(run));
-        let by_me = self.witnesses.iter().all(|(name, _)| is_excused(name) || self.replies.contains_key(name));
-        by_me && (by_holder || !is_enabled(Rule::K3))
+        let mut backups_witnesses = offer.found.witnesses.iter().filter(|(name, _)| !is_excused(name));
+        if is_enabled(Rule::K3) && !backups_witnesses.all(|run| self.has_replied(run)) {
+            return false;
+        }
+        let mut own_witnesses = self.witnesses.iter().filter(|(name, _)| !is_excused(name));
+        own_witnesses.all(|(name, _)| self.replies.contains_key(name))
     }
 
-    /// Returns whether this very run has replied. One whose incarnation is unknown, which is 0, matches any.
+    /// Returns whether this run has replied. A later run of the member does not count, because it has forgotten the
+    /// labels. If the incarnation is unknown, any run counts.
     fn has_replied(&self, (name, incarnation): &NodeRun) -> bool {
         match self.replies.get(name) {
-            Some(Some(found)) => *incarnation == 0 || *incarnation == found.incarnation,
-            Some(None) => true,
+            Some(SearchReply::Found(found)) => match known_incarnation(*incarnation) {
+                Some(expected) => found.incarnation == expected,
+                None => true,
+            },
+            Some(SearchReply::KeepsNoCopies) => true,
             None => false,
         }
     }
@@ -187,19 +209,26 @@ impl MemberReplies {
 
 /// Groups `slots` by the members that offer the copy with this `label`. A partial copy is the last resort.
 fn usable_copies(label: CopyLabel, slots: &SlotSet, mut offers: Vec<Offer<'_>>) -> Vec<UsableCopy> {
+    if offers.is_empty() {
+        return Vec::new();
+    }
     offers.sort_by_key(|offer| offer.copy.is_partial);
     let mut by_offers: BTreeMap<Vec<usize>, SlotSet> = BTreeMap::new();
-    for slot in slots.iter().filter(|_| !offers.is_empty()) {
+    for slot in slots.iter() {
         let mut indexes: Vec<_> = (0..offers.len()).filter(|index| offers[*index].copy.slots.contains(slot)).collect();
         let Some(best) = indexes.first().map(|index| offers[*index].copy) else { continue };
         indexes.retain(|index| offers[*index].copy.is_partial == best.is_partial);
         by_offers.entry(indexes).or_default().insert(slot);
     }
-    let usable = |(indexes, slots): (Vec<usize>, SlotSet)| {
-        let chosen = || indexes.iter().map(|index| &offers[*index]);
-        let holder = |offer: &Offer<'_>| SourceHolder { name: offer.holder.clone(), can_move: offer.found.can_move };
-        let source = CopySource { label, holders: chosen().map(holder).collect() };
-        UsableCopy { slots, source, is_partial: chosen().any(|offer| offer.copy.is_partial) }
-    };
-    by_offers.into_iter().map(usable).collect()
+    let mut usable = Vec::new();
+    for (indexes, slots) in by_offers {
+        let is_partial = indexes.iter().any(|index| offers[*index].copy.is_partial);
+        let mut backups = Vec::new();
+        for index in indexes {
+            let offer = &offers[index];
+            backups.push(SourceBackup { name: offer.backup.clone(), can_move: offer.found.can_move });
+        }
+        usable.push(UsableCopy { slots, source: CopySource { label, backups }, is_partial });
+    }
+    usable
 }

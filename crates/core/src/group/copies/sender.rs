@@ -13,9 +13,9 @@ use super::{
     arrival::start_arrivals,
     mismatch_error,
     outbox::{CHANGED_KEYS_MAX, ChangedKey, CopyCause, CopyProgress, PendingKeys},
-    page::page_timeout,
+    page::PAGE_TIMEOUT,
     planner::CopyPlanner,
-    routes::HolderHealth,
+    routes::BackupHealth,
     stream::{CopyStream, HEARTBEAT_INTERVAL, OwnerStanding, StreamRole},
     trust::is_cut_off,
 };
@@ -25,7 +25,7 @@ use crate::{
     placement::Slot,
 };
 
-/// The scan for a new copy's keys pauses while this many wait for a holder.
+/// The scan for a new copy's keys pauses while this many wait for a backup.
 const SCAN_AHEAD_MAX: usize = 4 * PUSH_ENTRIES_MAX;
 
 /// How often released slots are checked while their last writes run. The next owner's requests wait meanwhile.
@@ -34,8 +34,7 @@ const SEAL_POLL_INTERVAL: Duration = Duration::from_millis(2);
 pub(super) struct CopySender {
     parts: Arc<CopyParts>,
     planner: CopyPlanner,
-    /// The position of the scan, and the streams that it is for.
-    scan: Option<(u32, Vec<Version>)>,
+    scan: Option<FillScan>,
     /// Whether released slots wait for their last writes.
     is_sealing: bool,
     /// Whether a stream has opened or filled since the last report.
@@ -43,11 +42,52 @@ pub(super) struct CopySender {
     calls: FuturesUnordered<BoxFuture<'static, EndedCall>>,
 }
 
+/// A pass over the store that finds the keys for new copies.
+struct FillScan {
+    position: u32,
+    /// The IDs of the streams that get the keys, in ascending order.
+    streams: Vec<Version>,
+}
+
+impl FillScan {
+    fn is_for(&self, stream: &CopyStream) -> bool {
+        self.streams.binary_search(&stream.label.id).is_ok()
+    }
+}
+
+/// What the receiver of a call has to do with the copy.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CopyRecipient {
+    Backup,
+    /// It only learns that the copy exists.
+    OtherMember,
+}
+
 struct EndedCall {
     to: Arc<str>,
     stream: Version,
-    is_holder: bool,
+    recipient: CopyRecipient,
     result: Result<CopyReceipt, PeerError>,
+}
+
+/// The properties of a stream whose change calls for a new plan and a new report.
+#[derive(PartialEq, Eq)]
+struct StreamProgress {
+    is_open: bool,
+    is_filled: bool,
+    can_complete: bool,
+    is_backup_full: bool,
+}
+
+impl StreamProgress {
+    fn of(stream: &CopyStream) -> Self {
+        Self {
+            is_open: stream.is_open(),
+            is_filled: stream.is_filled(),
+            can_complete: stream.can_complete(),
+            is_backup_full: stream.is_backup_full(),
+        }
+    }
 }
 
 impl CopySender {
@@ -59,18 +99,20 @@ impl CopySender {
     /// Runs until the group is closed or the node has stopped.
     pub(super) async fn run(mut self) {
         let parts = self.parts.clone();
-        let (mut ownership_changes, mut content_changes) =
-            (parts.ownership.signals.changes(), parts.contents.changes());
-        let (mut tick_at, mut has_changed) = (Instant::now(), true);
+        let mut ownership_changes = parts.ownership.signals.changes();
+        let mut content_changes = parts.contents.changes();
+        let mut tick_at = Instant::now();
+        let mut has_changed = true;
         let mut timer = pin!(sleep_until(tick_at));
         loop {
-            let (PendingKeys { keys, has_overflowed, is_closed }, now) = (parts.outbox.take(), Instant::now());
+            let PendingKeys { keys, has_overflowed, is_closed } = parts.outbox.take();
+            let now = Instant::now();
             if is_closed || parts.cluster.contact().has_ended() {
                 return parts.close();
             }
             if tick_at <= now {
                 tick_at = now + HEARTBEAT_INTERVAL;
-                parts.holder.tidy();
+                parts.backup.tidy();
                 has_changed = true;
             }
             // A key must not reach a stream from before its slot was purged.
@@ -78,26 +120,33 @@ impl CopySender {
                 content_changes.mark_unchanged();
                 has_changed = true;
             }
+            // A stream that has missed keys or is too far behind ends here, and a later plan begins a new copy.
             self.planner.streams.retain(|stream| !has_overflowed && stream.queued() <= CHANGED_KEYS_MAX);
-            let is_news = std::mem::take(&mut has_changed) || self.planner.needs_plan || has_overflowed;
-            if is_news {
+            let must_plan = has_changed || self.planner.needs_plan || has_overflowed;
+            has_changed = false;
+            if must_plan {
                 start_arrivals(&parts);
                 self.planner.plan(now);
             }
-            keys.into_iter().for_each(|changed| self.route(changed));
-            if is_news || self.is_sealing {
+            for changed in keys {
+                self.route(changed);
+            }
+            if must_plan || self.is_sealing {
                 self.is_sealing = self.planner.seal_released();
             }
             let is_scanning = self.scan_step();
             self.planner.promote_staged();
             self.send_updates(now);
-            if std::mem::take(&mut self.has_progressed) || is_news {
+            if self.has_progressed || must_plan {
+                self.has_progressed = false;
                 self.tell_members(now);
                 self.report();
             }
-            let seal_at = self.is_sealing.then(|| now + SEAL_POLL_INTERVAL);
-            let due_at =
-                self.planner.streams.iter().filter_map(CopyStream::due_at).chain(seal_at).fold(tick_at, Ord::min);
+            let messages_due_at = self.planner.streams.iter().filter_map(CopyStream::due_at);
+            let mut due_at = messages_due_at.fold(tick_at, Ord::min);
+            if self.is_sealing {
+                due_at = due_at.min(now + SEAL_POLL_INTERVAL);
+            }
             if due_at < timer.deadline() || timer.is_elapsed() {
                 timer.as_mut().reset(due_at);
             }
@@ -113,7 +162,7 @@ impl CopySender {
         }
     }
 
-    /// Queues a key for its holders. A write that can't be queued is dropped, and tries again after the next plan.
+    /// Queues a key for its backups. A write that can't be queued is dropped, and tries again after the next plan.
     fn route(&mut self, changed: ChangedKey) {
         let slot = match &changed.cause {
             CopyCause::Write(write) => write.slot,
@@ -128,38 +177,58 @@ impl CopySender {
 
     fn may_queue_write(&self, slot: Slot) -> bool {
         let Some(stream) = self.planner.streams.current(slot) else { return false };
-        // Without a holder, the write is acknowledged at once, so this must not rely on an old plan.
-        let is_plan_current =
-            || !self.planner.needs_plan && self.planner.view.number() == self.parts.cluster.peek_view().number();
-        let may_go_without = || is_plan_current() && self.planner.lacks_any_holder && !is_cut_off(&self.parts.cluster);
-        stream.holder.is_some() || may_go_without()
+        if stream.backup.is_some() {
+            return true;
+        }
+        // Without a backup, the write is acknowledged at once, so this must not rely on an old plan.
+        let Self { planner, parts, .. } = self;
+        let is_plan_current = !planner.needs_plan && planner.view.number() == parts.cluster.peek_view().number();
+        is_plan_current && planner.lacks_any_backup && !is_cut_off(&parts.cluster)
+    }
+
+    /// Begins a scan for the streams that need one, if the store has all their values.
+    fn begin_scan(&mut self) -> Option<FillScan> {
+        let mut streams = Vec::new();
+        for stream in self.planner.streams.iter_mut() {
+            if stream.needs_scan() && self.parts.has_all(stream) {
+                stream.begin_scan();
+                streams.push(stream.label.id);
+            }
+        }
+        if streams.is_empty() { None } else { Some(FillScan { position: 0, streams }) }
     }
 
     /// Queues the next keys that new copies lack. Returns whether the scan can go on at once.
     fn scan_step(&mut self) -> bool {
+        if self.scan.is_none() {
+            self.scan = self.begin_scan();
+        }
+        let Some(scan) = &mut self.scan else { return false };
         let streams = &mut self.planner.streams;
-        let Some((position, ids)) = self.scan.take().or_else(|| {
-            let unscanned = streams.iter_mut().filter(|it| it.needs_scan() && self.parts.has_all(it));
-            let ids: Vec<_> = unscanned.map(CopyStream::begin_scan).collect();
-            (!ids.is_empty()).then_some((0, ids))
-        }) else {
-            return false;
-        };
-        if streams.iter().any(|it| ids.contains(&it.label.id) && it.queued() >= SCAN_AHEAD_MAX) {
-            self.scan = Some((position, ids));
+        let is_far_ahead = streams.iter().any(|stream| scan.is_for(stream) && stream.queued() >= SCAN_AHEAD_MAX);
+        if is_far_ahead {
             return false;
         }
         let mut keys = Vec::new();
-        let (_, next) = self.parts.cache.store().scan(position, self.parts.cache.now(), |slot, key| {
-            let of_slot = [streams.current(slot), streams.staged(slot)].into_iter().flatten();
-            for id in of_slot.map(|it| it.label.id).filter(|id| ids.binary_search(id).is_ok()) {
-                keys.extend(Key::copy_from(key).map(|key| (id, key)));
+        let (_, next) = self.parts.cache.store().scan(scan.position, self.parts.cache.now(), |slot, key| {
+            for stream in [streams.current(slot), streams.staged(slot)].into_iter().flatten() {
+                if scan.is_for(stream)
+                    && let Ok(key) = Key::copy_from(key)
+                {
+                    keys.push((stream.label.id, key));
+                }
             }
         });
-        keys.into_iter().for_each(|(id, key)| streams.push_to(id, ChangedKey { key, cause: CopyCause::Fill }));
-        match next {
-            Some(position) => self.scan = Some((position, ids)),
-            None => streams.iter_mut().filter(|it| ids.contains(&it.label.id)).for_each(CopyStream::end_scan),
+        for (id, key) in keys {
+            streams.push_to(id, ChangedKey { key, cause: CopyCause::Fill });
+        }
+        if let Some(position) = next {
+            scan.position = position;
+        } else {
+            for stream in streams.iter_mut().filter(|stream| scan.is_for(stream)) {
+                stream.end_scan();
+            }
+            self.scan = None;
         }
         true
     }
@@ -176,14 +245,15 @@ impl CopySender {
             self.planner.streams.push_joint(self.parts.cache.slot_of(&key), &key);
         }
         for stream in self.planner.streams.iter_mut() {
-            if let Some((message, holder)) = stream.next_message(&self.parts, standing, now).zip(stream.holder.clone())
+            if let Some(message) = stream.next_message(&self.parts, standing, now)
+                && let Some(backup) = &stream.backup
             {
-                due.push((holder, stream.label.id, message));
+                due.push((backup.clone(), stream.label.id, message));
             }
         }
         drop(paused);
-        for (holder, id, (op, timeout)) in due {
-            self.call(holder, id, op, timeout);
+        for (backup, id, (op, timeout)) in due {
+            self.call(backup, CopyRecipient::Backup, id, op, timeout);
         }
     }
 
@@ -191,16 +261,19 @@ impl CopySender {
     ///
     /// The member then drops its older copy, so this waits until the slots have arrived here (K6).
     fn tell_members(&mut self, now: Instant) {
-        let (complete, me) = (self.parts.contents.complete(), self.parts.cluster.name());
+        let complete = self.parts.contents.complete();
+        let me = self.parts.cluster.name();
         let CopyPlanner { streams, members, view, .. } = &mut self.planner;
         let mut calls = Vec::new();
-        for stream in streams.iter_mut().filter(|it| it.is_open() && it.slots.difference(&complete).is_empty()) {
-            let (label, slots) = (stream.label, stream.accepted());
+        let has_arrived = |stream: &CopyStream| stream.slots.difference(&complete).is_empty();
+        for stream in streams.iter_mut().filter(|stream| stream.is_open() && has_arrived(stream)) {
+            let label = stream.label;
+            let slots = stream.accepted();
             if stream.told.insert(me.clone()) {
-                self.parts.holder.announce(label, &slots);
+                self.parts.backup.announce(label, &slots);
             }
-            for name in view.peer_names().into_iter().filter(|name| stream.holder.as_ref() != Some(name)) {
-                let is_due = !stream.told.contains(&name) || members.health(&name) != HolderHealth::Usable;
+            for name in view.peer_names().into_iter().filter(|name| stream.backup.as_ref() != Some(name)) {
+                let is_due = !stream.told.contains(&name) || members.health(&name) != BackupHealth::Usable;
                 if is_due && members.may_tell(&name, now) {
                     members.set_being_told(&name, true);
                     let op = BackupOp::Begin { label, slots: slots.clone(), start: CopyStart::Elsewhere };
@@ -209,97 +282,104 @@ impl CopySender {
             }
         }
         for (name, id, op) in calls {
-            self.call(name, id, op, page_timeout(0));
+            self.call(name, CopyRecipient::OtherMember, id, op, PAGE_TIMEOUT);
         }
     }
 
-    fn call(&self, to: Arc<str>, stream: Version, op: BackupOp, timeout: Duration) {
+    fn call(&self, to: Arc<str>, recipient: CopyRecipient, stream: Version, op: BackupOp, timeout: Duration) {
         let parts = self.parts.clone();
-        let is_holder = !matches!(op, BackupOp::Begin { start: CopyStart::Elsewhere, .. });
         self.calls.push(Box::pin(async move {
             let result = match parts.call(&to, op, timeout).await {
                 Ok(BackupReply::Receipt(receipt)) => Ok(receipt),
                 Ok(_) => Err(mismatch_error()),
                 Err(error) => Err(error),
             };
-            if is_holder {
+            if recipient == CopyRecipient::Backup {
                 parts.pinned.release(stream);
             }
             if result.as_ref().is_ok_and(|receipt| !receipt.refused.is_empty()) {
                 // This node may have been paused and replaced, and must then not outrank its successor (A1).
                 parts.gate.confirm_membership().await;
             }
-            EndedCall { to, stream, is_holder, result }
+            EndedCall { to, stream, recipient, result }
         }));
     }
 
     fn end_call(&mut self, call: EndedCall) {
         self.note_health(&call);
-        let EndedCall { to, stream: id, is_holder, result } = call;
-        self.has_progressed |= !is_holder;
+        let EndedCall { to, stream: id, recipient, result } = call;
+        if recipient == CopyRecipient::OtherMember {
+            self.has_progressed = true;
+        }
         let Some(stream) = self.planner.streams.get_mut(id) else { return };
-        let progress =
-            |stream: &CopyStream| (stream.is_open(), stream.is_full(), stream.can_complete(), stream.is_holder_full());
-        let before = progress(stream);
         let Ok(receipt) = result else {
-            if is_holder {
+            if recipient == CopyRecipient::Backup {
                 stream.fail();
             }
             return;
         };
-        self.planner.needs_plan |= !receipt.refused.is_empty() && !receipt.refused.is_disjoint(&stream.accepted());
-        if !is_holder {
+        let has_new_refusals = !receipt.refused.is_empty() && !receipt.refused.is_disjoint(&stream.accepted());
+        if has_new_refusals {
+            self.planner.needs_plan = true;
+        }
+        if recipient == CopyRecipient::OtherMember {
             stream.refused = stream.refused.union(&receipt.refused);
             stream.told.insert(to);
             return;
         }
-        let was_open = stream.is_open();
+        let before = StreamProgress::of(stream);
         stream.confirm(receipt, || is_cut_off(&self.parts.cluster));
-        if stream.is_open() && !was_open {
+        if stream.is_open() && !before.is_open {
             self.parts.note_opened(stream);
         }
-        if progress(stream) != before {
+        if StreamProgress::of(stream) != before {
             self.has_progressed = true;
             self.planner.needs_plan = true;
         }
     }
 
-    fn note_health(&mut self, EndedCall { to, stream, is_holder, result }: &EndedCall) {
+    fn note_health(&mut self, EndedCall { to, stream, recipient, result }: &EndedCall) {
         let CopyPlanner { streams, members, view, needs_plan, .. } = &mut self.planner;
         let Some(peer) = view.peer(to) else { return };
-        if !is_holder {
+        if *recipient == CopyRecipient::OtherMember {
             members.set_being_told(to, false);
         }
-        let has_failed_before = *is_holder && streams.get_mut(*stream).is_some_and(|stream| stream.failures > 0);
+        let has_failed_before = match recipient {
+            CopyRecipient::Backup => streams.get_mut(*stream).is_some_and(|stream| stream.failures > 0),
+            CopyRecipient::OtherMember => false,
+        };
         if let Some(health) = members.note_result(peer, result, has_failed_before) {
-            let (group, member) = (self.parts.cache.name(), Excerpt(to));
+            let group = self.parts.cache.name();
+            let member = Excerpt(to);
             tracing::debug!(%group, %member, ?health, "a holder of copies has changed");
             // It may be back as another run, which a static list does not show.
-            if health == HolderHealth::Absent {
-                streams.iter_mut().for_each(|stream| _ = stream.told.remove(to));
+            if health == BackupHealth::Absent {
+                for stream in streams.iter_mut() {
+                    stream.told.remove(to);
+                }
             }
             *needs_plan = true;
         }
     }
 
+    /// Publishes which arriving slots can be written, and how well all slots are protected.
     fn report(&self) {
-        let (planner, contents) = (&self.planner, &self.parts.contents);
+        let planner = &self.planner;
+        let contents = &self.parts.contents;
         let is_current = |stream: &CopyStream| stream.role != StreamRole::Staged;
-        let is_writable = |stream: &CopyStream| stream.is_open() && planner.has_usable_holder(stream);
-        contents.set_writable(&planner.streams.accepted_where(is_writable).difference(&contents.complete()));
+        let is_writable = |stream: &CopyStream| stream.is_open() && planner.has_usable_backup(stream);
+        let writable = planner.streams.accepted_where(is_writable);
+        contents.set_writable(&writable.difference(&contents.complete()));
 
         let copied = planner.streams.accepted_where(CopyStream::is_complete).intersection(&contents.complete());
         let copied = copied.intersection(self.parts.ownership.slots().served());
         let copied = copied.difference(&self.parts.being_pushed());
-        let is_hopeless = |it: &CopyStream| !it.can_complete() || !planner.has_usable_holder(it);
+
+        let is_hopeless = |it: &CopyStream| !it.can_complete() || !planner.has_usable_backup(it);
         let uncopyable = planner.streams.accepted_where(|it| is_current(it) && is_hopeless(it));
-        let is_staging = |it: &CopyStream| !is_current(it) && !is_hopeless(it);
-        // A former holder keeps its copy until it is told.
-        let is_untold = |it: &CopyStream, name: &Arc<str>| it.holder.as_ref() != Some(name) && !it.told.contains(name);
-        let usable: Vec<_> = planner.view.peer_names().into_iter().filter(|name| planner.is_usable(name)).collect();
-        let is_telling = |it: &CopyStream| it.is_open() && usable.iter().any(|name| is_untold(it, name));
-        let is_moving = planner.streams.iter().any(|it| is_staging(it) || is_telling(it));
-        let without_room = planner.streams.accepted_where(CopyStream::is_holder_full);
+        let is_staging = planner.streams.iter().any(|stream| !is_current(stream) && !is_hopeless(stream));
+        let is_moving = is_staging || self.has_untold_member();
+        let without_room = planner.streams.accepted_where(CopyStream::is_backup_full);
         self.parts.outbox.report(CopyProgress {
             view: planner.view.number(),
             copied,
@@ -308,19 +388,27 @@ impl CopySender {
             is_moving,
         });
     }
+
+    /// Returns whether a usable member has yet to hear of an open copy. A former backup keeps its copy until then.
+    fn has_untold_member(&self) -> bool {
+        let mut usable = self.planner.view.peer_names();
+        usable.retain(|name| self.planner.is_usable(name));
+        let mut open = self.planner.streams.iter().filter(|stream| stream.is_open());
+        open.any(|stream| usable.iter().any(|name| !stream.is_known_to(name)))
+    }
 }
 
 impl CopyParts {
-    /// Records that writes can be acknowledged under the stream's label. If its holder is lost, this node must know that
-    /// older copies are outdated (K3).
+    /// Records that writes can be acknowledged under the stream's label. If its backup is lost, this node must know
+    /// that older copies are outdated (K3).
     pub(super) fn note_opened(&self, stream: &CopyStream) {
         let slots = stream.accepted();
         self.history.lock().opened.assign(&slots, Some(stream.label));
-        self.holder.with_ledger(|ledger| ledger.record(stream.label, &slots));
+        self.backup.with_ledger(|ledger| ledger.record(stream.label, &slots));
     }
 
     /// Returns whether the store has all values of the stream's slots.
-    fn has_all(&self, stream: &CopyStream) -> bool {
+    pub(super) fn has_all(&self, stream: &CopyStream) -> bool {
         stream.slots.difference(&self.contents.complete()).is_empty()
     }
 }

@@ -1,4 +1,4 @@
-//! [`CopyStores`]: the store of the copies that this node holds, beside the group's own store, whose capacity it shares.
+//! [`CopyStores`]: the store of the copies that this node holds. It shares the capacity of the group's own store.
 
 use std::sync::Arc;
 
@@ -45,7 +45,8 @@ pub(super) struct MoveRoom(Arc<CopyStores>);
 
 impl CopyStores {
     pub(super) fn new(cache: &Arc<LocalCache>, hash_seed: u64) -> Self {
-        let (capacity, policy) = (cache.config().store_capacity(), cache.config().policy);
+        let capacity = cache.config().store_capacity();
+        let policy = cache.config().policy;
         Self {
             cache: cache.clone(),
             copies: MemoryStore::new(StoreConfig { capacity_bytes: capacity, policy, shards: None, hash_seed })
@@ -63,8 +64,8 @@ impl CopyStores {
         self.own().stats().bytes() + self.copies.stats().bytes() > self.cache.config().store_capacity() / 2
     }
 
-    /// Returns whether the owners of the copies should reject writes. With uneven zones, a node holds the copies of several
-    /// others, and fills up before them. The margin leaves the decision to the owners otherwise.
+    /// Returns whether the owners of the copies should reject writes. With uneven zones, a node holds the copies of
+    /// several others, and fills up before them. The margin leaves the decision to the owners otherwise.
     pub(super) fn is_overfull(&self) -> bool {
         let config = self.cache.config();
         let limit = config.capacity_bytes + config.capacity_bytes / MOVE_SLACK_PARTS;
@@ -90,10 +91,13 @@ impl CopyStores {
         let capacity = self.cache.config().store_capacity();
         let total = if *moves > 0 { capacity + capacity / MOVE_SLACK_PARTS } else { capacity };
         let copy_share = capacity / 4 * COPY_QUARTERS_MAX;
-        let own = (total - self.copies.stats().bytes().min(copy_share)).min(capacity);
-        let copies = total.saturating_sub(self.own().stats().bytes()).clamp(copy_share, capacity);
+        let taken_by_copies = self.copies.stats().bytes().min(copy_share);
+        let own = (total - taken_by_copies).min(capacity);
+        let left_for_copies = total.saturating_sub(self.own().stats().bytes());
+        let copies = left_for_copies.clamp(copy_share, capacity);
         let change = last.own.abs_diff(own).max(last.copies.abs_diff(copies));
-        (last.capacity != capacity || change > capacity / RESIZE_PARTS).then_some(Limits { capacity, own, copies })
+        let is_worth_resizing = last.capacity != capacity || change > capacity / RESIZE_PARTS;
+        is_worth_resizing.then_some(Limits { capacity, own, copies })
     }
 
     pub(super) fn make_room_for_move(self: &Arc<Self>) -> MoveRoom {

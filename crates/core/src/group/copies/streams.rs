@@ -72,11 +72,16 @@ impl CopyStreams {
 
     /// Adds a stream. A staged one replaces only other staged ones.
     pub(super) fn insert(&mut self, stream: CopyStream) {
-        let (id, is_staged) = (Some(stream.label.id), stream.role == StreamRole::Staged);
+        let id = Some(stream.label.id);
+        let is_staged = stream.role == StreamRole::Staged;
         self.give_up_where(&stream.slots, |other| !is_staged || other.role == StreamRole::Staged);
         for slot in stream.slots.iter() {
             let route = &mut self.routes[usize::from(slot.number())];
-            *route = if is_staged { Route { staged: id, ..*route } } else { Route { current: id, staged: None } };
+            if is_staged {
+                route.staged = id;
+            } else {
+                *route = Route { current: id, staged: None };
+            }
         }
         self.by_id.insert(stream.label.id, stream);
     }
@@ -94,16 +99,21 @@ impl CopyStreams {
     /// Takes `slots` out of the `chosen` streams, and ends those that have no other.
     pub(super) fn give_up_where(&mut self, slots: &SlotSet, chosen: impl Fn(&CopyStream) -> bool) {
         if !slots.is_empty() {
-            self.iter_mut().filter(|stream| chosen(stream)).for_each(|stream| stream.give_up(slots));
+            for stream in self.iter_mut().filter(|stream| chosen(stream)) {
+                stream.give_up(slots);
+            }
             self.retain(|stream| !stream.slots.is_empty());
         }
     }
 
-    /// Queues a key for the holders of its slot. A key without a stream is left to the scan of the next one.
+    /// Queues a key for the backups of its slot. A key without a stream is left to the scan of the next one.
     pub(super) fn push(&mut self, slot: Slot, changed: ChangedKey) {
         if let Some(id) = self.staged(slot).map(|stream| stream.label.id) {
-            let is_removal = matches!(changed.cause, CopyCause::Removal);
-            let cause = if is_removal { CopyCause::Removal } else { CopyCause::Fill };
+            // A write does not wait for a staged copy.
+            let cause = match changed.cause {
+                CopyCause::Write(_) | CopyCause::Fill => CopyCause::Fill,
+                CopyCause::Removal => CopyCause::Removal,
+            };
             self.push_to(id, ChangedKey { key: changed.key.clone(), cause });
         }
         if let Some(id) = self.current(slot).map(|stream| stream.label.id) {
@@ -112,9 +122,13 @@ impl CopyStreams {
     }
 
     pub(super) fn push_joint(&mut self, slot: Slot, key: &Key) {
-        let ids = [self.staged(slot), self.current(slot)].map(|stream| Some(stream?.label.id));
-        for id in ids.into_iter().flatten() {
-            self.get_mut(id).into_iter().for_each(|stream| stream.push_joint(key.clone()));
+        let Route { staged, current } = self.route(slot);
+        for id in [staged, current].into_iter().flatten() {
+            if let Some(stream) = self.get_mut(id)
+                && stream.slots.contains(slot)
+            {
+                stream.push_joint(key.clone());
+            }
         }
     }
 

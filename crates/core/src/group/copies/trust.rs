@@ -1,7 +1,7 @@
 //! [`CopyTrust`] decides whether a held copy is provably current (K3).
 //!
 //! A copy is outdated if a write was acknowledged under a later label. That label is known to its owner and to its
-//! holder, so a restore finds it unless both are lost:
+//! backup, so a restore finds it unless both are lost:
 //!
 //! 1. The owner can't reach this node, and begins a copy on another.
 //! 2. It acknowledges a write.
@@ -25,9 +25,18 @@ const STALL_MAX: Duration = Duration::from_secs(2);
 pub(super) const MEMBERS_OUTSIDE_ZONE_MIN: usize = 2;
 
 /// Returns whether this node lacks a quorum, so that other nodes may be serving its slots. An update then does not show
-/// that a copy is current, because its owner and its holder may have been cut off together.
+/// that a copy is current, because its owner and its backup may have been cut off together.
 pub(super) fn is_cut_off(cluster: &Cluster) -> bool {
-    cluster.needs_quorum() && (cluster.peek_view().members().len() < cluster.min_members() || !cluster.has_quorum())
+    if !cluster.needs_quorum() {
+        return false;
+    }
+    let has_too_few_members = cluster.peek_view().members().len() < cluster.min_members();
+    has_too_few_members || !cluster.has_quorum()
+}
+
+/// Decodes an incarnation from a member list or a message, where 0 means that it is unknown.
+pub(super) fn known_incarnation(encoded: u32) -> Option<u32> {
+    if encoded == 0 { None } else { Some(encoded) }
 }
 
 pub(super) struct CopyTrust {
@@ -71,15 +80,18 @@ impl CopyTrust {
     /// Returns `None` if `copy` could be outdated without any running member's knowledge. Otherwise it is current if
     /// no member knows a later label, and this names the one member that need not be asked.
     pub(super) fn judge(&self, copy: &HeldCopy) -> Option<Arc<str>> {
+        let (owner, _) = &copy.owner;
         if !is_enabled(Rule::K3) {
-            return Some(copy.owner.0.clone());
+            return Some(owner.clone());
         }
         let ended = self.ended_runs(copy)?;
-        let lost: Vec<_> = ended.iter().filter(|ended| !self.retired.contains(&ended.run)).collect();
+        let ended_runs = ended.iter().map(|ended| &ended.run);
+        let lost: Vec<_> = ended_runs.filter(|run| !self.retired.contains(run)).collect();
         match &lost[..] {
-            [] => Some(copy.owner.0.clone()),
-            [only] => Some(only.run.0.clone()),
-            _ if self.is_loss_of_owners_zone(copy, &ended) => Some(copy.owner.0.clone()),
+            [] => Some(owner.clone()),
+            // Two nodes would know a later label, so one of them is left to report it.
+            [(only_lost, _)] => Some(only_lost.clone()),
+            _ if self.is_loss_of_owners_zone(copy, &ended) => Some(owner.clone()),
             _ => None,
         }
     }
@@ -93,16 +105,18 @@ impl CopyTrust {
     /// Returns the runs that have ended since the owner last relied on `copy`, or `None` if this node may have missed
     /// some. After a pause it may also have been removed, and the owner may have gone on without any copy.
     fn ended_runs(&self, copy: &HeldCopy) -> Option<Vec<EndedRun>> {
-        if self.stalled_at >= Some(copy.relied_on_at) {
+        let has_stalled_since = self.stalled_at.is_some_and(|at| at >= copy.relied_on_at);
+        if has_stalled_since {
             return None;
         }
         let view = self.cluster.view();
         let mut ended = self.cluster.runs().ended_since(copy.relied_on_at)?;
         // A run that is listed again has forgotten nothing, and is asked like any other.
         let is_listed = |(name, incarnation): &NodeRun| {
-            view.peer(name).is_some_and(|peer| self.cluster.runs().incarnation_of(peer.member()) == *incarnation)
+            let Some(incarnation) = known_incarnation(*incarnation) else { return false };
+            view.peer(name).is_some_and(|peer| self.cluster.runs().incarnation_of(peer.member()) == incarnation)
         };
-        ended.retain(|ended| ended.run.1 == 0 || !is_listed(&ended.run));
+        ended.retain(|ended| !is_listed(&ended.run));
         Some(ended)
     }
 
@@ -112,8 +126,9 @@ impl CopyTrust {
         let view = self.cluster.view();
         let is_outside = |member: &&Member| member.zone != *zone && member.takes_keys();
         let survivors = view.members().iter().filter(is_outside).count();
-        // Otherwise the zone may have had the quorum, and may have gone on without the others.
+        // A zone that had the quorum may have gone on without the other zones.
         let had_no_quorum = ended.len() < self.cluster.min_members() || survivors >= self.cluster.min_members();
-        ended.iter().all(|ended| ended.zone == *zone) && survivors >= MEMBERS_OUTSIDE_ZONE_MIN && had_no_quorum
+        let were_all_in_zone = ended.iter().all(|ended| ended.zone == *zone);
+        were_all_in_zone && survivors >= MEMBERS_OUTSIDE_ZONE_MIN && had_no_quorum
     }
 }

@@ -1,4 +1,4 @@
-//! [`CopyStream`]: the owner's side of one copy. It has one message in flight at a time, so the holder sees each key's
+//! [`CopyStream`]: the owner's side of one copy. It has one message in flight at a time, so the backup sees each key's
 //! states in order.
 
 mod patches;
@@ -22,10 +22,10 @@ use super::{
     CopyParts,
     contents::take_from,
     outbox::{ChangedKey, CopyCause},
-    page::{PageWriter, page_timeout},
+    page::{PAGE_TIMEOUT, PageWriter, page_timeout},
 };
 use crate::{
-    Key, Version,
+    Key,
     group::cache::LocalCache,
     message::{BackupOp, CopyLabel, CopyReceipt, CopyStart, CopyUpdate, PUSH_ENTRIES_MAX, PUSH_LEN},
     placement::SlotSet,
@@ -34,7 +34,7 @@ use crate::{
 /// How often an idle copy is confirmed. After any node is lost, a copy is of no use until that has happened twice.
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The delay before a copy that its holder doubts is confirmed again.
+/// The delay before a copy that its backup doubts is confirmed again.
 const CONFIRM_DELAY: Duration = Duration::from_millis(10);
 
 /// The delay before a message that has failed twice is sent again.
@@ -43,10 +43,13 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// How many keys of a page go to fills and removals even if writes wait. Each write to a full cache causes a removal.
 const OTHERS_PER_PAGE: usize = PUSH_ENTRIES_MAX / 2;
 
-/// How long after a holder has had no room for some values they are all sent again. A full cluster often lacks room only
-/// while slots move, so the delay starts short and doubles.
+/// How long after a backup has had no room for some values they are all sent again. A full cluster often lacks room
+/// only while slots move, so the delay starts short and doubles.
 const REFILL_DELAY_MIN: Duration = Duration::from_secs(2);
 const REFILL_DELAY_MAX: Duration = Duration::from_secs(60);
+
+/// The [`CopyUpdate::seen_clock`] of an update that does not vouch for its copy. It is earlier than any receipt.
+const NO_SEEN_CLOCK: u64 = 0;
 
 /// What the writes of a stream's slots rely on (K5).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -59,7 +62,7 @@ pub(super) enum StreamRole {
     Current,
 }
 
-/// How many of the slots' values the holder has.
+/// How many of the slots' values the backup has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum FillState {
     /// The store has to be searched for their keys.
@@ -67,9 +70,17 @@ enum FillState {
     Scanning,
     /// All keys have been queued.
     Sending,
-    Full,
-    /// The holder has lacked room, and all values are sent again at this time.
+    Filled,
+    /// The backup has lacked room, and all values are sent again at this time.
     HasGaps(Instant),
+}
+
+/// The message whose receipt a stream waits for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum MessageInFlight {
+    Ordinary,
+    /// It has the last values that the copy lacks.
+    LastOfFill,
 }
 
 /// What an owner's updates say about the owner itself (K3).
@@ -82,47 +93,49 @@ pub(super) struct OwnerStanding {
 pub(super) struct CopyStream {
     pub(super) label: CopyLabel,
     /// `None` if no member can hold the copy. Writes are then acknowledged without one.
-    pub(super) holder: Option<Arc<str>>,
+    pub(super) backup: Option<Arc<str>>,
     pub(super) role: StreamRole,
     pub(super) slots: SlotSet,
     /// The slots for which a member knows a later copy or owner.
     pub(super) refused: SlotSet,
     /// The members that have been told of this copy, and have dropped older ones.
     pub(super) told: BTreeSet<Arc<str>>,
+    /// How many messages have failed since the last confirmation.
     pub(super) failures: u32,
-    /// How the copy begins, until the holder has confirmed that.
+    /// How the copy begins, until the backup has confirmed that.
     start: Option<CopyStart>,
     fill: FillState,
     unsent: StreamUpdate,
-    /// What the holder has not confirmed yet, including the later pages of a round.
+    /// What the backup has not confirmed yet, including the later pages of a round.
     sent: StreamUpdate,
-    is_in_flight: bool,
+    in_flight: Option<MessageInFlight>,
     round: PageRound,
     bases: PatchBases,
     /// How many of the unsent keys have [`CopyCause::Fill`].
     unsent_fills: usize,
     /// How many of the unsent fills and removals have to be sent before the copy is full, or has caught up.
     backlog: usize,
-    /// Whether the message in flight has the last values that the copy lacks.
-    is_finishing: bool,
     /// Whether large fills have left no room for a write in the last page.
     has_skipped_writes: bool,
+    /// The number of the last update.
     number: u64,
+    /// The last receipt, without its refused slots.
     receipt: CopyReceipt,
+    /// How many slots the backup has last named as refused. It names them again only if there are more.
     refused_count: u32,
     refill_delay: Duration,
     /// When to send a message even if no key has changed. After a failure, none is sent earlier.
     due_at: Instant,
 }
 
-/// What the holder has to be told.
+/// What the backup has to be told.
 #[derive(Default)]
 struct StreamUpdate {
     writes: VecDeque<ChangedKey>,
     others: VecDeque<ChangedKey>,
     /// The keys of joint commits, which must all be in the next round.
     joint: Vec<ChangedKey>,
-    /// The slots that have left the stream, and whose values the holder is to keep or to drop.
+    /// The slots that have left the stream, and whose values the backup is to keep or to drop.
     frozen: SlotSet,
     ended: SlotSet,
 }
@@ -134,26 +147,25 @@ impl StreamUpdate {
 }
 
 impl CopyStream {
-    pub(super) fn new(label: CopyLabel, holder: Option<Arc<str>>, slots: SlotSet, start: CopyStart) -> Self {
-        let has_values = holder.is_none() || matches!(start, CopyStart::Continued(_));
+    pub(super) fn new(label: CopyLabel, backup: Option<Arc<str>>, slots: SlotSet, start: CopyStart) -> Self {
+        let has_values = backup.is_none() || matches!(start, CopyStart::Continued(_));
         Self {
             label,
             role: if start == CopyStart::Staged { StreamRole::Staged } else { StreamRole::Current },
-            start: holder.is_some().then_some(start),
-            holder,
+            start: backup.is_some().then_some(start),
+            backup,
             slots,
             refused: SlotSet::default(),
             told: BTreeSet::new(),
             failures: 0,
-            fill: if has_values { FillState::Full } else { FillState::Unscanned },
+            fill: if has_values { FillState::Filled } else { FillState::Unscanned },
             unsent: StreamUpdate::default(),
             sent: StreamUpdate::default(),
-            is_in_flight: false,
+            in_flight: None,
             round: PageRound::default(),
             bases: PatchBases::default(),
             unsent_fills: 0,
             backlog: 0,
-            is_finishing: false,
             has_skipped_writes: false,
             number: 0,
             receipt: CopyReceipt::default(),
@@ -165,37 +177,40 @@ impl CopyStream {
 
     pub(super) fn push(&mut self, changed: ChangedKey) {
         match changed.cause {
+            // Dropping the write makes it try again.
             CopyCause::Write(ref write) if self.refused.contains(write.slot) => {}
-            CopyCause::Write(write) if self.holder.is_none() => write.confirm(),
-            _ if self.holder.is_none() => {}
+            CopyCause::Write(write) if self.backup.is_none() => write.confirm(),
+            _ if self.backup.is_none() => {}
             CopyCause::Write(_) => self.unsent.writes.push_back(changed),
-            CopyCause::Fill | CopyCause::Removal => {
-                self.unsent_fills += usize::from(matches!(changed.cause, CopyCause::Fill));
+            CopyCause::Fill => {
+                self.unsent_fills += 1;
                 self.unsent.others.push_back(changed);
             }
+            CopyCause::Removal => self.unsent.others.push_back(changed),
         }
     }
 
     pub(super) fn push_joint(&mut self, key: Key) {
-        if self.holder.is_some() {
+        if self.backup.is_some() {
             self.unsent.joint.push(ChangedKey { key, cause: CopyCause::Fill });
         }
     }
 
-    /// Takes `slots` out of the stream. The holder is told with the next message, which would otherwise vouch for them.
+    /// Takes `slots` out of the stream. The backup is told with the next message, which would otherwise vouch for them.
     /// Their waiting writes try again.
     pub(super) fn give_up(&mut self, slots: &SlotSet) {
         let given_up = take_from(&mut self.slots, slots);
         if given_up.is_empty() {
             return;
         }
-        // An older release can't freeze a copy.
-        let told =
-            if self.is_open() && !self.receipt.can_move { &mut self.unsent.ended } else { &mut self.unsent.frozen };
-        *told = told.union(&given_up);
-        let stays =
-            |changed: &ChangedKey| !matches!(&changed.cause, CopyCause::Write(it) if given_up.contains(it.slot));
-        self.unsent.writes.retain(stays);
+        // An older build can't freeze a copy.
+        let is_older_build = self.is_open() && !self.receipt.can_move;
+        if is_older_build {
+            self.unsent.ended = self.unsent.ended.union(&given_up);
+        } else {
+            self.unsent.frozen = self.unsent.frozen.union(&given_up);
+        }
+        self.unsent.writes.retain(|changed| !changed.is_write_in(&given_up));
     }
 
     /// Returns the slots for which this is the latest copy, as far as this node knows.
@@ -203,18 +218,24 @@ impl CopyStream {
         self.slots.difference(&self.refused)
     }
 
+    pub(super) fn is_known_to(&self, member: &Arc<str>) -> bool {
+        self.backup.as_ref() == Some(member) || self.told.contains(member)
+    }
+
+    /// Returns about how many keys wait to be sent. The keys of joint commits are queued as writes too.
     pub(super) fn queued(&self) -> usize {
         self.unsent.writes.len().max(self.unsent.joint.len()) + self.unsent.others.len()
     }
 
-    /// Returns the slots with a change that the holder has not confirmed.
+    /// Returns the slots with a change that the backup has not confirmed.
     pub(super) fn unconfirmed(&self, cache: &LocalCache) -> SlotSet {
         let keys = self.unsent.keys().chain(self.sent.keys());
         keys.map(|changed| cache.slot_of(&changed.key)).collect()
     }
 
     pub(super) fn due_at(&self) -> Option<Instant> {
-        (self.holder.is_some() && !self.is_in_flight).then_some(self.due_at)
+        let can_send = self.backup.is_some() && self.in_flight.is_none();
+        can_send.then_some(self.due_at)
     }
 
     /// Confirms the copy at once, because a node has left.
@@ -223,47 +244,45 @@ impl CopyStream {
         self.due_at = Instant::now();
     }
 
-    /// Returns whether the holder has made this the latest copy, so that it can confirm writes.
+    /// Returns whether the backup has made this the latest copy, so that it can confirm writes.
     pub(super) fn is_open(&self) -> bool {
         self.role == StreamRole::Current && self.start.is_none()
     }
 
-    /// Returns whether the holder has all values, or only has to be told that it has.
-    pub(super) fn is_full(&self) -> bool {
-        self.holder.is_some() && self.fill == FillState::Full
+    /// Returns whether the backup has all values, or only has to be told that it has.
+    pub(super) fn is_filled(&self) -> bool {
+        self.backup.is_some() && self.fill == FillState::Filled
     }
 
-    /// Returns whether the holder has all values, and would offer them.
+    /// Returns whether the backup has all values, and would offer them.
     pub(super) fn is_complete(&self) -> bool {
-        self.is_open() && self.is_full() && self.receipt.is_trusted && self.unsent_fills == 0 && self.failures == 0
+        self.is_open() && self.is_filled() && self.receipt.is_trusted && self.unsent_fills == 0 && self.failures == 0
     }
 
-    pub(super) fn is_holder_full(&self) -> bool {
+    pub(super) fn is_backup_full(&self) -> bool {
         self.receipt.is_full
     }
 
     pub(super) fn can_complete(&self) -> bool {
-        self.holder.is_some() && !matches!(self.fill, FillState::HasGaps(_))
+        self.backup.is_some() && !matches!(self.fill, FillState::HasGaps(_))
     }
 
     /// Returns whether a new owner can go on with this copy.
     pub(super) fn can_be_continued(&self) -> bool {
-        self.is_open() && self.is_full() && self.receipt.can_move && self.failures == 0
+        self.is_open() && self.is_filled() && self.receipt.can_move && self.failures == 0
     }
 
     pub(super) fn needs_scan(&self) -> bool {
         self.fill == FillState::Unscanned
     }
 
-    /// Returns the stream's ID.
-    pub(super) fn begin_scan(&mut self) -> Version {
+    pub(super) fn begin_scan(&mut self) {
         self.fill = FillState::Scanning;
-        // The holder may have lacked room for any of them.
+        // The backup may have lacked room for any of the bases.
         self.bases = PatchBases::default();
-        self.label.id
     }
 
-    /// Ends a scan, which does not count if the holder has lacked room meanwhile.
+    /// Ends a scan, which does not count if the backup has lacked room meanwhile.
     pub(super) fn end_scan(&mut self) {
         if self.fill == FillState::Scanning {
             self.fill = FillState::Sending;
@@ -279,7 +298,7 @@ impl CopyStream {
 
     /// Returns whether this staged copy lacks at most a page of changes.
     pub(super) fn has_nearly_caught_up(&self) -> bool {
-        let has_all_keys = matches!(self.fill, FillState::Sending | FillState::Full);
+        let has_all_keys = matches!(self.fill, FillState::Sending | FillState::Filled);
         self.start.is_none() && has_all_keys && self.failures == 0 && self.queued() <= PUSH_ENTRIES_MAX
     }
 
@@ -287,24 +306,43 @@ impl CopyStream {
     pub(super) fn next_message(
         &mut self,
         parts: &CopyParts,
-        OwnerStanding { stays_outside_zone, is_cut_off }: OwnerStanding,
+        standing: OwnerStanding,
         now: Instant,
     ) -> Option<(BackupOp, Duration)> {
-        let is_in_round = !self.round.states.is_empty();
-        let has_news = is_in_round || self.queued() > 0 || self.fill == FillState::Sending || !self.is_open_or_staged();
-        self.due_at().filter(|due_at| (has_news && self.failures == 0) || *due_at <= now)?;
-        self.is_in_flight = true;
-        let has_caught_up = self.backlog == 0 && self.fill != FillState::Sending && !is_in_round;
+        if !self.is_due(now) {
+            return None;
+        }
+        self.in_flight = Some(MessageInFlight::Ordinary);
+        let has_caught_up = self.backlog == 0 && self.fill != FillState::Sending && !self.is_in_round();
         if self.role == StreamRole::CatchingUp && has_caught_up {
             self.role = StreamRole::Current;
             self.start = Some(CopyStart::Continued(self.label.id));
         }
         if let Some(start) = self.start {
-            return Some((BackupOp::Begin { label: self.label, slots: self.slots.clone(), start }, page_timeout(0)));
+            return Some((BackupOp::Begin { label: self.label, slots: self.slots.clone(), start }, PAGE_TIMEOUT));
         }
+        Some(self.next_update(parts, standing, now))
+    }
+
+    fn is_due(&self, now: Instant) -> bool {
+        let Some(due_at) = self.due_at() else { return false };
+        let has_keys = self.is_in_round() || self.queued() > 0;
+        let is_opening = self.start.is_some() || self.role == StreamRole::CatchingUp;
+        let has_news = has_keys || is_opening || self.fill == FillState::Sending;
+        let may_send_early = has_news && self.failures == 0;
+        may_send_early || due_at <= now
+    }
+
+    /// Returns whether a round has pages left to send.
+    fn is_in_round(&self) -> bool {
+        !self.round.states.is_empty()
+    }
+
+    fn next_update(&mut self, parts: &CopyParts, standing: OwnerStanding, now: Instant) -> (BackupOp, Duration) {
+        let is_later_page = self.is_in_round();
         self.bases.tidy(&parts.cache, now);
         let mut writer = PageWriter::new(&parts.cache);
-        if is_in_round {
+        if is_later_page {
             self.continue_round(&mut writer);
         } else if self.unsent.joint.is_empty() {
             self.fill_page(&mut writer, parts);
@@ -312,37 +350,37 @@ impl CopyStream {
             self.begin_round(parts);
             self.continue_round(&mut writer);
         }
-        let has_more = !self.round.states.is_empty();
-        // The holder learns of slots that have left only at the start of a round, or it would skip writes that it then
+        let has_more = self.is_in_round();
+        // The backup learns of slots that have left only at the start of a round, or it would skip writes that it then
         // confirms. So the later pages must not vouch for the copy.
-        if !is_in_round {
+        let vouches_for_copy = !is_later_page && !standing.is_cut_off;
+        if !is_later_page {
             self.sent.frozen = take(&mut self.unsent.frozen);
             self.sent.ended = take(&mut self.unsent.ended);
         }
         self.number += 1;
+        let has_sent_all_keys = self.fill == FillState::Sending && self.backlog == 0 && !has_more;
         // The page has skipped the keys of any slot that has just been sealed or purged.
-        let has_all_slots = || self.slots.difference(&parts.contents.complete()).is_empty();
-        self.is_finishing = self.fill == FillState::Sending && self.backlog == 0 && !has_more && has_all_slots();
+        let ends_fill = has_sent_all_keys && parts.has_all(self);
+        if ends_fill {
+            self.in_flight = Some(MessageInFlight::LastOfFill);
+        }
         let update = CopyUpdate {
             label: self.label,
             number: self.number,
-            seen_clock: if is_cut_off || is_in_round { 0 } else { self.receipt.clock },
+            seen_clock: if vouches_for_copy { self.receipt.clock } else { NO_SEEN_CLOCK },
             refused_count: self.refused_count,
             ended: self.sent.ended.clone(),
             frozen: self.sent.frozen.clone(),
-            is_partial: self.fill != FillState::Full && !self.is_finishing,
-            stays_outside_zone,
+            is_partial: self.fill != FillState::Filled && !ends_fill,
+            stays_outside_zone: standing.stays_outside_zone,
             earlier_pages: self.round.sent_pages,
             has_more,
             page: writer.page,
         };
         self.round.sent_pages = if has_more { self.round.sent_pages + 1 } else { 0 };
         parts.pinned.pin(self.label.id, writer.pinned);
-        Some((BackupOp::Update(update), page_timeout(writer.large_len)))
-    }
-
-    fn is_open_or_staged(&self) -> bool {
-        self.start.is_none() && self.role != StreamRole::CatchingUp
+        (BackupOp::Update(update), page_timeout(writer.large_len))
     }
 
     /// Reads the keys of all joint commits and waiting writes, and about half a page of others.
@@ -351,16 +389,23 @@ impl CopyStream {
         if self.role == StreamRole::Current {
             self.sent.writes = take(&mut self.unsent.writes);
         }
-        self.sent.keys().for_each(|changed| _ = self.round.add(parts, changed));
+        for changed in self.sent.keys() {
+            self.round.add(parts, changed);
+        }
         let count_max = self.round.states.len() + OTHERS_PER_PAGE.max(self.round.states.len());
         let mut others_len = 0;
         while self.round.states.len() < count_max
             && others_len < PUSH_LEN / 2
             && let Some(changed) = self.unsent.others.pop_front()
         {
-            self.unsent_fills -= usize::from(matches!(changed.cause, CopyCause::Fill));
+            if changed.is_fill() {
+                self.unsent_fills -= 1;
+            }
             let len = self.round.add(parts, &changed);
-            others_len += if self.bases.has(&changed.key) { 0 } else { len };
+            let travels_as_patch = self.bases.has(&changed.key);
+            if !travels_as_patch {
+                others_len += len;
+            }
             self.sent.others.push_back(changed);
         }
         self.backlog = self.backlog.saturating_sub(self.sent.others.len());
@@ -390,11 +435,12 @@ impl CopyStream {
                 (&mut self.unsent.others, &mut sent.others)
             };
             let Some(changed) = from.pop_front() else { break };
-            self.unsent_fills -= usize::from(matches!(changed.cause, CopyCause::Fill));
+            if changed.is_fill() {
+                self.unsent_fills -= 1;
+            }
             // A busy counter needs only its latest value.
-            if to.back().is_none_or(|last| last.key != changed.key)
-                && let Some(state) = CopiedState::read(parts, &changed)
-            {
+            let repeats_last_key = to.back().is_some_and(|last| last.key == changed.key);
+            if !repeats_last_key && let Some(state) = CopiedState::read(parts, &changed) {
                 writer.add_state(&changed.key, state, &mut self.bases);
             }
             to.push_back(changed);
@@ -410,8 +456,8 @@ impl CopyStream {
             self.refused = self.refused.union(&refused);
             self.refused_count = refused.len() as u32;
         }
-        self.is_in_flight = false;
-        if !self.round.states.is_empty() {
+        let confirmed = self.in_flight.take();
+        if self.is_in_round() {
             self.due_at = Instant::now();
             return;
         }
@@ -427,20 +473,24 @@ impl CopyStream {
                 write.confirm();
             }
         }
-        if self.start.take().is_some() {
+        if self.start.is_some() {
+            self.start = None;
             // The receipt of a beginning has no count of gaps.
             receipt.gap_count = self.receipt.gap_count;
         }
-        self.update_fill(receipt.gap_count > self.receipt.gap_count);
-        // The next message shows the holder that this node has relied on the copy since the receipt.
+        let has_new_gaps = receipt.gap_count > self.receipt.gap_count;
+        self.update_fill(confirmed, has_new_gaps);
+        // The next message shows the backup that this node has relied on the copy since the receipt.
         let is_urgent = !receipt.is_trusted && !self.accepted().is_empty() && !is_cut_off();
-        self.due_at = Instant::now() + if is_urgent { CONFIRM_DELAY } else { HEARTBEAT_INTERVAL };
+        let delay = if is_urgent { CONFIRM_DELAY } else { HEARTBEAT_INTERVAL };
+        self.due_at = Instant::now() + delay;
         self.receipt = receipt;
         self.failures = 0;
     }
 
-    fn update_fill(&mut self, has_new_gaps: bool) {
-        let (is_finished, now) = (take(&mut self.is_finishing), Instant::now());
+    fn update_fill(&mut self, confirmed: Option<MessageInFlight>, has_new_gaps: bool) {
+        let is_finished = confirmed == Some(MessageInFlight::LastOfFill);
+        let now = Instant::now();
         match self.fill {
             FillState::HasGaps(refill_at) if refill_at <= now => {
                 self.fill = FillState::Unscanned;
@@ -448,32 +498,34 @@ impl CopyStream {
             }
             FillState::HasGaps(_) => {}
             _ if has_new_gaps => self.fill = FillState::HasGaps(now + self.refill_delay),
-            FillState::Sending if is_finished => self.fill = FillState::Full,
-            FillState::Unscanned | FillState::Scanning | FillState::Sending | FillState::Full => {}
+            FillState::Sending if is_finished => self.fill = FillState::Filled,
+            FillState::Unscanned | FillState::Scanning | FillState::Sending | FillState::Filled => {}
         }
     }
 
     /// Queues the changes of the message in flight again, with those of its whole round.
     pub(super) fn fail(&mut self) {
         let StreamUpdate { writes, others, joint, frozen, ended } = take(&mut self.sent);
-        self.is_in_flight = false;
+        self.in_flight = None;
         self.round = PageRound::default();
         self.bases.discard_in_flight();
         self.unsent.joint.extend(joint);
         for changed in writes.into_iter().rev() {
-            if matches!(&changed.cause, CopyCause::Write(write) if self.slots.contains(write.slot)) {
+            if changed.is_write_in(&self.slots) {
                 self.unsent.writes.push_front(changed);
             }
         }
         self.backlog += others.len();
         for changed in others.into_iter().rev() {
-            self.unsent_fills += usize::from(matches!(changed.cause, CopyCause::Fill));
+            if changed.is_fill() {
+                self.unsent_fills += 1;
+            }
             self.unsent.others.push_front(changed);
         }
         self.unsent.frozen = self.unsent.frozen.union(&frozen);
         self.unsent.ended = self.unsent.ended.union(&ended);
-        self.is_finishing = false;
         self.failures += 1;
-        self.due_at = Instant::now() + if self.failures == 1 { Duration::ZERO } else { RETRY_BACKOFF };
+        let delay = if self.failures == 1 { Duration::ZERO } else { RETRY_BACKOFF };
+        self.due_at = Instant::now() + delay;
     }
 }

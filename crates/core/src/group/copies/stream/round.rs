@@ -1,7 +1,7 @@
-//! Keeps an edit of several keys whole on its way to the holder (K8).
+//! Keeps an edit of several keys whole on its way to the backup (K8).
 //!
 //! The owner reads the states of all such keys at one moment. If they need several pages, these form a *round*, and the
-//! holder stores none before it has the last.
+//! backup stores none before it has the last.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use crate::{
     store::{EvictionRank, Hit},
 };
 
-/// What the owner's store has had of a key.
+/// The state of a key, as read from the owner's store.
 pub(in crate::group::copies) struct CopiedState {
     pub(in crate::group::copies) hit: Option<Hit>,
     pub(in crate::group::copies) rank: Option<EvictionRank>,
@@ -28,16 +28,21 @@ pub(in crate::group::copies) struct CopiedState {
 }
 
 impl CopiedState {
-    /// Returns `None` if the store does not know the state. A key that has yet to arrive, or whose slot is being purged,
-    /// would look deleted, and the holder would drop what may be the last copy of its value.
+    /// Returns `None` if the store does not know the state. A key that has yet to arrive, or whose slot is being
+    /// purged, would look deleted, and the backup would drop what may be the last copy of its value.
     pub(in crate::group::copies) fn read(parts: &CopyParts, ChangedKey { key, cause }: &ChangedKey) -> Option<Self> {
-        let (store, now) = (parts.cache.store(), parts.cache.now());
+        let store = parts.cache.store();
+        let now = parts.cache.now();
         let slot = parts.cache.slot_of(key);
         let tenure = parts.contents.tenure(slot);
         let KeyLocation::OwnStore = parts.contents.locate(key, slot) else { return None };
         let hit = fresh_value(store, key.as_bytes(), now);
-        let rank = matches!(cause, CopyCause::Fill).then(|| store.rank_of(key.as_bytes(), now)).flatten();
-        (parts.contents.tenure(slot) == tenure).then_some(Self { hit, rank, slot, tenure })
+        let rank = match cause {
+            CopyCause::Fill => store.rank_of(key.as_bytes(), now),
+            CopyCause::Write(_) | CopyCause::Removal => None,
+        };
+        let has_kept_slot = parts.contents.tenure(slot) == tenure;
+        has_kept_slot.then_some(Self { hit, rank, slot, tenure })
     }
 }
 
@@ -62,13 +67,16 @@ impl PageRound {
 
     /// Leaves out the slots that were purged while their keys were read, since only some of those keys are here.
     pub(in crate::group::copies) fn drop_purged_slots(&mut self, parts: &CopyParts) {
+        // Each slot's tenure is read once, so that a concurrent purge can't drop only some of its keys.
         let mut tenures = BTreeMap::new();
-        self.states
-            .retain(|_, it| *tenures.entry(it.slot).or_insert_with(|| parts.contents.tenure(it.slot)) == it.tenure);
+        self.states.retain(|_, state| {
+            let tenure = tenures.entry(state.slot).or_insert_with(|| parts.contents.tenure(state.slot));
+            *tenure == state.tenure
+        });
     }
 }
 
-/// The values that the page in flight of each copy only refers to. The holder must get these, and not later ones.
+/// The values that the page in flight of each copy only refers to. The backup must get these, and not later ones.
 #[derive(Default)]
 pub(in crate::group::copies) struct PinnedValues(Mutex<BTreeMap<Version, Vec<(Key, Hit)>>>);
 
@@ -80,7 +88,10 @@ impl PinnedValues {
     }
 
     pub(in crate::group::copies) fn get(&self, copy: Version, key: &Key) -> Option<Hit> {
-        self.0.lock().get(&copy)?.iter().find(|(pinned, _)| pinned == key).map(|(_, hit)| hit.clone())
+        let by_copy = self.0.lock();
+        let values = by_copy.get(&copy)?;
+        let (_, hit) = values.iter().find(|(pinned, _)| pinned == key)?;
+        Some(hit.clone())
     }
 
     pub(in crate::group::copies) fn release(&self, copy: Version) {

@@ -1,4 +1,4 @@
-//! [`CopyHolder`] keeps the copies that this node holds, and answers the requests about them.
+//! [`LocalBackup`] is this node's role as a backup: it holds copies, and answers the requests about them.
 
 use std::{sync::Arc, time::Duration};
 
@@ -33,19 +33,19 @@ const PAGE_EXAMINED_MAX: u32 = 8_192;
 /// How many entries change stores under one lock.
 const MOVE_BATCH_MAX: usize = 256;
 
-pub(super) struct CopyHolder {
+pub(super) struct LocalBackup {
     cluster: Arc<Cluster>,
     cache: Arc<LocalCache>,
     pub(super) stores: Arc<CopyStores>,
     /// Locked before the stores.
-    state: Mutex<HolderState>,
+    state: Mutex<BackupState>,
     /// Held while outdated values are purged, so that a new copy of their slots can wait for that.
     purging: Mutex<()>,
     /// Held while the values of sealed copies change stores.
     moving: Mutex<()>,
 }
 
-struct HolderState {
+struct BackupState {
     ledger: CopyLedger,
     trust: CopyTrust,
     /// The store's count of evictions when it was last checked.
@@ -57,7 +57,7 @@ struct HolderState {
 }
 
 /// The requests of owners.
-impl CopyHolder {
+impl LocalBackup {
     pub(super) fn new(host: &GroupHost, cache: &Arc<LocalCache>) -> Self {
         let hash_seed = host.cluster.with_rng(|rng| rng.u64(..));
         let trust = CopyTrust::new(host.cluster.clone());
@@ -65,7 +65,7 @@ impl CopyHolder {
             cluster: host.cluster.clone(),
             cache: cache.clone(),
             stores: Arc::new(CopyStores::new(cache, hash_seed)),
-            state: Mutex::new(HolderState {
+            state: Mutex::new(BackupState {
                 ledger: CopyLedger::new(),
                 trust,
                 evictions: 0,
@@ -85,7 +85,7 @@ impl CopyHolder {
         start: CopyStart,
     ) -> Result<CopyReceipt, Error> {
         // A node that was removed may not know it yet, and must not outrank its successor.
-        if !self.cluster.view().peer(&owner.0).is_some_and(|peer| peer.member().matches_incarnation(owner.1)) {
+        if !self.is_member(&owner) {
             return Err(unreachable_error("the owner of the copy is not a member: try again"));
         }
         self.cluster.identity().observe(label.term.max(label.id).reading())?;
@@ -97,7 +97,9 @@ impl CopyHolder {
                 return Err(Error::new(ErrorKind::Invalid, "this node is leaving, and accepts no more copies"));
             }
             let refused = state.ledger.begin(copy, start);
-            (refused, start != CopyStart::Elsewhere && !state.ledger.outdated.is_disjoint(&slots))
+            let is_held_here = start != CopyStart::Elsewhere;
+            let must_purge = is_held_here && !state.ledger.outdated.is_disjoint(&slots);
+            (refused, must_purge)
         };
         if must_purge {
             let this = self.clone();
@@ -107,19 +109,25 @@ impl CopyHolder {
         Ok(CopyReceipt { refused, ..self.empty_receipt() })
     }
 
+    fn is_member(&self, (name, incarnation): &NodeRun) -> bool {
+        let view = self.cluster.view();
+        view.peer(name).is_some_and(|peer| peer.member().matches_incarnation(*incarnation))
+    }
+
     pub(super) fn empty_receipt(&self) -> CopyReceipt {
         CopyReceipt { clock: self.cache.now().as_nanos(), can_move: true, can_patch: true, ..CopyReceipt::default() }
     }
 
+    /// Applies the next changes of a copy, which its owner `from` has sent.
     pub(super) async fn update(&self, from: &str, mut update: CopyUpdate) -> Result<CopyReceipt, Error> {
         let page = self.with_whole_values(from, update.label, &mut update.page).await?;
-        self.stores
-            .copies
-            .prefetch(&page.entries.iter().map(|entry| entry.key.as_bytes()).collect::<SmallVec<[_; 16]>>());
-        let (id, now) = (update.label.id, self.cache.now());
-        let HolderState { ledger, trust, is_full, .. } = &mut *self.state.lock();
+        self.prefetch(&page);
+        let id = update.label.id;
+        let now = self.cache.now();
+        let BackupState { ledger, trust, is_full, .. } = &mut *self.state.lock();
         trust.look(now);
-        if ledger.updated_copy(id).is_some_and(|copy| update.number <= copy.last_number) {
+        let is_late = ledger.updated_copy(id).is_some_and(|copy| update.number <= copy.last_number);
+        if is_late {
             return Err(Error::timed_out("the update of a copy was on its way"));
         }
         if !update.ended.is_empty() {
@@ -137,38 +145,26 @@ impl CopyHolder {
             return Err(Error::timed_out("the earlier pages of a copy were on their way"));
         }
         pages.push(page);
-        copy.held_back = if update.has_more { std::mem::take(&mut pages) } else { Vec::new() };
-        let is_accepted = |key: &Key| copy.slots.contains(self.cache.slot_of(key));
-        // The older value may still be in the group's own store, from where it would be moved over the new one.
-        let remove_unmoved = |key: &Key| {
-            if !unmoved.is_empty() && unmoved.contains(self.cache.slot_of(key)) {
-                self.stores.own().remove_if(key.as_bytes(), |hit| hit.meta().tier == Tier::Main);
-            }
-        };
-        for key in pages.iter().flat_map(|page| &page.removed).filter(|key| is_accepted(key)) {
-            remove_unmoved(key);
-            self.stores.copies.remove(key.as_bytes());
-        }
+        // The pages of a round take effect together, when the last one arrives (K8).
         let mut gap_count = 0;
-        for entry in pages.iter().flat_map(|page| &page.entries).filter(|entry| is_accepted(&entry.key)) {
-            remove_unmoved(&entry.key);
-            gap_count += u64::from(!store_entry(&self.cache, &self.stores.copies, entry, now));
+        if update.has_more {
+            copy.held_back = pages;
+        } else {
+            copy.held_back = Vec::new();
+            gap_count = self.store_pages(&pages, &copy.slots, unmoved, now);
         }
         copy.gap_count += gap_count;
         copy.is_partial = update.is_partial || gap_count > 0;
         copy.last_number = update.number;
         copy.used_at = now;
         if !is_cut_off(&self.cluster) {
-            copy.relied_on_at = copy.relied_on_at.max(Moment::from_nanos(update.seen_clock).min(now));
+            let last_receipt_at = Moment::from_nanos(update.seen_clock).min(now);
+            copy.relied_on_at = copy.relied_on_at.max(last_receipt_at);
         }
-        let zone_of_owner = || {
-            let view = self.cluster.peek_view();
-            view.members().position(from).map(|index| view.members()[index].zone.clone())
-        };
-        copy.avoided_zone = update.stays_outside_zone.then(zone_of_owner).flatten();
-        let has_news = copy.refused.len() > update.refused_count as usize;
+        copy.avoided_zone = if update.stays_outside_zone { self.zone_of(from) } else { None };
+        let has_new_refusals = copy.refused.len() > update.refused_count as usize;
         Ok(CopyReceipt {
-            refused: if has_news { copy.refused.clone() } else { SlotSet::default() },
+            refused: if has_new_refusals { copy.refused.clone() } else { SlotSet::default() },
             clock: now.as_nanos(),
             is_trusted: trust.would_survive_owner(copy),
             gap_count: copy.gap_count,
@@ -178,12 +174,50 @@ impl CopyHolder {
         })
     }
 
+    fn prefetch(&self, page: &CopyPage) {
+        let keys: SmallVec<[_; 16]> = page.entries.iter().map(|entry| entry.key.as_bytes()).collect();
+        self.stores.copies.prefetch(&keys);
+    }
+
+    /// Applies the changes to keys in the `accepted` slots. Returns how many values could not be stored.
+    fn store_pages(&self, pages: &[CopyPage], accepted: &SlotSet, unmoved: &SlotSet, now: Moment) -> u64 {
+        let is_accepted = |key: &Key| accepted.contains(self.cache.slot_of(key));
+        // The older value may still be in the group's own store, from where it would be moved over the new one.
+        let remove_unmoved = |key: &Key| {
+            if !unmoved.is_empty() && unmoved.contains(self.cache.slot_of(key)) {
+                self.stores.own().remove_if(key.as_bytes(), |hit| hit.meta().tier == Tier::Main);
+            }
+        };
+        let removed = pages.iter().flat_map(|page| &page.removed);
+        for key in removed.filter(|key| is_accepted(key)) {
+            remove_unmoved(key);
+            self.stores.copies.remove(key.as_bytes());
+        }
+        let mut gap_count = 0;
+        let entries = pages.iter().flat_map(|page| &page.entries);
+        for entry in entries.filter(|entry| is_accepted(&entry.key)) {
+            remove_unmoved(&entry.key);
+            let is_stored = store_entry(&self.cache, &self.stores.copies, entry, now);
+            if !is_stored {
+                gap_count += 1;
+            }
+        }
+        gap_count
+    }
+
+    fn zone_of(&self, name: &str) -> Option<Arc<str>> {
+        let view = self.cluster.peek_view();
+        let index = view.members().position(name)?;
+        Some(view.members()[index].zone.clone())
+    }
+
     /// Takes `page`, applies its patches, and adds the values that its sender has left out for their size.
     async fn with_whole_values(&self, from: &str, label: CopyLabel, page: &mut CopyPage) -> Result<CopyPage, Error> {
         let CopyPage { mut entries, mut removed, mut large, patches } = std::mem::take(page);
         for patch in patches {
             let held = self.stores.copies.peek(patch.key.as_bytes(), self.cache.now());
-            if held.as_ref().is_some_and(|held| held.meta().version == patch.meta.version) {
+            let is_applied = held.as_ref().is_some_and(|held| held.meta().version == patch.meta.version);
+            if is_applied {
                 continue;
             }
             match held.and_then(|held| apply_patch(&patch, held)) {
@@ -211,23 +245,23 @@ impl CopyHolder {
 }
 
 /// The requests of new owners.
-impl CopyHolder {
+impl LocalBackup {
     /// Reports the latest copies of `slots`, which a node has taken over in `term`.
     ///
     /// Their previous owner may only be paused. It must not get a write confirmed that its successor has missed, so
     /// its updates are refused from now on (K4).
     pub(super) fn find(&self, term: Version, slots: &SlotSet) -> FoundCopies {
-        let HolderState { ledger, trust, .. } = &mut *self.state.lock();
+        let BackupState { ledger, trust, .. } = &mut *self.state.lock();
         trust.look(self.cache.now());
         if is_enabled(Rule::K4) {
             ledger.fence(term, slots);
         }
         let mut copies = Vec::new();
-        for (label, mut rest) in ledger.latest(slots).into_iter().filter(|(label, _)| *label != CopyLabel::NONE) {
+        for (label, mut rest) in ledger.latest(slots) {
             for held in ledger.held.iter().filter(|copy| copy.label == label && copy.stage != CopyStage::Staged) {
                 let slots = held.slots.intersection(&rest);
                 rest = rest.difference(&slots);
-                let offered_for = trust.judge(held).filter(|_| !held.is_being_promoted);
+                let offered_for = if held.stage == CopyStage::MovingToOwnStore { None } else { trust.judge(held) };
                 copies.push(KnownCopy { label, slots, offered_for, is_partial: held.is_partial });
             }
             copies.push(KnownCopy { label, slots: rest, offered_for: None, is_partial: false });
@@ -249,14 +283,25 @@ impl CopyHolder {
             return Ok((CopyPage::default(), Some(position)));
         }
         let store = &self.stores.copies;
-        let (mut writer, mut next, mut examined) = (PageWriter::new(&self.cache), Some(position), 0);
+        let mut writer = PageWriter::new(&self.cache);
+        let mut next = Some(position);
+        let mut examined = 0;
         // One step of the scan yields up to half a page, and the values beyond a page cost a request each.
-        while let Some(position) = next.filter(|_| !writer.is_half_full() && examined < PAGE_EXAMINED_MAX) {
+        while let Some(position) = next
+            && !writer.is_half_full()
+            && examined < PAGE_EXAMINED_MAX
+        {
             let mut keys = Vec::new();
-            let visit =
-                |slot, key: &[u8]| keys.extend(slots.contains(slot).then(|| Key::copy_from(key).ok()).flatten());
-            let (count, end) = store.scan(position, self.cache.now(), visit);
-            keys.iter().for_each(|key| writer.add_ranked(store, key));
+            let (count, end) = store.scan(position, self.cache.now(), |slot, key| {
+                if slots.contains(slot)
+                    && let Ok(key) = Key::copy_from(key)
+                {
+                    keys.push(key);
+                }
+            });
+            for key in &keys {
+                writer.add_ranked(store, key);
+            }
             next = end;
             examined += count;
         }
@@ -271,24 +316,30 @@ impl CopyHolder {
 
     /// Returns the value of `key` in the copy `id`. Fails unless this node holds that copy.
     pub(super) fn value(&self, id: Version, key: &Key) -> Result<Option<Hit>, Error> {
-        let (slot, now) = (self.cache.slot_of(key), self.cache.now());
+        let slot = self.cache.slot_of(key);
+        let now = self.cache.now();
         let ledger = &self.state.lock().ledger;
-        if !ledger.held.iter().any(|copy| copy.answers_for(id) && copy.slots.contains(slot)) {
+        let has_copy = ledger.held.iter().any(|copy| copy.answers_for(id) && copy.slots.contains(slot));
+        if !has_copy {
             return Err(replaced_error());
         }
-        let unmoved = ledger.unmoved.contains(slot).then(|| fresh_value(self.stores.own(), key.as_bytes(), now));
-        let moved = || (!ledger.outdated.contains(slot)).then(|| fresh_value(&self.stores.copies, key.as_bytes(), now));
-        Ok(unmoved.flatten().or_else(|| moved().flatten()))
+        if ledger.unmoved.contains(slot)
+            && let Some(hit) = fresh_value(self.stores.own(), key.as_bytes(), now)
+        {
+            return Ok(Some(hit));
+        }
+        if ledger.outdated.contains(slot) {
+            // Any value in the store of copies belongs to a replaced copy.
+            return Ok(None);
+        }
+        Ok(fresh_value(&self.stores.copies, key.as_bytes(), now))
     }
 
     /// Returns the copies of `slots` that this node has sealed.
     pub(super) fn sealed_copies(&self, slots: &SlotSet) -> Vec<HandedCopy> {
         let state = self.state.lock();
-        let sealed = state
-            .ledger
-            .held
-            .iter()
-            .filter(|copy| copy.owner == self.own_run() && !copy.is_partial && !copy.is_being_promoted);
+        let own = state.ledger.held.iter().filter(|copy| copy.owner == self.own_run());
+        let sealed = own.filter(|copy| !copy.is_partial && copy.stage != CopyStage::MovingToOwnStore);
         let describe = |copy: &HeldCopy| HandedCopy {
             label: copy.label,
             slots: copy.slots.intersection(slots),
@@ -299,7 +350,7 @@ impl CopyHolder {
 }
 
 /// What this node does with copies as an owner.
-impl CopyHolder {
+impl LocalBackup {
     fn own_run(&self) -> NodeRun {
         (self.cluster.name().clone(), self.cluster.identity().incarnation())
     }
@@ -317,7 +368,7 @@ impl CopyHolder {
         });
     }
 
-    /// Makes the values that the group's own store has of `slots` a copy. No later owner has existed before `since`.
+    /// Turns the values of `slots` in the group's own store into a copy. The slots had no later owner before `since`.
     pub(super) fn seal(&self, label: CopyLabel, slots: SlotSet, also_on: Option<Arc<str>>, since: Moment) {
         let mut copy = HeldCopy::new(label, self.own_run(), slots, CopyStage::Frozen, self.cache.now());
         copy.relied_on_at = since;
@@ -348,10 +399,12 @@ impl CopyHolder {
         let slots = unmoved();
         self.purge_outdated();
         let _room = self.stores.make_room_for_move();
-        let (own, mut scan) = (self.stores.own(), Hottest::in_any_order());
+        let own = self.stores.own();
+        let mut scan = Hottest::in_any_order();
         while !scan.is_at_end() && !slots.is_empty() {
             // An update under the same lock either removes the value from the own store first, or finds it moved.
-            let (state, now) = (self.state.lock(), self.cache.now());
+            let state = self.state.lock();
+            let now = self.cache.now();
             let is_unmoved = |slot| slots.contains(slot) && state.ledger.unmoved.contains(slot);
             let found = own.next_ranked(&mut scan, MOVE_BATCH_MAX, now, is_unmoved);
             for (hit, rank) in found.into_iter().filter(|(hit, _)| hit.meta().tier == Tier::Main) {
@@ -365,50 +418,62 @@ impl CopyHolder {
         self.with_ledger(|ledger| ledger.unmoved = ledger.unmoved.difference(&slots));
     }
 
-    /// Returns whether a new owner may still need one of this node's copies, although the `settled` owners are content
-    /// with their holders (K7).
+    /// Returns whether a new owner may still need one of this node's copies. The `settled` owners have said that they
+    /// are not moving their copies to other backups (K7).
     pub(super) fn is_needed(&self, settled: &[Arc<str>]) -> bool {
         let ledger = &self.state.lock().ledger;
         let awaits_successor = |copy: &HeldCopy| match copy.stage {
             CopyStage::Staged => false,
             CopyStage::Live => !settled.contains(&copy.owner.0),
-            CopyStage::Frozen => true,
+            CopyStage::Frozen | CopyStage::MovingToOwnStore => true,
         };
         ledger.held.iter().any(|copy| awaits_successor(copy) && ledger.is_latest(copy))
     }
 
-    /// Accepts no more copies if it holds none that is the latest, and returns whether that is so.
+    /// Stops accepting copies, unless this node holds the latest copy of a slot. Returns whether it has stopped.
     pub(super) fn try_retire(&self) -> bool {
-        let HolderState { ledger, has_retired, .. } = &mut *self.state.lock();
-        *has_retired |= !ledger.held.iter().any(|copy| ledger.is_latest(copy));
+        let BackupState { ledger, has_retired, .. } = &mut *self.state.lock();
+        let has_latest_copy = ledger.held.iter().any(|copy| ledger.is_latest(copy));
+        if !has_latest_copy {
+            *has_retired = true;
+        }
         *has_retired
     }
 }
 
 /// Housekeeping.
-impl CopyHolder {
+impl LocalBackup {
     /// Notices pauses and evictions, drops the copies that are of no use, and resizes the stores. Call it several times
     /// a second.
     pub(super) fn tidy(self: &Arc<Self>) {
-        let (now, evicted) = (self.cache.now(), self.stores.copies.stats().main.evictions.capacity);
+        let now = self.cache.now();
+        let evicted = self.stores.copies.stats().main.evictions.capacity;
         let mut state = self.state.lock();
         state.trust.look(now);
         state.is_full = self.stores.is_overfull();
-        if std::mem::replace(&mut state.evictions, evicted) < evicted {
+        let has_evicted = evicted > state.evictions;
+        state.evictions = evicted;
+        if has_evicted {
+            // The store does not say which copies have lost values.
             for copy in &mut state.ledger.held {
                 copy.gap_count += 1;
                 copy.is_partial = true;
             }
         }
-        let unused = state.ledger.held.iter().filter(|copy| now.since(copy.used_at) > USELESS_COPY_TIME);
-        let useless = unused.filter(|copy| !self.may_be_restored(&state, copy));
-        let useless = useless.fold(SlotSet::default(), |all, copy| all.union(&copy.slots));
+        let mut useless = SlotSet::default();
+        for copy in &state.ledger.held {
+            let is_unused = now.since(copy.used_at) > USELESS_COPY_TIME;
+            if is_unused && !self.may_be_restored(&state, copy) {
+                useless = useless.union(&copy.slots);
+            }
+        }
         if !useless.is_empty() {
             state.ledger.drop_where(&useless, |_| true);
         }
         let has_outdated = !state.ledger.outdated.is_empty();
         drop(state);
-        if (has_outdated || self.stores.needs_resize()) && !self.purging.is_locked() {
+        let has_work = has_outdated || self.stores.needs_resize();
+        if has_work && !self.purging.is_locked() {
             let this = self.clone();
             run_in_background(move || {
                 // In this order, no value is evicted for the sake of outdated ones.
@@ -418,13 +483,15 @@ impl CopyHolder {
         }
     }
 
-    /// A copy waits for as long as its owner is down, because nobody may take over meanwhile.
-    fn may_be_restored(&self, HolderState { ledger, trust, .. }: &HolderState, copy: &HeldCopy) -> bool {
+    /// Returns whether a new owner could still ask for this unused copy. It is kept for as long as its owner is down,
+    /// because the takeover can come much later.
+    fn may_be_restored(&self, BackupState { ledger, trust, .. }: &BackupState, copy: &HeldCopy) -> bool {
         let view = self.cluster.view();
-        let is_owner_running = view.peer(&copy.owner.0).is_some_and(|owner| {
-            owner.unreached_for().is_none() && self.cluster.runs().incarnation_of(owner.member()) == copy.owner.1
+        let (name, incarnation) = &copy.owner;
+        let is_owner_running = view.peer(name).is_some_and(|owner| {
+            owner.unreached_for().is_none() && self.cluster.runs().incarnation_of(owner.member()) == *incarnation
         });
-        let is_abandoned = copy.stage != CopyStage::Frozen && is_owner_running;
+        let is_abandoned = copy.stage.takes_updates() && is_owner_running;
         !is_abandoned && trust.judge(copy).is_some() && ledger.is_latest(copy)
     }
 
