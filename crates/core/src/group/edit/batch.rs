@@ -29,12 +29,12 @@ use crate::{
     trace::OpenSpan,
 };
 
-/// The editors of batches. The key is the name of the real editor, and the steps are each part's key and steps as
-/// [fields](put_field). The results have a field for each part, which is empty if the part was skipped.
+/// The reserved editors that mark an edit as a [`BatchCall`].
 const BATCH_EDITOR: &str = "larder.batch";
 const ORDERED_BATCH_EDITOR: &str = "larder.ordered-batch";
 
-/// The first byte of a part's field, before its results.
+/// A reply has a field for each part, which is empty if the part was skipped. If the part has run, the field has this
+/// byte and then the results.
 const HAS_RUN: u8 = 1;
 
 /// The only byte of a part's field. The reply then has one more field, which holds the reason. An older requester takes
@@ -48,11 +48,12 @@ const REASON_LEN_MAX: usize = 256;
 /// A request takes no further edits at this size, which is well within a transport's limit.
 const REQUEST_LEN_MAX: usize = 128 << 10;
 
-/// An owner leaves this part of a batch's time for the reply. Otherwise one silent holder would make the requester time
-/// out, and fail the edits that other holders have confirmed too.
+/// An owner leaves this part of a batch's time for the reply. Otherwise one silent backup would make the requester time
+/// out, and fail the edits that other backups have confirmed too.
 const REPLY_TIME_DIVISOR: u32 = 10;
 
-const LEN_LEN: usize = size_of::<u32>();
+/// The size of the length that precedes each field.
+const FIELD_HEADER_LEN: usize = size_of::<u32>();
 
 /// The node that runs a batch.
 #[derive(Clone)]
@@ -73,21 +74,44 @@ impl PartialEq for BatchOwner {
     }
 }
 
-impl EditOrder {
-    /// Returns the order of a batch, or `None` if `editor` is an ordinary one.
-    pub(super) fn of_editor(editor: &str) -> Option<Self> {
-        match editor {
-            BATCH_EDITOR => Some(Self::Any),
-            ORDERED_BATCH_EDITOR => Some(Self::AsGiven),
-            _ => None,
-        }
+/// A batch on its way to the owner.
+///
+/// It travels as an [`EditCall`] whose `editor` is the reserved name for the batch's order. A batch has no key of its
+/// own, so the call's `key` carries the name of the real editor.
+pub(super) struct BatchCall<'a> {
+    order: EditOrder,
+    /// The name of the editor that runs the parts.
+    editor: Cow<'a, str>,
+    /// The key and the steps of each part, as [fields](put_field).
+    parts: Cow<'a, [u8]>,
+    deadline: Instant,
+}
+
+impl<'a> BatchCall<'a> {
+    /// Returns `None` if `call` is not a batch.
+    #[inline]
+    pub(super) fn decode(call: &'a EditCall) -> Option<Self> {
+        let order = match &*call.editor {
+            BATCH_EDITOR => EditOrder::Any,
+            ORDERED_BATCH_EDITOR => EditOrder::AsGiven,
+            _ => return None,
+        };
+        let editor = String::from_utf8_lossy(call.key.as_bytes());
+        Some(Self { order, editor, parts: Cow::Borrowed(&call.steps), deadline: call.deadline })
     }
 
-    fn editor(self) -> &'static str {
-        match self {
-            Self::Any => BATCH_EDITOR,
-            Self::AsGiven => ORDERED_BATCH_EDITOR,
-        }
+    fn encode(self, group: Arc<str>) -> Result<EditCall, Error> {
+        let reserved_editor = match self.order {
+            EditOrder::Any => BATCH_EDITOR,
+            EditOrder::AsGiven => ORDERED_BATCH_EDITOR,
+        };
+        Ok(EditCall {
+            group,
+            key: Key::copy_from(self.editor.as_bytes())?,
+            editor: Cow::Borrowed(reserved_editor),
+            steps: self.parts.into_owned().into(),
+            deadline: self.deadline,
+        })
     }
 }
 
@@ -103,8 +127,8 @@ impl EditPath {
         }
         match self.admission.locate_owner(Slot::of(self.cache.peer_name(), key), key) {
             KeyRoute::Local => Some(BatchOwner::ThisNode),
-            KeyRoute::Remote(owner) => self.cluster.check_not_isolated().is_ok().then_some(BatchOwner::Peer(owner)),
-            KeyRoute::NoOwner => None,
+            KeyRoute::Remote(owner) if self.cluster.check_not_isolated().is_ok() => Some(BatchOwner::Peer(owner)),
+            KeyRoute::Remote(_) | KeyRoute::NoOwner => None,
         }
     }
 
@@ -128,9 +152,11 @@ impl EditPath {
         timeout: Duration,
     ) -> EditOutcomes<Bytes> {
         let (request, count) = encode_request(edits);
-        let spans = self.start_spans(fields(&request).step_by(2));
+        let keys = fields(&request).step_by(2);
+        let spans = self.start_spans(keys);
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
-        let mut outcomes = match self.send_batch((owner, editor), request, order, deadline).await {
+        let batch = BatchCall { order, editor: editor.into(), parts: request.into(), deadline };
+        let mut outcomes = match self.send_batch(owner, batch).await {
             Ok(reply) => parse_reply(&reply, count),
             // An owner sends an error only before it has run a part.
             Err(PeerError::Remote(_) | PeerError::Unreachable { sent: false, .. }) => {
@@ -147,16 +173,9 @@ impl EditPath {
         outcomes
     }
 
-    async fn send_batch(
-        &self,
-        (owner, editor): (&Arc<Peer>, &'static str),
-        request: Vec<u8>,
-        order: EditOrder,
-        deadline: Instant,
-    ) -> Result<Bytes, PeerError> {
-        let (group, key) =
-            (self.cache.peer_name().clone(), Key::copy_from(editor.as_bytes()).map_err(PeerError::Remote)?);
-        let call = EditCall { group, key, editor: Cow::Borrowed(order.editor()), steps: request.into(), deadline };
+    async fn send_batch(&self, owner: &Arc<Peer>, batch: BatchCall<'_>) -> Result<Bytes, PeerError> {
+        let deadline = batch.deadline;
+        let call = batch.encode(self.cache.peer_name().clone()).map_err(PeerError::Remote)?;
         owner.edit(self.cluster.control_message(ControlCall::Edit(call)), deadline).await
     }
 
@@ -189,41 +208,42 @@ impl EditPath {
 
 /// The batches of peers.
 impl EditPath {
-    pub(super) async fn serve_batch(
-        &self,
-        call: &EditCall,
-        order: EditOrder,
-        protocol: Protocol,
-    ) -> Result<Bytes, Error> {
-        let editor = self.editors.get(&String::from_utf8_lossy(call.key.as_bytes()))?;
-        let fields: SmallVec<[_; 32]> = fields(&call.steps).take(2 * BATCHED_EDITS_MAX + 1).collect();
+    pub(super) async fn serve_batch(&self, batch: BatchCall<'_>, protocol: Protocol) -> Result<Bytes, Error> {
+        let editor = self.editors.get(&batch.editor)?;
+        // Each part has two fields. Taking one more leaves a remainder if the batch is too long.
+        let fields: SmallVec<[_; 32]> = fields(&batch.parts).take(2 * BATCHED_EDITS_MAX + 1).collect();
         let (parts, []) = fields.as_chunks::<2>() else {
             return Err(Error::new(ErrorKind::Invalid, "the batch of edits is malformed or too long"));
         };
         self.cache.store().prefetch(&parts.iter().map(|[key, _]| *key).collect::<SmallVec<[_; 16]>>());
-        let overhead_len = parts.len() * (LEN_LEN + 1) + LEN_LEN + REASON_LEN_MAX;
-        let (editor, room) = (&*editor, &AtomicUsize::new(EDIT_RESULTS_LEN_MAX - overhead_len));
+        let overhead_len = parts.len() * (FIELD_HEADER_LEN + 1) + FIELD_HEADER_LEN + REASON_LEN_MAX;
+        let editor = &*editor;
+        let room = &AtomicUsize::new(EDIT_RESULTS_LEN_MAX - overhead_len);
         let mut edits = Vec::from_iter(parts.iter().map(|[key, steps]| EncodedEdit {
             editor,
             key,
             steps,
-            deadline: call.deadline,
+            deadline: batch.deadline,
             results: Bytes::new(),
             room,
         }));
-        let reply_by = call.deadline - call.deadline.saturating_duration_since(Instant::now()) / REPLY_TIME_DIVISOR;
-        let outcomes = self.edit_in_place(&mut edits, order, reply_by).await;
-        // The others come again as requests of their own.
+        let time_left = batch.deadline.saturating_duration_since(Instant::now());
+        let reply_by = batch.deadline - time_left / REPLY_TIME_DIVISOR;
+        let outcomes = self.edit_in_place(&mut edits, batch.order, reply_by).await;
+        // A part that has had no effect is counted when it comes again as a request of its own.
         let has_ended =
-            |outcome: &&EditOutcome| matches!(outcome, EditOutcome::Done(())) || doubt_of(outcome).is_some();
-        self.cache.stats().server_requests.of(protocol).add(outcomes.iter().filter(has_ended).count() as u64);
+            |outcome: &&EditOutcome| matches!(outcome, EditOutcome::Done(())) || indeterminate_error(outcome).is_some();
+        let ended_count = outcomes.iter().filter(has_ended).count();
+        self.cache.stats().server_requests.of(protocol).add(ended_count as u64);
         Ok(encode_reply(&edits, &outcomes))
     }
 }
 
 /// Encodes as many of `edits` as fit into a request, and returns their number too.
 fn encode_request<'k>(edits: impl Iterator<Item = (&'k [u8], impl FnOnce(&mut Vec<u8>))>) -> (Vec<u8>, usize) {
-    let (mut request, mut steps, mut count) = (Vec::with_capacity(1 << 10), Vec::with_capacity(256), 0);
+    let mut request = Vec::with_capacity(1 << 10);
+    let mut steps = Vec::with_capacity(256);
+    let mut count = 0;
     for (key, encode) in edits.take(BATCHED_EDITS_MAX) {
         steps.clear();
         encode(&mut steps);
@@ -238,7 +258,7 @@ fn encode_request<'k>(edits: impl Iterator<Item = (&'k [u8], impl FnOnce(&mut Ve
 }
 
 /// Returns the error of an edit that may have taken effect.
-fn doubt_of(outcome: &EditOutcome) -> Option<&Error> {
+fn indeterminate_error(outcome: &EditOutcome) -> Option<&Error> {
     match outcome {
         EditOutcome::Failed(error) if error.kind() == ErrorKind::Indeterminate => Some(error),
         EditOutcome::Done(()) | EditOutcome::Skipped | EditOutcome::Failed(_) => None,
@@ -246,14 +266,15 @@ fn doubt_of(outcome: &EditOutcome) -> Option<&Error> {
 }
 
 fn encode_reply(edits: &[EncodedEdit<'_>], outcomes: &[EditOutcome]) -> Bytes {
-    let (mut reply, mut reason) = (Vec::with_capacity(128), None);
+    let mut reply = Vec::with_capacity(128);
+    let mut reason = None;
     for (number, edit) in edits.iter().enumerate() {
         let outcome = outcomes.get(number).unwrap_or(&EditOutcome::Skipped);
         if matches!(outcome, EditOutcome::Done(())) {
             put_field(&mut reply, &[&[HAS_RUN], &edit.results]);
-        } else if let Some(doubt) = doubt_of(outcome) {
+        } else if let Some(error) = indeterminate_error(outcome) {
             put_field(&mut reply, &[&[IS_INDETERMINATE]]);
-            reason = Some(doubt.message().as_bytes());
+            reason = Some(error.message().as_bytes());
         } else {
             // Any other failure has had no effect, and the requester learns of it when it sends the edit alone.
             put_field(&mut reply, &[]);
@@ -266,6 +287,7 @@ fn encode_reply(edits: &[EncodedEdit<'_>], outcomes: &[EditOutcome]) -> Bytes {
 }
 
 fn parse_reply(reply: &Bytes, count: usize) -> EditOutcomes<Bytes> {
+    // A reason may follow the parts. Taking one more field shows whether the reply is too long.
     let fields: SmallVec<[_; 16]> = fields(reply).take(count + 2).collect();
     let mismatch = || into_write_error(PeerError::interrupted("the response does not match the request"));
     let (parts, reason) = match fields.split_at_checked(count) {
@@ -283,17 +305,21 @@ fn parse_reply(reply: &Bytes, count: usize) -> EditOutcomes<Bytes> {
 
 /// Appends `pieces` after their total length as four big-endian bytes.
 fn put_field(message: &mut Vec<u8>, pieces: &[&[u8]]) {
-    // A longer field would be refused by the transport.
-    message.put_u32(pieces.iter().map(|piece| piece.len()).sum::<usize>() as u32);
-    pieces.iter().for_each(|piece| message.put_slice(piece));
+    let len: usize = pieces.iter().map(|piece| piece.len()).sum();
+    // The transport would refuse a field whose length does not fit.
+    message.put_u32(len as u32);
+    for piece in pieces {
+        message.put_slice(piece);
+    }
 }
 
 /// Returns the complete fields at the start of `message`.
 fn fields(mut message: &[u8]) -> impl Iterator<Item = &[u8]> {
     iter::from_fn(move || {
-        let (len, rest) = message.split_first_chunk::<LEN_LEN>()?;
-        let field;
-        (field, message) = rest.split_at_checked(u32::from_be_bytes(*len) as usize)?;
+        let (len, rest) = message.split_first_chunk::<FIELD_HEADER_LEN>()?;
+        let len = u32::from_be_bytes(*len) as usize;
+        let (field, rest) = rest.split_at_checked(len)?;
+        message = rest;
         Some(field)
     })
 }

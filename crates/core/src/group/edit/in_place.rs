@@ -116,13 +116,14 @@ impl EditPath {
         order: EditOrder,
         deadline: Instant,
     ) -> EditOutcomes {
-        let (mut batch, mut outcomes) = (self.writes.new_batch(), EditOutcomes::new());
+        let mut batch = self.writes.new_batch();
+        let mut outcomes = EditOutcomes::new();
         let mut now = Instant::now();
         let last_start = now + RUN_TIME_MAX;
         outcomes.reserve(edits.len().min(BATCHED_EDITS_MAX));
         for (number, edit) in edits.iter_mut().enumerate().take(BATCHED_EDITS_MAX) {
             let outcome = match self.admit_edit(edit) {
-                Some(admitted) => self.run_edit(&mut batch, (number, edit), admitted, deadline),
+                Some(admitted) => self.run_edit(&mut batch, number, edit, admitted, deadline),
                 None => EditOutcome::Skipped,
             };
             let is_last = order == EditOrder::AsGiven && !matches!(outcome, EditOutcome::Done(()));
@@ -141,20 +142,22 @@ impl EditPath {
     #[inline]
     fn admit_edit(&self, edit: &impl LocalEdit) -> Option<AdmittedWrite> {
         let may_run = edit.may_run() && self.editors.has_room();
-        may_run.then(|| self.writes.admit_in_place(edit.key())).flatten()
+        if may_run { self.writes.admit_in_place(edit.key()) } else { None }
     }
 
     fn run_edit<'a>(
         &'a self,
         batch: &mut WriteBatch<'a>,
-        (number, edit): (usize, &mut impl LocalEdit),
+        number: usize,
+        edit: &mut impl LocalEdit,
         admitted: AdmittedWrite,
         deadline: Instant,
     ) -> EditOutcome {
         let slot = admitted.slot();
         let Ok(key) = Key::copy_from(edit.key()) else { return EditOutcome::Skipped };
         // The commit checks for queued writes again. This check saves running the editor twice.
-        if self.cache.loads().unless_guarded(&key, || ()).is_none() {
+        let has_queued_writes = self.cache.loads().unless_guarded(&key, || ()).is_none();
+        if has_queued_writes {
             return EditOutcome::Skipped;
         }
         let begun = self.writes.begin_write(slot);

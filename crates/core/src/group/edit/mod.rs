@@ -21,14 +21,15 @@ use futures_util::{FutureExt, future::BoxFuture};
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::Instrument;
 
+use self::{
+    batch::BatchCall,
+    in_place::EncodedEdit,
+    uploads::{UPLOAD_EDITOR, Uploads},
+};
 pub use self::{
     batch::BatchOwner,
     in_place::{EditOrder, EditOutcome, EditOutcomes, LocalEdit},
     together::EDITED_KEYS_MAX,
-};
-use self::{
-    in_place::EncodedEdit,
-    uploads::{UPLOAD_EDITOR, Uploads},
 };
 use super::{
     admission::GroupAdmission,
@@ -60,6 +61,9 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_millis(4);
 
 /// How often an edit starts over. The pauses add up to several seconds, in which a full write queue drains.
 const EDIT_TRIES_MAX: u32 = 2_000;
+
+/// The number of the write in a [`WriteBatch`] that has no other.
+const ONLY_WRITE: usize = 0;
 
 /// Routes the edits of this node's callers, and runs those of the keys that this node owns.
 pub(crate) struct EditPath {
@@ -129,8 +133,8 @@ impl EditPath {
 
     /// Executes a peer's edit. It is never forwarded again.
     pub(crate) async fn serve_edit(&self, call: &EditCall, protocol: Protocol) -> Result<Bytes, Error> {
-        if let Some(order) = EditOrder::of_editor(&call.editor) {
-            return self.serve_batch(call, order, protocol).await;
+        if let Some(batch) = BatchCall::decode(call) {
+            return self.serve_batch(batch, protocol).await;
         }
         let uploaded;
         let call = if call.editor == UPLOAD_EDITOR {
@@ -147,11 +151,14 @@ impl EditPath {
     }
 
     async fn route_edit(self: &Arc<Self>, editor: &Arc<dyn ScopedEditor>, call: &EditCall) -> Result<Bytes, Error> {
-        let (slot, edit_at) = (self.cache.slot_of(&call.key), |target| self.edit_at(target, editor, call));
+        let slot = self.cache.slot_of(&call.key);
+        let edit_at = |target| self.edit_at(target, editor, call);
         if let Some(results) = self.writes.route_to_owner(&call.key, slot, call.deadline, edit_at).await? {
             return Ok(results);
         }
-        let (this, editor, call) = (self.clone(), editor.clone(), call.clone());
+        let this = self.clone();
+        let editor = editor.clone();
+        let call = call.clone();
         detached(async move { this.edit_by_conditional_write(&*editor, &call).await }.boxed()).await
     }
 
@@ -166,11 +173,14 @@ impl EditPath {
             KeyRoute::Remote(owner) => owner,
             KeyRoute::NoOwner => return Err(PeerError::Remote(no_owner_error())),
             KeyRoute::Local => {
-                let (this, editor, call) = (self.clone(), editor.clone(), call.clone());
+                let this = self.clone();
+                let editor = editor.clone();
+                let call = call.clone();
                 let edit = async move { this.edit_as_owner(&*editor, &call, usize::MAX).await };
                 return detached(edit.boxed()).await.map(Some).map_err(PeerError::Remote);
             }
         };
+        // The fallback is a conditional write, which covers only one key.
         let has_fallback = || match editor.scope(&call.steps) {
             Ok(EditScope::Keys(scope)) => scope.keys.len() == 1 && !self.cache.is_unsharded(),
             Ok(EditScope::Read | EditScope::Key | EditScope::Node) | Err(_) => true,
@@ -191,7 +201,9 @@ impl EditPath {
         call: &EditCall,
         results_len_max: usize,
     ) -> Result<Bytes, Error> {
-        let (key, steps, deadline) = (call.key.as_bytes(), &*call.steps, call.deadline);
+        let key = call.key.as_bytes();
+        let steps = &*call.steps;
+        let deadline = call.deadline;
         let room = &AtomicUsize::new(results_len_max);
         let mut edit = EncodedEdit { editor, key, steps, deadline, results: Bytes::new(), room };
         match self.edit_in_place(slice::from_mut(&mut edit), EditOrder::Any, deadline).await.pop() {
@@ -219,7 +231,8 @@ impl EditPath {
         let edit = self.retry_edit(call, || self.try_edit_as_owner(editor, call, results_len_max));
         // Nothing is awaited after the commit, so an edit that is cut short has had no effect.
         let (results, mut batch) = timeout_at(call.deadline, edit).await.map_err(|_| timed_out_error())??;
-        batch.finish_all(call.deadline).await.map(|()| results)
+        batch.finish_all(call.deadline).await?;
+        Ok(results)
     }
 
     /// Runs an edit from admission to commit. Returns its results and the batch that they have to wait for, or `None`
@@ -230,10 +243,12 @@ impl EditPath {
         call: &EditCall,
         results_len_max: usize,
     ) -> Result<Option<(Bytes, WriteBatch<'_>)>, Error> {
-        let (slot, mut batch) = (self.cache.slot_of(&call.key), self.writes.new_batch());
+        let slot = self.cache.slot_of(&call.key);
+        let mut batch = self.writes.new_batch();
 
         // 1. Wait for the key's earlier writes. The operation is not known yet, and admission treats all changes alike.
-        let (key, write) = (&call.key, call.to_write(WriteOp::Delete, Condition::Always));
+        let key = &call.key;
+        let write = call.to_write(WriteOp::Delete, Condition::Always);
         let admitted = self.admission.admit_write(&write, slot).await?;
         let locked = match self.writes.wait_for_turn(&write, admitted).await {
             Err(error) if error.kind() == ErrorKind::Overloaded => return Ok(None),
@@ -244,18 +259,20 @@ impl EditPath {
         self.handoff.pull_from_previous_owner(key, slot).await?;
         let (mut draft, condition, stored) = self.stored_draft(key)?;
         let results = self.editors.run(editor, &call.steps, slice::from_mut(&mut draft)).await;
-        results.iter().try_for_each(|results| check_results_len(results, results_len_max))?;
+        if let Ok(results) = &results {
+            check_results_len(results, results_len_max)?;
+        }
 
-        // 3. Without a change, the results hold if no other node has owned the key meanwhile.
+        // 3. After an error or without a change, the results hold if no other node has owned the key meanwhile.
         let kept = stored.map(|stored| draft.kept_of(stored)).unwrap_or_default();
         let uses = draft.final_uses();
-        let Some(op) = draft.into_op().filter(|_| results.is_ok()) else {
+        let (Some(op), Ok(_)) = (draft.into_op(), &results) else {
             let begun = self.writes.begin_write(slot);
             if !self.admission.has_kept_slot(key, &locked).await {
                 return Err(Error::not_owner());
             }
             let results = results?;
-            batch.add_unchanged((0, key), begun);
+            batch.add_unchanged((ONLY_WRITE, key), begun);
             self.count_uses(key, uses);
             return Ok(Some((results, batch)));
         };
@@ -269,7 +286,7 @@ impl EditPath {
         match self.writes.commit_to_store(&write, kept, locked, &|_| {}).await {
             Err(error) if error.kind() == ErrorKind::VersionMismatch => Ok(None),
             committed => {
-                batch.add((0, key), begun, committed)?;
+                batch.add((ONLY_WRITE, key), begun, committed)?;
                 self.count_uses(key, uses);
                 Ok(Some((results?, batch)))
             }
@@ -283,8 +300,8 @@ impl EditPath {
         let _turn =
             timeout_at(call.deadline, self.editors.lock_for_fallback(slot)).await.map_err(|_| timed_out_error())?;
         let attempt = || async move {
-            let answer =
-                self.reads.get(call.key.as_bytes(), call.deadline.saturating_duration_since(Instant::now())).await?;
+            let timeout = call.deadline.saturating_duration_since(Instant::now());
+            let answer = self.reads.get(call.key.as_bytes(), timeout).await?;
             let (mut draft, condition) = self.draft_of(Some(answer))?;
             let results = self.editors.run(editor, &call.steps, slice::from_mut(&mut draft)).await?;
             let Some(op) = draft.into_op() else { return Ok(Some(results)) };
@@ -326,7 +343,8 @@ impl EditPath {
             if let Some(results) = attempt().await? {
                 return Ok(results);
             }
-            sleep(RETRY_PAUSE_MAX.mul_f64(self.cluster.with_rng(|rng| rng.f64()))).await;
+            let jitter = self.cluster.with_rng(|rng| rng.f64());
+            sleep(RETRY_PAUSE_MAX.mul_f64(jitter)).await;
         }
         let message = "too many writes compete for the key: nothing was written, try again";
         Err(Error::new(ErrorKind::Overloaded, message).with_retry_after(Duration::from_secs(1)))

@@ -19,7 +19,8 @@ use crate::{
 
 impl EditPath {
     pub(in crate::group) fn is_remote(&self, key: &[u8]) -> bool {
-        matches!(self.admission.locate_owner(Slot::of(self.cache.peer_name(), key), key), KeyRoute::Remote(_))
+        let slot = Slot::of(self.cache.peer_name(), key);
+        matches!(self.admission.locate_owner(slot, key), KeyRoute::Remote(_))
     }
 
     /// Returns `None` if the owner is this node, or has failed for any reason.
@@ -43,6 +44,7 @@ impl EditPath {
         for _ in 1..draft.uses.hits + draft.uses.misses {
             self.counters.count_read(call.key.as_bytes(), draft.value().is_some());
         }
-        check_results_len(&results, EDIT_RESULTS_LEN_MAX).map(|()| results)
+        check_results_len(&results, EDIT_RESULTS_LEN_MAX)?;
+        Ok(results)
     }
 }

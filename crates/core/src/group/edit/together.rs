@@ -68,14 +68,16 @@ impl EditPath {
         results_len_max: usize,
     ) -> Result<Bytes, Error> {
         let named = BTreeSet::from_iter(scope.keys.iter().cloned());
-        if named.len() != scope.keys.len() || !(1..=EDITED_KEYS_MAX).contains(&named.len()) {
+        let has_duplicates = named.len() != scope.keys.len();
+        if has_duplicates || !(1..=EDITED_KEYS_MAX).contains(&named.len()) {
             return Err(too_many_keys());
         }
         let slot = self.cache.slot_of(&call.key);
-        if !self.cache.has_one_owner() && named.iter().any(|key| self.cache.slot_of(key) != slot) {
+        let share_an_owner = self.cache.has_one_owner() || named.iter().all(|key| self.cache.slot_of(key) == slot);
+        if !share_an_owner {
             return Err(Error::new(ErrorKind::Invalid, "the keys of an edit need one hash tag: nothing was written"));
         }
-        // An attempt that finds an opened key taken leaves it here, so that the next one waits for its turn.
+        // If another write has the turn of an opened key, the attempt lists its keys here. The next one waits for them.
         let expected = parking_lot::Mutex::new(named);
         let attempt = || async {
             let mut edit = JointEdit { path: self, editor, call, scope, turns: BTreeMap::new() };
@@ -90,7 +92,8 @@ impl EditPath {
                     *expected.lock() = run.keys.into_iter().map(|read| read.key).collect();
                     return Ok(None);
                 }
-                if opened.iter().all(|read| self.writes.holds_now(&read.key, read.condition)) {
+                let are_unchanged = opened.iter().all(|read| self.writes.holds_now(&read.key, read.condition));
+                if are_unchanged {
                     return edit.commit(run).await;
                 }
             }
@@ -98,7 +101,8 @@ impl EditPath {
         };
         let edit = timeout_at(call.deadline, self.retry_edit(call, attempt));
         let (results, mut batch) = edit.await.map_err(|_| timed_out_error())??;
-        batch.finish_all(call.deadline).await.map(|()| results)
+        batch.finish_all(call.deadline).await?;
+        Ok(results)
     }
 }
 
@@ -112,16 +116,19 @@ impl<'p> JointEdit<'p, '_> {
         for key in &keys {
             let write = self.write_of(key, WriteOp::Delete);
             let admitted = self.path.admission.admit_write(&write, self.path.cache.slot_of(key)).await?;
-            match self.path.writes.wait_for_turn(&write, admitted).await {
+            let locked = match self.path.writes.wait_for_turn(&write, admitted).await {
                 Err(error) if error.kind() == ErrorKind::Overloaded => return Ok(false),
-                locked => self.turns.insert(write.key, locked?),
+                locked => locked?,
             };
+            self.turns.insert(write.key, locked);
             consume_budget().await;
         }
-        self.pull(keys.iter().collect()).await.map(|()| true)
+        self.pull(keys.iter().collect()).await?;
+        Ok(true)
     }
 
-    /// These turns are out of order, so the edit must not wait for them. Returns false if one is taken.
+    /// Takes the turns of the keys that the editor has opened. They are out of order, so waiting could deadlock.
+    /// Returns false if a turn is not free.
     async fn take_free_turns(&mut self, opened: &[&ReadKey]) -> Result<bool, Error> {
         for ReadKey { key, .. } in opened {
             let write = self.write_of(key, WriteOp::Delete);
@@ -131,12 +138,14 @@ impl<'p> JointEdit<'p, '_> {
             };
             self.turns.insert(write.key, locked);
         }
-        self.pull(opened.iter().map(|read| &read.key).collect()).await.map(|()| true)
+        self.pull(opened.iter().map(|read| &read.key).collect()).await?;
+        Ok(true)
     }
 
     /// Makes sure that the store has the values that gets would return.
     async fn pull(&self, mut keys: Vec<&Key>) -> Result<(), Error> {
-        let (handoff, slot_of) = (&self.path.handoff, |key: &Key| self.turns[key].slot());
+        let handoff = &self.path.handoff;
+        let slot_of = |key: &Key| self.turns[key].slot();
         keys.retain(|key| handoff.is_open(slot_of(key)));
         run_all(keys.into_iter().map(|key| handoff.pull_from_previous_owner(key, slot_of(key))).collect()).await
     }
@@ -152,9 +161,12 @@ impl<'p> JointEdit<'p, '_> {
             Ok(draft)
         };
         let mut drafts = self.scope.keys.iter().cloned().map(&mut open).collect::<Result<Vec<_>, _>>()?;
-        let apply = || match self.path.cache.has_one_owner() {
-            true => self.editor.apply_and_open(&self.call.steps, &mut drafts, &mut open),
-            false => self.editor.apply(&self.call.steps, &mut drafts),
+        let apply = || {
+            if self.path.cache.has_one_owner() {
+                self.editor.apply_and_open(&self.call.steps, &mut drafts, &mut open)
+            } else {
+                self.editor.apply(&self.call.steps, &mut drafts)
+            }
         };
         let results = self.path.editors.run_with(apply).await;
         let results = results.and_then(|results| check_results_len(&results, results_len_max).map(|()| results));
@@ -168,20 +180,23 @@ impl<'p> JointEdit<'p, '_> {
     ) -> Result<Option<(Bytes, WriteBatch<'p>)>, Error> {
         let uses = Vec::from_iter(drafts.iter().map(Draft::final_uses));
         let mut writes = Vec::new();
-        for (draft, read) in drafts.into_iter().zip(&keys).filter(|_| results.is_ok()) {
+        for (draft, read) in drafts.into_iter().zip(&keys) {
+            // An editor that has failed writes nothing, but its error counts only if the keys are still as read.
+            if results.is_err() {
+                break;
+            }
             let kept = read.stored.map(|stored| draft.kept_of(stored)).unwrap_or_default();
-            writes.extend(draft.into_op().map(|op| (self.write_of(&read.key, op), kept)));
+            if let Some(op) = draft.into_op() {
+                writes.push((self.write_of(&read.key, op), kept));
+            }
         }
         self.prepare(&writes).await?;
 
-        // With its turn taken, a key can only vanish. Nothing that was invalidated may reach another key.
-        let (path, store) = (&self.path.writes, self.path.cache.store());
-        let has_lapsed = |ReadKey { key, stored, value, .. }: &ReadKey| {
-            path.holds_now(key, Condition::IfAbsent)
-                && stored.is_some_and(|it| !store.is_invalidated(value.as_ref(), it.load_start))
-        };
+        let path = &self.path.writes;
+        let tolerates_lapses = keys.len() > RESTARTED_KEYS_MAX;
         let is_as_read = |read: &ReadKey| {
-            path.holds_now(&read.key, read.condition) || keys.len() > RESTARTED_KEYS_MAX && has_lapsed(read)
+            let is_unchanged = path.holds_now(&read.key, read.condition);
+            is_unchanged || (tolerates_lapses && self.has_lapsed(read))
         };
         let begun = Vec::from_iter(keys.iter().map(|read| path.begin_write(self.turns[&read.key].slot())));
         let committed = match path.commit_together(|| keys.iter().all(is_as_read), &writes, &self.turns).await {
@@ -189,24 +204,40 @@ impl<'p> JointEdit<'p, '_> {
             committed => committed?,
         };
         let results = results?;
-        keys.iter().zip(uses).for_each(|(read, uses)| self.path.count_uses(&read.key, uses));
+        for (read, uses) in keys.iter().zip(uses) {
+            self.path.count_uses(&read.key, uses);
+        }
 
         // The writes are in the order of the keys.
         let mut batch = path.new_batch();
-        let mut failure = None;
+        let mut first_failure = None;
         let mut committed = writes.iter().map(|(write, _)| &write.key).zip(committed).peekable();
         for (number, (ReadKey { key, .. }, begun)) in keys.iter().zip(begun).enumerate() {
             match committed.next_if(|(written, _)| *written == key) {
-                Some((_, result)) => failure = failure.or(batch.add((number, key), begun, result).err()),
+                Some((_, result)) => {
+                    if let Err(error) = batch.add((number, key), begun, result) {
+                        first_failure.get_or_insert(error);
+                    }
+                }
                 None if self.scope.is_read_only => {}
                 None => batch.add_unchanged((number, key), begun),
             }
         }
-        if let Some(error) = failure {
+        if let Some(error) = first_failure {
             let message = format!("only some keys may have been written: {}", error.message());
             return Err(Error::new(ErrorKind::Indeterminate, message));
         }
         Ok(Some((results, batch)))
+    }
+
+    /// Returns whether a key has expired or was evicted since it was read.
+    ///
+    /// While the edit has the key's turn, the only other possible change is an invalidation. That does not count,
+    /// because an invalidated value must not reach another key.
+    fn has_lapsed(&self, read: &ReadKey) -> bool {
+        let is_absent = self.path.writes.holds_now(&read.key, Condition::IfAbsent);
+        let Some(stored) = read.stored else { return false };
+        is_absent && !self.path.cache.store().is_invalidated(read.value.as_ref(), stored.load_start)
     }
 
     /// Checks the writes, and revokes the hot copies of their keys.
