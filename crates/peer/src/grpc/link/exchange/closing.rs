@@ -16,18 +16,39 @@ use crate::grpc::{
     wire::{control, convert},
 };
 
-/// The message by which a requester recognizes a refusal, so it must not change.
-const REFUSAL: &str = "the node is shutting down and has not run the request";
+/// The response that a node is shutting down and has not run the request. The requester treats the node as unreachable.
+///
+/// It travels as an [`ErrorKind::Draining`] error, and only its message tells it from other errors of that kind.
+pub(crate) struct ShutdownRefusal;
+
+impl ShutdownRefusal {
+    /// Part of the wire format: peers compare it byte for byte.
+    const MESSAGE: &str = "the node is shutting down and has not run the request";
+
+    fn encode(self) -> Outcome {
+        convert::encode_error(&Error::new(ErrorKind::Draining, Self::MESSAGE))
+    }
+
+    /// Returns `None` for any other outcome.
+    pub(crate) fn decode(outcome: &Outcome) -> Option<Self> {
+        let Outcome::Failed(failed) = outcome else { return None };
+        let is_refusal = failed.slug == ErrorKind::Draining.slug() && failed.message == Self::MESSAGE;
+        is_refusal.then_some(Self)
+    }
+}
 
 /// The requests that a node finishes before it leaves.
 #[derive(Clone, Default)]
-pub struct UnfinishedWork(watch::Sender<bool>);
+pub struct UnfinishedWork {
+    /// Whether the node stays a member until the requests have ended. Each receiver counts as one request.
+    stays_member: watch::Sender<bool>,
+}
 
 impl UnfinishedWork {
     /// Counts as a request until the result is dropped.
     #[must_use]
     pub fn hold(&self) -> watch::Receiver<bool> {
-        self.0.subscribe()
+        self.stays_member.subscribe()
     }
 
     /// Makes the node answer control calls on all open exchanges until its last request has ended.
@@ -35,7 +56,7 @@ impl UnfinishedWork {
     /// This is only for a member that is listed with its incarnation. Otherwise it could answer in the name of its
     /// replacement, and peers would go on asking it for its keys.
     pub fn stay_member_meanwhile(&self) {
-        self.0.send_replace(true);
+        self.stays_member.send_replace(true);
     }
 }
 
@@ -65,12 +86,14 @@ impl Closing {
         if let ClosingStep::Open(shutdown) = &mut self.step
             && shutdown.poll_unpin(cx).is_ready()
         {
-            let work = self.work.0.clone();
+            let work = self.work.stays_member.clone();
             let finished = async move { work.closed().await }.boxed();
             self.step = if self.is_member() { ClosingStep::Finishing(finished) } else { ClosingStep::Done };
         }
         if let ClosingStep::Finishing(finished) = &mut self.step {
-            self.unfinished.take_if(|_| is_idle);
+            if is_idle {
+                self.unfinished = None;
+            }
             if finished.poll_unpin(cx).is_ready() {
                 self.step = ClosingStep::Done;
             }
@@ -88,22 +111,24 @@ impl Closing {
 
     /// Returns the response to a request that arrives too late, or `None` if it runs.
     pub(super) fn refusal(&self, op: &Op) -> Option<Outcome> {
-        Some(match op {
-            _ if !self.has_begun() => return None,
-            _ if self.is_member() && control::ignores_view(op) => return None,
-            // An error would be final for a requester of an older build. This makes it ask another node. A new owner
-            // must not get this response to a peek, because it would conclude that the key has no value.
-            Op::Get(get) if !matches!(convert::parse_role(get), Some(ReceiverRole::Before(_))) => convert::not_held(),
-            _ => convert::encode_error(&Error::new(ErrorKind::Draining, REFUSAL)),
-        })
+        if !self.has_begun() {
+            return None;
+        }
+        if self.is_member() && control::ignores_view(op) {
+            return None;
+        }
+        if let Op::Get(get) = op {
+            // An error would be final for a requester of an older build, while "not held" makes it ask another node.
+            // A new owner must not get that response to a peek, because it would conclude that the key has no value.
+            let is_peek = matches!(convert::parse_role(get), Some(ReceiverRole::Before(_)));
+            if !is_peek {
+                return Some(convert::not_held());
+            }
+        }
+        Some(ShutdownRefusal.encode())
     }
 
     fn is_member(&self) -> bool {
-        *self.work.0.borrow()
+        *self.work.stays_member.borrow()
     }
-}
-
-/// Returns whether `outcome` says that the request was not run, as if the node had been unreachable.
-pub(crate) fn is_refusal(outcome: &Outcome) -> bool {
-    matches!(outcome, Outcome::Failed(failed) if failed.slug == ErrorKind::Draining.slug() && failed.message == REFUSAL)
 }

@@ -37,7 +37,7 @@ use tokio::{
 use tonic::{Code, Status, Streaming};
 
 pub use self::closing::UnfinishedWork;
-pub(crate) use self::closing::{Closing, is_refusal};
+pub(crate) use self::closing::{Closing, ShutdownRefusal};
 use self::{
     get_batch::{GetBatch, IncomingGet},
     inline_edits::InlineEdits,

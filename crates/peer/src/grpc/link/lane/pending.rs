@@ -12,7 +12,7 @@ use tokio::{sync::oneshot, time::Instant};
 use super::{frame_builder::FrameBuilder, request_table::RequestTable};
 use crate::grpc::{
     limits,
-    link::{exchange::is_refusal, traced_write::TracedWrite},
+    link::{exchange::ShutdownRefusal, traced_write::TracedWrite},
     proto::{self, answer::Outcome},
     wire::{
         chunks::{self, ChunkAssembler, ChunkSender},
@@ -99,7 +99,9 @@ impl RequestKind {
 
     fn into_completion(self, outcome: Result<Outcome, PeerError>) -> Completion {
         let outcome = match outcome {
-            Ok(outcome) if is_refusal(&outcome) => Err(PeerError::not_sent("the peer is shutting down")),
+            Ok(outcome) if ShutdownRefusal::decode(&outcome).is_some() => {
+                Err(PeerError::not_sent("the peer is shutting down"))
+            }
             outcome => outcome,
         };
         match self {
