@@ -1,7 +1,7 @@
 //! Code that Larder's crates share for calling other servers. It knows nothing of keys, groups or nodes.
 //!
-//! Each public module except `causes` and `der` is behind a feature of the same name. The crate is internal: its API is
-//! hidden from rustdoc, and may change in any release.
+//! Each public module except `causes` and `der` is behind a feature of the same name, and `freshness` comes with
+//! `headers`. The crate is internal: its API is hidden from rustdoc, and may change in any release.
 
 #![doc(hidden)]
 #![forbid(unsafe_code)]
@@ -13,6 +13,8 @@ pub mod client;
 mod connector;
 pub mod der;
 mod file;
+#[cfg(feature = "headers")]
+pub mod freshness;
 #[cfg(feature = "headers")]
 pub mod headers;
 #[cfg(feature = "keys")]

@@ -16,7 +16,7 @@ use super::{
     exchange::{HandlerResult, PageHandler, PageRequest},
     insight::reasons::MissReason,
     reply::{ReplyHead, apply_conditions, apply_whole_range, with_status},
-    rules,
+    rules::{self, DefaultWindows},
     waiting::BRIEF_WAIT_MAX,
     writer::EntryWriter,
 };
@@ -52,10 +52,10 @@ impl PageRequest {
         let mut evaluates_conditions = false;
         let mut writer = writer.and_then(|writer| writer.with_url_tags(&self.cache, &self.request));
         if let Some(writer) = &writer {
-            let validators = stored
-                .iter()
-                .flat_map(|stored| rules::validators(&stored.headers, &stored.freshness))
-                .collect::<Vec<_>>();
+            let validators = match &stored {
+                Some(stored) => rules::validators(&stored.headers, &stored.freshness),
+                None => Vec::new(),
+            };
             // The waiters need a whole response, and a 304 must be about the stored one.
             evaluates_conditions = writer.has_waiters() || !validators.is_empty();
             if evaluates_conditions {
@@ -287,8 +287,10 @@ impl PageRequest {
         headers: &HeaderMap,
         called: CallTime,
     ) -> Result<StoredResponse, MissReason> {
-        let (now_ms, config) = (self.cache.now_ms(), self.cache.group.config());
-        let windows = [config.stale_while_revalidate, config.stale_if_error];
+        let now_ms = self.cache.now_ms();
+        let config = self.cache.group.config();
+        let windows =
+            DefaultWindows { while_revalidating: config.stale_while_revalidate, if_error: config.stale_if_error };
         let freshness = self.cache.policy.freshness(status, headers, windows, called.wall_ms..now_ms)?;
         self.rules.check_sharing(&freshness)?;
         rules::vary(headers).ok_or(MissReason::Vary)?;

@@ -2,11 +2,14 @@
 
 use std::{
     ops::Range,
-    time::{Duration, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header, request::Parts};
-use larder_net::headers::{CacheControl, age, list, remove_hop_by_hop};
+use larder_net::{
+    freshness::{StatedFreshness, date, expires_after},
+    headers::{CacheControl, age, list, remove_hop_by_hop},
+};
 
 use super::{
     CacheLayer, compression::plain_tag, entry::StoredResponse, insight::reasons::MissReason, waiting::FillWait,
@@ -28,6 +31,9 @@ const UNCHANGED_HEADERS: [&str; 5] = ["content-length", "content-encoding", "con
 /// How long an expired response with a validator is kept for revalidation, as for a value from an HTTP origin.
 const REVALIDATION_WINDOW: Duration = Duration::from_secs(600);
 
+/// The stored end of a stale window that a response does not have. It is in the past for every clock.
+pub(super) const NO_WINDOW: u64 = 0;
+
 /// The settings that decide which responses are stored, and for how long.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct StoragePolicy {
@@ -41,6 +47,13 @@ pub(super) struct StoragePolicy {
     pub(super) reads_cms_tags: bool,
     /// Whether the layer is the daemon's proxy, and the handler its upstream.
     pub(super) is_proxy: bool,
+}
+
+/// The group's stale windows, for responses that state none.
+#[derive(Clone, Copy, Default)]
+pub(super) struct DefaultWindows {
+    pub(super) while_revalidating: Duration,
+    pub(super) if_error: Duration,
 }
 
 /// What a request allows the cache to do.
@@ -60,9 +73,9 @@ pub(super) struct Freshness {
     pub(super) generated_ms: u64,
     /// The time at which the response becomes stale.
     pub(super) expires_ms: u64,
-    /// Until when it may be served stale during a refresh (RFC 5861).
+    /// Until when it may be served stale during a refresh (RFC 5861), or [`NO_WINDOW`].
     pub(super) while_revalidating_ms: u64,
-    /// Until when it may be served stale instead of an error.
+    /// Until when it may be served stale instead of an error, or [`NO_WINDOW`].
     pub(super) if_error_ms: u64,
     /// Whether the handler stated a lifetime.
     pub(super) is_explicit: bool,
@@ -85,8 +98,14 @@ impl Freshness {
         now_ms.max(self.generated_ms) < self.expires_ms
     }
 
+    /// Returns `false` for a response that was already stale when it arrived.
+    fn has_lifetime(&self) -> bool {
+        self.generated_ms < self.expires_ms
+    }
+
+    /// Returns whether the response was fresh once, and no longer is.
     pub(super) fn has_outlived_a_lifetime(&self, now_ms: u64) -> bool {
-        self.generated_ms < self.expires_ms && self.expires_ms <= now_ms
+        self.has_lifetime() && self.expires_ms <= now_ms
     }
 
     /// Returns until when some request can use the response without revalidating it.
@@ -109,10 +128,13 @@ impl RequestRules {
         let is_whole = method == Method::GET && headers.get(header::RANGE).is_none_or(is_whole_range);
         let has_authorization = headers.contains_key(header::AUTHORIZATION);
         let has_cookie = headers.contains_key(header::COOKIE) && !cache.vary.contains(&header::COOKIE);
-        let wait = match () {
-            () if !is_whole || directives.no_store || directives.only_if_cached => FillWait::Never,
-            () if has_authorization || has_cookie => FillWait::Personal,
-            () => FillWait::Full,
+        let may_store = is_whole && !directives.no_store && !directives.only_if_cached;
+        let wait = if !may_store {
+            FillWait::Never
+        } else if has_authorization || has_cookie {
+            FillWait::Personal
+        } else {
+            FillWait::Full
         };
         Self { directives, wait, has_authorization, has_cookie }
     }
@@ -148,111 +170,146 @@ impl RequestRules {
     }
 
     pub(super) fn takes_on_error(&self, freshness: &Freshness, now_ms: u64) -> bool {
-        (freshness.is_fresh(now_ms) || now_ms < freshness.if_error_ms) && self.accepts(freshness, now_ms)
+        let may_replace_error = freshness.is_fresh(now_ms) || now_ms < freshness.if_error_ms;
+        may_replace_error && self.accepts(freshness, now_ms)
     }
 
     /// Returns whether a response is meant for the client, and recent enough for it (section 5.2.1).
     fn accepts(&self, freshness: &Freshness, now_ms: u64) -> bool {
         let CacheControl { no_cache, max_age, min_fresh, .. } = self.directives;
-        self.may_share(freshness)
-            && !no_cache
-            && max_age.is_none_or(|max_age| freshness.age(now_ms) < max_age)
-            && min_fresh.is_none_or(|min_fresh| freshness.ttl(now_ms) >= min_fresh)
+        if no_cache || !self.may_share(freshness) {
+            return false;
+        }
+        let is_too_old = max_age.is_some_and(|max_age| freshness.age(now_ms) >= max_age);
+        let expires_too_soon = min_fresh.is_some_and(|min_fresh| freshness.ttl(now_ms) < min_fresh);
+        !is_too_old && !expires_too_soon
     }
 }
 
 impl StoragePolicy {
-    /// Returns whether a status can be stored only because errors and unknown statuses are.
+    /// Returns whether a status can be stored only because `caches_errors` is set.
     pub(super) fn caches_as_error(&self, status: StatusCode) -> bool {
         let is_listed = |list: &[u16]| list.contains(&status.as_u16());
         let is_ordinary = is_listed(&CACHEABLE_STATUSES) || is_listed(&TEMPORARY_REDIRECTS);
         self.caches_errors && !is_ordinary && !is_listed(&UNSHARED_STATUSES) && !status.is_informational()
     }
 
-    /// Returns the freshness of a response, or why it must not be stored (section 3). `windows` are the group's
-    /// `stale_while_revalidate` and `stale_if_error`. `handled_ms` is the time from calling the handler to its response.
+    /// Returns the freshness of a response, or why it must not be stored (section 3). `handled_ms` is the time from
+    /// calling the handler to its response.
     pub(super) fn freshness(
         &self,
         status: StatusCode,
         response: &HeaderMap,
-        windows: [Duration; 2],
+        windows: DefaultWindows,
         handled_ms: Range<u64>,
     ) -> Result<Freshness, MissReason> {
         let now_ms = handled_ms.end;
-        let targeted = self.reads_cdn_headers.then(|| targeted_directives(response)).flatten();
-        // Sections 4.2.1 and 5.3: a malformed `Expires` is in the past.
-        let date_ms = date_ms(response, &header::DATE);
-        let expires = (targeted.is_none() && response.contains_key(header::EXPIRES)).then(|| {
-            let expires_ms = self::date_ms(response, &header::EXPIRES).unwrap_or(0);
-            Duration::from_millis(expires_ms.saturating_sub(date_ms.unwrap_or(now_ms)))
-        });
-        let directives = targeted.unwrap_or_else(|| cache_control(response, &header::CACHE_CONTROL));
-        if directives.private {
-            return Err(MissReason::Private);
-        }
-        if directives.no_store {
-            return Err(MissReason::NoStore);
-        }
-        // The RFC allows storing a cookie, but that would give one client's session to the others.
-        if response.contains_key(header::SET_COOKIE) {
-            return Err(MissReason::SetCookie);
-        }
-        let explicit = directives.no_cache.then_some(Duration::ZERO);
-        let explicit = explicit.or(directives.s_maxage).or(directives.max_age).or(expires);
-        let lifetime = match status.as_u16() {
-            status if CACHEABLE_STATUSES.contains(&status) => {
-                explicit.or(self.default_ttl).ok_or(MissReason::NoLifetime)?
-            }
-            status if TEMPORARY_REDIRECTS.contains(&status) => explicit.ok_or(MissReason::Status)?,
-            _ if self.caches_as_error(status) => explicit.ok_or(MissReason::Status)?,
-            _ => return Err(MissReason::Status),
-        };
-        // Section 4.2.3. Only a response with an age came from another server, and may have spent time in transit.
-        let generated_ms = age(response)
-            .map_or(now_ms, |age| handled_ms.start.saturating_sub(millis(age)))
-            .min(date_ms.unwrap_or(now_ms));
+        let (directives, stated) = self.read_directives(response, now_ms);
+        check_prohibitions(&directives, response)?;
+        let lifetime = self.lifetime(status, stated.lifetime)?;
+        let generated_ms = generated_ms(response, handled_ms);
         let expires_ms = generated_ms.saturating_add(millis(lifetime));
         let is_fresh = expires_ms > now_ms;
 
-        // Section 4.2.4. `s-maxage` also forbids stale responses, but a window beside it is plainly meant for us.
-        let CacheControl { no_cache, must_revalidate, proxy_revalidate, s_maxage, .. } = directives;
         let outlives_expiry = self.serves_stale && !self.caches_as_error(status);
-        let takes_group_windows = is_fresh && (s_maxage.is_none() || self.s_maxage_allows_stale);
-        let allows_stale = outlives_expiry && !no_cache && !must_revalidate && !proxy_revalidate;
-        let window_end = |own: Option<Duration>, groups| {
-            let window = own.or(takes_group_windows.then_some(groups)).filter(|_| allows_stale);
-            window.filter(|window| !window.is_zero()).map_or(0, |window| expires_ms.saturating_add(millis(window)))
+        let allows_defaults = stated.allows_default_windows || self.s_maxage_allows_stale;
+        let defaults = if is_fresh && allows_defaults { windows } else { DefaultWindows::default() };
+        let window_end = |window: Duration| {
+            if outlives_expiry && !window.is_zero() { expires_ms.saturating_add(millis(window)) } else { NO_WINDOW }
         };
-        // A server's validators often ignore who asks, so a response that is stale from the start is for anonymous clients.
+        let allows_authorization = directives.public || directives.must_revalidate || directives.s_maxage.is_some();
         let freshness = Freshness {
             generated_ms,
             expires_ms: if is_fresh { expires_ms } else { generated_ms },
-            while_revalidating_ms: window_end(directives.stale_while_revalidate, windows[0]),
-            if_error_ms: window_end(directives.stale_if_error, windows[1]),
-            is_explicit: is_fresh && explicit.is_some(),
-            is_public: is_fresh && (directives.public || must_revalidate || s_maxage.is_some()),
+            while_revalidating_ms: window_end(stated.stale_while_revalidate.unwrap_or(defaults.while_revalidating)),
+            if_error_ms: window_end(stated.stale_if_error.unwrap_or(defaults.if_error)),
+            // A server's validators often ignore who asks, so only anonymous clients get a response that arrives stale.
+            is_explicit: is_fresh && stated.lifetime.is_some(),
+            is_public: is_fresh && allows_authorization,
         };
-        let can_revalidate = outlives_expiry && validators(response, &freshness).next().is_some();
-        (freshness.usable_until_ms() > now_ms || can_revalidate).then_some(freshness).ok_or(MissReason::NoCache)
+
+        let is_usable = now_ms < freshness.usable_until_ms();
+        let can_revalidate = outlives_expiry && has_validator(response, &freshness);
+        if is_usable || can_revalidate { Ok(freshness) } else { Err(MissReason::NoCache) }
     }
+
+    /// Reads the headers that apply to this cache. Those for CDNs replace both `Cache-Control` and `Expires`.
+    fn read_directives(&self, response: &HeaderMap, now_ms: u64) -> (CacheControl, StatedFreshness) {
+        if self.reads_cdn_headers
+            && let Some(directives) = targeted_directives(response)
+        {
+            let stated = StatedFreshness::new(&directives, None);
+            return (directives, stated);
+        }
+        let directives = cache_control(response, &header::CACHE_CONTROL);
+        let now = UNIX_EPOCH + Duration::from_millis(now_ms);
+        let stated = StatedFreshness::new(&directives, expires_after(response, now));
+        (directives, stated)
+    }
+
+    /// Returns the lifetime of a response with this status. Only some statuses may take the default.
+    fn lifetime(&self, status: StatusCode, stated: Option<Duration>) -> Result<Duration, MissReason> {
+        if CACHEABLE_STATUSES.contains(&status.as_u16()) {
+            stated.or(self.default_ttl).ok_or(MissReason::NoLifetime)
+        } else if TEMPORARY_REDIRECTS.contains(&status.as_u16()) || self.caches_as_error(status) {
+            stated.ok_or(MissReason::Status)
+        } else {
+            Err(MissReason::Status)
+        }
+    }
+}
+
+/// Fails if a response must not be stored, whatever its lifetime.
+fn check_prohibitions(directives: &CacheControl, response: &HeaderMap) -> Result<(), MissReason> {
+    if directives.private {
+        return Err(MissReason::Private);
+    }
+    if directives.no_store {
+        return Err(MissReason::NoStore);
+    }
+    // The RFC allows storing a cookie, but that would give one client's session to the others.
+    if response.contains_key(header::SET_COOKIE) {
+        return Err(MissReason::SetCookie);
+    }
+    Ok(())
+}
+
+/// Returns when a response's age was zero, by its `Age` or its `Date`, whichever makes it older (section 4.2.3).
+fn generated_ms(response: &HeaderMap, handled_ms: Range<u64>) -> u64 {
+    let by_age = match age(response) {
+        // Only a response with an age came from another server, and may have spent time in transit.
+        Some(age) => handled_ms.start.saturating_sub(millis(age)),
+        None => handled_ms.end,
+    };
+    let by_date = date(response).and_then(|date| date.duration_since(UNIX_EPOCH).ok());
+    by_age.min(by_date.map_or(handled_ms.end, millis))
 }
 
 /// Returns the directives that a response has for caches like this one, in place of its `Cache-Control` (RFC 9213).
 fn targeted_directives(response: &HeaderMap) -> Option<CacheControl> {
     let read = |name| {
         let found = cache_control(response, &HeaderName::from_static(name));
-        (found.max_age.or(found.s_maxage).is_some() || found.no_store || found.no_cache || found.private)
-            .then_some(found)
+        let states_lifetime = found.max_age.is_some() || found.s_maxage.is_some();
+        let forbids_reuse = found.no_store || found.no_cache || found.private;
+        (states_lifetime || forbids_reuse).then_some(found)
     };
-    // The RFC would let these override `private`. But they are often set for a whole site, and that for a personal page.
-    read("cdn-cache-control").or_else(|| read("surrogate-control")).filter(|_| !CacheControl::parse(response).private)
+    let targeted = read("cdn-cache-control").or_else(|| read("surrogate-control"))?;
+    // The RFC would let these headers override `private`. But they are often set for a whole site, while `private`
+    // marks one personal page.
+    if CacheControl::parse(response).private {
+        return None;
+    }
+    Some(targeted)
 }
 
 /// Returns how long a response stays in the cache.
 pub(super) fn retention(StoredResponse { freshness, headers, .. }: &StoredResponse, now_ms: u64) -> Duration {
-    let for_revalidation = validators(headers, freshness).next().map_or(Duration::ZERO, |_| REVALIDATION_WINDOW);
-    Duration::from_millis(freshness.usable_until_ms().saturating_sub(now_ms))
-        .max(freshness.ttl(now_ms) + for_revalidation)
+    let usable_for = Duration::from_millis(freshness.usable_until_ms().saturating_sub(now_ms));
+    if has_validator(headers, freshness) {
+        usable_for.max(freshness.ttl(now_ms) + REVALIDATION_WINDOW)
+    } else {
+        usable_for
+    }
 }
 
 /// Returns whether a status is an error that a stale response may replace (RFC 5861, section 4).
@@ -263,14 +320,21 @@ pub fn is_failure(status: StatusCode) -> bool {
 /// Returns the conditions that ask whether a response is still current (section 4.3.1).
 ///
 /// A response that never had a lifetime may be meant for one client, and a date would confirm it for others too.
-pub(super) fn validators<'a>(
-    response: &'a HeaderMap,
-    freshness: &Freshness,
-) -> impl Iterator<Item = (HeaderName, HeaderValue)> + use<'a> {
-    let by_date =
-        (freshness.generated_ms < freshness.expires_ms).then_some((header::IF_MODIFIED_SINCE, header::LAST_MODIFIED));
-    let pairs = [(header::IF_NONE_MATCH, header::ETAG)].into_iter().chain(by_date);
-    pairs.filter_map(|(condition, validator)| Some((condition, response.get(validator)?.clone())))
+pub(super) fn validators(response: &HeaderMap, freshness: &Freshness) -> Vec<(HeaderName, HeaderValue)> {
+    let mut conditions = Vec::new();
+    if let Some(etag) = response.get(header::ETAG) {
+        conditions.push((header::IF_NONE_MATCH, etag.clone()));
+    }
+    if freshness.has_lifetime()
+        && let Some(modified) = response.get(header::LAST_MODIFIED)
+    {
+        conditions.push((header::IF_MODIFIED_SINCE, modified.clone()));
+    }
+    conditions
+}
+
+fn has_validator(response: &HeaderMap, freshness: &Freshness) -> bool {
+    !validators(response, freshness).is_empty()
 }
 
 /// Returns the headers of a stored response after a 304 has confirmed it (section 4.3.4).
@@ -317,25 +381,31 @@ pub(super) fn is_not_modified(request: &HeaderMap, status: StatusCode, response:
     }
     if request.contains_key(header::IF_NONE_MATCH) {
         let etag = response.get(header::ETAG).map(|etag| weak(etag.as_bytes()));
-        let is_same = |tag: &[u8]| Some(weak(plain_tag(tag).as_deref().unwrap_or(tag))) == etag;
+        let is_same = |sent: &[u8]| {
+            let plain = plain_tag(sent);
+            let tag = plain.as_deref().unwrap_or(sent);
+            etag == Some(weak(tag))
+        };
         return list(request, &header::IF_NONE_MATCH).any(|tag| tag == b"*" || is_same(tag));
     }
-    date_ms(request, &header::IF_MODIFIED_SINCE).is_some_and(|since_ms| {
-        let modified_ms = date_ms(response, &header::LAST_MODIFIED).or_else(|| date_ms(response, &header::DATE));
-        modified_ms.is_some_and(|modified_ms| modified_ms <= since_ms)
-    })
+    let Some(since) = strict_date(request, &header::IF_MODIFIED_SINCE) else { return false };
+    let modified = strict_date(response, &header::LAST_MODIFIED).or_else(|| strict_date(response, &header::DATE));
+    modified.is_some_and(|modified| modified <= since)
 }
 
 /// A typo may hide directives, so the layer stores nothing on a malformed header.
 fn cache_control(headers: &HeaderMap, name: &HeaderName) -> CacheControl {
     let mut directives = CacheControl::parse_header(headers, name);
-    directives.no_store |= directives.is_malformed;
+    if directives.is_malformed {
+        directives.no_store = true;
+    }
     directives
 }
 
-fn date_ms(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
-    let date = httpdate::parse_http_date(headers.get(name)?.to_str().ok()?).ok()?;
-    date.duration_since(UNIX_EPOCH).ok().map(millis)
+/// Parses a date for a condition, which must be ignored unless it is a valid HTTP date (RFC 9110, section 13.1.3).
+fn strict_date(headers: &HeaderMap, name: &HeaderName) -> Option<SystemTime> {
+    let text = headers.get(name)?.to_str().ok()?;
+    httpdate::parse_http_date(text).ok()
 }
 
 #[cfg(test)]
@@ -358,7 +428,8 @@ mod tests {
 
     /// The group's windows are 100 s while revalidating, and 200 s after an error.
     fn freshness(policy: StoragePolicy, status: u16, lines: &str) -> Option<Freshness> {
-        let windows = [100, 200].map(Duration::from_secs);
+        let windows =
+            DefaultWindows { while_revalidating: Duration::from_secs(100), if_error: Duration::from_secs(200) };
         policy.freshness(status.try_into().unwrap(), &headers(lines), windows, NOW_MS..NOW_MS).ok()
     }
 
@@ -419,6 +490,7 @@ mod tests {
             ("cache-control: max-age=60\nage: 45", 15),
             ("cache-control: max-age=60\nage: 5\ndate: Sun, 09 Sep 2001 01:46:00 GMT", 20),
             ("expires: Sun, 09 Sep 2001 01:47:00 GMT", 20),
+            ("expires: Fri, 31 Dec 9999 23:59:59 GMT", 1 << 31),
             ("expires: Sun, 09 Sep 2001 02:00:30 GMT\ndate: Sun, 09 Sep 2001 02:00:00 GMT", 30),
         ] {
             assert_eq!(ttl(200, lines), Some(expected), "{lines}");

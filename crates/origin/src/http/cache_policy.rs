@@ -4,20 +4,21 @@ use std::time::{Duration, SystemTime};
 
 use http::{
     HeaderMap,
-    header::{CACHE_CONTROL, DATE, EXPIRES, SET_COOKIE, VARY},
+    header::{CACHE_CONTROL, EXPIRES, SET_COOKIE, VARY},
 };
-use httpdate::parse_http_date;
 use larder_core::{Reuse, Value};
-use larder_net::headers::{CacheControl, SECONDS_MAX, age, list};
+use larder_net::{
+    freshness::{StatedFreshness, expires_after},
+    headers::{CacheControl, age, list},
+};
 
 /// The caching rules set by a response's `Cache-Control`, `Expires` and `Age` headers.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct CachePolicy {
     /// How long Larder may cache the response, or `None` if the headers don't specify it.
     ///
-    /// Larder is a shared cache, so `no-store`, `no-cache` and `private` all mean zero. Otherwise this is `s-maxage`,
-    /// `max-age` or `Expires`, in that order of precedence, minus `Age`. An invalid lifetime counts as zero
-    /// (section 4.2.1).
+    /// This is the [stated lifetime](StatedFreshness::lifetime) minus `Age`. An old `Date` does not shorten it, because
+    /// the origin's clock may be behind.
     pub(super) ttl: Option<Duration>,
     /// The stale windows and the rules for downstream caches.
     pub(super) reuse: Reuse,
@@ -52,41 +53,38 @@ impl CachePolicy {
         if !headers.contains_key(CACHE_CONTROL) && !headers.contains_key(EXPIRES) {
             return None;
         }
-        let sent = CacheControl::parse(headers);
-        let (no_store, no_cache) = (sent.no_store || sent.private, sent.no_cache);
-        let max_age = sent.max_age.or_else(|| expires_after(headers).map(Duration::from_secs));
+        let directives = CacheControl::parse(headers);
+        #[expect(clippy::disallowed_methods, reason = "a real server's date can only be compared with the real time")]
+        let now = SystemTime::now();
+        // A value stores its lifetime in whole seconds.
+        let expires = expires_after(headers, now).map(|lifetime| Duration::from_secs(lifetime.as_secs()));
+        let stated = StatedFreshness::new(&directives, expires);
+
         let age = age(headers).unwrap_or_default();
-        let remaining = |lifetime: Option<Duration>| match lifetime {
-            _ if no_store || no_cache => Some(Duration::ZERO),
-            lifetime => lifetime.map(|lifetime| lifetime.saturating_sub(age)),
-        };
-        // s-maxage implies proxy-revalidate (section 5.2.2.10). Like most shared caches, we still honor an explicit
-        // stale window.
-        let is_never_stale = no_store || no_cache || sent.must_revalidate || sent.proxy_revalidate;
-        let default_window = sent.s_maxage.map(|_| Duration::ZERO);
-        let stale =
-            |window: Option<Duration>| if is_never_stale { Some(Duration::ZERO) } else { window.or(default_window) };
+        let remaining = |lifetime: Duration| lifetime.saturating_sub(age);
+        // `None` selects the group's window.
+        let default_window = if stated.allows_default_windows { None } else { Some(Duration::ZERO) };
         let reuse = Reuse {
-            no_store,
-            // Clients may be browsers or shared caches. The shorter lifetime is safe for both.
-            clients_keep: remaining([max_age, sent.s_maxage].into_iter().flatten().min()),
-            stale_while_revalidate: stale(sent.stale_while_revalidate),
-            stale_if_error: stale(sent.stale_if_error),
+            no_store: directives.no_store || directives.private,
+            // Clients may be browsers or shared caches.
+            clients_keep: stated.shortest_lifetime.map(remaining),
+            stale_while_revalidate: stated.stale_while_revalidate.or(default_window),
+            stale_if_error: stated.stale_if_error.or(default_window),
         };
-        let lifetime = if no_store || no_cache { Some(Duration::ZERO) } else { sent.s_maxage.or(max_age) };
         Some(Self {
-            ttl: remaining(lifetime),
+            ttl: stated.lifetime.map(remaining),
             reuse,
-            max_age_seconds: lifetime.and_then(|lifetime| lifetime.as_secs().try_into().ok()),
+            max_age_seconds: stated.lifetime.and_then(|lifetime| lifetime.as_secs().try_into().ok()),
         })
     }
 
     /// Returns the rules for `cached` after a 304 with these headers. What it does not repeat still holds (section
     /// 4.3.4).
     pub(super) fn after_revalidation(cached: &Value, headers: &HeaderMap) -> Self {
-        let (sent, max_age_seconds) = (Self::from_headers(headers).unwrap_or_default(), cached.max_age_seconds());
-        let remaining =
-            |seconds| Duration::from_secs(u64::from(seconds)).saturating_sub(age(headers).unwrap_or_default());
+        let sent = Self::from_headers(headers).unwrap_or_default();
+        let max_age_seconds = cached.max_age_seconds();
+        let age = age(headers).unwrap_or_default();
+        let remaining = |seconds| Duration::from_secs(u64::from(seconds)).saturating_sub(age);
         let stored = Self { ttl: max_age_seconds.map(remaining), reuse: cached.reuse(), max_age_seconds };
         match (headers.contains_key(CACHE_CONTROL), sent.ttl) {
             (true, Some(_)) => sent,
@@ -97,22 +95,10 @@ impl CachePolicy {
     }
 }
 
-/// Returns the lifetime set by `Expires`, in seconds. It is relative to the response's `Date`, because the origin's
-/// clock may differ from ours. An invalid date, such as `0` or `-1`, means already expired (section 5.3).
-fn expires_after(headers: &HeaderMap) -> Option<u64> {
-    // Date libraries often write `+0000` or `UTC` instead of `GMT`.
-    let date = |value: &http::HeaderValue| {
-        parse_http_date(&value.to_str().ok()?.replace("+0000", "GMT").replace("UTC", "GMT")).ok()
-    };
-    let Some(expires) = date(headers.get(EXPIRES)?) else { return Some(0) };
-    #[expect(clippy::disallowed_methods, reason = "a real server's date can only be compared with the real time")]
-    let sent = headers.get(DATE).and_then(date).unwrap_or_else(SystemTime::now);
-    Some(expires.duration_since(sent).map_or(0, |lifetime| lifetime.as_secs().min(SECONDS_MAX)))
-}
-
 #[cfg(test)]
 mod tests {
     use http::{HeaderValue, header::AGE};
+    use larder_net::headers::SECONDS_MAX;
 
     use super::*;
 

@@ -131,6 +131,19 @@ async fn response_is_reused_with_its_age_until_it_expires() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn expires_may_spell_gmt_as_utc_but_not_use_another_zone() {
+    for (zone, expected) in
+        [("GMT", "hit; ttl=60"), ("UTC", "hit; ttl=60"), ("+0000", "hit; ttl=60"), ("+0100", "fwd=uri-miss")]
+    {
+        let app = App::start(|cache| cache).await;
+        let date = format!("x-date: Fri, 31 Dec 9999 08:00:00 {zone}");
+        let expires = format!("x-expires: Fri, 31 Dec 9999 08:01:00 {zone}");
+        app.send(&format!("GET /a\n{date}\n{expires}")).await;
+        assert_eq!(app.send("GET /a").await.cache_status(), expected, "{zone}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn host_query_prefix_and_long_paths_have_their_own_entries() {
     let app = App::start(|cache| cache).await;
     let long = ["a", "b"].map(|end| format!("GET /{}{end}", "a".repeat(5_000)));

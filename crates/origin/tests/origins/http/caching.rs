@@ -85,6 +85,8 @@ async fn expires_applies_when_max_age_is_missing() {
     for (headers, seconds) in [
         (MINUTE.to_owned(), 60),
         (MINUTE.replace("GMT", "+0000"), 60),
+        (MINUTE.replace("GMT", "UTC"), 60),
+        (MINUTE.replace("GMT", "+0100"), 0),
         (format!("{MINUTE}\r\nAge: 20\r\nCache-Control: public"), 40),
         (format!("{MINUTE}\r\nCache-Control: max-age=600"), 600),
         (format!("{MINUTE}\r\nCache-Control: s-maxage=5"), 5),
