@@ -6,7 +6,7 @@
 use bytes::{Buf, BufMut, Bytes};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use larder_core::Version;
-use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
+use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 
 use super::{body::LARGE_BODY_LEN, rules::Freshness, variants::VariantIndex};
 
@@ -27,6 +27,9 @@ const FRESH_RESPONSE: u8 = b'r';
 /// Room for the headers of a usual response, and for those that a hit adds.
 const HEADERS_EXPECTED: usize = 12;
 
+/// Room for all that is hashed into the key of a usual URL.
+const KEY_INPUT_LEN_EXPECTED: usize = 256;
+
 /// A key in the group. It is a SHA-256 hash, so a URI of any length fits, header values such as tokens are not stored,
 /// and a client cannot construct a collision.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -35,35 +38,60 @@ pub(super) struct EntryKey([u8; SHA256_OUTPUT_LEN]);
 impl EntryKey {
     /// `origin` is what else the proxy knows about the URL that the client has used.
     pub(super) fn of_uri(host: &[u8], path_and_query: &str, origin: &[u8]) -> Self {
-        let origin = Some(origin).filter(|origin| !origin.is_empty());
-        Self::hash([KEY_PREFIX, &host.to_ascii_lowercase(), path_and_query.as_bytes()].into_iter().chain(origin))
+        let mut input = KeyInput::new();
+        input.add(KEY_PREFIX);
+        input.add_in_lowercase(host);
+        input.add(path_and_query.as_bytes());
+        if !origin.is_empty() {
+            input.add(origin);
+        }
+        input.hash()
     }
 
     /// Returns the key whose ticket is the right to replace one version of this key's entry.
     pub(super) fn of_turn(self, version: Version) -> Self {
-        Self::hash([&self.0, version.to_string().as_bytes()])
+        let mut input = KeyInput::new();
+        input.add(&self.0);
+        input.add(version.to_string().as_bytes());
+        input.hash()
     }
 
     /// Returns the first 64 bits.
     pub(super) fn prefix(self) -> u64 {
         self.0.first_chunk().copied().map_or(0, u64::from_le_bytes)
     }
-
-    pub(super) fn hash<'a>(fields: impl IntoIterator<Item = &'a [u8]>) -> Self {
-        let mut context = Context::new(&SHA256);
-        for field in fields {
-            context.update(&(field.len() as u64).to_le_bytes());
-            context.update(field);
-        }
-        let mut key = [0; SHA256_OUTPUT_LEN];
-        key.copy_from_slice(context.finish().as_ref());
-        Self(key)
-    }
 }
 
 impl AsRef<[u8]> for EntryKey {
     fn as_ref(&self) -> &[u8] {
         &self.0
+    }
+}
+
+/// The fields of a key, each after its length. Hashing them in one call is cheaper than one by one.
+pub(super) struct KeyInput(Vec<u8>);
+
+impl KeyInput {
+    pub(super) fn new() -> Self {
+        Self(Vec::with_capacity(KEY_INPUT_LEN_EXPECTED))
+    }
+
+    #[inline]
+    pub(super) fn add(&mut self, field: &[u8]) {
+        self.0.extend_from_slice(&(field.len() as u64).to_le_bytes());
+        self.0.extend_from_slice(field);
+    }
+
+    fn add_in_lowercase(&mut self, field: &[u8]) {
+        self.add(field);
+        let start = self.0.len() - field.len();
+        self.0[start..].make_ascii_lowercase();
+    }
+
+    pub(super) fn hash(self) -> EntryKey {
+        let mut key = [0; SHA256_OUTPUT_LEN];
+        key.copy_from_slice(digest(&SHA256, &self.0).as_ref());
+        EntryKey(key)
     }
 }
 
@@ -261,6 +289,12 @@ mod tests {
             body: "body".into(),
         };
         assert_eq!(LayerEntry::decode(&Bytes::from_static(written)), Some(LayerEntry::Response(expected)));
+    }
+
+    #[test]
+    fn keys_are_the_same_in_every_release() {
+        assert_eq!(EntryKey::of_uri(b"Host", "/A?b", b"").prefix(), 0xb7a0_385b_7eb7_4ccd);
+        assert_eq!(EntryKey::of_uri(b"Host", "/A?b", b"0https\n").prefix(), 0x268b_de1d_496a_9cbc);
     }
 
     #[test]

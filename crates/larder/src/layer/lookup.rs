@@ -48,7 +48,7 @@ impl CacheLayer {
             let Some(answer) = self.get_now(key) else { break };
             match self.decode(key, answer) {
                 (Some(LayerEntry::Index(index)), _) => key = index.follow(request, &mut path),
-                (Some(entry), right) if path.missing(&self.vary).is_empty() && self.has_room_for(&entry) => {
+                (Some(entry), right) if path.covers(&self.vary) && self.has_room_for(&entry) => {
                     let writer = EntryWriter::new(key, path, right);
                     return LocalLookup::Found(EntryLookup { entry: Some(entry), writer });
                 }

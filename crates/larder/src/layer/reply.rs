@@ -54,7 +54,7 @@ impl<B: Body<Data = Bytes>> ReplyHead<B> {
         let is_head = request.method == Method::HEAD;
         let has_ranges = stored.status == StatusCode::OK && !is_head;
         let part = if has_ranges { apply_range(&mut response, len, &request.headers) } else { 0..len };
-        response.headers_mut().insert(header::CONTENT_LENGTH, part.len().into());
+        response.headers_mut().insert(header::CONTENT_LENGTH, number_value(part.len() as u64));
         if is_head || part.is_empty() {
             return Self { response, part: 0..0, decompressed_len: None };
         }
@@ -70,15 +70,15 @@ impl<B: Body<Data = Bytes>> ReplyHead<B> {
         now_ms: u64,
     ) -> Self {
         let freshness = stored.freshness;
-        stored.headers.insert(header::AGE, freshness.age(now_ms).as_secs().into());
-        let head = Self::new(cache, stored, stored_len, request);
-        let response = if freshness.is_fresh(now_ms) {
-            with_status(head.response, format_args!("hit; ttl={}", freshness.ttl(now_ms).as_secs()))
+        stored.headers.insert(header::AGE, number_value(freshness.age(now_ms).as_secs()));
+        let mut head = Self::new(cache, stored, stored_len, request);
+        if freshness.is_fresh(now_ms) {
+            add_hit_status(head.response.headers_mut(), freshness.ttl(now_ms).as_secs());
         } else {
             let seconds = now_ms.saturating_sub(freshness.expires_ms) / 1_000 + 1;
-            with_status(head.response, format_args!("hit; ttl=-{seconds}; detail=stale"))
-        };
-        Self { response, ..head }
+            head.response = with_status(head.response, format_args!("hit; ttl=-{seconds}; detail=stale"));
+        }
+        head
     }
 
     /// Completes the response from the whole stored body.
@@ -178,6 +178,19 @@ pub(super) fn held_back<B: Body<Data = Bytes>>() -> Response<CacheBody<B>> {
         [(header::CONTENT_TYPE, "text/plain"), (header::CACHE_CONTROL, "no-store"), (header::RETRY_AFTER, "1")];
     response.headers_mut().extend(headers.map(|(name, value)| (name, HeaderValue::from_static(value))));
     with_status(response, "detail=held-back")
+}
+
+/// Formats a number with one allocation, where `HeaderValue::from` needs two.
+fn number_value(number: u64) -> HeaderValue {
+    HeaderValue::from_str(itoa::Buffer::new().format(number)).unwrap_or_else(|_| number.into())
+}
+
+/// Like [`with_status`] for a fresh hit, without the cost of `std::fmt`.
+fn add_hit_status(response: &mut HeaderMap, ttl_seconds: u64) {
+    let member = ["larder; hit; ttl=", itoa::Buffer::new().format(ttl_seconds)].concat();
+    if let Ok(member) = HeaderValue::try_from(member) {
+        response.append(header::CACHE_STATUS, member);
+    }
 }
 
 /// Appends this cache's member to `Cache-Status` (RFC 9211).

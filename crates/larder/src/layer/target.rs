@@ -11,9 +11,6 @@ use smallvec::SmallVec;
 use super::{CacheLayer, entry::EntryKey};
 use crate::page_tags;
 
-/// Request headers that only the handler can act on.
-static BYPASS_HEADERS: [HeaderName; 3] = [header::IF_MATCH, header::IF_UNMODIFIED_SINCE, header::UPGRADE];
-
 /// The ends of the `X-Forwarded-*` headers from which applications build their links and redirects.
 const URL_PARTS: [&str; 7] = ["proto", "host", "port", "prefix", "scheme", "ssl", "protocol"];
 
@@ -42,23 +39,7 @@ impl CacheLayer {
         if !self.policy.is_proxy {
             return EntryKey::of_uri(host, path_and_query, &[]);
         }
-        // The proxy has replaced these headers unless it trusts their sender. A value cannot contain a line feed.
-        let mut parts = SmallVec::<[(usize, &[u8]); 4]>::new();
-        for (name, value) in &request.headers {
-            let part = name.as_str().strip_prefix("x-forwarded-");
-            let kind = part.and_then(|part| URL_PARTS.iter().position(|known| *known == part));
-            parts.extend(kind.map(|kind| (kind, value.as_bytes())));
-        }
-        parts.sort_by_key(|(kind, _)| *kind);
-        let names_a_hop = |pair: &&[u8]| value_of(pair, b"for=").or_else(|| value_of(pair, b"by=")).is_some();
-        parts.extend(forwarded(&request.headers).filter(|pair| !names_a_hop(pair)).map(|pair| (URL_PARTS.len(), pair)));
-        let mut origin = Vec::with_capacity(64);
-        for (kind, value) in parts {
-            origin.push(b'0' + kind as u8);
-            origin.extend_from_slice(value);
-            origin.push(b'\n');
-        }
-        EntryKey::of_uri(host, path_and_query, &origin)
+        EntryKey::of_uri(host, path_and_query, &forwarded_origin(&request.headers))
     }
 
     pub(super) fn keyed_host<'a>(&self, host: &'a [u8]) -> &'a [u8] {
@@ -114,6 +95,40 @@ impl CacheLayer {
     }
 }
 
+/// Returns what `X-Forwarded-*` and `Forwarded` say about the client's URL, as a part of the key. The proxy has replaced
+/// these headers unless it trusts their sender.
+fn forwarded_origin(request: &HeaderMap) -> Vec<u8> {
+    // The kind of a part is its position in `URL_PARTS`. The parameters of `Forwarded` come last.
+    let mut parts = SmallVec::<[(usize, &[u8]); 4]>::new();
+    let mut has_forwarded = false;
+    for (name, value) in request {
+        if matches!(name, &header::FORWARDED) {
+            has_forwarded = true;
+        } else if let Some(part) = name.as_str().strip_prefix("x-forwarded-")
+            && let Some(kind) = URL_PARTS.iter().position(|known| *known == part)
+        {
+            parts.push((kind, value.as_bytes()));
+        }
+    }
+    parts.sort_by_key(|(kind, _)| *kind);
+    if has_forwarded {
+        for pair in forwarded(request) {
+            let names_a_hop = value_of(pair, b"for=").is_some() || value_of(pair, b"by=").is_some();
+            if !names_a_hop {
+                parts.push((URL_PARTS.len(), pair));
+            }
+        }
+    }
+    let mut origin = Vec::with_capacity(64);
+    for &(kind, value) in &parts {
+        origin.push(b'0' + kind as u8);
+        origin.extend_from_slice(value);
+        // A value cannot contain a line feed.
+        origin.push(b'\n');
+    }
+    origin
+}
+
 /// Returns the parameters of all elements of `Forwarded` (RFC 7239).
 fn forwarded(request: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     split(request, &header::FORWARDED, b",;")
@@ -129,7 +144,12 @@ pub(super) fn must_bypass(request: &Parts, body: &impl Body) -> bool {
     may_have_body(request, body)
         || has_two_hosts(request)
         || is_rewritten(request)
-        || BYPASS_HEADERS.iter().any(|name| request.headers.contains_key(name))
+        || request.headers.keys().any(needs_handler)
+}
+
+/// Returns whether only the handler can act on a request header.
+fn needs_handler(name: &HeaderName) -> bool {
+    matches!(name, &header::IF_MATCH | &header::IF_UNMODIFIED_SINCE | &header::UPGRADE)
 }
 
 /// Returns the URI that the client sent. A nested axum router removes its prefix from the request's own.
@@ -167,7 +187,12 @@ fn may_have_body(request: &Parts, body: &impl Body) -> bool {
 
 /// Returns whether `Host` differs from the host in the key. A handler that read it would poison the other host's entry.
 fn has_two_hosts(request: &Parts) -> bool {
-    request.headers.get_all(header::HOST).iter().any(|other| !other.as_bytes().eq_ignore_ascii_case(host(request)))
+    let mut lines = request.headers.get_all(header::HOST).iter().map(HeaderValue::as_bytes);
+    let keyed = match uri(request).authority() {
+        Some(authority) => authority.as_str().as_bytes(),
+        None => lines.next().unwrap_or_default(),
+    };
+    lines.any(|other| !other.eq_ignore_ascii_case(keyed))
 }
 
 pub(super) fn path_and_query(uri: &Uri) -> &str {

@@ -10,7 +10,10 @@ use larder_core::{Error, ErrorKind};
 use larder_net::headers::list;
 use ring::rand::{SecureRandom, SystemRandom};
 
-use super::{entry::EntryKey, rules};
+use super::{
+    entry::{EntryKey, KeyInput},
+    rules,
+};
 
 /// The encodings that tell clients apart before the server's are known. A client without any of them may get an
 /// uncompressed response that the others would not.
@@ -50,24 +53,35 @@ impl VariantIndex {
 
     /// Returns the key of the variant for a request, and adds this step to `path`.
     pub(super) fn follow(&self, request: &HeaderMap, path: &mut VariantPath) -> EntryKey {
-        let values = Vec::from_iter(self.names.iter().map(|name| normalized(request, name)));
-        let encoding = self.encoding.as_ref().map(|first| {
-            let mut candidates = [first.clone()].into_iter().chain(COMMON_ENCODINGS.map(Bytes::from_static));
-            candidates.find(|encoding| accepts(request, encoding)).unwrap_or_default()
-        });
-        // A value cannot contain a line feed, so that marks the end of a header. An absent one differs from an empty one.
-        let fields = values.iter().flat_map(|value| value.as_deref().into_iter().chain([&b"\n"[..]]));
-        let key = EntryKey::hash([&self.id[..]].into_iter().chain(fields).chain(encoding.as_deref()));
+        let mut input = KeyInput::new();
+        input.add(&self.id);
+        for name in &self.names {
+            // An absent header differs from an empty one.
+            if let Some(value) = normalized(request, name) {
+                input.add(&value);
+            }
+            // A value cannot contain a line feed, so that marks the end of a header.
+            input.add(b"\n");
+        }
+        if let Some(preferred) = &self.encoding {
+            let encoding = accepted_encoding(request, preferred);
+            input.add(&encoding);
+            path.encodings.push(encoding);
+        }
         path.names.extend_from_slice(&self.names);
-        path.encodings.extend(encoding);
         path.last_index = self.number();
-        key
+        input.hash()
     }
 }
 
 impl VariantPath {
     pub(super) fn is_empty(&self) -> bool {
         self.names.is_empty() && self.encodings.is_empty()
+    }
+
+    /// Returns whether the key depends on all of `names`.
+    pub(super) fn covers(&self, names: &[HeaderName]) -> bool {
+        names.iter().all(|name| self.names.contains(name))
     }
 
     /// Returns those of `names` that the key does not depend on.
@@ -89,6 +103,15 @@ impl VariantPath {
     }
 }
 
+/// Returns `preferred` if the client accepts it, or else the first common encoding that it accepts, or else no bytes.
+fn accepted_encoding(request: &HeaderMap, preferred: &Bytes) -> Bytes {
+    if accepts(request, preferred) {
+        return preferred.clone();
+    }
+    let common = COMMON_ENCODINGS.into_iter().find(|encoding| accepts(request, encoding));
+    Bytes::from_static(common.unwrap_or_default())
+}
+
 /// Returns a request header without the differences that have no meaning.
 fn normalized(request: &HeaderMap, name: &HeaderName) -> Option<Vec<u8>> {
     let lines = Vec::from_iter(request.get_all(name).iter().map(|line| line.as_bytes()));
@@ -102,11 +125,15 @@ fn normalized(request: &HeaderMap, name: &HeaderName) -> Option<Vec<u8>> {
 
 /// Returns whether `Accept-Encoding` names `encoding` with a weight above zero.
 pub(super) fn accepts(request: &HeaderMap, encoding: &[u8]) -> bool {
+    if encoding.is_empty() {
+        return false;
+    }
+    let is_above_zero = |weight: &[u8]| weight.iter().any(|byte| matches!(byte, b'1'..=b'9'));
     list(request, &header::ACCEPT_ENCODING).any(|member| {
-        let mut parts = member.splitn(2, |byte| *byte == b';').map(<[u8]>::trim_ascii);
-        !encoding.is_empty()
-            && parts.next().is_some_and(|name| name.eq_ignore_ascii_case(encoding))
-            && parts.next().is_none_or(|weight| weight.iter().any(|byte| matches!(byte, b'1'..=b'9')))
+        let mut parts = member.splitn(2, |byte| *byte == b';');
+        let name = parts.next().unwrap_or_default().trim_ascii();
+        let weight = parts.next();
+        name.eq_ignore_ascii_case(encoding) && weight.is_none_or(is_above_zero)
     })
 }
 

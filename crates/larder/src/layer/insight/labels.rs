@@ -37,7 +37,7 @@ impl PageLabel {
 
     /// Labels the entry at the end of `path`.
     pub(in crate::layer) fn attach(&self, value: Value, path: &VariantPath) -> Value {
-        let language = if path.missing(&[header::ACCEPT_LANGUAGE]).is_empty() { &self.language } else { "" };
+        let language = if path.covers(&[header::ACCEPT_LANGUAGE]) { &self.language } else { "" };
         value.with_content_type(format!("{PREFIX}{} {} {language} {}", self.name, self.scheme, path.last_index))
     }
 }
