@@ -54,12 +54,13 @@ enum BodyPiece<B: Body> {
 }
 
 /// The result of buffering a body.
-pub(super) struct BufferedBody {
-    /// `None` if the body was too large or too slow, failed or had trailers.
-    pub(super) whole: Option<Bytes>,
-    pub(super) has_failed: bool,
-    /// Whether it exceeded the size limit, or the memory that was left.
-    pub(super) is_too_large: bool,
+pub(super) enum BufferedBody {
+    Whole(Bytes),
+    /// The body exceeded the size limit, or the memory that was left.
+    TooLarge,
+    /// The body took too long, or has trailers.
+    Stream,
+    Failed,
 }
 
 // No field is ever pinned in place.
@@ -74,8 +75,8 @@ impl<B: Body<Data = Bytes>> CacheBody<B> {
         Self { rest: Some(Box::pin(body)), ..Self::whole(Bytes::new()) }
     }
 
-    /// Returns a future that buffers up to `len_max` bytes for up to `time_max`. It must run to its end. However that
-    /// is, this body yields everything, and as soon as it arrives.
+    /// Returns a future that buffers up to `len_max` bytes for up to `time_max`. The future must run to its end.
+    /// Whatever its result, this body still yields every frame as soon as it arrives.
     pub(super) fn tee(
         &mut self,
         mut space: BufferSpace,
@@ -87,7 +88,8 @@ impl<B: Body<Data = Bytes>> CacheBody<B> {
     {
         // `space` bounds the channel.
         let (pieces, receiver) = mpsc::unbounded_channel();
-        let (mut receiver, len_left) = (AssertUnwindSafe(receiver), self.size_hint().exact());
+        let mut receiver = AssertUnwindSafe(receiver);
+        let len_left = self.size_hint().exact();
         let poll_piece = Box::new(move |cx: &mut Context<'_>| (*receiver).poll_recv(cx));
         let relayed = Self { relay: Some(BodyRelay { poll_piece, len_left }), ..Self::whole(Bytes::new()) };
         let mut source = Box::new(mem::replace(self, relayed));
@@ -95,28 +97,38 @@ impl<B: Body<Data = Bytes>> CacheBody<B> {
             let mut bytes = Vec::new();
             let read = async {
                 while let Some(frame) = source.frame().await {
-                    match frame.as_ref().ok().and_then(Frame::data_ref) {
-                        // The bytes are held twice, in the buffer and in the channel.
-                        Some(data)
-                            if data.len() <= len_max - bytes.len() && space.grow(2 * data.len() + PIECE_OVERHEAD) =>
-                        {
-                            bytes.extend_from_slice(data);
-                            // The waiters need the body even if its client has left.
-                            drop(pieces.send(BodyPiece::Data(data.clone())));
-                        }
-                        _ => return Some(frame),
+                    let Some(data) = frame.as_ref().ok().and_then(Frame::data_ref) else { return Some(frame) };
+                    let is_too_large = data.len() > len_max - bytes.len();
+                    // The bytes are held twice, in the buffer and in the channel.
+                    if is_too_large || !space.grow(2 * data.len() + PIECE_OVERHEAD) {
+                        return Some(frame);
                     }
+                    bytes.extend_from_slice(data);
+                    // The waiters need the body even if its client has left.
+                    drop(pieces.send(BodyPiece::Data(data.clone())));
                 }
                 None
             };
             let stopped_at = timeout(time_max, read).await;
-            let (is_whole, has_failed) = (matches!(stopped_at, Ok(None)), matches!(stopped_at, Ok(Some(Err(_)))));
-            let is_too_large = matches!(&stopped_at, Ok(Some(Ok(frame))) if frame.is_data());
-            source.held = stopped_at.unwrap_or(None);
-            source.rest.take_if(|_| is_whole);
             let buffer = Bytes::from_owner(CountedBytes { bytes: bytes.into(), _space: space });
-            drop(pieces.send(BodyPiece::End { rest: source, _buffer: buffer.clone() }));
-            BufferedBody { whole: is_whole.then_some(buffer), has_failed, is_too_large }
+            let result = match stopped_at {
+                Ok(None) => {
+                    source.rest = None;
+                    BufferedBody::Whole(buffer.clone())
+                }
+                Ok(Some(frame)) => {
+                    let result = match &frame {
+                        Ok(frame) if frame.is_data() => BufferedBody::TooLarge,
+                        Ok(_trailers) => BufferedBody::Stream,
+                        Err(_) => BufferedBody::Failed,
+                    };
+                    source.held = Some(frame);
+                    result
+                }
+                Err(_timed_out) => BufferedBody::Stream,
+            };
+            drop(pieces.send(BodyPiece::End { rest: source, _buffer: buffer }));
+            result
         }
     }
 }
@@ -198,7 +210,9 @@ impl BufferSpace {
     pub fn grow(&mut self, len: usize) -> bool {
         let add = |total: usize| Some(total + len).filter(|total| *total <= self.total_max);
         let has_room = self.total.fetch_update(Relaxed, Relaxed, add).is_ok();
-        self.len += if has_room { len } else { 0 };
+        if has_room {
+            self.len += len;
+        }
         has_room
     }
 }
@@ -240,9 +254,13 @@ mod tests {
             tokio::time::sleep(pause).await;
             frame
         });
-        let (mut body, total) = (CacheBody::unread(StreamBody::new(frames)), Arc::<AtomicUsize>::default());
+        let mut body = CacheBody::unread(StreamBody::new(frames));
+        let total = Arc::<AtomicUsize>::default();
         let space = BufferSpace::new(total.clone(), 4 * PIECE_OVERHEAD);
-        let whole = body.tee(space, 4, Duration::from_secs(1)).await.whole.map(|whole| whole.to_vec().into());
+        let whole = match body.tee(space, 4, Duration::from_secs(1)).await {
+            BufferedBody::Whole(whole) => Some(Bytes::copy_from_slice(&whole)),
+            _ => None,
+        };
         assert!(total.load(Relaxed) > 0, "pieces that wait for the client are not counted");
         let mut yielded = String::new();
         while let Some(frame) = body.frame().await {
@@ -257,7 +275,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn body_yields_everything_however_buffering_ends() {
-        let (fast, slow) = (Duration::ZERO, Duration::from_millis(400));
+        let fast = Duration::ZERO;
+        let slow = Duration::from_millis(400);
         assert_eq!(buffer([data("a"), data("bc"), data("d")], fast).await, (Some("abcd".into()), "abcd".into()));
         assert_eq!(buffer([data("a"), data("bc"), data("d")], slow).await, (None, "abcd".into()));
         assert_eq!(buffer([data("ab"), data("cde"), data("f")], fast).await, (None, "abcdef".into()));

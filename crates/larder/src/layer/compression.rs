@@ -86,9 +86,11 @@ impl CacheLayer {
             _ if !self.sends_gzip(request) => response.coding = BodyCoding::Compressible,
             _ => {
                 let encoder = GzEncoder::new(io::Cursor::new(response.body.clone()), Compression::default());
-                let compressed = self.or_warn(self.shared.coders.read_all(encoder).await.map_err(coding_error));
+                let result = self.shared.coders.read_all(encoder).await.map_err(coding_error);
                 response.coding = BodyCoding::AsSent;
-                if let Some(compressed) = compressed.filter(|compressed| compressed.len() < plain_len) {
+                if let Some(compressed) = self.or_warn(result)
+                    && compressed.len() < plain_len
+                {
                     response.body = compressed;
                     response.coding = BodyCoding::Gzip { plain_len };
                     response.headers.remove(header::CONTENT_LENGTH);
@@ -107,7 +109,8 @@ impl CacheLayer {
             let _space = self.reserve().beyond_limit(plain_len);
             self.shared.coders.read_all(decoder).await
         };
-        self.or_warn(plain.map_err(coding_error)).filter(|plain| plain.len() == plain_len)
+        let plain = self.or_warn(plain.map_err(coding_error))?;
+        (plain.len() == plain_len).then_some(plain)
     }
 }
 
@@ -119,7 +122,8 @@ fn is_compressible(response: &HeaderMap) -> bool {
     let content_type = response.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let media_type = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
     let is_text = media_type.starts_with("text/") || TEXT_TYPES.iter().any(|end| media_type.ends_with(end));
-    is_text && !forbids_changes(response) && !BYTE_HEADERS.iter().any(|name| response.contains_key(*name))
+    let describes_exact_bytes = BYTE_HEADERS.iter().any(|name| response.contains_key(*name));
+    is_text && !forbids_changes(response) && !describes_exact_bytes
 }
 
 fn forbids_changes(headers: &HeaderMap) -> bool {
@@ -148,6 +152,7 @@ pub(super) fn describe_as_gzip(response: &mut HeaderMap) {
     tag_as_gzip(response);
 }
 
+/// Marks a strong entity tag as that of the compressed body. A weak tag stays as it is.
 pub(super) fn tag_as_gzip(response: &mut HeaderMap) {
     if let Some(etag) = response.get_mut(header::ETAG)
         && let Some(start @ [b'"', ..]) = etag.as_bytes().strip_suffix(b"\"")
@@ -172,7 +177,9 @@ pub fn restore_entity_tags(request: &mut HeaderMap) {
     for name in [header::IF_MATCH, header::IF_NONE_MATCH] {
         if list(request, &name).any(|tag| tag.ends_with(GZIP_TAG_END)) {
             let tags = Vec::from_iter(list(request, &name).map(|tag| plain_tag(tag).unwrap_or_else(|| tag.to_vec())));
-            request.extend(HeaderValue::try_from(tags.join(&b", "[..])).map(|tags| (name, tags)));
+            if let Ok(tags) = HeaderValue::try_from(tags.join(&b", "[..])) {
+                request.insert(name, tags);
+            }
         }
     }
 }

@@ -8,7 +8,11 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use larder_core::Version;
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 
-use super::{body::LARGE_BODY_LEN, rules::Freshness, variants::VariantIndex};
+use super::{
+    body::LARGE_BODY_LEN,
+    rules::{Freshness, NO_WINDOW},
+    variants::VariantIndex,
+};
 
 /// Part of every key. All releases use the same keys, so that their invalidations reach each other's entries.
 const KEY_PREFIX: &[u8] = b"larder response 1";
@@ -144,8 +148,12 @@ impl LayerEntry {
             Self::Index(VariantIndex { id, names, encoding }) => {
                 out.put_u8(if encoding.is_some() { INDEX_WITH_ENCODING } else { INDEX });
                 out.put_slice(id);
-                encoding.iter().for_each(|encoding| put_field(&mut out, encoding));
-                names.iter().for_each(|name| put_field(&mut out, name.as_ref()));
+                if let Some(encoding) = encoding {
+                    put_field(&mut out, encoding);
+                }
+                for name in names {
+                    put_field(&mut out, name.as_ref());
+                }
             }
             Self::Response(StoredResponse { freshness, requested_at, status, headers, coding, body }) => {
                 match coding {
@@ -183,8 +191,9 @@ impl LayerEntry {
             UNCACHEABLE => Some(Self::Uncacheable),
             FAILING => Some(Self::Failing),
             kind @ (INDEX | INDEX_WITH_ENCODING) => {
-                let (id, mut names) = (rest.try_get_u128().ok()?.to_be_bytes(), Vec::new());
+                let id = rest.try_get_u128().ok()?.to_be_bytes();
                 let encoding = if kind == INDEX { None } else { Some(bytes.slice_ref(take_field(rest)?)) };
+                let mut names = Vec::new();
                 while !rest.is_empty() {
                     names.push(HeaderName::from_bytes(take_field(rest)?).ok()?);
                 }
@@ -196,11 +205,18 @@ impl LayerEntry {
                     COMPRESSED_RESPONSE => BodyCoding::Gzip { plain_len: rest.try_get_u32().ok()? as usize },
                     _ => BodyCoding::AsSent,
                 };
-                let mut added = |default| if kind == FRESH_RESPONSE { Some(default) } else { rest.try_get_u64().ok() };
-                let requested_at = added(u64::MAX)?;
+                // A response from an earlier release counts as requested after every purge, and is never served stale.
+                let mut requested_at = u64::MAX;
+                let mut while_revalidating_ms = NO_WINDOW;
+                let mut if_error_ms = NO_WINDOW;
+                if kind != FRESH_RESPONSE {
+                    requested_at = rest.try_get_u64().ok()?;
+                    while_revalidating_ms = rest.try_get_u64().ok()?;
+                    if_error_ms = rest.try_get_u64().ok()?;
+                }
                 let freshness = Freshness {
-                    while_revalidating_ms: added(0)?,
-                    if_error_ms: added(0)?,
+                    while_revalidating_ms,
+                    if_error_ms,
                     generated_ms: rest.try_get_u64().ok()?,
                     expires_ms: rest.try_get_u64().ok()?,
                     is_explicit: rest.try_get_u8().ok()? == 1,
@@ -259,7 +275,8 @@ mod tests {
     fn entries_survive_encoding_and_a_truncated_head_is_rejected() {
         let freshness = Freshness { while_revalidating_ms: 3, if_error_ms: 4, ..FRESHNESS };
         let links = [&b"a"[..], b"", b"\xff"].map(|value| (LINK, HeaderValue::from_bytes(value).unwrap()));
-        let (status, headers) = (StatusCode::GONE, HeaderMap::from_iter(links));
+        let status = StatusCode::GONE;
+        let headers = HeaderMap::from_iter(links);
         let response = LayerEntry::Response(StoredResponse {
             freshness,
             requested_at: 5,
@@ -279,7 +296,8 @@ mod tests {
     #[test]
     fn response_of_an_earlier_release_is_read_whole() {
         let written = b"r\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\0\x01\0\xc8\0\0\0\x04link\0\0\0\x01a\0\0\0\0body";
-        let (status, headers) = (StatusCode::OK, HeaderMap::from_iter([(LINK, HeaderValue::from_static("a"))]));
+        let status = StatusCode::OK;
+        let headers = HeaderMap::from_iter([(LINK, HeaderValue::from_static("a"))]);
         let expected = StoredResponse {
             freshness: FRESHNESS,
             requested_at: u64::MAX,

@@ -73,7 +73,8 @@ where
     let is_read = matches!(request.method, Method::GET | Method::HEAD);
     if !is_read || target::must_bypass(&request, &body) || cache.filter.bypasses(&request) {
         let reason = if is_read { "fwd=bypass" } else { "fwd=method" };
-        return Ok(with_status(Box::pin(pass(cache, request, ServiceCall(service, body))).await?, reason));
+        let response = Box::pin(pass(cache, request, ServiceCall(service, body))).await?;
+        return Ok(with_status(response, reason));
     }
     cache.filter.remove_ignored(&mut request);
     let key = cache.key(&request, target::path_and_query(target::uri(&request)));
@@ -108,7 +109,9 @@ async fn compress_entry(cache: &Arc<CacheLayer>, stored: &mut StoredResponse, wr
     let Some(mut writer) = writer.with_url_tags(cache, request) else { return };
     let Some(running) = BackgroundFetch::begin(cache, writer.key()) else { return };
     cache.recode(stored, &request.headers).await;
-    let (layer, stored, request) = (cache.clone(), stored.clone(), request.headers.clone());
+    let layer = cache.clone();
+    let stored = stored.clone();
+    let request = request.headers.clone();
     cache.spawn(async move {
         writer.store(&layer, stored, &request).await;
         drop(running);
@@ -139,45 +142,54 @@ pub(super) struct PageRequest {
 }
 
 impl PageRequest {
+    /// Serves a stale page, waits for another request's turn and looks again, or runs the handler. `found` is `None` if
+    /// the cache has failed.
     async fn miss<H: PageHandler>(self, mut found: Option<EntryLookup>, handler: H) -> HandlerResult<H> {
         let mut turns = 0;
         loop {
             let now_ms = self.cache.now_ms();
-            let forward = forward_reason(found.as_ref(), now_ms);
-            let reason = self.lookup_reason(found.as_ref(), now_ms);
-            let (entry, writer) = found.map_or((None, None), |found| (found.entry, Some(found.writer)));
+            let entry = found.as_ref().and_then(|found| found.entry.as_ref());
             let is_failing = matches!(entry, Some(LayerEntry::Failing)) && self.rules.is_anonymous();
-            let (usable_until_ms, is_marked) = match &entry {
-                Some(LayerEntry::Response(stored)) => (stored.freshness.usable_until_ms(), false),
-                other => (0, other.is_some()),
-            };
-            let may_fill = writer.is_some() && !is_marked;
-            let (stored, mut writer) = match (self.shared_response(entry), writer) {
-                (Some(stored), _) if self.rules.is_hit(&stored, now_ms) => {
-                    return Ok(reply::hit(&self.cache, stored, &self.request, now_ms).await);
-                }
-                (Some(stored), Some(writer)) if self.rules.takes_while_revalidating(&stored.freshness, now_ms) => {
+            let has_marker = matches!(entry, Some(LayerEntry::Failing | LayerEntry::Uncacheable));
+            let may_be_cacheable = found.is_some() && !has_marker;
+            let mut miss = self.page_miss(found, now_ms);
+
+            // After a wait, the request before this one may have stored a fresh page.
+            if let Some(fresh) = miss.stored.take_if(|stored| self.rules.is_hit(stored, now_ms)) {
+                return Ok(reply::hit(&self.cache, fresh, &self.request, now_ms).await);
+            }
+            let mut has_expired = false;
+            let mut has_fallback = false;
+            if let Some(stored) = &miss.stored {
+                if self.rules.takes_while_revalidating(&stored.freshness, now_ms) {
                     let response = reply::hit(&self.cache, stored.clone(), &self.request, now_ms).await;
-                    self.refresh_in_background(stored, writer, handler);
+                    self.refresh_in_background(miss, handler);
                     return Ok(response);
                 }
-                (stored, writer) => (stored, writer.filter(|_| self.rules.wait != FillWait::Never)),
-            };
+                has_expired = stored.freshness.has_outlived_a_lifetime(now_ms);
+                has_fallback = self.rules.takes_on_error(&stored.freshness, now_ms);
+            }
+            if self.rules.wait == FillWait::Never {
+                miss.writer = None;
+            }
             if self.rules.directives.only_if_cached {
                 return Ok(reply::not_cached());
             }
             if is_failing && turns == TURNS_MAX {
                 return Ok(reply::held_back());
             }
+
             // A response without a lifetime serves only the request that has validated it, so waiting is of no use.
-            let has_expired = stored.as_ref().is_some_and(|it| it.freshness.has_outlived_a_lifetime(now_ms));
-            let has_fallback = stored.as_ref().is_some_and(|it| self.rules.takes_on_error(&it.freshness, now_ms));
-            if let Some(writer) = writer.as_mut().filter(|_| (has_expired || is_failing) && turns < TURNS_MAX) {
+            let takes_turns = has_expired || is_failing;
+            if takes_turns
+                && turns < TURNS_MAX
+                && let Some(writer) = &mut miss.writer
+            {
                 turns += 1;
                 let wait = if has_fallback && self.rules.is_anonymous() { FillWait::Brief } else { self.rules.wait };
                 match writer.wait_for_turn(&self.cache, wait).await {
                     Turn::Mine => {}
-                    // So short a wait is no sign of a failure.
+                    // This wait is too short to show that the handler has failed.
                     Turn::TimedOut if wait == FillWait::Personal => {}
                     Turn::Over => {
                         found = self.cache.lookup(self.key, &self.request.headers, self.rules.wait).await;
@@ -190,7 +202,7 @@ impl PageRequest {
                     }
                 }
             }
-            let miss = PageMiss { stored, writer, usable_until_ms, forward, reason };
+
             if !self.cache.policy.is_proxy {
                 return self.fetch(handler, miss).await;
             }
@@ -200,19 +212,36 @@ impl PageRequest {
                 response = this.clone().fetch_to_the_end(handler, miss) => response?,
                 stale = this.stale_once_overdue(), if has_fallback => return Ok(stale),
             };
-            if may_fill && let Some(whole_file) = this.request_for_whole_file(&response) {
+            if may_be_cacheable && let Some(whole_file) = this.request_for_whole_file(&response) {
                 response.extensions_mut().insert(whole_file);
             }
             return Ok(response);
         }
     }
 
+    fn page_miss(&self, found: Option<EntryLookup>, now_ms: u64) -> PageMiss {
+        let forward = forward_reason(found.as_ref(), now_ms);
+        let reason = self.lookup_reason(found.as_ref(), now_ms);
+        let Some(EntryLookup { entry, writer }) = found else {
+            return PageMiss { stored: None, writer: None, usable_until_ms: None, forward, reason };
+        };
+        let usable_until_ms = match &entry {
+            Some(LayerEntry::Response(stored)) => Some(stored.freshness.usable_until_ms()),
+            _ => None,
+        };
+        PageMiss { stored: self.shared_response(entry), writer: Some(writer), usable_until_ms, forward, reason }
+    }
+
     /// A request that others wait for, or that replaces a stale page, goes on without its client. Otherwise a page that
     /// takes longer than clients wait would stay cold or stale.
     async fn fetch_to_the_end<H: PageHandler>(self: Arc<Self>, handler: H, miss: PageMiss) -> HandlerResult<H> {
-        let replaces_page = miss.stored.is_some() && self.cache.now_ms() < miss.usable_until_ms;
-        let awaited = miss.writer.as_ref().filter(|writer| writer.has_waiters() || replaces_page);
-        let Some(running) = awaited.and_then(|writer| BackgroundFetch::begin(&self.cache, writer.key())) else {
+        let is_usable = |stored: &StoredResponse| self.cache.now_ms() < stored.freshness.usable_until_ms();
+        let replaces_page = miss.stored.as_ref().is_some_and(is_usable);
+        let running = match &miss.writer {
+            Some(writer) if writer.has_waiters() || replaces_page => BackgroundFetch::begin(&self.cache, writer.key()),
+            _ => None,
+        };
+        let Some(running) = running else {
             return self.fetch(handler, miss).await;
         };
         let task = self.cache.clone().spawn(async move {
@@ -222,7 +251,7 @@ impl PageRequest {
         task.await.unwrap_or_else(|_| Ok(reply::held_back()))
     }
 
-    /// Never returns if the stale page is gone by then.
+    /// Returns the stale page once the handler is overdue. Never returns if the page is gone by then.
     async fn stale_once_overdue<B: Body<Data = Bytes>>(&self) -> Response<CacheBody<B>> {
         self.cache.wait_until_overdue().await;
         match self.instead_of_error().await {
@@ -245,6 +274,7 @@ impl PageRequest {
         Some(WholeFileRequest { request, _running: running })
     }
 
+    /// Returns the entry if it is a response that this client may share with others.
     fn shared_response(&self, entry: Option<LayerEntry>) -> Option<StoredResponse> {
         match entry? {
             LayerEntry::Response(stored) if self.rules.may_share(&stored.freshness) => Some(stored),
@@ -254,8 +284,8 @@ impl PageRequest {
 
     /// Returns the stored response if it may replace an error. It is read again, because a purge may have removed it.
     pub(super) async fn instead_of_error<B: Body<Data = Bytes>>(&self) -> Option<Response<CacheBody<B>>> {
-        let stored =
-            self.shared_response(self.cache.lookup(self.key, &self.request.headers, FillWait::Never).await?.entry)?;
+        let found = self.cache.lookup(self.key, &self.request.headers, FillWait::Never).await?;
+        let stored = self.shared_response(found.entry)?;
         let now_ms = self.cache.now_ms();
         if !self.rules.takes_on_error(&stored.freshness, now_ms) {
             return None;
@@ -263,24 +293,18 @@ impl PageRequest {
         Some(reply::hit(&self.cache, stored, &self.request, now_ms).await)
     }
 
-    /// Revalidates a response that was served stale. The client has no more use for its request, so that is sent.
-    fn refresh_in_background(mut self, stored: StoredResponse, mut writer: EntryWriter, handler: impl PageHandler) {
-        let may_store = !self.rules.directives.no_store && !self.rules.directives.only_if_cached;
-        let Some(refresh) = may_store.then(|| BackgroundFetch::begin(&self.cache, writer.key())).flatten() else {
+    /// Revalidates a response that was served stale, by sending the client's own request to the handler.
+    fn refresh_in_background(mut self, mut miss: PageMiss, handler: impl PageHandler) {
+        if self.rules.directives.no_store || self.rules.directives.only_if_cached {
             return;
-        };
+        }
+        let Some(mut writer) = miss.writer.take() else { return };
+        let Some(refresh) = BackgroundFetch::begin(&self.cache, writer.key()) else { return };
         self.request.method = Method::GET;
         self.request.headers.remove(header::RANGE);
         self.cache.clone().spawn(async move {
             if writer.wait_for_turn(&self.cache, FillWait::Brief).await == Turn::Mine {
-                let usable_until_ms = stored.freshness.usable_until_ms();
-                let miss = PageMiss {
-                    stored: Some(stored),
-                    writer: Some(writer),
-                    usable_until_ms,
-                    forward: "fwd=stale",
-                    reason: MissReason::Expired,
-                };
+                miss.writer = Some(writer);
                 // The entry and the turn record the outcome, and no client waits for it.
                 drop(self.fetch(handler, miss).await);
             }
@@ -291,16 +315,12 @@ impl PageRequest {
 
 /// Returns the parameter of `Cache-Status` that says why the handler runs.
 fn forward_reason(found: Option<&EntryLookup>, now_ms: u64) -> &'static str {
-    match found {
-        None => "fwd=miss; detail=error",
-        Some(EntryLookup { entry: Some(LayerEntry::Response(stored)), .. }) => {
-            match stored.freshness.is_fresh(now_ms) {
-                true => "fwd=request",
-                false => "fwd=stale",
-            }
-        }
-        Some(found) if found.writer.is_variant() => "fwd=vary-miss",
-        Some(_) => "fwd=uri-miss",
+    let Some(found) = found else { return "fwd=miss; detail=error" };
+    match &found.entry {
+        Some(LayerEntry::Response(stored)) if stored.freshness.is_fresh(now_ms) => "fwd=request",
+        Some(LayerEntry::Response(_)) => "fwd=stale",
+        _ if found.writer.is_variant() => "fwd=vary-miss",
+        _ => "fwd=uri-miss",
     }
 }
 
@@ -315,17 +335,24 @@ pub struct WholeFileRequest {
 }
 
 /// Counts a request that needs no client, and keeps this node from starting another for the same entry.
-struct BackgroundFetch(Arc<CacheLayer>, EntryKey);
+struct BackgroundFetch {
+    cache: Arc<CacheLayer>,
+    key: EntryKey,
+}
 
 impl BackgroundFetch {
     fn begin(cache: &Arc<CacheLayer>, key: EntryKey) -> Option<Self> {
         let mut running = cache.shared.refreshing.lock();
-        (running.len() < BACKGROUND_FETCHES_MAX && running.insert(key)).then(|| Self(cache.clone(), key))
+        if running.len() >= BACKGROUND_FETCHES_MAX {
+            return None;
+        }
+        let is_first = running.insert(key);
+        is_first.then(|| Self { cache: cache.clone(), key })
     }
 }
 
 impl Drop for BackgroundFetch {
     fn drop(&mut self) {
-        self.0.shared.refreshing.lock().remove(&self.1);
+        self.cache.shared.refreshing.lock().remove(&self.key);
     }
 }

@@ -9,8 +9,8 @@ use http_body::Body;
 use larder_core::internal::clock_reading;
 
 use super::{
-    CacheBody,
-    body::LARGE_BODY_LEN,
+    CacheBody, CacheLayer,
+    body::{BufferedBody, LARGE_BODY_LEN},
     compression::add_missing_vary,
     entry::{BodyCoding, StoredResponse},
     exchange::{HandlerResult, PageHandler, PageRequest},
@@ -18,7 +18,7 @@ use super::{
     reply::{ReplyHead, apply_conditions, apply_whole_range, with_status},
     rules::{self, DefaultWindows},
     waiting::BRIEF_WAIT_MAX,
-    writer::EntryWriter,
+    writer::{EntryWriter, FetchOutcome},
 };
 
 /// How long a response that may be a stream is held back, so that its `Cache-Status` can say whether it was stored.
@@ -35,44 +35,49 @@ struct CallTime {
 
 /// What the cache has for a request that has to run the handler.
 pub(super) struct PageMiss {
-    /// The response for this client, although it can't be used as it is.
+    /// The stored response, if this client may have it after a revalidation.
     pub(super) stored: Option<StoredResponse>,
     pub(super) writer: Option<EntryWriter>,
-    /// Until when any client can use the stored response without the handler.
-    pub(super) usable_until_ms: u64,
+    /// If a response is stored, until when some client can use it without the handler.
+    pub(super) usable_until_ms: Option<u64>,
     /// The parameter of `Cache-Status`.
     pub(super) forward: &'static str,
     pub(super) reason: MissReason,
 }
 
+/// A response from the handler whose whole body is in memory.
+struct FetchedPage {
+    response: StoredResponse,
+    is_stored: bool,
+}
+
+impl FetchedPage {
+    /// Returns the end of `Cache-Status`.
+    fn status_suffix(&self) -> &'static str {
+        if self.is_stored { "; stored" } else { "" }
+    }
+}
+
 impl PageRequest {
+    /// Runs the handler, stores its response if the rules allow it, and returns the response for the client.
     pub(super) async fn fetch<H: PageHandler>(&self, handler: H, miss: PageMiss) -> HandlerResult<H> {
         let PageMiss { stored, writer, usable_until_ms, forward, mut reason } = miss;
         let mut sent = self.request.clone();
-        let mut evaluates_conditions = false;
         let mut writer = writer.and_then(|writer| writer.with_url_tags(&self.cache, &self.request));
-        if let Some(writer) = &writer {
-            let validators = match &stored {
-                Some(stored) => rules::validators(&stored.headers, &stored.freshness),
-                None => Vec::new(),
-            };
-            // The waiters need a whole response, and a 304 must be about the stored one.
-            evaluates_conditions = writer.has_waiters() || !validators.is_empty();
-            if evaluates_conditions {
-                sent.headers.remove(header::IF_NONE_MATCH);
-                sent.headers.remove(header::IF_MODIFIED_SINCE);
-                sent.headers.remove(header::RANGE);
-                sent.headers.extend(validators);
-            }
-        }
+        let has_replaced_conditions = match &writer {
+            Some(writer) => replace_conditions(&mut sent.headers, writer, stored.as_ref()),
+            None => false,
+        };
         let called = CallTime { wall_ms: self.cache.now_ms(), reading: clock_reading(&self.cache.group) };
         let result = self.watch_call(handler.call(sent), writer.as_mut(), stored.as_ref()).await;
-        let is_usable = self.cache.now_ms() < usable_until_ms;
+
+        let has_usable_page = usable_until_ms.is_some_and(|until_ms| self.cache.now_ms() < until_ms);
+        let on_failure = if has_usable_page { FetchOutcome::FailedWithUsablePage } else { FetchOutcome::Failed };
         let mut response = match result {
-            Ok(response) if !self.is_failure(&response, called, is_usable) => response,
+            Ok(response) if !self.is_failure(&response, called, has_usable_page) => response,
             failure => {
-                self.give_up(writer, true, is_usable).await;
-                if is_usable && let Some(response) = self.instead_of_error().await {
+                self.give_up(writer, on_failure).await;
+                if has_usable_page && let Some(response) = self.instead_of_error().await {
                     return Ok(response);
                 }
                 return Ok(self.forwarded(failure?, forward, reason.or_refusal(MissReason::UpstreamError)));
@@ -83,39 +88,46 @@ impl PageRequest {
             let refusal = self.refusal_of_head(&response, called).unwrap_or(MissReason::Partial);
             return Ok(self.forwarded(response, forward, reason.or_refusal(refusal)));
         };
-        let confirmed = stored.filter(|_| evaluates_conditions && response.status() == StatusCode::NOT_MODIFIED);
-        if let Some(stored) = confirmed {
-            let (renewed, is_stored) = self.renew(writer, stored, mem::take(response.headers_mut()), called).await;
-            let outcome = if is_stored { "; stored" } else { "" };
-            return Ok(self.forwarded(
-                self.reply_with(renewed).await,
-                format_args!("{forward}; fwd-status=304{outcome}"),
-                reason,
-            ));
+
+        let is_confirmed = has_replaced_conditions && response.status() == StatusCode::NOT_MODIFIED;
+        if let Some(confirmed) = stored.filter(|_| is_confirmed) {
+            let not_modified = mem::take(response.headers_mut());
+            let page = self.renew(writer, confirmed, not_modified, called).await;
+            let suffix = page.status_suffix();
+            let reply = self.reply_with(page.response).await;
+            return Ok(self.forwarded(reply, format_args!("{forward}; fwd-status=304{suffix}"), reason));
         }
+
         if self.cache.policy.is_proxy {
             add_missing_vary(response.headers_mut(), &self.request.headers);
         }
         let key = writer.key();
-        let whole = self.store(writer, &mut response, called, is_usable).await;
-        // A body of unknown length may have turned out too large only while it was read.
-        if let Some(refusal) = whole.as_ref().err().copied().or_else(|| self.cache.shared.seen.fate(key)) {
+        let result = self.store(writer, &mut response, called, on_failure).await;
+        let refusal = match &result {
+            Err(refusal) => Some(*refusal),
+            // A body of unknown length may have turned out too large only while it was read.
+            Ok(_) => self.cache.shared.seen.fate(key),
+        };
+        if let Some(refusal) = refusal {
             reason = reason.or_refusal(refusal);
         }
-        let whole = whole.unwrap_or(None);
-        let outcome = if matches!(whole, Some((_, true))) { "; stored" } else { "" };
-        match whole {
-            Some((whole, _)) if self.cache.policy.is_proxy => {
-                return Ok(self.forwarded(self.reply_with(whole).await, format_args!("{forward}{outcome}"), reason));
+        let mut suffix = "";
+        if let Ok(Some(page)) = result {
+            suffix = page.status_suffix();
+            if self.cache.policy.is_proxy {
+                let reply = self.reply_with(page.response).await;
+                return Ok(self.forwarded(reply, format_args!("{forward}{suffix}"), reason));
             }
             // The handler's own client keeps the response's extensions.
-            Some((whole, _)) => *response.body_mut() = CacheBody::whole(whole.body),
-            None => {}
+            *response.body_mut() = CacheBody::whole(page.response.body);
         }
-        if evaluates_conditions && !apply_conditions(&mut response, &self.request.headers) {
-            apply_whole_range(&mut response, &self.request.headers);
+        if has_replaced_conditions {
+            let is_not_modified = apply_conditions(&mut response, &self.request.headers);
+            if !is_not_modified {
+                apply_whole_range(&mut response, &self.request.headers);
+            }
         }
-        Ok(self.forwarded(response, format_args!("{forward}{outcome}"), reason))
+        Ok(self.forwarded(response, format_args!("{forward}{suffix}"), reason))
     }
 
     /// Returns why a `GET` would not have stored the page of a `HEAD` either. Operators ask with `curl -I`.
@@ -140,8 +152,10 @@ impl PageRequest {
         stored: Option<&StoredResponse>,
     ) -> T {
         let mut call = pin!(call);
-        let awaited = writer.filter(|writer| self.cache.policy.is_proxy && writer.has_waiters());
-        let Some((writer, stored)) = awaited.zip(stored) else { return call.await };
+        let (Some(writer), Some(stored)) = (writer, stored) else { return call.await };
+        if !self.cache.policy.is_proxy || !writer.has_waiters() {
+            return call.await;
+        }
         tokio::select! {
             biased;
             result = &mut call => return result,
@@ -151,16 +165,18 @@ impl PageRequest {
         if window.is_zero() {
             return call.await;
         }
-        join(call, writer.announce_overdue(&self.cache, window)).await.0
+        let (result, ()) = join(call, writer.announce_overdue(&self.cache, window)).await;
+        result
     }
 
-    /// Returns whether a response is an error that is not to be cached. None replaces a page that `is_usable`.
-    fn is_failure<B>(&self, response: &Response<B>, called: CallTime, is_usable: bool) -> bool {
+    /// Returns whether a response is an error that is not to be cached. Even a cacheable error must not replace a
+    /// page that is still usable.
+    fn is_failure<B>(&self, response: &Response<B>, called: CallTime, has_usable_page: bool) -> bool {
         let status = response.status();
         let is_cacheable_error = status.as_u16() >= 400
             && self.cache.policy.caches_as_error(status)
             && self.storable(status, response.headers(), called).is_ok();
-        if is_cacheable_error { is_usable } else { rules::is_failure(status) }
+        if is_cacheable_error { has_usable_page } else { rules::is_failure(status) }
     }
 
     async fn reply_with<B: Body<Data = Bytes>>(&self, mut whole: StoredResponse) -> Response<CacheBody<B>> {
@@ -168,15 +184,14 @@ impl PageRequest {
         ReplyHead::new(&self.cache, whole, body.len(), &self.request).with_body(&self.cache, body).await
     }
 
-    /// Stores a response again that a 304 has confirmed, and releases the waiters. Returns the response with its new
-    /// headers, and whether it is stored by now.
+    /// Gives a response the headers of the 304 that has confirmed it, stores it again, and releases the waiters.
     async fn renew(
         &self,
         mut writer: EntryWriter,
         mut confirmed: StoredResponse,
         not_modified: HeaderMap,
         mut called: CallTime,
-    ) -> (StoredResponse, bool) {
+    ) -> FetchedPage {
         // The body is as old as before, and a purge that has begun may not have reached its owner yet.
         called.reading = called.reading.min(confirmed.requested_at);
         confirmed.headers = rules::updated_headers(&self.cache, confirmed.headers, not_modified);
@@ -186,27 +201,28 @@ impl PageRequest {
         let old_coding = confirmed.coding;
         self.cache.recode(&mut confirmed, &self.request.headers).await;
         let Ok(head) = self.storable(confirmed.status, &confirmed.headers, called) else {
-            self.give_up(Some(writer), false, false).await;
-            return (confirmed, false);
+            self.give_up(Some(writer), FetchOutcome::Answered).await;
+            return FetchedPage { response: confirmed, is_stored: false };
         };
         // A response that each request has to validate gains nothing from being stored again.
         let is_always_validated = head.freshness.usable_until_ms() <= self.cache.now_ms();
         if is_always_validated && !writer.has_waiters() && confirmed.coding == old_coding {
-            return (confirmed, false);
+            return FetchedPage { response: confirmed, is_stored: false };
         }
         let renewed = StoredResponse { coding: confirmed.coding, body: confirmed.body.clone(), ..head };
-        let (cache, request) = (self.cache.clone(), self.request.headers.clone());
+        let cache = self.cache.clone();
+        let request = self.request.headers.clone();
         let task = self.cache.spawn(async move {
             let is_stored = writer.store(&cache, renewed, &request).await;
-            writer.release_waiters(&cache, false, false).await;
+            writer.release_waiters(&cache, FetchOutcome::Answered).await;
             is_stored
         });
         let is_stored = super::wait_for(task, self.cache.policy.is_proxy.then_some(HOLD_TIME_MAX)).await;
-        (confirmed, is_stored == Some(true))
+        FetchedPage { response: confirmed, is_stored: is_stored.unwrap_or(false) }
     }
 
-    /// Stores the response if the rules allow it, and releases the waiters. If the body has arrived in time, returns the
-    /// whole response and whether it was stored.
+    /// Stores the response if the rules allow it, and releases the waiters. Returns the page if its whole body has
+    /// arrived in time. If reading the body fails, the waiters are told `on_failure`.
     ///
     /// A task of its own reads the body, so that the waiters depend neither on this client's speed nor on its patience.
     async fn store<B: Body<Data = Bytes, Error: Send> + Send + 'static>(
@@ -214,9 +230,10 @@ impl PageRequest {
         mut writer: EntryWriter,
         response: &mut Response<CacheBody<B>>,
         called: CallTime,
-        is_usable: bool,
-    ) -> Result<Option<(StoredResponse, bool)>, MissReason> {
-        let (cache, headers) = (self.cache.clone(), response.headers());
+        on_failure: FetchOutcome,
+    ) -> Result<Option<FetchedPage>, MissReason> {
+        let cache = self.cache.clone();
+        let headers = response.headers();
         let declared_len = headers.get(header::CONTENT_LENGTH).and_then(|len| len.to_str().ok()?.parse().ok());
         let len = response.body().size_hint().upper().or(declared_len);
         let len_max = cache.stored_len_max();
@@ -225,43 +242,37 @@ impl PageRequest {
             None if !cache.buffers_streams || is_event_stream(headers) => Err(MissReason::Stream),
             _ => Ok(stored),
         });
-        let mut stored = match storable {
-            Ok(stored) => stored,
+        let head = match storable {
+            Ok(head) => head,
             Err(refusal) => {
-                self.give_up(Some(writer), false, is_usable).await;
+                self.give_up(Some(writer), FetchOutcome::Answered).await;
                 let is_conditional = response.status() == StatusCode::NOT_MODIFIED;
                 return Err(if is_conditional { MissReason::Partial } else { refusal });
             }
         };
         // A body that states neither a length nor a lifetime may never end.
-        let may_be_endless = len.is_none() && !stored.freshness.is_explicit;
+        let may_be_endless = len.is_none() && !head.freshness.is_explicit;
         let may_hang_waiters = cache.policy.is_proxy && may_be_endless && writer.has_waiters();
         let time_max = if may_hang_waiters { BRIEF_WAIT_MAX } else { cache.fill_time };
         let hold_time = (cache.policy.is_proxy || len.is_none()).then_some(HOLD_TIME_MAX);
         let reading = response.body_mut().tee(cache.reserve(), len_max, time_max);
         let request = self.request.headers.clone();
         let task = self.cache.spawn(async move {
-            let body = reading.await;
-            // A body that ended early must not be served as a whole one (RFC 9111, section 3.3).
-            let has_failed = body.has_failed
-                || body.whole.as_ref().zip(declared_len).is_some_and(|(body, len)| body.len() as u64 != len);
-            if body.whole.is_none() && !has_failed {
-                let refusal = if body.is_too_large { MissReason::TooLarge } else { MissReason::Stream };
-                cache.shared.seen.note_refused(writer.key(), refusal);
-            }
-            let mut outcome = None;
-            if let Some(whole) = body.whole.filter(|_| !has_failed) {
-                stored.body = whole;
-                cache.recode(&mut stored, &request).await;
-                let is_stored = writer.store(&cache, stored.clone(), &request).await;
-                // The proxy counts the bodies that wait for its clients, so they must not occupy the buffer too.
-                if cache.policy.is_proxy && stored.body.len() >= LARGE_BODY_LEN {
-                    stored.body = Bytes::copy_from_slice(&stored.body);
+            let mut page = None;
+            let mut outcome = FetchOutcome::Answered;
+            let has_declared_len = |body: &Bytes| declared_len.is_none_or(|len| body.len() as u64 == len);
+            match reading.await {
+                BufferedBody::Whole(body) if has_declared_len(&body) => {
+                    let whole = StoredResponse { body, ..head };
+                    page = Some(store_whole(&cache, &mut writer, whole, &request).await);
                 }
-                outcome = Some((stored, is_stored));
+                // A body that ended early must not be served as a whole one (RFC 9111, section 3.3).
+                BufferedBody::Whole(_) | BufferedBody::Failed => outcome = on_failure,
+                BufferedBody::TooLarge => cache.shared.seen.note_refused(writer.key(), MissReason::TooLarge),
+                BufferedBody::Stream => cache.shared.seen.note_refused(writer.key(), MissReason::Stream),
             }
-            writer.release_waiters(&cache, has_failed, is_usable).await;
-            outcome
+            writer.release_waiters(&cache, outcome).await;
+            page
         });
         Ok(super::wait_for(task, hold_time).await.flatten())
     }
@@ -274,7 +285,9 @@ impl PageRequest {
             StatusCode::OK => text(header::CONTENT_LENGTH),
             _ => None,
         };
-        let fits = len.and_then(|len| len.parse().ok()).is_some_and(|len: usize| len < self.cache.stored_len_max());
+        let len = len.and_then(|len| len.parse::<usize>().ok());
+        let fits = len.is_some_and(|len| len < self.cache.stored_len_max());
+        // Nothing is stored here, so the hybrid clock does not matter.
         let now = CallTime { wall_ms: self.cache.now_ms(), reading: 0 };
         let head = self.storable(StatusCode::OK, response.headers(), now);
         fits && head.is_ok_and(|head| head.freshness.is_fresh(now.wall_ms))
@@ -304,17 +317,52 @@ impl PageRequest {
         })
     }
 
-    /// Releases the waiters of a request that stores nothing. `is_usable` tells whether the old response still is.
-    async fn give_up(&self, writer: Option<EntryWriter>, has_failed: bool, is_usable: bool) {
+    /// Releases the waiters of a request that stores nothing.
+    async fn give_up(&self, writer: Option<EntryWriter>, outcome: FetchOutcome) {
         let Some(writer) = writer.filter(EntryWriter::has_waiters) else { return };
         let cache = self.cache.clone();
-        let task = self.cache.spawn(async move { writer.release_waiters(&cache, has_failed, is_usable).await });
+        let task = self.cache.spawn(async move { writer.release_waiters(&cache, outcome).await });
         super::wait_for(task, self.cache.policy.is_proxy.then_some(HOLD_TIME_MAX)).await;
     }
 }
 
+/// Replaces the client's conditions and range with the validators of `stored`, because waiters need a whole response,
+/// and a 304 must be about the stored one. Returns `false` if there are neither waiters nor validators, and the request
+/// stays as it is.
+fn replace_conditions(request: &mut HeaderMap, writer: &EntryWriter, stored: Option<&StoredResponse>) -> bool {
+    let validators = match stored {
+        Some(stored) => rules::validators(&stored.headers, &stored.freshness),
+        None => Vec::new(),
+    };
+    if !writer.has_waiters() && validators.is_empty() {
+        return false;
+    }
+    request.remove(header::IF_NONE_MATCH);
+    request.remove(header::IF_MODIFIED_SINCE);
+    request.remove(header::RANGE);
+    request.extend(validators);
+    true
+}
+
+/// Stores a response whose body has just been buffered.
+async fn store_whole(
+    cache: &CacheLayer,
+    writer: &mut EntryWriter,
+    mut response: StoredResponse,
+    request: &HeaderMap,
+) -> FetchedPage {
+    cache.recode(&mut response, request).await;
+    let is_stored = writer.store(cache, response.clone(), request).await;
+    // The proxy counts the bodies that wait for its clients, so they must not occupy the buffer too.
+    if cache.policy.is_proxy && response.body.len() >= LARGE_BODY_LEN {
+        response.body = Bytes::copy_from_slice(&response.body);
+    }
+    FetchedPage { response, is_stored }
+}
+
 /// Returns whether a response consists of server-sent events, which never end.
 pub fn is_event_stream(response: &HeaderMap) -> bool {
-    let media_type = response.get(header::CONTENT_TYPE).and_then(|it| it.as_bytes().split(|byte| *byte == b';').next());
-    media_type.is_some_and(|media_type| media_type.trim_ascii().eq_ignore_ascii_case(b"text/event-stream"))
+    let Some(content_type) = response.get(header::CONTENT_TYPE) else { return false };
+    let media_type = content_type.as_bytes().split(|byte| *byte == b';').next().unwrap_or_default();
+    media_type.trim_ascii().eq_ignore_ascii_case(b"text/event-stream")
 }

@@ -73,15 +73,22 @@ impl RequestFilter {
 
     fn is_bypass_cookie(&self, cookie: &[u8]) -> bool {
         let name = cookie_name(cookie);
-        self.bypass_cookies.names(name) || (self.bypass_cookies.has_catch_all && !self.ignore_cookies.names(name))
+        if self.bypass_cookies.matches_by_name(name) {
+            return true;
+        }
+        // A bare `*` leaves out the cookies that are ignored by name.
+        self.bypass_cookies.has_catch_all && !self.ignore_cookies.matches_by_name(name)
     }
 
     fn is_bypass_path(&self, path: &str) -> bool {
         if self.bypass_paths.is_empty() {
             return false;
         }
+        if self.bypass_paths.matches(path.as_bytes()) {
+            return true;
+        }
         let has_other_spelling = path.as_bytes().windows(2).any(|pair| matches!(pair, [b'%', _] | b"//" | b"/."));
-        self.bypass_paths.matches(path.as_bytes()) || (has_other_spelling && self.bypass_paths.matches(&resolve(path)))
+        has_other_spelling && self.bypass_paths.matches(&resolve(path))
     }
 
     fn remove_ignored_cookies(&self, request: &mut HeaderMap) {
@@ -89,7 +96,7 @@ impl RequestFilter {
             request.remove(header::COOKIE);
             return;
         }
-        let is_ignored = |cookie: &[u8]| self.ignore_cookies.names(cookie_name(cookie));
+        let is_ignored = |cookie: &[u8]| self.ignore_cookies.matches_by_name(cookie_name(cookie));
         if self.ignore_cookies.is_empty() || !cookies(request).any(is_ignored) {
             return;
         }
@@ -107,15 +114,16 @@ impl RequestFilter {
             return;
         }
         // A part of a valid target is valid too.
+        let Ok(path_and_query) = plain.parse() else { return };
         let mut parts = uri.clone().into_parts();
-        parts.path_and_query = plain.parse().ok().or(parts.path_and_query);
+        parts.path_and_query = Some(path_and_query);
         if let Ok(plain) = Uri::from_parts(parts) {
             *uri = plain;
         }
     }
 }
 
-/// Quotes have no meaning here. A cookie with an unmatched one must not hide the session cookie after it.
+/// Returns each `name=value` of a request. It ignores quotes, so that an unmatched one can't hide a session cookie.
 pub(super) fn cookies(request: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     let lines = request.get_all(header::COOKIE).into_iter();
     let cookies = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
@@ -164,11 +172,11 @@ impl NamePatterns {
     }
 
     fn matches(&self, name: &[u8]) -> bool {
-        self.has_catch_all || self.names(name)
+        self.has_catch_all || self.matches_by_name(name)
     }
 
     /// Returns whether a pattern other than a bare `*` matches.
-    fn names(&self, name: &[u8]) -> bool {
+    fn matches_by_name(&self, name: &[u8]) -> bool {
         self.patterns.iter().any(|pieces| consists_of(name, pieces))
     }
 }
@@ -182,7 +190,8 @@ pub fn matches_pattern(pattern: &str, name: &str) -> bool {
 /// Returns whether `name` is `pieces` with any text between them.
 fn consists_of(name: &[u8], pieces: &[Vec<u8>]) -> bool {
     let [first, inner @ .., last] = pieces else { return pieces == [name] };
-    let Some(mut rest) = name.strip_prefix(&**first).and_then(|rest| rest.strip_suffix(&**last)) else { return false };
+    let Some(rest) = name.strip_prefix(first.as_slice()) else { return false };
+    let Some(mut rest) = rest.strip_suffix(last.as_slice()) else { return false };
     for piece in inner.iter().filter(|piece| !piece.is_empty()) {
         let Some(start) = rest.windows(piece.len()).position(|window| window == piece) else { return false };
         rest = &rest[start + piece.len()..];

@@ -18,7 +18,8 @@ pub(super) struct PendingInvalidation {
 
 impl PendingInvalidation {
     pub(super) fn new(cache: Arc<CacheLayer>, request: &Parts) -> Self {
-        Self { keys: vec![cache.plain_key(request, target::uri(request))], cache, request: request.clone() }
+        let key = cache.plain_key(request, target::uri(request));
+        Self { cache, request: request.clone(), keys: vec![key] }
     }
 
     /// Invalidates the target and the URIs on the same host that the response names, unless it reports an error.
@@ -29,20 +30,29 @@ impl PendingInvalidation {
         }
         let mut hosts = self.cache.hosts(&self.request);
         hosts.push(target::host(&self.request));
-        let is_local = |uri: &Uri| {
-            uri.authority().is_none_or(|it| hosts.iter().any(|host| it.as_str().as_bytes().eq_ignore_ascii_case(host)))
-        };
-        let named = [header::LOCATION, header::CONTENT_LOCATION].into_iter();
-        let named = named.filter_map(|name| Uri::try_from(response.headers().get(name)?.as_bytes()).ok());
-        self.keys.extend(named.filter(is_local).map(|uri| self.cache.plain_key(&self.request, &uri)));
+        for name in [header::LOCATION, header::CONTENT_LOCATION] {
+            let Some(value) = response.headers().get(name) else { continue };
+            let Ok(uri) = Uri::try_from(value.as_bytes()) else { continue };
+            let is_same_host = match uri.authority() {
+                Some(authority) => hosts.iter().any(|host| host.eq_ignore_ascii_case(authority.as_str().as_bytes())),
+                None => true,
+            };
+            if is_same_host {
+                self.keys.push(self.cache.plain_key(&self.request, &uri));
+            }
+        }
         Some(self.start())
     }
 
     fn start(&mut self) -> oneshot::Receiver<()> {
-        let (cache, keys) = (self.cache.clone(), mem::take(&mut self.keys));
-        keys.iter().for_each(|key| cache.shared.seen.note_purged(*key));
+        let cache = self.cache.clone();
+        let keys = mem::take(&mut self.keys);
+        for key in &keys {
+            cache.shared.seen.note_purged(*key);
+        }
         self.cache.spawn(async move {
-            for result in join_all(keys.iter().map(|key| cache.group.invalidate(key, cache.timeout))).await {
+            let results = join_all(keys.iter().map(|key| cache.group.invalidate(key, cache.timeout))).await;
+            for result in results {
                 if let Err(error) = result {
                     cache.warn(&error, "an invalidation failed, so a cached response may be stale until it expires");
                 }

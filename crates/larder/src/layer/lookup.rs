@@ -65,7 +65,8 @@ impl CacheLayer {
         request: &HeaderMap,
         wait: FillWait,
     ) -> Option<EntryLookup> {
-        self.or_warn(Box::pin(self.in_time(self.lookup_anywhere(key, path, request, wait))).await)
+        let result = Box::pin(self.in_time(self.lookup_anywhere(key, path, request, wait))).await;
+        self.or_warn(result)
     }
 
     async fn lookup_anywhere(
@@ -77,8 +78,9 @@ impl CacheLayer {
     ) -> Result<EntryLookup, Error> {
         let may_fill = wait != FillWait::Never;
         for _ in 0..READS_MAX {
-            let (entry, right) =
-                self.watched(key, wait, self.read(key, may_fill)).await?.unwrap_or((None, WriteRight::None));
+            let read = self.watched(key, wait, self.read(key, may_fill)).await?;
+            // A request that has waited too long runs the handler, and stores nothing.
+            let (entry, right) = read.unwrap_or((None, WriteRight::None));
             if let Some(LayerEntry::Index(index)) = entry {
                 key = index.follow(request, &mut path);
                 continue;
@@ -88,8 +90,12 @@ impl CacheLayer {
             }
             let missing = path.missing(&self.vary);
             let mut writer = EntryWriter::new(key, path, right);
-            if missing.is_empty() || !may_fill {
-                return Ok(EntryLookup { entry: entry.filter(|_| missing.is_empty()), writer });
+            if missing.is_empty() {
+                return Ok(EntryLookup { entry, writer });
+            }
+            // The key does not depend on all the chosen headers yet, so its entry may be meant for other clients.
+            if !may_fill {
+                return Ok(EntryLookup { entry: None, writer });
             }
             // The index of the chosen headers needs no response, so requests for different variants never wait for each
             // other. Reading the key again finds this index, or a newer entry.
@@ -119,16 +125,21 @@ impl CacheLayer {
             LayerEntry::Response(stored) => stored.body.len(),
             _ => 0,
         };
-        len < LARGE_BODY_LEN || !self.policy.is_proxy || self.reserve().grow(len)
+        if len < LARGE_BODY_LEN || !self.policy.is_proxy {
+            return true;
+        }
+        // This only tests for room: the reservation is dropped at once.
+        self.reserve().grow(len)
     }
 
+    /// Returns the entry in `answer`, unless it is unreadable or purged, and the right to replace it.
     fn decode(&self, key: EntryKey, answer: Answer) -> (Option<LayerEntry>, WriteRight) {
         let entry = answer.value.and_then(|value| {
             let entry = LayerEntry::decode(&value.to_bytes())?;
             match (&entry, answer.version) {
                 (LayerEntry::Response(stored), _) => {
                     self.shared.seen.note(key, &value, stored.requested_at, stored.freshness.expires_ms);
-                    // The store dates a put from its arrival, and so misses a purge that it has only just followed.
+                    // The store dates a put from its arrival, so it misses a purge made while the handler ran.
                     if is_invalidated_since(&self.group, &value, stored.requested_at) {
                         return None;
                     }

@@ -140,7 +140,7 @@ struct LayerState {
     own_gets: Option<Arc<OwnGets>>,
 }
 
-/// Waits for a task, which goes on after `time_max`. A task that has panicked has already reported that.
+/// Waits for a task's output. Returns `None` after a panic, or after `time_max` without stopping the task.
 async fn wait_for<T>(task: oneshot::Receiver<T>, time_max: Option<Duration>) -> Option<T> {
     tokio::time::timeout(time_max.unwrap_or(Duration::MAX), task).await.ok()?.ok()
 }
@@ -303,17 +303,20 @@ impl CacheLayer {
     }
 
     fn reserve(&self) -> BufferSpace {
-        BufferSpace::new(self.shared.buffered_len.clone(), BUFFERS_LEN_MAX.max(self.stored_len_max().saturating_mul(8)))
+        let total_max = BUFFERS_LEN_MAX.max(self.stored_len_max().saturating_mul(8));
+        BufferSpace::new(self.shared.buffered_len.clone(), total_max)
     }
 
     /// Runs work that outlives its request, within the request's trace.
     fn spawn<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> oneshot::Receiver<T> {
-        let (work, (done, output)) = (in_current_trace(Box::pin(work)), oneshot::channel());
+        let work = in_current_trace(Box::pin(work));
+        let (done, output) = oneshot::channel();
         // The request need not wait for the output.
         runtime_of(self.group.node()).spawn(async move { drop(done.send(work.await)) });
         output
     }
 
+    /// Logs an error of the cache, which must not fail the request.
     fn or_warn<T>(&self, result: Result<T, Error>) -> Option<T> {
         result.inspect_err(|error| self.warn(error, "the response cache failed, so the request goes past it")).ok()
     }

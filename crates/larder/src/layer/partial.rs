@@ -68,14 +68,21 @@ impl CacheLayer {
         let body_start = first.bytes.len() - stored.body.len();
         let body_len = first.value_len.checked_sub(body_start)?;
         let head = ReplyHead::of_hit(self, stored, body_len, request, now_ms);
-        if head.decompressed_len.is_some() || head.part.len() > RANGE_LEN_MAX.min(body_len / 2) {
+        let is_small_part = head.part.len() <= RANGE_LEN_MAX.min(body_len / 2);
+        if head.decompressed_len.is_some() || !is_small_part {
             return None;
         }
         let end = body_start + head.part.end;
         let starts = (body_start + head.part.start..end).step_by(SLICE_LEN_MAX);
         let mut part = Vec::with_capacity(head.part.len());
-        for slice in join_all(starts.map(|start| self.read_slice(key, start..end.min(start + SLICE_LEN_MAX)))).await {
-            part.extend_from_slice(&slice.filter(|slice| slice.version == first.version)?.bytes);
+        let reads = starts.map(|start| self.read_slice(key, start..end.min(start + SLICE_LEN_MAX)));
+        for slice in join_all(reads).await {
+            let slice = slice?;
+            // The page may have been replaced since its headers were read.
+            if slice.version != first.version {
+                return None;
+            }
+            part.extend_from_slice(&slice.bytes);
         }
         Some(head.with_part(part.into()))
     }
@@ -102,11 +109,13 @@ impl CacheLayer {
 
     async fn read_slice(&self, key: EntryKey, range: Range<usize>) -> Option<ValueSlice> {
         let steps = [range.start, range.end].map(|offset| (offset as u64).to_be_bytes()).concat();
-        let reply = read_at_owner(&self.group, Key::copy_from(key.as_ref()).ok()?, EDITOR, steps.into()).await?;
+        let key = Key::copy_from(key.as_ref()).ok()?;
+        let reply = read_at_owner(&self.group, key, EDITOR, steps.into()).await?;
         let rest = &mut &reply[..];
         let value_len = usize::try_from(rest.try_get_u64().ok()?).ok()?;
         let version = reply.slice_ref(take_field(rest)?);
-        let tags: Vec<_> = take_field(rest)?.as_chunks().0.iter().map(decode_tag).collect::<Option<_>>()?;
+        let (encoded_tags, _) = take_field(rest)?.as_chunks();
+        let tags: Vec<_> = encoded_tags.iter().map(decode_tag).collect::<Option<_>>()?;
         let bytes = Value::from(reply.slice_ref(rest)).with_tag_list(TagList::from_tags(tags)?);
         Some(ValueSlice { version, value_len, bytes })
     }
@@ -124,11 +133,11 @@ impl ScopedEditor for SliceReader {
         Ok(EditScope::Read)
     }
 
-    fn apply(&self, mut steps: &[u8], drafts: &mut [Draft]) -> Result<Bytes, Error> {
-        self.0.add_served(drafts[0].value().is_some());
-        let Some((value, version)) = drafts[0].value().zip(version_of(&drafts[0])) else { return Ok(Bytes::new()) };
-        let mut offset = || Some(steps.try_get_u64().ok()?.min(value.len() as u64) as usize);
-        let bytes = offset().zip(offset()).and_then(|(start, end)| value.get(start..end));
+    fn apply(&self, steps: &[u8], drafts: &mut [Draft]) -> Result<Bytes, Error> {
+        let draft = &drafts[0];
+        self.0.add_served(draft.value().is_some());
+        let (Some(value), Some(version)) = (draft.value(), version_of(draft)) else { return Ok(Bytes::new()) };
+        let bytes = decode_range(steps, value.len()).and_then(|range| value.get(range));
         let bytes = bytes.ok_or_else(|| Error::new(ErrorKind::Invalid, "the range of a slice is malformed"))?;
         let mut reply = Vec::new();
         reply.put_u64(value.len() as u64);
@@ -139,8 +148,17 @@ impl ScopedEditor for SliceReader {
     }
 }
 
+/// Returns the requested range, cut to a value of `len` bytes.
+fn decode_range(mut steps: &[u8], len: usize) -> Option<Range<usize>> {
+    let start = steps.try_get_u64().ok()?.min(len as u64);
+    let end = steps.try_get_u64().ok()?.min(len as u64);
+    Some(start as usize..end as usize)
+}
+
 fn encode_tag(tag: &Tag) -> [u8; 8] {
-    ((u64::from(tag.number()) << 32) | u64::from(tag.fingerprint().unwrap_or(0))).to_be_bytes()
+    let number = u64::from(tag.number());
+    let fingerprint = u64::from(tag.fingerprint().unwrap_or(0));
+    ((number << 32) | fingerprint).to_be_bytes()
 }
 
 fn decode_tag(bytes: &[u8; 8]) -> Option<Tag> {

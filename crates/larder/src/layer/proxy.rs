@@ -72,8 +72,13 @@ pub fn proxy_layer(group: Group, options: ProxyOptions) -> CacheLayer {
         ..LayerState::default()
     });
     let layer = CacheLayer { policy, shared, body_len_max: usize::MAX, ..CacheLayer::with_defaults(group) };
-    let layer = layer.fill_time(FILL_TIME_MAX - (TIMEOUT_DEFAULT - FILL_TIME_DEFAULT)).timeout(FILL_TIME_MAX);
-    layer.buffer_streams().ignore_request_cache_control()
+    // As with the defaults, a waiting request has time left to take over from a handler that hangs.
+    let takeover_time = TIMEOUT_DEFAULT - FILL_TIME_DEFAULT;
+    layer
+        .fill_time(FILL_TIME_MAX - takeover_time)
+        .timeout(FILL_TIME_MAX)
+        .buffer_streams()
+        .ignore_request_cache_control()
 }
 
 /// Returns the tags that purge a page on the hosts of `request`.

@@ -39,7 +39,8 @@ impl<B: Body<Data = Bytes>> ReplyHead<B> {
         if stored.coding != BodyCoding::AsSent {
             compression::vary_by_encoding(response.headers_mut());
         }
-        if apply_conditions(&mut response, &request.headers) || stored.status == StatusCode::NO_CONTENT {
+        let is_not_modified = apply_conditions(&mut response, &request.headers);
+        if is_not_modified || stored.status == StatusCode::NO_CONTENT {
             return Self { response, part: 0..0, decompressed_len: None };
         }
         let mut decompressed_len = None;
@@ -135,31 +136,35 @@ where
 
 /// Returns the part of a body of `len` bytes that the client asks for, and says so in the response.
 fn apply_range<B>(response: &mut Response<B>, len: usize, request: &HeaderMap) -> Range<usize> {
-    let Some(part) = range::requested(request, len, |validator| rules::is_current(validator, response.headers()))
-    else {
-        return 0..len;
-    };
-    let (status, range) = if part.is_empty() {
+    let is_current = |validator: &HeaderValue| rules::is_current(validator, response.headers());
+    let Some(part) = range::requested(request, len, is_current) else { return 0..len };
+    if part.is_empty() {
         // Without the page's lifetime, no other cache keeps the error.
         response.headers_mut().clear();
-        (StatusCode::RANGE_NOT_SATISFIABLE, format!("bytes */{len}"))
+        set_range(response, StatusCode::RANGE_NOT_SATISFIABLE, format!("bytes */{len}"));
     } else {
-        (StatusCode::PARTIAL_CONTENT, format!("bytes {}-{}/{len}", part.start, part.end - 1))
-    };
-    *response.status_mut() = status;
-    response.headers_mut().extend(HeaderValue::try_from(range).map(|range| (header::CONTENT_RANGE, range)));
+        set_range(response, StatusCode::PARTIAL_CONTENT, format!("bytes {}-{}/{len}", part.start, part.end - 1));
+    }
     part
 }
 
-/// Makes a response to a request without its `Range: bytes=0-` look like one to the request that the client has sent.
+/// Turns a whole response into a 206 if the client has sent `Range: bytes=0-`, which the handler did not get.
 pub(super) fn apply_whole_range<B>(response: &mut Response<B>, request: &HeaderMap) {
     let header = |name| response.headers().get(name).and_then(|value: &HeaderValue| value.to_str().ok());
     let len = header(header::CONTENT_LENGTH).and_then(|len| len.parse::<u64>().ok());
     let has_ranges = response.status() == StatusCode::OK && header(header::ACCEPT_RANGES) == Some("bytes");
-    if let Some(len @ 1..) = len.filter(|_| has_ranges && request.contains_key(header::RANGE)) {
-        *response.status_mut() = StatusCode::PARTIAL_CONTENT;
-        let range = HeaderValue::try_from(format!("bytes 0-{}/{len}", len - 1));
-        response.headers_mut().extend(range.map(|range| (header::CONTENT_RANGE, range)));
+    if has_ranges
+        && request.contains_key(header::RANGE)
+        && let Some(len @ 1..) = len
+    {
+        set_range(response, StatusCode::PARTIAL_CONTENT, format!("bytes 0-{}/{len}", len - 1));
+    }
+}
+
+fn set_range<B>(response: &mut Response<B>, status: StatusCode, range: String) {
+    *response.status_mut() = status;
+    if let Ok(range) = HeaderValue::try_from(range) {
+        response.headers_mut().insert(header::CONTENT_RANGE, range);
     }
 }
 
@@ -174,9 +179,10 @@ pub(super) fn not_cached<B: Body<Data = Bytes>>() -> Response<CacheBody<B>> {
 pub(super) fn held_back<B: Body<Data = Bytes>>() -> Response<CacheBody<B>> {
     let mut response = Response::new(CacheBody::whole("The server is failing. Try again in a moment.\n".into()));
     *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
-    let headers =
-        [(header::CONTENT_TYPE, "text/plain"), (header::CACHE_CONTROL, "no-store"), (header::RETRY_AFTER, "1")];
-    response.headers_mut().extend(headers.map(|(name, value)| (name, HeaderValue::from_static(value))));
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain"));
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
     with_status(response, "detail=held-back")
 }
 

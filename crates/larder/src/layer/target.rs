@@ -22,8 +22,8 @@ static X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host"
 /// The response headers that list tags, each with its separators. As in a PUT, our own may contain spaces.
 const TAG_HEADERS: [(&str, &[u8]); 3] = [("larder-tags", b","), ("surrogate-key", b", \t"), ("cache-tag", b", \t")];
 
-/// Those of WordPress, Drupal and Magento. Many sites send them without purging by them, and with more tags than a
-/// cached page may have.
+/// The tag headers of WordPress, Drupal and Magento. Many sites send them without purging by them, and with more tags
+/// than a cached page may have.
 const CMS_TAG_HEADERS: [&str; 5] =
     ["x-cache-tags", "cache-tags", "purge-cache-tags", "x-drupal-cache-tags", "x-magento-tags"];
 
@@ -46,7 +46,8 @@ impl CacheLayer {
         if self.ignores_host { b"" } else { host }
     }
 
-    /// Returns the names under which clients know the server of `request`. More than [`HOSTS_MAX`] are cut to one more.
+    /// Returns the names under which clients know the server of `request`. The list ends as soon as it exceeds
+    /// [`HOSTS_MAX`].
     pub(super) fn hosts<'a>(&self, request: &'a Parts) -> Vec<&'a [u8]> {
         let mut hosts = vec![self.keyed_host(host(request))];
         if self.policy.is_proxy {
@@ -62,19 +63,31 @@ impl CacheLayer {
 
     /// Returns the tags by which the page is purged as a URL or with a prefix, or `None` if it has too many hosts.
     pub(super) fn url_tags(&self, request: &Parts) -> Option<Vec<Tag>> {
-        let (hosts, path) = (self.hosts(request), path_and_query(uri(request)));
-        let names = |host| page_tags::of_directories(host, path).into_iter().chain([page_tags::of_url(host, path)]);
-        (hosts.len() <= HOSTS_MAX).then(|| hosts.into_iter().flat_map(names).map(|name| Tag::of(&name)).collect())
+        let hosts = self.hosts(request);
+        if hosts.len() > HOSTS_MAX {
+            return None;
+        }
+        let path = path_and_query(uri(request));
+        let mut tags = Vec::new();
+        for host in hosts {
+            for directory in page_tags::of_directories(host, path) {
+                tags.push(Tag::of(&directory));
+            }
+            tags.push(Tag::of(&page_tags::of_url(host, path)));
+        }
+        Some(tags)
     }
 
-    /// Moves the tags of a 304 to the response that it confirms. That keeps its own, because an application that
-    /// renders nothing may not know what the page depends on.
+    /// Moves the tags of a 304 to the response that it confirms. The response keeps its own tags too, because an
+    /// application that renders nothing may not know what the page depends on.
     pub(super) fn add_tags(&self, stored: &mut HeaderMap, not_modified: &mut HeaderMap) {
         let known = HashSet::<_>::from_iter(self.response_tags(stored));
-        let has_news = self.response_tags(not_modified).any(|tag| !known.contains(tag));
+        let has_new_tags = self.response_tags(not_modified).any(|tag| !known.contains(tag));
         for (name, _) in self.tag_headers() {
-            for line in not_modified.get_all(name).iter().filter(|_| has_news) {
-                stored.append(name, line.clone());
+            if has_new_tags {
+                for line in not_modified.get_all(name) {
+                    stored.append(name, line.clone());
+                }
             }
             not_modified.remove(name);
         }
@@ -95,7 +108,7 @@ impl CacheLayer {
     }
 }
 
-/// Returns what `X-Forwarded-*` and `Forwarded` say about the client's URL, as a part of the key. The proxy has replaced
+/// Returns what `X-Forwarded-*` and `Forwarded` say about the client's URL, for the key. The proxy has replaced
 /// these headers unless it trusts their sender.
 fn forwarded_origin(request: &HeaderMap) -> Vec<u8> {
     // The kind of a part is its position in `URL_PARTS`. The parameters of `Forwarded` come last.
@@ -134,9 +147,16 @@ fn forwarded(request: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     split(request, &header::FORWARDED, b",;")
 }
 
+/// Returns the value of `pair` without its quotes, if the pair starts with `name`, such as `host=`.
 fn value_of<'a>(pair: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
-    let (_, value) = pair.split_at_checked(name.len()).filter(|(start, _)| start.eq_ignore_ascii_case(name))?;
-    Some(value.strip_prefix(b"\"").and_then(|value| value.strip_suffix(b"\"")).unwrap_or(value))
+    let (start, value) = pair.split_at_checked(name.len())?;
+    if !start.eq_ignore_ascii_case(name) {
+        return None;
+    }
+    match value {
+        [b'"', unquoted @ .., b'"'] => Some(unquoted),
+        _ => Some(value),
+    }
 }
 
 /// Returns whether the response may depend on something that is not part of the key.
@@ -164,25 +184,34 @@ pub(super) fn uri(request: &Parts) -> &Uri {
 /// Returns whether a middleware changed more of the URI than its prefix. The key then does not say what the handler sees:
 /// `/me` may stand for another user in each request.
 fn is_rewritten(request: &Parts) -> bool {
-    let (sent, own) = (uri(request), &request.uri);
-    !std::ptr::eq(sent, own)
-        && (sent.query() != own.query() || !(sent.path().ends_with(own.path()) || own.path() == "/"))
+    let sent = uri(request);
+    let own = &request.uri;
+    if std::ptr::eq(sent, own) {
+        return false;
+    }
+    let has_only_lost_prefix = sent.path().ends_with(own.path()) || own.path() == "/";
+    sent.query() != own.query() || !has_only_lost_prefix
 }
 
 pub(super) fn host(request: &Parts) -> &[u8] {
-    let authority = uri(request).authority().map(|authority| authority.as_str().as_bytes());
-    authority.or_else(|| request.headers.get(header::HOST).map(HeaderValue::as_bytes)).unwrap_or_default()
+    match uri(request).authority() {
+        Some(authority) => authority.as_str().as_bytes(),
+        None => request.headers.get(header::HOST).map(HeaderValue::as_bytes).unwrap_or_default(),
+    }
 }
 
 /// A middleware that wraps a body may hide that it is empty. In HTTP/1, the headers still tell.
 fn may_have_body(request: &Parts, body: &impl Body) -> bool {
-    let is_announced = || {
-        request.headers.contains_key(header::TRANSFER_ENCODING)
-            || request.headers.get(header::CONTENT_LENGTH).is_some_and(|len| len != "0")
-    };
+    if body.is_end_stream() {
+        return false;
+    }
     let size = body.size_hint();
-    let is_empty = body.is_end_stream() || size.upper() == Some(0);
-    !is_empty && (is_announced() || size.lower() > 0 || request.version >= Version::HTTP_2)
+    if size.upper() == Some(0) {
+        return false;
+    }
+    let is_announced = request.headers.contains_key(header::TRANSFER_ENCODING)
+        || request.headers.get(header::CONTENT_LENGTH).is_some_and(|len| len != "0");
+    is_announced || size.lower() > 0 || request.version >= Version::HTTP_2
 }
 
 /// Returns whether `Host` differs from the host in the key. A handler that read it would poison the other host's entry.

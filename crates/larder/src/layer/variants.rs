@@ -34,8 +34,8 @@ pub(super) struct VariantPath {
     names: Vec<HeaderName>,
     /// For each index that has asked, the encoding that all requests for the entry accept. Empty stands for none.
     encodings: Vec<Bytes>,
-    /// The [number](VariantIndex::number) of the last index, or 0.
-    pub(super) last_index: u32,
+    /// The [number](VariantIndex::number) of the last index.
+    pub(super) last_index: Option<u32>,
 }
 
 impl VariantIndex {
@@ -69,7 +69,7 @@ impl VariantIndex {
             path.encodings.push(encoding);
         }
         path.names.extend_from_slice(&self.names);
-        path.last_index = self.number();
+        path.last_index = Some(self.number());
         input.hash()
     }
 }
@@ -91,15 +91,31 @@ impl VariantPath {
 
     /// Returns the index that has to come between this path and the response to `request`, if any.
     pub(super) fn next_index(&self, request: &HeaderMap, response: &HeaderMap) -> Result<Option<VariantIndex>, Error> {
-        let (mut names, mut encoding) = (self.missing(&rules::vary(response).unwrap_or_default()), None);
+        let varied = rules::vary(response).unwrap_or_default();
+        let mut names = self.missing(&varied);
         let used = Vec::from_iter(list(response, &header::CONTENT_ENCODING)).join(&b',').to_ascii_lowercase();
         // An encoding that the client has not asked for says nothing about other clients, so the header is compared.
-        if names.contains(&header::ACCEPT_ENCODING) && (used.is_empty() || accepts(request, &used)) {
+        let is_negotiated = used.is_empty() || accepts(request, &used);
+        let mut encoding = None;
+        if names.contains(&header::ACCEPT_ENCODING) && is_negotiated {
             names.retain(|name| name != header::ACCEPT_ENCODING);
-            let is_covered = self.encodings.iter().any(|accepted| used.is_empty() || *accepted == used);
-            encoding = (!is_covered).then(|| used.into());
+            if !self.covers_encoding(&used) {
+                encoding = Some(used.into());
+            }
         }
-        (!names.is_empty() || encoding.is_some()).then(|| VariantIndex::new(names, encoding)).transpose()
+        if names.is_empty() && encoding.is_none() {
+            return Ok(None);
+        }
+        VariantIndex::new(names, encoding).map(Some)
+    }
+
+    /// Returns whether an index on this path already selects the clients for a response in the encoding `used`. For an
+    /// uncompressed response, any index that asks about encodings does.
+    fn covers_encoding(&self, used: &[u8]) -> bool {
+        if used.is_empty() {
+            return !self.encodings.is_empty();
+        }
+        self.encodings.iter().any(|accepted| accepted == used)
     }
 }
 
@@ -115,10 +131,13 @@ fn accepted_encoding(request: &HeaderMap, preferred: &Bytes) -> Bytes {
 /// Returns a request header without the differences that have no meaning.
 fn normalized(request: &HeaderMap, name: &HeaderName) -> Option<Vec<u8>> {
     let lines = Vec::from_iter(request.get_all(name).iter().map(|line| line.as_bytes()));
-    let mut value = (!lines.is_empty()).then(|| lines.join(&b", "[..]))?;
+    if lines.is_empty() {
+        return None;
+    }
+    let value = lines.join(&b", "[..]);
     if name == header::ACCEPT_LANGUAGE {
-        value =
-            Vec::from_iter(value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii)).join(&b',').to_ascii_lowercase();
+        let languages = Vec::from_iter(value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii));
+        return Some(languages.join(&b',').to_ascii_lowercase());
     }
     Some(value)
 }

@@ -14,11 +14,11 @@ use super::{CacheLayer, entry::EntryKey};
 /// How long the proxy waits for a key's owner to answer, before it does without the cache.
 pub(super) const REACH_TIME_MAX: Duration = Duration::from_millis(450);
 
-/// How long it waits for another request's response, if that may be of no use or never come.
+/// How long the proxy waits for another request's response, if that response may be of no use or never come.
 pub(super) const BRIEF_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// How long a request with credentials waits, because the other's response may well be personal. This is also all that
-/// a client waits instead of getting a stale page, once the application is known to hang.
+/// How long a request with credentials waits for another request's response, which may be personal. Once the
+/// application is known to hang, a client also gets its stale page after this time.
 const SHORT_WAIT_MAX: Duration = Duration::from_millis(250);
 
 /// How long an operation may take before the proxy checks that the owner answers at all.
@@ -28,14 +28,16 @@ const FIRST_PROBE_DELAY: Duration = Duration::from_millis(25);
 const PROBE_PAUSE: Duration = Duration::from_millis(250);
 const PROBE_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Whether a request that misses waits for another's response, or else may store its own.
+/// How long a request that misses waits for another request's response.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum FillWait {
+    /// The request neither waits nor stores its own response.
     Never,
     /// In the proxy, for [`SHORT_WAIT_MAX`].
     Personal,
     /// In the proxy, for [`BRIEF_WAIT_MAX`].
     Brief,
+    /// Until the layer's timeout.
     Full,
 }
 
@@ -60,14 +62,20 @@ impl CacheLayer {
             return operation.await.map(Some);
         }
         let watch = async {
-            let (mut pause, mut time_max) = (FIRST_PROBE_DELAY, REACH_TIME_MAX - FIRST_PROBE_DELAY);
-            let until = Instant::now() + if wait == FillWait::Personal { SHORT_WAIT_MAX } else { BRIEF_WAIT_MAX };
-            while Instant::now() < until || wait == FillWait::Full {
+            let deadline = match wait {
+                FillWait::Personal => Some(Instant::now() + SHORT_WAIT_MAX),
+                FillWait::Never | FillWait::Brief => Some(Instant::now() + BRIEF_WAIT_MAX),
+                FillWait::Full => None,
+            };
+            let mut pause = FIRST_PROBE_DELAY;
+            let mut time_max = REACH_TIME_MAX - FIRST_PROBE_DELAY;
+            while deadline.is_none_or(|deadline| Instant::now() < deadline) {
                 sleep(pause).await;
                 // The probe is shared with others, and must not fail them at this request's deadline.
                 let probe = timeout(time_max, probe_owner(&self.group, key.as_ref(), self.timeout)).await;
                 probe.map_err(|_| silent_owner_error())??;
-                (pause, time_max) = (PROBE_PAUSE, PROBE_TIME_MAX);
+                pause = PROBE_PAUSE;
+                time_max = PROBE_TIME_MAX;
             }
             Ok(None)
         };

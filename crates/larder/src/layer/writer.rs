@@ -63,7 +63,7 @@ pub(super) enum WriteRight {
 /// The right to tell the waiters how a revalidation has ended.
 struct HeldTurn {
     key: EntryKey,
-    /// `None` once they have been told that it is overdue.
+    /// `None` once the waiters have been told that the revalidation is overdue.
     ticket: Option<FillTicket>,
 }
 
@@ -77,6 +77,17 @@ pub(super) enum Turn {
     Failed,
     /// Another request still has its turn.
     TimedOut,
+}
+
+/// How a run of the handler has ended, which decides what its waiters do next.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum FetchOutcome {
+    /// The handler has answered, whether or not its response could be stored.
+    Answered,
+    /// The handler has failed, and the cache has no usable response.
+    Failed,
+    /// The handler has failed, but the old response is still usable and must stay.
+    FailedWithUsablePage,
 }
 
 impl EntryWriter {
@@ -125,9 +136,10 @@ impl EntryWriter {
 
     /// Lets all requests take the stale page without waiting, until this turn ends or for at most `ttl`.
     pub(super) async fn announce_overdue(&mut self, cache: &CacheLayer, ttl: Duration) {
-        if let Some(ticket) = self.turn.as_mut().and_then(|turn| turn.ticket.take()) {
-            cache.or_warn(ticket.fill(LayerEntry::Failing.encode().into(), Some(ttl.min(FILL_TIME_MAX))).await);
-        }
+        let Some(turn) = &mut self.turn else { return };
+        let Some(ticket) = turn.ticket.take() else { return };
+        let marker = Value::from(LayerEntry::Failing.encode());
+        cache.or_warn(ticket.fill(marker, Some(ttl.min(FILL_TIME_MAX))).await);
     }
 
     /// Writes an index of the request headers `names`, and returns the path to it.
@@ -136,13 +148,16 @@ impl EntryWriter {
         cache: &CacheLayer,
         names: Vec<HeaderName>,
     ) -> Result<VariantPath, Error> {
-        self.write(cache, self.tagged(&LayerEntry::Index(VariantIndex::new(names, None)?)), INDEX_TTL).await?;
+        let index = VariantIndex::new(names, None)?;
+        let index = self.tagged(&LayerEntry::Index(index));
+        self.write(cache, index, INDEX_TTL).await?;
         Ok(mem::take(&mut self.path))
     }
 
     /// Stores the response to `request`, and returns whether that succeeded.
     pub(super) async fn store(&mut self, cache: &CacheLayer, response: StoredResponse, request: &HeaderMap) -> bool {
-        cache.or_warn(cache.in_time(self.try_store(cache, response, request)).await) == Some(true)
+        let result = cache.in_time(self.try_store(cache, response, request)).await;
+        cache.or_warn(result).unwrap_or(false)
     }
 
     async fn try_store(
@@ -158,7 +173,8 @@ impl EntryWriter {
             seen.note_refused(self.key, MissReason::TooLarge);
             return Err(Error::new(ErrorKind::Invalid, "a response has more than 1024 tags, so it is not cached"));
         };
-        let (ttl, requested_at) = (rules::retention(&response, cache.now_ms()), response.requested_at);
+        let ttl = rules::retention(&response, cache.now_ms());
+        let requested_at = response.requested_at;
         let expires_ms = response.freshness.expires_ms;
         let index = self.path.next_index(request, &response.headers)?;
         let value = Value::from(LayerEntry::Response(response).encode()).with_tag_list(tags);
@@ -170,42 +186,58 @@ impl EntryWriter {
             return Ok(false);
         }
         seen.note(self.key, &value, requested_at, expires_ms);
-        let Some(index) = index else { return self.write(cache, self.labelled(value, &self.path), ttl).await };
+        let Some(index) = index else {
+            let value = self.labelled(value, &self.path);
+            return self.write(cache, value, ttl).await;
+        };
         // The variant comes first, so that the waiters find it. It stays unreachable if the index is refused.
         let mut path = self.path.clone();
         let variant = index.follow(request, &mut path);
         seen.note(variant, &value, requested_at, expires_ms);
-        // Nobody else knows its key yet. It is filled all the same, because a put would wait for a new node's leases.
+        // No other request knows this key yet. It takes a ticket, because a put would wait for a new node's leases.
         let Fill::Ticket(ticket) = cache.get_or_ticket(variant).await? else {
             return Ok(false);
         };
         let index = self.labelled(self.tagged(&LayerEntry::Index(index)), &self.path);
-        Ok(ticket.fill(self.labelled(value, &path), Some(ttl)).await? && self.write(cache, index, INDEX_TTL).await?)
+        let is_variant_stored = ticket.fill(self.labelled(value, &path), Some(ttl)).await?;
+        if !is_variant_stored {
+            return Ok(false);
+        }
+        self.write(cache, index, INDEX_TTL).await
     }
 
     /// Tells the waiters what has happened. If nothing was stored, a marker lets them all run the handler at once, or in
-    /// the proxy take turns after a failure. An old response that `is_usable` outlasts a failure.
-    pub(super) async fn release_waiters(mut self, cache: &CacheLayer, has_failed: bool, is_usable: bool) {
-        let keeps_entry = has_failed && is_usable;
-        if self.has_waiters && !keeps_entry {
-            let is_failing = has_failed && cache.policy.is_proxy;
-            let marker = self.tagged(&if is_failing { LayerEntry::Failing } else { LayerEntry::Uncacheable });
-            let mark = async {
-                // If the ticket was used in vain, expired or was overtaken, the next waiter leads and the others still
-                // wait. A marker can never be stale, so it needs no ticket.
-                Ok(self.write(cache, marker.clone(), MARKER_TTL).await?
-                    || put(cache, self.key, marker, MARKER_TTL, Condition::IfAbsent).await?)
-            };
-            cache.or_warn(cache.in_time(mark).await);
+    /// the proxy take turns after a failure.
+    pub(super) async fn release_waiters(mut self, cache: &CacheLayer, outcome: FetchOutcome) {
+        if self.has_waiters && outcome != FetchOutcome::FailedWithUsablePage {
+            let must_take_turns = outcome == FetchOutcome::Failed && cache.policy.is_proxy;
+            let marker = if must_take_turns { LayerEntry::Failing } else { LayerEntry::Uncacheable };
+            let result = cache.in_time(self.write_marker(cache, &marker)).await;
+            cache.or_warn(result);
         }
-        if let Some(turn) = self.turn {
-            let outcome = if keeps_entry { LayerEntry::Failing } else { LayerEntry::Uncacheable };
-            let outcome = outcome.encode().into();
-            cache.or_warn(match turn.ticket {
-                Some(ticket) => ticket.fill(outcome, Some(TURN_TTL)).await,
-                None => put(cache, turn.key, outcome, TURN_TTL, Condition::Always).await,
-            });
+        let Some(turn) = self.turn else { return };
+        // The waiters read these markers as `Turn::Failed` and `Turn::Over`.
+        let marker = match outcome {
+            FetchOutcome::FailedWithUsablePage => LayerEntry::Failing,
+            FetchOutcome::Answered | FetchOutcome::Failed => LayerEntry::Uncacheable,
+        };
+        let marker = Value::from(marker.encode());
+        let result = match turn.ticket {
+            Some(ticket) => ticket.fill(marker, Some(TURN_TTL)).await,
+            None => put(cache, turn.key, marker, TURN_TTL, Condition::Always).await,
+        };
+        cache.or_warn(result);
+    }
+
+    async fn write_marker(&mut self, cache: &CacheLayer, marker: &LayerEntry) -> Result<(), Error> {
+        let marker = self.tagged(marker);
+        let is_stored = self.write(cache, marker.clone(), MARKER_TTL).await?;
+        if !is_stored {
+            // The ticket was already used, has expired or was overtaken. Without a marker, one waiter would run the
+            // handler while the others wait again. A marker can never be stale, so it needs no ticket.
+            put(cache, self.key, marker, MARKER_TTL, Condition::IfAbsent).await?;
         }
+        Ok(())
     }
 
     fn labelled(&self, value: Value, path: &VariantPath) -> Value {
@@ -217,7 +249,8 @@ impl EntryWriter {
 
     /// Encodes a marker or an index.
     fn tagged(&self, entry: &LayerEntry) -> Value {
-        Value::from(entry.encode()).with_tag_list(TagList::from_tags(self.url_tags.iter().copied()).unwrap_or_default())
+        let tags = TagList::from_tags(self.url_tags.iter().copied()).unwrap_or_default();
+        Value::from(entry.encode()).with_tag_list(tags)
     }
 
     /// Uses up the right to write. Returns `false` if another write or an invalidation came first.
@@ -227,7 +260,9 @@ impl EntryWriter {
             WriteRight::Replace(version) => put(cache, self.key, entry, ttl, Condition::IfVersion(version)).await?,
             WriteRight::None => false,
         };
-        self.has_waiters &= !is_stored;
+        if is_stored {
+            self.has_waiters = false;
+        }
         Ok(is_stored)
     }
 }

@@ -11,6 +11,9 @@ use crate::layer::{CacheLayer, target, variants::VariantPath};
 
 const PREFIX: &str = "larder/page; ";
 
+/// Replaces the number of an index in the label of an entry that is stored under its URI's own key.
+const NO_INDEX: u32 = 0;
+
 /// How much of a request header a label keeps.
 const HEADER_LEN_MAX: usize = 24;
 
@@ -38,11 +41,12 @@ impl PageLabel {
     /// Labels the entry at the end of `path`.
     pub(in crate::layer) fn attach(&self, value: Value, path: &VariantPath) -> Value {
         let language = if path.covers(&[header::ACCEPT_LANGUAGE]) { &self.language } else { "" };
-        value.with_content_type(format!("{PREFIX}{} {} {language} {}", self.name, self.scheme, path.last_index))
+        let parent = path.last_index.unwrap_or(NO_INDEX);
+        value.with_content_type(format!("{PREFIX}{} {} {language} {parent}", self.name, self.scheme))
     }
 }
 
-/// Returns an entry's label, and the number of the index that leads to it, or 0.
+/// Returns an entry's label, and the number of the index that leads to it, or [`NO_INDEX`].
 pub(super) fn read_label(value: &Value) -> Option<(PageLabel<&str>, u32)> {
     let mut fields = value.content_type()?.strip_prefix(PREFIX)?.split(' ');
     let label = PageLabel { name: fields.next()?, scheme: fields.next()?, language: fields.next()? };

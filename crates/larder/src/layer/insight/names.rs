@@ -97,7 +97,10 @@ fn without_ids(text: &str, prefix_len: usize) -> String {
         }
         start += word.len() + 1;
     }
-    first_start.map_or_else(|| text.to_owned(), |start| format!("{}*{}", &text[..start], &text[last_end..]))
+    match first_start {
+        Some(start) => format!("{}*{}", &text[..start], &text[last_end..]),
+        None => text.to_owned(),
+    }
 }
 
 fn words(text: &str) -> impl Iterator<Item = &[u8]> {
@@ -105,9 +108,12 @@ fn words(text: &str) -> impl Iterator<Item = &[u8]> {
 }
 
 fn is_token(word: &[u8]) -> bool {
-    let digits = || word.iter().filter(|byte| byte.is_ascii_digit()).count();
-    (word.len() >= TOKEN_LEN_MIN && digits() > YEAR_LEN)
-        || (word.len() >= BASE64_LEN_MIN && digits() > 0 && has_capital(word))
+    if word.len() < TOKEN_LEN_MIN {
+        return false;
+    }
+    let digits = word.iter().filter(|byte| byte.is_ascii_digit()).count();
+    let may_be_base64 = word.len() >= BASE64_LEN_MIN && digits > 0 && has_capital(word);
+    digits > YEAR_LEN || may_be_base64
 }
 
 fn has_capital(text: impl AsRef<[u8]>) -> bool {

@@ -43,7 +43,12 @@ pub fn find_pages(
     let target = cache.filter.plain_target(&target);
     let tag_on = |host: &str| Tag::of(&page_tags::of_url(host.as_bytes(), &target));
     let tag = tag_on(host);
-    let is_wanted = |value: &Value, name: &str| {
+    let is_wanted = |value: &Value| {
+        if value.tag_list().contains(&tag) {
+            return true;
+        }
+        let Some((label, _)) = read_label(value) else { return false };
+        let name = label.name;
         let (its_host, its_target) = name.split_at(name.find('/').unwrap_or(0));
         match host {
             "" => its_target == target || value.tag_list().contains(&tag_on(its_host)),
@@ -56,8 +61,7 @@ pub fn find_pages(
         if found.len() == FOUND_MAX || started.elapsed() > time_max {
             return (found, false);
         }
-        if value.tag_list().contains(&tag) || read_label(&value).is_some_and(|(label, _)| is_wanted(&value, label.name))
-        {
+        if is_wanted(&value) {
             found.extend(describe(cache, &value, &show));
         }
     }

@@ -47,7 +47,8 @@ impl SeenEntries {
         let key = key.prefix();
         // A hit never waits.
         let Some(mut seen) = self.slot(key).and_then(Mutex::try_lock) else { return };
-        if seen.key == key && seen.since == since && seen.expires_ms == expires_ms {
+        let is_known = seen.key == key && seen.since == since && seen.expires_ms == expires_ms;
+        if is_known {
             return;
         }
         let tags = value.tag_list();
@@ -96,7 +97,8 @@ impl SeenEntries {
     }
 
     fn find(&self, key: EntryKey) -> Option<parking_lot::MutexGuard<'_, SeenEntry>> {
-        Some(self.slot(key.prefix())?.lock()).filter(|seen| seen.key == key.prefix())
+        let seen = self.slot(key.prefix())?.lock();
+        (seen.key == key.prefix()).then_some(seen)
     }
 
     fn slot(&self, key: u64) -> Option<&Mutex<SeenEntry>> {
