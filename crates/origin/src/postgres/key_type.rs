@@ -72,6 +72,11 @@ impl KeyType {
         matches!(self, Self::Column(ColumnType::Uuid)) || !matches!(self, Self::Column(_) | Self::Enum)
     }
 
+    /// Returns whether a column of this type can be declared to round or cut its keys.
+    pub(super) const fn may_have_precision(self) -> bool {
+        matches!(self, Self::Timestamp | Self::Timestamptz | Self::Numeric | Self::Column(ColumnType::Text))
+    }
+
     /// Returns the spelling under which a valid key is cached.
     fn canonical(self, key: &[u8]) -> Option<Cow<'_, [u8]>> {
         match self {

@@ -4,6 +4,7 @@ mod cancel;
 mod changes;
 mod channel_binding;
 mod column_type;
+mod key_precision;
 mod key_type;
 mod lock_wait;
 mod notification;

@@ -12,6 +12,7 @@ use tokio_postgres::{
 
 use super::{
     column_type::{BindParameter, ColumnType},
+    key_precision::KeyPrecision,
     key_type::KeyType,
     lock_wait,
     pooler::query_text,
@@ -68,6 +69,7 @@ pub(super) struct PreparedSelect {
 pub(super) struct PreparedWrite {
     statement: StatementHandle,
     pub(super) key_type: KeyType,
+    key_precision: Option<KeyPrecision>,
     /// The type of `$2`. For a delete, this is an unused placeholder.
     pub(super) value_type: ColumnType,
     /// The type of `$3`, if the statement uses the version and therefore fences.
@@ -210,7 +212,16 @@ impl PreparedStatements {
             Ok((upsert, many))
         };
         let delete = PreparedWrite::new(client, sql, WriteSignature::Key, use_names);
-        let ((select, select_many), (upsert, upsert_many), delete) = try_join3(selects, upserts, delete).await?;
+        let ((select, select_many), (mut upsert, mut upsert_many), delete) =
+            try_join3(selects, upserts, delete).await?;
+        if let Some(upsert_sql) = &sql.upsert
+            && select.key_type.may_have_precision()
+        {
+            let precision = KeyPrecision::find(client, &sql.select, upsert_sql).await.map_err(PrepareError::Failed)?;
+            for write in upsert.iter_mut().chain(&mut upsert_many) {
+                write.key_precision = precision;
+            }
+        }
         let spelled_as = spelled_as(client, sql, select.key_type, upsert.as_ref(), delete.as_ref())
             .await
             .map_err(PrepareError::Failed)?;
@@ -451,7 +462,14 @@ impl PreparedWrite {
         let statement = new_handle(sql, statement, use_names);
         let shape = WriteShape::new(&statements.select, sql);
         let shape = if statements.format == SqlFormat::Row && uses_value { shape.for_rows() } else { shape };
-        Ok(Some(Self { statement, key_type, value_type, version_type: version, is_call: is_call(sql), shape }))
+        let is_call = is_call(sql);
+        Ok(Some(Self { statement, key_type, key_precision: None, value_type, version_type: version, is_call, shape }))
+    }
+
+    /// Returns whether the statement would write the row of another key.
+    pub(super) fn would_round(&self, key: &[u8]) -> bool {
+        let Some(precision) = self.key_precision else { return false };
+        self.key_type.parse(key).is_some_and(|key| precision.would_change(&String::from_utf8_lossy(&key)))
     }
 
     /// Returns whether changing no row means that the row has a newer version.

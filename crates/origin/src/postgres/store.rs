@@ -311,6 +311,9 @@ fn type_mismatch(write: &PreparedWrite, key: &Key, change: &Change) -> Option<&'
         _ if !write.key_type.can_hold(key.as_bytes()) => {
             Some("can't store this key: it is invalid for the column's type")
         }
+        Change::Put(_) if write.would_round(key.as_bytes()) => {
+            Some("can't store this key: its column would round or shorten it, so write it with the column's precision")
+        }
         Change::Put(value) if !write.value_type.can_hold(value) => {
             Some("can't store this value: it is invalid for the column's type")
         }

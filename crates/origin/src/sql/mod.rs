@@ -5,9 +5,9 @@ mod shape;
 use bytes::Bytes;
 use larder_core::{Error, Key, Loaded, LogLimit, UpdateError, Value, internal::KeySpelling};
 
-#[cfg(feature = "postgres")]
-pub(crate) use self::shape::is_call;
 pub(crate) use self::shape::{KeyUse, Unchanged, WriteShape};
+#[cfg(feature = "postgres")]
+pub(crate) use self::shape::{inserted_table, is_call};
 use crate::{ConfigError, too_large};
 
 /// How an SQL origin turns the row that `select` returns into a value.

@@ -10,6 +10,9 @@ const AGGREGATES: [&str; 9] = ["count", "sum", "min", "max", "avg", "total", "ev
 /// Casts that keep a value, or change it only in ways that [`may_be_equal`] allows for.
 const PLAIN_CASTS: [&str; 5] = ["::text", "::varchar", "::bytea", "::json", "::jsonb"];
 
+/// The beginnings of casts that turn several keys into one.
+const CONVERTING_CASTS: [&str; 4] = ["$1::text::", "$1::numeric(", "$1::timestamp(", "$1::timestamptz("];
+
 /// Words with which a condition matches a key in more than one spelling.
 const LOOSE_MATCHES: [&str; 12] =
     ["lower", "upper", "trim", "btrim", "ltrim", "rtrim", "unaccent", "like", "ilike", "collate", "date", "datetime"];
@@ -85,6 +88,14 @@ impl WriteShape {
 #[cfg(feature = "postgres")]
 pub(crate) fn is_call(sql: &str) -> bool {
     tokenize(sql).first().is_some_and(|word| word == "call")
+}
+
+/// Returns the table into which `upsert` inserts, in lower case, if `select` names it too.
+#[cfg(feature = "postgres")]
+pub(crate) fn inserted_table(select: &str, upsert: &str) -> Option<String> {
+    let table = tokenize(upsert).into_iter().skip_while(|word| word != "into").nth(1)?;
+    let is_same_table = |word: &String| word.rsplit('.').next() == table.rsplit('.').next();
+    tokenize(select).iter().any(is_same_table).then_some(table)
 }
 
 /// Returns whether a column's type could turn `written` into `stored`.
@@ -165,7 +176,7 @@ impl KeyUse {
             _ => None,
         });
         let text = select.to_ascii_lowercase();
-        let is_converted = text.contains("$1::text::")
+        let is_converted = CONVERTING_CASTS.iter().any(|cast| text.contains(cast))
             || words.windows(3).any(|words| matches!(words, ["$1", "as", "int" | "integer" | "real" | "numeric"]));
         let mut clause = words.iter().skip_while(|word| **word != "where");
         match comparison.filter(|_| is_once) {

@@ -94,6 +94,33 @@ async fn keys_may_be_dates_timestamps_decimals_addresses_and_labels() {
 
 #[tokio::test]
 #[ignore = "needs postgres"]
+async fn put_of_a_key_that_its_column_would_round_changes_no_other_row() {
+    let postgres = PostgresFixture::new("CREATE DOMAIN price AS numeric(8, 2)", "SELECT ''");
+    for (column, cast, exact, rounded) in [
+        ("timestamp(0)", "timestamp", "2025-03-04T05:06:07", "2025-03-04T05:06:07.2"),
+        ("timestamptz(3)", "timestamptz", "2025-03-04 06:06:07.123000+01", "2025-03-04T05:06:07.1234Z"),
+        ("price", "numeric", "1.010", "1.005"),
+        ("numeric(8, -2)", "numeric", "1200", "1210"),
+        ("varchar(3)", "text", "äb ", "äb  "),
+    ] {
+        postgres.admin.run(&format!("DROP TABLE IF EXISTS t; CREATE TABLE t (k {column} PRIMARY KEY, v text)"));
+        let many = format!(
+            "INSERT INTO t SELECT * FROM unnest($1::{cast}[], $2::text[]) ON CONFLICT (k) DO UPDATE SET v = excluded.v"
+        );
+        let origin = PostgresOrigin::new(config(postgres.server.url()).upsert_many(many)).unwrap();
+        let results = origin.update_many(vec![put(&key(exact), "kept", 1), put(&key(rounded), "other", 1)]).await;
+        assert!(matches!(results[..], [Ok(()), Err(UpdateError::Refused(_))]), "{column}: {results:?}");
+        assert!(matches!(origin.update(put(&key(rounded), "other", 2)).await, Err(UpdateError::Refused(_))));
+        assert_eq!(load(&origin, exact).await.unwrap().found, value("kept"), "{column}");
+
+        postgres.admin.run(&format!("ALTER TABLE t ALTER k TYPE {cast}"));
+        origin.update(put(&key(rounded), "other", 3)).await.unwrap();
+        assert_eq!(load(&origin, rounded).await.unwrap().found, value("other"), "{column} was widened");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
 async fn spellings_without_a_known_rule_are_reported() {
     let tables = "CREATE EXTENSION citext;
         CREATE COLLATION loose (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
@@ -106,6 +133,7 @@ async fn spellings_without_a_known_rule_are_reported() {
         ("mail = $1", 1),
         ("city = $1", 1),
         ("at = $1::text::time", 1),
+        ("length(name) = $1::numeric(4)", 1),
     ] {
         let (log, select) = (LogCapture::start(), format!("SELECT name FROM t WHERE {condition}"));
         assert!(
