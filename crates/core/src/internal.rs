@@ -12,8 +12,8 @@ pub use crate::{
         extras::{
             RequestSpan, batch_owner, call_editor_at, check_sharding, client_writes, clock_reading,
             count_keys_with_prefix, count_read, edit_at_peer, edit_here, has_one_owner, in_current_trace,
-            is_invalidated_since, is_remote, is_unsharded, owned_values, probe_owner, read_at_owner, rejects_when_full,
-            sample_keys, tree_like, tree_of, value_like,
+            is_invalidated_since, is_remote, is_unsharded, mark_reproducible, owned_values, probe_owner, read_at_owner,
+            rejects_when_full, sample_keys, tree_like, tree_of, value_like,
         },
         largest::LargestEntries,
         snapshot::{FrozenGroup, SavedEntry, ThawingGroup},

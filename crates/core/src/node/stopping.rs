@@ -105,13 +105,18 @@ impl<'a> StoppingNode<'a> {
         self.0.0.ownership.unclaimed().len()
     }
 
-    /// Returns an upper bound on the values without an origin that only this node has.
+    /// Returns an upper bound on the values that only this node has, and that can't be made again.
     #[must_use]
     pub fn values_left(&self) -> u64 {
         if !self.0.0.ownership.has_slots_to_hand_over() {
             return 0;
         }
-        self.0.groups().iter().filter(|group| !group.has_origin()).map(|group| group.store_stats().main.items).sum()
+        self.0
+            .groups()
+            .iter()
+            .filter(|group| !group.is_reproducible())
+            .map(|group| group.store_stats().main.items)
+            .sum()
     }
 
     /// Returns the number of write-behind writes that this node has neither flushed nor handed over.

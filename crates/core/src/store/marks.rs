@@ -15,6 +15,7 @@ use std::sync::{
 use parking_lot::RwLock;
 
 use super::{
+    MemoryStore,
     entry::Entry,
     value::tag::{TAG_COUNT, Tag},
 };
@@ -41,6 +42,17 @@ pub(super) struct StoreMarks {
     buckets: OnceLock<Box<[MarkBucket]>>,
     /// How often the mark of a tag has risen. It wraps around.
     raises: AtomicU32,
+    /// The highest mark of any tag, if [tags invalidate "not found"](MemoryStore::with_tags_covering_not_found).
+    not_found: Option<AtomicU64>,
+}
+
+impl MemoryStore {
+    /// Makes the invalidation of any tag apply to every "not found". Such an entry has no tags, and the invalidation may
+    /// announce that the origin now has the key.
+    pub(crate) fn with_tags_covering_not_found(mut self) -> Self {
+        self.marks.not_found = Some(AtomicU64::default());
+        self
+    }
 }
 
 /// The marks of the tags that share a number.
@@ -122,6 +134,9 @@ impl StoreMarks {
         let before = match mark {
             Mark::All => HybridTime::from_bits(self.all.fetch_max(to.to_bits(), Ordering::AcqRel)),
             Mark::Tag(tag) => {
+                if let Some(not_found) = &self.not_found {
+                    not_found.fetch_max(to.to_bits(), Ordering::AcqRel);
+                }
                 let buckets = self.buckets.get_or_init(|| (0..TAG_COUNT).map(|_| MarkBucket::default()).collect());
                 buckets[usize::from(tag.number())].raise(tag, to, &self.raises)
             }
@@ -157,6 +172,15 @@ impl StoreMarks {
         let all = self.all.load(Ordering::Acquire);
         (all != 0 && entry.load_start().to_bits() <= all)
             || entry.tags().is_some_and(|tags| self.has_invalidated_tag(entry, tags))
+            || (!entry.has_value() && self.covers_not_found(entry.load_start()))
+    }
+
+    /// Returns whether the mark of a tag invalidates a "not found" whose load started at `load_start`.
+    #[cold]
+    pub(super) fn covers_not_found(&self, load_start: HybridTime) -> bool {
+        let Some(mark) = &self.not_found else { return false };
+        let mark = HybridTime::from_bits(mark.load(Ordering::Acquire));
+        mark != HybridTime::default() && load_start <= mark
     }
 
     /// Like [`is_invalidated`](Self::is_invalidated), for a value that is no longer stored.

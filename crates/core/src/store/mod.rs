@@ -545,6 +545,7 @@ impl MemoryStore {
     /// Returns whether a mark invalidates a value that is not stored here, and whose load started at `load_start`.
     pub(crate) fn is_invalidated(&self, value: Option<&Value>, load_start: HybridTime) -> bool {
         self.marks.covers(value.map(Value::tag_list), load_start)
+            || (value.is_none() && self.marks.covers_not_found(load_start))
     }
 
     /// Returns the time up to which the entries selected by `mark` are invalidated, or zero if they never were.

@@ -162,6 +162,7 @@ impl CacheLayer {
     }
 
     fn with_defaults(group: larder_core::Group) -> Self {
+        larder_core::internal::mark_reproducible(&group);
         Self {
             group,
             vary: Vec::new(),

@@ -34,7 +34,9 @@ impl<V: 'static> ValueCodec<V> {
         value: Option<V>,
     ) -> Result<(Option<Value>, Option<Duration>), Error> {
         let Some(value) = value else { return Ok((None, None)) };
-        Ok((Some(self.encode(&value)?.0), self.ttl(key, &value)))
+        // The fault lies with the loader, and not with the caller's request.
+        let (encoded, _) = self.encode(&value).map_err(|error| Error::origin(error.message()).about_one_key())?;
+        Ok((Some(encoded), self.ttl(key, &value)))
     }
 
     /// Encodes a value for a put, unless it would not come back whole.

@@ -93,6 +93,29 @@ async fn value_with_too_many_tags_is_rejected_instead_of_losing_some() {
 }
 
 #[tokio::test]
+async fn loaded_value_with_too_many_tags_is_the_origins_failure() {
+    let node = start().await;
+    let counts = node.typed_group::<u16, u16>("counts").tags(|count| (0..*count).map(|n| n.to_string()));
+    let counts = counts.load(async |count| Ok::<_, Infallible>(Some(count))).open().unwrap();
+    let error = counts.get(1_025).await.unwrap_err();
+    assert!(error.is_origin() && error.is_about_one_key(), "{error:?}");
+    assert_eq!(counts.put(1, &1_025).await.unwrap_err().kind(), ErrorKind::Invalid);
+}
+
+#[tokio::test]
+async fn not_found_is_loaded_again_after_a_tag_is_invalidated() {
+    let (users, loads) = open_users(&start().await);
+    for id in [0, 2, 0] {
+        users.get(id).await.unwrap();
+    }
+    users.invalidate_tags(["team:red"]).await.unwrap();
+    for id in [0, 2, 0] {
+        users.get(id).await.unwrap();
+    }
+    assert_eq!(*loads.lock(), [0, 2, 0]);
+}
+
+#[tokio::test]
 async fn get_many_takes_more_keys_than_one_request_and_keeps_their_order() {
     let (users, _) = open_users(&start().await);
     let ids: Vec<i64> = (0..2_500).rev().collect();

@@ -11,7 +11,13 @@ mod settings;
 pub(crate) mod sharding;
 mod tickets;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use arc_swap::Guard;
 use tokio::time::Instant;
@@ -53,6 +59,8 @@ pub(crate) struct LocalCache {
     joint_commits: JointCommits,
     is_strong: bool,
     has_origin: bool,
+    /// Whether a lost value can be made again, by the origin or by the handler behind a caching layer.
+    is_reproducible: AtomicBool,
     writes_behind: bool,
     settings: LiveConfig,
     store: MemoryStore,
@@ -83,9 +91,10 @@ impl LocalCache {
         let (capacity_bytes, policy) = (config.store_capacity(), config.policy);
         let store = MemoryStore::new(StoreConfig { capacity_bytes, policy, shards: None, hash_seed });
         // Without evictions, the hit ratio does not depend on the capacity.
-        let store = if config.rejects_when_full { store.evicting_last(true) } else { store.simulating() };
+        let mut store = if config.rejects_when_full { store.evicting_last(true) } else { store.simulating() };
         if has_origin {
             store.remember_expired();
+            store = store.with_tags_covering_not_found();
         }
         Self {
             cluster: host.cluster.clone(),
@@ -94,6 +103,7 @@ impl LocalCache {
             name,
             is_strong: config.consistency == Consistency::Strong,
             has_origin,
+            is_reproducible: AtomicBool::new(has_origin),
             writes_behind,
             settings: LiveConfig::new(config),
             store,
@@ -144,6 +154,14 @@ impl LocalCache {
     #[inline]
     pub(super) fn has_origin(&self) -> bool {
         self.has_origin
+    }
+
+    pub(super) fn is_reproducible(&self) -> bool {
+        self.is_reproducible.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn mark_reproducible(&self) {
+        self.is_reproducible.store(true, Ordering::Relaxed);
     }
 
     #[inline]

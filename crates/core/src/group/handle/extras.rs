@@ -175,6 +175,11 @@ pub fn sample_keys(group: &Group) -> (Vec<(Key, Option<Duration>)>, f64) {
     (keys.into_iter().filter_map(with_ttl).collect(), weight)
 }
 
+/// Declares that the group's values can be made again although it has no origin, so that their loss is no error.
+pub fn mark_reproducible(group: &Group) {
+    group.0.parts.cache.mark_reproducible();
+}
+
 /// Reads this node's hybrid clock. An invalidation that starts later picks a later mark (T1).
 #[must_use]
 pub fn clock_reading(group: &Group) -> u64 {

@@ -195,6 +195,11 @@ impl Group {
         self.0.parts.cache.has_origin()
     }
 
+    /// Returns whether a lost value can be made again, so that its loss is no error.
+    pub(crate) fn is_reproducible(&self) -> bool {
+        self.0.parts.cache.is_reproducible()
+    }
+
     /// Returns whether the origin's keys are [paths with queries](Loader::has_queries_in_keys).
     #[doc(hidden)]
     #[must_use]

@@ -116,6 +116,9 @@ impl GroupHandoff {
     /// Logs the values without an origin that were lost since entries began to arrive. Called when a handoff ends.
     pub(crate) fn report_losses(&self) {
         let HandoffLosses { evictions_before, too_late } = std::mem::take(&mut *self.losses.lock());
+        if self.cache.is_reproducible() {
+            return;
+        }
         if too_late > 0 {
             tracing::error!(
                 group = %self.cache.name(),

@@ -136,7 +136,7 @@ impl Releaser {
                 let _in_time = timeout(HANDOFF_TIME, copies.wait_until_sealed(&progress.slots)).await;
             }
         }
-        if progress.started_at.elapsed() >= HANDOFF_TIME && self.groups.any_lacks_origin() {
+        if progress.started_at.elapsed() >= HANDOFF_TIME && !self.groups.all().iter().all(Group::is_reproducible) {
             tracing::error!(
                 to = %Excerpt(&progress.handoff.to),
                 "a handoff took longer than {HANDOFF_TIME:?}, so values without an origin may be lost: add nodes"
@@ -325,7 +325,7 @@ impl Leftover {
         let to = Excerpt(&progress.handoff.to);
         let group = self.group.name();
         let count = self.count;
-        if self.group.has_origin() {
+        if self.group.is_reproducible() {
             tracing::info!(%to, %group, count, "some entries were not handed off, and will be loaded again");
         } else if self.state != LeftoverState::Final {
             tracing::error!(

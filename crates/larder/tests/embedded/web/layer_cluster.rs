@@ -16,6 +16,7 @@ use axum::{
 };
 use futures_util::{StreamExt, future::join_all, stream};
 use larder::{CacheLayer, GroupConfig, Member, Node, cluster::Static};
+use larder_testkit::log::LogCapture;
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     net::TcpListener,
@@ -62,6 +63,21 @@ async fn concurrent_misses_on_two_nodes_run_the_handler_once() {
         assert_eq!(writer.send("POST /a").await.status, 200);
         arrivals.forget_permits(CLIENTS + 1);
     }
+}
+
+#[tokio::test]
+async fn stopping_node_reports_lost_values_but_not_lost_pages() {
+    let log = LogCapture::start();
+    let [(node, pages), (other, _)] = two_nodes().await;
+    let _layer = CacheLayer::new(&pages).unwrap();
+    for key in 0..CLIENTS {
+        pages.put(key.to_string(), "page").await.unwrap();
+    }
+    node.shutdown().await;
+    assert_eq!(log.count("values that have no origin"), 0);
+    // This node has no layer, so the same entries are ordinary values there.
+    other.shutdown().await;
+    assert_eq!(log.count("values that have no origin"), 1);
 }
 
 #[tokio::test]
