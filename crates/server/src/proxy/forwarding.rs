@@ -46,7 +46,9 @@ impl ProxyClient {
         if request.method() == Method::CONNECT {
             return Err((StatusCode::NOT_IMPLEMENTED, "This server opens no tunnels.\n"));
         }
-        let mut host = request.headers().get(header::HOST).cloned();
+        let mut host_lines = request.headers().get_all(header::HOST).iter();
+        let mut host = host_lines.next().cloned();
+        let mut must_set_host = host_lines.next().is_some();
         // The host in a request's target overrides the header (RFC 9112, section 3.2.2).
         if let Some(authority) = request.uri().authority() {
             host = Some(authority.as_str()).filter(|it| !it.contains('@')).and_then(|it| it.try_into().ok());
@@ -54,6 +56,7 @@ impl ProxyClient {
                 return Err((StatusCode::BAD_REQUEST, "The URL needs a host and a path, and no user.\n"));
             };
             *request.uri_mut() = Uri::from(path.clone());
+            must_set_host = true;
         }
         let is_in_name = |byte: &u8| byte.is_ascii_alphanumeric() || b".-_:[]%".contains(byte);
         if host.as_ref().is_some_and(|host| host.len() > HOST_LEN_MAX || !host.as_bytes().iter().all(is_in_name)) {
@@ -63,6 +66,8 @@ impl ProxyClient {
         let headers = request.headers_mut();
         if headers.keys().any(|name| is_hop_by_hop(name.as_str()) || self.is_forged(name.as_str())) {
             self.remove_foreign_headers(headers, may_upgrade && version == Version::HTTP_11);
+            // `Connection` may have named it.
+            must_set_host = true;
         }
         if version == Version::HTTP_2 {
             join_lines(headers, &header::COOKIE, b"; ", None);
@@ -75,7 +80,9 @@ impl ProxyClient {
         headers.entry(&X_FORWARDED_PROTO).or_insert_with(|| self.scheme.clone());
         if let Some(host) = &host {
             headers.entry(&X_FORWARDED_HOST).or_insert_with(|| host.clone());
-            headers.insert(header::HOST, host.clone());
+            if must_set_host {
+                headers.insert(header::HOST, host.clone());
+            }
         }
         if self.adds_via {
             headers.append(header::VIA, via(version));
