@@ -21,9 +21,9 @@ pub(crate) fn update() -> TaskResult {
     run(comparison().env("UPDATE_API", "1"))
 }
 
-/// Includes hidden items, which must keep working too. Only this run of rustdoc checks their links.
+/// Includes hidden items, which must keep working too. This run of rustdoc also checks all links.
 fn write_json() -> TaskResult {
-    run(cargo(["doc", "--no-deps", "--lib"])
+    run(cargo(["doc", "--no-deps"])
         .args(WORKSPACE)
         .env("RUSTDOC", workspace::root().join("xtask/api/rustdoc"))
         .env("RUSTDOCFLAGS", "-Z unstable-options --output-format json --document-hidden-items -D warnings"))

@@ -158,7 +158,7 @@ impl Baseline {
             if change > DIFFERENCE_MAX {
                 errors.push(format!(
                     "{request} takes {percent:.0}% more instructions than recorded ({old:?}, now {new:?}). Make it cheaper again; \
-                     or, if it is worth that, record it with `cargo xtask count --update`."
+                     or, if it is worth that, record it with `cargo xtask count --update` and say why in the commit."
                 ));
             } else if change < -DIFFERENCE_MAX {
                 // An unrecorded improvement could regress again unnoticed.

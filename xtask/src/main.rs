@@ -181,8 +181,7 @@ fn test(level: Level) -> ExitCode {
         .step("packages", package::check_contents)
         .step("tests", || suite::run_tests(level, &skipped))
         .step("clippy", check_clippy)
-        .step("docs", check_docs)
-        .step("public API", api::check)
+        .step("docs and API", api::check)
         .step("doc tests", run_doc_tests)
         .step("lock file", compare::check_lock_file)
         .step("count", || count::check(&skipped));
@@ -232,10 +231,6 @@ fn check_dependencies() -> TaskResult {
 
 fn check_clippy() -> TaskResult {
     run(cargo(["clippy", "--all-targets"]).args(WORKSPACE).args(["--", "-D", "warnings"]))
-}
-
-fn check_docs() -> TaskResult {
-    run(cargo(["doc", "--no-deps"]).args(WORKSPACE).env("RUSTDOCFLAGS", "-D warnings"))
 }
 
 fn run_doc_tests() -> TaskResult {
