@@ -56,7 +56,7 @@ proxy:
 # survive a network partition.
 copies: 1
 
-# docs/reference/sizing.md derives the memory from the groups' capacities. Copies are a part of those, so to hold as
+# docs/reference/helm.md derives the memory from the groups' capacities. Copies are a part of those, so to hold as
 # many values with copies, double the capacity and raise the memory for that. A CPU limit can stall a handoff.
 resources:
   requests: { cpu: 500m, memory: 512Mi }

@@ -1,8 +1,8 @@
 //! [`Exceptions`]: what the documentation does not promise, narrowed to the periods of a run in which it applies.
 //!
 //! Each method is one exception, and quotes the documented limit that allows it. Nothing else may excuse a failure. The
-//! limits are in `docs/concepts/consistency.md` and `docs/reference/failures.md`. Limits that cite a rule's code are in
-//! `docs/internals/protocol.md`.
+//! limits are in `docs/concepts/consistency.md`, `docs/reference/failures.md` and the pages that they link to. Limits
+//! that cite a rule's code are in `docs/internals/protocol.md`.
 
 mod copies;
 mod failover;
