@@ -1,4 +1,6 @@
 //! The messages that keep the values of a group without an origin through crashes, moves and splits (K1 to K7, M1).
+//!
+//! A *backup* is the member that keeps the second copy of an owner's slots.
 
 use std::sync::Arc;
 
@@ -44,7 +46,7 @@ pub struct CopyUpdate {
     pub refused_count: u32,
     /// The slots that the owner has given up since the last receipt. Their next owner may keep no copies.
     pub ended: SlotSet,
-    /// Like `ended`, but the holder keeps their values until it hears of a later copy.
+    /// Like `ended`, but the backup keeps their values until it hears of a later copy.
     pub frozen: SlotSet,
     /// Whether the copy may still lack values.
     pub is_partial: bool,
@@ -93,7 +95,7 @@ pub enum BackupOp {
         /// The slots.
         slots: SlotSet,
     },
-    /// Asks the holder for the next page of a copy.
+    /// Asks the backup for the next page of a copy.
     Fetch {
         /// The copy.
         label: CopyLabel,
@@ -102,7 +104,7 @@ pub enum BackupOp {
         /// Where the page starts: 0, or the end of the last one.
         position: u32,
     },
-    /// Asks the holder for a page with one key of a copy.
+    /// Asks the backup for a page with one key of a copy.
     Read {
         /// The copy.
         label: CopyLabel,
@@ -129,22 +131,22 @@ pub enum BackupOp {
     },
 }
 
-/// A holder's answer to the owner of a copy.
+/// A backup's answer to the owner of a copy.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct CopyReceipt {
     /// The slots that a later owner or copy has taken, or none if the owner knows them all.
     pub refused: SlotSet,
-    /// The holder's monotonic time in nanoseconds.
+    /// The backup's monotonic time in nanoseconds.
     pub clock: u64,
-    /// Whether the holder would offer the copy if the owner crashed now.
+    /// Whether the backup would offer the copy if the owner crashed now.
     pub is_trusted: bool,
-    /// Rises whenever the holder has had no room for a value.
+    /// Rises whenever the backup has had no room for a value.
     pub gap_count: u64,
-    /// Whether the holder can stage, continue and freeze a copy, which older releases can't.
+    /// Whether the backup can stage, continue and freeze a copy, which older releases can't.
     pub can_move: bool,
-    /// Whether the holder knows [`CopyPage::patches`].
+    /// Whether the backup knows [`CopyPage::patches`].
     pub can_patch: bool,
-    /// Whether the holder has no room for more, in a group that rejects writes when it is full.
+    /// Whether the backup has no room for more, in a group that rejects writes when it is full.
     pub is_full: bool,
 }
 

@@ -127,8 +127,8 @@ pub struct ReleasedState {
     pub proven: SlotSet,
     /// The time until the first of the proofs for those slots expires.
     pub proof_left: Duration,
-    /// Redirected slots whose holder may have served them concurrently with another node. The claimer must not trust
-    /// that holder's entries, records or locks (H2).
+    /// Redirected slots whose last owner may have served them concurrently with another node. The claimer must not
+    /// trust that owner's entries, records or locks (H2).
     pub distrusted: SlotSet,
     /// Slots of which peers may still hold hot copies.
     pub leased: SlotSet,

@@ -185,7 +185,7 @@ pub enum ControlCall {
     Records(RecordsCall),
     /// Asks an owner which of its slots have all their write-behind records replicated on the sender. If the owner
     /// becomes unreachable, the sender may serve only those slots in its place (S1).
-    Copies {
+    Replicas {
         /// The digest of the sender's view, which must match the receiver's.
         view: u64,
         /// Slots whose replicas the sender may have dropped. The receiver must stop counting them as replicated.
@@ -285,8 +285,8 @@ pub enum ControlReply {
     BackupStatus(BackupStatus),
     /// The result of an operation on write-behind records.
     Records(RecordsReply),
-    /// The reply to [`ControlCall::Copies`].
-    Copies {
+    /// The reply to [`ControlCall::Replicas`].
+    Replicas {
         /// The slots for which the requester has a replica of every record.
         slots: SlotSet,
     },
@@ -310,10 +310,10 @@ pub enum TicketOp {
     Acquire {
         /// How long the ticket stays open.
         fill_time: Duration,
-        /// How long to wait for another holder.
+        /// How long to wait for another caller's ticket.
         wait: Duration,
     },
-    /// Closes the ticket with this ID, because its holder's load failed.
+    /// Closes the ticket with this ID, because its caller's load failed.
     Abandon(Version),
     /// Reports that the caller can't decode the value with this version, in a group with an origin. The owner replies
     /// with the version if the caller should load the key itself (G7).

@@ -19,7 +19,7 @@ pub const PIECE_LEN: usize = 256 * 1024;
 /// A record as sent between nodes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SentRecord {
-    /// The record. The receiver sets its holder.
+    /// The record. The receiver sets the role in which it stores it.
     pub record: Record,
     /// The length of a value that is sent separately in pieces, or 0 if it is inline. Replication pushes the pieces
     /// before the record; recovery fetches them afterwards.

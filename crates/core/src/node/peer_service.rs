@@ -72,7 +72,7 @@ impl NodePeerService {
                 let refused = ClaimResponse::Refused { known: self.node.0.cluster.next_version(), owner: None };
                 Some(Ok(ControlReply::Claimed(vec![(claim.slots.clone(), refused)], ReleasedState::default())))
             }
-            ControlCall::Copies { .. } => Some(Ok(ControlReply::Copies { slots: SlotSet::default() })),
+            ControlCall::Replicas { .. } => Some(Ok(ControlReply::Replicas { slots: SlotSet::default() })),
             // Replicas are stored by owner name, so the wrong incarnation must not modify them.
             ControlCall::Records(call)
                 if !matches!(call.op, RecordsOp::Fetch { .. } | RecordsOp::FetchPiece { .. }) =>
@@ -219,10 +219,10 @@ impl PeerService for NodePeerService {
                     }
                     own.if_known_as(&group)?.marks().exchange(&marks, page)?
                 }
-                ControlCall::Copies { view, dropped } => {
+                ControlCall::Replicas { view, dropped } => {
                     let server = node.0.write_behind.get().map(|replication| replication.server());
                     let covered = server.map(|server| server.handle_coverage_poll(&from, view, &dropped));
-                    ControlReply::Copies { slots: covered.unwrap_or_default() }
+                    ControlReply::Replicas { slots: covered.unwrap_or_default() }
                 }
                 ControlCall::Roll(entries) => ControlReply::Roll(node.handle_roll(entries)?),
                 ControlCall::Feed { group } => ControlReply::Feed(node.group_for_peer(&group)?.paths().feed.status()),

@@ -84,7 +84,7 @@ pub(super) fn sample_calls() -> [ControlCall; 45] {
         ControlCall::Raise { group: "users".into(), marks: vec![Mark::All], to: sample_version().reading() },
         ControlCall::Marks { group: "users".into(), marks: sample_marks(), page: Some(0) },
         records_call(RecordsOp::Forget { slots: sample_slots() }),
-        ControlCall::Copies { view: u64::MAX, dropped: sample_slots() },
+        ControlCall::Replicas { view: u64::MAX, dropped: sample_slots() },
         ControlCall::Lock(LockCall::Acquire { name: sample_lock_name(), token: sample_token(), ttl, wait }),
         ControlCall::Lock(LockCall::Renew { name: sample_lock_name(), token: sample_token() }),
         ControlCall::Lock(LockCall::Release { name: sample_lock_name(), token: sample_token() }),

@@ -142,9 +142,11 @@ impl ReplicaServer {
 
     async fn poll_owner_coverage(&self, view: &View, owner: Arc<str>, until: Instant) {
         let (requested_at, dropped) = (self.cluster.now(), self.reports.start_poll(&owner));
-        let call = ControlCall::Copies { view: view.digest(), dropped };
+        let call = ControlCall::Replicas { view: view.digest(), dropped };
         match self.cluster.call_peer(&owner, call, until).await {
-            Ok(ControlReply::Copies { slots }) => self.reports.finish_poll(&owner, slots, requested_at, view.number()),
+            Ok(ControlReply::Replicas { slots }) => {
+                self.reports.finish_poll(&owner, slots, requested_at, view.number())
+            }
             Ok(_) => {}
             Err(error) => tracing::trace!(%owner, %error, "replica coverage poll failed"),
         }

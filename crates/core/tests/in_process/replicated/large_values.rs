@@ -69,7 +69,7 @@ async fn transfer_does_not_disturb_a_write_that_is_still_sending_its_value() {
     // As after a restart, the stand-in reports that it may have lost all its replicas.
     let report = async {
         let (owner, stand_in) = (&behind.cluster.nodes[owner], &behind.cluster.nodes[stand_in]);
-        let call = ControlCall::Copies { view: owner.view().digest(), dropped: Slot::all().collect() };
+        let call = ControlCall::Replicas { view: owner.view().digest(), dropped: Slot::all().collect() };
         let request = ControlMessage { from: stand_in.name().clone(), incarnation: 1, call };
         owner.service(Protocol::Grpc).control(request).await.unwrap();
     };

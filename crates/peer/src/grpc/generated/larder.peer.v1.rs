@@ -136,7 +136,7 @@ pub mod request {
         #[prost(message, tag = "10")]
         Revoke(super::Revoke),
         #[prost(message, tag = "15")]
-        Clock(super::AskClock),
+        AskClock(super::AskClock),
         /// Applies to the request's group.
         #[prost(message, tag = "16")]
         Raise(super::Raise),
@@ -156,7 +156,7 @@ pub mod request {
         ForgetRecords(super::ForgetRecords),
         /// Applies to all groups.
         #[prost(message, tag = "24")]
-        AskCopies(super::AskCopies),
+        AskReplicas(super::AskReplicas),
         #[prost(message, tag = "28")]
         RollBackRecord(super::RollBackRecord),
         #[prost(message, tag = "34")]
@@ -352,18 +352,18 @@ pub struct ReleaseLock {
     #[prost(string, tag = "1")]
     pub token: ::prost::alloc::string::String,
 }
-/// Asks the key's owner for a fill ticket, and waits if another caller holds one (F1). The holder redeems its ticket with
+/// Asks the key's owner for a fill ticket, and waits if another caller holds one (F1). A caller redeems its ticket with
 /// a `Put` or `Delete` whose condition is the ticket's ID as a version (F2).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AcquireTicket {
     /// How long the ticket stays open, in milliseconds: 1 to 60,000.
     #[prost(uint64, tag = "1")]
     pub fill_ms: u64,
-    /// The maximum time to wait for another holder, in milliseconds. Capped at 60,000.
+    /// The maximum time to wait for another caller's ticket, in milliseconds. Capped at 60,000.
     #[prost(uint64, tag = "2")]
     pub wait_ms: u64,
 }
-/// Closes a fill ticket whose holder failed to load the key.
+/// Closes a fill ticket whose caller failed to load the key.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AbandonTicket {
     /// The ticket's ID. Required.
@@ -760,7 +760,7 @@ pub struct AwaitRecovery {
 }
 /// Asks an owner for which of its slots the sender holds a complete set of replicas (S1).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AskCopies {
+pub struct AskReplicas {
     /// The digest of the sender's view. If the receiver's view differs, the response lists no slots.
     #[prost(fixed64, tag = "1")]
     pub view: u64,
@@ -863,9 +863,9 @@ pub mod answer {
         /// Response to `FetchPiece`.
         #[prost(message, tag = "18")]
         RecordPiece(super::RecordPiece),
-        /// Response to `AskCopies`.
+        /// Response to `AskReplicas`.
         #[prost(message, tag = "19")]
-        Copies(super::Copies),
+        Replicas(super::Replicas),
         /// Response to `AcquireLock`.
         #[prost(message, tag = "21")]
         LockAcquired(super::LockAcquired),
@@ -1018,7 +1018,7 @@ pub struct ReleasedState {
     /// previous owner runs a version without locks. The claimer then handles locks as if the claim had gone unanswered.
     #[prost(bytes = "bytes", optional, tag = "6")]
     pub locks: ::core::option::Option<::prost::bytes::Bytes>,
-    /// Redirected slots whose holder may have served them concurrently with another node, so that its entries may be
+    /// Redirected slots whose last owner may have served them concurrently with another node, so that its entries may be
     /// stale (H2). May be empty.
     #[prost(bytes = "bytes", tag = "7")]
     pub distrusted: ::prost::bytes::Bytes,
@@ -1189,7 +1189,7 @@ pub struct Held {
 }
 /// The slots for which the requester holds a complete set of replicas.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Copies {
+pub struct Replicas {
     /// Empty if there are no such slots.
     #[prost(bytes = "bytes", tag = "1")]
     pub slots: ::prost::bytes::Bytes,
@@ -1697,9 +1697,9 @@ pub struct BeginCopy {
     /// Its slots, as in `Claim`.
     #[prost(bytes = "bytes", tag = "2")]
     pub slots: ::prost::bytes::Bytes,
-    /// Whether the receiver is to hold the copy.
+    /// Whether the receiver is to keep the copy.
     #[prost(bool, tag = "3")]
-    pub is_holder: bool,
+    pub is_backup: bool,
     /// Whether the copy only fills for now, while another stays the latest (K5).
     #[prost(bool, tag = "4")]
     pub is_staged: bool,
@@ -1850,7 +1850,7 @@ pub struct Witness {
     #[prost(fixed32, tag = "2")]
     pub incarnation: u32,
 }
-/// Asks the holder of a copy for its next page.
+/// Asks a backup for the next page of its copy.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FetchCopy {
     /// The copy.
@@ -1863,7 +1863,7 @@ pub struct FetchCopy {
     #[prost(uint32, tag = "3")]
     pub position: u32,
 }
-/// Asks the holder of a copy for one key. The response is a `CopyPage`.
+/// Asks a backup for one key of its copy. The response is a `CopyPage`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadCopy {
     /// The copy.

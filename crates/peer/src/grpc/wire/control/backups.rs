@@ -69,7 +69,7 @@ fn encode_begin(label: CopyLabel, slots: &SlotSet, start: CopyStart) -> Op {
     let begin = proto::BeginCopy {
         label: Some(encode_label(label)),
         slots: encode_slots(slots),
-        is_holder: start != CopyStart::Elsewhere,
+        is_backup: start != CopyStart::Elsewhere,
         is_staged: start == CopyStart::Staged,
         continues: None,
     };
@@ -88,7 +88,7 @@ pub(super) fn parse_op(op: Op) -> Result<BackupOp, Error> {
             let start = match op.continues {
                 Some(id) => CopyStart::Continued(parse_term(Some(id))?),
                 None if op.is_staged => CopyStart::Staged,
-                None if op.is_holder => CopyStart::Empty,
+                None if op.is_backup => CopyStart::Empty,
                 None => CopyStart::Elsewhere,
             };
             BackupOp::Begin { label: parse_label(op.label)?, slots: parse_slots(&op.slots)?, start }

@@ -70,7 +70,7 @@ pub(super) fn encode(reply: ControlReply) -> Outcome {
             Outcome::RecordsPage(records::encode_page(&records, &marks, &missing, horizon))
         }
         ControlReply::Records(RecordsReply::Piece(data)) => Outcome::RecordPiece(proto::RecordPiece { data }),
-        ControlReply::Copies { slots } => Outcome::Copies(proto::Copies { slots: encode_optional_slots(&slots) }),
+        ControlReply::Replicas { slots } => Outcome::Replicas(proto::Replicas { slots: encode_optional_slots(&slots) }),
     }
 }
 
@@ -151,8 +151,8 @@ pub(super) fn parse(call: &ControlCall, outcome: Outcome) -> Result<ControlReply
         (ControlCall::Records(_), Outcome::RecordPiece(reply)) => {
             ControlReply::Records(RecordsReply::Piece(records::parse_piece(reply.data)?))
         }
-        (ControlCall::Copies { .. }, Outcome::Copies(reply)) => {
-            ControlReply::Copies { slots: parse_optional_slots(&reply.slots)? }
+        (ControlCall::Replicas { .. }, Outcome::Replicas(reply)) => {
+            ControlReply::Replicas { slots: parse_optional_slots(&reply.slots)? }
         }
         _ => return Err(invalid("the response does not match the request")),
     })

@@ -76,7 +76,7 @@ fn encode_op(call: &ControlCall) -> Op {
             Op::Push(proto::Push { term: Some(encode_version(*term)), entries: entries::encode(entries) })
         }
         ControlCall::Revoke { .. } => Op::Revoke(proto::Revoke {}),
-        ControlCall::Clock => Op::Clock(proto::AskClock {}),
+        ControlCall::Clock => Op::AskClock(proto::AskClock {}),
         ControlCall::Raise { marks, to, .. } => {
             let (marks, fingerprints) = marks::encode_list(marks.iter().copied());
             Op::Raise(proto::Raise { marks, fingerprints, to: to.to_bits() })
@@ -115,8 +115,8 @@ fn encode_op(call: &ControlCall) -> Op {
         ControlCall::Stopping => Op::AskStopping(proto::AskStopping {}),
         ControlCall::Report(json) => Op::AskReport(proto::Report { json: json.clone() }),
         ControlCall::Records(call) => encode_records_op(&call.op),
-        ControlCall::Copies { view, dropped } => {
-            Op::AskCopies(proto::AskCopies { view: *view, dropped: encode_optional_slots(dropped) })
+        ControlCall::Replicas { view, dropped } => {
+            Op::AskReplicas(proto::AskReplicas { view: *view, dropped: encode_optional_slots(dropped) })
         }
     }
 }
@@ -204,7 +204,7 @@ pub(super) fn parse(
             ControlCall::Push { term: parse_term(op.term)?, group: group()?, entries: entries::parse(op.entries)? }
         }
         Op::Revoke(_) => ControlCall::Revoke { group: group()?, key: Key::copy_from(&key)? },
-        Op::Clock(_) => ControlCall::Clock,
+        Op::AskClock(_) => ControlCall::Clock,
         Op::Raise(op) => ControlCall::Raise {
             group: group()?,
             marks: marks::parse_list(&op.marks, &op.fingerprints)?,
@@ -254,7 +254,7 @@ pub(super) fn parse(
         Op::ForgetRecords(op) => records_call(RecordsOp::Forget { slots: parse_slots(&op.slots)? })?,
         Op::RollBackRecord(op) => records_call(RecordsOp::RollBack { id: id(op.record)? })?,
         Op::AwaitRecovery(asked) => records_call(RecordsOp::AwaitRecovery { successors: asked.successors })?,
-        Op::AskCopies(op) => ControlCall::Copies { view: op.view, dropped: parse_optional_slots(&op.dropped)? },
+        Op::AskReplicas(op) => ControlCall::Replicas { view: op.view, dropped: parse_optional_slots(&op.dropped)? },
         Op::Get(_) | Op::Put(_) | Op::PutWithManyTags(_) | Op::Delete(_) | Op::Invalidate(_) | Op::Ping(_) => {
             return Err(invalid("expected a control message"));
         }

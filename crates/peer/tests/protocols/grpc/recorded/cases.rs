@@ -158,8 +158,8 @@ fn records() -> Vec<(ControlCall, ControlReply)> {
     ];
     let cases = cases
         .map(|(op, reply)| (ControlCall::Records(RecordsCall { group: group(), op }), ControlReply::Records(reply)));
-    let copies = (ControlCall::Copies { view: 77, dropped: slots(3) }, ControlReply::Copies { slots: slots(4) });
-    cases.into_iter().chain([copies]).collect()
+    let replicas = (ControlCall::Replicas { view: 77, dropped: slots(3) }, ControlReply::Replicas { slots: slots(4) });
+    cases.into_iter().chain([replicas]).collect()
 }
 
 fn ms(count: u64) -> Duration {
