@@ -1,183 +1,139 @@
 //! Claims, their outcomes, and the state that moves with released slots.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
-use bytes::Bytes;
 use larder_core::{
-    Error, Key,
-    claim::{
-        ClaimResponse, ClaimWaiver, ControlReply, GUARDS_MAX, PastWrite, REMEMBERED_MAX, ReleasedState, SlotsClaim,
-    },
+    Error, Key, Version,
+    claim::{ClaimResponse, ClaimWaiver, GUARDS_MAX, PastWrite, REMEMBERED_MAX, ReleasedState, SlotsClaim},
     lock::CARRIED_LOCKS_MAX,
     peer::IDEMPOTENCY_KEY_LEN_MAX,
     placement::SlotSet,
 };
-use prost::Message;
 
 use super::{
     fields::{
-        encode_optional_slots, encode_optional_version, encode_slots, invalid, parse_counted, parse_optional_slots,
-        parse_optional_version, parse_slots, parse_term,
+        AtMost, Counted, Millis, Required, RequiredText, Slots, SlotsOrEmpty, Text, TextOrNone, VersionOrZero, invalid,
     },
-    locks,
+    mapping::{Format, message, oneof},
 };
 use crate::grpc::{
     limits::CLAIM_ANSWERS_MAX,
     proto::{self, claim_response::Decision},
-    wire::convert::{encode_version, millis, parse_version},
+    wire::convert::{encode_version, parse_version},
 };
 
-pub(super) fn encode_claim(claim: &SlotsClaim) -> proto::Claim {
-    let SlotsClaim { term, last_active_term, redirected_by, is_polite, slots } = claim;
-    proto::Claim {
-        term: Some(encode_version(*term)),
-        last_active_term: encode_optional_version(*last_active_term),
-        redirected_by: redirected_by.as_ref().map(|(name, _)| name.to_string()).unwrap_or_default(),
-        waiver: redirected_by.as_ref().map(|(_, waiver)| encode_waiver(*waiver)),
-        is_polite: *is_polite,
-        slots: encode_slots(slots),
+impl Format for proto::Claim {
+    type Core = SlotsClaim;
+    type Wire = Self;
+
+    fn encode(SlotsClaim { term, last_active_term, redirected_by, is_polite, slots }: &SlotsClaim) -> Self {
+        Self {
+            term: Required::<Version>::encode(term),
+            last_active_term: VersionOrZero::encode(last_active_term),
+            redirected_by: redirected_by.as_ref().map(|(name, _)| name.to_string()).unwrap_or_default(),
+            waiver: redirected_by.as_ref().map(|(_, waiver)| proto::ClaimWaiver::encode(waiver)),
+            is_polite: *is_polite,
+            slots: Slots::encode(slots),
+        }
+    }
+
+    fn parse(claim: Self) -> Result<SlotsClaim, Error> {
+        let Self { term, last_active_term, redirected_by, waiver, is_polite, slots } = claim;
+        let redirected_by = match (TextOrNone::parse(redirected_by)?, waiver) {
+            (Some(name), Some(waiver)) => Some((name, proto::ClaimWaiver::parse(waiver)?)),
+            (None, None) => None,
+            _ => return Err(invalid("redirected_by and waiver must be set together")),
+        };
+        Ok(SlotsClaim {
+            term: Required::<Version>::parse(term)?,
+            last_active_term: VersionOrZero::parse(last_active_term)?,
+            redirected_by,
+            is_polite,
+            slots: Slots::parse(slots)?,
+        })
     }
 }
 
-pub(super) fn parse_claim(claim: proto::Claim) -> Result<SlotsClaim, Error> {
-    let proto::Claim { term, last_active_term, redirected_by, waiver, is_polite, slots } = claim;
-    let redirected_by = match waiver {
-        Some(waiver) if !redirected_by.is_empty() => Some((redirected_by.into(), parse_waiver(waiver))),
-        None if redirected_by.is_empty() => None,
-        _ => return Err(invalid("redirected_by and waiver must be set together")),
-    };
-    let last_active_term = parse_optional_version(last_active_term);
-    Ok(SlotsClaim { term: parse_term(term)?, last_active_term, redirected_by, is_polite, slots: parse_slots(&slots)? })
-}
+message! { ClaimWaiver <=> ClaimWaiver { until: VersionOrZero, last_active_term: VersionOrZero } }
 
-pub(super) fn encode_claimed(responses: Vec<(SlotSet, ClaimResponse)>, released: &ReleasedState) -> proto::Claimed {
-    let responses = responses.into_iter().take(CLAIM_ANSWERS_MAX).map(encode_claim_outcome).collect();
-    proto::Claimed {
-        responses: proto::ClaimResponses { responses }.encode_to_vec().into(),
-        carried: encode_carried(released),
-    }
-}
+impl Format for proto::ClaimResponses {
+    type Core = Vec<(SlotSet, ClaimResponse)>;
+    type Wire = Self;
 
-pub(super) fn parse_claimed(claimed: proto::Claimed) -> Result<ControlReply, Error> {
-    let proto::ClaimResponses { responses } = parse_counted(claimed.responses, CLAIM_ANSWERS_MAX)?;
-    let responses = responses.into_iter().filter_map(|response| parse_claim_outcome(response).transpose());
-    Ok(ControlReply::Claimed(responses.collect::<Result<_, Error>>()?, parse_carried(claimed.carried)?))
-}
-
-fn encode_claim_outcome((slots, response): (SlotSet, ClaimResponse)) -> proto::ClaimResponse {
-    let outcome = match response {
-        ClaimResponse::Released { was_active } => Decision::Released(proto::Released { was_active }),
-        ClaimResponse::Refused { known, owner } => {
-            let owner = owner.map(|owner| owner.to_string()).unwrap_or_default();
-            Decision::Refused(proto::Refused { known: encode_optional_version(known), owner })
-        }
-        ClaimResponse::Redirect { at, waiver } => {
-            Decision::Redirect(proto::Redirect { at: at.to_string(), waiver: Some(encode_waiver(waiver)) })
-        }
-    };
-    proto::ClaimResponse { slots: encode_slots(&slots), decision: Some(outcome) }
-}
-
-/// Returns `Ok(None)` for an outcome that this version does not know.
-fn parse_claim_outcome(response: proto::ClaimResponse) -> Result<Option<(SlotSet, ClaimResponse)>, Error> {
-    let Some(outcome) = response.decision else { return Ok(None) };
-    let outcome = match outcome {
-        Decision::Released(released) => ClaimResponse::Released { was_active: released.was_active },
-        Decision::Refused(proto::Refused { known, owner }) => {
-            let owner = if owner.is_empty() { None } else { Some(owner.into()) };
-            ClaimResponse::Refused { known: parse_optional_version(known), owner }
-        }
-        Decision::Redirect(proto::Redirect { at, waiver: Some(waiver) }) if !at.is_empty() => {
-            ClaimResponse::Redirect { at: at.into(), waiver: parse_waiver(waiver) }
-        }
-        Decision::Redirect(_) => return Err(invalid("a claim redirect must set both at and waiver")),
-    };
-    Ok(Some((parse_slots(&response.slots)?, outcome)))
-}
-
-fn encode_carried(carried: &ReleasedState) -> Bytes {
-    let ReleasedState {
-        proven,
-        proof_left,
-        distrusted,
-        leased,
-        leases_left,
-        guards,
-        write_outcomes,
-        locks,
-        has_changes,
-    } = carried;
-    let group_key = |group: &Arc<str>, key: &Key| proto::GroupKey { group: group.to_string(), key: key.to_bytes() };
-    let write_outcomes =
-        write_outcomes.iter().map(|PastWrite { group, key, idempotency_key, version, fingerprint, age }| {
-            proto::PastWrite {
-                of: Some(group_key(group, key)),
-                idempotency_key: idempotency_key.to_string(),
-                version: version.map(encode_version),
-                age_ms: millis(*age),
-                fingerprint: *fingerprint,
-            }
+    fn encode(responses: &Self::Core) -> Self {
+        let responses = responses.iter().take(CLAIM_ANSWERS_MAX).map(|(slots, response)| proto::ClaimResponse {
+            slots: Slots::encode(slots),
+            decision: Some(encode_decision(response)),
         });
-    let carried = proto::ReleasedState {
-        proven: encode_optional_slots(proven),
-        proof_left_ms: millis(*proof_left),
-        distrusted: encode_optional_slots(distrusted),
-        has_changes: *has_changes,
-        leased: encode_optional_slots(leased),
-        leases_left_ms: millis(*leases_left),
-        guards: guards.iter().map(|(group, key)| group_key(group, key)).collect(),
-        write_outcomes: write_outcomes.collect(),
-        locks: locks.as_ref().map(|carried| locks::encode_carried(carried).encode_to_vec().into()),
-    };
-    carried.encode_to_vec().into()
+        Self { responses: responses.collect() }
+    }
+
+    fn parse(list: Self) -> Result<Self::Core, Error> {
+        let mut responses = Vec::new();
+        for proto::ClaimResponse { slots, decision } in list.responses {
+            // A decision that this version does not know is absent.
+            if let Some(decision) = decision {
+                responses.push((Slots::parse(slots)?, parse_decision(decision)?));
+            }
+        }
+        Ok(responses)
+    }
 }
 
-fn parse_carried(carried: Bytes) -> Result<ReleasedState, Error> {
-    let carried: proto::ReleasedState = parse_counted(carried, GUARDS_MAX + REMEMBERED_MAX)?;
-    let proto::ReleasedState {
-        proven,
-        proof_left_ms,
-        distrusted,
-        has_changes,
-        leased,
-        leases_left_ms,
-        guards,
-        write_outcomes,
-        locks,
-    } = carried;
-    if guards.len() > GUARDS_MAX || write_outcomes.len() > REMEMBERED_MAX {
-        return Err(invalid("released slots carry too many write guards or results"));
+oneof! {
+    ClaimResponse <=> Decision {
+        Released { was_active } <=> Released { was_active: bool };
+        Refused { known, owner } <=> Refused { known: VersionOrZero, owner: TextOrNone };
+        Redirect { at, waiver } <=> Redirect { at: RequiredText, waiver: Required<proto::ClaimWaiver> };
     }
-    let group_key = |source: proto::GroupKey| Ok::<_, Error>((Arc::from(source.group), Key::copy_from(&source.key)?));
-    let write_outcomes = write_outcomes.into_iter().map(|write| {
-        let proto::PastWrite { of: source, idempotency_key, version, age_ms, fingerprint } = write;
-        let (group, key) = group_key(source.ok_or_else(|| invalid("a write result has no key"))?)?;
+
+    fn encode_decision(response: &ClaimResponse) {}
+
+    fn parse_decision(decision: Decision) {}
+}
+
+message! {
+    ReleasedState <=> ReleasedState {
+        proven: SlotsOrEmpty,
+        proof_left as proof_left_ms: Millis,
+        distrusted: SlotsOrEmpty,
+        leased: SlotsOrEmpty,
+        leases_left as leases_left_ms: Millis,
+        guards: AtMost<GUARDS_MAX, proto::GroupKey>,
+        write_outcomes: AtMost<REMEMBERED_MAX, proto::PastWrite>,
+        locks: Option<Counted<CARRIED_LOCKS_MAX, proto::CarriedLocks>>,
+        has_changes: bool,
+    }
+}
+
+message! { (group, key): (Arc<str>, Key) <=> GroupKey { group: Text, key: Key } }
+
+impl Format for proto::PastWrite {
+    type Core = PastWrite;
+    type Wire = Self;
+
+    fn encode(PastWrite { group, key, idempotency_key, version, fingerprint, age }: &PastWrite) -> Self {
+        Self {
+            of: Some(proto::GroupKey { group: group.to_string(), key: key.to_bytes() }),
+            idempotency_key: idempotency_key.to_string(),
+            version: version.map(encode_version),
+            age_ms: Millis::encode(age),
+            fingerprint: *fingerprint,
+        }
+    }
+
+    fn parse(Self { of, idempotency_key, version, age_ms, fingerprint }: Self) -> Result<PastWrite, Error> {
+        let (group, key) = Required::<proto::GroupKey>::parse(of)?;
         if idempotency_key.len() > IDEMPOTENCY_KEY_LEN_MAX {
             return Err(invalid("an idempotency key is too long"));
         }
-        let (version, age) = (version.map(parse_version), Duration::from_millis(age_ms));
-        Ok(PastWrite { group, key, idempotency_key: idempotency_key.into(), version, fingerprint, age })
-    });
-    Ok(ReleasedState {
-        proven: parse_optional_slots(&proven)?,
-        proof_left: Duration::from_millis(proof_left_ms),
-        distrusted: parse_optional_slots(&distrusted)?,
-        has_changes,
-        leased: parse_optional_slots(&leased)?,
-        leases_left: Duration::from_millis(leases_left_ms),
-        guards: guards.into_iter().map(group_key).collect::<Result<_, Error>>()?,
-        write_outcomes: write_outcomes.collect::<Result<_, Error>>()?,
-        locks: locks.map(|locks| locks::parse_carried(parse_counted(locks, CARRIED_LOCKS_MAX)?)).transpose()?,
-    })
-}
-
-fn encode_waiver(ClaimWaiver { until, last_active_term }: ClaimWaiver) -> proto::ClaimWaiver {
-    proto::ClaimWaiver {
-        until: encode_optional_version(until),
-        last_active_term: encode_optional_version(last_active_term),
+        Ok(PastWrite {
+            group,
+            key,
+            idempotency_key: idempotency_key.into(),
+            version: version.map(parse_version),
+            fingerprint,
+            age: Millis::parse(age_ms)?,
+        })
     }
-}
-
-fn parse_waiver(proto::ClaimWaiver { until, last_active_term }: proto::ClaimWaiver) -> ClaimWaiver {
-    ClaimWaiver { until: parse_optional_version(until), last_active_term: parse_optional_version(last_active_term) }
 }

@@ -1,4 +1,4 @@
-//! Converts consents to a takeover, and reports of past consents, to and from protobuf.
+//! Consents to a takeover, and reports of past consents.
 
 use std::sync::Arc;
 
@@ -9,69 +9,85 @@ use larder_core::{
     membership::MEMBERS_MAX,
     placement::Slot,
 };
-use prost::Message;
 
-use super::fields::{encode_optional_slots, parse_counted, parse_optional_slots};
+use super::{
+    fields::{Counted, Required, SlotsOrEmpty, Text},
+    mapping::{Format, message},
+};
 use crate::grpc::proto;
 
 /// Allows for a restart of every member.
 const RUNS_MAX: usize = 2 * MEMBERS_MAX;
 
-pub(super) fn encode(Consent { incarnation, in_use, vouched_for, is_complete }: Consent) -> proto::Consent {
-    let runs =
-        vouched_for.into_iter().map(|(name, incarnation)| proto::NodeRun { name: name.to_string(), incarnation });
-    let vouched_for = proto::NodeRuns { runs: runs.collect() }.encode_to_vec().into();
-    proto::Consent { incarnation, in_use: encode_optional_slots(&in_use), vouched_for, is_complete }
+message! {
+    Consent <=> Consent {
+        incarnation: u32,
+        in_use: SlotsOrEmpty,
+        vouched_for: Counted<RUNS_MAX, proto::NodeRuns>,
+        is_complete: bool,
+    }
 }
 
-pub(super) fn parse(
-    proto::Consent { incarnation, in_use, vouched_for, is_complete }: proto::Consent,
-) -> Result<Consent, Error> {
-    let proto::NodeRuns { runs } = parse_counted(vouched_for, RUNS_MAX)?;
-    let vouched_for = runs.into_iter().map(|run| (run.name.into(), run.incarnation)).collect();
-    Ok(Consent { incarnation, in_use: parse_optional_slots(&in_use)?, vouched_for, is_complete })
+message! { runs: Vec<(Arc<str>, u32)> <=> NodeRuns { runs: Vec<proto::NodeRun> } }
+
+message! { (name, incarnation): (Arc<str>, u32) <=> NodeRun { name: Text, incarnation: u32 } }
+
+message! { LogPosition <=> LogPosition { id: u64, number: u64 } }
+
+type AbsentLogs = Counted<RUNS_MAX, proto::NodeLogs>;
+
+impl Format for proto::Vouched {
+    type Core = Testimony;
+    type Wire = Self;
+
+    fn encode(Testimony { consented, coverage, position, absent }: &Testimony) -> Self {
+        let consented = SlotsOrEmpty::encode(consented);
+        // An older requester reads only `taken`, and asks for no log.
+        let (taken, restart) = match coverage {
+            Coverage::Memory => (consented, None),
+            Coverage::Log | Coverage::Partial => (
+                SlotsOrEmpty::encode(&Slot::all().collect()),
+                Some(proto::Restart { consented, is_logged: *coverage == Coverage::Log }),
+            ),
+        };
+        let position = position.as_ref().map(proto::LogPosition::encode);
+        Self { taken, restart, position, absent: AbsentLogs::encode(absent) }
+    }
+
+    fn parse(Self { taken, restart, position, absent }: Self) -> Result<Testimony, Error> {
+        let (consented, coverage) = match restart {
+            None => (taken, Coverage::Memory),
+            Some(proto::Restart { consented, is_logged: true }) => (consented, Coverage::Log),
+            Some(proto::Restart { consented, is_logged: false }) => (consented, Coverage::Partial),
+        };
+        Ok(Testimony {
+            consented: SlotsOrEmpty::parse(consented)?,
+            coverage,
+            position: position.map(proto::LogPosition::parse).transpose()?,
+            absent: AbsentLogs::parse(absent)?,
+        })
+    }
 }
 
-pub(super) fn encode_testimony(Testimony { consented, coverage, position, absent }: Testimony) -> proto::Vouched {
-    let consented = encode_optional_slots(&consented);
-    // An older requester reads only `taken`, and asks for no log.
-    let (taken, restart) = match coverage {
-        Coverage::Memory => (consented, None),
-        Coverage::Log | Coverage::Partial => (
-            encode_optional_slots(&Slot::all().collect()),
-            Some(proto::Restart { consented, is_logged: coverage == Coverage::Log }),
-        ),
-    };
-    let log =
-        |(name, at): (Arc<str>, _)| proto::NodeLog { name: name.to_string(), position: Some(encode_position(at)) };
-    let absent = proto::NodeLogs { logs: absent.into_iter().map(log).collect() }.encode_to_vec().into();
-    proto::Vouched { taken, restart, position: position.map(encode_position), absent }
+/// The receiver skips a log without a position.
+impl Format for proto::NodeLogs {
+    type Core = Vec<(Arc<str>, LogPosition)>;
+    type Wire = Self;
+
+    fn encode(logs: &Self::Core) -> Self {
+        Self { logs: logs.iter().map(proto::NodeLog::encode).collect() }
+    }
+
+    fn parse(Self { logs }: Self) -> Result<Self::Core, Error> {
+        logs.into_iter().filter(|log| log.position.is_some()).map(proto::NodeLog::parse).collect()
+    }
 }
 
-pub(super) fn parse_testimony(
-    proto::Vouched { taken, restart, position, absent }: proto::Vouched,
-) -> Result<Testimony, Error> {
-    let (consented, coverage) = match restart {
-        None => (taken, Coverage::Memory),
-        Some(proto::Restart { consented, is_logged: true }) => (consented, Coverage::Log),
-        Some(proto::Restart { consented, is_logged: false }) => (consented, Coverage::Partial),
-    };
-    let proto::NodeLogs { logs } = parse_counted(absent, RUNS_MAX)?;
-    let absent = logs.into_iter().filter_map(|log| Some((log.name.into(), parse_position(log.position?)))).collect();
-    Ok(Testimony {
-        consented: parse_optional_slots(&consented)?,
-        coverage,
-        position: position.map(parse_position),
-        absent,
-    })
-}
-
-pub(super) fn encode_position(LogPosition { id, number }: LogPosition) -> proto::LogPosition {
-    proto::LogPosition { id, number }
-}
-
-pub(super) fn parse_position(proto::LogPosition { id, number }: proto::LogPosition) -> LogPosition {
-    LogPosition { id, number }
+message! {
+    (name, position): (Arc<str>, LogPosition) <=> NodeLog {
+        name: Text,
+        position: Required<proto::LogPosition>,
+    }
 }
 
 #[cfg(test)]
@@ -80,8 +96,8 @@ mod tests {
 
     #[test]
     fn older_build_and_this_one_take_each_others_restart_for_a_takeover_of_all_slots() {
-        let restarted = encode_testimony(Testimony { coverage: Coverage::Partial, ..Testimony::default() });
-        let older = parse_testimony(proto::Vouched { taken: restarted.taken, ..Default::default() }).unwrap();
+        let restarted = proto::Vouched::encode(&Testimony { coverage: Coverage::Partial, ..Testimony::default() });
+        let older = proto::Vouched::parse(proto::Vouched { taken: restarted.taken, ..Default::default() }).unwrap();
         assert_eq!(older, Testimony { consented: Slot::all().collect(), ..Testimony::default() });
     }
 }

@@ -12,7 +12,10 @@ use larder_core::{
 };
 use prost::Message;
 
-use super::fields::{invalid, parse_counted};
+use super::{
+    fields::{invalid, parse_counted},
+    mapping::Format,
+};
 use crate::grpc::{
     proto,
     wire::{
@@ -21,7 +24,23 @@ use crate::grpc::{
     },
 };
 
-pub(super) fn encode(entries: &[PushedEntry]) -> Bytes {
+/// Up to [`PUSH_ENTRIES_MAX`] entries, as an encoded message. An empty list, which is common, skips the codec.
+pub(super) struct Entries;
+
+impl Format for Entries {
+    type Core = Vec<PushedEntry>;
+    type Wire = Bytes;
+
+    fn encode(entries: &Self::Core) -> Bytes {
+        if entries.is_empty() { Bytes::new() } else { encode(entries) }
+    }
+
+    fn parse(bytes: Bytes) -> Result<Self::Core, Error> {
+        if bytes.is_empty() { Ok(Vec::new()) } else { parse(bytes) }
+    }
+}
+
+fn encode(entries: &[PushedEntry]) -> Bytes {
     let mut lists = proto::Entries::default();
     for entry in entries {
         let list = match entry {
@@ -38,7 +57,7 @@ fn has_many_tags(entry: &PushedEntry) -> bool {
     entry.value.as_ref().is_some_and(tags::has_many)
 }
 
-pub(super) fn parse(entries: Bytes) -> Result<Vec<PushedEntry>, Error> {
+fn parse(entries: Bytes) -> Result<Vec<PushedEntry>, Error> {
     let proto::Entries { entries, stale_entries, entries_with_many_tags } = parse_counted(entries, PUSH_ENTRIES_MAX)?;
     if entries.len() + stale_entries.len() + entries_with_many_tags.len() > PUSH_ENTRIES_MAX {
         return Err(invalid("a push has too many entries"));

@@ -1,44 +1,58 @@
 //! Lists of facts about members: their announcements and their journals.
 
-use larder_core::{Error, behind::JournalIds, membership::MEMBERS_MAX, roll_call::RollEntry};
-use prost::Message;
+use std::{collections::BTreeMap, sync::Arc};
 
-use super::fields::{parse_counted, parse_term};
+use larder_core::{Error, MemberState, Version, behind::JournalIds, membership::MEMBERS_MAX, roll_call::RollEntry};
+
+use super::{
+    fields::{Counted, Required, Text},
+    mapping::{Format, message},
+};
 use crate::grpc::{
     proto,
-    wire::convert::{encode_state, encode_version, parse_state},
+    wire::convert::{encode_state, parse_state},
 };
 
-pub(super) fn encode_roll(entries: &[RollEntry]) -> proto::Roll {
-    let entries = entries.iter().map(|RollEntry { name, number, state }| proto::RollEntry {
-        name: name.to_string(),
-        number: *number,
-        state: state.map(|state| encode_state(state).into()),
-    });
-    proto::Roll { entries: proto::RollEntries { entries: entries.collect() }.encode_to_vec().into() }
+message! { entries: Vec<RollEntry> <=> Roll { entries: Counted<MEMBERS_MAX, proto::RollEntries> } }
+
+message! { entries: Vec<RollEntry> <=> RollEntries { entries: Vec<proto::RollEntry> } }
+
+message! {
+    RollEntry <=> RollEntry {
+        name: Text,
+        number: u64,
+        state: Option<MemberState>,
+    }
 }
 
-pub(super) fn parse_roll(roll: proto::Roll) -> Result<Vec<RollEntry>, Error> {
-    let proto::RollEntries { entries } = parse_counted(roll.entries, MEMBERS_MAX)?;
-    let parse = |entry: proto::RollEntry| RollEntry {
-        state: entry.state.map(|_| parse_state(entry.state())),
-        name: entry.name.into(),
-        number: entry.number,
-    };
-    Ok(entries.into_iter().map(parse).collect())
+/// A state that this version does not know counts as serving.
+impl Format for MemberState {
+    type Core = Self;
+    type Wire = i32;
+
+    fn encode(state: &Self) -> i32 {
+        encode_state(*state).into()
+    }
+
+    fn parse(number: i32) -> Result<Self, Error> {
+        Ok(parse_state(number.try_into().unwrap_or_default()))
+    }
 }
 
-pub(super) fn encode_journals(ids: &JournalIds) -> proto::Journals {
-    let journals = ids
-        .members
-        .iter()
-        .map(|(name, id)| proto::NamedJournal { name: name.to_string(), id: Some(encode_version(*id)) });
-    let members = proto::NamedJournals { journals: journals.collect() }.encode_to_vec().into();
-    proto::Journals { own: Some(encode_version(ids.own)), members }
+message! { JournalIds <=> Journals { own: Required<Version>, members: Counted<MEMBERS_MAX, proto::NamedJournals> } }
+
+impl Format for proto::NamedJournals {
+    type Core = BTreeMap<Arc<str>, Version>;
+    type Wire = Self;
+
+    fn encode(ids: &Self::Core) -> Self {
+        let journals = ids.iter().map(|(name, id)| proto::NamedJournal::encode(&(name.clone(), *id)));
+        Self { journals: journals.collect() }
+    }
+
+    fn parse(list: Self) -> Result<Self::Core, Error> {
+        list.journals.into_iter().map(proto::NamedJournal::parse).collect()
+    }
 }
 
-pub(super) fn parse_journals(reply: proto::Journals) -> Result<JournalIds, Error> {
-    let proto::NamedJournals { journals } = parse_counted(reply.members, MEMBERS_MAX)?;
-    let members = journals.into_iter().map(|journal| Ok((journal.name.into(), parse_term(journal.id)?)));
-    Ok(JournalIds { own: parse_term(reply.own)?, members: members.collect::<Result<_, Error>>()? })
-}
+message! { (name, id): (Arc<str>, Version) <=> NamedJournal { name: Text, id: Required<Version> } }

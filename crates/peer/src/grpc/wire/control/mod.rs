@@ -2,8 +2,8 @@
 //! write-behind records.
 //!
 //! All of them take the same path: [`call`] on the requester and [`serve`] on the responder. Lanes and exchanges carry
-//! them without looking inside. A new message needs an entry in `peer.proto`, and one match arm per direction in
-//! [`requests`] and [`replies`]. The other modules convert and validate the larger payloads.
+//! them without looking inside. A new message needs an entry in `peer.proto`, and a row in [`requests`] or [`replies`],
+//! from which [`mapping`] derives its encoding, parsing and validation. The other modules map the larger payloads.
 //!
 //! Control messages travel in frames rather than as gRPC calls of their own. A call occupies one of a connection's
 //! [`STREAMS_MAX`](crate::grpc::limits::STREAMS_MAX) streams, so waiting lock acquisitions could block the release that
@@ -15,6 +15,7 @@ mod consent;
 mod entries;
 mod fields;
 mod locks;
+mod mapping;
 mod marks;
 mod members;
 mod records;

@@ -1,4 +1,7 @@
 //! Write-behind records and flush marks.
+//!
+//! In the core, each record's ID includes its group. A message names the group only once, so these conversions take it
+//! as an argument and cannot be [`Format`]s.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,17 +15,59 @@ use larder_core::{
 };
 use prost::Message;
 
-use super::fields::{encode_slots, invalid, parse_counted, parse_slots};
+use super::{
+    fields::{Slots, VersionOrZero, invalid, parse_counted},
+    mapping::Format,
+};
 use crate::grpc::{
     limits::SLOTS_LEN_MAX,
-    proto,
+    proto::{self, request::Op},
     wire::{
         convert::{self, encode_version, millis, parse_version},
         tags,
     },
 };
 
-pub(super) fn encode_record_id(id: &RecordId) -> proto::RecordId {
+pub(super) fn encode_op(op: &RecordsOp) -> Op {
+    let record = |id| Some(encode_record_id(id));
+    match op {
+        RecordsOp::Replicate { records, marks, horizon } => {
+            Op::ReplicateRecords(proto::ReplicateRecords { records: encode_records(records, marks, &[], *horizon) })
+        }
+        RecordsOp::Piece { id, offset, bytes } => {
+            Op::ReplicatePiece(proto::ReplicatePiece { record: record(id), offset: *offset, data: bytes.clone() })
+        }
+        RecordsOp::Fetch { slots, after } => Op::FetchRecords(encode_fetch(slots, after)),
+        RecordsOp::FetchPiece { id, offset } => {
+            Op::FetchPiece(proto::FetchPiece { record: record(id), offset: *offset })
+        }
+        RecordsOp::Forget { slots } => Op::ForgetRecords(proto::ForgetRecords { slots: Slots::encode(slots) }),
+        RecordsOp::RollBack { id } => Op::RollBackRecord(proto::RollBackRecord { record: record(id) }),
+        RecordsOp::AwaitRecovery { successors } => Op::AwaitRecovery(proto::AwaitRecovery { successors: *successors }),
+    }
+}
+
+pub(super) fn parse_op(op: Op, group: &Arc<str>) -> Result<RecordsOp, Error> {
+    let id = |record| parse_record_id(record, group);
+    Ok(match op {
+        Op::ReplicateRecords(op) => {
+            let (records, marks, _, horizon) = parse_records(op.records, group)?;
+            RecordsOp::Replicate { records, marks, horizon }
+        }
+        Op::ReplicatePiece(op) => {
+            let bytes = Bytes::copy_from_slice(&parse_piece(op.data)?);
+            RecordsOp::Piece { id: id(op.record)?, offset: op.offset, bytes }
+        }
+        Op::FetchRecords(op) => parse_fetch(op, group)?,
+        Op::FetchPiece(op) => RecordsOp::FetchPiece { id: id(op.record)?, offset: op.offset },
+        Op::ForgetRecords(op) => RecordsOp::Forget { slots: Slots::parse(op.slots)? },
+        Op::RollBackRecord(op) => RecordsOp::RollBack { id: id(op.record)? },
+        Op::AwaitRecovery(op) => RecordsOp::AwaitRecovery { successors: op.successors },
+        _ => return Err(invalid("expected a message about records")),
+    })
+}
+
+fn encode_record_id(id: &RecordId) -> proto::RecordId {
     proto::RecordId { key: id.place.key.to_bytes(), version: Some(encode_version(id.version)) }
 }
 
@@ -31,7 +76,7 @@ fn parse_id(key: &[u8], version: Option<proto::Version>, group: &Arc<str>) -> Re
     Ok(RecordKey::new(group.clone(), Key::copy_from(key)?).at(parse_version(version)))
 }
 
-pub(super) fn parse_record_id(place: Option<proto::RecordId>, group: &Arc<str>) -> Result<RecordId, Error> {
+fn parse_record_id(place: Option<proto::RecordId>, group: &Arc<str>) -> Result<RecordId, Error> {
     let proto::RecordId { key, version } = place.ok_or_else(|| invalid("the record id is missing"))?;
     parse_id(&key, version, group)
 }
@@ -40,16 +85,16 @@ pub(super) fn parse_piece(data: Bytes) -> Result<Bytes, Error> {
     if data.len() <= PIECE_LEN { Ok(data) } else { Err(invalid("a piece of a value is too long")) }
 }
 
-pub(super) fn encode_fetch(slots: &SlotSet, after: &FetchCursor) -> proto::FetchRecords {
+fn encode_fetch(slots: &SlotSet, after: &FetchCursor) -> proto::FetchRecords {
     let (after_record, after_mark) = match after {
         FetchCursor::Start => (None, Bytes::new()),
         FetchCursor::Record(id) => (Some(encode_record_id(id)), Bytes::new()),
         FetchCursor::Mark(mark) => (None, mark.key.to_bytes()),
     };
-    proto::FetchRecords { slots: encode_slots(slots), after_record, after_mark }
+    proto::FetchRecords { slots: Slots::encode(slots), after_record, after_mark }
 }
 
-pub(super) fn parse_fetch(request: proto::FetchRecords, group: &Arc<str>) -> Result<RecordsOp, Error> {
+fn parse_fetch(request: proto::FetchRecords, group: &Arc<str>) -> Result<RecordsOp, Error> {
     let proto::FetchRecords { slots, after_record, after_mark } = request;
     let after = match (after_record, &after_mark[..]) {
         (None, []) => FetchCursor::Start,
@@ -57,7 +102,7 @@ pub(super) fn parse_fetch(request: proto::FetchRecords, group: &Arc<str>) -> Res
         (None, mark) => FetchCursor::Mark(RecordKey::new(group.clone(), Key::copy_from(mark)?)),
         (Some(_), _) => return Err(invalid("after_record and after_mark must not both be set")),
     };
-    Ok(RecordsOp::Fetch { slots: parse_slots(&slots)?, after })
+    Ok(RecordsOp::Fetch { slots: Slots::parse(slots)?, after })
 }
 
 pub(super) fn encode_page(
@@ -74,7 +119,7 @@ pub(super) fn encode_page(
     proto::RecordsPage { records: encode_records(records, marks, missing, horizon), group }
 }
 
-pub(super) fn encode_records(records: &[SentRecord], marks: &[Mark], missing: &[Arc<str>], horizon: Version) -> Bytes {
+fn encode_records(records: &[SentRecord], marks: &[Mark], missing: &[Arc<str>], horizon: Version) -> Bytes {
     let mark = |mark: &Mark| proto::RecordMark {
         key: mark.place.key.to_bytes(),
         version: Some(encode_version(mark.version)),
@@ -84,7 +129,7 @@ pub(super) fn encode_records(records: &[SentRecord], marks: &[Mark], missing: &[
         records: records.iter().map(encode_record).collect(),
         marks: marks.iter().map(mark).collect(),
         missing: missing.iter().map(|name| name.to_string()).collect(),
-        horizon: (horizon > Version::ZERO).then(|| encode_version(horizon)),
+        horizon: VersionOrZero::encode(&horizon),
     };
     records.encode_to_vec().into()
 }
@@ -141,7 +186,7 @@ pub(super) fn parse_records(records: Bytes, group: &Arc<str>) -> Result<RecordBa
     };
     let records = records.into_iter().map(|record| parse_record(record, group)).collect::<Result<_, Error>>()?;
     let marks = marks.into_iter().map(mark).collect::<Result<_, Error>>()?;
-    let horizon = horizon.map(parse_version).unwrap_or_default();
+    let horizon = VersionOrZero::parse(horizon)?;
     Ok((records, marks, missing.into_iter().map(Arc::from).collect(), horizon))
 }
 

@@ -1,159 +1,169 @@
-//! Converts the replies to control requests to and from protobuf.
-
-use std::time::Duration;
+//! Maps each control reply to its protobuf response, and says which response each call expects.
 
 use larder_core::{
-    Error,
+    Error, Version,
     behind::RecordsReply,
     changes::FeedStatus,
-    claim::{ControlCall, ControlReply},
-    lock::{Granted, LockCall, LockReply},
+    claim::{ControlCall, ControlReply, GUARDS_MAX, REMEMBERED_MAX},
+    internal::{BackupOp, BackupReply},
+    lock::{LockCall, LockReply},
     version::HybridTime,
 };
 
 use super::{
-    backups, claims, consent,
-    fields::{encode_optional_slots, encode_slots, invalid, parse_optional_slots, parse_slots},
-    locks, marks, members, records, scans,
+    backups,
+    fields::{Counted, Millis, MillisCeil, Slots, SlotsOrEmpty, invalid},
+    locks::LockTtl,
+    mapping::{Format, oneof},
+    marks, records,
 };
 use crate::grpc::{
+    limits::CLAIM_ANSWERS_MAX,
     proto::{self, answer::Outcome},
-    wire::convert::{encode_version, millis, millis_ceil, parse_version},
 };
-
-pub(super) fn encode(reply: ControlReply) -> Outcome {
-    match reply {
-        ControlReply::Claimed(responses, released) => Outcome::Claimed(claims::encode_claimed(responses, &released)),
-        ControlReply::Confirmed => Outcome::Confirmed(proto::Confirmed {}),
-        ControlReply::Reconciled { member_for, slots, claimed, earlier_locks, incarnation } => {
-            let (member_for_ms, earlier_locks_ms) = (member_for.map(millis), earlier_locks.map(millis));
-            let (slots, claimed) = (encode_slots(&slots), encode_optional_slots(&claimed));
-            Outcome::Reconciled(proto::Reconciled { member_for_ms, slots, claimed, earlier_locks_ms, incarnation })
-        }
-        ControlReply::Held { slots, in_transit } => Outcome::Held(proto::Held {
-            slots: encode_optional_slots(&slots),
-            in_transit: encode_optional_slots(&in_transit),
-        }),
-        ControlReply::Pushed { wants_more } => Outcome::Pushed(proto::Pushed { wants_more }),
-        ControlReply::Revoked => Outcome::Revoked(proto::Revoked {}),
-        ControlReply::Clock { reading } => Outcome::Clock(proto::Clock { reading: reading.to_bits() }),
-        ControlReply::Raised { known } => Outcome::Raised(proto::Raised { known: known.to_bits() }),
-        ControlReply::Marks { marks, next_page } => Outcome::Marks(marks::encode(&marks, next_page)),
-        ControlReply::Lock(LockReply::Acquired(granted)) => {
-            let granted = granted.map(|Granted { fence, ttl }| proto::GrantedLock { fence, ttl_ms: millis(ttl) });
-            Outcome::LockAcquired(proto::LockAcquired { granted })
-        }
-        ControlReply::Lock(LockReply::Renewed(ttl)) => {
-            Outcome::LockRenewed(proto::LockRenewed { ttl_ms: ttl.map(millis) })
-        }
-        ControlReply::Lock(LockReply::Released(was_held)) => Outcome::LockReleased(proto::LockReleased { was_held }),
-        ControlReply::Ticket(id) => Outcome::Ticket(proto::Ticket { id: id.map(encode_version) }),
-        ControlReply::Vouched(testimony) => Outcome::Vouched(consent::encode_testimony(testimony)),
-        ControlReply::Consent(reply) => Outcome::Consent(consent::encode(reply)),
-        ControlReply::Edit(results) => Outcome::Edited(proto::Edited { results }),
-        ControlReply::Scan(page) => Outcome::Scanned(scans::encode_page(page)),
-        ControlReply::Roll(entries) => Outcome::Roll(members::encode_roll(&entries)),
-        ControlReply::Feed(FeedStatus { is_candidate, lag }) => {
-            Outcome::Feed(proto::Feed { is_candidate, lag_ms: lag.map(millis_ceil) })
-        }
-        ControlReply::Backup(reply) => backups::encode_reply(reply),
-        ControlReply::BackupStatus(status) => Outcome::BackupStatus(backups::encode_status(status)),
-        ControlReply::Journals(ids) => Outcome::Journals(members::encode_journals(&ids)),
-        ControlReply::LockSlots(slots) => Outcome::LockSlots(proto::LockSlots { slots: encode_optional_slots(&slots) }),
-        ControlReply::Watch(report) => Outcome::LockReport(locks::encode_report(&report)),
-        ControlReply::Stopping { is_stopping, is_warming_up } => {
-            Outcome::Stopping(proto::Stopping { is_stopping, is_warming_up })
-        }
-        ControlReply::Report(json) => Outcome::Report(proto::Report { json }),
-        ControlReply::Records(RecordsReply::Done) => Outcome::RecordsDone(proto::RecordsDone {}),
-        ControlReply::Records(RecordsReply::Page { records, marks, missing, horizon }) => {
-            Outcome::RecordsPage(records::encode_page(&records, &marks, &missing, horizon))
-        }
-        ControlReply::Records(RecordsReply::Piece(data)) => Outcome::RecordPiece(proto::RecordPiece { data }),
-        ControlReply::Replicas { slots } => Outcome::Replicas(proto::Replicas { slots: encode_optional_slots(&slots) }),
-    }
-}
 
 /// Validates a reply, which must have the type that `call` expects.
 pub(super) fn parse(call: &ControlCall, outcome: Outcome) -> Result<ControlReply, Error> {
-    Ok(match (call, outcome) {
-        (ControlCall::Claim(_), Outcome::Claimed(reply)) => claims::parse_claimed(reply)?,
-        (
-            ControlCall::Confirm { .. }
-            | ControlCall::GiveBack { .. }
-            | ControlCall::HandedOver { .. }
-            | ControlCall::DropHotCopies { .. }
-            | ControlCall::TookOver { .. },
-            Outcome::Confirmed(_),
-        ) => ControlReply::Confirmed,
-        (ControlCall::Reconcile { .. }, Outcome::Reconciled(reply)) => ControlReply::Reconciled {
-            member_for: reply.member_for_ms.map(Duration::from_millis),
-            slots: parse_slots(&reply.slots)?,
-            claimed: parse_optional_slots(&reply.claimed)?,
-            earlier_locks: reply.earlier_locks_ms.map(Duration::from_millis),
-            incarnation: reply.incarnation,
-        },
-        (ControlCall::Held, Outcome::Held(reply)) => ControlReply::Held {
-            slots: parse_optional_slots(&reply.slots)?,
-            in_transit: parse_optional_slots(&reply.in_transit)?,
-        },
-        (ControlCall::Push { .. } | ControlCall::PushPiece { .. }, Outcome::Pushed(reply)) => {
-            ControlReply::Pushed { wants_more: reply.wants_more }
+    if !is_expected(call, &outcome) {
+        return Err(invalid("the response does not match the request"));
+    }
+    parse_outcome(outcome)
+}
+
+oneof! {
+    ControlReply <=> Outcome {
+        // Slots and their entries.
+        Claimed(responses, carried) <=> Claimed {
+            responses: Counted<CLAIM_ANSWERS_MAX, proto::ClaimResponses>,
+            carried: Counted<{ GUARDS_MAX + REMEMBERED_MAX }, proto::ReleasedState>,
+        };
+        Confirmed {} <=> Confirmed {};
+        Reconciled { member_for, slots, claimed, earlier_locks, incarnation } <=> Reconciled {
+            member_for as member_for_ms: Option<Millis>,
+            slots: Slots,
+            claimed: SlotsOrEmpty,
+            earlier_locks as earlier_locks_ms: Option<Millis>,
+            incarnation: u32,
+        };
+        Held { slots, in_transit } <=> Held { slots: SlotsOrEmpty, in_transit: SlotsOrEmpty };
+        Pushed { wants_more } <=> Pushed { wants_more: bool };
+        Scan(page) <=> Scanned(page);
+
+        // Membership and quorums.
+        Roll(entries) <=> Roll(entries);
+        Stopping { is_stopping, is_warming_up } <=> Stopping { is_stopping: bool, is_warming_up: bool };
+        Vouched(testimony) <=> Vouched(testimony);
+        Consent(consent) <=> Consent(consent);
+
+        // Invalidation.
+        Revoked {} <=> Revoked {};
+        Clock { reading } <=> Clock { reading: HybridTime };
+        Raised { known } <=> Raised { known: HybridTime };
+        Feed(FeedStatus { is_candidate, lag }) <=> Feed { is_candidate: bool, lag as lag_ms: Option<MillisCeil> };
+
+        // Locks and fill tickets.
+        Lock(LockReply::Acquired(granted)) <=> LockAcquired { granted: Option<proto::GrantedLock> };
+        Lock(LockReply::Renewed(ttl)) <=> LockRenewed { ttl as ttl_ms: Option<LockTtl> };
+        Lock(LockReply::Released(was_held)) <=> LockReleased { was_held: bool };
+        LockSlots(slots) <=> LockSlots { slots: SlotsOrEmpty };
+        Ticket(id) <=> Ticket { id: Option<Version> };
+
+        // Second copies.
+        Backup(BackupReply::Receipt(receipt)) <=> CopyReceipt(receipt);
+        Backup(BackupReply::Found(found)) <=> FoundCopies(found);
+        Backup(BackupReply::Handed(copies)) <=> HandedCopies(copies);
+        Backup(BackupReply::Changes(page)) <=> Changes(page);
+        BackupStatus(status) <=> BackupStatus(status);
+
+        // Write-behind.
+        Journals(ids) <=> Journals(ids);
+        Records(RecordsReply::Done) <=> RecordsDone {};
+        Replicas { slots } <=> Replicas { slots: SlotsOrEmpty };
+    }
+
+    pub(super) fn encode(reply: ControlReply) {
+        ControlReply::Marks { marks, next_page } => Outcome::Marks(marks::encode(&marks, next_page)),
+        ControlReply::Watch(report) => Outcome::LockReport(proto::LockReport::encode(&report)),
+        ControlReply::Backup(BackupReply::Page(page, next)) => {
+            Outcome::CopyPage(Box::new(backups::encode_page(&page, next)))
         }
-        (ControlCall::Revoke { .. }, Outcome::Revoked(_)) => ControlReply::Revoked,
-        (ControlCall::Clock, Outcome::Clock(reply)) => {
-            ControlReply::Clock { reading: HybridTime::from_bits(reply.reading) }
+        ControlReply::Records(RecordsReply::Page { records, marks, missing, horizon }) => {
+            Outcome::RecordsPage(records::encode_page(&records, &marks, &missing, horizon))
         }
-        (ControlCall::Raise { .. }, Outcome::Raised(reply)) => {
-            ControlReply::Raised { known: HybridTime::from_bits(reply.known) }
+        // These move their bytes. A row would clone them, which can allocate.
+        ControlReply::Records(RecordsReply::Piece(data)) => Outcome::RecordPiece(proto::RecordPiece { data }),
+        ControlReply::Edit(results) => Outcome::Edited(proto::Edited { results }),
+        ControlReply::Report(json) => Outcome::Report(proto::Report { json }),
+    }
+
+    fn parse_outcome(outcome: Outcome) {
+        Outcome::Marks(page) => {
+            ControlReply::Marks { marks: marks::parse(&page)?, next_page: marks::parse_page(&page)? }
         }
-        (ControlCall::Marks { .. }, Outcome::Marks(reply)) => {
-            ControlReply::Marks { marks: marks::parse(&reply)?, next_page: marks::parse_page(&reply)? }
+        Outcome::LockReport(report) => ControlReply::Watch(Box::new(proto::LockReport::parse(report)?)),
+        Outcome::CopyPage(page) => {
+            let next = page.next;
+            ControlReply::Backup(BackupReply::Page(backups::parse_page(*page)?, next))
         }
-        (ControlCall::Lock(LockCall::Acquire { .. }), Outcome::LockAcquired(reply)) => {
-            ControlReply::Lock(LockReply::Acquired(reply.granted.map(locks::parse_granted).transpose()?))
-        }
-        (ControlCall::Lock(LockCall::Renew { .. }), Outcome::LockRenewed(reply)) => {
-            ControlReply::Lock(LockReply::Renewed(reply.ttl_ms.map(locks::parse_ttl).transpose()?))
-        }
-        (ControlCall::Lock(LockCall::Release { .. }), Outcome::LockReleased(reply)) => {
-            ControlReply::Lock(LockReply::Released(reply.was_held))
-        }
-        (ControlCall::Ticket(_), Outcome::Ticket(reply)) => ControlReply::Ticket(reply.id.map(parse_version)),
-        (ControlCall::Vouch { .. }, Outcome::Vouched(reply)) => ControlReply::Vouched(consent::parse_testimony(reply)?),
-        (ControlCall::TakeOver { .. }, Outcome::Consent(reply)) => ControlReply::Consent(consent::parse(reply)?),
-        (ControlCall::Edit(_), Outcome::Edited(reply)) => ControlReply::Edit(reply.results),
-        (ControlCall::Scan(_), Outcome::Scanned(reply)) => ControlReply::Scan(scans::parse_page(reply)?),
-        (ControlCall::Roll(_), Outcome::Roll(reply)) => ControlReply::Roll(members::parse_roll(reply)?),
-        (ControlCall::Feed { .. }, Outcome::Feed(proto::Feed { is_candidate, lag_ms })) => {
-            ControlReply::Feed(FeedStatus { is_candidate, lag: lag_ms.map(Duration::from_millis) })
-        }
-        (ControlCall::Backup { op, .. }, outcome) => ControlReply::Backup(backups::parse_reply(op, outcome)?),
-        (ControlCall::BackupStatus, Outcome::BackupStatus(status)) => {
-            ControlReply::BackupStatus(backups::parse_status(status))
-        }
-        (ControlCall::Journals, Outcome::Journals(reply)) => ControlReply::Journals(members::parse_journals(reply)?),
-        (ControlCall::LockSlots, Outcome::LockSlots(reply)) => {
-            ControlReply::LockSlots(parse_optional_slots(&reply.slots)?)
-        }
-        (ControlCall::Watch(_), Outcome::LockReport(reply)) => {
-            ControlReply::Watch(Box::new(locks::parse_report(reply)?))
-        }
-        (ControlCall::Stopping, Outcome::Stopping(proto::Stopping { is_stopping, is_warming_up })) => {
-            ControlReply::Stopping { is_stopping, is_warming_up }
-        }
-        (ControlCall::Report(_), Outcome::Report(reply)) => ControlReply::Report(reply.json),
-        (ControlCall::Records(_), Outcome::RecordsDone(_)) => ControlReply::Records(RecordsReply::Done),
-        (ControlCall::Records(_), Outcome::RecordsPage(reply)) => {
-            let (records, marks, missing, horizon) = records::parse_records(reply.records, &reply.group.into())?;
+        Outcome::RecordsPage(page) => {
+            let (records, marks, missing, horizon) = records::parse_records(page.records, &page.group.into())?;
             ControlReply::Records(RecordsReply::Page { records, marks, missing, horizon })
         }
-        (ControlCall::Records(_), Outcome::RecordPiece(reply)) => {
-            ControlReply::Records(RecordsReply::Piece(records::parse_piece(reply.data)?))
+        Outcome::RecordPiece(piece) => ControlReply::Records(RecordsReply::Piece(records::parse_piece(piece.data)?)),
+        Outcome::Edited(edited) => ControlReply::Edit(edited.results),
+        Outcome::Report(report) => ControlReply::Report(report.json),
+        Outcome::Found(_)
+        | Outcome::NotOwner(_)
+        | Outcome::NotHeld(_)
+        | Outcome::Written(_)
+        | Outcome::Failed(_)
+        | Outcome::Pong(_) => return Err(invalid("expected the reply to a control message")),
+    }
+}
+
+fn is_expected(call: &ControlCall, outcome: &Outcome) -> bool {
+    match call {
+        ControlCall::Claim(_) => matches!(outcome, Outcome::Claimed(_)),
+        ControlCall::Confirm { .. }
+        | ControlCall::GiveBack { .. }
+        | ControlCall::HandedOver { .. }
+        | ControlCall::DropHotCopies { .. }
+        | ControlCall::TookOver { .. } => matches!(outcome, Outcome::Confirmed(_)),
+        ControlCall::Reconcile { .. } => matches!(outcome, Outcome::Reconciled(_)),
+        ControlCall::Held => matches!(outcome, Outcome::Held(_)),
+        ControlCall::Push { .. } | ControlCall::PushPiece { .. } => matches!(outcome, Outcome::Pushed(_)),
+        ControlCall::Scan(_) => matches!(outcome, Outcome::Scanned(_)),
+        ControlCall::Roll(_) => matches!(outcome, Outcome::Roll(_)),
+        ControlCall::Stopping => matches!(outcome, Outcome::Stopping(_)),
+        ControlCall::Vouch { .. } => matches!(outcome, Outcome::Vouched(_)),
+        ControlCall::TakeOver { .. } => matches!(outcome, Outcome::Consent(_)),
+        ControlCall::Revoke { .. } => matches!(outcome, Outcome::Revoked(_)),
+        ControlCall::Clock => matches!(outcome, Outcome::Clock(_)),
+        ControlCall::Raise { .. } => matches!(outcome, Outcome::Raised(_)),
+        ControlCall::Marks { .. } => matches!(outcome, Outcome::Marks(_)),
+        ControlCall::Feed { .. } => matches!(outcome, Outcome::Feed(_)),
+        ControlCall::Lock(LockCall::Acquire { .. }) => matches!(outcome, Outcome::LockAcquired(_)),
+        ControlCall::Lock(LockCall::Renew { .. }) => matches!(outcome, Outcome::LockRenewed(_)),
+        ControlCall::Lock(LockCall::Release { .. }) => matches!(outcome, Outcome::LockReleased(_)),
+        ControlCall::LockSlots => matches!(outcome, Outcome::LockSlots(_)),
+        ControlCall::Watch(_) => matches!(outcome, Outcome::LockReport(_)),
+        ControlCall::Ticket(_) => matches!(outcome, Outcome::Ticket(_)),
+        ControlCall::Edit(_) => matches!(outcome, Outcome::Edited(_)),
+        ControlCall::Report(_) => matches!(outcome, Outcome::Report(_)),
+        ControlCall::Journals => matches!(outcome, Outcome::Journals(_)),
+        ControlCall::Replicas { .. } => matches!(outcome, Outcome::Replicas(_)),
+        ControlCall::Records(_) => {
+            matches!(outcome, Outcome::RecordsDone(_) | Outcome::RecordsPage(_) | Outcome::RecordPiece(_))
         }
-        (ControlCall::Replicas { .. }, Outcome::Replicas(reply)) => {
-            ControlReply::Replicas { slots: parse_optional_slots(&reply.slots)? }
-        }
-        _ => return Err(invalid("the response does not match the request")),
-    })
+        ControlCall::BackupStatus => matches!(outcome, Outcome::BackupStatus(_)),
+        ControlCall::Backup { op, .. } => match op {
+            BackupOp::Begin { .. } | BackupOp::Update(_) | BackupOp::Leave => {
+                matches!(outcome, Outcome::CopyReceipt(_))
+            }
+            BackupOp::Find { .. } => matches!(outcome, Outcome::FoundCopies(_)),
+            BackupOp::Fetch { .. } | BackupOp::Read { .. } => matches!(outcome, Outcome::CopyPage(_)),
+            BackupOp::Take { .. } => matches!(outcome, Outcome::HandedCopies(_)),
+            BackupOp::Changes { .. } => matches!(outcome, Outcome::Changes(_)),
+        },
+    }
 }

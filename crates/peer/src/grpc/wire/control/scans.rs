@@ -1,20 +1,37 @@
-//! Converts the pages of a scan to and from protobuf.
+//! The pages of a scan.
 
 use larder_core::{Error, Key, claim::ScanReply};
-use prost::Message;
 
-use super::fields::parse_counted;
+use super::{
+    fields::Counted,
+    mapping::{Format, message},
+};
 use crate::grpc::proto;
 
 /// The most keys that a page may have. A node sends far fewer.
 const PAGE_KEYS_MAX: usize = 32_768;
 
-pub(super) fn encode_page(ScanReply { keys, matched, examined, next }: ScanReply) -> proto::Scanned {
-    let keys = proto::Keys { keys: keys.iter().map(Key::to_bytes).collect() }.encode_to_vec().into();
-    proto::Scanned { keys, matched, examined, next }
+message! {
+    ScanReply <=> Scanned {
+        keys: Counted<PAGE_KEYS_MAX, SharedKeys>,
+        matched: u32,
+        examined: u32,
+        next: Option<u32>,
+    }
 }
 
-pub(super) fn parse_page(proto::Scanned { keys, matched, examined, next }: proto::Scanned) -> Result<ScanReply, Error> {
-    let proto::Keys { keys } = parse_counted(keys, PAGE_KEYS_MAX)?;
-    Ok(ScanReply { keys: keys.into_iter().map(Key::new).collect::<Result<_, _>>()?, matched, examined, next })
+/// Keys that the receiver does not store, so they may share their frame's memory.
+struct SharedKeys;
+
+impl Format for SharedKeys {
+    type Core = Vec<Key>;
+    type Wire = proto::Keys;
+
+    fn encode(keys: &Self::Core) -> proto::Keys {
+        proto::Keys { keys: Vec::<Key>::encode(keys) }
+    }
+
+    fn parse(list: proto::Keys) -> Result<Self::Core, Error> {
+        list.keys.into_iter().map(Key::new).collect()
+    }
 }
