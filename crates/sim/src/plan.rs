@@ -249,15 +249,15 @@ impl Plan {
         let (lost_at, end) = (start + millis(rng, 700..4_000), start + millis(rng, 9_000..12_000));
         let mut add = |start, end, fault| self.faults.push(PlannedFault { start, end, fault });
         if self.discovery == Discovery::Registry && rng.bool() {
-            // The owner runs on after it was replaced, and its successor's news reach the holder late (K4).
+            // The owner runs on after it was replaced, and its successor's news reach the backup late (K4).
             add(start, end, Fault::RegistryCut { node: owner });
             add(start, end, Fault::Cut { from: next, to: owner });
             add(start, end, Fault::Delay { from: next, to: third, max: millis(rng, 500..950) });
             self.replaces_running_owner = true;
             return;
         }
-        // The owner dies while writes wait for a holder (K1), or after it has moved the copies away without that node's
-        // knowledge (K2). Their new holder may die with it (K3).
+        // The owner dies while writes wait for a backup (K1), or after it has moved the copies away without that node's
+        // knowledge (K2). Their new backup may die with it (K3).
         add(start, end, Fault::Cut { from: owner, to: next });
         for node in [owner, third].into_iter().take(rng.usize(1..=2)) {
             add(lost_at, lost_at + fault_length(rng), Fault::Crash { node, keeps_disk: true, moves: false });

@@ -132,7 +132,7 @@ impl<'a> StoppingNode<'a> {
 
     /// Tells the members that this node holds no more copies, if that is so. They would otherwise count its departure as
     /// a failure.
-    pub async fn retire_as_holder(&self) {
+    pub async fn retire_as_backup(&self) {
         self.0.0.copy_watch.retire().await;
     }
 

@@ -77,7 +77,7 @@ impl SlotGate {
         let route = view.route_to_owner(slot, key);
         match (&route, self.phase(slot, key)) {
             (KeyRoute::Local, SlotPhase::Inactive) => {
-                let taken_by = self.ownership.likely_holder(slot);
+                let taken_by = self.ownership.likely_serving_peer(slot);
                 let peer = taken_by.and_then(|name| view.peer(&name).cloned());
                 peer.map_or(KeyRoute::Local, KeyRoute::Remote)
             }

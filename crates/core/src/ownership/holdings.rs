@@ -57,7 +57,7 @@ impl SlotStates {
     }
 
     /// Keeps the claims of `slots` from timing out while their target is a member, even if it has refused them before.
-    pub(crate) fn wait_for_listed_holders(&mut self, slots: &SlotSet) {
+    pub(crate) fn wait_for_listed_previous_owners(&mut self, slots: &SlotSet) {
         self.change_all(slots, |_, entry| entry.is_first_claim = false);
     }
 

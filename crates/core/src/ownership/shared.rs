@@ -118,7 +118,7 @@ impl SlotOwnership {
     }
 
     /// Returns the peer that may hold `slot`, if this node is not active for it.
-    pub(crate) fn likely_holder(&self, slot: Slot) -> Option<Arc<str>> {
+    pub(crate) fn likely_serving_peer(&self, slot: Slot) -> Option<Arc<str>> {
         let claims = self.claims();
         let state = &claims.slots.get(slot).state;
         let peer = state.role().successor().or(state.deferred_to())?;

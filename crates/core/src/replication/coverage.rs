@@ -105,7 +105,7 @@ impl ReplicaCoverage {
 
     /// Notes which members learned that writes in each slot reached the origin. Any other member's replicas are now out
     /// of date. Call this before the owner stores the flush marks itself.
-    pub(super) fn note_flush_mark_holders<'a>(&self, stored_by: impl IntoIterator<Item = (Slot, &'a [Arc<str>])>) {
+    pub(super) fn note_flush_mark_nodes<'a>(&self, stored_by: impl IntoIterator<Item = (Slot, &'a [Arc<str>])>) {
         let mut complete = self.0.lock();
         for (slot, names) in stored_by {
             complete.retain([slot], |target| names.contains(&target.name));

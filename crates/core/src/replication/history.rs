@@ -142,7 +142,7 @@ impl JournalHistory {
         self.unseen_members.lock().clone()
     }
 
-    /// Stops treating the members that `is_seen` as possible holders of records from before the restart. Call this once
+    /// Stops treating the members that `is_seen` as possible sources of records from before the restart. Call this once
     /// every group has all its records.
     pub(super) fn mark_members_seen(&self, is_seen: impl Fn(&str) -> bool) {
         self.is_joiner.store(false, Ordering::Relaxed);

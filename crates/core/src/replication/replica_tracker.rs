@@ -62,8 +62,8 @@ pub(super) struct ReplicaTracker {
 #[derive(Default)]
 struct ReplicaLocations {
     /// The members that have or may have replicas, by slot.
-    holders: HashMap<Slot, SmallVec<[Arc<str>; 2]>>,
-    /// The slots whose holders have all records between them. The replica of a single write adds a holder too.
+    replica_nodes: HashMap<Slot, SmallVec<[Arc<str>; 2]>>,
+    /// The slots whose replica nodes have all records between them. The replica of a single write adds a node too.
     transferred: SlotSet,
     /// The slots being transferred to a member in full. A slot is removed if it recovers more records during the
     /// transfer.
@@ -240,7 +240,7 @@ impl ReplicaTracker {
     /// Stops counting on any member to have the records and flush marks of `slots`.
     pub(super) fn forget_replicas(&self, slots: &SlotSet) {
         let mut replicas = self.replicas.lock();
-        slots.iter().for_each(|slot| drop(replicas.holders.remove(&slot)));
+        slots.iter().for_each(|slot| drop(replicas.replica_nodes.remove(&slot)));
         replicas.transferred = replicas.transferred.difference(slots);
         replicas.in_transfer = replicas.in_transfer.difference(slots);
         drop(replicas);
@@ -263,17 +263,17 @@ impl ReplicaTracker {
     }
 
     /// Notes that member `name` has or may have replicas of `slot`.
-    pub(super) fn add_replica_holder(&self, slot: Slot, name: &Arc<str>) {
+    pub(super) fn add_replica_node(&self, slot: Slot, name: &Arc<str>) {
         let mut replicas = self.replicas.lock();
-        let slot_holders = replicas.holders.entry(slot).or_default();
-        if !slot_holders.contains(name) {
-            slot_holders.push(name.clone());
+        let nodes = replicas.replica_nodes.entry(slot).or_default();
+        if !nodes.contains(name) {
+            nodes.push(name.clone());
         }
     }
 
     /// Returns the members that have or may have replicas of `slot`.
-    pub(super) fn holders(&self, slot: Slot) -> SmallVec<[Arc<str>; 2]> {
-        self.replicas.lock().holders.get(&slot).cloned().unwrap_or_default()
+    pub(super) fn replica_nodes(&self, slot: Slot) -> SmallVec<[Arc<str>; 2]> {
+        self.replicas.lock().replica_nodes.get(&slot).cloned().unwrap_or_default()
     }
 
     /// Notes that a transfer of all records in `slots` is starting.
@@ -281,27 +281,27 @@ impl ReplicaTracker {
         self.replicas.lock().in_transfer = slots.clone();
     }
 
-    /// Adds `name` as a holder of the transferred slots, except those [recovered](Self::mark_recovered)
+    /// Adds `name` as a replica node of the transferred slots, except those [recovered](Self::mark_recovered)
     /// during the transfer.
     pub(super) fn finish_transfer(&self, name: &Arc<str>, view: &View) {
-        let ReplicaLocations { holders, transferred, in_transfer } = &mut *self.replicas.lock();
+        let ReplicaLocations { replica_nodes, transferred, in_transfer } = &mut *self.replicas.lock();
         *transferred = transferred.union(in_transfer);
         for slot in std::mem::take(in_transfer).iter() {
-            let slot_holders = holders.entry(slot).or_default();
-            slot_holders.retain(|name| is_staying(view, name));
-            if !slot_holders.contains(name) {
-                slot_holders.push(name.clone());
+            let nodes = replica_nodes.entry(slot).or_default();
+            nodes.retain(|name| is_staying(view, name));
+            if !nodes.contains(name) {
+                nodes.push(name.clone());
             }
         }
     }
 
-    /// Returns whether `slot` was transferred in full, all its holders stay in `view`, and `to` is one of them.
+    /// Returns whether `slot` was transferred in full, all its replica nodes stay in `view`, and `to` is one of them.
     pub(super) fn is_replicated_to(&self, slot: Slot, to: Option<&str>, view: &View) -> bool {
         let replicas = self.replicas.lock();
-        let slot_holders = replicas.holders.get(&slot).map_or(&[][..], |slot_holders| slot_holders);
-        let is_holder = to.is_some_and(|to| slot_holders.iter().any(|name| **name == *to));
-        let are_staying = slot_holders.iter().all(|name| is_staying(view, name));
-        replicas.transferred.contains(slot) && is_holder && are_staying
+        let nodes = replicas.replica_nodes.get(&slot).map_or(&[][..], |nodes| nodes);
+        let has_replicas = to.is_some_and(|to| nodes.iter().any(|name| **name == *to));
+        let are_staying = nodes.iter().all(|name| is_staying(view, name));
+        replicas.transferred.contains(slot) && has_replicas && are_staying
     }
 
     /// Returns whether this node holds `slot` and has recovered all of the group's records in it.
@@ -427,7 +427,7 @@ mod tests {
         tracker.finish_transfer(&b, &view);
         let is_copied = |slot: &Slot| tracker.is_replicated_to(*slot, Some("b"), &view);
         assert_eq!(slots.iter().map(is_copied).collect::<Vec<_>>(), [false, true]);
-        tracker.add_replica_holder(slots[0], &b);
+        tracker.add_replica_node(slots[0], &b);
         assert!(!is_copied(&slots[0]), "the replica of a write in flight is no transfer");
     }
 }

@@ -240,7 +240,7 @@ impl Replicator {
         for name in self.replica_candidates(&view, slot).into_iter().take(REPLICATE_ATTEMPTS_MAX) {
             match self.send_replicas(&name, &record.id.place.group, vec![record.clone()], deadline).await {
                 Ok(()) => {
-                    self.tracker.add_replica_holder(slot, &name);
+                    self.tracker.add_replica_node(slot, &name);
                     replicas.outcome = ReplicaOutcome::Stored(name);
                     break;
                 }
@@ -248,7 +248,7 @@ impl Replicator {
                     tracing::debug!(to = %name, %error, "failed to replicate a write to a member");
                     self.mark_suspect(&name);
                     if may_have_applied(&error) {
-                        self.tracker.add_replica_holder(slot, &name);
+                        self.tracker.add_replica_node(slot, &name);
                         (replicas.outcome, replicas.has_unconfirmed) = (ReplicaOutcome::Unknown, true);
                     }
                 }
@@ -314,13 +314,13 @@ impl Replicator {
             self.tracker.forget_replicas(&marks.iter().map(|mark| mark.place.slot).collect());
             return Ok(());
         }
-        let mut by_holder: BTreeMap<Arc<str>, Vec<usize>> = BTreeMap::new();
+        let mut by_node: BTreeMap<Arc<str>, Vec<usize>> = BTreeMap::new();
         for (index, mark) in marks.iter().enumerate() {
             for name in self.flush_mark_recipients(&view, mark.place.slot) {
-                by_holder.entry(name).or_default().push(index);
+                by_node.entry(name).or_default().push(index);
             }
         }
-        let requests = by_holder.into_iter().map(|(name, indexes)| {
+        let requests = by_node.into_iter().map(|(name, indexes)| {
             let batch: Vec<Mark> = indexes.iter().map(|index| marks[*index].clone()).collect();
 
             async move {
@@ -336,7 +336,7 @@ impl Replicator {
             }
             indexes.into_iter().for_each(|index| stored_by[index].push(name.clone()));
         }
-        self.tracker.coverage.note_flush_mark_holders(
+        self.tracker.coverage.note_flush_mark_nodes(
             marks.iter().zip(&stored_by).map(|(mark, stored_by)| (mark.place.slot, &stored_by[..])),
         );
         let if_unreplicated = |(mark, stored_by): (&Mark, SmallVec<_>)| stored_by.is_empty().then(|| mark.clone());
@@ -351,12 +351,12 @@ impl Replicator {
         Err(no_replica_target_error())
     }
 
-    /// Returns the members to send a slot's flush marks to, preferring its responsive replica holders.
+    /// Returns the members to send a slot's flush marks to, preferring its responsive replica nodes.
     fn flush_mark_recipients(&self, view: &View, slot: Slot) -> Vec<Arc<str>> {
         let target = self.tracker.coverage.target(slot);
-        let holders: BTreeSet<Arc<str>> = self.tracker.holders(slot).into_iter().chain(target).collect();
-        let holders = holders.into_iter().filter(|name| view.peer(name).is_some());
-        let (suspect, responsive): (Vec<_>, Vec<_>) = holders.partition(|name| self.is_suspect(name));
+        let replica_nodes: BTreeSet<Arc<str>> = self.tracker.replica_nodes(slot).into_iter().chain(target).collect();
+        let replica_nodes = replica_nodes.into_iter().filter(|name| view.peer(name).is_some());
+        let (suspect, responsive): (Vec<_>, Vec<_>) = replica_nodes.partition(|name| self.is_suspect(name));
         match (responsive.is_empty(), suspect.is_empty()) {
             (false, _) => responsive,
             (true, false) => suspect,

@@ -32,7 +32,7 @@ rules! {
     F2,
     /// A change of owner closes a key's fill ticket.
     F2Moved,
-    /// A lease holder counts the lease from when it sent the request.
+    /// A lessee counts the lease from when it sent the request.
     L1,
     /// Before a dead owner's slots are taken over early, every member drops its hot copies.
     L3,
@@ -95,7 +95,7 @@ rules! {
     B5Floor,
     /// After a restart, nothing is flushed or served until all members of the last view have responded.
     B6,
-    /// A write is acknowledged only once the holder of its copy has it.
+    /// A write is acknowledged only once its backup has it.
     K1,
     /// A copy is used only if no member knows a later one.
     K2,
@@ -103,7 +103,7 @@ rules! {
     K3,
     /// A member that was asked for copies accepts no more updates from an earlier owner.
     K4,
-    /// A copy stays current until the one on a better holder has filled.
+    /// A copy stays current until the one on a better backup has filled.
     K5,
     /// After a split, the keys that neither side has changed keep their values.
     M1,

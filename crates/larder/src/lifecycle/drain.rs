@@ -76,7 +76,7 @@ impl Drain<'_> {
                 join(slots, self.hand_over_feeds(budget)).await;
                 // The others may lose their quorum, but this node still has to leave in good order.
                 let _in_time = timeout_at(budget.flush_by, guard.wait_until_spared()).await;
-                stopping.retire_as_holder().await;
+                stopping.retire_as_backup().await;
             };
             guard.while_useful(budget.hand_over_by, handoff).await;
             // A handoff that was cut short has not stopped the claims.

@@ -19,7 +19,7 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         kind: MetricType::Gauge,
         labels: &["group"],
         help: "Slots without a copy for which no member can hold one",
-        read: |sources, samples| sources.each_copied(|name, it| samples.gauge(&[name], it.slots_without_holder as u64)),
+        read: |sources, samples| sources.each_copied(|name, it| samples.gauge(&[name], it.slots_without_backup as u64)),
     },
     MetricFamily {
         name: "larder_copies_held",

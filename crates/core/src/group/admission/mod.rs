@@ -111,7 +111,7 @@ impl GroupAdmission {
     /// Returns the node to redirect to for a slot that this node does not serve.
     pub(super) fn redirect_target(&self, slot: Slot, key: &[u8]) -> Option<Arc<str>> {
         let owner = || self.cluster.view().owner(slot, key).map(|member| member.name.clone());
-        self.ownership.likely_holder(slot).or_else(owner).filter(|name| name != self.cluster.name())
+        self.ownership.likely_serving_peer(slot).or_else(owner).filter(|name| name != self.cluster.name())
     }
 
     /// Returns the error for a key whose owner lacks this group, as during a rollout that adds or removes it.

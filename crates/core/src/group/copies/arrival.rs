@@ -237,7 +237,7 @@ impl CopyParts {
                     yield_now().await;
                 }
                 Err(error) => {
-                    tracing::debug!(holder = %Excerpt(backup), %error, "failed to fetch a copy");
+                    tracing::debug!(backup = %Excerpt(backup), %error, "failed to fetch a copy");
                     let failed = cursors.remove(0);
                     let is_gone = self.cluster.view().peer(backup).is_none() || keeps_no_copies(&error);
                     if !is_gone {
@@ -285,7 +285,7 @@ impl CopyParts {
         let BackupReply::Page(CopyPage { mut entries, large, .. }, next) = self.call(backup, op, timeout).await? else {
             return Err(mismatch_error());
         };
-        let peer = self.cluster.link_to(backup).ok_or_else(|| PeerError::not_sent("the holder has left"))?;
+        let peer = self.cluster.link_to(backup).ok_or_else(|| PeerError::not_sent("the backup has left"))?;
         let mut large = fetch_large(&self.cache, peer, label.id, large);
         while let Some(fetched) = large.next().await {
             if let (_, Some(entry)) = fetched? {

@@ -226,7 +226,7 @@ impl LocalBackup {
             }
         }
         if !large.is_empty() {
-            let unreached = || unreachable_error("the holder of the copy can't get a large value from its owner");
+            let unreached = || unreachable_error("the backup can't get a large value from its owner");
             let owner = self.cluster.link_to(from).ok_or_else(unreached)?;
             let mut values = fetch_large(&self.cache, owner, label.id, large);
             while let Some(fetched) = values.next().await {

@@ -74,7 +74,7 @@ pub struct CopyStats {
     /// The slots that this node owns and that have no complete copy.
     pub slots_without_copy: usize,
     /// How many of those can't get one, because no member can hold it or its backup has no room.
-    pub slots_without_holder: usize,
+    pub slots_without_backup: usize,
     /// The number of values that this node holds for others.
     pub held_values: u64,
     /// The memory that those take.
@@ -271,7 +271,7 @@ impl GroupCopies {
         self.0.history.lock().take_dropped(slots);
     }
 
-    pub(super) fn is_holder_full(&self, slot: Slot) -> bool {
+    pub(super) fn is_backup_full(&self, slot: Slot) -> bool {
         self.0.outbox.is_backup_full(slot)
     }
 
@@ -288,7 +288,7 @@ impl GroupCopies {
         let lacking = if progress.view == view.number() { owned.difference(&progress.copied) } else { owned };
         CopyStats {
             slots_without_copy: lacking.len(),
-            slots_without_holder: lacking.intersection(&progress.uncopyable).len(),
+            slots_without_backup: lacking.intersection(&progress.uncopyable).len(),
             held_values: held.items(),
             held_bytes: held.bytes(),
             restored_slots: self.0.restored_slots.sum(),
@@ -300,7 +300,7 @@ impl GroupCopies {
     /// Returns whether some slots lack a copy that they are going to get, or are about to change their backup.
     pub(crate) fn is_copying(&self) -> bool {
         let stats = self.stats();
-        stats.slots_without_copy > stats.slots_without_holder || self.0.outbox.progress().is_moving
+        stats.slots_without_copy > stats.slots_without_backup || self.0.outbox.progress().is_moving
     }
 
     /// Frees up to `entries_max` expired entries of the copies that this node holds.

@@ -59,7 +59,7 @@ impl UnconfirmedWrite<'_> {
     pub(super) async fn is_pushed_to_next_owner(&self) -> bool {
         let CopyParts { ownership, contents, .. } = &*self.copies.0;
         let slot = self.slot;
-        let Some(claimer) = ownership.likely_holder(slot) else { return false };
+        let Some(claimer) = ownership.likely_serving_peer(slot) else { return false };
         if self.copies.move_method_for(&claimer).await != MoveMethod::Pushed {
             return false;
         }

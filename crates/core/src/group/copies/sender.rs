@@ -351,7 +351,7 @@ impl CopySender {
         if let Some(health) = members.note_result(peer, result, has_failed_before) {
             let group = self.parts.cache.name();
             let member = Excerpt(to);
-            tracing::debug!(%group, %member, ?health, "a holder of copies has changed");
+            tracing::debug!(%group, %member, ?health, "a backup has changed");
             // It may be back as another run, which a static list does not show.
             if health == BackupHealth::Absent {
                 for stream in streams.iter_mut() {

@@ -25,15 +25,15 @@ const BUCKET_COUNT: usize = 1_024;
 /// nearly all tracked keys are hot.
 const BUCKET_LEN_MAX: usize = 16;
 
-/// How many holders of a key are tracked by name. Beyond this, every member counts as a holder: broadcasting the
+/// How many lessees of a key are tracked by name. Beyond this, every member counts as a lessee: broadcasting the
 /// revocation then costs no more than tracking the names.
-const HOLDERS_MAX: usize = 8;
+const LESSEES_MAX: usize = 8;
 
 /// The outstanding hot copies of one key.
 #[derive(Clone, Debug)]
 pub(in crate::group) struct KeyLease {
     /// The peers that hold a copy, or `None` if there are too many to track.
-    pub(in crate::group) holders: Option<SmallVec<[Arc<str>; 2]>>,
+    pub(in crate::group) lessees: Option<SmallVec<[Arc<str>; 2]>>,
     /// When the last copy expires.
     pub(in crate::group) expires_at: Moment,
     /// How many members had left the cluster when the lease was first granted. If more have left since, one of them may
@@ -62,12 +62,12 @@ impl LeaseTable {
         self.buckets[self.hasher.hash_one(key.as_bytes()) as usize % BUCKET_COUNT].lock()
     }
 
-    /// Grants `holder` a lease if `is_allowed` agrees and there is room, and returns whether it did. The check runs
+    /// Grants `lessee` a lease if `is_allowed` agrees and there is room, and returns whether it did. The check runs
     /// under the bucket lock, so it cannot race with the [export](Self::export) of leases to a claimer.
     pub(super) fn grant(
         &self,
         key: &Key,
-        holder: &Arc<str>,
+        lessee: &Arc<str>,
         (now, expires_at): (Moment, Moment),
         departures: u64,
         is_allowed: impl FnOnce() -> bool,
@@ -81,18 +81,18 @@ impl LeaseTable {
             Some(at) => &mut bucket[at].1,
             None if bucket.len() >= BUCKET_LEN_MAX => return false,
             None => {
-                bucket.push((key.clone(), KeyLease { holders: Some(SmallVec::new()), expires_at, departures }));
+                bucket.push((key.clone(), KeyLease { lessees: Some(SmallVec::new()), expires_at, departures }));
                 let Some((_, lease)) = bucket.last_mut() else { return false };
                 lease
             }
         };
-        if let Some(holders) = &mut lease.holders
-            && !holders.contains(holder)
+        if let Some(lessees) = &mut lease.lessees
+            && !lessees.contains(lessee)
         {
-            if holders.len() < HOLDERS_MAX {
-                holders.push(holder.clone());
+            if lessees.len() < LESSEES_MAX {
+                lessees.push(lessee.clone());
             } else {
-                lease.holders = None;
+                lease.lessees = None;
             }
         }
         lease.expires_at = lease.expires_at.max(expires_at);
@@ -151,12 +151,12 @@ mod tests {
         Moment::default() + Duration::from_millis(ms)
     }
 
-    fn grant(leases: &LeaseTable, name: &str, holder: &str, now: u64, expires_at: u64) -> bool {
-        leases.grant(&key(name), &holder.into(), (at(now), at(expires_at)), 3, || true)
+    fn grant(leases: &LeaseTable, name: &str, lessee: &str, now: u64, expires_at: u64) -> bool {
+        leases.grant(&key(name), &lessee.into(), (at(now), at(expires_at)), 3, || true)
     }
 
     #[test]
-    fn lease_tracks_latest_expiry_and_distinct_holders() {
+    fn lease_tracks_latest_expiry_and_distinct_lessees() {
         let leases = LeaseTable::default();
         assert!(
             grant(&leases, "k", "a", 0, 1_000)
@@ -164,20 +164,20 @@ mod tests {
                 && grant(&leases, "k", "a", 200, 500)
         );
         let lease = leases.get(&key("k"), at(999)).unwrap();
-        assert_eq!((lease.holders.unwrap().len(), lease.expires_at, lease.departures), (2, at(1_000), 3));
+        assert_eq!((lease.lessees.unwrap().len(), lease.expires_at, lease.departures), (2, at(1_000), 3));
         assert!(leases.is_leased(&key("k"), at(999)) && !leases.is_leased(&key("l"), at(999)));
         assert!(leases.get(&key("k"), at(1_000)).is_none() && !leases.is_leased(&key("k"), at(1_000)));
     }
 
     #[test]
-    fn more_than_eight_holders_means_all_members() {
+    fn more_than_eight_lessees_means_all_members() {
         let leases = LeaseTable::default();
-        for number in 0..HOLDERS_MAX {
+        for number in 0..LESSEES_MAX {
             assert!(grant(&leases, "k", &number.to_string(), 0, 1_000));
         }
-        assert!(leases.get(&key("k"), at(1)).unwrap().holders.is_some());
+        assert!(leases.get(&key("k"), at(1)).unwrap().lessees.is_some());
         assert!(grant(&leases, "k", "one more", 0, 1_000));
-        assert!(leases.get(&key("k"), at(1)).unwrap().holders.is_none());
+        assert!(leases.get(&key("k"), at(1)).unwrap().lessees.is_none());
     }
 
     #[test]

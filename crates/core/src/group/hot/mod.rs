@@ -35,7 +35,7 @@ use crate::{
     types::{HybridTime, Now},
 };
 
-/// How long to wait for a holder to confirm a revocation before retrying. Even a busy node needs only milliseconds.
+/// How long to wait for a lessee to confirm a revocation before retrying. Even a busy node needs only milliseconds.
 const REVOKE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The delay between revocation attempts.
@@ -189,7 +189,7 @@ impl HotCopies {
             return Ok(());
         }
         let deadline = deadline.unwrap_or_else(|| Instant::now() + HOT_LEASE_MAX + DEADLINE_GRACE);
-        // Leases granted by a previous owner have unknown holders, so wait for them to expire.
+        // Leases granted by a previous owner have unknown lessees, so wait for them to expire.
         self.admission
             .wait_for_lease_expiry(self.ownership.inherited_lease_expiry(slot, self.cache.now()), deadline)
             .await?;
@@ -198,24 +198,24 @@ impl HotCopies {
 
     /// Like [`end_leases`](Self::end_leases), but only for the leases that this node has granted.
     pub(super) async fn end_granted_leases(&self, key: &Key, deadline: Instant) -> Result<(), Error> {
-        let Some(KeyLease { holders, expires_at, departures, .. }) = self.leases.get(key, self.cache.now()) else {
+        let Some(KeyLease { lessees, expires_at, departures, .. }) = self.leases.get(key, self.cache.now()) else {
             return Ok(());
         };
         // A departed member cannot confirm a revocation.
-        if departures != self.cluster.departures() || !self.revoke(key, holders.as_deref(), expires_at).await {
+        if departures != self.cluster.departures() || !self.revoke(key, lessees.as_deref(), expires_at).await {
             self.admission.wait_for_lease_expiry(expires_at, deadline).await?;
         }
         self.leases.remove(key);
         Ok(())
     }
 
-    /// Sends a revocation to every holder. Returns whether all confirmed it before the lease expired.
-    async fn revoke(&self, key: &Key, holders: Option<&[Arc<str>]>, expires_at: Moment) -> bool {
-        let holders: Vec<Arc<str>> = match holders {
-            Some(holders) => holders.to_vec(),
+    /// Sends a revocation to every lessee. Returns whether all confirmed it before the lease expired.
+    async fn revoke(&self, key: &Key, lessees: Option<&[Arc<str>]>, expires_at: Moment) -> bool {
+        let lessees: Vec<Arc<str>> = match lessees {
+            Some(lessees) => lessees.to_vec(),
             None => self.cluster.view().peer_names(),
         };
-        let revoke_from = async |holder: Arc<str>| {
+        let revoke_from = async |lessee: Arc<str>| {
             loop {
                 let left = expires_at.since(self.cache.now());
                 if left.is_zero() {
@@ -223,14 +223,14 @@ impl HotCopies {
                 }
                 let call = ControlCall::Revoke { group: self.cache.peer_name().clone(), key: key.clone() };
                 if let Ok(ControlReply::Revoked) =
-                    self.cluster.call_peer(&holder, call, Instant::now() + REVOKE_TIMEOUT.min(left)).await
+                    self.cluster.call_peer(&lessee, call, Instant::now() + REVOKE_TIMEOUT.min(left)).await
                 {
                     return true;
                 }
                 sleep(REVOKE_BACKOFF.min(expires_at.since(self.cache.now()))).await;
             }
         };
-        join_all(holders.into_iter().map(revoke_from)).await.into_iter().all(|confirmed| confirmed)
+        join_all(lessees.into_iter().map(revoke_from)).await.into_iter().all(|confirmed| confirmed)
     }
 
     /// Handles a revocation from the owner: drops the hot copy of `key`, including one still in flight (P5). This may

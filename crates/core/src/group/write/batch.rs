@@ -108,7 +108,7 @@ impl<'a> WriteBatch<'a> {
     }
 
     /// Adds an edit that has changed nothing. It waits for the key's copy too, because it may be the retry of a removal,
-    /// which must not succeed while the holder still has the value.
+    /// which must not succeed while the backup still has the value.
     #[inline]
     pub(in crate::group) fn add_unchanged(&mut self, (number, key): (usize, &Key), BegunWrite(begun): BegunWrite<'a>) {
         if let Some(begun) = begun {

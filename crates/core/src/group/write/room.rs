@@ -38,12 +38,12 @@ impl WritePath {
         mut writes: impl Iterator<Item = &'a PeerWrite> + Clone,
     ) -> Result<(), Error> {
         let Some(room) = &self.room else { return Ok(()) };
-        let is_holder_full = |write: &PeerWrite| {
-            self.copies.as_ref().is_some_and(|it| it.is_holder_full(self.cache.slot_of(&write.key)))
+        let is_backup_full = |write: &PeerWrite| {
+            self.copies.as_ref().is_some_and(|it| it.is_backup_full(self.cache.slot_of(&write.key)))
         };
         match u64::try_from(writes.clone().map(|write| self.growth_by(write)).sum::<i64>()) {
             Ok(0) | Err(_) => Ok(()),
-            Ok(_) if writes.any(is_holder_full) => Err(self.full_error("the node that holds the key's copy")),
+            Ok(_) if writes.any(is_backup_full) => Err(self.full_error("the node that holds the key's copy")),
             Ok(needed) => self.take_room(room, needed),
         }
     }

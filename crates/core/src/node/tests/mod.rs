@@ -280,7 +280,7 @@ async fn claim_that_is_redirected_in_a_circle_ends() {
         }
     }
     // A claim from a node's start times out, so make these ordinary ones.
-    d.0.ownership.slots().wait_for_listed_holders(&Slot::all().collect());
+    d.0.ownership.slots().wait_for_listed_previous_owners(&Slot::all().collect());
     tokio::spawn(d.clone().claim_slots());
     sleep(HANDOFF_TIME).await;
     assert!(d.has_all_its_slots());

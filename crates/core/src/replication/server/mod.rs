@@ -316,7 +316,7 @@ impl ReplicaServer {
             return SlotSet::default();
         }
         // Read the recovered slots first. Recovery forgets which member has a slot's replicas before it marks the slot
-        // as recovered, so this order never reports an outdated holder.
+        // as recovered, so this order never reports an outdated replica node.
         let recovered = self.ownership.slots().recovered();
         self.tracker.coverage.covered_by(requester).intersection(&recovered)
     }

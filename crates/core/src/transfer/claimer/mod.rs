@@ -154,7 +154,7 @@ impl Claimer {
             tracing::info!(slots = claimed.len(), "claiming slots back");
             if self.authority.uses_proofs() {
                 // With a registry, a member that has refused this node either lists it soon or is removed.
-                self.ownership.slots().wait_for_listed_holders(&claimed);
+                self.ownership.slots().wait_for_listed_previous_owners(&claimed);
             }
             // Unreachable members may keep serving these slots, so reconcile once they are back.
             for name in view.peer_names() {

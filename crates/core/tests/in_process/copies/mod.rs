@@ -146,7 +146,7 @@ async fn values_survive_a_drain_a_join_and_one_crash_after_another() {
         cluster.assert_all(3, "v").await;
     }
     cluster.put_all(3, "alone").await;
-    wait_until(TIMEOUT, || cluster.copies(3).slots_without_holder == Slot::all().count()).await;
+    wait_until(TIMEOUT, || cluster.copies(3).slots_without_backup == Slot::all().count()).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -197,7 +197,7 @@ async fn writes_go_on_beside_a_member_that_keeps_no_copies() {
     cluster.put_all(0, "v").await;
     assert!(started_at.elapsed() < Duration::from_secs(1));
     let stats = cluster.copies(0);
-    assert!(stats.slots_without_holder > 0 && stats.slots_without_holder == stats.slots_without_copy);
+    assert!(stats.slots_without_backup > 0 && stats.slots_without_backup == stats.slots_without_copy);
 }
 
 /// Leaves the key's stand-in with "old" in its copy, and the third node with "new" in a later one.
@@ -384,7 +384,7 @@ async fn copy_is_filled_again_soon_after_its_holder_has_room() {
     let cluster = start_with(members(&names(2)), open).await;
     cluster.put_all(0, &"x".repeat(20_000)).await;
     sleep(Duration::from_secs(1)).await;
-    assert!(cluster.copies(0).slots_without_holder > 0);
+    assert!(cluster.copies(0).slots_without_backup > 0);
     cluster.groups[1].set_config(with_mib(64)).unwrap();
     cluster.wait_for_copies(0..2).await;
     assert_eq!(cluster.copies(1).held_values, cluster.groups[0].store_stats().main.items);

@@ -157,7 +157,7 @@ async fn crash_at_the_moment_that_a_drained_node_leaves_loses_nothing() {
     cluster.nodes[0].handed_over().await;
     let stopping = StoppingNode::new(&cluster.nodes[0]);
     stopping.wait_for_copies().await;
-    stopping.retire_as_holder().await;
+    stopping.retire_as_backup().await;
     for index in 0..2 {
         cluster.crash(index);
         cluster.remove(index, &[2]);

@@ -57,8 +57,8 @@ impl Exceptions<'_> {
         allowances.losses.extend(self.reported_losses(key));
         // As in a handoff, the ttl of a copy counts from its arrival, so a restored value has had one more transit.
         let ttl = key.ttl.unwrap_or_default();
-        let to_holder = |step: Period| (step.clone(), self.transit_time(&(step.start.saturating_sub(ttl)..step.end)));
-        allowances.transits.extend(self.moves(key).into_iter().map(to_holder));
+        let to_backup = |step: Period| (step.clone(), self.transit_time(&(step.start.saturating_sub(ttl)..step.end)));
+        allowances.transits.extend(self.moves(key).into_iter().map(to_backup));
         allowances
     }
 
@@ -167,9 +167,9 @@ impl Exceptions<'_> {
         period.start..disagreements.map(|it| it.end).fold(end, Duration::max) + MERGE_TIME
     }
 
-    /// "If the holder falls silent, writes wait about 1.5 s and go to the next member. Without one, they are
+    /// "If the backup falls silent, writes wait about 1.5 s and go to the next member. Without one, they are
     /// `indeterminate`" (K1). Returns when that may be so for a request.
-    pub(super) fn waits_for_holders(&self, key: &KeyHistory, request: &Operation) -> Vec<Period> {
+    pub(super) fn waits_for_backups(&self, key: &KeyHistory, request: &Operation) -> Vec<Period> {
         if !key.group.has_copies || key.usage == Usage::Lock || request.op == OpKind::Get {
             return Vec::new();
         }

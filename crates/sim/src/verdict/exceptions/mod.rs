@@ -231,7 +231,7 @@ impl<'a> Exceptions<'a> {
                     .extend(failures.into_iter().filter(is_of_pair).map(|it| it.start..it.end.min(it.start + limit)));
             }
         }
-        outages.extend(self.waits_for_holders(key, request));
+        outages.extend(self.waits_for_backups(key, request));
         outages.push(self.formation());
         // A new cluster's "first lock still waits for `lease_ttl`", and a slot that moves before then waits again (C6).
         if self.needs_proof(key) {

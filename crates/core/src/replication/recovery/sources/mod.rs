@@ -19,7 +19,7 @@ use crate::support::{Rule, is_enabled};
 
 type Names = BTreeSet<Arc<str>>;
 
-/// What a node knows about the possible holders of records when it starts a recovery.
+/// What a node knows about the possible sources of records when it starts a recovery.
 #[derive(Default)]
 pub(super) struct SourceCandidates {
     /// The members of the current view, including this node.

@@ -1,5 +1,5 @@
 //! Runs [`RecordSources`] through every order of responses, failures and view changes among four peers, for every place
-//! where an acknowledged record can be. A recovery must not complete before it has heard from one of its holders.
+//! where an acknowledged record can be. A recovery must not complete before it has heard from a node that has it.
 //!
 //! `a` and `b` are listed from the start, `late` appears at any time, and `gone` has just departed.
 
@@ -23,7 +23,7 @@ enum Arrival {
     Unrecovered(&'static [&'static str]),
 }
 
-/// Each arrival, with the holders of a record that it allows. A single holder was alone when it wrote the record.
+/// Each arrival, with the nodes on which it allows a record. A single node was alone when it wrote the record.
 ///
 /// A record on `b` and `gone` is missed if `a` names neither. `docs/internals/races.md` lists that coincidence.
 const CASES: [(Arrival, &[&[&str]]); 5] = [
@@ -75,7 +75,7 @@ impl RecoveryState {
         next
     }
 
-    fn successors(&self, arrival: Arrival, holders: &[&str]) -> Vec<Self> {
+    fn successors(&self, arrival: Arrival, stored_on: &[&str]) -> Vec<Self> {
         let mut all = Vec::new();
         for name in self.queried.difference(&self.sources.responded) {
             let missing = match arrival {
@@ -86,7 +86,7 @@ impl RecoveryState {
             all.extend([true, false].map(|is_down| self.after(|next| next.sources.set_unreachable(name, is_down))));
         }
         // The only copy is lost with a member that is removed.
-        for name in PEERS.into_iter().filter(|name| self.view.contains(*name) && holders != [*name]) {
+        for name in PEERS.into_iter().filter(|name| self.view.contains(*name) && stored_on != [*name]) {
             all.push(self.after(|next| next.view.retain(|other| &**other != name)));
         }
         if !self.has_listed_late {
@@ -97,21 +97,23 @@ impl RecoveryState {
 }
 
 #[test]
-fn no_recovery_completes_without_a_holder_of_the_record() {
+fn no_recovery_completes_without_a_node_that_has_the_record() {
     let (mut states, mut skipping) = (0, 0);
-    for (arrival, holders) in CASES.iter().flat_map(|(arrival, all)| all.iter().map(|holders| (*arrival, *holders))) {
+    for (arrival, stored_on) in
+        CASES.iter().flat_map(|(arrival, all)| all.iter().map(|stored_on| (*arrival, *stored_on)))
+    {
         let (mut seen, mut open) = (HashSet::new(), vec![RecoveryState::start(arrival)]);
         while let Some(state) = open.pop() {
             if !seen.insert(state.clone()) {
                 continue;
             }
             if state.sources.is_complete() {
-                let has_record = !state.sources.responded.is_disjoint(&names(holders));
-                let is_unknowable = holders.contains(&"late") && !state.has_listed_late;
-                assert!(has_record || is_unknowable, "{arrival:?}, on {holders:?}: {state:#?}");
+                let has_record = !state.sources.responded.is_disjoint(&names(stored_on));
+                let is_unknowable = stored_on.contains(&"late") && !state.has_listed_late;
+                assert!(has_record || is_unknowable, "{arrival:?}, on {stored_on:?}: {state:#?}");
                 skipping += usize::from(!state.sources.pending.is_empty());
             } else {
-                let next = state.successors(arrival, holders);
+                let next = state.successors(arrival, stored_on);
                 assert!(next.iter().any(|next| next.sources.responded != state.sources.responded), "stuck: {state:#?}");
                 open.extend(next);
             }
