@@ -465,7 +465,7 @@ impl WriteSimCluster {
                 (text(hit.into_value().as_ref()), meta.tier, meta.version, left)
             });
             let lease =
-                inner.hot_copies.tables().1.get(&self.key, now).map(|lease| (lease.holders, tenths(lease.expires_at)));
+                inner.hot_copies.tables().1.get(&self.key, now).map(|lease| (lease.lessees, tenths(lease.expires_at)));
             let ownership = inner.admission.ownership();
             let ownership =
                 if self.scenario.view_changes > 0 { ownership.fingerprint(self.slot, now) } else { String::new() };
