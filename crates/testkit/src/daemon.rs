@@ -227,6 +227,11 @@ impl Daemon {
         send_request(self.admin_address, request(Method::POST, path, &[], "")).await.unwrap()
     }
 
+    /// Returns the contents of the configuration file.
+    pub fn config(&self) -> String {
+        fs::read_to_string(self.file(CONFIG_FILE_NAME)).unwrap()
+    }
+
     /// Overwrites the configuration file. The change takes effect on the next reload.
     pub fn rewrite_config(&self, config: &str) {
         fs::write(self.file(CONFIG_FILE_NAME), config).unwrap();

@@ -18,5 +18,6 @@ pub mod log;
 pub mod loopback;
 pub mod needs;
 pub mod poll;
+pub mod pool;
 pub mod proxy;
 pub mod servers;

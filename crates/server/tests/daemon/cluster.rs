@@ -1,21 +1,26 @@
 //! Starts and controls a cluster of daemon processes.
+//!
+//! A test under load changes the [`Cluster`], while clients from [`larder_testkit::pool`] find its nodes through its
+//! [`Balancer`] and report to a [`Checker`](crate::support::checker::Checker).
 
 use std::{
+    mem,
     net::SocketAddr,
     ops::{Deref, DerefMut},
-    path::Path,
+    path::{Path, PathBuf},
+    time::Duration,
 };
 
 use futures_util::future::join_all;
 use larder_testkit::{
-    daemon::Daemon,
+    daemon::{Daemon, command_for, larder},
     http::client::{GROUP, get},
     loopback::ReservedPort,
 };
 
 use crate::{
-    gossip::{gossip_config, wait_for_members, wait_until_settled},
-    support::gossip_relays::GossipRelays,
+    gossip::{CONVERGENCE_TIMEOUT, gossip_config, wait_for_members_within, wait_until_settled},
+    support::{balancer::Balancer, gossip_relays::GossipRelays},
 };
 
 /// The transport between the daemons of a cluster.
@@ -46,10 +51,15 @@ macro_rules! over_each_transport {
 }
 pub(crate) use over_each_transport;
 
-/// Daemons named `a`, `b`, `c` and so on, which keep their addresses across restarts.
+/// Daemons named `a`, `b`, `c` and so on. A stopped node keeps its index and its configuration.
+#[derive(Default)]
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Daemon>,
     pub(crate) configs: Vec<String>,
+    /// Gets each node once it is ready.
+    pub(crate) balancer: Balancer,
+    /// The build of the nodes that start from now on, if it is not the one under test.
+    pub(crate) binary: Option<PathBuf>,
     /// The ports of static nodes, which tests still call after a node has stopped.
     ports: Vec<NodePorts>,
     /// The gossip relays, if the cluster uses gossip.
@@ -88,8 +98,16 @@ impl Cluster {
     /// Starts `len` gossip nodes, each with its own data directory under `data`, and waits until their views agree.
     pub(crate) async fn with_gossip(len: usize, groups: &str, data: &Path) -> Self {
         let cluster = Self::configure_gossip(len, groups, data).await.launch(&[]).await;
-        cluster.wait_for_view(&Vec::from_iter(0..len)).await;
-        wait_until_settled(&Vec::from_iter(&cluster.nodes)).await;
+        cluster.settle().await;
+        cluster
+    }
+
+    /// Takes over nodes that are ready.
+    pub(crate) fn of(nodes: impl IntoIterator<Item = Daemon>) -> Self {
+        let mut cluster = Self::default();
+        for (index, node) in nodes.into_iter().enumerate() {
+            cluster.adopt(index, node);
+        }
         cluster
     }
 
@@ -118,7 +136,7 @@ impl Cluster {
                  [cluster]\ndiscovery = \"static\"\n{members}\n{groups}"
             )
         };
-        Self { nodes: Vec::new(), configs: lists.iter().enumerate().map(config).collect(), ports, relays: None }
+        Self { configs: lists.iter().enumerate().map(config).collect(), ports, ..Self::default() }
     }
 
     /// Configures gossip nodes without starting them.
@@ -130,27 +148,82 @@ impl Cluster {
             let node = format!("{}\ndata_dir = {:?}", relays.listeners(index), data.join(&name));
             gossip_config(&name, &node, &relays.bind_address(index).to_string(), &seeds, groups)
         };
-        Self { nodes: Vec::new(), configs: (0..len).map(config).collect(), ports: Vec::new(), relays: Some(relays) }
+        Self { configs: (0..len).map(config).collect(), relays: Some(relays), ..Self::default() }
     }
 
     /// Starts all nodes together with `flags`, and waits until they are ready.
     pub(crate) async fn launch(mut self, flags: &[&str]) -> Self {
-        self.nodes = join_all(self.configs.iter().map(|config| Daemon::start_with_flags(config, flags))).await;
+        self.start_nodes(&Vec::from_iter(0..self.configs.len()), flags).await;
         self
+    }
+
+    /// Sets the configuration for a node's next start. A new node takes the first unused index.
+    pub(crate) fn configure(&mut self, index: usize, config: String) {
+        replace_or_push(&mut self.configs, index, config);
+    }
+
+    /// Starts nodes together, and waits until they are ready. Returns the daemons that they replace.
+    pub(crate) async fn start_nodes(&mut self, indices: &[usize], flags: &[&str]) -> Vec<Daemon> {
+        let starts = indices.iter().map(async |&index| {
+            let node = self.spawn(index, flags).ready().await;
+            self.balancer.add(index, &node);
+            (index, node)
+        });
+        let started = join_all(starts).await;
+        let mut replaced = Vec::new();
+        for (index, node) in started {
+            replaced.extend(replace_or_push(&mut self.nodes, index, node));
+        }
+        replaced
+    }
+
+    /// Spawns a node's process, which is not part of the cluster until it is [adopted](Self::adopt).
+    pub(crate) fn spawn(&self, index: usize, flags: &[&str]) -> Daemon {
+        let mut command = self.binary.as_deref().map_or_else(larder, command_for);
+        Daemon::serve(&mut command, &self.configs[index], flags)
+    }
+
+    /// Takes over a node that is ready, in place of any earlier node at `index`.
+    pub(crate) fn adopt(&mut self, index: usize, node: Daemon) {
+        self.configure(index, node.config());
+        self.balancer.add(index, &node);
+        replace_or_push(&mut self.nodes, index, node);
+    }
+
+    /// Stops a node, which must exit successfully within `time`. It gets requests until then, unless it was withdrawn.
+    pub(crate) async fn stop(&self, index: usize, time: Duration) {
+        self.nodes[index].stop_within(time).await;
+        self.balancer.remove(index);
+    }
+
+    /// Kills a node, and sends it no more requests.
+    pub(crate) fn kill(&mut self, index: usize) {
+        self.nodes[index].kill();
+        self.balancer.remove(index);
+    }
+
+    /// Waits until all nodes are in each other's views, and have claimed their slots.
+    pub(crate) async fn settle(&self) {
+        self.wait_for_view(&Vec::from_iter(0..self.nodes.len())).await;
+        wait_until_settled(&Vec::from_iter(&self.nodes)).await;
     }
 
     /// Waits until the view of each given node contains exactly the given nodes.
     pub(crate) async fn wait_for_view(&self, indices: &[usize]) {
+        self.wait_for_view_within(CONVERGENCE_TIMEOUT, indices).await;
+    }
+
+    pub(crate) async fn wait_for_view_within(&self, timeout: Duration, indices: &[usize]) {
         let mut indices = indices.to_vec();
         indices.sort_unstable();
         let names: Vec<String> = indices.iter().map(|index| name(*index).to_string()).collect();
         let nodes: Vec<&Daemon> = indices.iter().map(|index| &self.nodes[*index]).collect();
-        wait_for_members(&nodes, &names.iter().map(String::as_str).collect::<Vec<_>>()).await;
+        wait_for_members_within(timeout, &nodes, &names.iter().map(String::as_str).collect::<Vec<_>>()).await;
     }
 
-    /// Restarts a killed node with the same name and address and an empty cache.
+    /// Restarts a stopped node with the same configuration and an empty cache.
     pub(crate) async fn restart(&mut self, index: usize) {
-        self.nodes[index] = Daemon::start(&self.configs[index]).await;
+        self.start_nodes(&[index], &[]).await;
     }
 
     /// Kills all nodes, then restarts one after the other.
@@ -161,9 +234,9 @@ impl Cluster {
         }
     }
 
-    /// Like `restart`, but doesn't wait for readiness, which may depend on other nodes.
+    /// Like `restart`, but doesn't wait for readiness, which may depend on other nodes. The balancer is not told.
     pub(crate) async fn restart_unready(&mut self, index: usize) {
-        self.nodes[index] = Daemon::start_unready(&self.configs[index]).await;
+        self.nodes[index] = self.spawn(index, &[]).listening().await;
     }
 
     /// Rewrites the member list in a node's configuration file. It takes effect on the next reload.
@@ -227,6 +300,21 @@ impl DerefMut for Cluster {
     }
 }
 
+/// Returns whether a node's `/v1/cluster` shows `len` serving members, and that the node has claimed its slots.
+pub(crate) fn is_settled(status: &serde_json::Value, len: usize) -> bool {
+    let members = status["members"].as_array().unwrap();
+    let serving = members.iter().filter(|member| member["state"] == "serving");
+    serving.count() == len && status["view"]["settled"] == true
+}
+
+fn replace_or_push<T>(items: &mut Vec<T>, index: usize, item: T) -> Option<T> {
+    if index == items.len() {
+        items.push(item);
+        return None;
+    }
+    Some(mem::replace(&mut items[index], item))
+}
+
 /// Formats the `members` line of a configuration file.
 fn members_line(ports: &[NodePorts], list: &str) -> String {
     let members = list.bytes().map(|letter| {
@@ -236,6 +324,6 @@ fn members_line(ports: &[NodePorts], list: &str) -> String {
     format!("members = {:?}", members.collect::<Vec<_>>())
 }
 
-fn name(index: usize) -> char {
+pub(crate) fn name(index: usize) -> char {
     char::from(b"abcdefgh"[index])
 }

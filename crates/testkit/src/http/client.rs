@@ -1,6 +1,6 @@
 //! An HTTP client that sends paths verbatim and never follows redirects.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{collections::HashMap, net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request};
@@ -86,6 +86,32 @@ impl Connection {
         let (head, body) = self.0.send_request(request).await?.into_parts();
         let body = body.collect().await?.to_bytes();
         Ok(HttpResponse { status: head.status.as_u16(), headers: head.headers, body })
+    }
+}
+
+/// One client's keep-alive connections, at most one for each address.
+#[derive(Default)]
+pub struct Connections(HashMap<SocketAddr, Connection>);
+
+impl Connections {
+    /// Sends a request, on a new connection if the server has closed the idle one. A request that fails or is
+    /// cancelled closes its connection.
+    pub async fn send(
+        &mut self,
+        address: SocketAddr,
+        request: Request<Full<Bytes>>,
+    ) -> Result<HttpResponse, RequestError> {
+        let mut connection = match self.0.remove(&address) {
+            Some(connection) if !connection.is_closed() => connection,
+            _ => Connection::open(address).await?,
+        };
+        let response = connection.send(request).await?;
+        self.0.insert(address, connection);
+        Ok(response)
+    }
+
+    pub fn close(&mut self, address: SocketAddr) {
+        self.0.remove(&address);
     }
 }
 

@@ -1,5 +1,7 @@
-//! Clients, origins and relays that the tests share.
+//! Clients, checks, origins and relays that the tests share.
 
+pub(super) mod balancer;
+pub(super) mod checker;
 pub(super) mod concurrent_gets;
 pub(super) mod gossip_relays;
 pub(super) mod malformed_requests;
