@@ -4,27 +4,27 @@
 //! such retries are acceptable.
 
 use std::{
-    collections::HashMap,
     net::SocketAddr,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
 
 use fastrand::Rng;
 use parking_lot::Mutex;
-use tokio::{
-    task::JoinSet,
-    time::{Instant, MissedTickBehavior, interval, sleep, timeout},
-};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use super::{
-    client::{Connection, get, key_path, origin_value},
+    client::{Connections, get, key_path, origin_value},
     origin::Origin,
 };
-use crate::{daemon::Daemon, poll::POLL_INTERVAL};
+use crate::{
+    daemon::Daemon,
+    poll::POLL_INTERVAL,
+    pool::{ClientControl, ClientPool},
+};
 
 /// A failed get is retried once, on another node.
 const ATTEMPTS_MAX: usize = 2;
@@ -90,7 +90,7 @@ impl TrafficReport {
 /// A set of running clients, which stop when this is dropped.
 pub struct Traffic {
     shared: Arc<TrafficState>,
-    tasks: JoinSet<()>,
+    pool: ClientPool,
 }
 
 struct TrafficState {
@@ -99,7 +99,6 @@ struct TrafficState {
     started: AtomicUsize,
     /// The number of completed gets per caller.
     completed: Box<[AtomicUsize]>,
-    stopped: AtomicBool,
     report: Mutex<TrafficReport>,
 }
 
@@ -117,15 +116,14 @@ impl Traffic {
             plan,
             addresses: Mutex::new(addresses.into_iter().collect()),
             started: AtomicUsize::new(0),
-            stopped: AtomicBool::new(false),
             report: Mutex::default(),
         });
-        let mut tasks = JoinSet::new();
+        let mut pool = ClientPool::default();
         for caller in 0..shared.plan.callers {
-            tasks.spawn(run_caller(shared.clone(), caller));
+            pool.spawn(|control| run_caller(control, shared.clone(), caller));
         }
-        tasks.spawn(record_windows(shared.clone(), origin.clone()));
-        Self { shared, tasks }
+        pool.spawn(|control| record_windows(control, shared.clone(), origin.clone()));
+        Self { shared, pool }
     }
 
     /// Starts one client that alternates between the `cached` keys and new ones, whose names start with `new`.
@@ -170,22 +168,20 @@ impl Traffic {
     }
 
     /// Stops the clients and returns their results.
-    pub async fn stop(mut self) -> TrafficReport {
-        self.shared.stopped.store(true, Relaxed);
-        while let Some(completed) = self.tasks.join_next().await {
-            completed.unwrap();
-        }
-        self.shared.report.lock().clone()
+    pub async fn stop(self) -> TrafficReport {
+        let control = self.pool.stop().await;
+        let report = self.shared.report.lock().clone();
+        TrafficReport { gets: control.requests(), slowest: control.latency_max(), ..report }
     }
 }
 
-async fn run_caller(shared: Arc<TrafficState>, caller: usize) {
+async fn run_caller(control: ClientControl, shared: Arc<TrafficState>, caller: usize) {
     let mut random = Rng::with_seed(caller as u64);
     let TrafficPlan { keys, adds_new_keys, pause, .. } = &shared.plan;
-    let mut connections = HashMap::new();
+    let mut connections = Connections::default();
     let mut ticker = interval(*pause);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    while !shared.stopped.load(Relaxed) {
+    while control.is_running() {
         ticker.tick().await;
         let number = shared.started.fetch_add(1, Relaxed);
         let round = number / shared.addresses.lock().len();
@@ -197,29 +193,27 @@ async fn run_caller(shared: Arc<TrafficState>, caller: usize) {
         let start = Instant::now();
         shared.get(key, first, &mut connections).await;
         shared.completed[caller].fetch_add(1, Relaxed);
-        let mut report = shared.report.lock();
-        report.gets += 1;
-        report.slowest = report.slowest.max(start.elapsed());
+        control.record(start.elapsed());
     }
 }
 
 /// Records the number of gets and loads in each window.
-async fn record_windows(shared: Arc<TrafficState>, origin: Origin) {
+async fn record_windows(control: ClientControl, shared: Arc<TrafficState>, origin: Origin) {
     let mut ticker = interval(shared.plan.window);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticker.tick().await;
-    let mut before = WindowCounts { gets: shared.report.lock().gets, loads: origin.request_count() };
-    while !shared.stopped.load(Relaxed) {
+    let mut before = WindowCounts { gets: control.requests(), loads: origin.request_count() };
+    while control.is_running() {
         ticker.tick().await;
         let mut report = shared.report.lock();
-        let now = WindowCounts { gets: report.gets, loads: origin.request_count() };
+        let now = WindowCounts { gets: control.requests(), loads: origin.request_count() };
         report.windows.push(WindowCounts { gets: now.gets - before.gets, loads: now.loads - before.loads });
         before = now;
     }
 }
 
 impl TrafficState {
-    async fn get(&self, key: &str, first: usize, connections: &mut HashMap<SocketAddr, Connection>) {
+    async fn get(&self, key: &str, first: usize, connections: &mut Connections) {
         for attempt in 0..ATTEMPTS_MAX {
             let address = {
                 let addresses = self.addresses.lock();
@@ -231,7 +225,7 @@ impl TrafficState {
                 Ok(Err(error)) => error,
                 Err(_) => AttemptError::Unreachable(format!("no answer in {RESPONSE_TIMEOUT:?}")),
             };
-            connections.remove(&address);
+            connections.close(address);
             let mut report = self.report.lock();
             let reason = match error {
                 AttemptError::Unreachable(reason) => {
@@ -249,19 +243,9 @@ impl TrafficState {
         }
     }
 
-    async fn try_get(
-        &self,
-        key: &str,
-        address: SocketAddr,
-        connections: &mut HashMap<SocketAddr, Connection>,
-    ) -> Result<(), AttemptError> {
-        let unreached = |error: super::client::RequestError| AttemptError::Unreachable(error.to_string());
-        // Reconnect if the node closed the connection while it was idle. That doesn't count as a failure.
-        if connections.get(&address).is_none_or(Connection::is_closed) {
-            connections.insert(address, Connection::open(address).await.map_err(unreached)?);
-        }
-        let Some(connection) = connections.get_mut(&address) else { unreachable!("it was just put there") };
-        let response = connection.send(get(&(self.plan.path)(key))).await.map_err(unreached)?;
+    async fn try_get(&self, key: &str, address: SocketAddr, connections: &mut Connections) -> Result<(), AttemptError> {
+        let result = connections.send(address, get(&(self.plan.path)(key))).await;
+        let response = result.map_err(|error| AttemptError::Unreachable(error.to_string()))?;
         if response.status == 200 && response.body == origin_value(key) {
             return Ok(());
         }
