@@ -1,30 +1,26 @@
 //! [`Clients`]: uses all groups and locks through the nodes that are ready, and never repeats a request.
 
-use std::{
-    cell::{Cell, RefCell},
-    rc::Rc,
-    time::Duration,
-};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use http::{Method, Request};
 use http_body_util::Full;
 use larder_testkit::{
-    daemon::Daemon,
-    http::client::{HttpResponse, get, request},
+    http::client::{HttpResponse, get, request, send_request},
     poll::POLL_INTERVAL,
+    pool::ClientControl,
 };
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use super::{
-    deployment::{ADDED_GROUP, Deployment, STALE_GROUP},
-    ledger::{Ledger, value},
+    platform::{ADDED_GROUP, Platform, STALE_GROUP},
     sessions::Sessions,
+    traffic::{Traffic, value},
 };
 use crate::{
     locks::services::{acquire_request, parse_grant, release_request, renew_request},
-    support::sink::SinkMode,
+    support::sink::{Sink, SinkMode},
 };
 
 pub(super) const KEYS_PER_GROUP: usize = 200;
@@ -40,60 +36,37 @@ const STEP_INTERVAL: Duration = Duration::from_millis(40);
 /// The ttl of the values in the plain group, which is longer than any row takes.
 const PLAIN_TTL: Duration = Duration::from_secs(600);
 
-/// Chooses the node for each request, and counts the requests and their failures.
-pub(super) struct Traffic<'a> {
-    deployment: &'a Deployment,
-    pub(super) requests: Cell<usize>,
-    pub(super) failed: RefCell<Vec<String>>,
-}
-
-impl Traffic<'_> {
-    /// Returns a ready node that has `group`. Keep it until the request has ended.
-    pub(super) async fn next_node(&self, group: &str) -> Rc<Daemon> {
-        loop {
-            if let Some(node) = self.deployment.next_ready(group).await {
-                self.requests.update(|count| count + 1);
-                return node;
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-    }
-}
-
-pub(super) struct Clients<'a> {
-    deployment: &'a Deployment,
-    pub(super) traffic: Traffic<'a>,
-    pub(super) ledger: Ledger,
+pub(super) struct Clients {
+    pub(super) traffic: Traffic,
     /// The token of each lock that is held throughout.
     tokens: Vec<String>,
 }
 
-impl<'a> Clients<'a> {
+impl Clients {
     /// Caches a value for every key, and acquires the locks.
-    pub(super) async fn prepare(deployment: &'a Deployment) -> Self {
-        let traffic = Traffic { deployment, requests: Cell::new(0), failed: RefCell::default() };
-        let mut clients = Self { deployment, traffic, ledger: Ledger::default(), tokens: Vec::new() };
+    pub(super) async fn prepare(platform: &Platform) -> Self {
+        let traffic = Traffic::new(platform.cluster.balancer.clone());
+        let mut clients = Self { traffic, tokens: Vec::new() };
         let origins = [
-            ("read", &deployment.origin),
-            (ADDED_GROUP, &deployment.added_origin),
-            (STALE_GROUP, &deployment.failing_origin),
+            ("read", &platform.origin),
+            (ADDED_GROUP, &platform.added_origin),
+            (STALE_GROUP, &platform.failing_origin),
         ];
         for step in 0..KEYS_PER_GROUP {
             for (group, origin) in origins {
                 origin.set(&key(group, step), &value_of(step));
-                clients.ledger.record(&key(group, step), value_of(step), None, Instant::now());
+                clients.traffic.checker.record(&key(group, step), Some(value_of(step)));
             }
             tokio::join!(join_all(GROUPS.map(|group| clients.put(group, step))), clients.get(STALE_GROUP, step));
         }
-        deployment.failing_origin.set_mode(SinkMode::Failing);
+        platform.failing_origin.set_mode(SinkMode::Failing);
         clients.sessions().fill().await;
-        assert!(deployment.all_have_evicted().await, "the evicting group is not full");
+        assert!(platform.all_have_evicted().await, "the evicting group is not full");
         // A new cluster grants no locks during its registry's first lease.
         for number in 0..4 * HELD_LOCKS {
             while clients.acquire(&key("first", number)).await.is_none() {
                 assert!(
-                    deployment.has_lease()
-                        && clients.traffic.failed.borrow_mut().pop().unwrap().contains("no-authority")
+                    platform.has_lease() && clients.traffic.failed.borrow_mut().pop().unwrap().contains("no-authority")
                 );
                 sleep(POLL_INTERVAL).await;
             }
@@ -103,6 +76,8 @@ impl<'a> Clients<'a> {
             clients.tokens.push(token);
         }
         clients.get_all().await;
+        // The requests so far are not part of the row.
+        clients.traffic.control = ClientControl::default();
         clients
     }
 
@@ -118,16 +93,15 @@ impl<'a> Clients<'a> {
         }
     }
 
-    /// Runs one client for each group, one for Redis and one for locks, until `event` has completed.
+    /// Runs one client for each group, one for Redis and one for locks, until they are stopped.
     ///
     /// Nobody reads the stale values meanwhile. A miss waits only briefly for the previous owner, and the origin is down.
-    pub(super) async fn run_during(&self, event: impl Future<Output = ()>) {
-        let is_over = Cell::new(false);
-        let added = self.deployment.adds_group.get().then_some(ADDED_GROUP);
+    pub(super) async fn run(&self, uses_added_group: bool) {
+        let added = uses_added_group.then_some(ADDED_GROUP);
         let clients = GROUPS.into_iter().chain(["locks", "sessions"]).chain(added).map(async |group| {
             let mut pace = interval(STEP_INTERVAL);
             pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            for step in (KEYS_PER_GROUP..).take_while(|_| !is_over.get()) {
+            for step in self.traffic.control.steps().map(|step| KEYS_PER_GROUP + step) {
                 pace.tick().await;
                 if group == "locks" {
                     self.use_locks(step).await;
@@ -140,54 +114,48 @@ impl<'a> Clients<'a> {
                 }
             }
         });
-        let event = async {
-            event.await;
-            is_over.set(true);
-        };
-        tokio::join!(join_all(clients), event);
+        join_all(clients).await;
     }
 
     /// Waits until each client has had time for several more steps.
     pub(super) async fn wait_for_requests(&self) {
-        let enough = self.traffic.requests.get() + 250;
-        while self.traffic.requests.get() < enough {
-            sleep(POLL_INTERVAL).await;
-        }
+        self.traffic.control.wait_for_requests(250).await;
     }
 
     /// Waits until the origin has every acknowledged write.
-    pub(super) async fn wait_for_origin(&self) {
-        let written = [self.ledger.values("through"), self.ledger.values("behind")].concat();
-        self.deployment
-            .origin
-            .wait_for_rows("the last writes", |rows| written.iter().all(|(key, value)| rows.get(key) == Some(value)))
-            .await;
+    pub(super) async fn wait_for_origin(&self, origin: &Sink) {
+        let written = (0..KEYS_PER_GROUP).flat_map(|step| [key("through", step), key("behind", step)]);
+        self.traffic.checker.wait_for_origin(origin, &Vec::from_iter(written)).await;
     }
 
     fn sessions(&self) -> Sessions<'_> {
-        Sessions { traffic: &self.traffic, ledger: &self.ledger }
+        Sessions { traffic: &self.traffic }
     }
 
     async fn get(&self, group: &str, step: usize) {
         let sent = Instant::now();
         let Some(response) = self.send(group, get(&path(group, step)), &[200, 404]).await else { return };
         let left = response.headers.get("larder-ttl-ms").map(|ms| ms.to_str().unwrap().parse().unwrap());
-        let found = (response.status == 200).then(|| (response.text(), left.map(Duration::from_millis)));
-        self.ledger.check(&key(group, step), found, sent);
+        let found = (response.status == 200).then(|| response.text());
+        self.traffic.check(&key(group, step), found, left.map(Duration::from_millis), sent);
     }
 
     async fn put(&self, group: &str, step: usize) {
         if matches!(group, "read" | ADDED_GROUP) {
             return;
         }
-        self.ledger.forget(&key(group, step));
         // With an origin, a reload may give a value a new expiry.
-        let (ttl, sent) = ((group == "plain").then_some(PLAIN_TTL), Instant::now());
+        let ttl = (group == "plain").then_some(PLAIN_TTL);
+        let sent = Instant::now();
         let ttl_ms = ttl.map(|ttl| ttl.as_millis().to_string());
         let headers = Vec::from_iter(ttl_ms.as_deref().map(|ms| ("larder-ttl-ms", ms)));
-        if self.send(group, request(Method::PUT, &path(group, step), &headers, value_of(step)), &[204]).await.is_some()
-        {
-            self.ledger.record(&key(group, step), value_of(step), ttl, sent);
+        let put = request(Method::PUT, &path(group, step), &headers, value_of(step));
+        let response = self.send(group, put, &[204]).await;
+        let checker = &self.traffic.checker;
+        match (response, ttl) {
+            (Some(_), Some(ttl)) => checker.record_with_ttl(&key(group, step), value_of(step), ttl, sent),
+            (Some(_), None) => checker.record(&key(group, step), Some(value_of(step))),
+            (None, _) => checker.record_unknown(&key(group, step), Some(value_of(step))),
         }
     }
 
@@ -208,7 +176,10 @@ impl<'a> Clients<'a> {
     async fn send(&self, group: &str, request: Request<Full<Bytes>>, statuses: &[u16]) -> Option<HttpResponse> {
         let node = self.traffic.next_node(group).await;
         let what = format!("{} {} at {}", request.method(), request.uri(), node.client_address);
-        let failure = match node.try_send(request).await {
+        let sent = Instant::now();
+        let result = send_request(node.client_address, request).await;
+        self.traffic.control.record(sent.elapsed());
+        let failure = match result {
             Ok(response) if statuses.contains(&response.status) => return Some(response),
             Ok(response) => format!("{} {}", response.header("date"), response.text()),
             Err(error) => error.to_string(),

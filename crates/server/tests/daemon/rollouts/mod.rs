@@ -1,13 +1,15 @@
 //! Ordinary deploys under load: no request fails, no value is lost or expires early, and hardly any is loaded again.
 //!
 //! `cargo xtask rollouts` runs all scenarios, and prints a table row for each, for
-//! `docs/reference/lifecycle.md#deploys`.
+//! `docs/reference/lifecycle.md#deploys`. The columns are the discovery, the event, the requests, the failed requests,
+//! the wrong reads, the reloads, the longest extension of a ttl, and the 99th percentile and the maximum of the latency
+//! during the event.
 
 mod clients;
-mod deployment;
 pub(super) mod dns;
-mod ledger;
+mod platform;
 mod sessions;
+mod traffic;
 
 use std::time::Duration;
 
@@ -16,7 +18,8 @@ use tokio::time::Instant;
 
 use self::{
     clients::{Clients, KEYS_PER_GROUP},
-    deployment::{Deployment, NODES_LEN, ORIGIN_GROUPS},
+    platform::{NODES_LEN, ORIGIN_GROUPS, Platform},
+    traffic::Traffic,
 };
 
 /// Far longer than any row takes.
@@ -86,66 +89,72 @@ async fn dns_restart() {
 async fn run(discovery: Discovery, event: Event) {
     // Nodes that stop together are not withdrawn first, so the clients need time to notice.
     let shutdown_delay = if event == Event::Scale { Duration::from_secs(1) } else { Duration::ZERO };
-    let deployment = Deployment::new(discovery, shutdown_delay).await;
-    let clients = Box::pin(Clients::prepare(&deployment)).await;
-    let first_loads = deployment.origin.loads();
-    clients.traffic.requests.set(0);
-    deployment.adds_group.set(event == Event::AddGroup);
-    Box::pin(clients.run_during(deploy(event, &deployment, &clients))).await;
+    let mut platform = Platform::new(discovery, shutdown_delay).await;
+    let clients = Box::pin(Clients::prepare(&platform)).await;
+    let Traffic { control, checker, .. } = &clients.traffic;
+    let first_loads = platform.origin.loads();
+    platform.adds_group = event == Event::AddGroup;
+    control.run_during(clients.run(platform.adds_group), deploy(event, &mut platform, &clients)).await;
+    // The long pipelines of the last check would hide the event's latencies.
+    let p99_ms = control.latency_percentile(99).as_secs_f64() * 1e3;
+    let max_ms = control.latency_max().as_secs_f64() * 1e3;
+    let latencies = format!("p99 {p99_ms:.1}ms | max {max_ms:.1}ms");
     clients.get_all().await;
 
-    let (requests, reloaded) = (clients.traffic.requests.get(), deployment.origin.loads() - first_loads);
-    let (failed, lost) = (clients.traffic.failed.take(), clients.ledger.lost.take());
-    let (failed_len, lost_len, extension) = (failed.len(), lost.len(), clients.ledger.extension_max.get());
-    println!("\n| {discovery:?} | {event:?} | {requests} | {failed_len} | {lost_len} | {reloaded} | {extension:.0?} |");
+    let reloaded = platform.origin.loads() - first_loads;
+    let failed = clients.traffic.failed.take();
+    let lost = clients.traffic.lost.take();
+    let counts = format!("{} | {} | {} | {reloaded}", control.requests(), failed.len(), lost.len());
+    println!("\n| {discovery:?} | {event:?} | {counts} | {:.0?} | {latencies} |", checker.extension_max());
     assert!(failed.is_empty() && lost.is_empty(), "failed: {failed:#?}\nlost: {lost:?}");
     assert!(reloaded * 100 < ORIGIN_GROUPS.len() * KEYS_PER_GROUP, "{reloaded} keys were loaded again");
     if event == Event::StopAll {
-        restart_all(&deployment, &clients).await;
+        restart_all(&mut platform, &clients).await;
     }
-    clients.wait_for_origin().await;
+    clients.wait_for_origin(&platform.origin).await;
 }
 
-async fn deploy(event: Event, deployment: &Deployment, clients: &Clients<'_>) {
+/// A node that was withdrawn can stop without a `shutdown_delay`, which would be a pause between two nodes.
+async fn deploy(event: Event, platform: &mut Platform, clients: &Clients) {
     match event {
         Event::Restart | Event::AddGroup => {
-            deployment.withdraw(0).await;
+            platform.cluster.balancer.withdraw(0).await;
             for volume in 0..NODES_LEN {
-                deployment.stop(&[volume]).await;
+                platform.stop(&[volume]).await;
                 if volume + 1 < NODES_LEN {
-                    deployment.withdraw(volume + 1).await;
+                    platform.cluster.balancer.withdraw(volume + 1).await;
                 }
-                deployment.start(&[volume]).await;
+                platform.start(&[volume]).await;
             }
         }
         Event::Surge => {
             for volume in 0..NODES_LEN {
-                deployment.withdraw(volume).await;
-                deployment.start(&[volume + NODES_LEN]).await;
-                deployment.stop(&[volume]).await;
+                platform.cluster.balancer.withdraw(volume).await;
+                platform.start(&[volume + NODES_LEN]).await;
+                platform.stop(&[volume]).await;
             }
         }
         Event::Scale => {
-            deployment.start(&[3, 4]).await;
-            deployment.stop(&[2, 3, 4]).await;
+            platform.start(&[3, 4]).await;
+            platform.stop(&[2, 3, 4]).await;
         }
         Event::RotateSecret => {
-            deployment.set_token("tuesday").await;
+            platform.set_token("tuesday").await;
             clients.wait_for_requests().await;
-            deployment.origin.require_token("tuesday");
+            platform.origin.require_token("tuesday");
         }
         Event::StopAll => {}
     }
     clients.wait_for_requests().await;
 }
 
-async fn restart_all(deployment: &Deployment, clients: &Clients<'_>) {
-    deployment.stop(&[0, 1, 2]).await;
+async fn restart_all(platform: &mut Platform, clients: &Clients) {
+    platform.stop(&[0, 1, 2]).await;
     let began = Instant::now();
-    deployment.start(&[0, 1, 2]).await;
+    platform.start(&[0, 1, 2]).await;
     loop {
         clients.get_all_of(&ORIGIN_GROUPS.map(|(group, _)| group)).await;
-        let (failed, lost, time) = (clients.traffic.failed.take(), clients.ledger.lost.take(), began.elapsed());
+        let (failed, lost, time) = (clients.traffic.failed.take(), clients.traffic.lost.take(), began.elapsed());
         assert!(lost.is_empty() && time < RESTART_TIME_MAX, "after {time:?}, failed: {failed:#?}\nlost: {lost:?}");
         if failed.is_empty() {
             return println!("all keys were served after {time:.1?}");

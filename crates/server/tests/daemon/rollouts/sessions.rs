@@ -3,12 +3,11 @@
 
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::{net::TcpStream, time::Instant};
 
 use super::{
-    clients::Traffic,
-    deployment::NODES_LEN,
-    ledger::{Ledger, value},
+    platform::NODES_LEN,
+    traffic::{Traffic, value},
 };
 use crate::support::redis_client::RedisClient;
 
@@ -53,8 +52,7 @@ pub(super) fn config(host: &str) -> String {
 }
 
 pub(super) struct Sessions<'a> {
-    pub(super) traffic: &'a Traffic<'a>,
-    pub(super) ledger: &'a Ledger,
+    pub(super) traffic: &'a Traffic,
 }
 
 #[derive(Clone, Copy)]
@@ -91,8 +89,8 @@ impl Sessions<'_> {
             let (sent, replies) = self.pipeline(database, keys.iter().map(set).collect()).await;
             for ((key, len), reply) in keys.iter().zip(replies) {
                 match reply {
-                    Some(_) => self.ledger.record(key, value(number, *len), Some(ttl), sent),
-                    None => self.ledger.forget(key),
+                    Some(_) => self.traffic.checker.record_with_ttl(key, value(number, *len), ttl, sent),
+                    None => self.traffic.checker.record_unknown(key, Some(value(number, *len))),
                 }
             }
         }
@@ -107,7 +105,7 @@ impl Sessions<'_> {
                 let left = ttl_ms[1..].parse().ok().map(Duration::from_millis);
                 // The key may also expire between the two commands.
                 let is_missing = value == "$-1" || ttl_ms == ":-2";
-                self.ledger.check(key, (!is_missing).then_some((value, left)), sent);
+                self.traffic.check(key, (!is_missing).then_some(value.as_str()), left, sent);
             }
         }
     }
@@ -115,7 +113,7 @@ impl Sessions<'_> {
     /// Sends commands to a ready node. Returns when it did, and each reply unless it was an error.
     async fn pipeline(&self, database: Database, commands: Vec<String>) -> (Instant, Vec<Option<String>>) {
         let node = self.traffic.next_node("sessions").await;
-        let mut client = RedisClient::connect(&node).await;
+        let mut client = RedisClient::over(TcpStream::connect(node.redis_address.unwrap()).await.unwrap());
         assert_eq!(client.call(&format!("SELECT {}", database as u8)).await, "+OK");
         let (sent, mut replies) = (Instant::now(), Vec::new());
         for command in &commands {
@@ -128,6 +126,7 @@ impl Sessions<'_> {
             }
             replies.push(Some(reply).filter(|reply| !reply.starts_with('-')));
         }
+        self.traffic.control.record(sent.elapsed());
         (sent, replies)
     }
 }
