@@ -3,34 +3,37 @@
 //! `LARDER_KILLS` sets the number of kills, `LARDER_RESTARTS` that of rolling restarts, and `LARDER_TORTURE_SEED` the
 //! random seed.
 
-use std::{collections::BTreeMap, io, net::SocketAddr, time::Duration};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use larder_testkit::{
     daemon::Daemon,
     env::env_number,
     http::client::within,
     poll::{POLL_INTERVAL, poll_every},
+    pool::{ClientControl, ClientPool},
 };
 use rustix::process::Signal;
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
     net::TcpStream,
-    sync::watch,
-    task::JoinSet,
-    time::sleep,
+    time::{Instant, sleep},
 };
 
 use crate::{
     cluster::Cluster,
-    gossip::{CONVERGENCE_TIMEOUT, wait_until_settled},
-    support::redis_client::{REDIS_PORT, RedisClient},
+    gossip::CONVERGENCE_TIMEOUT,
+    history::torture::seed,
+    support::{
+        checker::Checker,
+        redis_client::{REDIS_PORT, RedisClient},
+    },
 };
 
 const GROUP_TABLE: &str = "[groups.default]\n";
 pub(crate) const GROUP_WITH_COPIES: &str = "[groups.default]\ncopies = 2\n";
 
 /// The number of writes that are acknowledged before and after each fault.
-const WRITES_PER_PHASE: u64 = 100;
+const WRITES_PER_PHASE: usize = 100;
 
 /// About how long a drain and a join take.
 const DRAIN_TIME_MS: u64 = 400;
@@ -51,15 +54,15 @@ const WINDOW_LEN: u64 = 4;
 
 #[tokio::test]
 async fn kills_of_random_nodes_lose_no_acknowledged_write() {
-    let seed = env_number("LARDER_TORTURE_SEED").unwrap_or(1);
+    let seed = seed();
     eprintln!("seed {seed}");
     let (mut rng, data) = (fastrand::Rng::with_seed(seed), tempfile::tempdir().unwrap());
     let mut cluster = Cluster::with_gossip(3, &format!("{REDIS_PORT}{GROUP_WITH_COPIES}"), data.path()).await;
-    let mut all_keys = PossibleValues::new();
+    let mut checkers = Vec::new();
     wait_for_copies(&cluster).await;
     for round in 0..env_number("LARDER_KILLS").unwrap_or(2) {
         let (mut writers, victim) = (RedisWriters::start(&cluster, rng.fork()).await, rng.usize(..3));
-        cluster[victim].kill();
+        cluster.kill(victim);
         // In every other round, the node is back before its peers have removed it.
         if round % 2 == 0 {
             cluster.wait_for_view(&[(victim + 1) % 3, (victim + 2) % 3]).await;
@@ -67,25 +70,27 @@ async fn kills_of_random_nodes_lose_no_acknowledged_write() {
         cluster.restart(victim).await;
         writers.add(&cluster[victim]).await;
         wait_for_copies(&cluster).await;
-        let keys = writers.stop().await;
-        assert_values(&cluster[victim], &keys).await;
-        eprintln!("kill {round}: {} keys checked", keys.len());
-        all_keys.extend(keys);
+        let checker = writers.stop().await;
+        assert_values(&cluster[victim], &checker).await;
+        eprintln!("kill {round}: {} keys checked", checker.keys().len());
+        checkers.push(checker);
     }
-    assert_values(&cluster[0], &all_keys).await;
+    for checker in &checkers {
+        assert_values(&cluster[0], checker).await;
+    }
     assert_eq!(cluster.metric("larder_lost_slots_total").await, 0);
 }
 
 #[tokio::test]
 #[ignore = "needs an idle machine"]
 async fn rolling_restarts_with_one_kill_each_lose_no_acknowledged_write() {
-    let seed = env_number("LARDER_TORTURE_SEED").unwrap_or(1);
+    let seed = seed();
     eprintln!("seed {seed}");
     let (mut rng, data) = (fastrand::Rng::with_seed(seed), tempfile::tempdir().unwrap());
     let restarts = env_number("LARDER_RESTARTS").unwrap_or(1);
     let config = format!("min_members = 2\n{REDIS_PORT}{GROUP_WITH_COPIES}capacity = '{}B'\n", capacity_for(restarts));
     let mut cluster = Cluster::with_gossip(3, &config, data.path()).await;
-    let mut all_keys = PossibleValues::new();
+    let mut checkers = Vec::new();
     wait_for_copies(&cluster).await;
     store_resting_values(&cluster[0]).await;
     for round in 0..restarts {
@@ -100,14 +105,16 @@ async fn rolling_restarts_with_one_kill_each_lose_no_acknowledged_write() {
             restart_node(&mut cluster, index, (index == disturbed).then_some((victim, moment))).await;
             writers.add(&cluster[index]).await;
         }
-        let keys = writers.stop().await;
-        assert_values(&cluster[victim], &keys).await;
+        let checker = writers.stop().await;
+        assert_values(&cluster[victim], &checker).await;
         assert_eq!(cluster.metric("larder_lost_slots_total").await, 0);
-        all_keys.extend(keys);
+        checkers.push(checker);
     }
-    assert_values(&cluster[0], &all_keys).await;
+    for checker in &checkers {
+        assert_values(&cluster[0], checker).await;
+    }
     assert_resting_values(&cluster[1]).await;
-    eprintln!("{} keys checked", all_keys.len());
+    eprintln!("{} keys checked", checkers.iter().flat_map(Checker::keys).count());
 }
 
 /// Returns the keys and sizes of the values that fill the group, and that nobody writes during the restarts.
@@ -151,7 +158,7 @@ async fn restart_node(cluster: &mut Cluster, index: usize, kill: Option<(usize, 
     let mut is_draining = true;
     if let Some((victim, KillMoment::Drain(delay))) = kill {
         sleep(delay).await;
-        cluster[victim].kill();
+        cluster.kill(victim);
         cluster.restart_unready(victim).await;
         is_draining = victim != index;
     }
@@ -161,7 +168,7 @@ async fn restart_node(cluster: &mut Cluster, index: usize, kill: Option<(usize, 
     }
     if let Some((victim, KillMoment::Join(delay))) = kill {
         sleep(delay).await;
-        cluster[victim].kill();
+        cluster.kill(victim);
         cluster.restart_unready(victim).await;
     }
     for node in cluster.iter() {
@@ -179,13 +186,13 @@ async fn rolling_restart_turns_copies_on_and_a_later_kill_loses_nothing() {
         cluster.configs[index] = cluster.configs[index].replace(GROUP_TABLE, GROUP_WITH_COPIES);
         cluster[index].rewrite_config(&cluster.configs[index]);
         assert_eq!(cluster[index].post_admin("/v1/reload").await.json()["needs_restart"][0], "groups.default.copies");
-        cluster[index].stop_within(CONVERGENCE_TIMEOUT).await;
+        cluster.stop(index, CONVERGENCE_TIMEOUT).await;
         cluster.restart(index).await;
         writers.add(&cluster[index]).await;
     }
     wait_for_copies(&cluster).await;
     assert_eq!(cluster.metric("larder_problems{kind=\"crash\"}").await, 0);
-    cluster[0].kill();
+    cluster.kill(0);
     cluster.wait_for_view(&[1, 2]).await;
     writers.add(&cluster[1]).await;
     assert_values(&cluster[2], &writers.stop().await).await;
@@ -194,38 +201,35 @@ async fn rolling_restart_turns_copies_on_and_a_later_kill_loses_nothing() {
 
 /// Waits until all nodes serve, and their metrics show that every slot has a copy.
 pub(crate) async fn wait_for_copies(cluster: &Cluster) {
-    cluster.wait_for_view(&[0, 1, 2]).await;
-    wait_until_settled(&Vec::from_iter(cluster.iter())).await;
+    cluster.settle().await;
     let is_complete = async || cluster.metric("larder_slots_without_copy").await == 0;
     poll_every(5 * POLL_INTERVAL, CONVERGENCE_TIMEOUT, "the copies", is_complete).await;
 }
 
-/// The values that each key may have. It has two after a write of unknown outcome, and is then not written again.
-pub(crate) type PossibleValues = BTreeMap<String, Vec<Option<u64>>>;
-
-pub(crate) async fn assert_values(node: &Daemon, keys: &PossibleValues) {
+/// Reads every written key through `node`.
+pub(crate) async fn assert_values(node: &Daemon, checker: &Checker) {
     let mut client = RedisClient::connect(node).await;
-    for batch in Vec::from_iter(keys).chunks(100) {
-        client.send_raw(&String::from_iter(batch.iter().map(|(key, _)| ["GET ", key, "\r\n"].concat()))).await;
-        for (key, possible) in batch {
+    for batch in checker.keys().chunks(100) {
+        client.send_raw(&String::from_iter(batch.iter().map(|key| ["GET ", key, "\r\n"].concat()))).await;
+        for key in batch {
             let reply = client.reply().await.unwrap();
-            let value = (reply != "$-1").then(|| reply.parse().expect(&reply));
-            assert!(possible.contains(&value), "{key} is {value:?}, and should be one of {possible:?}");
+            let found = (reply != "$-1").then_some(reply.as_str());
+            checker.check(key, found).unwrap();
         }
     }
 }
 
 /// Clients that each write their own keys through one node, until that closes the connection.
 pub(crate) struct RedisWriters {
-    clients: JoinSet<PossibleValues>,
-    /// The number of acknowledged writes, or `None` to stop the clients.
-    progress: watch::Sender<Option<u64>>,
+    /// Counts only the acknowledged writes.
+    pool: ClientPool,
+    checker: Arc<Checker>,
     rng: fastrand::Rng,
 }
 
 impl RedisWriters {
     pub(crate) async fn start(nodes: &[Daemon], rng: fastrand::Rng) -> Self {
-        let mut writers = Self { clients: JoinSet::new(), progress: watch::Sender::new(Some(0)), rng };
+        let mut writers = Self { pool: ClientPool::default(), checker: Arc::default(), rng };
         for node in nodes {
             writers.add(node).await;
         }
@@ -234,27 +238,32 @@ impl RedisWriters {
 
     /// Connects two more clients, and waits for a phase's writes.
     pub(crate) async fn add(&mut self, node: &Daemon) {
+        let address = node.redis_address.unwrap();
         for _ in 0..2 {
-            self.clients.spawn(write_keys(node.redis_address.unwrap(), self.rng.fork(), self.progress.clone()));
+            self.pool.spawn(|control| write_keys(control, address, self.rng.fork(), self.checker.clone()));
         }
-        let (mut progress, goal) = (self.progress.subscribe(), self.progress.borrow().map(|it| it + WRITES_PER_PHASE));
-        within(CONVERGENCE_TIMEOUT, "the writes", progress.wait_for(|count| *count >= goal)).await.unwrap();
+        within(CONVERGENCE_TIMEOUT, "the writes", self.pool.control.wait_for_requests(WRITES_PER_PHASE)).await;
     }
 
-    pub(crate) async fn stop(self) -> PossibleValues {
-        self.progress.send_replace(None);
-        self.clients.join_all().await.into_iter().flatten().collect()
+    pub(crate) async fn stop(self) -> Checker {
+        self.pool.stop().await;
+        Arc::into_inner(self.checker).expect("the clients have ended")
     }
 }
 
-async fn write_keys(node: SocketAddr, mut rng: fastrand::Rng, progress: watch::Sender<Option<u64>>) -> PossibleValues {
+async fn write_keys(control: ClientControl, node: SocketAddr, mut rng: fastrand::Rng, checker: Arc<Checker>) {
     let mut connection = BufReader::new(TcpStream::connect(node).await.unwrap());
-    let (prefix, mut keys) = (rng.u64(..), PossibleValues::new());
-    for step in (0..).take_while(|_| progress.borrow().is_some()) {
+    let prefix = rng.u64(..);
+    for step in control.steps() {
+        let step = step as u64;
         sleep(POLL_INTERVAL).await;
         let key = format!("{prefix:x}-{}", step / WINDOW_LEN + rng.u64(..WINDOW_LEN));
-        let possible = keys.entry(key.clone()).or_insert_with(|| vec![None]);
-        let [old] = possible[..] else { continue };
+        // The reply to another write could not be predicted.
+        if checker.has_unknown_write(&key) {
+            continue;
+        }
+        let old_value = checker.acknowledged_value(&key);
+        let old: Option<u64> = old_value.as_ref().map(|value| value.parse().unwrap());
         let sum = old.unwrap_or(0) + 1;
         let (command, new, expected) = match rng.u8(..5) {
             0 => (format!("SET {key} {}", step * 1_000), Some(step * 1_000), "+OK".to_owned()),
@@ -265,22 +274,23 @@ async fn write_keys(node: SocketAddr, mut rng: fastrand::Rng, progress: watch::S
             _ => (format!("INCR {key}"), Some(sum), format!(":{sum}")),
         };
         let companions = if rng.bool() { COMPANIONS } else { 0 };
+        let new_value = new.map(|number| number.to_string());
+        let sent = Instant::now();
         match send_inline(&mut connection, &command, companions).await {
-            Ok(reply) if reply.starts_with("-ERR indeterminate") => possible.push(new),
+            Ok(reply) if reply.starts_with("-ERR indeterminate") => checker.record_unknown(&key, new_value),
             // Any other error promises that the write was not applied.
-            Ok(reply) if reply.starts_with('-') => {}
+            Ok(reply) if reply.starts_with('-') => checker.record(&key, old_value),
             Ok(reply) => {
                 assert_eq!(reply, expected, "{command} found another value than {old:?}");
-                *possible = vec![new];
-                progress.send_modify(|count| *count = count.map(|count| count + 1));
+                checker.record(&key, new_value);
+                control.record(sent.elapsed());
             }
             Err(_) => {
-                possible.push(new);
+                checker.record_unknown(&key, new_value);
                 break;
             }
         }
     }
-    keys
 }
 
 /// Sends a command in a pipeline with some removals of missing keys, and returns its reply of one line. Unlike
