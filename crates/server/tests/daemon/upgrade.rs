@@ -4,8 +4,7 @@
 //! node's entries and locks. Each test therefore also restarts old nodes as old ones, and compares the losses.
 
 use std::{
-    cell::Cell,
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     env,
     net::SocketAddr,
     path::{Path, PathBuf},
@@ -16,9 +15,10 @@ use std::{
 use futures_util::future::join_all;
 use http::Method;
 use larder_testkit::{
-    daemon::{Daemon, binary, command_for, write_config},
+    daemon::{binary, command_for, write_config},
     http::client::{HttpResponse, request, send_request, within},
     poll::{POLL_INTERVAL, poll_until},
+    pool::ClientControl,
 };
 use rustix::process::Signal;
 use serde_json::json;
@@ -31,13 +31,16 @@ use tokio::{
 use crate::{
     cluster::{Cluster, TransportKind},
     copies::{GROUP_WITH_COPIES, RedisWriters, assert_values},
-    gossip::{NAMES, wait_for_members, wait_until_settled},
+    gossip::{NAMES, wait_until_settled},
     locks::services::{acquire_request, parse_grant, renew_request},
     support::{
+        checker::Checker,
         redis_client::{REDIS_PORT, RedisClient},
         sink::{Sink, SinkMode},
     },
 };
+
+const GROUPS: [&str; 3] = ["plain", "through", "behind"];
 
 /// The size of each batch of keys or locks: enough that each node owns some.
 const BATCH_LEN: usize = 24;
@@ -83,15 +86,11 @@ async fn hashes_stay_readable_and_writable_on_both_builds() {
     if !String::from_utf8_lossy(&help.stdout).contains("--redis") {
         return eprintln!("the old build has no Redis port");
     }
-    let (Cluster { configs, .. }, mut nodes) =
-        (&Cluster::configure_gossip(3, REDIS_PORT, data.path()).await, Vec::new());
-    for config in configs {
-        nodes.push(Daemon::serve(&mut command_for(&old), config, &["--first-start"]).ready().await);
-    }
-    settle(&nodes).await;
+    let mut cluster = Cluster::configure_gossip(3, REDIS_PORT, data.path()).await;
+    start_in_turn(&mut cluster, &old).await;
     // Every other hash is large enough to be sorted and indexed.
     let (mut counts, len_of) = ([0; BATCH_LEN], |hash: usize| [3, 600][hash % 2]);
-    let mut client = RedisClient::connect(&nodes[0]).await;
+    let mut client = RedisClient::connect(&cluster[0]).await;
     for hash in 0..BATCH_LEN {
         let fields = String::from_iter((0..len_of(hash)).map(|field| format!(" {field} 0")));
         assert_eq!(client.call(&format!("HSET h{hash}{fields}")).await, format!(":{}", len_of(hash)));
@@ -104,21 +103,22 @@ async fn hashes_stay_readable_and_writable_on_both_builds() {
             assert_eq!(client.call(&format!("HLEN h{hash}")).await, format!(":{}", len_of(hash)));
         }
     };
+    cluster.binary = Some(binary());
     for index in 0..3 {
-        let (mut client, has_restarted) = (RedisClient::connect(&nodes[(index + 1) % 3]).await, Cell::new(false));
+        let mut client = RedisClient::connect(&cluster[(index + 1) % 3]).await;
+        let control = ClientControl::default();
         let load = async {
-            while !has_restarted.get() {
+            while control.is_running() {
                 use_all(&mut client).await;
             }
         };
         let restart = async {
-            nodes[index].stop_within(RECOVERY_TIMEOUT).await;
-            nodes[index] = Daemon::start(&configs[index]).await;
-            settle(&nodes).await;
-            has_restarted.set(true);
+            cluster.stop(index, RECOVERY_TIMEOUT).await;
+            cluster.restart(index).await;
+            cluster.settle().await;
         };
-        tokio::join!(load, restart);
-        for node in &nodes {
+        control.run_during(load, restart).await;
+        for node in cluster.iter() {
             use_all(&mut RedisClient::connect(node).await).await;
         }
     }
@@ -128,33 +128,38 @@ async fn hashes_stay_readable_and_writable_on_both_builds() {
 #[ignore = "run by `cargo xtask upgrade`, with an old binary"]
 async fn group_with_copies_loses_nothing_in_an_upgrade_and_a_rollback() {
     let (old, data) = (old_binary(), tempfile::tempdir().unwrap());
-    let Cluster { configs, .. } =
-        &Cluster::configure_gossip(3, &format!("{REDIS_PORT}{GROUP_WITH_COPIES}"), data.path()).await;
-    let (_dir, config_file) = write_config(&configs[0]);
+    let mut cluster = Cluster::configure_gossip(3, &format!("{REDIS_PORT}{GROUP_WITH_COPIES}"), data.path()).await;
+    let (_dir, config_file) = write_config(&cluster.configs[0]);
     if !command_for(&old).args(["check", "--config", &config_file]).output().unwrap().status.success() {
         return eprintln!("the old build keeps no copies");
     }
-    let mut nodes = Vec::new();
-    for config in configs {
-        nodes.push(Daemon::serve(&mut command_for(&old), config, &["--first-start"]).ready().await);
-    }
-    settle(&nodes).await;
-    let mut writers = RedisWriters::start(&nodes, fastrand::Rng::with_seed(1)).await;
+    start_in_turn(&mut cluster, &old).await;
+    let mut writers = RedisWriters::start(&cluster, fastrand::Rng::with_seed(1)).await;
     for to in [binary(), old] {
+        cluster.binary = Some(to);
         for index in 0..3 {
-            nodes[index].stop_within(RECOVERY_TIMEOUT).await;
-            nodes[index] = Daemon::serve(&mut command_for(&to), &configs[index], &[]).ready().await;
-            writers.add(&nodes[index]).await;
+            cluster.stop(index, RECOVERY_TIMEOUT).await;
+            cluster.restart(index).await;
+            writers.add(&cluster[index]).await;
         }
-        for node in &nodes {
+        for node in cluster.iter() {
             assert_eq!(node.metric("larder_lost_slots_total").await, 0, "{}", node.stderr());
         }
     }
-    assert_values(&nodes[0], &writers.stop().await).await;
+    assert_values(&cluster[0], &writers.stop().await).await;
 }
 
 fn old_binary() -> PathBuf {
     env::var_os("LARDER_OLD_BINARY").expect("LARDER_OLD_BINARY names the old binary").into()
+}
+
+/// Starts the nodes of a new cluster as `build`, one after the other.
+async fn start_in_turn(cluster: &mut Cluster, build: &Path) {
+    cluster.binary = Some(build.to_owned());
+    for index in 0..3 {
+        cluster.start_nodes(&[index], &["--first-start"]).await;
+    }
+    cluster.settle().await;
 }
 
 async fn compare_with_control(discovery: Discovery, stop: Signal) {
@@ -173,19 +178,19 @@ async fn compare_with_control(discovery: Discovery, stop: Signal) {
 async fn restart_all(discovery: Discovery, stop: Signal, from: &Path, to: &Path) -> Losses {
     let storage = Storage::start().await;
     let (groups, data) = (storage.groups(), storage.data.path());
-    let Cluster { configs, .. } = &match discovery {
+    let mut cluster = match discovery {
         Discovery::Gossip => Cluster::configure_gossip(3, &groups, data).await,
         Discovery::Static => Cluster::configure_static(TransportKind::Grpc, &["abc"; 3], "", &groups, Some(data)),
     };
-    let mut nodes = Vec::new();
+    cluster.binary = Some(from.to_owned());
     // Old builds may refuse locks for a minute if gossip merges three nodes at once.
-    for together in configs.chunks(if matches!(discovery, Discovery::Gossip) { 1 } else { 3 }) {
-        let start = |config: &String| Daemon::serve(&mut command_for(from), config, &["--first-start"]).ready();
-        nodes.extend(join_all(together.iter().map(start)).await);
-        wait_until_settled(&Vec::from_iter(&nodes)).await;
+    for together in [0, 1, 2].chunks(if matches!(discovery, Discovery::Gossip) { 1 } else { 3 }) {
+        cluster.start_nodes(together, &["--first-start"]).await;
+        wait_until_settled(&Vec::from_iter(cluster.iter())).await;
     }
+    cluster.binary = Some(to.to_owned());
     let mut clients = Workload::default();
-    let mut addresses = settle(&nodes).await;
+    let mut addresses = settle(&cluster).await;
     clients.acquire_locks(addresses[0]).await;
     for (index, name) in NAMES.into_iter().enumerate() {
         // This node stays up until the next round.
@@ -195,30 +200,31 @@ async fn restart_all(discovery: Discovery, stop: Signal, from: &Path, to: &Path)
         clients.invalidate_tags(&addresses, name, &storage).await;
         addresses.remove(index);
         let restart = async {
-            nodes[index].signal(stop);
-            within(RECOVERY_TIMEOUT, "the exit", nodes[index].exit_code()).await;
+            cluster[index].signal(stop);
+            within(RECOVERY_TIMEOUT, "the exit", cluster[index].exit_code()).await;
             // An upgraded node also turns copies on, among peers that know nothing of them.
             let flags: &[&str] = if to == from { &[] } else { &["--set", "groups.plain.copies=2"] };
-            nodes[index] = Daemon::serve(&mut command_for(to), &configs[index], flags).listening().await;
-            poll_until(READY_TIME_MAX, "becoming ready", async || nodes[index].readiness_status().await == 200).await;
-            settle(&nodes).await
+            let node = cluster.spawn(index, flags).listening().await;
+            poll_until(READY_TIME_MAX, "becoming ready", async || node.readiness_status().await == 200).await;
+            cluster.adopt(index, node);
+            settle(&cluster).await
         };
-        addresses = clients.write_during(&addresses, name, restart).await;
+        let control = ClientControl::default();
+        ((), addresses) = control.run_during(clients.keep_writing(&control, &addresses, name), restart).await;
         clients.check_locks(&addresses).await;
         clients.check_keys(&addresses).await;
         assert!(holder.try_join_next().is_none(), "the renewals stopped");
     }
     clients.check_origins(&storage).await;
-    eprintln!("{} keys and {} locks checked with {}", clients.keys.len(), clients.locks.len(), to.display());
+    let keys = clients.checkers.values().flat_map(Checker::keys).count();
+    eprintln!("{keys} keys and {} locks checked with {}", clients.locks.len(), to.display());
     clients.losses
 }
 
 /// Waits until all nodes serve their slots, and returns their client addresses.
-async fn settle(nodes: &[Daemon]) -> Vec<SocketAddr> {
-    let nodes: Vec<&Daemon> = nodes.iter().collect();
-    wait_for_members(&nodes, &NAMES).await;
-    wait_until_settled(&nodes).await;
-    nodes.iter().map(|node| node.client_address).collect()
+async fn settle(cluster: &Cluster) -> Vec<SocketAddr> {
+    cluster.settle().await;
+    cluster.iter().map(|node| node.client_address).collect()
 }
 
 #[derive(Clone, Copy)]
@@ -263,23 +269,21 @@ struct Losses {
     locks: BTreeSet<String>,
 }
 
-/// A key and the value that a get must return.
-struct ExpectedKey {
-    group: &'static str,
-    key: String,
-    value: Option<String>,
-}
-
 /// Uses the cluster and remembers everything that it acknowledged.
 #[derive(Default)]
 struct Workload {
-    keys: Vec<ExpectedKey>,
+    /// The writes to each group.
+    checkers: BTreeMap<&'static str, Checker>,
     /// The name and token of each lock.
     locks: Vec<(String, String)>,
     losses: Losses,
 }
 
 impl Workload {
+    fn record(&mut self, group: &'static str, key: &str, value: Option<&str>) {
+        self.checkers.entry(group).or_default().record(key, value.map(str::to_owned));
+    }
+
     async fn acquire_locks(&mut self, node: SocketAddr) {
         for name in (0..BATCH_LEN).map(|number| format!("lock{number}")) {
             let response = send_request(node, acquire_request(&name, LOCK_TTL, RECOVERY_TIMEOUT)).await.unwrap();
@@ -289,13 +293,13 @@ impl Workload {
 
     /// Writes new keys in each group, and overwrites each through another node.
     async fn write_batch(&mut self, nodes: &[SocketAddr], batch: &str) {
-        for group in ["plain", "through", "behind"] {
+        for group in GROUPS {
             for number in 0..BATCH_LEN {
                 let key = format!("{batch}-{number}");
                 let value = key.clone() + &"x".repeat(if number % 5 == 0 { LARGE_VALUE_LEN } else { 0 });
                 put(nodes[number % 3], group, &key, "overwritten", "kept").await;
                 put(nodes[(number + 1) % 3], group, &key, &value, "kept").await;
-                self.keys.push(ExpectedKey { group, key, value: Some(value) });
+                self.record(group, &key, Some(&value));
             }
         }
     }
@@ -311,7 +315,7 @@ impl Workload {
                     if let Some(value) = value {
                         storage.through.set(&key, value);
                     }
-                    self.keys.push(ExpectedKey { group, key, value: value.map(str::to_owned) });
+                    self.record(group, &key, value);
                 }
                 let (path, body) = (format!("/v1/groups/{group}/invalidate"), json!({ "tags": [tag] }).to_string());
                 let response = send_when_available(*node, Method::POST, &path, &[], &body).await;
@@ -320,39 +324,37 @@ impl Workload {
         }
     }
 
-    /// Writes to the groups with an origin until `restart` completes. A write may fail, but not be acknowledged and
-    /// then lost.
-    async fn write_during<T>(&mut self, nodes: &[SocketAddr], batch: &str, restart: impl Future<Output = T>) -> T {
-        let is_done = Cell::new(false);
-        let restart = async { (restart.await, is_done.set(true)).0 };
-        let writes = async {
-            let mut pace = interval(5 * POLL_INTERVAL);
-            for (number, node) in nodes.iter().cycle().enumerate().take_while(|_| !is_done.get()) {
-                pace.tick().await;
-                for group in ["through", "behind"] {
-                    let key = format!("{batch}-during{number}");
-                    let put = request(Method::PUT, &path(group, &key), &[], key.clone());
-                    let response = send_request(*node, put).await.unwrap();
-                    assert!(matches!(response.status, 204 | 503 | 504), "{response:?}");
-                    if response.status == 204 {
-                        self.keys.push(ExpectedKey { group, value: Some(key.clone()), key });
-                    }
+    /// Writes to the groups with an origin until stopped. A write may fail, but not be acknowledged and then lost.
+    async fn keep_writing(&mut self, control: &ClientControl, nodes: &[SocketAddr], batch: &str) {
+        let mut pace = interval(5 * POLL_INTERVAL);
+        for (number, node) in control.steps().zip(nodes.iter().cycle()) {
+            pace.tick().await;
+            for group in ["through", "behind"] {
+                let key = format!("{batch}-during{number}");
+                let put = request(Method::PUT, &path(group, &key), &[], key.clone());
+                let response = send_request(*node, put).await.unwrap();
+                assert!(matches!(response.status, 204 | 503 | 504), "{response:?}");
+                if response.status == 204 {
+                    self.record(group, &key, Some(&key));
                 }
             }
-        };
-        tokio::join!(restart, writes).0
+        }
     }
 
     /// Reads every key through every node.
     async fn check_keys(&mut self, nodes: &[SocketAddr]) {
-        for ExpectedKey { group, key, value } in &self.keys {
-            for node in nodes {
-                let response = send_when_available(*node, Method::GET, &path(group, key), &[], "").await;
-                match (response.status, value) {
-                    (200, Some(value)) if response.text() == value => {}
-                    (404, None) => {}
-                    (404, Some(_)) if *group == "plain" => drop(self.losses.entries.insert(key.clone())),
-                    (status, _) => panic!("{group}/{key} through {node}: {status} {:.300}", response.text()),
+        for group in GROUPS {
+            let checker = &self.checkers[group];
+            for key in checker.keys() {
+                for node in nodes {
+                    let response = send_when_available(*node, Method::GET, &path(group, &key), &[], "").await;
+                    assert!(matches!(response.status, 200 | 404), "{group}/{key} through {node}: {response:?}");
+                    let found = (response.status == 200).then(|| response.text());
+                    if let Err(fault) = checker.check(&key, found) {
+                        let is_tolerated = group == "plain" && found.is_none();
+                        assert!(is_tolerated, "in {group} through {node}: {fault}");
+                        self.losses.entries.insert(key.clone());
+                    }
                 }
             }
         }
@@ -378,8 +380,8 @@ impl Workload {
     async fn check_origins(&self, storage: &Storage) {
         storage.behind.set_mode(SinkMode::Healthy);
         for (group, sink) in storage.origins() {
-            let keys = || self.keys.iter().filter(|expected| expected.group == group);
-            sink.wait_for_rows(group, |rows| keys().all(|it| rows.get(&it.key) == it.value.as_ref())).await;
+            let checker = &self.checkers[group];
+            checker.wait_for_origin(sink, &checker.keys()).await;
             sink.assert_in_order();
         }
     }
