@@ -23,7 +23,7 @@ use crate::{
     cluster::{Cluster, TransportKind},
     gossip::NAMES,
     history::{
-        clients::{ClientAction, ClientPool, ClientSpec},
+        clients::{ClientAction, ClientSpec, RecordingClients},
         torture::{keys, seed},
     },
     support::sink::{AppliedWrite, Sink, SinkMode},
@@ -107,7 +107,7 @@ struct BehindTorture {
     name: &'static str,
     cluster: Cluster,
     sink: Arc<Sink>,
-    clients: ClientPool,
+    clients: RecordingClients,
     /// Each node that was paused, and the time until it had caught up. Its own gets are not checked meanwhile.
     pauses: Vec<(&'static str, Period)>,
     /// Whether the cluster uses gossip, which eventually removes a dead node from the view.
@@ -123,7 +123,7 @@ impl BehindTorture {
         } else {
             Cluster::with_data(TransportKind::Grpc, NODES, &groups, dir).await
         };
-        let mut clients = ClientPool::new(&cluster, seed());
+        let mut clients = RecordingClients::new(&cluster, seed());
         // Each key gets tens of writes per second. None is a delete, which could explain a lost value.
         for (action, per_node, pause_ms) in [(ClientAction::Put, KEYS / NODES, 40), (ClientAction::Get, 3, 400)] {
             let (keys, pause) = (keys("k", KEYS), Duration::from_millis(pause_ms));
@@ -156,6 +156,7 @@ impl BehindTorture {
         if let Some(paused) = paused {
             self.cluster[paused].signal(Signal::STOP);
         }
+        // The killed nodes stay in the balancer, so their clients return before they are ready again.
         killed.iter().for_each(|&node| self.cluster[node].kill());
         sleep(self.random_phase_duration()).await;
         let survivors: Vec<usize> = (0..NODES).filter(|node| !killed.contains(node) && Some(*node) != paused).collect();
@@ -180,7 +181,9 @@ impl BehindTorture {
                 None => self.cluster[paused.unwrap()].signal(Signal::CONT),
             }
             sleep(self.random_phase_duration() / 4).await;
-            self.clients.set_nodes(&self.cluster, None);
+            if let Some(node) = node {
+                self.cluster.balancer.add(node, &self.cluster[node]);
+            }
         }
         join_all(self.cluster.nodes.iter().map(|node| node.wait_until_ready())).await;
         if self.uses_gossip {

@@ -1,15 +1,13 @@
-//! [`ClientPool`]: readers, writers and compare-and-set clients that record their operations.
+//! [`RecordingClients`]: readers, writers and compare-and-set clients that record their operations.
 //!
 //! Each client sticks to one node until the node list changes, so a paused node keeps receiving requests. A get times
 //! out after a second and a new one is sent. A paused node therefore has recent requests to serve as soon as it
 //! resumes.
 
 use std::{
-    collections::HashMap,
-    net::SocketAddr,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -19,17 +17,16 @@ use http::{Method, Request};
 use http_body_util::Full;
 use larder_sim::check::{OpKind, Operation, Outcome, Version, WriteId};
 use larder_testkit::{
-    daemon::Daemon,
-    http::client::{Connection, HttpResponse, RequestError, request},
-    poll::POLL_INTERVAL,
+    http::client::{Connections, HttpResponse, RequestError, request},
+    pool::{ClientControl, ClientPool},
 };
-use parking_lot::Mutex;
-use tokio::{
-    task::JoinSet,
-    time::{sleep, timeout},
-};
+use tokio::time::{sleep, timeout};
 
 use super::{ledger::Ledger, record::History};
+use crate::{
+    cluster::{Cluster, name},
+    support::balancer::Balancer,
+};
 
 const GET_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -73,40 +70,41 @@ pub(crate) enum ClientAction {
 }
 
 /// A set of running clients that share one history.
-pub(crate) struct ClientPool {
-    shared: Arc<ClientPoolState>,
-    tasks: JoinSet<()>,
+pub(crate) struct RecordingClients {
+    shared: Arc<RecordingState>,
+    pool: ClientPool,
     clients: usize,
     rng: Rng,
 }
 
-struct ClientPoolState {
+struct RecordingState {
     history: Arc<History>,
-    addresses: Mutex<Vec<(String, SocketAddr)>>,
+    balancer: Balancer,
     ids: AtomicU64,
-    stopped: AtomicBool,
 }
 
-impl ClientPool {
-    pub(crate) fn new(nodes: &[Daemon], seed: u64) -> Self {
-        let (history, addresses) = (History::new(), Mutex::new(addresses_of(nodes)));
-        let shared =
-            Arc::new(ClientPoolState { history, addresses, ids: AtomicU64::new(1), stopped: AtomicBool::new(false) });
-        Self { shared, tasks: JoinSet::new(), clients: 0, rng: Rng::with_seed(seed) }
+impl RecordingClients {
+    pub(crate) fn new(cluster: &Cluster, seed: u64) -> Self {
+        let balancer = cluster.balancer.clone();
+        let shared = Arc::new(RecordingState { history: History::new(), balancer, ids: AtomicU64::new(1) });
+        Self { shared, pool: ClientPool::default(), clients: 0, rng: Rng::with_seed(seed) }
     }
 
     /// Spawns the specified clients for every node.
     pub(crate) fn spawn(&mut self, spec: &ClientSpec) {
-        let nodes = self.shared.addresses.lock().len();
+        let nodes = self.shared.balancer.nodes().len();
         for _ in 0..spec.per_node * nodes {
-            let client = RecordingClient {
-                shared: self.shared.clone(),
-                number: self.clients,
-                spec: spec.clone(),
-                connections: HashMap::new(),
-                rng: self.rng.fork(),
-            };
-            self.tasks.spawn(client.run());
+            self.pool.spawn(|control| {
+                let client = RecordingClient {
+                    control,
+                    shared: self.shared.clone(),
+                    number: self.clients,
+                    spec: spec.clone(),
+                    connections: Connections::default(),
+                    rng: self.rng.fork(),
+                };
+                client.run()
+            });
             self.clients += 1;
         }
     }
@@ -115,50 +113,30 @@ impl ClientPool {
         &self.shared.history
     }
 
-    /// Makes the clients use all `nodes` but the one at the index `except`.
-    pub(crate) fn set_nodes(&self, nodes: &[Daemon], except: Option<usize>) {
-        let mut addresses = addresses_of(nodes);
-        if let Some(index) = except {
-            addresses.remove(index);
-        }
-        *self.shared.addresses.lock() = addresses;
-    }
-
     /// Waits until `requests` more requests have completed.
     pub(crate) async fn wait_for_requests(&self, requests: usize) {
-        let until = self.shared.history.len() + requests;
-        while self.shared.history.len() < until {
-            sleep(POLL_INTERVAL).await;
-        }
+        self.pool.control.wait_for_requests(requests).await;
     }
 
     /// Stops the clients after their current requests and returns the history.
     pub(crate) async fn finish(self) -> Arc<History> {
-        self.shared.stopped.store(true, Relaxed);
-        let Self { shared, mut tasks, .. } = self;
-        while let Some(ended) = tasks.join_next().await {
-            ended.unwrap();
-        }
-        shared.history.clone()
+        self.pool.stop().await;
+        self.shared.history.clone()
     }
 }
 
-/// Returns the name and client address of each node. The nodes are named `a`, `b` and so on.
-fn addresses_of(nodes: &[Daemon]) -> Vec<(String, SocketAddr)> {
-    ('a'..).zip(nodes).map(|(name, node)| (name.to_string(), node.client_address)).collect()
-}
-
 struct RecordingClient {
-    shared: Arc<ClientPoolState>,
+    control: ClientControl,
+    shared: Arc<RecordingState>,
     number: usize,
     spec: ClientSpec,
-    connections: HashMap<SocketAddr, Connection>,
+    connections: Connections,
     rng: Rng,
 }
 
 impl RecordingClient {
     async fn run(mut self) {
-        while !self.shared.stopped.load(Relaxed) {
+        while self.control.is_running() {
             let key = self.rng.choice(&self.spec.keys).unwrap().clone();
             match self.spec.action.clone() {
                 ClientAction::Get => drop(self.get(&key).await),
@@ -255,21 +233,10 @@ impl RecordingClient {
         request: Request<Full<bytes::Bytes>>,
         time: Duration,
     ) -> (String, Result<HttpResponse, RequestError>) {
-        let (name, address) = {
-            let addresses = self.shared.addresses.lock();
-            addresses[self.number % addresses.len()].clone()
-        };
-        let connections = &mut self.connections;
-        let exchange = async {
-            let mut connection = match connections.remove(&address).filter(|connection| !connection.is_closed()) {
-                Some(connection) => connection,
-                None => Connection::open(address).await?,
-            };
-            let response = connection.send(request).await?;
-            connections.insert(address, connection);
-            Ok(response)
-        };
-        (name, timeout(time, exchange).await.unwrap_or_else(|_| Err("timed out".into())))
+        let node = self.shared.balancer.pick(self.number).unwrap();
+        let exchange = self.connections.send(node.client_address, request);
+        let result = timeout(time, exchange).await.unwrap_or_else(|_| Err("timed out".into()));
+        (name(node.index).to_string(), result)
     }
 
     fn record(
@@ -288,6 +255,7 @@ impl RecordingClient {
         };
         let ended = self.shared.history.now();
         self.shared.history.add(key, Operation { node, op, began, ended, outcome, summary });
+        self.control.record(ended - began);
     }
 }
 

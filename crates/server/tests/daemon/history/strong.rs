@@ -8,7 +8,6 @@ use std::time::Duration;
 use fastrand::Rng;
 use larder_sim::check::{Allowances, linearizability};
 use larder_testkit::{
-    daemon::Daemon,
     proxy::Mode,
     servers::{ConsulServer, EtcdServer},
 };
@@ -16,13 +15,14 @@ use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    clients::{ClientAction, ClientPool, ClientSpec},
+    clients::{ClientAction, ClientSpec, RecordingClients},
     ledger::Ledger,
     record::History,
     torture::{REQUESTS_BETWEEN_FAULTS, keys, seed, test_deadline},
 };
 use crate::{
-    gossip::{CONVERGENCE_TIMEOUT, NAMES, wait_for_members, wait_for_members_within, wait_until_settled},
+    cluster::Cluster,
+    gossip::{CONVERGENCE_TIMEOUT, NAMES},
     registries::{LEASE_TTL, Registry, by_each_registry, start, start_proxied},
     support::gossip_relays::GossipRelays,
 };
@@ -51,12 +51,12 @@ fn groups(ledger: &Ledger) -> String {
 
 async fn history_is_linearizable_under_node_and_registry_faults<R: Registry>(mut registry: R) {
     let ledger = Ledger::start(seed()).await;
-    let (cluster, groups) = (registry.discovery_settings(), groups(&ledger));
-    let join = async |name| start(name, &cluster, &groups).await;
-    let mut nodes = vec![join("a").await, join("b").await, join("c").await];
-    wait_for_members(&Vec::from_iter(&nodes), &NAMES).await;
-    wait_until_settled(&Vec::from_iter(&nodes)).await;
-    let (clients, deadline, mut rng) = (start_clients(&nodes), test_deadline(), Rng::with_seed(seed()));
+    let discovery = registry.discovery_settings();
+    let groups = groups(&ledger);
+    let join = async |name| start(name, &discovery, &groups).await;
+    let mut cluster = Cluster::of([join("a").await, join("b").await, join("c").await]);
+    cluster.settle().await;
+    let (clients, deadline, mut rng) = (start_clients(&cluster), test_deadline(), Rng::with_seed(seed()));
     clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
     let mut kinds: Vec<usize> = (0..FAULT_KINDS).collect();
     rng.shuffle(&mut kinds);
@@ -66,30 +66,24 @@ async fn history_is_linearizable_under_node_and_registry_faults<R: Registry>(mut
         let index = rng.usize(..NAMES.len());
         match kind {
             0 => {
-                nodes[index].signal(Signal::STOP);
+                cluster[index].signal(Signal::STOP);
                 // Pause for between half a lease, which goes unnoticed, and four leases, by which time the node's keys
                 // have moved.
                 sleep(LEASE_TTL.mul_f64(0.5 + 3.5 * rng.f64())).await;
-                nodes[index].signal(Signal::CONT);
+                cluster[index].signal(Signal::CONT);
             }
             1 => {
-                nodes[index].kill();
-                clients.set_nodes(&nodes, Some(index));
-                let (mut others, mut names) = (Vec::from_iter(&nodes), NAMES.to_vec());
-                others.remove(index);
-                let name = names.remove(index);
+                cluster.kill(index);
                 let timeout = CONVERGENCE_TIMEOUT.max(recovered_by - Instant::now());
-                wait_for_members_within(timeout, &others, &names).await;
-                nodes[index] = join(name).await;
+                cluster.wait_for_view_within(timeout, &[(index + 1) % 3, (index + 2) % 3]).await;
+                cluster.restart(index).await;
             }
             2 => {
-                nodes.push(join("d").await);
-                wait_for_members(&Vec::from_iter(&nodes), &["a", "b", "c", "d"]).await;
-                clients.set_nodes(&nodes, None);
+                cluster.adopt(3, join("d").await);
+                cluster.wait_for_view(&[0, 1, 2, 3]).await;
                 clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
-                let drained = nodes.pop().unwrap();
-                clients.set_nodes(&nodes, None);
-                drained.stop_within(LEAVE_TIME_MAX).await;
+                cluster.balancer.remove(3);
+                cluster.stop(3, LEAVE_TIME_MAX).await;
             }
             3 => {
                 registry.pause();
@@ -105,8 +99,7 @@ async fn history_is_linearizable_under_node_and_registry_faults<R: Registry>(mut
                 recovered_by = Instant::now() + R::RECOVERY_TIME_MAX;
             }
         }
-        wait_for_members(&Vec::from_iter(&nodes), &NAMES).await;
-        clients.set_nodes(&nodes, None);
+        cluster.wait_for_view(&[0, 1, 2]).await;
         clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
         if Instant::now() > deadline {
             break;
@@ -125,9 +118,9 @@ async fn partitioned_node_serves_no_stale_values(registry: impl Registry) {
         nodes.push(node);
         proxies.push(its_proxies);
     }
-    let all: Vec<&Daemon> = nodes.iter().collect();
-    wait_for_members(&all, &NAMES).await;
-    let (clients, deadline, mut rng) = (start_clients(&nodes), test_deadline(), Rng::with_seed(seed()));
+    let cluster = Cluster::of(nodes);
+    cluster.wait_for_view(&[0, 1, 2]).await;
+    let (clients, deadline, mut rng) = (start_clients(&cluster), test_deadline(), Rng::with_seed(seed()));
     clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
     loop {
         let partitioned = rng.choice(&proxies).unwrap();
@@ -136,7 +129,7 @@ async fn partitioned_node_serves_no_stale_values(registry: impl Registry) {
         sleep(4 * LEASE_TTL).await;
         clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
         partitioned.iter().for_each(|proxy| proxy.set(Mode::Pass));
-        wait_for_members(&all, &NAMES).await;
+        cluster.wait_for_view(&[0, 1, 2]).await;
         clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
         if Instant::now() > deadline {
             break;
@@ -146,8 +139,8 @@ async fn partitioned_node_serves_no_stale_values(registry: impl Registry) {
 }
 
 /// Starts readers, writers and compare-and-set clients.
-fn start_clients(nodes: &[Daemon]) -> ClientPool {
-    let mut clients = ClientPool::new(nodes, seed());
+fn start_clients(cluster: &Cluster) -> RecordingClients {
+    let mut clients = RecordingClients::new(cluster, seed());
     for (action, per_node, pause_ms) in
         [(ClientAction::Get, 2, 20), (ClientAction::Write, 1, 60), (ClientAction::CompareAndSet, 1, 60)]
     {

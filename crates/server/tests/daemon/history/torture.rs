@@ -19,12 +19,13 @@ use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    clients::{ClientAction, ClientPool, ClientSpec},
+    clients::{ClientAction, ClientSpec, RecordingClients},
     ledger::Ledger,
     record::History,
 };
 use crate::{
-    gossip::{CONVERGENCE_TIMEOUT, NAMES, join_with, start, start_three_nodes, wait_for_members},
+    cluster::Cluster,
+    gossip::{CONVERGENCE_TIMEOUT, NAMES, join_with, start, start_three_nodes},
     support::gossip_relays::GossipRelays,
 };
 
@@ -62,8 +63,8 @@ pub(crate) fn keys(kind: &str, len: usize) -> Vec<Arc<str>> {
 }
 
 /// Starts readers and writers for every kind of key.
-fn start_clients(nodes: &[Daemon], ledger: &Arc<Ledger>) -> ClientPool {
-    let mut clients = ClientPool::new(nodes, seed());
+fn start_clients(cluster: &Cluster, ledger: &Arc<Ledger>) -> RecordingClients {
+    let mut clients = RecordingClients::new(cluster, seed());
     let (hot, cold, small) = (keys("hot", 8), keys("cold", 300), keys("small", 400));
     let (count, users) = (keys("count", 3), keys("users", 24));
     for key in &users {
@@ -146,8 +147,8 @@ async fn hot_hits(node: &Daemon, group: &str) -> u64 {
 #[ignore = "needs an idle machine"]
 async fn no_stale_reads_without_faults() {
     let ledger = Arc::new(Ledger::start(seed()).await);
-    let nodes = start_three_nodes(&groups(&ledger)).await;
-    let (clients, deadline) = (start_clients(&nodes, &ledger), test_deadline());
+    let cluster = Cluster::of(start_three_nodes(&groups(&ledger)).await);
+    let (clients, deadline) = (start_clients(&cluster, &ledger), test_deadline());
     while Instant::now() < deadline {
         clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
     }
@@ -159,7 +160,7 @@ async fn no_stale_reads_without_faults() {
                 .unwrap_or_else(|it| panic!("{key}: {}", it.report(&operations)));
         }
     }
-    for node in &nodes {
+    for node in cluster.iter() {
         for group in ["plain", "users"] {
             assert!(hot_hits(node, group).await > 0, "{group}: no hot copies were used");
         }
@@ -170,17 +171,17 @@ async fn no_stale_reads_without_faults() {
 #[ignore = "needs an idle machine"]
 async fn no_stale_reads_when_a_node_pauses_for_three_leases() {
     let ledger = Arc::new(Ledger::start(seed()).await);
-    let nodes = start_three_nodes(&groups(&ledger)).await;
-    let (clients, deadline, mut rng) = (start_clients(&nodes, &ledger), test_deadline(), Rng::with_seed(seed()));
+    let cluster = Cluster::of(start_three_nodes(&groups(&ledger)).await);
+    let (clients, deadline, mut rng) = (start_clients(&cluster, &ledger), test_deadline(), Rng::with_seed(seed()));
     clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
     let from = clients.history().now();
     loop {
-        let paused = rng.choice(&nodes).unwrap();
+        let paused = rng.choice(&cluster.nodes).unwrap();
         paused.signal(Signal::STOP);
         // The duration of the simulated pause.
         sleep(3 * HOT_LEASE).await;
         paused.signal(Signal::CONT);
-        wait_for_members(&nodes.each_ref(), &NAMES).await;
+        cluster.wait_for_view(&[0, 1, 2]).await;
         clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
         if Instant::now() > deadline {
             break;
@@ -196,25 +197,25 @@ async fn no_stale_reads_when_a_node_pauses_for_three_leases() {
 #[ignore = "needs an idle machine"]
 async fn no_stale_reads_when_nodes_join_drain_and_crash() {
     let ledger = Arc::new(Ledger::start(seed()).await);
-    let mut nodes = Vec::from(start_three_nodes(&groups(&ledger)).await);
-    let (clients, deadline) = (start_clients(&nodes, &ledger), test_deadline());
-    let serve_with = async |nodes: &[Daemon], names: &[&str]| {
-        clients.set_nodes(nodes, None);
-        wait_for_members(&Vec::from_iter(nodes), names).await;
+    let mut cluster = Cluster::of(start_three_nodes(&groups(&ledger)).await);
+    let (clients, deadline) = (start_clients(&cluster, &ledger), test_deadline());
+    let serve_with = async |cluster: &Cluster, indices: &[usize]| {
+        cluster.wait_for_view(indices).await;
         clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
     };
-    serve_with(&nodes, &NAMES).await;
+    serve_with(&cluster, &[0, 1, 2]).await;
     let from = clients.history().now();
     loop {
-        nodes.push(join_with("d", &[&nodes[0]], &groups(&ledger)).await);
-        serve_with(&nodes, &["a", "b", "c", "d"]).await;
-        nodes.remove(2).kill();
-        serve_with(&nodes, &["a", "b", "d"]).await;
-        nodes.insert(2, join_with("c", &[&nodes[0]], &groups(&ledger)).await);
-        serve_with(&nodes, &["a", "b", "c", "d"]).await;
-        clients.set_nodes(&nodes, Some(3));
-        nodes.remove(3).stop_within(CONVERGENCE_TIMEOUT).await;
-        serve_with(&nodes, &NAMES).await;
+        let joined = join_with("d", &[&cluster[0]], &groups(&ledger)).await;
+        cluster.adopt(3, joined);
+        serve_with(&cluster, &[0, 1, 2, 3]).await;
+        cluster.kill(2);
+        serve_with(&cluster, &[0, 1, 3]).await;
+        cluster.restart(2).await;
+        serve_with(&cluster, &[0, 1, 2, 3]).await;
+        cluster.balancer.remove(3);
+        cluster.stop(3, CONVERGENCE_TIMEOUT).await;
+        serve_with(&cluster, &[0, 1, 2]).await;
         if Instant::now() > deadline {
             break;
         }
@@ -225,7 +226,7 @@ async fn no_stale_reads_when_nodes_join_drain_and_crash() {
 }
 
 /// Starts three nodes, each behind a proxy.
-async fn start_proxied_nodes(groups: &str) -> (GossipRelays, Vec<Daemon>, Vec<Proxy>) {
+async fn start_proxied_nodes(groups: &str) -> (Cluster, Vec<Proxy>) {
     let relays = GossipRelays::start(3).await;
     let (mut nodes, mut proxies) = (Vec::new(), Vec::new());
     for (index, name) in NAMES.into_iter().enumerate() {
@@ -233,8 +234,10 @@ async fn start_proxied_nodes(groups: &str) -> (GossipRelays, Vec<Daemon>, Vec<Pr
         proxies.push(proxy);
         nodes.push(start(name, &node, &relays.bind_address(index).to_string(), &[relays.advertised(0)], groups).await);
     }
-    wait_for_members(&nodes.iter().collect::<Vec<_>>(), &NAMES).await;
-    (relays, nodes, proxies)
+    let mut cluster = Cluster::of(nodes);
+    cluster.relays = Some(relays);
+    cluster.wait_for_view(&[0, 1, 2]).await;
+    (cluster, proxies)
 }
 
 /// The view doesn't change, because gossip bypasses the proxies.
@@ -242,10 +245,10 @@ async fn start_proxied_nodes(groups: &str) -> (GossipRelays, Vec<Daemon>, Vec<Pr
 #[ignore = "needs an idle machine"]
 async fn no_stale_reads_when_links_stall_drop_data_or_break() {
     let ledger = Arc::new(Ledger::start(seed()).await);
-    let (_relays, nodes, proxies) = start_proxied_nodes(&groups(&ledger)).await;
-    let view_changes = async || join_all(nodes.iter().map(|node| node.metric("larder_view_changes_total"))).await;
+    let (cluster, proxies) = start_proxied_nodes(&groups(&ledger)).await;
+    let view_changes = async || join_all(cluster.iter().map(|node| node.metric("larder_view_changes_total"))).await;
     let before = view_changes().await;
-    let (clients, deadline, mut rng) = (start_clients(&nodes, &ledger), test_deadline(), Rng::with_seed(seed()));
+    let (clients, deadline, mut rng) = (start_clients(&cluster, &ledger), test_deadline(), Rng::with_seed(seed()));
     clients.wait_for_requests(REQUESTS_BETWEEN_FAULTS).await;
     while Instant::now() < deadline {
         let proxy = rng.choice(&proxies).unwrap();
