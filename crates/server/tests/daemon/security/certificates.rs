@@ -1,10 +1,13 @@
 //! Certificates that are replaced or expire while a node runs, and handshakes that never finish.
 
-use std::{cell::Cell, fs};
+use std::fs;
 
-use larder_testkit::http::{
-    client::{get_key, origin_value},
-    origin::Origin,
+use larder_testkit::{
+    http::{
+        client::{get_key, origin_value},
+        origin::Origin,
+    },
+    pool::ClientControl,
 };
 use tokio::io::AsyncWriteExt;
 
@@ -18,9 +21,9 @@ async fn files_replaced_under_load_fail_no_request_and_close_no_connection() {
     authority.issue("b", &[LOCALHOST], YEAR);
     let nodes = start_pair(&authority, "grpc", &(origin.group("") + "\n[groups.kept]\n")).await;
     let mut kept = client.connect(nodes[0].client_address).await.unwrap();
-    let is_done = Cell::new(false);
+    let control = ClientControl::default();
     let load = async {
-        for key in (0..).map(|key| format!("k{key}")).take_while(|_| !is_done.get()) {
+        for key in control.steps().map(|step| format!("k{step}")) {
             assert_eq!(kept.send(as_token("all", get_key(&key))).await.unwrap().text(), origin_value(&key));
             assert_eq!(client.send(nodes[1].client_address, get_key(&key)).await.text(), origin_value(&key));
             let put = request(Method::PUT, &format!("/v1/groups/kept/keys/{key}"), &[], "value");
@@ -39,9 +42,8 @@ async fn files_replaced_under_load_fail_no_request_and_close_no_connection() {
             authority.issue(name, &[LOCALHOST], 3 * YEAR);
             wait_until("the reload", async || client.metric(node, EXPIRY).await > 2 * YEAR).await;
         }
-        is_done.set(true);
     };
-    tokio::join!(load, replace);
+    control.run_during(load, replace).await;
 }
 
 #[tokio::test]
