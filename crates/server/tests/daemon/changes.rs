@@ -1,14 +1,15 @@
 //! Invalidation when another program changes the database directly.
 
 use std::{
-    sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+    sync::atomic::{AtomicU64, Ordering::SeqCst},
     time::Duration,
 };
 
-use futures_util::future::{join, join_all};
+use futures_util::future::join_all;
 use larder_testkit::{
     http::client::{delete_key, get_key},
     poll::poll_every,
+    pool::ClientControl,
     servers::{RedisServer, postgres::PostgresServer},
 };
 use tokio::time::{Instant, sleep};
@@ -86,12 +87,12 @@ async fn assert_fresh(cluster: &Cluster, commit: impl Fn(u64)) {
     assert_eq!(cluster[0].send(delete_key("k")).await.status, 204);
     let committed =
         CommitTimes { start: Instant::now(), offsets_us: (0..CHANGES).map(|_| AtomicU64::new(0)).collect() };
-    let is_done = AtomicBool::new(false);
+    let control = ClientControl::default();
     // For each node, the change that would outdate the value of its last hit.
     let awaited: Vec<_> = cluster.nodes.iter().map(|_| AtomicU64::new(0)).collect();
     let reads = join_all(cluster.nodes.iter().zip(&awaited).map(async |(node, awaited)| {
         let mut hits = 0;
-        while !is_done.load(SeqCst) {
+        while control.is_running() {
             let required = committed.last_required_update();
             let response = node.send(get_key("k")).await;
             let value: u64 = response.text().parse().unwrap();
@@ -115,8 +116,7 @@ async fn assert_fresh(cluster: &Cluster, commit: impl Fn(u64)) {
             sleep(Duration::from_millis(10)).await;
         }
         sleep(2 * STALENESS_MAX).await;
-        is_done.store(true, SeqCst);
     };
-    let (hits, ()) = join(reads, writes).await;
+    let (hits, ()) = control.run_during(reads, writes).await;
     assert!(hits.iter().all(|hits| *hits > CHANGES / 10), "too few cache hits: {hits:?}");
 }
