@@ -4,24 +4,27 @@
 //! `LARDER_OUTAGE_SECONDS` sets the length of the outage.
 
 use std::{
-    collections::HashMap,
+    net::SocketAddr,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
 
-use futures_util::future::join_all;
 use larder_testkit::{
     daemon::{Daemon, config_with_data},
     env::env_number,
     http::client::{Connection, put_key, within},
     poll::POLL_INTERVAL,
+    pool::{ClientControl, ClientPool},
 };
 use tokio::time::{Instant, sleep};
 
-use crate::support::sink::{Sink, SinkMode, wait_for_metric};
+use crate::support::{
+    checker::Checker,
+    sink::{Sink, SinkMode, wait_for_metric},
+};
 
 /// The default minimum length of the outage. Longer outages increase the flush backoff.
 const OUTAGE: Duration = Duration::from_secs(1);
@@ -61,39 +64,25 @@ fn outage_duration() -> Duration {
     env_number("LARDER_OUTAGE_SECONDS").map_or(OUTAGE, Duration::from_secs)
 }
 
-/// The results of one writer.
-#[derive(Default)]
-struct WriterReport {
-    /// The last acknowledged value of each key.
-    acknowledged: HashMap<String, String>,
-    acknowledgements: usize,
-    slowest: Duration,
-}
-
 /// State shared by all writers.
 #[derive(Default)]
 struct SharedWriterState {
-    is_stopped: AtomicBool,
+    checker: Checker,
     /// The number of `overloaded` responses.
     overloaded: AtomicUsize,
 }
 
 /// Writes this writer's keys round-robin until stopped.
-async fn run_writer(writer: usize, daemon: Arc<Daemon>, shared: Arc<SharedWriterState>) -> WriterReport {
-    let (mut report, mut connection) =
-        (WriterReport::default(), Connection::open(daemon.client_address).await.unwrap());
+async fn run_writer(control: ClientControl, writer: usize, node: SocketAddr, shared: Arc<SharedWriterState>) {
+    let mut connection = Connection::open(node).await.unwrap();
     let padding = "x".repeat(VALUE_LEN);
-    for number in 0.. {
-        if shared.is_stopped.load(Relaxed) {
-            break;
-        }
+    for number in control.steps() {
         let (key, value) = (format!("k{writer}-{}", number % KEYS), format!("{number} {padding}"));
         let sent_at = Instant::now();
         let response = connection.send(put_key(&key, value.clone())).await.unwrap();
-        report.slowest = report.slowest.max(sent_at.elapsed());
+        control.record(sent_at.elapsed());
         if response.status == 204 {
-            report.acknowledgements += 1;
-            report.acknowledged.insert(key, value);
+            shared.checker.record(&key, Some(value));
             continue;
         }
         assert_eq!(response.problem(), (503, "overloaded".to_owned()));
@@ -101,7 +90,6 @@ async fn run_writer(writer: usize, daemon: Arc<Daemon>, shared: Arc<SharedWriter
         shared.overloaded.fetch_add(1, Relaxed);
         sleep(BACKOFF).await;
     }
-    report
 }
 
 #[tokio::test]
@@ -112,13 +100,16 @@ async fn outage_rejects_writers_promptly_and_recovery_respects_the_origin_budget
         "capacity = '{CAPACITY} B'\nwrite_delay = '50ms'\norigin_concurrency = {CONCURRENCY}\norigin_budget = {BUDGET}"
     ));
     let config = config_with_data(dir.path(), &group);
-    let (daemon, shared) = (Arc::new(Daemon::start(&config).await), Arc::<SharedWriterState>::default());
+    let daemon = Daemon::start(&config).await;
+    let shared = Arc::<SharedWriterState>::default();
 
     sink.set_mode(SinkMode::Failing);
     let downtime = outage_duration();
     let until = Instant::now() + downtime;
-    let writers: Vec<_> =
-        (0..WRITERS).map(|writer| tokio::spawn(run_writer(writer, daemon.clone(), shared.clone()))).collect();
+    let mut writers = ClientPool::default();
+    for writer in 0..WRITERS {
+        writers.spawn(|control| run_writer(control, writer, daemon.client_address, shared.clone()));
+    }
     let mut resident = 0;
     within(downtime + OVERLOAD_TIMEOUT, "a node that is overloaded", async {
         while Instant::now() < until || shared.overloaded.load(Relaxed) < WRITERS {
@@ -132,13 +123,12 @@ async fn outage_rejects_writers_promptly_and_recovery_respects_the_origin_budget
 
     // A longer outage spreads the retries further apart, so only slower responses make them overlap.
     sink.set_mode(SinkMode::Slow(downtime.min(FLUSH_BACKOFF_MAX) / 200));
-    shared.is_stopped.store(true, Relaxed);
-    let report: Vec<WriterReport> = join_all(writers).await.into_iter().map(Result::unwrap).collect();
+    let control = writers.stop().await;
     let recovered_at = Instant::now();
     wait_for_metric(&daemon, "larder_write_behind_pending", 0).await;
-    let acknowledged = report.iter().map(|report| report.acknowledgements).sum::<usize>();
     let overloaded = shared.overloaded.load(Relaxed);
-    let slowest = report.iter().map(|report| report.slowest).max().unwrap();
+    let acknowledged = control.requests() - overloaded;
+    let slowest = control.latency_max();
     println!(
         "down for {downtime:?}: {acknowledged} writes acknowledged, {overloaded} rejected, latency {slowest:?} at most; {pending} waited \
          at its end, flush attempted {attempts} times; {} MiB resident of {}; all there {:?} after, {} requests at once at most",
@@ -152,8 +142,8 @@ async fn outage_rejects_writers_promptly_and_recovery_respects_the_origin_budget
     assert!(pending as usize <= PENDING_MAX, "{pending} wait, of {PENDING_MAX}");
     assert!(slowest < RESPONSE_TIME_MAX, "{slowest:?}");
     assert!(resident < RESIDENT_MAX, "{} MiB", resident / MIB);
-    for (key, value) in report.iter().flat_map(|report| &report.acknowledged) {
-        assert!(sink.row(key).as_ref() == Some(value), "{key}");
+    for key in shared.checker.keys() {
+        shared.checker.check(&key, sink.row(&key).as_deref()).unwrap();
     }
     assert_eq!(sink.in_flight_max(), BUDGET, "peak concurrency should equal the budget");
     sink.assert_in_order();
