@@ -3,6 +3,8 @@
 //! PostgreSQL rounds a key when it inserts it, but not when it compares it. A put of `1.005` would change the row
 //! `1.01`, whose cached value would become stale, and no load would ever find `1.005`. Such a put is refused.
 
+use std::sync::Once;
+
 use tokio_postgres::{Client, Error, types::Type};
 
 use crate::sql::{KeyUse, find_key_column, inserted_table};
@@ -43,7 +45,19 @@ impl KeyPrecision {
         }
         let Some(table) = inserted_table(select, upsert) else { return Ok(None) };
         let Some(column) = find_key_column(select) else { return Ok(None) };
-        let rows = client.query_typed(COLUMN_TYPE, &[(&table, Type::TEXT), (&column, Type::TEXT)]).await?;
+        let rows = match client.query_typed(COLUMN_TYPE, &[(&table, Type::TEXT), (&column, Type::TEXT)]).await {
+            Err(error) if is_catalog_unreadable(&error) => {
+                static WARNED: Once = Once::new();
+                WARNED.call_once(|| {
+                    tracing::warn!(
+                        table,
+                        "can't read pg_catalog, so puts of keys that their column rounds are not refused"
+                    )
+                });
+                return Ok(None);
+            }
+            rows => rows?,
+        };
         let [row] = &rows[..] else { return Ok(None) };
         Ok(Self::of_column(row.try_get(0)?, row.try_get(1)?))
     }
@@ -76,4 +90,9 @@ impl KeyPrecision {
             Self::Characters(len) => key.ends_with(' ') && key.chars().count() > len,
         }
     }
+}
+
+/// Returns whether the user may not read the catalog (class 42), or a compatible server lacks a part of it (0A).
+fn is_catalog_unreadable(error: &Error) -> bool {
+    error.code().is_some_and(|state| ["42", "0A"].iter().any(|class| state.code().starts_with(class)))
 }

@@ -214,6 +214,14 @@ impl PreparedStatements {
         let delete = PreparedWrite::new(client, sql, WriteSignature::Key, use_names);
         let ((select, select_many), (mut upsert, mut upsert_many), delete) =
             try_join3(selects, upserts, delete).await?;
+        let spelled_as = spelled_as(client, sql, select.key_type, upsert.as_ref(), delete.as_ref())
+            .await
+            .map_err(PrepareError::Failed)?;
+        let lock_timeout = match (&upsert, &delete) {
+            (None, None) => Duration::MAX,
+            _ => lock_wait::configured_timeout(client).await.map_err(PrepareError::Failed)?,
+        };
+        // This comes last, because a refused lookup aborts the transaction that a pooler needs.
         if let Some(upsert_sql) = &sql.upsert
             && select.key_type.may_have_precision()
         {
@@ -222,13 +230,6 @@ impl PreparedStatements {
                 write.key_precision = precision;
             }
         }
-        let spelled_as = spelled_as(client, sql, select.key_type, upsert.as_ref(), delete.as_ref())
-            .await
-            .map_err(PrepareError::Failed)?;
-        let lock_timeout = match (&upsert, &delete) {
-            (None, None) => Duration::MAX,
-            _ => lock_wait::configured_timeout(client).await.map_err(PrepareError::Failed)?,
-        };
         Ok(Self { select, select_many, upsert, delete, upsert_many, spelled_as, lock_timeout })
     }
 

@@ -121,6 +121,17 @@ async fn put_of_a_key_that_its_column_would_round_changes_no_other_row() {
 
 #[tokio::test]
 #[ignore = "needs postgres"]
+async fn origin_works_for_a_user_who_may_not_read_the_catalog() {
+    let tables = "CREATE TABLE t (k text PRIMARY KEY, v text);
+        CREATE ROLE clerk; GRANT ALL ON t TO clerk; REVOKE SELECT ON pg_attribute FROM PUBLIC";
+    let postgres = PostgresFixture::new(tables, "SELECT ''");
+    let origin = PostgresOrigin::new(config(format!("{} options='-c role=clerk'", postgres.server.url()))).unwrap();
+    origin.update(put(&key("a"), "Ada", 1)).await.unwrap();
+    assert_eq!(load(&origin, "a").await.unwrap().found, value("Ada"));
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
 async fn spellings_without_a_known_rule_are_reported() {
     let tables = "CREATE EXTENSION citext;
         CREATE COLLATION loose (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
