@@ -70,7 +70,8 @@ impl Runs {
     }
 
     fn departures_within(&self, age: Duration, now: Moment) -> impl Iterator<Item = &Departure> {
-        self.departures().take_while(move |departure| now < departure.at + age)
+        let recent = self.log.iter().take_while(move |entry| now < entry.ended.ended_at + age);
+        recent.filter_map(|entry| entry.departure.as_ref()).take(DEPARTURES_MAX)
     }
 
     /// Keeps only the entries that [`Self::ended`] or [`Self::departures`] returns.

@@ -347,6 +347,9 @@ impl SplitMerger {
             return;
         }
         self.copies.iter().for_each(|copies| copies.count_lost(&lost));
+        if self.cache.is_reproducible() {
+            return;
+        }
         tracing::error!(
             group = %self.cache.name(),
             slots = lost.len(),

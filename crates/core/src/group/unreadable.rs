@@ -127,7 +127,7 @@ impl Substitutes {
             let (load_start, fresh_until) = (start.timestamp, start.moment + ttl);
             let (slot, tier) = (Slot::of(this.cache.peer_name(), key.as_bytes()), Tier::StandIn);
             let meta = Meta { slot, tier, version, load_start, fresh_until, keep_until: fresh_until };
-            // "Not found" has no tags, so an invalidation of tags would miss it.
+            // "Not found" has no tags, so without an origin, an invalidation of tags would miss it.
             let stored = value.is_some()
                 && this.cache.store().insert(substitute_key(version).as_bytes(), value.clone(), meta)
                     == Inserted::Stored;

@@ -168,7 +168,7 @@ impl PeerService for NodePeerService {
                     ControlReply::Held { slots, in_transit }
                 }
                 ControlCall::TookOver { view, slots } => {
-                    node.0.reconciler.handle_takeover(view, &slots)?;
+                    node.0.reconciler.handle_takeover_notice(view, &slots)?;
                     ControlReply::Confirmed
                 }
                 ControlCall::HandedOver { term, slots, is_complete } => {

@@ -105,18 +105,23 @@ impl<'a> StoppingNode<'a> {
         self.0.0.ownership.unclaimed().len()
     }
 
-    /// Returns an upper bound on the values that only this node has, and that can't be made again.
+    /// Returns an upper bound on the values without an origin that only this node has.
     #[must_use]
     pub fn values_left(&self) -> u64 {
+        self.values_left_in(|group| !group.has_origin())
+    }
+
+    /// Like [`values_left`](Self::values_left), but without the values that can be made again, such as pages.
+    #[must_use]
+    pub fn irreplaceable_values_left(&self) -> u64 {
+        self.values_left_in(|group| !group.is_reproducible())
+    }
+
+    fn values_left_in(&self, is_counted: fn(&crate::Group) -> bool) -> u64 {
         if !self.0.0.ownership.has_slots_to_hand_over() {
             return 0;
         }
-        self.0
-            .groups()
-            .iter()
-            .filter(|group| !group.is_reproducible())
-            .map(|group| group.store_stats().main.items)
-            .sum()
+        self.0.groups().iter().filter(|group| is_counted(group)).map(|group| group.store_stats().main.items).sum()
     }
 
     /// Returns the number of write-behind writes that this node has neither flushed nor handed over.

@@ -239,7 +239,8 @@ impl Drain<'_> {
 
     /// Logs the slots and values that the handoff has not moved.
     fn report_slots_and_values(&self, stopping: &StoppingNode<'_>) {
-        let (slots, values) = (stopping.slots_left(), stopping.values_left());
+        let slots = stopping.slots_left();
+        let values = stopping.irreplaceable_values_left();
         if slots > 0 && (self.has_successor() || !self.membership.is_fixed() && self.node.check_quorum().is_err()) {
             tracing::error!(
                 slots,

@@ -56,7 +56,7 @@ enum ReleaserReply {
 
 /// Where the next page from a backup starts. Each backup has the keys in an order of its own.
 #[derive(Clone, Copy)]
-struct FetchCursor<'a> {
+struct CopyCursor<'a> {
     backup: &'a Arc<str>,
     position: u32,
 }
@@ -81,7 +81,8 @@ pub(super) fn start_arrivals(parts: &Arc<CopyParts>) {
 
 /// Finds the copies of an arrival's slots, and starts to fetch them. A slot without a usable copy starts empty.
 async fn receive(parts: Arc<CopyParts>, id: ArrivalId, term: Version, releaser: Option<Arc<str>>) {
-    // A slot that returns before another node has served it may still have its sealed values in the store.
+    // A slot that returns before another node has served it may still have its sealed values in the store. Wait
+    // until all of them have moved to the store of copies.
     while parts.backup.start_moving(&parts.contents.arriving(id)) {
         sleep(RETRY_BACKOFF).await;
     }
@@ -108,6 +109,7 @@ async fn receive(parts: Arc<CopyParts>, id: ArrivalId, term: Version, releaser: 
         let purpose = if copy.is_partial { Purpose::PartialRestore } else { Purpose::Restore };
         parts.start_fill(id, &copy.slots, copy.source, purpose);
     }
+    // Each fill has taken its slots out of the arrival, so the remaining ones have no copy.
     let empty = parts.contents.arriving(id);
     let dropped = parts.history.lock().take_dropped(&empty);
     let lost = found.had_values.union(&dropped).intersection(&empty);
@@ -173,7 +175,7 @@ impl CopyParts {
     /// Stores the values of a copy, and then marks its slots as complete.
     async fn fill(self: Arc<Self>, id: ArrivalId, source: Arc<CopySource>, purpose: Purpose) {
         let is_local = source.backups.first().is_some_and(|backup| backup.name == *self.cluster.name());
-        let room = is_local.then(|| self.backup.stores.make_room_for_move());
+        let extra_capacity = is_local.then(|| self.backup.stores.make_room_for_move());
         if is_local {
             self.contents
                 .with_arriving(id, |slots| self.backup.with_ledger(|ledger| ledger.begin_move_to_own_store(slots)));
@@ -203,7 +205,7 @@ impl CopyParts {
             // The store shrinks again only afterwards, and then evicts the oldest values.
             run_in_background(move || {
                 self.cache.store().sort_puts_by_age(self.cache.now());
-                drop(room);
+                drop(extra_capacity);
             });
         }
     }
@@ -211,11 +213,11 @@ impl CopyParts {
     /// Returns how many values were stored, or `None` if no backup has sent them all.
     async fn fetch_from_any(&self, id: ArrivalId, source: &CopySource) -> Option<u64> {
         let names = source.backups.iter().map(|backup| &backup.name);
-        let mut cursors: Vec<_> = names.map(|backup| FetchCursor { backup, position: 0 }).collect();
+        let mut cursors: Vec<_> = names.map(|backup| CopyCursor { backup, position: 0 }).collect();
         let mut stored = 0;
         let mut advanced_at = Instant::now();
         self.cache.store().pool_spare_capacity();
-        while let Some(&FetchCursor { backup, position }) = cursors.first()
+        while let Some(&CopyCursor { backup, position }) = cursors.first()
             && advanced_at.elapsed() < SILENCE_MAX
         {
             let slots = self.contents.arriving(id);

@@ -125,7 +125,7 @@ impl LocalBackup {
         let id = update.label.id;
         let now = self.cache.now();
         let BackupState { ledger, trust, is_full, .. } = &mut *self.state.lock();
-        trust.look(now);
+        trust.notice_pause(now);
         let is_late = ledger.updated_copy(id).is_some_and(|copy| update.number <= copy.last_number);
         if is_late {
             return Err(Error::timed_out("the update of a copy was on its way"));
@@ -252,7 +252,7 @@ impl LocalBackup {
     /// its updates are refused from now on (K4).
     pub(super) fn find(&self, term: Version, slots: &SlotSet) -> FoundCopies {
         let BackupState { ledger, trust, .. } = &mut *self.state.lock();
-        trust.look(self.cache.now());
+        trust.notice_pause(self.cache.now());
         if is_enabled(Rule::K4) {
             ledger.fence(term, slots);
         }
@@ -449,7 +449,7 @@ impl LocalBackup {
         let now = self.cache.now();
         let evicted = self.stores.copies.stats().main.evictions.capacity;
         let mut state = self.state.lock();
-        state.trust.look(now);
+        state.trust.notice_pause(now);
         state.is_full = self.stores.is_overfull();
         let has_evicted = evicted > state.evictions;
         state.evictions = evicted;

@@ -130,7 +130,7 @@ fn len_with_metadata(value: &Value) -> usize {
 }
 
 /// Gets `keys` one by one from the `sender` of the copy or the release with this `id`. A key without a value yields no
-/// entry.
+/// entry. A value that is too large for this node yields an entry without a value, so that it is not taken for deleted.
 pub(in crate::group) fn fetch_large<'a>(
     cache: &'a LocalCache,
     sender: Arc<Peer>,

@@ -54,7 +54,7 @@ impl CopyTrust {
     }
 
     /// Notices a pause. Call it several times a second, and before any question.
-    pub(super) fn look(&mut self, now: Moment) {
+    pub(super) fn notice_pause(&mut self, now: Moment) {
         if now.since(self.seen_at) > STALL_MAX {
             self.stalled_at = Some(now);
         }

@@ -116,9 +116,10 @@ impl ClaimTable {
                     }
                     ClaimStep::RetryLater => {
                         progress.is_refused = true;
-                        // The claim has turned polite, because the responder does not list this node as a member.
+                        // The responder does not list this node as a member. It serves the slot while this node retries.
                         let is_deferred = before.phase() != SlotPhase::Inactive && entry.phase() == SlotPhase::Inactive;
                         if is_deferred {
+                            // The responder may stay listed after it has died, so time out as a starting node does.
                             entry.is_first_claim = true;
                             entry.is_intact = false;
                             progress.deferred = progress.deferred.union(slots);

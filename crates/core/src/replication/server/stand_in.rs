@@ -145,7 +145,7 @@ impl ReplicaServer {
         let call = ControlCall::Replicas { view: view.digest(), dropped };
         match self.cluster.call_peer(&owner, call, until).await {
             Ok(ControlReply::Replicas { slots }) => {
-                self.reports.finish_poll(&owner, slots, requested_at, view.number())
+                self.reports.finish_poll(&owner, slots, requested_at, view.number());
             }
             Ok(_) => {}
             Err(error) => tracing::trace!(%owner, %error, "replica coverage poll failed"),

@@ -49,7 +49,7 @@ pub(super) struct SearchOutcome {
 
 impl Claimer {
     /// Asks all members except the skipped ones whether they hold any of `slots`, and redirects the claims to those
-    /// that do. A member that does not reply is treated as partitioned after [`SILENT_MEMBER_WAIT`].
+    /// that do. If a member does not reply, the slots stay undecided [for a while](Self::awaiting_silent_members).
     pub(super) async fn find_previous_owners(
         &self,
         slots: &SlotSet,
@@ -76,7 +76,7 @@ impl Claimer {
                     have_all_replied = false;
                     continue;
                 }
-                // Older builds reject the question, which counts as a reply.
+                // A member that rejects the question, as older builds do, counts as holding none of the slots.
                 Ok(_) | Err(_) => continue,
             };
             let now = self.cluster.now();
@@ -114,7 +114,7 @@ impl Claimer {
         let lease = self.groups.hot_lease();
         let wait = |name: &str| {
             if view.peer(name).is_some() {
-                // A claim waits for a member for as long as the view lists it.
+                // A later claim waits for a member for as long as the view lists it.
                 return None;
             }
             if self.recall.has_ended_leases_of(name) {
@@ -125,7 +125,9 @@ impl Claimer {
             // Wait longer for a node that still responds: it may be this node that was removed.
             Some(if is_unresponsive { lease } else { lease.max(DISAGREEMENT_WAIT) })
         };
-        self.ownership.claims().overdue(wait, lease, self.cluster.now())
+        // A starting node's first claim waits only one lease, even for a member, because a stand-in accepts no writes (C4).
+        let first_claim_wait = lease;
+        self.ownership.claims().overdue(wait, first_claim_wait, self.cluster.now())
     }
 
     /// Returns the slots that this node is claiming from a member that has drained and left. That member has passed

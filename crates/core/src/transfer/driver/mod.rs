@@ -326,17 +326,17 @@ impl ClaimDriver {
     /// Processes expired timers: reconciliation waits, late claims, grace periods and handoff windows.
     fn process_claim_timers(self: &Arc<Self>) {
         let now = self.cluster.now();
+        self.locks.shorten_startup_quiet_period();
+        self.ownership.claims().expire_reconciliation(now);
+        let unreconciled_members = self.ownership.claims().reconciliation.take_late();
+        for member in unreconciled_members {
+            self.reconciler.reconcile_later(member);
+        }
         // A removed member may still be running, so it gets the full timeout unless it is known to be unreachable.
         let is_unreachable = |name: &str| {
             self.cluster.link_to(name).is_none()
                 || self.cluster.known_members().claim_failure(name) == Some(ContactFailure::Unreachable)
         };
-        self.locks.shorten_startup_quiet_period();
-        self.ownership.claims().expire_reconciliation(now);
-        let late = self.ownership.claims().reconciliation.take_late();
-        for member in late {
-            self.reconciler.reconcile_later(member);
-        }
         self.ownership.claims().mark_late_claims(is_unreachable, now);
         let stopped = self.ownership.claims().expire_grace_periods(now);
         if !stopped.is_empty() {
@@ -349,6 +349,12 @@ impl ClaimDriver {
                 group.handoff().clear();
             }
         });
+        self.purge_expired_retentions(now);
+    }
+
+    /// Drops the entries that were kept for their slots' next owners. Values without an origin stay if no node has
+    /// claimed their slot, because they may be the only copy.
+    fn purge_expired_retentions(self: &Arc<Self>, now: crate::Moment) {
         let (forgotten, unclaimed) = self.ownership.slots().expire_retained(now);
         if !forgotten.is_empty() {
             let this = self.clone();

@@ -84,16 +84,16 @@ impl Reconciler {
         let members = view.peer_names();
         let replies = stream::iter(members).map(tell).buffer_unordered(CONCURRENT_CALLS_MAX);
         // This node goes last, so that it also notices a view change during the round.
-        replies.all(ready).await && self.handle_takeover(view.digest(), slots).is_ok()
+        replies.all(ready).await && self.handle_takeover_notice(view.digest(), slots).is_ok()
     }
 
-    /// Handles the news that two nodes may have served `slots` at once. Groups with an origin reload them, and no locks
-    /// are granted in them until those of both nodes have expired.
+    /// Handles the news that two nodes may have served `slots` at once. Eventual groups with an origin reload them, and
+    /// no locks are granted in them until those of both nodes have expired.
     ///
     /// # Errors
     ///
     /// Fails unless this node is settled under the view with this digest. Until then, the slots may still be moving.
-    pub(crate) fn handle_takeover(self: &Arc<Self>, view: u64, slots: &SlotSet) -> Result<(), Error> {
+    pub(crate) fn handle_takeover_notice(self: &Arc<Self>, view: u64, slots: &SlotSet) -> Result<(), Error> {
         // A running purge does not count as a move, or two announcements could make each other fail.
         let is_moving = self.cluster.is_changing_view()
             || !self.gate.is_settled()
@@ -109,7 +109,7 @@ impl Reconciler {
             let (held, renewed) = self.write_behind.stop_flushing_renewed(distrust, |(_, renewed)| renewed);
             let this = self.clone();
             let slots = slots.clone();
-            // Proofs protect strong groups, and groups without an origin have nothing better.
+            // Proofs protect strong groups, and groups without an origin can't load their values again.
             let kept = PurgeExemptions { proven: slots.clone(), intact: slots.clone(), ..PurgeExemptions::default() };
             // Reply at once. A large purge could outlast the call, and would then be repeated for ever.
             tokio::spawn(async move {

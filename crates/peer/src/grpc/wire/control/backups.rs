@@ -239,15 +239,15 @@ message! {
 message! {
     BackupStatus <=> BackupStatus {
         view: u64,
-        groups: GroupNames,
+        groups: GroupList,
         is_copying: bool,
     }
 }
 
 /// Names separated by spaces. The receiver keeps the first [`GROUPS_MAX`].
-struct GroupNames;
+struct GroupList;
 
-impl Format for GroupNames {
+impl Format for GroupList {
     type Core = Vec<Arc<str>>;
     type Wire = String;
 
