@@ -3,9 +3,10 @@
 //! PostgreSQL rounds a key when it inserts it, but not when it compares it. A put of `1.005` would change the row
 //! `1.01`, whose cached value would become stale, and no load would ever find `1.005`. Such a put is refused.
 
-use std::sync::Once;
+use std::sync::LazyLock;
 
-use tokio_postgres::{Client, Error, types::Type};
+use larder_core::LogLimit;
+use tokio_postgres::{Client, Error, error::SqlState, types::Type};
 
 use crate::sql::{KeyUse, find_key_column, inserted_table};
 
@@ -47,13 +48,11 @@ impl KeyPrecision {
         let Some(column) = find_key_column(select) else { return Ok(None) };
         let rows = match client.query_typed(COLUMN_TYPE, &[(&table, Type::TEXT), (&column, Type::TEXT)]).await {
             Err(error) if is_catalog_unreadable(&error) => {
-                static WARNED: Once = Once::new();
-                WARNED.call_once(|| {
-                    tracing::warn!(
-                        table,
-                        "can't read pg_catalog, so puts of keys that their column rounds are not refused"
-                    )
-                });
+                static WARNINGS: LazyLock<LogLimit> = LazyLock::new(LogLimit::default);
+                if WARNINGS.admit(&table).is_some() {
+                    let state = error.code().map(SqlState::code);
+                    tracing::warn!(table, state, "can't read pg_catalog, so puts of rounded keys are not refused");
+                }
                 return Ok(None);
             }
             rows => rows?,

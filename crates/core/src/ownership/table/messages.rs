@@ -116,7 +116,7 @@ impl ClaimTable {
                     }
                     ClaimStep::RetryLater => {
                         progress.is_refused = true;
-                        // The responder does not list this node as a member. It serves the slot while this node retries.
+                        // The responder does not list this node as a member, and serves the slot while we retry.
                         let is_deferred = before.phase() != SlotPhase::Inactive && entry.phase() == SlotPhase::Inactive;
                         if is_deferred {
                             // The responder may stay listed after it has died, so time out as a starting node does.

@@ -125,7 +125,8 @@ impl Claimer {
             // Wait longer for a node that still responds: it may be this node that was removed.
             Some(if is_unresponsive { lease } else { lease.max(DISAGREEMENT_WAIT) })
         };
-        // A starting node's first claim waits only one lease, even for a member, because a stand-in accepts no writes (C4).
+        // A starting node's first claim waits only one lease, even for a member, because a stand-in accepts no
+        // writes (C4).
         let first_claim_wait = lease;
         self.ownership.claims().overdue(wait, first_claim_wait, self.cluster.now())
     }

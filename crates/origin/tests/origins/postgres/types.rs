@@ -120,14 +120,19 @@ async fn put_of_a_key_that_its_column_would_round_changes_no_other_row() {
 }
 
 #[tokio::test]
-#[ignore = "needs postgres"]
+#[ignore = "needs pgbouncer"]
 async fn origin_works_for_a_user_who_may_not_read_the_catalog() {
     let tables = "CREATE TABLE t (k text PRIMARY KEY, v text);
-        CREATE ROLE clerk; GRANT ALL ON t TO clerk; REVOKE SELECT ON pg_attribute FROM PUBLIC";
-    let postgres = PostgresFixture::new(tables, "SELECT ''");
-    let origin = PostgresOrigin::new(config(format!("{} options='-c role=clerk'", postgres.server.url()))).unwrap();
-    origin.update(put(&key("a"), "Ada", 1)).await.unwrap();
-    assert_eq!(load(&origin, "a").await.unwrap().found, value("Ada"));
+        CREATE ROLE clerk; GRANT ALL ON t TO clerk; REVOKE SELECT ON pg_attribute FROM PUBLIC;
+        ALTER DATABASE postgres SET role = clerk";
+    let pooler = PooledServer::start(tables).await;
+    let log = LogCapture::start();
+    for (url, name) in [(pooler.url(), "Ada"), (pooler.server.url(), "Bo")] {
+        let origin = PostgresOrigin::new(config(url)).unwrap();
+        origin.update(put(&key("a"), name, 1)).await.unwrap();
+        assert_eq!(load(&origin, "a").await.unwrap().found, value(name));
+        assert!(log.count("can't read pg_catalog") > 0);
+    }
 }
 
 #[tokio::test]
