@@ -189,7 +189,7 @@ impl NodeCheck<'_> {
 
     fn crashes(&mut self, console: &Console) {
         let mut crashes = mem::take(&mut self.last.crashes);
-        crashes.update(console.node());
+        crashes.update(console.node(), console.proxy().map(|proxy| proxy.group.as_str()));
         crashes.findings().for_each(|(topic, count, detail)| self.found(topic, count, detail));
         self.next.crashes = crashes;
     }

@@ -36,10 +36,12 @@ pub(super) struct CrashWatch {
 }
 
 impl CrashWatch {
-    /// Notes and logs what has happened since the last call.
-    pub(super) fn update(&mut self, node: &Node) {
+    /// Notes and logs what has happened since the last call. The proxy fetches its pages again, so the values of
+    /// `page_group` don't count as lost.
+    pub(super) fn update(&mut self, node: &Node, page_group: Option<&str>) {
         // A restore follows its view change, so the counters are read first. Otherwise its crash could be missing.
         let groups = node.groups().into_iter().filter(|group| !group.has_origin());
+        let groups = groups.filter(|group| page_group != Some(&**group.name()) || copy_stats(group).is_some());
         let groups: BTreeMap<_, _> =
             groups.map(|group| (group.name().clone(), copy_stats(&group).map(|it| it.restored_values))).collect();
         let view = node.view();

@@ -8,6 +8,10 @@ use crate::copies::wait_for_copies;
 
 const GROUPS: &str = "[groups.g]\ncopies = 2\ncapacity = '1MiB'\n[groups.plain]\ncapacity = '1MiB'";
 
+/// A proxy that gets no requests. A crash must not report its pages as lost.
+const PROXY: &str =
+    "[proxy]\nlisten = '127.0.0.1:0'\nupstream = 'http://127.0.0.1:1'\n[groups.pages]\ncapacity = '1MiB'";
+
 fn departure_of<'a>(overview: &'a Value, name: &str) -> &'a Value {
     let member = overview["members"].as_array().unwrap().iter().find(|member| member["name"] == name).unwrap();
     assert_eq!(member["state"] == "left", member["departure"].is_string());
@@ -17,7 +21,8 @@ fn departure_of<'a>(overview: &'a Value, name: &str) -> &'a Value {
 #[tokio::test]
 async fn killed_member_is_shown_as_crashed_with_what_was_restored_and_lost() {
     let data = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::with_gossip(3, GROUPS, data.path()).await;
+    let config = format!("{GROUPS}\n{PROXY}");
+    let mut cluster = Cluster::with_gossip(3, &config, data.path()).await;
     for key in cluster.keys_owned_by(2, "k", 20).await {
         assert_eq!(cluster[0].send(put_key(&key, "v".repeat(5_000))).await.status, 204);
     }
@@ -25,7 +30,7 @@ async fn killed_member_is_shown_as_crashed_with_what_was_restored_and_lost() {
     assert_eq!(cluster.metric("larder_copies_held").await, 20);
     let bytes = cluster.metric("larder_cache_bytes").await;
     assert!(bytes > 2 * 20 * 5_000, "{bytes}");
-    let counts_copies = |it: &Value| it["totals"]["bytes"] == bytes && it["totals"]["capacity_bytes"] == 6 << 20;
+    let counts_copies = |it: &Value| it["totals"]["bytes"] == bytes && it["totals"]["capacity_bytes"] == 9 << 20;
     wait_for_json(&cluster[0], "/v1/overview", counts_copies).await;
 
     cluster[2].kill();

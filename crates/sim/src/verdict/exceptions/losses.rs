@@ -47,13 +47,13 @@ impl Exceptions<'_> {
         self.removals.iter().filter(moves_key).cloned().collect()
     }
 
-    /// "Until the sides have merged, a side may lack values that the other has."
+    /// A key keeps its value, "although one side may have returned 404 for it during the partition".
     pub(super) fn splits_of(&self, key: &KeyHistory) -> Vec<Period> {
         if self.merges_splits(key) { self.removals_of(key) } else { Vec::new() }
     }
 
-    /// A merge loses "only keys that were written, deleted or invalidated during the split", unless "a node stops
-    /// before the sides have merged".
+    /// In a merge, "a key that neither side has changed keeps its value", unless a side "loses a node"
+    /// before that.
     fn unmerged_splits(&self, key: &KeyHistory) -> Vec<Period> {
         let stops_node = |split: &Period| {
             let is_stop = |event: &Event| matches!(event, Event::Stopped { .. });
@@ -64,8 +64,8 @@ impl Exceptions<'_> {
         splits
     }
 
-    /// Values are "lost with their owner": in a crash, a removal, or "any stop of a node in a static list, or of the
-    /// only serving node".
+    /// A value is lost if "its owner fails, or is the last serving node to stop". In a static list, a graceful stop
+    /// "counts as a failure".
     fn lost_owners(&self, key: &KeyHistory) -> impl Iterator<Item = Period> {
         let is_static = self.world.plan.discovery == Discovery::Static;
         let (slot, first_fault) = (Slot::of(key.group.name, key.key.as_bytes()), self.world.plan.faults[0].start);
@@ -90,8 +90,8 @@ impl Exceptions<'_> {
         stops.chain(self.removals_of(key).into_iter().filter(|_| !self.merges_splits(key)).collect::<Vec<_>>())
     }
 
-    /// A handoff "can't finish, because it exceeds `node.handoff`, `drain_timeout` or 30 seconds, or because the new
-    /// owner is unreachable", or "the key moves more than once while the nodes disagree about the members". Here,
+    /// A handoff fails if it exceeds `node.handoff`, `drain_timeout` or 30 seconds, if "the new owner is
+    /// unreachable", or if the key "moves more than once while the nodes disagree about the members". Here,
     /// each needs a broken link while the key moves.
     fn broken_handoffs(&self, key: &KeyHistory) -> Vec<Period> {
         let (changes, mut losses) = (self.owner_changes(key), Vec::new());
@@ -109,7 +109,7 @@ impl Exceptions<'_> {
         losses
     }
 
-    /// "The key moves more than once while the nodes disagree about the members." With healthy links, that costs only a
+    /// A key "moves more than once while the nodes disagree about the members." With healthy links, that costs only a
     /// strong value, whose owner has lost and regained it, and must pass it on before it has a proof again (C6).
     fn unproven_returns(&self, key: &KeyHistory) -> Vec<Period> {
         let changes = self.owner_changes(key);
