@@ -86,6 +86,10 @@ pub(crate) enum Event {
     ReportsLoss {
         node: usize,
     },
+    /// The node has begun a write of its consent log that will end too late for the claimer.
+    SlowConsent {
+        node: usize,
+    },
     /// The node adopted a view. Each member has its number, state and incarnation.
     View {
         node: usize,
@@ -230,6 +234,7 @@ impl fmt::Display for Event {
             }
             Self::LacksCopies { node, slots } => write!(f, "n{node} has {slots} slots without a copy"),
             Self::ReportsLoss { node } => write!(f, "n{node} has reported lost values"),
+            Self::SlowConsent { node } => write!(f, "n{node} is slow to save a consent"),
             Self::View { node, members, .. } => {
                 write!(f, "n{node} lists")?;
                 members.iter().try_for_each(|(member, state, incarnation)| match state {

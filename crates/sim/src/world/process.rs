@@ -22,7 +22,7 @@ use tokio::{
     time::{sleep, timeout_at},
 };
 
-use super::{World, gossip::FakeGossip, journal::FakeJournal, origin::OriginClient, registry::RegistryClient};
+use super::{Event, World, gossip::FakeGossip, journal::FakeJournal, origin::OriginClient, registry::RegistryClient};
 use crate::plan::{
     Backing, Discovery, Fault, GroupPlan, HARD_TIMEOUT, HOT_LEASE, LARGE_VALUE_LEN, LEASE_TTL, WRITE_DELAY,
 };
@@ -31,6 +31,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The longest write of the consent log. Some writes outlast the time that a consent waits for them.
 const CONSENT_WRITE_TIME_MAX: Duration = Duration::from_millis(300);
+
+/// How long a consent waits for the disk (Q3).
+const CONSENT_SAVE_WAIT: Duration = Duration::from_millis(250);
 
 /// Small enough for one shard, so that the order of a handoff does not depend on the machine's cores.
 const CAPACITY_BYTES: u64 = 1 << 20;
@@ -120,7 +123,11 @@ impl Process {
         tokio::spawn(larder_core::internal::log_consents(node, stored.as_deref(), move |log| {
             let world = world.clone();
             async move {
-                sleep(world.up_to(CONSENT_WRITE_TIME_MAX)).await;
+                let write_time = world.up_to(CONSENT_WRITE_TIME_MAX);
+                if write_time > CONSENT_SAVE_WAIT {
+                    world.record(Event::SlowConsent { node: index });
+                }
+                sleep(write_time).await;
                 world.consent_logs.lock()[index] = log;
                 Ok(())
             }

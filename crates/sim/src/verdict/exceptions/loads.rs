@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use super::{DISTRUST_TIME, Exceptions, PEEK_TIMEOUT, breaks_links};
+use super::{DISTRUST_TIME, Exceptions, PEEK_TIMEOUT, RETRY_TIME, breaks_links};
 use crate::{
     check::{OpKind, Operation, Period, overlap},
     plan::HOT_LEASE,
     workload::{KeyHistory, Mark},
-    world::TICK,
+    world::{Event, TICK},
 };
 
 impl Exceptions<'_> {
@@ -30,17 +30,15 @@ impl Exceptions<'_> {
         for other in self.history.iter().filter(|other| other.group.name == key.group.name) {
             for &(index, mark) in &other.marks {
                 let period = effect(&other.operations[index]);
+                // "Each member seals the group's running loads" (T1), including one that has not reached the origin yet.
+                let gets = key.operations.iter().filter(|it| it.op == OpKind::Get);
+                let waits = gets.map(Operation::period).filter(|get| overlap(get, &period));
+                let end = waits.map(|get| get.end).fold(period.end, Duration::max);
+                let first_later = during(period.end..end).min_by_key(|load| load.began);
+                reasons.extend(first_later.map(Operation::period));
                 match mark {
                     Mark::Group => reasons.push(period),
-                    // "Each member seals the group's running loads, because their tags are not known yet" (T1).
-                    // A load may still be waiting for the origin's concurrency limit then.
-                    Mark::Tag => {
-                        let gets = key.operations.iter().filter(|it| it.op == OpKind::Get);
-                        let waits = gets.map(Operation::period).filter(|get| overlap(get, &period));
-                        let end = waits.map(|get| get.end).fold(period.end, Duration::max);
-                        let first_later = during(period.end..end).min_by_key(|load| load.began);
-                        reasons.extend(during(period).chain(first_later).map(Operation::period));
-                    }
+                    Mark::Tag => reasons.extend(during(period).map(Operation::period)),
                 }
             }
         }
@@ -58,6 +56,12 @@ impl Exceptions<'_> {
         // The takeover that a get has waited for detaches its flight, whose load is then not cached (W3).
         let has_waited = |get: &&Operation| get.op == OpKind::Get && failures.iter().any(|it| it.contains(&get.began));
         reasons.extend(key.operations.iter().filter(has_waited).map(Operation::period));
+        // A slow disk delays a takeover by a round (Q3), and the claimer "drops what it loaded while it waited" (Q2).
+        for (at, event) in &self.timeline {
+            if matches!(event, Event::SlowConsent { .. }) && failures.iter().any(|failure| failure.contains(at)) {
+                reasons.push(*at..*at + RETRY_TIME);
+            }
+        }
         reasons.extend(failures);
         reasons.push(self.formation());
         // A slot can also move without its entries "within 30 s after a partition has healed".
