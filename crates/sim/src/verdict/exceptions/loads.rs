@@ -2,13 +2,18 @@
 
 use std::time::Duration;
 
+use larder_core::placement::SlotSet;
+
 use super::{DISTRUST_TIME, Exceptions, PEEK_TIMEOUT, RETRY_TIME, breaks_links};
 use crate::{
     check::{OpKind, Operation, Period, overlap},
-    plan::HOT_LEASE,
+    plan::{HOT_LEASE, NODES_MAX},
     workload::{KeyHistory, Mark},
     world::{Event, TICK},
 };
+
+/// An owner "claims the slot back five times a second" (C5).
+const CLAIM_BACK_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Exceptions<'_> {
     /// Returns when a row may have to be loaded again: it is invalidated, a failure brings in stand-ins or loses it, or
@@ -50,6 +55,9 @@ impl Exceptions<'_> {
         for (node, at) in self.hasty_joins() {
             reasons.extend(during(at..at + TICK).filter(|load| load.node == format!("n{node}")).map(Operation::period));
         }
+        for (node, period) in self.claims_back() {
+            reasons.extend(during(period).filter(|load| load.node == format!("n{node}")).map(Operation::period));
+        }
         reasons.extend(self.moves_during_several_changes(key));
         // A node that is cut off from any owner loads its keys itself.
         let failures = self.cluster_failures(key, |_| true, |fault, _| breaks_links(fault));
@@ -69,5 +77,28 @@ impl Exceptions<'_> {
             |it: &Period| self.removals.iter().any(|split| overlap(it, &(split.start..split.end + DISTRUST_TIME)));
         reasons.extend(self.moves(key).into_iter().filter(is_distrusted));
         reasons
+    }
+
+    /// When an owner gets a slot back, "the loads that are running at the owner are then not cached" (C5). Returns
+    /// which node got slots back when, after a peer had them for one view that the node never saw.
+    fn claims_back(&self) -> Vec<(usize, Period)> {
+        let mut views: [Vec<(Duration, &SlotSet)>; NODES_MAX] = Default::default();
+        let mut claims = Vec::new();
+        for (at, event) in &self.timeline {
+            let Event::View { node: peer, slots, .. } = event else { continue };
+            if let [.., (_, before), (borrowed_at, last)] = views[*peer][..] {
+                let borrowed = last.difference(before).difference(slots);
+                for (owner, own_views) in views.iter().enumerate() {
+                    let Some(first) = own_views.iter().rposition(|(since, _)| *since < borrowed_at) else { continue };
+                    let never_lost =
+                        own_views[first..].iter().fold(borrowed.clone(), |kept, (_, own)| kept.intersection(own));
+                    if !never_lost.is_empty() {
+                        claims.push((owner, *at..*at + CLAIM_BACK_INTERVAL + 2 * self.healthy_latency()));
+                    }
+                }
+            }
+            views[*peer].push((*at, slots));
+        }
+        claims
     }
 }
