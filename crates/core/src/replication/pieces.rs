@@ -7,19 +7,16 @@ use std::{
     time::Duration,
 };
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::OwnedMutexGuard;
+use tokio::{sync::OwnedMutexGuard, time::Instant};
 
 use crate::{
     Change, Error, ErrorKind, Moment, Value,
     message::{PIECE_LEN, RECORDS_LEN, RECORDS_MAX, Record, RecordId, SentRecord},
     replication::Records,
+    support::{PartialValues, Piece, PieceError},
 };
-
-/// The maximum total size of partly received values: eight values of the default maximum size. The oldest value does
-/// not count, so that its sender can always finish, however large the value is.
-const PARTIAL_LEN_MAX: usize = 64 << 20;
 
 /// The maximum size of one value, which is all that a journal holds.
 const ASSEMBLED_LEN_MAX: usize = 1 << 30;
@@ -35,63 +32,27 @@ const DISK_RATE_MIN: u64 = 8 << 20;
 
 /// Reassembles large values from their pieces, per sender and record.
 #[derive(Default)]
-pub(super) struct ValueAssembler(Mutex<Vec<PartialValue>>);
-
-struct PartialValue {
-    from: Arc<str>,
-    id: RecordId,
-    bytes: BytesMut,
-    touched: Moment,
-}
+pub(super) struct ValueAssembler(PartialValues<(Arc<str>, RecordId)>);
 
 impl ValueAssembler {
-    /// Appends a piece. Pieces must arrive in order, and offset 0 restarts the value.
+    /// Appends a piece. Only the record that follows the pieces announces the value's length.
     ///
     /// # Errors
     ///
     /// [`ErrorKind::Overloaded`] if there is no room yet. The sender may then offer the same piece again.
-    pub(super) fn add(
-        &self,
-        from: &Arc<str>,
-        id: RecordId,
-        offset: u64,
-        piece: &[u8],
-        now: Moment,
-    ) -> Result<(), Error> {
-        self.drop_abandoned(now);
-        let mut values = self.0.lock();
-        if offset == 0 {
-            values.retain(|value| !value.is(from, &id));
-        }
-        let index = values.iter().position(|value| value.is(from, &id));
-        let len = index.map_or(0, |index| values[index].bytes.len());
-        if offset != len as u64 {
-            return Err(invalid("a piece of a value arrived out of order"));
-        }
-        if piece.is_empty() || len + piece.len() > ASSEMBLED_LEN_MAX {
+    pub(super) fn add(&self, from: &Arc<str>, id: RecordId, offset: u64, bytes: &[u8]) -> Result<(), Error> {
+        let offset = usize::try_from(offset).unwrap_or(usize::MAX);
+        if bytes.is_empty() || offset.saturating_add(bytes.len()) > ASSEMBLED_LEN_MAX {
             return Err(invalid("a piece is empty, or its value is larger than a journal"));
         }
-        let is_oldest = values.is_empty() || index == Some(0);
-        let others_len: usize = values.iter().skip(1).map(|value| value.bytes.len()).sum();
-        let has_room = is_oldest || others_len + piece.len() <= PARTIAL_LEN_MAX;
-        match index.map(|index| &mut values[index]) {
-            Some(value) => {
-                value.touched = now;
-                value.bytes.extend_from_slice(if has_room { piece } else { &[] });
+        let piece = Piece { offset, bytes, total_len: None, abandoned_at: Instant::now() + PARTIAL_TIMEOUT };
+        match self.0.add((from.clone(), id), &piece) {
+            Ok(_) => Ok(()),
+            Err(PieceError::OutOfOrder) => Err(invalid("a piece of a value arrived out of order")),
+            Err(PieceError::NoRoom) => {
+                Err(Error::new(ErrorKind::Overloaded, "this node is receiving too many large values"))
             }
-            None if has_room => values.push(PartialValue { from: from.clone(), id, bytes: piece.into(), touched: now }),
-            None => {}
         }
-        if has_room {
-            Ok(())
-        } else {
-            Err(Error::new(ErrorKind::Overloaded, "this node is receiving too many large values"))
-        }
-    }
-
-    /// Frees the values whose senders have given up.
-    pub(super) fn drop_abandoned(&self, now: Moment) {
-        self.0.lock().retain(|value| now.since(value.touched) < PARTIAL_TIMEOUT);
     }
 
     /// Returns the record with its reassembled value. Fails if pieces are missing.
@@ -100,17 +61,9 @@ impl ValueAssembler {
         if large_value_len == 0 {
             return Ok(record);
         }
-        let mut values = self.0.lock();
-        let index = values.iter().position(|value| value.is(from, &record.id));
-        let value = values.remove(index.ok_or_else(|| invalid("the pieces of a value are missing"))?);
-        drop(values);
-        with_value(record, value.bytes.freeze(), large_value_len)
-    }
-}
-
-impl PartialValue {
-    fn is(&self, from: &str, id: &RecordId) -> bool {
-        self.id == *id && *self.from == *from
+        let id = (from.clone(), record.id.clone());
+        let bytes = self.0.take(&id).ok_or_else(|| invalid("the pieces of a value are missing"))?;
+        with_value(record, bytes, large_value_len)
     }
 }
 
@@ -255,33 +208,23 @@ mod tests {
         Record::new(id, Change::Put(value.with_tag_list(TagList::from_names((0..16).map(|id| [id])).unwrap())))
     }
 
-    #[test]
-    fn large_value_is_split_and_reassembled() {
-        let (assembler, from, now) = (ValueAssembler::default(), Arc::from("a"), Moment::default());
+    #[tokio::test(start_paused = true)]
+    async fn large_value_is_split_and_reassembled() {
+        let assembler = ValueAssembler::default();
+        let from = Arc::from("a");
         let (long, bytes) = split_for_sending(record(PIECE_LEN + 1));
         let bytes = bytes.unwrap();
         assert!(assembler.assemble(&from, long.clone()).is_err(), "nothing has come yet");
         for (number, piece) in bytes.chunks(PIECE_LEN).enumerate() {
-            assembler.add(&from, long.record.id.clone(), (number * PIECE_LEN) as u64, piece, now).unwrap();
+            assembler.add(&from, long.record.id.clone(), (number * PIECE_LEN) as u64, piece).unwrap();
         }
-        assert!(assembler.add(&from, long.record.id.clone(), 7, b"x", now).is_err(), "wrong offset");
+        assert!(assembler.add(&from, long.record.id.clone(), 2 * PIECE_LEN as u64, b"x").is_err(), "a gap");
         assert!(assembler.assemble(&Arc::from("b"), long.clone()).is_err(), "wrong sender");
-        assert_eq!(assembler.assemble(&from, long).unwrap(), record(PIECE_LEN + 1));
-        assert!(assembler.0.lock().is_empty());
+        assert_eq!(assembler.assemble(&from, long.clone()).unwrap(), record(PIECE_LEN + 1));
+        assert!(assembler.assemble(&from, long).is_err(), "the value was freed");
         let (short, bytes) = split_for_sending(record(PIECE_LEN));
         assert!(bytes.is_none());
         assert_eq!(assembler.assemble(&from, short).unwrap(), record(PIECE_LEN));
-    }
-
-    #[test]
-    fn abandoned_partial_values_free_their_space() {
-        let (assembler, from) = (ValueAssembler::default(), Arc::from("a"));
-        let piece = vec![0; PARTIAL_LEN_MAX / 2];
-        let id = |number| RecordKey::new("g", Key::new(vec![number]).unwrap()).at(Version::ZERO);
-        let start = Moment::default();
-        (0..3).for_each(|number| assembler.add(&from, id(number), 0, &piece, start).unwrap());
-        assert!(assembler.add(&from, id(3), 0, &piece, start).unwrap_err().is_retryable());
-        assembler.add(&from, id(3), 0, &piece, start + PARTIAL_TIMEOUT).unwrap();
     }
 
     #[tokio::test]

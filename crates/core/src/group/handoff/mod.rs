@@ -4,7 +4,6 @@
 //! store before it goes to the origin. Each key written on the new owner gets a tombstone, so that a transferred entry
 //! never replaces a newer write.
 
-mod pieces;
 mod pushes;
 mod relay;
 mod sender;
@@ -16,7 +15,6 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use self::{
-    pieces::IncomingValues,
     pushes::HandoffLosses,
     sender::EntrySender,
     tombstones::{Tombstone, Tombstones},
@@ -38,6 +36,7 @@ use crate::{
     ports::transport::ServeResult,
     stats::Direction,
     store::{ConditionalInsert, EvictionRank, Hit, Meta, Provenance, Tier},
+    support::PartialValues,
     types::HybridTime,
 };
 
@@ -88,7 +87,7 @@ pub(crate) struct GroupHandoff {
     copies: Option<Arc<GroupCopies>>,
     tombstones: Tombstones,
     sender: EntrySender,
-    incoming_values: IncomingValues,
+    incoming_values: PartialValues<(Key, Version)>,
     losses: Mutex<HandoffLosses>,
     changes: Arc<ChangeRecord>,
     /// The releases whose entries this node does not want, by term, because it has merged them with its own (M2).
@@ -114,7 +113,7 @@ impl GroupHandoff {
             ignored: Mutex::default(),
             tombstones: Tombstones::default(),
             sender: EntrySender::new(host, cache),
-            incoming_values: IncomingValues::default(),
+            incoming_values: PartialValues::default(),
             losses: Mutex::default(),
         }
     }
@@ -404,7 +403,6 @@ impl GroupHandoff {
     pub(crate) fn clear(&self) {
         self.tombstones.clear();
         *self.ignored.lock() = SlotsBy::default();
-        self.incoming_values.clear();
         self.report_losses();
     }
 

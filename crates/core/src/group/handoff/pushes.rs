@@ -1,5 +1,7 @@
 //! Stores the entries that a slot's previous owner pushes to this node.
 
+use tokio::time::Instant;
+
 use super::{GroupHandoff, TransferredEntry};
 use crate::{
     Error, ErrorKind, Moment, Version,
@@ -7,6 +9,7 @@ use crate::{
     message::{PUSH_TIMEOUT, PushedEntry, PushedPiece},
     ownership::SlotPhase,
     stats::Direction,
+    support::{Piece, PieceError},
     types::HybridTime,
 };
 
@@ -57,9 +60,27 @@ impl GroupHandoff {
         if piece.value_len > self.cache.settings().value_len_max() {
             return Err(Error::new(ErrorKind::TooLarge, "the value is longer than the new owner's group allows"));
         }
-        match self.incoming_values.add(piece, source.arrived_at)? {
+        match self.join_piece(piece)? {
             Some(entry) => self.handle_push(source, vec![entry]).await,
             None => Ok(true),
+        }
+    }
+
+    /// Returns the entry if its value is now complete. After an error, the sender starts again.
+    fn join_piece(&self, PushedPiece { entry, offset, value_len }: PushedPiece) -> Result<Option<PushedEntry>, Error> {
+        let Some(part) = &entry.value else { return Ok(Some(entry)) };
+        let is_whole = offset == 0 && part.len() >= value_len;
+        if is_whole {
+            return Ok(Some(entry));
+        }
+        let abandoned_at = Instant::now() + 2 * PUSH_TIMEOUT;
+        let piece = Piece { offset, bytes: part, total_len: Some(value_len), abandoned_at };
+        match self.incoming_values.add((entry.key.clone(), entry.meta.version), &piece) {
+            Ok(Some(bytes)) => Ok(Some(PushedEntry { value: Some(part.with_bytes(bytes)), ..entry })),
+            Ok(None) => Ok(None),
+            Err(PieceError::NoRoom | PieceError::OutOfOrder) => {
+                Err(Error::new(ErrorKind::Overloaded, "this node has no room for the value yet: send it again"))
+            }
         }
     }
 

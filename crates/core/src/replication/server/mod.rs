@@ -98,7 +98,7 @@ impl ReplicaServer {
                 self.store_replicas(from, records, marks).await
             }
             RecordsOp::Piece { id, offset, bytes } => {
-                self.partial.add(from, id, offset, &bytes, self.cluster.now())?;
+                self.partial.add(from, id, offset, &bytes)?;
                 Ok(RecordsReply::Done)
             }
             RecordsOp::Fetch { slots, .. } if slots.is_empty() => {
@@ -299,9 +299,7 @@ impl ReplicaServer {
     pub(super) async fn drop_abandoned_values(&self) {
         loop {
             sleep(ABANDONED_CHECK_INTERVAL).await;
-            let now = self.cluster.now();
-            self.partial.drop_abandoned(now);
-            self.outgoing.drop_abandoned(now);
+            self.outgoing.drop_abandoned(self.cluster.now());
         }
     }
 
