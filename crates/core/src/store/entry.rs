@@ -319,6 +319,12 @@ impl Entry {
         !self.header().has(NO_VALUE)
     }
 
+    /// Returns whether no tag can invalidate this entry. A hit on such an entry tests its flags only once.
+    #[inline]
+    pub(super) fn is_untagged_value(&self) -> bool {
+        !self.header().has(HAS_TAGS | NO_VALUE)
+    }
+
     #[inline]
     pub(super) fn has_bytes(&self) -> bool {
         self.header().value_len > 0

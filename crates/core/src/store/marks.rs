@@ -170,8 +170,13 @@ impl StoreMarks {
     #[inline]
     pub(super) fn is_invalidated(&self, entry: &Entry) -> bool {
         let all = self.all.load(Ordering::Acquire);
-        (all != 0 && entry.load_start().to_bits() <= all)
-            || entry.tags().is_some_and(|tags| self.has_invalidated_tag(entry, tags))
+        if all != 0 && entry.load_start().to_bits() <= all {
+            return true;
+        }
+        if entry.is_untagged_value() {
+            return false;
+        }
+        entry.tags().is_some_and(|tags| self.has_invalidated_tag(entry, tags))
             || (!entry.has_value() && self.covers_not_found(entry.load_start()))
     }
 
