@@ -126,7 +126,7 @@ impl LocalBackup {
         let now = self.cache.now();
         let BackupState { ledger, trust, is_full, .. } = &mut *self.state.lock();
         trust.notice_pause(now);
-        let is_late = ledger.updated_copy(id).is_some_and(|copy| update.number <= copy.last_number);
+        let is_late = ledger.copy_taking_updates(id).is_some_and(|copy| update.number <= copy.last_number);
         if is_late {
             return Err(Error::timed_out("the update of a copy was on its way"));
         }

@@ -153,7 +153,7 @@ impl CopyLedger {
     }
 
     /// Returns the copy with this ID that takes updates.
-    pub(super) fn updated_copy(&mut self, id: Version) -> Option<&mut HeldCopy> {
+    pub(super) fn copy_taking_updates(&mut self, id: Version) -> Option<&mut HeldCopy> {
         self.held.iter_mut().find(|copy| copy.takes_updates_as(id))
     }
 
@@ -162,7 +162,7 @@ impl CopyLedger {
         let label = new.label;
         let asked = new.slots.clone();
         let allowed = asked.difference(&self.outranking(label, &asked));
-        let begun_stage = self.updated_copy(label.id).map(|copy| copy.stage);
+        let begun_stage = self.copy_taking_updates(label.id).map(|copy| copy.stage);
         match (start, begun_stage) {
             (CopyStart::Elsewhere, _) => {
                 self.record(label, &allowed);
@@ -173,7 +173,7 @@ impl CopyLedger {
             (CopyStart::Continued(_), Some(CopyStage::Staged)) => {
                 let all: SlotSet = Slot::all().collect();
                 self.drop_where(&all.difference(&allowed), |copy| copy.label == label);
-                if let Some(copy) = self.updated_copy(label.id) {
+                if let Some(copy) = self.copy_taking_updates(label.id) {
                     copy.stage = CopyStage::Live;
                 }
             }
@@ -182,11 +182,12 @@ impl CopyLedger {
             (CopyStart::Continued(id), None) => self.continue_copy(id, HeldCopy { slots: allowed, ..new }),
             (CopyStart::Empty | CopyStart::Staged, None) => {
                 self.drop_where(&allowed, |copy| copy.label < label);
+                // A later staged copy keeps its slots, and so does this copy if it has been frozen since.
                 let slots = self.held.iter().fold(allowed, |free, copy| free.difference(&copy.slots));
                 self.add(HeldCopy { slots, ..new });
             }
         }
-        let Some(copy) = self.updated_copy(label.id) else { return asked };
+        let Some(copy) = self.copy_taking_updates(label.id) else { return asked };
         copy.refused = copy.refused.union(&asked.difference(&copy.slots));
         let slots = copy.slots.clone();
         if copy.stage == CopyStage::Live {

@@ -298,6 +298,7 @@ fn parse_reply(reply: &Bytes, count: usize) -> EditOutcomes<Bytes> {
     let outcome = |field: &&[u8]| match field {
         [] => EditOutcome::Skipped,
         [HAS_RUN, results @ ..] => EditOutcome::Done(reply.slice_ref(results)),
+        // `IS_INDETERMINATE`, or an unknown byte. The part may have run, so it must not be repeated.
         _ => EditOutcome::Failed(reason.clone().unwrap_or_else(mismatch)),
     };
     parts.iter().map(outcome).collect()

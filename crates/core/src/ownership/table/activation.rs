@@ -52,6 +52,7 @@ impl Activation<'_> {
         if self.was_abandoned() {
             // The slot is already lost, so keep the arriving entries for its next owner.
             entry.retained = Some(Retention::Unclaimed { until: now + HANDOFF_TIME });
+            // If the slot returns, a node that was starting or was refused as a non-member claims it again (W4).
             if !entry.is_first_claim {
                 entry.resumable_until = Some(now + RESUME_TIME);
             }

@@ -168,6 +168,7 @@ impl ClaimTable {
             let was_active = entry.state.is_active();
             entry.state.on_lost(is_starting);
             entry.is_mine = false;
+            // A slot that a starting node took without a release becomes idle instead, because it has served nothing.
             if was_active && matches!(entry.state.role(), SlotRole::Lost) {
                 entry.retained = Some(Retention::Unclaimed { until: now + HANDOFF_TIME });
                 // Stop serving reads at once if the slot's entries are waiting to be purged. They may be older than

@@ -149,12 +149,13 @@ impl Claimer {
             |name: &str| self.cluster.known_members().claim_failure(name) == Some(ContactFailure::Unreachable);
         let is_unavailable =
             |name: &str| view.peer(name).is_none_or(|peer| !peer.is_admitted()) || is_unreachable(name);
-        let claimed = self.ownership.claims().claim_back(is_unavailable, self.cluster.next_version(), now);
-        if !claimed.is_empty() {
-            tracing::info!(slots = claimed.len(), "claiming slots back");
+        // This starts polite claims for the slots of available peers. The other claims wait for the purge below.
+        let to_purge = self.ownership.claims().claim_back(is_unavailable, self.cluster.next_version(), now);
+        if !to_purge.is_empty() {
+            tracing::info!(slots = to_purge.len(), "claiming slots back");
             if self.authority.uses_proofs() {
                 // With a registry, a member that has refused this node either lists it soon or is removed.
-                self.ownership.slots().wait_for_listed_previous_owners(&claimed);
+                self.ownership.slots().wait_for_listed_previous_owners(&to_purge);
             }
             // Unreachable members may keep serving these slots, so reconcile once they are back.
             for name in view.peer_names() {
@@ -162,9 +163,9 @@ impl Claimer {
                     self.reconciler.reconcile_later(name);
                 }
             }
-            self.locks.forget_locks(&claimed);
-            self.groups.drop_slots(claimed.clone()).await;
-            self.ownership.claims().mark_purged(&claimed);
+            self.locks.forget_locks(&to_purge);
+            self.groups.drop_slots(to_purge.clone()).await;
+            self.ownership.claims().mark_purged(&to_purge);
         }
     }
 

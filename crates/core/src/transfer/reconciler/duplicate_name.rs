@@ -79,8 +79,10 @@ impl Reconciler {
         let this = self.clone();
         let from = from.clone();
         let sent = self.cluster.now();
+        let was_partitioned = false;
         // Use a separate task, so that cancelling the request cannot leave the claims half done.
-        let claimed = tokio::spawn(async move { this.claim_contested_slots(&from, sent, &behind, false).await });
+        let claimed =
+            tokio::spawn(async move { this.claim_contested_slots(&from, sent, &behind, was_partitioned).await });
         match claimed.await {
             Ok(outcome) if outcome.is_complete => Ok(()),
             Ok(_) | Err(_) => Err(not_yet()),
