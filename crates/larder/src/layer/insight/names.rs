@@ -1,6 +1,8 @@
 //! Names for pages, cookies and query parameters that are safe to record. They are short and visible ASCII, and leave
 //! out the values of cookies and parameters, which may be tokens, and the words of a path that look like one.
 
+use std::borrow::Cow;
+
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 
 use crate::layer::CacheLayer;
@@ -21,6 +23,9 @@ const YEAR_LEN: usize = 4;
 /// From this length, a digit and a capital suffice, because Base64 has few digits.
 const BASE64_LEN_MIN: usize = 20;
 
+/// In Base64, about one character in four is a capital that follows a small letter or a digit. Titles have few of those.
+const INNER_CAPITALS_MIN: usize = 3;
+
 /// How much is kept of a name that starts with an ID, as Drupal's `SESS…` does.
 const ID_PREFIX_LEN: usize = 4;
 
@@ -40,8 +45,9 @@ fn url_name(host: &[u8], target: &str) -> String {
     // Java servers put the session's ID after a semicolon.
     let plain_path = path.split(';').next().unwrap_or_default();
     for segment in plain_path.split_inclusive('/') {
-        let masked = words(segment).any(is_token).then(|| without_ids(segment, 0));
-        name.extend(percent_encode(masked.as_deref().unwrap_or(segment).as_bytes(), ESCAPED));
+        let segment = without_base64url(segment);
+        let masked = words(&segment).any(is_token).then(|| without_ids(&segment, 0));
+        name.extend(percent_encode(masked.as_deref().unwrap_or(&segment).as_bytes(), ESCAPED));
     }
     if plain_path != path {
         name.push_str(";*");
@@ -103,6 +109,28 @@ fn without_ids(text: &str, prefix_len: usize) -> String {
     }
 }
 
+/// Replaces each token in Base64url with a star. Its alphabet includes `-` and `_`, so a token can span several words.
+fn without_base64url(segment: &str) -> Cow<'_, str> {
+    if segment.len() < BASE64_LEN_MIN {
+        return segment.into();
+    }
+    let is_separator = |character: char| !matches!(character, 'a'..='z' | 'A'..='Z' | '0'..='9' | '-' | '_');
+    let mut masked = String::with_capacity(segment.len());
+    for part in segment.split_inclusive(is_separator) {
+        let run = part.trim_end_matches(is_separator);
+        masked.push_str(if is_base64url(run.as_bytes()) { "*" } else { run });
+        masked.push_str(&part[run.len()..]);
+    }
+    masked.into()
+}
+
+fn is_base64url(run: &[u8]) -> bool {
+    let is_inner_capital = |pair: &&[u8]| matches!(pair, [b'a'..=b'z' | b'0'..=b'9', b'A'..=b'Z']);
+    run.len() >= BASE64_LEN_MIN
+        && run.iter().any(u8::is_ascii_digit)
+        && run.windows(2).filter(is_inner_capital).count() >= INNER_CAPITALS_MIN
+}
+
 fn words(text: &str) -> impl Iterator<Item = &[u8]> {
     text.as_bytes().split(|byte| !byte.is_ascii_alphanumeric())
 }
@@ -131,6 +159,9 @@ mod tests {
             ("/a;jsessionid=secret", "h/a;*"),
             ("/é123e4567-e89b-12d3-a456-426614174000.pdf", "h/%C3%A9*.pdf"),
             ("/invite/dGhpcyBpcyBhIHNlY3JldA", "h/invite/*"),
+            ("/reset/aB3dEfGhIj-lMn0pQr_tUv/done", "h/reset/*/done"),
+            ("/aB3dEfGhIjKlMnOpQrSt-uVwXyZaBcDeFgHiJ.pdf", "h/*.pdf"),
+            ("/Best-iPhone-17-and-MacBook_Deals", "h/Best-iPhone-17-and-MacBook_Deals"),
             ("/\u{9b} \\", "h/%C2%9B%20%5C"),
         ] {
             assert_eq!(url_name(b"H", target), name);

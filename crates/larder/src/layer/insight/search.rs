@@ -43,6 +43,7 @@ pub fn find_pages(
     let target = cache.filter.plain_target(&target);
     let tag_on = |host: &str| Tag::of(&page_tags::of_url(host.as_bytes(), &target));
     let tag = tag_on(host);
+    // A real URL matches by its tag. A page's name may be redacted, as in `/search?q=*`, so it matches by the label.
     let is_wanted = |value: &Value| {
         if value.tag_list().contains(&tag) {
             return true;
@@ -52,7 +53,7 @@ pub fn find_pages(
         let (its_host, its_target) = name.split_at(name.find('/').unwrap_or(0));
         match host {
             "" => its_target == target || value.tag_list().contains(&tag_on(its_host)),
-            _ => its_host == host && its_target == target,
+            _ => its_host.eq_ignore_ascii_case(host) && its_target == target,
         }
     };
     let started = tokio::time::Instant::now();

@@ -107,7 +107,7 @@ async fn inspector_finds_the_variants_of_a_url_until_a_post_purges_them() {
         let path = format!("/v1/inspect?group=pages&key={url}");
         wait_for_json(&nodes[1], &path, |found| items(&found["page"]["variants"]).count() == len).await
     };
-    for url in ["https://LARDER/a?q=1", "larder/a?q=*", "/a?q=*", "/a?q=1"] {
+    for url in ["https://LARDER/a?q=1", "larder/a?q=*", "Larder/a?q=*", "/a?q=*", "/a?q=1"] {
         let found = inspect(url, 2).await;
         let german = items(&found["page"]["variants"]).find(|variant| variant["language"] == "de").unwrap();
         assert_eq!([&german["url"], &german["tags"]], [&json!("larder/a?q=*"), &json!(["t"])]);
