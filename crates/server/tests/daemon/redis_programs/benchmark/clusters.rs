@@ -21,7 +21,7 @@ use tokio::{
 
 use super::{MeasuredServer, RATE_LIMITER, ROUNDS, VALUE_LEN, median, start_nodes_with_copies};
 
-const VALKEY: &str = "valkey-server";
+pub(super) const VALKEY: &str = "valkey-server";
 
 const NODES: usize = 3;
 const SLOTS_PER_NODE: usize = (SLOT_COUNT as usize).div_ceil(NODES);
@@ -75,7 +75,7 @@ pub(super) async fn compare() {
     let nodes = start_nodes_with_copies().await;
     let addresses = Vec::from_iter(nodes.iter().map(|node| node.redis_address.unwrap()));
     let larder = Deployment { addresses, is_routed: false, processes: MeasuredServer::of_nodes(nodes) };
-    let deployments = [larder, start_valkey_cluster().await, start_nutcrackers().await];
+    let deployments = [larder, deploy_valkey_cluster().await, start_nutcrackers().await];
     for deployment in &deployments {
         deployment.fill().await;
     }
@@ -216,8 +216,8 @@ async fn send(connections: &mut [TcpStream], pipeline: &[PipelinePart]) {
     }
 }
 
-/// Starts three primaries with a replica each.
-async fn start_valkey_cluster() -> Deployment {
+/// Starts three primaries with a replica each. The primaries come first.
+pub(super) async fn start_valkey_cluster() -> Vec<RedisServer> {
     let mut servers: Vec<RedisServer> = Vec::new();
     for index in 0..2 * NODES {
         let bus = ReservedPort::reserve();
@@ -241,7 +241,12 @@ async fn start_valkey_cluster() -> Deployment {
         wait_for(replica, "INFO replication", "master_link_status:up").await;
         wait_for(primary, "CLUSTER INFO", "cluster_state:ok").await;
     }
-    let addresses = Vec::from_iter(primaries.iter().map(Server::address));
+    servers
+}
+
+async fn deploy_valkey_cluster() -> Deployment {
+    let servers = start_valkey_cluster().await;
+    let addresses = Vec::from_iter(servers[..NODES].iter().map(Server::address));
     let pids = servers.iter().map(Server::pid).collect();
     let processes = MeasuredServer { address: addresses[0], pids, _running: Box::new(servers) };
     Deployment { addresses, is_routed: true, processes }

@@ -4,6 +4,8 @@
 //! the rate, so the tables also give the servers' CPU time.
 
 mod clusters;
+mod crash;
+mod restart;
 
 use std::{any::Any, fs, net::SocketAddr, process::Command, time::Duration};
 
@@ -162,7 +164,10 @@ struct Sample {
 
 /// Stores the first `keys` of redis-benchmark's keys, and checks that none was evicted.
 async fn fill(address: SocketAddr, keys: usize) {
-    let (mut client, value) = (RedisClient::over(TcpStream::connect(address).await.unwrap()), "x".repeat(VALUE_LEN));
+    let mut client = RedisClient::over(TcpStream::connect(address).await.unwrap());
+    // Redis would compress repetitive values when it saves them.
+    let mut rng = fastrand::Rng::with_seed(1);
+    let value = String::from_iter((0..VALUE_LEN).map(|_| rng.alphanumeric()));
     // Redis would keep the spare capacity of an inline command's arguments.
     let set = |key| format!("*3\r\n$3\r\nSET\r\n$16\r\nkey:{key:012}\r\n${VALUE_LEN}\r\n{value}\r\n");
     for first in (0..keys).step_by(KEYS_PER_BATCH) {
