@@ -77,7 +77,7 @@ To measure
             redis [--binary FILE]: the Redis port vs. the redis-server, valkey-server and nutcracker on PATH
 
 Before a release
-  release-check  run all long checks in turn; at the same commit, repeat only those that have not passed
+  release-check  [COMMAND…]: run all long checks, or the named ones, unless they have passed at this commit
   upgrade   restart clusters of older builds, or of LARDER_OLD_BINARY, node by node into this one
   package   [--contents]: package the crates and build programs from them, or only check the archives
   dist      [--binary FILE]: make the archive, the Debian package and their checksums in target/dist
@@ -150,7 +150,7 @@ fn main() -> ExitCode {
         ["sim", arguments @ ..] => Steps::new().step("sim", || simulate(arguments)).finish(),
         ["torture", "outages", arguments @ ..] => Steps::new().step("outages", || torture::outages(arguments)).finish(),
         ["torture", arguments @ ..] => Steps::new().step("torture", || torture::torture(arguments)).finish(),
-        ["release-check"] => dist::release_check(),
+        ["release-check", commands @ ..] => dist::release_check(commands),
         ["rollouts"] => Steps::new().step("rollouts", upgrade::rollouts).finish(),
         ["upgrade"] => Steps::new().step("upgrade", upgrade::upgrade).finish(),
         ["smoke"] => Steps::new().step("smoke", || smoke::smoke(&needs::SkipList::from_env())).finish(),

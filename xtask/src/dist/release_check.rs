@@ -33,15 +33,31 @@ const CHECKS: [&str; 12] = [
     "sim --seeds 2000",
 ];
 
-pub(crate) fn release_check() -> ExitCode {
+/// Runs the checks whose first word is in `commands`, or all if it is empty.
+pub(crate) fn release_check(commands: &[&str]) -> ExitCode {
     // Through cargo, because a check may rebuild xtask, which deletes the running executable.
     let run_check = |check: &str| run(cargo(["xtask"]).args(check.split(' ')));
     let steps = checked_commit().and_then(|commit| {
         let dir = workspace::root().join("target/release-check");
         fs::create_dir_all(&dir)?;
-        resume(&dir.join(commit), &CHECKS, run_check)
+        resume(&dir.join(commit), &select(commands)?, run_check)
     });
     steps.unwrap_or_else(|error| Steps::new().step("release-check", || Err(error))).finish()
+}
+
+fn select(commands: &[&str]) -> TaskResult<Vec<&'static str>> {
+    if commands.is_empty() {
+        return Ok(CHECKS.to_vec());
+    }
+    let mut selected = Vec::new();
+    for command in commands {
+        let checks = Vec::from_iter(CHECKS.into_iter().filter(|check| check.split(' ').next() == Some(command)));
+        if checks.is_empty() {
+            return Err(format!("`{command}` is not the first word of a check: {}.", CHECKS.join(", ")).into());
+        }
+        selected.extend(checks);
+    }
+    Ok(selected)
 }
 
 fn checked_commit() -> TaskResult<String> {
@@ -75,6 +91,13 @@ mod tests {
     use std::cell::RefCell;
 
     use super::*;
+
+    #[test]
+    fn checks_are_selected_by_their_first_word() {
+        assert_eq!(select(&[]).unwrap(), CHECKS);
+        assert_eq!(select(&["torture", "test"]).unwrap(), ["torture", "torture outages", "test --full"]);
+        assert!(select(&["tort"]).unwrap_err().to_string().contains("torture outages"));
+    }
 
     #[test]
     fn next_run_repeats_only_the_checks_that_failed() {
