@@ -56,7 +56,9 @@ impl Exceptions<'_> {
             reasons.extend(during(at..at + TICK).filter(|load| load.node == format!("n{node}")).map(Operation::period));
         }
         for (node, period) in self.claims_back() {
-            reasons.extend(during(period).filter(|load| load.node == format!("n{node}")).map(Operation::period));
+            // That explains the load after a detached one, but not the detached load itself.
+            let detached = during(period).filter(|load| load.node == format!("n{node}"));
+            reasons.extend(detached.map(|load| load.began + Duration::from_nanos(1)..load.ended));
         }
         reasons.extend(self.moves_during_several_changes(key));
         // A node that is cut off from any owner loads its keys itself.
@@ -85,6 +87,9 @@ impl Exceptions<'_> {
         let mut views: [Vec<(Duration, &SlotSet)>; NODES_MAX] = Default::default();
         let mut claims = Vec::new();
         for (at, event) in &self.timeline {
+            if let Event::Stopped { node } = event {
+                views[*node].clear();
+            }
             let Event::View { node: peer, slots, .. } = event else { continue };
             if let [.., (_, before), (borrowed_at, last)] = views[*peer][..] {
                 let borrowed = last.difference(before).difference(slots);
