@@ -68,7 +68,7 @@ impl ValueAssembler {
 }
 
 /// Lets one task at a time send a given value to a given member. A write and a transfer of its slot may both try, and
-/// the receiver could not tell their pieces apart.
+/// the first record to arrive would take the pieces that the other needs.
 #[derive(Default)]
 pub(super) struct SendTurns(Mutex<TurnLocks>);
 

@@ -12,8 +12,8 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-/// The most bytes in a table: eight values of the default `max_value`. The oldest value does not count, so that its
-/// sender can always finish. The caller limits the length of a single value.
+/// The most bytes in a table besides its oldest value, whose sender must always be able to finish. This is eight values
+/// of the default `max_value`. The caller limits the length of a single value.
 const TOTAL_LEN_MAX: usize = 64 << 20;
 
 /// Each value counts as at least this long, which limits their number.
