@@ -15,7 +15,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-pub use self::{consul::ConsulServer, etcd::EtcdServer, nutcracker::Nutcracker, process::Server, redis::RedisServer};
+pub use self::{
+    consul::ConsulServer,
+    etcd::EtcdServer,
+    nutcracker::Nutcracker,
+    process::{Server, memory_backed_dir},
+    redis::RedisServer,
+};
 
 /// Returns the directory for files that are slow to make, and that later tests reuse.
 fn cache_dir() -> PathBuf {

@@ -165,6 +165,6 @@ impl Drop for Process {
     }
 }
 
-pub(super) fn memory_backed_dir() -> TempDir {
+pub fn memory_backed_dir() -> TempDir {
     tempfile::tempdir_in(TMPFS_PATH).or_else(|_| tempfile::tempdir()).expect("the directory can be created")
 }

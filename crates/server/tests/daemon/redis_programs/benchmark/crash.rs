@@ -6,7 +6,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use futures_util::future::join_all;
-use larder_testkit::servers::Server;
+use larder_testkit::servers::{Server, memory_backed_dir};
 use redis::{AsyncConnectionConfig, Client, Cmd, FromRedisValue, RedisResult};
 use tokio::time::{Instant, sleep_until};
 
@@ -33,7 +33,7 @@ async fn nodes_with_copies_and_valkey_cluster_lose_a_member() {
     println!("\n| After kill -9 | lost writes | failed writes | last failure, s | slowest write, s |");
     println!("|---|--:|--:|--:|--:|");
     for _ in 0..ROUNDS {
-        let data = tempfile::tempdir().unwrap();
+        let data = memory_backed_dir();
         let config = format!("{REDIS_PORT}{GROUP_WITH_COPIES}");
         let mut plain = Cluster::with_gossip(3, &config, &data.path().join("plain")).await;
         let config = format!("min_members = 2\n{config}");

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use larder_testkit::{
     daemon::{Daemon, config_with_data},
-    servers::{RedisServer, Server},
+    servers::{RedisServer, Server, memory_backed_dir},
 };
 use tokio::time::Instant;
 
@@ -16,7 +16,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 #[tokio::test]
 #[ignore = "run by `cargo xtask compare redis`"]
 async fn node_and_valkey_restart_with_their_entries() {
-    let data = tempfile::tempdir().unwrap();
+    // Valkey's directory is in memory too.
+    let data = memory_backed_dir();
     let config = config_with_data(data.path(), "[groups.default]\nwarm_restart = true\n");
     let mut node = Daemon::start_with_flags(&config, &FLAGS).await;
     let mut valkey = RedisServer::without_persistence(VALKEY, &["--shutdown-on-sigterm", "save"]);
