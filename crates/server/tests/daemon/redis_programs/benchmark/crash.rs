@@ -24,8 +24,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 const WRITES_BEFORE_KILL: u32 = 1_100;
 
-/// Enough to outlast Valkey's default `cluster-node-timeout` of 15 s, and the election that follows.
-const WRITES_AFTER_KILL: u32 = 2_700;
+/// With its default `cluster-node-timeout` of 15 s, Valkey takes up to 25 s to detect the failure and hold an election.
+const WRITES_AFTER_KILL: u32 = 3_200;
 
 #[tokio::test]
 #[ignore = "run by `cargo xtask compare redis`"]
