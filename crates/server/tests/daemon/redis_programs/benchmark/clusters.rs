@@ -19,7 +19,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{MeasuredServer, RATE_LIMITER, ROUNDS, VALUE_LEN, median, start_nodes_with_copies};
+use super::{KEYS, MeasuredServer, RATE_LIMITER, ROUNDS, VALUE_LEN, median, start_nodes_with_copies};
 
 pub(super) const VALKEY: &str = "valkey-server";
 
@@ -28,13 +28,12 @@ const SLOTS_PER_NODE: usize = (SLOT_COUNT as usize).div_ceil(NODES);
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-const KEYS: usize = 20_000;
-
 /// Long enough for the unit in which Linux reports CPU time.
 const TURN_TIME: Duration = Duration::from_millis(700);
 
-/// How many pipelines each caller prepares. It then sends them in a cycle.
-const PIPELINES_PER_CALLER: usize = 200;
+/// How many commands the callers prepare together, and then send in a cycle. A short cycle would repeat a few keys so
+/// often that Larder answers from hot copies, without asking their owners.
+const PREPARED_COMMANDS: usize = 2 * KEYS;
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Command {
@@ -133,13 +132,15 @@ impl Deployment {
 
     /// Lets each caller send one pipeline after another.
     async fn turn(&self, Load { command, callers, pipeline_len }: Load) -> Sample {
-        let (mut rng, mut prepared) = (fastrand::Rng::with_seed(1), Vec::new());
+        let pipelines_per_caller = PREPARED_COMMANDS / (callers * pipeline_len);
+        let mut rng = fastrand::Rng::with_seed(1);
+        let mut prepared = Vec::new();
         for caller in 0..callers {
             let mut pipeline = |_| {
                 let numbers = Vec::from_iter((0..pipeline_len).map(|_| rng.usize(..KEYS)));
                 self.pipeline(caller, command, &numbers)
             };
-            prepared.push((self.connect().await, Vec::from_iter((0..PIPELINES_PER_CALLER).map(&mut pipeline))));
+            prepared.push((self.connect().await, Vec::from_iter((0..pipelines_per_caller).map(&mut pipeline))));
         }
         let (cpu_before, end) = (self.processes.cpu_time(), Instant::now() + TURN_TIME);
         let run_caller = async |(connections, pipelines): &mut (Vec<_>, Vec<Vec<_>>)| {
