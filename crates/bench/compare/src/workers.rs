@@ -23,7 +23,7 @@ use crate::{clock::Stopwatch, process::BenchResult, speed::median};
 const KEYS: u32 = 100_000;
 const CONNECTIONS: usize = 50;
 const PIPELINE_LEN: usize = 16;
-const PIPELINES_PER_CONNECTION: Scaled<usize> = Scaled::new(150, 2);
+const PIPELINES_PER_CONNECTION: Scaled<usize> = Scaled::new(600, 2);
 const ROUNDS: Scaled<usize> = Scaled::new(5, 1);
 
 /// `#` stands for a random number, and `@` for a value of 100 bytes.
