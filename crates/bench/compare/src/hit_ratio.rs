@@ -14,6 +14,9 @@ use crate::{
 const KEY_LEN: usize = 8;
 const VALUE: [u8; 1] = [1];
 
+/// Small shards lower a hit ratio, and the caches' default counts differ. With one each, only their policies differ.
+const SHARDS: usize = 1;
+
 /// The number of panels per row in the chart.
 const CHART_COLUMNS: usize = 2;
 
@@ -85,7 +88,7 @@ fn capacities(trace: &Trace) -> Vec<u64> {
 }
 
 fn measure_hit_ratio(name: &str, trace: &Trace, items: u64) -> Option<f64> {
-    let cache = systems::build(name, CacheSize { items, key_len: KEY_LEN, value_len: VALUE.len() })?;
+    let cache = systems::build(name, CacheSize { items, key_len: KEY_LEN, value_len: VALUE.len() }, Some(SHARDS))?;
     let mut hits = 0u64;
     for key in &trace.keys {
         let key = key.to_le_bytes();

@@ -77,7 +77,7 @@ pub(crate) fn measure(args: &MeasureArgs) -> Result<MemoryRow, Box<dyn std::erro
     let (min, max) = bounds(value)?;
     let size = CacheSize { items: *items, key_len: KEY_LEN, value_len: usize::midpoint(min, max) };
     let before = resident_bytes()?;
-    let cache = systems::build(name, size).ok_or("no such system")?;
+    let cache = systems::build(name, size, None).ok_or("no such system")?;
     let mut random = fastrand::Rng::with_seed(5);
     let content = vec![7u8; max];
     let mut fill = |from: u64, to: u64| {

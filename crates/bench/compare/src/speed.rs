@@ -87,7 +87,8 @@ pub(crate) fn run(options: &SpeedOptions, names: &[&'static str]) -> Result<Vec<
     let mut rows = Vec::new();
     for &keys in &options.keys {
         let size = CacheSize { items: keys as u64 * 5 / 4, key_len: KEY_LEN, value_len: VALUE_LEN };
-        let systems = names.iter().map(|name| systems::build(name, size).ok_or("no such system").map(|it| (*name, it)));
+        let systems =
+            names.iter().map(|name| systems::build(name, size, None).ok_or("no such system").map(|it| (*name, it)));
         let systems: Vec<(&str, Arc<dyn Cache>)> = systems.collect::<Result<_, _>>()?;
         for (_, cache) in &systems {
             for rank in shuffled(keys) {

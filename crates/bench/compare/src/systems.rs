@@ -1,11 +1,12 @@
 //! Adapts the compared caches to a common trait.
 //!
-//! Each has its typical setup for bytes: `Box<[u8]>` keys, `Arc<[u8]>` values, and its default hasher and shard count.
-//! Entries don't share values.
+//! Each has its typical setup for bytes: `Box<[u8]>` keys, `Arc<[u8]>` values, and entries that don't share values.
+//! All hash with foldhash, as Larder does, so that a slower default hasher does not decide a comparison.
 
 use std::{hash::BuildHasher, sync::Arc};
 
-use foyer_memory::{Cache as Foyer, CacheBuilder, CacheProperties, EvictionConfig, LfuConfig, LruConfig, S3FifoConfig};
+use foldhash::fast::RandomState;
+use foyer_memory::{CacheBuilder, CacheProperties, EvictionConfig, LfuConfig, LruConfig, S3FifoConfig};
 use larder_core::{
     Moment, Value, Version,
     placement::Slot,
@@ -14,9 +15,14 @@ use larder_core::{
 };
 use lru::LruCache;
 use parking_lot::Mutex;
+use quick_cache::{OptionsBuilder, UnitWeighter, sync::DefaultLifecycle};
 
 type Bytes = Arc<[u8]>;
 type Key = Box<[u8]>;
+
+type Foyer = foyer_memory::Cache<Key, Bytes, RandomState>;
+type Moka = moka::sync::Cache<Key, Bytes, RandomState>;
+type QuickCache = quick_cache::sync::Cache<Key, Bytes, UnitWeighter, RandomState>;
 
 /// The cache operations that the benchmarks use.
 pub(crate) trait Cache: Send + Sync {
@@ -51,18 +57,19 @@ pub(crate) struct CacheSize {
     pub(crate) value_len: usize,
 }
 
-/// Creates the named cache with the given capacity.
-pub(crate) fn build(name: &str, size: CacheSize) -> Option<Arc<dyn Cache>> {
+/// Creates the named cache with the given capacity. Without `shards`, it has its default number of them. moka always
+/// evicts as one shard.
+pub(crate) fn build(name: &str, size: CacheSize, shards: Option<usize>) -> Option<Arc<dyn Cache>> {
     let items = usize::try_from(size.items).ok()?;
     Some(match name {
-        "larder s3-fifo" => Arc::new(larder(Policy::S3Fifo, size)),
-        "larder lru" => Arc::new(larder(Policy::Lru, size)),
-        "moka" => Arc::new(moka::sync::Cache::<Key, Bytes>::new(size.items)),
-        "quick_cache" => Arc::new(quick_cache::sync::Cache::<Key, Bytes>::new(items)),
-        "foyer lru" => Arc::new(foyer(LruConfig::default().into(), items)),
-        "foyer s3-fifo" => Arc::new(foyer(S3FifoConfig::default().into(), items)),
-        "foyer w-tinylfu" => Arc::new(foyer(LfuConfig::default().into(), items)),
-        "sharded lru" => Arc::new(ShardedLru::new(items)),
+        "larder s3-fifo" => Arc::new(larder(Policy::S3Fifo, size, shards)),
+        "larder lru" => Arc::new(larder(Policy::Lru, size, shards)),
+        "moka" => Arc::new(moka::sync::CacheBuilder::new(size.items).build_with_hasher(RandomState::default())),
+        "quick_cache" => Arc::new(quick_cache(items, shards)?),
+        "foyer lru" => Arc::new(foyer(LruConfig::default().into(), items, shards)),
+        "foyer s3-fifo" => Arc::new(foyer(S3FifoConfig::default().into(), items, shards)),
+        "foyer w-tinylfu" => Arc::new(foyer(LfuConfig::default().into(), items, shards)),
+        "sharded lru" => Arc::new(ShardedLru::new(items, shards.unwrap_or(ShardedLru::DEFAULT_SHARDS))),
         _ => return None,
     })
 }
@@ -79,8 +86,9 @@ pub(crate) const META: Meta = Meta {
     keep_until: Moment::NEVER,
 };
 
-fn larder(policy: Policy, size: CacheSize) -> MemoryStore {
-    MemoryStore::new(StoreConfig { capacity_bytes: size.items * entry_cost(size), policy, ..StoreConfig::default() })
+fn larder(policy: Policy, size: CacheSize, shards: Option<usize>) -> MemoryStore {
+    let capacity_bytes = size.items * entry_cost(size);
+    MemoryStore::new(StoreConfig { capacity_bytes, policy, shards, ..StoreConfig::default() })
 }
 
 /// Returns the bytes that Larder's store charges for one entry of this size.
@@ -113,7 +121,7 @@ impl Cache for MemoryStore {
     }
 }
 
-impl Cache for moka::sync::Cache<Key, Bytes> {
+impl Cache for Moka {
     fn get(&self, key: &[u8]) -> Option<u64> {
         moka::sync::Cache::get(self, key).map(|value| read(&value))
     }
@@ -123,7 +131,21 @@ impl Cache for moka::sync::Cache<Key, Bytes> {
     }
 }
 
-impl Cache for quick_cache::sync::Cache<Key, Bytes> {
+fn quick_cache(items: usize, shards: Option<usize>) -> Option<QuickCache> {
+    let mut options = OptionsBuilder::new();
+    options.estimated_items_capacity(items).weight_capacity(items as u64);
+    if let Some(shards) = shards {
+        options.shards(shards);
+    }
+    Some(QuickCache::with_options(
+        options.build().ok()?,
+        UnitWeighter,
+        RandomState::default(),
+        DefaultLifecycle::default(),
+    ))
+}
+
+impl Cache for QuickCache {
     fn get(&self, key: &[u8]) -> Option<u64> {
         quick_cache::sync::Cache::get(self, key).map(|value| read(&value))
     }
@@ -133,11 +155,15 @@ impl Cache for quick_cache::sync::Cache<Key, Bytes> {
     }
 }
 
-fn foyer(policy: EvictionConfig, items: usize) -> Foyer<Key, Bytes> {
-    CacheBuilder::new(items).with_eviction_config(policy).build::<CacheProperties>()
+fn foyer(policy: EvictionConfig, items: usize, shards: Option<usize>) -> Foyer {
+    let mut builder = CacheBuilder::new(items).with_eviction_config(policy).with_hash_builder(RandomState::default());
+    if let Some(shards) = shards {
+        builder = builder.with_shards(shards);
+    }
+    builder.build::<CacheProperties>()
 }
 
-impl Cache for Foyer<Key, Bytes> {
+impl Cache for Foyer {
     fn get(&self, key: &[u8]) -> Option<u64> {
         Foyer::get(self, key).map(|entry| read(entry.value()))
     }
@@ -150,20 +176,20 @@ impl Cache for Foyer<Key, Bytes> {
 /// The `lru` crate with one mutex per shard, a common hand-rolled design.
 struct ShardedLru {
     shards: Vec<Mutex<LruCache<Key, Bytes>>>,
-    hasher: std::hash::RandomState,
+    hasher: RandomState,
 }
 
 impl ShardedLru {
-    const SHARDS: usize = 16;
+    const DEFAULT_SHARDS: usize = 16;
 
-    fn new(items: usize) -> Self {
-        let each = std::num::NonZeroUsize::new(items.div_ceil(Self::SHARDS)).unwrap_or(std::num::NonZeroUsize::MIN);
-        let shards = std::iter::repeat_with(|| Mutex::new(LruCache::new(each))).take(Self::SHARDS).collect();
-        Self { shards, hasher: std::hash::RandomState::new() }
+    fn new(items: usize, shard_count: usize) -> Self {
+        let each = std::num::NonZeroUsize::new(items.div_ceil(shard_count)).unwrap_or(std::num::NonZeroUsize::MIN);
+        let shards = std::iter::repeat_with(|| Mutex::new(LruCache::new(each))).take(shard_count).collect();
+        Self { shards, hasher: RandomState::default() }
     }
 
     fn shard(&self, key: &[u8]) -> &Mutex<LruCache<Key, Bytes>> {
-        &self.shards[self.hasher.hash_one(key) as usize % Self::SHARDS]
+        &self.shards[self.hasher.hash_one(key) as usize % self.shards.len()]
     }
 }
 

@@ -1,9 +1,11 @@
 //! `typed`: measures an in-process hit that returns a struct of about 1 KiB, beside moka's `get`.
 //!
 //! moka stores the struct and clones it. Larder stores its bytes, and decodes them unless it keeps decoded values.
+//! Both hash with foldhash.
 
 use std::{hint::black_box, sync::Arc};
 
+use foldhash::fast::RandomState;
 use larder::{Encoding, GroupOf, Json, Node, Postcard};
 use larder_bench::Scaled;
 use serde::{Deserialize, Serialize};
@@ -86,7 +88,7 @@ fn profiles<V: From<Profile>>() -> impl Iterator<Item = (u64, V)> {
 }
 
 fn moka_turn<V: From<Profile> + Clone + Send + Sync + 'static>() -> TypedTurn<'static> {
-    let cache = moka::sync::Cache::new(2 * KEYS.get() as u64);
+    let cache = moka::sync::CacheBuilder::new(2 * KEYS.get() as u64).build_with_hasher(RandomState::default());
     profiles::<V>().for_each(|(id, profile)| cache.insert(id, profile));
     cache.run_pending_tasks();
     Box::new(move |ids| ids.iter().filter(|id| black_box(cache.get(*id)).is_some()).count())

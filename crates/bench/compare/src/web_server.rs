@@ -26,6 +26,9 @@ const PAGE_BYTES: u64 = 4096;
 const ZONE_ENTRY_BYTES: u64 = 128;
 const ZONE_OVERHEAD_BYTES: u64 = 2 * PAGE_BYTES;
 
+/// Lets nginx keep every cached page open, which the usual soft limit of 1,024 files would not.
+const OPEN_FILES_MAX: usize = 8_192;
+
 const KEEP_ALIVE: &str = "keepalive 256; keepalive_requests 1000000000;";
 
 /// Forwards over keep-alive connections, and reads a response in one piece.
@@ -51,12 +54,19 @@ impl WebServer {
     ///
     /// nginx enforces `max_size` only about every ten seconds, which hardly limits a short run. A full `keys_zone`
     /// evicts at once, but is later trimmed by an eighth. The zone therefore has room for 8/7 of the capacity.
-    pub(crate) fn nginx_cache(origin: SocketAddr, capacity_bytes: u64, file_bytes: u64) -> BenchResult<Self> {
+    /// `tuning` holds further directives for the `http` block.
+    pub(crate) fn nginx_cache(
+        origin: SocketAddr,
+        capacity_bytes: u64,
+        file_bytes: u64,
+        tuning: &str,
+    ) -> BenchResult<Self> {
         let entries = capacity_bytes / file_bytes * 8 / 7;
         let zone_bytes = (entries * ZONE_ENTRY_BYTES).next_multiple_of(PAGE_BYTES) + ZONE_OVERHEAD_BYTES;
         let http = format!(
             "proxy_cache_path cache keys_zone=all:{zone_bytes} max_size={capacity_bytes} inactive=1h use_temp_path=off;
-            upstream next {{ server {origin}; {KEEP_ALIVE} }}"
+            upstream next {{ server {origin}; {KEEP_ALIVE} }}
+            {tuning}"
         );
         Self::nginx(&http, &format!("{PROXY_PASS} proxy_cache all; proxy_cache_valid 200 1h; proxy_cache_lock on;"))
     }
@@ -101,7 +111,7 @@ impl WebServer {
         let address = free_address();
         let directory = Scratch::create(Path::new(TMPFS), "nginx", address)?;
         let configuration = format!(
-            "daemon off; worker_processes 1; pid pid; error_log stderr crit;
+            "daemon off; worker_processes 1; worker_rlimit_nofile {OPEN_FILES_MAX}; pid pid; error_log stderr crit;
             events {{ worker_connections 1024; }}
             http {{
                 access_log off; keepalive_requests 1000000000;

@@ -54,7 +54,7 @@ impl<'a> Fleet<'a> {
                 Ok(Self::Peers(cluster))
             }
             System::Nginx { hashed } => {
-                Self::proxies(hashed, || WebServer::nginx_cache(origin.address, capacity_bytes, NGINX_FILE_BYTES))
+                Self::proxies(hashed, || WebServer::nginx_cache(origin.address, capacity_bytes, NGINX_FILE_BYTES, ""))
             }
             System::Varnish { hashed } => Self::proxies(hashed, || WebServer::varnish(origin.address, capacity_bytes)),
         }

@@ -56,7 +56,11 @@ fn measure(options: &ProxiesOptions, names: &[&str], page_len: usize) -> BenchRe
     let is_wanted = |name| names.contains(&name) && needs::is_available(name);
     let mut others = Vec::new();
     if is_wanted("nginx") {
-        others.push(("nginx", WebServer::nginx_cache(origin.address, CAPACITY_BYTES, NGINX_FILE_BYTES)?));
+        // By default, nginx opens and closes a file for each hit.
+        let keep_files_open = format!("open_file_cache max={};", 2 * PAGES.get());
+        for (name, tuning) in [("nginx", ""), ("nginx with open_file_cache", &keep_files_open)] {
+            others.push((name, WebServer::nginx_cache(origin.address, CAPACITY_BYTES, NGINX_FILE_BYTES, tuning)?));
+        }
     }
     if is_wanted("varnish") {
         others.push(("varnish", WebServer::varnish(origin.address, CAPACITY_BYTES)?));
