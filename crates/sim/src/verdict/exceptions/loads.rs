@@ -55,22 +55,17 @@ impl Exceptions<'_> {
         for (node, at) in self.hasty_joins() {
             reasons.extend(during(at..at + TICK).filter(|load| load.node == format!("n{node}")).map(Operation::period));
         }
-        for (node, period) in self.claims_back() {
-            // That explains the load after a detached one, but not the detached load itself.
-            let detached = during(period).filter(|load| load.node == format!("n{node}"));
-            reasons.extend(detached.map(|load| load.began + Duration::from_nanos(1)..load.ended));
-        }
         reasons.extend(self.moves_during_several_changes(key));
         // A node that is cut off from any owner loads its keys itself.
         let failures = self.cluster_failures(key, |_| true, |fault, _| breaks_links(fault));
         // The takeover that a get has waited for detaches its flight, whose load is then not cached (W3).
         let has_waited = |get: &&Operation| get.op == OpKind::Get && failures.iter().any(|it| it.contains(&get.began));
         reasons.extend(key.operations.iter().filter(has_waited).map(Operation::period));
-        // A slow disk delays a takeover by a round (Q3), and the claimer "drops what it loaded while it waited" (Q2).
-        for (at, event) in &self.timeline {
-            if matches!(event, Event::SlowConsent { .. }) && failures.iter().any(|failure| failure.contains(at)) {
-                reasons.push(*at..*at + RETRY_TIME);
-            }
+        let slow_takeovers = failures.iter().flat_map(|failure| self.slow_takeovers(key, failure));
+        for (node, period) in slow_takeovers.chain(self.claims_back()) {
+            // That explains the load after a dropped one, but not the dropped load itself.
+            let dropped = during(period).filter(|load| load.node == format!("n{node}"));
+            reasons.extend(dropped.map(|load| load.began + Duration::from_nanos(1)..load.ended));
         }
         reasons.extend(failures);
         reasons.push(self.formation());
@@ -79,6 +74,23 @@ impl Exceptions<'_> {
             |it: &Period| self.removals.iter().any(|split| overlap(it, &(split.start..split.end + DISTRUST_TIME)));
         reasons.extend(self.moves(key).into_iter().filter(is_distrusted));
         reasons
+    }
+
+    /// A slow disk at any consenting node delays a takeover by a round (Q3), and the claimer "drops what it loaded while
+    /// it waited" (Q2). Returns which node waited when, after it had gained the key during `failure`.
+    fn slow_takeovers(&self, key: &KeyHistory, failure: &Period) -> Vec<(usize, Period)> {
+        let mut waits = Vec::new();
+        for (changed_at, claimer, has_gained) in self.owner_changes(key) {
+            if !has_gained || !failure.contains(&changed_at) {
+                continue;
+            }
+            for (at, event) in &self.timeline {
+                if matches!(event, Event::SlowConsent { .. }) && (changed_at..failure.end).contains(at) {
+                    waits.push((claimer, *at..*at + RETRY_TIME));
+                }
+            }
+        }
+        waits
     }
 
     /// When an owner gets a slot back, "the loads that are running at the owner are then not cached" (C5). Returns
