@@ -79,7 +79,7 @@ impl GroupJournal {
         let until = deadline.min(Instant::now() + RECOVERY_WAIT);
         timeout_at(until, replicas.wait_for_records(&is_ready)).await.map_err(|_| {
             unreachable_error(
-                "writes of the key may be on members that do not answer: start those again, or let this node take over without them",
+                "writes of the key may still be on other members: retry, and if any are down, start those again or let this node take over without them",
             )
         })
     }
