@@ -288,7 +288,6 @@ impl SplitMerger {
         };
         let slots = self.ownership.slots().held_since(slots, term);
         let store = self.cache.store();
-        store.pool_spare_capacity();
         for batch in mine.values.chunks(SCAN_BATCH_MAX) {
             for (hit, rank) in batch.iter().filter(|(hit, _)| slots.contains(hit.meta().slot)) {
                 store_hit(store, hit, Some(*rank), self.cache.now());

@@ -1,8 +1,8 @@
 //! Distributes the store's capacity among its shards.
 //!
-//! All shards start with an equal share. A full shard takes from a pool of unassigned capacity before it evicts. For a
-//! value that would fill much of a shard, it next takes other shards' unused capacity, and then evicts a little from
-//! every shard. Eviction often frees more than needed, and the excess goes to the pool.
+//! Large values fill the shards unevenly, so unused capacity is kept in a common pool. A shard takes from the pool before
+//! it evicts, and returns what it no longer needs. For a value that would fill much of a shard, it next takes the little
+//! room that other shards have kept, and then evicts a little from every shard.
 //!
 //! Invariant: shard limits + pool + bytes in transit between shards = capacity.
 
@@ -24,6 +24,8 @@ const SPARE_DIVISOR: u64 = 32;
 
 pub(super) struct CapacityBudget {
     capacity: AtomicU64,
+    /// The number of shards is two to this power.
+    shard_bits: u32,
     /// Bytes not assigned to any shard.
     pool: AtomicU64,
     /// Serializes reservations across shards, so that two large inserts cannot each hold capacity that the other needs.
@@ -32,31 +34,27 @@ pub(super) struct CapacityBudget {
 
 impl CapacityBudget {
     pub(super) fn new(capacity: u64, shards: usize) -> Self {
-        let pool = AtomicU64::new(capacity % shards as u64);
-        Self { capacity: AtomicU64::new(capacity), pool, reservation_lock: Mutex::new(()) }
+        Self {
+            capacity: AtomicU64::new(capacity),
+            shard_bits: shards.ilog2(),
+            pool: AtomicU64::new(capacity),
+            reservation_lock: Mutex::new(()),
+        }
     }
 
     pub(super) fn capacity(&self) -> u64 {
         self.capacity.load(Ordering::Relaxed)
     }
 
-    pub(super) fn share(&self, shards: usize) -> u64 {
-        self.capacity() / shards as u64
+    /// Returns the average capacity of a shard.
+    pub(super) fn share(&self) -> u64 {
+        self.capacity() >> self.shard_bits
     }
 
-    /// Moves a shard's spare capacity to the pool, where other shards can take it. Does nothing if the shard `had_room`
-    /// for the last operation and its limit is still an equal share of the capacity.
+    /// Moves a shard's spare capacity to the pool, where other shards can take it.
     #[inline]
-    pub(super) fn rebalance(&self, shard: &mut LockedShard<'_>, shards: usize, had_room: bool) {
-        let share = self.share(shards);
-        if !had_room || shard.limit() != share {
-            self.return_spare_capacity(shard, share);
-        }
-    }
-
-    #[inline(never)]
-    fn return_spare_capacity(&self, shard: &mut LockedShard<'_>, share: u64) {
-        let spare = shard.unused().saturating_sub(share / SPARE_DIVISOR);
+    pub(super) fn rebalance(&self, shard: &mut LockedShard<'_>) {
+        let spare = shard.unused().saturating_sub(self.share() / SPARE_DIVISOR);
         if spare > 0 {
             shard.set_limit(shard.limit() - spare);
             self.pool.fetch_add(spare, Ordering::Relaxed);
@@ -94,7 +92,7 @@ impl Drop for CapacityReservation<'_> {
 }
 
 impl MemoryStore {
-    /// Makes the store evict only when it is full as a whole, which is slower once it is.
+    /// Makes the store use up even the room that each shard keeps before it evicts, which is slower once it is full.
     pub(crate) fn evicting_last(self, evicts_last: bool) -> Self {
         Self { evicts_last, ..self }
     }
@@ -104,8 +102,8 @@ impl MemoryStore {
         Entry::cost_max(key, value) <= self.budget.capacity()
     }
 
-    /// Makes room for an entry in a full shard, possibly releasing the lock in between. For entries below
-    /// [`BULKY_ENTRY_BYTES`], eviction may be left to the insert itself. Also returns whether it evicted in the
+    /// Makes room for an entry that exceeds its shard's limit, possibly releasing the lock in between. For entries
+    /// below [`BULKY_ENTRY_BYTES`], eviction may be left to the insert itself. Also returns whether it evicted in the
     /// insert's place. That excludes a large entry, which would overflow the policy's queue for newcomers.
     #[inline(never)]
     pub(super) fn find_room<'a>(
@@ -115,7 +113,7 @@ impl MemoryStore {
         key: &[u8],
         cost: u64,
     ) -> (LockedShard<'a>, bool) {
-        let share = self.budget.share(self.shards.len());
+        let share = self.budget.share();
         let is_large = cost > share / LARGE_VALUE_DIVISOR;
         if !is_large {
             let taken = self.budget.take_from_pool(cost.max(share / SPARE_DIVISOR));
@@ -143,6 +141,9 @@ impl MemoryStore {
             let unused = shard.unused();
             if !shard.make_room(unused + shortfall) {
                 shard.bump();
+                // Another thread may have moved the room that was freed so far to the pool.
+                let taken = self.budget.take_from_pool(cost);
+                shard.set_limit(shard.limit() + taken);
             }
         }
     }
@@ -170,40 +171,23 @@ impl MemoryStore {
     }
 
     fn reserve_capacity_up_to(&self, bytes: u64, reserved: &mut CapacityReservation<'_>, shard_index: usize) {
-        reserved.bytes += self.budget.take_from_pool(bytes - reserved.bytes);
         // Take proportionally, so that no shard has to evict while others still have room.
-        self.take_from_shards(
-            bytes,
-            reserved,
-            shard_index,
-            |shard| shard.unused(),
-            |shard, part| part.min(shard.unused()),
-        );
-        self.take_from_shards(
-            bytes,
-            reserved,
-            shard_index,
-            |shard| shard.limit(),
-            |shard, part| {
-                make_room(shard, part);
-                // Eviction may free more than requested. Take it all, to spare other shards and later inserts from
-                // evicting.
-                shard.unused()
-            },
-        );
+        self.take_from_shards(bytes, reserved, shard_index, |shard| shard.unused(), take_unused);
+        self.take_from_shards(bytes, reserved, shard_index, |shard| shard.limit(), take_by_evicting);
     }
 
-    /// Takes capacity from each shard, visiting shard `shard_index` last, until `bytes` are reserved. Each shard is
-    /// asked for an amount proportional to its `weight`, and `give` returns how much it gives up.
+    /// Takes capacity from the pool and then from each shard, visiting shard `shard_index` last, until `bytes` are
+    /// reserved. Each shard is asked for an amount proportional to its `weight`, and `take` returns how much it gave up.
     fn take_from_shards(
         &self,
         bytes: u64,
         reserved: &mut CapacityReservation<'_>,
         shard_index: usize,
         weight: impl Fn(&LockedShard<'_>) -> u64,
-        give: impl Fn(&mut LockedShard<'_>, u64) -> u64,
+        take: impl Fn(&mut LockedShard<'_>, u64) -> u64,
     ) {
         let count = self.shards.len();
+        reserved.bytes += self.budget.take_from_pool(bytes.saturating_sub(reserved.bytes));
         let missing = bytes.saturating_sub(reserved.bytes);
         if missing == 0 {
             return;
@@ -212,9 +196,7 @@ impl MemoryStore {
         for shard_index in (1..=count).map(|next| (shard_index + next) % count) {
             let mut shard = self.lock(shard_index);
             let part = (u128::from(missing) * u128::from(weight(&shard))).div_ceil(u128::from(total_weight.max(1)));
-            let given = give(&mut shard, part as u64);
-            shard.set_limit(shard.limit() - given);
-            reserved.bytes += given;
+            reserved.bytes += take(&mut shard, part as u64);
             if reserved.bytes >= bytes {
                 break;
             }
@@ -232,12 +214,31 @@ impl MemoryStore {
         self.budget.capacity.store(capacity_bytes, Ordering::Relaxed);
         self.simulation.set_capacity(capacity_bytes);
         reserved.bytes = reserved.bytes + capacity_bytes.saturating_sub(before) - surplus;
+        // The room that a shard may keep depends on the capacity.
+        for shard_index in 0..self.shards.len() {
+            self.budget.rebalance(&mut self.lock(shard_index));
+        }
     }
 }
 
-/// Evicts until `bytes` more bytes fit, yielding the lock between steps.
-fn make_room(shard: &mut LockedShard<'_>, bytes: u64) {
-    while !shard.make_room(bytes) {
+/// Lowers the shard's limit by up to `bytes` without evicting, and returns by how much.
+fn take_unused(shard: &mut LockedShard<'_>, bytes: u64) -> u64 {
+    let taken = bytes.min(shard.unused());
+    shard.set_limit(shard.limit() - taken);
+    taken
+}
+
+/// Evicts until the shard has given up `bytes` or is empty, and returns how much it gave up. That includes any excess,
+/// which spares other shards and later inserts from evicting.
+fn take_by_evicting(shard: &mut LockedShard<'_>, bytes: u64) -> u64 {
+    let mut taken = 0;
+    loop {
+        let is_done = shard.make_room(bytes.saturating_sub(taken));
+        // Take the room before yielding the lock, or another thread would move it to the pool.
+        taken += take_unused(shard, u64::MAX);
+        if is_done {
+            return taken;
+        }
         shard.bump();
     }
 }

@@ -159,14 +159,5 @@ impl MemoryStore {
         let hash = self.hasher.hash(hit.key());
         let mut shard = self.lock_for(hash);
         shard.remove_entry(hash.locator(), hit.entry(), Some(EvictionReason::Moved));
-        self.budget.rebalance(&mut shard, self.shards.len(), true);
-    }
-
-    /// Lets every shard use the room that the others have. A handoff can fill the store almost to its capacity, and the
-    /// shard that fills up first would otherwise evict.
-    pub(crate) fn pool_spare_capacity(&self) {
-        for shard_index in 0..self.shards.len() {
-            self.budget.rebalance(&mut self.lock(shard_index), self.shards.len(), false);
-        }
     }
 }

@@ -152,7 +152,7 @@ pub struct MemoryStore {
     simulation: CapacitySimulation,
     /// True if the policy reorders entries on every read, so that readers must lock the shard.
     reads_need_lock: bool,
-    /// Whether a full shard takes the unused room of the others before it evicts.
+    /// Whether a shard takes even the little room that the others keep before it evicts.
     evicts_last: bool,
     sweep_position: Mutex<SweepPosition>,
     /// Whether a mark was raised since the last sweep began.
@@ -261,7 +261,7 @@ impl MemoryStore {
 
     #[inline]
     fn lock(&self, shard_index: usize) -> LockedShard<'_> {
-        self.shards[shard_index].lock(shard_index, &self.readers)
+        self.shards[shard_index].lock(shard_index, &self.readers, &self.budget)
     }
 
     #[inline]
@@ -469,17 +469,17 @@ impl MemoryStore {
             ConditionalInsert::TooLarge
         };
         let exceeds_hot_share = |shard: &LockedShard<'_>| {
-            meta.tier == Tier::Hot && shard.stats().hot.bytes + cost > self.budget.share(self.shards.len()) / HOT_SHARE
+            meta.tier == Tier::Hot && shard.stats().hot.bytes + cost > self.budget.share() / HOT_SHARE
         };
-        let had_room = shard.fits(cost);
         // Check the size limit for hot copies first, so that nothing is evicted for a rejected entry. Check again after
         // `find_room`, which may release the lock and let other threads insert.
         let (mut is_rejected, mut has_evicted) = (exceeds_hot_share(&shard), false);
-        if !is_rejected && !had_room {
+        if !is_rejected && !shard.fits(cost) {
             (shard, has_evicted) = self.find_room(shard, hash, key, cost);
             is_rejected = exceeds_hot_share(&shard);
         }
         if is_rejected {
+            self.budget.rebalance(&mut shard);
             return too_large(shard);
         }
         if let Some(now) = now {
@@ -488,7 +488,7 @@ impl MemoryStore {
                 shard.pinned_index().find(locator, key).filter(|entry| self.removal_reason(entry, now).is_none());
             let current = current.map(|entry| Hit::new(entry.clone()));
             if !predicate(current.as_ref()) {
-                self.budget.rebalance(&mut shard, self.shards.len(), had_room);
+                self.budget.rebalance(&mut shard);
                 return ConditionalInsert::Refused(current);
             }
         }
@@ -499,7 +499,7 @@ impl MemoryStore {
             self.shard(hash).sweep_alarm.set(removable_at);
             shard.insert(locator, entry, cost, has_evicted)
         });
-        self.budget.rebalance(&mut shard, self.shards.len(), had_room);
+        self.budget.rebalance(&mut shard);
         if stored { ConditionalInsert::Stored } else { too_large(shard) }
     }
 

@@ -126,7 +126,6 @@ impl MemoryStore {
             let (processed, removed) = shard.remove_batch(to_remove);
             to_remove = &to_remove[processed..];
             total_removed += removed;
-            self.budget.rebalance(&mut shard, self.shards.len(), true);
             // Unlock fairly so that this loop cannot starve other threads.
             shard.unlock_fair();
         }

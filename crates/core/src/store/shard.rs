@@ -7,6 +7,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::{
     EvictionRank, Policy, StoreStats, Tier,
+    budget::CapacityBudget,
     entry::{self, Entry},
     expired::ExpiredVersions,
     hash::{KeyHash, KeyHasher, Locator},
@@ -91,17 +92,21 @@ pub(super) enum Garbage {
 pub(super) struct LockedShard<'a> {
     shard_index: usize,
     readers: &'a Readers<Garbage>,
+    budget: &'a CapacityBudget,
     index: &'a ShardIndex,
     state: MutexGuard<'a, StoreShardState>,
 }
 
 impl StoreShard {
-    pub(super) fn new(policy: Policy, limit: u64, hasher: KeyHasher) -> Self {
-        let (index, writer) =
-            index::new_index(usize::try_from(limit / BYTES_PER_DIRECTORY_SLOT).unwrap_or(usize::MAX), hasher.clone());
+    /// Creates a shard that has no capacity yet, with an index that suits `expected_bytes`.
+    pub(super) fn new(policy: Policy, expected_bytes: u64, hasher: KeyHasher) -> Self {
+        let (index, writer) = index::new_index(
+            usize::try_from(expected_bytes / BYTES_PER_DIRECTORY_SLOT).unwrap_or(usize::MAX),
+            hasher.clone(),
+        );
         let state = StoreShardState {
             stats: StoreStats::default(),
-            limit,
+            limit: 0,
             eviction: ShardPolicy::new(policy, hasher),
             writer,
             listeners: AssertUnwindSafe(Vec::new()),
@@ -124,8 +129,13 @@ impl StoreShard {
     }
 
     #[inline]
-    pub(super) fn lock<'a>(&'a self, shard_index: usize, readers: &'a Readers<Garbage>) -> LockedShard<'a> {
-        LockedShard { shard_index, readers, index: &self.index.0, state: self.state.0.lock() }
+    pub(super) fn lock<'a>(
+        &'a self,
+        shard_index: usize,
+        readers: &'a Readers<Garbage>,
+        budget: &'a CapacityBudget,
+    ) -> LockedShard<'a> {
+        LockedShard { shard_index, readers, budget, index: &self.index.0, state: self.state.0.lock() }
     }
 }
 
@@ -160,7 +170,7 @@ impl LockedShard<'_> {
     }
 
     pub(super) fn remember_expired(&mut self, hasher: KeyHasher) {
-        self.state.expired = Some(Box::new(ExpiredVersions::new(hasher, self.state.limit)));
+        self.state.expired = Some(Box::new(ExpiredVersions::new(hasher, self.budget.share())));
     }
 
     pub(super) fn expired(&mut self) -> Option<&mut ExpiredVersions> {
@@ -332,13 +342,15 @@ impl LockedShard<'_> {
         self.record_entries_touched(touched.unwrap_or(1));
     }
 
-    /// Removes `entry` from the index and the policy. Returns the number of entries touched, or `None` if it was not
-    /// present.
+    /// Removes `entry` from the index and the policy, and offers its room to the other shards. Returns the number of
+    /// entries touched, or `None` if it was not present.
     fn unlink(&mut self, locator: Locator, entry: &Entry, reason: Option<EvictionReason>) -> Option<usize> {
         let StoreShardState { eviction, writer, .. } = &mut *self.state;
         let removed = writer.remove_by(self.index, locator, true, |other| other.id() == entry.id())?;
         let moved = eviction.policy().forget(entry, self.index.pin_locked(writer));
-        Some(1 + moved + self.finish_removal(Some(removed), reason))
+        let rebuilt = self.finish_removal(Some(removed), reason);
+        self.budget.rebalance(self);
+        Some(1 + moved + rebuilt)
     }
 
     /// Removes entries from the front of the list until the work limit is reached. Returns how many it processed and

@@ -216,7 +216,6 @@ impl CopyParts {
         let mut cursors: Vec<_> = names.map(|backup| CopyCursor { backup, position: 0 }).collect();
         let mut stored = 0;
         let mut advanced_at = Instant::now();
-        self.cache.store().pool_spare_capacity();
         while let Some(&CopyCursor { backup, position }) = cursors.first()
             && advanced_at.elapsed() < SILENCE_MAX
         {

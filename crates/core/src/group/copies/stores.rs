@@ -103,8 +103,6 @@ impl CopyStores {
     pub(super) fn make_room_for_move(self: &Arc<Self>) -> MoveRoom {
         self.sizing.lock().moves += 1;
         self.resize();
-        self.own().pool_spare_capacity();
-        self.copies.pool_spare_capacity();
         MoveRoom(self.clone())
     }
 }

@@ -119,7 +119,6 @@ impl<'a> ThawingGroup<'a> {
 
     /// Stores those of `entries` that are still valid, evicting as usual if they don't fit. Several threads may call it.
     pub fn restore<'e>(&self, entries: impl Iterator<Item = SavedEntry<'e>>) {
-        self.group.cache().store().pool_spare_capacity();
         let restored = entries.filter(|entry| self.restore_entry(entry));
         let latest = restored.map(|entry| entry.version.reading().max(entry.load_start)).max();
         // Later writes and invalidations must outrank these entries, even if the wall clock went back (N3).

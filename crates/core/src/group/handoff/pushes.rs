@@ -37,7 +37,6 @@ impl GroupHandoff {
     /// cannot reload lost entries. So if a slot has moved again, this node forwards them to its new owner. For such a
     /// group, `false` asks the sender to retry.
     pub(crate) async fn handle_push(&self, source: PushSource<'_>, entries: Vec<PushedEntry>) -> Result<bool, Error> {
-        self.cache.store().pool_spare_capacity();
         let (count, evictions) = (entries.len(), self.evictions());
         let unaccepted: Vec<_> = entries.into_iter().filter(|entry| !self.store_pushed_entry(source, entry)).collect();
         if !self.cache.has_origin() {

@@ -10,7 +10,7 @@
 //! - The small queue's size adapts, as in ARC (Megiddo and Modha, "ARC: a self-tuning, low overhead replacement cache",
 //!   FAST 2003). It grows when a key returns soon after eviction from the small queue, and shrinks when one returns
 //!   after eviction from the main queue.
-//! - Until the shard is full, the small queue overflows into the main queue.
+//! - Until the store is full, the small queue overflows into the main queue.
 //! - Promotion takes two reads, and the small queue starts smaller.
 //! - A key that keeps coming back after eviction starts with a higher read count, so it stays longer.
 //! - A key that comes back displaces only an entry that is not being read. Otherwise, in a loop a little longer than the

@@ -119,3 +119,80 @@ fn rejected_insert_evicts_nothing() {
         assert_eq!(store.stats().main, before.main);
     }
 }
+
+/// A few large values fill one shard long before the others, which must not keep their room from it.
+#[test]
+fn nothing_is_evicted_until_the_whole_store_is_nearly_full() {
+    const EARLIER_KEYS: u64 = CAPACITY / 4_000;
+    let ways_to_empty: [fn(&MemoryStore, &[u8]); 3] = [
+        |store, key| drop(store.remove(key)),
+        |store, key| assert!(store.get(key, at(2)).is_none()),
+        |store, key| assert_eq!(store.insert(key, None, meta()), Inserted::Stored),
+    ];
+    for policy in [Policy::Lru, Policy::S3Fifo] {
+        assert_fills_without_evicting(&sharded(policy, SHARDS));
+        for empty in ways_to_empty {
+            let store = sharded(policy, SHARDS);
+            for number in 0..EARLIER_KEYS {
+                assert_eq!(store.insert(&key(number), value(4_000), meta_until(1)), Inserted::Stored);
+            }
+            (0..EARLIER_KEYS).for_each(|number| empty(&store, &key(number)));
+            assert_fills_without_evicting(&store);
+        }
+    }
+}
+
+/// Inserts large and small values in turn, all into one shard.
+fn assert_fills_without_evicting(store: &MemoryStore) {
+    let mut keys = (0..u64::MAX).rev().map(key).filter(|key| store.shard_index(store.hasher.hash(key)) == 0);
+    let mut lens = [CAPACITY as usize / SHARDS, 100].into_iter().cycle();
+    while store.stats().bytes() < CAPACITY * 9 / 10 {
+        let before = store.stats();
+        assert_eq!(store.insert(&keys.next().unwrap(), value(lens.next().unwrap()), meta()), Inserted::Stored);
+        assert_eq!(store.stats().main.items, before.main.items + 1, "{}% full", before.bytes() * 100 / CAPACITY);
+    }
+    assert_eq!(accounted_capacity(store), CAPACITY);
+}
+
+#[test]
+fn shards_keep_no_room_from_a_larger_capacity() {
+    let store = sharded(Policy::S3Fifo, SHARDS);
+    store.set_capacity(16 * CAPACITY);
+    for number in 0..200 {
+        assert_eq!(store.insert(&key(number), value(100), meta()), Inserted::Stored);
+    }
+    store.set_capacity(CAPACITY);
+    assert_fills_without_evicting(&store);
+}
+
+/// A shard that stayed small would evict new values while the others keep old ones.
+#[test]
+fn no_shard_stays_small_after_large_values_have_filled_the_store() {
+    let share = CAPACITY / SHARDS as u64;
+    for len in [share * 2, share / 10, share / 40] {
+        let store = sharded(Policy::Lru, SHARDS);
+        let mut random = fastrand::Rng::with_seed(1);
+        put_many(&store, SizeDistribution::Uniform(len, len + 1), 1, &mut random);
+        for _ in 0..2 * CAPACITY / 1_000 {
+            assert_eq!(store.insert(&key(random.u64(..)), value(1_000), meta()), Inserted::Stored);
+        }
+        let smallest = (0..SHARDS).map(|number| store.lock(number).limit()).min().unwrap();
+        assert!(smallest > share / 2, "after values of {len} bytes, a shard has {smallest} of {share} bytes");
+    }
+}
+
+#[test]
+fn shrinking_a_busy_store_evicts_only_the_surplus() {
+    let store = sharded(Policy::S3Fifo, 1);
+    for number in 0..CAPACITY / cost(100) {
+        assert_eq!(store.insert(&key(number), value(100), meta()), Inserted::Stored);
+    }
+    std::thread::scope(|scope| {
+        let shrinking = scope.spawn(|| store.set_capacity(CAPACITY / 2));
+        while !shrinking.is_finished() {
+            assert_eq!(store.insert(b"busy", value(100), meta()), Inserted::Stored);
+        }
+    });
+    let bytes = store.stats().bytes();
+    assert!((CAPACITY * 49 / 100..=CAPACITY / 2).contains(&bytes), "{bytes} bytes are left");
+}
