@@ -21,8 +21,8 @@ pub use crate::{
     },
     message::{
         BackupOp, BackupReply, BackupStatus, ChangePage, CopyLabel, CopyPage, CopyReceipt, CopyStart, CopyUpdate,
-        Coverage, FoundCopies, HandedCopy, KnownCopy, LockPromise, LockReport, LogPosition, PushedPiece, RunEnd,
-        RunReport, SlotTakeover, Testimony, WatchCall,
+        Coverage, FoundCopies, HandedCopy, KnownCopy, LockPromise, LockReport, LogPosition, ProtocolVersion,
+        PushedPiece, RunEnd, RunReport, SlotTakeover, Testimony, WatchCall,
     },
     node::{
         groups::{OriginWrites, add_scoped_editor, copy_stats, open_group, open_prepared_group, update_group_settings},

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     Clock, ErrorKind, Member, Moment, PeerClient, Version,
-    message::{ControlMessage, ControlReply, PeerError, PeerGet, PeerResponse, PeerWrite},
+    message::{ControlMessage, ControlReply, PeerError, PeerGet, PeerResponse, PeerWrite, ProtocolVersion},
     ports::transport::{LinkStatus, Requester, SendDecision, oneshot_requester},
     stats::{Histogram, RequestResult, Results, Sizes, SizesSnapshot},
     trace::{OpenSpan, SpanKind, TraceHeaders},
@@ -111,6 +111,12 @@ impl Peer {
     /// closes it before it leaves.
     pub(crate) fn refuses_connections(&self) -> bool {
         self.link_status().is_some_and(|status| *status.borrow() == LinkStatus::Refused)
+    }
+
+    /// Returns the version in the peer's latest handshake. It is known once the peer has answered any request. A static
+    /// member keeps its link when it restarts, so its version can change.
+    pub(crate) fn protocol_version(&self) -> Option<ProtocolVersion> {
+        self.client.protocol_version()
     }
 
     pub(super) fn link_status(&self) -> Option<watch::Receiver<LinkStatus>> {

@@ -7,6 +7,7 @@ mod claim;
 mod control;
 mod edit;
 mod lock;
+mod protocol_version;
 mod record;
 mod replication;
 mod request;
@@ -30,6 +31,7 @@ pub use self::{
         CARRIED_LOCKS_MAX, CarriedLock, CarriedLocks, Granted, LockCall, LockPromise, LockReply, LockReport, RunEnd,
         RunReport, WatchCall,
     },
+    protocol_version::ProtocolVersion,
     record::{Appended, Change, Holder, Mark, Record, RecordId, RecordKey, Settled, Settlement},
     replication::{
         FetchCursor, JournalIds, PIECE_LEN, RECORDS_LEN, RECORDS_MAX, RecordsCall, RecordsOp, RecordsReply, SentRecord,

@@ -15,7 +15,9 @@ use tokio::{
 
 use crate::{
     Error, ErrorKind, Member, NodeIdentity, Version,
-    message::{ControlMessage, ControlReply, PeerError, PeerGet, PeerResponse, PeerWrite, ReceivedGet},
+    message::{
+        ControlMessage, ControlReply, PeerError, PeerGet, PeerResponse, PeerWrite, ProtocolVersion, ReceivedGet,
+    },
     stats::Sizes,
     trace::TraceHeaders,
     types::Now,
@@ -134,6 +136,11 @@ pub trait PeerClient: Send + Sync + 'static {
 
     /// Returns the link's status and its changes, or `None` if the transport does not track it.
     fn status(&self) -> Option<watch::Receiver<LinkStatus>> {
+        None
+    }
+
+    /// Returns the version in the peer's latest handshake, or `None` if there has been none.
+    fn protocol_version(&self) -> Option<ProtocolVersion> {
         None
     }
 

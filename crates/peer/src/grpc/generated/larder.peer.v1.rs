@@ -61,6 +61,13 @@ pub struct Hello {
     /// lease, and its `RECEIVER_ROLE_BEFORE` and `RECEIVER_ROLE_ANOTHER` get `NotHeld` (T4).
     #[prost(bool, tag = "6")]
     pub keeps_many_tags: bool,
+    /// The version of this protocol that the sender speaks. Commit ed62ee17 sends none, and has version 0.
+    #[prost(uint32, tag = "7")]
+    pub protocol_version: u32,
+    /// The lowest version that the sender accepts. The exchange is rejected if either node's version is below the other's
+    /// lowest.
+    #[prost(uint32, tag = "8")]
+    pub lowest_protocol_version: u32,
 }
 /// A request to a peer.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

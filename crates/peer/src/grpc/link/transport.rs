@@ -16,7 +16,7 @@ use http::{
 use larder_core::{
     Error, ErrorKind, Member, NodeIdentity, PeerClient, Transport, Version,
     claim::{ControlMessage, ControlReply},
-    internal::LinkStatus,
+    internal::{LinkStatus, ProtocolVersion},
     peer::{PeerError, PeerWrite, Requester, WriteOp},
     stats::Sizes,
 };
@@ -27,7 +27,7 @@ use tokio::{
 
 use super::{
     dial::{DialCause, DialError, handshake},
-    lane::{Lane, frame_builder, pending::RequestKind},
+    lane::{Lane, LinkReports, frame_builder, pending::RequestKind},
 };
 use crate::{
     grpc::{
@@ -145,24 +145,18 @@ impl Transport for GrpcTransport {
             ));
         };
         let uri = parse_address(&member.address)?;
-        let (batch_sizes, status) = (Arc::default(), watch::Sender::default());
+        let reports = Arc::default();
         let lane = |number| {
             Lane::new(
                 member.clone(),
                 uri.clone(),
                 identity.clone(),
                 self.security.clone(),
-                Arc::clone(&batch_sizes),
-                status.clone(),
+                Arc::clone(&reports),
                 number,
             )
         };
-        Ok(Arc::new(GrpcLink {
-            lanes: std::array::from_fn(lane),
-            active_lanes: AtomicUsize::new(1),
-            batch_sizes,
-            status,
-        }))
+        Ok(Arc::new(GrpcLink { lanes: std::array::from_fn(lane), active_lanes: AtomicUsize::new(1), reports }))
     }
 }
 
@@ -183,8 +177,7 @@ struct GrpcLink {
     lanes: [Arc<Lane>; LANES_MAX],
     /// The number of lanes in use, counted from the start of `lanes`.
     active_lanes: AtomicUsize,
-    batch_sizes: Arc<Sizes>,
-    status: watch::Sender<LinkStatus>,
+    reports: Arc<LinkReports>,
 }
 
 impl GrpcLink {
@@ -279,10 +272,14 @@ impl PeerClient for GrpcLink {
     }
 
     fn status(&self) -> Option<watch::Receiver<LinkStatus>> {
-        Some(self.status.subscribe())
+        Some(self.reports.status.subscribe())
+    }
+
+    fn protocol_version(&self) -> Option<ProtocolVersion> {
+        *self.reports.protocol_version.lock()
     }
 
     fn batch_sizes(&self) -> Option<&Sizes> {
-        Some(&self.batch_sizes)
+        Some(&self.reports.batch_sizes)
     }
 }

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use larder_core::{
     Error, ErrorKind, Member, MemberState, Members, NodeIdentity, Reuse, Value, Version,
-    internal::{causes_of, with_remote_causes},
+    internal::{ProtocolVersion, causes_of, with_remote_causes},
     peer::{Condition, PeerMeta, PeerResponse, ReceiverRole},
     trace::{TraceContext, TraceHeaders},
     version::HybridTime,
@@ -31,12 +31,14 @@ pub(crate) fn hello_frame(identity: &NodeIdentity) -> Frame {
         http: identity.http().to_string(),
         cluster: identity.cluster().to_owned(),
         keeps_many_tags: true,
+        protocol_version: ProtocolVersion::CURRENT.0,
+        lowest_protocol_version: ProtocolVersion::LOWEST_ACCEPTED.0,
     };
     Frame { hello: Some(hello), ..empty_frame(identity) }
 }
 
-/// Validates the peer's handshake and records its HTTP address. Rejects a different cluster name or excessive clock
-/// skew (V2).
+/// Validates the peer's handshake and records its HTTP address. Rejects a different cluster name, an incompatible
+/// protocol version or excessive clock skew (V2).
 pub(crate) fn check_hello<'a>(identity: &NodeIdentity, first: &'a Frame) -> Result<&'a proto::Hello, Error> {
     let Some(hello) = &first.hello else {
         return Err(Error::new(ErrorKind::Invalid, "the first frame of an exchange must carry a hello"));
@@ -49,10 +51,25 @@ pub(crate) fn check_hello<'a>(identity: &NodeIdentity, first: &'a Frame) -> Resu
         );
         return Err(Error::new(ErrorKind::Invalid, message));
     }
+    check_protocol_version(hello)?;
     identity.check_wall(hello.wall_ms)?;
     check_frame(identity, first)?;
     identity.set_peer_http(&hello.name, &hello.http);
     Ok(hello)
+}
+
+fn check_protocol_version(hello: &proto::Hello) -> Result<(), Error> {
+    let is_accepted_here = ProtocolVersion(hello.protocol_version) >= ProtocolVersion::LOWEST_ACCEPTED;
+    let is_accepted_there = ProtocolVersion::CURRENT >= ProtocolVersion(hello.lowest_protocol_version);
+    if is_accepted_here && is_accepted_there {
+        return Ok(());
+    }
+    let message = format!(
+        "the nodes have the protocol versions {} and {}, which are too far apart: upgrade one release at a time",
+        hello.protocol_version,
+        ProtocolVersion::CURRENT.0
+    );
+    Err(Error::new(ErrorKind::Invalid, message))
 }
 
 /// Checks that the peer is the expected member. Its address may have been reassigned to another node, possibly in

@@ -13,6 +13,7 @@ mod large_values;
 mod late;
 mod many_callers;
 mod many_tags;
+mod protocol_versions;
 mod recorded;
 mod sizes;
 mod slots;

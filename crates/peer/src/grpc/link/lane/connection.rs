@@ -61,7 +61,7 @@ impl Lane {
     }
 
     fn report(&self, new: LinkStatus) {
-        self.status.send_if_modified(|status| std::mem::replace(status, new) != new);
+        self.reports.status.send_if_modified(|status| std::mem::replace(status, new) != new);
     }
 
     async fn connect(self: &Arc<Self>, executor: SharedExecutor) -> Result<PeerConnection, DialError> {
@@ -74,7 +74,8 @@ impl Lane {
         let (lane, task, buffer) = (self.clone(), executor.clone(), BytesMut::new());
         let outgoing = FrameStream { lane, task, generation, hello: Some(hello), buffer, was_idle: false };
         let mut connection = dial(&self.member.address, &self.uri, &self.security, executor, outgoing).await?;
-        let responder_time = connection.receive_hello(&self.identity, &self.member).await?;
+        let (version, responder_time) = connection.receive_hello(&self.identity, &self.member).await?;
+        *self.reports.protocol_version.lock() = Some(version);
         self.responder_clock.reset();
         self.responder_clock.observe(responder_time, self.identity.moment());
         Ok(connection)

@@ -28,7 +28,13 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use futures_util::Stream;
 use http::Uri;
-use larder_core::{Member, NodeIdentity, clock::Now, internal::LinkStatus, peer::Requester, stats::Sizes};
+use larder_core::{
+    Member, NodeIdentity,
+    clock::Now,
+    internal::{LinkStatus, ProtocolVersion},
+    peer::Requester,
+    stats::Sizes,
+};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::{Notify, watch},
@@ -58,6 +64,16 @@ const SEND_BATCH_LEN: usize = 64;
 /// The number of responses decoded and dispatched together. Sized so that they and their requests fit in the L1 cache.
 const READ_BATCH_LEN: usize = 32;
 
+/// What the lanes of a link report to it.
+#[derive(Default)]
+pub(super) struct LinkReports {
+    /// A histogram of requests per frame.
+    pub(super) batch_sizes: Sizes,
+    pub(super) status: watch::Sender<LinkStatus>,
+    /// The version in the peer's latest handshake.
+    pub(super) protocol_version: Mutex<Option<ProtocolVersion>>,
+}
+
 /// One connection of a link, and the requests pending on it.
 pub(super) struct Lane {
     /// The peer that the lane connects to.
@@ -65,10 +81,7 @@ pub(super) struct Lane {
     uri: Uri,
     identity: Arc<NodeIdentity>,
     security: Security,
-    /// A histogram of requests per frame, shared by all lanes of the link.
-    batch_sizes: Arc<Sizes>,
-    /// Shared by all lanes of the link.
-    status: watch::Sender<LinkStatus>,
+    reports: Arc<LinkReports>,
     responder_clock: ResponderClock,
     table: Mutex<LaneTable>,
     inbox: Mutex<Inbox>,
@@ -130,8 +143,7 @@ impl Lane {
         uri: Uri,
         identity: Arc<NodeIdentity>,
         security: Security,
-        batch_sizes: Arc<Sizes>,
-        status: watch::Sender<LinkStatus>,
+        reports: Arc<LinkReports>,
         number: usize,
     ) -> Arc<Self> {
         let mut seed = DefaultHasher::new();
@@ -141,8 +153,7 @@ impl Lane {
             uri,
             identity,
             security,
-            batch_sizes,
-            status,
+            reports,
             responder_clock: ResponderClock::default(),
             table: Mutex::new(LaneTable {
                 pending: PendingRequests::default(),
@@ -508,7 +519,7 @@ impl Stream for FrameStream {
         frame.cancelled = cancelled;
         frame.responder_time = self.lane.responder_clock.at(now.moment);
         if !requests.is_empty() {
-            self.lane.batch_sizes.observe(requests.count());
+            self.lane.reports.batch_sizes.observe(requests.count());
         }
         let mut message = requests.into_message(frame);
         let written = message.split().freeze();
