@@ -1,6 +1,6 @@
 //! [`SlotSet`]: a bitmap of slots.
 
-use std::fmt;
+use std::{borrow::Borrow, fmt};
 
 use super::{SLOT_COUNT, Slot};
 
@@ -99,24 +99,52 @@ impl SlotSet {
     /// Returns the slots that are in either set.
     #[must_use]
     pub fn union(&self, other: &Self) -> Self {
+        if self.is_empty() {
+            return other.clone();
+        }
+        if other.is_empty() {
+            return self.clone();
+        }
         self.combined(other, |mine, theirs| mine | theirs)
+    }
+
+    /// Returns the slots that are in any of `sets`. Unlike repeated unions, it allocates and counts only once.
+    pub(crate) fn union_of(sets: impl IntoIterator<Item: Borrow<Self>>) -> Self {
+        let mut all: Option<Box<[u64; WORDS]>> = None;
+        for set in sets {
+            let Some(words) = &set.borrow().words else { continue };
+            match &mut all {
+                None => all = Some(words.clone()),
+                Some(all) => all.iter_mut().zip(words.iter()).for_each(|(all, word)| *all |= word),
+            }
+        }
+        all.map_or_else(Self::default, Self::new)
     }
 
     /// Returns the slots that are in both sets.
     #[must_use]
     pub fn intersection(&self, other: &Self) -> Self {
+        if self.is_disjoint(other) {
+            return Self::default();
+        }
         self.combined(other, |mine, theirs| mine & theirs)
     }
 
     /// Returns the slots that are in `self` but not in `other`.
     #[must_use]
     pub fn difference(&self, other: &Self) -> Self {
+        if self.is_disjoint(other) {
+            return self.clone();
+        }
         self.combined(other, |mine, theirs| mine & !theirs)
     }
 
     /// Returns true if the sets have no slot in common.
     #[must_use]
     pub fn is_disjoint(&self, other: &Self) -> bool {
+        if self.is_empty() || other.is_empty() {
+            return true;
+        }
         self.words().iter().zip(other.words()).all(|(mine, theirs)| mine & theirs == 0)
     }
 

@@ -79,7 +79,7 @@ impl<K: Ord> SlotsBy<K> {
     /// Returns the union of the sets whose key matches the predicate.
     pub(crate) fn union_where(&self, predicate: impl Fn(&K) -> bool) -> SlotSet {
         let matching = self.0.iter().filter(|(key, _)| predicate(key));
-        matching.fold(SlotSet::default(), |all, (_, slots)| all.union(slots))
+        SlotSet::union_of(matching.map(|(_, slots)| slots))
     }
 }
 
