@@ -40,13 +40,16 @@ impl MemberEvent {
     }
 
     /// Logs the event that has led to `view`. From then on, the end of a draining member is not logged as a failure.
-    pub(crate) fn log(self, member: &Member, view: &View) {
+    pub(crate) fn log(self, member: &Member, view: &View, own_name: &str) {
         if let Some(peer) = view.peer(&member.name) {
             peer.health.set_leaving(member.state == MemberState::Draining);
         }
+        let is_this_node = *member.name == *own_name;
         let address = Excerpt(&member.address);
         let member = Excerpt(&member.name);
         match self {
+            // The last node has no peer to drain to, and a running node has not crashed in any case.
+            Self::Lost if is_this_node => tracing::info!(%member, %address, "this node is no longer a member"),
             Self::Lost => tracing::warn!(%member, %address, "a member left without draining: it crashed or is cut off"),
             _ => tracing::info!(%member, %address, "a member {self}"),
         }
