@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// The commits whose nodes can share a cluster with current ones.
-const OLD_COMMITS: [&str; 4] = ["9b86166b", "02def45", "7f0db8ae", "01d9d29a"];
+const OLD_COMMITS: [&str; 5] = ["9b86166b", "02def45", "7f0db8ae", "01d9d29a", "ed62ee17"];
 
 /// Names a `larder` binary to upgrade from, instead of building [`OLD_COMMITS`].
 const OLD_BINARY_ENV: &str = "LARDER_OLD_BINARY";

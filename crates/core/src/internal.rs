@@ -6,7 +6,7 @@ pub use crate::{
         answer::is_private,
         cache::sharding::UNSHARDED_NAME_LEN_MAX,
         config::GroupSettings,
-        copies::CopyStats,
+        copies::{CopySlots, CopyStats},
         edit::{BatchOwner, EDITED_KEYS_MAX, EditOrder, EditOutcome, EditOutcomes, LocalEdit},
         editor::{EditScope, KeyOpener, KeyScope, KeyUses, ScopedEditor, draft_of, uses_of, version_of},
         extras::{
@@ -20,12 +20,15 @@ pub use crate::{
         write::room::is_full_error,
     },
     message::{
-        BackupOp, BackupReply, BackupStatus, ChangePage, CopyLabel, CopyPage, CopyReceipt, CopyStart, CopyUpdate,
-        Coverage, FoundCopies, HandedCopy, KnownCopy, LockPromise, LockReport, LogPosition, ProtocolVersion,
-        PushedPiece, RunEnd, RunReport, SlotTakeover, Testimony, WatchCall,
+        AnnouncedLabel, BackupOp, BackupReply, BackupStatus, ChangePage, CopyLabel, CopyPage, CopyReceipt, CopyStart,
+        CopyUpdate, Coverage, FoundCopies, HandedCopy, KnownCopy, LabelStage, LockPromise, LockReport, LogPosition,
+        ProtocolVersion, PushedPiece, RunEnd, RunReport, SlotTakeover, Testimony, WatchCall,
     },
     node::{
-        groups::{OriginWrites, add_scoped_editor, copy_stats, open_group, open_prepared_group, update_group_settings},
+        groups::{
+            OriginWrites, add_scoped_editor, copy_slots, copy_stats, keeps_copies, open_group, open_prepared_group,
+            update_group_settings,
+        },
         locks::refused_locks,
         log_consents,
         members::{departure_cause, set_failover_wait},

@@ -118,6 +118,7 @@ pub(crate) struct Cluster {
     contact: Arc<PeerContact>,
     min_members: usize,
     witness: QuorumWitness,
+    in_touch_at: Mutex<Option<Moment>>,
     /// Whether this node has tried for a while to get a quorum. Until then, requests wait for one.
     is_isolated: AtomicBool,
     has_stopped_claiming: AtomicBool,
@@ -164,6 +165,7 @@ impl Cluster {
             contact,
             min_members,
             witness: QuorumWitness::new(now),
+            in_touch_at: Mutex::default(),
             is_isolated: AtomicBool::new(false),
             has_stopped_claiming: AtomicBool::default(),
             departures: Counter::default(),
@@ -318,6 +320,16 @@ impl Cluster {
             self.min_members,
         );
         Error::new(ErrorKind::NoAuthority, message).with_retry_after(Duration::from_secs(1))
+    }
+
+    /// Returns a time before which no quorum can have replaced this node without its knowledge, or `None` if it needs no
+    /// quorum or has never had one.
+    pub(crate) fn in_touch_at(&self) -> Option<Moment> {
+        *self.in_touch_at.lock()
+    }
+
+    pub(crate) fn note_in_touch(&self, at: Moment) {
+        *self.in_touch_at.lock() = Some(at);
     }
 
     pub(crate) fn witness(&self) -> &QuorumWitness {

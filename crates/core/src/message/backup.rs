@@ -2,7 +2,7 @@
 //!
 //! A *backup* is the member that keeps the second copy of an owner's slots.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use super::PushedEntry;
 use crate::{Key, Version, placement::SlotSet};
@@ -18,6 +18,28 @@ pub struct CopyLabel {
 
 impl CopyLabel {
     pub(crate) const NONE: Self = Self { term: Version::ZERO, id: Version::ZERO };
+}
+
+/// What an owner says about the values under one of its labels. A label only ever moves to a later stage.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum LabelStage {
+    /// The owner is still filling its store, so older copies have to stay.
+    Arriving,
+    /// The slots have had no value under this label.
+    Empty,
+    /// The slots may have values.
+    InUse,
+}
+
+/// A label as its owner announces it to all members (K2).
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct AnnouncedLabel {
+    /// The copy.
+    pub label: CopyLabel,
+    /// Its slots.
+    pub slots: SlotSet,
+    /// Its stage.
+    pub stage: LabelStage,
 }
 
 /// The current state of some keys, in one message.
@@ -85,6 +107,8 @@ pub enum BackupOp {
         /// The receiver's part.
         start: CopyStart,
     },
+    /// Tells a member of copies that their backups have accepted. Their slots are disjoint.
+    Announce(Vec<AnnouncedLabel>),
     /// Updates a copy that the receiver holds.
     Update(CopyUpdate),
     /// Asks for the latest copies of slots that the sender has taken over. The receiver accepts no more updates of them
@@ -148,6 +172,8 @@ pub struct CopyReceipt {
     pub can_patch: bool,
     /// Whether the backup has no room for more, in a group that rejects writes when it is full.
     pub is_full: bool,
+    /// In the reply to an announcement, how many nodes record the responder's own labels before it relies on them.
+    pub min_members: u32,
 }
 
 /// The latest copy of some slots that a node knows of.
@@ -159,6 +185,8 @@ pub struct KnownCopy {
     pub slots: SlotSet,
     /// Set if this node holds the copy and has no reason to doubt it. Names the one member that need not reply.
     pub offered_for: Option<Arc<str>>,
+    /// Set if this node holds the copy. Says how long ago it was last known to be the latest.
+    pub latest_ago: Option<Duration>,
     /// Whether the offered copy may lack values.
     pub is_partial: bool,
 }
@@ -207,9 +235,15 @@ pub struct FoundCopies {
     pub copies: Vec<KnownCopy>,
     /// If it offers a copy, the other members that it lists, any of which may know a later one. Each has its
     /// incarnation, or 0 if that is unknown.
-    pub witnesses: Vec<(Arc<str>, u32)>,
+    pub members: Vec<(Arc<str>, u32)>,
     /// The slots that it has released, and is about to hold a copy of.
     pub pending: SlotSet,
+    /// The slots whose values it has in its own store. It seals them once it learns that it has been replaced.
+    pub unsealed: SlotSet,
+    /// The latest announcements that it has heard.
+    pub announced: Vec<AnnouncedLabel>,
+    /// For how long it has been a witness, if it is one (K3).
+    pub witness_for: Option<Duration>,
     /// See [`CopyReceipt::can_move`].
     pub can_move: bool,
 }
@@ -217,7 +251,7 @@ pub struct FoundCopies {
 /// The reply to a [`BackupOp`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum BackupReply {
-    /// The reply to [`BackupOp::Begin`], [`BackupOp::Update`] and [`BackupOp::Leave`].
+    /// The reply to [`BackupOp::Begin`], [`BackupOp::Announce`], [`BackupOp::Update`] and [`BackupOp::Leave`].
     Receipt(CopyReceipt),
     /// The reply to [`BackupOp::Find`].
     Found(FoundCopies),

@@ -15,8 +15,8 @@ mod scan;
 
 pub use self::{
     backup::{
-        BackupOp, BackupReply, BackupStatus, ChangePage, CopyLabel, CopyPage, CopyReceipt, CopyStart, CopyUpdate,
-        FoundCopies, HandedCopy, KnownCopy, SlotTakeover,
+        AnnouncedLabel, BackupOp, BackupReply, BackupStatus, ChangePage, CopyLabel, CopyPage, CopyReceipt, CopyStart,
+        CopyUpdate, FoundCopies, HandedCopy, KnownCopy, LabelStage, SlotTakeover,
     },
     claim::{
         CARRIED_LEN_MAX, ClaimResponse, ClaimWaiver, GUARDS_MAX, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX,

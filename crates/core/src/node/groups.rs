@@ -25,7 +25,7 @@ use crate::{
         Consistency, Group, GroupConfig, GroupHost, GroupWriteMode,
         cache::{plain_name_of, sharding::UNSHARDED_NAME_LEN_MAX},
         config::GroupSettings,
-        copies::{CopyStats, GroupCopies},
+        copies::{CopySlots, CopyStats, GroupCopies},
         editor::{Editor, ScopedEditor},
         unknown_group_error,
     },
@@ -100,6 +100,18 @@ pub fn open_prepared_group(
 #[must_use]
 pub fn copy_stats(group: &Group) -> Option<CopyStats> {
     group.copies().map(GroupCopies::stats)
+}
+
+/// Returns whether a group has `copies = 2`.
+#[must_use]
+pub fn keeps_copies(group: &Group) -> bool {
+    group.copies().is_some()
+}
+
+/// Like [`copy_stats`], but names the slots.
+#[must_use]
+pub fn copy_slots(group: &Group) -> Option<CopySlots> {
+    group.copies().map(GroupCopies::slots)
 }
 
 /// Like [`Node::add_editor`], for an editor whose steps have other scopes too.

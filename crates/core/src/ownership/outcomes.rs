@@ -1,6 +1,6 @@
 //! The results of claim transitions that apply to many slots at once.
 
-use crate::{Moment, message::ClaimResponse, placement::SlotSet};
+use crate::{message::ClaimResponse, placement::SlotSet};
 
 /// The effects of a peer's response to a claim.
 #[derive(Debug, Default)]
@@ -41,8 +41,6 @@ pub(crate) struct PurgeExemptions {
     /// This node has served these slots and has not released them. Groups without an origin keep their values aside, to
     /// merge them with those of the node that has served the slots too (M1).
     pub(crate) contested: SlotSet,
-    /// If set, no other node has served the slots before this time. Groups with copies keep their values as a copy.
-    pub(crate) exclusive_until: Option<Moment>,
 }
 
 /// The effects of learning that a peer also served some of this node's slots.

@@ -99,12 +99,16 @@ rules! {
     K1,
     /// A copy is used only if no member knows a later one.
     K2,
+    /// A write is acknowledged only once a quorum has recorded the label of its copy.
+    K2Quorum,
     /// A copy is used only if no later one can have been lost together with its owner.
     K3,
     /// A member that was asked for copies accepts no more updates from an earlier owner.
     K4,
     /// A copy stays current until the one on a better backup has filled.
     K5,
+    /// A quorum waits for absent nodes before it gives their values up.
+    K10,
     /// After a split, the keys that neither side has changed keep their values.
     M1,
     /// A group whose entries are being saved acknowledges no invalidation of a tag or of the whole group.

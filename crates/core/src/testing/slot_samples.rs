@@ -6,11 +6,11 @@ use super::peer::sample_version;
 use crate::{
     Change, Key, MemberState, Value, Version,
     message::{
-        BackupOp, BackupReply, BackupStatus, ChangePage, ControlCall, ControlReply, CopyLabel, CopyPage, CopyReceipt,
-        CopyStart, CopyUpdate, FetchCursor, FoundCopies, HandedCopy, KnownCopy, LockCall, LockPromise, LockReport,
-        LogPosition, Mark as RecordMark, PIECE_LEN, PUSH_LEN, PeerMeta, PushedEntry, PushedPiece, RECORDS_MAX, Record,
-        RecordKey, RecordsCall, RecordsOp, RollEntry, RunEnd, RunReport, SentRecord, SlotTakeover, SlotsClaim,
-        TicketCall, TicketOp, WatchCall,
+        AnnouncedLabel, BackupOp, BackupReply, BackupStatus, ChangePage, ControlCall, ControlReply, CopyLabel,
+        CopyPage, CopyReceipt, CopyStart, CopyUpdate, FetchCursor, FoundCopies, HandedCopy, KnownCopy, LabelStage,
+        LockCall, LockPromise, LockReport, LogPosition, Mark as RecordMark, PIECE_LEN, PUSH_LEN, PeerMeta, PushedEntry,
+        PushedPiece, RECORDS_MAX, Record, RecordKey, RecordsCall, RecordsOp, RollEntry, RunEnd, RunReport, SentRecord,
+        SlotTakeover, SlotsClaim, TicketCall, TicketOp, WatchCall,
     },
     placement::{Slot, SlotSet},
     store::{EvictionRank, Mark, Tag},
@@ -49,7 +49,7 @@ pub(super) fn sample_token() -> LockToken {
 }
 
 /// Returns one control call of each kind.
-pub(super) fn sample_calls() -> [ControlCall; 45] {
+pub(super) fn sample_calls() -> [ControlCall; 46] {
     let (label, backup) = (sample_label(), |op| ControlCall::Backup { group: "users".into(), op });
     let (ttl, wait) = (Duration::from_millis(100), Duration::from_secs(60));
     [
@@ -119,6 +119,7 @@ pub(super) fn sample_calls() -> [ControlCall; 45] {
         backup(BackupOp::Read { label, key: make_key(b"k") }),
         backup(BackupOp::Take { term: sample_version(), slots: sample_slots() }),
         backup(BackupOp::Leave),
+        backup(BackupOp::Announce(sample_announcements())),
         backup(BackupOp::Changes { slots: sample_slots(), after: Some(make_key(b"k")) }),
         ControlCall::BackupStatus,
         ControlCall::Watch(WatchCall::Promise),
@@ -133,6 +134,11 @@ pub(super) fn sample_calls() -> [ControlCall; 45] {
 
 fn sample_label() -> CopyLabel {
     CopyLabel { term: Version::ZERO, id: sample_version() }
+}
+
+fn sample_announcements() -> Vec<AnnouncedLabel> {
+    let stages = [LabelStage::Arriving, LabelStage::Empty, LabelStage::InUse];
+    stages.map(|stage| AnnouncedLabel { label: sample_label(), slots: sample_slots(), stage }).into()
 }
 
 fn sample_page() -> CopyPage {
@@ -152,19 +158,31 @@ pub(super) fn sample_backup_reply(call: &ControlCall) -> ControlReply {
     };
     let label = sample_label();
     ControlReply::Backup(match op {
-        BackupOp::Begin { .. } | BackupOp::Update(_) | BackupOp::Leave => BackupReply::Receipt(CopyReceipt {
-            can_patch: true,
-            is_full: true,
-            refused: sample_slots(),
-            clock: 7,
-            is_trusted: true,
-            gap_count: 8,
-            can_move: true,
-        }),
+        BackupOp::Begin { .. } | BackupOp::Announce(_) | BackupOp::Update(_) | BackupOp::Leave => {
+            BackupReply::Receipt(CopyReceipt {
+                can_patch: true,
+                is_full: true,
+                min_members: 3,
+                refused: sample_slots(),
+                clock: 7,
+                is_trusted: true,
+                gap_count: 8,
+                can_move: true,
+            })
+        }
         BackupOp::Find { .. } => BackupReply::Found(FoundCopies {
             incarnation: 7,
-            copies: vec![KnownCopy { label, slots: sample_slots(), offered_for: Some("a".into()), is_partial: true }],
-            witnesses: vec![("b".into(), 8)],
+            copies: vec![KnownCopy {
+                label,
+                slots: sample_slots(),
+                offered_for: Some("a".into()),
+                latest_ago: Some(Duration::from_secs(2)),
+                is_partial: true,
+            }],
+            members: vec![("b".into(), 8)],
+            unsealed: sample_slots(),
+            announced: sample_announcements(),
+            witness_for: Some(Duration::from_secs(9)),
             pending: sample_slots(),
             can_move: true,
         }),

@@ -261,6 +261,7 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         read_copy,
         take_copies,
         leave_copies,
+        _announce_labels,
         ask_changes,
         backup_status,
         promise,

@@ -22,7 +22,7 @@ use crate::{
     Error, ErrorKind, Moment,
     cluster::{NodeRun, QUORUM_TTL},
     message::{Consent, ControlCall, ControlReply, Coverage, LogPosition, Testimony},
-    ownership::{CLAIM_WAIT, PurgeExemptions},
+    ownership::CLAIM_WAIT,
     placement::{Slot, SlotSet},
 };
 
@@ -52,9 +52,6 @@ impl Quorum {
         let NodeState { cluster, ownership, .. } = &self.node;
         // Since when this node has been asking without a quorum.
         let mut trying_since = None;
-        // The start of the last round in which this node was still confirmed, and the members that did not vouch for it
-        // were too few for a quorum of their own.
-        let mut in_touch_at = self.expiry.lock().map(|expiry| expiry.before(QUORUM_TTL));
         let mut members_when_confirmed: Option<usize> = None;
         loop {
             let start = Instant::now();
@@ -84,7 +81,7 @@ impl Quorum {
             if is_confirmed {
                 if has_lapsed() {
                     cluster.contact().count_doubt();
-                    self.forfeit(round.slots_at_risk(), in_touch_at).await;
+                    self.forfeit(round.slots_at_risk()).await;
                 }
                 if cluster.confirm_quorum(sent) {
                     ownership.signals.notify_all();
@@ -98,8 +95,10 @@ impl Quorum {
                 let out_of_touch = earlier_count.max(member_count).saturating_sub(in_touch);
                 out_of_touch < cluster.min_members()
             });
+            // The end of the confirmation would be too late a time for K3, because a node that is cut off from a quorum
+            // removes members that are still running.
             if is_confirmed || (rules_out_rival_quorum && !has_lapsed()) {
-                in_touch_at = Some(sent);
+                cluster.note_in_touch(sent);
             }
             let is_isolated = trying_since.is_some_and(|since| since.elapsed() >= VOUCH_TIMEOUT);
             self.report_isolation(is_isolated);
@@ -146,10 +145,8 @@ impl Quorum {
 
     /// Drops all that this node has of `slots`, as a restart would, and claims its own among them again.
     ///
-    /// The values of a group with copies become a copy, which is trusted unless several nodes were lost after
-    /// `in_touch_at` (K3). The end of the confirmation would be too late for that, because a node that is cut off from
-    /// a quorum removes members that are still running.
-    async fn forfeit(&self, slots: SlotSet, in_touch_at: Option<Moment>) {
+    /// The values of a group with copies become a copy, which is restored if it is still the latest (K3).
+    async fn forfeit(&self, slots: SlotSet) {
         let NodeState { cluster, ownership, locks, groups, write_behind, .. } = &self.node;
         if slots.is_empty() {
             return;
@@ -170,8 +167,7 @@ impl Quorum {
             write_behind.forfeit_records(&slots, term);
             locks.forfeit_locks(&slots);
         }
-        let kept = PurgeExemptions { exclusive_until: in_touch_at, ..PurgeExemptions::default() };
-        groups.drop_slots_except(slots.clone(), kept).await;
+        groups.drop_slots(slots.clone()).await;
         ownership.claims().mark_purged(&slots);
     }
 

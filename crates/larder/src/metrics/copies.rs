@@ -22,6 +22,13 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         read: |sources, samples| sources.each_copied(|name, it| samples.gauge(&[name], it.slots_without_backup as u64)),
     },
     MetricFamily {
+        name: "larder_slots_awaited",
+        kind: MetricType::Gauge,
+        labels: &["group"],
+        help: "Slots whose requests this node refuses, because the nodes that have their values may still return",
+        read: |sources, samples| sources.each_copied(|name, it| samples.gauge(&[name], it.awaited_slots as u64)),
+    },
+    MetricFamily {
         name: "larder_copies_held",
         kind: MetricType::Gauge,
         labels: &["group"],

@@ -49,6 +49,10 @@ impl Console {
             Question::Pages { group, url } => encode(&self.find_own_pages(group, url.clone()).await?),
             Question::DeadLetter { id, is_retry } => encode(&letters.settle(*id, *is_retry).await?),
             Question::DeadLetters { after, len_max } => encode(&letters.page(*after, *len_max).await?),
+            Question::EmptyGroups(notice) => {
+                self.empty_groups.lock().hear(notice);
+                encode(&())
+            }
         }
     }
 

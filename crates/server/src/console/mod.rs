@@ -6,6 +6,7 @@
 //! and `page/` holds the browser's files.
 
 mod changes;
+mod empty_groups;
 mod gather;
 mod history;
 mod largest;
@@ -46,6 +47,7 @@ use tokio::{
 
 use self::{
     changes::MemberChanges,
+    empty_groups::PeersEmptyGroups,
     gather::Gatherer,
     largest::LargestScans,
     overview::Overview,
@@ -75,6 +77,7 @@ pub(crate) struct Console {
     samples: Mutex<Samples>,
     changes: Mutex<MemberChanges>,
     checks: Mutex<NodeChecks>,
+    empty_groups: Mutex<PeersEmptyGroups>,
     largest: Arc<tokio::sync::Mutex<LargestScans>>,
     gatherer: Gatherer,
     render_turns: Arc<Semaphore>,
@@ -106,6 +109,7 @@ impl Console {
             samples: Mutex::new(Samples::new(&node, &PortStats::default())),
             changes: Mutex::new(MemberChanges::new(node.view())),
             checks: Mutex::default(),
+            empty_groups: Mutex::default(),
             largest: Arc::default(),
             gatherer: Gatherer::default(),
             render_turns: Arc::new(Semaphore::new(RENDERS_MAX)),
@@ -117,11 +121,13 @@ impl Console {
         console
     }
 
-    /// Returns a future that records this node's history until the console is dropped. It contacts no peer.
+    /// Returns a future that records this node's history until the console is dropped, and tells the peers which
+    /// groups are empty.
     pub(crate) fn record(self: &Arc<Self>, parts: DaemonParts) -> impl Future<Output = Infallible> + use<> {
         self.daemon.get_or_init(|| parts);
         let console = Arc::downgrade(self);
-        async move {
+        let telling = empty_groups::tell_peers(console.clone());
+        let recording = async move {
             let mut ticks = interval(RECORD_INTERVAL);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             loop {
@@ -136,6 +142,12 @@ impl Console {
                 if let Some(daemon) = console.daemon.get() {
                     console.checks.lock().repeat(&console, daemon);
                 }
+            }
+        };
+        async move {
+            tokio::select! {
+                never = recording => never,
+                never = telling => never,
             }
         }
     }

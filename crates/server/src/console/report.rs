@@ -10,7 +10,10 @@ use larder_core::{Error, ErrorKind, Excerpt, GROUPS_MAX, check_group_name};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
-use super::problems::{Finding, PROBLEMS_MAX};
+use super::{
+    empty_groups::EmptyGroupsNotice,
+    problems::{Finding, PROBLEMS_MAX},
+};
 use crate::proxy::traffic::{PagesReport, SlowRequest};
 
 /// The most hot keys that a report has per group.
@@ -38,6 +41,8 @@ pub(super) enum Question {
     DeadLetter { id: u64, is_retry: bool },
     /// Asks for a page of the node's dead letters, as the admin API lists them.
     DeadLetters { after: u64, len_max: usize },
+    /// Says which groups have no values on the sender. The reply is null.
+    EmptyGroups(EmptyGroupsNotice),
 }
 
 /// A node's description of itself.

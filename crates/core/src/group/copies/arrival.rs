@@ -17,7 +17,9 @@ use super::{
     contents::{ArrivalId, CopySource, KeyLocation, SourceBackup},
     keeps_no_copies, mismatch_error,
     page::{PAGE_TIMEOUT, fetch_large, store_entry},
+    replies::UsableCopy,
     search::find_copies,
+    wait::{CopyWait, RETURN_WAIT},
 };
 use crate::{
     Error, ErrorKind, Excerpt, Key, Version,
@@ -104,15 +106,18 @@ async fn receive(parts: Arc<CopyParts>, id: ArrivalId, term: Version, releaser: 
             }
         }
     }
-    let found = find_copies(&parts, id, term).await;
-    for copy in found.usable {
-        let purpose = if copy.is_partial { Purpose::PartialRestore } else { Purpose::Restore };
+    let restore = |copy: UsableCopy| {
+        let purpose = if copy.lacks_values { Purpose::PartialRestore } else { Purpose::Restore };
         parts.start_fill(id, &copy.slots, copy.source, purpose);
+    };
+    let had_values = find_copies(&parts, id, term, restore).await;
+    if !had_values.is_disjoint(&parts.contents.arriving(id)) {
+        parts.check_not_replaced().await;
     }
     // Each fill has taken its slots out of the arrival, so the remaining ones have no copy.
     let empty = parts.contents.arriving(id);
     let dropped = parts.history.lock().take_dropped(&empty);
-    let lost = found.had_values.union(&dropped).intersection(&empty);
+    let lost = had_values.union(&dropped).intersection(&empty);
     parts.report_loss(&lost, "no current copy of them is left, since several nodes have failed or were cut off");
     parts.end_arrival(id);
 }
@@ -122,6 +127,13 @@ impl CopyParts {
         let slots = self.contents.end_arrival(id, |key| self.cache.slot_of(key));
         self.history.lock().take_dropped(&slots);
         slots
+    }
+
+    /// Called before values are given up. If this node was paused or cut off, they may be safe on a node that has replaced
+    /// it. That ends their arrival here (A1, Q3).
+    async fn check_not_replaced(&self) {
+        self.gate.wait_for_quorum().await;
+        self.gate.confirm_membership().await;
     }
 
     async fn ask_releaser(&self, id: ArrivalId, term: Version, releaser: &str) -> ReleaserReply {
@@ -184,6 +196,9 @@ impl CopyParts {
         // A local copy can be stored before the sender has run. It would then find complete slots without a copy, and
         // begin an empty one whose label ends the complete copy on the previous owner.
         self.contents.wait_until_planned(id).await;
+        if fetched.is_none() {
+            self.check_not_replaced().await;
+        }
         let slots = self.contents.arriving(id);
         match (fetched, purpose) {
             _ if slots.is_empty() => {}
@@ -215,9 +230,11 @@ impl CopyParts {
         let names = source.backups.iter().map(|backup| &backup.name);
         let mut cursors: Vec<_> = names.map(|backup| CopyCursor { backup, position: 0 }).collect();
         let mut stored = 0;
-        let mut advanced_at = Instant::now();
+        let mut wait = CopyWait::new(self, id);
+        // Without a quorum, a backup that is cut off serves the slots itself, and the two sides merge later (M1).
+        let awaits_removed_backups = self.cluster.needs_quorum();
         while let Some(&CopyCursor { backup, position }) = cursors.first()
-            && advanced_at.elapsed() < SILENCE_MAX
+            && !wait.has_lasted(if awaits_removed_backups { RETURN_WAIT } else { SILENCE_MAX })
         {
             let slots = self.contents.arriving(id);
             if slots.is_empty() {
@@ -227,24 +244,24 @@ impl CopyParts {
             match self.fetch_page(backup, source.label, slots, position).await {
                 // The backup is still moving the values to its store of copies.
                 Ok((_, Some(next))) if next == position => {
-                    advanced_at = Instant::now();
+                    wait.note_progress();
                     sleep(RETRY_BACKOFF).await;
                 }
                 Ok((entries, next)) => {
                     stored += self.store_page(id, &entries, is_local);
                     let Some(next) = next else { return Some(stored) };
                     cursors[0].position = next;
-                    advanced_at = Instant::now();
+                    wait.note_progress();
                     yield_now().await;
                 }
                 Err(error) => {
                     tracing::debug!(backup = %Excerpt(backup), %error, "failed to fetch a copy");
                     let failed = cursors.remove(0);
-                    let is_gone = self.cluster.view().peer(backup).is_none() || keeps_no_copies(&error);
-                    if !is_gone {
+                    let may_return = awaits_removed_backups || self.cluster.view().lists(backup);
+                    if may_return && !keeps_no_copies(&error) {
                         cursors.push(failed);
                     }
-                    sleep(RETRY_BACKOFF).await;
+                    wait.back_off().await;
                 }
             }
         }
@@ -357,6 +374,7 @@ impl CopyParts {
                 KeyLocation::Unknown if self.ownership.held_term(slot).is_none() => return Err(Error::not_owner()),
                 KeyLocation::Unknown => {}
             }
+            self.check_not_awaited(slot)?;
             // Look again after either a change or the delay.
             drop(timeout(RETRY_BACKOFF, changes.changed()).await);
         }

@@ -7,17 +7,21 @@ use parking_lot::{Mutex, MutexGuard};
 use smallvec::SmallVec;
 
 use super::{
+    contents::take_from,
     ledger::{CopyLedger, CopyStage, HeldCopy},
     page::{PageWriter, fetch_large, fresh_value, store_entry, store_hit},
     stores::CopyStores,
     stream::apply_patch,
     trust::{CopyTrust, is_cut_off},
+    witness::LabelWitness,
 };
 use crate::{
     Error, ErrorKind, Key, Moment, Version,
     cluster::{Cluster, NodeRun},
     group::{cache::LocalCache, errors::unreachable_error, host::GroupHost},
-    message::{CopyLabel, CopyPage, CopyReceipt, CopyStart, CopyUpdate, FoundCopies, HandedCopy, KnownCopy},
+    message::{
+        AnnouncedLabel, CopyLabel, CopyPage, CopyReceipt, CopyStart, CopyUpdate, FoundCopies, HandedCopy, KnownCopy,
+    },
     placement::{Slot, SlotSet},
     stats::Direction,
     store::{Hit, Hottest, Tier},
@@ -48,6 +52,7 @@ pub(super) struct LocalBackup {
 struct BackupState {
     ledger: CopyLedger,
     trust: CopyTrust,
+    witness: LabelWitness,
     /// The store's count of evictions when it was last checked.
     evictions: u64,
     /// Whether this node has told the members that it accepts no more copies (K7).
@@ -68,6 +73,7 @@ impl LocalBackup {
             state: Mutex::new(BackupState {
                 ledger: CopyLedger::new(),
                 trust,
+                witness: LabelWitness::new(cache.now()),
                 evictions: 0,
                 has_retired: false,
                 is_full: false,
@@ -84,17 +90,14 @@ impl LocalBackup {
         slots: SlotSet,
         start: CopyStart,
     ) -> Result<CopyReceipt, Error> {
-        // A node that was removed may not know it yet, and must not outrank its successor.
-        if !self.is_member(&owner) {
-            return Err(unreachable_error("the owner of the copy is not a member: try again"));
-        }
+        self.check_member(&owner)?;
         self.cluster.identity().observe(label.term.max(label.id).reading())?;
         let stage = if start == CopyStart::Staged { CopyStage::Staged } else { CopyStage::Live };
         let copy = HeldCopy::new(label, owner, slots.clone(), stage, self.cache.now());
         let (refused, must_purge) = {
             let mut state = self.state.lock();
             if state.has_retired {
-                return Err(Error::new(ErrorKind::Invalid, "this node is leaving, and accepts no more copies"));
+                return Err(retired_error());
             }
             let refused = state.ledger.begin(copy, start);
             let is_held_here = start != CopyStart::Elsewhere;
@@ -109,9 +112,33 @@ impl LocalBackup {
         Ok(CopyReceipt { refused, ..self.empty_receipt() })
     }
 
-    fn is_member(&self, (name, incarnation): &NodeRun) -> bool {
+    /// Records the labels of `owner`, except for the slots that have a later copy or owner (K2, K4).
+    pub(super) fn record_labels(&self, owner: &NodeRun, labels: Vec<AnnouncedLabel>) -> Result<CopyReceipt, Error> {
+        self.check_member(owner)?;
+        for AnnouncedLabel { label, .. } in &labels {
+            // The error's own kind would tell the owner that this node keeps no copies, and need not know the label.
+            let observed = self.cluster.identity().observe(label.term.max(label.id).reading());
+            observed.map_err(|_| unreachable_error("the clock of the copy's owner is too far ahead"))?;
+        }
+        let BackupState { ledger, has_retired, .. } = &mut *self.state.lock();
+        if *has_retired {
+            return Err(retired_error());
+        }
+        let mut refused = SlotSet::default();
+        for mut announced in labels {
+            let outranking = ledger.outranking(announced.label, &announced.slots);
+            announced.slots = announced.slots.difference(&outranking);
+            ledger.accept(&announced);
+            refused = refused.union(&outranking);
+        }
+        Ok(CopyReceipt { refused, min_members: self.cluster.min_members() as u32, ..self.empty_receipt() })
+    }
+
+    /// A node that was removed may not know it yet, and must not outrank its successor.
+    fn check_member(&self, (name, incarnation): &NodeRun) -> Result<(), Error> {
         let view = self.cluster.view();
-        view.peer(name).is_some_and(|peer| peer.member().matches_incarnation(*incarnation))
+        let is_member = view.peer(name).is_some_and(|peer| peer.member().matches_incarnation(*incarnation));
+        if is_member { Ok(()) } else { Err(unreachable_error("the owner of the copy is not a member: try again")) }
     }
 
     pub(super) fn empty_receipt(&self) -> CopyReceipt {
@@ -171,6 +198,7 @@ impl LocalBackup {
             can_move: true,
             can_patch: true,
             is_full: *is_full,
+            min_members: 0,
         })
     }
 
@@ -251,24 +279,36 @@ impl LocalBackup {
     /// Their previous owner may only be paused. It must not get a write confirmed that its successor has missed, so
     /// its updates are refused from now on (K4).
     pub(super) fn find(&self, term: Version, slots: &SlotSet) -> FoundCopies {
-        let BackupState { ledger, trust, .. } = &mut *self.state.lock();
-        trust.notice_pause(self.cache.now());
+        let BackupState { ledger, trust, witness, has_retired, .. } = &mut *self.state.lock();
+        let now = self.cache.now();
+        trust.notice_pause(now);
         if is_enabled(Rule::K4) {
             ledger.fence(term, slots);
         }
         let mut copies = Vec::new();
         for (label, mut rest) in ledger.latest(slots) {
-            for held in ledger.held.iter().filter(|copy| copy.label == label && copy.stage != CopyStage::Staged) {
-                let slots = held.slots.intersection(&rest);
-                rest = rest.difference(&slots);
-                let offered_for = if held.stage == CopyStage::MovingToOwnStore { None } else { trust.judge(held) };
-                copies.push(KnownCopy { label, slots, offered_for, is_partial: held.is_partial });
+            for held in ledger.held.iter().filter(|copy| copy.label == label && copy.stage.can_be_continued()) {
+                copies.push(KnownCopy {
+                    label,
+                    slots: take_from(&mut rest, &held.slots),
+                    offered_for: trust.judge(held),
+                    latest_ago: Some(now.since(held.relied_on_at)),
+                    is_partial: held.is_partial,
+                });
             }
-            copies.push(KnownCopy { label, slots: rest, offered_for: None, is_partial: false });
+            copies.push(KnownCopy { label, slots: rest, offered_for: None, latest_ago: None, is_partial: false });
         }
         copies.retain(|copy| !copy.slots.is_empty());
-        let incarnation = self.cluster.identity().incarnation();
-        FoundCopies { incarnation, copies, witnesses: trust.witnesses(), pending: SlotSet::default(), can_move: true }
+        FoundCopies {
+            incarnation: self.cluster.identity().incarnation(),
+            copies,
+            members: trust.members(),
+            pending: SlotSet::default(),
+            unsealed: ledger.held_where(|copy| copy.stage == CopyStage::MovingToOwnStore).intersection(slots),
+            announced: ledger.announced(slots),
+            witness_for: if *has_retired { None } else { witness.age(now) },
+            can_move: true,
+        }
     }
 
     /// Returns the next values of `slots` in a copy, and the position after them. While the values of a sealed copy
@@ -360,12 +400,9 @@ impl LocalBackup {
         work(&mut self.state.lock().ledger)
     }
 
-    /// Records a label of this node's own, and drops the older copies of its slots.
-    pub(super) fn announce(&self, label: CopyLabel, slots: &SlotSet) {
-        self.with_ledger(|ledger| {
-            ledger.record(label, slots);
-            ledger.drop_where(slots, |copy| copy.label < label);
-        });
+    /// See [`LabelWitness::note_members`].
+    pub(super) fn note_members(&self, do_all_record: bool) {
+        self.state.lock().witness.note_members(do_all_record, self.cache.now());
     }
 
     /// Turns the values of `slots` in the group's own store into a copy. The slots had no later owner before `since`.
@@ -492,7 +529,8 @@ impl LocalBackup {
             owner.unreached_for().is_none() && self.cluster.runs().incarnation_of(owner.member()) == *incarnation
         });
         let is_abandoned = copy.stage.takes_updates() && is_owner_running;
-        !is_abandoned && trust.judge(copy).is_some() && ledger.is_latest(copy)
+        let may_be_proven = self.cluster.needs_quorum() || trust.judge(copy).is_some();
+        !is_abandoned && may_be_proven && ledger.is_latest(copy)
     }
 
     /// Removes the values of replaced copies. It also waits for a purge that is under way, so it can block.
@@ -518,6 +556,10 @@ pub(super) fn run_in_background(work: impl FnOnce() + Send + 'static) {
             tracing::error!("failed to rearrange the copies of other nodes' values");
         }
     });
+}
+
+fn retired_error() -> Error {
+    Error::new(ErrorKind::Invalid, "this node is leaving, and accepts no more copies")
 }
 
 fn replaced_error() -> Error {

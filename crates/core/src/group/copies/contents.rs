@@ -35,12 +35,14 @@ const WRITTEN_KEYS_MAX: usize = 262_144;
 pub(super) type ArrivalId = u64;
 
 /// A current copy from which a new owner fills its store.
+#[derive(Clone)]
 pub(super) struct CopySource {
     pub(super) label: CopyLabel,
     /// The members that hold it, in the order in which to ask them.
     pub(super) backups: Vec<SourceBackup>,
 }
 
+#[derive(Clone)]
 pub(super) struct SourceBackup {
     pub(super) name: Arc<str>,
     /// False for an older build, which can only send the whole copy.
@@ -93,6 +95,8 @@ struct ContentsTable {
 struct ArrivingSlots {
     slots: SlotSet,
     stage: ArrivalStage,
+    /// Whether the nodes that have the values have been absent for so long that requests don't wait for them (K10).
+    is_awaited: bool,
 }
 
 enum ArrivalStage {
@@ -222,12 +226,26 @@ impl StoreContents {
     pub(super) fn begin_arrival(&self, slots: &SlotSet) -> ArrivalId {
         let mut table = self.table.lock();
         let slots = if table.is_closed { SlotSet::default() } else { slots.difference(&table.present()) };
-        table.add_arrival(ArrivingSlots { slots, stage: ArrivalStage::Searching })
+        table.add_arrival(ArrivingSlots { slots, stage: ArrivalStage::Searching, is_awaited: false })
     }
 
     /// Returns the slots that are left of an arrival.
     pub(super) fn arriving(&self, id: ArrivalId) -> SlotSet {
         self.table.lock().arrivals.get(&id).map(|arrival| arrival.slots.clone()).unwrap_or_default()
+    }
+
+    /// Returns whether this is a change.
+    pub(super) fn set_awaited(&self, id: ArrivalId, is_awaited: bool) -> bool {
+        let mut table = self.table.lock();
+        let Some(arrival) = table.arrivals.get_mut(&id) else { return false };
+        std::mem::replace(&mut arrival.is_awaited, is_awaited) != is_awaited
+    }
+
+    /// Returns the slots whose requests are refused until absent nodes return.
+    pub(super) fn awaited(&self) -> SlotSet {
+        let table = self.table.lock();
+        let awaited = table.arrivals.values().filter(|arrival| arrival.is_awaited);
+        SlotSet::union_of(awaited.map(|arrival| &arrival.slots))
     }
 
     /// Calls `action` with the slots that are left of an arrival. No purge can end them meanwhile.
@@ -244,7 +262,7 @@ impl StoreContents {
             Some(arrival) => take_from(&mut arrival.slots, slots),
             None => SlotSet::default(),
         };
-        let id = table.add_arrival(ArrivingSlots { slots, stage: ArrivalStage::Found(source) });
+        let id = table.add_arrival(ArrivingSlots { slots, stage: ArrivalStage::Found(source), is_awaited: false });
         self.changed.send_replace(());
         id
     }

@@ -15,7 +15,7 @@ use super::{
     keeps_no_copies,
 };
 use crate::{
-    Error, Moment, Version,
+    Error, Version,
     group::errors::unreachable_error,
     message::{BackupOp, CopyLabel, HandedCopy},
     placement::SlotSet,
@@ -40,16 +40,18 @@ impl GroupCopies {
     /// Saves what a later owner may need of `slots`, which are about to be purged from the group's store. Returns the
     /// slots that were complete and that no peer had claimed.
     ///
-    /// If no other node has served the slots before `exclusive_until`, they are sealed too. The search for their copies
-    /// then shows whether any has served them since (Q3).
-    pub(in crate::group) fn prepare_purge(&self, slots: &SlotSet, exclusive_until: Option<Moment>) -> SlotSet {
+    /// With a quorum, those are sealed too. The search for their copies then shows whether another node has served them
+    /// since this one was last in touch (Q3).
+    pub(in crate::group) fn prepare_purge(&self, slots: &SlotSet) -> SlotSet {
         let contents = &self.0.contents;
         let unclaimed = slots.intersection(&contents.complete()).difference(&contents.released());
         if !unclaimed.is_empty() && self.0.cache.store().stats().main.items > 0 {
             self.0.history.lock().note_dropped(&unclaimed);
         }
-        if let Some(until) = exclusive_until {
-            contents.release(slots, until);
+        if let Some(in_touch_at) = self.0.cluster.in_touch_at()
+            && !unclaimed.is_empty()
+        {
+            contents.release(&unclaimed, in_touch_at);
         }
         let arriving = slots.intersection(&contents.present()).difference(&contents.complete());
         self.0.seal(slots, None, None);

@@ -19,6 +19,8 @@ pub(super) struct SlotHistory {
     begun: SlotsBy<Version>,
     /// The slots whose sealed copy has the values of their last release.
     pub(super) sealed: SlotSet,
+    /// The slots for which this node has ever reported a loss.
+    pub(super) lost: SlotSet,
     /// The slots whose values were purged without a release, and have not come back from anywhere.
     dropped: SlotSet,
 }

@@ -7,13 +7,16 @@ use super::contents::take_from;
 use crate::{
     Moment, Version,
     cluster::NodeRun,
-    message::{CopyLabel, CopyPage, CopyStart},
-    placement::{Slot, SlotSet},
+    message::{AnnouncedLabel, CopyLabel, CopyPage, CopyStart, LabelStage},
+    placement::{Slot, SlotSet, SlotsBy},
 };
 
 pub(super) struct CopyLedger {
-    /// For each slot, the highest label that this node has issued or heard of. Staged copies don't count.
+    /// For each slot, the highest label that this node has issued or held, or that has ended the older copies. Staged
+    /// copies don't count.
     labels: Box<[CopyLabel]>,
+    /// For each slot, the latest announcement. It is ahead of `labels` while the slot is arriving at its owner.
+    announced: SlotsBy<(CopyLabel, LabelStage)>,
     /// For each slot, the latest term in which a node has taken it over and asked for its copy.
     takeovers: Box<[Version]>,
     /// Their slots are disjoint, so there are no more of them than slots.
@@ -42,7 +45,7 @@ impl CopyStage {
         matches!(self, Self::Staged | Self::Live)
     }
 
-    fn can_be_continued(self) -> bool {
+    pub(super) fn can_be_continued(self) -> bool {
         matches!(self, Self::Live | Self::Frozen)
     }
 }
@@ -116,6 +119,7 @@ impl CopyLedger {
     pub(super) fn new() -> Self {
         Self {
             labels: Slot::all().map(|_| CopyLabel::NONE).collect(),
+            announced: SlotsBy::default(),
             takeovers: Slot::all().map(|_| Version::ZERO).collect(),
             held: Vec::new(),
             outdated: SlotSet::default(),
@@ -142,7 +146,8 @@ impl CopyLedger {
 
     /// Returns those of `slots` that have a later copy than `label`, or a later owner.
     pub(super) fn outranking(&self, label: CopyLabel, slots: &SlotSet) -> SlotSet {
-        let has_later_copy = |slot| label < self.labels[index(slot)];
+        let announced_later = self.announced.union_where(|(announced, _)| label < *announced);
+        let has_later_copy = |slot| label < self.labels[index(slot)] || announced_later.contains(slot);
         let has_later_owner = |slot| label.term < self.takeovers[index(slot)];
         slots.iter().filter(|slot| has_later_copy(*slot) || has_later_owner(*slot)).collect()
     }
@@ -150,6 +155,32 @@ impl CopyLedger {
     /// Makes `label` the latest of those of `slots` that have no later one. Older copies stay.
     pub(super) fn record(&mut self, label: CopyLabel, slots: &SlotSet) {
         slots.for_each(|slot| self.labels[index(slot)] = label.max(self.labels[index(slot)]));
+    }
+
+    /// Like [`record`](Self::record), but drops the older copies.
+    pub(super) fn supersede(&mut self, label: CopyLabel, slots: &SlotSet) {
+        self.record(label, slots);
+        self.drop_where(slots, |copy| copy.label < label);
+    }
+
+    /// Remembers an announcement, unless a later one has overtaken it.
+    pub(super) fn accept(&mut self, AnnouncedLabel { label, slots, stage }: &AnnouncedLabel) {
+        let news = (*label, *stage);
+        let overtaken = self.announced.union_where(|known| *known > news);
+        self.announced.assign(&slots.difference(&overtaken), Some(news));
+        if *stage != LabelStage::Arriving {
+            self.supersede(*label, slots);
+        }
+    }
+
+    pub(super) fn announced(&self, slots: &SlotSet) -> Vec<AnnouncedLabel> {
+        let known = self.announced.within(slots).into_iter();
+        known.map(|((label, stage), slots)| AnnouncedLabel { label, slots, stage }).collect()
+    }
+
+    /// Returns the slots of the chosen copies.
+    pub(super) fn held_where(&self, is_chosen: impl Fn(&HeldCopy) -> bool) -> SlotSet {
+        SlotSet::union_of(self.held.iter().filter(|copy| is_chosen(copy)).map(|copy| &copy.slots))
     }
 
     /// Returns the copy with this ID that takes updates.
@@ -165,8 +196,7 @@ impl CopyLedger {
         let begun_stage = self.copy_taking_updates(label.id).map(|copy| copy.stage);
         match (start, begun_stage) {
             (CopyStart::Elsewhere, _) => {
-                self.record(label, &allowed);
-                self.drop_where(&allowed, |copy| copy.label < label);
+                self.supersede(label, &allowed);
                 return asked.difference(&allowed);
             }
             // The staged copy has caught up, and goes live with the allowed slots (K5).

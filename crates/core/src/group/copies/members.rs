@@ -1,17 +1,20 @@
-//! [`BackupNotes`]: what an owner has found out about the members as backups of its copies.
+//! [`BackupNotes`]: what an owner has found out about the members as backups of its copies, and as owners.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-use super::{keeps_no_copies, routes::BackupHealth};
+use super::{keeps_no_copies, routes::BackupHealth, witness::nodes_max};
 use crate::{
-    Peer, View,
+    Member, MemberState, Peer, View,
     message::{CopyReceipt, PeerError},
 };
 
 /// How often a member that can't hold copies is tried again.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How soon it is tried again if writes wait until it has recorded a label.
+const URGENT_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Default)]
 pub(super) struct BackupNotes(BTreeMap<Arc<str>, MemberNote>);
@@ -22,7 +25,20 @@ struct MemberNote {
     /// Whether it runs a build that can't stage a copy.
     is_older_build: bool,
     is_being_told: bool,
-    probe_at: Option<Instant>,
+    recording: LabelRecording,
+    told_at: Option<Instant>,
+    /// When the last call ended, if it has failed.
+    failed_at: Option<Instant>,
+}
+
+/// Whether a member has its labels recorded by the same quorum as this node (K3).
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+enum LabelRecording {
+    #[default]
+    Unknown,
+    Same,
+    /// It has another `min_members`, runs the previous release, or serves the group without copies.
+    Different,
 }
 
 impl BackupNotes {
@@ -43,15 +59,44 @@ impl BackupNotes {
         changed
     }
 
-    /// Returns whether the member can be told of a copy now.
-    pub(super) fn may_tell(&self, name: &str, now: Instant) -> bool {
+    /// Returns whether every quorum includes a node that knows the latest label, as far as this node has heard.
+    pub(super) fn do_all_record(&self, view: &View, min_members: usize) -> bool {
+        let is_majority = view.members().len() <= nodes_max(min_members);
+        is_majority && self.0.values().all(|note| note.recording != LabelRecording::Different)
+    }
+
+    /// Returns whether the member should be asked even if there is no news for it.
+    pub(super) fn needs_probe(&self, name: &str, now: Instant) -> bool {
         let Some(note) = self.0.get(name) else { return true };
-        let is_backing_off = note.probe_at.is_some_and(|at| now < at);
+        let is_settled = note.health == BackupHealth::Usable && note.recording == LabelRecording::Same;
+        !is_settled && note.told_at.is_none_or(|at| at + PROBE_INTERVAL <= now)
+    }
+
+    /// Returns whether the member can be told of labels now.
+    pub(super) fn may_tell(&self, name: &str, is_urgent: bool, now: Instant) -> bool {
+        let Some(note) = self.0.get(name) else { return true };
+        let interval = if is_urgent { URGENT_INTERVAL } else { PROBE_INTERVAL };
+        let is_backing_off = note.failed_at.is_some_and(|at| now < at + interval);
         !note.is_being_told && !is_backing_off
     }
 
-    pub(super) fn set_being_told(&mut self, name: &Arc<str>, is_being_told: bool) {
-        self.0.entry(name.clone()).or_default().is_being_told = is_being_told;
+    pub(super) fn begin_telling(&mut self, name: &Arc<str>, now: Instant) {
+        let note = self.0.entry(name.clone()).or_default();
+        note.is_being_told = true;
+        note.told_at = Some(now);
+    }
+
+    pub(super) fn end_telling(&mut self, member: &Member, result: &Result<CopyReceipt, PeerError>, min_members: usize) {
+        let note = self.0.entry(member.name.clone()).or_default();
+        note.is_being_told = false;
+        // A member that has drained accepts no copies, but takes no slots either.
+        let may_take_slots = member.state != MemberState::Draining;
+        note.recording = match result {
+            Ok(receipt) if receipt.min_members as usize == min_members => LabelRecording::Same,
+            Ok(_) => LabelRecording::Different,
+            Err(PeerError::Remote(error)) if error.is_invalid() && may_take_slots => LabelRecording::Different,
+            Err(_) => note.recording,
+        };
     }
 
     /// Learns from a call's result. Returns the member's health if that has changed.
@@ -62,7 +107,11 @@ impl BackupNotes {
         has_failed_before: bool,
     ) -> Option<BackupHealth> {
         let note = self.0.entry(peer.member().name.clone()).or_default();
-        note.probe_at = result.is_err().then(|| Instant::now() + PROBE_INTERVAL);
+        note.failed_at = result.is_err().then(Instant::now);
+        // A static list does not show a restart, which may have changed the member's settings.
+        if result.is_err() && note.recording == LabelRecording::Same {
+            note.recording = LabelRecording::Unknown;
+        }
         let health = match result {
             Ok(receipt) => {
                 note.is_older_build = !receipt.can_move;

@@ -1,4 +1,4 @@
-//! Keeps a second copy of each value on another node, so that a crash loses none (K1 to K9).
+//! Keeps a second copy of each value on another node, so that a crash loses none (K1 to K10).
 //!
 //! **A complete copy stays until its successor is complete**, also while slots and copies move.
 //!
@@ -6,26 +6,32 @@
 //!   confirmed it (`confirmation.rs`, `sender.rs`, `stream/`).
 //! - The keys of one edit take effect on the backup together (`stream/round.rs`), and a large collection travels as its
 //!   changes (`stream/patches.rs`).
-//! - Whenever a slot gets another owner or backup, its copy gets a higher *label*. A better backup is filled while the
-//!   old one stays current (`planner.rs`).
+//! - Whenever a slot gets another owner or backup, its copy gets a higher *label*, which a quorum records before any
+//!   write relies on it (`announcer.rs`). A better backup is filled while the old one stays current (`planner.rs`).
 //! - The backup keeps its copies in a store of their own, which no request reads (`backup.rs`, `ledger.rs`).
 //! - The values of a released slot become one more copy (`departure.rs`).
 //! - A new owner fills its store from a copy, and goes on updating one (`arrival.rs`). If the previous owner has
-//!   failed, it asks all members for the highest label (`search.rs`, `trust.rs`).
+//!   failed, it asks all members for the highest label (`search.rs`, `witness.rs`, `trust.rs`), and waits for absent
+//!   nodes that may have the values (`wait.rs`).
 //! - With a node that runs an older build or keeps no copies, the values are pushed instead (`pushes.rs`).
 
+mod announcer;
 mod arrival;
 mod backup;
 mod confirmation;
 mod contents;
 mod departure;
+#[cfg(test)]
+mod explore;
 mod history;
 mod ledger;
 mod members;
 mod outbox;
 mod page;
 mod planner;
+mod previous_release;
 mod pushes;
+mod replies;
 mod routes;
 mod search;
 mod sender;
@@ -33,6 +39,8 @@ mod stores;
 mod stream;
 mod streams;
 mod trust;
+mod wait;
+mod witness;
 
 use std::{sync::Arc, time::Duration};
 
@@ -44,7 +52,8 @@ use self::{
     backup::LocalBackup,
     contents::StoreContents,
     history::SlotHistory,
-    outbox::{ChangedKey, CopyCause, CopyOutbox},
+    ledger::{CopyStage, HeldCopy},
+    outbox::{ChangedKey, CopyCause, CopyOutbox, CopyProgress},
     page::{PageWriter, fresh_value},
     sender::CopySender,
     stream::PinnedValues,
@@ -57,7 +66,7 @@ use super::{cache::LocalCache, errors::unreachable_error, host::GroupHost};
 use crate::{
     Error, ErrorKind, Key, Moment, Version,
     cluster::{Cluster, NodeRun},
-    message::{BackupOp, BackupReply, ControlCall, ControlReply, CopyLabel, FoundCopies, PeerError},
+    message::{BackupOp, BackupReply, ControlCall, ControlReply, CopyLabel, CopyReceipt, FoundCopies, PeerError},
     ownership::{SlotGate, SlotOwnership},
     placement::{Slot, SlotSet},
     stats::Counter,
@@ -75,6 +84,8 @@ pub struct CopyStats {
     pub slots_without_copy: usize,
     /// How many of those can't get one, because no member can hold it or its backup has no room.
     pub slots_without_backup: usize,
+    /// The slots whose requests this node refuses, because the nodes that have their values may still return.
+    pub awaited_slots: usize,
     /// The number of values that this node holds for others.
     pub held_values: u64,
     /// The memory that those take.
@@ -85,6 +96,18 @@ pub struct CopyStats {
     pub restored_values: u64,
     /// The slots in which this node has found values to be lost, because no complete and current copy was left.
     pub lost_slots: u64,
+}
+
+/// The slots behind some of the [`CopyStats`], for the simulator's checks.
+#[derive(Clone, Default, Debug)]
+#[non_exhaustive]
+pub struct CopySlots {
+    /// The slots that this node owns and that have no complete copy.
+    pub lacking: SlotSet,
+    /// The slots of which this node holds a complete copy.
+    pub held: SlotSet,
+    /// The slots for which this node has reported a loss since it started.
+    pub lost: SlotSet,
 }
 
 pub(crate) struct GroupCopies(Arc<CopyParts>);
@@ -178,6 +201,7 @@ impl GroupCopies {
             if !self.0.ownership.holds(slot) {
                 return Err(Error::not_owner());
             }
+            self.0.check_not_awaited(slot)?;
         }
         Err(unreachable_error("the key's owner is still restoring its values: nothing was written, try again"))
     }
@@ -210,12 +234,15 @@ impl GroupCopies {
             BackupOp::Begin { label, slots, start } => {
                 BackupReply::Receipt(backup.begin(from, label, slots, start).await?)
             }
+            BackupOp::Announce(labels) => BackupReply::Receipt(backup.record_labels(&from, labels)?),
             BackupOp::Update(update) => BackupReply::Receipt(backup.update(sender, update).await?),
             BackupOp::Find { term, slots } => {
                 cluster.identity().observe(term.reading())?;
                 // In this order, a slot that is just being sealed is either pending or offered.
                 let pending = contents.released().intersection(&slots);
-                BackupReply::Found(FoundCopies { pending, ..backup.find(term, &slots) })
+                let complete = contents.complete().intersection(&slots);
+                let found = backup.find(term, &slots);
+                BackupReply::Found(FoundCopies { pending, unsealed: found.unsealed.union(&complete), ..found })
             }
             BackupOp::Fetch { label, slots, position } => {
                 let (page, next) = backup.page(label, &slots, position)?;
@@ -267,7 +294,7 @@ impl GroupCopies {
     }
 
     pub(super) fn count_lost(&self, slots: &SlotSet) {
-        self.0.lost_slots.add(slots.len() as u64);
+        self.0.count_lost(slots);
         self.0.history.lock().take_dropped(slots);
     }
 
@@ -279,16 +306,29 @@ impl GroupCopies {
         self.0.backup.stores.copies.stats().bytes()
     }
 
-    pub(crate) fn stats(&self) -> CopyStats {
+    fn lacking_copy(&self, progress: &CopyProgress) -> SlotSet {
         let view = self.0.cluster.view();
-        let held = self.0.backup.stores.copies.stats();
         let owned: SlotSet = Slot::all().filter(|slot| view.is_mine(*slot, &[])).collect();
-        let progress = self.0.outbox.progress();
         // A view that the sender has not seen may have removed a backup.
-        let lacking = if progress.view == view.number() { owned.difference(&progress.copied) } else { owned };
+        if progress.view == view.number() { owned.difference(&progress.copied) } else { owned }
+    }
+
+    pub(crate) fn slots(&self) -> CopySlots {
+        let is_complete = |copy: &HeldCopy| !copy.is_partial && copy.stage != CopyStage::Staged;
+        let held = self.0.backup.with_ledger(|ledger| ledger.held_where(is_complete));
+        let lacking = self.lacking_copy(&self.0.outbox.progress());
+        CopySlots { lacking, held, lost: self.0.history.lock().lost.clone() }
+    }
+
+    pub(crate) fn stats(&self) -> CopyStats {
+        let held = self.0.backup.stores.copies.stats();
+        let awaited = self.0.cache.slots_in_use(&self.0.contents.awaited());
+        let progress = self.0.outbox.progress();
+        let lacking = self.lacking_copy(&progress);
         CopyStats {
             slots_without_copy: lacking.len(),
             slots_without_backup: lacking.intersection(&progress.uncopyable).len(),
+            awaited_slots: awaited.len(),
             held_values: held.items(),
             held_bytes: held.bytes(),
             restored_slots: self.0.restored_slots.sum(),
@@ -327,10 +367,30 @@ impl CopyParts {
         call_backup(&self.cluster, &self.cache, to, op, timeout).await
     }
 
+    async fn call_for_receipt(&self, to: &str, op: BackupOp, timeout: Duration) -> Result<CopyReceipt, PeerError> {
+        match self.call(to, op, timeout).await? {
+            BackupReply::Receipt(receipt) => Ok(receipt),
+            _ => Err(mismatch_error()),
+        }
+    }
+
+    fn check_not_awaited(&self, slot: Slot) -> Result<(), Error> {
+        if self.contents.awaited().contains(slot) {
+            return Err(unreachable_error("the nodes that have the key's value are away, and may return: try again"));
+        }
+        Ok(())
+    }
+
+    fn count_lost(&self, slots: &SlotSet) {
+        self.lost_slots.add(slots.len() as u64);
+        let mut history = self.history.lock();
+        history.lost = history.lost.union(slots);
+    }
+
     fn report_loss(&self, slots: &SlotSet, reason: &str) {
         let slots = self.cache.slots_in_use(slots);
         if !slots.is_empty() {
-            self.lost_slots.add(slots.len() as u64);
+            self.count_lost(&slots);
             tracing::error!(group = %self.cache.name(), slots = slots.len(), "values are lost, because {reason}");
         }
     }

@@ -85,6 +85,7 @@ impl CopyPlanner {
         let parts = self.parts.clone();
         self.streams.give_up_where(&parts.contents.take_ended(), |_| true);
         self.follow_view();
+        self.note_members();
         let view = self.view.clone();
         let choice = BackupChoice::new(&view, parts.cluster.name(), |name| self.members.health(name));
         self.stays_outside_zone = choice.stays_outside_zone;
@@ -148,11 +149,16 @@ impl CopyPlanner {
         }
         let changed = self.members.forget_changed(&self.view, &view);
         for stream in self.streams.iter_mut() {
-            stream.told.retain(|name| !changed.contains(name));
+            changed.iter().for_each(|name| stream.announcement.forget(name));
             stream.distrust();
         }
         self.view = view;
         self.needs_plan = true;
+    }
+
+    /// Lets this node be a witness only while all members have their labels recorded (K3).
+    pub(super) fn note_members(&self) {
+        self.parts.backup.note_members(self.members.do_all_record(&self.view, self.parts.cluster.min_members()));
     }
 
     pub(super) fn is_usable(&self, name: &str) -> bool {
@@ -234,7 +240,9 @@ impl CopyPlanner {
 
     fn continue_copy(&mut self, slots: &SlotSet, source: &CopySource, choice: &BackupChoice<'_>) {
         let backups = source.backups.iter().filter(|backup| backup.can_move && self.is_usable(&backup.name));
-        let backups: Vec<_> = backups.map(|backup| &backup.name).collect();
+        let mut backups: Vec<_> = backups.map(|backup| &backup.name).collect();
+        // The first write outdates all other copies, so the continued one has to survive this node's zone.
+        backups.sort_by_key(|name| choice.is_in_own_zone(name));
         let Some(first) = backups.first() else { return };
         let mut by_backup: BTreeMap<&Arc<str>, SlotSet> = BTreeMap::new();
         for slot in slots.iter() {
@@ -263,7 +271,7 @@ impl CopyPlanner {
         let label = self.parts.new_label(&slots, least_term);
         self.parts.history.lock().note_begun(&slots, label.term);
         let refused = self.parts.backup.with_ledger(|ledger| ledger.outranking(label, &slots));
-        let mut stream = CopyStream::new(label, backup.cloned(), slots, start);
+        let mut stream = CopyStream::new(label, backup.cloned(), slots, start, self.parts.cluster.min_members());
         if !refused.is_empty() {
             self.needs_plan = true;
         }

@@ -47,7 +47,7 @@ impl GroupCopies {
         let released = slots.intersection(&parts.contents.released());
         parts.contents.end(&released, |key| parts.cache.slot_of(key), |_| {});
         let label = parts.label_above_own(slots);
-        parts.backup.announce(label, slots);
+        parts.backup.with_ledger(|ledger| ledger.supersede(label, slots));
         let void = BackupOp::Begin { label, slots: slots.clone(), start: CopyStart::Elsewhere };
         tokio::spawn(async move { parts.tell_all(&void, VOID_TRIES_MAX).await });
     }

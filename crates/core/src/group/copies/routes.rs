@@ -69,6 +69,10 @@ impl<'a> BackupChoice<'a> {
         self.best.is_empty()
     }
 
+    pub(super) fn is_in_own_zone(&self, name: &str) -> bool {
+        self.view.member(name).map(|member| &member.zone) == self.view.me().map(|me| &me.zone)
+    }
+
     /// Returns the slot's stand-in if that is among the best, because it will be the slot's next owner. Otherwise the
     /// slots are spread by rendezvous hashing, so that few copies move when the members change.
     pub(super) fn backup_of(&self, slot: Slot) -> Option<&'a Arc<str>> {

@@ -10,10 +10,9 @@ use tokio::{
 
 use super::{
     CopyParts,
+    announcer::{LabelNews, due_news, has_untold_member},
     arrival::start_arrivals,
-    mismatch_error,
     outbox::{CHANGED_KEYS_MAX, ChangedKey, CopyCause, CopyProgress, PendingKeys},
-    page::PAGE_TIMEOUT,
     planner::CopyPlanner,
     routes::BackupHealth,
     stream::{CopyStream, HEARTBEAT_INTERVAL, OwnerStanding, StreamRole},
@@ -21,7 +20,7 @@ use super::{
 };
 use crate::{
     Excerpt, Key, Version,
-    message::{BackupOp, BackupReply, CopyReceipt, CopyStart, PUSH_ENTRIES_MAX, PeerError},
+    message::{CopyReceipt, PUSH_ENTRIES_MAX, PeerError},
     placement::Slot,
 };
 
@@ -55,18 +54,17 @@ impl FillScan {
     }
 }
 
-/// What the receiver of a call has to do with the copy.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum CopyRecipient {
-    Backup,
-    /// It only learns that the copy exists.
-    OtherMember,
+enum SentCall {
+    /// A message of this stream to its backup.
+    Update {
+        backup: Arc<str>,
+        stream: Version,
+    },
+    Announcement(LabelNews),
 }
 
 struct EndedCall {
-    to: Arc<str>,
-    stream: Version,
-    recipient: CopyRecipient,
+    sent: SentCall,
     result: Result<CopyReceipt, PeerError>,
 }
 
@@ -113,6 +111,7 @@ impl CopySender {
             if tick_at <= now {
                 tick_at = now + HEARTBEAT_INTERVAL;
                 parts.backup.tidy();
+                self.planner.streams.iter_mut().for_each(|stream| stream.announcement.retry_writes());
                 has_changed = true;
             }
             // A key must not reach a stream from before its slot was purged.
@@ -137,7 +136,8 @@ impl CopySender {
             let is_scanning = self.scan_step();
             self.planner.promote_staged();
             self.send_updates(now);
-            if self.has_progressed || must_plan {
+            let has_news = std::mem::take(&mut self.planner.streams.has_news);
+            if self.has_progressed || has_news || must_plan {
                 self.has_progressed = false;
                 self.tell_members(now);
                 self.report();
@@ -252,80 +252,53 @@ impl CopySender {
             }
         }
         drop(paused);
-        for (backup, id, (op, timeout)) in due {
-            self.call(backup, CopyRecipient::Backup, id, op, timeout);
-        }
-    }
-
-    /// Tells each member of the next copy that it has not heard of. That also shows whether it can hold copies.
-    ///
-    /// The member then drops its older copy, so this waits until the slots have arrived here (K6).
-    fn tell_members(&mut self, now: Instant) {
-        let complete = self.parts.contents.complete();
-        let me = self.parts.cluster.name();
-        let CopyPlanner { streams, members, view, .. } = &mut self.planner;
-        let mut calls = Vec::new();
-        let has_arrived = |stream: &CopyStream| stream.slots.difference(&complete).is_empty();
-        for stream in streams.iter_mut().filter(|stream| stream.is_open() && has_arrived(stream)) {
-            let label = stream.label;
-            let slots = stream.accepted();
-            if stream.told.insert(me.clone()) {
-                self.parts.backup.announce(label, &slots);
-            }
-            for name in view.peer_names().into_iter().filter(|name| stream.backup.as_ref() != Some(name)) {
-                let is_due = !stream.told.contains(&name) || members.health(&name) != BackupHealth::Usable;
-                if is_due && members.may_tell(&name, now) {
-                    members.set_being_told(&name, true);
-                    let op = BackupOp::Begin { label, slots: slots.clone(), start: CopyStart::Elsewhere };
-                    calls.push((name, label.id, op));
-                }
-            }
-        }
-        for (name, id, op) in calls {
-            self.call(name, CopyRecipient::OtherMember, id, op, PAGE_TIMEOUT);
-        }
-    }
-
-    fn call(&self, to: Arc<str>, recipient: CopyRecipient, stream: Version, op: BackupOp, timeout: Duration) {
-        let parts = self.parts.clone();
-        self.calls.push(Box::pin(async move {
-            let result = match parts.call(&to, op, timeout).await {
-                Ok(BackupReply::Receipt(receipt)) => Ok(receipt),
-                Ok(_) => Err(mismatch_error()),
-                Err(error) => Err(error),
-            };
-            if recipient == CopyRecipient::Backup {
+        for (backup, stream, (op, timeout)) in due {
+            let parts = self.parts.clone();
+            self.calls.push(Box::pin(async move {
+                let result = parts.call_for_receipt(&backup, op, timeout).await;
                 parts.pinned.release(stream);
-            }
-            if result.as_ref().is_ok_and(|receipt| !receipt.refused.is_empty()) {
-                // This node may have been paused and replaced, and must then not outrank its successor (A1).
-                parts.gate.confirm_membership().await;
-            }
-            EndedCall { to, stream, recipient, result }
-        }));
+                parts.confirm_membership_if_refused(&result).await;
+                EndedCall { sent: SentCall::Update { backup, stream }, result }
+            }));
+        }
     }
 
-    fn end_call(&mut self, call: EndedCall) {
-        self.note_health(&call);
-        let EndedCall { to, stream: id, recipient, result } = call;
-        if recipient == CopyRecipient::OtherMember {
-            self.has_progressed = true;
+    fn tell_members(&mut self, now: Instant) {
+        for news in due_news(&self.parts, &mut self.planner, now) {
+            let parts = self.parts.clone();
+            self.calls.push(Box::pin(async move {
+                let result = news.send(&parts).await;
+                parts.confirm_membership_if_refused(&result).await;
+                EndedCall { sent: SentCall::Announcement(news), result }
+            }));
         }
+    }
+
+    fn end_call(&mut self, EndedCall { sent, result }: EndedCall) {
+        match sent {
+            SentCall::Update { backup, stream } => self.end_update(&backup, stream, result),
+            SentCall::Announcement(news) => self.end_announcement(&news, &result),
+        }
+    }
+
+    fn end_announcement(&mut self, news: &LabelNews, result: &Result<CopyReceipt, PeerError>) {
+        self.has_progressed = true;
+        let view = self.planner.view.clone();
+        let Some(member) = view.member(&news.to) else { return };
+        self.note_health(&news.to, result, false);
+        self.planner.members.end_telling(member, result, self.parts.cluster.min_members());
+        self.planner.note_members();
+        news.note_result(&mut self.planner, result);
+    }
+
+    fn end_update(&mut self, backup: &str, id: Version, result: Result<CopyReceipt, PeerError>) {
+        let has_failed_before = self.planner.streams.get_mut(id).is_some_and(|stream| stream.failures > 0);
+        self.note_health(backup, &result, has_failed_before);
         let Some(stream) = self.planner.streams.get_mut(id) else { return };
-        let Ok(receipt) = result else {
-            if recipient == CopyRecipient::Backup {
-                stream.fail();
-            }
-            return;
-        };
+        let Ok(receipt) = result else { return stream.fail() };
         let has_new_refusals = !receipt.refused.is_empty() && !receipt.refused.is_disjoint(&stream.accepted());
         if has_new_refusals {
             self.planner.needs_plan = true;
-        }
-        if recipient == CopyRecipient::OtherMember {
-            stream.refused = stream.refused.union(&receipt.refused);
-            stream.told.insert(to);
-            return;
         }
         let before = StreamProgress::of(stream);
         stream.confirm(receipt, || is_cut_off(&self.parts.cluster));
@@ -338,16 +311,9 @@ impl CopySender {
         }
     }
 
-    fn note_health(&mut self, EndedCall { to, stream, recipient, result }: &EndedCall) {
+    fn note_health(&mut self, to: &str, result: &Result<CopyReceipt, PeerError>, has_failed_before: bool) {
         let CopyPlanner { streams, members, view, needs_plan, .. } = &mut self.planner;
         let Some(peer) = view.peer(to) else { return };
-        if *recipient == CopyRecipient::OtherMember {
-            members.set_being_told(to, false);
-        }
-        let has_failed_before = match recipient {
-            CopyRecipient::Backup => streams.get_mut(*stream).is_some_and(|stream| stream.failures > 0),
-            CopyRecipient::OtherMember => false,
-        };
         if let Some(health) = members.note_result(peer, result, has_failed_before) {
             let group = self.parts.cache.name();
             let member = Excerpt(to);
@@ -355,7 +321,7 @@ impl CopySender {
             // It may be back as another run, which a static list does not show.
             if health == BackupHealth::Absent {
                 for stream in streams.iter_mut() {
-                    stream.told.remove(to);
+                    stream.announcement.forget(to);
                 }
             }
             *needs_plan = true;
@@ -378,7 +344,7 @@ impl CopySender {
         let is_hopeless = |it: &CopyStream| !it.can_complete() || !planner.has_usable_backup(it);
         let uncopyable = planner.streams.accepted_where(|it| is_current(it) && is_hopeless(it));
         let is_staging = planner.streams.iter().any(|stream| !is_current(stream) && !is_hopeless(stream));
-        let is_moving = is_staging || self.has_untold_member();
+        let is_moving = is_staging || has_untold_member(planner);
         let without_room = planner.streams.accepted_where(CopyStream::is_backup_full);
         self.parts.outbox.report(CopyProgress {
             view: planner.view.number(),
@@ -388,17 +354,16 @@ impl CopySender {
             is_moving,
         });
     }
-
-    /// Returns whether a usable member has yet to hear of an open copy. A former backup keeps its copy until then.
-    fn has_untold_member(&self) -> bool {
-        let mut usable = self.planner.view.peer_names();
-        usable.retain(|name| self.planner.is_usable(name));
-        let mut open = self.planner.streams.iter().filter(|stream| stream.is_open());
-        open.any(|stream| usable.iter().any(|name| !stream.is_known_to(name)))
-    }
 }
 
 impl CopyParts {
+    /// A refused node may have been paused and replaced, and must then not outrank its successor (A1).
+    async fn confirm_membership_if_refused(&self, result: &Result<CopyReceipt, PeerError>) {
+        if result.as_ref().is_ok_and(|receipt| !receipt.refused.is_empty()) {
+            self.gate.confirm_membership().await;
+        }
+    }
+
     /// Records that writes can be acknowledged under the stream's label. If its backup is lost, this node must know
     /// that older copies are outdated (K3).
     pub(super) fn note_opened(&self, stream: &CopyStream) {

@@ -8,6 +8,7 @@ use super::{
 };
 use crate::{
     Key, Version,
+    message::LabelStage,
     placement::{Slot, SlotSet},
 };
 
@@ -16,6 +17,8 @@ pub(super) struct CopyStreams {
     /// By the IDs of their labels.
     by_id: BTreeMap<Version, CopyStream>,
     routes: Box<[Route]>,
+    /// Whether a stream that was announced as empty has got a key.
+    pub(super) has_news: bool,
 }
 
 /// The IDs of a slot's streams, which may have ended since.
@@ -27,7 +30,7 @@ struct Route {
 
 impl Default for CopyStreams {
     fn default() -> Self {
-        Self { by_id: BTreeMap::new(), routes: Slot::all().map(|_| Route::default()).collect() }
+        Self { by_id: BTreeMap::new(), routes: Slot::all().map(|_| Route::default()).collect(), has_news: false }
     }
 }
 
@@ -67,7 +70,7 @@ impl CopyStreams {
 
     /// Returns the slots of the streams that are `chosen`, without those that a member has refused.
     pub(super) fn accepted_where(&self, chosen: impl Fn(&CopyStream) -> bool) -> SlotSet {
-        self.iter().filter(|it| chosen(it)).fold(SlotSet::default(), |all, it| all.union(&it.accepted()))
+        SlotSet::union_of(self.iter().filter(|stream| chosen(stream)).map(CopyStream::accepted))
     }
 
     /// Adds a stream. A staged one replaces only other staged ones.
@@ -133,8 +136,11 @@ impl CopyStreams {
     }
 
     pub(super) fn push_to(&mut self, id: Version, changed: ChangedKey) {
-        if let Some(stream) = self.get_mut(id) {
-            stream.push(changed);
+        let Some(stream) = self.by_id.get_mut(&id) else { return };
+        if stream.announcement.stage() == LabelStage::Empty {
+            stream.announcement.advance_to(LabelStage::InUse);
+            self.has_news = true;
         }
+        stream.push(changed);
     }
 }

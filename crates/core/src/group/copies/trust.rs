@@ -1,4 +1,4 @@
-//! [`CopyTrust`] decides whether a held copy is provably current (K3).
+//! [`CopyTrust`] decides whether a held copy is current if no quorum of witnesses can (K3).
 //!
 //! A copy is outdated if a write was acknowledged under a later label. That label is known to its owner and to its
 //! backup, so a restore finds it unless both are lost:
@@ -69,7 +69,7 @@ impl CopyTrust {
     }
 
     /// Returns the members that may know a later copy, with their incarnations, or 0 where that is unknown.
-    pub(super) fn witnesses(&self) -> Vec<NodeRun> {
+    pub(super) fn members(&self) -> Vec<NodeRun> {
         let view = self.cluster.view();
         // A member without weight holds no copies.
         let members = view.members().iter().filter(|member| member.weight > 0);

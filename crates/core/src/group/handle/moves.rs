@@ -19,9 +19,7 @@ impl Group {
         if dropped.is_empty() {
             return;
         }
-        let whole = self
-            .copies()
-            .map_or_else(|| dropped.clone(), |copies| copies.prepare_purge(&dropped, kept.exclusive_until));
+        let whole = self.copies().map_or_else(|| dropped.clone(), |copies| copies.prepare_purge(&dropped));
         if let Some(merger) = self.merger() {
             merger.prepare_purge(&dropped, &whole.intersection(&kept.contested));
         }

@@ -3,6 +3,7 @@
 mod batches;
 mod moves;
 mod splits;
+mod witnesses;
 
 use larder_core::{
     ErrorKind, Key,
@@ -16,6 +17,9 @@ use crate::{mesh::Mesh, message_filter::MessageFilter, *};
 
 /// Long enough for a takeover, even one that waits for a silent member.
 const FAILOVER_TIME: Duration = Duration::from_secs(15);
+
+/// How long a quorum waits for the nodes that have a slot's values.
+const RETURN_WAIT: Duration = Duration::from_secs(30);
 
 fn open_with(node: &Node, config: GroupConfig) -> Result<Group, Error> {
     let settings = GroupSettings { config, keeps_copies: true, ..GroupSettings::default() };
@@ -205,7 +209,10 @@ async fn outdate_first_copy(cluster: &Cluster) -> [usize; 3] {
     let roles @ [owner, stand_in, _] = cluster.roles("k");
     cluster.put(owner, "k", "old").await.unwrap();
     let is_from_owner = |call: &ControlCall| {
-        matches!(call, ControlCall::Backup { op: BackupOp::Begin { .. } | BackupOp::Update(_), .. })
+        matches!(
+            call,
+            ControlCall::Backup { op: BackupOp::Begin { .. } | BackupOp::Announce(_) | BackupOp::Update(_), .. }
+        )
     };
     MessageFilter::install(cluster, stand_in, is_from_owner);
     cluster.groups[owner].put("k", "new".into(), None, Condition::Always, FAILOVER_TIME).await.unwrap();
@@ -250,7 +257,7 @@ async fn replaced_owner_gets_no_write_confirmed_that_its_successor_has_missed() 
     // The owner stands still with a write on its way. The holder does not hear of the successor's own copy.
     let is_withheld = |call: &ControlCall| match call {
         ControlCall::Backup { op: BackupOp::Update(update), .. } => !update.page.entries.is_empty(),
-        call => matches!(call, ControlCall::Backup { op: BackupOp::Begin { .. }, .. }),
+        call => matches!(call, ControlCall::Backup { op: BackupOp::Begin { .. } | BackupOp::Announce(_), .. }),
     };
     let filter = MessageFilter::install(&cluster, 2, is_withheld);
     let put = cluster.spawn_put(0, &key, "late");

@@ -237,7 +237,7 @@ async fn outdate_minority() -> (Split, Vec<String>) {
     sleep(Duration::from_millis(300)).await;
     cluster.change_views(&[0, 1], &listed(&[0, 1]));
     cluster.change_views(&[2, 3, 4], &listed(&[2, 3, 4]));
-    sleep(FAILOVER_TIME).await;
+    sleep(FAILOVER_TIME + RETURN_WAIT).await;
     cluster.put_all(2, "new").await;
     (Split { cluster, mesh }, minoritys_keys)
 }
@@ -249,7 +249,7 @@ async fn copy_whose_owner_was_cut_off_with_its_holder_is_not_restored() {
     (0..2).for_each(|_| _ = mesh.add_node(&mut cluster, listed(&[1, 5, 6]), open));
     mesh.connect(&[1, 5, 6]);
     cluster.change_views(&[1], &listed(&[1, 5, 6]));
-    sleep(FAILOVER_TIME).await;
+    sleep(FAILOVER_TIME + RETURN_WAIT).await;
     for key in minoritys_keys {
         assert_eq!(cluster.read(1, &key).await, None, "{key}");
     }
@@ -261,7 +261,7 @@ async fn minority_that_has_removed_its_successors_early_does_not_restore_what_th
     mesh.add_node(&mut cluster, listed(&[0, 1, 5]), open);
     mesh.connect(&[0, 1, 5]);
     cluster.change_views(&[0, 1], &listed(&[0, 1, 5]));
-    sleep(FAILOVER_TIME).await;
+    sleep(FAILOVER_TIME + RETURN_WAIT).await;
     for key in minoritys_keys {
         assert_eq!(cluster.read(0, &key).await, None, "{key}");
     }

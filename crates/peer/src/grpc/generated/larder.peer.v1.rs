@@ -95,7 +95,7 @@ pub struct Request {
     /// The operation. A missing or unknown operation is rejected as `bad-request`.
     #[prost(
         oneof = "request::Op",
-        tags = "5, 6, 57, 7, 8, 11, 12, 52, 13, 14, 29, 30, 35, 80, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 85, 56, 45, 46, 47, 48, 49, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79"
+        tags = "5, 6, 57, 7, 8, 11, 12, 52, 13, 14, 29, 30, 35, 80, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 85, 56, 45, 46, 47, 48, 49, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 95"
     )]
     pub op: ::core::option::Option<request::Op>,
 }
@@ -231,6 +231,9 @@ pub mod request {
         LeaveCopies(super::LeaveCopies),
         #[prost(message, tag = "79")]
         AskChanges(super::AskChanges),
+        /// Since protocol version 1.
+        #[prost(message, tag = "95")]
+        AnnounceLabels(super::AnnounceLabels),
     }
 }
 /// Requests the value of a key.
@@ -1794,6 +1797,9 @@ pub struct CopyReceipt {
     /// Whether the responder has no room for more, in a group that rejects writes when it is full.
     #[prost(bool, tag = "7")]
     pub is_full: bool,
+    /// In the response to `AnnounceLabels`, how many nodes record the responder's own labels before it relies on them.
+    #[prost(uint32, tag = "8")]
+    pub min_members: u32,
 }
 /// Asks for the latest copies of slots that the sender has taken over, and ends their updates by earlier owners (K4).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1820,6 +1826,42 @@ pub struct FoundCopies {
     /// See `CopyReceipt.can_move`.
     #[prost(bool, tag = "4")]
     pub can_move: bool,
+    /// The slots, as in `Claim`, whose values the responder has in its own store. May be empty.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub unsealed: ::prost::bytes::Bytes,
+    /// An encoded `AnnouncedLabels` message with the latest announcements that the responder has heard.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub announced: ::prost::bytes::Bytes,
+    /// For how many milliseconds the responder has been a witness (K3). Absent if it is none.
+    #[prost(uint64, optional, tag = "7")]
+    pub witness_for_ms: ::core::option::Option<u64>,
+}
+/// Tells a member of copies that their backups have accepted (K2). The response is a `CopyReceipt`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AnnounceLabels {
+    /// An encoded `AnnouncedLabels` message.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub list: ::prost::bytes::Bytes,
+}
+/// A list of labels.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AnnouncedLabels {
+    /// Their slots are disjoint.
+    #[prost(message, repeated, tag = "1")]
+    pub labels: ::prost::alloc::vec::Vec<AnnouncedLabel>,
+}
+/// A label as its owner announces it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AnnouncedLabel {
+    /// The copy.
+    #[prost(message, optional, tag = "1")]
+    pub label: ::core::option::Option<CopyLabel>,
+    /// The slots, as in `KnownCopy`.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub slots: ::prost::bytes::Bytes,
+    /// What the owner says about the values.
+    #[prost(enumeration = "LabelStage", tag = "3")]
+    pub stage: i32,
 }
 /// The lists of a `FoundCopies`.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1846,6 +1888,9 @@ pub struct KnownCopy {
     /// Whether the offered copy may lack values.
     #[prost(bool, tag = "4")]
     pub is_partial: bool,
+    /// Present if the responder holds the copy. How many milliseconds ago it was last known to be the latest.
+    #[prost(uint64, optional, tag = "5")]
+    pub latest_ago_ms: ::core::option::Option<u64>,
 }
 /// A run of a member.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2057,6 +2102,39 @@ impl MemberState {
             "MEMBER_STATE_SERVING" => Some(Self::Serving),
             "MEMBER_STATE_JOINING" => Some(Self::Joining),
             "MEMBER_STATE_DRAINING" => Some(Self::Draining),
+            _ => None,
+        }
+    }
+}
+/// A label only ever moves to a later stage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum LabelStage {
+    /// The owner is still filling its store, so older copies have to stay.
+    Arriving = 0,
+    /// The slots have had no value under this label.
+    Empty = 1,
+    /// The slots may have values.
+    InUse = 2,
+}
+impl LabelStage {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Arriving => "LABEL_STAGE_ARRIVING",
+            Self::Empty => "LABEL_STAGE_EMPTY",
+            Self::InUse => "LABEL_STAGE_IN_USE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "LABEL_STAGE_ARRIVING" => Some(Self::Arriving),
+            "LABEL_STAGE_EMPTY" => Some(Self::Empty),
+            "LABEL_STAGE_IN_USE" => Some(Self::InUse),
             _ => None,
         }
     }

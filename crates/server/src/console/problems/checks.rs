@@ -189,7 +189,7 @@ impl NodeCheck<'_> {
 
     fn crashes(&mut self, console: &Console) {
         let mut crashes = mem::take(&mut self.last.crashes);
-        crashes.update(console.node(), console.proxy().map(|proxy| proxy.group.as_str()));
+        crashes.update(console.node(), console.proxy().map(|proxy| proxy.group.as_str()), &console.empty_groups.lock());
         crashes.findings().for_each(|(topic, count, detail)| self.found(topic, count, detail));
         self.next.crashes = crashes;
     }
@@ -210,6 +210,9 @@ impl NodeCheck<'_> {
             };
             let detail = (stats.slots_without_backup > 0).then(|| format!("no member can hold a copy: {reason}"));
             self.found(FindingKind::Copies.of_group(group), stats.slots_without_copy as u64, detail);
+        }
+        if stats.awaited_slots > 0 {
+            self.found(FindingKind::AwaitedSlots.of_group(group), stats.awaited_slots as u64, None);
         }
         let topic = FindingKind::LostValues.of_group(group);
         let mut run = self.last.runs.remove(&topic).unwrap_or_default();

@@ -9,6 +9,7 @@ use larder_core::{
 use tokio::time::Instant;
 
 use super::{FindingKind, FindingTopic};
+use crate::console::empty_groups::PeersEmptyGroups;
 
 /// How long a crash, or a loss of values, stays in the list. An operator whom an alert has called must still find it.
 pub(super) const CRASH_NOTICE_TIME: Duration = Duration::from_secs(600);
@@ -38,7 +39,7 @@ pub(super) struct CrashWatch {
 impl CrashWatch {
     /// Notes and logs what has happened since the last call. The proxy fetches its pages again, so the values of
     /// `page_group` don't count as lost.
-    pub(super) fn update(&mut self, node: &Node, page_group: Option<&str>) {
+    pub(super) fn update(&mut self, node: &Node, page_group: Option<&str>, empty_groups: &PeersEmptyGroups) {
         // A restore follows its view change, so the counters are read first. Otherwise its crash could be missing.
         let groups = node.groups().into_iter().filter(|group| !group.has_origin());
         let groups = groups.filter(|group| page_group != Some(&**group.name()) || copy_stats(group).is_some());
@@ -57,6 +58,7 @@ impl CrashWatch {
                 Some(DepartureCause::Orderly) | None => continue,
             };
             let owned = groups.iter().filter(|(group, _)| owned_keys(node, &old, member, group));
+            let owned = owned.filter(|(group, _)| !was_empty(node, empty_groups, member, group));
             let groups = owned.map(|(name, restored)| (name.clone(), restored.map(|_| 0))).collect();
             let seen = Some((kind, member.address.clone()));
             self.add(CrashNotice { at: Instant::now(), member: member.name.clone(), seen, groups });
@@ -117,6 +119,12 @@ impl CrashWatch {
             }))
         })
     }
+}
+
+/// Returns whether `member` had no values of a group. Its notice may have missed the very first ones, so it does not
+/// count once this node has some too.
+fn was_empty(node: &Node, notices: &PeersEmptyGroups, member: &Member, group: &str) -> bool {
+    notices.was_empty(member, group) && node.group(group).is_ok_and(|group| group.store_stats().main.items == 0)
 }
 
 /// Returns whether `member` has owned keys of a group in the `old` view.

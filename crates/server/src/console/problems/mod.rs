@@ -27,6 +27,7 @@ pub(super) enum FindingKind {
     Member,
     Crash,
     Silence,
+    AwaitedSlots,
     LostValues,
     Sharding,
     NotReady,
@@ -56,11 +57,12 @@ pub(super) enum FindingKind {
 impl FindingKind {
     /// Each kind with its label in the metrics and its alert. A doubtful setting is no reason for an alert, nor is
     /// a wait that ends by itself. A purge fails because of a setting, or of a member that has its own alert.
-    const KNOWN: [(Self, &str, &str); 22] = [
+    const KNOWN: [(Self, &str, &str); 23] = [
         (Self::Recovery, "recovery", "LarderRecoveryWaiting"),
         (Self::Member, "member", "LarderNodeUnreachable"),
         (Self::Crash, "crash", "LarderNodeDown"),
         (Self::Silence, "silence", "LarderNodeDown"),
+        (Self::AwaitedSlots, "awaited_slots", ""),
         (Self::LostValues, "lost_values", "LarderValuesLost"),
         (Self::NotReady, "not_ready", "LarderNodeNotReady"),
         (Self::Locks, "locks", ""),
@@ -95,6 +97,9 @@ impl FindingKind {
         if self == Self::Purges {
             return format!("{MANUAL}/reference/proxy.md#purge-requests");
         }
+        if self == Self::AwaitedSlots {
+            return format!("{MANUAL}/reference/failures.md#limits-of-a-second-copy");
+        }
         if self == Self::Locks {
             return format!("{MANUAL}/concepts/locks.md#after-a-crash");
         }
@@ -115,6 +120,9 @@ impl FindingKind {
             }
             Self::Silence => {
                 "Check its machine and the network: it may be paused, cut off or down. `copies = 2` protects a group without an origin. This notice ends after 10 minutes."
+            }
+            Self::AwaitedSlots => {
+                "Repair the network, and don't restart the absent nodes: they may have the only values. After 30 seconds, the slots start empty."
             }
             Self::LostValues => {
                 "Look in the logs for two nodes that failed together, or for a network split without `min_members`. Clients must write the values again. This notice ends after 10 minutes."
@@ -212,6 +220,9 @@ impl Finding {
             FindingKind::Silence => format!("The member {name} fell silent and was removed"),
             FindingKind::NotCopied => format!("its values of {name}"),
             FindingKind::Restored => format!("{} of {name}", counted("value")),
+            FindingKind::AwaitedSlots => {
+                format!("The group {name} refuses {} until absent nodes return", counted("slot"))
+            }
             FindingKind::LostValues => format!("The group {name} has lost the values of {}", counted("slot")),
             FindingKind::Copies => format!("The group {name} has {} without a copy", counted("slot")),
             FindingKind::Sharding => {

@@ -21,8 +21,12 @@ fn departure_of<'a>(overview: &'a Value, name: &str) -> &'a Value {
 #[tokio::test]
 async fn killed_member_is_shown_as_crashed_with_what_was_restored_and_lost() {
     let data = tempfile::tempdir().unwrap();
-    let config = format!("{GROUPS}\n{PROXY}");
+    let config = format!("{GROUPS}\n{PROXY}\n[groups.empty]\ncapacity = '1MiB'");
     let mut cluster = Cluster::with_gossip(3, &config, data.path()).await;
+    for number in 0..20 {
+        let put = request(Method::PUT, &format!("/v1/groups/plain/keys/k{number}"), &[], "v");
+        assert_eq!(cluster[0].send(put).await.status, 204);
+    }
     for key in cluster.keys_owned_by(2, "k", 20).await {
         assert_eq!(cluster[0].send(put_key(&key, "v".repeat(5_000))).await.status, 204);
     }
@@ -30,7 +34,7 @@ async fn killed_member_is_shown_as_crashed_with_what_was_restored_and_lost() {
     assert_eq!(cluster.metric("larder_copies_held").await, 20);
     let bytes = cluster.metric("larder_cache_bytes").await;
     assert!(bytes > 2 * 20 * 5_000, "{bytes}");
-    let counts_copies = |it: &Value| it["totals"]["bytes"] == bytes && it["totals"]["capacity_bytes"] == 9 << 20;
+    let counts_copies = |it: &Value| it["totals"]["bytes"] == bytes && it["totals"]["capacity_bytes"] == 12 << 20;
     wait_for_json(&cluster[0], "/v1/overview", counts_copies).await;
 
     cluster[2].kill();

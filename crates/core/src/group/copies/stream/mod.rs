@@ -1,19 +1,15 @@
 //! [`CopyStream`]: the owner's side of one copy. It has one message in flight at a time, so the backup sees each key's
 //! states in order.
 
+mod announcement;
 mod patches;
 mod round;
 
-use std::{
-    collections::{BTreeSet, VecDeque},
-    mem::take,
-    sync::Arc,
-    time::Duration,
-};
+use std::{borrow::Cow, collections::VecDeque, mem::take, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-use self::round::PageRound;
+use self::{announcement::Announcement, round::PageRound};
 pub(super) use self::{
     patches::{PatchBases, apply_patch},
     round::{CopiedState, PinnedValues},
@@ -27,7 +23,9 @@ use super::{
 use crate::{
     Key,
     group::cache::LocalCache,
-    message::{BackupOp, CopyLabel, CopyReceipt, CopyStart, CopyUpdate, PUSH_ENTRIES_MAX, PUSH_LEN},
+    message::{
+        AnnouncedLabel, BackupOp, CopyLabel, CopyReceipt, CopyStart, CopyUpdate, LabelStage, PUSH_ENTRIES_MAX, PUSH_LEN,
+    },
     placement::SlotSet,
 };
 
@@ -98,8 +96,7 @@ pub(super) struct CopyStream {
     pub(super) slots: SlotSet,
     /// The slots for which a member knows a later copy or owner.
     pub(super) refused: SlotSet,
-    /// The members that have been told of this copy, and have dropped older ones.
-    pub(super) told: BTreeSet<Arc<str>>,
+    pub(super) announcement: Announcement,
     /// How many messages have failed since the last confirmation.
     pub(super) failures: u32,
     /// How the copy begins, until the backup has confirmed that.
@@ -147,16 +144,22 @@ impl StreamUpdate {
 }
 
 impl CopyStream {
-    pub(super) fn new(label: CopyLabel, backup: Option<Arc<str>>, slots: SlotSet, start: CopyStart) -> Self {
+    pub(super) fn new(
+        label: CopyLabel,
+        backup: Option<Arc<str>>,
+        slots: SlotSet,
+        start: CopyStart,
+        min_members: usize,
+    ) -> Self {
         let has_values = backup.is_none() || matches!(start, CopyStart::Continued(_));
         Self {
             label,
             role: if start == CopyStart::Staged { StreamRole::Staged } else { StreamRole::Current },
             start: backup.is_some().then_some(start),
+            announcement: Announcement::new(min_members, backup.is_some()),
             backup,
             slots,
             refused: SlotSet::default(),
-            told: BTreeSet::new(),
             failures: 0,
             fill: if has_values { FillState::Filled } else { FillState::Unscanned },
             unsent: StreamUpdate::default(),
@@ -179,7 +182,7 @@ impl CopyStream {
         match changed.cause {
             // Dropping the write makes it try again.
             CopyCause::Write(ref write) if self.refused.contains(write.slot) => {}
-            CopyCause::Write(write) if self.backup.is_none() => write.confirm(),
+            CopyCause::Write(write) if self.backup.is_none() => self.announcement.confirm_once_recorded(write),
             _ if self.backup.is_none() => {}
             CopyCause::Write(_) => self.unsent.writes.push_back(changed),
             CopyCause::Fill => {
@@ -214,12 +217,33 @@ impl CopyStream {
     }
 
     /// Returns the slots for which this is the latest copy, as far as this node knows.
-    pub(super) fn accepted(&self) -> SlotSet {
-        self.slots.difference(&self.refused)
+    pub(super) fn accepted(&self) -> Cow<'_, SlotSet> {
+        if self.refused.is_empty() {
+            Cow::Borrowed(&self.slots)
+        } else {
+            Cow::Owned(self.slots.difference(&self.refused))
+        }
     }
 
     pub(super) fn is_known_to(&self, member: &Arc<str>) -> bool {
-        self.backup.as_ref() == Some(member) || self.told.contains(member)
+        let has_arrived = self.announcement.stage() != LabelStage::Arriving;
+        self.backup.as_ref() == Some(member) || (has_arrived && self.announcement.has_told(member))
+    }
+
+    pub(super) fn announced_label(&self) -> AnnouncedLabel {
+        AnnouncedLabel { label: self.label, slots: self.accepted().into_owned(), stage: self.announcement.stage() }
+    }
+
+    /// Returns whether writes wait for a quorum to record the label, and `member` would add to that quorum.
+    pub(super) fn needs_recorder(&self, member: &Arc<str>) -> bool {
+        self.announcement.needs_recorder(member) && self.backup.as_ref() != Some(member)
+    }
+
+    pub(super) fn add_recorder(&mut self, member: &Arc<str>) {
+        if self.needs_recorder(member) {
+            let accepted = self.accepted().into_owned();
+            self.announcement.add_recorder(member, &accepted);
+        }
     }
 
     /// Returns about how many keys wait to be sent. The keys of joint commits are queued as writes too.
@@ -470,7 +494,7 @@ impl CopyStream {
             if let CopyCause::Write(write) = changed.cause
                 && !self.refused.contains(write.slot)
             {
-                write.confirm();
+                self.announcement.confirm_once_recorded(write);
             }
         }
         if self.start.is_some() {

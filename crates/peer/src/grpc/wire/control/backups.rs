@@ -6,8 +6,8 @@ use bytes::Bytes;
 use larder_core::{
     Error, GROUPS_MAX, Key, Version,
     internal::{
-        BackupOp, BackupStatus, ChangePage, CopyLabel, CopyPage, CopyReceipt, CopyStart, CopyUpdate, FoundCopies,
-        HandedCopy, KnownCopy, SlotTakeover,
+        AnnouncedLabel, BackupOp, BackupStatus, ChangePage, CopyLabel, CopyPage, CopyReceipt, CopyStart, CopyUpdate,
+        FoundCopies, HandedCopy, KnownCopy, LabelStage, SlotTakeover,
     },
     membership::MEMBERS_MAX,
     placement::{SLOT_COUNT, Slot, SlotSet},
@@ -15,7 +15,7 @@ use larder_core::{
 
 use super::{
     entries::Entries,
-    fields::{Counted, Required, Slots, SlotsOrEmpty, Text, invalid, parse_counted},
+    fields::{Counted, Millis, MillisCeil, Required, Slots, SlotsOrEmpty, Text, invalid, parse_counted},
     mapping::{Format, message, oneof},
 };
 use crate::grpc::{
@@ -30,10 +30,12 @@ const PAGE_KEYS_MAX: usize = 8_192;
 const SLOT_SETS_MAX: usize = SLOT_COUNT as usize;
 
 type Label = Required<proto::CopyLabel>;
+type LabelList = Counted<SLOT_SETS_MAX, proto::AnnouncedLabels>;
 type PageKeys = Counted<PAGE_KEYS_MAX, proto::Keys>;
 
 oneof! {
     BackupOp <=> Op {
+        Announce(labels) <=> AnnounceLabels(labels);
         Update(update) <=> UpdateCopy(update);
         Find { term, slots } <=> FindCopies { term: Required<Version>, slots: Slots };
         Fetch { label, slots, position } <=> FetchCopy { label: Label, slots: Slots, position: u32 };
@@ -82,6 +84,34 @@ fn parse_begin(begin: proto::BeginCopy) -> Result<BackupOp, Error> {
 
 message! { CopyLabel <=> CopyLabel { term: Required<Version>, id: Required<Version> } }
 
+message! { labels: Vec<AnnouncedLabel> <=> AnnounceLabels { labels as list: LabelList } }
+
+message! { labels: Vec<AnnouncedLabel> <=> AnnouncedLabels { labels: Vec<proto::AnnouncedLabel> } }
+
+message! { AnnouncedLabel <=> AnnouncedLabel { label: Label, slots: SlotNumbers, stage: proto::LabelStage } }
+
+impl Format for proto::LabelStage {
+    type Core = LabelStage;
+    type Wire = i32;
+
+    fn encode(stage: &LabelStage) -> i32 {
+        match stage {
+            LabelStage::Arriving => Self::Arriving.into(),
+            LabelStage::Empty => Self::Empty.into(),
+            LabelStage::InUse => Self::InUse.into(),
+        }
+    }
+
+    fn parse(number: i32) -> Result<LabelStage, Error> {
+        match Self::try_from(number) {
+            Ok(Self::Arriving) => Ok(LabelStage::Arriving),
+            Ok(Self::Empty) => Ok(LabelStage::Empty),
+            Ok(Self::InUse) => Ok(LabelStage::InUse),
+            Err(_) => Err(invalid("a label has an unknown stage")),
+        }
+    }
+}
+
 message! {
     CopyUpdate <=> UpdateCopy {
         label: Label,
@@ -107,6 +137,7 @@ message! {
         can_move: bool,
         can_patch: bool,
         is_full: bool,
+        min_members: u32,
     }
 }
 
@@ -152,26 +183,34 @@ impl Format for proto::FoundCopies {
     type Core = FoundCopies;
     type Wire = Self;
 
-    fn encode(FoundCopies { incarnation, copies, witnesses, pending, can_move }: &FoundCopies) -> Self {
+    fn encode(found: &FoundCopies) -> Self {
+        let FoundCopies { incarnation, copies, members, pending, unsealed, announced, witness_for, can_move } = found;
         let lists = proto::KnownCopies {
             copies: Vec::<proto::KnownCopy>::encode(copies),
-            witnesses: Vec::<proto::Witness>::encode(witnesses),
+            witnesses: Vec::<proto::Witness>::encode(members),
         };
         Self {
             incarnation: *incarnation,
             lists: prost::Message::encode_to_vec(&lists).into(),
             pending: SlotsOrEmpty::encode(pending),
+            unsealed: SlotsOrEmpty::encode(unsealed),
+            announced: LabelList::encode(announced),
+            witness_for_ms: Option::<Millis>::encode(witness_for),
             can_move: *can_move,
         }
     }
 
-    fn parse(Self { incarnation, lists, pending, can_move }: Self) -> Result<FoundCopies, Error> {
+    fn parse(found: Self) -> Result<FoundCopies, Error> {
+        let Self { incarnation, lists, pending, unsealed, announced, witness_for_ms, can_move } = found;
         let proto::KnownCopies { copies, witnesses } = parse_counted(lists, SLOT_SETS_MAX + MEMBERS_MAX)?;
         Ok(FoundCopies {
             incarnation,
             copies: Vec::<proto::KnownCopy>::parse(copies)?,
-            witnesses: Vec::<proto::Witness>::parse(witnesses)?,
+            members: Vec::<proto::Witness>::parse(witnesses)?,
             pending: SlotsOrEmpty::parse(pending)?,
+            unsealed: SlotsOrEmpty::parse(unsealed)?,
+            announced: LabelList::parse(announced)?,
+            witness_for: Option::<Millis>::parse(witness_for_ms)?,
             can_move,
         })
     }
@@ -182,6 +221,7 @@ message! {
         label: Label,
         slots: SlotNumbers,
         offered_for: Option<Text>,
+        latest_ago as latest_ago_ms: Option<MillisCeil>,
         is_partial: bool,
     }
 }

@@ -157,7 +157,7 @@ fn is_expected(call: &ControlCall, outcome: &Outcome) -> bool {
         }
         ControlCall::BackupStatus => matches!(outcome, Outcome::BackupStatus(_)),
         ControlCall::Backup { op, .. } => match op {
-            BackupOp::Begin { .. } | BackupOp::Update(_) | BackupOp::Leave => {
+            BackupOp::Begin { .. } | BackupOp::Announce(_) | BackupOp::Update(_) | BackupOp::Leave => {
                 matches!(outcome, Outcome::CopyReceipt(_))
             }
             BackupOp::Find { .. } => matches!(outcome, Outcome::FoundCopies(_)),

@@ -149,6 +149,7 @@ oneof! {
         | Op::TakeCopies(_)
         | Op::ReadCopy(_)
         | Op::LeaveCopies(_)
+        | Op::AnnounceLabels(_)
         | Op::AskChanges(_) => ControlCall::Backup { group: header.group()?, op: backups::parse_op(op)? },
         Op::ReplicateRecords(_)
         | Op::ReplicatePiece(_)

@@ -1,0 +1,251 @@
+//! [`MemberReplies`]: what the members know of some slots' copies, and which of those are provably current (K2, K3).
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use futures_util::{StreamExt, stream};
+
+use super::{
+    CopyParts,
+    contents::{CopySource, SourceBackup, take_from},
+    keeps_no_copies,
+    trust::known_incarnation,
+    witness::has_quorum_of_witnesses,
+};
+use crate::{
+    Moment, Version,
+    cluster::NodeRun,
+    message::{BackupOp, BackupReply, CopyLabel, FoundCopies, KnownCopy, LabelStage},
+    placement::SlotSet,
+    support::{Rule, is_enabled},
+    types::CONCURRENT_CALLS_MAX,
+};
+
+/// How long a member has to say which copies it knows.
+const FIND_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What one round of a search has found.
+#[derive(Default)]
+pub(super) struct FoundSlots {
+    pub(super) usable: Vec<UsableCopy>,
+    /// The slots whose values are lost unless they are restored.
+    pub(super) had_values: SlotSet,
+    /// The slots that are known to have had no values.
+    pub(super) empty: SlotSet,
+    /// The slots with a copy that the reply of a further member would prove to be current.
+    pub(super) unproven: SlotSet,
+    /// See [`FoundCopies::pending`].
+    pub(super) pending: SlotSet,
+    /// See [`FoundCopies::unsealed`].
+    pub(super) unsealed: SlotSet,
+}
+
+/// A copy that is known to be current.
+#[derive(Clone)]
+pub(super) struct UsableCopy {
+    pub(super) slots: SlotSet,
+    pub(super) source: CopySource,
+    pub(super) lacks_values: bool,
+}
+
+/// The replies to one request to all members.
+pub(super) struct MemberReplies {
+    /// Includes this node's own reply.
+    replies: BTreeMap<Arc<str>, SearchReply>,
+    /// The members that may know a later copy, according to this node.
+    members: Vec<NodeRun>,
+    asked_at: Moment,
+    min_members: usize,
+}
+
+enum SearchReply {
+    Found { found: FoundCopies, received_at: Moment },
+    KeepsNoCopies,
+}
+
+/// A member's offer of the latest copy of some slots.
+struct Offer<'a> {
+    backup: &'a Arc<str>,
+    found: &'a FoundCopies,
+    copy: &'a KnownCopy,
+}
+
+impl MemberReplies {
+    pub(super) async fn ask(parts: &CopyParts, term: Version, slots: &SlotSet) -> Self {
+        let cluster = &parts.cluster;
+        let received = |found| SearchReply::Found { found, received_at: cluster.now() };
+        let ask = |name: Arc<str>| async move {
+            match parts.call(&name, BackupOp::Find { term, slots: slots.clone() }, FIND_TIMEOUT).await {
+                Ok(BackupReply::Found(found)) => Some((name, received(found))),
+                Err(error) if keeps_no_copies(&error) => Some((name, SearchReply::KeepsNoCopies)),
+                Ok(_) | Err(_) => None,
+            }
+        };
+        let asked_at = cluster.now();
+        let own = parts.backup.find(term, slots);
+        let members = own.members.clone();
+        let own = received(own);
+        let others = stream::iter(cluster.view().peer_names()).map(ask).buffer_unordered(CONCURRENT_CALLS_MAX);
+        let others: Vec<_> = others.collect().await;
+        let mut replies: BTreeMap<_, _> = others.into_iter().flatten().collect();
+        replies.insert(cluster.name().clone(), own);
+        Self { replies, members, asked_at, min_members: cluster.min_members() }
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.replies.len()
+    }
+
+    pub(super) fn includes(&self, name: &str) -> bool {
+        self.replies.contains_key(name)
+    }
+
+    fn found(&self) -> impl Iterator<Item = (&Arc<str>, &FoundCopies)> {
+        self.replies.iter().filter_map(|(name, reply)| match reply {
+            SearchReply::Found { found, .. } => Some((name, found)),
+            SearchReply::KeepsNoCopies => None,
+        })
+    }
+
+    pub(super) fn evaluate(&self, slots: &SlotSet) -> FoundSlots {
+        let mut result = FoundSlots::default();
+        for (_, found) in self.found() {
+            result.pending = result.pending.union(&found.pending);
+            result.unsealed = result.unsealed.union(&found.unsealed);
+        }
+        result.had_values = result.pending.clone();
+        for (label, slots) in self.latest_labels(slots) {
+            let stage = self.stage_of(label);
+            let is_empty = stage == Some(LabelStage::Empty);
+            let (proven, unproven): (Vec<_>, Vec<_>) = self.offers(label).partition(|offer| self.is_proven(offer));
+            for offer in unproven.iter().filter(|offer| offer.copy.offered_for.is_some()) {
+                result.unproven = result.unproven.union(&offer.copy.slots.intersection(&slots));
+            }
+            // A label that only ends the copies of slots that go to a node without copies is neither held nor announced.
+            let is_void = stage.is_none() && proven.is_empty() && unproven.is_empty() && self.is_owner_running(label);
+            if is_empty {
+                result.empty = result.empty.union(&slots);
+            } else if !is_void {
+                result.had_values = result.had_values.union(&slots);
+            }
+            if proven.is_empty() {
+                let offers = unproven.len();
+                tracing::debug!(copy = %label.id, slots = slots.len(), offers, "found no usable copy of some slots");
+            }
+            result.usable.extend(usable_copies(label, &slots, proven, is_empty));
+        }
+        result
+    }
+
+    /// Groups `slots` by the highest label that any member knows. An earlier copy won't do (K2):
+    ///
+    /// 1. The owner can't reach the backup, and begins a copy on another member.
+    /// 2. It acknowledges a write, and crashes.
+    /// 3. The first backup takes the slot over, and still has the older value.
+    fn latest_labels(&self, slots: &SlotSet) -> BTreeMap<CopyLabel, SlotSet> {
+        let mut known = Vec::new();
+        for (_, found) in self.found() {
+            known.extend(found.copies.iter().map(|copy| (copy.label, &copy.slots)));
+            known.extend(found.announced.iter().map(|announced| (announced.label, &announced.slots)));
+        }
+        known.sort_by_key(|(label, _)| *label);
+        if is_enabled(Rule::K2) {
+            known.reverse();
+        }
+        let mut undecided = slots.clone();
+        let mut latest = BTreeMap::<_, SlotSet>::new();
+        for (label, slots) in known {
+            let decided = take_from(&mut undecided, slots);
+            if !decided.is_empty() {
+                let of_label = latest.entry(label).or_default();
+                *of_label = of_label.union(&decided);
+            }
+        }
+        latest
+    }
+
+    fn stage_of(&self, label: CopyLabel) -> Option<LabelStage> {
+        let announced = self.found().flat_map(|(_, found)| &found.announced);
+        announced.filter(|announced| announced.label == label).map(|announced| announced.stage).max()
+    }
+
+    fn is_owner_running(&self, label: CopyLabel) -> bool {
+        self.found().any(|(_, found)| found.incarnation == label.id.incarnation())
+    }
+
+    fn offers(&self, label: CopyLabel) -> impl Iterator<Item = Offer<'_>> {
+        let known =
+            self.found().flat_map(|(backup, found)| found.copies.iter().map(move |copy| Offer { backup, found, copy }));
+        let is_held = |copy: &KnownCopy| copy.latest_ago.is_some() || copy.offered_for.is_some();
+        known.filter(move |offer| offer.copy.label == label && is_held(offer.copy))
+    }
+
+    /// Returns whether some reply would have shown a later label, if any write had relied on one (K3).
+    fn is_proven(&self, offer: &Offer<'_>) -> bool {
+        self.is_witnessed(offer.copy) || self.have_all_others_replied(offer)
+    }
+
+    fn is_witnessed(&self, copy: &KnownCopy) -> bool {
+        let Some(latest_ago) = copy.latest_ago else { return false };
+        // Time in transit makes the copy seem older and the witnesses younger, which errs on the safe side.
+        let latest_at = nanos_before(self.asked_at, latest_ago);
+        let witnesses_since = self.replies.values().filter_map(|reply| match reply {
+            SearchReply::Found { found, received_at } => Some(nanos_before(*received_at, found.witness_for?)),
+            SearchReply::KeepsNoCopies => None,
+        });
+        has_quorum_of_witnesses(witnesses_since, &latest_at, self.min_members)
+    }
+
+    /// Returns whether every run that could know a later copy has replied, but for the one that the backup has named.
+    fn have_all_others_replied(&self, offer: &Offer<'_>) -> bool {
+        let Some(excused) = &offer.copy.offered_for else { return false };
+        let mut listed_by_backup = offer.found.members.iter().filter(|(name, _)| name != excused);
+        if is_enabled(Rule::K3) && !listed_by_backup.all(|run| self.has_replied(run)) {
+            return false;
+        }
+        self.members.iter().all(|(name, _)| name == excused || self.includes(name))
+    }
+
+    /// Returns whether this run has replied. A later run of the member does not count, because it has forgotten the
+    /// labels. If the incarnation is unknown, any run counts.
+    fn has_replied(&self, (name, incarnation): &NodeRun) -> bool {
+        match self.replies.get(name) {
+            Some(SearchReply::Found { found, .. }) => match known_incarnation(*incarnation) {
+                Some(expected) => found.incarnation == expected,
+                None => true,
+            },
+            Some(SearchReply::KeepsNoCopies) => true,
+            None => false,
+        }
+    }
+}
+
+/// Unlike a [`Moment`], the result can lie before the start of this node's clock.
+fn nanos_before(moment: Moment, by: Duration) -> i128 {
+    i128::from(moment.as_nanos()).saturating_sub_unsigned(by.as_nanos())
+}
+
+/// Groups `slots` by the members that offer the copy with this `label`. A partial copy is the last resort.
+fn usable_copies(label: CopyLabel, slots: &SlotSet, mut offers: Vec<Offer<'_>>, is_empty: bool) -> Vec<UsableCopy> {
+    if offers.is_empty() {
+        return Vec::new();
+    }
+    offers.sort_by_key(|offer| offer.copy.is_partial);
+    let mut by_offers: BTreeMap<Vec<usize>, SlotSet> = BTreeMap::new();
+    for slot in slots.iter() {
+        let mut indexes: Vec<_> = (0..offers.len()).filter(|index| offers[*index].copy.slots.contains(slot)).collect();
+        let Some(best) = indexes.first().map(|index| offers[*index].copy) else { continue };
+        indexes.retain(|index| offers[*index].copy.is_partial == best.is_partial);
+        by_offers.entry(indexes).or_default().insert(slot);
+    }
+    let mut usable = Vec::new();
+    for (indexes, slots) in by_offers {
+        let is_partial = indexes.iter().any(|index| offers[*index].copy.is_partial);
+        let mut backups = Vec::new();
+        for index in indexes {
+            let offer = &offers[index];
+            backups.push(SourceBackup { name: offer.backup.clone(), can_move: offer.found.can_move });
+        }
+        usable.push(UsableCopy { slots, source: CopySource { label, backups }, lacks_values: is_partial && !is_empty });
+    }
+    usable
+}

@@ -1,0 +1,62 @@
+//! [`CopyWait`]: how long a new owner has waited for the nodes that may have its slots' values (K10).
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::{CopyParts, arrival::RETRY_BACKOFF, contents::ArrivalId};
+
+/// How long a quorum waits for absent nodes before it gives their values up. That outlasts the restart of a switch or the
+/// migration of a virtual machine, and is still a bearable outage of those slots if the nodes are gone for good.
+pub(super) const RETURN_WAIT: Duration = Duration::from_secs(30);
+
+/// After this time, the slots' requests fail at once. On a Redis connection they would hold up all later commands.
+const REQUEST_WAIT: Duration = Duration::from_secs(3);
+
+/// The delay between the attempts once requests no longer wait for them.
+const SLOW_BACKOFF: Duration = Duration::from_millis(500);
+
+/// The most that one attempt counts for. A longer one means that this node has stood still, and not its peers.
+const ATTEMPT_TIME_MAX: Duration = Duration::from_millis(2_500);
+
+pub(super) struct CopyWait<'a> {
+    parts: &'a CopyParts,
+    arrival: ArrivalId,
+    waited: Duration,
+    counted_until: Instant,
+}
+
+impl<'a> CopyWait<'a> {
+    pub(super) fn new(parts: &'a CopyParts, arrival: ArrivalId) -> Self {
+        Self { parts, arrival, waited: Duration::ZERO, counted_until: Instant::now() }
+    }
+
+    pub(super) fn has_lasted(&self, time: Duration) -> bool {
+        self.waited >= time
+    }
+
+    pub(super) fn note_progress(&mut self) {
+        self.parts.contents.set_awaited(self.arrival, false);
+        self.waited = Duration::ZERO;
+        self.counted_until = Instant::now();
+    }
+
+    /// Waits before the next attempt. Time without a quorum does not count, because then this node is the absent one.
+    pub(super) async fn back_off(&mut self) {
+        let CopyParts { cluster, contents, cache, .. } = self.parts;
+        let refuses_requests = cluster.needs_quorum() && self.has_lasted(REQUEST_WAIT);
+        if refuses_requests && contents.set_awaited(self.arrival, true) {
+            tracing::warn!(
+                group = %cache.name(),
+                slots = cache.slots_in_use(&contents.arriving(self.arrival)).len(),
+                "refusing requests for up to {RETURN_WAIT:?}, because the nodes that have their values may return"
+            );
+        }
+        let is_urgent = !refuses_requests && cluster.has_quorum();
+        sleep(if is_urgent { RETRY_BACKOFF } else { SLOW_BACKOFF }).await;
+        if cluster.has_quorum() {
+            self.waited += self.counted_until.elapsed().min(ATTEMPT_TIME_MAX);
+        }
+        self.counted_until = Instant::now();
+    }
+}
