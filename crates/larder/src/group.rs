@@ -153,7 +153,8 @@ impl Group {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// See [`Error`]. After [`ErrorKind::Indeterminate`] or a cancellation, the node repeats the invalidation in the
+    /// background. That also holds for tags and the whole group.
     pub async fn invalidate(&self, key: impl AsRef<[u8]>) -> Result<(), Error> {
         self.0.invalidate(key, self.0.default_timeout()).await
     }

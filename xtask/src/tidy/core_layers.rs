@@ -41,6 +41,7 @@ const GROUP_LAYERS: &[&[&str]] = &[
     &["hot", "issuer"],
     &["parts"],
     &["read", "scan", "write"],
+    &["invalidation"],
     &["edit", "feed", "flush", "ticket_calls"],
     &["fill", "unreadable"],
     &["handle"],

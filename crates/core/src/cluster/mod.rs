@@ -276,6 +276,15 @@ impl Cluster {
         if self.has_quorum() { Ok(()) } else { Err(self.no_quorum_error()) }
     }
 
+    /// The check after a call to all members of `view`, which may have been a minority's.
+    pub(crate) fn check_quorum_of(&self, view: &View) -> Result<(), Error> {
+        if self.is_too_small(view) { Err(self.no_quorum_error()) } else { self.check_quorum() }
+    }
+
+    fn is_too_small(&self, view: &View) -> bool {
+        self.needs_quorum() && view.peers().count() + 1 < self.min_members
+    }
+
     /// Fails if a request need not wait for a quorum, because there is none to be had.
     #[inline]
     pub(crate) fn check_not_isolated(&self) -> Result<(), Error> {
@@ -303,7 +312,7 @@ impl Cluster {
 
     /// Otherwise a node that is left alone would acknowledge writes from one disk until its confirmation expires.
     fn end_quorum_if_too_small(&self, view: &View) {
-        if self.needs_quorum() && view.peers().count() + 1 < self.min_members {
+        if self.is_too_small(view) {
             self.contact.set(Moment::default());
         }
     }

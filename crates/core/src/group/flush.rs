@@ -3,17 +3,17 @@
 use std::{any::Any, sync::Arc};
 
 use futures_util::future::BoxFuture;
-use tokio::time::Instant;
 
-use super::{cache::LocalCache, journal::GroupJournal, origin_calls::OriginCalls, parts::GroupParts, write::WritePath};
+use super::{
+    cache::LocalCache,
+    invalidation::{InvalidationPath, KeyRemoval},
+    journal::GroupJournal,
+    origin_calls::OriginCalls,
+    parts::GroupParts,
+};
 use crate::{
-    Error, Key, Moment, Store, Update, UpdateError,
-    cluster::Cluster,
-    message::{Condition, PeerWrite, Settlement, WriteOp},
-    origin::Origin,
-    ownership::SlotGate,
-    ports::origin_store::Applied,
-    stats::RequestResult,
+    Error, Key, Moment, Store, Update, UpdateError, cluster::Cluster, message::Settlement, origin::Origin,
+    ownership::SlotGate, ports::origin_store::Applied, stats::RequestResult,
 };
 
 pub(crate) struct FlushPath {
@@ -22,18 +22,18 @@ pub(crate) struct FlushPath {
     cache: Arc<LocalCache>,
     origin: Arc<OriginCalls>,
     journal: Arc<GroupJournal>,
-    writes: Arc<WritePath>,
+    invalidations: Arc<InvalidationPath>,
 }
 
 impl FlushPath {
-    pub(super) fn new(parts: &GroupParts, writes: &Arc<WritePath>) -> Self {
+    pub(super) fn new(parts: &GroupParts, invalidations: &Arc<InvalidationPath>) -> Self {
         Self {
             cluster: parts.cluster.clone(),
             gate: parts.gate.clone(),
             cache: parts.cache.clone(),
             origin: parts.origin.clone(),
             journal: parts.journal.clone(),
-            writes: writes.clone(),
+            invalidations: invalidations.clone(),
         }
     }
 
@@ -70,17 +70,9 @@ impl FlushPath {
     /// Invalidates a key on all nodes because the origin did not accept the cached value.
     async fn invalidate_rejected_key(&self, key: Key) {
         self.gate.wait_for_quorum().await;
-        let invalidate = PeerWrite {
-            group: self.cache.name().clone(),
-            key,
-            op: WriteOp::Invalidate { ends_guard: false },
-            condition: Condition::Always,
-            idempotency_key: None,
-            deadline: Instant::now() + self.cache.config().hard_timeout,
-            trace: None,
-        };
-        if let Err(error) = self.writes.route_write(invalidate).await {
-            tracing::warn!(group = %self.cache.name(), %error, "failed to invalidate a value that the origin rejected");
+        let timeout = self.cache.config().hard_timeout;
+        if let Err(error) = self.invalidations.invalidate_key(key.as_bytes(), KeyRemoval::PLAIN, timeout).await {
+            tracing::warn!(group = %self.cache.name(), %error, "a value that the origin rejected may still be cached");
         }
     }
 

@@ -61,7 +61,7 @@
 //! | `LocalCache` | `cache/` | the settings, the store, the flights and the open fill tickets |
 //! | `OriginCalls` | `origin_calls.rs` | permits for the origin, and loads from it |
 //! | `GroupJournal` | `journal/` | unflushed write-behind records |
-//! | `GroupMarks` | `marks.rs` | invalidation of tags and of the whole group |
+//! | `GroupMarks` | `marks/` | invalidation of tags and of the whole group |
 //! | `RequestCounters`, `CurveCounters`, `GroupSpans` | `insight/` | reports for operators |
 //! | `GroupCopies` | `copies/` | a second copy of each value, in a group without an origin |
 //! | `GroupHandoff` | `handoff/` | entries that move with a slot, and tombstones |
@@ -74,6 +74,7 @@
 //! |---|---|---|
 //! | `ReadPath`, `GetServer` | `read/` | the gets of callers and of peers |
 //! | `WritePath` | `write/` | puts, deletes and invalidations |
+//! | `InvalidationPath` | `invalidation/` | the repeats of invalidations, until they arrive |
 //! | `KeyScanner` | `scan.rs` | scans of all keys |
 //! | `EditPath` | `edit/` | edits, with the editors in `editor/` |
 //! | `FlushPath` | `flush.rs` | the steps before and after a write-behind flush |
@@ -102,6 +103,7 @@ mod handoff;
 mod host;
 mod hot;
 mod insight;
+pub(crate) mod invalidation;
 mod issuer;
 pub(crate) mod journal;
 mod limits;
@@ -128,10 +130,11 @@ pub use self::{
     fill::{Fill, FillTicket},
     handle::Group,
     insight::{CurvePoint, HOT_KEYS_MAX, HotKey, MissRatioCurve},
+    invalidation::INVALIDATE_MANY_MAX,
     issuer::FILL_TIME_MAX,
     limits::{GET_MANY_MAX, GET_MANY_VALUES_LEN_MAX, TIMEOUT_DEFAULT},
     marks::MARKS_AT_ONCE_MAX,
-    write::{INVALIDATE_MANY_MAX, WriteOptions},
+    write::WriteOptions,
 };
 pub(crate) use self::{
     copies::MoveMethod,

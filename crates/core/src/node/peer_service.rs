@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::Node;
 use crate::{
-    Error, ErrorKind, Group, PeerService, Version,
+    Error, ErrorKind, Group, Key, PeerService, Version,
     group::{TIMEOUT_MAX, cache::plain_name_of},
     message::{
         ClaimResponse, ControlCall, ControlMessage, ControlReply, PeerResponse, PeerWrite, ReceivedGet, RecordsOp,
@@ -51,6 +51,18 @@ impl NodePeerService {
             Ok(group) => Ok(group),
             Err(_) => self.node.0.groups.wait_for_group(name, deadline).await,
         }
+    }
+
+    /// Drops a hot copy. A group that is about to open is not reported as unknown, because the sender would conclude
+    /// that this node has nothing to invalidate (T7).
+    fn handle_revoke(&self, group: &str, key: &Key) -> Result<(), Error> {
+        let is_expected = self.node.0.groups.is_expecting_groups();
+        match self.node.group_for_peer(group) {
+            Ok(group) => group.hot_copies().handle_revoke(key),
+            Err(_) if is_expected => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
     }
 
     /// Returns a rejection if the sender is not the incarnation that this node's view lists under its name. Returns
@@ -185,7 +197,7 @@ impl PeerService for NodePeerService {
                     ControlReply::Confirmed
                 }
                 ControlCall::Revoke { group, key } => {
-                    node.group_for_peer(&group)?.hot_copies().handle_revoke(&key);
+                    self.handle_revoke(&group, &key)?;
                     ControlReply::Revoked
                 }
                 ControlCall::Ticket(call) => {

@@ -37,6 +37,7 @@ struct ErrorInner {
     is_about_one_key: bool,
     is_for_all_keys: bool,
     is_not_owner: bool,
+    is_group_missing_at_owner: bool,
     is_premature: bool,
     withdraws_key: bool,
     reason: Option<Box<str>>,
@@ -153,6 +154,7 @@ impl Error {
             retry_after: None,
             is_about_one_key: false,
             is_not_owner: false,
+            is_group_missing_at_owner: false,
             is_premature: false,
             withdraws_key: false,
             reason: None,
@@ -246,6 +248,14 @@ impl Error {
 
     pub(crate) fn is_not_owner(&self) -> bool {
         self.0.is_not_owner
+    }
+
+    pub(crate) fn into_group_missing_at_owner(self) -> Self {
+        Self(Arc::new(ErrorInner { is_group_missing_at_owner: true, ..ErrorInner::clone(&self.0) }))
+    }
+
+    pub(crate) fn is_group_missing_at_owner(&self) -> bool {
+        self.0.is_group_missing_at_owner
     }
 
     pub(crate) fn into_premature(self) -> Self {
@@ -363,11 +373,13 @@ impl Error {
         self.kind() == ErrorKind::TimedOut
     }
 
-    /// Returns whether the same request may succeed if it is retried later.
+    /// Returns whether the same request may succeed if it is retried later. Of the requests with an
+    /// [unknown outcome](ErrorKind::Indeterminate), only invalidations are safe to retry.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         use ErrorKind::{Draining, NoAuthority, Overloaded, OwnerUnreachable, TimedOut};
-        matches!(self.kind(), Overloaded | OwnerUnreachable | NoAuthority | Draining | TimedOut)
+        let is_safe_to_repeat = self.kind() == ErrorKind::Indeterminate && self.retry_after().is_some();
+        is_safe_to_repeat || matches!(self.kind(), Overloaded | OwnerUnreachable | NoAuthority | Draining | TimedOut)
     }
 }
 

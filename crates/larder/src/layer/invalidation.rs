@@ -4,6 +4,7 @@ use std::{mem, sync::Arc};
 
 use futures_util::future::join_all;
 use http::{Response, Uri, header, request::Parts};
+use larder_core::internal::FAILOVER_WAIT_DEFAULT;
 use tokio::sync::oneshot;
 
 use super::{CacheLayer, entry::EntryKey, target};
@@ -51,10 +52,12 @@ impl PendingInvalidation {
             cache.shared.seen.note_purged(*key);
         }
         self.cache.spawn(async move {
-            let results = join_all(keys.iter().map(|key| cache.group.invalidate(key, cache.timeout))).await;
+            // The response waits for this, and the node goes on in the background if the owner stays away for longer.
+            let timeout = cache.timeout.min(FAILOVER_WAIT_DEFAULT);
+            let results = join_all(keys.iter().map(|key| cache.group.invalidate(key, timeout))).await;
             for result in results {
                 if let Err(error) = result {
-                    cache.warn(&error, "an invalidation failed, so a cached response may be stale until it expires");
+                    cache.warn(&error, "an invalidation is not confirmed, so a cached response may be stale");
                 }
             }
         })

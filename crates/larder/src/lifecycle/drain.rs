@@ -9,7 +9,7 @@ use futures_util::{
 use larder_core::{
     Group, Member, MemberState, Membership, Node,
     behind::Records,
-    internal::{StoppingNode, has_successor, is_listed_as_serving},
+    internal::{StoppingNode, finish_invalidations, has_successor, is_listed_as_serving},
     placement::Slot,
 };
 use tokio::{
@@ -30,6 +30,10 @@ const LAST_STEP_TIME_MIN: Duration = Duration::from_millis(100);
 /// slots back from it. Peers that never list it would wait for it with their invalidations (T2). Announcements normally
 /// arrive within milliseconds.
 const JOINER_STAY: Duration = Duration::from_millis(500);
+
+/// How long a node stays for its pending invalidations. A member that is neither back nor removed by then is in a static
+/// list, and may be away for hours.
+const INVALIDATIONS_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// A node that is about to leave.
 pub struct Drain<'a> {
@@ -96,6 +100,7 @@ impl Drain<'_> {
             never = announcement => never,
             served = serving => served,
         };
+        self.deliver_invalidations(budget.end - budget.leave - journal_time).await;
         self.report_slots_and_values(&stopping);
         leave(self.membership, budget.last_step_until(journal_time)).await;
         on_left();
@@ -208,6 +213,14 @@ impl Drain<'_> {
             tracing::warn!(
                 "no other node took over a change feed in time, so its group may be reloaded: raise the drain timeout"
             );
+        }
+    }
+
+    /// Waits for the pending invalidations, which no other node would repeat (T5).
+    async fn deliver_invalidations(&self, deadline: Instant) {
+        let until = deadline.min(Instant::now() + INVALIDATIONS_WAIT_MAX);
+        for group in self.node.groups() {
+            finish_invalidations(&group, until).await;
         }
     }
 

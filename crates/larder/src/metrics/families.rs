@@ -5,6 +5,7 @@ use std::fmt;
 use super::{ClientCounts, MetricFamily, MetricSources, MetricType};
 use larder_core::{
     Group, GroupConfig, MemberState,
+    internal::invalidation_backlog,
     stats::{
         Direction, GetOutcome, LoadErrorKind, LoadLockResult, LockResult, OriginStats, Protocol, RequestResult, Source,
         WriteResult,
@@ -356,6 +357,15 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         labels: &[],
         help: "Locks acquired through this node that are still held",
         read: |sources, samples| samples.gauge(&[], sources.locks.held().len() as u64),
+    },
+    MetricFamily {
+        name: "larder_invalidations_pending",
+        kind: MetricType::Gauge,
+        labels: &["group"],
+        help: "Invalidations that this node has accepted, and repeats until they arrive",
+        read: |sources, samples| {
+            sources.each_group(|name, group| samples.gauge(&[name], invalidation_backlog(group).pending))
+        },
     },
     MetricFamily {
         name: "larder_change_feed_connected",

@@ -78,8 +78,12 @@ impl Scripts {
 
     /// Forgets all scripts on all nodes. Fails if one is unreachable, because its scripts would spread again.
     pub(crate) async fn flush(&self, group: Option<&Group>) -> Result<()> {
-        let digests = self.clear();
         let peers = ScriptPeer::all(group);
+        // Without a quorum, those peers may be only a minority.
+        if let Some(group) = group {
+            group.node().check_quorum()?;
+        }
+        let digests = self.clear();
         try_join_all(Vec::from_iter(peers.iter().map(|peer| peer.forget_all(&digests)))).await.map(drop)
     }
 

@@ -1,14 +1,20 @@
 //! [`Keyspace`]: a client's database, with the commands that need more than one owner.
 
+use std::time::Duration;
+
+use futures_util::future::join_all;
 use indexmap::IndexSet;
 use larder_core::{
-    ErrorKind, Group, Key,
+    Error, ErrorKind, Group, Key,
     group::{GET_MANY_MAX, INVALIDATE_MANY_MAX, TIMEOUT_MAX},
     internal::{count_keys_with_prefix, has_one_owner},
     peer::Condition,
 };
 use larder_peer::security::{Caller, Permission};
-use tokio::{task::yield_now, time::Instant};
+use tokio::{
+    task::yield_now,
+    time::{Instant, sleep},
+};
 
 use super::atomic::{AtomicCommands, have_one_owner};
 use crate::{
@@ -25,6 +31,9 @@ const KEYS_MAX: usize = 1_000_000;
 
 /// How many keys `KEYS` asks for at once.
 const KEYS_PAGE_LEN: usize = 10_000;
+
+/// The pause before a flush scans again. A scan without any owner fails at once.
+const SCAN_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// So many keys are deleted in a second or two.
 const DELETED_KEYS_MAX: u64 = 100_000;
@@ -73,13 +82,9 @@ impl Keyspace<'_> {
         let (config, database) = (&self.server.config, self.server.databases.get(self.db)?);
         let names = config.groups.iter().chain(&config.prefixes).filter(|name| is_all || **name == database.group);
         let groups = names.map(|name| self.group(name, Permission::Write)).collect::<Result<Vec<_>>>()?;
-        for group in groups {
-            if is_all || may_flush_group(&group, database).await? {
-                group.invalidate_all(group.default_timeout()).await?;
-            } else {
-                delete_keys(&group, database).await?;
-            }
-        }
+        // The groups are flushed together, so that one that fails does not keep the others' values.
+        let flushes = Vec::from_iter(groups.iter().map(|group| flush_group(group, database, is_all)));
+        join_all(flushes).await.into_iter().collect::<Result<()>>()?;
         Ok(Reply::OK)
     }
 
@@ -181,12 +186,35 @@ async fn count_of_guests(group: &Group, database: &Database) -> Result<u64> {
     Ok(count_keys_with_prefix(group, SHARED_MARK, group.default_timeout()).await?)
 }
 
+async fn flush_group(group: &Group, database: &Database, is_all: bool) -> Result<()> {
+    if is_all || may_flush_group(group, database).await? {
+        return Ok(group.invalidate_all(group.default_timeout()).await?);
+    }
+    delete_keys(group, database).await
+}
+
+/// Repeats a scan for a flush while an owner is unreachable, for as long as an invalidation would be repeated.
+async fn wait_for_owners<T, F>(group: &Group, scan: impl Fn() -> F) -> Result<T>
+where
+    F: Future<Output = std::result::Result<T, Error>>,
+{
+    let deadline = Instant::now() + group.default_timeout();
+    loop {
+        match scan().await {
+            Err(error) if error.kind() == ErrorKind::OwnerUnreachable && Instant::now() < deadline => {
+                sleep(SCAN_RETRY_PAUSE).await;
+            }
+            result => return Ok(result?),
+        }
+    }
+}
+
 /// Returns whether `database` is emptied with its whole group. Another database that was empty may have just got its
 /// first key, so that is only done where deleting key by key would take too long.
 async fn may_flush_group(group: &Group, database: &Database) -> Result<bool> {
     Ok(!database.is_shared
         || database.prefix.is_empty()
-            && group.count_keys(group.default_timeout()).await? > DELETED_KEYS_MAX
+            && wait_for_owners(group, || group.count_keys(group.default_timeout())).await? > DELETED_KEYS_MAX
             && count_of_guests(group, database).await? == 0)
 }
 
@@ -194,10 +222,12 @@ async fn may_flush_group(group: &Group, database: &Database) -> Result<bool> {
 async fn delete_keys(group: &Group, database: &Database) -> Result<()> {
     let (mut cursor, start, timeout) = (0, Instant::now(), group.default_timeout());
     while start.elapsed() < TIMEOUT_MAX {
-        let mut page = group.scan(cursor, &database.prefix, KEYS_PAGE_LEN, timeout).await?;
+        let mut page = wait_for_owners(group, || group.scan(cursor, &database.prefix, KEYS_PAGE_LEN, timeout)).await?;
         page.keys.retain(|key| database.has(key.as_bytes()));
         for keys in page.keys.chunks(INVALIDATE_MANY_MAX) {
-            group.invalidate_many(keys, timeout).await?;
+            // The node repeats only these keys, and not those that the scan has yet to find.
+            let unfinished = |error: Error| Error::new(error.kind(), "some keys may be left: send the command again");
+            group.invalidate_many(keys, timeout).await.map_err(unfinished)?;
         }
         if page.cursor == 0 {
             return Ok(());

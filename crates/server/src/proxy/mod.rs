@@ -38,10 +38,11 @@ use larder::{
 };
 use larder_core::{Group, internal::RequestSpan};
 use larder_net::tls::server_config;
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpStream},
-    sync::{Semaphore, oneshot, watch},
+    sync::{oneshot, watch},
     task::JoinSet,
     time::{Instant, sleep, timeout},
 };
@@ -53,7 +54,7 @@ pub(crate) use self::stats::ProxyCounters;
 use self::{
     bodies::{ProxyBody, boxed, empty},
     forwarding::ProxyClient,
-    purge::{PURGES_MAX, is_purge},
+    purge::{Purge, is_purge},
     spool::Spool,
     stats::CacheOutcome,
     upstream::Upstream,
@@ -107,7 +108,7 @@ impl ProxyPort {
             node: OnceLock::new(),
             config: config.clone(),
             hidden_headers: config.hide_headers.iter().filter_map(|name| name.parse().ok()).collect(),
-            purges: Semaphore::new(PURGES_MAX),
+            early_purges: Mutex::default(),
             tls,
             limits,
         });
@@ -143,6 +144,7 @@ impl ProxyPort {
         let cache = layer.layer(self.proxy.upstream.clone());
         self.counters().layer.get_or_init(|| layer.clone());
         self.proxy.node.get_or_init(|| ProxyNode { layer, cache, group, api });
+        tokio::spawn(self.proxy.clone().run_early_purges());
         self.serve_until(shutdown).await
     }
 
@@ -175,8 +177,8 @@ struct Proxy {
     node: OnceLock<ProxyNode>,
     config: ProxyConfig,
     hidden_headers: Vec<HeaderName>,
-    /// Limits the purges that are under way.
-    purges: Semaphore,
+    /// The purges that wait for the node to start.
+    early_purges: Mutex<Vec<Purge>>,
     tls: Option<TlsAcceptor>,
     limits: HttpLimits,
 }
@@ -334,7 +336,13 @@ impl ProxyConnection {
         };
         let mut visit = PageVisit::begin(proxy, &request, host);
         let Some(node) = proxy.node.get() else {
-            let uncached = proxy.upstream.clone().call(request.map(boxed)).map(move |Ok(mut response)| {
+            let (head, body) = request.into_parts();
+            let change = (!head.method.is_safe()).then(|| head.clone());
+            let request = http::Request::from_parts(head, boxed(body));
+            let uncached = proxy.upstream.clone().call(request).map(move |Ok(mut response)| {
+                if let Some(change) = change.filter(|_| !response.status().is_client_error()) {
+                    proxy.purge_changed_page(change);
+                }
                 response.headers_mut().append(header::CACHE_STATUS, HeaderValue::from_static(WITHOUT_CACHE));
                 visit.finish(&mut response);
                 response.map(|body| proxy.relay(body, version))

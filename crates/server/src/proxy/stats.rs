@@ -60,11 +60,13 @@ pub(super) enum UpstreamResult {
 }
 
 /// The labels of [`PurgeResult`], in its order.
-const PURGE_RESULTS: [&str; 4] = ["ok", "forbidden", "unsupported", "failed"];
+const PURGE_RESULTS: [&str; 5] = ["ok", "deferred", "forbidden", "unsupported", "failed"];
 
 #[derive(Clone, Copy)]
 pub(super) enum PurgeResult {
     Ok,
+    /// The node repeats it in the background.
+    Deferred,
     Forbidden,
     Unsupported,
     Failed,
@@ -164,7 +166,7 @@ impl ProxyCounters {
     pub(super) fn count_purge(&self, result: PurgeResult, cause: String) {
         self.purges[result as usize].add(1);
         match result {
-            PurgeResult::Ok => {}
+            PurgeResult::Ok | PurgeResult::Deferred => {}
             PurgeResult::Forbidden => self.forbidden_purges.add("refused a purge", cause),
             PurgeResult::Unsupported | PurgeResult::Failed => self.purge_failures.add("a purge has failed", cause),
         }

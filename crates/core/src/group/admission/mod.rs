@@ -121,6 +121,7 @@ impl GroupAdmission {
         unreachable_error(&format!(
             "node {owner:?} owns the key but has no group {group:?}: try again once all nodes have it"
         ))
+        .into_group_missing_at_owner()
     }
 
     #[cfg(test)]

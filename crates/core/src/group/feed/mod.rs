@@ -7,7 +7,6 @@
 //! missed no change, and have invalidated all changes up to the subscription. If there is no such peer, the node
 //! invalidates the whole group.
 
-mod invalidation_queue;
 mod state;
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
@@ -49,11 +48,7 @@ impl FeedState {
     pub(super) async fn follow(&self, feed: Arc<dyn ChangeFeed>) -> Infallible {
         let state = Arc::default();
         let is_further = !self.register(&state);
-        let follower = FeedFollower { shared: self, feed, state, is_further };
-        tokio::select! {
-            never = follower.state.queue.run(self.cache.name(), &self.writes, &self.marks) => never,
-            never = follower.follow() => never,
-        }
+        FeedFollower { shared: self, feed, state, is_further }.follow().await
     }
 }
 
@@ -116,7 +111,7 @@ impl FeedFollower<'_> {
         self.state.beats.lock().clear();
         let replaced = async {
             if self.is_further || !self.is_vouched_for(since).await {
-                self.state.queue.add(Changed::Everything);
+                self.shared.invalidations.queue_change(Changed::Everything);
             }
             *self.state.phase.lock() = FeedPhase::Current;
             while !self.is_outranked_by(|peer| peer.is_candidate && peer.lag.is_some()).await {
@@ -130,7 +125,7 @@ impl FeedFollower<'_> {
                 biased;
                 () = &mut replaced => return Ok(()),
                 changed = changes.next() => {
-                    self.state.queue.add(changed.ok_or("the origin has closed the connection")??);
+                    self.shared.invalidations.queue_change(changed.ok_or("the origin has closed the connection")??);
                 }
                 // Only once all changes that have arrived are queued.
                 _ = beats.tick() => self.state.beat(),

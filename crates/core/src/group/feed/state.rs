@@ -13,10 +13,9 @@ use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::invalidation_queue::InvalidationQueue;
 use crate::{
     cluster::Cluster,
-    group::{cache::LocalCache, marks::GroupMarks, parts::GroupParts, write::WritePath},
+    group::{cache::LocalCache, invalidation::InvalidationPath, parts::GroupParts},
     message::{ControlCall, ControlReply, FeedStatus},
     ports::change_feed::SILENCE_MAX,
     types::CONCURRENT_CALLS_MAX,
@@ -33,7 +32,6 @@ const BEATS: usize = (SILENCE_MAX.as_millis() / BEAT_INTERVAL.as_millis()) as us
 
 #[derive(Default)]
 pub(super) struct FollowerState {
-    pub(super) queue: InvalidationQueue,
     pub(super) phase: Mutex<FeedPhase>,
     /// Why the last subscription failed.
     pub(super) error: Mutex<String>,
@@ -61,11 +59,11 @@ impl FollowerState {
         beats.push_back(Instant::now());
     }
 
-    fn lag(&self) -> Duration {
+    fn lag(&self, invalidations: &InvalidationPath) -> Duration {
         let beats = self.beats.lock();
         // A connection that had died by then would have reported it.
         let Some(alive_at) = beats.front().filter(|_| beats.len() == BEATS) else { return Duration::MAX };
-        alive_at.elapsed() + self.queue.backlog_age()
+        alive_at.elapsed() + invalidations.courier.stats().age
     }
 }
 
@@ -73,19 +71,17 @@ impl FollowerState {
 pub(crate) struct FeedState {
     pub(super) cluster: Arc<Cluster>,
     pub(super) cache: Arc<LocalCache>,
-    pub(super) marks: Arc<GroupMarks>,
-    pub(super) writes: Arc<WritePath>,
+    pub(super) invalidations: Arc<InvalidationPath>,
     follower: Mutex<Weak<FollowerState>>,
     is_leaving: AtomicBool,
 }
 
 impl FeedState {
-    pub(in crate::group) fn new(parts: &GroupParts, writes: &Arc<WritePath>) -> Self {
+    pub(in crate::group) fn new(parts: &GroupParts, invalidations: &Arc<InvalidationPath>) -> Self {
         Self {
             cluster: parts.cluster.clone(),
             cache: parts.cache.clone(),
-            marks: parts.marks.clone(),
-            writes: writes.clone(),
+            invalidations: invalidations.clone(),
             follower: Mutex::default(),
             is_leaving: AtomicBool::default(),
         }
@@ -109,7 +105,7 @@ impl FeedState {
         let phase = *follower.phase.lock();
         FeedStatus {
             is_candidate: phase != FeedPhase::Failed && !self.is_leaving.load(Relaxed),
-            lag: (phase == FeedPhase::Current).then(|| follower.lag()),
+            lag: (phase == FeedPhase::Current).then(|| follower.lag(&self.invalidations)),
         }
     }
 

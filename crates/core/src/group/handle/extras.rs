@@ -10,7 +10,10 @@ use super::Group;
 use crate::{
     Error, Key, Moment, Value,
     cluster::Peer,
-    group::edit::{BatchOwner, EditOrder, EditOutcomes, LocalEdit},
+    group::{
+        edit::{BatchOwner, EditOrder, EditOutcomes, LocalEdit},
+        invalidation::BacklogStats,
+    },
     message::EditCall,
     store::ItemTree,
     trace::{AttributeValue, OpenSpan, SpanHandle, SpanKind, TraceHeaders},
@@ -173,6 +176,25 @@ pub fn sample_keys(group: &Group) -> (Vec<(Key, Option<Duration>)>, f64) {
     };
     let weight = next.map_or(1.0, |_| store.stats().items() as f64 / f64::from(examined));
     (keys.into_iter().filter_map(with_ttl).collect(), weight)
+}
+
+/// Describes the invalidations that this node has not delivered yet.
+#[must_use]
+pub fn invalidation_backlog(group: &Group) -> BacklogStats {
+    group.invalidation_courier().stats()
+}
+
+/// Lets a stopping node deliver the group's pending invalidations until `deadline`, and logs those that are left.
+pub async fn finish_invalidations(group: &Group, deadline: Instant) {
+    let count = group.invalidation_courier().wait_until_delivered(deadline).await;
+    if count > 0 {
+        tracing::error!(
+            group = %group.name(),
+            count,
+            "this node stops with invalidations that have not reached every node: send them again, or invalidate the \
+             whole group, unless the missing member has restarted since"
+        );
+    }
 }
 
 /// Declares that the group's values can be made again although it has no origin, so that their loss is no error.

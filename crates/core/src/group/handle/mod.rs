@@ -21,6 +21,7 @@ use super::{
     handoff::GroupHandoff,
     host::GroupHost,
     hot::HotCopies,
+    invalidation::{InvalidationCourier, InvalidationPath},
     issuer::needless_ticket_error,
     marks::GroupMarks,
     merge::SplitMerger,
@@ -49,10 +50,17 @@ pub(super) struct GroupInner {
     pub(super) paths: GroupPaths,
 }
 
+impl Drop for GroupInner {
+    fn drop(&mut self) {
+        self.paths.invalidations.courier.close();
+    }
+}
+
 /// The types that run a group's requests. Each holds only parts, and paths that are listed before it.
 pub(crate) struct GroupPaths {
     pub(super) reads: Arc<ReadPath>,
     writes: Arc<WritePath>,
+    invalidations: Arc<InvalidationPath>,
     pub(crate) server: Arc<GetServer>,
     pub(crate) edits: Arc<EditPath>,
     pub(crate) flushes: Arc<FlushPath>,
@@ -68,17 +76,19 @@ impl GroupPaths {
     fn new(host: &GroupHost, parts: &GroupParts) -> Self {
         let reads = Arc::new(ReadPath::new(parts, LoadLocks::new(host, &parts.cache, &parts.handoff)));
         let writes = Arc::new(WritePath::new(parts));
+        let invalidations = Arc::new(InvalidationPath::new(parts, &reads, &writes));
         let ticket_calls = Arc::new(TicketCalls::new(parts, &writes));
         Self {
             server: Arc::new(GetServer::new(parts, &reads)),
             edits: Arc::new(EditPath::new(parts, &reads, &writes, &host.editors)),
-            flushes: Arc::new(FlushPath::new(parts, &writes)),
-            feed: FeedState::new(parts, &writes),
+            flushes: Arc::new(FlushPath::new(parts, &invalidations)),
+            feed: FeedState::new(parts, &invalidations),
             scanner: KeyScanner::new(parts),
             substitutes: Arc::new(Substitutes::new(parts, &reads, &ticket_calls)),
             fills: (!parts.cache.has_origin()).then(|| Arc::new(FillPath::new(parts, &reads, &writes, &ticket_calls))),
             reads,
             writes,
+            invalidations,
             ticket_calls,
         }
     }
@@ -143,6 +153,10 @@ impl Group {
 
     pub(crate) fn marks(&self) -> &GroupMarks {
         &self.0.parts.marks
+    }
+
+    pub(crate) fn invalidation_courier(&self) -> &InvalidationCourier {
+        &self.0.paths.invalidations.courier
     }
 
     pub(crate) fn handoff(&self) -> &GroupHandoff {
@@ -257,6 +271,7 @@ impl Group {
 
     /// Frees the entries and the flusher, although requests may still hold the group.
     pub(crate) fn release_resources(&self) {
+        self.invalidation_courier().close();
         self.0.parts.cache.detach_all_flights();
         self.0.parts.cache.clear_store();
         self.copies().into_iter().for_each(GroupCopies::close);

@@ -13,6 +13,7 @@ use crate::{
             Editor,
             built_in::{Increment, SetTtl},
         },
+        invalidation::KeyRemoval,
         marks::{MARKS_AT_ONCE_MAX, marks_for_tags},
         write::WriteOptions,
     },
@@ -58,20 +59,19 @@ impl Group {
         condition: Condition,
         timeout: Duration,
     ) -> Result<Option<Version>, Error> {
-        self.0
-            .paths
-            .writes
-            .write(key.as_ref(), WriteOp::Delete, WriteOptions { condition, timeout, ..WriteOptions::default() })
-            .await
+        self.write(key, WriteOp::Delete, WriteOptions { condition, timeout, ..WriteOptions::default() }).await
     }
 
     /// Removes `key` from the cache on all nodes. The origin is not modified.
     ///
     /// # Errors
     ///
-    /// Fails like [`put`](Self::put), but is also allowed in a read-only group.
+    /// - [`ErrorKind::Indeterminate`] if it was not confirmed in time. This node then repeats it in the background, as it
+    ///   does if the caller cancels. Without an origin, a repeat keeps the values that were written since.
+    /// - [`ErrorKind::Overloaded`] if the group has no origin, and too many invalidations are being repeated.
+    /// - [`ErrorKind::NoAuthority`] if this node has no quorum.
     pub async fn invalidate(&self, key: impl AsRef<[u8]>, timeout: Duration) -> Result<(), Error> {
-        self.0.paths.writes.invalidate(key.as_ref(), timeout).await
+        self.0.paths.invalidations.invalidate_key(key.as_ref(), KeyRemoval::PLAIN, timeout).await.map(drop)
     }
 
     /// Removes several keys from the cache on all nodes.
@@ -79,10 +79,10 @@ impl Group {
     /// # Errors
     ///
     /// Returns [`ErrorKind::Invalid`] and changes nothing if a key is malformed or there are more than
-    /// [`INVALIDATE_MANY_MAX`](crate::group::INVALIDATE_MANY_MAX). Otherwise returns the first error, and other keys
-    /// may already be invalidated.
+    /// [`INVALIDATE_MANY_MAX`](crate::group::INVALIDATE_MANY_MAX). Otherwise returns the first error, which does not
+    /// keep the other keys from being invalidated.
     pub async fn invalidate_many<K: AsRef<[u8]>>(&self, keys: &[K], timeout: Duration) -> Result<(), Error> {
-        self.0.paths.writes.invalidate_many(keys, timeout).await
+        self.0.paths.invalidations.invalidate_keys(keys, timeout).await
     }
 
     /// Performs a put, delete or invalidation with the given options.
@@ -96,6 +96,10 @@ impl Group {
         op: WriteOp,
         options: WriteOptions,
     ) -> Result<Option<Version>, Error> {
+        if self.0.paths.writes.is_invalidation(&op, options.condition) {
+            let removal = KeyRemoval { op, idempotency_key: options.idempotency_key };
+            return self.0.paths.invalidations.invalidate_key(key.as_ref(), removal, options.timeout).await;
+        }
         self.0.paths.writes.write(key.as_ref(), op, options).await
     }
 
@@ -153,14 +157,14 @@ impl Group {
     /// # Errors
     ///
     /// - [`ErrorKind::Invalid`] if there are more than [`MARKS_AT_ONCE_MAX`] tags, or the peer transport is HTTP.
-    /// - [`ErrorKind::Indeterminate`] if a member did not confirm in time. Some nodes may still cache the values.
+    /// - Otherwise as for [`invalidate`](Self::invalidate). Every member has to confirm.
     pub async fn invalidate_tags<T: AsRef<[u8]>>(&self, tags: &[T], timeout: Duration) -> Result<(), Error> {
         if tags.len() > MARKS_AT_ONCE_MAX {
             let message = format!("{} tags in one request: the limit is {MARKS_AT_ONCE_MAX}", tags.len());
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let marks = marks_for_tags(tags);
-        self.0.parts.cluster.runtime().run(|| self.0.parts.marks.invalidate(&marks, timeout)).await
+        self.0.paths.invalidations.invalidate_marks(marks, timeout).await
     }
 
     /// Invalidates every cached value of the group, on all nodes. The origin is not modified.
@@ -169,7 +173,7 @@ impl Group {
     ///
     /// As for [`invalidate_tags`](Self::invalidate_tags).
     pub async fn invalidate_all(&self, timeout: Duration) -> Result<(), Error> {
-        self.0.parts.cluster.runtime().run(|| self.0.parts.marks.invalidate(&[Mark::All], timeout)).await
+        self.0.paths.invalidations.invalidate_marks(vec![Mark::All], timeout).await
     }
 
     /// Invalidates the changes that `feed` reports, on all nodes, for as long as this future runs.

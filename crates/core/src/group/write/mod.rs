@@ -9,7 +9,7 @@ pub(crate) mod room;
 
 use std::{future::Future, sync::Arc, time::Duration};
 
-use futures_util::{StreamExt, TryStreamExt, future::BoxFuture, stream};
+use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
 pub(super) use self::batch::{WriteBatch, unconfirmed_error};
@@ -52,12 +52,6 @@ const WRITE_JITTER: f64 = 0.3;
 /// agree on a view. They also outlast [a peer's backoff](crate::health::BACK_OFF_MAX), so that a write reaches an owner
 /// that has just come back.
 const WRITE_TRIES_MAX: u32 = 6;
-
-/// The maximum number of keys in one [`Group::invalidate_many`](crate::Group::invalidate_many).
-pub const INVALIDATE_MANY_MAX: usize = 1_000;
-
-/// How many keys of a batch are invalidated concurrently.
-const INVALIDATE_CONCURRENCY_MAX: usize = 256;
 
 /// The condition, idempotency key and timeout of a write.
 ///
@@ -177,27 +171,23 @@ impl WritePath {
         }
     }
 
-    pub(super) async fn invalidate(self: &Arc<Self>, key: &[u8], timeout: Duration) -> Result<(), Error> {
-        let options = WriteOptions { timeout, ..WriteOptions::default() };
-        self.write(key, WriteOp::Invalidate { ends_guard: false }, options).await.map(drop)
+    /// Routes a write that its caller repeats, so that a failure does not count as a failed request.
+    pub(super) async fn attempt_write(self: &Arc<Self>, write: PeerWrite) -> Result<Option<Version>, Error> {
+        self.check_write(&write)?;
+        self.route_own_write(self.spans.start_write(&write), write).await
     }
 
-    pub(super) async fn invalidate_many<K: AsRef<[u8]>>(
-        self: &Arc<Self>,
-        keys: &[K],
-        timeout: Duration,
-    ) -> Result<(), Error> {
-        if keys.len() > INVALIDATE_MANY_MAX {
-            let message = format!("{} keys in one request: the limit is {INVALIDATE_MANY_MAX}", keys.len());
-            return Err(Error::new(ErrorKind::Invalid, message));
-        }
-        keys.iter().try_for_each(|key| Key::check(key.as_ref()))?;
-        let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
-        let invalidate =
-            async |key: &K| self.invalidate(key.as_ref(), deadline.saturating_duration_since(Instant::now())).await;
-        let invalidations: Vec<_> = keys.iter().map(invalidate).collect();
-        // Concurrent invalidations for the same owner share frames.
-        stream::iter(invalidations).buffer_unordered(INVALIDATE_CONCURRENCY_MAX).try_collect::<()>().await
+    /// Returns whether a caller's write only drops what is cached. So does a delete that doesn't reach the origin.
+    #[inline]
+    pub(super) fn is_invalidation(&self, op: &WriteOp, condition: Condition) -> bool {
+        let drops_cached = match op {
+            WriteOp::Put { .. } => false,
+            WriteOp::Delete => {
+                self.cache.is_reproducible() && !self.origin.is_writable() && !self.cache.writes_behind()
+            }
+            WriteOp::Invalidate { ends_guard } => !ends_guard,
+        };
+        drops_cached && condition == Condition::Always
     }
 
     /// Writes for a loader or a writer.

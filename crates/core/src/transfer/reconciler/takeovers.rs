@@ -84,7 +84,9 @@ impl Reconciler {
         let members = view.peer_names();
         let replies = stream::iter(members).map(tell).buffer_unordered(CONCURRENT_CALLS_MAX);
         // This node goes last, so that it also notices a view change during the round.
-        replies.all(ready).await && self.handle_takeover_notice(view.digest(), slots).is_ok()
+        replies.all(ready).await
+            && self.cluster.check_quorum_of(view).is_ok()
+            && self.handle_takeover_notice(view.digest(), slots).is_ok()
     }
 
     /// Handles the news that two nodes may have served `slots` at once. Eventual groups with an origin reload them, and

@@ -78,6 +78,12 @@ impl FeedCluster {
         self.followers.push(tokio::spawn(async move { match follower.await {} }).abort_handle());
     }
 
+    /// Ends a node's subscription, and its repeats of the changes that it has received.
+    fn crash(&self, index: usize) {
+        self.followers[index].abort();
+        self.cluster.nodes[index].close_groups(&["g".into()]).unwrap();
+    }
+
     fn listener(&self) -> usize {
         self.cluster.groups.iter().position(|group| group.is_feed_connected() == Some(true)).unwrap()
     }
@@ -186,10 +192,10 @@ async fn listener_does_not_vouch_for_an_invalidation_that_never_reached_the_owne
     cluster.kill(2);
     feed.change(&key, "new");
     sleep(SETTLE_TIME).await;
-    fixture.followers[0].abort();
+    fixture.crash(0);
     fixture.follow(3);
     sleep(SETTLE_TIME).await;
-    fixture.followers[1].abort();
+    fixture.crash(1);
     sleep(SETTLE_TIME).await;
     let cluster = &fixture.cluster;
     cluster.reconnect(2);

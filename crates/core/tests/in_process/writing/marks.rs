@@ -34,11 +34,11 @@ pub(crate) fn many_tags_ending_in(name: &str) -> TagList {
         .unwrap()
 }
 
-async fn put(cluster: &Cluster, key: &str, tags: &[&str]) {
+pub(super) async fn put(cluster: &Cluster, key: &str, tags: &[&str]) {
     cluster.groups[0].put(key, tagged("v", tags), None, Condition::Always, TIMEOUT).await.unwrap();
 }
 
-async fn has_value(cluster: &Cluster, index: usize, key: &str) -> bool {
+pub(super) async fn has_value(cluster: &Cluster, index: usize, key: &str) -> bool {
     cluster.get(index, key).await.unwrap().value.is_some()
 }
 
@@ -231,7 +231,7 @@ impl Clock for SkewedClock {
 }
 
 /// Starts four serving nodes. The wall clock of node 1 runs ahead.
-async fn cluster_with_skewed_clock() -> Cluster {
+pub(super) async fn cluster_with_skewed_clock() -> Cluster {
     let (names, clock) = (names(5), TokioClock::new());
     let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);
     let clock = |index| -> Arc<dyn Clock> { if index == 1 { Arc::new(SkewedClock(clock)) } else { Arc::new(clock) } };

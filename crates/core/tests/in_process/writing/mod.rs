@@ -6,6 +6,7 @@ mod changes;
 mod edits;
 pub(crate) mod marks;
 mod read_back;
+mod repeated_invalidations;
 mod write_through;
 mod writes;
 pub(crate) mod writes_across_views;

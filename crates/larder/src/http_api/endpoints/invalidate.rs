@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use base64::{Engine, engine::general_purpose::STANDARD};
+use futures_util::future::{join_all, join3};
 use larder_core::{Group, group::MARKS_AT_ONCE_MAX};
 use serde::Deserialize;
 
@@ -29,7 +30,7 @@ struct InvalidateRequest {
     all: bool,
 }
 
-/// Performs the invalidations in `body`. `time_remaining` provides the timeout for each step.
+/// Performs the invalidations in `body`. `time_remaining` provides the timeout.
 pub(crate) async fn execute(group: &Group, body: &[u8], time_remaining: impl Fn() -> Duration) -> Result<(), Problem> {
     let InvalidateRequest { keys, keys_b64, tags, urls, prefixes, all } = parse(body)?;
     let mut tags = Vec::from_iter(tags.iter().map(|tag| tag.as_bytes().trim_ascii().to_vec()));
@@ -44,13 +45,12 @@ pub(crate) async fn execute(group: &Group, body: &[u8], time_remaining: impl Fn(
         STANDARD.decode(key).map_err(|_| Problem::bad_request("One of keys_b64 is not Base64, padded (RFC 4648)."))
     });
     let keys = keys.into_iter().map(|key| Ok(key.into_bytes())).chain(decoded).collect::<Result<Vec<_>, Problem>>()?;
-    if all {
-        group.invalidate_all(time_remaining()).await?;
-    }
-    for tags in tags.chunks(MARKS_AT_ONCE_MAX) {
-        group.invalidate_tags(tags, time_remaining()).await?;
-    }
-    Ok(group.invalidate_many(&keys, time_remaining()).await?)
+    // The parts run together, so that one that fails or waits does not keep the others from being accepted.
+    let timeout = time_remaining();
+    let whole_group = async { if all { group.invalidate_all(timeout).await } else { Ok(()) } };
+    let tags = join_all(tags.chunks(MARKS_AT_ONCE_MAX).map(|tags| group.invalidate_tags(tags, timeout)));
+    let (whole_group, tags, keys) = join3(whole_group, tags, group.invalidate_many(&keys, timeout)).await;
+    Ok(keys.and(whole_group).and(tags.into_iter().collect::<Result<(), _>>())?)
 }
 
 /// Returns the host of a page's URL, and its path and query. The scheme is optional, because a purge covers both.

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, mem, time::Duration};
 use humantime::format_duration;
 use larder_core::{
     ErrorKind, Excerpt, Group, MemberState,
-    internal::{check_sharding, copy_stats, refused_locks, rejects_when_full},
+    internal::{check_sharding, copy_stats, invalidation_backlog, refused_locks, rejects_when_full},
     stats::{Failures, RequestResult},
 };
 use tokio::time::Instant;
@@ -46,6 +46,9 @@ const FREE_PARTS: u64 = 10;
 
 /// How long a write may wait beyond its group's `write_delay`.
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// How long an invalidation may be pending. A failover is over by then.
+const INVALIDATION_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// How long before its end a certificate is due, as in the alert.
 const RENEWAL_SECONDS: i64 = 7 * 86_400;
@@ -96,6 +99,7 @@ impl NodeChecks {
         let mut other_letters = console.journal.as_ref().map_or(0, |journal| journal.stats().held.dead_letters);
         for group in node.groups() {
             check.requests(&group);
+            check.invalidations(&group);
             check.evictions(&group);
             match check_sharding(&group) {
                 Ok(()) => check.copies(&group),
@@ -266,6 +270,14 @@ impl NodeCheck<'_> {
         }
         if let Some(error) = group.feed_failure() {
             self.found(FindingKind::ChangeFeed.of_group(group), 1, Some(error));
+        }
+    }
+
+    fn invalidations(&mut self, group: &Group) {
+        let backlog = invalidation_backlog(group);
+        if backlog.is_full || backlog.age > INVALIDATION_TIME_MAX + group.config().hot_lease {
+            let detail = backlog.is_full.then(|| "the backlog is full, so new invalidations are refused".to_owned());
+            self.found(FindingKind::Invalidations.of_group(group), backlog.pending, detail);
         }
     }
 

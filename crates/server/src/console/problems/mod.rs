@@ -35,6 +35,7 @@ pub(super) enum FindingKind {
     Origin,
     Upstream,
     ChangeFeed,
+    Invalidations,
     Gets,
     Writes,
     Evictions,
@@ -56,8 +57,9 @@ pub(super) enum FindingKind {
 
 impl FindingKind {
     /// Each kind with its label in the metrics and its alert. A doubtful setting is no reason for an alert, nor is
-    /// a wait that ends by itself. A purge fails because of a setting, or of a member that has its own alert.
-    const KNOWN: [(Self, &str, &str); 23] = [
+    /// a wait that ends by itself. A purge fails because of a setting, and an invalidation waits for a member that has its
+    /// own alert.
+    const KNOWN: [(Self, &str, &str); 24] = [
         (Self::Recovery, "recovery", "LarderRecoveryWaiting"),
         (Self::Member, "member", "LarderNodeUnreachable"),
         (Self::Crash, "crash", "LarderNodeDown"),
@@ -69,6 +71,7 @@ impl FindingKind {
         (Self::Origin, "origin", "LarderOriginErrors"),
         (Self::Upstream, "upstream", "LarderUpstreamErrors"),
         (Self::ChangeFeed, "change_feed", "LarderChangeFeedDown"),
+        (Self::Invalidations, "invalidations", ""),
         (Self::Gets, "gets", "LarderRequestsFailing"),
         (Self::Writes, "writes", "LarderRequestsFailing"),
         (Self::Evictions, "evictions", "LarderValuesEvicted"),
@@ -99,6 +102,9 @@ impl FindingKind {
         }
         if self == Self::AwaitedSlots {
             return format!("{MANUAL}/reference/failures.md#limits-of-a-second-copy");
+        }
+        if self == Self::Invalidations {
+            return format!("{MANUAL}/concepts/consistency.md#when-an-invalidation-fails");
         }
         if self == Self::Locks {
             return format!("{MANUAL}/concepts/locks.md#after-a-crash");
@@ -155,6 +161,9 @@ impl FindingKind {
             }
             Self::Unsupported => {
                 "The log has the reasons. If keys live on different nodes, set `sharded = false` for their group. Otherwise keep that part of the application on Redis. This notice ends 5 minutes after the last one."
+            }
+            Self::Invalidations => {
+                "Bring the unreachable member back, or remove it. Clients may get old values until then. Don't stop the nodes that list this: only they can repeat the invalidations."
             }
             Self::Purges => {
                 "Visitors may get old pages: purge them with `larder invalidate`. If a pattern is not supported, have the plugin send URLs, directories or tags. This notice ends 10 minutes after the last one."
@@ -249,6 +258,7 @@ impl Finding {
             FindingKind::Unsupported => {
                 format!("Redis clients have sent {} that Larder does not support", counted("request"))
             }
+            FindingKind::Invalidations => format!("The group {name} has {}", counted("undelivered invalidation")),
             FindingKind::Purges => format!("The proxy could not carry out {}", counted("purge")),
             FindingKind::Reload => "The last reload of the configuration failed".to_owned(),
             FindingKind::Certificate => format!("The certificate of {name} needs renewal"),
@@ -338,6 +348,7 @@ mod tests {
                         == !matches!(
                             kind,
                             FindingKind::Locks
+                                | FindingKind::Invalidations
                                 | FindingKind::Purges
                                 | FindingKind::Sharding
                                 | FindingKind::Unsupported

@@ -1,31 +1,32 @@
 //! Answers the purges that an application's plugins send to the proxy's port.
 //!
 //! Most plugins neither wait for the response nor repeat a purge that has failed. So a purge goes on without its client,
-//! and is retried until a failed member has been removed.
+//! and the node repeats it like any invalidation. A node that is still starting keeps it until it has joined.
 
 mod scope;
 mod sender;
 
-use std::{sync::Arc, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
+use futures_util::future::join_all;
 use http::{Method, StatusCode, request::Parts};
 use larder::internal::{tags_of_page, tags_of_prefix};
 use larder_core::{Error, ErrorKind, Excerpt, group::MARKS_AT_ONCE_MAX};
-use tokio::time::{Instant, sleep, timeout};
 
 use self::{scope::PurgeScope, sender::check_sender};
-use super::{Proxy, ProxyConnection, ProxyResponse, stats::PurgeResult, text};
+use super::{Proxy, ProxyConnection, ProxyNode, ProxyResponse, stats::PurgeResult, text};
 use crate::http::Request;
 
-/// The most purges under way on a node. An edit causes a few dozen, which normally take a millisecond each.
-pub(super) const PURGES_MAX: usize = 4_096;
+/// The most purges that wait for the node to start. An edit causes a few dozen. Beyond this, everything is purged.
+const EARLY_PURGES_MAX: usize = 4_096;
 
-/// How long one attempt may take, and how long the client waits.
-const ATTEMPT_TIME_MAX: Duration = Duration::from_secs(5);
+/// How long the client waits.
+const PURGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a purge is retried, and how often. A registry removes a dead member well within this time.
-const RETRY_TIME_MAX: Duration = Duration::from_secs(60);
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+pub(super) struct Purge {
+    request: Parts,
+    scope: PurgeScope,
+}
 
 pub(super) fn is_purge(method: &Method) -> bool {
     matches!(method.as_str(), "PURGE" | "BAN" | "URLPURGE" | "URIBAN")
@@ -52,45 +53,76 @@ impl ProxyConnection {
                 return text(StatusCode::BAD_REQUEST, advice);
             }
         };
-        match timeout(ATTEMPT_TIME_MAX, tokio::spawn(proxy.clone().purge(request, scope))).await {
-            Ok(Ok(true)) => text(StatusCode::OK, "Purged.\n"),
-            Ok(_) => text(StatusCode::SERVICE_UNAVAILABLE, "The purge has failed. Send it again.\n"),
-            Err(_) => text(StatusCode::GATEWAY_TIMEOUT, "The purge has not reached every node yet. Send it again.\n"),
+        match tokio::spawn(proxy.clone().purge(Purge { request, scope })).await {
+            Ok(PurgeResult::Ok) => text(StatusCode::OK, "Purged.\n"),
+            Ok(PurgeResult::Deferred) => {
+                text(StatusCode::GATEWAY_TIMEOUT, "The purge has not reached every node yet, and is being repeated.\n")
+            }
+            Ok(_) | Err(_) => text(StatusCode::SERVICE_UNAVAILABLE, "The purge has failed. Send it again.\n"),
         }
     }
 }
 
 impl Proxy {
-    /// Returns whether the purge has reached every node.
-    async fn purge(self: Arc<Self>, request: Parts, scope: PurgeScope) -> bool {
-        let counters = self.upstream.counters();
-        let Ok(_running) = self.purges.try_acquire() else {
-            counters.count_purge(PurgeResult::Failed, "too many purges are under way".into());
-            return false;
+    /// Carries out a client's purge, and counts its result.
+    async fn purge(self: Arc<Self>, purge: Purge) -> PurgeResult {
+        let (result, cause) = if let Some(node) = self.node.get() {
+            purge.run(node).await
+        } else {
+            self.purge_once_started(purge);
+            (PurgeResult::Deferred, String::new())
         };
-        let started_at = Instant::now();
-        while let Err(error) = self.try_purge(&request, &scope).await {
-            if error.kind() == ErrorKind::Invalid || started_at.elapsed() >= RETRY_TIME_MAX {
-                counters.count_purge(PurgeResult::Failed, error.message().into());
-                return false;
-            }
-            sleep(RETRY_PAUSE).await;
-        }
-        counters.count_purge(PurgeResult::Ok, String::new());
-        true
+        self.upstream.counters().count_purge(result, cause);
+        result
     }
 
-    async fn try_purge(&self, request: &Parts, scope: &PurgeScope) -> Result<(), Error> {
-        let node = self.node.get().ok_or_else(|| Error::new(ErrorKind::NoAuthority, "the node is still starting"))?;
-        let tags = match scope {
-            PurgeScope::Page(target) => tags_of_page(&node.layer, request, target),
-            PurgeScope::Prefix(prefix) => tags_of_prefix(&node.layer, request, prefix)?,
-            PurgeScope::Tags(tags) => tags.iter().map(|tag| tag.as_bytes().to_vec()).collect(),
-            PurgeScope::Everything => return node.group.invalidate_all(ATTEMPT_TIME_MAX).await,
-        };
-        for tags in tags.chunks(MARKS_AT_ONCE_MAX) {
-            node.group.invalidate_tags(tags, ATTEMPT_TIME_MAX).await?;
+    /// Purges the page of an unsafe request that went past the cache, because the node had not started.
+    pub(super) fn purge_changed_page(self: &Arc<Self>, request: Parts) {
+        let target = request.uri.path_and_query().map_or("/", |target| target.as_str()).to_owned();
+        self.purge_once_started(Purge { request, scope: PurgeScope::Page(target) });
+    }
+
+    fn purge_once_started(self: &Arc<Self>, mut purge: Purge) {
+        let mut early = self.early_purges.lock();
+        if early.len() == EARLY_PURGES_MAX {
+            early.clear();
+            purge.scope = PurgeScope::Everything;
         }
-        Ok(())
+        early.push(purge);
+        drop(early);
+        // The node may have started meanwhile.
+        tokio::spawn(self.clone().run_early_purges());
+    }
+
+    /// Carries out the purges that have waited for the node, if it has started.
+    pub(super) async fn run_early_purges(self: Arc<Self>) {
+        let Some(node) = self.node.get() else { return };
+        let early = mem::take(&mut *self.early_purges.lock());
+        for (result, cause) in join_all(Vec::from_iter(early.iter().map(|purge| purge.run(node)))).await {
+            if matches!(result, PurgeResult::Failed) {
+                self.upstream.counters().count_purge(result, cause);
+            }
+        }
+    }
+}
+
+impl Purge {
+    /// Returns the result, and the cause of a failure.
+    async fn run(&self, node: &ProxyNode) -> (PurgeResult, String) {
+        let Err(error) = self.invalidate(node).await else { return (PurgeResult::Ok, String::new()) };
+        let is_repeated = matches!(error.kind(), ErrorKind::Indeterminate | ErrorKind::NoAuthority);
+        let result = if is_repeated { PurgeResult::Deferred } else { PurgeResult::Failed };
+        (result, error.message().into())
+    }
+
+    async fn invalidate(&self, node: &ProxyNode) -> Result<(), Error> {
+        let tags = match &self.scope {
+            PurgeScope::Page(target) => tags_of_page(&node.layer, &self.request, target),
+            PurgeScope::Prefix(prefix) => tags_of_prefix(&node.layer, &self.request, prefix)?,
+            PurgeScope::Tags(tags) => tags.iter().map(|tag| tag.as_bytes().to_vec()).collect(),
+            PurgeScope::Everything => return node.group.invalidate_all(PURGE_TIMEOUT).await,
+        };
+        let parts = tags.chunks(MARKS_AT_ONCE_MAX).map(|tags| node.group.invalidate_tags(tags, PURGE_TIMEOUT));
+        join_all(Vec::from_iter(parts)).await.into_iter().collect()
     }
 }

@@ -46,6 +46,7 @@ async fn each_problem_is_named_within_ten_seconds_and_gone_once_fixed() {
         failing_origin().boxed_local(),
         dead_change_feed().boxed_local(),
         stalled_flush_and_dead_letter().boxed_local(),
+        undelivered_invalidations().boxed_local(),
         two_lost_members().boxed_local(),
         lost_member_of_an_idle_http_cluster().boxed_local(),
         failed_reload_and_old_certificate().boxed_local(),
@@ -128,6 +129,17 @@ async fn two_lost_members() {
     wait_until("the claims", has_all_slots).await;
     assert_eq!(cluster[0].post_admin("/v1/takeover").await.status, 200);
     all_gone(&cluster[0], "the takeover").await;
+}
+
+async fn undelivered_invalidations() {
+    let mut cluster = Cluster::start(TransportKind::Grpc, 2, "[groups.g]").await;
+    let body = json!({ "tags": ["t"], "keys": [cluster.key_owned_by(1, "k").await] }).to_string();
+    cluster[1].kill();
+    assert_eq!(cluster[0].send(request(Method::POST, "/v1/groups/g/invalidate", &[], body)).await.status, 504);
+    assert_eq!(named(&cluster[0], "invalidations").await["group"], GROUP);
+    assert_eq!(cluster[0].metric("larder_invalidations_pending").await, 2);
+    cluster.restart(1).await;
+    all_gone(&cluster[0], "the delivery").await;
 }
 
 async fn lost_member_of_an_idle_http_cluster() {

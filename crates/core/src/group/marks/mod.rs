@@ -8,13 +8,15 @@
 //! 2. It raises the marks to that timestamp on every member.
 //!
 //! A higher mark invalidates everything that a lower one does, so concurrent invalidations never conflict or retry.
+//! This module makes single attempts, and `invalidation/` repeats them.
 //!
 //! Nodes exchange all their marks when they discover each other, so that a node catches up after joining or after a
 //! partition.
 
+mod cutoff;
+
 use std::{
     collections::BTreeSet,
-    mem,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -23,14 +25,16 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
+pub(super) use self::cutoff::Cutoff;
 use super::{cache::LocalCache, host::GroupHost};
 use crate::{
-    Error, ErrorKind, Peer, View,
+    Error, ErrorKind, Moment, Peer, View,
     cluster::Cluster,
-    message::{ControlCall, ControlReply, MARKS_MAX, PeerError, TIMEOUT_MAX},
-    ownership::{Authority, SlotGate},
+    message::{ControlCall, ControlReply, MARKS_MAX},
+    ownership::Authority,
     store::{Mark, NAMES_PER_NUMBER_MAX, TAG_COUNT, Tag},
     types::HybridTime,
 };
@@ -44,23 +48,8 @@ pub(crate) const FAN_OUT_MAX: usize = 64;
 /// How long to wait for a member's reply before retrying.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The delay before retrying members that did not reply. Jitter shortens it by up to half.
+/// The delay before an exchange of marks is retried. Jitter shortens it by up to half.
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
-
-/// Which members must report their clocks before an attempt invalidates anything. In both cases the caller sees success
-/// only when all members have responded.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum MarkQuorum {
-    /// Invalidate on whichever members respond. Used first, so that a dead member cannot keep stale values alive on the
-    /// others.
-    Any,
-    /// Invalidate only if all members respond. Used for retries, which would otherwise keep emptying the cache while a
-    /// member is down.
-    All,
-}
-
-/// The name of a member that did not answer in time. This node's own means that the registry did not confirm its view.
-struct UnresponsiveMember(Arc<str>);
 
 /// Returns the distinct marks that `tags` hash to.
 pub(super) fn marks_for_tags<T: AsRef<[u8]>>(tags: &[T]) -> Vec<Mark> {
@@ -72,13 +61,14 @@ pub(super) fn marks_for_tags<T: AsRef<[u8]>>(tags: &[T]) -> Vec<Mark> {
 pub(crate) struct GroupMarks {
     cluster: Arc<Cluster>,
     authority: Arc<Authority>,
-    gate: Arc<SlotGate>,
     cache: Arc<LocalCache>,
     /// Whether the group has fetched the marks of the members that existed when it was opened.
     is_synced: AtomicBool,
     is_frozen: AtomicBool,
     /// Incremented each time marks are raised on this node.
     epoch: AtomicU64,
+    /// Held while marks are raised, so that a mark which is found raised has also sealed the loads.
+    raising: Mutex<()>,
 }
 
 impl GroupMarks {
@@ -86,65 +76,44 @@ impl GroupMarks {
         Self {
             cluster: host.cluster.clone(),
             authority: host.authority.clone(),
-            gate: host.gate.clone(),
             cache: cache.clone(),
             is_synced: AtomicBool::default(),
             is_frozen: AtomicBool::default(),
             epoch: AtomicU64::default(),
+            raising: Mutex::default(),
         }
     }
 
-    pub(super) async fn invalidate(&self, marks: &[Mark], timeout: Duration) -> Result<(), Error> {
-        let (deadline, mut quorum) = (Instant::now() + timeout.min(TIMEOUT_MAX), MarkQuorum::Any);
-        if !self.cluster.has_quorum() {
-            // A node that has just started or resumed gets its quorum within a round trip.
-            let _in_time = timeout_at(deadline, self.gate.confirm_membership()).await;
-        }
-        self.cluster.check_running()?;
-        self.cache.check_sharding()?;
-        loop {
-            match self.try_invalidate(mem::replace(&mut quorum, MarkQuorum::All), marks, deadline).await {
-                // Retry, since the unresponsive node may soon be removed from the view.
-                Err(error) if error.kind() == ErrorKind::Indeterminate && Instant::now() + RETRY_BACKOFF < deadline => {
-                    self.back_off().await;
-                }
-                done => return done,
-            }
-        }
-    }
-
-    /// Makes one attempt to invalidate tags or the whole group.
+    /// Makes one attempt to invalidate the tags or the group that `marks` stand for on every member, including this
+    /// node. The members that respond apply it even if others don't, so that a dead one keeps no stale values alive.
     pub(super) async fn try_invalidate(
         &self,
-        quorum: MarkQuorum,
         marks: &[Mark],
+        cutoff: &mut Cutoff,
+        is_repeat: bool,
         deadline: Instant,
     ) -> Result<(), Error> {
-        if marks.is_empty() {
-            return Ok(());
-        }
         if !self.cluster.can_broadcast_marks() {
             let message = "tags and whole groups can't be invalidated over the HTTP peer transport: \
                            invalidate keys, or set node.transport to \"grpc\"";
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        let message = match self.raise_on_all_members(quorum, marks, deadline).await {
-            // Unlike a load, this exchange ensures that a scan that starts later sees the raised marks.
-            Ok(()) if self.is_frozen.fetch_or(false, Ordering::AcqRel) => {
-                let message = "the node has stopped and saved the values: invalidate them again after its restart";
-                return Err(Error::new(ErrorKind::Draining, message));
-            }
-            Ok(()) => return Ok(()),
-            Err(UnresponsiveMember(unheard)) if unheard == *self.cluster.name() => {
-                "the registry did not confirm this node's member list, so other nodes may still cache the values: \
-                 try again, or on another node"
-                    .to_owned()
-            }
-            Err(UnresponsiveMember(unheard)) => {
-                format!("node {unheard:?} did not confirm the invalidation and may still cache the values: try again")
-            }
-        };
-        Err(Error::new(ErrorKind::Indeterminate, message))
+        let view = self.cluster.view();
+        let started_at = self.cache.now();
+        // Reserve half the time for raising the marks, in case a member does not respond.
+        let clock_deadline = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
+        let clocks = self.settle_cutoff(&view, cutoff, is_repeat, clock_deadline).await;
+        let to = cutoff.time;
+        self.raise_locally(marks.iter().map(|mark| (*mark, to)));
+        let call = || ControlCall::Raise { group: self.cache.peer_name().clone(), marks: marks.to_vec(), to };
+        self.broadcast(&view, deadline, call, |reply| matches!(reply, ControlReply::Raised { .. })).await?;
+        clocks?;
+        // Unlike a load, this exchange ensures that a scan that starts later sees the raised marks.
+        if self.is_frozen.fetch_or(false, Ordering::AcqRel) {
+            let message = "the node has stopped and saved the values: invalidate them again after its restart";
+            return Err(Error::new(ErrorKind::Draining, message));
+        }
+        self.confirm_members(&view, started_at, deadline).await
     }
 
     /// Acknowledges no more invalidations, because the entries are about to be saved for a restart (N1).
@@ -152,64 +121,84 @@ impl GroupMarks {
         self.is_frozen.swap(true, Ordering::AcqRel);
     }
 
-    /// Invalidates the tags or group that `marks` stand for on every member, including this node.
-    async fn raise_on_all_members(
+    pub(super) fn is_frozen(&self) -> bool {
+        self.is_frozen.load(Ordering::Acquire)
+    }
+
+    /// Moves `cutoff` past the start of every load before the invalidation. Fails if a member's clock is still unknown.
+    ///
+    /// The present time is always late enough, but also removes newer values. A repeat uses it only if those can be
+    /// loaded again, and only once per view, or it would keep emptying the cache while a member is down.
+    async fn settle_cutoff(
         &self,
-        quorum: MarkQuorum,
-        marks: &[Mark],
+        view: &View,
+        cutoff: &mut Cutoff,
+        is_repeat: bool,
         deadline: Instant,
-    ) -> Result<(), UnresponsiveMember> {
-        let is_first = quorum == MarkQuorum::Any;
-        // A joining node that has already fetched past invalidations would miss this one. Retry once it is a member.
-        if let Some(joiner) = self.cluster.pending_joiner().filter(|_| !is_first) {
-            return Err(UnresponsiveMember(joiner));
+    ) -> Result<(), Error> {
+        let is_reproducible = self.cache.is_reproducible();
+        if cutoff.agreed_under.is_some_and(|number| number == view.number() || !is_reproducible) {
+            return Ok(());
         }
-        // Reserve half the time for raising the marks, in case a member does not respond.
-        let clock_deadline =
-            if is_first { deadline - deadline.saturating_duration_since(Instant::now()) / 2 } else { deadline };
-        let (view, started_at) = (self.cluster.view(), self.cache.now());
+        let note = |reading| {
+            if is_repeat {
+                cutoff.allow_for_clock(reading, self.cache.now());
+            } else {
+                cutoff.time = cutoff.time.max(reading);
+            }
+        };
+        self.read_clocks(view, deadline, note).await?;
+        if is_reproducible || !is_repeat {
+            cutoff.time = self.cluster.next_version().reading();
+        }
+        cutoff.agreed_under = Some(view.number());
+        Ok(())
+    }
+
+    /// Passes the time of each peer to `note` as it arrives, after this node's clock has advanced past it.
+    pub(super) async fn read_clocks(
+        &self,
+        view: &View,
+        deadline: Instant,
+        mut note: impl FnMut(HybridTime),
+    ) -> Result<(), Error> {
         let observe = |reply| match reply {
-            ControlReply::Clock { reading } => self.cluster.identity().observe(reading).is_ok(),
+            ControlReply::Clock { reading } if self.cluster.identity().observe(reading).is_ok() => {
+                note(reading);
+                true
+            }
             _ => false,
         };
-        let clocks = self.broadcast(&view, clock_deadline, || ControlCall::Clock, observe).await;
-        if !is_first && clocks.is_err() {
-            return clocks;
-        }
-        // This timestamp is later than the start of every load so far, on any member.
-        let to = self.cluster.next_version().reading();
-        self.raise_locally(marks.iter().map(|mark| (*mark, to)));
-        let call = || ControlCall::Raise { group: self.cache.peer_name().clone(), marks: marks.to_vec(), to };
-        let raise = || self.broadcast(&view, deadline, call, |reply| matches!(reply, ControlReply::Raised { .. }));
-        let mut raised = raise().await;
+        self.broadcast(view, deadline, || ControlCall::Clock, observe).await
+    }
+
+    /// Fails if a node outside `view` may have values, so that the replies of its members since `started_at` are not
+    /// enough for an acknowledgement.
+    pub(super) async fn confirm_members(
+        &self,
+        view: &View,
+        started_at: Moment,
+        deadline: Instant,
+    ) -> Result<(), Error> {
         if let Some((removed, left)) = self.removed_owner() {
             sleep(left.min(deadline.saturating_duration_since(Instant::now()))).await;
             if self.removed_owner().is_some() {
-                return Err(UnresponsiveMember(removed));
+                return Err(unconfirmed_by(&removed));
             }
         }
-        // Members that still wait for a removed owner do not confirm. A new attempt would empty their caches again.
-        while self.cache.is_strong()
-            && raised.is_err()
-            && clocks.is_ok()
-            && self.cluster.view().number() == view.number()
-            && Instant::now() + RETRY_BACKOFF < deadline
-        {
-            self.back_off().await;
-            raised = raise().await;
-        }
-        raised.and(clocks)?;
         let confirmed = async {
             self.authority.confirm_view(started_at).await;
             self.authority.outwait_predecessors().await;
         };
         if self.cache.is_strong() && timeout_at(deadline, confirmed).await.is_err() {
-            return Err(UnresponsiveMember(self.cluster.name().clone()));
+            return Err(Error::new(ErrorKind::Indeterminate, "the registry did not confirm this node's member list"));
         }
+        // A node that is cut off removes the majority from its view, and then hears from everyone that it lists.
+        self.cluster.check_quorum_of(view)?;
         // A member that joined meanwhile may have fetched the old marks and received entries that are now invalid.
         let is_new = |peer: &&Arc<Peer>| view.peer(&peer.member().name).is_none();
         let newcomer = self.cluster.view().peers().find(is_new).map(|peer| peer.member().name.clone());
-        newcomer.or_else(|| self.cluster.pending_joiner()).map_or(Ok(()), |name| Err(UnresponsiveMember(name)))
+        newcomer.or_else(|| self.cluster.pending_joiner()).map_or(Ok(()), |name| Err(unconfirmed_by(&name)))
     }
 
     /// In a strong group, returns a removed member that may still serve its keys, and for how long. No invalidation
@@ -237,8 +226,8 @@ impl GroupMarks {
         view: &View,
         deadline: Instant,
         call: impl Fn() -> ControlCall,
-        accept: impl Fn(ControlReply) -> bool,
-    ) -> Result<(), UnresponsiveMember> {
+        mut accept: impl FnMut(ControlReply) -> bool,
+    ) -> Result<(), Error> {
         let members = view.peer_names();
         let replies = stream::iter(members).map(|member| {
             let call = call();
@@ -252,15 +241,15 @@ impl GroupMarks {
         while let Some((member, reply)) = replies.next().await {
             let is_confirmed = match reply {
                 Ok(reply) => accept(reply),
-                // A peer without this group has nothing to invalidate.
-                Err(PeerError::Remote(error)) => error.kind() == ErrorKind::UnknownGroup,
+                // A peer without this group has nothing to invalidate, unless it shards the group differently (P12).
+                Err(error) if error.is_unknown_group() => self.cache.is_dissenter(&member).await == Some(false),
                 Err(_) => false,
             };
             if !is_confirmed {
                 unheard = Some(member);
             }
         }
-        unheard.map_or(Ok(()), |member| Err(UnresponsiveMember(member)))
+        unheard.map_or(Ok(()), |member| Err(unconfirmed_by(&member)))
     }
 
     /// Raises local marks to times that this node's clock must have passed. Loads in flight continue, but a get that
@@ -274,6 +263,11 @@ impl GroupMarks {
     /// A sealed load's value is still cached if it lacks the tag. "Not found" has no tags to check, so it is not
     /// cached.
     fn raise_locally(&self, mut marks: impl Iterator<Item = (Mark, HybridTime)> + Clone) -> HybridTime {
+        let _raising = self.raising.lock();
+        // A repeat must not disturb the loads and fills that have started since.
+        if marks.clone().all(|(mark, to)| self.cache.store().has_mark(mark, to)) {
+            return marks.map(|(mark, _)| self.cache.store().mark(mark)).max().unwrap_or_default();
+        }
         self.epoch.fetch_add(1, Ordering::AcqRel);
         let known = marks.clone().filter_map(|(mark, to)| self.cache.store().raise_mark(mark, to).err()).max();
         self.cache.loads().seal_all();
@@ -376,4 +370,8 @@ impl GroupMarks {
     pub(crate) fn finish_sync(&self) {
         self.is_synced.store(true, Ordering::Release);
     }
+}
+
+fn unconfirmed_by(member: &str) -> Error {
+    Error::new(ErrorKind::Indeterminate, format!("node {member:?} did not confirm the invalidation"))
 }

@@ -1,0 +1,127 @@
+//! [`KeyInvalidator`]: one attempt to invalidate a key on the node that owns it now.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::time::Instant;
+
+use crate::{
+    Error, ErrorKind, Key, Version,
+    cluster::Cluster,
+    group::{
+        cache::LocalCache,
+        marks::{Cutoff, GroupMarks},
+        parts::GroupParts,
+        read::ReadPath,
+        write::WritePath,
+    },
+    message::{Condition, ControlCall, PeerWrite, WriteOp},
+};
+
+/// How long an owner that has just answered may take to say whether it has the group.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The write with which a caller has asked to invalidate a key.
+#[derive(Clone)]
+pub(in crate::group) struct KeyRemoval {
+    pub(in crate::group) op: WriteOp,
+    pub(in crate::group) idempotency_key: Option<Arc<str>>,
+}
+
+impl KeyRemoval {
+    pub(in crate::group) const PLAIN: Self =
+        Self { op: WriteOp::Invalidate { ends_guard: false }, idempotency_key: None };
+
+    /// Without an origin a delete has the same effect, and the link carries a condition only for that.
+    const CONDITIONAL: Self = Self { op: WriteOp::Delete, idempotency_key: None };
+}
+
+/// How an invalidation has ended.
+pub(super) enum InvalidationOutcome {
+    /// No older value is left. Has the version of the write, if there was one.
+    Applied(Option<Version>),
+    /// The key has been written since the first attempt, and keeps that value.
+    Overtaken,
+}
+
+pub(super) struct KeyInvalidator {
+    cluster: Arc<Cluster>,
+    cache: Arc<LocalCache>,
+    marks: Arc<GroupMarks>,
+    reads: Arc<ReadPath>,
+    writes: Arc<WritePath>,
+}
+
+impl KeyInvalidator {
+    pub(super) fn new(parts: &GroupParts, reads: &Arc<ReadPath>, writes: &Arc<WritePath>) -> Self {
+        Self {
+            cluster: parts.cluster.clone(),
+            cache: parts.cache.clone(),
+            marks: parts.marks.clone(),
+            reads: reads.clone(),
+            writes: writes.clone(),
+        }
+    }
+
+    pub(super) async fn remove(
+        &self,
+        key: &Key,
+        KeyRemoval { op, idempotency_key }: KeyRemoval,
+        condition: Condition,
+        deadline: Instant,
+    ) -> Result<InvalidationOutcome, Error> {
+        let group = self.cache.peer_name().clone();
+        let write = PeerWrite { group, key: key.clone(), op, condition, idempotency_key, deadline, trace: None };
+        self.writes.attempt_write(write).await.map(InvalidationOutcome::Applied)
+    }
+
+    /// Removes the key's value unless it is newer than `cutoff` (T6). Every release and every transport has the
+    /// conditional deletes that this uses, and they do no harm however late they arrive.
+    pub(super) async fn remove_if_older(
+        &self,
+        key: &Key,
+        cutoff: &mut Cutoff,
+        deadline: Instant,
+    ) -> Result<InvalidationOutcome, Error> {
+        // A missing key needs the delete too, which closes its fill ticket and reaches its backup.
+        match self.remove(key, KeyRemoval::CONDITIONAL, Condition::IfAbsent, deadline).await {
+            Err(error) if error.kind() == ErrorKind::VersionMismatch => {}
+            removed => return removed,
+        }
+        let answer = self.reads.get(key.as_bytes(), deadline.saturating_duration_since(Instant::now())).await?;
+        let version = answer.version.ok_or_else(changed_error)?;
+        if version.reading() > cutoff.time {
+            let note = |reading| cutoff.allow_for_clock(reading, self.cache.now());
+            // The owner has just answered, and another member that is down must not hold up this key.
+            let _have_all_answered = self.marks.read_clocks(&self.cluster.view(), deadline, note).await;
+        }
+        if version.reading() > cutoff.time {
+            return Ok(InvalidationOutcome::Overtaken);
+        }
+        match self.remove(key, KeyRemoval::CONDITIONAL, Condition::IfVersion(version), deadline).await {
+            Err(error) if error.kind() == ErrorKind::VersionMismatch => Err(changed_error()),
+            removed => removed,
+        }
+    }
+
+    /// Returns whether an owner that did not know the group has nothing to invalidate (T7). It says the same if it
+    /// shards the group differently, or is about to open it and to receive its entries.
+    pub(super) async fn has_owner_without_group(&self, key: &Key, deadline: Instant) -> bool {
+        // Without claims, no entries move.
+        if !self.cluster.uses_claims() {
+            return true;
+        }
+        let view = self.cluster.view();
+        let started_at = self.cache.now();
+        let Some(owner) = view.owner(self.cache.slot_of(key), key.as_bytes()) else { return false };
+        let probe = ControlCall::Revoke { group: self.cache.peer_name().clone(), key: key.clone() };
+        let reply = self.cluster.call_peer(&owner.name, probe, Instant::now() + PROBE_TIMEOUT).await;
+        reply.is_err_and(|error| error.is_unknown_group())
+            && self.cache.is_dissenter(&owner.name).await == Some(false)
+            && self.marks.confirm_members(&view, started_at, deadline).await.is_ok()
+            && self.cluster.peek_view().number() == view.number()
+    }
+}
+
+fn changed_error() -> Error {
+    Error::new(ErrorKind::Indeterminate, "the key changed during the attempt")
+}

@@ -1,0 +1,231 @@
+//! [`InvalidationPath`]: accepts the invalidations of keys, tags and the whole group, and never gives one up (T5).
+//!
+//! A lost invalidation leaves an old value until its ttl ends, and most groups have none. So a caller repeats its
+//! invalidation until its deadline, and then leaves it in the backlog (`backlog.rs`), where the background repeats it
+//! (`courier.rs`). A single attempt is in `keys.rs` for a key, and in `../marks/` for tags and the group.
+
+mod backlog;
+mod courier;
+mod keys;
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::{BoxFuture, join_all};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+pub use self::backlog::{BacklogStats, INVALIDATION_BACKLOG_MAX};
+use self::{
+    backlog::{Invalidation, InvalidationTarget},
+    keys::{InvalidationOutcome, KeyInvalidator},
+};
+pub(super) use self::{courier::InvalidationCourier, keys::KeyRemoval};
+use super::{
+    cache::LocalCache, insight::RequestCounters, marks::marks_for_tags, parts::GroupParts, read::ReadPath,
+    write::WritePath,
+};
+use crate::{
+    Error, ErrorKind, Key, Version, cluster::Cluster, message::TIMEOUT_MAX, ownership::SlotGate,
+    ports::change_feed::Changed, store::Mark,
+};
+
+/// The maximum number of keys in one [`Group::invalidate_many`](crate::Group::invalidate_many).
+pub const INVALIDATE_MANY_MAX: usize = 1_000;
+
+/// The delay between the attempts of a caller. Jitter shortens it by up to half.
+const RETRY_BACKOFF: Duration = Duration::from_millis(50);
+
+/// How long the first attempt may take to remove a value that can't be loaded again, beyond waiting for hot copies. A
+/// link gives up on a silent peer sooner.
+const FIRST_ATTEMPT_TIME: Duration = Duration::from_secs(2);
+
+/// When a caller should send an invalidation again, if it needs the confirmation.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+pub(super) struct InvalidationPath {
+    cluster: Arc<Cluster>,
+    gate: Arc<SlotGate>,
+    cache: Arc<LocalCache>,
+    counters: Arc<RequestCounters>,
+    pub(super) courier: Arc<InvalidationCourier>,
+}
+
+/// An invalidation whose caller waits. It goes to the backlog if the caller gives up or is cancelled.
+struct AwaitedInvalidation<'a> {
+    courier: &'a Arc<InvalidationCourier>,
+    invalidation: Invalidation,
+    is_finished: bool,
+}
+
+impl Drop for AwaitedInvalidation<'_> {
+    fn drop(&mut self) {
+        if self.is_finished || self.courier.has_stopped() {
+            self.courier.finish(&self.invalidation);
+        } else {
+            self.courier.queue(Invalidation { is_repeat: true, ..self.invalidation.clone() });
+        }
+    }
+}
+
+impl InvalidationPath {
+    pub(super) fn new(parts: &GroupParts, reads: &Arc<ReadPath>, writes: &Arc<WritePath>) -> Self {
+        Self {
+            cluster: parts.cluster.clone(),
+            gate: parts.gate.clone(),
+            cache: parts.cache.clone(),
+            counters: parts.counters.clone(),
+            courier: Arc::new(InvalidationCourier::new(parts, KeyInvalidator::new(parts, reads, writes))),
+        }
+    }
+
+    /// Boxed, so that it does not enlarge the futures of other writes.
+    pub(super) fn invalidate_key<'a>(
+        &'a self,
+        key: &'a [u8],
+        removal: KeyRemoval,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Option<Version>, Error>> {
+        Box::pin(async move {
+            let awaited = self.accept(InvalidationTarget::Key(Key::copy_from(key)?));
+            self.deliver(awaited, removal, timeout).await
+        })
+    }
+
+    pub(super) async fn invalidate_keys<K: AsRef<[u8]>>(&self, keys: &[K], timeout: Duration) -> Result<(), Error> {
+        if keys.len() > INVALIDATE_MANY_MAX {
+            let message = format!("{} keys in one request: the limit is {INVALIDATE_MANY_MAX}", keys.len());
+            return Err(Error::new(ErrorKind::Invalid, message));
+        }
+        keys.iter().try_for_each(|key| Key::check(key.as_ref()))?;
+        // All keys are accepted at once, so that neither an error nor a cancellation leaves one out.
+        let mut deliveries = Vec::with_capacity(keys.len());
+        for key in keys {
+            let awaited = self.accept(InvalidationTarget::Key(Key::copy_from(key.as_ref())?));
+            deliveries.push(self.deliver(awaited, KeyRemoval::PLAIN, timeout));
+        }
+        join_all(deliveries).await.into_iter().try_for_each(|result| result.map(drop))
+    }
+
+    pub(super) async fn invalidate_marks(&self, marks: Vec<Mark>, timeout: Duration) -> Result<(), Error> {
+        if marks.is_empty() {
+            return Ok(());
+        }
+        self.deliver(self.accept(InvalidationTarget::Marks(marks)), KeyRemoval::PLAIN, timeout).await.map(drop)
+    }
+
+    /// Invalidates a change at the origin in the background. A feed can't be refused, so a full backlog counts as a gap
+    /// in it.
+    pub(super) fn queue_change(&self, changed: Changed) {
+        let target = match changed {
+            Changed::Key(key) => InvalidationTarget::Key(key),
+            Changed::Tag(tag) => InvalidationTarget::Marks(marks_for_tags(&[tag])),
+            Changed::Everything => InvalidationTarget::Marks(vec![Mark::All]),
+        };
+        self.courier.queue(self.courier.accept(target));
+        self.courier.drop_group_if_full();
+    }
+
+    fn accept(&self, target: InvalidationTarget) -> Result<AwaitedInvalidation<'_>, Error> {
+        if self.courier.stats().is_full {
+            let message = format!(
+                "{INVALIDATION_BACKLOG_MAX} earlier invalidations have not reached their nodes yet: nothing was \
+                 invalidated, try again once all members are reachable"
+            );
+            return Err(Error::new(ErrorKind::Overloaded, message).with_retry_after(RETRY_AFTER));
+        }
+        Ok(AwaitedInvalidation {
+            courier: &self.courier,
+            invalidation: self.courier.accept(target),
+            is_finished: false,
+        })
+    }
+
+    /// Runs a caller's invalidation, and counts it if it fails or was not `accepted`.
+    fn deliver<'a>(
+        &'a self,
+        accepted: Result<AwaitedInvalidation<'a>, Error>,
+        removal: KeyRemoval,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Option<Version>, Error>> {
+        let delivery = move || async move {
+            let mut awaited = accepted?;
+            let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
+            if let Err(refusal) = self.check_serving(deadline).await {
+                // A refusal promises that nothing is removed, which matters only if it can't be loaded again.
+                awaited.is_finished = !self.cache.is_reproducible();
+                return Err(refusal);
+            }
+            self.repeat_until(awaited, removal, deadline).await
+        };
+        Box::pin(async move {
+            let result = self.cluster.runtime().run(delivery).await;
+            result.inspect_err(|error| self.counters.failed.writes.add_request(error))
+        })
+    }
+
+    async fn check_serving(&self, deadline: Instant) -> Result<(), Error> {
+        self.cluster.check_may_wait()?;
+        if !self.cluster.has_quorum() {
+            // A node that has just started or resumed gets its quorum within a round trip.
+            let _in_time = timeout_at(deadline, self.gate.confirm_membership()).await;
+        }
+        self.cluster.check_running()?;
+        self.cache.check_sharding()
+    }
+
+    /// Makes attempts until one succeeds or the deadline is near.
+    ///
+    /// The first attempt at a key removes any value. If that can't be loaded again, the attempt gets a short deadline,
+    /// and the caller waits for that if the attempt is unanswered (T6). Otherwise:
+    ///
+    /// 1. The first attempt is delayed in the network.
+    /// 2. A repeat succeeds, and the caller puts a new value.
+    /// 3. The first attempt arrives, and removes that value.
+    async fn repeat_until(
+        &self,
+        mut awaited: AwaitedInvalidation<'_>,
+        removal: KeyRemoval,
+        deadline: Instant,
+    ) -> Result<Option<Version>, Error> {
+        let is_key = matches!(awaited.invalidation.target, InvalidationTarget::Key(_));
+        let may_harm = is_key && !self.cache.is_reproducible();
+        let short_deadline = deadline.min(Instant::now() + FIRST_ATTEMPT_TIME + self.cache.config().hot_lease);
+        let first_deadline = if may_harm { short_deadline } else { deadline };
+        let mut result = self.courier.attempt(&mut awaited.invalidation, removal.clone(), first_deadline).await;
+        let is_unanswered = result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Indeterminate);
+        while let Err(error) = &result
+            && self.courier.will_repeat(error)
+        {
+            if Instant::now() + RETRY_BACKOFF >= deadline {
+                return Err(unconfirmed_error(error));
+            }
+            sleep(self.cluster.jittered(RETRY_BACKOFF)).await;
+            result = self.courier.attempt(&mut awaited.invalidation, removal.clone(), deadline).await;
+            // This node has stopped, and its refusal would deny what the earlier attempts may have done.
+            if result.is_err() && self.courier.has_stopped() {
+                let message = "the node stopped before the invalidation was confirmed: send it to another node";
+                return Err(Error::new(ErrorKind::Indeterminate, message).with_retry_after(RETRY_AFTER));
+            }
+        }
+        awaited.is_finished = true;
+        if may_harm && is_unanswered {
+            sleep_until(first_deadline).await;
+        }
+        match result? {
+            InvalidationOutcome::Applied(version) => Ok(version),
+            // The newer value may build on the older one, and then no order of the two requests explains it.
+            InvalidationOutcome::Overtaken if self.cache.is_strong() => {
+                let message = "the key was written while its invalidation was repeated, and keeps the newer value";
+                Err(Error::new(ErrorKind::Indeterminate, message).with_retry_after(RETRY_AFTER))
+            }
+            InvalidationOutcome::Overtaken => Ok(None),
+        }
+    }
+}
+
+fn unconfirmed_error(last: &Error) -> Error {
+    // What follows the colon is advice for a request that has ended.
+    let cause = last.message().split_once(": ").map_or(last.message(), |(cause, _)| cause);
+    let message =
+        format!("{cause}: this node keeps repeating the invalidation, and old values may be served meanwhile");
+    Error::new(ErrorKind::Indeterminate, message).with_retry_after(RETRY_AFTER)
+}

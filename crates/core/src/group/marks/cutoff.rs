@@ -1,0 +1,44 @@
+//! [`Cutoff`]: the time of an invalidation's first attempt, which keeps a repeat from removing newer values (T6).
+
+use crate::{Moment, cluster::Cluster, types::HybridTime};
+
+#[derive(Clone, Copy)]
+pub(in crate::group) struct Cutoff {
+    /// The invalidation applies to the values from this time and before.
+    pub(in crate::group) time: HybridTime,
+    /// The number of the last view in which all members have reported their clocks.
+    pub(in crate::group) agreed_under: Option<u64>,
+    began_at: Moment,
+    /// When the caller stopped waiting. What it has written since must stay, whatever the clocks say.
+    limit: Option<HybridTime>,
+}
+
+impl Cutoff {
+    pub(in crate::group) fn now(cluster: &Cluster) -> Self {
+        Self { time: cluster.next_version().reading(), agreed_under: None, began_at: cluster.now(), limit: None }
+    }
+
+    /// Records that the caller no longer waits.
+    pub(in crate::group) fn limit_to_now(&mut self, cluster: &Cluster) {
+        self.limit.get_or_insert_with(|| cluster.next_version().reading());
+    }
+
+    /// Allows for a member whose clock shows `reading` at `now`. If that clock is ahead, the values that the member
+    /// stamped just before the first attempt look newer than they are.
+    pub(in crate::group) fn allow_for_clock(&mut self, reading: HybridTime, now: Moment) {
+        // Two clocks can't order the events within a millisecond, so all of those count as older.
+        let at_first_attempt = HybridTime::before(reading.wall_ms() + 1, now.since(self.began_at)).min(reading);
+        let limited = self.limit.map_or(at_first_attempt, |limit| limit.min(at_first_attempt));
+        self.time = self.time.max(limited);
+    }
+
+    /// Returns a cutoff that covers both.
+    pub(in crate::group) fn merge(self, other: Self) -> Self {
+        Self {
+            time: self.time.max(other.time),
+            agreed_under: self.agreed_under.min(other.agreed_under),
+            began_at: self.began_at.max(other.began_at),
+            limit: self.limit.max(other.limit),
+        }
+    }
+}
