@@ -15,7 +15,9 @@ use super::{
     CopyParts,
     backup::run_in_background,
     contents::{ArrivalId, CopySource, KeyLocation, SourceBackup},
-    keeps_no_copies, mismatch_error,
+    keeps_no_copies,
+    ledger::{CopyStage, HeldCopy},
+    mismatch_error,
     page::{PAGE_TIMEOUT, fetch_large, store_entry},
     replies::UsableCopy,
     search::find_copies,
@@ -24,7 +26,7 @@ use super::{
 use crate::{
     Error, ErrorKind, Excerpt, Key, Version,
     group::errors::unreachable_error,
-    message::{BackupOp, BackupReply, CopyLabel, CopyPage, HandedCopy, PUSH_VALUE_LEN_MAX, PeerError, PushedEntry},
+    message::{BackupOp, BackupReply, CopyLabel, CopyPage, HandedCopy, PeerError, PushedEntry},
     placement::{Slot, SlotSet},
     stats::Direction,
     store::{EvictionRank, Policy},
@@ -175,9 +177,10 @@ impl CopyParts {
         source.backups.sort_by_key(|backup| backup.name != *self.cluster.name());
         let source = Arc::new(source);
         let id = self.contents.set_source(id, slots, source.clone());
-        // An older copy here would only take the room of the values that arrive.
+        // An older or staged copy here would only take the room of the values that arrive.
         let slots = self.contents.arriving(id);
-        self.backup.with_ledger(|ledger| ledger.drop_where(&slots, |copy| copy.label < source.label));
+        let is_useless = |copy: &HeldCopy| copy.label < source.label || copy.stage == CopyStage::Staged;
+        self.backup.with_ledger(|ledger| ledger.drop_where(&slots, is_useless));
         if purpose == Purpose::Restore {
             self.history.lock().note_restored(&slots, source.label);
         }
@@ -186,13 +189,13 @@ impl CopyParts {
 
     /// Stores the values of a copy, and then marks its slots as complete.
     async fn fill(self: Arc<Self>, id: ArrivalId, source: Arc<CopySource>, purpose: Purpose) {
-        let is_local = source.backups.first().is_some_and(|backup| backup.name == *self.cluster.name());
-        let extra_capacity = is_local.then(|| self.backup.stores.make_room_for_move());
-        if is_local {
-            self.contents
-                .with_arriving(id, |slots| self.backup.with_ledger(|ledger| ledger.begin_move_to_own_store(slots)));
-        }
-        let fetched = self.fetch_from_any(id, &source).await;
+        let extra_capacity = self.backup.stores.make_room_for_move();
+        // This node may hold the copy without being a source, for example with gaps. It has no room for both.
+        let mut moved = SlotSet::default();
+        self.contents.with_arriving(id, |slots| {
+            moved = self.backup.with_ledger(|ledger| ledger.begin_move_to_own_store(slots, source.label));
+        });
+        let fetched = self.fetch_from_any(id, &source, &moved).await;
         // A local copy can be stored before the sender has run. It would then find complete slots without a copy, and
         // begin an empty one whose label ends the complete copy on the previous owner.
         self.contents.wait_until_planned(id).await;
@@ -226,7 +229,7 @@ impl CopyParts {
     }
 
     /// Returns how many values were stored, or `None` if no backup has sent them all.
-    async fn fetch_from_any(&self, id: ArrivalId, source: &CopySource) -> Option<u64> {
+    async fn fetch_from_any(&self, id: ArrivalId, source: &CopySource, moved: &SlotSet) -> Option<u64> {
         let names = source.backups.iter().map(|backup| &backup.name);
         let mut cursors: Vec<_> = names.map(|backup| CopyCursor { backup, position: 0 }).collect();
         let mut stored = 0;
@@ -240,7 +243,6 @@ impl CopyParts {
             if slots.is_empty() {
                 return None;
             }
-            let is_local = backup == self.cluster.name();
             match self.fetch_page(backup, source.label, slots, position).await {
                 // The backup is still moving the values to its store of copies.
                 Ok((_, Some(next))) if next == position => {
@@ -248,7 +250,7 @@ impl CopyParts {
                     sleep(RETRY_BACKOFF).await;
                 }
                 Ok((entries, next)) => {
-                    stored += self.store_page(id, &entries, is_local);
+                    stored += self.store_page(id, &entries, moved);
                     let Some(next) = next else { return Some(stored) };
                     cursors[0].position = next;
                     wait.note_progress();
@@ -322,18 +324,13 @@ impl CopyParts {
         PushedEntry { rank: Some(rank), ..entry }
     }
 
-    /// Returns how many of the entries were stored.
-    fn store_page(&self, id: ArrivalId, entries: &[PushedEntry], is_moved: bool) -> u64 {
+    /// Returns how many of the entries were stored. Those of the `moved` slots leave this node's store of copies.
+    fn store_page(&self, id: ArrivalId, entries: &[PushedEntry], moved: &SlotSet) -> u64 {
         let mut stored = 0;
-        for (index, entry) in entries.iter().enumerate() {
+        for entry in entries {
+            let is_moved = moved.contains(self.cache.slot_of(&entry.key));
             if self.store_arrived(id, entry, is_moved) {
                 stored += 1;
-            }
-            // The large values of one page may be more than the room for a move.
-            let is_large = entry.value.as_ref().is_some_and(|value| value.len() > PUSH_VALUE_LEN_MAX);
-            let is_last = index + 1 == entries.len();
-            if is_moved && (is_large || is_last) {
-                self.backup.stores.resize();
             }
         }
         stored

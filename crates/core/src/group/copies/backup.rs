@@ -450,7 +450,6 @@ impl LocalBackup {
                 self.cache.stats().handoffs.of(Direction::Out).add(1);
             }
             MutexGuard::unlock_fair(state);
-            self.stores.resize();
         }
         self.with_ledger(|ledger| ledger.unmoved = ledger.unmoved.difference(&slots));
     }

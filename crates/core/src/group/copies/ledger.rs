@@ -276,9 +276,10 @@ impl CopyLedger {
         self.split_off(slots, |copy| copy.stage == CopyStage::Live && is_chosen(copy), CopyStage::Frozen);
     }
 
-    /// Records that the values of the copies of `slots` are moving to the group's own store.
-    pub(super) fn begin_move_to_own_store(&mut self, slots: &SlotSet) {
-        self.split_off(slots, |_| true, CopyStage::MovingToOwnStore);
+    /// Records that the values of `slots` in the copy with this `label` are moving to the group's own store. Returns the
+    /// slots for which this node holds that copy.
+    pub(super) fn begin_move_to_own_store(&mut self, slots: &SlotSet, label: CopyLabel) -> SlotSet {
+        self.split_off(slots, |copy| copy.answers_for(label.id), CopyStage::MovingToOwnStore)
     }
 
     /// Records that the moved values must return to the store of copies, because `slots` are about to be purged.

@@ -32,6 +32,7 @@ mod planner;
 mod previous_release;
 mod pushes;
 mod replies;
+mod removals;
 mod routes;
 mod search;
 mod sender;

@@ -14,6 +14,7 @@ use super::{
     arrival::start_arrivals,
     outbox::{CHANGED_KEYS_MAX, ChangedKey, CopyCause, CopyProgress, PendingKeys},
     planner::CopyPlanner,
+    removals::DeferredRemovals,
     routes::BackupHealth,
     stream::{CopyStream, HEARTBEAT_INTERVAL, OwnerStanding, StreamRole},
     trust::is_cut_off,
@@ -34,6 +35,7 @@ pub(super) struct CopySender {
     parts: Arc<CopyParts>,
     planner: CopyPlanner,
     scan: Option<FillScan>,
+    removals: DeferredRemovals,
     /// Whether released slots wait for their last writes.
     is_sealing: bool,
     /// Whether a stream has opened or filled since the last report.
@@ -91,7 +93,15 @@ impl StreamProgress {
 impl CopySender {
     pub(super) fn new(parts: Arc<CopyParts>) -> Self {
         let planner = CopyPlanner::new(parts.clone());
-        Self { parts, planner, scan: None, is_sealing: false, has_progressed: false, calls: FuturesUnordered::new() }
+        Self {
+            parts,
+            planner,
+            scan: None,
+            removals: DeferredRemovals::default(),
+            is_sealing: false,
+            has_progressed: false,
+            calls: FuturesUnordered::new(),
+        }
     }
 
     /// Runs until the group is closed or the node has stopped.
@@ -110,8 +120,8 @@ impl CopySender {
             }
             if tick_at <= now {
                 tick_at = now + HEARTBEAT_INTERVAL;
-                parts.backup.tidy();
                 self.planner.streams.iter_mut().for_each(|stream| stream.announcement.retry_writes());
+                self.tidy();
                 has_changed = true;
             }
             // A key must not reach a stream from before its slot was purged.
@@ -162,6 +172,14 @@ impl CopySender {
         }
     }
 
+    /// Makes room in this node's stores and in those of its backups.
+    fn tidy(&mut self) {
+        let is_overfull = |stream: &CopyStream| stream.is_backup_full() && stream.failures == 0;
+        self.parts.backup.stores.follow_backups(self.planner.streams.iter().any(is_overfull));
+        self.parts.backup.tidy();
+        self.removals.queue_arrived(&self.parts);
+    }
+
     /// Queues a key for its backups. A write that can't be queued is dropped, and tries again after the next plan.
     fn route(&mut self, changed: ChangedKey) {
         let slot = match &changed.cause {
@@ -172,6 +190,7 @@ impl CopySender {
             self.planner.needs_plan = true;
             return;
         }
+        self.removals.note(&self.parts, slot, &changed);
         self.planner.streams.push(slot, changed);
     }
 

@@ -1,23 +1,36 @@
 //! [`CopyStores`]: the store of the copies that this node holds. It shares the capacity of the group's own store.
+//!
+//! A copy that has lost a value is incomplete, so **owners evict, and their backups follow** (K1). The store of copies
+//! evicts by itself only as a last resort, when the node is well over its capacity.
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use super::outbox::CHANGED_KEYS_MAX;
 use crate::{
     group::cache::LocalCache,
-    store::{MemoryStore, StoreConfig},
+    store::{MemoryStore, StoreConfig, StoreStats},
 };
 
-/// The share of the capacity, in quarters, that copies may take from the group's own values. They normally take half,
-/// but a node that is alone in its zone holds those of several others.
-const COPY_QUARTERS_MAX: u64 = 3;
+/// The part of the capacity that copies can't take from the group's own values. They normally take half, but a node
+/// that is alone in its zone holds those of several others.
+const OWN_RESERVE_PARTS: u64 = 4;
 
-/// The stores are resized once a limit has changed by this part of the capacity.
+/// The share of its capacity, in percent, that an owner keeps even if a backup is full. One backup then has room for
+/// two owners, but can't make a whole cluster evict down to the size of one node.
+const KEPT_PERCENT_MIN: u64 = 40;
+
+/// The stores are resized once a limit has changed by this part of the capacity. An owner gives way to a full backup in
+/// steps of the same size, which are small because their effect shows only some heartbeats later.
 const RESIZE_PARTS: u64 = 128;
 
-/// While values change stores, both together may exceed the capacity by this part of it.
-const MOVE_SLACK_PARTS: u64 = 8;
+/// Both stores together may exceed the capacity by this part of it. The values of a full store don't fit into another
+/// of the same size, because they spread differently over its shards, and evictions reach a backup after a delay.
+const SLACK_PARTS: u64 = 8;
+
+/// About how many values one resize evicts at most. Each is queued for its backup, and a full queue would end the copy.
+const EVICTIONS_MAX: u64 = CHANGED_KEYS_MAX as u64 / 2;
 
 pub(super) struct CopyStores {
     cache: Arc<LocalCache>,
@@ -25,33 +38,32 @@ pub(super) struct CopyStores {
     sizing: Mutex<Sizing>,
 }
 
+#[derive(Default)]
 struct Sizing {
-    /// As they were last set.
-    limits: Limits,
-    /// How many tasks are moving values from one store to the other.
+    /// How many tasks are filling a store with the values of slots that have moved.
     moves: usize,
+    /// The limit on the own values that a full backup has caused.
+    ceiling: Option<u64>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
 struct Limits {
-    capacity: u64,
     own: u64,
     copies: u64,
 }
 
-/// Lets the stores exceed the capacity a little, so that a value that changes stores evicts none. The task that moves
-/// the values resizes the stores as it goes.
+/// Lets either store take all the room, including the slack, so that a value that moves evicts none. Only the sum of
+/// the stores is limited meanwhile.
 pub(super) struct MoveRoom(Arc<CopyStores>);
 
 impl CopyStores {
     pub(super) fn new(cache: &Arc<LocalCache>, hash_seed: u64) -> Self {
-        let capacity = cache.config().store_capacity();
+        let capacity_bytes = with_slack(cache.config().store_capacity());
         let policy = cache.config().policy;
         Self {
             cache: cache.clone(),
-            copies: MemoryStore::new(StoreConfig { capacity_bytes: capacity, policy, shards: None, hash_seed })
+            copies: MemoryStore::new(StoreConfig { capacity_bytes, policy, shards: None, hash_seed })
                 .evicting_last(cache.config().rejects_when_full),
-            sizing: Mutex::new(Sizing { limits: Limits { capacity, own: capacity, copies: capacity }, moves: 0 }),
+            sizing: Mutex::default(),
         }
     }
 
@@ -59,51 +71,101 @@ impl CopyStores {
         self.cache.store()
     }
 
-    /// Returns whether the stores are so full that the copies of a failed node could make them evict.
-    pub(super) fn may_evict_soon(&self) -> bool {
-        self.own().stats().bytes() + self.copies.stats().bytes() > self.cache.config().store_capacity() / 2
+    fn capacity(&self) -> u64 {
+        self.cache.config().store_capacity()
     }
 
-    /// Returns whether the owners of the copies should reject writes. With uneven zones, a node holds the copies of
-    /// several others, and fills up before them. The margin leaves the decision to the owners otherwise.
+    /// Returns whether the stores are so full that the copies of a failed node could make them evict.
+    pub(super) fn may_evict_soon(&self) -> bool {
+        self.own().stats().bytes() + self.copies.stats().bytes() > self.capacity() / 2
+    }
+
+    /// Returns whether the owners of the copies should evict, or reject writes. With uneven zones, a node holds the
+    /// copies of several others, and fills up before them. The margins leave the decision to the owners otherwise.
     pub(super) fn is_overfull(&self) -> bool {
         let config = self.cache.config();
-        let limit = config.capacity_bytes + config.capacity_bytes / MOVE_SLACK_PARTS;
-        config.rejects_when_full && self.own().stats().main.bytes + self.copies.stats().bytes() > limit
+        let capacity = config.capacity_bytes;
+        let own = self.own().stats().main.bytes;
+        let copies = self.copies.stats().bytes();
+        if config.rejects_when_full {
+            return own + copies > with_slack(capacity);
+        }
+        let reserved = own.min(capacity / OWN_RESERVE_PARTS);
+        reserved + copies > capacity.saturating_add(capacity / RESIZE_PARTS)
+    }
+
+    /// Lowers the limit on the own values by a step while a backup is overfull, and otherwise raises it again. Call it
+    /// once per heartbeat.
+    pub(super) fn follow_backups(&self, is_any_overfull: bool) {
+        // The backup of an unsharded group serves one owner, and lacks room only if it was given less capacity.
+        if self.cache.config().rejects_when_full || self.cache.is_unsharded() {
+            return;
+        }
+        // A resize that is under way has yet to carry out the last step.
+        let Some(mut sizing) = self.sizing.try_lock() else { return };
+        let capacity = self.capacity();
+        let step = capacity / RESIZE_PARTS;
+        sizing.ceiling = if sizing.moves > 0 {
+            None
+        } else if is_any_overfull {
+            let size = self.own().stats().bytes().min(sizing.ceiling.unwrap_or(capacity));
+            Some(size.saturating_sub(step).max(capacity / 100 * KEPT_PERCENT_MIN))
+        } else {
+            sizing.ceiling.map(|ceiling| ceiling.saturating_add(step)).filter(|ceiling| *ceiling < capacity)
+        };
     }
 
     pub(super) fn needs_resize(&self) -> bool {
         self.sizing.try_lock().is_some_and(|sizing| self.new_limits(&sizing).is_some())
     }
 
-    /// Gives each store the room that the other leaves. That may evict many values, so it can block.
+    /// Gives each store the room that the other leaves. That may evict many values, so it can block. Call it at most
+    /// once per heartbeat, so that the evictions of the other owners arrive in between.
     pub(super) fn resize(&self) {
-        let mut sizing = self.sizing.lock();
-        if let Some(limits) = self.new_limits(&sizing) {
+        let sizing = self.sizing.lock();
+        let Some(limits) = self.new_limits(&sizing) else { return };
+        self.own().set_capacity(limits.own);
+        if sizing.moves > 0 {
+            self.lift_limits();
+        } else {
             self.copies.set_capacity(limits.copies);
-            self.own().set_capacity(limits.own);
-            sizing.limits = limits;
         }
     }
 
-    /// Returns the limits that the stores should have, if they differ enough from the last ones.
-    fn new_limits(&self, Sizing { limits: last, moves }: &Sizing) -> Option<Limits> {
-        let capacity = self.cache.config().store_capacity();
-        let total = if *moves > 0 { capacity + capacity / MOVE_SLACK_PARTS } else { capacity };
-        let copy_share = capacity / 4 * COPY_QUARTERS_MAX;
-        let taken_by_copies = self.copies.stats().bytes().min(copy_share);
-        let own = (total - taken_by_copies).min(capacity);
-        let left_for_copies = total.saturating_sub(self.own().stats().bytes());
-        let copies = left_for_copies.clamp(copy_share, capacity);
-        let change = last.own.abs_diff(own).max(last.copies.abs_diff(copies));
-        let is_worth_resizing = last.capacity != capacity || change > capacity / RESIZE_PARTS;
-        is_worth_resizing.then_some(Limits { capacity, own, copies })
+    /// Returns the limits that the stores should get next, if theirs are far enough from the right ones.
+    fn new_limits(&self, sizing: &Sizing) -> Option<Limits> {
+        let capacity = self.capacity();
+        let own = self.own().stats();
+        let copies = self.copies.stats();
+        let is_moving = sizing.moves > 0;
+        let total = if is_moving { with_slack(capacity) } else { capacity };
+        let reserve = capacity / OWN_RESERVE_PARTS;
+        let ceiling = sizing.ceiling.unwrap_or(total);
+        let own_room = total.saturating_sub(copies.bytes()).max(reserve).min(ceiling);
+        let copy_room = with_slack(capacity) - own.bytes().min(reserve);
+        let is_due = if is_moving {
+            own.bytes() > own_room
+        } else {
+            let change = own.capacity_bytes.abs_diff(own_room).max(copies.capacity_bytes.abs_diff(copy_room));
+            change > capacity / RESIZE_PARTS
+        };
+        let share = proportional_share(total, own.bytes(), copies.bytes()).min(ceiling);
+        let own_limit = own_room.max(share).max(size_after_most_evictions(&own));
+        is_due.then_some(Limits { own: own_limit, copies: copy_room })
     }
 
     pub(super) fn make_room_for_move(self: &Arc<Self>) -> MoveRoom {
-        self.sizing.lock().moves += 1;
-        self.resize();
+        let mut sizing = self.sizing.lock();
+        sizing.moves += 1;
+        sizing.ceiling = None;
+        self.lift_limits();
         MoveRoom(self.clone())
+    }
+
+    fn lift_limits(&self) {
+        let total = with_slack(self.capacity());
+        self.own().set_capacity(total);
+        self.copies.set_capacity(total);
     }
 }
 
@@ -111,4 +173,22 @@ impl Drop for MoveRoom {
     fn drop(&mut self) {
         self.0.sizing.lock().moves -= 1;
     }
+}
+
+fn with_slack(capacity: u64) -> u64 {
+    capacity.saturating_add(capacity / SLACK_PARTS)
+}
+
+/// Returns the size of the `own` values if they and the `copies` are scaled to `total` together.
+///
+/// The owners of the copies are usually over their capacity at the same time. If each node evicted its whole excess,
+/// the cluster would evict twice as much as it has to.
+fn proportional_share(total: u64, own: u64, copies: u64) -> u64 {
+    let share = u128::from(total) * u128::from(own) / u128::from((own + copies).max(1));
+    share as u64
+}
+
+fn size_after_most_evictions(store: &StoreStats) -> u64 {
+    let mean_size = store.bytes() / store.items().max(1);
+    mean_size * store.items().saturating_sub(EVICTIONS_MAX)
 }

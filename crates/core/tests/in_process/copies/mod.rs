@@ -1,6 +1,7 @@
 //! Groups with a second copy of each value, through crashes, pauses, joins and drains (K1 to K7).
 
 mod batches;
+mod full;
 mod moves;
 mod splits;
 mod witnesses;
