@@ -12,8 +12,8 @@ x-larder: &larder
 x-node: &node
   <<: *larder
   depends_on: [origin]
-  # Longer than drain_timeout.
-  stop_grace_period: 15s
+  # Longer than a drain, which may wait five minutes for copies.
+  stop_grace_period: 315s
   healthcheck:
     test: [CMD, larder, status]
     interval: 5s

@@ -43,5 +43,6 @@ pub use crate::{
         items::{ItemTree, item_at, put_item},
     },
     support::{NodeRuntime, crc_32},
+    transfer::copy_watch::CopyDemand,
     types::{causes_of, has_successor, http_status_and_title, is_listed_as_serving, with_remote_causes},
 };

@@ -88,7 +88,8 @@ bindAddress: 0.0.0.0
 
 # node.shutdown_delay and node.drain_timeout. The pods' grace period follows from them.
 shutdownDelaySeconds: 10
-drainTimeoutSeconds: 30
+# Without a value, a pod has 30 s, and five more minutes while others copy its values. A value limits both.
+drainTimeoutSeconds: null
 
 # Parallel, which a quorum needs, or OrderedReady. By default, a release keeps its policy and a new one gets Parallel.
 # `helm template` can't tell them apart, and gives OrderedReady unless minMembers is above 1.

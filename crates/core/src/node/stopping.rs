@@ -16,7 +16,10 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Node;
-use crate::message::{ControlCall, ControlReply, PeerError};
+use crate::{
+    message::{ControlCall, ControlReply, PeerError},
+    transfer::copy_watch::CopyDemand,
+};
 
 /// How long a peer has to say whether it is stopping. It has as long to vouch.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -133,6 +136,11 @@ impl<'a> StoppingNode<'a> {
     /// Waits until the slots and copies that this node has given up have copies again.
     pub async fn wait_for_copies(&self) {
         self.0.0.copy_watch.wait_until_unneeded().await;
+    }
+
+    /// Asks the members whether they still depend on the values of this node's groups with copies.
+    pub async fn copy_demand(&self) -> CopyDemand {
+        self.0.0.copy_watch.demand().await
     }
 
     /// Tells the members that this node holds no more copies, if that is so. They would otherwise count its departure as

@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep};
 
 use super::NodeState;
 use crate::{
-    Group, Peer,
+    Group, Member, Peer,
     cluster::Cluster,
     group::GroupRegistry,
     message::{BackupStatus, ControlCall, ControlReply},
@@ -23,6 +23,17 @@ const VIEW_WAIT: Duration = Duration::from_secs(2);
 
 /// The statuses of the peers that have answered, by name.
 type Statuses = Vec<(Arc<str>, BackupStatus)>;
+
+/// Whether the peers of a stopping node depend on its values.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CopyDemand {
+    /// They have all values, or none of them can take any.
+    Unneeded,
+    /// They do, and a member is filling its store or a copy.
+    Copying,
+    /// They do, but no member is known to be copying.
+    Stalled,
+}
 
 pub(crate) struct CopyWatch {
     cluster: Arc<Cluster>,
@@ -71,6 +82,27 @@ impl CopyWatch {
         self.wait_until_copied_and(is_unneeded).await;
     }
 
+    /// Asks the members whether this node should stay for the sake of its values.
+    ///
+    /// A member stops reporting that it is copying once its source or its backup has been silent for a while, or has no
+    /// room. So the report shows progress, even of a transfer between two other nodes.
+    pub(crate) async fn demand(&self) -> CopyDemand {
+        let mut groups = self.groups.keeping_copies();
+        groups.retain(|group| group.copies().is_some_and(|copies| copies.has_own_slots() || copies.is_needed(&[])));
+        // No peer claims the slots of a node whose membership has not announced the drain.
+        let keeps_slots = self.cluster.view().me().is_some_and(Member::takes_keys);
+        if groups.is_empty() || keeps_slots {
+            return CopyDemand::Unneeded;
+        }
+        let peers = self.peer_statuses().await;
+        if !groups.iter().any(|group| self.is_needed(group, &peers)) {
+            return CopyDemand::Unneeded;
+        }
+        // Without a quorum, the members only wait to begin their copies (K4).
+        let is_copying = self.cluster.has_quorum() && peers.iter().any(|(_, peer)| peer.is_copying);
+        if is_copying { CopyDemand::Copying } else { CopyDemand::Stalled }
+    }
+
     async fn wait_until_copied_and(&self, condition: impl Fn(&Statuses) -> bool) {
         let started_at = Instant::now();
         while !self.groups.keeping_copies().is_empty() {
@@ -101,9 +133,11 @@ impl CopyWatch {
         // A node that leaves with a latest copy counts as lost (K3). If a member has just crashed, that would be the
         // second loss, and would make the copies of that member's slots unusable before they are restored.
         let have_all_answered = owners.iter().copied().all(has_answered);
-        let settled = if have_all_answered { with_group.as_slice() } else { &[] };
+        let is_settled = |name: &&Arc<str>| peers.iter().any(|(peer, status)| peer == *name && !status.is_copying);
+        let settled =
+            if have_all_answered { with_group.iter().filter(is_settled).cloned().collect() } else { Vec::new() };
         let has_successor = owners.into_iter().any(may_take_over);
-        has_successor && group.copies().is_some_and(|copies| copies.is_needed(settled))
+        has_successor && group.copies().is_some_and(|copies| copies.has_own_slots() || copies.is_needed(&settled))
     }
 
     /// Tells the members of each group whose copies this node no longer holds.

@@ -13,7 +13,7 @@
 //! - [`ProofFollower`] receives the registry's proofs.
 
 mod claimer;
-mod copy_watch;
+pub(crate) mod copy_watch;
 mod driver;
 mod log_positions;
 mod proofs;

@@ -19,6 +19,7 @@ use tokio::{
 
 use super::{
     leave,
+    overtime::{stay_for_copies, warn_of_missing_copies},
     quorum_guard::{ClusterOutlook, QuorumGuard},
 };
 
@@ -45,6 +46,8 @@ pub struct Drain<'a> {
     pub records: Option<&'a dyn Records>,
     /// The time for all steps together.
     pub timeout: Duration,
+    /// How much longer the node may stay while peers copy its values. Zero if the user has set the timeout.
+    pub copy_overtime: Duration,
     /// Whether the membership may ignore that the node drains. No peer then claims its slots.
     pub may_keep_slots: bool,
     /// Whether the program may go on using the groups, because the node is private to it.
@@ -87,15 +90,16 @@ impl Drain<'_> {
             self.node.stop_claiming();
             let has_ended_flushing = self.end_flushing_before_takeover(budget, &guard).await;
             let journal_time = if has_ended_flushing { budget.close_journal } else { budget.flush };
+            let budget = self.wait_for_late_copies(budget, &guard, &stopping).await;
             if !self.keeps_groups_usable {
                 self.node.stop_issuing_tickets();
             }
             let earliest = (Instant::now() + budget.requests).min(budget.end);
             close_ports((budget.end - budget.leave - journal_time).max(earliest)).await;
-            (has_ended_flushing, journal_time)
+            (budget, has_ended_flushing, journal_time)
         };
         // An announcement blocks while the registry is unreachable, so it runs beside the other steps.
-        let (has_ended_flushing, journal_time) = tokio::select! {
+        let (budget, has_ended_flushing, journal_time) = tokio::select! {
             biased;
             never = announcement => never,
             served = serving => served,
@@ -175,8 +179,9 @@ impl Drain<'_> {
             self.node.stop_claiming();
             // Unflushed records reach a slot's new owner shortly after the slot itself.
             self.node.drain_records(Instant::now(), budget.end).await;
-            if timeout_at(budget.flush_by, stopping.wait_for_copies()).await.is_err() {
-                tracing::warn!("this node leaves although some slots still lack a copy: raise the drain timeout");
+            let is_late = timeout_at(budget.flush_by, stopping.wait_for_copies()).await.is_err();
+            if is_late && self.copy_overtime.is_zero() {
+                warn_of_missing_copies();
             }
         };
         tokio::select! {
@@ -238,6 +243,24 @@ impl Drain<'_> {
         flush(records, (Instant::now() + budget.flush).min(budget.flush_by), guard).await;
         records.release(Arc::new(Slot::all().collect()), budget.flush_by).await;
         true
+    }
+
+    /// Stays while peers need this node's copies. Returns a budget that leaves the later steps their time.
+    ///
+    /// It follows the last flush, so that no write waits for it. It also outlasts a brief loss of the quorum, which
+    /// ends the handoff.
+    async fn wait_for_late_copies(
+        &self,
+        budget: DrainBudget,
+        guard: &QuorumGuard<'_>,
+        stopping: &StoppingNode<'_>,
+    ) -> DrainBudget {
+        if !self.has_successor() {
+            return budget;
+        }
+        let started_at = Instant::now();
+        stay_for_copies(stopping, guard, budget.flush_by + self.copy_overtime).await;
+        DrainBudget { end: budget.end + started_at.elapsed().min(self.copy_overtime), ..budget }
     }
 
     fn is_joining(&self) -> bool {

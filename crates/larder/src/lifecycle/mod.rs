@@ -5,6 +5,7 @@
 
 mod drain;
 mod join;
+mod overtime;
 mod quorum_guard;
 #[cfg(test)]
 mod tests;
@@ -12,6 +13,7 @@ mod tests;
 pub use drain::{Drain, DrainBudget, warn_of_dead_letters};
 pub use join::{Join, announce_serving, announced_over_link};
 use larder_core::Membership;
+pub use overtime::COPY_OVERTIME_MAX;
 use tokio::time::{Instant, timeout_at};
 
 /// Removes this node from the member list, and gives up at `until`.

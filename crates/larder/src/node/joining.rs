@@ -69,8 +69,9 @@ impl NodeBuilder {
                  .membership(...) and serve the peers yourself",
             ));
         }
-        let ClusterSettings { join_timeout, drain_timeout, failover_wait, .. } = self.settings;
-        let timeouts = ClusterSettings { join_timeout, drain_timeout, failover_wait, ..Default::default() };
+        let ClusterSettings { join_timeout, drain_timeout, copy_overtime, failover_wait, .. } = self.settings;
+        let timeouts =
+            ClusterSettings { join_timeout, drain_timeout, copy_overtime, failover_wait, ..Default::default() };
         let settings = std::mem::replace(&mut self.settings, timeouts);
         let incarnation = self.incarnation.unwrap_or_else(|| rng.u32(1..));
         let clock_and_seed = (self.clock.clone(), rng.u64(..));

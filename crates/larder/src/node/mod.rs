@@ -506,6 +506,7 @@ impl NodeBuilder {
             endpoint: endpoint.clone(),
             journal,
             drain_timeout: settings.drain_timeout,
+            copy_overtime: settings.copy_overtime,
             startup_tasks,
             listener,
             member_tasks,

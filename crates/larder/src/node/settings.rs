@@ -13,6 +13,7 @@ use tokio::net::TcpListener;
 use tokio::net::UdpSocket;
 
 use super::{NodeBuilder, addresses::SocketSource, discovery::Discovery};
+use crate::lifecycle::COPY_OVERTIME_MAX;
 
 /// The default of [`NodeBuilder::join_timeout`]. Joining takes up to 8 s by gossip, and a registry frees the name of a
 /// crashed node after its lease, 5 s by default.
@@ -37,6 +38,7 @@ pub(super) struct ClusterSettings {
     pub(super) failover_wait: Duration,
     pub(super) join_timeout: Duration,
     pub(super) drain_timeout: Duration,
+    pub(super) copy_overtime: Duration,
 }
 
 impl Default for ClusterSettings {
@@ -53,6 +55,7 @@ impl Default for ClusterSettings {
             failover_wait: larder_core::internal::FAILOVER_WAIT_DEFAULT,
             join_timeout: JOIN_TIMEOUT_DEFAULT,
             drain_timeout: DRAIN_TIMEOUT_DEFAULT,
+            copy_overtime: COPY_OVERTIME_MAX,
         }
     }
 }
@@ -211,8 +214,12 @@ impl NodeBuilder {
 
     /// Sets how long [`Node::shutdown`](super::Node::shutdown) may take. The default is 10 s, and the maximum is an
     /// hour. If the time runs out, leaving and closing the sockets still get 200 ms.
+    ///
+    /// By default, a node stays for up to five more minutes while its peers copy the values of its groups with
+    /// [copies](crate::GroupBuilder::copies). A timeout that is set here limits that wait too.
     pub fn drain_timeout(mut self, timeout: Duration) -> Self {
         self.settings.drain_timeout = timeout.min(DRAIN_TIMEOUT_MAX);
+        self.settings.copy_overtime = Duration::ZERO;
         self
     }
 

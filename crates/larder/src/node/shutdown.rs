@@ -29,7 +29,8 @@ pub(super) const LEAVE_TIME_MAX: Duration = Duration::from_secs(2);
 
 impl Node {
     /// Leaves the cluster without losing what this node holds, within the
-    /// [drain timeout](super::NodeBuilder::drain_timeout) plus 200 ms.
+    /// [drain timeout](super::NodeBuilder::drain_timeout) plus 200 ms. Unless that timeout was set, the node stays for
+    /// up to five more minutes while its peers copy the values of its groups with copies.
     ///
     /// The node announces that it is draining, hands its entries, locks and unflushed writes over to the other members,
     /// answers the pending requests of its peers, flushes the writes that are left, and leaves. Its ports are then free.
@@ -97,6 +98,7 @@ pub(super) struct Supervisor {
     pub(super) endpoint: PeerEndpoint,
     pub(super) journal: Option<Arc<dyn Records>>,
     pub(super) drain_timeout: Duration,
+    pub(super) copy_overtime: Duration,
     /// The tasks that complete the start. They end before the drain begins.
     pub(super) startup_tasks: JoinSet<()>,
     /// The node's listener, if it has one.
@@ -126,6 +128,7 @@ impl Supervisor {
             membership: &*source.membership,
             records: journal.as_deref(),
             timeout: self.snapshots.time_before_saving(self.drain_timeout),
+            copy_overtime: self.copy_overtime,
             may_keep_slots: source.registration != Registration::Own,
             keeps_groups_usable: stop_on_drop.is_none() && !self.snapshots.keeps_groups(),
             closes_journal: false,

@@ -142,6 +142,7 @@ pub struct Daemon {
     /// Whether the membership may ignore that this node drains.
     may_keep_slots: bool,
     drain_timeout: Duration,
+    copy_overtime: Duration,
     reload: Reload,
     /// The node's durable state, if the configuration needs any.
     journal: Option<Journal>,
@@ -204,7 +205,7 @@ pub(crate) async fn build_daemon(
     let (journal, origins, expiry_file, service, mut membership, list) = tokio::select! {
         prepared = Box::pin(prepare) => prepared?,
         () = &mut stop => {
-            ProxyPort::abandon(proxy, config.node.drain_timeout).await;
+            ProxyPort::abandon(proxy, config.drain_time().timeout).await;
             return Ok(None);
         }
         never = &mut probes => match never {},
@@ -248,7 +249,7 @@ pub(crate) async fn build_daemon(
         builder = builder.first_start();
     }
     let address = (config.cluster.discovery != Discovery::None).then_some(address);
-    let drain_timeout = config.node.drain_timeout;
+    let drain_timeout = config.drain_time().timeout;
     let join = Join { builder, address, security: security.clone(), listener, leave_time_max: drain_timeout };
     let start = |builder: NodeBuilder, peers: Option<TcpListener>| async {
         let node = builder.start().await?;
@@ -330,6 +331,7 @@ pub(crate) async fn build_daemon(
         shutdown_delay,
         may_keep_slots: uses_dns,
         drain_timeout,
+        copy_overtime: config.drain_time().copy_overtime,
         reload,
         journal,
         exporter,

@@ -25,7 +25,7 @@ impl Daemon {
     ///
     /// It then fails `/readyz` for `shutdown_delay`. After that, within `drain_timeout`, it tells its peers, hands over
     /// its slots, stops accepting clients, finishes in-flight requests and leaves. Returns the number of connections
-    /// that were closed forcibly.
+    /// that were closed forcibly. Unless `drain_timeout` is set, the wait for copies may add five minutes.
     pub async fn run(self, shutdown: impl Future<Output = ()>) -> usize {
         let Self { node, groups, membership, listeners, api, stopping, reload, journal, .. } = self;
         let export = self.exporter.map(|exporter| exporter.spawn());
@@ -86,6 +86,7 @@ impl Daemon {
                 membership: &*membership,
                 records: behind.as_ref().map(|behind| behind as &dyn Records),
                 timeout: groups.snapshots.time_before_saving(self.drain_timeout),
+                copy_overtime: self.copy_overtime,
                 may_keep_slots: self.may_keep_slots,
                 keeps_groups_usable: false,
                 closes_journal: true,

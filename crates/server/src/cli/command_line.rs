@@ -106,7 +106,7 @@ enum Action {
         #[command(flatten)]
         admin: AdminArgs,
         /// How long to wait. With 0s, only starts the drain.
-        #[arg(long, value_name = "TIME", default_value = "5m", value_parser = duration)]
+        #[arg(long, value_name = "TIME", default_value = "6m", value_parser = duration)]
         wait: Duration,
     },
     /// Creates certificates and tokens for a small cluster.

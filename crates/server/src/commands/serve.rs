@@ -79,7 +79,8 @@ async fn serve(config: &Settings, args: ServeArgs) -> Result<(), Failure> {
     }
     let (notifier, (api, stopping)) = (Arc::new(ServiceNotifier::default()), daemon.readiness());
     tokio::spawn(reload_on_hangup(hangup, daemon.reload(), notifier.clone()));
-    let stop_time = config.node.shutdown_delay + config.node.drain_timeout;
+    let drain_time = config.drain_time();
+    let stop_time = config.node.shutdown_delay + drain_time.timeout + drain_time.copy_overtime;
     let notify = notifier.follow(daemon.node().core().clone(), api, stopping, stop_time);
     // The demo passes the same type, so that `run` and its servers are compiled once.
     let (cut_off, ()) = tokio::join!(Box::pin(daemon.run(wait_for_stop(stopped).boxed())), notify);

@@ -89,7 +89,7 @@ impl Config {
         } else if settings.proxy != kept.proxy {
             "[proxy]"
         } else if settings.node != kept.node || settings.cluster != kept.cluster {
-            "shutdown_delay, the access log, dns_server, min_members, gossip_timeout and failover_wait"
+            "shutdown_delay, soft_drain_timeout, the access log, dns_server, min_members, gossip_timeout and failover_wait"
         } else if settings.groups.values().any(|group| group.copies > 1 || group.warm_restart) {
             "copies and warm_restart"
         } else if settings.groups.values().zip(kept.groups.values()).any(loses_group_keys) {

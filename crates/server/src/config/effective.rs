@@ -24,8 +24,8 @@ impl Settings {
 pub(super) fn show_table(keys: &[Key], table: &Value) -> toml::Table {
     let show = |key: &Key| match (table.as_table()?.get(key.name), key.shown) {
         (Some(entry), _) => Some((key.show)(&entry.value)),
-        // Writing out this default would make it a limit.
-        (None, _) if key.name == "negative_ttl" => None,
+        // Writing out these defaults would make them limits.
+        (None, _) if matches!(key.name, "negative_ttl" | "drain_timeout") => None,
         (None, DefaultColumn::Default(text)) => Some((key.show)(&Value::untyped(text))),
         (None, _) => None,
     };

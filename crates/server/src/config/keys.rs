@@ -79,6 +79,9 @@ section! {
         /// How long a node that is told to stop keeps serving while `/readyz` fails, so that load balancers can turn
         /// away from it. `drain_timeout` starts afterwards.
         shutdown_delay: Duration = up_to(HOUR), Default("0s");
+        /// Takes the place of `drain_timeout` unless that is set. The node may exceed it by up to five minutes, but only
+        /// while other nodes copy the values of its groups with `copies = 2`.
+        soft_drain_timeout: Duration = up_to(HOUR), Default("10s");
         /// Whether requests to `listen` and to the proxy are [logged](../operating/monitoring.md#the-access-log), with their keys.
         access_log: bool = Boolean, Default("false"), live;
         /// With `access_log`, only requests that take at least this long are logged.
@@ -118,7 +121,9 @@ section! {
         /// disables both sending and requesting: slots start empty, and groups without an origin lose the values in
         /// them. It does not apply to groups with `copies = 2`.
         handoff: usize = SizeRange { min: 0_usize, max: 1 << 44 }, Default("1GiB"), live;
-        /// How long a stopping node may take to hand over its slots, finish in-flight requests and leave.
+        /// How long a stopping node may take to hand over its slots, finish in-flight requests and leave. If you
+        /// set it, it also limits the [wait for copies](lifecycle.md#choosing-a-grace-period). If you don't,
+        /// `soft_drain_timeout` applies.
         drain_timeout: Duration = up_to(HOUR), Default("10s");
         /// The number of worker threads; 0 means one per core.
         workers: usize = IntegerRange { min: 0_usize, max: 1024 }, Default("0");

@@ -10,6 +10,7 @@ use std::{fs, io::Read, path::Path};
 mod access;
 mod difference;
 mod document;
+mod drain_time;
 mod effective;
 mod environment;
 mod error;

@@ -90,6 +90,7 @@ impl Process {
             membership: &*membership,
             records: journal.as_ref().map(|journal| journal as &dyn Records),
             timeout: DRAIN_TIMEOUT,
+            copy_overtime: larder::lifecycle::COPY_OVERTIME_MAX,
             may_keep_slots: false,
             keeps_groups_usable: false,
             closes_journal: false,

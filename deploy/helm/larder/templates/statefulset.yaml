@@ -43,7 +43,11 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      terminationGracePeriodSeconds: {{ add .Values.shutdownDelaySeconds .Values.drainTimeoutSeconds 5 }}
+      {{- $hasDrainTimeout := not (kindIs "invalid" .Values.drainTimeoutSeconds) }}
+      {{- $softDrainSeconds := 30 }}
+      {{- $copyOvertimeSeconds := 300 }}
+      {{- $drainSecondsMax := ternary (int .Values.drainTimeoutSeconds) (add $softDrainSeconds $copyOvertimeSeconds) $hasDrainTimeout }}
+      terminationGracePeriodSeconds: {{ add .Values.shutdownDelaySeconds $drainSecondsMax 5 }}
       securityContext: {{ toJson .Values.podSecurityContext }}
       {{- range $key := list "affinity" "imagePullSecrets" "nodeSelector" "priorityClassName" "serviceAccountName"
         "tolerations" "topologySpreadConstraints" }}
@@ -94,7 +98,11 @@ spec:
             {{- with include "larder.copiesEnv" . }}{{ trim . | nindent 12 }}{{ end }}
             - { name: LARDER_NODE_DATA_DIR, value: /var/lib/larder }
             - { name: LARDER_NODE_SHUTDOWN_DELAY, value: {{ .Values.shutdownDelaySeconds }}s }
+            {{- if $hasDrainTimeout }}
             - { name: LARDER_NODE_DRAIN_TIMEOUT, value: {{ .Values.drainTimeoutSeconds }}s }
+            {{- else }}
+            - { name: LARDER_NODE_SOFT_DRAIN_TIMEOUT, value: {{ $softDrainSeconds }}s }
+            {{- end }}
             - { name: LARDER_CLUSTER_NAME, value: {{ include "larder.host" . }} }
             - { name: LARDER_CLUSTER_DISCOVERY, value: {{ .Values.discovery }} }
             {{- with $quorum.minMembers }}

@@ -86,6 +86,11 @@ impl GroupCopies {
         !self.0.contents.released().is_empty() || self.0.backup.is_needed(settled)
     }
 
+    /// Returns whether the group's own store still has slots, which no peer may have claimed yet.
+    pub(crate) fn has_own_slots(&self) -> bool {
+        !self.0.cache.slots_in_use(&self.0.contents.present()).is_empty()
+    }
+
     /// Tells the members that this node's departure loses nothing, if that is so (K7).
     pub(crate) async fn retire(&self) {
         if self.0.contents.present().is_empty() && self.0.backup.try_retire() {

@@ -338,10 +338,11 @@ impl GroupCopies {
         }
     }
 
-    /// Returns whether some slots lack a copy that they are going to get, or are about to change their backup.
+    /// Returns whether some slots are arriving, lack a copy that they are going to get, or are about to change their backup.
     pub(crate) fn is_copying(&self) -> bool {
         let stats = self.stats();
-        stats.slots_without_copy > stats.slots_without_backup || self.0.outbox.progress().is_moving
+        let is_arriving = self.0.contents.present() != self.0.contents.complete();
+        is_arriving || stats.slots_without_copy > stats.slots_without_backup || self.0.outbox.progress().is_moving
     }
 
     /// Frees up to `entries_max` expired entries of the copies that this node holds.

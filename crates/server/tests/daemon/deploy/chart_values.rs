@@ -175,6 +175,8 @@ fn node_cases(etcd_url: &str) -> Vec<Case> {
             "config.node.admin": format!("{address}:5276"),
             "config.redis.listen": format!("{address}:6379"),
             "config.proxy.listen": format!("{address}:8080"),
+            "config.node.drain_timeout": null,
+            "config.node.soft_drain_timeout": "30s",
         })
     };
     let zone_file = json!({ "name": "extra", "projected": { "defaultMode": 0o440, "sources": [

@@ -12,7 +12,7 @@ use super::{
     pods::Pod,
 };
 
-/// Allows each of four pods its whole grace period, and a start.
+/// Allows each of four pods its shutdown delay, a drain of 30 s, and a start.
 const ROLLOUT_TIME_MAX: Duration = PATIENCE.saturating_mul(3);
 
 pub(super) struct Kubelet {

@@ -71,6 +71,17 @@ async fn systemd_hears_of_readiness_reloads_and_the_time_that_a_drain_needs() {
 }
 
 #[tokio::test]
+async fn drain_gets_extra_time_for_copies_unless_its_timeout_is_set() {
+    for (keys, seconds) in [("", 315), ("soft_drain_timeout = '30s'", 335), ("drain_timeout = '10s'", 15)] {
+        let systemd = NotifySocket::bind();
+        let node = systemd.start_node(&format!("{FREE_PORTS}{keys}")).await;
+        systemd.receive("READY=1").await;
+        node.signal(Signal::TERM);
+        systemd.receive(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={seconds}000000")).await;
+    }
+}
+
+#[tokio::test]
 async fn systemd_hears_nothing_until_the_node_is_a_member() {
     let (systemd, dns, [first, second]) = (NotifySocket::bind(), NameServer::start().await, free_addresses());
     let cluster = format!("[cluster]\n{}\ndns_interval = '100ms'", dns.add(first));

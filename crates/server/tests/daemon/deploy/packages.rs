@@ -96,7 +96,7 @@ async fn run_unit(root: &Path, prefix: &str) {
     assert_eq!(node.send(put_key("k", "v")).await.status, 204);
 
     terminate(&node);
-    systemd.receive("STOPPING=1\nEXTEND_TIMEOUT_USEC=15000000").await;
+    systemd.receive("STOPPING=1\nEXTEND_TIMEOUT_USEC=315000000").await;
     assert_eq!(node.exit_code().await, Some(0));
 }
 

@@ -1,5 +1,7 @@
 //! Tests draining whole nodes on a fake network, with time paused.
 
+mod copies;
+
 use std::{
     future::ready,
     sync::{
@@ -24,7 +26,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::Drain;
+use super::{COPY_OVERTIME_MAX, Drain};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const SECOND: Duration = Duration::from_secs(1);
@@ -36,6 +38,7 @@ fn drain<'a>(node: &'a Node, membership: &'a dyn Membership) -> Drain<'a> {
         membership,
         records: None,
         timeout: TIMEOUT,
+        copy_overtime: COPY_OVERTIME_MAX,
         may_keep_slots: false,
         keeps_groups_usable: false,
         closes_journal: false,
