@@ -208,8 +208,12 @@ impl MemoryStore {
         let mut reserved = self.budget.begin_reservation();
         let before = self.budget.capacity();
         let surplus = before.saturating_sub(capacity_bytes);
+        // A shard that has evicted a large value has only its newest entries left, and would lose one in every call.
+        let spared_below = (capacity_bytes >> self.budget.shard_bits) / 2;
+        let weight = |shard: &LockedShard<'_>| if shard.limit() < spared_below { 0 } else { shard.limit() };
         while reserved.bytes < surplus {
-            self.reserve_capacity_up_to(surplus, &mut reserved, 0);
+            self.take_from_shards(surplus, &mut reserved, 0, |shard| shard.unused(), take_unused);
+            self.take_from_shards(surplus, &mut reserved, 0, weight, take_by_evicting);
         }
         self.budget.capacity.store(capacity_bytes, Ordering::Relaxed);
         self.simulation.set_capacity(capacity_bytes);

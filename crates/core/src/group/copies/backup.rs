@@ -339,9 +339,7 @@ impl LocalBackup {
                     keys.push(key);
                 }
             });
-            for key in &keys {
-                writer.add_ranked(store, key);
-            }
+            writer.add_ranked(store, &keys);
             next = end;
             examined += count;
         }

@@ -1,6 +1,6 @@
 //! Fills a [`CopyPage`] with the current state of keys, and stores the entries of a received page.
 
-use std::{sync::Arc, time::Duration};
+use std::{cmp::Reverse, sync::Arc, time::Duration};
 
 use futures_util::{
     StreamExt,
@@ -73,11 +73,14 @@ impl<'a> PageWriter<'a> {
         self.len * part >= PUSH_LEN || self.large_len * part >= LARGE_LEN || count * part >= PUSH_ENTRIES_MAX
     }
 
-    /// Adds a key that is not new, with its place in the order of eviction.
-    pub(super) fn add_ranked(&mut self, store: &MemoryStore, key: &Key) {
-        let hit = fresh_value(store, key.as_bytes(), self.now);
-        let rank = store.rank_of(key.as_bytes(), self.now);
-        self.add(key, hit, rank);
+    /// Adds keys that are not new, with their places in the order of eviction. The values that don't fit travel without
+    /// a rank and pass for old ones, so the newest go first.
+    pub(super) fn add_ranked(&mut self, store: &MemoryStore, keys: &[Key]) {
+        let mut found: Vec<_> = keys.iter().map(|key| (key, fresh_value(store, key.as_bytes(), self.now))).collect();
+        found.sort_by_cached_key(|(_, hit)| Reverse(hit.as_ref().map(|hit| hit.meta().version)));
+        for (key, hit) in found {
+            self.add(key, hit, store.rank_of(key.as_bytes(), self.now));
+        }
     }
 
     /// Adds a key with its entry. A full page takes it too, but not its value.
