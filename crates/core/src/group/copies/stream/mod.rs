@@ -322,8 +322,8 @@ impl CopyStream {
 
     /// Returns whether this staged copy lacks at most a page of changes.
     pub(super) fn has_nearly_caught_up(&self) -> bool {
-        let has_all_keys = matches!(self.fill, FillState::Sending | FillState::Filled);
-        self.start.is_none() && has_all_keys && self.failures == 0 && self.queued() <= PUSH_ENTRIES_MAX
+        // The last keys of a fill can be many pages of large values, and the old copy must stay current meanwhile.
+        self.start.is_none() && self.is_filled() && self.failures == 0 && self.queued() <= PUSH_ENTRIES_MAX
     }
 
     /// Returns the next message and its timeout, if one is due. The keys' states are read now.
