@@ -133,9 +133,14 @@ impl CopyWatch {
         // A node that leaves with a latest copy counts as lost (K3). If a member has just crashed, that would be the
         // second loss, and would make the copies of that member's slots unusable before they are restored.
         let have_all_answered = owners.iter().copied().all(has_answered);
-        let is_settled = |name: &&Arc<str>| peers.iter().any(|(peer, status)| peer == *name && !status.is_copying);
-        let settled =
-            if have_all_answered { with_group.iter().filter(is_settled).cloned().collect() } else { Vec::new() };
+        // Two members that stay can hold each other's copies. If they are not copying, one of them has been silent or
+        // has lacked room, and the other is going to try again.
+        let is_replaceable = owners.iter().filter(|peer| with_group.contains(&peer.member().name)).count() > 1;
+        let is_settled = |name: &&Arc<str>| {
+            let is_idle = peers.iter().any(|(peer, status)| peer == *name && !status.is_copying);
+            is_idle && have_all_answered && !is_replaceable
+        };
+        let settled: Vec<_> = with_group.iter().filter(is_settled).cloned().collect();
         let has_successor = owners.into_iter().any(may_take_over);
         has_successor && group.copies().is_some_and(|copies| copies.has_own_slots() || copies.is_needed(&settled))
     }

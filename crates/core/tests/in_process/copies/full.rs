@@ -11,6 +11,9 @@ const VALUE_LEN: usize = 4_000;
 /// Long enough for the stores to be resized several times.
 const RESIZE_TIME: Duration = Duration::from_secs(2);
 
+/// Long enough for owners to give way to a full backup, and to fill their copies again.
+const DRAIN_TIME: Duration = Duration::from_secs(40);
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Layout {
     Sharded,
@@ -64,7 +67,7 @@ impl Cluster {
     async fn drain_fully(&self, index: usize) {
         self.announce_state(index, MemberState::Draining);
         self.nodes[index].handed_over().await;
-        timeout(FAILOVER_TIME, StoppingNode::new(&self.nodes[index]).wait_for_copies()).await.unwrap();
+        timeout(DRAIN_TIME, StoppingNode::new(&self.nodes[index]).wait_for_copies()).await.unwrap();
     }
 
     /// Asserts that the nodes have the recent values and exactly one copy of each value, in about their capacity.
