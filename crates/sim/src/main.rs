@@ -3,12 +3,14 @@
 //! A seed determines a [`plan`]. The [`world`] executes the plan while the [`workload`] records a history, and
 //! [`verdict`] checks that history. These steps make up one [`run`], and a [`search`] starts many runs.
 
+mod editors;
 #[cfg(target_os = "linux")]
 mod entropy;
 mod log;
 mod plan;
 mod run;
 mod search;
+mod values;
 mod verdict;
 mod workload;
 mod world;
@@ -17,7 +19,11 @@ use std::{env, error::Error, process::ExitCode};
 
 use larder_sim::check;
 
-use crate::{plan::Mode, run::Run, search::SeedSearch};
+use crate::{
+    plan::{Mode, Scenario},
+    run::Run,
+    search::SeedSearch,
+};
 
 /// A result whose error is a message for the user.
 type SimResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
@@ -29,6 +35,7 @@ cargo xtask sim [OPTIONS]
   --from S        start with seed S (default 0)
   --mode MODE     single: one fault at a time; min-members, strong: overlapping faults;
                   rollout: only joins and drains (default: each in turn)
+  --scenario NAME skip the seeds of all other scenarios, such as zone-loss or slow-drain
   --copies        skip the seeds that have no group with two copies
   --without RULE  switch one rule of the protocol off
   --rules         find the first seed that fails without each rule, or without the one given
@@ -48,7 +55,7 @@ fn main() -> ExitCode {
 
 /// Returns whether all checks passed.
 fn execute(mut arguments: impl Iterator<Item = String>) -> SimResult<bool> {
-    let mut search = SeedSearch { from: 0, count: 100, mode: None, without: None, needs_copies: false };
+    let mut search = SeedSearch { from: 0, count: 100, mode: None, scenario: None, without: None, needs_copies: false };
     let (mut seed, mut finds_rules, mut logs) = (None, false, false);
     while let Some(option) = arguments.next() {
         let mut value = || arguments.next().ok_or(format!("{option} needs a value"));
@@ -59,6 +66,7 @@ fn execute(mut arguments: impl Iterator<Item = String>) -> SimResult<bool> {
             "--seed" => seed = Some(number(value()?)?),
             "--mode" => search.mode = Some(choose(&value()?, &Mode::ALL, Mode::name)?),
             "--without" => search.without = Some(choose(&value()?, &Run::rules(), |rule| rule)?),
+            "--scenario" => search.scenario = Some(choose(&value()?, &Scenario::ALL, Scenario::name)?),
             "--copies" => search.needs_copies = true,
             "--rules" => finds_rules = true,
             "--log" => logs = true,

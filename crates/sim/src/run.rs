@@ -63,14 +63,9 @@ impl Run {
                 format!("{}: {}", failure.promise, failure.message)
             }
         };
-        let Plan { discovery, min_members, origin_fences, groups, has_zones, .. } = &world.plan;
-        let groups: Vec<_> = groups.iter().map(|group| group.name).collect();
-        let setup =
-            format!("{discovery:?}, min_members: {min_members}, groups: {groups:?}, fencing origin: {origin_fences}");
-        let setup = setup + if *has_zones { ", two zones" } else { "" };
         lines.sort_by_key(|(at, _)| *at);
         let lines = lines.iter().map(|(at, line)| format!("{:8.3}  {line}\n", at.as_secs_f64()));
-        let report: String = [format!("{headline}\n{setup}\n")].into_iter().chain(lines).collect();
+        let report: String = [format!("{headline}\n{}\n", world.plan)].into_iter().chain(lines).collect();
         print!("{report}");
         Ok(outcome.is_ok())
     }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::{
     SimResult,
-    plan::{Mode, Plan},
+    plan::{Mode, Plan, Scenario},
     run::Run,
 };
 
@@ -21,6 +21,8 @@ pub(crate) struct SeedSearch {
     pub(crate) count: u64,
     /// `None` takes the modes in turn.
     pub(crate) mode: Option<Mode>,
+    /// `None` skips no scenario.
+    pub(crate) scenario: Option<Scenario>,
     pub(crate) without: Option<&'static str>,
     /// Whether to skip the seeds that have no group with copies.
     pub(crate) needs_copies: bool,
@@ -81,6 +83,10 @@ impl SeedSearch {
         Ok(found.into_inner().into_iter().min_by_key(|(run, _)| run.seed))
     }
 
+    fn includes(self, plan: &Plan) -> bool {
+        self.scenario.is_none_or(|wanted| plan.scenario == wanted) && (plan.has_copies() || !self.needs_copies)
+    }
+
     /// Hands out the seeds in order. After a break, the runs that have started still finish.
     fn for_each_run(self, visit: impl Fn(Run) -> SimResult<ControlFlow<()>> + Sync) -> SimResult<()> {
         let seeds = Mutex::new(self.from..self.from.checked_add(self.count).ok_or("--from is too large")?);
@@ -88,7 +94,7 @@ impl SeedSearch {
         let work = || {
             while let Some(seed) = next_seed() {
                 let run = self.run_of(seed);
-                if (!self.needs_copies || Plan::new(seed, run.mode).has_copies()) && visit(run)?.is_break() {
+                if self.includes(&Plan::new(seed, run.mode)) && visit(run)?.is_break() {
                     seeds.lock().end = seed;
                 }
             }

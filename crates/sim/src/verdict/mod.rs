@@ -1,5 +1,6 @@
 //! Decides whether a run kept the promises: applies the checkers to each key, with the documented [`exceptions`].
 
+mod copies;
 mod exceptions;
 
 use std::time::Duration;
@@ -7,12 +8,13 @@ use std::time::Duration;
 use self::exceptions::Exceptions;
 use crate::{
     check::{
-        OpKind, Operation, Outcome, Version, Violation, counters, exclusion, expiry, freshness, linearizability, loads,
-        overlap,
+        Allowances, OpKind, Operation, Outcome, Version, Violation, counters, exclusion, expiry, freshness,
+        linearizability, loads, overlap,
     },
     plan::Backing,
-    workload::{History, KeyHistory, Usage, parse_id},
-    world::{Event, World},
+    values::parse_id,
+    workload::{History, INVALIDATION_TIME_MAX, KeyHistory, Usage},
+    world::World,
 };
 
 /// A broken promise.
@@ -25,9 +27,28 @@ pub(crate) struct Failure {
     pub(crate) trace: Vec<(Duration, String)>,
 }
 
+impl Failure {
+    fn of_key(promise: &'static str, key: &KeyHistory, operations: &[Operation], violation: &Violation) -> Self {
+        let message = format!("{}/{} ({:?}): {}", key.group.name, key.key, key.usage, violation.message);
+        Self { promise, message, trace: violation.trace(operations) }
+    }
+}
+
 pub(crate) fn check(world: &World, history: &History) -> Result<(), Failure> {
     let exceptions = Exceptions::new(world, history);
-    history.iter().try_for_each(|key| check_key(world, key, &exceptions))
+    history.iter().try_for_each(|key| check_key(world, key, &exceptions))?;
+    copies::check_retention(world, history)?;
+    copies::check_protection(world)?;
+    copies::check_unsharded_report(history, &exceptions)?;
+    for key in history.iter().filter(|key| key.group.has_copies && key.usage != Usage::Lock) {
+        copies::check_reporting(key, &exceptions)
+            .map_err(|it| Failure::of_key("reporting", key, &key.operations, &it))?;
+    }
+    for key in history.iter().filter(|key| key.usage == Usage::Row) {
+        let result = check_open_invalidations(world, key, &exceptions.allowances(key));
+        result.map_err(|it| Failure::of_key("invalidation", key, &key.operations, &it))?;
+    }
+    Ok(())
 }
 
 fn check_key(world: &World, history: &KeyHistory, exceptions: &Exceptions<'_>) -> Result<(), Failure> {
@@ -39,21 +60,18 @@ fn check_key(world: &World, history: &KeyHistory, exceptions: &Exceptions<'_>) -
     exceptions.allow_late_writes(history, &mut operations);
     let allowances = exceptions.allowances(history);
     let keeps_in = |operations: &[Operation], promise, result: Result<(), Violation>| {
-        result.map_err(|violation| Failure {
-            promise,
-            message: format!("{}/{key} ({usage:?}): {}", group.name, violation.message),
-            trace: violation.trace(operations),
-        })
+        result.map_err(|violation| Failure::of_key(promise, history, operations, &violation))
     };
     let keeps = |promise, result| keeps_in(&operations, promise, result);
     keeps("freshness", freshness::check(&operations, &allowances))?;
-    if group.has_copies && *usage != Usage::Lock {
-        keeps("reporting", check_reporting(world, history, &operations, exceptions))?;
-    }
     keeps("expiry", expiry::check(&operations, &allowances))?;
     keeps("counters", counters::check(&operations, &allowances))?;
     keeps("exclusion", exclusion::check(&operations, &exceptions.allowances_without_copies(history)))?;
     if group.is_strong && *usage == Usage::Register {
+        // A repeat of an invalidation may come at any time, but removes only what is older than the first attempt.
+        let mut allowances = allowances;
+        let open = history.open_invalidations.iter().map(|index| &history.operations[*index]);
+        allowances.losses.extend(open.filter(|it| it.op == OpKind::Delete).map(Operation::period));
         keeps("linearizability", linearizability::check(&operations, &allowances))?;
     }
     if matches!(usage, Usage::Row | Usage::Constant) {
@@ -70,25 +88,20 @@ fn check_key(world: &World, history: &KeyHistory, exceptions: &Exceptions<'_>) -
     keeps_in(&history.operations, "recovery", Err(violation))
 }
 
-/// Returns the first read that shows a loss, if no node has reported one.
-fn check_reporting(
-    world: &World,
-    history: &KeyHistory,
-    operations: &[Operation],
-    exceptions: &Exceptions<'_>,
-) -> Result<(), Violation> {
-    if world.timeline().iter().any(|(_, event)| matches!(event, Event::ReportsLoss { .. })) {
-        return Ok(());
+/// Returns the first read of a row that an invalidation of unknown outcome should have removed by then. The node that
+/// accepted the invalidation repeats it, so it counts as acknowledged soon after the last fault if that node still runs.
+fn check_open_invalidations(world: &World, history: &KeyHistory, allowances: &Allowances) -> Result<(), Violation> {
+    let mut operations = history.operations.clone();
+    for &index in &history.open_invalidations {
+        let change = &mut operations[index];
+        if let OpKind::Put(id) = change.op
+            && !world.has_stopped_since(&change.node, change.began)
+        {
+            change.ended = change.ended.max(world.plan.faults_end()) + INVALIDATION_TIME_MAX;
+            change.outcome = Outcome::Acknowledged(Some(id.into()));
+        }
     }
-    let mut allowances = exceptions.allowances(history);
-    let reported = exceptions.reported_losses(history);
-    allowances.losses.retain(|loss| !reported.contains(loss) || exceptions.replaces_all_nodes(loss));
-    freshness::check(operations, &allowances).and_then(|()| counters::check(operations, &allowances)).map_err(
-        |mut loss| {
-            loss.message = format!("no node has reported that {}", loss.message);
-            loss
-        },
-    )
+    freshness::check(&operations, allowances)
 }
 
 /// Returns the first request that failed outside an outage.

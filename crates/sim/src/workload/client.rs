@@ -16,6 +16,7 @@ use super::{
 use crate::{
     check::{OpKind, Operation, Outcome, WriteId},
     plan::{Backing, GroupPlan, LARGE_VALUE_LEN},
+    values::padded,
     world::World,
 };
 
@@ -35,6 +36,7 @@ struct ClientState {
     operations: Vec<Operation>,
     refusals: Vec<usize>,
     marks: Vec<(usize, Mark)>,
+    open_invalidations: Vec<usize>,
     last_id: WriteId,
     rng: Rng,
 }
@@ -51,6 +53,7 @@ impl KeyClient {
             operations: Vec::new(),
             refusals: Vec::new(),
             marks: Vec::new(),
+            open_invalidations: Vec::new(),
             last_id: 0,
             rng: world.rng(),
         });
@@ -69,9 +72,9 @@ impl KeyClient {
         call.await.unwrap_or(Outcome::Failed)
     }
 
-    pub(super) async fn send_to_any(self: &Arc<Self>, request: Request) {
-        let Some(node) = self.state.lock().rng.choice(self.world.running()) else { return };
-        self.send(node, request).await;
+    pub(super) async fn send_to_any(self: &Arc<Self>, request: Request) -> Outcome {
+        let Some(node) = self.state.lock().rng.choice(self.world.running()) else { return Outcome::Failed };
+        self.send(node, request).await
     }
 
     /// Records the start of an operation, with the `outcome` that stands if its node dies. Returns its index.
@@ -94,6 +97,22 @@ impl KeyClient {
         self.state.lock().marks.push((index, mark));
     }
 
+    pub(super) fn open_invalidation(&self, index: usize) {
+        self.state.lock().open_invalidations.push(index);
+    }
+
+    pub(super) fn close_invalidation(&self, index: usize) {
+        self.state.lock().open_invalidations.retain(|open| *open != index);
+    }
+
+    /// Returns the latest row whose invalidation has an unknown outcome, and was accepted by a node that still runs.
+    pub(super) fn owed_row(&self) -> Option<WriteId> {
+        let state = self.state.lock();
+        let open = state.open_invalidations.iter().map(|index| &state.operations[*index]);
+        let owed = open.filter(|it| !self.world.has_stopped_since(&it.node, it.began));
+        owed.filter_map(|it| it.op.written_value()?).max()
+    }
+
     /// Returns whether a read is a plain get, and neither asks for a fill ticket nor acquires a lock.
     pub(super) fn has_plain_gets(&self) -> bool {
         self.usage != Usage::Lock && (self.usage != Usage::Row || self.group.backing != Backing::None)
@@ -108,10 +127,13 @@ impl KeyClient {
     /// Returns the value for a write. Its tag is the key's name.
     pub(super) fn value(&self, id: WriteId) -> Value {
         // A few values are large enough to travel on their own, but too few to fill the group.
-        let is_large = self.group.has_copies && self.key.ends_with(['0', '1']) && id.is_multiple_of(2);
-        let mut text = id.to_string();
-        text += &" ".repeat(if is_large { LARGE_VALUE_LEN - text.len() } else { 0 });
-        Value::from(text).with_tags(Tags::from_names([&self.key]).unwrap_or_default())
+        let is_large = self.key.ends_with(['0', '1']) && id.is_multiple_of(2);
+        let len = match self.usage {
+            Usage::Resident => self.world.plan.residents.value_len,
+            _ if is_large && self.world.plan.has_large_values(self.group) => LARGE_VALUE_LEN,
+            _ => 0,
+        };
+        padded(id, len).with_tags(Tags::from_names([&self.key]).unwrap_or_default())
     }
 
     /// Changes the key's row without telling Larder.
@@ -135,6 +157,7 @@ impl KeyClient {
             operations: state.operations.clone(),
             refusals: state.refusals.clone(),
             marks: state.marks.clone(),
+            open_invalidations: state.open_invalidations.clone(),
             has_recovered,
         }
     }

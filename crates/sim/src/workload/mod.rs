@@ -4,6 +4,7 @@
 //! its own pace, and is idle between its episodes.
 
 mod client;
+mod quiet;
 mod requests;
 
 use std::{ops::Range, sync::Arc, time::Duration};
@@ -14,12 +15,12 @@ use futures_util::{
     future::join_all,
     stream::{FuturesOrdered, FuturesUnordered},
 };
-use larder_core::lock::LOCK_TTL_MAX;
+use larder_core::{lock::LOCK_TTL_MAX, placement::Slot};
 use tokio::{join, time::sleep};
 
 use self::{client::KeyClient, requests::Request};
 use crate::{
-    check::{Operation, Outcome, WriteId},
+    check::{Operation, Outcome},
     plan::{Backing, Fault, GroupPlan, HOT_LEASE},
     world::World,
 };
@@ -27,6 +28,10 @@ use crate::{
 /// How soon after the last fault every node must serve every key, and the origin have every write. The longest waits
 /// are a flush's backoff and an unanswered claim, of 30 s and 35 s. Locks may take a quiet period more.
 pub(crate) const RECOVERY_TIME_MAX: Duration = Duration::from_secs(40);
+
+/// How soon after the last fault an invalidation of unknown outcome must have taken effect. It covers a reconnection,
+/// a readmission and the pause between two repeats.
+pub(crate) const INVALIDATION_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// The pause between attempts while the cluster recovers.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
@@ -37,6 +42,9 @@ const KEYS_LEN: usize = 12;
 /// One run in this many has locks, whose quiet period makes it several times as long.
 const LOCKS_ONE_IN: u8 = 8;
 const LOCKS_LEN: usize = 4;
+
+/// The longest TTL that a client asks for.
+pub(crate) const LOCK_TTL_IN_USE: Duration = Duration::from_secs(9);
 
 /// The longest pause between the episodes of a busy, an ordinary and a quiet key, in milliseconds.
 const PAUSES_MS_MAX: [u64; 3] = [800, 2_500, 8_000];
@@ -49,6 +57,9 @@ const TTLS_MS: Range<u64> = 300..4_000;
 
 /// How far from a value's expiry the clients look for it, in milliseconds.
 const EXPIRY_DISTANCE_MS_MAX: u64 = 150;
+
+/// The reserved group whose name places a lock in its slot.
+const LOCK_GROUP: &str = "!locks";
 
 /// What the clients saw of each key.
 pub(crate) type History = Vec<KeyHistory>;
@@ -66,8 +77,20 @@ pub(crate) struct KeyHistory {
     pub(crate) refusals: Vec<usize>,
     /// The indices of the operations that invalidated a tag or the whole group.
     pub(crate) marks: Vec<(usize, Mark)>,
+    /// The indices of the invalidations that returned `indeterminate`, or never returned. Their nodes repeat them.
+    pub(crate) open_invalidations: Vec<usize>,
     /// Whether all nodes served the key within [`RECOVERY_TIME_MAX`].
     pub(crate) has_recovered: bool,
+}
+
+impl KeyHistory {
+    pub(crate) fn slot(&self) -> Slot {
+        if self.usage == Usage::Lock {
+            Slot::of(LOCK_GROUP, self.key.as_bytes())
+        } else {
+            self.group.slot_of(&self.key)
+        }
+    }
 }
 
 /// What an invalidation mark covers.
@@ -87,8 +110,19 @@ pub(crate) enum Usage {
     Row,
     /// A row that never changes, so that one load is enough.
     Constant,
-    Counter,
+    /// A value that is put once, before the first fault.
+    Resident,
+    Counter(CounterKind),
     Lock,
+}
+
+/// How a counter is stored ([`editors`](crate::editors)).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum CounterKind {
+    Number,
+    Script,
+    LargeScript,
+    Collection,
 }
 
 pub(crate) async fn run(world: &Arc<World>) -> History {
@@ -99,12 +133,18 @@ pub(crate) async fn run(world: &Arc<World>) -> History {
         let usage = match rng.u8(..8) {
             _ if index >= KEYS_LEN => Usage::Lock,
             0 | 1 => Usage::Row,
-            2 if group.backing == Backing::None => Usage::Counter,
+            2 if group.backing == Backing::None => Usage::Counter(CounterKind::Number),
+            3 if world.plan.has_large_values(group) && rng.bool() => Usage::Counter(CounterKind::Collection),
+            3 if group.has_copies => Usage::Counter(CounterKind::Script),
+            4 if world.plan.has_large_values(group) && group.is_unsharded => Usage::Counter(CounterKind::LargeScript),
             2 => Usage::Constant,
             _ => Usage::Register,
         };
         let ttl = (usage == Usage::Register && rng.u8(..3) == 0).then(|| Duration::from_millis(rng.u64(TTLS_MS)));
-        KeyClient::new(world, group, format!("k{index}-{}", rng.u16(..)), usage, ttl)
+        let key = format!("k{index}-{}", rng.u16(..));
+        // In a sharded group, the keys of a script need a hash tag.
+        let needs_tag = usage == Usage::Counter(CounterKind::Script) && !group.is_unsharded;
+        KeyClient::new(world, group, if needs_tag { format!("{{{key}}}") } else { key }, usage, ttl)
     });
     let clients: Vec<_> = clients.collect();
     for client in &clients {
@@ -112,12 +152,14 @@ pub(crate) async fn run(world: &Arc<World>) -> History {
         client.neighbours.get_or_init(|| others.filter(|it| it.has_plain_gets()).map(Arc::downgrade).collect());
     }
     let keys: FuturesOrdered<_> = clients.iter().map(|client| use_key(client, rng.fork())).collect();
-    let recoveries: Vec<_> = keys.collect().await;
+    let (recoveries, rows, residents) =
+        join!(keys.collect::<Vec<_>>(), quiet::use_rows(world), quiet::use_residents(world));
     let deadline = world.now() + RECOVERY_TIME_MAX;
     while world.unflushed() > 0 && world.now() < deadline {
         sleep(PROBE_INTERVAL).await;
     }
-    clients.iter().zip(recoveries).map(|(client, has_recovered)| client.history(has_recovered)).collect()
+    let busy = clients.iter().zip(recoveries).map(|(client, has_recovered)| client.history(has_recovered));
+    residents.into_iter().chain(rows).chain(busy).collect()
 }
 
 /// Returns whether the key [`recovers`] in the end.
@@ -141,13 +183,14 @@ async fn use_key(client: &Arc<KeyClient>, mut rng: Rng) -> bool {
         .filter(|_| client.group.backing == Backing::Through)
         .map(|drain| after(drain.start - plan.origin_latency.mul_f64(rng.f64()), write_and_read(client)));
     join!(sleep(end), episodes.count(), join_all(writes));
+    await_invalidations(client).await;
     recovers(client, rng.bool()).await
 }
 
 async fn episode(client: &Arc<KeyClient>, start: Duration, mut rng: Rng) {
     sleep(start).await;
     match (client.usage, rng.u8(..8)) {
-        (Usage::Counter | Usage::Lock, _) => {
+        (Usage::Counter(_) | Usage::Lock, _) => {
             join!(client.send_to_any(Request::Write), client.send_to_any(Request::Write));
         }
         (_, 0..2) => race(client, rng).await,
@@ -185,6 +228,22 @@ async fn read_everywhere(client: &Arc<KeyClient>) {
     join_all(client.world.running().into_iter().map(|node| client.send(node, Request::Read))).await;
 }
 
+/// Reads a row until no node has a value from before an invalidation of unknown outcome, or once after that is due.
+async fn await_invalidations(client: &Arc<KeyClient>) {
+    let world = &client.world;
+    let due_at = world.now() + INVALIDATION_TIME_MAX;
+    while let Some(owed) = client.owed_row() {
+        let is_due = world.now() > due_at;
+        let reads = join_all(world.running().into_iter().map(|node| client.send(node, Request::Read))).await;
+        let may_be_old =
+            |read: &Outcome| *read == Outcome::Failed || matches!(read, Outcome::Found(id, _) if *id < owed);
+        if is_due || !reads.iter().any(may_be_old) {
+            return;
+        }
+        sleep(PROBE_INTERVAL).await;
+    }
+}
+
 /// Returns whether every node serves the key in time. Not every key is written, since that would hide a lost flush.
 async fn recovers(client: &Arc<KeyClient>, writes: bool) -> bool {
     let (requests, quiet_period): (&[Request], _) = match client.usage {
@@ -205,11 +264,6 @@ async fn recovers(client: &Arc<KeyClient>, writes: bool) -> bool {
         }
     }
     true
-}
-
-/// Returns the ID in a value, which may be padded. For a damaged value it is one that nobody has written.
-pub(crate) fn parse_id(value: &[u8]) -> WriteId {
-    String::from_utf8_lossy(value.trim_ascii_end()).parse().unwrap_or(WriteId::MAX)
 }
 
 async fn after(delay: Duration, work: impl Future) {

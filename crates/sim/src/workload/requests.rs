@@ -18,10 +18,12 @@ use larder_core::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::{Mark, Usage, client::KeyClient, parse_id, up_to_ms};
+use super::{CounterKind, LOCK_TTL_IN_USE, Mark, Usage, client::KeyClient, up_to_ms};
 use crate::{
     check::{self, OpKind, Outcome},
+    editors::{self, collection_sum},
     plan::{Backing, HARD_TIMEOUT},
+    values::parse_id,
     world::TICK,
 };
 
@@ -71,7 +73,8 @@ impl Call {
             (_, Request::Read) if !call.client.has_plain_gets() => call.get_or_fill(rng).await,
             (_, Request::Read) | (Usage::Constant, _) if rng.u8(..3) == 0 => call.get_many(rng).await,
             (_, Request::Read) | (Usage::Constant, _) => call.get().await,
-            (Usage::Counter, _) => call.increment(rng).await,
+            (Usage::Counter(kind), _) => call.increment(kind, rng).await,
+            (Usage::Resident, _) => call.write(rng).await,
             (Usage::Row, _) => call.change_row(rng).await,
             (Usage::Register, Request::Write) => call.write(rng).await,
             (Usage::Register, Request::Invalidate) => {
@@ -131,6 +134,7 @@ impl Call {
     async fn write(&self, mut rng: Rng) -> Outcome {
         let (key, id) = (&self.client.key, self.client.next_id());
         let (op, condition) = match rng.u8(..8) {
+            _ if self.client.usage == Usage::Resident => (OpKind::Put(id), Condition::Always),
             0 => (OpKind::Delete, Condition::Always),
             1 => (OpKind::PutIfAbsent(id), Condition::IfAbsent),
             2 | 3 => match self.get().await {
@@ -166,7 +170,8 @@ impl Call {
     /// only copy of a register.
     async fn invalidate(&self, index: usize, mut rng: Rng) -> Result<(), Error> {
         let Self { client, group, timeout, .. } = self;
-        match rng.u8(..32) {
+        client.open_invalidation(index);
+        let result = match rng.u8(..32) {
             0 if group.has_origin() => {
                 client.note_mark(index, Mark::Group);
                 group.invalidate_all(*timeout).await
@@ -176,13 +181,31 @@ impl Call {
                 group.invalidate_tags(&[&client.key], *timeout).await
             }
             _ => group.invalidate(&client.key, *timeout).await,
+        };
+        if result.as_ref().err().map(Error::kind) != Some(ErrorKind::Indeterminate) {
+            client.close_invalidation(index);
         }
+        result
     }
 
-    async fn increment(&self, mut rng: Rng) -> Outcome {
+    async fn increment(&self, kind: CounterKind, mut rng: Rng) -> Outcome {
         let id = self.client.next_id();
         let by = if id <= INCREMENTS_MAX { 1_u64 << (2 * id) } else { 0 };
-        let is_batched = rng.bool();
+        let editor = match kind {
+            CounterKind::Number => return self.increment_number(by, rng.bool()).await,
+            CounterKind::Script => editors::SCRIPT,
+            CounterKind::LargeScript => editors::LARGE_SCRIPT,
+            CounterKind::Collection => editors::COLLECTION,
+        };
+        let edit = async |_| {
+            let key = Key::new(self.client.key.clone())?;
+            let mut sum = self.group.edit(&key, editor, editors::steps(by, &key), self.timeout).await?;
+            Ok(Outcome::Sum(sum.get_u64()))
+        };
+        self.record_write(OpKind::Increment(by), edit).await
+    }
+
+    async fn increment_number(&self, by: u64, is_batched: bool) -> Outcome {
         let increment = async |_| {
             let (key, deadline) = (Key::new(self.client.key.clone())?, Instant::now() + self.timeout);
             let batched = match batch_owner(&self.group, key.as_bytes()).filter(|_| is_batched) {
@@ -215,7 +238,11 @@ impl Call {
     async fn hold_lock(&self, mut rng: Rng) -> Result<Outcome, Error> {
         let (name, token) = (LockName::new(self.client.key.clone())?, rng.u128(..));
         let locks = ClusterLocks::new(self.node.clone(), move || Ok(token));
-        let request = LockRequest::new(name.clone(), Duration::from_secs(rng.u64(1..10)), self.timeout / 4)?;
+        let request = LockRequest::new(
+            name.clone(),
+            Duration::from_secs(rng.u64(1..=LOCK_TTL_IN_USE.as_secs())),
+            self.timeout / 4,
+        )?;
         let Acquired::Granted(grant) = locks.acquire(request).await? else { return Ok(Outcome::ConditionFailed) };
         let time_left = |hold: Hold| hold.until().since(self.node.clock().now());
         if time_left(grant.hold).is_zero() {
@@ -257,11 +284,13 @@ impl Call {
             Ok(answer) => answer,
             Err(error) => return self.fail(index, Outcome::Failed, &error),
         };
-        let outcome = match answer.value.map(|value| parse_id(&value)) {
-            sum if self.client.usage == Usage::Counter => Outcome::Sum(sum.unwrap_or(0)),
-            Some(id) if self.client.usage != Usage::Register => Outcome::Found(id, id.into()),
-            Some(id) => Outcome::Found(id, answer.version.map_or(0, to_number)),
-            None => Outcome::NotFound,
+        let outcome = match (self.client.usage, &answer.value) {
+            (Usage::Counter(_), None) => Outcome::Sum(0),
+            (_, None) => Outcome::NotFound,
+            (Usage::Counter(CounterKind::Collection), Some(value)) => Outcome::Sum(collection_sum(value)),
+            (Usage::Counter(_), Some(value)) => Outcome::Sum(parse_id(value)),
+            (Usage::Row | Usage::Constant, Some(value)) => Outcome::Found(parse_id(value), parse_id(value).into()),
+            (_, Some(value)) => Outcome::Found(parse_id(value), answer.version.map_or(0, to_number)),
         };
         self.end(index, outcome, format!("{:?}", answer.outcome))
     }

@@ -23,16 +23,20 @@ use std::{
 
 use fastrand::Rng;
 use larder_core::{
-    Key, MemberState, Node,
+    Group, Key, MemberState, Node,
     behind::{Holder, Records},
-    internal::copy_stats,
+    internal::{copy_slots, copy_stats},
     placement::SlotSet,
     testing::fake_records::FakeRecords,
 };
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, sync::RwLock};
 
-use self::{gossip::GossipPorts, network::Listeners, registry::FakeRegistry};
+use self::{
+    gossip::GossipPorts,
+    network::{LinkQueues, Listeners},
+    registry::FakeRegistry,
+};
 pub(crate) use self::{origin::FakeOrigin, scheduler::Scheduler};
 use crate::plan::{Fault, NODES_MAX, Plan};
 
@@ -44,6 +48,7 @@ pub(crate) struct World {
     pub(crate) origin: FakeOrigin,
     registry: FakeRegistry,
     listeners: Listeners,
+    link_queues: Mutex<LinkQueues>,
     gossip_ports: GossipPorts,
     disks: Mutex<[FakeRecords; NODES_MAX]>,
     /// The other file on each disk.
@@ -77,13 +82,18 @@ pub(crate) enum Event {
         /// The nodes with the other copies.
         holders: Vec<usize>,
     },
-    /// A fault is about to begin, while the node's metric shows slots without a copy.
-    LacksCopies {
+    /// What the node says of its copies just before a fault begins, it stops or the run ends.
+    Copies {
         node: usize,
-        slots: usize,
+        /// Its own slots that have no complete copy.
+        lacking: SlotSet,
+        /// The slots of which it holds a complete copy.
+        held: SlotSet,
+        /// The slots that it has reported as lost since it started.
+        lost: SlotSet,
     },
-    /// The node's metric shows that it has found values to be lost.
-    ReportsLoss {
+    /// The clients have waited in vain until the node has a copy of all its slots.
+    StaysUnprotected {
         node: usize,
     },
     /// The node has begun a write of its consent log that will end too late for the claimer.
@@ -107,6 +117,7 @@ impl World {
             origin: FakeOrigin::default(),
             registry: FakeRegistry::default(),
             listeners: Listeners::default(),
+            link_queues: Mutex::default(),
             gossip_ports: GossipPorts::default(),
             disks: Mutex::default(),
             consent_logs: Mutex::default(),
@@ -168,6 +179,20 @@ impl World {
         records.filter(|record| record.holder == Holder::Owner).count()
     }
 
+    /// Returns a running node that has a peer, and whose metric shows slots without a copy.
+    pub(crate) fn node_lacking_copies(&self) -> Option<usize> {
+        let running = self.running();
+        let stats = |node| copy_stats(&self.copied_group(node)?);
+        let lacks_copies = |node: &usize| stats(*node).is_some_and(|stats| stats.slots_without_copy > 0);
+        running.iter().copied().find(lacks_copies).filter(|_| running.len() > 1)
+    }
+
+    /// Returns whether the node with this name has stopped since `time`.
+    pub(crate) fn has_stopped_since(&self, name: &str, time: Duration) -> bool {
+        let is_stop = |event: &Event| matches!(event, Event::Stopped { node } if *node == number_of(name));
+        self.timeline.lock().iter().any(|(at, event)| *at >= time && is_stop(event))
+    }
+
     /// Replaces a node's disk. A copy of a key is its record, or the flush mark that keeps an old record from being
     /// flushed again.
     fn lose_disk(&self, node: usize) {
@@ -186,22 +211,15 @@ impl World {
         disks[node] = FakeRecords::new();
     }
 
-    /// Records what the nodes' own metrics say about their copies.
-    fn note_missing_copies(&self) {
-        for (node, open) in self.open_nodes.lock().iter().enumerate() {
-            let groups = open.iter().flat_map(|(core, _)| core.groups());
-            let slots = groups.filter_map(|group| copy_stats(&group)).map(|stats| stats.slots_without_copy).sum();
-            if slots > 0 {
-                self.record(Event::LacksCopies { node, slots });
-            }
-        }
+    /// Returns a node's group with copies, of which a plan has at most one.
+    fn copied_group(&self, node: usize) -> Option<Group> {
+        let name = self.plan.groups.iter().find(|group| group.has_copies)?.name;
+        self.open_nodes.lock()[node].as_ref()?.0.group(name).ok()
     }
 
-    /// Records whether a node that is about to stop, or whose run is over, has counted lost values.
-    fn note_reported_loss(&self, node: usize) {
-        let groups = self.open_nodes.lock()[node].as_ref().map(|(core, _)| core.groups()).unwrap_or_default();
-        if groups.iter().filter_map(copy_stats).any(|stats| stats.lost_slots > 0) {
-            self.record(Event::ReportsLoss { node });
+    fn note_copies(&self, node: usize) {
+        if let Some(slots) = self.copied_group(node).as_ref().and_then(copy_slots) {
+            self.record(Event::Copies { node, lacking: slots.lacking, held: slots.held, lost: slots.lost });
         }
     }
 
@@ -209,7 +227,7 @@ impl World {
         self.faults().any(|active| active == fault)
     }
 
-    fn record(&self, event: Event) {
+    pub(crate) fn record(&self, event: Event) {
         self.timeline.lock().push((self.now(), event));
     }
 
@@ -232,8 +250,11 @@ impl fmt::Display for Event {
             Self::CopyLost { node, key, holders } => {
                 write!(f, "n{node} loses its copy of {key:?}, and {holders:?} keep theirs")
             }
-            Self::LacksCopies { node, slots } => write!(f, "n{node} has {slots} slots without a copy"),
-            Self::ReportsLoss { node } => write!(f, "n{node} has reported lost values"),
+            Self::Copies { node, lacking, held, lost } => {
+                let [lacking, held, lost] = [lacking, held, lost].map(SlotSet::len);
+                write!(f, "n{node} counts slots: {lacking} without a copy, {held} held for others, {lost} lost")
+            }
+            Self::StaysUnprotected { node } => write!(f, "n{node} has slots without a copy long after the last fault"),
             Self::SlowConsent { node } => write!(f, "n{node} is slow to save a consent"),
             Self::View { node, members, .. } => {
                 write!(f, "n{node} lists")?;

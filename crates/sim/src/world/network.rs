@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};
 use larder_peer::grpc::{
     PeerEndpoint,
@@ -16,12 +17,23 @@ use tokio::{
     time::sleep,
 };
 
-use super::{World, number_of};
-use crate::plan::Fault;
+use super::{TICK, World, number_of};
+use crate::plan::{Fault, NODES_MAX};
 
 /// The first wait before a retransmission. It doubles up to the maximum, so new connections overtake old ones.
 const RETRANSMISSION_MIN: Duration = Duration::from_millis(200);
 const RETRANSMISSION_MAX: Duration = Duration::from_millis(1_600);
+
+/// The connections of a link of limited speed take turns with this many bytes, so a ping does not wait for a whole page.
+const SEGMENT_LEN: usize = 16 << 10;
+
+/// How busy the links of limited speed are.
+#[derive(Default)]
+pub(super) struct LinkQueues {
+    /// When each sender will have sent what it has queued for each receiver.
+    free_at: [[Duration; NODES_MAX]; NODES_MAX],
+    longest_transmission: Duration,
+}
 
 /// The last process that listened at each address.
 #[derive(Default)]
@@ -74,8 +86,10 @@ impl World {
         let world = self.clone();
         let send = async move {
             while let Some(bytes) = sent.next().await {
+                let latency = world.latency(from, to);
                 // The sender learns of a broken connection only from the other direction.
-                let _is_open = enter.send((world.tick_start() + world.latency(from, to), bytes));
+                let enter = |segment| drop(enter.send((world.tick_start() + latency, segment)));
+                world.transmit(from, to, bytes, enter).await;
             }
         };
         let world = self.clone();
@@ -92,6 +106,34 @@ impl World {
             world.retransmit_while_cut(from, to).await;
         });
         (send, stream::poll_fn(move |cx| arrived.poll_recv(cx)).boxed())
+    }
+
+    /// Passes `bytes` to `send` as fast as the link allows.
+    async fn transmit(&self, from: usize, to: usize, mut bytes: Bytes, send: impl Fn(Bytes)) {
+        let began = self.tick_start();
+        let speed = self.plan.link_bytes_per_second.filter(|_| began >= self.plan.faults[0].start);
+        let Some(speed) = speed else { return send(bytes) };
+        while !bytes.is_empty() {
+            let segment = bytes.split_to(bytes.len().min(SEGMENT_LEN));
+            let now = self.tick_start();
+            let wait = {
+                let mut queues = self.link_queues.lock();
+                let sent_at = queues.free_at[from][to].max(now) + Duration::from_secs(segment.len() as u64) / speed;
+                queues.free_at[from][to] = sent_at;
+                queues.longest_transmission = queues.longest_transmission.max(sent_at - began);
+                sent_at - now
+            };
+            // Any message takes a tick.
+            if wait > TICK {
+                sleep(wait - TICK).await;
+            }
+            send(segment);
+        }
+    }
+
+    /// Returns the most that the speed of the links has added to any message.
+    pub(crate) fn longest_transmission(&self) -> Duration {
+        self.link_queues.lock().longest_transmission
     }
 
     async fn retransmit_while_cut(&self, from: usize, to: usize) {

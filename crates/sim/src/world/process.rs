@@ -23,8 +23,9 @@ use tokio::{
 };
 
 use super::{Event, World, gossip::FakeGossip, journal::FakeJournal, origin::OriginClient, registry::RegistryClient};
-use crate::plan::{
-    Backing, Discovery, Fault, GroupPlan, HARD_TIMEOUT, HOT_LEASE, LARGE_VALUE_LEN, LEASE_TTL, WRITE_DELAY,
+use crate::{
+    editors::add_editors,
+    plan::{Backing, Discovery, Fault, GroupPlan, HARD_TIMEOUT, HOT_LEASE, LARGE_VALUE_LEN, LEASE_TTL, WRITE_DELAY},
 };
 
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -74,6 +75,7 @@ impl Process {
         let join = Join { builder, address, security, listener: None, leave_time_max: DRAIN_TIMEOUT };
         let start = |builder: NodeBuilder, _| builder.start().inspect_ok(|node| self.log_consents(node.core()));
         let Some(node) = join.run(&*membership, start, self.stop.notified()).await? else { return Ok(()) };
+        add_editors(node.core());
         for group in &world.plan.groups {
             self.open_group(node.core(), *group)?;
         }
@@ -99,7 +101,7 @@ impl Process {
             unfinished_work(&endpoint).stay_member_meanwhile();
         }
         let close_ports = |until| async move {
-            world.note_reported_loss(self.node);
+            world.note_copies(self.node);
             world.open_nodes.lock()[self.node] = None;
             let unfinished = unfinished_work(&endpoint).hold();
             drop(port);
@@ -149,8 +151,8 @@ impl Process {
 
     fn open_group(&self, node: &Node, group: GroupPlan) -> Result<Group, Error> {
         let config = GroupConfig {
-            capacity_bytes: CAPACITY_BYTES,
-            value_len_max: if group.has_copies { LARGE_VALUE_LEN } else { 1_024 },
+            capacity_bytes: if group.has_copies { self.world.plan.capacity_bytes } else { CAPACITY_BYTES },
+            value_len_max: if group.has_copies { 2 * LARGE_VALUE_LEN } else { 1_024 },
             hot_lease: HOT_LEASE,
             hard_timeout: HARD_TIMEOUT,
             consistency: if group.is_strong { Consistency::Strong } else { Consistency::Eventual },
@@ -159,7 +161,12 @@ impl Process {
         let origin = Arc::new(OriginClient { world: self.world.clone(), group: group.name });
         match group.backing {
             Backing::None if group.has_copies => {
-                let settings = GroupSettings { config, keeps_copies: true, ..GroupSettings::default() };
+                let settings = GroupSettings {
+                    config,
+                    keeps_copies: true,
+                    is_unsharded: group.is_unsharded,
+                    ..GroupSettings::default()
+                };
                 open_group(node, group.name, settings, None, OriginWrites::None)
             }
             Backing::None => node.open_group(group.name, config, None),
@@ -170,7 +177,8 @@ impl Process {
 
     fn member(&self, node: usize, moves: u32) -> Member {
         let member = Member::new(format!("n{node}"), format!("n{node}-{moves}.invalid:1"));
-        if self.world.plan.has_zones { Member { zone: ["a", "b"][node % 2].into(), ..member } } else { member }
+        let plan = &self.world.plan;
+        if plan.zones > 1 { Member { zone: ["a", "b", "c"][plan.zone_of(node)].into(), ..member } } else { member }
     }
 }
 

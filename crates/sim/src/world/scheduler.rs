@@ -63,6 +63,9 @@ impl Scheduler {
             let now = world.tick_start();
             let is_due = |at| (at..at + TICK).contains(&now);
             world.plan.faults.iter().filter(|it| is_due(it.end)).for_each(|it| self.end(it.fault));
+            if world.plan.faults.iter().any(|it| is_due(it.start)) {
+                (0..NODES_MAX).for_each(|node| world.note_copies(node));
+            }
             world.plan.faults.iter().filter(|it| is_due(it.start)).for_each(|it| self.begin(it.fault));
             tasks.block_on(&self.outside, async { sleep(TICK).await });
             world.rng.lock().shuffle(&mut order);
@@ -71,12 +74,11 @@ impl Scheduler {
             }
             world.now_ns.store((now + TICK).as_nanos() as u64, Relaxed);
         }
-        (0..NODES_MAX).for_each(|node| world.note_reported_loss(node));
+        (0..NODES_MAX).for_each(|node| world.note_copies(node));
         Ok(self.outside.block_on(clients)?)
     }
 
     fn begin(&mut self, fault: Fault) {
-        self.world.note_missing_copies();
         self.world.record(Event::Began(fault));
         match fault {
             Fault::Join { node } => self.hosts[node].should_run = true,
@@ -155,7 +157,7 @@ impl Scheduler {
 
     fn kill(&mut self, node: usize) {
         self.world.current_node.store(node, Relaxed);
-        self.world.note_reported_loss(node);
+        self.world.note_copies(node);
         self.world.open_nodes.lock()[node] = None;
         self.hosts[node].running = None;
         self.world.record(Event::Stopped { node });

@@ -1,42 +1,38 @@
-//! The exceptions for a group with two copies: one node's failure must not lose a value, and writes need a second node.
+//! The periods in which a key of a group with two copies may lose its value. Each function quotes a page for users.
 
-use std::{collections::BTreeMap, time::Duration};
-
-use larder_core::MemberState;
+use std::{collections::BTreeSet, time::Duration};
 
 use super::{
-    Exceptions, MERGE_TIME, breaks_links, cuts_registry, fails_node, losses::is_changed_during, until_recovered,
+    Exceptions,
+    course::is_changed_during,
+    cuts_registry,
+    failures::{FILL_TIME, FailureKind, NodeFailure},
+    until_recovered,
 };
 use crate::{
-    check::{Allowances, OpKind, Operation, Period, overlap},
-    plan::{Discovery, Fault, NODES_MAX},
-    workload::{KeyHistory, Usage},
-    world::{Event, TICK},
+    check::{Allowances, Period, overlap},
+    plan::{Discovery, Fault, Scenario},
+    workload::KeyHistory,
+    world::Event,
 };
 
-/// How long a member has to say which copies it knows.
-const FIND_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// How long a previous owner may have the only other copy of a slot that it has released, over healthy links.
-const HANDOVER_TIME: Duration = Duration::from_secs(1);
-
-/// How long the copies take to be complete again once the cluster has got over a fault. A member that did not answer is
-/// tried again after a second.
-const FILL_TIME: Duration = Duration::from_secs(2);
+/// How long a majority waits for a slot's owner and its backup before it gives their values up.
+pub(super) const RETURN_WAIT: Duration = Duration::from_secs(30);
 
 impl Exceptions<'_> {
-    /// Adapts the `allowances` that a key would have without copies.
+    /// Adapts the `allowances` that a key would have without copies. Of those, only one case remains: "The network
+    /// splits the cluster, and you have not set a quorum."
     pub(super) fn with_copies(&self, key: &KeyHistory, mut allowances: Allowances) -> Allowances {
         // Without `min_members`, the sides of a split stay apart even if all nodes of one side restart meanwhile.
         for (fault, period) in self.faults.iter().filter(|(fault, _)| matches!(fault, Fault::Split { .. })) {
             let sides = self.two_sides().into_iter().find(|sides| period.contains(&sides.start));
             allowances.splits.extend(sides.map(|sides| sides.start..self.until_settled(*fault, period).end));
         }
-        let double_failures = self.double_failures();
+        let failures = self.failures();
         // A paused owner gets no write confirmed once it has been replaced, so it has no side of its own (K4).
         for (fault, period) in self.faults.iter().filter(|(fault, _)| matches!(fault, Fault::Pause { .. })) {
             let takeover = self.until_settled(*fault, period);
-            if !double_failures.iter().any(|(_, period)| overlap(period, &takeover)) {
+            if !failures.iter().any(|it| it.fault != *fault && overlap(&(it.period.start..it.settled_at), &takeover)) {
                 allowances.splits.retain(|split| !takeover.contains(&split.start));
             }
         }
@@ -55,6 +51,7 @@ impl Exceptions<'_> {
         allowances.absences = allowances.splits.iter().filter(moves_key).cloned().collect();
         allowances.losses = allowances.absences.iter().filter(|split| is_changed_during(key, split)).cloned().collect();
         allowances.losses.extend(self.reported_losses(key));
+        allowances.losses.extend(self.evictions());
         // As in a handoff, the ttl of a copy counts from its arrival, so a restored value has had one more transit.
         let ttl = key.ttl.unwrap_or_default();
         let to_backup = |step: Period| (step.clone(), self.transit_time(&(step.start.saturating_sub(ttl)..step.end)));
@@ -62,31 +59,17 @@ impl Exceptions<'_> {
         allowances
     }
 
-    /// Returns when the key may lose its value although no client has changed it in a split. A node must report that.
-    pub(in crate::verdict) fn reported_losses(&self, key: &KeyHistory) -> Vec<Period> {
-        let changes = self.owner_changes(key);
-        let has_owned = |node: usize, period: &Period| {
-            let before = changes.iter().rfind(|it| it.1 == node && it.0 + HANDOVER_TIME < period.start);
-            let mut during = changes
-                .iter()
-                .filter(|it| (period.start..period.end + HANDOVER_TIME).contains(&(it.0 + HANDOVER_TIME)));
-            before.is_some_and(|(.., has_gained)| *has_gained) || during.any(|it| it.1 == node)
-        };
-        let hits_owner = |(nodes, period): &(Vec<usize>, Period)| nodes.iter().any(|node| has_owned(*node, period));
-        let double_failures = self.double_failures().into_iter().filter(hits_owner).map(|(_, period)| period);
-        // "So many nodes stop that the cluster loses its quorum" (Q3). One alone never costs a value.
-        let stops_several = |lapse: &Period| {
-            let is_stop = |event: &Event| matches!(event, Event::Stopped { .. });
-            let period = lapse.start.saturating_sub(FILL_TIME)..until_recovered(lapse).end;
-            self.timeline.iter().filter(|(at, event)| is_stop(event) && period.contains(at)).count() > 1
-        };
-        let lapses: Vec<_> = self.lacks_quorum().into_iter().filter(stops_several).collect();
-        let follows_lapse = |start: &Period| lapses.iter().any(|it| overlap(&until_recovered(it), start));
-        double_failures.chain(self.starts_during_lapses(key).into_iter().filter(follows_lapse)).collect()
+    /// "A full group evicts it." The check of retention limits how many values that may cost.
+    fn evictions(&self) -> Option<Period> {
+        (self.world.plan.scenario == Scenario::FullGroup).then_some(Duration::ZERO..Duration::MAX)
     }
 
-    /// Returns whether all nodes that were running before `period` have stopped by its end, so that none knows of a
-    /// loss.
+    /// Returns when failures may cost the key its value. "The new owner reports" these losses.
+    pub(in crate::verdict) fn reported_losses(&self, key: &KeyHistory) -> Vec<Period> {
+        [self.unprotected_failures(key), self.double_failures(key), self.lost_quorums(key)].concat()
+    }
+
+    /// "If all nodes have restarted, none is left to report the loss." Returns whether they have by the end of `period`.
     pub(in crate::verdict) fn replaces_all_nodes(&self, period: &Period) -> bool {
         (0..self.world.plan.nodes).all(|node| {
             let is_stop = |event: &Event| matches!(event, Event::Stopped { node: stopped } if *stopped == node);
@@ -94,109 +77,95 @@ impl Exceptions<'_> {
         })
     }
 
-    /// "Its owner and another node fail before the copies have been rebuilt." Returns the nodes of each such pair of
-    /// failures, and when they can cost values. A join or a drain is no failure.
-    fn double_failures(&self) -> Vec<(Vec<usize>, Period)> {
-        let failures: Vec<_> = self.faults.iter().filter(|(fault, _)| !self.failed_nodes(*fault).is_empty()).collect();
-        let mut pairs = Vec::new();
-        for (index, (first, period)) in failures.iter().enumerate() {
-            let (nodes, takeover) = (self.failed_nodes(*first), self.until_settled(*first, period));
-            // Without a quorum, such a split makes two clusters instead.
-            if matches!(first, Fault::Split { .. }) && nodes.len() > 1 && self.world.plan.min_members > 1 {
-                pairs.push((nodes.clone(), takeover.clone()));
-            }
-            for (second, later) in &failures[index + 1..] {
-                let mut both = [nodes.clone(), self.failed_nodes(*second)].concat();
-                both.sort_unstable();
-                both.dedup();
-                let is_in_time =
-                    later.start <= takeover.end + FILL_TIME && !self.has_rebuilt_copies(*first, period, later.start);
-                // The nodes on the far side of a split have lost all others.
-                let is_split =
-                    [first, second].iter().any(|it| matches!(it, Fault::Split { .. } | Fault::RegistryCut { .. }));
-                let has_two_sides = is_split && self.world.plan.min_members == 1;
-                if is_in_time && (both.len() > 1 || has_two_sides) && !self.is_zone_loss(&both) {
-                    let end = takeover.end.max(self.until_settled(*second, later).end);
-                    pairs.push((if has_two_sides { (0..NODES_MAX).collect() } else { both }, period.start..end));
+    /// "Its owner fails while the value has no copy." The owner must have said so, and needs a reason: "a node has just
+    /// failed, and the others are still rebuilding the copies", or "all other members are gone".
+    fn unprotected_failures(&self, key: &KeyHistory) -> Vec<Period> {
+        let failures = self.failures();
+        let is_unprotected = |failure: &&NodeFailure| {
+            let at = failure.period.start;
+            let is_reason = |other: &NodeFailure| {
+                other.period != failure.period
+                    && (other.period.start..other.settled_at + FILL_TIME).contains(&at)
+                    && !self.is_zone_loss(other, failure)
+            };
+            let is_alone = self.fewer_members_than(2).iter().any(|it| (it.start..it.end + FILL_TIME).contains(&at));
+            let has_no_copy = self.copies_at(key.slot(), at).unprotected.iter().any(|node| failure.removes(*node));
+            has_no_copy && self.is_given_up(failure) && (is_alone || failures.iter().any(is_reason))
+        };
+        failures.iter().filter(is_unprotected).map(|it| it.period.start..it.settled_at).collect()
+    }
+
+    /// "Its owner and the node with its copy both fail before the copies have been rebuilt." Without a quorum, "the
+    /// owner and any other node are enough". A broken link can then stand for the other node, but never for the owner.
+    fn double_failures(&self, key: &KeyHistory) -> Vec<Period> {
+        let has_quorum = self.world.plan.min_members > 1;
+        let mut failures = self.failures();
+        failures.retain(|it| self.is_given_up(it));
+        let mut losses = Vec::new();
+        for (index, first) in failures.iter().enumerate() {
+            // One split can take both nodes. Without a quorum, it makes two clusters instead.
+            for second in &failures[index + usize::from(!has_quorum)..] {
+                let period = first.period.start..first.settled_at.max(second.settled_at);
+                let starts = [first.period.start, second.period.start];
+                let owners = self.recent_owners(key, &(starts[0]..if has_quorum { starts[1] } else { period.end }));
+                let backups = starts.map(|at| self.copies_at(key.slot(), at).backups).concat();
+                let is_removed = |node: &&usize| first.removes(**node) || second.removes(**node);
+                let is_other = |node: &usize, owner| node != owner && (!has_quorum || backups.contains(node));
+                let failed = || first.nodes.iter().chain(&second.nodes);
+                let takes_both = owners.iter().filter(is_removed).any(|owner| failed().any(|it| is_other(it, owner)));
+                // To the nodes on the far side of a split, all others have failed.
+                let splits = |it: &NodeFailure| matches!(it.fault, Fault::Split { .. } | Fault::RegistryCut { .. });
+                let has_two_sides = !has_quorum && (splits(first) || splits(second)) && !self.splits_of(key).is_empty();
+                let is_in_time = !self.has_rebuilt_copies(key.slot(), first, starts[1]);
+                let is_open = is_in_time || has_two_sides && starts[1] <= first.settled_at;
+                if is_open && (takes_both || has_two_sides) && !self.is_zone_loss(first, second) {
+                    losses.push(period);
                 }
             }
         }
-        pairs
+        losses
     }
 
-    /// Returns the nodes that a fault stops, or keeps from answering another node or the registry in time.
-    fn failed_nodes(&self, fault: Fault) -> Vec<usize> {
-        let is_failed = |node: &usize| match fault {
-            Fault::Delay { .. } => keeps_replies(fault) && fails_node(fault, *node),
-            Fault::RegistryCut { node: cut_off } => cut_off == *node,
-            // "A node of a static list keeps its keys while it is stopped."
-            Fault::Drain { node: stopped, .. } => stopped == *node && self.world.plan.discovery == Discovery::Static,
-            _ => fails_node(fault, *node),
-        };
-        (0..NODES_MAX).filter(is_failed).collect()
-    }
-
-    /// Returns whether the cluster had got over a failure at `time`: the failure was over or its node removed, and no
-    /// node's metric showed slots without a copy.
-    fn has_rebuilt_copies(&self, fault: Fault, period: &Period, time: Duration) -> bool {
-        let (mut views, mut lacks_copies) = (BTreeMap::new(), false);
-        for (at, event) in self.timeline.iter().take_while(|(at, _)| *at < time + 2 * TICK) {
-            match event {
-                Event::View { node, members, .. } if *at < time => drop(views.insert(*node, members)),
-                Event::Stopped { node } if *at < time => drop(views.remove(node)),
-                Event::LacksCopies { .. } => lacks_copies |= time <= *at,
-                _ => {}
-            }
+    /// "With a quorum, a node that is cut off or paused counts as failed only after 30 s."
+    fn is_given_up(&self, failure: &NodeFailure) -> bool {
+        match failure.kind {
+            _ if self.world.plan.min_members == 1 => true,
+            FailureKind::Stop => true,
+            FailureKind::Absence => failure.period.end - failure.period.start > RETURN_WAIT,
+            FailureKind::Link => false,
         }
-        let is_removed = |node| views.values().all(|members| incarnation(members, node).is_none());
-        let is_gone = matches!(fault, Fault::Crash { node, .. } if is_removed(node));
-        (is_gone || self.until_settled(fault, period).end <= time) && !lacks_copies
     }
 
-    /// Returns whether the run's only faults are the crashes of `nodes`, which make up a zone.
-    fn is_zone_loss(&self, nodes: &[usize]) -> bool {
-        let are_together = matches!(&self.faults[..], [(Fault::Crash { .. }, first), (Fault::Crash { .. }, second)] if first.start == second.start);
-        self.world.plan.can_lose_zone() && are_together && matches!(nodes, [0, 2] | [1, 3])
+    /// "All nodes of one zone may then fail together, as long as two nodes and the quorum remain. That does not hold
+    /// with a static list of members, and during a deploy it holds only with `min_members`." Returns whether two
+    /// failures are part of such a loss.
+    fn is_zone_loss(&self, first: &NodeFailure, second: &NodeFailure) -> bool {
+        let plan = &self.world.plan;
+        let both = first.period.start..first.settled_at.max(second.settled_at);
+        let mut failures = self.failures();
+        failures.retain(|it| overlap(&(it.period.start..it.settled_at + FILL_TIME), &both));
+        let zones: BTreeSet<_> = failures.iter().flat_map(|it| &it.nodes).map(|node| plan.zone_of(*node)).collect();
+        let has_left =
+            |node| self.drains().any(|(it, drain)| it.restarted_node() == Some(node) && drain.start < both.end);
+        let others = (0..plan.nodes).filter(|node| !zones.contains(&plan.zone_of(*node)) && !has_left(*node));
+        let is_deploy =
+            self.periods_of(|it| matches!(it, Fault::Join { .. } | Fault::Drain { .. })).any(|it| overlap(&it, &both));
+        let is_promised = plan.min_members > 1 || first.period.start == second.period.start && !is_deploy;
+        zones.len() == 1
+            && is_promised
+            && others.count() >= plan.min_members.max(2)
+            && plan.discovery != Discovery::Static
     }
 
-    /// Extends a fault until the nodes agree again and its slots have been taken over.
-    fn until_settled(&self, fault: Fault, period: &Period) -> Period {
-        let drains = self.drains().filter(|(other, drain)| *other == fault && drain.start == period.start);
-        let end = drains.map(|(_, drain)| drain.end).fold(period.end, Duration::max);
-        let disagreements = self.disagreements.iter().filter(|it| overlap(it, &(end..end + MERGE_TIME)));
-        period.start..disagreements.map(|it| it.end).fold(end, Duration::max) + MERGE_TIME
-    }
-
-    /// "If the backup falls silent, writes wait about 1.5 s and go to the next member. Without one, they are
-    /// `indeterminate`" (K1). Returns when that may be so for a request.
-    pub(super) fn waits_for_backups(&self, key: &KeyHistory, request: &Operation) -> Vec<Period> {
-        if !key.group.has_copies || key.usage == Usage::Lock || request.op == OpKind::Get {
-            return Vec::new();
-        }
-        let is_silent = |fault| breaks_links(fault) || matches!(fault, Fault::Crash { moves: true, .. });
-        let silences = self.faults.iter().filter(|(fault, _)| is_silent(*fault));
-        let has_no_next_member = |fault, silence: &Period| {
-            let mut others = self.faults.iter().filter(|(other, _)| *other != fault && is_failure(*other));
-            let is_pair = |pair: &Period| pair.start + 2 * TICK < silence.start && overlap(pair, silence);
-            matches!(fault, Fault::Split { minority } if !minority.is_power_of_two())
-                || self.fewer_members_than(3).iter().any(is_pair)
-                || others.any(|(other, during)| overlap(&self.until_settled(*other, during), silence))
+    /// "So many nodes stop that the cluster loses its quorum." One alone never costs a value.
+    fn lost_quorums(&self, key: &KeyHistory) -> Vec<Period> {
+        let stops_several = |lapse: &Period| {
+            let is_stop = |event: &Event| matches!(event, Event::Stopped { .. });
+            let period = lapse.start.saturating_sub(FILL_TIME)..until_recovered(lapse).end;
+            self.timeline.iter().filter(|(at, event)| is_stop(event) && period.contains(at)).count() > 1
         };
-        let silences = silences.map(|(fault, period)| (*fault, until_recovered(period)));
-        silences.filter(|(fault, silence)| has_no_next_member(*fault, silence)).map(|(_, silence)| silence).collect()
+        let lapses: Vec<_> = self.lacks_quorum().into_iter().filter(stops_several).collect();
+        let follows_lapse = |start: &Period| lapses.iter().any(|it| overlap(&until_recovered(it), start));
+        self.starts_during_lapses(key).into_iter().filter(follows_lapse).collect()
     }
-}
-
-fn incarnation(members: &[(usize, MemberState, u32)], node: usize) -> Option<u32> {
-    members.iter().find(|member| member.0 == node).map(|member| member.2)
-}
-
-/// Returns whether a fault of the network can keep a member's reply from arriving in time.
-fn keeps_replies(fault: Fault) -> bool {
-    breaks_links(fault) && !matches!(fault, Fault::Delay { max, .. } if max < FIND_TIMEOUT)
-}
-
-/// Returns whether a fault can make a member leave, or keep it from replying.
-fn is_failure(fault: Fault) -> bool {
-    matches!(fault, Fault::Drain { .. }) || cuts_registry(fault) || (0..NODES_MAX).any(|node| fails_node(fault, node))
 }

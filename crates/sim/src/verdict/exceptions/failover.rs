@@ -34,8 +34,8 @@ impl Exceptions<'_> {
         failovers.collect()
     }
 
-    /// After such a crash, "only the writes that were already sent to it fail". Shortens its outage to the time until
-    /// the node that got the request sees its connection break.
+    /// After such a crash, "writes wait for the failover", except "a write that had already been sent to the dead node".
+    /// Shortens its outage to the time until the node that got the request sees its connection break.
     pub(super) fn shorten_to_failover(&self, key: &KeyHistory, requested_at: &str, outages: &mut [Period]) {
         for (_, failover) in self.prompt_failovers(key).iter().filter(|(node, _)| requested_at != format!("n{node}")) {
             for outage in outages.iter_mut().filter(|outage| outage.start == failover.start) {

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use larder_core::placement::SlotSet;
 
-use super::{DISTRUST_TIME, Exceptions, PEEK_TIMEOUT, RETRY_TIME, breaks_links};
+use super::{Exceptions, PEEK_TIMEOUT, RETRY_TIME, breaks_links};
 use crate::{
     check::{OpKind, Operation, Period, overlap},
     plan::{HOT_LEASE, NODES_MAX},
-    workload::{KeyHistory, Mark},
+    workload::{INVALIDATION_TIME_MAX, KeyHistory, Mark},
     world::{Event, TICK},
 };
 
@@ -32,9 +32,17 @@ impl Exceptions<'_> {
                 ..gets.filter(|get| overlap(&get.period(), &it.period())).map(|get| get.ended).fold(end, Duration::max)
         };
         let mut reasons: Vec<_> = key.operations.iter().filter(|it| it.op != OpKind::Get).skip(1).map(effect).collect();
+        // An invalidation of unknown outcome is repeated.
+        let repeats = |it: &Operation| it.began..self.world.plan.faults_end() + INVALIDATION_TIME_MAX;
+        reasons.extend(key.open_invalidations.iter().map(|index| repeats(&key.operations[*index])));
         for other in self.history.iter().filter(|other| other.group.name == key.group.name) {
             for &(index, mark) in &other.marks {
-                let period = effect(&other.operations[index]);
+                let invalidation = &other.operations[index];
+                let period = if other.open_invalidations.contains(&index) {
+                    repeats(invalidation)
+                } else {
+                    effect(invalidation)
+                };
                 // "Each member seals the group's running loads" (T1), including one that has not reached the origin yet.
                 let gets = key.operations.iter().filter(|it| it.op == OpKind::Get);
                 let waits = gets.map(Operation::period).filter(|get| overlap(get, &period));
@@ -69,10 +77,7 @@ impl Exceptions<'_> {
         }
         reasons.extend(failures);
         reasons.push(self.formation());
-        // A slot can also move without its entries "within 30 s after a partition has healed".
-        let is_distrusted =
-            |it: &Period| self.removals.iter().any(|split| overlap(it, &(split.start..split.end + DISTRUST_TIME)));
-        reasons.extend(self.moves(key).into_iter().filter(is_distrusted));
+        reasons.extend(self.distrusted_moves(key));
         reasons
     }
 

@@ -1,21 +1,23 @@
-//! The periods in which a key of a group without an origin may lose its value.
+//! The periods in which a key of a group without an origin may lose its value. Each function quotes a page for users.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-use larder_core::{MemberState, placement::Slot};
+use larder_core::MemberState;
 
-use super::{Exceptions, RETRY_TIME, breaks_links, cuts_registry, fails_node, until_recovered};
+use super::{
+    Exceptions, RETRY_TIME, breaks_links, course::is_changed_during, cuts_registry, fails_node, until_recovered,
+};
 use crate::{
-    check::{OpKind, Outcome, Period, overlap},
+    check::{Period, overlap},
     plan::{Discovery, Fault, LEASE_TTL, NODES_MAX},
     workload::KeyHistory,
     world::Event,
 };
 
-/// A previous owner "retries failed pushes until none has succeeded for 10 s" (H1).
+/// How long a previous owner retries its pushes while none succeeds (H1).
 const PUSH_RETRY_PERIOD: Duration = Duration::from_secs(10);
 
 /// How long after a consent the peers hear its position in the log, if the disk is slow (Q3).
@@ -24,7 +26,7 @@ const POSITION_DELAY: Duration = Duration::from_millis(2_500);
 impl Exceptions<'_> {
     /// "A group without an origin can lose values."
     pub(super) fn lost_values(&self, key: &KeyHistory) -> Vec<Period> {
-        let gaps = self.proof_gaps().chain(self.held_back_views()).chain(self.unproven_returns(key));
+        let gaps = self.proof_gaps(key).chain(self.held_back_views(key)).chain(self.unproven_returns(key));
         let gaps = gaps.chain(self.joins_beside_silent_members(key));
         let gaps = gaps.filter(|_| key.group.is_strong);
         self.lost_owners(key)
@@ -33,18 +35,6 @@ impl Exceptions<'_> {
             .chain(self.starts_during_lapses(key))
             .chain(self.unmerged_splits(key))
             .collect()
-    }
-
-    /// Returns whether the two sides of a split can both serve the key, and merge their values afterwards.
-    fn merges_splits(&self, key: &KeyHistory) -> bool {
-        self.world.plan.min_members == 1 && !key.group.is_strong
-    }
-
-    /// Returns the removals of running nodes during which the key got another owner in some node's view.
-    fn removals_of(&self, key: &KeyHistory) -> Vec<Period> {
-        let changes = self.owner_changes(key);
-        let moves_key = |removal: &&Period| changes.iter().any(|(at, ..)| (removal.start..=removal.end).contains(at));
-        self.removals.iter().filter(moves_key).cloned().collect()
     }
 
     /// A key keeps its value, "although one side may have returned 404 for it during the partition".
@@ -68,14 +58,14 @@ impl Exceptions<'_> {
     /// "counts as a failure".
     fn lost_owners(&self, key: &KeyHistory) -> impl Iterator<Item = Period> {
         let is_static = self.world.plan.discovery == Discovery::Static;
-        let (slot, first_fault) = (Slot::of(key.group.name, key.key.as_bytes()), self.world.plan.faults[0].start);
+        let (slot, first_fault) = (key.slot(), self.world.plan.faults[0].start);
         // A node may have the value if it has owned the key in its own view since the cluster formed.
         let (mut has_successor, mut owners) = (BTreeMap::new(), BTreeSet::new());
-        let stops = self.world.timeline().into_iter().filter_map(move |(at, event)| match event {
+        let stops = self.timeline.iter().filter_map(move |&(at, ref event)| match *event {
             Event::Began(Fault::Crash { node, .. }) | Event::Stopped { node } if !owners.contains(&node) => None,
             Event::Began(Fault::Crash { .. }) => Some(at..at),
             Event::Stopped { node } if is_static || has_successor.get(&node) == Some(&false) => Some(at..at),
-            Event::View { node, members, slots } => {
+            Event::View { node, ref members, ref slots } => {
                 has_successor.insert(node, members.iter().any(|it| it.0 != node && it.1 == MemberState::Serving));
                 if slots.contains(slot) {
                     owners.insert(node);
@@ -99,7 +89,7 @@ impl Exceptions<'_> {
             let outages = self.periods_of(breaks_links).filter(|outage| overlap(outage, &step));
             let Some(end) = outages.map(|outage| outage.end + RETRY_TIME).max() else { continue };
             let during = changes.iter().filter(|(at, ..)| step.contains(at));
-            // A strong group loses values if "no new owner reaches the previous one within 0.9 × `lease_ttl`".
+            // A strong group loses values if "its new owner can't reach the previous one within 0.9 × `lease_ttl`".
             let gives_up = end >= step.start + if key.group.is_strong { LEASE_TTL * 9 / 10 } else { PUSH_RETRY_PERIOD };
             let stops = self.drains().any(|(_, drain)| (step.start..end).contains(&drain.end));
             if gives_up || stops || during.filter(|(.., has_gained)| *has_gained).count() > 1 {
@@ -122,8 +112,8 @@ impl Exceptions<'_> {
         returns.collect()
     }
 
-    /// "No new owner reaches the previous one within 0.9 × `lease_ttl`", because a node that has started just after a
-    /// host fell silent waits for that member's marks (T2).
+    /// "Its new owner can't reach the previous one within 0.9 × `lease_ttl`", because a node that has started just
+    /// after a host fell silent waits for that member's marks (T2).
     fn joins_beside_silent_members(&self, key: &KeyHistory) -> Vec<Period> {
         let gains = self.owner_changes(key).into_iter().filter(|(.., has_gained)| *has_gained);
         let joins = gains.filter(|&(gained_at, owner, _)| {
@@ -136,25 +126,27 @@ impl Exceptions<'_> {
         joins.map(|(at, ..)| at..at + LEASE_TTL).collect()
     }
 
-    /// A strong group loses values if "the owner's registration expires", or its proof does while a member leaves.
-    fn proof_gaps(&self) -> impl Iterator<Item = Period> {
-        let outages = self.periods_of(cuts_registry).map(|outage| outage.start..outage.end + RETRY_TIME);
+    /// "The group is strong, and the owner can't confirm its membership with the registry." Returns the owner's outages
+    /// that are long enough for its registration or its proof to expire.
+    fn proof_gaps(&self, key: &KeyHistory) -> impl Iterator<Item = Period> {
+        let outages = self.registry_outages(key).into_iter().map(|outage| outage.start..outage.end + RETRY_TIME);
         outages.filter(|outage| outage.end - outage.start >= LEASE_TTL * 2 / 3)
     }
 
-    /// A proof also expires if "a member's registration expires within `lease_ttl` after" a shorter outage.
-    fn held_back_views(&self) -> impl Iterator<Item = Period> {
+    /// After a shorter outage, "the members wait `lease_ttl` before they accept a list from which nodes are missing". If
+    /// a node fails then, "the owner can't confirm its membership" meanwhile.
+    fn held_back_views(&self, key: &KeyHistory) -> impl Iterator<Item = Period> {
         let failures = self.periods_of(|fault| cuts_registry(fault) || matches!(fault, Fault::Crash { .. }));
         failures.filter_map(|failure| {
-            let mut others = self.periods_of(cuts_registry).filter(|other| *other != failure);
+            let mut others = self.registry_outages(key).into_iter().filter(|other| *other != failure);
             let expiry = failure.start..failure.start + LEASE_TTL;
             let is_suspect = others.any(|other| overlap(&expiry, &(other.start..other.end + LEASE_TTL)));
             is_suspect.then(|| expiry.start..expiry.end + LEASE_TTL)
         })
     }
 
-    /// With `min_members`, a node also loses its values "if a peer that confirms it has started during the partition,
-    /// unless that peer has kept its consent log".
+    /// A node that returns to its quorum drops its values "unless its peers can rule out a takeover. A peer that has
+    /// restarted during the partition can do that only if it has kept its consent log."
     pub(super) fn starts_during_lapses(&self, key: &KeyHistory) -> Vec<Period> {
         let (mut running, mut with_log, mut losses) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
         let takeovers = self.unannounced_takeovers(key);
@@ -183,9 +175,8 @@ impl Exceptions<'_> {
         losses
     }
 
-    /// "A log does not say who took a slot. So a node also forfeits the slots of its own takeover if it has not heard
-    /// the peer's position since" (Q3). Returns when that may be so: from a takeover of the key until the links have
-    /// been healthy for long enough.
+    /// "Even with the log, the node can lose the keys that it took over in the last seconds before the partition."
+    /// Returns those seconds: from a takeover of the key until the links have been healthy for long enough (Q3).
     fn unannounced_takeovers(&self, key: &KeyHistory) -> Vec<Period> {
         let until_heard = |takeover: Period| {
             let failures = self.periods_of(|fault| (0..NODES_MAX).any(|node| fails_node(fault, node)));
@@ -197,9 +188,4 @@ impl Exceptions<'_> {
         };
         self.lost_owners(key).chain([self.formation()]).map(until_heard).collect()
     }
-}
-
-pub(super) fn is_changed_during(key: &KeyHistory, period: &Period) -> bool {
-    let mut changes = key.operations.iter().filter(|it| it.op != OpKind::Get && it.outcome != Outcome::Failed);
-    changes.any(|change| overlap(&change.period(), period))
 }

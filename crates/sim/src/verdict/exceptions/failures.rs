@@ -1,0 +1,141 @@
+//! [`NodeFailure`]: which nodes the faults of a run took out, and until when. Nothing here excuses anything.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use larder_core::{MemberState, placement::Slot};
+
+use super::{Exceptions, MERGE_TIME, cuts_registry, fails_node};
+use crate::{
+    check::{Period, overlap},
+    plan::{Discovery, Fault, LEASE_TTL, NODES_MAX},
+    workload::KeyHistory,
+    world::{Event, TICK},
+};
+
+/// How long a member has to say which copies it knows. A shorter delay is no failure.
+const FIND_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long the copies take to be complete again once the cluster has got over a fault. A member that did not answer is
+/// tried again after a second.
+pub(super) const FILL_TIME: Duration = Duration::from_secs(2);
+
+#[derive(Clone)]
+pub(super) struct NodeFailure {
+    pub(super) fault: Fault,
+    pub(super) kind: FailureKind,
+    pub(super) nodes: Vec<usize>,
+    pub(super) period: Period,
+    /// When the nodes agreed again, and the slots had been taken over.
+    pub(super) settled_at: Duration,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum FailureKind {
+    /// The node's memory is gone.
+    Stop,
+    /// The nodes are paused or cut off, and return with their memory.
+    Absence,
+    /// Some messages of the nodes don't arrive in time, but they remain members.
+    Link,
+}
+
+/// What the nodes said of one slot at one time.
+#[derive(Default)]
+pub(super) struct SlotCopies {
+    /// The nodes that owned the slot and had no complete copy of it.
+    pub(super) unprotected: Vec<usize>,
+    /// The nodes that held a complete copy.
+    pub(super) backups: Vec<usize>,
+}
+
+impl NodeFailure {
+    /// Returns whether `node` itself has failed, and not just one of its links.
+    pub(super) fn removes(&self, node: usize) -> bool {
+        self.kind != FailureKind::Link && self.nodes.contains(&node)
+    }
+}
+
+impl Exceptions<'_> {
+    /// Returns the failures in the order of their starts. "A graceful stop counts as a failure only in a static list".
+    pub(super) fn failures(&self) -> Vec<NodeFailure> {
+        let failures = self.faults.iter().filter_map(|&(fault, ref period)| {
+            let touched = (0..NODES_MAX).filter(|node| fails_node(fault, *node)).collect();
+            let (kind, nodes) = match fault {
+                Fault::Crash { .. } => (FailureKind::Stop, touched),
+                Fault::Drain { node, .. } if self.world.plan.discovery == Discovery::Static => {
+                    (FailureKind::Stop, vec![node])
+                }
+                Fault::Pause { .. } | Fault::Split { .. } => (FailureKind::Absence, touched),
+                Fault::RegistryCut { node } => (FailureKind::Absence, vec![node]),
+                Fault::Cut { .. } | Fault::Loss { .. } => (FailureKind::Link, touched),
+                Fault::Delay { max, .. } if max >= FIND_TIMEOUT => (FailureKind::Link, touched),
+                _ => return None,
+            };
+            let settled_at = self.until_settled(fault, period).end;
+            Some(NodeFailure { fault, kind, nodes, period: period.clone(), settled_at })
+        });
+        failures.collect()
+    }
+
+    /// Extends a fault until the nodes agree again and its slots have been taken over.
+    pub(super) fn until_settled(&self, fault: Fault, period: &Period) -> Period {
+        let drain = self.drains().find(|(other, drain)| *other == fault && drain.start == period.start);
+        let stopped_at = drain.map_or(period.start + 2 * TICK, |(_, drain)| drain.end);
+        // A process that has restarted is not back until it has joined, which it can't while the registry is down.
+        let is_back =
+            |event: &Event| matches!(event, Event::View { node, .. } if fault.restarted_node() == Some(*node));
+        let back = self.timeline.iter().find(|(at, event)| *at > stopped_at && is_back(event));
+        let end = period.end.max(back.map_or(stopped_at, |(at, _)| *at));
+        let disagreements = self.disagreements.iter().filter(|it| overlap(it, &(end..end + MERGE_TIME)));
+        period.start..disagreements.map(|it| it.end).fold(end, Duration::max) + MERGE_TIME
+    }
+
+    /// Returns what the nodes said of `slot` just before the fault that began at `time`.
+    pub(super) fn copies_at(&self, slot: Slot, time: Duration) -> SlotCopies {
+        let mut copies = SlotCopies::default();
+        for (_, event) in self.timeline.iter().filter(|(at, _)| (time..time + TICK).contains(at)) {
+            if let Event::Copies { node, lacking, held, .. } = event {
+                copies.unprotected.extend(lacking.contains(slot).then_some(*node));
+                copies.backups.extend(held.contains(slot).then_some(*node));
+            }
+        }
+        copies
+    }
+
+    /// Returns when a node was first seen to have reported `slot` as lost.
+    pub(in crate::verdict) fn first_report(&self, slot: Slot) -> Option<Duration> {
+        let reports = |event: &Event| matches!(event, Event::Copies { lost, .. } if lost.contains(slot));
+        self.timeline.iter().find(|(_, event)| reports(event)).map(|(at, _)| *at)
+    }
+
+    /// Returns whether the cluster had got over a failure when the next one began at `time`: the failure was over or
+    /// its nodes were removed, and the slot had a complete copy.
+    pub(super) fn has_rebuilt_copies(&self, slot: Slot, failure: &NodeFailure, time: Duration) -> bool {
+        let mut views = BTreeMap::new();
+        for (_, event) in self.timeline.iter().take_while(|(at, _)| *at < time) {
+            match event {
+                Event::View { node, members, .. } if !failure.removes(*node) => drop(views.insert(*node, members)),
+                Event::Stopped { node } => drop(views.remove(node)),
+                _ => {}
+            }
+        }
+        let is_failed = |member: &(usize, MemberState, u32)| failure.nodes.contains(&member.0);
+        let is_removed = !views.is_empty() && !views.values().any(|members| members.iter().any(is_failed));
+        let mut unprotected = self.copies_at(slot, time).unprotected;
+        unprotected.retain(|node| !(is_removed && failure.removes(*node)));
+        (is_removed || failure.settled_at <= time) && unprotected.is_empty()
+    }
+
+    /// Returns when a node that had the key was paused, or did not reach the registry in time.
+    pub(super) fn registry_outages(&self, key: &KeyHistory) -> Vec<Period> {
+        let hits_owner = |&&(fault, ref outage): &&(Fault, Period)| {
+            let owners = self.recent_owners(key, &(outage.start..outage.end + LEASE_TTL));
+            match fault {
+                Fault::RegistryDown => true,
+                Fault::RegistryCut { node } | Fault::RegistryLag { node, .. } => owners.contains(&node),
+                _ => cuts_registry(fault) && owners.iter().any(|owner| fails_node(fault, *owner)),
+            }
+        };
+        self.faults.iter().filter(hits_owner).map(|(_, outage)| outage.clone()).collect()
+    }
+}

@@ -1,0 +1,90 @@
+//! The periods in which a get may return an older value. Each function quotes a page for users.
+
+use std::time::Duration;
+
+use larder_core::health::BACK_OFF_MAX;
+
+use super::{Exceptions, PUSH_TIMEOUT, QUORUM_TTL, breaks_links, until_recovered};
+use crate::{
+    check::{OpKind, Operation, Outcome, Period, overlap},
+    plan::{Discovery, Fault, HARD_TIMEOUT, HOT_LEASE},
+    workload::{KeyHistory, Usage},
+    world::{Event, TICK},
+};
+
+impl Exceptions<'_> {
+    /// If "a link is down, an owner has just died, or the nodes disagree about the members", then "a get is stale by at
+    /// most `hot_lease`, plus the time until the nodes agree again." With `min_members`, "a get is stale by at most
+    /// 2 s plus `hot_lease`". Only a tag or group invalidation needs the 2 s, because it does not wait for a removed node.
+    pub(super) fn stale_gets(&self, key: &KeyHistory) -> Vec<(Period, Duration)> {
+        let until_lapse = if key.usage == Usage::Row { QUORUM_TTL } else { Duration::ZERO };
+        let outages = self.periods_of(|fault| match fault {
+            Fault::Crash { .. } => true,
+            Fault::Drain { .. } => self.world.plan.discovery == Discovery::Static,
+            _ => breaks_links(fault),
+        });
+        // "Once the peer is back, it gets requests again within two seconds."
+        let outages = outages.map(|outage| (outage.start..outage.end + BACK_OFF_MAX, Duration::ZERO));
+        let disagreements = self.disagreements.iter().map(|period| {
+            (period.clone(), if self.world.plan.min_members > 1 { until_lapse } else { period.end - period.start })
+        });
+        let with_lease = |(period, age): (Period, _)| (period.start..period.end + HOT_LEASE, age + HOT_LEASE + TICK);
+        let failovers = self.prompt_failovers(key);
+        let is_exempt = |period: &Period| failovers.iter().any(|(_, failover)| failover.contains(&period.start));
+        outages.chain(disagreements).filter(|(period, _)| !is_exempt(period)).map(with_lease).collect()
+    }
+
+    /// "Without a quorum, if a cluster splits into sides with different member lists, both sides accept writes."
+    pub(super) fn two_sides(&self) -> Vec<Period> {
+        if self.world.plan.min_members > 1 { Vec::new() } else { self.removals.clone() }
+    }
+
+    /// A value "never expires early, but each move lengthens its TTL by the time that it spends in transit."
+    pub(super) fn transit_time(&self, during: &Period) -> Duration {
+        let is_delayed = self.periods_of(breaks_links).any(|outage| overlap(&outage, during));
+        if is_delayed { PUSH_TIMEOUT } else { self.healthy_latency() }
+    }
+
+    /// The bound on a write does not cover "an origin that applies a request after Larder has given up on it." Nor
+    /// is its condition checked again.
+    pub(super) fn allow_late_origin(&self, write: &mut Operation) {
+        if let Outcome::Unknown(bound) = write.outcome
+            && self.periods_of(|fault| matches!(fault, Fault::OriginLate)).any(|late| overlap(&late, &write.period()))
+        {
+            write.outcome = Outcome::Unknown(bound + HARD_TIMEOUT);
+            write.op = write.op.written_value().flatten().map_or(write.op, OpKind::Put);
+        }
+    }
+
+    /// "A delayed write can overwrite a newer one at the origin", unless it fences. Returns when a pause, a split or a
+    /// late origin first made that happen to the key, which is checked only until then.
+    pub(super) fn unfenced_overwrite(&self, key: &KeyHistory) -> Option<Duration> {
+        let mut log = self.world.origin.log();
+        log.retain(|applied| applied.key.as_bytes() == key.key.as_bytes());
+        let at = log.windows(2).find(|pair| pair[1].version < pair[0].version)?[1].at;
+        let delays = self.periods_of(|fault| matches!(fault, Fault::Pause { .. } | Fault::OriginLate));
+        delays.chain(self.two_sides()).any(|delay| (delay.start..delay.end + HARD_TIMEOUT).contains(&at)).then_some(at)
+    }
+
+    /// "Write-behind can lose writes if two nodes are lost together". Returns when one copy
+    /// of the key was first lost with its disk while a node with another copy failed too. The key is checked only until
+    /// then.
+    pub(super) fn double_failure(&self, key: &KeyHistory) -> Option<Duration> {
+        let second_failures = self.timeline.iter().filter_map(|(at, event)| {
+            let Event::CopyLost { node, key: lost, holders } = event else { return None };
+            let is_the_crash = |fault| matches!(fault, Fault::Crash { node: crashed, .. } if crashed == *node);
+            let loss = until_recovered(&self.periods_of(is_the_crash).find(|crash| crash.contains(at))?);
+            let failures = self.failures().into_iter().filter(|it| holders.iter().any(|holder| it.removes(*holder)));
+            let failures = failures.map(|it| it.period);
+            // A node that stops without a quorum can neither flush its copy nor hand it over (Q1).
+            let stops = self.drains().filter(|(fault, drain)| {
+                fault.restarted_node().is_some_and(|node| holders.contains(&node))
+                    && self.lacks_quorum().iter().any(|lapse| lapse.contains(&drain.end))
+            });
+            let failures = failures.chain(stops.map(|(_, drain)| drain.end..drain.end));
+            let other = failures.map(|it| until_recovered(&it)).find(|other| overlap(other, &loss))?;
+            (lost.as_bytes() == key.key.as_bytes()).then_some(other.start.max(loss.start))
+        });
+        second_failures.min()
+    }
+}

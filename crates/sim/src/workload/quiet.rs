@@ -1,0 +1,101 @@
+//! The keys that are changed only once. On a busy key, the next write would hide a lost value or a lost invalidation.
+
+use std::{sync::Arc, time::Duration};
+
+use fastrand::Rng;
+use futures_util::future::join_all;
+use tokio::{join, time::sleep};
+
+use super::{
+    History, KeyHistory, PROBE_INTERVAL, RECOVERY_TIME_MAX, Usage, after, await_invalidations, client::KeyClient,
+    read_everywhere, recovers, requests::Request, up_to_ms,
+};
+use crate::{
+    check::Outcome,
+    plan::{HOT_LEASE, Scenario},
+    world::{Event, World},
+};
+
+/// The quiet rows of an ordinary run, and of one that aims at invalidations.
+const ROWS_LEN: usize = 3;
+const AIMED_ROWS_LEN: usize = 24;
+
+/// How long before the first fault the clients begin to put the residents, which takes them a second.
+const PUT_LEAD: Duration = Duration::from_secs(2);
+
+/// How long before the start or the end of a fault the clients look at what is cached.
+const READ_LEAD: Duration = Duration::from_millis(400);
+
+pub(super) async fn use_rows(world: &Arc<World>) -> History {
+    let (mut rng, plan) = (world.rng(), &world.plan);
+    let count = if plan.scenario == Scenario::MissedInvalidation { AIMED_ROWS_LEN } else { ROWS_LEN };
+    let rows = plan.groups.iter().cycle().take(count).enumerate().map(|(index, group)| {
+        let client = KeyClient::new(world, *group, format!("q{index}-{}", rng.u16(..)), Usage::Row, None);
+        use_row(client, rng.fork())
+    });
+    join_all(rows).await
+}
+
+/// Caches a row before a fault, changes it early in the fault, and reads it late in the fault and afterwards.
+async fn use_row(client: Arc<KeyClient>, mut rng: Rng) -> KeyHistory {
+    let plan = &client.world.plan;
+    let fault = plan.faults[rng.usize(..plan.faults.len())];
+    join!(
+        after(fault.start - READ_LEAD, client.send_to_any(Request::Read)),
+        after(fault.start + up_to_ms(&mut rng, 2_000), client.send_to_any(Request::Write)),
+        after(fault.end - READ_LEAD, read_everywhere(&client)),
+        sleep(plan.faults_end() + 2 * HOT_LEASE),
+    );
+    await_invalidations(&client).await;
+    client.history(recovers(&client, false).await)
+}
+
+/// Puts the residents, and reads them once the faults are over and the copies are complete again.
+pub(super) async fn use_residents(world: &Arc<World>) -> History {
+    let (mut rng, plan) = (world.rng(), &world.plan);
+    let Some(group) = plan.groups.iter().find(|group| group.has_copies) else { return History::new() };
+    let keys = (0..plan.residents.count).map(|index| format!("r{index}-{}", rng.u16(..)));
+    let clients: Vec<_> = keys.map(|key| KeyClient::new(world, *group, key, Usage::Resident, None)).collect();
+    let first_uses = join_all(clients.iter().map(|client| settle_resident(client, rng.fork())));
+    join!(first_uses, sleep(plan.faults_end() + 2 * HOT_LEASE));
+
+    let deadline = plan.faults_end() + RECOVERY_TIME_MAX;
+    while let Some(node) = world.node_lacking_copies() {
+        if world.now() > deadline {
+            world.record(Event::StaysUnprotected { node });
+            break;
+        }
+        sleep(PROBE_INTERVAL).await;
+    }
+    join_all(clients.iter().map(|client| read_resident(client, deadline))).await
+}
+
+/// Puts a resident. In a full group, a read then shows whether it has stayed. Elsewhere, a few are read during the faults.
+async fn settle_resident(client: &Arc<KeyClient>, mut rng: Rng) {
+    let plan = &client.world.plan;
+    let start = plan.faults[0].start;
+    let read_at = match plan.scenario {
+        Scenario::FullGroup => Some(start - READ_LEAD),
+        _ => (rng.u8(..8) == 0).then(|| start + (plan.faults_end() - start).mul_f64(rng.f64())),
+    };
+    join!(
+        after(start - PUT_LEAD + up_to_ms(&mut rng, 1_000), client.send_to_any(Request::Write)),
+        join_all(read_at.map(|at| after(at, client.send_to_any(Request::Read)))),
+    );
+}
+
+async fn read_resident(client: &Arc<KeyClient>, deadline: Duration) -> KeyHistory {
+    // All at once, the reads would fill a slow link for longer than their timeouts.
+    let world = &client.world;
+    let residents = world.plan.residents;
+    let bytes = (residents.count * residents.value_len) as u64;
+    let span = world.plan.link_bytes_per_second.map_or(Duration::ZERO, |speed| Duration::from_secs(bytes) / speed);
+    sleep(span.mul_f64(world.rng().f64())).await;
+    while client.send_to_any(Request::Read).await == Outcome::Failed {
+        if world.now() > deadline + span + 4 * PROBE_INTERVAL {
+            return client.history(false);
+        }
+        sleep(PROBE_INTERVAL).await;
+    }
+    client.history(true)
+}
