@@ -141,13 +141,6 @@ impl RunLog {
         Some(crash.at)
     }
 
-    /// Returns whether the process with this incarnation was found gone when it left the view.
-    pub(crate) fn has_crashed(&self, incarnation: u32) -> bool {
-        let runs = self.0.lock();
-        let departure = runs.departures().find(|departure| departure.member.incarnation == incarnation);
-        departure.is_some_and(|departure| departure.cause == DepartureCause::Gone)
-    }
-
     /// Returns why the process `member` last left the view, or `None` if it has not, or did so long ago.
     pub(crate) fn departure_cause(&self, member: &Member) -> Option<DepartureCause> {
         let is_same_run = |other: &Member| other.name == member.name && other.incarnation == member.incarnation;

@@ -187,6 +187,8 @@ pub struct KnownCopy {
     pub offered_for: Option<Arc<str>>,
     /// Set if this node holds the copy. Says how long ago it was last known to be the latest.
     pub latest_ago: Option<Duration>,
+    /// Whether this node holds the copy, and has seen the process of its owner end.
+    pub is_owner_gone: bool,
     /// Whether the offered copy may lack values.
     pub is_partial: bool,
 }

@@ -177,6 +177,7 @@ pub(super) fn sample_backup_reply(call: &ControlCall) -> ControlReply {
                 slots: sample_slots(),
                 offered_for: Some("a".into()),
                 latest_ago: Some(Duration::from_secs(2)),
+                is_owner_gone: true,
                 is_partial: true,
             }],
             members: vec![("b".into(), 8)],

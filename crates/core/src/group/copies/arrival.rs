@@ -20,7 +20,7 @@ use super::{
     mismatch_error,
     page::{PAGE_TIMEOUT, fetch_large, store_entry},
     replies::UsableCopy,
-    search::find_copies,
+    search::{find_copies, find_substitutes},
     wait::{CopyWait, RETURN_WAIT},
 };
 use crate::{
@@ -229,20 +229,25 @@ impl CopyParts {
     }
 
     /// Returns how many values were stored, or `None` if no backup has sent them all.
-    async fn fetch_from_any(&self, id: ArrivalId, source: &CopySource, moved: &SlotSet) -> Option<u64> {
+    async fn fetch_from_any(self: &Arc<Self>, id: ArrivalId, source: &CopySource, moved: &SlotSet) -> Option<u64> {
         let names = source.backups.iter().map(|backup| &backup.name);
         let mut cursors: Vec<_> = names.map(|backup| CopyCursor { backup, position: 0 }).collect();
         let mut stored = 0;
         let mut wait = CopyWait::new(self, id);
         // Without a quorum, a backup that is cut off serves the slots itself, and the two sides merge later (M1).
         let awaits_removed_backups = self.cluster.needs_quorum();
-        while let Some(&CopyCursor { backup, position }) = cursors.first()
-            && !wait.has_lasted(if awaits_removed_backups { RETURN_WAIT } else { SILENCE_MAX })
-        {
+        while !wait.has_lasted(if awaits_removed_backups { RETURN_WAIT } else { SILENCE_MAX }) {
             let slots = self.contents.arriving(id);
             if slots.is_empty() {
                 return None;
             }
+            let Some(&CopyCursor { backup, position }) = cursors.first() else {
+                if !self.switch_to_substitutes(id, source).await {
+                    return None;
+                }
+                wait.back_off().await;
+                continue;
+            };
             match self.fetch_page(backup, source.label, slots, position).await {
                 // The backup is still moving the values to its store of copies.
                 Ok((_, Some(next))) if next == position => {
@@ -263,11 +268,29 @@ impl CopyParts {
                     if may_return && !keeps_no_copies(&error) {
                         cursors.push(failed);
                     }
+                    if wait.refuses_requests() {
+                        self.switch_to_substitutes(id, source).await;
+                    }
                     wait.back_off().await;
                 }
             }
         }
         None
+    }
+
+    /// Starts other fills for the slots that have a substitute for the `failed` copy (K10). Returns whether it is worth
+    /// looking again.
+    async fn switch_to_substitutes(self: &Arc<Self>, id: ArrivalId, failed: &CopySource) -> bool {
+        if !self.cluster.needs_quorum() {
+            return false;
+        }
+        let Some(copies) = find_substitutes(self, &self.contents.arriving(id), failed.label).await else {
+            return false;
+        };
+        for copy in copies {
+            self.start_fill(id, &copy.slots, copy.source, Purpose::Restore);
+        }
+        true
     }
 
     async fn fetch_page(

@@ -12,12 +12,12 @@ use super::{
     page::{PageWriter, fetch_large, fresh_value, store_entry, store_hit},
     stores::CopyStores,
     stream::apply_patch,
-    trust::{CopyTrust, is_cut_off},
+    trust::{CopyTrust, is_cut_off, known_incarnation},
     witness::LabelWitness,
 };
 use crate::{
-    Error, ErrorKind, Key, Moment, Version,
-    cluster::{Cluster, NodeRun},
+    Error, ErrorKind, Key, Member, Moment, Version,
+    cluster::{Cluster, DepartureCause, NodeRun},
     group::{cache::LocalCache, errors::unreachable_error, host::GroupHost},
     message::{
         AnnouncedLabel, CopyLabel, CopyPage, CopyReceipt, CopyStart, CopyUpdate, FoundCopies, HandedCopy, KnownCopy,
@@ -171,6 +171,7 @@ impl LocalBackup {
         if pages.len() != update.earlier_pages as usize {
             return Err(Error::timed_out("the earlier pages of a copy were on their way"));
         }
+        copy.is_in_use |= !page.entries.is_empty();
         pages.push(page);
         // The pages of a round take effect together, when the last one arrives (K8).
         let mut gap_count = 0;
@@ -293,10 +294,18 @@ impl LocalBackup {
                     slots: take_from(&mut rest, &held.slots),
                     offered_for: trust.judge(held),
                     latest_ago: Some(now.since(held.relied_on_at)),
+                    is_owner_gone: self.is_gone(&held.owner),
                     is_partial: held.is_partial,
                 });
             }
-            copies.push(KnownCopy { label, slots: rest, offered_for: None, latest_ago: None, is_partial: false });
+            copies.push(KnownCopy {
+                label,
+                slots: rest,
+                offered_for: None,
+                latest_ago: None,
+                is_owner_gone: false,
+                is_partial: false,
+            });
         }
         copies.retain(|copy| !copy.slots.is_empty());
         FoundCopies {
@@ -309,6 +318,16 @@ impl LocalBackup {
             witness_for: if *has_retired { None } else { witness.age(now) },
             can_move: true,
         }
+    }
+
+    /// Returns whether another process has taken the name of this run, or its port was closed when it was removed.
+    fn is_gone(&self, (name, incarnation): &NodeRun) -> bool {
+        let runs = self.cluster.runs();
+        if let Some(member) = self.cluster.view().member(name) {
+            return known_incarnation(runs.incarnation_of(member)).is_some_and(|listed| listed != *incarnation);
+        }
+        let member = Member { incarnation: *incarnation, ..Member::new(name.clone(), "") };
+        runs.departure_cause(&member) == Some(DepartureCause::Gone)
     }
 
     /// Returns the next values of `slots` in a copy, and the position after them. While the values of a sealed copy

@@ -258,11 +258,13 @@ impl StoreContents {
     /// Moves those of `slots` that belong to an arrival into one of their own, with their `source`.
     pub(super) fn set_source(&self, id: ArrivalId, slots: &SlotSet, source: Arc<CopySource>) -> ArrivalId {
         let mut table = self.table.lock();
-        let slots = match table.arrivals.get_mut(&id) {
-            Some(arrival) => take_from(&mut arrival.slots, slots),
-            None => SlotSet::default(),
+        let (slots, is_first_source) = match table.arrivals.get_mut(&id) {
+            Some(arrival) => (take_from(&mut arrival.slots, slots), matches!(arrival.stage, ArrivalStage::Searching)),
+            None => (SlotSet::default(), false),
         };
-        let id = table.add_arrival(ArrivingSlots { slots, stage: ArrivalStage::Found(source), is_awaited: false });
+        // A later source lacks the writes that this node has made meanwhile, so it must not be continued.
+        let stage = if is_first_source { ArrivalStage::Found(source) } else { ArrivalStage::Planned(source) };
+        let id = table.add_arrival(ArrivingSlots { slots, stage, is_awaited: false });
         self.changed.send_replace(());
         id
     }

@@ -71,6 +71,8 @@ pub(super) struct HeldCopy {
     /// Rises whenever it may have lost a value for lack of room.
     pub(super) gap_count: u64,
     pub(super) is_partial: bool,
+    /// Whether its owner has sent any value, which may be earlier than the announcement that says so.
+    pub(super) is_in_use: bool,
     /// The owner's zone, if it would move the copy only to a member outside it (K3).
     pub(super) avoided_zone: Option<Arc<str>>,
     /// For a copy that this node has sealed, the other member that holds it.
@@ -93,6 +95,7 @@ impl HeldCopy {
             used_at: now,
             gap_count: 0,
             is_partial: true,
+            is_in_use: false,
             avoided_zone: None,
             also_on: None,
         }
@@ -175,7 +178,11 @@ impl CopyLedger {
 
     pub(super) fn announced(&self, slots: &SlotSet) -> Vec<AnnouncedLabel> {
         let known = self.announced.within(slots).into_iter();
-        known.map(|((label, stage), slots)| AnnouncedLabel { label, slots, stage }).collect()
+        let describe = |((label, stage), slots)| {
+            let is_in_use = self.held.iter().any(|copy| copy.label == label && copy.is_in_use);
+            AnnouncedLabel { label, slots, stage: if is_in_use { LabelStage::InUse } else { stage } }
+        };
+        known.map(describe).collect()
     }
 
     /// Returns the slots of the chosen copies.

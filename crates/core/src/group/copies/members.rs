@@ -61,7 +61,11 @@ impl BackupNotes {
 
     /// Returns whether every quorum includes a node that knows the latest label, as far as this node has heard.
     pub(super) fn do_all_record(&self, view: &View, min_members: usize) -> bool {
-        let is_majority = view.members().len() <= nodes_max(min_members);
+        // A dead member may still be listed beside its replacement.
+        let is_down =
+            |peer: &Peer| peer.refuses_connections() || self.health(&peer.member().name) == BackupHealth::Silent;
+        let running_peers = view.peers().filter(|peer| !is_down(peer)).count();
+        let is_majority = running_peers < nodes_max(min_members);
         is_majority && self.0.values().all(|note| note.recording != LabelRecording::Different)
     }
 

@@ -9,7 +9,7 @@ use super::{
     contents::{CopySource, SourceBackup, take_from},
     keeps_no_copies,
     trust::known_incarnation,
-    witness::has_quorum_of_witnesses,
+    witness::{has_quorum_of_witnesses, nodes_max},
 };
 use crate::{
     Moment, Version,
@@ -45,6 +45,7 @@ pub(super) struct UsableCopy {
     pub(super) slots: SlotSet,
     pub(super) source: CopySource,
     pub(super) lacks_values: bool,
+    pub(super) is_owner_gone: bool,
 }
 
 /// The replies to one request to all members.
@@ -91,8 +92,23 @@ impl MemberReplies {
         Self { replies, members, asked_at, min_members: cluster.min_members() }
     }
 
+    /// Makes it seem that no member has heard of the chosen labels.
+    pub(super) fn ignore(&mut self, is_chosen: impl Fn(CopyLabel) -> bool) {
+        for reply in self.replies.values_mut() {
+            if let SearchReply::Found { found, .. } = reply {
+                found.copies.retain(|copy| !is_chosen(copy.label));
+                found.announced.retain(|announced| !is_chosen(announced.label));
+            }
+        }
+    }
+
     pub(super) fn count(&self) -> usize {
         self.replies.len()
+    }
+
+    /// A member list does not show the nodes that are cut off, but the quorum limits their number.
+    pub(super) fn may_lack_nodes(&self) -> bool {
+        self.count() < nodes_max(self.min_members)
     }
 
     pub(super) fn includes(&self, name: &str) -> bool {
@@ -114,14 +130,15 @@ impl MemberReplies {
         }
         result.had_values = result.pending.clone();
         for (label, slots) in self.latest_labels(slots) {
-            let stage = self.stage_of(label);
-            let is_empty = stage == Some(LabelStage::Empty);
+            let stages = self.stages_of(label);
+            // Fewer nodes than a quorum may all have missed the first write.
+            let is_empty = stages.len() >= self.min_members && stages.iter().max() == Some(&LabelStage::Empty);
             let (proven, unproven): (Vec<_>, Vec<_>) = self.offers(label).partition(|offer| self.is_proven(offer));
             for offer in unproven.iter().filter(|offer| offer.copy.offered_for.is_some()) {
                 result.unproven = result.unproven.union(&offer.copy.slots.intersection(&slots));
             }
             // A label that only ends the copies of slots that go to a node without copies is neither held nor announced.
-            let is_void = stage.is_none() && proven.is_empty() && unproven.is_empty() && self.is_owner_running(label);
+            let is_void = stages.is_empty() && proven.is_empty() && unproven.is_empty() && self.is_owner_running(label);
             if is_empty {
                 result.empty = result.empty.union(&slots);
             } else if !is_void {
@@ -163,9 +180,9 @@ impl MemberReplies {
         latest
     }
 
-    fn stage_of(&self, label: CopyLabel) -> Option<LabelStage> {
+    fn stages_of(&self, label: CopyLabel) -> Vec<LabelStage> {
         let announced = self.found().flat_map(|(_, found)| &found.announced);
-        announced.filter(|announced| announced.label == label).map(|announced| announced.stage).max()
+        announced.filter(|announced| announced.label == label).map(|announced| announced.stage).collect()
     }
 
     fn is_owner_running(&self, label: CopyLabel) -> bool {
@@ -237,6 +254,7 @@ fn usable_copies(label: CopyLabel, slots: &SlotSet, mut offers: Vec<Offer<'_>>, 
         indexes.retain(|index| offers[*index].copy.is_partial == best.is_partial);
         by_offers.entry(indexes).or_default().insert(slot);
     }
+    let is_owner_gone = offers.iter().any(|offer| offer.copy.is_owner_gone);
     let mut usable = Vec::new();
     for (indexes, slots) in by_offers {
         let is_partial = indexes.iter().any(|index| offers[*index].copy.is_partial);
@@ -245,7 +263,12 @@ fn usable_copies(label: CopyLabel, slots: &SlotSet, mut offers: Vec<Offer<'_>>, 
             let offer = &offers[index];
             backups.push(SourceBackup { name: offer.backup.clone(), can_move: offer.found.can_move });
         }
-        usable.push(UsableCopy { slots, source: CopySource { label, backups }, lacks_values: is_partial && !is_empty });
+        usable.push(UsableCopy {
+            slots,
+            source: CopySource { label, backups },
+            lacks_values: is_partial && !is_empty,
+            is_owner_gone,
+        });
     }
     usable
 }

@@ -8,10 +8,10 @@ use super::{
     contents::{ArrivalId, take_from},
     replies::{FoundSlots, MemberReplies, UsableCopy},
     wait::{CopyWait, RETURN_WAIT},
-    witness::nodes_max,
 };
 use crate::{
     Peer, Version,
+    message::CopyLabel,
     placement::SlotSet,
     support::{Rule, is_enabled},
 };
@@ -61,9 +61,27 @@ pub(super) async fn find_copies(
     }
 }
 
-/// A copy that lacks values is the last resort, because its owner has them all if it is only cut off.
+/// Searches once for other copies that have all acknowledged writes of the `failed` one. An owner that returns from a cut
+/// seals its values under a new label, so they and its backup's copy can stand in for each other.
+///
+/// Returns `None` if there are none, and no absent node can have any.
+pub(super) async fn find_substitutes(parts: &CopyParts, slots: &SlotSet, failed: CopyLabel) -> Option<Vec<UsableCopy>> {
+    let mut replies = MemberReplies::ask(parts, Version::ZERO, slots).await;
+    // This node's own store has the writes under its own later labels.
+    replies.ignore(|label| label > failed && label.id.incarnation() == parts.cluster.identity().incarnation());
+    let FoundSlots { mut usable, unsealed, .. } = replies.evaluate(slots);
+    usable.retain(|copy| {
+        let label = copy.source.label;
+        let has_same_owner = label.id.incarnation() == failed.id.incarnation() && label.term >= failed.term;
+        has_same_owner && label != failed && !copy.lacks_values
+    });
+    let is_hopeless = usable.is_empty() && unsealed.is_empty() && !replies.may_lack_nodes();
+    if is_hopeless { None } else { Some(usable) }
+}
+
+/// With a quorum, a copy that lacks values is the last resort, because its owner has them all if it is only cut off.
 fn is_best_possible(parts: &CopyParts, copy: &UsableCopy) -> bool {
-    !copy.lacks_values || parts.cluster.runs().has_crashed(copy.source.label.id.incarnation())
+    !copy.lacks_values || copy.is_owner_gone || !parts.cluster.needs_quorum()
 }
 
 /// Returns how long it is worth waiting for better replies about the slots that are `left`.
@@ -78,13 +96,13 @@ fn wait_max(
     if left.is_empty() {
         return Duration::ZERO;
     }
-    let lacks_values = !had_values.is_disjoint(left);
+    // Without a quorum, a silent member may be the only one that knows of the first write.
+    let doubts_emptiness = !cluster.needs_quorum() && !found.empty.is_disjoint(left);
+    let lacks_values = doubts_emptiness || !had_values.is_disjoint(left);
     if cluster.needs_quorum() && is_enabled(Rule::K10) {
         // Fewer nodes than a quorum may not even know that the slots have had values.
         let has_heard_quorum = cluster.has_quorum() && replies.count() >= cluster.min_members();
-        // A member list does not show the nodes that are cut off, but the quorum limits their number.
-        let may_lack_nodes = replies.count() < nodes_max(cluster.min_members());
-        let may_find_values = may_lack_nodes || !found.unsealed.is_disjoint(left);
+        let may_find_values = replies.may_lack_nodes() || !found.unsealed.is_disjoint(left);
         if !has_heard_quorum || (lacks_values && may_find_values) {
             return RETURN_WAIT;
         }

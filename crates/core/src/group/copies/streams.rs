@@ -8,7 +8,6 @@ use super::{
 };
 use crate::{
     Key, Version,
-    message::LabelStage,
     placement::{Slot, SlotSet},
 };
 
@@ -17,7 +16,7 @@ pub(super) struct CopyStreams {
     /// By the IDs of their labels.
     by_id: BTreeMap<Version, CopyStream>,
     routes: Box<[Route]>,
-    /// Whether a stream that was announced as empty has got a key.
+    /// Whether a key has made an announcement due.
     pub(super) has_news: bool,
 }
 
@@ -137,8 +136,7 @@ impl CopyStreams {
 
     pub(super) fn push_to(&mut self, id: Version, changed: ChangedKey) {
         let Some(stream) = self.by_id.get_mut(&id) else { return };
-        if stream.announcement.stage() == LabelStage::Empty {
-            stream.announcement.advance_to(LabelStage::InUse);
+        if stream.announcement.note_key(matches!(changed.cause, CopyCause::Write(_))) {
             self.has_news = true;
         }
         stream.push(changed);

@@ -32,7 +32,20 @@ impl<'a> CopyWait<'a> {
     }
 
     pub(super) fn has_lasted(&self, time: Duration) -> bool {
-        self.waited >= time
+        self.waited + self.last_attempt() >= time
+    }
+
+    /// Time without a quorum does not count, because then this node is the absent one.
+    fn last_attempt(&self) -> Duration {
+        if self.parts.cluster.has_quorum() {
+            self.counted_until.elapsed().min(ATTEMPT_TIME_MAX)
+        } else {
+            Duration::ZERO
+        }
+    }
+
+    pub(super) fn refuses_requests(&self) -> bool {
+        self.parts.cluster.needs_quorum() && self.has_lasted(REQUEST_WAIT)
     }
 
     pub(super) fn note_progress(&mut self) {
@@ -41,10 +54,10 @@ impl<'a> CopyWait<'a> {
         self.counted_until = Instant::now();
     }
 
-    /// Waits before the next attempt. Time without a quorum does not count, because then this node is the absent one.
+    /// Waits before the next attempt.
     pub(super) async fn back_off(&mut self) {
         let CopyParts { cluster, contents, cache, .. } = self.parts;
-        let refuses_requests = cluster.needs_quorum() && self.has_lasted(REQUEST_WAIT);
+        let refuses_requests = self.refuses_requests();
         if refuses_requests && contents.set_awaited(self.arrival, true) {
             tracing::warn!(
                 group = %cache.name(),
@@ -54,9 +67,7 @@ impl<'a> CopyWait<'a> {
         }
         let is_urgent = !refuses_requests && cluster.has_quorum();
         sleep(if is_urgent { RETRY_BACKOFF } else { SLOW_BACKOFF }).await;
-        if cluster.has_quorum() {
-            self.waited += self.counted_until.elapsed().min(ATTEMPT_TIME_MAX);
-        }
+        self.waited += self.last_attempt();
         self.counted_until = Instant::now();
     }
 }

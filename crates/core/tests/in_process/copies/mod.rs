@@ -45,6 +45,10 @@ async fn start(count: usize) -> Cluster {
     cluster
 }
 
+fn is_fetch(call: &ControlCall) -> bool {
+    matches!(call, ControlCall::Backup { op: BackupOp::Fetch { .. }, .. })
+}
+
 fn keys() -> impl Iterator<Item = String> {
     (0..200).map(|number| format!("k{number}"))
 }

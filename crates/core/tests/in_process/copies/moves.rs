@@ -24,10 +24,6 @@ async fn start_before([before, _]: Change) -> Cluster {
     cluster
 }
 
-fn is_fetch(call: &ControlCall) -> bool {
-    matches!(call, ControlCall::Backup { op: BackupOp::Fetch { .. }, .. })
-}
-
 /// Crashes `victim` at each step of a change, while a client writes and deletes every other key.
 async fn crash_during(change: Change, victim: usize) {
     let survivors: Vec<_> = (0..3).filter(|index| *index != victim).collect();

@@ -216,7 +216,6 @@ async fn zone_that_dies_while_one_of_its_nodes_joins_loses_nothing() {
     let is_continuation = |call: &ControlCall| {
         matches!(call, ControlCall::Backup { op: BackupOp::Begin { start: CopyStart::Continued(_), .. }, .. })
     };
-    let is_fetch = |call: &ControlCall| matches!(call, ControlCall::Backup { op: BackupOp::Fetch { .. }, .. });
     for (next_step, value) in [(is_continuation as fn(&ControlCall) -> bool, "old"), (is_fetch, "new")] {
         let mut it = QuorumCluster::start_empty(&["a", "a", "b", "b", "c", "c"], Some(5)).await;
         it.cluster.put_all(0, "old").await;
@@ -240,7 +239,7 @@ async fn joiner_that_is_replaced_while_its_values_arrive_reports_no_loss() {
     let mut it = QuorumCluster::start_empty(&[""; 3], Some(2)).await;
     it.cluster.put_all(0, "old").await;
     for index in 0..2 {
-        it.withhold(2, index, |call| matches!(call, ControlCall::Backup { op: BackupOp::Fetch { .. }, .. }));
+        it.withhold(2, index, is_fetch);
     }
     it.members[2].state = MemberState::Serving;
     it.cluster.change_all_views(&it.listed(&[0, 1, 2]));
@@ -254,4 +253,23 @@ async fn joiner_that_is_replaced_while_its_values_arrive_reports_no_loss() {
     sleep(TAKEOVER_TIME).await;
     it.cluster.assert_all(0, "old").await;
     assert_eq!(it.lost_slots(0..3), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn fill_goes_on_from_the_returned_owner_if_its_backup_crashes() {
+    let it = QuorumCluster::start_empty(&["a", "b", "b", "a", "c"], None).await;
+    it.cluster.put_all(0, "old").await;
+    // Node 0 is in the zone of node 3, so it has to fetch the slots that it takes over.
+    let fetched = Vec::from_iter(keys().filter(|key| it.cluster.roles(key)[..2] == [3, 0]));
+    it.form_side(&[0, 1, 2, 4]);
+    it.withhold(0, 4, is_fetch);
+    sleep(TAKEOVER_TIME).await;
+    it.cluster.put(0, &fetched[0], "new").await.unwrap();
+    it.crash(&[4]);
+    sleep(2 * TAKEOVER_TIME).await;
+    assert_eq!(it.cluster.read(0, &fetched[0]).await.as_deref(), Some("new"));
+    for key in &fetched[1..] {
+        assert_eq!(it.cluster.read(0, key).await.as_deref(), Some("old"), "{key}");
+    }
+    assert_eq!(it.lost_slots(0..4), 0);
 }

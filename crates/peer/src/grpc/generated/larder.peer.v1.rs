@@ -1891,6 +1891,9 @@ pub struct KnownCopy {
     /// Present if the responder holds the copy. How many milliseconds ago it was last known to be the latest.
     #[prost(uint64, optional, tag = "5")]
     pub latest_ago_ms: ::core::option::Option<u64>,
+    /// Whether the responder holds the copy, and has seen the process of its owner end.
+    #[prost(bool, tag = "6")]
+    pub is_owner_gone: bool,
 }
 /// A run of a member.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

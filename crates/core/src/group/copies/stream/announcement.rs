@@ -16,6 +16,8 @@ pub(in crate::group::copies) struct Announcement {
     /// The members that count towards the quorum, besides the owner and the backup.
     recorders: BTreeSet<Arc<str>>,
     recorders_min: usize,
+    /// Whether any write has been queued. Until then, an older copy is as good as this one.
+    has_writes: bool,
     /// The writes that have their copy, and wait only for the quorum.
     waiting: Vec<WaitingWrite>,
 }
@@ -28,6 +30,7 @@ impl Announcement {
             told: BTreeSet::new(),
             recorders: BTreeSet::new(),
             recorders_min: if is_enabled(Rule::K2Quorum) { min_members.saturating_sub(holders) } else { 0 },
+            has_writes: false,
             waiting: Vec::new(),
         }
     }
@@ -45,8 +48,19 @@ impl Announcement {
         self.told.clear();
     }
 
+    /// Notes that a key has been queued for the copy. Returns whether that calls for an announcement.
+    pub(in crate::group::copies) fn note_key(&mut self, is_write: bool) -> bool {
+        let is_first_write = is_write && !self.has_writes;
+        self.has_writes |= is_write;
+        let was_empty = self.stage == LabelStage::Empty;
+        if was_empty {
+            self.advance_to(LabelStage::InUse);
+        }
+        was_empty || is_first_write
+    }
+
     /// Returns whether a quorum knows the label, once the backup has accepted it.
-    pub(in crate::group::copies) fn is_recorded(&self) -> bool {
+    fn is_recorded(&self) -> bool {
         self.recorders.len() >= self.recorders_min
     }
 
@@ -67,7 +81,8 @@ impl Announcement {
     }
 
     pub(super) fn needs_recorder(&self, member: &str) -> bool {
-        !self.is_recorded() && !self.recorders.contains(member)
+        let is_due = self.has_writes || self.stage != LabelStage::Arriving;
+        is_due && !self.is_recorded() && !self.recorders.contains(member)
     }
 
     /// Counts a member towards the quorum. If that completes it, the waiting writes of the `accepted` slots are confirmed,

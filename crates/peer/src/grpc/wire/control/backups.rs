@@ -222,6 +222,7 @@ message! {
         slots: SlotNumbers,
         offered_for: Option<Text>,
         latest_ago as latest_ago_ms: Option<MillisCeil>,
+        is_owner_gone: bool,
         is_partial: bool,
     }
 }
