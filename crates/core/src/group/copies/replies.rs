@@ -128,7 +128,6 @@ impl MemberReplies {
             result.pending = result.pending.union(&found.pending);
             result.unsealed = result.unsealed.union(&found.unsealed);
         }
-        result.had_values = result.pending.clone();
         for (label, slots) in self.latest_labels(slots) {
             let stages = self.stages_of(label);
             // Fewer nodes than a quorum may all have missed the first write.
