@@ -1,7 +1,7 @@
 //! Fills the store with the values of slots that this node has acquired (K6).
 //!
 //! The values always come from a current copy. After a release, the previous owner names it. Otherwise the members are
-//! searched for it (`search.rs`). Requests don't wait for the whole copy: a miss reads its key from there.
+//! searched for it (`restore/`). Requests don't wait for the whole copy: a miss reads its key from there.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,9 +19,7 @@ use super::{
     ledger::{CopyStage, HeldCopy},
     mismatch_error,
     page::{PAGE_TIMEOUT, fetch_large, store_entry},
-    replies::UsableCopy,
-    search::{find_copies, find_substitutes},
-    wait::{CopyWait, RETURN_WAIT},
+    restore::{CopyWait, RETURN_WAIT, UsableCopy, find_copies, find_substitutes},
 };
 use crate::{
     Error, ErrorKind, Excerpt, Key, Version,

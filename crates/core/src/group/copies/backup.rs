@@ -10,10 +10,9 @@ use super::{
     contents::take_from,
     ledger::{CopyLedger, CopyStage, HeldCopy},
     page::{PageWriter, fetch_large, fresh_value, store_entry, store_hit},
+    restore::{CopyTrust, LabelWitness, is_cut_off, known_incarnation},
     stores::CopyStores,
     stream::apply_patch,
-    trust::{CopyTrust, is_cut_off, known_incarnation},
-    witness::LabelWitness,
 };
 use crate::{
     Error, ErrorKind, Key, Member, Moment, Version,

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-use super::{keeps_no_copies, routes::BackupHealth, witness::nodes_max};
+use super::{keeps_no_copies, restore::nodes_max, routes::BackupHealth};
 use crate::{
     Member, MemberState, Peer, View,
     message::{CopyReceipt, PeerError},

@@ -11,8 +11,7 @@
 //! - The backup keeps its copies in a store of their own, which no request reads (`backup.rs`, `ledger.rs`).
 //! - The values of a released slot become one more copy (`departure.rs`).
 //! - A new owner fills its store from a copy, and goes on updating one (`arrival.rs`). If the previous owner has
-//!   failed, it asks all members for the highest label (`search.rs`, `witness.rs`, `trust.rs`), and waits for absent
-//!   nodes that may have the values (`wait.rs`).
+//!   failed, it asks all members for the highest label (`restore/`).
 //! - With a node that runs an older build or keeps no copies, the values are pushed instead (`pushes.rs`).
 
 mod announcer;
@@ -21,8 +20,6 @@ mod backup;
 mod confirmation;
 mod contents;
 mod departure;
-#[cfg(test)]
-mod explore;
 mod history;
 mod ledger;
 mod members;
@@ -32,16 +29,12 @@ mod planner;
 mod previous_release;
 mod pushes;
 mod removals;
-mod replies;
+mod restore;
 mod routes;
-mod search;
 mod sender;
 mod stores;
 mod stream;
 mod streams;
-mod trust;
-mod wait;
-mod witness;
 
 use std::{sync::Arc, time::Duration};
 

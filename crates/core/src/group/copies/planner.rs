@@ -9,10 +9,10 @@ use super::{
     contents::CopySource,
     members::BackupNotes,
     outbox::{ChangedKey, CopyCause},
+    restore::is_cut_off,
     routes::{BackupChoice, BackupHealth},
     stream::{CopyStream, HEARTBEAT_INTERVAL, StreamRole},
     streams::CopyStreams,
-    trust::is_cut_off,
 };
 use crate::{
     Version, View,

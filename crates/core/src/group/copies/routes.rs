@@ -4,7 +4,7 @@ use std::{hash::BuildHasher, sync::Arc};
 
 use foldhash::quality::FixedState;
 
-use super::trust::{MEMBERS_OUTSIDE_ZONE_MIN, known_incarnation};
+use super::restore::{MEMBERS_OUTSIDE_ZONE_MIN, known_incarnation};
 use crate::{Member, MemberState, View, placement::Slot};
 
 /// What this node has found out about a member as a backup.

@@ -15,9 +15,9 @@ use super::{
     outbox::{CHANGED_KEYS_MAX, ChangedKey, CopyCause, CopyProgress, PendingKeys},
     planner::CopyPlanner,
     removals::DeferredRemovals,
+    restore::is_cut_off,
     routes::BackupHealth,
     stream::{CopyStream, HEARTBEAT_INTERVAL, OwnerStanding, StreamRole},
-    trust::is_cut_off,
 };
 use crate::{
     Excerpt, Key, Version,

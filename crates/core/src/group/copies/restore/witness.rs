@@ -8,18 +8,18 @@ use std::time::Duration;
 
 use crate::{Moment, cluster::QUORUM_TTL};
 
-pub(super) struct LabelWitness {
+pub(in crate::group::copies) struct LabelWitness {
     /// `None` while some owner may rely on a label that no quorum has recorded.
     since: Option<Moment>,
 }
 
 impl LabelWitness {
-    pub(super) fn new(now: Moment) -> Self {
+    pub(in crate::group::copies) fn new(now: Moment) -> Self {
         Self { since: Some(now) }
     }
 
     /// Notes whether `min_members` is a majority of the members, and all of them have it record their labels.
-    pub(super) fn note_members(&mut self, do_all_record: bool, now: Moment) {
+    pub(in crate::group::copies) fn note_members(&mut self, do_all_record: bool, now: Moment) {
         if !do_all_record {
             self.since = None;
         } else if self.since.is_none() {
@@ -29,7 +29,7 @@ impl LabelWitness {
     }
 
     /// Returns for how long this node has been a witness.
-    pub(super) fn age(&self, now: Moment) -> Option<Duration> {
+    pub(in crate::group::copies) fn age(&self, now: Moment) -> Option<Duration> {
         self.since.filter(|since| *since <= now).map(|since| now.since(since))
     }
 }
@@ -44,6 +44,6 @@ pub(super) fn has_quorum_of_witnesses<T: Ord>(
 }
 
 /// Returns the most nodes of which `min_members` is a majority.
-pub(super) fn nodes_max(min_members: usize) -> usize {
+pub(in crate::group::copies) fn nodes_max(min_members: usize) -> usize {
     2 * min_members - 1
 }

@@ -5,15 +5,17 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use futures_util::{StreamExt, stream};
 
 use super::{
-    CopyParts,
-    contents::{CopySource, SourceBackup, take_from},
-    keeps_no_copies,
     trust::known_incarnation,
     witness::{has_quorum_of_witnesses, nodes_max},
 };
 use crate::{
     Moment, Version,
     cluster::NodeRun,
+    group::copies::{
+        CopyParts,
+        contents::{CopySource, SourceBackup, take_from},
+        keeps_no_copies,
+    },
     message::{BackupOp, BackupReply, CopyLabel, FoundCopies, KnownCopy, LabelStage},
     placement::SlotSet,
     support::{Rule, is_enabled},
@@ -41,10 +43,10 @@ pub(super) struct FoundSlots {
 
 /// A copy that is known to be current.
 #[derive(Clone)]
-pub(super) struct UsableCopy {
-    pub(super) slots: SlotSet,
-    pub(super) source: CopySource,
-    pub(super) lacks_values: bool,
+pub(in crate::group::copies) struct UsableCopy {
+    pub(in crate::group::copies) slots: SlotSet,
+    pub(in crate::group::copies) source: CopySource,
+    pub(in crate::group::copies) lacks_values: bool,
     pub(super) is_owner_gone: bool,
 }
 

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::{CopyParts, arrival::RETRY_BACKOFF, contents::ArrivalId};
+use crate::group::copies::{CopyParts, arrival::RETRY_BACKOFF, contents::ArrivalId};
 
 /// How long a quorum waits for absent nodes before it gives their values up. That outlasts the restart of a switch or the
 /// migration of a virtual machine, and is still a bearable outage of those slots if the nodes are gone for good.
-pub(super) const RETURN_WAIT: Duration = Duration::from_secs(30);
+pub(in crate::group::copies) const RETURN_WAIT: Duration = Duration::from_secs(30);
 
 /// After this time, the slots' requests fail at once. On a Redis connection they would hold up all later commands.
 const REQUEST_WAIT: Duration = Duration::from_secs(3);
@@ -19,7 +19,7 @@ const SLOW_BACKOFF: Duration = Duration::from_millis(500);
 /// The most that one attempt counts for. A longer one means that this node has stood still, and not its peers.
 const ATTEMPT_TIME_MAX: Duration = Duration::from_millis(2_500);
 
-pub(super) struct CopyWait<'a> {
+pub(in crate::group::copies) struct CopyWait<'a> {
     parts: &'a CopyParts,
     arrival: ArrivalId,
     waited: Duration,
@@ -27,11 +27,11 @@ pub(super) struct CopyWait<'a> {
 }
 
 impl<'a> CopyWait<'a> {
-    pub(super) fn new(parts: &'a CopyParts, arrival: ArrivalId) -> Self {
+    pub(in crate::group::copies) fn new(parts: &'a CopyParts, arrival: ArrivalId) -> Self {
         Self { parts, arrival, waited: Duration::ZERO, counted_until: Instant::now() }
     }
 
-    pub(super) fn has_lasted(&self, time: Duration) -> bool {
+    pub(in crate::group::copies) fn has_lasted(&self, time: Duration) -> bool {
         self.waited + self.last_attempt() >= time
     }
 
@@ -44,18 +44,18 @@ impl<'a> CopyWait<'a> {
         }
     }
 
-    pub(super) fn refuses_requests(&self) -> bool {
+    pub(in crate::group::copies) fn refuses_requests(&self) -> bool {
         self.parts.cluster.needs_quorum() && self.has_lasted(REQUEST_WAIT)
     }
 
-    pub(super) fn note_progress(&mut self) {
+    pub(in crate::group::copies) fn note_progress(&mut self) {
         self.parts.contents.set_awaited(self.arrival, false);
         self.waited = Duration::ZERO;
         self.counted_until = Instant::now();
     }
 
     /// Waits before the next attempt.
-    pub(super) async fn back_off(&mut self) {
+    pub(in crate::group::copies) async fn back_off(&mut self) {
         let CopyParts { cluster, contents, cache, .. } = self.parts;
         let refuses_requests = self.refuses_requests();
         if refuses_requests && contents.set_awaited(self.arrival, true) {

@@ -9,10 +9,10 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use super::ledger::HeldCopy;
 use crate::{
     Member, Moment,
     cluster::{Cluster, EndedRun, NodeRun},
+    group::copies::ledger::HeldCopy,
     support::{Rule, is_enabled},
     types::MEMBERS_MAX,
 };
@@ -22,11 +22,11 @@ const STALL_MAX: Duration = Duration::from_secs(2);
 
 /// How many members an owner needs outside its zone to promise that its copies stay there. With only one, that
 /// member's silence would stop all writes.
-pub(super) const MEMBERS_OUTSIDE_ZONE_MIN: usize = 2;
+pub(in crate::group::copies) const MEMBERS_OUTSIDE_ZONE_MIN: usize = 2;
 
 /// Returns whether this node lacks a quorum, so that other nodes may be serving its slots. An update then does not show
 /// that a copy is current, because its owner and its backup may have been cut off together.
-pub(super) fn is_cut_off(cluster: &Cluster) -> bool {
+pub(in crate::group::copies) fn is_cut_off(cluster: &Cluster) -> bool {
     if !cluster.needs_quorum() {
         return false;
     }
@@ -35,11 +35,11 @@ pub(super) fn is_cut_off(cluster: &Cluster) -> bool {
 }
 
 /// Decodes an incarnation from a member list or a message, where 0 means that it is unknown.
-pub(super) fn known_incarnation(encoded: u32) -> Option<u32> {
+pub(in crate::group::copies) fn known_incarnation(encoded: u32) -> Option<u32> {
     if encoded == 0 { None } else { Some(encoded) }
 }
 
-pub(super) struct CopyTrust {
+pub(in crate::group::copies) struct CopyTrust {
     cluster: Arc<Cluster>,
     /// When this node was last seen running, and when it last found that it had stood still.
     seen_at: Moment,
@@ -49,19 +49,19 @@ pub(super) struct CopyTrust {
 }
 
 impl CopyTrust {
-    pub(super) fn new(cluster: Arc<Cluster>) -> Self {
+    pub(in crate::group::copies) fn new(cluster: Arc<Cluster>) -> Self {
         Self { seen_at: cluster.now(), cluster, stalled_at: None, retired: VecDeque::new() }
     }
 
     /// Notices a pause. Call it several times a second, and before any question.
-    pub(super) fn notice_pause(&mut self, now: Moment) {
+    pub(in crate::group::copies) fn notice_pause(&mut self, now: Moment) {
         if now.since(self.seen_at) > STALL_MAX {
             self.stalled_at = Some(now);
         }
         self.seen_at = self.seen_at.max(now);
     }
 
-    pub(super) fn retire(&mut self, run: NodeRun) {
+    pub(in crate::group::copies) fn retire(&mut self, run: NodeRun) {
         if !self.retired.contains(&run) {
             self.retired.push_front(run);
             self.retired.truncate(MEMBERS_MAX);
@@ -69,7 +69,7 @@ impl CopyTrust {
     }
 
     /// Returns the members that may know a later copy, with their incarnations, or 0 where that is unknown.
-    pub(super) fn members(&self) -> Vec<NodeRun> {
+    pub(in crate::group::copies) fn members(&self) -> Vec<NodeRun> {
         let view = self.cluster.view();
         // A member without weight holds no copies.
         let members = view.members().iter().filter(|member| member.weight > 0);
@@ -79,7 +79,7 @@ impl CopyTrust {
 
     /// Returns `None` if `copy` could be outdated without any running member's knowledge. Otherwise it is current if
     /// no member knows a later label, and this names the one member that need not be asked.
-    pub(super) fn judge(&self, copy: &HeldCopy) -> Option<Arc<str>> {
+    pub(in crate::group::copies) fn judge(&self, copy: &HeldCopy) -> Option<Arc<str>> {
         let (owner, _) = &copy.owner;
         if !is_enabled(Rule::K3) {
             return Some(owner.clone());
@@ -97,7 +97,7 @@ impl CopyTrust {
     }
 
     /// Returns whether `copy` would be offered if its owner crashed now.
-    pub(super) fn would_survive_owner(&self, copy: &HeldCopy) -> bool {
+    pub(in crate::group::copies) fn would_survive_owner(&self, copy: &HeldCopy) -> bool {
         let is_harmless = |ended: &EndedRun| ended.run == copy.owner || self.retired.contains(&ended.run);
         self.ended_runs(copy).is_some_and(|ended| ended.iter().all(is_harmless))
     }

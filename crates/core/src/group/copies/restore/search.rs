@@ -4,13 +4,15 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{
-    CopyParts,
-    contents::{ArrivalId, take_from},
     replies::{FoundSlots, MemberReplies, UsableCopy},
     wait::{CopyWait, RETURN_WAIT},
 };
 use crate::{
     Peer, Version,
+    group::copies::{
+        CopyParts,
+        contents::{ArrivalId, take_from},
+    },
     message::CopyLabel,
     placement::SlotSet,
     support::{Rule, is_enabled},
@@ -25,7 +27,7 @@ const MEMBER_WAIT: Duration = Duration::from_secs(15);
 
 /// Searches for the copies of an arrival's slots, which this node has acquired in `term`. It calls `restore` with each
 /// copy as soon as no better one can turn up. Returns the slots that have had values.
-pub(super) async fn find_copies(
+pub(in crate::group::copies) async fn find_copies(
     parts: &CopyParts,
     id: ArrivalId,
     term: Version,
@@ -65,7 +67,11 @@ pub(super) async fn find_copies(
 /// seals its values under a new label, so they and its backup's copy can stand in for each other.
 ///
 /// Returns `None` if there are none, and no absent node can have any.
-pub(super) async fn find_substitutes(parts: &CopyParts, slots: &SlotSet, failed: CopyLabel) -> Option<Vec<UsableCopy>> {
+pub(in crate::group::copies) async fn find_substitutes(
+    parts: &CopyParts,
+    slots: &SlotSet,
+    failed: CopyLabel,
+) -> Option<Vec<UsableCopy>> {
     let mut replies = MemberReplies::ask(parts, Version::ZERO, slots).await;
     // This node's own store has the writes under its own later labels.
     replies.ignore(|label| label > failed && label.id.incarnation() == parts.cluster.identity().incarnation());

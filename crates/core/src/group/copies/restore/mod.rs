@@ -1,0 +1,21 @@
+//! Decides from which copy a slot is restored when its previous owner has not handed it over (K2, K3, K10).
+//!
+//! The new owner asks all members (`search.rs`), and takes the copy with the highest label if their replies prove that
+//! there is no later one (`replies.rs`). A quorum of witnesses proves that (`witness.rs`). Without one, the proof rests on
+//! the failures that the backup has seen (`trust.rs`). While it is in doubt, the new owner waits (`wait.rs`).
+
+#[cfg(test)]
+mod explore;
+mod replies;
+mod search;
+mod trust;
+mod wait;
+mod witness;
+
+pub(super) use self::{
+    replies::UsableCopy,
+    search::{find_copies, find_substitutes},
+    trust::{CopyTrust, MEMBERS_OUTSIDE_ZONE_MIN, is_cut_off, known_incarnation},
+    wait::{CopyWait, RETURN_WAIT},
+    witness::{LabelWitness, nodes_max},
+};
