@@ -86,9 +86,11 @@ clusterDomain: cluster.local
 # "[::]" if the pods have IPv6 addresses.
 bindAddress: 0.0.0.0
 
-# node.shutdown_delay and node.drain_timeout. The pods' grace period follows from them.
+# node.shutdown_delay, node.soft_drain_timeout and node.drain_timeout. The pods' grace period follows from them.
 shutdownDelaySeconds: 10
-# Without a value, a pod has 30 s, and five more minutes while others copy its values. A value limits both.
+# A pod may take five more minutes than this while others copy its values.
+softDrainTimeoutSeconds: 30
+# If set, this limits the whole drain instead, including the wait for copies.
 drainTimeoutSeconds: null
 
 # Parallel, which a quorum needs, or OrderedReady. By default, a release keeps its policy and a new one gets Parallel.

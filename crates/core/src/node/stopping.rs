@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use super::Node;
 use crate::{
+    View,
     message::{ControlCall, ControlReply, PeerError},
     transfer::copy_watch::CopyDemand,
 };
@@ -138,9 +139,10 @@ impl<'a> StoppingNode<'a> {
         self.0.0.copy_watch.wait_until_unneeded().await;
     }
 
-    /// Asks the members whether they still depend on the values of this node's groups with copies.
-    pub async fn copy_demand(&self) -> CopyDemand {
-        self.0.0.copy_watch.demand().await
+    /// Asks the members whether they still depend on the values of this node's groups with copies. The drain has
+    /// begun in `first_view`.
+    pub async fn copy_demand(&self, first_view: &View) -> CopyDemand {
+        self.0.0.copy_watch.demand(first_view).await
     }
 
     /// Tells the members that this node holds no more copies, if that is so. They would otherwise count its departure as

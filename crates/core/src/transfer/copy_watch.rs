@@ -7,12 +7,12 @@ use tokio::time::{Instant, sleep};
 
 use super::NodeState;
 use crate::{
-    Group, Member, Peer,
-    cluster::Cluster,
+    Group, Member, Peer, View,
+    cluster::{Cluster, DepartureCause},
     group::GroupRegistry,
     message::{BackupStatus, ControlCall, ControlReply},
     ownership::CLAIM_WAIT,
-    types::CONCURRENT_CALLS_MAX,
+    types::{CONCURRENT_CALLS_MAX, has_successor},
 };
 
 /// How often the members are asked whether their copies are complete.
@@ -82,11 +82,11 @@ impl CopyWatch {
         self.wait_until_copied_and(is_unneeded).await;
     }
 
-    /// Asks the members whether this node should stay for the sake of its values.
+    /// Asks the members whether this node should stay for the sake of its values. Its drain has begun in `first_view`.
     ///
     /// A member stops reporting that it is copying once its source or its backup has been silent for a while, or has no
     /// room. So the report shows progress, even of a transfer between two other nodes.
-    pub(crate) async fn demand(&self) -> CopyDemand {
+    pub(crate) async fn demand(&self, first_view: &View) -> CopyDemand {
         let mut groups = self.groups.keeping_copies();
         groups.retain(|group| group.copies().is_some_and(|copies| copies.has_own_slots() || copies.is_needed(&[])));
         // No peer claims the slots of a node whose membership has not announced the drain.
@@ -94,13 +94,26 @@ impl CopyWatch {
         if groups.is_empty() || keeps_slots {
             return CopyDemand::Unneeded;
         }
-        let peers = self.peer_statuses().await;
+        let peers = if self.has_successor() { self.peer_statuses().await } else { Vec::new() };
         if !groups.iter().any(|group| self.is_needed(group, &peers)) {
-            return CopyDemand::Unneeded;
+            return if self.is_cut_off_from(first_view) { CopyDemand::Stalled } else { CopyDemand::Unneeded };
         }
         // Without a quorum, the members only wait to begin their copies (K4).
         let is_copying = self.cluster.has_quorum() && peers.iter().any(|(_, peer)| peer.is_copying);
         if is_copying { CopyDemand::Copying } else { CopyDemand::Stalled }
+    }
+
+    fn has_successor(&self) -> bool {
+        has_successor(self.cluster.view().members(), self.cluster.name())
+    }
+
+    /// Returns whether no successor is left, although one of an `earlier` view may still be running and be back soon.
+    fn is_cut_off_from(&self, earlier: &View) -> bool {
+        let view = self.cluster.view();
+        let has_vanished = |member: &Member| {
+            !view.lists(&member.name) && self.cluster.runs().departure_cause(member) == Some(DepartureCause::Silent)
+        };
+        !self.has_successor() && earlier.members().iter().any(has_vanished)
     }
 
     async fn wait_until_copied_and(&self, condition: impl Fn(&Statuses) -> bool) {

@@ -7,7 +7,7 @@ use futures_util::{
     future::{join, join_all},
 };
 use larder_core::{
-    Group, Member, MemberState, Membership, Node,
+    Group, Member, MemberState, Membership, Node, View,
     behind::Records,
     internal::{StoppingNode, finish_invalidations, has_successor, is_listed_as_serving},
     placement::Slot,
@@ -68,6 +68,7 @@ impl Drain<'_> {
         on_left: impl FnOnce(),
     ) -> DrainBudget {
         let (budget, stopping) = (DrainBudget::start(&self), StoppingNode::new(self.node));
+        let first_view = self.node.view();
         let (guard, keeps_slots) = (QuorumGuard::new(self.node, &stopping, self.membership), Notify::new());
         guard.while_useful(budget.hand_over_by, self.prepare(budget, &guard, &stopping)).await;
 
@@ -90,7 +91,7 @@ impl Drain<'_> {
             self.node.stop_claiming();
             let has_ended_flushing = self.end_flushing_before_takeover(budget, &guard).await;
             let journal_time = if has_ended_flushing { budget.close_journal } else { budget.flush };
-            let budget = self.wait_for_late_copies(budget, &guard, &stopping).await;
+            let budget = self.wait_for_late_copies(budget, &first_view, &stopping).await;
             if !self.keeps_groups_usable {
                 self.node.stop_issuing_tickets();
             }
@@ -252,14 +253,14 @@ impl Drain<'_> {
     async fn wait_for_late_copies(
         &self,
         budget: DrainBudget,
-        guard: &QuorumGuard<'_>,
+        first_view: &View,
         stopping: &StoppingNode<'_>,
     ) -> DrainBudget {
-        if !self.has_successor() {
+        if self.membership.is_fixed() {
             return budget;
         }
         let started_at = Instant::now();
-        stay_for_copies(stopping, guard, budget.flush_by + self.copy_overtime).await;
+        stay_for_copies(stopping, first_view, budget.flush_by + self.copy_overtime).await;
         DrainBudget { end: budget.end + started_at.elapsed().min(self.copy_overtime), ..budget }
     }
 

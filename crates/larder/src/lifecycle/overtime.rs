@@ -4,10 +4,11 @@
 
 use std::time::Duration;
 
-use larder_core::internal::{CopyDemand, StoppingNode};
+use larder_core::{
+    View,
+    internal::{CopyDemand, StoppingNode},
+};
 use tokio::time::{Instant, sleep, timeout_at};
-
-use super::quorum_guard::QuorumGuard;
 
 /// How much longer than its timeout a drain may wait for copies, unless the user has set that timeout. A link of
 /// 1 Gbit/s moves about 30 GB in this time. The grace periods in `deploy/` allow for it.
@@ -20,18 +21,16 @@ const COPY_STALL_MAX: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Waits until no peer needs this node's values, the copying has stalled, or `until` has come.
-pub(super) async fn stay_for_copies(stopping: &StoppingNode<'_>, guard: &QuorumGuard<'_>, until: Instant) {
+pub(super) async fn stay_for_copies(stopping: &StoppingNode<'_>, first_view: &View, until: Instant) {
     let mut progressed_at = Instant::now();
     let mut is_staying = false;
     while Instant::now() < until
-        && let Ok(demand) = timeout_at(until, ask_members(stopping, guard, is_staying)).await
+        && let Ok(demand) = timeout_at(until, stopping.copy_demand(first_view)).await
     {
         match demand {
             CopyDemand::Unneeded => {
-                if is_staying {
-                    // A member that misses the notice counts the departure as a failure.
-                    let _in_time = timeout_at(until, stopping.retire_as_backup()).await;
-                }
+                // A member that misses the notice counts the departure as a failure.
+                let _in_time = timeout_at(until, stopping.retire_as_backup()).await;
                 return;
             }
             CopyDemand::Copying => progressed_at = Instant::now(),
@@ -39,7 +38,7 @@ pub(super) async fn stay_for_copies(stopping: &StoppingNode<'_>, guard: &QuorumG
             CopyDemand::Stalled => {
                 tracing::warn!(
                     "this node leaves although some slots still lack a copy, because no member has been copying for \
-                     {COPY_STALL_MAX:?}: check that the others are running and can reach each other"
+                     {COPY_STALL_MAX:?}: check that the others are running, can reach each other and have room"
                 );
                 return;
             }
@@ -54,13 +53,6 @@ pub(super) async fn stay_for_copies(stopping: &StoppingNode<'_>, guard: &QuorumG
     if is_staying {
         warn_of_missing_copies();
     }
-}
-
-async fn ask_members(stopping: &StoppingNode<'_>, guard: &QuorumGuard<'_>, was_needed: bool) -> CopyDemand {
-    let demand = stopping.copy_demand().await;
-    // A cut removes the members that need this node from its view, and they may be back soon.
-    let is_in_doubt = demand == CopyDemand::Unneeded && was_needed && guard.is_cut_off().await;
-    if is_in_doubt { CopyDemand::Stalled } else { demand }
 }
 
 pub(super) fn warn_of_missing_copies() {

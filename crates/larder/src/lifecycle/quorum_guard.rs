@@ -11,7 +11,7 @@ use std::{
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use larder_core::{
     Member, MemberState, Membership, Node,
-    internal::{PeerPlan, StoppingNode, has_successor},
+    internal::{PeerPlan, StoppingNode},
 };
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -91,12 +91,6 @@ impl<'a> QuorumGuard<'a> {
             sleep(QUORUM_INTERVAL).await;
         }
         is_possible
-    }
-
-    /// Returns whether this node has lost sight of all its successors, although they are not known to be stopping.
-    pub(super) async fn is_cut_off(&self) -> bool {
-        let lacks_successor = !has_successor(self.node.view().members(), self.node.name());
-        lacks_successor && self.outlook().await == ClusterOutlook::LacksQuorum
     }
 
     /// Completes once the node has had no quorum for [`QUORUM_WAIT`]. It neither flushes nor releases slots then (Q1).

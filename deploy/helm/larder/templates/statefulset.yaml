@@ -44,7 +44,7 @@ spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       {{- $hasDrainTimeout := not (kindIs "invalid" .Values.drainTimeoutSeconds) }}
-      {{- $softDrainSeconds := 30 }}
+      {{- $softDrainSeconds := int (.Values.softDrainTimeoutSeconds | default 30) }}
       {{- $copyOvertimeSeconds := 300 }}
       {{- $drainSecondsMax := ternary (int .Values.drainTimeoutSeconds) (add $softDrainSeconds $copyOvertimeSeconds) $hasDrainTimeout }}
       terminationGracePeriodSeconds: {{ add .Values.shutdownDelaySeconds $drainSecondsMax 5 }}

@@ -9,8 +9,11 @@ use super::{
 };
 use crate::{Key, placement::Slot};
 
-/// The keys are queued for their backups all at once, and must leave room for writes. Further ones stay in the copy.
-const DEFERRED_KEYS_MAX: usize = CHANGED_KEYS_MAX / 2;
+/// How far removals in bulk may fill the queue for a backup. Writes need the rest, and a full queue ends the copy.
+pub(super) const QUEUED_REMOVALS_MAX: usize = CHANGED_KEYS_MAX / 2;
+
+/// This many short keys take about 60 MB, which is less than their values have freed. Further ones stay in the copy.
+const DEFERRED_KEYS_MAX: usize = 1 << 20;
 
 #[derive(Default)]
 pub(super) struct DeferredRemovals(Vec<(Slot, Key)>);
@@ -25,15 +28,19 @@ impl DeferredRemovals {
         }
     }
 
-    /// Queues the removals again whose slots have arrived, and forgets those whose slots have left.
-    pub(super) fn queue_arrived(&mut self, parts: &CopyParts) {
+    /// Queues up to `count_max` removals again whose slots have arrived, and returns how many. Forgets those whose slots
+    /// have left.
+    pub(super) fn queue_arrived(&mut self, parts: &CopyParts, count_max: usize) -> usize {
         if self.0.is_empty() {
-            return;
+            return 0;
         }
-        let arrived: Vec<_> = self.0.extract_if(.., |(slot, _)| parts.contents.is_complete(*slot)).collect();
+        let arrived: Vec<_> =
+            self.0.extract_if(.., |(slot, _)| parts.contents.is_complete(*slot)).take(count_max).collect();
+        let count = arrived.len();
         parts.outbox.push_all(arrived.into_iter().map(|(_, key)| ChangedKey { key, cause: CopyCause::Removal }));
         let present = parts.contents.present();
         self.0.retain(|(slot, _)| present.contains(*slot));
         self.0.shrink_to_fit();
+        count
     }
 }

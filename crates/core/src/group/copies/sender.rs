@@ -14,7 +14,7 @@ use super::{
     arrival::start_arrivals,
     outbox::{CHANGED_KEYS_MAX, ChangedKey, CopyCause, CopyProgress, PendingKeys},
     planner::CopyPlanner,
-    removals::DeferredRemovals,
+    removals::{DeferredRemovals, QUEUED_REMOVALS_MAX},
     restore::is_cut_off,
     routes::BackupHealth,
     stream::{CopyStream, HEARTBEAT_INTERVAL, OwnerStanding, StreamRole},
@@ -175,9 +175,11 @@ impl CopySender {
     /// Makes room in this node's stores and in those of its backups.
     fn tidy(&mut self) {
         let is_overfull = |stream: &CopyStream| stream.is_backup_full() && stream.failures == 0;
-        self.parts.backup.stores.follow_backups(self.planner.streams.iter().any(is_overfull));
+        let longest_queue = self.planner.streams.iter().map(CopyStream::queued).max().unwrap_or(0);
+        let room = QUEUED_REMOVALS_MAX.saturating_sub(longest_queue);
+        let queued = self.removals.queue_arrived(&self.parts, room);
+        self.parts.backup.stores.follow_backups(self.planner.streams.iter().any(is_overfull), room - queued);
         self.parts.backup.tidy();
-        self.removals.queue_arrived(&self.parts);
     }
 
     /// Queues a key for its backups. A write that can't be queued is dropped, and tries again after the next plan.

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::outbox::CHANGED_KEYS_MAX;
 use crate::{
     group::cache::LocalCache,
     store::{MemoryStore, StoreConfig, StoreStats},
@@ -29,9 +28,6 @@ const RESIZE_PARTS: u64 = 128;
 /// of the same size, because they spread differently over its shards, and evictions reach a backup after a delay.
 const SLACK_PARTS: u64 = 8;
 
-/// About how many values one resize evicts at most. Each is queued for its backup, and a full queue would end the copy.
-const EVICTIONS_MAX: u64 = CHANGED_KEYS_MAX as u64 / 2;
-
 pub(super) struct CopyStores {
     cache: Arc<LocalCache>,
     pub(super) copies: MemoryStore,
@@ -44,6 +40,8 @@ struct Sizing {
     moves: usize,
     /// The limit on the own values that a full backup has caused.
     ceiling: Option<u64>,
+    /// About how many values the next resize may evict. Each is queued for its backup.
+    evictions_max: u64,
 }
 
 struct Limits {
@@ -95,14 +93,15 @@ impl CopyStores {
     }
 
     /// Lowers the limit on the own values by a step while a backup is overfull, and otherwise raises it again. Call it
-    /// once per heartbeat.
-    pub(super) fn follow_backups(&self, is_any_overfull: bool) {
+    /// once per heartbeat, with the number of evictions that the queues for the backups can take.
+    pub(super) fn follow_backups(&self, is_any_overfull: bool, evictions_max: usize) {
+        // A resize that is under way has yet to carry out the last step.
+        let Some(mut sizing) = self.sizing.try_lock() else { return };
+        sizing.evictions_max = evictions_max as u64;
         // The backup of an unsharded group serves one owner, and lacks room only if it was given less capacity.
         if self.cache.config().rejects_when_full || self.cache.is_unsharded() {
             return;
         }
-        // A resize that is under way has yet to carry out the last step.
-        let Some(mut sizing) = self.sizing.try_lock() else { return };
         let capacity = self.capacity();
         let step = capacity / RESIZE_PARTS;
         sizing.ceiling = if sizing.moves > 0 {
@@ -150,7 +149,7 @@ impl CopyStores {
             change > capacity / RESIZE_PARTS
         };
         let share = proportional_share(total, own.bytes(), copies.bytes()).min(ceiling);
-        let own_limit = own_room.max(share).max(size_after_most_evictions(&own));
+        let own_limit = own_room.max(share).max(size_after_most_evictions(&own, sizing.evictions_max));
         is_due.then_some(Limits { own: own_limit, copies: copy_room })
     }
 
@@ -188,7 +187,7 @@ fn proportional_share(total: u64, own: u64, copies: u64) -> u64 {
     share as u64
 }
 
-fn size_after_most_evictions(store: &StoreStats) -> u64 {
+fn size_after_most_evictions(store: &StoreStats, evictions_max: u64) -> u64 {
     let mean_size = store.bytes() / store.items().max(1);
-    mean_size * store.items().saturating_sub(EVICTIONS_MAX)
+    mean_size * store.items().saturating_sub(evictions_max)
 }

@@ -148,11 +148,11 @@ async fn wait_for_copies_outlasts_a_view_without_the_other_members() {
     let (cluster, [owner, _heir, third]) = Cluster::with_slow_copies().await;
     let node = owner.node.clone();
     let cut = async {
-        sleep(2 * SHORT_TIMEOUT).await;
+        sleep(SECOND).await;
         let all = node.view().members().clone();
         let alone = all.iter().filter(|member| member.name == *node.name()).cloned();
         node.change_view(Members::new(alone).unwrap()).unwrap();
-        sleep(SECOND).await;
+        sleep(SHORT_TIMEOUT).await;
         node.change_view(all).unwrap();
     };
     tokio::join!(cluster.stop_with_overtime(owner, COPY_OVERTIME_MAX), cut);

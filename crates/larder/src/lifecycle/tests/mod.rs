@@ -48,6 +48,7 @@ fn drain<'a>(node: &'a Node, membership: &'a dyn Membership) -> Drain<'a> {
 /// One node's entry in a member list that all nodes see at once.
 struct Listing {
     name: &'static str,
+    incarnation: u32,
     list: watch::Sender<Members>,
 }
 
@@ -55,7 +56,8 @@ impl Listing {
     fn set(&self, state: Option<MemberState>) {
         self.list.send_modify(|list| {
             let others = list.iter().filter(|member| *member.name != *self.name).cloned();
-            let me = state.map(|state| Member { state, ..Member::new(self.name, self.name) });
+            let me =
+                state.map(|state| Member { state, incarnation: self.incarnation, ..Member::new(self.name, self.name) });
             *list = Members::new(others.chain(me)).unwrap();
         });
     }
@@ -120,9 +122,9 @@ impl Cluster {
     }
 
     fn start(&self, name: &'static str) -> Running {
-        let listing = Arc::new(Listing { name, list: self.list.clone() });
-        listing.set(Some(MemberState::Joining));
         let incarnation = self.starts.fetch_add(1, Ordering::Relaxed);
+        let listing = Arc::new(Listing { name, incarnation, list: self.list.clone() });
+        listing.set(Some(MemberState::Joining));
         let config = NodeConfig { incarnation, ..node_config(name, self.network.for_new_node()) };
         let node = Node::with_min_members(config, self.list.borrow().clone(), 2).unwrap();
         let group = node.open_group("g", GroupConfig::default(), None).unwrap();

@@ -185,6 +185,10 @@ fn node_cases(etcd_url: &str) -> Vec<Case> {
     vec![
         Case { values: json!({ "redis": { "enabled": true }, "proxy": proxy }), expected: listeners("IP") },
         Case {
+            values: json!({ "softDrainTimeoutSeconds": 42 }),
+            expected: json!({ "config.node.soft_drain_timeout": "42s" }),
+        },
+        Case {
             values: json!({ "redis": { "enabled": true }, "proxy": proxy, "bindAddress": "[::]" }),
             expected: listeners("[::ffff:IP]"),
         },
