@@ -82,6 +82,7 @@ impl Drain<'_> {
             let handoff = async {
                 let slots = self.hand_over_slots(budget, &guard, &stopping, &keeps_slots, is_new);
                 join(slots, self.hand_over_feeds(budget)).await;
+                self.deliver_invalidations(budget).await;
                 // The others may lose their quorum, but this node still has to leave in good order.
                 let _in_time = timeout_at(budget.flush_by, guard.wait_until_spared()).await;
                 stopping.retire_as_backup().await;
@@ -105,7 +106,7 @@ impl Drain<'_> {
             never = announcement => never,
             served = serving => served,
         };
-        self.deliver_invalidations(budget.end - budget.leave - journal_time).await;
+        self.report_invalidations().await;
         self.report_slots_and_values(&stopping);
         leave(self.membership, budget.last_step_until(journal_time)).await;
         on_left();
@@ -222,11 +223,28 @@ impl Drain<'_> {
         }
     }
 
-    /// Waits for the pending invalidations, which no other node would repeat (T5).
-    async fn deliver_invalidations(&self, deadline: Instant) {
-        let until = deadline.min(Instant::now() + INVALIDATIONS_WAIT_MAX);
+    /// Serves on while invalidations are pending, because no other node would repeat them (T5).
+    async fn deliver_invalidations(&self, budget: DrainBudget) {
+        let until = (Instant::now() + budget.feeds.min(INVALIDATIONS_WAIT_MAX)).min(budget.flush_by);
         for group in self.node.groups() {
             finish_invalidations(&group, until).await;
+        }
+    }
+
+    /// Gives the invalidations of the last requests a moment, and logs all that are left. Peers can't connect to this
+    /// node any more, so a long wait would hold up theirs.
+    async fn report_invalidations(&self) {
+        let until = Instant::now() + LAST_STEP_TIME_MIN;
+        for group in self.node.groups() {
+            let count = finish_invalidations(&group, until).await;
+            if count > 0 {
+                tracing::error!(
+                    group = %group.name(),
+                    count,
+                    "this node stops with invalidations that have not reached every node: send them again, or \
+                     invalidate the whole group, unless the missing member has restarted since"
+                );
+            }
         }
     }
 
@@ -320,7 +338,7 @@ pub struct DrainBudget {
     /// Time for each flush that other steps wait for.
     flush: Duration,
     /// Time for handing change feeds over, alongside the slots. The default covers the six seconds that it takes at
-    /// most.
+    /// most. Pending invalidations then get as long.
     feeds: Duration,
     /// The least time for in-flight requests.
     requests: Duration,

@@ -183,17 +183,24 @@ async fn count_of_guests(group: &Group, database: &Database) -> Result<u64> {
     if !database.is_shared || !database.prefix.is_empty() {
         return Ok(0);
     }
-    Ok(count_keys_with_prefix(group, SHARED_MARK, group.default_timeout()).await?)
+    wait_for_owners(group, || count_keys_with_prefix(group, SHARED_MARK, group.default_timeout())).await
 }
 
 async fn flush_group(group: &Group, database: &Database, is_all: bool) -> Result<()> {
-    if is_all || may_flush_group(group, database).await? {
-        return Ok(group.invalidate_all(group.default_timeout()).await?);
+    let flush_all = || async { group.invalidate_all(group.default_timeout()).await.map_err(ReplyError::from) };
+    if is_all {
+        return flush_all().await;
     }
-    delete_keys(group, database).await
+    let deleted = match may_flush_group(group, database).await {
+        Ok(true) => return flush_all().await,
+        Ok(false) => delete_keys(group, database).await,
+        Err(error) => Err(error),
+    };
+    // The node can't repeat a scan in the background, but with an origin it does no harm to drop too much.
+    if deleted.is_err() && group.has_origin() { flush_all().await } else { deleted }
 }
 
-/// Repeats a scan for a flush while an owner is unreachable, for as long as an invalidation would be repeated.
+/// Repeats a scan while an owner is unreachable, for as long as an invalidation would be repeated.
 async fn wait_for_owners<T, F>(group: &Group, scan: impl Fn() -> F) -> Result<T>
 where
     F: Future<Output = std::result::Result<T, Error>>,

@@ -42,7 +42,7 @@ use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpStream},
-    sync::{oneshot, watch},
+    sync::{Semaphore, oneshot, watch},
     task::JoinSet,
     time::{Instant, sleep, timeout},
 };
@@ -54,7 +54,7 @@ pub(crate) use self::stats::ProxyCounters;
 use self::{
     bodies::{ProxyBody, boxed, empty},
     forwarding::ProxyClient,
-    purge::{Purge, is_purge},
+    purge::{PURGES_MAX, Purge, is_purge},
     spool::Spool,
     stats::CacheOutcome,
     upstream::Upstream,
@@ -108,6 +108,7 @@ impl ProxyPort {
             node: OnceLock::new(),
             config: config.clone(),
             hidden_headers: config.hide_headers.iter().filter_map(|name| name.parse().ok()).collect(),
+            purges: Semaphore::new(PURGES_MAX),
             early_purges: Mutex::default(),
             tls,
             limits,
@@ -151,7 +152,12 @@ impl ProxyPort {
     /// Finishes the requests of a node that stops before it has joined.
     pub(crate) async fn abandon(port: Option<Box<Self>>, drain_timeout: Duration) {
         if let Some(port) = port {
+            let proxy = port.proxy.clone();
             port.serve_until(ready(Instant::now() + drain_timeout)).await;
+            let count = proxy.early_purges.lock().len();
+            if count > 0 {
+                tracing::error!(count, "this node stops before it could purge pages: purge them on another node");
+            }
         }
     }
 
@@ -177,6 +183,8 @@ struct Proxy {
     node: OnceLock<ProxyNode>,
     config: ProxyConfig,
     hidden_headers: Vec<HeaderName>,
+    /// Limits the purges that are under way.
+    purges: Semaphore,
     /// The purges that wait for the node to start.
     early_purges: Mutex<Vec<Purge>>,
     tls: Option<TlsAcceptor>,

@@ -184,17 +184,9 @@ pub fn invalidation_backlog(group: &Group) -> BacklogStats {
     group.invalidation_courier().stats()
 }
 
-/// Lets a stopping node deliver the group's pending invalidations until `deadline`, and logs those that are left.
-pub async fn finish_invalidations(group: &Group, deadline: Instant) {
-    let count = group.invalidation_courier().wait_until_delivered(deadline).await;
-    if count > 0 {
-        tracing::error!(
-            group = %group.name(),
-            count,
-            "this node stops with invalidations that have not reached every node: send them again, or invalidate the \
-             whole group, unless the missing member has restarted since"
-        );
-    }
+/// Waits until the group's pending invalidations are delivered, or until `deadline`. Returns how many are left.
+pub async fn finish_invalidations(group: &Group, deadline: Instant) -> usize {
+    group.invalidation_courier().wait_until_delivered(deadline).await
 }
 
 /// Declares that the group's values can be made again although it has no origin, so that their loss is no error.

@@ -130,7 +130,7 @@ impl InvalidationCourier {
         if is_cached_nowhere { Ok(InvalidationOutcome::Applied(None)) } else { result }
     }
 
-    /// Returns whether an attempt that has failed with `error` is to be repeated.
+    /// Returns whether a caller's attempt that has failed with `error` is to be repeated.
     pub(super) fn will_repeat(&self, error: &Error) -> bool {
         (error.is_retryable() || error.kind() == ErrorKind::Indeterminate) && !self.has_stopped()
     }
@@ -181,7 +181,8 @@ impl InvalidationCourier {
             match self.attempt(&mut invalidation, KeyRemoval::PLAIN, deadline).await {
                 Ok(_) => self.finish(&invalidation),
                 Err(_) if self.has_stopped() => return,
-                Err(error) if self.will_repeat(&error) => {
+                // No caller is left to judge an error, so only a request that can never succeed is given up.
+                Err(error) if !error.is_invalid() => {
                     self.warn(&error);
                     sleep(self.cluster.jittered(REPEAT_DELAY)).await;
                     self.queue(invalidation);

@@ -31,8 +31,10 @@ use crate::{
 /// The maximum number of keys in one [`Group::invalidate_many`](crate::Group::invalidate_many).
 pub const INVALIDATE_MANY_MAX: usize = 1_000;
 
-/// The delay between the attempts of a caller. Jitter shortens it by up to half.
-const RETRY_BACKOFF: Duration = Duration::from_millis(50);
+/// The delay between the attempts of a caller. It doubles each time, because an attempt may call every member. Jitter
+/// shortens it by up to half.
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_millis(400);
 
 /// How long the first attempt may take to remove a value that can't be loaded again, beyond waiting for hot copies. A
 /// link gives up on a silent peer sooner.
@@ -112,25 +114,25 @@ impl InvalidationPath {
         self.deliver(self.accept(InvalidationTarget::Marks(marks)), KeyRemoval::PLAIN, timeout).await.map(drop)
     }
 
-    /// Invalidates a change at the origin in the background. A feed can't be refused, so a full backlog counts as a gap
-    /// in it.
+    /// Invalidates a change at the origin in the background. A feed can't send it again, so a full backlog counts as a
+    /// gap in it. Only a transport that can't invalidate the group has to refuse the change.
     pub(super) fn queue_change(&self, changed: Changed) {
         let target = match changed {
             Changed::Key(key) => InvalidationTarget::Key(key),
             Changed::Tag(tag) => InvalidationTarget::Marks(marks_for_tags(&[tag])),
             Changed::Everything => InvalidationTarget::Marks(vec![Mark::All]),
         };
+        if self.cluster.can_broadcast_marks() {
+            self.courier.drop_group_if_full();
+        } else if self.courier.stats().is_full {
+            return self.counters.failed.writes.add_request(&backlog_full_error());
+        }
         self.courier.queue(self.courier.accept(target));
-        self.courier.drop_group_if_full();
     }
 
     fn accept(&self, target: InvalidationTarget) -> Result<AwaitedInvalidation<'_>, Error> {
         if self.courier.stats().is_full {
-            let message = format!(
-                "{INVALIDATION_BACKLOG_MAX} earlier invalidations have not reached their nodes yet: nothing was \
-                 invalidated, try again once all members are reachable"
-            );
-            return Err(Error::new(ErrorKind::Overloaded, message).with_retry_after(RETRY_AFTER));
+            return Err(backlog_full_error());
         }
         Ok(AwaitedInvalidation {
             courier: &self.courier,
@@ -192,13 +194,16 @@ impl InvalidationPath {
         let first_deadline = if may_harm { short_deadline } else { deadline };
         let mut result = self.courier.attempt(&mut awaited.invalidation, removal.clone(), first_deadline).await;
         let is_unanswered = result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Indeterminate);
+        let mut backoff = BACKOFF_MIN;
         while let Err(error) = &result
             && self.courier.will_repeat(error)
         {
-            if Instant::now() + RETRY_BACKOFF >= deadline {
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            if time_left <= BACKOFF_MIN {
                 return Err(unconfirmed_error(error));
             }
-            sleep(self.cluster.jittered(RETRY_BACKOFF)).await;
+            sleep(self.cluster.jittered(backoff).min(time_left / 2)).await;
+            backoff = BACKOFF_MAX.min(backoff * 2);
             result = self.courier.attempt(&mut awaited.invalidation, removal.clone(), deadline).await;
             // This node has stopped, and its refusal would deny what the earlier attempts may have done.
             if result.is_err() && self.courier.has_stopped() {
@@ -212,14 +217,21 @@ impl InvalidationPath {
         }
         match result? {
             InvalidationOutcome::Applied(version) => Ok(version),
-            // The newer value may build on the older one, and then no order of the two requests explains it.
-            InvalidationOutcome::Overtaken if self.cache.is_strong() => {
+            // The newer value may be an edit of the older one, so only the caller can tell whether it should go.
+            InvalidationOutcome::Overtaken => {
                 let message = "the key was written while its invalidation was repeated, and keeps the newer value";
                 Err(Error::new(ErrorKind::Indeterminate, message).with_retry_after(RETRY_AFTER))
             }
-            InvalidationOutcome::Overtaken => Ok(None),
         }
     }
+}
+
+fn backlog_full_error() -> Error {
+    let message = format!(
+        "{INVALIDATION_BACKLOG_MAX} earlier invalidations have not reached their nodes yet: nothing was invalidated, \
+         try again once all members are reachable"
+    );
+    Error::new(ErrorKind::Overloaded, message).with_retry_after(RETRY_AFTER)
 }
 
 fn unconfirmed_error(last: &Error) -> Error {

@@ -2,7 +2,7 @@
 
 use futures_util::FutureExt;
 use larder_core::{
-    ErrorKind,
+    ErrorKind, Key,
     group::MARKS_AT_ONCE_MAX,
     internal::{
         GroupSettings, INVALIDATION_BACKLOG_MAX, OriginWrites, finish_invalidations, invalidation_backlog, open_group,
@@ -113,6 +113,20 @@ async fn late_repeat_removes_only_what_is_older_than_the_first_attempt() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn repeat_that_keeps_an_edited_value_is_not_acknowledged() {
+    let (cluster, key) = three_nodes(false).await;
+    cluster.network.hold("n1");
+    let edit = async {
+        sleep(2 * SECOND).await;
+        cluster.groups[1].set_ttl(&Key::copy_from(key.as_bytes()).unwrap(), Some(60 * SECOND), TIMEOUT).await.unwrap();
+        cluster.network.release("n1");
+    };
+    let (result, ()) = tokio::join!(cluster.groups[0].invalidate(&key, TIMEOUT), edit);
+    assert!(result.unwrap_err().message().contains("keeps the newer value"));
+    assert!(has_value(&cluster, 0, &key).await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn repeat_removes_a_value_that_a_fast_clock_has_stamped() {
     for by in [By::Key, By::Group] {
         let cluster = cluster_with_skewed_clock().await;
@@ -150,14 +164,14 @@ async fn repeat_follows_the_entry_to_its_next_owner() {
 #[tokio::test(start_paused = true)]
 async fn dead_owner_holds_up_no_other_keys() {
     let (cluster, key) = three_nodes(true).await;
-    let mut keys: Vec<_> =
+    let keys: Vec<_> =
         (0..).map(|number| format!("d{number}")).filter(|key| cluster.owner(key) == 2).take(500).collect();
-    keys.push(key.clone());
     cluster.kill(1);
     cluster.network.hold("n2");
     for _ in 0..3 {
         cluster.groups[0].invalidate_many(&keys, Duration::ZERO).await.unwrap_err();
     }
+    cluster.groups[0].invalidate(&key, Duration::ZERO).await.unwrap_err();
     cluster.reconnect(1);
     sleep(3 * SECOND).await;
     cluster.assert_read(1..2, &key, &format!("{key}=1")).await;

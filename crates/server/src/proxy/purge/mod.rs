@@ -17,6 +17,9 @@ use self::{scope::PurgeScope, sender::check_sender};
 use super::{Proxy, ProxyConnection, ProxyNode, ProxyResponse, stats::PurgeResult, text};
 use crate::http::Request;
 
+/// The most purges that wait for their confirmation, with or without a client. Further ones go to the background at once.
+pub(super) const PURGES_MAX: usize = 4_096;
+
 /// The most purges that wait for the node to start. An edit causes a few dozen. Beyond this, everything is purged.
 const EARLY_PURGES_MAX: usize = 4_096;
 
@@ -67,7 +70,8 @@ impl Proxy {
     /// Carries out a client's purge, and counts its result.
     async fn purge(self: Arc<Self>, purge: Purge) -> PurgeResult {
         let (result, cause) = if let Some(node) = self.node.get() {
-            purge.run(node).await
+            let waiting = self.purges.try_acquire();
+            purge.run(node, if waiting.is_ok() { PURGE_TIMEOUT } else { Duration::ZERO }).await
         } else {
             self.purge_once_started(purge);
             (PurgeResult::Deferred, String::new())
@@ -98,7 +102,8 @@ impl Proxy {
     pub(super) async fn run_early_purges(self: Arc<Self>) {
         let Some(node) = self.node.get() else { return };
         let early = mem::take(&mut *self.early_purges.lock());
-        for (result, cause) in join_all(Vec::from_iter(early.iter().map(|purge| purge.run(node)))).await {
+        for (result, cause) in join_all(Vec::from_iter(early.iter().map(|purge| purge.run(node, PURGE_TIMEOUT)))).await
+        {
             if matches!(result, PurgeResult::Failed) {
                 self.upstream.counters().count_purge(result, cause);
             }
@@ -108,21 +113,21 @@ impl Proxy {
 
 impl Purge {
     /// Returns the result, and the cause of a failure.
-    async fn run(&self, node: &ProxyNode) -> (PurgeResult, String) {
-        let Err(error) = self.invalidate(node).await else { return (PurgeResult::Ok, String::new()) };
+    async fn run(&self, node: &ProxyNode, timeout: Duration) -> (PurgeResult, String) {
+        let Err(error) = self.invalidate(node, timeout).await else { return (PurgeResult::Ok, String::new()) };
         let is_repeated = matches!(error.kind(), ErrorKind::Indeterminate | ErrorKind::NoAuthority);
         let result = if is_repeated { PurgeResult::Deferred } else { PurgeResult::Failed };
         (result, error.message().into())
     }
 
-    async fn invalidate(&self, node: &ProxyNode) -> Result<(), Error> {
+    async fn invalidate(&self, node: &ProxyNode, timeout: Duration) -> Result<(), Error> {
         let tags = match &self.scope {
             PurgeScope::Page(target) => tags_of_page(&node.layer, &self.request, target),
             PurgeScope::Prefix(prefix) => tags_of_prefix(&node.layer, &self.request, prefix)?,
             PurgeScope::Tags(tags) => tags.iter().map(|tag| tag.as_bytes().to_vec()).collect(),
-            PurgeScope::Everything => return node.group.invalidate_all(PURGE_TIMEOUT).await,
+            PurgeScope::Everything => return node.group.invalidate_all(timeout).await,
         };
-        let parts = tags.chunks(MARKS_AT_ONCE_MAX).map(|tags| node.group.invalidate_tags(tags, PURGE_TIMEOUT));
+        let parts = tags.chunks(MARKS_AT_ONCE_MAX).map(|tags| node.group.invalidate_tags(tags, timeout));
         join_all(Vec::from_iter(parts)).await.into_iter().collect()
     }
 }
