@@ -128,6 +128,16 @@ impl CopyPlanner {
         self.planned = served;
     }
 
+    /// Asks for a new plan if a copy that writes wait for has failed for too long. Call it several times a second.
+    pub(super) fn check_failing_copies(&mut self) {
+        let is_staging = self.streams.iter().any(|stream| stream.role == StreamRole::Staged);
+        let is_overdue =
+            |stream: &CopyStream| stream.is_open() && stream.failures > 0 && !stream.is_worth_waiting_for();
+        if is_staging && self.streams.iter().any(is_overdue) {
+            self.needs_plan = true;
+        }
+    }
+
     fn allowed_retries(&self, now: Instant) -> Retries {
         let may_retry = |last_try: Option<Instant>| {
             let has_paused = last_try.is_none_or(|at| at + HEARTBEAT_INTERVAL <= now);
@@ -190,7 +200,15 @@ impl CopyPlanner {
             // backup that answers, and an owner that is not about to close its ports.
             let can_fill = self.is_usable(wanted) && !self.parts.cluster.has_stopped_claiming();
             let is_silent = self.members.health(backup) == BackupHealth::Silent;
-            return if is_silent && !can_fill { Step::Keep } else { replace };
+            if is_silent && !can_fill {
+                return Step::Keep;
+            }
+            // Only a quorum can restore the copy of a backup that has stood still (K3).
+            let stays_until_replaced =
+                is_silent && is_served && self.parts.cluster.needs_quorum() && current.is_worth_waiting_for();
+            if !stays_until_replaced {
+                return replace;
+            }
         }
         let is_opening = current.is_filled() && !current.is_open();
         let is_switching = is_opening || current.role == StreamRole::CatchingUp;

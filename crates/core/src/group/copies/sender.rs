@@ -121,6 +121,7 @@ impl CopySender {
             if tick_at <= now {
                 tick_at = now + HEARTBEAT_INTERVAL;
                 self.planner.streams.iter_mut().for_each(|stream| stream.announcement.retry_writes());
+                self.planner.check_failing_copies();
                 self.tidy();
                 has_changed = true;
             }

@@ -159,6 +159,18 @@ async fn backup_that_stands_still_after_its_owners_crash_keeps_its_copy() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn backup_that_stands_still_before_its_owners_crash_is_not_given_up_for_an_empty_copy() {
+    let it = QuorumCluster::start(3).await;
+    let has_values = |call: &ControlCall| matches!(call, ControlCall::Backup { op: BackupOp::Update(update), .. } if !update.page.entries.is_empty());
+    it.withhold(2, 0, is_about_copies);
+    it.withhold(2, 1, has_values);
+    // Without pings, it takes two timeouts to find the backup silent.
+    sleep(Duration::from_millis(4_600)).await;
+    it.crash(&[2]);
+    it.cluster.assert_all(0, "old").await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn write_waits_until_a_quorum_has_recorded_its_new_backup() {
     let it = QuorumCluster::start(5).await;
     let key = it.key_on(4, 0);

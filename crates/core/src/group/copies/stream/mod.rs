@@ -38,6 +38,10 @@ const CONFIRM_DELAY: Duration = Duration::from_millis(10);
 /// The delay before a message that has failed twice is sent again.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
+/// How long after its first failure a complete copy is kept while its successor fills. Writes wait meanwhile, for about as
+/// long as those of the silent node's own keys wait for a failover.
+const FAILING_TIME_MAX: Duration = Duration::from_secs(3);
+
 /// How many keys of a page go to fills and removals even if writes wait. Each write to a full cache causes a removal.
 const OTHERS_PER_PAGE: usize = PUSH_ENTRIES_MAX / 2;
 
@@ -99,6 +103,8 @@ pub(super) struct CopyStream {
     pub(super) announcement: Announcement,
     /// How many messages have failed since the last confirmation.
     pub(super) failures: u32,
+    /// When the first of those failed.
+    failing_since: Instant,
     /// How the copy begins, until the backup has confirmed that.
     start: Option<CopyStart>,
     fill: FillState,
@@ -161,6 +167,7 @@ impl CopyStream {
             slots,
             refused: SlotSet::default(),
             failures: 0,
+            failing_since: Instant::now(),
             fill: if has_values { FillState::Filled } else { FillState::Unscanned },
             unsent: StreamUpdate::default(),
             sent: StreamUpdate::default(),
@@ -281,6 +288,12 @@ impl CopyStream {
     /// Returns whether the backup has all values, and would offer them.
     pub(super) fn is_complete(&self) -> bool {
         self.is_open() && self.is_filled() && self.receipt.is_trusted && self.unsent_fills == 0 && self.failures == 0
+    }
+
+    /// Returns whether the backup has every acknowledged write, and may only be standing still.
+    pub(super) fn is_worth_waiting_for(&self) -> bool {
+        let is_overdue = self.failures > 0 && self.failing_since.elapsed() >= FAILING_TIME_MAX;
+        self.is_open() && self.is_filled() && !is_overdue
     }
 
     pub(super) fn is_backup_full(&self) -> bool {
@@ -548,6 +561,9 @@ impl CopyStream {
         }
         self.unsent.frozen = self.unsent.frozen.union(&frozen);
         self.unsent.ended = self.unsent.ended.union(&ended);
+        if self.failures == 0 {
+            self.failing_since = Instant::now();
+        }
         self.failures += 1;
         let delay = if self.failures == 1 { Duration::ZERO } else { RETRY_BACKOFF };
         self.due_at = Instant::now() + delay;
