@@ -7,11 +7,17 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const EXCEPTIONS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/verdict/exceptions");
+const VERDICT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/verdict");
 const DOCS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs");
 
 /// The files with the exceptions for a lost or stale value.
 const FOR_USERS: [&str; 3] = ["copies.rs", "losses.rs", "stale.rs"];
+
+/// The files that only excuse failed requests and further loads. They may also quote internal pages.
+const ABOUT_COSTS: [&str; 3] = ["loads.rs", "locks.rs", "outages.rs"];
+
+/// A shorter quotation could be found in a sentence about something else.
+const WORDS_MIN: usize = 6;
 
 #[test]
 fn quotations_are_in_the_manual_and_those_for_lost_or_stale_values_in_pages_for_users() {
@@ -23,8 +29,8 @@ fn quotations_are_in_the_manual_and_those_for_lost_or_stale_values_in_pages_for_
     let pages_for_users: String = pages.iter().map(text_of).collect();
 
     let mut missing = Vec::new();
-    for path in files_in(Path::new(EXCEPTIONS)) {
-        let manual = if FOR_USERS.iter().any(|name| path.ends_with(name)) { &pages_for_users } else { &all_pages };
+    for path in files_in(Path::new(VERDICT)) {
+        let manual = if ABOUT_COSTS.iter().any(|name| path.ends_with(name)) { &all_pages } else { &pages_for_users };
         for (comment, _) in commented_lines(&path) {
             let absent = quotations(&comment).filter(|it| !manual.contains(&plain_text(it)));
             missing.extend(absent.map(|it| format!("{}: {it}", path.display())));
@@ -36,9 +42,9 @@ fn quotations_are_in_the_manual_and_those_for_lost_or_stale_values_in_pages_for_
 #[test]
 fn each_exception_for_a_lost_or_stale_value_has_a_quotation() {
     for name in FOR_USERS {
-        let lines = commented_lines(&Path::new(EXCEPTIONS).join(name));
+        let lines = commented_lines(&Path::new(VERDICT).join("exceptions").join(name));
         for (comment, line) in lines.iter().filter(|(_, line)| line.split(' ').any(|word| word == "fn")) {
-            assert!(quotations(comment).next().is_some(), "{name}: {line}");
+            assert!(quotations(comment).any(|it| it.split(' ').count() >= WORDS_MIN), "{name}: {line}");
         }
     }
 }

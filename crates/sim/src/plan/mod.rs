@@ -206,7 +206,9 @@ impl Plan {
             13..17 if mode != Mode::Rollout => plan.add_missed_invalidation(rng, late_start),
             _ => {
                 if setup_rng.u8(..MANY_NODES_ONE_IN) == 0 {
-                    plan.resize(pick(setup_rng, [5, 5, 6, 6, 8]));
+                    // Eight nodes with copies and a second group can take a minute.
+                    let nodes_max = if plan.has_copies() { 6 } else { 8 };
+                    plan.resize(pick(setup_rng, [5, 5, 5, 6, nodes_max]));
                 }
                 plan.add_any_faults(rng, if plan.has_copies() && setup_rng.bool() { late_start } else { start });
             }
@@ -216,6 +218,17 @@ impl Plan {
 
     pub(crate) fn faults_end(&self) -> Duration {
         self.faults.iter().map(|planned| planned.end).max().unwrap_or_default()
+    }
+
+    /// Returns how long all residents take to cross a link. A fifth is added for the round trips between the pages.
+    pub(crate) fn transfer_time(&self) -> Duration {
+        let bytes = (self.residents.count * self.residents.value_len) as u64;
+        self.link_bytes_per_second.map_or(Duration::ZERO, |speed| Duration::from_secs(bytes) / speed * 6 / 5)
+    }
+
+    /// Returns when the last fault has ended, and the values have had time to return to the two nodes that it restarts.
+    pub(crate) fn transfers_end(&self) -> Duration {
+        self.faults_end() + 2 * self.transfer_time()
     }
 
     pub(crate) fn writes_behind(&self) -> bool {

@@ -18,8 +18,8 @@ const FULL_VALUE_LEN: usize = 12 << 10;
 const SLOW_RESIDENTS: Residents = Residents { count: 300, value_len: 40 << 10 };
 const SLOW_BYTES_PER_SECOND: u32 = 1 << 20;
 
-/// The most that has the same number of shards on any machine.
-const AMPLE_CAPACITY_BYTES: u64 = 31 << 20;
+/// From 32 MiB on, including the slack for copies, the number of shards would depend on the machine.
+const AMPLE_CAPACITY_BYTES: u64 = 24 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Scenario {

@@ -8,9 +8,12 @@ use crate::{
     world::{Event, World},
 };
 
-/// The share of a full group that may be evicted although there is room, because neither its shards nor its nodes fill
-/// evenly.
+/// "A full sharded group evicts as many old values as the remaining nodes can't hold twice". With a few hundred values,
+/// neither its nodes nor their shards fill evenly, so it may keep this much less.
 const UNEVEN_PERCENT: usize = 10;
+
+/// "A full unsharded group keeps all its values", but the writes of the busy keys may evict one in each of its shards.
+const DISPLACED_MAX: usize = 4;
 
 /// Checks that a node has reported the key's slot if failures have cost its value, and only if they may have.
 pub(super) fn check_reporting(key: &KeyHistory, exceptions: &Exceptions<'_>) -> Result<(), Violation> {
@@ -62,7 +65,10 @@ pub(super) fn check_retention(world: &World, history: &History) -> Result<(), Fa
     let before = residents().filter(|it| is_hit(it.iter().find(|it| it.op == OpKind::Get))).count();
     let after = residents().filter(|it| is_hit(it.last())).count();
     let room = if plan.groups[0].is_unsharded { before } else { before * (plan.nodes - 1) / plan.nodes };
-    if after > 0 && after * 100 >= room * (100 - UNEVEN_PERCENT) {
+    let slack = if plan.groups[0].is_unsharded { DISPLACED_MAX } else { room * UNEVEN_PERCENT / 100 };
+    // Two thirds of the residents would fit if an entry needed no memory beside its value.
+    let was_full = before * 5 >= plan.residents.count * 2;
+    if was_full && after + slack >= room {
         return Ok(());
     }
     let message = format!("a full group has kept {after} of {before} values, although it had room for {room}");

@@ -68,10 +68,6 @@ fn check_key(world: &World, history: &KeyHistory, exceptions: &Exceptions<'_>) -
     keeps("counters", counters::check(&operations, &allowances))?;
     keeps("exclusion", exclusion::check(&operations, &exceptions.allowances_without_copies(history)))?;
     if group.is_strong && *usage == Usage::Register {
-        // A repeat of an invalidation may come at any time, but removes only what is older than the first attempt.
-        let mut allowances = allowances;
-        let open = history.open_invalidations.iter().map(|index| &history.operations[*index]);
-        allowances.losses.extend(open.filter(|it| it.op == OpKind::Delete).map(Operation::period));
         keeps("linearizability", linearizability::check(&operations, &allowances))?;
     }
     if matches!(usage, Usage::Row | Usage::Constant) {
@@ -89,15 +85,15 @@ fn check_key(world: &World, history: &KeyHistory, exceptions: &Exceptions<'_>) -
 }
 
 /// Returns the first read of a row that an invalidation of unknown outcome should have removed by then. The node that
-/// accepted the invalidation repeats it, so it counts as acknowledged soon after the last fault if that node still runs.
+/// accepted the invalidation repeats it, so it counts as acknowledged soon after the last fault unless that node fails.
 fn check_open_invalidations(world: &World, history: &KeyHistory, allowances: &Allowances) -> Result<(), Violation> {
     let mut operations = history.operations.clone();
     for &index in &history.open_invalidations {
         let change = &mut operations[index];
         if let OpKind::Put(id) = change.op
-            && !world.has_stopped_since(&change.node, change.began)
+            && !world.has_lost_backlog(&change.node, change.began)
         {
-            change.ended = change.ended.max(world.plan.faults_end()) + INVALIDATION_TIME_MAX;
+            change.ended = change.ended.max(world.plan.transfers_end()) + INVALIDATION_TIME_MAX;
             change.outcome = Outcome::Acknowledged(Some(id.into()));
         }
     }

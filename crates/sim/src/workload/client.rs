@@ -105,11 +105,11 @@ impl KeyClient {
         self.state.lock().open_invalidations.retain(|open| *open != index);
     }
 
-    /// Returns the latest row whose invalidation has an unknown outcome, and was accepted by a node that still runs.
+    /// Returns the latest row whose invalidation has an unknown outcome, and was accepted by a node that has not failed.
     pub(super) fn owed_row(&self) -> Option<WriteId> {
         let state = self.state.lock();
         let open = state.open_invalidations.iter().map(|index| &state.operations[*index]);
-        let owed = open.filter(|it| !self.world.has_stopped_since(&it.node, it.began));
+        let owed = open.filter(|it| !self.world.has_lost_backlog(&it.node, it.began));
         owed.filter_map(|it| it.op.written_value()?).max()
     }
 

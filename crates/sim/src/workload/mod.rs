@@ -231,7 +231,7 @@ async fn read_everywhere(client: &Arc<KeyClient>) {
 /// Reads a row until no node has a value from before an invalidation of unknown outcome, or once after that is due.
 async fn await_invalidations(client: &Arc<KeyClient>) {
     let world = &client.world;
-    let due_at = world.now() + INVALIDATION_TIME_MAX;
+    let due_at = world.now().max(world.plan.transfers_end()) + INVALIDATION_TIME_MAX;
     while let Some(owed) = client.owed_row() {
         let is_due = world.now() > due_at;
         let reads = join_all(world.running().into_iter().map(|node| client.send(node, Request::Read))).await;
@@ -252,7 +252,7 @@ async fn recovers(client: &Arc<KeyClient>, writes: bool) -> bool {
         _ => (&[Request::Read], Duration::ZERO),
     };
     let world = &client.world;
-    let deadline = world.plan.faults_end() + RECOVERY_TIME_MAX + quiet_period;
+    let deadline = world.plan.transfers_end() + RECOVERY_TIME_MAX + quiet_period;
     for &request in requests {
         let is_served = async |node| !matches!(client.send(node, request).await, Outcome::Failed | Outcome::Unknown(_));
         while world.running().is_empty() || join_all(world.running().into_iter().map(is_served)).await.contains(&false)

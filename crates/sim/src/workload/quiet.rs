@@ -59,7 +59,7 @@ pub(super) async fn use_residents(world: &Arc<World>) -> History {
     let first_uses = join_all(clients.iter().map(|client| settle_resident(client, rng.fork())));
     join!(first_uses, sleep(plan.faults_end() + 2 * HOT_LEASE));
 
-    let deadline = plan.faults_end() + RECOVERY_TIME_MAX;
+    let deadline = plan.transfers_end() + RECOVERY_TIME_MAX;
     while let Some(node) = world.node_lacking_copies() {
         if world.now() > deadline {
             world.record(Event::StaysUnprotected { node });
@@ -87,9 +87,7 @@ async fn settle_resident(client: &Arc<KeyClient>, mut rng: Rng) {
 async fn read_resident(client: &Arc<KeyClient>, deadline: Duration) -> KeyHistory {
     // All at once, the reads would fill a slow link for longer than their timeouts.
     let world = &client.world;
-    let residents = world.plan.residents;
-    let bytes = (residents.count * residents.value_len) as u64;
-    let span = world.plan.link_bytes_per_second.map_or(Duration::ZERO, |speed| Duration::from_secs(bytes) / speed);
+    let span = world.plan.transfer_time();
     sleep(span.mul_f64(world.rng().f64())).await;
     while client.send_to_any(Request::Read).await == Outcome::Failed {
         if world.now() > deadline + span + 4 * PROBE_INTERVAL {

@@ -38,7 +38,7 @@ use self::{
     registry::FakeRegistry,
 };
 pub(crate) use self::{origin::FakeOrigin, scheduler::Scheduler};
-use crate::plan::{Fault, NODES_MAX, Plan};
+use crate::plan::{Fault, LEASE_TTL, NODES_MAX, Plan};
 
 /// How far each runtime advances in its turn. A message arrives in a later tick than it was sent in.
 pub(crate) const TICK: Duration = Duration::from_millis(5);
@@ -187,10 +187,17 @@ impl World {
         running.iter().copied().find(lacks_copies).filter(|_| running.len() > 1)
     }
 
-    /// Returns whether the node with this name has stopped since `time`.
-    pub(crate) fn has_stopped_since(&self, name: &str, time: Duration) -> bool {
-        let is_stop = |event: &Event| matches!(event, Event::Stopped { node } if *node == number_of(name));
-        self.timeline.lock().iter().any(|(at, event)| *at >= time && is_stop(event))
+    /// Returns whether the node with this name may have lost the invalidations that it owed at `time`: it has crashed
+    /// since, or drained while another fault may have kept it from delivering them.
+    pub(crate) fn has_lost_backlog(&self, name: &str, time: Duration) -> bool {
+        let node = number_of(name);
+        let is_stop = |event: &Event| matches!(event, Event::Stopped { node: stopped } if *stopped == node);
+        let stop = self.timeline.lock().iter().find(|(at, event)| *at >= time && is_stop(event)).map(|it| it.0);
+        let Some(stopped_at) = stop else { return false };
+        let is_own_drain = |fault| matches!(fault, Fault::Drain { node: drained, .. } if drained == node);
+        let mut felt =
+            self.plan.faults.iter().filter(|it| (it.start..it.felt_until() + LEASE_TTL).contains(&stopped_at));
+        felt.any(|it| !is_own_drain(it.fault))
     }
 
     /// Replaces a node's disk. A copy of a key is its record, or the flush mark that keeps an old record from being

@@ -3,21 +3,22 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use super::{
-    Exceptions,
-    course::is_changed_during,
-    cuts_registry,
-    failures::{FILL_TIME, FailureKind, NodeFailure},
+    Exceptions, cuts_registry,
+    failures::{FILL_TIME, FailureKind, NodeFailure, comes_between},
     until_recovered,
 };
 use crate::{
     check::{Allowances, Period, overlap},
     plan::{Discovery, Fault, Scenario},
-    workload::KeyHistory,
+    workload::{KeyHistory, Usage},
     world::Event,
 };
 
 /// How long a majority waits for a slot's owner and its backup before it gives their values up.
 pub(super) const RETURN_WAIT: Duration = Duration::from_secs(30);
+
+/// A pause of this length, and the time since the last heartbeat, make up a stall of 2 s (K3).
+const STALL_MIN: Duration = Duration::from_millis(1_700);
 
 impl Exceptions<'_> {
     /// Adapts the `allowances` that a key would have without copies. Of those, only one case remains: "The network
@@ -25,7 +26,7 @@ impl Exceptions<'_> {
     pub(super) fn with_copies(&self, key: &KeyHistory, mut allowances: Allowances) -> Allowances {
         // Without `min_members`, the sides of a split stay apart even if all nodes of one side restart meanwhile.
         for (fault, period) in self.faults.iter().filter(|(fault, _)| matches!(fault, Fault::Split { .. })) {
-            let sides = self.two_sides().into_iter().find(|sides| period.contains(&sides.start));
+            let sides = self.sides_of(key).into_iter().find(|sides| period.contains(&sides.start));
             allowances.splits.extend(sides.map(|sides| sides.start..self.until_settled(*fault, period).end));
         }
         let failures = self.failures();
@@ -49,9 +50,10 @@ impl Exceptions<'_> {
         let key_splits = self.splits_of(key);
         let moves_key = |split: &&Period| key_splits.iter().any(|other| overlap(other, split));
         allowances.absences = allowances.splits.iter().filter(moves_key).cloned().collect();
-        allowances.losses = allowances.absences.iter().filter(|split| is_changed_during(key, split)).cloned().collect();
+        allowances.losses =
+            allowances.absences.iter().filter(|split| self.may_lose_in_merge(key, split)).cloned().collect();
         allowances.losses.extend(self.reported_losses(key));
-        allowances.losses.extend(self.evictions());
+        allowances.losses.extend(self.evictions(key));
         // As in a handoff, the ttl of a copy counts from its arrival, so a restored value has had one more transit.
         let ttl = key.ttl.unwrap_or_default();
         let to_backup = |step: Period| (step.clone(), self.transit_time(&(step.start.saturating_sub(ttl)..step.end)));
@@ -59,32 +61,48 @@ impl Exceptions<'_> {
         allowances
     }
 
-    /// "A full group evicts it." The check of retention limits how many values that may cost.
-    fn evictions(&self) -> Option<Period> {
-        (self.world.plan.scenario == Scenario::FullGroup).then_some(Duration::ZERO..Duration::MAX)
+    /// "It expires, or a full group evicts it." The check of retention limits how many residents that may cost. A value
+    /// that is written later must "last until at least half of the capacity has been written or read again".
+    fn evictions(&self, key: &KeyHistory) -> Option<Period> {
+        let plan = &self.world.plan;
+        // A value that a caller has loaded is evicted first.
+        let end = if key.usage == Usage::Row { Duration::MAX } else { plan.faults[0].start };
+        (plan.scenario == Scenario::FullGroup).then_some(Duration::ZERO..end)
     }
 
-    /// Returns when failures may cost the key its value. "The new owner reports" these losses.
+    /// Returns when failures may cost the key its value. "The new owner reports cases 2 to 4".
     pub(in crate::verdict) fn reported_losses(&self, key: &KeyHistory) -> Vec<Period> {
         [self.unprotected_failures(key), self.double_failures(key), self.lost_quorums(key)].concat()
     }
 
-    /// "If all nodes have restarted, none is left to report the loss." Returns whether they have by the end of `period`.
+    /// "If all nodes have restarted, none is left to report the loss." Returns whether they have in `period`.
     pub(in crate::verdict) fn replaces_all_nodes(&self, period: &Period) -> bool {
         (0..self.world.plan.nodes).all(|node| {
             let is_stop = |event: &Event| matches!(event, Event::Stopped { node: stopped } if *stopped == node);
-            self.timeline.iter().any(|(at, event)| is_stop(event) && *at <= period.end)
+            self.timeline
+                .iter()
+                .any(|(at, event)| is_stop(event) && (period.start.saturating_sub(FILL_TIME)..=period.end).contains(at))
         })
     }
 
     /// "Its owner fails while the value has no copy." The owner must have said so, and needs a reason: "a node has just
-    /// failed, and the others are still rebuilding the copies", or "all other members are gone".
+    /// failed, and the others are still rebuilding the copies", "all other members are gone", or "the owner has given
+    /// up on a node with the copy that hangs or is cut off, and is still filling the next copy".
     fn unprotected_failures(&self, key: &KeyHistory) -> Vec<Period> {
         let failures = self.failures();
         let is_unprotected = |failure: &&NodeFailure| {
             let at = failure.period.start;
             let is_reason = |other: &NodeFailure| {
+                let mut keepers = self.recent_owners(key, &(other.period.start..at));
+                let copies = self.copies_at(key.slot(), other.period.start);
+                keepers.extend(copies.backups);
+                let hits_copy = comes_between(other.fault, &keepers) || !copies.unprotected.is_empty();
+                let is_short_stall = self.world.plan.min_members > 1
+                    && other.kind != FailureKind::Stop
+                    && other.length().min(at.saturating_sub(other.period.start)) < STALL_MIN;
                 other.period != failure.period
+                    && hits_copy
+                    && !is_short_stall
                     && (other.period.start..other.settled_at + FILL_TIME).contains(&at)
                     && !self.is_zone_loss(other, failure)
             };
@@ -96,7 +114,8 @@ impl Exceptions<'_> {
     }
 
     /// "Its owner and the node with its copy both fail before the copies have been rebuilt." Without a quorum, "the
-    /// owner and any other node are enough". A broken link can then stand for the other node, but never for the owner.
+    /// owner and any other node are enough". So is "a member that the new owner can't reach". "The same limits apply if
+    /// fewer than `min_members` nodes have been running since the owner failed".
     fn double_failures(&self, key: &KeyHistory) -> Vec<Period> {
         let has_quorum = self.world.plan.min_members > 1;
         let mut failures = self.failures();
@@ -110,12 +129,20 @@ impl Exceptions<'_> {
                 let owners = self.recent_owners(key, &(starts[0]..if has_quorum { starts[1] } else { period.end }));
                 let backups = starts.map(|at| self.copies_at(key.slot(), at).backups).concat();
                 let is_removed = |node: &&usize| first.removes(**node) || second.removes(**node);
-                let is_other = |node: &usize, owner| node != owner && (!has_quorum || backups.contains(node));
-                let failed = || first.nodes.iter().chain(&second.nodes);
+                let has_witnesses = has_quorum && self.running_throughout(&period) >= self.world.plan.min_members;
+                let is_other = |node: &usize, owner| node != owner && (!has_witnesses || backups.contains(node));
+                let is_new_owner = |node: &usize| owners.contains(node) && !is_removed(&node);
+                let counts = |it: &&NodeFailure| {
+                    it.kind != FailureKind::Link
+                        || it.nodes.iter().any(is_new_owner) && !it.nodes.iter().any(|node| is_removed(&node))
+                };
+                let failed = || [first, second].into_iter().filter(counts).flat_map(|it| &it.nodes);
                 let takes_both = owners.iter().filter(is_removed).any(|owner| failed().any(|it| is_other(it, owner)));
                 // To the nodes on the far side of a split, all others have failed.
                 let splits = |it: &NodeFailure| matches!(it.fault, Fault::Split { .. } | Fault::RegistryCut { .. });
-                let has_two_sides = !has_quorum && (splits(first) || splits(second)) && !self.splits_of(key).is_empty();
+                let has_two_sides = !has_quorum
+                    && (splits(first) || splits(second))
+                    && self.splits_of(key).iter().any(|it| overlap(it, &period));
                 let is_in_time = !self.has_rebuilt_copies(key.slot(), first, starts[1]);
                 let is_open = is_in_time || has_two_sides && starts[1] <= first.settled_at;
                 if is_open && (takes_both || has_two_sides) && !self.is_zone_loss(first, second) {
@@ -126,13 +153,18 @@ impl Exceptions<'_> {
         losses
     }
 
-    /// "With a quorum, a node that is cut off or paused counts as failed only after 30 s."
+    /// "With a quorum, a node that is cut off or paused counts as failed only after 30 s." "Without one, a pause of 2 s
+    /// on the node with the copy counts as a second failure".
     fn is_given_up(&self, failure: &NodeFailure) -> bool {
+        let has_quorum = self.world.plan.min_members > 1;
         match failure.kind {
-            _ if self.world.plan.min_members == 1 => true,
             FailureKind::Stop => true,
-            FailureKind::Absence => failure.period.end - failure.period.start > RETURN_WAIT,
-            FailureKind::Link => false,
+            FailureKind::Absence if has_quorum => failure.length() > RETURN_WAIT,
+            FailureKind::Absence => {
+                let felt = until_recovered(&failure.period);
+                failure.length() >= STALL_MIN || self.removals.iter().any(|it| felt.contains(&it.start))
+            }
+            FailureKind::Link => !has_quorum,
         }
     }
 

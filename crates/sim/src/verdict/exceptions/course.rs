@@ -1,15 +1,10 @@
 //! What happened in a run: who owned a key when, and how the members changed. Nothing here excuses anything.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
-
-use larder_core::MemberState;
+use std::{collections::BTreeSet, time::Duration};
 
 use super::{CONSENT_TIME, DISTRUST_TIME, Exceptions, HANDOFF_TIME, QUORUM_TTL, RETRY_TIME, breaks_links};
 use crate::{
-    check::{OpKind, Outcome, Period, overlap},
+    check::{Period, overlap},
     plan::{Discovery, Fault, HOT_LEASE},
     workload::{KeyHistory, Usage},
     world::{Event, TICK},
@@ -58,6 +53,19 @@ impl Exceptions<'_> {
         let running = self.moves(key).into_iter().filter(|step| step.end + RETRY_TIME >= period.start);
         let since = running.map(|step| step.start).fold(period.start, Duration::min);
         self.owners_during(key, &(since..period.end))
+    }
+
+    /// Returns how many nodes ran during all of `period`.
+    pub(super) fn running_throughout(&self, period: &Period) -> usize {
+        let mut running = BTreeSet::new();
+        for (at, event) in self.timeline.iter().take_while(|(at, _)| *at <= period.end) {
+            match event {
+                Event::View { node, .. } if *at < period.start => drop(running.insert(node)),
+                Event::Stopped { node } => drop(running.remove(node)),
+                _ => {}
+            }
+        }
+        running.len()
     }
 
     /// Returns the key's moves "within 30 s after a partition has healed".
@@ -160,21 +168,6 @@ impl Exceptions<'_> {
         self.world.plan.discovery == Discovery::Registry && (key.group.is_strong || key.usage == Usage::Lock)
     }
 
-    /// If a joiner serves before it has reconciled with a node, "that node's running loads are not cached" (W5).
-    /// Returns which node first listed a member as serving when, if it had only just learned of that member.
-    pub(super) fn hasty_joins(&self) -> Vec<(usize, Duration)> {
-        let (mut listed_at, mut serving, mut joins) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
-        for (at, event) in &self.timeline {
-            let Event::View { node, members, .. } = event else { continue };
-            for &(member, state, incarnation) in members {
-                let since = *listed_at.entry((node, member, incarnation)).or_insert(*at);
-                let is_new = state == MemberState::Serving && serving.insert((node, member, incarnation));
-                joins.extend((is_new && *at <= since + 2 * self.healthy_latency() + TICK).then_some((*node, *at)));
-            }
-        }
-        joins
-    }
-
     pub(super) fn periods_of(&self, is_wanted: impl Fn(Fault) -> bool) -> impl Iterator<Item = Period> {
         self.faults.iter().filter(move |(fault, _)| is_wanted(*fault)).map(|(_, period)| period.clone())
     }
@@ -190,9 +183,4 @@ impl Exceptions<'_> {
         let moves_key = |removal: &&Period| changes.iter().any(|(at, ..)| (removal.start..=removal.end).contains(at));
         self.removals.iter().filter(moves_key).cloned().collect()
     }
-}
-
-pub(super) fn is_changed_during(key: &KeyHistory, period: &Period) -> bool {
-    let mut changes = key.operations.iter().filter(|it| it.op != OpKind::Get && it.outcome != Outcome::Failed);
-    changes.any(|change| overlap(&change.period(), period))
 }

@@ -1,10 +1,13 @@
 //! [`NodeFailure`]: which nodes the faults of a run took out, and until when. Nothing here excuses anything.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use larder_core::{MemberState, placement::Slot};
 
-use super::{Exceptions, MERGE_TIME, cuts_registry, fails_node};
+use super::{Exceptions, MERGE_TIME, RETRY_TIME, cuts_registry, fails_node};
 use crate::{
     check::{Period, overlap},
     plan::{Discovery, Fault, LEASE_TTL, NODES_MAX},
@@ -49,6 +52,10 @@ pub(super) struct SlotCopies {
 }
 
 impl NodeFailure {
+    pub(super) fn length(&self) -> Duration {
+        self.period.end - self.period.start
+    }
+
     /// Returns whether `node` itself has failed, and not just one of its links.
     pub(super) fn removes(&self, node: usize) -> bool {
         self.kind != FailureKind::Link && self.nodes.contains(&node)
@@ -108,8 +115,8 @@ impl Exceptions<'_> {
         self.timeline.iter().find(|(_, event)| reports(event)).map(|(at, _)| *at)
     }
 
-    /// Returns whether the cluster had got over a failure when the next one began at `time`: the failure was over or
-    /// its nodes were removed, and the slot had a complete copy.
+    /// Returns whether the cluster had got over a failure when the next one began at `time`: the failure was over, its
+    /// nodes were removed or its link was not in use, and the slot had a complete copy.
     pub(super) fn has_rebuilt_copies(&self, slot: Slot, failure: &NodeFailure, time: Duration) -> bool {
         let mut views = BTreeMap::new();
         for (_, event) in self.timeline.iter().take_while(|(at, _)| *at < time) {
@@ -121,13 +128,14 @@ impl Exceptions<'_> {
         }
         let is_failed = |member: &(usize, MemberState, u32)| failure.nodes.contains(&member.0);
         let is_removed = !views.is_empty() && !views.values().any(|members| members.iter().any(is_failed));
-        let mut unprotected = self.copies_at(slot, time).unprotected;
+        let SlotCopies { mut unprotected, backups } = self.copies_at(slot, time);
+        let is_bypassed = failure.kind == FailureKind::Link && backups.iter().any(|it| !failure.nodes.contains(it));
         unprotected.retain(|node| !(is_removed && failure.removes(*node)));
-        (is_removed || failure.settled_at <= time) && unprotected.is_empty()
+        (is_removed || is_bypassed || failure.settled_at <= time) && unprotected.is_empty()
     }
 
     /// Returns when a node that had the key was paused, or did not reach the registry in time.
-    pub(super) fn registry_outages(&self, key: &KeyHistory) -> Vec<Period> {
+    pub(super) fn registry_outages(&self, key: &KeyHistory) -> Vec<(Fault, Period)> {
         let hits_owner = |&&(fault, ref outage): &&(Fault, Period)| {
             let owners = self.recent_owners(key, &(outage.start..outage.end + LEASE_TTL));
             match fault {
@@ -136,6 +144,28 @@ impl Exceptions<'_> {
                 _ => cuts_registry(fault) && owners.iter().any(|owner| fails_node(fault, *owner)),
             }
         };
-        self.faults.iter().filter(hits_owner).map(|(_, outage)| outage.clone()).collect()
+        self.faults.iter().filter(hits_owner).cloned().collect()
+    }
+}
+
+/// Returns whether a fault hits one of `nodes`, or the link between two of them.
+pub(super) fn comes_between(fault: Fault, nodes: &BTreeSet<usize>) -> bool {
+    match fault {
+        Fault::Cut { from, to } | Fault::Delay { from, to, .. } => nodes.contains(&from) && nodes.contains(&to),
+        Fault::RegistryCut { node } | Fault::Drain { node, .. } => nodes.contains(&node),
+        _ => nodes.iter().any(|node| fails_node(fault, *node)),
+    }
+}
+
+/// Returns whether a fault can keep a node from the registry until its registration or its proof expires.
+pub(super) fn outlasts_lease(fault: Fault, period: &Period) -> bool {
+    let length = period.end - period.start;
+    match fault {
+        // A proof lasts for 0.9 leases, and is a third of a lease old when it is renewed.
+        Fault::Pause { .. } => length >= LEASE_TTL / 2,
+        // Such a response still arrives in time.
+        Fault::RegistryLag { by, .. } if by < LEASE_TTL / 4 => false,
+        // A lost request is repeated only after its timeout.
+        _ => cuts_registry(fault) && length + RETRY_TIME >= LEASE_TTL * 2 / 3,
     }
 }

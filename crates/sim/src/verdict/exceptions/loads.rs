@@ -1,8 +1,11 @@
 //! The reasons for which the cluster may load a row more than once.
 
-use std::time::Duration;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use larder_core::placement::SlotSet;
+use larder_core::{MemberState, placement::SlotSet};
 
 use super::{Exceptions, PEEK_TIMEOUT, RETRY_TIME, breaks_links};
 use crate::{
@@ -79,6 +82,21 @@ impl Exceptions<'_> {
         reasons.push(self.formation());
         reasons.extend(self.distrusted_moves(key));
         reasons
+    }
+
+    /// If a joiner serves before it has reconciled with a node, "that node's running loads are not cached" (W5).
+    /// Returns which node first listed a member as serving when, if it had only just learned of that member.
+    fn hasty_joins(&self) -> Vec<(usize, Duration)> {
+        let (mut listed_at, mut serving, mut joins) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
+        for (at, event) in &self.timeline {
+            let Event::View { node, members, .. } = event else { continue };
+            for &(member, state, incarnation) in members {
+                let since = *listed_at.entry((node, member, incarnation)).or_insert(*at);
+                let is_new = state == MemberState::Serving && serving.insert((node, member, incarnation));
+                joins.extend((is_new && *at <= since + 2 * self.healthy_latency() + TICK).then_some((*node, *at)));
+            }
+        }
+        joins
     }
 
     /// A slow disk at any consenting node delays a takeover by a round (Q3), and the claimer "drops what it loaded while

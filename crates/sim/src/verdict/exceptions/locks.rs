@@ -4,10 +4,13 @@ use std::time::Duration;
 
 use larder_core::lock::LOCK_TTL_MAX;
 
-use super::{Exceptions, RETRY_TIME, breaks_links, fails_node};
+use super::{
+    Exceptions, RETRY_TIME, breaks_links, fails_node,
+    failures::{FailureKind, outlasts_lease},
+};
 use crate::{
     check::{Operation, Outcome, Period, overlap},
-    plan::{Discovery, Fault, LEASE_TTL},
+    plan::{Discovery, Fault, GOSSIP_DETECTION, LEASE_TTL},
     workload::{KeyHistory, LOCK_TTL_IN_USE},
     world::TICK,
 };
@@ -50,12 +53,25 @@ impl Exceptions<'_> {
         let is_fenced = plan.min_members > 1 || plan.discovery == Discovery::Registry;
         // The wait is "60 s, the maximum TTL" if the owner "is only silent".
         let is_only_silent = !is_fenced && faults.iter().any(silences_owner);
-        // It is as long if "a member does not answer", or "another member has left in the last minute".
-        let recent = self.failures().into_iter().filter(|it| it.period.start <= outage.end);
-        let has_second_failure = recent.map(|it| it.nodes.len()).sum::<usize>() > 1;
+        // It is as long if "a member does not answer", or if "another member has left in the last minute, and the table
+        // gives 60 s for that member".
+        let recent = self.failures().into_iter().filter(|it| {
+            let was_only_silent = !is_fenced && silences(it.fault) && it.length() >= GOSSIP_DETECTION / 2;
+            let end = it.settled_at + if was_only_silent { LOCK_TTL_MAX } else { Duration::ZERO };
+            overlap(&(it.period.start..end), outage)
+        });
+        let failed_nodes = recent.map(|it| if it.kind == FailureKind::Link { 1 } else { it.nodes.len() });
+        let has_second_failure = failed_nodes.sum::<usize>() > 1;
+        // It is as long if "the slot moves just after an outage of etcd or Consul".
+        let is_unproven = self.needs_proof(key)
+            && self.registry_outages(key).iter().any(|(fault, period)| {
+                let is_back = |at: &Duration| (period.end..period.end + RETRY_TIME + LEASE_TTL).contains(at);
+                let moves_on = self.owner_changes(key).iter().any(|(at, _, has_gained)| *has_gained && is_back(at));
+                outlasts_lease(*fault, period) && overlap(period, outage) && moves_on && *fault == Fault::RegistryDown
+            });
         // It is as long if "the whole cluster is still in its wait after a start".
         let is_starting = outage.start < first_grant(key).min(self.formation().end.max(LEASE_TTL + RETRY_TIME));
-        if is_starting || has_forfeited || has_moved && (is_only_silent || has_second_failure) {
+        if is_starting || has_forfeited || has_moved && (is_only_silent || has_second_failure || is_unproven) {
             LOCK_TTL_MAX
         } else if has_moved {
             LOCK_TTL_IN_USE
@@ -78,12 +94,6 @@ impl Exceptions<'_> {
         let last_move = self.moves(key).last().map_or(Duration::ZERO, |it| it.end);
         outages.extend(early_drains.map(|it| it.start..it.end.max(last_move) + LEASE_TTL));
         outages
-    }
-
-    /// With gossip, "the side with the lock's owner continues, and after 60 s the other side grants the same lock."
-    pub(super) fn locks_on_two_sides(&self) -> Vec<Period> {
-        let late_parts = self.two_sides().into_iter().map(|split| split.start + LOCK_TTL_MAX..split.end);
-        late_parts.filter(|part| self.world.plan.discovery == Discovery::Gossip && !part.is_empty()).collect()
     }
 }
 

@@ -8,17 +8,22 @@ use std::{
 use larder_core::MemberState;
 
 use super::{
-    Exceptions, RETRY_TIME, breaks_links, course::is_changed_during, cuts_registry, fails_node, until_recovered,
+    Exceptions, QUORUM_TTL, RETRY_TIME, breaks_links, cuts_registry, fails_node,
+    failures::{comes_between, outlasts_lease},
+    until_recovered,
 };
 use crate::{
-    check::{Period, overlap},
+    check::{OpKind, Operation, Outcome, Period, overlap},
     plan::{Discovery, Fault, LEASE_TTL, NODES_MAX},
-    workload::KeyHistory,
+    workload::{KeyHistory, Usage},
     world::Event,
 };
 
 /// How long a previous owner retries its pushes while none succeeds (H1).
 const PUSH_RETRY_PERIOD: Duration = Duration::from_secs(10);
+
+/// A drain that lasts this long has begun to give up (H3).
+const DRAIN_WAIT: Duration = Duration::from_millis(8_500);
 
 /// How long after a consent the peers hear its position in the log, if the disk is slow (Q3).
 const POSITION_DELAY: Duration = Duration::from_millis(2_500);
@@ -33,7 +38,8 @@ impl Exceptions<'_> {
             .chain(self.broken_handoffs(key))
             .chain(gaps)
             .chain(self.starts_during_lapses(key))
-            .chain(self.unmerged_splits(key))
+            .chain(self.splits_of(key).into_iter().filter(|split| self.may_lose_in_merge(key, split)))
+            .chain(Self::repeated_invalidations(key))
             .collect()
     }
 
@@ -42,36 +48,40 @@ impl Exceptions<'_> {
         if self.merges_splits(key) { self.removals_of(key) } else { Vec::new() }
     }
 
-    /// In a merge, "a key that neither side has changed keeps its value", unless a side "loses a node"
-    /// before that.
-    fn unmerged_splits(&self, key: &KeyHistory) -> Vec<Period> {
-        let stops_node = |split: &Period| {
-            let is_stop = |event: &Event| matches!(event, Event::Stopped { .. });
-            self.timeline.iter().any(|(at, event)| is_stop(event) && split.contains(at))
-        };
-        let mut splits = self.splits_of(key);
-        splits.retain(|split| is_changed_during(key, split) || stops_node(split));
-        splits
+    /// "If both sides have written, deleted or invalidated a key, one of the changes is lost". A merge also fails if a
+    /// side "loses a node" before it.
+    pub(super) fn may_lose_in_merge(&self, key: &KeyHistory, split: &Period) -> bool {
+        let changes = key.operations.iter().filter(|it| it.op != OpKind::Get && it.outcome != Outcome::Failed);
+        let changes = changes.filter(|change| overlap(&change.period(), split)).count();
+        // One increment on a side that lacks the counter replaces its sum.
+        let has_conflict = changes > 1 || changes == 1 && matches!(key.usage, Usage::Counter(_));
+        let is_stop = |event: &Event| matches!(event, Event::Stopped { .. });
+        let loses_node = self.timeline.iter().any(|(at, event)| is_stop(event) && split.contains(at));
+        has_conflict || loses_node && (changes > 0 || !key.group.has_copies)
+    }
+
+    /// "Without an origin, a repeat keeps the values that were put after the first attempt", but it may remove the
+    /// earlier ones at any time. Returns the first attempts of the invalidations whose outcome is unknown.
+    fn repeated_invalidations(key: &KeyHistory) -> impl Iterator<Item = Period> {
+        let open = key.open_invalidations.iter().map(|index| &key.operations[*index]);
+        open.filter(|it| it.op == OpKind::Delete).map(Operation::period)
     }
 
     /// A value is lost if "its owner fails, or is the last serving node to stop". In a static list, a graceful stop
     /// "counts as a failure".
     fn lost_owners(&self, key: &KeyHistory) -> impl Iterator<Item = Period> {
         let is_static = self.world.plan.discovery == Discovery::Static;
-        let (slot, first_fault) = (key.slot(), self.world.plan.faults[0].start);
-        // A node may have the value if it has owned the key in its own view since the cluster formed.
-        let (mut has_successor, mut owners) = (BTreeMap::new(), BTreeSet::new());
+        let mut has_successor = BTreeMap::new();
         let stops = self.timeline.iter().filter_map(move |&(at, ref event)| match *event {
-            Event::Began(Fault::Crash { node, .. }) | Event::Stopped { node } if !owners.contains(&node) => None,
+            Event::Began(Fault::Crash { node, .. }) | Event::Stopped { node }
+                if !self.recent_owners(key, &(at..at)).contains(&node) =>
+            {
+                None
+            }
             Event::Began(Fault::Crash { .. }) => Some(at..at),
             Event::Stopped { node } if is_static || has_successor.get(&node) == Some(&false) => Some(at..at),
-            Event::View { node, ref members, ref slots } => {
+            Event::View { node, ref members, .. } => {
                 has_successor.insert(node, members.iter().any(|it| it.0 != node && it.1 == MemberState::Serving));
-                if slots.contains(slot) {
-                    owners.insert(node);
-                } else if at < first_fault {
-                    owners.remove(&node);
-                }
                 None
             }
             _ => None,
@@ -86,12 +96,23 @@ impl Exceptions<'_> {
     fn broken_handoffs(&self, key: &KeyHistory) -> Vec<Period> {
         let (changes, mut losses) = (self.owner_changes(key), Vec::new());
         for step in self.moves(key).into_iter().filter(|it| it.start >= self.world.plan.faults[0].start) {
-            let outages = self.periods_of(breaks_links).filter(|outage| overlap(outage, &step));
-            let Some(end) = outages.map(|outage| outage.end + RETRY_TIME).max() else { continue };
+            let owners = self.recent_owners(key, &step);
+            let outages = self.faults.iter().filter(|(fault, outage)| breaks_links(*fault) && overlap(outage, &step));
+            let Some(end) = outages.clone().map(|(_, outage)| outage.end + RETRY_TIME).max() else { continue };
+            let parts_owners = outages.clone().any(|(fault, _)| comes_between(*fault, &owners));
             let during = changes.iter().filter(|(at, ..)| step.contains(at));
             // A strong group loses values if "its new owner can't reach the previous one within 0.9 × `lease_ttl`".
-            let gives_up = end >= step.start + if key.group.is_strong { LEASE_TTL * 9 / 10 } else { PUSH_RETRY_PERIOD };
-            let stops = self.drains().any(|(_, drain)| (step.start..end).contains(&drain.end));
+            let patience = if key.group.is_strong { LEASE_TTL * 9 / 10 } else { PUSH_RETRY_PERIOD };
+            // Only a node that has just started can be "held up for that long by a silent member" (T2).
+            let is_start = |event: &Event| matches!(event, Event::Started { node } if owners.contains(node));
+            let lately = step.start.saturating_sub(RETRY_TIME)..step.end;
+            let is_held_up =
+                key.group.is_strong && self.timeline.iter().any(|(at, it)| is_start(it) && lately.contains(at));
+            let gives_up = (parts_owners || is_held_up) && end >= step.start + patience;
+            let stops = self.drains().any(|(fault, drain)| {
+                let is_cut_short = parts_owners || drain.end - drain.start >= DRAIN_WAIT;
+                is_cut_short && comes_between(fault, &owners) && (step.start..end).contains(&drain.end)
+            });
             if gives_up || stops || during.filter(|(.., has_gained)| *has_gained).count() > 1 {
                 losses.push(step.start..end);
             }
@@ -112,8 +133,8 @@ impl Exceptions<'_> {
         returns.collect()
     }
 
-    /// "Its new owner can't reach the previous one within 0.9 × `lease_ttl`", because a node that has started just
-    /// after a host fell silent waits for that member's marks (T2).
+    /// "Its new owner can't reach the previous one within 0.9 × `lease_ttl`, or is held up for that long by a silent
+    /// member." A node that has started just after a host fell silent waits for that member's marks (T2).
     fn joins_beside_silent_members(&self, key: &KeyHistory) -> Vec<Period> {
         let gains = self.owner_changes(key).into_iter().filter(|(.., has_gained)| *has_gained);
         let joins = gains.filter(|&(gained_at, owner, _)| {
@@ -129,16 +150,17 @@ impl Exceptions<'_> {
     /// "The group is strong, and the owner can't confirm its membership with the registry." Returns the owner's outages
     /// that are long enough for its registration or its proof to expire.
     fn proof_gaps(&self, key: &KeyHistory) -> impl Iterator<Item = Period> {
-        let outages = self.registry_outages(key).into_iter().map(|outage| outage.start..outage.end + RETRY_TIME);
-        outages.filter(|outage| outage.end - outage.start >= LEASE_TTL * 2 / 3)
+        let outages = self.registry_outages(key).into_iter().filter(|(fault, outage)| outlasts_lease(*fault, outage));
+        outages.map(|(_, outage)| outage.start..outage.end + RETRY_TIME)
     }
 
     /// After a shorter outage, "the members wait `lease_ttl` before they accept a list from which nodes are missing". If
     /// a node fails then, "the owner can't confirm its membership" meanwhile.
     fn held_back_views(&self, key: &KeyHistory) -> impl Iterator<Item = Period> {
-        let failures = self.periods_of(|fault| cuts_registry(fault) || matches!(fault, Fault::Crash { .. }));
-        failures.filter_map(|failure| {
-            let mut others = self.registry_outages(key).into_iter().filter(|other| *other != failure);
+        let failures =
+            self.faults.iter().filter(|it| outlasts_lease(it.0, &it.1) || matches!(it.0, Fault::Crash { .. }));
+        failures.filter_map(|(_, failure)| {
+            let mut others = self.registry_outages(key).into_iter().map(|it| it.1).filter(|other| other != failure);
             let expiry = failure.start..failure.start + LEASE_TTL;
             let is_suspect = others.any(|other| overlap(&expiry, &(other.start..other.end + LEASE_TTL)));
             is_suspect.then(|| expiry.start..expiry.end + LEASE_TTL)
@@ -153,7 +175,8 @@ impl Exceptions<'_> {
         for &(at, ref event) in self.timeline.iter().filter(|_| self.world.plan.min_members > 1) {
             match *event {
                 Event::View { node, .. } if !running.contains(&node) => {
-                    let outages = self.periods_of(|fault| breaks_links(fault) || cuts_registry(fault));
+                    let outages =
+                        self.faults.iter().filter(|it| self.may_cost_quorum(key, it.0, &it.1)).map(|it| &it.1);
                     let outages =
                         outages.filter(|it| overlap(&(it.start..it.end + RETRY_TIME), &(at..at + RETRY_TIME)));
                     let lapse_end = (running.len() < self.world.plan.min_members).then_some(at);
@@ -173,6 +196,20 @@ impl Exceptions<'_> {
             }
         }
         losses
+    }
+
+    /// "A node serves only while it is in contact with at least N members". Returns whether a fault can cost the key's
+    /// owner that contact: by itself, or together with another node's absence.
+    fn may_cost_quorum(&self, key: &KeyHistory, fault: Fault, period: &Period) -> bool {
+        let felt = until_recovered(period);
+        let is_long = period.end - period.start >= QUORUM_TTL / 2 || outlasts_lease(fault, period);
+        let hits_owner = fault == Fault::RegistryDown || comes_between(fault, &self.recent_owners(key, &felt));
+        let others =
+            self.failures().into_iter().filter(|it| it.fault != fault).map(|it| it.period.start..it.settled_at);
+        let is_second =
+            others.chain(self.fewer_members_than(self.world.plan.min_members + 1)).any(|it| overlap(&it, &felt));
+        let is_wide = matches!(fault, Fault::Split { minority } if !minority.is_power_of_two());
+        (breaks_links(fault) || cuts_registry(fault)) && is_long && (hits_owner || is_second || is_wide)
     }
 
     /// "Even with the log, the node can lose the keys that it took over in the last seconds before the partition."

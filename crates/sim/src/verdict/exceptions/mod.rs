@@ -39,7 +39,7 @@ const RETRY_TIME: Duration = Duration::from_millis(1_500);
 /// How long a node with `min_members` serves without its peers.
 const QUORUM_TTL: Duration = Duration::from_secs(2);
 
-/// "A takeover waits for a write to each disk" (Q3). A slow one costs it another round of consents.
+/// A takeover waits for a write to each disk (Q3). A slow one costs it another round of consents.
 const CONSENT_TIME: Duration = Duration::from_millis(500);
 
 /// How long a node waits for the reply to a push. The receiver rejects one that took longer (P8).
@@ -128,7 +128,7 @@ impl<'a> Exceptions<'a> {
             staleness: if key.group.is_strong { Vec::new() } else { self.stale_gets(key) },
             losses: if has_origin { Vec::new() } else { self.lost_values(key) },
             absences: if has_origin { Vec::new() } else { self.splits_of(key) },
-            splits: if key.group.is_strong { Vec::new() } else { self.two_sides() },
+            splits: if key.group.is_strong { Vec::new() } else { self.sides_of(key) },
             has_origin,
             // Times are accurate to a tick.
             ttl: key.ttl.filter(|_| !has_origin).map(|ttl| ttl - TICK..ttl + TICK),

@@ -49,6 +49,7 @@ impl Exceptions<'_> {
         }
         outages.extend(self.waits_for_backups(key, request));
         outages.extend(self.waits_for_returns(key));
+        outages.extend(self.moves_during_transfers(key));
         outages.push(self.formation());
         // A new cluster's "first lock still waits for `lease_ttl`", and a slot that moves before then waits again (C6).
         if self.needs_proof(key) {
@@ -167,6 +168,22 @@ impl Exceptions<'_> {
             loss.start..taken_at + QUORUM_TTL + HOT_LEASE + RETURN_WAIT
         };
         self.reported_losses(key).into_iter().map(until_given_up).collect()
+    }
+
+    /// "If a slot moves again while its values are still arriving, its requests fail until that transfer has ended."
+    fn moves_during_transfers(&self, key: &KeyHistory) -> Vec<Period> {
+        let plan = &self.world.plan;
+        let mut waits = Vec::new();
+        let mut arrived_at = Duration::ZERO;
+        let gains = self.owner_changes(key).into_iter().filter(|it| it.2 && it.0 >= plan.faults[0].start);
+        // The first new owner holds the copy, so its values cross no link.
+        for (gained_at, ..) in gains.skip(1).filter(|_| key.group.has_copies && key.usage != Usage::Lock) {
+            if gained_at < arrived_at {
+                waits.push(gained_at..arrived_at);
+            }
+            arrived_at = arrived_at.max(gained_at) + plan.transfer_time();
+        }
+        waits
     }
 
     /// "An inherited guard lasts until its write is reported as finished, or for `hard_timeout` plus 1 s", and starts

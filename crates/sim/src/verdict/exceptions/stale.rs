@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use larder_core::health::BACK_OFF_MAX;
+use larder_core::{health::BACK_OFF_MAX, lock::LOCK_TTL_MAX};
 
 use super::{Exceptions, PUSH_TIMEOUT, QUORUM_TTL, breaks_links, until_recovered};
 use crate::{
     check::{OpKind, Operation, Outcome, Period, overlap},
-    plan::{Discovery, Fault, HARD_TIMEOUT, HOT_LEASE},
+    plan::{Backing, Discovery, Fault, HARD_TIMEOUT, HOT_LEASE},
     workload::{KeyHistory, Usage},
     world::{Event, TICK},
 };
@@ -37,6 +37,19 @@ impl Exceptions<'_> {
     /// "Without a quorum, if a cluster splits into sides with different member lists, both sides accept writes."
     pub(super) fn two_sides(&self) -> Vec<Period> {
         if self.world.plan.min_members > 1 { Vec::new() } else { self.removals.clone() }
+    }
+
+    /// With gossip, "the side with the lock's owner continues, and after 60 s the other side grants the same lock."
+    pub(super) fn locks_on_two_sides(&self) -> Vec<Period> {
+        let late_parts = self.two_sides().into_iter().map(|split| split.start + LOCK_TTL_MAX..split.end);
+        late_parts.filter(|part| self.world.plan.discovery == Discovery::Gossip && !part.is_empty()).collect()
+    }
+
+    /// A partition is dangerous "because a key then has an owner on both sides". A key that keeps its owner is safe,
+    /// unless its row can change on the other side.
+    pub(super) fn sides_of(&self, key: &KeyHistory) -> Vec<Period> {
+        let has_row = key.usage == Usage::Row || key.group.backing != Backing::None;
+        if has_row { self.two_sides() } else { self.splits_of(key) }
     }
 
     /// A value "never expires early, but each move lengthens its TTL by the time that it spends in transit."
