@@ -18,6 +18,7 @@ pub(crate) struct Script(pub(crate) DynamicMessage);
 
 /// One item to send.
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "most steps are frames")]
 pub(crate) enum Step {
     Frame(Frame),
     Message(Bytes),
