@@ -82,7 +82,6 @@ impl Drain<'_> {
             let handoff = async {
                 let slots = self.hand_over_slots(budget, &guard, &stopping, &keeps_slots, is_new);
                 join(slots, self.hand_over_feeds(budget)).await;
-                self.deliver_invalidations(budget).await;
                 // The others may lose their quorum, but this node still has to leave in good order.
                 let _in_time = timeout_at(budget.flush_by, guard.wait_until_spared()).await;
                 stopping.retire_as_backup().await;
@@ -93,6 +92,7 @@ impl Drain<'_> {
             let has_ended_flushing = self.end_flushing_before_takeover(budget, &guard).await;
             let journal_time = if has_ended_flushing { budget.close_journal } else { budget.flush };
             let budget = self.wait_for_late_copies(budget, &first_view, &stopping).await;
+            self.deliver_invalidations(budget, &guard).await;
             if !self.keeps_groups_usable {
                 self.node.stop_issuing_tickets();
             }
@@ -223,11 +223,19 @@ impl Drain<'_> {
         }
     }
 
-    /// Serves on while invalidations are pending, because no other node would repeat them (T5).
-    async fn deliver_invalidations(&self, budget: DrainBudget) {
+    /// Serves on while invalidations are pending, because no other node would repeat them (T5). That is worth
+    /// waiting for a lost quorum, but not if the nodes with the old values are stopping too.
+    async fn deliver_invalidations(&self, budget: DrainBudget, guard: &QuorumGuard<'_>) {
         let until = (Instant::now() + budget.feeds.min(INVALIDATIONS_WAIT_MAX)).min(budget.flush_by);
-        for group in self.node.groups() {
-            finish_invalidations(&group, until).await;
+        let delivered = async {
+            for group in self.node.groups() {
+                finish_invalidations(&group, until).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = delivered => {}
+            () = guard.wait_until_cluster_stops() => {}
         }
     }
 
@@ -279,7 +287,8 @@ impl Drain<'_> {
         }
         let started_at = Instant::now();
         stay_for_copies(stopping, first_view, budget.flush_by + self.copy_overtime).await;
-        DrainBudget { end: budget.end + started_at.elapsed().min(self.copy_overtime), ..budget }
+        let overtime = started_at.elapsed().min(self.copy_overtime);
+        DrainBudget { flush_by: budget.flush_by + overtime, end: budget.end + overtime, ..budget }
     }
 
     fn is_joining(&self) -> bool {

@@ -83,6 +83,13 @@ impl<'a> QuorumGuard<'a> {
         }
     }
 
+    /// Waits until all other members are stopping.
+    pub(super) async fn wait_until_cluster_stops(&self) {
+        while self.outlook().await != ClusterOutlook::Stops {
+            sleep(QUORUM_INTERVAL).await;
+        }
+    }
+
     /// Returns, after a pause, whether this node still has values that a returning member could take.
     pub(super) async fn may_get_successor(&self) -> bool {
         let is_possible =
