@@ -96,7 +96,7 @@ impl CopyWatch {
         }
         let peers = if self.has_successor() { self.peer_statuses().await } else { Vec::new() };
         if !groups.iter().any(|group| self.is_needed(group, &peers)) {
-            return if self.is_cut_off_from(first_view) { CopyDemand::Stalled } else { CopyDemand::Unneeded };
+            return if self.is_cut_off_from(first_view).await { CopyDemand::Stalled } else { CopyDemand::Unneeded };
         }
         // Without a quorum, the members only wait to begin their copies (K4).
         let is_copying = self.cluster.has_quorum() && peers.iter().any(|(_, peer)| peer.is_copying);
@@ -108,12 +108,23 @@ impl CopyWatch {
     }
 
     /// Returns whether no successor is left, although one of an `earlier` view may still be running and be back soon.
-    fn is_cut_off_from(&self, earlier: &View) -> bool {
+    async fn is_cut_off_from(&self, earlier: &View) -> bool {
         let view = self.cluster.view();
-        let has_vanished = |member: &Member| {
+        if self.has_successor() {
+            return false;
+        }
+        let has_vanished = |member: &&Member| {
             !view.lists(&member.name) && self.cluster.runs().departure_cause(member) == Some(DepartureCause::Silent)
         };
-        !self.has_successor() && earlier.members().iter().any(has_vanished)
+        let vanished = earlier.members().iter().filter(has_vanished);
+        let checks: Vec<_> = vanished.map(|member| self.may_be_running(&member.name)).collect();
+        join_all(checks).await.contains(&true)
+    }
+
+    /// A member that stops together with this node can vanish before its drain is seen, but its port is closed then.
+    async fn may_be_running(&self, name: &str) -> bool {
+        let Some(peer) = self.cluster.link_to(name) else { return true };
+        peer.probe(Instant::now() + CLAIM_WAIT).await || !peer.refuses_connections()
     }
 
     async fn wait_until_copied_and(&self, condition: impl Fn(&Statuses) -> bool) {
