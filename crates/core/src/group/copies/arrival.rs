@@ -36,8 +36,15 @@ pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 /// How long a copy is waited for while none of its backups sends anything. A silent member is removed sooner.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 
-/// How long a backup has to send one key. Another backup may have it too.
+/// How long a backup has to send one key. Another backup may have it too. It doubles with each further attempt.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A page that times out comes from a running backup over a congested link, because a silent one fails its pings first.
+/// Quick repeats would add to the congestion, so the timeout doubles up to this limit.
+const SLOW_PAGE_TIMEOUT_MAX: Duration = Duration::from_secs(32);
+
+/// After this many timeouts in a row, which take about nine minutes, a backup counts as silent.
+const PAGE_TIMEOUTS_MAX: u32 = 20;
 
 /// How the values of an arrival are counted.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -231,6 +238,8 @@ impl CopyParts {
         let names = source.backups.iter().map(|backup| &backup.name);
         let mut cursors: Vec<_> = names.map(|backup| CopyCursor { backup, position: 0 }).collect();
         let mut stored = 0;
+        let mut timeout = PAGE_TIMEOUT;
+        let mut timeouts = 0;
         let mut wait = CopyWait::new(self, id);
         // Without a quorum, a backup that is cut off serves the slots itself, and the two sides merge later (M1).
         let awaits_removed_backups = self.cluster.needs_quorum();
@@ -246,7 +255,7 @@ impl CopyParts {
                 wait.back_off().await;
                 continue;
             };
-            match self.fetch_page(backup, source.label, slots, position).await {
+            match self.fetch_page(backup, source.label, slots, position, timeout).await {
                 // The backup is still moving the values to its store of copies.
                 Ok((_, Some(next))) if next == position => {
                     wait.note_progress();
@@ -256,8 +265,15 @@ impl CopyParts {
                     stored += self.store_page(id, &entries, moved);
                     let Some(next) = next else { return Some(stored) };
                     cursors[0].position = next;
+                    timeouts = 0;
                     wait.note_progress();
                     yield_now().await;
+                }
+                Err(error) if is_timeout(&error) && timeouts < PAGE_TIMEOUTS_MAX => {
+                    timeouts += 1;
+                    timeout = SLOW_PAGE_TIMEOUT_MAX.min(2 * timeout);
+                    cursors.rotate_left(1);
+                    wait.note_progress();
                 }
                 Err(error) => {
                     tracing::debug!(backup = %Excerpt(backup), %error, "failed to fetch a copy");
@@ -282,7 +298,7 @@ impl CopyParts {
         if !self.cluster.needs_quorum() {
             return false;
         }
-        let Some(copies) = find_substitutes(self, &self.contents.arriving(id), failed.label).await else {
+        let Some(copies) = find_substitutes(self, &self.contents.arriving(id), failed).await else {
             return false;
         };
         for copy in copies {
@@ -297,9 +313,10 @@ impl CopyParts {
         label: CopyLabel,
         slots: SlotSet,
         position: u32,
+        timeout: Duration,
     ) -> Result<(Vec<PushedEntry>, Option<u32>), PeerError> {
         if *backup != **self.cluster.name() {
-            return self.request_page(backup, label, BackupOp::Fetch { label, slots, position }, PAGE_TIMEOUT).await;
+            return self.request_page(backup, label, BackupOp::Fetch { label, slots, position }, timeout).await;
         }
         let (CopyPage { mut entries, large, .. }, next) =
             self.backup.page(label, &slots, position).map_err(PeerError::Remote)?;
@@ -379,15 +396,17 @@ impl CopyParts {
     /// Makes sure that the store has the current state of `key`, even if its slot is still arriving.
     pub(super) async fn pull(&self, key: &Key, slot: Slot) -> Result<(), Error> {
         let until = Instant::now() + SILENCE_MAX;
+        let mut read_timeout = READ_TIMEOUT;
         while Instant::now() < until {
             let mut changes = self.contents.changes();
             match self.contents.locate(key, slot) {
                 KeyLocation::OwnStore => return Ok(()),
                 KeyLocation::Copy(..) if self.cache.fresh_entry(key).is_some() => return Ok(()),
                 KeyLocation::Copy(id, source) => {
-                    if self.pull_from_any(id, &source, key).await {
+                    if self.pull_from_any(id, &source, key, read_timeout).await {
                         return Ok(());
                     }
+                    read_timeout = SILENCE_MAX.min(2 * read_timeout);
                 }
                 KeyLocation::Unknown if self.ownership.held_term(slot).is_none() => return Err(Error::not_owner()),
                 KeyLocation::Unknown => {}
@@ -400,14 +419,14 @@ impl CopyParts {
     }
 
     /// Reads `key` from a copy, and stores its value if it has one. Returns whether any backup has answered.
-    async fn pull_from_any(&self, id: ArrivalId, source: &CopySource, key: &Key) -> bool {
+    async fn pull_from_any(&self, id: ArrivalId, source: &CopySource, key: &Key, timeout: Duration) -> bool {
         let label = source.label;
         for backup in source.backups.iter().filter(|backup| backup.can_move) {
             let read = if backup.name == *self.cluster.name() {
                 self.read_local(label, key)
             } else {
                 let op = BackupOp::Read { label, key: key.clone() };
-                self.request_page(&backup.name, label, op, READ_TIMEOUT).await.map(|(mut entries, _)| entries.pop())
+                self.request_page(&backup.name, label, op, timeout).await.map(|(mut entries, _)| entries.pop())
             };
             let Ok(entry) = read else { continue };
             if let Some(entry) = entry {
@@ -416,5 +435,13 @@ impl CopyParts {
             return true;
         }
         false
+    }
+}
+
+fn is_timeout(error: &PeerError) -> bool {
+    match error {
+        PeerError::TimedOut => true,
+        PeerError::Remote(error) => error.kind() == ErrorKind::TimedOut,
+        _ => false,
     }
 }

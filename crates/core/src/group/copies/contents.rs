@@ -42,6 +42,12 @@ pub(super) struct CopySource {
     pub(super) backups: Vec<SourceBackup>,
 }
 
+impl CopySource {
+    pub(super) fn is_on(&self, member: &str) -> bool {
+        self.backups.iter().any(|backup| *backup.name == *member)
+    }
+}
+
 #[derive(Clone)]
 pub(super) struct SourceBackup {
     pub(super) name: Arc<str>,

@@ -115,6 +115,17 @@ async fn joiner_serves_its_keys_before_their_values_have_arrived() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn fill_does_not_give_up_on_running_backups_whose_pages_time_out() {
+    let cluster = start_before(JOIN).await;
+    let filters = [1, 2].map(|index| MessageFilter::install(&cluster, index, is_fetch));
+    cluster.set_states(JOIN[1]);
+    sleep(Duration::from_secs(25)).await;
+    filters.iter().for_each(|filter| filter.disable());
+    cluster.wait_for_copies(0..3).await;
+    cluster.assert_all(1, "old").await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_owner_keeps_its_values_if_its_first_peer_crashes_while_it_joins() {
     let member = |name: &str, state| Member { state, ..Member::new(name, name) };
     let listed = [member("n0", MemberState::Joining), member("n1", MemberState::Serving)];

@@ -11,9 +11,8 @@ use crate::{
     Peer, Version,
     group::copies::{
         CopyParts,
-        contents::{ArrivalId, take_from},
+        contents::{ArrivalId, CopySource, take_from},
     },
-    message::CopyLabel,
     placement::SlotSet,
     support::{Rule, is_enabled},
 };
@@ -70,16 +69,17 @@ pub(in crate::group::copies) async fn find_copies(
 pub(in crate::group::copies) async fn find_substitutes(
     parts: &CopyParts,
     slots: &SlotSet,
-    failed: CopyLabel,
+    failed: &CopySource,
 ) -> Option<Vec<UsableCopy>> {
     let mut replies = MemberReplies::ask(parts, Version::ZERO, slots).await;
     // This node's own store has the writes under its own later labels.
-    replies.ignore(|label| label > failed && label.id.incarnation() == parts.cluster.identity().incarnation());
+    replies.ignore(|label| label > failed.label && label.id.incarnation() == parts.cluster.identity().incarnation());
     let FoundSlots { mut usable, unsealed, .. } = replies.evaluate(slots);
     usable.retain(|copy| {
         let label = copy.source.label;
-        let has_same_owner = label.id.incarnation() == failed.id.incarnation() && label.term >= failed.term;
-        has_same_owner && label != failed && !copy.lacks_values
+        let has_same_owner = label.id.incarnation() == failed.label.id.incarnation() && label.term >= failed.label.term;
+        let is_untried = label != failed.label || copy.source.backups.iter().any(|backup| !failed.is_on(&backup.name));
+        has_same_owner && is_untried && !copy.lacks_values
     });
     let is_hopeless = usable.is_empty() && unsealed.is_empty() && !replies.may_lack_nodes();
     if is_hopeless { None } else { Some(usable) }

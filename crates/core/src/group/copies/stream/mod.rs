@@ -292,7 +292,8 @@ impl CopyStream {
 
     /// Returns whether the backup has every acknowledged write, and may only be standing still.
     pub(super) fn is_worth_waiting_for(&self) -> bool {
-        let is_overdue = self.failures > 0 && self.failing_since.elapsed() >= FAILING_TIME_MAX;
+        let has_writes = !self.unsent.writes.is_empty() || !self.sent.writes.is_empty();
+        let is_overdue = has_writes && self.failures > 0 && self.failing_since.elapsed() >= FAILING_TIME_MAX;
         self.is_open() && self.is_filled() && !is_overdue
     }
 
