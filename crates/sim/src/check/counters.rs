@@ -19,7 +19,11 @@ pub fn check(operations: &[Operation], allowances: &Allowances) -> Result<(), Vi
             let Outcome::Sum(earlier_sum) = earlier.outcome else { continue };
             let shared = sum & earlier_sum;
             let is_ordered = shared == earlier_sum || (shared == sum && began <= earlier.ended);
-            let started_over = shared == 0 && allowances.may_lose(&(earlier.began..increment.ended.max(earlier.ended)));
+            // A get can see the rest of a counter that has lost one of its keys, until an increment starts it over.
+            let may_be_first = increment.op == OpKind::Get && sum > 0 && began <= earlier.ended;
+            let counted = operations.iter().rfind(|it| amount(it) & sum != 0).filter(|_| may_be_first);
+            let since = counted.map_or(earlier.began, |it| it.began.min(earlier.began));
+            let started_over = shared == 0 && allowances.may_lose(&(since..increment.ended.max(earlier.ended)));
             let is_split = allowances.is_split(&earlier.period()) || allowances.is_split(&increment.period());
             if !is_ordered && !started_over && !is_split {
                 return Err(Violation::new(index, format!("the sum misses an increment: {earlier}")));

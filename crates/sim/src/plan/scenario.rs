@@ -215,7 +215,8 @@ impl Plan {
         self.resize(pick(rng, [3, 3, 5]));
         let nodes = self.victims(rng);
         let crashed_at = start + millis(rng, 0..500);
-        let crash = Fault::Crash { node: nodes[0], keeps_disk: true, moves: rng.bool() };
+        let moves = rng.bool() && self.discovery != Discovery::Static;
+        let crash = Fault::Crash { node: nodes[0], keeps_disk: true, moves };
         self.add(crashed_at, crashed_at + fault_length(rng), crash);
         let paused_at = start + millis(rng, 0..500);
         self.add(paused_at, paused_at + millis(rng, 2_000..6_000), Fault::Pause { node: nodes[1] });

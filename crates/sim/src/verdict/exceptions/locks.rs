@@ -80,7 +80,7 @@ impl Exceptions<'_> {
         }
     }
 
-    /// Returns the changes of members that cost a new cluster its right to grant locks at once.
+    /// Returns the changes of members that cost a starting cluster its right to grant locks at once.
     fn disturbed_starts(&self, key: &KeyHistory) -> Vec<Period> {
         let mut outages = Vec::new();
         // A new cluster skips the quiet period only "if all members were declared new" (C4), and no joiner is.
@@ -93,6 +93,9 @@ impl Exceptions<'_> {
         // An owner that is still waiting has no locks to hand over, so each later move starts the wait again.
         let last_move = self.moves(key).last().map_or(Duration::ZERO, |it| it.end);
         outages.extend(early_drains.map(|it| it.start..it.end.max(last_move) + LEASE_TTL));
+        // Once no member is left, "starting all nodes together causes the full 60 s delay".
+        let restarts = self.fewer_members_than(1).into_iter().skip(1);
+        outages.extend(restarts.map(|it| it.start..it.end.max(last_move) + LEASE_TTL));
         outages
     }
 }
