@@ -347,3 +347,27 @@ async fn joiner_stops_waiting_for_a_silent_member_once_that_is_removed() {
     sleep(2 * SECOND).await;
     assert_ne!(StoppingNode::new(&b).slots_left(), 0, "the joiner has claimed no slot");
 }
+
+#[tokio::test(start_paused = true)]
+async fn node_without_values_stays_through_a_cut_for_its_pending_invalidation() {
+    let (cluster, [a, _b, c]) = Cluster::of_three().await;
+    let keys_of = |owner: &str| {
+        let is_owned = |key: &String| a.node.place("g", key.as_bytes()).owner.as_deref() == Some(owner);
+        Vec::from_iter((0..KEYS).map(|key| key.to_string()).filter(is_owned))
+    };
+    c.group.invalidate_many(&keys_of("c"), TIMEOUT).await.unwrap();
+    let key = keys_of("a").remove(0);
+    for peer in ["a", "b"] {
+        cluster.network.hold(peer);
+    }
+    c.group.invalidate(&key, SECOND).await.unwrap_err();
+    let healing = async {
+        sleep(6 * SECOND).await;
+        for peer in ["a", "b"] {
+            cluster.network.release(peer);
+        }
+    };
+    let (took, ()) = tokio::join!(cluster.stop(c), healing);
+    assert!(took >= 6 * SECOND, "{took:?}");
+    assert!(a.group.get(&key, TIMEOUT).await.unwrap().value.is_none());
+}
