@@ -131,16 +131,17 @@ impl Releaser {
                 leftover.log(&progress);
             }
         }
-        for group in self.groups.keeping_copies() {
-            if let Some(copies) = group.copies() {
-                let _in_time = timeout(HANDOFF_TIME, copies.wait_until_sealed(&progress.slots)).await;
-            }
-        }
-        if progress.started_at.elapsed() >= HANDOFF_TIME && !self.groups.all().iter().all(Group::is_reproducible) {
+        let is_at_risk = |group: &Group| !group.is_reproducible() && group.copies().is_none();
+        if progress.started_at.elapsed() >= HANDOFF_TIME && self.groups.all().iter().any(is_at_risk) {
             tracing::error!(
                 to = %Excerpt(&progress.handoff.to),
                 "a handoff took longer than {HANDOFF_TIME:?}, so values without an origin may be lost: add nodes"
             );
+        }
+        for group in self.groups.keeping_copies() {
+            if let Some(copies) = group.copies() {
+                let _in_time = timeout(HANDOFF_TIME, copies.wait_until_sealed(&progress.slots)).await;
+            }
         }
         self.end(progress.handoff, progress.leftovers.is_empty()).await;
     }
