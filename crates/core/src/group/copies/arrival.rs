@@ -39,12 +39,12 @@ const SILENCE_MAX: Duration = Duration::from_secs(20);
 /// How long a backup has to send one key. Another backup may have it too. It doubles with each further attempt.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A page that times out comes from a running backup over a congested link, because a silent one fails its pings first.
-/// Quick repeats would add to the congestion, so the timeout doubles up to this limit.
-const SLOW_PAGE_TIMEOUT_MAX: Duration = Duration::from_secs(32);
+/// How long a fill goes on without any page while its backup is still a member. A congested link can fail pages and even
+/// pings, although the copy behind it is intact.
+const LISTED_BACKUP_WAIT: Duration = Duration::from_secs(600);
 
-/// After this many timeouts in a row, which take about nine minutes, a backup counts as silent.
-const PAGE_TIMEOUTS_MAX: u32 = 20;
+/// Quick repeats would add to the congestion, so the timeout of a page doubles after each failure, up to this limit.
+const SLOW_PAGE_TIMEOUT_MAX: Duration = Duration::from_secs(32);
 
 /// How the values of an arrival are counted.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -207,7 +207,7 @@ impl CopyParts {
         if fetched.is_none() {
             self.check_not_replaced().await;
         }
-        let slots = self.contents.arriving(id);
+        let slots = self.cache.slots_in_use(&self.contents.arriving(id));
         match (fetched, purpose) {
             _ if slots.is_empty() => {}
             (None, _) => self.report_loss(&slots, "the members that held their copy have failed"),
@@ -239,7 +239,7 @@ impl CopyParts {
         let mut cursors: Vec<_> = names.map(|backup| CopyCursor { backup, position: 0 }).collect();
         let mut stored = 0;
         let mut timeout = PAGE_TIMEOUT;
-        let mut timeouts = 0;
+        let mut advanced_at = Instant::now();
         let mut wait = CopyWait::new(self, id);
         // Without a quorum, a backup that is cut off serves the slots itself, and the two sides merge later (M1).
         let awaits_removed_backups = self.cluster.needs_quorum();
@@ -265,15 +265,16 @@ impl CopyParts {
                     stored += self.store_page(id, &entries, moved);
                     let Some(next) = next else { return Some(stored) };
                     cursors[0].position = next;
-                    timeouts = 0;
+                    advanced_at = Instant::now();
                     wait.note_progress();
                     yield_now().await;
                 }
-                Err(error) if is_timeout(&error) && timeouts < PAGE_TIMEOUTS_MAX => {
-                    timeouts += 1;
+                Err(error) if self.may_be_slow(backup, &error) && advanced_at.elapsed() < LISTED_BACKUP_WAIT => {
+                    tracing::debug!(backup = %Excerpt(backup), %error, "a page of a copy is late");
                     timeout = SLOW_PAGE_TIMEOUT_MAX.min(2 * timeout);
                     cursors.rotate_left(1);
                     wait.note_progress();
+                    sleep(RETRY_BACKOFF).await;
                 }
                 Err(error) => {
                     tracing::debug!(backup = %Excerpt(backup), %error, "failed to fetch a copy");
@@ -290,6 +291,12 @@ impl CopyParts {
             }
         }
         None
+    }
+
+    /// Returns whether nothing shows that a backup or its copy is gone.
+    fn may_be_slow(&self, backup: &str, error: &PeerError) -> bool {
+        let is_running = self.cluster.view().peer(backup).is_some_and(|peer| !peer.refuses_connections());
+        is_running && !keeps_no_copies(error)
     }
 
     /// Starts other fills for the slots that have a substitute for the `failed` copy (K10). Returns whether it is worth
@@ -435,13 +442,5 @@ impl CopyParts {
             return true;
         }
         false
-    }
-}
-
-fn is_timeout(error: &PeerError) -> bool {
-    match error {
-        PeerError::TimedOut => true,
-        PeerError::Remote(error) => error.kind() == ErrorKind::TimedOut,
-        _ => false,
     }
 }
