@@ -348,6 +348,7 @@ mod tests {
                         == !matches!(
                             kind,
                             FindingKind::Locks
+                                | FindingKind::AwaitedSlots
                                 | FindingKind::Invalidations
                                 | FindingKind::Purges
                                 | FindingKind::Sharding
