@@ -36,6 +36,9 @@ pub(crate) const INVALIDATION_TIME_MAX: Duration = Duration::from_secs(15);
 /// The pause between attempts while the cluster recovers.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The writes of a key take turns at the origin, so more of them at once would rarely all meet their short timeouts.
+const CONCURRENT_PROBES_MAX: usize = 5;
+
 /// The keys of all groups together.
 const KEYS_LEN: usize = 12;
 
@@ -255,12 +258,21 @@ async fn recovers(client: &Arc<KeyClient>, writes: bool) -> bool {
     let deadline = world.plan.transfers_end() + RECOVERY_TIME_MAX + quiet_period;
     for &request in requests {
         let is_served = async |node| !matches!(client.send(node, request).await, Outcome::Failed | Outcome::Unknown(_));
-        while world.running().is_empty() || join_all(world.running().into_iter().map(is_served)).await.contains(&false)
-        {
-            if world.now() > deadline {
-                return false;
+        let mut served = 0;
+        loop {
+            let running = world.running();
+            let next = running.iter().copied().skip(served).take(CONCURRENT_PROBES_MAX);
+            if running.is_empty() || join_all(next.map(is_served)).await.contains(&false) {
+                if world.now() > deadline {
+                    return false;
+                }
+                sleep(PROBE_INTERVAL).await;
+                continue;
             }
-            sleep(PROBE_INTERVAL).await;
+            served += CONCURRENT_PROBES_MAX;
+            if served >= running.len() {
+                break;
+            }
         }
     }
     true
