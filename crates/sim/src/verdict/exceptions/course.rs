@@ -1,6 +1,9 @@
 //! What happened in a run: who owned a key when, and how the members changed. Nothing here excuses anything.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use super::{CONSENT_TIME, DISTRUST_TIME, Exceptions, HANDOFF_TIME, QUORUM_TTL, RETRY_TIME, breaks_links};
 use crate::{
@@ -9,6 +12,9 @@ use crate::{
     workload::{KeyHistory, Usage},
     world::{Event, TICK},
 };
+
+/// A join and a drain count as simultaneous if "a node is stopped within a second of its start".
+const EARLY_STOP_TIME: Duration = Duration::from_secs(1);
 
 impl Exceptions<'_> {
     /// Returns the periods in which a key may move: from when a node gains or loses it in its own view, until the nodes
@@ -101,8 +107,9 @@ impl Exceptions<'_> {
         let changes: Vec<_> = changes.collect();
         // A node's restart follows its drain, but a drain can interrupt its join.
         let interrupts = |join: &Period, node| {
+            let end = join.end.max(join.start + EARLY_STOP_TIME);
             self.drains().any(|(fault, drain)| {
-                fault.restarted_node() == Some(node) && join.start < drain.start && drain.start <= join.end
+                fault.restarted_node() == Some(node) && join.start < drain.start && drain.start <= end
             })
         };
         let is_concurrent = |(node, period): &&(usize, Period)| {
@@ -162,6 +169,41 @@ impl Exceptions<'_> {
             let (stopped_at, _) = self.timeline.iter().find(|(at, event)| *at >= period.start && is_stop(event))?;
             Some((*fault, period.start..*stopped_at))
         })
+    }
+
+    /// Returns when the last node that listed `member` removed it or stopped.
+    pub(super) fn last_listed_at(&self, member: usize) -> Duration {
+        let mut listing = BTreeSet::new();
+        let mut listed_at = Duration::ZERO;
+        for (at, event) in &self.timeline {
+            if !listing.is_empty() {
+                listed_at = *at;
+            }
+            match event {
+                Event::View { node, members, .. } if members.iter().any(|it| it.0 == member) => {
+                    listing.insert(node);
+                }
+                Event::View { node, .. } | Event::Stopped { node } => drop(listing.remove(node)),
+                _ => {}
+            }
+        }
+        listed_at
+    }
+
+    /// Returns the runs that have stopped, each with its node and the time from its first view to its stop.
+    pub(super) fn stopped_runs(&self) -> Vec<(usize, Period)> {
+        let mut joined_at = BTreeMap::new();
+        let mut runs = Vec::new();
+        for (at, event) in &self.timeline {
+            match event {
+                Event::View { node, .. } => {
+                    joined_at.entry(node).or_insert(*at);
+                }
+                Event::Stopped { node } => runs.push((*node, joined_at.remove(node).unwrap_or(*at)..*at)),
+                _ => {}
+            }
+        }
+        runs
     }
 
     pub(super) fn needs_proof(&self, key: &KeyHistory) -> bool {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use larder_core::lock::LOCK_TTL_MAX;
 
 use super::{
-    Exceptions, RETRY_TIME, breaks_links, fails_node,
+    Exceptions, QUORUM_TTL, RETRY_TIME, breaks_links, fails_node,
     failures::{FailureKind, outlasts_lease},
 };
 use crate::{
@@ -14,6 +14,9 @@ use crate::{
     workload::{KeyHistory, LOCK_TTL_IN_USE},
     world::TICK,
 };
+
+/// How long a new member's watchers take to list it and to get its first promise (X1).
+const FIRST_PROMISE_TIME: Duration = Duration::from_secs(1);
 
 impl Exceptions<'_> {
     /// Adapts the `outages` that any key in the lock's slot would have.
@@ -71,13 +74,29 @@ impl Exceptions<'_> {
             });
         // It is as long if "the whole cluster is still in its wait after a start".
         let is_starting = outage.start < first_grant(key).min(self.formation().end.max(LEASE_TTL + RETRY_TIME));
-        if is_starting || has_forfeited || has_moved && (is_only_silent || has_second_failure || is_unproven) {
+        let is_unknown = is_only_silent || has_second_failure || is_unproven || self.has_unknown_ttl(outage);
+        if is_starting || has_forfeited || has_moved && is_unknown {
             LOCK_TTL_MAX
         } else if has_moved {
             LOCK_TTL_IN_USE
         } else {
             Duration::ZERO
         }
+    }
+
+    /// "A quiet period ends early only if every recent run answers or has stopped" (X2). Returns whether the members
+    /// can't know the longest TTL of a run that has stopped in `outage`, or in the minute before.
+    fn has_unknown_ttl(&self, outage: &Period) -> bool {
+        let recently = outage.start.saturating_sub(LOCK_TTL_MAX + LEASE_TTL + QUORUM_TTL)..outage.end;
+        let mut runs = self.stopped_runs();
+        runs.retain(|(_, run)| recently.contains(&run.end));
+        // It has "stopped within a second of joining, before it had reported its TTL".
+        let was_unwatched = runs.iter().any(|(_, run)| run.end < run.start + FIRST_PROMISE_TIME);
+        // A silent run counts as stopped if "fewer than `min_members` runs are absent, or only this one".
+        let was_silent = runs.iter().any(|(node, run)| {
+            self.periods_of(|fault| silences(fault) && fails_node(fault, *node)).any(|it| it.contains(&run.end))
+        });
+        was_unwatched || was_silent && runs.len() >= self.world.plan.min_members.max(2)
     }
 
     /// Returns the changes of members that cost a starting cluster its right to grant locks at once.

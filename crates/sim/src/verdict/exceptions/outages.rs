@@ -140,7 +140,9 @@ impl Exceptions<'_> {
         }
         let (gained_at, owner, _) = self.owner_changes(key).into_iter().rfind(|(.., has_gained)| *has_gained)?;
         let departures = self.drains().filter(|(fault, _)| matches!(fault, Fault::Drain { returns: false, .. }));
-        let waits = departures.filter_map(|(_, drain)| {
+        let waits = departures.filter_map(|(fault, drain)| {
+            // "A starting node contacts every node that was a member when it stopped". A view takes two ticks to store.
+            let drain = drain.start..self.last_listed_at(fault.restarted_node()?) + 2 * TICK;
             let failures = self.faults.iter().filter(|(second, period)| {
                 let has_to_recover = gained_at >= drain.start.min(period.start) || fails_node(*second, owner);
                 has_to_recover && (0..NODES_MAX).any(|node| fails_node(*second, node))
