@@ -2,7 +2,7 @@
 
 use super::{Failure, exceptions::Exceptions};
 use crate::{
-    check::{Allowances, OpKind, Operation, Outcome, Violation, counters, freshness},
+    check::{Allowances, OpKind, Operation, Outcome, Period, Violation, counters, freshness},
     plan::Scenario,
     workload::{History, KeyHistory, Usage},
     world::{Event, World},
@@ -15,17 +15,20 @@ const UNEVEN_PERCENT: usize = 10;
 /// "A full unsharded group keeps all its values", but the writes of the busy keys may evict one in each of its shards.
 const DISPLACED_MAX: usize = 4;
 
-/// Checks that a node has reported the key's slot if failures have cost its value, and only if they may have.
+/// Checks that a node has reported the key's slot whenever failures cost its value, and only if they may have.
 pub(super) fn check_reporting(key: &KeyHistory, exceptions: &Exceptions<'_>) -> Result<(), Violation> {
     let mut allowances = exceptions.allowances(key);
     let reported = exceptions.reported_losses(key);
     if let Some(at) = exceptions.first_report(key.slot()) {
         // A side of a split can't tell that the other side still has the values.
         let has_cause = reported.iter().chain(&allowances.absences).any(|cause| cause.start <= at);
-        let message = format!("its slot was reported as lost by {at:.3?}, although no failure can have lost it");
-        return if has_cause { Ok(()) } else { Err(Violation::new(key.operations.len() - 1, message)) };
+        if !has_cause {
+            let message = format!("its slot was reported as lost by {at:.3?}, although no failure can have lost it");
+            return Err(Violation::new(key.operations.len() - 1, message));
+        }
     }
-    allowances.losses.retain(|loss| !reported.contains(loss) || exceptions.replaces_all_nodes(loss));
+    let needs_report = |loss: &Period| reported.contains(loss) && !exceptions.replaces_all_nodes(loss);
+    allowances.losses.retain(|loss| !needs_report(loss) || exceptions.is_reported(key, loss));
     check_values(key, &allowances).map_err(|mut loss| {
         loss.message = format!("no node has reported the slot, although {}", loss.message);
         loss

@@ -22,7 +22,7 @@ const STALL_MIN: Duration = Duration::from_millis(1_700);
 
 impl Exceptions<'_> {
     /// Adapts the `allowances` that a key would have without copies. Of those, only one case remains: "The network
-    /// splits the cluster, and you have not set a quorum."
+    /// splits a cluster without a majority quorum."
     pub(super) fn with_copies(&self, key: &KeyHistory, mut allowances: Allowances) -> Allowances {
         // Without `min_members`, the sides of a split stay apart even if all nodes of one side restart meanwhile.
         for (fault, period) in self.faults.iter().filter(|(fault, _)| matches!(fault, Fault::Split { .. })) {
@@ -61,7 +61,7 @@ impl Exceptions<'_> {
         allowances
     }
 
-    /// "It expires, or a full group evicts it." The check of retention limits how many residents that may cost. A value
+    /// A value is lost if it "is evicted". The check of retention limits how many residents that may cost. A value
     /// that is written later must "last until at least half of the capacity has been written or read again".
     fn evictions(&self, key: &KeyHistory) -> Option<Period> {
         let plan = &self.world.plan;
@@ -108,14 +108,15 @@ impl Exceptions<'_> {
             };
             let is_alone = self.fewer_members_than(2).iter().any(|it| (it.start..it.end + FILL_TIME).contains(&at));
             let has_no_copy = self.copies_at(key.slot(), at).unprotected.iter().any(|node| failure.removes(*node));
-            has_no_copy && self.is_given_up(failure) && (is_alone || failures.iter().any(is_reason))
+            let loses_owner = has_no_copy && self.is_given_up(failure) && self.may_displace(key, failure);
+            loses_owner && (is_alone || failures.iter().any(is_reason))
         };
         failures.iter().filter(is_unprotected).map(|it| it.period.start..it.settled_at).collect()
     }
 
-    /// "Its owner and the node with its copy both fail before the copies have been rebuilt." Without a quorum, "the
-    /// owner and any other node are enough". So is "a member that the new owner can't reach". "The same limits apply if
-    /// fewer than `min_members` nodes have been running since the owner failed".
+    /// "Its owner and a second node fail before the copies have been rebuilt." "With a quorum, only the node with the
+    /// copy counts". Without one, any node does, as does "a member that the new owner can't reach". "The same limits
+    /// apply if fewer than `min_members` nodes have been running since the owner failed".
     fn double_failures(&self, key: &KeyHistory) -> Vec<Period> {
         let has_quorum = self.world.plan.min_members > 1;
         let mut failures = self.failures();
@@ -137,11 +138,14 @@ impl Exceptions<'_> {
                         || it.nodes.iter().any(is_new_owner) && !it.nodes.iter().any(|node| is_removed(&node))
                 };
                 let failed = || [first, second].into_iter().filter(counts).flat_map(|it| &it.nodes);
-                let takes_both = owners.iter().filter(is_removed).any(|owner| failed().any(|it| is_other(it, owner)));
-                // To the nodes on the far side of a split, all others have failed.
+                let is_displaced =
+                    |node: &&usize| [first, second].iter().any(|it| it.removes(**node) && self.may_displace(key, it));
+                let takes_both = owners.iter().filter(is_displaced).any(|owner| failed().any(|it| is_other(it, owner)));
+                // A merge can lose unchanged values if a side "loses a node".
                 let splits = |it: &NodeFailure| matches!(it.fault, Fault::Split { .. } | Fault::RegistryCut { .. });
                 let has_two_sides = !has_quorum
                     && (splits(first) || splits(second))
+                    && [first, second].iter().all(|it| it.kind != FailureKind::Link)
                     && self.splits_of(key).iter().any(|it| overlap(it, &period));
                 let is_in_time = !self.has_rebuilt_copies(key.slot(), first, starts[1]);
                 let is_open = is_in_time || has_two_sides && starts[1] <= first.settled_at;
@@ -153,8 +157,8 @@ impl Exceptions<'_> {
         losses
     }
 
-    /// "With a quorum, a node that is cut off or paused counts as failed only after 30 s." "Without one, a pause of 2 s
-    /// on the node with the copy counts as a second failure".
+    /// With a quorum, "a node that is cut off or paused counts as failed only after 30 s." Without one, "a pause of 2 s
+    /// on the node with the copy" is enough.
     fn is_given_up(&self, failure: &NodeFailure) -> bool {
         let has_quorum = self.world.plan.min_members > 1;
         match failure.kind {
@@ -189,7 +193,7 @@ impl Exceptions<'_> {
             && plan.discovery != Discovery::Static
     }
 
-    /// "So many nodes stop that the cluster loses its quorum." One alone never costs a value.
+    /// "So many nodes stop that no quorum remains." One alone never costs a value.
     fn lost_quorums(&self, key: &KeyHistory) -> Vec<Period> {
         let stops_several = |lapse: &Period| {
             let is_stop = |event: &Event| matches!(event, Event::Stopped { .. });

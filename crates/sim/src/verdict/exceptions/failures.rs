@@ -7,7 +7,7 @@ use std::{
 
 use larder_core::{MemberState, placement::Slot};
 
-use super::{Exceptions, MERGE_TIME, RETRY_TIME, cuts_registry, fails_node};
+use super::{Exceptions, MERGE_TIME, RETRY_TIME, cuts_registry, fails_node, until_recovered};
 use crate::{
     check::{Period, overlap},
     plan::{Discovery, Fault, LEASE_TTL, NODES_MAX},
@@ -113,6 +113,49 @@ impl Exceptions<'_> {
     pub(in crate::verdict) fn first_report(&self, slot: Slot) -> Option<Duration> {
         let reports = |event: &Event| matches!(event, Event::Copies { lost, .. } if lost.contains(slot));
         self.timeline.iter().find(|(_, event)| reports(event)).map(|(at, _)| *at)
+    }
+
+    /// Returns whether a node has reported the key's slot since `loss` began. A node shows only which slots it has ever
+    /// reported, so its earlier report counts if it has been a new or a surviving owner since.
+    pub(in crate::verdict) fn is_reported(&self, key: &KeyHistory, loss: &Period) -> bool {
+        let slot = key.slot();
+        let mut reporters = BTreeSet::new();
+        for (at, event) in &self.timeline {
+            match event {
+                Event::Copies { node, lost, .. } if lost.contains(slot) => {
+                    let is_first = reporters.insert(node);
+                    let mut gains = self.owner_changes(key).into_iter().filter(|(.., has_gained)| *has_gained);
+                    let is_new_owner =
+                        gains.any(|(since, owner, _)| owner == *node && (loss.start..*at).contains(&since));
+                    let has_survived = *at >= loss.end && self.owners_during(key, loss).contains(node);
+                    if *at >= loss.start + TICK && (is_first || is_new_owner || has_survived) {
+                        return true;
+                    }
+                }
+                Event::Stopped { node } => drop(reporters.remove(node)),
+                _ => {}
+            }
+        }
+        false
+    }
+
+    /// Returns whether `failure` can have taken the key from its owner. A node that is only paused or cut off keeps its
+    /// keys until it is removed, and "a static list never removes a node".
+    pub(super) fn may_displace(&self, key: &KeyHistory, failure: &NodeFailure) -> bool {
+        let felt = failure.period.start..failure.settled_at;
+        failure.kind == FailureKind::Stop || self.moves(key).iter().any(|step| overlap(step, &felt))
+    }
+
+    /// Returns whether the key's owner stayed with a quorum during `removal`, while nothing else disturbed the members.
+    pub(super) fn spares_owner(&self, key: &KeyHistory, removal: &Period) -> bool {
+        let is_felt = |fault, period: &Period| overlap(&until_recovered(&self.until_settled(fault, period)), removal);
+        let mut faults = self.faults.clone();
+        faults.retain(|(fault, _)| !matches!(fault, Fault::Skew { .. } | Fault::OriginDown | Fault::OriginLate));
+        faults.retain(|(fault, period)| is_felt(*fault, period));
+        let [(split @ Fault::Split { minority }, period)] = &faults[..] else { return false };
+        let has_quorum =
+            self.running_throughout(removal) >= self.world.plan.min_members + minority.count_ones() as usize;
+        has_quorum && !comes_between(*split, &self.recent_owners(key, &(period.start..period.start)))
     }
 
     /// Returns whether the cluster had got over a failure when the next one began at `time`: the failure was over, its

@@ -48,16 +48,16 @@ impl Exceptions<'_> {
         if self.merges_splits(key) { self.removals_of(key) } else { Vec::new() }
     }
 
-    /// "If both sides have written, deleted or invalidated a key, one of the changes is lost". A merge also fails if a
-    /// side "loses a node" before it.
+    /// "If both sides have written, deleted or invalidated a key, one of the changes is lost". The other remains, so
+    /// a merge loses the value itself only if a side "loses a node" before it.
     pub(super) fn may_lose_in_merge(&self, key: &KeyHistory, split: &Period) -> bool {
-        let changes = key.operations.iter().filter(|it| it.op != OpKind::Get && it.outcome != Outcome::Failed);
-        let changes = changes.filter(|change| overlap(&change.period(), split)).count();
+        let mut changes = key.operations.iter().filter(|it| it.op != OpKind::Get && it.outcome != Outcome::Failed);
+        let is_changed = changes.any(|change| overlap(&change.period(), split));
         // One increment on a side that lacks the counter replaces its sum.
-        let has_conflict = changes > 1 || changes == 1 && matches!(key.usage, Usage::Counter(_));
+        let starts_over = is_changed && matches!(key.usage, Usage::Counter(_));
         let is_stop = |event: &Event| matches!(event, Event::Stopped { .. });
         let loses_node = self.timeline.iter().any(|(at, event)| is_stop(event) && split.contains(at));
-        has_conflict || loses_node && (changes > 0 || !key.group.has_copies)
+        starts_over || loses_node && (is_changed || !key.group.has_copies)
     }
 
     /// "Without an origin, a repeat keeps the values that were put after the first attempt", but it may remove the
@@ -67,7 +67,7 @@ impl Exceptions<'_> {
         open.filter(|it| it.op == OpKind::Delete).map(Operation::period)
     }
 
-    /// A value is lost if "its owner fails, or is the last serving node to stop". In a static list, a graceful stop
+    /// A value is lost if "its owner fails, loses its quorum, or stops last". In a static list, a graceful stop
     /// "counts as a failure".
     fn lost_owners(&self, key: &KeyHistory) -> impl Iterator<Item = Period> {
         let is_static = self.world.plan.discovery == Discovery::Static;
@@ -87,7 +87,9 @@ impl Exceptions<'_> {
             _ => None,
         });
         // Where a quorum or a proof rules a second side out, a removed owner drops its values.
-        stops.chain(self.removals_of(key).into_iter().filter(|_| !self.merges_splits(key)).collect::<Vec<_>>())
+        let mut removals = self.removals_of(key);
+        removals.retain(|removal| !self.merges_splits(key) && !self.spares_owner(key, removal));
+        stops.chain(removals)
     }
 
     /// A handoff fails if it exceeds `node.handoff`, `drain_timeout` or 30 seconds, if "the new owner is
@@ -147,7 +149,7 @@ impl Exceptions<'_> {
         joins.map(|(at, ..)| at..at + LEASE_TTL).collect()
     }
 
-    /// "The group is strong, and the owner can't confirm its membership with the registry." Returns the owner's outages
+    /// "The group is strong, and the owner can't confirm its membership." Returns the owner's outages
     /// that are long enough for its registration or its proof to expire.
     fn proof_gaps(&self, key: &KeyHistory) -> impl Iterator<Item = Period> {
         let outages = self.registry_outages(key).into_iter().filter(|(fault, outage)| outlasts_lease(*fault, outage));

@@ -7,7 +7,7 @@ use larder_core::{health::BACK_OFF_MAX, lock::LOCK_TTL_MAX};
 use super::{Exceptions, PUSH_TIMEOUT, QUORUM_TTL, breaks_links, until_recovered};
 use crate::{
     check::{OpKind, Operation, Outcome, Period, overlap},
-    plan::{Backing, Discovery, Fault, HARD_TIMEOUT, HOT_LEASE},
+    plan::{Discovery, Fault, HARD_TIMEOUT, HOT_LEASE},
     workload::{KeyHistory, Usage},
     world::{Event, TICK},
 };
@@ -18,13 +18,15 @@ impl Exceptions<'_> {
     /// 2 s plus `hot_lease`". Only a tag or group invalidation needs the 2 s, because it does not wait for a removed node.
     pub(super) fn stale_gets(&self, key: &KeyHistory) -> Vec<(Period, Duration)> {
         let until_lapse = if key.usage == Usage::Row { QUORUM_TTL } else { Duration::ZERO };
-        let outages = self.periods_of(|fault| match fault {
-            Fault::Crash { .. } => true,
-            Fault::Drain { .. } => self.world.plan.discovery == Discovery::Static,
-            _ => breaks_links(fault),
+        let outages = self.faults.iter().filter(|(fault, period)| match *fault {
+            Fault::Drain { .. } if self.world.plan.discovery != Discovery::Static => false,
+            Fault::Crash { node, .. } | Fault::Drain { node, .. } => {
+                self.recent_owners(key, &(period.start..period.end + BACK_OFF_MAX)).contains(&node)
+            }
+            fault => breaks_links(fault),
         });
         // "Once the peer is back, it gets requests again within two seconds."
-        let outages = outages.map(|outage| (outage.start..outage.end + BACK_OFF_MAX, Duration::ZERO));
+        let outages = outages.map(|(_, outage)| (outage.start..outage.end + BACK_OFF_MAX, Duration::ZERO));
         let disagreements = self.disagreements.iter().map(|period| {
             (period.clone(), if self.world.plan.min_members > 1 { until_lapse } else { period.end - period.start })
         });
@@ -48,8 +50,7 @@ impl Exceptions<'_> {
     /// A partition is dangerous "because a key then has an owner on both sides". A key that keeps its owner is safe,
     /// unless its row can change on the other side.
     pub(super) fn sides_of(&self, key: &KeyHistory) -> Vec<Period> {
-        let has_row = key.usage == Usage::Row || key.group.backing != Backing::None;
-        if has_row { self.two_sides() } else { self.splits_of(key) }
+        if key.usage == Usage::Row { self.two_sides() } else { self.splits_of(key) }
     }
 
     /// A value "never expires early, but each move lengthens its TTL by the time that it spends in transit."
@@ -69,14 +70,20 @@ impl Exceptions<'_> {
         }
     }
 
-    /// "A delayed write can overwrite a newer one at the origin", unless it fences. Returns when a pause, a split or a
-    /// late origin first made that happen to the key, which is checked only until then.
+    /// "A delayed write can overwrite a newer one at the origin", unless it fences. Returns when an owner's pause, a
+    /// split or a late origin first made that happen to the key, which is checked only until then.
     pub(super) fn unfenced_overwrite(&self, key: &KeyHistory) -> Option<Duration> {
         let mut log = self.world.origin.log();
         log.retain(|applied| applied.key.as_bytes() == key.key.as_bytes());
         let at = log.windows(2).find(|pair| pair[1].version < pair[0].version)?[1].at;
-        let delays = self.periods_of(|fault| matches!(fault, Fault::Pause { .. } | Fault::OriginLate));
-        delays.chain(self.two_sides()).any(|delay| (delay.start..delay.end + HARD_TIMEOUT).contains(&at)).then_some(at)
+        let delays = self.faults.iter().filter(|(fault, period)| match fault {
+            Fault::Pause { node } => {
+                self.recent_owners(key, &(period.start.saturating_sub(HARD_TIMEOUT)..at)).contains(node)
+            }
+            _ => *fault == Fault::OriginLate,
+        });
+        let mut delays = delays.map(|(_, period)| period.clone()).chain(self.splits_of(key));
+        delays.any(|delay| (delay.start..delay.end + HARD_TIMEOUT).contains(&at)).then_some(at)
     }
 
     /// "Write-behind can lose writes if two nodes are lost together". Returns when one copy
