@@ -195,6 +195,14 @@ impl Peer {
         admitted.get(request).await
     }
 
+    /// Gets one value of a bulk transfer. As with a control message, the outcome does not count for the peer's health.
+    pub(crate) async fn get_in_bulk(&self, request: PeerGet) -> Result<PeerResponse, PeerError> {
+        let deadline = request.deadline;
+        let (requester, response) = oneshot_requester(request, move || SendDecision::Send(deadline));
+        self.client.clone().send_bulk_get(Box::new(requester)).await;
+        response.await
+    }
+
     /// Returns whether the peer answers a probe before `deadline`.
     pub(crate) async fn probe(&self, deadline: Instant) -> bool {
         let is_alive = self.client.probe(deadline).await.is_ok();

@@ -10,13 +10,25 @@ use larder_core::{
 
 pub use crate::compat::limits::*;
 
-/// Maximum connections per link. HTTP/2 uses one lock per connection, so a connection can keep only about one core
-/// busy.
+/// Maximum connections per link, besides the one for bulk transfers. HTTP/2 uses one lock per connection, so a connection
+/// can keep only about one core busy.
 pub const LANES_MAX: usize = 4;
 
 /// The link opens another lane when every lane has this many pending requests. Below that, extra lanes would only
 /// shrink the batches.
 pub const LANE_LOAD: usize = 1024;
+
+/// An update of a copy that has this many bytes is a bulk transfer.
+pub(super) const BULK_UPDATE_LEN_MIN: usize = 64 * 1024;
+
+/// How long a bulk transfer waits for its lane to connect, before it takes an ordinary one.
+pub(super) const BULK_CONNECT_WAIT: Duration = Duration::from_millis(250);
+
+/// Responses with values up to this many bytes overtake those with larger ones.
+pub(super) const SMALL_VALUE_LEN_MAX: usize = 16 * 1024;
+
+/// Small responses may take this many bytes even if large ones have used up [`READY_LEN_MAX`].
+pub(super) const SMALL_RESERVE_LEN: usize = 4 * 1024 * 1024;
 
 /// Maximum pending requests per lane, including unsent ones. Matches the limit on flights. Further requests fail as
 /// overloaded.
@@ -91,7 +103,7 @@ pub const PARTIAL_COUNT_MAX: usize = 1_024;
 /// of this ([`READY_LEN_MAX`]). The rest allows for chunks that have already arrived.
 pub const ANNOUNCED_LEN_MAX: usize = 4 * READY_LEN_MAX;
 
-/// A connection stops reading requests while this many bytes of responses are queued.
+/// While this many bytes of responses are queued, a connection reads requests only as fast as it sends small responses.
 pub const READY_LEN: usize = 16 * 1024 * 1024;
 
 /// Maximum bytes of queued responses per connection. The same limit applies separately to the results of finished
@@ -154,10 +166,10 @@ pub const TICK: Duration = Duration::from_millis(100);
 /// The interval between liveness checks on an idle connection.
 pub const TICK_IDLE: Duration = Duration::from_millis(500);
 
-/// A lane pings the peer after this many ticks without a response (half a second).
+/// A lane pings the peer after this many ticks of silence (half a second).
 pub const PING_AFTER_TICKS: u32 = 5;
 
-/// A lane drops the connection after this many ticks without a response (one second after the ping).
+/// A lane drops the connection after this many ticks of silence (one second after the ping).
 pub const GIVE_UP_AFTER_TICKS: u32 = 15;
 
 /// The minimum interval between sweeps for expired requests. Deadlines do not need millisecond precision.

@@ -29,7 +29,10 @@ use tonic::{Status, Streaming, body::Body};
 use super::{
     api::client_services::{ClientServices, ConnectionPermit, too_many_connections, unimplemented},
     limits,
-    link::exchange::{Closing, Exchange, UnfinishedWork},
+    link::{
+        exchange::{Closing, Exchange, UnfinishedWork},
+        progress::ReceivedBytes,
+    },
     shared_task::{SharedExecutor, SharedTask},
     status,
     streams::{CloseMode, StreamGuard, StreamTracker},
@@ -315,8 +318,14 @@ impl ExchangeAcceptor {
         B: hyper::body::Body<Data = Bytes> + Send + 'static,
         B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
-        let frames = Streaming::new_request(RawDecoder, request.into_body(), None, Some(limits::REQUEST_FRAME_LEN_MAX));
-        match self.handshake(frames, stream).await {
+        let received = ReceivedBytes::default();
+        let counter = received.clone();
+        let body = request.into_body().map_frame(move |piece| {
+            counter.add(piece.data_ref().map_or(0, Bytes::len));
+            piece
+        });
+        let frames = Streaming::new_request(RawDecoder, body, None, Some(limits::REQUEST_FRAME_LEN_MAX));
+        match self.handshake(frames, received, stream).await {
             Ok(exchange) => {
                 let mut response = Response::new(Body::new(exchange));
                 response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
@@ -329,6 +338,7 @@ impl ExchangeAcceptor {
     async fn handshake(
         &self,
         mut frames: Streaming<RawFrame>,
+        received: ReceivedBytes,
         stream: Option<StreamGuard>,
     ) -> Result<Exchange, Status> {
         let stream =
@@ -347,6 +357,6 @@ impl ExchangeAcceptor {
             let _result = shutting_down.wait_for(|shutting_down| *shutting_down).await;
         });
         let closing = Closing::new(shutting_down, &self.work);
-        Ok(Exchange::new(self.service.clone(), self.identity.clone(), hello, frames, closing, stream))
+        Ok(Exchange::new(self.service.clone(), self.identity.clone(), hello, frames, received, closing, stream))
     }
 }

@@ -177,10 +177,17 @@ impl Raw {
     }
 
     /// Receives the next frame. Panics if the exchange ends first.
+    /// Skips the empty frames that only acknowledge bytes.
     pub(crate) async fn frame(&mut self) -> proto::Frame {
-        match self.receive().await {
-            ExchangeEvent::Frame(frame) => frame,
-            other => panic!("{other:?}"),
+        loop {
+            let frame = match self.receive().await {
+                ExchangeEvent::Frame(frame) => frame,
+                other => panic!("{other:?}"),
+            };
+            let empty = proto::Frame { clock: frame.clock, view: frame.view, ..proto::Frame::default() };
+            if frame != empty {
+                return frame;
+            }
         }
     }
 

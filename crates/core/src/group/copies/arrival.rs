@@ -18,11 +18,11 @@ use super::{
     keeps_no_copies,
     ledger::{CopyStage, HeldCopy},
     mismatch_error,
-    page::{PAGE_TIMEOUT, fetch_large, store_entry},
+    page::{PAGE_TIMEOUT, TRANSFER_TIMEOUT, fetch_large, read_large, store_entry},
     restore::{CopyWait, RETURN_WAIT, UsableCopy, find_copies, find_substitutes},
 };
 use crate::{
-    Error, ErrorKind, Excerpt, Key, Version,
+    Error, ErrorKind, Excerpt, Key, Peer, Version,
     group::errors::unreachable_error,
     message::{BackupOp, BackupReply, CopyLabel, CopyPage, HandedCopy, PeerError, PushedEntry},
     placement::{Slot, SlotSet},
@@ -39,12 +39,9 @@ const SILENCE_MAX: Duration = Duration::from_secs(20);
 /// How long a backup has to send one key. Another backup may have it too. It doubles with each further attempt.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How long a fill goes on without any page while its backup is still a member. A congested link can fail pages and even
-/// pings, although the copy behind it is intact.
+/// How long a fill goes on without any page while its backup is still a member. A congested link can stall for seconds,
+/// although the copy behind it is intact.
 const LISTED_BACKUP_WAIT: Duration = Duration::from_secs(600);
-
-/// Quick repeats would add to the congestion, so the timeout of a page doubles after each failure, up to this limit.
-const SLOW_PAGE_TIMEOUT_MAX: Duration = Duration::from_secs(32);
 
 /// How the values of an arrival are counted.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -238,7 +235,6 @@ impl CopyParts {
         let names = source.backups.iter().map(|backup| &backup.name);
         let mut cursors: Vec<_> = names.map(|backup| CopyCursor { backup, position: 0 }).collect();
         let mut stored = 0;
-        let mut timeout = PAGE_TIMEOUT;
         let mut advanced_at = Instant::now();
         let mut wait = CopyWait::new(self, id);
         // Without a quorum, a backup that is cut off serves the slots itself, and the two sides merge later (M1).
@@ -255,7 +251,7 @@ impl CopyParts {
                 wait.back_off().await;
                 continue;
             };
-            match self.fetch_page(backup, source.label, slots, position, timeout).await {
+            match self.fetch_page(backup, source.label, slots, position).await {
                 // The backup is still moving the values to its store of copies.
                 Ok((_, Some(next))) if next == position => {
                     wait.note_progress();
@@ -271,7 +267,6 @@ impl CopyParts {
                 }
                 Err(error) if self.may_be_slow(backup, &error) && advanced_at.elapsed() < LISTED_BACKUP_WAIT => {
                     tracing::debug!(backup = %Excerpt(backup), %error, "a page of a copy is late");
-                    timeout = SLOW_PAGE_TIMEOUT_MAX.min(2 * timeout);
                     cursors.rotate_left(1);
                     wait.note_progress();
                     sleep(RETRY_BACKOFF).await;
@@ -320,10 +315,9 @@ impl CopyParts {
         label: CopyLabel,
         slots: SlotSet,
         position: u32,
-        timeout: Duration,
     ) -> Result<(Vec<PushedEntry>, Option<u32>), PeerError> {
         if *backup != **self.cluster.name() {
-            return self.request_page(backup, label, BackupOp::Fetch { label, slots, position }, timeout).await;
+            return self.request_page(backup, label, BackupOp::Fetch { label, slots, position }).await;
         }
         let (CopyPage { mut entries, large, .. }, next) =
             self.backup.page(label, &slots, position).map_err(PeerError::Remote)?;
@@ -345,19 +339,39 @@ impl CopyParts {
         backup: &str,
         label: CopyLabel,
         op: BackupOp,
-        timeout: Duration,
     ) -> Result<(Vec<PushedEntry>, Option<u32>), PeerError> {
-        let BackupReply::Page(CopyPage { mut entries, large, .. }, next) = self.call(backup, op, timeout).await? else {
+        let reply = self.call(backup, op, TRANSFER_TIMEOUT).await?;
+        let BackupReply::Page(CopyPage { mut entries, large, .. }, next) = reply else {
             return Err(mismatch_error());
         };
-        let peer = self.cluster.link_to(backup).ok_or_else(|| PeerError::not_sent("the backup has left"))?;
-        let mut large = fetch_large(&self.cache, peer, label.id, large);
+        let mut large = fetch_large(&self.cache, self.link_to_backup(backup)?, label.id, large);
         while let Some(fetched) = large.next().await {
             if let (_, Some(entry)) = fetched? {
                 entries.push(self.ranked_as_old(entry));
             }
         }
         Ok((entries, next))
+    }
+
+    async fn read_remote(
+        &self,
+        backup: &str,
+        label: CopyLabel,
+        key: &Key,
+        timeout: Duration,
+    ) -> Result<Option<PushedEntry>, PeerError> {
+        let reply = self.call(backup, BackupOp::Read { label, key: key.clone() }, timeout).await?;
+        let BackupReply::Page(mut page, _) = reply else { return Err(mismatch_error()) };
+        let peer = self.link_to_backup(backup)?;
+        if page.large.is_empty() {
+            return Ok(page.entries.pop());
+        }
+        let entry = read_large(&self.cache, &peer, label.id, key).await?;
+        Ok(entry.map(|entry| self.ranked_as_old(entry)))
+    }
+
+    fn link_to_backup(&self, backup: &str) -> Result<Arc<Peer>, PeerError> {
+        self.cluster.link_to(backup).ok_or_else(|| PeerError::not_sent("the backup has left"))
     }
 
     /// A large value travels without its rank. If it passed for a new one, it would displace many that are newer.
@@ -432,8 +446,7 @@ impl CopyParts {
             let read = if backup.name == *self.cluster.name() {
                 self.read_local(label, key)
             } else {
-                let op = BackupOp::Read { label, key: key.clone() };
-                self.request_page(&backup.name, label, op, timeout).await.map(|(mut entries, _)| entries.pop())
+                self.read_remote(&backup.name, label, key, timeout).await
             };
             let Ok(entry) = read else { continue };
             if let Some(entry) = entry {

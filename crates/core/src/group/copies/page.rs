@@ -1,10 +1,15 @@
 //! Fills a [`CopyPage`] with the current state of keys, and stores the entries of a received page.
 
-use std::{cmp::Reverse, sync::Arc, time::Duration};
+use std::{
+    cmp::Reverse,
+    sync::Arc,
+    task::{Poll, ready},
+    time::Duration,
+};
 
 use futures_util::{
     StreamExt,
-    stream::{self, BoxStream},
+    stream::{self, BoxStream, FuturesUnordered},
 };
 use tokio::time::Instant;
 
@@ -13,17 +18,21 @@ use crate::{
     Key, Moment, Peer, Value, Version,
     group::cache::LocalCache,
     message::{
-        CopyPage, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX, PeerError, PeerMeta, PeerResponse, PushedEntry,
-        ReceiverRole,
+        CopyPage, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX, PeerError, PeerGet, PeerMeta, PeerResponse,
+        PushedEntry, ReceiverRole,
     },
     store::{EvictionRank, Hit, Inserted, MemoryStore, Meta, Provenance, Tier},
 };
 
-/// The time for a request without large values, such as a page that its receiver only has to store.
+/// The time for a request that moves few bytes.
 pub(super) const PAGE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The slowest transfer of a large value that is waited for, in bytes per second.
-const TRANSFER_RATE_MIN: u64 = 4 << 20;
+/// The time for a request that moves many bytes. The link ends the wait as soon as the peer falls silent, and until then
+/// a repeat would only add to the congestion.
+pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A page with this many bytes of keys and values gets [`TRANSFER_TIMEOUT`].
+const TRANSFER_LEN_MIN: usize = 16 << 10;
 
 /// A page ends once its large values have this many bytes, because its receiver has them all in memory at once.
 const LARGE_LEN: usize = 4 << 20;
@@ -31,10 +40,8 @@ const LARGE_LEN: usize = 4 << 20;
 /// How many large values of a page are requested at once.
 const LARGE_CONCURRENCY_MAX: usize = 16;
 
-/// Returns the time for a page whose large values have `len` bytes.
-pub(super) fn page_timeout(len: usize) -> Duration {
-    PAGE_TIMEOUT + Duration::from_millis(len as u64 * 1_000 / TRANSFER_RATE_MIN)
-}
+/// About how many bytes of large values are requested at once. They share the link, and all have to arrive in time.
+const LARGE_IN_FLIGHT_LEN: usize = 16 << 20;
 
 /// Returns the key's entry if it has a fresh value.
 pub(super) fn fresh_value(store: &MemoryStore, key: &[u8], now: Moment) -> Option<Hit> {
@@ -48,7 +55,7 @@ pub(super) struct PageWriter<'a> {
     cache: &'a LocalCache,
     now: Moment,
     len: usize,
-    pub(super) large_len: usize,
+    large_len: usize,
     pub(super) page: CopyPage,
     /// The values that the receiver may ask for: the large ones, and those whose patches it can't apply.
     pub(super) pinned: Vec<(Key, Hit)>,
@@ -57,6 +64,11 @@ pub(super) struct PageWriter<'a> {
 impl<'a> PageWriter<'a> {
     pub(super) fn new(cache: &'a LocalCache) -> Self {
         Self { cache, now: cache.now(), len: 0, large_len: 0, page: CopyPage::default(), pinned: Vec::new() }
+    }
+
+    /// Returns how long the receiver has to store the page and its large values.
+    pub(super) fn timeout(&self) -> Duration {
+        if self.len + self.large_len >= TRANSFER_LEN_MIN { TRANSFER_TIMEOUT } else { PAGE_TIMEOUT }
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -140,26 +152,60 @@ pub(in crate::group) fn fetch_large<'a>(
     id: Version,
     keys: Vec<Key>,
 ) -> BoxStream<'a, Result<(Key, Option<PushedEntry>), PeerError>> {
-    let fetch = move |key: Key| {
-        let sender = sender.clone();
-        async move {
-            let deadline = Instant::now() + page_timeout(cache.settings().value_len_max().max(LARGE_LEN));
-            let request = cache.peer_request(&key, ReceiverRole::Before(id), deadline);
-            let (value, meta) = match sender.get(request).await {
-                Ok(PeerResponse::Found { value: Some(value), meta: Some(meta), .. }) => (Some(value), meta),
-                Ok(_) => return Ok((key, None)),
-                // This must not hold up the other keys. An entry without a value counts as a gap.
-                Err(PeerError::Remote(error)) if error.is_too_large() => {
-                    let meta = PeerMeta { version: id, age: Duration::ZERO, ttl_left: None, load_start: id.reading() };
-                    (None, meta)
-                }
-                Err(error) => return Err(error),
-            };
-            let entry = PushedEntry { key: key.clone(), value, meta, stale_for: Duration::ZERO, rank: None };
-            Ok((key, Some(entry)))
+    let mut keys = keys.into_iter();
+    let mut in_flight = FuturesUnordered::new();
+    let mut longest_len = None;
+    let values = stream::poll_fn(move |cx| {
+        let expected_len = longest_len.unwrap_or_else(|| cache.settings().value_len_max());
+        let concurrency = (LARGE_IN_FLIGHT_LEN / expected_len.max(1)).clamp(1, LARGE_CONCURRENCY_MAX);
+        while in_flight.len() < concurrency
+            && let Some(key) = keys.next()
+        {
+            let sender = sender.clone();
+            in_flight.push(async move {
+                let response = sender.get_in_bulk(large_request(cache, id, &key)).await;
+                large_entry(id, &key, response).map(|entry| (key, entry))
+            });
         }
+        let fetched = ready!(in_flight.poll_next_unpin(cx));
+        if let Some(Ok((_, entry))) = &fetched {
+            let value = entry.as_ref().and_then(|entry| entry.value.as_ref());
+            longest_len = longest_len.max(Some(value.map_or(0, len_with_metadata)));
+        }
+        Poll::Ready(fetched)
+    });
+    values.boxed()
+}
+
+/// Like [`fetch_large`], for one key that a request waits for. It does not queue behind the values of a fill.
+pub(super) async fn read_large(
+    cache: &LocalCache,
+    sender: &Arc<Peer>,
+    id: Version,
+    key: &Key,
+) -> Result<Option<PushedEntry>, PeerError> {
+    large_entry(id, key, sender.get(large_request(cache, id, key)).await)
+}
+
+fn large_request(cache: &LocalCache, id: Version, key: &Key) -> PeerGet {
+    cache.peer_request(key, ReceiverRole::Before(id), Instant::now() + TRANSFER_TIMEOUT)
+}
+
+fn large_entry(
+    id: Version,
+    key: &Key,
+    response: Result<PeerResponse, PeerError>,
+) -> Result<Option<PushedEntry>, PeerError> {
+    let (value, meta) = match response {
+        Ok(PeerResponse::Found { value: Some(value), meta: Some(meta), .. }) => (Some(value), meta),
+        Ok(_) => return Ok(None),
+        // This must not hold up the other keys. An entry without a value counts as a gap.
+        Err(PeerError::Remote(error)) if error.is_too_large() => {
+            (None, PeerMeta { version: id, age: Duration::ZERO, ttl_left: None, load_start: id.reading() })
+        }
+        Err(error) => return Err(error),
     };
-    stream::iter(keys).map(fetch).buffer_unordered(LARGE_CONCURRENCY_MAX).boxed()
+    Ok(Some(PushedEntry { key: key.clone(), value, meta, stale_for: Duration::ZERO, rank: None }))
 }
 
 /// Stores an entry of a page, and returns whether it fit. As in a handoff, its ttl counts from its arrival, so it never

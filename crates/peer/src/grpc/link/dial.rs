@@ -15,6 +15,7 @@ use prost::Message;
 use tonic::{Code, Streaming, body::Body, client::Grpc};
 use tower_service::Service;
 
+use super::progress::{CountedSocket, ReceivedBytes};
 use crate::{
     grpc::{
         limits,
@@ -99,7 +100,7 @@ pub(super) async fn handshake(
     let hello = convert::hello_frame(identity).encode_to_vec().into();
     let hello = stream::once(ready(hello)).chain(stream::pending());
     let task = SharedTask::default();
-    let dialled = dial(&member.address, uri, security, task.executor(), hello);
+    let dialled = dial(&member.address, uri, security, task.executor(), hello, ReceivedBytes::default());
     task.run(async { dialled.await?.receive_hello(identity, member).await.map(drop) }).await
 }
 
@@ -114,16 +115,17 @@ pub(super) async fn dial<S>(
     security: &Security,
     executor: SharedExecutor,
     outgoing: S,
+    received: ReceivedBytes,
 ) -> Result<PeerConnection, DialError>
 where
     S: stream::Stream<Item = Bytes> + Send + 'static,
 {
     #[cfg(feature = "simulation")]
     if super::simulation::CONNECT.with_borrow(Option::is_some) {
-        let frames = super::simulation::dial(address, outgoing).await?;
+        let frames = super::simulation::dial(address, outgoing, received).await?;
         return Ok(PeerConnection { frames });
     }
-    let stream = security.connect(address, HttpVersion::Two).await.map_err(|error| DialError {
+    let socket = security.connect(address, HttpVersion::Two).await.map_err(|error| DialError {
         reason: format!("connecting failed: {error}"),
         cause: match (error.kind(), error.raw_os_error()) {
             (io::ErrorKind::ConnectionRefused, _) => DialCause::Down,
@@ -136,7 +138,7 @@ where
         .initial_stream_window_size(limits::STREAM_WINDOW)
         .initial_connection_window_size(limits::CONNECTION_WINDOW)
         .max_frame_size(limits::HTTP_FRAME_LEN_MAX)
-        .handshake(TokioIo::new(stream))
+        .handshake(TokioIo::new(CountedSocket { socket, received }))
         .await
         .map_err(|error| format!("the HTTP/2 handshake failed: {error}"))?;
     executor.execute(connection);

@@ -16,7 +16,10 @@ use http_body_util::{BodyExt, StreamBody};
 use hyper::{body::Frame, service::Service};
 use tonic::{Status, Streaming, body::Body, codec::EncodeBody};
 
-use super::dial::{DialCause, DialError};
+use super::{
+    dial::{DialCause, DialError},
+    progress::ReceivedBytes,
+};
 use crate::grpc::{
     PeerEndpoint, limits,
     wire::codec::{RawDecoder, RawEncoder, RawFrame},
@@ -56,6 +59,7 @@ pub fn serve(endpoint: PeerEndpoint, requests: ByteStream) -> ByteStream {
 pub(super) async fn dial(
     address: &str,
     frames: impl Stream<Item = Bytes> + Send + 'static,
+    received: ReceivedBytes,
 ) -> Result<Streaming<RawFrame>, DialError> {
     let requests = Body::new(EncodeBody::new_client(RawEncoder, frames.map(Ok), None, None));
     let responses = CONNECT.with_borrow(Clone::clone).map(|connect| connect(address, to_bytes(requests)));
@@ -64,7 +68,8 @@ pub(super) async fn dial(
     if first.as_deref() == Some(REFUSAL) {
         return Err(DialError { reason: "the connection was refused".to_owned(), cause: DialCause::Down });
     }
-    let responses = to_body(stream::iter(first).chain(responses).boxed());
+    let responses = stream::iter(first).chain(responses).inspect(move |bytes| received.add(bytes.len()));
+    let responses = to_body(responses.boxed());
     Ok(Streaming::new_response(RawDecoder, responses, StatusCode::OK, None, Some(limits::RESPONSE_FRAME_LEN_MAX)))
 }
 

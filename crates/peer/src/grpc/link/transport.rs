@@ -2,6 +2,7 @@
 
 use std::{
     future::ready,
+    pin::pin,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicUsize, Ordering},
@@ -31,9 +32,13 @@ use super::{
 };
 use crate::{
     grpc::{
-        limits::{CONNECT_TIMEOUT, LANE_LOAD, LANES_MAX, REQUEST_LEN_MAX},
+        limits::{BULK_CONNECT_WAIT, BULK_UPDATE_LEN_MIN, CONNECT_TIMEOUT, LANE_LOAD, LANES_MAX, REQUEST_LEN_MAX},
         link::traced_write::TracedWrite,
-        wire::{control, tags},
+        proto::request::Op,
+        wire::{
+            control::{self, ControlRequest},
+            tags,
+        },
     },
     security::Security,
 };
@@ -146,17 +151,16 @@ impl Transport for GrpcTransport {
         };
         let uri = parse_address(&member.address)?;
         let reports = Arc::default();
-        let lane = |number| {
-            Lane::new(
-                member.clone(),
-                uri.clone(),
-                identity.clone(),
-                self.security.clone(),
-                Arc::clone(&reports),
-                number,
-            )
+        let lane = |number, reports| {
+            Lane::new(member.clone(), uri.clone(), identity.clone(), self.security.clone(), reports, number)
         };
-        Ok(Arc::new(GrpcLink { lanes: std::array::from_fn(lane), active_lanes: AtomicUsize::new(1), reports }))
+        Ok(Arc::new(GrpcLink {
+            lanes: std::array::from_fn(|number| lane(number, Arc::clone(&reports))),
+            active_lanes: AtomicUsize::new(1),
+            // Its reports are not the link's, because the link works without it.
+            bulk_lane: lane(LANES_MAX, Arc::default()),
+            reports,
+        }))
     }
 }
 
@@ -177,6 +181,9 @@ struct GrpcLink {
     lanes: [Arc<Lane>; LANES_MAX],
     /// The number of lanes in use, counted from the start of `lanes`.
     active_lanes: AtomicUsize,
+    /// Carries the values of copies. Nothing overtakes the bytes that a connection has buffered, but TCP shares the
+    /// network among connections.
+    bulk_lane: Arc<Lane>,
     reports: Arc<LinkReports>,
 }
 
@@ -201,19 +208,37 @@ impl GrpcLink {
         &self.lanes[active_lanes]
     }
 
-    /// Queues a request and waits for the response. Dropping the future cancels the request.
-    async fn send_request<T>(
-        &self,
-        deadline: Instant,
-        make_request: impl FnOnce(oneshot::Sender<Result<T, PeerError>>) -> RequestKind + Send,
-    ) -> Result<T, PeerError> {
-        let (sender, receiver) = oneshot::channel();
-        let lane = self.pick_lane();
-        let mut cancel_guard = CancelGuard { lane, id: lane.push(make_request(sender), deadline) };
-        let response = receiver.await;
-        cancel_guard.id = None;
-        response.unwrap_or_else(|_| Err(PeerError::interrupted("the link was closed")))
+    /// Returns the bulk lane if it can connect. A draining peer closes its port, but still serves the lanes that are open.
+    async fn pick_bulk_lane(&self) -> &Arc<Lane> {
+        let lane = &self.bulk_lane;
+        let is_up = lane.is_up() || ping(lane, Instant::now() + BULK_CONNECT_WAIT).await.is_ok();
+        if is_up { lane } else { self.pick_lane() }
     }
+}
+
+fn is_bulk(op: &Op) -> bool {
+    match op {
+        Op::FetchCopy(_) => true,
+        Op::UpdateCopy(update) => update.page.as_ref().is_some_and(|page| page.entries.len() >= BULK_UPDATE_LEN_MIN),
+        _ => false,
+    }
+}
+
+async fn ping(lane: &Arc<Lane>, deadline: Instant) -> Result<(), PeerError> {
+    send_request(lane, deadline, |sender| RequestKind::Ping(Some(sender))).await
+}
+
+/// Queues a request and waits for the response. Dropping the future cancels the request.
+async fn send_request<T>(
+    lane: &Arc<Lane>,
+    deadline: Instant,
+    make_request: impl FnOnce(oneshot::Sender<Result<T, PeerError>>) -> RequestKind + Send,
+) -> Result<T, PeerError> {
+    let (sender, receiver) = oneshot::channel();
+    let mut cancel_guard = CancelGuard { lane, id: lane.push(make_request(sender), deadline) };
+    let response = receiver.await;
+    cancel_guard.id = None;
+    response.unwrap_or_else(|_| Err(PeerError::interrupted("the link was closed")))
 }
 
 impl Drop for GrpcLink {
@@ -221,6 +246,7 @@ impl Drop for GrpcLink {
         for lane in &self.lanes {
             lane.close();
         }
+        self.bulk_lane.close();
     }
 }
 
@@ -243,6 +269,10 @@ impl PeerClient for GrpcLink {
         self.pick_lane().push_get(requester);
     }
 
+    fn send_bulk_get(self: Arc<Self>, requester: Box<dyn Requester>) -> BoxFuture<'static, ()> {
+        Box::pin(async move { self.pick_bulk_lane().await.push_get(requester) })
+    }
+
     fn write(&self, request: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, PeerError>> {
         let deadline = request.deadline;
         if frame_builder::write_len(&request) > REQUEST_LEN_MAX {
@@ -252,7 +282,7 @@ impl PeerClient for GrpcLink {
         }
         let has_many_tags = matches!(&request.op, WriteOp::Put { value, .. } if tags::has_many(value));
         let write = Box::new(TracedWrite::in_current_trace(request));
-        let written = self.send_request(deadline, |sender| RequestKind::Write(Some(write), sender));
+        let written = send_request(self.pick_lane(), deadline, |sender| RequestKind::Write(Some(write), sender));
         if has_many_tags {
             Box::pin(async { written.await.map_err(tags::explain_rejected_put) })
         } else {
@@ -262,13 +292,32 @@ impl PeerClient for GrpcLink {
 
     /// The sender's name and incarnation are not transmitted, because the peer knows them from the handshake.
     fn control(&self, request: ControlMessage, deadline: Instant) -> BoxFuture<'_, Result<ControlReply, PeerError>> {
-        let send =
-            move |encoded| self.send_request(deadline, |sender| RequestKind::Control(Some(Box::new(encoded)), sender));
+        let send = move |encoded: ControlRequest| {
+            let encoded = Box::new(encoded);
+            async move {
+                let lane = if is_bulk(&encoded.op) { Box::pin(self.pick_bulk_lane()).await } else { self.pick_lane() };
+                send_request(lane, deadline, |sender| RequestKind::Control(Some(encoded), sender)).await
+            }
+        };
         Box::pin(async move { control::call(request.call, &send).await })
     }
 
+    /// The answer may wait behind large values, so bytes that arrive in the second half of the wait count too. Earlier
+    /// ones may be the last that a dead peer has sent.
     fn probe(&self, deadline: Instant) -> BoxFuture<'_, Result<(), PeerError>> {
-        Box::pin(self.send_request(deadline, |sender| RequestKind::Ping(Some(sender))))
+        Box::pin(async move {
+            let lane = self.pick_lane();
+            let mut pong = pin!(ping(lane, deadline));
+            let first_half = deadline.saturating_duration_since(Instant::now()) / 2;
+            if let Ok(result) = timeout(first_half, &mut pong).await {
+                return result;
+            }
+            let received = lane.received.total();
+            match pong.await {
+                Err(PeerError::TimedOut) if lane.is_up() && lane.received.total() != received => Ok(()),
+                result => result,
+            }
+        })
     }
 
     fn status(&self) -> Option<watch::Receiver<LinkStatus>> {

@@ -17,4 +17,6 @@ mod protocol_versions;
 mod recorded;
 mod sizes;
 mod slots;
+#[cfg(feature = "simulation")]
+mod slow_links;
 mod views;

@@ -18,7 +18,7 @@ use super::{
     CopyParts,
     contents::take_from,
     outbox::{ChangedKey, CopyCause},
-    page::{PAGE_TIMEOUT, PageWriter, page_timeout},
+    page::{PAGE_TIMEOUT, PageWriter},
 };
 use crate::{
     Key,
@@ -403,6 +403,7 @@ impl CopyStream {
         if ends_fill {
             self.in_flight = Some(MessageInFlight::LastOfFill);
         }
+        let timeout = writer.timeout();
         let update = CopyUpdate {
             label: self.label,
             number: self.number,
@@ -418,7 +419,7 @@ impl CopyStream {
         };
         self.round.sent_pages = if has_more { self.round.sent_pages + 1 } else { 0 };
         parts.pinned.pin(self.label.id, writer.pinned);
-        (BackupOp::Update(update), page_timeout(writer.large_len))
+        (BackupOp::Update(update), timeout)
     }
 
     /// Reads the keys of all joint commits and waiting writes, and about half a page of others.

@@ -4,6 +4,7 @@
 //! backpressure: if a peer stops reading responses, the node stops reading its requests. Requests that can be served
 //! immediately are answered in the same poll. Requests that must wait run in separate tasks.
 
+mod backlog;
 mod closing;
 mod controls;
 mod get_batch;
@@ -32,20 +33,24 @@ use larder_core::{
 };
 use tokio::{
     task::{JoinSet, yield_now},
-    time::{Instant, timeout_at},
+    time::timeout_at,
 };
 use tonic::{Code, Status, Streaming};
 
 pub use self::closing::UnfinishedWork;
 pub(crate) use self::closing::{Closing, ShutdownRefusal};
 use self::{
+    backlog::{LoadedResponse, large_len},
     get_batch::{GetBatch, IncomingGet},
     inline_edits::InlineEdits,
     partial_writes::PartialWrites,
     response_budget::{ResponseBudget, ResponseReservation, response_len},
     response_buffer::{BufferFull, ResponseBuffer},
 };
-use super::transit::FrameArrival;
+use super::{
+    progress::{ReceivedBytes, UploadAcks},
+    transit::FrameArrival,
+};
 use crate::grpc::{
     limits,
     link::traced_write::TracedWrite,
@@ -74,6 +79,7 @@ pub(crate) struct Exchange {
     requester: (Arc<str>, u32),
     requester_keeps_many_tags: bool,
     frames: Streaming<RawFrame>,
+    acks: UploadAcks,
     /// A frame with an unknown view, its arrival time, and the membership refresh that it waits for. Later frames wait
     /// behind it.
     blocked_frame: Option<(Frame, FrameArrival, BoxFuture<'static, ()>)>,
@@ -87,6 +93,8 @@ pub(crate) struct Exchange {
     /// Gets whose responses did not fit in the buffer, with the size of each value. The values are dropped to bound
     /// memory, because one frame can request a thousand of them. The gets run again when there is space.
     postponed: VecDeque<(IncomingGet, usize)>,
+    /// Large results of tasks that wait for space in the buffer. `task_budget` bounds them.
+    loaded: VecDeque<LoadedResponse>,
     inline_edits: InlineEdits,
     closing: Closing,
     is_finished: bool,
@@ -115,6 +123,7 @@ impl Exchange {
         identity: Arc<NodeIdentity>,
         requester: &Hello,
         frames: Streaming<RawFrame>,
+        received: ReceivedBytes,
         closing: Closing,
         stream: StreamGuard,
     ) -> Self {
@@ -126,6 +135,7 @@ impl Exchange {
             requester: (requester.name.as_str().into(), requester.incarnation),
             requester_keeps_many_tags: requester.keeps_many_tags,
             frames,
+            acks: UploadAcks::new(received),
             blocked_frame: None,
             group_names: Vec::new(),
             tasks: JoinSet::new(),
@@ -133,6 +143,7 @@ impl Exchange {
             partial: PartialWrites::default(),
             responses: ResponseBuffer::default(),
             postponed: VecDeque::new(),
+            loaded: VecDeque::new(),
             inline_edits: InlineEdits::new(),
             closing,
             is_finished: false,
@@ -327,7 +338,15 @@ impl Exchange {
             traces.resize(requests.len(), None);
             self.service.clone().serve_traced_batch(requests.into_iter().zip(traces).collect())
         };
+        let are_values_waiting = self.are_values_waiting();
         for (incoming, reply) in retained.into_iter().zip(replies) {
+            if are_values_waiting
+                && let ServeResult::Now(response) = &reply
+                && let Some(len) = large_len(response)
+            {
+                self.postpone(incoming, len);
+                continue;
+            }
             match reply {
                 ServeResult::Now(response) => self.respond_to_get(incoming, response),
                 ServeResult::Later(response) => self.spawn_get(incoming, response, None),
@@ -365,34 +384,6 @@ impl Exchange {
         });
     }
 
-    /// Retries postponed gets until one completes immediately. Returns `false` if the oldest one still does not fit in
-    /// the response buffer.
-    fn retry_postponed(&mut self) -> bool {
-        while let Some((incoming, len)) = self.postponed.front() {
-            // The requester has already timed out.
-            if incoming.request.deadline <= Instant::now() {
-                self.postponed.pop_front();
-                continue;
-            }
-            if !self.responses.has_room(*len) {
-                return false;
-            }
-            // Reserve first, so that a value that has to be reloaded is not dropped again. If the budget is exhausted,
-            // the tasks that hold it wake the exchange when they finish.
-            let Some(reservation) = self.task_budget.try_reserve(*len) else { return true };
-            let Some((incoming, _)) = self.postponed.pop_front() else { return true };
-            match self.service.clone().serve_batch(vec![incoming.request.clone()]).pop() {
-                Some(ServeResult::Later(response)) => self.spawn_get(incoming, response, Some(reservation)),
-                Some(ServeResult::Now(response)) => {
-                    self.respond_to_get(incoming, response);
-                    return true;
-                }
-                None => {}
-            }
-        }
-        true
-    }
-
     fn admit_task(&mut self, id: u64) -> bool {
         let has_room = self.tasks.len() + self.postponed.len() < limits::TASKS_MAX;
         if !has_room {
@@ -403,7 +394,12 @@ impl Exchange {
 
     fn complete_request(&mut self, completion: TaskOutput) {
         match completion.result {
-            Some(RequestResult::Get(response, incoming, _taken)) => self.respond_to_get(incoming, response),
+            Some(RequestResult::Get(response, incoming, reservation)) => match large_len(&response) {
+                Some(len) => {
+                    self.loaded.push_back(LoadedResponse { incoming, response, len, _reservation: reservation })
+                }
+                None => self.respond_to_get(incoming, response),
+            },
             Some(RequestResult::OverBudget(incoming, len)) => self.postpone(incoming, len),
             Some(RequestResult::Control(Ok((outcome, taken))))
                 if taken.is_none() || self.responses.has_room(outcome.encoded_len()) =>
@@ -424,14 +420,6 @@ impl Exchange {
         }
         if let Err(BufferFull(len)) = self.responses.push_get(incoming.id, response, incoming.value_len_max) {
             self.postpone(incoming, len);
-        }
-    }
-
-    fn postpone(&mut self, mut incoming: IncomingGet, len: usize) {
-        if self.admit_task(incoming.id) {
-            // Copy the key so that the queue does not keep the whole frame in memory.
-            incoming.request.key = incoming.request.key.detached();
-            self.postponed.push_back((incoming, len));
         }
     }
 
@@ -478,7 +466,7 @@ impl Exchange {
     }
 
     fn is_idle(&self) -> bool {
-        self.tasks.is_empty() && self.postponed.is_empty()
+        self.tasks.is_empty() && self.postponed.is_empty() && self.loaded.is_empty()
     }
 
     /// Returns whether the node is shutting down and has nothing left to finish.
@@ -486,14 +474,9 @@ impl Exchange {
         self.closing.is_done() && self.is_idle()
     }
 
-    /// Returns whether so many responses are queued that reading should pause.
-    fn is_backlogged(&self) -> bool {
-        self.responses.count() >= limits::READY_COUNT || self.responses.len() >= limits::READY_LEN
-    }
-
     /// Moves the results of finished tasks into the response buffer while it has space.
     fn collect_finished_tasks(&mut self, cx: &mut Context<'_>) {
-        while self.responses.len() < limits::READY_LEN
+        while (self.responses.len() < limits::READY_LEN || !self.responses.has_small_backlog())
             && let Poll::Ready(Some(completion)) = self.tasks.poll_join_next(cx)
         {
             match completion {
@@ -501,6 +484,7 @@ impl Exchange {
                 Err(error) => tracing::error!(%error, "a task serving a peer request failed"),
             }
         }
+        self.buffer_loaded();
     }
 
     /// Returns the next bytes to send, or `None` when the exchange has ended.
@@ -513,10 +497,12 @@ impl Exchange {
         // Give finished tasks, postponed gets and new requests a share of every poll, so that a busy source cannot
         // starve the others.
         if !self.is_backlogged() {
+            let needs_values = self.responses.len() < limits::READY_LEN;
             self.collect_finished_tasks(cx);
-            if self.retry_postponed() {
-                read = self.read_frames(cx);
+            if needs_values {
+                self.retry_postponed();
             }
+            read = self.read_frames(cx);
         }
         match read {
             Ok(ReadProgress::CaughtUp | ReadProgress::Paused) => {}
@@ -531,6 +517,9 @@ impl Exchange {
         if let Some((frame, tail)) = self.responses.next_frame(&self.identity) {
             self.tail = tail;
             return Poll::Ready(Some(Ok(frame)));
+        }
+        if self.acks.take_due() {
+            return Poll::Ready(Some(Ok(fast_path::write_frame(&convert::empty_frame(&self.identity)))));
         }
         if self.closing.has_begun() {
             self.closing.advance(cx, self.is_idle());

@@ -29,6 +29,18 @@ const BUFFER_LEN_MIN: usize = 1024;
 /// The responses and chunks that are waiting to be sent on one connection.
 #[derive(Default)]
 pub(super) struct ResponseBuffer {
+    small: FrameQueue,
+    /// The responses whose values are large, but not chunked. The two queues take turns.
+    large: FrameQueue,
+    was_last_large: bool,
+    /// The number of unsent bytes in chunked values.
+    chunked_len: usize,
+    chunks: ChunkSender,
+}
+
+/// Encoded responses that are sent in order.
+#[derive(Default)]
+struct FrameQueue {
     /// Full frames, oldest first.
     full: VecDeque<BufferedFrame>,
     /// The frame that receives the next response. Its bytes are in `buffer`.
@@ -39,9 +51,6 @@ pub(super) struct ResponseBuffer {
     count: usize,
     /// The total size of the full frames.
     full_len: usize,
-    /// The number of unsent bytes in chunked values.
-    chunked_len: usize,
-    chunks: ChunkSender,
 }
 
 /// A response frame that has not been sent yet.
@@ -61,18 +70,24 @@ pub(super) struct BufferFull(pub(super) usize);
 impl ResponseBuffer {
     /// Returns the number of buffered responses.
     pub(super) fn count(&self) -> usize {
-        self.count
+        self.small.count + self.large.count
     }
 
     /// Returns the number of buffered bytes, including chunked values.
     pub(super) fn len(&self) -> usize {
-        self.full_len + self.buffer.len() + self.chunked_len
+        self.small.len() + self.large.len() + self.chunked_len
     }
 
-    /// Returns whether a value of `len` bytes fits. The small open frame is not counted, so that a value of the maximum
+    /// Returns whether a new small response would wait behind a whole frame of others.
+    pub(super) fn has_small_backlog(&self) -> bool {
+        self.small.full_len > 0
+    }
+
+    /// Returns whether a value of `len` bytes fits. The open frames are not counted, so that a value of the maximum
     /// size fits in an otherwise empty buffer.
     pub(super) fn has_room(&self, len: usize) -> bool {
-        self.full_len + self.chunked_len + len <= limits::READY_LEN_MAX
+        let fits_reserve = len <= limits::SMALL_VALUE_LEN_MAX && self.small.full_len < limits::SMALL_RESERVE_LEN;
+        fits_reserve || self.small.full_len + self.large.full_len + self.chunked_len + len <= limits::READY_LEN_MAX
     }
 
     /// Adds the response to a get, or fails if it does not fit yet.
@@ -115,6 +130,7 @@ impl ResponseBuffer {
             found.ttl_left_ms = ttl_left.map(convert::millis_ceil);
         }
         let (tags, mut is_chunked) = (value.as_ref().map(tags::encode), false);
+        let mut queue = &mut self.small;
         if let Some(value) = &value {
             found.content_type = value.content_type().unwrap_or_default();
             found.tags = tags.as_deref().unwrap_or_default();
@@ -125,62 +141,36 @@ impl ResponseBuffer {
                 found.chunked_len = value.len() as u64;
             } else {
                 found.value = Some(value);
+                if value.len() > limits::SMALL_VALUE_LEN_MAX {
+                    queue = &mut self.large;
+                }
             }
         }
-        let start = self.begin_response();
-        fast_path::write_found(&mut self.buffer, id, &found);
-        self.finish_response(id, start, value.filter(|_| is_chunked).map(Value::into_bytes));
+        let start = queue.begin_response();
+        fast_path::write_found(&mut queue.buffer, id, &found);
+        if queue.check_response(id, start)
+            && is_chunked
+            && let Some(value) = value
+        {
+            self.chunked_len += value.len();
+            queue.open.large_values.push((id, value.into_bytes()));
+        }
+        queue.finish_response();
     }
 
     /// Adds a response without checking for space. Call [`has_room`](Self::has_room) first if it may be large.
     pub(super) fn push(&mut self, id: u64, outcome: Outcome) {
-        let start = self.begin_response();
-        fast_path::write_response(&mut self.buffer, &Answer { id, outcome: Some(outcome) });
-        self.finish_response(id, start, None);
-    }
-
-    /// Opens a frame if necessary, and returns the offset of the next response.
-    fn begin_response(&mut self) -> usize {
-        if self.buffer.is_empty() {
-            self.buffer.reserve(self.last_len.max(BUFFER_LEN_MIN));
-            self.buffer.put_slice(&[0; fast_path::HEADER_LEN]);
-        }
-        self.buffer.len()
-    }
-
-    /// Accounts for the response encoded at `start` and for its chunked value, if any. Closes the frame if it is full.
-    fn finish_response(&mut self, id: u64, start: usize, large_value: Option<Bytes>) {
-        if self.buffer.len() - start > limits::ANSWER_LEN_MAX {
-            // An oversized frame would make the peer close the connection, failing all its other requests.
-            self.buffer.truncate(start);
-            fast_path::write_response(
-                &mut self.buffer,
-                &Answer { id, outcome: Some(convert::encode_error(&metadata_too_large())) },
-            );
-        } else if let Some(value) = large_value {
-            self.chunked_len += value.len();
-            self.open.large_values.push((id, value));
-        }
-        self.count += 1;
-        self.open.count += 1;
-        if self.open.count >= limits::FRAME_COUNT_MAX || self.buffer.len() >= limits::FRAME_LEN {
-            let message = self.buffer.split();
-            self.full_len += message.len();
-            self.full.push_back(BufferedFrame { message, ..mem::take(&mut self.open) });
-        }
+        let start = self.small.begin_response();
+        fast_path::write_response(&mut self.small.buffer, &Answer { id, outcome: Some(outcome) });
+        self.small.check_response(id, start);
+        self.small.finish_response();
     }
 
     /// Returns the next frame in two parts: the encoded message, and trailing chunk data that is sent without copying.
     pub(super) fn next_frame(&mut self, identity: &NodeIdentity) -> Option<(Bytes, Bytes)> {
-        let mut frame = match self.full.pop_front() {
-            Some(frame) => {
-                self.full_len -= frame.message.len();
-                frame
-            }
-            None => BufferedFrame { message: self.buffer.split(), ..mem::take(&mut self.open) },
-        };
-        self.last_len = frame.message.len();
-        self.count -= frame.count;
+        let is_large_due = self.large.count > 0 && (self.small.count == 0 || !self.was_last_large);
+        self.was_last_large = is_large_due;
+        let mut frame = if is_large_due { self.large.pop() } else { self.small.pop() };
         for (id, value) in frame.large_values {
             self.chunks.send(id, value);
         }
@@ -203,6 +193,60 @@ impl ResponseBuffer {
             identity.moment().as_nanos(),
         );
         Some((frame.message.freeze(), data))
+    }
+}
+
+impl FrameQueue {
+    fn len(&self) -> usize {
+        self.full_len + self.buffer.len()
+    }
+
+    /// Opens a frame if necessary, and returns the offset of the next response.
+    fn begin_response(&mut self) -> usize {
+        if self.buffer.is_empty() {
+            self.buffer.reserve(self.last_len.max(BUFFER_LEN_MIN));
+            self.buffer.put_slice(&[0; fast_path::HEADER_LEN]);
+        }
+        self.buffer.len()
+    }
+
+    /// Returns whether the response encoded at `start` fits in a frame, and replaces it with an error if not. An oversized
+    /// frame would make the peer close the connection, failing all its other requests.
+    #[inline]
+    fn check_response(&mut self, id: u64, start: usize) -> bool {
+        let fits = self.buffer.len() - start <= limits::ANSWER_LEN_MAX;
+        if !fits {
+            self.buffer.truncate(start);
+            let outcome = Some(convert::encode_error(&metadata_too_large()));
+            fast_path::write_response(&mut self.buffer, &Answer { id, outcome });
+        }
+        fits
+    }
+
+    /// Counts a response, and closes the frame if it is full.
+    #[inline]
+    fn finish_response(&mut self) {
+        self.count += 1;
+        self.open.count += 1;
+        if self.open.count >= limits::FRAME_COUNT_MAX || self.buffer.len() >= limits::FRAME_LEN {
+            let message = self.buffer.split();
+            self.full_len += message.len();
+            self.full.push_back(BufferedFrame { message, ..mem::take(&mut self.open) });
+        }
+    }
+
+    /// Removes the oldest frame, which is empty if there are no responses.
+    fn pop(&mut self) -> BufferedFrame {
+        let frame = match self.full.pop_front() {
+            Some(frame) => {
+                self.full_len -= frame.message.len();
+                frame
+            }
+            None => BufferedFrame { message: self.buffer.split(), ..mem::take(&mut self.open) },
+        };
+        self.last_len = frame.message.len();
+        self.count -= frame.count;
+        frame
     }
 }
 
@@ -316,7 +360,7 @@ mod tests {
         assert!((0..3).all(|id| responses.push_get(id, found(large_value.clone()), large_value.len()).is_ok()));
         let frames: Vec<Frame> = std::iter::from_fn(|| responses.next_frame(&identity)).map(decode_frame).collect();
         let lens: Vec<usize> = frames.iter().map(|frame| frame.answers.len()).collect();
-        assert_eq!(lens, [limits::FRAME_COUNT_MAX, limits::FRAME_COUNT_MAX, 3, 1]);
+        assert_eq!(lens, [2, limits::FRAME_COUNT_MAX, 1, limits::FRAME_COUNT_MAX, 1], "large and small take turns");
         let values =
             frames.into_iter().flat_map(|frame| frame.answers).map(|response| value_of(response.outcome).unwrap());
         assert_eq!(values.map(|value| value.len()).sum::<usize>(), count + 3 * large_value.len());

@@ -73,7 +73,8 @@ impl Lane {
         let hello = convert::hello_frame(&self.identity).encode_to_vec().into();
         let (lane, task, buffer) = (self.clone(), executor.clone(), BytesMut::new());
         let outgoing = FrameStream { lane, task, generation, hello: Some(hello), buffer, was_idle: false };
-        let mut connection = dial(&self.member.address, &self.uri, &self.security, executor, outgoing).await?;
+        let mut connection =
+            dial(&self.member.address, &self.uri, &self.security, executor, outgoing, self.received.clone()).await?;
         let (version, responder_time) = connection.receive_hello(&self.identity, &self.member).await?;
         *self.reports.protocol_version.lock() = Some(version);
         self.responder_clock.reset();
@@ -88,6 +89,7 @@ impl Lane {
         self.resume_sending_if(true);
         let (mut has_received, mut quiet_ticks, mut dispatched) = (false, 0, 0);
         let mut idle_time = Duration::ZERO;
+        let mut received_at_last_tick = self.received.total();
         let mut tick = std::pin::pin!(sleep_until(Instant::now() + limits::TICK_IDLE));
         loop {
             tokio::select! {
@@ -106,6 +108,11 @@ impl Lane {
                     return Disconnect::Broken { cause: LinkFailure::new(reason), has_received };
                 }
                 () = &mut tick => {
+                    // On a slow link, one frame can take longer than a peer may be silent.
+                    if self.received.total() != received_at_last_tick {
+                        received_at_last_tick = self.received.total();
+                        quiet_ticks = 0;
+                    }
                     let has_pending = self.load.load(Ordering::Relaxed) > 0;
                     quiet_ticks = if has_pending { quiet_ticks + 1 } else { 0 };
                     idle_time += if has_pending { Duration::ZERO } else { limits::TICK_IDLE };

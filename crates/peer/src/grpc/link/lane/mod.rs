@@ -47,7 +47,7 @@ use self::{
     inbox::{Inbox, LanePhase, Wakeups},
     pending::{Completion, LinkFailure, PendingRequest, PendingRequests, RequestKind},
 };
-use super::transit::ResponderClock;
+use super::{progress::ReceivedBytes, transit::ResponderClock};
 use crate::{
     grpc::{
         limits,
@@ -83,6 +83,7 @@ pub(super) struct Lane {
     security: Security,
     reports: Arc<LinkReports>,
     responder_clock: ResponderClock,
+    pub(super) received: ReceivedBytes,
     table: Mutex<LaneTable>,
     inbox: Mutex<Inbox>,
     /// Notified when the sweeper must run earlier than scheduled.
@@ -155,6 +156,7 @@ impl Lane {
             security,
             reports,
             responder_clock: ResponderClock::default(),
+            received: ReceivedBytes::default(),
             table: Mutex::new(LaneTable {
                 pending: PendingRequests::default(),
                 arrived: Vec::new(),
@@ -179,6 +181,10 @@ impl Lane {
     /// Returns the number of pending requests, or `usize::MAX` if the lane is down.
     pub(super) fn load(&self) -> usize {
         if self.is_down.load(Ordering::Relaxed) { usize::MAX } else { self.load.load(Ordering::Relaxed) }
+    }
+
+    pub(super) fn is_up(&self) -> bool {
+        matches!(self.inbox.lock().phase, LanePhase::Up)
     }
 
     /// Queues a get. If the lane rejects it, the requester receives the error immediately.
