@@ -18,7 +18,7 @@ use super::{
     keeps_no_copies,
     ledger::{CopyStage, HeldCopy},
     mismatch_error,
-    page::{PAGE_TIMEOUT, TRANSFER_TIMEOUT, fetch_large, read_large, store_entry},
+    page::{PAGE_TIMEOUT, fetch_large, read_large, store_entry},
     restore::{CopyWait, RETURN_WAIT, UsableCopy, find_copies, find_substitutes},
 };
 use crate::{
@@ -42,6 +42,9 @@ const READ_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a fill goes on without any page while its backup is still a member. A congested link can stall for seconds,
 /// although the copy behind it is intact.
 const LISTED_BACKUP_WAIT: Duration = Duration::from_secs(600);
+
+/// Quick repeats would add to the congestion, so the timeout of a page doubles after each failure, up to this limit.
+const SLOW_PAGE_TIMEOUT_MAX: Duration = Duration::from_secs(32);
 
 /// How the values of an arrival are counted.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -235,6 +238,7 @@ impl CopyParts {
         let names = source.backups.iter().map(|backup| &backup.name);
         let mut cursors: Vec<_> = names.map(|backup| CopyCursor { backup, position: 0 }).collect();
         let mut stored = 0;
+        let mut timeout = PAGE_TIMEOUT;
         let mut advanced_at = Instant::now();
         let mut wait = CopyWait::new(self, id);
         // Without a quorum, a backup that is cut off serves the slots itself, and the two sides merge later (M1).
@@ -251,7 +255,7 @@ impl CopyParts {
                 wait.back_off().await;
                 continue;
             };
-            match self.fetch_page(backup, source.label, slots, position).await {
+            match self.fetch_page(backup, source.label, slots, position, timeout).await {
                 // The backup is still moving the values to its store of copies.
                 Ok((_, Some(next))) if next == position => {
                     wait.note_progress();
@@ -267,6 +271,7 @@ impl CopyParts {
                 }
                 Err(error) if self.may_be_slow(backup, &error) && advanced_at.elapsed() < LISTED_BACKUP_WAIT => {
                     tracing::debug!(backup = %Excerpt(backup), %error, "a page of a copy is late");
+                    timeout = SLOW_PAGE_TIMEOUT_MAX.min(2 * timeout);
                     cursors.rotate_left(1);
                     wait.note_progress();
                     sleep(RETRY_BACKOFF).await;
@@ -315,9 +320,10 @@ impl CopyParts {
         label: CopyLabel,
         slots: SlotSet,
         position: u32,
+        timeout: Duration,
     ) -> Result<(Vec<PushedEntry>, Option<u32>), PeerError> {
         if *backup != **self.cluster.name() {
-            return self.request_page(backup, label, BackupOp::Fetch { label, slots, position }).await;
+            return self.request_page(backup, label, BackupOp::Fetch { label, slots, position }, timeout).await;
         }
         let (CopyPage { mut entries, large, .. }, next) =
             self.backup.page(label, &slots, position).map_err(PeerError::Remote)?;
@@ -339,9 +345,9 @@ impl CopyParts {
         backup: &str,
         label: CopyLabel,
         op: BackupOp,
+        timeout: Duration,
     ) -> Result<(Vec<PushedEntry>, Option<u32>), PeerError> {
-        let reply = self.call(backup, op, TRANSFER_TIMEOUT).await?;
-        let BackupReply::Page(CopyPage { mut entries, large, .. }, next) = reply else {
+        let BackupReply::Page(CopyPage { mut entries, large, .. }, next) = self.call(backup, op, timeout).await? else {
             return Err(mismatch_error());
         };
         let mut large = fetch_large(&self.cache, self.link_to_backup(backup)?, label.id, large);

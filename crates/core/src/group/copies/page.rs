@@ -24,12 +24,12 @@ use crate::{
     store::{EvictionRank, Hit, Inserted, MemoryStore, Meta, Provenance, Tier},
 };
 
-/// The time for a request that moves few bytes.
+/// The time for a request that moves few bytes, and for the first attempt to fetch a page.
 pub(super) const PAGE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The time for a request that moves many bytes. The link ends the wait as soon as the peer falls silent, and until then
+/// The time for a large value or a large update. The link ends the wait as soon as the peer falls silent, and until then
 /// a repeat would only add to the congestion.
-pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A page with this many bytes of keys and values gets [`TRANSFER_TIMEOUT`].
 const TRANSFER_LEN_MIN: usize = 16 << 10;

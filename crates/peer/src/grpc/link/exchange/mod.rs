@@ -396,7 +396,7 @@ impl Exchange {
         match completion.result {
             Some(RequestResult::Get(response, incoming, reservation)) => match large_len(&response) {
                 Some(len) => {
-                    self.loaded.push_back(LoadedResponse { incoming, response, len, _reservation: reservation })
+                    self.loaded.push_back(LoadedResponse { incoming, response, len, _reservation: reservation });
                 }
                 None => self.respond_to_get(incoming, response),
             },
