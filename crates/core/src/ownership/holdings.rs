@@ -27,7 +27,7 @@ impl SlotStates {
         !self.active().is_disjoint(slots)
     }
 
-    pub(super) fn held_or_claimed(&self) -> SlotSet {
+    pub(crate) fn held_or_claimed(&self) -> SlotSet {
         self.held.union(&self.claims.union_where(|_| true))
     }
 

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::{
-    CopyParts, keeps_no_copies, page::PAGE_TIMEOUT, planner::CopyPlanner, previous_release, stream::CopyStream,
+    CopyParts, keeps_no_copies, page::PAGE_TIMEOUT, planner::CopyPlanner, previous_release,
+    restore::collect_late_reply, stream::CopyStream,
 };
 use crate::message::{AnnouncedLabel, BackupOp, CopyReceipt, LabelStage, PeerError};
 
@@ -76,6 +77,7 @@ pub(super) fn has_untold_member(planner: &CopyPlanner) -> bool {
 
 impl LabelNews {
     pub(super) async fn send(&self, parts: &CopyParts) -> Result<CopyReceipt, PeerError> {
+        collect_late_reply(parts, &self.to).await?;
         if !previous_release::is_run_by(parts, &self.to) {
             let result = parts.call_for_receipt(&self.to, BackupOp::Announce(self.labels.clone()), PAGE_TIMEOUT).await;
             // A peer's version is unknown until its first reply.

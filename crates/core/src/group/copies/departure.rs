@@ -37,6 +37,22 @@ impl GroupCopies {
         self.0.contents.release(slots, self.0.cache.now());
     }
 
+    /// Has the values of those `slots` sealed that no release is going to hand over:
+    ///
+    /// 1. A view gives a slot to a node that dies before it has claimed the slot.
+    /// 2. The slot returns with its values, and this node claims it from the dead node.
+    /// 3. The slot moves on. This node does not hold it, so it can only redirect the next owner's claim.
+    pub(super) fn release_stranded(&self, slots: &SlotSet) {
+        let CopyParts { cluster, ownership, contents, .. } = &*self.0;
+        // Under this lock, no release is halfway done.
+        let _transfer = ownership.transfer.lock();
+        let unreleased = slots.intersection(&contents.complete()).difference(&contents.released());
+        let stranded = unreleased.difference(&ownership.slots().held_or_claimed());
+        if !stranded.is_empty() {
+            contents.release(&stranded, cluster.in_touch_at().unwrap_or_else(|| cluster.now()));
+        }
+    }
+
     /// Saves what a later owner may need of `slots`, which are about to be purged from the group's store. Returns the
     /// slots that were complete and that no peer had claimed.
     ///

@@ -1,5 +1,7 @@
 //! [`SlotHistory`]: how this node got each slot's values, and what became of them.
 
+use std::{collections::BTreeMap, sync::Arc};
+
 use super::contents::take_from;
 use crate::{
     Version,
@@ -21,6 +23,8 @@ pub(super) struct SlotHistory {
     pub(super) sealed: SlotSet,
     /// The slots for which this node has ever reported a loss.
     pub(super) lost: SlotSet,
+    /// The slots that have started empty for lack of any label, by the members that did not reply to the search.
+    pub(super) unanswered: BTreeMap<Arc<str>, SlotSet>,
     /// The slots whose values were purged without a release, and have not come back from anywhere.
     dropped: SlotSet,
 }
@@ -33,6 +37,21 @@ impl SlotHistory {
         self.restored.assign(slots, None);
         self.opened.assign(slots, None);
         self.begun.assign(slots, None);
+        self.forget_unanswered(slots);
+    }
+
+    pub(super) fn note_unanswered(&mut self, member: &Arc<str>, slots: &SlotSet) {
+        if !slots.is_empty() {
+            let unanswered = self.unanswered.entry(member.clone()).or_default();
+            *unanswered = unanswered.union(slots);
+        }
+    }
+
+    pub(super) fn forget_unanswered(&mut self, slots: &SlotSet) {
+        self.unanswered.retain(|_, unanswered| {
+            take_from(unanswered, slots);
+            !unanswered.is_empty()
+        });
     }
 
     pub(super) fn note_begun(&mut self, slots: &SlotSet, term: Version) {

@@ -232,6 +232,7 @@ impl GroupCopies {
             BackupOp::Update(update) => BackupReply::Receipt(backup.update(sender, update).await?),
             BackupOp::Find { term, slots } => {
                 cluster.identity().observe(term.reading())?;
+                self.release_stranded(&slots);
                 // In this order, a slot that is just being sealed is either pending or offered.
                 let pending = contents.released().intersection(&slots);
                 let complete = contents.complete().intersection(&slots);

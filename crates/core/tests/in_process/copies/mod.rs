@@ -175,6 +175,27 @@ async fn member_of_a_static_list_gets_its_values_back_when_it_restarts() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn loss_that_only_a_silent_member_knows_of_is_reported_when_it_answers() {
+    let mut cluster = start(3).await;
+    cluster.put_all(0, "v").await;
+    cluster.wait_for_copies(0..3).await;
+    cluster.network.hold("n2");
+    cluster.crash(0);
+    cluster.crash(1);
+    for index in 0..2 {
+        let node = cluster.restart(index, members(&names(3)));
+        (cluster.groups[index], cluster.nodes[index]) = (open(&node).unwrap(), node.clone());
+    }
+    sleep(FAILOVER_TIME).await;
+    cluster.network.release("n2");
+    sleep(FAILOVER_TIME).await;
+
+    let view = cluster.nodes[0].view();
+    let owned = Slot::all().filter(|slot| view.is_mine(*slot, &[]));
+    assert_eq!(cluster.copies(0).lost_slots, owned.count() as u64);
+}
+
+#[tokio::test(start_paused = true)]
 async fn write_is_indeterminate_while_the_only_other_member_is_silent() {
     let cluster = start(2).await;
     let key = cluster.key_owned_by(0);

@@ -285,3 +285,22 @@ async fn fill_goes_on_from_the_returned_owner_if_its_backup_crashes() {
     }
     assert_eq!(it.lost_slots(0..4), 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn values_that_no_release_has_handed_over_are_found_on_their_last_owner() {
+    let mut it = QuorumCluster::start_empty(&[""; 5], Some(4)).await;
+    it.cluster.put_all(0, "old").await;
+    // Slots go to a joiner that never claims them, and their backup is lost.
+    it.crash(&[3, 4]);
+    it.members[4].state = MemberState::Serving;
+    it.cluster.change_views(&[0, 1, 2], &it.listed(&[0, 1, 2, 3, 4]));
+    sleep(Duration::from_secs(3)).await;
+    // Their owners begin to claim them back, but the joiner's next run is quicker.
+    it.cluster.change_views(&[0, 1, 2], &it.listed(&[0, 1, 2, 3]));
+    it.members.push(Member { incarnation: 6, ..Member::new("n5", "n5") });
+    let view = it.listed(&[0, 1, 2, 5]);
+    it.mesh.add_node(&mut it.cluster, view, open);
+    it.form_side(&[0, 1, 2, 5]);
+    sleep(2 * TAKEOVER_TIME).await;
+    it.cluster.assert_all(0, "old").await;
+}

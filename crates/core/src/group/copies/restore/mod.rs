@@ -6,6 +6,7 @@
 
 #[cfg(test)]
 mod explore;
+mod late_reply;
 mod replies;
 mod search;
 mod trust;
@@ -13,6 +14,7 @@ mod wait;
 mod witness;
 
 pub(super) use self::{
+    late_reply::collect_late_reply,
     replies::UsableCopy,
     search::{find_copies, find_substitutes},
     trust::{CopyTrust, MEMBERS_OUTSIDE_ZONE_MIN, is_cut_off, known_incarnation},

@@ -9,7 +9,7 @@ use super::{
     witness::{has_quorum_of_witnesses, nodes_max},
 };
 use crate::{
-    Moment, Version,
+    Moment, Peer, Version,
     cluster::NodeRun,
     group::copies::{
         CopyParts,
@@ -113,7 +113,12 @@ impl MemberReplies {
         self.count() < nodes_max(self.min_members)
     }
 
-    pub(super) fn includes(&self, name: &str) -> bool {
+    /// Returns whether `peer` has not replied although it may be running.
+    pub(super) fn is_silent(&self, peer: &Peer) -> bool {
+        !self.includes(&peer.member().name) && !peer.refuses_connections()
+    }
+
+    fn includes(&self, name: &str) -> bool {
         self.replies.contains_key(name)
     }
 

@@ -1,14 +1,14 @@
 //! Finds the current copies of slots that no previous owner has handed over, and decides how long to wait for them (K2,
 //! K10).
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use super::{
     replies::{FoundSlots, MemberReplies, UsableCopy},
     wait::{CopyWait, RETURN_WAIT},
 };
 use crate::{
-    Peer, Version,
+    Version,
     group::copies::{
         CopyParts,
         contents::{ArrivalId, CopySource, take_from},
@@ -53,6 +53,10 @@ pub(in crate::group::copies) async fn find_copies(
         let left = parts.cache.slots_in_use(&parts.contents.arriving(id));
         if wait.has_lasted(wait_max(parts, &replies, &found, &left, &had_values)) {
             found.usable.into_iter().filter(|copy| !copy.slots.is_empty()).for_each(restore);
+            let unknown = left.difference(&had_values).difference(&found.empty);
+            for peer in parts.cluster.view().peers().filter(|peer| replies.is_silent(peer)) {
+                parts.history.lock().note_unanswered(&peer.member().name, &unknown);
+            }
             return had_values;
         }
         wait.back_off().await;
@@ -113,8 +117,7 @@ fn wait_max(
             return RETURN_WAIT;
         }
     }
-    let is_silent = |peer: &Arc<Peer>| !replies.includes(&peer.member().name) && !peer.refuses_connections();
-    let has_silent_member = cluster.view().peers().any(is_silent);
+    let has_silent_member = cluster.view().peers().any(|peer| replies.is_silent(peer));
     let is_copy_in_sight = !found.pending.is_disjoint(left) || !found.unproven.is_disjoint(left);
     // A cluster that starts has no copies, and must not wait for the members that are not up yet.
     if is_copy_in_sight || (lacks_values && has_silent_member) {

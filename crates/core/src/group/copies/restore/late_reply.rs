@@ -1,0 +1,40 @@
+//! Reports a loss that only a silent member knew of when the slots started empty (K10).
+//!
+//! A search in which nobody knows any label looks like the start of a new cluster, so it does not wait for the silent
+//! members. But the members that have replied may all have restarted.
+
+use std::sync::Arc;
+
+use crate::{
+    Version,
+    group::copies::{CopyParts, contents::take_from, mismatch_error, page::PAGE_TIMEOUT},
+    message::{AnnouncedLabel, BackupOp, BackupReply, LabelStage, PeerError},
+    placement::SlotSet,
+};
+
+/// Asks `member` about the slots that have started empty without its reply. This must precede the announcement of
+/// their new labels, which makes it forget the old ones.
+pub(in crate::group::copies) async fn collect_late_reply(
+    parts: &CopyParts,
+    member: &Arc<str>,
+) -> Result<(), PeerError> {
+    let Some(slots) = parts.history.lock().unanswered.get(member).cloned() else { return Ok(()) };
+    let find = BackupOp::Find { term: Version::ZERO, slots: slots.clone() };
+    let BackupReply::Found(found) = parts.call(member, find, PAGE_TIMEOUT).await? else {
+        return Err(mismatch_error());
+    };
+    // The values of an owner that is still running return in a merge (M1).
+    let is_running = |incarnation| found.members.iter().any(|(_, listed)| *listed == incarnation);
+    let is_lost =
+        |known: &&AnnouncedLabel| known.stage == LabelStage::InUse && !is_running(known.label.id.incarnation());
+    let had_values = SlotSet::union_of(found.announced.iter().filter(is_lost).map(|known| &known.slots));
+
+    let mut history = parts.history.lock();
+    // Another member's reply may have reported some of them meanwhile.
+    let Some(unanswered) = history.unanswered.get_mut(member) else { return Ok(()) };
+    let lost = take_from(unanswered, &slots).intersection(&had_values);
+    history.forget_unanswered(&lost);
+    drop(history);
+    parts.report_loss(&lost, "several nodes have restarted while the others were unreachable");
+    Ok(())
+}
