@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, mem, time::Duration};
 use humantime::format_duration;
 use larder_core::{
     ErrorKind, Excerpt, Group, MemberState,
-    internal::{check_sharding, copy_stats, invalidation_backlog, refused_locks, rejects_when_full},
+    internal::{check_sharding, consent_log_failure, copy_stats, excluded_members, invalidation_backlog, refused_locks, rejects_when_full},
     stats::{Failures, RequestResult},
 };
 use tokio::time::Instant;
@@ -176,6 +176,12 @@ impl NodeCheck<'_> {
             if view.peer(&member.name).is_some_and(|peer| peer.unreached_for().is_some()) {
                 self.found(FindingKind::Member.of_member(&member.name), 1, Some(format!("at {}", member.address)));
             }
+        }
+        for (name, reason) in excluded_members(node) {
+            self.found(FindingKind::Excluded.of_member(&name), 1, Some(reason));
+        }
+        if let Some(error) = consent_log_failure(node) {
+            self.found(FindingKind::DataDir.of_member(node.name()), 1, Some(error));
         }
         let waiting = node.pending_takeover();
         if !waiting.without.is_empty() {

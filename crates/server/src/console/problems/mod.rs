@@ -24,6 +24,8 @@ const MANUAL: &str = concat!(env!("CARGO_PKG_REPOSITORY"), "/blob/main/docs");
 #[serde(rename_all = "snake_case")]
 pub(super) enum FindingKind {
     Recovery,
+    Excluded,
+    DataDir,
     Member,
     Crash,
     Silence,
@@ -59,8 +61,10 @@ impl FindingKind {
     /// Each kind with its label in the metrics and its alert. A doubtful setting is no reason for an alert, nor is
     /// a wait that ends by itself. A purge fails because of a setting, and an invalidation waits for a member that has its
     /// own alert.
-    const KNOWN: [(Self, &str, &str); 24] = [
+    const KNOWN: [(Self, &str, &str); 26] = [
         (Self::Recovery, "recovery", "LarderRecoveryWaiting"),
+        (Self::Excluded, "excluded", "LarderNodeNotReady"),
+        (Self::DataDir, "data_dir", ""),
         (Self::Member, "member", "LarderNodeUnreachable"),
         (Self::Crash, "crash", "LarderNodeDown"),
         (Self::Silence, "silence", "LarderNodeDown"),
@@ -100,6 +104,9 @@ impl FindingKind {
         if self == Self::Purges {
             return format!("{MANUAL}/reference/proxy.md#purge-requests");
         }
+        if matches!(self, Self::Excluded | Self::DataDir) {
+            return format!("{MANUAL}/reference/failures.md#a-node-is-half-alive");
+        }
         if self == Self::AwaitedSlots {
             return format!("{MANUAL}/reference/failures.md#limits-of-a-second-copy");
         }
@@ -117,6 +124,12 @@ impl FindingKind {
         match self {
             Self::Recovery => {
                 "Start those members with their data_dir. If it is lost, run `larder takeover` on each node that waits."
+            }
+            Self::Excluded => {
+                "Check the firewall for its cluster port in both directions, its clock and its certificate. It returns by itself once connections succeed."
+            }
+            Self::DataDir => {
+                "Make its data_dir writable again. It keeps serving, but until then its vote can replace only a member that has crashed."
             }
             Self::Member => {
                 "Start it, or remove it from the member list. If it is running, check the network and the logs."
@@ -225,6 +238,8 @@ impl Finding {
         match kind {
             FindingKind::Recovery => format!("Write-behind can't serve {} until other members answer", counted("slot")),
             FindingKind::Member => format!("The member {name} can't be reached"),
+            FindingKind::Excluded => format!("The member {name} has lost its keys, because connections with it fail"),
+            FindingKind::DataDir => format!("The member {name} can't write to its data_dir"),
             FindingKind::Crash => format!("The member {name} has crashed"),
             FindingKind::Silence => format!("The member {name} fell silent and was removed"),
             FindingKind::NotCopied => format!("its values of {name}"),
@@ -349,6 +364,7 @@ mod tests {
                             kind,
                             FindingKind::Locks
                                 | FindingKind::AwaitedSlots
+                                | FindingKind::DataDir
                                 | FindingKind::Invalidations
                                 | FindingKind::Purges
                                 | FindingKind::Sharding
