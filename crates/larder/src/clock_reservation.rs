@@ -7,7 +7,7 @@ use larder_core::{Error, Node, lock::LOCK_TTL_MAX, version::HybridTime};
 use larder_origin::journal::{Journal, JournalError, RESERVATION_LEAD_MAX};
 use tokio::time::sleep;
 
-/// How far past the hybrid clock to reserve when that clock is already ahead of the wall clock. This covers millions of
+/// How far past the hybrid clock to reserve when that clock is ahead of the cluster clock. This covers millions of
 /// versions. A larger margin would push the clock further ahead on each quick restart.
 const HYBRID_CLOCK_MARGIN: Duration = Duration::from_millis(100);
 
@@ -24,14 +24,6 @@ pub(crate) fn restore_clock(node: &Node, journal: &Journal, is_fixed: bool) {
     let (identity, floor) = (node.identity(), journal.clock_floor());
     if is_fixed {
         node.limit_earlier_locks(earlier_locks_remaining(floor, identity.wall_ms()));
-    }
-    let ahead = Duration::from_millis(floor.wall_ms().saturating_sub(identity.wall_ms()));
-    if ahead > RESERVATION_LEAD_MAX {
-        let ahead = ahead.as_secs();
-        tracing::warn!(
-            "the node's clock is {ahead} s ahead of the wall clock, which was set back or was wrong earlier: peers reject \
-             its messages once it is 60 s ahead"
-        );
     }
     identity.start_above(floor);
     identity.reserve().begin();
@@ -53,7 +45,7 @@ pub(crate) async fn renew_reservation(node: Node, journal: Journal) {
     let reserve = identity.reserve();
     loop {
         let ahead_of = |ms: u64, ahead: Duration| ms.saturating_add(ahead.as_millis() as u64);
-        let until_ms = ahead_of(identity.wall_ms(), RESERVATION_LEAD_MAX)
+        let until_ms = ahead_of(identity.cluster_clock().wall_ms(), RESERVATION_LEAD_MAX)
             .max(ahead_of(identity.reading().wall_ms(), HYBRID_CLOCK_MARGIN));
         let until = HybridTime::from_bits(until_ms << 16);
         let delay = match journal.reserve_clock(until).await {

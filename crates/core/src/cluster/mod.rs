@@ -218,7 +218,7 @@ impl Cluster {
 
     /// Returns the start timestamp of a load that began `age` ago.
     pub(crate) fn timestamp_before(&self, age: Duration) -> HybridTime {
-        HybridTime::before(self.clock().wall_ms(), age)
+        HybridTime::before(self.identity.time_ms(), age)
     }
 
     pub(crate) fn with_rng<R>(&self, draw: impl FnOnce(&mut fastrand::Rng) -> R) -> R {

@@ -93,7 +93,8 @@ impl Answer {
         Self { value: None, version: None, load_start, ttl_left: None, outcome }
     }
 
-    /// Returns the time since the value's load started.
+    /// Returns the time since the value's load started. Pass the node's
+    /// [cluster clock](crate::NodeIdentity::cluster_clock), which stays right after a wall clock is set back.
     #[must_use]
     pub fn age(&self, clock: &dyn Clock) -> Duration {
         self.age_at(clock.wall_ms())

@@ -73,7 +73,9 @@ impl ChangeRecord {
     fn add(&self, key: &Key, slot: Slot) {
         let mut state = self.state.lock();
         let Some((takeover, _)) = state.recorded().find(|(_, slots)| slots.contains(slot)) else { return };
-        if self.cache.age_of(takeover.since.reading()) > RECORDING_TIME {
+        // By the wall clock, because the cluster clock may jump ahead just when the previous owner returns (V2).
+        let age_ms = self.cluster.clock().wall_ms().saturating_sub(takeover.since.reading().wall_ms());
+        if Duration::from_millis(age_ms) > RECORDING_TIME {
             let takeover = takeover.clone();
             return self.stop_recording(&mut state, takeover);
         }

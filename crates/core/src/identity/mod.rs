@@ -3,8 +3,11 @@
 //! The node updates the identity. Transports read it, and report what they receive from peers. This module depends on
 //! neither the node nor the transports.
 
+pub(crate) mod clock_checks;
 pub mod clock_reserve;
+mod cluster_clock;
 mod peer_views;
+mod previous_release;
 
 use std::{
     collections::HashMap,
@@ -12,20 +15,22 @@ use std::{
         Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use parking_lot::Mutex;
 
-use self::{clock_reserve::ClockReserve, peer_views::PeerViews};
+use self::{clock_reserve::ClockReserve, cluster_clock::ClusterClock, peer_views::PeerViews};
 use crate::{
-    Clock, Error, ErrorKind, HybridClock, Member, Members, Moment, Version,
+    Clock, Error, ErrorKind, Member, Members, Moment, Version,
     types::{HybridTime, Now},
 };
 
 /// The maximum difference between a peer's wall clock and this node's, in milliseconds (V2).
 pub const WALL_APART_MS_MAX: u64 = 10_000;
 
-/// How far a received timestamp may be ahead of this node's wall clock, in milliseconds (V2).
+/// How far a received timestamp may be ahead of this node's clock, in milliseconds (V2). Only a handshake can move the
+/// clock further.
 pub const READING_AHEAD_MS_MAX: u64 = 60_000;
 
 /// The maximum length of a member's HTTP address, in bytes. Ample for a DNS name and a port.
@@ -54,8 +59,9 @@ const HTTP_LEN_MAX: usize = 512;
 pub struct NodeIdentity {
     name: Arc<str>,
     incarnation: u32,
-    clock: Arc<dyn Clock>,
-    versions: HybridClock,
+    clock: ClusterClock,
+    /// When a handshake was last refused because of a clock, and why.
+    clock_refusal: Mutex<Option<(Moment, Error)>>,
     reserve: ClockReserve,
     view_digest: AtomicU64,
     views: PeerViews,
@@ -68,12 +74,11 @@ pub struct NodeIdentity {
 impl NodeIdentity {
     /// Creates the identity of a node that has no view yet.
     pub fn new(name: impl Into<Arc<str>>, incarnation: u32, clock: Arc<dyn Clock>) -> Self {
-        let versions = HybridClock::new(incarnation);
         Self {
             name: name.into(),
             incarnation,
-            clock,
-            versions,
+            clock: ClusterClock::new(clock, incarnation),
+            clock_refusal: Mutex::default(),
             reserve: ClockReserve::default(),
             view_digest: AtomicU64::new(0),
             views: PeerViews::default(),
@@ -115,31 +120,55 @@ impl NodeIdentity {
     /// Returns the wall clock time in milliseconds since the Unix epoch.
     #[must_use]
     pub fn wall_ms(&self) -> u64 {
+        self.clock.system.wall_ms()
+    }
+
+    /// Returns the clock that timestamps follow, and by which their age is measured. It shows the wall clock's time,
+    /// but runs ahead of it for a while after a clock in the cluster was set back by more than a minute (V2).
+    #[must_use]
+    pub fn cluster_clock(&self) -> &dyn Clock {
+        &self.clock
+    }
+
+    /// Reads the [cluster clock](Self::cluster_clock).
+    #[inline]
+    pub(crate) fn time_ms(&self) -> u64 {
         self.clock.wall_ms()
+    }
+
+    /// Like [`time_ms`](Self::time_ms), for a caller that has just read the wall clock.
+    #[inline]
+    pub(crate) fn time_at(&self, wall_ms: u64) -> u64 {
+        self.clock.time_at(wall_ms)
+    }
+
+    /// Returns how far the cluster clock has moved since `start`, at its present rate.
+    pub(crate) fn progress_since(&self, start: Moment) -> Duration {
+        self.clock.progress_in(self.moment().since(start))
     }
 
     /// Reads the monotonic clock.
     #[doc(hidden)]
     #[must_use]
     pub fn moment(&self) -> Moment {
-        self.clock.now()
+        self.clock.system.now()
     }
 
     /// Reads the monotonic clock and the wall clock.
     #[must_use]
     pub fn now(&self) -> Now {
-        Now::read(&*self.clock)
+        Now::read(&*self.clock.system)
     }
 
     /// Returns the latest hybrid timestamp issued or observed.
     #[must_use]
     pub fn reading(&self) -> HybridTime {
-        self.versions.latest()
+        self.clock.versions.latest()
     }
 
     /// Issues a new version, greater than all issued or observed so far.
     pub fn next_version(&self) -> Version {
-        self.versions.next(self.wall_ms())
+        self.clock.next_version()
     }
 
     /// Returns the persisted clock limit that keeps versions increasing across restarts (V2).
@@ -157,6 +186,7 @@ impl NodeIdentity {
     pub(crate) fn set_view(&self, digest: u64, members: &Members) {
         self.view_digest.store(digest, Ordering::Relaxed);
         self.views.adopt(digest);
+        self.clock.older_peers.retain(members);
         let mut peer_http = self.peer_http.lock();
         let known = std::mem::take(&mut *peer_http);
         let peers = members.iter().filter(|member| member.name != self.name);
@@ -215,25 +245,25 @@ impl NodeIdentity {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if the timestamp is more than [`READING_AHEAD_MS_MAX`] ahead of this node's wall clock
+    /// [`ErrorKind::Invalid`] if the timestamp is more than [`READING_AHEAD_MS_MAX`] ahead of the cluster clock
     /// (V2). The clock is left unchanged.
     pub fn observe(&self, timestamp: HybridTime) -> Result<(), Error> {
         // Fast path: most timestamps are not ahead, and need no wall clock read.
         if timestamp <= self.reading() {
             return Ok(());
         }
-        let ahead_ms = timestamp.wall_ms().saturating_sub(self.wall_ms());
+        let ahead_ms = timestamp.wall_ms().saturating_sub(self.time_ms());
         if ahead_ms > READING_AHEAD_MS_MAX {
-            let message = format!("a clock reading is {ahead_ms} ms ahead of this node's wall clock");
+            let message = format!("a clock reading is {ahead_ms} ms ahead of this node's clock");
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        self.versions.observe(timestamp);
+        self.clock.versions.observe(timestamp);
         Ok(())
     }
 
     /// Advances the clock past a timestamp from an earlier incarnation, however far it is ahead of the wall clock (V2).
     pub fn start_above(&self, timestamp: HybridTime) {
-        self.versions.observe(timestamp);
+        self.clock.jump_to(timestamp);
     }
 
     /// Checks that a peer's wall clock is close enough to this node's (V2).

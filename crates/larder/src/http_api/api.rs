@@ -295,8 +295,8 @@ impl NodeApi {
                 answer?
             };
             let hold = |bytes| self.downloads.hold(bytes, room);
-            let lack = match get_response::response(answer, (&parts.method, request), max_age, self.node.clock(), hold)
-            {
+            let clock = self.node.identity().cluster_clock();
+            let lack = match get_response::response(answer, (&parts.method, request), max_age, clock, hold) {
                 Ok(response) => return Ok(response),
                 Err(lack) => lack,
             };

@@ -39,5 +39,5 @@ fn reveal<'a>(secrets: impl IntoIterator<Item = &'a Secret>) -> String {
 /// one of any later run does (V2). The node must have stopped renewing its reservation.
 pub(super) fn clock_limit_ms(node: &Node, journal: Option<&Journal>) -> u64 {
     let reserved = journal.map(Journal::clock_floor).unwrap_or_default().max(node.identity().reading());
-    reserved.wall_ms().max(node.clock().wall_ms() + RESERVATION_LEAD_MAX.as_millis() as u64)
+    reserved.wall_ms().max(node.identity().cluster_clock().wall_ms() + RESERVATION_LEAD_MAX.as_millis() as u64)
 }

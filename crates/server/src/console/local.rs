@@ -174,7 +174,7 @@ impl Console {
                 Tier::StandIn => "stand_in",
             },
             "version": meta.version.to_string(),
-            "age_ms": node.clock().wall_ms().saturating_sub(meta.load_start.wall_ms()),
+            "age_ms": node.identity().cluster_clock().wall_ms().saturating_sub(meta.load_start.wall_ms()),
             "ttl_ms": (meta.fresh_until != Moment::NEVER).then(|| millis(meta.fresh_until.since(now))),
             "is_stale": meta.fresh_until <= now,
             "len": hit.bytes().map(<[u8]>::len),

@@ -241,7 +241,7 @@ impl LocalCache {
     }
 
     pub(super) fn age_of(&self, load_start: HybridTime) -> Duration {
-        Duration::from_millis(self.cluster.clock().wall_ms().saturating_sub(load_start.wall_ms()))
+        Duration::from_millis(self.cluster.identity().time_ms().saturating_sub(load_start.wall_ms()))
     }
 
     /// Returns the main-tier entry for `key`, if any.

@@ -160,7 +160,7 @@ impl GroupHandoff {
         // A value that is too large for a page of a copy is requested in the same way, with the copy's ID for a term.
         if let Some(hit) = self.copies.as_ref().and_then(|copies| copies.peek(term, &request.key)) {
             return ServeResult::Now(Ok(
-                Answer::from_store(hit, now).into_peer_response(self.cluster.clock().wall_ms())
+                Answer::from_store(hit, now).into_peer_response(self.cluster.identity().time_ms())
             ));
         }
         if let Some(copies) = self.copies.clone().filter(|copies| copies.is_arriving(slot)) {
@@ -200,7 +200,7 @@ impl GroupHandoff {
 
     fn peek_response(&self, hit: Hit, now: Moment) -> PeerResponse {
         self.cache.stats().handoffs.of(Direction::Out).add(1);
-        Answer::from_store(hit, now).into_peer_response(self.cluster.clock().wall_ms())
+        Answer::from_store(hit, now).into_peer_response(self.cluster.identity().time_ms())
     }
 
     /// Looks up `key` on the previous owner. Without an origin that node has the only copy, so connection failures are

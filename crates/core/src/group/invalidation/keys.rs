@@ -90,7 +90,7 @@ impl KeyInvalidator {
         let answer = self.reads.get(key.as_bytes(), deadline.saturating_duration_since(Instant::now())).await?;
         let version = answer.version.ok_or_else(changed_error)?;
         if version.reading() > cutoff.time {
-            let note = |reading| cutoff.allow_for_clock(reading, self.cache.now());
+            let note = |reading| cutoff.allow_for_clock(reading, &self.cluster);
             // The owner has just answered, and another member that is down must not hold up this key.
             let _have_all_answered = self.marks.read_clocks(&self.cluster.view(), deadline, note).await;
         }

@@ -23,11 +23,12 @@ impl Cutoff {
         self.limit.get_or_insert_with(|| cluster.next_version().reading());
     }
 
-    /// Allows for a member whose clock shows `reading` at `now`. If that clock is ahead, the values that the member
+    /// Allows for a member whose clock now shows `reading`. If that clock is ahead, the values that the member
     /// stamped just before the first attempt look newer than they are.
-    pub(in crate::group) fn allow_for_clock(&mut self, reading: HybridTime, now: Moment) {
+    pub(in crate::group) fn allow_for_clock(&mut self, reading: HybridTime, cluster: &Cluster) {
+        let elapsed = cluster.identity().progress_since(self.began_at);
         // Two clocks can't order the events within a millisecond, so all of those count as older.
-        let at_first_attempt = HybridTime::before(reading.wall_ms() + 1, now.since(self.began_at)).min(reading);
+        let at_first_attempt = HybridTime::before(reading.wall_ms() + 1, elapsed).min(reading);
         let limited = self.limit.map_or(at_first_attempt, |limit| limit.min(at_first_attempt));
         self.time = self.time.max(limited);
     }

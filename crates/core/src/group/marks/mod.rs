@@ -142,7 +142,7 @@ impl GroupMarks {
         }
         let note = |reading| {
             if is_repeat {
-                cutoff.allow_for_clock(reading, self.cache.now());
+                cutoff.allow_for_clock(reading, &self.cluster);
             } else {
                 cutoff.time = cutoff.time.max(reading);
             }

@@ -74,7 +74,8 @@ impl PeerResponses {
             Some(left) => now.moment + left,
             None => Moment::NEVER,
         };
-        let load_start = HybridTime::before(now.wall_ms, meta.map_or(Duration::ZERO, |meta| meta.age));
+        let time_ms = self.cluster.identity().time_at(now.wall_ms);
+        let load_start = HybridTime::before(time_ms, meta.map_or(Duration::ZERO, |meta| meta.age));
         // An owner that has the value cached either leases it or omits its load start.
         let was_cached = lease.is_some() || meta.is_some_and(|meta| meta.load_start == HybridTime::default());
         let load_start = if was_cached { mark_owner_hit(load_start) } else { load_start };

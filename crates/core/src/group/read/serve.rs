@@ -117,14 +117,14 @@ impl GetServer {
         self.cache.stats().server_requests.of(protocol).add(requests.len() as u64);
         self.curve.count_gets_as_owner(requests.len());
         let keys: Vec<&[u8]> = requests.iter().map(|request| self.key_to_look_up(request)).collect();
-        let (now, wall_ms) = (self.cache.now(), self.cluster.clock().wall_ms());
+        let (now, time_ms) = (self.cache.now(), self.cluster.identity().time_ms());
         let (mut found, purges) = (Vec::with_capacity(keys.len()), self.cache.store().purge_count());
         self.cache.store().get_many(&keys, now, |index, hit| {
             // Hot copies are only served to local callers, and a peek must not start a refresh.
             let is_peek = matches!(requests[index].asked_as, ReceiverRole::Another);
             let hit = hit.filter(|hit| hit.meta().tier == Tier::Main && !is_peek);
             let answer = hit.and_then(|hit| self.reads.answer_from_hit(keys[index], hit, purges, now));
-            found.push(answer.map(|answer| answer.into_peer_response(wall_ms)));
+            found.push(answer.map(|answer| answer.into_peer_response(time_ms)));
         });
         self.hot_copies.lease_hot_keys(&requests, &mut found, now);
         let replies = requests.into_iter().zip(found).map(|(request, found)| match found {
@@ -182,8 +182,8 @@ impl GetServer {
             return self.handoff.serve_peek(request, slot, term);
         }
         if request.asked_as == ReceiverRole::Another {
-            let wall_ms = self.cluster.clock().wall_ms();
-            let cached = self.reads.cached_answer(key.as_bytes()).map(|answer| answer.into_peer_response(wall_ms));
+            let time_ms = self.cluster.identity().time_ms();
+            let cached = self.reads.cached_answer(key.as_bytes()).map(|answer| answer.into_peer_response(time_ms));
             return ServeResult::Now(Ok(cached.unwrap_or(PeerResponse::NotHeld)));
         }
         let first = match self.choose_serve_action(&request, slot, protocol) {
@@ -242,7 +242,7 @@ impl GetServer {
                 Waited::Answered(answer) => {
                     // Only an alias is answered from memory here. A hit is reported by omitting the load start.
                     let is_hit = answer.is_cluster_hit() && self.origin.may_be_alias(key);
-                    let mut response = answer.into_peer_response(self.cluster.clock().wall_ms());
+                    let mut response = answer.into_peer_response(self.cluster.identity().time_ms());
                     if let (true, ReceiverRole::Owner, PeerResponse::Found { meta: Some(meta), .. }) =
                         (is_hit, request.asked_as, &mut response)
                     {
@@ -274,11 +274,11 @@ impl GetServer {
     }
 
     fn authoritative_peer_response(&self, key: &Key, slot: Slot) -> Option<PeerResponse> {
-        Some(self.reads.authoritative_answer(key, slot)?.into_peer_response(self.cluster.clock().wall_ms()))
+        Some(self.reads.authoritative_answer(key, slot)?.into_peer_response(self.cluster.identity().time_ms()))
     }
 
     fn not_found_peer_response(&self) -> PeerResponse {
-        self.cache.not_found_answer().into_peer_response(self.cluster.clock().wall_ms())
+        self.cache.not_found_answer().into_peer_response(self.cluster.identity().time_ms())
     }
 
     /// Forwards a request to the owner for a peer that cannot reach it. Returns `None` if this node should load the key

@@ -344,10 +344,10 @@ impl LockOwner {
     }
 
     /// Returns whether the fencing tokens from a previous owner are not too far in the future. Each node accepts
-    /// timestamps a limited time ahead of its wall clock (V2). Two nodes are involved, so twice that limit applies.
+    /// timestamps a limited time ahead of its clock (V2). Two nodes are involved, so twice that limit applies.
     pub(crate) fn has_plausible_fences(&self, carried: &CarriedLocks) -> bool {
         let greatest = carried.held.iter().map(|lock| lock.fence).fold(carried.floor, u64::max);
-        greatest <= FENCE_MAX && wall_ms_of(greatest) <= self.cluster.clock().wall_ms() + 2 * READING_AHEAD_MS_MAX
+        greatest <= FENCE_MAX && wall_ms_of(greatest) <= self.cluster.identity().time_ms() + 2 * READING_AHEAD_MS_MAX
     }
 
     /// Installs the lock state received from the previous owner of `slots`, before this node starts serving them.

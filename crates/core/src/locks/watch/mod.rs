@@ -232,7 +232,7 @@ impl LockWatch {
     }
 
     fn clock_ms(&self) -> u64 {
-        self.cluster.identity().reading().wall_ms().max(self.cluster.clock().wall_ms())
+        self.cluster.identity().reading().wall_ms().max(self.cluster.identity().time_ms())
     }
 
     /// Returns `None` if the call fails, as it does with an older build.

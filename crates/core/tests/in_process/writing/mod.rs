@@ -3,6 +3,7 @@
 pub(crate) mod batches;
 pub(crate) mod behind;
 mod changes;
+mod corrected_clocks;
 mod edits;
 pub(crate) mod marks;
 mod read_back;

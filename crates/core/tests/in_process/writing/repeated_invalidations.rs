@@ -16,7 +16,7 @@ use crate::{mesh::Mesh, moving::handoff::cluster_with_joiner, *};
 const SECOND: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
-enum By {
+pub(super) enum By {
     Key,
     Delete,
     Tag,
@@ -54,7 +54,7 @@ async fn wait_for_delivery(cluster: &Cluster) {
 }
 
 /// Invalidates through node 0 while node 1 pauses for two seconds.
-async fn invalidate_during_pause(cluster: &Cluster, by: By, key: &str) {
+pub(super) async fn invalidate_during_pause(cluster: &Cluster, by: By, key: &str) {
     cluster.network.hold("n1");
     let resume = sleep(2 * SECOND).map(|()| cluster.network.release("n1"));
     tokio::join!(by.invalidate(&cluster.groups[0], key, TIMEOUT), resume).0.unwrap();

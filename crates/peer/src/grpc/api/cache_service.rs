@@ -41,7 +41,7 @@ impl Cache for CacheService {
         let start = Instant::now();
         let answer = group.get(&key, call.time_left()).await;
         group.stats().get_durations.of(GetOutcome::of(&answer)).observe(start.elapsed());
-        let mut value = to_api_value(answer.map_err(status::from_error)?, self.0.clock())
+        let mut value = to_api_value(answer.map_err(status::from_error)?, self.0.identity().cluster_clock())
             .map_err(|cache_status| status::not_found(&cache_status))?;
         let unchanged = !value.version.is_empty() && value.version == known_version;
         if unchanged {
@@ -59,7 +59,10 @@ impl Cache for CacheService {
         let group = self.group(&group, &caller, Permission::Read)?;
         let answers = group.get_many(&keys, call.time_left()).await.map_err(status::from_error)?;
         let mut bytes_left = GET_MANY_VALUES_LEN_MAX;
-        let answers = answers.into_iter().map(|answer| key_answer(answer, &mut bytes_left, self.0.clock())).collect();
+        let answers = answers
+            .into_iter()
+            .map(|answer| key_answer(answer, &mut bytes_left, self.0.identity().cluster_clock()))
+            .collect();
         let answer = GetManyResponse { answers };
         let values_len = GET_MANY_VALUES_LEN_MAX - bytes_left;
         call.reserve_response(reservation_len(values_len, answer.encoded_len() - values_len))

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use larder_core::{
     Error, ErrorKind, Member, MemberState, Members, NodeIdentity, Reuse, Value, Version,
-    internal::{ProtocolVersion, causes_of, with_remote_causes},
+    internal::{ProtocolVersion, causes_of, check_peer_clock, note_peer_release, with_remote_causes},
     peer::{Condition, PeerMeta, PeerResponse, ReceiverRole},
     trace::{TraceContext, TraceHeaders},
     version::HybridTime,
@@ -52,7 +52,9 @@ pub(crate) fn check_hello<'a>(identity: &NodeIdentity, first: &'a Frame) -> Resu
         return Err(Error::new(ErrorKind::Invalid, message));
     }
     check_protocol_version(hello)?;
-    identity.check_wall(hello.wall_ms)?;
+    let is_previous = ProtocolVersion(hello.protocol_version) == ProtocolVersion::PREVIOUS_RELEASE;
+    note_peer_release(identity, &hello.name, is_previous);
+    check_peer_clock(identity, &hello.name, hello.wall_ms, HybridTime::from_bits(first.clock))?;
     check_frame(identity, first)?;
     identity.set_peer_http(&hello.name, &hello.http);
     Ok(hello)

@@ -77,6 +77,16 @@ async fn exchange_requires_a_hello_with_limited_clock_skew() {
     assert!(reason.contains("hello"), "{reason}");
 }
 
+#[tokio::test]
+async fn link_follows_a_peer_whose_clock_was_corrected() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let corrected = standing("b", WALL_MS);
+    corrected.start_above(standing("b", WALL_MS + 600_000).next_version().reading());
+    tokio::spawn(serve(listener, Arc::new(EchoNode), corrected, std::future::pending()));
+    assert_eq!(link(address).get(get_request("k")).await.unwrap(), found("k"));
+}
+
 /// The address of a departed member may have been reassigned to another node.
 #[tokio::test]
 async fn link_rejects_a_peer_with_the_wrong_name_or_incarnation() {

@@ -5,7 +5,10 @@ use std::{collections::BTreeMap, mem, time::Duration};
 use humantime::format_duration;
 use larder_core::{
     ErrorKind, Excerpt, Group, MemberState,
-    internal::{check_sharding, consent_log_failure, copy_stats, excluded_members, invalidation_backlog, refused_locks, rejects_when_full},
+    internal::{
+        check_sharding, clock_problem, consent_log_failure, copy_stats, excluded_members, invalidation_backlog,
+        refused_locks, rejects_when_full,
+    },
     stats::{Failures, RequestResult},
 };
 use tokio::time::Instant;
@@ -96,6 +99,7 @@ impl NodeChecks {
         check.redis_clients(daemon);
         check.upstream(daemon);
         check.purges(daemon);
+        check.fences(daemon);
         let mut other_letters = console.journal.as_ref().map_or(0, |journal| journal.stats().held.dead_letters);
         for group in node.groups() {
             check.requests(&group);
@@ -159,6 +163,14 @@ impl NodeCheck<'_> {
         self.follow_run(FindingKind::Upstream.of_node(), failures, Some(successes), || latest);
     }
 
+    fn fences(&mut self, daemon: &DaemonParts) {
+        let Some(rollback) = daemon.fence_rollbacks.as_ref().and_then(|latest| *latest.borrow()) else { return };
+        if rollback.noticed_at.elapsed() < CRASH_NOTICE_TIME {
+            let detail = format!("fences would have fallen from {} to {}", rollback.from, rollback.to);
+            self.found(FindingKind::Fences.of_node(), 1, Some(detail));
+        }
+    }
+
     fn purges(&mut self, daemon: &DaemonParts) {
         let Some((failures, latest)) = daemon.proxy.as_ref().map(|it| it.failed_purges()) else { return };
         let topic = FindingKind::Purges.of_node();
@@ -182,6 +194,9 @@ impl NodeCheck<'_> {
         }
         if let Some(error) = consent_log_failure(node) {
             self.found(FindingKind::DataDir.of_member(node.name()), 1, Some(error));
+        }
+        if let Some(detail) = clock_problem(node.identity()) {
+            self.found(FindingKind::Clock.of_node(), 1, Some(detail));
         }
         let waiting = node.pending_takeover();
         if !waiting.without.is_empty() {

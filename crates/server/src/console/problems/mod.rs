@@ -23,6 +23,7 @@ const MANUAL: &str = concat!(env!("CARGO_PKG_REPOSITORY"), "/blob/main/docs");
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum FindingKind {
+    Clock,
     Recovery,
     Excluded,
     DataDir,
@@ -34,6 +35,7 @@ pub(super) enum FindingKind {
     Sharding,
     NotReady,
     Locks,
+    Fences,
     Origin,
     Upstream,
     ChangeFeed,
@@ -61,7 +63,8 @@ impl FindingKind {
     /// Each kind with its label in the metrics and its alert. A doubtful setting is no reason for an alert, nor is
     /// a wait that ends by itself. A purge fails because of a setting, and an invalidation waits for a member that has its
     /// own alert.
-    const KNOWN: [(Self, &str, &str); 26] = [
+    const KNOWN: [(Self, &str, &str); 28] = [
+        (Self::Clock, "clock", ""),
         (Self::Recovery, "recovery", "LarderRecoveryWaiting"),
         (Self::Excluded, "excluded", "LarderNodeNotReady"),
         (Self::DataDir, "data_dir", ""),
@@ -72,6 +75,7 @@ impl FindingKind {
         (Self::LostValues, "lost_values", "LarderValuesLost"),
         (Self::NotReady, "not_ready", "LarderNodeNotReady"),
         (Self::Locks, "locks", ""),
+        (Self::Fences, "fences", ""),
         (Self::Origin, "origin", "LarderOriginErrors"),
         (Self::Upstream, "upstream", "LarderUpstreamErrors"),
         (Self::ChangeFeed, "change_feed", "LarderChangeFeedDown"),
@@ -113,6 +117,12 @@ impl FindingKind {
         if self == Self::Invalidations {
             return format!("{MANUAL}/concepts/consistency.md#when-an-invalidation-fails");
         }
+        if self == Self::Clock {
+            return format!("{MANUAL}/reference/failures.md#a-clock-is-wrong");
+        }
+        if self == Self::Fences {
+            return format!("{MANUAL}/reference/locks.md#restoring-or-replacing-a-backend");
+        }
         if self == Self::Locks {
             return format!("{MANUAL}/concepts/locks.md#after-a-crash");
         }
@@ -149,8 +159,14 @@ impl FindingKind {
             Self::Copies => {
                 "Don't stop any node until this clears. Copies need a second member with `copies = 2` and room in the group's `capacity`."
             }
+            Self::Clock => {
+                "Synchronize all clocks with NTP. Once they agree, the nodes recover without a restart. This notice ends 10 minutes after a clock was set back."
+            }
             Self::NotReady => "Fix the cause. Until then, load balancers send this node no traffic.",
             Self::Locks => "Wait, and let clients retry. Restarting nodes can only prolong the wait.",
+            Self::Fences => {
+                "The nodes raise the fences themselves, so keep one running until a lock is granted. Check the jobs that held locks: they may have run twice. This notice ends after 10 minutes."
+            }
             Self::Origin => {
                 "Check the origin, and the group's settings for it. Don't restart nodes: they hold the cache."
             }
@@ -203,8 +219,8 @@ pub(super) struct FindingTopic {
 impl FindingTopic {
     /// Returns whether the detail may quote a key or the configuration.
     pub(super) const fn has_private_detail(&self) -> bool {
-        use FindingKind::{Certificate, Copies, Crash, Locks, Member, Recovery, Silence};
-        !matches!(self.kind, Recovery | Member | Crash | Silence | Copies | Locks | Certificate)
+        use FindingKind::{Certificate, Clock, Copies, Crash, Locks, Member, Recovery, Silence};
+        !matches!(self.kind, Clock | Recovery | Member | Crash | Silence | Copies | Locks | Certificate)
     }
 }
 
@@ -237,6 +253,7 @@ impl Finding {
         let counted = |noun| format!("{} {noun}{}", self.count, if self.count == 1 { "" } else { "s" });
         match kind {
             FindingKind::Recovery => format!("Write-behind can't serve {} until other members answer", counted("slot")),
+            FindingKind::Clock => "A node's clock is wrong, or was until recently".to_owned(),
             FindingKind::Member => format!("The member {name} can't be reached"),
             FindingKind::Excluded => format!("The member {name} has lost its keys, because connections with it fail"),
             FindingKind::DataDir => format!("The member {name} can't write to its data_dir"),
@@ -256,6 +273,7 @@ impl Finding {
             FindingKind::Locks => {
                 format!("Cluster locks are refused in {} until earlier locks have expired", counted("slot"))
             }
+            FindingKind::Fences => "The lock service has lost data, as when it is restored or replaced".to_owned(),
             FindingKind::Origin => format!("The origin of {name} has failed {}", counted("request")),
             FindingKind::Upstream => format!("The proxy's upstream has failed {}", counted("request")),
             FindingKind::ChangeFeed => format!("The change feed of {name} is down"),
@@ -363,6 +381,8 @@ mod tests {
                         == !matches!(
                             kind,
                             FindingKind::Locks
+                                | FindingKind::Clock
+                                | FindingKind::Fences
                                 | FindingKind::AwaitedSlots
                                 | FindingKind::DataDir
                                 | FindingKind::Invalidations

@@ -1,0 +1,134 @@
+//! [`ClusterClock`]: the time from which a node takes its timestamps, and by which it measures their age (V2).
+//!
+//! That is the wall clock, unless a clock was set back so far that the timestamps are more than a minute ahead of it.
+//! They can't go back. Nor can they stand still for that long, because ages, the cutoffs of invalidations and the
+//! fences after a crash rely on their advancing. So they run on from the monotonic clock, a little slower than real
+//! time, until the wall clock has caught up.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+
+use super::{READING_AHEAD_MS_MAX, previous_release::OlderPeers};
+use crate::{Clock, HybridClock, Moment, Version, types::HybridTime};
+
+/// Timestamps that are ahead lose one part in this many of the time that passes. Ages are short by as much.
+const CATCH_UP_PARTS: u32 = 16;
+
+pub(super) struct ClusterClock {
+    pub(super) system: Arc<dyn Clock>,
+    pub(super) versions: HybridClock,
+    pub(super) older_peers: OlderPeers,
+    /// Whether there is a `lead`, so that requests need no lock otherwise.
+    is_ahead: AtomicBool,
+    lead: Mutex<Option<Lead>>,
+}
+
+/// The state of a clock that runs ahead of the wall clock.
+struct Lead {
+    began_at: Moment,
+    /// The time since the Unix epoch that the clock showed at `read_at`.
+    time: Duration,
+    read_at: Moment,
+}
+
+impl ClusterClock {
+    pub(super) fn new(system: Arc<dyn Clock>, incarnation: u32) -> Self {
+        Self {
+            system,
+            versions: HybridClock::new(incarnation),
+            older_peers: OlderPeers::default(),
+            is_ahead: AtomicBool::new(false),
+            lead: Mutex::default(),
+        }
+    }
+
+    #[inline]
+    pub(super) fn next_version(&self) -> Version {
+        self.versions.next(self.time_at(self.system.wall_ms()))
+    }
+
+    /// Returns the time, given the wall clock's. Unlike [`Clock::wall_ms`], it does not look for a step back.
+    #[inline]
+    pub(super) fn time_at(&self, wall_ms: u64) -> u64 {
+        if self.is_ahead.load(Ordering::Relaxed) { self.advance() } else { wall_ms }
+    }
+
+    /// Moves the clock past `timestamp`, however far ahead that is.
+    pub(super) fn jump_to(&self, timestamp: HybridTime) {
+        self.versions.observe(timestamp);
+        self.advance();
+    }
+
+    /// Returns how far the clock moves in `elapsed` at its present rate.
+    pub(super) fn progress_in(&self, elapsed: Duration) -> Duration {
+        if !self.is_ahead.load(Ordering::Relaxed) {
+            return elapsed;
+        }
+        self.older_peers.progress_in(elapsed).unwrap_or_else(|| elapsed.saturating_sub(elapsed / CATCH_UP_PARTS))
+    }
+
+    /// Returns how far the clock runs ahead of the wall clock, and since when.
+    pub(super) fn lead(&self) -> Option<(Duration, Moment)> {
+        let ahead = Duration::from_millis(self.advance().saturating_sub(self.system.wall_ms()));
+        self.lead.lock().as_ref().map(|lead| (ahead, lead.began_at))
+    }
+
+    #[inline]
+    fn is_set_back(&self, wall_ms: u64) -> bool {
+        self.versions.latest().wall_ms() > wall_ms + READING_AHEAD_MS_MAX
+    }
+
+    /// Begins, continues or ends the lead, and returns the time.
+    #[cold]
+    fn advance(&self) -> u64 {
+        let mut state = self.lead.lock();
+        // Read before the wall clock, so that a pause between the two does not look like a step back.
+        let latest_ms = self.versions.latest().wall_ms();
+        let (wall_ms, now) = (self.system.wall_ms(), self.system.now());
+        if state.is_none() {
+            let ahead_ms = latest_ms.saturating_sub(wall_ms);
+            if ahead_ms <= READING_AHEAD_MS_MAX {
+                return wall_ms;
+            }
+            tracing::warn!(
+                "versions are {} s ahead of the wall clock, because a node's clock was set back: check that NTP \
+                 synchronizes all clocks. If they are right now, no action is needed",
+                ahead_ms / 1_000
+            );
+            self.is_ahead.store(true, Ordering::Relaxed);
+        }
+        let lead = state.get_or_insert(Lead { began_at: now, time: Duration::ZERO, read_at: now });
+        let continued = lead.time + self.progress_in(now.since(lead.read_at));
+        lead.time = continued.max(Duration::from_millis(latest_ms));
+        lead.read_at = now;
+        let time_ms = lead.time.as_millis() as u64;
+        if time_ms <= wall_ms {
+            tracing::info!("the wall clock has caught up with the versions");
+            *state = None;
+            self.is_ahead.store(false, Ordering::Relaxed);
+            return wall_ms;
+        }
+        // Peers can't take this time from their wall clocks, so frames must carry it even if no version is issued.
+        self.versions.observe(HybridTime::before(time_ms, Duration::ZERO));
+        time_ms
+    }
+}
+
+impl Clock for ClusterClock {
+    fn now(&self) -> Moment {
+        self.system.now()
+    }
+
+    #[inline]
+    fn wall_ms(&self) -> u64 {
+        let wall_ms = self.system.wall_ms();
+        if self.is_set_back(wall_ms) { self.advance() } else { self.time_at(wall_ms) }
+    }
+}

@@ -1,0 +1,154 @@
+//! After a wall clock is set back, timestamps run on ahead of it, and peers follow them (V2).
+
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use larder_core::{
+    Moment, NodeIdentity,
+    internal::{check_peer_clock, clock_problem, note_peer_release},
+};
+use tokio::time::sleep;
+
+use super::{
+    marks::{has_value, put},
+    repeated_invalidations::{By, invalidate_during_pause},
+};
+use crate::{getting::leases::make_hot, moving::handoff::cluster_with_joiner, *};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+struct SettableClock {
+    right: TokioClock,
+    error_seconds: AtomicI64,
+}
+
+impl Clock for SettableClock {
+    fn now(&self) -> Moment {
+        self.right.now()
+    }
+
+    fn wall_ms(&self) -> u64 {
+        self.right.wall_ms().saturating_add_signed(self.error_seconds.load(Ordering::Relaxed) * 1_000)
+    }
+}
+
+/// Returns a node that has issued a version while its clock was fast. The clock is right again.
+fn corrected(name: &str, error_seconds: i64) -> NodeIdentity {
+    let clock = Arc::new(SettableClock::default());
+    let identity = NodeIdentity::new(name, 1, clock.clone());
+    clock.error_seconds.store(error_seconds, Ordering::Relaxed);
+    identity.next_version();
+    clock.error_seconds.store(0, Ordering::Relaxed);
+    identity
+}
+
+fn greet(from: &NodeIdentity, to: &NodeIdentity) -> Result<(), Error> {
+    check_peer_clock(to, from.name(), from.wall_ms(), from.reading())
+}
+
+async fn cluster_ahead(has_origin: bool) -> Cluster {
+    let cluster = cluster_with_joiner(3, has_origin, &GroupConfig::default()).await;
+    let ahead = corrected("x", 600).reading();
+    for node in &cluster.nodes {
+        check_peer_clock(node.identity(), "x", node.clock().wall_ms(), ahead).unwrap();
+    }
+    sleep(SECOND).await;
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn timestamps_are_followed_only_once_the_wall_clocks_agree() {
+    let (right, fast) = (corrected("a", 0), corrected("c", 600));
+    assert!(right.observe(fast.reading()).is_err());
+    assert!(check_peer_clock(&right, "c", right.wall_ms() + 600_000, fast.reading()).is_err());
+    let problem = clock_problem(&right).unwrap();
+    assert!(problem.contains("\"c\" is 600 s ahead") && problem.contains("NTP"), "{problem}");
+    assert_eq!(right.next_version().reading().wall_ms(), right.wall_ms());
+
+    let earlier = fast.next_version();
+    greet(&fast, &right).unwrap();
+    assert!(right.next_version() > earlier);
+    sleep(20 * SECOND).await;
+    assert!(clock_problem(&right).unwrap().contains("set back"));
+    sleep(600 * SECOND).await;
+    assert_eq!(clock_problem(&right), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn nodes_that_all_step_back_keep_accepting_each_other() {
+    let (one, other) = (corrected("a", 120), corrected("b", 121));
+    one.observe(other.next_version().reading()).unwrap();
+    other.observe(one.next_version().reading()).unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn timestamps_advance_from_a_reservation_until_the_wall_clock_catches_up() {
+    let (restarted, reserved) = (corrected("a", 0), corrected("a", 600).reading());
+    restarted.start_above(reserved);
+    sleep(64 * SECOND).await;
+    assert_eq!(restarted.next_version().reading().wall_ms(), reserved.wall_ms() + 60_000);
+    sleep(16 * 600 * SECOND).await;
+    assert_eq!(restarted.next_version().reading().wall_ms(), restarted.wall_ms());
+}
+
+#[tokio::test(start_paused = true)]
+async fn timestamps_are_not_followed_beyond_a_week_or_next_to_an_older_peer() {
+    let (right, fast) = (corrected("a", 0), corrected("c", 600));
+    assert!(greet(&corrected("c", 8 * 86_400), &right).unwrap_err().message().contains("data_dir"));
+    note_peer_release(&right, "b", true);
+    assert!(greet(&fast, &right).unwrap_err().message().contains("upgrade"));
+    note_peer_release(&right, "b", false);
+    greet(&fast, &right).unwrap();
+
+    note_peer_release(&right, "b", true);
+    sleep(610 * SECOND).await;
+    assert_eq!(right.next_version().reading().wall_ms(), right.wall_ms(), "the older peer waits for this");
+}
+
+#[tokio::test(start_paused = true)]
+async fn values_age_while_timestamps_are_ahead() {
+    let cluster = cluster_ahead(false).await;
+    let key = cluster.key_owned_by(0);
+    put(&cluster, &key, &[]).await;
+    sleep(16 * SECOND).await;
+    for index in 0..2 {
+        let answer = cluster.get(index, &key).await.unwrap();
+        assert_eq!(answer.age(cluster.nodes[index].identity().cluster_clock()).as_secs(), 15, "at {index}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn marks_remove_only_older_hot_copies_while_timestamps_are_ahead() {
+    let cluster = cluster_ahead(false).await;
+    let key = cluster.key_owned_by(0);
+    cluster.groups[2].invalidate_tags(&["t"], TIMEOUT).await.unwrap();
+    sleep(SECOND).await;
+    put(&cluster, &key, &["t"]).await;
+    make_hot(&cluster, &key, &[1]).await;
+    cluster.groups[2].invalidate_tags(&["t"], TIMEOUT).await.unwrap();
+    assert!(!has_value(&cluster, 1, &key).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn handoff_keeps_values_loaded_after_a_mark_while_timestamps_are_ahead() {
+    let mut cluster = cluster_ahead(true).await;
+    let key = cluster.key_owned_by(0);
+    cluster.groups[2].invalidate_all(TIMEOUT).await.unwrap();
+    sleep(SECOND).await;
+    let loaded = cluster.get(0, &key).await.unwrap();
+    cluster.set_states(&[(0, MemberState::Draining)]);
+    cluster.settle().await;
+    assert_eq!(cluster.get(1, &key).await.unwrap().version, loaded.version);
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeated_invalidation_arrives_while_timestamps_are_ahead() {
+    for by in [By::Key, By::Group] {
+        let cluster = cluster_ahead(false).await;
+        cluster.nodes[1].identity().start_above(corrected("x", 630).reading());
+        let key = cluster.key_owned_by(1);
+        cluster.put(1, &key, "old").await.unwrap();
+        invalidate_during_pause(&cluster, by, &key).await;
+        assert!(!has_value(&cluster, 1, &key).await, "{by:?}");
+    }
+}
