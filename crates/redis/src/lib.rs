@@ -18,6 +18,7 @@ mod batch;
 mod clients;
 mod commands;
 mod connection;
+mod cut_off;
 mod database;
 mod editor;
 mod glob;

@@ -4,6 +4,7 @@ use std::{
     fmt,
     future::pending,
     io,
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicU64, AtomicUsize, Ordering},
@@ -15,7 +16,7 @@ use futures_util::{FutureExt, TryFutureExt, future::BoxFuture};
 use larder_core::{Group, Node, internal::add_scoped_editor, stats::Striped};
 use larder_peer::{
     RedisStats,
-    accept::{Accept, AcceptedConnection, accept_until},
+    accept::{Accept, AcceptedConnection, OpenConnections, accept_until},
     security::{Port, RemoteEnd, Security},
 };
 use parking_lot::Mutex;
@@ -31,6 +32,7 @@ use crate::{
     clients::ClientList,
     commands::COMMANDS,
     connection::Connection,
+    cut_off::{CUT_OFF_REPLY, CutOff},
     database::Databases,
     editor::{self, CommandEditor},
     key::KeyContext,
@@ -46,6 +48,9 @@ pub(crate) const REDIS_VERSION_NUMBER: u32 = 0x07_00_00;
 
 /// How many connections beyond the limit are accepted only to tell their clients so.
 const OVERFLOW_CONNECTIONS_MAX: usize = 64;
+
+/// How long the connections of a node without a quorum have to send their last replies. New ones wait meanwhile.
+const CUT_OFF_DRAIN_TIME: Duration = Duration::from_secs(1);
 
 /// Idle connections stay open, so after this time the system checks that their clients still exist.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(300);
@@ -139,17 +144,18 @@ impl RedisServer {
 
     /// Serves connections until `shutdown` completes. They then have until the time that it returns to finish their
     /// commands. Returns how many didn't.
+    ///
+    /// A node that has lacked its quorum for three seconds closes its connections, and refuses new ones until the quorum
+    /// is back.
     pub async fn serve(
         &self,
         listener: impl Accept<Io = TcpStream>,
         security: Security,
         shutdown: impl Future<Output = Instant>,
     ) -> usize {
-        let accepted_max = self.0.config.connections_max.saturating_add(OVERFLOW_CONNECTIONS_MAX);
-        let serve = |accepted| self.clone().serve_connection(accepted, security.clone());
         let fetch_scripts = self.0.fetch_scripts().then(|()| pending());
         let (connections, deadline) = tokio::select! {
-            accepted = accept_until(listener, accepted_max, shutdown, serve) => accepted,
+            accepted = self.accept_clients(listener, security, shutdown) => accepted,
             never = fetch_scripts => never,
         };
         connections.drain_until(deadline).await
@@ -176,8 +182,41 @@ impl RedisServer {
         stats
     }
 
+    /// Accepts connections until `shutdown` completes, and drains them whenever the node is cut off.
+    async fn accept_clients(
+        &self,
+        mut listener: impl Accept<Io = TcpStream>,
+        security: Security,
+        shutdown: impl Future<Output = Instant>,
+    ) -> (OpenConnections, Instant) {
+        let accepted_max = self.0.config.connections_max.saturating_add(OVERFLOW_CONNECTIONS_MAX);
+        let cut_off = CutOff::new(&self.0.node);
+        let mut shutdown = pin!(shutdown);
+        loop {
+            let serve = |accepted| self.clone().serve_connection(accepted, security.clone(), cut_off.is_in_effect());
+            let end = async {
+                tokio::select! {
+                    biased;
+                    deadline = &mut shutdown => Ok(deadline),
+                    cause = cut_off.wait_for_next() => Err(cause),
+                }
+            };
+            let (connections, end) = accept_until(KeptOpen(&mut listener), accepted_max, end, serve).await;
+            match end {
+                Ok(deadline) => return (connections, deadline),
+                Err(error) => tracing::warn!(%error, "closing all Redis connections until the node has a quorum"),
+            }
+            connections.drain_until(Instant::now() + CUT_OFF_DRAIN_TIME).await;
+        }
+    }
+
     /// Boxed, so that the commands are compiled in this crate and not in the caller's.
-    fn serve_connection(self, accepted: AcceptedConnection<TcpStream>, security: Security) -> BoxFuture<'static, ()> {
+    fn serve_connection(
+        self,
+        accepted: AcceptedConnection<TcpStream>,
+        security: Security,
+        is_cut_off: bool,
+    ) -> BoxFuture<'static, ()> {
         let AcceptedConnection { io, already_open, mut draining, .. } = accepted;
         let served = async move {
             SockRef::from(&io).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_TIME))?;
@@ -188,6 +227,9 @@ impl RedisServer {
             };
             let Some((socket, remote)) = secured else { return Ok(()) };
             let mut connection = Connection::new(&self.0, socket, Login::new(security, remote));
+            if is_cut_off {
+                return connection.refuse(CUT_OFF_REPLY.into()).await;
+            }
             if already_open >= self.0.config.connections_max {
                 self.0.counters.refused.fetch_add(1, Ordering::Relaxed);
                 return connection.refuse("ERR max number of clients reached".into()).await;
@@ -195,6 +237,17 @@ impl RedisServer {
             connection.serve(draining).await
         };
         Box::pin(served.unwrap_or_else(|error| tracing::debug!(%error, "a Redis connection ended early")))
+    }
+}
+
+/// A listener that stays open when its accept loop ends.
+struct KeptOpen<'l, A>(&'l mut A);
+
+impl<A: Accept> Accept for KeptOpen<'_, A> {
+    type Io = A::Io;
+
+    fn accept(&mut self) -> impl Future<Output = io::Result<Self::Io>> + Send {
+        self.0.accept()
     }
 }
 

@@ -43,7 +43,8 @@ proxy:
   # A secret with the site's tls.crt and tls.key. Without it the port speaks plain HTTP, whatever `tls` says.
   tlsSecret: ""
   # Keeps a running pod ready when it loses its quorum, because it can still serve the site without the cache. The pod
-  # then also stays in the service of the API and the Redis port, which refuse requests without a quorum.
+  # then also stays in the service of the API and the Redis port, which refuse requests without a quorum. Redis
+  # clients are disconnected, and may need several attempts to reach another pod.
   readyWithoutQuorum: true
   service:
     type: ClusterIP

@@ -4,6 +4,7 @@ mod atomic;
 mod cluster;
 mod collections;
 mod connections;
+mod cut_off;
 mod databases;
 mod full;
 mod monitoring;
