@@ -5,7 +5,7 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
-use larder_core::Version;
+use larder_core::{Version, placement::Slot};
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 
 use super::{
@@ -13,6 +13,9 @@ use super::{
     rules::{Freshness, NO_WINDOW},
     variants::VariantIndex,
 };
+
+/// The polynomial of the CRC that maps keys to slots. Adding it anywhere in a key leaves the CRC as it is.
+const SLOT_POLYNOMIAL: [u8; 3] = [0x01, 0x10, 0x21];
 
 /// Part of every key. All releases use the same keys, so that their invalidations reach each other's entries.
 const KEY_PREFIX: &[u8] = b"larder response 1";
@@ -58,6 +61,21 @@ impl EntryKey {
         input.add(&self.0);
         input.add(version.to_string().as_bytes());
         input.hash()
+    }
+
+    /// Returns a key of the same slot that has no entry. A get of it takes the same path, but its answer is small.
+    pub(super) fn empty_neighbor(self, group: &str) -> Self {
+        let with_same_checksum = |offset: usize| {
+            let mut key = self;
+            for (byte, term) in key.0[offset..].iter_mut().zip(SLOT_POLYNOMIAL) {
+                *byte ^= term;
+            }
+            key
+        };
+        // A change that adds or removes a brace may move the key's hash tag, and with it the slot.
+        let slot = Slot::of(group, &self.0);
+        let mut candidates = (0..=self.0.len() - SLOT_POLYNOMIAL.len()).map(with_same_checksum);
+        candidates.find(|key| Slot::of(group, &key.0) == slot).unwrap_or(self)
     }
 
     /// Returns the first 64 bits.
@@ -319,5 +337,15 @@ mod tests {
     fn parts_of_a_key_do_not_run_into_each_other() {
         assert_ne!(EntryKey::of_uri(b"a", "/b/c", b""), EntryKey::of_uri(b"a/b", "/c", b""));
         assert_ne!(EntryKey::of_uri(b"a", "/b", b"c"), EntryKey::of_uri(b"a", "/bc", b""));
+    }
+
+    #[test]
+    fn empty_neighbor_is_another_key_of_the_same_slot() {
+        for page in 0..2_000 {
+            let key = EntryKey::of_uri(b"host", &format!("/{page}"), b"");
+            let neighbor = key.empty_neighbor("pages");
+            assert_ne!(neighbor.0, key.0);
+            assert_eq!(Slot::of("pages", &neighbor.0), Slot::of("pages", &key.0));
+        }
     }
 }

@@ -1,11 +1,14 @@
 //! Decides how one request is answered: from the cache, after a wait for another request, or by the handler.
 
-use std::{future::pending, sync::Arc};
+use std::{future::pending, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{Method, Request, Response, header, request::Parts};
 use http_body::Body;
-use tokio::time::timeout;
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep},
+};
 
 use super::{
     CacheBody, CacheLayer,
@@ -18,12 +21,15 @@ use super::{
     reply::{self, with_status},
     rules::RequestRules,
     target,
-    waiting::{FillWait, REACH_TIME_MAX, silent_owner_error},
+    waiting::{FillWait, REACH_TIME_MAX},
     writer::{EntryWriter, Turn},
 };
 
 /// How many turns of others a request waits for. One failure may be a coincidence, or the fault of its client.
 const TURNS_MAX: usize = 3;
+
+/// How many of the handler's timeouts a request for a failing page may take: another request's, and its own.
+const TIMEOUTS_MAX: u32 = 2;
 
 /// The most requests of a layer that run without a client. Further pages stay stale until a later request, and further
 /// misses end when their clients leave.
@@ -79,16 +85,22 @@ where
     cache.filter.remove_ignored(&mut request);
     let key = cache.key(&request, target::path_and_query(target::uri(&request)));
     let rules = RequestRules::new(&cache, &request);
+    // A hit on this node should not pay for reading the clock.
+    let mut waiting_since = None;
     let found = match cache.lookup_here(key, &request.headers) {
         LocalLookup::Found(found) => Some(found),
-        LocalLookup::EndedAt(key, path) if cache.policy.is_proxy && partial::may_need_part(&request) => {
-            match Box::pin(timeout(REACH_TIME_MAX, cache.partial_hit(key, &request, &rules))).await {
-                Ok(Some(response)) => return Ok(response),
-                Ok(None) => cache.continue_lookup(key, path, &request.headers, rules.wait).await,
-                Err(_) => cache.or_warn(Err(silent_owner_error())),
+        LocalLookup::EndedAt(key, path) => {
+            waiting_since = Some(Instant::now());
+            if cache.policy.is_proxy && partial::may_need_part(&request) {
+                match Box::pin(cache.partial_hit(key, &request, &rules)).await {
+                    Ok(Some(response)) => return Ok(response),
+                    Ok(None) => cache.continue_lookup(key, path, &request.headers, rules.wait).await,
+                    Err(error) => cache.or_warn(Err(error)),
+                }
+            } else {
+                cache.continue_lookup(key, path, &request.headers, rules.wait).await
             }
         }
-        LocalLookup::EndedAt(key, path) => cache.continue_lookup(key, path, &request.headers, rules.wait).await,
     };
     let now_ms = cache.now_ms();
     match found {
@@ -100,7 +112,11 @@ where
             }
             Ok(reply::hit(&cache, stored, &request, now_ms).await)
         }
-        found => Box::pin(PageRequest { cache, key, request, rules }.miss(found, ServiceCall(service, body))).await,
+        found => {
+            let waited = waiting_since.map_or(Duration::ZERO, |since| since.elapsed());
+            let request = PageRequest { cache, key, request, rules };
+            Box::pin(request.miss_in_time(found, ServiceCall(service, body), waited)).await
+        }
     }
 }
 
@@ -142,14 +158,43 @@ pub(super) struct PageRequest {
 }
 
 impl PageRequest {
+    /// Limits the time of a miss if its page is failing. A large page that arrives slowly may take longer.
+    async fn miss_in_time<H: PageHandler>(
+        self,
+        found: Option<EntryLookup>,
+        handler: H,
+        waited: Duration,
+    ) -> HandlerResult<H> {
+        let handler_timeout = self.cache.shared.handler_timeout;
+        let failure_seen = Notify::new();
+        let out_of_time = async {
+            let Some(timeout) = handler_timeout else { return pending().await };
+            sleep(timeout.saturating_mul(TIMEOUTS_MAX).saturating_sub(waited)).await;
+            failure_seen.notified().await;
+        };
+        tokio::select! {
+            biased;
+            result = self.miss(found, handler, &failure_seen) => result,
+            () = out_of_time => Ok(reply::held_back()),
+        }
+    }
+
     /// Serves a stale page, waits for another request's turn and looks again, or runs the handler. `found` is `None` if
     /// the cache has failed.
-    async fn miss<H: PageHandler>(self, mut found: Option<EntryLookup>, handler: H) -> HandlerResult<H> {
+    async fn miss<H: PageHandler>(
+        self,
+        mut found: Option<EntryLookup>,
+        handler: H,
+        failure_seen: &Notify,
+    ) -> HandlerResult<H> {
         let mut turns = 0;
         loop {
             let now_ms = self.cache.now_ms();
             let entry = found.as_ref().and_then(|found| found.entry.as_ref());
             let is_failing = matches!(entry, Some(LayerEntry::Failing)) && self.rules.is_anonymous();
+            if is_failing {
+                failure_seen.notify_one();
+            }
             let has_marker = matches!(entry, Some(LayerEntry::Failing | LayerEntry::Uncacheable));
             let may_be_cacheable = found.is_some() && !has_marker;
             let mut miss = self.page_miss(found, now_ms);

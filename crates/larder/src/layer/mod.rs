@@ -134,6 +134,8 @@ struct LayerState {
     refreshing: Mutex<HashSet<EntryKey>>,
     /// Whether a revalidation was overdue, and the handler has answered no miss since.
     is_handler_hanging: AtomicBool,
+    /// The time after which a silent handler fails. Only the proxy knows it.
+    handler_timeout: Option<Duration>,
     coders: CodingThreads,
     seen: SeenEntries,
     /// Only the proxy has this.

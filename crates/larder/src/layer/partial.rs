@@ -1,12 +1,12 @@
 //! Answers a `HEAD`, a conditional request or a small range without moving the whole page from its owner.
 //!
-//! The owner only cuts bytes out of a value, so all rules of HTTP stay with the node that has the request. Whatever
-//! goes wrong here, such as an owner of an earlier release, leads to an ordinary lookup.
+//! The owner only cuts bytes out of a value, so all rules of HTTP stay with the node that has the request. A silent
+//! owner is an error. Whatever else goes wrong here, such as an owner of an earlier release, leads to an ordinary lookup.
 
 use std::{ops::Range, sync::Arc};
 
 use bytes::{Buf, BufMut, Bytes};
-use futures_util::future::join_all;
+use futures_util::{FutureExt, future::join_all};
 use http::{Method, Response, header, request::Parts};
 use http_body::Body;
 use larder_core::{
@@ -24,6 +24,7 @@ use super::{
     reply::ReplyHead,
     rules::RequestRules,
     variants::VariantPath,
+    waiting::FillWait,
 };
 
 const EDITOR: &str = "value-slice";
@@ -59,52 +60,75 @@ impl CacheLayer {
         key: EntryKey,
         request: &Parts,
         rules: &RequestRules,
-    ) -> Option<Response<CacheBody<B>>> {
-        let (key, first, stored) = self.read_head(key, request).await?;
+    ) -> Result<Option<Response<CacheBody<B>>>, Error> {
+        let Some((key, first, stored)) = self.read_head(key, request).await? else { return Ok(None) };
         let now_ms = self.now_ms();
         if !rules.is_hit(&stored, now_ms) || is_invalidated_since(&self.group, &first.bytes, stored.requested_at) {
-            return None;
+            return Ok(None);
         }
         let body_start = first.bytes.len() - stored.body.len();
-        let body_len = first.value_len.checked_sub(body_start)?;
+        let Some(body_len) = first.value_len.checked_sub(body_start) else { return Ok(None) };
         let head = ReplyHead::of_hit(self, stored, body_len, request, now_ms);
         let is_small_part = head.part.len() <= RANGE_LEN_MAX.min(body_len / 2);
         if head.decompressed_len.is_some() || !is_small_part {
-            return None;
+            return Ok(None);
         }
-        let end = body_start + head.part.end;
-        let starts = (body_start + head.part.start..end).step_by(SLICE_LEN_MAX);
-        let mut part = Vec::with_capacity(head.part.len());
+        let range = body_start + head.part.start..body_start + head.part.end;
+        let part = self.while_owner_answers(key, self.read_range(key, range, &first.version)).await?;
+        Ok(part.map(|part| head.with_part(part)))
+    }
+
+    /// Returns whether another node owns `key` and has an entry for it.
+    pub(super) async fn is_stored_at_peer(&self, key: EntryKey) -> bool {
+        self.read_slice(key, 0..0).await.is_some()
+    }
+
+    /// Follows the indexes to a response that only another node has. Its body is cut short.
+    async fn read_head(
+        &self,
+        mut key: EntryKey,
+        request: &Parts,
+    ) -> Result<Option<(EntryKey, ValueSlice, StoredResponse)>, Error> {
+        for _ in 0..READS_MAX {
+            let (value, slice) = match self.get_now(key) {
+                Some(answer) => (answer.value, None),
+                None if is_remote(&self.group, key.as_ref()) => {
+                    let slice = self.while_owner_answers(key, self.read_slice(key, 0..HEAD_LEN_MAX)).await?;
+                    (slice.as_ref().map(|slice| slice.bytes.clone()), slice)
+                }
+                None => break,
+            };
+            match value.and_then(|value| LayerEntry::decode(&value.into_bytes())) {
+                Some(LayerEntry::Index(index)) => key = index.follow(&request.headers, &mut VariantPath::default()),
+                Some(LayerEntry::Response(stored)) => return Ok(slice.map(|slice| (key, slice, stored))),
+                Some(LayerEntry::Uncacheable | LayerEntry::Failing) | None => break,
+            }
+        }
+        Ok(None)
+    }
+
+    async fn while_owner_answers<T>(
+        &self,
+        key: EntryKey,
+        read: impl Future<Output = Option<T>>,
+    ) -> Result<Option<T>, Error> {
+        self.watched(key, FillWait::Never, read.map(Ok)).await.map(Option::flatten)
+    }
+
+    async fn read_range(&self, key: EntryKey, range: Range<usize>, version: &Bytes) -> Option<Bytes> {
+        let mut part = Vec::with_capacity(range.len());
+        let end = range.end;
+        let starts = range.step_by(SLICE_LEN_MAX);
         let reads = starts.map(|start| self.read_slice(key, start..end.min(start + SLICE_LEN_MAX)));
         for slice in join_all(reads).await {
             let slice = slice?;
             // The page may have been replaced since its headers were read.
-            if slice.version != first.version {
+            if slice.version != *version {
                 return None;
             }
             part.extend_from_slice(&slice.bytes);
         }
-        Some(head.with_part(part.into()))
-    }
-
-    /// Follows the indexes to a response that only another node has. Its body is cut short.
-    async fn read_head(&self, mut key: EntryKey, request: &Parts) -> Option<(EntryKey, ValueSlice, StoredResponse)> {
-        for _ in 0..READS_MAX {
-            let (value, slice) = match self.get_now(key) {
-                Some(answer) => (answer.value?, None),
-                None if is_remote(&self.group, key.as_ref()) => {
-                    let slice = self.read_slice(key, 0..HEAD_LEN_MAX).await?;
-                    (slice.bytes.clone(), Some(slice))
-                }
-                None => return None,
-            };
-            match LayerEntry::decode(&value.into_bytes())? {
-                LayerEntry::Index(index) => key = index.follow(&request.headers, &mut VariantPath::default()),
-                LayerEntry::Response(stored) => return Some((key, slice?, stored)),
-                LayerEntry::Uncacheable | LayerEntry::Failing => return None,
-            }
-        }
-        None
+        Some(part.into())
     }
 
     async fn read_slice(&self, key: EntryKey, range: Range<usize>) -> Option<ValueSlice> {

@@ -45,6 +45,8 @@ pub struct ProxyOptions {
     pub compresses: bool,
     /// Whether the tag headers of WordPress, Drupal and Magento count.
     pub reads_cms_tags: bool,
+    /// The time after which a request to a silent application fails.
+    pub upstream_timeout: Option<Duration>,
     /// The memory that bodies take outside the cache. The proxy adds those that wait for its clients.
     pub buffered_len: Arc<AtomicUsize>,
 }
@@ -67,6 +69,7 @@ pub fn proxy_layer(group: Group, options: ProxyOptions) -> CacheLayer {
     let seen = SeenEntries::with_slots();
     let shared = Arc::new(LayerState {
         buffered_len: options.buffered_len,
+        handler_timeout: options.upstream_timeout,
         seen,
         own_gets: Some(own_gets),
         ..LayerState::default()

@@ -1,13 +1,16 @@
 //! How long the proxy waits for the cache.
 //!
 //! Waiting for another request to fetch a slow page is worthwhile, because otherwise every waiter would call the
-//! application. But a hung node must not hang the site, so the proxy probes the page's owner while it waits.
+//! application. But a hung node must not hang the site, so the proxy probes the page's owner while it waits. A large
+//! page may take long to arrive, so neither the probes nor the limits of a wait depend on the page's size.
 
-use std::{pin::pin, sync::atomic::Ordering::Relaxed, time::Duration};
+use std::{future::pending, sync::atomic::Ordering::Relaxed, time::Duration};
 
-use futures_util::future::{Either, select};
-use larder_core::{Error, ErrorKind, internal::probe_owner};
-use tokio::time::{Instant, sleep, timeout};
+use larder_core::{
+    Error, ErrorKind,
+    internal::{is_link_congested, probe_owner},
+};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{CacheLayer, entry::EntryKey};
 
@@ -61,31 +64,59 @@ impl CacheLayer {
         if !self.policy.is_proxy {
             return operation.await.map(Some);
         }
-        let watch = async {
-            let deadline = match wait {
-                FillWait::Personal => Some(Instant::now() + SHORT_WAIT_MAX),
-                FillWait::Never | FillWait::Brief => Some(Instant::now() + BRIEF_WAIT_MAX),
-                FillWait::Full => None,
-            };
-            let mut pause = FIRST_PROBE_DELAY;
-            let mut time_max = REACH_TIME_MAX - FIRST_PROBE_DELAY;
-            while deadline.is_none_or(|deadline| Instant::now() < deadline) {
-                sleep(pause).await;
-                // The probe is shared with others, and must not fail them at this request's deadline.
-                let probe = timeout(time_max, probe_owner(&self.group, key.as_ref(), self.timeout)).await;
-                probe.map_err(|_| silent_owner_error())??;
-                pause = PROBE_PAUSE;
-                time_max = PROBE_TIME_MAX;
-            }
-            Ok(None)
-        };
-        match select(pin!(operation), pin!(watch)).await {
-            Either::Left((result, _)) => result.map(Some),
-            Either::Right((result, _)) => result,
+        tokio::select! {
+            biased;
+            result = operation => result.map(Some),
+            error = self.owner_failure(key) => Err(error),
+            () = self.end_of_wait(key, wait) => Ok(None),
         }
     }
-}
 
-pub(super) fn silent_owner_error() -> Error {
-    Error::new(ErrorKind::OwnerUnreachable, "the page's owner does not answer")
+    /// Completes once `wait` is over, unless the entry exists. The request then waits only for the entry's transfer.
+    async fn end_of_wait(&self, key: EntryKey, wait: FillWait) {
+        let time_max = match wait {
+            FillWait::Personal => SHORT_WAIT_MAX,
+            FillWait::Brief => BRIEF_WAIT_MAX,
+            FillWait::Never | FillWait::Full => return pending().await,
+        };
+        sleep(time_max).await;
+        while Box::pin(self.is_stored_at_peer(key)).await {
+            sleep(time_max).await;
+        }
+    }
+
+    /// Probes the owner of `key` until it fails.
+    async fn owner_failure(&self, key: EntryKey) -> Error {
+        sleep(FIRST_PROBE_DELAY).await;
+        let neighbor = key.empty_neighbor(self.group.name());
+        let mut time_max = REACH_TIME_MAX - FIRST_PROBE_DELAY;
+        loop {
+            if let Err(error) = Box::pin(self.probe(neighbor, time_max)).await {
+                return error;
+            }
+            sleep(PROBE_PAUSE).await;
+            time_max = PROBE_TIME_MAX;
+        }
+    }
+
+    /// Checks that the owner answers a get of `key` within `time_max`, or that other bytes from it delay the answer. A
+    /// ping alone would not do, because an owner that waits for its slot or its quorum answers pings.
+    async fn probe(&self, key: EntryKey, time_max: Duration) -> Result<(), Error> {
+        let deadline = Instant::now() + time_max;
+        let verdict = async {
+            // Waiters share their gets but not their pings, so only a late answer causes a ping.
+            sleep(time_max / 4).await;
+            if is_link_congested(&self.group, key.as_ref(), deadline).await {
+                return Ok(());
+            }
+            sleep_until(deadline).await;
+            Err(Error::new(ErrorKind::OwnerUnreachable, "the page's owner does not answer"))
+        };
+        tokio::select! {
+            biased;
+            // The shared get must not fail others at this request's deadline.
+            result = probe_owner(&self.group, key.as_ref(), self.timeout) => result,
+            result = verdict => result,
+        }
+    }
 }

@@ -211,6 +211,7 @@ impl Proxy {
             caches_errors: config.cache_errors,
             compresses: config.compress,
             reads_cms_tags: config.accepts_purges(),
+            upstream_timeout: Some(config.timeout),
             buffered_len: self.upstream.counters().buffers.memory_len.clone(),
         };
         proxy_layer(group, options)

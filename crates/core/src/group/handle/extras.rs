@@ -9,12 +9,13 @@ use tokio::time::Instant;
 use super::Group;
 use crate::{
     Error, Key, Moment, Value,
-    cluster::Peer,
+    cluster::{KeyRoute, Peer},
     group::{
         edit::{BatchOwner, EditOrder, EditOutcomes, LocalEdit},
         invalidation::BacklogStats,
     },
     message::EditCall,
+    placement::Slot,
     store::ItemTree,
     trace::{AttributeValue, OpenSpan, SpanHandle, SpanKind, TraceHeaders},
     types::HybridTime,
@@ -214,6 +215,15 @@ pub fn is_invalidated_since(group: &Group, value: &Value, reading: u64) -> bool 
 pub async fn probe_owner(group: &Group, key: &[u8], timeout: Duration) -> Result<(), Error> {
     let get = || group.0.paths.reads.fetch_with_reroute(key, None, Instant::now() + timeout);
     Box::pin(group.0.parts.cluster.runtime().run(get)).await.map(drop)
+}
+
+/// Pings the owner of `key`, and returns whether its bytes kept arriving until `deadline` but the pong did not.
+pub async fn is_link_congested(group: &Group, key: &[u8], deadline: Instant) -> bool {
+    let parts = &group.0.parts;
+    let slot = Slot::of(parts.cache.peer_name(), key);
+    let KeyRoute::Remote(owner) = parts.admission.locate_owner(slot, key) else { return false };
+    let is_alive = parts.cluster.runtime().run(|| owner.probe(deadline)).await;
+    is_alive && Instant::now() >= deadline
 }
 
 /// Keeps `work` within the running task's span or trace when another task runs it.

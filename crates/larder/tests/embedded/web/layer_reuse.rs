@@ -143,6 +143,30 @@ async fn failing_page_is_tried_by_a_few_and_holds_back_only_anonymous_waiters() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn visitors_of_a_hanging_page_wait_for_two_timeouts_at_most() {
+    for seconds in [2, 60] {
+        let runs = Arc::default();
+        let options = || ProxyOptions { upstream_timeout: Some(SECOND * seconds), ..ProxyOptions::default() };
+        let nodes: [Node; 2] = TestCluster::new().start_nodes().await.unwrap();
+        let apps = nodes.map(|node| App::on(node, &runs, |pages| proxy_layer(pages.core().clone(), options())));
+        let hanging = format!("GET /a\nx-status: 504\nx-seconds: {seconds}");
+        let visit = async |number: u32| {
+            sleep(SECOND * seconds * number / 4).await;
+            let started = Instant::now();
+            let status = apps[number as usize % 2].send(&hanging).await.status;
+            assert!(matches!(status, 503 | 504), "{status}");
+            started.elapsed()
+        };
+        let longest = join_all((0..10).map(visit)).await.into_iter().max().unwrap();
+        assert!(longest.as_secs() <= u64::from(2 * seconds), "{longest:?}");
+
+        // A page that has not failed may take longer.
+        let slow = format!("GET /b\n{FRESH}\nx-seconds: 7");
+        assert!(crowd(&apps, &slow).await.iter().all(|it| it.status == 200));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn slow_page_is_requested_once_even_if_its_first_client_leaves() {
     let (apps, slow, started) = (three_proxies().await, format!("GET /a\n{FRESH}\nx-seconds: 30"), Instant::now());
     assert!(timeout(SECOND, apps[0].send(&slow)).await.is_err());
@@ -183,7 +207,7 @@ async fn proxy_waits_half_a_second_at_most_for_a_silent_owner() {
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let members = Static::new([Member::new("b", silent.local_addr().unwrap().to_string())]).unwrap();
     let app = App::on(Node::builder().name("a").membership(members).start().await.unwrap(), &Arc::default(), as_proxy);
-    for request in ["GET /a", "POST /a"] {
+    for request in ["GET /a", "HEAD /a", "GET /a\ncookie: a", "POST /a"] {
         let started = Instant::now();
         assert_eq!(app.send(request).await.status, 200);
         assert!(started.elapsed() < SECOND / 2, "{request}: {:?}", started.elapsed());

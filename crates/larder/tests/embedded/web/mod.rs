@@ -2,6 +2,7 @@
 
 mod edits;
 mod layer_cluster;
+mod layer_links;
 mod layer_reuse;
 mod layer_rules;
 mod layer_sites;
