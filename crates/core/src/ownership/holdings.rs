@@ -27,8 +27,19 @@ impl SlotStates {
         !self.active().is_disjoint(slots)
     }
 
-    pub(crate) fn held_or_claimed(&self) -> SlotSet {
+    pub(super) fn held_or_claimed(&self) -> SlotSet {
         self.held.union(&self.claims.union_where(|_| true))
+    }
+
+    /// Returns those of `slots` that this node neither holds, claims nor purges, and when its last claim of each began.
+    pub(crate) fn given_up(&self, slots: &SlotSet) -> Vec<(Moment, SlotSet)> {
+        let mut given_up = Vec::new();
+        for (entry, slots) in self.entries(&slots.difference(&self.held_or_claimed())) {
+            if entry.pending_purges == 0 {
+                given_up.push((entry.gained_at, slots));
+            }
+        }
+        given_up
     }
 
     /// Returns whether any acquired slot is still waiting for the stores to be ready.

@@ -47,9 +47,10 @@ impl GroupCopies {
         // Under this lock, no release is halfway done.
         let _transfer = ownership.transfer.lock();
         let unreleased = slots.intersection(&contents.complete()).difference(&contents.released());
-        let stranded = unreleased.difference(&ownership.slots().held_or_claimed());
-        if !stranded.is_empty() {
-            contents.release(&stranded, cluster.in_touch_at().unwrap_or_else(|| cluster.now()));
+        let stranded = ownership.slots().given_up(&unreleased);
+        for (claimed_at, slots) in stranded {
+            // The slots may have had another owner at any time since that claim (K3).
+            contents.release(&slots, cluster.in_touch_at().map_or(claimed_at, |at| at.min(claimed_at)));
         }
     }
 

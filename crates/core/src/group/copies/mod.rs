@@ -381,6 +381,7 @@ impl CopyParts {
         self.lost_slots.add(slots.len() as u64);
         let mut history = self.history.lock();
         history.lost = history.lost.union(slots);
+        history.forget_unanswered(slots);
     }
 
     fn report_loss(&self, slots: &SlotSet, reason: &str) {

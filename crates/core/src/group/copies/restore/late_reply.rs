@@ -24,16 +24,18 @@ pub(in crate::group::copies) async fn collect_late_reply(
         return Err(mismatch_error());
     };
     // The values of an owner that is still running return in a merge (M1).
-    let is_running = |incarnation| found.members.iter().any(|(_, listed)| *listed == incarnation);
+    let view = parts.cluster.view();
+    let listed = view.members().iter().map(|member| parts.cluster.runs().incarnation_of(member));
+    let running: Vec<_> = listed.chain([found.incarnation, parts.cluster.identity().incarnation()]).collect();
     let is_lost =
-        |known: &&AnnouncedLabel| known.stage == LabelStage::InUse && !is_running(known.label.id.incarnation());
+        |known: &&AnnouncedLabel| known.stage == LabelStage::InUse && !running.contains(&known.label.id.incarnation());
     let had_values = SlotSet::union_of(found.announced.iter().filter(is_lost).map(|known| &known.slots));
 
     let mut history = parts.history.lock();
     // Another member's reply may have reported some of them meanwhile.
     let Some(unanswered) = history.unanswered.get_mut(member) else { return Ok(()) };
     let lost = take_from(unanswered, &slots).intersection(&had_values);
-    history.forget_unanswered(&lost);
+    history.unanswered.retain(|_, slots| !slots.is_empty());
     drop(history);
     parts.report_loss(&lost, "several nodes have restarted while the others were unreachable");
     Ok(())

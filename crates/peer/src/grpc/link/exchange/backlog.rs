@@ -7,12 +7,16 @@ use larder_core::{
 use tokio::time::Instant;
 
 use super::{Exchange, get_batch::IncomingGet, response_budget::ResponseReservation};
-use crate::grpc::limits;
+use crate::grpc::{limits, proto::answer::Outcome};
 
-/// A large value that a task has produced. It is kept, because it may not be cached.
+pub(super) enum LargeResult {
+    Get(Result<PeerResponse, Error>, IncomingGet),
+    Control(u64, Outcome),
+}
+
+/// A large result of a task. It is kept, because a value may not be cached, and a control call has taken effect.
 pub(super) struct LoadedResponse {
-    pub(super) incoming: IncomingGet,
-    pub(super) response: Result<PeerResponse, Error>,
+    pub(super) result: LargeResult,
     pub(super) len: usize,
     pub(super) _reservation: ResponseReservation,
 }
@@ -46,7 +50,10 @@ impl Exchange {
         while self.loaded.front().is_some_and(|loaded| self.can_resume(loaded.len))
             && let Some(loaded) = self.loaded.pop_front()
         {
-            self.respond_to_get(loaded.incoming, loaded.response);
+            match loaded.result {
+                LargeResult::Get(response, incoming) => self.respond_to_get(incoming, response),
+                LargeResult::Control(id, outcome) => self.respond(id, outcome),
+            }
         }
     }
 

@@ -40,7 +40,7 @@ use tonic::{Code, Status, Streaming};
 pub use self::closing::UnfinishedWork;
 pub(crate) use self::closing::{Closing, ShutdownRefusal};
 use self::{
-    backlog::{LoadedResponse, large_len},
+    backlog::{LargeResult, LoadedResponse, large_len},
     get_batch::{GetBatch, IncomingGet},
     inline_edits::InlineEdits,
     partial_writes::PartialWrites,
@@ -396,17 +396,20 @@ impl Exchange {
         match completion.result {
             Some(RequestResult::Get(response, incoming, reservation)) => match large_len(&response) {
                 Some(len) => {
-                    self.loaded.push_back(LoadedResponse { incoming, response, len, _reservation: reservation });
+                    let result = LargeResult::Get(response, incoming);
+                    self.loaded.push_back(LoadedResponse { result, len, _reservation: reservation });
                 }
                 None => self.respond_to_get(incoming, response),
             },
             Some(RequestResult::OverBudget(incoming, len)) => self.postpone(incoming, len),
-            Some(RequestResult::Control(Ok((outcome, taken))))
-                if taken.is_none() || self.responses.has_room(outcome.encoded_len()) =>
+            Some(RequestResult::Control(Ok((outcome, Some(reservation)))))
+                if !self.responses.has_room(outcome.encoded_len()) =>
             {
-                self.respond(completion.id, outcome);
+                let len = outcome.encoded_len();
+                let result = LargeResult::Control(completion.id, outcome);
+                self.loaded.push_front(LoadedResponse { result, len, _reservation: reservation });
             }
-            Some(RequestResult::Control(Ok(_))) => self.reject_overloaded(completion.id),
+            Some(RequestResult::Control(Ok((outcome, _)))) => self.respond(completion.id, outcome),
             Some(RequestResult::Control(Err(error))) => self.respond(completion.id, convert::encode_error(&error)),
             Some(RequestResult::Write(Ok(version))) => self.respond(completion.id, convert::encode_written(version)),
             Some(RequestResult::Write(Err(error))) => self.respond(completion.id, convert::encode_error(&error)),
