@@ -44,7 +44,8 @@ impl Run {
         let scheduler = Scheduler::new(Plan::new(self.seed, self.mode))?;
         let (world, network) = (scheduler.world(), scheduler.world());
         let counts_transit = self.without != Some(TRANSIT_RULE);
-        larder_peer::grpc::simulation::enter(move |address, sent| network.connect(address, sent), counts_transit);
+        let connect = move |address: &str, sent| (network.connect(address, sent), network.is_reachable(address));
+        larder_peer::grpc::simulation::enter(connect, counts_transit);
         if logs {
             tracing::subscriber::set_global_default(NodeLog(world.clone()))?;
         }

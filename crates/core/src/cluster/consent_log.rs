@@ -54,6 +54,8 @@ pub(crate) struct ConsentLog {
     /// The latest number that this run has saved, or 0.
     saved: watch::Sender<u64>,
     changed: Notify,
+    /// Why the stored log can be neither replaced nor removed.
+    failure: Mutex<Option<String>>,
 }
 
 struct LogState {
@@ -76,7 +78,19 @@ impl ConsentLog {
         let (id, takeovers) = restored.unwrap_or((new_id, Takeovers::default()));
         let latest = takeovers.iter().last().map_or(1, |(number, _)| *number);
         let state = Mutex::new(LogState { takeovers, latest, announced: latest, silent_until: Instant::now() });
-        Self { id, header, is_restored, state, saved: watch::Sender::new(0), changed: Notify::new() }
+        Self {
+            id,
+            header,
+            is_restored,
+            state,
+            saved: watch::Sender::new(0),
+            changed: Notify::new(),
+            failure: Mutex::default(),
+        }
+    }
+
+    pub(super) fn failure(&self) -> Option<String> {
+        self.failure.lock().clone()
     }
 
     /// Returns the position to tell a peer. It is never ahead of the disk, or a later run could reuse its number.
@@ -124,12 +138,11 @@ impl ConsentLog {
     where
         F: Future<Output = io::Result<()>>,
     {
-        let mut is_failing = false;
         loop {
             let (number, bytes) = self.encode();
             let Err(error) = store(Some(bytes)).await else {
                 self.saved.send_replace(number);
-                is_failing = false;
+                *self.failure.lock() = None;
                 self.changed.notified().await;
                 continue;
             };
@@ -137,10 +150,11 @@ impl ConsentLog {
             if !may_be_known || store(None).await.is_ok() {
                 tracing::warn!(%error, "can't save the consent log: a peer may drop its values when this node restarts");
                 self.saved.send_replace(REMOVED);
+                *self.failure.lock() = None;
                 return;
             }
-            if !std::mem::replace(&mut is_failing, true) {
-                tracing::error!(%error, "can't save or remove the consent log: this node consents to no takeover");
+            if self.failure.lock().replace(error.to_string()).is_none() {
+                tracing::error!(%error, "can't save or remove the consent log: its vote can replace only a crashed node");
             }
             sleep(RETRY_INTERVAL).await;
         }

@@ -113,6 +113,16 @@ impl Peer {
         self.link_status().is_some_and(|status| *status.borrow() == LinkStatus::Refused)
     }
 
+    /// See [`PeerClient::connect_failure`].
+    pub(crate) fn connect_failure(&self) -> Option<String> {
+        self.client.connect_failure()
+    }
+
+    /// Ends the backoff, because the peer has answered a control message.
+    pub(crate) fn mark_up(&self) {
+        self.health.mark_up();
+    }
+
     /// Returns the version in the peer's latest handshake. It is known once the peer has answered any request. A static
     /// member keeps its link when it restarts, so its version can change.
     pub(crate) fn protocol_version(&self) -> Option<ProtocolVersion> {

@@ -141,6 +141,13 @@ impl RunLog {
         Some(crash.at)
     }
 
+    /// Returns the names of the members that were removed although their processes may still be running.
+    pub(crate) fn silent_departures(&self) -> Vec<Arc<str>> {
+        let runs = self.0.lock();
+        let silent = runs.departures().filter(|departure| departure.cause == DepartureCause::Silent);
+        silent.map(|departure| departure.member.name.clone()).collect()
+    }
+
     /// Returns why the process `member` last left the view, or `None` if it has not, or did so long ago.
     pub(crate) fn departure_cause(&self, member: &Member) -> Option<DepartureCause> {
         let is_same_run = |other: &Member| other.name == member.name && other.incarnation == member.incarnation;

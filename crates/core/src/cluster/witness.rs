@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use super::{consent_log::ConsentLog, takeovers::Takeovers};
 use crate::{
     Moment,
-    message::{Coverage, LogPosition, Testimony},
+    message::{Consent, Coverage, LogPosition, Testimony},
     placement::SlotSet,
 };
 
@@ -43,6 +43,11 @@ impl QuorumWitness {
         self.log.get_or_init(|| Arc::new(open())).clone()
     }
 
+    /// Returns why the consent log can't be written.
+    pub(crate) fn log_failure(&self) -> Option<String> {
+        self.log.get()?.failure()
+    }
+
     /// Vouches for `node`, and tells it which takeovers this node has consented to `within` the last while. The log
     /// answers for the part of that time before this run, with the consents `after` a position that `node` has heard.
     pub(crate) fn vouch(&self, node: NodeRun, within: Duration, after: Option<LogPosition>, now: Moment) -> Testimony {
@@ -60,17 +65,12 @@ impl QuorumWitness {
         } else {
             (recent, Coverage::Partial)
         };
-        Testimony { consented, coverage, position: log.and_then(|log| log.announce()), absent: Vec::new() }
+        Testimony { consented, coverage, position: log.and_then(|log| log.announce()), ..Testimony::default() }
     }
 
-    /// Consents to a takeover of `slots`. Returns the nodes that this one has vouched for `within` the last while, and a
-    /// future that tells whether the consent counts: this node has run for that long, and has logged the consent.
-    pub(crate) fn consent(
-        &self,
-        slots: SlotSet,
-        within: Duration,
-        now: Moment,
-    ) -> (Vec<NodeRun>, impl Future<Output = bool>) {
+    /// Consents to a takeover of `slots` at once. The future completes when that is logged, and names the nodes that this
+    /// one has vouched for `within` the last while. The consent counts only if this node has run for that long.
+    pub(crate) fn consent(&self, slots: SlotSet, within: Duration, now: Moment) -> impl Future<Output = Consent> {
         let vouched_at = self.vouched_at.lock();
         // No takeover rests on a consent that doesn't count, so no peer needs to forfeit for it.
         let has_run_long_enough = now.since(self.started_at) > within;
@@ -78,12 +78,14 @@ impl QuorumWitness {
             self.takeovers.lock().add(now, &slots);
         }
         let recent = vouched_at.iter().filter(|(_, at)| now.since(**at) <= within);
-        let counts = async move {
-            match self.log.get() {
+        let vouched_for = recent.map(|(node, _)| node.clone()).collect();
+        async move {
+            let is_complete = match self.log.get() {
                 Some(log) if has_run_long_enough && !slots.is_empty() => log.append(&slots).await,
                 _ => has_run_long_enough,
-            }
-        };
-        (recent.map(|(node, _)| node.clone()).collect(), counts)
+            };
+            let is_unsaved = has_run_long_enough && !is_complete && self.log_failure().is_some();
+            Consent { vouched_for, is_complete, is_unsaved, ..Consent::default() }
+        }
     }
 }

@@ -352,6 +352,8 @@ pub struct Consent {
     /// False if it has just started, so that its last run may have vouched for others, or if it could not log this
     /// consent in time.
     pub is_complete: bool,
+    /// Whether the consent is incomplete only because its disk can't be written.
+    pub is_unsaved: bool,
 }
 
 /// What a node that vouches knows of the takeovers during the requester's lapse (Q3).
@@ -365,6 +367,17 @@ pub struct Testimony {
     pub position: Option<LogPosition>,
     /// The last known positions of nodes that are no longer members.
     pub absent: Vec<(Arc<str>, LogPosition)>,
+    /// `None` if the responder excludes nobody.
+    pub links: Option<LinkReport>,
+}
+
+/// The state of a node's links, from which a quorum decides whom to exclude (Q4). Each member has its listed incarnation.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct LinkReport {
+    /// The members that it has failed to connect to for some seconds.
+    pub unreachable: Vec<(Arc<str>, u32)>,
+    /// The members that it leaves out of its view.
+    pub excluded: Vec<(Arc<str>, u32)>,
 }
 
 /// How a node knows of its consents during some time.

@@ -23,8 +23,8 @@ pub use self::{
         PastWrite, PushedEntry, PushedPiece, REMEMBERED_MAX, ReleasedState, SlotsClaim,
     },
     control::{
-        Consent, ControlCall, ControlMessage, ControlReply, Coverage, FeedStatus, LogPosition, MARKS_MAX, RollEntry,
-        Testimony, TicketCall, TicketOp,
+        Consent, ControlCall, ControlMessage, ControlReply, Coverage, FeedStatus, LinkReport, LogPosition, MARKS_MAX,
+        RollEntry, Testimony, TicketCall, TicketOp,
     },
     edit::EditCall,
     lock::{

@@ -20,3 +20,9 @@ where
     let log = cluster.witness().open_log(|| ConsentLog::new(cluster.name(), stored, new_id));
     async move { log.keep_saved(store).await }
 }
+
+/// Returns why `node` can neither save nor remove its consent log.
+#[must_use]
+pub fn consent_log_failure(node: &Node) -> Option<String> {
+    node.0.cluster.witness().log_failure()
+}

@@ -5,6 +5,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::join;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Node;
@@ -24,6 +25,12 @@ const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(50);
 #[must_use]
 pub fn departure_cause(node: &Node, member: &Member) -> Option<DepartureCause> {
     node.0.cluster.runs().departure_cause(member)
+}
+
+/// Returns the listed members that `node` leaves out of its view, each with the reason (Q4).
+#[must_use]
+pub fn excluded_members(node: &Node) -> Vec<(Arc<str>, String)> {
+    node.0.exclusions.reasons()
 }
 
 /// Sets how long after an owner's failure its requests wait for a successor (W8). A new node lets none wait.
@@ -47,7 +54,7 @@ impl Node {
         };
         tokio::select! {
             () = proving => {}
-            () = report_refusals(&self.0.cluster, &*membership) => {}
+            _ = join(report_refusals(&self.0.cluster, &*membership), self.0.exclusions.keep(&*membership)) => {}
             () = self.clone().follow_members(membership.clone()) => {}
         }
     }
@@ -58,7 +65,8 @@ impl Node {
         loop {
             members.mark_unchanged();
             let (node, lists) = (self.clone(), members.clone());
-            let changed = spawn_blocking(move || node.0.views.change_view_with(|_| Some(lists.borrow().clone()))).await;
+            let adopt = move || node.0.views.change_view_with(|_| Some(node.0.exclusions.apply(&lists.borrow())));
+            let changed = spawn_blocking(adopt).await;
             if let Ok(Err(error)) = changed {
                 tracing::error!(%error, "the new member list is not used");
             }
@@ -71,6 +79,7 @@ impl Node {
                     Ok(()) => Vec::new(),
                     Err(_) => return,
                 },
+                () = self.0.exclusions.changed() => Vec::new(),
                 wanted = views.next_views_to_refresh() => {
                     // Treat a timeout like a refresh that found no change.
                     let _in_time = timeout(LOOK_TIME_MAX, membership.look()).await;

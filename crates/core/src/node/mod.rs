@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 
 pub use self::{
     cluster_locks::ClusterLocks,
-    consents::log_consents,
+    consents::{consent_log_failure, log_consents},
     reports::{QUESTION_LEN_MAX, REPORT_LEN_MAX, Reporter},
 };
 use self::{groups::NodeResources, peer_service::NodePeerService};
@@ -36,8 +36,8 @@ use crate::{
     support::NodeRuntime,
     trace::Tracer,
     transfer::{
-        ClaimDriver, Claimer, CopyWatch, HandoffReceiver, NodeState, ProofFollower, Quorum, Reconciler, Releaser,
-        ViewChanger,
+        ClaimDriver, Claimer, CopyWatch, Exclusions, HandoffReceiver, NodeState, ProofFollower, Quorum, Reconciler,
+        Releaser, ViewChanger,
     },
 };
 
@@ -85,6 +85,7 @@ struct NodeInner {
     driver: Arc<ClaimDriver>,
     proofs: ProofFollower,
     quorum: Arc<Quorum>,
+    exclusions: Arc<Exclusions>,
     membership: OnceLock<Weak<dyn Membership>>,
     reporter: Mutex<Option<Weak<dyn Reporter>>>,
     /// Weak, because groups and lock services hold the node. The application's handles hold the strong references.
@@ -144,11 +145,12 @@ impl Node {
         let copy_watch = Arc::new(CopyWatch::new(&state));
         let receiver = Arc::new(HandoffReceiver::new(&state, copy_watch.clone()));
         let releaser = Arc::new(Releaser::new(&state, receiver.clone()));
-        let quorum = Arc::new(Quorum::new(&state));
+        let exclusions = Arc::new(Exclusions::new(&state));
+        let quorum = Arc::new(Quorum::new(&state, exclusions.clone()));
         let claimer = Arc::new(Claimer::new(&state, reconciler.clone(), quorum.clone()));
         let views = Arc::new(ViewChanger::new(&state, reconciler.clone()));
         let driver = Arc::new(ClaimDriver::new(&state, reconciler.clone(), claimer, releaser.clone()));
-        let proofs = ProofFollower::new(&state, reconciler.clone(), views.clone());
+        let proofs = ProofFollower::new(&state, reconciler.clone(), views.clone(), exclusions.clone());
         state.gate.set_check(&reconciler);
         views.enter_first_view();
 
@@ -170,6 +172,7 @@ impl Node {
             driver,
             proofs,
             quorum,
+            exclusions,
             editors: Arc::default(),
             membership: OnceLock::new(),
             reporter: Mutex::default(),

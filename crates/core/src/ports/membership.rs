@@ -1,6 +1,6 @@
 //! The [`Membership`] trait, which supplies the cluster's member list.
 
-use std::{future::ready, sync::Arc};
+use std::{future::ready, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
@@ -90,6 +90,12 @@ pub trait Membership: Send + Sync + 'static {
         false
     }
 
+    /// Returns how long a silent member stays listed. A quorum waits longer than that before it excludes one (Q4).
+    #[doc(hidden)]
+    fn failure_timeout(&self) -> Duration {
+        Duration::ZERO
+    }
+
     /// Merges a peer's roll and returns this node's, if the members announce themselves over the link (W6).
     #[doc(hidden)]
     fn exchange_roll(&self, _entries: Vec<RollEntry>) -> Option<Vec<RollEntry>> {
@@ -124,6 +130,10 @@ impl<M: Membership + ?Sized> Membership for Arc<M> {
 
     fn is_fixed(&self) -> bool {
         (**self).is_fixed()
+    }
+
+    fn failure_timeout(&self) -> Duration {
+        (**self).failure_timeout()
     }
 
     fn exchange_roll(&self, entries: Vec<RollEntry>) -> Option<Vec<RollEntry>> {

@@ -146,6 +146,12 @@ pub trait PeerClient: Send + Sync + 'static {
         None
     }
 
+    /// Returns why the last attempt to connect failed. `None` if it succeeded, or if the peer accepted the connection and
+    /// then said nothing, as a busy or paused process does.
+    fn connect_failure(&self) -> Option<String> {
+        None
+    }
+
     /// Returns the version in the peer's latest handshake, or `None` if there has been none.
     fn protocol_version(&self) -> Option<ProtocolVersion> {
         None

@@ -276,10 +276,24 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         let position = |id| LogPosition { id, number: 2 };
         let absent = vec![("c".into(), position(3))];
         let position = Some(position(u64::MAX));
-        ControlReply::Vouched(crate::message::Testimony { consented: sample_slots(), coverage, position, absent })
+        let links =
+            Some(crate::message::LinkReport { unreachable: vec![("c".into(), 3)], excluded: vec![("d".into(), 0)] });
+        ControlReply::Vouched(crate::message::Testimony {
+            consented: sample_slots(),
+            coverage,
+            position,
+            absent,
+            links,
+        })
     };
     let vouched_for = vec![("b".into(), 9)];
-    let consent = crate::message::Consent { incarnation: 7, in_use: sample_slots(), vouched_for, is_complete: true };
+    let consent = crate::message::Consent {
+        incarnation: 7,
+        in_use: sample_slots(),
+        vouched_for,
+        is_complete: true,
+        is_unsaved: true,
+    };
     let waiver = ClaimWaiver { until: sample_version(), last_active_term: Version::ZERO };
     let outcomes = vec![
         (sample_slots(), ClaimResponse::Released { was_active: true }),

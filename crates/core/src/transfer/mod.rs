@@ -9,12 +9,14 @@
 //! - [`Reconciler`] finds and repairs the slots that two nodes served during a pause or partition.
 //! - [`ClaimDriver`] is the background task that runs those three.
 //! - [`Quorum`] keeps two nodes from serving a slot in the first place, if `min_members` is set.
+//! - [`Exclusions`] takes a member that a quorum can't connect to out of the view.
 //! - [`CopyWatch`] tells a starting or stopping node when the second copies are complete.
 //! - [`ProofFollower`] receives the registry's proofs.
 
 mod claimer;
 pub(crate) mod copy_watch;
 mod driver;
+mod exclusion;
 mod log_positions;
 mod proofs;
 mod quorum;
@@ -28,8 +30,8 @@ use std::sync::Arc;
 #[cfg(test)]
 pub(crate) use self::driver::CLAIM_BACK_INTERVAL;
 pub(crate) use self::{
-    claimer::Claimer, copy_watch::CopyWatch, driver::ClaimDriver, proofs::ProofFollower, quorum::Quorum,
-    receiver::HandoffReceiver, reconciler::Reconciler, releaser::Releaser, view_change::ViewChanger,
+    claimer::Claimer, copy_watch::CopyWatch, driver::ClaimDriver, exclusion::Exclusions, proofs::ProofFollower,
+    quorum::Quorum, receiver::HandoffReceiver, reconciler::Reconciler, releaser::Releaser, view_change::ViewChanger,
 };
 use crate::{
     cluster::Cluster,

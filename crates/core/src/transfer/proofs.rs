@@ -6,7 +6,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use futures_util::{StreamExt, stream};
 use tokio::{sync::watch, time::Instant};
 
-use super::{NodeState, reconciler::Reconciler, view_change::ViewChanger};
+use super::{Exclusions, NodeState, reconciler::Reconciler, view_change::ViewChanger};
 use crate::{
     Member, MemberState, Membership, Proof,
     cluster::Cluster,
@@ -40,12 +40,18 @@ pub(crate) struct ProofFollower {
     groups: Arc<GroupRegistry>,
     reconciler: Arc<Reconciler>,
     views: Arc<ViewChanger>,
+    exclusions: Arc<Exclusions>,
 }
 
 impl ProofFollower {
-    pub(crate) fn new(state: &NodeState, reconciler: Arc<Reconciler>, views: Arc<ViewChanger>) -> Self {
+    pub(crate) fn new(
+        state: &NodeState,
+        reconciler: Arc<Reconciler>,
+        views: Arc<ViewChanger>,
+        exclusions: Arc<Exclusions>,
+    ) -> Self {
         let NodeState { cluster, authority, groups, .. } = state.clone();
-        Self { cluster, authority, groups, reconciler, views }
+        Self { cluster, authority, groups, reconciler, views, exclusions }
     }
 
     /// Processes incoming proofs until the membership closes.
@@ -71,11 +77,14 @@ impl ProofFollower {
     }
 
     async fn accept_proof(&self, proof: Proof) {
+        let listed = proof.members.clone();
+        let proof = Proof { members: self.exclusions.apply(&listed), ..proof };
         // If the proof shows a newer view, adopt that view first.
         if *self.cluster.view().members() != proof.members {
             let views = self.views.clone();
-            let members = proof.members.clone();
-            let adopt = move || views.change_view_with(|old| (members.rank() >= old.rank()).then_some(members));
+            let exclusions = self.exclusions.clone();
+            let adopt =
+                move || views.change_view_with(|old| (listed.rank() >= old.rank()).then(|| exclusions.apply(&listed)));
             let Ok(Ok(())) = spawn_blocking(adopt).await else { return };
         }
         // A proof is valid only for the view that it shows.

@@ -17,7 +17,7 @@ use futures_util::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::{NodeState, is_from_older_build, log_positions::LogPositions};
+use super::{Exclusions, NodeState, is_from_older_build, log_positions::LogPositions};
 use crate::{
     Error, ErrorKind, Moment,
     cluster::{NodeRun, QUORUM_TTL},
@@ -37,14 +37,15 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) struct Quorum {
     node: NodeState,
+    exclusions: Arc<Exclusions>,
     /// When the last confirmation ends. It outlives [`Self::keep`], since the time between two calls is a lapse too.
     expiry: Mutex<Option<Moment>>,
     positions: Mutex<LogPositions>,
 }
 
 impl Quorum {
-    pub(crate) fn new(state: &NodeState) -> Self {
-        Self { node: state.clone(), expiry: Mutex::default(), positions: Mutex::default() }
+    pub(crate) fn new(state: &NodeState, exclusions: Arc<Exclusions>) -> Self {
+        Self { node: state.clone(), exclusions, expiry: Mutex::default(), positions: Mutex::default() }
     }
 
     /// Keeps this node confirmed whenever its peers allow.
@@ -134,7 +135,10 @@ impl Quorum {
     fn ask_to_vouch(&self, within: Duration, deadline: Instant) -> impl Stream<Item = (Arc<str>, Testimony)> {
         let ask = |peer: Arc<str>| async move {
             let call = ControlCall::Vouch { within, after: self.positions.lock().of(&peer) };
-            match self.node.cluster.call_peer(&peer, call, deadline).await {
+            let link = self.node.cluster.link_to(&peer)?;
+            let reply = link.send_control_message(self.node.cluster.control_message(call), deadline).await;
+            self.exclusions.note_reply(&link, &reply);
+            match reply {
                 Ok(ControlReply::Vouched(testimony)) => Some((peer, testimony)),
                 Err(error) if is_from_older_build(&error) => Some((peer, Testimony::default())),
                 Ok(_) | Err(_) => None,
@@ -205,10 +209,27 @@ impl Quorum {
             tracing::debug!(?silent, tally.witnesses, "a takeover waits until no silent node can be serving");
             return SlotSet::default();
         }
-        let free = slots.difference(&tally.in_use);
+        let mut free = slots.difference(&tally.in_use);
+        if tally.witnesses < cluster.min_members() {
+            free = free.intersection(&self.claimed_from_dead(&tally));
+        }
         // The previous owner may have granted locks for long after the claim began.
         ownership.slots().restart_quiet(&free, cluster.now());
         free
+    }
+
+    /// Returns the slots for which an unsaved consent counts. A restart would deny such a consent, so no node that may
+    /// have served the slots must be left to ask (Q3).
+    fn claimed_from_dead(&self, tally: &Tally) -> SlotSet {
+        let NodeState { cluster, ownership, .. } = &self.node;
+        let is_gone = |name: &str| cluster.link_to(name).is_some_and(|peer| peer.refuses_connections());
+        let has_replied = |name: &Arc<str>| tally.replied.iter().any(|(replier, _)| replier == name);
+        // The dead node may itself have been claiming the slots from a silent one.
+        let mut others = self.peers().into_iter().chain(cluster.runs().silent_departures());
+        if !others.all(|name| has_replied(&name) || is_gone(&name)) {
+            return SlotSet::default();
+        }
+        ownership.claims().claimed_from(is_gone)
     }
 
     /// Answers [`ControlCall::Vouch`].
@@ -220,11 +241,12 @@ impl Quorum {
     ) -> Result<Testimony, Error> {
         let cluster = &self.node.cluster;
         let view = self.node.cluster.view();
-        if view.members().position_of_run(&from, incarnation).is_none() {
+        let Some(index) = view.members().position_of_run(&from, incarnation) else {
             return Err(Error::new(ErrorKind::NoAuthority, "the sender is not in this node's member list"));
-        }
+        };
+        self.exclusions.note_request(&view.members()[index]);
         let testimony = cluster.witness().vouch((from, incarnation), within, after, cluster.now());
-        Ok(Testimony { absent: self.positions.lock().absent(), ..testimony })
+        Ok(Testimony { links: self.exclusions.report(), absent: self.positions.lock().absent(), ..testimony })
     }
 
     /// Answers [`ControlCall::TakeOver`].
@@ -236,10 +258,8 @@ impl Quorum {
     /// Consents at once, and returns the reply when the consent is logged.
     fn consent(&self, free: SlotSet, in_use: SlotSet, within: Duration) -> impl Future<Output = Consent> {
         let cluster = &self.node.cluster;
-        let (vouched_for, counts) = cluster.witness().consent(free, within, cluster.now());
-        async move {
-            Consent { incarnation: cluster.identity().incarnation(), in_use, vouched_for, is_complete: counts.await }
-        }
+        let consent = cluster.witness().consent(free, within, cluster.now());
+        async move { Consent { incarnation: cluster.identity().incarnation(), in_use, ..consent.await } }
     }
 
     /// Leaves out another process with this node's name.
@@ -299,6 +319,8 @@ struct Tally {
     vouched_for: BTreeSet<NodeRun>,
     /// How many nodes have told all that they vouched for.
     witnesses: usize,
+    /// How many more have done so, but can't save their consent.
+    unsaved: usize,
     in_use: SlotSet,
 }
 
@@ -308,12 +330,14 @@ impl Tally {
         self.vouched_for.extend(consent.vouched_for);
         if consent.is_complete {
             self.witnesses += 1;
+        } else if consent.is_unsaved {
+            self.unsaved += 1;
         }
         self.in_use = self.in_use.union(&consent.in_use);
     }
 
     /// Returns whether every node that may be confirmed has replied.
     fn rules_out_other_owners(&self, min_members: usize) -> bool {
-        self.witnesses >= min_members && self.vouched_for.is_subset(&self.replied)
+        self.witnesses + self.unsaved >= min_members && self.vouched_for.is_subset(&self.replied)
     }
 }

@@ -149,6 +149,10 @@ impl Members {
         Self { list: list.collect(), rank: self.rank }
     }
 
+    pub(crate) fn without(&self, is_left_out: impl Fn(&Member) -> bool) -> Self {
+        Self { list: self.iter().filter(|member| !is_left_out(member)).cloned().collect(), rank: self.rank }
+    }
+
     /// Sets the registry revision or index at which the list was read.
     #[must_use]
     pub fn ranked(self, rank: u64) -> Self {

@@ -118,9 +118,14 @@ impl Security {
 
     /// Connects to the node at `address`, a `host:port`. An unacceptable certificate is `PermissionDenied`.
     pub(crate) async fn connect(&self, address: &str, version: HttpVersion) -> io::Result<Socket> {
+        self.secure(connect_tcp(address).await?, address, version).await
+    }
+
+    /// Like [`connect`](Self::connect), on a `stream` that is already connected to `address`.
+    pub(crate) async fn secure(&self, stream: TcpStream, address: &str, version: HttpVersion) -> io::Result<Socket> {
         match &self.0 {
-            Some(guard) => Box::pin(guard.connect(address, version)).await,
-            None => connect_tcp(address).await.map(Socket::plain),
+            Some(guard) => Box::pin(guard.secure(stream, address, version)).await,
+            None => Ok(Socket::plain(stream)),
         }
     }
 
@@ -206,7 +211,7 @@ impl fmt::Debug for Security {
     }
 }
 
-async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
+pub(crate) async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     Ok(stream)

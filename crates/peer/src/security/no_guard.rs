@@ -34,7 +34,7 @@ impl NoGuard {
         match *self {}
     }
 
-    pub(super) async fn connect(&self, _: &str, _: HttpVersion) -> io::Result<Socket> {
+    pub(super) async fn secure(&self, _: TcpStream, _: &str, _: HttpVersion) -> io::Result<Socket> {
         match *self {}
     }
 

@@ -204,6 +204,7 @@ impl Plan {
             7..10 if may_aim && has_quorum => plan.add_minority_split(rng, late_start),
             10..13 if has_quorum => plan.add_stalled_backup(rng, late_start),
             13..17 if mode != Mode::Rollout => plan.add_missed_invalidation(rng, late_start),
+            17..20 if may_aim && has_quorum => plan.add_firewall(rng, late_start),
             _ => {
                 if setup_rng.u8(..MANY_NODES_ONE_IN) == 0 {
                     // Eight nodes with copies and a second group can take a minute.

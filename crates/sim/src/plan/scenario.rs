@@ -35,10 +35,12 @@ pub(crate) enum Scenario {
     StalledBackup,
     SlowDrain,
     MissedInvalidation,
+    /// Its split lets gossip and the calls to the registry pass.
+    Firewall,
 }
 
 impl Scenario {
-    pub(crate) const ALL: [Self; 12] = [
+    pub(crate) const ALL: [Self; 13] = [
         Self::Random,
         Self::Rollout,
         Self::Blackout,
@@ -51,6 +53,7 @@ impl Scenario {
         Self::StalledBackup,
         Self::SlowDrain,
         Self::MissedInvalidation,
+        Self::Firewall,
     ];
 
     pub(crate) fn name(self) -> &'static str {
@@ -67,6 +70,7 @@ impl Scenario {
             Self::StalledBackup => "stalled-backup",
             Self::SlowDrain => "slow-drain",
             Self::MissedInvalidation => "missed-invalidation",
+            Self::Firewall => "firewall",
         }
     }
 }
@@ -248,6 +252,13 @@ impl Plan {
             _ => (Fault::Split { minority: 1 << node }, 6_000..11_000),
         };
         self.add(start, start + millis(rng, length), fault);
+    }
+
+    /// Cuts a node off from its peers while it stays listed, mostly for long enough to be excluded (Q4).
+    pub(super) fn add_firewall(&mut self, rng: &mut Rng, start: Duration) {
+        self.scenario = Scenario::Firewall;
+        let minority = 1 << self.victims(rng)[0];
+        self.add(start, start + millis(rng, 3_000..14_000), Fault::Split { minority });
     }
 
     fn add(&mut self, start: Duration, end: Duration, fault: Fault) {

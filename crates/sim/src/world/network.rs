@@ -51,6 +51,12 @@ impl World {
         port
     }
 
+    /// Returns whether the host at `address` would answer the current node's attempt to connect.
+    pub(crate) fn is_reachable(&self, address: &str) -> bool {
+        let (client, server) = (self.current_node(), number_of(address));
+        !self.is_cut(client, server) && !self.is_cut(server, client)
+    }
+
     /// Connects the current node to `address`, and returns the responses. They are a refusal if no process listens there.
     pub(crate) fn connect(self: &Arc<Self>, address: &str, requests: ByteStream) -> ByteStream {
         let (client, server) = (self.current_node(), number_of(address));

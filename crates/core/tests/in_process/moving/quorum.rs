@@ -279,3 +279,24 @@ async fn peer_that_ran_throughout_answers_for_one_that_restarted_without_a_log()
         cluster.assert_read(0..3, &key, "old").await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn consent_on_a_read_only_disk_counts_only_if_the_previous_owner_is_gone() {
+    for is_gone in [true, false] {
+        let (cluster, mesh, key) = three_nodes(None).await;
+        let writes = std::sync::atomic::AtomicU32::new(0);
+        tokio::spawn(log_consents(&cluster.nodes[1], None, move |_| {
+            let is_first = writes.fetch_add(1, std::sync::atomic::Ordering::Relaxed) == 0;
+            ready(if is_first { Ok(()) } else { Err(std::io::ErrorKind::ReadOnlyFilesystem.into()) })
+        }));
+        mesh.cut_off(0);
+        if is_gone {
+            (1..3).for_each(|index| mesh.networks[index].kill("n0"));
+        }
+        sleep(SECOND).await;
+        cluster.set_views(&[1, 2], &[1, 2]);
+        sleep(5 * SECOND).await;
+        assert_eq!(cluster.put(2, &key, "new").await.is_ok(), is_gone);
+        assert!(larder_core::internal::consent_log_failure(&cluster.nodes[1]).is_some());
+    }
+}

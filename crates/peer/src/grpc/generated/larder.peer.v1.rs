@@ -1607,6 +1607,19 @@ pub struct Vouched {
     /// can count its elements before decoding.
     #[prost(bytes = "bytes", tag = "4")]
     pub absent: ::prost::bytes::Bytes,
+    /// Set if the responder excludes the members that a quorum can't connect to.
+    #[prost(message, optional, tag = "5")]
+    pub links: ::core::option::Option<LinkReport>,
+}
+/// The state of a node's links. Each field is an encoded `NodeRuns` message.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LinkReport {
+    /// The members that it has failed to connect to for some seconds.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub unreachable: ::prost::bytes::Bytes,
+    /// The members that it leaves out of its view.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub excluded: ::prost::bytes::Bytes,
 }
 /// What a node that has restarted knows of its consents to takeovers.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1670,6 +1683,9 @@ pub struct Consent {
     /// False if the responder has run for less than `within_ms`, or could not log this consent in time.
     #[prost(bool, tag = "4")]
     pub is_complete: bool,
+    /// Whether the consent is incomplete only because the responder's disk can't be written.
+    #[prost(bool, tag = "5")]
+    pub is_unsaved: bool,
 }
 /// A list of nodes.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -26,7 +26,7 @@ use crate::{
             convert,
         },
     },
-    security::{HttpVersion, Security},
+    security::{HttpVersion, Security, connect_tcp},
 };
 
 /// Why a connection to a peer could not be opened.
@@ -100,11 +100,12 @@ pub(super) async fn handshake(
     let hello = convert::hello_frame(identity).encode_to_vec().into();
     let hello = stream::once(ready(hello)).chain(stream::pending());
     let task = SharedTask::default();
-    let dialled = dial(&member.address, uri, security, task.executor(), hello, ReceivedBytes::default());
+    let dialled = dial(&member.address, uri, security, task.executor(), hello, ReceivedBytes::default(), || ());
     task.run(async { dialled.await?.receive_hello(identity, member).await.map(drop) }).await
 }
 
-/// Connects to `address` and opens an exchange that sends the encoded frames from `outgoing`.
+/// Connects to `address` and opens an exchange that sends the encoded frames from `outgoing`. Calls `on_accept` once the
+/// peer's host has accepted the connection.
 ///
 /// # Errors
 ///
@@ -116,16 +117,22 @@ pub(super) async fn dial<S>(
     executor: SharedExecutor,
     outgoing: S,
     received: ReceivedBytes,
+    on_accept: impl FnOnce(),
 ) -> Result<PeerConnection, DialError>
 where
     S: stream::Stream<Item = Bytes> + Send + 'static,
 {
     #[cfg(feature = "simulation")]
     if super::simulation::CONNECT.with_borrow(Option::is_some) {
-        let frames = super::simulation::dial(address, outgoing, received).await?;
+        let frames = super::simulation::dial(address, outgoing, received, on_accept).await?;
         return Ok(PeerConnection { frames });
     }
-    let socket = security.connect(address, HttpVersion::Two).await.map_err(|error| DialError {
+    let socket = async {
+        let stream = connect_tcp(address).await?;
+        on_accept();
+        security.secure(stream, address, HttpVersion::Two).await
+    };
+    let socket = socket.await.map_err(|error| DialError {
         reason: format!("connecting failed: {error}"),
         cause: match (error.kind(), error.raw_os_error()) {
             (io::ErrorKind::ConnectionRefused, _) => DialCause::Down,

@@ -31,16 +31,16 @@ pub type ByteStream = BoxStream<'static, Bytes>;
 /// The response of a host on which no process listens at the address.
 pub const REFUSAL: &[u8] = b"refused";
 
-type SimulatedDial = dyn Fn(&str, ByteStream) -> ByteStream;
+type SimulatedDial = dyn Fn(&str, ByteStream) -> (ByteStream, bool);
 
 thread_local! {
     pub(super) static CONNECT: RefCell<Option<Rc<SimulatedDial>>> = const { RefCell::new(None) };
     pub(super) static COUNTS_TRANSIT: Cell<bool> = const { Cell::new(true) };
 }
 
-/// Makes this thread's links call `connect`, which takes an address and the requests, and returns the responses.
-/// `counts_transit` says whether time in transit counts against a deadline (P8).
-pub fn enter(connect: impl Fn(&str, ByteStream) -> ByteStream + 'static, counts_transit: bool) {
+/// Makes this thread's links call `connect`, which takes an address and the requests, and returns the responses and
+/// whether the host can be reached. `counts_transit` says whether time in transit counts against a deadline (P8).
+pub fn enter(connect: impl Fn(&str, ByteStream) -> (ByteStream, bool) + 'static, counts_transit: bool) {
     CONNECT.set(Some(Rc::new(connect)));
     COUNTS_TRANSIT.set(counts_transit);
 }
@@ -60,10 +60,14 @@ pub(super) async fn dial(
     address: &str,
     frames: impl Stream<Item = Bytes> + Send + 'static,
     received: ReceivedBytes,
+    on_accept: impl FnOnce(),
 ) -> Result<Streaming<RawFrame>, DialError> {
     let requests = Body::new(EncodeBody::new_client(RawEncoder, frames.map(Ok), None, None));
     let responses = CONNECT.with_borrow(Clone::clone).map(|connect| connect(address, to_bytes(requests)));
-    let mut responses = responses.unwrap_or_else(|| stream::empty().boxed());
+    let (mut responses, is_accepted) = responses.unwrap_or_else(|| (stream::empty().boxed(), false));
+    if is_accepted {
+        on_accept();
+    }
     let first = responses.next().await;
     if first.as_deref() == Some(REFUSAL) {
         return Err(DialError { reason: "the connection was refused".to_owned(), cause: DialCause::Down });

@@ -324,6 +324,10 @@ impl PeerClient for GrpcLink {
         Some(self.reports.status.subscribe())
     }
 
+    fn connect_failure(&self) -> Option<String> {
+        self.reports.connect_failure.lock().clone()
+    }
+
     fn protocol_version(&self) -> Option<ProtocolVersion> {
         *self.reports.protocol_version.lock()
     }

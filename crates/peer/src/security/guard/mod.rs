@@ -220,8 +220,7 @@ impl Guard {
         }
     }
 
-    pub(super) async fn connect(&self, address: &str, version: HttpVersion) -> io::Result<Socket> {
-        let stream = connect_tcp(address).await?;
+    pub(super) async fn secure(&self, stream: TcpStream, address: &str, version: HttpVersion) -> io::Result<Socket> {
         let Some(certificates) = &self.certificates else { return Ok(Socket::plain(stream)) };
         let peer = stream.peer_addr().ok();
         let handshake = handshakes::connect(certificates.current().client(version), host_of(address), stream);

@@ -100,7 +100,7 @@ fn slow_link(bytes_per_second: usize, value_len: usize) -> (Arc<dyn PeerClient>,
         let responses = simulation::serve(endpoint.clone(), throttled(requests, bytes_per_second, faults.clone()));
         throttled(responses, bytes_per_second, faults.clone())
     };
-    simulation::enter(connect, false);
+    simulation::enter(move |address, requests| (connect(address, requests), true), false);
     (transport().link(&Member::new("b", "b:1")).unwrap(), switches)
 }
 

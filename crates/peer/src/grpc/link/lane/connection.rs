@@ -46,7 +46,14 @@ impl Lane {
 
     /// Opens a connection, and serves it until it ends.
     async fn connect_once(self: &Arc<Self>, executor: SharedExecutor) -> (Disconnect, LinkStatus) {
-        match timeout(limits::CONNECT_TIMEOUT, self.connect(executor)).await {
+        let mut is_accepted = false;
+        let connected = timeout(limits::CONNECT_TIMEOUT, self.connect(executor, || is_accepted = true)).await;
+        *self.reports.connect_failure.lock() = match &connected {
+            Ok(Err(error)) => Some(error.reason.clone()),
+            Err(_) if !is_accepted => Some(format!("connecting to {} timed out", self.member.address)),
+            Ok(Ok(_)) | Err(_) => None,
+        };
+        match connected {
             Ok(Ok(connection)) => {
                 self.report(LinkStatus::Open);
                 (self.run_exchange(connection).await, LinkStatus::Broken)
@@ -64,7 +71,11 @@ impl Lane {
         self.reports.status.send_if_modified(|status| std::mem::replace(status, new) != new);
     }
 
-    async fn connect(self: &Arc<Self>, executor: SharedExecutor) -> Result<PeerConnection, DialError> {
+    async fn connect(
+        self: &Arc<Self>,
+        executor: SharedExecutor,
+        on_accept: impl FnOnce(),
+    ) -> Result<PeerConnection, DialError> {
         let generation = {
             let mut table = self.table.lock();
             table.generation += 1;
@@ -74,7 +85,8 @@ impl Lane {
         let (lane, task, buffer) = (self.clone(), executor.clone(), BytesMut::new());
         let outgoing = FrameStream { lane, task, generation, hello: Some(hello), buffer, was_idle: false };
         let mut connection =
-            dial(&self.member.address, &self.uri, &self.security, executor, outgoing, self.received.clone()).await?;
+            dial(&self.member.address, &self.uri, &self.security, executor, outgoing, self.received.clone(), on_accept)
+                .await?;
         let (version, responder_time) = connection.receive_hello(&self.identity, &self.member).await?;
         *self.reports.protocol_version.lock() = Some(version);
         self.responder_clock.reset();

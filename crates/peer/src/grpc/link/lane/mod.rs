@@ -70,6 +70,8 @@ pub(super) struct LinkReports {
     /// A histogram of requests per frame.
     pub(super) batch_sizes: Sizes,
     pub(super) status: watch::Sender<LinkStatus>,
+    /// Why the last attempt to connect failed, unless the peer was only slow.
+    pub(super) connect_failure: Mutex<Option<String>>,
     /// The version in the peer's latest handshake.
     pub(super) protocol_version: Mutex<Option<ProtocolVersion>>,
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use larder_core::{
     Error,
     claim::Consent,
-    internal::{Coverage, LogPosition, Testimony},
+    internal::{Coverage, LinkReport, LogPosition, Testimony},
     membership::MEMBERS_MAX,
     placement::Slot,
 };
@@ -25,6 +25,14 @@ message! {
         in_use: SlotsOrEmpty,
         vouched_for: Counted<RUNS_MAX, proto::NodeRuns>,
         is_complete: bool,
+        is_unsaved: bool,
+    }
+}
+
+message! {
+    LinkReport <=> LinkReport {
+        unreachable: Counted<RUNS_MAX, proto::NodeRuns>,
+        excluded: Counted<RUNS_MAX, proto::NodeRuns>,
     }
 }
 
@@ -40,7 +48,7 @@ impl Format for proto::Vouched {
     type Core = Testimony;
     type Wire = Self;
 
-    fn encode(Testimony { consented, coverage, position, absent }: &Testimony) -> Self {
+    fn encode(Testimony { consented, coverage, position, absent, links }: &Testimony) -> Self {
         let consented = SlotsOrEmpty::encode(consented);
         // An older requester reads only `taken`, and asks for no log.
         let (taken, restart) = match coverage {
@@ -51,10 +59,16 @@ impl Format for proto::Vouched {
             ),
         };
         let position = position.as_ref().map(proto::LogPosition::encode);
-        Self { taken, restart, position, absent: AbsentLogs::encode(absent) }
+        Self {
+            taken,
+            restart,
+            position,
+            absent: AbsentLogs::encode(absent),
+            links: links.as_ref().map(proto::LinkReport::encode),
+        }
     }
 
-    fn parse(Self { taken, restart, position, absent }: Self) -> Result<Testimony, Error> {
+    fn parse(Self { taken, restart, position, absent, links }: Self) -> Result<Testimony, Error> {
         let (consented, coverage) = match restart {
             None => (taken, Coverage::Memory),
             Some(proto::Restart { consented, is_logged: true }) => (consented, Coverage::Log),
@@ -65,6 +79,7 @@ impl Format for proto::Vouched {
             coverage,
             position: position.map(proto::LogPosition::parse).transpose()?,
             absent: AbsentLogs::parse(absent)?,
+            links: links.map(proto::LinkReport::parse).transpose()?,
         })
     }
 }
