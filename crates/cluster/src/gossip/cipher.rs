@@ -12,6 +12,8 @@
 //! version, 1 byte | sender, 16 | counter, 8 | Unix milliseconds, 8 | ciphertext | tag, 16
 //! ```
 //!
+//! The counter's highest bits identify the cluster's name (`cluster_name.rs`).
+//!
 //! A datagram does not name its cluster key, so a receiver tries each of its [keys](GossipKeys). It keeps a separate
 //! replay window for each key and sender. Otherwise the holder of a retired key could move a member's window far ahead,
 //! and so silence the member under the new key too.
@@ -51,6 +53,8 @@ pub(super) const TIMESTAMP_SKEW_MS_MAX: u64 = larder_core::standing::WALL_APART_
 pub(super) enum DatagramError {
     /// The datagram is malformed or was not encrypted with a cluster key.
     Unauthenticated,
+    /// The datagram is authentic, but its sender has another cluster name.
+    OtherCluster,
     /// The datagram is authentic, but its timestamp is too far from this node's clock.
     ClockSkew,
     /// The datagram is a duplicate, is behind the replay window, or came from this node. Also returned if the sender
@@ -79,7 +83,8 @@ impl DatagramCipher {
         SystemRandom::new().fill(&mut sender).ok()?;
         let first = &keys.current()[0];
         let send_key = (first.id, first.sender_key(&sender));
-        Some(Self { keys, sender, send_key, next_counter: 0, windows: ReplayFilter::default(), scratch: Vec::new() })
+        let next_counter = keys.cluster.first_counter();
+        Some(Self { keys, sender, send_key, next_counter, windows: ReplayFilter::default(), scratch: Vec::new() })
     }
 
     /// Encrypts the payload into `datagram`, replacing its contents.
@@ -132,6 +137,9 @@ impl DatagramCipher {
                 continue;
             };
             let len = plaintext.len();
+            if !self.keys.cluster.admits_counter(counter) {
+                return Err(DatagramError::OtherCluster);
+            }
             if timestamp_ms.abs_diff(wall_ms) > TIMESTAMP_SKEW_MS_MAX {
                 return Err(DatagramError::ClockSkew);
             }

@@ -10,6 +10,8 @@ use ring::{
     hkdf::{HKDF_SHA256, Prk, Salt},
 };
 
+use super::cluster_name::ClusterHash;
+
 /// The length of the cluster key in bytes.
 pub const KEY_LEN: usize = 32;
 
@@ -47,7 +49,10 @@ pub(super) type SenderId = [u8; 16];
 /// # Ok::<(), larder_core::Error>(())
 /// ```
 #[derive(Clone)]
-pub struct GossipKeys(Arc<Mutex<Arc<[ClusterKey]>>>);
+pub struct GossipKeys {
+    keys: Arc<Mutex<Arc<[ClusterKey]>>>,
+    pub(super) cluster: ClusterHash,
+}
 
 impl GossipKeys {
     /// Creates a list of keys. A repeated key counts once.
@@ -56,7 +61,14 @@ impl GossipKeys {
     ///
     /// Returns [`ErrorKind::Invalid`] if there are no keys or more than [`KEYS_MAX`].
     pub fn new(keys: impl IntoIterator<Item = Option<[u8; KEY_LEN]>>) -> Result<Self, Error> {
-        Ok(Self(Arc::new(Mutex::new(checked(keys)?))))
+        Ok(Self { keys: Arc::new(Mutex::new(checked(keys)?)), cluster: ClusterHash::default() })
+    }
+
+    /// Names the cluster. A node that starts with the returned handle ignores nodes with another cluster name, even if
+    /// they have its key. It still joins nodes without a name. An empty `name` is no name.
+    #[must_use]
+    pub fn for_cluster(self, name: &str) -> Self {
+        Self { cluster: ClusterHash::of(name), ..self }
     }
 
     /// Replaces the keys of every node that was started with this handle or a clone, from its next datagram on.
@@ -66,17 +78,17 @@ impl GossipKeys {
     /// Same as [`new`](Self::new). The previous keys then stay in use.
     pub fn replace(&self, keys: impl IntoIterator<Item = Option<[u8; KEY_LEN]>>) -> Result<(), Error> {
         let keys = checked(keys)?;
-        *self.0.lock() = keys;
+        *self.keys.lock() = keys;
         Ok(())
     }
 
     pub(super) fn single(key: Option<[u8; KEY_LEN]>) -> Self {
-        Self(Arc::new(Mutex::new(Arc::new([ClusterKey::new(key.as_ref())]))))
+        Self { keys: Arc::new(Mutex::new(Arc::new([ClusterKey::new(key.as_ref())]))), cluster: ClusterHash::default() }
     }
 
     /// Returns the keys in use. There is at least one.
     pub(super) fn current(&self) -> Arc<[ClusterKey]> {
-        self.0.lock().clone()
+        self.keys.lock().clone()
     }
 }
 

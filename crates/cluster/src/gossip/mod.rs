@@ -28,6 +28,7 @@ use tokio::{
 
 use self::{
     cipher::DatagramCipher,
+    cluster_name::ClusterHash,
     metadata::GossipId,
     roster::{NameStatus, Roster},
     rounds::{observe, watch_roster},
@@ -39,6 +40,7 @@ use self::{
 
 mod address;
 mod cipher;
+mod cluster_name;
 #[cfg(test)]
 mod fuzz;
 mod keys;
@@ -85,7 +87,7 @@ const EXCHANGE_TIME_MAX: Duration = Duration::from_millis(200);
 /// How many times a leaving node notifies [`EXCHANGE_FANOUT`] peers, because datagrams may be lost.
 const LEAVE_ROUNDS: usize = 3;
 
-/// The chitchat cluster ID. It can be constant because encryption keys keep clusters separate.
+/// The chitchat cluster ID. It is constant, so that named nodes can join unnamed ones (`cluster_name.rs`).
 const CLUSTER_ID: &str = "larder";
 
 /// Configuration for [`Gossip`] membership.
@@ -146,7 +148,8 @@ pub struct GossipTraffic {
     pub received_bytes: u64,
     /// The size of the largest datagram sent, in bytes.
     pub longest: u64,
-    /// Datagrams rejected for failed authentication, a bad timestamp, a replay or a malformed message.
+    /// Datagrams rejected for failed authentication, another cluster name, a bad timestamp, a replay or a malformed
+    /// message.
     pub refused: u64,
 }
 
@@ -180,6 +183,7 @@ pub struct Gossip {
 struct GossipState {
     me: Member,
     id: GossipId,
+    cluster: ClusterHash,
     handle: ChitchatHandle,
     has_seeds: bool,
     counters: Arc<SocketCounters>,
@@ -292,10 +296,11 @@ impl Gossip {
             advertise.set_port(bound.port());
         }
         let gossip_id = GossipId { name: me.name.clone(), started_ms: clock.wall_ms(), gossip_address: advertise };
+        let cluster = keys.cluster;
         let seal = DatagramCipher::new(keys)
             .ok_or_else(|| invalid("the system's random number generator failed".to_owned()))?;
         let (socket, counters) = EncryptedUdp::new(socket, seal, clock.clone(), filter);
-        let handle = spawn_chitchat(chitchat_config(&gossip_id, bound), Vec::new(), &socket).await;
+        let handle = spawn_chitchat(chitchat_config(&gossip_id, bound), cluster.initial_state(), &socket).await;
         let handle = handle.map_err(|error| invalid(format!("can't start gossip: {error}")))?;
 
         let changed = Arc::new(Notify::new());
@@ -309,6 +314,7 @@ impl Gossip {
             roster: Mutex::new((Roster::new(gossip_id.clone()), Instant::now())),
             me,
             id: gossip_id,
+            cluster,
             handle,
             has_seeds: seeds.iter().any(|seed| seed.parse() != Ok(advertise)),
             counters,
@@ -419,6 +425,10 @@ impl Membership for Gossip {
             shared.refresh_members().await;
         });
         Box::pin(async { log_if_stopped(refreshed.await) })
+    }
+
+    fn failure_timeout(&self) -> Duration {
+        self.shared.roster.lock().0.timeout
     }
 
     fn suspect(&self, member: &Member) -> bool {
@@ -564,7 +574,8 @@ impl GossipState {
             let now = Instant::now();
             let mut roster = self.roster.lock();
             let (roster, updated_at) = &mut *roster;
-            roster.update(chitchat.node_states().values().map(observe), now - std::mem::replace(updated_at, now));
+            let nodes = chitchat.node_states().values().filter(|state| self.cluster.admits_node(state));
+            roster.update(nodes.map(observe), now - std::mem::replace(updated_at, now));
             roster.members()
         });
         match Members::new(members.await) {

@@ -89,7 +89,7 @@ impl EncryptedUdp {
             plaintext: Vec::new(),
             outgoing: Vec::new(),
             incoming: vec![0; DATAGRAM_LEN_MAX + 1].into(),
-            warned: [None; 4],
+            warned: [None; 5],
         };
         (Self(Mutex::new(Some(socket))), counters)
     }
@@ -114,13 +114,14 @@ struct EncryptedSocket {
     outgoing: Vec<u8>,
     incoming: Box<[u8]>,
     /// When each [`WarningKind`] was last logged.
-    warned: [Option<Instant>; 4],
+    warned: [Option<Instant>; 5],
 }
 
 /// The kinds of warning, each rate-limited separately.
 #[derive(Clone, Copy)]
 enum WarningKind {
     Unauthenticated,
+    OtherCluster,
     ClockSkew,
     Malformed,
     TooLong,
@@ -204,6 +205,9 @@ impl EncryptedSocket {
             }),
             DatagramError::ClockSkew => self.warn(WarningKind::ClockSkew, || {
                 tracing::warn!(%from, "a gossip timestamp is far from this node's clock: synchronize the nodes' clocks");
+            }),
+            DatagramError::OtherCluster => self.warn(WarningKind::OtherCluster, || {
+                tracing::warn!(%from, "ignoring gossip from another cluster: its nodes have a different cluster.name");
             }),
             DatagramError::Replay => tracing::debug!(%from, "ignoring a replayed gossip datagram"),
         }

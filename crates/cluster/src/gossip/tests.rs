@@ -145,6 +145,37 @@ async fn start_six_nodes(nodes: &TestCluster, network: &FaultyNetwork) -> Vec<Go
     all
 }
 
+async fn start_in_cluster(nodes: &TestCluster, cluster: &str, name: &str) -> Gossip {
+    let keys = GossipKeys::single(None).for_cluster(cluster);
+    let node = nodes.start_keyed(&FaultyNetwork::default(), Member::new(name, name), keys).await;
+    node.announce(MemberState::Serving).await.unwrap();
+    node
+}
+
+#[tokio::test]
+async fn node_of_another_cluster_gets_no_reply() {
+    let nodes = TestCluster::new();
+    let (a, b) = (start_in_cluster(&nodes, "live", "a").await, start_in_cluster(&nodes, "live", "b").await);
+    let stranger = start_in_cluster(&nodes, "trial", "x").await;
+    wait_for_members(&[&a, &b], "a b").await;
+    assert_stable(&[&a, &b, &stranger], TIMEOUT_DEFAULT).await;
+    assert!(a.traffic().refused > 0);
+    assert_eq!(stranger.traffic().received, 0);
+}
+
+#[tokio::test]
+async fn unnamed_node_joins_named_clusters_without_merging_them() {
+    let nodes = TestCluster::new();
+    let unnamed = start_in_cluster(&nodes, "", "u").await;
+    let (live, trial) = (start_in_cluster(&nodes, "live", "a").await, start_in_cluster(&nodes, "trial", "x").await);
+    wait_for_members(&[&unnamed], "a u x").await;
+    // The same node name in another cluster is no conflict.
+    let namesake = start_in_cluster(&nodes, "trial", "a").await;
+    wait_for_members(&[&trial, &namesake], "a u x").await;
+    wait_for_members(&[&live], "a u").await;
+    assert_stable(&[&live, &trial], TIMEOUT_DEFAULT).await;
+}
+
 #[tokio::test]
 async fn partitioned_halves_continue_and_converge_after_healing() {
     let (nodes, network) = (TestCluster::new(), FaultyNetwork::default());

@@ -140,6 +140,10 @@ impl<R: Registry> Membership for Registrant<R> {
         })
     }
 
+    fn failure_timeout(&self) -> Duration {
+        self.shared.lease_ttl
+    }
+
     fn look(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             let requested_at = self.shared.clock.now();

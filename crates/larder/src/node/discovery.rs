@@ -84,6 +84,8 @@ pub(super) struct Candidate {
     pub(super) incarnation: u32,
     pub(super) http: Arc<str>,
     pub(super) has_tls: bool,
+    #[cfg(feature = "gossip")]
+    pub(super) cluster: Arc<str>,
     #[cfg_attr(
         not(any(feature = "gossip", feature = "etcd", feature = "consul")),
         expect(dead_code, reason = "only these features need a clock and a seed")
@@ -140,7 +142,7 @@ pub(super) async fn discover(settings: ClusterSettings, candidate: Candidate) ->
             super::gossip::check_timeout(settings.gossip_timeout)?;
             let gossip = CheckedGossip::check(socket, seeds, gossip_keys, is_insecure, &address).await?;
             let ((bound, me), (clock, seed)) = (bind(address).await?, candidate.clock_and_seed.clone());
-            let (gossip, local) = gossip.start(me.clone(), clock, seed).await?;
+            let (gossip, local) = gossip.start(me.clone(), &candidate.cluster, clock, seed).await?;
             gossip.set_timeout(settings.gossip_timeout);
             let (closed, gossip) = (gossip.thread_ended().boxed().shared(), Arc::new(gossip));
             let source = MemberSource::new(gossip.clone(), Registration::Own);

@@ -75,6 +75,7 @@ impl CheckedGossip {
     pub(super) async fn start(
         self,
         me: Member,
+        cluster: &str,
         clock: Arc<dyn Clock>,
         seed: u64,
     ) -> Result<(Gossip, SocketAddr), Error> {
@@ -87,7 +88,7 @@ impl CheckedGossip {
         };
         let local = socket.local_addr().map_err(|error| no_address(&error))?;
         let config = GossipConfig { advertise, seeds, seed, ..GossipConfig::new(me, clock) };
-        Ok((Gossip::start_with_keys(config, socket, keys, None).await?, local))
+        Ok((Gossip::start_with_keys(config, socket, keys.for_cluster(cluster), None).await?, local))
     }
 }
 

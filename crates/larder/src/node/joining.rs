@@ -80,6 +80,8 @@ impl NodeBuilder {
             incarnation,
             http: self.http.clone(),
             has_tls: self.security.has_tls(),
+            #[cfg(feature = "gossip")]
+            cluster: self.cluster.clone(),
             clock_and_seed,
         };
         let Discovered { name, mut source, listener, listen_address, address } = discover(settings, candidate).await?;

@@ -271,8 +271,8 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets the cluster name. Over gRPC, the node rejects peers from other clusters, such as one that has taken over a
-    /// dead member's address.
+    /// Sets the cluster name. In gossip and over gRPC, the node rejects peers from other clusters, such as one that has
+    /// taken over a dead member's address.
     pub fn cluster(mut self, name: impl Into<Arc<str>>) -> Self {
         self.cluster = name.into();
         self

@@ -9,7 +9,7 @@ use tokio::{
     task::spawn_blocking,
 };
 
-use super::Failure;
+use super::{Failure, check::unnamed_gossip};
 use crate::{
     advertised_host,
     assemble::{Addresses, Daemon, Listeners, build_daemon},
@@ -36,6 +36,8 @@ pub fn run(args: &ServeArgs) -> Result<(), Failure> {
     advertised_host::check(config)?;
     let warnings = memory::capacity_warning(config).into_iter().chain(memory::takeover_hint(config));
     let warnings = warnings.chain(config.security_warnings()).chain(config.warnings());
+    // A trial on one machine needs no name.
+    let warnings = warnings.chain(unnamed_gossip(config).filter(|_| !config.cluster.gossip.ip().is_loopback()));
     for warning in warnings.chain(config.variable_hints.iter().cloned()) {
         tracing::warn!("{warning}");
     }

@@ -191,9 +191,9 @@ section! {
             Keyword("etcd", Discovery::Etcd),
             Keyword("consul", Discovery::Consul),
         ]), Default("none");
-        /// The cluster's name. Over gRPC, nodes reject peers with a different one. Set it with `"static"` or `"dns"` if
-        /// a node of another cluster could get a dead member's address. Nodes without a cluster name are accepted, so
-        /// it can be rolled out one node at a time.
+        /// The cluster's name. In gossip and over gRPC, nodes reject peers with a different one. Set it if a node of
+        /// another cluster could get a former member's address, as pods do. Nodes without a cluster name are accepted,
+        /// so it can be rolled out one node at a time.
         name: String = formats::LABEL, Default("");
         /// All members, including this node, which finds its entry by name. Each address is that member's `peer`, or
         /// its `listen` if `transport` is `"http"`. With `ring = "groupcache"`, it is the URL exactly as the Go peers

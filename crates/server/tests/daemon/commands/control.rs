@@ -186,7 +186,7 @@ fn check_recommends_a_quorum_for_copies_without_failing() {
         ("discovery = 'gossip'", 1, None),
     ] {
         let groups = format!("[groups.a]\n[groups.b]\ncopies = {copies}\n[groups.c]\ncopies = {copies}");
-        let (_dir, path) = write_config(&format!("node.name = 'n0'\n[cluster]\n{cluster}\n{groups}"));
+        let (_dir, path) = write_config(&format!("node.name = 'n0'\n[cluster]\nname = 'c'\n{cluster}\n{groups}"));
         let (_, hints) = texts(larder().args(["check", "--strict", "--config", &path]).output().unwrap(), 0);
         assert_eq!(hints.lines().count(), usize::from(advice.is_some()), "{cluster}: {hints}");
         assert!(advice.is_none_or(|it| hints.contains("hint: groups.b.copies") && hints.contains(it)), "{hints}");
