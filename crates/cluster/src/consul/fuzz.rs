@@ -55,6 +55,9 @@ async fn fuzz_lock_responses() {
         if let Some(id) = ["/v1/session/renew/", "/v1/session/destroy/"].iter().find_map(|at| path.strip_prefix(at)) {
             assert!(id.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-'), "{path}");
         }
+        if path.contains("fence-offset") {
+            return (StatusCode::NOT_FOUND, Vec::new());
+        }
         let (entry, bytes) = current.lock().clone();
         if path.starts_with(script[entry].0) {
             return (script[entry].1, bytes);

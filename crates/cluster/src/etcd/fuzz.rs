@@ -68,6 +68,11 @@ async fn fuzz_responses_and_events() {
         if call == "Range" && RangeRequest::decode(&request[PREFIX_LEN..]).unwrap().limit == 1 {
             return (StatusCode::OK, Vec::new());
         }
+        // A node remembers this revision, so a mutated one would affect later cases.
+        if call == "Range" && RangeRequest::decode(&request[PREFIX_LEN..]).unwrap().key.ends_with(b"fence-offset") {
+            let header = Some(ResponseHeader { revision: 9, raft_term: 2 });
+            return (StatusCode::OK, RangeResponse { header, kvs: Vec::new() }.encode_to_vec());
+        }
         let (entry, bytes) = current.lock().clone();
         if call == script[entry].0 {
             return (script[entry].1, bytes);

@@ -2,7 +2,8 @@
 //!
 //! A lock is a queue, as in etcd's own recipe (`client/v3/concurrency`). Each contender creates the key
 //! `{prefix}locks/{name}/{lease}` under its own lease. The oldest key holds the lock, and its create revision is the
-//! fence. Each waiter watches only its predecessor's key, so a release wakes one waiter.
+//! fence, plus an offset once etcd has lost data (`fences.rs`). Each waiter watches only its predecessor's key, so a
+//! release wakes one waiter.
 //!
 //! The note for the next holder is a separate key under the holder's lease. On release, that lease is left to expire,
 //! so the note outlives the lock by up to one TTL and needs no extra lease or cleanup.
@@ -28,15 +29,17 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use larder_core::{
     Clock, Error, LockService,
-    lock::{Acquired, FENCE_MAX, Grant, Hold, LockName, LockRequest, LockToken},
+    lock::{Acquired, Grant, Hold, LockName, LockRequest, LockToken},
 };
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
-use tokio::time::sleep;
+use tokio::{sync::watch, time::sleep};
 use tonic::{Code, Status};
 
 use super::{
-    Acquisitions, Backoffs, LockDriver, REQUEST_TIME_MAX, WaitLimit, keep_alive::renew_until_expired, refused_error,
-    unavailable_error,
+    Acquisitions, Backoffs, LockDriver, REQUEST_TIME_MAX, WaitLimit,
+    fences::{FenceRollback, OffsetPoller, OffsetRead, OffsetStore, RisingFences, fence_for, parse_offset},
+    keep_alive::renew_until_expired,
+    refused_error, unavailable_error,
 };
 use crate::etcd::{
     EtcdConfig,
@@ -44,7 +47,7 @@ use crate::etcd::{
     compare_revision, first_read_key, op, prefix_range_end,
     proto::{
         DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, ResponseHeader, TxnRequest, WatchCreateRequest,
-        compare::TargetUnion::CreateRevision,
+        compare::TargetUnion::{CreateRevision, ModRevision},
         event::EventType,
         range_request::{SortOrder, SortTarget},
         request_op::Request,
@@ -58,13 +61,13 @@ const ACQUISITIONS_MAX: usize = 1024;
 /// The maximum number of attempts to complete a keep-alive and a read within one Raft term.
 const PROOF_ATTEMPTS_MAX: usize = 3;
 
-/// The maximum response size in bytes when reading one queue key, which has no value.
+/// The maximum response size in bytes when reading the offset of fences, or one queue key, which has no value.
 const RESPONSE_LEN_MAX: usize = 64 << 10;
 
 /// The backend's name in error messages.
 const ETCD: &str = "etcd";
 
-/// Locks backed by etcd. Waiters are served in order of arrival, and fences are etcd revisions.
+/// Locks backed by etcd. Waiters are served in order of arrival, and fences follow etcd's revision.
 ///
 /// TTLs are rounded up to whole seconds and to etcd's minimum of 1.5 election timeouts (2 s by default). The [`Hold`]
 /// reports the granted TTL.
@@ -86,10 +89,11 @@ const ETCD: &str = "etcd";
 pub struct EtcdLocks {
     etcd: Arc<EtcdLockDriver>,
     acquisitions: Acquisitions,
+    poller: OffsetPoller,
 }
 
 impl EtcdLocks {
-    /// Creates a lock service without contacting etcd. Keys use the configured prefix, and `lease_ttl` is ignored.
+    /// Creates a lock service without waiting for etcd. Keys use the configured prefix, and `lease_ttl` is ignored.
     ///
     /// `clock` measures lock validity. `seed` selects the first endpoint and seeds the retry jitter.
     ///
@@ -101,11 +105,22 @@ impl EtcdLocks {
         let etcd = EtcdLockDriver {
             prefix: format!("{}locks/", config.prefix),
             notes_prefix: format!("{}lock-notes/", config.prefix),
+            offset_key: format!("{}fence-offset", config.prefix).into_bytes(),
             client: EtcdClient::new(config, seed, REQUEST_TIME_MAX)?,
             clock: Arc::new(clock),
             backoffs: Backoffs { seed: seed.into() },
+            fences: RisingFences::default(),
         };
-        Ok(Self { etcd: Arc::new(etcd), acquisitions: Acquisitions::new(ACQUISITIONS_MAX) })
+        let etcd = Arc::new(etcd);
+        let poller = OffsetPoller::default();
+        poller.ensure_started(&etcd);
+        Ok(Self { etcd, acquisitions: Acquisitions::new(ACQUISITIONS_MAX), poller })
+    }
+
+    /// Follows the latest loss of data in etcd that this node has noticed. Fences keep rising, but locks may be lost.
+    #[must_use]
+    pub fn rollbacks(&self) -> watch::Receiver<Option<FenceRollback>> {
+        self.etcd.fences.rollback.subscribe()
     }
 
     /// Changes to the user of `config`, and reads its TLS files again.
@@ -120,6 +135,7 @@ impl EtcdLocks {
 
 impl LockService for EtcdLocks {
     fn acquire(&self, request: LockRequest) -> BoxFuture<'_, Result<Acquired, Error>> {
+        self.poller.ensure_started(&self.etcd);
         self.acquisitions.acquire(self.etcd.clone(), request)
     }
 
@@ -156,8 +172,10 @@ struct EtcdLockDriver {
     prefix: String,
     /// The prefix of all note keys.
     notes_prefix: String,
+    offset_key: Vec<u8>,
     clock: Arc<dyn Clock>,
     backoffs: Backoffs,
+    fences: RisingFences,
 }
 
 /// One contender's key in a lock's queue.
@@ -216,6 +234,37 @@ impl LockDriver for EtcdLockDriver {
     }
 }
 
+impl OffsetStore for EtcdLockDriver {
+    type Error = Status;
+
+    fn fences(&self) -> &RisingFences {
+        &self.fences
+    }
+
+    async fn read_offset(&self) -> Result<OffsetRead, Status> {
+        let response = self.client.range(read_request(self.offset_key.clone()), RESPONSE_LEN_MAX).await?;
+        let revision = response.header.and_then(|header| u64::try_from(header.revision).ok());
+        let revision = revision.ok_or_else(|| Status::internal("etcd returned no revision"))?;
+        let Some(entry) = response.kvs.first() else { return Ok(OffsetRead { offset: 0, stored_at: 0, revision }) };
+        Ok(OffsetRead {
+            offset: parse_offset::<Self>(&entry.value)?,
+            stored_at: entry.mod_revision.cast_unsigned(),
+            revision,
+        })
+    }
+
+    async fn replace_offset(&self, stored_at: u64, offset: u64) -> Result<(), Status> {
+        let compare = vec![compare_revision(&self.offset_key, ModRevision(stored_at.cast_signed()))];
+        let put = PutRequest { key: self.offset_key.clone(), value: offset.to_string().into_bytes(), lease: 0 };
+        let request = TxnRequest { compare, success: vec![op(Request::RequestPut(put))], failure: Vec::new() };
+        self.client.txn(request).await.map(drop)
+    }
+
+    fn unavailable(cause: &str) -> Status {
+        Status::unavailable(cause)
+    }
+}
+
 impl EtcdLockDriver {
     async fn enqueue_and_wait(
         &self,
@@ -227,16 +276,16 @@ impl EtcdLockDriver {
         let queue = self.queue_prefix(request.name());
         let key = entry_key(&queue, lease);
         let create_revision = self.put(&key, lease).await?;
-        let fence = u64::try_from(create_revision).ok().filter(|fence| (1..=FENCE_MAX).contains(fence));
-        let fence = fence.ok_or_else(|| Status::internal("etcd's revision is out of range for a fencing token"))?;
+        let revision = u64::try_from(create_revision).map_err(|_| Status::internal("etcd's revision is negative"))?;
         let queue_entry = QueueEntry { key, lease, create_revision };
         match self.wait_until_first(&queue, &queue_entry, ttl, wait_limit).await? {
             QueuePosition::First => {}
             QueuePosition::Behind => return Ok(EtcdAttempt::Held),
             QueuePosition::Expired => return Ok(EtcdAttempt::EntryLost),
         }
+        let fence = fence_for(self, revision).await?;
         let Some(hold) = self.renew_and_verify(&queue_entry).await? else { return Ok(EtcdAttempt::EntryLost) };
-        let token = format!("{:x}.{fence:x}", lease.cast_unsigned());
+        let token = format!("{:x}.{revision:x}", lease.cast_unsigned());
         let token = LockToken::new(token).map_err(|error| Status::internal(error.message()))?;
         let note_before = self.swap_note(request, &queue_entry).await;
         Ok(EtcdAttempt::Granted(Grant { token, fence, hold, note_before }))

@@ -12,6 +12,8 @@ mod consul;
 #[cfg(feature = "etcd")]
 mod etcd;
 #[cfg(any(feature = "consul", feature = "etcd"))]
+mod fences;
+#[cfg(any(feature = "consul", feature = "etcd"))]
 mod keep_alive;
 #[cfg(feature = "redis")]
 mod redis;
@@ -41,6 +43,8 @@ use tokio::{
 pub use self::consul::{ConsulLocks, SESSION_TTL_MIN as CONSUL_SESSION_TTL_MIN};
 #[cfg(feature = "etcd")]
 pub use self::etcd::EtcdLocks;
+#[cfg(any(feature = "consul", feature = "etcd"))]
+pub use self::fences::FenceRollback;
 #[cfg(feature = "redis")]
 pub use self::redis::{RedisConfig, RedisLocks};
 use crate::backoff::Backoff;

@@ -112,6 +112,7 @@ macro_rules! each_lock_scenario {
         each_lock_scenario! { @ $module, $server, $reason:
             contended_lock_is_exclusive_and_fair
             server_restart_never_grants_a_lock_twice
+            fences_keep_rising_after_the_server_is_replaced
             holder_notices_loss_before_a_paused_server_regrants_the_lock
             paused_holder_detects_the_loss_and_is_fenced
             timed_out_calls_are_retryable_and_leak_no_locks
@@ -235,6 +236,26 @@ async fn paused_holder_detects_the_loss_and_is_fenced<S: LockServer>(server: S) 
     resume_tx.send(()).unwrap();
     tokio::task::spawn_blocking(|| holder.join().unwrap()).await.unwrap();
     assert!(next.is_held(), "the resumed holder must not release the new holder's lock");
+}
+
+async fn fences_keep_rising_after_the_server_is_replaced<S: LockServer>(mut server: S) {
+    let mut last = 0;
+    let mut take_turn = async |locks: &Locks| {
+        let guard = acquire_with_retry(locks, "a").await;
+        assert!(guard.fence() > last, "{} came after {last}", guard.fence());
+        last = guard.fence();
+        assert!(guard.release().await.unwrap());
+    };
+    let locks = server.locks();
+    for _ in 0..10 {
+        take_turn(&locks).await;
+    }
+    server.kill();
+    server.wipe_data();
+    server.restart();
+    take_turn(&locks).await;
+    take_turn(&server.locks()).await;
+    take_turn(&locks).await;
 }
 
 async fn timed_out_calls_are_retryable_and_leak_no_locks<S: LockServer>(server: S) {
@@ -542,7 +563,12 @@ mod by_redis {
         server.wipe_data();
         server.restart();
         within("the loss", before.lost()).await;
-        assert!(acquire_with_retry(&locks, "a").await.fence() > before.fence());
+        assert!(acquire_with_retry(&server.locks(), "a").await.fence() > before.fence());
+        // As if the server's clock had been far ahead before it lost the counter.
+        server.exec("SET larder:fence 9000000000000000");
+        let ahead = acquire_with_retry(&locks, "b").await.fence();
+        server.exec("DEL larder:fence");
+        assert!(acquire_with_retry(&locks, "c").await.fence() > ahead);
     }
 
     /// Grants the permissions listed in `docs/reference/locks.md` except channel access, which Redis 7 denies by default.

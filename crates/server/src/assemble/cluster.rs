@@ -8,12 +8,13 @@ use larder::{
         Consul, ConsulConfig, ConsulScope, Etcd, EtcdConfig, Static, TlsFiles,
         dns::{Dns, DnsConfig},
         gossip::{Gossip, GossipConfig, GossipKeys, best_address},
-        locks::{ConsulLocks, EtcdLocks, RedisConfig as LocksConfig, RedisLocks},
+        locks::{ConsulLocks, EtcdLocks, FenceRollback, RedisConfig as LocksConfig, RedisLocks},
     },
     core::LockService,
 };
 use tokio::{
     net::{UdpSocket, lookup_host},
+    sync::watch,
     time::sleep,
 };
 
@@ -29,11 +30,16 @@ type SetCredentials = Box<dyn Fn(&ClusterSection) -> Result<(), larder::Error> +
 pub(crate) struct ClusterClients {
     secrets: SecretWatch,
     clients: Vec<SetCredentials>,
+    pub(super) fence_rollbacks: Option<watch::Receiver<Option<FenceRollback>>>,
 }
 
 impl ClusterClients {
     pub(super) fn new(config: &Settings) -> Self {
-        Self { secrets: SecretWatch::new(config, "cluster".into(), &config.cluster), clients: Vec::new() }
+        Self {
+            secrets: SecretWatch::new(config, "cluster".into(), &config.cluster),
+            clients: Vec::new(),
+            fence_rollbacks: None,
+        }
     }
 
     /// Passes on the secrets that have changed in their files, and returns the table's key if there are any.
@@ -124,12 +130,14 @@ impl ClusterClients {
             LockBackend::Cluster => None,
             LockBackend::Etcd => {
                 let locks = EtcdLocks::new(etcd_config(cluster), clock, seed)?;
+                self.fence_rollbacks = Some(locks.rollbacks());
                 Some(self.add::<EtcdLocks>(locks, |it, new| it.set_credentials(etcd_config(new))))
             }
             LockBackend::Consul => {
                 let session_ttl_min = cluster.consul_session_ttl_min;
                 let scope = consul_scope(cluster);
                 let locks = ConsulLocks::in_scope(consul_config(cluster), scope, session_ttl_min, clock, seed)?;
+                self.fence_rollbacks = Some(locks.rollbacks());
                 Some(self.add::<ConsulLocks>(locks, |it, new| it.set_credentials(&consul_config(new))))
             }
             LockBackend::Redis => {

@@ -171,7 +171,7 @@ pub(crate) async fn build_daemon(
     let tracing_secrets = SecretWatch::new(config, "tracing".into(), &config.tracing);
     let otlp =
         OtlpClient::of_daemon(config).map_err(Failure::failed)?.map(|client| Arc::new(ArcSwap::from_pointee(client)));
-    let gossip_keys = GossipKeys::new(config.gossip_keys()).map_err(to_failure)?;
+    let gossip_keys = GossipKeys::new(config.gossip_keys()).map_err(to_failure)?.for_cluster(&config.cluster.name);
     let addresses = listeners.addresses().map_err(|error| Failure::failed(format!("no address: {error}")))?;
     let http = config.node.advertised(addresses.clients);
     let address = addresses.peers.map_or_else(|| http.clone(), |peers| config.node.advertised(peers));
@@ -300,11 +300,13 @@ pub(crate) async fn build_daemon(
     let api = Api::of_daemon(api, security, stopping.subscribe());
     let gossip_keys = (config.cluster.discovery == Discovery::Gossip).then_some(gossip_keys);
     let tracing = otlp.map(|client| (tracing_secrets, client));
+    let fence_rollbacks = clients.fence_rollbacks.take();
     let parts = LiveParts { groups: Arc::downgrade(&groups), cluster: clients, tracing, runtime: Handle::current() };
     let reload = Reload::of_daemon(*running, list, gossip_keys, Some(parts), api.clone());
     let external_locks = (config.cluster.locks != LockBackend::Cluster).then(|| locks.clone());
     let console = DaemonParts {
         external_locks,
+        fence_rollbacks,
         masks_keys: config.console.mask_keys,
         groups: Arc::downgrade(&groups),
         reload: reload.clone(),

@@ -32,6 +32,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use larder::{
+    cluster::locks::FenceRollback,
     http_api::{NodeApi, ProblemSource},
     origin::journal::Journal,
     peer::security::Caller,
@@ -40,7 +41,7 @@ use larder_core::{Error, ErrorKind, Locks, Node, Reporter, peer::PeerError};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::{
-    sync::Semaphore,
+    sync::{Semaphore, watch},
     task::spawn_blocking,
     time::{Instant, MissedTickBehavior, interval},
 };
@@ -88,6 +89,8 @@ pub(crate) struct Console {
 pub(crate) struct DaemonParts {
     /// The client of etcd, Consul or Redis, if that service manages the locks.
     pub(crate) external_locks: Option<Locks>,
+    /// The latest loss of data in etcd or Consul, if that service manages the locks.
+    pub(crate) fence_rollbacks: Option<watch::Receiver<Option<FenceRollback>>>,
     pub(crate) masks_keys: bool,
     pub(crate) groups: Weak<GroupHost>,
     pub(crate) reload: Reload,

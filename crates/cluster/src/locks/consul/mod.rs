@@ -2,7 +2,8 @@
 //!
 //! A lock is the key `{service}/locks/{name}`, held by a session. The fence is the key's `ModifyIndex` from the
 //! transaction that locked it. Unlike `LockIndex`, that index keeps increasing after the key is deleted. Waiters use
-//! blocking queries until the key is free, then race to lock it.
+//! blocking queries until the key is free, then race to lock it. Once Consul has lost data, an offset is added to the
+//! fence (`../fences.rs`).
 //!
 //! Lock names are escaped to letters, digits, `-` and `_`, because Consul 1.21.5 restricts the characters in KV
 //! requests. Builds before commit 89053799 escape with `%`. For mutual exclusion with them, both forms of the key are
@@ -28,6 +29,7 @@
 //! `consistent` read after each renewal confirms that the session still holds the key.
 
 mod names;
+mod offset;
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -37,17 +39,22 @@ use futures_util::future::BoxFuture;
 use http::StatusCode;
 use larder_core::{
     Clock, Error, ErrorKind, LockService, Moment,
-    lock::{Acquired, FENCE_MAX, Grant, Hold, LOCK_TTL_MAX, LockName, LockRequest, LockToken},
+    lock::{Acquired, Grant, Hold, LOCK_TTL_MAX, LockName, LockRequest, LockToken},
 };
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::{sync::Mutex, time::sleep};
+use tokio::{
+    sync::{Mutex, watch},
+    time::sleep,
+};
 
 use self::names::{escape_name, is_session_id, parse_session_id};
 use super::{
-    Acquisitions, Backoffs, LockDriver, REQUEST_TIME_MAX, WaitLimit, keep_alive::renew_until_expired, refused_error,
-    unavailable_error,
+    Acquisitions, Backoffs, LockDriver, REQUEST_TIME_MAX, WaitLimit,
+    fences::{FenceRollback, OffsetPoller, RisingFences, fence_for},
+    keep_alive::renew_until_expired,
+    refused_error, unavailable_error,
 };
 use crate::{
     consul::{
@@ -78,7 +85,7 @@ const NOTE_SESSION_REUSE_TIME: Duration = Duration::from_secs(60);
 /// The backend's name in error messages.
 const CONSUL: &str = "Consul";
 
-/// Locks backed by Consul. Waiters are served in no particular order, and fences are Consul indexes.
+/// Locks backed by Consul. Waiters are served in no particular order, and fences follow Consul's index.
 ///
 /// TTLs below Consul's minimum (10 s by default) are raised to it; the [`Hold`] reports the granted TTL. An abandoned
 /// lock becomes free after one to two TTLs, plus a lock-delay of one more TTL.
@@ -101,10 +108,11 @@ const CONSUL: &str = "Consul";
 pub struct ConsulLocks {
     consul: Arc<ConsulLockDriver>,
     acquisitions: Acquisitions,
+    poller: OffsetPoller,
 }
 
 impl ConsulLocks {
-    /// Creates a lock service without contacting Consul. Keys are prefixed with the configured service name, and
+    /// Creates a lock service without waiting for Consul. Keys are prefixed with the configured service name, and
     /// `lease_ttl` is ignored.
     ///
     /// `session_ttl_min` is the shortest session TTL that Consul accepts. `clock` measures lock validity and `seed`
@@ -141,9 +149,19 @@ impl ConsulLocks {
             session_ttl_min,
             clock: Arc::new(clock),
             backoffs: Backoffs { seed: seed.into() },
+            fences: RisingFences::default(),
             note_session: Mutex::default(),
         };
-        Ok(Self { consul: Arc::new(consul), acquisitions: Acquisitions::new(ACQUISITIONS_MAX) })
+        let consul = Arc::new(consul);
+        let poller = OffsetPoller::default();
+        poller.ensure_started(&consul);
+        Ok(Self { consul, acquisitions: Acquisitions::new(ACQUISITIONS_MAX), poller })
+    }
+
+    /// Follows the latest loss of data in Consul that this node has noticed. Fences keep rising, but locks may be lost.
+    #[must_use]
+    pub fn rollbacks(&self) -> watch::Receiver<Option<FenceRollback>> {
+        self.consul.fences.rollback.subscribe()
     }
 
     /// Changes to the token of `config`, and reads its TLS files again.
@@ -158,6 +176,7 @@ impl ConsulLocks {
 
 impl LockService for ConsulLocks {
     fn acquire(&self, request: LockRequest) -> BoxFuture<'_, Result<Acquired, Error>> {
+        self.poller.ensure_started(&self.consul);
         self.acquisitions.acquire(self.consul.clone(), request)
     }
 
@@ -182,6 +201,7 @@ struct ConsulLockDriver {
     session_ttl_min: Duration,
     clock: Arc<dyn Clock>,
     backoffs: Backoffs,
+    fences: RisingFences,
     /// The ID and creation time of the session that holds this node's notes.
     note_session: Mutex<Option<(String, Moment)>>,
 }
@@ -283,6 +303,11 @@ struct SessionInfo {
 struct KvEntry {
     #[serde(rename = "Session", default)]
     session: Option<String>,
+    /// In base64.
+    #[serde(rename = "Value", default)]
+    value: Option<String>,
+    #[serde(rename = "ModifyIndex", default)]
+    modify_index: u64,
 }
 
 impl ConsulLockDriver {
@@ -434,14 +459,12 @@ impl ConsulLockDriver {
         index: u64,
         first: Hold,
     ) -> Result<Option<Grant>, RegistryError> {
+        let fence = fence_for(self, index).await?;
         let is_fresh = self.clock.now().since(first.sent) < first.ttl / 10;
         let hold = if is_fresh { Some(first) } else { self.renew(keys, session).await? };
         let Some(hold) = hold else { return Ok(None) };
-        if !(1..=FENCE_MAX).contains(&index) {
-            return Err(RegistryError::Unavailable("Consul's index is out of range for a fencing token".to_owned()));
-        }
         let token = LockToken::new(session).map_err(|error| RegistryError::Unavailable(error.message().to_owned()))?;
-        Ok(Some(Grant { token, fence: index, hold, note_before: Bytes::new() }))
+        Ok(Some(Grant { token, fence, hold, note_before: Bytes::new() }))
     }
 
     /// Renews a session and verifies that it still holds the lock. Returns `None` if it does not.

@@ -3,7 +3,8 @@
 //! A lock is a key that holds the owner's token and has a TTL. Each operation is one atomic script. Each new holder
 //! gets a higher number, its *fence*. All locks share one fence counter, so released locks leave no keys behind. The
 //! counter never falls below the server's wall clock (milliseconds since 2025, times 4,096). Fences therefore keep
-//! increasing after data loss, unless the clock also moves backwards.
+//! increasing after data loss, unless the clock also moves backwards. Even then, the counter never falls below the
+//! highest fence of the node that acquires the lock.
 //!
 //! Waiters are served in order of arrival. Each keeps renewing its queue entry, which expires soon after the waiter
 //! crashes. Each node has one subscription for release notifications. Expiry sends no notification, so waiters also set
@@ -19,7 +20,14 @@
 mod connector;
 mod scripts;
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use futures_util::{StreamExt, future::BoxFuture};
 use larder_core::{
@@ -168,6 +176,7 @@ impl RedisLocks {
             clock: Arc::new(clock),
             rng: Mutex::new(fastrand::Rng::with_seed(seed)),
             backoffs: Backoffs { seed: seed.into() },
+            highest_fence: AtomicU64::new(0),
             notifier: ReleaseNotifier::default(),
         });
         let mut tasks = JoinSet::new();
@@ -206,6 +215,7 @@ struct RedisLockDriver {
     clock: Arc<dyn Clock>,
     rng: Mutex<fastrand::Rng>,
     backoffs: Backoffs,
+    highest_fence: AtomicU64,
     notifier: ReleaseNotifier,
 }
 
@@ -297,9 +307,14 @@ impl RedisLockDriver {
             .arg(millis(ttl))
             .arg(millis(entry_ttl))
             .arg(&request.note()[..])
-            .arg(millis(NOTE_TTL));
+            .arg(millis(NOTE_TTL))
+            .arg(self.highest_fence.load(Ordering::Relaxed));
         let sent = self.clock.now();
-        parse_attempt(self.query(&command).await?, token_prefix, Hold { sent, ttl })
+        let attempt = parse_attempt(self.query(&command).await?, token_prefix, Hold { sent, ttl })?;
+        if let RedisAttempt::Granted(grant) = &attempt {
+            self.highest_fence.fetch_max(grant.fence, Ordering::Relaxed);
+        }
+        Ok(attempt)
     }
 
     /// Runs a command, retrying once on a new connection if the current one is stale. The command must be idempotent.

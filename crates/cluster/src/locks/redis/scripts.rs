@@ -3,7 +3,7 @@
 /// Acquires a lock, or joins its queue. All times are in milliseconds.
 ///
 /// - `KEYS`: lock, fence counter, waiters by arrival, waiters by expiry, note for the next holder.
-/// - `ARGV`: token prefix, lock TTL, queue entry TTL (0 to not queue), note, note TTL.
+/// - `ARGV`: token prefix, lock TTL, queue entry TTL (0 to not queue), note, note TTL, this node's highest fence.
 ///
 /// Returns 1, the fence and the previous holder's note on success. Otherwise returns 0 and the time until the lock or
 /// the first waiter expires. Retrying after a lost response is safe, but does not return the note again.
@@ -38,7 +38,7 @@ end
 redis.call('ZREM', KEYS[3], ARGV[1])
 redis.call('ZREM', KEYS[4], ARGV[1])
 local fence = (now - 1735689600000) * 4096
-local last = tonumber(redis.call('GET', KEYS[2]) or '0')
+local last = math.max(tonumber(redis.call('GET', KEYS[2]) or '0'), tonumber(ARGV[6]))
 if fence <= last then
   fence = last + 1
 end

@@ -173,6 +173,18 @@ pub(crate) async fn check_tokens_at_every_node([a, b, c]: &[Daemon; 3]) {
     assert_eq!(a.send(acquire_request(path, TTL, Duration::ZERO)).await.status, 200);
 }
 
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn replaced_etcd_is_listed_as_a_problem() {
+    let mut etcd = EtcdServer::start();
+    let [node] = start_nodes(&etcd).await;
+    etcd.kill();
+    etcd.wipe_data();
+    etcd.restart();
+    let is_listed = async || node.get_admin("/v1/overview").await.json()["problems"][0]["kind"] == "fences";
+    poll_every(POLL_INTERVAL, LOCK_TIMEOUT, "the problem", is_listed).await;
+}
+
 const CONTENDERS: usize = 9;
 
 /// How many times each contender acquires the lock. `LARDER_LOCK_TURNS` overrides it.
