@@ -49,8 +49,9 @@ pub(crate) const REDIS_VERSION_NUMBER: u32 = 0x07_00_00;
 /// How many connections beyond the limit are accepted only to tell their clients so.
 const OVERFLOW_CONNECTIONS_MAX: usize = 64;
 
-/// How long the connections of a node without a quorum have to send their last replies. New ones wait meanwhile.
-const CUT_OFF_DRAIN_TIME: Duration = Duration::from_secs(1);
+/// How long the connections of a node without a quorum have to send their last replies. It exceeds the second for which
+/// a busy connection goes on reading. New connections wait meanwhile.
+const CUT_OFF_DRAIN_TIME: Duration = Duration::from_secs(2);
 
 /// Idle connections stay open, so after this time the system checks that their clients still exist.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(300);

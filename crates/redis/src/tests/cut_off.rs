@@ -53,7 +53,7 @@ async fn node_turns_its_clients_away_while_it_lacks_a_quorum_but_not_for_a_short
         assert_eq!(ask(&mut idle, "PING\n").await, "+PONG");
 
         network.remove("b");
-        skip_seconds(7).await;
+        skip_seconds(8).await;
         assert_eq!(shared.counters.connections.load(Relaxed), 0);
         assert_eq!(ask(&mut idle, "").await, "");
         let refusal = ask(&mut TcpStream::connect(address).await.unwrap(), "PING\n").await;
