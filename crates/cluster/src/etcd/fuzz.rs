@@ -70,7 +70,7 @@ async fn fuzz_responses_and_events() {
         }
         // A node remembers this revision, so a mutated one would affect later cases.
         if call == "Range" && RangeRequest::decode(&request[PREFIX_LEN..]).unwrap().key.ends_with(b"fence-offset") {
-            let header = Some(ResponseHeader { revision: 9, raft_term: 2 });
+            let header = Some(ResponseHeader { revision: 8, raft_term: 2 });
             return (StatusCode::OK, RangeResponse { header, kvs: Vec::new() }.encode_to_vec());
         }
         let (entry, bytes) = current.lock().clone();

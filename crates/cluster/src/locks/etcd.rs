@@ -275,6 +275,7 @@ impl EtcdLockDriver {
     ) -> Result<EtcdAttempt, Status> {
         let queue = self.queue_prefix(request.name());
         let key = entry_key(&queue, lease);
+        let floor = self.fences.highest();
         let create_revision = self.put(&key, lease).await?;
         let revision = u64::try_from(create_revision).map_err(|_| Status::internal("etcd's revision is negative"))?;
         let queue_entry = QueueEntry { key, lease, create_revision };
@@ -283,7 +284,7 @@ impl EtcdLockDriver {
             QueuePosition::Behind => return Ok(EtcdAttempt::Held),
             QueuePosition::Expired => return Ok(EtcdAttempt::EntryLost),
         }
-        let fence = fence_for(self, revision).await?;
+        let fence = fence_for(self, revision, floor).await?;
         let Some(hold) = self.renew_and_verify(&queue_entry).await? else { return Ok(EtcdAttempt::EntryLost) };
         let token = format!("{:x}.{revision:x}", lease.cast_unsigned());
         let token = LockToken::new(token).map_err(|error| Status::internal(error.message()))?;

@@ -26,7 +26,8 @@ use super::BACKOFF_MAX;
 /// How often a node reads the offset and the revision while the backend responds.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long grants wait after an outage, so that every node has read the backend again and has repaired a rollback.
+/// How long grants wait after an outage, so that other nodes can repair a rollback first. A node whose request
+/// hangs may need longer, but the wait must stay well below the shortest TTL.
 const REPAIR_TIME: Duration = BACKOFF_MAX.saturating_mul(2);
 
 /// How far fences jump after a rollback. It covers the fences that other nodes issued since this node's last read.
@@ -43,8 +44,6 @@ pub struct FenceRollback {
     pub noticed_at: Instant,
     /// The value that fences had reached.
     pub from: u64,
-    /// The value to which they had fallen.
-    pub to: u64,
 }
 
 /// The result of a linearizable read of the backend.
@@ -79,6 +78,13 @@ pub(super) struct RisingFences {
     pub(super) rollback: watch::Sender<Option<FenceRollback>>,
 }
 
+impl RisingFences {
+    /// Returns the highest sum of offset and revision that this node has read.
+    pub(super) fn highest(&self) -> u64 {
+        *self.highest.lock()
+    }
+}
+
 #[derive(Clone, Copy, Default)]
 enum BackendContact {
     #[default]
@@ -105,20 +111,28 @@ impl OffsetPoller {
 
 /// Returns the fence of the holder whose key has `revision`.
 ///
+/// The fence exceeds `floor`, which is [`RisingFences::highest`] from before the key was written. The backend's current
+/// revision is no substitute, because other keys may have made up for a small rollback since.
+///
 /// Call this while the lock is held. Each holder then reads the offset after its predecessor did.
-pub(super) async fn fence_for<S: OffsetStore>(store: &S, revision: u64) -> Result<u64, S::Error> {
+pub(super) async fn fence_for<S: OffsetStore>(store: &S, revision: u64, floor: u64) -> Result<u64, S::Error> {
+    let out_of_range = || S::unavailable("its revision is out of range for a fencing token");
+    if revision == 0 {
+        return Err(out_of_range());
+    }
+    let offset_min = floor.saturating_sub(revision - 1);
     let started = Instant::now();
-    let mut offset = current_offset(store).await?;
+    let mut offset = current_offset(store, offset_min).await?;
     let contact = *store.fences().contact.lock();
     if let BackendContact::RegainedAt(regained) = contact
         && started < regained + REPAIR_TIME
     {
         sleep_until(regained + REPAIR_TIME).await;
-        offset = current_offset(store).await?;
+        offset = current_offset(store, offset_min).await?;
     }
     let fence = offset.saturating_add(revision);
-    if revision == 0 || fence > FENCE_MAX {
-        return Err(S::unavailable("its revision is out of range for a fencing token"));
+    if fence > FENCE_MAX {
+        return Err(out_of_range());
     }
     Ok(fence)
 }
@@ -132,13 +146,13 @@ pub(super) fn parse_offset<S: OffsetStore>(value: &[u8]) -> Result<u64, S::Error
 async fn poll_offset(store: Arc<impl OffsetStore>) {
     loop {
         // Acquisitions report the backend's errors.
-        let has_responded = current_offset(&*store).await.is_ok();
+        let has_responded = current_offset(&*store, 0).await.is_ok();
         sleep(if has_responded { POLL_INTERVAL } else { BACKOFF_MAX }).await;
     }
 }
 
-async fn current_offset<S: OffsetStore>(store: &S) -> Result<u64, S::Error> {
-    let offset = read_and_repair(store).await;
+async fn current_offset<S: OffsetStore>(store: &S, offset_min: u64) -> Result<u64, S::Error> {
+    let offset = read_and_repair(store, offset_min).await;
     let mut contact = store.fences().contact.lock();
     if offset.is_err() {
         *contact = BackendContact::Lost;
@@ -148,22 +162,22 @@ async fn current_offset<S: OffsetStore>(store: &S) -> Result<u64, S::Error> {
     offset
 }
 
-async fn read_and_repair<S: OffsetStore>(store: &S) -> Result<u64, S::Error> {
+async fn read_and_repair<S: OffsetStore>(store: &S, offset_min: u64) -> Result<u64, S::Error> {
     let fences = store.fences();
     // Taken before the read, because a concurrent read may rightly return more.
-    let remembered = *fences.highest.lock();
+    let remembered = fences.highest();
     for _ in 0..RAISE_ATTEMPTS_MAX {
         let read = store.read_offset().await?;
         let reached = read.offset.saturating_add(read.revision);
-        if reached >= remembered {
+        if reached >= remembered && read.offset >= offset_min {
             let mut highest = fences.highest.lock();
             *highest = reached.max(*highest);
             return Ok(read.offset);
         }
-        let rollback = FenceRollback { noticed_at: Instant::now(), from: remembered, to: reached };
+        let rollback = FenceRollback { noticed_at: Instant::now(), from: remembered };
         let previous = fences.rollback.send_replace(Some(rollback));
         if previous.is_none_or(|previous| previous.from != remembered) {
-            tracing::warn!(from = remembered, to = reached, "the lock service has lost data: raising its fences");
+            tracing::warn!(from = remembered, "the lock service has lost data: raising its fences");
         }
         store.replace_offset(read.stored_at, remembered.saturating_add(ROLLBACK_GAP)).await?;
     }
@@ -218,16 +232,16 @@ mod tests {
         let backend = SharedBackend::default();
         let (one, other) = (node(&backend), node(&backend));
         restore(&backend, 100);
-        assert_eq!(fence_for(&*one, 100).await, Ok(100));
+        assert_eq!(fence_for(&*one, 100, 0).await, Ok(100));
         restore(&backend, 108);
-        assert_eq!(fence_for(&*other, 108).await, Ok(108));
+        assert_eq!(fence_for(&*other, 108, 0).await, Ok(108));
         assert_eq!(*one.1.rollback.borrow(), None);
         let mut last = 108;
         for _ in 0..2 {
             restore(&backend, 3);
-            let (first, second) = tokio::try_join!(fence_for(&*one, 2), fence_for(&*other, 3)).unwrap();
+            let (first, second) = tokio::try_join!(fence_for(&*one, 2, 0), fence_for(&*other, 3, 0)).unwrap();
             assert!(last < first && second == first + 1, "{last}, {first}, {second}");
-            assert_eq!(one.1.rollback.borrow().map(|rollback| rollback.to), Some(3));
+            assert!(other.1.rollback.borrow().is_some_and(|rollback| rollback.from >= last));
             last = second;
         }
     }
@@ -242,9 +256,22 @@ mod tests {
         *backend.lock() = None;
         sleep(POLL_INTERVAL).await;
         let new = node(&backend);
-        assert!(fence_for(&*new, 1).await.is_err());
+        assert!(fence_for(&*new, 1, 0).await.is_err());
         restore(&backend, 10);
-        assert!(fence_for(&*new, 10).await.unwrap() > 108);
+        assert!(fence_for(&*new, 10, 0).await.unwrap() > 108);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rollback_is_noticed_although_the_revision_has_caught_up() {
+        for (revision, is_rollback) in [(101, true), (108, true), (109, false)] {
+            let backend = SharedBackend::default();
+            let store = node(&backend);
+            restore(&backend, 108);
+            assert_eq!(fence_for(&*store, 108, 0).await, Ok(108));
+            restore(&backend, 109);
+            assert!(fence_for(&*store, revision, store.1.highest()).await.unwrap() > 108);
+            assert_eq!(store.1.rollback.borrow().is_some(), is_rollback);
+        }
     }
 
     #[test]

@@ -237,6 +237,7 @@ impl LockDriver for ConsulLockDriver {
         let ttl = request.ttl().max(self.session_ttl_min);
         loop {
             let sent = self.clock.now();
+            let floor = self.fences.highest();
             let (session, read) = tokio::join!(self.create_session(ttl, ttl), self.read_key(&keys.key, "consistent"));
             let session = session.map_err(to_lock_error)?;
             let attempt = match read {
@@ -247,7 +248,9 @@ impl LockDriver for ConsulLockDriver {
                 Err(failure) => Err(failure),
             };
             let granted = match attempt {
-                Ok(ConsulAttempt::Granted(index)) => self.build_grant(&keys, &session, index, Hold { sent, ttl }).await,
+                Ok(ConsulAttempt::Granted(index)) => {
+                    self.build_grant(&keys, &session, index, floor, Hold { sent, ttl }).await
+                }
                 Ok(ConsulAttempt::SessionLost) => Ok(None),
                 Ok(ConsulAttempt::HeldByOther | ConsulAttempt::Delayed) => {
                     self.destroy_session(&session).await;
@@ -457,9 +460,10 @@ impl ConsulLockDriver {
         keys: &LockKeys,
         session: &str,
         index: u64,
+        floor: u64,
         first: Hold,
     ) -> Result<Option<Grant>, RegistryError> {
-        let fence = fence_for(self, index).await?;
+        let fence = fence_for(self, index, floor).await?;
         let is_fresh = self.clock.now().since(first.sent) < first.ttl / 10;
         let hold = if is_fresh { Some(first) } else { self.renew(keys, session).await? };
         let Some(hold) = hold else { return Ok(None) };

@@ -166,7 +166,7 @@ impl NodeCheck<'_> {
     fn fences(&mut self, daemon: &DaemonParts) {
         let Some(rollback) = daemon.fence_rollbacks.as_ref().and_then(|latest| *latest.borrow()) else { return };
         if rollback.noticed_at.elapsed() < CRASH_NOTICE_TIME {
-            let detail = format!("fences would have fallen from {} to {}", rollback.from, rollback.to);
+            let detail = format!("fences had reached {}", rollback.from);
             self.found(FindingKind::Fences.of_node(), 1, Some(detail));
         }
     }
