@@ -35,7 +35,7 @@ pub use crate::{
         },
         locks::refused_locks,
         log_consents,
-        members::{departure_cause, excluded_members, set_failover_wait},
+        members::{departure_cause, excluded_members, membership_clock_problem, set_failover_wait},
         runtime_of,
         slots::is_receiving_first_entries,
         stopping::{PeerPlan, StoppingNode},

@@ -427,6 +427,14 @@ impl Membership for Gossip {
         Box::pin(async { log_if_stopped(refreshed.await) })
     }
 
+    fn clock_problem(&self) -> Option<String> {
+        let from = self.shared.counters.skewed_sender()?;
+        Some(format!(
+            "the wall clock of the node that gossips from {from} is far from that of {:?}",
+            self.shared.me.name
+        ))
+    }
+
     fn failure_timeout(&self) -> Duration {
         self.shared.roster.lock().0.timeout
     }

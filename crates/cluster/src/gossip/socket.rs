@@ -38,6 +38,9 @@ const RECEIVE_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The minimum interval between warnings of one kind, because anyone who can reach the port can trigger them.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
+/// How long a datagram with a skewed timestamp counts as a problem. Its sender tries again sooner.
+const SKEW_NOTICE_TIME: Duration = Duration::from_secs(15);
+
 /// Decides whether an outgoing datagram is sent. Tests use it to simulate partitions and record traffic.
 pub(super) type SendFilter = Arc<dyn Fn(SocketAddr, &[u8]) -> bool + Send + Sync>;
 
@@ -50,11 +53,19 @@ pub(super) struct SocketCounters {
     received_bytes: AtomicU64,
     longest: AtomicU64,
     refused: AtomicU64,
+    /// When a datagram was last refused because of its timestamp, and its sender.
+    last_skewed: Mutex<Option<(Instant, SocketAddr)>>,
     /// The number of completed exchanges that this node initiated.
     pub(super) exchanges: watch::Sender<u64>,
 }
 
 impl SocketCounters {
+    /// Returns the sender of a recent datagram whose timestamp was far from this node's clock.
+    pub(super) fn skewed_sender(&self) -> Option<SocketAddr> {
+        let (refused_at, from) = (*self.last_skewed.lock())?;
+        (refused_at.elapsed() < SKEW_NOTICE_TIME).then_some(from)
+    }
+
     pub(super) fn traffic(&self) -> GossipTraffic {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         GossipTraffic {
@@ -199,6 +210,9 @@ impl EncryptedSocket {
     }
 
     fn log_unopened(&mut self, error: DatagramError, from: SocketAddr) {
+        if error == DatagramError::ClockSkew {
+            *self.counters.last_skewed.lock() = Some((Instant::now(), from));
+        }
         match error {
             DatagramError::Unauthenticated => self.warn(WarningKind::Unauthenticated, || {
                 tracing::warn!(%from, "can't decrypt a gossip datagram: all nodes need the same cluster.gossip_key");

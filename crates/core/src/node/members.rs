@@ -33,6 +33,12 @@ pub fn excluded_members(node: &Node) -> Vec<(Arc<str>, String)> {
     node.0.exclusions.reasons()
 }
 
+/// Describes a wrong clock that keeps a peer out of the member list of `node`, so that no handshake reveals it.
+#[must_use]
+pub fn membership_clock_problem(node: &Node) -> Option<String> {
+    node.0.membership.get()?.upgrade()?.clock_problem()
+}
+
 /// Sets how long after an owner's failure its requests wait for a successor (W8). A new node lets none wait.
 pub fn set_failover_wait(node: &Node, wait: Duration) {
     node.0.cluster.failover.set_wait(wait);

@@ -96,6 +96,11 @@ pub trait Membership: Send + Sync + 'static {
         Duration::ZERO
     }
 
+    /// Describes a node that this source currently ignores because their clocks differ, for the list of problems.
+    fn clock_problem(&self) -> Option<String> {
+        None
+    }
+
     /// Merges a peer's roll and returns this node's, if the members announce themselves over the link (W6).
     #[doc(hidden)]
     fn exchange_roll(&self, _entries: Vec<RollEntry>) -> Option<Vec<RollEntry>> {
@@ -134,6 +139,10 @@ impl<M: Membership + ?Sized> Membership for Arc<M> {
 
     fn failure_timeout(&self) -> Duration {
         (**self).failure_timeout()
+    }
+
+    fn clock_problem(&self) -> Option<String> {
+        (**self).clock_problem()
     }
 
     fn exchange_roll(&self, entries: Vec<RollEntry>) -> Option<Vec<RollEntry>> {

@@ -7,7 +7,7 @@ use larder_core::{
     ErrorKind, Excerpt, Group, MemberState,
     internal::{
         check_sharding, clock_problem, consent_log_failure, copy_stats, excluded_members, invalidation_backlog,
-        refused_locks, rejects_when_full,
+        membership_clock_problem, refused_locks, rejects_when_full,
     },
     stats::{Failures, RequestResult},
 };
@@ -195,7 +195,7 @@ impl NodeCheck<'_> {
         if let Some(error) = consent_log_failure(node) {
             self.found(FindingKind::DataDir.of_member(node.name()), 1, Some(error));
         }
-        if let Some(detail) = clock_problem(node.identity()) {
+        if let Some(detail) = clock_problem(node.identity()).or_else(|| membership_clock_problem(node)) {
             self.found(FindingKind::Clock.of_node(), 1, Some(detail));
         }
         let waiting = node.pending_takeover();
