@@ -19,7 +19,7 @@ use super::{
     ledger::{CopyStage, HeldCopy},
     mismatch_error,
     page::{PAGE_TIMEOUT, fetch_large, read_large, store_entry},
-    restore::{CopyWait, RETURN_WAIT, UsableCopy, find_copies, find_substitutes},
+    restore::{CopyWait, RETURN_WAIT, UsableCopy, find_copies, find_substitutes, is_served_elsewhere},
 };
 use crate::{
     Error, ErrorKind, Excerpt, Key, Peer, Version,
@@ -303,7 +303,11 @@ impl CopyParts {
     /// looking again.
     async fn switch_to_substitutes(self: &Arc<Self>, id: ArrivalId, failed: &CopySource) -> bool {
         if !self.cluster.needs_quorum() {
-            return false;
+            // A node that has replaced this one has ended the copy, and has its values. Reconciliation claims the slots
+            // from it (W5). Had they started empty here, the merge would take this side for the complete one (M1).
+            let is_replaced = is_served_elsewhere(self, &self.contents.arriving(id)).await;
+            self.contents.set_awaited(id, is_replaced);
+            return is_replaced;
         }
         let Some(copies) = find_substitutes(self, &self.contents.arriving(id), failed).await else {
             return false;

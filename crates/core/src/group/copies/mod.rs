@@ -166,6 +166,11 @@ impl GroupCopies {
         slots.difference(&self.0.contents.complete())
     }
 
+    /// Returns those of `slots` whose missing values are on their way.
+    pub(super) fn receiving_values(&self, slots: &SlotSet) -> SlotSet {
+        self.lacking_values(slots).difference(&self.0.contents.awaited())
+    }
+
     pub(super) fn is_arriving(&self, slot: Slot) -> bool {
         !self.is_complete(slot) && self.0.contents.present().contains(slot)
     }

@@ -200,7 +200,8 @@ impl GroupRegistry {
     pub(crate) fn receiving_unique_values(&self, slots: &SlotSet) -> SlotSet {
         let released = self.ownership.slots().acquired_by_release(slots);
         let pinned = self.ownership.slots().pinned(&released, self.cluster.now());
-        let arriving = |group: &Group| group.copies().map_or_else(SlotSet::default, |it| it.lacking_values(&released));
+        let arriving =
+            |group: &Group| group.copies().map_or_else(SlotSet::default, |it| it.receiving_values(&released));
         let groups = self.all();
         let merging = groups.iter().filter(|group| group.merger().is_some());
         merging.fold(SlotSet::default(), |all, group| all.union(&pinned).union(&arriving(group)))

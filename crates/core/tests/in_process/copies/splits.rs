@@ -266,3 +266,23 @@ async fn minority_that_has_removed_its_successors_early_does_not_restore_what_th
         assert_eq!(cluster.read(0, &key).await, None, "{key}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn joiner_that_is_replaced_before_its_values_arrive_gets_them_from_its_successors() {
+    let mut split = Split::start(open).await;
+    let all = [0, 1, 2, 3];
+    split.mesh.add_node(&mut split.cluster, listed(&all), open);
+    split.mesh.connect(&all);
+    for index in 0..3 {
+        split.mesh.networks[3].add(format!("n{index}"), MessageFilter::install(&split.cluster, index, is_fetch));
+    }
+    split.cluster.change_views(&all, &listed(&all));
+    sleep(Duration::from_millis(500)).await;
+    split.mesh.cut_off(3);
+    split.cluster.change_views(&[0, 1, 2], &listed(&[0, 1, 2]));
+    sleep(2 * MERGE_TIME).await;
+
+    split.heal().await;
+    split.cluster.assert_all(0, "old").await;
+    assert_eq!(split.cluster.copies(3).lost_slots, 0);
+}

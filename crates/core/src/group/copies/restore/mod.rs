@@ -16,7 +16,7 @@ mod witness;
 pub(super) use self::{
     late_reply::collect_late_reply,
     replies::UsableCopy,
-    search::{find_copies, find_substitutes},
+    search::{find_copies, find_substitutes, is_served_elsewhere},
     trust::{CopyTrust, MEMBERS_OUTSIDE_ZONE_MIN, is_cut_off, known_incarnation},
     wait::{CopyWait, RETURN_WAIT},
     witness::{LabelWitness, nodes_max},

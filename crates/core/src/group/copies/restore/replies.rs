@@ -122,7 +122,7 @@ impl MemberReplies {
         self.replies.contains_key(name)
     }
 
-    fn found(&self) -> impl Iterator<Item = (&Arc<str>, &FoundCopies)> {
+    pub(super) fn found(&self) -> impl Iterator<Item = (&Arc<str>, &FoundCopies)> {
         self.replies.iter().filter_map(|(name, reply)| match reply {
             SearchReply::Found { found, .. } => Some((name, found)),
             SearchReply::KeepsNoCopies => None,

@@ -89,6 +89,12 @@ pub(in crate::group::copies) async fn find_substitutes(
     if is_hopeless { None } else { Some(usable) }
 }
 
+/// Returns whether another member has the values of any of `slots` in its own store.
+pub(in crate::group::copies) async fn is_served_elsewhere(parts: &CopyParts, slots: &SlotSet) -> bool {
+    let replies = MemberReplies::ask(parts, Version::ZERO, slots).await;
+    replies.found().any(|(name, found)| name != parts.cluster.name() && !found.unsealed.is_empty())
+}
+
 /// With a quorum, a copy that lacks values is the last resort, because its owner has them all if it is only cut off.
 fn is_best_possible(parts: &CopyParts, copy: &UsableCopy) -> bool {
     !copy.lacks_values || copy.is_owner_gone || !parts.cluster.needs_quorum()
