@@ -40,7 +40,8 @@ pub(super) fn is_orderly(member: &Member) -> bool {
 }
 
 fn cause(member: &Member, old: &View, new: &View) -> DepartureCause {
-    if is_orderly(member) {
+    let is_excluded = old.peer(&member.name).is_some_and(|peer| peer.is_excluded());
+    if is_orderly(member) && !is_excluded {
         return DepartureCause::Orderly;
     }
     let is_replaced = new.member(&member.name).is_some_and(|successor| successor.address == member.address);

@@ -3,7 +3,13 @@
 //! After a few failures or one unanswered ping, requests to the member fail fast for a while instead of each waiting
 //! for its deadline ([`Health`]).
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
 use tokio::{
@@ -53,6 +59,8 @@ pub struct Peer {
     pub(super) health: Health,
     /// When the membership began to check whether the process is gone, if its port still refuses connections.
     pub(super) suspected_at: parking_lot::Mutex<Option<Instant>>,
+    /// Whether this node leaves the member out of its view although the membership lists it (Q4).
+    is_excluded: AtomicBool,
     last_probe: Mutex<Option<(Instant, bool)>>,
     clock: Arc<dyn Clock>,
     contact: Arc<PeerContact>,
@@ -73,7 +81,18 @@ impl Peer {
         let edits = Semaphore::new(EDITS_IN_FLIGHT_MAX);
         let suspected_at = parking_lot::Mutex::default();
         let last_probe = Mutex::default();
-        Self { member, client, health, suspected_at, last_probe, clock, contact, stats, edits }
+        Self {
+            member,
+            client,
+            health,
+            suspected_at,
+            is_excluded: AtomicBool::new(false),
+            last_probe,
+            clock,
+            contact,
+            stats,
+            edits,
+        }
     }
 
     /// Returns the member as it was when the link was made. Only the view has its current state and weight.
@@ -110,7 +129,17 @@ impl Peer {
     /// That is evidence that the process is gone, but no proof: a firewall may reject the port, and a draining node
     /// closes it before it leaves.
     pub(crate) fn refuses_connections(&self) -> bool {
-        self.link_status().is_some_and(|status| *status.borrow() == LinkStatus::Refused)
+        // Gossip or a registry would have removed a dead process before its exclusion.
+        let has_outlived_refusals = self.is_excluded() && self.member.incarnation != 0;
+        !has_outlived_refusals && self.link_status().is_some_and(|status| *status.borrow() == LinkStatus::Refused)
+    }
+
+    pub(super) fn is_excluded(&self) -> bool {
+        self.is_excluded.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_excluded(&self, is_excluded: bool) {
+        self.is_excluded.store(is_excluded, Ordering::Relaxed);
     }
 
     /// See [`PeerClient::connect_failure`].

@@ -91,7 +91,6 @@ pub trait Membership: Send + Sync + 'static {
     }
 
     /// Returns how long a silent member stays listed. A quorum waits longer than that before it excludes one (Q4).
-    #[doc(hidden)]
     fn failure_timeout(&self) -> Duration {
         Duration::ZERO
     }

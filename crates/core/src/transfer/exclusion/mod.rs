@@ -183,7 +183,7 @@ impl Exclusions {
         });
         for peer in peers.values_mut().filter(|peer| peer.answered_at + patience <= now) {
             // With its proofs alone, the member would go on granting locks.
-            let would_stop = peer.needs_quorum || !authority.uses_proofs();
+            let would_stop = peer.needs_quorum || peer.is_excluded || !authority.uses_proofs();
             if would_stop && let Some(reason) = peer.link.connect_failure() {
                 peer.failure = Some((reason, now));
             }
@@ -196,13 +196,13 @@ impl Exclusions {
         let Some(peers) = peers.as_mut() else { return };
         let Some(me) = listed.position(cluster.name()).map(|index| run_of(&listed[index])) else { return };
         let mut reports = BTreeMap::from([(me, report_on(peers))]);
-        let mut may_exclude_more = has_steady_quorum;
+        let mut do_all_report = true;
         for (run, peer) in &*peers {
             match peer.vouched.as_ref().filter(|(at, _)| now < *at + QUORUM_TTL) {
                 Some((_, Some(report))) => drop(reports.insert(run.clone(), report.clone())),
                 // That peer would keep the member, and the views would differ for good.
-                Some((_, None)) => may_exclude_more = false,
-                None => {}
+                Some((_, None)) if !peer.is_excluded => do_all_report = false,
+                _ => {}
             }
         }
         let reports = LinkReports { reports, member_count: listed.len(), min_members: cluster.min_members() };
@@ -211,13 +211,15 @@ impl Exclusions {
             let run = run_of(member);
             let Some(peer) = peers.get_mut(&run) else { continue };
             // A draining member closes its port before it leaves.
-            let may_exclude = may_exclude_more && member.state != MemberState::Draining;
-            let is_excluded =
+            let may_exclude = has_steady_quorum && member.state != MemberState::Draining;
+            let is_unusable =
                 reports.stays_excluded(&run, &excluded) || (may_exclude && reports.is_cut_off(&run, &excluded));
+            let is_excluded = do_all_report && is_unusable;
             if is_excluded == peer.is_excluded {
                 continue;
             }
             peer.is_excluded = is_excluded;
+            peer.link.set_excluded(is_excluded);
             self.changed.notify_one();
             let name = Excerpt(&member.name);
             if is_excluded {
