@@ -190,8 +190,10 @@ async fn refused_locks_are_reported_until_the_killed_owners_ttl_has_passed() {
     lock.assert_followed_by(&next, SHORT_TTL, granted_at);
     assert!(lock.sent_at.elapsed() < QUIET_PERIOD / 2, "{:?}", lock.sent_at.elapsed());
     poll_until(SHORT_TTL, "the problem's end", async || !is_listed().await).await;
+    // A periodic check writes this line, so it can come after the first grant.
+    poll_until(SHORT_TTL, "the log line of the end", async || a.stderr().contains("granting locks again")).await;
     let log = a.stderr();
-    assert!(log.contains("refusing locks") && log.contains("granting locks again"), "{log}");
+    assert!(log.contains("refusing locks"), "{log}");
 }
 
 #[tokio::test]
