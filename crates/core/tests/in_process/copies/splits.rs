@@ -286,3 +286,15 @@ async fn joiner_that_is_replaced_before_its_values_arrive_gets_them_from_its_suc
     split.cluster.assert_all(0, "old").await;
     assert_eq!(split.cluster.copies(3).lost_slots, 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn node_that_crashes_again_before_it_has_restored_its_values_loses_nothing() {
+    let Split { cluster, mesh } = Split::start(open).await;
+    cluster.crash(2);
+    mesh.cut_off(2);
+    let second_run = Member { incarnation: 9, ..Member::new("n2", "n2") };
+    cluster.change_views(&[0, 1], &Members::new(listed(&[0, 1]).iter().cloned().chain([second_run])).unwrap());
+    sleep(Duration::from_secs(1)).await;
+    cluster.change_views(&[0, 1], &listed(&[0, 1]));
+    cluster.assert_all(0, "old").await;
+}

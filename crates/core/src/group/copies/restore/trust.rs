@@ -89,8 +89,9 @@ impl CopyTrust {
         let lost: Vec<_> = ended_runs.filter(|run| !self.retired.contains(run)).collect();
         match &lost[..] {
             [] => Some(owner.clone()),
-            // Two nodes would know a later label, so one of them is left to report it.
-            [(only_lost, _)] => Some(only_lost.clone()),
+            // Two nodes would know a later label, so one of them is left to report it. The runs of one node count once,
+            // because none of them holds another's copies.
+            [(name, _), rest @ ..] if rest.iter().all(|(other, _)| other == name) => Some(name.clone()),
             _ if self.is_loss_of_owners_zone(copy, &ended) => Some(owner.clone()),
             _ => None,
         }
