@@ -77,6 +77,23 @@ async fn slots_that_pass_through_a_returning_node_do_not_wait_for_its_former_mem
     }
 }
 
+/// The second member loses the slots before the first has answered it. They go to a joiner, or back to the first.
+#[tokio::test(start_paused = true)]
+async fn slots_that_pass_through_a_member_do_not_wait_for_nodes_that_have_drained() {
+    let all = Vec::from_iter(0..6);
+    for last_owner in [2, 0] {
+        let mut fixture = shrunk_cluster().await;
+        let slow = MessageFilter::install(&fixture.cluster, 0, is_fetch);
+        serve_only(&fixture, &all, &[1]).await;
+        slow.disable();
+        if last_owner == 2 {
+            rejoin(&mut fixture, 2, 6, false);
+        }
+        serve_only(&fixture, &all, &[last_owner]).await;
+        assert_all_are_flushed(&fixture, &[last_owner]).await;
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn joiner_waits_for_the_leavers_that_the_previous_owner_was_waiting_for() {
     let mut fixture = shrunk_cluster().await;

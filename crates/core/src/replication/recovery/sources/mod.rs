@@ -5,8 +5,8 @@
 //! that this node has not heard of yet.
 //!
 //! A *leaver* is a member that drains or has left. Before it stops, it waits only for the recoveries of members that it
-//! knows (H3), so a joining node may never reach it. After a handoff, the previous owners therefore report whether the
-//! recovery needs that leaver.
+//! knows (H3), so a joining node may never reach it, and neither may a recovery that begins later. After a handoff, the
+//! previous owners therefore report whether the recovery needs that leaver.
 //!
 //! This is a state machine without I/O. `Recoverer` sends the requests and reports the results.
 
@@ -74,6 +74,8 @@ pub(super) struct RecordSources {
     listed: Names,
     /// Set if there is no previous owner, or once one turns out to lack records.
     requires_listed: bool,
+    /// Whether a previous owner lacked records, and could not say who has them.
+    has_uninformed_releaser: bool,
     is_joiner: bool,
     is_static: bool,
 }
@@ -119,6 +121,7 @@ impl RecordSources {
             missing_max,
             required,
             listed: Names::new(),
+            has_uninformed_releaser: false,
             is_joiner,
             is_static,
         };
@@ -148,7 +151,7 @@ impl RecordSources {
     pub(super) fn take_members_to_query(&mut self) -> Names {
         if self.releasers.is_subset(&self.responded) {
             self.pending.retain(|name| !self.departed.contains(name));
-        } else if self.releasers.iter().any(|name| self.unreachable.contains(name) && self.pending.contains(name)) {
+        } else if self.has_unreachable_releaser() {
             for name in self.departed.difference(&self.responded) {
                 if self.pending.insert(name.clone()) {
                     self.to_query.insert(name.clone());
@@ -169,6 +172,7 @@ impl RecordSources {
             self.releasers.extend(missing.iter().filter(|other| **other != self.me).cloned());
             self.witnesses.remove(name);
             self.requires_listed = true;
+            self.has_uninformed_releaser |= missing.iter().all(|other| other == name);
             self.required.append(&mut self.listed);
         }
         if self.required.contains(name) {
@@ -187,8 +191,7 @@ impl RecordSources {
     /// Stops waiting for the unreachable leavers that the previous owners did not need. Releases arrive in any
     /// grouping, so `has_witness` is that of any recovery in this run.
     pub(super) fn dismiss_leavers(&mut self, is_staying: impl Fn(&str) -> bool, has_witness: bool) {
-        // An owner that lacked records may not know who has them. This node may, unless it has only just started.
-        if !self.releasers.is_subset(&self.responded) || (self.requires_listed && !self.is_joiner) {
+        if !self.releasers.is_subset(&self.responded) {
             return;
         }
         let dismissed = self.unreachable.iter().filter(|name| {
@@ -197,22 +200,29 @@ impl RecordSources {
         self.pending = &self.pending - &dismissed.cloned().collect();
     }
 
-    /// Returns the members that the next recovery of the slots must wait for. A joiner leaves out the leavers that it
-    /// expects to dismiss: the previous owners that have yet to respond will name those that they need.
+    /// Returns the members that the next recovery of the slots must wait for. That recovery hears from the previous
+    /// owners itself, and they name the leavers that it needs. If one of them is unreachable, it may never do that.
     pub(super) fn missing(&self, is_staying: impl Fn(&str) -> bool, has_witness: bool) -> Names {
+        if self.has_unreachable_releaser() {
+            return self.pending.clone();
+        }
         let expects_witness = has_witness || !self.witnesses.is_empty();
-        let missing = self
-            .pending
-            .iter()
-            .filter(|name| !self.is_joiner || is_staying(name) || !self.is_up_to_releasers(name, expects_witness));
+        let missing =
+            self.pending.iter().filter(|name| is_staying(name) || !self.is_up_to_releasers(name, expects_witness));
         missing.cloned().collect()
+    }
+
+    fn has_unreachable_releaser(&self) -> bool {
+        self.releasers.iter().any(|name| self.unreachable.contains(name) && self.pending.contains(name))
     }
 
     /// Returns whether the previous owners can say if the leaver `name` is needed.
     fn is_up_to_releasers(&self, name: &str, has_witness: bool) -> bool {
         let is_handoff = !self.is_static && !self.releasers.is_empty();
         let is_wanted = self.releasers.contains(name) || self.named.contains(name);
-        is_handoff && !is_wanted && (has_witness || !self.previous.contains(name))
+        // This node may know of members that an uninformed owner does not, unless it has only just started.
+        let knows_more = self.has_uninformed_releaser && !self.is_joiner;
+        is_handoff && !is_wanted && !knows_more && (has_witness || !self.previous.contains(name))
     }
 
     /// Replaces each pending member with the node that has its journal now, if `heir_of` knows one.

@@ -44,3 +44,24 @@ fn former_members_are_passed_on_unless_a_previous_owner_knew_them() {
     assert!(joiner(&["x"], &[]).missing(is_staying, false).contains("x"));
     assert!(!joiner(&["x", "middle"], &[]).missing(is_staying, false).contains("x"));
 }
+
+#[test]
+fn leavers_are_passed_on_only_while_a_previous_owner_is_unreachable() {
+    let mut sources = joiner(&[], &[]);
+    assert_eq!(sources.missing(is_staying, false), names(&["first", "middle"]));
+    sources.set_unreachable(&"middle".into(), true);
+    assert_eq!(sources.missing(is_staying, false), names(&["first", "middle", "x", "y"]));
+}
+
+/// `middle` has not opened the group, for example.
+#[test]
+fn member_waits_for_the_leavers_that_it_knows_only_if_the_previous_owner_can_name_nobody() {
+    for (by_middle, expected) in [(&["middle"][..], &["x", "y"][..]), (&["first", "middle"], &[])] {
+        let mut sources = RecordSources { is_joiner: false, ..joiner(&[], &[]) };
+        names(&["x", "y"]).iter().for_each(|name| sources.set_unreachable(name, true));
+        sources.mark_responded(&"middle".into(), names(by_middle).into_iter().collect());
+        sources.mark_responded(&"first".into(), Vec::new());
+        sources.dismiss_leavers(is_staying, false);
+        assert_eq!(*sources.pending(), names(expected));
+    }
+}
