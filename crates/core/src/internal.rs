@@ -31,7 +31,7 @@ pub use crate::{
         consent_log_failure,
         groups::{
             OriginWrites, add_scoped_editor, copy_slots, copy_stats, keeps_copies, open_group, open_prepared_group,
-            update_group_settings,
+            take_lost_slots, update_group_settings,
         },
         locks::refused_locks,
         log_consents,

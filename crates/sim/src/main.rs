@@ -37,6 +37,7 @@ cargo xtask sim [OPTIONS]
                   rollout: only joins and drains (default: each in turn)
   --scenario NAME skip the seeds of all other scenarios, such as zone-loss or slow-drain
   --copies        skip the seeds that have no group with two copies
+  --locks         skip the seeds that take no locks
   --without RULE  switch one rule of the protocol off
   --rules         find the first seed that fails without each rule, or without the one given
   --seed S        replay one seed
@@ -55,7 +56,7 @@ fn main() -> ExitCode {
 
 /// Returns whether all checks passed.
 fn execute(mut arguments: impl Iterator<Item = String>) -> SimResult<bool> {
-    let mut search = SeedSearch { from: 0, count: 100, mode: None, scenario: None, without: None, needs_copies: false };
+    let mut search = SeedSearch { count: 100, ..SeedSearch::default() };
     let (mut seed, mut finds_rules, mut logs) = (None, false, false);
     while let Some(option) = arguments.next() {
         let mut value = || arguments.next().ok_or(format!("{option} needs a value"));
@@ -68,6 +69,7 @@ fn execute(mut arguments: impl Iterator<Item = String>) -> SimResult<bool> {
             "--without" => search.without = Some(choose(&value()?, &Run::rules(), |rule| rule)?),
             "--scenario" => search.scenario = Some(choose(&value()?, &Scenario::ALL, Scenario::name)?),
             "--copies" => search.needs_copies = true,
+            "--locks" => search.needs_locks = true,
             "--rules" => finds_rules = true,
             "--log" => logs = true,
             "--help" | "-h" => {

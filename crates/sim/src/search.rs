@@ -15,7 +15,7 @@ use crate::{
     run::Run,
 };
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub(crate) struct SeedSearch {
     pub(crate) from: u64,
     pub(crate) count: u64,
@@ -26,6 +26,8 @@ pub(crate) struct SeedSearch {
     pub(crate) without: Option<&'static str>,
     /// Whether to skip the seeds that have no group with copies.
     pub(crate) needs_copies: bool,
+    /// Whether to skip the seeds that take no locks.
+    pub(crate) needs_locks: bool,
 }
 
 impl SeedSearch {
@@ -84,7 +86,9 @@ impl SeedSearch {
     }
 
     fn includes(self, plan: &Plan) -> bool {
-        self.scenario.is_none_or(|wanted| plan.scenario == wanted) && (plan.has_copies() || !self.needs_copies)
+        self.scenario.is_none_or(|wanted| plan.scenario == wanted)
+            && (plan.has_copies() || !self.needs_copies)
+            && (plan.has_locks || !self.needs_locks)
     }
 
     /// Hands out the seeds in order. After a break, the runs that have started still finish.

@@ -29,6 +29,7 @@ use crate::{
         editor::{Editor, ScopedEditor},
         unknown_group_error,
     },
+    placement::SlotSet,
 };
 
 /// The groups and lock service that a node's handles keep alive.
@@ -112,6 +113,12 @@ pub fn keeps_copies(group: &Group) -> bool {
 #[must_use]
 pub fn copy_slots(group: &Group) -> Option<CopySlots> {
     group.copies().map(GroupCopies::slots)
+}
+
+/// Returns the slots that a group has reported as lost since the last call.
+#[must_use]
+pub fn take_lost_slots(group: &Group) -> Option<SlotSet> {
+    group.copies().map(GroupCopies::take_lost_slots)
 }
 
 /// Like [`Node::add_editor`], for an editor whose steps have other scopes too.

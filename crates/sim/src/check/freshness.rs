@@ -43,16 +43,19 @@ struct WriteIndex<'a> {
     deletes: Vec<&'a Operation>,
     /// The writes that later reads must reflect, by their ends.
     binding: Vec<&'a Operation>,
+    /// The other acknowledged writes, which a change on the other side of a split may replace.
+    split_writes: Vec<&'a Operation>,
 }
 
 impl<'a> WriteIndex<'a> {
     fn new(operations: &'a [Operation], allowances: &'a Allowances) -> Self {
         let puts = operations.iter().filter_map(|it| Some((it.op.written_value()??, it))).collect();
         let deletes = operations.iter().filter(|it| it.op == OpKind::Delete && it.may_have_applied()).collect();
-        let survives_merge = |write: &Operation| allowances.has_origin || !allowances.is_split(&write.period());
-        let mut binding: Vec<_> = operations.iter().filter(|it| it.is_acknowledged() && survives_merge(it)).collect();
+        let survives_merge = |write: &&Operation| allowances.has_origin || !allowances.is_split(&write.period());
+        let acknowledged = operations.iter().filter(|it| it.is_acknowledged());
+        let (mut binding, split_writes): (Vec<_>, Vec<_>) = acknowledged.partition(survives_merge);
         binding.sort_by_key(|write| write.ended);
-        Self { allowances, puts, deletes, binding }
+        Self { allowances, puts, deletes, binding, split_writes }
     }
 
     fn check_found(&self, read: &Operation, id: WriteId, version: Version) -> Result<(), String> {
@@ -64,10 +67,24 @@ impl<'a> WriteIndex<'a> {
         if put.version().is_some() && put.version() != version {
             return Err(format!("the value was acknowledged with another version: {put}"));
         }
-        match self.missed_write(read, &put.period(), version) {
+        match self.missed_write(read, &put.period(), version).or_else(|| self.write_undone_by_merge(read, put)) {
             Some(newer) => Err(format!("the value is older than an acknowledged write: {newer}")),
             None => Ok(()),
         }
+    }
+
+    /// A merge keeps one of the changes that its sides have made, unless it may lose the value. Returns such a change if
+    /// `read` follows the merge and shows a `put` from before the split.
+    fn write_undone_by_merge(&self, read: &Operation, put: &Operation) -> Option<&'a Operation> {
+        let cutoff = read.began.saturating_sub(self.allowances.allowed_age(read));
+        let is_undone = |write: &&Operation| {
+            let mut splits = self.allowances.splits.iter().filter(|split| overlap(split, &write.period()));
+            splits.all(|split| {
+                let may_lose = self.allowances.losses.iter().any(|loss| overlap(loss, split));
+                put.period().end < split.start.min(write.began) && split.end.max(write.ended) < cutoff && !may_lose
+            })
+        };
+        self.split_writes.iter().copied().find(is_undone).filter(|_| !self.allowances.is_split(&read.period()))
     }
 
     /// A key is missing from the start, after a delete, after an allowed loss, or once its value has expired.
@@ -176,11 +193,13 @@ mod tests {
     }
 
     #[test]
-    fn merge_undoes_only_writes_of_the_split_that_no_origin_has() {
-        let operations = [put(0, 1, 1), put(4, 5, 2), get_found(8, 9, 1)];
-        let passes = |split, has_origin| {
-            check(&operations, &Allowances { splits: vec![split], has_origin, ..Allowances::default() }).is_ok()
+    fn merge_keeps_one_of_the_writes_of_a_split_unless_an_origin_has_the_last() {
+        let passes = |found, has_origin, losses| {
+            let operations = [put(0, 1, 1), put(3, 4, 2), put(5, 6, 3), get_found(8, 9, found)];
+            let allowances = Allowances { splits: vec![ms(2)..ms(7)], has_origin, losses, ..Allowances::default() };
+            check(&operations, &allowances).is_ok()
         };
-        assert!(passes(ms(3)..ms(6), false) && !passes(ms(3)..ms(6), true) && !passes(ms(6)..ms(9), false));
+        assert!(passes(2, false, Vec::new()) && !passes(2, true, Vec::new()));
+        assert!(!passes(1, false, Vec::new()) && passes(1, false, vec![ms(2)..ms(7)]));
     }
 }

@@ -35,6 +35,9 @@ const FEW_NODES_MAX: usize = 5;
 /// One in this many runs with random faults starts with five nodes or more.
 const MANY_NODES_ONE_IN: u8 = 12;
 
+/// One run in this many has locks, whose quiet period makes it several times as long.
+const LOCKS_ONE_IN: u8 = 8;
+
 /// Room for all values of a run. A larger store has more shards, and takes longer to set up.
 const CAPACITY_BYTES: u64 = 7 << 20;
 
@@ -143,6 +146,7 @@ pub(crate) struct Plan {
     pub(crate) nodes: usize,
     pub(crate) min_members: usize,
     pub(crate) groups: Vec<GroupPlan>,
+    pub(crate) has_locks: bool,
     pub(crate) origin_fences: bool,
     /// The nodes are dealt to this many zones. With several, a slot's copy is often not on its next owner.
     pub(crate) zones: usize,
@@ -178,6 +182,7 @@ impl Plan {
             nodes,
             min_members: if mode == Mode::MinMembers { nodes / 2 + 1 } else { 1 },
             groups: groups(rng, mode, discovery),
+            has_locks: Rng::with_seed(!seed).fork().u8(..LOCKS_ONE_IN) == 0,
             origin_fences: rng.bool(),
             zones: 1,
             capacity_bytes: CAPACITY_BYTES,

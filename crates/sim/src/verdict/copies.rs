@@ -2,7 +2,7 @@
 
 use super::{Failure, exceptions::Exceptions};
 use crate::{
-    check::{Allowances, OpKind, Operation, Outcome, Period, Violation, counters, freshness},
+    check::{Allowances, OpKind, Operation, Outcome, Violation, counters, freshness},
     plan::Scenario,
     workload::{History, KeyHistory, Usage},
     world::{Event, World},
@@ -12,6 +12,9 @@ use crate::{
 /// neither its nodes nor their shards fill evenly, so it may keep this much less.
 const UNEVEN_PERCENT: usize = 10;
 
+/// An even eviction would leave each of three nodes' shares two thirds of its values.
+const SHARE_KEPT_PERCENT: usize = 40;
+
 /// "A full unsharded group keeps all its values", but the writes of the busy keys may evict one in each of its shards.
 const DISPLACED_MAX: usize = 4;
 
@@ -19,7 +22,7 @@ const DISPLACED_MAX: usize = 4;
 pub(super) fn check_reporting(key: &KeyHistory, exceptions: &Exceptions<'_>) -> Result<(), Violation> {
     let mut allowances = exceptions.allowances(key);
     let reported = exceptions.reported_losses(key);
-    if let Some(at) = exceptions.first_report(key.slot()) {
+    if let Some(&at) = exceptions.reports_of(key.slot()).first() {
         // A side of a split can't tell that the other side still has the values.
         let has_cause = reported.iter().chain(&allowances.absences).any(|cause| cause.start <= at);
         if !has_cause {
@@ -27,8 +30,8 @@ pub(super) fn check_reporting(key: &KeyHistory, exceptions: &Exceptions<'_>) -> 
             return Err(Violation::new(key.operations.len() - 1, message));
         }
     }
-    let needs_report = |loss: &Period| reported.contains(loss) && !exceptions.replaces_all_nodes(loss);
-    allowances.losses.retain(|loss| !needs_report(loss) || exceptions.is_reported(key, loss));
+    allowances.losses.retain(|loss| !reported.contains(loss));
+    allowances.losses.extend(reported.iter().flat_map(|loss| exceptions.reported_parts(key, loss)));
     check_values(key, &allowances).map_err(|mut loss| {
         loss.message = format!("no node has reported the slot, although {}", loss.message);
         loss
@@ -39,7 +42,8 @@ pub(super) fn check_reporting(key: &KeyHistory, exceptions: &Exceptions<'_>) -> 
 /// all values of a copy.
 pub(super) fn check_unsharded_report(history: &History, exceptions: &Exceptions<'_>) -> Result<(), Failure> {
     let keys: Vec<_> = history.iter().filter(|key| key.group.is_unsharded && key.usage != Usage::Lock).collect();
-    let Some(at) = keys.first().and_then(|key| exceptions.first_report(key.slot())) else { return Ok(()) };
+    let reports = keys.first().map(|key| exceptions.reports_of(key.slot())).unwrap_or_default();
+    let Some(at) = reports.first() else { return Ok(()) };
     let is_intact = |key: &&KeyHistory| {
         let allowances = Allowances { losses: Vec::new(), ..exceptions.allowances(key) };
         allowances.absences.is_empty() && check_values(key, &allowances).is_ok()
@@ -58,24 +62,33 @@ fn check_values(key: &KeyHistory, allowances: &Allowances) -> Result<(), Violati
 }
 
 /// Checks that a full group has evicted only the residents for which the remaining nodes had no room.
-pub(super) fn check_retention(world: &World, history: &History) -> Result<(), Failure> {
+pub(super) fn check_retention(world: &World, history: &History, exceptions: &Exceptions<'_>) -> Result<(), Failure> {
     let plan = &world.plan;
     if plan.scenario != Scenario::FullGroup {
         return Ok(());
     }
     let is_hit = |read: Option<&Operation>| read.is_some_and(|it| matches!(it.outcome, Outcome::Found(..)));
     let residents = || history.iter().filter(|key| key.usage == Usage::Resident).map(|key| &key.operations);
-    let before = residents().filter(|it| is_hit(it.iter().find(|it| it.op == OpKind::Get))).count();
+    let was_cached = |operations: &[Operation]| is_hit(operations.iter().find(|it| it.op == OpKind::Get));
+    let before = residents().filter(|it| was_cached(it)).count();
     let after = residents().filter(|it| is_hit(it.last())).count();
     let room = if plan.groups[0].is_unsharded { before } else { before * (plan.nodes - 1) / plan.nodes };
     let slack = if plan.groups[0].is_unsharded { DISPLACED_MAX } else { room * UNEVEN_PERCENT / 100 };
     // Two thirds of the residents would fit if an entry needed no memory beside its value.
     let was_full = before * 5 >= plan.residents.count * 2;
-    if was_full && after + slack >= room {
-        return Ok(());
+    let failure = |message| Err(Failure { promise: "retention", message, trace: Vec::new() });
+    if !was_full || after + slack < room {
+        return failure(format!("a full group has kept {after} of {before} values, although it had room for {room}"));
     }
-    let message = format!("a full group has kept {after} of {before} values, although it had room for {room}");
-    Err(Failure { promise: "retention", message, trace: Vec::new() })
+    // The remaining nodes have room for all but one node's share, so the count alone would hide the loss of that share.
+    let stopped = plan.faults[0].fault.restarted_node();
+    let share = history.iter().filter(|key| key.usage == Usage::Resident && exceptions.first_owner(key) == stopped);
+    let share_before = share.clone().filter(|key| was_cached(&key.operations)).count();
+    let share_after = share.filter(|key| is_hit(key.operations.last())).count();
+    if share_after * 100 < share_before * SHARE_KEPT_PERCENT {
+        return failure(format!("a full group has kept {share_after} of the stopped node's {share_before} values"));
+    }
+    Ok(())
 }
 
 /// Checks that all slots have got a complete copy again after the last fault.

@@ -37,7 +37,7 @@ impl Failure {
 pub(crate) fn check(world: &World, history: &History) -> Result<(), Failure> {
     let exceptions = Exceptions::new(world, history);
     history.iter().try_for_each(|key| check_key(world, key, &exceptions))?;
-    copies::check_retention(world, history)?;
+    copies::check_retention(world, history, &exceptions)?;
     copies::check_protection(world)?;
     copies::check_unsharded_report(history, &exceptions)?;
     for key in history.iter().filter(|key| key.group.has_copies && key.usage != Usage::Lock) {

@@ -42,8 +42,6 @@ const CONCURRENT_PROBES_MAX: usize = 5;
 /// The keys of all groups together.
 const KEYS_LEN: usize = 12;
 
-/// One run in this many has locks, whose quiet period makes it several times as long.
-const LOCKS_ONE_IN: u8 = 8;
 const LOCKS_LEN: usize = 4;
 
 /// The longest TTL that a client asks for.
@@ -130,7 +128,7 @@ pub(crate) enum CounterKind {
 
 pub(crate) async fn run(world: &Arc<World>) -> History {
     let (mut rng, groups) = (world.rng(), &world.plan.groups);
-    let locks_len = if rng.u8(..LOCKS_ONE_IN) == 0 { LOCKS_LEN } else { 0 };
+    let locks_len = if world.plan.has_locks { LOCKS_LEN } else { 0 };
     let clients = (0..KEYS_LEN + locks_len).map(|index| {
         let group = groups[index % groups.len()];
         let usage = match rng.u8(..8) {

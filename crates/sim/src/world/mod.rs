@@ -25,7 +25,7 @@ use fastrand::Rng;
 use larder_core::{
     Group, Key, MemberState, Node,
     behind::{Holder, Records},
-    internal::{copy_slots, copy_stats},
+    internal::{copy_slots, copy_stats, take_lost_slots},
     placement::SlotSet,
     testing::fake_records::FakeRecords,
 };
@@ -82,15 +82,18 @@ pub(crate) enum Event {
         /// The nodes with the other copies.
         holders: Vec<usize>,
     },
-    /// What the node says of its copies just before a fault begins, it stops or the run ends.
+    /// What the node says of its copies just before a fault begins.
     Copies {
         node: usize,
         /// Its own slots that have no complete copy.
         lacking: SlotSet,
         /// The slots of which it holds a complete copy.
         held: SlotSet,
-        /// The slots that it has reported as lost since it started.
-        lost: SlotSet,
+    },
+    /// The node has reported the values of these slots as lost.
+    ReportedLoss {
+        node: usize,
+        slots: SlotSet,
     },
     /// The clients have waited in vain until the node has a copy of all its slots.
     StaysUnprotected {
@@ -226,7 +229,14 @@ impl World {
 
     fn note_copies(&self, node: usize) {
         if let Some(slots) = self.copied_group(node).as_ref().and_then(copy_slots) {
-            self.record(Event::Copies { node, lacking: slots.lacking, held: slots.held, lost: slots.lost });
+            self.record(Event::Copies { node, lacking: slots.lacking, held: slots.held });
+        }
+    }
+
+    fn note_reported_losses(&self, node: usize) {
+        let lost = self.copied_group(node).as_ref().and_then(take_lost_slots);
+        if let Some(slots) = lost.filter(|slots| !slots.is_empty()) {
+            self.record(Event::ReportedLoss { node, slots });
         }
     }
 
@@ -257,10 +267,10 @@ impl fmt::Display for Event {
             Self::CopyLost { node, key, holders } => {
                 write!(f, "n{node} loses its copy of {key:?}, and {holders:?} keep theirs")
             }
-            Self::Copies { node, lacking, held, lost } => {
-                let [lacking, held, lost] = [lacking, held, lost].map(SlotSet::len);
-                write!(f, "n{node} counts slots: {lacking} without a copy, {held} held for others, {lost} lost")
+            Self::Copies { node, lacking, held } => {
+                write!(f, "n{node} counts slots: {} without a copy, {} held for others", lacking.len(), held.len())
             }
+            Self::ReportedLoss { node, slots } => write!(f, "n{node} reports {} slots as lost", slots.len()),
             Self::StaysUnprotected { node } => write!(f, "n{node} has slots without a copy long after the last fault"),
             Self::SlowConsent { node } => write!(f, "n{node} is slow to save a consent"),
             Self::View { node, members, .. } => {

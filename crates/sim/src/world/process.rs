@@ -101,7 +101,7 @@ impl Process {
             unfinished_work(&endpoint).stay_member_meanwhile();
         }
         let close_ports = |until| async move {
-            world.note_copies(self.node);
+            world.note_reported_losses(self.node);
             world.open_nodes.lock()[self.node] = None;
             let unfinished = unfinished_work(&endpoint).hold();
             drop(port);

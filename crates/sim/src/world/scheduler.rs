@@ -74,7 +74,6 @@ impl Scheduler {
             }
             world.now_ns.store((now + TICK).as_nanos() as u64, Relaxed);
         }
-        (0..NODES_MAX).for_each(|node| world.note_copies(node));
         Ok(self.outside.block_on(clients)?)
     }
 
@@ -133,6 +132,7 @@ impl Scheduler {
             let slots = Slot::all().filter(|slot| view.is_mine(*slot, &[])).collect();
             self.world.record(Event::View { node, members: view.members().iter().map(describe).collect(), slots });
         }
+        self.world.note_reported_losses(node);
         if process.main.is_finished() {
             self.kill(node);
         }
@@ -157,7 +157,6 @@ impl Scheduler {
 
     fn kill(&mut self, node: usize) {
         self.world.current_node.store(node, Relaxed);
-        self.world.note_copies(node);
         self.world.open_nodes.lock()[node] = None;
         self.hosts[node].running = None;
         self.world.record(Event::Stopped { node });

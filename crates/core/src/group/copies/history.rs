@@ -21,7 +21,7 @@ pub(super) struct SlotHistory {
     begun: SlotsBy<Version>,
     /// The slots whose sealed copy has the values of their last release.
     pub(super) sealed: SlotSet,
-    /// The slots for which this node has ever reported a loss.
+    /// The slots for which this node has reported a loss, until the simulator collects them.
     pub(super) lost: SlotSet,
     /// The slots that have started empty for lack of any label, by the members that did not reply to the search.
     pub(super) unanswered: BTreeMap<Arc<str>, SlotSet>,

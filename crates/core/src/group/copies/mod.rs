@@ -100,8 +100,6 @@ pub struct CopySlots {
     pub lacking: SlotSet,
     /// The slots of which this node holds a complete copy.
     pub held: SlotSet,
-    /// The slots for which this node has reported a loss since it started.
-    pub lost: SlotSet,
 }
 
 pub(crate) struct GroupCopies(Arc<CopyParts>);
@@ -317,7 +315,11 @@ impl GroupCopies {
         let is_complete = |copy: &HeldCopy| !copy.is_partial && copy.stage != CopyStage::Staged;
         let held = self.0.backup.with_ledger(|ledger| ledger.held_where(is_complete));
         let lacking = self.lacking_copy(&self.0.outbox.progress());
-        CopySlots { lacking, held, lost: self.0.history.lock().lost.clone() }
+        CopySlots { lacking, held }
+    }
+
+    pub(crate) fn take_lost_slots(&self) -> SlotSet {
+        std::mem::take(&mut self.0.history.lock().lost)
     }
 
     pub(crate) fn stats(&self) -> CopyStats {

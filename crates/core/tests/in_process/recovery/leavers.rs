@@ -86,10 +86,11 @@ async fn slots_that_pass_through_a_member_do_not_wait_for_nodes_that_have_draine
         let slow = MessageFilter::install(&fixture.cluster, 0, is_fetch);
         serve_only(&fixture, &all, &[1]).await;
         slow.disable();
+        let present: &[usize] = if last_owner == 2 { &[0, 1, 2] } else { &[0, 1] };
         if last_owner == 2 {
-            rejoin(&mut fixture, 2, 6, false);
+            rejoin(&mut fixture, 2, 3, false);
         }
-        serve_only(&fixture, &all, &[last_owner]).await;
+        serve_only(&fixture, present, &[last_owner]).await;
         assert_all_are_flushed(&fixture, &[last_owner]).await;
     }
 }

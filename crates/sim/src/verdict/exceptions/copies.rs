@@ -20,6 +20,9 @@ pub(super) const RETURN_WAIT: Duration = Duration::from_secs(30);
 /// A pause of this length, and the time since the last heartbeat, make up a stall of 2 s (K3).
 const STALL_MIN: Duration = Duration::from_millis(1_700);
 
+/// With a quorum, writes wait for a silent backup until it counts as unreachable, and then "for up to 3 s more".
+const PROTECTED_STALL: Duration = Duration::from_secs(4);
+
 impl Exceptions<'_> {
     /// Adapts the `allowances` that a key would have without copies. Of those, only one case remains: "The network
     /// splits a cluster without a majority quorum."
@@ -75,8 +78,19 @@ impl Exceptions<'_> {
         [self.unprotected_failures(key), self.double_failures(key), self.lost_quorums(key)].concat()
     }
 
+    /// Returns the parts of `loss` that a report accounts for. A report covers no value that was written after it. It
+    /// may follow the first miss, because a node reports a loss "when it has restored what is left of the slot".
+    pub(in crate::verdict) fn reported_parts(&self, key: &KeyHistory, loss: &Period) -> Vec<Period> {
+        if self.replaces_all_nodes(loss) {
+            return vec![loss.clone()];
+        }
+        let restore_time = FILL_TIME + self.world.plan.transfer_time();
+        let reports = self.reports_of(key.slot()).into_iter().filter(|at| *at >= loss.start);
+        reports.map(|at| at.saturating_sub(restore_time).max(loss.start)..at).collect()
+    }
+
     /// "If all nodes have restarted, none is left to report the loss." Returns whether they have in `period`.
-    pub(in crate::verdict) fn replaces_all_nodes(&self, period: &Period) -> bool {
+    fn replaces_all_nodes(&self, period: &Period) -> bool {
         (0..self.world.plan.nodes).all(|node| {
             let is_stop = |event: &Event| matches!(event, Event::Stopped { node: stopped } if *stopped == node);
             self.timeline
@@ -99,7 +113,7 @@ impl Exceptions<'_> {
                 let hits_copy = comes_between(other.fault, &keepers) || !copies.unprotected.is_empty();
                 let is_short_stall = self.world.plan.min_members > 1
                     && other.kind != FailureKind::Stop
-                    && other.length().min(at.saturating_sub(other.period.start)) < STALL_MIN;
+                    && other.length().min(at.saturating_sub(other.period.start)) < PROTECTED_STALL;
                 other.period != failure.period
                     && hits_copy
                     && !is_short_stall
@@ -164,10 +178,7 @@ impl Exceptions<'_> {
         match failure.kind {
             FailureKind::Stop => true,
             FailureKind::Absence if has_quorum => failure.length() > RETURN_WAIT,
-            FailureKind::Absence => {
-                let felt = until_recovered(&failure.period);
-                failure.length() >= STALL_MIN || self.removals.iter().any(|it| felt.contains(&it.start))
-            }
+            FailureKind::Absence => failure.length() >= STALL_MIN || self.causes_removal(failure),
             FailureKind::Link => !has_quorum,
         }
     }

@@ -54,6 +54,12 @@ impl Exceptions<'_> {
         owners
     }
 
+    /// Returns the key's owner when the first fault began.
+    pub(in crate::verdict) fn first_owner(&self, key: &KeyHistory) -> Option<usize> {
+        let start = self.world.plan.faults[0].start;
+        self.owners_during(key, &(start..start)).pop_first()
+    }
+
     /// Returns the key's owners in `period`, and the earlier ones that may still have been handing it off.
     pub(super) fn recent_owners(&self, key: &KeyHistory, period: &Period) -> BTreeSet<usize> {
         let running = self.moves(key).into_iter().filter(|step| step.end + RETRY_TIME >= period.start);

@@ -109,34 +109,16 @@ impl Exceptions<'_> {
         copies
     }
 
-    /// Returns when a node was first seen to have reported `slot` as lost.
-    pub(in crate::verdict) fn first_report(&self, slot: Slot) -> Option<Duration> {
-        let reports = |event: &Event| matches!(event, Event::Copies { lost, .. } if lost.contains(slot));
-        self.timeline.iter().find(|(_, event)| reports(event)).map(|(at, _)| *at)
+    /// Returns when any node reported `slot` as lost.
+    pub(in crate::verdict) fn reports_of(&self, slot: Slot) -> Vec<Duration> {
+        let reports = |event: &Event| matches!(event, Event::ReportedLoss { slots, .. } if slots.contains(slot));
+        self.timeline.iter().filter(|(_, event)| reports(event)).map(|(at, _)| *at).collect()
     }
 
-    /// Returns whether a node has reported the key's slot since `loss` began. A node shows only which slots it has ever
-    /// reported, so its earlier report counts if it has been a new or a surviving owner since.
-    pub(in crate::verdict) fn is_reported(&self, key: &KeyHistory, loss: &Period) -> bool {
-        let slot = key.slot();
-        let mut reporters = BTreeSet::new();
-        for (at, event) in &self.timeline {
-            match event {
-                Event::Copies { node, lost, .. } if lost.contains(slot) => {
-                    let is_first = reporters.insert(node);
-                    let mut gains = self.owner_changes(key).into_iter().filter(|(.., has_gained)| *has_gained);
-                    let is_new_owner =
-                        gains.any(|(since, owner, _)| owner == *node && (loss.start..*at).contains(&since));
-                    let has_survived = *at >= loss.end && self.owners_during(key, loss).contains(node);
-                    if *at >= loss.start + TICK && (is_first || is_new_owner || has_survived) {
-                        return true;
-                    }
-                }
-                Event::Stopped { node } => drop(reporters.remove(node)),
-                _ => {}
-            }
-        }
-        false
+    /// Returns whether a running node was removed during `failure`, or as a consequence of it.
+    pub(super) fn causes_removal(&self, failure: &NodeFailure) -> bool {
+        let felt = until_recovered(&failure.period);
+        self.removals.iter().any(|removal| felt.contains(&removal.start))
     }
 
     /// Returns whether `failure` can have taken the key from its owner. A node that is only paused or cut off keeps its

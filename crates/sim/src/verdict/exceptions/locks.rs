@@ -1,22 +1,25 @@
 //! The periods in which a lock may be refused, or have two holders.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use larder_core::lock::LOCK_TTL_MAX;
 
 use super::{
-    Exceptions, QUORUM_TTL, RETRY_TIME, breaks_links, fails_node,
-    failures::{FailureKind, outlasts_lease},
+    DISTRUST_TIME, Exceptions, QUORUM_TTL, RECONNECT_TIME, RETRY_TIME, breaks_links, fails_node,
+    failures::{FailureKind, NodeFailure, comes_between, outlasts_lease},
 };
 use crate::{
     check::{Operation, Outcome, Period, overlap},
-    plan::{Discovery, Fault, GOSSIP_DETECTION, LEASE_TTL},
+    plan::{Discovery, Fault, LEASE_TTL},
     workload::{KeyHistory, LOCK_TTL_IN_USE},
-    world::TICK,
+    world::{Event, TICK},
 };
 
 /// How long a new member's watchers take to list it and to get its first promise (X1).
 const FIRST_PROMISE_TIME: Duration = Duration::from_secs(1);
+
+/// The longest pause between two attempts to ask all members about earlier locks (X2).
+const SURVEY_BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 impl Exceptions<'_> {
     /// Adapts the `outages` that any key in the lock's slot would have.
@@ -25,7 +28,7 @@ impl Exceptions<'_> {
             outage.end += self.wait_for_earlier_locks(key, outage);
         }
         // After several changes at once, a slot's "locks are refused for a minute".
-        let unknown = self.moves_during_several_changes(key).into_iter().chain(self.distrusted_moves(key));
+        let unknown = self.moves_during_several_changes(key).into_iter().chain(self.moves_after_splits(key));
         let unknown = unknown.map(|it| it.start..it.end + LEASE_TTL).chain(self.disturbed_starts(key));
         outages.extend(unknown.map(|it| it.start..it.end + LOCK_TTL_MAX));
         // With a registry, "an owner that reaches no other member refuses a longer TTL" (X1).
@@ -46,25 +49,9 @@ impl Exceptions<'_> {
     /// "If the previous owner crashed or is cut off, the new owner doesn't know which locks are held." Returns how long
     /// it refuses them after an outage, which already covers the removal and the few seconds that follow.
     fn wait_for_earlier_locks(&self, key: &KeyHistory, outage: &Period) -> Duration {
-        let plan = &self.world.plan;
-        let faults: Vec<_> = self.faults.iter().filter(|it| overlap(&it.1, outage)).map(|it| it.0).collect();
         let has_moved = self.owner_changes(key).iter().any(|(at, ..)| outage.contains(at));
         // A node that returns to its quorum "drops its locks" unless its peers can rule out a takeover.
         let has_forfeited = self.starts_during_lapses(key).iter().any(|it| overlap(it, outage));
-        let owners = self.owners_during(key, outage);
-        let silences_owner = |fault: &Fault| silences(*fault) && owners.iter().any(|owner| fails_node(*fault, *owner));
-        let is_fenced = plan.min_members > 1 || plan.discovery == Discovery::Registry;
-        // The wait is "60 s, the maximum TTL" if the owner "is only silent".
-        let is_only_silent = !is_fenced && faults.iter().any(silences_owner);
-        // It is as long if "a member does not answer", or if "another member has left in the last minute, and the table
-        // gives 60 s for that member".
-        let recent = self.failures().into_iter().filter(|it| {
-            let was_only_silent = !is_fenced && silences(it.fault) && it.length() >= GOSSIP_DETECTION / 2;
-            let end = it.settled_at + if was_only_silent { LOCK_TTL_MAX } else { Duration::ZERO };
-            overlap(&(it.period.start..end), outage)
-        });
-        let failed_nodes = recent.map(|it| if it.kind == FailureKind::Link { 1 } else { it.nodes.len() });
-        let has_second_failure = failed_nodes.sum::<usize>() > 1;
         // It is as long if "the slot moves just after an outage of etcd or Consul".
         let is_unproven = self.needs_proof(key)
             && self.registry_outages(key).iter().any(|(fault, period)| {
@@ -74,14 +61,87 @@ impl Exceptions<'_> {
             });
         // It is as long if "the whole cluster is still in its wait after a start".
         let is_starting = outage.start < first_grant(key).min(self.formation().end.max(LEASE_TTL + RETRY_TIME));
-        let is_unknown = is_only_silent || has_second_failure || is_unproven || self.has_unknown_ttl(outage);
+        let is_unknown = self.follows_silent_departure(outage)
+            || is_unproven
+            || self.has_unknown_ttl(outage)
+            || self.has_failed_with_watchers(outage);
         if is_starting || has_forfeited || has_moved && is_unknown {
             LOCK_TTL_MAX
         } else if has_moved {
-            LOCK_TTL_IN_USE
+            self.wait_for_members(outage).max(LOCK_TTL_IN_USE).min(LOCK_TTL_MAX)
         } else {
             Duration::ZERO
         }
+    }
+
+    /// Without a quorum or a registry, the wait is "60 s, the maximum TTL" if the previous owner "is only silent". It is
+    /// as long if "another member has left in the last minute, and the table gives 60 s for that member".
+    fn follows_silent_departure(&self, outage: &Period) -> bool {
+        let plan = &self.world.plan;
+        if plan.min_members > 1 || plan.discovery == Discovery::Registry {
+            return false;
+        }
+        self.failures().iter().any(|it| {
+            let has_left = it.kind == FailureKind::Stop || self.causes_removal(it);
+            silences(it.fault) && has_left && overlap(&(it.period.start..it.settled_at + LOCK_TTL_MAX), outage)
+        })
+    }
+
+    /// Returns when the lock's slot moved "within 30 s after a partition has healed". With a quorum, only one side has
+    /// served it.
+    fn moves_after_splits(&self, key: &KeyHistory) -> Vec<Period> {
+        let mut splits = self.failures();
+        splits.retain(|it| self.world.plan.min_members == 1 && self.causes_removal(it));
+        let is_after_split = |at: &Duration| {
+            splits.iter().any(|split| (split.period.end - 2 * TICK..split.settled_at + DISTRUST_TIME).contains(at))
+        };
+        self.moves(key).into_iter().filter(|step| is_after_split(&step.start)).collect()
+    }
+
+    /// The wait goes on "for as long as a member does not answer". Returns how long after `outage` that may be.
+    fn wait_for_members(&self, outage: &Period) -> Duration {
+        let mut answered_at = outage.end;
+        for failure in self.failures() {
+            if failure.period.start <= answered_at {
+                answered_at = answered_at.max(failure.settled_at + RECONNECT_TIME + SURVEY_BACKOFF_MAX);
+            }
+        }
+        answered_at - outage.end
+    }
+
+    /// Returns whether, in `outage` or the minute before, "a member has failed together with the next two members in
+    /// the order of names, or with all other members".
+    fn has_failed_with_watchers(&self, outage: &Period) -> bool {
+        let failures = self.failures();
+        let recently = outage.start.saturating_sub(LOCK_TTL_MAX + LEASE_TTL + QUORUM_TTL)..outage.end;
+        let loses_watchers = |failure: &NodeFailure, node: usize| {
+            let unwatched = failure.period.start.saturating_sub(FIRST_PROMISE_TIME)..failure.settled_at;
+            let has_failed = |watcher: &usize| {
+                let pair = BTreeSet::from([node, *watcher]);
+                let mut others = failures.iter().filter(|other| {
+                    other.removes(*watcher) || other.kind == FailureKind::Link && comes_between(other.fault, &pair)
+                });
+                others.any(|other| overlap(&(other.period.start..other.settled_at), &unwatched))
+            };
+            self.watchers_at(node, failure.period.start).iter().all(has_failed)
+        };
+        let mut recent = failures.iter().filter(|failure| overlap(&failure.period, &recently));
+        recent.any(|failure| failure.nodes.iter().any(|node| failure.removes(*node) && loses_watchers(failure, *node)))
+    }
+
+    /// Returns the two members that followed `node` in its last view before `time`.
+    fn watchers_at(&self, node: usize, time: Duration) -> Vec<usize> {
+        let mut members = Vec::new();
+        for (_, event) in self.timeline.iter().take_while(|(at, _)| *at < time) {
+            if let Event::View { node: viewer, members: listed, .. } = event
+                && *viewer == node
+            {
+                members = listed.iter().map(|member| member.0).filter(|member| *member != node).collect();
+            }
+        }
+        members.sort_by_key(|member| (*member < node, *member));
+        members.truncate(2);
+        members
     }
 
     /// "A quiet period ends early only if every recent run answers or has stopped" (X2). Returns whether the members

@@ -4,13 +4,16 @@ use std::time::Duration;
 
 use larder_core::{health::BACK_OFF_MAX, lock::LOCK_TTL_MAX};
 
-use super::{Exceptions, PUSH_TIMEOUT, QUORUM_TTL, breaks_links, until_recovered};
+use super::{Exceptions, PUSH_TIMEOUT, QUORUM_TTL, breaks_links, failures::FailureKind, until_recovered};
 use crate::{
     check::{OpKind, Operation, Outcome, Period, overlap},
     plan::{Discovery, Fault, HARD_TIMEOUT, HOT_LEASE},
     workload::{KeyHistory, Usage},
     world::{Event, TICK},
 };
+
+/// A link whose messages take this much longer can miss a ping, and then counts as down.
+const LINK_DOWN_DELAY: Duration = Duration::from_secs(1);
 
 impl Exceptions<'_> {
     /// If "a link is down, an owner has just died, or the nodes disagree about the members", then "a get is stale by at
@@ -23,6 +26,7 @@ impl Exceptions<'_> {
             Fault::Crash { node, .. } | Fault::Drain { node, .. } => {
                 self.recent_owners(key, &(period.start..period.end + BACK_OFF_MAX)).contains(&node)
             }
+            Fault::Delay { max, .. } => max >= LINK_DOWN_DELAY,
             fault => breaks_links(fault),
         });
         // "Once the peer is back, it gets requests again within two seconds."
@@ -95,6 +99,7 @@ impl Exceptions<'_> {
             let is_the_crash = |fault| matches!(fault, Fault::Crash { node: crashed, .. } if crashed == *node);
             let loss = until_recovered(&self.periods_of(is_the_crash).find(|crash| crash.contains(at))?);
             let failures = self.failures().into_iter().filter(|it| holders.iter().any(|holder| it.removes(*holder)));
+            let failures = failures.filter(|it| it.kind == FailureKind::Stop || self.causes_removal(it));
             let failures = failures.map(|it| it.period);
             // A node that stops without a quorum can neither flush its copy nor hand it over (Q1).
             let stops = self.drains().filter(|(fault, drain)| {
