@@ -313,8 +313,13 @@ impl Cluster {
     /// Otherwise a node that is left alone would acknowledge writes from one disk until its confirmation expires.
     fn end_quorum_if_too_small(&self, view: &View) {
         if self.is_too_small(view) {
-            self.contact.set(Moment::default());
+            self.end_quorum();
         }
+    }
+
+    /// Makes this node's requests wait until its peers have vouched for it again.
+    pub(crate) fn end_quorum(&self) {
+        self.contact.set(Moment::default());
     }
 
     #[cold]

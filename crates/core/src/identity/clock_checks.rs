@@ -27,6 +27,7 @@ pub fn note_peer_release(identity: &NodeIdentity, peer: &str, is_previous: bool)
 /// [`ErrorKind::Invalid`], with the cause and the cure, if the handshake must be refused.
 pub fn check_peer_clock(identity: &NodeIdentity, peer: &str, wall_ms: u64, timestamp: HybridTime) -> Result<(), Error> {
     let Some(reason) = reason_to_refuse(identity, &format!("{peer:.256}"), wall_ms, timestamp) else {
+        identity.clock.trust_wall();
         identity.clock.jump_to(timestamp);
         return Ok(());
     };
@@ -63,7 +64,7 @@ fn reason_to_refuse(identity: &NodeIdentity, peer: &str, wall_ms: u64, timestamp
             WALL_APART_MS_MAX / 1_000
         ));
     }
-    let ahead_ms = timestamp.wall_ms().saturating_sub(identity.time_ms());
+    let ahead_ms = timestamp.wall_ms().saturating_sub(identity.clock.unlimited_ms());
     let cure = if ahead_ms > HELLO_AHEAD_MS_MAX {
         "let it flush its writes, and restart it with an empty data_dir"
     } else if ahead_ms > READING_AHEAD_MS_MAX && !identity.clock.older_peers.is_empty() {

@@ -4,11 +4,15 @@
 //! They can't go back. Nor can they stand still for that long, because ages, the cutoffs of invalidations and the
 //! fences after a crash rely on their advancing. So they run on from the monotonic clock, a little slower than real
 //! time, until the wall clock has caught up.
+//!
+//! With a quorum, the clock also has a *limit*: the end of the node's confirmation. A wall clock that jumps ahead would
+//! otherwise issue versions that no peer has seen, and the next owner's would be lower. After a jump that peers would
+//! not follow, the limit stays until a handshake shows that the new time is right.
 
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -16,7 +20,10 @@ use std::{
 use parking_lot::Mutex;
 
 use super::{READING_AHEAD_MS_MAX, previous_release::OlderPeers};
-use crate::{Clock, HybridClock, Moment, Version, types::HybridTime};
+use crate::{
+    Clock, HybridClock, Moment, Version,
+    types::{HybridTime, Now},
+};
 
 /// Timestamps that are ahead lose one part in this many of the time that passes. Ages are short by as much.
 const CATCH_UP_PARTS: u32 = 16;
@@ -28,6 +35,10 @@ pub(super) struct ClusterClock {
     /// Whether there is a `lead`, so that requests need no lock otherwise.
     is_ahead: AtomicBool,
     lead: Mutex<Option<Lead>>,
+    limit_ms: AtomicU64,
+    /// The readings of the system's clocks when the wall clock was last trusted.
+    trusted_at: Mutex<Option<Now>>,
+    awaits_handshake: AtomicBool,
 }
 
 /// The state of a clock that runs ahead of the wall clock.
@@ -46,6 +57,9 @@ impl ClusterClock {
             older_peers: OlderPeers::default(),
             is_ahead: AtomicBool::new(false),
             lead: Mutex::default(),
+            limit_ms: AtomicU64::new(u64::MAX),
+            trusted_at: Mutex::default(),
+            awaits_handshake: AtomicBool::new(false),
         }
     }
 
@@ -57,7 +71,52 @@ impl ClusterClock {
     /// Returns the time, given the wall clock's. Unlike [`Clock::wall_ms`], it does not look for a step back.
     #[inline]
     pub(super) fn time_at(&self, wall_ms: u64) -> u64 {
-        if self.is_ahead.load(Ordering::Relaxed) { self.advance() } else { wall_ms }
+        self.limited(if self.is_ahead.load(Ordering::Relaxed) { self.advance() } else { wall_ms })
+    }
+
+    /// Returns the time without regard to the limit. Peers' timestamps are judged by it.
+    #[inline]
+    pub(super) fn unlimited_ms(&self) -> u64 {
+        let wall_ms = self.system.wall_ms();
+        if self.is_set_back(wall_ms) || self.is_ahead.load(Ordering::Relaxed) { self.advance() } else { wall_ms }
+    }
+
+    #[inline]
+    fn limited(&self, time_ms: u64) -> u64 {
+        time_ms.min(self.limit_ms.load(Ordering::Relaxed))
+    }
+
+    /// Moves the limit to `margin` from now, and issues a timestamp for the next frames to carry. If the clock has
+    /// passed its old limit, `on_overrun` runs first.
+    pub(super) fn renew_limit(&self, margin: Duration, on_overrun: impl FnOnce()) {
+        let mut trusted_at = self.trusted_at.lock();
+        let time_ms = self.advance();
+        let overrun_ms = time_ms - self.limited(time_ms);
+        if overrun_ms > 0 {
+            on_overrun();
+        }
+        let now = Now::read(&*self.system);
+        // A pause overruns the limit too, but there both clocks advance alike.
+        let has_leapt = overrun_ms > READING_AHEAD_MS_MAX && trusted_at.is_some_and(|then| has_wall_leapt(then, now));
+        self.awaits_handshake.store(has_leapt, Ordering::Relaxed);
+        if !has_leapt {
+            *trusted_at = Some(now);
+            self.limit_ms.store(time_ms.saturating_add(margin.as_millis() as u64), Ordering::Relaxed);
+            self.next_version();
+        }
+    }
+
+    /// Returns whether the wall clock has leapt ahead, and no peer has agreed with it yet.
+    #[inline]
+    pub(super) fn awaits_handshake(&self) -> bool {
+        self.awaits_handshake.load(Ordering::Relaxed)
+    }
+
+    /// Records that a peer's wall clock agrees with this one, so that the next renewal follows it.
+    pub(super) fn trust_wall(&self) {
+        let mut trusted_at = self.trusted_at.lock();
+        *trusted_at = Some(Now::read(&*self.system));
+        self.awaits_handshake.store(false, Ordering::Relaxed);
     }
 
     /// Moves the clock past `timestamp`, however far ahead that is.
@@ -121,6 +180,12 @@ impl ClusterClock {
     }
 }
 
+/// Returns whether the wall clock has gained more on the monotonic clock than peers accept.
+fn has_wall_leapt(then: Now, now: Now) -> bool {
+    let expected_ms = then.wall_ms + now.moment.since(then.moment).as_millis() as u64;
+    now.wall_ms > expected_ms + READING_AHEAD_MS_MAX
+}
+
 impl Clock for ClusterClock {
     fn now(&self) -> Moment {
         self.system.now()
@@ -128,7 +193,6 @@ impl Clock for ClusterClock {
 
     #[inline]
     fn wall_ms(&self) -> u64 {
-        let wall_ms = self.system.wall_ms();
-        if self.is_set_back(wall_ms) { self.advance() } else { self.time_at(wall_ms) }
+        self.limited(self.unlimited_ms())
     }
 }

@@ -142,6 +142,12 @@ impl NodeIdentity {
         self.clock.time_at(wall_ms)
     }
 
+    /// Lets the cluster clock run for `margin` from now, and no further. If it has jumped past its last limit,
+    /// `on_overrun` runs before any timestamp shows that (V2).
+    pub(crate) fn renew_clock_limit(&self, margin: Duration, on_overrun: impl FnOnce()) {
+        self.clock.renew_limit(margin, on_overrun);
+    }
+
     /// Returns how far the cluster clock has moved since `start`, at its present rate.
     pub(crate) fn progress_since(&self, start: Moment) -> Duration {
         self.clock.progress_in(self.moment().since(start))
@@ -251,13 +257,16 @@ impl NodeIdentity {
     /// # Errors
     ///
     /// [`ErrorKind::Invalid`] if the timestamp is more than [`READING_AHEAD_MS_MAX`] ahead of the cluster clock
-    /// (V2). The clock is left unchanged.
+    /// (V2), or if this node's wall clock has leapt ahead and needs a new handshake. The clock is left unchanged.
     pub fn observe(&self, timestamp: HybridTime) -> Result<(), Error> {
+        if self.clock.awaits_handshake() {
+            return Err(Error::new(ErrorKind::Invalid, "this node's wall clock has leapt ahead: connect again"));
+        }
         // Fast path: most timestamps are not ahead, and need no wall clock read.
         if timestamp <= self.reading() {
             return Ok(());
         }
-        let ahead_ms = timestamp.wall_ms().saturating_sub(self.time_ms());
+        let ahead_ms = timestamp.wall_ms().saturating_sub(self.clock.unlimited_ms());
         if ahead_ms > READING_AHEAD_MS_MAX {
             let message = format!("a clock reading is {ahead_ms} ms ahead of this node's clock");
             return Err(Error::new(ErrorKind::Invalid, message));

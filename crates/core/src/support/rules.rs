@@ -36,6 +36,10 @@ rules! {
     L1,
     /// Before a dead owner's slots are taken over early, every member drops its hot copies.
     L3,
+    /// A node that regains its quorum first fetches the invalidation marks that it has missed.
+    T2Lapse,
+    /// A node with a quorum issues no timestamp beyond the end of its confirmation.
+    V2Limit,
     /// A node that lost a slot during a write notifies the new owner before it acknowledges.
     W3,
     /// A node that gains a slot first drops its entries for that slot.

@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, future::ready, sync::Arc, time::Duration};
 use futures_util::{
     Stream, StreamExt,
     future::{join, join_all},
-    stream::FuturesUnordered,
+    stream::{self, FuturesUnordered},
 };
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -21,9 +21,11 @@ use super::{Exclusions, NodeState, is_from_older_build, log_positions::LogPositi
 use crate::{
     Error, ErrorKind, Moment,
     cluster::{NodeRun, QUORUM_TTL},
+    group::FAN_OUT_MAX,
     message::{Consent, ControlCall, ControlReply, Coverage, LogPosition, Testimony},
     ownership::CLAIM_WAIT,
     placement::{Slot, SlotSet},
+    support::{Rule, is_enabled},
 };
 
 /// How often a node renews its confirmation. One round may time out without a lapse.
@@ -54,7 +56,13 @@ impl Quorum {
         // Since when this node has been asking without a quorum.
         let mut trying_since = None;
         let mut members_when_confirmed: Option<usize> = None;
+        // Whether this node has fetched the marks that it may have missed in its present lapse.
+        let mut has_marks = false;
         loop {
+            if is_enabled(Rule::V2Limit) {
+                // After a jump of the clock, this node acknowledges nothing until its peers have seen the new time.
+                cluster.identity().renew_clock_limit(QUORUM_TTL, || cluster.end_quorum());
+            }
             let start = Instant::now();
             let sent = cluster.now();
             let expiry = *self.expiry.lock();
@@ -77,8 +85,14 @@ impl Quorum {
                 // A slower peer may be able to answer for a restarted one, or know of a takeover that its log lacks.
                 round.wait_for_all(start + RENEWAL_INTERVAL).await;
             }
+            if !is_vouched_for {
+                has_marks = false;
+            } else if has_lapsed() && !has_marks {
+                has_marks = self.fetch_missed_marks(&round.replies).await;
+            }
             // After a pause, a reply may have been read too late to cover the lapse.
-            let is_confirmed = is_vouched_for && start.elapsed() <= VOUCH_TIMEOUT;
+            let is_in_time = start.elapsed() <= VOUCH_TIMEOUT;
+            let is_confirmed = is_vouched_for && is_in_time && (has_marks || !has_lapsed());
             if is_confirmed {
                 if has_lapsed() {
                     cluster.contact().count_doubt();
@@ -90,6 +104,7 @@ impl Quorum {
                 *self.expiry.lock() = Some(sent + QUORUM_TTL);
                 members_when_confirmed = Some(member_count);
                 trying_since = None;
+                has_marks = false;
             }
             let rules_out_rival_quorum = members_when_confirmed.is_some_and(|earlier_count| {
                 let in_touch = round.replies.len() + 1;
@@ -145,6 +160,19 @@ impl Quorum {
             }
         };
         self.peers().into_iter().map(ask).collect::<FuturesUnordered<_>>().filter_map(ready)
+    }
+
+    /// Exchanges the invalidation marks with the peers that have vouched, and returns whether that succeeded. A quorum
+    /// may have acknowledged invalidations while it did not list this node, and one of these peers was part of it (T2).
+    async fn fetch_missed_marks(&self, replies: &[(Arc<str>, Testimony)]) -> bool {
+        let groups = if is_enabled(Rule::T2Lapse) { self.node.groups.all() } else { Vec::new() };
+        let mut exchanges = Vec::new();
+        for group in &groups {
+            for (peer, _) in replies {
+                exchanges.push(group.marks().exchange_with(peer));
+            }
+        }
+        stream::iter(exchanges).buffer_unordered(FAN_OUT_MAX).all(ready).await
     }
 
     /// Drops all that this node has of `slots`, as a restart would, and claims its own among them again.

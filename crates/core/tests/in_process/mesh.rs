@@ -5,7 +5,8 @@ use super::*;
 pub(crate) struct Mesh {
     pub(crate) networks: Vec<FakeNetwork>,
     nodes: Vec<Node>,
-    clock: Arc<TokioClock>,
+    /// The clock of the nodes that start from now on.
+    pub(crate) clock: Arc<dyn Clock>,
     min_members: usize,
 }
 

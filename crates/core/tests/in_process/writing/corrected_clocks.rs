@@ -12,7 +12,7 @@ use super::{
     marks::{has_value, put},
     repeated_invalidations::{By, invalidate_during_pause},
 };
-use crate::{getting::leases::make_hot, moving::handoff::cluster_with_joiner, *};
+use crate::{getting::leases::make_hot, mesh::Mesh, moving::handoff::cluster_with_joiner, *};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -150,5 +150,53 @@ async fn repeated_invalidation_arrives_while_timestamps_are_ahead() {
         cluster.put(1, &key, "old").await.unwrap();
         invalidate_during_pause(&cluster, by, &key).await;
         assert!(!has_value(&cluster, 1, &key).await, "{by:?}");
+    }
+}
+
+/// Starts three nodes with a quorum, and lets the first one's clock leap ahead by ten minutes.
+async fn cluster_with_fast_clock() -> (Cluster, Mesh, Arc<SettableClock>) {
+    let (mut cluster, mut mesh) = (Cluster::without_origin(0), Mesh::new(2));
+    let clocks = [(); 3].map(|()| Arc::new(SettableClock::default()));
+    for clock in &clocks {
+        mesh.clock = clock.clone();
+        mesh.add_node(&mut cluster, members(&names(3)), |node| node.open_group("g", GroupConfig::default(), None));
+    }
+    mesh.connect(&[0, 1, 2]);
+    sleep(5 * SECOND).await;
+    // Its connections would close at the first frame, but those of this network carry no timestamps.
+    mesh.cut_off(0);
+    let [fast, ..] = clocks;
+    fast.error_seconds.store(600, Ordering::Relaxed);
+    (cluster, mesh, fast)
+}
+
+#[tokio::test(start_paused = true)]
+async fn owner_whose_clock_jumps_ahead_acknowledges_no_version_above_its_successors() {
+    let (cluster, ..) = cluster_with_fast_clock().await;
+    let key = cluster.key_owned_by(0);
+    let mut last = cluster.put(0, &key, "first").await.unwrap();
+    while let Ok(version) = cluster.put(0, &key, "next").await {
+        last = version;
+        sleep(SECOND / 10).await;
+    }
+    cluster.set_views(&[1, 2], &[1, 2]);
+    assert!(cluster.put(1, &key, "new").await.unwrap() > last);
+}
+
+#[tokio::test(start_paused = true)]
+async fn clock_that_leaps_ahead_counts_only_if_a_peer_shows_the_same_time() {
+    for is_corrected in [true, false] {
+        let (cluster, _mesh, clock) = cluster_with_fast_clock().await;
+        let (fast, right) = (cluster.nodes[0].identity(), cluster.nodes[1].identity());
+        sleep(SECOND).await;
+        assert!(fast.observe(right.reading()).is_err(), "its open connections must close");
+        greet(right, fast).unwrap_err();
+        if is_corrected {
+            clock.error_seconds.store(0, Ordering::Relaxed);
+        }
+        check_peer_clock(fast, "n1", clock.wall_ms(), right.reading()).unwrap();
+        sleep(2 * SECOND).await;
+        fast.observe(right.reading()).unwrap();
+        assert_eq!(fast.next_version().reading().wall_ms(), clock.wall_ms());
     }
 }
