@@ -134,7 +134,7 @@ impl Peer {
         !has_outlived_refusals && self.link_status().is_some_and(|status| *status.borrow() == LinkStatus::Refused)
     }
 
-    pub(super) fn is_excluded(&self) -> bool {
+    pub(crate) fn is_excluded(&self) -> bool {
         self.is_excluded.load(Ordering::Relaxed)
     }
 

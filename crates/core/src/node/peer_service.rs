@@ -10,8 +10,8 @@ use crate::{
     Error, ErrorKind, Group, Key, PeerService, Version,
     group::{TIMEOUT_MAX, cache::plain_name_of},
     message::{
-        ClaimResponse, ControlCall, ControlMessage, ControlReply, PeerResponse, PeerWrite, ReceivedGet, RecordsOp,
-        ReleasedState,
+        ClaimResponse, ControlCall, ControlMessage, ControlReply, PeerResponse, PeerWrite, ReceivedGet, ReceiverRole,
+        RecordsOp, ReleasedState,
     },
     placement::SlotSet,
     ports::transport::ServeResult,
@@ -30,23 +30,36 @@ impl NodePeerService {
     fn serve_group_batch(&self, requests: Vec<ReceivedGet>) -> Vec<ServeResult> {
         let Some(first) = requests.first() else { return Vec::new() };
         match self.node.group_for_peer(&first.group) {
-            Ok(group) => group.serve_all(requests, self.protocol),
-            Err(_) if self.node.0.groups.is_expecting_groups() => {
-                requests.into_iter().map(|request| ServeResult::Later(self.serve_once_open(request))).collect()
+            Ok(group) if !self.is_isolated() => group.serve_all(requests, self.protocol),
+            Err(error) if !self.node.0.groups.is_expecting_groups() => {
+                requests.iter().map(|_| ServeResult::Now(Err(error.clone()))).collect()
             }
-            Err(error) => requests.iter().map(|_| ServeResult::Now(Err(error.clone()))).collect(),
+            _ => requests.into_iter().map(|request| ServeResult::Later(self.serve_once_ready(request))).collect(),
         }
     }
 
-    /// Serves a get whose group may be about to open.
-    #[cold]
-    fn serve_once_open(&self, request: ReceivedGet) -> BoxFuture<'static, Result<PeerResponse, Error>> {
-        let (group, protocol) = (self.node.0.groups.wait_for_group(&request.group, request.deadline), self.protocol);
-        Box::pin(async move { group.await?.serve(request, protocol).await })
+    fn is_isolated(&self) -> bool {
+        self.node.0.cluster.check_not_isolated().is_err()
     }
 
-    /// Returns a group, after waiting for it if it is about to open.
-    async fn group_once_open(&self, name: &Arc<str>, deadline: Instant) -> Result<Group, Error> {
+    /// Serves a get whose group may be about to open, or that may arrive just before this node's quorum.
+    #[cold]
+    fn serve_once_ready(&self, request: ReceivedGet) -> BoxFuture<'static, Result<PeerResponse, Error>> {
+        let (group, protocol) = (self.node.0.groups.wait_for_group(&request.group, request.deadline), self.protocol);
+        let gate = self.node.0.gate.clone();
+        Box::pin(async move {
+            if request.asked_as == ReceiverRole::Owner {
+                gate.wait_for_readmission(request.deadline).await;
+            }
+            group.await?.serve(request, protocol).await
+        })
+    }
+
+    /// Returns a group, after waiting for it if it is about to open, and for a quorum that is about to return.
+    async fn group_once_ready(&self, name: &Arc<str>, deadline: Instant) -> Result<Group, Error> {
+        if self.is_isolated() {
+            Box::pin(self.node.0.gate.wait_for_readmission(deadline)).await;
+        }
         match self.node.group_for_peer(name) {
             Ok(group) => Ok(group),
             Err(_) => self.node.0.groups.wait_for_group(name, deadline).await,
@@ -100,8 +113,8 @@ impl NodePeerService {
 impl PeerService for NodePeerService {
     fn serve_get(&self, request: ReceivedGet) -> BoxFuture<'_, Result<PeerResponse, Error>> {
         match self.node.group_for_peer(&request.group) {
-            Ok(group) => Box::pin(async move { group.serve(request, self.protocol).await }),
-            Err(_) => self.serve_once_open(request),
+            Ok(group) if !self.is_isolated() => Box::pin(async move { group.serve(request, self.protocol).await }),
+            _ => self.serve_once_ready(request),
         }
     }
 
@@ -131,8 +144,8 @@ impl PeerService for NodePeerService {
             let len = rest.as_slice().iter().take_while(|(request, _)| request.group == first.group).count();
             let (group, run) = (self.node.group_for_peer(&first.group), rest.by_ref().take(len));
             replies.append(&mut match group {
-                Ok(group) => group.paths().server.serve_all_traced(run.collect(), self.protocol),
-                Err(_) => self.serve_group_batch(run.map(|(request, _)| request).collect()),
+                Ok(group) if !self.is_isolated() => group.paths().server.serve_all_traced(run.collect(), self.protocol),
+                _ => self.serve_group_batch(run.map(|(request, _)| request).collect()),
             });
         }
         replies
@@ -140,7 +153,7 @@ impl PeerService for NodePeerService {
 
     fn write(&self, request: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
         Box::pin(async move {
-            let group = self.group_once_open(&request.group, request.deadline).await?;
+            let group = self.group_once_ready(&request.group, request.deadline).await?;
             group.serve_write(request, self.protocol).await.map(Some)
         })
     }
@@ -202,19 +215,22 @@ impl PeerService for NodePeerService {
                 }
                 ControlCall::Ticket(call) => {
                     // The call carries no deadline, but the transport ends it at the caller's.
-                    let group = self.group_once_open(&call.group, Instant::now() + TIMEOUT_MAX).await?;
+                    let group = self.group_once_ready(&call.group, Instant::now() + TIMEOUT_MAX).await?;
                     let from = Some((from, incarnation));
                     ControlReply::Ticket(group.paths().ticket_calls.serve_ticket_call(from, &call.key, call.op).await?)
                 }
                 ControlCall::Edit(call) => {
-                    let group = self.group_once_open(&call.group, call.deadline).await?;
+                    let group = self.group_once_ready(&call.group, call.deadline).await?;
                     ControlReply::Edit(group.paths().edits.serve_edit(&call, self.protocol).await?)
                 }
                 ControlCall::Scan(request) => {
-                    let group = self.group_once_open(&request.group, Instant::now() + TIMEOUT_MAX).await?;
+                    let group = self.group_once_ready(&request.group, Instant::now() + TIMEOUT_MAX).await?;
                     ControlReply::Scan(group.paths().scanner.serve_scan(&request).await?)
                 }
-                ControlCall::Lock(call) => ControlReply::Lock(node.0.locks.handle_lock_call(from, call).await?),
+                ControlCall::Lock(call) => {
+                    node.0.gate.wait_for_readmission(Instant::now() + TIMEOUT_MAX).await;
+                    ControlReply::Lock(node.0.locks.handle_lock_call(from, call).await?)
+                }
                 // Take a fresh timestamp. Copies of peers' values are stamped with the wall clock, which may be ahead
                 // of every version that this node has issued or seen.
                 ControlCall::Clock => ControlReply::Clock { reading: node.0.cluster.next_version().reading() },

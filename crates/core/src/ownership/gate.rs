@@ -9,7 +9,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::{authority::Authority, phases::SlotPhase, shared::SlotOwnership};
 use crate::{
@@ -175,6 +175,17 @@ impl SlotGate {
     /// Waits until enough peers vouch for this node (Q1), unless it has stopped.
     pub(crate) async fn wait_for_quorum(&self) {
         self.ownership.wait_until(|_| self.cluster.has_quorum() || self.cluster.contact().has_ended()).await;
+    }
+
+    /// Lets a peer's request wait for the quorum, although this node's own clients fail at once. Peers send a node its
+    /// requests as soon as they list it again, and it can regain its quorum only after that (Q1).
+    ///
+    /// The wait leaves half of the request's time for the refusal.
+    pub(crate) async fn wait_for_readmission(&self, deadline: Instant) {
+        if self.cluster.check_not_isolated().is_err() {
+            let wait = AUTHORITY_WAIT.min(deadline.saturating_duration_since(Instant::now()) / 2);
+            let _in_time = timeout(wait, self.wait_for_quorum()).await;
+        }
     }
 
     /// Returns whether no reconciliation is pending, and no claim to a member.

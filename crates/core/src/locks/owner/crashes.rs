@@ -115,7 +115,7 @@ impl LockOwner {
         loop {
             let mut changed = self.ownership.signals.changes();
             let (slots, _) = self.ownership.slots().served_quiet_slots(surveyed_until.max(self.cluster.now()));
-            if slots.is_empty() || !self.watch.has_recent_departures() {
+            if slots.is_empty() || !self.watch.may_survey() {
                 survey_at = Instant::now();
                 backoff = CHECK_INTERVAL;
             } else if survey_at <= Instant::now() {

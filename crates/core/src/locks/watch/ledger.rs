@@ -320,8 +320,7 @@ impl RunLedger {
             Some(LockLimits::of(end, now))
         };
         let mut limits = absent.iter().map(|(run, record)| record.gone.or_else(|| cut_off(run, record)));
-        let first = limits.next()??;
-        limits.try_fold(first, |all, limits| Some(all.max(limits?)))
+        limits.try_fold(LockLimits::default(), |all, limits| Some(all.max(limits?)))
     }
 }
 

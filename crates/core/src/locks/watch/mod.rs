@@ -115,9 +115,17 @@ impl LockWatch {
     /// Returns whether a member has left or restarted recently. That counts only once this node knows all recent runs,
     /// which in a cluster that has just started takes a minute (X2).
     pub(super) fn has_recent_departures(&self) -> bool {
-        let ledger = self.ledger();
-        let is_complete = ledger.incomplete_for(self.cluster.now()).is_zero() || !is_enabled(Rule::X2Start);
-        is_complete && ledger.has_departed_runs() && self.cluster.uses_claims()
+        self.knows_recent_runs() && self.ledger().has_departed_runs()
+    }
+
+    /// Returns whether a survey may end a quiet period. With a quorum, slots are also taken from runs that return.
+    pub(super) fn may_survey(&self) -> bool {
+        self.knows_recent_runs() && (self.cluster.needs_quorum() || self.ledger().has_departed_runs())
+    }
+
+    fn knows_recent_runs(&self) -> bool {
+        let is_complete = self.ledger().incomplete_for(self.cluster.now()).is_zero() || !is_enabled(Rule::X2Start);
+        is_complete && self.cluster.uses_claims()
     }
 
     pub(super) fn note_use(&self, ttl: Duration, fence: u64) {
@@ -314,7 +322,7 @@ impl LockWatch {
     }
 
     /// Asks all members of `view`. Returns `None` unless they share it, and every other recent run has ended (X2).
-    /// Call this only if there are [recent departures](Self::has_recent_departures).
+    /// Call this only if this node [may survey](Self::may_survey).
     pub(super) async fn survey(&self, view: &View) -> Option<LockSurvey> {
         let asked_at = self.cluster.now();
         let mut reports = BTreeMap::from([(self.cluster.name().clone(), self.report())]);

@@ -58,12 +58,11 @@ struct WatchedPeer {
     vouched: Option<(Instant, Option<LinkReport>)>,
     /// Whether it has asked this node to vouch, and so stops serving without a quorum.
     needs_quorum: bool,
-    is_excluded: bool,
 }
 
 impl WatchedPeer {
     fn new(link: Arc<Peer>, now: Instant) -> Self {
-        Self { link, answered_at: now, failure: None, vouched: None, needs_quorum: false, is_excluded: false }
+        Self { link, answered_at: now, failure: None, vouched: None, needs_quorum: false }
     }
 
     fn reason(&self) -> &str {
@@ -79,7 +78,10 @@ fn report_on(peers: &BTreeMap<NodeRun, WatchedPeer>) -> LinkReport {
     let runs_where = |is_chosen: fn(&WatchedPeer) -> bool| {
         peers.iter().filter(|(_, peer)| is_chosen(peer)).map(|(run, _)| run.clone()).collect()
     };
-    LinkReport { unreachable: runs_where(|peer| peer.failure.is_some()), excluded: runs_where(|peer| peer.is_excluded) }
+    LinkReport {
+        unreachable: runs_where(|peer| peer.failure.is_some()),
+        excluded: runs_where(|peer| peer.link.is_excluded()),
+    }
 }
 
 impl Exclusions {
@@ -101,7 +103,7 @@ impl Exclusions {
     /// Returns the name of each excluded member, with the reason.
     pub(crate) fn reasons(&self) -> Vec<(Arc<str>, String)> {
         let peers = self.peers.lock();
-        let excluded = peers.iter().flatten().filter(|(_, peer)| peer.is_excluded);
+        let excluded = peers.iter().flatten().filter(|(_, peer)| peer.link.is_excluded());
         excluded.map(|((name, _), peer)| (name.clone(), peer.reason().to_owned())).collect()
     }
 
@@ -163,7 +165,8 @@ impl Exclusions {
         let NodeState { cluster, authority, groups, .. } = &self.node;
         // Strong groups count on the registry to end a removed member's proofs (C6, T1).
         if groups.all().iter().any(Group::is_strong) {
-            if self.peers.lock().take().is_some() {
+            if let Some(peers) = self.peers.lock().take() {
+                peers.values().for_each(|peer| peer.link.set_excluded(false));
                 self.changed.notify_one();
             }
             return;
@@ -172,18 +175,20 @@ impl Exclusions {
         let peers = peers.get_or_insert_default();
         for link in cluster.view().peers().filter(|link| link.member().name != *cluster.name()) {
             let peer = peers.entry(run_of(link.member())).or_insert_with(|| WatchedPeer::new(link.clone(), now));
-            peer.link = link.clone();
+            if !peer.link.is_excluded() {
+                peer.link = link.clone();
+            }
         }
         peers.retain(|run, peer| {
             let is_listed = listed.position(&run.0).is_some_and(|index| peer.link.is_link_to(&listed[index]));
-            if peer.is_excluded && !is_listed {
+            if peer.link.is_excluded() && !is_listed {
                 self.changed.notify_one();
             }
             is_listed
         });
         for peer in peers.values_mut().filter(|peer| peer.answered_at + patience <= now) {
             // With its proofs alone, the member would go on granting locks.
-            let would_stop = peer.needs_quorum || peer.is_excluded || !authority.uses_proofs();
+            let would_stop = peer.needs_quorum || peer.link.is_excluded() || !authority.uses_proofs();
             if would_stop && let Some(reason) = peer.link.connect_failure() {
                 peer.failure = Some((reason, now));
             }
@@ -201,7 +206,7 @@ impl Exclusions {
             match peer.vouched.as_ref().filter(|(at, _)| now < *at + QUORUM_TTL) {
                 Some((_, Some(report))) => drop(reports.insert(run.clone(), report.clone())),
                 // That peer would keep the member, and the views would differ for good.
-                Some((_, None)) if !peer.is_excluded => do_all_report = false,
+                Some((_, None)) if !peer.link.is_excluded() => do_all_report = false,
                 _ => {}
             }
         }
@@ -215,10 +220,9 @@ impl Exclusions {
             let is_unusable =
                 reports.stays_excluded(&run, &excluded) || (may_exclude && reports.is_cut_off(&run, &excluded));
             let is_excluded = do_all_report && is_unusable;
-            if is_excluded == peer.is_excluded {
+            if is_excluded == peer.link.is_excluded() {
                 continue;
             }
-            peer.is_excluded = is_excluded;
             peer.link.set_excluded(is_excluded);
             self.changed.notify_one();
             let name = Excerpt(&member.name);
@@ -236,7 +240,12 @@ impl Exclusions {
     async fn ask_excluded(&self, deadline: Instant) {
         let links: Vec<_> = {
             let peers = self.peers.lock();
-            peers.iter().flatten().filter(|(_, peer)| peer.is_excluded).map(|(_, peer)| peer.link.clone()).collect()
+            peers
+                .iter()
+                .flatten()
+                .filter(|(_, peer)| peer.link.is_excluded())
+                .map(|(_, peer)| peer.link.clone())
+                .collect()
         };
         let ask = |link: Arc<Peer>| async move {
             let request = self.node.cluster.control_message(ControlCall::Vouch { within: Duration::ZERO, after: None });

@@ -50,6 +50,40 @@ async fn minority_refuses_although_its_view_is_whole_and_keeps_what_nobody_took(
     cluster.assert_read(0..3, &key, "old").await;
 }
 
+/// The member never sees its removal, and returns before its keys have been taken over.
+#[tokio::test(start_paused = true)]
+async fn readmitted_member_serves_nothing_before_it_has_the_invalidations_that_it_missed() {
+    let (cluster, mesh, key) = three_nodes(None).await;
+    mesh.cut_off(0);
+    sleep(2 * SECOND).await;
+    cluster.set_views(&[1, 2], &[1, 2]);
+    cluster.groups[1].invalidate_all(TIMEOUT).await.unwrap();
+    cluster.set_views(&[1, 2], &[0, 1, 2]);
+    // Its peers can't connect to it yet, so they can't bring it their marks.
+    for node in &cluster.nodes[1..] {
+        mesh.networks[0].add(node.name().clone(), node.service(Protocol::Grpc));
+    }
+    wait_until(SECOND, || cluster.nodes[0].check_quorum().is_ok()).await;
+    assert!(cluster.get(0, &key).await.unwrap().value.is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_of_peers_wait_for_the_quorum_of_a_member_that_they_have_just_readmitted() {
+    let (cluster, mesh, key) = three_nodes(None).await;
+    cluster.set_views(&[1, 2], &[1, 2]);
+    sleep(10 * SECOND).await;
+    cluster.put(1, &key, "new").await.unwrap();
+    // Its requests to vouch are late, until the last owner has stopped answering for the key.
+    ["n1", "n2"].iter().for_each(|name| mesh.networks[0].hold(name));
+    cluster.set_views(&[1, 2], &[0, 1, 2]);
+    sleep(SECOND + SECOND / 10).await;
+    let (get, put) = (cluster.spawn_get(1, &key), cluster.spawn_put(2, &format!("{{g:{key}}}"), "other"));
+    sleep(SECOND / 10).await;
+    ["n1", "n2"].iter().for_each(|name| mesh.networks[0].release(name));
+    assert_eq!(text(&get.await.unwrap().unwrap()), "new");
+    put.await.unwrap().unwrap();
+}
+
 #[tokio::test(start_paused = true)]
 async fn takeover_waits_until_the_previous_owner_has_lapsed() {
     let (cluster, mesh, key) = three_nodes(Some(&Arc::default())).await;
