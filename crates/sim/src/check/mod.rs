@@ -9,5 +9,6 @@ pub mod freshness;
 pub mod linearizability;
 pub mod loads;
 mod operation;
+pub mod versions;
 
 pub use self::operation::{Allowances, OpKind, Operation, Outcome, Period, Version, Violation, WriteId, overlap};

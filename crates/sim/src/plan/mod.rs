@@ -202,7 +202,7 @@ impl Plan {
         // A cluster with a quorum takes longer to form, and has to store the residents before the first fault.
         let late_start = start.max(millis(setup_rng, if has_quorum { 6_500..7_000 } else { 4_000..4_500 }));
         let may_aim = matches!(mode, Mode::Single | Mode::MinMembers) && discovery != Discovery::Static;
-        match setup_rng.u8(..if has_quorum { 40 } else { 80 }) {
+        match setup_rng.u8(..if has_quorum { 48 } else { 88 }) {
             0..4 if may_aim => plan.add_zone_loss(rng, late_start),
             4..6 if may_aim => plan.add_full_group(rng, late_start),
             6 if may_aim => plan.add_slow_drain(rng, late_start),
@@ -210,6 +210,9 @@ impl Plan {
             10..13 if has_quorum => plan.add_stalled_backup(rng, late_start),
             13..17 if mode != Mode::Rollout => plan.add_missed_invalidation(rng, late_start),
             17..20 if may_aim && has_quorum => plan.add_firewall(rng, late_start),
+            20..22 if mode != Mode::Rollout => plan.add_reset(rng, late_start),
+            22..26 if mode != Mode::Rollout => plan.add_wrong_clock(rng, late_start),
+            26..28 if may_aim && has_quorum => plan.add_read_only_disk(rng, late_start),
             _ => {
                 if setup_rng.u8(..MANY_NODES_ONE_IN) == 0 {
                     // Eight nodes with copies and a second group can take a minute.

@@ -35,12 +35,14 @@ pub(crate) enum Scenario {
     StalledBackup,
     SlowDrain,
     MissedInvalidation,
-    /// Its split lets gossip and the calls to the registry pass.
     Firewall,
+    Reset,
+    WrongClock,
+    ReadOnlyDisk,
 }
 
 impl Scenario {
-    pub(crate) const ALL: [Self; 13] = [
+    pub(crate) const ALL: [Self; 16] = [
         Self::Random,
         Self::Rollout,
         Self::Blackout,
@@ -54,6 +56,9 @@ impl Scenario {
         Self::SlowDrain,
         Self::MissedInvalidation,
         Self::Firewall,
+        Self::Reset,
+        Self::WrongClock,
+        Self::ReadOnlyDisk,
     ];
 
     pub(crate) fn name(self) -> &'static str {
@@ -71,6 +76,9 @@ impl Scenario {
             Self::SlowDrain => "slow-drain",
             Self::MissedInvalidation => "missed-invalidation",
             Self::Firewall => "firewall",
+            Self::Reset => "reset",
+            Self::WrongClock => "wrong-clock",
+            Self::ReadOnlyDisk => "read-only-disk",
         }
     }
 }
@@ -257,8 +265,47 @@ impl Plan {
     /// Cuts a node off from its peers while it stays listed, mostly for long enough to be excluded (Q4).
     pub(super) fn add_firewall(&mut self, rng: &mut Rng, start: Duration) {
         self.scenario = Scenario::Firewall;
-        let minority = 1 << self.victims(rng)[0];
-        self.add(start, start + millis(rng, 3_000..14_000), Fault::Split { minority });
+        let fault = Fault::Firewall { node: self.victims(rng)[0], hears_gossip: rng.bool() };
+        self.add(start, start + sickness_length(rng), fault);
+    }
+
+    pub(super) fn add_reset(&mut self, rng: &mut Rng, start: Duration) {
+        self.scenario = Scenario::Reset;
+        let node = self.victims(rng)[0];
+        self.add(start, start + sickness_length(rng), Fault::Reset { node });
+    }
+
+    /// Gives one node a wrong clock until it is corrected, or sets all clocks back.
+    pub(super) fn add_wrong_clock(&mut self, rng: &mut Rng, start: Duration) {
+        self.scenario = Scenario::WrongClock;
+        let fault = if rng.u8(..4) == 0 {
+            Fault::ClocksSetBack { seconds: pick(rng, [30, 120, 3_600]) }
+        } else {
+            Fault::WrongClock { node: self.victims(rng)[0], seconds: pick(rng, [-600, 30, 600, 600, 3_600]) }
+        };
+        self.add(start, start + sickness_length(rng), fault);
+    }
+
+    /// Takes an owner away while the quorum needs the vote of a node that can't save it. That vote must replace a dead
+    /// process. It must not replace one that is cut off, because the voter may restart before that one returns (Q3).
+    pub(super) fn add_read_only_disk(&mut self, rng: &mut Rng, start: Duration) {
+        self.scenario = Scenario::ReadOnlyDisk;
+        // Its journal would stop too (B7).
+        self.groups.retain(|group| group.backing != Backing::Behind);
+        if self.groups.is_empty() {
+            self.groups.push(COPIED);
+        }
+        self.resize(3);
+        let nodes = self.victims(rng);
+        let (owner, voter) = (nodes[0], nodes[1]);
+        let end = start + millis(rng, 12_000..18_000);
+        self.add(start, end, Fault::ReadOnlyDisk { node: voter });
+        if rng.bool() {
+            self.add(start, end, Fault::Crash { node: owner, keeps_disk: true, moves: false });
+        } else {
+            self.add(start, end, Fault::Split { minority: 1 << owner });
+            self.add(end - millis(rng, 500..2_000), end, Fault::Crash { node: voter, keeps_disk: true, moves: false });
+        }
     }
 
     fn add(&mut self, start: Duration, end: Duration, fault: Fault) {
@@ -279,4 +326,10 @@ impl Plan {
         }
         nodes
     }
+}
+
+/// Returns a time that is too short for an exclusion, that ends during one, or that outlasts the failover.
+fn sickness_length(rng: &mut Rng) -> Duration {
+    let range = pick(rng, [1_000..4_000, 4_000..10_000, 12_000..18_000]);
+    millis(rng, range)
 }

@@ -9,7 +9,7 @@ use self::exceptions::Exceptions;
 use crate::{
     check::{
         Allowances, OpKind, Operation, Outcome, Version, Violation, counters, exclusion, expiry, freshness,
-        linearizability, loads, overlap,
+        linearizability, loads, overlap, versions,
     },
     plan::Backing,
     values::parse_id,
@@ -67,6 +67,9 @@ fn check_key(world: &World, history: &KeyHistory, exceptions: &Exceptions<'_>) -
     keeps("expiry", expiry::check(&operations, &allowances))?;
     keeps("counters", counters::check(&operations, &allowances))?;
     keeps("exclusion", exclusion::check(&operations, &exceptions.allowances_without_copies(history)))?;
+    if *usage == Usage::Register && exceptions.orders_versions() {
+        keeps("versions", versions::check(&operations))?;
+    }
     if group.is_strong && *usage == Usage::Register {
         keeps("linearizability", linearizability::check(&operations, &allowances))?;
     }

@@ -253,7 +253,6 @@ async fn recovers(client: &Arc<KeyClient>, writes: bool) -> bool {
         _ => (&[Request::Read], Duration::ZERO),
     };
     let world = &client.world;
-    let deadline = world.plan.transfers_end() + RECOVERY_TIME_MAX + quiet_period;
     for &request in requests {
         let is_served = async |node| !matches!(client.send(node, request).await, Outcome::Failed | Outcome::Unknown(_));
         let mut served = 0;
@@ -261,7 +260,7 @@ async fn recovers(client: &Arc<KeyClient>, writes: bool) -> bool {
             let running = world.running();
             let next = running.iter().copied().skip(served).take(CONCURRENT_PROBES_MAX);
             if running.is_empty() || join_all(next.map(is_served)).await.contains(&false) {
-                if world.now() > deadline {
+                if world.now() > world.calm_since() + RECOVERY_TIME_MAX + quiet_period {
                     return false;
                 }
                 sleep(PROBE_INTERVAL).await;

@@ -59,15 +59,14 @@ pub(super) async fn use_residents(world: &Arc<World>) -> History {
     let first_uses = join_all(clients.iter().map(|client| settle_resident(client, rng.fork())));
     join!(first_uses, sleep(plan.faults_end() + 2 * HOT_LEASE));
 
-    let deadline = plan.transfers_end() + RECOVERY_TIME_MAX;
     while let Some(node) = world.node_lacking_copies() {
-        if world.now() > deadline {
+        if world.now() > world.calm_since() + RECOVERY_TIME_MAX {
             world.record(Event::StaysUnprotected { node });
             break;
         }
         sleep(PROBE_INTERVAL).await;
     }
-    join_all(clients.iter().map(|client| read_resident(client, deadline))).await
+    join_all(clients.iter().map(read_resident)).await
 }
 
 /// Puts a resident. In a full group, a read then shows whether it has stayed. Elsewhere, a few are read during the faults.
@@ -84,13 +83,13 @@ async fn settle_resident(client: &Arc<KeyClient>, mut rng: Rng) {
     );
 }
 
-async fn read_resident(client: &Arc<KeyClient>, deadline: Duration) -> KeyHistory {
+async fn read_resident(client: &Arc<KeyClient>) -> KeyHistory {
     // All at once, the reads would fill a slow link for longer than their timeouts.
     let world = &client.world;
     let span = world.plan.transfer_time();
     sleep(span.mul_f64(world.rng().f64())).await;
     while client.send_to_any(Request::Read).await == Outcome::Failed {
-        if world.now() > deadline + span + 4 * PROBE_INTERVAL {
+        if world.now() > world.calm_since() + RECOVERY_TIME_MAX + span + 4 * PROBE_INTERVAL {
             return client.history(false);
         }
         sleep(PROBE_INTERVAL).await;

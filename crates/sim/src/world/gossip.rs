@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use super::{TICK, World, number_of};
-use crate::plan::{GOSSIP_DETECTION, Scenario};
+use crate::plan::GOSSIP_DETECTION;
 
 const ROUND: Duration = Duration::from_millis(250);
 
@@ -128,7 +128,7 @@ impl FakeGossip {
         for (&to, port) in &*world.gossip_ports.0.lock() {
             if to == from
                 || only_to.is_some_and(|only| only != to)
-                || world.is_cut(from, to) && world.plan.scenario != Scenario::Firewall
+                || world.drops_gossip(from, to)
                 || world.loses_message(from, to)
             {
                 continue;

@@ -176,6 +176,13 @@ impl World {
         self.timeline.lock().clone()
     }
 
+    /// Returns since when the cluster has had nothing to do but recover. A drain lasts until its node has stopped.
+    pub(crate) fn calm_since(&self) -> Duration {
+        let timeline = self.timeline.lock();
+        let last_stop = timeline.iter().rfind(|(_, event)| matches!(event, Event::Stopped { .. }));
+        last_stop.map_or(Duration::ZERO, |(at, _)| *at).max(self.plan.transfers_end())
+    }
+
     /// Returns the number of records that running nodes have yet to flush.
     pub(crate) fn unflushed(&self) -> usize {
         let records = self.running().into_iter().flat_map(|node| self.disks.lock()[node].all_records());

@@ -105,7 +105,7 @@ impl World {
                     sleep(due - world.tick_start()).await;
                 }
                 world.retransmit_while_cut(from, to).await;
-                if world.loses_message(from, to) || deliver.send(bytes).is_err() {
+                if world.is_reset(from, to) || world.loses_message(from, to) || deliver.send(bytes).is_err() {
                     break;
                 }
             }
@@ -150,11 +150,18 @@ impl World {
         }
     }
 
-    pub(super) fn is_cut(&self, from: usize, to: usize) -> bool {
+    fn is_cut(&self, from: usize, to: usize) -> bool {
+        self.faults().any(|fault| cuts(fault, from, to))
+    }
+
+    fn is_reset(&self, from: usize, to: usize) -> bool {
+        [from, to].into_iter().any(|node| self.has_fault(Fault::Reset { node }))
+    }
+
+    pub(super) fn drops_gossip(&self, from: usize, to: usize) -> bool {
         self.faults().any(|fault| match fault {
-            Fault::Split { minority } => (minority >> from) & 1 != (minority >> to) & 1,
-            Fault::Crash { node, moves, .. } => moves && node == from,
-            _ => fault == Fault::Cut { from, to },
+            Fault::Firewall { node, hears_gossip } => node == to && !hears_gossip,
+            _ => cuts(fault, from, to),
         })
     }
 
@@ -177,5 +184,14 @@ impl World {
             _ => None,
         });
         lag.unwrap_or_default()
+    }
+}
+
+fn cuts(fault: Fault, from: usize, to: usize) -> bool {
+    match fault {
+        Fault::Split { minority } => (minority >> from) & 1 != (minority >> to) & 1,
+        Fault::Firewall { node, .. } => node == from || node == to,
+        Fault::Crash { node, moves, .. } => moves && node == from,
+        _ => fault == Fault::Cut { from, to },
     }
 }

@@ -1,6 +1,6 @@
 //! [`Process`]: one incarnation of a node. It joins, serves and drains with the same steps as the daemon.
 
-use std::{future::pending, sync::Arc, time::Duration};
+use std::{future::pending, io, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, TryFutureExt, future};
 use larder::{
@@ -25,7 +25,10 @@ use tokio::{
 use super::{Event, World, gossip::FakeGossip, journal::FakeJournal, origin::OriginClient, registry::RegistryClient};
 use crate::{
     editors::add_editors,
-    plan::{Backing, Discovery, Fault, GroupPlan, HARD_TIMEOUT, HOT_LEASE, LARGE_VALUE_LEN, LEASE_TTL, WRITE_DELAY},
+    plan::{
+        Backing, Discovery, Fault, GroupPlan, HARD_TIMEOUT, HOT_LEASE, LARGE_VALUE_LEN, LEASE_TTL, PlannedFault,
+        WRITE_DELAY,
+    },
 };
 
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -126,6 +129,9 @@ impl Process {
         tokio::spawn(larder_core::internal::log_consents(node, stored.as_deref(), move |log| {
             let world = world.clone();
             async move {
+                if world.has_fault(Fault::ReadOnlyDisk { node: index }) {
+                    return Err(io::ErrorKind::ReadOnlyFilesystem.into());
+                }
                 let write_time = world.up_to(CONSENT_WRITE_TIME_MAX);
                 if write_time > CONSENT_SAVE_WAIT {
                     world.record(Event::SlowConsent { node: index });
@@ -196,10 +202,16 @@ impl Clock for HostClock {
     }
 
     fn wall_ms(&self) -> u64 {
-        let skew = self.world.faults().find_map(|fault| match fault {
-            Fault::Skew { node, ms } if node == self.node => Some(ms),
-            _ => None,
-        });
-        (self.uptime.wall_ms() + self.boot.as_millis() as u64).saturating_add_signed(skew.unwrap_or(0))
+        let now = self.world.tick_start();
+        let error_ms = |planned: &PlannedFault| match planned.fault {
+            _ if now < planned.start => 0,
+            Fault::ClocksSetBack { seconds } => -seconds * 1_000,
+            _ if planned.end <= now => 0,
+            Fault::Skew { node, ms } if node == self.node => ms,
+            Fault::WrongClock { node, seconds } if node == self.node => seconds * 1_000,
+            _ => 0,
+        };
+        let error_ms = self.world.plan.faults.iter().map(error_ms).find(|ms| *ms != 0).unwrap_or(0);
+        (self.uptime.wall_ms() + self.boot.as_millis() as u64).saturating_add_signed(error_ms)
     }
 }

@@ -11,7 +11,7 @@ use tokio::{
 };
 
 use super::{TICK, World};
-use crate::plan::{Fault, LEASE_TTL, Scenario};
+use crate::plan::{Fault, LEASE_TTL};
 
 /// Each registered node, and when its lease expires.
 type Registrations = BTreeMap<usize, (Member, Duration)>;
@@ -58,7 +58,6 @@ impl RegistryClient {
     async fn travel(&self, lag: Duration) {
         sleep(TICK + lag + self.world.up_to(self.world.plan.jitter / 2)).await;
         let is_cut = self.world.faults().any(|fault| match fault {
-            Fault::Split { .. } if self.world.plan.scenario == Scenario::Firewall => false,
             Fault::Split { minority } => (minority >> self.node) & 1 == 1,
             Fault::RegistryCut { node } => node == self.node,
             _ => fault == Fault::RegistryDown,

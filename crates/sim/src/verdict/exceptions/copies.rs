@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use super::{
-    Exceptions, cuts_registry,
+    Exceptions, RECONNECT_TIME, breaks_links, cuts_registry,
     failures::{FILL_TIME, FailureKind, NodeFailure, comes_between},
     until_recovered,
 };
@@ -81,22 +81,34 @@ impl Exceptions<'_> {
     /// Returns the parts of `loss` that a report accounts for. A report covers no value that was written after it. It
     /// may follow the first miss, because a node reports a loss "when it has restored what is left of the slot".
     pub(in crate::verdict) fn reported_parts(&self, key: &KeyHistory, loss: &Period) -> Vec<Period> {
-        if self.replaces_all_nodes(loss) {
+        if self.leaves_no_witness(key, loss) {
             return vec![loss.clone()];
         }
         let restore_time = FILL_TIME + self.world.plan.transfer_time();
         let reports = self.reports_of(key.slot()).into_iter().filter(|at| *at >= loss.start);
-        reports.map(|at| at.saturating_sub(restore_time).max(loss.start)..at).collect()
+        let first_miss =
+            |at: Duration| if self.delays_report(loss, at) { loss.start } else { at.saturating_sub(restore_time) };
+        reports.map(|at| first_miss(at).max(loss.start)..at).collect()
     }
 
-    /// "If all nodes have restarted, none is left to report the loss." Returns whether they have in `period`.
-    fn replaces_all_nodes(&self, period: &Period) -> bool {
-        (0..self.world.plan.nodes).all(|node| {
-            let is_stop = |event: &Event| matches!(event, Event::Stopped { node: stopped } if *stopped == node);
-            self.timeline
-                .iter()
-                .any(|(at, event)| is_stop(event) && (period.start.saturating_sub(FILL_TIME)..=period.end).contains(at))
-        })
+    /// "If the new owner can reach only nodes that have restarted, the report is delayed until another member answers."
+    fn delays_report(&self, loss: &Period, reported_at: Duration) -> bool {
+        let has_restart = self.timeline.iter().any(|(at, it)| matches!(it, Event::Started { .. }) && loss.contains(at));
+        let mut silences = self.periods_of(breaks_links);
+        has_restart && silences.any(|it| (it.start..it.end + RECONNECT_TIME + FILL_TIME).contains(&reported_at))
+    }
+
+    /// "If all nodes that the owner has ever reached have restarted, none is left to report the loss." Returns whether
+    /// they have stopped between `loss` and the takeover.
+    fn leaves_no_witness(&self, key: &KeyHistory, loss: &Period) -> bool {
+        let period = loss.start.saturating_sub(FILL_TIME)..until_recovered(loss).end;
+        let has_stopped = |node| self.stopped_runs().iter().any(|(it, run)| *it == node && period.contains(&run.end));
+        let was_never_reached = |node| {
+            let pair = BTreeSet::from_iter([node].into_iter().chain(self.first_owner(key)));
+            let mut cuts = self.faults.iter().filter(|(fault, _)| breaks_links(*fault) && comes_between(*fault, &pair));
+            cuts.any(|(_, cut)| cut.start < self.formation().end && loss.start < cut.end)
+        };
+        (0..self.world.plan.nodes).all(|node| has_stopped(node) || was_never_reached(node))
     }
 
     /// "Its owner fails while the value has no copy." The owner must have said so, and needs a reason: "a node has just

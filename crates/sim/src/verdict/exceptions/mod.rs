@@ -70,8 +70,12 @@ pub(super) struct Exceptions<'a> {
 
 impl<'a> Exceptions<'a> {
     pub(super) fn new(world: &'a World, history: &'a History) -> Self {
-        let faults: Vec<(Fault, Period)> =
-            world.plan.faults.iter().map(|it| (it.fault, it.start..it.felt_until() + 2 * TICK)).collect();
+        let faults: Vec<(Fault, Period)> = world
+            .plan
+            .faults
+            .iter()
+            .map(|it| (as_documented(it.fault), it.start..it.felt_until() + 2 * TICK))
+            .collect();
         let (mut disagreements, mut removals) = (Vec::new(), Vec::new());
         let (mut views, mut differ_since, mut removed_at) = (BTreeMap::new(), None, None);
         for (at, event) in world.timeline() {
@@ -148,6 +152,11 @@ impl<'a> Exceptions<'a> {
                 .for_each(|it| it.outcome = Outcome::Unknown(Duration::MAX));
         }
     }
+}
+
+/// The limits for a node that is half alive are "as if it had been cut off".
+fn as_documented(fault: Fault) -> Fault {
+    fault.half_alive_node().map_or(fault, |node| Fault::Split { minority: 1 << node })
 }
 
 fn cuts_registry(fault: Fault) -> bool {

@@ -32,6 +32,7 @@ impl Exceptions<'_> {
         if !needs_all && key.usage != Usage::Lock {
             self.shorten_to_failover(key, &request.node, &mut outages);
         }
+        self.shorten_to_replacement(key, &request.node, &mut outages);
         if has_origin {
             let is_at_origin = key.usage == Usage::Register && key.group.backing == Backing::Through;
             let fails = |fault| fault == Fault::OriginDown || (fault == Fault::OriginLate && is_at_origin);

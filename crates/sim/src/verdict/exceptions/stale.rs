@@ -57,6 +57,13 @@ impl Exceptions<'_> {
         if key.usage == Usage::Row { self.two_sides() } else { self.splits_of(key) }
     }
 
+    /// Returns whether a key's versions must rise. A version can fall "without a quorum, or by as much as the clocks
+    /// differ within the 10 s that nodes accept".
+    pub(in crate::verdict) fn orders_versions(&self) -> bool {
+        let has_skew = self.periods_of(|fault| matches!(fault, Fault::Skew { .. })).next().is_some();
+        self.world.plan.min_members > 1 && !has_skew
+    }
+
     /// A value "never expires early, but each move lengthens its TTL by the time that it spends in transit."
     pub(super) fn transit_time(&self, during: &Period) -> Duration {
         let is_delayed = self.periods_of(breaks_links).any(|outage| overlap(&outage, during));
