@@ -350,6 +350,20 @@ async fn locks_of_an_owner_without_a_quorum_return_early() {
     taken.assert_followed(&locks, 0, 5..14).await;
 }
 
+/// It is back before its successors have surveyed the members, so no run is absent.
+#[tokio::test(start_paused = true)]
+async fn locks_of_an_owner_that_is_replaced_and_readmitted_return_after_their_ttl() {
+    let (locks, mesh) = with_quorum().await;
+    let taken = Taken::from_owner(&locks, 2, 20).await;
+    mesh.cut_off(2);
+    locks.cluster.set_views(&[0, 1], &[0, 1]);
+    let is_refusing = |node| refused_locks(node).is_some();
+    wait_until(Duration::from_secs(5), || locks.cluster.nodes[..2].iter().all(is_refusing)).await;
+    mesh.connect(&[0, 1, 2]);
+    locks.cluster.set_views(&[0, 1], &[0, 1, 2]);
+    taken.assert_followed(&locks, 0, 20..23).await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn silent_watcher_fails_no_grant_of_an_owner_with_a_quorum() {
     let (locks, mesh) = with_quorum().await;
