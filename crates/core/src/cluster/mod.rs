@@ -46,7 +46,7 @@ pub(crate) use self::{
     known_members::{ContactFailure, NEVER_LISTED, NewMembers, REPORT_TTL, ServingStatus},
     runs::EndedRun,
     view::{KeyRoute, no_owner_error},
-    witness::NodeRun,
+    witness::{LastVouch, NodeRun},
 };
 use self::{
     contact::PeerContact, failover::Failover, known_members::KnownMembers, runs::RunLog, witness::QuorumWitness,

@@ -11,11 +11,12 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::{consent_log::ConsentLog, takeovers::Takeovers};
+use super::{QUORUM_TTL, consent_log::ConsentLog, takeovers::Takeovers};
 use crate::{
     Moment,
     message::{Consent, Coverage, LogPosition, Testimony},
     placement::SlotSet,
+    types::HybridTime,
 };
 
 /// How long a node is remembered after this one has vouched for it: longer than a confirmation and the longest lease.
@@ -26,16 +27,24 @@ pub(crate) type NodeRun = (Arc<str>, u32);
 
 pub(crate) struct QuorumWitness {
     started_at: Moment,
-    vouched_at: Mutex<BTreeMap<NodeRun, Moment>>,
+    vouches: Mutex<BTreeMap<NodeRun, LastVouch>>,
     /// The consents of this run.
     takeovers: Mutex<Takeovers<Moment>>,
     /// The consents of all runs, if the node has a disk.
     log: OnceLock<Arc<ConsentLog>>,
 }
 
+/// The last time that this node has vouched for a peer.
+#[derive(Clone, Copy)]
+pub(crate) struct LastVouch {
+    pub(crate) at: Moment,
+    /// This node's latest timestamp at that time, which was no earlier than the one in the peer's request.
+    pub(crate) reading: HybridTime,
+}
+
 impl QuorumWitness {
     pub(super) fn new(now: Moment) -> Self {
-        Self { started_at: now, vouched_at: Mutex::default(), takeovers: Mutex::default(), log: OnceLock::new() }
+        Self { started_at: now, vouches: Mutex::default(), takeovers: Mutex::default(), log: OnceLock::new() }
     }
 
     /// Returns the consent log, which the first call opens.
@@ -50,12 +59,20 @@ impl QuorumWitness {
 
     /// Vouches for `node`, and tells it which takeovers this node has consented to `within` the last while. The log
     /// answers for the part of that time before this run, with the consents `after` a position that `node` has heard.
-    pub(crate) fn vouch(&self, node: NodeRun, within: Duration, after: Option<LogPosition>, now: Moment) -> Testimony {
-        let mut vouched_at = self.vouched_at.lock();
-        if !vouched_at.contains_key(&node) {
-            vouched_at.retain(|_, at| now.since(*at) < VOUCHED_RETENTION);
+    pub(crate) fn vouch(
+        &self,
+        node: NodeRun,
+        within: Duration,
+        after: Option<LogPosition>,
+        vouch: LastVouch,
+    ) -> Testimony {
+        let now = vouch.at;
+        let mut vouches = self.vouches.lock();
+        if !vouches.contains_key(&node) {
+            vouches.retain(|_, last| now.since(last.at) < VOUCHED_RETENTION);
         }
-        vouched_at.entry(node).and_modify(|at| *at = now.max(*at)).or_insert(now);
+        let last = vouches.entry(node).or_insert(vouch);
+        *last = LastVouch { at: last.at.max(now), reading: last.reading.max(vouch.reading) };
         let recent = self.takeovers.lock().slots_where(|at| now.since(at) <= within);
         let log = self.log.get();
         let (consented, coverage) = if now.since(self.started_at) > within {
@@ -68,16 +85,24 @@ impl QuorumWitness {
         Testimony { consented, coverage, position: log.and_then(|log| log.announce()), ..Testimony::default() }
     }
 
+    /// Returns a timestamp above all that were issued under the vouches from more than `within` ago (V2).
+    pub(crate) fn limit_of_lapsed_clocks(&self, within: Duration, now: Moment) -> Option<HybridTime> {
+        let vouches = self.vouches.lock();
+        let lapsed = vouches.values().filter(|last| now.since(last.at) > within);
+        let latest = lapsed.map(|last| last.reading).max()?;
+        Some(HybridTime::before(latest.wall_ms() + QUORUM_TTL.as_millis() as u64 + 1, Duration::ZERO))
+    }
+
     /// Consents to a takeover of `slots` at once. The future completes when that is logged, and names the nodes that this
     /// one has vouched for `within` the last while. The consent counts only if this node has run for that long.
     pub(crate) fn consent(&self, slots: SlotSet, within: Duration, now: Moment) -> impl Future<Output = Consent> {
-        let vouched_at = self.vouched_at.lock();
+        let vouches = self.vouches.lock();
         // No takeover rests on a consent that doesn't count, so no peer needs to forfeit for it.
         let has_run_long_enough = now.since(self.started_at) > within;
         if has_run_long_enough {
             self.takeovers.lock().add(now, &slots);
         }
-        let recent = vouched_at.iter().filter(|(_, at)| now.since(**at) <= within);
+        let recent = vouches.iter().filter(|(_, last)| now.since(last.at) <= within);
         let vouched_for = recent.map(|(node, _)| node.clone()).collect();
         async move {
             let is_complete = match self.log.get() {

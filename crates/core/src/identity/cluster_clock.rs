@@ -5,7 +5,7 @@
 //! fences after a crash rely on their advancing. So they run on from the monotonic clock, a little slower than real
 //! time, until the wall clock has caught up.
 //!
-//! With a quorum, the clock also has a *limit*: the end of the node's confirmation. A wall clock that jumps ahead would
+//! With a quorum, the clock also has a *limit*, which each request to vouch renews. A wall clock that jumps ahead would
 //! otherwise issue versions that no peer has seen, and the next owner's would be lower. After a jump that peers would
 //! not follow, the limit stays until a handshake shows that the new time is right.
 

@@ -33,7 +33,7 @@ const ACQUISITIONS_MAX: usize = 1_024;
 const OWNER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time allowed for the owner's reply, on top of any wait for the lock.
-const REPLY_TIME_MAX: Duration = Duration::from_secs(1);
+pub(super) const REPLY_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Initial retry backoff. It doubles after each attempt, with up to 50% jitter.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::Node;
+use super::{Node, cluster_locks::REPLY_TIME_MAX};
 use crate::{
     Error, ErrorKind, Group, Key, PeerService, Version,
     group::{TIMEOUT_MAX, cache::plain_name_of},
@@ -228,7 +228,7 @@ impl PeerService for NodePeerService {
                     ControlReply::Scan(group.paths().scanner.serve_scan(&request).await?)
                 }
                 ControlCall::Lock(call) => {
-                    node.0.gate.wait_for_readmission(Instant::now() + TIMEOUT_MAX).await;
+                    node.0.gate.wait_for_readmission(Instant::now() + REPLY_TIME_MAX).await;
                     ControlReply::Lock(node.0.locks.handle_lock_call(from, call).await?)
                 }
                 // Take a fresh timestamp. Copies of peers' values are stamped with the wall clock, which may be ahead

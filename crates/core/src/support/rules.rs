@@ -38,7 +38,7 @@ rules! {
     L3,
     /// A node that regains its quorum first fetches the invalidation marks that it has missed.
     T2Lapse,
-    /// A node with a quorum issues no timestamp beyond the end of its confirmation.
+    /// A node with a quorum acknowledges no timestamp that is far beyond those that its peers have seen.
     V2Limit,
     /// A node that lost a slot during a write notifies the new owner before it acknowledges.
     W3,

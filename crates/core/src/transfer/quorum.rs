@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use super::{Exclusions, NodeState, is_from_older_build, log_positions::LogPositions};
 use crate::{
     Error, ErrorKind, Moment,
-    cluster::{NodeRun, QUORUM_TTL},
+    cluster::{LastVouch, NodeRun, QUORUM_TTL},
     group::FAN_OUT_MAX,
     message::{Consent, ControlCall, ControlReply, Coverage, LogPosition, Testimony},
     ownership::CLAIM_WAIT,
@@ -273,7 +273,8 @@ impl Quorum {
             return Err(Error::new(ErrorKind::NoAuthority, "the sender is not in this node's member list"));
         };
         self.exclusions.note_request(&view.members()[index]);
-        let testimony = cluster.witness().vouch((from, incarnation), within, after, cluster.now());
+        let vouch = LastVouch { at: cluster.now(), reading: cluster.identity().reading() };
+        let testimony = cluster.witness().vouch((from, incarnation), within, after, vouch);
         Ok(Testimony { links: self.exclusions.report(), absent: self.positions.lock().absent(), ..testimony })
     }
 
@@ -286,6 +287,10 @@ impl Quorum {
     /// Consents at once, and returns the reply when the consent is logged.
     fn consent(&self, free: SlotSet, in_use: SlotSet, within: Duration) -> impl Future<Output = Consent> {
         let cluster = &self.node.cluster;
+        // That time has passed, unless timestamps are ahead of the clocks. The reply carries it to the claimer.
+        if let Some(limit) = cluster.witness().limit_of_lapsed_clocks(within, cluster.now()) {
+            cluster.identity().start_above(limit);
+        }
         let consent = cluster.witness().consent(free, within, cluster.now());
         async move { Consent { incarnation: cluster.identity().incarnation(), in_use, ..consent.await } }
     }

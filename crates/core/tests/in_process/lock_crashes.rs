@@ -365,6 +365,21 @@ async fn locks_of_an_owner_that_is_replaced_and_readmitted_return_after_their_tt
 }
 
 #[tokio::test(start_paused = true)]
+async fn node_that_was_cut_off_for_long_does_not_deny_the_locks_of_its_restarted_peers() {
+    let (mut locks, mut mesh) = with_quorum().await;
+    let name = locks.lock_owned_by(1);
+    mesh.cut_off(0);
+    sleep(Duration::from_secs(3)).await;
+    locks.cluster.set_views(&[0], &[0]);
+    sleep(Duration::from_secs(90)).await;
+    let taken = Taken::at(&locks, 1, name, 60).await;
+    (1..3).for_each(|index| mesh.restart(&mut locks.cluster, index, members(&names(3))));
+    mesh.connect(&[0, 1, 2]);
+    locks.cluster.set_views(&[0], &[0, 1, 2]);
+    taken.assert_followed(&LockCluster::new(locks.cluster, locks.clock), 1, 60..70).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn silent_watcher_fails_no_grant_of_an_owner_with_a_quorum() {
     let (locks, mesh) = with_quorum().await;
     mesh.cut_off(0);

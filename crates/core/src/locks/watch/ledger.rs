@@ -34,6 +34,8 @@ pub(super) struct RunLedger {
     complete_at: Moment,
     /// The registry's lease, for which a removed run may go on granting locks. Zero without a registry.
     lease: Duration,
+    /// Since when this node has lacked its quorum.
+    cut_off_since: Option<Moment>,
 }
 
 #[derive(Default)]
@@ -121,7 +123,15 @@ impl HeldPromise {
 impl RunLedger {
     pub(super) fn new(me: NodeRun, now: Moment) -> Self {
         let (members, runs) = (Members::default(), BTreeMap::new());
-        Self { me, members, runs, started_at: now, complete_at: Moment::NEVER, lease: Duration::ZERO }
+        Self {
+            me,
+            members,
+            runs,
+            started_at: now,
+            complete_at: Moment::NEVER,
+            lease: Duration::ZERO,
+            cut_off_since: None,
+        }
     }
 
     /// Returns how long a run stays in the ledger after its removal. By then a successor grants its locks in any case.
@@ -143,8 +153,9 @@ impl RunLedger {
     }
 
     /// Brings the ledger up to date with this node's view.
-    pub(super) fn update(&mut self, members: &Members, lease: Duration, now: Moment) {
+    pub(super) fn update(&mut self, members: &Members, lease: Duration, has_quorum: bool, now: Moment) {
         (self.members, self.lease) = (members.clone(), lease);
+        self.cut_off_since = if has_quorum { None } else { self.cut_off_since.or(Some(now)) };
         for member in members.iter() {
             if member.incarnation != 0 {
                 self.record(&(member.name.clone(), member.incarnation), now);
@@ -159,6 +170,7 @@ impl RunLedger {
 
     fn settle(&mut self, now: Moment) {
         let (members, retention) = (&self.members, self.retention());
+        let cut_off_since = self.cut_off_since;
         self.runs.retain(|(name, incarnation), record| {
             let listed = members.position(name).map(|index| members[index].incarnation);
             let is_listed =
@@ -168,6 +180,10 @@ impl RunLedger {
             }
             let gone = || record.promise.as_ref()?.limits_if_gone(record.listed_at);
             record.gone = if is_listed || *incarnation == 0 { None } else { record.gone.or_else(gone) };
+            // A node without a quorum removes the runs that go on serving, and must not forget them.
+            if record.gone.is_none() && cut_off_since.is_some_and(|since| since <= record.listed_at) {
+                record.listed_at = record.listed_at.max(now);
+            }
             now < record.listed_at + retention
         });
     }

@@ -93,7 +93,8 @@ impl LockWatch {
     /// Returns the ledger, updated with the current view.
     fn ledger(&self) -> MutexGuard<'_, RunLedger> {
         let mut ledger = self.ledger.lock();
-        ledger.update(self.cluster.peek_view().members(), self.authority.lease(), self.cluster.now());
+        let cluster = &self.cluster;
+        ledger.update(cluster.peek_view().members(), self.authority.lease(), cluster.has_quorum(), cluster.now());
         ledger
     }
 

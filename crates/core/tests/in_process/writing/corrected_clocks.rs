@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use larder_core::{
     Moment, NodeIdentity,
     internal::{check_peer_clock, clock_problem, note_peer_release},
+    version::HybridTime,
 };
 use tokio::time::sleep;
 
@@ -153,8 +154,8 @@ async fn repeated_invalidation_arrives_while_timestamps_are_ahead() {
     }
 }
 
-/// Starts three nodes with a quorum, and lets the first one's clock leap ahead by ten minutes.
-async fn cluster_with_fast_clock() -> (Cluster, Mesh, Arc<SettableClock>) {
+/// Also returns the first node's clock.
+async fn cluster_with_quorum() -> (Cluster, Mesh, Arc<SettableClock>) {
     let (mut cluster, mut mesh) = (Cluster::without_origin(0), Mesh::new(2));
     let clocks = [(); 3].map(|()| Arc::new(SettableClock::default()));
     for clock in &clocks {
@@ -163,16 +164,21 @@ async fn cluster_with_fast_clock() -> (Cluster, Mesh, Arc<SettableClock>) {
     }
     mesh.connect(&[0, 1, 2]);
     sleep(5 * SECOND).await;
+    let [first, ..] = clocks;
+    (cluster, mesh, first)
+}
+
+/// Lets the first node's clock leap ahead by ten minutes.
+async fn cluster_with_fast_clock() -> (Cluster, Mesh, Arc<SettableClock>) {
+    let (cluster, mesh, fast) = cluster_with_quorum().await;
     // Its connections would close at the first frame, but those of this network carry no timestamps.
     mesh.cut_off(0);
-    let [fast, ..] = clocks;
     fast.error_seconds.store(600, Ordering::Relaxed);
     (cluster, mesh, fast)
 }
 
-#[tokio::test(start_paused = true)]
-async fn owner_whose_clock_jumps_ahead_acknowledges_no_version_above_its_successors() {
-    let (cluster, ..) = cluster_with_fast_clock().await;
+/// Writes at the first node, which is cut off, until it refuses.
+async fn assert_successor_has_higher_versions(cluster: &Cluster) {
     let key = cluster.key_owned_by(0);
     let mut last = cluster.put(0, &key, "first").await.unwrap();
     while let Ok(version) = cluster.put(0, &key, "next").await {
@@ -181,6 +187,12 @@ async fn owner_whose_clock_jumps_ahead_acknowledges_no_version_above_its_success
     }
     cluster.set_views(&[1, 2], &[1, 2]);
     assert!(cluster.put(1, &key, "new").await.unwrap() > last);
+}
+
+#[tokio::test(start_paused = true)]
+async fn owner_whose_clock_jumps_ahead_acknowledges_no_version_above_its_successors() {
+    let (cluster, ..) = cluster_with_fast_clock().await;
+    assert_successor_has_higher_versions(&cluster).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -199,4 +211,18 @@ async fn clock_that_leaps_ahead_counts_only_if_a_peer_shows_the_same_time() {
         fast.observe(right.reading()).unwrap();
         assert_eq!(fast.next_version().reading().wall_ms(), clock.wall_ms());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn successor_continues_above_the_versions_of_an_owner_that_was_half_a_minute_ahead() {
+    let (cluster, mesh, clock) = cluster_with_quorum().await;
+    clock.error_seconds.store(30, Ordering::Relaxed);
+    for _ in 0..20 {
+        // The frames of a real link would carry this time, up to that of the next request to vouch.
+        let next = HybridTime::from_bits((clock.wall_ms() + 100) << 16);
+        cluster.nodes[1..].iter().for_each(|node| node.identity().observe(next).unwrap());
+        sleep(SECOND / 10).await;
+    }
+    mesh.cut_off(0);
+    assert_successor_has_higher_versions(&cluster).await;
 }

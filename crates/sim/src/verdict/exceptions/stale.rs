@@ -57,11 +57,11 @@ impl Exceptions<'_> {
         if key.usage == Usage::Row { self.two_sides() } else { self.splits_of(key) }
     }
 
-    /// Returns whether a key's versions must rise. A version can fall "without a quorum, or by as much as the clocks
-    /// differ within the 10 s that nodes accept".
+    /// Returns whether a key's versions must rise. A version can fall "without a quorum, or if that node's clock steps
+    /// ahead by a second or two at the same moment".
     pub(in crate::verdict) fn orders_versions(&self) -> bool {
-        let has_skew = self.periods_of(|fault| matches!(fault, Fault::Skew { .. })).next().is_some();
-        self.world.plan.min_members > 1 && !has_skew
+        let is_small_step = |fault| matches!(fault, Fault::Skew { ms, .. } if (500..=2_000).contains(&ms.abs()));
+        self.world.plan.min_members > 1 && self.periods_of(is_small_step).next().is_none()
     }
 
     /// A value "never expires early, but each move lengthens its TTL by the time that it spends in transit."

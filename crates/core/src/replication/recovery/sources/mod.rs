@@ -209,7 +209,9 @@ impl RecordSources {
         let expects_witness = has_witness || !self.witnesses.is_empty();
         let missing =
             self.pending.iter().filter(|name| is_staying(name) || !self.is_up_to_releasers(name, expects_witness));
-        missing.cloned().collect()
+        let missing: Names = missing.cloned().collect();
+        // Without any name, the next owner would take this node for one that can't say who has the records.
+        if missing.is_empty() && !self.pending.is_empty() { self.releasers.clone() } else { missing }
     }
 
     fn has_unreachable_releaser(&self) -> bool {

@@ -65,3 +65,10 @@ fn member_waits_for_the_leavers_that_it_knows_only_if_the_previous_owner_can_nam
         assert_eq!(*sources.pending(), names(expected));
     }
 }
+
+#[test]
+fn previous_owners_are_named_while_only_leavers_have_yet_to_answer() {
+    let mut sources = joiner(&[], &[]);
+    names(&["first", "middle"]).iter().for_each(|name| sources.mark_responded(name, Vec::new()));
+    assert_eq!(sources.missing(is_staying, false), names(&["middle"]));
+}
