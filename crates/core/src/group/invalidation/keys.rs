@@ -82,6 +82,20 @@ impl KeyInvalidator {
         cutoff: &mut Cutoff,
         deadline: Instant,
     ) -> Result<InvalidationOutcome, Error> {
+        match self.try_remove_if_older(key, cutoff, deadline).await? {
+            // A get can see a value that the backup lacks, and a crash would then bring back the older one. The second
+            // round begins with a delete, whose refusal waits for the backup.
+            InvalidationOutcome::Overtaken => self.try_remove_if_older(key, cutoff, deadline).await,
+            applied @ InvalidationOutcome::Applied(_) => Ok(applied),
+        }
+    }
+
+    async fn try_remove_if_older(
+        &self,
+        key: &Key,
+        cutoff: &mut Cutoff,
+        deadline: Instant,
+    ) -> Result<InvalidationOutcome, Error> {
         // A missing key needs the delete too, which closes its fill ticket and reaches its backup.
         match self.remove(key, KeyRemoval::CONDITIONAL, Condition::IfAbsent, deadline).await {
             Err(error) if error.kind() == ErrorKind::VersionMismatch => {}

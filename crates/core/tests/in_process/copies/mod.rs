@@ -9,7 +9,9 @@ mod witnesses;
 use larder_core::{
     ErrorKind, Key,
     claim::{ControlCall, ControlReply},
-    internal::{BackupOp, BackupReply, CopyStats, GroupSettings, OriginWrites, copy_stats, open_group},
+    internal::{
+        BackupOp, BackupReply, CopyStats, GroupSettings, OriginWrites, copy_stats, invalidation_backlog, open_group,
+    },
     store::{Tag, Tags},
 };
 use tokio::time::{Instant, sleep};
@@ -214,6 +216,23 @@ async fn write_is_indeterminate_while_the_only_other_member_is_silent() {
     cluster.crash(1);
     cluster.network.release("n1");
     cluster.put(0, &key, "without a copy").await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeated_invalidation_does_not_yield_to_a_value_that_the_backup_lacks() {
+    let cluster = start(2).await;
+    let key = cluster.key_owned_by(0);
+    cluster.put(0, &key, "old").await.unwrap();
+    cluster.network.hold("n1");
+    cluster.groups[0].invalidate(&key, Duration::from_secs(1)).await.unwrap_err();
+    assert_eq!(cluster.put(0, &key, "new").await.unwrap_err().kind(), ErrorKind::Indeterminate);
+    sleep(FAILOVER_TIME).await;
+    assert_eq!(invalidation_backlog(&cluster.groups[0]).pending, 1, "the backup still has the old value");
+
+    cluster.network.release("n1");
+    sleep(FAILOVER_TIME).await;
+    assert_eq!(invalidation_backlog(&cluster.groups[0]).pending, 0);
+    assert_eq!(cluster.read(0, &key).await.as_deref(), Some("new"));
 }
 
 #[tokio::test(start_paused = true)]
