@@ -40,7 +40,10 @@ fn earlier_locks_remaining(floor: HybridTime, now_ms: u64) -> Duration {
 }
 
 /// Renews the reservation until the journal is closed or fails permanently.
-pub(crate) async fn renew_reservation(node: Node, journal: Journal) {
+///
+/// After a failure, the node goes on like one that has no disk, unless its membership `is_fixed`. Its next run would
+/// then conclude from the old reservation that no lock is held.
+pub(crate) async fn renew_reservation(node: Node, journal: Journal, is_fixed: bool) {
     let identity = node.identity();
     let reserve = identity.reserve();
     loop {
@@ -57,12 +60,15 @@ pub(crate) async fn renew_reservation(node: Node, journal: Journal) {
                 reserve.delay(Error::from(error));
                 RETRY_AFTER
             }
+            Err(error @ JournalError::Closed) => return reserve.end(Error::from(error)),
+            Err(error) if is_fixed => {
+                tracing::error!(%error, "this node no longer grants locks or writes to origins");
+                // The error of the failed commit would tell callers that their write may have been applied.
+                return reserve.end(Error::from(journal.failure().unwrap_or(error)));
+            }
             Err(error) => {
-                // The journal is closed or has failed permanently, so the node must stop accepting writes (B7).
-                if !matches!(error, JournalError::Closed) {
-                    tracing::error!(%error, "this node no longer accepts writes");
-                }
-                return reserve.end(Error::from(error));
+                tracing::error!(%error, "this node can't reserve its clock on disk, and goes on without that");
+                return reserve.extend(HybridTime::from_bits(u64::MAX));
             }
         };
         tokio::select! {

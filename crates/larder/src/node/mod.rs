@@ -448,8 +448,9 @@ impl NodeBuilder {
         let mut tasks = JoinSet::new();
         #[cfg(feature = "origin-journal")]
         if let Some(journal) = self.clock_journal {
-            crate::clock_reservation::restore_clock(&core, &journal, membership.is_fixed());
-            tasks.spawn(crate::clock_reservation::renew_reservation(core.clone(), journal).boxed());
+            let is_fixed = membership.is_fixed();
+            crate::clock_reservation::restore_clock(&core, &journal, is_fixed);
+            tasks.spawn(crate::clock_reservation::renew_reservation(core.clone(), journal, is_fixed).boxed());
         }
         if let Some(file) = self.consent_file {
             tasks.spawn(file.attach(&core));

@@ -192,7 +192,10 @@ impl NodeCheck<'_> {
         for (name, reason) in excluded_members(node) {
             self.found(FindingKind::Excluded.of_member(&name), 1, Some(reason));
         }
-        if let Some(error) = consent_log_failure(node) {
+        let journal_failure = console.journal.as_ref().and_then(|journal| journal.failure());
+        let needs_restart =
+            journal_failure.map(|_| "its journal has failed, and only a restart opens it again".to_owned());
+        if let Some(error) = needs_restart.or_else(|| consent_log_failure(node)) {
             self.found(FindingKind::DataDir.of_member(node.name()), 1, Some(error));
         }
         if let Some(detail) = clock_problem(node.identity()).or_else(|| membership_clock_problem(node)) {
@@ -230,6 +233,8 @@ impl NodeCheck<'_> {
                 "there is no other member"
             } else if holders().all(|peer| peer.unreached_for().is_some()) {
                 "no other member can be reached"
+            } else if group.node().check_quorum().is_err() {
+                "this node lacks its quorum"
             } else {
                 "the other members have copies = 1, run an older version, or have no room in the group's capacity"
             };

@@ -139,7 +139,7 @@ impl FindingKind {
                 "Check the firewall for its cluster port in both directions, its clock and its certificate. It returns by itself once connections succeed."
             }
             Self::DataDir => {
-                "Make its data_dir writable again. It keeps serving, but until then its vote can replace only a member that has crashed."
+                "Make its data_dir writable again, and restart it if its journal has failed. It keeps serving gets, but its vote can replace only a member that has crashed."
             }
             Self::Member => {
                 "Start it, or remove it from the member list. If it is running, check the network and the logs."
