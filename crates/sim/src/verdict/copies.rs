@@ -12,8 +12,9 @@ use crate::{
 /// neither its nodes nor their shards fill evenly, so it may keep this much less.
 const UNEVEN_PERCENT: usize = 10;
 
-/// An even eviction would leave each of three nodes' shares two thirds of its values.
-const SHARE_KEPT_PERCENT: usize = 40;
+/// An even eviction would leave each of three nodes' shares two thirds of its values. But a copy doesn't know which
+/// values have been read, so more of the stopped node's are evicted than of the others'.
+const SHARE_KEPT_PERCENT: usize = 20;
 
 /// "A full unsharded group keeps all its values", but the writes of the busy keys may evict one in each of its shards.
 const DISPLACED_MAX: usize = 4;
@@ -24,7 +25,8 @@ pub(super) fn check_reporting(key: &KeyHistory, exceptions: &Exceptions<'_>) -> 
     let reported = exceptions.reported_losses(key);
     if let Some(&at) = exceptions.reports_of(key.slot()).first() {
         // A side of a split can't tell that the other side still has the values.
-        let has_cause = reported.iter().chain(&allowances.absences).any(|cause| cause.start <= at);
+        let mut causes = reported.iter().chain(&allowances.absences).cloned().chain(exceptions.crowded_takeover(key));
+        let has_cause = causes.any(|cause| cause.start <= at);
         if !has_cause {
             let message = format!("its slot was reported as lost by {at:.3?}, although no failure can have lost it");
             return Err(Violation::new(key.operations.len() - 1, message));

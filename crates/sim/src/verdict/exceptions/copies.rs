@@ -8,7 +8,7 @@ use super::{
     until_recovered,
 };
 use crate::{
-    check::{Allowances, Period, overlap},
+    check::{Allowances, OpKind, Period, overlap},
     plan::{Discovery, Fault, Scenario},
     workload::{KeyHistory, Usage},
     world::Event,
@@ -40,13 +40,18 @@ impl Exceptions<'_> {
                 allowances.splits.retain(|split| !takeover.contains(&split.start));
             }
         }
-        // A node without the registry keeps its view, so it has no side of its own until it is listed again (K4).
+        // A node without the registry keeps its view, so it has no side of its own until it is listed again (K4). If it
+        // gets a write confirmed then, the merge may prefer that to all that the other side has written.
         let cuts_off = |fault| matches!(fault, Fault::RegistryCut { .. });
         for (fault, period) in self.faults.iter().filter(|(fault, _)| cuts_off(*fault)) {
             let changes_members = |other: Fault| cuts_registry(other) || other.restarted_node().is_some();
             let mut others = self.periods_of(|other| other != *fault && changes_members(other));
             if !others.any(|other| overlap(&until_recovered(&other), &until_recovered(period))) {
+                let is_written =
+                    |late: Period| key.operations.iter().any(|it| it.op != OpKind::Get && overlap(&it.period(), &late));
+                let has_missed_claim = self.periods_of(breaks_links).any(|it| overlap(&it, period));
                 let splits = allowances.splits.iter_mut().filter(|split| period.contains(&split.start));
+                let splits = splits.filter(|split| !(has_missed_claim && is_written(period.end..split.end)));
                 splits.for_each(|split| split.start = period.end.min(split.end));
             }
         }
@@ -57,6 +62,7 @@ impl Exceptions<'_> {
             allowances.absences.iter().filter(|split| self.may_lose_in_merge(key, split)).cloned().collect();
         allowances.losses.extend(self.reported_losses(key));
         allowances.losses.extend(self.evictions(key));
+        allowances.losses.extend(self.repeats_with_wrong_clocks(key));
         // As in a handoff, the ttl of a copy counts from its arrival, so a restored value has had one more transit.
         let ttl = key.ttl.unwrap_or_default();
         let to_backup = |step: Period| (step.clone(), self.transit_time(&(step.start.saturating_sub(ttl)..step.end)));
@@ -71,6 +77,14 @@ impl Exceptions<'_> {
         // A value that a caller has loaded is evicted first.
         let end = if key.usage == Usage::Row { Duration::MAX } else { plan.faults[0].start };
         (plan.scenario == Scenario::FullGroup).then_some(Duration::ZERO..end)
+    }
+
+    /// In a full sharded group, "if a node has to evict from the copy of a crashed node before it can take over, it
+    /// reports those slots as lost." Returns that crash, if the key was the crashed node's.
+    pub(in crate::verdict) fn crowded_takeover(&self, key: &KeyHistory) -> Option<Period> {
+        let is_crowded = self.world.plan.scenario == Scenario::FullGroup && !key.group.is_unsharded;
+        let is_owners = |fault| matches!(fault, Fault::Crash { node, .. } if Some(node) == self.first_owner(key));
+        self.periods_of(is_owners).next().filter(|_| is_crowded)
     }
 
     /// Returns when failures may cost the key its value. "The new owner reports cases 2 to 4".

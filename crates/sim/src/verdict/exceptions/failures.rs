@@ -159,6 +159,13 @@ impl Exceptions<'_> {
         (is_removed || is_bypassed || failure.settled_at <= time) && unprotected.is_empty()
     }
 
+    /// Returns when a clock was far ahead in a cluster without a quorum. All nodes follow it once it is corrected (V2).
+    pub(super) fn leaps_without_quorum(&self) -> impl Iterator<Item = Period> {
+        let plan = &self.world.plan;
+        let leaps = plan.faults.iter().filter(|it| matches!(it.fault, Fault::WrongClock { seconds: 1.., .. }));
+        leaps.filter(|_| plan.min_members == 1).map(|it| it.start..it.end)
+    }
+
     /// Returns when a node that had the key was paused, or did not reach the registry in time.
     pub(super) fn registry_outages(&self, key: &KeyHistory) -> Vec<(Fault, Period)> {
         let hits_owner = |&&(fault, ref outage): &&(Fault, Period)| {

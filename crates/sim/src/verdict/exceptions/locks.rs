@@ -91,7 +91,9 @@ impl Exceptions<'_> {
     /// served it.
     fn moves_after_splits(&self, key: &KeyHistory) -> Vec<Period> {
         let mut splits = self.failures();
-        splits.retain(|it| self.world.plan.min_members == 1 && self.causes_removal(it));
+        // The removals of overlapping failures count as one, which begins with the first of them.
+        let prolongs_removal = |failure: &NodeFailure| self.removals.iter().any(|it| it.contains(&failure.period.end));
+        splits.retain(|it| self.world.plan.min_members == 1 && (self.causes_removal(it) || prolongs_removal(it)));
         let is_after_split = |at: &Duration| {
             splits.iter().any(|split| (split.period.end - 2 * TICK..split.settled_at + DISTRUST_TIME).contains(at))
         };

@@ -32,7 +32,7 @@ impl Exceptions<'_> {
     /// "A group without an origin can lose values."
     pub(super) fn lost_values(&self, key: &KeyHistory) -> Vec<Period> {
         let gaps = self.proof_gaps(key).chain(self.held_back_views(key)).chain(self.unproven_returns(key));
-        let gaps = gaps.chain(self.joins_beside_silent_members(key));
+        let gaps = gaps.chain(self.joins_beside_silent_members(key)).chain(self.restarts_during_takeovers(key));
         let gaps = gaps.filter(|_| key.group.is_strong);
         self.lost_owners(key)
             .chain(self.broken_handoffs(key))
@@ -40,6 +40,7 @@ impl Exceptions<'_> {
             .chain(self.starts_during_lapses(key))
             .chain(self.splits_of(key).into_iter().filter(|split| self.may_lose_in_merge(key, split)))
             .chain(Self::repeated_invalidations(key))
+            .chain(self.repeats_with_wrong_clocks(key))
             .collect()
     }
 
@@ -65,6 +66,17 @@ impl Exceptions<'_> {
     fn repeated_invalidations(key: &KeyHistory) -> impl Iterator<Item = Period> {
         let open = key.open_invalidations.iter().map(|index| &key.operations[*index]);
         open.filter(|it| it.op == OpKind::Delete).map(Operation::period)
+    }
+
+    /// A repeat keeps later values only "as exactly as the nodes' clocks agree". Returns the time from an invalidation
+    /// whose outcome is unknown until a clock that is far ahead has been corrected. A quorum keeps that clock out (V2).
+    pub(super) fn repeats_with_wrong_clocks(&self, key: &KeyHistory) -> Vec<Period> {
+        let mut losses = Vec::new();
+        for leap in self.leaps_without_quorum() {
+            let attempts = Self::repeated_invalidations(key).filter(|attempt| overlap(attempt, &leap));
+            losses.extend(attempts.map(|attempt| attempt.start..until_recovered(&leap).end));
+        }
+        losses
     }
 
     /// A value is lost if "its owner fails, loses its quorum, or stops last". In a static list, a graceful stop
@@ -147,6 +159,24 @@ impl Exceptions<'_> {
             })
         });
         joins.map(|(at, ..)| at..at + LEASE_TTL).collect()
+    }
+
+    /// "A member leaves or restarts while the owner has no confirmation". A node that gains a key through the removal of
+    /// a crashed member has none for `lease_ttl`. Returns that time, if the member restarts within it.
+    fn restarts_during_takeovers(&self, key: &KeyHistory) -> Vec<Period> {
+        let gains = self.owner_changes(key).into_iter().filter(|(.., has_gained)| *has_gained);
+        let takeovers = gains.filter(|&(gained_at, owner, _)| {
+            self.faults.iter().any(|(fault, crash)| {
+                let Fault::Crash { node, .. } = *fault else { return false };
+                let removes = |event: &Event| {
+                    matches!(event, Event::View { node: viewer, members, .. }
+                        if *viewer == owner && members.iter().all(|it| it.0 != node))
+                };
+                let removal = self.timeline.iter().find(|(at, event)| *at > crash.start && removes(event));
+                removal.is_some_and(|(at, _)| *at == gained_at) && crash.end < gained_at + LEASE_TTL
+            })
+        });
+        takeovers.map(|(at, ..)| at..at + LEASE_TTL).collect()
     }
 
     /// "The group is strong, and the owner can't confirm its membership." Returns the owner's outages
