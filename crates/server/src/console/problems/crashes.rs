@@ -22,9 +22,17 @@ struct CrashNotice {
     at: Instant,
     member: Arc<str>,
     /// What this node saw of the end. It has seen nothing of its own previous run.
-    seen: Option<(FindingKind, Arc<str>)>,
+    seen: Option<SeenEnd>,
     /// For each group without an origin, the values that this node has restored, or `None` if it keeps no copies.
     groups: BTreeMap<Arc<str>, Option<u64>>,
+}
+
+struct SeenEnd {
+    kind: FindingKind,
+    address: Arc<str>,
+    incarnation: u32,
+    /// Without its quorum, this node may have been the one that was cut off.
+    had_quorum: bool,
 }
 
 #[derive(Default)]
@@ -47,10 +55,10 @@ impl CrashWatch {
             groups.map(|group| (group.name().clone(), copy_stats(&group).map(|it| it.restored_values))).collect();
         let view = node.view();
         let old = self.view.replace(view.clone()).unwrap_or_else(|| view.clone());
-        let stays = |member: &Member| {
-            let now = view.members().position(&member.name).map(|index| view.members()[index].incarnation);
-            member.name == *node.name() || now == Some(member.incarnation)
-        };
+        let listed_run = |name: &str| view.members().position(name).map(|index| view.members()[index].incarnation);
+        self.correct_for_returns(listed_run);
+        let stays =
+            |member: &Member| member.name == *node.name() || listed_run(&member.name) == Some(member.incarnation);
         for member in old.members().iter().filter(|member| !stays(member)) {
             let kind = match departure_cause(node, member) {
                 Some(DepartureCause::Gone) => FindingKind::Crash,
@@ -60,17 +68,31 @@ impl CrashWatch {
             let owned = groups.iter().filter(|(group, _)| owned_keys(node, &old, member, group));
             let owned = owned.filter(|(group, _)| !was_empty(node, empty_groups, member, group));
             let groups = owned.map(|(name, restored)| (name.clone(), restored.map(|_| 0))).collect();
-            let seen = Some((kind, member.address.clone()));
+            let had_quorum = node.check_quorum().is_ok();
+            let seen =
+                Some(SeenEnd { kind, address: member.address.clone(), incarnation: member.incarnation, had_quorum });
             self.add(CrashNotice { at: Instant::now(), member: member.name.clone(), seen, groups });
         }
         let restored = groups.into_iter().filter_map(|(name, restored)| Some((name, restored?))).collect();
         self.count_restored(restored, node.name());
     }
 
+    /// Corrects the notices of processes that are listed again. Such a process has not crashed, although a firewall may
+    /// have refused connections to it. If this node had lost its quorum, the silence was most likely its own.
+    fn correct_for_returns(&mut self, listed_run: impl Fn(&str) -> Option<u32>) {
+        self.notices.retain_mut(|notice| match &mut notice.seen {
+            Some(seen) if listed_run(&notice.member) == Some(seen.incarnation) => {
+                seen.kind = FindingKind::Silence;
+                seen.had_quorum
+            }
+            _ => true,
+        });
+    }
+
     fn add(&mut self, notice: CrashNotice) {
         let member = Excerpt(&notice.member);
-        match notice.seen {
-            Some((FindingKind::Crash, _)) => tracing::warn!(%member, "a member has crashed"),
+        match notice.seen.as_ref().map(|seen| seen.kind) {
+            Some(FindingKind::Crash) => tracing::warn!(%member, "a member has crashed"),
             Some(_) => tracing::warn!(%member, "a member fell silent and was removed: it may be paused or cut off"),
             None => {}
         }
@@ -112,7 +134,7 @@ impl CrashWatch {
                 member: Some(notice.member.to_string()),
             };
             let end =
-                notice.seen.iter().map(move |(kind, address)| (topic(*kind, None), 1, Some(format!("at {address}"))));
+                notice.seen.iter().map(move |seen| (topic(seen.kind, None), 1, Some(format!("at {}", seen.address))));
             end.chain(notice.groups.iter().map(move |(group, restored)| {
                 let kind = if restored.is_some() { FindingKind::Restored } else { FindingKind::NotCopied };
                 (topic(kind, Some(group)), restored.unwrap_or(0), None)
@@ -139,6 +161,25 @@ fn owned_keys(node: &Node, old: &View, member: &Member, group: &str) -> bool {
 mod tests {
     use super::*;
 
+    fn crash_of(member: &str, had_quorum: bool) -> CrashNotice {
+        let seen = SeenEnd { kind: FindingKind::Crash, address: "host:1".into(), incarnation: 1, had_quorum };
+        CrashNotice { at: Instant::now(), member: member.into(), seen: Some(seen), groups: BTreeMap::new() }
+    }
+
+    #[test]
+    fn process_that_is_listed_again_has_not_crashed() {
+        let kinds = |had_quorum, listed_run| {
+            let mut watch = CrashWatch::default();
+            watch.add(crash_of("c", had_quorum));
+            watch.correct_for_returns(|_| listed_run);
+            watch.findings().map(|(topic, ..)| topic.kind).collect::<Vec<_>>()
+        };
+        assert_eq!(kinds(true, Some(1)), [FindingKind::Silence]);
+        assert_eq!(kinds(false, Some(1)), []);
+        assert_eq!(kinds(false, Some(2)), [FindingKind::Crash]);
+        assert_eq!(kinds(false, None), [FindingKind::Crash]);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn restored_values_count_for_the_latest_crash_until_its_notice_ends() {
         let mut watch = CrashWatch::default();
@@ -149,8 +190,7 @@ mod tests {
         };
         assert_eq!(count(&mut watch, 5), ["5 of a"]);
         tokio::time::advance(CRASH_NOTICE_TIME / 2).await;
-        let seen = Some((FindingKind::Crash, "c:1".into()));
-        watch.add(CrashNotice { at: Instant::now(), member: "c".into(), seen, groups: BTreeMap::new() });
+        watch.add(crash_of("c", true));
         assert_eq!(count(&mut watch, 12), ["5 of a", "7 of c"]);
         tokio::time::advance(CRASH_NOTICE_TIME / 2).await;
         assert_eq!(count(&mut watch, 12), ["7 of c"]);
