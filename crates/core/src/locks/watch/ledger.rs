@@ -29,7 +29,8 @@ pub(super) struct RunLedger {
     me: NodeRun,
     members: Members,
     runs: BTreeMap<NodeRun, RunRecord>,
-    started_at: Moment,
+    /// Since when this node would have learned of every run: its start, or the end of a cut that began soon after.
+    watching_since: Moment,
     /// When the locks of any runs that the ledger lacks have expired, if that was declared or a peer has told it.
     complete_at: Moment,
     /// The registry's lease, for which a removed run may go on granting locks. Zero without a registry.
@@ -127,7 +128,7 @@ impl RunLedger {
             me,
             members,
             runs,
-            started_at: now,
+            watching_since: now,
             complete_at: Moment::NEVER,
             lease: Duration::ZERO,
             cut_off_since: None,
@@ -141,7 +142,7 @@ impl RunLedger {
 
     /// Returns for how long locks of a run that the ledger lacks may still be held.
     pub(super) fn incomplete_for(&self, now: Moment) -> Duration {
-        self.complete_at.min(self.started_at + self.retention()).since(now)
+        self.complete_at.min(self.watching_since + self.retention()).since(now)
     }
 
     pub(super) fn complete_by(&mut self, time: Moment) {
@@ -155,6 +156,10 @@ impl RunLedger {
     /// Brings the ledger up to date with this node's view.
     pub(super) fn update(&mut self, members: &Members, lease: Duration, has_quorum: bool, now: Moment) {
         (self.members, self.lease) = (members.clone(), lease);
+        // A node that starts while it is cut off lists none of the runs that serve, however long it waits.
+        if self.cut_off_since.is_some_and(|since| !self.incomplete_for(since).is_zero()) {
+            self.watching_since = now;
+        }
         self.cut_off_since = if has_quorum { None } else { self.cut_off_since.or(Some(now)) };
         for member in members.iter() {
             if member.incarnation != 0 {
@@ -344,5 +349,24 @@ impl RunRecord {
     /// For the record of a member whose incarnation is unknown, returns whether it may yet answer in time.
     fn is_awaited(&self, now: Moment) -> bool {
         self.is_listed && now < self.added_at + FIRST_ANSWER_TIME
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ledger_of_a_node_that_starts_cut_off_is_complete_only_a_minute_after_it_has_a_quorum() {
+        let at = |seconds| Moment::default() + Duration::from_secs(seconds);
+        let mut ledger = RunLedger::new(("a".into(), 1), at(0));
+        let mut is_complete = |has_quorum, seconds| {
+            ledger.update(&Members::default(), Duration::ZERO, has_quorum, at(seconds));
+            ledger.incomplete_for(at(seconds)).is_zero()
+        };
+        assert!(!is_complete(false, 0) && !is_complete(false, 100));
+        assert!(!is_complete(true, 200) && !is_complete(true, 250));
+        assert!(is_complete(true, 270));
+        assert!(is_complete(false, 300) && is_complete(false, 400), "it remembers the runs that it has removed");
     }
 }
