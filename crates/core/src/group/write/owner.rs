@@ -109,11 +109,13 @@ impl WritePath {
             Some(committed) => committed,
             None => self.spawn_queued_write(write.clone(), admitted).await,
         };
-        // The sender of a refused delete concludes that the value it meant is gone, which must hold for the backup too.
-        let is_refused = committed.as_ref().is_err_and(|error| error.kind() == ErrorKind::VersionMismatch);
-        if is_refused && matches!(write.op, WriteOp::Delete) {
+        // A repeat of an invalidation concludes from this refusal that the backup has lost the older value too (T6).
+        let is_repeat = matches!(write.op, WriteOp::Delete) && write.condition == Condition::IfAbsent;
+        if is_repeat && committed.as_ref().is_err_and(|error| error.kind() == ErrorKind::VersionMismatch) {
             batch.add_unchanged((0, &write.key), self.begin_write(slot));
-            batch.finish_all(write.deadline).await?;
+            if let Err(unconfirmed) = batch.finish_all(write.deadline).await {
+                return self.count_write(Err(unconfirmed));
+            }
         }
         // The key is free while the write waits for its copy, so later writes need not wait.
         let version = batch.add_only(&write.key, begun, committed)?;
