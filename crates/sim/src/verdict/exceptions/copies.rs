@@ -3,12 +3,12 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use super::{
-    Exceptions, RECONNECT_TIME, breaks_links, cuts_registry,
+    Exceptions, RECONNECT_TIME, breaks_links, cuts_registry, fails_node,
     failures::{FILL_TIME, FailureKind, NodeFailure, comes_between},
     until_recovered,
 };
 use crate::{
-    check::{Allowances, OpKind, Period, overlap},
+    check::{Allowances, OpKind, Outcome, Period, overlap},
     plan::{Discovery, Fault, Scenario},
     workload::{KeyHistory, Usage},
     world::Event,
@@ -42,14 +42,17 @@ impl Exceptions<'_> {
         }
         // A node without the registry keeps its view, so it has no side of its own until it is listed again (K4). If it
         // gets a write confirmed then, the merge may prefer that to all that the other side has written.
-        let cuts_off = |fault| matches!(fault, Fault::RegistryCut { .. });
-        for (fault, period) in self.faults.iter().filter(|(fault, _)| cuts_off(*fault)) {
+        for (fault, period) in &self.faults {
+            let Fault::RegistryCut { node: cut_off } = *fault else { continue };
             let changes_members = |other: Fault| cuts_registry(other) || other.restarted_node().is_some();
             let mut others = self.periods_of(|other| other != *fault && changes_members(other));
             if !others.any(|other| overlap(&until_recovered(&other), &until_recovered(period))) {
-                let is_written =
-                    |late: Period| key.operations.iter().any(|it| it.op != OpKind::Get && overlap(&it.period(), &late));
-                let has_missed_claim = self.periods_of(breaks_links).any(|it| overlap(&it, period));
+                let is_written = |late: Period| {
+                    let mut writes = key.operations.iter().filter(|it| it.op != OpKind::Get);
+                    writes.any(|it| it.outcome != Outcome::Failed && overlap(&it.period(), &late))
+                };
+                let hits_link = |other| breaks_links(other) && fails_node(other, cut_off);
+                let has_missed_claim = self.periods_of(hits_link).any(|it| overlap(&it, period));
                 let splits = allowances.splits.iter_mut().filter(|split| period.contains(&split.start));
                 let splits = splits.filter(|split| !(has_missed_claim && is_written(period.end..split.end)));
                 splits.for_each(|split| split.start = period.end.min(split.end));

@@ -60,8 +60,16 @@ impl Exceptions<'_> {
     /// Returns whether a key's versions must rise. A version can fall "without a quorum, or if that node's clock steps
     /// ahead by a second or two at the same moment".
     pub(in crate::verdict) fn orders_versions(&self) -> bool {
-        let is_small_step = |fault| matches!(fault, Fault::Skew { ms, .. } if (500..=2_000).contains(&ms.abs()));
-        self.world.plan.min_members > 1 && self.periods_of(is_small_step).next().is_none()
+        let steps_as_it_fails = |(fault, skew): &(Fault, Period)| {
+            let Fault::Skew { node, ms } = *fault else { return false };
+            // A clock that is behind steps ahead when it is corrected.
+            let at = if ms > 0 { skew.start } else { skew.end };
+            let near = at.saturating_sub(QUORUM_TTL)..at + QUORUM_TTL;
+            let mut failures = self.failures().into_iter();
+            (500..=2_000).contains(&ms.abs())
+                && failures.any(|it| it.nodes.contains(&node) && overlap(&it.period, &near))
+        };
+        self.world.plan.min_members > 1 && !self.faults.iter().any(steps_as_it_fails)
     }
 
     /// A value "never expires early, but each move lengthens its TTL by the time that it spends in transit."
