@@ -8,8 +8,8 @@ use std::time::Duration;
 use self::exceptions::Exceptions;
 use crate::{
     check::{
-        Allowances, OpKind, Operation, Outcome, Version, Violation, counters, exclusion, expiry, freshness,
-        linearizability, loads, overlap, versions,
+        OpKind, Operation, Outcome, Version, Violation, counters, exclusion, expiry, freshness, linearizability, loads,
+        overlap, versions,
     },
     plan::Backing,
     values::parse_id,
@@ -45,7 +45,7 @@ pub(crate) fn check(world: &World, history: &History) -> Result<(), Failure> {
             .map_err(|it| Failure::of_key("reporting", key, &key.operations, &it))?;
     }
     for key in history.iter().filter(|key| key.usage == Usage::Row) {
-        let result = check_open_invalidations(world, key, &exceptions.allowances(key));
+        let result = check_open_invalidations(world, key, &exceptions);
         result.map_err(|it| Failure::of_key("invalidation", key, &key.operations, &it))?;
     }
     Ok(())
@@ -89,18 +89,19 @@ fn check_key(world: &World, history: &KeyHistory, exceptions: &Exceptions<'_>) -
 
 /// Returns the first read of a row that an invalidation of unknown outcome should have removed by then. The node that
 /// accepted the invalidation repeats it, so it counts as acknowledged soon after the last fault unless that node fails.
-fn check_open_invalidations(world: &World, history: &KeyHistory, allowances: &Allowances) -> Result<(), Violation> {
+fn check_open_invalidations(world: &World, history: &KeyHistory, exceptions: &Exceptions<'_>) -> Result<(), Violation> {
     let mut operations = history.operations.clone();
     for &index in &history.open_invalidations {
         let change = &mut operations[index];
         if let OpKind::Put(id) = change.op
             && !world.has_lost_backlog(&change.node, change.began)
+            && !exceptions.may_miss_value(history, change)
         {
             change.ended = change.ended.max(world.plan.transfers_end()) + INVALIDATION_TIME_MAX;
             change.outcome = Outcome::Acknowledged(Some(id.into()));
         }
     }
-    freshness::check(&operations, allowances)
+    freshness::check(&operations, &exceptions.allowances(history))
 }
 
 /// Returns the first request that failed outside an outage.
