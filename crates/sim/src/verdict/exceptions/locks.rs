@@ -5,8 +5,9 @@ use std::{collections::BTreeSet, time::Duration};
 use larder_core::lock::LOCK_TTL_MAX;
 
 use super::{
-    DISTRUST_TIME, Exceptions, QUORUM_TTL, RECONNECT_TIME, RETRY_TIME, breaks_links, fails_node,
+    DISTRUST_TIME, Exceptions, QUORUM_TTL, RECONNECT_TIME, RETRY_TIME, fails_node,
     failures::{FailureKind, NodeFailure, comes_between, outlasts_lease},
+    silences,
 };
 use crate::{
     check::{Operation, Outcome, Period, overlap},
@@ -184,8 +185,4 @@ impl Exceptions<'_> {
 fn first_grant(key: &KeyHistory) -> Duration {
     let is_granted = |it: &&Operation| matches!(it.outcome, Outcome::Granted(_));
     key.operations.iter().find(is_granted).map_or(Duration::MAX, |it| it.ended)
-}
-
-fn silences(fault: Fault) -> bool {
-    breaks_links(fault) || matches!(fault, Fault::Crash { moves: true, .. })
 }

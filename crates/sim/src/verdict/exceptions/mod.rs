@@ -169,6 +169,11 @@ fn breaks_links(fault: Fault) -> bool {
     matches!(fault, Delay { .. } | Loss { .. } | Cut { .. } | Split { .. } | Pause { .. })
 }
 
+/// Returns whether a fault leaves messages unanswered, without refusing the connection.
+fn silences(fault: Fault) -> bool {
+    breaks_links(fault) || matches!(fault, Fault::Crash { moves: true, .. })
+}
+
 /// Returns whether a fault stops `node` or breaks one of its links.
 fn fails_node(fault: Fault, node: usize) -> bool {
     match fault {

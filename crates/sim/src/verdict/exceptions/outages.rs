@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{
     Exceptions, GUARD_TIME, HANDOFF_WINDOW, MERGE_TIME, QUORUM_TTL, RECONNECT_TIME, RETRY_TIME, breaks_links,
-    copies::RETURN_WAIT, cuts_registry, fails_node, until_recovered,
+    copies::RETURN_WAIT, cuts_registry, fails_node, silences, until_recovered,
 };
 use crate::{
     check::{OpKind, Operation, Outcome, Period, overlap},
@@ -137,8 +137,7 @@ impl Exceptions<'_> {
     fn first_confirmations(&self, request: &Operation) -> Vec<Period> {
         let is_requester = |fault| matches!(fault, Fault::Join { node } if request.node == format!("n{node}"));
         let starts = self.periods_of(is_requester).map(|join| join.start..join.start + QUORUM_TTL);
-        let is_silent = |fault| breaks_links(fault) || matches!(fault, Fault::Crash { moves: true, .. });
-        let has_silent_member = |start: &Period| self.periods_of(is_silent).any(|silence| overlap(&silence, start));
+        let has_silent_member = |start: &Period| self.periods_of(silences).any(|silence| overlap(&silence, start));
         starts.filter(|start| self.world.plan.min_members > 1 && has_silent_member(start)).collect()
     }
 
@@ -229,8 +228,7 @@ impl Exceptions<'_> {
         if !key.group.has_copies || key.usage == Usage::Lock || request.op == OpKind::Get {
             return Vec::new();
         }
-        let is_silent = |fault| breaks_links(fault) || matches!(fault, Fault::Crash { moves: true, .. });
-        let silences = self.faults.iter().filter(|(fault, _)| is_silent(*fault));
+        let faults = self.faults.iter().filter(|(fault, _)| silences(*fault));
         let has_no_next_member = |fault, silence: &Period| {
             let mut others = self.faults.iter().filter(|(other, _)| *other != fault && is_failure(*other));
             let is_pair = |pair: &Period| pair.start + 2 * TICK < silence.start && overlap(pair, silence);
@@ -238,7 +236,7 @@ impl Exceptions<'_> {
                 || self.fewer_members_than(3).iter().any(is_pair)
                 || others.any(|(other, during)| overlap(&self.until_settled(*other, during), silence))
         };
-        let silences = silences.map(|(fault, period)| (*fault, until_recovered(period)));
+        let silences = faults.map(|(fault, period)| (*fault, until_recovered(period)));
         silences.filter(|(fault, silence)| has_no_next_member(*fault, silence)).map(|(_, silence)| silence).collect()
     }
 }

@@ -77,7 +77,11 @@ impl Exceptions<'_> {
     pub(in crate::verdict) fn may_miss_value(&self, key: &KeyHistory, invalidation: &Operation) -> bool {
         let stands_still = |(fault, skew): &(Fault, Period)| {
             let Fault::Skew { ms: ms @ 1.., .. } = *fault else { return false };
-            (skew.end - 2 * TICK..skew.end + Duration::from_millis(ms as u64)).contains(&invalidation.began)
+            let standstill = skew.end - 2 * TICK..skew.end + Duration::from_millis(ms as u64);
+            let just_before = invalidation.began.saturating_sub(HOT_LEASE)..invalidation.began;
+            // A row is stored by the fill that holds its ticket.
+            let is_stored = |it: &Operation| it.op == OpKind::Hold && overlap(&it.period(), &just_before);
+            standstill.contains(&invalidation.began) && key.operations.iter().any(is_stored)
         };
         key.group.backing == Backing::None && self.faults.iter().any(stands_still)
     }
