@@ -78,7 +78,7 @@ To measure
 
 Before a release
   release-check  [COMMAND…]: run all long checks, or the named ones, unless they have passed at this commit
-  upgrade   restart clusters of older builds, or of LARDER_OLD_BINARY, node by node into this one
+  upgrade   restart clusters of the previous release, or of LARDER_OLD_BINARY, node by node into this one
   package   [--contents]: package the crates and build programs from them, or only check the archives
   dist      [--binary FILE]: make the archive, the Debian package and their checksums in target/dist
   deploy    [debian|chart|sizing]: test the Debian package, the Helm chart and the manual's formulas for memory

@@ -1,4 +1,4 @@
-//! `upgrade`: a rolling upgrade from each supported version, with real binaries. `rollouts`: ordinary deploys.
+//! `upgrade`: a rolling upgrade from the previous release, with real binaries. `rollouts`: ordinary deploys.
 
 use std::{env, fs, path::PathBuf, process::Command};
 
@@ -9,10 +9,10 @@ use crate::{
     workspace,
 };
 
-/// The commits whose nodes can share a cluster with current ones.
-const OLD_COMMITS: [&str; 5] = ["9b86166b", "02def45", "7f0db8ae", "01d9d29a", "ed62ee17"];
+/// The only commit whose nodes can share a cluster with current ones.
+const PREVIOUS_RELEASE: &str = "ed62ee17";
 
-/// Names a `larder` binary to upgrade from, instead of building [`OLD_COMMITS`].
+/// Names a `larder` binary to upgrade from, instead of building [`PREVIOUS_RELEASE`].
 const OLD_BINARY_ENV: &str = "LARDER_OLD_BINARY";
 
 pub(crate) fn upgrade() -> TaskResult {
@@ -21,7 +21,7 @@ pub(crate) fn upgrade() -> TaskResult {
         Some(path) => upgrade_from(
             fs::canonicalize(&path).map_err(|error| format!("{OLD_BINARY_ENV} names {}: {error}.", path.display()))?,
         ),
-        None => OLD_COMMITS.into_iter().try_for_each(|commit| upgrade_from(build_old_binary(commit)?)),
+        None => upgrade_from(build_old_binary(PREVIOUS_RELEASE)?),
     }
 }
 

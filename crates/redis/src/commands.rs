@@ -107,42 +107,44 @@ pub(crate) static COMMANDS: &[Command] = &[
     on_session("renamenx", Exactly(2), SessionCommand::RenameNx),
     on_session("memory", AtLeast(1), SessionCommand::Memory),
     Command { name: MEMORY_USAGE.name, arity: AtLeast(1), kind: Kind::Key(MEMORY_USAGE) },
-    recent("hrandfield", AtLeast(1), One, Part, hashes::hrandfield),
-    recent("sadd", AtLeast(2), One, Write, sets::sadd),
-    recent("srem", AtLeast(2), One, Write, sets::srem),
-    recent("spop", AtLeast(1), One, Both, sets::spop),
-    recent("smembers", Exactly(1), One, Read, sets::smembers),
-    recent("sismember", Exactly(2), One, Part, sets::sismember),
-    recent("smismember", AtLeast(2), One, Part, sets::smismember),
-    recent("scard", Exactly(1), One, Part, sets::scard),
-    recent("srandmember", AtLeast(1), One, Part, sets::srandmember),
-    recent("sscan", AtLeast(2), One, Read, sets::sscan),
-    recent("sunion", AtLeast(1), Sets(SetOperation::Union), Read, sets::smembers),
-    recent("sinter", AtLeast(1), Sets(SetOperation::Intersection), Read, sets::smembers),
-    recent("sdiff", AtLeast(1), Sets(SetOperation::Difference), Read, sets::smembers),
-    recent("zadd", AtLeast(3), One, Both, zsets::zadd),
-    recent("zincrby", Exactly(3), One, Both, zsets::zincrby),
-    recent("zrem", AtLeast(2), One, Write, zsets::zrem),
-    recent("zscore", Exactly(2), One, Part, zsets::zscore),
-    recent("zmscore", AtLeast(2), One, Part, zsets::zmscore),
-    recent("zcard", Exactly(1), One, Part, zsets::zcard),
-    recent("zcount", Exactly(3), One, Part, |key, args| zsets::zcount(key, args, Score)),
-    recent("zlexcount", Exactly(3), One, Part, |key, args| zsets::zcount(key, args, Lex)),
-    recent("zrank", Exactly(2), One, Part, |key, args| zsets::zrank(key, args, false)),
-    recent("zrevrank", Exactly(2), One, Part, |key, args| zsets::zrank(key, args, true)),
-    recent("zrange", AtLeast(3), One, Part, |key, args| zsets::zrange(key, args, None)),
-    recent("zrevrange", AtLeast(3), One, Part, |key, args| zsets::zrange(key, args, Some((Rank, true)))),
-    recent("zrangebyscore", AtLeast(3), One, Part, |key, args| zsets::zrange(key, args, Some((Score, false)))),
-    recent("zrevrangebyscore", AtLeast(3), One, Part, |key, args| zsets::zrange(key, args, Some((Score, true)))),
-    recent("zrangebylex", AtLeast(3), One, Part, |key, args| zsets::zrange(key, args, Some((Lex, false)))),
-    recent("zrevrangebylex", AtLeast(3), One, Part, |key, args| zsets::zrange(key, args, Some((Lex, true)))),
-    recent("zremrangebyrank", Exactly(3), One, Write, |key, args| zsets::zremrange(key, args, Rank)),
-    recent("zremrangebyscore", Exactly(3), One, Write, |key, args| zsets::zremrange(key, args, Score)),
-    recent("zremrangebylex", Exactly(3), One, Write, |key, args| zsets::zremrange(key, args, Lex)),
-    recent("zpopmin", AtLeast(1), One, Both, |key, args| zsets::zpop(key, args, false)),
-    recent("zpopmax", AtLeast(1), One, Both, |key, args| zsets::zpop(key, args, true)),
-    recent("zrandmember", AtLeast(1), One, Part, zsets::zrandmember),
-    recent("zscan", AtLeast(2), One, Read, zsets::zscan),
+    on_keys("hrandfield", AtLeast(1), One, Part, Refuse, hashes::hrandfield),
+    on_keys("sadd", AtLeast(2), One, Write, Refuse, sets::sadd),
+    on_keys("srem", AtLeast(2), One, Write, Refuse, sets::srem),
+    on_keys("spop", AtLeast(1), One, Both, Refuse, sets::spop),
+    on_keys("smembers", Exactly(1), One, Read, Refuse, sets::smembers),
+    on_keys("sismember", Exactly(2), One, Part, Refuse, sets::sismember),
+    on_keys("smismember", AtLeast(2), One, Part, Refuse, sets::smismember),
+    on_keys("scard", Exactly(1), One, Part, Refuse, sets::scard),
+    on_keys("srandmember", AtLeast(1), One, Part, Refuse, sets::srandmember),
+    on_keys("sscan", AtLeast(2), One, Read, Refuse, sets::sscan),
+    on_keys("sunion", AtLeast(1), Sets(SetOperation::Union), Read, Refuse, sets::smembers),
+    on_keys("sinter", AtLeast(1), Sets(SetOperation::Intersection), Read, Refuse, sets::smembers),
+    on_keys("sdiff", AtLeast(1), Sets(SetOperation::Difference), Read, Refuse, sets::smembers),
+    on_keys("zadd", AtLeast(3), One, Both, Refuse, zsets::zadd),
+    on_keys("zincrby", Exactly(3), One, Both, Refuse, zsets::zincrby),
+    on_keys("zrem", AtLeast(2), One, Write, Refuse, zsets::zrem),
+    on_keys("zscore", Exactly(2), One, Part, Refuse, zsets::zscore),
+    on_keys("zmscore", AtLeast(2), One, Part, Refuse, zsets::zmscore),
+    on_keys("zcard", Exactly(1), One, Part, Refuse, zsets::zcard),
+    on_keys("zcount", Exactly(3), One, Part, Refuse, |key, args| zsets::zcount(key, args, Score)),
+    on_keys("zlexcount", Exactly(3), One, Part, Refuse, |key, args| zsets::zcount(key, args, Lex)),
+    on_keys("zrank", Exactly(2), One, Part, Refuse, |key, args| zsets::zrank(key, args, false)),
+    on_keys("zrevrank", Exactly(2), One, Part, Refuse, |key, args| zsets::zrank(key, args, true)),
+    on_keys("zrange", AtLeast(3), One, Part, Refuse, |key, args| zsets::zrange(key, args, None)),
+    on_keys("zrevrange", AtLeast(3), One, Part, Refuse, |key, args| zsets::zrange(key, args, Some((Rank, true)))),
+    on_keys("zrangebyscore", AtLeast(3), One, Part, Refuse, |key, args| zsets::zrange(key, args, Some((Score, false)))),
+    on_keys("zrevrangebyscore", AtLeast(3), One, Part, Refuse, |key, args| {
+        zsets::zrange(key, args, Some((Score, true)))
+    }),
+    on_keys("zrangebylex", AtLeast(3), One, Part, Refuse, |key, args| zsets::zrange(key, args, Some((Lex, false)))),
+    on_keys("zrevrangebylex", AtLeast(3), One, Part, Refuse, |key, args| zsets::zrange(key, args, Some((Lex, true)))),
+    on_keys("zremrangebyrank", Exactly(3), One, Write, Refuse, |key, args| zsets::zremrange(key, args, Rank)),
+    on_keys("zremrangebyscore", Exactly(3), One, Write, Refuse, |key, args| zsets::zremrange(key, args, Score)),
+    on_keys("zremrangebylex", Exactly(3), One, Write, Refuse, |key, args| zsets::zremrange(key, args, Lex)),
+    on_keys("zpopmin", AtLeast(1), One, Both, Refuse, |key, args| zsets::zpop(key, args, false)),
+    on_keys("zpopmax", AtLeast(1), One, Both, Refuse, |key, args| zsets::zpop(key, args, true)),
+    on_keys("zrandmember", AtLeast(1), One, Part, Refuse, zsets::zrandmember),
+    on_keys("zscan", AtLeast(2), One, Read, Refuse, zsets::zscan),
     joint("msetnx", AtLeast(2), JointCommand::MSetNx),
     joint("smove", Exactly(3), JointCommand::SMove),
     joint("sunionstore", AtLeast(2), JointCommand::StoreSet(SetOperation::Union)),
@@ -157,21 +159,15 @@ pub(crate) static COMMANDS: &[Command] = &[
 
 /// What `EVAL` and `EVALSHA` become once the session has found their source and key.
 pub(crate) static SCRIPT: KeyCommand =
-    KeyCommand { name: "eval", keys: One, access: Both, with_origin: Refuse, is_recent: false, apply: script::eval };
+    KeyCommand { name: "eval", keys: One, access: Both, with_origin: Refuse, apply: script::eval };
 
 /// The same in a group with one owner, where a script may turn out to need further keys.
 pub(crate) static OPEN_SCRIPT: KeyCommand =
     KeyCommand { name: "eval|open", apply: script::eval_or_ask_for_keys, ..SCRIPT };
 
 /// What `MEMORY USAGE` becomes, because its key is its second argument.
-pub(crate) const MEMORY_USAGE: KeyCommand = KeyCommand {
-    name: "memory|usage",
-    keys: One,
-    access: Part,
-    with_origin: Load,
-    is_recent: true,
-    apply: key::memory_usage,
-};
+pub(crate) const MEMORY_USAGE: KeyCommand =
+    KeyCommand { name: "memory|usage", keys: One, access: Part, with_origin: Load, apply: key::memory_usage };
 
 pub(crate) struct Command {
     pub(crate) name: &'static str,
@@ -195,8 +191,6 @@ pub(crate) struct KeyCommand {
     pub(crate) keys: Keys,
     pub(crate) access: Access,
     pub(crate) with_origin: WithOrigin,
-    /// Whether a release that has only the editor's first name lacks the command.
-    pub(crate) is_recent: bool,
     /// Runs the command's step for one key.
     pub(crate) apply: Apply,
 }
@@ -347,15 +341,7 @@ const fn on_keys(
     with_origin: WithOrigin,
     apply: Apply,
 ) -> Command {
-    Command { name, arity, kind: Kind::Key(KeyCommand { name, keys, access, with_origin, is_recent: false, apply }) }
-}
-
-const fn recent(name: &'static str, arity: Arity, keys: Keys, access: Access, apply: Apply) -> Command {
-    Command {
-        name,
-        arity,
-        kind: Kind::Key(KeyCommand { name, keys, access, with_origin: Refuse, is_recent: true, apply }),
-    }
+    Command { name, arity, kind: Kind::Key(KeyCommand { name, keys, access, with_origin, apply }) }
 }
 
 const fn on_session(name: &'static str, arity: Arity, command: SessionCommand) -> Command {

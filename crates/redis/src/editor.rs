@@ -29,8 +29,6 @@ use crate::{
     wire::{Args, Output, Parser, Protocol, Reply, Result, encode_request, integer},
 };
 
-/// The editor's first name. Releases that know only this one have no sets and no scopes, but run all else themselves.
-pub(crate) const FIRST_NAME: &str = "redis";
 pub(crate) const NAME: &str = "redis-2";
 
 const READ: u8 = b'r';
@@ -49,12 +47,11 @@ pub(crate) const ANY_VERSION: &[u8] = b"*";
 /// The requester's side.
 pub(crate) struct Edit {
     steps: Vec<u8>,
-    pub(crate) editor: &'static str,
 }
 
 impl Edit {
     pub(crate) fn new(protocol: Protocol, wall_ms: i64) -> Self {
-        Self { editor: FIRST_NAME, ..Self::with_header(&[], protocol, wall_ms, &[]) }
+        Self::with_header(&[], protocol, wall_ms, &[])
     }
 
     /// Returns the steps so far.
@@ -75,7 +72,7 @@ impl Edit {
         let mut steps = Vec::with_capacity(128);
         steps.extend_from_slice(scope);
         encode_request(&mut steps, &[&[protocol as u8], itoa::Buffer::new().format(wall_ms).as_bytes()], rest);
-        Self { steps, editor: NAME }
+        Self { steps }
     }
 
     pub(crate) fn push(&mut self, head: Args<'_>, tail: Args<'_>) -> std::result::Result<(), Error> {
@@ -88,12 +85,12 @@ impl Edit {
 
     pub(crate) async fn send(self, group: &Group, key: &[u8]) -> std::result::Result<EditReplies, Error> {
         let (key, timeout) = (Key::copy_from(key)?, group.default_timeout());
-        Ok(EditReplies(group.edit(&key, self.editor, self.steps.into(), timeout).await?))
+        Ok(EditReplies(group.edit(&key, NAME, self.steps.into(), timeout).await?))
     }
 
     /// Returns `None` if this node has to get the value and run the commands itself.
     pub(crate) async fn read(self, group: &Group, key: &[u8]) -> Option<EditReplies> {
-        read_at_owner(group, Key::copy_from(key).ok()?, self.editor, self.steps.into()).await.map(EditReplies)
+        read_at_owner(group, Key::copy_from(key).ok()?, NAME, self.steps.into()).await.map(EditReplies)
     }
 }
 

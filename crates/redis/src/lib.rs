@@ -23,6 +23,7 @@ mod database;
 mod editor;
 mod glob;
 mod key;
+mod previous_release;
 mod script;
 mod server;
 mod session;

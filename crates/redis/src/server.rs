@@ -117,7 +117,7 @@ impl RedisServer {
     pub fn new(node: Node, config: RedisConfig) -> Self {
         let scripts = Arc::new(Scripts::default());
         let context = Arc::new(KeyContext::default());
-        for name in [editor::FIRST_NAME, editor::NAME] {
+        for name in [crate::previous_release::EDITOR_NAME, editor::NAME] {
             add_scoped_editor(
                 &node,
                 Arc::new(CommandEditor { name, context: context.clone(), databases: Databases::new(&config) }),

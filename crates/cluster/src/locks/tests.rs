@@ -383,6 +383,10 @@ mod by_consul {
             Self { client, session: session["ID"].as_str().unwrap().to_owned() }
         }
 
+        async fn end_session(&self) {
+            self.client.put(&format!("/v1/session/destroy/{}", self.session), None).await.unwrap();
+        }
+
         async fn try_lock(&self) -> bool {
             let key = "larder/locks/nightly%2Djob";
             let lock = json!([{ "KV": { "Verb": "lock", "Key": key, "Value": "", "Session": self.session } }]);
@@ -391,16 +395,12 @@ mod by_consul {
     }
 
     async fn assert_mutual_exclusion_with_legacy_node(url: &str) {
-        let service = || ConsulLocks::new(ConsulConfig::new(url), Duration::from_secs(1), BootClock, 1).unwrap();
-        let (service, locks) = (service(), Locks::new(service(), BootClock));
+        let service = ConsulLocks::new(ConsulConfig::new(url), Duration::from_secs(1), BootClock, 1).unwrap();
+        let locks = Locks::new(service, BootClock);
         let legacy = LegacyNode::connect(url).await;
         assert!(legacy.try_lock().await);
         assert!(locks.lock("nightly-job").ttl(TTL).wait(Duration::ZERO).try_acquire().await.unwrap().is_none());
-        // A client may present a token from a legacy node to a current node.
-        let (name, token) = (LockName::new("nightly-job").unwrap(), LockToken::new(legacy.session.clone()).unwrap());
-        assert!(service.renew(&name, &token).await.unwrap().is_some());
-        assert!(service.release(&name, &token).await.unwrap());
-        assert!(service.renew(&name, &token).await.unwrap().is_none());
+        legacy.end_session().await;
 
         let guard = acquire_with_retry(&locks, "nightly-job").await;
         let legacy = LegacyNode::connect(url).await;

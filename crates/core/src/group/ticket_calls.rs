@@ -69,7 +69,7 @@ impl TicketCalls {
             }
         }
         reply.map_err(|error| match error {
-            // The arguments were checked here. So the owner runs an older version, or its group has an origin.
+            // The arguments were checked here. So the owner's group has an origin.
             error if error.is_unknown_group() => self.admission.missing_at_owner_error(slot, key),
             PeerError::Remote(error) if error.is_invalid() => Error::new(
                 ErrorKind::OwnerUnreachable,

@@ -66,9 +66,8 @@ pub struct CopyUpdate {
     pub seen_clock: u64,
     /// How many slots the last receipt has named as refused.
     pub refused_count: u32,
-    /// The slots that the owner has given up since the last receipt. Their next owner may keep no copies.
-    pub ended: SlotSet,
-    /// Like `ended`, but the backup keeps their values until it hears of a later copy.
+    /// The slots that the owner has given up since the last receipt. The backup keeps their values until it hears of a
+    /// later copy.
     pub frozen: SlotSet,
     /// Whether the copy may still lack values.
     pub is_partial: bool,
@@ -166,10 +165,6 @@ pub struct CopyReceipt {
     pub is_trusted: bool,
     /// Rises whenever the backup has had no room for a value.
     pub gap_count: u64,
-    /// Whether the backup can stage, continue and freeze a copy, which older releases can't.
-    pub can_move: bool,
-    /// Whether the backup knows [`CopyPage::patches`].
-    pub can_patch: bool,
     /// Whether the backup has no room for more, in a group that rejects writes when it is full.
     pub is_full: bool,
     /// In the reply to an announcement, how many nodes record the responder's own labels before it relies on them.
@@ -246,8 +241,6 @@ pub struct FoundCopies {
     pub announced: Vec<AnnouncedLabel>,
     /// For how long it has been a witness, if it is one (K3).
     pub witness_for: Option<Duration>,
-    /// See [`CopyReceipt::can_move`].
-    pub can_move: bool,
 }
 
 /// The reply to a [`BackupOp`].

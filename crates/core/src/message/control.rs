@@ -132,8 +132,8 @@ pub enum ControlCall {
         group: Arc<str>,
         /// Marks that were raised, with their timestamps. At most [`MARKS_MAX`].
         marks: Vec<(Mark, HybridTime)>,
-        /// The tag number at which the reply starts. A node that knows no fingerprints sends none.
-        page: Option<u16>,
+        /// The tag number at which the reply starts.
+        page: u16,
     },
     /// An operation on a fill ticket, sent to the key's owner (F1).
     Ticket(TicketCall),
@@ -236,10 +236,7 @@ pub enum ControlReply {
         reading: HybridTime,
     },
     /// The reply to [`ControlCall::Raise`].
-    Raised {
-        /// The highest mark that was already at or above the requested timestamp and so did not change, or zero.
-        known: HybridTime,
-    },
+    Raised,
     /// The result of a lock operation.
     Lock(LockReply),
     /// The reply to [`ControlCall::Marks`].

@@ -234,9 +234,10 @@ impl PeerService for NodePeerService {
                 // Take a fresh timestamp. Copies of peers' values are stamped with the wall clock, which may be ahead
                 // of every version that this node has issued or seen.
                 ControlCall::Clock => ControlReply::Clock { reading: node.0.cluster.next_version().reading() },
-                ControlCall::Raise { group, marks, to } => ControlReply::Raised {
-                    known: node.group_for_peer(&group)?.marks().confirm_invalidation(&marks, to)?,
-                },
+                ControlCall::Raise { group, marks, to } => {
+                    node.group_for_peer(&group)?.marks().confirm_invalidation(&marks, to)?;
+                    ControlReply::Raised
+                }
                 ControlCall::Marks { group, marks, page } => {
                     // The sender may not be a member yet. Note it before replying, so that any later invalidation waits
                     // for it to join.

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::Node;
 use crate::{
     View,
-    message::{ControlCall, ControlReply, PeerError},
+    message::{ControlCall, ControlReply},
     transfer::copy_watch::CopyDemand,
 };
 
@@ -82,8 +82,6 @@ impl<'a> StoppingNode<'a> {
             Ok(ControlReply::Stopping { is_stopping: true, .. }) => PeerPlan::Stops,
             Ok(ControlReply::Stopping { is_warming_up: true, .. }) => PeerPlan::WarmsUp,
             Ok(ControlReply::Stopping { .. }) => PeerPlan::Stays,
-            // An older build does not know the question, and announces its drain at once.
-            Err(PeerError::Remote(error)) if error.is_invalid() => PeerPlan::Stays,
             Ok(_) | Err(_) => return None,
         };
         self.0.note_stopping(peer.clone(), plan == PeerPlan::Stops);

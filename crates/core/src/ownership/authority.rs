@@ -184,8 +184,7 @@ impl Authority {
 
     /// Saves a proof for `slots` in case a view took them away while their proven release was in transit. `until` is
     /// the expiry of the proof that this node had at `asked_at`, when it still owned them. Without it, the next owner
-    /// would reject their entries and locks once the proof that came with the release has expired. A release from an
-    /// older build comes with none.
+    /// would reject their entries and locks once the proof that came with the release has expired.
     ///
     /// This includes slots that are still held, because a view change on another thread may have saved its proofs just
     /// before the release arrived.

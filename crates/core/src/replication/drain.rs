@@ -82,7 +82,7 @@ impl Replication {
         let request = RecordsOp::AwaitRecovery { successors: Some(successors) };
         match self.cluster.send_records_op(&peer, group, request, Instant::now() + REPLY_TIMEOUT).await {
             Ok(_) => false,
-            // The peer has no journal, or is of an older release that does not know the question.
+            // The peer has no journal.
             Err(PeerError::Remote(error)) => error.kind() != ErrorKind::Invalid,
             Err(_) => true,
         }

@@ -109,7 +109,7 @@ impl Replication {
             .await
         {
             Ok(ControlReply::Journals(ids)) => Some(ids),
-            // The peer is of an older build, or its journal stores no IDs.
+            // The peer's journal stores no IDs.
             Err(PeerError::Remote(error)) if error.is_invalid() => None,
             _ => return,
         };

@@ -82,7 +82,7 @@ pub(super) fn sample_calls() -> [ControlCall; 46] {
         ControlCall::Revoke { group: "users".into(), key: make_key(b"k\xff/") },
         ControlCall::Clock,
         ControlCall::Raise { group: "users".into(), marks: vec![Mark::All], to: sample_version().reading() },
-        ControlCall::Marks { group: "users".into(), marks: sample_marks(), page: Some(0) },
+        ControlCall::Marks { group: "users".into(), marks: sample_marks(), page: 7 },
         records_call(RecordsOp::Forget { slots: sample_slots() }),
         ControlCall::Replicas { view: u64::MAX, dropped: sample_slots() },
         ControlCall::Lock(LockCall::Acquire { name: sample_lock_name(), token: sample_token(), ttl, wait }),
@@ -108,7 +108,6 @@ pub(super) fn sample_calls() -> [ControlCall; 46] {
             number: 7,
             seen_clock: 8,
             refused_count: 9,
-            ended: sample_slots(),
             frozen: sample_slots(),
             is_partial: true,
             stays_outside_zone: true,
@@ -160,14 +159,12 @@ pub(super) fn sample_backup_reply(call: &ControlCall) -> ControlReply {
     ControlReply::Backup(match op {
         BackupOp::Begin { .. } | BackupOp::Announce(_) | BackupOp::Update(_) | BackupOp::Leave => {
             BackupReply::Receipt(CopyReceipt {
-                can_patch: true,
                 is_full: true,
                 min_members: 3,
                 refused: sample_slots(),
                 clock: 7,
                 is_trusted: true,
                 gap_count: 8,
-                can_move: true,
             })
         }
         BackupOp::Find { .. } => BackupReply::Found(FoundCopies {
@@ -185,7 +182,6 @@ pub(super) fn sample_backup_reply(call: &ControlCall) -> ControlReply {
             announced: sample_announcements(),
             witness_for: Some(Duration::from_secs(9)),
             pending: sample_slots(),
-            can_move: true,
         }),
         BackupOp::Fetch { .. } | BackupOp::Read { .. } => BackupReply::Page(sample_page(), Some(7)),
         BackupOp::Take { .. } => {

@@ -108,7 +108,7 @@ impl ControlCallRecorder {
                 ControlCall::Push { .. } | ControlCall::PushPiece { .. } => ControlReply::Pushed { wants_more: true },
                 ControlCall::Revoke { .. } => ControlReply::Revoked,
                 ControlCall::Clock => ControlReply::Clock { reading: sample_version().reading() },
-                ControlCall::Raise { .. } => ControlReply::Raised { known: HybridTime::default() },
+                ControlCall::Raise { .. } => ControlReply::Raised,
                 ControlCall::Marks { .. } => ControlReply::Marks { marks: Vec::new(), next_page: None },
                 ControlCall::Vouch { .. } => ControlReply::Vouched(Default::default()),
                 ControlCall::TakeOver { .. } => ControlReply::Consent(Default::default()),
@@ -187,7 +187,7 @@ pub async fn control_calls_arrive_unchanged(fixture: &impl TransportFixture) {
         marks: all.iter().map(|(mark, _)| *mark).collect(),
         to: sample_version().reading(),
     };
-    let marks = [Vec::new(), all].map(|marks| ControlCall::Marks { group: "users".into(), marks, page: None });
+    let marks = [Vec::new(), all].map(|marks| ControlCall::Marks { group: "users".into(), marks, page: 0 });
     for call in claims
         .chain(confirms)
         .chain(pushes)
@@ -388,7 +388,7 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         (&revoke, ControlReply::Revoked),
         (&clock, ControlReply::Clock { reading: sample_version().reading() }),
         (&clock, ControlReply::Clock { reading: HybridTime::default() }),
-        (&raise, ControlReply::Raised { known: sample_version().reading() }),
+        (&raise, ControlReply::Raised),
         (&marks, ControlReply::Marks { marks: Vec::new(), next_page: None }),
         (&marks, ControlReply::Marks { marks: sample_marks(), next_page: Some(9) }),
         (&records, ControlReply::Records(RecordsReply::Done)),

@@ -58,7 +58,6 @@ impl CopyWatch {
         let ask = |name: Arc<str>| async move {
             match self.cluster.call_peer(&name, ControlCall::BackupStatus, Instant::now() + CLAIM_WAIT).await {
                 Ok(ControlReply::BackupStatus(status)) => Some((name, status)),
-                // The peer is down or of an older build.
                 Ok(_) | Err(_) => None,
             }
         };

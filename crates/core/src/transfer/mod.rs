@@ -37,7 +37,7 @@ use crate::{
     cluster::Cluster,
     group::GroupRegistry,
     locks::LockOwner,
-    message::{ClaimResponse, PeerError},
+    message::ClaimResponse,
     ownership::{Authority, SlotGate, SlotOwnership},
     placement::SlotSet,
     replication::WriteBehind,
@@ -62,9 +62,4 @@ type ClaimAnswers = Vec<(SlotSet, ClaimResponse)>;
 fn slots_answered(answers: &ClaimAnswers, is_chosen: impl Fn(&ClaimResponse) -> bool) -> SlotSet {
     let chosen = answers.iter().filter(|(_, response)| is_chosen(response));
     chosen.fold(SlotSet::default(), |all, (slots, _)| all.union(slots))
-}
-
-/// Returns whether a peer has rejected a call as invalid, which is how a build answers a call that it does not know.
-fn is_from_older_build(error: &PeerError) -> bool {
-    matches!(error, PeerError::Remote(error) if error.is_invalid())
 }

@@ -3,9 +3,6 @@
 //! A node serves only while enough peers vouch for it (Q1), and takes a slot without a release only if enough peers
 //! consent (Q2). After a time without a quorum, the node first forfeits the slots that were taken meanwhile (Q3). These
 //! rules replace the check after a pause (A1), and leave reconciliation nothing to repair (W5).
-//!
-//! Older builds reject the requests to vouch and to consent. They count as agreeing, or the first upgraded node could
-//! not serve.
 
 use std::{collections::BTreeSet, future::ready, sync::Arc, time::Duration};
 
@@ -17,7 +14,7 @@ use futures_util::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::{Exclusions, NodeState, is_from_older_build, log_positions::LogPositions};
+use super::{Exclusions, NodeState, log_positions::LogPositions};
 use crate::{
     Error, ErrorKind, Moment,
     cluster::{LastVouch, NodeRun, QUORUM_TTL},
@@ -155,7 +152,6 @@ impl Quorum {
             self.exclusions.note_reply(&link, &reply);
             match reply {
                 Ok(ControlReply::Vouched(testimony)) => Some((peer, testimony)),
-                Err(error) if is_from_older_build(&error) => Some((peer, Testimony::default())),
                 Ok(_) | Err(_) => None,
             }
         };
@@ -226,10 +222,8 @@ impl Quorum {
         let mut tally = Tally::default();
         tally.add(cluster.name().clone(), own);
         for (peer, reply) in replies.into_iter().flatten() {
-            match reply {
-                Ok(ControlReply::Consent(consent)) => tally.add(peer, consent),
-                Err(error) if is_from_older_build(&error) => tally.witnesses += 1,
-                Ok(_) | Err(_) => {}
+            if let Ok(ControlReply::Consent(consent)) = reply {
+                tally.add(peer, consent);
             }
         }
         if !tally.rules_out_other_owners(cluster.min_members()) {

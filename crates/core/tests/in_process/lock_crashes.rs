@@ -316,15 +316,15 @@ async fn drained_watcher_delays_no_grant() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn older_build_that_rejects_a_retraction_fails_no_grant() {
+async fn rejected_retraction_does_not_count() {
     let (locks, mesh) = with_quorum().await;
     mesh.cut(0, 2);
-    let older =
+    let filter =
         MessageFilter::install(&locks.cluster, 1, |call| matches!(call, ControlCall::Watch(WatchCall::Retract(_))));
-    older.reject();
-    mesh.networks[2].add("n1", older);
+    filter.reject();
+    mesh.networks[2].add("n1", filter);
     sleep(Duration::from_secs(3)).await;
-    assert!(locks.acquire(2, &locks.lock_owned_by(2), 60, 0).await.unwrap().is_some());
+    assert!(locks.acquire(2, &locks.lock_owned_by(2), 60, 0).await.is_err());
 }
 
 async fn with_quorum() -> (LockCluster, Mesh) {

@@ -198,10 +198,7 @@ impl NodeApi {
         };
         let error_kind = answer.as_ref().err().map(Problem::kind);
         unread_body::discard(&parts, body, error_kind).await;
-        answer.unwrap_or_else(|problem| match parts.headers.contains_key(headers::PASSED_ON) {
-            true => problem.into_peer_response(),
-            false => problem.into(),
-        })
+        answer.unwrap_or_else(Into::into)
     }
 
     async fn dispatch(

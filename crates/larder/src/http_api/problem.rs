@@ -4,7 +4,7 @@ use std::{borrow::Cow, time::Duration};
 
 use http::{HeaderValue, StatusCode, header};
 use larder_core::{Error, ErrorKind, internal::http_status_and_title};
-use larder_peer::http::headers::{ERROR, LOCK_HELD, LOCK_LOST};
+use larder_peer::http::headers::{LOCK_HELD, LOCK_LOST};
 use serde::{Serialize, Serializer};
 
 use super::{Response, route::unknown_path, text};
@@ -218,18 +218,8 @@ pub fn help_page(slug: &str) -> Result<Response, Problem> {
 }
 
 impl Problem {
-    /// Builds the response to a peer that forwarded a write. Older nodes don't know the newer values of
-    /// [`ErrorKind::slug`], so the body carries a slug that all versions know. The exact slug goes in a header, which
-    /// older nodes ignore.
-    pub(super) fn into_peer_response(self) -> Response {
-        let ProblemKind::Error(kind) = self.kind else { return self.into() };
-        let compatible_kind = if kind == ErrorKind::IdempotencyKeyReused { ErrorKind::Invalid } else { kind };
-        let mut response = self.into_response_with_type(compatible_kind.slug());
-        response.headers_mut().insert(ERROR, HeaderValue::from_static(kind.slug()));
-        response
-    }
-
-    fn into_response_with_type(self, r#type: &'static str) -> Response {
+    fn into_http_response(self) -> Response {
+        let r#type = self.kind.slug();
         let (status, title) = match self.unsatisfied_len {
             Some(_) => (StatusCode::RANGE_NOT_SATISFIABLE, "The range lies outside the value."),
             None => self.kind.status_and_title(),
@@ -268,8 +258,7 @@ impl Problem {
 
 impl From<Problem> for Response {
     fn from(problem: Problem) -> Self {
-        let r#type = problem.kind.slug();
-        problem.into_response_with_type(r#type)
+        problem.into_http_response()
     }
 }
 

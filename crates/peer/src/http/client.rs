@@ -359,7 +359,7 @@ fn parse_write_response(BufferedResponse { head, body }: BufferedResponse) -> Re
         let (kind, message) = known.unzip();
         return Err(to_peer_error(&head, kind, message.map(str::to_owned)));
     };
-    // Prefer the header. The problem type may be less specific, for compatibility with older nodes.
+    // The previous release names the exact kind only in the header.
     let exact = header_str(&head.headers, &headers::ERROR).and_then(ErrorKind::from_slug);
     Err(to_peer_error(&head, exact.or_else(|| ErrorKind::from_slug(&slug)), message))
 }

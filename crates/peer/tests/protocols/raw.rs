@@ -308,7 +308,8 @@ fn frame_channel() -> (FrameSender, FrameStream) {
 }
 
 pub(crate) fn hello(wall_ms: u64) -> proto::Frame {
-    let hello = proto::Hello { name: "b".into(), incarnation: 7, wall_ms, ..proto::Hello::default() };
+    let hello =
+        proto::Hello { name: "b".into(), incarnation: 7, wall_ms, keeps_many_tags: true, ..proto::Hello::default() };
     proto::Frame { hello: Some(hello), ..proto::Frame::default() }
 }
 

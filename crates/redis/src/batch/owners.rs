@@ -63,7 +63,7 @@ pub(super) async fn write_in_order(
         let end = if may_share { steps.len() } else { done + 1 };
         runner.wall_ms = wall_ms();
         let batch = write_next(runner, &mut steps[done..end]).await;
-        // An older owner refuses every such batch, and each refusal costs a round trip.
+        // The next batch would probably be skipped too, which costs a round trip.
         may_share &= !batch.was_in_vain;
         done += batch.count;
         if is_last(&steps[done - 1]) {

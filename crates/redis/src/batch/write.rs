@@ -160,9 +160,6 @@ impl StepRunner<'_> {
         self.budget.check()?;
         for step in steps {
             edit.push(&step.head(), &step.args[1..])?;
-            if step.command.is_recent {
-                edit.editor = editor::NAME;
-            }
         }
         Ok(edit)
     }

@@ -96,16 +96,8 @@ impl Scripts {
         script
     }
 
-    pub(super) fn forget(&self, digest: &[u8]) {
-        let mut tables = self.0.write();
-        if let Some(index) = tables.by_digest.get_index_of(digest) {
-            tables.forget(index);
-        }
-    }
-
-    /// Returns the digests of the scripts that it has removed.
-    pub(super) fn clear(&self) -> Vec<Vec<u8>> {
-        mem::take(&mut *self.0.write()).by_digest.into_keys().collect()
+    pub(super) fn clear(&self) {
+        drop(mem::take(&mut *self.0.write()));
     }
 }
 

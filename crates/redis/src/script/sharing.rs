@@ -15,7 +15,7 @@ use futures_util::{
 use larder_core::{
     Error, ErrorKind, Group, Key, Peer,
     edit::Draft,
-    internal::{EditScope, ScopedEditor, call_editor_at, is_unsharded},
+    internal::{EditScope, ScopedEditor, call_editor_at},
 };
 use tokio::time::{Instant, sleep};
 
@@ -36,11 +36,11 @@ const PEER_TIMEOUT: Duration = Duration::from_millis(500);
 const FETCH_TIME_MAX: Duration = Duration::from_secs(60);
 const FETCH_PAUSE: Duration = Duration::from_millis(250);
 
-/// How many keys are tried to find one of each peer. That is enough for any peer with a thousandth of the slots.
-const TRIED_KEYS_MAX: usize = 16_384;
+/// The edits of a node's scripts need a key, which says nothing.
+const PLACEHOLDER_KEY: &[u8] = b"~scripts~";
 
-/// The first byte of a message. A source follows `LOAD`, and a digest follows `FIND` and `FORGET`. An empty digest stands
-/// for all scripts. A node of an earlier release takes it for that of a script which it lacks.
+/// The first byte of a message. A source follows `LOAD`, and a digest follows `FIND`. Without a digest, `FIND` asks for
+/// the digests of all scripts.
 const LOAD: u8 = b'+';
 const FIND: u8 = b'?';
 const FORGET: u8 = b'-';
@@ -83,8 +83,8 @@ impl Scripts {
         if let Some(group) = group {
             group.node().check_quorum()?;
         }
-        let digests = self.clear();
-        try_join_all(Vec::from_iter(peers.iter().map(|peer| peer.forget_all(&digests)))).await.map(drop)
+        self.clear();
+        try_join_all(Vec::from_iter(peers.iter().map(|peer| peer.ask(FORGET, b"")))).await.map(drop)
     }
 
     /// Fetches the scripts of all peers, for a node that has just started. `group` may not be open yet.
@@ -136,28 +136,8 @@ impl<'a> ScriptPeer<'a> {
         Self::all(group).into_iter().filter(|it| it.peer.unreached_for().is_none()).collect()
     }
 
-    /// A peer of an earlier release takes a message only as an edit of a key that it owns. It has no unsharded groups.
-    fn key(&self) -> Result<Key> {
-        let is_accepted = |key: &String| {
-            let owner = self.group.node().place(self.group.name(), key.as_bytes()).owner;
-            is_unsharded(self.group) || owner.as_ref() == Some(&self.peer.member().name)
-        };
-        let key = (0..TRIED_KEYS_MAX).map(|number| format!("~scripts~{number}")).find(is_accepted);
-        Ok(Key::copy_from(key.as_deref().unwrap_or("~scripts~").as_bytes())?)
-    }
-
-    /// A peer of an earlier release does not confirm the first message, and can forget only the `known` scripts.
-    async fn forget_all(&self, known: &[Vec<u8>]) -> Result<()> {
-        if self.ask(FORGET, b"").await?.is_empty() {
-            for digest in known {
-                self.ask(FORGET, digest).await?;
-            }
-        }
-        Ok(())
-    }
-
     async fn ask(&self, verb: u8, body: &[u8]) -> Result<Bytes> {
-        let message = (self.key()?, [&[verb], body].concat().into());
+        let message = (Key::copy_from(PLACEHOLDER_KEY)?, [&[verb], body].concat().into());
         Ok(call_editor_at(self.group, (&self.peer, EDITOR), message, PEER_TIMEOUT).await?)
     }
 }
@@ -176,8 +156,7 @@ impl ScopedEditor for Scripts {
             [FIND] => return Ok(self.digests().concat().into()),
             [FIND, digest @ ..] => return Ok(self.by_digest(digest).map(|script| script.source).unwrap_or_default()),
             [LOAD, source @ ..] if source.len() <= SOURCE_LEN_MAX => drop(self.insert(source)),
-            [FORGET] => drop(self.clear()),
-            [FORGET, digest @ ..] => self.forget(digest),
+            [FORGET] => self.clear(),
             _ => return Err(Error::new(ErrorKind::Invalid, "the message about a script is malformed")),
         }
         Ok(Bytes::from_static(b"done"))

@@ -22,9 +22,12 @@ use crate::{
     config::Override,
 };
 
+/// The steps of an upgrade name builds by their commits.
+const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (commit ", env!("LARDER_COMMIT"), ")");
+
 /// A distributed read-through cache: one load of a key serves every caller on every node.
 #[derive(Parser)]
-#[command(name = "larder", version, after_help = EXIT_CODES)]
+#[command(name = "larder", version = VERSION, after_help = EXIT_CODES)]
 enum Action {
     /// Runs a node until it is stopped.
     Serve {

@@ -280,11 +280,7 @@ impl LockDriver for ConsulLockDriver {
     async fn release(&self, name: &LockName, token: &LockToken) -> Result<bool, Error> {
         let Some(session) = parse_session_id(token) else { return Ok(false) };
         let keys = self.keys(name);
-        let mut was_held = self.unlock(keys.all(), session).await.map_err(to_lock_error)?;
-        if !was_held && let Some(legacy) = &keys.legacy {
-            // The lock may have been acquired through an older node, which locks only the legacy key.
-            was_held = self.unlock([legacy.as_str()], session).await.map_err(to_lock_error)?;
-        }
+        let was_held = self.unlock(keys.all(), session).await.map_err(to_lock_error)?;
         if was_held {
             self.destroy_session(session).await;
         }
@@ -476,23 +472,8 @@ impl ConsulLockDriver {
         let sent = self.clock.now();
         let Some(ttl) = self.renew_session(session).await? else { return Ok(None) };
         let (entry, _) = self.read_key(&keys.key, "consistent").await?;
-        let mut is_held = entry.is_some_and(|entry| entry.session.as_deref() == Some(session));
-        if !is_held && let Some(legacy) = &keys.legacy {
-            // The lock may have been acquired through an older node, which locks only the legacy key.
-            is_held = self.holder(legacy).await?.as_deref() == Some(session);
-        }
+        let is_held = entry.is_some_and(|entry| entry.session.as_deref() == Some(session));
         Ok(is_held.then_some(Hold { sent, ttl }))
-    }
-
-    /// Returns the session that holds `key`. Uses a transaction, because the KV endpoint may reject legacy keys.
-    async fn holder(&self, key: &str) -> Result<Option<String>, RegistryError> {
-        let response = self.transact(std::iter::once(self.operation("get", key, None))).await?;
-        if response.status == StatusCode::CONFLICT {
-            // There is no such key.
-            return Ok(None);
-        }
-        let response: Value = parse_response(&response.error_for_status()?)?;
-        Ok(response["Results"][0]["KV"]["Session"].as_str().map(str::to_owned))
     }
 
     /// Renews a session and returns its TTL, or `None` if it no longer exists.

@@ -12,7 +12,7 @@ pub(super) struct MemberRoll {
     listed: Members,
     /// Only for this node and the listed ones.
     entries: BTreeMap<Arc<str>, RollEntry>,
-    /// The listed nodes that take no announcements, such as those of older builds.
+    /// The listed nodes that take no announcements, because they use another discovery.
     deaf: BTreeSet<Arc<str>>,
     /// Whether listed nodes of which nothing is known count as members.
     is_presuming: bool,

@@ -14,7 +14,7 @@ use tokio::{
 use super::{
     CopyParts,
     backup::run_in_background,
-    contents::{ArrivalId, CopySource, KeyLocation, SourceBackup},
+    contents::{ArrivalId, CopySource, KeyLocation},
     keeps_no_copies,
     ledger::{CopyStage, HeldCopy},
     mismatch_error,
@@ -106,8 +106,7 @@ async fn receive(parts: Arc<CopyParts>, id: ArrivalId, term: Version, releaser: 
             ReleaserReply::Copies(copies) => {
                 for HandedCopy { label, slots, also_on } in copies {
                     // The releaser's values may have to change stores first, so it comes last.
-                    let names = also_on.into_iter().chain([releaser.clone()]);
-                    let backups = names.map(|name| SourceBackup { name, can_move: true }).collect();
+                    let backups = also_on.into_iter().chain([releaser.clone()]).collect();
                     parts.start_fill(id, &slots, CopySource { label, backups }, Purpose::Handoff);
                 }
             }
@@ -179,7 +178,7 @@ impl CopyParts {
             return;
         }
         // If this node is one of the backups, it comes first.
-        source.backups.sort_by_key(|backup| backup.name != *self.cluster.name());
+        source.backups.sort_by_key(|backup| backup != self.cluster.name());
         let source = Arc::new(source);
         let id = self.contents.set_source(id, slots, source.clone());
         // An older or staged copy here would only take the room of the values that arrive.
@@ -235,7 +234,7 @@ impl CopyParts {
 
     /// Returns how many values were stored, or `None` if no backup has sent them all.
     async fn fetch_from_any(self: &Arc<Self>, id: ArrivalId, source: &CopySource, moved: &SlotSet) -> Option<u64> {
-        let names = source.backups.iter().map(|backup| &backup.name);
+        let names = source.backups.iter();
         let mut cursors: Vec<_> = names.map(|backup| CopyCursor { backup, position: 0 }).collect();
         let mut stored = 0;
         let mut timeout = PAGE_TIMEOUT;
@@ -452,11 +451,11 @@ impl CopyParts {
     /// Reads `key` from a copy, and stores its value if it has one. Returns whether any backup has answered.
     async fn pull_from_any(&self, id: ArrivalId, source: &CopySource, key: &Key, timeout: Duration) -> bool {
         let label = source.label;
-        for backup in source.backups.iter().filter(|backup| backup.can_move) {
-            let read = if backup.name == *self.cluster.name() {
+        for backup in &source.backups {
+            let read = if backup == self.cluster.name() {
                 self.read_local(label, key)
             } else {
-                self.read_remote(&backup.name, label, key, timeout).await
+                self.read_remote(backup, label, key, timeout).await
             };
             let Ok(entry) = read else { continue };
             if let Some(entry) = entry {

@@ -141,7 +141,7 @@ impl LocalBackup {
     }
 
     pub(super) fn empty_receipt(&self) -> CopyReceipt {
-        CopyReceipt { clock: self.cache.now().as_nanos(), can_move: true, can_patch: true, ..CopyReceipt::default() }
+        CopyReceipt { clock: self.cache.now().as_nanos(), ..CopyReceipt::default() }
     }
 
     /// Applies the next changes of a copy, which its owner `from` has sent.
@@ -155,9 +155,6 @@ impl LocalBackup {
         let is_late = ledger.copy_taking_updates(id).is_some_and(|copy| update.number <= copy.last_number);
         if is_late {
             return Err(Error::timed_out("the update of a copy was on its way"));
-        }
-        if !update.ended.is_empty() {
-            ledger.drop_where(&update.ended, |copy| copy.label.id == id);
         }
         if !update.frozen.is_empty() {
             ledger.freeze_where(&update.frozen, |copy| copy.label.id == id);
@@ -195,8 +192,6 @@ impl LocalBackup {
             clock: now.as_nanos(),
             is_trusted: trust.would_survive_owner(copy),
             gap_count: copy.gap_count,
-            can_move: true,
-            can_patch: true,
             is_full: *is_full,
             min_members: 0,
         })
@@ -315,7 +310,6 @@ impl LocalBackup {
             unsealed: ledger.held_where(|copy| copy.stage == CopyStage::MovingToOwnStore).intersection(slots),
             announced: ledger.announced(slots),
             witness_for: if *has_retired { None } else { witness.age(now) },
-            can_move: true,
         }
     }
 

@@ -39,20 +39,13 @@ pub(super) type ArrivalId = u64;
 pub(super) struct CopySource {
     pub(super) label: CopyLabel,
     /// The members that hold it, in the order in which to ask them.
-    pub(super) backups: Vec<SourceBackup>,
+    pub(super) backups: Vec<Arc<str>>,
 }
 
 impl CopySource {
     pub(super) fn is_on(&self, member: &str) -> bool {
-        self.backups.iter().any(|backup| *backup.name == *member)
+        self.backups.iter().any(|backup| **backup == *member)
     }
-}
-
-#[derive(Clone)]
-pub(super) struct SourceBackup {
-    pub(super) name: Arc<str>,
-    /// False for an older build, which can only send the whole copy.
-    pub(super) can_move: bool,
 }
 
 /// Where the current state of a key is.

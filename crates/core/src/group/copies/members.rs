@@ -22,8 +22,6 @@ pub(super) struct BackupNotes(BTreeMap<Arc<str>, MemberNote>);
 #[derive(Default)]
 struct MemberNote {
     health: BackupHealth,
-    /// Whether it runs a build that can't stage a copy.
-    is_older_build: bool,
     is_being_told: bool,
     recording: LabelRecording,
     told_at: Option<Instant>,
@@ -44,10 +42,6 @@ enum LabelRecording {
 impl BackupNotes {
     pub(super) fn health(&self, name: &str) -> BackupHealth {
         self.0.get(name).map(|note| note.health).unwrap_or_default()
-    }
-
-    pub(super) fn can_stage(&self, name: &str) -> bool {
-        self.0.get(name).is_none_or(|note| !note.is_older_build)
     }
 
     /// Forgets the members that have left or restarted between two views, and returns their names.
@@ -117,10 +111,7 @@ impl BackupNotes {
             note.recording = LabelRecording::Unknown;
         }
         let health = match result {
-            Ok(receipt) => {
-                note.is_older_build = !receipt.can_move;
-                BackupHealth::Usable
-            }
+            Ok(_) => BackupHealth::Usable,
             Err(error) if keeps_no_copies(error) || peer.refuses_connections() => BackupHealth::Absent,
             Err(PeerError::Unreachable { silent: true, .. }) => BackupHealth::Silent,
             // A new copy leaves the slots unprotected for a while, so one broken connection is no reason for it.

@@ -215,7 +215,7 @@ impl CopyPlanner {
         if !is_served || is_switching || !self.is_usable(wanted) {
             return Step::Keep;
         }
-        let should_stage = current.is_filled() && self.members.can_stage(wanted) && is_enabled(Rule::K5);
+        let should_stage = current.is_filled() && is_enabled(Rule::K5);
         if !should_stage {
             return replace;
         }
@@ -257,8 +257,7 @@ impl CopyPlanner {
     }
 
     fn continue_copy(&mut self, slots: &SlotSet, source: &CopySource, choice: &BackupChoice<'_>) {
-        let backups = source.backups.iter().filter(|backup| backup.can_move && self.is_usable(&backup.name));
-        let mut backups: Vec<_> = backups.map(|backup| &backup.name).collect();
+        let mut backups: Vec<_> = source.backups.iter().filter(|backup| self.is_usable(backup)).collect();
         // The first write outdates all other copies, so the continued one has to survive this node's zone.
         backups.sort_by_key(|name| choice.is_in_own_zone(name));
         let Some(first) = backups.first() else { return };

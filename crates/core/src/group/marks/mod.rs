@@ -106,7 +106,7 @@ impl GroupMarks {
         let to = cutoff.time;
         self.raise_locally(marks.iter().map(|mark| (*mark, to)));
         let call = || ControlCall::Raise { group: self.cache.peer_name().clone(), marks: marks.to_vec(), to };
-        self.broadcast(&view, deadline, call, |reply| matches!(reply, ControlReply::Raised { .. })).await?;
+        self.broadcast(&view, deadline, call, |reply| matches!(reply, ControlReply::Raised)).await?;
         clocks?;
         // Unlike a load, this exchange ensures that a scan that starts later sees the raised marks.
         if self.is_frozen.fetch_or(false, Ordering::AcqRel) {
@@ -209,14 +209,11 @@ impl GroupMarks {
 
     /// Raises marks for a peer's invalidation, and confirms it. The peer may have started too recently to know of a
     /// [removed owner](Self::removed_owner).
-    ///
-    /// Returns the highest mark that was already at or above `to`, which older Larder versions use to retry with a
-    /// greater timestamp.
-    pub(crate) fn confirm_invalidation(&self, marks: &[Mark], to: HybridTime) -> Result<HybridTime, Error> {
+    pub(crate) fn confirm_invalidation(&self, marks: &[Mark], to: HybridTime) -> Result<(), Error> {
         // Advance the clock first, so that new loads start after the mark.
         self.cluster.identity().observe(to)?;
-        let known = self.raise_locally(marks.iter().map(|mark| (*mark, to)));
-        let Some((removed, _)) = self.removed_owner() else { return Ok(known) };
+        self.raise_locally(marks.iter().map(|mark| (*mark, to)));
+        let Some((removed, _)) = self.removed_owner() else { return Ok(()) };
         Err(Error::new(ErrorKind::Indeterminate, format!("removed node {removed:?} may still serve its keys")))
     }
 
@@ -262,14 +259,17 @@ impl GroupMarks {
     ///
     /// A sealed load's value is still cached if it lacks the tag. "Not found" has no tags to check, so it is not
     /// cached.
-    fn raise_locally(&self, mut marks: impl Iterator<Item = (Mark, HybridTime)> + Clone) -> HybridTime {
+    fn raise_locally(&self, mut marks: impl Iterator<Item = (Mark, HybridTime)> + Clone) {
         let _raising = self.raising.lock();
         // A repeat must not disturb the loads and fills that have started since.
         if marks.clone().all(|(mark, to)| self.cache.store().has_mark(mark, to)) {
-            return marks.map(|(mark, _)| self.cache.store().mark(mark)).max().unwrap_or_default();
+            return;
         }
         self.epoch.fetch_add(1, Ordering::AcqRel);
-        let known = marks.clone().filter_map(|(mark, to)| self.cache.store().raise_mark(mark, to).err()).max();
+        for (mark, to) in marks.clone() {
+            // A mark that is higher already covers the same entries.
+            let _is_higher = self.cache.store().raise_mark(mark, to);
+        }
         self.cache.loads().seal_all();
         self.cache.substitutes().seal_all();
         if marks.any(|(mark, _)| mark == Mark::All) {
@@ -277,7 +277,6 @@ impl GroupMarks {
             self.cache.close_tickets(|_| true);
         }
         self.cache.stats().invalidations.add(1);
-        known.unwrap_or_default()
     }
 
     /// Counts the tag and group invalidations on this node. If the count changes during a request to a peer, the
@@ -300,12 +299,6 @@ impl GroupMarks {
         (page, None)
     }
 
-    /// Returns the group's mark and the latest of each tag number, for a peer that knows no fingerprints.
-    fn marks_by_number(&self) -> Vec<(Mark, HybridTime)> {
-        let tags = (0..TAG_COUNT).filter_map(Tag::new).map(Mark::Tag);
-        std::iter::once(Mark::All).chain(tags).filter_map(|mark| self.raised_mark(mark)).collect()
-    }
-
     fn raised_mark(&self, mark: Mark) -> Option<(Mark, HybridTime)> {
         Some((mark, self.cache.store().mark(mark))).filter(|(_, to)| *to != HybridTime::default())
     }
@@ -322,9 +315,9 @@ impl GroupMarks {
     }
 
     /// Merges a page of a peer's marks and returns a page of this node's.
-    pub(crate) fn exchange(&self, marks: &[(Mark, HybridTime)], page: Option<u16>) -> Result<ControlReply, Error> {
+    pub(crate) fn exchange(&self, marks: &[(Mark, HybridTime)], page: u16) -> Result<ControlReply, Error> {
         self.merge(marks)?;
-        let (marks, next_page) = page.map_or_else(|| (self.marks_by_number(), None), |first| self.mark_page(first));
+        let (marks, next_page) = self.mark_page(page);
         Ok(ControlReply::Marks { marks, next_page })
     }
 
@@ -339,7 +332,7 @@ impl GroupMarks {
         let (mut ours, mut theirs) = (0, 0);
         while ours < TAG_COUNT || theirs < TAG_COUNT {
             let (marks, our_next_page) = self.mark_page(ours);
-            let call = ControlCall::Marks { group: self.cache.peer_name().clone(), marks, page: Some(theirs) };
+            let call = ControlCall::Marks { group: self.cache.peer_name().clone(), marks, page: theirs };
             match self.cluster.call_peer(member, call, Instant::now() + CALL_TIMEOUT).await {
                 Ok(ControlReply::Marks { marks, next_page }) if next_page.is_none_or(|next| next > theirs) => {
                     if self.merge(&marks).is_err() {

@@ -219,13 +219,7 @@ impl LockWatch {
         let end = promises.iter().filter_map(GivenPromise::ends_for_cut_off_at).max().unwrap_or_default();
         let (view, call) = (self.cluster.view(), WatchCall::Retract(end.since(self.cluster.now())));
         let peers: Vec<_> = view.peers().cloned().collect();
-        // An older build rejects the call. That is as good, because no survey succeeds while it is a recent run.
-        let confirms = |peer: Arc<Peer>| async move {
-            match self.send(&peer, call).await {
-                Err(PeerError::Remote(error)) => error.is_invalid(),
-                reply => reply.is_ok(),
-            }
-        };
+        let confirms = |peer: Arc<Peer>| async move { self.send(&peer, call).await.is_ok() };
         let replies = stream::iter(peers).map(confirms).buffer_unordered(CONCURRENT_CALLS_MAX);
         let confirmations = replies.filter(|is_confirmed| ready(*is_confirmed));
         confirmations.take(self.cut_off_max()).count().await == self.cut_off_max()
@@ -244,7 +238,7 @@ impl LockWatch {
         self.cluster.identity().reading().wall_ms().max(self.cluster.identity().time_ms())
     }
 
-    /// Returns `None` if the call fails, as it does with an older build.
+    /// Returns `None` if the call fails.
     async fn call(&self, link: &Peer, call: WatchCall) -> Option<LockReport> {
         match self.send(link, call).await {
             Ok(ControlReply::Watch(report)) => Some(*report),

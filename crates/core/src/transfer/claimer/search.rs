@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use super::{CLAIM_BACKOFF_MIN, Claimer};
 use crate::{
     Moment,
-    message::{ControlCall, ControlReply, PeerError},
+    message::{ControlCall, ControlReply},
     ownership::{CLAIM_WAIT, HANDOFF_TIME, PurgeExemptions},
     placement::SlotSet,
     support::{Rule, is_enabled},
@@ -72,12 +72,10 @@ impl Claimer {
         {
             let (held, in_transit) = match reply {
                 Ok(ControlReply::Held { slots, in_transit }) => (slots, in_transit),
-                Err(PeerError::Unreachable { .. } | PeerError::TimedOut) => {
+                Ok(_) | Err(_) => {
                     have_all_replied = false;
                     continue;
                 }
-                // A member that rejects the question, as older builds do, counts as holding none of the slots.
-                Ok(_) | Err(_) => continue,
             };
             let now = self.cluster.now();
             if self.cluster.was_partitioned_from(&member) && !self.cluster.needs_quorum() {

@@ -18,8 +18,10 @@ use tokio::time::Instant;
 
 use super::Reconciler;
 use crate::{
-    Error, ErrorKind, Version, cluster::ContactFailure, message::ControlCall, placement::SlotSet,
-    transfer::is_from_older_build,
+    Error, ErrorKind, Version,
+    cluster::ContactFailure,
+    message::{ControlCall, PeerError},
+    placement::SlotSet,
 };
 
 /// How long the other incarnation may take to drop its old values and reply.
@@ -41,7 +43,7 @@ impl Reconciler {
             let call = ControlCall::GiveBack { address: address.clone(), last_active_term, slots };
             match self.cluster.call_peer(self.cluster.name(), call, Instant::now() + GIVE_BACK_TIMEOUT).await {
                 Ok(_) => {}
-                Err(error) if is_from_older_build(&error) => {
+                Err(PeerError::Remote(error)) if error.is_invalid() => {
                     tracing::info!(%error, "the node that took over this name rejected the returned slots");
                 }
                 Err(error) => {

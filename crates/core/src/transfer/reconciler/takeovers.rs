@@ -23,7 +23,6 @@ use crate::{
     message::ControlCall,
     ownership::{CLAIM_WAIT, PurgeExemptions},
     placement::SlotSet,
-    transfer::is_from_older_build,
     types::CONCURRENT_CALLS_MAX,
 };
 
@@ -76,10 +75,7 @@ impl Reconciler {
     async fn tell_members(self: &Arc<Self>, view: &View, slots: &SlotSet) -> bool {
         let tell = |member: Arc<str>| async move {
             let call = ControlCall::TookOver { view: view.digest(), slots: slots.clone() };
-            match self.cluster.call_peer(&member, call, Instant::now() + REPLY_TIMEOUT).await {
-                Ok(_) => true,
-                Err(error) => is_from_older_build(&error),
-            }
+            self.cluster.call_peer(&member, call, Instant::now() + REPLY_TIMEOUT).await.is_ok()
         };
         let members = view.peer_names();
         let replies = stream::iter(members).map(tell).buffer_unordered(CONCURRENT_CALLS_MAX);

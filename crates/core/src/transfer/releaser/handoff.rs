@@ -14,7 +14,6 @@ use crate::{
     message::{ControlCall, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_TIMEOUT},
     ownership::{HANDOFF_TIME, Handoff},
     placement::SlotSet,
-    transfer::is_from_older_build,
     types::has_successor,
 };
 
@@ -206,7 +205,6 @@ impl Releaser {
             let call = ControlCall::HandedOver { term, slots: slots.clone(), is_complete };
             match self.cluster.call_peer(&to, call, Instant::now() + PUSH_TIMEOUT / 2).await {
                 Ok(_) => return,
-                Err(error) if is_from_older_build(&error) => return,
                 Err(error) => tracing::debug!(%to, %error, "the end of a handoff was not confirmed"),
             }
             if !self.cluster.view().lists(&to) {

@@ -477,7 +477,7 @@ async fn invalidation_waits_for_a_joining_node() {
     // The joining node fetches node 0's marks before it appears in node 0's view.
     cluster.nodes[0].change_view(members(&rest)).unwrap();
     let service = cluster.nodes[0].service(Protocol::Grpc);
-    let call = ControlCall::Marks { group: "g".into(), marks: Vec::new(), page: Some(0) };
+    let call = ControlCall::Marks { group: "g".into(), marks: Vec::new(), page: 0 };
     service.control(ControlMessage { from: "n2".into(), incarnation: 3, call }).await.unwrap();
     let group = cluster.groups[0].clone();
     let invalidation = tokio::spawn(async move { group.invalidate_all(TIMEOUT).await });
@@ -500,7 +500,7 @@ async fn invalidation_does_not_wait_for_a_leaving_node_that_greeted_a_joiner() {
 async fn invalidation_does_not_wait_for_a_node_that_has_joined_and_left() {
     let cluster = cluster_with_joiner(2, true, &GroupConfig::default()).await;
     cluster.set_views(&[0], &[0, 1]);
-    let call = ControlCall::Marks { group: "g".into(), marks: Vec::new(), page: Some(0) };
+    let call = ControlCall::Marks { group: "g".into(), marks: Vec::new(), page: 0 };
     let request = ControlMessage { from: "n2".into(), incarnation: 3, call };
     cluster.nodes[0].service(Protocol::Grpc).control(request).await.unwrap();
     cluster.nodes[0].change_view(members_with_states(&cluster, &[(2, MemberState::Joining)])).unwrap();
@@ -563,10 +563,9 @@ async fn invalidations_of_other_tags_remove_nothing_even_after_an_exchange_of_ma
         }
     };
     let (mut count, mut page) = (0, Some(0));
-    while page.is_some() {
-        let (len, next) = marks_from(page).await;
+    while let Some(first) = page {
+        let (len, next) = marks_from(first).await;
         (count, page) = (count + len, next);
     }
     assert_eq!(count, others.len());
-    assert_eq!(marks_from(None).await, (4_096, None), "a peer without fingerprints gets one mark per number");
 }

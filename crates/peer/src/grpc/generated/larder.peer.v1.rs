@@ -57,8 +57,7 @@ pub struct Hello {
     /// differ.
     #[prost(string, tag = "5")]
     pub cluster: ::prost::alloc::string::String,
-    /// Whether the sender keeps more than 15 tags of a value. If not, it gets such a value without tags and without a
-    /// lease, and its `RECEIVER_ROLE_BEFORE` and `RECEIVER_ROLE_ANOTHER` get `NotHeld` (T4).
+    /// Always set. A hello that has neither this nor a version comes from a build that is too old, and is rejected.
     #[prost(bool, tag = "6")]
     pub keeps_many_tags: bool,
     /// The version of this protocol that the sender speaks. Commit ed62ee17 sends none, and has version 0.
@@ -108,7 +107,7 @@ pub mod request {
         Get(super::Get),
         #[prost(message, tag = "6")]
         Put(super::Put),
-        /// Replaces `put` for a value with more than 15 tags, so that a node that would drop some rejects it (T4).
+        /// The previous release sends this instead of `put` for a value with more than 15 tags.
         #[prost(message, tag = "57")]
         PutWithManyTags(super::Put),
         #[prost(message, tag = "7")]
@@ -329,8 +328,8 @@ pub struct Marks {
     /// See `Raise.fingerprints`.
     #[prost(fixed32, repeated, tag = "3")]
     pub fingerprints: ::prost::alloc::vec::Vec<u32>,
-    /// In a request, the tag number at which the response should start. If it is absent, the response has the latest mark
-    /// of every tag number, without fingerprints. In a response, the start of the next page, if there is one.
+    /// In a request, the tag number at which the response should start. In a response, the start of the next page, if
+    /// there is one.
     #[prost(uint32, optional, tag = "4")]
     pub page: ::core::option::Option<u32>,
 }
@@ -469,7 +468,7 @@ pub struct GiveBack {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AskHeld {}
 /// Asks the receiver to drop all its hot copies, because an owner has died with leases outstanding (L3). The response is
-/// `Confirmed`. Older releases reject the request, and the sender then waits for the leases to expire.
+/// `Confirmed`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DropHotCopies {
     /// The digest of the sender's view. The request fails unless the receiver has the same view.
@@ -525,21 +524,20 @@ pub struct PushPiece {
     /// The length of the whole value.
     #[prost(uint32, tag = "4")]
     pub value_len: u32,
-    /// Replaces `entry` if the value has more than 15 tags, so that a node that would drop some rejects it (T4).
+    /// The previous release sets this instead of `entry` if the value has more than 15 tags.
     #[prost(message, optional, tag = "5")]
     pub entry_with_many_tags: ::core::option::Option<Entry>,
 }
 /// At most 512 entries of one group.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Entries {
-    /// The fresh entries.
+    /// The entries.
     #[prost(message, repeated, tag = "1")]
     pub entries: ::prost::alloc::vec::Vec<Entry>,
-    /// The entries whose TTL has ended. They have a field of their own, because a node that doesn't know `stale_ms` would
-    /// serve them for too long.
+    /// The previous release lists here the entries whose TTL has ended.
     #[prost(message, repeated, tag = "2")]
     pub stale_entries: ::prost::alloc::vec::Vec<Entry>,
-    /// The entries with more than 15 tags, fresh or not. A node that would drop some tags skips this field (T4).
+    /// The previous release lists here the entries with more than 15 tags.
     #[prost(message, repeated, tag = "3")]
     pub entries_with_many_tags: ::prost::alloc::vec::Vec<Entry>,
 }
@@ -584,7 +582,7 @@ pub struct Entry {
     /// The lifetime that an HTTP origin gave the value, for a revalidation that does not repeat it.
     #[prost(uint32, optional, tag = "12")]
     pub max_age_seconds: ::core::option::Option<u32>,
-    /// Whether the sender knows `max_age_seconds`. If not, the receiver takes the value's present TTL for it.
+    /// Always set, because the previous release would otherwise ignore `max_age_seconds`.
     #[prost(bool, tag = "13")]
     pub knows_max_age: bool,
     /// Milliseconds since the TTL ended, if it has.
@@ -650,8 +648,7 @@ pub struct Record {
     /// If non-zero, the value has this many bytes and is sent separately in pieces. Used for values over 256 KiB.
     #[prost(uint64, tag = "9")]
     pub large_value_len: u64,
-    /// Replaces `tags` if there are more than 15. `ttl_ms` is then 0, so a node that doesn't know this field keeps and
-    /// flushes the record, but never caches its value (T4).
+    /// The previous release sets this instead of `tags` if there are more than 15.
     #[prost(uint32, repeated, tag = "10")]
     pub many_tags: ::prost::alloc::vec::Vec<u32>,
     /// Replaces `ttl_ms` if `many_tags` is set.
@@ -764,7 +761,7 @@ pub struct RollBackRecord {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AwaitRecovery {
     /// A digest of the members that the sender asks. The request is also rejected as `overloaded` if others serve in the
-    /// receiver's view. Older builds neither send nor check it.
+    /// receiver's view.
     #[prost(fixed64, optional, tag = "1")]
     pub successors: ::core::option::Option<u64>,
 }
@@ -1161,12 +1158,7 @@ pub struct Clock {
 }
 /// Confirms that the invalidation marks are at least as high as requested.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Raised {
-    /// The highest of the marks before the request, or 0 if none had been raised. If it is not below the requested
-    /// timestamp, the requester should take a later one.
-    #[prost(fixed64, tag = "1")]
-    pub known: u64,
-}
+pub struct Raised {}
 /// Confirms that records were stored or deleted.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecordsDone {}
@@ -1751,10 +1743,8 @@ pub struct UpdateCopy {
     /// The changes, if any.
     #[prost(message, optional, tag = "5")]
     pub page: ::core::option::Option<CopyPage>,
-    /// The slots that the sender has given up, as in `Claim`. Empty if the receiver knows them all.
-    #[prost(bytes = "bytes", tag = "6")]
-    pub ended: ::prost::bytes::Bytes,
-    /// Like `ended`, but the receiver keeps their values until it hears of a later copy.
+    /// The slots that the sender has given up, as in `Claim`. The receiver keeps their values until it hears of a later
+    /// copy.
     #[prost(bytes = "bytes", tag = "7")]
     pub frozen: ::prost::bytes::Bytes,
     /// Whether the copy may still lack values.

@@ -18,7 +18,7 @@ use larder_core::{
     Error, ErrorKind, Member, NodeIdentity, PeerClient, Transport, Version,
     claim::{ControlMessage, ControlReply},
     internal::{LinkStatus, ProtocolVersion},
-    peer::{PeerError, PeerWrite, Requester, WriteOp},
+    peer::{PeerError, PeerWrite, Requester},
     stats::Sizes,
 };
 use tokio::{
@@ -35,10 +35,7 @@ use crate::{
         limits::{BULK_CONNECT_WAIT, BULK_UPDATE_LEN_MIN, CONNECT_TIMEOUT, LANE_LOAD, LANES_MAX, REQUEST_LEN_MAX},
         link::traced_write::TracedWrite,
         proto::request::Op,
-        wire::{
-            control::{self, ControlRequest},
-            tags,
-        },
+        wire::control::{self, ControlRequest},
     },
     security::Security,
 };
@@ -280,14 +277,8 @@ impl PeerClient for GrpcLink {
                 format!("the request exceeds {REQUEST_LEN_MAX} bytes with its metadata: use a shorter content type");
             return Box::pin(ready(Err(PeerError::Remote(Error::new(ErrorKind::TooLarge, message)))));
         }
-        let has_many_tags = matches!(&request.op, WriteOp::Put { value, .. } if tags::has_many(value));
         let write = Box::new(TracedWrite::in_current_trace(request));
-        let written = send_request(self.pick_lane(), deadline, |sender| RequestKind::Write(Some(write), sender));
-        if has_many_tags {
-            Box::pin(async { written.await.map_err(tags::explain_rejected_put) })
-        } else {
-            Box::pin(written)
-        }
+        Box::pin(send_request(self.pick_lane(), deadline, |sender| RequestKind::Write(Some(write), sender)))
     }
 
     /// The sender's name and incarnation are not transmitted, because the peer knows them from the handshake.

@@ -61,6 +61,15 @@ pub(crate) fn check_hello<'a>(identity: &NodeIdentity, first: &'a Frame) -> Resu
 }
 
 fn check_protocol_version(hello: &proto::Hello) -> Result<(), Error> {
+    // The builds before the previous release send no version either. Most of them also lack this flag.
+    if hello.protocol_version == ProtocolVersion::PREVIOUS_RELEASE.0 && !hello.keeps_many_tags {
+        let message = format!(
+            "node \"{:.256}\" is too old to share a cluster with this release: install the build of commit ed62ee17 on \
+             all nodes first",
+            hello.name
+        );
+        return Err(Error::new(ErrorKind::Invalid, message));
+    }
     let is_accepted_here = ProtocolVersion(hello.protocol_version) >= ProtocolVersion::LOWEST_ACCEPTED;
     let is_accepted_there = ProtocolVersion::CURRENT >= ProtocolVersion(hello.lowest_protocol_version);
     if is_accepted_here && is_accepted_there {

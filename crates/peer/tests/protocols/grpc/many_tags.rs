@@ -1,4 +1,4 @@
-//! A value with more than 15 tags reaches a current node whole, and an older node in no form that it would cache (T4).
+//! A value with more than 15 tags arrives whole in every kind of message.
 
 use std::{future::ready, sync::Arc, time::Duration};
 
@@ -7,7 +7,7 @@ use larder_core::{
     behind::{Record, RecordKey, RecordsCall, RecordsOp, RecordsReply, SentRecord},
     claim::{ControlCall, ControlMessage, ControlReply, PushedEntry},
     internal::PushedPiece,
-    peer::{PeerError, PeerGet, PeerMeta, PeerResponse, PeerWrite, ReceivedGet, ReceiverRole, WriteOp},
+    peer::{PeerError, PeerMeta, PeerResponse, PeerWrite, WriteOp},
     store::TagList,
     testing::{
         peer::{GetHandler, WriteHandler, deadline, get_request, write},
@@ -64,13 +64,8 @@ async fn answer(peer: &mut Raw, outcome: Outcome) -> Op {
     op.unwrap()
 }
 
-fn unknown_operation() -> Outcome {
-    let message = "unknown operation: this node runs an older version".into();
-    Outcome::Failed(proto::Failed { slug: "bad-request".into(), message, ..Default::default() })
-}
-
-/// Sends a request from a node whose hello says nothing of tags, and returns the response.
-async fn ask_as_older_node(peer: &mut Raw, key: &'static str, op: Op) -> Outcome {
+/// Sends a request, and returns the response.
+async fn ask(peer: &mut Raw, key: &'static str, op: Op) -> Outcome {
     let request = Request { id: 1, key: key.into(), left_ms: 10_000, op: Some(op), ..Request::default() };
     peer.send(&frame(vec![request]).encode_to_vec());
     peer.frame().await.answers.remove(0).outcome.unwrap()
@@ -98,60 +93,9 @@ async fn puts_and_control_messages_carry_all_tags() {
 }
 
 #[tokio::test]
-async fn only_a_current_requester_gets_a_lease_or_the_result_of_a_peek() {
-    let respond = |get: ReceivedGet| ready(Ok(leased(if get.key.as_bytes() == b"few" { 15 } else { 16 })));
-    let (address, _node) = node(Arc::new(GetHandler(respond))).await;
-    for role in [ReceiverRole::Owner, ReceiverRole::Another] {
-        assert_eq!(link(address).get(PeerGet { role, ..get_request("many") }).await.unwrap(), leased(16));
-    }
-
-    let mut older = Raw::hello(address).await;
-    let get = |role: proto::ReceiverRole| {
-        let term = (role == proto::ReceiverRole::Before).then(proto::Version::default);
-        Op::Get(proto::Get { asked_as: role.into(), value_len_max: 9, term })
-    };
-    for role in [proto::ReceiverRole::Before, proto::ReceiverRole::Another] {
-        assert!(matches!(ask_as_older_node(&mut older, "few", get(role)).await, Outcome::Found(_)));
-        assert!(matches!(ask_as_older_node(&mut older, "many", get(role)).await, Outcome::NotHeld(_)));
-    }
-    for (key, lease_ms) in [("few", Some(1_000)), ("many", None)] {
-        let Outcome::Found(found) = ask_as_older_node(&mut older, key, get(proto::ReceiverRole::Owner)).await else {
-            panic!("{key}")
-        };
-        assert_eq!((found.value, found.lease_ms), (Some("v".into()), lease_ms));
-    }
-}
-
-#[tokio::test]
-async fn older_node_rejects_puts_skips_pushes_and_keeps_records_uncached() {
-    let mut older = RawNode::start().await;
-    let link = link(older.address);
-    let sending = async {
-        for count in [15, 16] {
-            let put = write("k", WriteOp::Put { value: tagged(count), ttl: None });
-            let Err(PeerError::Remote(error)) = link.write(put).await else { panic!("not rejected") };
-            assert_eq!(error.message().contains("allows a value 15 tags"), count == 16);
-            for call in control_calls(count) {
-                send(&link, call).await.unwrap_err();
-            }
-        }
-    };
-    let receiving = async {
-        let mut peer = older.greet().await;
-        for has_few in [true, false] {
-            assert_eq!(matches!(answer(&mut peer, unknown_operation()).await, Op::Put(_)), has_few);
-            let Op::Push(push) = answer(&mut peer, unknown_operation()).await else { panic!("no push") };
-            let pushed = proto::Entries::decode(push.entries).unwrap();
-            assert_eq!(pushed.entries.len() + pushed.stale_entries.len(), usize::from(has_few));
-            let Op::PushPiece(piece) = answer(&mut peer, unknown_operation()).await else { panic!("no piece") };
-            assert_eq!(piece.entry.is_some(), has_few);
-            let Op::ReplicateRecords(kept) = answer(&mut peer, unknown_operation()).await else { panic!("no replica") };
-            let record = proto::Records::decode(kept.records).unwrap().records.remove(0);
-            assert_eq!((record.value, record.ttl_ms), (Some("v".into()), Some(if has_few { 5_000 } else { 0 })));
-        }
-        peer
-    };
-    tokio::join!(sending, receiving);
+async fn response_carries_all_tags() {
+    let (address, _node) = node(Arc::new(GetHandler(|_| ready(Ok(leased(TagList::LEN_MAX)))))).await;
+    assert_eq!(link(address).get(get_request("k")).await.unwrap(), leased(TagList::LEN_MAX));
 }
 
 #[tokio::test]
@@ -159,9 +103,7 @@ async fn peer_that_sends_too_many_tags_gets_no_value_cached() {
     let tags = vec![7; TagList::LEN_MAX + 1];
     let (address, _node) = node(Arc::new(WriteHandler(|_: PeerWrite| ready(Ok(None))))).await;
     let put = Op::PutWithManyTags(proto::Put { tags: tags.clone(), ..proto::Put::default() });
-    let Outcome::Failed(failed) = ask_as_older_node(&mut Raw::hello(address).await, "k", put).await else {
-        panic!("written")
-    };
+    let Outcome::Failed(failed) = ask(&mut Raw::hello(address).await, "k", put).await else { panic!("written") };
     assert_eq!(failed.message, "a value has more than 1024 tags");
 
     let mut owner = RawNode::start().await;

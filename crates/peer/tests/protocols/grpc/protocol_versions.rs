@@ -45,3 +45,11 @@ async fn newer_node_is_refused_only_if_it_does_not_accept_this_version() {
         assert_eq!(Raw::begin(address, &first.encode_to_vec()).await.is_ok(), is_accepted);
     }
 }
+
+#[tokio::test]
+async fn node_from_before_the_previous_release_is_told_which_build_to_install() {
+    let mut first = hello(WALL_MS);
+    first.hello.as_mut().unwrap().keeps_many_tags = false;
+    let refusal = Raw::begin(node(Arc::new(EchoNode)).await.0, &first.encode_to_vec()).await.err().unwrap();
+    assert!(format!("{refusal:?}").contains("install the build of commit ed62ee17"), "{refusal:?}");
+}

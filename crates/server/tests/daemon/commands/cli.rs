@@ -291,7 +291,9 @@ fn usage_errors_exit_without_contacting_a_node() {
         assert_eq!(output.status.code(), Some(2), "{args:?}");
         assert!(!output.stderr.is_empty() && output.stdout.is_empty(), "{args:?}");
     }
-    assert_eq!(larder().arg("--version").output().unwrap().status.code(), Some(0));
+    let version = larder().arg("--version").output().unwrap();
+    assert_eq!(version.status.code(), Some(0));
+    assert!(String::from_utf8_lossy(&version.stdout).contains(concat!("(commit ", env!("LARDER_COMMIT"), ")")));
 }
 
 #[test]

@@ -13,7 +13,7 @@ use crate::{
     cluster::NodeRun,
     group::copies::{
         CopyParts,
-        contents::{CopySource, SourceBackup, take_from},
+        contents::{CopySource, take_from},
         keeps_no_copies,
     },
     message::{BackupOp, BackupReply, CopyLabel, FoundCopies, KnownCopy, LabelStage},
@@ -267,7 +267,7 @@ fn usable_copies(label: CopyLabel, slots: &SlotSet, mut offers: Vec<Offer<'_>>, 
         let mut backups = Vec::new();
         for index in indexes {
             let offer = &offers[index];
-            backups.push(SourceBackup { name: offer.backup.clone(), can_move: offer.found.can_move });
+            backups.push(offer.backup.clone());
         }
         usable.push(UsableCopy {
             slots,

@@ -82,7 +82,7 @@ pub(in crate::group::copies) async fn find_substitutes(
     usable.retain(|copy| {
         let label = copy.source.label;
         let has_same_owner = label.id.incarnation() == failed.label.id.incarnation() && label.term >= failed.label.term;
-        let is_untried = label != failed.label || copy.source.backups.iter().any(|backup| !failed.is_on(&backup.name));
+        let is_untried = label != failed.label || copy.source.backups.iter().any(|backup| !failed.is_on(backup));
         has_same_owner && is_untried && !copy.lacks_values
     });
     let is_hopeless = usable.is_empty() && unsealed.is_empty() && !replies.may_lack_nodes();

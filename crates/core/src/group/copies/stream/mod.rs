@@ -138,9 +138,8 @@ struct StreamUpdate {
     others: VecDeque<ChangedKey>,
     /// The keys of joint commits, which must all be in the next round.
     joint: Vec<ChangedKey>,
-    /// The slots that have left the stream, and whose values the backup is to keep or to drop.
+    /// The slots that have left the stream, and whose values the backup is to keep.
     frozen: SlotSet,
-    ended: SlotSet,
 }
 
 impl StreamUpdate {
@@ -213,13 +212,7 @@ impl CopyStream {
         if given_up.is_empty() {
             return;
         }
-        // An older build can't freeze a copy.
-        let is_older_build = self.is_open() && !self.receipt.can_move;
-        if is_older_build {
-            self.unsent.ended = self.unsent.ended.union(&given_up);
-        } else {
-            self.unsent.frozen = self.unsent.frozen.union(&given_up);
-        }
+        self.unsent.frozen = self.unsent.frozen.union(&given_up);
         self.unsent.writes.retain(|changed| !changed.is_write_in(&given_up));
     }
 
@@ -307,7 +300,7 @@ impl CopyStream {
 
     /// Returns whether a new owner can go on with this copy.
     pub(super) fn can_be_continued(&self) -> bool {
-        self.is_open() && self.is_filled() && self.receipt.can_move && self.failures == 0
+        self.is_open() && self.is_filled() && self.failures == 0
     }
 
     pub(super) fn needs_scan(&self) -> bool {
@@ -394,7 +387,6 @@ impl CopyStream {
         let vouches_for_copy = !is_later_page && !standing.is_cut_off;
         if !is_later_page {
             self.sent.frozen = take(&mut self.unsent.frozen);
-            self.sent.ended = take(&mut self.unsent.ended);
         }
         self.number += 1;
         let has_sent_all_keys = self.fill == FillState::Sending && self.backlog == 0 && !has_more;
@@ -409,7 +401,6 @@ impl CopyStream {
             number: self.number,
             seen_clock: if vouches_for_copy { self.receipt.clock } else { NO_SEEN_CLOCK },
             refused_count: self.refused_count,
-            ended: self.sent.ended.clone(),
             frozen: self.sent.frozen.clone(),
             is_partial: self.fill != FillState::Filled && !ends_fill,
             stays_outside_zone: standing.stays_outside_zone,
@@ -500,11 +491,7 @@ impl CopyStream {
             self.due_at = Instant::now();
             return;
         }
-        if receipt.can_patch {
-            self.bases.confirm();
-        } else {
-            self.bases.discard_in_flight();
-        }
+        self.bases.confirm();
         for changed in take(&mut self.sent).writes {
             if let CopyCause::Write(write) = changed.cause
                 && !self.refused.contains(write.slot)
@@ -544,7 +531,7 @@ impl CopyStream {
 
     /// Queues the changes of the message in flight again, with those of its whole round.
     pub(super) fn fail(&mut self) {
-        let StreamUpdate { writes, others, joint, frozen, ended } = take(&mut self.sent);
+        let StreamUpdate { writes, others, joint, frozen } = take(&mut self.sent);
         self.in_flight = None;
         self.round = PageRound::default();
         self.bases.discard_in_flight();
@@ -562,7 +549,6 @@ impl CopyStream {
             self.unsent.others.push_front(changed);
         }
         self.unsent.frozen = self.unsent.frozen.union(&frozen);
-        self.unsent.ended = self.unsent.ended.union(&ended);
         if self.failures == 0 {
             self.failing_since = Instant::now();
         }

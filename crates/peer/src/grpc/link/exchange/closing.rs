@@ -118,7 +118,7 @@ impl Closing {
             return None;
         }
         if let Op::Get(get) = op {
-            // An error would be final for a requester of an older build, while "not held" makes it ask another node.
+            // "Not held" makes the requester ask another node.
             // A new owner must not get that response to a peek, because it would conclude that the key has no value.
             let is_peek = matches!(convert::parse_role(get), Some(ReceiverRole::Before(_)));
             if !is_peek {

@@ -61,7 +61,6 @@ use crate::grpc::{
         control::{self, ControlRequest},
         convert,
         fast_path::{self, GetFrame},
-        tags,
     },
 };
 
@@ -77,7 +76,6 @@ pub(crate) struct Exchange {
     identity: Arc<NodeIdentity>,
     /// The peer's name and incarnation.
     requester: (Arc<str>, u32),
-    requester_keeps_many_tags: bool,
     frames: Streaming<RawFrame>,
     acks: UploadAcks,
     /// A frame with an unknown view, its arrival time, and the membership refresh that it waits for. Later frames wait
@@ -133,7 +131,6 @@ impl Exchange {
             service,
             identity,
             requester: (requester.name.as_str().into(), requester.incarnation),
-            requester_keeps_many_tags: requester.keeps_many_tags,
             frames,
             acks: UploadAcks::new(received),
             blocked_frame: None,
@@ -417,10 +414,7 @@ impl Exchange {
         }
     }
 
-    fn respond_to_get(&mut self, incoming: IncomingGet, mut response: Result<PeerResponse, Error>) {
-        if !self.requester_keeps_many_tags {
-            response = response.map(|response| tags::for_older_requester(response, incoming.request.asked_as));
-        }
+    fn respond_to_get(&mut self, incoming: IncomingGet, response: Result<PeerResponse, Error>) {
         if let Err(BufferFull(len)) = self.responses.push_get(incoming.id, response, incoming.value_len_max) {
             self.postpone(incoming, len);
         }

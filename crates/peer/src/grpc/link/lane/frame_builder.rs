@@ -69,7 +69,7 @@ impl FrameBuilder {
             WriteOp::Delete => Op::Delete(proto::Delete { condition }),
             WriteOp::Invalidate { ends_guard } => Op::Invalidate(proto::Invalidate { ends_guard }),
             WriteOp::Put { value, ttl } => {
-                let (tags, has_many_tags) = (tags::encode(&value), tags::has_many(&value));
+                let tags = tags::encode(&value);
                 let content_type = value.marked_content_type().map(str::to_owned).unwrap_or_default();
                 let (mut value, mut chunked_len) = (value.into_bytes(), 0);
                 if chunks::needs_chunking(value.len()) {
@@ -77,8 +77,7 @@ impl FrameBuilder {
                     self.large_values.push((id, std::mem::take(&mut value)));
                 }
                 let ttl_ms = ttl.map(convert::millis);
-                let put = proto::Put { value, content_type, ttl_ms, condition, chunked_len, tags };
-                if has_many_tags { Op::PutWithManyTags(put) } else { Op::Put(put) }
+                Op::Put(proto::Put { value, content_type, ttl_ms, condition, chunked_len, tags })
             }
         };
         let idempotency_key = write.idempotency_key.map(|key| key.to_string()).unwrap_or_default();

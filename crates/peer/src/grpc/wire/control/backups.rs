@@ -118,7 +118,6 @@ message! {
         number: u64,
         seen_clock: u64,
         refused_count: u32,
-        ended: SlotsOrEmpty,
         frozen: SlotsOrEmpty,
         is_partial: bool,
         stays_outside_zone: bool,
@@ -128,16 +127,23 @@ message! {
     }
 }
 
-message! {
-    CopyReceipt <=> CopyReceipt {
-        refused: SlotsOrEmpty,
-        clock: u64,
-        is_trusted: bool,
-        gap_count: u64,
-        can_move: bool,
-        can_patch: bool,
-        is_full: bool,
-        min_members: u32,
+impl Format for proto::CopyReceipt {
+    type Core = CopyReceipt;
+    type Wire = Self;
+
+    fn encode(receipt: &CopyReceipt) -> Self {
+        let CopyReceipt { ref refused, clock, is_trusted, gap_count, is_full, min_members } = *receipt;
+        let refused = SlotsOrEmpty::encode(refused);
+        // The previous release would send neither patches nor staged copies without these flags.
+        Self { refused, clock, is_trusted, gap_count, is_full, min_members, can_move: true, can_patch: true }
+    }
+
+    fn parse(receipt: Self) -> Result<CopyReceipt, Error> {
+        let Self { refused, clock, is_trusted, gap_count, is_full, min_members, can_move, .. } = receipt;
+        if !can_move {
+            return Err(invalid("the node is too old to keep copies: install the build of commit ed62ee17 first"));
+        }
+        Ok(CopyReceipt { refused: SlotsOrEmpty::parse(refused)?, clock, is_trusted, gap_count, is_full, min_members })
     }
 }
 
@@ -184,7 +190,7 @@ impl Format for proto::FoundCopies {
     type Wire = Self;
 
     fn encode(found: &FoundCopies) -> Self {
-        let FoundCopies { incarnation, copies, members, pending, unsealed, announced, witness_for, can_move } = found;
+        let FoundCopies { incarnation, copies, members, pending, unsealed, announced, witness_for } = found;
         let lists = proto::KnownCopies {
             copies: Vec::<proto::KnownCopy>::encode(copies),
             witnesses: Vec::<proto::Witness>::encode(members),
@@ -196,12 +202,12 @@ impl Format for proto::FoundCopies {
             unsealed: SlotsOrEmpty::encode(unsealed),
             announced: LabelList::encode(announced),
             witness_for_ms: Option::<Millis>::encode(witness_for),
-            can_move: *can_move,
+            can_move: true,
         }
     }
 
     fn parse(found: Self) -> Result<FoundCopies, Error> {
-        let Self { incarnation, lists, pending, unsealed, announced, witness_for_ms, can_move } = found;
+        let Self { incarnation, lists, pending, unsealed, announced, witness_for_ms, .. } = found;
         let proto::KnownCopies { copies, witnesses } = parse_counted(lists, SLOT_SETS_MAX + MEMBERS_MAX)?;
         Ok(FoundCopies {
             incarnation,
@@ -211,7 +217,6 @@ impl Format for proto::FoundCopies {
             unsealed: SlotsOrEmpty::parse(unsealed)?,
             announced: LabelList::parse(announced)?,
             witness_for: Option::<Millis>::parse(witness_for_ms)?,
-            can_move,
         })
     }
 }

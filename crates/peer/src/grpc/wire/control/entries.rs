@@ -41,20 +41,8 @@ impl Format for Entries {
 }
 
 fn encode(entries: &[PushedEntry]) -> Bytes {
-    let mut lists = proto::Entries::default();
-    for entry in entries {
-        let list = match entry {
-            _ if has_many_tags(entry) => &mut lists.entries_with_many_tags,
-            _ if entry.is_stale() => &mut lists.stale_entries,
-            _ => &mut lists.entries,
-        };
-        list.push(encode_entry(entry));
-    }
-    lists.encode_to_vec().into()
-}
-
-fn has_many_tags(entry: &PushedEntry) -> bool {
-    entry.value.as_ref().is_some_and(tags::has_many)
+    let entries = entries.iter().map(encode_entry).collect();
+    proto::Entries { entries, ..proto::Entries::default() }.encode_to_vec().into()
 }
 
 fn parse(entries: Bytes) -> Result<Vec<PushedEntry>, Error> {
@@ -69,9 +57,8 @@ fn parse(entries: Bytes) -> Result<Vec<PushedEntry>, Error> {
 pub(super) fn encode_piece(term: Version, PushedPiece { entry, offset, value_len }: &PushedPiece) -> proto::PushPiece {
     // A store holds no value of 4 GiB or more.
     let [offset, value_len] = [offset, value_len].map(|len| u32::try_from(*len).unwrap_or(u32::MAX));
-    let encoded = Some(encode_entry(entry));
-    let (entry, entry_with_many_tags) = if has_many_tags(entry) { (None, encoded) } else { (encoded, None) };
-    proto::PushPiece { term: Some(encode_version(term)), entry, offset, value_len, entry_with_many_tags }
+    let entry = Some(encode_entry(entry));
+    proto::PushPiece { term: Some(encode_version(term)), entry, offset, value_len, entry_with_many_tags: None }
 }
 
 pub(super) fn parse_piece(piece: proto::PushPiece) -> Result<PushedPiece, Error> {
@@ -120,15 +107,11 @@ fn parse_entry(entry: proto::Entry, value_len_max: usize) -> Result<PushedEntry,
     if value.as_ref().is_some_and(|value| value.len() > value_len_max) {
         return Err(invalid("a pushed value is too long"));
     }
-    let max_age_seconds = match entry.knows_max_age || validator.is_empty() {
-        true => entry.max_age_seconds,
-        false => ttl_left_ms.and_then(|left| left.saturating_add(age_ms).div_ceil(1000).try_into().ok()),
-    };
     let tags = tags::parse(&tags)?;
     let value = value.map(|bytes| {
         let value = convert::parse_value(Bytes::copy_from_slice(&bytes), content_type).with_tag_list(tags);
         let value = value.with_reuse(convert::parse_reuse(reuse));
-        let value = value.with_header_lines(&entry.header_lines).with_max_age_seconds(max_age_seconds);
+        let value = value.with_header_lines(&entry.header_lines).with_max_age_seconds(entry.max_age_seconds);
         if validator.is_empty() { value } else { value.with_validator(validator) }
     });
     let version = parse_version(version.ok_or_else(|| invalid("a pushed entry has no version"))?);

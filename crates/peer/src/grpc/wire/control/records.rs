@@ -151,7 +151,7 @@ fn encode_record(SentRecord { record, large_value_len }: &SentRecord) -> proto::
         Change::Put(value) => Some(value),
         Change::Delete => None,
     };
-    let mut encoded = proto::Record {
+    proto::Record {
         key: id.place.key.to_bytes(),
         version: Some(encode_version(id.version)),
         value: value.filter(|_| *large_value_len == 0).map(Value::to_bytes),
@@ -162,13 +162,7 @@ fn encode_record(SentRecord { record, large_value_len }: &SentRecord) -> proto::
         written_ms: *written_ms,
         large_value_len: *large_value_len,
         ..proto::Record::default()
-    };
-    // An older node must keep and flush the write, but a ttl of zero stops it from caching the value (T4).
-    if value.is_some_and(tags::has_many) {
-        encoded.many_tags = std::mem::take(&mut encoded.tags);
-        encoded.many_tags_ttl_ms = encoded.ttl_ms.replace(0);
     }
-    encoded
 }
 
 /// Records, flush marks, the members that did not reply, and the horizon.

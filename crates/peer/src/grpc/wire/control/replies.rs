@@ -58,7 +58,7 @@ oneof! {
         // Invalidation.
         Revoked {} <=> Revoked {};
         Clock { reading } <=> Clock { reading: HybridTime };
-        Raised { known } <=> Raised { known: HybridTime };
+        Raised {} <=> Raised {};
         Feed(FeedStatus { is_candidate, lag }) <=> Feed { is_candidate: bool, lag as lag_ms: Option<MillisCeil> };
 
         // Locks and fill tickets.

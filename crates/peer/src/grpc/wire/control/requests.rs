@@ -112,7 +112,7 @@ oneof! {
             let (marks, fingerprints) = marks::encode_list(marks.iter().copied());
             Op::Raise(proto::Raise { marks, fingerprints, to: to.to_bits() })
         }
-        ControlCall::Marks { marks, page, .. } => Op::Marks(marks::encode(marks, *page)),
+        ControlCall::Marks { marks, page, .. } => Op::Marks(marks::encode(marks, Some(*page))),
         ControlCall::Edit(edit) => Op::Edit(proto::Edit { editor: edit.editor.to_string(), steps: edit.steps.clone() }),
         ControlCall::Report(json) => Op::AskReport(proto::Report { json: json.clone() }),
         ControlCall::Backup { op, .. } => backups::encode_op(op),
@@ -131,7 +131,8 @@ oneof! {
             to: HybridTime::from_bits(op.to),
         },
         Op::Marks(op) => {
-            ControlCall::Marks { group: header.group()?, marks: marks::parse(&op)?, page: marks::parse_page(&op)? }
+            let page = marks::parse_page(&op)?.unwrap_or_default();
+            ControlCall::Marks { group: header.group()?, marks: marks::parse(&op)?, page }
         }
         Op::Edit(op) => ControlCall::Edit(EditCall {
             group: header.group()?,

@@ -109,12 +109,9 @@ fn marks() -> Vec<(ControlCall, ControlReply)> {
     vec![
         (ControlCall::Revoke { group: group(), key: key() }, ControlReply::Revoked),
         (ControlCall::Clock, ControlReply::Clock { reading: time(1) }),
+        (ControlCall::Raise { group: group(), marks: vec![Mark::All, tag], to: time(2) }, ControlReply::Raised),
         (
-            ControlCall::Raise { group: group(), marks: vec![Mark::All, tag], to: time(2) },
-            ControlReply::Raised { known: time(3) },
-        ),
-        (
-            ControlCall::Marks { group: group(), marks: vec![(tag, time(4))], page: None },
+            ControlCall::Marks { group: group(), marks: vec![(tag, time(4))], page: 0 },
             ControlReply::Marks { marks: vec![(Mark::All, time(5)), (tag, time(6))], next_page: None },
         ),
     ]
@@ -198,7 +195,7 @@ fn token() -> LockToken {
     LockToken::new("t-1").unwrap()
 }
 
-/// Returns a tag without a fingerprint, as the recorded release knew it.
+/// Returns a tag without a fingerprint, as a journal stores it.
 fn shoes() -> Tag {
     Tag::new(Tag::of(b"shoes").number()).unwrap()
 }

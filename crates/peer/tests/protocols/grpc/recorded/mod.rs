@@ -1,8 +1,8 @@
-//! Replays a conversation between two nodes of commit 02def45, with the current code in each role in turn.
+//! Replays a conversation between two nodes of commit ed62ee17, with the current code in each role in turn.
 //!
-//! `02def45.bin` holds the frames as that commit's link and server sent them, each after its length as a varint.
-//! Requests and responses alternate: first the hellos, then one pair for each of [`cases::all`]. The last pair is the
-//! server's rejection of an unknown operation. Never regenerate the file from newer code.
+//! `ed62ee17.bin` holds the frames as that commit's link and server sent them, each after its length as a varint.
+//! Requests and responses alternate: first the hellos, then one pair for each of [`cases::all`]. Never
+//! regenerate the file from newer code.
 
 mod cases;
 
@@ -16,7 +16,7 @@ use larder_core::{
     peer::{PeerError, PeerGet, PeerResponse, PeerWrite, ReceivedGet},
     testing::peer::{deadline, get_request, write},
 };
-use larder_peer::grpc::proto::{Entries, Frame, request::Op};
+use larder_peer::grpc::proto::Frame;
 use prost::Message;
 use tokio::time::timeout_at;
 
@@ -35,12 +35,11 @@ struct FramePair {
 struct Recording {
     hellos: FramePair,
     cases: Vec<(Case, FramePair)>,
-    unknown_operation: FramePair,
 }
 
 impl Recording {
     fn read() -> Self {
-        let mut file = Bytes::from_static(include_bytes!("02def45.bin"));
+        let mut file = Bytes::from_static(include_bytes!("ed62ee17.bin"));
         let mut frame = || {
             let len = prost::decode_length_delimiter(&mut file).unwrap();
             file.split_to(len)
@@ -48,9 +47,8 @@ impl Recording {
         let mut pair = || FramePair { request: frame(), response: frame() };
         let hellos = pair();
         let cases = cases::all().into_iter().map(|case| (case, pair())).collect();
-        let unknown_operation = pair();
         assert!(file.is_empty(), "a recorded message has no case");
-        Self { hellos, cases, unknown_operation }
+        Self { hellos, cases }
     }
 
     /// Plays the old responder for one request, and returns the frame that carried the request.
@@ -74,7 +72,7 @@ impl Recording {
 
 #[tokio::test]
 async fn old_requests_are_understood_and_get_the_recorded_responses() {
-    let Recording { hellos, cases, .. } = Recording::read();
+    let Recording { hellos, cases } = Recording::read();
     for (case, recorded) in cases {
         let mut raw = Raw::begin(node(Arc::new(case.clone())).await.0, &hellos.request).await.unwrap();
         raw.expect_hello().await;
@@ -93,23 +91,8 @@ async fn requests_match_the_recording_and_old_responses_are_understood() {
         // The ID and the remaining time differ from run to run.
         expected.requests[0].id = sent.requests[0].id;
         expected.requests[0].left_ms = sent.requests[0].left_ms;
-        // An old node skips this field.
-        if let Some(Op::Push(push)) = &mut expected.requests[0].op {
-            let mut pushed = Entries::decode(&*push.entries).unwrap();
-            pushed.entries.iter_mut().for_each(|entry| entry.knows_max_age = true);
-            push.entries = pushed.encode_to_vec().into();
-        }
         assert_eq!((sent.groups, sent.requests), (expected.groups, expected.requests), "{case:?}");
     }
-}
-
-/// The core relies on this error to tell an older node from an unreachable one.
-#[tokio::test]
-async fn call_that_an_old_node_does_not_know_fails_as_invalid() {
-    let recording = Recording::read();
-    let send = async |link| send_control(&link, ControlCall::Held).await;
-    let (_, reply) = recording.respond(&recording.unknown_operation.response, send).await;
-    assert!(matches!(&reply, Err(PeerError::Remote(error)) if error.is_invalid()), "{reply:?}");
 }
 
 async fn send_control(link: &Arc<dyn PeerClient>, call: ControlCall) -> Result<ControlReply, PeerError> {
