@@ -24,6 +24,7 @@ use tracing::Instrument;
 use self::{
     batch::BatchCall,
     in_place::EncodedEdit,
+    together::EditLimits,
     uploads::{UPLOAD_EDITOR, Uploads},
 };
 pub use self::{
@@ -35,21 +36,18 @@ use super::{
     admission::GroupAdmission,
     answer::{Answer, Outcome},
     cache::LocalCache,
-    editor::{Draft, EditScope, Editors, KeyUses, ScopedEditor},
+    editor::{Draft, EditScope, Editors, KeyScope, KeyUses, ScopedEditor},
     handoff::GroupHandoff,
     hot::HotCopies,
     insight::{CurveCounters, GroupSpans, RequestCounters, run_in},
     parts::GroupParts,
     read::ReadPath,
-    write::{WriteBatch, WritePath},
+    write::WritePath,
 };
 use crate::{
     Error, ErrorKind, Key,
     cluster::{Cluster, KeyRoute, no_owner_error},
-    message::{
-        Condition, ControlCall, EDIT_RESULTS_LEN_MAX, EditCall, JOINT_RESULTS_LEN_MAX, PeerError, PeerWrite,
-        TIMEOUT_MAX, WriteOp,
-    },
+    message::{Condition, ControlCall, EDIT_RESULTS_LEN_MAX, EditCall, JOINT_RESULTS_LEN_MAX, PeerError, TIMEOUT_MAX},
     stats::Protocol,
     store::{Meta, Tier},
     trace::SpanHandle,
@@ -61,9 +59,6 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_millis(4);
 
 /// How often an edit starts over. The pauses add up to several seconds, in which a full write queue drains.
 const EDIT_TRIES_MAX: u32 = 2_000;
-
-/// The number of the write in a [`WriteBatch`] that has no other.
-const ONLY_WRITE: usize = 0;
 
 /// Routes the edits of this node's callers, and runs those of the keys that this node owns.
 pub(crate) struct EditPath {
@@ -220,75 +215,16 @@ impl EditPath {
         results_len_max: usize,
     ) -> Result<Bytes, Error> {
         match editor.scope(&call.steps)? {
-            EditScope::Read => return Box::pin(self.serve_read(editor, call)).await,
+            EditScope::Read => Box::pin(self.serve_read(editor, call)).await,
+            EditScope::Node => self.editors.run(editor, &call.steps, &mut []).await,
+            EditScope::Key => {
+                let scope = KeyScope { keys: vec![call.key.clone()], is_read_only: false };
+                self.edit_together(editor, call, &scope, EditLimits { results_len_max, may_open_keys: false }).await
+            }
             EditScope::Keys(scope) => {
                 let results_len_max = results_len_max.max(JOINT_RESULTS_LEN_MAX);
-                return Box::pin(self.edit_together(editor, call, &scope, results_len_max)).await;
-            }
-            EditScope::Node => return self.editors.run(editor, &call.steps, &mut []).await,
-            EditScope::Key => {}
-        }
-        let edit = self.retry_edit(call, || self.try_edit_as_owner(editor, call, results_len_max));
-        // Nothing is awaited after the commit, so an edit that is cut short has had no effect.
-        let (results, mut batch) = timeout_at(call.deadline, edit).await.map_err(|_| timed_out_error())??;
-        batch.finish_all(call.deadline).await?;
-        Ok(results)
-    }
-
-    /// Runs an edit from admission to commit. Returns its results and the batch that they have to wait for, or `None`
-    /// if it had no effect and must start over.
-    async fn try_edit_as_owner(
-        &self,
-        editor: &dyn ScopedEditor,
-        call: &EditCall,
-        results_len_max: usize,
-    ) -> Result<Option<(Bytes, WriteBatch<'_>)>, Error> {
-        let slot = self.cache.slot_of(&call.key);
-        let mut batch = self.writes.new_batch();
-
-        // 1. Wait for the key's earlier writes. The operation is not known yet, and admission treats all changes alike.
-        let key = &call.key;
-        let write = call.to_write(WriteOp::Delete, Condition::Always);
-        let admitted = self.admission.admit_write(&write, slot).await?;
-        let locked = match self.writes.wait_for_turn(&write, admitted).await {
-            Err(error) if error.kind() == ErrorKind::Overloaded => return Ok(None),
-            locked => locked?,
-        };
-
-        // 2. Run the editor on the value that a get would return.
-        self.handoff.pull_from_previous_owner(key, slot).await?;
-        let (mut draft, condition, stored) = self.stored_draft(key)?;
-        let results = self.editors.run(editor, &call.steps, slice::from_mut(&mut draft)).await;
-        if let Ok(results) = &results {
-            check_results_len(results, results_len_max)?;
-        }
-
-        // 3. After an error or without a change, the results hold if no other node has owned the key meanwhile.
-        let kept = stored.map(|stored| draft.kept_of(stored)).unwrap_or_default();
-        let uses = draft.final_uses();
-        let (Some(op), Ok(_)) = (draft.into_op(), &results) else {
-            let begun = self.writes.begin_write(slot);
-            if !self.admission.has_kept_slot(key, &locked).await {
-                return Err(Error::not_owner());
-            }
-            let results = results?;
-            batch.add_unchanged((ONLY_WRITE, key), begun);
-            self.count_uses(key, uses);
-            return Ok(Some((results, batch)));
-        };
-
-        // 4. Revoke the hot copies and commit. The condition fails if the entry has expired, or was evicted or
-        //    invalidated by a mark, since step 2.
-        let write = PeerWrite { op, condition, ..write };
-        self.writes.check_write(&write)?;
-        self.hot_copies.end_leases(key, slot, Some(call.deadline)).await?;
-        let begun = self.writes.begin_write(slot);
-        match self.writes.commit_to_store(&write, kept, locked, &|_| {}).await {
-            Err(error) if error.kind() == ErrorKind::VersionMismatch => Ok(None),
-            committed => {
-                batch.add((ONLY_WRITE, key), begun, committed)?;
-                self.count_uses(key, uses);
-                Ok(Some((results?, batch)))
+                let limits = EditLimits { results_len_max, may_open_keys: self.cache.has_one_owner() };
+                self.edit_together(editor, call, &scope, limits).await
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Edits that change several keys in one step (P10).
+//! Edits that wait in their keys' queues, and change one or several keys in one step (P9, P10).
 //!
 //! An edit takes the turns of the keys that its scope names. If this node has the whole group, the editor may open
 //! further keys as it runs. Their turns are taken afterwards, and the editor runs again if any of them has changed.
@@ -33,12 +33,20 @@ const RUNS_MAX: usize = 64;
 /// that way, so it commits what it has read, although a get may have missed the key meanwhile.
 const RESTARTED_KEYS_MAX: usize = 64;
 
+/// What an edit may do, which depends on its scope.
+#[derive(Clone, Copy)]
+pub(super) struct EditLimits {
+    pub(super) results_len_max: usize,
+    pub(super) may_open_keys: bool,
+}
+
 /// One attempt at an edit.
 struct JointEdit<'p, 'c> {
     path: &'p EditPath,
     editor: &'c dyn ScopedEditor,
     call: &'c EditCall,
     scope: &'c KeyScope,
+    limits: EditLimits,
     turns: BTreeMap<Key, LockedWrite>,
 }
 
@@ -65,7 +73,7 @@ impl EditPath {
         editor: &dyn ScopedEditor,
         call: &EditCall,
         scope: &KeyScope,
-        results_len_max: usize,
+        limits: EditLimits,
     ) -> Result<Bytes, Error> {
         let named = BTreeSet::from_iter(scope.keys.iter().cloned());
         let has_duplicates = named.len() != scope.keys.len();
@@ -80,13 +88,13 @@ impl EditPath {
         // If another write has the turn of an opened key, the attempt lists its keys here. The next one waits for them.
         let expected = parking_lot::Mutex::new(named);
         let attempt = || async {
-            let mut edit = JointEdit { path: self, editor, call, scope, turns: BTreeMap::new() };
+            let mut edit = JointEdit { path: self, editor, call, scope, limits, turns: BTreeMap::new() };
             let keys = expected.lock().clone();
             if !edit.wait_for_turns(keys).await? {
                 return Ok(None);
             }
             for _ in 0..RUNS_MAX {
-                let run = edit.run_editor(results_len_max).await?;
+                let run = edit.run_editor().await?;
                 let opened = Vec::from_iter(run.keys.iter().filter(|read| !edit.turns.contains_key(&read.key)));
                 if !edit.take_free_turns(&opened).await? {
                     *expected.lock() = run.keys.into_iter().map(|read| read.key).collect();
@@ -150,7 +158,8 @@ impl<'p> JointEdit<'p, '_> {
         run_all(keys.into_iter().map(|key| handoff.pull_from_previous_owner(key, slot_of(key))).collect()).await
     }
 
-    async fn run_editor(&self, results_len_max: usize) -> Result<EditorRun, Error> {
+    async fn run_editor(&self) -> Result<EditorRun, Error> {
+        let EditLimits { results_len_max, may_open_keys } = self.limits;
         let mut keys = Vec::with_capacity(self.scope.keys.len());
         let mut open = |key: Key| {
             if keys.len() == EDITED_KEYS_MAX {
@@ -162,7 +171,7 @@ impl<'p> JointEdit<'p, '_> {
         };
         let mut drafts = self.scope.keys.iter().cloned().map(&mut open).collect::<Result<Vec<_>, _>>()?;
         let apply = || {
-            if self.path.cache.has_one_owner() {
+            if may_open_keys {
                 self.editor.apply_and_open(&self.call.steps, &mut drafts, &mut open)
             } else {
                 self.editor.apply(&self.call.steps, &mut drafts)

@@ -17,7 +17,6 @@ use super::{
     admission::GroupAdmission,
     cache::LocalCache,
     copies::GroupCopies,
-    editor::KeptMeta,
     errors::unreachable_error,
     handoff::GroupHandoff,
     host::NodeHandle,
@@ -136,7 +135,7 @@ impl WritePath {
         let span = self.spans.start_write(&write);
         let mut batch = self.new_batch();
         // A sampled write reaches the same steps through its route, which runs within its span.
-        let in_place = if span.is_none() { self.write_in_place(&mut batch, &write) } else { None };
+        let in_place = if span.is_none() { self.write_without_routing(&mut batch, &write) } else { None };
         let written = match in_place {
             Some(Ok(version)) => batch.finish_all(deadline).await.map(|()| Some(version)),
             Some(Err(error)) => Err(error),
@@ -147,16 +146,16 @@ impl WritePath {
 
     /// Commits a caller's write without routing it. Returns `None` if that has had no effect, and it has to be routed.
     #[inline]
-    fn write_in_place<'a>(&'a self, batch: &mut WriteBatch<'a>, write: &PeerWrite) -> Option<Result<Version, Error>> {
+    fn write_without_routing<'a>(
+        &'a self,
+        batch: &mut WriteBatch<'a>,
+        write: &PeerWrite,
+    ) -> Option<Result<Version, Error>> {
         if write.idempotency_key.is_some() || matches!(write.op, WriteOp::Invalidate { .. }) {
             return None;
         }
         let admitted = self.admit_in_place(write.key.as_bytes())?;
-        let begun = self.begin_write(admitted.slot());
-        match batch.try_commit((write, KeptMeta::default()), admitted, || false)? {
-            Err(error) if error.is_not_owner() || error.kind() == ErrorKind::NoAuthority => None,
-            committed => Some(batch.add_only(&write.key, begun, committed)),
-        }
+        self.write_in_place(batch, write, admitted)
     }
 
     async fn route_own_write(

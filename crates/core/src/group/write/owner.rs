@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 use tracing::Instrument;
 
-use super::WritePath;
+use super::{WriteBatch, WritePath};
 use crate::{
     Change, Error, ErrorKind, Key, Moment, Update, UpdateError, Version,
     cluster::KeyRoute,
@@ -103,23 +103,42 @@ impl WritePath {
         if self.origin.may_be_alias(&write.key) {
             return self.write_alias(write, admitted).await;
         }
-        let (mut batch, begun) = (self.new_batch(), self.begin_write(slot));
-        let in_place = || batch.try_commit((&write, KeptMeta::default()), admitted, || false);
-        let committed = match self.may_skip_queue(&write, slot).then(in_place).flatten() {
-            Some(committed) => committed,
-            None => self.spawn_queued_write(write.clone(), admitted).await,
+        let mut batch = self.new_batch();
+        let in_place = self.may_skip_queue(&write, slot).then(|| self.write_in_place(&mut batch, &write, admitted));
+        let written = match in_place.flatten() {
+            Some(written) => written,
+            None => {
+                let begun = self.begin_write(slot);
+                let committed = self.spawn_queued_write(write.clone(), admitted).await;
+                batch.add_only(&write.key, begun, committed)
+            }
         };
+
         // A repeat of an invalidation concludes from this refusal that the backup has lost the older value too (T6).
         let is_repeat = matches!(write.op, WriteOp::Delete) && write.condition == Condition::IfAbsent;
-        if is_repeat && committed.as_ref().is_err_and(|error| error.kind() == ErrorKind::VersionMismatch) {
+        if is_repeat && written.as_ref().is_err_and(|error| error.kind() == ErrorKind::VersionMismatch) {
             batch.add_unchanged((0, &write.key), self.begin_write(slot));
-            if let Err(unconfirmed) = batch.finish_all(write.deadline).await {
-                return self.count_write(Err(unconfirmed));
-            }
         }
+
         // The key is free while the write waits for its copy, so later writes need not wait.
-        let version = batch.add_only(&write.key, begun, committed)?;
-        batch.finish_all(write.deadline).await.map(|()| version)
+        batch.finish_all(write.deadline).await?;
+        written
+    }
+
+    /// Commits a write without the key's queue. Returns `None` if that has had no effect, because the write has to wait
+    /// or the slot is moving.
+    #[inline]
+    pub(super) fn write_in_place<'a>(
+        &'a self,
+        batch: &mut WriteBatch<'a>,
+        write: &PeerWrite,
+        admitted: AdmittedWrite,
+    ) -> Option<Result<Version, Error>> {
+        let begun = self.begin_write(admitted.slot());
+        match batch.try_commit((write, KeptMeta::default()), admitted, || false)? {
+            Err(error) if error.is_not_owner() || error.kind() == ErrorKind::NoAuthority => None,
+            committed => Some(batch.add_only(&write.key, begun, committed)),
+        }
     }
 
     #[inline]
@@ -240,7 +259,7 @@ impl WritePath {
                     self.hot_copies.end_leases(key, slot, Some(write.deadline)).await?;
                 }
                 let write = PeerWrite { condition, ..write.clone() };
-                let committed = self.commit_to_store(&write, KeptMeta::default(), locked, &on_success).await;
+                let committed = self.commit_to_store(&write, locked, &on_success).await;
                 // The caller may have left, and then asks for no copy.
                 self.copies.iter().for_each(|copies| copies.note_change(key));
                 return committed;
@@ -311,16 +330,16 @@ impl WritePath {
     }
 
     /// Applies a queued write that changes only the cache, if it passes its final check.
-    pub(in crate::group) async fn commit_to_store(
+    async fn commit_to_store(
         &self,
         write: &PeerWrite,
-        kept: KeptMeta,
         locked: LockedWrite,
         on_success: OnSuccess<'_>,
     ) -> Result<Acknowledgement, Error> {
         let slot = locked.slot();
         self.check_room([write].into_iter())?;
-        let apply = |version, permit: &StorePermit| self.apply_to_store(write, kept, slot, version, permit);
+        let apply =
+            |version, permit: &StorePermit| self.apply_to_store(write, KeptMeta::default(), slot, version, permit);
         self.admission.commit_to_store(write, locked, on_success, apply).await
     }
 
