@@ -19,13 +19,13 @@ pub use crate::{
         invalidation::{BacklogStats, INVALIDATION_BACKLOG_MAX},
         largest::LargestEntries,
         snapshot::{FrozenGroup, SavedEntry, ThawingGroup},
-        write::room::is_full_error,
+        write::room::{into_full_error, is_full_error},
     },
     identity::clock_checks::{check_peer_clock, clock_problem, note_peer_release},
     message::{
         AnnouncedLabel, BackupOp, BackupReply, BackupStatus, ChangePage, CopyLabel, CopyPage, CopyReceipt, CopyStart,
         CopyUpdate, Coverage, FoundCopies, HandedCopy, KnownCopy, LabelStage, LinkReport, LockPromise, LockReport,
-        LogPosition, ProtocolVersion, PushedPiece, RunEnd, RunReport, SlotTakeover, Testimony, WatchCall,
+        LogPosition, ProtocolVersion, PushedPiece, RunEnd, RunReport, SplitPoint, Testimony, WatchCall,
     },
     node::{
         consent_log_failure,

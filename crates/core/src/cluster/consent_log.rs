@@ -16,7 +16,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::takeovers::{TAKEOVERS_MAX, Takeovers};
+use super::stamped_slots::{StampedSlots, TAKEOVERS_MAX};
 use crate::{
     message::LogPosition,
     placement::{SLOT_COUNT, SlotSet},
@@ -59,7 +59,7 @@ pub(crate) struct ConsentLog {
 }
 
 struct LogState {
-    takeovers: Takeovers<u64>,
+    takeovers: StampedSlots<u64>,
     latest: u64,
     /// The highest number that a peer may have heard. A consent must be logged above it.
     announced: u64,
@@ -75,7 +75,7 @@ impl ConsentLog {
         if stored.is_some() && !is_restored {
             tracing::warn!("the consent log is damaged, or is from another node or a newer build: starting a new one");
         }
-        let (id, takeovers) = restored.unwrap_or((new_id, Takeovers::default()));
+        let (id, takeovers) = restored.unwrap_or((new_id, StampedSlots::default()));
         let latest = takeovers.iter().last().map_or(1, |(number, _)| *number);
         let state = Mutex::new(LogState { takeovers, latest, announced: latest, silent_until: Instant::now() });
         Self {
@@ -173,13 +173,13 @@ impl ConsentLog {
     }
 }
 
-fn decode(bytes: &[u8], header: &[u8]) -> Option<(u64, Takeovers<u64>)> {
+fn decode(bytes: &[u8], header: &[u8]) -> Option<(u64, StampedSlots<u64>)> {
     let (body, checksum) = bytes.split_last_chunk()?;
     if CHECKSUM.checksum(body) != u32::from_le_bytes(*checksum) {
         return None;
     }
     let (id, rest) = body.strip_prefix(header)?.split_first_chunk()?;
-    let mut takeovers = Takeovers::default();
+    let mut takeovers = StampedSlots::default();
     for takeover in rest.chunks(TAKEOVER_LEN) {
         let (number, slots) = takeover.split_first_chunk()?;
         takeovers.add(u64::from_le_bytes(*number), &SlotSet::from_bytes(slots)?);

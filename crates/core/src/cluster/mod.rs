@@ -12,7 +12,7 @@ mod peer;
 mod quorum;
 mod roll_call;
 mod runs;
-mod takeovers;
+mod stamped_slots;
 pub mod view;
 mod witness;
 

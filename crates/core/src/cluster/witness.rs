@@ -11,7 +11,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::{QUORUM_TTL, consent_log::ConsentLog, takeovers::Takeovers};
+use super::{QUORUM_TTL, consent_log::ConsentLog, stamped_slots::StampedSlots};
 use crate::{
     Moment,
     message::{Consent, Coverage, LogPosition, Testimony},
@@ -29,7 +29,7 @@ pub(crate) struct QuorumWitness {
     started_at: Moment,
     vouches: Mutex<BTreeMap<NodeRun, LastVouch>>,
     /// The consents of this run.
-    takeovers: Mutex<Takeovers<Moment>>,
+    takeovers: Mutex<StampedSlots<Moment>>,
     /// The consents of all runs, if the node has a disk.
     log: OnceLock<Arc<ConsentLog>>,
 }

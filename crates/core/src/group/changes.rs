@@ -19,7 +19,7 @@ use super::{cache::LocalCache, host::GroupHost};
 use crate::{
     Key,
     cluster::Cluster,
-    message::{ChangePage, PUSH_LEN, SlotTakeover},
+    message::{ChangePage, PUSH_LEN, SplitPoint},
     placement::{Slot, SlotSet, SlotsBy},
 };
 
@@ -45,13 +45,13 @@ pub(crate) struct ChangeRecord {
 /// A record, or the part of it that is about some slots.
 #[derive(Default)]
 pub(super) struct RecordedChanges {
-    pub(super) takeovers: SlotsBy<SlotTakeover>,
+    pub(super) takeovers: SlotsBy<SplitPoint>,
     pub(super) keys: BTreeSet<Key>,
 }
 
 impl RecordedChanges {
     /// Returns the takeovers whose changes are known, the oldest first.
-    fn recorded(&self) -> impl Iterator<Item = (&SlotTakeover, &SlotSet)> {
+    fn recorded(&self) -> impl Iterator<Item = (&SplitPoint, &SlotSet)> {
         self.takeovers.iter().filter(|(takeover, _)| takeover.is_recorded)
     }
 }
@@ -94,13 +94,13 @@ impl ChangeRecord {
 
     /// Drops the keys of a takeover. It is still remembered, or an earlier one of the other side would pass for the
     /// cause of a split.
-    fn stop_recording(&self, state: &mut RecordedChanges, takeover: SlotTakeover) {
+    fn stop_recording(&self, state: &mut RecordedChanges, takeover: SplitPoint) {
         let slots = state.takeovers.get(&takeover).cloned().unwrap_or_default();
-        self.set_takeover(state, &slots, Some(SlotTakeover { is_recorded: false, ..takeover }));
+        self.set_takeover(state, &slots, Some(SplitPoint { is_recorded: false, ..takeover }));
     }
 
     /// Gives `slots` another takeover, and drops their keys.
-    fn set_takeover(&self, state: &mut RecordedChanges, slots: &SlotSet, takeover: Option<SlotTakeover>) {
+    fn set_takeover(&self, state: &mut RecordedChanges, slots: &SlotSet, takeover: Option<SplitPoint>) {
         state.takeovers.assign(slots, takeover);
         state.keys.retain(|key| !slots.contains(self.cache.slot_of(key)));
         self.is_recording.store(state.recorded().next().is_some(), Ordering::Release);

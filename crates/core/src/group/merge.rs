@@ -21,7 +21,7 @@ use super::{
 use crate::{
     Key, Moment, Version,
     cluster::{Cluster, NodeRun},
-    message::{BackupOp, BackupReply, ChangePage, CopyLabel, PeerError, PushedEntry, SlotTakeover},
+    message::{BackupOp, BackupReply, ChangePage, CopyLabel, PeerError, PushedEntry, SplitPoint},
     ownership::SlotOwnership,
     placement::{Slot, SlotSet, SlotsBy},
     store::{EvictionRank, Hit, Hottest, Tier},
@@ -122,7 +122,7 @@ impl SplitMerger {
             return;
         }
         let mut record = RecordedChanges::default();
-        record.takeovers.assign(slots, Some(SlotTakeover { since: self.cluster.next_version(), from, is_recorded }));
+        record.takeovers.assign(slots, Some(SplitPoint { since: self.cluster.next_version(), from, is_recorded }));
         self.record.replace(slots, &record);
         let abandoned = self.take_set_aside(slots);
         // With copies, the search for them decides whether anything is lost.
@@ -258,7 +258,7 @@ impl SplitMerger {
 
     /// Returns whether the record of a takeover has all changes of its side. If the slots were taken from a node that
     /// has died since, that node may have changed them too.
-    fn covers_whole_side(&self, takeover: &SlotTakeover) -> bool {
+    fn covers_whole_side(&self, takeover: &SplitPoint) -> bool {
         let view = self.cluster.view();
         let is_running = |(name, incarnation): &NodeRun| {
             let is_me = name == self.cluster.name() && [0, self.cluster.identity().incarnation()].contains(incarnation);

@@ -136,7 +136,7 @@ pub enum BackupOp {
     },
     /// Asks the node that has released slots where their values are (K6). Without slots, it only shows whether the
     /// receiver moves the group's values in this way.
-    Take {
+    Locate {
         /// The term of the release.
         term: Version,
         /// The slots.
@@ -201,7 +201,7 @@ pub struct HandedCopy {
 
 /// Says when and from whom slots were taken without a release.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct SlotTakeover {
+pub struct SplitPoint {
     /// A version from the time of the takeover.
     pub since: Version,
     /// The name and incarnation of the node that should have released them, or `None` if they had no owner.
@@ -214,7 +214,7 @@ pub struct SlotTakeover {
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct ChangePage {
     /// The last takeovers, with their slots.
-    pub takeovers: Vec<(SlotTakeover, SlotSet)>,
+    pub takeovers: Vec<(SplitPoint, SlotSet)>,
     /// The copies from which the responder has restored slots.
     pub restored: Vec<(CopyLabel, SlotSet)>,
     /// In ascending order.
@@ -252,7 +252,7 @@ pub enum BackupReply {
     Found(FoundCopies),
     /// The reply to [`BackupOp::Fetch`] and [`BackupOp::Read`], with the position of the next page if there is one.
     Page(CopyPage, Option<u32>),
-    /// The reply to [`BackupOp::Take`].
+    /// The reply to [`BackupOp::Locate`].
     Handed(Vec<HandedCopy>),
     /// The reply to [`BackupOp::Changes`].
     Changes(ChangePage),

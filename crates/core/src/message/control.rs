@@ -73,7 +73,7 @@ pub enum ControlCall {
     },
     /// Reports slots that the sender took from a member that was unreachable and has returned. Both may have served
     /// them, so the receiver must not trust its entries and locks in them (W5).
-    TookOver {
+    ReportSplit {
         /// The digest of the sender's view. The call fails unless the receiver is settled under the same view.
         view: u64,
         /// Empty if the sender only wants to compare the views.
@@ -145,7 +145,7 @@ pub enum ControlCall {
         after: Option<LogPosition>,
     },
     /// Asks for consent to take slots that nobody has released (Q2).
-    TakeOver {
+    AskConsent {
         /// The slots that the sender is claiming.
         slots: SlotSet,
         /// How far back the reply lists the nodes that the receiver has vouched for.
@@ -199,7 +199,7 @@ pub enum ControlReply {
     /// The response for each subset of the claimed slots, and the state that moves with the released ones.
     Claimed(Vec<(SlotSet, ClaimResponse)>, ReleasedState),
     /// Acknowledges [`ControlCall::Confirm`], [`ControlCall::HandedOver`], [`ControlCall::GiveBack`] or
-    /// [`ControlCall::TookOver`].
+    /// [`ControlCall::ReportSplit`].
     Confirmed,
     /// The reply to [`ControlCall::Held`].
     Held {
@@ -251,7 +251,7 @@ pub enum ControlReply {
     Ticket(Option<Version>),
     /// The receiver lists the sender.
     Vouched(Testimony),
-    /// The reply to [`ControlCall::TakeOver`].
+    /// The reply to [`ControlCall::AskConsent`].
     Consent(Consent),
     /// The results of an edit that has taken effect.
     Edit(Bytes),

@@ -16,7 +16,7 @@ mod scan;
 pub use self::{
     backup::{
         AnnouncedLabel, BackupOp, BackupReply, BackupStatus, ChangePage, CopyLabel, CopyPage, CopyReceipt, CopyStart,
-        CopyUpdate, FoundCopies, HandedCopy, KnownCopy, LabelStage, SlotTakeover,
+        CopyUpdate, FoundCopies, HandedCopy, KnownCopy, LabelStage, SplitPoint,
     },
     claim::{
         CARRIED_LEN_MAX, ClaimResponse, ClaimWaiver, GUARDS_MAX, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX,

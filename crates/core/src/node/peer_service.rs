@@ -185,14 +185,14 @@ impl PeerService for NodePeerService {
                 ControlCall::Vouch { within, after } => {
                     ControlReply::Vouched(node.0.quorum.handle_vouch((from, incarnation), within, after)?)
                 }
-                ControlCall::TakeOver { slots, within } => {
+                ControlCall::AskConsent { slots, within } => {
                     ControlReply::Consent(node.0.quorum.handle_takeover(&slots, within).await)
                 }
                 ControlCall::Held => {
                     let (slots, in_transit) = node.0.ownership.claims().held_and_in_transit(node.0.cluster.now());
                     ControlReply::Held { slots, in_transit }
                 }
-                ControlCall::TookOver { view, slots } => {
+                ControlCall::ReportSplit { view, slots } => {
                     node.0.reconciler.handle_takeover_notice(view, &slots)?;
                     ControlReply::Confirmed
                 }

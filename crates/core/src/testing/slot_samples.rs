@@ -10,7 +10,7 @@ use crate::{
         CopyPage, CopyReceipt, CopyStart, CopyUpdate, FetchCursor, FoundCopies, HandedCopy, KnownCopy, LabelStage,
         LockCall, LockPromise, LockReport, LogPosition, Mark as RecordMark, PIECE_LEN, PUSH_LEN, PeerMeta, PushedEntry,
         PushedPiece, RECORDS_MAX, Record, RecordKey, RecordsCall, RecordsOp, RollEntry, RunEnd, RunReport, SentRecord,
-        SlotTakeover, SlotsClaim, TicketCall, TicketOp, WatchCall,
+        SlotsClaim, SplitPoint, TicketCall, TicketOp, WatchCall,
     },
     placement::{Slot, SlotSet},
     store::{EvictionRank, Mark, Tag},
@@ -57,7 +57,7 @@ pub(super) fn sample_calls() -> [ControlCall; 46] {
         ControlCall::Confirm { term: sample_version(), slots: sample_slots() },
         ControlCall::Reconcile { served_your_slots: true, is_starting: true },
         ControlCall::Held,
-        ControlCall::TookOver { view: u64::MAX, slots: sample_slots() },
+        ControlCall::ReportSplit { view: u64::MAX, slots: sample_slots() },
         ControlCall::DropHotCopies { view: u64::MAX },
         ControlCall::HandedOver { term: sample_version(), slots: sample_slots(), is_complete: true },
         ControlCall::PushPiece {
@@ -116,7 +116,7 @@ pub(super) fn sample_calls() -> [ControlCall; 46] {
         backup(BackupOp::Find { term: sample_version(), slots: sample_slots() }),
         backup(BackupOp::Fetch { label, slots: sample_slots(), position: 7 }),
         backup(BackupOp::Read { label, key: make_key(b"k") }),
-        backup(BackupOp::Take { term: sample_version(), slots: sample_slots() }),
+        backup(BackupOp::Locate { term: sample_version(), slots: sample_slots() }),
         backup(BackupOp::Leave),
         backup(BackupOp::Announce(sample_announcements())),
         backup(BackupOp::Changes { slots: sample_slots(), after: Some(make_key(b"k")) }),
@@ -127,7 +127,7 @@ pub(super) fn sample_calls() -> [ControlCall; 46] {
         ControlCall::Watch(WatchCall::Survey),
         ControlCall::Stopping,
         ControlCall::Vouch { within: Duration::from_secs(7), after: Some(LogPosition { id: 5, number: 6 }) },
-        ControlCall::TakeOver { slots: sample_slots(), within: Duration::from_secs(3) },
+        ControlCall::AskConsent { slots: sample_slots(), within: Duration::from_secs(3) },
     ]
 }
 
@@ -184,12 +184,12 @@ pub(super) fn sample_backup_reply(call: &ControlCall) -> ControlReply {
             pending: sample_slots(),
         }),
         BackupOp::Fetch { .. } | BackupOp::Read { .. } => BackupReply::Page(sample_page(), Some(7)),
-        BackupOp::Take { .. } => {
+        BackupOp::Locate { .. } => {
             BackupReply::Handed(vec![HandedCopy { label, slots: sample_slots(), also_on: Some("b".into()) }])
         }
         BackupOp::Changes { .. } => BackupReply::Changes(ChangePage {
             takeovers: vec![(
-                SlotTakeover { since: sample_version(), from: Some(("b".into(), 8)), is_recorded: true },
+                SplitPoint { since: sample_version(), from: Some(("b".into(), 8)), is_recorded: true },
                 sample_slots(),
             )],
             restored: vec![(label, sample_slots())],

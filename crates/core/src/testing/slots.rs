@@ -96,7 +96,7 @@ impl ControlCallRecorder {
                 | ControlCall::GiveBack { .. }
                 | ControlCall::HandedOver { .. }
                 | ControlCall::DropHotCopies { .. }
-                | ControlCall::TookOver { .. } => ControlReply::Confirmed,
+                | ControlCall::ReportSplit { .. } => ControlReply::Confirmed,
                 ControlCall::Held => ControlReply::Held { slots: SlotSet::default(), in_transit: sample_slots() },
                 ControlCall::Reconcile { .. } => ControlReply::Reconciled {
                     claimed: SlotSet::default(),
@@ -111,7 +111,7 @@ impl ControlCallRecorder {
                 ControlCall::Raise { .. } => ControlReply::Raised,
                 ControlCall::Marks { .. } => ControlReply::Marks { marks: Vec::new(), next_page: None },
                 ControlCall::Vouch { .. } => ControlReply::Vouched(Default::default()),
-                ControlCall::TakeOver { .. } => ControlReply::Consent(Default::default()),
+                ControlCall::AskConsent { .. } => ControlReply::Consent(Default::default()),
                 ControlCall::Ticket(_) => ControlReply::Ticket(None),
                 ControlCall::Edit(ref call) => ControlReply::Edit(call.steps.clone()),
                 ControlCall::Scan(_) => ControlReply::Scan(ScanReply::default()),

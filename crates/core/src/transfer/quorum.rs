@@ -215,7 +215,7 @@ impl Quorum {
         let own = self.consent(slots.clone(), SlotSet::default(), within);
         let ask = |peer: Arc<str>| async move {
             let reply =
-                cluster.call_peer(&peer, ControlCall::TakeOver { slots: slots.clone(), within }, deadline).await;
+                cluster.call_peer(&peer, ControlCall::AskConsent { slots: slots.clone(), within }, deadline).await;
             (Instant::now() <= deadline).then_some((peer, reply))
         };
         let (own, replies) = join(own, join_all(self.peers().into_iter().map(ask))).await;
@@ -272,7 +272,7 @@ impl Quorum {
         Ok(Testimony { links: self.exclusions.report(), absent: self.positions.lock().absent(), ..testimony })
     }
 
-    /// Answers [`ControlCall::TakeOver`].
+    /// Answers [`ControlCall::AskConsent`].
     pub(crate) async fn handle_takeover(&self, slots: &SlotSet, within: Duration) -> Consent {
         let in_use = self.node.ownership.claims().renounce_unless_in_use(slots, self.node.cluster.now());
         self.consent(slots.difference(&in_use), in_use, within).await

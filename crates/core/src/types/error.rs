@@ -39,6 +39,7 @@ struct ErrorInner {
     is_not_owner: bool,
     is_group_missing_at_owner: bool,
     is_premature: bool,
+    is_group_full: bool,
     withdraws_key: bool,
     reason: Option<Box<str>>,
     /// Only ever read, so a panic cannot leave it half changed.
@@ -156,6 +157,7 @@ impl Error {
             is_not_owner: false,
             is_group_missing_at_owner: false,
             is_premature: false,
+            is_group_full: false,
             withdraws_key: false,
             reason: None,
             source: None,
@@ -256,6 +258,14 @@ impl Error {
 
     pub(crate) fn is_group_missing_at_owner(&self) -> bool {
         self.0.is_group_missing_at_owner
+    }
+
+    pub(crate) fn into_group_full(self) -> Self {
+        Self(Arc::new(ErrorInner { is_group_full: true, ..ErrorInner::clone(&self.0) }))
+    }
+
+    pub(crate) fn is_group_full(&self) -> bool {
+        self.0.is_group_full
     }
 
     pub(crate) fn into_premature(self) -> Self {

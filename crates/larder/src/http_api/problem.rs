@@ -3,8 +3,11 @@
 use std::{borrow::Cow, time::Duration};
 
 use http::{HeaderValue, StatusCode, header};
-use larder_core::{Error, ErrorKind, internal::http_status_and_title};
-use larder_peer::http::headers::{LOCK_HELD, LOCK_LOST};
+use larder_core::{
+    Error, ErrorKind,
+    internal::{http_status_and_title, is_full_error},
+};
+use larder_peer::http::headers::{ERROR, GROUP_FULL, LOCK_HELD, LOCK_LOST};
 use serde::{Serialize, Serializer};
 
 use super::{Response, route::unknown_path, text};
@@ -128,6 +131,7 @@ pub struct Problem {
     allow: Option<&'static str>,
     /// The length of the value that a requested range lies outside of.
     unsatisfied_len: Option<usize>,
+    is_group_full: bool,
 }
 
 impl Problem {
@@ -135,7 +139,7 @@ impl Problem {
     pub fn new(kind: impl Into<ProblemKind>, detail: impl Into<Cow<'static, str>>) -> Self {
         let kind = kind.into();
         let allow = (kind == ErrorKind::ReadOnly.into()).then_some(READ_ONLY_ALLOW);
-        Self { kind, detail: detail.into(), retry_after: None, allow, unsatisfied_len: None }
+        Self { kind, detail: detail.into(), retry_after: None, allow, unsatisfied_len: None, is_group_full: false }
     }
 
     /// Creates a 400 for a malformed request.
@@ -174,7 +178,7 @@ impl Problem {
 impl From<&Error> for Problem {
     fn from(error: &Error) -> Self {
         let problem = Self::new(error.kind(), error.message().to_owned());
-        Self { retry_after: error.retry_after(), ..problem }
+        Self { retry_after: error.retry_after(), is_group_full: is_full_error(error), ..problem }
     }
 }
 
@@ -248,6 +252,9 @@ impl Problem {
         }
         if let Some(Ok(range)) = self.unsatisfied_len.map(|len| format!("bytes */{len}").try_into()) {
             headers.insert(header::CONTENT_RANGE, range);
+        }
+        if self.is_group_full {
+            headers.insert(ERROR, HeaderValue::from_static(GROUP_FULL));
         }
         if let Some(allow) = self.allow {
             headers.insert(header::ALLOW, HeaderValue::from_static(allow));

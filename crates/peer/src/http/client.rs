@@ -16,6 +16,7 @@ use http_body_util::Full;
 use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
 use larder_core::{
     Error, ErrorKind, Member, PeerClient, Transport, Value, Version,
+    internal::into_full_error,
     peer::{Condition, PeerError, PeerResponse, PeerWrite, Requester, SendDecision, WriteOp},
     trace::TraceHeaders,
 };
@@ -378,7 +379,10 @@ fn to_peer_error(head: &Parts, kind: Option<ErrorKind>, message: Option<String>)
         return PeerError::interrupted(format!("unexpected status {}, possibly from a proxy", head.status));
     };
     let message = message.filter(|message| !message.is_empty()).unwrap_or_else(|| head.status.to_string());
-    let error = Error::new(kind, message);
+    let mut error = Error::new(kind, message);
+    if header_str(&head.headers, &headers::ERROR) == Some(headers::GROUP_FULL) {
+        error = into_full_error(error);
+    }
     PeerError::Remote(match headers::parse_retry_after(&head.headers) {
         Some(after) => error.with_retry_after(after),
         None => error,

@@ -149,7 +149,7 @@ impl CopyParts {
             if slots.is_empty() || until <= Instant::now() {
                 return ReleaserReply::Copies(Vec::new());
             }
-            match self.call(releaser, BackupOp::Take { term, slots }, PAGE_TIMEOUT).await {
+            match self.call(releaser, BackupOp::Locate { term, slots }, PAGE_TIMEOUT).await {
                 Ok(BackupReply::Handed(copies)) => return ReleaserReply::Copies(copies),
                 Err(PeerError::Remote(error)) if error.is_invalid() => return ReleaserReply::Pushes,
                 Err(PeerError::Remote(error)) if error.kind() == ErrorKind::UnknownGroup => {

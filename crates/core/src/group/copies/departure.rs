@@ -86,7 +86,7 @@ impl GroupCopies {
         self.0.contents.wait_until(|contents| contents.released().is_disjoint(slots)).await;
     }
 
-    /// Answers [`BackupOp::Take`].
+    /// Answers [`BackupOp::Locate`].
     pub(super) async fn hand_over(&self, term: Version, slots: &SlotSet) -> Result<Vec<HandedCopy>, Error> {
         let slots = self.0.ownership.released_under(slots, term);
         timeout(SEAL_WAIT, self.wait_until_sealed(&slots))

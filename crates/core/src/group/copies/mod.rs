@@ -251,7 +251,7 @@ impl GroupCopies {
                 writer.add(&key, backup.value(label.id, &key)?, None);
                 BackupReply::Page(writer.page, None)
             }
-            BackupOp::Take { term, slots } => BackupReply::Handed(self.hand_over(term, &slots).await?),
+            BackupOp::Locate { term, slots } => BackupReply::Handed(self.hand_over(term, &slots).await?),
             BackupOp::Leave => {
                 backup.note_retired(from);
                 BackupReply::Receipt(backup.empty_receipt())

@@ -28,7 +28,7 @@ pub(crate) enum MoveMethod {
 
 impl GroupCopies {
     pub(crate) async fn move_method_for(&self, claimer: &str) -> MoveMethod {
-        let probe = BackupOp::Take { term: Version::ZERO, slots: SlotSet::default() };
+        let probe = BackupOp::Locate { term: Version::ZERO, slots: SlotSet::default() };
         match self.0.call(claimer, probe, PAGE_TIMEOUT).await {
             Ok(_) => MoveMethod::Fetched,
             Err(PeerError::Remote(error)) if error.is_invalid() => MoveMethod::Pushed,

@@ -18,17 +18,21 @@ const MEASURED_PARTS: u64 = 256;
 /// How many entries are examined before a write is rejected, in case they have expired or were flushed.
 const SWEPT_MAX: usize = 1_024;
 
-/// How the message of a rejection begins. No kind of error stands for it, because clients know a fixed set of those.
-const FULL: &str = "the group is full";
-
 /// The bytes that may be written before the store has to be measured again, which locks all its shards.
 #[derive(Default)]
 pub(super) struct KnownRoom(AtomicU64);
 
-/// Returns whether a write was rejected because its group is full.
+/// Returns whether a write was rejected because its group is full. No kind of error stands for that, because clients
+/// know a fixed set of kinds.
 #[must_use]
 pub fn is_full_error(error: &Error) -> bool {
-    error.kind() == ErrorKind::Overloaded && error.message().starts_with(FULL)
+    error.is_group_full()
+}
+
+/// Makes [`is_full_error`] hold for an error that a transport has received.
+#[must_use]
+pub fn into_full_error(error: Error) -> Error {
+    error.into_group_full()
 }
 
 impl WritePath {
@@ -81,7 +85,8 @@ impl WritePath {
 
     fn full_error(&self, place: &str) -> Error {
         let group = self.cache.name();
-        let message = format!("{FULL} on {place}: nothing was written, delete keys or raise groups.{group}.capacity");
-        Error::new(ErrorKind::Overloaded, message)
+        let message =
+            format!("the group is full on {place}: nothing was written, delete keys or raise groups.{group}.capacity");
+        Error::new(ErrorKind::Overloaded, message).into_group_full()
     }
 }

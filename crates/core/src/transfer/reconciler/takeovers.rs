@@ -74,7 +74,7 @@ impl Reconciler {
     /// Sends `slots` to all members, including this node. Returns whether all of them are settled under `view`.
     async fn tell_members(self: &Arc<Self>, view: &View, slots: &SlotSet) -> bool {
         let tell = |member: Arc<str>| async move {
-            let call = ControlCall::TookOver { view: view.digest(), slots: slots.clone() };
+            let call = ControlCall::ReportSplit { view: view.digest(), slots: slots.clone() };
             self.cluster.call_peer(&member, call, Instant::now() + REPLY_TIMEOUT).await.is_ok()
         };
         let members = view.peer_names();

@@ -132,7 +132,7 @@ pub mod request {
         #[prost(message, tag = "30")]
         AskHeld(super::AskHeld),
         #[prost(message, tag = "35")]
-        TookOver(super::TookOver),
+        ReportSplit(super::ReportSplit),
         #[prost(message, tag = "80")]
         DropHotCopies(super::DropHotCopies),
         #[prost(message, tag = "31")]
@@ -208,7 +208,7 @@ pub mod request {
         Vouch(super::Vouch),
         /// Ignores the request's group and key.
         #[prost(message, tag = "49")]
-        TakeOver(super::TakeOver),
+        AskConsent(super::AskConsent),
         #[prost(message, tag = "70")]
         BeginCopy(::prost::alloc::boxed::Box<super::BeginCopy>),
         #[prost(message, tag = "71")]
@@ -223,7 +223,7 @@ pub mod request {
         #[prost(message, tag = "75")]
         MoveCopy(::prost::alloc::boxed::Box<super::BeginCopy>),
         #[prost(message, tag = "76")]
-        TakeCopies(super::TakeCopies),
+        LocateCopies(super::LocateCopies),
         #[prost(message, tag = "77")]
         ReadCopy(::prost::alloc::boxed::Box<super::ReadCopy>),
         #[prost(message, tag = "78")]
@@ -478,7 +478,7 @@ pub struct DropHotCopies {
 /// Reports slots that the sender took from a member that was unreachable and has returned. Both may have served them, so
 /// the receiver must not trust its entries and locks in them (W5). The response is `Confirmed`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TookOver {
+pub struct ReportSplit {
     /// The digest of the sender's view. The request fails unless the receiver is settled under the same view.
     #[prost(fixed64, tag = "1")]
     pub view: u64,
@@ -918,7 +918,7 @@ pub mod answer {
         /// Response to `Vouch`.
         #[prost(message, tag = "33")]
         Vouched(super::Vouched),
-        /// Response to `TakeOver`.
+        /// Response to `AskConsent`.
         #[prost(message, tag = "34")]
         Consent(super::Consent),
         /// The response to `begin_copy` and `update_copy`.
@@ -933,7 +933,7 @@ pub mod answer {
         /// The response to `ask_backup_status`.
         #[prost(message, tag = "73")]
         BackupStatus(super::BackupStatus),
-        /// Response to `TakeCopies`.
+        /// Response to `LocateCopies`.
         #[prost(message, tag = "74")]
         HandedCopies(super::HandedCopies),
         /// Response to `AskChanges`.
@@ -1323,6 +1323,9 @@ pub struct Failed {
     /// The causes under a loader's or writer's error, outermost first. They are never passed on to clients.
     #[prost(string, repeated, tag = "4")]
     pub causes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether a write was rejected because its group is full. The previous release never sets this.
+    #[prost(bool, optional, tag = "5")]
+    pub is_group_full: ::core::option::Option<bool>,
 }
 /// Acknowledges a write.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1652,7 +1655,7 @@ pub struct NodeLog {
 }
 /// Asks for consent to take slots that nobody has released (Q2).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TakeOver {
+pub struct AskConsent {
     /// A set of slots, as in `Claim`.
     #[prost(bytes = "bytes", tag = "1")]
     pub slots: ::prost::bytes::Bytes,
@@ -1937,7 +1940,7 @@ pub struct ReadCopy {
 /// Asks the node that has released slots where their values are (K6). Without slots, it only shows whether the receiver
 /// moves the group's values in this way.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TakeCopies {
+pub struct LocateCopies {
     /// The term of the release.
     #[prost(message, optional, tag = "1")]
     pub term: ::core::option::Option<Version>,
@@ -2004,14 +2007,14 @@ pub struct Changes {
 pub struct ChangeLists {
     /// The last takeovers of the slots.
     #[prost(message, repeated, tag = "1")]
-    pub takeovers: ::prost::alloc::vec::Vec<SlotTakeover>,
+    pub takeovers: ::prost::alloc::vec::Vec<SplitPoint>,
     /// The copies from which the responder has restored slots.
     #[prost(message, repeated, tag = "2")]
     pub restored: ::prost::alloc::vec::Vec<KnownCopy>,
 }
 /// Slots that a node has taken without a release.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SlotTakeover {
+pub struct SplitPoint {
     /// When that happened.
     #[prost(message, optional, tag = "1")]
     pub since: ::core::option::Option<Version>,

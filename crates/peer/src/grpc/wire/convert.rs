@@ -5,12 +5,16 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use larder_core::{
     Error, ErrorKind, Member, MemberState, Members, NodeIdentity, Reuse, Value, Version,
-    internal::{ProtocolVersion, causes_of, check_peer_clock, note_peer_release, with_remote_causes},
+    internal::{
+        ProtocolVersion, causes_of, check_peer_clock, into_full_error, is_full_error, note_peer_release,
+        with_remote_causes,
+    },
     peer::{Condition, PeerMeta, PeerResponse, ReceiverRole},
     trace::{TraceContext, TraceHeaders},
     version::HybridTime,
 };
 
+use super::previous_release;
 use super::tags;
 use crate::grpc::{
     limits::{ERROR_CAUSE_LEN_MAX, ERROR_TEXT_LEN_MAX},
@@ -232,6 +236,7 @@ pub(crate) fn encode_error(error: &Error) -> Outcome {
         message: truncate_message(error.message(), ERROR_TEXT_LEN_MAX),
         retry_after_ms: error.retry_after().map(millis),
         causes: causes_of(error).map(|cause| truncate_message(&cause.to_string(), ERROR_CAUSE_LEN_MAX)).collect(),
+        is_group_full: is_full_error(error).then_some(true),
     })
 }
 
@@ -247,7 +252,11 @@ fn truncate_message(text: &str, len_max: usize) -> String {
 /// Converts an error response. Unknown error kinds are treated as origin errors.
 pub(crate) fn parse_error(failed: proto::Failed) -> Error {
     let kind = ErrorKind::from_slug(&failed.slug).unwrap_or(ErrorKind::Origin);
-    let error = with_remote_causes(Error::new(kind, failed.message), failed.causes);
+    let is_group_full = failed.is_group_full.unwrap_or_else(|| previous_release::says_group_is_full(&failed));
+    let mut error = with_remote_causes(Error::new(kind, failed.message), failed.causes);
+    if is_group_full {
+        error = into_full_error(error);
+    }
     match failed.retry_after_ms {
         Some(after) => error.with_retry_after(Duration::from_millis(after)),
         None => error,

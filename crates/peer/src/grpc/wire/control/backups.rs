@@ -7,7 +7,7 @@ use larder_core::{
     Error, GROUPS_MAX, Key, Version,
     internal::{
         AnnouncedLabel, BackupOp, BackupStatus, ChangePage, CopyLabel, CopyPage, CopyReceipt, CopyStart, CopyUpdate,
-        FoundCopies, HandedCopy, KnownCopy, LabelStage, SlotTakeover,
+        FoundCopies, HandedCopy, KnownCopy, LabelStage, SplitPoint,
     },
     membership::MEMBERS_MAX,
     placement::{SLOT_COUNT, Slot, SlotSet},
@@ -40,7 +40,7 @@ oneof! {
         Find { term, slots } <=> FindCopies { term: Required<Version>, slots: Slots };
         Fetch { label, slots, position } <=> FetchCopy { label: Label, slots: Slots, position: u32 };
         Read { label, key } <=> ReadCopy { label: Label, key: Key };
-        Take { term, slots } <=> TakeCopies { term: Required<Version>, slots: SlotsOrEmpty };
+        Locate { term, slots } <=> LocateCopies { term: Required<Version>, slots: SlotsOrEmpty };
         Leave {} <=> LeaveCopies {};
         Changes { slots, after } <=> AskChanges { slots: Slots, after: Option<Key> };
     }
@@ -256,7 +256,7 @@ impl Format for proto::Changes {
             slots: SlotNumbers::encode(slots),
             ..proto::KnownCopy::default()
         });
-        let takeovers = Vec::<proto::SlotTakeover>::encode(takeovers);
+        let takeovers = Vec::<proto::SplitPoint>::encode(takeovers);
         let lists = proto::ChangeLists { takeovers, restored: restored.collect() };
         Self { lists: prost::Message::encode_to_vec(&lists).into(), keys: PageKeys::encode(keys), has_more: *has_more }
     }
@@ -265,7 +265,7 @@ impl Format for proto::Changes {
         let proto::ChangeLists { takeovers, restored } = parse_counted(lists, 2 * SLOT_SETS_MAX)?;
         let restored = Vec::<proto::KnownCopy>::parse(restored)?;
         Ok(ChangePage {
-            takeovers: Vec::<proto::SlotTakeover>::parse(takeovers)?,
+            takeovers: Vec::<proto::SplitPoint>::parse(takeovers)?,
             restored: restored.into_iter().map(|copy| (copy.label, copy.slots)).collect(),
             keys: PageKeys::parse(keys)?,
             has_more,
@@ -274,7 +274,7 @@ impl Format for proto::Changes {
 }
 
 message! {
-    (SlotTakeover { since, from, is_recorded }, slots): (SlotTakeover, SlotSet) <=> SlotTakeover {
+    (SplitPoint { since, from, is_recorded }, slots): (SplitPoint, SlotSet) <=> SplitPoint {
         since: Required<Version>,
         from: Option<proto::Witness>,
         is_recorded: bool,

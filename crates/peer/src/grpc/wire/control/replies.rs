@@ -128,7 +128,7 @@ fn is_expected(call: &ControlCall, outcome: &Outcome) -> bool {
         | ControlCall::GiveBack { .. }
         | ControlCall::HandedOver { .. }
         | ControlCall::DropHotCopies { .. }
-        | ControlCall::TookOver { .. } => matches!(outcome, Outcome::Confirmed(_)),
+        | ControlCall::ReportSplit { .. } => matches!(outcome, Outcome::Confirmed(_)),
         ControlCall::Reconcile { .. } => matches!(outcome, Outcome::Reconciled(_)),
         ControlCall::Held => matches!(outcome, Outcome::Held(_)),
         ControlCall::Push { .. } | ControlCall::PushPiece { .. } => matches!(outcome, Outcome::Pushed(_)),
@@ -136,7 +136,7 @@ fn is_expected(call: &ControlCall, outcome: &Outcome) -> bool {
         ControlCall::Roll(_) => matches!(outcome, Outcome::Roll(_)),
         ControlCall::Stopping => matches!(outcome, Outcome::Stopping(_)),
         ControlCall::Vouch { .. } => matches!(outcome, Outcome::Vouched(_)),
-        ControlCall::TakeOver { .. } => matches!(outcome, Outcome::Consent(_)),
+        ControlCall::AskConsent { .. } => matches!(outcome, Outcome::Consent(_)),
         ControlCall::Revoke { .. } => matches!(outcome, Outcome::Revoked(_)),
         ControlCall::Clock => matches!(outcome, Outcome::Clock(_)),
         ControlCall::Raise { .. } => matches!(outcome, Outcome::Raised(_)),
@@ -162,7 +162,7 @@ fn is_expected(call: &ControlCall, outcome: &Outcome) -> bool {
             }
             BackupOp::Find { .. } => matches!(outcome, Outcome::FoundCopies(_)),
             BackupOp::Fetch { .. } | BackupOp::Read { .. } => matches!(outcome, Outcome::CopyPage(_)),
-            BackupOp::Take { .. } => matches!(outcome, Outcome::HandedCopies(_)),
+            BackupOp::Locate { .. } => matches!(outcome, Outcome::HandedCopies(_)),
             BackupOp::Changes { .. } => matches!(outcome, Outcome::Changes(_)),
         },
     }

@@ -65,7 +65,7 @@ oneof! {
         GiveBack { address, last_active_term, slots }
             <=> GiveBack { address: RequiredText, last_active_term: Required<Version>, slots: Slots };
         Held {} <=> AskHeld {};
-        TookOver { view, slots } <=> TookOver { view: u64, slots: SlotsOrEmpty };
+        ReportSplit { view, slots } <=> ReportSplit { view: u64, slots: SlotsOrEmpty };
         Push { group, term, entries } <=> Push { term: Required<Version>, entries: Entries }, header.group;
         HandedOver { term, slots, is_complete }
             <=> HandedOver { term: Required<Version>, slots: Slots, is_complete: bool };
@@ -76,7 +76,7 @@ oneof! {
         Roll(entries) <=> Roll(entries);
         Stopping {} <=> AskStopping {};
         Vouch { within, after } <=> Vouch { within as within_ms: MillisCeil, after: Option<proto::LogPosition> };
-        TakeOver { slots, within } <=> TakeOver { slots: Slots, within as within_ms: MillisCeil };
+        AskConsent { slots, within } <=> AskConsent { slots: Slots, within as within_ms: MillisCeil };
 
         // Invalidation.
         Revoke { group, key } <=> Revoke {}, header.group, header.key;
@@ -147,7 +147,7 @@ oneof! {
         | Op::FindCopies(_)
         | Op::FetchCopy(_)
         | Op::MoveCopy(_)
-        | Op::TakeCopies(_)
+        | Op::LocateCopies(_)
         | Op::ReadCopy(_)
         | Op::LeaveCopies(_)
         | Op::AnnounceLabels(_)

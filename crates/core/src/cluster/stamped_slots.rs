@@ -1,4 +1,4 @@
-//! [`Takeovers`]: when this node last consented to the takeover of each slot.
+//! [`StampedSlots`]: when this node last consented to the takeover of each slot.
 
 use crate::placement::SlotSet;
 
@@ -7,9 +7,9 @@ pub(super) const TAKEOVERS_MAX: usize = 64;
 
 /// Disjoint sets of slots, oldest first. Each has a stamp, which is a time or a serial number.
 #[derive(Default)]
-pub(super) struct Takeovers<T>(Vec<(T, SlotSet)>);
+pub(super) struct StampedSlots<T>(Vec<(T, SlotSet)>);
 
-impl<T: Copy + Ord> Takeovers<T> {
+impl<T: Copy + Ord> StampedSlots<T> {
     pub(super) fn add(&mut self, stamp: T, slots: &SlotSet) {
         let stamp = self.0.last().map_or(stamp, |(last, _)| stamp.max(*last));
         self.0.iter_mut().for_each(|(_, earlier)| *earlier = earlier.difference(slots));
