@@ -12,9 +12,9 @@ pub use crate::{
         extras::{
             RequestSpan, batch_owner, call_editor_at, check_sharding, client_writes, clock_reading,
             count_keys_with_prefix, count_read, edit_at_peer, edit_here, finish_invalidations, has_one_owner,
-            in_current_trace, invalidation_backlog, is_invalidated_since, is_link_congested, is_remote, is_unsharded,
-            mark_reproducible, owned_values, probe_owner, read_at_owner, rejects_when_full, sample_keys, tree_like,
-            tree_of, value_like,
+            in_current_trace, invalidation_backlog, is_forwarded, is_invalidated_since, is_link_congested, is_remote,
+            is_unsharded, mark_reproducible, owned_values, probe_owner, read_at_owner, rejects_when_full, sample_keys,
+            tree_like, tree_of, value_like,
         },
         invalidation::{BacklogStats, INVALIDATION_BACKLOG_MAX},
         largest::LargestEntries,

@@ -31,7 +31,7 @@ pub(crate) fn all_slots(count: usize) -> usize {
         is_polite: false,
         slots: Slot::all().collect(),
     };
-    let mut request = Some(ControlMessage { from: "b".into(), incarnation: 2, call: ControlCall::Claim(claim) });
+    let mut request = Some(ControlMessage::new("b".into(), 2, ControlCall::Claim(claim)));
     let mut reply = None;
     count_instructions(&mut || {
         let request = request.take().expect("it is sent once");

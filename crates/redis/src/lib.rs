@@ -30,6 +30,7 @@ mod session;
 #[cfg(test)]
 mod tests;
 mod timing;
+mod transit;
 mod unsupported;
 mod wire;
 

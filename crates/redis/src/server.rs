@@ -39,6 +39,7 @@ use crate::{
     script::Scripts,
     session::Login,
     timing::CommandTimes,
+    transit::Transit,
     wire::Result,
 };
 
@@ -78,7 +79,8 @@ pub struct RedisConfig {
     pub prefixes: Vec<String>,
     /// The maximum number of connections to a listener. The default is 10,000.
     pub connections_max: usize,
-    /// The limit for the requests, transactions and unread replies of all connections. The default is 1 GiB.
+    /// The limit for the requests, transactions and unread replies of all connections, including what large requests take
+    /// on their way to other nodes. The default is 1 GiB.
     pub buffered_bytes_max: usize,
 }
 
@@ -130,6 +132,7 @@ impl RedisServer {
         let (started_at, warned_at) = (Instant::now(), Mutex::default());
         Self(Arc::new(Shared {
             node,
+            transit: Transit::new(config.buffered_bytes_max),
             config,
             databases,
             scripts,
@@ -275,6 +278,7 @@ pub(crate) struct Shared {
     pub(crate) context: Arc<KeyContext>,
     pub(crate) sweeps: Arc<Semaphore>,
     pub(crate) counters: Counters,
+    pub(crate) transit: Transit,
     pub(crate) times: CommandTimes,
     pub(crate) clients: ClientList,
     pub(crate) started_at: Instant,

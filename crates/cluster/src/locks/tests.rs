@@ -342,7 +342,6 @@ mod by_etcd {
 }
 
 mod by_consul {
-    use larder_core::lock::{LockName, LockToken};
     use larder_testkit::servers::ConsulServer;
     use serde_json::json;
 

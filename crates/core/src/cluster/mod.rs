@@ -55,7 +55,9 @@ use self::{
 };
 use crate::{
     Clock, Error, ErrorKind, Member, MemberState, Members, Moment, NodeIdentity, Transport, Version,
-    message::{ControlCall, ControlMessage, ControlReply, PeerError, RecordsCall, RecordsOp, RecordsReply},
+    message::{
+        ControlCall, ControlMessage, ControlReply, PeerError, ProtocolVersion, RecordsCall, RecordsOp, RecordsReply,
+    },
     stats::Counter,
     support::{NodeRuntime, Rule, is_enabled},
     types::HybridTime,
@@ -381,6 +383,11 @@ impl Cluster {
         self.peek_view().peer(name).cloned().or_else(|| self.known_members().link_to_departed(name))
     }
 
+    /// Returns whether the last handshake with a current or recently departed member has shown an older release.
+    pub(crate) fn runs_previous_release(&self, name: &str) -> bool {
+        self.link_to(name).and_then(|peer| peer.protocol_version()).is_some_and(ProtocolVersion::is_older)
+    }
+
     /// Returns a link to the node `name` at `address`, whether or not it is a member.
     pub(crate) fn link_to_address(&self, name: &str, address: &str) -> Option<Arc<Peer>> {
         if let Some(peer) = self.peek_view().peer(name).filter(|peer| *peer.member().address == *address) {
@@ -435,7 +442,7 @@ impl Cluster {
     }
 
     pub(crate) fn control_message(&self, call: ControlCall) -> ControlMessage {
-        ControlMessage { from: self.name().clone(), incarnation: self.identity().incarnation(), call }
+        ControlMessage::new(self.name().clone(), self.identity().incarnation(), call)
     }
 
     /// Greets the members whose HTTP address is unknown.

@@ -9,9 +9,9 @@ use super::{
     admission::{GroupAdmission, StorePermit},
     cache::{Issue, LocalCache, OpenTicket},
     errors::{capacity_error, version_mismatch_error},
-    handoff::GroupHandoff,
     host::GroupHost,
     marks::GroupMarks,
+    moves::GroupMoves,
 };
 use crate::{
     Error, ErrorKind, Key, Moment, Value, Version,
@@ -39,7 +39,7 @@ pub(super) struct TicketIssuer {
     cluster: Arc<Cluster>,
     cache: Arc<LocalCache>,
     marks: Arc<GroupMarks>,
-    handoff: Arc<GroupHandoff>,
+    moves: Arc<GroupMoves>,
     admission: Arc<GroupAdmission>,
 }
 
@@ -48,14 +48,14 @@ impl TicketIssuer {
         host: &GroupHost,
         cache: &Arc<LocalCache>,
         marks: &Arc<GroupMarks>,
-        handoff: &Arc<GroupHandoff>,
+        moves: &Arc<GroupMoves>,
         admission: &Arc<GroupAdmission>,
     ) -> Self {
         Self {
             cluster: host.cluster.clone(),
             cache: cache.clone(),
             marks: marks.clone(),
-            handoff: handoff.clone(),
+            moves: moves.clone(),
             admission: admission.clone(),
         }
     }
@@ -85,7 +85,7 @@ impl TicketIssuer {
         };
         loop {
             self.admission.admit_ticket(key, slot, deadline).await?;
-            let pulled = timeout_at(deadline, self.handoff.pull_from_previous_owner(key, slot)).await;
+            let pulled = timeout_at(deadline, self.moves.pull(key, slot)).await;
             pulled.map_err(|_| Error::timed_out("the key was read"))??;
             // Under the key's lock, a concurrent put is either seen here or closes the new ticket.
             let issued = self.cache.loads().with_key_locked(key, || {
@@ -177,7 +177,7 @@ impl TicketIssuer {
         if self.cache.store().insert(key.as_bytes(), value.cloned(), meta) == Inserted::TooLarge {
             return Err(capacity_error());
         }
-        self.handoff.add_tombstone(key, slot);
+        self.moves.note_write(key, slot);
         self.cache.stats().loads.of(Source::Origin).add(1);
         if value.is_some() {
             self.cache.events().loaded(key);

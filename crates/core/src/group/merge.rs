@@ -4,19 +4,21 @@
 //! them aside first. One of the two nodes has taken the slot over, and has a record of the keys that it has changed
 //! since. The result is the other node's values with those changes on top.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use futures_util::TryStreamExt;
 use parking_lot::Mutex;
 use tokio::{task::yield_now, time::sleep};
 
 use super::{
     cache::LocalCache,
     changes::{ChangeRecord, RECORDED_KEYS_MAX, RecordedChanges},
-    copies::{GroupCopies, call_backup, fetch_large, store_entry, store_hit},
-    handoff::GroupHandoff,
+    copies::GroupCopies,
     host::GroupHost,
     marks::GroupMarks,
+    moves::{
+        GroupMoves, mismatch_error,
+        page::{store_entry, store_hit},
+    },
 };
 use crate::{
     Key, Moment, Version,
@@ -46,7 +48,7 @@ pub(crate) struct SplitMerger {
     cache: Arc<LocalCache>,
     marks: Arc<GroupMarks>,
     copies: Option<Arc<GroupCopies>>,
-    handoff: Arc<GroupHandoff>,
+    moves: Arc<GroupMoves>,
     pub(crate) record: Arc<ChangeRecord>,
     set_aside: Mutex<SetAside>,
 }
@@ -81,7 +83,7 @@ impl SplitMerger {
         cache: &Arc<LocalCache>,
         marks: &Arc<GroupMarks>,
         copies: Option<Arc<GroupCopies>>,
-        handoff: &Arc<GroupHandoff>,
+        moves: &Arc<GroupMoves>,
     ) -> Option<Self> {
         let cluster = host.cluster.clone();
         if cache.has_origin() || cache.is_strong() || cluster.needs_quorum() || !cluster.uses_claims() {
@@ -93,8 +95,8 @@ impl SplitMerger {
             cache: cache.clone(),
             marks: marks.clone(),
             copies,
-            handoff: handoff.clone(),
-            record: handoff.changes().clone(),
+            moves: moves.clone(),
+            record: moves.changes.clone(),
             set_aside: Mutex::default(),
         };
         // A program may open its groups after the node has begun to serve.
@@ -187,7 +189,7 @@ impl SplitMerger {
 
     /// Prepares the `slots` that `from` has just released under `term`, before this node serves them. `has_changes`
     /// says whether that node has a record of them.
-    pub(crate) async fn merge(&self, from: &str, term: Version, slots: &SlotSet, has_changes: bool) {
+    pub(crate) async fn merge(&self, from: &Arc<str>, term: Version, slots: &SlotSet, has_changes: bool) {
         let mine = self.take_set_aside(slots);
         if mine.slots.is_empty() && !has_changes {
             return self.record.replace(slots, &RecordedChanges::default());
@@ -206,6 +208,9 @@ impl SplitMerger {
         if contested.is_empty() {
             return;
         }
+        // The changes below have to be noted as writes of this arrival.
+        let held = self.ownership.slots().held_since(&contested, term);
+        self.moves.expect_release(from, term, &held);
         let (own_base, their_base) = self.choose_bases(&contested, &own_changes, &theirs.changes);
         let merged = self.merge_onto_mine(from, term, &own_base, (&mine, &own_changes), &theirs.changes).await;
         self.merge_onto_theirs(term, &their_base, (&mine, &own_changes));
@@ -216,9 +221,9 @@ impl SplitMerger {
         let (mut side, mut tries) = (OtherSide::default(), 1);
         loop {
             let op = BackupOp::Changes { slots: slots.clone(), after: side.changes.keys.last().cloned() };
-            let page = match call_backup(&self.cluster, &self.cache, from, op, PAGE_TIMEOUT).await {
+            let page = match self.moves.call(from, op, PAGE_TIMEOUT).await {
                 Ok(BackupReply::Changes(page)) => page,
-                Ok(_) => return Err(PeerError::interrupted("the response does not match the request")),
+                Ok(_) => return Err(mismatch_error()),
                 Err(error @ PeerError::Remote(_)) => return Err(error),
                 Err(error) if tries == PAGE_TRIES_MAX => return Err(error),
                 Err(_) => {
@@ -282,10 +287,14 @@ impl SplitMerger {
             return SlotSet::default();
         }
         let keys: Vec<_> = theirs.keys.iter().filter(|key| slots.contains(self.cache.slot_of(key))).cloned().collect();
-        let Some(peer) = self.cluster.link_to(from) else { return SlotSet::default() };
-        let Ok(changed) = fetch_large(&self.cache, peer, term, keys).try_collect::<Vec<_>>().await else {
-            return SlotSet::default();
+        let mut changed: BTreeMap<Key, Option<PushedEntry>> = keys.iter().map(|key| (key.clone(), None)).collect();
+        let add = |entries: Vec<PushedEntry>, _| {
+            let fresh = entries.into_iter().filter(|entry| entry.value.is_some() && !entry.is_stale());
+            changed.extend(fresh.map(|entry| (entry.key.clone(), Some(entry))));
         };
+        if self.moves.fetch_keys(from, CopyLabel::of_release(term), keys, add).await.is_err() {
+            return SlotSet::default();
+        }
         let slots = self.ownership.slots().held_since(slots, term);
         let store = self.cache.store();
         for batch in mine.values.chunks(SCAN_BATCH_MAX) {
@@ -298,7 +307,7 @@ impl SplitMerger {
         let kept = self.ownership.slots().held_since(&slots, term);
         self.cache.drop_slots(&slots.difference(&kept));
         let slots = kept;
-        self.handoff.ignore_release(&slots, term);
+        self.moves.give_up(&slots);
         self.record.replace(&slots, own_changes);
         for (key, entry) in changed {
             let slot = self.cache.slot_of(&key);
@@ -334,7 +343,7 @@ impl SplitMerger {
             store_hit(self.cache.store(), hit, Some(*rank), self.cache.now());
         }
         for key in own_changes.keys.iter().filter(|key| slots.contains(self.cache.slot_of(key))) {
-            self.handoff.shield_from_release(key, self.cache.slot_of(key), term);
+            self.moves.note_write(key, self.cache.slot_of(key));
         }
     }
 

@@ -34,7 +34,7 @@
 //! # When the owner changes
 //!
 //! Both nodes detach the slot's flights. The new owner *claims* the slot from the previous owner, which stops serving
-//! it and *releases* it with its leases (`hot/`) and guards (`write_state/`). Cached entries follow (`handoff/`).
+//! it and *releases* it with its leases (`hot/`) and guards (`write_state/`). Cached entries follow (`moves/`).
 //!
 //! | Request | What happens |
 //! |---|---|
@@ -64,7 +64,7 @@
 //! | `GroupMarks` | `marks/` | invalidation of tags and of the whole group |
 //! | `RequestCounters`, `CurveCounters`, `GroupSpans` | `insight/` | reports for operators |
 //! | `GroupCopies` | `copies/` | a second copy of each value, in a group without an origin |
-//! | `GroupHandoff` | `handoff/` | entries that move with a slot, and tombstones |
+//! | `GroupMoves` | `handoff/` | entries that move with a slot, and tombstones |
 //! | `WriteState` | `write_state/` | inherited guards, idempotency results and uncacheable keys |
 //! | `GroupAdmission`, `LoadCompleter` | `admission/` | whether this node may answer for a slot |
 //! | `HotCopies` | `hot/` | leases on popular keys, and their revocation |
@@ -99,7 +99,6 @@ mod fill;
 mod fingerprint;
 mod flush;
 mod handle;
-mod handoff;
 mod host;
 mod hot;
 mod insight;
@@ -109,6 +108,7 @@ pub(crate) mod journal;
 mod limits;
 mod marks;
 mod merge;
+pub(crate) mod moves;
 mod origin_calls;
 mod parts;
 mod read;
@@ -137,11 +137,9 @@ pub use self::{
     write::WriteOptions,
 };
 pub(crate) use self::{
-    copies::MoveMethod,
     editor::Editors,
     errors::unknown_group_error,
     handle::{extras, largest, snapshot},
-    handoff::{OutgoingEntry, PushFailure, PushSource},
     host::GroupHost,
     journal::{CoverageLease, RecordDurability, RecordStats, Replicas, unconfirmed_replica_error},
     marks::FAN_OUT_MAX,

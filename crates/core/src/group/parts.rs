@@ -7,7 +7,6 @@ use super::{
     cache::LocalCache,
     config::GroupSettings,
     copies::GroupCopies,
-    handoff::GroupHandoff,
     host::{GroupHost, NodeHandle},
     hot::HotCopies,
     insight::{CurveCounters, GroupSpans, RequestCounters},
@@ -16,6 +15,7 @@ use super::{
     limits::TIMEOUT_DEFAULT,
     marks::GroupMarks,
     merge::SplitMerger,
+    moves::GroupMoves,
     origin_calls::OriginCalls,
     write_state::WriteState,
 };
@@ -49,7 +49,7 @@ pub(super) struct GroupParts {
     pub(super) marks: Arc<GroupMarks>,
     /// `None` unless the group keeps second copies.
     pub(super) copies: Option<Arc<GroupCopies>>,
-    pub(super) handoff: Arc<GroupHandoff>,
+    pub(super) moves: Arc<GroupMoves>,
     /// `None` unless two sides of a split can have values that exist nowhere else.
     pub(super) merger: Option<SplitMerger>,
     pub(super) write_state: Arc<WriteState>,
@@ -93,10 +93,10 @@ impl GroupParts {
         let origin = Arc::new(OriginCalls::new(host, &cache, origin));
         let journal = Arc::new(GroupJournal::new(host, &cache, replicas));
         let marks = Arc::new(GroupMarks::new(host, &cache));
-        let copies = cache.config().keeps_copies.then(|| Arc::new(GroupCopies::start(host, &cache)));
-        let handoff = Arc::new(GroupHandoff::new(host, &cache, &journal, copies.clone()));
-        let write_state = Arc::new(WriteState::new(host, &cache, &journal, &handoff, writes_through));
-        let admission = Arc::new(GroupAdmission::new(host, &cache, &journal, &marks, &handoff, &write_state));
+        let moves = Arc::new(GroupMoves::new(host, &cache, &journal, &marks));
+        let copies = cache.config().keeps_copies.then(|| Arc::new(GroupCopies::start(host, &cache, &moves)));
+        let write_state = Arc::new(WriteState::new(host, &cache, &journal, &moves, writes_through));
+        let admission = Arc::new(GroupAdmission::new(host, &cache, &journal, &marks, &moves, &write_state));
         Self {
             default_timeout,
             is_cache_aside,
@@ -105,17 +105,17 @@ impl GroupParts {
             gate: host.gate.clone(),
             completer: Arc::new(LoadCompleter::new(&admission, &origin)),
             hot_copies: Arc::new(HotCopies::new(host, &cache, &admission)),
-            issuer: Arc::new(TicketIssuer::new(host, &cache, &marks, &handoff, &admission)),
+            issuer: Arc::new(TicketIssuer::new(host, &cache, &marks, &moves, &admission)),
             spans: Arc::new(GroupSpans::new(host, &cache)),
             curve: Arc::new(CurveCounters::new(&cache)),
-            merger: SplitMerger::new(host, &cache, &marks, copies.clone(), &handoff),
+            merger: SplitMerger::new(host, &cache, &marks, copies.clone(), &moves),
             counters: Arc::new(RequestCounters::new(&cache, &origin)),
             cache,
             origin,
             journal,
             marks,
             copies,
-            handoff,
+            moves,
             write_state,
             admission,
         }

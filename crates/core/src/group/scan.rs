@@ -16,7 +16,7 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-use super::{cache::LocalCache, copies::GroupCopies, errors::unreachable_error, marks::FAN_OUT_MAX, parts::GroupParts};
+use super::{cache::LocalCache, errors::unreachable_error, marks::FAN_OUT_MAX, moves::GroupMoves, parts::GroupParts};
 use crate::{
     Error, ErrorKind, KEY_LEN_MAX, Key, View,
     cluster::{Cluster, no_owner_error},
@@ -59,7 +59,7 @@ pub struct ScanPage {
 pub(crate) struct KeyScanner {
     cluster: Arc<Cluster>,
     gate: Arc<SlotGate>,
-    copies: Option<Arc<GroupCopies>>,
+    moves: Arc<GroupMoves>,
     cache: Arc<LocalCache>,
 }
 
@@ -68,7 +68,7 @@ impl KeyScanner {
         Self {
             cluster: parts.cluster.clone(),
             gate: parts.gate.clone(),
-            copies: parts.copies.clone(),
+            moves: parts.moves.clone(),
             cache: parts.cache.clone(),
         }
     }
@@ -186,15 +186,13 @@ impl KeyScanner {
         }
         let mut reply = ScanReply { next: Some(request.position), ..ScanReply::default() };
         let owned = || Slot::all().filter(|slot| view.is_mine(*slot, &[])).collect();
-        if !self.gate.has_all_entries(&view)
-            || self.copies.as_ref().is_some_and(|it| !it.lacking_values(&owned()).is_empty())
-        {
+        if !self.gate.has_all_slots(&view) || !self.moves.incomplete(&owned()).is_empty() {
             return Ok(reply);
         }
         let (now, is_listing, mut len) = (self.cache.now(), request.count > 0, 0);
         while let Some(position) = reply.next {
             let (examined, next) = self.cache.store().scan(position, now, |slot, key| {
-                // A previous owner retains the entries that it has not pushed yet.
+                // A previous owner retains the entries that have not been fetched yet.
                 if key.starts_with(&request.prefix) && view.is_mine(slot, key) {
                     reply.matched += 1;
                     if is_listing && let Ok(copy) = Key::copy_from(key) {

@@ -18,6 +18,15 @@ pub struct CopyLabel {
 
 impl CopyLabel {
     pub(crate) const NONE: Self = Self { term: Version::ZERO, id: Version::ZERO };
+
+    /// Names the entries that a node without copies has kept of the slots that it has released under `term` (H1).
+    pub(crate) fn of_release(term: Version) -> Self {
+        Self { term, id: Version::ZERO }
+    }
+
+    pub(crate) fn is_release(self) -> bool {
+        self.id == Version::ZERO
+    }
 }
 
 /// What an owner says about the values under one of its labels. A label only ever moves to a later stage.
@@ -49,10 +58,12 @@ pub struct CopyPage {
     pub entries: Vec<PushedEntry>,
     /// The keys that have no value.
     pub removed: Vec<Key>,
-    /// The keys whose values do not fit into the page. The receiver gets them from the sender one by one.
-    pub large: Vec<Key>,
+    /// The keys whose values do not fit into the page. The receiver asks for them with [`BackupOp::FetchKeys`].
+    pub omitted: Vec<Key>,
     /// The changes to collections that the receiver has (K9).
     pub patches: Vec<PushedEntry>,
+    /// Whether this is the last page of a release, and the sender has further entries for [`BackupOp::Read`].
+    pub is_partial: bool,
 }
 
 /// The next changes of a copy. Without any, it only shows that the owner still relies on the copy.
@@ -92,9 +103,11 @@ pub enum CopyStart {
     Staged,
     /// The receiver holds it, with the values of its copy that has this ID. It refuses the slots that it lacks.
     Continued(Version),
+    /// Like `Continued`, with the values of all the copies that the sender is updating on the receiver.
+    Merged,
 }
 
-/// A request about the copies of a group.
+/// A request about the copies of a group, or about the values of slots that move.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum BackupOp {
     /// Tells a member of a new copy. It drops any older copy of these slots.
@@ -118,24 +131,31 @@ pub enum BackupOp {
         /// The slots.
         slots: SlotSet,
     },
-    /// Asks the backup for the next page of a copy.
+    /// Asks for the next page of a copy or a release. For a release, it also confirms the last page.
     Fetch {
-        /// The copy.
+        /// The copy or the release.
         label: CopyLabel,
         /// Some of its slots.
         slots: SlotSet,
         /// Where the page starts: 0, or the end of the last one.
         position: u32,
     },
-    /// Asks the backup for a page with one key of a copy.
+    /// Asks for a page with the first of some keys. It lists the others as omitted.
+    FetchKeys {
+        /// The copy or the release.
+        label: CopyLabel,
+        /// The keys.
+        keys: Vec<Key>,
+    },
+    /// Asks for a page with one key, for which a request is waiting.
     Read {
-        /// The copy.
+        /// The copy or the release.
         label: CopyLabel,
         /// The key.
         key: Key,
     },
     /// Asks the node that has released slots where their values are (K6). Without slots, it only shows whether the
-    /// receiver moves the group's values in this way.
+    /// receiver has the group and keeps copies of it.
     Locate {
         /// The term of the release.
         term: Version,
@@ -154,6 +174,21 @@ pub enum BackupOp {
     },
 }
 
+impl BackupOp {
+    /// Returns the copy or the release whose values this asks for.
+    pub(crate) fn source(&self) -> Option<CopyLabel> {
+        match self {
+            Self::Fetch { label, .. } | Self::FetchKeys { label, .. } | Self::Read { label, .. } => Some(*label),
+            _ => None,
+        }
+    }
+
+    /// Returns whether a new owner sends this to get the values of its slots.
+    pub(crate) fn is_about_move(&self) -> bool {
+        self.source().is_some() || matches!(self, Self::Locate { .. })
+    }
+}
+
 /// A backup's answer to the owner of a copy.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct CopyReceipt {
@@ -169,6 +204,8 @@ pub struct CopyReceipt {
     pub is_full: bool,
     /// In the reply to an announcement, how many nodes record the responder's own labels before it relies on them.
     pub min_members: u32,
+    /// The keys whose patches don't apply to the backup's values. If there are any, it has stored nothing (K9).
+    pub unpatched: Vec<Key>,
 }
 
 /// The latest copy of some slots that a node knows of.
@@ -250,7 +287,8 @@ pub enum BackupReply {
     Receipt(CopyReceipt),
     /// The reply to [`BackupOp::Find`].
     Found(FoundCopies),
-    /// The reply to [`BackupOp::Fetch`] and [`BackupOp::Read`], with the position of the next page if there is one.
+    /// The reply to [`BackupOp::Fetch`], [`BackupOp::FetchKeys`] and [`BackupOp::Read`], with
+    /// the position of the next page if there is one.
     Page(CopyPage, Option<u32>),
     /// The reply to [`BackupOp::Locate`].
     Handed(Vec<HandedCopy>),

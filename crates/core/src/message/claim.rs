@@ -98,14 +98,6 @@ impl PushedEntry {
     pub fn is_stale(&self) -> bool {
         self.meta.ttl_left == Some(Duration::ZERO)
     }
-
-    /// Deducts `time` from the ttl.
-    pub(crate) fn shorten_ttl(&mut self, time: Duration) {
-        if let Some(left) = &mut self.meta.ttl_left {
-            self.stale_for = self.stale_for.saturating_add(time.saturating_sub(*left));
-            *left = left.saturating_sub(time);
-        }
-    }
 }
 
 /// A part of an entry whose value is larger than [`PUSH_VALUE_LEN_MAX`].

@@ -9,6 +9,7 @@ use super::{
     claim::{ClaimResponse, PushedEntry, PushedPiece, ReleasedState, SlotsClaim},
     edit::EditCall,
     lock::{LockCall, LockReply, LockReport, WatchCall},
+    protocol_version::ProtocolVersion,
     replication::{JournalIds, RecordsCall, RecordsReply},
     scan::{ScanReply, ScanRequest},
 };
@@ -29,8 +30,18 @@ pub struct ControlMessage {
     pub from: Arc<str>,
     /// Distinguishes this run of the sender from earlier ones.
     pub incarnation: u32,
+    /// The sender's version of the protocol.
+    pub version: ProtocolVersion,
     /// The requested operation.
     pub call: ControlCall,
+}
+
+impl ControlMessage {
+    /// Creates a message from a node that runs this build.
+    #[must_use]
+    pub fn new(from: Arc<str>, incarnation: u32, call: ControlCall) -> Self {
+        Self { from, incarnation, version: ProtocolVersion::CURRENT, call }
+    }
 }
 
 /// The operation that a control message requests.
@@ -79,7 +90,7 @@ pub enum ControlCall {
         /// Empty if the sender only wants to compare the views.
         slots: SlotSet,
     },
-    /// Signals the end of a handoff, after which the slots may move again.
+    /// Signals the end of the pushes of a handoff. Only the previous release sends or expects this.
     HandedOver {
         /// The term of the claim.
         term: Version,
@@ -88,7 +99,7 @@ pub enum ControlCall {
         /// Whether the sender has no entries of these slots left, so that misses need not ask it.
         is_complete: bool,
     },
-    /// Transfers cached entries of released slots to their new owner (H1).
+    /// Transfers entries of released slots to or from a node of the previous release, which does not fetch them.
     Push {
         /// The term of the claim.
         term: Version,

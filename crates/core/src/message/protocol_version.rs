@@ -11,8 +11,14 @@ impl ProtocolVersion {
     pub const PREVIOUS_RELEASE: Self = Self(0);
 
     /// The version of this build.
-    pub const CURRENT: Self = Self(1);
+    pub const CURRENT: Self = Self(2);
 
     /// The lowest version with which this build forms a cluster.
     pub const LOWEST_ACCEPTED: Self = Self::PREVIOUS_RELEASE;
+
+    /// Returns whether a node of this version needs the code in the modules `previous_release`.
+    #[must_use]
+    pub fn is_older(self) -> bool {
+        self < Self::CURRENT
+    }
 }

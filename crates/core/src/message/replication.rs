@@ -13,7 +13,7 @@ pub const RECORDS_MAX: usize = 512;
 /// The key and value bytes at which a message is full. A gigabit link carries this in 2 ms.
 pub const RECORDS_LEN: usize = 256 * 1024;
 
-/// The largest value sent inline with its record, in bytes. Larger values are split into pieces of this size.
+/// The previous release sends and expects larger values in pieces of this many bytes.
 pub const PIECE_LEN: usize = 256 * 1024;
 
 /// A record as sent between nodes.
@@ -21,9 +21,14 @@ pub const PIECE_LEN: usize = 256 * 1024;
 pub struct SentRecord {
     /// The record. The receiver sets the role in which it stores it.
     pub record: Record,
-    /// The length of a value that is sent separately in pieces, or 0 if it is inline. Replication pushes the pieces
-    /// before the record; recovery fetches them afterwards.
+    /// The length of a value that travels in pieces, to or from the previous release. Otherwise 0.
     pub large_value_len: u64,
+}
+
+impl From<Record> for SentRecord {
+    fn from(record: Record) -> Self {
+        Self { record, large_value_len: 0 }
+    }
 }
 
 /// A request concerning the records of one group.
@@ -47,7 +52,7 @@ pub enum RecordsOp {
         /// The version up to which the sender may have dropped flush marks, or `Version::ZERO` if not reported.
         horizon: Version,
     },
-    /// Delivers a piece of a large value ahead of its record.
+    /// Delivers a piece of a large value ahead of its record. Only for the previous release.
     Piece {
         /// The record that the value belongs to.
         id: RecordId,
@@ -67,7 +72,7 @@ pub enum RecordsOp {
         /// The last item received. Records come before marks.
         after: FetchCursor,
     },
-    /// Requests a piece of a fetched record's large value.
+    /// Requests a piece of a fetched record's large value. Only for the previous release.
     FetchPiece {
         /// The record that the value belongs to.
         id: RecordId,
@@ -88,8 +93,7 @@ pub enum RecordsOp {
     /// Asks whether the sender, which is draining, may leave. Succeeds once the receiver knows of the drain and has the
     /// records of all its slots, in every group. Fails as overloaded if that takes a while.
     AwaitRecovery {
-        /// A digest of the members that the sender asks, unless it is of an older build. They must be those that serve
-        /// in the receiver's view.
+        /// A digest of the members that the sender asks. They must be those that serve in the receiver's view.
         successors: Option<u64>,
     },
 }

@@ -36,8 +36,8 @@ use crate::{
     support::NodeRuntime,
     trace::Tracer,
     transfer::{
-        ClaimDriver, Claimer, CopyWatch, Exclusions, HandoffReceiver, NodeState, ProofFollower, Quorum, Reconciler,
-        Releaser, ViewChanger,
+        ClaimDriver, Claimer, CopyWatch, Exclusions, NodeState, ProofFollower, Quorum, Reconciler, Releaser,
+        ViewChanger, WarmUp, previous_release::PushReceiver,
     },
 };
 
@@ -79,7 +79,8 @@ struct NodeInner {
     write_behind: Arc<WriteBehind>,
     views: Arc<ViewChanger>,
     releaser: Arc<Releaser>,
-    receiver: Arc<HandoffReceiver>,
+    warm_up: Arc<WarmUp>,
+    pushes: PushReceiver,
     reconciler: Arc<Reconciler>,
     copy_watch: Arc<CopyWatch>,
     driver: Arc<ClaimDriver>,
@@ -143,13 +144,14 @@ impl Node {
 
         let reconciler = Arc::new(Reconciler::new(&state));
         let copy_watch = Arc::new(CopyWatch::new(&state));
-        let receiver = Arc::new(HandoffReceiver::new(&state, copy_watch.clone()));
-        let releaser = Arc::new(Releaser::new(&state, receiver.clone()));
+        let warm_up = Arc::new(WarmUp::new(&state, copy_watch.clone()));
+        let pushes = PushReceiver::new(&state);
+        let releaser = Arc::new(Releaser::new(&state));
         let exclusions = Arc::new(Exclusions::new(&state));
         let quorum = Arc::new(Quorum::new(&state, exclusions.clone()));
         let claimer = Arc::new(Claimer::new(&state, reconciler.clone(), quorum.clone()));
         let views = Arc::new(ViewChanger::new(&state, reconciler.clone()));
-        let driver = Arc::new(ClaimDriver::new(&state, reconciler.clone(), claimer, releaser.clone()));
+        let driver = Arc::new(ClaimDriver::new(&state, reconciler.clone(), claimer, releaser.clone(), warm_up.clone()));
         let proofs = ProofFollower::new(&state, reconciler.clone(), views.clone(), exclusions.clone());
         state.gate.set_check(&reconciler);
         views.enter_first_view();
@@ -166,7 +168,8 @@ impl Node {
             write_behind,
             views,
             releaser,
-            receiver,
+            warm_up,
+            pushes,
             reconciler,
             copy_watch,
             driver,

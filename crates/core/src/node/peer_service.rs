@@ -160,13 +160,13 @@ impl PeerService for NodePeerService {
 
     fn control(&self, request: ControlMessage) -> BoxFuture<'_, Result<ControlReply, Error>> {
         Box::pin(async move {
-            let (node, ControlMessage { from, incarnation, call }) = (&self.node, request);
+            let (node, ControlMessage { from, incarnation, version, call }) = (&self.node, request);
             if let Some(rejection) = self.reject_wrong_incarnation(&from, incarnation, &call) {
                 return rejection;
             }
             Ok(match call {
                 ControlCall::Claim(claim) => {
-                    let (responses, carried) = node.0.releaser.handle_claim(&from, &claim);
+                    let (responses, carried) = node.0.releaser.handle_claim(&from, version, &claim);
                     ControlReply::Claimed(responses, carried)
                 }
                 ControlCall::Confirm { term, slots } => {
@@ -197,13 +197,11 @@ impl PeerService for NodePeerService {
                     ControlReply::Confirmed
                 }
                 ControlCall::HandedOver { term, slots, is_complete } => {
-                    node.0.receiver.handle_end(&from, term, &slots, is_complete)?
+                    node.0.pushes.handle_end(term, &slots, is_complete)
                 }
-                ControlCall::Push { term, group, entries } => {
-                    node.0.receiver.handle_push((&from, term, &group), entries).await?
-                }
+                ControlCall::Push { term, group, entries } => node.0.pushes.handle_push(term, &group, entries).await?,
                 ControlCall::PushPiece { term, group, piece } => {
-                    node.0.receiver.handle_piece((&from, term, &group), *piece).await?
+                    node.0.pushes.handle_piece(term, &group, *piece).await?
                 }
                 ControlCall::DropHotCopies { view } => {
                     node.0.driver.claimer().recall.drop_hot_copies(view)?;
@@ -262,9 +260,14 @@ impl PeerService for NodePeerService {
                 ControlCall::LockSlots => {
                     ControlReply::LockSlots(node.0.locks.slots_with_possible_locks(&from, incarnation))
                 }
-                ControlCall::Backup { group, op } => ControlReply::Backup(
-                    Box::pin(node.group_for_peer(&group)?.handle_backup((from, incarnation), op)).await?,
-                ),
+                ControlCall::Backup { group, op } => {
+                    let group = if op.is_about_move() {
+                        node.0.groups.group_for_move(&group).await?
+                    } else {
+                        node.group_for_peer(&group)?
+                    };
+                    ControlReply::Backup(Box::pin(group.handle_backup((from, incarnation), version, op)).await?)
+                }
                 ControlCall::BackupStatus => ControlReply::BackupStatus(node.0.copy_watch.status()),
                 ControlCall::Watch(call) => {
                     ControlReply::Watch(Box::new(node.0.locks.handle_watch_call(&(from, incarnation), call)?))
@@ -272,7 +275,7 @@ impl PeerService for NodePeerService {
                 ControlCall::Stopping => node.handle_stop_notice(from),
                 ControlCall::Report(question) => ControlReply::Report(node.handle_report_call(question).await?),
                 ControlCall::Records(call) => ControlReply::Records(
-                    node.replication(ErrorKind::Invalid)?.server().handle_records_call(&from, call).await?,
+                    node.replication(ErrorKind::Invalid)?.server().handle_records_call(&from, version, call).await?,
                 ),
             })
         })

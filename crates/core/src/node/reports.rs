@@ -57,7 +57,7 @@ impl Node {
         let peer = self.0.cluster.peek_view().peer(member).cloned();
         let peer = peer.ok_or_else(|| PeerError::not_sent(format!("node {member:?} is not a member")))?;
         let (from, incarnation) = (Arc::clone(self.name()), self.identity().incarnation());
-        let request = ControlMessage { from, incarnation, call: ControlCall::Report(question) };
+        let request = ControlMessage::new(from, incarnation, ControlCall::Report(question));
         match peer.send_control_message(request, deadline).await? {
             ControlReply::Report(reply) => check_len(reply, REPORT_LEN_MAX).map_err(PeerError::Remote),
             _ => Err(PeerError::interrupted("the response does not match the request")),

@@ -9,7 +9,7 @@ use crate::{Error, Group};
 /// stopped now, the others would need room for its entries and for these as well.
 #[must_use]
 pub fn is_receiving_first_entries(node: &Node) -> bool {
-    node.0.receiver.is_receiving_first_entries()
+    node.0.warm_up.is_receiving_first_entries()
 }
 
 #[doc(hidden)]
@@ -61,7 +61,7 @@ impl Node {
             && self.is_settled()
     }
 
-    /// Limits the bytes of keys and values that this node pushes in each handoff (H1). The default is 1 GiB.
+    /// Limits the bytes of keys and values that this node offers in each handoff (H1). The default is 1 GiB.
     ///
     /// Zero disables both pushes and lookups at the previous owner. Moved slots then start empty, so a group without an
     /// origin loses their data.

@@ -41,7 +41,7 @@ impl Node {
     pub(super) fn handle_stop_notice(&self, from: Arc<str>) -> ControlReply {
         self.note_stopping(from, true);
         let is_stopping = self.0.stops.is_stopping.load(Ordering::SeqCst);
-        ControlReply::Stopping { is_stopping, is_warming_up: self.0.receiver.is_receiving_first_entries() }
+        ControlReply::Stopping { is_stopping, is_warming_up: self.0.warm_up.is_receiving_first_entries() }
     }
 
     fn note_stopping(&self, peer: Arc<str>, is_stopping: bool) {
@@ -98,7 +98,7 @@ impl<'a> StoppingNode<'a> {
     /// Returns whether the node has just started, and is still receiving its first entries.
     #[must_use]
     pub fn is_warming_up(&self) -> bool {
-        self.0.0.receiver.is_receiving_first_entries()
+        self.0.0.warm_up.is_receiving_first_entries()
     }
 
     /// Returns the number of slots that no peer has claimed.

@@ -27,8 +27,7 @@ pub(super) struct SlotEntry {
     /// absence but accepted no writes. Also set if a peer refused the claim because it does not list this node as a
     /// member.
     pub(super) is_first_claim: bool,
-    /// The open handoff window, if any. It stays open if the slot moves again, so that late entries can be
-    /// [relayed](super::SlotOwnership::relay_route).
+    /// Set if a peer has recently released the slot to this node.
     pub(super) handoff_window: Option<HandoffWindow>,
     /// The number of unfinished purges of the slot's cached entries. No claim is sent until this is zero.
     pub(super) pending_purges: u8,
@@ -76,7 +75,7 @@ pub(super) struct TermRenewal {
     acquired_term: Version,
 }
 
-/// The period after a claim in which this node accepts entries from the previous owner (H1).
+/// The period after a claim in which the previous owner keeps its entries for this node (H1).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) struct HandoffWindow {
     /// The previous owner.
@@ -84,19 +83,6 @@ pub(super) struct HandoffWindow {
     /// The term under which the slot was released to this node.
     pub(super) term: Version,
     pub(super) until: Moment,
-    /// The slot is not released before this time, because entries of a group without an origin are still arriving.
-    pub(super) pinned_until: Option<Moment>,
-    pub(super) stage: HandoffStage,
-}
-
-/// How far the previous owner has got with its entries.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub(super) enum HandoffStage {
-    Pushing,
-    /// It pushes no more, but a miss may still find an entry there.
-    Ended,
-    /// It has no entries left, so misses do not ask it and writes leave no tombstones.
-    Complete,
 }
 
 impl SlotEntry {
@@ -144,30 +130,18 @@ impl SlotEntry {
         self.handoff_window.filter(|window| self.held_term().is_some() && self.acquired_term() == window.term)
     }
 
-    /// Returns the handoff window, unless the previous owner has no entries left.
-    pub(super) fn open_window(&self) -> Option<HandoffWindow> {
-        self.handoff_window.filter(|window| window.stage != HandoffStage::Complete)
-    }
-
     /// Returns whether this node last released the slot under `term`, and has not regained it since.
     pub(super) fn is_released_under(&self, term: Version) -> bool {
         self.retained.is_some_and(|retention| retention.term() == term)
     }
 
-    /// Returns whether this node must not release the slot yet. The previous owner is still sending entries that cannot
-    /// be reloaded from an origin.
-    pub(super) fn is_pinned(&self, now: Moment) -> bool {
-        let Some(window) = self.handoff_window else { return false };
-        window.stage == HandoffStage::Pushing && window.pinned_until.is_some_and(|until| now < until)
-    }
-
-    /// Returns whether a claim must wait, because the stores still have stale entries or a handoff is still arriving.
-    pub(super) fn must_postpone_release(&self, now: Moment) -> bool {
+    /// Returns whether a claim must wait, because the stores still have stale entries.
+    pub(super) fn must_postpone_release(&self) -> bool {
         if self.held_term().is_none() {
             return false;
         }
         let is_unpublished = self.state.is_active() && self.published != SlotPhase::Active;
-        is_unpublished || self.pending_purges > 0 || self.is_pinned(now)
+        is_unpublished || self.pending_purges > 0
     }
 
     /// Returns whether this node may serve a lost slot again without a claim.

@@ -99,21 +99,15 @@ impl SlotGate {
         self.phase(slot, key) == SlotPhase::Active && self.cluster.contact().is_confirmed(|| self.cluster.now())
     }
 
-    /// Returns whether this node serves `slot` and expects no more entries from its previous owner.
+    /// Returns whether this node serves `slot`, if it is the owner of a key in it.
     #[inline]
     pub(crate) fn is_settled_at(&self, slot: Slot) -> bool {
-        self.cluster.ring() == Ring::Groupcache || self.ownership.phases.is_settled_at(slot)
+        self.cluster.ring() == Ring::Groupcache || self.ownership.phase(slot) == SlotPhase::Active
     }
 
     /// Returns whether this node is active for all its slots in `view`.
     pub(crate) fn has_all_slots(&self, view: &View) -> bool {
         Slot::all().all(|slot| self.phase(slot, &[]) == SlotPhase::Active || !view.is_mine(slot, &[]))
-    }
-
-    /// Returns whether this node [has all its slots](Self::has_all_slots), and no member is still pushing entries to
-    /// it.
-    pub(crate) fn has_all_entries(&self, view: &View) -> bool {
-        self.has_all_slots(view) && self.ownership.claims().receiving_from(|name| view.lists(name)).is_empty()
     }
 
     /// Waits until it is decided whether this node serves `slot`.

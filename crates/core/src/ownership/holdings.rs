@@ -87,9 +87,14 @@ impl SlotStates {
         self.matching(&self.held, |entry| *entry.state.role() == SlotRole::Active { unilateral: true })
     }
 
-    /// Returns those of `slots` whose previous owner has just begun to push entries that have no origin.
-    pub(crate) fn pinned(&self, slots: &SlotSet, now: Moment) -> SlotSet {
-        self.matching(slots, |entry| entry.is_pinned(now))
+    /// Returns whether a peer has recently released any of `slots` to this node, even if it has passed them on since.
+    pub(crate) fn has_recent_release(&self, slots: &SlotSet) -> bool {
+        !self.handoff_windows.union_where(|_| true).is_disjoint(slots)
+    }
+
+    /// Returns whether the stores have yet to be purged or merged for any of `slots`.
+    pub(crate) fn is_purging_any(&self, slots: &SlotSet) -> bool {
+        self.entries(slots).any(|(entry, _)| entry.pending_purges > 0)
     }
 
     /// Returns those of `slots` whose entries this node has kept from an earlier term.
@@ -100,12 +105,6 @@ impl SlotStates {
     /// Returns those of `slots` that this node has held ever since it acquired them in `term`.
     pub(crate) fn held_since(&self, slots: &SlotSet, term: Version) -> SlotSet {
         self.matching(slots, |entry| entry.held_term().is_some() && entry.acquired_term() == term)
-    }
-
-    /// Returns whether the next owner has confirmed the release of `slot`.
-    pub(crate) fn has_passed_on(&self, slot: Slot) -> bool {
-        let state = self.get(slot).state;
-        state.is_released() && !state.is_in_transit()
     }
 
     pub(crate) fn by_term(&self, slots: &SlotSet) -> SlotsByTerm {

@@ -12,7 +12,6 @@
 //! └ SlotOwnership       shares the parts below between threads
 //!   ├ PublishedPhases   each slot's phase, which requests read without a lock
 //!   ├ ClaimSignals      wakes waiting requests, and the task that sends claims
-//!   ├ HandoffQueue      the released slots whose entries have yet to be pushed
 //!   └ ClaimTable        the transitions of sets of slots, under one lock (table/, window.rs)
 //!     ├ Reconciliation  the members that must reply before this node serves requests
 //!     ├ NodeNames       short IDs for the peers
@@ -27,11 +26,11 @@ mod authority;
 mod claim;
 mod entry;
 mod gate;
-mod handoff_queue;
 mod holdings;
 mod node_names;
 mod outcomes;
 mod phases;
+mod previous_release;
 mod quiet;
 mod reconciliation;
 mod recovery;
@@ -48,10 +47,8 @@ mod window;
 pub(crate) use self::{
     authority::{AcceptedProof, Authority},
     gate::{AUTHORITY_WAIT, MembershipCheck, SlotGate},
-    handoff_queue::Handoff,
     outcomes::{ClaimProgress, PurgeExemptions, ReconcileOutcome, ReleaseOutcome},
     phases::SlotPhase,
     shared::SlotOwnership,
     table::{CLAIM_WAIT, HANDOFF_TIME},
-    window::{HANDOFF_HOLD_MAX, RelayRoute},
 };

@@ -23,12 +23,9 @@ pub(crate) enum SlotPhase {
     GracePeriod,
 }
 
-/// Flag in a slot's phase byte: misses try the previous owner first.
-const WARMING: u8 = 8;
-
 /// Flag in a slot's phase byte: this node holds the slot, but requests wait until its peers have said whether they
 /// served it too (W5).
-const BLOCKED: u8 = 16;
+const BLOCKED: u8 = 8;
 
 /// One atomic byte for each slot. Clones share the bytes.
 ///
@@ -52,7 +49,7 @@ impl PublishedPhases {
 
     #[inline]
     pub(super) fn get(&self, slot: Slot) -> SlotPhase {
-        match self.byte(slot).load(Ordering::Acquire) & !WARMING {
+        match self.byte(slot).load(Ordering::Acquire) {
             byte if byte == SlotPhase::Active as u8 => SlotPhase::Active,
             byte if byte == SlotPhase::ReadOnly as u8 => SlotPhase::ReadOnly,
             byte if byte == SlotPhase::Claiming as u8 => SlotPhase::Claiming,
@@ -64,29 +61,11 @@ impl PublishedPhases {
 
     #[inline]
     pub(super) fn holds(&self, slot: Slot) -> bool {
-        self.byte(slot).load(Ordering::Acquire) & !(WARMING | BLOCKED) == SlotPhase::Active as u8
+        self.byte(slot).load(Ordering::Acquire) & !BLOCKED == SlotPhase::Active as u8
     }
 
-    /// Returns whether misses in `slot` should try the previous owner first.
-    #[inline]
-    pub(crate) fn is_warming(&self, slot: Slot) -> bool {
-        self.byte(slot).load(Ordering::Acquire) & WARMING != 0
-    }
-
-    /// Returns whether this node is active for `slot` and its handoff window has closed.
-    #[inline]
-    pub(crate) fn is_settled_at(&self, slot: Slot) -> bool {
-        self.byte(slot).load(Ordering::Acquire) == SlotPhase::Active as u8
-    }
-
-    pub(super) fn set(&self, slots: &SlotSet, phase: SlotPhase, is_warming: bool, is_blocked: bool) {
-        let mut byte = phase as u8;
-        if is_warming {
-            byte |= WARMING;
-        }
-        if is_blocked {
-            byte |= BLOCKED;
-        }
+    pub(super) fn set(&self, slots: &SlotSet, phase: SlotPhase, is_blocked: bool) {
+        let byte = if is_blocked { phase as u8 | BLOCKED } else { phase as u8 };
         slots.for_each(|slot| self.byte(slot).store(byte, Ordering::Release));
     }
 
@@ -97,12 +76,6 @@ impl PublishedPhases {
             } else {
                 self.byte(slot).fetch_and(!BLOCKED, Ordering::AcqRel);
             }
-        }
-    }
-
-    pub(super) fn stop_warming(&self, slots: &SlotSet) {
-        for slot in slots.iter() {
-            self.byte(slot).fetch_and(!WARMING, Ordering::Release);
         }
     }
 }

@@ -8,17 +8,17 @@ pub(super) enum Retention {
     /// A view has moved the slot away, and this node has not released it yet.
     Unclaimed { until: Moment },
     /// This node has released the slot to the claim with this `term`.
-    Released { term: Version, push: PushStage, until: Moment },
+    Released { term: Version, offer: OfferStage, until: Moment },
 }
 
-/// How far this node has got with pushing a released slot's entries to the claimer.
+/// How far the claimer has got with fetching a released slot's entries.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub(super) enum PushStage {
+pub(super) enum OfferStage {
     /// Values without an origin may be left. This node must not claim the slot back yet, which would purge them.
     UniqueValues,
     /// Only values that an origin can reload are left.
     ReloadableValues,
-    /// This node pushes no more, but the claimer may still fetch entries.
+    /// This node waits no longer, but the claimer may still read entries.
     Finished,
 }
 
@@ -38,22 +38,26 @@ impl Retention {
         }
     }
 
-    pub(super) fn is_pushing_unique_values(self) -> bool {
-        matches!(self, Self::Released { push: PushStage::UniqueValues, .. })
+    pub(super) fn has_unique_values(self) -> bool {
+        matches!(self, Self::Released { offer: OfferStage::UniqueValues, .. })
     }
 
-    /// Records that no value without an origin is left to push.
+    pub(super) fn is_being_offered(self) -> bool {
+        matches!(self, Self::Released { offer: OfferStage::UniqueValues | OfferStage::ReloadableValues, .. })
+    }
+
+    /// Records that no value without an origin is left to fetch.
     pub(super) fn finish_unique_values(&mut self) {
-        if let Self::Released { push, .. } = self
-            && *push == PushStage::UniqueValues
+        if let Self::Released { offer, .. } = self
+            && *offer == OfferStage::UniqueValues
         {
-            *push = PushStage::ReloadableValues;
+            *offer = OfferStage::ReloadableValues;
         }
     }
 
-    pub(super) fn finish_push(&mut self) {
-        if let Self::Released { push, .. } = self {
-            *push = PushStage::Finished;
+    pub(super) fn finish_offer(&mut self) {
+        if let Self::Released { offer, .. } = self {
+            *offer = OfferStage::Finished;
         }
     }
 }

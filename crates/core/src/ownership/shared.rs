@@ -13,9 +13,9 @@ use tokio::time::timeout;
 
 use super::{
     entry::EXPIRED,
-    handoff_queue::HandoffQueue,
     outcomes::ReleaseOutcome,
     phases::{PublishedPhases, SlotPhase},
+    previous_release::IncomingPushes,
     signals::ClaimSignals,
     slots::SlotStates,
     table::ClaimTable,
@@ -47,9 +47,8 @@ pub(crate) struct SlotOwnership {
     /// When the last hot copy granted by any previous owner expires, in nanoseconds. After that time, writes need not
     /// lock `claims` to check for such copies.
     last_lease_expiry: AtomicU64,
-    /// Locked after `claims`, if both are held.
-    pub(crate) handoffs: Mutex<HandoffQueue>,
-    /// The maximum number of key and value bytes that one handoff pushes.
+    pub(crate) pushes: IncomingPushes,
+    /// The maximum number of key and value bytes that this node offers in one handoff.
     pub(crate) handoff_len_max: AtomicUsize,
 }
 
@@ -63,7 +62,7 @@ impl SlotOwnership {
             claims: Mutex::new(claims),
             transfer: Mutex::default(),
             last_lease_expiry: AtomicU64::new(0),
-            handoffs: Mutex::default(),
+            pushes: IncomingPushes::default(),
             handoff_len_max: AtomicUsize::new(HANDOFF_LEN_MAX),
         }
     }
@@ -226,36 +225,18 @@ impl SlotOwnership {
     }
 
     /// Handles a peer's claim. This node stops serving the released slots immediately, and the caller must notify the
-    /// stores. Their handoff is queued.
+    /// stores.
     pub(crate) fn handle_claim(&self, claimer: &Arc<str>, claim: &SlotsClaim, now: Moment) -> ReleaseOutcome {
         let mut claims = self.claims();
         let claimed = claims.handle_claim(claimer, claim, now);
-        if !claimed.to_hand_off.is_empty() {
-            self.handoffs.lock().push(claimer.clone(), claim.term, claimed.to_hand_off.clone(), now);
-        }
         claims.publish(&claimed.decided);
         claimed
     }
 
-    /// Calls [`ClaimTable::handle_confirm`] and starts the matching handoff immediately.
-    pub(crate) fn handle_confirm(&self, claimer: &Arc<str>, term: Version, slots: &SlotSet) -> SlotSet {
-        let confirmed = self.claims().handle_confirm(claimer, term, slots);
-        self.handoffs.lock().confirm(claimer, term, slots);
-        self.signals.work.notify_one();
-        confirmed
-    }
-
-    /// Marks the handoffs that were [taken](HandoffQueue::take_due) as finished.
-    pub(crate) fn finish_handoffs(&self) {
-        self.handoffs.lock().finish();
-        self.signals.notify_waiters();
-    }
-
     /// Returns whether this node still holds an unclaimed slot, may yet receive one, or has an unfinished handoff.
     pub(crate) fn has_slots_to_hand_over(&self) -> bool {
-        // Check the slots first. A claim queues its handoff before unlocking `claims`, so once no slot is held, every
-        // handoff is visible.
-        self.claims().holds_or_awaits_slots() || !self.handoffs.lock().is_idle()
+        let claims = self.claims();
+        claims.holds_or_awaits_slots() || claims.is_offering()
     }
 
     pub(crate) fn handoff_len_max(&self) -> usize {

@@ -122,8 +122,8 @@ pub trait PeerClient: Send + Sync + 'static {
     /// Sends a get request and delivers the result to the requester.
     fn send_get(self: Arc<Self>, requester: Box<dyn Requester>);
 
-    /// Like [`send_get`](Self::send_get), for one of many values that must not delay other requests. The future completes
-    /// once the request is queued.
+    /// Like [`send_get`](Self::send_get), for one of many large values from a node of the previous release. It must not
+    /// delay other requests. The future completes once the request is queued.
     fn send_bulk_get(self: Arc<Self>, requester: Box<dyn Requester>) -> BoxFuture<'static, ()> {
         self.send_get(requester);
         Box::pin(ready(()))

@@ -5,6 +5,7 @@
 //! - [`Replicator`] sends replicas, [`Recoverer`] fetches records, and [`ReplicaServer`] answers both.
 //! - [`Replication`] connects them, and runs the background task in `maintenance.rs`.
 
+mod batches;
 mod coverage;
 mod departed;
 mod drain;
@@ -12,7 +13,7 @@ mod history;
 mod horizon;
 mod journal_ids;
 mod maintenance;
-mod pieces;
+mod previous_release;
 mod records;
 mod recovery;
 mod replica_tracker;

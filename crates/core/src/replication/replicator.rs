@@ -10,7 +10,6 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use futures_util::{
     FutureExt, StreamExt, TryFutureExt, TryStreamExt,
     future::{join, join_all},
@@ -20,18 +19,19 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::{
     sync::RwLock,
-    time::{Instant, sleep, timeout_at},
+    time::{Instant, sleep},
 };
 
 use super::{
-    pieces::{SendTurns, disk_time, record_len, split_for_sending, take_replica_batch},
+    batches::{record_len, take_batch, transfer_time},
+    previous_release::SendTurns,
     replica_tracker::ReplicaTracker,
 };
 use crate::{
     Error, ErrorKind, Version, View,
     cluster::Cluster,
     group::{GroupRegistry, RecordDurability, unconfirmed_replica_error},
-    message::{Holder, Mark, PIECE_LEN, PeerError, RECORDS_LEN, RECORDS_MAX, Record, RecordId, RecordsOp},
+    message::{Holder, Mark, PeerError, RECORDS_LEN, RECORDS_MAX, Record, RecordId, RecordsOp, SentRecord},
     ownership::SlotOwnership,
     placement::{Slot, SlotSet},
     support::{Rule, is_enabled, spawn_blocking},
@@ -39,12 +39,6 @@ use crate::{
 
 /// How long a member may take to persist replicas. This normally takes milliseconds.
 const REPLICATE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The timeout for sending one piece of a large value.
-const PIECE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The pause before a piece is offered again to a member that had no room for it.
-const PIECE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The maximum number of members to try for one replica.
 const REPLICATE_ATTEMPTS_MAX: usize = 3;
@@ -265,45 +259,23 @@ impl Replicator {
         records: Vec<Record>,
         deadline: Instant,
     ) -> Result<(), PeerError> {
-        let (mut ready, mut timeout) = (Vec::with_capacity(records.len()), REPLICATE_TIMEOUT);
-        let mut turns = Vec::new();
-        for record in records {
-            let (sent, large_value) = split_for_sending(record);
-            if let Some(value) = large_value {
-                let turn = timeout_at(deadline, self.turns.take(name, &sent.record.id)).await;
-                turns.push(turn.map_err(|_| PeerError::not_sent("the value is still being sent to this member"))?);
-                // Pieces have no effect without their record, so this failure counts as "not sent".
-                let result = self.send_pieces(name, &sent.record.id, &value, deadline).await;
-                result.map_err(|error| PeerError::not_sent(error.to_string()))?;
-                timeout += disk_time(value.len() as u64);
-            }
-            ready.push(sent);
-        }
-        let op = RecordsOp::Replicate { records: ready, marks: Vec::new(), horizon: Version::ZERO };
-        self.cluster.send_records_op(name, group, op, deadline.min(Instant::now() + timeout)).await.map(drop)
+        let transfer_time = transfer_time(records.iter().map(record_len).sum());
+        let (records, _turns) = if !transfer_time.is_zero() && self.may_run_previous_release(name, deadline).await {
+            self.turns.send_values(&self.cluster, name, records, deadline).await?
+        } else {
+            (records.into_iter().map(SentRecord::from).collect(), Vec::new())
+        };
+        let op = RecordsOp::Replicate { records, marks: Vec::new(), horizon: Version::ZERO };
+        let deadline = deadline.min(Instant::now() + REPLICATE_TIMEOUT + transfer_time);
+        self.cluster.send_records_op(name, group, op, deadline).await.map(drop)
     }
 
-    /// Sends a large value ahead of its record, and waits while the member has no room for it.
-    async fn send_pieces(&self, to: &str, id: &RecordId, value: &Bytes, deadline: Instant) -> Result<(), PeerError> {
-        let mut offset = 0;
-        while offset < value.len() {
-            let bytes = value.slice(offset..value.len().min(offset + PIECE_LEN));
-            let op = RecordsOp::Piece { id: id.clone(), offset: offset as u64, bytes };
-            match self
-                .cluster
-                .send_records_op(to, &id.place.group, op, deadline.min(Instant::now() + PIECE_TIMEOUT))
-                .await
-            {
-                Ok(_) => offset += PIECE_LEN,
-                Err(PeerError::Remote(error))
-                    if error.kind() == ErrorKind::Overloaded && Instant::now() + PIECE_RETRY_DELAY < deadline =>
-                {
-                    sleep(PIECE_RETRY_DELAY).await;
-                }
-                Err(error) => return Err(error),
-            }
+    /// Connects to the member if its version is unknown.
+    async fn may_run_previous_release(&self, name: &str, deadline: Instant) -> bool {
+        if let Some(peer) = self.cluster.link_to(name).filter(|peer| peer.protocol_version().is_none()) {
+            peer.probe(deadline).await;
         }
-        Ok(())
+        self.cluster.runs_previous_release(name)
     }
 
     /// Tells the members that hold replicas which writes have reached the origin, so that they can drop them. Each of
@@ -443,9 +415,9 @@ impl Replicator {
                 };
                 let mut owned = page.into_iter().filter(is_pending).peekable();
                 while owned.peek().is_some() {
-                    let batch = take_replica_batch(&mut owned);
-                    let pieces = batch.iter().map(record_len).sum::<usize>() / PIECE_LEN;
-                    let deadline = Instant::now() + 2 * REPLICATE_TIMEOUT + PIECE_TIMEOUT * pieces as u32;
+                    let batch = take_batch(&mut owned);
+                    let transfer_time = transfer_time(batch.iter().map(record_len).sum());
+                    let deadline = Instant::now() + 2 * REPLICATE_TIMEOUT + transfer_time;
                     self.send_replicas(name, group, batch, deadline).await.map_err(to_error)?;
                 }
             }

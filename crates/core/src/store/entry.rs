@@ -47,7 +47,7 @@ const HEAT_MASK: u32 = (1 << 2) - 1;
 const ONE_REF: u32 = HEAT_MASK + 1;
 
 /// The value at which an entry's access count saturates.
-pub(super) const HEAT_MAX: u32 = HEAT_MASK;
+pub(crate) const HEAT_MAX: u32 = HEAT_MASK;
 
 /// A higher reference count can only come from a leak. Letting it overflow would cause a use after free.
 const REFS_MAX: u32 = u32::MAX / 2;

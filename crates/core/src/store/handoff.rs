@@ -89,6 +89,20 @@ impl MemoryStore {
         now: Moment,
         slot_filter: impl Fn(Slot) -> bool,
     ) -> Vec<(Hit, EvictionRank)> {
+        self.next_heated(position, entries_max, now, slot_filter)
+            .into_iter()
+            .map(|(hit, rank, _)| (hit, rank))
+            .collect()
+    }
+
+    /// Like [`next_ranked`](Self::next_ranked), with each entry's heat from 0 to [`HEAT_MAX`].
+    pub(crate) fn next_heated(
+        &self,
+        position: &mut Hottest,
+        entries_max: usize,
+        now: Moment,
+        slot_filter: impl Fn(Slot) -> bool,
+    ) -> Vec<(Hit, EvictionRank, u32)> {
         let Some(heat) = HEAT_MAX.checked_sub(position.passes_done) else { return Vec::new() };
         let mut found = Vec::new();
         {
@@ -99,7 +113,7 @@ impl MemoryStore {
                     && slot_filter(entry.slot())
                     && self.removal_reason(&entry, now).is_none()
                 {
-                    found.push((Hit::new(entry.clone()), shard.rank(&entry)));
+                    found.push((Hit::new(entry.clone()), shard.rank(&entry), shard.heat(&entry)));
                 }
             });
             self.record_entries_scanned(touched);

@@ -80,6 +80,7 @@ pub use self::{ConditionalInsert as Judged, MemoryStore as Store};
 use crate::{Moment, Version, types::HybridTime};
 use budget::CapacityBudget;
 pub(crate) use entry::Entry;
+pub(crate) use entry::HEAT_MAX;
 pub(crate) use handoff::EvictionRank;
 pub use handoff::Hottest;
 use hash::{KeyHash, KeyHasher};

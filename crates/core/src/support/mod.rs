@@ -5,7 +5,7 @@ mod checksum;
 mod entropy;
 mod excerpt;
 mod log_limit;
-mod partial_values;
+pub(crate) mod previous_release;
 mod rules;
 mod runtime;
 #[cfg(feature = "simulation")]
@@ -18,7 +18,6 @@ pub(crate) use self::{
     checksum::{CRC_16, CRC_64},
     entropy::{FastRandomState, RandomState, spawn_blocking},
     excerpt::QuotedKey,
-    partial_values::{PartialValues, Piece, PieceError},
     rules::{Rule, is_enabled},
 };
 pub use self::{checksum::crc_32, excerpt::Excerpt, log_limit::LogLimit, runtime::NodeRuntime};

@@ -70,9 +70,9 @@ rules! {
     W7,
     /// A request that has not reached its owner waits for the failover.
     W8,
-    /// A slot is not released while entries of a group without an origin are still arriving.
-    H1Pin,
-    /// A node keeps the entries that it is pushing, even if their slot is about to return.
+    /// A node offers the entries of a slot only once they have arrived from its own previous owner.
+    H1Wait,
+    /// A node keeps the entries that it is offering, even if their slot is about to return.
     H1Back,
     /// A write is on two disks before it is acknowledged. After a view change, replicas are restored before new writes
     /// are accepted.

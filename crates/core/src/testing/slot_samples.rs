@@ -49,7 +49,7 @@ pub(super) fn sample_token() -> LockToken {
 }
 
 /// Returns one control call of each kind.
-pub(super) fn sample_calls() -> [ControlCall; 46] {
+pub(super) fn sample_calls() -> [ControlCall; 48] {
     let (label, backup) = (sample_label(), |op| ControlCall::Backup { group: "users".into(), op });
     let (ttl, wait) = (Duration::from_millis(100), Duration::from_secs(60));
     [
@@ -101,6 +101,7 @@ pub(super) fn sample_calls() -> [ControlCall; 46] {
         backup(BackupOp::Begin { label, slots: sample_slots(), start: CopyStart::Empty }),
         backup(BackupOp::Begin { label, slots: sample_slots(), start: CopyStart::Staged }),
         backup(BackupOp::Begin { label, slots: sample_slots(), start: CopyStart::Continued(sample_version()) }),
+        backup(BackupOp::Begin { label, slots: sample_slots(), start: CopyStart::Merged }),
         backup(BackupOp::Update(CopyUpdate {
             earlier_pages: 2,
             has_more: true,
@@ -115,6 +116,7 @@ pub(super) fn sample_calls() -> [ControlCall; 46] {
         })),
         backup(BackupOp::Find { term: sample_version(), slots: sample_slots() }),
         backup(BackupOp::Fetch { label, slots: sample_slots(), position: 7 }),
+        backup(BackupOp::FetchKeys { label, keys: vec![make_key(b"k"), make_key(b"l")] }),
         backup(BackupOp::Read { label, key: make_key(b"k") }),
         backup(BackupOp::Locate { term: sample_version(), slots: sample_slots() }),
         backup(BackupOp::Leave),
@@ -146,7 +148,8 @@ fn sample_page() -> CopyPage {
         patches: Vec::clone(&entries),
         entries,
         removed: vec![make_key(b"gone")],
-        large: vec![make_key(b"large")],
+        omitted: vec![make_key(b"large")],
+        is_partial: true,
     }
 }
 
@@ -165,6 +168,7 @@ pub(super) fn sample_backup_reply(call: &ControlCall) -> ControlReply {
                 clock: 7,
                 is_trusted: true,
                 gap_count: 8,
+                unpatched: vec![make_key(b"hash")],
             })
         }
         BackupOp::Find { .. } => BackupReply::Found(FoundCopies {
@@ -183,7 +187,9 @@ pub(super) fn sample_backup_reply(call: &ControlCall) -> ControlReply {
             witness_for: Some(Duration::from_secs(9)),
             pending: sample_slots(),
         }),
-        BackupOp::Fetch { .. } | BackupOp::Read { .. } => BackupReply::Page(sample_page(), Some(7)),
+        BackupOp::Fetch { .. } | BackupOp::FetchKeys { .. } | BackupOp::Read { .. } => {
+            BackupReply::Page(sample_page(), Some(7))
+        }
         BackupOp::Locate { .. } => {
             BackupReply::Handed(vec![HandedCopy { label, slots: sample_slots(), also_on: Some("b".into()) }])
         }

@@ -138,7 +138,7 @@ impl ControlCallRecorder {
 }
 
 fn request_from_a(call: ControlCall) -> ControlMessage {
-    ControlMessage { from: "a".into(), incarnation: 1, call }
+    ControlMessage::new("a".into(), 1, call)
 }
 
 async fn send_call(link: &Arc<dyn PeerClient>, call: ControlCall) -> Result<ControlReply, PeerError> {
@@ -255,9 +255,11 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         _begin_empty,
         _stage_copy,
         _continue_copy,
+        _merge_copies,
         _update_copy,
         find_copies,
         fetch_copy,
+        _fetch_keys,
         read_copy,
         take_copies,
         leave_copies,

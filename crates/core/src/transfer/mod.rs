@@ -4,12 +4,12 @@
 //! groups, the locks and the journal.
 //!
 //! - [`ViewChanger`] applies a new member list.
-//! - [`Claimer`] asks for gained slots, and [`Releaser`] answers and pushes their entries to the
-//!   [`HandoffReceiver`].
+//! - [`Claimer`] asks for gained slots, and [`Releaser`] answers and offers their entries.
 //! - [`Reconciler`] finds and repairs the slots that two nodes served during a pause or partition.
 //! - [`ClaimDriver`] is the background task that runs those three.
 //! - [`Quorum`] keeps two nodes from serving a slot in the first place, if `min_members` is set.
 //! - [`Exclusions`] takes a member that a quorum can't connect to out of the view.
+//! - [`WarmUp`] knows when a starting node has its entries.
 //! - [`CopyWatch`] tells a starting or stopping node when the second copies are complete.
 //! - [`ProofFollower`] receives the registry's proofs.
 
@@ -18,12 +18,13 @@ pub(crate) mod copy_watch;
 mod driver;
 mod exclusion;
 mod log_positions;
+pub(crate) mod previous_release;
 mod proofs;
 mod quorum;
-mod receiver;
 mod reconciler;
 mod releaser;
 mod view_change;
+mod warm_up;
 
 use std::sync::Arc;
 
@@ -31,7 +32,7 @@ use std::sync::Arc;
 pub(crate) use self::driver::CLAIM_BACK_INTERVAL;
 pub(crate) use self::{
     claimer::Claimer, copy_watch::CopyWatch, driver::ClaimDriver, exclusion::Exclusions, proofs::ProofFollower,
-    quorum::Quorum, receiver::HandoffReceiver, reconciler::Reconciler, releaser::Releaser, view_change::ViewChanger,
+    quorum::Quorum, reconciler::Reconciler, releaser::Releaser, view_change::ViewChanger, warm_up::WarmUp,
 };
 use crate::{
     cluster::Cluster,

@@ -55,9 +55,11 @@ pub const FRAME_LEN: usize = 128 * 1024;
 /// metadata. Larger requests fail without being sent.
 pub const REQUEST_LEN_MAX: usize = 512 * 1024;
 
-/// Maximum size of a slot message in bytes, enough for a handoff batch with its metadata. Larger batches of entries or
-/// records are split across messages.
+/// A control message or its reply is sent in chunks if it has more bytes than this. A page of small values has fewer.
 pub const SLOTS_LEN_MAX: usize = REQUEST_LEN_MAX;
+
+/// Maximum size of a control message or its reply, in bytes: the largest record that a journal holds, plus headroom.
+pub(super) const CONTROL_LEN_MAX: usize = (1 << 30) + (1 << 20);
 
 /// Maximum distinct outcomes in the response to a claim. One is enough if both nodes agree on the slots' history. Slots
 /// that are left out are claimed again.
@@ -93,10 +95,11 @@ const _: () = assert!(
 /// traffic by 2 ms.
 pub const CHUNK_LEN: usize = 256 * 1024;
 
-/// Maximum total size of incomplete chunked writes per connection, in bytes: eight values of the default `max_value`.
+/// Maximum total size of incomplete chunked requests per connection, in bytes: eight values of the default `max_value`.
+/// A larger control message is admitted alone.
 pub const PARTIAL_LEN_MAX: usize = 64 * 1024 * 1024;
 
-/// Maximum number of incomplete chunked writes per connection. Large values reach [`PARTIAL_LEN_MAX`] first.
+/// Maximum number of incomplete chunked requests per connection. Large values reach [`PARTIAL_LEN_MAX`] first.
 pub const PARTIAL_COUNT_MAX: usize = 1_024;
 
 /// Maximum total size of incomplete chunked responses per connection, in bytes. The responder buffers at most a quarter
@@ -110,6 +113,12 @@ pub const READY_LEN: usize = 16 * 1024 * 1024;
 /// tasks. A value that does not fit waits for space until its deadline. A value larger than the limit fails as too
 /// large.
 pub const READY_LEN_MAX: usize = 64 * 1024 * 1024;
+
+/// Returns what a response of `len` bytes counts towards the limits of a connection. A reply to a control message may
+/// exceed them, and then takes all the space.
+pub(super) fn buffered_len(len: usize) -> usize {
+    len.min(READY_LEN_MAX)
+}
 
 /// A connection stops reading requests while this many responses are queued.
 pub const READY_COUNT: usize = 8_192;

@@ -12,7 +12,7 @@ use crate::{
 };
 
 pub(crate) struct Budget<'a> {
-    server: &'a Shared,
+    pub(super) server: &'a Shared,
     cost: AtomicUsize,
     /// The part of the cost that is among the node's buffered bytes.
     charged: AtomicUsize,

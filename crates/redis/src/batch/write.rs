@@ -18,6 +18,7 @@ use crate::{
     commands::WithOrigin,
     editor::{self, Edit, EditReplies},
     key::{KeyContext, Target},
+    transit::wait_for_room,
     wire::{Protocol, Reply, Result, encode_request},
 };
 
@@ -59,8 +60,8 @@ impl StepRunner<'_> {
         }
         // As an edit, a put that fails would get another error, or wait for its key's copy without being a conflict.
         let is_conditional_put = put_condition(steps) == Some(Condition::IfAbsent);
-        let len: usize = steps.iter().flat_map(|step| step.args).map(|word| word.len() + WORD_OVERHEAD_LEN).sum();
-        (!is_conditional_put && len <= BATCHED_LEN_MAX.min(group.config().value_len_max)).then_some(owner)
+        (!is_conditional_put && request_len(steps) <= BATCHED_LEN_MAX.min(group.config().value_len_max))
+            .then_some(owner)
     }
 
     /// Runs the first of `writes`, which have one group and one owner, as a batch. Returns how many it has dealt with,
@@ -119,6 +120,10 @@ impl StepRunner<'_> {
     /// Runs the steps outside a batch. The rarer paths are boxed, to keep the future of a plain `SET` small.
     pub(super) async fn write_alone(&self, mut steps: KeySteps<'_, '_>) {
         let group = &self.groups[steps[0].group];
+        let _room = match wait_for_room(self.budget.server, (group, &steps[0].key), request_len(&steps)).await {
+            Ok(room) => room,
+            Err(error) => return fail(&mut steps, &error),
+        };
         if group.has_origin() || put_condition(&steps).is_some() {
             for step in &mut steps {
                 step.reply = match (self.budget.check(), step.put) {
@@ -253,6 +258,10 @@ impl LocalEdit for OwnEdit<'_, '_, '_> {
         self.runner.spend_replies(self.steps);
         target.finish()
     }
+}
+
+fn request_len(steps: &KeySteps<'_, '_>) -> usize {
+    steps.iter().flat_map(|step| step.args).map(|word| word.len() + WORD_OVERHEAD_LEN).sum()
 }
 
 /// Returns the condition of the put that equals all steps of a key, if there is such a put.

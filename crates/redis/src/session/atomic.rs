@@ -17,6 +17,7 @@ use crate::{
     commands::{self, Access, COMMANDS, Command, Kind, SessionCommand},
     editor::{ANY_VERSION, Edit, EditReplies, version_text},
     script,
+    transit::{TransitRoom, wait_for_room},
     wire::{Args, Protocol, Reply, ReplyError, Result},
 };
 
@@ -132,6 +133,10 @@ impl<'a> AtomicCommands<'a> {
         let group = commands.checked_group().ok().filter(has_one_owner)?;
         // A single node has always run what is too large for one edit, and it may have just got a peer.
         let must_be_atomic = is_unsharded(&group) && commands.may_write;
+        let _room = match commands.wait_for_room(&group).await {
+            Ok(room) => room,
+            Err(error) => return Some(Err(error)),
+        };
         match commands.send(&group, protocol).await {
             Err(error) if !must_be_atomic && (error.is_invalid() || error.is_too_large()) => None,
             sent => Some(commands.replies_of(sent).map(Option::unwrap_or_default)),
@@ -151,7 +156,14 @@ impl<'a> AtomicCommands<'a> {
     /// Returns the replies, or `None` if a watched key has changed.
     pub(super) async fn run(mut self, protocol: Protocol) -> Result<Option<Vec<Reply>>> {
         let group = self.checked_group()?;
+        let _room = self.wait_for_room(&group).await?;
         self.replies_of(self.send(&group, protocol).await)
+    }
+
+    async fn wait_for_room(&self, group: &Group) -> Result<Option<TransitRoom<'a>>> {
+        let words = self.requests.iter().flat_map(|(request, _)| request.iter());
+        let request_len = words.map(|word| word.len()).sum();
+        wait_for_room(self.keyspace.server, (group, self.keys.keys()[0].as_bytes()), request_len).await
     }
 
     /// Returns the keys' group, if the caller may run the commands there. Afterwards there is at least one key.

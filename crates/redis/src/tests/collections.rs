@@ -10,13 +10,11 @@ async fn a_write_to_a_large_collection_sends_only_its_change_and_survives_a_cras
     for prefix in ["first", "later"] {
         client.ask(&format!("HSET h {}", numbered(&format!("{prefix}# value"), 3_000, " "))).await;
     }
-    // A holder has to ask for a value of this size.
-    let fetches = || cluster.db0(owner).stats().server_requests.of(Protocol::Grpc).sum();
-    let fetches_before = fetches();
+    let sent_before = cluster.network.paged_len();
     for write in ["HSET h new 1", "HDEL h first7", "HSET h later7 changed", "EXPIRE h 1000", "HDEL h missing"] {
         client.ask(write).await;
     }
-    assert!(fetches_before > 0 && fetches() == fetches_before);
+    assert!(sent_before > 0 && cluster.network.paged_len() == sent_before);
     client.assert_fails("EVAL \"redis.call('hdel', 'h', 'new') while true do end\" 1 h", "nothing was written").await;
 
     let value = async || cluster.db0(other).get("h", Duration::from_secs(10)).await.unwrap().value.unwrap();
@@ -38,8 +36,47 @@ async fn a_collection_that_was_written_at_once_is_not_sent_again_for_each_write(
     let (owner, _) = cluster.owner_and_other();
     let mut client = cluster.connect(owner);
     client.ask(&format!("SADD s {}", numbered("m#", 8_000, " "))).await;
-    for (write, fetches) in [("SADD s m1", 1), ("EXPIRE s 90", 2), ("EXPIRE s 99", 2), ("SADD s new", 2)] {
+    let whole_len = cluster.network.paged_len();
+    // The last change is longer than a page of small values.
+    let many_members = format!("SADD s {}", numbered("a_much_longer_member#", 2_500, " "));
+    for write in ["SADD s m1", "EXPIRE s 90", "EXPIRE s 99", "SADD s new", &many_members] {
         client.ask(write).await;
-        assert_eq!(cluster.db0(owner).stats().server_requests.of(Protocol::Grpc).sum(), fetches, "{write}");
+        assert_eq!(cluster.network.paged_len(), whole_len, "{write:.20}");
     }
+}
+
+/// The next owner holds the copy already, and has to send the collection only to its own backup.
+#[tokio::test(start_paused = true)]
+async fn a_busy_collection_is_sent_once_when_its_owner_drains() {
+    let cluster = Cluster::unsharded().await;
+    let (owner, other) = cluster.owner_and_other();
+    let mut client = cluster.connect(other);
+    client.ask(&format!("SADD s {}", numbered("m#", 8_000, " "))).await;
+    let whole_len = cluster.network.paged_len();
+    let view = cluster.servers[0].0.node.view();
+    let mut listed = Vec::from_iter(view.members().iter().cloned());
+    listed[owner].state = larder_core::MemberState::Draining;
+    let listed = larder_core::Members::new(listed).unwrap();
+    cluster.servers.iter().for_each(|server| server.0.node.change_view(listed.clone()).unwrap());
+    for number in 0..100 {
+        assert_eq!(client.ask(&format!("SADD s new{number}")).await, "1");
+    }
+    let sent_len = cluster.network.paged_len() - whole_len;
+    assert!((whole_len..2 * whole_len).contains(&sent_len), "{sent_len} bytes for a set of {whole_len}");
+}
+
+/// There is room for one such request on its way to the owner.
+#[tokio::test(start_paused = true)]
+async fn large_forwarded_writes_take_turns() {
+    let latency = Duration::from_millis(50);
+    let cluster = Cluster::with(latency, 8 << 20).await;
+    let owner: usize = cluster.servers[0].0.node.place("db0", b"{k}").owner.unwrap()[1..].parse().unwrap();
+    let (value, started_at) = ("v".repeat(300_000), tokio::time::Instant::now());
+    let set = async |number: usize| {
+        let mut client = cluster.connect((owner + 1) % 3);
+        client.send(&format!("*3\r\n$3\r\nSET\r\n$4\r\n{{k}}{number}\r\n${}\r\n{value}\r\n", value.len())).await;
+        client.reply().await
+    };
+    assert_eq!(futures_util::future::join_all((0..4).map(set)).await, ["OK"; 4]);
+    assert!(started_at.elapsed() >= 4 * latency, "{:?}", started_at.elapsed());
 }

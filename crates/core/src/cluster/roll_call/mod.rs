@@ -176,7 +176,7 @@ impl RollCaller {
     async fn call(&self, peer: Member) -> bool {
         let from = self.identity.name().clone();
         let incarnation = self.identity.incarnation();
-        let request = ControlMessage { from, incarnation, call: ControlCall::Roll(self.roll.lock().entries()) };
+        let request = ControlMessage::new(from, incarnation, ControlCall::Roll(self.roll.lock().entries()));
         match async { self.link_to(&peer)?.control(request, Instant::now() + CALL_TIMEOUT).await }.await {
             Ok(ControlReply::Roll(entries)) => {
                 self.update(|roll| {

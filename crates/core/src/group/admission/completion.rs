@@ -14,17 +14,17 @@ use crate::{
         answer::FetchedValue,
         cache::{LocalCache, must_revalidate},
         fetch::{FlightResult, LoadRole},
-        handoff::{GroupHandoff, TransferredEntry},
         journal::GroupJournal,
         marks::GroupMarks,
+        moves::GroupMoves,
         origin_calls::OriginCalls,
         write_state::WriteState,
     },
-    message::Record,
+    message::{PushedEntry, Record},
     origin::OriginValue,
     ownership::{SlotGate, SlotPhase},
     placement::Slot,
-    stats::{Direction, Source},
+    stats::Source,
     store::{Inserted, Meta, Tier},
     types::HybridTime,
 };
@@ -40,14 +40,10 @@ const REMOVAL_SKEW_MAX: Duration = Duration::from_secs(2);
 pub(in crate::group) enum LoadOutcome {
     /// A final result, with nothing to cache.
     Finished(FlightResult),
-    /// An entry from the slot's previous owner.
-    FromHandoff(AdmittedLoad, TransferredEntry),
-    /// There is no origin, and the previous owner has departed or, in a strong group, lacks the key.
-    Lost(AdmittedLoad),
     /// An unflushed write-behind record.
     FromRecord(AdmittedLoad, LoadStart, Record),
-    /// A value that a peer had already loaded under the load lock.
-    FromPeer(AdmittedLoad, TransferredEntry),
+    /// A value that a peer had already loaded under the load lock, and the time from which its ttl counts.
+    FromPeer(AdmittedLoad, (PushedEntry, Moment)),
     /// The origin's response.
     FromOrigin(AdmittedLoad, LoadStart, Result<OriginValue, Error>),
 }
@@ -72,7 +68,7 @@ pub(in crate::group) struct LoadCompleter {
     origin: Arc<OriginCalls>,
     journal: Arc<GroupJournal>,
     marks: Arc<GroupMarks>,
-    handoff: Arc<GroupHandoff>,
+    moves: Arc<GroupMoves>,
     write_state: Arc<WriteState>,
     admission: Arc<GroupAdmission>,
 }
@@ -86,7 +82,7 @@ impl LoadCompleter {
             origin: origin.clone(),
             journal: admission.journal.clone(),
             marks: admission.marks.clone(),
-            handoff: admission.handoff.clone(),
+            moves: admission.moves.clone(),
             write_state: admission.write_state.clone(),
             admission: admission.clone(),
         }
@@ -145,19 +141,12 @@ impl LoadCompleter {
         };
         match outcome {
             LoadOutcome::Finished(result) => leader.complete(|attached| verify(result, attached)),
-            LoadOutcome::FromHandoff(_, entry) => leader.complete(|attached| {
-                // Do not cache the entry if a tag or the group was invalidated meanwhile, as its age is an estimate.
-                // Without an origin the age is exact, so the store can tell whether it is invalid.
-                let attached = attached && (has_same_marks() || !self.cache.has_origin());
-                verify(self.complete_from_handoff(&key, slot, entry, attached), attached)
-            }),
-            LoadOutcome::Lost(_) => leader.complete(|attached| verify(self.complete_as_lost(&key, slot), attached)),
             LoadOutcome::FromRecord(_, start, record) => leader.complete(|attached| {
                 verify(self.complete_from_record((&key, slot, role), start, record, attached), attached)
             }),
             LoadOutcome::FromPeer(_, entry) => leader.complete(|attached| {
                 let attached = attached && has_same_marks();
-                verify(self.complete_from_peer(&key, slot, role, entry, attached), attached)
+                verify(self.complete_from_peer(role, entry, attached), attached)
             }),
             LoadOutcome::FromOrigin(_, start, loaded) => {
                 let raced_with_write = role == LoadRole::Owner && self.may_have_raced_with_write(&key, &loaded);
@@ -282,14 +271,6 @@ impl LoadCompleter {
         LoadStart { valid_until: start.valid_until.min(limit), ..start }
     }
 
-    /// Completes a flight in a group without an origin after the previous owner has departed or lacks the key.
-    fn complete_as_lost(&self, key: &Key, slot: Slot) -> FlightResult {
-        self.handoff.mark_lost(key, slot);
-        self.admission
-            .recheck_before_load(key, slot, LoadRole::Owner, None)
-            .unwrap_or_else(|| FlightResult::Fetched(self.cache.not_found_value()))
-    }
-
     /// Completes a flight with the value of an unflushed record.
     fn complete_from_record(
         &self,
@@ -328,51 +309,17 @@ impl LoadCompleter {
         })
     }
 
-    /// Completes a flight with an entry from the previous owner.
-    fn complete_from_handoff(
-        &self,
-        key: &Key,
-        slot: Slot,
-        transferred: TransferredEntry,
-        attached: bool,
-    ) -> FlightResult {
-        let stats = self.cache.stats();
-        if !attached && !self.cache.has_origin() {
-            // This flight may not store the value. Retry through the current owner, or no node would end up with it.
-            return FlightResult::Reroute;
-        }
-        stats.loads.of(Source::Handoff).add(1);
-        let stored = attached
-            && !self.handoff.is_superseded(key, slot, transferred.term)
-            && self.handoff.install(key, slot, &transferred, None);
-        if stored {
-            stats.handoffs.of(Direction::In).add(1);
-        }
-        let TransferredEntry { value, meta, as_of, .. } = transferred;
-        FlightResult::Fetched(FetchedValue {
-            value,
-            version: Some(meta.version),
-            load_start: self.handoff.estimate_load_start(&meta, as_of),
-            fresh_until: meta.ttl_left.map_or(Moment::NEVER, |left| as_of + left),
-            source: Source::Handoff,
-            stored,
-            is_private: false,
-        })
-    }
-
     /// Completes a flight with a value that a peer had already loaded.
     fn complete_from_peer(
         &self,
-        key: &Key,
-        slot: Slot,
         role: LoadRole,
-        found: TransferredEntry,
+        (found, as_of): (PushedEntry, Moment),
         attached: bool,
     ) -> FlightResult {
         self.cache.stats().loads.of(Source::Peer).add(1);
-        let can_cache = attached && role == LoadRole::Owner && self.write_state.is_cacheable(key);
-        let stored = can_cache && self.handoff.install(key, slot, &found, None);
-        let TransferredEntry { value, meta, as_of, .. } = found;
+        let can_cache = attached && role == LoadRole::Owner && self.write_state.is_cacheable(&found.key);
+        let stored = can_cache && self.moves.install(&found, as_of);
+        let PushedEntry { value, meta, .. } = found;
         FlightResult::Fetched(FetchedValue {
             value,
             version: Some(meta.version),

@@ -55,8 +55,8 @@ pub(super) use self::{
     },
 };
 use super::{
-    cache::LocalCache, errors::unreachable_error, handoff::GroupHandoff, host::GroupHost, journal::GroupJournal,
-    marks::GroupMarks, write_state::WriteState,
+    cache::LocalCache, errors::unreachable_error, host::GroupHost, journal::GroupJournal, marks::GroupMarks,
+    moves::GroupMoves, write_state::WriteState,
 };
 use crate::{
     Error, ErrorKind, Key, Moment,
@@ -74,7 +74,7 @@ pub(super) struct GroupAdmission {
     cache: Arc<LocalCache>,
     journal: Arc<GroupJournal>,
     marks: Arc<GroupMarks>,
-    handoff: Arc<GroupHandoff>,
+    moves: Arc<GroupMoves>,
     write_state: Arc<WriteState>,
     is_closed: AtomicBool,
 }
@@ -85,7 +85,7 @@ impl GroupAdmission {
         cache: &Arc<LocalCache>,
         journal: &Arc<GroupJournal>,
         marks: &Arc<GroupMarks>,
-        handoff: &Arc<GroupHandoff>,
+        moves: &Arc<GroupMoves>,
         write_state: &Arc<WriteState>,
     ) -> Self {
         Self {
@@ -96,7 +96,7 @@ impl GroupAdmission {
             cache: cache.clone(),
             journal: journal.clone(),
             marks: marks.clone(),
-            handoff: handoff.clone(),
+            moves: moves.clone(),
             write_state: write_state.clone(),
             is_closed: AtomicBool::default(),
         }

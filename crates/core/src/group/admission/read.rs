@@ -119,7 +119,7 @@ impl GroupAdmission {
     pub(in crate::group) fn is_store_authoritative(&self, slot: Slot) -> bool {
         !self.cache.has_origin()
             && self.is_store_readable()
-            && !self.handoff.is_open(slot)
+            && !self.moves.may_lack_values(slot)
             && self.cluster.contact().is_confirmed(|| self.cache.now())
             && self.is_proven(slot)
     }

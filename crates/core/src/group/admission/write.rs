@@ -135,8 +135,8 @@ impl GroupAdmission {
                 ));
             }
         }
-        if let Some(copies) = self.handoff.unready_copies(slot) {
-            Box::pin(copies.wait_until_writable(slot, write.deadline)).await?;
+        if !self.moves.is_writable(slot) {
+            Box::pin(self.moves.wait_until_writable(slot, write.deadline)).await?;
         }
         if self.cache.is_strong() {
             self.wait_for_proof(slot, write.key.as_bytes(), write.deadline).await?;
@@ -157,9 +157,8 @@ impl GroupAdmission {
     #[inline]
     pub(in crate::group) fn admit_write_now(&self, key: &[u8], slot: Slot) -> Option<AdmittedWrite> {
         let has_no_old_leases = || self.cluster.startup_lease_expiry(self.cache.config().hot_lease) <= self.cache.now();
-        let is_group_ready = !self.cache.writes_behind()
-            && !self.cache.is_sharding_disputed()
-            && self.handoff.unready_copies(slot).is_none();
+        let is_group_ready =
+            !self.cache.writes_behind() && !self.cache.is_sharding_disputed() && self.moves.is_writable(slot);
         let is_owner = || self.gate.is_active_now(slot, key) && self.is_proven(slot);
         (is_group_ready && is_owner() && self.cluster.check_may_wait().is_ok() && has_no_old_leases())
             .then_some(AdmittedWrite(slot))
@@ -382,7 +381,7 @@ impl GroupAdmission {
             let has_slot = self.is_still_active(key, held);
             if !has_slot {
                 if is_enabled(Rule::W3) {
-                    self.handoff.drop_replaced_entry(key, held.slot);
+                    self.moves.drop_replaced_entry(key, held.slot);
                 }
                 on_moved();
             } else if let Some(version) = apply(&StorePermit(())) {

@@ -8,10 +8,12 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::{
-    CopyParts, keeps_no_copies, page::PAGE_TIMEOUT, planner::CopyPlanner, previous_release,
-    restore::collect_late_reply, stream::CopyStream,
+    CopyParts, keeps_no_copies, planner::CopyPlanner, previous_release, restore::collect_late_reply, stream::CopyStream,
 };
-use crate::message::{AnnouncedLabel, BackupOp, CopyReceipt, LabelStage, PeerError};
+use crate::{
+    group::moves::page::PAGE_TIMEOUT,
+    message::{AnnouncedLabel, BackupOp, CopyReceipt, LabelStage, PeerError},
+};
 
 /// The labels for one member.
 pub(super) struct LabelNews {

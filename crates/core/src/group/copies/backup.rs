@@ -2,14 +2,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::StreamExt;
 use parking_lot::{Mutex, MutexGuard};
 use smallvec::SmallVec;
 
 use super::{
-    contents::take_from,
     ledger::{CopyLedger, CopyStage, HeldCopy},
-    page::{PageWriter, fetch_large, fresh_value, store_entry, store_hit},
     restore::{CopyTrust, LabelWitness, is_cut_off, known_incarnation},
     stores::CopyStores,
     stream::apply_patch,
@@ -17,7 +14,15 @@ use super::{
 use crate::{
     Error, ErrorKind, Key, Member, Moment, Version,
     cluster::{Cluster, DepartureCause, NodeRun},
-    group::{cache::LocalCache, errors::unreachable_error, host::GroupHost},
+    group::{
+        cache::LocalCache,
+        errors::unreachable_error,
+        host::GroupHost,
+        moves::{
+            contents::take_from,
+            page::{PAGE_EXAMINED_MAX, PageWriter, fresh_value, store_entry, store_hit},
+        },
+    },
     message::{
         AnnouncedLabel, CopyLabel, CopyPage, CopyReceipt, CopyStart, CopyUpdate, FoundCopies, HandedCopy, KnownCopy,
     },
@@ -29,9 +34,6 @@ use crate::{
 
 /// How long a copy that is of no use is kept after its last use. Its next owner normally ends it much sooner.
 const USELESS_COPY_TIME: Duration = Duration::from_secs(30);
-
-/// How many entries are examined for one page of a fetch, which takes about a millisecond.
-const PAGE_EXAMINED_MAX: u32 = 8_192;
 
 /// How many entries change stores under one lock.
 const MOVE_BATCH_MAX: usize = 256;
@@ -145,8 +147,12 @@ impl LocalBackup {
     }
 
     /// Applies the next changes of a copy, which its owner `from` has sent.
-    pub(super) async fn update(&self, from: &str, mut update: CopyUpdate) -> Result<CopyReceipt, Error> {
-        let page = self.with_whole_values(from, update.label, &mut update.page).await?;
+    pub(super) fn update(&self, from: &str, mut update: CopyUpdate) -> Result<CopyReceipt, Error> {
+        let mut page = std::mem::take(&mut update.page);
+        let unpatched = self.apply_patches(&mut page);
+        if !unpatched.is_empty() {
+            return Ok(CopyReceipt { unpatched, ..self.empty_receipt() });
+        }
         self.prefetch(&page);
         let id = update.label.id;
         let now = self.cache.now();
@@ -193,7 +199,7 @@ impl LocalBackup {
             is_trusted: trust.would_survive_owner(copy),
             gap_count: copy.gap_count,
             is_full: *is_full,
-            min_members: 0,
+            ..CopyReceipt::default()
         })
     }
 
@@ -234,32 +240,21 @@ impl LocalBackup {
         Some(view.members()[index].zone.clone())
     }
 
-    /// Takes `page`, applies its patches, and adds the values that its sender has left out for their size.
-    async fn with_whole_values(&self, from: &str, label: CopyLabel, page: &mut CopyPage) -> Result<CopyPage, Error> {
-        let CopyPage { mut entries, mut removed, mut large, patches } = std::mem::take(page);
-        for patch in patches {
+    /// Replaces the page's patches with the entries that they make. Returns the keys whose patches don't apply (K9).
+    pub(super) fn apply_patches(&self, page: &mut CopyPage) -> Vec<Key> {
+        let mut unpatched = Vec::new();
+        for patch in std::mem::take(&mut page.patches) {
             let held = self.stores.copies.peek(patch.key.as_bytes(), self.cache.now());
             let is_applied = held.as_ref().is_some_and(|held| held.meta().version == patch.meta.version);
             if is_applied {
                 continue;
             }
             match held.and_then(|held| apply_patch(&patch, held)) {
-                Some(entry) => entries.push(entry),
-                None => large.push(patch.key),
+                Some(entry) => page.entries.push(entry),
+                None => unpatched.push(patch.key),
             }
         }
-        if !large.is_empty() {
-            let unreached = || unreachable_error("the backup can't get a large value from its owner");
-            let owner = self.cluster.link_to(from).ok_or_else(unreached)?;
-            let mut values = fetch_large(&self.cache, owner, label.id, large);
-            while let Some(fetched) = values.next().await {
-                match fetched.map_err(|_| unreached())? {
-                    (_, Some(entry)) => entries.push(entry),
-                    (key, None) => removed.push(key),
-                }
-            }
-        }
-        Ok(CopyPage { entries, removed, ..CopyPage::default() })
+        unpatched
     }
 
     pub(super) fn note_retired(&self, run: NodeRun) {
@@ -338,7 +333,7 @@ impl LocalBackup {
         let mut writer = PageWriter::new(&self.cache);
         let mut next = Some(position);
         let mut examined = 0;
-        // One step of the scan yields up to half a page, and the values beyond a page cost a request each.
+        // One step of the scan yields up to half a page, and the values beyond a page cost another request.
         while let Some(position) = next
             && !writer.is_half_full()
             && examined < PAGE_EXAMINED_MAX
@@ -362,6 +357,15 @@ impl LocalBackup {
             copy.used_at = self.cache.now();
         }
         if missing.is_empty() { Ok((writer.page, next)) } else { Err(replaced_error()) }
+    }
+
+    /// Returns a page with the first of `keys` in a copy.
+    pub(super) fn page_of_keys(&self, label: CopyLabel, keys: &[Key]) -> Result<CopyPage, Error> {
+        let mut writer = PageWriter::new(&self.cache);
+        for key in keys {
+            writer.add(key, self.value(label.id, key)?, self.stores.copies.rank_of(key.as_bytes(), self.cache.now()));
+        }
+        Ok(writer.page)
     }
 
     /// Returns the value of `key` in the copy `id`. Fails unless this node holds that copy.

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// How long a write whose copy was refused waits before it tries again.
-pub(super) const REFUSAL_BACKOFF: Duration = Duration::from_millis(10);
+const REFUSAL_BACKOFF: Duration = Duration::from_millis(10);
 
 /// How often a batch that still waits lets go of its confirmed writes, whose slots may be about to move. A silent
 /// backup would otherwise hold up the slots of the other backups too.
@@ -24,17 +24,17 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A write that may commit, or has committed and is not confirmed yet. Its slot is not sealed meanwhile.
 pub(in crate::group) struct UnconfirmedWrite<'a> {
-    pub(super) copies: &'a GroupCopies,
-    pub(super) slot: Slot,
-    pub(super) tenure: u32,
+    copies: &'a GroupCopies,
+    slot: Slot,
+    tenure: u32,
     is_running: bool,
 }
 
 impl GroupCopies {
     /// Call this before a write commits.
     pub(in crate::group) fn begin_write(&self, slot: Slot) -> UnconfirmedWrite<'_> {
-        self.0.contents.begin_write(slot);
-        UnconfirmedWrite { copies: self, slot, tenure: self.0.contents.tenure(slot), is_running: true }
+        self.0.tenures.begin_write(slot);
+        UnconfirmedWrite { copies: self, slot, tenure: self.0.tenures.of(slot), is_running: true }
     }
 }
 
@@ -42,14 +42,14 @@ impl UnconfirmedWrite<'_> {
     /// The backup gets the key's state at some time after the commit. That includes the write only if the store has
     /// kept the slot's values until then.
     fn has_kept_slot(&self) -> bool {
-        self.copies.0.contents.tenure(self.slot) == self.tenure
+        self.copies.0.tenures.of(self.slot) == self.tenure
     }
 
     /// Lets the slot be sealed.
     fn end(&mut self) {
         if self.is_running {
             self.is_running = false;
-            self.copies.0.contents.end_write(self.slot);
+            self.copies.0.tenures.end_write(self.slot);
         }
     }
 }
@@ -124,12 +124,6 @@ impl<'a, T> CopyBatch<'a, T> {
             if must_retry {
                 sleep_until(deadline.min(Instant::now() + REFUSAL_BACKOFF)).await;
                 self.queue(&replies);
-            }
-        }
-        for moved in self.writes.iter_mut().filter(|it| it.stage == ConfirmationStage::Moved) {
-            let is_pushed = timeout_at(deadline, Box::pin(moved.write.is_pushed_to_next_owner())).await;
-            if is_pushed == Ok(true) {
-                moved.stage = ConfirmationStage::Confirmed;
             }
         }
     }

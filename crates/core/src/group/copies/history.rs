@@ -2,17 +2,15 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use super::contents::take_from;
 use crate::{
     Version,
+    group::moves::contents::take_from,
     message::CopyLabel,
     placement::{SlotSet, SlotsBy},
 };
 
 #[derive(Default)]
 pub(super) struct SlotHistory {
-    /// The slots whose previous owner pushes their values, as an older build does (H1).
-    pub(super) pushed: SlotSet,
     /// The complete copies from which slots were restored.
     pub(super) restored: SlotsBy<CopyLabel>,
     /// The last copies of this node's own that could confirm writes.
@@ -32,7 +30,6 @@ pub(super) struct SlotHistory {
 impl SlotHistory {
     /// Called when `slots` begin to arrive again.
     pub(super) fn forget_earlier_tenure(&mut self, slots: &SlotSet) {
-        take_from(&mut self.pushed, slots);
         take_from(&mut self.sealed, slots);
         self.restored.assign(slots, None);
         self.opened.assign(slots, None);
@@ -67,10 +64,6 @@ impl SlotHistory {
     /// Groups those of `slots` that have had a copy by the highest term of any.
     pub(super) fn begun_terms(&self, slots: &SlotSet) -> Vec<(Version, SlotSet)> {
         self.begun.within(slots)
-    }
-
-    pub(super) fn note_pushed(&mut self, slots: &SlotSet) {
-        self.pushed = self.pushed.union(slots);
     }
 
     pub(super) fn note_restored(&mut self, slots: &SlotSet, label: CopyLabel) {

@@ -3,10 +3,10 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use super::contents::take_from;
 use crate::{
     Moment, Version,
     cluster::NodeRun,
+    group::moves::contents::take_from,
     message::{AnnouncedLabel, CopyLabel, CopyPage, CopyStart, LabelStage},
     placement::{Slot, SlotSet, SlotsBy},
 };
@@ -217,6 +217,7 @@ impl CopyLedger {
             // The request is a repetition.
             (_, Some(_)) => {}
             (CopyStart::Continued(id), None) => self.continue_copy(id, HeldCopy { slots: allowed, ..new }),
+            (CopyStart::Merged, None) => self.merge_copies(HeldCopy { slots: allowed, ..new }),
             (CopyStart::Empty | CopyStart::Staged, None) => {
                 self.drop_where(&allowed, |copy| copy.label < label);
                 // A later staged copy keeps its slots, and so does this copy if it has been frozen since.
@@ -248,6 +249,25 @@ impl CopyLedger {
             slots = slots.union(&taken);
         }
         self.add(HeldCopy { slots, is_partial, continues: Some(id), ..new });
+    }
+
+    /// Gives `new` the values of its owner's live copies. It is no more complete or recent than the worst of them.
+    fn merge_copies(&mut self, new: HeldCopy) {
+        let mut merged = HeldCopy { slots: SlotSet::default(), is_partial: false, ..new.clone() };
+        let is_source = |copy: &&mut HeldCopy| {
+            let is_live = copy.owner == new.owner && copy.stage == CopyStage::Live;
+            is_live && copy.label < new.label && !copy.slots.is_disjoint(&new.slots)
+        };
+        for source in self.held.iter_mut().filter(is_source) {
+            merged.slots = merged.slots.union(&source.give_up(&new.slots));
+            merged.is_partial |= source.is_partial;
+            merged.is_in_use |= source.is_in_use;
+            merged.relied_on_at = merged.relied_on_at.min(source.relied_on_at);
+            merged.avoided_zone.clone_from(&source.avoided_zone);
+        }
+        // The owner may not have heard of the gap yet.
+        merged.gap_count = u64::from(merged.is_partial);
+        self.add(merged);
     }
 
     /// Holds `copy`, whose values are in the group's own store, in place of any other copy of its slots.

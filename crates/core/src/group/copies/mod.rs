@@ -9,66 +9,62 @@
 //! - Whenever a slot gets another owner or backup, its copy gets a higher *label*, which a quorum records before any
 //!   write relies on it (`announcer.rs`). A better backup is filled while the old one stays current (`planner.rs`).
 //! - The backup keeps its copies in a store of their own, which no request reads (`backup.rs`, `ledger.rs`).
-//! - The values of a released slot become one more copy (`departure.rs`).
-//! - A new owner fills its store from a copy, and goes on updating one (`arrival.rs`). If the previous owner has
-//!   failed, it asks all members for the highest label (`restore/`).
-//! - With a node that runs an older build or keeps no copies, the values are pushed instead (`pushes.rs`).
+//! - The values of a released slot become one more copy (`sealing.rs`).
+//! - A new owner finds a copy for `moves/` to fetch, and goes on updating that copy (`refill.rs`). If the previous owner
+//!   has failed, it asks all members for the highest label (`restore/`).
 
 mod announcer;
-mod arrival;
 mod backup;
 mod confirmation;
-mod contents;
-mod departure;
 mod history;
 mod ledger;
 mod members;
 mod outbox;
-mod page;
 mod planner;
-mod previous_release;
-mod pushes;
+pub(super) mod previous_release;
+mod refill;
 mod removals;
 mod restore;
 mod routes;
+mod sealing;
 mod sender;
 mod stores;
 mod stream;
 mod streams;
+mod tenures;
 
 use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
 
-pub(crate) use self::pushes::MoveMethod;
+pub(super) use self::confirmation::{CopyBatch, UnconfirmedWrite};
 use self::{
     backup::LocalBackup,
-    contents::StoreContents,
     history::SlotHistory,
     ledger::{CopyStage, HeldCopy},
     outbox::{ChangedKey, CopyCause, CopyOutbox, CopyProgress},
-    page::{PageWriter, fresh_value},
     sender::CopySender,
-    stream::PinnedValues,
+    tenures::SlotTenures,
 };
-pub(super) use self::{
-    confirmation::{CopyBatch, UnconfirmedWrite},
-    page::{fetch_large, store_entry, store_hit},
+use super::{
+    cache::LocalCache,
+    host::GroupHost,
+    moves::{
+        GroupMoves, LocalCopies,
+        contents::{EndedSlots, StoreContents},
+        mismatch_error,
+        page::is_large,
+    },
 };
-use super::{cache::LocalCache, errors::unreachable_error, host::GroupHost};
 use crate::{
-    Error, ErrorKind, Key, Moment, Version,
+    Error, ErrorKind, Key, Moment,
     cluster::{Cluster, NodeRun},
-    message::{BackupOp, BackupReply, ControlCall, ControlReply, CopyLabel, CopyReceipt, FoundCopies, PeerError},
+    message::{BackupOp, BackupReply, CopyLabel, CopyReceipt, FoundCopies, PeerError, ProtocolVersion, PushedEntry},
     ownership::{SlotGate, SlotOwnership},
     placement::{Slot, SlotSet},
     stats::Counter,
-    store::{EvictionReason, Hit},
+    store::EvictionReason,
 };
-
-/// How often a write that waits for its slot's copy checks whether the slot has moved on.
-const OWNER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How well a group's values are protected on this node, and what its takeovers have found.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -110,11 +106,13 @@ struct CopyParts {
     ownership: Arc<SlotOwnership>,
     gate: Arc<SlotGate>,
     cache: Arc<LocalCache>,
-    contents: StoreContents,
+    moves: Arc<GroupMoves>,
+    contents: Arc<StoreContents>,
+    tenures: SlotTenures,
     /// Locked after the contents, and before the backup's ledger.
     history: Mutex<SlotHistory>,
     outbox: Arc<CopyOutbox>,
-    pinned: PinnedValues,
+    pinned: previous_release::PinnedValues,
     backup: Arc<LocalBackup>,
     restored_slots: Counter,
     restored_values: Counter,
@@ -124,7 +122,7 @@ struct CopyParts {
 /// What requests need.
 impl GroupCopies {
     /// Starts the task that sends the copies. It ends when this is dropped.
-    pub(super) fn start(host: &GroupHost, cache: &Arc<LocalCache>) -> Self {
+    pub(super) fn start(host: &GroupHost, cache: &Arc<LocalCache>, moves: &Arc<GroupMoves>) -> Self {
         let outbox = Arc::new(CopyOutbox::default());
         let listener = outbox.clone();
         // The backup follows the owner's evictions. It sees no reads, so on its own it could evict the hottest values.
@@ -140,73 +138,20 @@ impl GroupCopies {
             ownership: host.ownership.clone(),
             gate: host.gate.clone(),
             cache: cache.clone(),
-            contents: StoreContents::default(),
+            moves: moves.clone(),
+            contents: moves.contents.clone(),
+            tenures: SlotTenures::default(),
             history: Mutex::default(),
             outbox,
-            pinned: PinnedValues::default(),
+            pinned: previous_release::PinnedValues::default(),
             backup: Arc::new(LocalBackup::new(host, cache)),
             restored_slots: Counter::default(),
             restored_values: Counter::default(),
             lost_slots: Counter::default(),
         });
+        moves.set_copies(&parts);
         host.cluster.runtime().spawn(CopySender::new(parts.clone()).run());
         Self(parts)
-    }
-
-    /// Returns whether the store has all values of `slot`.
-    #[inline]
-    pub(super) fn is_complete(&self, slot: Slot) -> bool {
-        self.0.contents.is_complete(slot)
-    }
-
-    /// Returns those of `slots` of which the store may lack values.
-    pub(super) fn lacking_values(&self, slots: &SlotSet) -> SlotSet {
-        slots.difference(&self.0.contents.complete())
-    }
-
-    /// Returns those of `slots` whose missing values are on their way.
-    pub(super) fn receiving_values(&self, slots: &SlotSet) -> SlotSet {
-        self.lacking_values(slots).difference(&self.0.contents.awaited())
-    }
-
-    pub(super) fn is_arriving(&self, slot: Slot) -> bool {
-        !self.is_complete(slot) && self.0.contents.present().contains(slot)
-    }
-
-    /// Returns whether the previous owner of `slot` pushes its values, so that a miss has to ask it (H1).
-    pub(super) fn is_pushed(&self, slot: Slot) -> bool {
-        self.0.history.lock().pushed.contains(slot)
-    }
-
-    /// Makes sure that the store has the current state of `key`, even if its slot is still arriving.
-    pub(super) async fn pull(&self, key: &Key, slot: Slot) -> Result<(), Error> {
-        if self.is_complete(slot) { Ok(()) } else { Box::pin(self.0.pull(key, slot)).await }
-    }
-
-    #[inline]
-    pub(super) fn is_writable(&self, slot: Slot) -> bool {
-        self.0.contents.is_writable(slot)
-    }
-
-    /// Waits until a write of `slot` could get its copy. Fails if the slot moves on, or at the deadline.
-    pub(super) async fn wait_until_writable(&self, slot: Slot, deadline: Instant) -> Result<(), Error> {
-        while Instant::now() < deadline {
-            let is_writable = self.0.contents.wait_until(|contents| contents.is_writable(slot));
-            if timeout(OWNER_CHECK_INTERVAL.min(deadline - Instant::now()), is_writable).await.is_ok() {
-                return Ok(());
-            }
-            if !self.0.ownership.holds(slot) {
-                return Err(Error::not_owner());
-            }
-            self.0.check_not_awaited(slot)?;
-        }
-        Err(unreachable_error("the key's owner is still restoring its values: nothing was written, try again"))
-    }
-
-    /// Keeps an arriving value from replacing the key's new state. Called under the key's lock in the flight table.
-    #[inline]
-    pub(super) fn note_write(&self, key: &Key, slot: Slot) {
-        self.0.contents.note_write(key, slot);
     }
 
     /// Makes the backup get `key` together with the other keys of the joint commit that is running (K8).
@@ -223,8 +168,13 @@ impl GroupCopies {
 /// What peers and the rest of the node need.
 impl GroupCopies {
     /// Handles a request from the run `from` of a peer.
-    pub(super) async fn handle(&self, from: NodeRun, op: BackupOp) -> Result<BackupReply, Error> {
-        let CopyParts { cluster, cache, contents, backup, .. } = &*self.0;
+    pub(super) async fn handle(
+        &self,
+        from: NodeRun,
+        version: ProtocolVersion,
+        op: BackupOp,
+    ) -> Result<BackupReply, Error> {
+        let CopyParts { cluster, contents, backup, .. } = &*self.0;
         let (sender, incarnation) = &from;
         cluster.hear_run(sender, *incarnation);
         Ok(match op {
@@ -232,7 +182,12 @@ impl GroupCopies {
                 BackupReply::Receipt(backup.begin(from, label, slots, start).await?)
             }
             BackupOp::Announce(labels) => BackupReply::Receipt(backup.record_labels(&from, labels)?),
-            BackupOp::Update(update) => BackupReply::Receipt(backup.update(sender, update).await?),
+            BackupOp::Update(mut update) => {
+                if version.is_older() {
+                    previous_release::add_whole_values(&self.0, sender, &mut update).await?;
+                }
+                BackupReply::Receipt(backup.update(sender, update)?)
+            }
             BackupOp::Find { term, slots } => {
                 cluster.identity().observe(term.reading())?;
                 self.release_stranded(&slots);
@@ -242,15 +197,7 @@ impl GroupCopies {
                 let found = backup.find(term, &slots);
                 BackupReply::Found(FoundCopies { pending, unsealed: found.unsealed.union(&complete), ..found })
             }
-            BackupOp::Fetch { label, slots, position } => {
-                let (page, next) = backup.page(label, &slots, position)?;
-                BackupReply::Page(page, next)
-            }
-            BackupOp::Read { label, key } => {
-                let mut writer = PageWriter::new(cache);
-                writer.add(&key, backup.value(label.id, &key)?, None);
-                BackupReply::Page(writer.page, None)
-            }
+            BackupOp::Fetch { .. } | BackupOp::FetchKeys { .. } | BackupOp::Read { .. } => self.0.read_page(op)?,
             BackupOp::Locate { term, slots } => BackupReply::Handed(self.hand_over(term, &slots).await?),
             BackupOp::Leave => {
                 backup.note_retired(from);
@@ -258,20 +205,6 @@ impl GroupCopies {
             }
             BackupOp::Changes { .. } => return Err(Error::new(ErrorKind::Invalid, "the request is not about copies")),
         })
-    }
-
-    /// Returns the value of `key` in the copy `id`, if this node holds that copy or is its owner.
-    pub(super) fn peek(&self, id: Version, key: &Key) -> Option<Hit> {
-        let CopyParts { cluster, cache, pinned, backup, .. } = &*self.0;
-        if let Some(hit) = pinned.get(id, key) {
-            return Some(hit);
-        }
-        if let Ok(held) = backup.value(id, key) {
-            return held;
-        }
-        let is_own_copy = id.incarnation() == cluster.identity().incarnation();
-        let own_value = fresh_value(cache.store(), key.as_bytes(), cache.now());
-        if is_own_copy { own_value } else { None }
     }
 
     /// Declares that the store has all values of `slots`, which have just been acquired and are not served yet.
@@ -342,7 +275,7 @@ impl GroupCopies {
     /// Returns whether some slots are arriving, lack a copy that they are going to get, or are about to change their backup.
     pub(crate) fn is_copying(&self) -> bool {
         let stats = self.stats();
-        let is_arriving = self.0.contents.present() != self.0.contents.complete();
+        let is_arriving = !self.0.contents.arriving_slots().is_empty();
         is_arriving || stats.slots_without_copy > stats.slots_without_backup || self.0.outbox.progress().is_moving
     }
 
@@ -364,10 +297,35 @@ impl Drop for GroupCopies {
     }
 }
 
+impl LocalCopies for CopyParts {
+    fn read_page(&self, op: BackupOp) -> Result<BackupReply, Error> {
+        let (page, next) = match op {
+            BackupOp::Fetch { label, slots, position } => self.backup.page(label, &slots, position)?,
+            BackupOp::FetchKeys { label, keys } => (self.backup.page_of_keys(label, &keys)?, None),
+            BackupOp::Read { label, key } => {
+                let mut page = self.backup.page_of_keys(label, &[key])?;
+                page.omitted.extend(page.entries.pop_if(|entry| is_large(entry)).map(|entry| entry.key));
+                (page, None)
+            }
+            _ => return Err(Error::new(ErrorKind::Invalid, "the request is not for the values of a copy")),
+        };
+        Ok(BackupReply::Page(page, next))
+    }
+
+    fn note_arrived(&self, entry: &PushedEntry) {
+        // The entry from the store takes no memory of its own.
+        if is_large(entry)
+            && let Some(hit) = self.cache.peek_main(&entry.key)
+            && let Some(stored) = self.cache.describe(&hit, None, self.cache.now())
+        {
+            self.outbox.push_arrived(stored);
+        }
+    }
+}
+
 impl CopyParts {
-    /// Sends a request about this group's copies.
     async fn call(&self, to: &str, op: BackupOp, timeout: Duration) -> Result<BackupReply, PeerError> {
-        call_backup(&self.cluster, &self.cache, to, op, timeout).await
+        self.moves.call(to, op, timeout).await
     }
 
     async fn call_for_receipt(&self, to: &str, op: BackupOp, timeout: Duration) -> Result<CopyReceipt, PeerError> {
@@ -377,11 +335,13 @@ impl CopyParts {
         }
     }
 
-    fn check_not_awaited(&self, slot: Slot) -> Result<(), Error> {
-        if self.contents.awaited().contains(slot) {
-            return Err(unreachable_error("the nodes that have the key's value are away, and may return: try again"));
-        }
-        Ok(())
+    /// Marks `slots` as absent. `save` runs before anybody learns of that.
+    fn end_tenure(&self, slots: &SlotSet, save: impl FnOnce(EndedSlots)) {
+        let end = |ended: EndedSlots| {
+            self.tenures.end(&ended.all);
+            save(ended);
+        };
+        self.contents.end(slots, |key| self.cache.slot_of(key), end);
     }
 
     fn count_lost(&self, slots: &SlotSet) {
@@ -405,26 +365,7 @@ impl CopyParts {
     }
 }
 
-/// Sends a request about the values of `cache`'s group.
-pub(super) async fn call_backup(
-    cluster: &Cluster,
-    cache: &LocalCache,
-    to: &str,
-    op: BackupOp,
-    timeout: Duration,
-) -> Result<BackupReply, PeerError> {
-    let call = ControlCall::Backup { group: cache.peer_name().clone(), op };
-    match cluster.call_peer(to, call, Instant::now() + timeout).await? {
-        ControlReply::Backup(reply) => Ok(reply),
-        _ => Err(mismatch_error()),
-    }
-}
-
-fn mismatch_error() -> PeerError {
-    PeerError::interrupted("the response does not match the request")
-}
-
-/// Returns whether a peer has said that it keeps no copies of the group, as an older build or configuration does.
+/// Returns whether a peer has said that it keeps no copies of the group, because of its configuration.
 fn keeps_no_copies(error: &PeerError) -> bool {
     matches!(error, PeerError::Remote(error) if matches!(error.kind(), ErrorKind::UnknownGroup | ErrorKind::Invalid))
 }

@@ -8,6 +8,7 @@ use tokio::sync::Notify;
 
 use crate::{
     Key,
+    message::PushedEntry,
     placement::{Slot, SlotSet},
 };
 
@@ -140,6 +141,8 @@ pub(super) struct CopyOutbox {
 #[derive(Default)]
 pub(super) struct PendingKeys {
     pub(super) keys: Vec<ChangedKey>,
+    /// The large values that this node has just fetched from a copy.
+    pub(super) arrived: Vec<PushedEntry>,
     pub(super) has_overflowed: bool,
     pub(super) is_closed: bool,
 }
@@ -163,6 +166,13 @@ impl CopyOutbox {
         drop(pending);
         if was_empty {
             self.added.notify_one();
+        }
+    }
+
+    pub(super) fn push_arrived(&self, entry: PushedEntry) {
+        let mut pending = self.pending.lock();
+        if !pending.is_closed {
+            pending.arrived.push(entry);
         }
     }
 

@@ -6,7 +6,6 @@ use tokio::time::Instant;
 
 use super::{
     CopyParts,
-    contents::CopySource,
     members::BackupNotes,
     outbox::{ChangedKey, CopyCause},
     restore::is_cut_off,
@@ -16,6 +15,7 @@ use super::{
 };
 use crate::{
     Version, View,
+    group::moves::contents::ValueSource,
     message::{CopyLabel, CopyStart},
     placement::{Slot, SlotSet},
     support::{Rule, is_enabled},
@@ -98,16 +98,17 @@ impl CopyPlanner {
             return;
         }
 
-        let complete = parts.contents.complete();
+        // The values that a node without copies has released get their first copy from this one.
+        let complete = parts.contents.complete().union(&parts.contents.released_by(|_| true));
         let served = parts.ownership.slots().served().intersection(&complete);
         let unprotected = served.difference(&self.streams.accepted_where(|it| it.role != StreamRole::Staged));
         let was_requested = std::mem::take(&mut self.needs_plan);
         let is_up_to_date = served == self.planned && unprotected.is_empty();
         if !was_requested && is_up_to_date {
-            return;
+            return self.merge_streams();
         }
         // A slot that is on its way to another node needs a copy only for its last writes.
-        let leaving = parts.contents.being_written(&complete.difference(&served));
+        let leaving = parts.tenures.being_written(&complete.difference(&served));
         let retries = self.allowed_retries(now);
         let mut steps: BTreeMap<Step<'_>, SlotSet> = BTreeMap::new();
         for slot in served.iter().chain(leaving.iter()) {
@@ -126,6 +127,33 @@ impl CopyPlanner {
             }
         }
         self.planned = served;
+        self.merge_streams();
+    }
+
+    /// Joins the streams to each backup, once no copy is on the move. Every move begins new streams, and each stream
+    /// costs all members time whenever they look at labels.
+    fn merge_streams(&mut self) {
+        let is_settled = |stream: &CopyStream| stream.can_be_continued() && stream.refused.is_empty();
+        let mut by_backup: BTreeMap<&Arc<str>, Vec<&SlotSet>> = BTreeMap::new();
+        for stream in self.streams.iter() {
+            match &stream.backup {
+                _ if stream.role != StreamRole::Current => return,
+                Some(backup) if is_settled(stream) => by_backup.entry(backup).or_default().push(&stream.slots),
+                _ => {}
+            }
+        }
+        let cluster = &self.parts.cluster;
+        by_backup.retain(|backup, parts| parts.len() > 1 && !cluster.runs_previous_release(backup));
+        if by_backup.is_empty() || cluster.needs_confirmation() {
+            return;
+        }
+        let served = self.planned.intersection(&self.parts.contents.complete());
+        let merged = by_backup.into_iter().map(|(backup, parts)| (backup.clone(), SlotSet::union_of(parts)));
+        for (backup, slots) in merged.collect::<Vec<_>>() {
+            if self.is_usable(&backup) && slots.difference(&served).is_empty() {
+                self.begin(Some(&backup), slots, CopyStart::Merged, None);
+            }
+        }
     }
 
     /// Asks for a new plan if a copy that writes wait for has failed for too long. Call it several times a second.
@@ -256,8 +284,8 @@ impl CopyPlanner {
         }
     }
 
-    fn continue_copy(&mut self, slots: &SlotSet, source: &CopySource, choice: &BackupChoice<'_>) {
-        let mut backups: Vec<_> = source.backups.iter().filter(|backup| self.is_usable(backup)).collect();
+    fn continue_copy(&mut self, slots: &SlotSet, source: &ValueSource, choice: &BackupChoice<'_>) {
+        let mut backups: Vec<_> = source.holders.iter().filter(|backup| self.is_usable(backup)).collect();
         // The first write outdates all other copies, so the continued one has to survive this node's zone.
         backups.sort_by_key(|name| choice.is_in_own_zone(name));
         let Some(first) = backups.first() else { return };
@@ -296,7 +324,7 @@ impl CopyPlanner {
         if backup.is_none() {
             self.parts.note_opened(&stream);
         }
-        self.streams.insert(stream);
+        if start == CopyStart::Merged { self.streams.merge_into(stream) } else { self.streams.insert(stream) }
     }
 
     /// Lets the writes wait for the staged copies that have filled (K5).
@@ -311,7 +339,7 @@ impl CopyPlanner {
     /// Turns the values of released slots into a copy, once their last changes have reached their backups (K6).
     /// Returns whether some slots still have to wait.
     pub(super) fn seal_released(&mut self) -> bool {
-        let CopyParts { contents, ownership, cache, .. } = &*self.parts;
+        let CopyParts { contents, tenures, ownership, cache, .. } = &*self.parts;
         let released = contents.released();
         if released.is_empty() {
             return false;
@@ -319,10 +347,7 @@ impl CopyPlanner {
         let returned = released.intersection(ownership.slots().served());
         contents.cancel_release(&returned);
         let released = contents.released().intersection(&contents.complete());
-        let mut busy = contents.being_written(&released);
-        // The values that an older build pushes may still be on their way here.
-        let pushed = self.parts.being_pushed().intersection(&released);
-        let released = released.difference(&pushed);
+        let mut busy = tenures.being_written(&released);
         let mut unstreamed = released.clone();
         let streams =
             self.streams.iter().filter(|it| it.role != StreamRole::Staged && !it.slots.is_disjoint(&released));

@@ -11,9 +11,10 @@ use tokio::{
 use super::{
     CopyParts,
     announcer::{LabelNews, due_news, has_untold_member},
-    arrival::start_arrivals,
     outbox::{CHANGED_KEYS_MAX, ChangedKey, CopyCause, CopyProgress, PendingKeys},
     planner::CopyPlanner,
+    previous_release,
+    refill::start_arrivals,
     removals::{DeferredRemovals, QUEUED_REMOVALS_MAX},
     restore::is_cut_off,
     routes::BackupHealth,
@@ -113,7 +114,7 @@ impl CopySender {
         let mut has_changed = true;
         let mut timer = pin!(sleep_until(tick_at));
         loop {
-            let PendingKeys { keys, has_overflowed, is_closed } = parts.outbox.take();
+            let PendingKeys { keys, arrived, has_overflowed, is_closed } = parts.outbox.take();
             let now = Instant::now();
             if is_closed || parts.cluster.contact().has_ended() {
                 return parts.close();
@@ -137,6 +138,9 @@ impl CopySender {
             if must_plan {
                 start_arrivals(&parts);
                 self.planner.plan(now);
+            }
+            for entry in arrived {
+                self.planner.streams.note_arrived(parts.cache.slot_of(&entry.key), entry);
             }
             for changed in keys {
                 self.route(changed);
@@ -267,18 +271,19 @@ impl CopySender {
             self.planner.streams.push_joint(self.parts.cache.slot_of(&key), &key);
         }
         for stream in self.planner.streams.iter_mut() {
-            if let Some(message) = stream.next_message(&self.parts, standing, now)
+            if let Some((mut op, timeout)) = stream.next_message(&self.parts, standing, now)
                 && let Some(backup) = &stream.backup
             {
-                due.push((backup.clone(), stream.label.id, message));
+                let pin = previous_release::pin_large_values(&self.parts, backup, &mut op, stream.bases.in_flight());
+                due.push((backup.clone(), stream.label.id, op, timeout, pin));
             }
         }
         drop(paused);
-        for (backup, stream, (op, timeout)) in due {
+        for (backup, stream, op, timeout, pin) in due {
             let parts = self.parts.clone();
             self.calls.push(Box::pin(async move {
                 let result = parts.call_for_receipt(&backup, op, timeout).await;
-                parts.pinned.release(stream);
+                drop(pin);
                 parts.confirm_membership_if_refused(&result).await;
                 EndedCall { sent: SentCall::Update { backup, stream }, result }
             }));
@@ -355,13 +360,12 @@ impl CopySender {
         let planner = &self.planner;
         let contents = &self.parts.contents;
         let is_current = |stream: &CopyStream| stream.role != StreamRole::Staged;
-        let is_writable = |stream: &CopyStream| stream.is_open() && planner.has_usable_backup(stream);
+        let is_writable = |it: &CopyStream| it.is_open() && (planner.has_usable_backup(it) || it.backup.is_none());
         let writable = planner.streams.accepted_where(is_writable);
         contents.set_writable(&writable.difference(&contents.complete()));
 
         let copied = planner.streams.accepted_where(CopyStream::is_complete).intersection(&contents.complete());
         let copied = copied.intersection(self.parts.ownership.slots().served());
-        let copied = copied.difference(&self.parts.being_pushed());
 
         let is_hopeless = |it: &CopyStream| !it.can_complete() || !planner.has_usable_backup(it);
         let uncopyable = planner.streams.accepted_where(|it| is_current(it) && is_hopeless(it));

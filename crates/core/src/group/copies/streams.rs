@@ -8,6 +8,7 @@ use super::{
 };
 use crate::{
     Key, Version,
+    message::PushedEntry,
     placement::{Slot, SlotSet},
 };
 
@@ -86,6 +87,23 @@ impl CopyStreams {
             }
         }
         self.by_id.insert(stream.label.id, stream);
+    }
+
+    /// Like [`insert`](Self::insert), for a stream that goes on with all streams of its slots.
+    pub(super) fn merge_into(&mut self, mut merged: CopyStream) {
+        let slots = merged.slots.clone();
+        for (_, earlier) in self.by_id.extract_if(.., |_, stream| !stream.slots.is_disjoint(&slots)) {
+            merged.absorb(earlier);
+        }
+        self.insert(merged);
+    }
+
+    /// Tells the stream that continues the copy from which `entry` has arrived that its backup has it too (K9).
+    pub(super) fn note_arrived(&mut self, slot: Slot, entry: PushedEntry) {
+        let id = self.current(slot).filter(|stream| stream.is_continued).map(|stream| stream.label.id);
+        if let Some(stream) = id.and_then(|id| self.get_mut(id)) {
+            stream.bases.assume(entry);
+        }
     }
 
     /// Makes the writes of a staged stream's slots wait for it, and freezes their earlier copies (K5).

@@ -180,7 +180,7 @@ impl EditPath {
             return EditOutcome::Failed(error);
         }
         // If the slot has left and returned meanwhile, a newer value may still be on its way here.
-        let committed = match batch.try_commit((&write, kept), admitted, || self.handoff.is_open(slot)) {
+        let committed = match batch.try_commit((&write, kept), admitted, || self.moves.may_lack_values(slot)) {
             Some(Err(error)) if is_lost_race(&error) => return EditOutcome::Skipped,
             Some(committed) => committed,
             None => return EditOutcome::Skipped,

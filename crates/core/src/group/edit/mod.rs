@@ -5,9 +5,9 @@
 
 mod batch;
 mod in_place;
+mod previous_release;
 mod scoped;
 mod together;
-mod uploads;
 
 use std::{
     future::Future,
@@ -24,8 +24,8 @@ use tracing::Instrument;
 use self::{
     batch::BatchCall,
     in_place::EncodedEdit,
+    previous_release::{UPLOAD_EDITOR, Uploads},
     together::EditLimits,
-    uploads::{UPLOAD_EDITOR, Uploads},
 };
 pub use self::{
     batch::BatchOwner,
@@ -37,9 +37,9 @@ use super::{
     answer::{Answer, Outcome},
     cache::LocalCache,
     editor::{Draft, EditScope, Editors, KeyScope, KeyUses, ScopedEditor},
-    handoff::GroupHandoff,
     hot::HotCopies,
     insight::{CurveCounters, GroupSpans, RequestCounters, run_in},
+    moves::GroupMoves,
     parts::GroupParts,
     read::ReadPath,
     write::WritePath,
@@ -64,7 +64,7 @@ const EDIT_TRIES_MAX: u32 = 2_000;
 pub(crate) struct EditPath {
     cluster: Arc<Cluster>,
     cache: Arc<LocalCache>,
-    handoff: Arc<GroupHandoff>,
+    moves: Arc<GroupMoves>,
     admission: Arc<GroupAdmission>,
     hot_copies: Arc<HotCopies>,
     spans: Arc<GroupSpans>,
@@ -86,7 +86,7 @@ impl EditPath {
         Self {
             cluster: parts.cluster.clone(),
             cache: parts.cache.clone(),
-            handoff: parts.handoff.clone(),
+            moves: parts.moves.clone(),
             admission: parts.admission.clone(),
             hot_copies: parts.hot_copies.clone(),
             spans: parts.spans.clone(),
@@ -183,7 +183,7 @@ impl EditPath {
         match owner.edit(self.cluster.control_message(ControlCall::Edit(call.clone())), call.deadline).await {
             // Nothing was written. If the error is the editor's own, it comes up again on this node.
             Err(PeerError::Remote(error)) if (error.is_invalid() || error.is_too_large()) && has_fallback() => Ok(None),
-            Err(PeerError::Remote(error)) if error.is_too_large() && call.steps.len() > uploads::PIECE_LEN => {
+            Err(PeerError::Remote(error)) if error.is_too_large() && previous_release::needs_pieces(&owner, call) => {
                 Box::pin(self.edit_in_pieces(&owner, call)).await.map(Some)
             }
             results => results.map(Some),
@@ -229,8 +229,8 @@ impl EditPath {
         }
     }
 
-    /// Runs the editor on this node, because the owner or the transport lacks it, or the steps or the results are too
-    /// large for a message.
+    /// Runs the editor on this node, because the owner or the transport lacks it, or the results are too large
+    /// for a reply.
     async fn edit_by_conditional_write(&self, editor: &dyn ScopedEditor, call: &EditCall) -> Result<Bytes, Error> {
         let slot = self.cache.slot_of(&call.key);
         let _turn =

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use futures_util::TryFutureExt;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use tokio::{task::coop::consume_budget, time::timeout_at};
 
@@ -152,10 +153,10 @@ impl<'p> JointEdit<'p, '_> {
 
     /// Makes sure that the store has the values that gets would return.
     async fn pull(&self, mut keys: Vec<&Key>) -> Result<(), Error> {
-        let handoff = &self.path.handoff;
+        let moves = &self.path.moves;
         let slot_of = |key: &Key| self.turns[key].slot();
-        keys.retain(|key| handoff.is_open(slot_of(key)));
-        run_all(keys.into_iter().map(|key| handoff.pull_from_previous_owner(key, slot_of(key))).collect()).await
+        keys.retain(|key| moves.may_lack_values(slot_of(key)));
+        run_all(keys.into_iter().map(|key| moves.pull(key, slot_of(key)).map_ok(drop)).collect()).await
     }
 
     async fn run_editor(&self) -> Result<EditorRun, Error> {

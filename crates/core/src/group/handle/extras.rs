@@ -36,6 +36,12 @@ pub fn batch_owner(group: &Group, key: &[u8]) -> Option<BatchOwner> {
     group.0.paths.edits.batch_owner(key)
 }
 
+/// Returns whether a write of `key` would be sent to another node.
+#[must_use]
+pub fn is_forwarded(group: &Group, key: &[u8]) -> bool {
+    !group.0.parts.cluster.peek_view().is_mine(Slot::of(group.peer_name(), key), key)
+}
+
 /// Runs as many of `edits` as fit into one batch, and at least one. Their keys should be this node's.
 pub async fn edit_here(
     group: &Group,

@@ -18,13 +18,13 @@ use super::{
     feed::FeedState,
     fill::FillPath,
     flush::FlushPath,
-    handoff::GroupHandoff,
     host::GroupHost,
     hot::HotCopies,
     invalidation::{InvalidationCourier, InvalidationPath},
     issuer::needless_ticket_error,
     marks::GroupMarks,
     merge::SplitMerger,
+    moves::GroupMoves,
     parts::{GroupParts, GroupWriteMode},
     read::{GetServer, LoadLocks, ReadPath},
     scan::KeyScanner,
@@ -53,6 +53,7 @@ pub(super) struct GroupInner {
 impl Drop for GroupInner {
     fn drop(&mut self) {
         self.paths.invalidations.courier.close();
+        self.parts.moves.close();
     }
 }
 
@@ -74,7 +75,7 @@ pub(crate) struct GroupPaths {
 
 impl GroupPaths {
     fn new(host: &GroupHost, parts: &GroupParts) -> Self {
-        let reads = Arc::new(ReadPath::new(parts, LoadLocks::new(host, &parts.cache, &parts.handoff)));
+        let reads = Arc::new(ReadPath::new(parts, LoadLocks::new(host, &parts.cache, &parts.moves)));
         let writes = Arc::new(WritePath::new(parts));
         let invalidations = Arc::new(InvalidationPath::new(parts, &reads, &writes));
         let ticket_calls = Arc::new(TicketCalls::new(parts, &writes));
@@ -159,8 +160,8 @@ impl Group {
         &self.0.paths.invalidations.courier
     }
 
-    pub(crate) fn handoff(&self) -> &GroupHandoff {
-        &self.0.parts.handoff
+    pub(crate) fn moves(&self) -> &Arc<GroupMoves> {
+        &self.0.parts.moves
     }
 
     pub(crate) fn write_state(&self) -> &Arc<WriteState> {
@@ -273,6 +274,7 @@ impl Group {
     pub(crate) fn release_resources(&self) {
         self.invalidation_courier().close();
         self.0.parts.cache.detach_all_flights();
+        self.moves().close();
         self.0.parts.cache.clear_store();
         self.copies().into_iter().for_each(GroupCopies::close);
         self.0.parts.journal.replicas().into_iter().for_each(|replicas| replicas.close_group(self.name()));

@@ -4,7 +4,8 @@ use super::Group;
 use crate::{
     Error, ErrorKind,
     cluster::NodeRun,
-    message::{BackupOp, BackupReply},
+    group::moves::previous_release,
+    message::{BackupOp, BackupReply, CopyLabel, ProtocolVersion},
     ownership::PurgeExemptions,
     placement::SlotSet,
     store::Tier,
@@ -19,7 +20,12 @@ impl Group {
         if dropped.is_empty() {
             return;
         }
-        let whole = self.copies().map_or_else(|| dropped.clone(), |copies| copies.prepare_purge(&dropped));
+        let whole = if let Some(copies) = self.copies() {
+            copies.prepare_purge(&dropped)
+        } else {
+            self.moves().give_up(&dropped);
+            dropped.clone()
+        };
         if let Some(merger) = self.merger() {
             merger.prepare_purge(&dropped, &whole.intersection(&kept.contested));
         }
@@ -28,14 +34,26 @@ impl Group {
     }
 
     /// Handles a request from the run `from` of a peer about the group's values.
-    pub(crate) async fn handle_backup(&self, from: NodeRun, op: BackupOp) -> Result<BackupReply, Error> {
-        match (op, self.copies()) {
+    pub(crate) async fn handle_backup(
+        &self,
+        from: NodeRun,
+        version: ProtocolVersion,
+        op: BackupOp,
+    ) -> Result<BackupReply, Error> {
+        let mut reply = match (op, self.copies()) {
             (BackupOp::Changes { slots, after }, _) => {
                 let page = self.merger().map(|merger| merger.report_changes(&slots, after.as_ref()));
-                Ok(BackupReply::Changes(page.unwrap_or_default()))
+                BackupReply::Changes(page.unwrap_or_default())
             }
-            (op, Some(copies)) => copies.handle(from, op).await,
-            (_, None) => Err(Error::new(ErrorKind::Invalid, "the group has no copies")),
+            (op, _) if op.source().is_some_and(CopyLabel::is_release) => self.moves().answer_for_release(op).await?,
+            (op, Some(copies)) => copies.handle(from, version, op).await?,
+            (_, None) => return Err(Error::new(ErrorKind::Invalid, "the group has no copies")),
+        };
+        if version.is_older()
+            && let BackupReply::Page(page, _) = &mut reply
+        {
+            previous_release::omit_large_values(page);
         }
+        Ok(reply)
     }
 }

@@ -13,7 +13,6 @@ use crate::{
     group::{
         admission::{AdmittedLoad, BatchAdmission, LoadConditions, LoadOutcome, PendingLoad},
         fetch::{FlightResult, LoadRole},
-        handoff::PeekResult,
     },
     origin::BreakerVerdict,
     placement::Slot,
@@ -115,27 +114,22 @@ impl ReadPath {
                 BatchAdmission::LoadSeparately(pending) => {
                     self.spawn_load(pending, LoadRole::Owner);
                 }
-                BatchAdmission::Admitted(admitted, pending) if self.handoff.is_open(pending.slot) => {
+                BatchAdmission::Admitted(admitted, pending) if self.moves.may_lack_values(pending.slot) => {
                     moved.push((admitted, pending));
                 }
                 BatchAdmission::Admitted(admitted, pending) => ready.push((admitted, pending)),
             }
         }
         // If a slot moved here recently, its previous owner may have the value (H1).
-        let peeks = moved.into_iter().map(|(admitted, pending)| async move {
-            let PeekResult::Found(entry) = self.handoff.peek_previous_owner(&pending.key, pending.slot).await else {
-                // A push may have overtaken the peek. A load of its own starts with another look at the store.
-                if self.cache.fresh_entry(&pending.key).is_some() {
-                    self.spawn_load(pending, LoadRole::Owner);
-                    return None;
-                }
+        let pulls = moved.into_iter().map(|(admitted, pending)| async move {
+            let Some(result) = self.pull_moving_value(&pending.key, pending.slot).await else {
                 return Some((admitted, pending));
             };
             let pause = self.admission.check_for_pause(conditions).await;
-            self.completer.complete_load(pending, conditions, pause, LoadOutcome::FromHandoff(admitted, entry));
+            self.completer.complete_load(pending, conditions, pause, LoadOutcome::Finished(result));
             None
         });
-        ready.extend(join_all(peeks).await.into_iter().flatten());
+        ready.extend(join_all(pulls).await.into_iter().flatten());
         ready
     }
 

@@ -16,14 +16,13 @@ use crate::{
     group::{
         admission::{LoadOutcome, PendingLoad},
         answer::FetchedValue,
-        errors::unreachable_error,
         fetch::{FlightResult, JoinedFlight, LoadRole, split_join_outcome},
-        handoff::PeekResult,
         journal::incomplete_replica_error,
     },
     message::Record,
     placement::Slot,
     ports::loader::KeySpelling,
+    stats::Source,
     store::Hit,
     types::HybridTime,
 };
@@ -109,7 +108,7 @@ impl ReadPath {
                     let (key, slot) = (&pending.key, pending.slot);
 
                     // 1. Wait until this node may answer for the slot.
-                    let may_receive_entry = self.handoff.is_open(slot);
+                    let may_receive_entry = self.moves.may_lack_values(slot);
                     let admitted = match self.admission.admit_load(&pending, &mut conditions, replaces).await {
                         Ok(admitted) => admitted,
                         Err(result) => return Break(LoadOutcome::Finished(result)),
@@ -141,37 +140,12 @@ impl ReadPath {
                     }
 
                     // 3. If the slot moved here recently, a copy or its previous owner may have the value (K6, H1).
-                    if role == LoadRole::Owner && replaces.is_none() {
-                        match self.handoff.pull_from_copy(key, slot).await {
-                            Ok(true) => {
-                                let found = self.admission.recheck_before_load(key, slot, role, None);
-                                let result = found.unwrap_or_else(|| self.result_without_origin(key));
-                                return Break(LoadOutcome::Finished(result));
-                            }
-                            Ok(false) => {}
-                            Err(error) if error.is_not_owner() => {
-                                return Break(LoadOutcome::Finished(FlightResult::Reroute));
-                            }
-                            Err(error) => return Break(self.failed_outcome(error)),
-                        }
-                        match self.handoff.peek_previous_owner(key, slot).await {
-                            PeekResult::Found(entry) => return Break(LoadOutcome::FromHandoff(admitted, entry)),
-                            // A push may have overtaken the peek, and the previous owner drops what it has pushed.
-                            _ if self.cache.has_origin() && may_receive_entry => {
-                                if let Some(result) = self.admission.recheck_before_load(key, slot, role, None) {
-                                    return Break(LoadOutcome::Finished(result));
-                                }
-                            }
-                            PeekResult::Closed => {}
-                            _ if self.cache.has_origin() => {}
-                            PeekResult::NotHeld if !self.cache.is_strong() => {}
-                            PeekResult::NotHeld | PeekResult::Departed => return Break(LoadOutcome::Lost(admitted)),
-                            // The previous owner may have the only copy, so "not found" could be wrong.
-                            PeekResult::Unknown | PeekResult::Unreachable => {
-                                let message = "the key's previous owner did not respond: try again";
-                                return Break(self.failed_outcome(unreachable_error(message)));
-                            }
-                        }
+                    if role == LoadRole::Owner
+                        && replaces.is_none()
+                        && (may_receive_entry || self.moves.may_lack_values(slot))
+                        && let Some(result) = self.pull_moving_value(key, slot).await
+                    {
+                        return Break(LoadOutcome::Finished(result));
                     }
                     if !self.cache.has_origin() {
                         return Break(LoadOutcome::Finished(self.result_without_origin(key)));
@@ -255,6 +229,24 @@ impl ReadPath {
             Some(span) => span.around(load),
             None => load,
         }
+    }
+
+    /// Returns the result of a load in a slot that has just moved here, unless the key has no fresh value anywhere.
+    pub(super) async fn pull_moving_value(&self, key: &Key, slot: Slot) -> Option<FlightResult> {
+        let has_pulled = match self.moves.pull(key, slot).await {
+            Ok(has_pulled) => has_pulled,
+            Err(error) if error.is_not_owner() => return Some(FlightResult::Reroute),
+            Err(_) if self.cache.has_origin() => false,
+            // Another node may have the only value, so "not found" could be wrong.
+            Err(error) => return Some(self.cache.fail_flight(error)),
+        };
+        // The value may also have come with a page meanwhile.
+        let mut result = self.admission.recheck_before_load(key, slot, LoadRole::Owner, None)?;
+        if has_pulled && let FlightResult::Fetched(fetched) = &mut result {
+            self.cache.stats().loads.of(Source::Handoff).add(1);
+            fetched.source = Source::Handoff;
+        }
+        Some(result)
     }
 
     /// Serves the load of an alias from its canonical key. Returns `None` if the key has to be loaded as it is spelled.

@@ -23,16 +23,11 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use tokio::time::{Instant, timeout};
 
 use crate::{
-    Error, ErrorKind, Key, LockGuard, Locks, Moment, Peer, Version,
+    Error, ErrorKind, Key, LockGuard, Locks, Moment, Peer,
     cluster::Cluster,
-    group::{
-        cache::LocalCache,
-        config::LoadLock,
-        handoff::{GroupHandoff, TransferredEntry},
-        host::GroupHost,
-    },
+    group::{cache::LocalCache, config::LoadLock, host::GroupHost, moves::GroupMoves},
     locks::{LOAD_LOCK_PREFIX, LOCK_WAIT_MAX},
-    message::{PeerResponse, ReceiverRole},
+    message::{PeerResponse, PushedEntry, ReceiverRole},
     placement::Slot,
     stats::LoadLockResult,
     support::CRC_64,
@@ -67,7 +62,7 @@ pub(super) struct LoadLockGuard(LockGuard);
 pub(in crate::group) struct LoadLocks {
     cluster: Arc<Cluster>,
     cache: Arc<LocalCache>,
-    handoff: Arc<GroupHandoff>,
+    moves: Arc<GroupMoves>,
     /// The lock client, once the node has been given one.
     locks: Arc<OnceLock<Locks>>,
     /// Non-strict loads skip the service until this time, in nanoseconds on the node's clock.
@@ -75,11 +70,11 @@ pub(in crate::group) struct LoadLocks {
 }
 
 impl LoadLocks {
-    pub(in crate::group) fn new(host: &GroupHost, cache: &Arc<LocalCache>, handoff: &Arc<GroupHandoff>) -> Self {
+    pub(in crate::group) fn new(host: &GroupHost, cache: &Arc<LocalCache>, moves: &Arc<GroupMoves>) -> Self {
         Self {
             cluster: host.cluster.clone(),
             cache: cache.clone(),
-            handoff: handoff.clone(),
+            moves: moves.clone(),
             locks: host.load_locks.clone(),
             bypass_until: AtomicU64::default(),
         }
@@ -148,7 +143,7 @@ impl LoadLocks {
         slot: Slot,
         locked: &LoadLockGuard,
         since: Moment,
-    ) -> Option<TransferredEntry> {
+    ) -> Option<(PushedEntry, Moment)> {
         // A strong group may only serve values from the confirmed owner, which the peer may not be.
         if self.cache.is_strong() {
             return None;
@@ -163,10 +158,10 @@ impl LoadLocks {
             if let Ok(PeerResponse::Found { value, meta: Some(meta), .. }) = answer
                 && meta.age <= age_max
             {
-                let entry = TransferredEntry { value, meta, as_of, stale_for: Duration::ZERO, term: Version::ZERO };
-                if !self.handoff.is_invalidated_here(&entry) {
+                let entry = PushedEntry { key: key.clone(), value, meta, stale_for: Duration::ZERO, rank: None };
+                if !self.moves.is_invalidated_here(&entry, as_of) {
                     self.cache.stats().load_locks.of(LoadLockResult::Found).add(1);
-                    return Some(entry);
+                    return Some((entry, as_of));
                 }
             }
         }

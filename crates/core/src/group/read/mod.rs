@@ -5,6 +5,7 @@ mod load;
 mod load_lock;
 mod many;
 mod peek;
+mod previous_release;
 mod remote_batch;
 mod remote_get;
 mod response;
@@ -28,11 +29,11 @@ use super::{
     cache::LocalCache,
     errors::owner_unstable_error,
     fetch::{JoinedFlight, LoadRole},
-    handoff::GroupHandoff,
     host::NodeHandle,
     insight::{CurveCounters, GroupSpans, RequestCounters, describe_answer, run_in},
     journal::GroupJournal,
     limits::ROUTE_TRIES_MAX,
+    moves::GroupMoves,
     origin_calls::OriginCalls,
     parts::GroupParts,
 };
@@ -59,7 +60,7 @@ pub(super) struct ReadPath {
     cache: Arc<LocalCache>,
     origin: Arc<OriginCalls>,
     journal: Arc<GroupJournal>,
-    handoff: Arc<GroupHandoff>,
+    moves: Arc<GroupMoves>,
     admission: Arc<GroupAdmission>,
     completer: Arc<LoadCompleter>,
     spans: Arc<GroupSpans>,
@@ -77,7 +78,7 @@ impl ReadPath {
             cache: parts.cache.clone(),
             origin: parts.origin.clone(),
             journal: parts.journal.clone(),
-            handoff: parts.handoff.clone(),
+            moves: parts.moves.clone(),
             admission: parts.admission.clone(),
             completer: parts.completer.clone(),
             spans: parts.spans.clone(),

@@ -14,14 +14,16 @@ use crate::{
     group::{
         admission::{GroupAdmission, PendingLoad},
         cache::LocalCache,
+        copies::GroupCopies,
         errors::owner_unstable_error,
         fetch::{JoinedFlight, LoadRole, split_join_outcome},
-        handoff::GroupHandoff,
         hot::HotCopies,
         insight::{CurveCounters, GroupSpans, run_in},
         limits::ROUTE_TRIES_MAX,
+        moves::GroupMoves,
         origin_calls::OriginCalls,
         parts::GroupParts,
+        read::previous_release,
     },
     message::{PeerError, PeerResponse, ReceivedGet, ReceiverRole},
     placement::Slot,
@@ -37,7 +39,8 @@ pub(crate) struct GetServer {
     cluster: Arc<Cluster>,
     cache: Arc<LocalCache>,
     origin: Arc<OriginCalls>,
-    handoff: Arc<GroupHandoff>,
+    moves: Arc<GroupMoves>,
+    copies: Option<Arc<GroupCopies>>,
     admission: Arc<GroupAdmission>,
     hot_copies: Arc<HotCopies>,
     spans: Arc<GroupSpans>,
@@ -51,7 +54,8 @@ impl GetServer {
             cluster: parts.cluster.clone(),
             cache: parts.cache.clone(),
             origin: parts.origin.clone(),
-            handoff: parts.handoff.clone(),
+            moves: parts.moves.clone(),
+            copies: parts.copies.clone(),
             admission: parts.admission.clone(),
             hot_copies: parts.hot_copies.clone(),
             spans: parts.spans.clone(),
@@ -146,8 +150,7 @@ impl GetServer {
     /// copy, that must not count as a read, or the value would outlive newer ones.
     #[inline]
     fn key_to_look_up<'a>(&self, request: &'a ReceivedGet) -> &'a [u8] {
-        let is_for_copy = matches!(request.asked_as, ReceiverRole::Before(_)) && self.cache.config().keeps_copies;
-        if is_for_copy { &[] } else { request.key.as_bytes() }
+        if matches!(request.asked_as, ReceiverRole::Before(_)) { &[] } else { request.key.as_bytes() }
     }
 
     /// Serves one request. The task's [`TraceHeaders`] name the parent of its span.
@@ -179,7 +182,7 @@ impl GetServer {
         let ReceivedGet { key, deadline, .. } = &request;
         let slot = Slot::of(self.cache.peer_name(), key.as_bytes());
         if let ReceiverRole::Before(term) = request.asked_as {
-            return self.handoff.serve_peek(request, slot, term);
+            return previous_release::serve_moving_value(&self.moves, self.copies.as_deref(), request.key, term);
         }
         if request.asked_as == ReceiverRole::Another {
             let time_ms = self.cluster.identity().time_ms();

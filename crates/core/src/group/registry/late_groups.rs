@@ -20,14 +20,14 @@ use parking_lot::Mutex;
 use tokio::{
     runtime::Handle,
     sync::watch,
-    time::{Instant, sleep, timeout_at},
+    time::{Instant, timeout_at},
 };
 
 use super::GroupRegistry;
 use crate::{
-    Error, ErrorKind, Key, Moment,
+    Error, Key, Moment,
     group::{cache::plain_name_of, handle::Group},
-    message::{GUARDS_MAX, PUSH_TIMEOUT, PastWrite, REMEMBERED_MAX, ReleasedState},
+    message::{GUARDS_MAX, PastWrite, REMEMBERED_MAX, ReleasedState},
     placement::{Slot, SlotSet},
 };
 
@@ -35,12 +35,8 @@ use crate::{
 /// previous owner still invalidates a key whose guard is dropped, when its write ends.
 const KEPT_MAX: usize = 8 * (GUARDS_MAX + REMEMBERED_MAX);
 
-/// How long a push waits for its group. The reply must arrive before the sender's timeout, because a timeout delays
-/// the handoff of all groups.
-const PUSH_WAIT_MAX: Duration = PUSH_TIMEOUT.saturating_sub(Duration::from_millis(500));
-
-/// How often a waiting push checks whether its group has fetched the marks. That takes one round trip.
-const MARKS_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// How long a request about moving values waits for its group. The reply must arrive before the sender's timeout.
+const MOVE_WAIT_MAX: Duration = Duration::from_millis(1_500);
 
 /// A node's state for the groups that are not open yet.
 #[derive(Default)]
@@ -115,24 +111,17 @@ impl GroupRegistry {
         })
     }
 
-    /// Returns the group that a push is for. A late group must have its marks first (T2). Otherwise:
-    ///
-    /// 1. The previous owner sends an entry, and the push waits here.
-    /// 2. A node invalidates the entry's tag. This node confirms at once, since the group is not open.
-    /// 3. The group opens, stores the entry and serves it.
-    pub(crate) async fn group_for_push(self: &Arc<Self>, name: &Arc<str>) -> Result<Group, Error> {
-        if !self.is_expecting_groups() {
-            return self.get_for_peer(name);
+    /// Returns the group that a request about moving values is for.
+    pub(crate) async fn group_for_move(self: &Arc<Self>, name: &Arc<str>) -> Result<Group, Error> {
+        match self.get_for_peer(name) {
+            Err(_) if self.is_expecting_groups() => self.wait_for_group(name, Instant::now() + MOVE_WAIT_MAX).await,
+            found => found,
         }
-        let deadline = Instant::now() + PUSH_WAIT_MAX;
-        let group = self.wait_for_group(name, deadline).await?;
-        while !group.0.parts.marks.is_synced() {
-            if Instant::now() >= deadline {
-                return Err(Error::new(ErrorKind::UnknownGroup, format!("group {name:?} is still opening: try again")));
-            }
-            sleep(MARKS_POLL_INTERVAL).await;
-        }
-        Ok(group)
+    }
+
+    pub(crate) async fn wait_for_expected_groups(&self) {
+        // Cannot fail, because `self` owns the sender.
+        drop(self.late_groups.expectations.subscribe().wait_for(|count| *count == 0).await);
     }
 
     /// Keeps the guards and outcomes in `slots` whose groups are expected. Call this before importing the rest: a group

@@ -112,6 +112,7 @@ impl GroupRegistry {
         }
         let group = create(name, config);
         self.import_kept_write_state(&group);
+        group.moves().expect_earlier_releases();
         groups.insert(&group);
         keep(&group);
         drop(groups);
@@ -199,16 +200,12 @@ impl GroupRegistry {
     /// would merge them after a split.
     pub(crate) fn receiving_unique_values(&self, slots: &SlotSet) -> SlotSet {
         let released = self.ownership.slots().acquired_by_release(slots);
-        let pinned = self.ownership.slots().pinned(&released, self.cluster.now());
-        let arriving =
-            |group: &Group| group.copies().map_or_else(SlotSet::default, |it| it.receiving_values(&released));
         let groups = self.all();
-        let merging = groups.iter().filter(|group| group.merger().is_some());
-        merging.fold(SlotSet::default(), |all, group| all.union(&pinned).union(&arriving(group)))
+        SlotSet::union_of(groups.iter().filter(|it| it.merger().is_some()).map(|it| it.moves().receiving(&released)))
     }
 
     /// Merges the values that the groups have set aside with those of the `slots` that `from` has released (M1).
-    pub(crate) async fn merge_sides(&self, from: &str, term: Version, slots: &SlotSet, has_changes: bool) {
+    pub(crate) async fn merge_sides(&self, from: &Arc<str>, term: Version, slots: &SlotSet, has_changes: bool) {
         let groups = self.all();
         let mergers = groups.iter().filter_map(Group::merger).filter(|_| !slots.is_empty());
         join_all(mergers.map(|merger| merger.merge(from, term, slots, has_changes))).await;

@@ -53,7 +53,7 @@ impl WritePath {
             let write = PeerWrite { op, condition: Condition::Always, ..write.clone() };
             if self.apply_to_store(&write, KeptMeta::default(), slot, version, permit).is_err() {
                 // The value is too large for the store. Gets will read it from the record.
-                self.handoff.drop_replaced_entry(key, slot);
+                self.moves.drop_replaced_entry(key, slot);
             }
             (appended != RecordDurability::Unknown).then_some(version)
         };

@@ -178,7 +178,7 @@ impl WritePath {
         let reaches_origin = (self.origin.is_writable() || self.cache.writes_behind())
             && !matches!(write.op, WriteOp::Invalidate { .. });
         let needs_read =
-            write.condition != Condition::Always && (self.cache.has_origin() || self.handoff.is_open(slot));
+            write.condition != Condition::Always && (self.cache.has_origin() || self.moves.may_lack_values(slot));
         !reaches_origin && !needs_read && write.idempotency_key.is_none()
     }
 
@@ -189,7 +189,8 @@ impl WritePath {
             return None;
         }
         let slot = Slot::of(self.cache.peer_name(), key);
-        let is_here = matches!(self.admission.locate_owner(slot, key), KeyRoute::Local) && !self.handoff.is_open(slot);
+        let is_here =
+            matches!(self.admission.locate_owner(slot, key), KeyRoute::Local) && !self.moves.may_lack_values(slot);
         is_here.then(|| self.admission.admit_write_now(key, slot)).flatten()
     }
 
@@ -359,7 +360,7 @@ impl WritePath {
         });
         if (self.origin.is_writable() || self.cache.writes_behind()) && done.version.is_some() && !is_cached {
             self.hot_copies.end_leases(key, slot, Some(write.deadline)).await?;
-            self.cache.loads().with_key_locked(key, || self.handoff.drop_replaced_entry(key, slot));
+            self.cache.loads().with_key_locked(key, || self.moves.drop_replaced_entry(key, slot));
         }
         if !self.admission.has_kept_slot(key, &locked).await {
             return Err(Error::not_owner());
@@ -420,16 +421,16 @@ impl WritePath {
     ) {
         match origin_outcome {
             OriginOutcome::Refused(error) if !error.withdraws_key() => {}
-            OriginOutcome::Refused(_) | OriginOutcome::Unproven => self.handoff.drop_replaced_entry(&write.key, slot),
+            OriginOutcome::Refused(_) | OriginOutcome::Unproven => self.moves.drop_replaced_entry(&write.key, slot),
             OriginOutcome::Done(op) => {
                 // The condition was checked under the write lock, which is still held.
                 let write = PeerWrite { op: op.clone(), condition: Condition::Always, ..write.clone() };
                 if self.apply_to_store(&write, KeptMeta::default(), slot, version, permit).is_err() {
-                    self.handoff.drop_replaced_entry(&write.key, slot);
+                    self.moves.drop_replaced_entry(&write.key, slot);
                 }
             }
             OriginOutcome::Conflict | OriginOutcome::Unknown(_) => {
-                self.handoff.drop_replaced_entry(&write.key, slot);
+                self.moves.drop_replaced_entry(&write.key, slot);
                 self.write_state.suspend_caching(&write.key);
             }
         }
@@ -443,7 +444,7 @@ impl WritePath {
         if self.admission.is_fill(write) {
             return Ok(());
         }
-        self.handoff.pull_from_previous_owner(&write.key, slot).await?;
+        self.moves.pull(&write.key, slot).await?;
         let (held, now) = (self.cache.peek_main(&write.key), self.cache.now());
         let is_known = !self.cache.has_origin() || held.as_ref().is_some_and(|hit| now < hit.meta().fresh_until);
         match write.condition {
@@ -530,7 +531,7 @@ impl WritePath {
                 self.cache.stats().invalidations.add(1);
             }
         }
-        self.handoff.add_tombstone(key, slot);
+        self.moves.note_write(key, slot);
         self.cache.close_ticket(key);
         Ok(version)
     }

@@ -14,7 +14,7 @@ use tokio::{sync::oneshot, time::timeout};
 pub(super) use self::idempotency::{CompletedWrite, UNPROVEN, WrittenVersion};
 use self::{idempotency::IdempotencyCache, uncacheable::UncacheableKeys};
 use super::{
-    cache::LocalCache, fingerprint::WriteFingerprint, handoff::GroupHandoff, host::GroupHost, journal::GroupJournal,
+    cache::LocalCache, fingerprint::WriteFingerprint, host::GroupHost, journal::GroupJournal, moves::GroupMoves,
 };
 use crate::{
     Key, Version,
@@ -41,7 +41,7 @@ pub(crate) struct WriteState {
     cluster: Arc<Cluster>,
     cache: Arc<LocalCache>,
     journal: Arc<GroupJournal>,
-    handoff: Arc<GroupHandoff>,
+    moves: Arc<GroupMoves>,
     writes_through: bool,
     /// The keys that a previous owner is still writing, each with a channel that signals the end of the write.
     guards: Mutex<HashMap<Key, oneshot::Sender<()>>>,
@@ -54,14 +54,14 @@ impl WriteState {
         host: &GroupHost,
         cache: &Arc<LocalCache>,
         journal: &Arc<GroupJournal>,
-        handoff: &Arc<GroupHandoff>,
+        moves: &Arc<GroupMoves>,
         writes_through: bool,
     ) -> Self {
         Self {
             cluster: host.cluster.clone(),
             cache: cache.clone(),
             journal: journal.clone(),
-            handoff: handoff.clone(),
+            moves: moves.clone(),
             writes_through,
             guards: Mutex::default(),
             uncacheable: UncacheableKeys::default(),
@@ -90,13 +90,12 @@ impl WriteState {
     }
 
     /// Updates the cache for an unflushed write that this node takes over. Drops any older cached value and remembers
-    /// the write's idempotency key. Also adds a tombstone, so that an older value sent by the previous owner is
-    /// rejected even after the flush.
+    /// the write's idempotency key. An older value from the previous owner is rejected even after the flush.
     pub(crate) fn adopt_record(&self, record: &Record) {
         let Record { id: RecordId { place: location, version }, idempotency_key, .. } = record;
         self.cache.loads().with_key_locked(&location.key, || {
             self.cache.store().remove_if(location.key.as_bytes(), |hit| hit.meta().version < *version);
-            self.handoff.add_tombstone_except(&location.key, location.slot, Some(*version));
+            self.moves.shield(&location.key, location.slot, Some(*version));
         });
         // A superseded record may be from a write that was never visible, and whose condition a later one has used.
         if let Some(idempotency_key) = idempotency_key
@@ -210,7 +209,7 @@ impl WriteState {
             }
             writer.turn().await;
             // The previous owner still caches the old value, which the next writer must not fetch.
-            writer.end(|| this.handoff.drop_replaced_entry(&key, this.cache.slot_of(&key)));
+            writer.end(|| this.moves.drop_replaced_entry(&key, this.cache.slot_of(&key)));
             let mut keys = this.guards.lock();
             // A later claim may have installed a new guard for the same key.
             if keys.get(&key).is_some_and(oneshot::Sender::is_closed) {

@@ -37,7 +37,7 @@ const KEYS_LEN: usize = 48;
 /// Key `k` is written after step `k % WRITE_CYCLE`, so each key is overwritten at most once and some never are.
 const WRITE_CYCLE: usize = 8;
 
-/// Large enough for a handoff to take several pushes, so that gets and the next claim can arrive between them.
+/// Large enough for a handoff to take several pages, so that gets and the next claim can arrive between them.
 const VALUE_LEN: usize = 64 << 10;
 
 const LATENCY: Duration = Duration::from_millis(2);
@@ -214,7 +214,7 @@ fn each_rule_is_needed() {
     for (rule, scope) in [
         (Rule::C4Refused, LISTS_DIFFER),
         (Rule::H1Back, JOIN_THEN_DRAIN),
-        (Rule::H1Pin, TWO_JOIN),
+        (Rule::H1Wait, TWO_JOIN),
         (Rule::W5Search, TWO_DRAIN),
     ] {
         let Err(broken) = without_rule(Some(rule), || scope.explore()) else {

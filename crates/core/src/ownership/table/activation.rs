@@ -5,7 +5,7 @@ use crate::{
     Moment, Version,
     ownership::{
         claim::{ClaimDecision, ClaimStep},
-        entry::{HandoffStage, HandoffWindow, PreviousOwnerTrust, SlotEntry},
+        entry::{HandoffWindow, PreviousOwnerTrust, SlotEntry},
         node_names::NodeId,
         outcomes::ClaimProgress,
         phases::SlotPhase,
@@ -44,8 +44,6 @@ impl Activation<'_> {
             from: self.responder,
             term: self.term,
             until: now + HANDOFF_TIME,
-            pinned_until: None,
-            stage: HandoffStage::Pushing,
         });
         entry.stop_retaining();
         entry.resumable_until = None;

@@ -12,7 +12,7 @@ use crate::{
         node_names::NodeId,
         outcomes::{ClaimProgress, ReleaseOutcome},
         phases::SlotPhase,
-        retention::{PushStage, Retention},
+        retention::{OfferStage, Retention},
         state::SlotRole,
     },
     placement::SlotSet,
@@ -28,7 +28,7 @@ impl ClaimTable {
     pub(crate) fn claims_to_send(&self) -> Vec<(Arc<str>, SlotsClaim)> {
         let mut requests: BTreeMap<(NodeId, ClaimRequest), SlotSet> = BTreeMap::new();
         for (claim, slots) in self.slots.claims.iter().filter(|(claim, _)| !claim.awaits_purge) {
-            // The release would purge the entries that this node has yet to push (H1).
+            // The release would purge the entries that the peer has yet to fetch (H1).
             let slots =
                 if claim.request.is_polite { slots.difference(&self.expected_later(slots)) } else { slots.clone() };
             if !slots.is_empty() {
@@ -63,7 +63,7 @@ impl ClaimTable {
 
         let mut outcome = ReleaseOutcome::default();
         self.slots.change_all(&claim.slots.difference(&postponed), |slots, entry| {
-            let decision = if entry.must_postpone_release(now) {
+            let decision = if entry.must_postpone_release() {
                 refuse_for_now(entry)
             } else {
                 decide_claim(entry, slots, claimer, request, now, &mut outcome)
@@ -80,7 +80,7 @@ impl ClaimTable {
     ///
     /// 1. `a` releases a slot to this node. Before the response arrives, this node yields to `b`.
     /// 2. A view takes the slot from `b` before it has asked `a`.
-    /// 3. The next owner's claim is redirected in a circle, and `a` pushes its entries to a node that rejects them.
+    /// 3. The next owner's claim is redirected in a circle, and `a` keeps its entries for a node that does not want them.
     fn arriving(&self, slots: &SlotSet, now: Moment) -> SlotSet {
         let in_flight = self.in_flight.iter().fold(SlotSet::default(), |all, (_, slots)| all.union(slots));
         self.slots.matching(&in_flight.intersection(slots), |entry| {
@@ -133,12 +133,7 @@ impl ClaimTable {
 
     /// Handles the claimer's confirmation that it stored the state sent with the release. Returns the newly confirmed
     /// slots.
-    pub(in crate::ownership) fn handle_confirm(
-        &mut self,
-        claimer: &Arc<str>,
-        term: Version,
-        slots: &SlotSet,
-    ) -> SlotSet {
+    pub(crate) fn handle_confirm(&mut self, claimer: &Arc<str>, term: Version, slots: &SlotSet) -> SlotSet {
         let claimer = self.nodes.id(claimer);
         self.slots.change_some(slots, |entry| entry.state.handle_confirm(claimer, term))
     }
@@ -202,12 +197,13 @@ fn decide_claim(
     match decision {
         ClaimDecision::Released { was_active } => {
             entry.is_intact = false;
-            // If the slot was already released to an earlier claim, send its entries again. That claimer may have given
+            // If the slot was already released to an earlier claim, offer its entries again. That claimer may have given
             // up before it received any.
             let is_retained_for_other_claim = entry.retained.is_some_and(|retention| retention.term() != request.term);
             if was_held || (was_active && is_retained_for_other_claim) {
                 let until = now + HANDOFF_TIME;
-                entry.retained = Some(Retention::Released { term: request.term, push: PushStage::UniqueValues, until });
+                entry.retained =
+                    Some(Retention::Released { term: request.term, offer: OfferStage::UniqueValues, until });
                 outcome.to_hand_off = outcome.to_hand_off.union(slots);
             }
         }

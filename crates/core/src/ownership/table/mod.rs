@@ -94,7 +94,7 @@ impl ClaimTable {
         self.slots.change_all(slots, |slots, entry| {
             entry.published = entry.phase();
             let is_blocked = is_reconciling && entry.published == SlotPhase::Active;
-            self.phases.set(slots, entry.published, entry.open_window().is_some(), is_blocked);
+            self.phases.set(slots, entry.published, is_blocked);
         });
         self.signals.notify_all();
     }
@@ -108,7 +108,7 @@ impl ClaimTable {
     /// Records that the stores have purged their entries for `slots`.
     pub(crate) fn mark_purged(&mut self, slots: &SlotSet) {
         self.slots.change_all(slots, |_, entry| entry.pending_purges = entry.pending_purges.saturating_sub(1));
-        self.signals.work.notify_one();
+        self.signals.notify_all();
     }
 
     /// Returns whether this node holds a slot, or may yet receive one.
@@ -156,7 +156,7 @@ impl ClaimTable {
         let taken = self.slots.taken.union_where(|by| is_member(self.nodes.name_ref(*by)));
         let gained = owned.difference(&active).difference(&claimed).difference(&taken);
         self.block_requests(&gained);
-        self.phases.set(&gained, SlotPhase::Claiming, false, false);
+        self.phases.set(&gained, SlotPhase::Claiming, false);
         gained
     }
 
@@ -600,16 +600,14 @@ mod tests {
         b.slots.mark_recovered(&b.slots.held.iter().map(|slot| (slot, request.term)).collect::<Vec<_>>());
         let end = start + HANDOFF_TIME;
         assert_eq!((a.slots.next_deadline(), b.slots.next_deadline()), (Some(end), Some(end)));
-        assert_eq!((a.slots.expire_retained(end).0.len(), b.close_expired_windows(end, || ()).len()), (6_384, 6_384));
+        assert_eq!((a.slots.expire_retained(end).0.len(), b.close_expired_windows(end).len()), (6_384, 6_384));
 
         for claims in [&mut a, &mut b] {
             let visits = claims.slots.lookups.get();
             let later = end + HANDOFF_TIME;
             assert!(claims.mark_late_claims(|_| true, later).is_empty());
             assert!(claims.overdue(|_| Some(Duration::ZERO), Duration::ZERO, later).is_empty());
-            assert!(
-                claims.expire_grace_periods(later).is_empty() && claims.close_expired_windows(later, || ()).is_empty()
-            );
+            assert!(claims.expire_grace_periods(later).is_empty() && claims.close_expired_windows(later).is_empty());
             assert!(
                 claims.slots.expire_retained(later).0.is_empty()
                     && claims.claim_back(|_| true, version(20), later).is_empty()

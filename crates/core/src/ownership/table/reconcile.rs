@@ -160,7 +160,7 @@ impl ClaimTable {
         self.block_requests(&renewed);
         // They stay marked active, because this node must still be able to prove that it owns them when the next member
         // replies.
-        self.phases.set(&renewed, SlotPhase::Active, false, true);
+        self.phases.set(&renewed, SlotPhase::Active, true);
         renewed
     }
 }

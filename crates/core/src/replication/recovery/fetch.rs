@@ -9,10 +9,7 @@ use crate::{
     Error, ErrorKind, Version,
     message::{FetchCursor, Holder, PeerError, Record, RecordId, RecordKey, RecordsOp, RecordsReply, SentRecord},
     placement::{Slot, SlotSet},
-    replication::{
-        horizon::Witness,
-        pieces::{disk_time, with_value},
-    },
+    replication::{batches::transfer_time, horizon::Witness, previous_release},
 };
 
 /// The time a member gets to respond, in addition to the time it needs to finish flushes in flight.
@@ -37,6 +34,7 @@ impl Recoverer {
     /// for, and its own name if it passed slots on without having recovered them.
     pub(super) async fn fetch_records(&self, id: u64, from: &Arc<str>) -> Vec<Arc<str>> {
         let (mut backoff, mut released, mut has_marks) = (BACKOFF_MIN, SlotSet::default(), false);
+        let mut has_timed_out = false;
         loop {
             // Some slots may have moved to other nodes since the last attempt.
             let slots = self.recovering_slots(id);
@@ -46,10 +44,11 @@ impl Recoverer {
             }
             // Accumulate across retries, because this node remembers a slot's previous owner only for a limited time.
             released = released.union(&self.slots_released_by(id, from));
-            match self.try_fetch_records(id, from, &slots, &released, &mut has_marks).await {
+            match self.try_fetch_records(id, from, &slots, &released, &mut has_marks, has_timed_out).await {
                 Ok(missing) => return missing,
                 Err(error) => {
                     tracing::debug!(%from, %error, "failed to fetch write-behind records from a member");
+                    has_timed_out |= matches!(error, PeerError::TimedOut);
                     self.set_unreachable(id, from, !matches!(error, PeerError::Remote(_)));
                 }
             }
@@ -65,6 +64,7 @@ impl Recoverer {
         slots: &SlotSet,
         released: &SlotSet,
         has_marks: &mut bool,
+        has_timed_out: bool,
     ) -> Result<Vec<Arc<str>>, PeerError> {
         // `append_error` is set if the journal had no room for some records.
         let (mut all_missing, mut append_error) = (Vec::new(), None);
@@ -72,7 +72,10 @@ impl Recoverer {
         let prefers_own = self.with_recovery(id, |recovery| recovery.age_check.prefers_own()).unwrap_or_default();
         let released = released.intersection(slots);
         for group in &self.groups.named(&names) {
-            let (name, wait) = (group.name(), group.config().hard_timeout + FETCH_GRACE);
+            let (name, config) = (group.name(), group.config());
+            // A member that hangs has to be noticed soon, so only a repeat allows for the largest value on a slow link.
+            let extra_time = if has_timed_out { transfer_time(config.value_len_max) } else { Duration::ZERO };
+            let wait = config.hard_timeout + FETCH_GRACE + extra_time;
             let (mut after, mut asked) = (FetchCursor::Start, slots);
             loop {
                 let request = RecordsOp::Fetch { slots: asked.clone(), after: after.clone() };
@@ -123,7 +126,7 @@ impl Recoverer {
                     // Store unconfirmed records as replicas until the age check decides whether to flush them.
                     let holder =
                         if is_pending(&sent.record.id.place) { Holder::Owner } else { Holder::CopyFor(from.clone()) };
-                    fetched.push(self.fetch_value(from, name, sent).await?.held_as(holder));
+                    fetched.push(previous_release::fetch_value(&self.cluster, from, sent).await?.held_as(holder));
                 }
                 let stored = async {
                     // Store marks first, so that records that they cover need not be appended.
@@ -168,22 +171,5 @@ impl Recoverer {
             }
         }
         self.tracker.records.append_of_any_age(fetched).await.map(drop)
-    }
-
-    /// Returns the complete record, fetching its value in pieces if it was too large to send inline.
-    async fn fetch_value(&self, from: &str, group: &Arc<str>, sent: SentRecord) -> Result<Record, PeerError> {
-        let SentRecord { record, large_value_len } = sent;
-        if large_value_len == 0 {
-            return Ok(record);
-        }
-        let (mut value, wait) = (bytes::BytesMut::new(), FETCH_GRACE + disk_time(large_value_len));
-        while (value.len() as u64) < large_value_len {
-            let request = RecordsOp::FetchPiece { id: record.id.clone(), offset: value.len() as u64 };
-            match self.cluster.send_records_op(from, group, request, Instant::now() + wait).await? {
-                RecordsReply::Piece(piece) if !piece.is_empty() => value.extend_from_slice(&piece),
-                _ => return Err(PeerError::interrupted("the value is shorter than announced")),
-            }
-        }
-        with_value(record, value.freeze(), large_value_len).map_err(PeerError::Remote)
     }
 }

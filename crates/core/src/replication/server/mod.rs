@@ -7,13 +7,14 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::{
     sync::watch,
-    time::{Instant, sleep, timeout},
+    time::{Instant, timeout},
 };
 
 use self::stand_in::CoverageReports;
 use super::{
+    batches::take_batch,
     drain::successors_digest,
-    pieces::{OutgoingValues, ValueAssembler, split_for_sending, take_message},
+    previous_release::{OutgoingValues, ValueAssembler, split_for_sending},
     recovery::Recoverer,
     replica_tracker::ReplicaTracker,
 };
@@ -22,8 +23,8 @@ use crate::{
     cluster::Cluster,
     group::GroupRegistry,
     message::{
-        Appended, FetchCursor, Holder, Mark, RECORDS_LEN, RECORDS_MAX, Record, RecordId, RecordKey, RecordsCall,
-        RecordsOp, RecordsReply, SentRecord,
+        Appended, FetchCursor, Holder, Mark, ProtocolVersion, RECORDS_LEN, RECORDS_MAX, Record, RecordId, RecordKey,
+        RecordsCall, RecordsOp, RecordsReply, SentRecord,
     },
     ownership::SlotOwnership,
     placement::{Slot, SlotSet},
@@ -42,9 +43,6 @@ const REPLICATION_WAIT: Duration = Duration::from_millis(500);
 
 /// How long a member holds back its reply while it is still recovering.
 const RECOVERY_WAIT: Duration = Duration::from_millis(500);
-
-/// How often to free large values whose transfer in pieces has stopped.
-const ABANDONED_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Keeps peers' replicas, and serves the records of slots that this node has given up.
 pub(crate) struct ReplicaServer {
@@ -88,7 +86,12 @@ impl ReplicaServer {
     }
 
     /// Handles a peer's replication or recovery request.
-    pub(crate) async fn handle_records_call(&self, from: &Arc<str>, call: RecordsCall) -> Result<RecordsReply, Error> {
+    pub(crate) async fn handle_records_call(
+        &self,
+        from: &Arc<str>,
+        version: ProtocolVersion,
+        call: RecordsCall,
+    ) -> Result<RecordsReply, Error> {
         let RecordsCall { group, op } = call;
         match op {
             RecordsOp::Replicate { records, marks, horizon } => {
@@ -105,7 +108,7 @@ impl ReplicaServer {
                 let missing = self.members_relied_on().await;
                 Ok(RecordsReply::Page { records: Vec::new(), marks: Vec::new(), missing, horizon: Version::ZERO })
             }
-            RecordsOp::Fetch { slots, after } => self.read_records_page(group, slots, after).await,
+            RecordsOp::Fetch { slots, after } => self.read_records_page(group, slots, after, version).await,
             RecordsOp::FetchPiece { id, offset } => {
                 let piece = self.outgoing.piece(&*self.tracker.records, id, offset, self.cluster.now()).await?;
                 Ok(RecordsReply::Piece(piece))
@@ -167,6 +170,7 @@ impl ReplicaServer {
         group: Arc<str>,
         slots: SlotSet,
         after: FetchCursor,
+        version: ProtocolVersion,
     ) -> Result<RecordsReply, Error> {
         if self.ownership.slots().is_active_for_any(&slots) {
             return Err(slot_active_error());
@@ -203,7 +207,8 @@ impl ReplicaServer {
                     }
                     // The status applies to the whole page, so end the page where it changes.
                     let page = page.into_iter().take_while(|record| is_known_pending(record) == is_pending);
-                    let records = take_message(&mut page.map(|record| split_for_sending(record).0).peekable());
+                    let to_sent = |record| if version.is_older() { split_for_sending(record).0 } else { record.into() };
+                    let records = take_batch(&mut page.peekable()).into_iter().map(to_sent).collect();
                     return Ok(RecordsReply::Page { records, marks: Vec::new(), missing, horizon: Version::ZERO });
                 }
                 None
@@ -297,10 +302,7 @@ impl ReplicaServer {
     }
 
     pub(super) async fn drop_abandoned_values(&self) {
-        loop {
-            sleep(ABANDONED_CHECK_INTERVAL).await;
-            self.outgoing.drop_abandoned(self.cluster.now());
-        }
+        self.outgoing.drop_abandoned(&self.cluster).await;
     }
 
     /// Answers a [poll](Self::poll_coverage) with the slots for which `requester` has all of this node's unflushed

@@ -16,7 +16,7 @@ use crate::{
     group::GroupRegistry,
     locks::LockOwner,
     message::{ClaimResponse, ClaimWaiver, ControlCall, ControlReply, PeerError, ReleasedState, SlotsClaim},
-    ownership::{Authority, ClaimProgress, HANDOFF_HOLD_MAX, PurgeExemptions, SlotOwnership, SlotPhase},
+    ownership::{Authority, ClaimProgress, PurgeExemptions, SlotOwnership, SlotPhase},
     placement::{Slot, SlotSet},
     support::{Rule, is_enabled},
 };
@@ -258,10 +258,6 @@ impl Claimer {
         if !activated.is_empty() {
             self.import_locks_and_proofs(&activated, &served_by_responder, carried, asked_at, now);
             self.ownership.inherit_leases(&unaccounted, now + self.groups.hot_lease());
-            let may_get_unique_values = self.groups.any_lacks_origin() || self.groups.is_expecting_groups();
-            if may_get_unique_values && is_enabled(Rule::H1Pin) {
-                self.ownership.claims().pin(&served_by_responder, term, now + HANDOFF_HOLD_MAX);
-            }
         }
         drop(transfer);
 
@@ -274,8 +270,14 @@ impl Claimer {
             self.groups.drop_slots_except(to_purge.clone(), kept).await;
             self.groups.merge_sides(from, term, &served_by_responder, carried.has_changes).await;
             self.note_takeover(&activated.difference(&served_by_responder), Some(from));
+            // No claim may take the slots before the groups know that their entries are on the way.
+            let _transfer = self.ownership.transfer.lock();
             self.ownership.claims().mark_purged(&to_purge);
             self.ownership.claims().mark_purged(&activated);
+            let released = self.ownership.slots().held_since(&served_by_responder, term);
+            for group in &self.groups.all() {
+                group.moves().expect_release(from, term, &released);
+            }
             self.ownership.claims().publish(&activated);
             tokio::spawn(self.clone().confirm_release(from.clone(), term, activated));
         }

@@ -13,10 +13,10 @@ use tokio::{
 
 use self::retries::{ClaimRetries, ClaimTarget};
 use super::{
-    NodeState,
+    NodeState, WarmUp,
     claimer::{ClaimAttempt, Claimer},
     reconciler::Reconciler,
-    releaser::{HandoffProgress, Releaser},
+    releaser::Releaser,
 };
 use crate::{
     cluster::{Cluster, ContactFailure},
@@ -43,9 +43,6 @@ const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a joiner's claims wait for its first proof, which is usually only milliseconds behind the member list. This
 /// ends before reads stop waiting for the claims.
 const FIRST_PROOF_WAIT_MAX: Duration = Duration::from_millis(400);
-
-/// How many scans of the stores may push entries at once, so that a slow claimer does not hold up the next ones.
-const PUSH_PASSES_MAX: usize = 4;
 
 /// Records the slots of a claim as in flight until it is dropped.
 struct ClaimInFlight {
@@ -76,10 +73,6 @@ struct DriverTasks {
 
     /// Tasks whose end needs no action.
     background: JoinSet<()>,
-    /// Handoffs that have had their first pass, and are retrying or ending.
-    finishing_handoffs: JoinSet<()>,
-    /// Scans of the stores, each of which pushes the entries of several handoffs.
-    push_passes: JoinSet<Vec<HandoffProgress>>,
     /// One round of claims for each target.
     claims: JoinSet<(ClaimTarget, ClaimAttempt)>,
 }
@@ -94,6 +87,7 @@ pub(crate) struct ClaimDriver {
     reconciler: Arc<Reconciler>,
     claimer: Arc<Claimer>,
     releaser: Arc<Releaser>,
+    warm_up: Arc<WarmUp>,
 }
 
 impl ClaimDriver {
@@ -102,9 +96,10 @@ impl ClaimDriver {
         reconciler: Arc<Reconciler>,
         claimer: Arc<Claimer>,
         releaser: Arc<Releaser>,
+        warm_up: Arc<WarmUp>,
     ) -> Self {
         let NodeState { cluster, ownership, authority, locks, groups, .. } = state.clone();
-        Self { cluster, ownership, authority, locks, groups, reconciler, claimer, releaser }
+        Self { cluster, ownership, authority, locks, groups, reconciler, claimer, releaser, warm_up }
     }
 
     fn may_claim(&self) -> bool {
@@ -149,19 +144,14 @@ impl ClaimDriver {
             for (target, claims) in retries.take_due(pending, now) {
                 self.start_claim_round(&mut tasks, target, claims);
             }
-            self.start_due_handoffs(&mut tasks);
+            for handoff in self.releaser.take_handoffs() {
+                tasks.background.spawn(self.releaser.clone().hand_off(handoff));
+            }
 
             let delay = self.claim_poll_delay();
             tokio::select! {
                 () = sleep(delay.unwrap_or_default()), if delay.is_some() => {}
                 () = self.ownership.signals.work.notified() => {}
-                Some(handoffs) = tasks.push_passes.join_next() => {
-                    for handoff in handoffs.into_iter().flatten() {
-                        tasks.finishing_handoffs.spawn(self.releaser.clone().finish(handoff));
-                    }
-                    self.finish_handoffs_if_idle(&tasks);
-                }
-                Some(_) = tasks.finishing_handoffs.join_next() => self.finish_handoffs_if_idle(&tasks),
                 Some(_) = tasks.background.join_next() => {}
                 Some(_) = tasks.initial_marks.join_next() => {}
                 Some(_) = tasks.takeover.join_next() => {}
@@ -184,7 +174,7 @@ impl ClaimDriver {
         } else {
             tasks.background.spawn(self.reconciler.clone().keep_contact());
         }
-        tasks.background.spawn(self.releaser.receiver.clone().follow_start());
+        tasks.background.spawn(self.warm_up.clone().follow_start());
         tasks.background.spawn(self.locks.clone().watch_for_crashes());
     }
 
@@ -266,22 +256,6 @@ impl ClaimDriver {
         });
     }
 
-    fn start_due_handoffs(&self, tasks: &mut DriverTasks) {
-        if tasks.push_passes.len() >= PUSH_PASSES_MAX {
-            return;
-        }
-        let handoffs = self.ownership.handoffs.lock().take_due(self.cluster.now());
-        if !handoffs.is_empty() {
-            tasks.push_passes.spawn(self.releaser.clone().push(handoffs));
-        }
-    }
-
-    fn finish_handoffs_if_idle(&self, tasks: &DriverTasks) {
-        if tasks.finishing_handoffs.is_empty() && tasks.push_passes.is_empty() {
-            self.ownership.finish_handoffs();
-        }
-    }
-
     /// Returns the pending claims, except those that wait for this node's first proof. That proof drops the entries of
     /// strong groups, and slots that arrived before it would have no authority for a lease (C6).
     fn claims_to_send(&self) -> Vec<(Arc<str>, SlotsClaim)> {
@@ -311,10 +285,7 @@ impl ClaimDriver {
         let ownership = &self.ownership;
         if !self.may_claim() {
             Some(IDLE_POLL_INTERVAL)
-        } else if ownership.claims().is_claiming()
-            || ownership.handoffs.lock().has_waiting()
-            || ownership.claims().reconciliation.is_pending()
-        {
+        } else if ownership.claims().is_claiming() || ownership.claims().reconciliation.is_pending() {
             Some(POLL_INTERVAL)
         } else if ownership.slots().has_slots_to_claim_back() || self.cluster.known_members().has_unreconciled() {
             Some(IDLE_POLL_INTERVAL)
@@ -344,11 +315,7 @@ impl ClaimDriver {
                 group.cache().detach(&stopped);
             }
         }
-        self.ownership.claims().close_expired_windows(now, || {
-            for group in &self.groups.all() {
-                group.handoff().clear();
-            }
-        });
+        self.ownership.claims().close_expired_windows(now);
         self.purge_expired_retentions(now);
     }
 

@@ -4,14 +4,16 @@ mod handoff;
 
 use std::{collections::HashMap, sync::Arc};
 
-pub(super) use self::handoff::HandoffProgress;
-use super::{ClaimAnswers, HandoffReceiver, NodeState, slots_answered};
+use parking_lot::Mutex;
+
+use self::handoff::Handoff;
+use super::{ClaimAnswers, NodeState, slots_answered};
 use crate::{
     Excerpt, Group, Moment, Version, View,
     cluster::Cluster,
     group::GroupRegistry,
     locks::LockOwner,
-    message::{CARRIED_LEN_MAX, CarriedLocks, ClaimResponse, ReleasedState, SlotsClaim},
+    message::{CARRIED_LEN_MAX, CarriedLocks, ClaimResponse, ProtocolVersion, ReleasedState, SlotsClaim},
     ownership::{Authority, ReleaseOutcome, SlotOwnership},
     placement::SlotSet,
     replication::WriteBehind,
@@ -26,13 +28,14 @@ pub(crate) struct Releaser {
     locks: Arc<LockOwner>,
     groups: Arc<GroupRegistry>,
     write_behind: Arc<WriteBehind>,
-    pub(super) receiver: Arc<HandoffReceiver>,
+    /// The releases whose handoffs have yet to start.
+    handoffs: Mutex<Vec<Handoff>>,
 }
 
 impl Releaser {
-    pub(crate) fn new(state: &NodeState, receiver: Arc<HandoffReceiver>) -> Self {
+    pub(crate) fn new(state: &NodeState) -> Self {
         let NodeState { cluster, ownership, authority, locks, groups, write_behind, .. } = state.clone();
-        Self { cluster, ownership, authority, locks, groups, write_behind, receiver }
+        Self { cluster, ownership, authority, locks, groups, write_behind, handoffs: Mutex::default() }
     }
 
     /// Refuses a claim from a non-member, and names each slot's owner in this node's view (C4).
@@ -49,7 +52,12 @@ impl Releaser {
     }
 
     /// Handles a peer's claim. Returns the responses and the state that moves with the released slots (C2, C3).
-    pub(crate) fn handle_claim(&self, claimer: &Arc<str>, claim: &SlotsClaim) -> (ClaimAnswers, ReleasedState) {
+    pub(crate) fn handle_claim(
+        &self,
+        claimer: &Arc<str>,
+        version: ProtocolVersion,
+        claim: &SlotsClaim,
+    ) -> (ClaimAnswers, ReleasedState) {
         let _transfer = self.ownership.transfer.lock();
         let view = self.cluster.view();
         let now = self.cluster.now();
@@ -57,7 +65,9 @@ impl Releaser {
             // Either the static member lists differ, or this node has not seen the claimer join yet.
             return (self.refuse_non_member(&view, &claim.slots), ReleasedState::default());
         }
-        if self.ownership.claims().reconciliation.is_starting() || !self.cluster.has_quorum() {
+        // A node that gets its slots back drops their old entries (H1).
+        let is_premature = self.groups.all().iter().any(|group| group.moves().needs_values_from(claimer, &claim.slots));
+        if is_premature || self.ownership.claims().reconciliation.is_starting() || !self.cluster.has_quorum() {
             // While starting, this node may still have to yield the slots to a peer that has not replied (W5). Without
             // a quorum, it may have to forfeit them (Q3).
             let refused = ClaimResponse::Refused { known: self.cluster.identity().next_version(), owner: None };
@@ -94,6 +104,8 @@ impl Releaser {
                 copies.note_release(&to_hand_off);
             }
             tracing::info!(to = %Excerpt(&claimer), slots = to_hand_off.len(), "released slots");
+            self.handoffs.lock().push(Handoff { to: claimer.clone(), version, term: claim.term, slots: to_hand_off });
+            self.ownership.signals.work.notify_one();
         }
 
         let released = slots_answered(&answers, |response| matches!(response, ClaimResponse::Released { .. }));
@@ -153,7 +165,7 @@ impl Releaser {
     /// Handles a claimer's confirmation that it has received what was released to it (C2).
     pub(crate) fn handle_confirm(&self, from: &Arc<str>, term: Version, slots: &SlotSet) {
         // Ignore a late confirmation for slots that have since returned to this node.
-        let slots = self.ownership.handle_confirm(from, term, slots);
+        let slots = self.ownership.claims().handle_confirm(from, term, slots);
         self.cluster.known_members().forget_takeover(from, &slots);
         self.locks.discard_locks(|slot| slots.contains(slot) && !self.ownership.holds(slot));
     }

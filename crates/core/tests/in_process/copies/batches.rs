@@ -73,7 +73,7 @@ async fn older_requester_does_not_take_an_unconfirmed_write_for_a_skipped_one() 
         steps: steps.into(),
         deadline: Instant::now() + SHORT_TIMEOUT,
     });
-    let request = ControlMessage { from: "n1".into(), incarnation: cluster.nodes[1].identity().incarnation(), call };
+    let request = ControlMessage::new("n1".into(), cluster.nodes[1].identity().incarnation(), call);
     let reply = cluster.nodes[0].service(Protocol::Grpc).control(request).await;
     let Ok(ControlReply::Edit(mut reply)) = reply else { panic!("{reply:?}") };
     let mut field_count = 0;

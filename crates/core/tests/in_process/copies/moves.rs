@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use futures_util::future::join_all;
 use larder_core::internal::StoppingNode;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::*;
+use crate::held_pages::HeldPages;
 
 /// The states of the members before and after a change of `n0`.
 type Change = [&'static [(usize, MemberState)]; 2];
@@ -45,7 +47,7 @@ async fn crash_during(change: Change, victim: usize) {
             cluster.crash(victim);
             cluster.remove(victim, &survivors);
         };
-        tokio::join!(futures_util::future::join_all((0..).zip(keys().step_by(2)).map(write)), crash);
+        tokio::join!(join_all((0..).zip(keys().step_by(2)).map(write)), crash);
 
         let acknowledged = acknowledged.into_inner();
         for key in keys() {
@@ -84,8 +86,7 @@ async fn crash_of_a_peer_during_a_drain_loses_nothing() {
 async fn drain_promotes_the_copies_of_the_next_owners_whatever_the_limit_on_handoffs() {
     let cluster = start_before(DRAIN).await;
     cluster.nodes[0].limit_handoffs(1);
-    let sends_values = |call: &ControlCall| is_fetch(call) || matches!(call, ControlCall::Push { .. });
-    let filters = [0, 1, 2].map(|index| MessageFilter::install(&cluster, index, sends_values));
+    let filters = [0, 1, 2].map(|index| MessageFilter::install(&cluster, index, is_fetch));
     cluster.set_states(DRAIN[1]);
     cluster.nodes[0].handed_over().await;
     timeout(Duration::from_secs(1), StoppingNode::new(&cluster.nodes[0]).wait_for_copies()).await.unwrap();
@@ -97,7 +98,7 @@ async fn drain_promotes_the_copies_of_the_next_owners_whatever_the_limit_on_hand
 #[tokio::test(start_paused = true)]
 async fn joiner_serves_its_keys_before_their_values_have_arrived() {
     let cluster = start_before(JOIN).await;
-    let filters = [1, 2].map(|index| MessageFilter::install(&cluster, index, is_fetch));
+    let pages = [1, 2].map(|index| HeldPages::of(&cluster, index));
     cluster.set_states(JOIN[1]);
     let moved: Vec<_> = keys().filter(|key| cluster.owner(key) == 0).collect();
     let started_at = Instant::now();
@@ -108,7 +109,7 @@ async fn joiner_serves_its_keys_before_their_values_have_arrived() {
     assert!(started_at.elapsed() < Duration::from_millis(100), "{:?}", started_at.elapsed());
     assert_eq!(cluster.groups[0].store_stats().main.items, 2);
 
-    filters.iter().for_each(|filter| filter.disable());
+    join_all(pages.iter().map(|pages| pages.release())).await;
     cluster.wait_for_copies(0..3).await;
     assert_eq!(cluster.groups[0].store_stats().main.items, moved.len() as u64 - 1);
     assert_eq!(cluster.read(1, &moved[2]).await, None);
@@ -117,10 +118,10 @@ async fn joiner_serves_its_keys_before_their_values_have_arrived() {
 #[tokio::test(start_paused = true)]
 async fn fill_does_not_give_up_on_running_backups_whose_pages_time_out() {
     let cluster = start_before(JOIN).await;
-    let filters = [1, 2].map(|index| MessageFilter::install(&cluster, index, is_fetch));
+    let pages = [1, 2].map(|index| HeldPages::of(&cluster, index));
     cluster.set_states(JOIN[1]);
-    sleep(Duration::from_secs(25)).await;
-    filters.iter().for_each(|filter| filter.disable());
+    sleep(Duration::from_secs(65)).await;
+    join_all(pages.iter().map(|pages| pages.release())).await;
     cluster.wait_for_copies(0..3).await;
     cluster.assert_all(1, "old").await;
 }
@@ -172,7 +173,6 @@ async fn crash_at_the_moment_that_a_drained_node_leaves_loses_nothing() {
     cluster.assert_all(2, "old").await;
 }
 
-/// The holders of a node that has closed its ports can't fetch large values from it, and so confirm no page.
 #[tokio::test(start_paused = true)]
 async fn stopping_owner_does_not_give_up_a_complete_copy_for_one_that_it_cannot_fill() {
     let cluster = start(3).await;
@@ -209,5 +209,49 @@ async fn node_that_gives_slots_up_before_it_has_served_them_leaves_no_copies_of_
     cluster.wait_for_copies(0..3).await;
     for stats in (0..3).map(|index| cluster.copies(index)) {
         assert_eq!((stats.restored_slots, stats.lost_slots), (0, 0));
+    }
+}
+
+/// Each stream sends heartbeats, so their number shows how many streams there are.
+#[tokio::test(start_paused = true)]
+async fn copies_cost_no_more_after_many_moves_than_at_the_start() {
+    let cluster = start(4).await;
+    cluster.put_all(3, "v").await;
+    let filters = [0, 1, 2, 3].map(|index| MessageFilter::install(&cluster, index, |_| false));
+    filters.iter().for_each(|filter| filter.disable());
+    let idle_calls = async || {
+        sleep(Duration::from_secs(2)).await;
+        let count = || filters.iter().map(|filter| filter.call_count()).sum::<usize>();
+        let before = count();
+        sleep(Duration::from_secs(2)).await;
+        count() - before
+    };
+    let at_start = idle_calls().await;
+    for index in 0..3 {
+        for states in [&[(index, MemberState::Draining)][..], &[]] {
+            cluster.settle_with_states(states).await;
+            cluster.wait_for_copies(0..4).await;
+        }
+    }
+    let after_moves = idle_calls().await;
+    assert!(after_moves <= at_start + at_start / 5, "{after_moves} calls instead of {at_start}");
+    cluster.crash(0);
+    cluster.remove(0, &[1, 2, 3]);
+    cluster.assert_all(3, "v").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn values_move_between_nodes_with_and_without_copies() {
+    let open_unless_first = |node: &Node| {
+        if **node.name() == *"n0" { node.open_group("g", GroupConfig::default(), None) } else { open(node) }
+    };
+    let cluster = start_with(members(&names(3)), open_unless_first).await;
+    cluster.put_all(1, "v").await;
+    for index in 0..2 {
+        cluster.settle_with_states(&[(index, MemberState::Draining)]).await;
+        timeout(Duration::from_secs(2), cluster.nodes[index].handed_over()).await.unwrap();
+        cluster.settle_with_states(&[]).await;
+        cluster.assert_all(2, "v").await;
+        cluster.put_all(2, "v").await;
     }
 }

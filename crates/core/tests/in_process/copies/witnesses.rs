@@ -209,8 +209,7 @@ async fn no_node_is_a_witness_beside_a_member_of_the_previous_release() {
     let it = QuorumCluster::start_empty(&[""; 3], None).await;
     let is_witness = async || {
         let op = BackupOp::Find { term: Version::ZERO, slots: Slot::all().take(1).collect() };
-        let find =
-            ControlMessage { from: "n1".into(), incarnation: 2, call: ControlCall::Backup { group: "g".into(), op } };
+        let find = ControlMessage::new("n1".into(), 2, ControlCall::Backup { group: "g".into(), op });
         let reply = it.cluster.nodes[0].service(Protocol::Grpc).control(find).await.unwrap();
         matches!(reply, ControlReply::Backup(BackupReply::Found(found)) if found.witness_for.is_some())
     };

@@ -31,11 +31,7 @@ impl WriteBehindCluster {
         let op = RecordsOp::Forget { slots: std::iter::once(slot(key)).collect() };
         let call = ControlCall::Records(RecordsCall { group: "g".into(), op });
         let from = self.cluster.nodes[sender].name().clone();
-        self.cluster.nodes[index]
-            .service(Protocol::Grpc)
-            .control(ControlMessage { from, incarnation: 1, call })
-            .await
-            .unwrap();
+        self.cluster.nodes[index].service(Protocol::Grpc).control(ControlMessage::new(from, 1, call)).await.unwrap();
     }
 
     /// Asserts that a get fails with a retryable error, because the stand-in cannot tell whether its replicas are

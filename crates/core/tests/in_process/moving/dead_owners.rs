@@ -116,7 +116,7 @@ async fn dropping_the_hot_copies_covers_one_in_transit() {
         run_ready_tasks().await;
         if drops {
             let call = ControlCall::DropHotCopies { view: cluster.nodes[2].view().digest() };
-            let message = ControlMessage { from: "n2".into(), incarnation: 3, call };
+            let message = ControlMessage::new("n2".into(), 3, call);
             cluster.nodes[1].service(Protocol::Grpc).control(message).await.unwrap();
         }
         cluster.network.release_responses("n0");

@@ -147,7 +147,7 @@ async fn old_incarnation_is_not_mistaken_for_its_successor() {
     let is_claim_granted = async |incarnation: u32| {
         let (term, last_active_term) = (cluster.nodes[0].identity().next_version(), larder_core::Version::ZERO);
         let claim = SlotsClaim { term, last_active_term, redirected_by: None, is_polite: false, slots: slots.clone() };
-        let request = ControlMessage { from: "n0".into(), incarnation, call: ControlCall::Claim(claim) };
+        let request = ControlMessage::new("n0".into(), incarnation, ControlCall::Claim(claim));
         let Ok(ControlReply::Claimed(answers, _)) = other.control(request).await else { panic!("a claim is answered") };
         answers.into_iter().all(|(_, answer)| matches!(answer, ClaimResponse::Released { .. }))
     };
@@ -155,7 +155,7 @@ async fn old_incarnation_is_not_mistaken_for_its_successor() {
     assert!(is_claim_granted(SECOND_INCARNATION).await);
     let member_for = async |incarnation: u32| {
         let call = ControlCall::Reconcile { served_your_slots: false, is_starting: false };
-        match other.control(ControlMessage { from: "n0".into(), incarnation, call }).await {
+        match other.control(ControlMessage::new("n0".into(), incarnation, call)).await {
             Ok(ControlReply::Reconciled { member_for, .. }) => member_for,
             _ => panic!("expected a reconciliation reply"),
         }

@@ -5,15 +5,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures_util::future::BoxFuture;
 use larder_core::{
-    Found, LoadError, LoadRequest, Loaded,
-    claim::{ControlCall, PUSH_LEN},
-    store::Policy,
-    testing::origin::FakeOriginMode,
+    Found, LoadError, LoadRequest, Loaded, claim::PUSH_LEN, store::Policy, testing::origin::FakeOriginMode,
 };
 use tokio::time::{Instant, sleep, timeout};
 
 use super::handoff::{cluster_with_joiner, start_with_joiner};
-use crate::{message_filter::MessageFilter, *};
+use crate::{held_pages::HeldPages, *};
 
 const LATENCY: Duration = Duration::from_millis(5);
 const SECOND: Duration = Duration::from_secs(1);
@@ -53,17 +50,12 @@ async fn restart_in_turn(cluster: &Cluster) {
     }
 }
 
-/// Withholds all pushes from node 1.
-fn withhold_pushes(cluster: &Cluster) -> Arc<MessageFilter> {
-    MessageFilter::install(cluster, 1, |call| matches!(call, ControlCall::Push { .. }))
-}
-
 #[tokio::test(start_paused = true)]
 async fn key_without_an_origin_expires_no_earlier_and_at_most_a_transit_later() {
-    for (is_pushed, len) in [(true, 1), (true, 3 * PUSH_LEN), (false, 1)] {
+    for (is_paged, len) in [(true, 1), (true, 3 * PUSH_LEN), (false, 1)] {
         let network = FakeNetwork::with_claims().with_latency(LATENCY);
         let cluster = Cluster::on_network(&network, 2, &GroupConfig::default(), FakeOrigin::new(1), None);
-        let _filter = (!is_pushed).then(|| withhold_pushes(&cluster));
+        let _filter = (!is_paged).then(|| HeldPages::of(&cluster, 0));
         let cluster = start_with_joiner(cluster).await;
         let mut expiries = Vec::new();
         for (key, ttl) in keys("k", 20).into_iter().zip([SECOND, 3 * SECOND].into_iter().cycle()) {
@@ -75,7 +67,7 @@ async fn key_without_an_origin_expires_no_earlier_and_at_most_a_transit_later() 
         for (key, expiry) in expiries.into_iter().filter(|(key, _)| cluster.owner(key) == 1) {
             let left = cluster.get(1, &key).await.unwrap().ttl_left.expect("the key is there");
             let delay = (Instant::now() + left).checked_duration_since(expiry);
-            assert!(delay.is_some_and(|delay| delay <= LATENCY), "{key} {is_pushed} {len}: {delay:?}");
+            assert!(delay.is_some_and(|delay| delay <= LATENCY), "{key} {is_paged} {len}: {delay:?}");
         }
     }
 }
@@ -112,7 +104,7 @@ async fn stale_value_is_served_until_its_window_ends_wherever_it_moves() {
                 cluster.settle_with_states(&[]).await;
                 restart_in_turn(&cluster).await;
             } else {
-                // Without its task, the previous owner starts no handoff and only answers peeks.
+                // Without its task, the previous owner lists no entries and only answers reads.
                 cluster.claim_tasks[0].abort();
                 cluster.settle_with_states(&[]).await;
             }
@@ -248,28 +240,28 @@ async fn full_nodes_keep_new_puts_and_edits_also_after_a_handoff() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn handoff_goes_on_after_the_new_owner_has_stalled() {
+async fn handoff_goes_on_after_a_page_has_stalled() {
     let origin = FakeOrigin::new(1);
     let (network, loader) = (FakeNetwork::with_claims(), Arc::new(origin.clone()) as Arc<dyn Loader>);
     let cluster = Cluster::on_network(&network, 2, &GroupConfig::default(), origin, Some(&loader));
-    let joiner = withhold_pushes(&cluster);
+    let pages = HeldPages::of(&cluster, 0);
     let (cluster, keys) = (start_with_joiner(cluster).await, keys("k", 20));
     assert_eq!(count_missing(&cluster, &keys).await, 0);
     cluster.settle_with_states(&[]).await;
     sleep(3 * SECOND).await;
-    joiner.disable();
+    pages.release().await;
     sleep(60 * SECOND).await;
     assert_eq!((count_missing(&cluster, &keys).await, cluster.origin.requests()), (0, keys.len()));
 }
 
-/// A node joins and drains again while its entries are held up for longer than a slot waits for them.
+/// A node joins and drains again while its entries are held up.
 #[tokio::test(start_paused = true)]
 async fn slow_handoff_loses_nothing_if_the_new_owner_leaves() {
     // Without a third node the slots move back. With one, they also move on.
     for states in [&[(1, MemberState::Draining), (2, MemberState::Joining)][..], &[(1, MemberState::Draining)]] {
         let network = FakeNetwork::with_claims();
         let mut cluster = Cluster::on_network(&network, 3, &GroupConfig::default(), FakeOrigin::new(1), None);
-        let joiner = withhold_pushes(&cluster);
+        let pages = HeldPages::of(&cluster, 0);
         cluster.set_states(&[(1, MemberState::Joining), (2, MemberState::Joining)]);
         cluster.settle().await;
         let keys = keys("k", 100);
@@ -278,7 +270,7 @@ async fn slow_handoff_loses_nothing_if_the_new_owner_leaves() {
         cluster.set_states(states);
         let arrive = async {
             sleep(4 * SECOND).await;
-            joiner.disable();
+            pages.release().await;
         };
         let leave = async {
             timeout(2 * TIMEOUT, cluster.nodes[1].handed_over()).await.unwrap();
@@ -291,7 +283,7 @@ async fn slow_handoff_loses_nothing_if_the_new_owner_leaves() {
     }
 }
 
-/// Otherwise each miss would cost a round trip, and each write a tombstone, for another 30 seconds.
+/// Otherwise each miss would cost a round trip, and each write some memory, for another 30 seconds.
 #[tokio::test(start_paused = true)]
 async fn new_owner_stops_asking_once_it_has_all_entries() {
     let cluster = cluster_with_joiner(1, false, &GroupConfig::default()).await;
@@ -317,21 +309,33 @@ async fn slots_return_at_once_from_a_node_that_lacks_another_group() {
     assert_eq!(count_missing(&cluster, &keys).await, 0);
 }
 
-/// The pushes to node 2 take longer than those to node 1 are retried.
+/// The handoff takes longer than a silent node is waited for.
 #[tokio::test(start_paused = true)]
-async fn push_that_failed_is_retried_after_a_long_scan() {
-    let network = FakeNetwork::with_claims().with_latency(SECOND / 10);
-    let cluster = Cluster::on_network(&network, 3, &GroupConfig::default(), FakeOrigin::new(1), None);
-    let stalled = MessageFilter::install(&cluster, 1, |call| matches!(call, ControlCall::PushPiece { .. }));
-    let cluster = start_with_joiner(cluster).await;
-    cluster.settle_with_states(&[]).await;
-    let keys: Vec<_> = keys("k", 750).into_iter().filter(|key| cluster.owner(key) == 0).collect();
+async fn drain_waits_for_a_page_on_a_slow_link() {
+    let cluster = cluster_with_joiner(1, false, &GroupConfig::default()).await;
+    let (pages, keys) = (HeldPages::of(&cluster, 0), keys("k", 100));
     put_all(&cluster, &keys, 70_000).await;
     cluster.settle_with_states(&[(0, MemberState::Draining)]).await;
-    sleep(3 * SECOND).await;
-    stalled.disable();
+    assert!(timeout(15 * SECOND, cluster.nodes[0].handed_over()).await.is_err());
+    pages.release().await;
     cluster.nodes[0].handed_over().await;
-    assert_eq!(cluster.groups[0].store_stats().main.items, 0);
+    assert_eq!((cluster.groups[0].store_stats().main.items, count_missing(&cluster, &keys).await), (0, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn hottest_entries_move_first() {
+    let cluster = cluster_with_joiner(1, true, &GroupConfig::default()).await;
+    let keys = keys("k", 200);
+    count_missing(&cluster, &keys).await;
+    let hot = &keys[90..100];
+    for _ in 0..3 {
+        count_missing(&cluster, hot).await;
+    }
+    let entry_len = keys[0].len() + cluster.get(0, &hot[0]).await.unwrap().value.unwrap().len();
+    cluster.nodes[0].limit_handoffs(hot.len() * entry_len);
+    drain(&cluster, 0).await;
+    let moved: Vec<_> = keys.iter().filter(|key| cluster.groups[1].get_now(key.as_bytes()).is_some()).collect();
+    assert_eq!(moved, Vec::from_iter(hot));
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,11 +3,10 @@
 
 use std::time::Duration;
 
-use larder_core::{ErrorKind, MemberState, Moment, Value, claim::ControlCall, peer::Condition};
-use parking_lot::Mutex;
+use larder_core::{ErrorKind, MemberState, Value, peer::Condition};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::{message_filter::MessageFilter, *};
+use crate::{held_pages::HeldPages, message_filter::MessageFilter, *};
 
 const KEYS: usize = 300;
 
@@ -101,7 +100,7 @@ async fn joiner_takes_over_entries_without_origin_loads() {
 /// Previous owners drop the entries that they have pushed. They retain those beyond the limit for the 30 s in which the
 /// new owner may ask for them, and no longer.
 #[tokio::test(start_paused = true)]
-async fn entries_are_freed_once_they_are_pushed_or_the_handoff_window_ends() {
+async fn entries_are_freed_once_they_are_fetched_or_the_handoff_window_ends() {
     for has_origin in [true, false] {
         let cluster = cluster_with_joiner(3, has_origin, &GroupConfig::default()).await;
         let items_at = |index: usize| cluster.groups[index].store_stats().main.items as usize;
@@ -202,7 +201,7 @@ async fn values_without_an_origin_move_as_well() {
     assert_eq!(put.unwrap_err().kind(), ErrorKind::VersionMismatch);
 }
 
-/// A delete at the new owner leaves a tombstone, so the handoff cannot restore the old value (H2).
+/// The new owner remembers a delete, so the handoff cannot restore the old value (H2).
 #[tokio::test(start_paused = true)]
 async fn handoff_does_not_undo_a_delete_at_the_new_owner() {
     let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
@@ -372,18 +371,14 @@ async fn drain_hands_off_large_values_even_if_peers_lack_another_group() {
     }
 }
 
-/// Two nodes join in quick succession. The first must relay entries that arrive after their slots have moved on, so
+/// Two nodes join in quick succession. The first must pass on the entries that arrive after their slots have moved on, so
 /// that the second ends up with all of them.
 #[tokio::test(start_paused = true)]
 async fn entries_follow_a_slot_that_moves_again_during_handoff() {
-    // Values over 64 KiB are pushed in pieces.
     for (reads_immediately, value_len) in [(true, 20_000), (false, 20_000), (false, 70_000)] {
         let network = FakeNetwork::with_claims().with_latency(Duration::from_millis(5));
         let cluster = Cluster::on_network(&network, 3, &GroupConfig::default(), FakeOrigin::new(1), None);
-        // Delay the pushes for longer than a slot waits for its entries.
-        let relay = MessageFilter::install(&cluster, 1, |call| {
-            matches!(call, ControlCall::Push { .. } | ControlCall::PushPiece { .. })
-        });
+        let pages = HeldPages::of(&cluster, 0);
         let cluster = start_with_states(cluster, &[(1, MemberState::Joining), (2, MemberState::Joining)]).await;
         let value = |key: &str| Value::from(key.repeat(value_len / key.len()).into_bytes());
         for key in keys() {
@@ -393,8 +388,8 @@ async fn entries_follow_a_slot_that_moves_again_during_handoff() {
         cluster.settle_with_states(&[(2, MemberState::Joining)]).await;
         cluster.settle_with_states(&[]).await;
         assert_eq!(cluster.groups[1].store_stats().main.items, 0, "the slots moved before any entry arrived");
-        relay.disable();
         if !reads_immediately {
+            pages.release().await;
             // Wait until previous owners have dropped the entries they handed off.
             sleep(Duration::from_secs(60)).await;
         }
@@ -497,7 +492,7 @@ async fn drain_loses_nothing_if_the_next_owner_is_dead() {
     }
 }
 
-/// A node joins and immediately drains, while the entries pushed to it are delayed by a second.
+/// A node joins and immediately drains, while its entries are delayed by a second.
 #[tokio::test(start_paused = true)]
 async fn slots_returned_during_handoff_lose_no_entries_and_accept_writes() {
     let cluster = cluster_with_joiner(1, false, &GroupConfig::default()).await;
@@ -507,15 +502,13 @@ async fn slots_returned_during_handoff_lose_no_entries_and_accept_writes() {
     for key in keys() {
         put(&key).await.unwrap();
     }
-    let joiner = MessageFilter::install(&cluster, 1, |call| matches!(call, ControlCall::Push { .. }));
+    let pages = HeldPages::of(&cluster, 0);
     cluster.settle_with_states(&[]).await;
     let moved = keys().into_iter().find(|key| cluster.owner(key) == 1).unwrap();
     cluster.set_states(&[(1, MemberState::Draining)]);
     let arrive = async {
         sleep(Duration::from_secs(1)).await;
-        joiner.disable();
-        // Break the connection so that the push is retried.
-        cluster.network.break_connections("n1");
+        pages.release().await;
     };
     tokio::join!(put(&moved), arrive).0.unwrap();
     get_all(&cluster, &[0]).await;
@@ -610,52 +603,39 @@ async fn returning_node_does_not_cost_a_joiner_values_in_unrelated_slots() {
     }
 }
 
-/// A clock that can return one outdated reading, as if the thread had been suspended right after it.
-struct LaggingClock {
-    clock: TokioClock,
-    /// The number of readings before the outdated one, and its value.
-    lag: Mutex<Option<(usize, Moment)>>,
-}
-
-impl Clock for LaggingClock {
-    fn now(&self) -> Moment {
-        let mut lag = self.lag.lock();
-        match lag.take() {
-            Some((0, outdated)) => return outdated,
-            later => *lag = later.map(|(count, outdated)| (count - 1, outdated)),
-        }
-        self.clock.now()
-    }
-
-    fn wall_ms(&self) -> u64 {
-        self.clock.wall_ms()
-    }
-}
-
-/// A delete after the end of the window leaves no tombstone.
+/// After the end of the window, the new owner no longer remembers what it deletes.
 #[tokio::test(start_paused = true)]
-async fn push_that_spans_the_end_of_the_window_does_not_undo_a_delete() {
-    for readings_before in 0..4 {
-        let clock = Arc::new(LaggingClock { clock: TokioClock::new(), lag: Mutex::default() });
-        let (network, names) = (FakeNetwork::with_claims(), names(2));
-        let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);
-        let cluster =
-            Cluster::with_clocks(&network, &names, FakeOrigin::new(1), |_| members(&names), open, |_| clock.clone());
-        let key = keys().into_iter().find(|key| cluster.owner(key) == 1).unwrap();
-        let cluster = start_with_joiner(cluster).await;
+async fn late_page_does_not_undo_a_delete() {
+    for delay in [Duration::from_millis(100), PAST_HANDOFF_WINDOW] {
+        let cluster = cluster_with_joiner(1, false, &GroupConfig::default()).await;
+        let pages = HeldPages::of(&cluster, 0);
+        let key = keys().into_iter().find(|key| Cluster::without_origin(2).owner(key) == 1).unwrap();
         cluster.put(0, &key, "old").await.unwrap();
-        let pushes = MessageFilter::install(&cluster, 1, |call| matches!(call, ControlCall::Push { .. }));
-        cluster.change_all_views(&members(&names));
-        sleep(Duration::from_millis(100)).await;
-        let within_window = clock.now();
-        // These tasks would close the window.
-        cluster.claim_tasks.iter().for_each(AbortHandle::abort);
-        sleep(PAST_HANDOFF_WINDOW).await;
+        cluster.set_states(&[]);
+        sleep(delay).await;
         cluster.groups[1].delete(&key, Condition::Always, TIMEOUT).await.unwrap();
-        *clock.lag.lock() = Some((readings_before, within_window));
-        pushes.deliver().await;
-        *clock.lag.lock() = None;
-        assert_eq!(cluster.get(1, &key).await.unwrap().value, None, "{readings_before}");
+        pages.release().await;
+        assert_eq!(cluster.get(1, &key).await.unwrap().value, None, "{delay:?}");
+    }
+}
+
+/// The joiner is the owner only in its own view for a moment, and the previous owner asks for the slots back.
+#[tokio::test(start_paused = true)]
+async fn slots_are_not_given_back_before_their_values_have_arrived() {
+    let cluster = cluster_with_joiner(1, false, &GroupConfig::default()).await;
+    let pages = HeldPages::of(&cluster, 0);
+    for key in keys() {
+        cluster.put(0, &key, &key).await.unwrap();
+    }
+    let before = cluster.nodes[0].view().members().clone();
+    cluster.nodes[1].change_view(members(&names(2))).unwrap();
+    sleep(Duration::from_millis(100)).await;
+    cluster.nodes[1].change_view(before).unwrap();
+    sleep(Duration::from_secs(1)).await;
+    pages.release().await;
+    sleep(PAST_HANDOFF_WINDOW).await;
+    for key in keys() {
+        assert_eq!(text(&cluster.get(0, &key).await.unwrap()), key);
     }
 }
 

@@ -6,11 +6,11 @@ use std::{
     thread,
 };
 
-use larder_core::{MemberState, Moment, claim::ControlCall, peer::Condition};
+use larder_core::{MemberState, Moment, peer::Condition};
 use tokio::time::{advance, sleep, timeout};
 
 use crate::{
-    message_filter::MessageFilter,
+    held_pages::HeldPages,
     moving::handoff::{cluster_with_joiner, members_with_states, start_with_joiner, steal_key, wait_until_settled},
     *,
 };
@@ -287,7 +287,7 @@ impl Clock for SuspendingClock {
     }
 }
 
-/// The previous owner keeps its entries until they are pushed. A hit reads the clock between the entry and the slot's phase.
+/// The previous owner keeps its entries until they are fetched. A hit reads the clock between the entry and the slot's phase.
 #[tokio::test(start_paused = true)]
 async fn entry_read_before_its_slot_returned_is_not_served_afterwards() {
     let (resume, time) = mpsc::channel();
@@ -297,12 +297,12 @@ async fn entry_read_before_its_slot_returned_is_not_served_afterwards() {
     let (network, origin) = (FakeNetwork::with_claims(), FakeOrigin::new(1));
     let cluster = Cluster::with_clocks(&network, &names, origin, |_| members(&names), open, |_| clock.clone());
     let cluster = start_with_joiner(cluster).await;
-    let pushes = MessageFilter::install(&cluster, 2, |call| matches!(call, ControlCall::Push { .. }));
+    let pages = HeldPages::of(&cluster, 0);
     let key = steal_key(&cluster).await;
     let (group, asked) = (cluster.groups[0].clone(), key.clone());
     let get = thread::Builder::new().name("suspended".into()).spawn(move || group.get_now(asked.as_bytes())).unwrap();
     clock.has_suspended.wait();
-    pushes.disable();
+    pages.release().await;
     cluster.nodes[2].change_view(cluster.nodes[0].view().members().clone()).unwrap();
     sleep(TIMEOUT).await;
     assert_eq!(text(&cluster.get(0, &key).await.unwrap()), "new");

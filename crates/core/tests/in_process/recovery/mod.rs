@@ -282,7 +282,7 @@ async fn send_replica(fixture: &WriteBehindCluster, from: usize, to: usize, reco
 
 async fn send(fixture: &WriteBehindCluster, from: usize, to: usize, op: RecordsOp) -> ControlReply {
     let call = ControlCall::Records(RecordsCall { group: "g".into(), op });
-    let request = ControlMessage { from: fixture.cluster.nodes[from].name().clone(), incarnation: 1, call };
+    let request = ControlMessage::new(fixture.cluster.nodes[from].name().clone(), 1, call);
     fixture.cluster.nodes[to].service(Protocol::Grpc).control(request).await.unwrap()
 }
 

@@ -1,9 +1,7 @@
 //! A write is on two disks before it is acknowledged, and so is its flush mark (B1, B5).
 
-use larder_core::claim::ControlCall;
-
 use super::*;
-use crate::message_filter::MessageFilter;
+use crate::held_pages::HeldPages;
 
 /// Both the owner and the stand-in persist a record before the write is acknowledged (B1).
 #[tokio::test(start_paused = true)]
@@ -97,12 +95,12 @@ async fn entry_that_arrives_after_its_record_stays_cached() {
     let behind = three_nodes().await;
     let (owner, stand_in) = (behind.cluster.owner("k"), behind.cluster.stand_in("k"));
     behind.put(owner, "k", "v").await.unwrap();
-    let pushes = MessageFilter::install(&behind.cluster, stand_in, |call| matches!(call, ControlCall::Push { .. }));
+    let pages = HeldPages::of(&behind.cluster, owner);
     behind.cluster.settle_with_states(&[(owner, MemberState::Draining)]).await;
     sleep(Duration::from_secs(1)).await;
     behind.flush_all(&[stand_in]).await;
     assert_eq!(behind.table.row("k"), some("v"));
-    pushes.deliver().await;
+    pages.release().await;
     assert!(behind.cluster.groups[stand_in].get_now(b"k").is_some());
 }
 

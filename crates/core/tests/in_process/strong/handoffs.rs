@@ -1,6 +1,7 @@
 //! Values that move to a new owner in a strong group (H1, C6).
 
 use super::*;
+use crate::held_pages::HeldPages;
 
 /// Without an origin, a key must not be reported as missing while the previous owner may still hand it off. Once
 /// reported as missing, it must stay missing.
@@ -178,30 +179,29 @@ async fn joiner_that_was_refused_once_still_waits_for_a_cut_off_holder() {
     strong.put(2, &key, "new").await.unwrap();
 }
 
-/// Moves a key that has a value from node 0 to node 2. Also returns the key, and the filter that withholds its push.
-async fn move_key_without_its_push() -> (StrongCluster, String, Arc<MessageFilter>) {
+/// Moves a key that has a value from node 0 to node 2. Also returns the key, and the proxy that holds its page.
+async fn move_key_without_its_page() -> (StrongCluster, String, Arc<HeldPages>) {
     let (mut strong, key) = with_moving_value("v").await;
     strong.prove_on_refresh();
     strong.prove_for(Duration::ZERO, &[0, 1, 2]).await;
-    let pushes = MessageFilter::install(&strong.cluster, 2, |call| matches!(call, ControlCall::Push { .. }));
+    let pages = HeldPages::of(&strong.cluster, 0);
     strong.publish_members(members_with_states(&strong.cluster, &[]), &[0, 1, 2]).await;
-    (strong, key, pushes)
+    (strong, key, pages)
 }
 
-/// The key moves from node 0 to node 2 and on to node 1, while node 0 pauses before it has pushed the value.
+/// The key moves from node 0 to node 2 and on to node 1, while node 0 pauses while the value is in transit.
 #[tokio::test(start_paused = true)]
-async fn key_stays_missing_if_its_relayed_handoff_arrives_after_the_original_owner_departed() {
-    let (mut strong, key, pushes) = move_key_without_its_push().await;
+async fn key_stays_missing_if_its_page_arrives_after_the_original_owner_departed() {
+    let (mut strong, key, pages) = move_key_without_its_page().await;
     strong.cluster.kill(0);
     let draining = members_with_states(&strong.cluster, &[(0, MemberState::Draining), (2, MemberState::Draining)]);
     strong.publish_members(draining.clone(), &[1, 2]).await;
     strong.prove_for(Duration::from_secs(3), &[1, 2]).await;
     strong.publish_members(without(&draining, "n0"), &[1, 2]).await;
-    pushes.disable();
     strong.cluster.claim_tasks[0].abort();
     strong.cluster.network.hold("n0");
     assert_eq!(strong.cluster.get(1, &key).await.unwrap().value, None);
-    pushes.deliver().await;
+    pages.release().await;
     assert_eq!(strong.cluster.get(1, &key).await.unwrap().value, None);
 }
 
@@ -224,24 +224,24 @@ async fn previous_owners_entries_are_not_used_after_a_gap_in_proofs() {
 
 /// The previous owner loses the entry after it has sent it, here to an invalidation that reaches it first.
 #[tokio::test(start_paused = true)]
-async fn key_stays_missing_if_a_peek_overtakes_its_push() {
-    let (strong, key, pushes) = move_key_without_its_push().await;
+async fn key_stays_missing_if_a_read_overtakes_its_page() {
+    let (strong, key, pages) = move_key_without_its_page().await;
     let nodes = &strong.cluster.nodes;
     let to = nodes[0].identity().next_version().reading();
     let call = ControlCall::Raise { group: "g".into(), marks: vec![Mark::All], to };
-    let raise = ControlMessage { from: nodes[1].name().clone(), incarnation: 2, call };
+    let raise = ControlMessage::new(nodes[1].name().clone(), 2, call);
     nodes[0].service(Protocol::Grpc).control(raise).await.unwrap();
     assert_eq!(strong.cluster.get(2, &key).await.unwrap().value, None);
-    pushes.deliver().await;
+    pages.release().await;
     assert_eq!(strong.cluster.get(2, &key).await.unwrap().value, None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn key_stays_missing_at_a_new_owner_whose_own_handoffs_are_disabled() {
-    let (strong, key, pushes) = move_key_without_its_push().await;
+    let (strong, key, pages) = move_key_without_its_page().await;
     strong.cluster.nodes[2].limit_handoffs(0);
     assert_eq!(strong.cluster.get(2, &key).await.unwrap().value, None);
-    pushes.deliver().await;
+    pages.release().await;
     assert_eq!(strong.cluster.get(2, &key).await.unwrap().value, None);
 }
 

@@ -14,7 +14,10 @@ use larder_core::{
 use tokio::time::{Instant, sleep};
 
 use super::batches::{Replace, edit_at_owner, replace_here};
-use crate::{getting::leases::make_hot, message_filter::MessageFilter, moving::handoff::start_with_joiner, *};
+use crate::{
+    getting::leases::make_hot, held_pages::HeldPages, message_filter::MessageFilter,
+    moving::handoff::start_with_joiner, *,
+};
 
 const LATENCY: Duration = Duration::from_millis(1);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -110,7 +113,7 @@ async fn increments_count_exactly_across_a_join_and_a_drain() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn new_owner_edits_a_value_that_was_not_pushed_yet() {
+async fn new_owner_edits_a_value_that_has_not_arrived_yet() {
     let (cluster, _) = start(&GroupConfig::default()).await;
     let keys = names(20);
     for key in &keys {
@@ -119,7 +122,7 @@ async fn new_owner_edits_a_value_that_was_not_pushed_yet() {
     for key in &keys[10..] {
         make_hot(&cluster, key, &[3]).await;
     }
-    MessageFilter::install(&cluster, 3, |call| matches!(call, ControlCall::Push { .. }));
+    let _pages = [0, 1, 2].map(|index| HeldPages::of(&cluster, index));
     cluster.set_states(&[]);
     let moved: Vec<_> = keys.iter().filter(|key| cluster.owner(key) == 3).collect();
     assert!(keys[10..].contains(moved.last().unwrap()), "the new owner had a hot copy of a key");

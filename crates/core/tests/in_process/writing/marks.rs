@@ -18,6 +18,7 @@ use tokio::{
 use crate::*;
 use crate::{
     getting::leases::make_hot,
+    held_pages::HeldPages,
     message_filter::MessageFilter,
     moving::handoff::{cluster_with_joiner, members_with_states, start_with_joiner},
 };
@@ -478,7 +479,7 @@ async fn invalidation_waits_for_a_joining_node() {
     cluster.nodes[0].change_view(members(&rest)).unwrap();
     let service = cluster.nodes[0].service(Protocol::Grpc);
     let call = ControlCall::Marks { group: "g".into(), marks: Vec::new(), page: 0 };
-    service.control(ControlMessage { from: "n2".into(), incarnation: 3, call }).await.unwrap();
+    service.control(ControlMessage::new("n2".into(), 3, call)).await.unwrap();
     let group = cluster.groups[0].clone();
     let invalidation = tokio::spawn(async move { group.invalidate_all(TIMEOUT).await });
     sleep(Duration::from_secs(1)).await;
@@ -501,7 +502,7 @@ async fn invalidation_does_not_wait_for_a_node_that_has_joined_and_left() {
     let cluster = cluster_with_joiner(2, true, &GroupConfig::default()).await;
     cluster.set_views(&[0], &[0, 1]);
     let call = ControlCall::Marks { group: "g".into(), marks: Vec::new(), page: 0 };
-    let request = ControlMessage { from: "n2".into(), incarnation: 3, call };
+    let request = ControlMessage::new("n2".into(), 3, call);
     cluster.nodes[0].service(Protocol::Grpc).control(request).await.unwrap();
     cluster.nodes[0].change_view(members_with_states(&cluster, &[(2, MemberState::Joining)])).unwrap();
     cluster.set_views(&[0], &[0, 1]);
@@ -516,13 +517,13 @@ async fn entry_in_transit_from_the_previous_owner_is_not_served_after_its_invali
     let moves = |key: &String| cluster.owner(key) == 0 && joined.owner(key) == 2;
     let key = (0..).map(|number| format!("k{number}")).find(moves).unwrap();
     put(&cluster, &key, &["t"]).await;
-    let _pushes = MessageFilter::install(&cluster, 2, |call| matches!(call, ControlCall::Push { .. }));
+    let _pages = HeldPages::of(&cluster, 0);
     cluster.set_states(&[]);
     sleep(Duration::from_millis(100)).await;
     let to = cluster.nodes[2].identity().next_version().reading();
     let raise = async |index: usize| {
         let call = ControlCall::Raise { group: "g".into(), marks: vec![Mark::Tag(Tag::of(b"t"))], to };
-        let request = ControlMessage { from: cluster.nodes[1].name().clone(), incarnation: 2, call };
+        let request = ControlMessage::new(cluster.nodes[1].name().clone(), 2, call);
         cluster.nodes[index].service(Protocol::Grpc).control(request).await.unwrap();
     };
     raise(2).await;
@@ -556,7 +557,7 @@ async fn invalidations_of_other_tags_remove_nothing_even_after_an_exchange_of_ma
 
     let marks_from = async |page| {
         let call = ControlCall::Marks { group: "g".into(), marks: Vec::new(), page };
-        let request = ControlMessage { from: cluster.nodes[0].name().clone(), incarnation: 1, call };
+        let request = ControlMessage::new(cluster.nodes[0].name().clone(), 1, call);
         match restarted.service(larder_core::stats::Protocol::Grpc).control(request).await.unwrap() {
             ControlReply::Marks { marks, next_page } => (marks.len(), next_page),
             other => panic!("{other:?}"),

@@ -23,10 +23,10 @@ pub struct Frame {
     /// Responses to earlier requests. Sent only by the responder.
     #[prost(message, repeated, tag = "6")]
     pub answers: ::prost::alloc::vec::Vec<Answer>,
-    /// Chunks of values that are too large to send inline.
+    /// Chunks of values and messages that are too large to send inline.
     #[prost(message, repeated, tag = "7")]
     pub chunks: ::prost::alloc::vec::Vec<Chunk>,
-    /// The IDs of cancelled chunked puts, announced in this frame or an earlier one. No more chunks follow for them, and
+    /// The IDs of cancelled chunked requests, announced in this frame or an earlier one. No more chunks follow for them, and
     /// their buffer space is available from the next frame on.
     #[prost(fixed64, repeated, tag = "8")]
     pub cancelled: ::prost::alloc::vec::Vec<u64>,
@@ -94,7 +94,7 @@ pub struct Request {
     /// The operation. A missing or unknown operation is rejected as `bad-request`.
     #[prost(
         oneof = "request::Op",
-        tags = "5, 6, 57, 7, 8, 11, 12, 52, 13, 14, 29, 30, 35, 80, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 85, 56, 45, 46, 47, 48, 49, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 95"
+        tags = "5, 6, 57, 7, 8, 11, 12, 52, 13, 14, 29, 30, 35, 80, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 85, 56, 45, 46, 47, 48, 49, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 95, 96, 97"
     )]
     pub op: ::core::option::Option<request::Op>,
 }
@@ -233,6 +233,12 @@ pub mod request {
         /// Since protocol version 1.
         #[prost(message, tag = "95")]
         AnnounceLabels(super::AnnounceLabels),
+        /// Since protocol version 2.
+        #[prost(message, tag = "96")]
+        FetchKeys(super::FetchKeys),
+        /// Stands for any other operation except a get or a write. Since protocol version 2.
+        #[prost(message, tag = "97")]
+        Chunked(super::Chunked),
     }
 }
 /// Requests the value of a key.
@@ -289,6 +295,15 @@ pub struct Invalidate {
     /// while (P3).
     #[prost(bool, tag = "1")]
     pub ends_guard: bool,
+}
+/// Announces an operation or a response of more than 512 KiB. An encoded `Request` or `Answer` that has only this
+/// operation or response follows in chunks, starting in this frame or a later one. It counts towards the same limits as
+/// a chunked value, but may exceed them if it is the only incomplete message.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Chunked {
+    /// The number of bytes that follow, at most 1 GiB and 1 MiB.
+    #[prost(uint64, tag = "1")]
+    pub len: u64,
 }
 /// A liveness check.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -547,7 +562,7 @@ pub struct Entry {
     /// 1 to 1024 bytes.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    /// The value, at most 64 KiB in a `Push`. Absent if the key does not exist at the origin.
+    /// The value. Absent if the key does not exist at the origin.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub value: ::core::option::Option<::prost::bytes::Bytes>,
     /// The media type, or empty if unknown.
@@ -811,7 +826,7 @@ pub struct Answer {
     pub id: u64,
     #[prost(
         oneof = "answer::Outcome",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 85, 40, 31, 32, 33, 34, 70, 71, 72, 73, 74, 75"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 85, 40, 31, 32, 33, 34, 70, 71, 72, 73, 74, 75, 97"
     )]
     pub outcome: ::core::option::Option<answer::Outcome>,
 }
@@ -939,6 +954,9 @@ pub mod answer {
         /// Response to `AskChanges`.
         #[prost(message, tag = "75")]
         Changes(super::Changes),
+        /// Stands for any other response except `Found`. Since protocol version 2.
+        #[prost(message, tag = "97")]
+        Chunked(super::Chunked),
     }
 }
 /// The result of a successful get: a value, or "not found".
@@ -1727,6 +1745,9 @@ pub struct BeginCopy {
     /// The `id` of a copy on the receiver whose values become those of the new one (K5, K6).
     #[prost(message, optional, tag = "5")]
     pub continues: ::core::option::Option<Version>,
+    /// Whether the new copy gets the values of the requester's live copies of these slots (K5). Since protocol version 2.
+    #[prost(bool, tag = "6")]
+    pub is_merged: bool,
 }
 /// Brings a copy that the receiver holds up to date (K1).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1772,15 +1793,18 @@ pub struct CopyPage {
     /// An encoded `Keys` message with the keys that have no value.
     #[prost(bytes = "bytes", tag = "2")]
     pub removed: ::prost::bytes::Bytes,
-    /// The same for the keys whose values don't fit. The receiver peeks at each, with the label's `id` for a term.
+    /// The same for the keys whose values don't fit into the page. The receiver asks for them with `FetchKeys`.
     #[prost(bytes = "bytes", tag = "3")]
-    pub large: ::prost::bytes::Bytes,
+    pub omitted: ::prost::bytes::Bytes,
     /// In the response to a fetch, where the next page starts. Absent after the last.
     #[prost(uint32, optional, tag = "4")]
     pub next: ::core::option::Option<u32>,
     /// An encoded `Entries` message whose values are changes to collections that the receiver has (K9).
     #[prost(bytes = "bytes", tag = "5")]
     pub patches: ::prost::bytes::Bytes,
+    /// In the last page of a release, whether the responder has left out entries that `ReadCopy` can still get (H1).
+    #[prost(bool, tag = "6")]
+    pub is_partial: bool,
 }
 /// A member has recorded a label or applied an update.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1809,6 +1833,10 @@ pub struct CopyReceipt {
     /// In the response to `AnnounceLabels`, how many nodes record the responder's own labels before it relies on them.
     #[prost(uint32, tag = "8")]
     pub min_members: u32,
+    /// An encoded `Keys` message with the keys whose patches don't apply to the responder's values. The responder has then
+    /// stored nothing of the update or its round (K9).
+    #[prost(bytes = "bytes", tag = "9")]
+    pub unpatched: ::prost::bytes::Bytes,
 }
 /// Asks for the latest copies of slots that the sender has taken over, and ends their updates by earlier owners (K4).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1926,6 +1954,16 @@ pub struct FetchCopy {
     /// 0, or the `next` of the last page.
     #[prost(uint32, tag = "3")]
     pub position: u32,
+}
+/// Asks for a page with the first of some keys, like `FetchCopy`. The page lists the others as omitted.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FetchKeys {
+    /// The copy or the release.
+    #[prost(message, optional, tag = "1")]
+    pub label: ::core::option::Option<CopyLabel>,
+    /// An encoded `Keys` message.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub keys: ::prost::bytes::Bytes,
 }
 /// Asks a backup for one key of its copy. The response is a `CopyPage`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2232,7 +2270,7 @@ pub mod peer_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// The requester sends requests and the responder sends responses. Both send large values in chunks. The first frame
+        /// The requester sends requests and the responder sends responses. Both send large messages in chunks. The first frame
         /// in each direction carries only a `Hello`, and the requester must receive the responder's `Hello` before it sends a
         /// request.
         ///

@@ -16,7 +16,7 @@ use http::{
 };
 use larder_core::{
     Error, ErrorKind, Member, NodeIdentity, PeerClient, Transport, Version,
-    claim::{ControlMessage, ControlReply},
+    claim::{ControlCall, ControlMessage, ControlReply},
     internal::{LinkStatus, ProtocolVersion},
     peer::{PeerError, PeerWrite, Requester},
     stats::Sizes,
@@ -34,8 +34,8 @@ use crate::{
     grpc::{
         limits::{BULK_CONNECT_WAIT, BULK_UPDATE_LEN_MIN, CONNECT_TIMEOUT, LANE_LOAD, LANES_MAX, REQUEST_LEN_MAX},
         link::traced_write::TracedWrite,
-        proto::request::Op,
-        wire::control::{self, ControlRequest},
+        proto::{answer::Outcome, request::Op},
+        wire::control::{self, ControlRequest, OutgoingControl},
     },
     security::Security,
 };
@@ -178,7 +178,7 @@ struct GrpcLink {
     lanes: [Arc<Lane>; LANES_MAX],
     /// The number of lanes in use, counted from the start of `lanes`.
     active_lanes: AtomicUsize,
-    /// Carries the values of copies. Nothing overtakes the bytes that a connection has buffered, but TCP shares the
+    /// Carries large control messages, and the values of slots that move. Nothing overtakes the bytes that a connection has buffered, but TCP shares the
     /// network among connections.
     bulk_lane: Arc<Lane>,
     reports: Arc<LinkReports>,
@@ -211,12 +211,37 @@ impl GrpcLink {
         let is_up = lane.is_up() || ping(lane, Instant::now() + BULK_CONNECT_WAIT).await.is_ok();
         if is_up { lane } else { self.pick_lane() }
     }
+
+    async fn send_control(&self, control: OutgoingControl, deadline: Instant) -> Result<Box<Outcome>, PeerError> {
+        let control = Box::new(control);
+        let lane = if is_bulk(&control.request.op) { Box::pin(self.pick_bulk_lane()).await } else { self.pick_lane() };
+        send_request(lane, deadline, |sender| RequestKind::Control(Some(control), sender)).await
+    }
+
+    /// Sends a control message that does not fit into a frame.
+    async fn call_in_chunks(
+        &self,
+        call: ControlCall,
+        request: ControlRequest,
+        deadline: Instant,
+    ) -> Result<ControlReply, PeerError> {
+        if self.protocol_version().is_none() {
+            ping(self.pick_lane(), deadline).await.map_err(|error| PeerError::not_sent(error.to_string()))?;
+        }
+        if self.protocol_version().is_some_and(ProtocolVersion::is_older) {
+            return control::previous_release::call_in_parts(call, &|part| self.send_control(part, deadline)).await;
+        }
+        control::parse_reply(&call, *self.send_control(request.into_chunked()?, deadline).await?)
+    }
 }
 
+/// Returns whether a request or its reply moves so many bytes that it would delay the requests behind it.
 fn is_bulk(op: &Op) -> bool {
     match op {
-        Op::FetchCopy(_) => true,
-        Op::UpdateCopy(update) => update.page.as_ref().is_some_and(|page| page.entries.len() >= BULK_UPDATE_LEN_MIN),
+        Op::Chunked(_) | Op::FetchCopy(_) | Op::FetchKeys(_) => true,
+        Op::UpdateCopy(update) => {
+            update.page.as_ref().is_some_and(|page| page.entries.len() + page.patches.len() >= BULK_UPDATE_LEN_MIN)
+        }
         _ => false,
     }
 }
@@ -283,14 +308,13 @@ impl PeerClient for GrpcLink {
 
     /// The sender's name and incarnation are not transmitted, because the peer knows them from the handshake.
     fn control(&self, request: ControlMessage, deadline: Instant) -> BoxFuture<'_, Result<ControlReply, PeerError>> {
-        let send = move |encoded: ControlRequest| {
-            let encoded = Box::new(encoded);
-            async move {
-                let lane = if is_bulk(&encoded.op) { Box::pin(self.pick_bulk_lane()).await } else { self.pick_lane() };
-                send_request(lane, deadline, |sender| RequestKind::Control(Some(encoded), sender)).await
+        Box::pin(async move {
+            let encoded = ControlRequest::of(&request.call);
+            if !encoded.fits_into_frame() {
+                return Box::pin(self.call_in_chunks(request.call, encoded, deadline)).await;
             }
-        };
-        Box::pin(async move { control::call(request.call, &send).await })
+            control::parse_reply(&request.call, *self.send_control(encoded.into_inline(), deadline).await?)
+        })
     }
 
     /// The answer may wait behind large values, so bytes that arrive in the second half of the wait count too. Earlier

@@ -1,4 +1,7 @@
-//! Splits large values into chunks and reassembles them.
+//! Splits large values and control messages into chunks, and reassembles them.
+//!
+//! A request or a response announces the length, and its chunks follow one in each frame. Other requests and responses
+//! therefore wait for at most one chunk.
 
 use std::collections::VecDeque;
 
@@ -35,8 +38,8 @@ impl ChunkSender {
         self.values.push_back(OutgoingValue { id, len: value.len(), rest: value });
     }
 
-    /// Returns whether the peer has space for another chunked write of `len` bytes. A single oversized value is
-    /// allowed, so that the peer can reject it.
+    /// Returns whether the peer has space for another chunked request of `len` bytes. One that exceeds the space is sent
+    /// alone.
     pub(crate) fn can_announce(&self, len: usize) -> bool {
         let has_space = self.values.len() < PARTIAL_COUNT_MAX && self.len + len <= PARTIAL_LEN_MAX;
         has_space || self.values.is_empty()

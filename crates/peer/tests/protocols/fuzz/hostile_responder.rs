@@ -109,7 +109,7 @@ async fn check_request(link: &Arc<dyn PeerClient>, name: &'static str, is_readab
             } else {
                 ControlCall::Reconcile { served_your_slots: false, is_starting: false }
             };
-            let reply = link.control(ControlMessage { from: "a".into(), incarnation: 1, call }, deadline);
+            let reply = link.control(ControlMessage::new("a".into(), 1, call), deadline);
             drop(timeout(TIMEOUT + LATE_MAX, reply).await.map_err(|_| format!("{name} does not end"))?);
         }
         key => {

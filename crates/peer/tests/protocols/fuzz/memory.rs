@@ -267,11 +267,8 @@ async fn nested_list_of_empty_elements_does_not_amplify_memory() {
         raw.respond([Answer { id, outcome: Some(Outcome::Claimed(claimed)) }]);
         raw
     };
-    let reconcile = ControlMessage {
-        from: "a".into(),
-        incarnation: 1,
-        call: ControlCall::Reconcile { served_your_slots: true, is_starting: true },
-    };
+    let reconcile =
+        ControlMessage::new("a".into(), 1, ControlCall::Reconcile { served_your_slots: true, is_starting: true });
     let (reply, _raw) = tokio::join!(link.control(reconcile, deadline()), bomb);
     assert!(matches!(reply, Err(PeerError::Unreachable { sent: true, .. })), "{reply:?}");
     gauge.assert_below(32 * MIB);

@@ -22,7 +22,7 @@ fn edit(steps: Bytes, deadline: Instant) -> EditCall {
 }
 
 async fn send(link: &dyn PeerClient, call: ControlCall, deadline: Instant) -> Result<ControlReply, PeerError> {
-    link.control(ControlMessage { from: "a".into(), incarnation: 1, call }, deadline).await
+    link.control(ControlMessage::new("a".into(), 1, call), deadline).await
 }
 
 #[tokio::test]

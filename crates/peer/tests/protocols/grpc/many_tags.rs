@@ -54,7 +54,7 @@ fn control_calls(count: usize) -> [ControlCall; 3] {
 }
 
 async fn send(link: &Arc<dyn PeerClient>, call: ControlCall) -> Result<ControlReply, PeerError> {
-    link.control(ControlMessage { from: "a".into(), incarnation: 1, call }, deadline()).await
+    link.control(ControlMessage::new("a".into(), 1, call), deadline()).await
 }
 
 /// Has `peer` answer its next request with `outcome`, and returns the request's operation.

@@ -5,14 +5,15 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::{BoxFuture, join_all, ready};
 use larder_core::{
-    Change, Error, ErrorKind, KEY_LEN_MAX, Key, PeerClient, PeerService, Value, Version,
-    behind::{FetchCursor, Mark, RECORDS_MAX, Record, RecordKey, RecordsCall, RecordsOp, RecordsReply, SentRecord},
-    claim::{ControlCall, ControlMessage, ControlReply, PushedEntry},
-    peer::{PeerError, PeerGet, PeerMeta, PeerResponse, PeerWrite, ReceivedGet, ServeResult, WriteOp},
+    Change, Error, ErrorKind, Key, PeerService, Value, Version,
+    behind::{FetchCursor, Record, RecordKey, RecordsCall, RecordsOp, RecordsReply, SentRecord},
+    claim::{ControlCall, ControlMessage, ControlReply},
+    peer::{PeerError, PeerGet, PeerResponse, PeerWrite, ReceivedGet, ServeResult, WriteOp},
     placement::SlotSet,
-    testing::peer::{EchoNode, deadline, found, get_request, write},
+    testing::peer::{EchoNode, found, get_request, write},
 };
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::node::{link, node};
 
@@ -120,12 +121,10 @@ async fn concurrently_requested_large_values_all_arrive() {
     }
 }
 
-/// A service that stores pushed entries and records, and returns its records on request.
+/// A service that stores records, and returns them on request.
 #[derive(Default)]
 struct StoringService {
-    entries: Mutex<Vec<Key>>,
     records: Mutex<Vec<SentRecord>>,
-    marks: Mutex<Vec<Mark>>,
 }
 
 impl PeerService for StoringService {
@@ -139,22 +138,12 @@ impl PeerService for StoringService {
 
     fn control(&self, request: ControlMessage) -> BoxFuture<'_, Result<ControlReply, Error>> {
         let reply = match request.call {
-            ControlCall::Push { entries, .. } => {
-                self.entries.lock().extend(entries.into_iter().map(|entry| entry.key));
-                ControlReply::Pushed { wants_more: true }
-            }
-            ControlCall::Records(RecordsCall { op: RecordsOp::Replicate { records, marks, .. }, .. }) => {
+            ControlCall::Records(RecordsCall { op: RecordsOp::Replicate { records, .. }, .. }) => {
                 self.records.lock().extend(records);
-                self.marks.lock().extend(marks);
                 ControlReply::Records(RecordsReply::Done)
             }
-            ControlCall::Records(RecordsCall { op: RecordsOp::Fetch { after, .. }, .. }) => {
-                let records = self.records.lock().clone();
-                let is_after = |sent: &SentRecord| match &after {
-                    FetchCursor::Record(id) => sent.record.id.place.key > id.place.key,
-                    _ => true,
-                };
-                let (records, marks, missing) = (records.into_iter().filter(is_after).collect(), vec![], vec![]);
+            ControlCall::Records(RecordsCall { op: RecordsOp::Fetch { .. }, .. }) => {
+                let (records, marks, missing) = (self.records.lock().clone(), vec![], vec![]);
                 ControlReply::Records(RecordsReply::Page { records, marks, missing, horizon: Version::ZERO })
             }
             other => panic!("{other:?}"),
@@ -163,71 +152,26 @@ impl PeerService for StoringService {
     }
 }
 
-/// Returns enough keys to fill one message. With 30 kB content types, their entries total 15 MB.
-fn keys() -> Vec<Key> {
-    (100..600).map(|number| Key::new(format!("key {number}")).unwrap()).collect()
-}
-
-fn value_with_type_len(len: usize) -> Value {
-    Value::from("v").with_content_type("t".repeat(len))
-}
-
-async fn send_control_call(link: &Arc<dyn PeerClient>, call: ControlCall) -> Result<ControlReply, PeerError> {
-    link.control(ControlMessage { from: "a".into(), incarnation: 1, call }, deadline()).await
-}
-
+/// The largest message exceeds all buffers of a connection.
 #[tokio::test]
-async fn push_is_split_into_parts_and_skips_an_oversized_entry() {
-    let service = Arc::new(StoringService::default());
-    let (address, _node) = node(service.clone()).await;
-    let meta = PeerMeta { version: Version::ZERO, age: Duration::ZERO, ttl_left: None, load_start: Default::default() };
-    let entry = |key: Key| {
-        let len = if key.as_bytes() == b"key 300" { 600_000 } else { 30_000 };
-        PushedEntry { key, value: Some(value_with_type_len(len)), meta, stale_for: Duration::ZERO, rank: None }
-    };
-    let entries = keys().into_iter().map(entry).collect();
-    let push = ControlCall::Push { term: Version::ZERO, group: "g".into(), entries };
-    assert_eq!(send_control_call(&link(address), push).await.unwrap(), ControlReply::Pushed { wants_more: true });
-    let mut expected = keys();
-    expected.retain(|key| key.as_bytes() != b"key 300");
-    assert_eq!(*service.entries.lock(), expected);
-}
-
-#[tokio::test]
-async fn records_with_long_content_types_are_stored_and_fetched_in_parts() {
-    let service = Arc::new(StoringService::default());
-    let (address, _node) = node(service.clone()).await;
-    let link = link(address);
-    let about = |about| ControlCall::Records(RecordsCall { group: "g".into(), op: about });
-    let record = |key: Key| {
-        let record = Record::new(RecordKey::new("g", key).at(Version::ZERO), Change::Put(value_with_type_len(30_000)));
-        SentRecord { record, large_value_len: 0 }
-    };
-    let records: Vec<SentRecord> = keys().into_iter().map(record).collect();
-    let keep = RecordsOp::Replicate { records: records.clone(), marks: Vec::new(), horizon: Version::ZERO };
-    assert_eq!(send_control_call(&link, about(keep)).await.unwrap(), ControlReply::Records(RecordsReply::Done));
-    assert!(*service.records.lock() == records);
-    let (mut received, mut after) = (Vec::new(), FetchCursor::Start);
-    loop {
-        let fetch = RecordsOp::Fetch { slots: SlotSet::default(), after };
-        let reply = send_control_call(&link, about(fetch)).await.unwrap();
-        let ControlReply::Records(RecordsReply::Page { records, .. }) = reply else { panic!("{reply:?}") };
-        let Some(last) = records.last() else { break };
-        after = FetchCursor::Record(last.record.id.clone());
-        received.extend(records);
+async fn control_message_of_any_size_travels_whole_in_both_directions() {
+    let long_type = Value::from("v").with_content_type("t".repeat(30_000));
+    for values in [vec![long_type; 500], vec![Value::from(vec![7; 600_000])], vec![Value::from(vec![7; 70 << 20])]] {
+        let (address, _node) = node(Arc::new(StoringService::default())).await;
+        let link = link(address);
+        let send = async |op| {
+            let call = ControlCall::Records(RecordsCall { group: "g".into(), op });
+            let deadline = Instant::now() + Duration::from_secs(60);
+            link.control(ControlMessage::new("a".into(), 1, call), deadline).await.unwrap()
+        };
+        let record = |(number, value): (usize, Value)| {
+            let id = RecordKey::new("g", Key::new(number.to_string()).unwrap()).at(Version::ZERO);
+            SentRecord { record: Record::new(id, Change::Put(value)), large_value_len: 0 }
+        };
+        let records: Vec<_> = values.into_iter().enumerate().map(record).collect();
+        let replicate = RecordsOp::Replicate { records: records.clone(), marks: Vec::new(), horizon: Version::ZERO };
+        assert_eq!(send(replicate).await, ControlReply::Records(RecordsReply::Done));
+        let reply = send(RecordsOp::Fetch { slots: SlotSet::default(), after: FetchCursor::Start }).await;
+        assert!(matches!(reply, ControlReply::Records(RecordsReply::Page { records: page, .. }) if page == records));
     }
-    assert!(received == records);
-}
-
-#[tokio::test]
-async fn flush_marks_with_long_keys_are_stored_in_parts() {
-    let service = Arc::new(StoringService::default());
-    let (address, _node) = node(service.clone()).await;
-    let key = |number| Key::new(format!("{number:0KEY_LEN_MAX$}")).unwrap();
-    let marks: Vec<Mark> =
-        (0..RECORDS_MAX).map(|number| Mark::new(RecordKey::new("g", key(number)), Version::ZERO)).collect();
-    let op = RecordsOp::Replicate { records: Vec::new(), marks: marks.clone(), horizon: Version::ZERO };
-    let reply = send_control_call(&link(address), ControlCall::Records(RecordsCall { group: "g".into(), op })).await;
-    assert_eq!(reply.unwrap(), ControlReply::Records(RecordsReply::Done));
-    assert!(*service.marks.lock() == marks);
 }

@@ -205,7 +205,7 @@ async fn claim_with_outcome(outcome: Outcome) -> Result<ControlReply, PeerError>
         is_polite: false,
         slots: SlotSet::default(),
     };
-    let request = ControlMessage { from: "a".into(), incarnation: 1, call: ControlCall::Claim(claim) };
+    let request = ControlMessage::new("a".into(), 1, ControlCall::Claim(claim));
     let ask = async { tokio::join!(link.control(request, deadline()), link.get(get_request("k"))) };
     let (_raw, (reply, value)) = tokio::join!(node, ask);
     assert_eq!(value.unwrap(), found("v"));
@@ -365,9 +365,7 @@ async fn more_lock_waiters_than_streams_do_not_block_the_release() {
     let (counter, mut waiters) = watch::channel(0);
     let link = link(node(contended_lock(counter)).await.0);
     let (name, token) = (LockName::new("l").unwrap(), LockToken::new("t").unwrap());
-    let send = |call| {
-        link.control(ControlMessage { from: "a".into(), incarnation: 1, call: ControlCall::Lock(call) }, deadline())
-    };
+    let send = |call| link.control(ControlMessage::new("a".into(), 1, ControlCall::Lock(call)), deadline());
     let acquire = LockCall::Acquire { name: name.clone(), token: token.clone(), ttl: TEST_TIMEOUT, wait: TEST_TIMEOUT };
     let count = 2 * limits::STREAMS_MAX;
     let release = async {

@@ -15,7 +15,8 @@ use futures_util::{
     stream,
 };
 use larder_core::{
-    Error, Member, PeerClient, PeerService, Transport, Value, Version,
+    Change, Error, Member, PeerClient, PeerService, Transport, Value, Version,
+    behind::{Record, RecordKey, RecordsCall, RecordsOp, RecordsReply, SentRecord},
     claim::{ControlCall, ControlMessage, ControlReply},
     internal::{BackupOp, BackupReply, CopyLabel, CopyPage, LinkStatus},
     peer::{PeerError, PeerGet, PeerResponse, PeerWrite, ReceivedGet, ServeResult, WriteOp},
@@ -61,6 +62,9 @@ impl PeerService for LargeValues {
     }
 
     fn control(&self, request: ControlMessage) -> BoxFuture<'_, Result<ControlReply, Error>> {
+        if let ControlCall::Records(_) = request.call {
+            return Box::pin(ready(Ok(ControlReply::Records(RecordsReply::Done))));
+        }
         let ControlCall::Backup { .. } = request.call else { return Box::pin(ready(Ok(ControlReply::Confirmed))) };
         let page = CopyPage { removed: vec![get_request(vec![7; KIB]).key; 200], ..CopyPage::default() };
         Box::pin(ready(Ok(ControlReply::Backup(BackupReply::Page(page, None)))))
@@ -118,7 +122,7 @@ async fn put(link: &Arc<dyn PeerClient>, len: usize) -> Result<(), PeerError> {
 }
 
 async fn control(link: &Arc<dyn PeerClient>, call: ControlCall) -> Result<(), PeerError> {
-    link.control(ControlMessage { from: "a".into(), incarnation: 1, call }, in_a_minute()).await.map(drop)
+    link.control(ControlMessage::new("a".into(), 1, call), in_a_minute()).await.map(drop)
 }
 
 async fn fetch_page(link: &Arc<dyn PeerClient>) -> Result<(), PeerError> {
@@ -182,6 +186,18 @@ async fn small_requests_overtake_any_backlog_of_large_responses() {
 async fn pages_of_copies_delay_no_other_request() {
     let (link, _) = slow_link(MIB, 0);
     assert_overtaken(&link, (0..10).map(|_| fetch_page(&link)), SECOND / 50).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_control_messages_delay_no_vote_or_small_request() {
+    let (link, _) = slow_link(8 * MIB, 0);
+    let replicate = |_| {
+        let id = RecordKey::new("g", get_request("k").key).at(Version::ZERO);
+        let record = SentRecord { record: Record::new(id, Change::Put(vec![7; 16 * MIB].into())), large_value_len: 0 };
+        let op = RecordsOp::Replicate { records: vec![record], marks: Vec::new(), horizon: Version::ZERO };
+        control(&link, ControlCall::Records(RecordsCall { group: "g".into(), op }))
+    };
+    assert_overtaken(&link, (0..3).map(replicate), SECOND / 5).await;
 }
 
 #[tokio::test(start_paused = true)]

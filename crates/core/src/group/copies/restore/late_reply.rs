@@ -7,7 +7,10 @@ use std::sync::Arc;
 
 use crate::{
     Version,
-    group::copies::{CopyParts, contents::take_from, mismatch_error, page::PAGE_TIMEOUT},
+    group::{
+        copies::CopyParts,
+        moves::{contents::take_from, mismatch_error, page::PAGE_TIMEOUT},
+    },
     message::{AnnouncedLabel, BackupOp, BackupReply, LabelStage, PeerError},
     placement::SlotSet,
 };

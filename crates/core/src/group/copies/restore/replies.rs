@@ -11,10 +11,9 @@ use super::{
 use crate::{
     Moment, Peer, Version,
     cluster::NodeRun,
-    group::copies::{
-        CopyParts,
-        contents::{CopySource, take_from},
-        keeps_no_copies,
+    group::{
+        copies::{CopyParts, keeps_no_copies},
+        moves::contents::{ValueSource, take_from},
     },
     message::{BackupOp, BackupReply, CopyLabel, FoundCopies, KnownCopy, LabelStage},
     placement::SlotSet,
@@ -45,7 +44,7 @@ pub(super) struct FoundSlots {
 #[derive(Clone)]
 pub(in crate::group::copies) struct UsableCopy {
     pub(in crate::group::copies) slots: SlotSet,
-    pub(in crate::group::copies) source: CopySource,
+    pub(in crate::group::copies) source: ValueSource,
     pub(in crate::group::copies) lacks_values: bool,
     pub(super) is_owner_gone: bool,
 }
@@ -271,7 +270,7 @@ fn usable_copies(label: CopyLabel, slots: &SlotSet, mut offers: Vec<Offer<'_>>, 
         }
         usable.push(UsableCopy {
             slots,
-            source: CopySource { label, backups },
+            source: ValueSource { label, holders: backups },
             lacks_values: is_partial && !is_empty,
             is_owner_gone,
         });

@@ -9,9 +9,9 @@ use super::{
 };
 use crate::{
     Version,
-    group::copies::{
-        CopyParts,
-        contents::{ArrivalId, CopySource, take_from},
+    group::{
+        copies::CopyParts,
+        moves::contents::{ArrivalId, ValueSource, take_from},
     },
     placement::SlotSet,
     support::{Rule, is_enabled},
@@ -73,7 +73,7 @@ pub(in crate::group::copies) async fn find_copies(
 pub(in crate::group::copies) async fn find_substitutes(
     parts: &CopyParts,
     slots: &SlotSet,
-    failed: &CopySource,
+    failed: &ValueSource,
 ) -> Option<Vec<UsableCopy>> {
     let mut replies = MemberReplies::ask(parts, Version::ZERO, slots).await;
     // This node's own store has the writes under its own later labels.
@@ -82,7 +82,7 @@ pub(in crate::group::copies) async fn find_substitutes(
     usable.retain(|copy| {
         let label = copy.source.label;
         let has_same_owner = label.id.incarnation() == failed.label.id.incarnation() && label.term >= failed.label.term;
-        let is_untried = label != failed.label || copy.source.backups.iter().any(|backup| !failed.is_on(backup));
+        let is_untried = label != failed.label || copy.source.holders.iter().any(|backup| !failed.is_on(backup));
         has_same_owner && is_untried && !copy.lacks_values
     });
     let is_hopeless = usable.is_empty() && unsealed.is_empty() && !replies.may_lack_nodes();

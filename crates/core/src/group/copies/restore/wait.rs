@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::group::copies::{CopyParts, arrival::RETRY_BACKOFF, contents::ArrivalId};
+use crate::group::{
+    copies::CopyParts,
+    moves::{RETRY_BACKOFF, contents::ArrivalId},
+};
 
 /// How long a quorum waits for absent nodes before it gives their values up. That outlasts the restart of a switch or the
 /// migration of a virtual machine, and is still a bearable outage of those slots if the nodes are gone for good.

@@ -9,20 +9,25 @@ use std::{borrow::Cow, collections::VecDeque, mem::take, sync::Arc, time::Durati
 
 use tokio::time::Instant;
 
-use self::{announcement::Announcement, round::PageRound};
-pub(super) use self::{
-    patches::{PatchBases, apply_patch},
-    round::{CopiedState, PinnedValues},
+pub(super) use self::patches::apply_patch;
+use self::{
+    announcement::Announcement,
+    patches::PatchBases,
+    round::{CopiedState, PageRound},
 };
 use super::{
     CopyParts,
-    contents::take_from,
     outbox::{ChangedKey, CopyCause},
-    page::{PAGE_TIMEOUT, PageWriter},
 };
 use crate::{
     Key,
-    group::cache::LocalCache,
+    group::{
+        cache::LocalCache,
+        moves::{
+            contents::take_from,
+            page::{PAGE_TIMEOUT, PageWriter},
+        },
+    },
     message::{
         AnnouncedLabel, BackupOp, CopyLabel, CopyReceipt, CopyStart, CopyUpdate, LabelStage, PUSH_ENTRIES_MAX, PUSH_LEN,
     },
@@ -113,7 +118,9 @@ pub(super) struct CopyStream {
     sent: StreamUpdate,
     in_flight: Option<MessageInFlight>,
     round: PageRound,
-    bases: PatchBases,
+    pub(super) bases: PatchBases,
+    /// Whether the backup has had the values since before this node owned them.
+    pub(super) is_continued: bool,
     /// How many of the unsent keys have [`CopyCause::Fill`].
     unsent_fills: usize,
     /// How many of the unsent fills and removals have to be sent before the copy is full, or has caught up.
@@ -156,7 +163,8 @@ impl CopyStream {
         start: CopyStart,
         min_members: usize,
     ) -> Self {
-        let has_values = backup.is_none() || matches!(start, CopyStart::Continued(_));
+        let is_continued = matches!(start, CopyStart::Continued(_));
+        let has_values = backup.is_none() || is_continued || start == CopyStart::Merged;
         Self {
             label,
             role: if start == CopyStart::Staged { StreamRole::Staged } else { StreamRole::Current },
@@ -173,6 +181,7 @@ impl CopyStream {
             in_flight: None,
             round: PageRound::default(),
             bases: PatchBases::default(),
+            is_continued,
             unsent_fills: 0,
             backlog: 0,
             has_skipped_writes: false,
@@ -309,8 +318,6 @@ impl CopyStream {
 
     pub(super) fn begin_scan(&mut self) {
         self.fill = FillState::Scanning;
-        // The backup may have lacked room for any of the bases.
-        self.bases = PatchBases::default();
     }
 
     /// Ends a scan, which does not count if the backup has lacked room meanwhile.
@@ -409,7 +416,6 @@ impl CopyStream {
             page: writer.page,
         };
         self.round.sent_pages = if has_more { self.round.sent_pages + 1 } else { 0 };
-        parts.pinned.pin(self.label.id, writer.pinned);
         (BackupOp::Update(update), timeout)
     }
 
@@ -446,7 +452,7 @@ impl CopyStream {
         while !writer.is_full()
             && let Some((key, state)) = self.round.states.pop_first()
         {
-            writer.add_state(&key, state, &mut self.bases);
+            state.write(&key, writer, &mut self.bases);
         }
     }
 
@@ -471,7 +477,7 @@ impl CopyStream {
             // A busy counter needs only its latest value.
             let repeats_last_key = to.back().is_some_and(|last| last.key == changed.key);
             if !repeats_last_key && let Some(state) = CopiedState::read(parts, &changed) {
-                writer.add_state(&changed.key, state, &mut self.bases);
+                state.write(&changed.key, writer, &mut self.bases);
             }
             to.push_back(changed);
         }
@@ -481,6 +487,10 @@ impl CopyStream {
 
     /// Ends the message in flight. The writes of refused slots are dropped, so that they ask who owns the slot.
     pub(super) fn confirm(&mut self, mut receipt: CopyReceipt, is_cut_off: impl FnOnce() -> bool) {
+        if !receipt.unpatched.is_empty() {
+            receipt.unpatched.iter().for_each(|key| self.bases.forget(key));
+            return self.requeue();
+        }
         let refused = take(&mut receipt.refused);
         if !refused.is_empty() {
             self.refused = self.refused.union(&refused);
@@ -529,8 +539,20 @@ impl CopyStream {
         }
     }
 
+    /// Takes over what an `earlier` stream to the same backup has yet to send.
+    pub(super) fn absorb(&mut self, mut earlier: Self) {
+        earlier.requeue();
+        let StreamUpdate { writes, others, joint, .. } = earlier.unsent;
+        self.unsent.writes.extend(writes);
+        self.unsent.others.extend(others);
+        self.unsent.joint.extend(joint);
+        self.unsent_fills += earlier.unsent_fills;
+        self.bases.absorb(earlier.bases);
+        self.announcement.note_key(!self.unsent.writes.is_empty());
+    }
+
     /// Queues the changes of the message in flight again, with those of its whole round.
-    pub(super) fn fail(&mut self) {
+    fn requeue(&mut self) {
         let StreamUpdate { writes, others, joint, frozen } = take(&mut self.sent);
         self.in_flight = None;
         self.round = PageRound::default();
@@ -549,6 +571,10 @@ impl CopyStream {
             self.unsent.others.push_front(changed);
         }
         self.unsent.frozen = self.unsent.frozen.union(&frozen);
+    }
+
+    pub(super) fn fail(&mut self) {
+        self.requeue();
         if self.failures == 0 {
             self.failing_since = Instant::now();
         }

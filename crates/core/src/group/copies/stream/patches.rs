@@ -9,69 +9,74 @@ use tokio::time::Instant;
 
 use crate::{
     Key, Value, Version,
-    group::cache::LocalCache,
-    message::{PUSH_VALUE_LEN_MAX, PushedEntry},
+    group::{cache::LocalCache, moves::page::is_large},
+    message::PushedEntry,
     store::{Hit, ItemTree},
     support::RandomState,
     types::HybridTime,
 };
 
-/// Leaves room for the version and the value's metadata.
-const PATCH_LEN_MAX: usize = PUSH_VALUE_LEN_MAX - (1 << 10);
-
 /// How often an owner forgets the collections that have expired or moved away.
 const TIDY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The state of a value to which a patch applies.
-struct PatchBase {
-    version: Version,
-    /// A value without a tree can only be confirmed as unchanged.
-    tree: Option<ItemTree>,
+/// Returns whether it pays to remember that a backup has this entry. A large value that is no collection can at least be
+/// confirmed as unchanged.
+fn is_patchable(entry: &PushedEntry) -> bool {
+    entry.value.as_ref().is_some_and(|value| value.tree().is_some()) || is_large(entry)
 }
 
-/// The version of each large value that one backup has. The trees share their memory with the owner's own values.
+/// The state of each large value that one backup has. The entries share their memory with the owner's own values.
+///
+/// A base may be wrong, for example after a lost receipt. The backup then says that the patch does not apply.
 #[derive(Default)]
 pub(in crate::group::copies) struct PatchBases {
-    confirmed: HashMap<Key, PatchBase, RandomState>,
-    in_flight: Vec<(Key, PatchBase)>,
+    confirmed: HashMap<Key, PushedEntry, RandomState>,
+    in_flight: Vec<PushedEntry>,
     tidied_at: Option<Instant>,
 }
 
 impl PatchBases {
     /// Records that the backup is about to get this state of `key`. Returns a patch, if one will do.
     #[inline]
-    pub(in crate::group::copies) fn advance(&mut self, key: &Key, entry: Option<&PushedEntry>) -> Option<Value> {
-        let base = if self.confirmed.is_empty() { None } else { self.confirmed.remove(key) };
-        let entry = entry?;
-        let value = entry.value.as_ref()?;
-        let version = entry.meta.version;
-        if value.tree().is_none() && value.len() <= PUSH_VALUE_LEN_MAX {
+    pub(in crate::group::copies) fn advance(&mut self, key: &Key, entry: Option<&PushedEntry>) -> Option<PushedEntry> {
+        let Some(entry) = entry.filter(|entry| is_patchable(entry)) else {
+            self.forget(key);
             return None;
+        };
+        self.in_flight.push(PushedEntry { key: key.clone().detached(), ..entry.clone() });
+        make_patch(self.confirmed.get(key)?, entry)
+    }
+
+    #[inline]
+    pub(in crate::group::copies) fn forget(&mut self, key: &Key) {
+        if !self.confirmed.is_empty() {
+            self.confirmed.remove(key);
         }
-        let next_base = PatchBase { version, tree: value.tree().cloned() };
-        self.in_flight.push((key.clone().detached(), next_base));
-        let base = base?;
-        let mut patch = Vec::new();
-        patch.put_u64(base.version.reading().to_bits());
-        patch.put_u32(base.version.incarnation());
-        if version != base.version {
-            let tree = value.tree()?;
-            let base_tree = base.tree?;
-            let changes = tree.patch_from(&base_tree, PATCH_LEN_MAX)?;
-            patch.extend(changes);
-        }
-        Some(value.with_bytes(patch.into()))
+    }
+
+    /// Records that the backup had `entry` before this stream began.
+    pub(in crate::group::copies) fn assume(&mut self, entry: PushedEntry) {
+        let key = entry.key.clone().detached();
+        self.confirmed.entry(key.clone()).or_insert(PushedEntry { key, ..entry });
+    }
+
+    pub(in crate::group::copies) fn absorb(&mut self, other: Self) {
+        self.confirmed.extend(other.confirmed);
     }
 
     pub(in crate::group::copies) fn has(&self, key: &Key) -> bool {
-        self.confirmed.get(key).is_some_and(|base| base.tree.is_some())
+        self.confirmed.contains_key(key)
+    }
+
+    /// Returns the whole entries behind the patches and large values that the backup has yet to confirm.
+    pub(in crate::group::copies) fn in_flight(&self) -> &[PushedEntry] {
+        &self.in_flight
     }
 
     pub(in crate::group::copies) fn confirm(&mut self) {
-        self.confirmed.extend(self.in_flight.drain(..));
+        self.confirmed.extend(self.in_flight.drain(..).map(|entry| (entry.key.clone(), entry)));
     }
 
-    /// The backup may have either version now, or may not know patches. So it gets the whole collections next.
     pub(in crate::group::copies) fn discard_in_flight(&mut self) {
         self.in_flight.clear();
     }
@@ -84,11 +89,28 @@ impl PatchBases {
         if is_due {
             self.tidied_at = Some(now);
             self.confirmed.retain(|key, base| {
-                let is_tree_in_use = base.tree.as_ref().is_some_and(ItemTree::is_shared);
+                let is_tree_in_use = base.value.as_ref().and_then(Value::tree).is_some_and(ItemTree::is_shared);
                 is_tree_in_use || cache.peek_main(key).is_some()
             });
         }
     }
+}
+
+/// Returns `None` if the patch would not be much shorter than the value.
+fn make_patch(base: &PushedEntry, entry: &PushedEntry) -> Option<PushedEntry> {
+    let value = entry.value.as_ref()?;
+    let mut patch = Vec::new();
+    patch.put_u64(base.meta.version.reading().to_bits());
+    patch.put_u32(base.meta.version.incarnation());
+    if entry.meta.version != base.meta.version {
+        patch.extend(value.tree()?.patch_from(&tree_of(base.value.as_ref()?)?, value.len() / 2)?);
+    }
+    Some(PushedEntry { value: Some(value.with_bytes(patch.into())), ..entry.clone() })
+}
+
+/// A collection that has come from another node is flat until its first change.
+fn tree_of(value: &Value) -> Option<ItemTree> {
+    value.tree().cloned().or_else(|| ItemTree::parse(value))
 }
 
 /// Returns the entry that `patch` makes of the `held` one, or `None` if it is for another version.
@@ -101,8 +123,6 @@ pub(in crate::group::copies) fn apply_patch(patch: &PushedEntry, held: Hit) -> O
     if held.meta().version != base {
         return None;
     }
-    let held = held.into_value()?;
-    let tree = held.tree().cloned().or_else(|| ItemTree::parse(&held))?;
-    let patched = tree.patched(changes)?;
+    let patched = tree_of(&held.into_value()?)?.patched(changes)?;
     Some(PushedEntry { value: Some(value.with_tree(patched)), ..patch.clone() })
 }

@@ -5,24 +5,27 @@
 
 use std::collections::BTreeMap;
 
-use parking_lot::Mutex;
-
-use crate::group::copies::{
-    CopyParts,
-    contents::KeyLocation,
-    outbox::{ChangedKey, CopyCause},
-    page::fresh_value,
-};
+use super::PatchBases;
 use crate::{
-    Key, Version,
+    Key,
+    group::{
+        copies::{
+            CopyParts,
+            outbox::{ChangedKey, CopyCause},
+        },
+        moves::{
+            contents::KeyLocation,
+            page::{PageWriter, fresh_value},
+        },
+    },
     placement::Slot,
     store::{EvictionRank, Hit},
 };
 
 /// The state of a key, as read from the owner's store.
 pub(in crate::group::copies) struct CopiedState {
-    pub(in crate::group::copies) hit: Option<Hit>,
-    pub(in crate::group::copies) rank: Option<EvictionRank>,
+    hit: Option<Hit>,
+    rank: Option<EvictionRank>,
     slot: Slot,
     tenure: u32,
 }
@@ -34,15 +37,28 @@ impl CopiedState {
         let store = parts.cache.store();
         let now = parts.cache.now();
         let slot = parts.cache.slot_of(key);
-        let tenure = parts.contents.tenure(slot);
+        let tenure = parts.tenures.of(slot);
         let KeyLocation::OwnStore = parts.contents.locate(key, slot) else { return None };
         let hit = fresh_value(store, key.as_bytes(), now);
         let rank = match cause {
             CopyCause::Fill => store.rank_of(key.as_bytes(), now),
             CopyCause::Write(_) | CopyCause::Removal => None,
         };
-        let has_kept_slot = parts.contents.tenure(slot) == tenure;
+        let has_kept_slot = parts.tenures.of(slot) == tenure;
         has_kept_slot.then_some(Self { hit, rank, slot, tenure })
+    }
+
+    /// Adds the state to a page for the backup that has these `bases`.
+    pub(super) fn write(self, key: &Key, writer: &mut PageWriter<'_>, bases: &mut PatchBases) {
+        // The page has this large value already.
+        if bases.in_flight().iter().any(|entry| entry.key == *key) {
+            return;
+        }
+        let entry = writer.describe(self.hit.as_ref(), self.rank);
+        match bases.advance(key, entry.as_ref()) {
+            Some(patch) => writer.add_patch(patch),
+            None => writer.add_entry(key, entry),
+        }
     }
 }
 
@@ -70,31 +86,8 @@ impl PageRound {
         // Each slot's tenure is read once, so that a concurrent purge can't drop only some of its keys.
         let mut tenures = BTreeMap::new();
         self.states.retain(|_, state| {
-            let tenure = tenures.entry(state.slot).or_insert_with(|| parts.contents.tenure(state.slot));
+            let tenure = tenures.entry(state.slot).or_insert_with(|| parts.tenures.of(state.slot));
             *tenure == state.tenure
         });
-    }
-}
-
-/// The values that the page in flight of each copy only refers to. The backup must get these, and not later ones.
-#[derive(Default)]
-pub(in crate::group::copies) struct PinnedValues(Mutex<BTreeMap<Version, Vec<(Key, Hit)>>>);
-
-impl PinnedValues {
-    pub(in crate::group::copies) fn pin(&self, copy: Version, values: Vec<(Key, Hit)>) {
-        if !values.is_empty() {
-            self.0.lock().insert(copy, values);
-        }
-    }
-
-    pub(in crate::group::copies) fn get(&self, copy: Version, key: &Key) -> Option<Hit> {
-        let by_copy = self.0.lock();
-        let values = by_copy.get(&copy)?;
-        let (_, hit) = values.iter().find(|(pinned, _)| pinned == key)?;
-        Some(hit.clone())
-    }
-
-    pub(in crate::group::copies) fn release(&self, copy: Version) {
-        self.0.lock().remove(&copy);
     }
 }

@@ -471,9 +471,9 @@ impl WriteSimCluster {
                 if self.scenario.view_changes > 0 { ownership.fingerprint(self.slot, now) } else { String::new() };
             let flights = (inner.cache.loads().state_key(&self.key), inner.cache.remote_gets().state_key(&self.key));
             let waits = tenths(self.groups[index].0.parts.cluster.startup_lease_expiry(LEASE));
-            let (inherits, has_tombstone) = (
+            let (inherits, arrival) = (
                 self.groups[index].0.parts.write_state.has_inherited_guard(&self.key),
-                self.groups[index].0.parts.handoff.has_tombstone(&self.key, self.slot),
+                self.groups[index].moves().describe(&self.key, self.slot),
             );
             let is_cacheable = inner.write_state.is_cacheable(&self.key);
             let phase: SlotPhase = self.groups[index].0.parts.gate.phase(self.slot, self.key.as_bytes());
@@ -481,7 +481,7 @@ impl WriteSimCluster {
             let (ticket, batch) = (inner.issuer.state_key(&self.key), inner.cache.batched_gets().state_key(&self.key));
             let _written = write!(
                 state,
-                "{ticket:?}{fills}{batch}{cached:?}{lease:?}{ownership}{flights:?}{waits}{inherits}{has_tombstone}\
+                "{ticket:?}{fills}{batch}{cached:?}{lease:?}{ownership}{flights:?}{waits}{inherits}{arrival:?}\
                  {is_cacheable}{phase:?}|"
             );
         }

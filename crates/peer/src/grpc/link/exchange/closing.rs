@@ -111,7 +111,8 @@ impl Closing {
 
     /// Returns the response to a request that arrives too late, or `None` if it runs.
     pub(super) fn refusal(&self, op: &Op) -> Option<Outcome> {
-        if !self.has_begun() {
+        // A message in chunks is judged once it has arrived.
+        if !self.has_begun() || matches!(op, Op::Chunked(_)) {
             return None;
         }
         if self.is_member() && control::ignores_view(op) {

@@ -9,7 +9,7 @@ mod closing;
 mod controls;
 mod get_batch;
 mod inline_edits;
-mod partial_writes;
+mod partial_requests;
 mod response_budget;
 mod response_buffer;
 mod writes;
@@ -29,6 +29,7 @@ use http::HeaderMap;
 use hyper::body::{Body as HttpBody, Frame as Piece};
 use larder_core::{
     Error, ErrorKind, Key, NodeIdentity, PeerService, Version,
+    internal::ProtocolVersion,
     peer::{Condition, PeerResponse, PeerWrite, ServeResult, WriteOp},
 };
 use tokio::{
@@ -43,7 +44,7 @@ use self::{
     backlog::{LargeResult, LoadedResponse, large_len},
     get_batch::{GetBatch, IncomingGet},
     inline_edits::InlineEdits,
-    partial_writes::PartialWrites,
+    partial_requests::{AnnouncedRequest, PartialRequests},
     response_budget::{ResponseBudget, ResponseReservation, response_len},
     response_buffer::{BufferFull, ResponseBuffer},
 };
@@ -76,6 +77,8 @@ pub(crate) struct Exchange {
     identity: Arc<NodeIdentity>,
     /// The peer's name and incarnation.
     requester: (Arc<str>, u32),
+    /// The version in the peer's handshake.
+    version: ProtocolVersion,
     frames: Streaming<RawFrame>,
     acks: UploadAcks,
     /// A frame with an unknown view, its arrival time, and the membership refresh that it waits for. Later frames wait
@@ -86,7 +89,7 @@ pub(crate) struct Exchange {
     group_names: Vec<Arc<str>>,
     tasks: JoinSet<TaskOutput>,
     task_budget: ResponseBudget,
-    partial: PartialWrites,
+    partial: PartialRequests,
     responses: ResponseBuffer,
     /// Gets whose responses did not fit in the buffer, with the size of each value. The values are dropped to bound
     /// memory, because one frame can request a thousand of them. The gets run again when there is space.
@@ -131,13 +134,14 @@ impl Exchange {
             service,
             identity,
             requester: (requester.name.as_str().into(), requester.incarnation),
+            version: ProtocolVersion(requester.protocol_version),
             frames,
             acks: UploadAcks::new(received),
             blocked_frame: None,
             group_names: Vec::new(),
             tasks: JoinSet::new(),
             task_budget: ResponseBudget::default(),
-            partial: PartialWrites::default(),
+            partial: PartialRequests::default(),
             responses: ResponseBuffer::default(),
             postponed: VecDeque::new(),
             loaded: VecDeque::new(),
@@ -264,6 +268,11 @@ impl Exchange {
             return Ok(());
         };
         let group = groups.get(group as usize);
+        if let Op::Chunked(chunked) = op {
+            let announced =
+                AnnouncedRequest::Control { group: group.cloned(), key: Bytes::copy_from_slice(&key), deadline };
+            return self.expect_control(id, announced, chunked.len);
+        }
         if control::is_control(&op) {
             self.start_control(id, ControlRequest { group: group.cloned(), key, op }, deadline);
             return Ok(());
@@ -400,15 +409,17 @@ impl Exchange {
             },
             Some(RequestResult::OverBudget(incoming, len)) => self.postpone(incoming, len),
             Some(RequestResult::Control(Ok((outcome, Some(reservation)))))
-                if !self.responses.has_room(outcome.encoded_len()) =>
+                if !self.responses.has_room(limits::buffered_len(outcome.encoded_len())) =>
             {
-                let len = outcome.encoded_len();
+                let len = limits::buffered_len(outcome.encoded_len());
                 let result = LargeResult::Control(completion.id, outcome);
                 self.loaded.push_front(LoadedResponse { result, len, _reservation: reservation });
             }
             Some(RequestResult::Control(Ok((outcome, _)))) => self.respond(completion.id, outcome),
             Some(RequestResult::Control(Err(error))) => self.respond(completion.id, convert::encode_error(&error)),
-            Some(RequestResult::Write(Ok(version))) => self.respond(completion.id, convert::encode_written(version)),
+            Some(RequestResult::Write(Ok(version))) => {
+                self.responses.push(completion.id, convert::encode_written(version))
+            }
             Some(RequestResult::Write(Err(error))) => self.respond(completion.id, convert::encode_error(&error)),
             None => {}
         }
@@ -421,7 +432,11 @@ impl Exchange {
     }
 
     fn respond(&mut self, id: u64, outcome: Outcome) {
-        self.responses.push(id, outcome);
+        if outcome.encoded_len() > limits::SLOTS_LEN_MAX && !self.version.is_older() {
+            self.responses.push_chunked(id, outcome);
+        } else {
+            self.responses.push(id, outcome);
+        }
     }
 
     fn reject(&mut self, id: u64, kind: ErrorKind, message: &str) {

@@ -10,12 +10,14 @@ use larder_core::{
     Error, ErrorKind, NodeIdentity, Value,
     peer::{PeerMeta, PeerResponse},
 };
+use prost::Message;
 
 use crate::grpc::{
     limits,
-    proto::{Answer, answer::Outcome},
+    proto::{Answer, Chunked, answer::Outcome},
     wire::{
         chunks::{self, ChunkSender},
+        control,
         convert::{self, millis},
         fast_path::{self, FoundRef},
         tags,
@@ -164,6 +166,18 @@ impl ResponseBuffer {
         fast_path::write_response(&mut self.small.buffer, &Answer { id, outcome: Some(outcome) });
         self.small.check_response(id, start);
         self.small.finish_response();
+    }
+
+    /// Like [`push`](Self::push), for the reply to a control message that follows in chunks.
+    pub(super) fn push_chunked(&mut self, id: u64, outcome: Outcome) {
+        if outcome.encoded_len() > limits::CONTROL_LEN_MAX {
+            return self.push(id, convert::encode_error(&control::too_large()));
+        }
+        let body = Bytes::from(Answer { id: 0, outcome: Some(outcome) }.encode_to_vec());
+        let chunked = Chunked { len: body.len() as u64 };
+        self.chunked_len += body.len();
+        self.small.open.large_values.push((id, body));
+        self.push(id, Outcome::Chunked(chunked));
     }
 
     /// Returns the next frame in two parts: the encoded message, and trailing chunk data that is sent without copying.

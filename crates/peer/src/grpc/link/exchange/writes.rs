@@ -1,4 +1,4 @@
-//! Runs a peer's writes, after reassembling values that arrive in chunks.
+//! Runs a peer's writes, and the requests whose last chunk has arrived.
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -6,12 +6,18 @@ use larder_core::peer::WriteOp;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-use super::{Exchange, RequestResult, TaskOutput, protocol_error, response_buffer::value_too_large};
+use super::{
+    Exchange, RequestResult, TaskOutput, partial_requests::AnnouncedRequest, protocol_error,
+    response_buffer::value_too_large,
+};
 use crate::grpc::{
     limits,
     link::traced_write::TracedWrite,
     proto::{Chunk, Put},
-    wire::{convert, tags},
+    wire::{
+        control::{self, ControlRequest},
+        convert, tags,
+    },
 };
 
 impl Exchange {
@@ -36,7 +42,8 @@ impl Exchange {
         match usize::try_from(put.chunked_len).ok().filter(|len| *len <= limits::PARTIAL_LEN_MAX) {
             None => self.respond(id, convert::encode_error(&value_too_large(limits::PARTIAL_LEN_MAX))),
             Some(len) => {
-                if !self.partial.begin(id, traced, (put.content_type, tags), len) {
+                let announced = AnnouncedRequest::Put { traced, content_type: put.content_type, tags };
+                if !self.partial.begin(id, announced, len) {
                     self.reject_overloaded(id);
                 }
             }
@@ -44,10 +51,20 @@ impl Exchange {
         Ok(())
     }
 
-    /// Adds a chunk to its put, and starts the write once the value is complete.
+    /// Adds a chunk to its request, and starts that once it is complete.
     pub(super) fn handle_chunk(&mut self, chunk: &Chunk) -> Result<(), Status> {
-        if let Some(write) = self.partial.add(chunk.id, &chunk.data).map_err(protocol_error)? {
-            self.start_write(chunk.id, write);
+        match self.partial.add(chunk.id, &chunk.data).map_err(protocol_error)? {
+            Some((AnnouncedRequest::Put { mut traced, content_type, tags }, bytes)) => {
+                if let WriteOp::Put { value, .. } = &mut traced.write.op {
+                    *value = convert::parse_value(bytes, content_type).with_tag_list(tags);
+                }
+                self.start_write(chunk.id, traced);
+            }
+            Some((AnnouncedRequest::Control { group, key, deadline }, body)) => match control::parse_chunked(body) {
+                Ok(op) => self.start_chunked_control(chunk.id, ControlRequest { group, key, op }, deadline),
+                Err(error) => self.respond(chunk.id, convert::encode_error(&error)),
+            },
+            None => {}
         }
         Ok(())
     }

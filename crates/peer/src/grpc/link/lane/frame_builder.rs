@@ -14,7 +14,7 @@ use crate::grpc::{
     limits,
     link::traced_write::TracedWrite,
     proto::{self, Frame, Request, request::Op},
-    wire::{chunks, control::ControlRequest, convert, fast_path, tags},
+    wire::{chunks, control::OutgoingControl, convert, fast_path, tags},
 };
 
 /// A request frame under construction. Large values are set aside to be sent in chunks.
@@ -86,8 +86,16 @@ impl FrameBuilder {
         self.push_request(id, Some(&write.group), write.key.as_bytes(), write.deadline, request);
     }
 
-    pub(crate) fn push_control(&mut self, id: u64, request: ControlRequest, deadline: Instant) {
+    pub(crate) fn push_control(
+        &mut self,
+        id: u64,
+        OutgoingControl { request, body }: OutgoingControl,
+        deadline: Instant,
+    ) {
         self.push(id, request.group.as_ref(), &request.key, deadline, request.op);
+        if !body.is_empty() {
+            self.large_values.push((id, body));
+        }
     }
 
     pub(crate) fn push_ping(&mut self, id: u64, deadline: Instant) {

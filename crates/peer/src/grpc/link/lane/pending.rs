@@ -5,8 +5,9 @@ use std::collections::VecDeque;
 use larder_core::{
     Error, ErrorKind, Version,
     clock::Now,
-    peer::{PeerError, PeerResponse, PeerWrite, Requester, SendDecision, WriteOp},
+    peer::{PeerError, PeerResponse, Requester, SendDecision, WriteOp},
 };
+use prost::Message;
 use tokio::{sync::oneshot, time::Instant};
 
 use super::{frame_builder::FrameBuilder, request_table::RequestTable};
@@ -16,7 +17,7 @@ use crate::grpc::{
     proto::{self, answer::Outcome},
     wire::{
         chunks::{self, ChunkAssembler, ChunkSender},
-        control::ControlRequest,
+        control::OutgoingControl,
         convert,
     },
 };
@@ -27,7 +28,7 @@ pub(crate) enum RequestKind {
     /// The write is taken when it is sent, because writes are never resent.
     Write(Option<Box<TracedWrite>>, oneshot::Sender<Result<Option<Version>, PeerError>>),
     /// The request is taken when it is sent, because control messages are never resent.
-    Control(Option<Box<ControlRequest>>, oneshot::Sender<Result<Box<Outcome>, PeerError>>),
+    Control(Option<Box<OutgoingControl>>, oneshot::Sender<Result<Box<Outcome>, PeerError>>),
     /// The sender is `None` for the lane's own liveness pings.
     Ping(Option<oneshot::Sender<Result<(), PeerError>>>),
 }
@@ -39,7 +40,13 @@ pub(crate) struct PendingRequest {
     /// Whether the request was already requeued after a broken connection.
     is_retry: bool,
     /// A chunked response that is being reassembled.
-    partial: Option<Box<(proto::Found, ChunkAssembler)>>,
+    partial: Option<Box<PartialResponse>>,
+}
+
+struct PartialResponse {
+    /// The response to a get, whose chunks hold only the value. Other chunks hold their whole response.
+    found: Option<proto::Found>,
+    chunks: ChunkAssembler,
 }
 
 /// The connection failure to report to pending requests.
@@ -71,9 +78,9 @@ pub(crate) struct PendingRequests {
     in_flight: usize,
     /// The total announced size of incomplete chunked responses.
     announced_len: usize,
-    /// Chunked writes that have left the queue but must wait for buffer space at the peer. May contain IDs of cancelled
-    /// writes.
-    deferred: VecDeque<u64>,
+    /// Chunked requests that have left the queue but must wait for buffer space at the peer, with their deadlines. May
+    /// contain cancelled ones.
+    deferred: VecDeque<(u64, Instant)>,
 }
 
 impl RequestKind {
@@ -89,6 +96,27 @@ impl RequestKind {
                     || PeerError::interrupted("unknown response type: the peer may run a newer version");
                 kind.into_completion(outcome.take().ok_or_else(unknown_response)).deliver(now);
             }
+        }
+    }
+
+    /// Returns how many bytes of an unsent request follow in chunks.
+    fn chunked_len(&self) -> usize {
+        match self {
+            Self::Write(Some(traced), _) => match &traced.write.op {
+                WriteOp::Put { value, .. } if chunks::needs_chunking(value.len()) => value.len(),
+                _ => 0,
+            },
+            Self::Control(Some(control), _) => control.body.len(),
+            _ => 0,
+        }
+    }
+
+    /// Moves a write or a control message into `frame`.
+    fn move_into(&mut self, frame: &mut FrameBuilder, id: u64, deadline: Instant) {
+        match self {
+            Self::Write(write, _) => write.take().into_iter().for_each(|write| frame.push_write(id, *write)),
+            Self::Control(call, _) => call.take().into_iter().for_each(|call| frame.push_control(id, *call, deadline)),
+            Self::Get(_) | Self::Ping(_) => {}
         }
     }
 
@@ -158,9 +186,9 @@ impl PendingRequest {
         self.kind.into_completion(outcome)
     }
 
-    /// Returns the announced size of the chunked response, or 0 if there is none.
+    /// Returns what the chunked response counts towards the limit, or 0 if there is none.
     fn announced_len(&self) -> usize {
-        self.partial.as_ref().map_or(0, |partial| partial.1.len())
+        self.partial.as_ref().map_or(0, |partial| limits::buffered_len(partial.chunks.len()))
     }
 
     /// Returns the error for this request after a connection failure.
@@ -215,18 +243,15 @@ impl PendingRequests {
         was_full && request.is_sent && (self.table.has_queued() || !self.deferred.is_empty())
     }
 
-    /// Adds the next deferred write to `frame` if the peer now has space for its value.
+    /// Adds the next deferred request to `frame` if the peer now has space for its chunks.
     pub(crate) fn send_deferred(&mut self, frame: &mut FrameBuilder, chunks: &ChunkSender) -> Option<()> {
         while self.in_flight < limits::IN_FLIGHT_MAX {
-            let id = *self.deferred.front()?;
-            if let Some(request) = self.table.get_mut(id)
-                && let RequestKind::Write(write, _) = &mut request.kind
-                && let Some(unsent) = write
-            {
-                if !chunks.can_announce(chunked_len(&unsent.write)) {
+            let (id, deadline) = *self.deferred.front()?;
+            if let Some(request) = self.table.get_mut(id) {
+                if !chunks.can_announce(request.kind.chunked_len()) {
                     return None;
                 }
-                write.take().into_iter().for_each(|write| frame.push_write(id, *write));
+                request.kind.move_into(frame, id, deadline);
                 request.is_sent = true;
                 self.in_flight += 1;
                 self.deferred.pop_front();
@@ -264,19 +289,14 @@ impl PendingRequests {
                         continue;
                     }
                 },
-                RequestKind::Write(write, _) => {
-                    let Some(unsent) = write else { continue };
-                    let len = chunked_len(&unsent.write);
+                kind @ (RequestKind::Write(..) | RequestKind::Control(..)) => {
+                    let len = kind.chunked_len();
                     if len > 0 && !(self.deferred.is_empty() && chunks.can_announce(len)) {
-                        self.defer(id);
+                        self.defer(id, deadline);
                         continue;
                     }
-                    write.take().into_iter().for_each(|write| frame.push_write(id, *write));
+                    kind.move_into(frame, id, deadline);
                 }
-                RequestKind::Control(call, _) => match call.take() {
-                    Some(call) => frame.push_control(id, *call, deadline),
-                    None => continue,
-                },
                 RequestKind::Ping(_) => frame.push_ping(id, deadline),
             }
             request.is_sent = true;
@@ -286,13 +306,13 @@ impl PendingRequests {
         None
     }
 
-    /// Defers a write until the peer has space for its value.
-    fn defer(&mut self, id: u64) {
+    /// Defers a request until the peer has space for its chunks.
+    fn defer(&mut self, id: u64, deadline: Instant) {
         // Purge cancelled IDs before they outnumber the pending requests.
         if self.deferred.len() >= 2 * self.table.len() {
-            self.deferred.retain(|id| self.table.contains(*id));
+            self.deferred.retain(|(id, _)| self.table.contains(*id));
         }
-        self.deferred.push_back(id);
+        self.deferred.push_back((id, deadline));
     }
 
     /// Returns whether the next request is a ping. Pings bypass the in-flight limit so that a stalled peer is still
@@ -327,10 +347,21 @@ impl PendingRequests {
             } else if len > 0 && self.announced_len + len > limits::ANNOUNCED_LEN_MAX {
                 *outcome = Some(convert::encode_error(&too_many_requests()));
             } else if len > 0 {
-                request.partial = Some(Box::new((std::mem::take(found), ChunkAssembler::new(len))));
-                self.announced_len += len;
+                let found = Some(std::mem::take(found));
+                request.partial = Some(Box::new(PartialResponse { found, chunks: ChunkAssembler::new(len) }));
+                self.announced_len += request.announced_len();
                 return Ok(None);
             }
+        }
+        if let (Some(Outcome::Chunked(chunked)), RequestKind::Control(..)) = (&*outcome, &request.kind) {
+            let len = usize::try_from(chunked.len).unwrap_or(usize::MAX);
+            let has_room = self.announced_len + limits::buffered_len(len) <= limits::ANNOUNCED_LEN_MAX;
+            if len == 0 || len > limits::CONTROL_LEN_MAX || !has_room {
+                return Err("the peer announced a longer response than it may");
+            }
+            request.partial = Some(Box::new(PartialResponse { found: None, chunks: ChunkAssembler::new(len) }));
+            self.announced_len += request.announced_len();
+            return Ok(None);
         }
         Ok(self.remove(*id).map(|(request, is_unblocked)| (request.kind, is_unblocked)))
     }
@@ -344,11 +375,12 @@ impl PendingRequests {
     pub(crate) fn add_chunk(&mut self, chunk: &proto::Chunk) -> Result<Option<(Completion, bool)>, &'static str> {
         let Some(request) = self.table.get_mut(chunk.id) else { return Ok(None) };
         let Some(partial) = &mut request.partial else { return Err("a chunk arrived before its response") };
-        let Some(value) = partial.1.add(&chunk.data)? else { return Ok(None) };
-        let found = proto::Found { value: Some(value), ..std::mem::take(&mut partial.0) };
-        Ok(self
-            .remove(chunk.id)
-            .map(|(request, is_unblocked)| (request.into_completion(Ok(Outcome::Found(found))), is_unblocked)))
+        let Some(bytes) = partial.chunks.add(&chunk.data)? else { return Ok(None) };
+        let outcome = match partial.found.take() {
+            Some(found) => Outcome::Found(proto::Found { value: Some(bytes), ..found }),
+            None => proto::Answer::decode(bytes).ok().and_then(|it| it.outcome).ok_or("a response is malformed")?,
+        };
+        Ok(self.remove(chunk.id).map(|(request, is_unblocked)| (request.into_completion(Ok(outcome)), is_unblocked)))
     }
 
     /// Fails the requests whose deadline has passed, and returns when to check again.
@@ -371,7 +403,7 @@ impl PendingRequests {
         }));
     }
 
-    /// Handles a broken connection. Deferred writes and sent gets return to the front of the queue, but each get is
+    /// Handles a broken connection. Deferred requests and sent gets return to the front of the queue, but each get is
     /// retried only once. All other sent requests fail.
     pub(crate) fn requeue(&mut self, cause: &LinkFailure, completed: &mut Vec<Completion>) {
         self.deferred.clear();
@@ -392,14 +424,6 @@ impl PendingRequests {
                 completed.push(request.into_completion(Err(error)));
             }
         }
-    }
-}
-
-/// Returns the size of the write's value if it must be sent in chunks, otherwise 0.
-fn chunked_len(write: &PeerWrite) -> usize {
-    match &write.op {
-        WriteOp::Put { value, .. } if chunks::needs_chunking(value.len()) => value.len(),
-        _ => 0,
     }
 }
 

@@ -39,6 +39,7 @@ oneof! {
         Update(update) <=> UpdateCopy(update);
         Find { term, slots } <=> FindCopies { term: Required<Version>, slots: Slots };
         Fetch { label, slots, position } <=> FetchCopy { label: Label, slots: Slots, position: u32 };
+        FetchKeys { label, keys } <=> FetchKeys { label: Label, keys: PageKeys };
         Read { label, key } <=> ReadCopy { label: Label, key: Key };
         Locate { term, slots } <=> LocateCopies { term: Required<Version>, slots: SlotsOrEmpty };
         Leave {} <=> LeaveCopies {};
@@ -62,10 +63,11 @@ fn encode_begin(label: &CopyLabel, slots: &SlotSet, start: CopyStart) -> Op {
         is_backup: start != CopyStart::Elsewhere,
         is_staged: start == CopyStart::Staged,
         continues: None,
+        is_merged: start == CopyStart::Merged,
     };
     match start {
         CopyStart::Elsewhere | CopyStart::Empty => Op::BeginCopy(Box::new(begin)),
-        CopyStart::Staged => Op::MoveCopy(Box::new(begin)),
+        CopyStart::Staged | CopyStart::Merged => Op::MoveCopy(Box::new(begin)),
         CopyStart::Continued(id) => {
             Op::MoveCopy(Box::new(proto::BeginCopy { continues: Some(encode_version(id)), ..begin }))
         }
@@ -75,6 +77,7 @@ fn encode_begin(label: &CopyLabel, slots: &SlotSet, start: CopyStart) -> Op {
 fn parse_begin(begin: proto::BeginCopy) -> Result<BackupOp, Error> {
     let start = match begin.continues {
         Some(id) => CopyStart::Continued(parse_version(id)),
+        None if begin.is_merged => CopyStart::Merged,
         None if begin.is_staged => CopyStart::Staged,
         None if begin.is_backup => CopyStart::Empty,
         None => CopyStart::Elsewhere,
@@ -132,18 +135,27 @@ impl Format for proto::CopyReceipt {
     type Wire = Self;
 
     fn encode(receipt: &CopyReceipt) -> Self {
-        let CopyReceipt { ref refused, clock, is_trusted, gap_count, is_full, min_members } = *receipt;
-        let refused = SlotsOrEmpty::encode(refused);
-        // The previous release would send neither patches nor staged copies without these flags.
-        Self { refused, clock, is_trusted, gap_count, is_full, min_members, can_move: true, can_patch: true }
+        Self {
+            refused: SlotsOrEmpty::encode(&receipt.refused),
+            clock: receipt.clock,
+            is_trusted: receipt.is_trusted,
+            gap_count: receipt.gap_count,
+            is_full: receipt.is_full,
+            min_members: receipt.min_members,
+            unpatched: PageKeys::encode(&receipt.unpatched),
+            // The previous release would send neither staged copies nor patches without these flags.
+            can_move: true,
+            can_patch: true,
+        }
     }
 
     fn parse(receipt: Self) -> Result<CopyReceipt, Error> {
-        let Self { refused, clock, is_trusted, gap_count, is_full, min_members, can_move, .. } = receipt;
+        let Self { refused, clock, is_trusted, gap_count, is_full, min_members, unpatched, can_move, .. } = receipt;
         if !can_move {
             return Err(invalid("the node is too old to keep copies: install the build of commit ed62ee17 first"));
         }
-        Ok(CopyReceipt { refused: SlotsOrEmpty::parse(refused)?, clock, is_trusted, gap_count, is_full, min_members })
+        let (refused, unpatched) = (SlotsOrEmpty::parse(refused)?, PageKeys::parse(unpatched)?);
+        Ok(CopyReceipt { refused, clock, is_trusted, gap_count, is_full, min_members, unpatched })
     }
 }
 
@@ -164,11 +176,12 @@ impl Format for PageOrEmpty {
 }
 
 pub(super) fn encode_page(page: &CopyPage, next: Option<u32>) -> proto::CopyPage {
-    let CopyPage { entries, removed, large, patches } = page;
+    let CopyPage { entries, removed, omitted, patches, is_partial } = page;
     proto::CopyPage {
         entries: Entries::encode(entries),
         removed: PageKeys::encode(removed),
-        large: PageKeys::encode(large),
+        omitted: PageKeys::encode(omitted),
+        is_partial: *is_partial,
         patches: Entries::encode(patches),
         next,
     }
@@ -178,7 +191,8 @@ pub(super) fn parse_page(page: proto::CopyPage) -> Result<CopyPage, Error> {
     Ok(CopyPage {
         entries: Entries::parse(page.entries)?,
         removed: PageKeys::parse(page.removed)?,
-        large: PageKeys::parse(page.large)?,
+        omitted: PageKeys::parse(page.omitted)?,
+        is_partial: page.is_partial,
         patches: Entries::parse(page.patches)?,
     })
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use larder_core::{
     Error, Key, Value, Version,
-    claim::{PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX, PushedEntry},
+    claim::{PUSH_ENTRIES_MAX, PUSH_LEN, PushedEntry},
     internal::{EvictionRank, PushedPiece},
     peer::PeerMeta,
     version::HybridTime,
@@ -51,7 +51,7 @@ fn parse(entries: Bytes) -> Result<Vec<PushedEntry>, Error> {
         return Err(invalid("a push has too many entries"));
     }
     let entries = entries.into_iter().chain(stale_entries).chain(entries_with_many_tags);
-    entries.map(|entry| parse_entry(entry, PUSH_VALUE_LEN_MAX)).collect()
+    entries.map(parse_entry).collect()
 }
 
 pub(super) fn encode_piece(term: Version, PushedPiece { entry, offset, value_len }: &PushedPiece) -> proto::PushPiece {
@@ -64,8 +64,10 @@ pub(super) fn encode_piece(term: Version, PushedPiece { entry, offset, value_len
 pub(super) fn parse_piece(piece: proto::PushPiece) -> Result<PushedPiece, Error> {
     let (offset, value_len) = (piece.offset as usize, piece.value_len as usize);
     let entry = piece.entry.or(piece.entry_with_many_tags);
-    let entry = entry.filter(|entry| entry.value.is_some()).ok_or_else(|| invalid("a piece has no value"))?;
-    Ok(PushedPiece { entry: parse_entry(entry, PUSH_LEN.min(value_len.saturating_sub(offset)))?, offset, value_len })
+    let len_max = PUSH_LEN.min(value_len.saturating_sub(offset));
+    let entry = entry.filter(|entry| entry.value.as_ref().is_some_and(|value| value.len() <= len_max));
+    let entry = parse_entry(entry.ok_or_else(|| invalid("a piece has no value, or is too long"))?)?;
+    Ok(PushedPiece { entry, offset, value_len })
 }
 
 fn encode_entry(entry: &PushedEntry) -> proto::Entry {
@@ -99,14 +101,11 @@ fn encode_entry(entry: &PushedEntry) -> proto::Entry {
     }
 }
 
-fn parse_entry(entry: proto::Entry, value_len_max: usize) -> Result<PushedEntry, Error> {
+fn parse_entry(entry: proto::Entry) -> Result<PushedEntry, Error> {
     let proto::Entry {
         key, value, content_type, validator, version, age_ms, ttl_left_ms, tags, reuse, load_start, ..
     } = entry;
     let key = Key::copy_from(&key).map_err(|error| invalid(error.message()))?;
-    if value.as_ref().is_some_and(|value| value.len() > value_len_max) {
-        return Err(invalid("a pushed value is too long"));
-    }
     let tags = tags::parse(&tags)?;
     let value = value.map(|bytes| {
         let value = convert::parse_value(Bytes::copy_from_slice(&bytes), content_type).with_tag_list(tags);
@@ -155,37 +154,18 @@ mod tests {
                 rank: None,
             });
             assert_eq!(sent.reuse.is_some(), reuse == directives, "default directives are omitted");
-            assert_eq!(parse_entry(sent, 1).unwrap().value.unwrap().reuse(), reuse);
+            assert_eq!(parse_entry(sent).unwrap().value.unwrap().reuse(), reuse);
         }
     }
 
     #[test]
-    fn ttl_is_rounded_up_and_older_nodes_see_no_stale_entry() {
+    fn ttl_is_rounded_up() {
         let entry = |ttl_left| {
             let meta =
                 PeerMeta { version: Version::ZERO, age: Duration::ZERO, ttl_left, load_start: Default::default() };
             PushedEntry { key: Key::new("k").unwrap(), value: None, meta, stale_for: Duration::ZERO, rank: None }
         };
-        let sent =
-            proto::Entries::decode(encode(&[0, 1].map(|nanos| entry(Some(Duration::from_nanos(nanos)))))).unwrap();
-        assert_eq!(sent.entries.iter().map(|entry| entry.ttl_left_ms).collect::<Vec<_>>(), [Some(1)]);
-    }
-
-    #[test]
-    fn lifetime_is_inferred_only_for_a_sender_that_reports_none() {
-        let max_age = |knows_max_age| {
-            let entry = proto::Entry {
-                key: "k".into(),
-                value: Some("v".into()),
-                validator: "e".into(),
-                version: Some(encode_version(Version::ZERO)),
-                age_ms: 4_000,
-                ttl_left_ms: Some(5_900),
-                knows_max_age,
-                ..proto::Entry::default()
-            };
-            parse_entry(entry, 1).unwrap().value.unwrap().max_age_seconds()
-        };
-        assert_eq!([true, false].map(max_age), [None, Some(10)]);
+        let sent = [0, 1].map(|nanos| encode_entry(&entry(Some(Duration::from_nanos(nanos)))).ttl_left_ms);
+        assert_eq!(sent, [Some(0), Some(1)]);
     }
 }

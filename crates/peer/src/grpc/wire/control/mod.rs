@@ -1,7 +1,7 @@
 //! Control messages: claims, handoffs, lease revocations, invalidation marks, tickets, locks, edits, scans and
 //! write-behind records.
 //!
-//! All of them take the same path: [`call`] on the requester and [`serve`] on the responder. Lanes and exchanges carry
+//! All of them take the same path: [`ControlRequest::of`] on the requester and [`serve`] on the responder. Lanes and exchanges carry
 //! them without looking inside. A new message needs an entry in `peer.proto`, and a row in [`requests`] or [`replies`],
 //! from which [`mapping`] derives its encoding, parsing and validation. The other modules map the larger payloads.
 //!
@@ -18,26 +18,28 @@ mod locks;
 mod mapping;
 mod marks;
 mod members;
+pub(crate) mod previous_release;
 mod records;
 mod replies;
 mod requests;
 mod scans;
-mod split;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use larder_core::{
-    Error, PeerService,
+    Error, ErrorKind, PeerService,
     claim::{ControlCall, ControlMessage, ControlReply},
+    internal::ProtocolVersion,
     peer::PeerError,
 };
+use prost::Message;
 use tokio::time::Instant;
 
 use super::convert;
 use crate::grpc::{
-    limits::SLOTS_LEN_MAX,
-    proto::{answer::Outcome, request::Op},
+    limits::{CONTROL_LEN_MAX, SLOTS_LEN_MAX},
+    proto::{Chunked, Request, answer::Outcome, request::Op},
 };
 
 /// A control message in protocol form.
@@ -48,24 +50,52 @@ pub(crate) struct ControlRequest {
     pub(crate) op: Op,
 }
 
-/// Sends a control message with `send` and returns the peer's reply. An oversized batch is sent in parts, in order.
-pub(crate) async fn call<F>(call: ControlCall, send: &impl Fn(ControlRequest) -> F) -> Result<ControlReply, PeerError>
-where
-    F: Future<Output = Result<Box<Outcome>, PeerError>>,
-{
-    let request = requests::encode(&call);
-    if request.op.encoded_len() > SLOTS_LEN_MAX {
-        drop(request);
-        let Some((first, rest)) = split::split_in_half(&call) else { return split::oversized_result(&call) };
-        let reply = Box::pin(self::call(first, send)).await?;
-        if !split::should_continue(&reply) {
-            return Ok(reply);
-        }
-        return Box::pin(self::call(rest, send)).await.map_err(split::partial_failure);
+/// A control message on its way to a peer.
+pub(crate) struct OutgoingControl {
+    pub(crate) request: ControlRequest,
+    /// The bytes that follow in chunks. Empty unless the operation is [`Op::Chunked`].
+    pub(crate) body: Bytes,
+}
+
+impl ControlRequest {
+    pub(crate) fn of(call: &ControlCall) -> Self {
+        requests::encode(call)
     }
-    match *send(request).await? {
+
+    pub(crate) fn fits_into_frame(&self) -> bool {
+        self.op.encoded_len() <= SLOTS_LEN_MAX
+    }
+
+    pub(crate) fn into_inline(self) -> OutgoingControl {
+        OutgoingControl { request: self, body: Bytes::new() }
+    }
+
+    pub(crate) fn into_chunked(self) -> Result<OutgoingControl, PeerError> {
+        if self.op.encoded_len() > CONTROL_LEN_MAX {
+            return Err(PeerError::Remote(too_large()));
+        }
+        let body = Bytes::from(Request { op: Some(self.op), ..Request::default() }.encode_to_vec());
+        let op = Op::Chunked(Chunked { len: body.len() as u64 });
+        Ok(OutgoingControl { request: Self { op, ..self }, body })
+    }
+}
+
+/// Returns the error for a message beyond [`CONTROL_LEN_MAX`].
+pub(crate) fn too_large() -> Error {
+    Error::new(ErrorKind::TooLarge, "a message between nodes can't have more than 1 GiB: use smaller values")
+}
+
+/// Returns the operation that has arrived in chunks.
+pub(crate) fn parse_chunked(body: Bytes) -> Result<Op, Error> {
+    let op = Request::decode(body).ok().and_then(|request| request.op).filter(is_control);
+    op.ok_or_else(|| fields::invalid("the chunks hold no control message that this node knows"))
+}
+
+/// Validates the peer's response to `call`.
+pub(crate) fn parse_reply(call: &ControlCall, outcome: Outcome) -> Result<ControlReply, PeerError> {
+    match outcome {
         Outcome::Failed(failed) => Err(PeerError::Remote(convert::parse_error(failed))),
-        outcome => replies::parse(&call, outcome)
+        outcome => replies::parse(call, outcome)
             .map_err(|error| PeerError::interrupted(format!("the peer sent an invalid response: {error}"))),
     }
 }
@@ -75,11 +105,12 @@ where
 pub(crate) fn serve(
     service: Arc<dyn PeerService>,
     (from, incarnation): (Arc<str>, u32),
+    version: ProtocolVersion,
     request: ControlRequest,
     deadline: Instant,
 ) -> Result<impl Future<Output = Result<Outcome, Error>>, Error> {
     let call = requests::parse(request, deadline)?;
-    Ok(async move { service.control(ControlMessage { from, incarnation, call }).await.map(replies::encode) })
+    Ok(async move { service.control(ControlMessage { from, incarnation, version, call }).await.map(replies::encode) })
 }
 
 #[inline]
@@ -101,5 +132,6 @@ pub(crate) fn ignores_view(op: &Op) -> bool {
                 | Op::RejectValue(_)
                 | Op::Edit(_)
                 | Op::Scan(_)
+                | Op::Chunked(_)
         )
 }

@@ -192,8 +192,8 @@ fn parse_record(record: proto::Record, group: &Arc<str>) -> Result<SentRecord, E
         (record.many_tags, record.many_tags_ttl_ms)
     };
     let id = parse_id(&key, version, group)?;
-    if value.as_ref().is_some_and(|value| value.len() > PIECE_LEN || large_value_len > 0) {
-        return Err(invalid("a record's value is too long, or comes twice"));
+    if value.is_some() && large_value_len > 0 {
+        return Err(invalid("a record's value comes twice"));
     }
     if idempotency_key.len() > IDEMPOTENCY_KEY_LEN_MAX {
         return Err(invalid("an idempotency key is too long"));

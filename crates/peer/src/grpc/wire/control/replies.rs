@@ -117,6 +117,7 @@ oneof! {
         | Outcome::NotHeld(_)
         | Outcome::Written(_)
         | Outcome::Failed(_)
+        | Outcome::Chunked(_)
         | Outcome::Pong(_) => return Err(invalid("expected the reply to a control message")),
     }
 }
@@ -161,7 +162,9 @@ fn is_expected(call: &ControlCall, outcome: &Outcome) -> bool {
                 matches!(outcome, Outcome::CopyReceipt(_))
             }
             BackupOp::Find { .. } => matches!(outcome, Outcome::FoundCopies(_)),
-            BackupOp::Fetch { .. } | BackupOp::Read { .. } => matches!(outcome, Outcome::CopyPage(_)),
+            BackupOp::Fetch { .. } | BackupOp::FetchKeys { .. } | BackupOp::Read { .. } => {
+                matches!(outcome, Outcome::CopyPage(_))
+            }
             BackupOp::Locate { .. } => matches!(outcome, Outcome::HandedCopies(_)),
             BackupOp::Changes { .. } => matches!(outcome, Outcome::Changes(_)),
         },

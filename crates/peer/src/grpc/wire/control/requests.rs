@@ -149,6 +149,7 @@ oneof! {
         | Op::MoveCopy(_)
         | Op::LocateCopies(_)
         | Op::ReadCopy(_)
+        | Op::FetchKeys(_)
         | Op::LeaveCopies(_)
         | Op::AnnounceLabels(_)
         | Op::AskChanges(_) => ControlCall::Backup { group: header.group()?, op: backups::parse_op(op)? },
@@ -162,7 +163,7 @@ oneof! {
             let group = header.group()?;
             ControlCall::Records(RecordsCall { op: records::parse_op(op, &group)?, group })
         }
-        Op::Get(_) | Op::Put(_) | Op::PutWithManyTags(_) | Op::Delete(_) | Op::Invalidate(_) | Op::Ping(_) => {
+        Op::Get(_) | Op::Put(_) | Op::PutWithManyTags(_) | Op::Delete(_) | Op::Invalidate(_) | Op::Ping(_) | Op::Chunked(_) => {
             return Err(invalid("expected a control message"));
         }
     }

@@ -609,6 +609,7 @@ mod tests {
             message: "later".into(),
             retry_after_ms: Some(1),
             causes: vec!["why".into()],
+            is_group_full: None,
         };
         let outcome = prop_oneof![
             8 => any_found().prop_map(|found| Some(Outcome::Found(found))),

@@ -96,7 +96,7 @@ async fn requests_match_the_recording_and_old_responses_are_understood() {
 }
 
 async fn send_control(link: &Arc<dyn PeerClient>, call: ControlCall) -> Result<ControlReply, PeerError> {
-    link.control(ControlMessage { from: "a".into(), incarnation: 1, call }, deadline()).await
+    link.control(ControlMessage::new("a".into(), 1, call), deadline()).await
 }
 
 impl Case {

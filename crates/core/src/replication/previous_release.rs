@@ -1,21 +1,24 @@
-//! Packs records into messages, and splits and reassembles values that are too large to send inline.
+//! Sends and receives the large values of records in pieces, as a node of the previous release does.
 
 use std::{
     collections::HashMap,
-    iter::Peekable,
     sync::{Arc, Weak},
     time::Duration,
 };
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
-use tokio::{sync::OwnedMutexGuard, time::Instant};
+use tokio::{
+    sync::OwnedMutexGuard,
+    time::{Instant, sleep, timeout_at},
+};
 
 use crate::{
     Change, Error, ErrorKind, Moment, Value,
-    message::{PIECE_LEN, RECORDS_LEN, RECORDS_MAX, Record, RecordId, SentRecord},
-    replication::Records,
-    support::{PartialValues, Piece, PieceError},
+    cluster::Cluster,
+    message::{PIECE_LEN, PeerError, Record, RecordId, RecordsOp, RecordsReply, SentRecord},
+    replication::{Records, batches::transfer_time},
+    support::previous_release::{PartialValues, Piece, PieceError},
 };
 
 /// The maximum size of one value, which is all that a journal holds.
@@ -27,8 +30,17 @@ const PARTIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How many values are kept in memory while peers fetch their pieces. Any others are read again for each piece.
 const OUTGOING_MAX: usize = 4;
 
-/// The slowest disk on which a member still reads or writes a large value in time, in bytes per second.
-const DISK_RATE_MIN: u64 = 8 << 20;
+/// The timeout for sending one piece of a large value.
+const PIECE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The pause before a piece is offered again to a member that had no room for it.
+const PIECE_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The time that a member gets to send a piece, in addition to the time for reading the value.
+const FETCH_PIECE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How often to free large values whose transfer in pieces has stopped.
+const ABANDONED_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Reassembles large values from their pieces, per sender and record.
 #[derive(Default)]
@@ -75,8 +87,32 @@ pub(super) struct SendTurns(Mutex<TurnLocks>);
 type TurnLocks = HashMap<(Arc<str>, RecordId), Weak<tokio::sync::Mutex<()>>>;
 
 impl SendTurns {
+    /// Sends the large values of `records` ahead. Returns the records without them, and the turns, which have to last
+    /// until those have been sent.
+    pub(super) async fn send_values(
+        &self,
+        cluster: &Cluster,
+        to: &Arc<str>,
+        records: Vec<Record>,
+        deadline: Instant,
+    ) -> Result<(Vec<SentRecord>, Vec<OwnedMutexGuard<()>>), PeerError> {
+        let (mut ready, mut turns) = (Vec::new(), Vec::new());
+        for record in records {
+            let (sent, large_value) = split_for_sending(record);
+            if let Some(value) = large_value {
+                let turn = timeout_at(deadline, self.take(to, &sent.record.id)).await;
+                turns.push(turn.map_err(|_| PeerError::not_sent("the value is still being sent to this member"))?);
+                // Pieces have no effect without their record, so this failure counts as "not sent".
+                let result = send_pieces(cluster, to, &sent.record.id, &value, deadline).await;
+                result.map_err(|error| PeerError::not_sent(error.to_string()))?;
+            }
+            ready.push(sent);
+        }
+        Ok((ready, turns))
+    }
+
     /// Waits for the turn, which lasts until the guard is dropped.
-    pub(super) async fn take(&self, to: &Arc<str>, id: &RecordId) -> OwnedMutexGuard<()> {
+    async fn take(&self, to: &Arc<str>, id: &RecordId) -> OwnedMutexGuard<()> {
         let lock = {
             let mut locks = self.0.lock();
             locks.retain(|_, lock| lock.strong_count() > 0);
@@ -119,19 +155,61 @@ impl OutgoingValues {
         Ok(value.slice(start..end))
     }
 
-    /// Frees the values whose receivers have given up.
-    pub(super) fn drop_abandoned(&self, now: Moment) {
-        self.0.lock().retain(|_, (_, touched)| now.since(*touched) < PARTIAL_TIMEOUT);
+    /// Frees the values whose receivers have given up. Never returns.
+    pub(super) async fn drop_abandoned(&self, cluster: &Cluster) {
+        loop {
+            sleep(ABANDONED_CHECK_INTERVAL).await;
+            let now = cluster.now();
+            self.0.lock().retain(|_, (_, touched)| now.since(*touched) < PARTIAL_TIMEOUT);
+        }
     }
 }
 
-/// Returns the extra time that a member gets to read or write a large value of `len` bytes.
-pub(super) fn disk_time(len: u64) -> Duration {
-    Duration::from_millis(len.min(ASSEMBLED_LEN_MAX as u64) * 1_000 / DISK_RATE_MIN)
+/// Sends a large value ahead of its record, and waits while the member has no room for it.
+async fn send_pieces(
+    cluster: &Cluster,
+    to: &str,
+    id: &RecordId,
+    value: &Bytes,
+    deadline: Instant,
+) -> Result<(), PeerError> {
+    let mut offset = 0;
+    while offset < value.len() {
+        let bytes = value.slice(offset..value.len().min(offset + PIECE_LEN));
+        let op = RecordsOp::Piece { id: id.clone(), offset: offset as u64, bytes };
+        match cluster.send_records_op(to, &id.place.group, op, deadline.min(Instant::now() + PIECE_TIMEOUT)).await {
+            Ok(_) => offset += PIECE_LEN,
+            Err(PeerError::Remote(error))
+                if error.kind() == ErrorKind::Overloaded && Instant::now() + PIECE_RETRY_DELAY < deadline =>
+            {
+                sleep(PIECE_RETRY_DELAY).await;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+/// Returns the complete record, after fetching its value in pieces if `from` has left it out.
+pub(super) async fn fetch_value(cluster: &Cluster, from: &str, sent: SentRecord) -> Result<Record, PeerError> {
+    let SentRecord { record, large_value_len } = sent;
+    if large_value_len == 0 {
+        return Ok(record);
+    }
+    let len = usize::try_from(large_value_len).unwrap_or(usize::MAX).min(ASSEMBLED_LEN_MAX);
+    let (mut value, wait) = (BytesMut::new(), FETCH_PIECE_TIMEOUT + transfer_time(len));
+    while value.len() < len {
+        let request = RecordsOp::FetchPiece { id: record.id.clone(), offset: value.len() as u64 };
+        match cluster.send_records_op(from, &record.id.place.group, request, Instant::now() + wait).await? {
+            RecordsReply::Piece(piece) if !piece.is_empty() => value.extend_from_slice(&piece),
+            _ => return Err(PeerError::interrupted("the value is shorter than announced")),
+        }
+    }
+    with_value(record, value.freeze(), large_value_len).map_err(PeerError::Remote)
 }
 
 /// Attaches a separately sent value to its record, checking the length.
-pub(super) fn with_value(record: Record, bytes: Bytes, large_value_len: u64) -> Result<Record, Error> {
+fn with_value(record: Record, bytes: Bytes, large_value_len: u64) -> Result<Record, Error> {
     if bytes.len() as u64 != large_value_len {
         return Err(invalid("the value's length differs from the announced length"));
     }
@@ -158,39 +236,6 @@ pub(super) fn split_for_sending(record: Record) -> (SentRecord, Option<Bytes>) {
         }
         _ => (SentRecord { record, large_value_len: 0 }, None),
     }
-}
-
-/// Returns the size of a record's key, value and tags, in bytes.
-pub(super) fn record_len(record: &Record) -> usize {
-    let value_len = match &record.change {
-        Change::Put(value) => value.len_with_tags(),
-        Change::Delete => 0,
-    };
-    record.id.place.key.as_bytes().len() + value_len
-}
-
-/// Takes as many records as fit into one message.
-pub(super) fn take_message(records: &mut Peekable<impl Iterator<Item = SentRecord>>) -> Vec<SentRecord> {
-    take_batch(records, |sent| record_len(&sent.record))
-}
-
-/// Takes the next batch of records to replicate. Large values count in full, so the receiver buffers at most one per
-/// batch.
-pub(super) fn take_replica_batch(records: &mut Peekable<impl Iterator<Item = Record>>) -> Vec<Record> {
-    take_batch(records, record_len)
-}
-
-fn take_batch<T>(records: &mut Peekable<impl Iterator<Item = T>>, len: impl Fn(&T) -> usize) -> Vec<T> {
-    let (mut message, mut message_len) = (Vec::new(), 0);
-    while let Some(next) = records.peek() {
-        let next_len = len(next);
-        if !message.is_empty() && (message.len() >= RECORDS_MAX || message_len + next_len > RECORDS_LEN) {
-            break;
-        }
-        message_len += next_len;
-        message.extend(records.next());
-    }
-    message
 }
 
 fn invalid(message: &str) -> Error {
@@ -241,21 +286,5 @@ mod tests {
         disk.discard(vec![large.id.clone()]).await.unwrap();
         assert_eq!([piece_len(1).await, piece_len(2).await], [PIECE_LEN, 1]);
         assert_eq!(piece_len(0).await, 0, "the last piece frees the value");
-    }
-
-    #[test]
-    fn message_respects_the_size_limit_but_takes_at_least_one_record() {
-        let all = [RECORDS_LEN, 1, RECORDS_LEN - 500, 50, 50];
-        let mut records = all.map(|len| split_for_sending(record(len)).0).into_iter().peekable();
-        let lens = std::iter::from_fn(|| Some(take_message(&mut records).len()).filter(|len| *len > 0));
-        assert_eq!(lens.collect::<Vec<_>>(), [1, 3, 1]);
-    }
-
-    #[test]
-    fn replica_batch_holds_at_most_one_large_value() {
-        let all = [1, PIECE_LEN + 1, PIECE_LEN + 1, 1, 1];
-        let mut records = all.map(record).into_iter().peekable();
-        let lens = std::iter::from_fn(|| Some(take_replica_batch(&mut records).len()).filter(|len| *len > 0));
-        assert_eq!(lens.collect::<Vec<_>>(), [1, 1, 1, 2]);
     }
 }

@@ -1,6 +1,6 @@
-//! [`PartialValues`] joins the pieces of values that are too long for one control message.
+//! [`PartialValues`] joins the pieces in which the previous release sends a value that is too long for one frame.
 //!
-//! Handoffs, write-behind replicas and edits each have their own message for a piece, which older nodes rely on. They
+//! Its handoffs, write-behind replicas and edits each have their own message for a piece. They
 //! share the rules here: how much a receiver buffers, what a repeated piece does, and when a value is given up.
 
 use std::sync::{Arc, Weak};

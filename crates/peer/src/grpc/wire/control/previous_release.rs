@@ -1,4 +1,4 @@
-//! Splits oversized control messages into several requests.
+//! Splits an oversized control message for a node of the previous release, which takes none in chunks.
 //!
 //! The core limits a batch by the size of its keys, values and tags, or, for flush marks, only by their count. Long
 //! content types, validators and keys can therefore still make a batch too large for a frame.
@@ -10,10 +10,32 @@ use larder_core::{
     peer::PeerError,
 };
 
-use crate::grpc::limits::SLOTS_LEN_MAX;
+use super::{ControlRequest, OutgoingControl, parse_reply};
+use crate::grpc::{limits::SLOTS_LEN_MAX, proto::answer::Outcome};
+
+/// Sends `call` in as many parts as it needs, in order.
+pub(crate) async fn call_in_parts<F>(
+    call: ControlCall,
+    send: &impl Fn(OutgoingControl) -> F,
+) -> Result<ControlReply, PeerError>
+where
+    F: Future<Output = Result<Box<Outcome>, PeerError>>,
+{
+    let request = ControlRequest::of(&call);
+    if request.fits_into_frame() {
+        return parse_reply(&call, *send(request.into_inline()).await?);
+    }
+    drop(request);
+    let Some((first, rest)) = split_in_half(&call) else { return oversized_result(&call) };
+    let reply = Box::pin(call_in_parts(first, send)).await?;
+    if !should_continue(&reply) {
+        return Ok(reply);
+    }
+    Box::pin(call_in_parts(rest, send)).await.map_err(partial_failure)
+}
 
 /// Splits a call into two that have the same effect when sent in order. Returns `None` if it cannot be split.
-pub(super) fn split_in_half(call: &ControlCall) -> Option<(ControlCall, ControlCall)> {
+fn split_in_half(call: &ControlCall) -> Option<(ControlCall, ControlCall)> {
     match call {
         ControlCall::Push { term, group, entries } if entries.len() > 1 => {
             let (first, rest) = entries.split_at(entries.len() / 2);
@@ -38,12 +60,12 @@ pub(super) fn split_in_half(call: &ControlCall) -> Option<(ControlCall, ControlC
 }
 
 /// Returns whether to send the second half, given the reply to the first.
-pub(super) fn should_continue(reply: &ControlReply) -> bool {
+fn should_continue(reply: &ControlReply) -> bool {
     matches!(reply, ControlReply::Pushed { wants_more: true } | ControlReply::Records(RecordsReply::Done))
 }
 
 /// Adjusts an error from the second half to reflect that the first half was already applied.
-pub(super) fn partial_failure(error: PeerError) -> PeerError {
+fn partial_failure(error: PeerError) -> PeerError {
     match error {
         PeerError::Remote(error) | PeerError::Unexplained(error) => PeerError::Remote(Error::new(
             ErrorKind::Indeterminate,
@@ -55,7 +77,7 @@ pub(super) fn partial_failure(error: PeerError) -> PeerError {
 }
 
 /// Returns the result for a call that is too large for a frame and cannot be split.
-pub(super) fn oversized_result(call: &ControlCall) -> Result<ControlReply, PeerError> {
+fn oversized_result(call: &ControlCall) -> Result<ControlReply, PeerError> {
     if let ControlCall::Push { group, .. } = call {
         // Skip the entry so that the rest of the handoff can continue. The new owner will have to load it.
         tracing::warn!(%group, "skipping an entry in a handoff: with its metadata it exceeds {SLOTS_LEN_MAX} bytes");
@@ -63,4 +85,34 @@ pub(super) fn oversized_result(call: &ControlCall) -> Result<ControlReply, PeerE
     }
     let message = format!("the slot message exceeds {SLOTS_LEN_MAX} bytes: use shorter content types");
     Err(PeerError::Remote(Error::new(ErrorKind::TooLarge, message)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{cell::Cell, future::ready};
+
+    use larder_core::{
+        KEY_LEN_MAX, Key,
+        behind::{Mark, RECORDS_MAX, RecordKey},
+    };
+
+    use super::{super::replies, *};
+
+    #[tokio::test]
+    async fn oversized_call_is_sent_in_parts_and_a_later_failure_is_indeterminate() {
+        let key = |number| Key::new(format!("{number:0KEY_LEN_MAX$}")).unwrap();
+        let marks = (0..RECORDS_MAX).map(|number| Mark::new(RecordKey::new("g", key(number)), Version::ZERO)).collect();
+        let op = RecordsOp::Replicate { records: Vec::new(), marks, horizon: Version::ZERO };
+        let call = ControlCall::Records(RecordsCall { group: "g".into(), op });
+        let sent_count = Cell::new(0);
+        let send = |_| {
+            let is_first = sent_count.replace(sent_count.get() + 1) == 0;
+            let full = PeerError::Remote(Error::new(ErrorKind::Overloaded, "the journal is full"));
+            let done = replies::encode(ControlReply::Records(RecordsReply::Done));
+            ready(if is_first { Ok(Box::new(done)) } else { Err(full) })
+        };
+        let error = call_in_parts(call, &send).await.unwrap_err();
+        assert!(matches!(&error, PeerError::Remote(error) if error.kind() == ErrorKind::Indeterminate), "{error:?}");
+        assert_eq!(sent_count.get(), 2);
+    }
 }

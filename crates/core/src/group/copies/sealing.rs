@@ -8,16 +8,17 @@ use std::{sync::Arc, time::Duration};
 use futures_util::{StreamExt, stream};
 use tokio::time::{sleep, timeout};
 
-use super::{
-    CopyParts, GroupCopies,
-    arrival::RETRY_BACKOFF,
-    contents::{EndedSlots, take_from},
-    keeps_no_copies,
-};
+use super::{CopyParts, GroupCopies, keeps_no_copies};
 use crate::{
     Error, Version,
-    group::errors::unreachable_error,
-    message::{BackupOp, CopyLabel, HandedCopy},
+    group::{
+        errors::unreachable_error,
+        moves::{
+            RETRY_BACKOFF,
+            contents::{EndedSlots, take_from},
+        },
+    },
+    message::{BackupOp, CopyLabel, CopyStart, HandedCopy, PeerError},
     placement::SlotSet,
     types::CONCURRENT_CALLS_MAX,
 };
@@ -27,6 +28,9 @@ const SEAL_WAIT: Duration = Duration::from_secs(1);
 
 /// How long a member has to answer a request that costs it no work.
 const NOTICE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How often a member is told that the copies of some slots are void.
+const VOID_TRIES_MAX: u32 = 10;
 
 impl GroupCopies {
     /// Records that a peer has claimed `slots`. Their last writes still get their copies, and then they are sealed.
@@ -70,20 +74,37 @@ impl GroupCopies {
         {
             contents.release(&unclaimed, in_touch_at);
         }
-        let arriving = slots.intersection(&contents.present()).difference(&contents.complete());
+        let arriving = slots.intersection(&contents.arriving_slots());
         self.0.seal(slots, None, None);
         self.0.backup.with_ledger(|ledger| ledger.cancel_move_to_own_store(&arriving));
         self.0.backup.move_sealed(slots);
         unclaimed
     }
 
-    /// Returns whether all of the released `slots` have been sealed.
-    pub(crate) fn has_sealed(&self, slots: &SlotSet) -> bool {
-        self.0.contents.released().is_disjoint(slots)
-    }
-
     pub(crate) async fn wait_until_sealed(&self, slots: &SlotSet) {
         self.0.contents.wait_until(|contents| contents.released().is_disjoint(slots)).await;
+    }
+
+    /// Returns whether the node `claimer` takes values from a copy, or `None` if it has yet to open the group or to
+    /// answer.
+    pub(crate) async fn is_fetched_by(&self, claimer: &str) -> Option<bool> {
+        match self.0.moves.probe(claimer).await {
+            Ok(()) => Some(true),
+            Err(PeerError::Remote(error)) if error.is_invalid() => Some(false),
+            // Waiting won't help. The values stay sealed, in case the claimer's setting is corrected (P12).
+            Err(error) if error.is_unknown_group() && self.0.cache.is_sharding_disputed() => Some(true),
+            Err(_) => None,
+        }
+    }
+
+    /// Ends the copies of released `slots`, and leaves their values in the group's own store. This is for a next owner
+    /// that keeps no copies, because no later label would show that these are outdated.
+    pub(crate) fn void_copies(&self, slots: &SlotSet) {
+        let parts = self.0.clone();
+        let label = parts.label_above_own(slots);
+        parts.backup.with_ledger(|ledger| ledger.supersede(label, slots));
+        let void = BackupOp::Begin { label, slots: slots.clone(), start: CopyStart::Elsewhere };
+        tokio::spawn(async move { parts.tell_all(&void, VOID_TRIES_MAX).await });
     }
 
     /// Answers [`BackupOp::Locate`].
@@ -132,14 +153,14 @@ impl CopyParts {
             }
             return;
         };
-        let keep = |EndedSlots { released, released_at }| {
+        let keep = |EndedSlots { released, released_at, .. }| {
             let mut history = self.history.lock();
             history.sealed = history.sealed.union(&released);
             if !released.is_empty() {
                 self.backup.seal(label, released, also_on, released_at);
             }
         };
-        self.contents.end(slots, |key| self.cache.slot_of(key), keep);
+        self.end_tenure(slots, keep);
     }
 
     /// Groups `slots` by the latest term in which this node has acquired them, or has begun a copy of them.

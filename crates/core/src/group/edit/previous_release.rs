@@ -1,4 +1,4 @@
-//! Brings steps that are too long for one message to their owner (P10).
+//! Sends and receives long steps in pieces, as a node of the previous release does.
 //!
 //! Each piece is an edit for a reserved editor, whose steps begin with an [`UploadHeader`]. The pieces add up to the
 //! name of the real editor, a space, and the real steps. The reply to the last piece has the results.
@@ -11,14 +11,14 @@ use super::EditPath;
 use crate::{
     Error, ErrorKind,
     cluster::Peer,
-    message::{ControlCall, EditCall, PeerError},
-    support::{PartialValues, Piece, PieceError},
+    message::{ControlCall, EditCall, PeerError, ProtocolVersion},
+    support::previous_release::{PartialValues, Piece, PieceError},
 };
 
 pub(super) const UPLOAD_EDITOR: &str = "larder.upload";
 
 /// Well within a transport's limit.
-pub(super) const PIECE_LEN: usize = 256 << 10;
+const PIECE_LEN: usize = 256 << 10;
 
 /// The most bytes in an upload: eight values of the default `max_value`.
 const UPLOAD_LEN_MAX: usize = 64 << 20;
@@ -73,6 +73,11 @@ impl Uploads {
         let editor = String::from_utf8_lossy(&whole[..name_len]).into_owned().into();
         Ok(Some(EditCall { editor, steps: whole.slice(name_len + 1..), ..call.clone() }))
     }
+}
+
+/// Returns whether `owner` can get the steps of `call` only in pieces, if they are too long for its link.
+pub(super) fn needs_pieces(owner: &Peer, call: &EditCall) -> bool {
+    call.steps.len() > PIECE_LEN && owner.protocol_version().is_some_and(ProtocolVersion::is_older)
 }
 
 impl EditPath {

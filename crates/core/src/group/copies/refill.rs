@@ -1,50 +1,36 @@
-//! Fills the store with the values of slots that this node has acquired (K6).
+//! Finds the source for the values of slots that this node has acquired, and decides how long to rely on it (K6, K10).
 //!
-//! The values always come from a current copy. After a release, the previous owner names it. Otherwise the members are
-//! searched for it (`restore/`). Requests don't wait for the whole copy: a miss reads its key from there.
+//! After a release, the previous owner names a current copy. Otherwise the members are searched for it (`restore/`).
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::StreamExt;
-use tokio::{
-    task::yield_now,
-    time::{Instant, sleep, timeout},
-};
+use tokio::time::{Instant, sleep};
 
 use super::{
     CopyParts,
     backup::run_in_background,
-    contents::{ArrivalId, CopySource, KeyLocation},
     keeps_no_copies,
     ledger::{CopyStage, HeldCopy},
-    mismatch_error,
-    page::{PAGE_TIMEOUT, fetch_large, read_large, store_entry},
     restore::{CopyWait, RETURN_WAIT, UsableCopy, find_copies, find_substitutes, is_served_elsewhere},
 };
 use crate::{
-    Error, ErrorKind, Excerpt, Key, Peer, Version,
-    group::errors::unreachable_error,
-    message::{BackupOp, BackupReply, CopyLabel, CopyPage, HandedCopy, PeerError, PushedEntry},
-    placement::{Slot, SlotSet},
+    ErrorKind, Excerpt, Key, Version,
+    group::moves::{
+        FetchStep, PageFetch, RETRY_BACKOFF, ReleaseEnd,
+        contents::{ArrivalId, ValueSource},
+        page::PAGE_TIMEOUT,
+    },
+    message::{BackupOp, BackupReply, HandedCopy, PeerError},
+    placement::SlotSet,
     stats::Direction,
-    store::{EvictionRank, Policy},
 };
-
-/// The delay before a member is asked again.
-pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
 /// How long a copy is waited for while none of its backups sends anything. A silent member is removed sooner.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 
-/// How long a backup has to send one key. Another backup may have it too. It doubles with each further attempt.
-const READ_TIMEOUT: Duration = Duration::from_millis(500);
-
 /// How long a fill goes on without any page while its backup is still a member. A congested link can stall for seconds,
 /// although the copy behind it is intact.
 const LISTED_BACKUP_WAIT: Duration = Duration::from_secs(600);
-
-/// Quick repeats would add to the congestion, so the timeout of a page doubles after each failure, up to this limit.
-const SLOW_PAGE_TIMEOUT_MAX: Duration = Duration::from_secs(32);
 
 /// How the values of an arrival are counted.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -59,15 +45,8 @@ enum Purpose {
 enum ReleaserReply {
     /// The slots that these don't cover have to be searched for.
     Copies(Vec<HandedCopy>),
-    /// It runs an older build or keeps no copies, and pushes the values instead (H1).
-    Pushes,
-}
-
-/// Where the next page from a backup starts. Each backup has the keys in an order of its own.
-#[derive(Clone, Copy)]
-struct CopyCursor<'a> {
-    backup: &'a Arc<str>,
-    position: u32,
+    /// It keeps no copies, and offers the entries in its own store instead (H1).
+    NoCopies,
 }
 
 /// Begins to fill the slots that this node has acquired since the last call.
@@ -82,7 +61,7 @@ pub(super) fn start_arrivals(parts: &Arc<CopyParts>) {
         // A purge ends only the arrivals that have begun. Check again for a purge that came just before this one.
         let clean = parts.ownership.claims().ready_for_values();
         let kept = parts.ownership.slots().held_since(&slots.intersection(&clean), term);
-        parts.contents.end(&slots.difference(&kept), |key| parts.cache.slot_of(key), |_| {});
+        parts.end_tenure(&slots.difference(&kept), |_| {});
         parts.history.lock().forget_earlier_tenure(&slots);
         tokio::spawn(receive(parts.clone(), id, term, releaser));
     }
@@ -97,17 +76,20 @@ async fn receive(parts: Arc<CopyParts>, id: ArrivalId, term: Version, releaser: 
     }
     if let Some(releaser) = releaser {
         match parts.ask_releaser(id, term, &releaser).await {
-            ReleaserReply::Pushes => {
-                let slots = parts.contents.arriving(id);
-                parts.history.lock().note_pushed(&slots);
+            ReleaserReply::NoCopies => {
+                let (release, end) = parts.moves.fetch_release_for(id, &releaser, term).await;
+                if end == ReleaseEnd::Abandoned {
+                    parts.report_loss(&parts.contents.arriving(release), "their previous owner has failed");
+                }
+                parts.end_arrival(release);
                 parts.end_arrival(id);
                 return;
             }
             ReleaserReply::Copies(copies) => {
                 for HandedCopy { label, slots, also_on } in copies {
                     // The releaser's values may have to change stores first, so it comes last.
-                    let backups = also_on.into_iter().chain([releaser.clone()]).collect();
-                    parts.start_fill(id, &slots, CopySource { label, backups }, Purpose::Handoff);
+                    let holders = also_on.into_iter().chain([releaser.clone()]).collect();
+                    parts.start_fill(id, &slots, ValueSource { label, holders }, Purpose::Handoff);
                 }
             }
         }
@@ -151,7 +133,7 @@ impl CopyParts {
             }
             match self.call(releaser, BackupOp::Locate { term, slots }, PAGE_TIMEOUT).await {
                 Ok(BackupReply::Handed(copies)) => return ReleaserReply::Copies(copies),
-                Err(PeerError::Remote(error)) if error.is_invalid() => return ReleaserReply::Pushes,
+                Err(PeerError::Remote(error)) if error.is_invalid() => return ReleaserReply::NoCopies,
                 Err(PeerError::Remote(error)) if error.kind() == ErrorKind::UnknownGroup => {
                     return ReleaserReply::Copies(Vec::new());
                 }
@@ -172,13 +154,13 @@ impl CopyParts {
         peer.refuses_connections() || peer.unreached_for().is_some()
     }
 
-    fn start_fill(self: &Arc<Self>, id: ArrivalId, slots: &SlotSet, mut source: CopySource, purpose: Purpose) {
+    fn start_fill(self: &Arc<Self>, id: ArrivalId, slots: &SlotSet, mut source: ValueSource, purpose: Purpose) {
         let latest_version = source.label.term.max(source.label.id);
         if self.cluster.identity().observe(latest_version.reading()).is_err() {
             return;
         }
         // If this node is one of the backups, it comes first.
-        source.backups.sort_by_key(|backup| backup != self.cluster.name());
+        source.holders.sort_by_key(|backup| backup != self.cluster.name());
         let source = Arc::new(source);
         let id = self.contents.set_source(id, slots, source.clone());
         // An older or staged copy here would only take the room of the values that arrive.
@@ -192,7 +174,7 @@ impl CopyParts {
     }
 
     /// Stores the values of a copy, and then marks its slots as complete.
-    async fn fill(self: Arc<Self>, id: ArrivalId, source: Arc<CopySource>, purpose: Purpose) {
+    async fn fill(self: Arc<Self>, id: ArrivalId, source: Arc<ValueSource>, purpose: Purpose) {
         let extra_capacity = self.backup.stores.make_room_for_move();
         // This node may hold the copy without being a source, for example with gaps. It has no room for both.
         let mut moved = SlotSet::default();
@@ -233,11 +215,14 @@ impl CopyParts {
     }
 
     /// Returns how many values were stored, or `None` if no backup has sent them all.
-    async fn fetch_from_any(self: &Arc<Self>, id: ArrivalId, source: &CopySource, moved: &SlotSet) -> Option<u64> {
-        let names = source.backups.iter();
-        let mut cursors: Vec<_> = names.map(|backup| CopyCursor { backup, position: 0 }).collect();
-        let mut stored = 0;
-        let mut timeout = PAGE_TIMEOUT;
+    async fn fetch_from_any(self: &Arc<Self>, id: ArrivalId, source: &ValueSource, moved: &SlotSet) -> Option<u64> {
+        let mut fetch = PageFetch::new(&self.moves, id, source);
+        // The store of copies must not keep a second instance of what this node takes from it.
+        let on_arrival = |key: &Key| {
+            if moved.contains(self.cache.slot_of(key)) {
+                self.backup.stores.copies.remove(key.as_bytes());
+            }
+        };
         let mut advanced_at = Instant::now();
         let mut wait = CopyWait::new(self, id);
         // Without a quorum, a backup that is cut off serves the slots itself, and the two sides merge later (M1).
@@ -247,40 +232,37 @@ impl CopyParts {
             if slots.is_empty() {
                 return None;
             }
-            let Some(&CopyCursor { backup, position }) = cursors.first() else {
+            let Some(backup) = fetch.holder() else {
                 if !self.switch_to_substitutes(id, source).await {
                     return None;
                 }
                 wait.back_off().await;
                 continue;
             };
-            match self.fetch_page(backup, source.label, slots, position, timeout).await {
+            match fetch.next_page(slots, on_arrival).await {
+                Ok(FetchStep::Done { .. }) => return Some(fetch.arrived_count),
                 // The backup is still moving the values to its store of copies.
-                Ok((_, Some(next))) if next == position => {
+                Ok(FetchStep::Pending) => {
                     wait.note_progress();
                     sleep(RETRY_BACKOFF).await;
                 }
-                Ok((entries, next)) => {
-                    stored += self.store_page(id, &entries, moved);
-                    let Some(next) = next else { return Some(stored) };
-                    cursors[0].position = next;
+                Ok(FetchStep::Advanced) => {
                     advanced_at = Instant::now();
                     wait.note_progress();
-                    yield_now().await;
                 }
                 Err(error) if self.may_be_slow(backup, &error) && advanced_at.elapsed() < LISTED_BACKUP_WAIT => {
                     tracing::debug!(backup = %Excerpt(backup), %error, "a page of a copy is late");
-                    timeout = SLOW_PAGE_TIMEOUT_MAX.min(2 * timeout);
-                    cursors.rotate_left(1);
+                    fetch.postpone_holder();
                     wait.note_progress();
                     sleep(RETRY_BACKOFF).await;
                 }
                 Err(error) => {
                     tracing::debug!(backup = %Excerpt(backup), %error, "failed to fetch a copy");
-                    let failed = cursors.remove(0);
                     let may_return = awaits_removed_backups || self.cluster.view().lists(backup);
                     if may_return && !keeps_no_copies(&error) {
-                        cursors.push(failed);
+                        fetch.postpone_holder();
+                    } else {
+                        fetch.drop_holder();
                     }
                     if wait.refuses_requests() {
                         self.switch_to_substitutes(id, source).await;
@@ -300,7 +282,7 @@ impl CopyParts {
 
     /// Starts other fills for the slots that have a substitute for the `failed` copy (K10). Returns whether it is worth
     /// looking again.
-    async fn switch_to_substitutes(self: &Arc<Self>, id: ArrivalId, failed: &CopySource) -> bool {
+    async fn switch_to_substitutes(self: &Arc<Self>, id: ArrivalId, failed: &ValueSource) -> bool {
         if !self.cluster.needs_quorum() {
             // A node that has replaced this one has ended the copy, and has its values. Reconciliation claims the slots
             // from it (W5). Had they started empty here, the merge would take this side for the complete one (M1).
@@ -315,154 +297,5 @@ impl CopyParts {
             self.start_fill(id, &copy.slots, copy.source, Purpose::Restore);
         }
         true
-    }
-
-    async fn fetch_page(
-        &self,
-        backup: &str,
-        label: CopyLabel,
-        slots: SlotSet,
-        position: u32,
-        timeout: Duration,
-    ) -> Result<(Vec<PushedEntry>, Option<u32>), PeerError> {
-        if *backup != **self.cluster.name() {
-            return self.request_page(backup, label, BackupOp::Fetch { label, slots, position }, timeout).await;
-        }
-        let (CopyPage { mut entries, large, .. }, next) =
-            self.backup.page(label, &slots, position).map_err(PeerError::Remote)?;
-        for key in large {
-            entries.extend(self.read_local(label, &key)?);
-        }
-        Ok((entries, next))
-    }
-
-    fn read_local(&self, label: CopyLabel, key: &Key) -> Result<Option<PushedEntry>, PeerError> {
-        let hit = self.backup.value(label.id, key).map_err(PeerError::Remote)?;
-        let rank = self.backup.stores.copies.rank_of(key.as_bytes(), self.cache.now());
-        Ok(hit.and_then(|hit| self.cache.describe(&hit, rank, self.cache.now())))
-    }
-
-    /// Returns the entries of the page that `op` asks for, with its large values.
-    async fn request_page(
-        &self,
-        backup: &str,
-        label: CopyLabel,
-        op: BackupOp,
-        timeout: Duration,
-    ) -> Result<(Vec<PushedEntry>, Option<u32>), PeerError> {
-        let BackupReply::Page(CopyPage { mut entries, large, .. }, next) = self.call(backup, op, timeout).await? else {
-            return Err(mismatch_error());
-        };
-        let mut large = fetch_large(&self.cache, self.link_to_backup(backup)?, label.id, large);
-        while let Some(fetched) = large.next().await {
-            if let (_, Some(entry)) = fetched? {
-                entries.push(self.ranked_as_old(entry));
-            }
-        }
-        Ok((entries, next))
-    }
-
-    async fn read_remote(
-        &self,
-        backup: &str,
-        label: CopyLabel,
-        key: &Key,
-        timeout: Duration,
-    ) -> Result<Option<PushedEntry>, PeerError> {
-        let reply = self.call(backup, BackupOp::Read { label, key: key.clone() }, timeout).await?;
-        let BackupReply::Page(mut page, _) = reply else { return Err(mismatch_error()) };
-        let peer = self.link_to_backup(backup)?;
-        if page.large.is_empty() {
-            return Ok(page.entries.pop());
-        }
-        let entry = read_large(&self.cache, &peer, label.id, key).await?;
-        Ok(entry.map(|entry| self.ranked_as_old(entry)))
-    }
-
-    fn link_to_backup(&self, backup: &str) -> Result<Arc<Peer>, PeerError> {
-        self.cluster.link_to(backup).ok_or_else(|| PeerError::not_sent("the backup has left"))
-    }
-
-    /// A large value travels without its rank. If it passed for a new one, it would displace many that are newer.
-    fn ranked_as_old(&self, entry: PushedEntry) -> PushedEntry {
-        let rank = match self.cache.config().policy {
-            Policy::Lru => EvictionRank::Lru { idle: entry.meta.age },
-            _ => EvictionRank::Put { is_active: false, heat: 0 },
-        };
-        PushedEntry { rank: Some(rank), ..entry }
-    }
-
-    /// Returns how many of the entries were stored. Those of the `moved` slots leave this node's store of copies.
-    fn store_page(&self, id: ArrivalId, entries: &[PushedEntry], moved: &SlotSet) -> u64 {
-        let mut stored = 0;
-        for entry in entries {
-            let is_moved = moved.contains(self.cache.slot_of(&entry.key));
-            if self.store_arrived(id, entry, is_moved) {
-                stored += 1;
-            }
-        }
-        stored
-    }
-
-    /// Stores a value of a copy, unless the key has been written here or has the value already. If it `is_moved`, it
-    /// leaves this node's store of copies.
-    fn store_arrived(&self, id: ArrivalId, entry: &PushedEntry, is_moved: bool) -> bool {
-        let key = &entry.key;
-        let store = self.cache.store();
-        let now = self.cache.now();
-        let store_if_newer = || {
-            let is_newer = self.cache.peek_main(key).is_none_or(|stored| stored.meta().version < entry.meta.version);
-            if is_newer {
-                store_entry(&self.cache, store, entry, now);
-            }
-            if is_moved {
-                self.backup.stores.copies.remove(key.as_bytes());
-            }
-        };
-        let slot = self.cache.slot_of(key);
-        self.cache.loads().with_key_locked(key, || self.contents.store_arrived(id, key, slot, store_if_newer))
-    }
-
-    /// Makes sure that the store has the current state of `key`, even if its slot is still arriving.
-    pub(super) async fn pull(&self, key: &Key, slot: Slot) -> Result<(), Error> {
-        let until = Instant::now() + SILENCE_MAX;
-        let mut read_timeout = READ_TIMEOUT;
-        while Instant::now() < until {
-            let mut changes = self.contents.changes();
-            match self.contents.locate(key, slot) {
-                KeyLocation::OwnStore => return Ok(()),
-                KeyLocation::Copy(..) if self.cache.fresh_entry(key).is_some() => return Ok(()),
-                KeyLocation::Copy(id, source) => {
-                    if self.pull_from_any(id, &source, key, read_timeout).await {
-                        return Ok(());
-                    }
-                    read_timeout = SILENCE_MAX.min(2 * read_timeout);
-                }
-                KeyLocation::Unknown if self.ownership.held_term(slot).is_none() => return Err(Error::not_owner()),
-                KeyLocation::Unknown => {}
-            }
-            self.check_not_awaited(slot)?;
-            // Look again after either a change or the delay.
-            drop(timeout(RETRY_BACKOFF, changes.changed()).await);
-        }
-        Err(unreachable_error("the members that have the key's value do not respond: try again"))
-    }
-
-    /// Reads `key` from a copy, and stores its value if it has one. Returns whether any backup has answered.
-    async fn pull_from_any(&self, id: ArrivalId, source: &CopySource, key: &Key, timeout: Duration) -> bool {
-        let label = source.label;
-        for backup in &source.backups {
-            let read = if backup == self.cluster.name() {
-                self.read_local(label, key)
-            } else {
-                self.read_remote(backup, label, key, timeout).await
-            };
-            let Ok(entry) = read else { continue };
-            if let Some(entry) = entry {
-                self.store_arrived(id, &entry, false);
-            }
-            return true;
-        }
-        false
     }
 }

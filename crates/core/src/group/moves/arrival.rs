@@ -1,0 +1,240 @@
+//! The new owner's side of a release: it fetches the entries from the previous owner's store (H1).
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::{
+    GroupMoves,
+    contents::{ArrivalId, ValueSource},
+    fetch::{FetchStep, PageFetch, RETRY_BACKOFF},
+    offer::END_POSITION,
+    page::PAGE_TIMEOUT,
+    previous_release,
+};
+use crate::{
+    Excerpt, Key, Version,
+    message::BackupOp,
+    ownership::HANDOFF_TIME,
+    placement::{Slot, SlotSet},
+};
+
+/// How long a previous owner may fail to answer before nothing waits for it any more. With typical membership leases, a
+/// node that is paused for longer gets removed.
+pub(super) const RELEASER_SILENCE_MAX: Duration = Duration::from_secs(10);
+
+/// The longest delay before a previous owner that has failed is asked again.
+const RETRY_BACKOFF_MAX: Duration = Duration::from_millis(500);
+
+/// How often the end of a fetch is reported. The previous owner stops waiting for that after a few seconds anyway.
+const END_TRIES_MAX: usize = 4;
+
+/// How often an arrival checks whether its group has the invalidation marks. Fetching them takes one round trip.
+const MARKS_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// How the fetch of a release has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::group) enum ReleaseEnd {
+    /// The previous owner has nothing left that this node wants.
+    Complete,
+    /// It has kept entries beyond its limit on handoffs, which a miss can still read.
+    Partial,
+    /// It has not sent them all in time.
+    Abandoned,
+}
+
+impl GroupMoves {
+    /// Begins to fetch the entries of the `slots` that `from` has released under `term`, unless that has happened already.
+    /// Call it after their old entries have been purged, and before they are served.
+    ///
+    /// A group with copies finds its source itself, because it needs one after a takeover too.
+    pub(crate) fn expect_release(self: &Arc<Self>, from: &Arc<str>, term: Version, slots: &SlotSet) {
+        if self.keeps_copies {
+            return;
+        }
+        let mut begun = self.begun_releases.lock();
+        let slots = begun.get(&term).map_or_else(|| slots.clone(), |begun| slots.difference(begun));
+        if slots.is_empty() {
+            return;
+        }
+        begun.assign(&slots, Some(term));
+        let source = Arc::new(ValueSource::of_release(from, term));
+        let id = self.contents.restart_arrival(&slots, source.clone(), |key| self.cache.slot_of(key));
+        let this = self.clone();
+        self.cluster.runtime().spawn(async move {
+            this.fetch_release(id, &source).await;
+            this.contents.end_arrival(id, |key| this.cache.slot_of(key));
+        });
+    }
+
+    /// Catches up on the releases that this node has received just before the group was opened.
+    pub(in crate::group) fn expect_earlier_releases(self: &Arc<Self>) {
+        let releases = self.ownership.claims().recent_releases(self.cluster.now());
+        for ((term, from), slots) in releases {
+            if self.cluster.link_to_previous_owner(&from).is_some() {
+                self.expect_release(&from, term, &slots);
+            }
+        }
+    }
+
+    /// Makes the release of `from` the source of the arrival `id`, and fetches it. Returns the ID that the arrival has
+    /// then. This is for a group with copies whose previous owner keeps none.
+    pub(in crate::group) async fn fetch_release_for(
+        &self,
+        id: ArrivalId,
+        from: &Arc<str>,
+        term: Version,
+    ) -> (ArrivalId, ReleaseEnd) {
+        let (slots, source) = (self.contents.arriving(id), Arc::new(ValueSource::of_release(from, term)));
+        let id = self.contents.set_source(id, &slots, source.clone());
+        self.begun_releases.lock().assign(&slots, Some(term));
+        (id, self.fetch_release(id, &source).await)
+    }
+
+    /// Returns once no further entry can arrive. The previous owner keeps its entries for [`HANDOFF_TIME`].
+    async fn fetch_release(&self, id: ArrivalId, source: &Arc<ValueSource>) -> ReleaseEnd {
+        let until = Instant::now() + HANDOFF_TIME;
+        let evictions_before = self.evictions();
+        let end = timeout_at(until, self.fetch_all(id, source)).await.unwrap_or(ReleaseEnd::Abandoned);
+        self.report_losses(source, end, self.evictions() - evictions_before);
+        if end == ReleaseEnd::Partial {
+            self.contents.set_on_demand(id);
+            let _is_over = timeout_at(until, self.contents.wait_until(|it| it.arriving(id).is_empty())).await;
+        }
+        end
+    }
+
+    async fn fetch_all(&self, id: ArrivalId, source: &Arc<ValueSource>) -> ReleaseEnd {
+        let (released, releaser) = (self.contents.arriving(id), &source.holders[0]);
+        self.wait_until_ready(&released).await;
+        let distrusted = self.contents.arriving(id).iter().filter(|slot| !self.accepts_release(*slot)).collect();
+        self.give_up(&distrusted);
+
+        let mut fetch = PageFetch::new(self, id, source);
+        let (mut answered_at, mut backoff) = (Instant::now(), RETRY_BACKOFF);
+        let end = loop {
+            if self.cluster.runs_previous_release(releaser) {
+                return previous_release::wait_for_pushes(self, id, source.label.term).await;
+            }
+            let slots = self.contents.arriving(id);
+            if slots.is_empty() || self.cluster.contact().has_ended() {
+                break ReleaseEnd::Complete;
+            }
+            match fetch.next_page(slots, |_| {}).await {
+                Ok(FetchStep::Done { is_partial: false }) => break ReleaseEnd::Complete,
+                Ok(FetchStep::Done { is_partial: true }) => break ReleaseEnd::Partial,
+                // The previous owner has waited before it answered so.
+                Ok(FetchStep::Pending | FetchStep::Advanced) => {
+                    (answered_at, backoff) = (Instant::now(), RETRY_BACKOFF)
+                }
+                Err(error) if error.is_unknown_group() => return ReleaseEnd::Complete,
+                Err(error) => {
+                    tracing::debug!(from = %Excerpt(releaser), %error, "failed to fetch the entries of released slots");
+                    sleep(backoff).await;
+                    backoff = RETRY_BACKOFF_MAX.min(2 * backoff);
+                }
+            }
+            self.contents.set_awaited(id, answered_at.elapsed() >= RELEASER_SILENCE_MAX);
+        };
+        let (group, entries) = (self.cache.name(), fetch.arrived_count);
+        tracing::debug!(%group, from = %Excerpt(releaser), slots = released.len(), entries, "fetched a release");
+        if !self.contents.is_closed() && !self.cluster.contact().has_ended() {
+            self.report_end(source.clone(), released);
+        }
+        end
+    }
+
+    /// Waits until a merge has stored its values (M1), and until a group that has just been opened has the marks (T2).
+    /// Otherwise it could serve an entry whose tag was invalidated while the group was not open.
+    async fn wait_until_ready(&self, slots: &SlotSet) {
+        self.ownership.wait_until(|ownership| !ownership.slots().is_purging_any(slots)).await;
+        while !self.marks.is_synced() {
+            sleep(MARKS_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Lets the previous owner drop its entries of `slots`, and leave if it is draining.
+    fn report_end(&self, source: Arc<ValueSource>, slots: SlotSet) {
+        let (cluster, group) = (self.cluster.clone(), self.cache.peer_name().clone());
+        tokio::spawn(async move {
+            let (releaser, label) = (&source.holders[0], source.label);
+            for _ in 0..END_TRIES_MAX {
+                let op = BackupOp::Fetch { label, slots: slots.clone(), position: END_POSITION };
+                let call = crate::message::ControlCall::Backup { group: group.clone(), op };
+                let reply = cluster.call_peer(releaser, call, Instant::now() + PAGE_TIMEOUT).await;
+                if reply.is_ok() || cluster.link_to(releaser).is_none() {
+                    return;
+                }
+                sleep(RETRY_BACKOFF_MAX).await;
+            }
+        });
+    }
+
+    /// Returns whether this node may use the previous owner's entries for `slot`. In a strong group, the membership
+    /// registry must have confirmed that node as the owner when it released the slot. If both nodes served the slot at
+    /// once, only the origin knows the latest values (H2).
+    pub(super) fn accepts_release(&self, slot: Slot) -> bool {
+        let has_origin = self.cache.has_origin();
+        let is_proven = !self.cache.is_strong() || self.authority.has_current_release(slot, has_origin);
+        is_proven && !(has_origin && self.ownership.is_split(slot))
+    }
+
+    /// Like [`pull_from_any`](Self::pull_from_any), but a previous owner that has left the view counts as having no entry.
+    pub(super) async fn pull_from_release(
+        &self,
+        id: ArrivalId,
+        source: &ValueSource,
+        key: &Key,
+        deadline: Instant,
+    ) -> Option<bool> {
+        let slot = self.cache.slot_of(key);
+        if !self.accepts_release(slot) {
+            return Some(false);
+        }
+        let is_listed = self.cluster.link_to_previous_owner(&source.holders[0]).is_some();
+        // With a limit of zero, a miss does not ask. The previous owner's own limit decides what it sends unasked.
+        let has_entry = if is_listed && self.ownership.handoff_len_max() > 0 {
+            self.pull_from_any(id, source, key, deadline.saturating_duration_since(Instant::now())).await?
+        } else {
+            false
+        };
+        if !has_entry && self.cache.is_strong() && !self.cache.has_origin() {
+            self.keep_missing(key, slot)?;
+        }
+        Some(has_entry)
+    }
+
+    /// Keeps a key that is about to be reported as missing from appearing later. The previous owner may only be paused,
+    /// or may have sent the value before it lost it. Returns `None` if there is no room to remember the key.
+    fn keep_missing(&self, key: &Key, slot: Slot) -> Option<()> {
+        self.contents.has_room_for_writes().then(|| {
+            self.cache.loads().with_key_locked(key, || {
+                if self.cache.peek_main(key).is_none() {
+                    self.shield(key, slot, None);
+                }
+            });
+        })
+    }
+
+    fn evictions(&self) -> u64 {
+        self.cache.store().stats().main.evictions.capacity
+    }
+
+    fn report_losses(&self, source: &ValueSource, end: ReleaseEnd, evicted: u64) {
+        if self.cache.is_reproducible() {
+            return;
+        }
+        let (group, from) = (self.cache.name(), Excerpt(&source.holders[0]));
+        if end == ReleaseEnd::Abandoned {
+            tracing::warn!(%group, %from, "values without an origin may be lost, because their previous owner has failed");
+        }
+        if evicted > 0 {
+            tracing::warn!(
+                %group,
+                evicted,
+                "values without an origin were evicted during a handoff: to keep them, raise the group's capacity so \
+                 that the remaining nodes have room for the values of all that may be down at once"
+            );
+        }
+    }
+}

@@ -1,0 +1,267 @@
+//! Gets the values of arriving slots from their source: all of them page by page, and single keys for requests.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::{
+    task::yield_now,
+    time::{Instant, timeout},
+};
+
+use super::{
+    GroupMoves,
+    contents::{ArrivalId, KeyLocation, ValueSource},
+    mismatch_error,
+    page::TRANSFER_TIMEOUT,
+    previous_release,
+};
+use crate::{
+    Error, Key, Moment,
+    group::errors::unreachable_error,
+    message::{BackupOp, BackupReply, CopyLabel, CopyPage, PUSH_ENTRIES_MAX, PeerError, PushedEntry},
+    placement::{Slot, SlotSet},
+    stats::Direction,
+};
+
+/// The delay before a member is asked again.
+pub(in crate::group) const RETRY_BACKOFF: Duration = Duration::from_millis(50);
+
+/// How long a miss waits for the previous owner if the origin has the value too.
+const ORIGIN_MISS_WAIT: Duration = Duration::from_millis(50);
+
+/// How long a miss waits for the only node that may have the value. That allows time to reconnect.
+const RELEASE_MISS_WAIT: Duration = Duration::from_secs(1);
+
+/// How long a miss waits for a copy, which may have to be searched for first.
+const COPY_MISS_WAIT: Duration = Duration::from_secs(20);
+
+/// How long a backup has to send one key. Another backup may have it too. It doubles with each further attempt.
+const COPY_READ_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Fetches the pages of one arrival. Its caller decides how long to go on after a failure.
+pub(in crate::group) struct PageFetch<'a> {
+    moves: &'a GroupMoves,
+    id: ArrivalId,
+    label: CopyLabel,
+    /// The holders that are left, in the order in which to ask them. Each has the keys in an order of its own.
+    cursors: Vec<Cursor<'a>>,
+    /// How many values have arrived for keys that were not written here.
+    pub(in crate::group) arrived_count: u64,
+}
+
+#[derive(Clone, Copy)]
+struct Cursor<'a> {
+    holder: &'a Arc<str>,
+    position: u32,
+}
+
+pub(in crate::group) enum FetchStep {
+    /// The holder is still preparing the values.
+    Pending,
+    /// A page has been stored, and more follow.
+    Advanced,
+    /// The last page has been stored. See [`CopyPage::is_partial`].
+    Done { is_partial: bool },
+}
+
+impl<'a> PageFetch<'a> {
+    pub(in crate::group) fn new(moves: &'a GroupMoves, id: ArrivalId, source: &'a ValueSource) -> Self {
+        let cursors = source.holders.iter().map(|holder| Cursor { holder, position: 0 }).collect();
+        Self { moves, id, label: source.label, cursors, arrived_count: 0 }
+    }
+
+    /// Returns the member that is asked next.
+    pub(in crate::group) fn holder(&self) -> Option<&'a Arc<str>> {
+        self.cursors.first().map(|cursor| cursor.holder)
+    }
+
+    /// Asks the other holders before the present one is asked again.
+    pub(in crate::group) fn postpone_holder(&mut self) {
+        self.cursors.rotate_left(1);
+    }
+
+    pub(in crate::group) fn drop_holder(&mut self) {
+        self.cursors.remove(0);
+    }
+
+    /// Fetches and stores the next page of `slots`. `on_arrival` gets each key that was not written here, under its lock.
+    pub(in crate::group) async fn next_page(
+        &mut self,
+        slots: SlotSet,
+        on_arrival: impl Fn(&Key),
+    ) -> Result<FetchStep, PeerError> {
+        let Self { moves, id, label, .. } = *self;
+        let Cursor { holder, position } =
+            *self.cursors.first().ok_or_else(|| PeerError::not_sent("no holder is left"))?;
+        let mut store = |entries: Vec<PushedEntry>, as_of| {
+            for entry in &entries {
+                let has_arrived = moves.store_arrived((id, label), entry, as_of, || on_arrival(&entry.key));
+                self.arrived_count += u64::from(has_arrived);
+            }
+        };
+        let asked_at = moves.cache.now();
+        let (page, next) =
+            moves.request_page(holder, BackupOp::Fetch { label, slots, position }, TRANSFER_TIMEOUT).await?;
+        if next == Some(position) {
+            return Ok(FetchStep::Pending);
+        }
+        store(page.entries, moves.ttl_start(asked_at));
+        moves.fetch_keys(holder, label, page.omitted, &mut store).await?;
+        let Some(next) = next else { return Ok(FetchStep::Done { is_partial: page.is_partial }) };
+        self.cursors[0].position = next;
+        yield_now().await;
+        Ok(FetchStep::Advanced)
+    }
+}
+
+impl GroupMoves {
+    async fn request_page(
+        &self,
+        holder: &str,
+        op: BackupOp,
+        timeout: Duration,
+    ) -> Result<(CopyPage, Option<u32>), PeerError> {
+        let is_held_here = *holder == **self.cluster.name() && op.source().is_some_and(|label| !label.is_release());
+        let reply = match self.local_copies().filter(|_| is_held_here) {
+            Some(copies) => copies.read_page(op).map_err(PeerError::Remote)?,
+            None => self.call(holder, op, timeout).await?,
+        };
+        let BackupReply::Page(page, next) = reply else { return Err(mismatch_error()) };
+        Ok((page, next))
+    }
+
+    /// Passes the entries of `keys` to `on_entries`, with the time from which their ttls count.
+    pub(in crate::group) async fn fetch_keys(
+        &self,
+        holder: &str,
+        label: CopyLabel,
+        mut keys: Vec<Key>,
+        mut on_entries: impl FnMut(Vec<PushedEntry>, Moment),
+    ) -> Result<(), PeerError> {
+        if !keys.is_empty() && self.cluster.runs_previous_release(holder) {
+            return previous_release::fetch_keys(self, holder, label, keys, on_entries).await;
+        }
+        while !keys.is_empty() {
+            let asked = keys.split_off(keys.len().saturating_sub(PUSH_ENTRIES_MAX));
+            let (asked_count, asked_at) = (asked.len(), self.cache.now());
+            let (page, _) =
+                self.request_page(holder, BackupOp::FetchKeys { label, keys: asked }, TRANSFER_TIMEOUT).await?;
+            if page.omitted.len() >= asked_count {
+                return Err(mismatch_error());
+            }
+            on_entries(page.entries, self.ttl_start(asked_at));
+            keys.extend(page.omitted);
+        }
+        Ok(())
+    }
+
+    /// Stores a value of the arrival `id`, unless the key has been written here or has the value already. Calls
+    /// `on_arrival` and returns `true` unless it has been written.
+    pub(super) fn store_arrived(
+        &self,
+        (id, label): (ArrivalId, CopyLabel),
+        entry: &PushedEntry,
+        as_of: Moment,
+        on_arrival: impl FnOnce(),
+    ) -> bool {
+        let slot = self.cache.slot_of(&entry.key);
+        let store = || {
+            let is_stored = self.install(entry, as_of);
+            if is_stored && label.is_release() {
+                self.cache.stats().handoffs.of(Direction::In).add(1);
+            } else if is_stored && let Some(copies) = self.local_copies() {
+                copies.note_arrived(entry);
+            }
+            on_arrival();
+        };
+        self.cache.loads().with_key_locked(&entry.key, || {
+            let is_acceptable = !label.is_release() || self.accepts_release(slot);
+            is_acceptable && self.contents.store_arrived(id, entry, slot, store)
+        })
+    }
+
+    /// Makes sure that the store has the current state of `key`, even if its slot is still arriving. Returns whether
+    /// another node has supplied an entry for that.
+    #[inline]
+    pub(in crate::group) async fn pull(&self, key: &Key, slot: Slot) -> Result<bool, Error> {
+        if self.contents.is_complete(slot) { Ok(false) } else { Box::pin(self.pull_arriving(key, slot)).await }
+    }
+
+    async fn pull_arriving(&self, key: &Key, slot: Slot) -> Result<bool, Error> {
+        let until = Instant::now() + self.miss_wait();
+        let mut copy_timeout = COPY_READ_TIMEOUT;
+        loop {
+            let mut changes = self.contents.changes();
+            match self.contents.locate(key, slot) {
+                KeyLocation::OwnStore => return Ok(false),
+                KeyLocation::Source(..) if self.cache.peek_main(key).is_some() => return Ok(false),
+                KeyLocation::Source(id, source) => {
+                    let read = if source.label.is_release() {
+                        self.pull_from_release(id, &source, key, until).await
+                    } else {
+                        self.pull_from_any(id, &source, key, copy_timeout).await
+                    };
+                    if let Some(has_entry) = read {
+                        return Ok(has_entry);
+                    }
+                    copy_timeout = COPY_MISS_WAIT.min(2 * copy_timeout);
+                }
+                KeyLocation::Unknown if self.ownership.held_term(slot).is_none() => return Err(Error::not_owner()),
+                KeyLocation::Unknown => {}
+            }
+            self.check_not_awaited(slot)?;
+            if Instant::now() + RETRY_BACKOFF >= until {
+                return Err(unreachable_error("the nodes that may have the key's value do not respond: try again"));
+            }
+            // Look again after either a change or the delay.
+            drop(timeout(RETRY_BACKOFF, changes.changed()).await);
+        }
+    }
+
+    fn miss_wait(&self) -> Duration {
+        if self.keeps_copies {
+            COPY_MISS_WAIT
+        } else if self.cache.has_origin() {
+            ORIGIN_MISS_WAIT
+        } else {
+            RELEASE_MISS_WAIT
+        }
+    }
+
+    /// Reads `key` from `source`, and stores its entry. Returns whether it has one, or `None` if no holder has answered.
+    pub(super) async fn pull_from_any(
+        &self,
+        id: ArrivalId,
+        source: &ValueSource,
+        key: &Key,
+        timeout: Duration,
+    ) -> Option<bool> {
+        for holder in &source.holders {
+            let asked_at = self.cache.now();
+            let Ok(entry) = self.read_key(holder, source.label, key, timeout).await else { continue };
+            let as_of = self.ttl_start(asked_at);
+            return Some(entry.is_some_and(|entry| self.store_arrived((id, source.label), &entry, as_of, || {})));
+        }
+        None
+    }
+
+    async fn read_key(
+        &self,
+        holder: &str,
+        label: CopyLabel,
+        key: &Key,
+        timeout: Duration,
+    ) -> Result<Option<PushedEntry>, PeerError> {
+        let read = if label.is_release() && self.cluster.runs_previous_release(holder) {
+            previous_release::peek(self, holder, label, key, timeout).await
+        } else {
+            self.request_page(holder, BackupOp::Read { label, key: key.clone() }, timeout).await.map(|(page, _)| page)
+        };
+        let CopyPage { mut entries, omitted, .. } = match read {
+            Err(error) if error.is_unknown_group() && label.is_release() => return Ok(None),
+            read => read?,
+        };
+        // A backup omits a large value, which may need more time than the choice between two backups allows.
+        self.fetch_keys(holder, label, omitted, |large, _| entries = large).await?;
+        Ok(entries.pop())
+    }
+}

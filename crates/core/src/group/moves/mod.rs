@@ -1,0 +1,301 @@
+//! Moves a group's values to the new owners of their slots (H1, H2).
+//!
+//! The new owner serves a slot at once, and fetches its values page by page. Until it has them all, a miss reads its key
+//! from the same source, and the keys that are written are remembered, so that no page undoes a write.
+//!
+//! - `contents.rs` knows which slots are still arriving, and from where.
+//! - `fetch.rs` gets pages and single keys from any source, and `page.rs` fills such pages.
+//! - Without copies, the source is the previous owner's store. `arrival.rs` is the new owner's side of such a *release*,
+//!   and `offer.rs` is the previous owner's.
+//! - With copies, the source is a copy, which `copies/` finds.
+
+mod arrival;
+pub(super) mod contents;
+mod fetch;
+mod offer;
+pub(super) mod page;
+pub(crate) mod previous_release;
+
+use std::{
+    sync::{Arc, OnceLock, Weak},
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
+
+pub(crate) use self::offer::{CLAIMER_SILENCE_MAX, OfferEnd, PROBE_INTERVAL};
+pub(super) use self::{
+    arrival::ReleaseEnd,
+    fetch::{FetchStep, PageFetch, RETRY_BACKOFF},
+};
+use self::{contents::StoreContents, offer::Offers};
+use super::{
+    cache::LocalCache, changes::ChangeRecord, errors::unreachable_error, host::GroupHost, journal::GroupJournal,
+    marks::GroupMarks,
+};
+use crate::{
+    Error, Key, Moment, Version,
+    cluster::Cluster,
+    message::{BackupOp, BackupReply, ControlCall, ControlReply, PeerError, PeerMeta, PushedEntry},
+    ownership::{Authority, SlotGate, SlotOwnership},
+    placement::{Slot, SlotSet, SlotsBy},
+    store::{ConditionalInsert, EvictionRank, Meta, Provenance, Tier},
+    types::HybridTime,
+};
+
+/// How often a wait looks at the view and the claims, which don't notify it.
+const OWNER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The copies that this node keeps of the group.
+pub(super) trait LocalCopies: Send + Sync {
+    /// Answers a request for a page, as it would for a peer.
+    fn read_page(&self, op: BackupOp) -> Result<BackupReply, Error>;
+
+    /// Called under the key's lock, after a value has been stored from a copy.
+    fn note_arrived(&self, entry: &PushedEntry);
+}
+
+pub(crate) struct GroupMoves {
+    cluster: Arc<Cluster>,
+    ownership: Arc<SlotOwnership>,
+    authority: Arc<Authority>,
+    gate: Arc<SlotGate>,
+    cache: Arc<LocalCache>,
+    journal: Arc<GroupJournal>,
+    marks: Arc<GroupMarks>,
+    pub(super) changes: Arc<ChangeRecord>,
+    pub(super) contents: Arc<StoreContents>,
+    keeps_copies: bool,
+    /// Weak, because the copies hold this.
+    copies: OnceLock<Weak<dyn LocalCopies>>,
+    /// For each slot, the term of the last release whose arrival has begun.
+    begun_releases: Mutex<SlotsBy<Version>>,
+    offers: Arc<Offers>,
+    pushed_pieces: previous_release::PushedPieces,
+}
+
+impl GroupMoves {
+    pub(super) fn new(
+        host: &GroupHost,
+        cache: &Arc<LocalCache>,
+        journal: &Arc<GroupJournal>,
+        marks: &Arc<GroupMarks>,
+    ) -> Self {
+        let keeps_copies = cache.config().keeps_copies;
+        Self {
+            cluster: host.cluster.clone(),
+            ownership: host.ownership.clone(),
+            authority: host.authority.clone(),
+            gate: host.gate.clone(),
+            cache: cache.clone(),
+            journal: journal.clone(),
+            marks: marks.clone(),
+            changes: Arc::new(ChangeRecord::new(host, cache)),
+            contents: Arc::new(if keeps_copies { StoreContents::absent() } else { StoreContents::complete_for_all() }),
+            keeps_copies,
+            copies: OnceLock::new(),
+            begun_releases: Mutex::default(),
+            offers: Arc::default(),
+            pushed_pieces: previous_release::PushedPieces::default(),
+        }
+    }
+
+    pub(super) fn set_copies(&self, copies: &Arc<impl LocalCopies + 'static>) {
+        self.copies.get_or_init(|| Arc::downgrade(copies) as _);
+    }
+
+    fn local_copies(&self) -> Option<Arc<dyn LocalCopies>> {
+        self.copies.get()?.upgrade()
+    }
+
+    /// Sends a request about this group's values.
+    pub(super) async fn call(&self, to: &str, op: BackupOp, timeout: Duration) -> Result<BackupReply, PeerError> {
+        let call = ControlCall::Backup { group: self.cache.peer_name().clone(), op };
+        match self.cluster.call_peer(to, call, Instant::now() + timeout).await? {
+            ControlReply::Backup(reply) => Ok(reply),
+            _ => Err(mismatch_error()),
+        }
+    }
+
+    /// Ends all arrivals and offers, because the group is closed.
+    pub(super) fn close(&self) {
+        self.contents.close();
+        self.offers.clear();
+    }
+}
+
+/// What requests ask and report.
+impl GroupMoves {
+    /// Returns whether another node may have values of `slot` that this node lacks.
+    #[inline]
+    pub(super) fn may_lack_values(&self, slot: Slot) -> bool {
+        !self.gate.is_settled_at(slot) || !self.contents.is_complete(slot)
+    }
+
+    /// Returns whether a write of `slot` need not wait for its values or its copy.
+    #[inline]
+    pub(super) fn is_writable(&self, slot: Slot) -> bool {
+        self.contents.is_writable(slot)
+    }
+
+    /// Waits until `slot` [is writable](Self::is_writable). Fails if the slot moves on, or at the deadline.
+    pub(super) async fn wait_until_writable(&self, slot: Slot, deadline: Instant) -> Result<(), Error> {
+        while Instant::now() < deadline {
+            let is_writable = self.contents.wait_until(|contents| contents.is_writable(slot));
+            if timeout(OWNER_CHECK_INTERVAL.min(deadline - Instant::now()), is_writable).await.is_ok() {
+                return Ok(());
+            }
+            if !self.ownership.holds(slot) {
+                return Err(Error::not_owner());
+            }
+            self.check_not_awaited(slot)?;
+        }
+        Err(unreachable_error("the key's owner is still restoring its values: nothing was written, try again"))
+    }
+
+    fn check_not_awaited(&self, slot: Slot) -> Result<(), Error> {
+        if self.contents.awaited().contains(slot) {
+            return Err(unreachable_error("the nodes that have the key's value are away, and may return: try again"));
+        }
+        Ok(())
+    }
+
+    /// Records that `key` was written here, so that no arriving value replaces its new state (H2). Called under the
+    /// key's lock in the flight table.
+    #[inline]
+    pub(super) fn note_write(&self, key: &Key, slot: Slot) {
+        self.changes.note_write(key, slot);
+        self.shield(key, slot, None);
+    }
+
+    /// Accepts no arriving value of `key`, unless it has the `spared` version. Called under the key's lock.
+    #[inline]
+    pub(super) fn shield(&self, key: &Key, slot: Slot, spared: Option<Version>) {
+        if !self.contents.is_complete(slot) {
+            self.shield_arriving(key, slot, spared);
+        }
+    }
+
+    fn shield_arriving(&self, key: &Key, slot: Slot, spared: Option<Version>) {
+        self.contents.note_write(key, slot, spared);
+        if self.contents.has_room_for_writes() {
+            return;
+        }
+        // Further writes would wait for the arrivals. That is too much to ask for the sake of values that the origin has
+        // too, or that are only read on demand.
+        let expendable =
+            if self.cache.has_origin() { self.contents.arriving_slots() } else { self.contents.on_demand() };
+        self.give_up(&expendable);
+    }
+
+    /// Drops the entry of a key that has changed elsewhere, and keeps an arriving value from restoring it. Called under
+    /// the key's lock.
+    pub(super) fn drop_replaced_entry(&self, key: &Key, slot: Slot) {
+        self.cache.store().remove(key.as_bytes());
+        self.note_write(key, slot);
+    }
+}
+
+/// What the rest of the node asks.
+impl GroupMoves {
+    /// Returns those of `slots` whose values are on their way or still being looked for, even if their source is silent.
+    pub(super) fn incomplete(&self, slots: &SlotSet) -> SlotSet {
+        let view = self.cluster.view();
+        let is_gone = |releaser: &str| releaser != &**self.cluster.name() && !view.lists(releaser);
+        let unlikely = self.contents.on_demand().union(&self.contents.released_by(is_gone));
+        slots.difference(&self.contents.complete()).difference(&unlikely)
+    }
+
+    /// Returns those of `slots` whose missing values are worth waiting for.
+    pub(crate) fn receiving(&self, slots: &SlotSet) -> SlotSet {
+        self.incomplete(slots).difference(&self.contents.awaited())
+    }
+
+    /// Returns whether this node is still fetching values of `slots` from the store of `releaser` that no origin has.
+    pub(crate) fn needs_values_from(&self, releaser: &str, slots: &SlotSet) -> bool {
+        let released = self.contents.released_by(|from| from == releaser).intersection(slots);
+        !self.cache.has_origin() && !released.is_empty() && !self.receiving(&released).is_empty()
+    }
+
+    /// Waits until none of `slots` is [receiving](Self::receiving) the values of a release.
+    pub(crate) async fn wait_until_received(&self, slots: &SlotSet) {
+        let has_received = |contents: &StoreContents| {
+            let from_releases = slots.intersection(&contents.released_by(|_| true));
+            from_releases.is_empty() || self.receiving(&from_releases).is_empty()
+        };
+        while timeout(OWNER_CHECK_INTERVAL, self.contents.wait_until(has_received)).await.is_err() {}
+    }
+
+    /// Takes no more values of `slots`, which are being purged or have been filled in another way.
+    pub(super) fn give_up(&self, slots: &SlotSet) {
+        self.contents.end_arrivals_of(slots, |key| self.cache.slot_of(key));
+    }
+}
+
+/// How an entry from another node is stored.
+impl GroupMoves {
+    /// Returns the time from which the ttls in a reply count. With an origin, a value must not outlive its ttl. Without
+    /// one it must not expire early, or a lock could end while its holder still relies on it.
+    fn ttl_start(&self, asked_at: Moment) -> Moment {
+        if self.cache.has_origin() { asked_at } else { self.cache.now() }
+    }
+
+    /// Returns a lower bound on when the load of an entry started, allowing for its time in transit since `as_of`.
+    fn load_start_of(&self, meta: &PeerMeta, as_of: Moment) -> HybridTime {
+        if self.cache.has_origin() {
+            meta.load_start_bound(self.cluster.timestamp_before(meta.age + self.cache.now().since(as_of)))
+        } else {
+            meta.load_start_bound(meta.version.reading())
+        }
+    }
+
+    /// Returns whether an invalidation that reached this node before it reached the sender applies to `entry`. It may
+    /// be acknowledged while the entry is in transit, and later callers may join the flight that waits for it (T1).
+    pub(super) fn is_invalidated_here(&self, entry: &PushedEntry, as_of: Moment) -> bool {
+        self.cache.store().is_invalidated(entry.value.as_ref(), self.load_start_of(&entry.meta, as_of))
+    }
+
+    /// Stores an entry whose ttl counts from `as_of`, unless a newer version exists. Called under the key's lock in the
+    /// flight table.
+    pub(super) fn install(&self, entry: &PushedEntry, as_of: Moment) -> bool {
+        let PushedEntry { key, value, meta: PeerMeta { version, ttl_left, .. }, stale_for, rank } = entry;
+        // An unflushed record is authoritative for its key (B3).
+        if self.journal.newest_version(key).is_some_and(|newest| newest > *version) {
+            return false;
+        }
+        let fresh_until = ttl_left.map_or(Moment::NEVER, |left| as_of.before(*stale_for) + left);
+        let keep_until = match value {
+            Some(_) if !self.cache.has_origin() => self.cache.retained_until(fresh_until),
+            _ => fresh_until + self.cache.config().retention_past_ttl(value.as_ref()),
+        };
+        // An expiry from before the start of this node's clock would pass for a later one.
+        if !stale_for.is_zero() && (keep_until <= as_of || fresh_until == Moment::default()) {
+            return false;
+        }
+        let (slot, load_start) = (self.cache.slot_of(key), self.load_start_of(&entry.meta, as_of));
+        let meta = Meta { slot, tier: Tier::Main, version: *version, load_start, fresh_until, keep_until };
+        // Without an origin, only its rank says that a value was filled in instead of put.
+        let is_loaded = self.cache.has_origin() || value.is_none() || matches!(rank, Some(EvictionRank::S3Fifo { .. }));
+        let provenance = if is_loaded { Provenance::Loaded } else { Provenance::Put };
+        let (store, now) = (self.cache.store(), self.cache.now());
+        let inserted = store.insert_newer_as(key.as_bytes(), value.as_ref(), provenance, &meta, now);
+        let is_stored = matches!(inserted, ConditionalInsert::Stored);
+        if is_stored && let Some(rank) = rank {
+            store.restore_rank(key.as_bytes(), *rank, now);
+        }
+        is_stored
+    }
+}
+
+pub(super) fn mismatch_error() -> PeerError {
+    PeerError::interrupted("the response does not match the request")
+}
+
+#[cfg(test)]
+impl GroupMoves {
+    /// Returns whether `slot` is complete, and whether the store has the current state of `key`.
+    pub(super) fn describe(&self, key: &Key, slot: Slot) -> (bool, bool) {
+        (self.contents.is_complete(slot), matches!(self.contents.locate(key, slot), contents::KeyLocation::OwnStore))
+    }
+}

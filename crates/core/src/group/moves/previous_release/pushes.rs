@@ -1,0 +1,166 @@
+//! Pushes the pages of an offer to a node that does not fetch them, and stores such a node's pushes as arriving values.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::{
+    Error, ErrorKind, Key, Moment, Version,
+    group::{
+        errors::unreachable_error,
+        moves::{
+            CLAIMER_SILENCE_MAX, GroupMoves, OWNER_CHECK_INTERVAL, OfferEnd, RETRY_BACKOFF, ReleaseEnd,
+            arrival::RELEASER_SILENCE_MAX, contents::ArrivalId, offer::END_POSITION,
+        },
+    },
+    message::{
+        ControlCall, ControlReply, CopyLabel, PUSH_LEN, PUSH_TIMEOUT, PUSH_VALUE_LEN_MAX, PeerError, PushedEntry,
+        PushedPiece,
+    },
+    placement::SlotSet,
+    support::previous_release::{PartialValues, Piece, PieceError},
+};
+
+/// The values of which some pieces have been pushed.
+pub(in crate::group::moves) type PushedPieces = PartialValues<(Key, Version)>;
+
+/// The term under which a push's slots were released, and when it arrived.
+#[derive(Clone, Copy)]
+pub(crate) struct PushSource {
+    pub(crate) term: Version,
+    pub(crate) arrived_at: Moment,
+}
+
+/// Pushes the offered entries of `slots` to the node `to`. Also returns whether it has no need to peek afterwards.
+pub(crate) async fn push_offer(moves: &GroupMoves, to: &str, term: Version, slots: &SlotSet) -> (OfferEnd, bool) {
+    let (mut position, mut advanced_at) = (0, Instant::now());
+    loop {
+        let (page, next) = moves.offered_page(term, slots, position);
+        let is_expendable = match push_entries(moves, to, term, page.entries).await {
+            Ok(true) => {
+                advanced_at = Instant::now();
+                let Some(next) = next else {
+                    moves.offered_page(term, slots, END_POSITION);
+                    return (OfferEnd::Taken, !page.is_partial);
+                };
+                position = next;
+                continue;
+            }
+            // A node has good reasons to reject entries that it can reload. Others it may take once it has the release.
+            Ok(false) => moves.cache.has_origin(),
+            Err(error) if error.is_unknown_group() => return (OfferEnd::GroupMissing, false),
+            Err(_) => moves.cache.has_origin() && !moves.cluster.view().lists(to),
+        };
+        if is_expendable || advanced_at.elapsed() >= CLAIMER_SILENCE_MAX {
+            return (OfferEnd::Unanswered, false);
+        }
+        sleep(RETRY_BACKOFF).await;
+    }
+}
+
+/// Returns whether the node has taken all entries that it can hold.
+async fn push_entries(
+    moves: &GroupMoves,
+    to: &str,
+    term: Version,
+    entries: Vec<PushedEntry>,
+) -> Result<bool, PeerError> {
+    let (group, read_at) = (moves.cache.peer_name(), moves.cache.now());
+    let push = async |call| {
+        let reply = moves.cluster.call_peer(to, call, Instant::now() + PUSH_TIMEOUT).await?;
+        Ok::<_, PeerError>(matches!(reply, ControlReply::Pushed { wants_more: true }))
+    };
+    let is_large = |entry: &PushedEntry| entry.value.as_ref().is_some_and(|value| value.len() > PUSH_VALUE_LEN_MAX);
+    let (large, small): (Vec<_>, Vec<_>) = entries.into_iter().partition(is_large);
+    if !small.is_empty() && !push(ControlCall::Push { term, group: group.clone(), entries: small }).await? {
+        return Ok(false);
+    }
+    for entry in large {
+        let Some(value) = &entry.value else { continue };
+        let (bytes, value_len) = (value.to_bytes(), value.len());
+        for offset in (0..value_len).step_by(PUSH_LEN) {
+            let part = value.with_bytes(bytes.slice(offset..value_len.min(offset + PUSH_LEN)));
+            let mut entry = PushedEntry { value: Some(part), ..entry.clone() };
+            let waited = moves.cache.now().since(read_at);
+            entry.meta.age = entry.meta.age.saturating_add(waited);
+            shorten_ttl(&mut entry, waited);
+            let piece = Box::new(PushedPiece { entry, offset, value_len });
+            match push(ControlCall::PushPiece { term, group: group.clone(), piece }).await {
+                Ok(true) => {}
+                Err(PeerError::Remote(error)) if error.is_too_large() => {
+                    tracing::warn!(%group, "a value was not handed off, because its new owner allows no such size");
+                    break;
+                }
+                failed => return failed,
+            }
+        }
+    }
+    Ok(true)
+}
+
+/// Waits until the previous owner has reported the end of its pushes for the arrival `id`.
+pub(in crate::group::moves) async fn wait_for_pushes(moves: &GroupMoves, id: ArrivalId, term: Version) -> ReleaseEnd {
+    let (pushes, started_at) = (&moves.ownership.pushes, Instant::now());
+    loop {
+        let mut changes = moves.ownership.signals.changes();
+        match pushes.has_ended(&moves.contents.arriving(id), term) {
+            Some(true) => return ReleaseEnd::Complete,
+            Some(false) => return ReleaseEnd::Partial,
+            None => {}
+        }
+        let heard_at = pushes.last_push().map_or(started_at, |at| at.max(started_at));
+        moves.contents.set_awaited(id, heard_at.elapsed() >= RELEASER_SILENCE_MAX);
+        // Look again after either a change or the delay.
+        drop(timeout(OWNER_CHECK_INTERVAL, changes.changed()).await);
+    }
+}
+
+/// Stores pushed entries. After an error, the sender pushes them again.
+pub(crate) fn accept_push(moves: &GroupMoves, source: PushSource, entries: Vec<PushedEntry>) -> Result<(), Error> {
+    let (PushSource { term, arrived_at }, label) = (source, CopyLabel::of_release(source.term));
+    let begun = moves.begun_releases.lock().union_where(|begun| *begun >= term);
+    let slots: SlotSet = entries.iter().map(|entry| moves.cache.slot_of(&entry.key)).collect();
+    let is_ready = moves.marks.is_synced() && !moves.ownership.slots().is_purging_any(&slots);
+    if !is_ready || !slots.difference(&begun).is_empty() {
+        return Err(unreachable_error("this node is still claiming the slots: send the entries again"));
+    }
+    for mut entry in entries {
+        // Without an origin, the ttl must not shrink because of a difference between the wall clocks.
+        if moves.cache.has_origin() {
+            let age = moves.cache.age_of(entry.meta.load_start).saturating_sub(moves.cache.now().since(arrived_at));
+            let transit_time = age.saturating_sub(entry.meta.age).min(PUSH_TIMEOUT);
+            shorten_ttl(&mut entry, transit_time);
+        }
+        if let Some(id) = moves.contents.arrival_from(label, moves.cache.slot_of(&entry.key)) {
+            moves.store_arrived((id, label), &entry, arrived_at, || {});
+        }
+    }
+    Ok(())
+}
+
+/// Like [`accept_push`], for a piece of a large value. The last piece stores the entry.
+pub(crate) fn accept_piece(moves: &GroupMoves, source: PushSource, piece: PushedPiece) -> Result<(), Error> {
+    let PushedPiece { entry, offset, value_len } = piece;
+    if value_len > moves.cache.settings().value_len_max() {
+        return Err(Error::new(ErrorKind::TooLarge, "the value is longer than the new owner's group allows"));
+    }
+    let Some(part) = &entry.value else { return Ok(()) };
+    let abandoned_at = Instant::now() + 2 * PUSH_TIMEOUT;
+    let piece = Piece { offset, bytes: part, total_len: Some(value_len), abandoned_at };
+    match moves.pushed_pieces.add((entry.key.clone(), entry.meta.version), &piece) {
+        Ok(Some(bytes)) => {
+            accept_push(moves, source, vec![PushedEntry { value: Some(part.with_bytes(bytes)), ..entry }])
+        }
+        Ok(None) => Ok(()),
+        Err(PieceError::NoRoom | PieceError::OutOfOrder) => {
+            Err(Error::new(ErrorKind::Overloaded, "this node has no room for the value yet: send it again"))
+        }
+    }
+}
+
+fn shorten_ttl(entry: &mut PushedEntry, time: Duration) {
+    if let Some(left) = &mut entry.meta.ttl_left {
+        entry.stale_for = entry.stale_for.saturating_add(time.saturating_sub(*left));
+        *left = left.saturating_sub(time);
+    }
+}

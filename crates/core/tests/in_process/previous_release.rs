@@ -1,0 +1,45 @@
+//! Values move to and from a node that is treated as one of the previous release.
+
+use larder_core::internal::{GroupSettings, OriginWrites, ProtocolVersion, copy_stats, open_group};
+use tokio::time::{sleep, timeout};
+
+use crate::*;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn value_of(number: usize, round: usize) -> Value {
+    Value::new(vec![(number + round) as u8; if number.is_multiple_of(10) { 600_000 } else { 9 }])
+}
+
+#[tokio::test(start_paused = true)]
+async fn values_of_any_size_survive_restarts_beside_an_older_node() {
+    for keeps_copies in [false, true] {
+        let network = FakeNetwork::with_claims().with_latency(Duration::from_millis(1));
+        network.set_protocol_version("n0", ProtocolVersion::PREVIOUS_RELEASE);
+        let open = |node: &Node| {
+            let settings = GroupSettings { keeps_copies, ..GroupSettings::default() };
+            open_group(node, "g", settings, None, OriginWrites::None)
+        };
+        let mut cluster = Cluster::with_views(&network, &names(3), FakeOrigin::new(1), |_| members(&names(3)), open);
+        cluster.settle().await;
+        sleep(GroupConfig::default().hot_lease).await;
+        let group = &cluster.groups[2];
+        for round in 0..2 {
+            for number in 0..60 {
+                group.put(number.to_string(), value_of(number, round), None, Condition::Always, TIMEOUT).await.unwrap();
+            }
+            cluster.settle_with_states(&[(round, MemberState::Draining)]).await;
+            timeout(SECOND, cluster.nodes[round].handed_over()).await.unwrap();
+            sleep(SECOND).await;
+            assert_eq!(cluster.groups[round].store_stats().main.items, 0, "{keeps_copies} {round}");
+            cluster.settle_with_states(&[]).await;
+            for number in 0..60 {
+                let found = group.get(number.to_string(), TIMEOUT).await.unwrap().value;
+                assert!(found == Some(value_of(number, round)), "{keeps_copies} {round} {number}");
+            }
+        }
+        sleep(2 * SECOND).await;
+        let held: u64 = cluster.groups.iter().filter_map(copy_stats).map(|stats| stats.held_values).sum();
+        assert_eq!(held, if keeps_copies { 60 } else { 0 });
+    }
+}
