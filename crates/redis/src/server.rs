@@ -79,8 +79,8 @@ pub struct RedisConfig {
     pub prefixes: Vec<String>,
     /// The maximum number of connections to a listener. The default is 10,000.
     pub connections_max: usize,
-    /// The limit for the requests, transactions and unread replies of all connections, including what large requests take
-    /// on their way to other nodes. The default is 1 GiB.
+    /// The limit for the requests, transactions and unread replies of all connections, including what large requests
+    /// take on their way to other nodes. The default is 1 GiB.
     pub buffered_bytes_max: usize,
 }
 

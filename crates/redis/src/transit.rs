@@ -41,8 +41,8 @@ impl Transit {
     }
 }
 
-/// Waits for the turn of a request with `request_len` bytes, if it is large and another node owns `key`. A request that is
-/// larger than all the room goes alone.
+/// Waits for the turn of a request with `request_len` bytes, if it is large and another node owns `key`. A request that
+/// is larger than all the room goes alone.
 pub(crate) async fn wait_for_room<'a>(
     server: &'a Shared,
     (group, key): (&Group, &[u8]),

@@ -1,4 +1,4 @@
-//! [`SplitMerger`] keeps the values of a group without an origin when two nodes have served a slot at once (M1, M2).
+//! [`SplitMerger`] keeps the values of a group without an origin when two nodes have served a slot at once (M1).
 //!
 //! The slot's owner purges its values and claims the slot from the other node, which may have none of them. So it sets
 //! them aside first. One of the two nodes has taken the slot over, and has a record of the keys that it has changed

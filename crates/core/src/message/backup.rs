@@ -1,4 +1,5 @@
-//! The messages that keep the values of a group without an origin through crashes, moves and splits (K1 to K7, M1).
+//! The messages that keep the values of a group without an origin through crashes, moves and splits (K1 to K5, H1, H3,
+//! M1).
 //!
 //! A *backup* is the member that keeps the second copy of an owner's slots.
 
@@ -154,7 +155,7 @@ pub enum BackupOp {
         /// The key.
         key: Key,
     },
-    /// Asks the node that has released slots where their values are (K6). Without slots, it only shows whether the
+    /// Asks the node that has released slots where their values are (H1). Without slots, it only shows whether the
     /// receiver has the group and keeps copies of it.
     Locate {
         /// The term of the release.
@@ -162,7 +163,7 @@ pub enum BackupOp {
         /// The slots.
         slots: SlotSet,
     },
-    /// Tells a member that the sender holds no copy and accepts none, so that its departure loses nothing (K7).
+    /// Tells a member that the sender holds no copy and accepts none, so that its departure loses nothing (H3).
     Leave,
     /// Asks the node that has released slots which keys have changed since they were taken over (M1). Unlike the other
     /// requests, this also applies to a group without copies.

@@ -117,7 +117,7 @@ pub enum ControlCall {
         /// The piece.
         piece: Box<PushedPiece>,
     },
-    /// Revokes a lease. The receiver drops its hot copy and does not cache one that is still in flight (P5).
+    /// Revokes a lease. The receiver drops its hot copy and does not cache one that is still in flight (P4).
     Revoke {
         /// The key's group.
         group: Arc<str>,

@@ -10,8 +10,8 @@ use crate::{
     Error, ErrorKind, Group, Key, PeerService, Version,
     group::{TIMEOUT_MAX, cache::plain_name_of},
     message::{
-        ClaimResponse, ControlCall, ControlMessage, ControlReply, PeerResponse, PeerWrite, ReceivedGet, ReceiverRole,
-        RecordsOp, ReleasedState,
+        BackupOp, ClaimResponse, ControlCall, ControlMessage, ControlReply, CopyLabel, PeerResponse, PeerWrite,
+        ReceivedGet, ReceiverRole, RecordsOp, ReleasedState,
     },
     placement::SlotSet,
     ports::transport::ServeResult,
@@ -63,6 +63,20 @@ impl NodePeerService {
         match self.node.group_for_peer(name) {
             Ok(group) => Ok(group),
             Err(_) => self.node.0.groups.wait_for_group(name, deadline).await,
+        }
+    }
+
+    async fn group_for_backup(&self, name: &Arc<str>, op: &BackupOp) -> Result<Group, Error> {
+        if !op.is_about_move() {
+            return self.node.group_for_peer(name);
+        }
+        let groups = &self.node.0.groups;
+        match groups.group_for_move(name).await {
+            // The sender would conclude that the release has no entries.
+            Err(_) if groups.is_expecting_groups() && op.source().is_some_and(CopyLabel::is_release) => {
+                Err(Error::new(ErrorKind::OwnerUnreachable, "this node is still opening its groups: try again"))
+            }
+            found => found,
         }
     }
 
@@ -261,11 +275,7 @@ impl PeerService for NodePeerService {
                     ControlReply::LockSlots(node.0.locks.slots_with_possible_locks(&from, incarnation))
                 }
                 ControlCall::Backup { group, op } => {
-                    let group = if op.is_about_move() {
-                        node.0.groups.group_for_move(&group).await?
-                    } else {
-                        node.group_for_peer(&group)?
-                    };
+                    let group = self.group_for_backup(&group, &op).await?;
                     ControlReply::Backup(Box::pin(group.handle_backup((from, incarnation), version, op)).await?)
                 }
                 ControlCall::BackupStatus => ControlReply::BackupStatus(node.0.copy_watch.status()),

@@ -9,9 +9,10 @@ use crate::{
 };
 
 impl SlotStates {
-    /// Returns the held slots whose write-behind records still need recovery, each with its term.
+    /// Returns the held slots whose write-behind records still need recovery, each with its term. Until a slot is
+    /// served, the groups don't know that its entries are arriving, and can't shield the recovered keys from them (H2).
     pub(crate) fn unrecovered(&self) -> Vec<(Slot, Version)> {
-        let slots = self.active().difference(&self.recovered);
+        let slots = self.active().intersection(&self.served).difference(&self.recovered);
         slots.iter().filter_map(|slot| Some((slot, self.get(slot).held_term()?))).collect()
     }
 

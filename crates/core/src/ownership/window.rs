@@ -11,20 +11,29 @@ use super::{
     retention::{OfferStage, Retention},
     shared::SlotOwnership,
     state::SlotRole,
-    table::ClaimTable,
+    table::{CLAIM_WAIT, ClaimTable, HANDOFF_TIME},
 };
 use crate::{
     Moment, Version,
     placement::{Slot, SlotSet},
 };
 
-/// How long requests wait for a slot that this node is asking back. Its claim may have to be repeated.
-const RETURN_WAIT: Duration = Duration::from_millis(2_500);
+/// How long a new owner keeps a slot from returning while it fetches entries that an origin has too. This allows about
+/// 200 MB on a gigabit link.
+const RETURN_DELAY_MAX: Duration = Duration::from_secs(2);
+
+/// How long requests wait for a slot that this node is asking back.
+const RETURN_WAIT: Duration = RETURN_DELAY_MAX.saturating_add(CLAIM_WAIT);
 
 impl SlotOwnership {
     /// Returns those of `slots` that this node last released under `term`, and has not regained since.
     pub(crate) fn released_under(&self, slots: &SlotSet, term: Version) -> SlotSet {
         self.slots().matching(slots, |entry| entry.is_released_under(term))
+    }
+
+    /// Returns the slots that a peer has released to this node within [`RETURN_DELAY_MAX`].
+    pub(crate) fn just_received(&self, now: Moment) -> SlotSet {
+        self.slots().handoff_windows.union_where(|until| now + HANDOFF_TIME < *until + RETURN_DELAY_MAX)
     }
 
     /// Like [`released_under`](Self::released_under), for the slots whose claimer this node still waits for.
@@ -55,11 +64,13 @@ impl ClaimTable {
         now < window.until && window.term == term && **self.nodes.name_ref(window.from) == *from
     }
 
-    /// Groups the held slots whose entries can still be fetched by the term and the sender of their release.
+    /// Groups the slots whose entries can still be fetched by the term and the sender of their release. They include
+    /// those that this node has passed on since, because their next owner expects the entries from here.
     pub(crate) fn recent_releases(&self, now: Moment) -> BTreeMap<(Version, Arc<str>), SlotSet> {
         let mut releases: BTreeMap<_, SlotSet> = BTreeMap::new();
         for (entry, slots) in self.slots.entries(&self.slots.handoff_windows.union_where(|until| now < *until)) {
-            if let Some(window) = entry.handoff().filter(|_| entry.pending_purges == 0) {
+            let has_entries = entry.pending_purges == 0 && (entry.held_term().is_some() || entry.retained.is_some());
+            if let Some(window) = entry.handoff_window.filter(|it| has_entries && it.term == entry.acquired_term()) {
                 let same = releases.entry((window.term, self.nodes.name(window.from))).or_default();
                 *same = same.union(&slots);
             }

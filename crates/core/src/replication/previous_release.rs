@@ -193,9 +193,6 @@ async fn send_pieces(
 /// Returns the complete record, after fetching its value in pieces if `from` has left it out.
 pub(super) async fn fetch_value(cluster: &Cluster, from: &str, sent: SentRecord) -> Result<Record, PeerError> {
     let SentRecord { record, large_value_len } = sent;
-    if large_value_len == 0 {
-        return Ok(record);
-    }
     let len = usize::try_from(large_value_len).unwrap_or(usize::MAX).min(ASSEMBLED_LEN_MAX);
     let (mut value, wait) = (BytesMut::new(), FETCH_PIECE_TIMEOUT + transfer_time(len));
     while value.len() < len {

@@ -27,7 +27,7 @@ rules! {
     /// All hot copies are revoked or expired before a write is acknowledged.
     P4,
     /// A node that is told to drop its copy of a key also does not cache the response to a request already in flight.
-    P5,
+    P4Transit,
     /// A write of a key closes its fill ticket.
     F2,
     /// A change of owner closes a key's fill ticket.

@@ -1,4 +1,4 @@
-//! [`CopyWatch`] tells a starting or stopping node when the cluster's copies are complete (K7).
+//! [`CopyWatch`] tells a starting or stopping node when the cluster's copies are complete (H3).
 
 use std::{sync::Arc, time::Duration};
 

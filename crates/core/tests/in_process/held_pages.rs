@@ -11,8 +11,8 @@ use tokio::{sync::watch, time::sleep};
 
 use super::*;
 
-/// Wraps a node's service. The node fills each page that it is asked for, and the reply is then in transit until the test
-/// releases it. Reads of single keys pass.
+/// Wraps a node's service. The node fills each page that it is asked for, and the reply is then in transit until the
+/// test releases it. Reads of single keys pass.
 pub(crate) struct HeldPages {
     service: Arc<dyn PeerService>,
     is_released: watch::Sender<bool>,

@@ -1,4 +1,4 @@
-//! Keeps a stopping node beyond its drain timeout while its peers still copy values that depend on it (K7).
+//! Keeps a stopping node beyond its drain timeout while its peers still copy values that depend on it (H3).
 //!
 //! The time for that grows with the data, so no default timeout fits. All other steps keep their deadlines.
 

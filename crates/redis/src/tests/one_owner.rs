@@ -1,4 +1,4 @@
-//! Unsharded groups: scripts and transactions over any keys, through moves and crashes (P10, P12, K8).
+//! Unsharded groups: scripts and transactions over any keys, through moves and crashes (P9, P12, K8).
 
 use futures_util::future::join_all;
 use larder_core::{Member, MemberState, Members};

@@ -15,7 +15,7 @@ use std::{
 use futures_util::future::join_all;
 use http::Method;
 use larder_testkit::{
-    daemon::{binary, command_for, write_config},
+    daemon::binary,
     http::client::{HttpResponse, request, send_request, within},
     poll::{POLL_INTERVAL, poll_until},
     pool::ClientControl,
@@ -45,7 +45,7 @@ const GROUPS: [&str; 3] = ["plain", "through", "behind"];
 /// The size of each batch of keys or locks: enough that each node owns some.
 const BATCH_LEN: usize = 24;
 
-/// Large enough to travel in chunks, and too large to be pushed in a handoff.
+/// Large enough to travel in chunks, and in pieces to or from an old node.
 const LARGE_VALUE_LEN: usize = 300_000;
 
 /// The longest that the API allows.
@@ -56,8 +56,7 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a node may take to exit, or a key may stay unavailable after a restart.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a node waits for silent peers and then for copies. It waits for both beside 02def45, which does not say
-/// when a handoff has ended.
+/// How long a starting node waits for silent peers and then for copies.
 const READY_TIME_MAX: Duration = Duration::from_secs(10 + 30);
 
 #[tokio::test]
@@ -82,10 +81,6 @@ async fn killed_nodes_lose_no_more_in_an_upgrade_than_in_a_restart() {
 #[ignore = "run by `cargo xtask upgrade`, with an old binary"]
 async fn hashes_stay_readable_and_writable_on_both_builds() {
     let (old, data) = (old_binary(), tempfile::tempdir().unwrap());
-    let help = command_for(&old).args(["serve", "--help"]).output().unwrap();
-    if !String::from_utf8_lossy(&help.stdout).contains("--redis") {
-        return eprintln!("the old build has no Redis port");
-    }
     let mut cluster = Cluster::configure_gossip(3, REDIS_PORT, data.path()).await;
     start_in_turn(&mut cluster, &old).await;
     // Every other hash is large enough to be sorted and indexed.
@@ -129,10 +124,6 @@ async fn hashes_stay_readable_and_writable_on_both_builds() {
 async fn group_with_copies_loses_nothing_in_an_upgrade_and_a_rollback() {
     let (old, data) = (old_binary(), tempfile::tempdir().unwrap());
     let mut cluster = Cluster::configure_gossip(3, &format!("{REDIS_PORT}{GROUP_WITH_COPIES}"), data.path()).await;
-    let (_dir, config_file) = write_config(&cluster.configs[0]);
-    if !command_for(&old).args(["check", "--config", &config_file]).output().unwrap().status.success() {
-        return eprintln!("the old build keeps no copies");
-    }
     start_in_turn(&mut cluster, &old).await;
     let mut writers = RedisWriters::start(&cluster, fastrand::Rng::with_seed(1)).await;
     for to in [binary(), old] {
@@ -202,7 +193,7 @@ async fn restart_all(discovery: Discovery, stop: Signal, from: &Path, to: &Path)
         let restart = async {
             cluster[index].signal(stop);
             within(RECOVERY_TIMEOUT, "the exit", cluster[index].exit_code()).await;
-            // An upgraded node also turns copies on, among peers that know nothing of them.
+            // An upgraded node also turns copies on, among peers that keep none.
             let flags: &[&str] = if to == from { &[] } else { &["--set", "groups.plain.copies=2"] };
             let node = cluster.spawn(index, flags).listening().await;
             poll_until(READY_TIME_MAX, "becoming ready", async || node.readiness_status().await == 200).await;

@@ -124,7 +124,7 @@ impl GroupAdmission {
             && self.is_proven(slot)
     }
 
-    /// If not, a get goes the way of a miss, where it waits for the writes of its key (P10) or fails (P12).
+    /// If not, a get goes the way of a miss, where it waits for the writes of its key (P9) or fails (P12).
     #[inline]
     fn is_store_readable(&self) -> bool {
         !self.cache.joint_commits().is_running() && !self.cache.is_sharding_disputed()

@@ -326,7 +326,7 @@ impl GroupAdmission {
     }
 
     /// Like [`commit_to_store`](Self::commit_to_store), for several keys. All stay locked from the check until the
-    /// last write, so a claim hands over all of the writes or none (P10).
+    /// last write, so a claim hands over all of the writes or none (P9).
     pub(in crate::group) async fn commit_together<W>(
         &self,
         writes: &[(PeerWrite, W)],

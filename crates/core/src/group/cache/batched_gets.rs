@@ -42,7 +42,7 @@ impl BatchedGets {
         self.cells()[cell].store(FREE, Ordering::Relaxed);
     }
 
-    /// Stops the request for `key` from caching its response (G6, P5). Call this before detaching the key's flights: a
+    /// Stops the request for `key` from caching its response (G6, P4). Call this before detaching the key's flights: a
     /// response is cached under the key's lock in their table.
     pub(in crate::group) fn detach(&self, key: &Key) {
         self.change(cell_of(key), REQUESTED, DETACHED);

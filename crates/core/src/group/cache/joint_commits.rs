@@ -1,4 +1,4 @@
-//! [`JointCommits`] hides the writes of an edit of several keys until all of them are in the store (P10, K8).
+//! [`JointCommits`] hides the writes of an edit of several keys until all of them are in the store (P9, K8).
 
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 

@@ -53,7 +53,7 @@ pub(super) fn due_news(parts: &CopyParts, planner: &mut CopyPlanner, now: Instan
     due
 }
 
-/// Older copies end only once the slots have arrived, because this node fills its store from them (K6).
+/// Older copies end only once the slots have arrived, because this node fills its store from them (H1).
 fn record_here(parts: &CopyParts, stream: &mut CopyStream) {
     if stream.announcement.stage() == LabelStage::Arriving {
         if !parts.has_all(stream) {

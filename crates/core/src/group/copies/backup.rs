@@ -56,7 +56,7 @@ struct BackupState {
     witness: LabelWitness,
     /// The store's count of evictions when it was last checked.
     evictions: u64,
-    /// Whether this node has told the members that it accepts no more copies (K7).
+    /// Whether this node has told the members that it accepts no more copies (H3).
     has_retired: bool,
     /// Whether the stores were overfull when they were last checked.
     is_full: bool,
@@ -469,7 +469,7 @@ impl LocalBackup {
     }
 
     /// Returns whether a new owner may still need one of this node's copies. The `settled` owners have said that they
-    /// are not moving their copies to other backups (K7).
+    /// are not moving their copies to other backups (H3).
     pub(super) fn is_needed(&self, settled: &[Arc<str>]) -> bool {
         let ledger = &self.state.lock().ledger;
         let awaits_successor = |copy: &HeldCopy| match copy.stage {

@@ -1,4 +1,4 @@
-//! [`CopyPlanner`] decides which member holds the copy of each slot, and how a copy gets there (K2, K5, K6).
+//! [`CopyPlanner`] decides which member holds the copy of each slot, and how a copy gets there (K2, K5, H1).
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -275,7 +275,7 @@ impl CopyPlanner {
         self.begin(backup, slots, CopyStart::Empty, least_term);
     }
 
-    /// Goes on with the copies from which the arriving slots are filled, so that they can be written at once (K6).
+    /// Goes on with the copies from which the arriving slots are filled, so that they can be written at once (H1).
     /// That happens only once, because the other backups miss the writes.
     fn continue_copies(&mut self, choice: &BackupChoice<'_>) {
         for (id, slots, source) in self.parts.contents.unplanned_sources() {
@@ -336,7 +336,7 @@ impl CopyPlanner {
         }
     }
 
-    /// Turns the values of released slots into a copy, once their last changes have reached their backups (K6).
+    /// Turns the values of released slots into a copy, once their last changes have reached their backups (H1).
     /// Returns whether some slots still have to wait.
     pub(super) fn seal_released(&mut self) -> bool {
         let CopyParts { contents, tenures, ownership, cache, .. } = &*self.parts;

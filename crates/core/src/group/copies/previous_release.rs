@@ -37,17 +37,9 @@ impl Drop for ValuePin {
     }
 }
 
-/// Takes the large values out of an update for such a `backup`. `whole` has them, and the collections behind patches.
-pub(super) fn pin_large_values(
-    parts: &Arc<CopyParts>,
-    backup: &str,
-    op: &mut BackupOp,
-    whole: &[PushedEntry],
-) -> Option<ValuePin> {
+/// Takes the large values out of an update for such a backup. `whole` has them, and the collections behind patches.
+pub(super) fn pin_large_values(parts: &Arc<CopyParts>, op: &mut BackupOp, whole: &[PushedEntry]) -> Option<ValuePin> {
     let BackupOp::Update(CopyUpdate { label, page, .. }) = op else { return None };
-    if whole.is_empty() || !parts.cluster.runs_previous_release(backup) {
-        return None;
-    }
     omit_large_values(page);
     parts.pinned.0.lock().insert(label.id, whole.to_vec());
     Some(ValuePin(parts.clone(), label.id))

@@ -1,4 +1,4 @@
-//! Finds the source for the values of slots that this node has acquired, and decides how long to rely on it (K6, K10).
+//! Finds the source for the values of slots that this node has acquired, and decides how long to rely on it (H1, K10).
 //!
 //! After a release, the previous owner names a current copy. Otherwise the members are searched for it (`restore/`).
 
@@ -117,8 +117,8 @@ impl CopyParts {
         slots
     }
 
-    /// Called before values are given up. If this node was paused or cut off, they may be safe on a node that has replaced
-    /// it. That ends their arrival here (A1, Q3).
+    /// Called before values are given up. If this node was paused or cut off, they may be safe on a node that has
+    /// replaced it. That ends their arrival here (A1, Q3).
     async fn check_not_replaced(&self) {
         self.gate.wait_for_quorum().await;
         self.gate.confirm_membership().await;

@@ -1,4 +1,4 @@
-//! What happens to the values of slots that leave this node, and to its copies when it leaves itself (K6, K7).
+//! What happens to the values of slots that leave this node, and to its copies when it leaves itself (H1, H3).
 //!
 //! The values of a released slot are never just dropped. They are *sealed*: they become a copy that this node holds for
 //! the next owner, like any other.
@@ -129,7 +129,7 @@ impl GroupCopies {
         !self.0.cache.slots_in_use(&self.0.contents.present()).is_empty()
     }
 
-    /// Tells the members that this node's departure loses nothing, if that is so (K7).
+    /// Tells the members that this node's departure loses nothing, if that is so (H3).
     pub(crate) async fn retire(&self) {
         if self.0.contents.present().is_empty() && self.0.backup.try_retire() {
             tracing::debug!(group = %self.0.cache.name(), "this node holds no more copies");

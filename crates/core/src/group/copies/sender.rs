@@ -274,7 +274,9 @@ impl CopySender {
             if let Some((mut op, timeout)) = stream.next_message(&self.parts, standing, now)
                 && let Some(backup) = &stream.backup
             {
-                let pin = previous_release::pin_large_values(&self.parts, backup, &mut op, stream.bases.in_flight());
+                let whole = stream.bases.in_flight();
+                let must_pin = !whole.is_empty() && self.parts.cluster.runs_previous_release(backup);
+                let pin = must_pin.then(|| previous_release::pin_large_values(&self.parts, &mut op, whole));
                 due.push((backup.clone(), stream.label.id, op, timeout, pin));
             }
         }

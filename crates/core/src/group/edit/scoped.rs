@@ -1,4 +1,4 @@
-//! Edits that change nothing: reads of a part of a value (P10), and messages to a peer's editor.
+//! Edits that change nothing: reads of a part of a value (P9), and messages to a peer's editor.
 
 use std::{slice, sync::Arc};
 

@@ -1,4 +1,4 @@
-//! Edits that wait in their keys' queues, and change one or several keys in one step (P9, P10).
+//! Edits that wait in their keys' queues, and change one or several keys in one step (P9).
 //!
 //! An edit takes the turns of the keys that its scope names. If this node has the whole group, the editor may open
 //! further keys as it runs. Their turns are taken afterwards, and the editor runs again if any of them has changed.

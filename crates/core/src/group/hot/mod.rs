@@ -151,7 +151,7 @@ impl HotCopies {
         if held.is_some_and(|held| held.tier == Tier::Hot && reported.version < held.version) {
             return fetched;
         }
-        // This node has just released the slot, and the entry is part of its copy (K6).
+        // This node has just released the slot, and the entry is part of its copy (H1).
         if held.is_some_and(|held| held.tier == Tier::Main) && self.cache.config().keeps_copies {
             return fetched;
         }
@@ -233,11 +233,11 @@ impl HotCopies {
         join_all(lessees.into_iter().map(revoke_from)).await.into_iter().all(|confirmed| confirmed)
     }
 
-    /// Handles a revocation from the owner: drops the hot copy of `key`, including one still in flight (P5). This may
+    /// Handles a revocation from the owner: drops the hot copy of `key`, including one still in flight (P4). This may
     /// also drop a newer copy, which only costs an extra request.
     pub(crate) fn handle_revoke(&self, key: &Key) {
         let drop_copy = || self.cache.store().remove_if(key.as_bytes(), |hit| hit.meta().tier == Tier::Hot);
-        if is_enabled(Rule::P5) {
+        if is_enabled(Rule::P4Transit) {
             // Detach requests in flight, since their responses may carry the revoked lease.
             self.cache.batched_gets().detach(key);
             self.cache.remote_gets().try_write(key, drop_copy);

@@ -44,8 +44,8 @@ pub(in crate::group) enum ReleaseEnd {
 }
 
 impl GroupMoves {
-    /// Begins to fetch the entries of the `slots` that `from` has released under `term`, unless that has happened already.
-    /// Call it after their old entries have been purged, and before they are served.
+    /// Begins to fetch the entries of the `slots` that `from` has released under `term`, unless that has happened
+    /// already. Call it after their old entries have been purged, and before they are served.
     ///
     /// A group with copies finds its source itself, because it needs one after a takeover too.
     pub(crate) fn expect_release(self: &Arc<Self>, from: &Arc<str>, term: Version, slots: &SlotSet) {
@@ -113,8 +113,10 @@ impl GroupMoves {
         let mut fetch = PageFetch::new(self, id, source);
         let (mut answered_at, mut backoff) = (Instant::now(), RETRY_BACKOFF);
         let end = loop {
-            if self.cluster.runs_previous_release(releaser) {
-                return previous_release::wait_for_pushes(self, id, source.label.term).await;
+            if self.cluster.runs_previous_release(releaser)
+                && let Some(end) = previous_release::wait_for_pushes(self, id, source).await
+            {
+                return end;
             }
             let slots = self.contents.arriving(id);
             if slots.is_empty() || self.cluster.contact().has_ended() {
@@ -179,7 +181,8 @@ impl GroupMoves {
         is_proven && !(has_origin && self.ownership.is_split(slot))
     }
 
-    /// Like [`pull_from_any`](Self::pull_from_any), but a previous owner that has left the view counts as having no entry.
+    /// Like [`pull_from_any`](Self::pull_from_any), but a previous owner that has left the view counts as having no
+    /// entry.
     pub(super) async fn pull_from_release(
         &self,
         id: ArrivalId,

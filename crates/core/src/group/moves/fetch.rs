@@ -83,7 +83,8 @@ impl<'a> PageFetch<'a> {
         self.cursors.remove(0);
     }
 
-    /// Fetches and stores the next page of `slots`. `on_arrival` gets each key that was not written here, under its lock.
+    /// Fetches and stores the next page of `slots`. `on_arrival` gets each key that was not written here, under its
+    /// lock.
     pub(in crate::group) async fn next_page(
         &mut self,
         slots: SlotSet,
@@ -92,9 +93,9 @@ impl<'a> PageFetch<'a> {
         let Self { moves, id, label, .. } = *self;
         let Cursor { holder, position } =
             *self.cursors.first().ok_or_else(|| PeerError::not_sent("no holder is left"))?;
-        let mut store = |entries: Vec<PushedEntry>, as_of| {
+        let mut store = |entries: Vec<PushedEntry>, asked_at| {
             for entry in &entries {
-                let has_arrived = moves.store_arrived((id, label), entry, as_of, || on_arrival(&entry.key));
+                let has_arrived = moves.store_arrived((id, label), entry, asked_at, || on_arrival(&entry.key));
                 self.arrived_count += u64::from(has_arrived);
             }
         };
@@ -104,7 +105,7 @@ impl<'a> PageFetch<'a> {
         if next == Some(position) {
             return Ok(FetchStep::Pending);
         }
-        store(page.entries, moves.ttl_start(asked_at));
+        store(page.entries, asked_at);
         moves.fetch_keys(holder, label, page.omitted, &mut store).await?;
         let Some(next) = next else { return Ok(FetchStep::Done { is_partial: page.is_partial }) };
         self.cursors[0].position = next;
@@ -129,7 +130,7 @@ impl GroupMoves {
         Ok((page, next))
     }
 
-    /// Passes the entries of `keys` to `on_entries`, with the time from which their ttls count.
+    /// Passes the entries of `keys` to `on_entries`, with the time at which they were requested.
     pub(in crate::group) async fn fetch_keys(
         &self,
         holder: &str,
@@ -148,7 +149,7 @@ impl GroupMoves {
             if page.omitted.len() >= asked_count {
                 return Err(mismatch_error());
             }
-            on_entries(page.entries, self.ttl_start(asked_at));
+            on_entries(page.entries, asked_at);
             keys.extend(page.omitted);
         }
         Ok(())
@@ -160,12 +161,12 @@ impl GroupMoves {
         &self,
         (id, label): (ArrivalId, CopyLabel),
         entry: &PushedEntry,
-        as_of: Moment,
+        asked_at: Moment,
         on_arrival: impl FnOnce(),
     ) -> bool {
         let slot = self.cache.slot_of(&entry.key);
         let store = || {
-            let is_stored = self.install(entry, as_of);
+            let is_stored = self.install(entry, self.ttl_start(&entry.meta, asked_at));
             if is_stored && label.is_release() {
                 self.cache.stats().handoffs.of(Direction::In).add(1);
             } else if is_stored && let Some(copies) = self.local_copies() {
@@ -227,7 +228,8 @@ impl GroupMoves {
         }
     }
 
-    /// Reads `key` from `source`, and stores its entry. Returns whether it has one, or `None` if no holder has answered.
+    /// Reads `key` from `source`, and stores its entry. Returns whether it has one, or `None` if no holder has
+    /// answered.
     pub(super) async fn pull_from_any(
         &self,
         id: ArrivalId,
@@ -238,8 +240,7 @@ impl GroupMoves {
         for holder in &source.holders {
             let asked_at = self.cache.now();
             let Ok(entry) = self.read_key(holder, source.label, key, timeout).await else { continue };
-            let as_of = self.ttl_start(asked_at);
-            return Some(entry.is_some_and(|entry| self.store_arrived((id, source.label), &entry, as_of, || {})));
+            return Some(entry.is_some_and(|entry| self.store_arrived((id, source.label), &entry, asked_at, || {})));
         }
         None
     }

@@ -1,12 +1,12 @@
 //! Moves a group's values to the new owners of their slots (H1, H2).
 //!
-//! The new owner serves a slot at once, and fetches its values page by page. Until it has them all, a miss reads its key
-//! from the same source, and the keys that are written are remembered, so that no page undoes a write.
+//! The new owner serves a slot at once, and fetches its values page by page. Until it has them all, a miss reads its
+//! key from the same source, and the keys that are written are remembered, so that no page undoes a write.
 //!
 //! - `contents.rs` knows which slots are still arriving, and from where.
 //! - `fetch.rs` gets pages and single keys from any source, and `page.rs` fills such pages.
-//! - Without copies, the source is the previous owner's store. `arrival.rs` is the new owner's side of such a *release*,
-//!   and `offer.rs` is the previous owner's.
+//! - Without copies, the source is the previous owner's store. `arrival.rs` is the new owner's side of such a
+//!   *release*, and `offer.rs` is the previous owner's.
 //! - With copies, the source is a copy, which `copies/` finds.
 
 mod arrival;
@@ -142,6 +142,7 @@ impl GroupMoves {
     /// Waits until `slot` [is writable](Self::is_writable). Fails if the slot moves on, or at the deadline.
     pub(super) async fn wait_until_writable(&self, slot: Slot, deadline: Instant) -> Result<(), Error> {
         while Instant::now() < deadline {
+            self.make_room_for_writes();
             let is_writable = self.contents.wait_until(|contents| contents.is_writable(slot));
             if timeout(OWNER_CHECK_INTERVAL.min(deadline - Instant::now()), is_writable).await.is_ok() {
                 return Ok(());
@@ -179,13 +180,18 @@ impl GroupMoves {
 
     fn shield_arriving(&self, key: &Key, slot: Slot, spared: Option<Version>) {
         self.contents.note_write(key, slot, spared);
+        self.make_room_for_writes();
+    }
+
+    /// Once too many keys have been written, further writes wait for the arrivals. That is too much to ask for the sake
+    /// of values that the origin has too, or that are unlikely to come.
+    fn make_room_for_writes(&self) {
         if self.contents.has_room_for_writes() {
             return;
         }
-        // Further writes would wait for the arrivals. That is too much to ask for the sake of values that the origin has
-        // too, or that are only read on demand.
+        let released = self.contents.released_by(|_| true);
         let expendable =
-            if self.cache.has_origin() { self.contents.arriving_slots() } else { self.contents.on_demand() };
+            if self.cache.has_origin() { released } else { released.difference(&self.receiving(&released)) };
         self.give_up(&expendable);
     }
 
@@ -199,7 +205,8 @@ impl GroupMoves {
 
 /// What the rest of the node asks.
 impl GroupMoves {
-    /// Returns those of `slots` whose values are on their way or still being looked for, even if their source is silent.
+    /// Returns those of `slots` whose values are on their way or still being looked for, even if their source is
+    /// silent.
     pub(super) fn incomplete(&self, slots: &SlotSet) -> SlotSet {
         let view = self.cluster.view();
         let is_gone = |releaser: &str| releaser != &**self.cluster.name() && !view.lists(releaser);
@@ -212,10 +219,14 @@ impl GroupMoves {
         self.incomplete(slots).difference(&self.contents.awaited())
     }
 
-    /// Returns whether this node is still fetching values of `slots` from the store of `releaser` that no origin has.
+    /// Returns whether `slots` should not return to `releaser` yet, because this node is still fetching from its store.
+    /// The slots' requests wait meanwhile, so values that the origin has too get only a short time.
     pub(crate) fn needs_values_from(&self, releaser: &str, slots: &SlotSet) -> bool {
-        let released = self.contents.released_by(|from| from == releaser).intersection(slots);
-        !self.cache.has_origin() && !released.is_empty() && !self.receiving(&released).is_empty()
+        let mut released = self.contents.released_by(|from| from == releaser).intersection(slots);
+        if self.cache.has_origin() {
+            released = released.intersection(&self.ownership.just_received(self.cluster.now()));
+        }
+        !released.is_empty() && !self.receiving(&released).is_empty()
     }
 
     /// Waits until none of `slots` is [receiving](Self::receiving) the values of a release.
@@ -235,10 +246,16 @@ impl GroupMoves {
 
 /// How an entry from another node is stored.
 impl GroupMoves {
-    /// Returns the time from which the ttls in a reply count. With an origin, a value must not outlive its ttl. Without
-    /// one it must not expire early, or a lock could end while its holder still relies on it.
-    fn ttl_start(&self, asked_at: Moment) -> Moment {
-        if self.cache.has_origin() { asked_at } else { self.cache.now() }
+    /// Returns the time from which the ttl of an entry counts that was requested at `asked_at`. With an origin, that is
+    /// when the clocks say that it was sent. Without one it must not expire early, or a lock could end while its holder
+    /// still relies on it.
+    fn ttl_start(&self, meta: &PeerMeta, asked_at: Moment) -> Moment {
+        let now = self.cache.now();
+        if !self.cache.has_origin() {
+            return now;
+        }
+        let transit_time = self.cache.age_of(meta.load_start).saturating_sub(meta.age);
+        now.before(transit_time).max(asked_at)
     }
 
     /// Returns a lower bound on when the load of an entry started, allowing for its time in transit since `as_of`.

@@ -1,7 +1,7 @@
 //! The previous owner's side of a release: it *offers* its entries, and drops those that the new owner has (H1).
 //!
-//! The entries stay in the store. An offer is only a list of them, the hottest first, and a position is an index into that
-//! list. So a request can be repeated, and each confirms all entries before its position.
+//! The entries stay in the store. An offer is only a list of them, the hottest first, and a position is an index into
+//! that list. So a request can be repeated, and each confirms all entries before its position.
 
 use std::{
     collections::BTreeMap,
@@ -38,7 +38,8 @@ pub(super) const END_POSITION: u32 = u32::MAX;
 /// paused for longer gets removed.
 pub(crate) const CLAIMER_SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// How soon a new owner normally asks for its first page. It never does if it had taken the slots over before the release.
+/// How soon a new owner normally asks for its first page. It never does if it had taken the slots over before the
+/// release.
 const FIRST_REQUEST_WAIT: Duration = Duration::from_secs(3);
 
 /// How often a new owner that asks for nothing is checked.
@@ -82,6 +83,8 @@ struct Offer {
     partial: SlotSet,
     /// The slots of which the new owner wants no further entries.
     taken: SlotSet,
+    /// The slots for which it has asked, and when it last did.
+    asked: SlotSet,
     asked_at: Option<Instant>,
 }
 
@@ -210,7 +213,8 @@ impl GroupMoves {
         };
         let mut answered_at = Instant::now();
         while timeout(PROBE_INTERVAL, self.offers.wait_until(is_taken)).await.is_err() {
-            let asked_at = self.offers.read(term, |offer| offer.asked_at);
+            let is_fetching = |offer: &Offer| !offer.asked.difference(&offer.taken).is_disjoint(slots);
+            let asked_at = self.offers.read(term, |offer| offer.asked_at.filter(|_| is_fetching(offer)));
             if asked_at.is_some_and(|at| at.elapsed() < PROBE_INTERVAL) {
                 answered_at = Instant::now();
                 continue;
@@ -277,7 +281,10 @@ impl GroupMoves {
         if self.ownership.released_under(slots, term).is_empty() {
             return (CopyPage::default(), None);
         }
-        self.offers.update(term, |offer| offer.asked_at = Some(Instant::now()));
+        self.offers.update(term, |offer| {
+            offer.asked = offer.asked.union(slots);
+            offer.asked_at = Some(Instant::now());
+        });
         let is_listed = || {
             let listed = self.offers.read(term, |offer| offer.listed.clone());
             self.ownership.being_offered(&slots.difference(&listed), term).is_empty()
@@ -290,7 +297,8 @@ impl GroupMoves {
         self.offered_page(term, slots, position)
     }
 
-    /// Drops the entries of `slots` before `position`. Returns the next ones, and the position after them if more follow.
+    /// Drops the entries of `slots` before `position`. Returns the next ones, and the position after them if more
+    /// follow.
     pub(super) fn offered_page(&self, term: Version, slots: &SlotSet, position: u32) -> (CopyPage, Option<u32>) {
         // A slot may have returned, and then its entries are in use again.
         let released = self.ownership.released_under(slots, term);

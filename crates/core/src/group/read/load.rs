@@ -139,7 +139,7 @@ impl ReadPath {
                         return Break(LoadOutcome::Finished(result));
                     }
 
-                    // 3. If the slot moved here recently, a copy or its previous owner may have the value (K6, H1).
+                    // 3. If the slot moved here recently, a copy or its previous owner may have the value (H1).
                     if role == LoadRole::Owner
                         && replaces.is_none()
                         && (may_receive_entry || self.moves.may_lack_values(slot))

@@ -56,7 +56,7 @@ impl ReadPath {
             Some(self.counters.count_get_result(key.as_ref(), Ok(answer)))
         };
         let mut answers: Vec<_> = {
-            // The owner of all keys shows each edit of several of them whole or not at all (P10).
+            // The owner of all keys shows each edit of several of them whole or not at all (P9).
             let _paused = has_one_owner.then(|| self.cache.joint_commits().pause());
             keys.iter().map(look_up).collect()
         };

@@ -13,7 +13,7 @@ use crate::{
     cluster::ContactFailure,
     lock::{LockName, LockToken},
     message::{CarriedLock, CarriedLocks, ClaimResponse, PastWrite, ProtocolVersion, ReleasedState, SlotsClaim},
-    ownership::HANDOFF_TIME,
+    ownership::{HANDOFF_TIME, PurgeExemptions},
     placement::{Slot, SlotSet},
     stats::Protocol,
     testing::{
@@ -37,6 +37,11 @@ fn node(network: &FakeNetwork, clock: &Arc<TokioClock>, name: &str, names: &[&st
     network.add(node.name().clone(), node.service(Protocol::Grpc));
     node.open_group("g", GroupConfig::default(), None).expect("a group");
     node
+}
+
+/// A node refuses to give slots back while it waits for their entries, which no peer sends in these tests.
+fn give_up_entries(node: &Node, slots: &SlotSet) {
+    node.group("g").expect("the group").purge(slots, &PurgeExemptions::default());
 }
 
 /// State received with a slot is passed to the next claimer, even if its claim arrives before the slot is served (C2).
@@ -87,6 +92,7 @@ async fn claim_newly_acquired_slots(unblock: std::sync::mpsc::Sender<()>) {
     assert!(answers.iter().all(|(_, answer)| is_refused(answer)), "its stores may hold stale entries: {answers:?}");
     drop(unblock);
     answered.await;
+    give_up_entries(&b, &claim.slots);
     let next = SlotsClaim { term: b.0.cluster.next_version(), ..claim };
     let (answers, passed_on) = b.0.releaser.handle_claim(&a, ProtocolVersion::CURRENT, &next);
     assert_eq!(answers, [(next.slots, ClaimResponse::Released { was_active: true })]);
@@ -120,6 +126,7 @@ async fn proof_of_a_release_is_passed_on_for_no_longer_than_it_is_valid() {
     let carried = ReleasedState { proven: claim.slots.clone(), proof_left: seconds(4), ..ReleasedState::default() };
     sleep(seconds(1)).await;
     b.0.driver.claimer().handle_claim_response(&a, claim.term, asked_at, answers, &carried).await;
+    give_up_entries(&b, &claim.slots);
     let next = SlotsClaim { term: b.0.cluster.next_version(), ..claim };
     let (_, passed_on) = b.0.releaser.handle_claim(&a, ProtocolVersion::CURRENT, &next);
     assert_eq!((passed_on.proven, passed_on.proof_left), (carried.proven, seconds(3)));
@@ -147,6 +154,7 @@ async fn claim_that_races_with_a_release_gets_its_locks_and_proof() {
         // The node refuses to release slots until it has merged their values, and a claimer then asks again.
         loop {
             let is_applied = applying.is_closed();
+            give_up_entries(&node, &next.slots);
             let (answers, state) = node.0.releaser.handle_claim(&claimer, ProtocolVersion::CURRENT, &next);
             if is_applied || answers.iter().any(|(_, answer)| !matches!(answer, ClaimResponse::Refused { .. })) {
                 break state;

@@ -80,7 +80,8 @@ impl ClaimTable {
     ///
     /// 1. `a` releases a slot to this node. Before the response arrives, this node yields to `b`.
     /// 2. A view takes the slot from `b` before it has asked `a`.
-    /// 3. The next owner's claim is redirected in a circle, and `a` keeps its entries for a node that does not want them.
+    /// 3. The next owner's claim is redirected in a circle, and `a` keeps its entries for a node that does not want
+    ///    them.
     fn arriving(&self, slots: &SlotSet, now: Moment) -> SlotSet {
         let in_flight = self.in_flight.iter().fold(SlotSet::default(), |all, (_, slots)| all.union(slots));
         self.slots.matching(&in_flight.intersection(slots), |entry| {
@@ -197,8 +198,8 @@ fn decide_claim(
     match decision {
         ClaimDecision::Released { was_active } => {
             entry.is_intact = false;
-            // If the slot was already released to an earlier claim, offer its entries again. That claimer may have given
-            // up before it received any.
+            // If the slot was already released to an earlier claim, offer its entries again. That claimer may have
+            // given up before it received any.
             let is_retained_for_other_claim = entry.retained.is_some_and(|retention| retention.term() != request.term);
             if was_held || (was_active && is_retained_for_other_claim) {
                 let until = now + HANDOFF_TIME;

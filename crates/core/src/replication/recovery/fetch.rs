@@ -34,7 +34,7 @@ impl Recoverer {
     /// for, and its own name if it passed slots on without having recovered them.
     pub(super) async fn fetch_records(&self, id: u64, from: &Arc<str>) -> Vec<Arc<str>> {
         let (mut backoff, mut released, mut has_marks) = (BACKOFF_MIN, SlotSet::default(), false);
-        let mut has_timed_out = false;
+        let mut extra_time = Duration::ZERO;
         loop {
             // Some slots may have moved to other nodes since the last attempt.
             let slots = self.recovering_slots(id);
@@ -44,11 +44,14 @@ impl Recoverer {
             }
             // Accumulate across retries, because this node remembers a slot's previous owner only for a limited time.
             released = released.union(&self.slots_released_by(id, from));
-            match self.try_fetch_records(id, from, &slots, &released, &mut has_marks, has_timed_out).await {
+            match self.try_fetch_records(id, from, &slots, &released, &mut has_marks, extra_time).await {
                 Ok(missing) => return missing,
                 Err(error) => {
                     tracing::debug!(%from, %error, "failed to fetch write-behind records from a member");
-                    has_timed_out |= matches!(error, PeerError::TimedOut);
+                    // A large value may need more time on a slow link, but a member that hangs has to be noticed soon.
+                    if matches!(error, PeerError::TimedOut) {
+                        extra_time = extra_time.saturating_mul(2).max(BACKOFF_MAX);
+                    }
                     self.set_unreachable(id, from, !matches!(error, PeerError::Remote(_)));
                 }
             }
@@ -64,7 +67,7 @@ impl Recoverer {
         slots: &SlotSet,
         released: &SlotSet,
         has_marks: &mut bool,
-        has_timed_out: bool,
+        extra_time: Duration,
     ) -> Result<Vec<Arc<str>>, PeerError> {
         // `append_error` is set if the journal had no room for some records.
         let (mut all_missing, mut append_error) = (Vec::new(), None);
@@ -73,9 +76,7 @@ impl Recoverer {
         let released = released.intersection(slots);
         for group in &self.groups.named(&names) {
             let (name, config) = (group.name(), group.config());
-            // A member that hangs has to be noticed soon, so only a repeat allows for the largest value on a slow link.
-            let extra_time = if has_timed_out { transfer_time(config.value_len_max) } else { Duration::ZERO };
-            let wait = config.hard_timeout + FETCH_GRACE + extra_time;
+            let wait = config.hard_timeout + FETCH_GRACE + extra_time.min(transfer_time(config.value_len_max));
             let (mut after, mut asked) = (FetchCursor::Start, slots);
             loop {
                 let request = RecordsOp::Fetch { slots: asked.clone(), after: after.clone() };
@@ -126,7 +127,11 @@ impl Recoverer {
                     // Store unconfirmed records as replicas until the age check decides whether to flush them.
                     let holder =
                         if is_pending(&sent.record.id.place) { Holder::Owner } else { Holder::CopyFor(from.clone()) };
-                    fetched.push(previous_release::fetch_value(&self.cluster, from, sent).await?.held_as(holder));
+                    let record = match sent.large_value_len {
+                        0 => sent.record,
+                        _ => previous_release::fetch_value(&self.cluster, from, sent).await?,
+                    };
+                    fetched.push(record.held_as(holder));
                 }
                 let stored = async {
                     // Store marks first, so that records that they cover need not be appended.

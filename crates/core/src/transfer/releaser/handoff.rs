@@ -1,6 +1,6 @@
 //! Offers the entries of released slots to their new owner, and waits until it has fetched them (H1).
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use futures_util::future::{join, join_all};
 use tokio::time::{Instant, sleep, timeout};
@@ -15,9 +15,6 @@ use crate::{
     transfer::previous_release::end_pushes,
     types::has_successor,
 };
-
-/// How long a node that has only just received the slots waits for the groups that its program is about to open.
-const LATE_GROUPS_WAIT: Duration = Duration::from_secs(2);
 
 /// The slots that were released to one claim.
 pub(crate) struct Handoff {
@@ -49,8 +46,9 @@ impl Releaser {
     pub(crate) async fn hand_off(self: Arc<Self>, handoff: Handoff) {
         let Handoff { to, version, term, slots } = &handoff;
         let started_at = Instant::now();
+        // A group that is about to open has yet to fetch the entries that it has to pass on.
         if self.groups.is_expecting_groups() && self.ownership.slots().has_recent_release(slots) {
-            let _in_time = timeout(LATE_GROUPS_WAIT, self.groups.wait_for_expected_groups()).await;
+            let _in_time = timeout(CLAIMER_SILENCE_MAX, self.groups.wait_for_expected_groups()).await;
         }
         let start = |group| GroupHandoff {
             handoff: &handoff,

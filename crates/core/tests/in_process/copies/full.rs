@@ -1,4 +1,4 @@
-//! Groups with copies that have filled up and evict, through deploys and crashes (K1, K6).
+//! Groups with copies that have filled up and evict, through deploys and crashes (K1, H1).
 
 use larder_core::internal::StoppingNode;
 use tokio::time::timeout;

@@ -1,4 +1,4 @@
-//! Groups with a second copy of each value, through crashes, pauses, joins and drains (K1 to K7).
+//! Groups with a second copy of each value, through crashes, pauses, joins and drains (K1 to K5, H1, H3).
 
 mod batches;
 mod full;

@@ -1,4 +1,4 @@
-//! Joins and drains of a group with copies, and crashes in the middle of them (K5 to K7).
+//! Joins and drains of a group with copies, and crashes in the middle of them (K5, H1, H3).
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What a group without an origin keeps when two sides of a split meet again (M1, M2).
+//! What a group without an origin keeps when two sides of a split meet again (M1).
 
 use super::*;
 

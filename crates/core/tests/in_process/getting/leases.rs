@@ -1,5 +1,5 @@
 //! Tests of hot copies: when leases are granted, and that a write is acknowledged only after every copy is revoked or
-//! expired (L1, L2, P2, P4, P5, G6).
+//! expired (L1, L2, P2, P4, G6).
 
 use larder_core::{MemberState, Outcome, Value, peer::Condition, store::Tier};
 use tokio::time::{Instant, sleep};
@@ -130,7 +130,7 @@ async fn write_waits_out_the_lease_of_a_departed_holder() {
     assert!(waited > LEASE / 2 && waited <= LEASE, "{waited:?}");
 }
 
-/// Revocation detaches the pending request, so a copy leased before a write is not cached after it (P5, G6).
+/// Revocation detaches the pending request, so a copy leased before a write is not cached after it (P4, G6).
 #[tokio::test(start_paused = true)]
 async fn hot_copy_revoked_in_transit_is_not_cached() {
     let cluster = cluster_without_origin().await;

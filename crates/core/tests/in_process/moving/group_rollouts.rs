@@ -61,3 +61,27 @@ async fn new_capacity_keeps_the_values_that_fit() {
         assert!(loads.contains(&cluster.origin.requests()), "{}", cluster.origin.requests());
     }
 }
+
+/// Node 1 claims its slots before its program has opened the group, and passes some of them on meanwhile.
+#[tokio::test(start_paused = true)]
+async fn values_pass_through_a_node_that_opens_their_group_late() {
+    let joining = [(1, MemberState::Joining), (2, MemberState::Joining)];
+    let mut cluster =
+        Cluster::on_network(&FakeNetwork::with_claims(), 3, &GroupConfig::default(), FakeOrigin::new(1), None);
+    cluster.set_states(&joining);
+    cluster.settle().await;
+    let open = |index: usize| cluster.nodes[index].open_group("late", GroupConfig::default(), None).unwrap();
+    let (groups, expected) = ([0, 2].map(open), cluster.nodes[1].expect_groups());
+    for key in names(100) {
+        groups[0].put(&key, "v".into(), None, Condition::Always, TIMEOUT).await.unwrap();
+    }
+    cluster.settle_with_states(&joining[1..]).await;
+    cluster.settle_with_states(&[]).await;
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    let _late = open(1);
+    drop(expected);
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    for key in names(100) {
+        assert!(groups[1].get(&key, TIMEOUT).await.unwrap().value.is_some(), "{key}");
+    }
+}

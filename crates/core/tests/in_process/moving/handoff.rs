@@ -371,8 +371,8 @@ async fn drain_hands_off_large_values_even_if_peers_lack_another_group() {
     }
 }
 
-/// Two nodes join in quick succession. The first must pass on the entries that arrive after their slots have moved on, so
-/// that the second ends up with all of them.
+/// Two nodes join in quick succession. The first must pass on the entries that arrive after their slots have moved on,
+/// so that the second ends up with all of them.
 #[tokio::test(start_paused = true)]
 async fn entries_follow_a_slot_that_moves_again_during_handoff() {
     for (reads_immediately, value_len) in [(true, 20_000), (false, 20_000), (false, 70_000)] {

@@ -287,7 +287,8 @@ impl Clock for SuspendingClock {
     }
 }
 
-/// The previous owner keeps its entries until they are fetched. A hit reads the clock between the entry and the slot's phase.
+/// The previous owner keeps its entries until they are fetched. A hit reads the clock between the entry and the slot's
+/// phase.
 #[tokio::test(start_paused = true)]
 async fn entry_read_before_its_slot_returned_is_not_served_afterwards() {
     let (resume, time) = mpsc::channel();

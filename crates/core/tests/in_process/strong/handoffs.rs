@@ -11,8 +11,7 @@ async fn key_not_handed_off_is_missing_only_after_the_previous_owner_departs() {
         let (mut strong, key) = with_moving_value("v").await;
         strong.prove_on_refresh();
         strong.prove_for(Duration::from_secs(1), &[0, 1, 2]).await;
-        // Block the handoff to the new owner.
-        strong.cluster.network.hold("n2");
+        let pages = HeldPages::of(&strong.cluster, 0);
         let all = members_with_states(&strong.cluster, &[]);
         strong.publish_members(all.clone(), &[0, 2]).await;
         strong.cluster.network.remove("n0");
@@ -25,7 +24,7 @@ async fn key_not_handed_off_is_missing_only_after_the_previous_owner_departs() {
             true => assert_eq!(result.unwrap().value, None),
         }
         strong.cluster.reconnect(0);
-        strong.cluster.network.release("n2");
+        pages.release().await;
         strong.prove_for(Duration::from_secs(2), &[2]).await;
         let result = strong.cluster.get(2, &key).await.unwrap();
         assert_eq!(result.value.is_none(), has_departed);

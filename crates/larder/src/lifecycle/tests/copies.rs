@@ -1,4 +1,4 @@
-//! Drains whose copies take longer than the timeout (K7).
+//! Drains whose copies take longer than the timeout (H3).
 
 use larder_core::{
     PeerService, Value, Version,

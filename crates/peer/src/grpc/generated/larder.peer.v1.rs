@@ -26,8 +26,8 @@ pub struct Frame {
     /// Chunks of values and messages that are too large to send inline.
     #[prost(message, repeated, tag = "7")]
     pub chunks: ::prost::alloc::vec::Vec<Chunk>,
-    /// The IDs of cancelled chunked requests, announced in this frame or an earlier one. No more chunks follow for them, and
-    /// their buffer space is available from the next frame on.
+    /// The IDs of cancelled chunked requests, announced in this frame or an earlier one. No more chunks follow for them,
+    /// and their buffer space is available from the next frame on.
     #[prost(fixed64, repeated, tag = "8")]
     pub cancelled: ::prost::alloc::vec::Vec<u64>,
     /// Nanoseconds on the responder's monotonic clock, or 0 if unknown. The responder sends its current time. From those,
@@ -309,7 +309,7 @@ pub struct Chunked {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Ping {}
 /// Revokes the lease on the request's key. The receiver drops its hot copy and does not cache one that is in flight
-/// (P5).
+/// (P4).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Revoke {}
 /// Requests a timestamp from the receiver's hybrid clock.
@@ -1742,7 +1742,7 @@ pub struct BeginCopy {
     /// Whether the copy only fills for now, while another stays the latest (K5).
     #[prost(bool, tag = "4")]
     pub is_staged: bool,
-    /// The `id` of a copy on the receiver whose values become those of the new one (K5, K6).
+    /// The `id` of a copy on the receiver whose values become those of the new one (K5, H1).
     #[prost(message, optional, tag = "5")]
     pub continues: ::core::option::Option<Version>,
     /// Whether the new copy gets the values of the requester's live copies of these slots (K5). Since protocol version 2.
@@ -1942,16 +1942,16 @@ pub struct Witness {
     #[prost(fixed32, tag = "2")]
     pub incarnation: u32,
 }
-/// Asks a backup for the next page of its copy.
+/// Asks for the next page of a copy, or of the entries that a previous owner offers (H1).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FetchCopy {
-    /// The copy.
+    /// The copy. With an `id` of zero, it names the release under its `term` instead.
     #[prost(message, optional, tag = "1")]
     pub label: ::core::option::Option<CopyLabel>,
     /// Some of its slots, as in `Claim`.
     #[prost(bytes = "bytes", tag = "2")]
     pub slots: ::prost::bytes::Bytes,
-    /// 0, or the `next` of the last page.
+    /// 0, or the `next` of the last page. The highest number says that the sender wants no more entries of a release.
     #[prost(uint32, tag = "3")]
     pub position: u32,
 }
@@ -1965,17 +1965,17 @@ pub struct FetchKeys {
     #[prost(bytes = "bytes", tag = "2")]
     pub keys: ::prost::bytes::Bytes,
 }
-/// Asks a backup for one key of its copy. The response is a `CopyPage`.
+/// Asks for one key of a copy or a release. The response is a `CopyPage`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadCopy {
-    /// The copy.
+    /// The copy or the release.
     #[prost(message, optional, tag = "1")]
     pub label: ::core::option::Option<CopyLabel>,
     /// The key.
     #[prost(bytes = "bytes", tag = "2")]
     pub key: ::prost::bytes::Bytes,
 }
-/// Asks the node that has released slots where their values are (K6). Without slots, it only shows whether the receiver
+/// Asks the node that has released slots where their values are (H1). Without slots, it only shows whether the receiver
 /// moves the group's values in this way.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LocateCopies {
@@ -2013,7 +2013,7 @@ pub struct HandedCopy {
     #[prost(string, optional, tag = "3")]
     pub also_on: ::core::option::Option<::prost::alloc::string::String>,
 }
-/// Tells a member that the sender holds no copy of the group and accepts none, so its departure loses nothing (K7). The
+/// Tells a member that the sender holds no copy of the group and accepts none, so its departure loses nothing (H3). The
 /// response is an empty `CopyReceipt`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaveCopies {}

@@ -178,8 +178,8 @@ struct GrpcLink {
     lanes: [Arc<Lane>; LANES_MAX],
     /// The number of lanes in use, counted from the start of `lanes`.
     active_lanes: AtomicUsize,
-    /// Carries large control messages, and the values of slots that move. Nothing overtakes the bytes that a connection has buffered, but TCP shares the
-    /// network among connections.
+    /// Carries large control messages, and the values of slots that move. Nothing overtakes the bytes that a connection
+    /// has buffered, but TCP shares the network among connections.
     bulk_lane: Arc<Lane>,
     reports: Arc<LinkReports>,
 }

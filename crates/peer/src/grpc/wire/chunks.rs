@@ -38,8 +38,8 @@ impl ChunkSender {
         self.values.push_back(OutgoingValue { id, len: value.len(), rest: value });
     }
 
-    /// Returns whether the peer has space for another chunked request of `len` bytes. One that exceeds the space is sent
-    /// alone.
+    /// Returns whether the peer has space for another chunked request of `len` bytes. One that exceeds the space is
+    /// sent alone.
     pub(crate) fn can_announce(&self, len: usize) -> bool {
         let has_space = self.values.len() < PARTIAL_COUNT_MAX && self.len + len <= PARTIAL_LEN_MAX;
         has_space || self.values.is_empty()

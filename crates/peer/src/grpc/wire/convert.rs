@@ -236,7 +236,7 @@ pub(crate) fn encode_error(error: &Error) -> Outcome {
         message: truncate_message(error.message(), ERROR_TEXT_LEN_MAX),
         retry_after_ms: error.retry_after().map(millis),
         causes: causes_of(error).map(|cause| truncate_message(&cause.to_string(), ERROR_CAUSE_LEN_MAX)).collect(),
-        is_group_full: is_full_error(error).then_some(true),
+        is_group_full: (error.kind() == ErrorKind::Overloaded).then(|| is_full_error(error)),
     })
 }
 
@@ -252,7 +252,8 @@ fn truncate_message(text: &str, len_max: usize) -> String {
 /// Converts an error response. Unknown error kinds are treated as origin errors.
 pub(crate) fn parse_error(failed: proto::Failed) -> Error {
     let kind = ErrorKind::from_slug(&failed.slug).unwrap_or(ErrorKind::Origin);
-    let is_group_full = failed.is_group_full.unwrap_or_else(|| previous_release::says_group_is_full(&failed));
+    let is_group_full = kind == ErrorKind::Overloaded
+        && failed.is_group_full.unwrap_or_else(|| previous_release::says_group_is_full(&failed));
     let mut error = with_remote_causes(Error::new(kind, failed.message), failed.causes);
     if is_group_full {
         error = into_full_error(error);

@@ -1,10 +1,8 @@
 //! Reads the errors of a node of the previous release.
 
-use larder_core::ErrorKind;
-
 use crate::grpc::proto;
 
 /// Only the text of its error shows that a group is full.
 pub(super) fn says_group_is_full(failed: &proto::Failed) -> bool {
-    failed.slug == ErrorKind::Overloaded.slug() && failed.message.starts_with("the group is full")
+    failed.message.starts_with("the group is full")
 }

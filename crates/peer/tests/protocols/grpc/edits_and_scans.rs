@@ -26,7 +26,7 @@ async fn send(link: &dyn PeerClient, call: ControlCall, deadline: Instant) -> Re
 }
 
 #[tokio::test]
-async fn edit_arrives_with_its_deadline_unless_it_is_too_large() {
+async fn edit_arrives_with_its_deadline() {
     let echo = |request: ControlMessage| {
         let ControlCall::Edit(call) = request.call else { panic!("{request:?}") };
         assert_eq!(call, edit(call.steps.clone(), call.deadline));
@@ -35,11 +35,9 @@ async fn edit_arrives_with_its_deadline_unless_it_is_too_large() {
     };
     let (link, deadline) = (link(node(Arc::new(ControlCallHandler(echo))).await.0), Instant::now() + TIMEOUT);
     let send = |steps| send(&*link, ControlCall::Edit(edit(steps, deadline)), deadline);
-    for steps in [Bytes::new(), Bytes::from_static(b"\0\xff")] {
+    for steps in [Bytes::new(), Bytes::from_static(b"\0\xff"), vec![7; limits::SLOTS_LEN_MAX].into()] {
         assert_eq!(send(steps.clone()).await.unwrap(), ControlReply::Edit(steps));
     }
-    let refused = send(vec![0; limits::SLOTS_LEN_MAX].into()).await;
-    assert!(matches!(refused, Err(PeerError::Remote(error)) if error.is_too_large()));
 }
 
 #[tokio::test]

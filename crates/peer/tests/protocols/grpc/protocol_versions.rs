@@ -51,5 +51,5 @@ async fn node_from_before_the_previous_release_is_told_which_build_to_install() 
     let mut first = hello(WALL_MS);
     first.hello.as_mut().unwrap().keeps_many_tags = false;
     let refusal = Raw::begin(node(Arc::new(EchoNode)).await.0, &first.encode_to_vec()).await.err().unwrap();
-    assert!(format!("{refusal:?}").contains("install the build of commit ed62ee17"), "{refusal:?}");
+    assert!(format!("{refusal:?}").contains("commit%20ed62ee17"), "{refusal:?}");
 }

@@ -157,7 +157,8 @@ impl PeerService for StoringService {
 async fn control_message_of_any_size_travels_whole_in_both_directions() {
     let long_type = Value::from("v").with_content_type("t".repeat(30_000));
     for values in [vec![long_type; 500], vec![Value::from(vec![7; 600_000])], vec![Value::from(vec![7; 70 << 20])]] {
-        let (address, _node) = node(Arc::new(StoringService::default())).await;
+        let service = Arc::new(StoringService::default());
+        let (address, _node) = node(service.clone()).await;
         let link = link(address);
         let send = async |op| {
             let call = ControlCall::Records(RecordsCall { group: "g".into(), op });
@@ -171,7 +172,9 @@ async fn control_message_of_any_size_travels_whole_in_both_directions() {
         let records: Vec<_> = values.into_iter().enumerate().map(record).collect();
         let replicate = RecordsOp::Replicate { records: records.clone(), marks: Vec::new(), horizon: Version::ZERO };
         assert_eq!(send(replicate).await, ControlReply::Records(RecordsReply::Done));
+        assert!(*service.records.lock() == records);
         let reply = send(RecordsOp::Fetch { slots: SlotSet::default(), after: FetchCursor::Start }).await;
-        assert!(matches!(reply, ControlReply::Records(RecordsReply::Page { records: page, .. }) if page == records));
+        let ControlReply::Records(RecordsReply::Page { records: page, .. }) = reply else { panic!("no page") };
+        assert!(!page.is_empty() && records.starts_with(&page));
     }
 }

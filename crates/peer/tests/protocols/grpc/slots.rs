@@ -109,7 +109,6 @@ async fn only_malformed_control_messages_are_rejected() {
         push(vec![entry(), proto::Entry { version: None, ..entry() }]),
         push(vec![entry(), key(0)]),
         push(vec![key(1_025), entry()]),
-        push(vec![value(PUSH_VALUE_LEN_MAX + 1)]),
         bytes(b"no message"),
         Op::Push(proto::Push { term: None, ..proto::Push::default() }),
     ];

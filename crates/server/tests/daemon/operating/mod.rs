@@ -9,4 +9,5 @@ mod probes;
 mod quorum;
 pub(super) mod reload;
 pub(super) mod secrets;
+mod stored_files;
 mod warm_restart;

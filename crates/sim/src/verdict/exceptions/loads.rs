@@ -7,7 +7,7 @@ use std::{
 
 use larder_core::{MemberState, placement::SlotSet};
 
-use super::{Exceptions, PEEK_TIMEOUT, RETRY_TIME, breaks_links};
+use super::{Exceptions, MISS_WAIT, RETRY_TIME, breaks_links};
 use crate::{
     check::{OpKind, Operation, Period, overlap},
     plan::{HOT_LEASE, NODES_MAX},
@@ -59,9 +59,9 @@ impl Exceptions<'_> {
             }
         }
         // A load that spans a change of owner is not cached (W3). That explains the next load, and the load itself
-        // is explained only if a peek can miss its timeout (H1).
-        let peek_may_be_late = 2 * self.healthy_latency() >= PEEK_TIMEOUT;
-        let own_start = if peek_may_be_late { Duration::ZERO } else { Duration::from_nanos(1) };
+        // is explained only if a miss's read from the previous owner can miss its timeout (H1).
+        let read_may_be_late = 2 * self.healthy_latency() >= MISS_WAIT;
+        let own_start = if read_may_be_late { Duration::ZERO } else { Duration::from_nanos(1) };
         reasons.extend(moves.iter().cloned().flat_map(during).map(|load| load.began + own_start..load.ended));
         for (node, at) in self.hasty_joins() {
             reasons.extend(during(at..at + TICK).filter(|load| load.node == format!("n{node}")).map(Operation::period));

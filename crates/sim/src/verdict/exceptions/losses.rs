@@ -19,8 +19,8 @@ use crate::{
     world::Event,
 };
 
-/// How long a previous owner retries its pushes while none succeeds (H1).
-const PUSH_RETRY_PERIOD: Duration = Duration::from_secs(10);
+/// How long one side of a handoff waits for the other while it is silent (H1).
+const HANDOFF_SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// A drain that lasts this long has begun to give up (H3).
 const DRAIN_WAIT: Duration = Duration::from_millis(8_500);
@@ -116,7 +116,7 @@ impl Exceptions<'_> {
             let parts_owners = outages.clone().any(|(fault, _)| comes_between(*fault, &owners));
             let during = changes.iter().filter(|(at, ..)| step.contains(at));
             // A strong group loses values if "its new owner can't reach the previous one within 0.9 × `lease_ttl`".
-            let patience = if key.group.is_strong { LEASE_TTL * 9 / 10 } else { PUSH_RETRY_PERIOD };
+            let patience = if key.group.is_strong { LEASE_TTL * 9 / 10 } else { HANDOFF_SILENCE_MAX };
             // Only a node that has just started can be "held up for that long by a silent member" (T2).
             let is_start = |event: &Event| matches!(event, Event::Started { node } if owners.contains(node));
             let lately = step.start.saturating_sub(RETRY_TIME)..step.end;

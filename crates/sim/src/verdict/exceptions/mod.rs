@@ -42,11 +42,11 @@ const QUORUM_TTL: Duration = Duration::from_secs(2);
 /// A takeover waits for a write to each disk (Q3). A slow one costs it another round of consents.
 const CONSENT_TIME: Duration = Duration::from_millis(500);
 
-/// How long a node waits for the reply to a push. The receiver rejects one that took longer (P8).
-const PUSH_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a page may be in transit while links are broken.
+const PAGE_TRANSIT_MAX: Duration = Duration::from_secs(2);
 
 /// How long a miss waits for the previous owner before it goes to the origin (H1).
-const PEEK_TIMEOUT: Duration = Duration::from_millis(50);
+const MISS_WAIT: Duration = Duration::from_millis(50);
 
 /// How long a new owner waits for a write that its predecessor has not reported (C2).
 const GUARD_TIME: Duration = HARD_TIMEOUT.saturating_add(Duration::from_secs(1));

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use larder_core::{health::BACK_OFF_MAX, lock::LOCK_TTL_MAX};
 
-use super::{Exceptions, PUSH_TIMEOUT, QUORUM_TTL, breaks_links, failures::FailureKind, until_recovered};
+use super::{Exceptions, PAGE_TRANSIT_MAX, QUORUM_TTL, breaks_links, failures::FailureKind, until_recovered};
 use crate::{
     check::{OpKind, Operation, Outcome, Period, overlap},
     plan::{Backing, Discovery, Fault, HARD_TIMEOUT, HOT_LEASE},
@@ -89,7 +89,7 @@ impl Exceptions<'_> {
     /// A value "never expires early, but each move lengthens its TTL by the time that it spends in transit."
     pub(super) fn transit_time(&self, during: &Period) -> Duration {
         let is_delayed = self.periods_of(breaks_links).any(|outage| overlap(&outage, during));
-        if is_delayed { PUSH_TIMEOUT } else { self.healthy_latency() }
+        if is_delayed { PAGE_TRANSIT_MAX } else { self.healthy_latency() }
     }
 
     /// The bound on a write does not cover "an origin that applies a request after Larder has given up on it." Nor

@@ -44,7 +44,7 @@ pub(in crate::group::copies) struct CopyTrust {
     /// When this node was last seen running, and when it last found that it had stood still.
     seen_at: Moment,
     stalled_at: Option<Moment>,
-    /// The latest runs that have said that they hold no copy and accept none (K7).
+    /// The latest runs that have said that they hold no copy and accept none (H3).
     retired: VecDeque<NodeRun>,
 }
 

@@ -19,8 +19,8 @@ use crate::{
 /// How often an owner forgets the collections that have expired or moved away.
 const TIDY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Returns whether it pays to remember that a backup has this entry. A large value that is no collection can at least be
-/// confirmed as unchanged.
+/// Returns whether it pays to remember that a backup has this entry. A large value that is no collection can at least
+/// be confirmed as unchanged.
 fn is_patchable(entry: &PushedEntry) -> bool {
     entry.value.as_ref().is_some_and(|value| value.tree().is_some()) || is_large(entry)
 }

@@ -67,9 +67,10 @@ pub(in crate::group::moves) async fn fetch_keys(
     mut on_entries: impl FnMut(Vec<PushedEntry>, Moment),
 ) -> Result<(), PeerError> {
     let id = if label.is_release() { label.term } else { label.id };
+    let asked_at = moves.cache.now();
     get_values(&moves.cache, link_to(moves, holder)?, id, keys, |_, entry| {
         if let Some(entry) = entry.filter(|entry| entry.value.is_some()) {
-            on_entries(vec![ranked_as_old(&moves.cache, entry)], moves.cache.now());
+            on_entries(vec![ranked_as_old(&moves.cache, entry)], asked_at);
         }
     })
     .await

@@ -10,7 +10,9 @@ use crate::{
         errors::unreachable_error,
         moves::{
             CLAIMER_SILENCE_MAX, GroupMoves, OWNER_CHECK_INTERVAL, OfferEnd, RETRY_BACKOFF, ReleaseEnd,
-            arrival::RELEASER_SILENCE_MAX, contents::ArrivalId, offer::END_POSITION,
+            arrival::RELEASER_SILENCE_MAX,
+            contents::{ArrivalId, ValueSource},
+            offer::END_POSITION,
         },
     },
     message::{
@@ -98,15 +100,24 @@ async fn push_entries(
     Ok(true)
 }
 
-/// Waits until the previous owner has reported the end of its pushes for the arrival `id`.
-pub(in crate::group::moves) async fn wait_for_pushes(moves: &GroupMoves, id: ArrivalId, term: Version) -> ReleaseEnd {
+/// Waits until the previous owner has reported the end of its pushes for the arrival `id`. Returns `None` if it has
+/// been upgraded meanwhile.
+pub(in crate::group::moves) async fn wait_for_pushes(
+    moves: &GroupMoves,
+    id: ArrivalId,
+    source: &ValueSource,
+) -> Option<ReleaseEnd> {
     let (pushes, started_at) = (&moves.ownership.pushes, Instant::now());
     loop {
         let mut changes = moves.ownership.signals.changes();
-        match pushes.has_ended(&moves.contents.arriving(id), term) {
-            Some(true) => return ReleaseEnd::Complete,
-            Some(false) => return ReleaseEnd::Partial,
+        match pushes.has_ended(&moves.contents.arriving(id), source.label.term) {
+            Some(true) => return Some(ReleaseEnd::Complete),
+            Some(false) => return Some(ReleaseEnd::Partial),
             None => {}
+        }
+        let releaser = moves.cluster.link_to(&source.holders[0]);
+        if releaser.and_then(|peer| peer.protocol_version()).is_some_and(|version| !version.is_older()) {
+            return None;
         }
         let heard_at = pushes.last_push().map_or(started_at, |at| at.max(started_at));
         moves.contents.set_awaited(id, heard_at.elapsed() >= RELEASER_SILENCE_MAX);
@@ -124,15 +135,9 @@ pub(crate) fn accept_push(moves: &GroupMoves, source: PushSource, entries: Vec<P
     if !is_ready || !slots.difference(&begun).is_empty() {
         return Err(unreachable_error("this node is still claiming the slots: send the entries again"));
     }
-    for mut entry in entries {
-        // Without an origin, the ttl must not shrink because of a difference between the wall clocks.
-        if moves.cache.has_origin() {
-            let age = moves.cache.age_of(entry.meta.load_start).saturating_sub(moves.cache.now().since(arrived_at));
-            let transit_time = age.saturating_sub(entry.meta.age).min(PUSH_TIMEOUT);
-            shorten_ttl(&mut entry, transit_time);
-        }
+    for entry in entries {
         if let Some(id) = moves.contents.arrival_from(label, moves.cache.slot_of(&entry.key)) {
-            moves.store_arrived((id, label), &entry, arrived_at, || {});
+            moves.store_arrived((id, label), &entry, arrived_at.before(PUSH_TIMEOUT), || {});
         }
     }
     Ok(())

@@ -432,7 +432,10 @@ impl Exchange {
     }
 
     fn respond(&mut self, id: u64, outcome: Outcome) {
-        if outcome.encoded_len() > limits::SLOTS_LEN_MAX && !self.version.is_older() {
+        // The results of an edit fit into a frame. They don't wait for room, so announcing many could exceed the
+        // requester's limit.
+        let is_large = outcome.encoded_len() > limits::SLOTS_LEN_MAX && !matches!(outcome, Outcome::Edited(_));
+        if is_large && !self.version.is_older() {
             self.responses.push_chunked(id, outcome);
         } else {
             self.responses.push(id, outcome);

@@ -1,9 +1,10 @@
 //! Control messages: claims, handoffs, lease revocations, invalidation marks, tickets, locks, edits, scans and
 //! write-behind records.
 //!
-//! All of them take the same path: [`ControlRequest::of`] on the requester and [`serve`] on the responder. Lanes and exchanges carry
-//! them without looking inside. A new message needs an entry in `peer.proto`, and a row in [`requests`] or [`replies`],
-//! from which [`mapping`] derives its encoding, parsing and validation. The other modules map the larger payloads.
+//! All of them take the same path: [`ControlRequest::of`] on the requester and [`serve`] on the responder. Lanes and
+//! exchanges carry them without looking inside. A new message needs an entry in `peer.proto`, and a row in [`requests`]
+//! or [`replies`], from which [`mapping`] derives its encoding, parsing and validation. The other modules map the
+//! larger payloads.
 //!
 //! Control messages travel in frames rather than as gRPC calls of their own. A call occupies one of a connection's
 //! [`STREAMS_MAX`](crate::grpc::limits::STREAMS_MAX) streams, so waiting lock acquisitions could block the release that
