@@ -65,7 +65,7 @@ enum SearchReply {
 }
 
 /// A member's offer of the latest copy of some slots.
-struct Offer<'a> {
+struct CopyOffer<'a> {
     backup: &'a Arc<str>,
     found: &'a FoundCopies,
     copy: &'a KnownCopy,
@@ -194,15 +194,15 @@ impl MemberReplies {
         self.found().any(|(_, found)| found.incarnation == label.id.incarnation())
     }
 
-    fn offers(&self, label: CopyLabel) -> impl Iterator<Item = Offer<'_>> {
+    fn offers(&self, label: CopyLabel) -> impl Iterator<Item = CopyOffer<'_>> {
         let known =
-            self.found().flat_map(|(backup, found)| found.copies.iter().map(move |copy| Offer { backup, found, copy }));
+            self.found().flat_map(|(backup, found)| found.copies.iter().map(move |copy| CopyOffer { backup, found, copy }));
         let is_held = |copy: &KnownCopy| copy.latest_ago.is_some() || copy.offered_for.is_some();
         known.filter(move |offer| offer.copy.label == label && is_held(offer.copy))
     }
 
     /// Returns whether some reply would have shown a later label, if any write had relied on one (K3).
-    fn is_proven(&self, offer: &Offer<'_>) -> bool {
+    fn is_proven(&self, offer: &CopyOffer<'_>) -> bool {
         self.is_witnessed(offer.copy) || self.have_all_others_replied(offer)
     }
 
@@ -218,7 +218,7 @@ impl MemberReplies {
     }
 
     /// Returns whether every run that could know a later copy has replied, but for the one that the backup has named.
-    fn have_all_others_replied(&self, offer: &Offer<'_>) -> bool {
+    fn have_all_others_replied(&self, offer: &CopyOffer<'_>) -> bool {
         let Some(excused) = &offer.copy.offered_for else { return false };
         let mut listed_by_backup = offer.found.members.iter().filter(|(name, _)| name != excused);
         if is_enabled(Rule::K3) && !listed_by_backup.all(|run| self.has_replied(run)) {
@@ -247,7 +247,7 @@ fn nanos_before(moment: Moment, by: Duration) -> i128 {
 }
 
 /// Groups `slots` by the members that offer the copy with this `label`. A partial copy is the last resort.
-fn usable_copies(label: CopyLabel, slots: &SlotSet, mut offers: Vec<Offer<'_>>, is_empty: bool) -> Vec<UsableCopy> {
+fn usable_copies(label: CopyLabel, slots: &SlotSet, mut offers: Vec<CopyOffer<'_>>, is_empty: bool) -> Vec<UsableCopy> {
     if offers.is_empty() {
         return Vec::new();
     }

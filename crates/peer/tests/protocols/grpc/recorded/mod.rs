@@ -16,7 +16,7 @@ use larder_core::{
     peer::{PeerError, PeerGet, PeerResponse, PeerWrite, ReceivedGet},
     testing::peer::{deadline, get_request, write},
 };
-use larder_peer::grpc::proto::Frame;
+use larder_peer::grpc::proto::{Frame, answer::Outcome};
 use prost::Message;
 use tokio::time::timeout_at;
 
@@ -77,7 +77,11 @@ async fn old_requests_are_understood_and_get_the_recorded_responses() {
         let mut raw = Raw::begin(node(Arc::new(case.clone())).await.0, &hellos.request).await.unwrap();
         raw.expect_hello().await;
         raw.send(&recorded.request);
-        let response = timeout_at(deadline(), raw.frame()).await.unwrap();
+        let mut response = timeout_at(deadline(), raw.frame()).await.unwrap();
+        if let Some(Outcome::Failed(failed)) = &mut response.answers[0].outcome {
+            // The old node ignores this field.
+            failed.is_group_full = None;
+        }
         assert_eq!(response.answers, Frame::decode(recorded.response).unwrap().answers, "{case:?}");
     }
 }
