@@ -184,6 +184,10 @@ impl GroupAdmission {
     /// Returns whether this node has kept the slot since the write joined the queue. If not, what it
     /// knows of the key may be outdated, and only the new owner can answer the write.
     pub(in crate::group) async fn has_kept_slot(&self, key: &Key, locked: &LockedWrite) -> bool {
+        // A released slot may be waiting to return, which it can't until this write has let its values be sealed (H1).
+        if self.ownership.held_term(locked.slot()) != locked.held.term {
+            return false;
+        }
         self.gate.wait_until_claimed(locked.slot()).await;
         self.is_still_active(key, locked.held) && self.is_proven(locked.slot())
     }

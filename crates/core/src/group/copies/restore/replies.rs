@@ -195,8 +195,9 @@ impl MemberReplies {
     }
 
     fn offers(&self, label: CopyLabel) -> impl Iterator<Item = CopyOffer<'_>> {
-        let known =
-            self.found().flat_map(|(backup, found)| found.copies.iter().map(move |copy| CopyOffer { backup, found, copy }));
+        let known = self
+            .found()
+            .flat_map(|(backup, found)| found.copies.iter().map(move |copy| CopyOffer { backup, found, copy }));
         let is_held = |copy: &KnownCopy| copy.latest_ago.is_some() || copy.offered_for.is_some();
         known.filter(move |offer| offer.copy.label == label && is_held(offer.copy))
     }
