@@ -363,7 +363,11 @@ impl LocalBackup {
     pub(super) fn page_of_keys(&self, label: CopyLabel, keys: &[Key]) -> Result<CopyPage, Error> {
         let mut writer = PageWriter::new(&self.cache);
         for key in keys {
-            writer.add(key, self.value(label.id, key)?, self.stores.copies.rank_of(key.as_bytes(), self.cache.now()));
+            writer.add(
+                key,
+                self.value(label.id, key)?.as_ref(),
+                self.stores.copies.rank_of(key.as_bytes(), self.cache.now()),
+            );
         }
         Ok(writer.page)
     }

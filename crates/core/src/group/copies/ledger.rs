@@ -217,7 +217,7 @@ impl CopyLedger {
             // The request is a repetition.
             (_, Some(_)) => {}
             (CopyStart::Continued(id), None) => self.continue_copy(id, HeldCopy { slots: allowed, ..new }),
-            (CopyStart::Merged, None) => self.merge_copies(HeldCopy { slots: allowed, ..new }),
+            (CopyStart::Merged, None) => self.merge_copies(&HeldCopy { slots: allowed, ..new }),
             (CopyStart::Empty | CopyStart::Staged, None) => {
                 self.drop_where(&allowed, |copy| copy.label < label);
                 // A later staged copy keeps its slots, and so does this copy if it has been frozen since.
@@ -252,7 +252,7 @@ impl CopyLedger {
     }
 
     /// Gives `new` the values of its owner's live copies. It is no more complete or recent than the worst of them.
-    fn merge_copies(&mut self, new: HeldCopy) {
+    fn merge_copies(&mut self, new: &HeldCopy) {
         let mut merged = HeldCopy { slots: SlotSet::default(), is_partial: false, ..new.clone() };
         let is_source = |copy: &&mut HeldCopy| {
             let is_live = copy.owner == new.owner && copy.stage == CopyStage::Live;

@@ -91,10 +91,10 @@ impl CopyStreams {
 
     /// Like [`insert`](Self::insert), for a stream that goes on with all streams of its slots.
     pub(super) fn merge_into(&mut self, mut merged: CopyStream) {
-        let slots = merged.slots.clone();
-        for (_, earlier) in self.by_id.extract_if(.., |_, stream| !stream.slots.is_disjoint(&slots)) {
-            merged.absorb(earlier);
-        }
+        let (earlier, others): (BTreeMap<_, _>, _) =
+            std::mem::take(&mut self.by_id).into_iter().partition(|(_, it)| !it.slots.is_disjoint(&merged.slots));
+        self.by_id = others;
+        earlier.into_values().for_each(|earlier| merged.absorb(earlier));
         self.insert(merged);
     }
 

@@ -127,7 +127,7 @@ impl GroupMoves {
                 Ok(FetchStep::Done { is_partial: true }) => break ReleaseEnd::Partial,
                 // The previous owner has waited before it answered so.
                 Ok(FetchStep::Pending | FetchStep::Advanced) => {
-                    (answered_at, backoff) = (Instant::now(), RETRY_BACKOFF)
+                    (answered_at, backoff) = (Instant::now(), RETRY_BACKOFF);
                 }
                 Err(error) if error.is_unknown_group() => return ReleaseEnd::Complete,
                 Err(error) => {

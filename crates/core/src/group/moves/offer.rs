@@ -327,7 +327,7 @@ impl GroupMoves {
                     && let Ok(key) = Key::copy_from(listed.key())
                     && let Some(hit) = self.cache.peek_main(&key)
                 {
-                    writer.add(&key, Some(hit), Some(*rank));
+                    writer.add(&key, Some(&hit), Some(*rank));
                 }
             }
             let next = u32::try_from(end).ok().filter(|_| end < offer.entries.len());
@@ -343,7 +343,7 @@ impl GroupMoves {
         }
         let mut writer = PageWriter::new(&self.cache);
         for (key, hit) in keys.iter().zip(found) {
-            writer.add(key, hit, self.cache.store().rank_of(key.as_bytes(), self.cache.now()));
+            writer.add(key, hit.as_ref(), self.cache.store().rank_of(key.as_bytes(), self.cache.now()));
         }
         Ok(writer.page)
     }

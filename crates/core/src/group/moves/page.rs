@@ -77,16 +77,16 @@ impl<'a> PageWriter<'a> {
         let mut found: Vec<_> = keys.iter().map(|key| (key, fresh_value(store, key.as_bytes(), self.now))).collect();
         found.sort_by_cached_key(|(_, hit)| Reverse(hit.as_ref().map(|hit| hit.meta().version)));
         for (key, hit) in found {
-            self.add(key, hit, store.rank_of(key.as_bytes(), self.now));
+            self.add(key, hit.as_ref(), store.rank_of(key.as_bytes(), self.now));
         }
     }
 
     /// Adds a key with its entry. A full page takes it too, but not its value.
-    pub(in crate::group) fn add(&mut self, key: &Key, hit: Option<Hit>, rank: Option<EvictionRank>) {
+    pub(in crate::group) fn add(&mut self, key: &Key, hit: Option<&Hit>, rank: Option<EvictionRank>) {
         if hit.is_some() && self.is_full() {
             self.page.omitted.push(key.clone());
         } else {
-            self.add_entry(key, self.describe(hit.as_ref(), rank));
+            self.add_entry(key, self.describe(hit, rank));
         }
     }
 

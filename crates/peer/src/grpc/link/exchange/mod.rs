@@ -418,7 +418,7 @@ impl Exchange {
             Some(RequestResult::Control(Ok((outcome, _)))) => self.respond(completion.id, outcome),
             Some(RequestResult::Control(Err(error))) => self.respond(completion.id, convert::encode_error(&error)),
             Some(RequestResult::Write(Ok(version))) => {
-                self.responses.push(completion.id, convert::encode_written(version))
+                self.responses.push(completion.id, convert::encode_written(version));
             }
             Some(RequestResult::Write(Err(error))) => self.respond(completion.id, convert::encode_error(&error)),
             None => {}

@@ -26,7 +26,7 @@ pub(super) struct PartialRequests {
 /// What a request has said before its chunks.
 pub(super) enum AnnouncedRequest {
     /// The chunks hold the value.
-    Put { traced: TracedWrite, content_type: String, tags: TagList },
+    Put { traced: Box<TracedWrite>, content_type: String, tags: TagList },
     /// The chunks hold the operation.
     Control { group: Option<Arc<str>>, key: Bytes, deadline: Instant },
 }

@@ -42,7 +42,8 @@ impl Exchange {
         match usize::try_from(put.chunked_len).ok().filter(|len| *len <= limits::PARTIAL_LEN_MAX) {
             None => self.respond(id, convert::encode_error(&value_too_large(limits::PARTIAL_LEN_MAX))),
             Some(len) => {
-                let announced = AnnouncedRequest::Put { traced, content_type: put.content_type, tags };
+                let announced =
+                    AnnouncedRequest::Put { traced: Box::new(traced), content_type: put.content_type, tags };
                 if !self.partial.begin(id, announced, len) {
                     self.reject_overloaded(id);
                 }
@@ -58,7 +59,7 @@ impl Exchange {
                 if let WriteOp::Put { value, .. } = &mut traced.write.op {
                     *value = convert::parse_value(bytes, content_type).with_tag_list(tags);
                 }
-                self.start_write(chunk.id, traced);
+                self.start_write(chunk.id, *traced);
             }
             Some((AnnouncedRequest::Control { group, key, deadline }, body)) => match control::parse_chunked(body) {
                 Ok(op) => self.start_chunked_control(chunk.id, ControlRequest { group, key, op }, deadline),
