@@ -87,11 +87,6 @@ impl SlotStates {
         self.matching(&self.held, |entry| *entry.state.role() == SlotRole::Active { unilateral: true })
     }
 
-    /// Returns whether a peer has recently released any of `slots` to this node, even if it has passed them on since.
-    pub(crate) fn has_recent_release(&self, slots: &SlotSet) -> bool {
-        !self.handoff_windows.union_where(|_| true).is_disjoint(slots)
-    }
-
     /// Returns whether the stores have yet to be purged or merged for any of `slots`.
     pub(crate) fn is_purging_any(&self, slots: &SlotSet) -> bool {
         self.entries(slots).any(|(entry, _)| entry.pending_purges > 0)

@@ -278,23 +278,30 @@ impl GroupMoves {
     }
 
     async fn answer_fetch(&self, term: Version, slots: &SlotSet, position: u32) -> (CopyPage, Option<u32>) {
-        if self.ownership.released_under(slots, term).is_empty() {
+        let released = self.ownership.released_under(slots, term);
+        if released.is_empty() {
             return (CopyPage::default(), None);
         }
         self.offers.update(term, |offer| {
             offer.asked = offer.asked.union(slots);
             offer.asked_at = Some(Instant::now());
         });
-        let is_listed = || {
-            let listed = self.offers.read(term, |offer| offer.listed.clone());
-            self.ownership.being_offered(&slots.difference(&listed), term).is_empty()
-        };
-        if position != END_POSITION && !is_listed() {
-            // Even if the list is ready then, the page would seem older to the new owner by this wait.
-            let _is_ready = timeout(LIST_WAIT, self.offers.wait_until(is_listed)).await;
-            return (CopyPage::default(), Some(position));
+        let unlisted = || self.offers.read(term, |offer| released.difference(&offer.listed));
+        if position == END_POSITION || unlisted().is_empty() {
+            return self.offered_page(term, slots, position);
         }
-        self.offered_page(term, slots, position)
+        let is_being_listed = || !self.ownership.being_offered(&unlisted(), term).is_empty();
+        if is_being_listed() {
+            let _is_ready = timeout(LIST_WAIT, self.offers.wait_until(|| !is_being_listed())).await;
+        } else if self.keeps_copies {
+            // The values have become a copy, and are not offered.
+            return self.offered_page(term, slots, position);
+        } else {
+            // The group has been opened since the release.
+            self.offer(term, &unlisted(), &mut self.ownership.handoff_len_max()).await;
+        }
+        // Even if the list is ready now, the page would seem older to the new owner by this wait.
+        (CopyPage::default(), Some(position))
     }
 
     /// Drops the entries of `slots` before `position`. Returns the next ones, and the position after them if more

@@ -119,11 +119,6 @@ impl GroupRegistry {
         }
     }
 
-    pub(crate) async fn wait_for_expected_groups(&self) {
-        // Cannot fail, because `self` owns the sender.
-        drop(self.late_groups.expectations.subscribe().wait_for(|count| *count == 0).await);
-    }
-
     /// Keeps the guards and outcomes in `slots` whose groups are expected. Call this before importing the rest: a group
     /// that opens in between then gets its state twice, which is harmless.
     pub(crate) fn keep_write_state_for_late_groups(&self, slots: &SlotSet, carried: &ReleasedState, now: Moment) {

@@ -46,10 +46,6 @@ impl Releaser {
     pub(crate) async fn hand_off(self: Arc<Self>, handoff: Handoff) {
         let Handoff { to, version, term, slots } = &handoff;
         let started_at = Instant::now();
-        // A group that is about to open has yet to fetch the entries that it has to pass on.
-        if self.groups.is_expecting_groups() && self.ownership.slots().has_recent_release(slots) {
-            let _in_time = timeout(CLAIMER_SILENCE_MAX, self.groups.wait_for_expected_groups()).await;
-        }
         let start = |group| GroupHandoff {
             handoff: &handoff,
             group,
