@@ -261,12 +261,13 @@ impl CopyLedger {
         for source in self.held.iter_mut().filter(is_source) {
             merged.slots = merged.slots.union(&source.give_up(&new.slots));
             merged.is_partial |= source.is_partial;
+            // The owner adds up the gaps that it has heard of, and so notices those whose receipts it has not waited
+            // for.
+            merged.gap_count += source.gap_count;
             merged.is_in_use |= source.is_in_use;
             merged.relied_on_at = merged.relied_on_at.min(source.relied_on_at);
             merged.avoided_zone.clone_from(&source.avoided_zone);
         }
-        // The owner may not have heard of the gap yet.
-        merged.gap_count = u64::from(merged.is_partial);
         self.add(merged);
     }
 
@@ -359,6 +360,20 @@ mod tests {
             CopyStage::Live,
             Moment::default(),
         )
+    }
+
+    #[test]
+    fn merged_copy_has_the_slots_and_the_gaps_of_its_parts() {
+        let parts = [0, 1].map(|first| Slot::all().skip(first).step_by(2).collect::<SlotSet>());
+        let mut ledger = CopyLedger::new();
+        for (term, slots) in (1..).zip(&parts) {
+            ledger.begin(copy_of("owner", term, slots), CopyStart::Empty);
+        }
+        // An update has declared both complete since, but its receipt may never be read.
+        ledger.held.iter_mut().for_each(|copy| (copy.gap_count, copy.is_partial) = (2, false));
+        let all = SlotSet::union_of(&parts);
+        assert!(ledger.begin(copy_of("owner", 3, &all), CopyStart::Merged).is_empty());
+        assert!(matches!(&ledger.held[..], [merged] if merged.slots == all && merged.gap_count == 4));
     }
 
     #[test]

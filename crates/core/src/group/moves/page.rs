@@ -1,6 +1,6 @@
 //! Fills a [`CopyPage`] with the current state of keys, and stores the entries of a received page.
 
-use std::{cmp::Reverse, time::Duration};
+use std::time::Duration;
 
 use crate::{
     Key, Moment, Value,
@@ -72,10 +72,11 @@ impl<'a> PageWriter<'a> {
         self.len * part >= PUSH_LEN || self.large_len * part >= LARGE_LEN || count * part >= PUSH_ENTRIES_MAX
     }
 
-    /// Adds keys that are not new, with their places in the order of eviction. The newest go first.
+    /// Adds keys that are not new, with their places in the order of eviction. The oldest go first,
+    /// because a receiver that is full evicts in the order of arrival until it has sorted its values.
     pub(in crate::group) fn add_ranked(&mut self, store: &MemoryStore, keys: &[Key]) {
         let mut found: Vec<_> = keys.iter().map(|key| (key, fresh_value(store, key.as_bytes(), self.now))).collect();
-        found.sort_by_cached_key(|(_, hit)| Reverse(hit.as_ref().map(|hit| hit.meta().version)));
+        found.sort_by_cached_key(|(_, hit)| hit.as_ref().map(|hit| hit.meta().version));
         for (key, hit) in found {
             self.add(key, hit.as_ref(), store.rank_of(key.as_bytes(), self.now));
         }

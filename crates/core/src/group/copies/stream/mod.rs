@@ -547,6 +547,7 @@ impl CopyStream {
         self.unsent.others.extend(others);
         self.unsent.joint.extend(joint);
         self.unsent_fills += earlier.unsent_fills;
+        self.receipt.gap_count += earlier.receipt.gap_count;
         self.bases.absorb(earlier.bases);
         self.announcement.note_key(!self.unsent.writes.is_empty());
     }
