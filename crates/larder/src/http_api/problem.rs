@@ -7,7 +7,10 @@ use larder_core::{
     Error, ErrorKind,
     internal::{http_status_and_title, is_full_error},
 };
-use larder_peer::http::headers::{ERROR, GROUP_FULL, LOCK_HELD, LOCK_LOST};
+use larder_peer::{
+    http::headers::{ERROR, LOCK_HELD, LOCK_LOST},
+    internal::GROUP_FULL,
+};
 use serde::{Serialize, Serializer};
 
 use super::{Response, route::unknown_path, text};

@@ -380,7 +380,7 @@ fn to_peer_error(head: &Parts, kind: Option<ErrorKind>, message: Option<String>)
     };
     let message = message.filter(|message| !message.is_empty()).unwrap_or_else(|| head.status.to_string());
     let mut error = Error::new(kind, message);
-    if header_str(&head.headers, &headers::ERROR) == Some(headers::GROUP_FULL) {
+    if header_str(&head.headers, &headers::ERROR) == Some(crate::internal::GROUP_FULL) {
         error = into_full_error(error);
     }
     PeerError::Remote(match headers::parse_retry_after(&head.headers) {

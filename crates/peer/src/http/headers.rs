@@ -42,10 +42,6 @@ pub const TRACEPARENT: HeaderName = HeaderName::from_static(trace::TRACEPARENT);
 /// The error type: an [`ErrorKind::slug`] or [`NOT_FOUND`].
 pub const ERROR: HeaderName = HeaderName::from_static("larder-error");
 
-/// The value of [`ERROR`] for a write that a full group has rejected.
-#[doc(hidden)]
-pub const GROUP_FULL: &str = "group-full";
-
 /// The error type for a key that does not exist at the origin.
 pub const NOT_FOUND: &str = "not-found";
 /// The error type for a lock that another client holds.
