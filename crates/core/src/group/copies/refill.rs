@@ -208,7 +208,7 @@ impl CopyParts {
         if has_stored_values && self.backup.stores.may_evict_soon() {
             // The store shrinks again only afterwards, and then evicts the oldest values.
             run_in_background(move || {
-                self.cache.store().sort_puts_by_age(self.cache.now());
+                self.backup.stores.sort_own();
                 drop(extra_capacity);
             });
         }

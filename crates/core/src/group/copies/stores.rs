@@ -32,6 +32,8 @@ pub(super) struct CopyStores {
     cache: Arc<LocalCache>,
     pub(super) copies: MemoryStore,
     sizing: Mutex<Sizing>,
+    /// Held while the own values are sorted. Two sorts at once would interleave old values with new ones.
+    sorting: Mutex<()>,
 }
 
 #[derive(Default)]
@@ -62,11 +64,18 @@ impl CopyStores {
             copies: MemoryStore::new(StoreConfig { capacity_bytes, policy, shards: None, hash_seed })
                 .evicting_last(cache.config().rejects_when_full),
             sizing: Mutex::default(),
+            sorting: Mutex::default(),
         }
     }
 
     pub(super) fn own(&self) -> &MemoryStore {
         self.cache.store()
+    }
+
+    /// Makes the own store evict its oldest values first again, after others have arrived in any order. It can block.
+    pub(super) fn sort_own(&self) {
+        let _sorting = self.sorting.lock();
+        self.own().sort_puts_by_age(self.cache.now());
     }
 
     fn capacity(&self) -> u64 {
