@@ -1,6 +1,6 @@
 //! [`Cutoff`]: the time of an invalidation's first attempt, which keeps a repeat from removing newer values (T6).
 
-use crate::{Moment, cluster::Cluster, types::HybridTime};
+use crate::{Moment, cluster::Cluster, identity::READING_AHEAD_MS_MAX, types::HybridTime};
 
 #[derive(Clone, Copy)]
 pub(in crate::group) struct Cutoff {
@@ -28,7 +28,11 @@ impl Cutoff {
     pub(in crate::group) fn allow_for_clock(&mut self, reading: HybridTime, cluster: &Cluster) {
         let elapsed = cluster.identity().progress_since(self.began_at);
         // Two clocks can't order the events within a millisecond, so all of those count as older.
-        let at_first_attempt = HybridTime::before(reading.wall_ms() + 1, elapsed).min(reading);
+        let estimate = HybridTime::before(reading.wall_ms() + 1, elapsed).min(reading);
+        // A clock that is this far ahead has been corrected since, and its timestamps stood still until its node
+        // noticed that. The estimate would then spare values from before the first attempt.
+        let was_corrected = estimate.wall_ms() > self.time.wall_ms() + READING_AHEAD_MS_MAX;
+        let at_first_attempt = if was_corrected { reading } else { estimate };
         let limited = self.limit.map_or(at_first_attempt, |limit| limit.min(at_first_attempt));
         self.time = self.time.max(limited);
     }

@@ -154,6 +154,32 @@ async fn repeated_invalidation_arrives_while_timestamps_are_ahead() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn repeated_invalidation_removes_the_value_of_a_corrected_node_whose_timestamps_have_stood_still() {
+    for by in [By::Key, By::Group] {
+        let (names, clocks) = (names(3), [(); 3].map(|()| Arc::new(SettableClock::default())));
+        let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);
+        let (network, origin) = (FakeNetwork::with_claims(), FakeOrigin::new(1));
+        let clock_of = |index: usize| clocks[index].clone() as _;
+        let mut cluster = Cluster::with_clocks(&network, &names, origin, |_| members(&names), open, clock_of);
+        cluster.settle().await;
+        sleep(SECOND).await;
+        let key = cluster.key_owned_by(1);
+        clocks[1].error_seconds.store(600, Ordering::Relaxed);
+        cluster.put(1, &key, "old").await.unwrap();
+        clocks[1].error_seconds.store(599, Ordering::Relaxed);
+        let reconnect = async {
+            sleep(SECOND).await;
+            clocks[1].error_seconds.store(0, Ordering::Relaxed);
+            for node in &cluster.nodes {
+                greet(cluster.nodes[1].identity(), node.identity()).unwrap();
+            }
+        };
+        tokio::join!(invalidate_during_pause(&cluster, by, &key), reconnect);
+        assert!(!has_value(&cluster, 1, &key).await, "{by:?}");
+    }
+}
+
 /// Also returns the first node's clock.
 async fn cluster_with_quorum() -> (Cluster, Mesh, Arc<SettableClock>) {
     let (mut cluster, mut mesh) = (Cluster::without_origin(0), Mesh::new(2));
