@@ -3,18 +3,20 @@
 //! An edit takes the turns of the keys that its scope names. If this node has the whole group, the editor may open
 //! further keys as it runs. Their turns are taken afterwards, and the editor runs again if any of them has changed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    pin::pin,
+};
 
 use bytes::Bytes;
-use futures_util::TryFutureExt;
-use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use futures_util::{FutureExt, StreamExt, TryFutureExt, TryStreamExt, stream};
 use tokio::{task::coop::consume_budget, time::timeout_at};
 
 use super::{EditPath, check_results_len, timed_out_error};
 use crate::{
     Error, ErrorKind, Key, Value,
     group::{
-        admission::LockedWrite,
+        admission::{AdmittedWrite, LockedWrite},
         editor::{Draft, KeptMeta, KeyScope, ScopedEditor},
         errors::capacity_error,
         write::WriteBatch,
@@ -120,11 +122,28 @@ impl<'p> JointEdit<'p, '_> {
         PeerWrite { key: key.clone(), ..self.call.to_write(op, Condition::Always) }
     }
 
-    /// Takes the turns in sorted order, so that two edits can't wait for each other. Returns false if a queue is full.
+    /// Returns `None` if the edit has given up its turns to wait for the admission. Otherwise this could happen:
+    ///
+    /// 1. The slot is released, and a view gives it back. The edit waits for its return.
+    /// 2. The slot returns only once its values are sealed, which waits for its running writes (H1).
+    /// 3. One of those waits for a turn that the edit has.
+    async fn admit(&mut self, write: &PeerWrite) -> Result<Option<AdmittedWrite>, Error> {
+        let mut admission = pin!(self.path.admission.admit_write(write, self.path.cache.slot_of(&write.key)));
+        if self.turns.is_empty() {
+            return admission.await.map(Some);
+        }
+        if let Some(admitted) = admission.as_mut().now_or_never() {
+            return admitted.map(Some);
+        }
+        self.turns.clear();
+        admission.await.map(|_| None)
+    }
+
+    /// Takes the turns in sorted order, so that two edits can't wait for each other. Returns false to start over.
     async fn wait_for_turns(&mut self, keys: BTreeSet<Key>) -> Result<bool, Error> {
         for key in &keys {
             let write = self.write_of(key, WriteOp::Delete);
-            let admitted = self.path.admission.admit_write(&write, self.path.cache.slot_of(key)).await?;
+            let Some(admitted) = self.admit(&write).await? else { return Ok(false) };
             let locked = match self.path.writes.wait_for_turn(&write, admitted).await {
                 Err(error) if error.kind() == ErrorKind::Overloaded => return Ok(false),
                 locked => locked?,
@@ -141,7 +160,7 @@ impl<'p> JointEdit<'p, '_> {
     async fn take_free_turns(&mut self, opened: &[&ReadKey]) -> Result<bool, Error> {
         for ReadKey { key, .. } in opened {
             let write = self.write_of(key, WriteOp::Delete);
-            let admitted = self.path.admission.admit_write(&write, self.path.cache.slot_of(key)).await?;
+            let Some(admitted) = self.admit(&write).await? else { return Ok(false) };
             let Some(Ok(locked)) = self.path.writes.wait_for_turn(&write, admitted).now_or_never() else {
                 return Ok(false);
             };
