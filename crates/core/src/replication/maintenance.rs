@@ -29,7 +29,6 @@ impl Replication {
             self.track_journal_ids(),
             self.server.poll_coverage(),
             self.replicator.repair_coverage(),
-            self.server.drop_abandoned_values(),
         );
     }
 

@@ -14,7 +14,7 @@ use tokio::{
 };
 
 use crate::{
-    Change, Error, ErrorKind, Moment, Value,
+    Change, Error, ErrorKind, Value,
     cluster::Cluster,
     message::{PIECE_LEN, PeerError, Record, RecordId, RecordsOp, RecordsReply, SentRecord},
     replication::{Records, batches::transfer_time},
@@ -38,9 +38,6 @@ const PIECE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The time that a member gets to send a piece, in addition to the time for reading the value.
 const FETCH_PIECE_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// How often to free large values whose transfer in pieces has stopped.
-const ABANDONED_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Reassembles large values from their pieces, per sender and record.
 #[derive(Default)]
@@ -127,17 +124,11 @@ impl SendTurns {
 
 /// The values whose pieces peers are fetching. Without it, each piece would read the whole value from the journal.
 #[derive(Default)]
-pub(super) struct OutgoingValues(Mutex<HashMap<RecordId, (Bytes, Moment)>>);
+pub(super) struct OutgoingValues(Arc<Mutex<HashMap<RecordId, (Bytes, Instant)>>>);
 
 impl OutgoingValues {
     /// Returns the piece of a record's value that starts at `offset`. It is empty if the record is gone.
-    pub(super) async fn piece(
-        &self,
-        records: &dyn Records,
-        id: RecordId,
-        offset: u64,
-        now: Moment,
-    ) -> Result<Bytes, Error> {
+    pub(super) async fn piece(&self, records: &dyn Records, id: RecordId, offset: u64) -> Result<Bytes, Error> {
         let kept = self.0.lock().remove(&id);
         let value = match kept {
             Some((value, _)) => value,
@@ -150,18 +141,19 @@ impl OutgoingValues {
         let end = value.len().min(start + PIECE_LEN);
         let mut values = self.0.lock();
         if end < value.len() && values.len() < OUTGOING_MAX {
-            values.insert(id, (value.clone(), now));
+            values.insert(id, (value.clone(), Instant::now()));
+            self.drop_abandoned_later();
         }
         Ok(value.slice(start..end))
     }
 
-    /// Frees the values whose receivers have given up. Never returns.
-    pub(super) async fn drop_abandoned(&self, cluster: &Cluster) {
-        loop {
-            sleep(ABANDONED_CHECK_INTERVAL).await;
-            let now = cluster.now();
-            self.0.lock().retain(|_, (_, touched)| now.since(*touched) < PARTIAL_TIMEOUT);
-        }
+    /// Frees a value if its receiver asks for no further piece.
+    fn drop_abandoned_later(&self) {
+        let values = self.0.clone();
+        tokio::spawn(async move {
+            sleep(PARTIAL_TIMEOUT).await;
+            values.lock().retain(|_, (_, used_at)| used_at.elapsed() < PARTIAL_TIMEOUT);
+        });
     }
 }
 
@@ -269,16 +261,19 @@ mod tests {
         assert_eq!(assembler.assemble(&from, short).unwrap(), record(PIECE_LEN));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn value_is_read_from_the_journal_once_for_all_its_pieces() {
         use crate::testing::fake_records::FakeRecords;
 
-        let (outgoing, disk, now) = (OutgoingValues::default(), FakeRecords::new(), Moment::default());
+        let (outgoing, disk) = (OutgoingValues::default(), FakeRecords::new());
         let large = record(2 * PIECE_LEN + 1);
         disk.append(vec![large.clone()]).await.unwrap();
         let piece_len = async |number: usize| {
-            outgoing.piece(&disk, large.id.clone(), (number * PIECE_LEN) as u64, now).await.unwrap().len()
+            outgoing.piece(&disk, large.id.clone(), (number * PIECE_LEN) as u64).await.unwrap().len()
         };
+        assert_eq!(piece_len(0).await, PIECE_LEN);
+        sleep(2 * PARTIAL_TIMEOUT).await;
+        assert!(outgoing.0.lock().is_empty(), "the receiver has given up");
         assert_eq!(piece_len(0).await, PIECE_LEN);
         disk.discard(vec![large.id.clone()]).await.unwrap();
         assert_eq!([piece_len(1).await, piece_len(2).await], [PIECE_LEN, 1]);

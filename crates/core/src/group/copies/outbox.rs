@@ -16,6 +16,10 @@ use crate::{
 /// about 20 MB if the keys are short. Beyond it, the copies begin again.
 pub(super) const CHANGED_KEYS_MAX: usize = 262_144;
 
+/// The most large values whose arrival the sender has yet to note, which is more than a fast link brings between two of
+/// its rounds. The first change of any further one is sent whole instead of as a patch.
+const ARRIVED_VALUES_MAX: usize = 16_384;
+
 /// A key whose current state its backup needs.
 pub(super) struct ChangedKey {
     pub(super) key: Key,
@@ -171,7 +175,7 @@ impl CopyOutbox {
 
     pub(super) fn push_arrived(&self, entry: PushedEntry) {
         let mut pending = self.pending.lock();
-        if !pending.is_closed {
+        if !pending.is_closed && pending.arrived.len() < ARRIVED_VALUES_MAX {
             pending.arrived.push(entry);
         }
     }

@@ -110,7 +110,7 @@ impl ReplicaServer {
             }
             RecordsOp::Fetch { slots, after } => self.read_records_page(group, slots, after, version).await,
             RecordsOp::FetchPiece { id, offset } => {
-                let piece = self.outgoing.piece(&*self.tracker.records, id, offset, self.cluster.now()).await?;
+                let piece = self.outgoing.piece(&*self.tracker.records, id, offset).await?;
                 Ok(RecordsReply::Piece(piece))
             }
             RecordsOp::RollBack { id } => self.drop_replica(from, id).await,
@@ -299,10 +299,6 @@ impl ReplicaServer {
             Ok(()) => Ok(RecordsReply::Done),
             Err(_) => Err(Error::new(ErrorKind::Overloaded, "this node is still taking over write-behind records")),
         }
-    }
-
-    pub(super) async fn drop_abandoned_values(&self) {
-        self.outgoing.drop_abandoned(&self.cluster).await;
     }
 
     /// Answers a [poll](Self::poll_coverage) with the slots for which `requester` has all of this node's unflushed
