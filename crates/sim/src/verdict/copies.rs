@@ -25,7 +25,8 @@ pub(super) fn check_reporting(key: &KeyHistory, exceptions: &Exceptions<'_>) -> 
     let reported = exceptions.reported_losses(key);
     if let Some(&at) = exceptions.reports_of(key.slot()).first() {
         // A side of a split can't tell that the other side still has the values.
-        let mut causes = reported.iter().chain(&allowances.absences).cloned().chain(exceptions.crowded_takeover(key));
+        let crashes = exceptions.crowded_takeover(key).into_iter().chain(exceptions.crash_before_first_copy(key));
+        let mut causes = reported.iter().chain(&allowances.absences).cloned().chain(crashes);
         let has_cause = causes.any(|cause| cause.start <= at);
         if !has_cause {
             let message = format!("its slot was reported as lost by {at:.3?}, although no failure can have lost it");

@@ -63,6 +63,10 @@ pub(super) struct Call {
 
 impl Call {
     pub(super) async fn run(client: Arc<KeyClient>, node: Node, mut rng: Rng, request: Request) -> Outcome {
+        // The node may have closed its ports since the client chose it.
+        if !client.world.running().contains(&client.world.current_node()) {
+            return Outcome::Failed;
+        }
         let Ok(group) = node.group(client.group.name) else { return Outcome::Failed };
         let call = Self { client, node, group, timeout: TIMEOUTS[rng.usize(..TIMEOUTS.len())] };
         // A holder of a lock or a ticket works between its requests, and no drain waits for that.

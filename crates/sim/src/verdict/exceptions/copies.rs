@@ -90,6 +90,17 @@ impl Exceptions<'_> {
         self.periods_of(is_owners).next().filter(|_| is_crowded)
     }
 
+    /// "A node that crashes in a new cluster, before its first copies are complete, also has those slots reported."
+    /// Returns that crash, if the key was in such a slot. It excuses only the report, and no missing value.
+    pub(in crate::verdict) fn crash_before_first_copy(&self, key: &KeyHistory) -> Option<Period> {
+        let crashes = self.failures().into_iter().filter(|it| it.kind == FailureKind::Stop);
+        let mut early = crashes.filter(|it| self.formation().contains(&it.period.start));
+        let lacks_copy = |crash: &NodeFailure| {
+            self.copies_at(key.slot(), crash.period.start).unprotected.iter().any(|node| crash.removes(*node))
+        };
+        early.find(lacks_copy).map(|crash| crash.period)
+    }
+
     /// Returns when failures may cost the key its value. "The new owner reports cases 2 to 4".
     pub(in crate::verdict) fn reported_losses(&self, key: &KeyHistory) -> Vec<Period> {
         [self.unprotected_failures(key), self.double_failures(key), self.lost_quorums(key)].concat()
