@@ -55,9 +55,9 @@ impl Retention {
         }
     }
 
-    pub(super) fn finish_offer(&mut self) {
+    pub(super) fn set_stage(&mut self, stage: OfferStage) {
         if let Self::Released { offer, .. } = self {
-            *offer = OfferStage::Finished;
+            *offer = stage;
         }
     }
 }

@@ -86,13 +86,23 @@ impl ClaimTable {
 
     /// Records that this node no longer waits for the claimer of the `slots` that it released under `term`.
     pub(crate) fn end_offer(&mut self, slots: &SlotSet, term: Version) {
+        self.set_offer_stage(slots, term, OfferStage::Finished);
+    }
+
+    /// Records that this node may have further values for that claimer.
+    pub(crate) fn resume_offer(&mut self, slots: &SlotSet, term: Version) {
+        self.set_offer_stage(slots, term, OfferStage::UniqueValues);
+    }
+
+    fn set_offer_stage(&mut self, slots: &SlotSet, term: Version, stage: OfferStage) {
         self.slots.change_all(slots, |_, entry| {
             if let Some(retention) = &mut entry.retained
                 && retention.term() == term
             {
-                retention.finish_offer();
+                retention.set_stage(stage);
             }
         });
+        self.signals.work.notify_one();
         self.signals.notify_waiters();
     }
 

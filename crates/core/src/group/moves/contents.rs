@@ -31,7 +31,7 @@ use crate::{
 
 /// The most keys that are written while their slots arrive, which take about 20 MB if they are short. Further writes
 /// wait until the values have arrived.
-const WRITTEN_KEYS_MAX: usize = 262_144;
+pub(super) const WRITTEN_KEYS_MAX: usize = 262_144;
 
 /// Identifies slots whose values arrive together.
 pub(in crate::group) type ArrivalId = u64;

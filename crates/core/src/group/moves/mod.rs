@@ -184,14 +184,14 @@ impl GroupMoves {
     }
 
     /// Once too many keys have been written, further writes wait for the arrivals. That is too much to ask for the sake
-    /// of values that the origin has too, or that are unlikely to come.
+    /// of values that the origin has too, or that no member is going to send. A silent member may yet do that.
     fn make_room_for_writes(&self) {
         if self.contents.has_room_for_writes() {
             return;
         }
         let released = self.contents.released_by(|_| true);
         let expendable =
-            if self.cache.has_origin() { released } else { released.difference(&self.receiving(&released)) };
+            if self.cache.has_origin() { released } else { released.difference(&self.incomplete(&released)) };
         self.give_up(&expendable);
     }
 
@@ -314,5 +314,32 @@ impl GroupMoves {
     /// Returns whether `slot` is complete, and whether the store has the current state of `key`.
     pub(super) fn describe(&self, key: &Key, slot: Slot) -> (bool, bool) {
         (self.contents.is_complete(slot), matches!(self.contents.locate(key, slot), contents::KeyLocation::OwnStore))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        GroupConfig, Node,
+        testing::{
+            fake_peer::FakeNetwork,
+            node::{members, node_config},
+        },
+    };
+
+    #[tokio::test(start_paused = true)]
+    async fn many_writes_do_not_cost_the_values_of_a_silent_member() {
+        let node = Node::new(node_config("a", FakeNetwork::with_claims()), members(&["a", "b"])).unwrap();
+        let group = node.open_group("g", GroupConfig::default(), None).unwrap();
+        let (moves, slot) = (group.moves(), Slot::of("g", b"{tag}"));
+        let source = Arc::new(contents::ValueSource::of_release(&"b".into(), Version::ZERO));
+        let id = moves.contents.restart_arrival(&SlotSet::from_iter([slot]), source, |_| slot);
+        moves.contents.set_awaited(id, true);
+        for number in 0..contents::WRITTEN_KEYS_MAX {
+            moves.shield(&Key::new(format!("{{tag}}{number}")).unwrap(), slot, None);
+        }
+        assert!(moves.contents.arriving(id).contains(slot));
+        assert!(!moves.is_writable(slot));
     }
 }

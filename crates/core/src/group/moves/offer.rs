@@ -242,11 +242,14 @@ impl GroupMoves {
         self.call(to, probe, PAGE_TIMEOUT).await.map(drop)
     }
 
+    pub(crate) fn count_untaken(&self, term: Version, slots: &SlotSet) -> usize {
+        self.offers.read(term, |offer| offer.count_left(slots))
+    }
+
     /// Logs the entries of `slots` that the node `to` has not fetched.
     pub(crate) fn report_untaken(&self, to: &str, term: Version, slots: &SlotSet) {
-        let count = self.offers.read(term, |offer| offer.count_left(slots));
         self.report_unsent(
-            count,
+            self.count_untaken(term, slots),
             &format!("check that node {:?} is reachable and has the group", Excerpt(to).to_string()),
         );
     }
@@ -286,40 +289,43 @@ impl GroupMoves {
             offer.asked = offer.asked.union(slots);
             offer.asked_at = Some(Instant::now());
         });
-        let unlisted = || self.offers.read(term, |offer| released.difference(&offer.listed));
-        if position == END_POSITION || unlisted().is_empty() {
+        // In a group with copies, the values usually become a copy, and are never listed.
+        let will_be_listed = || {
+            let unlisted = self.offers.read(term, |offer| released.difference(&offer.listed));
+            let expected = if self.keeps_copies { self.ownership.being_offered(&unlisted, term) } else { unlisted };
+            !expected.is_empty()
+        };
+        if position == END_POSITION || !will_be_listed() {
             return self.offered_page(term, slots, position);
         }
-        let is_being_listed = || !self.ownership.being_offered(&unlisted(), term).is_empty();
-        if is_being_listed() {
-            let _is_ready = timeout(LIST_WAIT, self.offers.wait_until(|| !is_being_listed())).await;
-        } else if self.keeps_copies {
-            // The values have become a copy, and are not offered.
-            return self.offered_page(term, slots, position);
-        } else {
-            // The group has been opened since the release.
-            self.offer(term, &unlisted(), &mut self.ownership.handoff_len_max()).await;
-        }
+        let _is_ready = timeout(LIST_WAIT, self.offers.wait_until(|| !will_be_listed())).await;
         // Even if the list is ready now, the page would seem older to the new owner by this wait.
         (CopyPage::default(), Some(position))
     }
 
-    /// Drops the entries of `slots` before `position`. Returns the next ones, and the position after them if more
-    /// follow.
-    pub(super) fn offered_page(&self, term: Version, slots: &SlotSet, position: u32) -> (CopyPage, Option<u32>) {
+    fn offered_page(&self, term: Version, slots: &SlotSet, position: u32) -> (CopyPage, Option<u32>) {
+        self.drop_offered(term, slots, position);
+        if position == END_POSITION { (CopyPage::default(), None) } else { self.read_offered(term, slots, position) }
+    }
+
+    /// Drops the entries of `slots` before `position`, which the new owner has. They would take the room of this node's
+    /// own entries.
+    pub(super) fn drop_offered(&self, term: Version, slots: &SlotSet, position: u32) {
         // A slot may have returned, and then its entries are in use again.
         let released = self.ownership.released_under(slots, term);
         let confirmed = self.offers.update(term, |offer| offer.confirm(slots, position));
         for (hit, _) in confirmed.iter().filter(|(hit, _)| released.contains(hit.meta().slot)) {
-            // They would take the room of this node's own entries.
             self.cache.store().remove_moved(hit);
         }
         self.cache.stats().handoffs.of(Direction::Out).add(confirmed.len() as u64);
         if position == END_POSITION {
             self.offers.changed.send_replace(());
-            return (CopyPage::default(), None);
         }
+    }
 
+    /// Returns the entries of `slots` from `position` on, and the position after them if more follow.
+    pub(super) fn read_offered(&self, term: Version, slots: &SlotSet, position: u32) -> (CopyPage, Option<u32>) {
+        let released = self.ownership.released_under(slots, term);
         self.offers.read(term, |offer| {
             let mut writer = PageWriter::new(&self.cache);
             let mut end = position as usize;

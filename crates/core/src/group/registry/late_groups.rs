@@ -4,11 +4,11 @@
 //! keys, entries and write state for groups that do not exist yet. While the node [expects
 //! groups](crate::Node::expect_groups), it assumes that an unknown group is about to open:
 //!
-//! - Gets, writes and pushed entries wait for their group.
+//! - Gets, writes and requests about moving values wait for their group.
 //! - The write guards and write outcomes that arrive with a slot are kept until their group opens, and move on
 //!   with the slot (C2).
-//! - A gained slot is *pinned*, as if a group without an origin were open: the node briefly refuses claims of the slot
-//!   while its entries arrive (H1).
+//! - A group that opens fetches the entries of the slots that the node has just gained, and hands off those of the
+//!   slots that have moved on already (H1).
 //!
 //! Invalidation marks and revocations do not wait. A group that is not open has nothing to invalidate, and it fetches
 //! the marks when it opens (T2).
@@ -23,7 +23,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::GroupRegistry;
+use super::{GroupRegistry, WeakGroup};
 use crate::{
     Error, Key, Moment,
     group::{cache::plain_name_of, handle::Group},
@@ -43,7 +43,33 @@ const MOVE_WAIT_MAX: Duration = Duration::from_millis(1_500);
 pub(super) struct LateGroups {
     /// The number of live [`GroupsExpected`] guards. Also signals when a group opens.
     expectations: watch::Sender<usize>,
+    /// Unlike those of `expectations`, its receivers don't count as waiting requests.
+    opened: watch::Sender<()>,
     kept: Mutex<Vec<KeptWriteState>>,
+}
+
+/// Yields each group of a node once, including those that open later.
+pub(crate) struct GroupOpenings<'a> {
+    registry: &'a GroupRegistry,
+    opened: watch::Receiver<()>,
+    known: Vec<WeakGroup>,
+}
+
+impl GroupOpenings<'_> {
+    /// Returns the open groups that no earlier call has returned.
+    pub(crate) fn take(&mut self) -> Vec<Group> {
+        let mut groups = self.registry.all();
+        let known = std::mem::replace(&mut self.known, groups.iter().map(WeakGroup::of).collect());
+        groups.retain(|group| !known.iter().any(|known| known.is(group)));
+        groups
+    }
+
+    /// Like [`take`](Self::take), once another group has opened.
+    pub(crate) async fn next(&mut self) -> Vec<Group> {
+        // Cannot fail, because the registry owns the sender.
+        drop(self.opened.changed().await);
+        self.take()
+    }
 }
 
 /// One piece of write state from a release.
@@ -190,6 +216,11 @@ impl GroupRegistry {
     /// Wakes the requests that wait for a group.
     pub(super) fn notify_group_opened(&self) {
         self.late_groups.expectations.send_modify(|_| {});
+        self.late_groups.opened.send_replace(());
+    }
+
+    pub(crate) fn openings(&self) -> GroupOpenings<'_> {
+        GroupOpenings { registry: self, opened: self.late_groups.opened.subscribe(), known: Vec::new() }
     }
 
     pub(crate) fn expect_groups(self: &Arc<Self>) -> GroupsExpected {

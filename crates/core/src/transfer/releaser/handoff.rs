@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::{join, join_all};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::Releaser;
 use crate::{
@@ -42,27 +42,38 @@ impl Releaser {
         std::mem::take(&mut self.handoffs.lock())
     }
 
-    /// Runs until the claimer has all entries, or has failed to take them for a while.
+    /// Hands off the open groups at once. A group that opens within the handoff window follows then, because it may
+    /// fetch entries of these slots from an earlier owner.
     pub(crate) async fn hand_off(self: Arc<Self>, handoff: Handoff) {
-        let Handoff { to, version, term, slots } = &handoff;
+        let Handoff { term, slots, .. } = &handoff;
+        let until = Instant::now() + HANDOFF_TIME;
+        let mut len_left = self.ownership.handoff_len_max();
+        let mut openings = self.groups.openings();
+        self.hand_off_in_order(&handoff, openings.take(), &mut len_left).await;
+        self.ownership.claims().end_offer(slots, *term);
+
+        while let Ok(groups) = timeout_at(until, openings.next()).await {
+            self.ownership.claims().resume_offer(slots, *term);
+            self.hand_off_late_groups(&handoff, groups, &mut len_left).await;
+            self.ownership.claims().allow_return(slots, *term, self.cluster.now());
+            self.ownership.claims().end_offer(slots, *term);
+        }
+    }
+
+    /// Runs until the claimer has all entries of `groups`, or has failed to take them for a while.
+    async fn hand_off_in_order(&self, handoff: &Handoff, groups: Vec<Group>, len_left: &mut usize) {
+        let Handoff { to, version, term, slots } = handoff;
         let started_at = Instant::now();
-        let start = |group| GroupHandoff {
-            handoff: &handoff,
-            group,
-            is_offered: false,
-            end: OfferEnd::Taken,
-            is_complete: true,
-        };
-        let (mut reloadable, mut unique): (Vec<_>, Vec<_>) =
-            self.groups.all().into_iter().map(start).partition(|part| part.group.has_origin());
+        let may_lack_groups = self.groups.is_expecting_groups();
+        let parts = groups.into_iter().map(|group| GroupHandoff::new(handoff, group));
+        let (mut reloadable, mut unique): (Vec<_>, Vec<_>) = parts.partition(|part| part.group.has_origin());
 
         // Values without an origin can't be loaded again, so they get the limit on handoffs and the network first.
-        let mut len_left = self.ownership.handoff_len_max();
-        self.hand_off_groups(&mut unique, &mut len_left).await;
+        self.hand_off_groups(&mut unique, len_left).await;
         // A slot that returns is purged, which from now on loses nothing.
         self.ownership.claims().allow_return(slots, *term, self.cluster.now());
         let retries = join_all(unique.iter_mut().map(|part| self.retry_missing_group(part)));
-        join(retries, self.hand_off_groups(&mut reloadable, &mut len_left)).await;
+        join(retries, self.hand_off_groups(&mut reloadable, len_left)).await;
 
         let parts = || unique.iter().chain(&reloadable);
         for part in parts().filter(|part| part.end != OfferEnd::Taken) {
@@ -76,9 +87,27 @@ impl Releaser {
             );
         }
         if version.is_older() {
-            end_pushes(&self.cluster, to, *term, slots, parts().all(|part| part.is_complete)).await;
+            let received = SlotSet::union_of(self.ownership.claims().recent_releases(self.cluster.now()).values());
+            let may_get_entries = may_lack_groups && !received.is_disjoint(slots);
+            let is_complete = !may_get_entries && parts().all(|part| part.is_complete);
+            end_pushes(&self.cluster, to, *term, slots, is_complete).await;
         }
-        self.ownership.claims().end_offer(slots, *term);
+    }
+
+    /// A claimer that was told that such a group is unknown never asks for it, so only entries are worth a wait. The
+    /// values of a group with copies don't pass through this node, because the claimer searches for them.
+    async fn hand_off_late_groups(&self, handoff: &Handoff, groups: Vec<Group>, len_left: &mut usize) {
+        let Handoff { to, term, slots, .. } = handoff;
+        for group in groups.into_iter().filter(|group| group.copies().is_none()) {
+            let mut part = GroupHandoff::new(handoff, group);
+            part.offer(len_left).await;
+            if part.group.moves().count_untaken(*term, slots) > 0 {
+                self.deliver(&mut part).await;
+            }
+            if part.end != OfferEnd::Taken {
+                part.group.moves().report_untaken(to, *term, slots);
+            }
+        }
     }
 
     async fn hand_off_groups(&self, parts: &mut [GroupHandoff<'_>], len_left: &mut usize) {
@@ -129,7 +158,11 @@ impl Releaser {
     }
 }
 
-impl GroupHandoff<'_> {
+impl<'a> GroupHandoff<'a> {
+    fn new(handoff: &'a Handoff, group: Group) -> Self {
+        Self { handoff, group, is_offered: false, end: OfferEnd::Taken, is_complete: true }
+    }
+
     async fn offer(&mut self, len_left: &mut usize) {
         self.group.moves().offer(self.handoff.term, &self.handoff.slots, len_left).await;
         self.is_offered = true;

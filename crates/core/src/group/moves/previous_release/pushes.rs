@@ -1,6 +1,6 @@
 //! Pushes the pages of an offer to a node that does not fetch them, and stores such a node's pushes as arriving values.
 
-use std::time::Duration;
+use std::{collections::VecDeque, time::Duration};
 
 use tokio::time::{Instant, sleep, timeout};
 
@@ -34,30 +34,50 @@ pub(crate) struct PushSource {
 }
 
 /// Pushes the offered entries of `slots` to the node `to`. Also returns whether it has no need to peek afterwards.
+///
+/// Such a node declines a push if it can't place one of the entries, for example because that slot has moved on. The
+/// other pages must not wait for that, so a declined page goes to the back of the queue.
 pub(crate) async fn push_offer(moves: &GroupMoves, to: &str, term: Version, slots: &SlotSet) -> (OfferEnd, bool) {
-    let (mut position, mut advanced_at) = (0, Instant::now());
-    loop {
-        let (page, next) = moves.offered_page(term, slots, position);
+    let mut unsent = VecDeque::from([0]);
+    let mut furthest = 0;
+    let mut advanced_at = Instant::now();
+    let mut is_complete = true;
+    while let Some(position) = unsent.pop_front() {
+        let (page, next) = moves.read_offered(term, slots, position);
+        is_complete &= !page.is_partial;
+        let is_new = position == furthest;
+        if let Some(next) = next.filter(|_| is_new) {
+            furthest = next;
+            unsent.push_front(next);
+        }
         let is_expendable = match push_entries(moves, to, term, page.entries).await {
             Ok(true) => {
                 advanced_at = Instant::now();
-                let Some(next) = next else {
-                    moves.offered_page(term, slots, END_POSITION);
-                    return (OfferEnd::Taken, !page.is_partial);
-                };
-                position = next;
+                moves.drop_offered(term, slots, unsent.iter().copied().min().unwrap_or(END_POSITION));
                 continue;
             }
-            // A node has good reasons to reject entries that it can reload. Others it may take once it has the release.
-            Ok(false) => moves.cache.has_origin(),
+            // A node has good reasons to reject entries that it can reload.
+            Ok(false) if moves.cache.has_origin() => true,
+            Ok(false) => {
+                unsent.push_back(position);
+                if is_new && next.is_some() {
+                    advanced_at = Instant::now();
+                    continue;
+                }
+                false
+            }
             Err(error) if error.is_unknown_group() => return (OfferEnd::GroupMissing, false),
-            Err(_) => moves.cache.has_origin() && !moves.cluster.view().lists(to),
+            Err(_) => {
+                unsent.push_front(position);
+                moves.cache.has_origin() && !moves.cluster.view().lists(to)
+            }
         };
         if is_expendable || advanced_at.elapsed() >= CLAIMER_SILENCE_MAX {
             return (OfferEnd::Unanswered, false);
         }
         sleep(RETRY_BACKOFF).await;
     }
+    (OfferEnd::Taken, is_complete)
 }
 
 /// Returns whether the node has taken all entries that it can hold.
@@ -74,9 +94,8 @@ async fn push_entries(
     };
     let is_large = |entry: &PushedEntry| entry.value.as_ref().is_some_and(|value| value.len() > PUSH_VALUE_LEN_MAX);
     let (large, small): (Vec<_>, Vec<_>) = entries.into_iter().partition(is_large);
-    if !small.is_empty() && !push(ControlCall::Push { term, group: group.clone(), entries: small }).await? {
-        return Ok(false);
-    }
+    let mut has_taken_all =
+        small.is_empty() || push(ControlCall::Push { term, group: group.clone(), entries: small }).await?;
     for entry in large {
         let Some(value) = &entry.value else { continue };
         let (bytes, value_len) = (value.to_bytes(), value.len());
@@ -88,16 +107,16 @@ async fn push_entries(
             shorten_ttl(&mut entry, waited);
             let piece = Box::new(PushedPiece { entry, offset, value_len });
             match push(ControlCall::PushPiece { term, group: group.clone(), piece }).await {
-                Ok(true) => {}
+                Ok(is_taken) => has_taken_all &= is_taken,
                 Err(PeerError::Remote(error)) if error.is_too_large() => {
                     tracing::warn!(%group, "a value was not handed off, because its new owner allows no such size");
                     break;
                 }
-                failed => return failed,
+                Err(error) => return Err(error),
             }
         }
     }
-    Ok(true)
+    Ok(has_taken_all)
 }
 
 /// Waits until the previous owner has reported the end of its pushes for the arrival `id`. Returns `None` if it has
@@ -135,10 +154,19 @@ pub(crate) fn accept_push(moves: &GroupMoves, source: PushSource, entries: Vec<P
     if !is_ready || !slots.difference(&begun).is_empty() {
         return Err(unreachable_error("this node is still claiming the slots: send the entries again"));
     }
+    let current = moves.begun_releases.lock().union_where(|begun| *begun == term);
+    let mut late_count = 0;
     for entry in entries {
-        if let Some(id) = moves.contents.arrival_from(label, moves.cache.slot_of(&entry.key)) {
+        let slot = moves.cache.slot_of(&entry.key);
+        if let Some(id) = moves.contents.arrival_from(label, slot) {
             moves.store_arrived((id, label), &entry, arrived_at.before(PUSH_TIMEOUT), || {});
+        } else if current.contains(slot) && moves.cache.peek_main(&entry.key).is_none() {
+            late_count += 1;
         }
+    }
+    if late_count > 0 && !moves.cache.is_reproducible() {
+        let group = moves.cache.name();
+        tracing::error!(%group, count = late_count, "values without an origin are lost, because their handoff took too long");
     }
     Ok(())
 }

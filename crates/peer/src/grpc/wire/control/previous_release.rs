@@ -28,10 +28,12 @@ where
     drop(request);
     let Some((first, rest)) = split_in_half(&call) else { return oversized_result(&call) };
     let reply = Box::pin(call_in_parts(first, send)).await?;
-    if !should_continue(&reply) {
+    if !matches!(reply, ControlReply::Pushed { .. } | ControlReply::Records(RecordsReply::Done)) {
         return Ok(reply);
     }
-    Box::pin(call_in_parts(rest, send)).await.map_err(partial_failure)
+    let last_reply = Box::pin(call_in_parts(rest, send)).await.map_err(partial_failure)?;
+    let is_declined = matches!(reply, ControlReply::Pushed { wants_more: false });
+    Ok(if is_declined { reply } else { last_reply })
 }
 
 /// Splits a call into two that have the same effect when sent in order. Returns `None` if it cannot be split.
@@ -59,11 +61,6 @@ fn split_in_half(call: &ControlCall) -> Option<(ControlCall, ControlCall)> {
     }
 }
 
-/// Returns whether to send the second half, given the reply to the first.
-fn should_continue(reply: &ControlReply) -> bool {
-    matches!(reply, ControlReply::Pushed { wants_more: true } | ControlReply::Records(RecordsReply::Done))
-}
-
 /// Adjusts an error from the second half to reflect that the first half was already applied.
 fn partial_failure(error: PeerError) -> PeerError {
     match error {
@@ -89,11 +86,13 @@ fn oversized_result(call: &ControlCall) -> Result<ControlReply, PeerError> {
 
 #[cfg(test)]
 mod tests {
-    use std::{cell::Cell, future::ready};
+    use std::{cell::Cell, future::ready, time::Duration};
 
     use larder_core::{
-        KEY_LEN_MAX, Key,
+        KEY_LEN_MAX, Key, Value,
         behind::{Mark, RECORDS_MAX, RecordKey},
+        claim::PushedEntry,
+        peer::PeerMeta,
     };
 
     use super::{super::replies, *};
@@ -114,5 +113,31 @@ mod tests {
         let error = call_in_parts(call, &send).await.unwrap_err();
         assert!(matches!(&error, PeerError::Remote(error) if error.kind() == ErrorKind::Indeterminate), "{error:?}");
         assert_eq!(sent_count.get(), 2);
+    }
+
+    #[tokio::test]
+    async fn push_goes_on_after_a_declined_part_and_an_entry_that_fits_no_frame() {
+        let entry = |type_len| PushedEntry {
+            key: Key::new("k").unwrap(),
+            value: Some(Value::from("v").with_content_type("t".repeat(type_len))),
+            meta: PeerMeta {
+                version: Version::ZERO,
+                age: Duration::ZERO,
+                ttl_left: None,
+                load_start: Default::default(),
+            },
+            stale_for: Duration::ZERO,
+            rank: None,
+        };
+        let entries = [SLOTS_LEN_MAX / 2, SLOTS_LEN_MAX, SLOTS_LEN_MAX / 2, SLOTS_LEN_MAX / 2].map(entry).into();
+        let call = ControlCall::Push { term: Version::ZERO, group: "g".into(), entries };
+        let sent_count = Cell::new(0);
+        let send = |_| {
+            let is_first = sent_count.replace(sent_count.get() + 1) == 0;
+            ready(Ok(Box::new(replies::encode(ControlReply::Pushed { wants_more: !is_first }))))
+        };
+        let reply = call_in_parts(call, &send).await.unwrap();
+        assert!(matches!(reply, ControlReply::Pushed { wants_more: false }), "{reply:?}");
+        assert_eq!(sent_count.get(), 3);
     }
 }
