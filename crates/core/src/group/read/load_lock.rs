@@ -229,6 +229,7 @@ mod tests {
 
     #[test]
     fn note_round_trips_and_invalid_notes_are_ignored() {
+        assert_eq!(note("a", "10.0.0.1:5274"), "a\n10.0.0.1:5274", "every release stores notes in this form");
         assert_eq!(parse_note(&note("a", "10.0.0.1:5274")), Some(("a", "10.0.0.1:5274")));
         for invalid in [note("a", ""), note("a\nb", "10.0.0.1:5274"), note("a", &"x".repeat(NOTE_LEN_MAX))] {
             assert!(invalid.is_empty());
