@@ -28,6 +28,10 @@ pub(super) const TOUCHED_MAX: usize = 256;
 /// need splitting and few are nearly empty.
 const BYTES_PER_DIRECTORY_SLOT: u64 = 48 << 10;
 
+/// The most directory slots that a shard starts with, enough for 3 GiB. The directory doubles as a larger shard fills,
+/// so a generous capacity costs little memory until it is used.
+const INITIAL_DIRECTORY_SLOTS_MAX: u64 = 1 << 16;
+
 /// Maximum entries removed per lock acquisition in a bulk removal. Removing an entry is slower than examining it.
 const REMOVALS_PER_LOCK_MAX: usize = 32;
 
@@ -100,10 +104,8 @@ pub(super) struct LockedShard<'a> {
 impl StoreShard {
     /// Creates a shard that has no capacity yet, with an index that suits `expected_bytes`.
     pub(super) fn new(policy: Policy, expected_bytes: u64, hasher: KeyHasher) -> Self {
-        let (index, writer) = index::new_index(
-            usize::try_from(expected_bytes / BYTES_PER_DIRECTORY_SLOT).unwrap_or(usize::MAX),
-            hasher.clone(),
-        );
+        let slots = (expected_bytes / BYTES_PER_DIRECTORY_SLOT).min(INITIAL_DIRECTORY_SLOTS_MAX);
+        let (index, writer) = index::new_index(slots as usize, hasher.clone());
         let state = StoreShardState {
             stats: StoreStats::default(),
             limit: 0,

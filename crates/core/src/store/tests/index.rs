@@ -1,4 +1,4 @@
-//! Tests of the index under hash collisions.
+//! Tests of the index under hash collisions, and of its size.
 
 use super::*;
 use crate::store::{hash::Locator, index, table::ITEMS_MAX};
@@ -29,4 +29,13 @@ fn insert_rejected_for_collisions_does_not_replace_the_table() {
     assert_eq!(index.buckets_at(locator(stored[0])), buckets, "readers may still use the table");
     let pinned = index.pin_locked(&writer);
     assert!(stored.iter().all(|&number| pinned.find(locator(number), &key(number)).is_some()));
+}
+
+/// No machine has the memory for a directory in proportion to this capacity.
+#[test]
+#[cfg_attr(miri, ignore = "even the limited directory is slow to fill under Miri")]
+fn index_of_a_huge_capacity_starts_small() {
+    let store = store(1 << 60, Policy::Lru);
+    let _ = store.insert(&key(0), value(1), meta());
+    assert_eq!(store.stats().bytes(), cost(1));
 }
