@@ -43,6 +43,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("redis-set", redis::set),
     ("redis-incr", redis::incr),
     ("redis-hset", redis::hset),
+    ("redis-zadd", redis::zadd),
     ("redis-eval", redis::eval),
     ("redis-traced-incr", redis::traced_incr),
     ("copies-set", redis::copied_set),

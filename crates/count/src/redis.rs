@@ -49,6 +49,11 @@ pub(crate) fn hset(count: usize) -> usize {
     measure(Deployment::OneNode, count, PIPELINE_LEN, fill, (&["hset", KEY, "f", VALUE, "g", "2"], ":0\r\n"))
 }
 
+pub(crate) fn zadd(count: usize) -> usize {
+    let fill: Exchange<'_> = (&["zadd", KEY, "1", "a", "2", "b"], ":2\r\n");
+    measure(Deployment::OneNode, count, PIPELINE_LEN, fill, (&["zadd", KEY, "3", "a"], ":0\r\n"))
+}
+
 pub(crate) fn eval(count: usize) -> usize {
     measure(Deployment::OneNode, count, PIPELINE_LEN, FIRST_INCR, (&["eval", LIMITER, "1", KEY, "60000"], ":2\r\n"))
 }

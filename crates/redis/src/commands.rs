@@ -27,7 +27,7 @@ use crate::{
     wire::{Args, Reply, ReplyError, Result, excerpt},
 };
 
-/// Searched in order, so the most frequent commands come first.
+/// The most frequent commands come first, so that they get the best places in [`BY_NAME`].
 pub(crate) static COMMANDS: &[Command] = &[
     on_keys("get", Exactly(1), One, Read, Load, strings::get),
     on_keys("set", AtLeast(2), One, Write, Put, strings::set),
@@ -156,6 +156,23 @@ pub(crate) static COMMANDS: &[Command] = &[
     on_session("slowlog", AtLeast(1), SessionCommand::SlowLog),
     on_session("command", AtLeast(0), SessionCommand::Command),
 ];
+
+/// A hash table of the indexes into [`COMMANDS`], with linear probing. Three quarters of it are empty.
+static BY_NAME: [Option<u8>; BY_NAME_LEN] = {
+    assert!(COMMANDS.len() <= u8::MAX as usize);
+    let mut table = [None; BY_NAME_LEN];
+    let mut index = 0;
+    while index < COMMANDS.len() {
+        let mut place = first_place(COMMANDS[index].name.as_bytes());
+        while table[place].is_some() {
+            place = (place + 1) % BY_NAME_LEN;
+        }
+        table[place] = Some(index as u8);
+        index += 1;
+    }
+    table
+};
+const BY_NAME_LEN: usize = 512;
 
 /// What `EVAL` and `EVALSHA` become once the session has found their source and key.
 pub(crate) static SCRIPT: KeyCommand =
@@ -295,13 +312,27 @@ pub(crate) fn is_removal(name: &[u8]) -> bool {
 #[inline]
 pub(crate) fn find(request: Args<'_>) -> Result<usize> {
     let (name, args) = (request[0], &request[1..]);
-    let index = COMMANDS.iter().position(|command| command.name.as_bytes().eq_ignore_ascii_case(name));
-    let index = index.ok_or_else(|| unknown_command(name, args))?;
+    let index = index_of(name).ok_or_else(|| unknown_command(name, args))?;
     match COMMANDS[index].arity {
         Exactly(count) if args.len() == count => Ok(index),
         AtLeast(count) if args.len() >= count => Ok(index),
         _ => Err(ReplyError::arity(COMMANDS[index].name)),
     }
+}
+
+#[inline]
+fn index_of(name: &[u8]) -> Option<usize> {
+    let places = (first_place(name)..).map(|place| place % BY_NAME_LEN);
+    let mut candidates = places.map_while(|place| BY_NAME[place]).map(usize::from);
+    candidates.find(|index| COMMANDS[*index].name.as_bytes().eq_ignore_ascii_case(name))
+}
+
+/// Hashes a name by its length and three letters. The low five bits of a letter are the same in either case.
+#[inline]
+const fn first_place(name: &[u8]) -> usize {
+    let [first, second, .., last] = *name else { return 0 };
+    let letters = (first as usize % 32) * 149 + (second as usize % 32) * 53 + (last as usize % 32) * 17;
+    (letters + name.len()) % BY_NAME_LEN
 }
 
 impl KeyCommand {
@@ -328,7 +359,7 @@ impl Keys {
             List => results.collect::<Result<_>>().map(Reply::Array),
             Sum => results.map(count).sum::<Result<_>>().map(Reply::Integer),
             Pairs => results.find(Result::is_err).unwrap_or(Ok(Reply::OK)),
-            Sets(operation) => operation.apply(results),
+            Sets(operation) => operation.apply(results).map(Reply::set),
         }
     }
 }
@@ -356,4 +387,18 @@ const fn joint(name: &'static str, arity: Arity, command: JointCommand) -> Comma
 fn unknown_command(name: &[u8], args: Args<'_>) -> ReplyError {
     let args: String = args.iter().take(32).map(|arg| format!("'{}' ", excerpt(arg))).collect();
     format!("ERR unknown command '{}', with args beginning with: {}", excerpt(name), excerpt(args.as_bytes())).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_command_is_found_in_either_case_and_no_other_name_is() {
+        for (index, Command { name, .. }) in COMMANDS.iter().enumerate() {
+            assert_eq!(index_of(name.as_bytes()), Some(index));
+            assert_eq!(index_of(name.to_uppercase().as_bytes()), Some(index));
+        }
+        assert_eq!(["", "g", "'et", "gets"].map(|name| index_of(name.as_bytes())), [None; 4]);
+    }
 }

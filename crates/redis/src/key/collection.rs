@@ -5,7 +5,7 @@
 //! bytes, so a change of layout needs a new media type.
 //!
 //! A change to a small collection copies its bytes. The first change to a large one makes it a tree, which the store
-//! keeps in place of the bytes.
+//! keeps in place of the bytes. A large collection that is written at once may never change, so it is stored as bytes.
 
 use std::ops::Range;
 
@@ -39,6 +39,12 @@ impl CollectionKind {
         self.content_type().trim_start_matches("application/vnd.larder.")
     }
 
+    /// Returns whether it counts as a change to give an item a `new` value. As in Redis, a client that watches the key
+    /// must notice a write of a field's own value.
+    pub(super) fn is_change(self, old: Option<&[u8]>, new: Option<&[u8]>) -> bool {
+        (self == Self::Hash && new.is_some()) || old != new
+    }
+
     const fn content_type(self) -> &'static str {
         match self {
             Self::Hash => "application/vnd.larder.hash",
@@ -63,11 +69,15 @@ impl CollectionModels {
     }
 }
 
+#[derive(Clone)]
 pub(super) struct Collection {
     pub(super) kind: CollectionKind,
+    /// Whether the draft had no large collection when this was opened.
+    was_small: bool,
     form: CollectionForm,
 }
 
+#[derive(Clone)]
 enum CollectionForm {
     Flat(FlatCollection),
     Tree { tree: ItemTree, is_changed: bool },
@@ -77,10 +87,23 @@ impl Collection {
     /// Returns `None` if the draft's bytes are no collection.
     pub(super) fn open(kind: CollectionKind, draft: &Draft, kept: &KeptIndexes) -> Option<Self> {
         if let Some(tree) = draft.value().and_then(tree_of) {
-            return Some(Self { kind, form: CollectionForm::Tree { tree: tree.clone(), is_changed: false } });
+            return Some(Self {
+                kind,
+                was_small: false,
+                form: CollectionForm::Tree { tree: tree.clone(), is_changed: false },
+            });
         }
         let bytes = draft.value().map(Value::to_bytes).unwrap_or_default();
-        Some(Self { kind, form: CollectionForm::Flat(FlatCollection::open(kind, bytes, version_of(draft), kept)?) })
+        let was_small = bytes.len() < TREE_LEN_MIN;
+        let flat = FlatCollection::open(kind, bytes, version_of(draft), kept)?;
+        Some(Self { kind, was_small, form: CollectionForm::Flat(flat) })
+    }
+
+    pub(super) fn encoded_len(&self) -> usize {
+        match &self.form {
+            CollectionForm::Flat(flat) => flat.encoded_len(),
+            CollectionForm::Tree { tree, .. } => tree.encoded_len(),
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -101,19 +124,15 @@ impl Collection {
     pub(super) fn set(&mut self, name: &[u8], value: Option<&[u8]>) -> bool {
         match &mut self.form {
             CollectionForm::Flat(flat) => {
-                let was_there = match value {
-                    Some(value) => !flat.insert(name, value),
-                    None => flat.remove(name),
-                };
-                if flat.is_changed {
+                let was_there = flat.set(name, value);
+                if flat.is_changed() {
                     self.become_tree_if_large();
                 }
                 was_there
             }
             CollectionForm::Tree { tree, is_changed } => {
                 let old = tree.get(name);
-                // A client that watches the key must notice a write of a field's own value, as in Redis.
-                if old.as_deref() != value || (self.kind == CollectionKind::Hash && value.is_some()) {
+                if self.kind.is_change(old.as_deref(), value) {
                     tree.set(name, value);
                     *is_changed = true;
                 }
@@ -129,14 +148,6 @@ impl Collection {
             && let Some(tree) = flat.to_tree()
         {
             self.form = CollectionForm::Tree { tree, is_changed: true };
-        }
-    }
-
-    /// Prepares for the methods that take or return ranks. Returns how many bytes it has copied.
-    pub(super) fn settle(&mut self) -> usize {
-        match &mut self.form {
-            CollectionForm::Flat(flat) => flat.settle(),
-            CollectionForm::Tree { .. } => 0,
         }
     }
 
@@ -177,7 +188,7 @@ impl Collection {
         match self.form {
             CollectionForm::Flat(flat) => Some(models.value_of(self.kind, flat.into_changed_bytes(kept)?)),
             CollectionForm::Tree { is_changed: false, .. } => None,
-            CollectionForm::Tree { tree, .. } if tree.encoded_len() < TREE_LEN_MIN / 2 => {
+            CollectionForm::Tree { tree, .. } if self.was_small || tree.encoded_len() < TREE_LEN_MIN / 2 => {
                 Some(models.value_of(self.kind, tree.encode().into()))
             }
             CollectionForm::Tree { tree, .. } => Some(tree_like(&models.0[self.kind as usize], tree)),

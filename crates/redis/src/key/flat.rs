@@ -1,11 +1,12 @@
 //! [`FlatCollection`]: a collection as one buffer, which is how small ones are stored and how all arrive from elsewhere.
 //!
 //! The layout has no table of offsets, so a node builds an index of a large value once per version and keeps it beside
-//! the store. A lookup is then a binary search. Changes are collected and applied in one copy of the value.
+//! the store. A lookup is then a binary search. The first change copies the value, and each change is spliced into that
+//! copy.
 
-use std::{collections::BTreeMap, ops::Range, sync::Arc};
+use std::{ops::Range, sync::Arc};
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use indexmap::IndexMap;
 use larder_core::{
     Version,
@@ -25,40 +26,56 @@ const ORDERED_LEN_MAX: usize = 128 << 10;
 /// From this length on, changing a tree is cheaper than copying and indexing the buffer.
 pub(super) const TREE_LEN_MIN: usize = 4 << 10;
 
+/// A buffer that has been copied already is cheaper to change than a tree up to this length.
+const SPLICED_LEN_MAX: usize = 32 << 10;
+
+/// The room that the copy of a value has for new items. That is enough for the changes of most commands.
+const SPARE_LEN: usize = 128;
+
 /// A shorter value is indexed again for each use, which takes about as long as finding a kept index.
 const KEPT_INDEX_LEN_MIN: usize = 1 << 10;
 
-/// The memory for the kept indexes of a node. An item takes four bytes, and an index about a hundred more.
+/// The memory for the kept indexes of a node. An item takes four bytes, and an index about 250 more.
 const KEPT_INDEXES_LEN_MAX: usize = 16 << 20;
 
 /// Where the items of a value begin, in the order of their names.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct ItemIndex {
-    offsets: Box<[u32]>,
-    /// Whether the value has its items in that order, so that a range of them can be copied at once.
+    offsets: SmallVec<[u32; 32]>,
+    /// Whether the value has its items in that order.
     is_sorted: bool,
+    /// Whether it has further items, which later ones of the same name hide. Only an HTTP client can store such a value.
+    has_duplicates: bool,
 }
 
 impl ItemIndex {
-    /// Returns `None` if the bytes are no collection. Of items with the same name, the last one counts.
+    /// Returns `None` if the bytes are no collection.
     fn of(bytes: &[u8]) -> Option<Self> {
-        let (mut offsets, mut offset, mut last, mut is_sorted) = (Vec::new(), 0, None, true);
+        let (mut offsets, mut offset, mut last, mut is_sorted) = (SmallVec::new(), 0, None, true);
         while offset < bytes.len() {
             let (name, value) = item_at(bytes, offset)?;
             offsets.push(u32::try_from(offset).ok()?);
-            is_sorted &= last < Some(&bytes[name.clone()]);
+            is_sorted = is_sorted && last < Some(&bytes[name.clone()]);
             (offset, last) = (value.end, Some(&bytes[name]));
         }
+        let stored_count = offsets.len();
         if !is_sorted {
             offsets.reverse();
             offsets.sort_by_key(|offset| name_at(bytes, *offset));
             offsets.dedup_by_key(|offset| name_at(bytes, *offset));
         }
-        Some(Self { offsets: offsets.into(), is_sorted })
+        offsets.shrink_to_fit();
+        Some(Self { has_duplicates: offsets.len() < stored_count, offsets, is_sorted })
     }
 
     fn memory_len(&self) -> usize {
-        size_of_val(&*self.offsets) + 100
+        size_of_val(&*self.offsets) + size_of::<Self>() + 100
+    }
+
+    fn offsets_as_stored(&self) -> SmallVec<[u32; 32]> {
+        let mut offsets = SmallVec::from_slice(&self.offsets);
+        offsets.sort_unstable();
+        offsets
     }
 }
 
@@ -91,24 +108,16 @@ impl KeptIndexes {
     }
 }
 
-/// A stored collection, and the changes that have not been applied to it yet.
+#[derive(Clone)]
 pub(super) struct FlatCollection {
     kind: CollectionKind,
     bytes: Bytes,
+    /// The length before any change.
+    stored_len: usize,
+    is_changed: bool,
     index: Arc<ItemIndex>,
-    /// The version under which the index is kept.
+    /// The version under which the stored value's index is kept.
     kept_as: Option<Version>,
-    changes: BTreeMap<Bytes, ChangedItem>,
-    len: usize,
-    added_count: usize,
-    pub(super) is_changed: bool,
-}
-
-struct ChangedItem {
-    /// `None` if the item is removed.
-    value: Option<Bytes>,
-    /// The item's place among the added ones, unless it keeps that of a stored item.
-    added_as: Option<usize>,
 }
 
 impl FlatCollection {
@@ -121,88 +130,36 @@ impl FlatCollection {
     ) -> Option<Self> {
         let kept_as = version.filter(|_| bytes.len() >= KEPT_INDEX_LEN_MIN);
         let index = kept.index_of(&bytes, kept_as)?;
-        let len = index.offsets.len();
-        Some(Self { kind, bytes, index, kept_as, changes: BTreeMap::new(), len, added_count: 0, is_changed: false })
+        Some(Self { kind, stored_len: bytes.len(), bytes, is_changed: false, index, kept_as })
     }
 
     pub(super) fn len(&self) -> usize {
-        self.len
+        self.index.offsets.len()
+    }
+
+    pub(super) fn encoded_len(&self) -> usize {
+        self.bytes.len()
     }
 
     pub(super) fn get(&self, name: &[u8]) -> Option<Bytes> {
-        match self.changes.get(name) {
-            Some(change) => change.value.clone(),
-            None => self.search(name).ok().map(|rank| self.item(rank).1),
-        }
-    }
-
-    /// Returns whether the name is new.
-    pub(super) fn insert(&mut self, name: &[u8], value: &[u8]) -> bool {
-        let old = self.get(name);
-        if old.as_deref() != Some(value) {
-            let place = self.changes.get(name).and_then(|change| change.added_as);
-            let added_as = if old.is_some() { place } else { Some(self.added_count) };
-            let change = ChangedItem { value: Some(Bytes::copy_from_slice(value)), added_as };
-            self.changes.insert(Bytes::copy_from_slice(name), change);
-        }
-        (self.len, self.added_count) = (self.len + usize::from(old.is_none()), self.added_count + 1);
-        // A client that watches the key must notice a write of a field's own value, as in Redis.
-        self.is_changed |= self.kind == CollectionKind::Hash || !self.changes.is_empty();
-        old.is_none()
-    }
-
-    /// Returns whether the name was there.
-    pub(super) fn remove(&mut self, name: &[u8]) -> bool {
-        let exists = self.get(name).is_some();
-        if exists {
-            self.changes.insert(Bytes::copy_from_slice(name), ChangedItem { value: None, added_as: None });
-            (self.len, self.is_changed) = (self.len - 1, true);
-        }
-        exists
-    }
-
-    /// Applies the changes, which the methods that take or return ranks need. Returns how many bytes it has copied.
-    pub(super) fn settle(&mut self) -> usize {
-        if self.changes.is_empty() {
-            return 0;
-        }
-        self.bytes = self.pack();
-        self.index = Arc::new(ItemIndex::of(&self.bytes).unwrap_or_default());
-        self.changes.clear();
-        self.bytes.len()
+        let (_, value) = self.ranges_of(self.search(name).ok()?);
+        Some(self.bytes.slice(value))
     }
 
     /// Returns the name and the value of the item with this rank by name.
     pub(super) fn item(&self, rank: usize) -> (Bytes, Bytes) {
-        self.item_from(self.index.offsets[rank])
+        let (name, value) = self.ranges_of(rank);
+        (self.bytes.slice(name), self.bytes.slice(value))
     }
 
+    /// Returns the items in the order in which they are stored.
     pub(super) fn items(&self) -> Vec<(Bytes, Bytes)> {
-        let (mut items, stored) = (Vec::with_capacity(self.len), self.bytes.as_ptr_range());
-        let share = |part: &[u8]| match stored.contains(&part.as_ptr()) {
-            true => self.bytes.slice_ref(part),
-            false => Bytes::copy_from_slice(part),
+        let bytes = &self.bytes;
+        let item = |offset: &u32| {
+            let (name, value) = item_at(bytes, *offset as usize).unwrap_or_default();
+            (bytes.slice(name), bytes.slice(value))
         };
-        self.for_each_item(|name, value| items.push((share(name), share(value))));
-        items
-    }
-
-    /// Visits the stored items in their order, and then the added ones in theirs.
-    fn for_each_item(&self, mut visit: impl FnMut(&[u8], &[u8])) {
-        let mut offsets = SmallVec::<[_; 16]>::from_slice(&self.index.offsets);
-        offsets.sort_unstable();
-        for (name, stored) in offsets.into_iter().filter_map(|offset| item_at(&self.bytes, offset as usize)) {
-            let name = &self.bytes[name];
-            match self.changes.get(name) {
-                None => visit(name, &self.bytes[stored]),
-                Some(ChangedItem { value: Some(value), added_as: None }) => visit(name, value),
-                Some(_) => {}
-            }
-        }
-        let added = self.changes.iter().filter_map(|(name, it)| Some((it.added_as?, name, it.value.as_ref()?)));
-        let mut added = SmallVec::<[_; 8]>::from_iter(added);
-        added.sort_unstable_by_key(|(place, ..)| *place);
-        added.into_iter().for_each(|(_, name, value)| visit(name, value));
+        self.index.offsets_as_stored().iter().map(item).collect()
     }
 
     /// Returns the rank of the first item whose name is not `is_before`.
@@ -210,66 +167,135 @@ impl FlatCollection {
         self.index.offsets.partition_point(|offset| is_before(name_at(&self.bytes, *offset)))
     }
 
+    fn search(&self, name: &[u8]) -> Result<usize, usize> {
+        let bytes = &*self.bytes;
+        self.index.offsets.binary_search_by(|offset| name_at(bytes, *offset).cmp(name))
+    }
+
+    fn ranges_of(&self, rank: usize) -> (Range<usize>, Range<usize>) {
+        item_at(&self.bytes, self.index.offsets[rank] as usize).unwrap_or_default()
+    }
+}
+
+/// Changes.
+impl FlatCollection {
+    /// Adds or replaces an item, or removes it if there is no `value`. Returns whether the name was there.
+    pub(super) fn set(&mut self, name: &[u8], value: Option<&[u8]>) -> bool {
+        let found = self.search(name);
+        let old = found.ok().map(|rank| &self.bytes[self.ranges_of(rank).1]);
+        if self.kind.is_change(old, value) {
+            if self.index.has_duplicates {
+                self.rearrange(self.pack(&self.index.offsets_as_stored()));
+            }
+            self.splice(found, name, value);
+            if !self.index.is_sorted && !self.keeps_order() {
+                self.rearrange(self.pack(&self.index.offsets));
+            }
+        }
+        found.is_ok()
+    }
+
+    /// `found` is the rank of the item, or the rank that it gets.
+    fn splice(&mut self, found: Result<usize, usize>, name: &[u8], value: Option<&[u8]>) {
+        let is_appended = self.keeps_order() || !self.index.is_sorted;
+        let start_of = |rank| self.index.offsets.get(rank).map_or(self.bytes.len(), |offset: &u32| *offset as usize);
+        let replaced = match found {
+            Ok(rank) => start_of(rank)..self.ranges_of(rank).1.end,
+            Err(_) if is_appended => self.bytes.len()..self.bytes.len(),
+            Err(rank) => start_of(rank)..start_of(rank),
+        };
+        // A value and a request are far shorter than 4 GiB.
+        let (start, old_end) = (replaced.start as u32, replaced.end as u32);
+        let new_end = self.replace_bytes(replaced, name, value) as u32;
+
+        let index = Arc::make_mut(&mut self.index);
+        for offset in &mut index.offsets {
+            *offset = if *offset < old_end { *offset } else { *offset - old_end + new_end };
+        }
+        match found {
+            Ok(_) if value.is_some() => {}
+            Ok(rank) => drop(index.offsets.remove(rank)),
+            Err(rank) => {
+                if is_appended && rank < index.offsets.len() {
+                    index.is_sorted = false;
+                }
+                index.offsets.insert(rank, start);
+            }
+        }
+    }
+
+    /// Replaces `range` with an item, or with nothing if there is no `value`. Returns where the bytes after it begin now.
+    fn replace_bytes(&mut self, range: Range<usize>, name: &[u8], value: Option<&[u8]>) -> usize {
+        let old = std::mem::take(&mut self.bytes);
+        let saved_tail;
+        let (mut new, tail) = if self.is_changed {
+            saved_tail = old[range.end..].to_vec();
+            // This copies nothing, unless a reply still refers to the buffer.
+            let mut head = Vec::from(old);
+            head.truncate(range.start);
+            (head, &saved_tail[..])
+        } else {
+            let mut head = Vec::with_capacity(old.len() + SPARE_LEN);
+            head.extend_from_slice(&old[..range.start]);
+            (head, &old[range.end..])
+        };
+        if let Some(value) = value {
+            put_item(&mut new, name, value);
+        }
+        let tail_start = new.len();
+        new.extend_from_slice(tail);
+        self.bytes = new.into();
+        self.is_changed = true;
+        tail_start
+    }
+
+    /// Returns the items at `offsets` as a value.
+    fn pack(&self, offsets: &[u32]) -> Vec<u8> {
+        let mut packed = Vec::with_capacity(self.bytes.len());
+        for (name, value) in offsets.iter().filter_map(|offset| item_at(&self.bytes, *offset as usize)) {
+            put_item(&mut packed, &self.bytes[name], &self.bytes[value]);
+        }
+        packed
+    }
+
+    fn rearrange(&mut self, packed: Vec<u8>) {
+        self.index = Arc::new(ItemIndex::of(&packed).unwrap_or_default());
+        self.bytes = packed.into();
+    }
+
+    pub(super) fn is_changed(&self) -> bool {
+        self.is_changed
+    }
+
     /// Returns the bytes to store, if anything has changed.
     pub(super) fn into_changed_bytes(self, kept: &KeptIndexes) -> Option<Bytes> {
-        self.is_changed.then(|| {
-            self.kept_as.into_iter().for_each(|version| kept.forget(version));
-            if self.changes.is_empty() { self.bytes.clone() } else { self.pack() }
-        })
-    }
-
-    fn search(&self, name: &[u8]) -> Result<usize, usize> {
-        self.index.offsets.binary_search_by(|offset| name_at(&self.bytes, *offset).cmp(name))
-    }
-
-    fn item_from(&self, offset: u32) -> (Bytes, Bytes) {
-        let (name, value) = item_at(&self.bytes, offset as usize).unwrap_or_default();
-        (self.bytes.slice(name), self.bytes.slice(value))
+        if !self.is_changed {
+            return None;
+        }
+        if let Some(version) = self.kept_as {
+            kept.forget(version);
+        }
+        Some(self.bytes)
     }
 
     pub(super) fn is_worth_a_tree(&self) -> bool {
-        self.bytes.len() >= if self.keeps_order() { ORDERED_LEN_MAX } else { TREE_LEN_MIN }
+        if self.keeps_order() {
+            self.bytes.len() >= ORDERED_LEN_MAX
+        } else {
+            self.stored_len >= TREE_LEN_MIN || self.bytes.len() >= SPLICED_LEN_MAX
+        }
     }
 
     pub(super) fn to_tree(&self) -> Option<ItemTree> {
-        ItemTree::parse(&self.pack_in_order(false))
+        if self.index.is_sorted {
+            ItemTree::parse(&self.bytes)
+        } else {
+            ItemTree::parse(&self.pack(&self.index.offsets))
+        }
     }
 
     fn keeps_order(&self) -> bool {
-        self.kind == CollectionKind::Hash && self.len <= ORDERED_FIELDS_MAX
-    }
-
-    fn pack(&self) -> Bytes {
-        self.pack_in_order(self.keeps_order())
-    }
-
-    fn pack_in_order(&self, of_insertion: bool) -> Bytes {
-        let added =
-            self.changes.iter().map(|(name, change)| 8 + name.len() + change.value.as_ref().map_or(0, Bytes::len));
-        let mut packed = Vec::with_capacity(self.bytes.len() + added.sum::<usize>());
-        if of_insertion {
-            self.for_each_item(|name, value| put_item(&mut packed, name, value));
-            return packed.into();
-        }
-        let mut next = 0;
-        for (name, change) in &self.changes {
-            let found = self.search(name);
-            let (Ok(rank) | Err(rank)) = found;
-            self.copy_items(next..rank, &mut packed);
-            next = rank + usize::from(found.is_ok());
-            change.value.iter().for_each(|value| put_item(&mut packed, name, value));
-        }
-        self.copy_items(next..self.index.offsets.len(), &mut packed);
-        packed.into()
-    }
-
-    fn copy_items(&self, ranks: Range<usize>, packed: &mut Vec<u8>) {
-        if self.index.is_sorted {
-            let start_of =
-                |rank| self.index.offsets.get(rank).map_or(self.bytes.len(), |offset: &u32| *offset as usize);
-            return packed.put_slice(&self.bytes[start_of(ranks.start)..start_of(ranks.end)]);
-        }
-        ranks.map(|rank| self.item(rank)).for_each(|(name, value)| put_item(packed, &name, &value));
+        self.kind == CollectionKind::Hash && self.len() <= ORDERED_FIELDS_MAX
     }
 }
 
@@ -279,6 +305,8 @@ fn name_at(bytes: &[u8], offset: u32) -> &[u8] {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
 
     #[test]
@@ -291,15 +319,13 @@ mod tests {
                 let (name, value) =
                     (Bytes::from(rng.u16(..900).to_string()), Bytes::from(vec![rng.u8(..); rng.usize(..4)]));
                 if rng.u8(..10) < if round < 60 { 8 } else { 1 } {
-                    assert_eq!(hash.insert(&name, &value), model.insert(name, value).is_none());
+                    assert_eq!(hash.set(&name, Some(&value)), model.insert(name, value).is_some());
                 } else {
-                    assert_eq!(hash.remove(&name), model.remove(&name).is_some());
+                    assert_eq!(hash.set(&name, None), model.remove(&name).is_some());
                 }
             }
-            if rng.bool() {
-                hash.settle();
-                assert!((0..hash.len()).map(|rank| hash.item(rank)).eq(model.clone()), "round {round}");
-            }
+            assert!((0..hash.len()).map(|rank| hash.item(rank)).eq(model.clone()), "round {round}");
+            assert!(hash.len() <= ORDERED_FIELDS_MAX || hash.items().is_sorted(), "round {round}");
             assert!(round != 60 || hash.len() > ORDERED_FIELDS_MAX);
             bytes = hash.into_changed_bytes(&kept).unwrap_or(bytes);
         }
@@ -316,5 +342,19 @@ mod tests {
         };
         assert_eq!(open(30).map(|hash| (hash.len(), hash.get(b"b"))), Some((2, Some("3".into()))));
         assert!((21..30).all(|len| open(len).is_none()));
+        let mut hash = open(30).unwrap();
+        hash.set(b"b", None);
+        assert_eq!(*hash.bytes, bytes[10..20], "the hidden item must not return");
+    }
+
+    /// A short request can ask for the same large field a million times.
+    #[test]
+    fn reads_of_a_changed_collection_share_its_buffer() {
+        let mut hash = FlatCollection::open(CollectionKind::Hash, Bytes::new(), None, &KeptIndexes::default()).unwrap();
+        hash.set(b"f", Some(b"old"));
+        let (by_name, (_, by_rank)) = (hash.get(b"f").unwrap(), hash.item(0));
+        assert_eq!(by_name.as_ptr(), by_rank.as_ptr());
+        hash.set(b"f", Some(b"new"));
+        assert_eq!([by_name, hash.get(b"f").unwrap()], ["old", "new"]);
     }
 }

@@ -59,7 +59,7 @@ pub(crate) fn hscan(key: &mut Target<'_>, args: Args<'_>) -> Result {
 
 pub(crate) fn hrandfield(key: &mut Target<'_>, args: Args<'_>) -> Result {
     let choice = random_ranks(key, Hash, &args[1..], Some(b"withvalues"))?;
-    let hash = key.settled(Hash)?;
+    let hash = key.collection(Hash)?;
     Ok(choice.reply(|rank| <[_; 2]>::from(hash.item(rank)).map(Reply::bulk)))
 }
 

@@ -4,8 +4,14 @@ use bytes::Bytes;
 use indexmap::IndexMap;
 use larder_core::internal::EDITED_KEYS_MAX;
 
-use super::{NamedTargets, numbers::float, sets::SetOperation};
-use crate::wire::{Args, Reply, ReplyError, Result, format_float, integer, lower};
+use super::{
+    NamedTargets,
+    collection::CollectionKind,
+    numbers::float,
+    sets::{LOOKUP_COST, SetOperation},
+    sorted_sets,
+};
+use crate::wire::{Args, Reply, ReplyError, Result, integer, lower};
 
 /// How many members the sources of a `STORE` command may have together. It occupies a worker while it reads them.
 const SOURCE_MEMBERS_MAX: i64 = 500_000;
@@ -42,22 +48,18 @@ impl JointCommand {
             }
             Self::SMove => move_member(keys, args[0], args[1], args[2]),
             Self::StoreSet(operation) => {
-                check_sources(keys, &args[1..])?;
-                let members =
-                    operation.apply(args[1..].iter().map(|key| keys.run(&[b"smembers", key])))?.into_bulks()?;
-                keys.run(&[b"del", args[0]])?;
-                members.iter().try_for_each(|member| keys.run(&[b"sadd", args[0], member]).map(drop))?;
+                count_members(keys, &args[1..])?;
+                let members = operation.apply(args[1..].iter().map(|key| keys.run(&[b"smembers", key])))?;
+                let items = members.iter().map(|member| [&member[..], b""]).collect();
+                keys.clear(args[0])?.fill(CollectionKind::Set, items);
                 Ok(Reply::count(members.len()))
             }
             Self::StoreSortedSet(operation) => {
                 let (sources, options) = sources_and_options(name, args)?;
-                check_sources(keys, sources)?;
-                let sources = sources.iter().map(|key| scores_of(keys, key)).collect::<Result<Vec<_>>>()?;
+                let sources = read_sources(keys, sources, operation)?;
                 let scores = ScoreRules::parse(operation, sources.len(), options)?.combine(sources);
-                keys.run(&[b"del", args[0]])?;
-                for (member, score) in &scores {
-                    keys.run(&[b"zadd", args[0], format_float(*score, None).as_bytes(), member])?;
-                }
+                let items = scores.iter().flat_map(|(member, score)| sorted_sets::items_of(member, *score)).collect();
+                keys.clear(args[0])?.fill(CollectionKind::SortedSet, items);
                 Ok(Reply::count(scores.len()))
             }
         }
@@ -82,19 +84,51 @@ fn move_member(keys: &mut NamedTargets<'_, '_>, from: &[u8], to: &[u8], member: 
     Ok(Reply::count(is_member))
 }
 
-fn check_sources(keys: &mut NamedTargets<'_, '_>, sources: Args<'_>) -> Result<()> {
-    let mut members = 0;
+/// Returns how many members each source has. Fails if they are too many, or a source is no set of either kind.
+fn count_members(keys: &mut NamedTargets<'_, '_>, sources: Args<'_>) -> Result<Vec<i64>> {
+    let mut counts = Vec::new();
     for key in sources {
-        if let Reply::Integer(count) = keys.run(&[b"zcard", key]).or_else(|_| keys.run(&[b"scard", key]))? {
-            members += count;
-        }
+        let reply = keys.run(&[b"zcard", key]).or_else(|_| keys.run(&[b"scard", key]))?;
+        counts.push(if let Reply::Integer(count) = reply { count } else { 0 });
     }
-    if sources.len() > EDITED_KEYS_MAX || members > SOURCE_MEMBERS_MAX {
+    if sources.len() > EDITED_KEYS_MAX || counts.iter().sum::<i64>() > SOURCE_MEMBERS_MAX {
         return Err(ReplyError::unsupported(format!(
             "a STORE command reads up to {EDITED_KEYS_MAX} keys and {SOURCE_MEMBERS_MAX} members"
         )));
     }
-    Ok(())
+    Ok(counts)
+}
+
+/// Returns the scores of each source. Of a large one, it reads only the members that can be in the result.
+fn read_sources(keys: &mut NamedTargets<'_, '_>, sources: Args<'_>, operation: SetOperation) -> Result<Vec<Scores>> {
+    let counts = count_members(keys, sources)?;
+    let Some(bound) = operation.bounding_set(&counts) else {
+        return sources.iter().map(|key| scores_of(keys, key)).collect();
+    };
+    let candidates = scores_of(keys, sources[bound])?;
+    let mut scores = Vec::new();
+    for (index, key) in sources.iter().enumerate().filter(|(index, _)| *index != bound) {
+        let is_large = counts[index] > i64::from(LOOKUP_COST) * counts[bound];
+        scores.push(if is_large { scores_among(keys, key, &candidates)? } else { scores_of(keys, key)? });
+    }
+    scores.insert(bound, candidates);
+    Ok(scores)
+}
+
+/// Like [`scores_of`], for those members that are `candidates`.
+fn scores_among(keys: &mut NamedTargets<'_, '_>, key: &[u8], candidates: &Scores) -> Result<Scores> {
+    if candidates.is_empty() {
+        return Ok(Scores::new());
+    }
+    let args = Vec::from_iter([key].into_iter().chain(candidates.keys().map(AsRef::as_ref)));
+    let replies = call(keys, b"zmscore", &args).or_else(|_| call(keys, b"smismember", &args))?;
+    let Reply::Array(replies) = replies else { return Ok(Scores::new()) };
+    let scored = |(member, reply): (&Bytes, Reply)| match reply {
+        Reply::Double(score) => Some((member.clone(), score)),
+        Reply::Integer(1) => Some((member.clone(), 1.0)),
+        _ => None,
+    };
+    Ok(candidates.keys().zip(replies).filter_map(scored).collect())
 }
 
 fn sources_and_options<'a>(name: &str, args: Args<'a>) -> Result<(Args<'a>, Args<'a>)> {
@@ -107,7 +141,13 @@ fn sources_and_options<'a>(name: &str, args: Args<'a>) -> Result<(Args<'a>, Args
 /// The members of a plain set have the score 1.
 fn scores_of(keys: &mut NamedTargets<'_, '_>, key: &[u8]) -> Result<Scores> {
     let Ok(Reply::Pairs(pairs)) = keys.run(&[b"zrange", key, b"0", b"-1", b"withscores"]) else {
-        return Ok(keys.run(&[b"smembers", key])?.into_bulks()?.into_iter().map(|member| (member, 1.0)).collect());
+        return Ok(keys
+            .run(&[b"smembers", key])?
+            .into_member_set()?
+            .members()
+            .into_iter()
+            .map(|member| (member, 1.0))
+            .collect());
     };
     let scored = |pair: &[Reply]| match pair {
         [Reply::Bulk(member), Reply::Double(score)] => Some((member.to_bytes(), *score)),

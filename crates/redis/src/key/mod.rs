@@ -18,7 +18,12 @@ pub(crate) mod strings;
 use std::time::Duration;
 
 use bytes::Bytes;
-use larder_core::{Error, ErrorKind, Value, edit::Draft, internal::uses_of, stats::Striped};
+use larder_core::{
+    Error, ErrorKind, Value,
+    edit::Draft,
+    internal::{put_item, uses_of},
+    stats::Striped,
+};
 
 use self::{
     collection::{Collection, CollectionKind, CollectionModels},
@@ -124,11 +129,17 @@ impl<'a> Target<'a> {
         Ok(self.collection.insert(collection))
     }
 
-    /// Like [`collection`](Self::collection), for a command that needs the ranks of the items.
-    fn settled(&mut self, kind: CollectionKind) -> Result<&Collection> {
-        let copied = self.collection(kind)?.settle();
-        self.charge(copied)?;
-        Ok(self.collection(kind)?)
+    /// Gives a missing key a collection of `items`, whose names are distinct. That is far cheaper than adding each.
+    fn fill<T: AsRef<[u8]>>(&mut self, kind: CollectionKind, mut items: Vec<[T; 2]>) {
+        items.sort_by(|[one, _], [other, _]| one.as_ref().cmp(other.as_ref()));
+        let mut bytes = Vec::new();
+        for [name, value] in &items {
+            put_item(&mut bytes, name.as_ref(), value.as_ref());
+        }
+        if !items.is_empty() {
+            self.collection = None;
+            self.draft.put(self.context.models.value_of(kind, bytes.into()));
+        }
     }
 
     /// Returns whether the item is new.

@@ -95,6 +95,13 @@ impl<'a> NamedTargets<'_, 'a> {
         self.target(0)
     }
 
+    /// Deletes a key, and returns it for its new value.
+    pub(super) fn clear(&mut self, name: &[u8]) -> Result<&mut Target<'a>> {
+        self.run(&[b"del", name])?;
+        let index = self.index_of(name)?;
+        Ok(self.target(index))
+    }
+
     fn target(&mut self, index: usize) -> &mut Target<'a> {
         match self {
             Self::One(target, _) | Self::OneAtFirst(target, _) => target,

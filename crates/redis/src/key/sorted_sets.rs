@@ -10,6 +10,7 @@
 use std::ops::{Bound, Range};
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use super::{
     Target,
@@ -20,6 +21,9 @@ use super::{
 use crate::wire::{Args, Reply, ReplyError, Result, format_float, integer, lower};
 
 const SCORE_LEN: usize = 8;
+
+/// The name of an item. A member as long as a UUID needs no allocation.
+type ItemName = SmallVec<[u8; 48]>;
 
 /// What the two ends of a range are.
 #[derive(Clone, Copy, PartialEq)]
@@ -108,7 +112,7 @@ pub(crate) fn zadd(key: &mut Target<'_>, args: Args<'_>) -> Result {
     if incr && pairs.len() > 1 {
         return Err("ERR INCR option supports a single increment-element pair".into());
     }
-    let scores = pairs.iter().map(|[score, _]| float(score)).collect::<Result<Vec<_>>>()?;
+    let scores = pairs.iter().map(|[score, _]| float(score)).collect::<Result<SmallVec<[_; 4]>>>()?;
     let (mut count, mut last) = (0, None);
     for ([_, member], score) in pairs.iter().zip(scores) {
         let old = score_of(key.collection(SortedSet)?, member);
@@ -154,11 +158,11 @@ pub(crate) fn zcard(key: &mut Target<'_>, _: Args<'_>) -> Result {
 }
 
 pub(crate) fn zcount(key: &mut Target<'_>, args: Args<'_>, by: RangeBy) -> Result {
-    Ok(Reply::count(RangeEnds::parse(by, args[1], args[2])?.ranks(key.settled(SortedSet)?, false).len()))
+    Ok(Reply::count(RangeEnds::parse(by, args[1], args[2])?.ranks(key.collection(SortedSet)?, false).len()))
 }
 
 pub(crate) fn zrank(key: &mut Target<'_>, args: Args<'_>, is_reversed: bool) -> Result {
-    let set = key.settled(SortedSet)?;
+    let set = key.collection(SortedSet)?;
     let Some(wanted) = score_of(set, args[1]).map(|score| rank_name(score, args[1])) else { return Ok(Reply::Null) };
     let (len, position) = (set.len() / 2, set.partition_point(|name| *name < *wanted));
     Ok(Reply::count(if is_reversed { set.len().saturating_sub(position + 1) } else { position.saturating_sub(len) }))
@@ -188,7 +192,7 @@ pub(crate) fn zrange(key: &mut Target<'_>, args: Args<'_>, fixed: Option<(RangeB
         return Err("ERR syntax error, WITHSCORES not supported in combination with BYLEX".into());
     }
     let [min, max] = if is_reversed && by != RangeBy::Rank { [args[2], args[1]] } else { [args[1], args[2]] };
-    let (ends, set) = (RangeEnds::parse(by, min, max)?, key.settled(SortedSet)?);
+    let (ends, set) = (RangeEnds::parse(by, min, max)?, key.collection(SortedSet)?);
     let [offset, limit] =
         [if by == RangeBy::Rank { 0 } else { offset }, limit].map(|it| it.try_into().unwrap_or(usize::MAX));
     let members = members_in(set, ends.ranks(set, is_reversed), is_reversed, offset, limit);
@@ -200,14 +204,14 @@ pub(crate) fn zrange(key: &mut Target<'_>, args: Args<'_>, fixed: Option<(RangeB
 }
 
 pub(crate) fn zremrange(key: &mut Target<'_>, args: Args<'_>, by: RangeBy) -> Result {
-    let (ends, set) = (RangeEnds::parse(by, args[1], args[2])?, key.settled(SortedSet)?);
+    let (ends, set) = (RangeEnds::parse(by, args[1], args[2])?, key.collection(SortedSet)?);
     let members: Vec<_> =
         members_in(set, ends.ranks(set, false), false, 0, usize::MAX).map(|(member, _)| member).collect();
     remove(key, &members).map(Reply::count)
 }
 
 pub(crate) fn zpop(key: &mut Target<'_>, args: Args<'_>, is_reversed: bool) -> Result {
-    let (count, set) = (pop_count(&args[1..])?, key.settled(SortedSet)?);
+    let (count, set) = (pop_count(&args[1..])?, key.collection(SortedSet)?);
     let members: Vec<_> = members_in(set, 0..set.len() / 2, is_reversed, 0, count.unwrap_or(1)).collect();
     remove(key, &Vec::from_iter(members.iter().map(|(member, _)| member)))?;
     let words = with_scores(members.into_iter());
@@ -216,7 +220,7 @@ pub(crate) fn zpop(key: &mut Target<'_>, args: Args<'_>, is_reversed: bool) -> R
 
 pub(crate) fn zscan(key: &mut Target<'_>, args: Args<'_>) -> Result {
     scan(key, args, |key| {
-        let set = key.settled(SortedSet)?;
+        let set = key.collection(SortedSet)?;
         let members = members_in(set, 0..set.len() / 2, false, 0, usize::MAX);
         Ok(members.map(|(member, score)| (member, Some(format_float(score, None).into()))).collect())
     })
@@ -224,7 +228,7 @@ pub(crate) fn zscan(key: &mut Target<'_>, args: Args<'_>) -> Result {
 
 pub(crate) fn zrandmember(key: &mut Target<'_>, args: Args<'_>) -> Result {
     let choice = random_ranks(key, SortedSet, &args[1..], Some(b"withscores"))?;
-    let set = key.settled(SortedSet)?;
+    let set = key.collection(SortedSet)?;
     Ok(choice.reply(|rank| replies_of(member_of(&set.item(set.len() / 2 + rank).0))))
 }
 
@@ -269,12 +273,22 @@ fn member_of(name: &Bytes) -> (Bytes, f64) {
     (name.slice(name.len().min(1 + SCORE_LEN)..), decode(name.get(1..).unwrap_or_default()))
 }
 
-fn member_name(member: &[u8]) -> Vec<u8> {
-    [b"m", member].concat()
+/// Returns the names and the values of a member's two items.
+pub(super) fn items_of(member: &[u8], score: f64) -> [[Box<[u8]>; 2]; 2] {
+    [[member_name(member)[..].into(), encode(score).into()], [rank_name(score, member)[..].into(), Box::default()]]
 }
 
-fn rank_name(score: f64, member: &[u8]) -> Vec<u8> {
-    [b"s".as_slice(), &encode(score), member].concat()
+fn member_name(member: &[u8]) -> ItemName {
+    let mut name = ItemName::from_slice(b"m");
+    name.extend_from_slice(member);
+    name
+}
+
+fn rank_name(score: f64, member: &[u8]) -> ItemName {
+    let mut name = ItemName::from_slice(b"s");
+    name.extend_from_slice(&encode(score));
+    name.extend_from_slice(member);
+    name
 }
 
 fn encode(score: f64) -> [u8; SCORE_LEN] {

@@ -45,6 +45,24 @@ async fn a_collection_that_was_written_at_once_is_not_sent_again_for_each_write(
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_small_set_combines_with_large_ones_of_either_kind() {
+    let cluster = Cluster::unsharded().await;
+    let mut client = cluster.connect(cluster.owner_and_other().1);
+    let [members, scored] = ["m#", "# m#"].map(|text| numbered(text, 3_000, " "));
+    client.ask(&format!("SADD set {members}; ZADD sorted {scored}; SADD small m7 other")).await;
+    for (commands, replies) in [
+        ("SINTER set small; SDIFF small set", "[m7]; [other]"),
+        ("SINTERSTORE to set small; SMEMBERS to", "1; [m7]"),
+        ("ZINTERSTORE to 3 sorted small set WEIGHTS 100 10 1; ZRANGE to 0 -1 WITHSCORES", "1; [m7 711]"),
+        ("ZDIFFSTORE to 2 small sorted; ZRANGE to 0 -1 WITHSCORES", "1; [other 1]"),
+        ("ZUNIONSTORE to 2 small sorted; ZREVRANGE to 0 1", "3001; [m2999 m2998]"),
+        ("ZINTERSTORE to 2 sorted missing; EXISTS to", "0; 0"),
+    ] {
+        assert_eq!(client.ask(commands).await, replies);
+    }
+}
+
 /// The next owner holds the copy already, and has to send the collection only to its own backup.
 #[tokio::test(start_paused = true)]
 async fn a_busy_collection_is_sent_once_when_its_owner_drains() {

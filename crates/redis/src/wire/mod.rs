@@ -7,7 +7,7 @@ mod request;
 
 pub(crate) use self::{
     output::Output,
-    reply::{Protocol, Reply, ReplyError, Result, excerpt},
+    reply::{MemberSet, Protocol, Reply, ReplyError, Result, excerpt},
     request::{Args, Parser, ProtocolError, Requests, encode_request},
 };
 

@@ -44,6 +44,7 @@ impl Output {
                 self.tail.extend_from_slice(b"\r\n");
             }
             (Reply::Encoded(bytes), _) => self.put_bytes(bytes),
+            (Reply::Members(set), _) => self.push(Reply::set(set.members())),
             (Reply::Map(items), Protocol::Resp3) => {
                 put_number(&mut self.tail, b'%', items.len() / 2);
                 items.into_iter().for_each(|item| self.push(item));

@@ -3,6 +3,7 @@
 use std::{borrow::Cow, fmt};
 
 use bytes::Bytes;
+use indexmap::IndexSet;
 use larder_core::{Error, ErrorKind, Value, internal::is_full_error};
 
 /// How much of a client's text an error repeats, as in Redis.
@@ -33,10 +34,41 @@ pub(crate) enum Reply {
     /// Names and values in turn.
     Map(Vec<Reply>),
     Set(Vec<Reply>),
+    /// A set whose members are listed only when it is sent. An intersection needs only a few of them.
+    Members(Box<dyn MemberSet>),
     /// Members and values in turn. In RESP3, each pair is an array.
     Pairs(Vec<Reply>),
     /// A reply that the key's owner has encoded in the client's protocol.
     Encoded(Bytes),
+}
+
+pub(crate) trait MemberSet: Send + Sync {
+    fn count(&self) -> usize;
+
+    /// Returns about how many bytes the members have.
+    fn bytes_len(&self) -> usize;
+
+    fn has(&self, member: &[u8]) -> bool;
+
+    fn members(&self) -> Vec<Bytes>;
+}
+
+impl MemberSet for IndexSet<Bytes> {
+    fn count(&self) -> usize {
+        self.len()
+    }
+
+    fn bytes_len(&self) -> usize {
+        self.iter().map(Bytes::len).sum()
+    }
+
+    fn has(&self, member: &[u8]) -> bool {
+        self.contains(member)
+    }
+
+    fn members(&self) -> Vec<Bytes> {
+        self.iter().cloned().collect()
+    }
 }
 
 impl Reply {
@@ -48,6 +80,10 @@ impl Reply {
 
     pub(crate) fn bulk_or_null(value: Option<impl Into<Value>>) -> Self {
         value.map_or(Self::Null, Self::bulk)
+    }
+
+    pub(crate) fn set(members: Vec<Bytes>) -> Self {
+        Self::Set(members.into_iter().map(Self::bulk).collect())
     }
 
     pub(crate) fn count(count: impl TryInto<i64>) -> Self {
@@ -72,16 +108,17 @@ impl Reply {
         }
     }
 
-    /// Returns the members of a set, even if an owner has encoded it.
-    pub(crate) fn into_bulks(self) -> Result<Vec<Bytes>> {
-        let bulk = |reply| if let Self::Bulk(value) = reply { Some(value.to_bytes()) } else { None };
+    /// Returns the set in a reply to `SMEMBERS`, even if an owner has encoded it.
+    pub(crate) fn into_member_set(self) -> Result<Box<dyn MemberSet>> {
         match self {
-            Self::Set(members) => Ok(members.into_iter().filter_map(bulk).collect()),
+            Self::Members(set) => Ok(set),
             Self::Encoded(encoded) => {
                 // Apart from its mark, that is a request.
                 let (mut parser, mut request) =
                     (super::Parser::default(), [b"*", encoded.get(1..).unwrap_or_default()].concat());
-                Ok(parser.parse_all(&mut request)?.iter().flatten().map(|word| Bytes::copy_from_slice(word)).collect())
+                let words = parser.parse_all(&mut request)?;
+                let set: IndexSet<_> = words.iter().flatten().map(|word| Bytes::copy_from_slice(word)).collect();
+                Ok(Box::new(set))
             }
             _ => Err("ERR the key's owner sent a malformed reply".into()),
         }
@@ -98,6 +135,7 @@ impl Reply {
             Self::Status(text) | Self::Error(ReplyError(text)) => text.len(),
             Self::Bulk(value) => value.len(),
             Self::Encoded(bytes) => bytes.len(),
+            Self::Members(set) => set.count() * size_of::<Self>() + set.bytes_len(),
             Self::Array(items) | Self::Map(items) | Self::Set(items) | Self::Pairs(items) => {
                 items.iter().map(Self::cost).sum()
             }
