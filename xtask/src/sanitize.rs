@@ -1,4 +1,4 @@
-//! `sanitize`: the tests of unsafe code, under the address sanitizer. Only the product's store has unsafe code.
+//! `sanitize`: the tests of unsafe code, under the address sanitizer. Only the store and the bridge to Lua have any.
 //!
 //! The sanitizer detects use after free and leaks. It ships with the toolchain, but requires unstable options to be
 //! enabled.
@@ -12,7 +12,8 @@ use crate::{
 };
 
 /// Selects all tests that exercise unsafe code.
-const TESTS: &[&str] = &["--package", "larder-core", "--lib", "--locked", "store::"];
+const TESTS: &[&str] =
+    &["--package=larder-core", "--package=larder-redis", "--lib", "--locked", "--", "store::", "script::bridge::"];
 
 /// Runs the tests, or prints a notice if the toolchain has no sanitizer for the host.
 pub(crate) fn sanitize() -> TaskResult {

@@ -1,69 +1,111 @@
 //! Converts between Lua's values and those of the protocol, by Redis's rules for the protocol that the script has chosen.
 
-use mlua::{IntoLua, Lua, Table, Value as LuaValue};
+use std::borrow::Cow;
 
-use super::sandbox::{Limit, MEMORY_MAX};
+use larder_core::Value;
+use mlua::{Lua, RegistryKey, Value as LuaValue};
+use smallvec::SmallVec;
+
+use super::{
+    bridge::{BorrowedTable, BorrowedValue, OwnedValue},
+    sandbox::{Limit, MEMORY_MAX},
+};
 use crate::wire::{Protocol, Reply, ReplyError, Result, format_float};
 
 /// How deeply a script's result may nest. A table can contain itself.
 const DEPTH_MAX: usize = 64;
 
-/// Converts the arguments of `redis.call`.
-pub(super) fn words(values: &[LuaValue]) -> Result<Vec<Vec<u8>>> {
+/// A field that makes a table stand for another type than an array.
+#[derive(Clone, Copy)]
+enum TypeField {
+    Error,
+    Status,
+    Double,
+    Map,
+    Set,
+}
+
+/// The names of those fields as Lua's strings, in the order in which Redis looks for them.
+pub(super) struct TypeFields([(TypeField, RegistryKey); 5]);
+
+impl TypeFields {
+    pub(super) fn new(lua: &Lua) -> mlua::Result<Self> {
+        Ok(Self([
+            (TypeField::Error, lua.create_registry_value("err")?),
+            (TypeField::Status, lua.create_registry_value("ok")?),
+            (TypeField::Double, lua.create_registry_value("double")?),
+            (TypeField::Map, lua.create_registry_value("map")?),
+            (TypeField::Set, lua.create_registry_value("set")?),
+        ]))
+    }
+}
+
+/// Passes the arguments of `redis.call` to `run` as a request.
+pub(super) fn with_request<T>(values: &[BorrowedValue<'_>], run: impl FnOnce(&[&[u8]]) -> T) -> Result<T> {
     if values.is_empty() {
         return Err("ERR Please specify at least one argument for this redis lib call".into());
     }
-    let mut copier = Copier(MEMORY_MAX);
-    let word = |value: &LuaValue| match value {
-        LuaValue::String(text) => Ok(copier.copy(&text.as_bytes())?),
-        LuaValue::Integer(number) => Ok(number.to_string().into()),
-        LuaValue::Number(number) => Ok(number.to_string().into()),
-        _ => Err("ERR Lua redis lib command arguments must be strings or integers".into()),
-    };
-    values.iter().map(word).collect()
+    let mut words = SmallVec::<[Cow<'_, [u8]>; 8]>::new();
+    for value in values {
+        words.push(match *value {
+            BorrowedValue::String(text) => text.into(),
+            BorrowedValue::Number(number) => number_text(number).into_bytes().into(),
+            _ => return Err("ERR Lua redis lib command arguments must be strings or integers".into()),
+        });
+    }
+    // In Lua, a string takes memory only once however often it occurs.
+    if words.iter().map(|word| word.len()).fold(0, usize::saturating_add) > MEMORY_MAX {
+        return Err(mlua::Error::external(Limit::Memory).into());
+    }
+    Ok(run(&words.iter().map(AsRef::as_ref).collect::<SmallVec<[_; 8]>>()))
 }
 
-pub(super) fn to_lua(lua: &Lua, reply: Reply, protocol: Protocol) -> mlua::Result<LuaValue> {
-    let (is_resp3, convert) = (protocol == Protocol::Resp3, |reply| to_lua(lua, reply, protocol));
-    let named = |name, value: LuaValue| lua.create_table_from([(name, value)]).map(LuaValue::Table);
+fn number_text(number: f64) -> String {
+    let integer = number as i64;
+    let is_exact = integer < i64::MAX && (integer as f64).to_bits() == number.to_bits();
+    if is_exact { itoa::Buffer::new().format(integer).to_owned() } else { number.to_string() }
+}
+
+pub(super) fn to_lua(reply: Reply, protocol: Protocol) -> OwnedValue {
+    let is_resp3 = protocol == Protocol::Resp3;
+    let convert = |reply| to_lua(reply, protocol);
+    let named = |name: &'static str, value| OwnedValue::Table(vec![(OwnedValue::String(name.into()), value)]);
+    let text = |text: Cow<'static, str>| match text {
+        Cow::Borrowed(text) => OwnedValue::String(text.into()),
+        Cow::Owned(text) => OwnedValue::String(text.into()),
+    };
     let pairs_of = |items: Vec<Reply>| {
-        let mut items = items.into_iter();
+        let mut items = items.into_iter().map(convert);
         std::iter::from_fn(move || items.next().zip(items.next()))
     };
     match reply {
-        Reply::Null | Reply::NullArray if is_resp3 => Ok(LuaValue::Nil),
-        Reply::Null | Reply::NullArray => Ok(LuaValue::Boolean(false)),
-        Reply::Boolean(is_true) => is_true.into_lua(lua),
-        Reply::Double(number) if is_resp3 => named("double", LuaValue::Number(number)),
-        Reply::Double(number) => format_float(number, None).into_lua(lua),
-        Reply::Map(items) if is_resp3 => {
-            let map = lua.create_table()?;
-            pairs_of(items).try_for_each(|(name, value)| map.raw_set(convert(name)?, convert(value)?))?;
-            named("map", LuaValue::Table(map))
-        }
+        Reply::Null | Reply::NullArray if is_resp3 => OwnedValue::Nil,
+        Reply::Null | Reply::NullArray => OwnedValue::Boolean(false),
+        Reply::Boolean(is_true) => OwnedValue::Boolean(is_true),
+        Reply::Double(number) if is_resp3 => named("double", OwnedValue::Number(number)),
+        Reply::Double(number) => text(format_float(number, None).into()),
+        Reply::Map(items) if is_resp3 => named("map", OwnedValue::Table(pairs_of(items).collect())),
         Reply::Set(items) if is_resp3 => {
-            let set = lua.create_table()?;
-            items.into_iter().try_for_each(|member| set.raw_set(convert(member)?, true))?;
-            named("set", LuaValue::Table(set))
+            let members = items.into_iter().map(|member| (convert(member), OwnedValue::Boolean(true)));
+            named("set", OwnedValue::Table(members.collect()))
         }
         Reply::Pairs(items) if is_resp3 => {
-            convert(Reply::Array(pairs_of(items).map(|(a, b)| Reply::Array(vec![a, b])).collect()))
+            OwnedValue::Array(pairs_of(items).map(|(first, second)| OwnedValue::Array(vec![first, second])).collect())
         }
-        Reply::Integer(number) => number.into_lua(lua),
-        Reply::Bulk(value) => lua.create_string(value).map(LuaValue::String),
-        Reply::Encoded(bytes) => lua.create_string(bytes).map(LuaValue::String),
-        Reply::Status(text) => lua.create_table_from([("ok", text)]).map(LuaValue::Table),
-        Reply::Error(error) => lua.create_table_from([("err", error.0)]).map(LuaValue::Table),
+        Reply::Members(set) => convert(Reply::set(set.members())),
+        Reply::Integer(number) => OwnedValue::Number(number as f64),
+        Reply::Bulk(value) => OwnedValue::String(value),
+        Reply::Encoded(bytes) => OwnedValue::String(Value::new(bytes)),
+        Reply::Status(status) => named("ok", text(status)),
+        Reply::Error(error) => named("err", text(error.0)),
         Reply::Array(items) | Reply::Map(items) | Reply::Set(items) | Reply::Pairs(items) => {
-            let table = lua.create_table()?;
-            (1..).zip(items).try_for_each(|(index, item)| table.raw_set(index, convert(item)?))?;
-            Ok(LuaValue::Table(table))
+            OwnedValue::Array(items.into_iter().map(convert).collect())
         }
     }
 }
 
-pub(super) fn to_reply(value: LuaValue, protocol: Protocol) -> mlua::Result<Reply> {
-    Copier(MEMORY_MAX).reply(value, protocol, 0)
+pub(super) fn to_reply(value: BorrowedValue<'_>, protocol: Protocol, fields: &TypeFields) -> mlua::Result<Reply> {
+    Copier { len_left: MEMORY_MAX, protocol, fields }.reply(value, 0)
 }
 
 /// Converts what a script has thrown.
@@ -77,61 +119,74 @@ pub(super) fn to_error(thrown: &LuaValue) -> ReplyError {
 }
 
 /// Copies a limited number of bytes out of Lua, where a string or table takes memory only once however often it occurs.
-struct Copier(usize);
+struct Copier<'a> {
+    len_left: usize,
+    protocol: Protocol,
+    fields: &'a TypeFields,
+}
 
-impl Copier {
+impl Copier<'_> {
     fn charge(&mut self, len: usize) -> mlua::Result<()> {
-        self.0 = self.0.checked_sub(len).ok_or_else(|| mlua::Error::external(Limit::Memory))?;
+        self.len_left = self.len_left.checked_sub(len).ok_or_else(|| mlua::Error::external(Limit::Memory))?;
         Ok(())
     }
 
-    fn copy(&mut self, bytes: &[u8]) -> mlua::Result<Vec<u8>> {
-        self.charge(bytes.len()).map(|()| bytes.to_vec())
-    }
-
-    fn reply(&mut self, value: LuaValue, protocol: Protocol, depth: usize) -> mlua::Result<Reply> {
+    fn reply(&mut self, value: BorrowedValue<'_>, depth: usize) -> mlua::Result<Reply> {
         self.charge(size_of::<Reply>())?;
         Ok(match value {
-            LuaValue::Boolean(is_true) if protocol == Protocol::Resp3 => Reply::Boolean(is_true),
-            LuaValue::Boolean(true) => Reply::Integer(1),
-            LuaValue::Integer(number) => Reply::count(number),
-            LuaValue::Number(number) => Reply::Integer(number as i64),
-            LuaValue::String(text) => Reply::bulk(self.copy(&text.as_bytes())?),
-            LuaValue::Table(_) if depth == DEPTH_MAX => return Err(mlua::Error::runtime("reached lua stack limit")),
-            LuaValue::Table(table) => {
-                if let Some(text) = self.text(&table, "err")? {
-                    Reply::Error(text.into())
-                } else if let Some(text) = self.text(&table, "ok")? {
-                    Reply::Status(text.into())
-                } else if let double @ (LuaValue::Integer(_) | LuaValue::Number(_)) = table.raw_get("double")? {
-                    Reply::Double(double.as_number().or(double.as_integer().map(|it| it as f64)).unwrap_or_default())
-                } else if let LuaValue::Table(map) = table.raw_get("map")? {
-                    Reply::Map(self.pairs(&map, true, protocol, depth + 1)?)
-                } else if let LuaValue::Table(set) = table.raw_get("set")? {
-                    Reply::Set(self.pairs(&set, false, protocol, depth + 1)?)
-                } else {
-                    let items = table.sequence_values().map(|item| self.reply(item?, protocol, depth + 1));
-                    Reply::Array(items.collect::<mlua::Result<_>>()?)
-                }
+            BorrowedValue::Boolean(is_true) if self.protocol == Protocol::Resp3 => Reply::Boolean(is_true),
+            BorrowedValue::Boolean(true) => Reply::Integer(1),
+            BorrowedValue::Number(number) => Reply::Integer(number as i64),
+            BorrowedValue::String(text) => {
+                self.charge(text.len())?;
+                Reply::bulk(text.to_vec())
             }
-            _ => Reply::Null,
+            BorrowedValue::Table(_) if depth == DEPTH_MAX => {
+                return Err(mlua::Error::runtime("reached lua stack limit"));
+            }
+            BorrowedValue::Table(table) => self.table(table, depth + 1)?,
+            BorrowedValue::Boolean(false) | BorrowedValue::Nil | BorrowedValue::Other => Reply::Null,
         })
     }
 
-    fn pairs(&mut self, table: &Table, has_values: bool, protocol: Protocol, depth: usize) -> mlua::Result<Vec<Reply>> {
-        let mut items = Vec::new();
-        for pair in table.pairs() {
-            let (name, value) = pair?;
-            for item in [Some(name), has_values.then_some(value)].into_iter().flatten() {
-                items.push(self.reply(item, protocol, depth)?);
+    fn table(&mut self, table: BorrowedTable<'_>, depth: usize) -> mlua::Result<Reply> {
+        for (field, name) in &self.fields.0 {
+            if let Some(reply) = table.field(name, |value| self.typed(*field, value, depth))? {
+                return Ok(reply);
             }
         }
+        let mut items = Vec::new();
+        table.for_each_item(|item| self.reply(item, depth).map(|reply| items.push(reply)))?;
+        Ok(Reply::Array(items))
+    }
+
+    /// Returns `None` if the field does not have the type that would make it count.
+    fn typed(&mut self, field: TypeField, value: BorrowedValue<'_>, depth: usize) -> mlua::Result<Option<Reply>> {
+        Ok(Some(match (field, value) {
+            (TypeField::Error, BorrowedValue::String(text)) => Reply::Error(self.text(text)?.into()),
+            (TypeField::Status, BorrowedValue::String(text)) => Reply::Status(self.text(text)?.into()),
+            (TypeField::Double, BorrowedValue::Number(number)) => Reply::Double(number),
+            (TypeField::Map, BorrowedValue::Table(map)) => Reply::Map(self.pairs(map, true, depth)?),
+            (TypeField::Set, BorrowedValue::Table(set)) => Reply::Set(self.pairs(set, false, depth)?),
+            _ => return Ok(None),
+        }))
+    }
+
+    fn pairs(&mut self, table: BorrowedTable<'_>, has_values: bool, depth: usize) -> mlua::Result<Vec<Reply>> {
+        let mut items = Vec::new();
+        table.for_each_pair(|name, value| {
+            items.push(self.reply(name, depth)?);
+            if has_values {
+                items.push(self.reply(value, depth)?);
+            }
+            Ok(())
+        })?;
         Ok(items)
     }
 
-    fn text(&mut self, table: &Table, field: &str) -> mlua::Result<Option<String>> {
-        let LuaValue::String(text) = table.raw_get(field)? else { return Ok(None) };
-        self.charge(text.as_bytes().len()).map(|()| Some(text.to_string_lossy()))
+    fn text(&mut self, text: &[u8]) -> mlua::Result<String> {
+        self.charge(text.len())?;
+        Ok(String::from_utf8_lossy(text).into_owned())
     }
 }
 

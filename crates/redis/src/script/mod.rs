@@ -2,6 +2,7 @@
 //! script that lists keys and deletes them (`session/sweep.rs`), and a script that does nothing but remove keys of
 //! several owners (`session/removals.rs`).
 
+mod bridge;
 mod cache;
 mod convert;
 mod decode;
@@ -13,18 +14,14 @@ mod sharing;
 mod warm;
 mod work_clock;
 
-use std::{
-    cell::{Cell, RefCell},
-    rc::Rc,
-    time::Duration,
-};
+use std::{cell::Cell, rc::Rc, time::Duration};
 
 use larder_core::{Error, ErrorKind, Excerpt};
 use mlua::{Lua, LuaString, MultiValue, Table, Value as LuaValue, Variadic};
-use smallvec::SmallVec;
 
 pub(crate) use self::cache::{KeptScript, Scripts, digest};
 use self::{
+    bridge::{BorrowedValue, OnError},
     sandbox::{Limit, MeterLimits, Sandbox},
     warm::with_sandbox,
 };
@@ -110,51 +107,44 @@ fn run(
     runner: CommandRunner<'_>,
 ) -> mlua::Result<Result> {
     let (keys, argv) = split_args(args).map_err(mlua::Error::external)?;
-    let (source, protocol, runner) = (args[0], &sandbox.protocol, RefCell::new(runner));
+    let source = args[0];
     let script = sandbox.compile(source)?;
-    let call = |words: Variadic<LuaValue>| {
-        let words = match convert::words(&words) {
-            Ok(words) => words,
-            Err(error) => return Ok(Err(error)),
-        };
-        let request: SmallVec<[_; 8]> = words.iter().map(AsRef::as_ref).collect();
-        let result = match commands::find(&request).map(|index| &COMMANDS[index].kind) {
+    let mut call = |request: Args<'_>| {
+        let result = match commands::find(request).map(|index| &COMMANDS[index].kind) {
             Ok(Kind::Session(SessionCommand::Scan | SessionCommand::Keys)) if !may_list => {
                 return Err(mlua::Error::external(Limit::Listing));
             }
             Ok(kind) if kind.writes() && !script.may_write => {
                 Err("ERR Write commands are not allowed from read-only scripts.".into())
             }
-            _ => runner.borrow_mut()(&request),
+            _ => runner(request),
         };
         match result.as_ref().map_err(|error| (error, error.unsupported_reason())) {
             Err((_, Some(reason))) => context.unsupported.note_script(source, reason),
-            Err((error, None)) => context.unsupported.note_request(&request, error),
-            // A call may have waited for other nodes.
-            Ok(_) => sandbox.meter.charge(0)?,
+            Err((error, None)) => context.unsupported.note_request(request, error),
+            Ok(_) => {}
         }
         Ok(result)
     };
-    sandbox.lua.scope(|scope| {
-        let command = scope.create_function(|lua, (raises, words): (bool, _)| {
-            let result = call(words)?;
-            convert::to_lua(
-                lua,
-                if raises { result.map_err(mlua::Error::external)? } else { result.into() },
-                protocol.get(),
-            )
-        })?;
-        match sandbox.launch(&script, command, [keys, argv])? {
-            Ok(result) => convert::to_reply(result, protocol.get()).map(Ok),
-            Err(thrown) => {
-                let error = convert::to_error(&thrown);
-                if error.0.contains(sandbox::MISSING_GLOBAL) {
-                    context.unsupported.note_script(source, &error.0);
-                }
-                Ok(Err(error))
-            }
+    let mut handler = |words: &[BorrowedValue<'_>], on_error| {
+        let result = match convert::with_request(words, |request| call(request)) {
+            Ok(called) => called?,
+            Err(error) => Err(error),
+        };
+        // A call may have waited for other nodes. And if `table.sort` makes the calls, no instruction runs between them.
+        sandbox.meter.charge(1)?;
+        match result {
+            Err(error) if on_error == OnError::Throw => Err(mlua::Error::external(error)),
+            result => Ok(convert::to_lua(result.into(), sandbox.protocol.get())),
         }
-    })
+    };
+    Ok(sandbox.launch(&script, [keys, argv], &mut handler)?.map_err(|thrown| {
+        let error = convert::to_error(&thrown);
+        if error.0.contains(sandbox::MISSING_GLOBAL) {
+            context.unsupported.note_script(source, &error.0);
+        }
+        error
+    }))
 }
 
 /// Returns the library `redis`, without the functions that run commands.

@@ -14,13 +14,19 @@ use std::{
 
 use larder_core::group::TIMEOUT_MAX;
 use mlua::{
-    Function, HookTriggers, IntoLua, IntoLuaMulti, Lua, LuaOptions, LuaString, MultiValue, Nil, StdLib, Table,
-    Value as LuaValue, VmState, chunk::ChunkMode,
+    Function, HookTriggers, IntoLua, IntoLuaMulti, Lua, LuaOptions, LuaString, MultiValue, Nil, RegistryKey, StdLib,
+    Table, Value as LuaValue, VmState, chunk::ChunkMode,
 };
 use tokio::time::Instant;
 
-use super::{libraries, patterns, redis_library, warm::Facades, work_clock::thread_time};
-use crate::wire::{Args, Protocol, ReplyError};
+use super::{
+    bridge::{CallHandler, LuaBridge},
+    convert::{self, TypeFields},
+    libraries, patterns, redis_library,
+    warm::Facades,
+    work_clock::thread_time,
+};
+use crate::wire::{Args, Protocol, Reply, ReplyError};
 
 /// Several copies of a value of the default `max_value`.
 pub(super) const MEMORY_MAX: usize = 64 << 20;
@@ -69,18 +75,6 @@ const GLOBALS: [&str; 15] = [
 /// The flags that a first line `#!lua flags=…` may have. Only the first means something here.
 const FLAGS: [&[u8]; 5] = [b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"];
 
-/// Defines `redis.call` and `redis.pcall`, and returns the function that runs a script with the commands that it may call.
-/// In this way a run needs only one new function on the side of Rust.
-const LAUNCHER: &str = "
-    local globals, redis, pcall = ...
-    local command
-    function redis.call(...) return command(true, ...) end
-    function redis.pcall(...) return command(false, ...) end
-    return function(script, own_command, keys, argv)
-        command, globals.KEYS, globals.ARGV = own_command, keys, argv
-        return pcall(script)
-    end";
-
 pub(super) struct Sandbox {
     pub(super) lua: Lua,
     pub(super) meter: Rc<Meter>,
@@ -88,14 +82,14 @@ pub(super) struct Sandbox {
     pub(super) protocol: Rc<Cell<Protocol>>,
     /// An empty table, through which scripts see the globals and can't assign to them.
     environment: Table,
-    launcher: Function,
+    bridge: LuaBridge,
+    type_fields: TypeFields,
     facades: Rc<Facades>,
-    compiled: RefCell<HashMap<Box<[u8]>, CompiledScript, foldhash::fast::RandomState>>,
+    compiled: RefCell<HashMap<Box<[u8]>, Rc<CompiledScript>, foldhash::fast::RandomState>>,
 }
 
-#[derive(Clone)]
 pub(super) struct CompiledScript {
-    function: Function,
+    function: RegistryKey,
     pub(super) may_write: bool,
 }
 
@@ -194,7 +188,8 @@ impl Sandbox {
         let meter = Rc::new(Meter { instructions, nesting, has_iterators, limits });
         let protocol = Rc::new(Cell::new(Protocol::Resp2));
         let (globals, redis) = (globals(&lua, meter.clone(), &facades)?, redis_library(&lua, protocol.clone())?);
-        let launcher = lua.load(LAUNCHER).call((&globals, &redis, lua.globals().raw_get::<Function>("pcall")?))?;
+        let bridge = LuaBridge::new(&lua, &globals, &redis)?;
+        let type_fields = TypeFields::new(&lua)?;
         globals.raw_set("redis", facades.add(&lua, redis)?)?;
 
         let refuse = lua.create_function(|lua, ()| -> mlua::Result<()> {
@@ -210,11 +205,11 @@ impl Sandbox {
         lua.set_hook(HookTriggers::new().every_nth_instruction(INSTRUCTIONS_PER_CHECK), move |_, _| {
             hooks_meter.charge(INSTRUCTIONS_PER_CHECK.into()).map(|()| VmState::Continue)
         })?;
-        Ok(Self { lua, meter, protocol, environment, launcher, facades, compiled })
+        Ok(Self { lua, meter, protocol, environment, bridge, type_fields, facades, compiled })
     }
 
     /// Accepts only text, because Lua trusts bytecode.
-    pub(super) fn compile(&self, whole: &[u8]) -> mlua::Result<CompiledScript> {
+    pub(super) fn compile(&self, whole: &[u8]) -> mlua::Result<Rc<CompiledScript>> {
         self.meter.charge(0)?;
         if let Some(script) = self.compiled.borrow().get(whole) {
             return Ok(script.clone());
@@ -229,27 +224,30 @@ impl Sandbox {
         let chunk = self.lua.load(source).set_name("@user_script").set_mode(ChunkMode::Text);
         let function = chunk.set_environment(self.environment.clone()).into_function();
         self.lua.gc_restart();
-        let (script, mut compiled) = (CompiledScript { function: function?, may_write }, self.compiled.borrow_mut());
+        let script = Rc::new(CompiledScript { function: self.lua.create_registry_value(function?)?, may_write });
+        let mut compiled = self.compiled.borrow_mut();
         if compiled.len() == COMPILED_MAX {
             compiled.clear();
+            self.lua.expire_registry_values();
         }
         compiled.insert(whole.into(), script.clone());
         Ok(script)
     }
 
-    /// Returns the script's first result, or the value that it has thrown. `command` runs its calls of Redis. The first
-    /// argument of that says whether to raise an error or to return it.
+    /// Returns the script's first result, or the value that it has thrown. `arguments` are its `KEYS` and `ARGV`.
     pub(super) fn launch(
         &self,
         script: &CompiledScript,
-        command: Function,
-        [keys, argv]: [Args<'_>; 2],
-    ) -> mlua::Result<Result<LuaValue, LuaValue>> {
-        let [keys, argv] = [keys, argv].map(|words| self.lua.create_sequence_from(words.iter().map(LuaString::wrap)));
+        arguments: [Args<'_>; 2],
+        handler: CallHandler<'_>,
+    ) -> mlua::Result<Result<Reply, LuaValue>> {
         self.protocol.set(Protocol::Resp2);
-        match self.launcher.call((&script.function, command, keys?, argv?))? {
-            (true, result) => Ok(Ok(result)),
-            (false, thrown) => catch(&self.lua, thrown).map(Err),
+        let outcome = self.bridge.run(&script.function, arguments, handler, |result| {
+            convert::to_reply(result, self.protocol.get(), &self.type_fields)
+        });
+        match outcome? {
+            Ok(reply) => Ok(Ok(reply)),
+            Err(thrown) => catch(&self.lua, thrown).map(Err),
         }
     }
 

@@ -21,12 +21,12 @@ const REFLECTION: &[u8] = b"etmetatable";
 const LIBRARIES: [&[u8]; 8] = [b"bit", b"cjson", b"cmsgpack", b"math", b"redis", b"string", b"struct", b"table"];
 
 thread_local! {
-    static KEPT: Cell<Option<Sandbox>> = const { Cell::new(None) };
+    static KEPT: Cell<Option<Box<Sandbox>>> = const { Cell::new(None) };
 }
 
 /// Runs `work` in an interpreter that is as good as new. An error, such as an exceeded limit, discards it.
 pub(super) fn with_sandbox<T>(limits: MeterLimits, work: impl FnOnce(&Sandbox) -> mlua::Result<T>) -> mlua::Result<T> {
-    let sandbox = KEPT.take().map_or_else(Sandbox::new, Ok)?;
+    let sandbox = KEPT.take().map_or_else(|| Sandbox::new().map(Box::new), Ok)?;
     sandbox.meter.restart(limits);
     let result = work(&sandbox)?;
     if sandbox.is_unchanged() && sandbox.lua.used_memory() <= KEPT_MEMORY_MAX {

@@ -115,6 +115,13 @@ async fn a_script_that_exceeds_a_limit_changes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_reply_with_a_hole_has_the_length_that_it_has_in_redis() {
+    let cluster = Cluster::new().await;
+    let script = "redis.setresp(3) return #redis.call('hmget', KEYS[1], 'a', 'b', 'c')";
+    assert_eq!(cluster.connect(0).ask(&format!("HSET h a 1 c 3; EVAL \"{script}\" 1 h")).await, "2; 1");
+}
+
+#[tokio::test(start_paused = true)]
 async fn no_script_affects_the_next() {
     let cluster = Cluster::new().await;
     let mut client = cluster.connect(0);
