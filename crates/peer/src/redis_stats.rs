@@ -17,6 +17,8 @@ pub struct RedisStats {
     pub commands: Vec<(&'static str, u64)>,
     /// The replies that were errors.
     pub errors: u64,
+    /// The commands of cluster clients that were answered with `MOVED`. They are not among the errors.
+    pub redirects: u64,
     /// The bytes of requests, transactions and unread replies, beyond the first 64 KiB of each connection.
     pub buffered_bytes: u64,
     /// How often each command or script that Larder lacks was refused. A script is named by the start of its digest.

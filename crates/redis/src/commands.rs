@@ -2,6 +2,8 @@
 
 use std::slice::Chunks;
 
+use smallvec::SmallVec;
+
 use self::{
     Access::{Both, Part, Read, Write},
     Arity::{AtLeast, Exactly},
@@ -155,6 +157,9 @@ pub(crate) static COMMANDS: &[Command] = &[
     joint("zdiffstore", AtLeast(3), JointCommand::StoreSortedSet(SetOperation::Difference)),
     on_session("slowlog", AtLeast(1), SessionCommand::SlowLog),
     on_session("command", AtLeast(0), SessionCommand::Command),
+    on_session("readonly", Exactly(0), SessionCommand::ClusterHint),
+    on_session("readwrite", Exactly(0), SessionCommand::ClusterHint),
+    on_session("asking", Exactly(0), SessionCommand::ClusterHint),
 ];
 
 /// A hash table of the indexes into [`COMMANDS`], with linear probing. Three quarters of it are empty.
@@ -290,6 +295,8 @@ pub(crate) enum SessionCommand {
     Info,
     Config,
     Cluster,
+    /// Tells a node of Redis Cluster to serve keys that are not its own. Any node of Larder does that anyway.
+    ClusterHint,
     Reset,
     Quit,
     Watch,
@@ -333,6 +340,22 @@ const fn first_place(name: &[u8]) -> usize {
     let [first, second, .., last] = *name else { return 0 };
     let letters = (first as usize % 32) * 149 + (second as usize % 32) * 53 + (last as usize % 32) * 17;
     (letters + name.len()) % BY_NAME_LEN
+}
+
+impl Command {
+    /// Returns the names of the keys among `args`, whose number has been checked.
+    pub(crate) fn keys<'a>(&self, args: Args<'a>) -> Result<SmallVec<[&'a [u8]; 2]>> {
+        use SessionCommand::{Eval, EvalSha, Joint, Memory, Rename, RenameNx, Watch};
+        Ok(match &self.kind {
+            // A wrong number of arguments is reported when the command runs.
+            Kind::Key(command) => command.split(args).into_iter().flatten().map(|args| args[0]).collect(),
+            Kind::Session(Rename | RenameNx | Watch) => args.into(),
+            Kind::Session(Joint(joint)) => joint.keys(self.name, args)?.into(),
+            Kind::Session(Eval | EvalSha) => script::split_args(args)?.0.into(),
+            Kind::Session(Memory) => args.get(1..2).unwrap_or_default().into(),
+            Kind::Session(_) => SmallVec::new(),
+        })
+    }
 }
 
 impl KeyCommand {

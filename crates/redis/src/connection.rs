@@ -16,6 +16,7 @@ use tokio::{
 };
 
 use crate::{
+    cluster::PortMode,
     server::{FREE_LEN_MAX, Shared},
     session::{Login, Session},
     wire::{Parser, ProtocolError, Reply, ReplyError, Result},
@@ -56,6 +57,8 @@ pub(crate) struct Connection<'s, Io> {
     session: Session<'s>,
     is_flushed: bool,
     has_input_ended: bool,
+    /// Whether more input had arrived behind the last batch.
+    is_in_pipeline: bool,
     /// Whether the input's buffer is larger than a new one.
     has_input_grown: bool,
     /// This connection's part of the node's buffered bytes.
@@ -63,9 +66,9 @@ pub(crate) struct Connection<'s, Io> {
 }
 
 impl<'s, Io: AsyncRead + AsyncWrite + Unpin> Connection<'s, Io> {
-    pub(crate) fn new(server: &'s Shared, io: Io, login: Login) -> Self {
+    pub(crate) fn new(server: &'s Shared, mode: PortMode, io: Io, login: Login) -> Self {
         server.counters.connections.fetch_add(1, Ordering::Relaxed);
-        let session = Session::new(server, login, server.counters.accepted.fetch_add(1, Ordering::Relaxed) + 1);
+        let session = Session::new(server, mode, login, server.counters.accepted.fetch_add(1, Ordering::Relaxed) + 1);
         Self {
             server,
             io,
@@ -74,6 +77,7 @@ impl<'s, Io: AsyncRead + AsyncWrite + Unpin> Connection<'s, Io> {
             session,
             is_flushed: true,
             has_input_ended: false,
+            is_in_pipeline: false,
             has_input_grown: false,
             charged_len: 0,
         }
@@ -155,7 +159,10 @@ impl<'s, Io: AsyncRead + AsyncWrite + Unpin> Connection<'s, Io> {
         let parsed = self.parser.parse(&mut self.input, BATCH_LEN_MAX);
         let len = self.parser.complete_len();
         if len > 0 {
-            self.session.run(&self.parser.requests(&self.input)).await;
+            let requests = self.parser.requests(&self.input);
+            let was_in_pipeline = std::mem::replace(&mut self.is_in_pipeline, len < self.input.len());
+            let is_alone = requests.iter().len() == 1 && !was_in_pipeline && !self.is_in_pipeline;
+            self.session.run(&requests, is_alone).await;
             self.parser.reset();
             self.input.advance(len);
             if len > FREE_LEN_MAX.max(self.input.len()) {

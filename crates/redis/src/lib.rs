@@ -1,4 +1,4 @@
-//! Lets Redis clients use a Larder cluster as if it were one standalone server.
+//! Lets Redis clients use a Larder cluster as if it were one standalone server, or a Redis Cluster.
 //!
 //! [`RedisServer`] serves strings, counters, expiry, hashes, sets, sorted sets and scripts, over RESP2 and RESP3.
 //! `docs/reference/redis.md` lists the commands, and what differs from Redis.
@@ -7,7 +7,8 @@
 //!
 //! 1. `connection` reads it, and `wire` parses it.
 //! 2. `session` finds it in `commands`, checks its permissions, and answers it unless it names keys. `session` also
-//!    runs the requests that need several keys at once, such as a watched transaction.
+//!    runs the requests that need several keys at once, such as a watched transaction. On the port for cluster clients,
+//!    `cluster` may send the client to another node instead.
 //! 3. `batch` sorts a pipeline or transaction by key, and makes one get, put or edit of each key's commands.
 //! 4. `key` and `script` implement the commands. They do no I/O, so the same code runs on a value that a get has
 //!    fetched and, through `editor`, at the key's owner.
@@ -16,6 +17,7 @@
 
 mod batch;
 mod clients;
+mod cluster;
 mod commands;
 mod connection;
 mod cut_off;
@@ -41,5 +43,8 @@ pub use server::{RedisConfig, RedisServer};
 /// Items that only Larder's own crates need. They are not offered to users, and may change in any release.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::server::serve_stream;
+    pub use crate::{
+        cluster::AnnouncedAddress,
+        server::{serve_cluster_clients, serve_stream},
+    };
 }

@@ -13,7 +13,7 @@ use std::{
 };
 
 use futures_util::{FutureExt, TryFutureExt, future::BoxFuture};
-use larder_core::{Group, Node, internal::add_scoped_editor, stats::Striped};
+use larder_core::{Group, Member, Node, internal::add_scoped_editor, stats::Striped};
 use larder_peer::{
     RedisStats,
     accept::{Accept, AcceptedConnection, OpenConnections, accept_until},
@@ -25,11 +25,12 @@ use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
     sync::Semaphore,
-    time::Instant,
+    time::{Instant, sleep},
 };
 
 use crate::{
     clients::ClientList,
+    cluster::{AnnouncedAddress, PortMode, RouteFinder},
     commands::COMMANDS,
     connection::Connection,
     cut_off::{CUT_OFF_REPLY, CutOff},
@@ -53,6 +54,10 @@ const OVERFLOW_CONNECTIONS_MAX: usize = 64;
 /// How long the connections of a node without a quorum have to send their last replies. It exceeds the second for which
 /// a busy connection goes on reading. New connections wait meanwhile.
 const CUT_OFF_DRAIN_TIME: Duration = Duration::from_secs(2);
+
+/// How long the cluster port stays open after the node has handed its slots over. Its clients learn of that from
+/// `MOVED` without an error, but not from a closed connection.
+const REDIRECT_TIME: Duration = Duration::from_secs(2);
 
 /// Idle connections stay open, so after this time the system checks that their clients still exist.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(300);
@@ -126,6 +131,8 @@ impl RedisServer {
             );
         }
         add_scoped_editor(&node, scripts.clone());
+        let routes = Arc::new(RouteFinder::default());
+        add_scoped_editor(&node, routes.clone());
         let counters =
             Counters { commands: COMMANDS.iter().map(|_| Striped::default()).collect(), ..Counters::default() };
         let (databases, sweeps) = (Databases::new(&config), Arc::new(Semaphore::new(SWEEPS_MAX)));
@@ -136,6 +143,7 @@ impl RedisServer {
             config,
             databases,
             scripts,
+            routes,
             context,
             sweeps,
             counters,
@@ -157,9 +165,19 @@ impl RedisServer {
         security: Security,
         shutdown: impl Future<Output = Instant>,
     ) -> usize {
+        self.serve_port(PortMode::Standalone, listener, security, shutdown).await
+    }
+
+    async fn serve_port(
+        &self,
+        mode: PortMode,
+        listener: impl Accept<Io = TcpStream>,
+        security: Security,
+        shutdown: impl Future<Output = Instant>,
+    ) -> usize {
         let fetch_scripts = self.0.fetch_scripts().then(|()| pending());
         let (connections, deadline) = tokio::select! {
-            accepted = self.accept_clients(listener, security, shutdown) => accepted,
+            accepted = self.accept_clients(mode, listener, security, shutdown) => accepted,
             never = fetch_scripts => never,
         };
         connections.drain_until(deadline).await
@@ -175,6 +193,7 @@ impl RedisServer {
         stats.connections_refused = counters.refused.load(Ordering::Relaxed);
         stats.commands = commands.filter(|(_, count)| *count > 0).collect();
         stats.errors = counters.errors.sum();
+        stats.redirects = counters.redirects.sum();
         stats.wrong_passwords = counters.wrong_passwords.load(Ordering::Relaxed);
         stats.durations = self.0.times.durations.snapshot();
         stats.slow_commands = self.0.times.slow_commands();
@@ -189,6 +208,7 @@ impl RedisServer {
     /// Accepts connections until `shutdown` completes, and drains them whenever the node is cut off.
     async fn accept_clients(
         &self,
+        mode: PortMode,
         mut listener: impl Accept<Io = TcpStream>,
         security: Security,
         shutdown: impl Future<Output = Instant>,
@@ -197,7 +217,8 @@ impl RedisServer {
         let cut_off = CutOff::new(&self.0.node);
         let mut shutdown = pin!(shutdown);
         loop {
-            let serve = |accepted| self.clone().serve_connection(accepted, security.clone(), cut_off.is_in_effect());
+            let serve =
+                |accepted| self.clone().serve_connection(mode, accepted, security.clone(), cut_off.is_in_effect());
             let end = async {
                 tokio::select! {
                     biased;
@@ -217,6 +238,7 @@ impl RedisServer {
     /// Boxed, so that the commands are compiled in this crate and not in the caller's.
     fn serve_connection(
         self,
+        mode: PortMode,
         accepted: AcceptedConnection<TcpStream>,
         security: Security,
         is_cut_off: bool,
@@ -230,7 +252,7 @@ impl RedisServer {
                 () = &mut draining => None,
             };
             let Some((socket, remote)) = secured else { return Ok(()) };
-            let mut connection = Connection::new(&self.0, socket, Login::new(security, remote));
+            let mut connection = Connection::new(&self.0, mode, socket, Login::new(security, remote));
             if is_cut_off {
                 return connection.refuse(CUT_OFF_REPLY.into()).await;
             }
@@ -255,13 +277,33 @@ impl<A: Accept> Accept for KeptOpen<'_, A> {
     }
 }
 
+/// Like [`RedisServer::serve`], but speaks Redis Cluster's protocol for database 0, whose group must have Redis's slots.
+/// All nodes tell their clients to reach this one at `address`.
+pub async fn serve_cluster_clients(
+    server: &RedisServer,
+    listener: impl Accept<Io = TcpStream>,
+    address: AnnouncedAddress,
+    security: Security,
+    shutdown: impl Future<Output = Instant>,
+) -> usize {
+    RouteFinder::announce(&server.0, address);
+    let shutdown = async {
+        let deadline = shutdown.await;
+        if server.0.is_leaving() && server.0.counters.connections.load(Ordering::Relaxed) > 0 {
+            sleep(REDIRECT_TIME.min(deadline.saturating_duration_since(Instant::now()) / 2)).await;
+        }
+        deadline
+    };
+    server.serve_port(PortMode::Cluster, listener, security, shutdown).await
+}
+
 /// Serves one connection that is no socket, without authentication.
 pub fn serve_stream(
     server: &RedisServer,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) -> BoxFuture<'static, io::Result<()>> {
     let (server, login) = (server.clone(), Login::new(Security::default(), RemoteEnd::default()));
-    Box::pin(async move { Connection::new(&server.0, stream, login).serve(pending()).await })
+    Box::pin(async move { Connection::new(&server.0, PortMode::Standalone, stream, login).serve(pending()).await })
 }
 
 impl fmt::Debug for RedisServer {
@@ -275,6 +317,7 @@ pub(crate) struct Shared {
     pub(crate) config: RedisConfig,
     pub(crate) databases: Databases,
     pub(crate) scripts: Arc<Scripts>,
+    pub(crate) routes: Arc<RouteFinder>,
     pub(crate) context: Arc<KeyContext>,
     pub(crate) sweeps: Arc<Semaphore>,
     pub(crate) counters: Counters,
@@ -293,6 +336,7 @@ pub(crate) struct Counters {
     /// In the order of [`COMMANDS`].
     pub(crate) commands: Vec<Striped>,
     pub(crate) errors: Striped,
+    pub(crate) redirects: Striped,
     pub(crate) wrong_passwords: AtomicU64,
     pub(crate) buffered_len: AtomicUsize,
 }
@@ -324,6 +368,16 @@ impl Shared {
     pub(crate) fn script_group(&self) -> Option<Group> {
         let names = self.config.groups.iter().chain(&self.config.prefixes);
         names.filter_map(|name| self.node.group(name).ok()).find(|group| !group.has_origin())
+    }
+
+    /// Returns whether other nodes own all slots, as they do once this one drains.
+    pub(crate) fn is_leaving(&self) -> bool {
+        let view = self.node.view();
+        !view.is_serving() && view.members().iter().any(Member::takes_keys)
+    }
+
+    pub(crate) fn first_database(&self) -> Result<Group> {
+        Ok(self.node.group(&self.databases.get(0)?.group)?)
     }
 
     pub(crate) fn wall_ms(&self) -> i64 {

@@ -21,8 +21,8 @@ const OTHER: &str = "other";
 const RECENT_TIME: Duration = Duration::from_secs(300);
 
 /// What clients and monitoring tools try on their own, and do without.
-const PROBES: [&str; 7] =
-    ["command|docs", "command|getkeys", "client|maint_notifications", "latency", "module", "sentinel", "slowlog|help"];
+const PROBES: [&str; 6] =
+    ["command|docs", "client|maint_notifications", "latency", "module", "sentinel", "slowlog|help"];
 
 /// For each name, how often and when it was last refused.
 #[derive(Default)]

@@ -82,6 +82,8 @@ pub struct Daemon {
     /// The gossip address, if gossip is enabled.
     pub gossip_address: Option<SocketAddr>,
     pub redis_address: Option<SocketAddr>,
+    /// The port for Redis Cluster clients, if it has one.
+    pub redis_cluster_address: Option<SocketAddr>,
     pub proxy_address: Option<SocketAddr>,
     child: Child,
     dir: TempDir,
@@ -146,6 +148,7 @@ impl Daemon {
             peer_address: None,
             gossip_address: None,
             redis_address: None,
+            redis_cluster_address: None,
             proxy_address: None,
             child: child.unwrap_or_else(|error| panic!("{command:?}: {error}")),
             dir,
@@ -194,6 +197,7 @@ impl Daemon {
             match listener {
                 "clients" => self.client_address = address.unwrap(),
                 "redis" => self.redis_address = address.ok(),
+                "cluster" => self.redis_cluster_address = address.ok(),
                 "proxy" => self.proxy_address = address.ok(),
                 "peers" => self.peer_address = address.ok(),
                 "gossip" => self.gossip_address = address.ok(),

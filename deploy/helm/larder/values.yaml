@@ -27,6 +27,9 @@ config: |
 # it lacks, with 256MiB each: raise the memory for them.
 redis:
   enabled: false
+  # Also serves database 0 to Redis Cluster clients on port 6380. They connect to each pod, so they must run in the same
+  # Kubernetes cluster. Changing this empties database 0, which refuses requests until all pods have restarted.
+  cluster: false
 
 # Serves a web application through the caching proxy, on a service of its own that exposes none of Larder's API. Unless
 # `config` sizes it, this adds the group `pages` with 256MiB: raise the memory for it.

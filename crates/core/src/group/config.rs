@@ -169,6 +169,8 @@ pub struct GroupSettings {
     pub keeps_copies: bool,
     /// Whether all keys have one owner, so that an edit can cover any of them. Only for groups without an origin.
     pub is_unsharded: bool,
+    /// Whether each key has the slot that Redis Cluster gives it. Only for sharded groups without an origin.
+    pub has_redis_slots: bool,
     /// Whether a write that needs room fails, instead of evicting other values. Only for groups without an origin.
     pub rejects_when_full: bool,
 }
@@ -201,6 +203,7 @@ impl GroupSettings {
             ("consistency", self.consistency == new.consistency),
             ("copies", self.keeps_copies == new.keeps_copies),
             ("sharded", self.is_unsharded == new.is_unsharded),
+            ("redis.cluster_listen", self.has_redis_slots == new.has_redis_slots),
             ("when_full", self.rejects_when_full == new.rejects_when_full),
             ("names_failed_keys", self.names_failed_keys == new.names_failed_keys),
         ];

@@ -113,7 +113,7 @@ mod origin_calls;
 mod parts;
 mod read;
 pub(crate) mod registry;
-mod scan;
+pub(crate) mod scan;
 #[cfg(test)]
 mod tests;
 mod ticket_calls;

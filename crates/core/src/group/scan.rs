@@ -55,6 +55,15 @@ pub struct ScanPage {
     pub cursor: u64,
 }
 
+/// Whose keys a scan or a count covers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ScanReach {
+    /// Those of all owners.
+    Cluster,
+    /// Those that this node owns.
+    ThisNode,
+}
+
 /// Runs the scans of this node's callers, and answers those of its peers.
 pub(crate) struct KeyScanner {
     cluster: Arc<Cluster>,
@@ -75,6 +84,7 @@ impl KeyScanner {
 
     pub(super) async fn scan(
         &self,
+        reach: ScanReach,
         cursor: u64,
         prefix: &[u8],
         count: usize,
@@ -88,7 +98,10 @@ impl KeyScanner {
         let (prefix, count) = (Bytes::copy_from_slice(prefix), count.clamp(1, PAGE_EXAMINED_MAX as usize));
         let (mut page, mut examined) = (ScanPage { keys: Vec::new(), cursor }, 0);
         loop {
-            let owners = KeyOwners::of(&self.cluster.view())?;
+            let owners = self.owners_within(reach)?;
+            if owners.names.is_empty() {
+                return Ok(ScanPage { cursor: 0, ..page });
+            }
             let (index, position) = owners.locate(page.cursor);
             let (group, prefix, wanted) =
                 (self.cache.peer_name().clone(), prefix.clone(), (count - page.keys.len()) as u32);
@@ -112,10 +125,10 @@ impl KeyScanner {
         }
     }
 
-    pub(super) async fn count_keys(&self, prefix: &[u8], timeout: Duration) -> Result<u64, Error> {
+    pub(super) async fn count_keys(&self, reach: ScanReach, prefix: &[u8], timeout: Duration) -> Result<u64, Error> {
         let (retry_until, deadline) = deadlines(timeout);
         loop {
-            let KeyOwners { names, digest } = KeyOwners::of(&self.cluster.view())?;
+            let KeyOwners { names, digest } = self.owners_within(reach)?;
             let counts = stream::iter(names).map(|owner| self.count_keys_at(owner, prefix, digest, deadline));
             match counts.buffer_unordered(FAN_OUT_MAX).try_collect::<Vec<u64>>().await {
                 Err(error) if error.kind() == ErrorKind::OwnerUnreachable && Instant::now() < retry_until => {
@@ -124,6 +137,14 @@ impl KeyScanner {
                 counts => return Ok(counts?.iter().sum()),
             }
         }
+    }
+
+    fn owners_within(&self, reach: ScanReach) -> Result<KeyOwners, Error> {
+        let mut owners = KeyOwners::of(&self.cluster.view())?;
+        if reach == ScanReach::ThisNode {
+            owners.names.retain(|name| name == self.cluster.name());
+        }
+        Ok(owners)
     }
 
     async fn count_keys_at(&self, owner: Arc<str>, prefix: &[u8], view: u64, deadline: Instant) -> Result<u64, Error> {

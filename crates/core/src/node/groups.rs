@@ -23,7 +23,7 @@ use crate::{
     Error, ErrorKind, GroupsExpected, Loader, Locks, Store,
     group::{
         Consistency, Group, GroupConfig, GroupHost, GroupWriteMode,
-        cache::{plain_name_of, sharding::UNSHARDED_NAME_LEN_MAX},
+        cache::{plain_name_of, sharding::ENCLOSED_NAME_LEN_MAX},
         config::GroupSettings,
         copies::{CopySlots, CopyStats, GroupCopies},
         editor::{Editor, ScopedEditor},
@@ -223,12 +223,13 @@ impl Node {
                 "only a group without an origin can reject writes when it is full",
             ));
         }
-        if config.is_unsharded
-            && (loader.is_some() || !cluster.can_broadcast_marks() || name.len() > UNSHARDED_NAME_LEN_MAX)
+        if (config.is_unsharded || config.has_redis_slots)
+            && (loader.is_some() || !cluster.can_broadcast_marks() || name.len() > ENCLOSED_NAME_LEN_MAX)
         {
+            let kind = if config.is_unsharded { "an unsharded group" } else { "a group with Redis's slots" };
             let message = format!(
-                "an unsharded group needs the gRPC peer transport, the ring of slots, no origin, and a name of up to \
-                 {UNSHARDED_NAME_LEN_MAX} characters"
+                "{kind} needs the gRPC peer transport, the ring of slots, no origin, and a name of up to \
+                 {ENCLOSED_NAME_LEN_MAX} characters"
             );
             return Err(Error::new(ErrorKind::Invalid, message));
         }

@@ -8,7 +8,10 @@ use tokio::time::Instant;
 use super::{Node, cluster_locks::REPLY_TIME_MAX};
 use crate::{
     Error, ErrorKind, Group, Key, PeerService, Version,
-    group::{TIMEOUT_MAX, cache::plain_name_of},
+    group::{
+        TIMEOUT_MAX,
+        cache::{KeyLayout, plain_name_of},
+    },
     message::{
         BackupOp, ClaimResponse, ControlCall, ControlMessage, ControlReply, CopyLabel, PeerResponse, PeerWrite,
         ReceivedGet, ReceiverRole, RecordsOp, ReleasedState,
@@ -256,7 +259,7 @@ impl PeerService for NodePeerService {
                     node.0.cluster.note_marks_fetched_by(&from);
                     let own = node.group(plain_name_of(&group))?;
                     if *own.peer_name() != group {
-                        own.cache().note_dissenter(from);
+                        own.cache().note_dissenter(from, KeyLayout::of_peer_name(&group));
                     }
                     own.if_known_as(&group)?.marks().exchange(&marks, page)?
                 }

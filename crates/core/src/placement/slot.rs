@@ -2,6 +2,9 @@
 //!
 //! Slots are computed by applying Redis Cluster's function to `group:key`, so code that routes Redis keys can route
 //! Larder's too. See "Key distribution model" and "Hash tags" in the Redis cluster specification.
+//!
+//! Among nodes, a group that must have exactly Redis's slots goes by its name in brackets, which no user's group has.
+//! Such a name is left out of the hash (P12).
 
 use std::{fmt, ops::Range};
 
@@ -30,7 +33,10 @@ impl Slot {
     /// The hash tag is the text between the first `{` and the next `}`, if that text is not empty.
     #[must_use]
     pub fn of(group: &str, key: &[u8]) -> Self {
-        let text = [group.as_bytes(), b":", key];
+        let text: [&[u8]; 3] = match group.as_bytes() {
+            [b'[', .., b']'] => [b"", b"", key],
+            group => [group, b":", key],
+        };
         let mut digest = CRC_16.digest();
         match hash_tag(text) {
             None => text.into_iter().for_each(|part| digest.update(part)),

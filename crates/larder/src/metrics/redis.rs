@@ -43,6 +43,13 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         read: |sources, samples| sources.redis.iter().try_for_each(|it| samples.count(&[], it.errors)),
     },
     MetricFamily {
+        name: "larder_redis_redirects",
+        kind: MetricType::Counter,
+        labels: &[],
+        help: "Commands of cluster clients that were answered with MOVED",
+        read: |sources, samples| sources.redis.iter().try_for_each(|it| samples.count(&[], it.redirects)),
+    },
+    MetricFamily {
         name: "larder_redis_wrong_passwords",
         kind: MetricType::Counter,
         labels: &[],

@@ -7,8 +7,7 @@ use foldhash::fast::RandomState;
 use indexmap::IndexMap;
 use larder_core::{
     Error, Group, Key,
-    internal::{EDITED_KEYS_MAX, draft_of, has_one_owner, is_unsharded},
-    placement::Slot,
+    internal::{EDITED_KEYS_MAX, draft_of, has_one_owner, is_unsharded, slot_in},
 };
 use larder_peer::security::Permission;
 
@@ -16,7 +15,6 @@ use super::keyspace::Keyspace;
 use crate::{
     commands::{self, Access, COMMANDS, Command, Kind, SessionCommand},
     editor::{ANY_VERSION, Edit, EditReplies, version_text},
-    script,
     transit::{TransitRoom, wait_for_room},
     wire::{Args, Protocol, Reply, ReplyError, Result},
 };
@@ -84,22 +82,17 @@ impl<'a> AtomicCommands<'a> {
     pub(super) async fn add(&mut self, request: Args<'a>) -> Result<()> {
         use SessionCommand::{Echo, Eval, EvalSha, Joint, Ping, Rename, RenameNx, Time, Unwatch};
         let (command, args) = (&COMMANDS[commands::find(request)?], &request[1..]);
-        let (names, source) = match &command.kind {
-            // The owner reports the wrong number of arguments.
-            Kind::Key(command) => (command.split(args).into_iter().flatten().map(|args| args[0]).collect(), None),
-            Kind::Session(Rename | RenameNx) => (args.to_vec(), None),
-            Kind::Session(Joint(joint)) => (joint.keys(command.name, args)?, None),
+        let source = match &command.kind {
             Kind::Session(command @ (Eval | EvalSha)) => {
-                let source = self.keyspace.script(args[0], *command == EvalSha).await?.source;
-                (script::split_args(args)?.0.to_vec(), Some(source))
+                Some(self.keyspace.script(args[0], *command == EvalSha).await?.source)
             }
-            Kind::Session(Ping | Echo | Time | Unwatch) => (Vec::new(), None),
+            Kind::Key(_) | Kind::Session(Rename | RenameNx | Joint(_) | Ping | Echo | Time | Unwatch) => None,
             Kind::Session(_) => {
                 return Err(ReplyError::unsupported(format!("{} after WATCH", command.name)));
             }
         };
         let permission = if reveals_values(command, args) { Permission::Read } else { Permission::Write };
-        for name in names {
+        for name in command.keys(args)? {
             let (group, key) = self.keyspace.locate_with(name, permission)?;
             self.add_key(&group, key)?.name = name;
         }
@@ -238,7 +231,7 @@ fn reveals_values(command: &Command, args: Args<'_>) -> bool {
 
 /// Returns whether two keys can be in one edit.
 pub(super) fn have_one_owner((group, one): (&Group, &Key), (other_group, other): (&Group, &Key)) -> bool {
-    let slot_of = |key: &Key| Slot::of(group.name(), key.as_bytes());
+    let slot_of = |key: &Key| slot_in(group, key.as_bytes());
     group.name() == other_group.name() && (has_one_owner(group) || slot_of(one) == slot_of(other))
 }
 

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use super::Login;
 use crate::{
     clients::{ClientList, ClientRow},
+    cluster::PortMode,
     database::NO_DATABASE,
     server::{REDIS_VERSION, Shared},
     wire::{Args, Protocol, Reply, ReplyError, Result, excerpt, integer, lower},
@@ -22,6 +23,7 @@ const LIBRARY_LEN_MAX: usize = 128;
 pub(super) struct Client {
     pub(super) id: u64,
     pub(super) db: usize,
+    pub(super) mode: PortMode,
     pub(super) row: Arc<Mutex<ClientRow>>,
 }
 
@@ -57,22 +59,24 @@ impl Client {
             self.row.lock().name = checked_name(name)?;
         }
         *protocol = wanted;
-        let fields = [
+        Ok(Reply::fields([
             ("server", Reply::bulk("redis")),
             ("version", Reply::bulk(REDIS_VERSION)),
             ("proto", Reply::Integer(wanted as i64)),
             ("id", Reply::count(self.id)),
-            ("mode", Reply::bulk("standalone")),
+            ("mode", Reply::bulk(self.mode.name())),
             ("role", Reply::bulk("master")),
             ("modules", Reply::Array(Vec::new())),
-        ];
-        Ok(Reply::Map(fields.into_iter().flat_map(|(name, value)| [Reply::bulk(name), value]).collect()))
+        ]))
     }
 
     pub(super) fn select(&mut self, db: &[u8], server: &Shared) -> Result {
         // Some clients ignore the error, and must not go on in another database.
         self.db = NO_DATABASE;
         let db = integer(db)?.try_into().unwrap_or(NO_DATABASE - 1);
+        if db != 0 && self.mode == PortMode::Cluster {
+            return Err("ERR SELECT is not allowed in cluster mode".into());
+        }
         let database = server.databases.get(db)?;
         if !database.prefix.is_empty() && server.node.group(&database.group)?.has_origin() {
             return Err(ReplyError::unsupported("this database would share a group that has an origin"));

@@ -1,7 +1,7 @@
 //! `COMMAND`, by which admin tools and clients learn which commands exist and where their keys are.
 
 use crate::{
-    commands::{Arity, COMMANDS, Command, Keys, Kind, SessionCommand},
+    commands::{self, Arity, COMMANDS, Command, Keys, Kind, SessionCommand},
     key::JointCommand,
     wire::{Args, Reply, ReplyError, Result, lower},
 };
@@ -20,13 +20,23 @@ pub(super) fn command(args: Args<'_>) -> Result {
             let find = |name| all().find(|command| command.name.as_bytes().eq_ignore_ascii_case(name));
             Ok(Reply::Array(names.iter().map(|name| find(name).map_or(Reply::Null, describe)).collect()))
         }
-        _ => Err(ReplyError::subcommand("command", subcommand, &["count", "list", "info"])),
+        (b"getkeys", 1..) => keys_of(names),
+        _ => Err(ReplyError::subcommand("command", subcommand, &["count", "list", "info", "getkeys"])),
     }
+}
+
+fn keys_of(request: Args<'_>) -> Result {
+    let keys = commands::find(request).and_then(|index| COMMANDS[index].keys(&request[1..]));
+    let keys = keys.map_err(|_| "ERR Invalid arguments specified for command")?;
+    if keys.is_empty() {
+        return Err("ERR The command has no key arguments".into());
+    }
+    Ok(Reply::Array(keys.iter().map(|key| Reply::bulk(key.to_vec())).collect()))
 }
 
 fn describe(command: &Command) -> Reply {
     use JointCommand::{MSetNx, SMove, StoreSet, StoreSortedSet};
-    use SessionCommand::{Eval, EvalSha, FlushAll, FlushDb, Joint, Rename, RenameNx, Watch};
+    use SessionCommand::{Eval, EvalSha, FlushAll, FlushDb, Joint, Memory, Rename, RenameNx, Watch};
     // Redis counts the name, and marks a minimum by a negative number.
     let arity = match command.arity {
         Arity::Exactly(count) => count as i64 + 1,
@@ -46,7 +56,7 @@ fn describe(command: &Command) -> Reply {
         Kind::Session(_) => [0, 0, 0],
     };
     let flags: &[&'static str] = match &command.kind {
-        Kind::Session(Eval | EvalSha) => &["movablekeys"],
+        Kind::Session(Eval | EvalSha | Memory) => &["movablekeys"],
         Kind::Session(Joint(StoreSortedSet(_))) => &["write", "movablekeys"],
         Kind::Session(FlushDb | FlushAll) => &["write"],
         kind if kind.writes() => &["write"],

@@ -11,6 +11,7 @@ use larder_peer::security::Caller;
 
 use super::keyspace::Keyspace;
 use crate::{
+    cluster::PortMode,
     commands::COMMANDS,
     glob::Glob,
     server::{REDIS_VERSION, Shared},
@@ -32,7 +33,7 @@ const SECTIONS: [(&str, InfoSection); 9] = [
     ("Stats", stats_fields),
     ("Replication", |_| "role:master connected_slaves:0".into()),
     ("Commandstats", command_fields),
-    ("Cluster", |_| "cluster_enabled:0".into()),
+    ("Cluster", |keyspace| format!("cluster_enabled:{}", u8::from(keyspace.mode == PortMode::Cluster))),
     ("Keyspace", keyspace_fields),
 ];
 
@@ -57,7 +58,7 @@ pub(super) fn config(keyspace: &Keyspace<'_>, args: Args<'_>) -> Result {
     let server = keyspace.server;
     let settings = [
         ("appendonly", "no".into()),
-        ("databases", server.databases.all.len().to_string()),
+        ("databases", keyspace.databases().len().to_string()),
         ("maxclients", server.config.connections_max.to_string()),
         ("maxmemory", fullest(keyspace).1.to_string()),
         ("maxmemory-policy", policy(keyspace).into()),
@@ -70,11 +71,12 @@ pub(super) fn config(keyspace: &Keyspace<'_>, args: Args<'_>) -> Result {
     Ok(Reply::Map(matching.flat_map(|(name, value)| [Reply::bulk(name), Reply::bulk(value)]).collect()))
 }
 
-fn server_fields(Keyspace { server, .. }: &Keyspace<'_>) -> String {
+fn server_fields(Keyspace { server, mode, .. }: &Keyspace<'_>) -> String {
     let (version, bits, uptime) = (env!("CARGO_PKG_VERSION"), usize::BITS, server.started_at.elapsed().as_secs());
     format!(
-        "redis_version:{REDIS_VERSION} larder_version:{version} redis_mode:standalone os:{} arch_bits:{bits} \
+        "redis_version:{REDIS_VERSION} larder_version:{version} redis_mode:{} os:{} arch_bits:{bits} \
          process_id:{} uptime_in_seconds:{uptime} uptime_in_days:{}",
+        mode.name(),
         std::env::consts::OS,
         std::process::id(),
         uptime / 86_400,
@@ -143,11 +145,11 @@ fn stats_fields(Keyspace { server, caller, .. }: &Keyspace<'_>) -> String {
 }
 
 /// The figures of a large group are estimated from a sample, because the store doesn't count by database or by ttl.
-fn keyspace_fields(Keyspace { server, caller, .. }: &Keyspace<'_>) -> String {
+fn keyspace_fields(keyspace: &Keyspace<'_>) -> String {
     let mut fields = Vec::new();
-    for group in groups(server, caller) {
+    for group in groups(keyspace.server, keyspace.caller) {
         let (sample, weight) = sample_keys(&group);
-        for (db, database) in server.databases.all.iter().enumerate().filter(|(_, it)| *it.group == **group.name()) {
+        for (db, database) in keyspace.databases().iter().enumerate().filter(|(_, it)| *it.group == **group.name()) {
             let keys = sample.iter().filter(|(key, _)| database.has(key.as_bytes()));
             let ttls: Vec<_> = keys.clone().filter_map(|(_, ttl)| ttl.map(|ttl| ttl.as_millis())).collect();
             let [keys, expires] = [keys.count(), ttls.len()].map(|count| (count as f64 * weight).round());

@@ -7,7 +7,7 @@ use indexmap::IndexSet;
 use larder_core::{
     Error, ErrorKind, Group, Key,
     group::{GET_MANY_MAX, INVALIDATE_MANY_MAX, TIMEOUT_MAX},
-    internal::{count_keys_with_prefix, has_one_owner},
+    internal::{ScanReach, count_keys_with_prefix, has_one_owner, scan_within},
     peer::Condition,
 };
 use larder_peer::security::{Caller, Permission};
@@ -18,6 +18,7 @@ use tokio::{
 
 use super::atomic::{AtomicCommands, have_one_owner};
 use crate::{
+    cluster::PortMode,
     database::{Database, EMPTY_KEY, SHARED_MARK, storable},
     glob::{Glob, ScanArgs},
     key::type_name,
@@ -41,6 +42,7 @@ const DELETED_KEYS_MAX: u64 = 100_000;
 pub(super) struct Keyspace<'a> {
     pub(super) server: &'a Shared,
     pub(super) db: usize,
+    pub(super) mode: PortMode,
     pub(super) caller: &'a Caller,
 }
 
@@ -74,12 +76,17 @@ impl Keyspace<'_> {
     pub(super) async fn size(&self) -> Result {
         let database = self.server.databases.get(self.db)?;
         let group = self.group(&database.group, Permission::Read)?;
-        let count = count_keys_with_prefix(&group, &database.prefix, group.default_timeout()).await?;
-        Ok(Reply::count(count.saturating_sub(count_of_guests(&group, database).await?)))
+        let reach = self.reach().await?;
+        let count = count_keys_with_prefix(&group, reach, &database.prefix).await?;
+        Ok(Reply::count(count.saturating_sub(count_of_guests(&group, reach, database).await?)))
     }
 
     pub(super) async fn flush(&self, is_all: bool) -> Result {
         let (config, database) = (&self.server.config, self.server.databases.get(self.db)?);
+        if self.mode == PortMode::Cluster {
+            let group = self.group(&database.group, Permission::Write)?;
+            return delete_keys(&group, self.reach().await?, database).await.map(|()| Reply::OK);
+        }
         let names = config.groups.iter().chain(&config.prefixes).filter(|name| is_all || **name == database.group);
         let groups = names.map(|name| self.group(name, Permission::Write)).collect::<Result<Vec<_>>>()?;
         // The groups are flushed together, so that one that fails does not keep the others' values.
@@ -158,7 +165,7 @@ impl Keyspace<'_> {
         let prefix = scan.glob.prefix();
         let (group, key_prefix) = self.server.databases.locate(self.db, &prefix)?;
         let group = self.group(group, Permission::Read)?;
-        let mut page = group.scan(scan.cursor, &key_prefix, scan.count, group.default_timeout()).await?;
+        let mut page = scan_within(&group, self.reach().await?, scan.cursor, &key_prefix, scan.count).await?;
         let name_of = |key: &Key| match key.as_bytes() {
             EMPTY_KEY => prefix.clone(),
             key => [&prefix, &key[key_prefix.len()..]].concat(),
@@ -172,6 +179,30 @@ impl Keyspace<'_> {
         Ok((page.cursor, page.keys.iter().map(name_of).collect()))
     }
 
+    /// Returns the databases that the client can select.
+    pub(super) fn databases(&self) -> &[Database] {
+        let all = &self.server.databases.all;
+        match self.mode {
+            PortMode::Standalone => all,
+            PortMode::Cluster => all.get(..1).unwrap_or_default(),
+        }
+    }
+
+    /// Returns whose keys a scan, a count or a flush covers.
+    ///
+    /// A cluster client sends these to each node in its table, and would miss the keys of any other owner without
+    /// noticing. So this fails while an owner is not listed.
+    async fn reach(&self) -> Result<ScanReach> {
+        if self.mode == PortMode::Standalone {
+            return Ok(ScanReach::Cluster);
+        }
+        let routes = self.server.routes.routes(&self.server.first_database()?).await;
+        let Some(owner) = routes.unlisted_owner() else { return Ok(ScanReach::ThisNode) };
+        let message =
+            format!("node {:?} has some of the keys, and doesn't serve cluster clients: try again", owner.name);
+        Err(Error::new(ErrorKind::OwnerUnreachable, message).into())
+    }
+
     fn group(&self, name: &str, permission: Permission) -> Result<Group> {
         self.caller.require_in(permission, name.as_bytes())?;
         Ok(self.server.node.group(name)?)
@@ -179,11 +210,11 @@ impl Keyspace<'_> {
 }
 
 /// Counts the keys that other databases keep in the group of `database`, if that is the group's own.
-async fn count_of_guests(group: &Group, database: &Database) -> Result<u64> {
+async fn count_of_guests(group: &Group, reach: ScanReach, database: &Database) -> Result<u64> {
     if !database.is_shared || !database.prefix.is_empty() {
         return Ok(0);
     }
-    wait_for_owners(group, || count_keys_with_prefix(group, SHARED_MARK, group.default_timeout())).await
+    wait_for_owners(group, || count_keys_with_prefix(group, reach, SHARED_MARK)).await
 }
 
 async fn flush_group(group: &Group, database: &Database, is_all: bool) -> Result<()> {
@@ -193,7 +224,7 @@ async fn flush_group(group: &Group, database: &Database, is_all: bool) -> Result
     }
     let deleted = match may_flush_group(group, database).await {
         Ok(true) => return flush_all().await,
-        Ok(false) => delete_keys(group, database).await,
+        Ok(false) => delete_keys(group, ScanReach::Cluster, database).await,
         Err(error) => Err(error),
     };
     // The node can't repeat a scan in the background, but with an origin it does no harm to drop too much.
@@ -222,14 +253,15 @@ async fn may_flush_group(group: &Group, database: &Database) -> Result<bool> {
     Ok(!database.is_shared
         || database.prefix.is_empty()
             && wait_for_owners(group, || group.count_keys(group.default_timeout())).await? > DELETED_KEYS_MAX
-            && count_of_guests(group, database).await? == 0)
+            && count_of_guests(group, ScanReach::Cluster, database).await? == 0)
 }
 
-/// Empties a database that shares its group.
-async fn delete_keys(group: &Group, database: &Database) -> Result<()> {
+/// Deletes the keys of a database one by one, for a flush that must leave other keys of its group.
+async fn delete_keys(group: &Group, reach: ScanReach, database: &Database) -> Result<()> {
     let (mut cursor, start, timeout) = (0, Instant::now(), group.default_timeout());
     while start.elapsed() < TIMEOUT_MAX {
-        let mut page = wait_for_owners(group, || group.scan(cursor, &database.prefix, KEYS_PAGE_LEN, timeout)).await?;
+        let mut page =
+            wait_for_owners(group, || scan_within(group, reach, cursor, &database.prefix, KEYS_PAGE_LEN)).await?;
         page.keys.retain(|key| database.has(key.as_bytes()));
         for keys in page.keys.chunks(INVALIDATE_MANY_MAX) {
             // The node repeats only these keys, and not those that the scan has yet to find.

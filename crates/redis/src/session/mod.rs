@@ -25,7 +25,8 @@ use self::{
 };
 use crate::{
     batch::{Batch, Budget},
-    commands::{self, COMMANDS, KeyCommand, Keys, Kind, MEMORY_USAGE, SessionCommand},
+    cluster::{self, Misrouted, PortMode, Redirects},
+    commands::{self, COMMANDS, Command, KeyCommand, Keys, Kind, MEMORY_USAGE, SessionCommand},
     glob::ScanArgs,
     script,
     server::Shared,
@@ -41,6 +42,8 @@ pub(crate) struct Session<'s> {
     client: Client,
     transaction: Option<Transaction>,
     watches: Watches,
+    /// `None` unless the client has connected to the cluster port.
+    redirects: Option<Box<Redirects>>,
     /// The commands that are running, as indexes into [`COMMANDS`].
     running: Vec<usize>,
 }
@@ -52,8 +55,8 @@ impl Drop for Session<'_> {
 }
 
 impl<'s> Session<'s> {
-    pub(crate) fn new(server: &'s Shared, login: Login, id: u64) -> Self {
-        let client = Client { id, db: 0, row: server.clients.add(id, login.address()) };
+    pub(crate) fn new(server: &'s Shared, mode: PortMode, login: Login, id: u64) -> Self {
+        let client = Client { id, db: 0, mode, row: server.clients.add(id, login.address()) };
         Self {
             server,
             login,
@@ -62,6 +65,7 @@ impl<'s> Session<'s> {
             client,
             transaction: None,
             watches: Watches::default(),
+            redirects: (mode == PortMode::Cluster).then(Box::default),
             running: Vec::new(),
         }
     }
@@ -71,14 +75,17 @@ impl<'s> Session<'s> {
         self.transaction.as_ref().map(Transaction::len)
     }
 
-    /// Runs `requests`, and appends their replies to the output.
-    pub(crate) async fn run(&mut self, requests: &Requests<'_>) {
+    /// Runs `requests`, and appends their replies to the output. `is_alone` is set for a request outside a pipeline.
+    pub(crate) async fn run(&mut self, requests: &Requests<'_>, is_alone: bool) {
         let started_at = Instant::now();
         let budget = Budget::new(self.server);
         let mut batch = Batch::new(self.server, &budget, requests.iter().len());
         self.login.expire();
+        if let Some(redirects) = &mut self.redirects {
+            redirects.begin_batch(self.server);
+        }
         for request in requests.iter() {
-            if let Err(error) = self.accept(request, &mut batch).await {
+            if let Err(error) = self.accept(request, is_alone, &mut batch).await {
                 self.has_quit |= is_failed_scan(request);
                 self.fail(request, error, &mut batch);
             }
@@ -138,7 +145,7 @@ impl<'s> Session<'s> {
     }
 
     /// Checks a request, and adds it to the open transaction or to `batch`.
-    async fn accept<'a>(&mut self, request: Args<'a>, batch: &mut Batch<'a>) -> Result<()> {
+    async fn accept<'a>(&mut self, request: Args<'a>, is_alone: bool, batch: &mut Batch<'a>) -> Result<()> {
         use SessionCommand::{Auth, Discard, Exec, Hello, Multi, Quit, Reset, Watch};
         let abort = |transaction: &mut Option<Transaction>| transaction.iter_mut().for_each(Transaction::abort);
         let found = commands::find(request);
@@ -151,9 +158,16 @@ impl<'s> Session<'s> {
             self.server.counters.commands[*index].add(1);
             self.running.push(*index);
         });
-        let kind = &COMMANDS
-            [index.and_then(|index| login.map(|()| index)).inspect_err(|_| abort(&mut self.transaction))?]
-        .kind;
+        let index = index.and_then(|index| login.map(|()| index)).inspect_err(|_| abort(&mut self.transaction))?;
+        if let Some(misrouted) = self.check_route(&COMMANDS[index], request, is_alone)
+            && let Some(redirects) = &mut self.redirects
+            && let Some(moved) = Box::pin(redirects.redirect(self.server, misrouted)).await
+        {
+            abort(&mut self.transaction);
+            batch.add_reply(moved);
+            return Ok(());
+        }
+        let kind = &COMMANDS[index].kind;
         let is_script = self.transaction.is_none() && is_script_of_one_key(kind, request);
         if is_script != batch.is_of_scripts {
             Box::pin(self.run_pending(batch)).await;
@@ -179,6 +193,14 @@ impl<'s> Session<'s> {
                 transaction.push(request).map(|()| batch.add_reply(Reply::Status("QUEUED".into())))
             }
         }
+    }
+
+    #[inline]
+    fn check_route(&mut self, command: &Command, request: Args<'_>, is_alone: bool) -> Option<Misrouted> {
+        // `WATCH` begins a transaction, which must not run without it.
+        let redirects = self.redirects.as_mut().filter(|_| command.name != "watch")?;
+        let is_alone = is_alone && self.transaction.is_none() && self.watches.is_empty();
+        redirects.check(self.server, is_alone, || command.keys(&request[1..]).ok()?.first().copied())
     }
 
     /// Returns whether a command has several keys that have to be in one edit. A single node reads them at one moment
@@ -322,7 +344,12 @@ impl<'s> Session<'s> {
             Is::Command => command_list::command(args)?,
             Is::Watch if self.transaction.is_some() => return Err("ERR WATCH inside MULTI is not allowed".into()),
             Is::Watch => {
-                let keyspace = Keyspace { server: self.server, db: self.client.db, caller: self.login.caller()? };
+                let keyspace = Keyspace {
+                    server: self.server,
+                    db: self.client.db,
+                    mode: self.client.mode,
+                    caller: self.login.caller()?,
+                };
                 self.watches.add(&keyspace, args).await?
             }
             Is::Unwatch => {
@@ -357,7 +384,11 @@ impl<'s> Session<'s> {
             Is::SlowLog => self.server.times.slowlog(self.login.caller()?, args)?,
             Is::Info => info::info(&self.keyspace()?, args),
             Is::Config => info::config(&self.keyspace()?, args)?,
-            Is::Cluster => return Err("ERR This instance has cluster support disabled".into()),
+            Is::Cluster | Is::ClusterHint if self.client.mode == PortMode::Standalone => {
+                return Err("ERR This instance has cluster support disabled".into());
+            }
+            Is::Cluster => cluster::cluster(self.server, args).await?,
+            Is::ClusterHint => Reply::OK,
             Is::Reset => {
                 self.client.reset();
                 self.transaction = None;
@@ -376,7 +407,7 @@ impl<'s> Session<'s> {
     }
 
     fn keyspace(&self) -> Result<Keyspace<'_>> {
-        Ok(Keyspace { server: self.server, db: self.client.db, caller: self.login.caller()? })
+        Ok(Keyspace { server: self.server, db: self.client.db, mode: self.client.mode, caller: self.login.caller()? })
     }
 }
 

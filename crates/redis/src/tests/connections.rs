@@ -169,7 +169,7 @@ async fn fuzz_commands_never_panic() {
     for case in fuzz::cases(&corpus, 600) {
         let (mut replies, login) = (Vec::new(), Login::new(Security::default(), RemoteEnd::default()));
         let io = tokio::io::join(&case.bytes[..], &mut replies);
-        Connection::new(&cluster.servers[0].0, io, login).serve(pending()).await.unwrap();
+        Connection::new(&cluster.servers[0].0, PortMode::Standalone, io, login).serve(pending()).await.unwrap();
         assert!(replies.ends_with(b"\r\n") || replies.is_empty() && !case.is_intact);
     }
 }

@@ -2,6 +2,7 @@
 
 mod atomic;
 mod cluster;
+mod cluster_port;
 mod collections;
 mod connections;
 mod cut_off;
@@ -27,7 +28,7 @@ use larder_core::{
 use larder_peer::security::{RemoteEnd, Security};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, DuplexStream, duplex};
 
-use crate::{RedisConfig, RedisServer, connection::Connection, session::Login};
+use crate::{RedisConfig, RedisServer, cluster::PortMode, connection::Connection, session::Login};
 
 /// Has 16 databases in two groups, and the prefixes `users` (write-through) and `reports` (read-only) on one table.
 struct Cluster {
@@ -101,9 +102,18 @@ impl Cluster {
     }
 
     fn connect_until(&self, node: usize, draining: impl Future<Output = ()> + Send + 'static) -> TestClient {
+        self.connect_to(node, PortMode::Standalone, draining)
+    }
+
+    fn connect_to(
+        &self,
+        node: usize,
+        mode: PortMode,
+        draining: impl Future<Output = ()> + Send + 'static,
+    ) -> TestClient {
         let (server, (near, far)) = (self.servers[node].clone(), duplex(4_096));
         let login = Login::new(Security::default(), RemoteEnd::default());
-        tokio::spawn(async move { Connection::new(&server.0, far, login).serve(draining).await });
+        tokio::spawn(async move { Connection::new(&server.0, mode, far, login).serve(draining).await });
         TestClient(BufReader::new(near))
     }
 }

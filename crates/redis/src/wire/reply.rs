@@ -86,6 +86,10 @@ impl Reply {
         Self::Set(members.into_iter().map(Self::bulk).collect())
     }
 
+    pub(crate) fn fields<const N: usize>(fields: [(&'static str, Self); N]) -> Self {
+        Self::Map(fields.into_iter().flat_map(|(name, value)| [Self::bulk(name), value]).collect())
+    }
+
     pub(crate) fn count(count: impl TryInto<i64>) -> Self {
         Self::Integer(count.try_into().unwrap_or(i64::MAX))
     }

@@ -7,7 +7,7 @@ use larder::{
     Error, ErrorKind,
     core::{
         Loader, Node,
-        internal::{OriginWrites, open_group, update_group_settings},
+        internal::{GroupSettings, OriginWrites, open_group, update_group_settings},
     },
     internal::Snapshots,
     origin::{behind::Behind, journal::Journal},
@@ -67,6 +67,8 @@ pub(crate) struct GroupHost {
     journal: Option<Journal>,
     has_fixed_members: bool,
     masks_keys: bool,
+    /// The group that cluster clients use.
+    routed_group: Option<String>,
     origins: Mutex<BTreeMap<String, HostedOrigin>>,
     flushing: Mutex<Flushing>,
     pub(super) snapshots: Arc<Snapshots>,
@@ -97,6 +99,7 @@ impl GroupHost {
             journal,
             has_fixed_members,
             masks_keys: config.console.mask_keys,
+            routed_group: config.redis.routed_group().cloned(),
             origins: Mutex::default(),
             flushing: Mutex::new(Flushing { behind, ..Flushing::default() }),
             snapshots,
@@ -133,8 +136,7 @@ impl GroupHost {
             }
             (WriteMode::None, _) | (_, None) => OriginWrites::None,
         };
-        let group =
-            open_group(&self.node, name, config.core_settings(self.masks_keys), loader.map(wrap_loader), writes)?;
+        let group = open_group(&self.node, name, self.settings_of(name, config), loader.map(wrap_loader), writes)?;
         if let Some(changes) = changes {
             hosted.feed_task.spawn(async move { match group.follow_feed(changes).await {} }.boxed());
         }
@@ -145,10 +147,15 @@ impl GroupHost {
 
     /// Replaces all settings of the open group `name`.
     pub(crate) fn update(&self, name: &str, config: &GroupSection) -> Result<(), Error> {
-        update_group_settings(&self.node.group(name)?, |settings| *settings = config.core_settings(self.masks_keys))?;
+        update_group_settings(&self.node.group(name)?, |settings| *settings = self.settings_of(name, config))?;
         let identity = self.origins.lock().get(name).and_then(|hosted| hosted.identity.clone());
         self.snapshots.keep(name, identity.filter(|_| config.warm_restart));
         Ok(())
+    }
+
+    fn settings_of(&self, name: &str, config: &GroupSection) -> GroupSettings {
+        let has_redis_slots = self.routed_group.as_deref() == Some(name);
+        GroupSettings { has_redis_slots, ..config.core_settings(self.masks_keys) }
     }
 
     fn start_flushing(&self) -> Result<(), Error> {

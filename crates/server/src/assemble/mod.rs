@@ -128,7 +128,7 @@ pub struct Daemon {
     membership: Arc<dyn Membership>,
     addresses: Addresses,
     listeners: Listeners,
-    redis: Option<(TcpListener, RedisServer)>,
+    redis: Option<(redis::RedisPorts, RedisServer)>,
     proxy: Option<Box<(ProxyPort, larder_core::Group)>>,
     api: Api,
     locks: Locks,
@@ -162,7 +162,7 @@ pub(crate) async fn build_daemon(
 ) -> Result<Option<Daemon>, Failure> {
     let to_failure = |error: larder::Error| Failure::failed(error.to_string());
     let mut stop = pin!(stop);
-    let redis_listener = config.redis.listen.map(|address| bind(address, "redis.listen")).transpose()?;
+    let redis_ports = redis::RedisPorts::bind(config)?;
     let proxy = config.proxy.listen.map(|address| bind(address, "proxy.listen")).transpose()?;
     let proxy = proxy.map(|listener| ProxyPort::open(listener, &config.proxy).map(Box::new));
     let proxy = proxy.transpose().map_err(Failure::failed)?;
@@ -311,7 +311,7 @@ pub(crate) async fn build_daemon(
         groups: Arc::downgrade(&groups),
         reload: reload.clone(),
         redis: redis.clone(),
-        redis_groups: config.redis.listen.map(|_| [config.redis.databases(), &config.redis.prefixes].concat()),
+        redis_groups: config.redis.has_port().then(|| [config.redis.databases(), &config.redis.prefixes].concat()),
         proxy: proxy.as_ref().map(|proxy| proxy.counters()),
     };
     let proxy = proxy.map(|port| Ok(Box::new((*port, node.core().group(&config.proxy.group)?))));
@@ -322,7 +322,7 @@ pub(crate) async fn build_daemon(
         membership,
         addresses,
         listeners: Listeners { peers, ..listeners },
-        redis: redis_listener.map(|listener| (listener, redis)),
+        redis: redis_ports.map(|ports| (ports, redis)),
         proxy,
         api,
         locks,
@@ -402,7 +402,11 @@ impl Daemon {
     /// Returns the address for Redis clients, if `redis.listen` is set.
     #[must_use]
     pub fn redis_address(&self) -> Option<SocketAddr> {
-        self.redis.as_ref().and_then(|(listener, _)| listener.local_addr().ok())
+        self.redis.as_ref()?.0.standalone_address()
+    }
+
+    pub(crate) fn redis_cluster_address(&self) -> Option<SocketAddr> {
+        self.redis.as_ref()?.0.cluster_address()
     }
 
     pub(crate) fn proxy_url(&self) -> Option<&str> {

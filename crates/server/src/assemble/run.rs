@@ -38,10 +38,10 @@ impl Daemon {
         let (close_ports, close_admin, ports_closed) = (CloseSignal::default(), CloseSignal::default(), Notify::new());
         let (port, handler_at) = ((security.clone(), Port::Http), move |remote| admin.at(remote));
         let admin = http::serve_secured(listeners.admin, port, handler_at, HttpLimits::default(), close_admin.wait());
-        let redis = OptionFuture::from(self.redis.map(|(listener, server)| {
-            let (measured, security, close) = (server.clone(), security.clone(), close_ports.wait());
+        let redis = OptionFuture::from(self.redis.map(|(ports, server)| {
+            let measured = server.clone();
             api.set_redis_source(move || measured.stats());
-            async move { server.serve(listener, security, close).await }
+            Box::pin(ports.serve(server, security.clone(), || close_ports.wait()))
         }));
         let proxy = OptionFuture::from(self.proxy.map(|proxy| {
             let ((port, pages), close) = (*proxy, close_ports.wait());

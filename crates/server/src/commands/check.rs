@@ -63,6 +63,9 @@ pub(crate) fn run_with(options: &CheckOptions) -> Result<(), Failure> {
         if let Some(address) = config.redis.listen {
             print(format!("its Redis databases at {address}: {}\n", config.redis.databases().join(", ")).as_bytes())?;
         }
+        if let Some((address, group)) = config.redis.cluster_listen.zip(config.redis.routed_group()) {
+            print(format!("its database for Redis Cluster clients at {address}: {group}\n").as_bytes())?;
+        }
     }
     warnings.iter().for_each(|warning| print_error(&format!("warning: {warning}")));
     let hints = hints(config).chain(missing_quorum(config)).chain(unwritable_data_dir(config));

@@ -102,6 +102,9 @@ fn print_addresses(daemon: &Daemon) {
     if let Some(redis) = daemon.redis_address() {
         text += &format!("  redis    {redis_scheme}://{redis}\n");
     }
+    if let Some(cluster) = daemon.redis_cluster_address() {
+        text += &format!("  cluster  {redis_scheme}://{cluster}\n");
+    }
     if let Some(proxy) = daemon.proxy_url() {
         text += &format!("  proxy    {proxy}\n");
     }

@@ -378,6 +378,7 @@ impl GroupSection {
             names_failed_keys: !masks_keys,
             keeps_copies: self.copies > 1,
             is_unsharded: !self.sharded,
+            has_redis_slots: false,
             rejects_when_full: self.when_full == WhenFull::Reject,
         }
     }

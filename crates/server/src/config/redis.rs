@@ -29,11 +29,16 @@ section! {
     pub(crate) struct RedisPortConfig {
         /// The listen address for Redis clients. In a cluster, it requires `transport = "grpc"`.
         listen: Option<SocketAddr> = ListenAddress, Optional("no Redis port");
+        /// The listen address for [cluster clients](../redis.md#cluster-clients). It gives the keys of database 0 other
+        /// slots, so set it on all nodes or on none.
+        cluster_listen: Option<SocketAddr> = ListenAddress, Optional("no port for cluster clients");
+        /// The address that cluster clients are told to use for this node.
+        cluster_advertise: Option<String> = formats::CLIENT_ADDRESS, Optional("the host of `node.advertise` and the port of `cluster_listen`");
         /// The groups that are the databases 0, 1 and so on. The groups `default`, `db0` and `db1` need no table.
-        groups: Option<Vec<String>> = GROUP_NAMES, Optional("with `listen`, `[\"default\", \"db1\"]`, or `[\"db0\", \"db1\"]` if `default` has an origin");
+        groups: Option<Vec<String>> = GROUP_NAMES, Optional("with a port, `[\"default\", \"db1\"]`, or `[\"db0\", \"db1\"]` if `default` has an origin");
         /// The number of databases. Those beyond `groups` keep their keys in the last of them, and so share its memory
         /// and settings.
-        databases: Option<usize> = IntegerRange { min: 1_usize, max: 1_024 }, Optional("with `listen`, 16 unless `groups` is set");
+        databases: Option<usize> = IntegerRange { min: 1_usize, max: 1_024 }, Optional("with a port, 16 unless `groups` is set");
         /// The groups that a key's prefix selects in any database: with `["users"]`, `users:42` is the key `42` of the
         /// group `users`.
         prefixes: Vec<String> = GROUP_NAMES, Default("[]");
@@ -41,6 +46,21 @@ section! {
 }
 
 impl RedisPortConfig {
+    /// Returns the key and the address of each port.
+    pub(crate) fn listeners(&self) -> impl Iterator<Item = (&'static str, SocketAddr)> + use<> {
+        let addresses = [("redis.listen", self.listen), ("redis.cluster_listen", self.cluster_listen)];
+        addresses.into_iter().filter_map(|(key, address)| Some((key, address?)))
+    }
+
+    pub(crate) fn has_port(&self) -> bool {
+        self.listeners().next().is_some()
+    }
+
+    /// Returns the group that cluster clients use, which needs Redis's slots.
+    pub(crate) fn routed_group(&self) -> Option<&String> {
+        self.cluster_listen.and(self.databases().first())
+    }
+
     pub(crate) fn databases(&self) -> &[String] {
         self.groups.as_deref().unwrap_or_default()
     }
@@ -52,13 +72,13 @@ impl RedisPortConfig {
 
     /// Returns whether this node's Redis clients can reach `group`.
     pub(crate) fn serves(&self, group: &str) -> bool {
-        self.listen.is_some() && self.databases().iter().chain(&self.prefixes).any(|name| name == group)
+        self.has_port() && self.databases().iter().chain(&self.prefixes).any(|name| name == group)
     }
 }
 
 /// Writes the databases and their defaults into `document`, so that they are checked and printed like any other key.
 pub(super) fn add_databases(document: &mut Document) {
-    if document.get("redis.listen").is_some() {
+    if document.get("redis.listen").is_some() || document.get("redis.cluster_listen").is_some() {
         let origin = peek(document, "groups.default.origin", &OriginTable);
         let has_origin = origin.is_some_and(|origin| origin != OriginConfig::None);
         if document.get("redis.groups").is_none() {

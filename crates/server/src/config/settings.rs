@@ -213,7 +213,7 @@ impl Settings {
         let has_copies = |name: &String| self.groups.get(name).is_some_and(|group| group.copies > 1);
         let is_missed = |name: &&String| has_copies(name) && !self.redis.serves(name);
         if let (Some(database), Some(name)) = (self.redis.databases().first(), self.groups.keys().find(is_missed))
-            && self.redis.listen.is_some()
+            && self.redis.has_port()
             && !self.redis.databases().iter().chain(&self.redis.prefixes).any(has_copies)
         {
             warnings.push(format!(

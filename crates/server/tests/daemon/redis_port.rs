@@ -11,13 +11,14 @@ use larder_testkit::{
 };
 use rustix::process::Signal;
 use serde_json::json;
+use tokio::net::TcpStream;
 
 use crate::{
     cluster::{Cluster, TransportKind},
     gossip::CONVERGENCE_TIMEOUT,
     support::{
         concurrent_gets::{ConcurrentGets, wait_for_earlier_requests},
-        redis_client::{REDIS_PORT, RedisClient},
+        redis_client::{CLUSTER_PORT_FLAG, REDIS_PORT, RedisClient},
     },
 };
 
@@ -190,4 +191,29 @@ async fn script_over_any_keys_sends_and_returns_megabytes_through_every_node() {
         assert!(reply == format!(":{} {page}", number + 1), "{reply:.200}");
         assert!(client.call("HGET page body").await == page);
     }
+}
+
+#[tokio::test]
+async fn cluster_clients_are_sent_to_the_port_of_a_keys_owner() {
+    const SLOT_OF_FOO: usize = 12_182;
+    let cluster = Cluster::with_flags(TransportKind::Grpc, &["abc"; 3], "", &[CLUSTER_PORT_FLAG]).await;
+    let addresses = [0, 1, 2].map(|node| cluster[node].redis_cluster_address.unwrap().to_string());
+    for (node, address) in addresses.iter().enumerate() {
+        let lists_all = async || {
+            let table = RedisClient::slot_table(&cluster[node]).await;
+            addresses.iter().all(|address| table.contains(address))
+        };
+        poll_until(CONVERGENCE_TIMEOUT, "a table with all nodes", lists_all).await;
+        let owner = &RedisClient::slot_table(&cluster[node]).await[SLOT_OF_FOO];
+        let reply = RedisClient::over(TcpStream::connect(address).await.unwrap()).call("INCR foo").await;
+        assert_eq!(reply, if owner == address { ":1".into() } else { format!("-MOVED {SLOT_OF_FOO} {owner}") });
+    }
+    assert_eq!(cluster[2].send(get("/v1/groups/default/keys/foo")).await.text(), "1");
+}
+
+#[tokio::test]
+async fn a_node_announces_the_address_that_it_is_given() {
+    let flags = [CLUSTER_PORT_FLAG, "--set=redis.cluster_advertise=cache.example:7000"];
+    let cluster = Cluster::with_flags(TransportKind::Grpc, &["a"], "", &flags).await;
+    assert!(RedisClient::slot_table(&cluster[0]).await == ["cache.example:7000"; 16_384]);
 }

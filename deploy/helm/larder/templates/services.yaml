@@ -12,6 +12,9 @@ spec:
     {{- if (.Values.redis).enabled }}
     - { name: redis, port: 6379, targetPort: redis }
     {{- end }}
+    {{- if (.Values.redis).cluster }}
+    - { name: redis-cluster, port: 6380, targetPort: redis-cluster }
+    {{- end }}
 ---
 apiVersion: v1
 kind: Service

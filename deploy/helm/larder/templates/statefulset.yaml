@@ -8,6 +8,9 @@
 {{- if and (.Values.redis).enabled $hasDefaultMemory (not $sizesDatabases) }}
 {{ fail "Two Redis databases of 256MiB don't fit in 512Mi. Raise resources.limits.memory to 1Gi, or size [groups.db1] in config." }}
 {{- end }}
+{{- if and (.Values.redis).cluster (not .Values.redis.enabled) }}
+{{ fail "redis.cluster adds a port to the one for Redis clients. Set redis.enabled too." }}
+{{- end }}
 {{- $proxy := (.Values.proxy).enabled | empty | ternary dict .Values.proxy }}
 {{- if and $proxy (not (regexMatch "^https?://[^/?#]+/?$" ($proxy.upstream | default ""))) }}
 {{ fail "Set proxy.upstream to the application's URL without a path, such as http://web.shop.svc:8000." }}
@@ -80,6 +83,13 @@ spec:
             {{- if (.Values.redis).enabled }}
             - { name: LARDER_REDIS_LISTEN, value: "{{ .Values.bindAddress }}:6379" }
             {{- end }}
+            {{- if (.Values.redis).cluster }}
+            - { name: LARDER_REDIS_CLUSTER_LISTEN, value: "{{ .Values.bindAddress }}:6380" }
+            {{- if include "larder.tlsSecret" . }}
+            # The certificate has the pods' names, but not their addresses.
+            - { name: LARDER_REDIS_CLUSTER_ADVERTISE, value: "$(LARDER_NODE_NAME).{{ include "larder.podDomain" . }}:6380" }
+            {{- end }}
+            {{- end }}
             {{- with $proxy }}
             - { name: LARDER_PROXY_LISTEN, value: "{{ $.Values.bindAddress }}:8080" }
             - { name: LARDER_PROXY_UPSTREAM, value: {{ quote .upstream }} }
@@ -136,6 +146,9 @@ spec:
             - { name: admin, containerPort: 5276 }
             {{- if (.Values.redis).enabled }}
             - { name: redis, containerPort: 6379 }
+            {{- end }}
+            {{- if (.Values.redis).cluster }}
+            - { name: redis-cluster, containerPort: 6380 }
             {{- end }}
             {{- if $proxy }}
             - { name: proxy, containerPort: 8080 }

@@ -22,7 +22,7 @@ use std::{
 use arc_swap::Guard;
 use tokio::time::Instant;
 
-pub(crate) use self::sharding::plain_name_of;
+pub(crate) use self::sharding::{KeyLayout, plain_name_of};
 use self::{
     batched_gets::BatchedGets, jitter::Jitter, joint_commits::JointCommits, private_keys::PrivateKeys,
     settings::LiveConfig, sharding::Sharding, tickets::TicketTable,
@@ -30,6 +30,7 @@ use self::{
 pub(super) use self::{
     batched_gets::KeyReservation,
     retention::must_revalidate,
+    sharding::LayoutReply,
     tickets::{Issue, OpenTicket},
 };
 use super::{
@@ -98,7 +99,7 @@ impl LocalCache {
         }
         Self {
             cluster: host.cluster.clone(),
-            sharding: Sharding::new(&name, config.is_unsharded),
+            sharding: Sharding::new(&name, &config),
             joint_commits: JointCommits::default(),
             name,
             is_strong: config.consistency == Consistency::Strong,
@@ -132,7 +133,7 @@ impl LocalCache {
 
     #[inline]
     pub(super) fn is_unsharded(&self) -> bool {
-        self.sharding.is_unsharded
+        self.sharding.layout == KeyLayout::Unsharded
     }
 
     /// Returns whether one edit can cover any keys of the group.

@@ -1,10 +1,10 @@
-//! [`Sharding`]: whether a group's keys are spread over the slots, and whether all members agree on that (P12).
+//! [`Sharding`]: how a group's keys are spread over the slots, and whether all members agree on that (P12).
 //!
-//! Among nodes, an unsharded group goes by its name in braces. That is a hash tag, so all its keys have one slot. It
-//! also keeps its values and requests away from a sharded group of the same name, even on an earlier release.
+//! Among nodes, a group goes by a name that shows its [`KeyLayout`], and the slots of its keys follow from that name.
+//! This also keeps its values and requests away from a group of the same name with another layout.
 
 use std::{
-    collections::BTreeSet,
+    collections::BTreeMap,
     sync::{
         Arc, Weak,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -18,40 +18,100 @@ use tokio::time::{Instant, sleep};
 use super::LocalCache;
 use crate::{
     Error, ErrorKind, Excerpt,
+    group::config::GroupSettings,
     message::ControlCall,
     placement::{Slot, SlotSet},
     types::MEMBERS_MAX,
 };
 
-/// The braces have to fit into the 64 bytes that a link allows.
-pub const UNSHARDED_NAME_LEN_MAX: usize = 62;
+/// The longest name of a group that nodes put in braces or brackets. A link allows 64 bytes in all.
+pub const ENCLOSED_NAME_LEN_MAX: usize = 62;
 
 /// How often a member that disagrees is asked again, and how long it has to answer.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
+/// How the slot of a key is found.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum KeyLayout {
+    /// By the hash of `group:key`. Nodes use the group's plain name.
+    Sharded,
+    /// All keys have one slot. Nodes use `{group}`, which is a hash tag.
+    Unsharded,
+    /// By the hash of the key alone, as in Redis Cluster. Nodes use `[group]`.
+    RedisSlots,
+}
+
+impl KeyLayout {
+    const ALL: [Self; 3] = [Self::Sharded, Self::Unsharded, Self::RedisSlots];
+
+    pub(crate) fn of(settings: &GroupSettings) -> Self {
+        match settings {
+            GroupSettings { is_unsharded: true, .. } => Self::Unsharded,
+            GroupSettings { has_redis_slots: true, .. } => Self::RedisSlots,
+            GroupSettings { .. } => Self::Sharded,
+        }
+    }
+
+    #[inline]
+    pub(crate) fn of_peer_name(peer_name: &str) -> Self {
+        match peer_name.as_bytes() {
+            [b'{', .., b'}'] => Self::Unsharded,
+            [b'[', .., b']'] => Self::RedisSlots,
+            _ => Self::Sharded,
+        }
+    }
+
+    fn peer_name(self, name: &Arc<str>) -> Arc<str> {
+        match self {
+            Self::Sharded => name.clone(),
+            Self::Unsharded => format!("{{{name}}}").into(),
+            Self::RedisSlots => format!("[{name}]").into(),
+        }
+    }
+
+    /// Returns the setting in which a node with this layout differs from one with `other`.
+    fn setting_unlike(self, other: Self) -> &'static str {
+        match (self, other) {
+            (Self::Unsharded, _) => "sharded = false",
+            (Self::RedisSlots, _) => "redis.cluster_listen",
+            (Self::Sharded, Self::RedisSlots) => "no redis.cluster_listen",
+            (Self::Sharded, _) => "sharded = true",
+        }
+    }
+}
+
 pub(super) struct Sharding {
-    pub(super) is_unsharded: bool,
+    pub(super) layout: KeyLayout,
     pub(super) peer_name: Arc<str>,
-    /// The members that have the group with the other setting.
-    dissenters: Mutex<BTreeSet<Arc<str>>>,
+    /// The members that have the group with another layout.
+    dissenters: Mutex<BTreeMap<Arc<str>, KeyLayout>>,
     has_dissenters: AtomicBool,
 }
 
 impl Sharding {
-    pub(super) fn new(name: &Arc<str>, is_unsharded: bool) -> Self {
-        let peer_name = peer_name_of(name, is_unsharded);
-        Self { is_unsharded, peer_name, dissenters: Mutex::default(), has_dissenters: AtomicBool::new(false) }
+    pub(super) fn new(name: &Arc<str>, settings: &GroupSettings) -> Self {
+        let layout = KeyLayout::of(settings);
+        let peer_name = layout.peer_name(name);
+        Self { layout, peer_name, dissenters: Mutex::default(), has_dissenters: AtomicBool::new(false) }
     }
 }
 
-fn peer_name_of(name: &Arc<str>, is_unsharded: bool) -> Arc<str> {
-    if is_unsharded { format!("{{{name}}}").into() } else { name.clone() }
+/// What a member has said about its layout of a group.
+#[derive(PartialEq, Eq)]
+pub(in crate::group) enum LayoutReply {
+    /// It has the same layout, or does not have the group.
+    Agrees,
+    Dissents(KeyLayout),
+    Silent,
 }
 
 /// Returns the name by which users know the group that nodes call `peer_name`.
 #[inline]
 pub(crate) fn plain_name_of(peer_name: &str) -> &str {
-    peer_name.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')).unwrap_or(peer_name)
+    match KeyLayout::of_peer_name(peer_name) {
+        KeyLayout::Sharded => peer_name,
+        KeyLayout::Unsharded | KeyLayout::RedisSlots => &peer_name[1..peer_name.len() - 1],
+    }
 }
 
 impl LocalCache {
@@ -76,37 +136,42 @@ impl LocalCache {
 
     #[cold]
     fn dispute_error(&self) -> Option<Error> {
-        let (member, group) = (self.sharding.dissenters.lock().first()?.clone(), &self.name);
+        let dissenters = self.sharding.dissenters.lock();
+        let (member, layout) = dissenters.first_key_value()?;
         let message = format!(
-            "node {member:?} has sharded = {} for the group {group:?}, unlike node {:?}: the group serves again once \
-             all nodes agree",
-            self.sharding.is_unsharded,
+            "node {member:?} has {} for the group {:?}, unlike node {:?}: the group serves again once all nodes agree",
+            layout.setting_unlike(self.sharding.layout),
+            self.name,
             self.cluster.name()
         );
         Some(Error::new(ErrorKind::NoAuthority, message))
     }
 
-    /// Asks whether `member` has the group with the other setting. Returns `None` if it doesn't answer.
-    pub(in crate::group) async fn is_dissenter(&self, member: &str) -> Option<bool> {
-        if self.name.len() > UNSHARDED_NAME_LEN_MAX {
-            return Some(false);
+    /// Asks whether `member` has the group with another layout.
+    pub(in crate::group) async fn ask_for_layout(&self, member: &str) -> LayoutReply {
+        if self.name.len() > ENCLOSED_NAME_LEN_MAX {
+            return LayoutReply::Agrees;
         }
-        // Every release knows this call, and it changes nothing.
-        let probe = ControlCall::Feed { group: peer_name_of(&self.name, !self.sharding.is_unsharded) };
-        match self.cluster.call_peer(member, probe, Instant::now() + PROBE_INTERVAL).await {
-            Ok(_) => Some(true),
-            Err(error) if error.is_unknown_group() => Some(false),
-            Err(_) => None,
+        for layout in KeyLayout::ALL.into_iter().filter(|layout| *layout != self.sharding.layout) {
+            // Every release knows this call, and it changes nothing.
+            let probe = ControlCall::Feed { group: layout.peer_name(&self.name) };
+            match self.cluster.call_peer(member, probe, Instant::now() + PROBE_INTERVAL).await {
+                Ok(_) => return LayoutReply::Dissents(layout),
+                Err(error) if error.is_unknown_group() => {}
+                Err(_) => return LayoutReply::Silent,
+            }
         }
+        LayoutReply::Agrees
     }
 
     /// Stops serving the group until `member` agrees or is gone.
-    pub(crate) fn note_dissenter(self: &Arc<Self>, member: Arc<str>) {
+    pub(crate) fn note_dissenter(self: &Arc<Self>, member: Arc<str>, layout: KeyLayout) {
         let mut dissenters = self.sharding.dissenters.lock();
-        if dissenters.len() < MEMBERS_MAX && dissenters.insert(member.clone()) {
+        if dissenters.len() < MEMBERS_MAX && dissenters.insert(member.clone(), layout).is_none() {
             self.sharding.has_dissenters.store(true, Relaxed);
             let (group, name) = (&self.name, Excerpt(&member));
-            tracing::error!(%group, member = %name, "refusing a group's requests until all nodes agree on `sharded`");
+            let has = layout.setting_unlike(self.sharding.layout);
+            tracing::error!(%group, member = %name, has, "refusing a group's requests until all nodes shard it alike");
             self.cluster.runtime().spawn(wait_for_agreement(Arc::downgrade(self), member));
         }
     }
@@ -116,8 +181,12 @@ async fn wait_for_agreement(cache: Weak<LocalCache>, member: Arc<str>) {
     loop {
         sleep(PROBE_INTERVAL).await;
         let Some(cache) = cache.upgrade() else { return };
-        let may_be_running = || cache.cluster.view().peer(&member).is_some_and(|peer| !peer.refuses_connections());
-        if !cache.is_dissenter(&member).await.unwrap_or_else(may_be_running) {
+        let is_settled = match cache.ask_for_layout(&member).await {
+            LayoutReply::Agrees => true,
+            LayoutReply::Dissents(_) => false,
+            LayoutReply::Silent => cache.cluster.view().peer(&member).is_none_or(|peer| peer.refuses_connections()),
+        };
+        if is_settled {
             let mut dissenters = cache.sharding.dissenters.lock();
             dissenters.remove(&member);
             cache.sharding.has_dissenters.store(!dissenters.is_empty(), Relaxed);

@@ -13,6 +13,7 @@ use crate::{
     group::{
         edit::{BatchOwner, EditOrder, EditOutcomes, LocalEdit},
         invalidation::BacklogStats,
+        scan::{ScanPage, ScanReach},
     },
     message::EditCall,
     placement::Slot,
@@ -23,6 +24,12 @@ use crate::{
 
 /// How many entries [`sample_keys`] examines, which takes about a millisecond.
 const SAMPLED_MAX: u32 = 8_192;
+
+/// Returns the slot of `key`, which depends on how the group is sharded.
+#[must_use]
+pub fn slot_in(group: &Group, key: &[u8]) -> Slot {
+    Slot::of(group.peer_name(), key)
+}
 
 /// Returns whether another node owns `key`.
 #[must_use]
@@ -113,7 +120,7 @@ pub fn has_one_owner(group: &Group) -> bool {
     group.0.parts.cache.has_one_owner()
 }
 
-/// Checks that no member disagrees about whether the group is sharded.
+/// Checks that no member disagrees about how the group is sharded.
 ///
 /// # Errors
 ///
@@ -151,8 +158,23 @@ pub async fn read_at_owner(group: &Group, key: Key, editor: &'static str, steps:
 /// # Errors
 ///
 /// As for [`Group::count_keys`].
-pub async fn count_keys_with_prefix(group: &Group, prefix: &[u8], timeout: Duration) -> Result<u64, Error> {
-    group.0.paths.scanner.count_keys(prefix, timeout).await
+pub async fn count_keys_with_prefix(group: &Group, reach: ScanReach, prefix: &[u8]) -> Result<u64, Error> {
+    group.0.paths.scanner.count_keys(reach, prefix, group.default_timeout()).await
+}
+
+/// Like [`Group::scan`], for the keys within `reach`.
+///
+/// # Errors
+///
+/// As for [`Group::scan`].
+pub async fn scan_within(
+    group: &Group,
+    reach: ScanReach,
+    cursor: u64,
+    prefix: &[u8],
+    count: usize,
+) -> Result<ScanPage, Error> {
+    group.0.paths.scanner.scan(reach, cursor, prefix, count, group.default_timeout()).await
 }
 
 /// Returns the values that this node owns, in no order. A large store takes too long for a worker thread.

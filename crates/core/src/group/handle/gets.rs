@@ -10,7 +10,7 @@ use crate::{
     group::{
         answer::{Answer, IsReadable},
         fill::{Fill, Filled},
-        scan::ScanPage,
+        scan::{ScanPage, ScanReach},
     },
     message::{PeerResponse, ReceivedGet},
     ports::transport::ServeResult,
@@ -212,7 +212,12 @@ impl Group {
     ///   HTTP.
     #[doc(hidden)]
     pub async fn scan(&self, cursor: u64, prefix: &[u8], count: usize, timeout: Duration) -> Result<ScanPage, Error> {
-        self.0.parts.cluster.runtime().run(|| self.0.paths.scanner.scan(cursor, prefix, count, timeout)).await
+        self.0
+            .parts
+            .cluster
+            .runtime()
+            .run(|| self.0.paths.scanner.scan(ScanReach::Cluster, cursor, prefix, count, timeout))
+            .await
     }
 
     /// Counts the keys that a [scan](Self::scan) would return. Every owner examines all its entries for this.
@@ -222,6 +227,6 @@ impl Group {
     /// As for [`scan`](Self::scan). It also times out if a handoff does not end in time.
     #[doc(hidden)]
     pub async fn count_keys(&self, timeout: Duration) -> Result<u64, Error> {
-        self.0.parts.cluster.runtime().run(|| self.0.paths.scanner.count_keys(&[], timeout)).await
+        self.0.parts.cluster.runtime().run(|| self.0.paths.scanner.count_keys(ScanReach::Cluster, &[], timeout)).await
     }
 }

@@ -8,7 +8,7 @@ use crate::{
     Error, ErrorKind, Key, Version,
     cluster::Cluster,
     group::{
-        cache::LocalCache,
+        cache::{LayoutReply, LocalCache},
         marks::{Cutoff, GroupMarks},
         parts::GroupParts,
         read::ReadPath,
@@ -130,7 +130,7 @@ impl KeyInvalidator {
         let probe = ControlCall::Revoke { group: self.cache.peer_name().clone(), key: key.clone() };
         let reply = self.cluster.call_peer(&owner.name, probe, Instant::now() + PROBE_TIMEOUT).await;
         reply.is_err_and(|error| error.is_unknown_group())
-            && self.cache.is_dissenter(&owner.name).await == Some(false)
+            && self.cache.ask_for_layout(&owner.name).await == LayoutReply::Agrees
             && self.marks.confirm_members(&view, started_at, deadline).await.is_ok()
             && self.cluster.peek_view().number() == view.number()
     }

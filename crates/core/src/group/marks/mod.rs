@@ -29,7 +29,10 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
 pub(super) use self::cutoff::Cutoff;
-use super::{cache::LocalCache, host::GroupHost};
+use super::{
+    cache::{LayoutReply, LocalCache},
+    host::GroupHost,
+};
 use crate::{
     Error, ErrorKind, Moment, Peer, View,
     cluster::Cluster,
@@ -239,7 +242,9 @@ impl GroupMarks {
             let is_confirmed = match reply {
                 Ok(reply) => accept(reply),
                 // A peer without this group has nothing to invalidate, unless it shards the group differently (P12).
-                Err(error) if error.is_unknown_group() => self.cache.is_dissenter(&member).await == Some(false),
+                Err(error) if error.is_unknown_group() => {
+                    self.cache.ask_for_layout(&member).await == LayoutReply::Agrees
+                }
                 Err(_) => false,
             };
             if !is_confirmed {
@@ -342,11 +347,11 @@ impl GroupMarks {
                 }
                 // A peer without this group has no marks for it, but it may shard the group differently (P12).
                 Err(error) if error.is_unknown_group() => {
-                    let is_dissenter = self.cache.is_dissenter(member).await;
-                    if is_dissenter == Some(true) {
-                        self.cache.note_dissenter(member.into());
+                    let reply = self.cache.ask_for_layout(member).await;
+                    if let LayoutReply::Dissents(layout) = reply {
+                        self.cache.note_dissenter(member.into(), layout);
                     }
-                    return is_dissenter.is_some();
+                    return reply != LayoutReply::Silent;
                 }
                 Ok(_) | Err(_) => return false,
             }

@@ -1,6 +1,6 @@
 //! The rules of a group's `copies`, `sharded` and `when_full`.
 
-use larder_core::{group::Consistency, internal::UNSHARDED_NAME_LEN_MAX};
+use larder_core::{group::Consistency, internal::ENCLOSED_NAME_LEN_MAX};
 
 use super::RuleChecker;
 use crate::config::{Transport, keys::WhenFull, origin::OriginConfig};
@@ -15,8 +15,8 @@ impl RuleChecker<'_> {
             if self.config.node.transport == Transport::Http {
                 self.report(&key, "sharded = false needs node.transport = \"grpc\"");
             }
-            if name.len() > UNSHARDED_NAME_LEN_MAX {
-                self.report(&key, format!("sharded = false needs a name of up to {UNSHARDED_NAME_LEN_MAX} characters"));
+            if name.len() > ENCLOSED_NAME_LEN_MAX {
+                self.report(&key, format!("sharded = false needs a name of up to {ENCLOSED_NAME_LEN_MAX} characters"));
             }
         }
     }

@@ -80,7 +80,7 @@ impl RuleChecker<'_> {
     fn listeners(&self) -> Vec<(&'static str, SocketAddr)> {
         let node = &self.config.node;
         let listeners = [("node.listen", node.listen), ("node.peer", node.peer), ("node.admin", node.admin)];
-        listeners.into_iter().chain(self.config.redis.listen.map(|address| ("redis.listen", address))).collect()
+        listeners.into_iter().chain(self.config.redis.listeners()).collect()
     }
 
     fn check_listeners(&mut self) {

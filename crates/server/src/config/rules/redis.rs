@@ -1,20 +1,46 @@
 //! The rules of `[redis]`.
 
+use larder_core::internal::ENCLOSED_NAME_LEN_MAX;
+
 use super::RuleChecker;
-use crate::config::{Discovery, Settings, Transport, error::nearest};
+use crate::config::{Discovery, Settings, Transport, error::nearest, origin::OriginConfig};
 
 impl RuleChecker<'_> {
     pub(super) fn check_redis_port(&mut self) {
         let Settings { node, cluster, redis, .. } = self.config;
-        if redis.listen.is_some() && node.transport == Transport::Http && cluster.discovery != Discovery::None {
+        if let Some((key, _)) = redis.listeners().next()
+            && node.transport == Transport::Http
+            && cluster.discovery != Discovery::None
+        {
             let message = "nodes that speak HTTP can't forward Redis commands: set node.transport to \"grpc\"";
-            self.report("redis.listen", message);
+            self.report(key, message);
         }
         if redis.groups.as_ref().is_some_and(Vec::is_empty) {
             self.report("redis.groups", "every client starts in database 0: name its group, or leave this key out");
         }
         self.check_group_list("redis.groups", redis.databases());
         self.check_group_list("redis.prefixes", &redis.prefixes);
+        self.check_cluster_port();
+    }
+
+    fn check_cluster_port(&mut self) {
+        const KEY: &str = "redis.cluster_listen";
+        let Settings { redis, groups, .. } = self.config;
+        if redis.cluster_advertise.is_some() && redis.cluster_listen.is_none() && self.all_parsed(&[KEY]) {
+            self.report("redis.cluster_advertise", "there is no port to advertise: set redis.cluster_listen too");
+        }
+        let Some((name, group)) = redis.routed_group().and_then(|name| groups.get_key_value(name)) else { return };
+        if !group.sharded {
+            self.report(KEY, format!("cluster clients need a sharded database 0: remove groups.{name}.sharded"));
+        }
+        if group.origin != OriginConfig::None {
+            let advice = format!("move {name:?} from redis.groups to redis.prefixes");
+            self.report(KEY, format!("cluster clients need a database 0 without an origin: {advice}"));
+        }
+        if name.len() > ENCLOSED_NAME_LEN_MAX {
+            let limit = ENCLOSED_NAME_LEN_MAX;
+            self.report(KEY, format!("the group of database 0 needs a name of up to {limit} characters"));
+        }
     }
 
     pub(super) fn check_group_list(&mut self, key: &str, names: &[String]) {

@@ -44,7 +44,7 @@ impl RuleChecker<'_> {
         let name = node.name.as_deref().filter(|name| !name.contains(':')).unwrap_or("node");
         let bound = [node.peer, node.listen]
             .into_iter()
-            .chain(self.config.redis.listen)
+            .chain(self.config.redis.listeners().map(|(_, address)| address))
             .find(|it| !is_loopback(it) && !it.ip().is_unspecified());
         let host = node.advertise.clone().or(bound.map(|it| it.ip().to_string())).unwrap_or_else(|| "HOST".into());
         let mut text = ", or run this and add the output to the configuration:".to_owned();

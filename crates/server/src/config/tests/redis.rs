@@ -34,6 +34,8 @@ fn only_the_unset_keys_of_databases_get_other_defaults() {
 fn each_mistake_in_the_redis_table_is_reported_once() {
     let http_cluster =
         "node = { name = 'a', transport = 'http' }\n[cluster]\ndiscovery = 'static'\nmembers = ['a=a:1']";
+    let routed_origin = "redis = { cluster_listen = '127.0.0.1:1', groups = ['a'] }\n\
+                         groups.a.origin = { kind = 'directory', path = '.' }";
     for (text, expected) in [
         ("redis.groups = ['pages']", "redis.groups: there is no group \"pages\": add [groups.pages]"),
         ("redis.prefixes = ['user']\n[groups.users]", "there is no group \"user\"; did you mean \"users\"?"),
@@ -42,6 +44,11 @@ fn each_mistake_in_the_redis_table_is_reported_once() {
         ("redis.groups = ['A']", "redis.groups[0]: expected"),
         ("groups.db1 = 5", "groups.db1: expected a table"),
         ("node.admin = '127.0.0.1:6379'", "is also used by node.admin"),
+        ("redis.cluster_listen = '127.0.0.1:6379'", "is also used by redis.listen"),
+        ("redis.cluster_advertise = 'a:6380'", "set redis.cluster_listen too"),
+        ("redis = { cluster_listen = '127.0.0.1:1', cluster_advertise = 'a' }", "expected a host and a port"),
+        ("redis.cluster_listen = '127.0.0.1:1'\ngroups.default.sharded = false", "remove groups.default.sharded"),
+        (routed_origin, "move \"a\" from redis.groups to redis.prefixes"),
         (http_cluster, "set node.transport to \"grpc\""),
     ] {
         let errors = with_port(text).unwrap_err().to_string();
@@ -50,5 +57,6 @@ fn each_mistake_in_the_redis_table_is_reported_once() {
     assert!(
         error_text("redis.listen = '0.0.0.0:6379'").contains("redis.listen: 0.0.0.0:6379 is not a loopback address")
     );
+    assert!(error_text("redis.cluster_listen = '0.0.0.0:6380'").contains("0.0.0.0:6380 is not a loopback address"));
     assert!(error_text("redis.listen = '127.0.0.1:6379'").contains("a Config can't hold [redis]"));
 }

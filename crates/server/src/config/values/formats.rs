@@ -31,6 +31,9 @@ pub(crate) const HOST: Text = Text { expected: "a host name or an IP address, wi
 pub(crate) const SEED: Text =
     Text { expected: r#"a host and a port such as "10.0.0.1:5275""#, is_valid: is_host_and_port };
 
+pub(crate) const CLIENT_ADDRESS: Text =
+    Text { expected: r#"a host and a port such as "cache-1.example.com:6380""#, is_valid: is_host_and_port };
+
 pub(crate) const ETCD: Text =
     Text { expected: "the URL of an etcd member such as \"http://127.0.0.1:2379\"", is_valid: is_bare_url };
 

@@ -197,7 +197,7 @@ impl FindingKind {
             Self::Purges => {
                 "Visitors may get old pages: purge them with `larder invalidate`. If a pattern is not supported, have the plugin send URLs, directories or tags. This notice ends 10 minutes after the last one."
             }
-            Self::Sharding => "Give the group the same setting on all nodes, and restart those that you change.",
+            Self::Sharding => "Give all nodes the same setting, and restart those that you change.",
             Self::Reload => "Fix the cause and run `larder reload`. Until then, a restart may fail too.",
             Self::Certificate => "Renew it. The node picks up the new files without a restart.",
             Self::PrivateResponses => {
@@ -267,7 +267,7 @@ impl Finding {
             FindingKind::LostValues => format!("The group {name} has lost the values of {}", counted("slot")),
             FindingKind::Copies => format!("The group {name} has {} without a copy", counted("slot")),
             FindingKind::Sharding => {
-                format!("The group {name} refuses all requests, because nodes disagree on `sharded`")
+                format!("The group {name} refuses all requests, because nodes disagree on how it is sharded")
             }
             FindingKind::NotReady => format!("The member {name} is not ready"),
             FindingKind::Locks => {

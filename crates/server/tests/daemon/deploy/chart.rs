@@ -74,7 +74,7 @@ async fn optional_values_reach_the_api_server() {
         ] } },
         "persistence": { "enabled": false },
         "dashboard": { "enabled": true },
-        "redis": { "enabled": true },
+        "redis": { "enabled": true, "cluster": true },
         "copies": 2,
         "resources": { "limits": { "memory": "1Gi" } },
     });
@@ -85,6 +85,7 @@ async fn optional_values_reach_the_api_server() {
     assert_eq!(template["spec"]["containers"][0]["image"], concat!("larder:", env!("CARGO_PKG_VERSION")));
     assert!(template.to_string().contains("0.0.0.0:6379"), "{template:#}");
     assert_eq!(server.get("service", NAME)["spec"]["ports"][2]["targetPort"], "redis");
+    assert_eq!(server.get("service", NAME)["spec"]["ports"][3]["targetPort"], "redis-cluster");
     assert_selects(&server.get("poddisruptionbudget", NAME)["spec"]["selector"]["matchLabels"], template);
     let dashboard = server.read("configMap", &json!("cache-larder-dashboard"), &json!("larder.json"));
     assert!(dashboard.trim() == read_from_repository("dashboards/larder.json").trim());
@@ -205,6 +206,7 @@ fn missing_and_misspelt_values_are_named() {
         ("image.repository=larder,tls.existingSecret=a,tls.certManager.issuerRef.name=b", "only one of"),
         ("image.repository=larder,insecure=true,replicas=5", "replicas"),
         ("image.repository=larder,insecure=true,redis.enabled=true", "Raise resources.limits.memory"),
+        ("image.repository=larder,insecure=true,redis.cluster=true", "Set redis.enabled too"),
         ("image.repository=larder,insecure=true,proxy.enabled=true", "Set proxy.upstream"),
         ("image.repository=larder,insecure=true,proxy.enabled=true,proxy.upstream=http://web", "size [groups.pages]"),
         ("image.repository=larder,insecure=true,copies=3", "copies"),

@@ -185,6 +185,10 @@ fn node_cases(etcd_url: &str) -> Vec<Case> {
     vec![
         Case { values: json!({ "redis": { "enabled": true }, "proxy": proxy }), expected: listeners("IP") },
         Case {
+            values: json!({ "redis": { "enabled": true, "cluster": true } }),
+            expected: json!({ "config.redis.cluster_listen": "IP:6380", "config.redis.cluster_advertise": null }),
+        },
+        Case {
             values: json!({ "softDrainTimeoutSeconds": 42 }),
             expected: json!({ "config.node.soft_drain_timeout": "42s" }),
         },

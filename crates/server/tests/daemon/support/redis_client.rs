@@ -9,11 +9,24 @@ use tokio::{
 /// The table that opens the Redis port.
 pub(crate) const REDIS_PORT: &str = "[redis]\nlisten = '127.0.0.1:0'\n";
 
+pub(crate) const CLUSTER_PORT_FLAG: &str = "--set=redis.cluster_listen=127.0.0.1:0";
+
 pub(crate) struct RedisClient<Io = TcpStream>(BufReader<Io>);
 
 impl RedisClient {
     pub(crate) async fn connect(node: &Daemon) -> Self {
         Self::over(TcpStream::connect(node.redis_address.unwrap()).await.unwrap())
+    }
+
+    /// Returns the address that `node` announces for each slot.
+    pub(crate) async fn slot_table(node: &Daemon) -> Vec<String> {
+        let mut client = Self::over(TcpStream::connect(node.redis_cluster_address.unwrap()).await.unwrap());
+        let (reply, mut table) = (client.call("CLUSTER SLOTS").await, Vec::new());
+        // An integer is shown with a colon before it.
+        for [_first, last, host, port, _id] in Vec::from_iter(reply.split(' ')).as_chunks().0 {
+            table.resize(last[1..].parse::<usize>().unwrap() + 1, format!("{host}{port}"));
+        }
+        table
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! In Valkey Cluster with `WAIT 1`, a reply means two copies, but the client has to route each key. Behind nutcracker,
 //! any address answers for any key, but nobody waits for a replica. redis-benchmark can't wait for replicas, so this has
-//! a client of its own.
+//! a client of its own. It reaches Larder in both ways: at any node, and by routing each key.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -20,6 +20,7 @@ use tokio::{
 };
 
 use super::{KEYS, MeasuredServer, RATE_LIMITER, ROUNDS, VALUE_LEN, median, start_nodes_with_copies};
+use crate::support::redis_client::{CLUSTER_PORT_FLAG, RedisClient};
 
 pub(super) const VALKEY: &str = "valkey-server";
 
@@ -50,11 +51,12 @@ struct Load {
     pipeline_len: usize,
 }
 
-const LOADS: [Load; 8] = [
+const LOADS: [Load; 9] = [
     Load { command: Command::Set, callers: 24, pipeline_len: 16 },
     Load { command: Command::Incr, callers: 24, pipeline_len: 16 },
     Load { command: Command::Set, callers: 24, pipeline_len: 1 },
     Load { command: Command::Set, callers: 1, pipeline_len: 1 },
+    Load { command: Command::Incr, callers: 24, pipeline_len: 1 },
     Load { command: Command::Eval, callers: 24, pipeline_len: 1 },
     Load { command: Command::Get, callers: 24, pipeline_len: 16 },
     Load { command: Command::Get, callers: 24, pipeline_len: 1 },
@@ -71,17 +73,16 @@ struct Sample {
 
 /// Prints a table row for each load.
 pub(super) async fn compare() {
-    let nodes = start_nodes_with_copies().await;
-    let addresses = Vec::from_iter(nodes.iter().map(|node| node.redis_address.unwrap()));
-    let larder = Deployment { addresses, is_routed: false, processes: MeasuredServer::of_nodes(nodes) };
-    let deployments = [larder, deploy_valkey_cluster().await, start_nutcrackers().await];
+    let deployments =
+        [deploy_nodes().await, deploy_routed_nodes().await, deploy_valkey_cluster().await, start_nutcrackers().await];
     for deployment in &deployments {
         deployment.fill().await;
     }
     println!(
-        "\n| CPU µs (median, p99 µs) | three nodes | Valkey Cluster | nutcracker | CPU ÷ Cluster's | ÷ nutcracker's |"
+        "\n| CPU µs (median, p99 µs) | three nodes | routed | Valkey Cluster | nutcracker \
+         | CPU ÷ Cluster's | routed ÷ Cluster's | CPU ÷ nutcracker's |"
     );
-    println!("|---|--:|--:|--:|--:|--:|");
+    println!("|---|--:|--:|--:|--:|--:|--:|--:|");
     for load in LOADS {
         let mut rounds = Vec::new();
         for _ in 0..ROUNDS {
@@ -96,8 +97,8 @@ pub(super) async fn compare() {
             let of = |figure: fn(Sample) -> f64| median(&rounds, |round| figure(round[index]));
             print!(" {:.1} ({:.0}, {:.0}) |", of(|it| it.cpu_us), of(|it| it.median_us), of(|it| it.p99_us));
         }
-        for control in 1..deployments.len() {
-            print!(" {:.2} |", median(&rounds, |round| round[0].cpu_us / round[control].cpu_us));
+        for (ours, control) in [(0, 2), (1, 2), (0, 3)] {
+            print!(" {:.2} |", median(&rounds, |round| round[ours].cpu_us / round[control].cpu_us));
         }
         println!();
     }
@@ -105,8 +106,10 @@ pub(super) async fn compare() {
 
 struct Deployment {
     addresses: Vec<SocketAddr>,
-    /// Whether the client sends each key to its primary, and follows its writes with `WAIT`.
-    is_routed: bool,
+    /// The node of each slot, if the client routes its keys.
+    routes: Option<Vec<usize>>,
+    /// Whether the client follows its writes with `WAIT`.
+    needs_wait: bool,
     processes: MeasuredServer,
 }
 
@@ -174,8 +177,8 @@ impl Deployment {
                 Command::Eval => "limit",
             };
             // Larder hashes `group:key` as Redis hashes a key.
-            let primary = usize::from(Slot::of(prefix, number.to_string().as_bytes()).number()) / SLOTS_PER_NODE;
-            let part = &mut parts[if self.is_routed { primary } else { caller % NODES }];
+            let slot = usize::from(Slot::of(prefix, number.to_string().as_bytes()).number());
+            let part = &mut parts[self.routes.as_ref().map_or(caller % NODES, |routes| routes[slot])];
             let key = format!("{prefix}:{number}");
             match command {
                 Command::Get => part.add(&["GET", &key], 2),
@@ -184,7 +187,7 @@ impl Deployment {
                 Command::Eval => part.add(&["EVAL", RATE_LIMITER, "1", &key, "600000"], 1),
             }
         }
-        if self.is_routed && command != Command::Get {
+        if self.needs_wait && command != Command::Get {
             parts.iter_mut().filter(|part| part.reply_lines > 0).for_each(|part| part.add(&["WAIT", "1", "0"], 1));
         }
         parts
@@ -215,6 +218,20 @@ async fn send(connections: &mut [TcpStream], pipeline: &[PipelinePart]) {
             lines_left -= text.matches('\n').count();
         }
     }
+}
+
+async fn deploy_nodes() -> Deployment {
+    let nodes = start_nodes_with_copies(&[]).await;
+    let addresses = Vec::from_iter(nodes.iter().map(|node| node.redis_address.unwrap()));
+    Deployment { addresses, routes: None, needs_wait: false, processes: MeasuredServer::of_nodes(nodes) }
+}
+
+async fn deploy_routed_nodes() -> Deployment {
+    let nodes = start_nodes_with_copies(&[CLUSTER_PORT_FLAG]).await;
+    let addresses = Vec::from_iter(nodes.iter().map(|node| node.redis_cluster_address.unwrap()));
+    let node_at = |owner: &String| addresses.iter().position(|address| address.to_string() == *owner).unwrap();
+    let routes = Some(RedisClient::slot_table(&nodes[0]).await.iter().map(node_at).collect());
+    Deployment { addresses, routes, needs_wait: false, processes: MeasuredServer::of_nodes(nodes) }
 }
 
 /// Starts three primaries with a replica each. The primaries come first.
@@ -250,7 +267,8 @@ async fn deploy_valkey_cluster() -> Deployment {
     let addresses = Vec::from_iter(servers[..NODES].iter().map(Server::address));
     let pids = servers.iter().map(Server::pid).collect();
     let processes = MeasuredServer { address: addresses[0], pids, _running: Box::new(servers) };
-    Deployment { addresses, is_routed: true, processes }
+    let routes = Slot::all().map(|slot| usize::from(slot.number()) / SLOTS_PER_NODE).collect();
+    Deployment { addresses, routes: Some(routes), needs_wait: true, processes }
 }
 
 /// Starts three proxies before three primaries with a replica each.
@@ -269,7 +287,7 @@ async fn start_nutcrackers() -> Deployment {
     }
     let pids = servers.iter().map(Server::pid).chain(proxies.iter().map(Server::pid)).collect();
     let processes = MeasuredServer { address: addresses[0], pids, _running: Box::new((proxies, servers)) };
-    Deployment { addresses, is_routed: false, processes }
+    Deployment { addresses, routes: None, needs_wait: false, processes }
 }
 
 fn start_valkey(args: &[&str]) -> RedisServer {

@@ -57,7 +57,7 @@ async fn larder_redis_and_valkey_serve_redis_benchmark() {
         assert!(version.starts_with(name), "{program} is another server under that name: {version}");
         print!("{version}");
     }
-    let clusters = [start_three_nodes().await.nodes, start_nodes_with_copies().await];
+    let clusters = [start_three_nodes().await.nodes, start_nodes_with_copies(&[]).await];
     let mut all = Vec::from(start_single_servers().await);
     all.extend(clusters.map(MeasuredServer::of_nodes));
     for server in &all {
@@ -98,8 +98,8 @@ async fn nodes_with_copies_valkey_cluster_and_nutcracker_serve_the_same_callers(
     clusters::compare().await;
 }
 
-async fn start_nodes_with_copies() -> Vec<Daemon> {
-    let flags = [&FLAGS[..], &["--set=groups.default.copies=2"]].concat();
+async fn start_nodes_with_copies(flags: &[&str]) -> Vec<Daemon> {
+    let flags = [&FLAGS[..], &["--set=groups.default.copies=2"], flags].concat();
     Cluster::with_flags(TransportKind::Grpc, &["abc"; 3], "", &flags).await.nodes
 }
 

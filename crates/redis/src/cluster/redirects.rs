@@ -1,0 +1,74 @@
+//! [`Redirects`] decides which commands for another node's keys get `MOVED`, instead of being forwarded.
+//!
+//! Clients learn of a new node only from `MOVED`, and all of them follow it for a single command. In a pipeline or a
+//! transaction, several report it as an error. So only a command that arrives alone is redirected, until the node
+//! is about to stop. A client that sends nothing but pipelines would otherwise lose one node after another.
+//!
+//! Two nodes with different views could send a client back and forth until it gives up. So a command is redirected only
+//! to an owner that has this node's view.
+
+use std::sync::Arc;
+
+use larder_core::{
+    Group, Peer,
+    internal::{BatchOwner, batch_owner, slot_in},
+    placement::{Slot, SlotSet},
+};
+
+use crate::{server::Shared, wire::Reply};
+
+/// The redirections of one connection.
+#[derive(Default)]
+pub(crate) struct Redirects {
+    /// The slots that have got `MOVED`. Their later commands get it too, even in a pipeline. Otherwise those would
+    /// overtake the command that the client has yet to send again.
+    slots: SlotSet,
+    /// Whether this node had given up its slots when the running commands arrived.
+    is_leaving: bool,
+    /// Database 0, once a command has needed it.
+    group: Option<Group>,
+}
+
+/// A slot that the client should use at another node.
+pub(crate) struct Misrouted {
+    slot: Slot,
+    owner: Arc<Peer>,
+}
+
+impl Redirects {
+    pub(crate) fn begin_batch(&mut self, server: &Shared) {
+        self.is_leaving = server.is_leaving();
+    }
+
+    /// Returns `None` if a command has to run here. `first_key` is called only if that depends on the key.
+    #[inline]
+    pub(crate) fn check<'k>(
+        &mut self,
+        server: &Shared,
+        is_alone: bool,
+        first_key: impl FnOnce() -> Option<&'k [u8]>,
+    ) -> Option<Misrouted> {
+        let may_redirect = is_alone || self.is_leaving;
+        if !may_redirect && self.slots.is_empty() {
+            return None;
+        }
+        if self.group.is_none() {
+            // The command itself reports a missing group.
+            self.group = server.first_database().ok();
+        }
+        let (group, key) = (self.group.as_ref()?, first_key()?);
+        let BatchOwner::Peer(owner) = batch_owner(group, key)? else { return None };
+        let slot = slot_in(group, key);
+        (may_redirect || self.slots.contains(slot)).then_some(Misrouted { slot, owner })
+    }
+
+    /// Returns the reply `MOVED`, unless clients can't be sent to the owner.
+    pub(crate) async fn redirect(&mut self, server: &Shared, Misrouted { slot, owner }: Misrouted) -> Option<Reply> {
+        let routes = server.routes.routes(self.group.as_ref()?).await;
+        let address = &routes.node(&owner.member().name).filter(|node| node.has_same_view)?.address;
+        self.slots.insert(slot);
+        server.counters.redirects.add(1);
+        // This is no failure, so it is not counted among the errors.
+        Some(Reply::Encoded(format!("-MOVED {slot} {address}\r\n").into()))
+    }
+}
