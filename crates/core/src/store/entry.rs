@@ -392,6 +392,13 @@ impl Entry {
         HybridTime::from_bits(explicit.copied().unwrap_or(header.version_time.wrapping_sub(u64::from(delta))))
     }
 
+    /// See [`Hit::current_version`](super::Hit::current_version).
+    #[inline]
+    pub(super) fn current_version(&self, now: Moment) -> Option<Version> {
+        (self.tier() == Tier::Main && self.has_value() && now < self.fresh_until()).then(|| self.version())
+    }
+
+    #[inline]
     pub(super) fn version(&self) -> Version {
         Version::new(HybridTime::from_bits(self.header().version_time), self.header().incarnation)
     }
@@ -449,6 +456,7 @@ impl Entry {
     }
 
     /// Returns the entry's memory cost in bytes, including index and queue overhead.
+    #[inline]
     pub(super) fn cost(&self) -> u64 {
         let with_tree = |it: &Arc<ValueMetadata>| it.cost() + it.tree().map_or(0, ItemTree::memory_len);
         let value_metadata = self.value_metadata().map_or(0, with_tree);

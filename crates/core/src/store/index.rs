@@ -447,7 +447,7 @@ impl IndexWriter {
         position: TablePosition,
         entry: Entry,
     ) -> Option<Entry> {
-        self.find_table(index, locator).table.swap(position, entry)
+        index.pin_locked(self).table(locator).swap(position, entry)
     }
 
     /// Removes the matching entry. If `may_rebuild` is set and the table has become sparse, shrinks it.

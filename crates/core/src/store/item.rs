@@ -72,6 +72,12 @@ impl Hit {
         self.0.fresh_until()
     }
 
+    /// Returns the version that a write's condition sees. A stale value, a copy and "not found" count as absent.
+    #[inline]
+    pub(crate) fn current_version(&self, now: Moment) -> Option<Version> {
+        self.0.current_version(now)
+    }
+
     /// Returns the entry's metadata.
     #[inline]
     #[must_use]

@@ -41,10 +41,10 @@
 mod batch;
 mod budget;
 mod entry;
-mod expired;
 pub(crate) mod handoff;
 mod hash;
 mod index;
+mod insert;
 mod item;
 pub(crate) mod items;
 mod marks;
@@ -94,7 +94,7 @@ pub(crate) use removal::PurgeCount;
 use removal::SweepPosition;
 pub(crate) use scan::SCAN_POSITION_BITS;
 pub use shard::TOUCHED_BOUND;
-use shard::{BULKY_ENTRY_BYTES, Garbage, LockedShard, RemovalListener, StoreShard};
+use shard::{Garbage, LockedShard, RemovalListener, StoreShard};
 use simulation::CapacitySimulation;
 pub(crate) use simulation::{CAPACITY_HALVES, REAL_CAPACITY_INDEX, SimulatedMisses};
 pub(crate) use stats::EvictionReason;
@@ -163,13 +163,6 @@ pub struct MemoryStore {
     purges: AtomicUsize,
 }
 
-/// Whether to keep a key's existing entry when the new value is too large to store.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum OnTooLarge {
-    RemoveOld,
-    KeepOld,
-}
-
 /// Whether a value can be loaded again, which decides how the default policy evicts it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Provenance {
@@ -232,7 +225,7 @@ impl MemoryStore {
         (expired.digest == self.hasher.hash(bytes?)).then_some(expired.version)
     }
 
-    fn expired_value(&self, key: &[u8]) -> Option<expired::ExpiredValue> {
+    fn expired_value(&self, key: &[u8]) -> Option<shard::expired::ExpiredValue> {
         let hash = self.hasher.hash(key);
         self.lock_for(hash).expired()?.get(hash)
     }
@@ -357,151 +350,6 @@ impl MemoryStore {
         if let Some(reason) = self.removal_reason(&entry, now) {
             shard.remove_entry(hash.locator(), &entry, Some(reason));
         }
-    }
-
-    /// Stores a value, replacing any existing entry. A `value` of `None` caches "not found".
-    ///
-    /// The entry becomes invalid if one of its tags is [invalidated](Self::raise_mark) at or after the time its load
-    /// started. A copy of another node's value ([`Tier::Hot`]) is rejected if such copies would exceed an eighth of the
-    /// capacity.
-    #[expect(clippy::needless_pass_by_value, reason = "the API takes ownership; copying is an internal detail")]
-    pub fn insert(&self, key: &[u8], value: Option<Value>, meta: Meta) -> Inserted {
-        match self.insert_checked(
-            key,
-            (value.as_ref(), Provenance::Loaded),
-            &meta,
-            None,
-            |_| true,
-            OnTooLarge::RemoveOld,
-        ) {
-            ConditionalInsert::TooLarge => Inserted::TooLarge,
-            ConditionalInsert::Stored | ConditionalInsert::Refused(_) => Inserted::Stored,
-        }
-    }
-
-    /// Like [`insert`](Self::insert), but only if `predicate` returns true for the key's current live entry.
-    ///
-    /// The check and the insert are atomic. `predicate` runs under the shard lock and must not call the store.
-    #[expect(clippy::needless_pass_by_value, reason = "the API takes ownership; copying is an internal detail")]
-    pub fn insert_if(
-        &self,
-        key: &[u8],
-        value: Option<Value>,
-        meta: Meta,
-        now: Moment,
-        predicate: impl FnOnce(Option<&Hit>) -> bool,
-    ) -> ConditionalInsert {
-        self.insert_checked(key, (value.as_ref(), Provenance::Loaded), &meta, Some(now), predicate, OnTooLarge::KeepOld)
-    }
-
-    /// Stores a client's write. If it is too large, the key keeps its entry.
-    pub(crate) fn write(
-        &self,
-        key: &[u8],
-        value: &Value,
-        provenance: Provenance,
-        meta: &Meta,
-        now: Moment,
-    ) -> Inserted {
-        match self.insert_checked(key, (Some(value), provenance), meta, Some(now), |_| true, OnTooLarge::KeepOld) {
-            ConditionalInsert::TooLarge => Inserted::TooLarge,
-            ConditionalInsert::Stored | ConditionalInsert::Refused(_) => Inserted::Stored,
-        }
-    }
-
-    /// Stores a value unless the key has a live entry with the same or a newer version. An older entry is removed even
-    /// if the new value is too large.
-    #[expect(clippy::needless_pass_by_value, reason = "the API takes ownership; copying is an internal detail")]
-    pub fn insert_newer(&self, key: &[u8], value: Option<Value>, meta: Meta, now: Moment) -> ConditionalInsert {
-        self.insert_newer_as(key, value.as_ref(), Provenance::Loaded, &meta, now)
-    }
-
-    /// Like [`insert_newer`](Self::insert_newer), for a value of any provenance.
-    pub(crate) fn insert_newer_as(
-        &self,
-        key: &[u8],
-        value: Option<&Value>,
-        provenance: Provenance,
-        meta: &Meta,
-        now: Moment,
-    ) -> ConditionalInsert {
-        let is_newer = |current: Option<&Hit>| current.is_none_or(|hit| hit.meta().version < meta.version);
-        // Check early, to avoid evicting entries for a large value that is then rejected.
-        if value.is_some_and(|value| value.len() as u64 >= BULKY_ENTRY_BYTES / 2) {
-            let current = self.peek(key, now);
-            if !is_newer(current.as_ref()) {
-                return ConditionalInsert::Refused(current);
-            }
-        }
-        self.insert_checked(key, (value, provenance), meta, Some(now), is_newer, OnTooLarge::RemoveOld)
-    }
-
-    fn insert_checked(
-        &self,
-        key: &[u8],
-        (value, provenance): (Option<&Value>, Provenance),
-        meta: &Meta,
-        now: Option<Moment>,
-        predicate: impl FnOnce(Option<&Hit>) -> bool,
-        on_too_large: OnTooLarge,
-    ) -> ConditionalInsert {
-        let hash = self.hasher.hash(key);
-        let locator = hash.locator();
-        self.shard(hash).prefetch_bucket(locator);
-        // Prefetch the old entry, if any, while the new one is built.
-        self.shard(hash).pin(&self.readers.enter(self.shard_index(hash))).prefetch_entries(locator);
-        // Allocate and copy before taking the lock.
-        let entry = Entry::new(key, value, meta).map(|entry| (entry.cost(), entry));
-        let entry = entry.filter(|&(cost, _)| cost <= self.budget.capacity());
-        let cost = entry.as_ref().map_or(0, |&(cost, _)| cost);
-        if let Some((_, entry)) = &entry {
-            if provenance == Provenance::Put {
-                policy::mark_as_put(entry);
-            }
-            if self.simulation.samples(hash) {
-                self.simulation.record_insert(hash, entry);
-            }
-        }
-        let mut shard = self.lock_for(hash);
-        let too_large = |mut shard: LockedShard<'_>| {
-            if on_too_large == OnTooLarge::RemoveOld {
-                shard.remove(locator, key, None);
-            }
-            ConditionalInsert::TooLarge
-        };
-        let exceeds_hot_share = |shard: &LockedShard<'_>| {
-            meta.tier == Tier::Hot && shard.stats().hot.bytes + cost > self.budget.share() / HOT_SHARE
-        };
-        // Check the size limit for hot copies first, so that nothing is evicted for a rejected entry. Check again after
-        // `find_room`, which may release the lock and let other threads insert.
-        let (mut is_rejected, mut has_evicted) = (exceeds_hot_share(&shard), false);
-        if !is_rejected && !shard.fits(cost) {
-            (shard, has_evicted) = self.find_room(shard, hash, key, cost);
-            is_rejected = exceeds_hot_share(&shard);
-        }
-        if is_rejected {
-            self.budget.rebalance(&mut shard);
-            return too_large(shard);
-        }
-        if let Some(now) = now {
-            shard.advance_time(now);
-            let current =
-                shard.pinned_index().find(locator, key).filter(|entry| self.removal_reason(entry, now).is_none());
-            let current = current.map(|entry| Hit::new(entry.clone()));
-            if !predicate(current.as_ref()) {
-                self.budget.rebalance(&mut shard);
-                return ConditionalInsert::Refused(current);
-            }
-        }
-        shard.forget_expired(hash);
-        let stored = entry.is_some_and(|(cost, entry)| {
-            // The mark may have been raised, and the shard swept, while the value was loaded.
-            let removable_at = if self.marks.is_invalidated(&entry) { Moment::default() } else { meta.keep_until };
-            self.shard(hash).sweep_alarm.set(removable_at);
-            shard.insert(locator, entry, cost, has_evicted)
-        });
-        self.budget.rebalance(&mut shard);
-        if stored { ConditionalInsert::Stored } else { too_large(shard) }
     }
 
     /// Removes and returns the key's entry.

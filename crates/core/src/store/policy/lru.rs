@@ -77,7 +77,7 @@ impl EvictionPolicy for Lru {
         0
     }
 
-    fn replace(&mut self, locator: Locator, old: &Entry, new: &Entry, index: PinnedIndex<'_>) -> usize {
+    fn replace(&mut self, locator: Locator, old: &Entry, new: &Entry, index: PinnedIndex<'_>, _: u64) -> usize {
         let moved = self.forget(old, index);
         self.push(locator, new);
         moved
@@ -89,7 +89,9 @@ impl EvictionPolicy for Lru {
             self.chunks.set_stamp(position, self.tick);
             return 0;
         }
-        self.replace(locator, entry, entry, index)
+        let moved = self.forget(entry, index);
+        self.push(locator, entry);
+        moved
     }
 
     fn forget(&mut self, entry: &Entry, index: PinnedIndex<'_>) -> usize {

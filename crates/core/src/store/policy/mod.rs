@@ -28,8 +28,9 @@ pub(super) trait EvictionPolicy {
     /// bytes.
     fn admit(&mut self, locator: Locator, entry: &Entry, index: PinnedIndex<'_>, limit: u64, fits: bool) -> usize;
 
-    /// Called just before `new` replaces `old`, an entry with the same key.
-    fn replace(&mut self, locator: Locator, old: &Entry, new: &Entry, index: PinnedIndex<'_>) -> usize;
+    /// Called just before `new` replaces `old`, an entry with the same key. `share` is the size in bytes to which
+    /// the shard can expect to grow.
+    fn replace(&mut self, locator: Locator, old: &Entry, new: &Entry, index: PinnedIndex<'_>, share: u64) -> usize;
 
     /// Records a read made under the shard lock.
     fn record_access(&mut self, locator: Locator, entry: &Entry, index: PinnedIndex<'_>) -> usize;

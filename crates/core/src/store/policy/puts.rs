@@ -7,6 +7,9 @@
 //! lists of Linux's page cache. A new value passes through the active queue and then the inactive queue, and is then
 //! evicted. If it was read while inactive, it returns to the active queue instead. A single queue with second chances
 //! would not work: if all older values have been read at some time, it evicts the newest first.
+//!
+//! An overwritten value starts again like a new one. That move takes as long as the rest of the write, so a value that
+//! is still far from its eviction keeps its place instead, and counts as read.
 
 use super::CANDIDATES_MAX;
 use crate::store::{
@@ -24,6 +27,9 @@ const PUT_FLAG: u32 = 1 << 30;
 
 /// How many entries become inactive at a time. With more than one, the inactive queue catches up when it is too short.
 pub(super) const DEACTIVATIONS_MAX: usize = 2;
+
+/// A value is *recent* while the newer ones take less than this part of the capacity.
+const RECENT_PARTS: u64 = 4;
 
 /// Marks a new entry as a put value. LRU ignores that.
 pub(in crate::store) fn mark_as_put(entry: &Entry) {
@@ -116,6 +122,23 @@ impl PutQueues {
         self.push(chunks, locator, entry, ACTIVE_FLAG, self.turnover.now);
         // A handoff may send all active entries first. If they became inactive, they would go before the older ones.
         if std::mem::take(&mut self.is_receiving) { 0 } else { self.balance(chunks, index) }
+    }
+
+    #[inline]
+    pub(super) fn is_recent(&self, chunks: &ChunkPool, entry: &Entry, capacity: u64) -> bool {
+        if self.bytes() <= capacity / RECENT_PARTS {
+            return true;
+        }
+        let (newer_chunks, all_chunks) = chunks.age(entry);
+        is_active(entry) && (newer_chunks + 1).saturating_mul(RECENT_PARTS as usize) <= all_chunks
+    }
+
+    #[inline]
+    pub(super) fn replace_in_place(&mut self, old: &Entry, new: &Entry) {
+        new.set_policy_bits(old.policy_bits() & !REACTIVATED_FLAG);
+        new.init_heat((old.heat() + 1).min(HEAT_MAX));
+        let bytes = &mut self.bytes[usize::from(is_active(old))];
+        *bytes = *bytes + new.cost() - old.cost();
     }
 
     /// Stops tracking an entry, and returns how many others moved.

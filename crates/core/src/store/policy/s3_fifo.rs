@@ -175,7 +175,13 @@ impl EvictionPolicy for S3Fifo {
         moved
     }
 
-    fn replace(&mut self, locator: Locator, old: &Entry, new: &Entry, index: PinnedIndex<'_>) -> usize {
+    fn replace(&mut self, locator: Locator, old: &Entry, new: &Entry, index: PinnedIndex<'_>, share: u64) -> usize {
+        // Loaded values age a put too, which only its move to the end of the queue undoes.
+        let has_only_puts = self.items == 0;
+        if has_only_puts && is_put(new) && self.puts.is_recent(&self.chunks, old, share) {
+            self.puts.replace_in_place(old, new);
+            return 0;
+        }
         if is_put(new) {
             return self.unlink(old, index) + self.puts.admit(&mut self.chunks, locator, new, index);
         }

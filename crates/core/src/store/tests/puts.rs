@@ -53,6 +53,34 @@ fn overwriting_a_key_makes_it_a_new_put() {
 }
 
 #[test]
+fn a_rewritten_value_outlasts_most_idle_ones_wherever_it_was_in_the_queues() {
+    let store = full_store(Provenance::Put, 0);
+    let rewritten = (0..HELD).step_by(10).map(|number| number..number + 1);
+    rewritten.clone().for_each(|numbers| write(&store, numbers, Provenance::Put));
+    write(&store, HELD..HELD + HELD * 7 / 10, Provenance::Put);
+    assert_eq!(rewritten.map(|numbers| count_held(&store, numbers)).sum::<u64>(), HELD / 10);
+}
+
+#[test]
+fn a_value_that_was_rewritten_in_its_place_outlasts_its_idle_neighbors() {
+    let store = store(HELD * cost(100), Policy::S3Fifo);
+    write(&store, 0..HELD / 5, Provenance::Put);
+    write(&store, 0..HELD / 20, Provenance::Put);
+    write(&store, HELD..HELD + HELD * 95 / 100, Provenance::Put);
+    assert_eq!([count_held(&store, 0..HELD / 20), count_held(&store, HELD / 20..HELD / 5)], [HELD / 20, 0]);
+}
+
+#[test]
+fn puts_that_are_rewritten_outlast_any_number_of_loads() {
+    let (store, puts) = (full_store(Provenance::Loaded, 0), HELD..HELD + HELD / 5);
+    for step in 20..60 {
+        write(&store, puts.clone(), Provenance::Put);
+        write(&store, step * HELD / 10..(step + 1) * HELD / 10, Provenance::Loaded);
+        assert_eq!(count_held(&store, puts.clone()), HELD / 5, "step {step}");
+    }
+}
+
+#[test]
 fn values_in_use_outlast_any_number_of_puts() {
     for used in [Provenance::Put, Provenance::Loaded] {
         let store = full_store(used, 0);

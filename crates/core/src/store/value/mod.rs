@@ -205,7 +205,11 @@ impl Value {
 
     /// Replaces the value's tags with all those of `other`.
     #[must_use]
+    #[inline]
     pub fn with_tags_of(self, other: &Self) -> Self {
+        if self.metadata().is_none() && other.metadata().is_none() {
+            return self;
+        }
         self.with_tag_list(TagList(other.tag_list().into()))
     }
 

@@ -1,15 +1,17 @@
 //! [`StoreShard`]: one partition of the store. Its index is read without locking. A mutex protects index updates, the
 //! eviction policy and the byte limit.
 
+pub(super) mod expired;
+
 use std::{panic::AssertUnwindSafe, sync::Arc};
 
 use parking_lot::{Mutex, MutexGuard};
 
+use self::expired::ExpiredVersions;
 use super::{
     EvictionRank, Policy, StoreStats, Tier,
     budget::CapacityBudget,
     entry::{self, Entry},
-    expired::ExpiredVersions,
     hash::{KeyHash, KeyHasher, Locator},
     index::{self, IndexWriter, OwnedBuckets, PinnedIndex, ShardIndex, TableRebuild},
     policy::{CANDIDATES_MAX, ShardPolicy},
@@ -297,11 +299,24 @@ impl LockedShard<'_> {
                 touched += moved;
             }
         }
+        self.count_insert(tier, cost, touched);
+        true
+    }
+
+    /// Replaces the entry that the caller has found at `position` under this lock. The new one must need no eviction.
+    #[inline]
+    pub(super) fn overwrite(&mut self, locator: Locator, position: TablePosition, entry: Entry, cost: u64) {
+        let tier = entry.tier();
+        let moved = self.replace(locator, position, entry);
+        self.count_insert(tier, cost, 1 + moved);
+    }
+
+    #[inline]
+    fn count_insert(&mut self, tier: Tier, cost: u64, touched: usize) {
         let tier = &mut self.state.stats[tier];
         tier.bytes += cost;
         tier.items += 1;
         self.record_entries_touched(touched);
-        true
     }
 
     /// Returns the table position and cost of the key's entry.
@@ -315,8 +330,9 @@ impl LockedShard<'_> {
     fn replace(&mut self, locator: Locator, position: TablePosition, entry: Entry) -> usize {
         let StoreShardState { eviction, writer, .. } = &mut *self.state;
         let index = self.index.pin_locked(writer);
-        let moved =
-            index.entry_at(locator, position).map_or(0, |old| eviction.policy().replace(locator, &old, &entry, index));
+        let moved = index
+            .entry_at(locator, position)
+            .map_or(0, |old| eviction.policy().replace(locator, &old, &entry, index, self.budget.share()));
         if let Some(old) = writer.swap(self.index, locator, position, entry) {
             self.retire_entry(old, None);
         }

@@ -4,7 +4,7 @@ use std::{collections::HashMap, mem};
 
 use foldhash::fast::FixedState;
 
-use super::{
+use crate::store::{
     Entry,
     hash::{KeyHash, KeyHasher},
 };
@@ -24,9 +24,9 @@ const VALUE_LEN_MAX: usize = 1 << 20;
 
 /// What remains of a value.
 #[derive(Clone, Copy)]
-pub(super) struct ExpiredValue {
-    pub(super) version: Version,
-    pub(super) digest: KeyHash,
+pub(in crate::store) struct ExpiredValue {
+    pub(in crate::store) version: Version,
+    pub(in crate::store) digest: KeyHash,
     slot: Slot,
 }
 
@@ -34,7 +34,7 @@ pub(super) struct ExpiredValue {
 ///
 /// Whatever would have replaced or removed a value must make this table forget it, so that a key never returns to an
 /// earlier version.
-pub(super) struct ExpiredVersions {
+pub(in crate::store) struct ExpiredVersions {
     hasher: KeyHasher,
     generation_len: usize,
     newer: HashMap<KeyHash, ExpiredValue, FixedState>,
@@ -42,12 +42,12 @@ pub(super) struct ExpiredVersions {
 }
 
 impl ExpiredVersions {
-    pub(super) fn new(hasher: KeyHasher, capacity: u64) -> Self {
+    pub(in crate::store) fn new(hasher: KeyHasher, capacity: u64) -> Self {
         let generation_len = (capacity / CAPACITY_PER_VALUE).clamp(GENERATION_LEN_MIN, GENERATION_LEN_MAX) as usize;
         Self { hasher, generation_len, newer: HashMap::default(), older: HashMap::default() }
     }
 
-    pub(super) fn remember(&mut self, entry: &Entry) {
+    pub(in crate::store) fn remember(&mut self, entry: &Entry) {
         if entry.value().len() > VALUE_LEN_MAX {
             return;
         }
@@ -59,16 +59,16 @@ impl ExpiredVersions {
         self.newer.insert(self.hasher.hash(entry.key()), value);
     }
 
-    pub(super) fn get(&self, key: KeyHash) -> Option<ExpiredValue> {
+    pub(in crate::store) fn get(&self, key: KeyHash) -> Option<ExpiredValue> {
         self.newer.get(&key).or_else(|| self.older.get(&key)).copied()
     }
 
-    pub(super) fn forget(&mut self, key: KeyHash) {
+    pub(in crate::store) fn forget(&mut self, key: KeyHash) {
         self.newer.remove(&key);
         self.older.remove(&key);
     }
 
-    pub(super) fn forget_slots(&mut self, is_dropped: impl Fn(Slot) -> bool) {
+    pub(in crate::store) fn forget_slots(&mut self, is_dropped: impl Fn(Slot) -> bool) {
         self.newer.retain(|_, value| !is_dropped(value.slot));
         self.older.retain(|_, value| !is_dropped(value.slot));
     }
