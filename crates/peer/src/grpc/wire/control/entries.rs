@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use larder_core::{
     Error, Key, Value, Version,
     claim::{PUSH_ENTRIES_MAX, PUSH_LEN, PushedEntry},
@@ -10,7 +10,6 @@ use larder_core::{
     peer::PeerMeta,
     version::HybridTime,
 };
-use prost::Message;
 
 use super::{
     fields::{invalid, parse_counted},
@@ -19,10 +18,14 @@ use super::{
 use crate::grpc::{
     proto,
     wire::{
+        codec::count_fields,
         convert::{self, encode_version, millis, millis_ceil, parse_version},
-        tags,
+        fast_path, tags,
     },
 };
+
+/// Enough for the fields of an ordinary entry, apart from its key and value.
+const ENTRY_OVERHEAD_LEN: usize = 96;
 
 /// Up to [`PUSH_ENTRIES_MAX`] entries, as an encoded message. An empty list, which is common, skips the codec.
 pub(super) struct Entries;
@@ -41,11 +44,20 @@ impl Format for Entries {
 }
 
 fn encode(entries: &[PushedEntry]) -> Bytes {
-    let entries = entries.iter().map(encode_entry).collect();
-    proto::Entries { entries, ..proto::Entries::default() }.encode_to_vec().into()
+    let len_of =
+        |it: &PushedEntry| it.key.as_bytes().len() + it.value.as_ref().map_or(0, Value::len) + ENTRY_OVERHEAD_LEN;
+    let mut list = BytesMut::with_capacity(entries.iter().map(len_of).sum());
+    for entry in entries {
+        fast_path::write_entry(&mut list, entry, encode_entry);
+    }
+    list.freeze()
 }
 
-fn parse(entries: Bytes) -> Result<Vec<PushedEntry>, Error> {
+fn parse(list: Bytes) -> Result<Vec<PushedEntry>, Error> {
+    fast_path::read_entries(&list, count_fields(&list).min(PUSH_ENTRIES_MAX)).map_or_else(|| parse_any(list), Ok)
+}
+
+fn parse_any(entries: Bytes) -> Result<Vec<PushedEntry>, Error> {
     let proto::Entries { entries, stale_entries, entries_with_many_tags } = parse_counted(entries, PUSH_ENTRIES_MAX)?;
     if entries.len() + stale_entries.len() + entries_with_many_tags.len() > PUSH_ENTRIES_MAX {
         return Err(invalid("a push has too many entries"));
@@ -131,6 +143,7 @@ fn parse_entry(entry: proto::Entry) -> Result<PushedEntry, Error> {
 #[cfg(test)]
 mod tests {
     use larder_core::Reuse;
+    use prost::Message;
 
     use super::*;
 
@@ -167,5 +180,46 @@ mod tests {
         };
         let sent = [0, 1].map(|nanos| encode_entry(&entry(Some(Duration::from_nanos(nanos)))).ttl_left_ms);
         assert_eq!(sent, [Some(0), Some(1)]);
+    }
+
+    #[test]
+    fn the_fast_path_agrees_with_prost() {
+        let mut rng = fastrand::Rng::with_seed(1);
+        let as_messages = |entries: Vec<PushedEntry>| Vec::from_iter(entries.iter().map(encode_entry));
+        for _ in 0..2_000 {
+            let entries = Vec::from_iter((0..rng.usize(1..4)).map(|_| random_entry(&mut rng)));
+            let mut list = encode(&entries).to_vec();
+            assert_eq!(proto::Entries::decode(&list[..]).unwrap().entries, as_messages(entries));
+            if rng.bool() {
+                let position = rng.usize(..list.len());
+                list[position] = rng.u8(..);
+            }
+            let [fast, general] = [parse, parse_any].map(|parse| parse(list.clone().into()).ok().map(as_messages));
+            assert_eq!(fast, general);
+        }
+    }
+
+    fn random_entry(rng: &mut fastrand::Rng) -> PushedEntry {
+        let [reading, incarnation, age, ttl, load_start] = [(); 5].map(|()| rng.u64(..) >> rng.u32(..64));
+        let meta = PeerMeta {
+            version: Version::new(HybridTime::from_bits(reading), incarnation as u32),
+            age: Duration::from_millis(age),
+            ttl_left: rng.bool().then_some(Duration::from_millis(ttl)),
+            load_start: HybridTime::from_bits(load_start),
+        };
+        let value = Value::from(vec![7; rng.usize(..200)]);
+        let value = match rng.u8(..16) {
+            0 => None,
+            1 => Some(value.with_validator("etag")),
+            2 => Some(value.with_header_lines(b"a: b\n")),
+            3 => Some(value.with_max_age_seconds(Some(5))),
+            4 => Some(value.with_reuse(Reuse { no_store: true, ..Reuse::default() })),
+            5 => Some(value.with_tag_list(tags::parse(&[1]).unwrap())),
+            6..10 => Some(value.with_content_type("text/plain")),
+            _ => Some(value),
+        };
+        let rank = (rng.u8(..16) == 0).then_some(EvictionRank::Put { is_active: true, heat: 1 });
+        let stale_for = Duration::from_secs((rng.u8(..16) == 0).into());
+        PushedEntry { key: Key::new(vec![1; rng.usize(1..200)]).unwrap(), value, meta, stale_for, rank }
     }
 }

@@ -1,16 +1,21 @@
-//! Fast-path protobuf encoding and decoding for gets and their responses.
+//! Fast-path protobuf encoding and decoding for gets, their responses and the entries of pages.
 //!
 //! A frame can carry hundreds of gets, and prost would build a tree of structs for each. This module handles the common
 //! messages of `proto/larder/peer/v1/peer.proto` directly. Other messages and malformed input fall back to prost.
 //! Property tests check that both paths agree.
 
+mod entries;
 mod gets;
 mod responses;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 
-pub(crate) use self::{gets::GetFrame, responses::ResponseFrame};
+pub(crate) use self::{
+    entries::{read_entries, write_entry},
+    gets::GetFrame,
+    responses::ResponseFrame,
+};
 use crate::grpc::{
     limits::FIELDS_MAX,
     proto::{Answer, Chunk, Found, Frame, Get, Request, Reuse, Version, answer::Outcome, request::Op},
@@ -347,17 +352,8 @@ pub(crate) fn write_found(out: &mut BytesMut, id: u64, found: &FoundRef<'_>) {
     } = *found;
     // Encode the fields after the value first, because the length prefix depends on their size.
     let mut tail = FieldBuffer::default();
-    if let Some(Version { reading, incarnation }) = version {
-        tail.varint(found::VERSION);
-        tail.varint(9 * u64::from(reading != 0) + 5 * u64::from(incarnation != 0));
-        if reading != 0 {
-            tail.varint(version::READING);
-            tail.fixed(reading.to_le_bytes());
-        }
-        if incarnation != 0 {
-            tail.varint(version::INCARNATION);
-            tail.fixed(incarnation.to_le_bytes());
-        }
+    if let Some(version) = version {
+        tail.version_field(found::VERSION, version);
     }
     tail.varint_field(found::AGE_MS, age_ms);
     for (key, number) in [(found::TTL_LEFT_MS, ttl_left_ms), (found::LEASE_MS, lease_ms)] {
@@ -487,6 +483,20 @@ impl Default for FieldBuffer {
 }
 
 impl FieldBuffer {
+    #[inline(always)]
+    fn version_field(&mut self, key: u64, Version { reading, incarnation }: Version) {
+        self.varint(key);
+        self.varint(9 * u64::from(reading != 0) + 5 * u64::from(incarnation != 0));
+        if reading != 0 {
+            self.varint(version::READING);
+            self.fixed(reading.to_le_bytes());
+        }
+        if incarnation != 0 {
+            self.varint(version::INCARNATION);
+            self.fixed(incarnation.to_le_bytes());
+        }
+    }
+
     /// Fits the longest run, which follows a response's value: three 11-byte numbers and a 16-byte version.
     const LEN_MAX: usize = 64;
 
