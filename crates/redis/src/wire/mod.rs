@@ -47,10 +47,32 @@ pub(crate) fn format_float(number: f64, digits: Option<usize>) -> String {
     }
 }
 
-/// Appends a line such as `*3` or `:-1`.
+/// Appends a line such as `*3` or `:-1`. Most numbers are short lengths, whose line takes a single copy.
 #[inline]
-fn put_number(buffer: &mut Vec<u8>, mark: u8, number: impl itoa::Integer) {
-    buffer.push(mark);
-    buffer.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
-    buffer.extend_from_slice(b"\r\n");
+fn put_number(buffer: &mut Vec<u8>, mark: u8, number: impl itoa::Integer + TryInto<u16>) {
+    let digit = |number: u16| b'0' + (number % 10) as u8;
+    match number.try_into() {
+        Ok(small @ 0..10) => buffer.extend_from_slice(&[mark, digit(small), b'\r', b'\n']),
+        Ok(small @ 10..100) => buffer.extend_from_slice(&[mark, digit(small / 10), digit(small), b'\r', b'\n']),
+        Ok(small @ 100..1_000) => {
+            buffer.extend_from_slice(&[mark, digit(small / 100), digit(small / 10), digit(small), b'\r', b'\n']);
+        }
+        _ => {
+            buffer.push(mark);
+            buffer.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+            buffer.extend_from_slice(b"\r\n");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn numbers_of_any_length_are_written_in_decimal() {
+        for number in (-10..1_100).chain([65_536, i64::MIN]) {
+            let mut line = Vec::new();
+            super::put_number(&mut line, b':', number);
+            assert_eq!(line, format!(":{number}\r\n").as_bytes());
+        }
+    }
 }
