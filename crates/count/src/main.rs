@@ -44,6 +44,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("redis-incr", redis::incr),
     ("redis-hset", redis::hset),
     ("redis-zadd", redis::zadd),
+    ("redis-mset", redis::mset),
     ("redis-eval", redis::eval),
     ("redis-traced-incr", redis::traced_incr),
     ("copies-set", redis::copied_set),

@@ -54,6 +54,13 @@ pub(crate) fn zadd(count: usize) -> usize {
     measure(Deployment::OneNode, count, PIPELINE_LEN, fill, (&["zadd", KEY, "3", "a"], ":0\r\n"))
 }
 
+pub(crate) fn mset(count: usize) -> usize {
+    let further = Vec::from_iter((1..10).map(|number| format!("further:{number}")));
+    let mut command = vec!["mset", KEY, VALUE];
+    command.extend(further.iter().flat_map(|key| [key.as_str(), VALUE]));
+    measure(Deployment::OneNode, count, PIPELINE_LEN, SET, (&command, "+OK\r\n"))
+}
+
 pub(crate) fn eval(count: usize) -> usize {
     measure(Deployment::OneNode, count, PIPELINE_LEN, FIRST_INCR, (&["eval", LIMITER, "1", KEY, "60000"], ":2\r\n"))
 }

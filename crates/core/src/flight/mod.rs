@@ -53,7 +53,7 @@ use std::{
     hash::BuildHasher,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     task::Waker,
 };
@@ -95,6 +95,8 @@ struct FlightTable<T> {
     shards: Box<[FlightShard<T>]>,
     hasher: RandomState,
     seal_epoch: AtomicU64,
+    /// The number of [`Writer`]s, which is zero most of the time.
+    writer_count: AtomicUsize,
     alarm: Arc<Alarm>,
     /// Tells whether a result makes those of the key's earlier flights obsolete.
     supersedes: fn(&T) -> bool,
@@ -202,6 +204,7 @@ impl<T: Clone + Send + Sync + 'static> Flights<T> {
             shards: std::iter::repeat_with(FlightShard::new).take(SHARD_COUNT).collect(),
             hasher: RandomState::default(),
             seal_epoch: AtomicU64::new(0),
+            writer_count: AtomicUsize::new(0),
             alarm: Alarm::new(),
             supersedes,
         }))
@@ -274,14 +277,41 @@ impl<T: Clone + Send + Sync + 'static> Flights<T> {
     /// writes of the key are queued, does nothing and returns `None`. The caller must then [queue](Self::write) too.
     pub fn try_write<R>(&self, key: &Key, write: impl FnOnce() -> R) -> Option<R> {
         let hash = self.0.hash(key);
-        let mut locked = self.0.lock_shard(hash);
-        if let Some((_, state)) = locked.rows.find(hash, key) {
-            if state.is_guarded() {
-                return None;
-            }
-            state.detach();
-        }
+        let mut locked = self.0.lock_for_write(hash, key)?;
         Some(self.0.shard(hash).with_key_busy(&mut locked, hash, write))
+    }
+
+    /// Like [`try_write`](Self::try_write), for a write that is so short that it may block the shard's other keys.
+    #[inline]
+    pub(crate) fn try_short_write<R>(&self, key: &Key, write: impl FnOnce() -> R) -> Option<R> {
+        let _locked = self.0.lock_for_write(self.0.hash(key), key)?;
+        Some(write())
+    }
+
+    /// Like [`try_write`](Self::try_write), under the locks of several keys. Also returns `None` if one is repeated.
+    pub(crate) fn try_write_all<'k, R>(
+        &self,
+        keys: impl Iterator<Item = &'k Key>,
+        write: impl FnOnce() -> R,
+    ) -> Option<R> {
+        let mut keys = Vec::from_iter(keys.map(|key| (self.0.hash(key), key)));
+        // In this order, two such writes can't wait for each other. With a hash twice, one would wait for itself.
+        keys.sort_unstable_by_key(|(hash, _)| *hash);
+        if keys.windows(2).any(|pair| pair[0].0 == pair[1].0) {
+            return None;
+        }
+        let mut marks = Vec::with_capacity(keys.len());
+        for (hash, key) in keys {
+            let mut locked = self.0.lock_for_write(hash, key)?;
+            marks.push(self.0.shard(hash).mark_busy_unless_awaited(&mut locked, hash)?);
+        }
+        Some(write())
+    }
+
+    /// Returns whether writes of `key` are queued. That can change at once, so it is only a hint.
+    #[inline]
+    pub(crate) fn has_writers(&self, key: &Key) -> bool {
+        self.0.writer_count.load(Ordering::Relaxed) > 0 && self.unless_guarded(key, || ()).is_none()
     }
 
     /// Queues a writer for `key`. Running flights are detached, and no new flight starts until the writer is dropped.
@@ -300,6 +330,7 @@ impl<T: Clone + Send + Sync + 'static> Flights<T> {
         let (turn_tx, turn_rx) = oneshot::channel();
         let is_first = state.enqueue_writer(id, turn_tx)?;
         let turn = if is_first { None } else { Some(turn_rx) };
+        self.0.writer_count.fetch_add(1, Ordering::Relaxed);
         Some(Writer { table: self.0.clone(), row, hash, id, turn })
     }
 
@@ -405,6 +436,19 @@ impl<T> FlightTable<T> {
     /// Locks the key's shard, waiting until the key is not [busy](FlightShard::with_key_busy).
     fn lock_shard(&self, hash: u64) -> MutexGuard<'_, FlightShardState<T>> {
         self.shard(hash).lock(hash)
+    }
+
+    /// Locks the key's shard and detaches the key's flights, unless the key is guarded.
+    #[inline]
+    fn lock_for_write(&self, hash: u64, key: &Key) -> Option<MutexGuard<'_, FlightShardState<T>>> {
+        let mut locked = self.lock_shard(hash);
+        if let Some((_, state)) = locked.rows.find(hash, key) {
+            if state.is_guarded() {
+                return None;
+            }
+            state.detach();
+        }
+        Some(locked)
     }
 }
 

@@ -89,6 +89,20 @@ impl<T> FlightShard<T> {
         self.lock(hash).busy.push(hash);
         BusyMark { shard: self, hash }
     }
+
+    /// Like [`mark_busy`](Self::mark_busy), but gives way to [`lock_all`](Self::lock_all). `state` must come from
+    /// [`lock`](Self::lock) with the same hash.
+    pub(super) fn mark_busy_unless_awaited(
+        &self,
+        state: &mut FlightShardState<T>,
+        hash: u64,
+    ) -> Option<BusyMark<'_, T>> {
+        if state.waiting_for_all > 0 {
+            return None;
+        }
+        state.busy.push(hash);
+        Some(BusyMark { shard: self, hash })
+    }
 }
 
 pub(super) struct BusyMark<'a, T> {

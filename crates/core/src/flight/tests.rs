@@ -327,3 +327,18 @@ async fn solo_flights_wait_only_for_writers_and_are_limited() {
     drop(writer);
     assert!(entered.iter().all(|(leader, _)| leader.is_cleared()));
 }
+
+#[tokio::test]
+async fn a_write_of_several_keys_runs_only_if_all_are_distinct_and_unguarded() {
+    let flights = Flights::<u32>::new();
+    let keys = [key(), Key::new("other").unwrap()];
+    let writer = flights.write(&keys[1]);
+    assert_eq!(keys.each_ref().map(|key| flights.has_writers(key)), [false, true]);
+    assert_eq!(flights.try_write_all(keys.iter(), || ()), None);
+    drop(writer);
+    assert_eq!(flights.try_write_all([key(), key()].iter(), || ()), None);
+    let (leader, waiter) = lead(&flights);
+    assert_eq!(flights.try_write_all(keys.iter(), || 7), Some(7));
+    leader.complete(u32::from);
+    assert_eq!(waiter.wait().await, Ok(0), "the flight is detached");
+}

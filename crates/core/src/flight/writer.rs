@@ -85,6 +85,7 @@ impl<T> Writer<T> {
 
 impl<T> Drop for Writer<T> {
     fn drop(&mut self) {
+        self.table.writer_count.fetch_sub(1, Ordering::Relaxed);
         let mut locked = self.table.lock_shard(self.hash);
         let Some(state) = locked.rows.get_mut(self.row) else { return };
         let (next, started) = state.remove_writer(self.id, self.table.seal_epoch());

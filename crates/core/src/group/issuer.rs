@@ -16,7 +16,7 @@ use super::{
 use crate::{
     Error, ErrorKind, Key, Moment, Value, Version,
     cluster::{Cluster, NodeRun},
-    message::{PeerWrite, TIMEOUT_MAX, WriteOp},
+    message::{TIMEOUT_MAX, WriteOp},
     placement::Slot,
     stats::Source,
     store::{Hit, Inserted, Mark, Meta, Tier},
@@ -135,21 +135,22 @@ impl TicketIssuer {
 
     /// Applies a put or delete whose condition names the key's open ticket, and closes the ticket. Returns `None` if
     /// `id` is not that ticket. Called under the key's lock in the flight table.
+    #[inline]
     pub(super) fn redeem(
         &self,
-        write: &PeerWrite,
+        (key, op): (&Key, &WriteOp),
         slot: Slot,
         id: Version,
         _: &StorePermit,
     ) -> Option<Result<Version, Error>> {
-        let ticket = self.cache.open_ticket(&write.key, id)?;
-        let (value, ttl) = match &write.op {
+        let ticket = self.cache.open_ticket(key, id)?;
+        let (value, ttl) = match op {
             WriteOp::Put { value, ttl } => (Some(value), *ttl),
             WriteOp::Delete => (None, None),
             WriteOp::Invalidate { .. } => return None,
         };
-        let stored = self.store_filled(&write.key, slot, &ticket, value, ttl);
-        self.cache.tickets().close_by_id(&write.key, id);
+        let stored = self.store_filled(key, slot, &ticket, value, ttl);
+        self.cache.tickets().close_by_id(key, id);
         Some(stored.map(|()| ticket.version))
     }
 

@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout};
 
 use super::{authority::Authority, phases::SlotPhase, shared::SlotOwnership};
 use crate::{
-    Error, ErrorKind, Ring, View,
+    Error, ErrorKind, Moment, Ring, View,
     cluster::{Cluster, KeyRoute},
     placement::Slot,
 };
@@ -95,8 +95,15 @@ impl SlotGate {
     }
 
     /// Returns whether this node is active for a key and is sure that it was not paused and replaced (A1).
+    #[inline]
     pub(crate) fn is_active_now(&self, slot: Slot, key: &[u8]) -> bool {
         self.phase(slot, key) == SlotPhase::Active && self.cluster.contact().is_confirmed(|| self.cluster.now())
+    }
+
+    /// Like [`Self::is_active_now`], for a caller that has just read the clock.
+    #[inline]
+    pub(crate) fn is_active_at(&self, slot: Slot, key: &[u8], now: Moment) -> bool {
+        self.phase(slot, key) == SlotPhase::Active && self.cluster.contact().is_confirmed(|| now)
     }
 
     /// Returns whether this node serves `slot`, if it is the owner of a key in it.

@@ -26,16 +26,22 @@ impl<'a> Budget<'a> {
 
     /// Fails if no more work may start. Work that has started ends as usual, so that its outcome is known.
     pub(crate) fn check(&self) -> Result<()> {
+        self.check_memory()?;
+        if Instant::now() > self.deadline {
+            return Err(
+                format!("ERR timed-out: earlier keys and commands took {TIMEOUT_MAX:?}: the rest didn't run").into()
+            );
+        }
+        Ok(())
+    }
+
+    #[inline]
+    pub(super) fn check_memory(&self) -> Result<()> {
         if self.cost() > COST_MAX {
             return Err(cost_error().into());
         }
         if self.charged.load(Relaxed) > 0 {
             self.server.check_buffers()?;
-        }
-        if Instant::now() > self.deadline {
-            return Err(
-                format!("ERR timed-out: earlier keys and commands took {TIMEOUT_MAX:?}: the rest didn't run").into()
-            );
         }
         Ok(())
     }

@@ -18,7 +18,7 @@ use indexmap::IndexMap;
 use larder_core::{
     Group, Key,
     group::GET_MANY_MAX,
-    internal::{count_read, has_one_owner, is_private, is_remote},
+    internal::{EditOutcome, count_read, has_one_owner, is_private, is_remote},
     peer::Condition,
 };
 use larder_peer::security::{Caller, Permission};
@@ -160,7 +160,7 @@ impl<'a> Batch<'a> {
     /// Runs the commands, appends their replies to `output`, and leaves the batch empty. A batch of scripts has to be
     /// through [`run_scripts`](Self::run_scripts).
     pub(crate) async fn run(&mut self, output: &mut Output) {
-        if !self.is_of_scripts {
+        if !self.is_of_scripts && !self.steps.is_empty() {
             self.run_steps(output.protocol).await;
         }
         self.scripts_run = 0;
@@ -177,17 +177,54 @@ impl<'a> Batch<'a> {
         self.steps.clear();
     }
 
+    /// Runs a command that writes several keys in one step, without encoding it. The batch must be empty. Returns `None`
+    /// if that has had no effect, and the command needs a queued edit.
+    pub(crate) async fn try_atomically(
+        &mut self,
+        command: &'static KeyCommand,
+        args: Args<'a>,
+        (db, caller): (usize, &Caller),
+        protocol: Protocol,
+    ) -> Option<Reply> {
+        if !command.access.writes() || command.split(args).ok()?.len() > CONCURRENT_STEPS_MAX {
+            return None;
+        }
+        self.add(command, args, db, caller).ok()?;
+        let pending = self.commands.pop()?;
+        let outcome = if self.steps.iter().all(|step| step.group == self.steps[0].group) {
+            self.prefetch();
+            let (groups, budget, wall_ms) = (&self.groups[..], self.budget, self.server.wall_ms());
+            let runner = StepRunner { groups, budget, context: &self.server.context, protocol, wall_ms };
+            let mut writes = Vec::from_iter(self.steps.iter_mut().map(|step| KeySteps::from_buf([step])));
+            runner.write_all_here(&mut writes).await
+        } else {
+            EditOutcome::Skipped
+        };
+        let reply = match outcome {
+            EditOutcome::Done(()) => Some(pending.into_reply(&mut self.steps)),
+            EditOutcome::Failed(error) => Some(Reply::Error(error.into())),
+            EditOutcome::Skipped => None,
+        };
+        self.steps.clear();
+        reply
+    }
+
     /// Runs the commands that a script has called, and returns their replies. Fails if any of them does.
     pub(crate) async fn run_for_script(mut self) -> Result<Vec<Reply>> {
         self.run_steps(Protocol::Resp2).await;
         self.commands.into_iter().map(|command| command.into_reply(&mut self.steps).into_result()).collect()
     }
 
-    async fn run_steps(&mut self, protocol: Protocol) {
-        let (groups, budget, wall_ms) = (&self.groups[..], self.budget, self.server.wall_ms());
+    #[inline]
+    fn prefetch(&self) {
         for steps in self.steps[..self.steps.len().min(PREFETCHED_MAX)].chunk_by(|a, b| a.group == b.group) {
-            groups[steps[0].group].prefetch(&steps.iter().map(|step| &*step.key).collect::<SmallVec<[_; 16]>>());
+            self.groups[steps[0].group].prefetch(&steps.iter().map(|step| &*step.key).collect::<SmallVec<[_; 16]>>());
         }
+    }
+
+    async fn run_steps(&mut self, protocol: Protocol) {
+        self.prefetch();
+        let (groups, budget, wall_ms) = (&self.groups[..], self.budget, self.server.wall_ms());
         let runner = StepRunner { groups, budget, context: &self.server.context, protocol, wall_ms };
         let hits = if self.is_transaction { 0 } else { read_hits(&runner, &mut self.steps) };
         if hits == self.steps.len() {

@@ -1,7 +1,7 @@
 //! Distributes the writes of a pipeline over their keys' owners.
 
 use futures_util::{FutureExt, StreamExt, future::join_all, stream::FuturesUnordered};
-use larder_core::internal::{BatchOwner, EditOrder};
+use larder_core::internal::{BatchOwner, EditOrder, has_one_owner};
 use smallvec::SmallVec;
 use tokio::task::coop::consume_budget;
 
@@ -17,6 +17,12 @@ struct Share<'s, 'a> {
 
 /// Runs independent writes. No key waits for another owner than its own.
 pub(super) async fn write_all(runner: &StepRunner<'_>, writes: Vec<KeySteps<'_, '_>>) {
+    if let ([group], Some(first)) = (runner.groups, writes.first())
+        && has_one_owner(group)
+        && let owner @ Some(BatchOwner::ThisNode) = runner.batch_owner(first)
+    {
+        return write_share(runner, Share { group: 0, owner, writes }, CONCURRENT_STEPS_MAX).await;
+    }
     let (mut shares, count) = (SmallVec::<[Share<'_, '_>; 3]>::new(), writes.len());
     for (index, steps) in writes.into_iter().enumerate() {
         let (group, owner) = (steps[0].group, runner.batch_owner(&steps));

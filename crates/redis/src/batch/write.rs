@@ -7,7 +7,8 @@ use larder_core::{
     Answer, ErrorKind, Group, Peer,
     edit::Draft,
     internal::{
-        BatchOwner, EditOrder, EditOutcome, EditOutcomes, LocalEdit, batch_owner, draft_of, edit_at_peer, edit_here,
+        BatchOwner, EditOrder, EditOutcome, EditOutcomes, LocalEdit, batch_owner, draft_of, edit_all_here,
+        edit_at_peer, edit_here,
     },
     peer::Condition,
 };
@@ -73,11 +74,10 @@ impl StepRunner<'_> {
         order: EditOrder,
     ) -> (usize, Vec<KeySteps<'s, 'k>>) {
         let outcomes = match owner {
+            _ if self.budget.check().is_err() => EditOutcomes::from_elem(EditOutcome::Skipped, 1),
             BatchOwner::ThisNode => self.write_here(writes, order).await,
             // The owner makes a batch of a single write too, and need not send it back if it has to wait.
-            BatchOwner::Peer(_) if writes.len() == 1 || self.budget.check().is_err() => {
-                EditOutcomes::from_elem(EditOutcome::Skipped, 1)
-            }
+            BatchOwner::Peer(_) if writes.len() == 1 => EditOutcomes::from_elem(EditOutcome::Skipped, 1),
             BatchOwner::Peer(peer) => Box::pin(self.write_at_peer(peer, writes, order)).await,
         };
         let (count, mut alone) = (outcomes.len(), Vec::new());
@@ -98,6 +98,16 @@ impl StepRunner<'_> {
             edits.push(OwnEdit { runner: self, steps });
         }
         edit_here(group, &mut edits, order, group.default_timeout()).await
+    }
+
+    /// Runs writes of one group in one step, if this node has all of that group and they need not wait.
+    pub(super) async fn write_all_here(&self, writes: &mut [KeySteps<'_, '_>]) -> EditOutcome {
+        let group = &self.groups[writes[0][0].group];
+        let mut edits = SmallVec::<[_; 16]>::new();
+        for steps in writes {
+            edits.push(OwnEdit { runner: self, steps });
+        }
+        edit_all_here(group, &mut edits, group.default_timeout()).await
     }
 
     async fn write_at_peer(&self, peer: &Arc<Peer>, writes: &mut [KeySteps<'_, '_>], order: EditOrder) -> EditOutcomes {
@@ -236,7 +246,7 @@ impl LocalEdit for OwnEdit<'_, '_, '_> {
     }
 
     fn may_run(&self) -> bool {
-        self.runner.budget.check().is_ok()
+        self.runner.budget.check_memory().is_ok()
     }
 
     fn put_condition(&self) -> Option<Condition> {

@@ -222,6 +222,11 @@ impl<'s> Session<'s> {
     ) -> Result<()> {
         batch.run(&mut self.output).await;
         batch.budget.check()?;
+        let client = (self.client.db, self.login.caller()?);
+        if let Some(reply) = batch.try_atomically(command, &request[1..], client, self.output.protocol).await {
+            batch.add_reply(reply);
+            return Ok(());
+        }
         match AtomicCommands::run_if_possible(&self.keyspace()?, &[request], self.output.protocol).await {
             Some(replies) => batch.add_reply(replies?.pop().unwrap_or_default()),
             None => batch.add(command, &request[1..], self.client.db, self.login.caller()?)?,

@@ -156,3 +156,32 @@ async fn an_undeclared_key_does_not_fail_the_rest_of_a_transaction_that_runs_key
         assert!(replies.ends_with(&format!("[OK OK {reply_type}]")), "{replies}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_mset_at_the_owner_writes_all_keys_or_none_and_survives_a_crash() {
+    let cluster = Cluster::unsharded().await;
+    let (owner, other) = cluster.owner_and_other();
+    let mut client = cluster.connect(owner);
+    assert_eq!(client.ask("MSET a 0 b 1 a 1; MSET c 1 d 1; DEL d e; DEL c c; MSET c 2 e 2").await, "OK; OK; 1; 1; OK");
+    let small_store = GroupConfig { capacity_bytes: 40_000, ..GroupConfig::default() };
+    for config in [GroupConfig { value_len_max: 100, ..GroupConfig::default() }, small_store] {
+        cluster.db0(owner).set_config(config).unwrap();
+        client.assert_fails(&format!("MSET a 3 b {} c 3", "x".repeat(50_000)), "ERR").await;
+    }
+    cluster.crash(owner);
+    assert_eq!(cluster.connect(other).ask("MGET a b c d e").await, "[1 1 2 nil 2]");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_mset_at_the_owner_ends_the_hot_copies_of_its_keys() {
+    let cluster = Cluster::unsharded().await;
+    let (owner, other) = cluster.owner_and_other();
+    let (mut writer, mut reader) = (cluster.connect(owner), cluster.connect(other));
+    writer.ask("MSET a 1 b 1").await;
+    for _ in 0..300 {
+        assert_eq!(reader.ask("GET b").await, "1");
+    }
+    assert_eq!(cluster.db0(other).store_stats().hot.items, 1);
+    writer.ask("MSET a 2 b 2").await;
+    assert_eq!(reader.ask("GET b").await, "2");
+}

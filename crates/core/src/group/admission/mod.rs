@@ -77,6 +77,8 @@ pub(super) struct GroupAdmission {
     moves: Arc<GroupMoves>,
     write_state: Arc<WriteState>,
     is_closed: AtomicBool,
+    /// Set once the leases from before a restart have ended, which saves each write a clock reading.
+    has_outlived_old_leases: AtomicBool,
 }
 
 impl GroupAdmission {
@@ -99,6 +101,7 @@ impl GroupAdmission {
             moves: moves.clone(),
             write_state: write_state.clone(),
             is_closed: AtomicBool::default(),
+            has_outlived_old_leases: AtomicBool::default(),
         }
     }
 

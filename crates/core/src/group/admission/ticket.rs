@@ -3,12 +3,7 @@
 use tokio::time::{Instant, timeout_at};
 
 use super::{GroupAdmission, no_authority_error};
-use crate::{
-    Error, Key,
-    group::errors::unreachable_error,
-    message::{Condition, PeerWrite},
-    placement::Slot,
-};
+use crate::{Error, Key, group::errors::unreachable_error, message::Condition, placement::Slot};
 
 impl GroupAdmission {
     /// Waits until this node could accept a fill of `key`, so that the holder's time is not spent waiting for that.
@@ -23,8 +18,8 @@ impl GroupAdmission {
     /// Returns whether `write` redeems its key's open ticket. Like a load, it does not wait for the leases of an earlier
     /// owner or run, which would stall every miss after a start (F2).
     #[inline]
-    pub(in crate::group) fn is_fill(&self, write: &PeerWrite) -> bool {
-        matches!(write.condition, Condition::IfVersion(id) if self.cache.open_ticket(&write.key, id).is_some())
+    pub(in crate::group) fn is_fill(&self, key: &Key, condition: Condition) -> bool {
+        matches!(condition, Condition::IfVersion(id) if self.cache.open_ticket(key, id).is_some())
     }
 
     /// The final check of a ticket. Its holder learns that the key is missing, so this counts as a read.

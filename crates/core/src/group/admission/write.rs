@@ -31,6 +31,9 @@ use crate::{
     support::{Rule, is_enabled},
 };
 
+/// The store takes a value up to this size faster than the flight table could let other keys go ahead.
+const SHORT_WRITE_LEN_MAX: usize = 4 << 10;
+
 /// Shows that a write was admitted for a slot.
 #[derive(Clone, Copy)]
 pub(in crate::group) struct AdmittedWrite(Slot);
@@ -90,7 +93,17 @@ pub(in crate::group) struct MovedWrite {
 pub(in crate::group) type OnSuccess<'a> = &'a (dyn Fn(Version) + Sync);
 
 /// Permission to apply a write to the store. It is only lent out during a final check, under the key's lock.
-pub(in crate::group) struct StorePermit(());
+pub(in crate::group) struct StorePermit {
+    now: Moment,
+}
+
+impl StorePermit {
+    /// Returns the time of the final check.
+    #[inline]
+    pub(in crate::group) fn now(&self) -> Moment {
+        self.now
+    }
+}
 
 /// Permission to [acknowledge](GroupAdmission::acknowledge) a write that reached the origin or the journal.
 pub(in crate::group) struct AckPermit {
@@ -146,7 +159,7 @@ impl GroupAdmission {
             self.journal.wait_until_appendable(slot, write.key.as_bytes(), write.deadline).await?;
         }
         // Peers may still serve copies that this node leased to them before it restarted (C4).
-        if !self.is_fill(write) {
+        if !self.is_fill(&write.key, write.condition) {
             let lease = self.cache.config().hot_lease;
             self.wait_for_lease_expiry(self.cluster.startup_lease_expiry(lease), write.deadline).await?;
         }
@@ -156,12 +169,21 @@ impl GroupAdmission {
     /// Admits a write for which [`admit_write`](Self::admit_write) would have nothing to wait for.
     #[inline]
     pub(in crate::group) fn admit_write_now(&self, key: &[u8], slot: Slot) -> Option<AdmittedWrite> {
-        let has_no_old_leases = || self.cluster.startup_lease_expiry(self.cache.config().hot_lease) <= self.cache.now();
         let is_group_ready =
             !self.cache.writes_behind() && !self.cache.is_sharding_disputed() && self.moves.is_writable(slot);
         let is_owner = || self.gate.is_active_now(slot, key) && self.is_proven(slot);
-        (is_group_ready && is_owner() && self.cluster.check_may_wait().is_ok() && has_no_old_leases())
+        (is_group_ready && is_owner() && self.cluster.check_may_wait().is_ok() && self.has_no_old_leases())
             .then_some(AdmittedWrite(slot))
+    }
+
+    #[inline]
+    fn has_no_old_leases(&self) -> bool {
+        if self.has_outlived_old_leases.load(SeqCst) {
+            return true;
+        }
+        let have_ended = self.cluster.startup_lease_expiry(self.cache.config().hot_lease) <= self.cache.now();
+        self.has_outlived_old_leases.store(have_ended, SeqCst);
+        have_ended
     }
 
     /// Records the slot's term for a write that is about to join the queue. The later checks compare it to
@@ -295,21 +317,47 @@ impl GroupAdmission {
     #[inline]
     pub(in crate::group) fn try_commit_unqueued(
         &self,
-        write: &PeerWrite,
+        (key, op): (&Key, &WriteOp),
         AdmittedWrite(slot): AdmittedWrite,
-        is_leased: impl FnOnce() -> bool,
+        is_leased: impl FnOnce(Moment) -> bool,
         apply: impl FnOnce(Version, &StorePermit) -> Result<Version, Error>,
     ) -> Option<Result<Acknowledgement, Error>> {
         let try_apply = || {
-            if !self.gate.is_active_now(slot, write.key.as_bytes()) {
+            let now = self.cache.now();
+            if !self.gate.is_active_at(slot, key.as_bytes(), now) {
                 return Some(Err(Error::not_owner()));
             }
-            if is_leased() {
+            if is_leased(now) {
                 return None;
             }
-            Some(self.apply_with_proof(slot, apply))
+            Some(self.apply_with_proof(slot, now, apply))
         };
-        self.cache.loads().try_write(&write.key, try_apply).flatten()
+        let is_short = matches!(op, WriteOp::Put { value, .. } if value.len() <= SHORT_WRITE_LEN_MAX);
+        let loads = self.cache.loads();
+        if is_short { loads.try_short_write(key, try_apply)? } else { loads.try_write(key, try_apply)? }
+    }
+
+    /// Like [`try_commit_unqueued`](Self::try_commit_unqueued), for all of `writes` or none (P9). `apply` gets the
+    /// number of each.
+    pub(in crate::group) fn try_commit_all_unqueued<'k>(
+        &self,
+        writes: impl Iterator<Item = (&'k Key, AdmittedWrite)> + Clone,
+        may_commit: impl FnOnce(Moment) -> bool,
+        apply: impl Fn(usize, Version, &StorePermit) -> Result<Version, Error>,
+    ) -> Option<Vec<Result<Acknowledgement, Error>>> {
+        self.cache.loads().try_write_all(writes.clone().map(|(key, _)| key), || {
+            let now = self.cache.now();
+            let is_owner = |(key, AdmittedWrite(slot)): (&Key, AdmittedWrite)| {
+                self.gate.is_active_at(slot, key.as_bytes(), now) && self.is_proven(slot)
+            };
+            if !(writes.clone().all(is_owner) && may_commit(now)) {
+                return None;
+            }
+            let commits = writes.enumerate().map(|(number, (_, AdmittedWrite(slot)))| {
+                self.apply_with_proof(slot, now, |version, permit| apply(number, version, permit))
+            });
+            Some(self.cache.joint_commits().run(|| commits.collect()))
+        })?
     }
 
     /// The final check of a queued write that changes only the cache. Applies it if this node has kept the slot.
@@ -327,7 +375,7 @@ impl GroupAdmission {
             if !self.is_still_active(&write.key, held) {
                 return Err(Error::not_owner());
             }
-            self.apply_with_proof(held.slot, apply).inspect(|ack| on_success(ack.version()))
+            self.apply_with_proof(held.slot, self.cache.now(), apply).inspect(|ack| on_success(ack.version()))
         })
     }
 
@@ -356,7 +404,7 @@ impl GroupAdmission {
             }
             let commit = |write: &(PeerWrite, W)| {
                 let slot = turns[&write.0.key].slot();
-                self.apply_with_proof(slot, |version, permit| apply(write, slot, version, permit))
+                self.apply_with_proof(slot, self.cache.now(), |version, permit| apply(write, slot, version, permit))
             };
             let commit_all = || writes.iter().map(commit).collect();
             Ok(if writes.len() > 1 { self.cache.joint_commits().run(commit_all) } else { commit_all() })
@@ -390,7 +438,7 @@ impl GroupAdmission {
                     self.moves.drop_replaced_entry(key, held.slot);
                 }
                 on_moved();
-            } else if let Some(version) = apply(&StorePermit(())) {
+            } else if let Some(version) = apply(&StorePermit { now: self.cache.now() }) {
                 on_success(version);
             }
             (!has_slot).then(|| self.moved_write(held, self.guarded_until(held, &commit)))
@@ -440,9 +488,10 @@ impl GroupAdmission {
     fn apply_with_proof(
         &self,
         slot: Slot,
+        now: Moment,
         apply: impl FnOnce(Version, &StorePermit) -> Result<Version, Error>,
     ) -> Result<Acknowledgement, Error> {
-        let apply = || apply(self.cluster.next_version(), &StorePermit(())).map(Acknowledgement);
+        let apply = || apply(self.cluster.next_version(), &StorePermit { now }).map(Acknowledgement);
         if !self.cache.is_strong() {
             return apply();
         }

@@ -323,6 +323,7 @@ impl LocalCache {
     }
 
     /// Returns the key's open ticket, if that is `id`.
+    #[inline]
     pub(super) fn open_ticket(&self, key: &Key, id: Version) -> Option<OpenTicket> {
         if self.has_origin() { None } else { self.tickets.get(key, || self.now()).filter(|ticket| ticket.id == id) }
     }

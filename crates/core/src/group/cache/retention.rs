@@ -100,7 +100,7 @@ impl LocalCache {
         if fresh_until == Moment::NEVER || self.has_origin() {
             return fresh_until;
         }
-        fresh_until + self.settings.get().stale_if_error
+        fresh_until + self.settings.stale_if_error()
     }
 
     /// Returns whether enough of the ttl has elapsed to trigger `refresh_ahead`.

@@ -32,6 +32,8 @@ struct HotPathSettings {
     /// Whether `refresh_ahead` is enabled.
     refreshes_ahead: AtomicBool,
     has_soft_timeout: AtomicBool,
+    has_ttl: AtomicBool,
+    has_stale_if_error: AtomicBool,
     value_len_max: AtomicUsize,
 }
 
@@ -39,6 +41,8 @@ impl HotPathSettings {
     fn set(&self, config: &GroupSettings) {
         self.refreshes_ahead.store(config.refresh_ahead > 0.0, Ordering::Relaxed);
         self.has_soft_timeout.store(!config.soft_timeout.is_zero(), Ordering::Relaxed);
+        self.has_ttl.store(config.ttl.is_some(), Ordering::Relaxed);
+        self.has_stale_if_error.store(!config.stale_if_error.is_zero(), Ordering::Relaxed);
         self.value_len_max.store(config.value_len_max, Ordering::Relaxed);
     }
 }
@@ -69,6 +73,21 @@ impl LiveConfig {
         self.hot_path.has_soft_timeout.load(Ordering::Relaxed)
     }
 
+    #[inline]
+    pub(in crate::group) fn ttl(&self) -> Option<Duration> {
+        if self.hot_path.has_ttl.load(Ordering::Relaxed) { self.get().ttl } else { None }
+    }
+
+    #[inline]
+    pub(in crate::group) fn stale_if_error(&self) -> Duration {
+        if self.hot_path.has_stale_if_error.load(Ordering::Relaxed) {
+            self.get().stale_if_error
+        } else {
+            Duration::ZERO
+        }
+    }
+
+    #[inline]
     pub(in crate::group) fn value_len_max(&self) -> usize {
         self.hot_path.value_len_max.load(Ordering::Relaxed)
     }

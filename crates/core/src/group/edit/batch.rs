@@ -6,7 +6,7 @@
 
 use std::{
     borrow::Cow,
-    iter,
+    iter, slice,
     sync::{Arc, atomic::AtomicUsize},
     time::Duration,
 };
@@ -142,6 +142,13 @@ impl EditPath {
         let outcomes = self.edit_in_place(edits, order, Instant::now() + timeout.min(TIMEOUT_MAX)).await;
         self.record(spans, &outcomes);
         outcomes
+    }
+
+    pub(in crate::group) async fn edit_all_here(&self, edits: &mut [impl LocalEdit], timeout: Duration) -> EditOutcome {
+        let spans = self.start_spans(edits.iter().map(LocalEdit::key).take(1));
+        let outcome = self.edit_all_in_place(edits, Instant::now() + timeout.min(TIMEOUT_MAX)).await;
+        self.record(spans, slice::from_ref(&outcome));
+        outcome
     }
 
     pub(in crate::group) async fn edit_at_peer<'k>(

@@ -14,15 +14,15 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
-use super::{EditPath, check_results_len, timed_out_error};
+use super::{EditPath, check_results_len, partly_written_error, timed_out_error};
 use crate::{
     Error, ErrorKind, Key,
     group::{
-        admission::AdmittedWrite,
-        editor::{Draft, EditScope, ScopedEditor, without_panics},
-        write::{WriteBatch, unconfirmed_error},
+        admission::{Acknowledgement, AdmittedWrite},
+        editor::{Draft, EditScope, KeptMeta, KeyUses, ScopedEditor, without_panics},
+        write::{BegunWrite, StoreWrite, WriteBatch, unconfirmed_error},
     },
-    message::{Condition, PeerWrite},
+    message::{Condition, WriteOp},
     placement::Slot,
     store::Meta,
 };
@@ -108,6 +108,26 @@ impl LocalEdit for EncodedEdit<'_> {
     }
 }
 
+/// An edit whose editor has run.
+struct UncommittedEdit<'a> {
+    key: Key,
+    /// `None` if the editor has changed nothing.
+    op: Option<WriteOp>,
+    /// Holds while the key is as the editor has found it.
+    condition: Condition,
+    kept: KeptMeta,
+    uses: KeyUses,
+    admitted: AdmittedWrite,
+    begun: BegunWrite<'a>,
+}
+
+impl UncommittedEdit<'_> {
+    #[inline]
+    fn to_write(&self) -> Option<StoreWrite<'_>> {
+        Some(StoreWrite { key: &self.key, op: self.op.as_ref()?, condition: self.condition, kept: self.kept })
+    }
+}
+
 impl EditPath {
     /// Runs as many of `edits` as fit into a batch, and at least one. Then waits for their copies.
     pub(super) async fn edit_in_place(
@@ -122,9 +142,9 @@ impl EditPath {
         let last_start = now + RUN_TIME_MAX;
         outcomes.reserve(edits.len().min(BATCHED_EDITS_MAX));
         for (number, edit) in edits.iter_mut().enumerate().take(BATCHED_EDITS_MAX) {
-            let outcome = match self.admit_edit(edit) {
-                Some(admitted) => self.run_edit(&mut batch, number, edit, admitted, deadline),
-                None => EditOutcome::Skipped,
+            let outcome = match self.run_editor(edit) {
+                Ok(edited) => self.commit_edit(&mut batch, number, edited),
+                Err(outcome) => outcome,
             };
             let is_last = order == EditOrder::AsGiven && !matches!(outcome, EditOutcome::Done(()));
             outcomes.push(outcome);
@@ -139,59 +159,88 @@ impl EditPath {
         outcomes
     }
 
-    #[inline]
-    fn admit_edit(&self, edit: &impl LocalEdit) -> Option<AdmittedWrite> {
-        let may_run = edit.may_run() && self.editors.has_room();
-        if may_run { self.writes.admit_in_place(edit.key()) } else { None }
+    /// Runs edits of distinct keys in one step, and waits for their copies. If any would be skipped, would fail or
+    /// changes nothing, all are skipped.
+    pub(super) async fn edit_all_in_place(&self, edits: &mut [impl LocalEdit], deadline: Instant) -> EditOutcome {
+        if edits.len() > BATCHED_EDITS_MAX || !self.cache.has_one_owner() {
+            return EditOutcome::Skipped;
+        }
+        let mut all = Vec::with_capacity(edits.len());
+        for edit in edits {
+            let Ok(edited) = self.run_editor(edit) else { return EditOutcome::Skipped };
+            all.push(edited);
+        }
+        let writes: Option<Vec<_>> = all.iter().map(|edited| Some((edited.to_write()?, edited.admitted))).collect();
+        let Some(results) = writes.and_then(|writes| self.writes.try_commit_all(&writes)) else {
+            return EditOutcome::Skipped;
+        };
+        let mut batch = self.writes.new_batch();
+        let mut outcome = EditOutcome::Done(());
+        for (number, (edited, committed)) in all.into_iter().zip(results).enumerate() {
+            if let Err(error) = self.add_committed(&mut batch, number, edited, committed) {
+                outcome = EditOutcome::Failed(partly_written_error(&error));
+            }
+        }
+        batch.finish_all(deadline).await.map_or_else(EditOutcome::Failed, |()| outcome)
     }
 
-    fn run_edit<'a>(
+    /// Runs an edit on its key's current state, without any lock. An error is the outcome of an edit that ends here.
+    #[inline(always)]
+    fn run_editor(&self, edit: &mut impl LocalEdit) -> Result<UncommittedEdit<'_>, EditOutcome> {
+        if !(edit.may_run() && self.editors.has_room()) {
+            return Err(EditOutcome::Skipped);
+        }
+        let admitted = self.writes.admit_in_place(edit.key()).ok_or(EditOutcome::Skipped)?;
+        let key = Key::copy_from(edit.key()).map_err(|_| EditOutcome::Skipped)?;
+        // The commit checks for queued writes again. This check saves running the editor twice.
+        if self.cache.loads().has_writers(&key) {
+            return Err(EditOutcome::Skipped);
+        }
+        let begun = self.writes.begin_write(admitted.slot());
+        let (mut draft, condition, stored) = self.draft_for(edit, &key, admitted.slot()).ok_or(EditOutcome::Skipped)?;
+        without_panics(|| edit.apply(&mut draft)).map_err(EditOutcome::Failed)?;
+        let kept = stored.map(|stored| draft.kept_of(stored)).unwrap_or_default();
+        let uses = draft.final_uses();
+        let op = draft.into_op();
+        if let Some(op) = &op {
+            self.writes.check_op(op).map_err(EditOutcome::Failed)?;
+        }
+        Ok(UncommittedEdit { key, op, condition, kept, uses, admitted, begun })
+    }
+
+    #[inline(always)]
+    fn commit_edit<'a>(
         &'a self,
         batch: &mut WriteBatch<'a>,
         number: usize,
-        edit: &mut impl LocalEdit,
-        admitted: AdmittedWrite,
-        deadline: Instant,
+        edited: UncommittedEdit<'a>,
     ) -> EditOutcome {
-        let slot = admitted.slot();
-        let Ok(key) = Key::copy_from(edit.key()) else { return EditOutcome::Skipped };
-        // The commit checks for queued writes again. This check saves running the editor twice.
-        let has_queued_writes = self.cache.loads().unless_guarded(&key, || ()).is_none();
-        if has_queued_writes {
-            return EditOutcome::Skipped;
-        }
-        let begun = self.writes.begin_write(slot);
-        let Some((mut draft, condition, stored)) = self.draft_for(edit, &key, slot) else {
-            return EditOutcome::Skipped;
-        };
-        if let Err(error) = without_panics(|| edit.apply(&mut draft)) {
-            return EditOutcome::Failed(error);
-        }
-        let kept = stored.map(|stored| draft.kept_of(stored)).unwrap_or_default();
-        let uses = draft.final_uses();
-        let Some(op) = draft.into_op() else {
-            self.count_uses(&key, uses);
-            batch.add_unchanged((number, &key), begun);
+        let Some(write) = edited.to_write() else {
+            self.count_uses(&edited.key, edited.uses);
+            batch.add_unchanged((number, &edited.key), edited.begun);
             return EditOutcome::Done(());
         };
-        let group = self.cache.peer_name().clone();
-        let write = PeerWrite { group, key, op, condition, idempotency_key: None, deadline, trace: None };
-        if let Err(error) = self.writes.check_write(&write) {
-            return EditOutcome::Failed(error);
-        }
         // If the slot has left and returned meanwhile, a newer value may still be on its way here.
-        let committed = match batch.try_commit((&write, kept), admitted, || self.moves.may_lack_values(slot)) {
-            Some(Err(error)) if is_lost_race(&error) => return EditOutcome::Skipped,
-            Some(committed) => committed,
-            None => return EditOutcome::Skipped,
-        };
-        match batch.add((number, &write.key), begun, committed) {
-            Ok(_) => {
-                self.count_uses(&write.key, uses);
-                EditOutcome::Done(())
+        match self.writes.try_commit(write, edited.admitted, || self.moves.may_lack_values(edited.admitted.slot())) {
+            Some(Err(error)) if is_lost_race(&error) => EditOutcome::Skipped,
+            Some(committed) => {
+                self.add_committed(batch, number, edited, committed).map_or_else(EditOutcome::Failed, EditOutcome::Done)
             }
-            Err(error) => EditOutcome::Failed(error),
+            None => EditOutcome::Skipped,
         }
+    }
+
+    #[inline(always)]
+    fn add_committed<'a>(
+        &'a self,
+        batch: &mut WriteBatch<'a>,
+        number: usize,
+        edited: UncommittedEdit<'a>,
+        committed: Result<Acknowledgement, Error>,
+    ) -> Result<(), Error> {
+        batch.add((number, &edited.key), edited.begun, committed)?;
+        self.count_uses(&edited.key, edited.uses);
+        Ok(())
     }
 
     /// Like [`stored_draft`](Self::stored_draft). Returns `None` if the store may not have the key's current state.
@@ -201,7 +250,7 @@ impl EditPath {
             return Some((Draft::new(None, None), condition, None));
         }
         let purges = self.cache.store().purge_count();
-        let read = self.stored_draft(key).ok()?;
+        let read = self.stored_draft(key);
         // The slot may have left between the admission and the read, and taken the entry along. It may even be back.
         let has_kept_slot = self.admission.is_store_authoritative(slot) && self.cache.store().purge_count() == purges;
         has_kept_slot.then_some(read)

@@ -10,6 +10,7 @@ mod scoped;
 mod together;
 
 use std::{
+    cell::LazyCell,
     future::Future,
     slice,
     sync::{Arc, atomic::AtomicUsize},
@@ -45,11 +46,11 @@ use super::{
     write::WritePath,
 };
 use crate::{
-    Error, ErrorKind, Key,
+    Error, ErrorKind, Key, Moment,
     cluster::{Cluster, KeyRoute, no_owner_error},
     message::{Condition, ControlCall, EDIT_RESULTS_LEN_MAX, EditCall, JOINT_RESULTS_LEN_MAX, PeerError, TIMEOUT_MAX},
     stats::Protocol,
-    store::{Meta, Tier},
+    store::{Hit, Meta, Tier},
     trace::SpanHandle,
 };
 
@@ -238,7 +239,7 @@ impl EditPath {
         let attempt = || async move {
             let timeout = call.deadline.saturating_duration_since(Instant::now());
             let answer = self.reads.get(call.key.as_bytes(), timeout).await?;
-            let (mut draft, condition) = self.draft_of(Some(answer))?;
+            let (mut draft, condition) = self.draft_of(answer)?;
             let results = self.editors.run(editor, &call.steps, slice::from_mut(&mut draft)).await?;
             let Some(op) = draft.into_op() else { return Ok(Some(results)) };
             let write = call.to_write(op, condition);
@@ -288,26 +289,37 @@ impl EditPath {
 
     /// Like [`draft_of`](Self::draft_of), for this node's own entry, and with its metadata.
     #[inline]
-    fn stored_draft(&self, key: &Key) -> Result<(Draft, Condition, Option<Meta>), Error> {
-        let now = self.cache.now();
-        let entry = self.cache.store().get(key.as_bytes(), now).filter(|hit| hit.meta().tier == Tier::Main);
-        let stored = entry.as_ref().map(|hit| hit.meta());
-        let (draft, condition) = self.draft_of(entry.map(|hit| Answer::from_store(hit, now)))?;
-        Ok((draft, condition, stored))
+    fn stored_draft(&self, key: &Key) -> (Draft, Condition, Option<Meta>) {
+        // A key without a ttl needs no clock reading.
+        let now = LazyCell::new(|| self.cache.now());
+        let hit = self.cache.store().get_when(key.as_bytes(), || *now).filter(|hit| hit.tier() == Tier::Main);
+        let stored = hit.as_ref().map(Hit::meta);
+        let ttl_left = stored.filter(|it| it.fresh_until != Moment::NEVER).map(|it| it.fresh_until.since(*now));
+        let value = hit.filter(|_| ttl_left != Some(Duration::ZERO)).and_then(Hit::into_value);
+        let (draft, condition) = match value.zip(stored) {
+            Some((value, Meta { version, .. })) => {
+                (Draft::of_value(value, version, ttl_left), Condition::IfVersion(version))
+            }
+            None => (Draft::new(None, None), Condition::IfAbsent),
+        };
+        (self.in_group(draft), condition, stored)
     }
 
     /// Returns a draft of a key's current state, and the condition that this state has not changed.
-    fn draft_of(&self, answer: Option<Answer>) -> Result<(Draft, Condition), Error> {
+    fn draft_of(&self, answer: Answer) -> Result<(Draft, Condition), Error> {
         let (draft, condition) = match answer {
-            None | Some(Answer { value: None, .. } | Answer { outcome: Outcome::Stale { .. }, .. }) => {
+            Answer { value: None, .. } | Answer { outcome: Outcome::Stale { .. }, .. } => {
                 (Draft::new(None, None), Condition::IfAbsent)
             }
-            Some(answer @ Answer { version: Some(version), .. }) => {
-                (Draft::of_answer(answer), Condition::IfVersion(version))
-            }
-            Some(_) => return Err(Error::new(ErrorKind::Invalid, "the key's owner runs groupcache, which can't edit")),
+            Answer { version: Some(version), .. } => (Draft::of_answer(answer), Condition::IfVersion(version)),
+            _ => return Err(Error::new(ErrorKind::Invalid, "the key's owner runs groupcache, which can't edit")),
         };
-        Ok((draft.in_group(self.cache.config().ttl, self.cache.settings().value_len_max()), condition))
+        Ok((self.in_group(draft), condition))
+    }
+
+    #[inline]
+    fn in_group(&self, draft: Draft) -> Draft {
+        draft.in_group(self.cache.settings().ttl(), self.cache.settings().value_len_max())
     }
 
     fn check_editable(&self) -> Result<(), Error> {
@@ -338,6 +350,10 @@ fn check_results_len(results: &[u8], len_max: usize) -> Result<(), Error> {
         return Err(Error::new(ErrorKind::TooLarge, "the results do not fit into a reply: nothing was written"));
     }
     Ok(())
+}
+
+fn partly_written_error(cause: &Error) -> Error {
+    Error::new(ErrorKind::Indeterminate, format!("only some keys may have been written: {}", cause.message()))
 }
 
 fn timed_out_error() -> Error {

@@ -12,14 +12,14 @@ use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, TryFutureExt, TryStreamExt, stream};
 use tokio::{task::coop::consume_budget, time::timeout_at};
 
-use super::{EditPath, check_results_len, timed_out_error};
+use super::{EditPath, check_results_len, partly_written_error, timed_out_error};
 use crate::{
     Error, ErrorKind, Key, Value,
     group::{
         admission::{AdmittedWrite, LockedWrite},
         editor::{Draft, KeptMeta, KeyScope, ScopedEditor},
         errors::capacity_error,
-        write::WriteBatch,
+        write::{StoreWrite, WriteBatch},
     },
     message::{Condition, EditCall, PeerWrite, WriteOp},
     store::Meta,
@@ -185,7 +185,7 @@ impl<'p> JointEdit<'p, '_> {
             if keys.len() == EDITED_KEYS_MAX {
                 return Err(too_many_keys());
             }
-            let (draft, condition, stored) = self.path.stored_draft(&key)?;
+            let (draft, condition, stored) = self.path.stored_draft(&key);
             keys.push(ReadKey { key, condition, stored, value: draft.value().cloned() });
             Ok(draft)
         };
@@ -253,8 +253,7 @@ impl<'p> JointEdit<'p, '_> {
             }
         }
         if let Some(error) = first_failure {
-            let message = format!("only some keys may have been written: {}", error.message());
-            return Err(Error::new(ErrorKind::Indeterminate, message));
+            return Err(partly_written_error(&error));
         }
         Ok(Some((results, batch)))
     }
@@ -271,17 +270,15 @@ impl<'p> JointEdit<'p, '_> {
 
     /// Checks the writes, and revokes the hot copies of their keys.
     async fn prepare(&self, writes: &[(PeerWrite, KeptMeta)]) -> Result<(), Error> {
-        self.path.writes.check_room(writes.iter().map(|(write, _)| write))?;
+        self.path.writes.check_room(writes.iter().map(|(write, _)| StoreWrite::of(write)))?;
         let mut revocations = Vec::new();
         for (write, _) in writes {
             self.path.writes.check_write(write)?;
-            if let WriteOp::Put { value, .. } = &write.op
-                && !self.path.cache.store().can_hold(write.key.as_bytes(), value)
-            {
+            if !self.path.writes.can_hold(&StoreWrite::of(write)) {
                 return Err(capacity_error());
             }
             let slot = self.turns[&write.key].slot();
-            if self.path.hot_copies.is_leased(&write.key, slot) {
+            if self.path.hot_copies.is_leased(&write.key, slot, self.path.cache.now()) {
                 revocations.push(self.path.hot_copies.end_leases(&write.key, slot, Some(self.call.deadline)));
             }
         }

@@ -84,6 +84,7 @@ pub fn version_of(draft: &Draft) -> Option<Version> {
 impl Draft {
     /// Creates a draft that belongs to no group, so it has no default ttl and no size limit.
     #[must_use]
+    #[inline]
     pub fn new(value: Option<Value>, ttl_left: Option<Duration>) -> Self {
         let expiry = Expiry::Kept(ttl_left);
         Self {
@@ -103,6 +104,12 @@ impl Draft {
         Self { version: version.filter(|_| value.is_some()), ..Self::new(value, ttl_left) }
     }
 
+    #[inline]
+    pub(in crate::group) fn of_value(value: Value, version: Version, ttl_left: Option<Duration>) -> Self {
+        Self { version: Some(version), ..Self::new(Some(value), ttl_left) }
+    }
+
+    #[inline]
     pub(in crate::group) fn in_group(self, group_ttl: Option<Duration>, value_len_max: usize) -> Self {
         Self { group_ttl, value_len_max, ..self }
     }
@@ -129,18 +136,21 @@ impl Draft {
     }
 
     /// Stores a new value with the group's ttl, like a put without one.
+    #[inline]
     pub fn put(&mut self, value: Value) {
         (self.value, self.version, self.expiry) = (Some(value), None, Expiry::OfGroup);
         (self.is_changed, self.is_replaced) = (true, true);
     }
 
     /// Changes the value, but keeps the key's expiry and tags. Acts like [`put`](Self::put) if the key is missing.
+    #[inline]
     pub fn update(&mut self, value: Value) {
         let Some(old) = &self.value else { return self.put(value) };
         (self.value, self.version, self.is_changed) = (Some(value.with_tags_of(old)), None, true);
     }
 
     /// Sets the ttl of an existing key, without jitter. With `None` the key never expires, and zero removes it.
+    #[inline]
     pub fn set_ttl(&mut self, ttl: Option<Duration>) {
         if ttl == Some(Duration::ZERO) {
             self.remove();
@@ -163,6 +173,7 @@ impl Draft {
     }
 
     /// Returns what the edited entry takes over from the `stored` one.
+    #[inline]
     pub(in crate::group) fn kept_of(&self, stored: Meta) -> KeptMeta {
         KeptMeta {
             fresh_until: matches!(self.expiry, Expiry::Kept(_)).then_some(stored.fresh_until),
@@ -171,6 +182,7 @@ impl Draft {
     }
 
     /// Returns the write that stores the draft, or `None` if the editor has only read it.
+    #[inline]
     pub(in crate::group) fn into_op(self) -> Option<WriteOp> {
         let ttl = match self.expiry {
             Expiry::Kept(ttl) | Expiry::Set(ttl) => Some(ttl.unwrap_or(ENDLESS_TTL)),

@@ -11,7 +11,7 @@ use crate::{
     Error, Key, Moment, Value,
     cluster::{KeyRoute, Peer},
     group::{
-        edit::{BatchOwner, EditOrder, EditOutcomes, LocalEdit},
+        edit::{BatchOwner, EditOrder, EditOutcome, EditOutcomes, LocalEdit},
         invalidation::BacklogStats,
         scan::{ScanPage, ScanReach},
     },
@@ -57,6 +57,12 @@ pub async fn edit_here(
     timeout: Duration,
 ) -> EditOutcomes {
     group.0.paths.edits.edit_here(edits, order, timeout).await
+}
+
+/// Runs all of `edits` in one step, or none. They are skipped unless their keys are distinct, and this node has the
+/// whole group and nothing to wait for.
+pub async fn edit_all_here(group: &Group, edits: &mut [impl LocalEdit], timeout: Duration) -> EditOutcome {
+    group.0.paths.edits.edit_all_here(edits, timeout).await
 }
 
 /// Sends as many of `edits` as fit into one request, for an owner and an editor. Each is a key and a function that writes

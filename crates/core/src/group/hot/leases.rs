@@ -6,7 +6,13 @@
 //! Each operation locks and scans the one small bucket that the key hashes to. A grant also removes the bucket's
 //! expired leases, so the table needs no sweep, and a refusal costs no more than a grant.
 
-use std::{hash::BuildHasher, sync::Arc};
+use std::{
+    hash::BuildHasher,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
 
 use parking_lot::{Mutex, MutexGuard};
 use smallvec::SmallVec;
@@ -44,6 +50,8 @@ pub(in crate::group) struct KeyLease {
 pub(in crate::group) struct LeaseTable {
     buckets: Box<[Mutex<LeaseBucket>]>,
     hasher: RandomState,
+    /// When the last lease ends, in nanoseconds. After that, a write need not look into its key's bucket.
+    last_expiry: AtomicU64,
 }
 
 type LeaseBucket = Vec<(Key, KeyLease)>;
@@ -53,6 +61,7 @@ impl Default for LeaseTable {
         Self {
             buckets: std::iter::repeat_with(Mutex::default).take(BUCKET_COUNT).collect(),
             hasher: RandomState::default(),
+            last_expiry: AtomicU64::new(0),
         }
     }
 }
@@ -96,6 +105,7 @@ impl LeaseTable {
             }
         }
         lease.expires_at = lease.expires_at.max(expires_at);
+        self.last_expiry.fetch_max(expires_at.as_nanos(), Relaxed);
         true
     }
 
@@ -107,9 +117,11 @@ impl LeaseTable {
             .map(|(_, lease)| lease.clone())
     }
 
-    /// Returns whether `key` has an unexpired lease.
+    /// Returns whether `key` has an unexpired lease. The key's lock in the flight table orders this after its grants.
+    #[inline]
     pub(super) fn is_leased(&self, key: &Key, now: Moment) -> bool {
-        self.lock_bucket(key).iter().any(|(leased_key, lease)| leased_key == key && now < lease.expires_at)
+        now.as_nanos() < self.last_expiry.load(Relaxed)
+            && self.lock_bucket(key).iter().any(|(leased_key, lease)| leased_key == key && now < lease.expires_at)
     }
 
     /// Removes the lease on `key`, after all its copies were revoked or have expired.

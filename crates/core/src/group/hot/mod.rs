@@ -169,11 +169,10 @@ impl HotCopies {
 
     /// Returns whether any peer may hold a hot copy of `key`.
     #[inline]
-    pub(super) fn is_leased(&self, key: &Key, slot: Slot) -> bool {
+    pub(super) fn is_leased(&self, key: &Key, slot: Slot, now: Moment) -> bool {
         if !is_enabled(Rule::P4) {
             return false;
         }
-        let now = self.cache.now();
         self.leases.is_leased(key, now) || now < self.ownership.inherited_lease_expiry(slot, now)
     }
 

@@ -33,9 +33,7 @@ pub(in crate::group) fn is_large(entry: &PushedEntry) -> bool {
 
 /// Returns the key's entry if it has a fresh value.
 pub(in crate::group) fn fresh_value(store: &MemoryStore, key: &[u8], now: Moment) -> Option<Hit> {
-    let hit = store.peek(key, now)?;
-    let is_fresh = hit.meta().tier == Tier::Main && now < hit.meta().fresh_until;
-    if is_fresh && hit.bytes().is_some() { Some(hit) } else { None }
+    store.peek(key, now).filter(|hit| hit.current_version(now).is_some())
 }
 
 /// Fills a page with the current state of keys.

@@ -9,11 +9,9 @@ use super::WritePath;
 use crate::{
     Error, ErrorKind, Key, Version,
     group::{
-        admission::{Acknowledgement, AdmittedWrite},
+        admission::Acknowledgement,
         copies::{CopyBatch, UnconfirmedWrite},
-        editor::KeptMeta,
     },
-    message::PeerWrite,
     placement::Slot,
     stats::WriteResult,
 };
@@ -47,31 +45,6 @@ impl WritePath {
 }
 
 impl<'a> WriteBatch<'a> {
-    /// Runs the final check and commits, unless the write has to wait for earlier writes of its key, for hot copies or
-    /// because `must_queue` says so. That is asked under the key's lock.
-    #[inline]
-    pub(in crate::group) fn try_commit(
-        &self,
-        (write, kept): (&PeerWrite, KeptMeta),
-        admitted: AdmittedWrite,
-        must_queue: impl FnOnce() -> bool,
-    ) -> Option<Result<Acknowledgement, Error>> {
-        let (path, slot) = (self.path, admitted.slot());
-        let is_leased = || match path.admission.is_fill(write) {
-            true => path.hot_copies.has_granted_lease(&write.key),
-            false => path.hot_copies.is_leased(&write.key, slot),
-        };
-        path.admission.try_commit_unqueued(
-            write,
-            admitted,
-            || is_leased() || must_queue(),
-            |version, permit| {
-                path.check_room([write].into_iter())?;
-                path.apply_to_store(write, kept, slot, version, permit)
-            },
-        )
-    }
-
     /// Adds a write with the result of its commit. A success is final only after [`finish`](Self::finish).
     #[inline]
     pub(in crate::group) fn add(

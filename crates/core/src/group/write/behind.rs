@@ -5,13 +5,12 @@
 
 use std::sync::Arc;
 
-use super::{WritePath, owner::placeholder_idempotency_key};
+use super::{StoreWrite, WritePath, owner::placeholder_idempotency_key};
 use crate::{
     Change, Error, ErrorKind,
     group::{
         admission::{Acknowledgement, LockedWrite, MovedWrite, OnSuccess, StorePermit},
         alias,
-        editor::KeptMeta,
         journal::{RecordDurability, unconfirmed_replica_error},
     },
     message::{Condition, PeerWrite, Record, RecordId, RecordKey, WriteOp},
@@ -51,7 +50,7 @@ impl WritePath {
             // The condition was checked under the write lock, which is still held.
             let op = alias::without_spelling(&write.op);
             let write = PeerWrite { op, condition: Condition::Always, ..write.clone() };
-            if self.apply_to_store(&write, KeptMeta::default(), slot, version, permit).is_err() {
+            if self.apply_to_store(StoreWrite::of(&write), slot, version, permit).is_err() {
                 // The value is too large for the store. Gets will read it from the record.
                 self.moves.drop_replaced_entry(key, slot);
             }

@@ -4,6 +4,7 @@
 mod alias;
 mod batch;
 mod behind;
+mod commit;
 mod owner;
 pub(crate) mod room;
 
@@ -12,7 +13,10 @@ use std::{future::Future, sync::Arc, time::Duration};
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
-pub(super) use self::batch::{WriteBatch, unconfirmed_error};
+pub(super) use self::{
+    batch::{BegunWrite, WriteBatch, unconfirmed_error},
+    commit::StoreWrite,
+};
 use super::{
     admission::GroupAdmission,
     cache::LocalCache,
@@ -323,7 +327,12 @@ impl WritePath {
             let message = format!("the idempotency key is too long: the limit is {IDEMPOTENCY_KEY_LEN_MAX} bytes");
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        let WriteOp::Put { value, .. } = &write.op else { return Ok(()) };
+        self.check_op(&write.op)
+    }
+
+    #[inline]
+    pub(super) fn check_op(&self, op: &WriteOp) -> Result<(), Error> {
+        let WriteOp::Put { value, .. } = op else { return Ok(()) };
         if self.cache.has_origin() && !self.origin.is_writable() && !self.cache.writes_behind() && !self.is_cache_aside
         {
             let message =

@@ -7,23 +7,21 @@
 //! queued the key is guarded: no load starts, no loaded value is cached and no lease is granted. A queued write
 //! continues if its caller cancels, because it cannot be undone.
 
-use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 use tracing::Instrument;
 
-use super::{WriteBatch, WritePath};
+use super::{StoreWrite, WriteBatch, WritePath, commit::is_met};
 use crate::{
-    Change, Error, ErrorKind, Key, Moment, Update, UpdateError, Version,
-    cluster::KeyRoute,
+    Change, Error, ErrorKind, Update, UpdateError, Version,
     group::{
         admission::{
             Acknowledgement, AdmittedWrite, CommitPermit, LockedWrite, OnSuccess, StorePermit, unproven_write_error,
         },
         alias,
-        editor::KeptMeta,
-        errors::{capacity_error, version_mismatch_error},
+        errors::version_mismatch_error,
         fingerprint::WriteFingerprint,
         limits::DEADLINE_GRACE,
         write_state::{CompletedWrite, UNPROVEN, WrittenVersion},
@@ -32,7 +30,7 @@ use crate::{
     origin::CallPermit,
     placement::Slot,
     stats::WriteResult,
-    store::{Hit, Inserted, Meta, Provenance, Tier},
+    store::Meta,
     trace::{SpanHandle, within},
 };
 
@@ -135,7 +133,7 @@ impl WritePath {
         admitted: AdmittedWrite,
     ) -> Option<Result<Version, Error>> {
         let begun = self.begin_write(admitted.slot());
-        match batch.try_commit((write, KeptMeta::default()), admitted, || false)? {
+        match self.try_commit(StoreWrite::of(write), admitted, || false)? {
             Err(error) if error.is_not_owner() || error.kind() == ErrorKind::NoAuthority => None,
             committed => Some(batch.add_only(&write.key, begun, committed)),
         }
@@ -189,9 +187,7 @@ impl WritePath {
             return None;
         }
         let slot = Slot::of(self.cache.peer_name(), key);
-        let is_here =
-            matches!(self.admission.locate_owner(slot, key), KeyRoute::Local) && !self.moves.may_lack_values(slot);
-        is_here.then(|| self.admission.admit_write_now(key, slot)).flatten()
+        if self.moves.may_lack_values(slot) { None } else { self.admission.admit_write_now(key, slot) }
     }
 
     /// Runs an admitted write from the key's queue to its acknowledgement.
@@ -254,7 +250,7 @@ impl WritePath {
                 // Without a fresh entry, step 3 has asked the origin, which the store cannot repeat.
                 let has_asked = self.cache.has_origin() && self.cache.fresh_entry(key).is_none();
                 let condition = if has_asked { Condition::Always } else { write.condition };
-                if self.admission.is_fill(write) {
+                if self.admission.is_fill(&write.key, write.condition) {
                     self.hot_copies.end_granted_leases(key, write.deadline).await?;
                 } else {
                     self.hot_copies.end_leases(key, slot, Some(write.deadline)).await?;
@@ -338,9 +334,8 @@ impl WritePath {
         on_success: OnSuccess<'_>,
     ) -> Result<Acknowledgement, Error> {
         let slot = locked.slot();
-        self.check_room([write].into_iter())?;
-        let apply =
-            |version, permit: &StorePermit| self.apply_to_store(write, KeptMeta::default(), slot, version, permit);
+        self.check_room([StoreWrite::of(write)].into_iter())?;
+        let apply = |version, permit: &StorePermit| self.apply_to_store(StoreWrite::of(write), slot, version, permit);
         self.admission.commit_to_store(write, locked, on_success, apply).await
     }
 
@@ -424,9 +419,9 @@ impl WritePath {
             OriginOutcome::Refused(_) | OriginOutcome::Unproven => self.moves.drop_replaced_entry(&write.key, slot),
             OriginOutcome::Done(op) => {
                 // The condition was checked under the write lock, which is still held.
-                let write = PeerWrite { op: op.clone(), condition: Condition::Always, ..write.clone() };
-                if self.apply_to_store(&write, KeptMeta::default(), slot, version, permit).is_err() {
-                    self.moves.drop_replaced_entry(&write.key, slot);
+                let write = StoreWrite { op, condition: Condition::Always, ..StoreWrite::of(write) };
+                if self.apply_to_store(write, slot, version, permit).is_err() {
+                    self.moves.drop_replaced_entry(write.key, slot);
                 }
             }
             OriginOutcome::Conflict | OriginOutcome::Unknown(_) => {
@@ -441,7 +436,7 @@ impl WritePath {
         if let Some(is_met) = self.journal.check_condition(write).await? {
             return if is_met { Ok(()) } else { Err(version_mismatch_error()) };
         }
-        if self.admission.is_fill(write) {
+        if self.admission.is_fill(&write.key, write.condition) {
             return Ok(());
         }
         self.moves.pull(&write.key, slot).await?;
@@ -465,86 +460,9 @@ impl WritePath {
                     self.cache.store().version_of(write.key.as_bytes(), Some(&current), now) == Some(version);
                 if is_unchanged { Ok(()) } else { Err(version_mismatch_error()) }
             }
-            condition if is_condition_met(condition, held.as_ref(), now) => Ok(()),
+            condition if is_met(condition, held.as_ref().and_then(|hit| hit.current_version(now))) => Ok(()),
             _ => Err(version_mismatch_error()),
         }
-    }
-
-    /// Returns whether the key's entry meets `condition`.
-    pub(in crate::group) fn holds_now(&self, key: &Key, condition: Condition) -> bool {
-        let now = self.cache.now();
-        is_condition_met(condition, self.cache.store().peek(key.as_bytes(), now).as_ref(), now)
-    }
-
-    /// Commits the writes of an edit of several keys, if its conditions hold. Returns the result of each.
-    pub(in crate::group) async fn commit_together(
-        &self,
-        are_conditions_met: impl FnOnce() -> bool,
-        writes: &[(PeerWrite, KeptMeta)],
-        turns: &BTreeMap<Key, LockedWrite>,
-    ) -> Result<Vec<Result<Acknowledgement, Error>>, Error> {
-        let apply = |(write, kept): &(PeerWrite, KeptMeta), slot, version, permit: &StorePermit| {
-            if let Some(copies) = self.copies.as_ref().filter(|_| writes.len() > 1) {
-                copies.note_joint_write(&write.key);
-            }
-            self.apply_to_store(write, *kept, slot, version, permit)
-        };
-        self.admission.commit_together(writes, turns, are_conditions_met, apply).await
-    }
-
-    /// Applies a write to the local store if its condition holds. Called under the key's lock in the flight table,
-    /// which serializes the key's writes and load completions.
-    pub(super) fn apply_to_store(
-        &self,
-        write: &PeerWrite,
-        kept: KeptMeta,
-        slot: Slot,
-        version: Version,
-        permit: &StorePermit,
-    ) -> Result<Version, Error> {
-        if let Condition::IfVersion(id) = write.condition
-            && let Some(filled) = self.issuer.redeem(write, slot, id, permit)
-        {
-            return filled;
-        }
-        let (key, now) = (&write.key, self.cache.now());
-        // Check first: making room for the new value could evict the entry that the condition refers to.
-        if write.condition != Condition::Always
-            && !is_condition_met(write.condition, self.cache.store().peek(key.as_bytes(), now).as_ref(), now)
-        {
-            return Err(version_mismatch_error());
-        }
-        match &write.op {
-            WriteOp::Put { value, ttl } => {
-                let ttl = ttl.or_else(|| self.cache.config().ttl.map(|ttl| self.cache.jittered(ttl)));
-                let fresh_until = kept.fresh_until.unwrap_or_else(|| ttl.map_or(Moment::NEVER, |ttl| now + ttl));
-                let keep_until = self.cache.retained_until(fresh_until);
-                let load_start = kept.load_start.unwrap_or(version.reading());
-                let meta = Meta { slot, tier: Tier::Main, version, load_start, fresh_until, keep_until };
-                let provenance = if self.cache.has_origin() { Provenance::Loaded } else { Provenance::Put };
-                if self.cache.store().write(key.as_bytes(), value, provenance, &meta, now) == Inserted::TooLarge {
-                    return Err(capacity_error());
-                }
-            }
-            WriteOp::Delete | WriteOp::Invalidate { .. } => {
-                self.cache.store().remove(key.as_bytes());
-                self.cache.stats().invalidations.add(1);
-            }
-        }
-        self.moves.note_write(key, slot);
-        self.cache.close_ticket(key);
-        Ok(version)
-    }
-}
-
-/// Returns whether a key's cached entry satisfies `condition`.
-fn is_condition_met(condition: Condition, held: Option<&Hit>, now: Moment) -> bool {
-    let held =
-        held.filter(|hit| hit.meta().tier == Tier::Main && hit.bytes().is_some() && now < hit.meta().fresh_until);
-    match condition {
-        Condition::Always => true,
-        Condition::IfVersion(version) => held.is_some_and(|hit| hit.meta().version == version),
-        Condition::IfAbsent => held.is_none(),
     }
 }
 

@@ -5,10 +5,10 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use super::WritePath;
+use super::{StoreWrite, WritePath};
 use crate::{
     Error, ErrorKind, Value,
-    message::{PeerWrite, WriteOp},
+    message::WriteOp,
     store::{Entry, Hit},
 };
 
@@ -39,11 +39,11 @@ impl WritePath {
     #[inline]
     pub(in crate::group) fn check_room<'a>(
         &self,
-        mut writes: impl Iterator<Item = &'a PeerWrite> + Clone,
+        mut writes: impl Iterator<Item = StoreWrite<'a>> + Clone,
     ) -> Result<(), Error> {
         let Some(room) = &self.room else { return Ok(()) };
-        let is_backup_full = |write: &PeerWrite| {
-            self.copies.as_ref().is_some_and(|it| it.is_backup_full(self.cache.slot_of(&write.key)))
+        let is_backup_full = |write: StoreWrite<'_>| {
+            self.copies.as_ref().is_some_and(|it| it.is_backup_full(self.cache.slot_of(write.key)))
         };
         match u64::try_from(writes.clone().map(|write| self.growth_by(write)).sum::<i64>()) {
             Ok(0) | Err(_) => Ok(()),
@@ -53,12 +53,12 @@ impl WritePath {
     }
 
     /// Returns about how many bytes a write adds. It is not positive if the value gets no longer.
-    fn growth_by(&self, write: &PeerWrite) -> i64 {
-        let old = self.cache.peek_main(&write.key).and_then(Hit::into_value);
+    fn growth_by(&self, write: StoreWrite<'_>) -> i64 {
+        let old = self.cache.peek_main(write.key).and_then(Hit::into_value);
         let cost_of = |value| Entry::cost_max(write.key.as_bytes(), value).cast_signed();
         let len_of = |value: &Value| (value.len_with_tags() + value.content_type().map_or(0, str::len)) as i64;
-        match (&write.op, &old) {
-            (WriteOp::Put { .. }, Some(_)) if !self.holds_now(&write.key, write.condition) => 0,
+        match (write.op, &old) {
+            (WriteOp::Put { .. }, Some(_)) if !self.holds_now(write.key, write.condition) => 0,
             (WriteOp::Put { value, .. }, Some(old)) => len_of(value) - len_of(old),
             (WriteOp::Put { value, .. }, None) => cost_of(value),
             (WriteOp::Delete | WriteOp::Invalidate { .. }, old) => -old.as_ref().map_or(0, cost_of),

@@ -36,7 +36,10 @@ impl CopiedState {
     pub(in crate::group::copies) fn read(parts: &CopyParts, ChangedKey { key, cause }: &ChangedKey) -> Option<Self> {
         let store = parts.cache.store();
         let now = parts.cache.now();
-        let slot = parts.cache.slot_of(key);
+        let slot = match cause {
+            CopyCause::Write(write) => write.slot,
+            CopyCause::Fill | CopyCause::Removal => parts.cache.slot_of(key),
+        };
         let tenure = parts.tenures.of(slot);
         let KeyLocation::OwnStore = parts.contents.locate(key, slot) else { return None };
         let hit = fresh_value(store, key.as_bytes(), now);
