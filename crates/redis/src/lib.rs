@@ -44,7 +44,7 @@ pub use server::{RedisConfig, RedisServer};
 #[doc(hidden)]
 pub mod internal {
     pub use crate::{
-        cluster::AnnouncedAddress,
+        cluster::{AnnouncedAddress, redirect_last_clients},
         server::{serve_cluster_clients, serve_stream},
     };
 }

@@ -13,7 +13,7 @@ use std::{
 };
 
 use futures_util::{FutureExt, TryFutureExt, future::BoxFuture};
-use larder_core::{Group, Member, Node, internal::add_scoped_editor, stats::Striped};
+use larder_core::{Group, Member, MemberState, Node, internal::add_scoped_editor, stats::Striped};
 use larder_peer::{
     RedisStats,
     accept::{Accept, AcceptedConnection, OpenConnections, accept_until},
@@ -25,7 +25,7 @@ use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
     sync::Semaphore,
-    time::{Instant, sleep},
+    time::Instant,
 };
 
 use crate::{
@@ -54,10 +54,6 @@ const OVERFLOW_CONNECTIONS_MAX: usize = 64;
 /// How long the connections of a node without a quorum have to send their last replies. It exceeds the second for which
 /// a busy connection goes on reading. New connections wait meanwhile.
 const CUT_OFF_DRAIN_TIME: Duration = Duration::from_secs(2);
-
-/// How long the cluster port stays open after the node has handed its slots over. Its clients learn of that from
-/// `MOVED` without an error, but not from a closed connection.
-const REDIRECT_TIME: Duration = Duration::from_secs(2);
 
 /// Idle connections stay open, so after this time the system checks that their clients still exist.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(300);
@@ -287,13 +283,6 @@ pub async fn serve_cluster_clients(
     shutdown: impl Future<Output = Instant>,
 ) -> usize {
     RouteFinder::announce(&server.0, address);
-    let shutdown = async {
-        let deadline = shutdown.await;
-        if server.0.is_leaving() && server.0.counters.connections.load(Ordering::Relaxed) > 0 {
-            sleep(REDIRECT_TIME.min(deadline.saturating_duration_since(Instant::now()) / 2)).await;
-        }
-        deadline
-    };
     server.serve_port(PortMode::Cluster, listener, security, shutdown).await
 }
 
@@ -333,6 +322,8 @@ pub(crate) struct Counters {
     pub(crate) accepted: AtomicU64,
     pub(crate) refused: AtomicU64,
     pub(crate) connections: AtomicU64,
+    /// How many of those are to the cluster port.
+    pub(crate) cluster_connections: AtomicU64,
     /// In the order of [`COMMANDS`].
     pub(crate) commands: Vec<Striped>,
     pub(crate) errors: Striped,
@@ -370,10 +361,13 @@ impl Shared {
         names.filter_map(|name| self.node.group(name).ok()).find(|group| !group.has_origin())
     }
 
-    /// Returns whether other nodes own all slots, as they do once this one drains.
+    /// Returns whether this node drains, and others own its slots.
     pub(crate) fn is_leaving(&self) -> bool {
         let view = self.node.view();
-        !view.is_serving() && view.members().iter().any(Member::takes_keys)
+        let is_draining = |index: usize| view.members()[index].state == MemberState::Draining;
+        !view.is_serving()
+            && view.members().position(self.node.name()).is_some_and(is_draining)
+            && view.members().iter().any(Member::takes_keys)
     }
 
     pub(crate) fn first_database(&self) -> Result<Group> {

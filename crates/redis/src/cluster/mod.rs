@@ -7,12 +7,12 @@ mod command;
 mod redirects;
 mod routes;
 
-pub use self::routes::AnnouncedAddress;
 pub(crate) use self::{
     command::cluster,
     redirects::{Misrouted, Redirects},
     routes::RouteFinder,
 };
+pub use self::{redirects::redirect_last_clients, routes::AnnouncedAddress};
 
 /// How a port presents the cluster.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -51,11 +51,17 @@ pub(crate) struct Session<'s> {
 impl Drop for Session<'_> {
     fn drop(&mut self) {
         self.server.clients.remove(self.client.id);
+        if self.client.mode == PortMode::Cluster {
+            self.server.counters.cluster_connections.fetch_sub(1, Relaxed);
+        }
     }
 }
 
 impl<'s> Session<'s> {
     pub(crate) fn new(server: &'s Shared, mode: PortMode, login: Login, id: u64) -> Self {
+        if mode == PortMode::Cluster {
+            server.counters.cluster_connections.fetch_add(1, Relaxed);
+        }
         let client = Client { id, db: 0, mode, row: server.clients.add(id, login.address()) };
         Self {
             server,

@@ -4,10 +4,10 @@ use larder_core::{
     Member, MemberState, Members,
     placement::{SLOT_COUNT, Slot},
 };
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::*;
-use crate::cluster::{AnnouncedAddress, RouteFinder};
+use crate::cluster::{AnnouncedAddress, RouteFinder, redirect_last_clients};
 
 /// The port of node `n` is this plus `n`.
 const FIRST_PORT: usize = 7_000;
@@ -117,8 +117,15 @@ async fn a_command_is_forwarded_to_an_owner_that_has_another_view() {
     let cluster = Cluster::with_cluster_ports(&[0, 1, 2]).await;
     let key = cluster.keys_owned_by(1).next().unwrap();
     cluster.connect(0).ask(&format!("SET {key} 1")).await;
+    let (mut redirected, get) = (cluster.cluster_client(0), format!("GET {key}"));
+    redirected.assert_fails(&get, "MOVED").await;
     cluster.servers[1].0.node.change_view(members(&["n0", "n1"])).unwrap();
-    assert_eq!(cluster.cluster_client(0).ask(&format!("GET {key}")).await, "1");
+    sleep(Duration::from_millis(200)).await;
+    assert_eq!(cluster.cluster_client(0).ask(&get).await, "1");
+    // This client may have yet to send its command again.
+    redirected.assert_fails(&get, "MOVED").await;
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(redirected.ask(&get).await, "1");
 }
 
 #[tokio::test(start_paused = true)]
@@ -131,7 +138,15 @@ async fn a_draining_node_redirects_pipelines_and_transactions_too() {
     let view = Members::new(members(&["n0", "n1", "n2"]).iter().map(drained)).unwrap();
     cluster.servers.iter().for_each(|server| server.0.node.change_view(view.clone()).unwrap());
     sleep(Duration::from_secs(2)).await;
-    let replies = cluster.cluster_client(0).ask("INCR a; MULTI; INCR b; EXEC").await;
+    let seconds_stayed = async || {
+        let start = Instant::now();
+        redirect_last_clients(&cluster.servers[0], start + Duration::from_secs(30)).await;
+        start.elapsed().as_secs()
+    };
+    assert_eq!(seconds_stayed().await, 0);
+    let mut client = cluster.cluster_client(0);
+    let replies = client.ask("INCR a; MULTI; INCR b; EXEC").await;
+    assert_eq!(seconds_stayed().await, 2);
     let codes = Vec::from_iter(replies.split("; ").filter_map(|reply| reply.split(' ').next()));
     assert_eq!(codes, ["-MOVED", "OK", "-MOVED", "-EXECABORT"]);
     assert_eq!(cluster.connect(0).ask("EXISTS a b").await, "0");

@@ -11,6 +11,7 @@ use larder::{
         security::Port,
     },
 };
+use larder_redis::internal::redirect_last_clients;
 use tokio::{
     sync::{Notify, watch},
     task::JoinSet,
@@ -38,6 +39,7 @@ impl Daemon {
         let (close_ports, close_admin, ports_closed) = (CloseSignal::default(), CloseSignal::default(), Notify::new());
         let (port, handler_at) = ((security.clone(), Port::Http), move |remote| admin.at(remote));
         let admin = http::serve_secured(listeners.admin, port, handler_at, HttpLimits::default(), close_admin.wait());
+        let redis_server = self.redis.as_ref().map(|(_, server)| server.clone());
         let redis = OptionFuture::from(self.redis.map(|(ports, server)| {
             let measured = server.clone();
             api.set_redis_source(move || measured.stats());
@@ -91,9 +93,13 @@ impl Daemon {
                 keeps_groups_usable: false,
                 closes_journal: true,
             };
-            let close_ports = |until| {
+            let (close_ports, ports_closed) = (&close_ports, &ports_closed);
+            let close_ports = |until| async move {
+                if let Some(server) = redis_server {
+                    redirect_last_clients(&server, until).await;
+                }
                 close_ports.send(until);
-                ports_closed.notified()
+                ports_closed.notified().await;
             };
             let budget = drain.run(close_ports, || ()).await;
             // The admin listener closes last, so that operators can see the node draining.
