@@ -50,7 +50,7 @@ pub(super) use self::{
     completion::{LoadCompleter, LoadOutcome},
     read::{AdmittedLoad, BatchAdmission, LoadConditions, PendingLoad},
     write::{
-        Acknowledgement, AdmittedWrite, CommitPermit, LockedWrite, MovedWrite, OnSuccess, StorePermit,
+        Acknowledgement, AdmittedWrite, CommitPermit, JointPermit, LockedWrite, MovedWrite, OnSuccess, StorePermit,
         unproven_write_error,
     },
 };

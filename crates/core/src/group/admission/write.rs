@@ -105,6 +105,24 @@ impl StorePermit {
     }
 }
 
+/// Shows that several keys have passed their final check. They stay locked while it is lent out, so a claim hands over
+/// all of their writes or none.
+pub(in crate::group) struct JointPermit<'a> {
+    admission: &'a GroupAdmission,
+    pub(in crate::group) now: Moment,
+}
+
+impl JointPermit<'_> {
+    /// Commits the write of one of the keys.
+    pub(in crate::group) fn commit(
+        &self,
+        slot: Slot,
+        apply: impl FnOnce(Version, &StorePermit) -> Result<Version, Error>,
+    ) -> Result<Acknowledgement, Error> {
+        self.admission.apply_with_proof(slot, self.now, apply)
+    }
+}
+
 /// Permission to [acknowledge](GroupAdmission::acknowledge) a write that reached the origin or the journal.
 pub(in crate::group) struct AckPermit {
     /// The write's slot, or `None` if it has moved and its new owner knows of the write.
@@ -337,26 +355,19 @@ impl GroupAdmission {
         if is_short { loads.try_short_write(key, try_apply)? } else { loads.try_write(key, try_apply)? }
     }
 
-    /// Like [`try_commit_unqueued`](Self::try_commit_unqueued), for all of `writes` or none (P9). `apply` gets the
-    /// number of each.
-    pub(in crate::group) fn try_commit_all_unqueued<'k>(
+    /// Like [`try_commit_unqueued`](Self::try_commit_unqueued), for several keys (P9). Returns `None` if any of them
+    /// would have to wait or would fail.
+    pub(in crate::group) fn try_lock_unqueued<'k, R>(
         &self,
-        writes: impl Iterator<Item = (&'k Key, AdmittedWrite)> + Clone,
-        may_commit: impl FnOnce(Moment) -> bool,
-        apply: impl Fn(usize, Version, &StorePermit) -> Result<Version, Error>,
-    ) -> Option<Vec<Result<Acknowledgement, Error>>> {
+        mut writes: impl Iterator<Item = (&'k Key, AdmittedWrite)> + Clone,
+        commit: impl FnOnce(&JointPermit<'_>) -> Option<R>,
+    ) -> Option<R> {
         self.cache.loads().try_write_all(writes.clone().map(|(key, _)| key), || {
             let now = self.cache.now();
             let is_owner = |(key, AdmittedWrite(slot)): (&Key, AdmittedWrite)| {
                 self.gate.is_active_at(slot, key.as_bytes(), now) && self.is_proven(slot)
             };
-            if !(writes.clone().all(is_owner) && may_commit(now)) {
-                return None;
-            }
-            let commits = writes.enumerate().map(|(number, (_, AdmittedWrite(slot)))| {
-                self.apply_with_proof(slot, now, |version, permit| apply(number, version, permit))
-            });
-            Some(self.cache.joint_commits().run(|| commits.collect()))
+            if writes.all(is_owner) { commit(&JointPermit { admission: self, now }) } else { None }
         })?
     }
 
@@ -379,15 +390,13 @@ impl GroupAdmission {
         })
     }
 
-    /// Like [`commit_to_store`](Self::commit_to_store), for several keys. All stay locked from the check until the
-    /// last write, so a claim hands over all of the writes or none (P9).
-    pub(in crate::group) async fn commit_together<W>(
+    /// Like [`commit_to_store`](Self::commit_to_store), for several keys (P9).
+    pub(in crate::group) async fn lock_queued<R>(
         &self,
-        writes: &[(PeerWrite, W)],
+        first_write: Option<&PeerWrite>,
         turns: &BTreeMap<Key, LockedWrite>,
-        are_conditions_met: impl FnOnce() -> bool,
-        apply: impl Fn(&(PeerWrite, W), Slot, Version, &StorePermit) -> Result<Version, Error>,
-    ) -> Result<Vec<Result<Acknowledgement, Error>>, Error> {
+        commit: impl FnOnce(&JointPermit<'_>) -> R,
+    ) -> Result<R, Error> {
         self.gate.confirm_membership().await;
         Writer::with_all_locked(turns.values().map(|locked| &locked.writer), || {
             for (key, locked) in turns {
@@ -398,16 +407,9 @@ impl GroupAdmission {
                     return Err(no_authority_error());
                 }
             }
-            writes.iter().try_for_each(|(write, _)| check_deadline(write))?;
-            if !are_conditions_met() {
-                return Err(version_mismatch_error());
-            }
-            let commit = |write: &(PeerWrite, W)| {
-                let slot = turns[&write.0.key].slot();
-                self.apply_with_proof(slot, self.cache.now(), |version, permit| apply(write, slot, version, permit))
-            };
-            let commit_all = || writes.iter().map(commit).collect();
-            Ok(if writes.len() > 1 { self.cache.joint_commits().run(commit_all) } else { commit_all() })
+            // The writes of an edit have one deadline.
+            first_write.map(check_deadline).transpose()?;
+            Ok(commit(&JointPermit { admission: self, now: self.cache.now() }))
         })
     }
 

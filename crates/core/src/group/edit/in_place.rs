@@ -170,10 +170,7 @@ impl EditPath {
             let Ok(edited) = self.run_editor(edit) else { return EditOutcome::Skipped };
             all.push(edited);
         }
-        let writes: Option<Vec<_>> = all.iter().map(|edited| Some((edited.to_write()?, edited.admitted))).collect();
-        let Some(results) = writes.and_then(|writes| self.writes.try_commit_all(&writes)) else {
-            return EditOutcome::Skipped;
-        };
+        let Some(results) = self.try_commit_all(&all) else { return EditOutcome::Skipped };
         let mut batch = self.writes.new_batch();
         let mut outcome = EditOutcome::Done(());
         for (number, (edited, committed)) in all.into_iter().zip(results).enumerate() {
@@ -182,6 +179,21 @@ impl EditPath {
             }
         }
         batch.finish_all(deadline).await.map_or_else(EditOutcome::Failed, |()| outcome)
+    }
+
+    fn try_commit_all(&self, all: &[UncommittedEdit<'_>]) -> Option<Vec<Result<Acknowledgement, Error>>> {
+        let writes: Vec<_> =
+            all.iter().map(|edited| Some((edited.to_write()?, edited.admitted.slot()))).collect::<Option<_>>()?;
+        self.admission.try_lock_unqueued(all.iter().map(|edited| (&edited.key, edited.admitted)), |permit| {
+            let is_ready = |(write, slot): &(StoreWrite<'_>, Slot)| {
+                let must_wait =
+                    self.hot_copies.is_leased(write.key, *slot, permit.now) || self.moves.may_lack_values(*slot);
+                !must_wait && self.writes.can_hold(write) && self.writes.holds_now(write.key, write.condition)
+            };
+            let may_commit =
+                writes.iter().all(is_ready) && self.writes.check_room(writes.iter().map(|(write, _)| *write)).is_ok();
+            may_commit.then(|| self.writes.commit_together(permit, writes.iter().copied()))
+        })
     }
 
     /// Runs an edit on its key's current state, without any lock. An error is the outcome of an edit that ends here.

@@ -16,7 +16,7 @@ use super::{EditPath, check_results_len, partly_written_error, timed_out_error};
 use crate::{
     Error, ErrorKind, Key, Value,
     group::{
-        admission::{AdmittedWrite, LockedWrite},
+        admission::{AdmittedWrite, JointPermit, LockedWrite},
         editor::{Draft, KeptMeta, KeyScope, ScopedEditor},
         errors::capacity_error,
         write::{StoreWrite, WriteBatch},
@@ -228,9 +228,15 @@ impl<'p> JointEdit<'p, '_> {
             is_unchanged || (tolerates_lapses && self.has_lapsed(read))
         };
         let begun = Vec::from_iter(keys.iter().map(|read| path.begin_write(self.turns[&read.key].slot())));
-        let committed = match path.commit_together(|| keys.iter().all(is_as_read), &writes, &self.turns).await {
-            Err(error) if error.kind() == ErrorKind::VersionMismatch => return Ok(None),
-            committed => committed?,
+        let commit = |permit: &JointPermit<'_>| {
+            let writes = writes.iter().map(|(write, kept)| {
+                (StoreWrite { kept: *kept, ..StoreWrite::of(write) }, self.turns[&write.key].slot())
+            });
+            keys.iter().all(is_as_read).then(|| path.commit_together(permit, writes))
+        };
+        let first_write = writes.first().map(|(write, _)| write);
+        let Some(committed) = self.path.admission.lock_queued(first_write, &self.turns, commit).await? else {
+            return Ok(None);
         };
         let results = results?;
         for (read, uses) in keys.iter().zip(uses) {

@@ -1,12 +1,10 @@
 //! Applies writes to the owner's store. This is the last step of every kind of write, and runs under the keys' locks.
 
-use std::collections::BTreeMap;
-
 use super::WritePath;
 use crate::{
     Error, Key, Moment, Version,
     group::{
-        admission::{Acknowledgement, AdmittedWrite, LockedWrite, StorePermit},
+        admission::{Acknowledgement, AdmittedWrite, JointPermit, StorePermit},
         editor::KeptMeta,
         errors::{capacity_error, version_mismatch_error},
     },
@@ -53,44 +51,23 @@ impl WritePath {
         self.admission.try_commit_unqueued((write.key, write.op), admitted, |now| is_leased(now) || must_queue(), apply)
     }
 
-    /// Like [`try_commit`](Self::try_commit), for distinct keys in one step. Returns `None`, and has no effect, if any
-    /// write would have to wait or would fail.
-    pub(in crate::group) fn try_commit_all(
+    /// Commits the writes of one edit, whose conditions the caller has checked. Returns the result of each.
+    pub(in crate::group) fn commit_together<'a>(
         &self,
-        writes: &[(StoreWrite<'_>, AdmittedWrite)],
-    ) -> Option<Vec<Result<Acknowledgement, Error>>> {
-        let is_ready = |write: &StoreWrite<'_>, slot, now| {
-            let must_wait = self.hot_copies.is_leased(write.key, slot, now) || self.moves.may_lack_values(slot);
-            !must_wait && self.can_hold(write) && self.holds_now(write.key, write.condition)
-        };
-        let may_commit = |now| {
-            writes.iter().all(|(write, admitted)| is_ready(write, admitted.slot(), now))
-                && self.check_room(writes.iter().map(|(write, _)| *write)).is_ok()
-        };
-        let apply = |number: usize, version, permit: &StorePermit| {
-            let (write, admitted) = writes[number];
-            self.copies.iter().for_each(|copies| copies.note_joint_write(write.key));
-            // An earlier one of these writes may have evicted the entry that the condition refers to.
-            self.apply_to_store(StoreWrite { condition: Condition::Always, ..write }, admitted.slot(), version, permit)
-        };
-        let keys = writes.iter().map(|(write, admitted)| (write.key, *admitted));
-        self.admission.try_commit_all_unqueued(keys, may_commit, apply)
-    }
-
-    /// Commits the writes of a queued edit, if its conditions hold. Returns the result of each.
-    pub(in crate::group) async fn commit_together(
-        &self,
-        are_conditions_met: impl FnOnce() -> bool,
-        writes: &[(PeerWrite, KeptMeta)],
-        turns: &BTreeMap<Key, LockedWrite>,
-    ) -> Result<Vec<Result<Acknowledgement, Error>>, Error> {
-        let apply = |(write, kept): &(PeerWrite, KeptMeta), slot, version, permit: &StorePermit| {
-            if let Some(copies) = self.copies.as_ref().filter(|_| writes.len() > 1) {
-                copies.note_joint_write(&write.key);
-            }
-            self.apply_to_store(StoreWrite { kept: *kept, ..StoreWrite::of(write) }, slot, version, permit)
-        };
-        self.admission.commit_together(writes, turns, are_conditions_met, apply).await
+        permit: &JointPermit<'_>,
+        writes: impl ExactSizeIterator<Item = (StoreWrite<'a>, Slot)>,
+    ) -> Vec<Result<Acknowledgement, Error>> {
+        let is_joint = writes.len() > 1;
+        let commits = writes.map(|(write, slot)| {
+            permit.commit(slot, |version, permit| {
+                if is_joint && let Some(copies) = &self.copies {
+                    copies.note_joint_write(write.key);
+                }
+                // An earlier one of these writes may have evicted the entry that the condition refers to.
+                self.apply_to_store(StoreWrite { condition: Condition::Always, ..write }, slot, version, permit)
+            })
+        });
+        if is_joint { self.cache.joint_commits().run(|| commits.collect()) } else { commits.collect() }
     }
 
     /// Returns whether the key's entry meets `condition`.
