@@ -217,7 +217,7 @@ impl KnownMembers {
         update(&mut self.0.lock(), name, |record| {
             let has_returned = record.is_listed();
             let taken = record.taken.get_or_insert_with(|| TakenSlots { slots: SlotSet::default(), has_returned });
-            taken.slots = taken.slots.union(slots);
+            taken.slots.insert_all(slots);
         });
     }
 

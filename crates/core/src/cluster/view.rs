@@ -1,13 +1,13 @@
 //! A [`View`] is a member list with its owner table. It is immutable, and a node replaces it atomically (W1).
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use tokio::sync::Mutex;
 
 use super::peer::Peer;
 use crate::{
     Error, ErrorKind, Key, Member, MemberState, Members,
-    placement::{GroupcacheRing, Placement, Slot, SlotTable},
+    placement::{GroupcacheRing, Placement, Slot, SlotSet, SlotTable},
     support::spawn_blocking,
 };
 
@@ -41,6 +41,7 @@ pub struct View {
     /// The indexes of the members that own keys, in placement order.
     owner_indexes: Box<[usize]>,
     placement: Placement,
+    own_slots: OnceLock<SlotSet>,
     digest: u64,
     number: u64,
     /// Held while a stand-in table is computed, so that concurrent callers wait without occupying a thread each.
@@ -84,6 +85,7 @@ impl View {
             peers: peers.into(),
             owner_indexes,
             placement,
+            own_slots: OnceLock::new(),
             digest,
             number,
             stand_in_lock,
@@ -176,6 +178,11 @@ impl View {
     #[must_use]
     pub fn is_mine(&self, slot: Slot, key: &[u8]) -> bool {
         self.me.is_some() && self.member_index(self.placement.owner(slot, key)) == self.me
+    }
+
+    /// Returns the slots that this node owns.
+    pub(crate) fn own_slots(&self) -> &SlotSet {
+        self.own_slots.get_or_init(|| Slot::all().filter(|slot| self.is_mine(*slot, &[])).collect())
     }
 
     /// Returns the key's owner.

@@ -154,7 +154,7 @@ impl SplitMerger {
         for (label, slots) in self.copies.iter().flat_map(|copies| copies.own_labels(&slots)) {
             set_aside.labels.assign(&slots, Some(label));
         }
-        set_aside.slots = set_aside.slots.union(&slots);
+        set_aside.slots.insert_all(&slots);
         set_aside.until = now + SET_ASIDE_TIME;
     }
 
@@ -162,7 +162,7 @@ impl SplitMerger {
         let mut all = self.set_aside.lock();
         let mut taken = SetAside { slots: all.slots.intersection(slots), ..SetAside::default() };
         if !taken.slots.is_empty() {
-            all.slots = all.slots.difference(slots);
+            all.slots.remove_all(slots);
             taken.values = all.values.extract_if(.., |(hit, _)| slots.contains(hit.meta().slot)).collect();
             all.values.shrink_to_fit();
             for (label, slots) in all.labels.within(slots) {

@@ -22,7 +22,6 @@ use crate::{
     cluster::{Cluster, no_owner_error},
     message::{ControlCall, ControlReply, PeerError, ScanReply, ScanRequest, TIMEOUT_MAX},
     ownership::SlotGate,
-    placement::Slot,
     store::SCAN_POSITION_BITS,
     support::CRC_64,
 };
@@ -206,8 +205,7 @@ impl KeyScanner {
             return Err(unreachable_error("it has another member list: try again once the nodes agree"));
         }
         let mut reply = ScanReply { next: Some(request.position), ..ScanReply::default() };
-        let owned = || Slot::all().filter(|slot| view.is_mine(*slot, &[])).collect();
-        if !self.gate.has_all_slots(&view) || !self.moves.incomplete(&owned()).is_empty() {
+        if !self.gate.has_all_slots(&view) || !self.moves.incomplete(view.own_slots()).is_empty() {
             return Ok(reply);
         }
         let (now, is_listing, mut len) = (self.cache.now(), request.count > 0, 0);

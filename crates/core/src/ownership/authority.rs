@@ -366,8 +366,7 @@ impl Authority {
             return true;
         }
         let view = self.cluster.view();
-        let has_full_authority =
-            view.is_serving() && Slot::all().all(|slot| !view.is_mine(slot, &[]) || self.has_authority(slot));
+        let has_full_authority = view.is_serving() && view.own_slots().iter().all(|slot| self.has_authority(slot));
         if has_full_authority {
             self.had_full_authority.store(true, Ordering::Release);
         } else {

@@ -114,7 +114,7 @@ impl SlotGate {
 
     /// Returns whether this node is active for all its slots in `view`.
     pub(crate) fn has_all_slots(&self, view: &View) -> bool {
-        Slot::all().all(|slot| self.phase(slot, &[]) == SlotPhase::Active || !view.is_mine(slot, &[]))
+        view.own_slots().iter().all(|slot| self.phase(slot, &[]) == SlotPhase::Active)
     }
 
     /// Waits until it is decided whether this node serves `slot`.

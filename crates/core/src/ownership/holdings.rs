@@ -106,7 +106,7 @@ impl SlotStates {
         let mut by_term: SlotsByTerm = BTreeMap::new();
         for (entry, slots) in self.entries(slots) {
             let merged = by_term.entry(entry.acquired_term()).or_default();
-            *merged = merged.union(&slots);
+            merged.insert_all(&slots);
         }
         by_term
     }
@@ -153,7 +153,7 @@ impl SlotStates {
         self.change_all(&expired, |slots, entry| {
             entry.retained = None;
             if entry.phase() != SlotPhase::Active {
-                forgotten = forgotten.union(slots);
+                forgotten.insert_all(slots);
                 entry.pending_purges += 1;
             }
             // Keep the history of a slot that this node owns in its view: the time it was gained is still needed.

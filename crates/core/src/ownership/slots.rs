@@ -153,7 +153,7 @@ impl SlotStates {
         #[cfg(test)]
         self.lookups.set(self.lookups.get() + 1);
         let slots = class.slots.intersection(remaining);
-        *remaining = remaining.difference(&slots);
+        remaining.remove_all(&slots);
         Some((class, slots))
     }
 
@@ -175,7 +175,7 @@ impl SlotStates {
         for (entry, slots) in self.entries(slots) {
             let until = until(entry);
             if now < until {
-                unexpired = unexpired.union(&slots);
+                unexpired.insert_all(&slots);
                 latest = latest.max(until);
             }
         }
@@ -207,7 +207,7 @@ impl SlotStates {
         let mut changed = SlotSet::default();
         self.change_all(slots, |slots, entry| {
             if change(entry) {
-                changed = changed.union(slots);
+                changed.insert_all(slots);
             }
         });
         changed

@@ -72,7 +72,7 @@ impl ClaimTable {
             let has_entries = entry.pending_purges == 0 && (entry.held_term().is_some() || entry.retained.is_some());
             if let Some(window) = entry.handoff_window.filter(|it| has_entries && it.term == entry.acquired_term()) {
                 let same = releases.entry((window.term, self.nodes.name(window.from))).or_default();
-                *same = same.union(&slots);
+                same.insert_all(&slots);
             }
         }
         releases

@@ -139,13 +139,28 @@ impl SlotSet {
         self.combined(other, |mine, theirs| mine & !theirs)
     }
 
+    /// Removes the slots of `other`. Unlike [`difference`](Self::difference), it copies nothing if there are none.
+    pub(crate) fn remove_all(&mut self, other: &Self) {
+        if !self.is_disjoint(other) {
+            *self = self.combined(other, |mine, theirs| mine & !theirs);
+        }
+    }
+
+    /// Adds the slots of `other`.
+    pub(crate) fn insert_all(&mut self, other: &Self) {
+        if !other.is_empty() {
+            *self = self.union(other);
+        }
+    }
+
     /// Returns true if the sets have no slot in common.
     #[must_use]
     pub fn is_disjoint(&self, other: &Self) -> bool {
         if self.is_empty() || other.is_empty() {
             return true;
         }
-        self.words().iter().zip(other.words()).all(|(mine, theirs)| mine & theirs == 0)
+        // Without an early exit, the loop uses vector instructions.
+        self.words().iter().zip(other.words()).fold(0, |common, (mine, theirs)| common | (mine & theirs)) == 0
     }
 
     fn words(&self) -> &[u64; WORDS] {

@@ -24,21 +24,21 @@ impl<K: Ord> SlotsBy<K> {
             return;
         }
         if let Some(btree_map::Entry::Occupied(mut present)) = from.map(|key| self.0.entry(key)) {
-            *present.get_mut() = present.get().difference(slots);
+            present.get_mut().remove_all(slots);
             if present.get().is_empty() {
                 present.remove();
             }
         }
         if let Some(key) = to {
             let present = self.0.entry(key).or_default();
-            *present = present.union(slots);
+            present.insert_all(slots);
         }
     }
 
     /// Moves `slots` to the set keyed `to`, wherever they are.
     pub(crate) fn assign(&mut self, slots: &SlotSet, to: Option<K>) {
         self.0.retain(|_, present| {
-            *present = present.difference(slots);
+            present.remove_all(slots);
             !present.is_empty()
         });
         if !slots.is_empty() {

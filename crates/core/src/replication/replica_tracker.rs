@@ -131,7 +131,7 @@ impl TermSlots {
         *self = self.map_slots(|_, slots| slots.difference(&all));
         for (term, slots) in &other.0 {
             let term_slots = self.0.entry(*term).or_default();
-            *term_slots = term_slots.union(slots);
+            term_slots.insert_all(slots);
         }
     }
 }
@@ -197,7 +197,7 @@ impl ReplicaTracker {
         for group in groups {
             progress.groups.entry(group.name().clone()).or_default().add(slots);
             let ever = progress.ever_recovered.entry(group.name().clone()).or_default();
-            *ever = ever.union(&slots.all());
+            ever.insert_all(&slots.all());
         }
         drop(progress);
         self.changed.send_replace(());
@@ -241,8 +241,8 @@ impl ReplicaTracker {
     pub(super) fn forget_replicas(&self, slots: &SlotSet) {
         let mut replicas = self.replicas.lock();
         slots.iter().for_each(|slot| drop(replicas.replica_nodes.remove(&slot)));
-        replicas.transferred = replicas.transferred.difference(slots);
-        replicas.in_transfer = replicas.in_transfer.difference(slots);
+        replicas.transferred.remove_all(slots);
+        replicas.in_transfer.remove_all(slots);
         drop(replicas);
         self.coverage.invalidate(slots);
     }
@@ -285,7 +285,7 @@ impl ReplicaTracker {
     /// during the transfer.
     pub(super) fn finish_transfer(&self, name: &Arc<str>, view: &View) {
         let ReplicaLocations { replica_nodes, transferred, in_transfer } = &mut *self.replicas.lock();
-        *transferred = transferred.union(in_transfer);
+        transferred.insert_all(in_transfer);
         for slot in std::mem::take(in_transfer).iter() {
             let nodes = replica_nodes.entry(slot).or_default();
             nodes.retain(|name| is_staying(view, name));
@@ -329,7 +329,7 @@ impl ReplicaTracker {
         let recovered = self.ownership.slots().recovered();
         // This full scan runs once per view, and again after more slots are recovered.
         recovered.len() >= view.owned_slot_count()
-            && Slot::all().all(|slot| recovered.contains(slot) || !view.is_mine(slot, &[]))
+            && view.own_slots().iter().all(|slot| recovered.contains(slot))
             && self.ownership.slots().unrecovered().is_empty()
     }
 

@@ -454,7 +454,7 @@ impl Replicator {
             }
             let recovered = self.ownership.slots().recovered();
             if stand_ins.0 != Some(view.number()) {
-                let owned = Slot::all().filter(|slot| view.is_mine(*slot, &[])).collect();
+                let owned = view.own_slots().clone();
                 let Some(computed) = slots_by_stand_in(&view, owned).await else { continue };
                 stand_ins = (Some(view.number()), computed);
             }

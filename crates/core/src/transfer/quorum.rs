@@ -360,7 +360,7 @@ impl Tally {
         } else if consent.is_unsaved {
             self.unsaved += 1;
         }
-        self.in_use = self.in_use.union(&consent.in_use);
+        self.in_use.insert_all(&consent.in_use);
     }
 
     /// Returns whether every node that may be confirmed has replied.

@@ -38,8 +38,7 @@ impl ViewChanger {
         if cluster.needs_quorum() {
             ownership.claims().require_consent();
         }
-        let owned = Slot::all().filter(|slot| view.is_mine(*slot, &[])).collect();
-        let owned = ownership.claims().lose_unowned_slots(&owned, |_| false, now, Duration::ZERO);
+        let owned = ownership.claims().lose_unowned_slots(view.own_slots(), |_| false, now, Duration::ZERO);
         // Ask for each slot from the member that would have served it while this node was down (C1).
         let stand_in = |slot| view.stand_in(slot, &[]).map(|member| member.name.clone());
         let previous = |slot| if cluster.uses_claims() { stand_in(slot) } else { None };
@@ -97,7 +96,7 @@ impl ViewChanger {
         let grace = if self.cluster.uses_claims() && allows_grace { self.groups.hot_lease() } else { Duration::ZERO };
         self.authority.save_proof_for_lost_slots(|slot| !new.is_mine(slot, &[]));
         let is_member = |name: &str| new.lists(name);
-        let owned: SlotSet = Slot::all().filter(|slot| new.is_mine(*slot, &[])).collect();
+        let owned = new.own_slots().clone();
         if allows_grace {
             ownership.claims().resume(&owned, || self.cluster.next_version(), self.cluster.now());
         } else {
@@ -108,7 +107,7 @@ impl ViewChanger {
             let term = self.cluster.next_version();
             let now = self.cluster.now();
             let returning = ownership.claims().expect_back(&gained, is_member, term, now);
-            gained = gained.difference(&returning);
+            gained.remove_all(&returning);
         }
         gained
     }

@@ -363,11 +363,11 @@ impl LocalCache {
     pub(super) fn unexempted(&self, slots: &SlotSet, kept: &PurgeExemptions) -> SlotSet {
         let mut dropped = slots.clone();
         if self.is_strong() {
-            dropped = dropped.difference(&kept.proven);
+            dropped.remove_all(&kept.proven);
         }
         let may_be_stale = self.is_strong() && kept.is_overdue;
         if !self.has_origin() && !may_be_stale {
-            dropped = dropped.difference(&kept.intact);
+            dropped.remove_all(&kept.intact);
         }
         dropped
     }

@@ -98,7 +98,7 @@ impl LabelNews {
             if let Ok(receipt) = result
                 && !receipt.refused.is_disjoint(slots)
             {
-                stream.refused = stream.refused.union(&receipt.refused.intersection(slots));
+                stream.refused.insert_all(&receipt.refused.intersection(slots));
                 planner.needs_plan = true;
             }
             if *stage != stream.announcement.stage() {

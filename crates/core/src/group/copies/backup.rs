@@ -128,9 +128,9 @@ impl LocalBackup {
         let mut refused = SlotSet::default();
         for mut announced in labels {
             let outranking = ledger.outranking(announced.label, &announced.slots);
-            announced.slots = announced.slots.difference(&outranking);
+            announced.slots.remove_all(&outranking);
             ledger.accept(&announced);
-            refused = refused.union(&outranking);
+            refused.insert_all(&outranking);
         }
         Ok(CopyReceipt { refused, min_members: self.cluster.min_members() as u32, ..self.empty_receipt() })
     }
@@ -353,7 +353,7 @@ impl LocalBackup {
         // Check afterwards, since a later copy of the slots may have begun at any time.
         let mut missing = slots.clone();
         for copy in self.state.lock().ledger.held.iter_mut().filter(|copy| copy.answers_for(label.id)) {
-            missing = missing.difference(&copy.slots);
+            missing.remove_all(&copy.slots);
             copy.used_at = self.cache.now();
         }
         if missing.is_empty() { Ok((writer.page, next)) } else { Err(replaced_error()) }
@@ -518,7 +518,7 @@ impl LocalBackup {
         for copy in &state.ledger.held {
             let is_unused = now.since(copy.used_at) > USELESS_COPY_TIME;
             if is_unused && !self.may_be_restored(&state, copy) {
-                useless = useless.union(&copy.slots);
+                useless.insert_all(&copy.slots);
             }
         }
         if !useless.is_empty() {

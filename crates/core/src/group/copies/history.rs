@@ -40,7 +40,7 @@ impl SlotHistory {
     pub(super) fn note_unanswered(&mut self, member: &Arc<str>, slots: &SlotSet) {
         if !slots.is_empty() {
             let unanswered = self.unanswered.entry(member.clone()).or_default();
-            *unanswered = unanswered.union(slots);
+            unanswered.insert_all(slots);
         }
     }
 
@@ -55,7 +55,7 @@ impl SlotHistory {
         let mut raised = slots.clone();
         for (known_term, slots) in self.begun.within(slots) {
             if known_term > term {
-                raised = raised.difference(&slots);
+                raised.remove_all(&slots);
             }
         }
         self.begun.assign(&raised, Some(term));
@@ -71,7 +71,7 @@ impl SlotHistory {
     }
 
     pub(super) fn note_dropped(&mut self, slots: &SlotSet) {
-        self.dropped = self.dropped.union(slots);
+        self.dropped.insert_all(slots);
     }
 
     pub(super) fn take_dropped(&mut self, slots: &SlotSet) -> SlotSet {

@@ -113,7 +113,7 @@ impl HeldCopy {
     /// Removes `slots` from the copy, and returns those that it had.
     fn give_up(&mut self, slots: &SlotSet) -> SlotSet {
         let given_up = take_from(&mut self.slots, slots);
-        self.refused = self.refused.union(&given_up);
+        self.refused.insert_all(&given_up);
         given_up
     }
 }
@@ -226,7 +226,7 @@ impl CopyLedger {
             }
         }
         let Some(copy) = self.copy_taking_updates(label.id) else { return asked };
-        copy.refused = copy.refused.union(&asked.difference(&copy.slots));
+        copy.refused.insert_all(&asked.difference(&copy.slots));
         let slots = copy.slots.clone();
         if copy.stage == CopyStage::Live {
             self.record(label, &slots);
@@ -246,7 +246,7 @@ impl CopyLedger {
             if source.is_partial && !taken.is_empty() {
                 is_partial = true;
             }
-            slots = slots.union(&taken);
+            slots.insert_all(&taken);
         }
         self.add(HeldCopy { slots, is_partial, continues: Some(id), ..new });
     }
@@ -259,7 +259,7 @@ impl CopyLedger {
             is_live && copy.label < new.label && !copy.slots.is_disjoint(&new.slots)
         };
         for source in self.held.iter_mut().filter(is_source) {
-            merged.slots = merged.slots.union(&source.give_up(&new.slots));
+            merged.slots.insert_all(&source.give_up(&new.slots));
             merged.is_partial |= source.is_partial;
             // The owner adds up the gaps that it has heard of, and so notices those whose receipts it has not waited
             // for.
@@ -283,7 +283,7 @@ impl CopyLedger {
         }
         self.drop_where(&copy.slots, |_| true);
         self.record(copy.label, &copy.slots);
-        self.unmoved = self.unmoved.union(&copy.slots);
+        self.unmoved.insert_all(&copy.slots);
         self.add(copy);
     }
 
@@ -313,7 +313,7 @@ impl CopyLedger {
     /// Records that the moved values must return to the store of copies, because `slots` are about to be purged.
     pub(super) fn cancel_move_to_own_store(&mut self, slots: &SlotSet) {
         let cancelled = self.split_off(slots, |copy| copy.stage == CopyStage::MovingToOwnStore, CopyStage::Frozen);
-        self.unmoved = self.unmoved.union(&cancelled);
+        self.unmoved.insert_all(&cancelled);
     }
 
     /// Splits `slots` off the chosen copies, as separate copies in `stage`. Returns the slots that were split off.
@@ -325,7 +325,7 @@ impl CopyLedger {
         }
         let mut all = SlotSet::default();
         for part in parts {
-            all = all.union(&part.slots);
+            all.insert_all(&part.slots);
             self.add(part);
         }
         all
@@ -336,7 +336,7 @@ impl CopyLedger {
         for copy in self.held.iter_mut().filter(|copy| is_chosen(copy)) {
             let dropped = copy.give_up(slots);
             take_from(&mut self.unmoved, &dropped);
-            self.outdated = self.outdated.union(&dropped);
+            self.outdated.insert_all(&dropped);
         }
         self.held.retain(|copy| !copy.slots.is_empty());
     }

@@ -239,9 +239,9 @@ impl GroupCopies {
 
     fn lacking_copy(&self, progress: &CopyProgress) -> SlotSet {
         let view = self.0.cluster.view();
-        let owned: SlotSet = Slot::all().filter(|slot| view.is_mine(*slot, &[])).collect();
+        let owned = view.own_slots();
         // A view that the sender has not seen may have removed a backup.
-        if progress.view == view.number() { owned.difference(&progress.copied) } else { owned }
+        if progress.view == view.number() { owned.difference(&progress.copied) } else { owned.clone() }
     }
 
     pub(crate) fn slots(&self) -> CopySlots {
@@ -347,7 +347,7 @@ impl CopyParts {
     fn count_lost(&self, slots: &SlotSet) {
         self.lost_slots.add(slots.len() as u64);
         let mut history = self.history.lock();
-        history.lost = history.lost.union(slots);
+        history.lost.insert_all(slots);
         history.forget_unanswered(slots);
     }
 

@@ -133,7 +133,8 @@ impl CopyPlanner {
     /// Joins the streams to each backup, once no copy is on the move. Every move begins new streams, and each stream
     /// costs all members time whenever they look at labels.
     fn merge_streams(&mut self) {
-        let is_settled = |stream: &CopyStream| stream.can_be_continued() && stream.refused.is_empty();
+        // A backup also reports the slots that have left a stream as refused.
+        let is_settled = |stream: &CopyStream| stream.can_be_continued() && stream.refused.is_disjoint(&stream.slots);
         let mut by_backup: BTreeMap<&Arc<str>, Vec<&SlotSet>> = BTreeMap::new();
         for stream in self.streams.iter() {
             match &stream.backup {
@@ -352,14 +353,14 @@ impl CopyPlanner {
         let streams =
             self.streams.iter().filter(|it| it.role != StreamRole::Staged && !it.slots.is_disjoint(&released));
         for stream in streams {
-            unstreamed = unstreamed.difference(&stream.slots);
+            unstreamed.remove_all(&stream.slots);
             // A refused write is never confirmed.
-            busy = busy.difference(&stream.refused.intersection(&stream.slots));
+            busy.remove_all(&stream.refused.intersection(&stream.slots));
             let is_healthy = stream.failures == 0 && self.has_usable_backup(stream);
             if is_healthy && !stream.is_open() {
-                busy = busy.union(&stream.accepted());
+                busy.insert_all(&stream.accepted());
             } else if is_healthy && stream.is_filled() {
-                busy = busy.union(&stream.unconfirmed(cache).intersection(&stream.accepted()));
+                busy.insert_all(&stream.unconfirmed(cache).intersection(&stream.accepted()));
             }
             let ready = stream.slots.intersection(&released).difference(&busy);
             let can_be_continued = is_healthy && stream.can_be_continued();

@@ -79,8 +79,10 @@ impl<'a> BackupChoice<'a> {
         if self.best.is_empty() {
             return None;
         }
-        let stand_in = self.view.stand_in(slot, &[]);
-        if let Some(member) = self.best.iter().find(|member| Some(**member) == stand_in) {
+        let stand_in = self.view.stand_in(slot, &[]).map(|member| &member.name);
+        if let Some(member) =
+            self.best.iter().find(|member| stand_in.is_some_and(|name| Arc::ptr_eq(name, &member.name)))
+        {
             return Some(&member.name);
         }
         let hasher = FixedState::with_seed(slot.number().into());

@@ -155,7 +155,7 @@ impl CopyParts {
         };
         let keep = |EndedSlots { released, released_at, .. }| {
             let mut history = self.history.lock();
-            history.sealed = history.sealed.union(&released);
+            history.sealed.insert_all(&released);
             if !released.is_empty() {
                 self.backup.seal(label, released, also_on, released_at);
             }
@@ -169,7 +169,7 @@ impl CopyParts {
         let mut by_term = self.ownership.slots().by_term(slots);
         for (term, slots) in begun {
             let of_term = by_term.entry(term).or_default();
-            *of_term = of_term.union(&slots);
+            of_term.insert_all(&slots);
         }
         // A slot can be listed under two terms, and goes with the later one.
         let mut rest = slots.clone();

@@ -495,6 +495,6 @@ impl ContentsTable {
 /// Removes `slots` from `set`, and returns those that it had.
 pub(in crate::group) fn take_from(set: &mut SlotSet, slots: &SlotSet) -> SlotSet {
     let taken = set.intersection(slots);
-    *set = set.difference(&taken);
+    set.remove_all(&taken);
     taken
 }

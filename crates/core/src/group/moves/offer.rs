@@ -131,7 +131,7 @@ impl Offer {
         // An earlier request has confirmed all before the first gap.
         let confirmed = of_slots.map_while(|(_, entry)| entry.take()).collect();
         if position == END_POSITION {
-            self.taken = self.taken.union(slots);
+            self.taken.insert_all(slots);
             if self.listed.difference(&self.taken).is_empty() {
                 self.entries = Vec::new();
             }
@@ -168,8 +168,8 @@ impl GroupMoves {
         self.offers.update(term, |offer| {
             entries.retain(|(slot, _)| !offer.taken.contains(*slot));
             offer.entries.append(&mut entries);
-            offer.listed = offer.listed.union(slots);
-            offer.partial = offer.partial.union(&partial);
+            offer.listed.insert_all(slots);
+            offer.partial.insert_all(&partial);
         });
         self.offers.changed.send_replace(());
         self.report_unsent(omitted_count, "raise the limit on handoffs (node.handoff)");
@@ -286,7 +286,7 @@ impl GroupMoves {
             return (CopyPage::default(), None);
         }
         self.offers.update(term, |offer| {
-            offer.asked = offer.asked.union(slots);
+            offer.asked.insert_all(slots);
             offer.asked_at = Some(Instant::now());
         });
         // In a group with copies, the values usually become a copy, and are never listed.

@@ -338,7 +338,7 @@ impl LockOwner {
             carried.quiet.insert(slot);
             until = until.max(last_expiry);
         }
-        carried.quiet = carried.quiet.union(&quiet);
+        carried.quiet.insert_all(&quiet);
         until = until.max(quiet_until);
         carried.quiet_left = until.since(now);
     }

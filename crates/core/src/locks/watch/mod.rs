@@ -332,7 +332,7 @@ impl LockWatch {
                 survey.until = survey.until.max(now + report.locks_left);
             }
             survey.fence = survey.fence.max(report.fence);
-            survey.held_elsewhere = survey.held_elsewhere.union(&report.held);
+            survey.held_elsewhere.insert_all(&report.held);
             reports.insert(peer.member().name.clone(), report);
         }
         // The ages in the reports are only as exact as the survey is quick.

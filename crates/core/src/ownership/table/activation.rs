@@ -59,23 +59,23 @@ impl Activation<'_> {
 
     /// Adds `slots` to the sets that tell the caller what to do next.
     pub(super) fn report(&self, slots: &SlotSet, progress: &mut ClaimProgress) {
-        progress.activated = progress.activated.union(slots);
+        progress.activated.insert_all(slots);
         if self.was_polite() {
             progress.needs_reconciliation = true;
         }
         if self.decision.hands_over() {
-            progress.served_by_responder = progress.served_by_responder.union(slots);
+            progress.served_by_responder.insert_all(slots);
         }
         let is_startup_claim = self.before.is_first_claim && !self.was_polite();
         if self.is_unaccounted() && !is_startup_claim {
-            progress.unaccounted = progress.unaccounted.union(slots);
+            progress.unaccounted.insert_all(slots);
         }
         if self.needs_purge() {
-            progress.to_purge = progress.to_purge.union(slots);
+            progress.to_purge.insert_all(slots);
             if self.is_superseded() {
-                progress.superseded = progress.superseded.union(slots);
+                progress.superseded.insert_all(slots);
             } else if self.has_kept_entries() {
-                progress.intact = progress.intact.union(slots);
+                progress.intact.insert_all(slots);
             }
         }
     }

@@ -33,7 +33,7 @@ impl ClaimTable {
                 if claim.request.is_polite { slots.difference(&self.expected_later(slots)) } else { slots.clone() };
             if !slots.is_empty() {
                 let merged = requests.entry((claim.from, claim.request)).or_default();
-                *merged = merged.union(&slots);
+                merged.insert_all(&slots);
             }
         }
         let named = |((to, request), slots)| (self.nodes.name(to), self.to_claim_message(request, slots));
@@ -52,7 +52,7 @@ impl ClaimTable {
         let mut decisions: BTreeMap<ClaimDecision, SlotSet> = BTreeMap::new();
         let mut respond = |decision, slots: &SlotSet| {
             let merged = decisions.entry(decision).or_default();
-            *merged = merged.union(slots);
+            merged.insert_all(slots);
         };
 
         let reserved = claim.slots.intersection(&self.reserved);
@@ -123,7 +123,7 @@ impl ClaimTable {
                             // The responder may stay listed after it has died, so time out as a starting node does.
                             entry.is_first_claim = true;
                             entry.is_intact = false;
-                            progress.deferred = progress.deferred.union(slots);
+                            progress.deferred.insert_all(slots);
                         }
                     }
                 }
@@ -205,7 +205,7 @@ fn decide_claim(
                 let until = now + HANDOFF_TIME;
                 entry.retained =
                     Some(Retention::Released { term: request.term, offer: OfferStage::UniqueValues, until });
-                outcome.to_hand_off = outcome.to_hand_off.union(slots);
+                outcome.to_hand_off.insert_all(slots);
             }
         }
         ClaimDecision::Redirect { at, .. } => {
@@ -221,16 +221,16 @@ fn decide_claim(
                 entry.distrust_previous_owner();
             }
             if is_own_target && entry.is_distrusted() {
-                outcome.distrusted = outcome.distrusted.union(slots);
+                outcome.distrusted.insert_all(slots);
             }
         }
         // An intact slot stays intact. The stores still have its entries, which a release to this node must purge.
         ClaimDecision::Refused { .. } => {}
     }
     entry.grace_until = None;
-    outcome.decided = outcome.decided.union(slots);
+    outcome.decided.insert_all(slots);
     if before.phase() != SlotPhase::Inactive && entry.phase() == SlotPhase::Inactive {
-        outcome.stopped = outcome.stopped.union(slots);
+        outcome.stopped.insert_all(slots);
     }
     decision
 }

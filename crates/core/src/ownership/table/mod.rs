@@ -101,7 +101,7 @@ impl ClaimTable {
 
     /// Blocks requests for `slots` until their phases are [published](Self::publish).
     fn block_requests(&mut self, slots: &SlotSet) {
-        self.reserved = self.reserved.union(&self.slots.lost.intersection(slots));
+        self.reserved.insert_all(&self.slots.lost.intersection(slots));
         self.slots.change_all(slots, |_, entry| entry.published = SlotPhase::Claiming);
     }
 
@@ -264,8 +264,8 @@ impl ClaimTable {
             });
         }
         let intact = self.returning.intersection(slots);
-        self.returning = self.returning.difference(slots);
-        self.reserved = self.reserved.difference(slots);
+        self.returning.remove_all(slots);
+        self.reserved.remove_all(slots);
         self.slots.change_all(&intact, |_, entry| entry.is_intact = true);
     }
 

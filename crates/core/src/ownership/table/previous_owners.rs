@@ -125,7 +125,7 @@ impl ClaimTable {
         for (entry, slots) in self.slots.entries(slots) {
             let releaser = entry.handoff().map(|window| self.nodes.name(window.from));
             let same = acquisitions.entry((entry.acquired_term(), releaser)).or_default();
-            *same = same.union(&slots);
+            same.insert_all(&slots);
         }
         acquisitions
     }

@@ -19,7 +19,7 @@ impl ClaimTable {
     pub(crate) fn renounce_unless_in_use(&mut self, slots: &SlotSet, now: Moment) -> SlotSet {
         let mut in_use = self.slots.held_or_claimed().union(&self.slots.just_released(now));
         for (_, claimed) in &self.in_flight {
-            in_use = in_use.union(claimed);
+            in_use.insert_all(claimed);
         }
         let in_use = in_use.intersection(slots);
         self.slots.change_all(&slots.difference(&in_use), |_, entry| entry.state.forget_release());

@@ -118,7 +118,7 @@ impl ClaimTable {
                 // A starting node has served nothing that the peer could lack.
                 entry.trust = if is_starting { PreviousOwnerTrust::Trusted } else { PreviousOwnerTrust::Distrusted };
                 entry.quiet = QuietPeriod { until: now + QUIET_PERIOD, floor: entry.quiet.until };
-                reclaimed = reclaimed.union(slots);
+                reclaimed.insert_all(slots);
             }
             if !entry.state.expects_slot_at(from) {
                 // A third node may hold the slot.

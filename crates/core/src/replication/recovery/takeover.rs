@@ -53,7 +53,7 @@ impl Recoverer {
             let held = self.ownership.slots().still_held(&recovery.slots.pairs());
             if !held.is_empty() {
                 visit(recovery);
-                slots = slots.union(&held);
+                slots.insert_all(&held);
                 without.extend(recovery.sources.pending().iter().cloned());
             }
         }

@@ -83,7 +83,7 @@ impl Claimer {
                 self.ownership.slots().distrust(&served_in_partition, now);
             }
             let redirected = self.ownership.claims().redirect(&held.intersection(&missing), &member, now);
-            missing = missing.difference(&redirected);
+            missing.remove_all(&redirected);
             if !in_transit.is_disjoint(&missing) {
                 trails.push((member, in_transit));
             }
@@ -91,7 +91,7 @@ impl Claimer {
         // As a last resort, ask the members that have just released the slots. They may point to a dead node.
         for (releaser, in_transit) in trails {
             let followed = self.ownership.claims().follow_trail(&in_transit.intersection(&missing), &releaser);
-            missing = missing.difference(&followed);
+            missing.remove_all(&followed);
         }
         let undecided = if have_all_replied { SlotSet::default() } else { self.awaiting_silent_members(&missing) };
         SearchOutcome { found: slots.difference(&missing), undecided }

@@ -276,8 +276,8 @@ impl Reconciler {
             // healed, and then no node reports them. The requester ignores any that have been released to it since.
             let in_transit = self.ownership.claims().in_transit_to_others(from);
             let in_transit = in_transit.union(&self.ownership.slots().abandoned());
-            slots = slots.union(&in_transit);
-            claimed = claimed.union(&in_transit);
+            slots.insert_all(&in_transit);
+            claimed.insert_all(&in_transit);
         }
         self.locks.watch.note_run(from, incarnation);
         let earlier_locks = if is_member { self.locks.earlier_locks_left(from, incarnation) } else { None };

@@ -231,10 +231,13 @@ async fn copies_cost_no_more_after_many_moves_than_at_the_start() {
         for states in [&[(index, MemberState::Draining)][..], &[]] {
             cluster.settle_with_states(states).await;
             cluster.wait_for_copies(0..4).await;
+            // Meanwhile the backups report the slots that have left their copies.
+            let calls = idle_calls().await;
+            // Three owners need six streams, and four need twelve.
+            let expected = if states.is_empty() { at_start } else { at_start / 2 };
+            assert!(calls <= expected + expected / 5, "{calls} calls instead of {expected}");
         }
     }
-    let after_moves = idle_calls().await;
-    assert!(after_moves <= at_start + at_start / 5, "{after_moves} calls instead of {at_start}");
     cluster.crash(0);
     cluster.remove(0, &[1, 2, 3]);
     cluster.assert_all(3, "v").await;

@@ -131,8 +131,8 @@ impl MemberReplies {
     pub(super) fn evaluate(&self, slots: &SlotSet) -> FoundSlots {
         let mut result = FoundSlots::default();
         for (_, found) in self.found() {
-            result.pending = result.pending.union(&found.pending);
-            result.unsealed = result.unsealed.union(&found.unsealed);
+            result.pending.insert_all(&found.pending);
+            result.unsealed.insert_all(&found.unsealed);
         }
         for (label, slots) in self.latest_labels(slots) {
             let stages = self.stages_of(label);
@@ -140,14 +140,14 @@ impl MemberReplies {
             let is_empty = stages.len() >= self.min_members && stages.iter().max() == Some(&LabelStage::Empty);
             let (proven, unproven): (Vec<_>, Vec<_>) = self.offers(label).partition(|offer| self.is_proven(offer));
             for offer in unproven.iter().filter(|offer| offer.copy.offered_for.is_some()) {
-                result.unproven = result.unproven.union(&offer.copy.slots.intersection(&slots));
+                result.unproven.insert_all(&offer.copy.slots.intersection(&slots));
             }
             // A label that only ends the copies of slots that go to a node without copies is neither held nor announced.
             let is_void = stages.is_empty() && proven.is_empty() && unproven.is_empty() && self.is_owner_running(label);
             if is_empty {
-                result.empty = result.empty.union(&slots);
+                result.empty.insert_all(&slots);
             } else if !is_void {
-                result.had_values = result.had_values.union(&slots);
+                result.had_values.insert_all(&slots);
             }
             if proven.is_empty() {
                 let offers = unproven.len();
@@ -179,7 +179,7 @@ impl MemberReplies {
             let decided = take_from(&mut undecided, slots);
             if !decided.is_empty() {
                 let of_label = latest.entry(label).or_default();
-                *of_label = of_label.union(&decided);
+                of_label.insert_all(&decided);
             }
         }
         latest

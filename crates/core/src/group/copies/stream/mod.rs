@@ -221,7 +221,7 @@ impl CopyStream {
         if given_up.is_empty() {
             return;
         }
-        self.unsent.frozen = self.unsent.frozen.union(&given_up);
+        self.unsent.frozen.insert_all(&given_up);
         self.unsent.writes.retain(|changed| !changed.is_write_in(&given_up));
     }
 
@@ -493,7 +493,7 @@ impl CopyStream {
         }
         let refused = take(&mut receipt.refused);
         if !refused.is_empty() {
-            self.refused = self.refused.union(&refused);
+            self.refused.insert_all(&refused);
             self.refused_count = refused.len() as u32;
         }
         let confirmed = self.in_flight.take();
@@ -571,7 +571,7 @@ impl CopyStream {
             }
             self.unsent.others.push_front(changed);
         }
-        self.unsent.frozen = self.unsent.frozen.union(&frozen);
+        self.unsent.frozen.insert_all(&frozen);
     }
 
     pub(super) fn fail(&mut self) {
