@@ -144,6 +144,9 @@ impl<'a> Batch<'a> {
     /// Runs the next scripts. Stops at one that has to run again in another way, and returns its source, its arguments
     /// and its reply.
     pub(crate) async fn run_scripts(&mut self, protocol: Protocol) -> Option<(Bytes, Args<'a>, &mut Reply)> {
+        if self.scripts_run == 0 {
+            self.prefetch();
+        }
         let (groups, budget, server) = (&self.groups[..], self.budget, self.server);
         let mut runner = StepRunner { groups, budget, context: &server.context, protocol, wall_ms: 0 };
         let must_run_again = |step: &Step<'_>| match &step.reply {
