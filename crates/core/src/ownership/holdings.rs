@@ -9,10 +9,7 @@ use super::{
     state::SlotRole,
     table::{CLAIM_WAIT, HANDOFF_TIME},
 };
-use crate::{
-    Moment, Version,
-    placement::{Slot, SlotSet},
-};
+use crate::{Moment, Version, placement::SlotSet};
 
 /// Slots by the term in which this node has acquired them.
 pub(crate) type SlotsByTerm = BTreeMap<Version, SlotSet>;
@@ -124,9 +121,7 @@ impl SlotStates {
 
     /// Returns the slots that this node has served and never released, but has given up regaining.
     pub(crate) fn abandoned(&self) -> SlotSet {
-        self.matching(&Slot::all().collect(), |entry| {
-            entry.is_unreleased && matches!(entry.state.role(), SlotRole::Abandoned { .. })
-        })
+        self.all_matching(|entry| entry.is_unreleased && matches!(entry.state.role(), SlotRole::Abandoned { .. }))
     }
 
     /// Records that the membership registry had confirmed the node that released `slots` as their owner, with a

@@ -163,6 +163,11 @@ impl SlotStates {
         matching.fold(SlotSet::default(), |all, (_, slots)| all.union(&slots))
     }
 
+    /// Like [`matching`](Self::matching) for all slots, but it touches only the sets of the matching entries.
+    pub(super) fn all_matching(&self, predicate: impl Fn(&SlotEntry) -> bool) -> SlotSet {
+        SlotSet::union_of(self.classes.iter().filter(|class| predicate(&class.entry)).map(|class| &class.slots))
+    }
+
     /// Returns the subset of `slots` whose `until` is still in the future, and the latest such time.
     pub(super) fn filter_unexpired(
         &self,

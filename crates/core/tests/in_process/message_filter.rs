@@ -98,6 +98,10 @@ impl MessageFilter {
         self.call_count.load(Ordering::Relaxed)
     }
 
+    pub(crate) fn withheld_count(&self) -> usize {
+        self.withheld.lock().len()
+    }
+
     /// Delivers the withheld control calls to the node.
     pub(crate) async fn deliver(&self) {
         self.try_to_deliver().await.unwrap();

@@ -8,15 +8,19 @@ use crate::{
     cluster::NodeRun,
     group::moves::contents::take_from,
     message::{AnnouncedLabel, CopyLabel, CopyPage, CopyStart, LabelStage},
-    placement::{Slot, SlotSet, SlotsBy},
+    placement::{Slot, SlotSet},
 };
+
+type LabelAtStage = (CopyLabel, LabelStage);
 
 pub(super) struct CopyLedger {
     /// For each slot, the highest label that this node has issued or held, or that has ended the older copies. Staged
     /// copies don't count.
     labels: Box<[CopyLabel]>,
     /// For each slot, the latest announcement. It is ahead of `labels` while the slot is arriving at its owner.
-    announced: SlotsBy<(CopyLabel, LabelStage)>,
+    ///
+    /// There is one for each pair of members, which is too many to keep a set of slots for each.
+    announced: Box<[Option<Arc<LabelAtStage>>]>,
     /// For each slot, the latest term in which a node has taken it over and asked for its copy.
     takeovers: Box<[Version]>,
     /// Their slots are disjoint, so there are no more of them than slots.
@@ -122,7 +126,7 @@ impl CopyLedger {
     pub(super) fn new() -> Self {
         Self {
             labels: Slot::all().map(|_| CopyLabel::NONE).collect(),
-            announced: SlotsBy::default(),
+            announced: Slot::all().map(|_| None).collect(),
             takeovers: Slot::all().map(|_| Version::ZERO).collect(),
             held: Vec::new(),
             outdated: SlotSet::default(),
@@ -149,8 +153,8 @@ impl CopyLedger {
 
     /// Returns those of `slots` that have a later copy than `label`, or a later owner.
     pub(super) fn outranking(&self, label: CopyLabel, slots: &SlotSet) -> SlotSet {
-        let announced_later = self.announced.union_where(|(announced, _)| label < *announced);
-        let has_later_copy = |slot| label < self.labels[index(slot)] || announced_later.contains(slot);
+        let has_later_announcement = |slot| self.announced[index(slot)].as_ref().is_some_and(|known| label < known.0);
+        let has_later_copy = |slot| label < self.labels[index(slot)] || has_later_announcement(slot);
         let has_later_owner = |slot| label.term < self.takeovers[index(slot)];
         slots.iter().filter(|slot| has_later_copy(*slot) || has_later_owner(*slot)).collect()
     }
@@ -168,21 +172,29 @@ impl CopyLedger {
 
     /// Remembers an announcement, unless a later one has overtaken it.
     pub(super) fn accept(&mut self, AnnouncedLabel { label, slots, stage }: &AnnouncedLabel) {
-        let news = (*label, *stage);
-        let overtaken = self.announced.union_where(|known| *known > news);
-        self.announced.assign(&slots.difference(&overtaken), Some(news));
+        let news = Some(Arc::new((*label, *stage)));
+        slots.for_each(|slot| {
+            if self.announced[index(slot)] < news {
+                self.announced[index(slot)].clone_from(&news);
+            }
+        });
         if *stage != LabelStage::Arriving {
             self.supersede(*label, slots);
         }
     }
 
     pub(super) fn announced(&self, slots: &SlotSet) -> Vec<AnnouncedLabel> {
-        let known = self.announced.within(slots).into_iter();
+        let mut known: BTreeMap<LabelAtStage, SlotSet> = BTreeMap::new();
+        slots.for_each(|slot| {
+            if let Some(announced) = &self.announced[index(slot)] {
+                known.entry(**announced).or_default().insert(slot);
+            }
+        });
         let describe = |((label, stage), slots)| {
             let is_in_use = self.held.iter().any(|copy| copy.label == label && copy.is_in_use);
             AnnouncedLabel { label, slots, stage: if is_in_use { LabelStage::InUse } else { stage } }
         };
-        known.map(describe).collect()
+        known.into_iter().map(describe).collect()
     }
 
     /// Returns the slots of the chosen copies.

@@ -6,7 +6,10 @@ mod search;
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::time::{Instant, sleep_until};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, sleep_until, timeout},
+};
 
 use self::{recall::LeaseRecall, search::SearchOutcome};
 use super::{ClaimAnswers, NodeState, Quorum, reconciler::Reconciler, slots_answered};
@@ -16,7 +19,7 @@ use crate::{
     group::GroupRegistry,
     locks::LockOwner,
     message::{ClaimResponse, ClaimWaiver, ControlCall, ControlReply, PeerError, ReleasedState, SlotsClaim},
-    ownership::{Authority, ClaimProgress, PurgeExemptions, SlotOwnership, SlotPhase},
+    ownership::{Authority, CLAIM_WAIT, ClaimProgress, PurgeExemptions, SlotOwnership, SlotPhase},
     placement::{Slot, SlotSet},
     support::{Rule, is_enabled},
 };
@@ -29,6 +32,12 @@ const CONFIRM_TRIES_MAX: u32 = 3;
 
 /// The initial backoff after a failed claim. It doubles each time, with 50% jitter.
 pub(super) const CLAIM_BACKOFF_MIN: Duration = Duration::from_millis(20);
+
+/// How many claims that have come to a dead end are followed up at once. The others wait, or are sent again.
+///
+/// When a whole cluster starts, every claim ends that way, and asks all members twice. Without a limit, the calls grow
+/// with the cube of the members, and a large cluster answers none of them in time.
+const DEAD_END_SEARCHES_MAX: usize = 4;
 
 /// The result of sending a claim, ordered from best to worst.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -48,13 +57,15 @@ pub(crate) struct Claimer {
     reconciler: Arc<Reconciler>,
     pub(super) quorum: Arc<Quorum>,
     pub(crate) recall: Arc<LeaseRecall>,
+    dead_end_searches: Semaphore,
 }
 
 impl Claimer {
     pub(crate) fn new(state: &NodeState, reconciler: Arc<Reconciler>, quorum: Arc<Quorum>) -> Self {
         let NodeState { cluster, ownership, authority, locks, groups, .. } = state.clone();
         let recall = Arc::new(LeaseRecall::new(cluster.clone(), groups.clone()));
-        Self { cluster, ownership, authority, locks, groups, reconciler, quorum, recall }
+        let dead_end_searches = Semaphore::new(DEAD_END_SEARCHES_MAX);
+        Self { cluster, ownership, authority, locks, groups, reconciler, quorum, recall, dead_end_searches }
     }
 
     /// Sends a claim and applies the response.
@@ -132,6 +143,7 @@ impl Claimer {
     /// Returns the slots to which that answer must not be applied, because another node may be serving them.
     async fn search_beyond_dead_ends(&self, responder: &str, dead_ends: &ClaimAnswers) -> SlotSet {
         let slots = slots_answered(dead_ends, |_| true);
+        let Ok(_search) = timeout(CLAIM_WAIT, self.dead_end_searches.acquire()).await else { return slots };
         let SearchOutcome { found, undecided } = self.find_previous_owners(&slots, |member| member == responder).await;
         let unheld = slots.difference(&found).difference(&undecided);
         let free = self.quorum.ask_for_consent(&unheld).await;

@@ -283,3 +283,16 @@ async fn departure_is_recorded_with_its_cause() {
     let causes: Vec<_> = all.iter().map(|member| departure_cause(node, member)).collect();
     assert_eq!(causes, [Some(DepartureCause::Gone), None, Some(DepartureCause::Silent), Some(DepartureCause::Orderly)]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn nodes_that_start_together_search_for_few_claims_at_a_time() {
+    let network = FakeNetwork::with_claims().with_latency(Duration::from_millis(1));
+    let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);
+    let mut cluster = Cluster::with_views(&network, &names(10), FakeOrigin::new(1), |_| members(&names(10)), open);
+    let slow = MessageFilter::install(&cluster, 0, |call| matches!(call, ControlCall::Held));
+    cluster.start_claims();
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    assert!((9..=9 * 4).contains(&slow.withheld_count()), "{} searches", slow.withheld_count());
+    slow.disable();
+    wait_until_settled(&cluster).await;
+}
