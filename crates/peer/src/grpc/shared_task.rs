@@ -127,6 +127,12 @@ impl SharedExecutor {
     }
 }
 
+/// Makes the future that is being polled run again once the runtime has run out of work and has polled its sockets. A
+/// busy runtime does that every few dozen tasks.
+pub(super) fn wake_after_sockets(cx: &mut Context<'_>) {
+    let _pending = pin!(tokio::task::yield_now()).poll(cx);
+}
+
 impl<F: Future + Send + 'static> Executor<F> for SharedExecutor {
     fn execute(&self, future: F) {
         self.0.futures.lock().push(future.map(drop).boxed());

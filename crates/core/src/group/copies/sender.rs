@@ -1,8 +1,8 @@
 //! [`CopySender`]: the task that carries out the plan for this node's copies, and keeps them current.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{future::ready, pin::pin, sync::Arc, time::Duration};
 
-use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use tokio::{
     task::yield_now,
     time::{Instant, sleep_until},
@@ -172,7 +172,12 @@ impl CopySender {
                 _ = content_changes.changed() => has_changed = true,
                 () = parts.outbox.added() => {}
                 () = &mut timer => {}
-                () = yield_now(), if is_scanning => {}
+                () = ready(()), if is_scanning => {}
+            }
+            // Tokio runs a woken task right after its waker, so without this a page would carry only the first write.
+            yield_now().await;
+            while let Some(Some(ended)) = self.calls.next().now_or_never() {
+                self.end_call(ended);
             }
         }
     }

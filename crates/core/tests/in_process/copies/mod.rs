@@ -299,6 +299,8 @@ async fn replaced_owner_gets_no_write_confirmed_that_its_successor_has_missed() 
     let key = keys().find(|key| cluster.roles(key) == [0, 1, 2]).unwrap();
     cluster.put(0, &key, "old").await.unwrap();
     cluster.wait_for_copies(0..3).await;
+    // The first write has caused an announcement, which must not be among the withheld calls.
+    sleep(Duration::from_millis(10)).await;
     // The owner stands still with a write on its way. The holder does not hear of the successor's own copy.
     let is_withheld = |call: &ControlCall| match call {
         ControlCall::Backup { op: BackupOp::Update(update), .. } => !update.page.entries.is_empty(),

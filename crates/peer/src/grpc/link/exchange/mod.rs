@@ -17,7 +17,7 @@ mod writes;
 use std::{
     collections::VecDeque,
     mem,
-    pin::{Pin, pin},
+    pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
@@ -32,10 +32,7 @@ use larder_core::{
     internal::ProtocolVersion,
     peer::{Condition, PeerResponse, PeerWrite, ServeResult, WriteOp},
 };
-use tokio::{
-    task::{JoinSet, yield_now},
-    time::timeout_at,
-};
+use tokio::{task::JoinSet, time::timeout_at};
 use tonic::{Code, Status, Streaming};
 
 pub use self::closing::UnfinishedWork;
@@ -56,6 +53,7 @@ use crate::grpc::{
     limits,
     link::traced_write::TracedWrite,
     proto::{Frame, Hello, Request, answer::Outcome, request::Op},
+    shared_task::wake_after_sockets,
     streams::StreamGuard,
     wire::{
         codec::RawFrame,
@@ -476,7 +474,7 @@ impl Exchange {
             }
         }
         // This wakes the exchange once other tasks have run. Its connection would follow a plain wake-up at once.
-        let _pending = pin!(yield_now()).poll(cx);
+        wake_after_sockets(cx);
         Ok(ReadProgress::Paused)
     }
 
@@ -529,6 +527,11 @@ impl Exchange {
         }
         // Poll again so that newly spawned tasks register the waker.
         self.collect_finished_tasks(cx);
+        // One receipt of a copy ends many tasks, and each would otherwise get a frame of its own.
+        if !self.tasks.is_empty() && self.responses.wait_for_more() {
+            wake_after_sockets(cx);
+            return Poll::Pending;
+        }
         if let Some((frame, tail)) = self.responses.next_frame(&self.identity) {
             self.tail = tail;
             return Poll::Ready(Some(Ok(frame)));

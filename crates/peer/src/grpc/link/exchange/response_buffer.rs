@@ -35,6 +35,8 @@ pub(super) struct ResponseBuffer {
     /// The responses whose values are large, but not chunked. The two queues take turns.
     large: FrameQueue,
     was_last_large: bool,
+    /// Whether the next frame has waited for further responses.
+    has_waited: bool,
     /// The number of unsent bytes in chunked values.
     chunked_len: usize,
     chunks: ChunkSender,
@@ -78,6 +80,12 @@ impl ResponseBuffer {
     /// Returns the number of buffered bytes, including chunked values.
     pub(super) fn len(&self) -> usize {
         self.small.len() + self.large.len() + self.chunked_len
+    }
+
+    /// Returns true once for each frame that is so short that sending it costs more than its responses.
+    pub(super) fn wait_for_more(&mut self) -> bool {
+        const SHORT_LEN_MAX: usize = 16 << 10;
+        (1..=SHORT_LEN_MAX).contains(&self.len()) && !std::mem::replace(&mut self.has_waited, true)
     }
 
     /// Returns whether a new small response would wait behind a whole frame of others.
@@ -184,6 +192,7 @@ impl ResponseBuffer {
     pub(super) fn next_frame(&mut self, identity: &NodeIdentity) -> Option<(Bytes, Bytes)> {
         let is_large_due = self.large.count > 0 && (self.small.count == 0 || !self.was_last_large);
         self.was_last_large = is_large_due;
+        self.has_waited = false;
         let mut frame = if is_large_due { self.large.pop() } else { self.small.pop() };
         for (id, value) in frame.large_values {
             self.chunks.send(id, value);

@@ -52,7 +52,7 @@ use crate::{
     grpc::{
         limits,
         proto::{Answer, Chunk, Frame},
-        shared_task::SharedExecutor,
+        shared_task::{SharedExecutor, wake_after_sockets},
         wire::{chunks, codec::RawFrame, convert, fast_path::ResponseFrame},
     },
     security::Security,
@@ -506,9 +506,14 @@ impl Stream for FrameStream {
                 Some(_) | None => {}
             }
             // Tokio runs a woken task right after its waker, so the frame would hold that one request. Go to the back of
-            // the run queue once, and let the callers that are ready add theirs.
+            // the run queue once, and let the callers that are ready add theirs. A busy lane also waits for those whose
+            // requests are still in a socket.
             self.was_idle = false;
-            self.task.yield_to_other_tasks(cx);
+            if self.lane.load() > 1 {
+                wake_after_sockets(cx);
+            } else {
+                self.task.yield_to_other_tasks(cx);
+            }
             return Poll::Pending;
         }
         let (mut requests, mut abandoned) = (FrameBuilder::new(std::mem::take(&mut self.buffer)), Vec::new());
