@@ -71,6 +71,16 @@ async fn hot_keys_show_the_rates_of_each_nodes_own_callers_and_fade() {
     assert!(matches!(&hot[..], [hot] if hot.key.as_bytes() == b"once"), "a quiet group samples every get: {hot:?}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn key_that_is_read_once_in_a_busy_group_is_not_hot() {
+    let (cluster, _) = counting_cluster(1, &GroupConfig::default());
+    for number in 0..2_000 {
+        cluster.get(0, &format!("once{number}")).await.unwrap();
+    }
+    let hottest = &cluster.groups[0].hot_keys(1)[0];
+    assert!(hottest.gets_per_second < 0.2, "{hottest:?}");
+}
+
 /// Returns the curve of a node under a Zipf load, and the hit ratios of real nodes with those capacities.
 async fn predicted_and_real(config: &GroupConfig, zipf: &Zipf, gets: usize) -> (Vec<f64>, Vec<f64>) {
     let (mut predicted, mut real) = (Vec::new(), Vec::new());

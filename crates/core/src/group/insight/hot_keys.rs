@@ -150,7 +150,7 @@ impl HotKeyTracker {
         let Some(mut table) = self.table.try_lock() else { return };
         let (now, mut hasher) = (self.cache.now(), self.hasher.build_hasher());
         hasher.write(key);
-        let weight = table.weight_at(now) * f64::from(1_u32 << table.shift);
+        let weight = table.weight_at(now);
         table.add(key, hasher.finish(), weight);
         table.step_samples += 1;
         if table.step_samples == SAMPLES_PER_STEP {
@@ -179,6 +179,8 @@ impl HotKeyTable {
         1.0
     }
 
+    /// Adds a sample of gets that each have this `weight`. A key's first sample counts as one get, because it may be
+    /// its only one.
     fn add(&mut self, key: &[u8], hash: u64, weight: f64) {
         if self.buckets.is_empty() {
             self.buckets.resize_with(BUCKET_COUNT, HotKeyBucket::default);
@@ -187,7 +189,7 @@ impl HotKeyTable {
         let (mut at, mut lowest) = (0, 0);
         while at < BUCKET_LEN {
             if hashes[at] == hash {
-                counts[at] += weight;
+                counts[at] += weight * f64::from(1_u32 << self.shift);
                 return;
             }
             if counts[at] < counts[lowest] {
