@@ -17,7 +17,7 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 
-use super::endpoint::Endpoint;
+use super::endpoint::{Endpoint, SOURCE};
 use crate::commands::{Exit, Failure, client::CONNECT_TIMEOUT};
 
 /// How long a reply may take. This covers a failover in Larder, or the largest value at 10 Mbit/s.
@@ -55,7 +55,7 @@ impl ImportConnection {
 
     /// Connects, and checks that the server speaks RESP before it is sent a password.
     async fn greet(endpoint: &Endpoint) -> Result<Self, Failure> {
-        let shared = connect(endpoint).await.map_err(|error| no_answer(endpoint, &error))?;
+        let shared = connect(endpoint).await.map_err(|error| not_connected(endpoint, &error))?;
         let connection = Self { endpoint: endpoint.clone(), shared };
         match connection.try_send::<()>(pipe().cmd("PING")).await? {
             Err(reply) if reply.code == "NOAUTH" && endpoint.password.is_none() => {
@@ -71,8 +71,20 @@ impl ImportConnection {
         &self,
         commands: &Pipeline,
     ) -> Result<Result<T, ErrorReply>, Failure> {
+        self.parse(Value::Array(self.replies_to(commands).await?))
+    }
+
+    /// Returns the reply to each of `commands`, which may be an error.
+    pub(super) async fn replies_to(&self, commands: &Pipeline) -> Result<Vec<Value>, Failure> {
+        if commands.is_empty() {
+            return Ok(Vec::new());
+        }
         let replies = self.shared.clone().req_packed_commands(commands, 0, commands.len()).await;
-        match replies.and_then(|replies| Value::Array(replies).extract_error()) {
+        replies.map_err(|error| no_answer(&self.endpoint, &error))
+    }
+
+    pub(super) fn parse<T: FromRedisValue>(&self, reply: Value) -> Result<Result<T, ErrorReply>, Failure> {
+        match reply.extract_error() {
             // A conversion's error would quote the value.
             Ok(replies) => T::from_redis_value(replies)
                 .map(Ok)
@@ -128,6 +140,18 @@ async fn multiplex(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static)
     // The task ends when the connection is dropped.
     tokio::spawn(driver);
     Ok(connection)
+}
+
+fn not_connected(endpoint: &Endpoint, error: &io::Error) -> Failure {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    if endpoint.role != SOURCE || !matches!(cause, Some(rustls::Error::InvalidCertificate(_))) {
+        return no_answer(endpoint, error);
+    }
+    let message = format!(
+        "{endpoint} is not trusted ({error}): name its CA with --source-ca, and add --source-any-name if its certificate \
+         is self-signed or does not name this host. If that fails too, give the server's own certificate as --source-ca"
+    );
+    Failure::new(Exit::Unreachable, message)
 }
 
 fn no_answer(endpoint: &Endpoint, cause: &dyn Display) -> Failure {

@@ -7,10 +7,12 @@ use rustls::ClientConfig;
 
 use crate::{commands::Failure, config::Secret};
 
+pub(super) const SOURCE: &str = "the source";
+
 #[derive(Clone)]
 pub(super) struct Endpoint {
     /// What messages call the server.
-    role: &'static str,
+    pub(super) role: &'static str,
     pub(super) address: ConnectionAddr,
     pub(super) tls: Option<Arc<ClientConfig>>,
     pub(super) user: Option<String>,

@@ -1,5 +1,7 @@
 //! A key on its way from the source to Larder, and the reasons why it may not arrive.
 
+use std::time::Duration;
+
 use tokio::{sync::MutexGuard, time::Instant};
 
 use crate::commands::Failure;
@@ -29,6 +31,9 @@ pub(super) struct ImportedEntry<'a, T> {
     pub(super) _turn: Option<MutexGuard<'a, ()>>,
 }
 
+/// When a key that was copied expires, or why it was not copied.
+pub(super) type CopyOutcome = Result<Option<Instant>, NotCopied>;
+
 pub(super) enum NotCopied {
     /// Larder already has the key.
     Kept,
@@ -40,7 +45,27 @@ pub(super) enum NotCopied {
     Fatal(Failure),
 }
 
+/// Returns the earliest time at which a key with this reply to `PTTL` can expire.
+pub(super) fn expiry_of(pttl: i64, asked_at: Instant) -> Option<Instant> {
+    if pttl == -1 { None } else { asked_at.checked_add(Duration::from_millis(pttl.try_into().unwrap_or(0))) }
+}
+
+impl CollectionType {
+    /// Returns the commands that add and count members.
+    pub(super) fn commands(self) -> [&'static str; 2] {
+        match self {
+            Self::Hash => ["HSET", "HLEN"],
+            Self::Set => ["SADD", "SCARD"],
+            Self::SortedSet => ["ZADD", "ZCARD"],
+        }
+    }
+}
+
 impl<T> ImportedEntry<'_, T> {
+    pub(super) fn expires_at(&self) -> Option<Instant> {
+        expiry_of(self.pttl, self.asked_at)
+    }
+
     /// Returns the time that the key has left by now, or `None` if it never expires.
     pub(super) fn ttl_ms(&self) -> Result<Option<i64>, NotCopied> {
         if self.pttl == -1 {

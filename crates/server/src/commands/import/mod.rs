@@ -1,8 +1,10 @@
 //! `larder import`: copies the keys of a running Redis or Valkey to a node's Redis port.
 //!
 //! It is an ordinary client of both servers, because hosted services forbid replication. It therefore takes no snapshot
-//! and follows no changes. [`copy_key`] copies one key. Many copies run at once, so their commands form pipelines.
+//! and follows no changes. Most keys are short strings, and [`copy_page`] copies those together. Each other key takes
+//! several steps, so many run at once.
 
+mod audit;
 mod connection;
 mod endpoint;
 mod entry;
@@ -10,20 +12,24 @@ mod report;
 mod source;
 mod survey;
 mod target;
+mod trust;
 
-use std::{ffi::OsString, path::PathBuf};
+use std::{ffi::OsString, path::PathBuf, sync::Arc};
 
 use clap::Args;
 use futures_util::{StreamExt, stream};
 use larder_net::tls::{Identity, Roots, client_config};
+use tokio::time::Instant;
 
 use self::{
+    audit::KeyAudit,
     endpoint::Endpoint,
-    entry::{NotCopied, RedisType},
+    entry::{CopyOutcome, NotCopied, RedisType, expiry_of},
     report::ImportReport,
     source::SourceReader,
     survey::SourceDatabase,
     target::TargetWriter,
+    trust::AnyNameVerifier,
 };
 use super::{Credentials, Failure, run_single_threaded};
 use crate::cli::path_parser;
@@ -52,6 +58,9 @@ pub(crate) struct ImportArgs {
     /// The CA certificate to verify the source with, instead of the system's.
     #[arg(long, value_name = "FILE", value_parser = path_parser())]
     source_ca: Option<PathBuf>,
+    /// Trusts the certificates of --source-ca and those that they have signed, whatever host they name, like redis-cli.
+    #[arg(long, requires = "source_ca")]
+    source_any_name: bool,
     /// A client certificate, if the source requires one.
     #[arg(long, value_name = "FILE", value_parser = path_parser(), requires = "source_key")]
     source_cert: Option<PathBuf>,
@@ -81,10 +90,12 @@ async fn import(args: &ImportArgs, source: &Endpoint, target: Endpoint) -> Resul
     let pattern = args.pattern.as_ref().map(|pattern| pattern.as_encoded_bytes());
     let total = pattern.is_none().then(|| databases.iter().map(|database| database.keys).sum());
     let mut report = ImportReport::new(total);
-    let copied = copy_databases(&databases, pattern, &mut target, &mut report).await;
+    let mut audit = KeyAudit::new();
+    let copied = copy_databases(&databases, pattern, &mut target, &mut report, &mut audit).await;
     report.print_summary()?;
     copied?;
-    report.verdict(target.evicted_keys().await?.saturating_sub(evicted_before))
+    let missing = audit.count_missing(&mut target).await?;
+    report.verdict(missing, target.evicted_keys().await?.saturating_sub(evicted_before))
 }
 
 async fn copy_databases(
@@ -92,6 +103,7 @@ async fn copy_databases(
     pattern: Option<&[u8]>,
     target: &mut TargetWriter,
     report: &mut ImportReport,
+    audit: &mut KeyAudit,
 ) -> Result<(), Failure> {
     for database in databases {
         let source = SourceReader::open(database).await?;
@@ -99,10 +111,25 @@ async fn copy_databases(
         let mut cursor = 0;
         loop {
             let (next, keys) = source.scan(cursor, pattern).await?;
-            let copies = stream::iter(&keys).map(async |key| (key, copy_key(key, &source, target).await));
-            let mut copies = copies.buffer_unordered(CONCURRENT_KEYS_MAX);
-            while let Some((key, outcome)) = copies.next().await {
-                report.record(database.number, key, outcome)?;
+            // Only Larder knows the expiry of a key that it has kept, or that may have got its group's ttl.
+            let (mut kept, mut lasting) = (Vec::new(), Vec::new());
+            let record = |key: &[u8], outcome| {
+                match outcome {
+                    Ok(None) => lasting.push(key.to_vec()),
+                    Ok(expires_at) => audit.add(database.number, key, expires_at)?,
+                    Err(NotCopied::Kept) => kept.push(key.to_vec()),
+                    Err(_) => {}
+                }
+                report.record(database.number, key, outcome)
+            };
+            copy_page(&keys, &source, target, record).await?;
+            let asked_at = Instant::now();
+            for (key, pttl) in kept.iter().zip(target.pttls_of(&kept).await?) {
+                audit.add(database.number, key, expiry_of(pttl, asked_at))?;
+            }
+            for (key, pttl) in lasting.iter().zip(target.pttls_of(&lasting).await?) {
+                // If it is gone already, it was evicted.
+                audit.add(database.number, key, expiry_of(pttl, asked_at).filter(|_| pttl >= 0))?;
             }
             report.show_progress();
             if next == 0 {
@@ -114,13 +141,45 @@ async fn copy_databases(
     Ok(())
 }
 
-async fn copy_key(key: &[u8], source: &SourceReader, target: &TargetWriter) -> Result<(), NotCopied> {
-    let kind = source.kind_of(key).await?;
+async fn copy_page(
+    keys: &[Vec<u8>],
+    source: &SourceReader,
+    target: &TargetWriter,
+    mut record: impl FnMut(&[u8], CopyOutcome) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let (mut strings, mut others) = (Vec::new(), Vec::new());
+    for (key, kind) in keys.iter().zip(source.kinds_of(keys).await?) {
+        match kind {
+            Ok(RedisType::String) => strings.push(&key[..]),
+            Ok(kind) => others.push((&key[..], kind)),
+            Err(reason) => record(key, Err(reason))?,
+        }
+    }
+    let entries = source.read_short_strings(&strings).await?;
+    for (key, outcome) in strings.iter().zip(target.write_short_strings(&strings, &entries).await?) {
+        match outcome {
+            Some(outcome) => record(key, outcome)?,
+            None => others.push((key, RedisType::String)),
+        }
+    }
+    let copies = stream::iter(others).map(async |(key, kind)| (key, copy_key(key, kind, source, target).await));
+    let mut copies = copies.buffer_unordered(CONCURRENT_KEYS_MAX);
+    while let Some((key, outcome)) = copies.next().await {
+        record(key, outcome)?;
+    }
+    Ok(())
+}
+
+async fn copy_key(key: &[u8], kind: RedisType, source: &SourceReader, target: &TargetWriter) -> CopyOutcome {
     target.check_wanted(key).await?;
     match kind {
-        RedisType::String => target.write_string(key, &source.read_string(key).await?).await,
+        RedisType::String => {
+            let entry = source.read_string(key).await?;
+            target.write_string(key, &entry).await.map(|()| entry.expires_at())
+        }
         RedisType::Collection(kind) => {
-            target.write_collection(key, kind, &source.read_collection(key, kind).await?).await
+            let entry = source.read_collection(key, kind).await?;
+            target.write_collection(key, kind, &entry).await.map(|()| entry.expires_at())
         }
     }
 }
@@ -131,9 +190,16 @@ impl ImportArgs {
         let tls = || {
             let roots = self.source_ca.as_deref().map_or(Roots::System, Roots::UsableInFile);
             let files = self.source_cert.as_deref().zip(self.source_key.as_deref());
-            client_config(roots, files.map(|(cert, key)| Identity::Fixed(cert, key))).map_err(|error| error.to_string())
+            let identity = files.map(|(cert, key)| Identity::Fixed(cert, key));
+            let mut config = client_config(roots, identity).map_err(|error| error.to_string())?;
+            if self.source_any_name {
+                let roots = roots.load().map_err(|error| error.to_string())?;
+                let algorithms = config.crypto_provider().signature_verification_algorithms;
+                config.dangerous().set_certificate_verifier(Arc::new(AnyNameVerifier { roots, algorithms }));
+            }
+            Ok(config)
         };
-        let source = Endpoint::parse("the source", &self.source, has_files, tls)?;
+        let source = Endpoint::parse(endpoint::SOURCE, &self.source, has_files, tls)?;
         if has_files && source.tls.is_none() {
             return Err(Failure::usage("--source-ca and --source-cert need TLS: begin the source with rediss://"));
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use indicatif::ProgressBar;
 use tokio::time::Instant;
 
-use super::entry::NotCopied;
+use super::entry::{CopyOutcome, NotCopied};
 use crate::{
     commands::{Failure, print, print_error},
     console::text::escape,
@@ -32,9 +32,9 @@ impl ImportReport {
     }
 
     /// Counts a key, and lists it if it was skipped. Fails if the outcome ends the import.
-    pub(super) fn record(&mut self, database: i64, key: &[u8], outcome: Result<(), NotCopied>) -> Result<(), Failure> {
+    pub(super) fn record(&mut self, database: i64, key: &[u8], outcome: CopyOutcome) -> Result<(), Failure> {
         match outcome {
-            Ok(()) => self.copied += 1,
+            Ok(_) => self.copied += 1,
             Err(NotCopied::Kept) => self.kept += 1,
             Err(NotCopied::Gone) => self.gone += 1,
             Err(NotCopied::Skipped(reason)) => {
@@ -63,12 +63,17 @@ impl ImportReport {
     }
 
     /// Fails if Larder may lack some of the source's keys.
-    pub(super) fn verdict(&self, evicted: u64) -> Result<(), Failure> {
+    pub(super) fn verdict(&self, missing: usize, evicted: u64) -> Result<(), Failure> {
         let mut problems = Vec::new();
         if self.skipped > 0 {
             problems.push(format!("the import has finished, but skipped {} of the keys", self.skipped));
         }
-        if evicted > 0 {
+        if missing > 0 {
+            problems.push(format!(
+                "Larder no longer has {missing} of the keys: unless an application has deleted them, raise the group's \
+                 capacity, and import again"
+            ));
+        } else if evicted > 0 {
             problems.push(format!(
                 "the node evicted {evicted} of its keys during the import: raise the group's capacity, and import again"
             ));

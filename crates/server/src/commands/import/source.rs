@@ -1,13 +1,13 @@
 //! [`SourceReader`] lists and reads the keys of one database, in steps that don't block the server for long.
 
-use redis::{FromRedisValue, Pipeline, pipe};
+use redis::{FromRedisValue, Pipeline, Value, pipe};
 use tokio::{
     sync::{Mutex, MutexGuard},
     time::Instant,
 };
 
 use super::{
-    connection::ImportConnection,
+    connection::{ErrorReply, ImportConnection},
     entry::{CollectionType, ImportedEntry, MemberPage, NotCopied, RedisType},
     survey::SourceDatabase,
 };
@@ -22,21 +22,29 @@ const FIRST_PAGE_LEN: usize = 16;
 /// Values over this size are copied one at a time, which bounds our memory and spares the node's buffers.
 const CONCURRENT_BYTES_MAX: usize = 256 << 10;
 
+/// Strings up to this size are copied a page of keys at a time.
+const SHORT_LEN_MAX: usize = 4 << 10;
+
 /// The size at which reading a value is given up. Nodes forward no larger one.
 const VALUE_BYTES_MAX: usize = 64 << 20;
 
-/// The most members of a collection. With their values or scores, they just fit into one transaction.
+/// The most members of a collection. They are all in memory at once.
 const MEMBERS_MAX: usize = 1_000_000;
 
 pub(super) struct SourceReader {
     connection: ImportConnection,
     large_values: Mutex<()>,
+    /// Whether the server lets single fields of a hash expire.
+    has_field_expiry: bool,
 }
 
 impl SourceReader {
     pub(super) async fn open(database: &SourceDatabase) -> Result<Self, Failure> {
         let connection = ImportConnection::open(&database.server, database.number).await?;
-        Ok(Self { connection, large_values: Mutex::new(()) })
+        // A server checks the number of arguments before permissions and slots.
+        let probe = connection.try_send::<()>(pipe().cmd("HPTTL")).await?;
+        let has_field_expiry = probe.is_err_and(|reply| reply.detail.starts_with("wrong number of arguments"));
+        Ok(Self { connection, large_values: Mutex::new(()), has_field_expiry })
     }
 
     /// Returns the next cursor, which is 0 at the end, and a page of keys.
@@ -47,16 +55,44 @@ impl SourceReader {
         Ok(page)
     }
 
-    pub(super) async fn kind_of(&self, key: &[u8]) -> Result<RedisType, NotCopied> {
-        let (name,): (String,) = self.read(pipe().cmd("TYPE").arg(key)).await?;
-        match name.as_str() {
-            "string" => Ok(RedisType::String),
-            "hash" => Ok(RedisType::Collection(CollectionType::Hash)),
-            "set" => Ok(RedisType::Collection(CollectionType::Set)),
-            "zset" => Ok(RedisType::Collection(CollectionType::SortedSet)),
-            "none" => Err(NotCopied::Gone),
-            _ => Err(NotCopied::Skipped(format!("unsupported type: {name}"))),
+    pub(super) async fn kinds_of(&self, keys: &[Vec<u8>]) -> Result<Vec<Result<RedisType, NotCopied>>, Failure> {
+        let mut commands = pipe();
+        for key in keys {
+            commands.cmd("TYPE").arg(key);
         }
+        let kind_of = |reply| {
+            let name: String = self.connection.parse(reply)?.map_err(|reply| self.refused(&reply))?;
+            match name.as_str() {
+                "string" => Ok(RedisType::String),
+                "hash" => Ok(RedisType::Collection(CollectionType::Hash)),
+                "set" => Ok(RedisType::Collection(CollectionType::Set)),
+                "zset" => Ok(RedisType::Collection(CollectionType::SortedSet)),
+                "none" => Err(NotCopied::Gone),
+                _ => Err(NotCopied::Skipped(format!("unsupported type: {name}"))),
+            }
+        };
+        Ok(self.connection.replies_to(&commands).await?.into_iter().map(kind_of).collect())
+    }
+
+    /// Returns `None` for a key that is left to [`read_string`](Self::read_string).
+    pub(super) async fn read_short_strings(
+        &self,
+        keys: &[&[u8]],
+    ) -> Result<Vec<Option<ImportedEntry<'_, Vec<u8>>>>, Failure> {
+        let mut commands = pipe();
+        for key in keys {
+            commands.cmd("GETRANGE").arg(key).arg(0).arg(SHORT_LEN_MAX).cmd("PTTL").arg(key);
+        }
+        let asked_at = Instant::now();
+        let mut replies = self.connection.replies_to(&commands).await?.into_iter();
+        let next_entry = |_| match (replies.next()?, replies.next()?) {
+            // The range has one byte more than the limit. A missing key reads as empty.
+            (Value::BulkString(value), Value::Int(pttl)) if (1..=SHORT_LEN_MAX).contains(&value.len()) => {
+                Some(ImportedEntry { value, pttl, asked_at, _turn: None })
+            }
+            _ => None,
+        };
+        Ok(keys.iter().map(next_entry).collect())
     }
 
     pub(super) async fn read_string(&self, key: &[u8]) -> Result<ImportedEntry<'_, Vec<u8>>, NotCopied> {
@@ -95,6 +131,9 @@ impl SourceReader {
             bytes += page.iter().map(Vec::len).sum::<usize>();
             turn = self.admit(bytes, turn).await?;
 
+            if kind == CollectionType::Hash && self.has_field_expiry && !page.is_empty() {
+                page = self.lasting_fields(key, page).await?;
+            }
             if kind == CollectionType::SortedSet {
                 // `ZADD` takes the score first.
                 page.chunks_exact_mut(2).for_each(<[_]>::reverse);
@@ -109,6 +148,22 @@ impl SourceReader {
             }
             page_len = PAGE_LEN_MAX.min(page_len * 2);
         }
+    }
+
+    /// Leaves out the fields that have just gone. Fails if one expires later, because Larder would keep it.
+    async fn lasting_fields(&self, key: &[u8], page: MemberPage) -> Result<MemberPage, NotCopied> {
+        let fields = Vec::from_iter(page.iter().step_by(2));
+        let (pttls,): (Vec<i64>,) =
+            self.read(pipe().cmd("HPTTL").arg(key).arg("FIELDS").arg(fields.len()).arg(fields)).await?;
+        if pttls.iter().any(|pttl| *pttl >= 0) {
+            return Err(NotCopied::Skipped("unsupported: some of its fields expire".into()));
+        }
+        Ok(page
+            .into_iter()
+            .enumerate()
+            .filter(|(index, _)| pttls.get(index / 2) == Some(&-1))
+            .map(|(_, word)| word)
+            .collect())
     }
 
     /// Checks a value's size so far. A large value waits for its turn, unless it already has it.
@@ -127,10 +182,14 @@ impl SourceReader {
     }
 
     async fn read<T: FromRedisValue>(&self, commands: &Pipeline) -> Result<T, NotCopied> {
-        self.connection.try_send(commands).await?.map_err(|reply| match &*reply.code {
+        self.connection.try_send(commands).await?.map_err(|reply| self.refused(&reply))
+    }
+
+    fn refused(&self, reply: &ErrorReply) -> NotCopied {
+        match &*reply.code {
             "WRONGTYPE" => NotCopied::Skipped("its type changed while it was read".into()),
             "MOVED" | "ASK" => NotCopied::Skipped("it moved to another node while it was read".into()),
-            _ => self.connection.failure(&reply).into(),
-        })
+            _ => self.connection.failure(reply).into(),
+        }
     }
 }

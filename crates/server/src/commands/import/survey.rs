@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use redis::{Value, from_redis_value_ref, pipe};
+use redis::{InfoDict, Value, from_redis_value_ref, pipe};
 
 use super::{connection::ImportConnection, endpoint::Endpoint};
 use crate::commands::Failure;
@@ -27,18 +27,41 @@ pub(super) async fn databases(source: &Endpoint) -> Result<Vec<SourceDatabase>, 
         return Err(Failure::usage(format!("{source} is a Larder node: name the Redis or Valkey server to copy from")));
     }
     let mut databases = Vec::new();
-    for server in primaries(&connection).await? {
+    let servers = primaries(&connection).await?;
+    let reads_source = servers.iter().any(|server| server.address == source.address);
+    for server in servers {
         databases.extend(databases_of(&server).await?);
     }
     databases.retain(|database| database.keys > 0);
+    if reads_source {
+        check_synced(&connection, databases.is_empty()).await?;
+    }
     Ok(databases)
+}
+
+/// Fails for a replica that has yet to get its primary's keys.
+async fn check_synced(connection: &ImportConnection, is_empty: bool) -> Result<(), Failure> {
+    let is_unsynced = match connection.try_send::<(InfoDict,)>(pipe().cmd("INFO").arg("replication")).await? {
+        Ok((info,)) => info.get::<i64>("master_link_down_since_seconds").is_some_and(|seconds| seconds < 0 || is_empty),
+        Err(_) => is_empty && hello_field(connection, "role").await?.as_deref() == Some("replica"),
+    };
+    if is_unsynced {
+        let source = &connection.endpoint;
+        return Err(Failure::failed(format!("{source} is a replica that may never have synced: name its primary")));
+    }
+    Ok(())
+}
+
+/// Every user may send `HELLO`, but servers before Redis 6 lack it.
+async fn hello_field(connection: &ImportConnection, name: &str) -> Result<Option<String>, Failure> {
+    let hello = connection.try_send::<(HashMap<String, Value>,)>(pipe().cmd("HELLO").arg(2)).await?;
+    Ok(hello.ok().and_then(|(fields,)| from_redis_value_ref(fields.get(name)?).ok()))
 }
 
 async fn primaries(connection: &ImportConnection) -> Result<Vec<Endpoint>, Failure> {
     let source = &connection.endpoint;
-    // Every user may send `HELLO`. Servers before Redis 6 lack it, and only `CLUSTER SLOTS` shows their mode.
-    let hello = connection.try_send::<(HashMap<String, Value>,)>(pipe().cmd("HELLO").arg(2)).await?;
-    let mode: Option<String> = hello.ok().and_then(|(fields,)| from_redis_value_ref(fields.get("mode")?).ok());
+    // If this is missing, only `CLUSTER SLOTS` shows the mode.
+    let mode = hello_field(connection, "mode").await?;
     match mode.as_deref() {
         Some("standalone") => return Ok(vec![source.clone()]),
         Some("sentinel") => return Err(Failure::usage(format!("{source} is a Sentinel: name its primary instead"))),

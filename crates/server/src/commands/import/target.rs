@@ -1,5 +1,7 @@
 //! [`TargetWriter`] writes keys to a node's Redis port, each in one atomic step together with its expiry.
 
+use std::hash::{BuildHasher, RandomState};
+
 use parking_lot::Mutex;
 use redis::{FromRedisValue, InfoDict, Pipeline, Value, pipe};
 use tokio::sync::Semaphore;
@@ -7,12 +9,18 @@ use tokio::sync::Semaphore;
 use super::{
     connection::{ErrorReply, ImportConnection},
     endpoint::Endpoint,
-    entry::{CollectionType, ImportedEntry, MemberPage, NotCopied},
+    entry::{CollectionType, CopyOutcome, ImportedEntry, MemberPage, NotCopied},
 };
 use crate::commands::Failure;
 
 /// How many collections are written at once. Each needs a connection to itself, because `WATCH` covers a connection.
 const TRANSACTIONS_MAX: usize = 32;
+
+/// A collection with more pages than this is built under another name. One transaction would stall its owner.
+const TRANSACTION_PAGES_MAX: usize = 32;
+
+/// How long such a collection outlasts an interrupted import.
+const UNFINISHED_TTL_MS: i64 = 600_000;
 
 pub(super) struct TargetWriter {
     connection: ImportConnection,
@@ -66,15 +74,63 @@ impl TargetWriter {
     }
 
     pub(super) async fn write_string(&self, key: &[u8], entry: &ImportedEntry<'_, Vec<u8>>) -> Result<(), NotCopied> {
-        let mut set = pipe();
-        set.cmd("SET").arg(key).arg(&entry.value);
-        if let Some(ttl_ms) = entry.ttl_ms()? {
-            set.arg("PX").arg(ttl_ms);
+        commit(&self.connection, self.add_set(&mut pipe(), key, entry)?).await
+    }
+
+    /// Returns `None` for a key that has no entry or is refused, and is left to [`write_string`](Self::write_string).
+    pub(super) async fn write_short_strings(
+        &self,
+        keys: &[&[u8]],
+        entries: &[Option<ImportedEntry<'_, Vec<u8>>>],
+    ) -> Result<Vec<Option<CopyOutcome>>, Failure> {
+        let mut commands = pipe();
+        let mut outcomes = Vec::new();
+        for (key, entry) in keys.iter().zip(entries) {
+            outcomes.push(entry.as_ref().map(|entry| {
+                // A group with an origin refuses the option `GET`, so no key needs a check of its own.
+                self.add_set(&mut commands, key, entry)?.arg("GET");
+                Ok(entry.expires_at())
+            }));
         }
-        if !self.replaces {
-            set.arg("NX");
+        let sent = outcomes.iter_mut().filter(|outcome| matches!(outcome, Some(Ok(_))));
+        for (outcome, old_value) in sent.zip(self.connection.replies_to(&commands).await?) {
+            match old_value {
+                Value::BulkString(_) if !self.replaces => *outcome = Some(Err(NotCopied::Kept)),
+                Value::BulkString(_) | Value::Nil => {}
+                _ => *outcome = None,
+            }
         }
-        commit(&self.connection, &set).await
+        Ok(outcomes)
+    }
+
+    fn add_set<'p>(
+        &self,
+        commands: &'p mut Pipeline,
+        key: &[u8],
+        entry: &ImportedEntry<'_, Vec<u8>>,
+    ) -> Result<&'p mut Pipeline, NotCopied> {
+        let expiry = entry.ttl_ms()?.map(|ttl_ms| ("PX", ttl_ms));
+        Ok(commands.cmd("SET").arg(key).arg(&entry.value).arg(expiry).arg((!self.replaces).then_some("NX")))
+    }
+
+    pub(super) async fn which_exist(&self, keys: impl Iterator<Item = &[u8]>) -> Result<Vec<bool>, Failure> {
+        self.ask_about("EXISTS", keys).await
+    }
+
+    pub(super) async fn pttls_of(&self, keys: &[Vec<u8>]) -> Result<Vec<i64>, Failure> {
+        self.ask_about("PTTL", keys.iter().map(Vec::as_slice)).await
+    }
+
+    async fn ask_about<T: FromRedisValue>(
+        &self,
+        command: &str,
+        keys: impl Iterator<Item = &[u8]>,
+    ) -> Result<Vec<T>, Failure> {
+        let mut commands = pipe();
+        for key in keys {
+            commands.cmd(command).arg(key);
+        }
+        self.connection.send(&commands).await
     }
 
     pub(super) async fn write_collection(
@@ -83,6 +139,15 @@ impl TargetWriter {
         kind: CollectionType,
         entry: &ImportedEntry<'_, Vec<MemberPage>>,
     ) -> Result<(), NotCopied> {
+        if entry.value.len() > TRANSACTION_PAGES_MAX {
+            // The name keeps the key's group and hash tag.
+            let spare = [key, format!("~import~{:016x}", RandomState::new().hash_one(key)).as_bytes()].concat();
+            let written = self.write_under_name(&spare, key, kind, entry).await;
+            if matches!(written, Err(NotCopied::Skipped(_) | NotCopied::Gone)) {
+                send::<()>(&self.connection, pipe().cmd("DEL").arg(&spare)).await?;
+            }
+            return written;
+        }
         let _permit = self.transactions.acquire().await;
         let idle = self.idle.lock().pop();
         let connection = match idle {
@@ -97,11 +162,7 @@ impl TargetWriter {
                 return Err(NotCopied::Kept);
             }
         }
-        let add = match kind {
-            CollectionType::Hash => "HSET",
-            CollectionType::Set => "SADD",
-            CollectionType::SortedSet => "ZADD",
-        };
+        let [add, _] = kind.commands();
         let mut transaction = pipe();
         transaction.cmd("MULTI").cmd("DEL").arg(key);
         for page in &entry.value {
@@ -114,6 +175,40 @@ impl TargetWriter {
         // `EXEC` has ended the watch. An earlier return closes the connection instead.
         self.idle.lock().push(connection);
         outcome
+    }
+
+    /// Builds a collection page by page as `spare`, and then renames it to `key`.
+    async fn write_under_name(
+        &self,
+        spare: &[u8],
+        key: &[u8],
+        kind: CollectionType,
+        entry: &ImportedEntry<'_, Vec<MemberPage>>,
+    ) -> Result<(), NotCopied> {
+        let [add, count] = kind.commands();
+        let (mut members, mut default_pttl) = (0, None);
+        for page in &entry.value {
+            let mut commands = pipe();
+            commands.cmd(add).arg(spare).arg(page).cmd(count).arg(spare);
+            commands.cmd("PTTL").arg(spare).cmd("PEXPIRE").arg(spare).arg(UNFINISHED_TTL_MS);
+            let (added, stored, pttl, ()): (u64, u64, i64, ()) = send(&self.connection, &commands).await?;
+            default_pttl.get_or_insert(pttl);
+            members += added;
+            if stored != members {
+                return Err(NotCopied::Skipped(
+                    "it was evicted while it was written: raise the group's capacity".into(),
+                ));
+            }
+        }
+        let mut commands = pipe();
+        match entry.ttl_ms()?.or(default_pttl.filter(|pttl| *pttl >= 0)) {
+            Some(ttl_ms) => commands.cmd("PEXPIRE").arg(spare).arg(ttl_ms),
+            None => commands.cmd("PERSIST").arg(spare),
+        };
+        // These travel together, so that an interruption leaves no lasting spare key.
+        commands.cmd(if self.replaces { "RENAME" } else { "RENAMENX" }).arg(spare).arg(key).cmd("DEL").arg(spare);
+        let ((), reply, ()): ((), Value, ()) = send(&self.connection, &commands).await?;
+        if reply == Value::Int(0) { Err(NotCopied::Kept) } else { Ok(()) }
     }
 }
 

@@ -131,3 +131,27 @@ async fn evictions_during_the_import_fail_it() {
     assert_fails(&import(&source.url(), &target, &[]).await, 1, "raise the group's capacity");
     assert_totals(&import(&source.url(), &target, &["--match", "none"]).await, [0; 4]);
 }
+
+#[tokio::test]
+#[ignore = "needs redis"]
+async fn evictions_on_another_node_fail_the_import() {
+    let source = redis_with("DEBUG POPULATE 2000 key 2000");
+    let config = format!("{REDIS_PORT}[groups.default]\nsharded = false\ncapacity = '1MiB'");
+    let cluster = Cluster::start(TransportKind::Grpc, 2, &config).await;
+    for target in cluster.nodes.iter().map(url_of) {
+        assert_fails(&import(&source.url(), &target, &[]).await, 1, "Larder no longer has");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs redis"]
+async fn collection_of_many_pages_keeps_its_expiry_and_leaves_no_other_key() {
+    let members = String::from_iter((0..32_000).map(|number| format!(" m{number}")));
+    let source = redis_with(&format!("SADD lasting{members}; SADD ending{members}; EXPIRE ending 5000"));
+    let (_node, target) = node_with("").await;
+    assert_totals(&import(&source.url(), &target, &[]).await, [2, 0, 0, 0]);
+    let replies = ["DBSIZE", "SCARD lasting", "SCARD ending", "TTL lasting"].map(|it| call::<i64>(&target, it));
+    assert_eq!(replies, [2, 32_000, 32_000, -1]);
+    assert!((4000..=5000).contains(&call::<i64>(&target, "TTL ending")));
+    assert!(call::<String>(&target, "INFO commandstats").contains("cmdstat_renamenx:calls=2"));
+}

@@ -1,5 +1,7 @@
 //! Credentials, TLS, Redis Cluster and wrong addresses.
 
+use std::path::Path;
+
 use larder_testkit::{certificates::Authority, loopback::ReservedPort, poll::poll_until};
 
 use super::*;
@@ -86,4 +88,35 @@ async fn one_address_imports_all_primaries_of_a_redis_cluster() {
     // One node's keys must not pass for all of them.
     first.exec("ACL SETUSER default -cluster");
     assert_fails(&import(&first.url(), &target, &[]).await, 1, "NOPERM");
+}
+
+#[tokio::test]
+#[ignore = "needs redis"]
+async fn replica_that_has_never_synced_is_refused() {
+    let closed = ReservedPort::reserve();
+    let source = redis_with(&format!("REPLICAOF 127.0.0.1 {}", closed.address().port()));
+    let (_node, target) = node_with("").await;
+    assert_fails(&import(&source.url(), &target, &[]).await, 1, "name its primary");
+    source.exec("ACL SETUSER default -info");
+    assert_fails(&import(&source.url(), &target, &[]).await, 1, "name its primary");
+}
+
+#[tokio::test]
+#[ignore = "needs redis"]
+async fn certificate_without_a_name_needs_the_option_and_its_authority() {
+    let (authority, stranger) = (Authority::new(), Authority::new());
+    let [cert, key] = authority.issue("nameless", &[], 86_400);
+    let source = redis_with("SET a v");
+    let url = source.serve_tls(&authority.ca(), &cert, &key);
+    let (_node, target) = node_with("").await;
+    let run = async |trusted: &Path, flags: &[&str]| {
+        let [ca, cert, key] = [trusted, &cert, &key].map(|path| path.to_str().unwrap());
+        let files = ["--replace", "--source-ca", ca, "--source-cert", cert, "--source-key", key];
+        import(&url, &target, &[&files, flags].concat()).await
+    };
+    assert_fails(&run(&authority.ca(), &[]).await, 4, "--source-any-name");
+    assert_fails(&run(&stranger.ca(), &["--source-any-name"]).await, 4, "is not trusted");
+    for trusted in [&authority.ca(), &cert] {
+        assert_totals(&run(trusted, &["--source-any-name"]).await, [1, 0, 0, 0]);
+    }
 }
