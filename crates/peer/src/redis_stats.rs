@@ -25,6 +25,18 @@ pub struct RedisStats {
     pub unsupported: Vec<(String, u64)>,
     /// Those of the names that were refused within the last five minutes.
     pub recently_unsupported: Vec<String>,
+    /// The transactions that ran key by key, so that other clients could see a part of them.
+    pub split_transactions: u64,
+    /// The first commands of the latest of those, unless that was more than five minutes ago.
+    pub recently_split: Option<String>,
+    /// The connections that have a subscription.
+    pub subscribers: u64,
+    /// The messages that this node's clients have published.
+    pub messages_published: u64,
+    /// The subscribers that were disconnected because they had too many unread messages.
+    pub subscribers_too_slow: u64,
+    /// The subscribers that were disconnected because a node or a link has failed, and may have lost a message.
+    pub subscribers_cut_off: u64,
     /// The attempts to log in with a wrong password.
     pub wrong_passwords: u64,
     /// How long commands have waited for their replies. Those of a pipeline all wait for the slowest.

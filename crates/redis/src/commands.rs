@@ -25,6 +25,7 @@ use crate::{
         },
         strings,
     },
+    pubsub::ChannelKind,
     script,
     wire::{Args, Reply, ReplyError, Result, excerpt},
 };
@@ -160,6 +161,17 @@ pub(crate) static COMMANDS: &[Command] = &[
     on_session("readonly", Exactly(0), SessionCommand::ClusterHint),
     on_session("readwrite", Exactly(0), SessionCommand::ClusterHint),
     on_session("asking", Exactly(0), SessionCommand::ClusterHint),
+    on_session("eval_ro", AtLeast(2), SessionCommand::Eval),
+    on_session("evalsha_ro", AtLeast(2), SessionCommand::EvalSha),
+    on_session("publish", Exactly(2), SessionCommand::Publish(ChannelKind::Plain)),
+    on_session("spublish", Exactly(2), SessionCommand::Publish(ChannelKind::Sharded)),
+    on_session("subscribe", AtLeast(1), SessionCommand::Subscribe(ChannelKind::Plain)),
+    on_session("psubscribe", AtLeast(1), SessionCommand::Subscribe(ChannelKind::Pattern)),
+    on_session("ssubscribe", AtLeast(1), SessionCommand::Subscribe(ChannelKind::Sharded)),
+    on_session("unsubscribe", AtLeast(0), SessionCommand::Unsubscribe(ChannelKind::Plain)),
+    on_session("punsubscribe", AtLeast(0), SessionCommand::Unsubscribe(ChannelKind::Pattern)),
+    on_session("sunsubscribe", AtLeast(0), SessionCommand::Unsubscribe(ChannelKind::Sharded)),
+    on_session("pubsub", AtLeast(1), SessionCommand::PubSub),
 ];
 
 /// A hash table of the indexes into [`COMMANDS`], with linear probing. Three quarters of it are empty.
@@ -307,6 +319,10 @@ pub(crate) enum SessionCommand {
     SlowLog,
     Command,
     Joint(JointCommand),
+    Publish(ChannelKind),
+    Subscribe(ChannelKind),
+    Unsubscribe(ChannelKind),
+    PubSub,
 }
 
 /// Returns whether a command removes keys or members, with a result that does not depend on the order of such commands.

@@ -89,6 +89,13 @@ impl<'s, Io: AsyncRead + AsyncWrite + Unpin> Connection<'s, Io> {
         loop {
             // Requests may be left in the input if this batch runs, or has to wait for room.
             let may_have_more = !self.has_room() || self.run_batch().await;
+            if self.session.subscriber.is_subscribed() {
+                Box::pin(self.session.take_messages()).await;
+                tokio::task::coop::consume_budget().await;
+            }
+            if self.session.subscriber.is_cut() {
+                return self.close().await;
+            }
             self.is_flushed = poll_fn(|context| Poll::Ready(self.poll_send(context))).await?.is_ready();
             if let Err(error) = self.charge().await {
                 return self.refuse(error).await;
@@ -183,7 +190,7 @@ impl<'s, Io: AsyncRead + AsyncWrite + Unpin> Connection<'s, Io> {
     /// Accounts for the bytes that the connection holds now.
     async fn charge(&mut self) -> Result<()> {
         let requests_len = self.input.len() + self.parser.held_len() + self.session.queued_len().unwrap_or(0);
-        let held = requests_len + self.session.output.remaining();
+        let held = requests_len + self.session.output.remaining() + self.session.subscriber.held_len();
         let (before, now) = (self.charged_len, held.saturating_sub(FREE_LEN_MAX));
         let total = &self.server.counters.buffered_len;
         self.charged_len = now;
@@ -224,8 +231,15 @@ impl<'s, Io: AsyncRead + AsyncWrite + Unpin> Connection<'s, Io> {
         Pin::new(&mut self.io).poll_flush(context)
     }
 
-    /// Completes when some bytes were sent or received, or the input has ended.
+    /// Completes when some bytes were sent or received, the input has ended, or a message has come.
     fn poll_progress(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.poll_socket(context) {
+            Poll::Pending => self.session.subscriber.poll_news(context).map(Ok),
+            ready @ Poll::Ready(_) => ready,
+        }
+    }
+
+    fn poll_socket(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let unsent = self.session.output.remaining();
         if !self.is_flushed && (self.poll_send(context)?.is_ready() || self.session.output.remaining() < unsent) {
             return Poll::Ready(Ok(()));

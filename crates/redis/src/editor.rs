@@ -9,9 +9,12 @@
 //!   key itself and, if it is watched, the version that it must have. The commands are whole requests. An extra first
 //!   reply says whether they ran. The header ends with the client's database and the keys' group, from which the owner
 //!   finds the keys that a script has not declared.
-//! - [`READ_SEVERAL`] is the same for commands that only read. Releases without unsharded groups don't know it.
+//! - [`READ_SEVERAL`] is the same for commands that only read.
+//!
+//! If scripts have published, the result ends with one more field. After [`MESSAGES`], it has a request for each message,
+//! which begins with the number of its script's reply.
 
-use std::{cell::Cell, sync::Arc};
+use std::{cell::Cell, collections::BTreeMap, sync::Arc};
 
 use bytes::{Buf, BufMut, Bytes};
 use larder_core::{
@@ -25,6 +28,7 @@ use crate::{
     commands::{self, COMMANDS, Kind, OPEN_SCRIPT, SCRIPT, SessionCommand},
     database::{Databases, storable},
     key::{COST_MAX, KeyContext, NamedTargets, Target, TargetTable, cost_error},
+    pubsub::{Message, Publication},
     script,
     wire::{Args, Output, Parser, Protocol, Reply, Result, encode_request, integer},
 };
@@ -34,6 +38,9 @@ pub(crate) const NAME: &str = "redis-2";
 const READ: u8 = b'r';
 const SEVERAL: u8 = b's';
 const READ_SEVERAL: u8 = b'm';
+
+/// No reply begins with this byte.
+const MESSAGES: u8 = b'>';
 
 /// After longer steps than these, a thread frees the buffers that they have grown.
 const KEPT_STEPS_LEN_MAX: usize = 16 << 10;
@@ -85,24 +92,55 @@ impl Edit {
 
     pub(crate) async fn send(self, group: &Group, key: &[u8]) -> std::result::Result<EditReplies, Error> {
         let (key, timeout) = (Key::copy_from(key)?, group.default_timeout());
-        Ok(EditReplies(group.edit(&key, NAME, self.steps.into(), timeout).await?))
+        Ok(EditReplies::new(group.edit(&key, NAME, self.steps.into(), timeout).await?))
     }
 
     /// Returns `None` if this node has to get the value and run the commands itself.
     pub(crate) async fn read(self, group: &Group, key: &[u8]) -> Option<EditReplies> {
-        read_at_owner(group, Key::copy_from(key).ok()?, NAME, self.steps.into()).await.map(EditReplies)
+        read_at_owner(group, Key::copy_from(key).ok()?, NAME, self.steps.into()).await.map(EditReplies::new)
     }
 }
 
-pub(crate) struct EditReplies(pub(crate) Bytes);
+pub(crate) struct EditReplies {
+    fields: Bytes,
+    next_number: i64,
+    /// By the numbers of their replies.
+    messages: BTreeMap<i64, Vec<Message>>,
+}
 
 impl EditReplies {
-    pub(crate) fn next_reply(&mut self) -> Reply {
-        match self.0.try_get_u32().map(|len| len as usize) {
-            Ok(len) if len <= self.0.len() => Reply::from_encoded(self.0.split_to(len)),
-            _ => Reply::Error("ERR indeterminate: the key's owner sent a malformed reply".into()),
+    pub(crate) fn new(fields: Bytes) -> Self {
+        match messages_in(&fields) {
+            Some(messages) => Self { fields, next_number: 0, messages },
+            None => Self { fields: Bytes::new(), next_number: 0, messages: BTreeMap::new() },
         }
     }
+
+    pub(crate) fn next_reply(&mut self) -> Reply {
+        let reply = match self.fields.try_get_u32().map(|len| len as usize) {
+            Ok(len) if len <= self.fields.len() => Reply::from_encoded(self.fields.split_to(len)),
+            _ => Reply::Error("ERR indeterminate: the key's owner sent a malformed reply".into()),
+        };
+        let messages = self.messages.remove(&self.next_number);
+        self.next_number += 1;
+        match messages {
+            Some(messages) => Publication::of_script(reply, messages),
+            None => reply,
+        }
+    }
+}
+
+/// Returns `None` if the result of an edit is malformed.
+fn messages_in(mut fields: &[u8]) -> Option<BTreeMap<i64, Vec<Message>>> {
+    let mut messages: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    while let Ok(len) = fields.try_get_u32() {
+        if let [MESSAGES, rows @ ..] = fields.split_off(..len as usize)? {
+            for row in Parser::default().parse_all(&mut rows.to_vec()).ok()?.iter() {
+                messages.entry(integer(row[0]).ok()?).or_default().push(Message::from_words(&row[1..])?);
+            }
+        }
+    }
+    Some(messages)
 }
 
 /// The owner's side.
@@ -169,15 +207,32 @@ type DraftSource<'a> = Option<(KeyOpener<'a>, &'a Arena<Draft>)>;
 struct EncodedReplies<'a> {
     output: &'a mut Output,
     bytes: Vec<u8>,
+    count: usize,
+    messages: Vec<u8>,
 }
 
 impl EncodedReplies<'_> {
     fn add(&mut self, reply: Reply) -> std::result::Result<(), Error> {
+        if let Reply::Publishing(publication) = &reply {
+            for message in &publication.messages {
+                encode_request(&mut self.messages, &[self.count.to_string().as_bytes()], &message.words());
+            }
+        }
+        self.count += 1;
         self.output.push(reply);
         // `Target` keeps a reply far below 4 GiB.
         self.bytes.put_u32(self.output.remaining() as u32);
         self.bytes.put(&mut *self.output);
-        if self.bytes.len() > COST_MAX { Err(cost_error()) } else { Ok(()) }
+        if self.bytes.len() + self.messages.len() > COST_MAX { Err(cost_error()) } else { Ok(()) }
+    }
+
+    fn finish(mut self) -> Bytes {
+        if !self.messages.is_empty() {
+            self.bytes.put_u32(1 + self.messages.len() as u32);
+            self.bytes.push(MESSAGES);
+            self.bytes.append(&mut self.messages);
+        }
+        self.bytes.into()
     }
 }
 
@@ -206,7 +261,7 @@ impl CommandEditor {
         let Some([[protocol], wall_ms, keys @ ..]) = requests.next() else { return Err(malformed()) };
         let wall_ms = integer(wall_ms).map_err(|_| malformed())?;
         output.protocol = if *protocol == Protocol::Resp3 as u8 { Protocol::Resp3 } else { Protocol::Resp2 };
-        let mut replies = EncodedReplies { output, bytes: Vec::with_capacity(32) };
+        let mut replies = EncodedReplies { output, bytes: Vec::with_capacity(32), count: 0, messages: Vec::new() };
         if has_several {
             self.run_on_several((keys, wall_ms), requests, drafts, source, &mut replies)?;
         } else {
@@ -214,7 +269,7 @@ impl CommandEditor {
             requests.try_for_each(|request| replies.add(run_step(&mut target, request).into()))?;
             target.finish()?;
         }
-        Ok(replies.bytes.into())
+        Ok(replies.finish())
     }
 
     fn run_on_several<'r>(

@@ -1,7 +1,7 @@
 //! Lets Redis clients use a Larder cluster as if it were one standalone server, or a Redis Cluster.
 //!
-//! [`RedisServer`] serves strings, counters, expiry, hashes, sets, sorted sets and scripts, over RESP2 and RESP3.
-//! `docs/reference/redis.md` lists the commands, and what differs from Redis.
+//! [`RedisServer`] serves strings, counters, expiry, hashes, sets, sorted sets, scripts and pub/sub, over RESP2 and
+//! RESP3. `docs/reference/redis.md` lists the commands, and what differs from Redis.
 //!
 //! A request passes through these modules:
 //!
@@ -12,6 +12,7 @@
 //! 3. `batch` sorts a pipeline or transaction by key, and makes one get, put or edit of each key's commands.
 //! 4. `key` and `script` implement the commands. They do no I/O, so the same code runs on a value that a get has
 //!    fetched and, through `editor`, at the key's owner.
+//! 5. `pubsub` publishes the messages that the commands have returned.
 
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
@@ -26,6 +27,7 @@ mod editor;
 mod glob;
 mod key;
 mod previous_release;
+mod pubsub;
 mod script;
 mod server;
 mod session;

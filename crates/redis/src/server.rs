@@ -25,7 +25,7 @@ use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
     sync::Semaphore,
-    time::Instant,
+    time::{Instant, timeout_at},
 };
 
 use crate::{
@@ -37,8 +37,9 @@ use crate::{
     database::Databases,
     editor::{self, CommandEditor},
     key::KeyContext,
+    pubsub::{CutCause, Relay},
     script::Scripts,
-    session::Login,
+    session::{Login, SplitTransactions},
     timing::CommandTimes,
     transit::Transit,
     wire::Result,
@@ -119,7 +120,7 @@ impl RedisServer {
     #[must_use]
     pub fn new(node: Node, config: RedisConfig) -> Self {
         let scripts = Arc::new(Scripts::default());
-        let context = Arc::new(KeyContext::default());
+        let context = Arc::new(KeyContext::new(&node));
         for name in [crate::previous_release::EDITOR_NAME, editor::NAME] {
             add_scoped_editor(
                 &node,
@@ -129,6 +130,8 @@ impl RedisServer {
         add_scoped_editor(&node, scripts.clone());
         let routes = Arc::new(RouteFinder::default());
         add_scoped_editor(&node, routes.clone());
+        let relay = Arc::new(Relay::new(&node, context.channels.clone()));
+        add_scoped_editor(&node, relay.clone());
         let counters =
             Counters { commands: COMMANDS.iter().map(|_| Striped::default()).collect(), ..Counters::default() };
         let (databases, sweeps) = (Databases::new(&config), Arc::new(Semaphore::new(SWEEPS_MAX)));
@@ -140,6 +143,7 @@ impl RedisServer {
             databases,
             scripts,
             routes,
+            relay,
             context,
             sweeps,
             counters,
@@ -171,12 +175,24 @@ impl RedisServer {
         security: Security,
         shutdown: impl Future<Output = Instant>,
     ) -> usize {
+        self.0.relay.open_port();
         let fetch_scripts = self.0.fetch_scripts().then(|()| pending());
         let (connections, deadline) = tokio::select! {
             accepted = self.accept_clients(mode, listener, security, shutdown) => accepted,
             never = fetch_scripts => never,
         };
-        connections.drain_until(deadline).await
+        let drained = connections.drain_until(deadline);
+        let Some(group) = self.0.messaging_group() else { return drained.await };
+        let unfinished = tokio::select! {
+            unfinished = drained => unfinished,
+            never = self.0.relay.keep_in_touch(&group) => match never {},
+        };
+        if unfinished > 0 {
+            self.0.relay.note_lost_reply();
+        }
+        // Without this node's last bulletin, the others disconnect their subscribers.
+        let _in_time = timeout_at(deadline, self.0.relay.close_port(&group)).await;
+        unfinished
     }
 
     /// Returns the current counters.
@@ -190,6 +206,12 @@ impl RedisServer {
         stats.commands = commands.filter(|(_, count)| *count > 0).collect();
         stats.errors = counters.errors.sum();
         stats.redirects = counters.redirects.sum();
+        counters.splits.report(&mut stats);
+        let channels = &self.0.context.channels;
+        stats.subscribers = channels.subscriber_count() as u64;
+        stats.messages_published = counters.published.sum();
+        stats.subscribers_too_slow = channels.cut_count(CutCause::TooSlow);
+        stats.subscribers_cut_off = channels.cut_count(CutCause::MissedMessage);
         stats.wrong_passwords = counters.wrong_passwords.load(Ordering::Relaxed);
         stats.durations = self.0.times.durations.snapshot();
         stats.slow_commands = self.0.times.slow_commands();
@@ -307,6 +329,7 @@ pub(crate) struct Shared {
     pub(crate) databases: Databases,
     pub(crate) scripts: Arc<Scripts>,
     pub(crate) routes: Arc<RouteFinder>,
+    pub(crate) relay: Arc<Relay>,
     pub(crate) context: Arc<KeyContext>,
     pub(crate) sweeps: Arc<Semaphore>,
     pub(crate) counters: Counters,
@@ -328,6 +351,8 @@ pub(crate) struct Counters {
     pub(crate) commands: Vec<Striped>,
     pub(crate) errors: Striped,
     pub(crate) redirects: Striped,
+    pub(crate) published: Striped,
+    pub(crate) splits: SplitTransactions,
     pub(crate) wrong_passwords: AtomicU64,
     pub(crate) buffered_len: AtomicUsize,
 }
@@ -352,11 +377,11 @@ impl Shared {
     }
 
     pub(crate) fn fetch_scripts(&self) -> BoxFuture<'_, ()> {
-        self.scripts.fetch_all(|| self.script_group()).boxed()
+        self.scripts.fetch_all(|| self.messaging_group()).boxed()
     }
 
-    /// Returns the group through which nodes exchange scripts.
-    pub(crate) fn script_group(&self) -> Option<Group> {
+    /// Returns the group through which nodes exchange scripts and messages.
+    pub(crate) fn messaging_group(&self) -> Option<Group> {
         let names = self.config.groups.iter().chain(&self.config.prefixes);
         names.filter_map(|name| self.node.group(name).ok()).find(|group| !group.has_origin())
     }

@@ -18,11 +18,18 @@ const NAME_LEN_MAX: usize = 32;
 const OTHER: &str = "other";
 
 /// How long a name counts as in use. It is logged again after a pause of this length.
-const RECENT_TIME: Duration = Duration::from_secs(300);
+pub(crate) const RECENT_TIME: Duration = Duration::from_secs(300);
 
 /// What clients and monitoring tools try on their own, and do without.
-const PROBES: [&str; 6] =
-    ["command|docs", "client|maint_notifications", "latency", "module", "sentinel", "slowlog|help"];
+const PROBES: [&str; 7] =
+    ["command|docs", "client|maint_notifications", "commandlog", "latency", "module", "sentinel", "slowlog|help"];
+
+/// Returns whether the failure of a request is neither a problem nor an error.
+pub(crate) fn is_probe(request: Args<'_>) -> bool {
+    let has_word =
+        |(index, word): (usize, &str)| request.get(index).is_some_and(|it| it.eq_ignore_ascii_case(word.as_bytes()));
+    PROBES.iter().any(|probe| probe.split('|').enumerate().all(has_word))
+}
 
 /// For each name, how often and when it was last refused.
 #[derive(Default)]
@@ -44,7 +51,7 @@ impl Unsupported {
         let is_name =
             name.len() < NAME_LEN_MAX && name.iter().all(|it| it.is_ascii_lowercase() || b"|._-".contains(it));
         let name = str::from_utf8(&name).ok().filter(|name| is_name && !name.is_empty()).unwrap_or(OTHER);
-        if !PROBES.contains(&name) {
+        if !is_probe(request) {
             self.note(name, reason);
         }
     }

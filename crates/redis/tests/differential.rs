@@ -99,6 +99,7 @@ const OTHERS: &[&str] = &[
     "EVAL $removal 0|1|2 $key $key $key",
     "EVAL $script 2 $tagged $tagged $value",
     "EVAL $lua 0",
+    "EVAL_RO $read 1 $key",
     "EVAL $script 1 $key $value",
     "EVAL $script 1 $key $value",
     "PING|PING,$value|ECHO,$value|NOSUCH,a,b|SELECT,0|SELECT,1|SELECT,7|FLUSHDB|FLUSHALL,ASYNC",
@@ -175,6 +176,55 @@ async fn scripts_and_transactions_over_any_keys_of_an_unsharded_group_get_the_sa
 #[ignore = "needs redis"]
 async fn scripts_and_transactions_over_any_keys_of_a_single_node_get_the_same_replies() {
     compare_with_redis(Layout::SingleNode).await;
+}
+
+/// No channel matches both patterns, because their order is undefined.
+const SUBSCRIBING: &[&str] = &[
+    "SUBSCRIBE|SSUBSCRIBE|UNSUBSCRIBE|SUNSUBSCRIBE $field -|$field",
+    "PSUBSCRIBE|PSUBSCRIBE|PUNSUBSCRIBE a*|[^a]",
+    "PING|PING,$value|GET,a|SUBSCRIBE|RESET",
+    "PUNSUBSCRIBE a*; PUNSUBSCRIBE",
+];
+
+const PUBLISHING: &[&str] = &[
+    "PUBLISH|SPUBLISH $field $value; PUBLISH $field $value",
+    "EVAL $publish 1 $key PUBLISH|SPUBLISH $field $value; PUBLISH $field $value",
+    "MULTI; PUBLISH $field 1; INCR $key; EVAL $publish 1 $key PUBLISH $field 2; SPUBLISH $field 3; EXEC|EXEC|DISCARD",
+    "PUBSUB NUMSUB|SHARDNUMSUB -|$field -|$field",
+    "PUBSUB NUMPAT|CHANNELS,a?|SHARDCHANNELS,b*|NUMPAT,a",
+];
+
+#[tokio::test(start_paused = true)]
+#[ignore = "needs redis"]
+async fn subscribers_on_three_nodes_get_the_same_messages_as_from_redis() {
+    let redis = servers::RedisServer::start();
+    let (now_s, _): (u64, u64) = redis.run(&[b"TIME"]);
+    let nodes = start_nodes(now_s, Layout::Sharded).await;
+    let seed = env_number("LARDER_FUZZ_SEED").unwrap_or(0);
+    let compare = move || {
+        let connect = |address, protocol: usize| {
+            let mut client = BufReader::new(TcpStream::connect(address).unwrap());
+            client.get_ref().set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
+            converse(&mut client, &[vec!["HELLO".into(), protocol.to_string()]]);
+            client
+        };
+        let mut generator = Generator::new(Rng::with_seed(seed), now_s, Layout::Sharded);
+        for _ in 0..env_number("LARDER_FUZZ_ROUNDS").unwrap_or(SEQUENCES / 10) {
+            // Each node has a subscriber and a publisher.
+            let pair = |number: usize| [nodes[number % 3], redis.address()].map(|it| connect(it, 2 + number % 2));
+            let mut clients = Vec::from_iter((0..6).map(pair));
+            let random = Vec::from_iter((0..4 * STEPS_PER_SEQUENCE).map(|_| {
+                let number = generator.rng.usize(..6);
+                (number, *generator.rng.choice(if number < 3 { SUBSCRIBING } else { PUBLISHING }).unwrap())
+            }));
+            for (number, templates) in random.into_iter().chain((0..3).map(|number| (number, "RESET"))) {
+                let commands = Vec::from_iter(templates.split("; ").map(|template| generator.expand(template)));
+                let [ours, theirs] = clients[number].each_mut().map(|it| [converse(it, &[]), converse(it, &commands)]);
+                assert_eq!(ours, theirs, "seed {seed}, client {number}: {commands:?}");
+            }
+        }
+    };
+    task::spawn_blocking(compare).await.unwrap();
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -271,16 +321,27 @@ fn send(address: SocketAddr, protocol: u8, pipeline: usize, commands: &[Command]
     let (mut reader, mut replies) = (BufReader::new(&stream), Vec::new());
     let hello = [vec!["HELLO".into(), protocol.to_string()]];
     for batch in iter::once(&hello[..]).chain(commands.chunks(pipeline)) {
-        let parts = batch.iter().flat_map(|command| {
-            let words = command.iter().map(|word| format!("${}\r\n{word}\r\n", word.len()));
-            iter::once(format!("*{}\r\n", command.len())).chain(words)
-        });
-        (&stream).write_all(String::from_iter(parts).as_bytes())?;
+        write_commands(&stream, batch)?;
         for _ in batch {
             replies.push(RawReply::read(&mut reader)?);
         }
     }
     Ok(replies.split_off(hello.len()))
+}
+
+fn write_commands(mut stream: &TcpStream, commands: &[Command]) -> io::Result<()> {
+    let parts = commands.iter().flat_map(|command| {
+        let words = command.iter().map(|word| format!("${}\r\n{word}\r\n", word.len()));
+        iter::once(format!("*{}\r\n", command.len())).chain(words)
+    });
+    stream.write_all(String::from_iter(parts).as_bytes())
+}
+
+/// Sends commands, and returns their replies together with the messages that the connection has got so far.
+fn converse(client: &mut BufReader<TcpStream>, commands: &[Command]) -> Vec<RawReply> {
+    write_commands(client.get_ref(), &[commands, &[vec!["PING".into(), "end".into()]]].concat()).unwrap();
+    let is_end = |reply: &RawReply| reply.items.last().unwrap_or(reply).bulk == b"end\r\n";
+    iter::repeat_with(|| RawReply::read(client).unwrap()).take_while(|reply| !is_end(reply)).collect()
 }
 
 /// Only the first difference of a sequence counts, because the servers may hold different data after it.
@@ -334,8 +395,10 @@ impl RawReply {
         let mut reply = Self { head, ..Self::default() };
         reply.bulk = vec![0; reply.number_after('$').map_or(0, |len| len as usize + 2)];
         reader.read_exact(&mut reply.bulk)?;
-        let items =
-            reply.number_after('*').or(reply.number_after('~')).or(reply.number_after('%').map(|pairs| 2 * pairs));
+        let items = ['*', '~', '>']
+            .into_iter()
+            .find_map(|mark| reply.number_after(mark))
+            .or(reply.number_after('%').map(|pairs| 2 * pairs));
         reply.items = (0..items.unwrap_or(0)).map(|_| Self::read(reader)).collect::<Result<_, _>>()?;
         Ok(reply)
     }
@@ -400,6 +463,13 @@ impl Generator {
                 commands.push(self.expand("MULTI"));
                 commands.extend((0..self.rng.u8(..5)).map(|_| self.command()));
                 commands.push(self.expand("EXEC|EXEC|EXEC|DISCARD"));
+            } else if self.rng.u8(..10) == 0 {
+                // Most of these are one edit, because their keys share a hash tag.
+                let key_count = std::mem::replace(&mut self.key_count, 2);
+                commands.push(self.expand("MULTI"));
+                commands.extend((0..self.rng.u8(2..5)).map(|_| self.command()));
+                commands.push(self.expand("EXEC"));
+                self.key_count = key_count;
             } else if self.rng.u8(..20) == 0 {
                 // The key must exist, because one that is missing, set and deleted again counts as unchanged.
                 let watched = [
@@ -444,7 +514,7 @@ impl Generator {
             // These would choose a member at random, stay without a database, or mix the scores of `{a}lex`.
             0..3 if template.starts_with("SPOP") || command[0] == "SELECT" || template.contains("{a}") => {}
             // These would get a key without the hash tag, or an error of Lua's own wording.
-            0..3 if template.contains("$tagged") || template.contains("$removal") => {}
+            0..3 if ["$tagged", "$removal", "$read"].iter().any(|name| template.contains(name)) => {}
             0 => command.push(JUNK.into()),
             1 if len > 1 => command.truncate(self.rng.usize(1..len)),
             2 if len > 1 => command[self.rng.usize(1..len)] = JUNK.into(),
@@ -472,6 +542,10 @@ impl Generator {
                     "$tagged" if self.layout == Layout::Sharded => self.one_of(&KEYS[..2]),
                     "$tagged" => self.one_of(&KEYS),
                     "$removal" => vec![REMOVAL.into()],
+                    "$read" => {
+                        self.one_of(&["return redis.pcall('strlen', KEYS[1])", "return redis.pcall('del', KEYS[1])"])
+                    }
+                    "$publish" => vec!["redis.call('incr', KEYS[1]) redis.call(unpack(ARGV))".into()],
                     "$lua" => self.one_of(LUA),
                     "$score" => self.one_of(&["0", "1", "1", "-2.5", "1e19", "inf", "-inf"]),
                     "$bound" => self.one_of(&["-inf", "+inf", "+inf", "0", "(0", "1", "(1", "(-2.5"]),

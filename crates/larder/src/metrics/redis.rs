@@ -50,6 +50,39 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         read: |sources, samples| sources.redis.iter().try_for_each(|it| samples.count(&[], it.redirects)),
     },
     MetricFamily {
+        name: "larder_redis_split_transactions",
+        kind: MetricType::Counter,
+        labels: &[],
+        help: "Transactions of Redis clients that were atomic only for each key",
+        read: |sources, samples| sources.redis.iter().try_for_each(|it| samples.count(&[], it.split_transactions)),
+    },
+    MetricFamily {
+        name: "larder_redis_subscribers",
+        kind: MetricType::Gauge,
+        labels: &[],
+        help: "Connections of Redis clients that have a subscription",
+        read: |sources, samples| sources.redis.iter().try_for_each(|it| samples.gauge(&[], it.subscribers)),
+    },
+    MetricFamily {
+        name: "larder_redis_messages_published",
+        kind: MetricType::Counter,
+        labels: &[],
+        help: "Messages that Redis clients have published at this node",
+        read: |sources, samples| sources.redis.iter().try_for_each(|it| samples.count(&[], it.messages_published)),
+    },
+    MetricFamily {
+        name: "larder_redis_subscribers_disconnected",
+        kind: MetricType::Counter,
+        labels: &["reason"],
+        help: "Subscribers that were disconnected because they may have missed a message",
+        read: |sources, samples| {
+            sources.redis.iter().try_for_each(|it| {
+                samples.count(&["slow"], it.subscribers_too_slow)?;
+                samples.count(&["link"], it.subscribers_cut_off)
+            })
+        },
+    },
+    MetricFamily {
         name: "larder_redis_wrong_passwords",
         kind: MetricType::Counter,
         labels: &[],

@@ -4,7 +4,8 @@
 //! atomic. Different keys run concurrently, and the writes of one owner share a request and wait once for their copies.
 //! The reads at the start of a pipeline run one by one for as long as they are cache hits, which is cheaper still.
 //!
-//! Outside a transaction, scripts keep their order. So they get batches of their own.
+//! Outside a transaction, scripts keep their order. They get batches of their own. Order is also kept for the writes of a group with
+//! one owner, and the reads between them.
 
 mod budget;
 mod owners;
@@ -34,7 +35,7 @@ use crate::{
     commands::{Access, KeyCommand, Keys, OPEN_SCRIPT, SCRIPT, WithOrigin},
     database::storable,
     key::{needs_other_keys, strings::Options},
-    script,
+    pubsub, script,
     server::{FREE_LEN_MAX, Shared},
     wire::{Args, Output, Protocol, Reply, ReplyError, Result},
 };
@@ -154,7 +155,9 @@ impl<'a> Batch<'a> {
             _ => false,
         };
         let rest = &mut self.steps[self.scripts_run..];
-        let count = write_in_order(&mut runner, rest, || server.wall_ms(), must_run_again).await;
+        let mut scripts = Vec::from_iter(rest.iter_mut().map(|step| KeySteps::from_buf([step])));
+        let count = write_in_order(&mut runner, &mut scripts, must_run_again).await;
+        drop(scripts);
         self.scripts_run += count;
         let last = rest[..count].last_mut().filter(|step| must_run_again(step))?;
         Some((last.script.clone().unwrap_or_default(), last.args, &mut last.reply))
@@ -166,18 +169,27 @@ impl<'a> Batch<'a> {
         if !self.is_of_scripts && !self.steps.is_empty() {
             self.run_steps(output.protocol).await;
         }
+        if self.is_of_scripts || self.is_transaction {
+            for step in self.steps.iter_mut().filter(|step| step.script.is_some()) {
+                step.reply.publish_in(self.groups[step.group].name());
+            }
+        }
         self.scripts_run = 0;
+        // The replies from the first one with messages on, which have to wait for those.
+        let mut held = Vec::new();
         for command in self.commands.drain(..) {
             let reply = command.into_reply(&mut self.steps);
-            if let Reply::Error(error) = &reply {
-                self.server.counters.errors.add(1);
-                if script::needs_sweep(error) {
-                    self.server.context.unsupported.note("eval", "a script can list keys only outside a transaction");
-                }
+            if held.is_empty() && !matches!(reply, Reply::Publishing(_)) {
+                send(self.server, reply, output);
+            } else {
+                held.push(reply);
             }
-            output.push(reply);
         }
         self.steps.clear();
+        if !held.is_empty() {
+            Box::pin(pubsub::publish(self.server, &mut held)).await;
+            held.into_iter().for_each(|reply| send(self.server, reply, output));
+        }
     }
 
     /// Runs a command that writes several keys in one step, without encoding it. The batch must be empty. Returns `None`
@@ -228,29 +240,37 @@ impl<'a> Batch<'a> {
     async fn run_steps(&mut self, protocol: Protocol) {
         self.prefetch();
         let (groups, budget, wall_ms) = (&self.groups[..], self.budget, self.server.wall_ms());
-        let runner = StepRunner { groups, budget, context: &self.server.context, protocol, wall_ms };
-        let hits = if self.is_transaction { 0 } else { read_hits(&runner, &mut self.steps) };
+        let mut runner = StepRunner { groups, budget, context: &self.server.context, protocol, wall_ms };
+        let hits = if self.is_transaction { 0 } else { read_hits(&runner, self.steps.iter_mut()) };
         if hits == self.steps.len() {
             return;
         }
-        let mut reads = by_key(&mut self.steps[hits..]);
-        let writes: Vec<_> = reads.extract_if(.., |steps| steps.iter().any(|step| step.writes())).collect();
-        let is_remote_part = |steps: &mut KeySteps<'_, '_>| {
-            let group = &groups[steps[0].group];
-            steps.iter().all(|step| step.is_for_owner) && !group.has_origin() && is_remote(group, &steps[0].key)
-        };
-        let parts: Vec<_> = reads.extract_if(.., is_remote_part).collect();
-        if writes.is_empty() && parts.is_empty() {
-            read_all(&runner, reads).await;
-        } else {
-            // A script often releases a lock, so the keys that the lock protects come first.
-            let (scripts, writes): (Vec<_>, _) =
-                writes.into_iter().partition(|steps| steps.iter().any(|step| step.script.is_some()));
-            let parts = OptionFuture::from((!parts.is_empty()).then(|| Box::pin(read_parts(&runner, parts))));
-            join3(read_all(&runner, reads), parts, write_all(&runner, writes)).await;
-            for steps in scripts {
-                write_all(&runner, vec![steps]).await;
+        let steps = &mut self.steps[hits..];
+        // Where one node has all keys, clients rely on the order between keys, as they do with one Redis.
+        let is_ordered: SmallVec<[_; 4]> = groups.iter().map(|it| !self.is_transaction && has_one_owner(it)).collect();
+        if !steps.iter().any(|step| is_ordered[step.group] && step.writes()) {
+            return run_by_key(&runner, steps.iter_mut().collect()).await;
+        }
+        let mut unordered = Vec::new();
+        let mut ordered = Vec::with_capacity(steps.len());
+        for step in steps {
+            if is_ordered[step.group] { add_in_order(&mut ordered, step) } else { unordered.push(step) }
+        }
+        let mut rest = &mut ordered[..];
+        while let Some(writes) = rest.first().map(|steps| steps[0].writes()) {
+            let run;
+            (run, rest) = rest.split_at_mut(rest.iter().take_while(|steps| steps[0].writes() == writes).count());
+            if writes {
+                write_in_order(&mut runner, run, |_| false).await;
+            } else {
+                let mut reads = Vec::from_iter(run.iter_mut().flat_map(mem::take));
+                let hits = read_hits(&runner, reads.iter_mut().map(|step| &mut **step));
+                reads.drain(..hits);
+                run_by_key(&runner, reads).await;
             }
+        }
+        if !unordered.is_empty() {
+            run_by_key(&runner, unordered).await;
         }
     }
 
@@ -334,7 +354,52 @@ impl<'a> Step<'a> {
     }
 }
 
-fn by_key<'s, 'a>(steps: &'s mut [Step<'a>]) -> Vec<KeySteps<'s, 'a>> {
+#[inline]
+fn send(server: &Shared, reply: Reply, output: &mut Output) {
+    if let Reply::Error(error) = &reply {
+        server.counters.errors.add(1);
+        if script::needs_sweep(error) {
+            server.context.unsupported.note("eval", "a script can list keys only outside a transaction");
+        }
+    }
+    output.push(reply);
+}
+
+/// A write shares its edit with the next steps of its key. The keys of an `MGET` stay together instead.
+fn add_in_order<'s, 'a>(ordered: &mut Vec<KeySteps<'s, 'a>>, step: &'s mut Step<'a>) {
+    let may_share = step.writes() || matches!(step.command.keys, Keys::One);
+    match ordered.last_mut() {
+        Some(last) if may_share && last[0].writes() && (last[0].group, &last[0].key) == (step.group, &step.key) => {
+            last.push(step);
+        }
+        _ => ordered.push(KeySteps::from_buf([step])),
+    }
+}
+
+/// Runs the steps of each key in their order, and different keys concurrently.
+async fn run_by_key(runner: &StepRunner<'_>, steps: Vec<&mut Step<'_>>) {
+    let mut reads = by_key(steps);
+    let writes: Vec<_> = reads.extract_if(.., |steps| steps.iter().any(|step| step.writes())).collect();
+    let is_remote_part = |steps: &mut KeySteps<'_, '_>| {
+        let group = &runner.groups[steps[0].group];
+        steps.iter().all(|step| step.is_for_owner) && !group.has_origin() && is_remote(group, &steps[0].key)
+    };
+    let parts: Vec<_> = reads.extract_if(.., is_remote_part).collect();
+    if writes.is_empty() && parts.is_empty() {
+        read_all(runner, reads).await;
+    } else {
+        // A script often releases a lock, so the keys that the lock protects come first.
+        let (scripts, writes): (Vec<_>, _) =
+            writes.into_iter().partition(|steps| steps.iter().any(|step| step.script.is_some()));
+        let parts = OptionFuture::from((!parts.is_empty()).then(|| Box::pin(read_parts(runner, parts))));
+        join3(read_all(runner, reads), parts, write_all(runner, writes)).await;
+        for steps in scripts {
+            write_all(runner, vec![steps]).await;
+        }
+    }
+}
+
+fn by_key<'s, 'a>(steps: Vec<&'s mut Step<'a>>) -> Vec<KeySteps<'s, 'a>> {
     let mut keys: IndexMap<_, KeySteps<'_, '_>, _> =
         IndexMap::with_capacity_and_hasher(steps.len(), foldhash::fast::RandomState::default());
     for step in steps {
@@ -344,7 +409,7 @@ fn by_key<'s, 'a>(steps: &'s mut [Step<'a>]) -> Vec<KeySteps<'s, 'a>> {
 }
 
 /// Runs the first steps for as long as they are reads of one key that hit on this node, and returns their number.
-fn read_hits(runner: &StepRunner<'_>, steps: &mut [Step<'_>]) -> usize {
+fn read_hits<'s, 'a: 's>(runner: &StepRunner<'_>, steps: impl Iterator<Item = &'s mut Step<'a>>) -> usize {
     let is_hit = |step: &mut Step<'_>| {
         let is_read = matches!(step.command.keys, Keys::One) && !step.writes() && runner.budget.cost() <= FREE_LEN_MAX;
         let Some(answer) = is_read.then(|| runner.groups[step.group].get_now(&step.key)).flatten() else {
@@ -353,7 +418,7 @@ fn read_hits(runner: &StepRunner<'_>, steps: &mut [Step<'_>]) -> usize {
         runner.read(answer, &mut [step]);
         true
     };
-    steps.iter_mut().map(is_hit).take_while(|is_hit| *is_hit).count()
+    steps.map(is_hit).take_while(|is_hit| *is_hit).count()
 }
 
 /// Gets the keys that no step changes, and runs their steps on this node.

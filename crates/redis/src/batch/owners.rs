@@ -7,6 +7,10 @@ use tokio::task::coop::consume_budget;
 
 use super::{CONCURRENT_STEPS_MAX, KeySteps, Step, write::StepRunner};
 
+/// How many writes run alone after a whole batch was skipped. The next batch would probably be skipped too, which costs a
+/// round trip.
+const ALONE_AFTER_SKIP: usize = 16;
+
 /// The writes that have the same way to go.
 struct Share<'s, 'a> {
     group: usize,
@@ -17,15 +21,9 @@ struct Share<'s, 'a> {
 
 /// Runs independent writes. No key waits for another owner than its own.
 pub(super) async fn write_all(runner: &StepRunner<'_>, writes: Vec<KeySteps<'_, '_>>) {
-    if let ([group], Some(first)) = (runner.groups, writes.first())
-        && has_one_owner(group)
-        && let owner @ Some(BatchOwner::ThisNode) = runner.batch_owner(first)
-    {
-        return write_share(runner, Share { group: 0, owner, writes }, CONCURRENT_STEPS_MAX).await;
-    }
     let (mut shares, count) = (SmallVec::<[Share<'_, '_>; 3]>::new(), writes.len());
     for (index, steps) in writes.into_iter().enumerate() {
-        let (group, owner) = (steps[0].group, runner.batch_owner(&steps));
+        let (group, owner) = (steps[0].group, runner.batch_owner(&steps, EditOrder::Any));
         match shares.iter_mut().find(|share| share.group == group && share.owner == owner) {
             Some(share) => share.writes.push(steps),
             None => {
@@ -49,30 +47,30 @@ async fn write_share(runner: &StepRunner<'_>, Share { owner, mut writes, .. }: S
     let (mut rest, mut alone) = (&mut writes[..], Vec::new());
     while !rest.is_empty() {
         let (count, skipped) = runner.write_batch(&owner, rest, EditOrder::Any).await;
-        alone.extend(skipped);
+        alone.extend(skipped.into_iter().map(|index| std::mem::take(&mut rest[index])));
         rest = &mut rest[count..];
         consume_budget().await;
     }
     write_each(runner, alone, steps_max).await;
 }
 
-/// Runs steps in their order, and returns how many it has run. It stops after one that `is_last`, which must have failed
+/// Runs writes in their order, and returns how many it has run. It stops after one that `is_last`, which must have failed
 /// without effect.
 pub(super) async fn write_in_order(
     runner: &mut StepRunner<'_>,
-    steps: &mut [Step<'_>],
-    wall_ms: impl Fn() -> i64,
+    writes: &mut [KeySteps<'_, '_>],
     is_last: impl Fn(&Step<'_>) -> bool,
 ) -> usize {
-    let (mut done, mut may_share) = (0, true);
-    while done < steps.len() {
-        let end = if may_share { steps.len() } else { done + 1 };
-        runner.wall_ms = wall_ms();
-        let batch = write_next(runner, &mut steps[done..end]).await;
-        // The next batch would probably be skipped too, which costs a round trip.
-        may_share &= !batch.was_in_vain;
+    let (mut done, mut shares_from) = (0, 0);
+    while done < writes.len() {
+        let end = if done < shares_from { done + 1 } else { writes.len().min(done + CONCURRENT_STEPS_MAX) };
+        runner.wall_ms = runner.budget.server.wall_ms();
+        let batch = write_next(runner, &mut writes[done..end]).await;
         done += batch.count;
-        if is_last(&steps[done - 1]) {
+        if batch.was_in_vain {
+            shares_from = done + ALONE_AFTER_SKIP;
+        }
+        if is_last(writes[done - 1][0]) {
             break;
         }
     }
@@ -80,45 +78,43 @@ pub(super) async fn write_in_order(
 }
 
 struct OrderedBatch {
-    /// How many steps have run. Only the last of them can have failed without effect.
+    /// How many writes have run. Only the last of them can have failed without effect.
     count: usize,
-    /// Whether several steps were offered, and the first had to run alone.
+    /// Whether several writes were offered, and the first had to run alone.
     was_in_vain: bool,
 }
 
-/// Runs the first of `steps`, as far as they can share a batch.
-async fn write_next(runner: &StepRunner<'_>, steps: &mut [Step<'_>]) -> OrderedBatch {
-    let (mut writes, mut way) = (Vec::new(), None);
-    for step in steps {
-        let steps = KeySteps::from_buf([step]);
-        let own_way = (steps[0].group, runner.batch_owner(&steps));
-        if way.as_ref().is_some_and(|way: &(usize, Option<BatchOwner>)| *way != own_way || way.1.is_none()) {
-            break;
-        }
-        way = Some(own_way);
-        writes.push(steps);
-    }
-    let offered = writes.len();
-    let (count, alone) = match way {
-        Some((_, Some(owner))) => runner.write_batch(&owner, &mut writes, EditOrder::AsGiven).await,
-        Some((_, None)) | None => (writes.len(), writes),
+/// Runs the first of `writes`, as far as they can share a batch.
+async fn write_next(runner: &StepRunner<'_>, writes: &mut [KeySteps<'_, '_>]) -> OrderedBatch {
+    let group = writes[0][0].group;
+    let Some(owner) = runner.batch_owner(&writes[0], EditOrder::AsGiven) else {
+        Box::pin(runner.write_alone(&mut writes[0])).await;
+        return OrderedBatch { count: 1, was_in_vain: false };
     };
-    let was_in_vain = offered > 1 && alone.len() == count;
-    write_each(runner, alone, 1).await;
+    let has_all_keys = owner == BatchOwner::ThisNode && has_one_owner(&runner.groups[group]);
+    let has_same_way = |steps: &&KeySteps<'_, '_>| {
+        steps[0].group == group
+            && (has_all_keys || runner.batch_owner(steps, EditOrder::AsGiven).as_ref() == Some(&owner))
+    };
+    let offered = 1 + writes[1..].iter().take_while(has_same_way).count();
+    let (count, skipped) = runner.write_batch(&owner, &mut writes[..offered], EditOrder::AsGiven).await;
+    for index in &skipped {
+        Box::pin(runner.write_alone(&mut writes[*index])).await;
+    }
     consume_budget().await;
-    OrderedBatch { count, was_in_vain }
+    OrderedBatch { count, was_in_vain: offered > 1 && skipped.len() == count }
 }
 
 /// Runs writes alone, and keeps up to `steps_max` steps under way, unless one key has more.
 async fn write_each(runner: &StepRunner<'_>, mut writes: Vec<KeySteps<'_, '_>>, steps_max: usize) {
     if writes.len() <= 1 {
-        if let Some(steps) = writes.pop() {
+        if let Some(steps) = writes.first_mut() {
             Box::pin(runner.write_alone(steps)).await;
         }
         return;
     }
     let (mut running, mut steps_running) = (FuturesUnordered::new(), 0);
-    for steps in writes {
+    for steps in &mut writes {
         let count = steps.len();
         while steps_running + count > steps_max
             && let Some(done) = running.next().await

@@ -20,7 +20,7 @@ use crate::{
     editor::{self, Edit, EditReplies},
     key::{KeyContext, Target},
     transit::wait_for_room,
-    wire::{Protocol, Reply, Result, encode_request},
+    wire::{Protocol, Reply, ReplyError, Result, encode_request},
 };
 
 /// How many keys are offered to a batch at once. It takes no more.
@@ -53,26 +53,27 @@ impl StepRunner<'_> {
     }
 
     /// Returns the key's owner if the steps can share a batch with those of its other keys.
-    pub(super) fn batch_owner(&self, steps: &KeySteps<'_, '_>) -> Option<BatchOwner> {
+    pub(super) fn batch_owner(&self, steps: &KeySteps<'_, '_>, order: EditOrder) -> Option<BatchOwner> {
         let group = &self.groups[steps[0].group];
         let owner = batch_owner(group, &steps[0].key)?;
         if owner == BatchOwner::ThisNode {
             return Some(owner);
         }
         // As an edit, a put that fails would get another error, or wait for its key's copy without being a conflict.
-        let is_conditional_put = put_condition(steps) == Some(Condition::IfAbsent);
+        // That is still better than a round trip for each put, which it would take to keep their order.
+        let is_conditional_put = order == EditOrder::Any && put_condition(steps) == Some(Condition::IfAbsent);
         (!is_conditional_put && request_len(steps) <= BATCHED_LEN_MAX.min(group.config().value_len_max))
             .then_some(owner)
     }
 
     /// Runs the first of `writes`, which have one group and one owner, as a batch. Returns how many it has dealt with,
-    /// and those of them that have had no effect and must run alone.
-    pub(super) async fn write_batch<'s, 'k>(
+    /// and the indexes of those that have had no effect and must run alone.
+    pub(super) async fn write_batch(
         &self,
         owner: &BatchOwner,
-        writes: &mut [KeySteps<'s, 'k>],
+        writes: &mut [KeySteps<'_, '_>],
         order: EditOrder,
-    ) -> (usize, Vec<KeySteps<'s, 'k>>) {
+    ) -> (usize, Vec<usize>) {
         let outcomes = match owner {
             _ if self.budget.check().is_err() => EditOutcomes::from_elem(EditOutcome::Skipped, 1),
             BatchOwner::ThisNode => self.write_here(writes, order).await,
@@ -81,11 +82,11 @@ impl StepRunner<'_> {
             BatchOwner::Peer(peer) => Box::pin(self.write_at_peer(peer, writes, order)).await,
         };
         let (count, mut alone) = (outcomes.len(), Vec::new());
-        for (outcome, steps) in outcomes.into_iter().zip(writes) {
+        for (index, (outcome, steps)) in outcomes.into_iter().zip(writes).enumerate() {
             match outcome {
                 EditOutcome::Done(()) => {}
-                EditOutcome::Failed(error) => fail(steps, &error.into()),
-                EditOutcome::Skipped => alone.push(std::mem::take(steps)),
+                EditOutcome::Failed(error) => fail(steps, &self.edit_failure(steps, error)),
+                EditOutcome::Skipped => alone.push(index),
             }
         }
         (count, alone)
@@ -116,7 +117,7 @@ impl StepRunner<'_> {
         let outcomes = edit_at_peer(group, (peer, editor::NAME), edits, order, group.default_timeout()).await;
         let decode = |(outcome, steps): (_, &mut KeySteps<'_, '_>)| match outcome {
             EditOutcome::Done(results) => {
-                let mut replies = EditReplies(results);
+                let mut replies = EditReplies::new(results);
                 steps.iter_mut().for_each(|step| step.reply = replies.next_reply());
                 self.spend_replies(steps);
                 EditOutcome::Done(())
@@ -128,14 +129,14 @@ impl StepRunner<'_> {
     }
 
     /// Runs the steps outside a batch. The rarer paths are boxed, to keep the future of a plain `SET` small.
-    pub(super) async fn write_alone(&self, mut steps: KeySteps<'_, '_>) {
+    pub(super) async fn write_alone(&self, steps: &mut KeySteps<'_, '_>) {
         let group = &self.groups[steps[0].group];
-        let _room = match wait_for_room(self.budget.server, (group, &steps[0].key), request_len(&steps)).await {
+        let _room = match wait_for_room(self.budget.server, (group, &steps[0].key), request_len(steps)).await {
             Ok(room) => room,
-            Err(error) => return fail(&mut steps, &error),
+            Err(error) => return fail(steps, &error),
         };
-        if group.has_origin() || put_condition(&steps).is_some() {
-            for step in &mut steps {
+        if group.has_origin() || put_condition(steps).is_some() {
+            for step in steps {
                 step.reply = match (self.budget.check(), step.put) {
                     (Err(error), _) => Reply::Error(error),
                     (_, Some(condition)) => self.put(group, step, condition).await.into(),
@@ -145,11 +146,11 @@ impl StepRunner<'_> {
             }
             return;
         }
-        match Box::pin(self.edit(group, &steps)).await {
+        match Box::pin(self.edit(group, steps)).await {
             Ok(mut replies) => steps.iter_mut().for_each(|step| step.reply = replies.next_reply()),
-            Err(error) => fail(&mut steps, &error),
+            Err(error) => fail(steps, &error),
         }
-        self.spend_replies(&steps);
+        self.spend_replies(steps);
     }
 
     fn spend_replies(&self, steps: &KeySteps<'_, '_>) {
@@ -157,7 +158,16 @@ impl StepRunner<'_> {
     }
 
     async fn edit(&self, group: &Group, steps: &KeySteps<'_, '_>) -> Result<EditReplies> {
-        Ok(self.encode(Edit::new(self.protocol, self.wall_ms), steps)?.send(group, &steps[0].key).await?)
+        let edit = self.encode(Edit::new(self.protocol, self.wall_ms), steps)?;
+        edit.send(group, &steps[0].key).await.map_err(|error| self.edit_failure(steps, error))
+    }
+
+    /// A script whose outcome is unknown may have had messages.
+    fn edit_failure(&self, steps: &KeySteps<'_, '_>, error: larder_core::Error) -> ReplyError {
+        if error.kind() == ErrorKind::Indeterminate && steps.iter().any(|step| step.script.is_some()) {
+            self.budget.server.relay.note_lost_reply();
+        }
+        error.into()
     }
 
     /// Has the owner run steps that only read. Returns them if this node has to run them instead.

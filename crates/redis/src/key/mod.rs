@@ -3,6 +3,7 @@
 //! A command is a function of a [`Target`] and its arguments, of which the first is the key's name. The table in
 //! `commands.rs` declares each command's arity, so the number of arguments is already checked.
 
+mod clock;
 mod collection;
 pub(crate) mod expiry;
 mod flat;
@@ -15,17 +16,18 @@ mod several;
 pub(crate) mod sorted_sets;
 pub(crate) mod strings;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use larder_core::{
-    Error, ErrorKind, Value,
+    Error, ErrorKind, Node, Value,
     edit::Draft,
     internal::{put_item, uses_of},
     stats::Striped,
 };
 
 use self::{
+    clock::CommandClock,
     collection::{Collection, CollectionKind, CollectionModels},
     flat::KeptIndexes,
 };
@@ -35,6 +37,7 @@ pub(crate) use self::{
 };
 use crate::{
     commands::{Access, KeyCommand},
+    pubsub::Channels,
     unsupported::Unsupported,
     wire::{Args, Reply, ReplyError, Result, integer},
 };
@@ -49,14 +52,29 @@ const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong ki
 const ENTRY_OVERHEAD_LEN: usize = 80;
 
 /// What the commands share that run on one node, for its own clients and for those of its peers.
-#[derive(Default)]
 pub(crate) struct KeyContext {
     indexes: KeptIndexes,
     models: CollectionModels,
+    pub(crate) clock: CommandClock,
+    pub(crate) channels: Arc<Channels>,
     pub(crate) unsupported: Unsupported,
     /// The reads of a key that exists, and of one that doesn't.
     pub(crate) hits: Striped,
     pub(crate) misses: Striped,
+}
+
+impl KeyContext {
+    pub(crate) fn new(node: &Node) -> Self {
+        Self {
+            indexes: KeptIndexes::default(),
+            models: CollectionModels::default(),
+            clock: CommandClock::new(node.identity().clone()),
+            channels: Arc::default(),
+            unsupported: Unsupported::default(),
+            hits: Striped::default(),
+            misses: Striped::default(),
+        }
+    }
 }
 
 /// One key, while a sequence of commands runs on it.
@@ -65,7 +83,7 @@ pub(crate) struct Target<'a> {
     pub(crate) context: &'a KeyContext,
     /// The draft's collection, so that a sequence of changes copies it only once.
     collection: Option<Box<Collection>>,
-    /// The time at the node that received the commands.
+    /// The time at the node that received the commands, until one of them asks for this node's.
     pub(crate) wall_ms: i64,
     /// Counts toward [`COST_MAX`].
     pub(crate) cost: usize,

@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 use super::Target;
 use crate::{
     commands::{self, COMMANDS, KeyCommand, Keys, Kind, SessionCommand},
-    script,
+    pubsub::Publication,
     wire::{Args, Reply, ReplyError, Result},
 };
 
@@ -84,7 +84,13 @@ impl<'a> NamedTargets<'_, 'a> {
                 joint.keys(command.name, args)?.into_iter().try_for_each(|name| self.index_of(name).map(drop))?;
                 joint.run(self, command.name, args)
             }
-            Kind::Session(SessionCommand::Time) => Ok(script::time(self.first().wall_ms)),
+            Kind::Session(SessionCommand::Time) => {
+                // A script may derive an absolute expiry from the reply, so both must use one clock.
+                let first = self.first();
+                first.wall_ms = first.context.clock.wall_ms();
+                Ok(first.context.clock.time())
+            }
+            Kind::Session(SessionCommand::Publish(kind)) => Publication::of_command(*kind, args),
             Kind::Session(SessionCommand::Ping | SessionCommand::Echo) => Reply::echo(args),
             Kind::Session(_) => Err(ReplyError::unsupported(format!("{} is not allowed from a script", command.name))),
         }
@@ -111,6 +117,7 @@ impl<'a> NamedTargets<'_, 'a> {
 
     fn apply(&mut self, index: usize, command: &KeyCommand, args: Args<'_>) -> Result {
         self.target(index).cost = self.first().cost;
+        self.target(index).wall_ms = self.first().wall_ms;
         let result = self.target(index).apply(command, args);
         self.first().cost = self.target(index).cost;
         result

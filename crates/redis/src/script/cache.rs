@@ -28,6 +28,15 @@ impl KeptScript {
         let may_only_remove = commands.peek().is_some() && commands.all(is_removal);
         Self { source: Bytes::copy_from_slice(source), may_only_remove, uses_other_keys: false }
     }
+
+    /// Returns what `EVAL_RO` runs: the script with a first line that forbids writes.
+    pub(crate) fn read_only(self) -> Self {
+        let source = match self.source.iter().position(|byte| *byte == b'\n') {
+            Some(line_len) if self.source.starts_with(b"#!") => &self.source[line_len + 1..],
+            _ => &self.source,
+        };
+        Self { source: [b"#!lua flags=no-writes\n", source].concat().into(), may_only_remove: false, ..self }
+    }
 }
 
 #[derive(Default)]

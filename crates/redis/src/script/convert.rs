@@ -98,7 +98,8 @@ pub(super) fn to_lua(reply: Reply, protocol: Protocol) -> OwnedValue {
         Reply::Encoded(bytes) => OwnedValue::String(Value::new(bytes)),
         Reply::Status(status) => named("ok", text(status)),
         Reply::Error(error) => named("err", text(error.0)),
-        Reply::Array(items) | Reply::Map(items) | Reply::Set(items) | Reply::Pairs(items) => {
+        Reply::Publishing(publication) => convert(publication.reply.unwrap_or_default()),
+        Reply::Array(items) | Reply::Push(items) | Reply::Map(items) | Reply::Set(items) | Reply::Pairs(items) => {
             OwnedValue::Array(items.into_iter().map(convert).collect())
         }
     }

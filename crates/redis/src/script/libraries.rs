@@ -94,17 +94,7 @@ fn write_json(text: &mut Vec<u8>, value: &LuaValue, depth: usize, meter: &Meter)
         LuaValue::Boolean(is_true) => text.extend(is_true.to_string().bytes()),
         LuaValue::Integer(number) => text.extend(format_float(*number as f64, Some(14)).bytes()),
         LuaValue::Number(number) if number.is_finite() => text.extend(format_float(*number, Some(14)).bytes()),
-        LuaValue::String(string) => {
-            text.push(b'"');
-            for byte in string.as_bytes().iter().copied() {
-                match b"\"\\/\x08\x0c\n\r\t".iter().position(|special| *special == byte) {
-                    Some(index) => text.extend([b'\\', b"\"\\/bfnrt"[index]]),
-                    None if byte.is_ascii_control() => text.extend(format!("\\u{byte:04x}").bytes()),
-                    None => text.push(byte),
-                }
-            }
-            text.push(b'"');
-        }
+        LuaValue::String(string) => write_json_string(text, &string.as_bytes(), meter)?,
         LuaValue::Table(_) if depth == NESTING_MAX => return cannot("a table that nests so deeply"),
         LuaValue::Table(table) => {
             let (mut count, mut last) = (0, Some(0));
@@ -139,6 +129,33 @@ fn write_json(text: &mut Vec<u8>, value: &LuaValue, depth: usize, meter: &Meter)
         }
         other => return cannot(other.type_name()),
     }
+    Ok(())
+}
+
+fn write_json_string(text: &mut Vec<u8>, string: &[u8], meter: &Meter) -> Result<()> {
+    /// The limits are checked after this many bytes, each of which can become six.
+    const PART_LEN: usize = 64 << 10;
+    text.push(b'"');
+    for part in string.chunks(PART_LEN) {
+        if part.len() == PART_LEN {
+            meter.charge(1)?;
+        }
+        // The string and its encoding must both fit into the script's memory.
+        if string.len() + text.len() > MEMORY_MAX {
+            return Err(Error::external(Limit::Memory));
+        }
+        for byte in part.iter().copied() {
+            let digit = |nibble: u8| b"0123456789abcdef"[usize::from(nibble)];
+            match b"\"\\/\x08\x0c\n\r\t".iter().position(|special| *special == byte) {
+                Some(index) => text.extend([b'\\', b"\"\\/bfnrt"[index]]),
+                None if byte.is_ascii_control() => {
+                    text.extend([b'\\', b'u', b'0', b'0', digit(byte >> 4), digit(byte & 15)]);
+                }
+                None => text.push(byte),
+            }
+        }
+    }
+    text.push(b'"');
     Ok(())
 }
 

@@ -28,12 +28,16 @@ use self::{
 use crate::{
     commands::{self, COMMANDS, Kind, SessionCommand},
     key::{KeyContext, NamedTargets, Target},
+    pubsub::Publication,
     server::{REDIS_VERSION, REDIS_VERSION_NUMBER},
     wire::{Args, Protocol, Reply, ReplyError, Result, integer},
 };
 
 /// The levels of `redis.log`, whose numbers are their places.
 const LOG_LEVELS: [&str; 4] = ["LOG_DEBUG", "LOG_VERBOSE", "LOG_NOTICE", "LOG_WARNING"];
+
+/// The size limit of all messages of one script.
+const PUBLISHED_LEN_MAX: usize = 32 << 20;
 
 /// Runs a command for a script.
 type CommandRunner<'a> = &'a mut dyn FnMut(Args<'_>) -> Result;
@@ -59,8 +63,24 @@ pub(crate) fn eval_or_ask_for_keys(target: &mut Target<'_>, args: Args<'_>) -> R
 /// Runs `EVAL`. As in Redis, a script that fails keeps its earlier changes. One that exceeds a limit changes nothing.
 pub(crate) fn eval_on(targets: &mut NamedTargets<'_, '_>, args: Args<'_>) -> Result {
     let (context, limits) = (targets.first().context, MeterLimits::for_edit(targets.first().script_time));
-    let result =
-        with_sandbox(limits, |sandbox| run(sandbox, context, args, false, &mut |request| targets.run(request)));
+    let (mut messages, mut published_len) = (Vec::new(), 0);
+    let mut runner = |request: Args<'_>| match targets.run(request)? {
+        Reply::Publishing(mut publication) => {
+            published_len += publication.cost();
+            if published_len > PUBLISHED_LEN_MAX {
+                return Err(ReplyError::unsupported(format!(
+                    "a script publishes up to {} MiB",
+                    PUBLISHED_LEN_MAX >> 20
+                )));
+            }
+            // The script can't wait for the other nodes, so it learns of this node's subscribers, as in Redis Cluster.
+            let receivers: u64 = publication.messages.iter().map(|it| context.channels.count_receivers(it)).sum();
+            messages.append(&mut publication.messages);
+            Ok(Reply::count(receivers))
+        }
+        reply => Ok(reply),
+    };
+    let result = with_sandbox(limits, |sandbox| run(sandbox, context, args, false, &mut runner));
     let first = targets.first();
     first.script_time = limits.time_used();
     if let Some(limit) = result.as_ref().err().and_then(sandbox::exceeded_limit) {
@@ -69,7 +89,8 @@ pub(crate) fn eval_on(targets: &mut NamedTargets<'_, '_>, args: Args<'_>) -> Res
         }
         return Err(first.exceeded.insert(limit_error(limit)).clone().into());
     }
-    result?
+    let result = result.unwrap_or_else(|error| Err(error.into()));
+    if messages.is_empty() { result } else { Ok(Publication::of_script(result.into(), messages)) }
 }
 
 /// Returns whether a script has ended without effect because it lists keys, and has to run again as a sweep.
@@ -87,11 +108,6 @@ pub(crate) fn sweep(context: &KeyContext, args: Args<'_>, runner: CommandRunner<
 /// Runs `EVAL` on no keys. `runner` makes up the replies to its calls.
 pub(crate) fn rehearse(context: &KeyContext, args: Args<'_>, runner: CommandRunner<'_>) -> Result {
     with_sandbox(MeterLimits::for_edit(Duration::ZERO), |sandbox| run(sandbox, context, args, false, runner))?
-}
-
-/// Returns the reply to `TIME`.
-pub(crate) fn time(wall_ms: i64) -> Reply {
-    Reply::Array([wall_ms / 1_000, wall_ms % 1_000 * 1_000].map(|part| Reply::bulk(part.to_string())).into())
 }
 
 fn limit_error(limit: Limit) -> Error {
@@ -114,7 +130,10 @@ fn run(
             Ok(Kind::Session(SessionCommand::Scan | SessionCommand::Keys)) if !may_list => {
                 return Err(mlua::Error::external(Limit::Listing));
             }
-            Ok(kind) if kind.writes() && !script.may_write => {
+            Ok(kind)
+                if !script.may_write
+                    && (kind.writes() || matches!(kind, Kind::Session(SessionCommand::Publish(_)))) =>
+            {
                 Err("ERR Write commands are not allowed from read-only scripts.".into())
             }
             _ => runner(request),

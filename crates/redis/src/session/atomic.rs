@@ -1,20 +1,21 @@
 //! [`AtomicCommands`] runs commands on keys with one owner as one edit. [`Watches`] holds what `WATCH` has read.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, collections::BTreeMap};
 
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 use indexmap::IndexMap;
 use larder_core::{
-    Error, Group, Key,
+    Error, ErrorKind, Group, Key,
     internal::{EDITED_KEYS_MAX, draft_of, has_one_owner, is_unsharded, slot_in},
 };
 use larder_peer::security::Permission;
 
-use super::keyspace::Keyspace;
+use super::{keyspace::Keyspace, removals::Removals};
 use crate::{
     commands::{self, Access, COMMANDS, Command, Kind, SessionCommand},
     editor::{ANY_VERSION, Edit, EditReplies, version_text},
+    pubsub::Publication,
     transit::{TransitRoom, wait_for_room},
     wire::{Args, Protocol, Reply, ReplyError, Result},
 };
@@ -65,7 +66,11 @@ pub(super) struct AtomicCommands<'a> {
     keys: IndexMap<Key, EditedKey<'a>, RandomState>,
     /// Each with the source of its script, which the request may name only by its digest.
     requests: Vec<(Args<'a>, Option<Bytes>)>,
+    /// The replies to `PUBLISH`, which need not travel to the owner, by their places among all replies.
+    publications: BTreeMap<usize, Reply>,
     may_write: bool,
+    /// Whether a script removes undeclared keys or those of other owners, which it can do only outside an edit.
+    pub(super) removes_other_keys: bool,
 }
 
 struct EditedKey<'a> {
@@ -76,15 +81,31 @@ struct EditedKey<'a> {
 
 impl<'a> AtomicCommands<'a> {
     pub(super) fn new(keyspace: &'a Keyspace<'a>) -> Self {
-        Self { keyspace, group: None, keys: IndexMap::default(), requests: Vec::new(), may_write: false }
+        Self {
+            keyspace,
+            group: None,
+            keys: IndexMap::default(),
+            requests: Vec::new(),
+            publications: BTreeMap::new(),
+            may_write: false,
+            removes_other_keys: false,
+        }
     }
 
     pub(super) async fn add(&mut self, request: Args<'a>) -> Result<()> {
-        use SessionCommand::{Echo, Eval, EvalSha, Joint, Ping, Rename, RenameNx, Time, Unwatch};
+        use SessionCommand::{Echo, Eval, EvalSha, Joint, Ping, Publish, Rename, RenameNx, Time, Unwatch};
         let (command, args) = (&COMMANDS[commands::find(request)?], &request[1..]);
         let source = match &command.kind {
             Kind::Session(command @ (Eval | EvalSha)) => {
-                Some(self.keyspace.script(args[0], *command == EvalSha).await?.source)
+                let script = self.keyspace.script(request, *command == EvalSha).await?;
+                self.removes_other_keys |=
+                    script.may_only_remove && Removals::of_script(self.keyspace, &script.source, args).await.is_some();
+                Some(script.source)
+            }
+            Kind::Session(Publish(kind)) => {
+                let reply = self.keyspace.publish_in_database(Publication::of_command(*kind, args)?)?;
+                self.publications.insert(self.requests.len() + self.publications.len(), reply);
+                return Ok(());
             }
             Kind::Key(_) | Kind::Session(Rename | RenameNx | Joint(_) | Ping | Echo | Time | Unwatch) => None,
             Kind::Session(_) => {
@@ -105,7 +126,7 @@ impl<'a> AtomicCommands<'a> {
         self.requests.iter().any(|(_, source)| source.is_some())
     }
 
-    /// Runs commands that can also run key by key, if their group has one owner. Returns `None` if they have had no
+    /// Runs commands that can also run key by key, if their keys have one owner. Returns `None` if they have had no
     /// effect, and are left to a batch.
     pub(super) async fn run_if_possible(
         keyspace: &'a Keyspace<'a>,
@@ -115,16 +136,17 @@ impl<'a> AtomicCommands<'a> {
         let mut commands = Self::new(keyspace);
         for request in requests {
             commands.add(request).await.ok()?;
-            if commands.group.as_ref().is_some_and(|group| !has_one_owner(group)) {
-                return None;
-            }
         }
-        // A batch is atomic for one key, and faster.
-        if commands.keys.len() <= 1 && !commands.has_script() {
+        // A batch is atomic for one key, and faster. But it would publish even if that key has failed.
+        let fits_batch = commands.keys.is_empty() || (commands.keys.len() == 1 && commands.publications.is_empty());
+        if fits_batch && !commands.has_script() {
             return None;
         }
-        let group = commands.checked_group().ok().filter(has_one_owner)?;
-        // A single node has always run what is too large for one edit, and it may have just got a peer.
+        let group = commands.checked_group().ok()?;
+        if !has_one_owner(&group) && (fits_batch || commands.removes_other_keys) {
+            return None;
+        }
+        // Other groups run key by key what is too large for one edit. A single node may also have just got a peer.
         let must_be_atomic = is_unsharded(&group) && commands.may_write;
         let _room = match commands.wait_for_room(&group).await {
             Ok(room) => room,
@@ -132,7 +154,7 @@ impl<'a> AtomicCommands<'a> {
         };
         match commands.send(&group, protocol).await {
             Err(error) if !must_be_atomic && (error.is_invalid() || error.is_too_large()) => None,
-            sent => Some(commands.replies_of(sent).map(Option::unwrap_or_default)),
+            sent => Some(commands.replies_of(&group, sent).map(Option::unwrap_or_default)),
         }
     }
 
@@ -150,7 +172,8 @@ impl<'a> AtomicCommands<'a> {
     pub(super) async fn run(mut self, protocol: Protocol) -> Result<Option<Vec<Reply>>> {
         let group = self.checked_group()?;
         let _room = self.wait_for_room(&group).await?;
-        self.replies_of(self.send(&group, protocol).await)
+        let sent = self.send(&group, protocol).await;
+        self.replies_of(&group, sent)
     }
 
     async fn wait_for_room(&self, group: &Group) -> Result<Option<TransitRoom<'a>>> {
@@ -180,8 +203,7 @@ impl<'a> AtomicCommands<'a> {
         let db = self.keyspace.db.to_string();
         let mut keys: Vec<_> = self.keys.iter().flat_map(|(key, it)| [it.name, key.as_bytes(), &it.version]).collect();
         keys.extend([db.as_bytes(), group.name().as_bytes()]);
-        let is_read_only = !self.may_write && is_unsharded(group);
-        let mut edit = Edit::of_several(protocol, self.keyspace.server.wall_ms(), &keys, is_read_only);
+        let mut edit = Edit::of_several(protocol, self.keyspace.server.wall_ms(), &keys, !self.may_write);
         for (request, source) in &self.requests {
             match source {
                 Some(source) => edit.push(&[b"eval", source], &request[2..])?,
@@ -191,13 +213,26 @@ impl<'a> AtomicCommands<'a> {
         edit.send(group, self.keys.keys()[0].as_bytes()).await
     }
 
-    fn replies_of(&self, sent: std::result::Result<EditReplies, Error>) -> Result<Option<Vec<Reply>>> {
-        let mut replies = sent.map_err(|error| explain(error.into()))?;
-        match replies.next_reply() {
-            Reply::Error(error) => Err(error),
-            Reply::Integer(0) => Ok(None),
-            _ => Ok(Some(self.requests.iter().map(|_| replies.next_reply()).collect())),
+    fn replies_of(
+        mut self,
+        group: &Group,
+        sent: std::result::Result<EditReplies, Error>,
+    ) -> Result<Option<Vec<Reply>>> {
+        let may_publish = self.has_script() || !self.publications.is_empty();
+        if may_publish && sent.as_ref().is_err_and(|error| error.kind() == ErrorKind::Indeterminate) {
+            self.keyspace.server.relay.note_lost_reply();
         }
+        let mut replies = sent.map_err(|error| explain(error.into()))?;
+        if matches!(replies.next_reply().into_result()?, Reply::Integer(0)) {
+            return Ok(None);
+        }
+        let mut next_of_owner = || {
+            let mut reply = replies.next_reply();
+            reply.publish_in(group.name());
+            reply
+        };
+        let places = 0..self.requests.len() + self.publications.len();
+        Ok(Some(places.map(|place| self.publications.remove(&place).unwrap_or_else(&mut next_of_owner)).collect()))
     }
 
     /// Runs a single command without watches.

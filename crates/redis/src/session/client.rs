@@ -32,6 +32,7 @@ impl Client {
         self.db = 0;
         let mut row = self.row.lock();
         row.db = 0;
+        row.subscriptions = [0; 3];
         row.name.clear();
     }
 
@@ -123,10 +124,12 @@ impl Client {
 fn list(clients: &ClientList, filter: Args<'_>) -> Result<String> {
     let [option, words @ ..] = filter else { return Ok(clients.lines(|_| true)) };
     match (&*lower(option), words) {
-        (b"type", [kind]) => Ok(clients.lines(|_| kind.eq_ignore_ascii_case(b"normal"))),
+        (b"type", [kind]) => {
+            Ok(clients.lines(|row| kind.eq_ignore_ascii_case(if row.is_subscriber() { b"pubsub" } else { b"normal" })))
+        }
         (b"id", [_, ..]) => {
             let ids = words.iter().map(|id| integer(id)).collect::<Result<BTreeSet<_>>>()?;
-            Ok(clients.lines(|id| ids.contains(&id.cast_signed())))
+            Ok(clients.lines(|row| ids.contains(&row.id.cast_signed())))
         }
         _ => Err(ReplyError::SYNTAX),
     }

@@ -3,6 +3,7 @@
 use crate::{
     commands::{self, Arity, COMMANDS, Command, Keys, Kind, SessionCommand},
     key::JointCommand,
+    pubsub::ChannelKind::Sharded,
     wire::{Args, Reply, ReplyError, Result, lower},
 };
 
@@ -36,7 +37,9 @@ fn keys_of(request: Args<'_>) -> Result {
 
 fn describe(command: &Command) -> Reply {
     use JointCommand::{MSetNx, SMove, StoreSet, StoreSortedSet};
-    use SessionCommand::{Eval, EvalSha, FlushAll, FlushDb, Joint, Memory, Rename, RenameNx, Watch};
+    use SessionCommand::{
+        Eval, EvalSha, FlushAll, FlushDb, Joint, Memory, Publish, Rename, RenameNx, Subscribe, Unsubscribe, Watch,
+    };
     // Redis counts the name, and marks a minimum by a negative number.
     let arity = match command.arity {
         Arity::Exactly(count) => count as i64 + 1,
@@ -53,12 +56,15 @@ fn describe(command: &Command) -> Reply {
         Kind::Session(Rename | RenameNx | Joint(SMove)) => [1, 2, 1],
         Kind::Session(Watch | Joint(StoreSet(_))) => [1, -1, 1],
         Kind::Session(Joint(MSetNx)) => [1, -1, 2],
+        Kind::Session(Publish(Sharded)) => [1, 1, 1],
+        Kind::Session(Subscribe(Sharded) | Unsubscribe(Sharded)) => [1, -1, 1],
         Kind::Session(_) => [0, 0, 0],
     };
     let flags: &[&'static str] = match &command.kind {
         Kind::Session(Eval | EvalSha | Memory) => &["movablekeys"],
         Kind::Session(Joint(StoreSortedSet(_))) => &["write", "movablekeys"],
         Kind::Session(FlushDb | FlushAll) => &["write"],
+        Kind::Session(Publish(_) | Subscribe(_) | Unsubscribe(_)) => &["pubsub"],
         kind if kind.writes() => &["write"],
         Kind::Key(_) => &["readonly"],
         Kind::Session(_) => &[],

@@ -14,6 +14,7 @@ use crate::{
     cluster::PortMode,
     commands::COMMANDS,
     glob::Glob,
+    pubsub::ChannelKind,
     server::{REDIS_VERSION, Shared},
     timing::{SLOW_COMMANDS_MAX, SLOW_TIME_MIN},
     wire::{Args, Reply, ReplyError, Result, lower},
@@ -26,7 +27,8 @@ const SECTIONS: [(&str, InfoSection); 9] = [
     ("Server", server_fields),
     ("Clients", |Keyspace { server, .. }| {
         let (clients, max) = (server.counters.connections.load(Relaxed), server.config.connections_max);
-        format!("connected_clients:{clients} maxclients:{max} blocked_clients:0")
+        let subscribers = server.context.channels.subscriber_count();
+        format!("connected_clients:{clients} maxclients:{max} blocked_clients:0 pubsub_clients:{subscribers}")
     }),
     ("Memory", memory_fields),
     ("Persistence", |_| "loading:0 rdb_bgsave_in_progress:0 aof_enabled:0 aof_rewrite_in_progress:0".into()),
@@ -138,6 +140,9 @@ fn stats_fields(Keyspace { server, caller, .. }: &Keyspace<'_>) -> String {
         ("evicted_keys", total(server, caller, |group| group.store_stats().main.evictions.capacity)),
         ("keyspace_hits", context.hits.sum()),
         ("keyspace_misses", context.misses.sum()),
+        ("pubsub_channels", context.channels.name_count(ChannelKind::Plain) as u64),
+        ("pubsub_patterns", context.channels.name_count(ChannelKind::Pattern) as u64),
+        ("pubsubshard_channels", context.channels.name_count(ChannelKind::Sharded) as u64),
         ("acl_access_denied_auth", counters.wrong_passwords.load(Relaxed)),
         ("total_error_replies", counters.errors.sum()),
     ];

@@ -144,13 +144,29 @@ impl Keyspace<'_> {
     }
 
     /// Returns a script that is given by its source or digest. Only writers may run code on a node.
-    pub(super) async fn script(&self, script: &[u8], is_digest: bool) -> Result<KeptScript> {
+    pub(super) async fn script(&self, request: Args<'_>, is_digest: bool) -> Result<KeptScript> {
+        let script = self.find_script(request[1], is_digest).await?;
+        let is_read_only = matches!(request[0], [.., b'_', _, _]);
+        Ok(if is_read_only { script.read_only() } else { script })
+    }
+
+    /// Lets the messages of a command without keys count as those of the database's group.
+    pub(super) fn publish_in_database(&self, mut reply: Reply) -> Result {
+        if matches!(reply, Reply::Publishing(_)) {
+            let group = &self.server.databases.get(self.db)?.group;
+            self.caller.require_in(Permission::Write, group.as_bytes())?;
+            reply.publish_in(group);
+        }
+        Ok(reply)
+    }
+
+    async fn find_script(&self, script: &[u8], is_digest: bool) -> Result<KeptScript> {
         self.caller.require(Permission::Write)?;
         let scripts = &self.server.scripts;
         if let Some(kept) = if is_digest { scripts.by_digest(script) } else { scripts.by_source(script) } {
             return Ok(kept);
         }
-        let group = self.server.script_group();
+        let group = self.server.messaging_group();
         if is_digest {
             return Ok(scripts
                 .find(script, group.as_ref())

@@ -8,29 +8,34 @@ mod keyspace;
 mod login;
 mod removals;
 mod scripts;
+mod splits;
+mod subscriptions;
 mod sweep;
 mod transaction;
 
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
+use bytes::Buf;
 use larder_core::internal::is_unsharded;
 use tokio::time::Instant;
 
-pub(crate) use self::login::Login;
 use self::{
     atomic::{AtomicCommands, Watches},
     client::Client,
     keyspace::Keyspace,
     transaction::Transaction,
 };
+pub(crate) use self::{login::Login, splits::SplitTransactions};
 use crate::{
     batch::{Batch, Budget},
     cluster::{self, Misrouted, PortMode, Redirects},
     commands::{self, COMMANDS, Command, KeyCommand, Keys, Kind, MEMORY_USAGE, SessionCommand},
     glob::ScanArgs,
+    pubsub::{self, Publication, Subscriber},
     script,
     server::Shared,
     timing::{SLOW_TIME_MIN, describe_slowest},
+    unsupported::is_probe,
     wire::{Args, Output, Parser, Protocol, Reply, ReplyError, Requests, Result, lower},
 };
 
@@ -39,6 +44,7 @@ pub(crate) struct Session<'s> {
     pub(crate) login: Login,
     pub(crate) output: Output,
     pub(crate) has_quit: bool,
+    pub(crate) subscriber: Subscriber<'s>,
     client: Client,
     transaction: Option<Transaction>,
     watches: Watches,
@@ -68,6 +74,7 @@ impl<'s> Session<'s> {
             login,
             output: Output::default(),
             has_quit: false,
+            subscriber: Subscriber::new(server, id),
             client,
             transaction: None,
             watches: Watches::default(),
@@ -146,13 +153,19 @@ impl<'s> Session<'s> {
         }
         if self.login.caller().is_ok() {
             self.server.context.unsupported.note_request(request, &error);
+            if is_probe(request) {
+                // In this form, it is not counted among the errors.
+                let mut encoded = Output::default();
+                encoded.push(Reply::Error(error));
+                return batch.add_reply(Reply::Encoded(encoded.copy_to_bytes(encoded.remaining())));
+            }
         }
         batch.add_reply(Reply::Error(error));
     }
 
     /// Checks a request, and adds it to the open transaction or to `batch`.
     async fn accept<'a>(&mut self, request: Args<'a>, is_alone: bool, batch: &mut Batch<'a>) -> Result<()> {
-        use SessionCommand::{Auth, Discard, Exec, Hello, Multi, Quit, Reset, Watch};
+        use SessionCommand::{Auth, Discard, Exec, Hello, Multi, Publish, Quit, Reset, Subscribe, Unsubscribe, Watch};
         let abort = |transaction: &mut Option<Transaction>| transaction.iter_mut().for_each(Transaction::abort);
         let found = commands::find(request);
         let is_open = matches!(
@@ -165,6 +178,9 @@ impl<'s> Session<'s> {
             self.running.push(*index);
         });
         let index = index.and_then(|index| login.map(|()| index)).inspect_err(|_| abort(&mut self.transaction))?;
+        if self.only_listens() {
+            subscriptions::check_allowed_while_listening(&COMMANDS[index])?;
+        }
         if let Some(misrouted) = self.check_route(&COMMANDS[index], request, is_alone)
             && let Some(redirects) = &mut self.redirects
             && let Some(moved) = Box::pin(redirects.redirect(self.server, misrouted)).await
@@ -187,6 +203,11 @@ impl<'s> Session<'s> {
         match (kind, &mut self.transaction) {
             (Kind::Session(command), None) if is_script => Box::pin(self.execute(*command, request, batch)).await,
             (Kind::Key(command), None) => batch.add(command, &request[1..], self.client.db, self.login.caller()?),
+            (Kind::Session(command @ Publish(_)), None) => Box::pin(self.execute(*command, request, batch)).await,
+            (Kind::Session(Subscribe(_) | Unsubscribe(_)), Some(transaction)) => {
+                transaction.abort();
+                Err(ReplyError::unsupported("a transaction can't change subscriptions"))
+            }
             (Kind::Session(Exec), transaction) if request.len() > 1 => {
                 (*transaction, self.watches) = (None, Watches::default());
                 Err("EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command".into())
@@ -243,6 +264,13 @@ impl<'s> Session<'s> {
     /// Runs a command after all earlier ones, and before all later ones.
     async fn run_alone<'a>(&mut self, command: SessionCommand, request: Args<'a>, batch: &mut Batch<'a>) -> Result<()> {
         batch.run(&mut self.output).await;
+        if self.subscriber.is_subscribed() && !batch.is_transaction {
+            // Clients send `PING` to be sure that they have all earlier messages.
+            self.take_messages().await;
+            if self.has_quit {
+                return Ok(());
+            }
+        }
         self.execute(command, request, batch).await?;
         batch.run(&mut self.output).await;
         Ok(())
@@ -264,9 +292,10 @@ impl<'s> Session<'s> {
         if earlier.budget.check().is_ok()
             && let Some(replies) = AtomicCommands::run_if_possible(&self.keyspace()?, &all, self.output.protocol).await
         {
-            earlier.add_reply(self.reply_to_exec(replies?));
+            earlier.add_reply(self.reply_to_exec(replies?).await);
             return Ok(());
         }
+        self.server.counters.splits.note(&all, || self.login.address());
         let mut batch = Batch::new(self.server, earlier.budget, requests.iter().len());
         batch.is_transaction = true;
         self.output.begin_array(requests.iter().len());
@@ -313,7 +342,7 @@ impl<'s> Session<'s> {
                 return Ok(false);
             }
         }
-        Ok(true)
+        Ok(!together.removes_other_keys)
     }
 
     /// Runs a transaction as one edit. A null would make clients try again, so what can't be checked is an error.
@@ -324,16 +353,18 @@ impl<'s> Session<'s> {
         for request in requests.iter() {
             commands.add(request).await?;
         }
-        Ok(commands.run(self.output.protocol).await?.map_or(Reply::NullArray, |replies| self.reply_to_exec(replies)))
+        let Some(replies) = commands.run(self.output.protocol).await? else { return Ok(Reply::NullArray) };
+        Ok(self.reply_to_exec(replies).await)
     }
 
-    fn reply_to_exec(&self, replies: Vec<Reply>) -> Reply {
+    async fn reply_to_exec(&self, mut replies: Vec<Reply>) -> Reply {
+        pubsub::publish(self.server, &mut replies).await;
         self.server.counters.errors.add(replies.iter().filter(|it| matches!(it, Reply::Error(_))).count() as u64);
         Reply::Array(replies)
     }
 
-    /// Runs a command, or adds it to `batch`. That is empty unless the command is queued, in a transaction or behind
-    /// other scripts.
+    /// Runs a command, or adds it to `batch`. That is empty unless the command is in a transaction, is behind
+    /// other scripts, or publishes.
     async fn execute<'a>(&mut self, command: SessionCommand, request: Args<'a>, batch: &mut Batch<'a>) -> Result<()> {
         use SessionCommand as Is;
         let args = &request[1..];
@@ -342,7 +373,7 @@ impl<'s> Session<'s> {
             batch.budget.check()?;
         }
         let reply = match command {
-            Is::Eval | Is::EvalSha => return self.eval(args, command == Is::EvalSha, batch).await,
+            Is::Eval | Is::EvalSha => return self.eval(request, command == Is::EvalSha, batch).await,
             Is::Memory if args.len() > 1 && args[0].eq_ignore_ascii_case(b"usage") => {
                 return batch.add(&MEMORY_USAGE, &args[1..], self.client.db, self.login.caller()?);
             }
@@ -386,8 +417,13 @@ impl<'s> Session<'s> {
                 self.watches = Watches::default();
                 Reply::OK
             }
+            Is::Publish(kind) => self.keyspace()?.publish_in_database(Publication::of_command(kind, args)?)?,
+            Is::Subscribe(kind) => return self.subscribe(kind, args),
+            Is::Unsubscribe(kind) => return self.unsubscribe(kind, args),
+            Is::PubSub => Box::pin(pubsub::pubsub(self.server, self.client.mode, self.login.caller()?, args)).await?,
+            Is::Ping if self.only_listens() => subscriptions::pong(args)?,
             Is::Ping | Is::Echo => Reply::echo(args)?,
-            Is::Time => script::time(self.server.wall_ms()),
+            Is::Time => self.server.context.clock.time(),
             Is::Auth => self.login.auth(args).await?,
             Is::Hello => self.client.hello(args, &mut self.login, &mut self.output.protocol).await?,
             Is::Select => self.client.select(args[0], self.server)?,
@@ -402,6 +438,7 @@ impl<'s> Session<'s> {
             Is::ClusterHint => Reply::OK,
             Is::Reset => {
                 self.client.reset();
+                self.subscriber.clear();
                 self.transaction = None;
                 self.watches = Watches::default();
                 self.output.protocol = Protocol::Resp2;

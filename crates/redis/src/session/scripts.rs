@@ -23,10 +23,11 @@ use crate::{
 };
 
 impl Session<'_> {
-    pub(super) async fn eval<'a>(&mut self, args: Args<'a>, is_digest: bool, batch: &mut Batch<'a>) -> Result<()> {
+    pub(super) async fn eval<'a>(&mut self, request: Args<'a>, is_digest: bool, batch: &mut Batch<'a>) -> Result<()> {
+        let args = &request[1..];
         let (keys, _) = script::split_args(args)?;
         let keyspace = self.keyspace()?;
-        let KeptScript { source, may_only_remove, uses_other_keys } = keyspace.script(args[0], is_digest).await?;
+        let KeptScript { source, may_only_remove, uses_other_keys } = keyspace.script(request, is_digest).await?;
         if may_only_remove && let Some(removals) = Removals::of_script(&keyspace, &source, args).await {
             Box::pin(self.run_pending(batch)).await;
             batch.add_reply(Box::pin(removals.run(&self.keyspace()?)).await.into());
@@ -76,7 +77,7 @@ impl Session<'_> {
         let mut target = Target::new(&mut draft, &self.server.context, self.server.wall_ms());
         let result = target.apply(command, &[&[source], &args[1..]].concat());
         target.finish()?;
-        result
+        self.keyspace()?.publish_in_database(result?)
     }
 
     async fn run_on_several_keys(&self, source: &[u8], args: Args<'_>) -> Result {
@@ -98,7 +99,7 @@ impl Session<'_> {
 
     pub(super) async fn script(&self, args: Args<'_>) -> Result {
         self.login.caller()?.require(Permission::Write)?;
-        let (scripts, group) = (&self.server.scripts, self.server.script_group());
+        let (scripts, group) = (&self.server.scripts, self.server.messaging_group());
         match (&*lower(args[0]), &args[1..]) {
             (b"load", [source]) => {
                 scripts.load(source, group.as_ref()).await.map(|_| Reply::bulk(script::digest(source)))

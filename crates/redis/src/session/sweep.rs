@@ -61,7 +61,7 @@ async fn call(keyspace: &Keyspace<'_>, request: Args<'_>) -> Result {
         }
         Kind::Session(SessionCommand::Scan) => keyspace.scan(args).await,
         Kind::Session(SessionCommand::Keys) => keyspace.keys(args[0]).await,
-        Kind::Session(SessionCommand::Time) => Ok(script::time(keyspace.server.wall_ms())),
+        Kind::Session(SessionCommand::Time) => Ok(keyspace.server.context.clock.time()),
         _ => Err(ReplyError::unsupported(format!(
             "a script that lists keys may read and delete, but not call {}",
             command.name

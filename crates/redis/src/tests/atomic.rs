@@ -104,3 +104,14 @@ async fn a_transaction_with_a_store_command_runs_whole_or_not_at_all() {
     client.ask(&format!("SADD {{t}}all {}", numbered("#", 1_000, " "))).await;
     client.assert_fails(&format!("SUNIONSTORE {{t}}a{}", " {t}all".repeat(501)), "reads up to").await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn transaction_within_a_hash_tag_is_atomic_without_a_watch() {
+    let cluster = Cluster::new().await;
+    let swap = async |number: usize| {
+        let commands = format!("MULTI; SADD {{t}}next {number}; RENAME {{t}}next {{t}}now; SMEMBERS {{t}}now; EXEC");
+        let replies = cluster.connect(number % 3).ask(&commands).await;
+        assert!(replies.ends_with(&format!("[1 OK [{number}]]")), "{replies}");
+    };
+    futures_util::future::join_all((0..12).map(swap)).await;
+}

@@ -140,17 +140,14 @@ async fn a_drain_answers_what_has_arrived_but_not_for_ever() {
 async fn what_is_not_supported_is_an_error_on_one_line() {
     let cluster = Cluster::new().await;
     let mut client = cluster.connect(0);
-    for command in ["SUBSCRIBE a", "LPUSH a b", "lpush a c", "CLIENT TRACKING ON", "CONFIG SET a b", "COMMAND DOCS"] {
+    for command in ["XADD a", "LPUSH a b", "lpush a c", "CLIENT TRACKING ON", "CONFIG SET a b", "COMMAND DOCS"] {
         client.assert_fails(command, "ERR unknown").await;
     }
     client.assert_fails(r#""a\r\n+OK""#, "unknown command 'a  +OK'").await;
     client.assert_fails("CLUSTER SLOTS", "cluster").await;
     assert_eq!(client.ask(r#"EVAL "redis.pcall('rpush', 'a', 1) redis.pcall('get', 'a')" 0"#).await, "nil");
     let counts = cluster.servers[0].stats().unsupported.into_iter().map(|(name, count)| format!("{name:.7} {count}"));
-    assert_eq!(
-        Vec::from_iter(counts).join(", "),
-        "client| 1, config| 1, lpush 2, other 1, rpush 1, script: 1, subscri 1"
-    );
+    assert_eq!(Vec::from_iter(counts).join(", "), "client| 1, config| 1, lpush 2, other 1, rpush 1, script: 1, xadd 1");
     sleep(Duration::from_secs(300)).await;
     client.ask("LPUSH a b").await;
     assert_eq!(cluster.servers[0].stats().recently_unsupported, ["lpush"]);

@@ -11,6 +11,7 @@ mod full;
 mod monitoring;
 mod one_owner;
 mod origins;
+mod pubsub;
 mod scripts;
 
 use std::{future::pending, sync::Arc, time::Duration};

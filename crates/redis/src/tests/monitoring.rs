@@ -81,3 +81,28 @@ async fn the_largest_entries_follow_the_writes() {
     cluster.connect(0).ask("DEL k49; SET k48 x").await;
     assert_eq!(sizes(), Vec::from_iter((39..=48).rev()));
 }
+
+#[tokio::test(start_paused = true)]
+async fn probes_of_an_exporter_are_neither_errors_nor_problems() {
+    let cluster = Cluster::new().await;
+    for probe in ["LATENCY LATEST", "LATENCY HISTOGRAM", "COMMANDLOG LEN slow"] {
+        cluster.connect(0).assert_fails(probe, "ERR unknown").await;
+    }
+    let stats = cluster.servers[0].stats();
+    assert_eq!((stats.errors, stats.unsupported), (0, Vec::new()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn transactions_that_are_not_atomic_are_counted_with_an_example() {
+    let cluster = Cluster::new().await;
+    for (commands, count) in [
+        ("INCR a; EXPIRE a 9; PUBLISH c m", 0),
+        ("INCR {t}a; INCR {t}b", 0),
+        ("INCR a; SELECT 2; INCR a", 1),
+        ("INCR a; GET b", 2),
+    ] {
+        assert!(!cluster.connect(0).ask(&format!("MULTI; {commands}; EXEC")).await.contains('-'));
+        assert_eq!(cluster.servers[0].stats().split_transactions, count, "{commands}");
+    }
+    assert_eq!(cluster.servers[0].stats().recently_split.as_deref(), Some("INCR, GET"));
+}

@@ -185,3 +185,15 @@ async fn an_mset_at_the_owner_ends_the_hot_copies_of_its_keys() {
     writer.ask("MSET a 2 b 2").await;
     assert_eq!(reader.ask("GET b").await, "2");
 }
+
+#[tokio::test(start_paused = true)]
+async fn writes_of_a_pipeline_commit_in_their_order() {
+    let cluster = Cluster::unsharded().await;
+    let pipeline = format!("SET d 0; SET a {}; GET d; SET b 1 NX; INCR c; SET d 1", "x".repeat(20_000));
+    for node in 0..3 {
+        cluster.connect(node).ask("DEL b c").await;
+        assert_eq!(cluster.connect(node).ask(&pipeline).await, "OK; OK; 0; OK; 1; OK");
+        let answers = cluster.db0(node).get_many(&["a", "b", "c", "d"], Duration::from_secs(1)).await.unwrap();
+        assert!(answers.into_iter().map(|answer| answer.unwrap().version).is_sorted(), "through n{node}");
+    }
+}

@@ -102,6 +102,7 @@ async fn a_script_that_exceeds_a_limit_changes_nothing() {
         ("local t = {} for i = 1, 2e5 do t[i] = -i end table.sort(t)", "instructions"),
         ("pcall(string.gsub, string.rep('a', 1e3), '.', {a = string.rep('x', 1e6)})", "MiB"),
         ("local t = string.rep('x', 1e5) for i = 1, 40 do t = {t, t} end pcall(cjson.encode, t)", "MiB"),
+        ("pcall(cjson.encode, string.char(1):rep(1e4):rep(2e3))", "nothing was written"),
         ("pcall(function() local s = 'x' while true do s = s .. s end end)", "MiB"),
         ("local t = {} for i = 1, 1e5 do t[i] = true end for i = 1, 60 do cjson.encode(t) end", "instructions"),
         ("local s = ('x'):rep(1e6):rep(20) pcall(cjson.decode, '[' .. ('[[]],'):rep(1e6) .. '1]')", "MiB"),
@@ -255,4 +256,14 @@ async fn a_script_that_lists_keys_deletes_them_on_all_nodes() {
     client.assert_fails(r#"EVAL "redis.call('incr', KEYS[1]) redis.call('keys', '*')" 1 a"#, "not call incr").await;
     assert!(client.ask(&format!("MULTI; EVAL \"{by_keys}\" 0 *; EXEC")).await.contains("outside a transaction"));
     assert_eq!((&*client.ask("DBSIZE").await, cluster.servers[0].stats().unsupported.len()), ("0", 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn scripts_on_one_key_never_see_the_same_time() {
+    let cluster = Cluster::new().await;
+    let limiter = "EVAL \"return redis.call('zadd', 'a', 0, table.concat(redis.call('time'), '.'))\" 1 a";
+    let pipeline = numbered(limiter, 50, "; ");
+    let clients = (0..3).map(async |node| cluster.connect(node).ask(&pipeline).await);
+    futures_util::future::join_all(clients).await;
+    assert_eq!(cluster.connect(0).ask("ZCARD a").await, "150");
 }

@@ -53,6 +53,11 @@ impl Output {
                 put_number(&mut self.tail, b'~', items.len());
                 items.into_iter().for_each(|item| self.push(item));
             }
+            (Reply::Push(items), Protocol::Resp3) => {
+                put_number(&mut self.tail, b'>', items.len());
+                items.into_iter().for_each(|item| self.push(item));
+            }
+            (Reply::Publishing(publication), _) => self.push(publication.reply.unwrap_or_default()),
             (Reply::Pairs(items), Protocol::Resp3) => {
                 self.begin_array(items.len() / 2);
                 for (index, item) in items.into_iter().enumerate() {
@@ -62,7 +67,10 @@ impl Output {
                     self.push(item);
                 }
             }
-            (Reply::Array(items) | Reply::Map(items) | Reply::Set(items) | Reply::Pairs(items), _) => {
+            (
+                Reply::Array(items) | Reply::Push(items) | Reply::Map(items) | Reply::Set(items) | Reply::Pairs(items),
+                _,
+            ) => {
                 self.begin_array(items.len());
                 items.into_iter().for_each(|item| self.push(item));
             }

@@ -6,6 +6,8 @@ use bytes::Bytes;
 use indexmap::IndexSet;
 use larder_core::{Error, ErrorKind, Value, internal::is_full_error};
 
+use crate::pubsub::Publication;
+
 /// How much of a client's text an error repeats, as in Redis.
 const EXCERPT_LEN_MAX: usize = 128;
 
@@ -40,6 +42,10 @@ pub(crate) enum Reply {
     Pairs(Vec<Reply>),
     /// A reply that the key's owner has encoded in the client's protocol.
     Encoded(Bytes),
+    /// A message or a confirmation for a subscriber.
+    Push(Vec<Reply>),
+    /// A reply whose messages have to be [published](crate::pubsub::publish) before it is sent.
+    Publishing(Box<Publication>),
 }
 
 pub(crate) trait MemberSet: Send + Sync {
@@ -140,7 +146,8 @@ impl Reply {
             Self::Bulk(value) => value.len(),
             Self::Encoded(bytes) => bytes.len(),
             Self::Members(set) => set.count() * size_of::<Self>() + set.bytes_len(),
-            Self::Array(items) | Self::Map(items) | Self::Set(items) | Self::Pairs(items) => {
+            Self::Publishing(publication) => publication.cost(),
+            Self::Array(items) | Self::Push(items) | Self::Map(items) | Self::Set(items) | Self::Pairs(items) => {
                 items.iter().map(Self::cost).sum()
             }
         };

@@ -291,7 +291,7 @@ section! {
         /// it [survives a crash](../concepts/consistency.md#a-second-copy). That requires a group without an origin,
         /// eventual consistency and `transport = "grpc"`. The copies count against `capacity`.
         copies: usize = IntegerRange { min: 1_usize, max: 2 }, Default("1");
-        /// Whether the keys are spread over the nodes. With `false`, [one node owns them all](../redis.md#scripts-over-any-keys),
+        /// Whether the keys are spread over the nodes. With `false`, [one node owns them all](../redis.md#sharding),
         /// so that Redis scripts and transactions are atomic over any of them. That requires a group without an origin,
         /// `transport = "grpc"`, and the same setting on all nodes.
         sharded: bool = Boolean, Default("true");

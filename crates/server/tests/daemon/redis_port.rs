@@ -50,6 +50,21 @@ async fn flag_alone_gives_a_cluster_sixteen_separate_databases() {
 }
 
 #[tokio::test]
+async fn split_transaction_shows_in_the_metrics_and_the_problems() {
+    let node = Daemon::start_with_flags(FREE_PORTS, &REDIS_FLAG).await;
+    let mut client = RedisClient::connect(&node).await;
+    for command in ["MULTI", "INCR a", "SELECT 1", "DECR a", "EXEC"] {
+        client.call(command).await;
+    }
+    assert_eq!(node.metric("larder_redis_split_transactions_total").await, 1);
+    let is_listed = async || {
+        let overview = node.get_admin("/v1/overview").await.json();
+        overview["problems"].as_array().unwrap().iter().any(|it| it["detail"] == "the latest was INCR, SELECT, DECR")
+    };
+    poll_until(CONVERGENCE_TIMEOUT, "the advice", is_listed).await;
+}
+
+#[tokio::test]
 async fn unsupported_command_shows_in_the_log_the_metrics_and_the_problems() {
     let node = Daemon::start_with_flags(FREE_PORTS, &REDIS_FLAG).await;
     RedisClient::connect(&node).await.assert_replies(&[("LPUSH queue secret", "-ERR"); 2]).await;

@@ -156,6 +156,13 @@ impl NodeCheck<'_> {
             let count = recent.map(|(_, count)| count).sum();
             self.found(FindingKind::Unsupported.of_node(), count, Some(stats.recently_unsupported.join(", ")));
         }
+        if let Some(commands) = stats.recently_split {
+            self.found(
+                FindingKind::SplitTransactions.of_node(),
+                stats.split_transactions,
+                Some(format!("the latest was {commands}")),
+            );
+        }
     }
 
     fn upstream(&mut self, daemon: &DaemonParts) {

@@ -48,6 +48,7 @@ pub(super) enum FindingKind {
     Copies,
     Purges,
     Unsupported,
+    SplitTransactions,
     Reload,
     Certificate,
     PrivateResponses,
@@ -63,7 +64,7 @@ impl FindingKind {
     /// Each kind with its label in the metrics and its alert. A doubtful setting is no reason for an alert, nor is
     /// a wait that ends by itself. A purge fails because of a setting, and an invalidation waits for a member that has its
     /// own alert.
-    const KNOWN: [(Self, &str, &str); 28] = [
+    const KNOWN: [(Self, &str, &str); 29] = [
         (Self::Clock, "clock", ""),
         (Self::Recovery, "recovery", "LarderRecoveryWaiting"),
         (Self::Excluded, "excluded", "LarderNodeNotReady"),
@@ -89,6 +90,7 @@ impl FindingKind {
         (Self::Sharding, "sharding", ""),
         (Self::Purges, "purges", ""),
         (Self::Unsupported, "unsupported", ""),
+        (Self::SplitTransactions, "split_transactions", ""),
         (Self::Reload, "reload", "LarderReloadFailed"),
         (Self::Certificate, "certificate", "LarderCertificateExpiring"),
         (Self::PrivateResponses, "private_responses", ""),
@@ -99,7 +101,7 @@ impl FindingKind {
         if self == Self::PrivateResponses {
             return format!("{MANUAL}/concepts/origins.md#private-responses");
         }
-        if self == Self::Unsupported {
+        if matches!(self, Self::Unsupported | Self::SplitTransactions) {
             return format!("{MANUAL}/redis.md#trying-an-application");
         }
         if self == Self::Sharding {
@@ -190,6 +192,9 @@ impl FindingKind {
             }
             Self::Unsupported => {
                 "The log has the reasons. If keys live on different nodes, set `sharded = false` for their group. Otherwise keep that part of the application on Redis. This notice ends 5 minutes after the last one."
+            }
+            Self::SplitTransactions => {
+                "This is harmless if a library only wraps a pipeline in MULTI. If other clients must never see a part of it, give its keys one {hash tag}, or set `sharded = false` for their group. This notice ends 5 minutes after the last one."
             }
             Self::Invalidations => {
                 "Bring the unreachable member back, or remove it. Clients may get old values until then. Don't stop the nodes that list this: only they can repeat the invalidations."
@@ -291,6 +296,9 @@ impl Finding {
             FindingKind::Unsupported => {
                 format!("Redis clients have sent {} that Larder does not support", counted("request"))
             }
+            FindingKind::SplitTransactions => {
+                format!("Redis clients have sent {} that ran key by key", counted("transaction"))
+            }
             FindingKind::Invalidations => format!("The group {name} has {}", counted("undelivered invalidation")),
             FindingKind::Purges => format!("The proxy could not carry out {}", counted("purge")),
             FindingKind::Reload => "The last reload of the configuration failed".to_owned(),
@@ -389,6 +397,7 @@ mod tests {
                                 | FindingKind::Purges
                                 | FindingKind::Sharding
                                 | FindingKind::Unsupported
+                                | FindingKind::SplitTransactions
                                 | FindingKind::PrivateResponses
                         ),
                 "{kind:?}"

@@ -32,7 +32,7 @@ const UNSUPPORTED: [(&str, &str); 4] = [
     ("limits_moving_window", "needs lists"),
     ("symfony_redis_tag_aware_adapter", "refuses a server that evicts keys without a ttl"),
     ("replay_symfony_redis_tag_aware_adapter", "refuses a server that evicts keys without a ttl"),
-    ("replay_nextjs_turbo_cache", "needs pub/sub"),
+    ("replay_nextjs_turbo_cache", "needs keyspace notifications"),
 ];
 
 /// The trials that must fail in a sharded database, because their scripts use unrelated or undeclared keys.

@@ -58,6 +58,32 @@ async fn reload_narrows_and_revokes_the_token_of_an_open_redis_connection() {
 }
 
 #[tokio::test]
+async fn subscriber_gets_only_the_messages_of_its_groups_and_only_while_its_token_holds() {
+    let tokens =
+        token("read", "may = ['read']\ngroups = ['db1']") + &token("write", "may = ['write']\ngroups = ['db1']");
+    let node = Client::PLAIN.start(&config(&tokens)).await;
+    connect_as(&node, "write").await.assert_replies(&[("SUBSCRIBE c", "-NOPERM"), ("PUBLISH c m", "-NOPERM")]).await;
+    let mut subscriber = connect_as(&node, "read").await;
+    subscriber
+        .assert_replies(&[("PUBLISH c m", "-NOPERM"), ("PUBSUB CHANNELS", "-NOPERM"), ("SUBSCRIBE c", "subscribe")])
+        .await;
+    let mut publisher = connect_as(&node, "all").await;
+    for db in ["0", "1"] {
+        publisher.call(&format!("SELECT {db}")).await;
+        publisher.call(&format!("PUBLISH c {db}")).await;
+        for keys in ["0", "1 a", "2 a b"] {
+            publisher.call(&format!("EVAL redis.call('PUBLISH','c',{db}) {keys}")).await;
+        }
+    }
+    for _ in 0..4 {
+        assert_eq!(subscriber.reply().await.as_deref(), Some("message c 1"));
+    }
+    Client::PLAIN.reload(&node, &config("")).await;
+    publisher.call("PUBLISH c secret").await;
+    assert_eq!(subscriber.reply().await, None);
+}
+
+#[tokio::test]
 async fn redis_port_serves_tls_and_tells_a_plain_client_to_use_it() {
     let (authority, https) = authority_and_client();
     let node = https.start(&format!("[node]\n{FREE_PORTS}{REDIS_PORT}{}", security(&authority, "a", ""))).await;
