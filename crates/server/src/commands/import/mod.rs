@@ -112,24 +112,21 @@ async fn copy_databases(
         loop {
             let (next, keys) = source.scan(cursor, pattern).await?;
             // Only Larder knows the expiry of a key that it has kept, or that may have got its group's ttl.
-            let (mut kept, mut lasting) = (Vec::new(), Vec::new());
+            let mut undated = Vec::new();
             let record = |key: &[u8], outcome| {
                 match outcome {
-                    Ok(None) => lasting.push(key.to_vec()),
+                    Ok(None) | Err(NotCopied::Kept) => undated.push(key.to_vec()),
                     Ok(expires_at) => audit.add(database.number, key, expires_at)?,
-                    Err(NotCopied::Kept) => kept.push(key.to_vec()),
                     Err(_) => {}
                 }
                 report.record(database.number, key, outcome)
             };
             copy_page(&keys, &source, target, record).await?;
             let asked_at = Instant::now();
-            for (key, pttl) in kept.iter().zip(target.pttls_of(&kept).await?) {
+            for (key, pttl) in undated.iter().zip(target.pttls_of(&undated).await?) {
+                // If it is gone already, the source shows whether it has expired or was evicted.
+                let pttl = if pttl == -2 { source.pttl_of(key).await? } else { pttl };
                 audit.add(database.number, key, expiry_of(pttl, asked_at))?;
-            }
-            for (key, pttl) in lasting.iter().zip(target.pttls_of(&lasting).await?) {
-                // If it is gone already, it was evicted.
-                audit.add(database.number, key, expiry_of(pttl, asked_at).filter(|_| pttl >= 0))?;
             }
             report.show_progress();
             if next == 0 {

@@ -55,6 +55,10 @@ impl SourceReader {
         Ok(page)
     }
 
+    pub(super) async fn pttl_of(&self, key: &[u8]) -> Result<i64, Failure> {
+        self.connection.send(pipe().cmd("PTTL").arg(key)).await.map(|(pttl,)| pttl)
+    }
+
     pub(super) async fn kinds_of(&self, keys: &[Vec<u8>]) -> Result<Vec<Result<RedisType, NotCopied>>, Failure> {
         let mut commands = pipe();
         for key in keys {

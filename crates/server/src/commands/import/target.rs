@@ -205,9 +205,11 @@ impl TargetWriter {
             Some(ttl_ms) => commands.cmd("PEXPIRE").arg(spare).arg(ttl_ms),
             None => commands.cmd("PERSIST").arg(spare),
         };
-        // These travel together, so that an interruption leaves no lasting spare key.
+        // The key must not get the expiry of an unfinished one, so this has to succeed first.
+        send::<()>(&self.connection, &commands).await?;
+        let mut commands = pipe();
         commands.cmd(if self.replaces { "RENAME" } else { "RENAMENX" }).arg(spare).arg(key).cmd("DEL").arg(spare);
-        let ((), reply, ()): ((), Value, ()) = send(&self.connection, &commands).await?;
+        let (reply, ()): (Value, ()) = send(&self.connection, &commands).await?;
         if reply == Value::Int(0) { Err(NotCopied::Kept) } else { Ok(()) }
     }
 }
