@@ -56,6 +56,9 @@ const OVERFLOW_CONNECTIONS_MAX: usize = 64;
 /// a busy connection goes on reading. New connections wait meanwhile.
 const CUT_OFF_DRAIN_TIME: Duration = Duration::from_secs(2);
 
+/// The time that a stopping node keeps for telling its peers that it has published its last message.
+const FAREWELL_TIME: Duration = Duration::from_millis(250);
+
 /// Idle connections stay open, so after this time the system checks that their clients still exist.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(300);
 
@@ -181,15 +184,13 @@ impl RedisServer {
             accepted = self.accept_clients(mode, listener, security, shutdown) => accepted,
             never = fetch_scripts => never,
         };
-        let drained = connections.drain_until(deadline);
+        let farewell_time = FAREWELL_TIME.min(deadline.saturating_duration_since(Instant::now()) / 10);
+        let drained = connections.drain_until(deadline - farewell_time);
         let Some(group) = self.0.messaging_group() else { return drained.await };
         let unfinished = tokio::select! {
             unfinished = drained => unfinished,
             never = self.0.relay.keep_in_touch(&group) => match never {},
         };
-        if unfinished > 0 {
-            self.0.relay.note_lost_reply();
-        }
         // Without this node's last bulletin, the others disconnect their subscribers.
         let _in_time = timeout_at(deadline, self.0.relay.close_port(&group)).await;
         unfinished

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use futures_util::future::{OptionFuture, join_all, join3};
 use indexmap::IndexMap;
 use larder_core::{
-    Group, Key,
+    ErrorKind, Group, Key,
     group::GET_MANY_MAX,
     internal::{EditOutcome, count_read, has_one_owner, is_private, is_remote},
     peer::Condition,
@@ -261,7 +261,15 @@ impl<'a> Batch<'a> {
             let run;
             (run, rest) = rest.split_at_mut(rest.iter().take_while(|steps| steps[0].writes() == writes).count());
             if writes {
-                write_in_order(&mut runner, run, |_| false).await;
+                let count = write_in_order(&mut runner, run, has_found_no_owner).await;
+                if has_found_no_owner(run[count - 1][0]) {
+                    // Each further write would wait as long again.
+                    let error =
+                        "ERR owner-unreachable: an earlier write of the pipeline has failed: the rest didn't run"
+                            .into();
+                    run[count..].iter_mut().chain(rest).for_each(|steps| fail(steps, &error));
+                    break;
+                }
             } else {
                 let mut reads = Vec::from_iter(run.iter_mut().flat_map(mem::take));
                 let hits = read_hits(&runner, reads.iter_mut().map(|step| &mut **step));
@@ -363,6 +371,11 @@ fn send(server: &Shared, reply: Reply, output: &mut Output) {
         }
     }
     output.push(reply);
+}
+
+fn has_found_no_owner(step: &Step<'_>) -> bool {
+    let kinds = [ErrorKind::OwnerUnreachable, ErrorKind::NoAuthority, ErrorKind::TimedOut];
+    matches!(&step.reply, Reply::Error(error) if kinds.into_iter().any(|kind| error.is_of(kind)))
 }
 
 /// A write shares its edit with the next steps of its key. The keys of an `MGET` stay together instead.

@@ -10,6 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use larder_core::Excerpt;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 
@@ -161,10 +162,17 @@ impl Channels {
         count
     }
 
-    /// Disconnects the clients that had subscribed by the time when a message was lost.
-    pub(super) fn cut_subscribers_of(&self, lost_at: Instant) {
+    /// Disconnects the clients that had subscribed by the time when a message of this `node` may have been lost.
+    pub(super) fn cut_subscribers_of(&self, lost_at: Instant, node: &str) {
+        let mut count = 0;
         for mailbox in self.tables.read().all.values().filter(|mailbox| mailbox.opened_at <= lost_at) {
-            mailbox.change(|state| state.cut = Some(CutCause::MissedMessage));
+            mailbox.change(|state| {
+                state.cut = Some(CutCause::MissedMessage);
+                count += 1;
+            });
+        }
+        if count > 0 {
+            tracing::warn!(count, from = %Excerpt(node), "disconnecting subscribers that may have missed a message");
         }
     }
 

@@ -2,13 +2,16 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use larder_core::View;
+use larder_core::{MemberState, View};
 use tokio::time::Instant;
 
 use super::bulletin::Bulletin;
 
 /// A peer that may publish counts as failed after this silence.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(4);
+
+/// Without subscribers, nothing else removes the nodes that have left.
+const PUBLISHERS_MAX: usize = 4_096;
 
 /// The members, and the nodes that have been heard lately.
 #[derive(Default)]
@@ -37,13 +40,21 @@ impl Publishers {
             Some(_) | None => bulletin.lost_at,
         };
         let lost_at = lost_at.and_then(|at| now.checked_sub(bulletin.sent_at.saturating_sub(at)));
+        if self.0.len() >= PUBLISHERS_MAX {
+            self.0.retain(|_, publisher| now < publisher.heard_at + SILENCE_MAX);
+        }
         self.0.insert(bulletin.name.clone(), Publisher { latest: Some(bulletin), heard_at: now, has_failed: false });
         lost_at
     }
 
+    /// Nobody has asked for bulletins lately, so a silence means nothing yet. A peer that has stopped stays excused.
+    pub(super) fn begin_watching(&mut self) {
+        self.0.retain(|_, publisher| publisher.latest.as_ref().is_some_and(|bulletin| !bulletin.may_publish));
+    }
+
     /// Returns a peer that may have had messages, and that has just fallen silent or has been removed while silent.
     pub(super) fn take_failed(&mut self, view: &View, now: Instant) -> Option<Arc<str>> {
-        for member in view.members().iter().filter(|member| member.takes_keys()) {
+        for member in view.members().iter().filter(|member| member.state == MemberState::Serving) {
             // A member that answers only with errors has no pub/sub.
             if view.peer(&member.name).is_some_and(|peer| peer.unreached_for().is_some()) {
                 self.0.entry(member.name.clone()).or_insert(Publisher {

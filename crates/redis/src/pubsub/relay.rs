@@ -57,8 +57,15 @@ pub(crate) struct Relay {
     started_at: Instant,
     channels: Arc<Channels>,
     outgoing: Mutex<OutgoingMessages>,
-    /// `None` unless this node has had subscribers lately. Locked before `outgoing`.
-    publishers: Mutex<Option<Publishers>>,
+    /// Locked before `outgoing`.
+    watch: Mutex<PublisherWatch>,
+}
+
+#[derive(Default)]
+struct PublisherWatch {
+    publishers: Publishers,
+    /// Whether a task asks them for their bulletins.
+    is_running: bool,
 }
 
 #[derive(Default)]
@@ -67,8 +74,6 @@ struct OutgoingMessages {
     /// The time of the last message. A peer without a queue has not got it.
     published_at: Option<Instant>,
     open_ports: usize,
-    /// Whether any peer has had a bulletin, and so may expect a last one.
-    is_known: bool,
 }
 
 #[derive(Default)]
@@ -126,7 +131,7 @@ impl Relay {
             started_at: Instant::now(),
             channels,
             outgoing: Mutex::default(),
-            publishers: Mutex::default(),
+            watch: Mutex::default(),
         }
     }
 
@@ -163,6 +168,9 @@ impl Relay {
             let name = &peer.member().name;
             let new_queue = || PeerQueue { lost_at: *published_at, ..PeerQueue::default() };
             let queue = queues.entry(name.clone()).or_insert_with(new_queue);
+            if postings.is_empty() && queue.busy_since.is_none() {
+                continue;
+            }
             queue.add(postings, waiter, now);
             if queue.busy_since.is_none() {
                 queue.busy_since = Some(now);
@@ -175,18 +183,20 @@ impl Relay {
     }
 
     async fn send_queued(self: Arc<Self>, group: Group, name: Arc<str>) {
-        while let Some((postings, _waiters)) = self.with_queue(&name, PeerQueue::take_next)
+        let mut done = Vec::new();
+        while let Some((postings, waiters)) = self.with_queue(&name, PeerQueue::take_next)
             && !postings.is_empty()
         {
+            // The last waiters go only once the queue is idle, because a stopping node's last bulletin depends on that.
+            drop(std::mem::replace(&mut done, waiters));
             let peer = group.node().view().peer(&name).cloned();
             let is_sent = match peer {
                 Some(peer) => self.call(&group, &peer, &postings, SEND_TIMEOUT).await,
                 None => false,
             };
-            self.with_queue(
-                &name,
-                |queue| if is_sent { queue.is_failing = false } else { queue.lose_all(Instant::now()) },
-            );
+            if !is_sent {
+                self.with_queue(&name, |queue| queue.lose_all(Instant::now()));
+            }
         }
     }
 
@@ -200,7 +210,7 @@ impl Relay {
         let now = Instant::now();
         outgoing.published_at = Some(now);
         outgoing.queues.values_mut().for_each(|queue| queue.lost_at = Some(now));
-        self.channels.cut_subscribers_of(now);
+        self.channels.cut_subscribers_of(now, &self.name);
     }
 
     pub(crate) fn open_port(&self) {
@@ -228,7 +238,7 @@ impl Relay {
         {
             let mut outgoing = self.outgoing.lock();
             outgoing.open_ports -= 1;
-            if outgoing.open_ports > 0 || !outgoing.is_known {
+            if outgoing.open_ports > 0 {
                 return;
             }
         }
@@ -237,8 +247,7 @@ impl Relay {
     }
 
     fn bulletin_for(&self, peer: &str) -> Bulletin {
-        let mut outgoing = self.outgoing.lock();
-        outgoing.is_known = true;
+        let outgoing = self.outgoing.lock();
         let queue = outgoing.queues.get(peer);
         Bulletin {
             name: self.name.clone(),
@@ -278,9 +287,10 @@ impl Relay {
 impl Relay {
     /// Asks the peers for their bulletins, for as long as this node has subscribers.
     pub(super) fn watch_publishers(self: &Arc<Self>, group: Group) {
-        let mut publishers = self.publishers.lock();
-        if publishers.is_none() {
-            *publishers = Some(Publishers::default());
+        let PublisherWatch { publishers, is_running } = &mut *self.watch.lock();
+        if !*is_running {
+            *is_running = true;
+            publishers.begin_watching();
             tokio::spawn(self.clone().poll_publishers(group));
         }
     }
@@ -295,26 +305,25 @@ impl Relay {
 
     /// Returns whether to go on. `used_at` is when this node last had a subscriber.
     fn check_publishers(&self, view: &View, used_at: &mut Instant) -> bool {
-        let mut publishers = self.publishers.lock();
+        let PublisherWatch { publishers, is_running } = &mut *self.watch.lock();
         let now = Instant::now();
         if self.channels.subscriber_count() > 0 {
             *used_at = now;
         } else if *used_at + RESUBSCRIBE_WAIT <= now || self.outgoing.lock().open_ports == 0 {
-            *publishers = None;
+            *is_running = false;
         }
-        let Some(publishers) = &mut *publishers else { return false };
         if let Some(peer) = publishers.take_failed(view, now) {
-            tracing::warn!(peer = %Excerpt(&peer), "disconnecting subscribers: a silent node may have had messages");
-            self.channels.cut_subscribers_of(now);
+            self.channels.cut_subscribers_of(now, &peer);
         }
-        true
+        *is_running
     }
 
     fn note_bulletin(&self, bulletin: Bulletin) {
-        if let Some(publishers) = &mut *self.publishers.lock()
-            && let Some(lost_at) = publishers.note(bulletin, Instant::now())
-        {
-            self.channels.cut_subscribers_of(lost_at);
+        let peer = bulletin.name.clone();
+        self.with_queue(&peer, |queue| queue.is_failing = false);
+        let mut watch = self.watch.lock();
+        if let Some(lost_at) = watch.publishers.note(bulletin, Instant::now()) {
+            self.channels.cut_subscribers_of(lost_at, &peer);
         }
     }
 

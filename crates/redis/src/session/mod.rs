@@ -56,6 +56,15 @@ pub(crate) struct Session<'s> {
 
 impl Drop for Session<'_> {
     fn drop(&mut self) {
+        use SessionCommand::{Eval, EvalSha, Exec, Publish};
+        // A connection that is aborted within a batch may have committed it.
+        if self
+            .running
+            .iter()
+            .any(|index| matches!(COMMANDS[*index].kind, Kind::Session(Eval | EvalSha | Exec | Publish(_))))
+        {
+            self.server.relay.note_lost_reply();
+        }
         self.server.clients.remove(self.client.id);
         if self.client.mode == PortMode::Cluster {
             self.server.counters.cluster_connections.fetch_sub(1, Relaxed);

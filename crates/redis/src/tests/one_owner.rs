@@ -197,3 +197,12 @@ async fn writes_of_a_pipeline_commit_in_their_order() {
         assert!(answers.into_iter().map(|answer| answer.unwrap().version).is_sorted(), "through n{node}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn pipeline_waits_only_once_for_an_owner_that_is_down() {
+    let cluster = Cluster::unsharded().await;
+    let (owner, other) = cluster.owner_and_other();
+    cluster.network.kill(&format!("n{owner}"));
+    let replies = cluster.connect(other).ask(&numbered("SET k# v", 20, "; ")).await;
+    assert_eq!(replies.matches("an earlier write of the pipeline has failed").count(), 19, "{replies}");
+}

@@ -170,3 +170,18 @@ async fn transaction_whose_only_key_fails_publishes_nothing() {
     assert!(cluster.connect(other).ask("MULTI; SET a 1; PUBLISH c m; EXEC").await.contains("-ERR"));
     assert_eq!(cluster.servers[other].stats().messages_published, 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn subscriber_that_comes_after_a_calm_stop_stays() {
+    let cluster = start().await;
+    // The stopping node's last message to the other one has failed long ago.
+    cluster.network.kill("n0");
+    cluster.connect(1).ask("PUBLISH c lost").await;
+    cluster.network.add("n0", cluster.servers[0].0.node.service(Protocol::Grpc));
+    sleep(LONG_TIME).await;
+    cluster.servers[1].0.relay.close_port(&cluster.db0(1)).await;
+    cluster.network.kill("n1");
+    let mut subscriber = cluster.subscribe(0).await;
+    sleep(LONG_TIME).await;
+    assert_eq!(subscriber.ask("PING").await, "[pong ]");
+}

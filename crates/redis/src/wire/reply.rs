@@ -180,6 +180,11 @@ impl ReplyError {
         self.0.strip_prefix("ERR unsupported: ")
     }
 
+    /// Returns whether this was made from an [`Error`] of that kind.
+    pub(crate) fn is_of(&self, kind: ErrorKind) -> bool {
+        self.0.strip_prefix("ERR ").is_some_and(|rest| rest.starts_with(kind.slug()))
+    }
+
     pub(crate) fn arity(command: &str) -> Self {
         format!("ERR wrong number of arguments for '{command}' command").into()
     }

@@ -42,7 +42,6 @@ const EXCLUSIONS: &[(&str, &str)] = &[
     ),
     ("lists or bitmaps", "scan_type type exec_error_in_response get_set_bit pipeline_with_bitfield"),
     ("MONITOR or ACL", "watch_exec_no_unwatch watch_reset_unwatch exec_error_in_pipeline_redacts_credentials"),
-    ("EVAL_RO", "eval_ro evalsha_ro"),
     ("CLIENT INFO", "client_driver_info"),
     ("an expiry more than 580 years ahead", "expiretime pexpiretime"),
 ];
