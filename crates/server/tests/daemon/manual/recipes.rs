@@ -67,7 +67,7 @@ fn redis_value_outlives_a_node() {
     let printed = reader.start_nodes("redis.md#Three nodes", "redis.md#Three nodes");
     assert_eq!(printed[printed.len() - 2..], ["OK", "hello"]);
     let printed = reader.follow("redis.md#When a node dies");
-    assert_eq!([&printed[0], printed.last().unwrap()], ["owner     n3", "hello"]);
+    assert_eq!([&printed[0], printed.last().unwrap()], ["owner     n2", "hello"]);
 }
 
 #[test]
