@@ -4,8 +4,8 @@
 //! atomic. Different keys run concurrently, and the writes of one owner share a request and wait once for their copies.
 //! The reads at the start of a pipeline run one by one for as long as they are cache hits, which is cheaper still.
 //!
-//! Outside a transaction, scripts keep their order. They get batches of their own. Order is also kept for the writes of a group with
-//! one owner, and the reads between them.
+//! Outside a transaction, scripts keep their order, so they get batches of their own. In a group with one owner, writes
+//! keep their order too, and only consecutive steps of a key share an edit.
 
 mod budget;
 mod owners;

@@ -133,16 +133,25 @@ fn write_json(text: &mut Vec<u8>, value: &LuaValue, depth: usize, meter: &Meter)
 }
 
 fn write_json_string(text: &mut Vec<u8>, string: &[u8], meter: &Meter) -> Result<()> {
-    /// The limits are checked after this many bytes, each of which can become six.
+    /// The time is checked after this many bytes.
     const PART_LEN: usize = 64 << 10;
+    // The string and its encoding must both fit into the script's memory, which is checked before any is taken.
+    let mut needed = string.len() + text.len();
+    for byte in string {
+        needed += match byte {
+            b'"' | b'\\' | b'/' | b'\x08' | b'\x0c' | b'\n' | b'\r' | b'\t' => 2,
+            ..b' ' | 0x7f => 6,
+            _ => 1,
+        };
+        if needed > MEMORY_MAX {
+            return Err(Error::external(Limit::Memory));
+        }
+    }
+    text.reserve(needed - string.len() - text.len() + 2);
     text.push(b'"');
     for part in string.chunks(PART_LEN) {
         if part.len() == PART_LEN {
             meter.charge(1)?;
-        }
-        // The string and its encoding must both fit into the script's memory.
-        if string.len() + text.len() > MEMORY_MAX {
-            return Err(Error::external(Limit::Memory));
         }
         for byte in part.iter().copied() {
             let digit = |nibble: u8| b"0123456789abcdef"[usize::from(nibble)];

@@ -102,7 +102,7 @@ async fn a_script_that_exceeds_a_limit_changes_nothing() {
         ("local t = {} for i = 1, 2e5 do t[i] = -i end table.sort(t)", "instructions"),
         ("pcall(string.gsub, string.rep('a', 1e3), '.', {a = string.rep('x', 1e6)})", "MiB"),
         ("local t = string.rep('x', 1e5) for i = 1, 40 do t = {t, t} end pcall(cjson.encode, t)", "MiB"),
-        ("pcall(cjson.encode, string.char(1):rep(1e4):rep(2e3))", "nothing was written"),
+        ("pcall(cjson.encode, string.char(1):rep(1e4):rep(2e3))", "MiB"),
         ("pcall(function() local s = 'x' while true do s = s .. s end end)", "MiB"),
         ("local t = {} for i = 1, 1e5 do t[i] = true end for i = 1, 60 do cjson.encode(t) end", "instructions"),
         ("local s = ('x'):rep(1e6):rep(20) pcall(cjson.decode, '[' .. ('[[]],'):rep(1e6) .. '1]')", "MiB"),
