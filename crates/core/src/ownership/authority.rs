@@ -192,7 +192,7 @@ impl Authority {
         // Under one lock, so that a slot that a peer contests meanwhile does not get its proof back.
         let mut table = self.ownership.slots();
         let late = table.matching(slots, |entry| {
-            let is_released_since = entry.proven_release_at.is_some_and(|released_at| released_at >= asked_at);
+            let is_released_since = entry.proven_release.is_some_and(|release| release.received_at >= asked_at);
             is_released_since && entry.proven_until < until
         });
         table.set_proven_until(&late, until);

@@ -43,8 +43,7 @@ pub(super) struct SlotEntry {
     pub(super) resumable_until: Option<Moment>,
     /// When the leases granted by previous owners expire.
     pub(super) leased_until: Moment,
-    /// When the previous owner released the slot, if the membership registry had confirmed it as the owner (C6).
-    pub(super) proven_release_at: Option<Moment>,
+    pub(super) proven_release: Option<ProvenRelease>,
     /// The time until which no other node can serve the slot without a release. It comes with a proven release, and is
     /// renewed when this node loses the slot. [`EXPIRED`] if there is no proof.
     pub(super) proven_until: Moment,
@@ -65,6 +64,14 @@ pub(super) enum PreviousOwnerTrust {
     /// This node was claiming from a distrusted node, and passed the distrust on when it yielded to this claimer. If
     /// the claimer has served the slot since, it has dealt with the distrusted node.
     DistrustedUnlessServedBy(NodeId),
+}
+
+/// A release by a previous owner that the membership registry had confirmed as the owner (C6).
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub(super) struct ProvenRelease {
+    /// When this node gained the slot, and began the claim that the release answered.
+    pub(super) gained_at: Moment,
+    pub(super) received_at: Moment,
 }
 
 /// A term that this node started while it already held the slot.
@@ -101,7 +108,7 @@ impl SlotEntry {
         grace_until: None,
         resumable_until: None,
         leased_until: EXPIRED,
-        proven_release_at: None,
+        proven_release: None,
         proven_until: EXPIRED,
         quiet: QuietPeriod::NONE,
         retained: None,
@@ -168,7 +175,11 @@ impl SlotEntry {
     pub(super) fn begin_acquisition(&mut self, now: Moment) {
         self.gained_at = now;
         self.is_intact = false;
-        self.proven_release_at = None;
+        self.forget_proofs();
+    }
+
+    pub(super) fn forget_proofs(&mut self) {
+        self.proven_release = None;
         self.proven_until = EXPIRED;
     }
 
@@ -234,7 +245,7 @@ impl SlotEntry {
     pub(super) fn clear_history(&mut self, now: Moment) {
         self.gained_at = Self::NEW.gained_at;
         self.is_first_claim = false;
-        self.proven_release_at = None;
+        self.proven_release = None;
         self.renewal = None;
         self.resumable_until = None;
         for deadline in [&mut self.leased_until, &mut self.proven_until, &mut self.quiet.until, &mut self.quiet.floor] {

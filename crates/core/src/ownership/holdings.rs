@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::{
+    entry::ProvenRelease,
     phases::SlotPhase,
     slots::SlotStates,
     state::SlotRole,
@@ -128,7 +129,7 @@ impl SlotStates {
     /// proof that expires at `until`.
     pub(crate) fn mark_release_proven(&mut self, slots: &SlotSet, now: Moment, until: Moment) {
         self.change_all(slots, |_, entry| {
-            entry.proven_release_at = Some(now);
+            entry.proven_release = Some(ProvenRelease { gained_at: entry.gained_at, received_at: now });
             entry.proven_until = until;
         });
     }

@@ -129,7 +129,10 @@ impl SlotOwnership {
     pub(crate) fn takeover_times(&self, slot: Slot) -> (Moment, Option<Moment>) {
         let slots = self.slots();
         let entry = slots.get(slot);
-        (entry.gained_at, entry.proven_release_at)
+        match entry.proven_release {
+            Some(release) => (release.gained_at, Some(release.received_at)),
+            None => (entry.gained_at, None),
+        }
     }
 
     /// Returns the time until which no other node can serve `slot` without a release.

@@ -31,6 +31,7 @@ impl Activation<'_> {
     /// Updates the rest of `entry`, whose state machine has already handled the response.
     pub(super) fn apply(&self, entry: &mut SlotEntry, now: Moment) {
         self.settle_trust(entry);
+        entry.forget_proofs();
         entry.is_unreleased = false;
         entry.is_intact = self.has_kept_entries();
         if self.peer_may_have_granted_locks() {

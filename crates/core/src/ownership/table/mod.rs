@@ -196,7 +196,7 @@ impl ClaimTable {
                 if entry.proven_until <= now {
                     // No proof covers the time since the loss, so strong groups and locks wait as for a new slot (C6).
                     entry.gained_at = now;
-                    entry.proven_release_at = None;
+                    entry.proven_release = None;
                 }
                 entry.is_mine = true;
                 entry.resumable_until = None;
@@ -323,7 +323,10 @@ impl ClaimTable {
                 entry.trust = PreviousOwnerTrust::Trusted;
             }
             entry.state.claim_back(false, term);
-            entry.begin_acquisition(now);
+            // The peer may keep the slot, and then needs the entries that are here or still arriving. So their proofs
+            // stay until the slot returns.
+            entry.gained_at = now;
+            entry.is_intact = false;
             entry.is_first_claim = false;
         });
         self.slots.change_all(&unreachable, |_, entry| {
@@ -527,7 +530,8 @@ mod tests {
             let now = Moment::default() + CLAIM_WAIT;
             let dirty = a.claim_back(|other| is_unreachable && other == "b", version(6), now);
             let entry = *a.slots.get(Slot::new(0).unwrap());
-            assert_eq!((entry.gained_at, entry.proven_release_at), (now, None), "the old proof must be reset");
+            assert_eq!(entry.gained_at, now);
+            assert_eq!(entry.proven_release.is_some(), is_polite, "the proof lasts as long as the entries");
             assert_eq!(
                 (dirty == slots, a.claims_to_send().is_empty()),
                 (is_unreachable, is_unreachable),

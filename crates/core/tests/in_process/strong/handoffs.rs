@@ -84,6 +84,24 @@ async fn value_survives_two_moves_without_a_proof_in_between() {
     assert_eq!(text(&strong.cluster.get(1, &key).await.unwrap()), "v");
 }
 
+/// The intermediate owner has not seen the view that moves the slot on, so it asks for the slot back.
+#[tokio::test(start_paused = true)]
+async fn value_that_is_still_arriving_survives_a_claim_back() {
+    let (mut strong, key) = with_moving_value("v").await;
+    strong.prove_for(Duration::ZERO, &[0, 1, 2]).await;
+    sleep(Duration::from_millis(10)).await;
+    let pages = HeldPages::of(&strong.cluster, 0);
+    let all = members_with_states(&strong.cluster, &[]);
+    let drained = members_with_states(&strong.cluster, &[(0, MemberState::Draining), (2, MemberState::Draining)]);
+    strong.publish_members(all, &[0, 1, 2]).await;
+    strong.publish_members(drained.clone(), &[1]).await;
+    sleep(Duration::from_millis(300)).await;
+    pages.release().await;
+    strong.publish_members(drained, &[0, 1, 2]).await;
+    strong.prove_for(Duration::from_secs(1), &[0, 1, 2]).await;
+    assert_eq!(text(&strong.cluster.get(1, &key).await.unwrap()), "v");
+}
+
 /// The claimer may be paused during the handoff.
 #[tokio::test(start_paused = true)]
 async fn draining_node_retries_the_handoff_until_it_succeeds() {
