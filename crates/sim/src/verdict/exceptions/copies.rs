@@ -249,7 +249,10 @@ impl Exceptions<'_> {
         let stops_several = |lapse: &Period| {
             let is_stop = |event: &Event| matches!(event, Event::Stopped { .. });
             let period = lapse.start.saturating_sub(FILL_TIME)..until_recovered(lapse).end;
-            self.timeline.iter().filter(|(at, event)| is_stop(event) && period.contains(at)).count() > 1
+            let stops = self.timeline.iter().filter(|(at, event)| is_stop(event) && period.contains(at)).count();
+            let crashes = self.periods_of(|fault| matches!(fault, Fault::Crash { .. }));
+            let still_down = crashes.filter(|crash| crash.start < period.start && crash.contains(&lapse.start)).count();
+            stops + still_down > 1
         };
         let lapses: Vec<_> = self.lacks_quorum().into_iter().filter(stops_several).collect();
         let follows_lapse = |start: &Period| lapses.iter().any(|it| overlap(&until_recovered(it), start));

@@ -21,7 +21,11 @@ impl Exceptions<'_> {
     /// 2 s plus `hot_lease`". Only a tag or group invalidation needs the 2 s, because it does not wait for a removed node.
     pub(super) fn stale_gets(&self, key: &KeyHistory) -> Vec<(Period, Duration)> {
         let until_lapse = if key.usage == Usage::Row { QUORUM_TTL } else { Duration::ZERO };
-        let outages = self.faults.iter().filter(|(fault, period)| match *fault {
+        // A node that has waited for a missing member stops later than planned. Its port closes one request earlier.
+        let stops = self
+            .drains()
+            .map(|(fault, drain)| (fault, drain.start.max(drain.end.saturating_sub(HARD_TIMEOUT))..drain.end));
+        let outages = self.faults.iter().cloned().chain(stops).filter(|(fault, period)| match *fault {
             Fault::Drain { .. } if self.world.plan.discovery != Discovery::Static => false,
             Fault::Crash { node, .. } | Fault::Drain { node, .. } => {
                 self.recent_owners(key, &(period.start..period.end + BACK_OFF_MAX)).contains(&node)
