@@ -27,20 +27,23 @@ pub struct HttpClientBuilder {
     /// The settings of the pool and the protocol.
     pub options: legacy::Builder,
     connector: HttpsConnector<TcpConnector>,
+    tcp: TcpConnector,
 }
 
 impl HttpClientBuilder {
     /// Starts a client for HTTP/1.1. All addresses of a host share `connect_time_max`.
     pub fn http1(tls: ClientConfig, connect_time_max: Option<Duration>) -> Self {
         let https = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1();
-        Self::new(https.wrap_connector(TcpConnector::new(connect_time_max)))
+        let tcp = TcpConnector::new(connect_time_max);
+        Self::new(https.wrap_connector(tcp.clone()), tcp)
     }
 
     /// Like [`http1`](Self::http1), for HTTP/2 only.
     #[cfg(feature = "http2")]
     pub fn http2(tls: ClientConfig, connect_time_max: Option<Duration>) -> Self {
         let https = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http2();
-        let mut builder = Self::new(https.wrap_connector(TcpConnector::new(connect_time_max)));
+        let tcp = TcpConnector::new(connect_time_max);
+        let mut builder = Self::new(https.wrap_connector(tcp.clone()), tcp);
         builder.options.http2_only(true);
         builder
     }
@@ -55,9 +58,14 @@ impl HttpClientBuilder {
         self.connector.clone()
     }
 
-    fn new(connector: HttpsConnector<TcpConnector>) -> Self {
+    /// Returns the part of the connector that chooses among a host's addresses.
+    pub fn tcp_connector(&self) -> TcpConnector {
+        self.tcp.clone()
+    }
+
+    fn new(connector: HttpsConnector<TcpConnector>, tcp: TcpConnector) -> Self {
         let mut options = legacy::Client::builder(TokioExecutor::new());
         options.timer(TokioTimer::new()).pool_timer(TokioTimer::new());
-        Self { options, connector }
+        Self { options, connector, tcp }
     }
 }

@@ -42,6 +42,9 @@ const LOOKUP_WAIT_MAX: Duration = Duration::from_millis(500);
 /// How long an address that has failed is tried last.
 const AVOID_TIME: Duration = Duration::from_secs(10);
 
+/// After this many responses in a row that say that it is unavailable, an address counts as failed.
+const UNAVAILABLE_RESPONSES_MAX: u32 = 3;
+
 /// A client calls one server, or the few of a registry.
 const HOSTS_MAX: usize = 64;
 
@@ -68,6 +71,8 @@ struct KnownHost {
 struct HostAddresses {
     addresses: Vec<IpAddr>,
     avoided_until: HashMap<IpAddr, Instant>,
+    /// How many responses in a row have said that the server is unavailable.
+    unavailable: HashMap<IpAddr, u32>,
     /// Counts the connections, which begin with each address in turn.
     turn: usize,
     lookup_started_at: Option<Instant>,
@@ -82,6 +87,12 @@ impl TcpConnector {
             Box::pin(async move { Ok(lookup_host((name, 0)).await?.map(|address| address.ip()).collect()) })
         };
         Self { hosts: Arc::default(), look_up, connect_time_max }
+    }
+
+    /// Records whether a response from an `address` of the host `name` has said that the server is unavailable. Returns
+    /// whether new connections avoid the address for that reason.
+    pub fn note_response(&self, name: &str, address: IpAddr, is_unavailable: bool) -> bool {
+        self.host(name).state.lock().note_response(address, is_unavailable)
     }
 
     async fn connect(self, uri: Uri) -> ConnectResult {
@@ -161,6 +172,7 @@ impl HostAddresses {
         self.lookup_ended_at = Some(Instant::now());
         match lookup {
             Ok(addresses) => {
+                self.unavailable.retain(|address, _| addresses.contains(address));
                 self.addresses = addresses;
                 self.error = None;
             }
@@ -187,6 +199,30 @@ impl HostAddresses {
         addresses[..best_count].rotate_left(self.turn % best_count);
         self.turn = self.turn.wrapping_add(1);
         Ok(addresses)
+    }
+
+    fn note_response(&mut self, address: IpAddr, is_unavailable: bool) -> bool {
+        if !is_unavailable {
+            self.unavailable.remove(&address);
+            return false;
+        }
+        let count = self.unavailable.entry(address).or_default();
+        *count = count.saturating_add(1);
+        if *count < UNAVAILABLE_RESPONSES_MAX {
+            return false;
+        }
+        // An address of the other family is probably the same server.
+        let works = |other: &IpAddr| {
+            let is_avoided = self.avoided_until.get(other).is_some_and(|until| Instant::now() < *until);
+            other.is_ipv4() == address.is_ipv4() && !is_avoided && !self.unavailable.contains_key(other)
+        };
+        if !self.addresses.iter().any(works) {
+            // All are overloaded, and the last one must not get the others' requests too.
+            self.avoided_until.retain(|other, _| !self.unavailable.contains_key(other));
+            return false;
+        }
+        self.avoid(&[address]);
+        true
     }
 
     fn avoid(&mut self, failed: &[IpAddr]) {
@@ -292,5 +328,16 @@ mod tests {
         assert_eq!([(); 3].map(|()| host.in_order().unwrap()[0]), [b, c, b]);
         advance(AVOID_TIME).await;
         assert_eq!(host.in_order().unwrap(), [a, b, c]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn address_that_keeps_being_unavailable_is_avoided_only_while_another_works() {
+        let [a, b] = [1, 2].map(|last| IpAddr::from([127, 0, 0, last]));
+        let mut host = HostAddresses { addresses: vec![a, b], ..HostAddresses::default() };
+        let avoided = [true, false, true, true, true].map(|is_unavailable| host.note_response(a, is_unavailable));
+        assert_eq!(avoided, [false, false, false, false, true]);
+        assert_eq!([(); 2].map(|()| host.in_order().unwrap()[0]), [b, b]);
+        assert_eq!([(); 3].map(|()| host.note_response(b, true)), [false; 3]);
+        assert_eq!([(); 2].map(|()| host.in_order().unwrap()[0]), [a, b]);
     }
 }
