@@ -30,6 +30,8 @@ async function startCluster(binary) {
   const address = (port, node) => `127.0.0.1:${port + node}`
   const members = NODES.map(node => `"n${node}=${address(PEER_PORT, node)}"`)
   const common = ['--set=cluster.discovery=static', `--set=cluster.members=[${members}]`, '--log=error']
+  // The suite tests the RFC, which shares more responses to authorized requests than Larder does by default.
+  common.push('--set=proxy.share_authorized=true')
   for (const node of NODES) {
     const ports = { proxy: PROXY_PORT, listen: CLIENT_PORT, peer: PEER_PORT, admin: ADMIN_PORT }
     const flags = Object.entries(ports).map(([flag, port]) => `--${flag}=${address(port, node)}`)

@@ -114,6 +114,31 @@ impl CacheLayer {
     }
 }
 
+/// An extension of a request that resumes a download by its date. The client may have the start of a page that the
+/// proxy has compressed, and the application would then continue it with plain bytes.
+#[derive(Clone, Copy)]
+pub struct ResumedByDate {
+    /// A longer body was never cached, and so never compressed.
+    len_max: usize,
+}
+
+impl ResumedByDate {
+    pub(super) fn of(cache: &CacheLayer, request: &HeaderMap) -> Option<Self> {
+        let is_date = !request.get(header::IF_RANGE)?.as_bytes().starts_with(b"\"");
+        (is_date && cache.policy.compresses).then(|| Self { len_max: cache.stored_len_max() })
+    }
+
+    /// Returns whether `response` is a part of such a page. The client then needs the whole page instead.
+    #[must_use]
+    pub fn may_not_fit(self, response: &HeaderMap) -> bool {
+        let range = response.get(header::CONTENT_RANGE).and_then(|range| range.to_str().ok());
+        let len = range.and_then(|range| range.rsplit('/').next()?.parse().ok());
+        // A 206 may leave out the type.
+        let may_be_text = is_compressible(response) || !response.contains_key(header::CONTENT_TYPE);
+        may_be_text && len.is_some_and(|len| (COMPRESSED_LEN_MIN..=self.len_max).contains(&len))
+    }
+}
+
 fn coding_error(error: impl std::fmt::Display) -> Error {
     Error::new(ErrorKind::Invalid, format!("gzip has failed on a page: {error}"))
 }

@@ -3,6 +3,8 @@
 //! A URI's key holds either its only response or a [`VariantIndex`]. The keys of the variants depend on the index's
 //! random ID. Invalidating the URI's key therefore makes all its variants unreachable, with one request to one owner.
 
+use std::collections::BTreeSet;
+
 use bytes::{Buf, BufMut, Bytes};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use larder_core::{Version, placement::Slot};
@@ -24,6 +26,8 @@ const KEY_PREFIX: &[u8] = b"larder response 1";
 const RESPONSE: u8 = b'R';
 const COMPRESSIBLE_RESPONSE: u8 = b'P';
 const COMPRESSED_RESPONSE: u8 = b'Z';
+/// The stamp of a response's rule follows, and then the response with its own kind.
+const STAMPED: u8 = b'S';
 const INDEX: u8 = b'i';
 const INDEX_WITH_ENCODING: u8 = b'e';
 const UNCACHEABLE: u8 = b'u';
@@ -104,6 +108,15 @@ impl KeyInput {
         self.0.extend_from_slice(field);
     }
 
+    /// Adds a list whose order has no meaning.
+    pub(super) fn add_set(&mut self, fields: impl IntoIterator<Item: AsRef<[u8]> + Ord>) {
+        let fields = BTreeSet::from_iter(fields);
+        self.add(&(fields.len() as u64).to_le_bytes());
+        for field in fields {
+            self.add(field.as_ref());
+        }
+    }
+
     fn add_in_lowercase(&mut self, field: &[u8]) {
         self.add(field);
         let start = self.0.len() - field.len();
@@ -139,6 +152,8 @@ pub(super) struct StoredResponse {
     pub(super) freshness: Freshness,
     /// The hybrid clock of the node that called the handler, just before the call.
     pub(super) requested_at: u64,
+    /// The [stamp](super::site) of the rule under which the proxy has stored it.
+    pub(super) stamp: Option<u64>,
     pub(super) status: StatusCode,
     pub(super) headers: HeaderMap,
     pub(super) coding: BodyCoding,
@@ -173,7 +188,11 @@ impl LayerEntry {
                     put_field(&mut out, name.as_ref());
                 }
             }
-            Self::Response(StoredResponse { freshness, requested_at, status, headers, coding, body }) => {
+            Self::Response(StoredResponse { freshness, requested_at, stamp, status, headers, coding, body }) => {
+                if let Some(stamp) = stamp {
+                    out.put_u8(STAMPED);
+                    out.put_u64(*stamp);
+                }
                 match coding {
                     BodyCoding::AsSent => out.put_u8(RESPONSE),
                     BodyCoding::Compressible => out.put_u8(COMPRESSIBLE_RESPONSE),
@@ -205,6 +224,11 @@ impl LayerEntry {
     /// Returns `None` if the layer did not write `bytes`. The body is not copied.
     pub(super) fn decode(bytes: &Bytes) -> Option<Self> {
         let rest = &mut &bytes[..];
+        let mut stamp = None;
+        if let [STAMPED, stamped @ ..] = *rest {
+            *rest = stamped;
+            stamp = Some(rest.try_get_u64().ok()?);
+        }
         match rest.try_get_u8().ok()? {
             UNCACHEABLE => Some(Self::Uncacheable),
             FAILING => Some(Self::Failing),
@@ -246,7 +270,7 @@ impl LayerEntry {
                     let name = take_field(rest)?;
                     if name.is_empty() {
                         let body = bytes.slice_ref(rest);
-                        let response = StoredResponse { freshness, requested_at, status, headers, coding, body };
+                        let response = StoredResponse { freshness, requested_at, stamp, status, headers, coding, body };
                         return Some(Self::Response(response));
                     }
                     // A connection of HTTP/2 remembers the headers that it has sent, and must not keep a large body alive.
@@ -298,6 +322,7 @@ mod tests {
         let response = LayerEntry::Response(StoredResponse {
             freshness,
             requested_at: 5,
+            stamp: Some(7),
             status,
             headers,
             coding: BodyCoding::Gzip { plain_len: 6 },
@@ -319,6 +344,7 @@ mod tests {
         let expected = StoredResponse {
             freshness: FRESHNESS,
             requested_at: u64::MAX,
+            stamp: None,
             status,
             headers,
             coding: BodyCoding::AsSent,

@@ -20,6 +20,7 @@ use super::{
     partial,
     reply::{self, with_status},
     rules::RequestRules,
+    site::{PageRule, RuleChoice},
     target,
     waiting::{FillWait, REACH_TIME_MAX},
     writer::{EntryWriter, Turn},
@@ -64,10 +65,13 @@ where
     }
 }
 
-/// Answers `request` from the cache, or by calling `service`. All but a hit is boxed, to keep this future small.
-pub(super) async fn respond<S, In, Out>(
+/// Answers `request` from the cache, or by calling `service`, whose error it passes on. `choice` must be what the
+/// layer's rules have made of the request. All but a hit is boxed, to keep this future small.
+pub async fn respond<S, In, Out>(
     cache: Arc<CacheLayer>,
-    request: Request<In>,
+    choice: RuleChoice,
+    request: Parts,
+    body: In,
     service: S,
 ) -> Result<Response<CacheBody<Out>>, S::Error>
 where
@@ -75,30 +79,26 @@ where
     In: Body + Send + 'static,
     Out: Body<Data = Bytes, Error: Send> + Send + 'static,
 {
-    let (mut request, body) = request.into_parts();
-    let is_read = matches!(request.method, Method::GET | Method::HEAD);
-    if !is_read || target::must_bypass(&request, &body) || cache.filter.bypasses(&request) {
-        let reason = if is_read { "fwd=bypass" } else { "fwd=method" };
-        let response = Box::pin(pass(cache, request, ServiceCall(service, body))).await?;
-        return Ok(with_status(response, reason));
+    if !choice.may_use_cache {
+        return Box::pin(pass(cache, choice, request, ServiceCall(service, body))).await;
     }
-    cache.filter.remove_ignored(&mut request);
     let key = cache.key(&request, target::path_and_query(target::uri(&request)));
-    let rules = RequestRules::new(&cache, &request);
+    let rules = RequestRules::new(&cache, choice, &request);
+    let rule = cache.site.rule(choice);
     // A hit on this node should not pay for reading the clock.
     let mut waiting_since = None;
-    let found = match cache.lookup_here(key, &request.headers) {
+    let found = match cache.lookup_here(key, &request, rule) {
         LocalLookup::Found(found) => Some(found),
         LocalLookup::EndedAt(key, path) => {
             waiting_since = Some(Instant::now());
             if cache.policy.is_proxy && partial::may_need_part(&request) {
                 match Box::pin(cache.partial_hit(key, &request, &rules)).await {
                     Ok(Some(response)) => return Ok(response),
-                    Ok(None) => cache.continue_lookup(key, path, &request.headers, rules.wait).await,
+                    Ok(None) => cache.continue_lookup(key, path, &request, rule, rules.wait).await,
                     Err(error) => cache.or_warn(Err(error)),
                 }
             } else {
-                cache.continue_lookup(key, path, &request.headers, rules.wait).await
+                cache.continue_lookup(key, path, &request, rule, rules.wait).await
             }
         }
     };
@@ -108,7 +108,7 @@ where
             if rules.is_hit(&stored, now_ms) =>
         {
             if stored.coding == BodyCoding::Compressible && cache.sends_gzip(&request.headers) {
-                Box::pin(compress_entry(&cache, &mut stored, writer, &request)).await;
+                Box::pin(compress_entry(&cache, &mut stored, writer, &request, rule)).await;
             }
             Ok(reply::hit(&cache, stored, &request, now_ms).await)
         }
@@ -121,8 +121,14 @@ where
 }
 
 /// Compresses a page for the first of its clients that accepts gzip, and replaces its entry in the background.
-async fn compress_entry(cache: &Arc<CacheLayer>, stored: &mut StoredResponse, writer: EntryWriter, request: &Parts) {
-    let Some(mut writer) = writer.with_url_tags(cache, request) else { return };
+async fn compress_entry(
+    cache: &Arc<CacheLayer>,
+    stored: &mut StoredResponse,
+    writer: EntryWriter,
+    request: &Parts,
+    rule: &PageRule,
+) {
+    let Some(mut writer) = writer.with_url_tags(cache, request, rule) else { return };
     let Some(running) = BackgroundFetch::begin(cache, writer.key()) else { return };
     cache.recode(stored, &request.headers).await;
     let layer = cache.clone();
@@ -135,18 +141,20 @@ async fn compress_entry(cache: &Arc<CacheLayer>, stored: &mut StoredResponse, wr
 }
 
 /// Runs the handler for a request that the cache cannot answer.
-async fn pass<H: PageHandler>(cache: Arc<CacheLayer>, request: Parts, handler: H) -> HandlerResult<H> {
-    let invalidation = (!request.method.is_safe()).then(|| PendingInvalidation::new(cache.clone(), &request));
-    let (reason, names) = match request.method {
-        Method::GET | Method::HEAD => cache.filter.bypass_reason(&request),
-        _ => (MissReason::Method, Vec::new()),
-    };
+async fn pass<H: PageHandler>(
+    cache: Arc<CacheLayer>,
+    choice: RuleChoice,
+    request: Parts,
+    handler: H,
+) -> HandlerResult<H> {
+    let invalidation = (!request.method.is_safe()).then(|| PendingInvalidation::new(cache.clone(), choice, &request));
+    let (reason, names) = cache.site.bypass_reason(choice, &request);
     let mut response = handler.call(request).await?;
     cache.attach_cause(&mut response, reason, names);
     if let Some(task) = invalidation.and_then(|invalidation| invalidation.finish(&response)) {
         super::wait_for(task, cache.policy.is_proxy.then_some(REACH_TIME_MAX)).await;
     }
-    Ok(response)
+    Ok(with_status(response, if reason == MissReason::Method { "fwd=method" } else { "fwd=bypass" }))
 }
 
 /// A `GET` or `HEAD` that is no fresh hit.
@@ -158,6 +166,10 @@ pub(super) struct PageRequest {
 }
 
 impl PageRequest {
+    pub(super) fn rule(&self) -> &PageRule {
+        self.cache.site.rule(self.rules.choice)
+    }
+
     /// Limits the time of a miss if its page is failing. A large page that arrives slowly may take longer.
     async fn miss_in_time<H: PageHandler>(
         self,
@@ -197,6 +209,7 @@ impl PageRequest {
             }
             let has_marker = matches!(entry, Some(LayerEntry::Failing | LayerEntry::Uncacheable));
             let may_be_cacheable = found.is_some() && !has_marker;
+            let is_outdated = found.as_ref().is_some_and(EntryLookup::is_outdated);
             let mut miss = self.page_miss(found, now_ms);
 
             // After a wait, the request before this one may have stored a fresh page.
@@ -225,7 +238,7 @@ impl PageRequest {
             }
 
             // A response without a lifetime serves only the request that has validated it, so waiting is of no use.
-            let takes_turns = has_expired || is_failing;
+            let takes_turns = has_expired || is_outdated || is_failing;
             if takes_turns
                 && turns < TURNS_MAX
                 && let Some(writer) = &mut miss.writer
@@ -237,7 +250,7 @@ impl PageRequest {
                     // This wait is too short to show that the handler has failed.
                     Turn::TimedOut if wait == FillWait::Personal => {}
                     Turn::Over => {
-                        found = self.cache.lookup(self.key, &self.request.headers, self.rules.wait).await;
+                        found = self.cache.lookup(self.key, &self.request, self.rule(), self.rules.wait).await;
                         continue;
                     }
                     Turn::Failed | Turn::TimedOut => {
@@ -329,7 +342,7 @@ impl PageRequest {
 
     /// Returns the stored response if it may replace an error. It is read again, because a purge may have removed it.
     pub(super) async fn instead_of_error<B: Body<Data = Bytes>>(&self) -> Option<Response<CacheBody<B>>> {
-        let found = self.cache.lookup(self.key, &self.request.headers, FillWait::Never).await?;
+        let found = self.cache.lookup(self.key, &self.request, self.rule(), FillWait::Never).await?;
         let stored = self.shared_response(found.entry)?;
         let now_ms = self.cache.now_ms();
         if !self.rules.takes_on_error(&stored.freshness, now_ms) {

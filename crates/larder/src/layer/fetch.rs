@@ -11,12 +11,12 @@ use larder_core::internal::clock_reading;
 use super::{
     CacheBody, CacheLayer,
     body::{BufferedBody, LARGE_BODY_LEN},
-    compression::add_missing_vary,
+    compression::{ResumedByDate, add_missing_vary},
     entry::{BodyCoding, StoredResponse},
     exchange::{HandlerResult, PageHandler, PageRequest},
     insight::reasons::MissReason,
     reply::{ReplyHead, apply_conditions, apply_whole_range, with_status},
-    rules::{self, DefaultWindows},
+    rules::{self, DefaultWindows, LifetimeSettings},
     waiting::BRIEF_WAIT_MAX,
     writer::{EntryWriter, FetchOutcome},
 };
@@ -63,13 +63,19 @@ impl PageRequest {
     pub(super) async fn fetch<H: PageHandler>(&self, handler: H, miss: PageMiss) -> HandlerResult<H> {
         let PageMiss { stored, writer, usable_until_ms, forward, mut reason } = miss;
         let mut sent = self.request.clone();
-        let mut writer = writer.and_then(|writer| writer.with_url_tags(&self.cache, &self.request));
+        let mut writer = writer.and_then(|writer| writer.with_url_tags(&self.cache, &self.request, self.rule()));
         let has_replaced_conditions = match &writer {
             Some(writer) => replace_conditions(&mut sent.headers, writer, stored.as_ref()),
             None => false,
         };
+        if let Some(resumed) = ResumedByDate::of(&self.cache, &sent.headers) {
+            sent.extensions.insert(resumed);
+        }
         let called = CallTime { wall_ms: self.cache.now_ms(), reading: clock_reading(&self.cache.group) };
-        let result = self.watch_call(handler.call(sent), writer.as_mut(), stored.as_ref()).await;
+        let mut result = self.watch_call(handler.call(sent), writer.as_mut(), stored.as_ref()).await;
+        if let Ok(response) = &mut result {
+            self.cache.site.drop_set_cookie(self.rules.choice, response.headers_mut());
+        }
 
         let has_usable_page = usable_until_ms.is_some_and(|until_ms| self.cache.now_ms() < until_ms);
         let on_failure = if has_usable_page { FetchOutcome::FailedWithUsablePage } else { FetchOutcome::Failed };
@@ -174,7 +180,7 @@ impl PageRequest {
     fn is_failure<B>(&self, response: &Response<B>, called: CallTime, has_usable_page: bool) -> bool {
         let status = response.status();
         let is_cacheable_error = status.as_u16() >= 400
-            && self.cache.policy.caches_as_error(status)
+            && self.cache.policy.caches_as_error(status, &self.rule().actions)
             && self.storable(status, response.headers(), called).is_ok();
         if is_cacheable_error { has_usable_page } else { rules::is_failure(status) }
     }
@@ -302,14 +308,30 @@ impl PageRequest {
     ) -> Result<StoredResponse, MissReason> {
         let now_ms = self.cache.now_ms();
         let config = self.cache.group.config();
-        let windows =
-            DefaultWindows { while_revalidating: config.stale_while_revalidate, if_error: config.stale_if_error };
-        let freshness = self.cache.policy.freshness(status, headers, windows, called.wall_ms..now_ms)?;
+        let rule = &self.rule().actions;
+        let windows = DefaultWindows {
+            while_revalidating: rule.stale_while_revalidate.unwrap_or(config.stale_while_revalidate),
+            if_error: rule.stale_if_error.unwrap_or(config.stale_if_error),
+        };
+        let settings = LifetimeSettings { rule, windows, is_anonymous: self.rules.choice.is_anonymous };
+        let freshness = match self.cache.policy.freshness(status, headers, settings, called.wall_ms..now_ms) {
+            // The rule would have given an anonymous request's response a lifetime.
+            Err(MissReason::NoLifetime | MissReason::NoCache)
+                if !settings.is_anonymous && rule.ttl_for(status).or(rule.min_ttl).is_some() =>
+            {
+                Err(if self.rules.has_authorization { MissReason::Authorization } else { MissReason::Cookie })
+            }
+            result => result,
+        }?;
         self.rules.check_sharing(&freshness)?;
+        if self.rules.has_authorization && !self.cache.policy.stores_authorized(headers, now_ms) {
+            return Err(MissReason::Authorization);
+        }
         rules::vary(headers).ok_or(MissReason::Vary)?;
         Ok(StoredResponse {
             freshness,
             requested_at: called.reading,
+            stamp: self.rule().stamp,
             status,
             headers: rules::stored_headers(headers, now_ms),
             coding: BodyCoding::AsSent,

@@ -3,24 +3,25 @@
 use std::{mem, sync::Arc};
 
 use futures_util::future::join_all;
-use http::{Response, Uri, header, request::Parts};
+use http::{HeaderValue, Response, Uri, header, request::Parts};
 use larder_core::internal::FAILOVER_WAIT_DEFAULT;
 use tokio::sync::oneshot;
 
-use super::{CacheLayer, entry::EntryKey, target};
+use super::{CacheLayer, entry::EntryKey, site::RuleChoice, target};
 
 /// The keys that are still to be invalidated. If the request is cancelled or the handler fails, the change may still
 /// have happened, so dropping this invalidates them in the background.
 pub(super) struct PendingInvalidation {
     cache: Arc<CacheLayer>,
+    choice: RuleChoice,
     request: Parts,
     keys: Vec<EntryKey>,
 }
 
 impl PendingInvalidation {
-    pub(super) fn new(cache: Arc<CacheLayer>, request: &Parts) -> Self {
-        let key = cache.plain_key(request, target::uri(request));
-        Self { cache, request: request.clone(), keys: vec![key] }
+    pub(super) fn new(cache: Arc<CacheLayer>, choice: RuleChoice, request: &Parts) -> Self {
+        let keys = cache.plain_keys(request, target::uri(request));
+        Self { cache, choice, request: request.clone(), keys }
     }
 
     /// Invalidates the target and the URIs on the same host that the response names, unless it reports an error.
@@ -31,6 +32,7 @@ impl PendingInvalidation {
         }
         let mut hosts = self.cache.hosts(&self.request);
         hosts.push(target::host(&self.request));
+        hosts.extend(self.cache.site.upstream_host(self.choice).map(HeaderValue::as_bytes));
         for name in [header::LOCATION, header::CONTENT_LOCATION] {
             let Some(value) = response.headers().get(name) else { continue };
             let Ok(uri) = Uri::try_from(value.as_bytes()) else { continue };
@@ -39,7 +41,7 @@ impl PendingInvalidation {
                 None => true,
             };
             if is_same_host {
-                self.keys.push(self.cache.plain_key(&self.request, &uri));
+                self.keys.extend(self.cache.plain_keys(&self.request, &uri));
             }
         }
         Some(self.start())

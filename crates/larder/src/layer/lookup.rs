@@ -1,12 +1,14 @@
 //! Follows a request from its URI's key to its entry.
 
-use http::HeaderMap;
+use http::request::Parts;
 use larder_core::{Answer, Error, ErrorKind, group::Fill, internal::is_invalidated_since};
 
 use super::{
     CacheLayer,
     body::LARGE_BODY_LEN,
     entry::{BodyCoding, EntryKey, LayerEntry, StoredResponse},
+    insight::reasons::MissReason,
+    site::PageRule,
     variants::VariantPath,
     waiting::FillWait,
     writer::{EntryWriter, WriteRight},
@@ -23,6 +25,13 @@ pub(super) struct EntryLookup {
     pub(super) writer: EntryWriter,
 }
 
+impl EntryLookup {
+    /// Returns whether the key has an entry that this request can't use, and therefore no fill ticket.
+    pub(super) fn is_outdated(&self) -> bool {
+        self.entry.is_none() && self.writer.replaces_entry()
+    }
+}
+
 /// How far a request gets with the entries on this node.
 #[expect(clippy::large_enum_variant, reason = "a hit should not allocate")]
 pub(super) enum LocalLookup {
@@ -33,22 +42,28 @@ pub(super) enum LocalLookup {
 impl CacheLayer {
     /// Finds the entry for a request. If it is missing, and unless `wait` forbids it, this either waits for another
     /// request's response or obtains the ticket. Returns `None` if the cache has failed.
-    pub(super) async fn lookup(&self, key: EntryKey, request: &HeaderMap, wait: FillWait) -> Option<EntryLookup> {
-        match self.lookup_here(key, request) {
+    pub(super) async fn lookup(
+        &self,
+        key: EntryKey,
+        request: &Parts,
+        rule: &PageRule,
+        wait: FillWait,
+    ) -> Option<EntryLookup> {
+        match self.lookup_here(key, request, rule) {
             LocalLookup::Found(found) => Some(found),
-            LocalLookup::EndedAt(key, path) => self.continue_lookup(key, path, request, wait).await,
+            LocalLookup::EndedAt(key, path) => self.continue_lookup(key, path, request, rule, wait).await,
         }
     }
 
     /// The first part of a lookup. Most requests are hits on this node, which need no timer.
     #[inline]
-    pub(super) fn lookup_here(&self, mut key: EntryKey, request: &HeaderMap) -> LocalLookup {
+    pub(super) fn lookup_here(&self, mut key: EntryKey, request: &Parts, rule: &PageRule) -> LocalLookup {
         let mut path = VariantPath::default();
         for _ in 0..READS_MAX {
             let Some(answer) = self.get_now(key) else { break };
-            match self.decode(key, answer) {
-                (Some(LayerEntry::Index(index)), _) => key = index.follow(request, &mut path),
-                (Some(entry), right) if path.covers(&self.vary) && self.has_room_for(&entry) => {
+            match self.decode(key, answer, rule) {
+                (Some(LayerEntry::Index(index)), _) => key = index.follow(&request.headers, &mut path),
+                (Some(entry), right) if path.covers(&rule.actions.vary) && self.has_room_for(&entry) => {
                     let writer = EntryWriter::new(key, path, right);
                     return LocalLookup::Found(EntryLookup { entry: Some(entry), writer });
                 }
@@ -62,10 +77,11 @@ impl CacheLayer {
         &self,
         key: EntryKey,
         path: VariantPath,
-        request: &HeaderMap,
+        request: &Parts,
+        rule: &PageRule,
         wait: FillWait,
     ) -> Option<EntryLookup> {
-        let result = Box::pin(self.in_time(self.lookup_anywhere(key, path, request, wait))).await;
+        let result = Box::pin(self.in_time(self.lookup_anywhere(key, path, request, rule, wait))).await;
         self.or_warn(result)
     }
 
@@ -73,23 +89,24 @@ impl CacheLayer {
         &self,
         mut key: EntryKey,
         mut path: VariantPath,
-        request: &HeaderMap,
+        request: &Parts,
+        rule: &PageRule,
         wait: FillWait,
     ) -> Result<EntryLookup, Error> {
         let may_fill = wait != FillWait::Never;
         for _ in 0..READS_MAX {
-            let read = self.watched(key, wait, self.read(key, may_fill)).await?;
+            let read = self.watched(key, wait, self.read(key, rule, may_fill)).await?;
             // A request that has waited too long runs the handler, and stores nothing.
             let (entry, right) = read.unwrap_or((None, WriteRight::None));
             if let Some(LayerEntry::Index(index)) = entry {
-                key = index.follow(request, &mut path);
+                key = index.follow(&request.headers, &mut path);
                 continue;
             }
             if entry.as_ref().is_some_and(|entry| !self.has_room_for(entry)) {
                 return Err(Error::new(ErrorKind::Overloaded, "slow clients occupy all buffers for responses"));
             }
-            let missing = path.missing(&self.vary);
-            let mut writer = EntryWriter::new(key, path, right);
+            let missing = path.missing(&rule.actions.vary);
+            let writer = EntryWriter::new(key, path, right);
             if missing.is_empty() {
                 return Ok(EntryLookup { entry, writer });
             }
@@ -99,13 +116,20 @@ impl CacheLayer {
             }
             // The index of the chosen headers needs no response, so requests for different variants never wait for each
             // other. Reading the key again finds this index, or a newer entry.
-            path = writer.write_index(self, missing).await?;
+            let too_many_hosts = || Error::new(ErrorKind::Invalid, "a request names too many hosts");
+            let mut writer = writer.with_url_tags(self, request, rule).ok_or_else(too_many_hosts)?;
+            path = writer.write_index(self, missing, rule).await?;
         }
         let message = "the URI's entries kept changing, or its Vary did: send the same Vary in all its responses";
         Err(Error::new(ErrorKind::Overloaded, message))
     }
 
-    async fn read(&self, key: EntryKey, may_fill: bool) -> Result<(Option<LayerEntry>, WriteRight), Error> {
+    async fn read(
+        &self,
+        key: EntryKey,
+        rule: &PageRule,
+        may_fill: bool,
+    ) -> Result<(Option<LayerEntry>, WriteRight), Error> {
         let answer = if may_fill {
             match self.get_or_ticket(key).await? {
                 Fill::Found(answer) => answer,
@@ -114,7 +138,7 @@ impl CacheLayer {
         } else {
             self.get(key).await?
         };
-        Ok(self.decode(key, answer))
+        Ok(self.decode(key, answer, rule))
     }
 
     /// Returns whether the entry's body could wait in memory for a slow client. The proxy moves such bodies to files
@@ -132,11 +156,20 @@ impl CacheLayer {
         self.reserve().grow(len)
     }
 
-    /// Returns the entry in `answer`, unless it is unreadable or purged, and the right to replace it.
-    fn decode(&self, key: EntryKey, answer: Answer) -> (Option<LayerEntry>, WriteRight) {
+    /// Returns whether a page was stored under the settings that `rule` has now.
+    pub(super) fn is_stored_under(&self, rule: &PageRule, stored: &StoredResponse) -> bool {
+        stored.stamp.or(self.shared.stamp_of_earlier_pages) == rule.stamp
+    }
+
+    /// Returns the entry in `answer`, unless it is unreadable, purged or outdated, and the right to replace it.
+    fn decode(&self, key: EntryKey, answer: Answer, rule: &PageRule) -> (Option<LayerEntry>, WriteRight) {
         let entry = answer.value.and_then(|value| {
             let entry = LayerEntry::decode(&value.to_bytes())?;
             match (&entry, answer.version) {
+                (LayerEntry::Response(stored), _) if !self.is_stored_under(rule, stored) => {
+                    self.shared.seen.note_refused(key, MissReason::RulesChanged);
+                    return None;
+                }
                 (LayerEntry::Response(stored), _) => {
                     self.shared.seen.note(key, &value, stored.requested_at, stored.freshness.expires_ms);
                     // The store dates a put from its arrival, so it misses a purge made while the handler ran.

@@ -1,6 +1,6 @@
 //! A tower layer that caches a handler's responses in a [`Group`], by RFC 9111's rules for a shared cache.
 //!
-//! `exchange.rs` takes a request through these steps: `filter.rs` removes what makes no difference to its page,
+//! `site/` finds the operator's rules for a request, and `exchange.rs` then takes it through these steps:
 //! `target.rs` names the page, `lookup.rs` finds the entry (`variants.rs` handles `Vary`), and `reply.rs` answers a
 //! hit. Otherwise `fetch.rs` runs the handler, `rules.rs` decides what may be stored, and `writer.rs` stores it.
 //! `entry.rs` defines the keys and values.
@@ -13,7 +13,6 @@ mod compression;
 mod entry;
 mod exchange;
 mod fetch;
-mod filter;
 #[cfg(test)]
 mod fuzz;
 mod insight;
@@ -23,6 +22,7 @@ mod partial;
 pub(crate) mod proxy;
 mod reply;
 mod rules;
+mod site;
 mod target;
 mod variants;
 mod waiting;
@@ -58,9 +58,9 @@ use self::{
     body::BufferSpace,
     compression::CodingThreads,
     entry::EntryKey,
-    filter::RequestFilter,
     insight::{own_gets::OwnGets, seen::SeenEntries},
     rules::StoragePolicy,
+    site::{SiteRules, actions::RuleActions, conditions::RuleConditions},
 };
 use crate::{Group, page_tags};
 
@@ -111,9 +111,7 @@ const WARNING_PERIOD_MS: u64 = 10_000;
 #[must_use = "a layer does nothing until it wraps a service"]
 pub struct CacheLayer {
     group: larder_core::Group,
-    /// The request headers that are always part of the key.
-    vary: Vec<HeaderName>,
-    filter: RequestFilter,
+    site: SiteRules,
     policy: StoragePolicy,
     body_len_max: usize,
     buffers_streams: bool,
@@ -140,6 +138,8 @@ struct LayerState {
     seen: SeenEntries,
     /// Only the proxy has this.
     own_gets: Option<Arc<OwnGets>>,
+    /// A page without a stamp is taken to have been stored under the rules with which the proxy has started.
+    stamp_of_earlier_pages: Option<u64>,
 }
 
 /// Waits for a task's output. Returns `None` after a panic, or after `time_max` without stopping the task.
@@ -167,8 +167,7 @@ impl CacheLayer {
         larder_core::internal::mark_reproducible(&group);
         Self {
             group,
-            vary: Vec::new(),
-            filter: RequestFilter::default(),
+            site: SiteRules::default(),
             policy: StoragePolicy::default(),
             body_len_max: BODY_LEN_DEFAULT,
             buffers_streams: false,
@@ -183,14 +182,15 @@ impl CacheLayer {
     /// Caches a separate response for each combination of values of these request headers. The headers in a response's
     /// `Vary` select its variants too, without this call.
     pub fn vary(mut self, headers: impl IntoIterator<Item = HeaderName>) -> Self {
-        self.vary.extend(headers);
+        self.site.whole_site.actions.vary.extend(headers);
         self
     }
 
     /// Sends requests with one of these cookies to the handler unchanged, and does not store their responses. Name the
     /// cookies that make a page personal. In these names and those below, `*` stands for any text.
     pub fn bypass_cookies(mut self, names: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
-        self.filter.bypass_cookies.add(names);
+        let cookies = names.into_iter().map(|name| name.as_ref().to_owned()).collect();
+        self.site.add_bypass(None, &RuleConditions { cookies, ..RuleConditions::default() }, RuleActions::default());
         self
     }
 
@@ -198,19 +198,20 @@ impl CacheLayer {
     /// them. A cookie that [`bypass_cookies`](Self::bypass_cookies) matches too is ignored only if this list names it
     /// and that one matches it with nothing but a bare `*`.
     pub fn ignore_cookies(mut self, names: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
-        self.filter.ignore_cookies.add(names);
+        self.site.whole_site.actions.filter.ignore_cookies.add(&names.into_iter().collect());
         self
     }
 
     /// Removes these query parameters, such as `utm_*`, from each request that the cache may answer.
     pub fn ignore_query(mut self, names: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
-        self.filter.ignore_query.add(names);
+        self.site.whole_site.actions.filter.ignore_query.add(&names.into_iter().collect());
         self
     }
 
     /// Like [`bypass_cookies`](Self::bypass_cookies), for whole paths without their queries, such as `/admin/*`.
     pub fn bypass_paths(mut self, paths: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
-        self.filter.bypass_paths.add(paths);
+        let paths = paths.into_iter().map(|path| path.as_ref().to_owned()).collect();
+        self.site.add_bypass(None, &RuleConditions { paths, ..RuleConditions::default() }, RuleActions::default());
         self
     }
 
@@ -219,7 +220,15 @@ impl CacheLayer {
     /// It does not apply to requests with a `Cookie`, whose responses may be personal, unless the layer
     /// [varies](Self::vary) by that header.
     pub fn default_ttl(mut self, ttl: Duration) -> Self {
-        self.policy.default_ttl = Some(ttl);
+        self.site.whole_site.actions.default_ttl = Some(ttl);
+        self
+    }
+
+    /// Also stores the response to a request with `Authorization` if it merely says `public` or `must-revalidate`, as
+    /// RFC 9111 allows. Clients without credentials then get it too. By default, it needs `s-maxage`, because many
+    /// servers mark all files as `public`, even those behind a login.
+    pub fn share_authorized(mut self) -> Self {
+        self.policy.shares_authorized = true;
         self
     }
 
@@ -287,7 +296,8 @@ impl CacheLayer {
     ///
     /// As for [`Group::invalidate`].
     pub async fn invalidate(&self, host: &str, path_and_query: &str) -> Result<(), Error> {
-        let key = EntryKey::of_uri(self.keyed_host(host.as_bytes()), &self.filter.plain_target(path_and_query), &[]);
+        let target = self.site.whole_site.actions.filter.plain_target(path_and_query);
+        let key = EntryKey::of_uri(self.keyed_host(host.as_bytes()), &target, &[]);
         self.group.invalidate(key, self.timeout).await
     }
 
@@ -374,6 +384,8 @@ where
     }
 
     fn call(&mut self, request: Request<In>) -> Self::Future {
-        Box::pin(exchange::respond(self.cache.clone(), request, self.inner.clone()))
+        let (mut request, body) = request.into_parts();
+        let choice = self.cache.site.apply_to_request(&mut request, &body);
+        Box::pin(exchange::respond(self.cache.clone(), choice, request, body, self.inner.clone()))
     }
 }

@@ -63,7 +63,8 @@ impl CacheLayer {
     ) -> Result<Option<Response<CacheBody<B>>>, Error> {
         let Some((key, first, stored)) = self.read_head(key, request).await? else { return Ok(None) };
         let now_ms = self.now_ms();
-        if !rules.is_hit(&stored, now_ms) || is_invalidated_since(&self.group, &first.bytes, stored.requested_at) {
+        let is_hit = rules.is_hit(&stored, now_ms) && self.is_stored_under(self.site.rule(rules.choice), &stored);
+        if !is_hit || is_invalidated_since(&self.group, &first.bytes, stored.requested_at) {
             return Ok(None);
         }
         let body_start = first.bytes.len() - stored.body.len();

@@ -54,7 +54,7 @@ impl<B: Body<Data = Bytes>> ReplyHead<B> {
         let len = decompressed_len.unwrap_or(stored_len);
         let is_head = request.method == Method::HEAD;
         let has_ranges = stored.status == StatusCode::OK && !is_head;
-        let part = if has_ranges { apply_range(&mut response, len, &request.headers) } else { 0..len };
+        let part = if has_ranges { apply_range(&mut response, len, stored.coding, &request.headers) } else { 0..len };
         response.headers_mut().insert(header::CONTENT_LENGTH, number_value(part.len() as u64));
         if is_head || part.is_empty() {
             return Self { response, part: 0..0, decompressed_len: None };
@@ -135,8 +135,8 @@ where
 }
 
 /// Returns the part of a body of `len` bytes that the client asks for, and says so in the response.
-fn apply_range<B>(response: &mut Response<B>, len: usize, request: &HeaderMap) -> Range<usize> {
-    let is_current = |validator: &HeaderValue| rules::is_current(validator, response.headers());
+fn apply_range<B>(response: &mut Response<B>, len: usize, coding: BodyCoding, request: &HeaderMap) -> Range<usize> {
+    let is_current = |validator: &HeaderValue| rules::is_current(validator, response.headers(), coding);
     let Some(part) = range::requested(request, len, is_current) else { return 0..len };
     if part.is_empty() {
         // Without the page's lifetime, no other cache keeps the error.

@@ -12,7 +12,12 @@ use larder_net::{
 };
 
 use super::{
-    CacheLayer, compression::plain_tag, entry::StoredResponse, insight::reasons::MissReason, waiting::FillWait,
+    CacheLayer,
+    compression::plain_tag,
+    entry::{BodyCoding, StoredResponse},
+    insight::reasons::MissReason,
+    site::{RuleChoice, actions::RuleActions},
+    waiting::FillWait,
 };
 use crate::clock::millis;
 
@@ -37,7 +42,7 @@ pub(super) const NO_WINDOW: u64 = 0;
 /// The settings that decide which responses are stored, and for how long.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct StoragePolicy {
-    pub(super) default_ttl: Option<Duration>,
+    pub(super) shares_authorized: bool,
     pub(super) serves_stale: bool,
     pub(super) s_maxage_allows_stale: bool,
     pub(super) caches_errors: bool,
@@ -49,19 +54,29 @@ pub(super) struct StoragePolicy {
     pub(super) is_proxy: bool,
 }
 
-/// The group's stale windows, for responses that state none.
+/// The stale windows for responses that state none.
 #[derive(Clone, Copy, Default)]
 pub(super) struct DefaultWindows {
     pub(super) while_revalidating: Duration,
     pub(super) if_error: Duration,
 }
 
+/// What the operator's settings say about the lifetime of one response.
+#[derive(Clone, Copy)]
+pub(super) struct LifetimeSettings<'a> {
+    pub(super) rule: &'a RuleActions,
+    pub(super) windows: DefaultWindows,
+    /// A rule overrides the application only for an anonymous request. For others, it can only shorten a lifetime.
+    pub(super) is_anonymous: bool,
+}
+
 /// What a request allows the cache to do.
 pub(super) struct RequestRules {
+    pub(super) choice: RuleChoice,
     pub(super) directives: CacheControl,
     /// [`FillWait::Never`] unless the handler's response to this request is whole, and may be stored.
     pub(super) wait: FillWait,
-    has_authorization: bool,
+    pub(super) has_authorization: bool,
     /// Whether the request has a cookie that is not part of the key.
     has_cookie: bool,
 }
@@ -115,7 +130,7 @@ impl Freshness {
 }
 
 impl RequestRules {
-    pub(super) fn new(cache: &CacheLayer, request: &Parts) -> Self {
+    pub(super) fn new(cache: &CacheLayer, choice: RuleChoice, request: &Parts) -> Self {
         let Parts { method, headers, .. } = request;
         let directives = if cache.ignores_request_cache_control {
             CacheControl::default()
@@ -126,8 +141,10 @@ impl RequestRules {
         let is_whole_range =
             |range| cache.policy.is_proxy && range == "bytes=0-" && !headers.contains_key(header::IF_RANGE);
         let is_whole = method == Method::GET && headers.get(header::RANGE).is_none_or(is_whole_range);
-        let has_authorization = headers.contains_key(header::AUTHORIZATION);
-        let has_cookie = headers.contains_key(header::COOKIE) && !cache.vary.contains(&header::COOKIE);
+        let has_credentials = |name| !choice.is_anonymous && headers.contains_key(name);
+        let has_authorization = has_credentials(header::AUTHORIZATION);
+        let has_cookie =
+            has_credentials(header::COOKIE) && !cache.site.rule(choice).actions.vary.contains(&header::COOKIE);
         let may_store = is_whole && !directives.no_store && !directives.only_if_cached;
         let wait = if !may_store {
             FillWait::Never
@@ -136,7 +153,7 @@ impl RequestRules {
         } else {
             FillWait::Full
         };
-        Self { directives, wait, has_authorization, has_cookie }
+        Self { choice, directives, wait, has_authorization, has_cookie }
     }
 
     pub(super) fn is_anonymous(&self) -> bool {
@@ -187,11 +204,12 @@ impl RequestRules {
 }
 
 impl StoragePolicy {
-    /// Returns whether a status can be stored only because `caches_errors` is set.
-    pub(super) fn caches_as_error(&self, status: StatusCode) -> bool {
+    /// Returns whether a status can be stored only because `caches_errors` or `rule` says so.
+    pub(super) fn caches_as_error(&self, status: StatusCode, rule: &RuleActions) -> bool {
         let is_listed = |list: &[u16]| list.contains(&status.as_u16());
         let is_ordinary = is_listed(&CACHEABLE_STATUSES) || is_listed(&TEMPORARY_REDIRECTS);
-        self.caches_errors && !is_ordinary && !is_listed(&UNSHARED_STATUSES) && !status.is_informational()
+        let is_wanted = self.caches_errors || rule.ttl_for(status).is_some();
+        is_wanted && !is_ordinary && !is_listed(&UNSHARED_STATUSES) && !status.is_informational()
     }
 
     /// Returns the freshness of a response, or why it must not be stored (section 3). `handled_ms` is the time from
@@ -200,37 +218,62 @@ impl StoragePolicy {
         &self,
         status: StatusCode,
         response: &HeaderMap,
-        windows: DefaultWindows,
+        settings: LifetimeSettings<'_>,
         handled_ms: Range<u64>,
     ) -> Result<Freshness, MissReason> {
         let now_ms = handled_ms.end;
-        let (directives, stated) = self.read_directives(response, now_ms);
+        let LifetimeSettings { rule, windows, .. } = settings;
+        let (mut directives, mut stated) = self.read_directives(response, now_ms);
+        let is_overridden = settings.override_directives(status, response, stated.lifetime, &mut directives);
+        if is_overridden {
+            stated = StatedFreshness::new(&directives, None);
+        }
         check_prohibitions(&directives, response)?;
-        let lifetime = self.lifetime(status, stated.lifetime)?;
-        let generated_ms = generated_ms(response, handled_ms);
+        if !is_overridden && !self.caches_errors && self.caches_as_error(status, rule) {
+            return Err(MissReason::Status);
+        }
+        let lifetime = self.lifetime(status, stated.lifetime, rule)?;
+        let generated_ms = if is_overridden { now_ms } else { generated_ms(response, handled_ms) };
         let expires_ms = generated_ms.saturating_add(millis(lifetime));
         let is_fresh = expires_ms > now_ms;
 
-        let outlives_expiry = self.serves_stale && !self.caches_as_error(status);
+        let outlives_expiry = self.serves_stale && !self.caches_as_error(status, rule);
         let allows_defaults = stated.allows_default_windows || self.s_maxage_allows_stale;
         let defaults = if is_fresh && allows_defaults { windows } else { DefaultWindows::default() };
         let window_end = |window: Duration| {
             if outlives_expiry && !window.is_zero() { expires_ms.saturating_add(millis(window)) } else { NO_WINDOW }
         };
-        let allows_authorization = directives.public || directives.must_revalidate || directives.s_maxage.is_some();
+        // A server's validators often ignore who asks, so only anonymous clients get a response that arrives stale.
+        let may_reach_users = is_fresh && !is_overridden;
+        let is_public = allows_authorization(&directives) || self.is_public_for_cdns(response);
         let freshness = Freshness {
             generated_ms,
             expires_ms: if is_fresh { expires_ms } else { generated_ms },
             while_revalidating_ms: window_end(stated.stale_while_revalidate.unwrap_or(defaults.while_revalidating)),
             if_error_ms: window_end(stated.stale_if_error.unwrap_or(defaults.if_error)),
-            // A server's validators often ignore who asks, so only anonymous clients get a response that arrives stale.
-            is_explicit: is_fresh && stated.lifetime.is_some(),
-            is_public: is_fresh && allows_authorization,
+            is_explicit: may_reach_users && stated.lifetime.is_some(),
+            is_public: may_reach_users && is_public,
         };
 
         let is_usable = now_ms < freshness.usable_until_ms();
         let can_revalidate = outlives_expiry && has_validator(response, &freshness);
         if is_usable || can_revalidate { Ok(freshness) } else { Err(MissReason::NoCache) }
+    }
+
+    /// Returns whether a public response to a request with `Authorization` may be stored. Servers such as Express mark
+    /// all files as `public`, even those behind a login, so by default it must also address shared caches.
+    pub(super) fn stores_authorized(&self, response: &HeaderMap, now_ms: u64) -> bool {
+        let (directives, _) = self.read_directives(response, now_ms);
+        self.shares_authorized || directives.s_maxage.is_some() || self.is_public_for_cdns(response)
+    }
+
+    /// `CDN-Cache-Control` is often set for a whole site, so one of the two headers must still say what section 3.5
+    /// demands.
+    fn is_public_for_cdns(&self, response: &HeaderMap) -> bool {
+        let names = [HeaderName::from_static("cdn-cache-control"), header::CACHE_CONTROL];
+        let [for_cdns, for_all] = names.map(|name| cache_control(response, &name));
+        let is_allowed = allows_authorization(&for_cdns) || allows_authorization(&for_all);
+        self.reads_cdn_headers && for_cdns.max_age.is_some() && is_allowed
     }
 
     /// Reads the headers that apply to this cache. Those for CDNs replace both `Cache-Control` and `Expires`.
@@ -248,15 +291,65 @@ impl StoragePolicy {
     }
 
     /// Returns the lifetime of a response with this status. Only some statuses may take the default.
-    fn lifetime(&self, status: StatusCode, stated: Option<Duration>) -> Result<Duration, MissReason> {
-        if CACHEABLE_STATUSES.contains(&status.as_u16()) {
-            stated.or(self.default_ttl).ok_or(MissReason::NoLifetime)
-        } else if TEMPORARY_REDIRECTS.contains(&status.as_u16()) || self.caches_as_error(status) {
-            stated.ok_or(MissReason::Status)
-        } else {
-            Err(MissReason::Status)
+    fn lifetime(
+        &self,
+        status: StatusCode,
+        stated: Option<Duration>,
+        rule: &RuleActions,
+    ) -> Result<Duration, MissReason> {
+        let rule_ttl = rule.ttl_for(status);
+        if rule_ttl == Some(Duration::ZERO) {
+            return Err(MissReason::Status);
         }
+        let lifetime = if CACHEABLE_STATUSES.contains(&status.as_u16()) {
+            stated.or(rule.default_ttl).ok_or(MissReason::NoLifetime)?
+        } else if TEMPORARY_REDIRECTS.contains(&status.as_u16()) || self.caches_as_error(status, rule) {
+            stated.ok_or(MissReason::Status)?
+        } else {
+            return Err(MissReason::Status);
+        };
+        Ok(rule_ttl.map_or(lifetime, |ttl| ttl.min(lifetime)))
     }
+}
+
+impl LifetimeSettings<'_> {
+    /// Puts the rule's lifetime into `directives`, and returns whether it did.
+    fn override_directives(
+        &self,
+        status: StatusCode,
+        response: &HeaderMap,
+        stated: Option<Duration>,
+        directives: &mut CacheControl,
+    ) -> bool {
+        let otherwise = stated.or(self.rule.default_ttl).unwrap_or_default();
+        let minimum = self.rule.min_ttl.filter(|min_ttl| otherwise < *min_ttl && takes_rule_ttl(status));
+        let Some(ttl) = self.rule.ttl_for(status).or(minimum).filter(|_| self.is_anonymous) else { return false };
+        if self.rule.ignore_cache_control {
+            *directives = CacheControl::default();
+        } else if cache_control(response, &header::CACHE_CONTROL).no_store {
+            // The directives may be those for CDNs, which lack this one.
+            return false;
+        }
+        directives.no_cache = false;
+        directives.s_maxage = None;
+        directives.max_age = Some(ttl);
+        true
+    }
+}
+
+/// Returns whether a rule's `ttl` covers a status. A file that was missing during a deploy must not stay so for a week.
+pub(super) fn takes_rule_ttl(status: StatusCode) -> bool {
+    status.as_u16() < 400 && CACHEABLE_STATUSES.contains(&status.as_u16())
+}
+
+/// Returns whether a rule may give a status a lifetime.
+#[must_use]
+pub fn is_shareable_status(status: u16) -> bool {
+    !UNSHARED_STATUSES.contains(&status)
+}
+
+fn allows_authorization(directives: &CacheControl) -> bool {
+    directives.public || directives.must_revalidate || directives.s_maxage.is_some()
 }
 
 /// Fails if a response must not be stored, whatever its lifetime.
@@ -350,9 +443,12 @@ pub(super) fn updated_headers(cache: &CacheLayer, mut stored: HeaderMap, mut not
 }
 
 /// Returns whether the value of `If-Range` is a strong validator of the response (RFC 9110, section 13.1.5).
-pub(super) fn is_current(validator: &HeaderValue, response: &HeaderMap) -> bool {
-    let name = if validator.as_bytes().starts_with(b"\"") { header::ETAG } else { header::LAST_MODIFIED };
-    response.get(name) == Some(validator)
+pub(super) fn is_current(validator: &HeaderValue, response: &HeaderMap, coding: BodyCoding) -> bool {
+    if validator.as_bytes().starts_with(b"\"") {
+        return response.get(header::ETAG) == Some(validator);
+    }
+    // A date does not say whether the client has the start of the plain body or of the compressed one.
+    coding == BodyCoding::AsSent && response.get(header::LAST_MODIFIED) == Some(validator)
 }
 
 /// Returns the request headers that a response depends on, or `None` if no other request can match (section 4.1).
@@ -420,17 +516,18 @@ mod tests {
         pairs.map(|(name, value)| (name.parse::<HeaderName>().unwrap(), value.parse().unwrap())).collect()
     }
 
-    /// Returns the seconds for which a response is stored, with a default of 7.
+    /// Returns the seconds for which a response is stored.
     fn ttl(status: u16, lines: &str) -> Option<u64> {
-        let policy = StoragePolicy { default_ttl: Some(Duration::from_secs(7)), ..StoragePolicy::default() };
-        freshness(policy, status, lines).map(|found| found.ttl(NOW_MS).as_secs())
+        freshness(StoragePolicy::default(), status, lines).map(|found| found.ttl(NOW_MS).as_secs())
     }
 
-    /// The group's windows are 100 s while revalidating, and 200 s after an error.
+    /// The default lifetime is 7 s. The group's windows are 100 s while revalidating, and 200 s after an error.
     fn freshness(policy: StoragePolicy, status: u16, lines: &str) -> Option<Freshness> {
         let windows =
             DefaultWindows { while_revalidating: Duration::from_secs(100), if_error: Duration::from_secs(200) };
-        policy.freshness(status.try_into().unwrap(), &headers(lines), windows, NOW_MS..NOW_MS).ok()
+        let rule = &RuleActions { default_ttl: Some(Duration::from_secs(7)), ..RuleActions::default() };
+        let settings = LifetimeSettings { rule, windows, is_anonymous: true };
+        policy.freshness(status.try_into().unwrap(), &headers(lines), settings, NOW_MS..NOW_MS).ok()
     }
 
     #[test]
@@ -517,7 +614,11 @@ mod tests {
         ] {
             assert_eq!(ttl(200, lines), None, "{lines}");
         }
-        assert_eq!(freshness(StoragePolicy::default(), 200, ""), None);
+        let settings =
+            LifetimeSettings { rule: &RuleActions::default(), windows: DefaultWindows::default(), is_anonymous: true };
+        let without_default =
+            StoragePolicy::default().freshness(StatusCode::OK, &HeaderMap::new(), settings, NOW_MS..NOW_MS);
+        assert_eq!(without_default, Err(MissReason::NoLifetime));
     }
 
     #[test]

@@ -29,8 +29,8 @@ const CMS_TAG_HEADERS: [&str; 5] =
 
 impl CacheLayer {
     /// Like [`key`](Self::key), for a URI that may still have ignored parameters.
-    pub(super) fn plain_key(&self, request: &Parts, uri: &Uri) -> EntryKey {
-        self.key(request, &self.filter.plain_target(path_and_query(uri)))
+    pub(super) fn plain_keys(&self, request: &Parts, uri: &Uri) -> Vec<EntryKey> {
+        self.site.plain_targets(path_and_query(uri)).iter().map(|target| self.key(request, target)).collect()
     }
 
     /// Returns the key of a page on the host of `request`.
@@ -46,30 +46,21 @@ impl CacheLayer {
         if self.ignores_host { b"" } else { host }
     }
 
-    /// Returns the names under which clients know the server of `request`. The list ends as soon as it exceeds
-    /// [`HOSTS_MAX`].
+    /// Returns the names under which clients know the server of `request`.
     pub(super) fn hosts<'a>(&self, request: &'a Parts) -> Vec<&'a [u8]> {
-        let mut hosts = vec![self.keyed_host(host(request))];
-        if self.policy.is_proxy {
-            let named = forwarded(&request.headers).filter_map(|pair| value_of(pair, b"host="));
-            for host in list(&request.headers, &X_FORWARDED_HOST).chain(named) {
-                if hosts.len() <= HOSTS_MAX && !hosts.contains(&host) {
-                    hosts.push(host);
-                }
-            }
-        }
-        hosts
+        if self.policy.is_proxy { forwarded_hosts(request) } else { vec![self.keyed_host(host(request))] }
     }
 
     /// Returns the tags by which the page is purged as a URL or with a prefix, or `None` if it has too many hosts.
-    pub(super) fn url_tags(&self, request: &Parts) -> Option<Vec<Tag>> {
+    /// The application may know it only by `upstream_host`.
+    pub(super) fn url_tags(&self, request: &Parts, upstream_host: Option<&HeaderValue>) -> Option<Vec<Tag>> {
         let hosts = self.hosts(request);
         if hosts.len() > HOSTS_MAX {
             return None;
         }
         let path = path_and_query(uri(request));
         let mut tags = Vec::new();
-        for host in hosts {
+        for host in hosts.into_iter().chain(upstream_host.map(HeaderValue::as_bytes)) {
             for directory in page_tags::of_directories(host, path) {
                 tags.push(Tag::of(&directory));
             }
@@ -106,6 +97,20 @@ impl CacheLayer {
         let of_cms = CMS_TAG_HEADERS.into_iter().filter(|_| self.policy.reads_cms_tags);
         TAG_HEADERS.into_iter().chain(of_cms.map(|name| (name, &b", \t"[..])))
     }
+}
+
+/// Returns the host of `request`, and those that the proxies on its way have reported. The list ends as soon as it has
+/// more hosts than a stored page may have.
+#[must_use]
+pub fn forwarded_hosts(request: &Parts) -> Vec<&[u8]> {
+    let mut hosts = vec![host(request)];
+    let named = forwarded(&request.headers).filter_map(|pair| value_of(pair, b"host="));
+    for host in list(&request.headers, &X_FORWARDED_HOST).chain(named) {
+        if hosts.len() <= HOSTS_MAX && !hosts.contains(&host) {
+            hosts.push(host);
+        }
+    }
+    hosts
 }
 
 /// Returns what `X-Forwarded-*` and `Forwarded` say about the client's URL, for the key. The proxy has replaced

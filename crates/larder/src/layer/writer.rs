@@ -24,12 +24,13 @@ use super::{
     entry::{EntryKey, LayerEntry, StoredResponse},
     insight::{labels::PageLabel, reasons::MissReason},
     rules,
+    site::PageRule,
     variants::{VariantIndex, VariantPath},
     waiting::FillWait,
 };
 
-/// How long an index lives, which also bounds the life of its variants. It is small, and losing it costs one miss for
-/// each variant.
+/// How long an index lives, unless its first variant lives longer. That also bounds the life of its variants. It is
+/// small, and losing it costs one miss for each variant.
 const INDEX_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How long a marker stays, unless a cacheable response replaces it. Afterwards concurrent requests wait for one run of
@@ -97,9 +98,9 @@ impl EntryWriter {
     }
 
     /// Adds the tags by which the page of `request` is purged. Returns `None` if the page can't have them.
-    pub(super) fn with_url_tags(self, cache: &CacheLayer, request: &Parts) -> Option<Self> {
+    pub(super) fn with_url_tags(self, cache: &CacheLayer, request: &Parts, rule: &PageRule) -> Option<Self> {
         let label = cache.policy.is_proxy.then(|| Box::new(PageLabel::new(cache, request)));
-        Some(Self { url_tags: cache.url_tags(request)?, label, ..self })
+        Some(Self { url_tags: cache.url_tags(request, rule.actions.upstream_host.as_ref())?, label, ..self })
     }
 
     pub(super) fn key(&self) -> EntryKey {
@@ -108,6 +109,10 @@ impl EntryWriter {
 
     pub(super) fn has_waiters(&self) -> bool {
         self.has_waiters
+    }
+
+    pub(super) fn replaces_entry(&self) -> bool {
+        matches!(self.right, WriteRight::Replace(_))
     }
 
     pub(super) fn is_variant(&self) -> bool {
@@ -147,10 +152,11 @@ impl EntryWriter {
         &mut self,
         cache: &CacheLayer,
         names: Vec<HeaderName>,
+        rule: &PageRule,
     ) -> Result<VariantPath, Error> {
         let index = VariantIndex::new(names, None)?;
-        let index = self.tagged(&LayerEntry::Index(index));
-        self.write(cache, index, INDEX_TTL).await?;
+        let index = self.labelled(self.tagged(&LayerEntry::Index(index)), &self.path);
+        self.write(cache, index, INDEX_TTL.max(rule.actions.longest_ttl())).await?;
         Ok(mem::take(&mut self.path))
     }
 
@@ -203,7 +209,7 @@ impl EntryWriter {
         if !is_variant_stored {
             return Ok(false);
         }
-        self.write(cache, index, INDEX_TTL).await
+        self.write(cache, index, INDEX_TTL.max(ttl)).await
     }
 
     /// Tells the waiters what has happened. If nothing was stored, a marker lets them all run the handler at once, or in

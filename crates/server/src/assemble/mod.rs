@@ -301,7 +301,13 @@ pub(crate) async fn build_daemon(
     let gossip_keys = (config.cluster.discovery == Discovery::Gossip).then_some(gossip_keys);
     let tracing = otlp.map(|client| (tracing_secrets, client));
     let fence_rollbacks = clients.fence_rollbacks.take();
-    let parts = LiveParts { groups: Arc::downgrade(&groups), cluster: clients, tracing, runtime: Handle::current() };
+    let parts = LiveParts {
+        groups: Arc::downgrade(&groups),
+        cluster: clients,
+        tracing,
+        proxy: proxy.as_ref().map(|port| Arc::downgrade(&port.counters())).unwrap_or_default(),
+        runtime: Handle::current(),
+    };
     let reload = Reload::of_daemon(*running, list, gossip_keys, Some(parts), api.clone());
     let external_locks = (config.cluster.locks != LockBackend::Cluster).then(|| locks.clone());
     let console = DaemonParts {

@@ -34,6 +34,10 @@ impl Differences<'_> {
         found.into_iter().map(|(difference, _)| difference).collect()
     }
 
+    pub(super) fn is_live(&self) -> bool {
+        self.live
+    }
+
     pub(super) fn begin_added_keys(&mut self) {
         self.is_added = true;
     }

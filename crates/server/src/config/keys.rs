@@ -44,7 +44,7 @@ const NAME_SERVER: Text = Text {
 };
 
 /// A duration that can be disabled with `"0s"`.
-const fn up_to(max: Duration) -> DurationRange {
+pub(super) const fn up_to(max: Duration) -> DurationRange {
     DurationRange { min: Duration::ZERO, max }
 }
 

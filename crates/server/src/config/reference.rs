@@ -44,8 +44,7 @@ pub(super) fn path_of_key(name: &str) -> Option<String> {
 
 /// Returns the dotted path of every key in a table, with `NAME` in place of a group's name.
 pub(super) fn key_paths() -> Vec<String> {
-    // Tokens are elements of an array, so their keys have no path.
-    let tables = tables().into_iter().filter(|table| table.path != "security.tokens");
+    let tables = tables().into_iter().filter(ReferenceTable::has_key_paths);
     let paths = tables.flat_map(|ReferenceTable { path, table }| {
         let names = table.keys.into_iter().map(|key| key.name).chain(table.variant.map(|_| "kind"));
         names.map(move |name| format!("{path}.{name}"))
@@ -56,7 +55,7 @@ pub(super) fn key_paths() -> Vec<String> {
 /// Returns the table, name and TOML default of every key that has a default, except origin keys.
 #[cfg(test)]
 pub(super) fn defaults() -> Vec<(String, &'static str, String)> {
-    let tables = tables().into_iter().filter(|table| table.table.variant.is_none());
+    let tables = tables().into_iter().filter(|table| table.table.variant.is_none() && table.has_key_paths());
     let keys = tables.flat_map(|table| table.table.keys.into_iter().map(move |key| (table.path.clone(), key)));
     keys.filter_map(|(path, key)| match key.shown {
         DefaultColumn::Default(text) => Some((path, key.name, to_toml(text))),
@@ -85,6 +84,11 @@ fn collect_tables(path: &str, keys: &[Key], tables: &mut Vec<ReferenceTable>) {
 }
 
 impl ReferenceTable {
+    /// Tokens and rules are elements of arrays, so their keys have no path.
+    fn has_key_paths(&self) -> bool {
+        !matches!(&*self.path, "security.tokens" | "proxy.rules")
+    }
+
     fn write(&self, text: &mut String) {
         let SubTable { variant, about, keys, .. } = &self.table;
         if let Some(kind) = variant {

@@ -23,6 +23,7 @@ use super::{
 use crate::{
     http::DeadLetterApi,
     proxy::{
+        advice::ListedNames,
         ranking::highest,
         traffic::{PagesReport, SlowRequest, keep_slowest},
     },
@@ -126,7 +127,8 @@ impl Console {
     }
 
     fn describe_pages(&self, group: &Group) -> Option<PagesReport> {
-        let mut report = self.proxy_of(group.name())?.traffic.report();
+        let proxy = self.proxy_of(group.name())?;
+        let mut report = proxy.traffic.report(ListedNames::of(&proxy.settings.current().config));
         if self.masks_keys() {
             let examples = report.misses.iter_mut().flat_map(|misses| &mut misses.examples).map(|(page, _)| page);
             let slow = report.slow.iter_mut().filter_map(|request| request.key.as_mut());

@@ -11,7 +11,7 @@ use super::{
     totals::rounded,
 };
 use crate::proxy::{
-    advice::{explain_miss, suggest_settings},
+    advice::{ListedNames, explain_miss, suggest_settings},
     ranking::highest,
     traffic::{EXAMPLES_LISTED, NAMES_LISTED, PagesReport, SlowRequest, keep_slowest},
 };
@@ -77,7 +77,9 @@ fn miss_row(parts: &[GroupPart<'_>], reason: MissReason, is_masked: bool) -> Opt
     let mut count = 0.0;
     let mut examples = HashMap::<String, f64>::new();
     let mut names = HashMap::<String, f64>::new();
+    let mut listed = ListedNames::default();
     for (report, pages) in page_reports(parts) {
+        listed.add(&pages.listed);
         requests += pages.requests;
         let Some(misses) = pages.misses.iter().find(|misses| misses.reason == reason.label()) else { continue };
         count += misses.count;
@@ -93,13 +95,14 @@ fn miss_row(parts: &[GroupPart<'_>], reason: MissReason, is_masked: bool) -> Opt
     }
     let share = |count: f64| rounded((count / requests).min(1.0));
     let names = highest(names, NAMES_LISTED);
-    let (summary, action) = explain_miss(reason);
+    let involved = Vec::from_iter(names.iter().map(|(name, _)| &**name));
+    let (summary, action) = explain_miss(reason, &involved);
     let row = json!({
         "reason": reason.label(),
         "share": share(count),
         "summary": summary,
         "action": action,
-        "settings": suggest_settings(reason, &Vec::from_iter(names.iter().map(|(name, _)| &**name))),
+        "settings": suggest_settings(reason, &involved, &listed),
         "names": Vec::from_iter(names.iter().map(|(name, count)| json!({ "name": name, "share": share(*count) }))),
         "examples": Vec::from_iter(highest(examples, EXAMPLES_LISTED).into_iter().map(|(page, _)| page)),
     });

@@ -33,7 +33,7 @@ pub(super) struct FoundPages {
 
 impl Console {
     pub(super) async fn find_own_pages(&self, group: &str, url: String) -> Result<FoundPages, Error> {
-        let layer = self.proxy_of(group).and_then(|proxy| proxy.layer.get()).cloned();
+        let layer = self.proxy_of(group).and_then(|proxy| proxy.settings.current().layer.clone());
         let layer = layer.ok_or_else(|| Error::new(ErrorKind::Invalid, "this node has no proxy for the group"))?;
         let is_masked = self.masks_keys();
         let search = move || find_pages(&layer, &url, SEARCH_TIME_MAX, |name| show(name, is_masked));

@@ -8,10 +8,12 @@ use std::{
     time::Duration,
 };
 
-use http::{HeaderValue, Method, Response, Uri};
+use http::{HeaderValue, Method, Response, header};
 use hyper::body::Body;
 use larder_core::Excerpt;
 use tokio::time::Instant;
+
+use crate::config::ProxyConfig;
 
 const OFF: u64 = u64::MAX;
 
@@ -43,10 +45,12 @@ pub(crate) struct AccessLine {
     started: Instant,
     client: Option<SocketAddr>,
     method: Method,
-    uri: Uri,
+    path: String,
     /// For the proxy, the site, and the addresses that a trusted load balancer reports.
-    host: Option<HeaderValue>,
+    host: Option<String>,
     forwarded_for: Option<HeaderValue>,
+    referrer: Option<String>,
+    user_agent: Option<HeaderValue>,
     status: Option<u16>,
     body_len: Option<u64>,
     cache_status: Option<HeaderValue>,
@@ -54,24 +58,30 @@ pub(crate) struct AccessLine {
 
 impl AccessLine {
     pub(super) fn begin<B>(request: &http::Request<B>, client: Option<SocketAddr>, threshold: Duration) -> Self {
-        let (method, uri) = (request.method().clone(), request.uri().clone());
         Self {
             threshold,
             started: Instant::now(),
             client,
-            method,
-            uri,
+            method: request.method().clone(),
+            path: request.uri().path().to_owned(),
             host: None,
             forwarded_for: None,
+            referrer: None,
+            user_agent: None,
             status: None,
             body_len: None,
             cache_status: None,
         }
     }
 
-    pub(crate) fn of_proxy<B>(mut self, request: &http::Request<B>, is_trusted: bool) -> Self {
-        let authority = request.uri().authority().and_then(|authority| authority.as_str().try_into().ok());
-        self.host = authority.or_else(|| request.headers().get(http::header::HOST).cloned());
+    pub(crate) fn of_proxy<B>(mut self, request: &http::Request<B>, is_trusted: bool, config: &ProxyConfig) -> Self {
+        let text =
+            |name| request.headers().get(name).map(|value: &HeaderValue| String::from_utf8_lossy(value.as_bytes()));
+        let host = request.uri().authority().map(|authority| authority.as_str().into()).or_else(|| text(header::HOST));
+        self.host = host.map(|host| without_user(&host).to_owned());
+        self.path = url_without_secrets(&self.path);
+        self.referrer = text(header::REFERER).filter(|_| config.log_referrer).map(|url| url_without_secrets(&url));
+        self.user_agent = request.headers().get(header::USER_AGENT).filter(|_| config.log_user_agent).cloned();
         // A balancer that adds a line leaves its client's own before that.
         self.forwarded_for =
             request.headers().get_all("x-forwarded-for").iter().next_back().filter(|_| is_trusted).cloned();
@@ -85,22 +95,46 @@ impl AccessLine {
     }
 }
 
+fn escaped(text: impl AsRef<[u8]>) -> String {
+    Excerpt(text.as_ref().escape_ascii()).to_string()
+}
+
+fn without_user(authority: &str) -> &str {
+    authority.rsplit('@').next().unwrap_or_default()
+}
+
+/// Returns a URL or a path without its query, its user, and the parameters in which Java servers put a session's ID.
+pub(crate) fn url_without_secrets(url: &str) -> String {
+    let url = url.split(['?', '#']).next().unwrap_or_default();
+    let mut plain = String::with_capacity(url.len());
+    for segment in url.split('/') {
+        let segment = if plain.ends_with("//") { without_user(segment) } else { segment };
+        match [";", "%3B", "%3b"].into_iter().filter_map(|semicolon| segment.find(semicolon)).min() {
+            Some(end) => plain.extend([&segment[..end], ";*/"]),
+            None => plain.extend([segment, "/"]),
+        }
+    }
+    plain.pop();
+    plain
+}
+
 impl Drop for AccessLine {
     fn drop(&mut self) {
         let elapsed = self.started.elapsed();
         if elapsed >= self.threshold {
-            let text = |value: &HeaderValue| Excerpt(value.as_bytes().escape_ascii()).to_string();
             tracing::info!(
                 target: "larder::access",
                 client = self.client.map(display),
-                forwarded_for = self.forwarded_for.as_ref().map(text),
-                host = self.host.as_ref().map(text),
+                forwarded_for = self.forwarded_for.as_ref().map(escaped),
+                host = self.host.as_ref().map(escaped),
                 method = %Excerpt(&self.method),
-                path = %Excerpt(self.uri.path().as_bytes().escape_ascii()),
+                path = %escaped(&self.path),
                 status = self.status,
                 bytes = self.body_len,
                 duration_ms = elapsed.as_micros() as f64 / 1e3,
                 cache = self.cache_status.as_ref().and_then(|value| value.to_str().ok()),
+                referrer = self.referrer.as_ref().map(escaped),
+                user_agent = self.user_agent.as_ref().map(escaped),
                 "{}", if self.status.is_some() { "answered" } else { "abandoned" },
             );
         }

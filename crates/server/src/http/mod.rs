@@ -7,7 +7,7 @@
 //! No web framework is used: there are only a dozen paths, keys must not be normalised, and a hit should cost little
 //! more than hyper itself.
 
-mod access_log;
+pub(crate) mod access_log;
 mod admin;
 mod admin_route;
 mod api;

@@ -1,6 +1,16 @@
 //! What each reason for a miss means to an operator, and which settings would avoid it.
 
+use std::collections::BTreeSet;
+
 use larder::internal::{MissReason, matches_pattern};
+use serde::{Deserialize, Serialize};
+
+use super::traffic::NAMES_LISTED;
+use crate::config::ProxyConfig;
+
+/// Parts of the names of request headers that usually say who is asking.
+const CREDENTIAL_WORDS: [&str; 10] =
+    ["key", "token", "auth", "sess", "secret", "jwt", "sign", "user", "account", "tenant"];
 
 /// Parts of the names of cookies that usually make a page personal.
 const LOGIN_WORDS: [&str; 11] =
@@ -58,6 +68,39 @@ const TRACKING_PARAMETERS: [&str; 12] = [
     "_gl",
 ];
 
+/// What the proxy's lists have already. A suggested line replaces such a list, so it must repeat them.
+#[derive(Serialize, Deserialize, Default, Debug)]
+#[serde(default)]
+pub(crate) struct ListedNames {
+    bypass_cookies: BTreeSet<String>,
+    bypass_headers: BTreeSet<String>,
+    ignore_cookies: BTreeSet<String>,
+    ignore_query: BTreeSet<String>,
+}
+
+impl ListedNames {
+    pub(crate) fn of(config: &ProxyConfig) -> Self {
+        Self {
+            bypass_cookies: config.bypass_cookies.iter().cloned().collect(),
+            bypass_headers: config.bypass_headers.iter().cloned().collect(),
+            ignore_cookies: config.ignore_cookies.iter().cloned().collect(),
+            ignore_query: config.ignore_query.iter().cloned().collect(),
+        }
+    }
+
+    pub(crate) fn add(&mut self, other: &Self) {
+        self.bypass_cookies.extend(other.bypass_cookies.iter().cloned());
+        self.bypass_headers.extend(other.bypass_headers.iter().cloned());
+        self.ignore_cookies.extend(other.ignore_cookies.iter().cloned());
+        self.ignore_query.extend(other.ignore_query.iter().cloned());
+    }
+}
+
+/// A list of headers that is full may have lost one that identifies a client.
+fn may_have_credentials(headers: &[&str]) -> bool {
+    headers.len() == NAMES_LISTED || headers.iter().any(|name| CREDENTIAL_WORDS.iter().any(|word| name.contains(word)))
+}
+
 /// Guesses from its name whether a cookie makes pages personal.
 pub(super) fn is_login_cookie(name: &str) -> bool {
     let lower = name.to_ascii_lowercase();
@@ -69,9 +112,25 @@ fn is_script_cookie(name: &str) -> bool {
     SCRIPT_COOKIES.iter().any(|pattern| matches_pattern(pattern, name))
 }
 
-/// Returns what a reason means, and what to do about it.
-pub(crate) fn explain_miss(reason: MissReason) -> (&'static str, &'static str) {
+/// Returns what a reason means, and what to do about the misses that involve `names`.
+pub(crate) fn explain_miss(reason: MissReason, names: &[&str]) -> (&'static str, &'static str) {
     match reason {
+        MissReason::NotCached if names.is_empty() => {
+            ("The page was not cached yet", "The first request for a page always misses.")
+        }
+        MissReason::RulesChanged => (
+            "The page was stored under other settings",
+            "This passes after a change. If it doesn't, give all nodes the same `[proxy]` table.",
+        ),
+        MissReason::Vary if names.contains(&"accept-language") => (
+            "This variant was not cached",
+            "Browsers spell `Accept-Language` in many ways. With the site's `languages` listed, each language has one variant.",
+        ),
+        MissReason::NoLifetime if may_have_credentials(names) => (
+            "The response states no lifetime",
+            "Some requests have headers that may identify their clients, and a lifetime would show their pages to \
+             everyone. List those headers in `bypass_headers` first, and then look here again.",
+        ),
         MissReason::NotCached => (
             "The page was not cached yet",
             "Each query makes a page of its own. List the parameters that don't change the page in `ignore_query`.",
@@ -84,7 +143,7 @@ pub(crate) fn explain_miss(reason: MissReason) -> (&'static str, &'static str) {
         MissReason::Purged => ("The page was purged", "If this is frequent, purge fewer pages at a time."),
         MissReason::Vary => (
             "This variant was not cached",
-            "Have the application drop from `Vary` only headers that don't change the page. Without `Cookie`, `Authorization` or `*`, personal pages may be shown to everyone.",
+            "Have the application drop from `Vary` only headers that don't change the page. If one that does is missing, personal pages may be shown to everyone.",
         ),
         MissReason::Cookie => (
             "The request has a cookie",
@@ -94,11 +153,12 @@ pub(crate) fn explain_miss(reason: MissReason) -> (&'static str, &'static str) {
         ),
         MissReason::Authorization => (
             "The request has credentials",
-            "If the page is the same for everyone, have the application mark it `public`.",
+            "A cached page also reaches clients without credentials. If that is right for it, have the application send \
+             `s-maxage`. With `share_authorized = true`, `public` is enough, but many servers say that of protected files too.",
         ),
         MissReason::SetCookie => (
             "The response sets a cookie",
-            "Such a response is never stored. Have the application set cookies only on the pages that need them.",
+            "Such a response is never stored. Have the application set cookies only on the pages that need them. For static files, add a rule with `drop_set_cookie`.",
         ),
         MissReason::Private => (
             "The response is private",
@@ -117,12 +177,12 @@ pub(crate) fn explain_miss(reason: MissReason) -> (&'static str, &'static str) {
             "The response states no lifetime",
             "Set `default_ttl`, which covers only requests without cookies. Pages may then be this old, and one that \
              depends on the client's address or on a header outside its `Vary` reaches the wrong visitors: list those \
-             in `bypass_paths`. If the application is to send `max-age` instead, set `bypass_cookies` first, or \
+             in `bypass_paths` or `bypass_headers`. If the application is to send `max-age` instead, set `bypass_cookies` first, or \
              personal pages are shown to everyone.",
         ),
         MissReason::Status => (
             "The status is not cached",
-            "A temporary redirect must state a lifetime. Most errors also need `cache_errors`.",
+            "A temporary redirect must state a lifetime, and most errors also need `cache_errors`. A rule's `status_ttl` overrides both.",
         ),
         MissReason::TooLarge => {
             ("The response is too large", "Raise the group's `max_value`. A page may have about a thousand tags.")
@@ -133,6 +193,8 @@ pub(crate) fn explain_miss(reason: MissReason) -> (&'static str, &'static str) {
         }
         MissReason::BypassCookie => ("A cookie bypasses the cache", "It matches `bypass_cookies`."),
         MissReason::BypassPath => ("The path bypasses the cache", "It matches `bypass_paths`."),
+        MissReason::BypassHeader => ("A header bypasses the cache", "It matches `bypass_headers`."),
+        MissReason::BypassRule => ("A rule bypasses the cache", "The response's `Cache-Status` has the rule's number."),
         MissReason::Method => ("The method is never cached", "The cache answers only `GET` and `HEAD`."),
         MissReason::Request => {
             ("The request can't be cached", "It has a body, an upgrade or a precondition, or is malformed.")
@@ -149,27 +211,36 @@ pub(crate) fn explain_miss(reason: MissReason) -> (&'static str, &'static str) {
 }
 
 /// Returns the lines for the table `[proxy]` that would avoid the misses that involve `names`.
-pub(crate) fn suggest_settings(reason: MissReason, names: &[&str]) -> Vec<String> {
-    let list = |setting: &str, all: Vec<&str>| {
-        let is_covered = |name: &str| all.iter().any(|other| *other != name && matches_pattern(other, name));
-        let mut names = Vec::from_iter(all.iter().filter(|name| !is_covered(name)));
-        // The line should not change with the ranking while someone copies it.
-        names.sort_unstable();
-        (!names.is_empty()).then(|| format!("{setting} = {names:?}"))
-    };
-    match reason {
-        MissReason::NoLifetime => vec![r#"default_ttl = "10m""#.to_owned()],
+pub(crate) fn suggest_settings(reason: MissReason, names: &[&str], listed: &ListedNames) -> Vec<String> {
+    let lines = match reason {
+        MissReason::NoLifetime => vec![
+            longer_list("bypass_headers", &listed.bypass_headers, names),
+            (!may_have_credentials(names)).then(|| r#"default_ttl = "10m""#.to_owned()),
+        ],
         MissReason::Cookie => {
             let (personal, others): (Vec<&str>, _) = names.iter().partition(|name| is_login_cookie(name));
-            let (ignored, undecided) = others.iter().partition(|name| is_script_cookie(name));
-            let lines =
-                [list("bypass_cookies", personal), list("ignore_cookies", ignored), list("# undecided", undecided)];
-            lines.into_iter().flatten().collect()
+            let (ignored, undecided): (Vec<&str>, _) = others.iter().partition(|name| is_script_cookie(name));
+            vec![
+                longer_list("bypass_cookies", &listed.bypass_cookies, &personal),
+                longer_list("ignore_cookies", &listed.ignore_cookies, &ignored),
+                longer_list("# undecided", &BTreeSet::new(), &undecided),
+            ]
         }
         MissReason::NotCached => {
             let is_used = |pattern: &&str| names.iter().any(|name| matches_pattern(pattern, name));
-            Vec::from_iter(list("ignore_query", TRACKING_PARAMETERS.into_iter().filter(is_used).collect()))
+            let used = Vec::from_iter(TRACKING_PARAMETERS.into_iter().filter(is_used));
+            vec![longer_list("ignore_query", &listed.ignore_query, &used)]
         }
         _ => Vec::new(),
-    }
+    };
+    lines.into_iter().flatten().collect()
+}
+
+/// Returns the line that adds `names` to a setting. It is sorted, so that it does not change with the ranking while
+/// someone copies it.
+fn longer_list(setting: &str, listed: &BTreeSet<String>, names: &[&str]) -> Option<String> {
+    let is_covered = |name: &str| names.iter().any(|other| *other != name && matches_pattern(other, name));
+    let mut all = BTreeSet::from_iter(listed.iter().map(String::as_str));
+    all.extend(names.iter().filter(|name| !is_covered(name)));
+    (!names.is_empty()).then(|| format!("{setting} = {:?}", Vec::from_iter(all)))
 }

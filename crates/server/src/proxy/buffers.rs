@@ -5,7 +5,10 @@
 
 use std::{
     collections::HashMap,
-    env, io, iter,
+    convert::Infallible,
+    env,
+    io::{self, Write},
+    iter,
     sync::{
         Arc, Weak,
         atomic::{AtomicUsize, Ordering::Relaxed},
@@ -19,6 +22,7 @@ use http_body_util::StreamBody;
 use hyper::body::Frame;
 use larder::internal::{BUFFERS_LEN_MAX, BufferSpace, LARGE_BODY_LEN};
 use parking_lot::Mutex;
+use tokio::{task::spawn_blocking, time::sleep};
 
 use super::{
     bodies::{BoxedError, ProxyBody, boxed},
@@ -31,6 +35,9 @@ const RESIDENT_LEN_MAX: usize = BUFFERS_LEN_MAX / 2;
 
 /// One body gets at most this fraction of the files, so that a huge one does not take the room of all others.
 const FILE_SHARES: usize = 4;
+
+/// How often the directory for the files is tried, so that its failure is known before a slow client needs it.
+const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A body's length, and some bytes from its middle.
 type BodySample = (usize, [u8; 32]);
@@ -102,6 +109,22 @@ impl BodyBuffers {
     /// Returns how much of one body may be in a file.
     pub(super) fn file_len_max(&self) -> usize {
         self.files_len_max / FILE_SHARES
+    }
+
+    pub(super) async fn watch_directory(&self) -> Infallible {
+        let probe = async || spawn_blocking(|| tempfile::tempfile()?.write_all(&[0])).await?;
+        loop {
+            if self.files_len_max > 0
+                && let Err(error) = probe().await
+            {
+                self.report_failure(&error);
+            }
+            sleep(PROBE_INTERVAL).await;
+        }
+    }
+
+    pub(super) fn recent_failure(&self) -> Option<String> {
+        self.failures.within(2 * PROBE_INTERVAL).map(|cause| cause.text)
     }
 
     pub(super) fn report_failure(&self, error: &io::Error) {

@@ -12,6 +12,7 @@ mod connector;
 mod forwarding;
 mod purge;
 pub(crate) mod ranking;
+mod settings;
 mod spool;
 mod stats;
 pub(crate) mod traffic;
@@ -26,11 +27,11 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{FutureExt, future::ready};
-use http::{HeaderName, HeaderValue, Response, StatusCode, Version, header};
+use http::{HeaderValue, Response, StatusCode, Version, header, request::Parts};
 use hyper::body::Body;
 use larder::{
-    CacheBody, CacheLayer, CacheService,
-    internal::{LARGE_BODY_LEN, ProxyOptions, WholeFileRequest, proxy_layer, take_whole_body},
+    CacheBody,
+    internal::{LARGE_BODY_LEN, RuleChoice, WholeFileRequest, respond_from_cache, take_whole_body},
     peer::{
         accept::{DrainSignal, accept_until},
         http::headers,
@@ -47,22 +48,22 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 use tokio_rustls::TlsAcceptor;
-use tower_layer::Layer;
 use tower_service::Service;
 
 pub(crate) use self::stats::ProxyCounters;
 use self::{
     bodies::{ProxyBody, boxed, empty},
     forwarding::ProxyClient,
-    purge::{PURGES_MAX, Purge, is_purge},
+    purge::{PURGES_MAX, Purge, VisitedHosts, is_purge},
+    settings::ProxySettings,
     spool::Spool,
-    stats::CacheOutcome,
+    stats::{CacheOutcome, PurgeResult},
     upstream::Upstream,
-    visit::PageVisit,
+    visit::{PageVisit, extend_cache_status},
 };
 use crate::{
     config::ProxyConfig,
-    http::{Api, HttpLimits, Request, Responder, serve_http1, serve_http2},
+    http::{Api, HttpLimits, Request, Responder, access_log::url_without_secrets, serve_http1, serve_http2},
 };
 
 /// How long an idle connection stays open at least. Load balancers commonly keep theirs for 60 s, and fail a request if
@@ -83,6 +84,9 @@ const QUEUE_TIME: Duration = Duration::from_secs(3);
 const WITHOUT_CACHE: &str = "larder; fwd=miss; detail=error";
 
 type ProxyResponse = Response<ProxyBody>;
+
+/// A response whose headers the rules of its request have yet to change.
+type RuledResponse = (ProxyResponse, RuleChoice);
 
 /// The proxy's port. It serves even while its node waits to join, so that a registry's outage does not stop the site.
 pub(crate) struct ProxyPort {
@@ -106,8 +110,7 @@ impl ProxyPort {
         let proxy = Arc::new(Proxy {
             upstream,
             node: OnceLock::new(),
-            config: config.clone(),
-            hidden_headers: config.hide_headers.iter().filter_map(|name| name.parse().ok()).collect(),
+            visited_hosts: VisitedHosts::default(),
             purges: Semaphore::new(PURGES_MAX),
             early_purges: Mutex::default(),
             tls,
@@ -141,12 +144,14 @@ impl ProxyPort {
 
     /// Caches in `group` until `shutdown` gives the deadline of the drain. Returns how many connections that has cut.
     pub(crate) async fn serve(self, group: Group, api: Api, shutdown: impl Future<Output = Instant>) -> usize {
-        let layer = self.proxy.layer(group.clone());
-        let cache = layer.layer(self.proxy.upstream.clone());
-        self.counters().layer.get_or_init(|| layer.clone());
-        self.proxy.node.get_or_init(|| ProxyNode { layer, cache, group, api });
+        let counters = self.counters();
+        counters.settings.begin_caching(group.clone());
+        self.proxy.node.get_or_init(|| ProxyNode { group, api });
         tokio::spawn(self.proxy.clone().run_early_purges());
-        self.serve_until(shutdown).await
+        tokio::select! {
+            cut_count = self.serve_until(shutdown) => cut_count,
+            never = counters.buffers.watch_directory() => match never {},
+        }
     }
 
     /// Finishes the requests of a node that stops before it has joined.
@@ -181,8 +186,7 @@ struct Proxy {
     upstream: Upstream,
     /// Empty while the node starts.
     node: OnceLock<ProxyNode>,
-    config: ProxyConfig,
-    hidden_headers: Vec<HeaderName>,
+    visited_hosts: VisitedHosts,
     /// Limits the purges that are under way.
     purges: Semaphore,
     /// The purges that wait for the node to start.
@@ -192,8 +196,6 @@ struct Proxy {
 }
 
 struct ProxyNode {
-    layer: CacheLayer,
-    cache: CacheService<Upstream>,
     group: Group,
     api: Api,
 }
@@ -203,22 +205,8 @@ trait ClientSocket: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ClientSocket for T {}
 
 impl Proxy {
-    fn layer(&self, group: Group) -> CacheLayer {
-        let config = &self.config;
-        let options = ProxyOptions {
-            default_ttl: config.default_ttl,
-            s_maxage_allows_stale: config.s_maxage_allows_stale,
-            caches_errors: config.cache_errors,
-            compresses: config.compress,
-            reads_cms_tags: config.accepts_purges(),
-            upstream_timeout: Some(config.timeout),
-            buffered_len: self.upstream.counters().buffers.memory_len.clone(),
-        };
-        proxy_layer(group, options)
-            .bypass_cookies(&config.bypass_cookies)
-            .ignore_cookies(&config.ignore_cookies)
-            .ignore_query(&config.ignore_query)
-            .bypass_paths(&config.bypass_paths)
+    fn settings(&self) -> Arc<ProxySettings> {
+        self.upstream.counters().settings.current()
     }
 
     /// Turns the layer's response into one that costs neither the application nor much memory if its client is slow.
@@ -226,12 +214,36 @@ impl Proxy {
         if let Some(bytes) = take_whole_body(response.body_mut()) {
             return response.map(|_| self.upstream.counters().buffers.send_whole(bytes, self.limits.idle_time_max));
         }
-        if let Some((whole_file, node)) = response.extensions_mut().remove::<WholeFileRequest>().zip(self.node.get()) {
-            // The layer stores the file although nobody reads this response.
-            let fetch = node.cache.clone().call(http::Request::from_parts(whole_file.request.clone(), empty()));
-            tokio::spawn(fetch.map(|_| drop(whole_file)));
+        if let Some(whole_file) = response.extensions_mut().remove() {
+            self.fetch_whole_file(whole_file);
         }
         response.map(|body| self.relay(boxed(body), version))
+    }
+
+    /// The layer stores the file although nobody reads the response.
+    fn fetch_whole_file(&self, whole_file: WholeFileRequest) {
+        let ProxySettings { options, layer: Some(layer), .. } = &*self.settings() else { return };
+        let mut request = whole_file.request.clone();
+        let choice = options.rules.apply_to_request(&mut request, &empty());
+        let upstream = self.upstream.with_host(options.rules.upstream_host(choice));
+        tokio::spawn(respond_from_cache(layer.clone(), choice, request, empty(), upstream).map(|_| drop(whole_file)));
+    }
+
+    /// Forwards a request while the node starts.
+    async fn answer_without_cache(
+        self: &Arc<Self>,
+        mut upstream: Upstream,
+        request: Parts,
+        body: ProxyBody,
+    ) -> ProxyResponse {
+        let version = request.version;
+        let change = (!request.method.is_safe()).then(|| request.clone());
+        let Ok(mut response) = upstream.call(http::Request::from_parts(request, body)).await;
+        if let Some(change) = change.filter(|_| !response.status().is_client_error()) {
+            self.purge_changed_page(change);
+        }
+        response.headers_mut().append(header::CACHE_STATUS, HeaderValue::from_static(WITHOUT_CACHE));
+        response.map(|body| self.relay(body, version))
     }
 
     fn relay(&self, body: ProxyBody, version: Version) -> ProxyBody {
@@ -253,7 +265,7 @@ impl Proxy {
             Ok(greeted) => greeted,
             Err(error) => return tracing::debug!(%error, "a client left before its first request"),
         };
-        let (client, limits) = (ProxyClient::new(address, &self.config), self.limits.clone());
+        let (client, limits) = (ProxyClient::new(address, &self.settings().config), self.limits.clone());
         let connection = ProxyConnection(Arc::new((self, client, address)));
         match is_http2 {
             true => Box::pin(serve_http2(socket, connection, limits, is_full, draining)).await,
@@ -291,10 +303,14 @@ impl Responder for ProxyConnection {
 
     fn respond(&self, request: Request) -> impl Future<Output = ProxyResponse> + Send {
         let (proxy, ..) = &*self.0;
-        self.answer_and_report(request).map(|mut response| {
-            for name in &proxy.hidden_headers {
-                response.headers_mut().remove(name);
+        let settings = proxy.settings();
+        // The headers change last, because the reports read `Cache-Status`, which a rule may hide.
+        self.answer_and_report(&settings, request).map(move |(mut response, choice)| {
+            let rules = &settings.options.rules;
+            if let Some(number) = rules.number(choice) {
+                extend_cache_status(response.headers_mut(), "; rule=", &number.to_string());
             }
+            rules.apply_to_response(choice, &mut response);
             response
         })
     }
@@ -306,74 +322,91 @@ impl Responder for ProxyConnection {
 
 impl ProxyConnection {
     /// Answers a request, with its span and its line in the access log.
-    fn answer_and_report(&self, request: Request) -> impl Future<Output = ProxyResponse> + Send {
+    fn answer_and_report<'a>(
+        &'a self,
+        settings: &Arc<ProxySettings>,
+        request: Request,
+    ) -> impl Future<Output = RuledResponse> + Send + use<'a> {
         let (proxy, client, address) = &*self.0;
-        let Some(ProxyNode { group, api, .. }) = proxy.node.get() else { return self.answer(request).left_future() };
+        let Some(ProxyNode { group, api }) = proxy.node.get() else {
+            return self.answer(settings, request).left_future();
+        };
         let (line, is_tracing) = (api.access_line(&request, Some(*address)), group.node().trace_stats().is_some());
         if line.is_none() && !is_tracing {
-            return self.answer(request).left_future();
+            return self.answer(settings, request).left_future();
         }
-        let line = line.map(|line| line.of_proxy(&request, client.is_trusted));
+        let line = line.map(|line| line.of_proxy(&request, client.is_trusted, &settings.config));
         let trace = headers::trace(request.headers()).filter(|_| is_tracing);
         let trace = trace.map(|context| headers::with_trace_state(context, request.headers()));
+        let settings = settings.clone();
         let observed = async move {
-            let response = match trace {
-                Some(trace) => trace.scope(self.answer_in_span(group, request)).await,
-                None => self.answer_in_span(group, request).await,
+            let (response, choice) = match trace {
+                Some(trace) => trace.scope(self.answer_in_span(&settings, group, request)).await,
+                None => self.answer_in_span(&settings, group, request).await,
             };
             line.into_iter().for_each(|line| line.finish(&response));
-            response
+            (response, choice)
         };
         observed.boxed().right_future()
     }
 
     /// Neither the layer nor the upstream has to be asked whether it is ready.
-    fn answer(&self, mut request: Request) -> impl Future<Output = ProxyResponse> + Send {
-        let (proxy, client, _) = &*self.0;
+    fn answer<'a>(
+        &'a self,
+        settings: &ProxySettings,
+        mut request: Request,
+    ) -> impl Future<Output = RuledResponse> + Send + use<'a> {
+        let (proxy, client, address) = &*self.0;
         let version = request.version();
-        if proxy.config.accepts_purges() && is_purge(request.method()) {
-            // Purges have their own metric, and would lower the hit ratio.
-            return self.purge(request).boxed().right_future();
+        if is_purge(request.method()) {
+            if settings.config.accepts_purges() {
+                // Purges have their own metric, and would lower the hit ratio.
+                return self.purge(request).map(|response| (response, RuleChoice::default())).boxed().right_future();
+            }
+            let cause = format!("the application got one from {}, because proxy.purge_from is empty", address.ip());
+            proxy.upstream.counters().count_purge(PurgeResult::PassedOn, cause);
         }
         let host = match client.prepare(&mut request) {
             Ok(host) => host,
             Err((status, reason)) => {
                 let mut refusal = text(status, reason);
                 PageVisit::begin(proxy, &request, None).finish(&mut refusal);
-                return ready(refusal).boxed().right_future();
+                return ready((refusal, RuleChoice::default())).boxed().right_future();
             }
         };
         let mut visit = PageVisit::begin(proxy, &request, host);
-        let Some(node) = proxy.node.get() else {
-            let (head, body) = request.into_parts();
-            let change = (!head.method.is_safe()).then(|| head.clone());
-            let request = http::Request::from_parts(head, boxed(body));
-            let uncached = proxy.upstream.clone().call(request).map(move |Ok(mut response)| {
-                if let Some(change) = change.filter(|_| !response.status().is_client_error()) {
-                    proxy.purge_changed_page(change);
-                }
-                response.headers_mut().append(header::CACHE_STATUS, HeaderValue::from_static(WITHOUT_CACHE));
+        let (mut request, body) = request.map(boxed).into_parts();
+        let choice = settings.options.rules.apply_to_request(&mut request, &body);
+        let upstream_host = settings.options.rules.upstream_host(choice);
+        if settings.config.accepts_purges() {
+            visit.hosts = Some(proxy.visited_hosts.of_request(&request, upstream_host));
+        }
+        let upstream = proxy.upstream.with_host(upstream_host);
+        let Some(layer) = settings.layer.clone() else {
+            let uncached = proxy.answer_without_cache(upstream, request, body).map(move |mut response| {
                 visit.finish(&mut response);
-                response.map(|body| proxy.relay(body, version))
+                (response, choice)
             });
             return uncached.boxed().right_future();
         };
-        let cached = node.cache.clone().call(request.map(boxed)).map(move |Ok(mut response)| {
+        let cached = respond_from_cache(layer, choice, request, body, upstream).boxed().map(move |Ok(mut response)| {
             visit.finish(&mut response);
-            proxy.deliver(response, version)
+            (proxy.deliver(response, version), choice)
         });
         cached.left_future()
     }
 
-    async fn answer_in_span(&self, group: &Group, request: Request) -> ProxyResponse {
-        let Some(span) = RequestSpan::serving(group, "larder.proxy") else { return self.answer(request).await };
+    async fn answer_in_span(&self, settings: &ProxySettings, group: &Group, request: Request) -> RuledResponse {
+        let Some(span) = RequestSpan::serving(group, "larder.proxy") else {
+            return self.answer(settings, request).await;
+        };
         span.set("http.request.method", request.method().to_string());
-        span.set_key(request.uri().path().as_bytes());
-        let response = span.around(self.answer(request).boxed()).await;
+        span.set_key(url_without_secrets(request.uri().path()).as_bytes());
+        let (response, choice) = span.around(self.answer(settings, request).boxed()).await;
         span.set("http.response.status_code", usize::from(response.status().as_u16()));
         span.set("larder.outcome", CacheOutcome::of(response.headers()).label());
         span.end(response.status().is_server_error().then_some("upstream"));
-        response
+        (response, choice)
     }
 }
 

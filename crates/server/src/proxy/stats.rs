@@ -1,15 +1,9 @@
 //! [`ProxyCounters`]: what the metrics, the log and the problem list say about the proxy.
 
-use std::{
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use http::{HeaderMap, StatusCode, header};
-use larder::{
-    CacheLayer,
-    internal::{MissReason, ProxyStats, is_failure, key_api_counts},
-};
+use larder::internal::{MissReason, ProxyStats, is_failure, key_api_counts};
 use larder_core::stats::{Counter, Histogram};
 use parking_lot::Mutex;
 use tokio::{
@@ -17,7 +11,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{buffers::BodyBuffers, traffic::PageTraffic};
+use super::{buffers::BodyBuffers, settings::LiveSettings, traffic::PageTraffic};
 use crate::config::ProxyConfig;
 
 /// The most requests that are open at the upstream, each with a connection. Further ones get 503. It equals the number
@@ -60,7 +54,7 @@ pub(super) enum UpstreamResult {
 }
 
 /// The labels of [`PurgeResult`], in its order.
-const PURGE_RESULTS: [&str; 5] = ["ok", "deferred", "forbidden", "unsupported", "failed"];
+const PURGE_RESULTS: [&str; 7] = ["ok", "deferred", "forbidden", "passed_on", "unknown_host", "unsupported", "failed"];
 
 #[derive(Clone, Copy)]
 pub(super) enum PurgeResult {
@@ -68,6 +62,10 @@ pub(super) enum PurgeResult {
     /// The node repeats it in the background.
     Deferred,
     Forbidden,
+    /// The application has got it, because the proxy accepts no purges.
+    PassedOn,
+    /// It was carried out for a host that no visitor of this node has used.
+    UnknownHost,
     Unsupported,
     Failed,
 }
@@ -75,8 +73,7 @@ pub(super) enum PurgeResult {
 pub(crate) struct ProxyCounters {
     /// The name of the group that holds the pages.
     pub(crate) group: String,
-    /// Lets the console search the pages. It is empty while the node starts.
-    pub(crate) layer: OnceLock<CacheLayer>,
+    pub(crate) settings: LiveSettings,
     pub(crate) traffic: PageTraffic,
     requests: [[Counter; STATUS_CLASSES.len()]; CACHE_OUTCOMES.len()],
     durations: [Histogram; CACHE_OUTCOMES.len()],
@@ -91,30 +88,66 @@ pub(crate) struct ProxyCounters {
     pub(super) buffers: Arc<BodyBuffers>,
 }
 
-/// The cause of the latest failure of one kind, and when one was last logged.
+#[derive(Clone, Default)]
+pub(crate) struct FailureCause {
+    /// The pages or tags that `text` is about, which the console may have to mask.
+    pub(super) subject: Option<String>,
+    pub(super) text: String,
+}
+
+impl From<String> for FailureCause {
+    fn from(text: String) -> Self {
+        Self { subject: None, text }
+    }
+}
+
+impl FailureCause {
+    pub(crate) fn describe(&self, show_subject: impl Fn(&str) -> String) -> String {
+        match &self.subject {
+            Some(subject) => format!("{} {}", show_subject(subject), self.text),
+            None => self.text.clone(),
+        }
+    }
+}
+
+/// Logs the failures of one kind now and then, and keeps the latest.
 #[derive(Default)]
-pub(super) struct FailureLog(Mutex<(String, Option<Instant>)>);
+pub(super) struct FailureLog(Mutex<LoggedFailure>);
+
+#[derive(Default)]
+struct LoggedFailure {
+    cause: FailureCause,
+    failed_at: Option<Instant>,
+    warned_at: Option<Instant>,
+}
 
 impl FailureLog {
-    pub(super) fn add(&self, summary: &str, cause: String) {
-        let (latest, warned_at) = &mut *self.0.lock();
-        if warned_at.is_none_or(|at| at.elapsed() >= WARNING_PAUSE) {
-            *warned_at = Some(Instant::now());
-            tracing::warn!("{summary}: {cause}");
+    pub(super) fn add(&self, summary: &str, cause: impl Into<FailureCause>) {
+        let mut latest = self.0.lock();
+        latest.cause = cause.into();
+        latest.failed_at = Some(Instant::now());
+        if latest.warned_at.is_none_or(|at| at.elapsed() >= WARNING_PAUSE) {
+            latest.warned_at = latest.failed_at;
+            tracing::warn!("{summary}: {}", latest.cause.describe(str::to_owned));
         }
-        *latest = cause;
     }
 
-    fn latest(&self) -> String {
-        self.0.lock().0.clone()
+    fn latest(&self) -> FailureCause {
+        self.0.lock().cause.clone()
+    }
+
+    pub(super) fn within(&self, period: Duration) -> Option<FailureCause> {
+        let latest = self.0.lock();
+        (latest.failed_at?.elapsed() < period).then(|| latest.cause.clone())
     }
 }
 
 impl ProxyCounters {
     pub(super) fn new(config: &ProxyConfig) -> Self {
+        let buffers = Arc::new(BodyBuffers::new(config.buffer_files));
         Self {
             group: config.group.clone(),
-            layer: OnceLock::new(),
+            settings: LiveSettings::new(config, &buffers.memory_len),
             traffic: PageTraffic::default(),
             requests: Default::default(),
             durations: Default::default(),
@@ -126,7 +159,14 @@ impl ProxyCounters {
             purges: Default::default(),
             purge_failures: FailureLog::default(),
             forbidden_purges: FailureLog::default(),
-            buffers: Arc::new(BodyBuffers::new(config.buffer_files)),
+            buffers,
+        }
+    }
+
+    pub(crate) fn reload(&self, config: &ProxyConfig) {
+        if self.settings.current().config != *config {
+            self.settings.replace(config);
+            self.traffic.forget_misses();
         }
     }
 
@@ -163,26 +203,34 @@ impl ProxyCounters {
             .add("the proxy's upstream has failed a request", format!("{}: {cause}", self.upstream_url));
     }
 
-    pub(super) fn count_purge(&self, result: PurgeResult, cause: String) {
+    pub(super) fn count_purge(&self, result: PurgeResult, cause: impl Into<FailureCause>) {
         self.purges[result as usize].add(1);
         match result {
             PurgeResult::Ok | PurgeResult::Deferred => {}
-            PurgeResult::Forbidden => self.forbidden_purges.add("refused a purge", cause),
-            PurgeResult::Unsupported | PurgeResult::Failed => self.purge_failures.add("a purge has failed", cause),
+            PurgeResult::Forbidden | PurgeResult::PassedOn => self.forbidden_purges.add("refused a purge", cause),
+            PurgeResult::UnknownHost | PurgeResult::Unsupported | PurgeResult::Failed => {
+                self.purge_failures.add("a purge has failed", cause);
+            }
         }
     }
 
-    /// Returns how many permitted purges have not been carried out, and why the latest has not. Any stranger can send a
-    /// forbidden one, so those are no problem of the node.
-    pub(crate) fn failed_purges(&self) -> (u64, String) {
-        let [.., unsupported, failed] = self.purges.each_ref().map(Counter::sum);
-        (unsupported + failed, self.purge_failures.latest())
+    /// Returns how many purges have had no effect, and why. Any stranger can send a forbidden one, so that cause does not
+    /// hide another from the last `period`.
+    pub(crate) fn failed_purges(&self, period: Duration) -> (u64, FailureCause) {
+        let [_ok, _deferred, failures @ ..] = self.purges.each_ref().map(Counter::sum);
+        let cause = self.purge_failures.within(period).unwrap_or_else(|| self.forbidden_purges.latest());
+        (failures.iter().sum(), cause)
+    }
+
+    /// Returns why a temporary file has failed, if one has lately.
+    pub(crate) fn buffer_failure(&self) -> Option<String> {
+        self.buffers.recent_failure()
     }
 
     /// Returns the numbers of the upstream's failures and successes, and the cause of the latest failure.
     pub(crate) fn upstream_health(&self) -> (u64, u64, String) {
         let [successes, failures @ ..] = self.upstream.each_ref().map(Counter::sum);
-        (failures.iter().sum(), successes, self.upstream_failures.latest())
+        (failures.iter().sum(), successes, self.upstream_failures.latest().text)
     }
 
     pub(crate) fn snapshot(&self) -> ProxyStats {
@@ -191,7 +239,7 @@ impl ProxyCounters {
         });
         ProxyStats {
             group: self.group.clone(),
-            key_api: self.layer.get().map(key_api_counts).unwrap_or_default(),
+            key_api: self.settings.current().layer.as_deref().map(key_api_counts).unwrap_or_default(),
             requests: requests.collect(),
             durations: CACHE_OUTCOMES.into_iter().zip(self.durations.iter().map(Histogram::snapshot)).collect(),
             misses: MissReason::ALL.map(|(reason, label)| (label, self.misses[reason as usize].sum())).into(),

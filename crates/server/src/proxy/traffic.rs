@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::{
-    advice::is_login_cookie,
+    advice::{ListedNames, is_login_cookie},
     ranking::{COUNT_MIN, Ranking},
 };
 
@@ -80,6 +80,7 @@ pub(crate) struct PagesReport {
     pub(crate) requests: f64,
     pub(crate) misses: Vec<MissReport>,
     pub(crate) slow: Vec<SlowRequest>,
+    pub(crate) listed: ListedNames,
 }
 
 #[derive(Serialize, Deserialize, Default, Debug)]
@@ -175,7 +176,15 @@ impl PageTraffic {
         counts.into_iter().map(|(page, count)| (page, count / HOT_LIFE.as_secs_f64())).collect()
     }
 
-    pub(crate) fn report(&self) -> PagesReport {
+    /// The advice on earlier misses does not fit new settings.
+    pub(super) fn forget_misses(&self) {
+        let mut recent = self.recent.lock();
+        recent.requests = 0.0;
+        recent.misses = Default::default();
+        self.new_requests.store(0, Relaxed);
+    }
+
+    pub(crate) fn report(&self, listed: ListedNames) -> PagesReport {
         let recent = self.recent.lock();
         let misses = recent.misses.iter().zip(MissReason::ALL).map(|(misses, (_, label))| MissReport {
             reason: label.to_owned(),
@@ -187,6 +196,7 @@ impl PageTraffic {
             requests: recent.requests + f64::from(self.new_requests.load(Relaxed)),
             misses: misses.filter(|misses| misses.count >= COUNT_MIN).collect(),
             slow: recent.slow.clone(),
+            listed,
         }
     }
 }

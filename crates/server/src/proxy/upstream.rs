@@ -8,16 +8,19 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{FutureExt, future::BoxFuture};
+use futures_util::{FutureExt, TryFutureExt, future::BoxFuture};
 use http::{HeaderName, HeaderValue, Method, Response, StatusCode, Uri, Version, header, request::Parts};
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
-use hyper_util::client::legacy::Client;
-use larder::internal::{is_event_stream, is_failure, restore_entity_tags};
+use hyper_util::client::legacy::{
+    Client,
+    connect::{CaptureConnection, HttpInfo, capture_connection},
+};
+use larder::internal::{ResumedByDate, is_event_stream, is_failure, restore_entity_tags};
 use larder_core::{internal::RequestSpan, trace::TraceHeaders};
 use larder_net::{
     causes::{find_source, format_error_chain},
-    client::{HttpClientBuilder, HttpsOrPlain},
+    client::{HttpClientBuilder, TcpConnector},
     headers::remove_hop_by_hop,
     tls::{Roots, client_config},
 };
@@ -26,7 +29,7 @@ use tower_service::Service;
 
 use super::{
     bodies::{Download, ProxyBody, SILENT, Upload, UploadState, boxed, empty},
-    connector::KeepsReading,
+    connector::UpstreamConnector,
     forwarding::via,
     spool::Spool,
     stats::{ProxyCounters, UpstreamResult},
@@ -48,16 +51,23 @@ const BUFFER_LEN_MAX: usize = 128 << 10;
 /// The media types of forms. No client expects a response before it has sent the whole form.
 const FORM_TYPES: [&str; 2] = ["multipart/form-data", "application/x-www-form-urlencoded"];
 
-type ProxyRequest = http::Request<ProxyBody>;
-type UploadClient = Client<KeepsReading<HttpsOrPlain>, Upload>;
+/// Stands for a Unix socket in the pool, and names the host for a request that has none.
+const URL_OF_SOCKET: &str = "http://localhost";
 
-#[derive(Clone)]
-pub(super) struct Upstream(Arc<UpstreamClient>);
+type ProxyRequest = http::Request<ProxyBody>;
+type UploadClient = Client<UpstreamConnector, Upload>;
+
+pub(super) struct Upstream {
+    client: Arc<UpstreamClient>,
+    /// Replaces the request's `Host`.
+    host: Option<HeaderValue>,
+}
 
 struct UpstreamClient {
     pooled: UploadClient,
     /// Opens a connection for each request.
     unpooled: UploadClient,
+    addresses: TcpConnector,
     adds_via: bool,
     url: Uri,
     timeout: Duration,
@@ -75,7 +85,8 @@ enum NoResponse {
 
 impl Upstream {
     pub(super) fn new(config: &ProxyConfig, closing: watch::Receiver<bool>) -> Result<Self, String> {
-        let url = Uri::try_from(config.upstream.as_deref().unwrap_or_default());
+        let socket = config.upstream_socket();
+        let url = Uri::try_from(config.upstream.as_deref().filter(|_| socket.is_none()).unwrap_or(URL_OF_SOCKET));
         let url = url.map_err(|error| format!("proxy.upstream: {error}"))?;
         let system = if url.scheme_str() == Some("https") { Roots::System } else { Roots::Empty };
         let tls = client_config(config.upstream_ca.as_deref().map_or(system, Roots::File), None);
@@ -85,23 +96,33 @@ impl Upstream {
         );
         builder.options.pool_idle_timeout(POOL_IDLE_TIME_MAX);
         builder.options.http1_max_headers(HEADERS_MAX).http1_max_buf_size(BUFFER_LEN_MAX);
-        let connector = KeepsReading(builder.connector());
+        let connector = match socket {
+            Some(path) => UpstreamConnector::Unix(path.into()),
+            None => UpstreamConnector::Tcp(builder.connector()),
+        };
         let pooled = builder.options.build(connector.clone());
         let unpooled = builder.options.pool_max_idle_per_host(0).build(connector);
         let counters = Arc::new(ProxyCounters::new(config));
-        Ok(Self(Arc::new(UpstreamClient {
+        let client = Arc::new(UpstreamClient {
             pooled,
             unpooled,
+            addresses: builder.tcp_connector(),
             adds_via: config.via,
             url,
             timeout: config.timeout,
             counters,
             closing,
-        })))
+        });
+        Ok(Self { client, host: None })
+    }
+
+    /// Returns the service for one request.
+    pub(super) fn with_host(&self, host: Option<&HeaderValue>) -> Self {
+        Self { client: self.client.clone(), host: host.cloned() }
     }
 
     pub(super) fn counters(&self) -> &Arc<ProxyCounters> {
-        &self.0.counters
+        &self.client.counters
     }
 }
 
@@ -114,8 +135,11 @@ impl Service<ProxyRequest> for Upstream {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: ProxyRequest) -> Self::Future {
-        let upstream = self.0.clone();
+    fn call(&mut self, mut request: ProxyRequest) -> Self::Future {
+        if let Some(host) = &self.host {
+            request.headers_mut().insert(header::HOST, host.clone());
+        }
+        let upstream = self.client.clone();
         Box::pin(async move {
             let Some(span) = RequestSpan::calling("larder.upstream") else {
                 return Ok(upstream.forward(request).await);
@@ -213,19 +237,40 @@ impl UpstreamClient {
     async fn exchange(&self, request: Parts, body: ProxyBody) -> Result<Response<Incoming>, NoResponse> {
         let body = self.receive(&request, body).await?;
         let may_upgrade = request.headers.contains_key(header::UPGRADE);
-        // An application that restarts closes its idle connections, perhaps just as a request is sent on one. The
-        // others in the pool are then no better.
         let again = (request.method.is_safe() && body.is_end_stream()).then(|| request.clone());
-        let response = match (self.send(&self.pooled, request, body).await, again) {
-            (Err(NoResponse::Upstream(UpstreamResult::Broken, _)), Some(again)) => {
-                self.send(&self.unpooled, again, empty()).await?
+        let mut result = self.send(&self.pooled, request, body).await;
+        if let Some(mut again) = again {
+            if self.needs_new_connection(&result) {
+                result = self.send(&self.unpooled, again.clone(), empty()).await;
             }
-            (result, _) => result?,
-        };
+            if let (Ok(part), Some(resumed)) = (&result, again.extensions.get::<ResumedByDate>())
+                && resumed.may_not_fit(part.headers())
+            {
+                again.headers.remove(header::RANGE);
+                again.headers.remove(header::IF_RANGE);
+                drop(result);
+                result = self.send(&self.unpooled, again, empty()).await;
+            }
+        }
+        let response = result?;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS && !may_upgrade {
             return Err(NoResponse::Upstream(UpstreamResult::Broken, "it switched protocols unasked".into()));
         }
         Ok(response)
+    }
+
+    /// Returns whether a safe request should be repeated, and counts a failure that the repetition would hide.
+    fn needs_new_connection(&self, result: &Result<Response<Incoming>, NoResponse>) -> bool {
+        match result.as_ref().map(|response| response.extensions().get()) {
+            // An application that restarts closes its idle connections, perhaps just as a request is sent on one. The
+            // others in the pool are then no better.
+            Err(NoResponse::Upstream(UpstreamResult::Broken, _)) => true,
+            Ok(Some(FromAvoidedAddress(cause))) => {
+                self.counters.count_failure(UpstreamResult::Error, cause);
+                true
+            }
+            Ok(None) | Err(_) => false,
+        }
     }
 
     /// Waits for the head of the response. The time limit starts again with each piece of the request's body.
@@ -237,7 +282,9 @@ impl UpstreamClient {
     ) -> Result<Response<Incoming>, NoResponse> {
         let (progress, mut state) = watch::channel(UploadState::Flowing);
         let upload = Upload { body, state: progress.clone() };
-        let mut response = pin!(client.request(http::Request::from_parts(request, upload)));
+        let mut request = http::Request::from_parts(request, upload);
+        let connection = capture_connection(&mut request);
+        let mut response = pin!(client.request(request).map_ok(|response| self.note_address(response, &connection)));
         loop {
             tokio::select! {
                 response = &mut response => return response.map_err(|error| match *progress.borrow() {
@@ -254,7 +301,25 @@ impl UpstreamClient {
             }
         }
     }
+
+    /// Marks the response of an address that keeps failing while another works, and keeps its connection from the pool.
+    fn note_address(&self, mut response: Response<Incoming>, connection: &CaptureConnection) -> Response<Incoming> {
+        let is_unavailable = matches!(response.status(), StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE);
+        if let Some(address) = response.extensions().get().map(HttpInfo::remote_addr)
+            && self.addresses.note_response(self.url.host().unwrap_or_default(), address.ip(), is_unavailable)
+        {
+            connection.connection_metadata().iter().for_each(|connection| connection.poison());
+            let cause =
+                format!("{address} keeps answering {}, so the other addresses get its requests", response.status());
+            response.extensions_mut().insert(FromAvoidedAddress(cause));
+        }
+        response
+    }
 }
+
+/// Has the cause for the log and the problem list.
+#[derive(Clone)]
+struct FromAvoidedAddress(String);
 
 fn connect_failure(error: &(dyn std::error::Error + 'static)) -> String {
     match find_source(error) {

@@ -8,7 +8,8 @@ use larder_core::{Excerpt, stats::GetOutcome};
 use tokio::time::Instant;
 
 use super::{
-    Proxy, ProxyNode,
+    Proxy,
+    purge::RequestHosts,
     stats::CacheOutcome,
     traffic::{SLOW_TIME_MIN, SlowRequest},
 };
@@ -22,6 +23,8 @@ pub(super) struct PageVisit<'a> {
     method: Method,
     target: Option<PathAndQuery>,
     host: Option<HeaderValue>,
+    /// Only a proxy that accepts purges needs these.
+    pub(super) hosts: Option<RequestHosts<'a>>,
     is_answered: bool,
 }
 
@@ -33,6 +36,7 @@ impl<'a> PageVisit<'a> {
             method: request.method().clone(),
             target: request.uri().path_and_query().cloned(),
             host,
+            hosts: None,
             is_answered: false,
         }
     }
@@ -42,6 +46,11 @@ impl<'a> PageVisit<'a> {
         self.is_answered = true;
         let outcome = CacheOutcome::of(response.headers());
         let cause = take_cause(response, outcome);
+        if let Some(hosts) = self.hosts.take()
+            && cause.as_ref().is_none_or(|cause| is_cacheable(cause.reason))
+        {
+            hosts.mark_visited();
+        }
         self.record(outcome, response.status(), cause.as_ref());
     }
 
@@ -60,9 +69,9 @@ impl<'a> PageVisit<'a> {
             _ => GetOutcome::Miss,
         };
         node.group.stats().get_durations.of(get_outcome).observe(duration);
-        counters.traffic.add_request(|| self.page(node));
+        counters.traffic.add_request(|| self.page());
         if let Some(cause) = cause {
-            counters.traffic.add_miss(&self.page(node), cause);
+            counters.traffic.add_miss(&self.page(), cause);
         }
         if duration >= SLOW_TIME_MIN {
             let detail = match reason {
@@ -73,9 +82,9 @@ impl<'a> PageVisit<'a> {
         }
     }
 
-    fn page(&self, node: &ProxyNode) -> String {
+    fn page(&self) -> String {
         let host = self.host.as_ref().map(HeaderValue::as_bytes).unwrap_or_default();
-        page_name(&node.layer, host, self.target.as_ref().map_or("/", PathAndQuery::as_str))
+        page_name(&self.proxy.settings().options.rules, host, self.target.as_ref().map_or("/", PathAndQuery::as_str))
     }
 
     fn note_slow(&self, duration: Duration, detail: String) {
@@ -84,7 +93,7 @@ impl<'a> PageVisit<'a> {
             at_ms: node.group.node().clock().wall_ms(),
             duration_us: duration.as_micros() as u64,
             verb: Excerpt(&self.method).to_string(),
-            key: Some(self.page(node)),
+            key: Some(self.page()),
             detail,
             ..SlowRequest::default()
         });
@@ -99,6 +108,11 @@ impl Drop for PageVisit<'_> {
             self.record(CacheOutcome::Miss, abandoned_status(self.started.elapsed()), Some(&cause));
         }
     }
+}
+
+fn is_cacheable(reason: MissReason) -> bool {
+    use MissReason::{Evicted, Expired, NotCached, Purged, RulesChanged, Vary};
+    matches!(reason, NotCached | Expired | Evicted | Purged | RulesChanged | Vary)
 }
 
 /// Returns the status that an abandoned request is counted with, although none was sent.
@@ -116,16 +130,16 @@ fn take_cause<B>(response: &mut Response<B>, outcome: CacheOutcome) -> Option<Mi
         CacheOutcome::Revalidated | CacheOutcome::Miss | CacheOutcome::Bypass => {
             // The layer has not seen a request that the proxy refused.
             let cause = response.extensions_mut().remove().unwrap_or_else(|| unnamed(MissReason::Request));
-            append_detail(response.headers_mut(), cause.reason.label());
+            extend_cache_status(response.headers_mut(), "; detail=", cause.reason.label());
             Some(cause)
         }
     }
 }
 
-fn append_detail(response: &mut HeaderMap, detail: &str) {
+pub(super) fn extend_cache_status(response: &mut HeaderMap, parameter: &str, value: &str) {
     if let header::Entry::Occupied(mut lines) = response.entry(header::CACHE_STATUS)
         && let Some(own) = lines.iter_mut().next_back()
-        && let Ok(longer) = [own.as_bytes(), b"; detail=", detail.as_bytes()].concat().try_into()
+        && let Ok(longer) = [own.as_bytes(), parameter.as_bytes(), value.as_bytes()].concat().try_into()
     {
         *own = longer;
     }

@@ -15,7 +15,7 @@ use tokio::{task::spawn_blocking, time::sleep};
 use crate::{
     assemble::static_members,
     commands::Failure,
-    config::{Difference, Discovery, Settings, Transport},
+    config::{Difference, Discovery, ProxyConfig, Settings, Transport},
     http::Api,
 };
 
@@ -163,6 +163,7 @@ impl ReloadTarget {
             config.cluster.frozen.members.clone_from(&old.cluster.members);
             differences.iter_mut().filter(|it| it.key == "cluster.members").for_each(|it| it.live = false);
         }
+        defer_proxy_keys(&mut config.proxy, &old.proxy, &new.proxy, &mut differences);
         if let Some(list) = &self.list {
             list.set(static_members(&config)).map_err(to_failure)?;
         }
@@ -174,6 +175,9 @@ impl ReloadTarget {
                 .security()
                 .replace_tokens(config.security.tokens(), config.security.open_metrics)
                 .map_err(to_failure)?;
+        }
+        if let Some(proxy) = self.parts.as_ref().and_then(|parts| parts.proxy.upgrade()) {
+            proxy.reload(&config.proxy);
         }
         self.api.limit_handoffs(config.node.handoff);
         // Without a host, a program has opened the groups itself, and only their public settings change.
@@ -193,5 +197,22 @@ impl ReloadTarget {
             differences.into_iter().partition(|difference| difference.live);
         let keys = |differences: Vec<Difference>| differences.into_iter().map(|difference| difference.key).collect();
         Ok(Reloaded { changed: keys(changed), needs_restart: keys(needs_restart) })
+    }
+}
+
+/// Takes back the changes to `applied` that are not meant for the running proxy. A file without `[proxy]` must not
+/// remove its bypasses, and another application's host must not reach this one.
+fn defer_proxy_keys(applied: &mut ProxyConfig, old: &ProxyConfig, new: &ProxyConfig, differences: &mut [Difference]) {
+    let deferred = if old.listen.is_none() || new.listen.is_none() {
+        applied.clone_from(old);
+        "proxy."
+    } else if old.upstream != new.upstream {
+        applied.upstream_host.clone_from(&old.upstream_host);
+        "proxy.upstream_host"
+    } else {
+        return;
+    };
+    for difference in differences.iter_mut().filter(|difference| difference.key.starts_with(deferred)) {
+        difference.live = false;
     }
 }

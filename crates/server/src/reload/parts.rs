@@ -15,6 +15,7 @@ use crate::{
     http::Api,
     memory,
     otlp::{OtlpClient, SharedOtlpClient},
+    proxy::ProxyCounters,
 };
 
 pub(crate) struct LiveParts {
@@ -22,6 +23,7 @@ pub(crate) struct LiveParts {
     pub(crate) groups: Weak<GroupHost>,
     pub(crate) cluster: ClusterClients,
     pub(crate) tracing: Option<(SecretWatch, SharedOtlpClient)>,
+    pub(crate) proxy: Weak<ProxyCounters>,
     pub(crate) runtime: Handle,
 }
 

@@ -32,7 +32,7 @@ impl PageLabel {
             value.chars().filter(char::is_ascii_graphic).take(HEADER_LEN_MAX).collect()
         };
         Self {
-            name: page_name(cache, target::host(request), target::path_and_query(&request.uri)),
+            name: page_name(&cache.site, target::host(request), target::path_and_query(&request.uri)),
             scheme: excerpt("x-forwarded-proto"),
             language: excerpt("accept-language"),
         }

@@ -3,9 +3,10 @@
 
 use std::borrow::Cow;
 
+use http::{HeaderMap, HeaderName};
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 
-use crate::layer::CacheLayer;
+use crate::layer::site::SiteRules;
 
 /// The longest name of a page. A longer one is cut, and ends with a star.
 const PAGE_NAME_LEN_MAX: usize = 200;
@@ -32,15 +33,28 @@ const ID_PREFIX_LEN: usize = 4;
 /// The parameters that usually number a page. Their values are shown if they are numbers, and shorter than an ID.
 const PAGE_NUMBERS: [&str; 6] = ["p", "page", "paged", "page_id", "cat", "id"];
 
+/// The headers that browsers, balancers and CDNs add to everyone's requests, and the two that the cache heeds itself.
+const IMPERSONAL_HEADERS: &str = "accept* authorization b3 baggage cache-control cdn-loop cf-connecting-* cf-ip* cf-ray \
+    cf-visitor cloudfront-* content-* cookie dnt early-data fastly-* forwarded from host if-* next-* origin pragma \
+    priority purpose range referer rsc save-data sec-* sentry-trace surrogate-capability traceparent tracestate \
+    true-client-ip upgrade-insecure-requests user-agent via x-amz-cf-id x-amzn-trace-id x-b3-* x-cloud-trace-context \
+    x-correlation-id x-datadog-* x-envoy-* x-forwarded-for x-forwarded-host x-forwarded-port x-forwarded-prefix \
+    x-forwarded-proto* x-forwarded-scheme x-forwarded-server x-forwarded-ssl x-original-forwarded-for x-real-ip \
+    x-request-id x-request-start x-requested-with x-scheme x-varnish";
+
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'\\');
 
 /// Returns a URL as operators see it, such as `example.com/search?q=*`. It lacks the ignored parameters.
-pub fn page_name(cache: &CacheLayer, host: &[u8], path_and_query: &str) -> String {
-    url_name(host, &cache.filter.plain_target(path_and_query))
+#[must_use]
+pub fn page_name(rules: &SiteRules, host: &[u8], path_and_query: &str) -> String {
+    url_name(host, &rules.whole_site.actions.filter.plain_target(path_and_query))
 }
 
-fn url_name(host: &[u8], target: &str) -> String {
+/// Like [`page_name`], with the names of all parameters.
+#[must_use]
+pub fn url_name(host: &[u8], target: &str) -> String {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
+    let host = host.rsplit(|byte| *byte == b'@').next().unwrap_or_default();
     let mut name = percent_encode(&host.to_ascii_lowercase(), ESCAPED).to_string();
     // Java servers put the session's ID after a semicolon.
     let plain_path = path.split(';').next().unwrap_or_default();
@@ -76,6 +90,20 @@ pub(super) fn parameter_names(query: &str) -> Vec<String> {
 
 pub(in crate::layer) fn cookie_names<'a>(cookies: impl Iterator<Item = &'a [u8]>) -> Vec<String> {
     cookies.filter_map(|cookie| name_of(&String::from_utf8_lossy(cookie))).collect()
+}
+
+/// Returns the request headers that may say who is asking: all but those that are known not to.
+pub(super) fn unknown_header_names(request: &HeaderMap) -> Vec<String> {
+    let is_known = |name: &&str| {
+        IMPERSONAL_HEADERS.split(' ').any(|known| match known.strip_suffix('*') {
+            Some(start) => name.starts_with(start),
+            None => *name == known,
+        })
+    };
+    let is_plain = |name: &&str| {
+        name.len() <= NAME_LEN_MAX && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+    };
+    request.keys().map(HeaderName::as_str).filter(|name| !is_known(name)).filter(is_plain).map(Into::into).collect()
 }
 
 /// Returns the name in `name=value` as a pattern for the proxy's settings, in which a star replaces an ID.

@@ -2,8 +2,10 @@
 
 use http::{Response, header};
 
-use super::names::{cookie_names, parameter_names};
-use crate::layer::{CacheLayer, entry::LayerEntry, exchange::PageRequest, filter::cookies, lookup::EntryLookup, rules};
+use super::names::{cookie_names, parameter_names, unknown_header_names};
+use crate::layer::{
+    CacheLayer, entry::LayerEntry, exchange::PageRequest, lookup::EntryLookup, rules, site::filter::cookies,
+};
 
 /// Why the cache did not answer a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -13,6 +15,7 @@ pub enum MissReason {
     Expired,
     Evicted,
     Purged,
+    RulesChanged,
     Vary,
     Cookie,
     Authorization,
@@ -27,6 +30,8 @@ pub enum MissReason {
     Partial,
     BypassCookie,
     BypassPath,
+    BypassHeader,
+    BypassRule,
     Method,
     Request,
     UpstreamError,
@@ -36,11 +41,12 @@ pub enum MissReason {
 
 impl MissReason {
     /// Every reason with its label, in the order of the variants.
-    pub const ALL: [(Self, &'static str); 23] = [
+    pub const ALL: [(Self, &'static str); 26] = [
         (Self::NotCached, "not-cached"),
         (Self::Expired, "expired"),
         (Self::Evicted, "evicted"),
         (Self::Purged, "purged"),
+        (Self::RulesChanged, "rules-changed"),
         (Self::Vary, "vary"),
         (Self::Cookie, "cookie"),
         (Self::Authorization, "authorization"),
@@ -55,6 +61,8 @@ impl MissReason {
         (Self::Partial, "partial"),
         (Self::BypassCookie, "bypass-cookie"),
         (Self::BypassPath, "bypass-path"),
+        (Self::BypassHeader, "bypass-header"),
+        (Self::BypassRule, "bypass-rule"),
         (Self::Method, "method"),
         (Self::Request, "request"),
         (Self::UpstreamError, "upstream-error"),
@@ -125,14 +133,19 @@ impl PageRequest {
         if !self.cache.policy.is_proxy {
             return;
         }
-        let varied = rules::vary(response.headers()).unwrap_or_default();
-        let varies_by_cookie = varied.contains(&header::COOKIE) && self.request.headers.contains_key(header::COOKIE);
-        if reason == MissReason::Vary && varies_by_cookie {
+        let stated = rules::vary(response.headers());
+        // A header that the request lacks is not what sets it apart from the others.
+        let varied = stated.iter().flatten().chain(&self.rule().actions.vary);
+        let varied = Vec::from_iter(varied.filter(|name| self.request.headers.contains_key(*name)));
+        if reason == MissReason::Vary && varied.contains(&&header::COOKIE) {
             reason = MissReason::Cookie;
+        } else if reason == MissReason::Vary && varied.is_empty() && stated.is_some() {
+            reason = MissReason::NotCached;
         }
         let names = match reason {
             MissReason::NotCached => parameter_names(self.request.uri.query().unwrap_or_default()),
             MissReason::Vary => varied.iter().map(ToString::to_string).collect(),
+            MissReason::NoLifetime => unknown_header_names(&self.request.headers),
             MissReason::Cookie => cookie_names(cookies(&self.request.headers)),
             MissReason::SetCookie => {
                 let lines = response.headers().get_all(header::SET_COOKIE).into_iter();

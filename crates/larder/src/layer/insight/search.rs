@@ -40,20 +40,23 @@ pub fn find_pages(
     show: impl Fn(&[u8]) -> String,
 ) -> (Vec<serde_json::Value>, bool) {
     let (host, target) = page_tags::split_url(url);
-    let target = cache.filter.plain_target(&target);
-    let tag_on = |host: &str| Tag::of(&page_tags::of_url(host.as_bytes(), &target));
-    let tag = tag_on(host);
+    let targets = cache.site.plain_targets(&target);
+    let tags_on =
+        |host: &str| Vec::from_iter(targets.iter().map(|target| Tag::of(&page_tags::of_url(host.as_bytes(), target))));
+    let tags = tags_on(host);
     // A real URL matches by its tag. A page's name may be redacted, as in `/search?q=*`, so it matches by the label.
     let is_wanted = |value: &Value| {
-        if value.tag_list().contains(&tag) {
+        let has_any = |tags: &[Tag]| tags.iter().any(|tag| value.tag_list().contains(tag));
+        if has_any(&tags) {
             return true;
         }
         let Some((label, _)) = read_label(value) else { return false };
         let name = label.name;
         let (its_host, its_target) = name.split_at(name.find('/').unwrap_or(0));
+        let has_target = targets.iter().any(|target| target == its_target);
         match host {
-            "" => its_target == target || value.tag_list().contains(&tag_on(its_host)),
-            _ => its_host.eq_ignore_ascii_case(host) && its_target == target,
+            "" => has_target || has_any(&tags_on(its_host)),
+            _ => its_host.eq_ignore_ascii_case(host) && has_target,
         }
     };
     let started = tokio::time::Instant::now();
@@ -76,6 +79,9 @@ fn describe(cache: &CacheLayer, value: &Value, show: impl Fn(&[u8]) -> String) -
         LayerEntry::Response(page) if !is_invalidated_since(&cache.group, value, page.requested_at) => page,
         _ => return None,
     };
+    if !cache.site.all().any(|rule| cache.is_stored_under(rule, &page)) {
+        return None;
+    }
     let encoding = match page.coding {
         BodyCoding::Gzip { .. } => Some("gzip"),
         _ => page.headers.get(header::CONTENT_ENCODING).and_then(|encoding| encoding.to_str().ok()),

@@ -26,7 +26,7 @@ use super::layer_rules::{App, FRESH, SECOND};
 
 fn proxies(nodes: [Node; 2]) -> [App; 2] {
     let runs = Arc::default();
-    nodes.map(|node| App::on(node, &runs, |pages: &Group| proxy_layer(pages.core().clone(), ProxyOptions::default())))
+    nodes.map(|node| App::on(node, &runs, |pages: &Group| proxy_layer(pages.core().clone(), &ProxyOptions::default())))
 }
 
 /// Passes on 500 bytes of responses every 10 ms, and counts them.

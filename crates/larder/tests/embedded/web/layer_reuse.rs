@@ -31,7 +31,7 @@ async fn three_proxies() -> [App; 3] {
 }
 
 fn as_proxy(pages: &Group) -> CacheLayer {
-    proxy_layer(pages.core().clone(), ProxyOptions::default())
+    proxy_layer(pages.core().clone(), &ProxyOptions::default())
 }
 
 /// Sends thirty requests at once, spread over the nodes.
@@ -148,7 +148,7 @@ async fn visitors_of_a_hanging_page_wait_for_two_timeouts_at_most() {
         let runs = Arc::default();
         let options = || ProxyOptions { upstream_timeout: Some(SECOND * seconds), ..ProxyOptions::default() };
         let nodes: [Node; 2] = TestCluster::new().start_nodes().await.unwrap();
-        let apps = nodes.map(|node| App::on(node, &runs, |pages| proxy_layer(pages.core().clone(), options())));
+        let apps = nodes.map(|node| App::on(node, &runs, |pages| proxy_layer(pages.core().clone(), &options())));
         let hanging = format!("GET /a\nx-status: 504\nx-seconds: {seconds}");
         let visit = async |number: u32| {
             sleep(SECOND * seconds * number / 4).await;

@@ -22,7 +22,7 @@ async fn three_proxies() -> [App; 3] {
     let runs = Arc::default();
     let options = || ProxyOptions { compresses: true, caches_errors: true, ..ProxyOptions::default() };
     let nodes = TestCluster::new().start_nodes().await.unwrap();
-    nodes.map(|node| App::on(node, &runs, |pages| proxy_layer(pages.core().clone(), options())))
+    nodes.map(|node| App::on(node, &runs, |pages| proxy_layer(pages.core().clone(), &options())))
 }
 
 /// Returns the run that has produced a compressed body.

@@ -3,6 +3,7 @@
 mod edits;
 mod layer_cluster;
 mod layer_links;
+mod layer_page_rules;
 mod layer_reuse;
 mod layer_rules;
 mod layer_sites;

@@ -1,16 +1,21 @@
 //! The table `[proxy]`, and the group that it implies.
 
+mod page_rules;
+mod patterns;
+
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
-use http::HeaderName;
 use ipnet::IpNet;
-use larder_net::headers::is_hop_by_hop;
 
+use self::{
+    page_rules::{PageRuleConfig, PageRuleTable},
+    patterns::{HEADER_CONDITIONS, HIDDEN_HEADERS, LANGUAGES, NAMES, PATHS, SET_HEADERS, UPSTREAM_HOST},
+};
 use super::{
     TracingConfig,
     difference::Differences,
@@ -32,33 +37,18 @@ const PAGES_GROUP: &str = "pages";
 const NETWORKS_MAX: usize = 1_024;
 
 const UPSTREAM: Text = Text {
-    expected: r#"an http or https URL without a path, such as "http://127.0.0.1:8000""#,
-    is_valid: |text| TracingConfig::is_endpoint(text) && text.parse::<http::Uri>().is_ok_and(|url| url.path() == "/"),
+    expected: r#"an http or https URL without a path, such as "http://127.0.0.1:8000", or a socket such as "unix:/run/app.sock""#,
+    is_valid: |text| match socket_path(text) {
+        Some(path) => path.is_absolute() && std::os::unix::net::SocketAddr::from_pathname(path).is_ok(),
+        None => TracingConfig::is_endpoint(text) && text.parse::<http::Uri>().is_ok_and(|url| url.path() == "/"),
+    },
 };
 
 const NETWORK: Text =
     Text { expected: r#"an IP address or a network such as "10.0.0.0/8""#, is_valid: |text| network(text).is_some() };
 
-/// The most names or patterns in a list. Each request is compared with all of them.
-const PATTERNS_MAX: usize = 1_024;
-
-const NAME_PATTERN: Text = Text {
-    expected: r#"a name in which * stands for any text, such as "utm_*", and no regular expression"#,
-    is_valid: |text| !text.is_empty() && !text.contains([' ', '=', ';', ',', '&', '?', '^', '|', '\\']),
-};
-
-const PATH_PATTERN: Text = Text {
-    expected: r#"a path without a query, in which * stands for any text, such as "/admin/*""#,
-    is_valid: |text| text.starts_with(['/', '*']) && !text.contains(['?', '|', '\\']),
-};
-
-const HIDDEN_HEADER: Text = Text {
-    expected: r#"the whole name of a header that clients don't need to read the body, such as "Surrogate-Key""#,
-    is_valid: |text| {
-        let is_needed = |name: &str| is_hop_by_hop(name) || matches!(name, "content-length" | "content-encoding");
-        !text.contains('*') && text.parse().is_ok_and(|name: HeaderName| !is_needed(name.as_str()))
-    },
-};
+/// The most rules. Each request is compared with all of them.
+const RULES_MAX: usize = 1_024;
 
 section! {
     /// A [caching proxy](../proxy.md) in front of one web application. Give all nodes the same table.
@@ -72,30 +62,46 @@ section! {
         /// `max_value` limits the size of a page, and the stale windows apply to responses that state none.
         group: String = formats::GROUP_NAME, Default("pages");
         /// The lifetime of responses that state none, for requests without `Cookie` and `Authorization`.
-        default_ttl: Option<Duration> = from_1ms_to(YEAR), Optional("they are not cached");
+        default_ttl: Option<Duration> = from_1ms_to(YEAR), Optional("they are not cached"), live;
         /// The cookies that make a page personal. A request with one of them is neither served from the cache nor
         /// stored. In this list and the next three, `*` stands for any text.
-        bypass_cookies: Vec<String> = List { element: NAME_PATTERN, len_max: PATTERNS_MAX }, Default("[]");
+        bypass_cookies: Vec<String> = NAMES, Default("[]"), live;
         /// The cookies that are removed from a cacheable request, so that neither the cache nor the application sees
         /// them.
-        ignore_cookies: Vec<String> = List { element: NAME_PATTERN, len_max: PATTERNS_MAX }, Default("[]");
+        ignore_cookies: Vec<String> = NAMES, Default("[]"), live;
         /// The query parameters that are removed from a cacheable request.
-        ignore_query: Vec<String> = List { element: NAME_PATTERN, len_max: PATTERNS_MAX }, Default("[]");
+        ignore_query: Vec<String> = NAMES, Default("[]"), live;
         /// The paths that are neither served from the cache nor stored.
-        bypass_paths: Vec<String> = List { element: PATH_PATTERN, len_max: PATTERNS_MAX }, Default("[]");
+        bypass_paths: Vec<String> = PATHS, Default("[]"), live;
+        /// The request headers that make a page personal, such as an API key. They work like `bypass_cookies`.
+        bypass_headers: Vec<String> = HEADER_CONDITIONS, Default("[]"), live;
+        /// Whether `public` or `must-revalidate` is enough to store the response to a request with `Authorization`, as
+        /// in RFC 9111. Clients without credentials then get that response too.
+        share_authorized: bool = Boolean, Default("false"), live;
+        /// The site's languages, the default first. In a cacheable request, `Accept-Language` is replaced by the one
+        /// that suits the client best.
+        languages: Vec<String> = LANGUAGES, Default("[]"), live;
+        /// The `Host` that the application gets. `X-Forwarded-Host` still has the client's.
+        upstream_host: Option<String> = UPSTREAM_HOST, Optional("the client's"), live;
         /// The addresses that may send [purge requests](proxy.md#purge-requests). Others get 403. If the list is empty,
         /// such requests go to the application. Never list a load balancer that hides its clients' addresses.
-        purge_from: Vec<String> = List { element: NETWORK, len_max: NETWORKS_MAX }, Default("[]");
+        purge_from: Vec<String> = List { element: NETWORK, len_max: NETWORKS_MAX }, Default("[]"), live;
         /// The response headers that clients don't get, such as those with tags.
-        hide_headers: Vec<String> = List { element: HIDDEN_HEADER, len_max: PATTERNS_MAX }, Default("[]");
+        hide_headers: Vec<String> = HIDDEN_HEADERS, Default("[]"), live;
+        /// The [response headers](proxy-rules.md#response-headers) that clients get, in place of the application's.
+        set_headers: BTreeMap<String, String> = SET_HEADERS, Default("{}"), live;
+        /// Whether the access log shows the `Referer`, without its query.
+        log_referrer: bool = Boolean, Default("false"), live;
+        /// Whether the access log shows the `User-Agent`.
+        log_user_agent: bool = Boolean, Default("false"), live;
         /// Whether cached text is compressed with gzip, for the clients that accept it.
-        compress: bool = Boolean, Default("true");
+        compress: bool = Boolean, Default("true"), live;
         /// Whether requests and responses get a `Via` header. By default, nginx compresses nothing for such a request.
         via: bool = Boolean, Default("true");
         /// Whether the group's stale windows also apply to responses with `s-maxage`.
-        s_maxage_allows_stale: bool = Boolean, Default("false");
+        s_maxage_allows_stale: bool = Boolean, Default("false"), live;
         /// Whether errors and unknown statuses are cached if they state a lifetime. 401, 403, 407 and 429 never are.
-        cache_errors: bool = Boolean, Default("false");
+        cache_errors: bool = Boolean, Default("false"), live;
         /// The disk space for the bodies of [slow clients](proxy.md#slow-clients), in the directory that `TMPDIR` names.
         /// With 0, uploads and downloads pass at their clients' speed.
         buffer_files: usize = SizeRange { min: 0_usize, max: 1 << 44 }, Default("1GiB");
@@ -110,6 +116,8 @@ section! {
         key: Option<PathBuf> = PEM_FILE, Optional("plain HTTP");
         /// A PEM file with the CA certificates for verifying an `https` upstream.
         upstream_ca: Option<PathBuf> = PEM_FILE, Optional("the system's trust store");
+        /// The rules for parts of the site.
+        rules: Vec<PageRuleConfig> = List { element: PageRuleTable, len_max: RULES_MAX }, Default("[]"), live;
     }
 }
 
@@ -140,7 +148,12 @@ impl ProxyConfig {
                 )
             }),
         ];
-        warnings.into_iter().flatten().collect()
+        warnings.into_iter().flatten().chain(self.rule_warnings()).collect()
+    }
+
+    /// Returns the application's Unix socket, unless it has a URL.
+    pub(crate) fn upstream_socket(&self) -> Option<&Path> {
+        socket_path(self.upstream.as_deref()?)
     }
 
     pub(crate) fn trusts(&self, client: IpAddr) -> bool {
@@ -154,6 +167,10 @@ impl ProxyConfig {
     pub(crate) fn may_purge(&self, client: IpAddr) -> bool {
         is_listed(client, &self.purge_from)
     }
+}
+
+fn socket_path(upstream: &str) -> Option<&Path> {
+    upstream.strip_prefix("unix://").or_else(|| upstream.strip_prefix("unix:")).map(Path::new)
 }
 
 fn is_listed(address: IpAddr, networks: &[String]) -> bool {

@@ -46,9 +46,45 @@ fn each_mistake_in_the_proxy_table_is_reported_once() {
         (with("proxy.trusted_proxies = ['10.0.0.0/33']"), "a network such as"),
         (with("proxy.bypass_cookies = ['^(a|b)']"), "no regular expression"),
         (with("proxy.bypass_paths = ['admin/']"), "a path without a query"),
+        (PROXY.replace("http://app:8000/", "unix:app.sock"), "or a socket such as"),
+        (with("[proxy.rules]\nttl = '1m'"), "under the heading [[proxy.rules]]"),
+        (with("proxy.rules = [{ paths = [], ttl = '1m' }]"), "an empty list"),
+        (with("proxy.rules = [{ bypass = true, ttl = '1m' }]"), "no effect on a bypass"),
+        (with("proxy.rules = [{ cookies = ['a'], ttl = '1m' }]"), "add bypass = true"),
+        (with("proxy.rules = [{ ignore_cache_control = true }]"), "add ttl"),
+        (with("proxy.rules = [{ status_ttl = { 401 = '1m' } }]"), "never stored"),
+        (with("proxy.rules = [{ hosts = ['https://a/'] }]"), "a host in which"),
+        (with("proxy.bypass_headers = ['[a']"), "a header's whole name"),
         (with("proxy.hide_headers = ['Content-Encoding']"), "don't need to read the body"),
     ] {
         let errors = Settings::parse(&text, &[]).unwrap_err().to_string();
         assert!(errors.contains(expected) && errors.lines().count() == 1, "{text}: {errors}");
     }
+}
+
+#[test]
+fn patterns_and_rules_that_can_hardly_match_draw_a_warning() {
+    let warns = |line: String| !Settings::parse(&format!("{PROXY}proxy.{line}"), &[]).unwrap().warnings().is_empty();
+    for (key, doubtful, ordinary) in [
+        ("bypass_cookies", "[a b] [id] SESS[a-z0-9]+ [sS]ession my[tT]oken user_.* id$", ".AspNetCore.* user[id] *"),
+        ("bypass_paths", "/account/.* /a/*,/b /a$ /user/[0-9]+ /user/:id", "/index.* /c++/* /wiki/A_(b) /%2E*"),
+    ] {
+        for (patterns, expected) in [(doubtful, true), (ordinary, false)] {
+            for pattern in patterns.split(' ') {
+                assert_eq!(warns(format!("{key} = ['{pattern}']")), expected, "{pattern}");
+            }
+        }
+    }
+    assert!(warns("rules = [{ paths = ['/a/.+'], bypass = true }]".into()));
+    assert!(warns("bypass_headers = ['Authorization: Bearer .+']".into()));
+    assert!(warns("rules = [{ query = ['v=1'], ignore_query = ['*'] }]".into()));
+    assert!(warns("bypass_cookies = ['a']\nproxy.rules = [{ ignore_cookies = ['*'] }]".into()));
+    assert!(warns("rules = [{ ttl = '1m' }, { paths = ['/a'], ttl = '1h' }]".into()));
+}
+
+#[test]
+fn printed_rules_mean_the_same() {
+    let rule = "[[proxy.rules]]\nhosts = ['*.a', 'b:80']\nstatus_ttl = { 5xx = '0s' }\nset_headers = { A = 'b' }";
+    let settings = Settings::parse(&format!("{PROXY}{rule}"), &[]).unwrap();
+    assert_eq!(Settings::parse(&settings.effective_toml(), &[]), Ok(settings));
 }

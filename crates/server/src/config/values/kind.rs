@@ -290,8 +290,12 @@ impl<T: Copy + PartialOrd + TryFrom<u64> + TryInto<u64> + 'static> Scalar for Si
     type Value = T;
 
     fn parse(&self, value: &Value) -> Result<T, ValueError> {
-        let Value::Text(text) = value else { return Err(ValueError::Unexpected) };
-        let size: bytesize::ByteSize = text.parse().map_err(|_| ValueError::Unexpected)?;
+        let size = match value {
+            Value::Text(text) => text.parse().map_err(|_| ValueError::Unexpected)?,
+            // Zero is the same in every unit.
+            Value::Integer(0) => bytesize::ByteSize(0),
+            _ => return Err(ValueError::Unexpected),
+        };
         let size = T::try_from(size.0).map_err(|_| ValueError::Unexpected)?;
         if (self.min..=self.max).contains(&size) { Ok(size) } else { Err(ValueError::Unexpected) }
     }
@@ -398,6 +402,10 @@ pub(crate) struct List<K> {
 impl<K: Describe> Describe for List<K> {
     fn expected(&self) -> String {
         format!("an array, each element {}", self.element.expected())
+    }
+
+    fn tables(&self) -> Vec<SubTable> {
+        self.element.tables()
     }
 }
 
@@ -541,6 +549,9 @@ impl<K: ValueKind> ValueKind for NameMap<K> {
     }
 
     fn take_live(&self, old: &mut Self::Output, new: &Self::Output, differences: &mut Differences<'_>) {
+        if differences.is_live() {
+            return differences.compare_and_apply(old, new);
+        }
         for (name, old) in old.iter_mut() {
             let mut differences = differences.at(name, false);
             match new.get(name) {

@@ -4,7 +4,7 @@ import { memberLabel } from "./cluster.js";
 import { byId, count, duration, empty, h, latency, percent, show, size, table, term, withCode } from "./dom.js";
 
 /** Careless remedies for these show personal pages to other visitors. */
-const RISKY_REASONS = ["cookie", "no-cache", "no-lifetime"];
+const RISKY_REASONS = ["authorization", "cookie", "set-cookie", "no-cache", "no-lifetime"];
 
 export function showMisses(misses, isMasked) {
   byId("misses-panel").hidden = !misses.length;

@@ -18,7 +18,7 @@ use super::{
     crashes::{CRASH_NOTICE_TIME, CrashWatch},
     full_log::FullGroupLog,
 };
-use crate::console::{Console, DaemonParts};
+use crate::console::{Console, DaemonParts, text::show};
 
 /// How long the states that every deploy or reconnection passes through may last.
 const SETTLING_TIME: Duration = Duration::from_secs(2);
@@ -99,6 +99,7 @@ impl NodeChecks {
         check.redis_clients(daemon);
         check.upstream(daemon);
         check.purges(daemon);
+        check.buffer_files(daemon);
         check.fences(daemon);
         let mut other_letters = console.journal.as_ref().map_or(0, |journal| journal.stats().held.dead_letters);
         for group in node.groups() {
@@ -170,6 +171,12 @@ impl NodeCheck<'_> {
         self.follow_run(FindingKind::Upstream.of_node(), failures, Some(successes), || latest);
     }
 
+    fn buffer_files(&mut self, daemon: &DaemonParts) {
+        if let Some(cause) = daemon.proxy.as_ref().and_then(|proxy| proxy.buffer_failure()) {
+            self.found(FindingKind::BufferFiles.of_node(), 1, Some(cause));
+        }
+    }
+
     fn fences(&mut self, daemon: &DaemonParts) {
         let Some(rollback) = daemon.fence_rollbacks.as_ref().and_then(|latest| *latest.borrow()) else { return };
         if rollback.noticed_at.elapsed() < CRASH_NOTICE_TIME {
@@ -179,12 +186,15 @@ impl NodeCheck<'_> {
     }
 
     fn purges(&mut self, daemon: &DaemonParts) {
-        let Some((failures, latest)) = daemon.proxy.as_ref().map(|it| it.failed_purges()) else { return };
+        let Some((failures, latest)) = daemon.proxy.as_ref().map(|it| it.failed_purges(PURGE_NOTICE_TIME)) else {
+            return;
+        };
         let topic = FindingKind::Purges.of_node();
         let mut run = self.last.runs.remove(&topic).unwrap_or_default();
         run.add_new(failures);
         if let count @ 1.. = run.end_after(PURGE_NOTICE_TIME) {
-            self.found(topic.clone(), count, Some(latest));
+            let detail = latest.describe(|subject| show(subject.as_bytes(), daemon.masks_keys));
+            self.found(topic.clone(), count, Some(detail));
         }
         self.next.runs.insert(topic, run);
     }

@@ -47,6 +47,7 @@ pub(super) enum FindingKind {
     DeadLetters,
     Copies,
     Purges,
+    BufferFiles,
     Unsupported,
     SplitTransactions,
     Reload,
@@ -64,7 +65,7 @@ impl FindingKind {
     /// Each kind with its label in the metrics and its alert. A doubtful setting is no reason for an alert, nor is
     /// a wait that ends by itself. A purge fails because of a setting, and an invalidation waits for a member that has its
     /// own alert.
-    const KNOWN: [(Self, &str, &str); 29] = [
+    const KNOWN: [(Self, &str, &str); 30] = [
         (Self::Clock, "clock", ""),
         (Self::Recovery, "recovery", "LarderRecoveryWaiting"),
         (Self::Excluded, "excluded", "LarderNodeNotReady"),
@@ -89,6 +90,7 @@ impl FindingKind {
         (Self::Copies, "copies", "LarderCopiesMissing"),
         (Self::Sharding, "sharding", ""),
         (Self::Purges, "purges", ""),
+        (Self::BufferFiles, "buffer_files", ""),
         (Self::Unsupported, "unsupported", ""),
         (Self::SplitTransactions, "split_transactions", ""),
         (Self::Reload, "reload", "LarderReloadFailed"),
@@ -106,6 +108,9 @@ impl FindingKind {
         }
         if self == Self::Sharding {
             return format!("{MANUAL}/redis.md#changing-the-setting");
+        }
+        if self == Self::BufferFiles {
+            return format!("{MANUAL}/reference/proxy.md#slow-clients");
         }
         if self == Self::Purges {
             return format!("{MANUAL}/reference/proxy.md#purge-requests");
@@ -199,8 +204,11 @@ impl FindingKind {
             Self::Invalidations => {
                 "Bring the unreachable member back, or remove it. Clients may get old values until then. Don't stop the nodes that list this: only they can repeat the invalidations."
             }
+            Self::BufferFiles => {
+                "Slow clients can occupy the application. Set TMPDIR to a writable directory with room, or set `proxy.buffer_files = 0`."
+            }
             Self::Purges => {
-                "Visitors may get old pages: purge them with `larder invalidate`. If a pattern is not supported, have the plugin send URLs, directories or tags. This notice ends 10 minutes after the last one."
+                "Visitors may get old pages: purge them with `larder invalidate`. If the sender is your application, list it in `proxy.purge_from`, and have it send URLs, directories or tags for the host that visitors use. This notice ends 10 minutes after the last one."
             }
             Self::Sharding => "Give all nodes the same setting, and restart those that you change.",
             Self::Reload => "Fix the cause and run `larder reload`. Until then, a restart may fail too.",
@@ -301,6 +309,7 @@ impl Finding {
             }
             FindingKind::Invalidations => format!("The group {name} has {}", counted("undelivered invalidation")),
             FindingKind::Purges => format!("The proxy could not carry out {}", counted("purge")),
+            FindingKind::BufferFiles => "The proxy can't write its temporary files".to_owned(),
             FindingKind::Reload => "The last reload of the configuration failed".to_owned(),
             FindingKind::Certificate => format!("The certificate of {name} needs renewal"),
             FindingKind::PrivateResponses => format!(
@@ -395,6 +404,7 @@ mod tests {
                                 | FindingKind::DataDir
                                 | FindingKind::Invalidations
                                 | FindingKind::Purges
+                                | FindingKind::BufferFiles
                                 | FindingKind::Sharding
                                 | FindingKind::Unsupported
                                 | FindingKind::SplitTransactions

@@ -4,6 +4,9 @@
 //! tags can be honoured. Guessing at the others would leave old pages, or empty the cache at every edit.
 
 use http::request::Parts;
+use larder::internal::url_name;
+
+use crate::http::access_log::url_without_secrets;
 
 /// The headers in which a purge lists tags.
 const TAG_HEADERS: [&str; 9] = [
@@ -66,7 +69,11 @@ impl PurgeScope {
             // The title of a wiki's page may contain a star or parentheses.
             None => target.ends_with("/*") || has_wildcard,
         };
-        if is_pattern { Self::of_pattern(target).ok_or_else(|| target.into()) } else { Ok(Self::Page(target.into())) }
+        if is_pattern {
+            Self::of_pattern(target).ok_or_else(|| url_name(b"", &url_without_secrets(target)))
+        } else {
+            Ok(Self::Page(target.into()))
+        }
     }
 
     fn of_pattern(pattern: &str) -> Option<Self> {

@@ -97,3 +97,30 @@ async fn http_2_connection_outlasts_the_cancellation_of_a_gallery() {
     client.write_all(&sent).await.unwrap();
     read_until(&mut client, "GET /\n").await;
 }
+
+#[tokio::test]
+async fn text_that_is_resumed_by_its_date_starts_over_because_it_may_have_been_compressed() {
+    const DATE: &str = "Sun, 09 Sep 2001 01:46:40 GMT";
+    let site = Site::start().await;
+    let node = start_proxy(site.address, "").await;
+    let padding = "text ".repeat(500);
+    for (media_type, is_resumed) in [("text/csv", false), ("image/png", true)] {
+        let path = format!("/{media_type}");
+        let file = [FRESH, ("reply-content-type", media_type), ("reply-last-modified", DATE), ("padding", &padding)];
+        let range = [("range", "bytes=9-"), ("if-range", DATE)];
+        get(&node, &path, &file).await;
+        poll_until(TIME_MAX, "a hit", async || is_hit(&get(&node, &path, &file).await)).await;
+        assert_eq!(get(&node, &path, &range).await.status, if is_resumed { 206 } else { 200 });
+
+        let uncached = [&range[..], &file[1..], &[("reply-content-range", "bytes 9-4999/5000")]].concat();
+        assert_eq!(get(&node, "/evicted", &uncached).await.text().contains("bytes=9-"), is_resumed);
+    }
+}
+
+#[tokio::test]
+async fn directory_that_takes_no_temporary_file_is_a_problem_before_any_client_needs_it() {
+    let site = Site::start().await;
+    let config = format!("{FREE_PORTS}{}", table(site.address, ""));
+    let node = Daemon::start_with_env(&config, &[("TMPDIR", "/dev/null/buffers")]).await;
+    assert_says(&named(&node, "buffer_files").await, "detail", "/dev/null/buffers");
+}

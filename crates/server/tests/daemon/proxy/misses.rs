@@ -242,3 +242,42 @@ async fn key_api_counts_beside_the_pages_of_its_group() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn advice_protects_api_keys_first_and_keeps_what_is_listed() {
+    let site = Site::start().await;
+    let node = start_proxy(site.address, "bypass_headers = ['X-Tenant']").await;
+    get(&node, "/account", &[("x-api-key", "secret"), ("sec-fetch-mode", "cors")]).await;
+    assert_eq!(
+        miss_row(&node, "no-lifetime").await["settings"],
+        json!([r#"bypass_headers = ["X-Tenant", "x-api-key"]"#])
+    );
+
+    let node = start_proxy(site.address, "default_ttl = '1h'\nbypass_cookies = ['sid']").await;
+    repeat_until("cookie", &node, "/", &[("cookie", "cart=1")]).await;
+    assert_eq!(miss_row(&node, "cookie").await["settings"], json!([r#"bypass_cookies = ["cart", "sid"]"#]));
+}
+
+#[tokio::test]
+async fn advice_blames_nothing_that_the_request_lacks() {
+    let site = Site::start().await;
+    let node = start_proxy(site.address, "").await;
+    for language in ["en", "de"] {
+        get(&node, "/", &[FRESH, ("reply-vary", "Cookie, Accept-Language"), ("accept-language", language)]).await;
+    }
+    let vary = miss_row(&node, "vary").await.to_string().to_lowercase();
+    assert!(vary.contains("`languages`") && !vary.contains("cookie"), "{vary}");
+    assert!(!miss_row(&node, "not-cached").await.to_string().contains("ignore_query"));
+}
+
+#[tokio::test]
+async fn access_log_shows_the_referrer_and_the_agent_but_no_credentials() {
+    let site = Site::start().await;
+    let node = start_proxy(site.address, "log_referrer = true\nlog_user_agent = true").await;
+    get(&node, "http://me:secret@shop/", &[]).await;
+    let headers = [("referer", "https://me:secret@shop/@a;id=secret?q=secret"), ("user-agent", "a \"b")];
+    get(&node, "/cart;jsessionid=secret/items", &headers).await;
+    poll_until(TIME_MAX, "the log", async || node.stderr().contains("path=/cart;*/items")).await;
+    let log = node.stderr();
+    assert!(log.contains(r#"referrer="https://shop/@a;*" user_agent="a \"#) && !log.contains("secret"), "{log}");
+}

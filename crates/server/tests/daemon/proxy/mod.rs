@@ -2,6 +2,7 @@
 
 mod clients;
 mod misses;
+mod rules;
 mod sites;
 
 use std::{
@@ -407,4 +408,15 @@ async fn site_is_up_while_the_node_waits_for_its_registry() {
         site.is_held.send_replace(false);
     };
     assert_eq!(tokio::join!(status(&proxy, "/"), stop).0, Some(200));
+}
+
+#[tokio::test]
+async fn application_may_listen_on_a_unix_socket() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("app.sock");
+    let listener = tokio::net::UnixListener::bind(&path).unwrap();
+    tokio::spawn(axum::serve(listener, Router::new().fallback(Site::echo)).into_future());
+    let table = format!("[proxy]\nlisten = '127.0.0.1:0'\nupstream = 'unix:{}'\nbuffer_files = 0", path.display());
+    let node = Daemon::start(&format!("{FREE_PORTS}{table}")).await;
+    assert!(get(&node, "/a", &[]).await.text().starts_with("GET /a\nhost: larder\n"));
 }

@@ -11,7 +11,7 @@ fn recipe(title: &str) -> String {
     keys.replace("10.0.3.0/28", "127.0.0.1")
 }
 
-async fn send(node: &Daemon, method: &str, target: &str, headers: &[(&str, &str)]) -> HttpResponse {
+pub(super) async fn send(node: &Daemon, method: &str, target: &str, headers: &[(&str, &str)]) -> HttpResponse {
     send_request(node.proxy_address.unwrap(), request(method.parse().unwrap(), target, headers, "")).await.unwrap()
 }
 
@@ -53,6 +53,7 @@ async fn plugins_purge_both_schemes_on_all_nodes_and_a_refused_pattern_is_a_prob
         ("PURGE", "/blog/.*", ("x-purge-method", "regex"), 200, true),
         ("BAN", "http://cache/tags", ("cache-tags", "p-2 home"), 200, true),
         ("PURGE", "http://cache/", ("x-magento-tags-pattern", ".*"), 200, true),
+        ("BAN", "http://default/.*", ("user-agent", "Drupal"), 200, true),
         ("PURGE", "/shop/.*", ("x-purge-method", "regex"), 200, false),
         ("PURGE", "/blog/a", ("x-forwarded-for", "192.0.2.1"), 403, false),
         ("PURGE", "/blog/(a|b)", ("x-purge-method", "regex"), 400, false),
@@ -65,7 +66,7 @@ async fn plugins_purge_both_schemes_on_all_nodes_and_a_refused_pattern_is_a_prob
         assert_eq!(site.request_count() - before, usize::from(is_purged), "{target}");
     }
     assert_says(&named(&nodes[0], "purges").await, "detail", "/blog/(a|b)");
-    assert_eq!(nodes[0].get_admin("/metrics").await.sample(r#"larder_proxy_purges_total{result="ok"}"#), 6);
+    assert_eq!(nodes[0].get_admin("/metrics").await.sample(r#"larder_proxy_purges_total{result="ok"}"#), 7);
 }
 
 #[tokio::test]
@@ -80,4 +81,48 @@ async fn application_gets_its_own_entity_tags_and_by_default_the_purges() {
     let update = send(&node, "PUT", "/a", &[("if-match", compressed.header("etag"))]).await;
     assert!(update.text().contains("if-match: \"v\"\n"));
     assert!(send(&node, "PURGE", "/a", &[]).await.text().starts_with("PURGE /a\n"));
+}
+
+/// The provider sends the browser back with a `GET`, which needs the cookie in which the login has kept its state.
+#[tokio::test]
+async fn recipes_let_a_visitor_log_in_through_a_provider() {
+    for (title, targets, cookie) in [
+        ("WordPress", "/wp-login.php?loginSocial=google /?code=1&state=2", "PHPSESSID=a"),
+        ("MediaWiki", "/wiki/Special:PluggableAuthLogin?code=1&state=2", "my_wiki_session=a"),
+        ("Django", "/accounts/github/login/callback/?code=1&state=2", "sessionid=a"),
+        (
+            "Next.js",
+            "/api/auth/csrf /api/auth/callback/github?code=1 /auth/callback?code=1",
+            "authjs.pkce.code_verifier=a",
+        ),
+    ] {
+        let site = Site::start().await;
+        let node = start_proxy(site.address, &recipe(title)).await;
+        let start = get(&node, "/login", &[("status", "302"), ("reply-set-cookie", cookie)]).await;
+        for target in targets.split(' ') {
+            let callback = get(&node, target, &[("cookie", start.header("set-cookie"))]).await;
+            assert!(callback.text().contains(cookie), "{title}: {target}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn purge_without_effect_is_a_problem_that_reveals_no_secret() {
+    let site = Site::start().await;
+    let allowed = "purge_from = ['127.0.0.1']";
+    for (keys, target, expected) in [
+        ("", "/a", "proxy.purge_from is empty"),
+        ("purge_from = ['192.0.2.1']", "/a", "127.0.0.1 is not in proxy.purge_from"),
+        (allowed, "http://internal/a", "the host \"internal\""),
+        (allowed, "/a.*/b?token=secret", "/a.*/b is not supported"),
+        (&format!("{allowed}\n[console]\nmask_keys = true"), "/secret.*/b", "is not supported"),
+    ] {
+        let node = start_proxy(site.address, keys).await;
+        get(&node, "/a", &[FRESH]).await;
+        get(&node, "http://internal/health", &[]).await;
+        send(&node, "PURGE", target, &[]).await;
+        let problem = named(&node, "purges").await;
+        assert_says(&problem, "detail", expected);
+        assert!(!problem.to_string().contains("secret"), "{problem}");
+    }
 }

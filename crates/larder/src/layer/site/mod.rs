@@ -1,0 +1,265 @@
+//! [`SiteRules`]: the operator's rules, which say how each part of a site is cached.
+//!
+//! A request gets the first rule that matches it, or else the settings for the whole site. Bypasses are a list of their
+//! own, so that no rule can hide one. Settings such as `bypass_paths` are members of that list too.
+//!
+//! A page that was stored under other rules may be one that these rules keep from the cache. The proxy therefore gives
+//! each page the *stamp* of its rule, a hash of the settings that have let it in, and serves no page with another one.
+
+pub(super) mod actions;
+pub(super) mod conditions;
+pub(super) mod filter;
+mod languages;
+mod paths;
+pub(super) mod patterns;
+
+use std::borrow::Cow;
+
+use http::{HeaderMap, HeaderValue, Method, Response, header, request::Parts};
+use http_body::Body;
+
+use self::{
+    actions::RuleActions,
+    conditions::{RequestFacts, RequestMatcher, RuleConditions},
+    filter::{cookie_name, cookies},
+    paths::PathReadings,
+    patterns::{MatchWidth, NamePatterns},
+};
+use super::{
+    entry::KeyInput,
+    insight::{names::cookie_names, reasons::MissReason},
+    target,
+};
+
+/// All rules of a site. Nothing here needs the cache, so they also apply while a node starts.
+#[derive(Clone, Default, Debug)]
+pub struct SiteRules {
+    bypasses: Vec<BypassRule>,
+    rules: Vec<PageRule>,
+    /// Applies if none of the `rules` does.
+    pub(super) whole_site: PageRule,
+}
+
+#[derive(Clone, Default, Debug)]
+pub(super) struct PageRule {
+    /// Its position in the operator's list, from 1.
+    number: Option<usize>,
+    matcher: RequestMatcher,
+    pub(super) actions: RuleActions,
+    /// The rule's own `ignore_cookies`, which cause no bypass.
+    exempt_cookies: NamePatterns,
+    /// Only the proxy's rules have one.
+    pub(super) stamp: Option<u64>,
+}
+
+#[derive(Clone, Debug)]
+struct BypassRule {
+    number: Option<usize>,
+    reason: MissReason,
+    matcher: RequestMatcher,
+    actions: RuleActions,
+    /// A bypass of whole URLs has none, because no request can reach their old pages.
+    stamp: Option<u64>,
+}
+
+/// What [`SiteRules`] say about one request. The default is for a request that the cache never sees.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct RuleChoice {
+    rule: Option<usize>,
+    bypass: Option<usize>,
+    pub(super) may_use_cache: bool,
+    /// Whether the request may use the cache, and the handler gets neither cookies nor `Authorization` with it.
+    pub(super) is_anonymous: bool,
+}
+
+impl SiteRules {
+    /// Starts with the settings for the whole site.
+    #[must_use]
+    pub fn new(actions: RuleActions) -> Self {
+        Self { whole_site: PageRule { actions, ..PageRule::default() }, ..Self::default() }
+    }
+
+    /// Appends a rule that is no bypass.
+    pub fn add_rule(&mut self, number: usize, conditions: &RuleConditions, mut actions: RuleActions) {
+        let exempt_cookies = actions.filter.ignore_cookies.clone();
+        actions.inherit(&self.whole_site.actions);
+        // The page of a request that was selected by a header must not reach the clients with other values.
+        actions.vary.extend(conditions.headers.iter().map(|(name, _)| name.clone()));
+        let matcher = RequestMatcher::new(conditions, MatchWidth::Narrow);
+        self.rules.push(PageRule { number: Some(number), matcher, actions, exempt_cookies, stamp: None });
+    }
+
+    /// Appends a bypass. One without a `number` stands for a setting such as `bypass_paths`, whose list may be empty.
+    pub fn add_bypass(&mut self, number: Option<usize>, conditions: &RuleConditions, actions: RuleActions) {
+        let reason = match number {
+            Some(_) => MissReason::BypassRule,
+            None if !conditions.paths.is_empty() => MissReason::BypassPath,
+            None if !conditions.cookies.is_empty() => MissReason::BypassCookie,
+            None if !conditions.headers.is_empty() => MissReason::BypassHeader,
+            None => return,
+        };
+        let matcher = RequestMatcher::new(conditions, MatchWidth::Wide);
+        let stamp = conditions.tells_clients_apart().then(|| conditions.stamp());
+        self.bypasses.push(BypassRule { number, reason, matcher, actions, stamp });
+    }
+
+    /// Gives each rule its stamp, which also covers the layer's `switches`.
+    pub(super) fn with_stamps(mut self, switches: &[bool]) -> Self {
+        for rule in self.rules.iter_mut().chain([&mut self.whole_site]) {
+            let mut stamp = KeyInput::new();
+            stamp.add(&Vec::from_iter(switches.iter().copied().map(u8::from)));
+            stamp.add_set(self.bypasses.iter().filter_map(|bypass| bypass.stamp).map(u64::to_le_bytes));
+            rule.actions.add_to_stamp(&mut stamp);
+            rule.stamp = Some(stamp.hash().prefix());
+        }
+        self
+    }
+
+    /// Returns the stamp that the pages of releases without stamps count as having, unless those releases could not
+    /// have had these bypasses.
+    pub(super) fn stamp_of_earlier_pages(&self) -> Option<u64> {
+        let is_new = |bypass: &BypassRule| bypass.stamp.is_some() && bypass.reason != MissReason::BypassCookie;
+        self.whole_site.stamp.filter(|_| !self.bypasses.iter().any(is_new))
+    }
+
+    /// Finds the rules for a request. If the cache may answer it, this also removes what they ignore.
+    pub fn apply_to_request(&self, request: &mut Parts, body: &impl Body) -> RuleChoice {
+        let mut choice = self.choose(request);
+        let is_read = matches!(request.method, Method::GET | Method::HEAD);
+        if is_read && choice.bypass.is_none() && !target::must_bypass(request, body) {
+            self.rule(choice).actions.clean(request);
+            let headers = &request.headers;
+            choice.may_use_cache = true;
+            choice.is_anonymous = !headers.contains_key(header::COOKIE) && !headers.contains_key(header::AUTHORIZATION);
+        }
+        choice
+    }
+
+    fn choose(&self, request: &Parts) -> RuleChoice {
+        let facts = RequestFacts::of(request);
+        let rule = self.rules.iter().position(|rule| rule.matcher.matches(&facts));
+        let choice = RuleChoice { rule, ..RuleChoice::default() };
+        let applies = |bypass: &BypassRule| {
+            let has_cookie = || self.bypass_cookies(bypass, choice, request).next().is_some();
+            bypass.matcher.matches(&facts) && (bypass.matcher.cookies.is_empty() || has_cookie())
+        };
+        RuleChoice { bypass: self.bypasses.iter().position(applies), ..choice }
+    }
+
+    /// Returns the cookies of `request` that `bypass` lists, and that the request's rule does not exempt.
+    fn bypass_cookies<'a>(
+        &'a self,
+        bypass: &'a BypassRule,
+        choice: RuleChoice,
+        request: &'a Parts,
+    ) -> impl Iterator<Item = &'a [u8]> {
+        let listed = &bypass.matcher.cookies;
+        let rule = self.rule(choice);
+        cookies(&request.headers).filter(move |cookie| {
+            let name = cookie_name(cookie);
+            // A bare `*` leaves out the cookies that are ignored by name.
+            let is_caught = listed.has_catch_all && !rule.actions.filter.ignore_cookies.matches_by_name(name);
+            (is_caught || listed.matches_by_name(name)) && !rule.exempt_cookies.matches(name)
+        })
+    }
+
+    pub(super) fn rule(&self, choice: RuleChoice) -> &PageRule {
+        choice.rule.map_or(&self.whole_site, |index| &self.rules[index])
+    }
+
+    /// Returns all rules but the bypasses.
+    pub(super) fn all(&self) -> impl Iterator<Item = &PageRule> {
+        self.rules.iter().chain([&self.whole_site])
+    }
+
+    fn bypass(&self, choice: RuleChoice) -> Option<&BypassRule> {
+        choice.bypass.map(|index| &self.bypasses[index])
+    }
+
+    /// Returns why a request goes past the cache, and the names of the cookies that make it.
+    pub(super) fn bypass_reason(&self, choice: RuleChoice, request: &Parts) -> (MissReason, Vec<String>) {
+        match (&request.method, self.bypass(choice)) {
+            (&Method::GET | &Method::HEAD, Some(bypass)) => {
+                (bypass.reason, cookie_names(self.bypass_cookies(bypass, choice, request)))
+            }
+            (&Method::GET | &Method::HEAD, None) => (MissReason::Request, Vec::new()),
+            _ => (MissReason::Method, Vec::new()),
+        }
+    }
+
+    /// Returns the `Host` that the application gets instead of the client's.
+    #[must_use]
+    pub fn upstream_host(&self, choice: RuleChoice) -> Option<&HeaderValue> {
+        let of_bypass = self.bypass(choice).and_then(|bypass| bypass.actions.upstream_host.as_ref());
+        of_bypass.or(self.rule(choice).actions.upstream_host.as_ref())
+    }
+
+    /// Returns the number of the rule that has decided how a request is cached.
+    #[must_use]
+    pub fn number(&self, choice: RuleChoice) -> Option<usize> {
+        self.bypass(choice).map_or(self.rule(choice).number, |bypass| bypass.number)
+    }
+
+    /// Sets and hides the headers of a response that is about to be sent. The most specific rule has the last word.
+    pub fn apply_to_response<B>(&self, choice: RuleChoice, response: &mut Response<B>) {
+        let rule = &self.rule(choice).actions;
+        let site = &self.whole_site.actions;
+        let numbered =
+            || choice.rule.map(|_| rule).into_iter().chain(self.bypass(choice).map(|bypass| &bypass.actions));
+        let must_know = site.edits_sharing_header() || numbered().any(RuleActions::edits_sharing_header);
+        let is_for_everyone = must_know && choice.is_anonymous && rule.is_for_everyone(response);
+        let headers = response.headers_mut();
+        site.hide_in(headers, true);
+        site.set_in(headers, is_for_everyone);
+        for actions in numbered() {
+            actions.hide_in(headers, is_for_everyone);
+            actions.set_in(headers, is_for_everyone);
+        }
+    }
+
+    /// Removes the cookies of the handler's response, if the rule says so. They stay if the client has credentials or is
+    /// just being logged in, because they may be all that keeps its personal page from being stored.
+    pub(super) fn drop_set_cookie(&self, choice: RuleChoice, response: &mut HeaderMap) {
+        let rule = self.rule(choice);
+        let is_login = |line: &HeaderValue| {
+            let name = cookie_name(line.as_bytes());
+            let is_listed = self.bypasses.iter().any(|bypass| bypass.matcher.cookies.matches_by_name(name));
+            is_listed && !rule.exempt_cookies.matches(name)
+        };
+        if rule.actions.drop_set_cookie
+            && choice.is_anonymous
+            && !response.get_all(header::SET_COOKIE).iter().any(is_login)
+        {
+            response.remove(header::SET_COOKIE);
+        }
+    }
+
+    /// Returns each target under which a URL may be cached. A purge lacks the headers that select a visitor's rule.
+    pub(super) fn plain_targets<'a>(&self, path_and_query: &'a str) -> Vec<Cow<'a, str>> {
+        let path = PathReadings::of(path_and_query.split('?').next().unwrap_or_default());
+        let rules = self.all().filter(|rule| rule.matcher.matches_path(|| &path));
+        let mut targets = Vec::from_iter(rules.map(|rule| rule.actions.filter.plain_target(path_and_query)));
+        targets.sort_unstable();
+        targets.dedup();
+        targets
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cookie_in_both_lists_is_ignored_only_if_that_list_alone_names_it() {
+        let (request, ()) = http::Request::get("/").header("cookie", "_ga=1").body(()).unwrap().into_parts();
+        for (bypassed, ignored, expected) in
+            [("*", "_g*", false), ("_g.*", "*", true), ("*", "*", true), ("_*", "_ga", true), ("ga", "", false)]
+        {
+            let mut site = SiteRules::default();
+            site.whole_site.actions.filter.ignore_cookies = NamePatterns::from_iter([ignored]);
+            let conditions = RuleConditions { cookies: vec![bypassed.into()], ..RuleConditions::default() };
+            site.add_bypass(None, &conditions, RuleActions::default());
+            assert_eq!(site.choose(&request).bypass.is_some(), expected, "{bypassed} against {ignored}");
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! The operator's rules: what they may cache, and what becomes of cached pages when they change.
+
+use std::{sync::Arc, time::Duration};
+
+use larder::{
+    CacheLayer, TestCluster,
+    internal::{ProxyOptions, RuleActions, RuleConditions, SiteRules, proxy_layer},
+};
+use tokio::time::advance;
+
+use super::{
+    layer_reuse::crowd,
+    layer_rules::{App, FRESH, SECOND},
+};
+
+/// Starts one proxy for each set of rules, in one cluster.
+async fn proxies<const N: usize>(rules: [SiteRules; N]) -> [App; N] {
+    let runs = Arc::default();
+    let mut options = rules.into_iter().map(|rules| ProxyOptions { rules, ..ProxyOptions::default() });
+    let nodes = TestCluster::new().start_nodes().await.unwrap();
+    nodes.map(|node| App::on(node, &runs, |pages| proxy_layer(pages.core().clone(), &options.next().unwrap())))
+}
+
+fn one_rule(conditions: &RuleConditions, actions: RuleActions) -> SiteRules {
+    let mut rules = SiteRules::default();
+    rules.add_rule(1, conditions, actions);
+    rules
+}
+
+fn with_ttl(seconds: u32) -> RuleActions {
+    RuleActions { ttl: Some(SECOND * seconds), ..RuleActions::default() }
+}
+
+fn with_api_key() -> RuleConditions {
+    RuleConditions { headers: vec![("api-key".parse().unwrap(), "*".into())], ..RuleConditions::default() }
+}
+
+/// Requests a new page with each of the header lines, and checks for how many seconds a stranger then gets it.
+async fn assert_shared_for(app: &App, cases: &[(&str, u32)]) {
+    for (number, (lines, seconds)) in cases.iter().enumerate() {
+        app.send(&format!("GET /{number}\n{lines}")).await;
+        let stranger = app.send(&format!("GET /{number}")).await;
+        assert_eq!(stranger.cache_status().strip_prefix("hit; ttl=").unwrap_or("0"), seconds.to_string(), "{lines}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn response_to_an_authorized_request_is_shared_only_if_it_addresses_shared_caches() {
+    let public = "authorization: a\nx-cache-control: public, max-age=9";
+    let app = App::start(CacheLayer::cdn_cache_control).await;
+    let cases = [
+        (public, 0),
+        ("authorization: a\nx-cache-control: max-age=9, must-revalidate", 0),
+        ("authorization: a\nx-cdn-cache-control: max-age=9", 0),
+        ("authorization: a\nx-cache-control: s-maxage=9", 9),
+        (&format!("{public}\nx-cdn-cache-control: max-age=5"), 5),
+    ];
+    assert_shared_for(&app, &cases).await;
+    assert_shared_for(&App::start(CacheLayer::share_authorized).await, &[(public, 9)]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn ttl_replaces_the_lifetime_only_of_pages_that_cannot_be_personal() {
+    let status_ttl = vec![(500..=599, SECOND), (503..=503, SECOND * 3), (410..=410, Duration::ZERO)];
+    let actions = RuleActions { status_ttl, drop_set_cookie: true, ..with_ttl(100) };
+    let [app] = proxies([one_rule(&RuleConditions::default(), actions)]).await;
+    let cases = [
+        ("x-cache-control: max-age=5\nx-age: 50", 100),
+        ("x-cache-control: no-cache\nx-set-cookie: a=1", 100),
+        ("x-cache-control: private", 0),
+        ("x-cache-control: no-store\nx-cdn-cache-control: no-cache", 0),
+        ("authorization: a\nx-cache-control: public", 0),
+        ("cookie: a=1", 0),
+        ("cookie: a=1\nx-cache-control: max-age=5\nx-set-cookie: a=1", 0),
+        ("cookie: a=1\nx-cache-control: max-age=500", 100),
+        ("x-status: 404", 0),
+        ("x-status: 410\nx-cache-control: max-age=5", 0),
+        ("x-status: 500", 1),
+        ("x-status: 503", 3),
+        ("x-status: 503\ncookie: a=1\nx-cache-control: max-age=5", 0),
+    ];
+    assert_shared_for(&app, &cases).await;
+    assert!(app.send("GET /0\ncookie: a=1").await.cache_status().starts_with("fwd=request"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn rule_can_override_private_for_anonymous_requests_and_has_its_own_stale_window() {
+    let actions = RuleActions { ignore_cache_control: true, stale_if_error: Some(SECOND * 9), ..with_ttl(5) };
+    let [app] = proxies([one_rule(&RuleConditions::default(), actions)]).await;
+    let private = "x-cache-control: private, no-store, max-age=9";
+    assert_shared_for(&app, &[(private, 5), (&format!("{private}\ncookie: a=1"), 0)]).await;
+    advance(SECOND * 10).await;
+    assert_eq!(app.send("GET /0\nx-status: 500").await.run, Some(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn header_that_selects_a_rule_keeps_the_pages_of_its_clients_apart() {
+    let [app] = proxies([one_rule(&with_api_key(), with_ttl(9))]).await;
+    let requests = [("GET /a\napi-key: 1", 1), ("GET /a\napi-key: 2", 2), ("GET /a", 3)];
+    app.expect(&requests).await;
+    app.expect(&requests).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_with_a_new_bypass_serves_no_page_of_a_node_without_it_and_renders_each_once() {
+    let mut strict = SiteRules::default();
+    strict.add_bypass(Some(1), &with_api_key(), RuleActions::default());
+    let [old, new @ ..] = proxies([SiteRules::default(), strict.clone(), strict]).await;
+    old.expect(&[("GET /a\napi-key: 1", 1), ("GET /a", 1)]).await;
+    for app in &new {
+        assert!(app.send("HEAD /a").await.cache_status().starts_with("fwd="));
+    }
+    let replies = crowd(&new, &format!("GET /a\n{FRESH}\nx-seconds: 1")).await;
+    assert!(replies.iter().all(|reply| reply.run == Some(4)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn page_without_a_stamp_is_served_unless_a_header_bypasses_the_cache() {
+    let runs = Arc::default();
+    let [earlier, upgraded, strict] = TestCluster::new().start_nodes().await.unwrap();
+    // Like the proxy of an earlier release, the library's layer writes no stamps.
+    let earlier = App::on(earlier, &runs, |pages| CacheLayer::new(pages).unwrap());
+    let mut options = ProxyOptions::default();
+    let upgraded = App::on(upgraded, &runs, |pages| proxy_layer(pages.core().clone(), &options));
+    options.rules.add_bypass(None, &with_api_key(), RuleActions::default());
+    let strict = App::on(strict, &runs, |pages| proxy_layer(pages.core().clone(), &options));
+    for (app, run) in [(&earlier, 1), (&upgraded, 1), (&strict, 2)] {
+        app.expect(&[("GET /a", run)]).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn minimum_lengthens_only_short_lifetimes_and_a_login_keeps_its_cookie() {
+    let actions = RuleActions { min_ttl: Some(SECOND * 9), drop_set_cookie: true, ..RuleActions::default() };
+    let mut rules = one_rule(&RuleConditions::default(), actions);
+    rules.add_bypass(
+        None,
+        &RuleConditions { cookies: vec!["user".into()], ..RuleConditions::default() },
+        RuleActions::default(),
+    );
+    let [app] = proxies([rules]).await;
+    let cases = [(FRESH, 60), ("x-cache-control: max-age=0", 9), ("x-set-cookie: a=1", 9), ("x-set-cookie: user=1", 0)];
+    assert_shared_for(&app, &cases).await;
+}

@@ -1,0 +1,55 @@
+//! [`VisitedHosts`] tells whether a purge names a host under which no page is cached, and so removes nothing.
+
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use http::{HeaderValue, request::Parts};
+use larder::internal::forwarded_hosts;
+
+/// Hosts that share a place are taken for each other, which can only hide a mistake. Most sites have a few hosts.
+const PLACES: usize = 16_381;
+
+pub(in crate::proxy) struct VisitedHosts(Box<[AtomicBool]>);
+
+impl Default for VisitedHosts {
+    fn default() -> Self {
+        Self((0..PLACES).map(|_| AtomicBool::default()).collect())
+    }
+}
+
+impl VisitedHosts {
+    pub(in crate::proxy) fn of_request(
+        &self,
+        request: &Parts,
+        upstream_host: Option<&HeaderValue>,
+    ) -> RequestHosts<'_> {
+        let hosts = forwarded_hosts(request).into_iter().chain(upstream_host.map(HeaderValue::as_bytes));
+        RequestHosts(hosts.map(|host| self.place(host)).collect())
+    }
+
+    pub(super) fn has_any(&self, hosts: &[&[u8]]) -> bool {
+        hosts.iter().any(|host| self.place(host).load(Relaxed))
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        !self.0.iter().any(|is_visited| is_visited.load(Relaxed))
+    }
+
+    /// Like a purge, this ignores the case and the default ports.
+    fn place(&self, host: &[u8]) -> &AtomicBool {
+        let host = host.strip_suffix(b":80").or_else(|| host.strip_suffix(b":443")).unwrap_or(host);
+        let add = |hash: usize, byte: &u8| hash.wrapping_mul(257).wrapping_add(byte.to_ascii_lowercase().into());
+        &self.0[host.iter().fold(0, add) % PLACES]
+    }
+}
+
+/// The hosts of one request. They count only if its page is cacheable, which a health check's usually is not.
+pub(in crate::proxy) struct RequestHosts<'a>(Vec<&'a AtomicBool>);
+
+impl RequestHosts<'_> {
+    pub(in crate::proxy) fn mark_visited(self) {
+        // A store would take the cache line from the other threads at each request.
+        for is_visited in self.0.into_iter().filter(|is_visited| !is_visited.load(Relaxed)) {
+            is_visited.store(true, Relaxed);
+        }
+    }
+}
