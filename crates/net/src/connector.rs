@@ -71,14 +71,20 @@ struct KnownHost {
 struct HostAddresses {
     addresses: Vec<IpAddr>,
     avoided_until: HashMap<IpAddr, Instant>,
-    /// How many responses in a row have said that the server is unavailable.
-    unavailable: HashMap<IpAddr, u32>,
+    unavailable: HashMap<IpAddr, UnavailableStreak>,
     /// Counts the connections, which begin with each address in turn.
     turn: usize,
     lookup_started_at: Option<Instant>,
     lookup_ended_at: Option<Instant>,
     /// Why the last lookup has failed.
     error: Option<String>,
+}
+
+/// The responses in a row that have said that a server is unavailable.
+#[derive(Debug)]
+struct UnavailableStreak {
+    count: u32,
+    last_at: Instant,
 }
 
 impl TcpConnector {
@@ -206,14 +212,18 @@ impl HostAddresses {
             self.unavailable.remove(&address);
             return false;
         }
-        let count = self.unavailable.entry(address).or_default();
-        *count = count.saturating_add(1);
-        if *count < UNAVAILABLE_RESPONSES_MAX {
+        let now = Instant::now();
+        let streak = self.unavailable.entry(address).or_insert(UnavailableStreak { count: 0, last_at: now });
+        streak.count = streak.count.saturating_add(1);
+        streak.last_at = now;
+        if streak.count < UNAVAILABLE_RESPONSES_MAX {
             return false;
         }
+        // While connections are kept alive, an address that has recovered may never get a request to show it.
+        self.unavailable.retain(|_, streak| now < streak.last_at + AVOID_TIME);
         // An address of the other family is probably the same server.
         let works = |other: &IpAddr| {
-            let is_avoided = self.avoided_until.get(other).is_some_and(|until| Instant::now() < *until);
+            let is_avoided = self.avoided_until.get(other).is_some_and(|until| now < *until);
             other.is_ipv4() == address.is_ipv4() && !is_avoided && !self.unavailable.contains_key(other)
         };
         if !self.addresses.iter().any(works) {
@@ -339,5 +349,16 @@ mod tests {
         assert_eq!([(); 2].map(|()| host.in_order().unwrap()[0]), [b, b]);
         assert_eq!([(); 3].map(|()| host.note_response(b, true)), [false; 3]);
         assert_eq!([(); 2].map(|()| host.in_order().unwrap()[0]), [a, b]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn connections_return_to_the_first_server_of_a_rolling_deploy() {
+        let [a, b] = [1, 2].map(|last| IpAddr::from([127, 0, 0, last]));
+        let mut host = HostAddresses { addresses: vec![a, b], ..HostAddresses::default() };
+        for restarting in [a, b] {
+            assert_eq!([(); 3].map(|()| host.note_response(restarting, true)), [false, false, true]);
+            assert_eq!(host.in_order().unwrap()[1], restarting);
+            advance(AVOID_TIME).await;
+        }
     }
 }
