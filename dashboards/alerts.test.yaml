@@ -358,6 +358,12 @@ tests:
         values: 0 0 0 50+0x6
       - series: 'larder_slots_without_copy{job="larder",instance="a",group="copied"}'
         values: 0+0x9
+      - series: 'larder_evictions_total{job="larder",instance="a",group="pages",tier="main",reason="capacity"}'
+        values: 0 0 0 50+0x6
+      - series: 'larder_slots_without_copy{job="larder",instance="a",group="pages"}'
+        values: 0+0x9
+      - series: 'larder_proxy_info{job="larder",instance="a",group="pages"}'
+        values: 1+0x9
       - series: 'larder_evictions_total{job="larder",instance="a",group="expiring",tier="main",reason="expired"}'
         values: 0 0 0 50+0x6
       - series: 'larder_slots_without_copy{job="larder",instance="a",group="expiring"}'

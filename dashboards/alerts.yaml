@@ -159,6 +159,7 @@ groups:
             larder_slots_without_copy
             or sum without (tier) (larder_cache_bytes) > 1.25 * larder_cache_capacity_bytes
           )
+          unless on (job, group) larder_proxy_info
         for: 1m
         labels:
           severity: warning

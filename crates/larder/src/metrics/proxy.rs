@@ -29,6 +29,13 @@ pub struct ProxyStats {
 
 pub(super) const FAMILIES: &[MetricFamily] = &[
     MetricFamily {
+        name: "larder_proxy_info",
+        kind: MetricType::Gauge,
+        labels: &["group"],
+        help: "Always 1, for the group that holds the proxy's pages",
+        read: |sources, samples| sources.proxy.iter().try_for_each(|it| samples.gauge(&[&it.group], 1_u64)),
+    },
+    MetricFamily {
         name: "larder_proxy_requests",
         kind: MetricType::Counter,
         labels: &["cache", "status"],

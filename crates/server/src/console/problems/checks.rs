@@ -105,7 +105,10 @@ impl NodeChecks {
         for group in node.groups() {
             check.requests(&group);
             check.invalidations(&group);
-            check.evictions(&group);
+            // The proxy fetches an evicted page again.
+            if console.proxy().is_none_or(|proxy| *proxy.group != **group.name()) {
+                check.evictions(&group);
+            }
             match check_sharding(&group) {
                 Ok(()) => check.copies(&group),
                 // The advice on missing copies, to stop no node, would keep the group down.

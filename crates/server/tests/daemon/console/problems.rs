@@ -225,10 +225,12 @@ async fn evictions_are_a_problem_only_in_groups_that_should_keep_their_values() 
     let config = format!(
         "{FREE_PORTS}[groups.cache]\ncapacity = '512KiB'\n\
          [groups.copied]\ncapacity = '512KiB'\ncopies = 2\n\
+         [proxy]\nlisten = '127.0.0.1:0'\nupstream = 'http://127.0.0.1:1'\n\
+         [groups.pages]\ncapacity = '512KiB'\ncopies = 2\n\
          [groups.rejecting]\nwhen_full = 'reject'\n"
     );
     let node = Daemon::start(&config).await;
-    for group in ["cache", "copied", "rejecting"] {
+    for group in ["cache", "pages", "copied", "rejecting"] {
         fill(&node, group).await;
     }
     node.rewrite_config(&format!("{config}capacity = '512KiB'"));
@@ -243,6 +245,7 @@ async fn evictions_are_a_problem_only_in_groups_that_should_keep_their_values() 
     assert_says(&problem, "summary", "copied has evicted");
     assert_says(&problem, "action", "`capacity`");
     wait_until("the log line", async || node.stderr().contains("group=copied evicted=")).await;
+    assert_eq!(node.get_admin("/metrics").await.sample(r#"larder_proxy_info{group="pages"}"#), 1);
 }
 
 #[tokio::test]
