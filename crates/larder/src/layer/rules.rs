@@ -321,7 +321,8 @@ impl LifetimeSettings<'_> {
         stated: Option<Duration>,
         directives: &mut CacheControl,
     ) -> bool {
-        let otherwise = stated.or(self.rule.default_ttl).unwrap_or_default();
+        let otherwise =
+            stated.or(self.rule.default_ttl).unwrap_or_default().saturating_sub(age(response).unwrap_or_default());
         let minimum = self.rule.min_ttl.filter(|min_ttl| otherwise < *min_ttl && takes_rule_ttl(status));
         let Some(ttl) = self.rule.ttl_for(status).or(minimum).filter(|_| self.is_anonymous) else { return false };
         if self.rule.ignore_cache_control {

@@ -43,5 +43,8 @@ pub(crate) fn run_with_pages(args: &InvalidateArgs, urls: &[String], prefixes: &
     if let Some(tag) = tags.iter().find(|tag| tag.contains([' ', ',', '*'])) {
         print_error(&format!("hint: the tag {tag:?} was taken literally: for several tags, repeat --tag"));
     }
+    if let Some(url) = urls.iter().find(|url| url.contains('*') || url.ends_with('$')) {
+        print_error(&format!("hint: the URL {url:?} was taken literally: for a directory, use --prefix"));
+    }
     Ok(())
 }

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use larder::internal::{MissReason, matches_pattern};
 use serde::{Deserialize, Serialize};
 
-use super::traffic::NAMES_LISTED;
 use crate::config::ProxyConfig;
 
 /// Parts of the names of request headers that usually say who is asking.
@@ -96,9 +95,8 @@ impl ListedNames {
     }
 }
 
-/// A list of headers that is full may have lost one that identifies a client.
-fn may_have_credentials(headers: &[&str]) -> bool {
-    headers.len() == NAMES_LISTED || headers.iter().any(|name| CREDENTIAL_WORDS.iter().any(|word| name.contains(word)))
+fn is_credential(header: &str) -> bool {
+    CREDENTIAL_WORDS.iter().any(|word| header.contains(word))
 }
 
 /// Guesses from its name whether a cookie makes pages personal.
@@ -115,18 +113,25 @@ fn is_script_cookie(name: &str) -> bool {
 /// Returns what a reason means, and what to do about the misses that involve `names`.
 pub(crate) fn explain_miss(reason: MissReason, names: &[&str]) -> (&'static str, &'static str) {
     match reason {
-        MissReason::NotCached if names.is_empty() => {
-            ("The page was not cached yet", "The first request for a page always misses.")
-        }
+        MissReason::NotCached if names.is_empty() => (
+            "The page was not cached yet",
+            "The first request for a page always misses. If the group is full, this also counts pages that were evicted long ago.",
+        ),
         MissReason::RulesChanged => (
             "The page was stored under other settings",
             "This passes after a change. If it doesn't, give all nodes the same `[proxy]` table.",
         ),
         MissReason::Vary if names.contains(&"accept-language") => (
             "This variant was not cached",
-            "Browsers spell `Accept-Language` in many ways. With the site's `languages` listed, each language has one variant.",
+            "Browsers spell `Accept-Language` in many ways. If `languages` lists the site's own, a page misses only once for each.",
         ),
-        MissReason::NoLifetime if may_have_credentials(names) => (
+        MissReason::NoLifetime if !names.is_empty() && !names.iter().copied().any(is_credential) => (
+            "The response states no lifetime",
+            "Some requests have unfamiliar headers. List those that change a page in `bypass_headers`, and pages that \
+             depend on the client's address in `bypass_paths`. Only then set `default_ttl`, or personal pages are \
+             shown to everyone.",
+        ),
+        MissReason::NoLifetime if !names.is_empty() => (
             "The response states no lifetime",
             "Some requests have headers that may identify their clients, and a lifetime would show their pages to \
              everyone. List those headers in `bypass_headers` first, and then look here again.",
@@ -213,10 +218,14 @@ pub(crate) fn explain_miss(reason: MissReason, names: &[&str]) -> (&'static str,
 /// Returns the lines for the table `[proxy]` that would avoid the misses that involve `names`.
 pub(crate) fn suggest_settings(reason: MissReason, names: &[&str], listed: &ListedNames) -> Vec<String> {
     let lines = match reason {
-        MissReason::NoLifetime => vec![
-            longer_list("bypass_headers", &listed.bypass_headers, names),
-            (!may_have_credentials(names)).then(|| r#"default_ttl = "10m""#.to_owned()),
-        ],
+        MissReason::NoLifetime => {
+            let (personal, undecided): (Vec<&str>, _) = names.iter().partition(|name| is_credential(name));
+            vec![
+                longer_list("bypass_headers", &listed.bypass_headers, &personal),
+                longer_list("# undecided", &BTreeSet::new(), &undecided),
+                names.is_empty().then(|| r#"default_ttl = "10m""#.to_owned()),
+            ]
+        }
         MissReason::Cookie => {
             let (personal, others): (Vec<&str>, _) = names.iter().partition(|name| is_login_cookie(name));
             let (ignored, undecided): (Vec<&str>, _) = others.iter().partition(|name| is_script_cookie(name));

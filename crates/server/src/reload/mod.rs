@@ -15,7 +15,7 @@ use tokio::{task::spawn_blocking, time::sleep};
 use crate::{
     assemble::static_members,
     commands::Failure,
-    config::{Difference, Discovery, ProxyConfig, Settings, Transport},
+    config::{Difference, Discovery, Settings, Transport},
     http::Api,
 };
 
@@ -163,7 +163,11 @@ impl ReloadTarget {
             config.cluster.frozen.members.clone_from(&old.cluster.members);
             differences.iter_mut().filter(|it| it.key == "cluster.members").for_each(|it| it.live = false);
         }
-        defer_proxy_keys(&mut config.proxy, &old.proxy, &new.proxy, &mut differences);
+        // A table for another application, or the lack of one, must not remove the bypasses of this application.
+        if old.proxy.upstream != new.proxy.upstream {
+            config.proxy.clone_from(&old.proxy);
+            differences.iter_mut().filter(|it| it.key.starts_with("proxy.")).for_each(|it| it.live = false);
+        }
         if let Some(list) = &self.list {
             list.set(static_members(&config)).map_err(to_failure)?;
         }
@@ -197,22 +201,5 @@ impl ReloadTarget {
             differences.into_iter().partition(|difference| difference.live);
         let keys = |differences: Vec<Difference>| differences.into_iter().map(|difference| difference.key).collect();
         Ok(Reloaded { changed: keys(changed), needs_restart: keys(needs_restart) })
-    }
-}
-
-/// Takes back the changes to `applied` that are not meant for the running proxy. A file without `[proxy]` must not
-/// remove its bypasses, and another application's host must not reach this one.
-fn defer_proxy_keys(applied: &mut ProxyConfig, old: &ProxyConfig, new: &ProxyConfig, differences: &mut [Difference]) {
-    let deferred = if old.listen.is_none() || new.listen.is_none() {
-        applied.clone_from(old);
-        "proxy."
-    } else if old.upstream != new.upstream {
-        applied.upstream_host.clone_from(&old.upstream_host);
-        "proxy.upstream_host"
-    } else {
-        return;
-    };
-    for difference in differences.iter_mut().filter(|difference| difference.key.starts_with(deferred)) {
-        difference.live = false;
     }
 }

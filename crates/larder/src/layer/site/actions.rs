@@ -9,7 +9,8 @@ use super::{conditions::is_same_variable, filter::RequestFilter};
 use crate::layer::{entry::KeyInput, rules::takes_rule_ttl};
 
 /// The headers by which the caches in front of this one decide whether to share a response.
-const CONTROL_HEADERS: [&str; 3] = ["cache-control", "cdn-cache-control", "surrogate-control"];
+static CONTROL_HEADERS: [HeaderName; 3] =
+    [header::CACHE_CONTROL, header::CDN_CACHE_CONTROL, HeaderName::from_static("surrogate-control")];
 
 /// The settings of one rule, or those for the whole site.
 #[derive(Clone, Default, Debug)]
@@ -83,13 +84,17 @@ impl RuleActions {
         stamp.add(&[self.default_ttl.is_some(), self.ignore_cache_control, self.drop_set_cookie].map(u8::from));
     }
 
-    /// Returns whether the response to an anonymous request is meant for everyone.
-    pub(super) fn is_for_everyone<B>(&self, response: &Response<B>) -> bool {
+    /// Returns whether the status and the directives let a rule cache the response to an anonymous request.
+    pub(super) fn may_cache<B>(&self, response: &Response<B>) -> bool {
         let status = response.status();
-        let is_page =
-            takes_rule_ttl(status) || matches!(status, StatusCode::PARTIAL_CONTENT | StatusCode::NOT_MODIFIED);
-        let is_forbidden = CONTROL_HEADERS.into_iter().any(|name| forbids_sharing(response.headers(), name));
-        is_page && !response.headers().contains_key(header::SET_COOKIE) && (self.ignore_cache_control || !is_forbidden)
+        let has_cached_status = is_page(status) || self.ttl_for(status).is_some_and(|ttl| !ttl.is_zero());
+        let is_forbidden = CONTROL_HEADERS.iter().any(|name| strictness(response.headers(), name) > Strictness::Shared);
+        has_cached_status && (self.ignore_cache_control || !is_forbidden)
+    }
+
+    /// Returns whether other caches may keep the response to an anonymous request too.
+    pub(super) fn is_for_everyone<B>(&self, response: &Response<B>) -> bool {
+        is_page(response.status()) && self.may_cache(response) && !response.headers().contains_key(header::SET_COOKIE)
     }
 
     pub(super) fn edits_sharing_header(&self) -> bool {
@@ -109,11 +114,11 @@ impl RuleActions {
             response.append(header::VARY, name.clone().into());
         }
         for (name, value) in &self.set_headers {
-            let is_strict =
-                || CONTROL_HEADERS.into_iter().any(|it| it == name && forbids_sharing(&self.set_headers, it));
+            let is_stricter =
+                || strictness(&self.set_headers, name) >= strictness(response, name).max(Strictness::Private);
             if name == header::VARY {
                 response.append(name, value.clone());
-            } else if may_loosen || !is_about_sharing(name) || is_strict() {
+            } else if may_loosen || !is_about_sharing(name) || is_stricter() {
                 response.insert(name, value.clone());
             }
         }
@@ -121,10 +126,24 @@ impl RuleActions {
 }
 
 fn is_about_sharing(name: &HeaderName) -> bool {
-    name == header::EXPIRES || CONTROL_HEADERS.contains(&name.as_str())
+    name == header::EXPIRES || name == header::VARY || CONTROL_HEADERS.contains(name)
 }
 
-fn forbids_sharing(headers: &HeaderMap, name: &'static str) -> bool {
-    let directives = CacheControl::parse_header(headers, &HeaderName::from_static(name));
-    directives.private || directives.no_store
+fn is_page(status: StatusCode) -> bool {
+    takes_rule_ttl(status) || matches!(status, StatusCode::PARTIAL_CONTENT | StatusCode::NOT_MODIFIED)
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Strictness {
+    Shared,
+    Private,
+    NoStore,
+}
+
+fn strictness(headers: &HeaderMap, name: &HeaderName) -> Strictness {
+    match CacheControl::parse_header(headers, name) {
+        CacheControl { no_store: true, .. } => Strictness::NoStore,
+        CacheControl { private: true, .. } => Strictness::Private,
+        _ => Strictness::Shared,
+    }
 }

@@ -15,7 +15,7 @@ pub(super) mod patterns;
 
 use std::borrow::Cow;
 
-use http::{HeaderMap, HeaderValue, Method, Response, header, request::Parts};
+use http::{HeaderValue, Method, Response, header, request::Parts};
 use http_body::Body;
 
 use self::{
@@ -60,6 +60,17 @@ struct BypassRule {
     actions: RuleActions,
     /// A bypass of whole URLs has none, because no request can reach their old pages.
     stamp: Option<u64>,
+}
+
+impl BypassRule {
+    /// Returns whether this lists the cookie, and the request's `rule` does not exempt it.
+    fn covers_cookie(&self, cookie: &[u8], rule: &PageRule) -> bool {
+        let listed = &self.matcher.cookies;
+        let name = cookie_name(cookie);
+        // A bare `*` leaves out the cookies that are ignored by name.
+        let is_caught = listed.has_catch_all && !rule.actions.filter.ignore_cookies.matches_by_name(name);
+        (is_caught || listed.matches_by_name(name)) && !rule.exempt_cookies.matches(name)
+    }
 }
 
 /// What [`SiteRules`] say about one request. The default is for a request that the cache never sees.
@@ -116,10 +127,11 @@ impl SiteRules {
     }
 
     /// Returns the stamp that the pages of releases without stamps count as having, unless those releases could not
-    /// have had these bypasses.
+    /// have had these settings.
     pub(super) fn stamp_of_earlier_pages(&self) -> Option<u64> {
         let is_new = |bypass: &BypassRule| bypass.stamp.is_some() && bypass.reason != MissReason::BypassCookie;
-        self.whole_site.stamp.filter(|_| !self.bypasses.iter().any(is_new))
+        let has_new_settings = self.bypasses.iter().any(is_new) || self.whole_site.actions.upstream_host.is_some();
+        self.whole_site.stamp.filter(|_| !has_new_settings)
     }
 
     /// Finds the rules for a request. If the cache may answer it, this also removes what they ignore.
@@ -146,21 +158,13 @@ impl SiteRules {
         RuleChoice { bypass: self.bypasses.iter().position(applies), ..choice }
     }
 
-    /// Returns the cookies of `request` that `bypass` lists, and that the request's rule does not exempt.
     fn bypass_cookies<'a>(
         &'a self,
         bypass: &'a BypassRule,
         choice: RuleChoice,
         request: &'a Parts,
     ) -> impl Iterator<Item = &'a [u8]> {
-        let listed = &bypass.matcher.cookies;
-        let rule = self.rule(choice);
-        cookies(&request.headers).filter(move |cookie| {
-            let name = cookie_name(cookie);
-            // A bare `*` leaves out the cookies that are ignored by name.
-            let is_caught = listed.has_catch_all && !rule.actions.filter.ignore_cookies.matches_by_name(name);
-            (is_caught || listed.matches_by_name(name)) && !rule.exempt_cookies.matches(name)
-        })
+        cookies(&request.headers).filter(move |cookie| bypass.covers_cookie(cookie, self.rule(choice)))
     }
 
     pub(super) fn rule(&self, choice: RuleChoice) -> &PageRule {
@@ -219,18 +223,15 @@ impl SiteRules {
 
     /// Removes the cookies of the handler's response, if the rule says so. They stay if the client has credentials or is
     /// just being logged in, because they may be all that keeps its personal page from being stored.
-    pub(super) fn drop_set_cookie(&self, choice: RuleChoice, response: &mut HeaderMap) {
+    pub(super) fn drop_set_cookie<B>(&self, choice: RuleChoice, response: &mut Response<B>) {
         let rule = self.rule(choice);
-        let is_login = |line: &HeaderValue| {
-            let name = cookie_name(line.as_bytes());
-            let is_listed = self.bypasses.iter().any(|bypass| bypass.matcher.cookies.matches_by_name(name));
-            is_listed && !rule.exempt_cookies.matches(name)
-        };
-        if rule.actions.drop_set_cookie
-            && choice.is_anonymous
-            && !response.get_all(header::SET_COOKIE).iter().any(is_login)
-        {
-            response.remove(header::SET_COOKIE);
+        if !rule.actions.drop_set_cookie || !choice.is_anonymous || !rule.actions.may_cache(response) {
+            return;
+        }
+        let is_login =
+            |line: &HeaderValue| self.bypasses.iter().any(|bypass| bypass.covers_cookie(line.as_bytes(), rule));
+        if !response.headers().get_all(header::SET_COOKIE).iter().any(is_login) {
+            response.headers_mut().remove(header::SET_COOKIE);
         }
     }
 
@@ -239,6 +240,8 @@ impl SiteRules {
         let path = PathReadings::of(path_and_query.split('?').next().unwrap_or_default());
         let rules = self.all().filter(|rule| rule.matcher.matches_path(|| &path));
         let mut targets = Vec::from_iter(rules.map(|rule| rule.actions.filter.plain_target(path_and_query)));
+        // Another node may not ignore these parameters yet.
+        targets.push(path_and_query.into());
         targets.sort_unstable();
         targets.dedup();
         targets

@@ -59,8 +59,7 @@ impl PathPatterns {
         let mut patterns = Vec::new();
         for text in texts {
             let text = width.apply(text);
-            let directory = text.strip_suffix("/*").or(text.strip_suffix('/'));
-            let without_slash = directory.filter(|directory| width == MatchWidth::Wide && !directory.ends_with('*'));
+            let without_slash = without_final_slash(&text).filter(|_| width == MatchWidth::Wide);
             for spelling in iter::once(&*text).chain(without_slash) {
                 let pattern = StarPattern::new(spelling);
                 patterns.push(pattern.map_pieces(with_plain_letters));
@@ -87,6 +86,14 @@ impl PathPatterns {
         // Express and ASP.NET ignore the case of a path, and a slash at its end.
         let is_listed = |path| self.patterns.iter().any(|pattern| pattern.matches_in_any_case(path));
         is_listed(path) || path.strip_suffix(b"/").is_some_and(is_listed)
+    }
+}
+
+/// Returns the pattern for a directory's own page, unless the slash is all that narrows the pattern.
+fn without_final_slash(pattern: &str) -> Option<&str> {
+    match pattern.strip_suffix("/*") {
+        Some(directory) => (!directory.ends_with('*')).then_some(directory),
+        None => pattern.strip_suffix('/').filter(|rest| !matches!(*rest, "*" | "/*")),
     }
 }
 
@@ -149,9 +156,9 @@ mod tests {
     fn path_is_bypassed_however_it_is_spelled() {
         assert_selects(
             MatchWidth::Wide,
-            "/admin/* /a*a /*/b/*.php /cart /me/ /caf%C3%A9 /thé /account/.* /.* /files/*.*",
+            "/admin/* /a*a /*/b/*.php /cart /me/ /caf%C3%A9 /thé /account/.* /.* /files/*.* /users/*/ /.*/*",
             r"/admin/ //admin/x /%61dmin/ /x/../admin/. /aa /x/b/b/c.php /cart;jsessionid=1 /admin;x/y /x/..;/cart
-              /admin /CART /cart/ /me /caf%c3%a9 /th%C3%A9 /account/orders /admin\x /cart%3Bx /.env",
+              /users/bob /admin /CART /cart/ /me /caf%c3%a9 /th%C3%A9 /account/orders /admin\x /cart%3Bx /.env",
             "/ /admins /files/a /x/admin/ /a /b/c.php /carts /x;/y",
         );
     }

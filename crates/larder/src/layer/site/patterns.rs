@@ -22,7 +22,8 @@ impl MatchWidth {
     /// People bring `.*` from regular expressions. Read as `*`, it matches all that either meaning would. The patterns
     /// for hidden files and for any extension stay as they are, because they would otherwise match a whole site.
     pub(super) fn apply(self, pattern: &str) -> String {
-        let is_literal = self == Self::Narrow || matches!(pattern, "/.*" | "*/.*") || pattern.contains("*.*");
+        let is_literal =
+            self == Self::Narrow || matches!(pattern, ".*" | "/.*" | "*/.*" | "/.*/*") || pattern.contains("*.*");
         if is_literal { pattern.to_owned() } else { pattern.replace(".*", "*") }
     }
 }

@@ -87,6 +87,9 @@ impl PageRuleConfig {
         {
             return Some((key, "an empty list matches no request: add a pattern, or remove the rule"));
         }
+        if self.hide_headers.iter().any(|name| name.eq_ignore_ascii_case("set-cookie")) {
+            return Some(("hide_headers", "other caches would share personal pages: use drop_set_cookie instead"));
+        }
         let for_the_cache = [
             ("ttl", self.ttl.is_some()),
             ("status_ttl", !self.status_ttl.is_empty()),

@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use http::{HeaderName, HeaderValue};
+use http::{HeaderName, HeaderValue, header};
 use larder::internal::is_shareable_status;
 use larder_net::headers::is_hop_by_hop;
 
@@ -141,7 +141,24 @@ pub(super) fn warnings(key: &str, patterns: &[String]) -> Vec<String> {
              pattern as an element of its own, with * for any text{escape}"
         )
     };
-    patterns.iter().filter(is_doubtful).map(warn).collect()
+    let mut warnings = Vec::from_iter(patterns.iter().filter(is_doubtful).map(warn));
+    if key.ends_with("headers") {
+        for pattern in patterns {
+            let warn = |meant| format!("{key}: {pattern:?} may never match: write {meant:?}");
+            warnings.extend(meant_header(pattern).map(warn));
+        }
+    }
+    warnings
+}
+
+/// Corrects a condition on a header that was copied from VCL, where a pattern may also match a part of the value.
+fn meant_header(pattern: &str) -> Option<String> {
+    if let Some(rest) = ["req.http.", "bereq.http."].into_iter().find_map(|prefix| pattern.strip_prefix(prefix)) {
+        return Some(rest.to_owned());
+    }
+    let (name, value) = header_condition(pattern)?;
+    let is_only_a_scheme = name == header::AUTHORIZATION && !value.contains([' ', '*']);
+    is_only_a_scheme.then(|| format!("{} *", pattern.trim_end()))
 }
 
 /// Recognizes the start of `[sS]ession`.

@@ -76,7 +76,10 @@ fn patterns_and_rules_that_can_hardly_match_draw_a_warning() {
         }
     }
     assert!(warns("rules = [{ paths = ['/a/.+'], bypass = true }]".into()));
-    assert!(warns("bypass_headers = ['Authorization: Bearer .+']".into()));
+    for pattern in ["Authorization: Bearer .+", "Authorization: Bearer", "req.http.X-API-Key"] {
+        assert!(warns(format!("bypass_headers = ['{pattern}']")), "{pattern}");
+    }
+    assert!(!warns("bypass_headers = ['Authorization', 'Authorization: Bearer *', 'X-Preview: 1']".into()));
     assert!(warns("rules = [{ query = ['v=1'], ignore_query = ['*'] }]".into()));
     assert!(warns("bypass_cookies = ['a']\nproxy.rules = [{ ignore_cookies = ['*'] }]".into()));
     assert!(warns("rules = [{ ttl = '1m' }, { paths = ['/a'], ttl = '1h' }]".into()));

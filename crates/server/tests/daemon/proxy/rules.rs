@@ -107,7 +107,9 @@ async fn reload_drops_only_the_pages_that_the_new_rules_may_forbid() {
     let stranger = get(&node, "/a", &[FRESH]).await;
     assert!(!stranger.text().contains("secret") && stranger.header("cache-status").ends_with("rules-changed"));
 
-    assert_eq!(reload(FREE_PORTS).await["changed"], json!([]));
+    for unrelated in [FREE_PORTS, &config("").replace("http://127.0.0.1", "http://localhost")] {
+        assert_eq!(reload(unrelated).await["changed"], json!([]));
+    }
     assert!(get(&node, "/a", &client).await.header("cache-status").ends_with("bypass-header"));
 }
 
