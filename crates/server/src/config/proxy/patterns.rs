@@ -25,7 +25,7 @@ const SIGNS_IN_PATHS: [&str; 16] =
 const SIGNS_IN_NAMES: [&str; 12] = ["+", "(", "{", "\"", "'", "[a-", "[A-", "[0-", "“", "”", "‘", "’"];
 
 /// The same for the value of a header, which may well have a plus or parentheses.
-const SIGNS_IN_HEADERS: [&str; 7] = [".+", "(.", "(?", "]+", "[a-", "[A-", "[0-"];
+const SIGNS_IN_HEADERS: [&str; 9] = [" .*", ":.*", ".+", "(.", "(?", "]+", "[a-", "[A-", "[0-"];
 
 pub(super) const NAMES: List<Text> =
     list(r#"a name in which * stands for any text, such as "utm_*", and no regular expression"#, |text| {
@@ -106,6 +106,7 @@ pub(super) fn header_condition(text: &str) -> Option<(HeaderName, String)> {
     let (name, value) = text.split_once(':').unwrap_or((text, "*"));
     let is_regex = text.contains(['^', '|', '\\', '$']);
     let value = Some(value.trim()).filter(|value| !value.is_empty() && !is_regex)?;
+    let value = if value == ".*" { "*" } else { value };
     Some((header_name(name)?, value.to_owned()))
 }
 

@@ -76,7 +76,7 @@ fn patterns_and_rules_that_can_hardly_match_draw_a_warning() {
         }
     }
     assert!(warns("rules = [{ paths = ['/a/.+'], bypass = true }]".into()));
-    for pattern in ["Authorization: Bearer .+", "Authorization: Bearer", "req.http.X-API-Key"] {
+    for pattern in ["Authorization: Bearer .+", "Authorization: Bearer", "req.http.X-API-Key", "X-API-Key: .*"] {
         assert!(warns(format!("bypass_headers = ['{pattern}']")), "{pattern}");
     }
     assert!(!warns("bypass_headers = ['Authorization', 'Authorization: Bearer *', 'X-Preview: 1']".into()));

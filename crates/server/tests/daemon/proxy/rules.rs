@@ -21,7 +21,7 @@ upstream_host   = "files.internal"
 set_headers     = { "Access-Control-Allow-Origin" = "*", "Cache-Control" = "public, max-age=9" }
 
 [[proxy.rules]]
-headers = ["X-API-Key", "User-Agent: *monitor*"]
+headers = ["X-API-Key", "User-Agent: *monitor*", "X-Token: .*"]
 bypass  = true
 
 [[proxy.rules]]
@@ -69,6 +69,7 @@ async fn no_rule_hides_a_bypass_or_tells_other_caches_to_share_a_personal_page()
     let node = start_proxy(site.address, RULES).await;
     for (target, header, end) in [
         ("/a.css", ("x-api-key", "1"), "bypass-rule; rule=2"),
+        ("/a.css", ("x-token", "1"), "bypass-rule; rule=2"),
         ("/a.css", ("x_api_key", "1"), "bypass-rule; rule=2"),
         ("/a.css", ("user-agent", "A Monitor/1"), "bypass-rule; rule=2"),
         ("http://My.Shop:8080/a.css", FRESH, "bypass-rule; rule=3"),
