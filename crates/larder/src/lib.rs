@@ -156,7 +156,7 @@ mod manual {
     #[cfg(feature = "gossip")]
     #[doc = include_str!("../../../README.md")]
     mod readme {}
-    #[cfg(all(feature = "gossip", feature = "tls"))]
+    #[cfg(all(feature = "etcd", feature = "gossip", feature = "origin-journal", feature = "tls"))]
     #[doc = include_str!("../../../docs/library/embedding.md")]
     mod embedding {}
     #[cfg(feature = "test-util")]

@@ -332,8 +332,8 @@ impl NodeBuilder {
     }
 
     /// Sets where the node persists writes until they reach the origin. Required for
-    /// [write-behind](GroupBuilder::write_behind) groups. `larder::origin::behind::Behind` (feature `journal`) stores
-    /// them on disk.
+    /// [write-behind](GroupBuilder::write_behind) groups. `larder::origin::behind::Behind` (feature `origin-journal`)
+    /// stores them on disk.
     pub fn journal(mut self, journal: impl Records) -> Self {
         self.journal = Some(Arc::new(journal));
         self

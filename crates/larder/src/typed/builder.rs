@@ -135,6 +135,8 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
     }
 
     /// Derives up to 1,024 tags from each value that is loaded or put, for [`GroupOf::invalidate_tags`].
+    ///
+    /// The tags can't borrow from the value, so write `|user| user.roles.clone()` in the place of `|user| &user.roles`.
     pub fn tags<I>(mut self, tags_of: impl Fn(&V) -> I + Send + Sync + 'static) -> Self
     where
         I: IntoIterator<Item: AsRef<[u8]>>,
@@ -266,6 +268,12 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
     /// survives the crash of one node. See [`GroupBuilder::copies`].
     pub fn copies(self, copies: usize) -> Self {
         self.with(|group| group.copies(copies))
+    }
+
+    /// Makes a write that needs room fail instead of evicting other values. The group must have no
+    /// [loader](Self::load). See [`GroupBuilder::reject_when_full`].
+    pub fn reject_when_full(self) -> Self {
+        self.with(GroupBuilder::reject_when_full)
     }
 
     /// Changes any other setting.
