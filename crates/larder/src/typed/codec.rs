@@ -48,6 +48,15 @@ impl<V: 'static> ValueCodec<V> {
         }
     }
 
+    /// Like [`encode_put`](Self::encode_put), for a value that a writer will decode and store in the origin.
+    pub(super) fn encode_for_writer(&self, value: &V) -> Result<Value, Error> {
+        let encoded = self.encode_put(value)?;
+        match self.encoding.lost_in_encoding(value, &encoded) {
+            None => Ok(encoded.marked_as_typed()),
+            Some(field) => Err(unwritten_field_error(&field)),
+        }
+    }
+
     pub(super) fn ttl(&self, key: &[u8], value: &V) -> Option<Duration> {
         self.ttl_of.as_ref()?(key, value)
     }
@@ -125,6 +134,13 @@ impl<V: 'static> ValueCodec<V> {
             self.decode(value).map_err(|error| UpdateError::Refused(error.into()))
         }
     }
+}
+
+pub(super) fn unwritten_field_error(field: &str) -> Error {
+    invalid(format!(
+        "the field {field:?} is not serialized, so the writer would get its default: remove `skip_serializing`, or \
+         if the writer ignores the field, use a `skip_serializing_if` that is always true"
+    ))
 }
 
 #[inline]

@@ -5,7 +5,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
     inspect::{Format, check},
-    json_loss,
+    json_loss, unwritten,
 };
 
 /// Converts the values of a [`GroupOf`](crate::GroupOf) to and from bytes. Every node must use the same encoding for a
@@ -58,6 +58,12 @@ pub trait Encoding<V>: Send + Sync + 'static {
     fn lost_in_decoding(&self, _encoded: &Value, _decoded: &V) -> Option<String> {
         None
     }
+
+    /// Names a field of `value` that `encoded` lacks, whatever the field holds. A group with a writer refuses such a
+    /// value, because the writer would get the field's default.
+    fn lost_in_encoding(&self, _value: &V, _encoded: &Value) -> Option<String> {
+        None
+    }
 }
 
 /// JSON, the default [`Encoding`]. Any language can read it, and it tolerates added fields during a rolling upgrade.
@@ -82,6 +88,10 @@ impl<V: Serialize + DeserializeOwned> Encoding<V> for Json {
 
     fn lost_in_decoding(&self, encoded: &Value, decoded: &V) -> Option<String> {
         json_loss::find(encoded, decoded)
+    }
+
+    fn lost_in_encoding(&self, value: &V, encoded: &Value) -> Option<String> {
+        unwritten::find(value, encoded).map(Into::into)
     }
 }
 

@@ -13,6 +13,10 @@ pub(super) enum Format {
     /// Has no field names, so a field that is left out shifts the others.
     #[cfg_attr(not(feature = "postcard"), expect(dead_code, reason = "only postcard is such a format"))]
     Positional,
+    /// Like JSON, but has no struct of this name.
+    WithoutStruct(&'static str),
+    /// Like JSON, but can't leave out one field of the struct `owner`.
+    WithField { owner: &'static str, field: &'static str, is_in_owner: bool },
 }
 
 /// Fails if `format` would not keep all of `value`.
@@ -20,13 +24,32 @@ pub(super) fn check(value: &(impl Serialize + ?Sized), format: Format) -> Result
     value.serialize(format)
 }
 
+/// Returns whether `value` has a struct, or an enum's variant with named fields, whose type has this name.
+pub(super) fn has_struct(value: &impl Serialize, name: &'static str) -> bool {
+    check(value, Format::WithoutStruct(name)).is_err()
+}
+
+/// Returns whether `skip_serializing_if` leaves a field out of a struct in `value` whose type has the name `owner`.
+pub(super) fn skips_conditionally(value: &impl Serialize, owner: &'static str, field: &'static str) -> bool {
+    check(value, Format::WithField { owner, field, is_in_owner: false }).is_err()
+}
+
 impl Format {
+    fn enter_struct(self, name: &str) -> Result<Self, Error> {
+        match self {
+            Self::WithoutStruct(unwanted) if unwanted == name => Err(Error::custom(name)),
+            Self::WithField { owner, field, .. } => Ok(Self::WithField { owner, field, is_in_owner: owner == name }),
+            _ => Ok(self),
+        }
+    }
+
     fn check_skipped(self, field: &str) -> Result<(), Error> {
         match self {
-            Self::Json => Ok(()),
+            Self::WithField { field: needed, is_in_owner: true, .. } if needed == field => Err(Error::custom(field)),
             Self::Positional => Err(Error::custom(format_args!(
                 "the field `{field}` is left out, which postcard can't read back: remove `skip_serializing_if`"
             ))),
+            _ => Ok(()),
         }
     }
 }
@@ -62,10 +85,17 @@ impl Serializer for Format {
 
     accept! {
         serialize_seq(Option<usize>); serialize_map(Option<usize>); serialize_tuple(usize);
-        serialize_tuple_struct(&'static str, usize); serialize_struct(&'static str, usize);
+        serialize_tuple_struct(&'static str, usize);
         serialize_tuple_variant(&'static str, u32, &'static str, usize);
-        serialize_struct_variant(&'static str, u32, &'static str, usize);
         => Self, std::convert::identity
+    }
+
+    fn serialize_struct(self, name: &str, _: usize) -> Result<Self, Error> {
+        self.enter_struct(name)
+    }
+
+    fn serialize_struct_variant(self, name: &str, _: u32, _: &str, _: usize) -> Result<Self, Error> {
+        self.enter_struct(name)
     }
 
     fn serialize_f32(self, number: f32) -> Result<(), Error> {
@@ -95,7 +125,7 @@ impl Serializer for Format {
     }
 
     fn is_human_readable(&self) -> bool {
-        *self == Self::Json
+        !matches!(self, Self::Positional)
     }
 }
 

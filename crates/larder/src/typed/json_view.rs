@@ -5,7 +5,7 @@ use std::{error::Error as StdError, future::Future, marker::PhantomData};
 use larder_core::{Error, ErrorKind, Key, LoadError, Loader, Value};
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::encoding::encode_json;
+use super::{codec::unwritten_field_error, encoding::encode_json, has_writer, unwritten};
 use crate::{Group, loader_fn};
 
 /// A [`Group`] with values of type `T`. Values are stored and sent as JSON, so other programs can read them.
@@ -60,12 +60,18 @@ impl<T: Serialize + DeserializeOwned> TypedGroup<T> {
     ///
     /// # Errors
     ///
-    /// See [`Group::put`]. Also returns [`ErrorKind::Invalid`] if the value cannot be encoded as JSON.
+    /// See [`Group::put`]. Also returns [`ErrorKind::Invalid`] if the value cannot be encoded as JSON, or if the
+    /// group's store would not get one of its fields.
     pub async fn put(&self, key: impl AsRef<[u8]>, value: &T) -> Result<(), Error> {
-        let value = encode_json(value)
+        let encoded = encode_json(value)
             .and_then(|encoded| Ok(serde_json::from_slice::<T>(&encoded).map(|_| encoded)?))
             .map_err(|error| Error::new(ErrorKind::Invalid, format!("the value can't be written as JSON: {error}")))?;
-        self.group.put(key, value).await
+        if has_writer(&self.group)
+            && let Some(field) = unwritten::find(value, &encoded)
+        {
+            return Err(unwritten_field_error(field));
+        }
+        self.group.put(key, encoded).await
     }
 
     /// Deletes a value, like [`Group::delete`].

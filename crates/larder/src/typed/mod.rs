@@ -17,6 +17,7 @@ mod origin;
 mod parts;
 #[cfg(test)]
 mod tests;
+mod unwritten;
 mod update;
 
 use std::{fmt, sync::Arc, time::Duration};
@@ -203,7 +204,7 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
     ///
     /// # Errors
     ///
-    /// See [`Group::put`]. Also [`ErrorKind::Invalid`] if the value would not come back as it is or has more than 15
+    /// See [`Group::put`]. Also [`ErrorKind::Invalid`] if the value would not come back as it is or has over 1,024
     /// tags, and [`ErrorKind::OwnerUnreachable`] if the owner's writer is of a release that would lose a part of it.
     pub async fn put(&self, key: impl AsKey<K>, value: &V) -> Result<(), Error> {
         let key = self.checked_key(&key)?;
@@ -294,10 +295,9 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
     }
 
     fn encode_put(&self, key: &[u8], value: &V) -> Result<EncodedPut, Error> {
-        let (group, codec) = (self.group.core(), &self.shared.codec);
-        let encoded = codec.encode_put(value)?;
-        let has_writer = group.writes_through() || group.writes_behind();
-        Ok((if has_writer { encoded.marked_as_typed() } else { encoded }, codec.ttl(key, value)))
+        let codec = &self.shared.codec;
+        let encoded = if has_writer(&self.group) { codec.encode_for_writer(value) } else { codec.encode_put(value) }?;
+        Ok((encoded, codec.ttl(key, value)))
     }
 
     async fn store(&self, key: &[u8], (value, ttl): EncodedPut, condition: Condition) -> Result<(), Error> {
@@ -339,6 +339,10 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
             _ => codec.decode(value).map(Some),
         }
     }
+}
+
+fn has_writer(group: &Group) -> bool {
+    group.core().writes_through() || group.core().writes_behind()
 }
 
 impl<K, V> Clone for GroupOf<K, V> {

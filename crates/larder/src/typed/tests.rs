@@ -158,6 +158,53 @@ async fn writer_gets_typed_changes_and_its_errors_keep_their_meaning() {
 }
 
 #[tokio::test]
+async fn writer_never_gets_the_default_of_a_field_that_is_not_serialized() {
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Login {
+        #[serde(skip_serializing, default)]
+        hash: String,
+    }
+    let login = || Login { hash: "secret".into() };
+    let written = Arc::new(Mutex::new(Vec::new()));
+    let node = start().await;
+    let logins = node
+        .typed_group::<u32, Login>("logins")
+        .load(move |_| std::future::ready(Ok::<_, Infallible>(Some(login()))))
+        .write_through_with(written.clone(), async |written, _, login: Option<Login>| {
+            written.lock().push(login.map(|login| login.hash));
+            Ok::<_, Infallible>(())
+        })
+        .open()
+        .unwrap();
+    for error in [
+        logins.put(1, &login()).await.unwrap_err(),
+        logins.update(1, |old| old).await.unwrap_err(),
+        logins.group().typed::<Login>().put("1", &login()).await.unwrap_err(),
+    ] {
+        assert!(error.kind() == ErrorKind::Invalid && error.message().contains("\"hash\""), "{error}");
+    }
+    logins.delete(1).await.unwrap();
+    assert_eq!(*written.lock(), [None]);
+
+    let without_writer = node.typed_group::<u32, Login>("replies").open().unwrap();
+    without_writer.put(1, &login()).await.unwrap();
+}
+
+#[tokio::test]
+async fn full_group_can_reject_a_put_instead_of_evicting() {
+    let node = start().await;
+    let notes = node.typed_group::<u32, String>("notes").capacity(crate::ByteSize::mib(1)).reject_when_full();
+    let notes = notes.open().unwrap();
+    let note = "x".repeat(4_096);
+    let mut last = Ok(());
+    for key in 0..1_024 {
+        last = notes.put(key, &note).await;
+    }
+    assert_eq!(last.unwrap_err().kind(), ErrorKind::Overloaded);
+    assert_eq!(notes.get(0).await.unwrap(), Some(note));
+}
+
+#[tokio::test]
 async fn kept_value_is_decoded_once_and_never_outlives_its_entry() {
     struct Counting(Arc<AtomicUsize>);
     impl Encoding<u32> for Counting {
