@@ -91,9 +91,13 @@ impl RequestMatcher {
         }
     }
 
+    #[inline]
     pub(super) fn matches(&self, facts: &RequestFacts<'_>) -> bool {
-        self.matches_path(|| facts.path())
-            && (self.hosts.is_empty() || facts.hosts().iter().any(|host| self.matches_host(host)))
+        self.matches_path(|| facts.path()) && self.matches_apart_from_path(facts)
+    }
+
+    fn matches_apart_from_path(&self, facts: &RequestFacts<'_>) -> bool {
+        (self.hosts.is_empty() || facts.hosts().iter().any(|host| self.matches_host(host)))
             && (self.query.is_empty() || self.matches_query(facts.request))
             && (self.headers.is_empty() || self.headers.iter().any(|header| header.is_in(&facts.request.headers)))
     }

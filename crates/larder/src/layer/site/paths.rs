@@ -50,6 +50,7 @@ impl<'a> PathReadings<'a> {
 #[derive(Clone, Debug)]
 pub(super) struct PathPatterns {
     patterns: Vec<StarPattern>,
+    outline: PathOutline,
     width: MatchWidth,
 }
 
@@ -67,10 +68,16 @@ impl PathPatterns {
             }
         }
         patterns.dedup();
-        (!patterns.is_empty()).then_some(Self { patterns, width })
+        let outline = PathOutline::of(&patterns);
+        (!patterns.is_empty()).then_some(Self { patterns, outline, width })
     }
 
+    #[inline]
     pub(super) fn matches(&self, path: &PathReadings<'_>) -> bool {
+        !matches!(path, PathReadings::One(path) if self.outline.rules_out(path)) && self.matches_readings(path)
+    }
+
+    fn matches_readings(&self, path: &PathReadings<'_>) -> bool {
         match (path, self.width) {
             (PathReadings::One(path), _) => self.matches_reading(path),
             (PathReadings::Several(all), MatchWidth::Wide) => all.iter().any(|path| self.matches_reading(path)),
@@ -87,6 +94,39 @@ impl PathPatterns {
         let is_listed = |path| self.patterns.iter().any(|pattern| pattern.matches_in_any_case(path));
         is_listed(path) || path.strip_suffix(b"/").is_some_and(is_listed)
     }
+}
+
+/// Every request meets every rule, and most rules can be ruled out by the path's first or last letter. Each field is a
+/// set of such letters, and a path that matches is in at least one of them.
+#[derive(Clone, Default, Debug)]
+struct PathOutline {
+    after_first_slash: u32,
+    before_final_slash: u32,
+}
+
+impl PathOutline {
+    fn of(patterns: &[StarPattern]) -> Self {
+        let mut outline = Self::default();
+        for pattern in patterns {
+            match pattern.ends() {
+                ([_, first, ..], _) => outline.after_first_slash |= letter_bit(*first),
+                (_, [.., last]) if *last != b'/' => outline.before_final_slash |= letter_bit(*last),
+                _ => outline.after_first_slash = u32::MAX,
+            }
+        }
+        outline
+    }
+
+    #[inline]
+    fn rules_out(&self, path: &[u8]) -> bool {
+        let [_, first, .., last] = *path.strip_suffix(b"/").unwrap_or(path) else { return false };
+        self.after_first_slash & letter_bit(first) == 0 && self.before_final_slash & letter_bit(last) == 0
+    }
+}
+
+/// Both cases of a letter have the same bit, which they share with a few other bytes.
+fn letter_bit(byte: u8) -> u32 {
+    1 << (byte % 32)
 }
 
 /// Returns the pattern for a directory's own page, unless the slash is all that narrows the pattern.
@@ -172,5 +212,22 @@ mod tests {
             r"/account;x.css /account%3Bx.css /account%3F.css /account%00.css /account;/x.css /static/../account
               /static/..%2Faccount /static/..;/account /static/..\account /account/../static/a /%73tatic/a /STATIC/a",
         );
+    }
+
+    #[test]
+    fn outline_rules_out_no_path_that_matches() {
+        let texts = |parts: [&str; 5]| {
+            let text = |number: usize| (0..4).map(|place| parts[number / 5_usize.pow(place) % 5]).collect::<String>();
+            (0..5_usize.pow(4)).map(text).collect::<std::collections::BTreeSet<_>>()
+        };
+        let paths = texts(["", "/", "a", "A", "b"]);
+        for text in texts(["", "/", "a", "b", "*"]) {
+            for width in [MatchWidth::Wide, MatchWidth::Narrow] {
+                let patterns = PathPatterns::new(std::slice::from_ref(&text), width).unwrap();
+                for path in paths.iter().filter(|path| patterns.matches_reading(path.as_bytes())) {
+                    assert!(!patterns.outline.rules_out(path.as_bytes()), "{patterns:?} {path}");
+                }
+            }
+        }
     }
 }

@@ -41,6 +41,11 @@ impl StarPattern {
         Self(self.0.iter().map(|piece| change(piece)).collect())
     }
 
+    /// Returns the text before the first star and after the last.
+    pub(super) fn ends(&self) -> (&[u8], &[u8]) {
+        (&self.0[0], &self.0[self.0.len() - 1])
+    }
+
     pub(super) fn matches(&self, name: &[u8]) -> bool {
         self.matches_with(name, |text, piece| text == piece)
     }
