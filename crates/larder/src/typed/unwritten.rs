@@ -231,7 +231,7 @@ mod tests {
 
     #[derive(Default, Serialize, Deserialize)]
     #[expect(dead_code, reason = "nothing reads a field that is not written")]
-    struct Login {
+    struct HiddenHash {
         #[serde(skip_serializing, default)]
         hash: String,
     }
@@ -239,8 +239,8 @@ mod tests {
     #[derive(Serialize, Deserialize)]
     enum Account {
         Guest,
-        Local(Login),
-        Pair(u8, Login),
+        Local(HiddenHash),
+        Pair(u8, HiddenHash),
         Remote {
             #[serde(skip_serializing)]
             token: Option<String>,
@@ -253,10 +253,10 @@ mod tests {
 
     #[test]
     fn field_that_is_never_written_is_found_at_any_depth() {
-        assert_eq!(unwritten(&Login::default()), Some("hash"));
-        assert_eq!(unwritten(&BTreeMap::from([(7, vec![None, Some(Login::default())])])), Some("hash"));
-        assert_eq!(unwritten(&(Account::Guest, Account::Local(Login::default()))), Some("hash"));
-        assert_eq!(unwritten(&Account::Pair(1, Login::default())), Some("hash"));
+        assert_eq!(unwritten(&HiddenHash::default()), Some("hash"));
+        assert_eq!(unwritten(&BTreeMap::from([(7, vec![None, Some(HiddenHash::default())])])), Some("hash"));
+        assert_eq!(unwritten(&(Account::Guest, Account::Local(HiddenHash::default()))), Some("hash"));
+        assert_eq!(unwritten(&Account::Pair(1, HiddenHash::default())), Some("hash"));
         assert_eq!(unwritten(&Account::Remote { token: None }), Some("token"));
     }
 
@@ -272,17 +272,17 @@ mod tests {
             #[serde(skip_serializing_if = "Option::is_none")]
             hash: Option<u8>,
             session_time: Duration,
-            login: Option<Login>,
+            login: Option<HiddenHash>,
         }
         assert_eq!(unwritten(&Profile::default()), None);
-        assert_eq!(unwritten(&Profile { login: Some(Login::default()), ..Profile::default() }), Some("hash"));
+        assert_eq!(unwritten(&Profile { login: Some(HiddenHash::default()), ..Profile::default() }), Some("hash"));
     }
 
     #[test]
     fn type_may_be_read_through_another_with_more_fields() {
         #[derive(Serialize, Deserialize)]
         #[serde(from = "AnyRelease")]
-        struct User {
+        struct RenamedUser {
             name: Option<String>,
         }
         #[derive(Deserialize)]
@@ -290,11 +290,11 @@ mod tests {
             name: Option<String>,
             old_name: Option<String>,
         }
-        impl From<AnyRelease> for User {
+        impl From<AnyRelease> for RenamedUser {
             fn from(read: AnyRelease) -> Self {
                 Self { name: read.name.or(read.old_name) }
             }
         }
-        assert_eq!(unwritten(&User { name: None }), None);
+        assert_eq!(unwritten(&RenamedUser { name: None }), None);
     }
 }
