@@ -4,10 +4,9 @@
 //! peer that has been without a quorum asks for the consents after the last number that it heard. A log that is lost or
 //! damaged starts again under another ID, so it is never mistaken for one without consents.
 //!
-//! The caller does the I/O. The format is the line [`FORMAT`], the node's name and a zero byte, the ID, each takeover's
-//! number and bitmap of slots, and a CRC-32C of all that. IDs and numbers have 64 bits, and all are little-endian.
+//! The caller does the I/O. `docs/internals/node-files.md` describes the format.
 
-use std::{io, time::Duration};
+use std::{io, num::NonZeroU64, time::Duration};
 
 use crc::{CRC_32_ISCSI, Crc};
 use parking_lot::Mutex;
@@ -16,18 +15,24 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::stamped_slots::{StampedSlots, TAKEOVERS_MAX};
+use super::given_consents::{CONSENTS_MAX, ClaimerId, GivenConsent, GivenConsents};
 use crate::{
     message::LogPosition,
     placement::{SLOT_COUNT, SlotSet},
 };
 
 /// The most bytes that a saved log has. The last term is ample for the first line and the name.
-pub const CONSENT_LOG_LEN_MAX: usize = TAKEOVERS_MAX * TAKEOVER_LEN + 4_096;
+pub const CONSENT_LOG_LEN_MAX: usize = CONSENTS_MAX * CONSENT_LEN + 4_096;
 
-const FORMAT: &str = "larder consents 1\n";
+const FORMAT: &str = "larder consents 2\n";
 
-const TAKEOVER_LEN: usize = size_of::<u64>() + SLOT_COUNT as usize / 8;
+/// This format does not name the claimers.
+const FIRST_FORMAT: &str = "larder consents 1\n";
+
+const BITMAP_LEN: usize = SLOT_COUNT as usize / 8;
+
+/// A number, a claimer and a bitmap.
+const CONSENT_LEN: usize = 2 * size_of::<u64>() + BITMAP_LEN;
 
 const CHECKSUM: Crc<u32> = Crc::<u32>::new(&CRC_32_ISCSI);
 
@@ -59,7 +64,7 @@ pub(crate) struct ConsentLog {
 }
 
 struct LogState {
-    takeovers: StampedSlots<u64>,
+    takeovers: GivenConsents<u64>,
     latest: u64,
     /// The highest number that a peer may have heard. A consent must be logged above it.
     announced: u64,
@@ -70,13 +75,13 @@ impl ConsentLog {
     /// Continues the `stored` log of the node `name`, or starts one with `new_id`.
     pub(crate) fn new(name: &str, stored: Option<&[u8]>, new_id: u64) -> Self {
         let header = format!("{FORMAT}{name}\0").into_bytes();
-        let restored = stored.and_then(|bytes| decode(bytes, &header));
+        let restored = stored.and_then(|bytes| decode(bytes, name));
         let is_restored = restored.is_some();
         if stored.is_some() && !is_restored {
             tracing::warn!("the consent log is damaged, or is from another node or a newer build: starting a new one");
         }
-        let (id, takeovers) = restored.unwrap_or((new_id, StampedSlots::default()));
-        let latest = takeovers.iter().last().map_or(1, |(number, _)| *number);
+        let (id, takeovers) = restored.unwrap_or((new_id, GivenConsents::default()));
+        let latest = takeovers.iter().last().map_or(1, |consent| consent.stamp);
         let state = Mutex::new(LogState { takeovers, latest, announced: latest, silent_until: Instant::now() });
         Self {
             id,
@@ -106,21 +111,23 @@ impl ConsentLog {
         Some(LogPosition { id: self.id, number: state.announced })
     }
 
-    /// Returns the slots of all consents after `position`, or `None` if this log has never had that position.
-    pub(super) fn consents_after(&self, position: LogPosition) -> Option<SlotSet> {
+    /// Returns the slots that other nodes than `asker` may have taken after `position`, or `None` if this log has never
+    /// had that position.
+    pub(super) fn consents_after(&self, position: LogPosition, asker: ClaimerId) -> Option<SlotSet> {
         let state = self.state.lock();
         (position.id == self.id && position.number <= state.announced)
-            .then(|| state.takeovers.slots_where(|number| number > position.number))
+            .then(|| state.takeovers.given_to_others(asker, |number| number > position.number))
     }
 
     /// Logs a consent to a takeover of `slots`. Returns whether it may count, because no later run can deny it.
-    pub(super) async fn append(&self, slots: &SlotSet) -> bool {
+    pub(super) async fn append(&self, claimer: ClaimerId, slots: &SlotSet) -> bool {
         let (number, is_repeat) = {
             let state = &mut *self.state.lock();
-            let unlogged = slots.difference(&state.takeovers.slots_where(|number| number > state.announced));
+            let logged = state.takeovers.given_to(claimer, |number| number > state.announced);
+            let unlogged = slots.difference(&logged);
             if !unlogged.is_empty() {
                 state.latest += 1;
-                state.takeovers.add(state.latest, &unlogged);
+                state.takeovers.add(GivenConsent { stamp: state.latest, claimer: Some(claimer), slots: unlogged });
                 self.changed.notify_one();
             }
             (state.latest, Instant::now() < state.silent_until)
@@ -164,8 +171,9 @@ impl ConsentLog {
         let state = self.state.lock();
         let mut bytes = self.header.clone();
         bytes.extend(self.id.to_le_bytes());
-        for (number, slots) in state.takeovers.iter() {
-            bytes.extend(number.to_le_bytes());
+        for GivenConsent { stamp, claimer, slots } in state.takeovers.iter() {
+            bytes.extend(stamp.to_le_bytes());
+            bytes.extend(claimer.map_or(0, |claimer| claimer.0.get()).to_le_bytes());
             bytes.extend(slots.to_bytes());
         }
         bytes.extend(CHECKSUM.checksum(&bytes).to_le_bytes());
@@ -173,18 +181,30 @@ impl ConsentLog {
     }
 }
 
-fn decode(bytes: &[u8], header: &[u8]) -> Option<(u64, StampedSlots<u64>)> {
+/// Returns the ID and the consents of a log that is whole and belongs to the node `name`.
+fn decode(bytes: &[u8], name: &str) -> Option<(u64, GivenConsents<u64>)> {
     let (body, checksum) = bytes.split_last_chunk()?;
     if CHECKSUM.checksum(body) != u32::from_le_bytes(*checksum) {
         return None;
     }
-    let (id, rest) = body.strip_prefix(header)?.split_first_chunk()?;
-    let mut takeovers = StampedSlots::default();
-    for takeover in rest.chunks(TAKEOVER_LEN) {
-        let (number, slots) = takeover.split_first_chunk()?;
-        takeovers.add(u64::from_le_bytes(*number), &SlotSet::from_bytes(slots)?);
+    let names_claimers = body.starts_with(FORMAT.as_bytes());
+    let format = if names_claimers { FORMAT } else { FIRST_FORMAT };
+    let mut rest = body.strip_prefix(format!("{format}{name}\0").as_bytes())?;
+    let id = take_number(&mut rest)?;
+    let mut takeovers = GivenConsents::default();
+    while !rest.is_empty() {
+        let stamp = take_number(&mut rest)?;
+        let claimer = if names_claimers { NonZeroU64::new(take_number(&mut rest)?) } else { None };
+        let slots = SlotSet::from_bytes(rest.split_off(..BITMAP_LEN)?)?;
+        takeovers.add(GivenConsent { stamp, claimer: claimer.map(ClaimerId), slots });
     }
-    Some((u64::from_le_bytes(*id), takeovers))
+    Some((id, takeovers))
+}
+
+fn take_number(bytes: &mut &[u8]) -> Option<u64> {
+    let (number, rest) = bytes.split_first_chunk()?;
+    *bytes = rest;
+    Some(u64::from_le_bytes(*number))
 }
 
 #[cfg(test)]
@@ -196,6 +216,10 @@ mod tests {
 
     fn slot(number: u16) -> SlotSet {
         Slot::new(number).into_iter().collect()
+    }
+
+    fn run(name: &str) -> ClaimerId {
+        ClaimerId::of(&(name.into(), 1))
     }
 
     /// Starts a log whose disk takes `delay`, and fails the operations that `fails` selects.
@@ -217,10 +241,40 @@ mod tests {
         bytes
     }
 
+    /// The same log, in which the consent was given to the first incarnation of node `b`.
+    fn second_format() -> Vec<u8> {
+        let mut bytes = b"larder consents 2\na\0\x07\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0".to_vec();
+        bytes.extend(0xa3fa_9208_30ae_b25b_u64.to_le_bytes());
+        bytes.push(2);
+        bytes.extend([0; 2_047]);
+        bytes.extend(Crc::<u32>::new(&CRC_32_ISCSI).checksum(&bytes).to_le_bytes());
+        bytes
+    }
+
+    #[test]
+    fn stored_consent_counts_against_its_own_claimer_only_in_the_first_format() {
+        let taken_from = |asker, bytes: &[u8]| {
+            let log = ConsentLog::new("a", Some(bytes), 9);
+            let saved_again = ConsentLog::new("a", Some(&log.encode().1), 9);
+            saved_again.consents_after(LogPosition { id: 7, number: 1 }, run(asker)).unwrap().len()
+        };
+        assert_eq!(["b", "c"].map(|asker| taken_from(asker, &first_format())), [1, 1]);
+        assert_eq!(["b", "c"].map(|asker| taken_from(asker, &second_format())), [0, 1]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn consent_to_a_second_claimer_is_logged_although_the_first_was_not_announced() {
+        let log = start(None, Duration::ZERO, |_| false);
+        sleep(SAVE_WAIT).await;
+        let position = log.announce().unwrap();
+        assert!(log.append(run("b"), &slot(1)).await && log.append(run("c"), &slot(1)).await);
+        assert_eq!(log.consents_after(position, run("b")), Some(slot(1)));
+    }
+
     #[test]
     fn stored_log_answers_only_if_it_is_whole_and_this_nodes_and_has_reached_the_position() {
         let after = |name, bytes: &[u8], number| {
-            ConsentLog::new(name, Some(bytes), 9).consents_after(LogPosition { id: 7, number })
+            ConsentLog::new(name, Some(bytes), 9).consents_after(LogPosition { id: 7, number }, run("c"))
         };
         let bytes = first_format();
         assert_eq!([1, 2, 3].map(|number| after("a", &bytes, number)), [Some(slot(1)), Some(SlotSet::default()), None]);
@@ -239,8 +293,11 @@ mod tests {
         for _ in 0..2 {
             sleep(SAVE_WAIT).await;
             let position = log.announce().unwrap();
-            assert!(log.append(&slot(1)).await);
-            assert_eq!(ConsentLog::new("a", Some(&log.encode().1), 9).consents_after(position), Some(slot(1)));
+            assert!(log.append(run("b"), &slot(1)).await);
+            assert_eq!(
+                ConsentLog::new("a", Some(&log.encode().1), 9).consents_after(position, run("c")),
+                Some(slot(1))
+            );
         }
     }
 
@@ -249,10 +306,10 @@ mod tests {
         let log = start(None, 4 * SAVE_WAIT, |_| false);
         sleep(5 * SAVE_WAIT).await;
         let position = log.announce();
-        assert!(!log.append(&slot(1)).await);
+        assert!(!log.append(run("b"), &slot(1)).await);
         sleep(4 * SAVE_WAIT).await;
         assert_eq!(log.announce(), position);
-        assert!(log.append(&slot(1)).await);
+        assert!(log.append(run("b"), &slot(1)).await);
     }
 
     #[tokio::test(start_paused = true)]
@@ -261,7 +318,7 @@ mod tests {
         let read_only = start(Some(&first_format()), Duration::ZERO, |_| true);
         let never_written = start(None, Duration::ZERO, |_| true);
         for (log, counts) in [(full, true), (read_only, false), (never_written, true)] {
-            assert_eq!((log.append(&slot(2)).await, log.announce()), (counts, None));
+            assert_eq!((log.append(run("b"), &slot(2)).await, log.announce()), (counts, None));
         }
     }
 }

@@ -5,6 +5,7 @@ mod consent_log;
 mod contact;
 mod departures;
 mod failover;
+mod given_consents;
 pub mod health;
 mod known_members;
 mod member_events;
@@ -12,7 +13,6 @@ mod peer;
 mod quorum;
 mod roll_call;
 mod runs;
-mod stamped_slots;
 pub mod view;
 mod witness;
 

@@ -11,7 +11,11 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::{QUORUM_TTL, consent_log::ConsentLog, stamped_slots::StampedSlots};
+use super::{
+    QUORUM_TTL,
+    consent_log::ConsentLog,
+    given_consents::{ClaimerId, GivenConsent, GivenConsents},
+};
 use crate::{
     Moment,
     message::{Consent, Coverage, LogPosition, Testimony},
@@ -29,7 +33,7 @@ pub(crate) struct QuorumWitness {
     started_at: Moment,
     vouches: Mutex<BTreeMap<NodeRun, LastVouch>>,
     /// The consents of this run.
-    takeovers: Mutex<StampedSlots<Moment>>,
+    takeovers: Mutex<GivenConsents<Moment>>,
     /// The consents of all runs, if the node has a disk.
     log: OnceLock<Arc<ConsentLog>>,
 }
@@ -57,8 +61,9 @@ impl QuorumWitness {
         self.log.get()?.failure()
     }
 
-    /// Vouches for `node`, and tells it which takeovers this node has consented to `within` the last while. The log
-    /// answers for the part of that time before this run, with the consents `after` a position that `node` has heard.
+    /// Vouches for `node`, and tells it which takeovers by other nodes this one has consented to `within` the last
+    /// while. The log answers for the part of that time before this run, with the consents `after` a position that
+    /// `node` has heard.
     pub(crate) fn vouch(
         &self,
         node: NodeRun,
@@ -67,17 +72,18 @@ impl QuorumWitness {
         vouch: LastVouch,
     ) -> Testimony {
         let now = vouch.at;
+        let asker = ClaimerId::of(&node);
         let mut vouches = self.vouches.lock();
         if !vouches.contains_key(&node) {
             vouches.retain(|_, last| now.since(last.at) < VOUCHED_RETENTION);
         }
         let last = vouches.entry(node).or_insert(vouch);
         *last = LastVouch { at: last.at.max(now), reading: last.reading.max(vouch.reading) };
-        let recent = self.takeovers.lock().slots_where(|at| now.since(at) <= within);
+        let recent = self.takeovers.lock().given_to_others(asker, |at| now.since(at) <= within);
         let log = self.log.get();
         let (consented, coverage) = if now.since(self.started_at) > within {
             (recent, Coverage::Memory)
-        } else if let Some(logged) = log.zip(after).and_then(|(log, after)| log.consents_after(after)) {
+        } else if let Some(logged) = log.zip(after).and_then(|(log, after)| log.consents_after(after, asker)) {
             (recent.union(&logged), Coverage::Log)
         } else {
             (recent, Coverage::Partial)
@@ -93,20 +99,28 @@ impl QuorumWitness {
         Some(HybridTime::before(latest.wall_ms() + QUORUM_TTL.as_millis() as u64 + 1, Duration::ZERO))
     }
 
-    /// Consents to a takeover of `slots` at once. The future completes when that is logged, and names the nodes that this
-    /// one has vouched for `within` the last while. The consent counts only if this node has run for that long.
-    pub(crate) fn consent(&self, slots: SlotSet, within: Duration, now: Moment) -> impl Future<Output = Consent> {
+    /// Consents at once to a takeover of `slots` by `claimer`. The future completes when that is logged, and names the
+    /// nodes that this one has vouched for `within` the last while. The consent counts only if this node has run for that
+    /// long.
+    pub(crate) fn consent(
+        &self,
+        claimer: &NodeRun,
+        slots: SlotSet,
+        within: Duration,
+        now: Moment,
+    ) -> impl Future<Output = Consent> {
+        let claimer = ClaimerId::of(claimer);
         let vouches = self.vouches.lock();
         // No takeover rests on a consent that doesn't count, so no peer needs to forfeit for it.
         let has_run_long_enough = now.since(self.started_at) > within;
         if has_run_long_enough {
-            self.takeovers.lock().add(now, &slots);
+            self.takeovers.lock().add(GivenConsent { stamp: now, claimer: Some(claimer), slots: slots.clone() });
         }
         let recent = vouches.iter().filter(|(_, last)| now.since(last.at) <= within);
         let vouched_for = recent.map(|(node, _)| node.clone()).collect();
         async move {
             let is_complete = match self.log.get() {
-                Some(log) if has_run_long_enough && !slots.is_empty() => log.append(&slots).await,
+                Some(log) if has_run_long_enough && !slots.is_empty() => log.append(claimer, &slots).await,
                 _ => has_run_long_enough,
             };
             let is_unsaved = has_run_long_enough && !is_complete && self.log_failure().is_some();

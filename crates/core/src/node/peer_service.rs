@@ -203,7 +203,7 @@ impl PeerService for NodePeerService {
                     ControlReply::Vouched(node.0.quorum.handle_vouch((from, incarnation), within, after)?)
                 }
                 ControlCall::AskConsent { slots, within } => {
-                    ControlReply::Consent(node.0.quorum.handle_takeover(&slots, within).await)
+                    ControlReply::Consent(node.0.quorum.handle_takeover(&(from, incarnation), &slots, within).await)
                 }
                 ControlCall::Held => {
                     let (slots, in_transit) = node.0.ownership.claims().held_and_in_transit(node.0.cluster.now());

@@ -212,7 +212,8 @@ impl Quorum {
         // The previous owner must have lapsed before this round began, and its leases must be over when it ends.
         let within = QUORUM_TTL + groups.hot_lease().max(CLAIM_WAIT);
         let deadline = Instant::now() + CLAIM_WAIT;
-        let own = self.consent(slots.clone(), SlotSet::default(), within);
+        let own_run = (cluster.name().clone(), cluster.identity().incarnation());
+        let own = self.consent(&own_run, slots.clone(), SlotSet::default(), within);
         let ask = |peer: Arc<str>| async move {
             let reply =
                 cluster.call_peer(&peer, ControlCall::AskConsent { slots: slots.clone(), within }, deadline).await;
@@ -273,19 +274,25 @@ impl Quorum {
     }
 
     /// Answers [`ControlCall::AskConsent`].
-    pub(crate) async fn handle_takeover(&self, slots: &SlotSet, within: Duration) -> Consent {
+    pub(crate) async fn handle_takeover(&self, claimer: &NodeRun, slots: &SlotSet, within: Duration) -> Consent {
         let in_use = self.node.ownership.claims().renounce_unless_in_use(slots, self.node.cluster.now());
-        self.consent(slots.difference(&in_use), in_use, within).await
+        self.consent(claimer, slots.difference(&in_use), in_use, within).await
     }
 
     /// Consents at once, and returns the reply when the consent is logged.
-    fn consent(&self, free: SlotSet, in_use: SlotSet, within: Duration) -> impl Future<Output = Consent> {
+    fn consent(
+        &self,
+        claimer: &NodeRun,
+        free: SlotSet,
+        in_use: SlotSet,
+        within: Duration,
+    ) -> impl Future<Output = Consent> {
         let cluster = &self.node.cluster;
         // That time has passed, unless timestamps are ahead of the clocks. The reply carries it to the claimer.
         if let Some(limit) = cluster.witness().limit_of_lapsed_clocks(within, cluster.now()) {
             cluster.identity().start_above(limit);
         }
-        let consent = cluster.witness().consent(free, within, cluster.now());
+        let consent = cluster.witness().consent(claimer, free, within, cluster.now());
         async move { Consent { incarnation: cluster.identity().incarnation(), in_use, ..consent.await } }
     }
 

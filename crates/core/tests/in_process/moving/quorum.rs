@@ -251,6 +251,21 @@ async fn survivor_keeps_its_values_only_if_the_restarted_peer_has_its_log() {
     }
 }
 
+/// The survivor has not heard how far the peer's log has got since the takeover.
+#[tokio::test(start_paused = true)]
+async fn survivor_keeps_the_keys_that_it_took_over_just_before_a_second_crash() {
+    let mut nodes = Logging::start().await;
+    nodes.key = nodes.cluster.key_owned_by(2);
+    let [first, survivor, second] = nodes.cluster.roles(&nodes.key);
+    nodes.kill(first);
+    nodes.cluster.set_views(&[0, 1], &[0, 1]);
+    nodes.cluster.put(survivor, &nodes.key, "kept").await.unwrap();
+    nodes.kill(second);
+    sleep(60 * SECOND).await;
+    nodes.restart(&[second], &[0, 1]).await;
+    assert_eq!(nodes.value().await, Some("kept".into()));
+}
+
 #[tokio::test(start_paused = true)]
 async fn node_forfeits_what_two_restarted_peers_wrote_before_they_died_unseen() {
     for has_log in [true, false] {

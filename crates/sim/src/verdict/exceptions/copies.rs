@@ -244,15 +244,13 @@ impl Exceptions<'_> {
             && plan.discovery != Discovery::Static
     }
 
-    /// "So many nodes stop that no quorum remains." One alone never costs a value.
+    /// "So many nodes stop that no quorum remains, and their consent logs don't rule out a takeover." One alone never
+    /// costs a value.
     fn lost_quorums(&self, key: &KeyHistory) -> Vec<Period> {
         let stops_several = |lapse: &Period| {
             let is_stop = |event: &Event| matches!(event, Event::Stopped { .. });
             let period = lapse.start.saturating_sub(FILL_TIME)..until_recovered(lapse).end;
-            let stops = self.timeline.iter().filter(|(at, event)| is_stop(event) && period.contains(at)).count();
-            let crashes = self.periods_of(|fault| matches!(fault, Fault::Crash { .. }));
-            let still_down = crashes.filter(|crash| crash.start < period.start && crash.contains(&lapse.start)).count();
-            stops + still_down > 1
+            self.timeline.iter().filter(|(at, event)| is_stop(event) && period.contains(at)).count() > 1
         };
         let lapses: Vec<_> = self.lacks_quorum().into_iter().filter(stops_several).collect();
         let follows_lapse = |start: &Period| lapses.iter().any(|it| overlap(&until_recovered(it), start));

@@ -54,6 +54,16 @@ impl Exceptions<'_> {
         owners
     }
 
+    /// Returns the nodes that may have claimed the key in `period`. In a new cluster, those are all its owners.
+    pub(super) fn claimers(&self, key: &KeyHistory, period: &Period) -> BTreeSet<usize> {
+        if self.formation().contains(&period.start) {
+            return self.owners_during(key, period);
+        }
+        let gains =
+            self.owner_changes(key).into_iter().filter(|(at, _, has_gained)| *has_gained && period.contains(at));
+        gains.map(|(_, node, _)| node).collect()
+    }
+
     /// Returns the key's owner when the first fault began.
     pub(in crate::verdict) fn first_owner(&self, key: &KeyHistory) -> Option<usize> {
         let start = self.world.plan.faults[0].start;

@@ -220,7 +220,8 @@ impl Exceptions<'_> {
                 Event::Began(Fault::Crash { node, keeps_disk: false, .. }) => drop(with_log.remove(&node)),
                 Event::Stopped { node } => {
                     running.remove(&node);
-                    if takeovers.iter().any(|takeover| takeover.contains(&at)) {
+                    let is_contested = |takeover: &Period| self.claimers(key, &(takeover.start..at)).len() > 1;
+                    if takeovers.iter().any(|takeover| takeover.contains(&at) && is_contested(takeover)) {
                         with_log.remove(&node);
                     }
                 }
@@ -244,8 +245,9 @@ impl Exceptions<'_> {
         (breaks_links(fault) || cuts_registry(fault)) && is_long && (hits_owner || is_second || is_wide)
     }
 
-    /// "Even with the log, the node can lose the keys that it took over in the last seconds before the partition."
-    /// Returns those seconds: from a takeover of the key until the links have been healthy for long enough (Q3).
+    /// "Even with the log, the node can lose keys that another node took over, or tried to, in the last seconds before
+    /// they came to this one." Returns those seconds: from a takeover of the key until the links have been healthy for
+    /// long enough (Q3).
     fn unannounced_takeovers(&self, key: &KeyHistory) -> Vec<Period> {
         let until_heard = |takeover: Period| {
             let failures = self.periods_of(|fault| (0..NODES_MAX).any(|node| fails_node(fault, node)));
@@ -255,6 +257,8 @@ impl Exceptions<'_> {
             });
             takeover.start..heard
         };
-        self.lost_owners(key).chain([self.formation()]).map(until_heard).collect()
+        // No consent counts before its node has run for a while (Q2).
+        let formation = QUORUM_TTL..self.formation().end;
+        self.lost_owners(key).chain([formation]).map(until_heard).collect()
     }
 }

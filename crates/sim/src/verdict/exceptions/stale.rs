@@ -21,11 +21,9 @@ impl Exceptions<'_> {
     /// 2 s plus `hot_lease`". Only a tag or group invalidation needs the 2 s, because it does not wait for a removed node.
     pub(super) fn stale_gets(&self, key: &KeyHistory) -> Vec<(Period, Duration)> {
         let until_lapse = if key.usage == Usage::Row { QUORUM_TTL } else { Duration::ZERO };
-        // A node that has waited for a missing member stops later than planned. Its port closes one request earlier.
-        let stops = self
-            .drains()
-            .map(|(fault, drain)| (fault, drain.start.max(drain.end.saturating_sub(HARD_TIMEOUT))..drain.end));
-        let outages = self.faults.iter().cloned().chain(stops).filter(|(fault, period)| match *fault {
+        let outages =
+            self.faults.iter().filter_map(|(fault, planned)| Some((*fault, self.outage_of(*fault, planned)?)));
+        let outages = outages.filter(|(fault, period)| match *fault {
             Fault::Drain { .. } if self.world.plan.discovery != Discovery::Static => false,
             Fault::Crash { node, .. } | Fault::Drain { node, .. } => {
                 self.recent_owners(key, &(period.start..period.end + BACK_OFF_MAX)).contains(&node)
@@ -42,6 +40,16 @@ impl Exceptions<'_> {
         let failovers = self.prompt_failovers(key);
         let is_exempt = |period: &Period| failovers.iter().any(|(_, failover)| failover.contains(&period.start));
         outages.chain(disagreements).filter(|(period, _)| !is_exempt(period)).map(with_lease).collect()
+    }
+
+    /// A draining node serves until it stops, which may be later than planned. Its port closes one request earlier.
+    fn outage_of(&self, fault: Fault, planned: &Period) -> Option<Period> {
+        if !matches!(fault, Fault::Drain { .. }) {
+            return Some(planned.clone());
+        }
+        let (_, drain) = self.drains().find(|(other, drain)| *other == fault && drain.start == planned.start)?;
+        let closed_at = drain.start.max(drain.end.saturating_sub(HARD_TIMEOUT));
+        Some(closed_at..drain.end.max(planned.end))
     }
 
     /// "Without a quorum, if a cluster splits into sides with different member lists, both sides accept writes."
