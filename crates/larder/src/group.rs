@@ -47,9 +47,9 @@ impl Group {
     ///
     /// | If | Then |
     /// |---|---|
-    /// | `load` fails, panics or is cancelled | Only this caller fails. The next waiter runs its own `load` at once. |
-    /// | `load` keeps failing | The waiters on a node run their own, 16 at a time. |
-    /// | `load` fails within [`stale_if_error`](GroupBuilder::stale_if_error) | This caller gets the expired value. |
+    /// | `load` fails | The callers that wait on this node get the same error. A waiter on another node runs its own `load`. |
+    /// | `load` panics or is cancelled | The next waiter runs its own `load` at once. |
+    /// | `load` fails within [`stale_if_error`](GroupBuilder::stale_if_error) | Those callers get the expired value. |
     /// | `load` exceeds the [time limit](GroupBuilder::hard_timeout), or its process dies | The next waiter runs its own. |
     /// | a write or an invalidation overtakes `load` | This caller gets the value, but it is not cached. |
     /// | the value can't be cached | After a few attempts, the callers on each node share uncached loads. |
@@ -66,7 +66,8 @@ impl Group {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Origin`] with the message of `load`'s error. [`ErrorKind::TimedOut`] if other callers were loading
+    /// [`ErrorKind::Origin`] with the error of the `load` that this caller ran or waited for.
+    /// [`ErrorKind::TimedOut`] if other callers were loading
     /// for 10 s longer than the time limit. [`ErrorKind::Invalid`] if the group has a loader,
     /// or the peer transport is HTTP.
     pub async fn get_with<F, V, E>(

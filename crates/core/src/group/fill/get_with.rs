@@ -4,12 +4,9 @@
 use std::{future::Future, pin::pin, slice, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
-use tokio::{
-    sync::Semaphore,
-    time::{Instant, timeout_at},
-};
+use tokio::time::{Instant, timeout_at};
 
-use super::{Fill, FillPath, FillRequest};
+use super::{Fill, FillPath, FillRequest, WaitEnd};
 use crate::{
     Error, ErrorKind, Key, LoadError, Value,
     flight::{Flights, JoinOutcome, WaitError},
@@ -27,12 +24,9 @@ use crate::{
 };
 
 /// How many other callers on its node a [`Group::get_with`](crate::Group::get_with) lets load in vain before it stops
-/// waiting for a ticket. Otherwise the callers of a key that can't be cached, because it fails, is too large or keeps
+/// waiting for a ticket. Otherwise the callers of a key that can't be cached, because it is too large or keeps
 /// changing, would load one after another until they time out.
 const TICKET_PASSES_MAX: u32 = 2;
-
-/// How many callers of a group run their own closures at once on a node, after a load that they shared has failed.
-const RETRIES_MAX: usize = 16;
 
 /// How long a caller whose load has failed waits for the owner's stale value.
 const STALE_WAIT: Duration = Duration::from_secs(1);
@@ -60,13 +54,14 @@ impl FillPath {
             fill_time,
             timeout: fill_time + TIMEOUT_DEFAULT,
             passes_max: TICKET_PASSES_MAX,
+            shares_failures: true,
             is_readable: replaces_unreadable.then_some(is_readable),
         };
         let error = match self.fill_from(key, request, load).await {
             Err(error) if !self.cache.config().stale_if_error.is_zero() => error,
             result => return result,
         };
-        // The caller's own error says more than one of this last attempt.
+        // The closure's error says more than one of this last attempt.
         let stale = Box::pin(self.reads.ask_for_cached(key, Instant::now() + STALE_WAIT)).await.ok().flatten();
         stale.filter(|answer| answer.value.as_ref().is_some_and(is_readable)).ok_or(error)
     }
@@ -82,8 +77,9 @@ impl FillPath {
     {
         let closures = &self.closures;
         let ticket = match self.try_get_or_ticket(key, request).await {
-            Ok(Some(Fill::Found(answer))) => return Ok(answer),
-            Ok(Some(Fill::Ticket(ticket))) => ticket,
+            Ok(WaitEnd::Got(Fill::Found(answer))) => return Ok(answer),
+            Ok(WaitEnd::Got(Fill::Ticket(ticket))) => ticket,
+            Ok(WaitEnd::LoadFailed(error)) => return Err(error),
             Err(error) if !is_owner_unavailable(&error) || self.cache.is_strong() => return Err(error),
             missed => {
                 if let Err(error) = missed {
@@ -96,8 +92,17 @@ impl FillPath {
             }
         };
         let began = Instant::now();
-        let (value, ttl) = closures.run_closure(&Key::copy_from(key)?, load).await?;
-        if began.elapsed() >= request.fill_time {
+        let key = Key::copy_from(key)?;
+        let loaded = closures.run_closure(&key, load).await;
+        let has_expired = began.elapsed() >= request.fill_time;
+        // Once the ticket has expired, the other callers are waiting for a later load.
+        if let Err(error) = &loaded
+            && !has_expired
+        {
+            self.failures.share(&key, error);
+        }
+        let (value, ttl) = loaded?;
+        if has_expired {
             closures.warn_of_uncached_loads(&"a load took longer than the group's hard_timeout: raise it");
         }
         if let Err(error) = Box::pin(ticket.complete(value.clone(), ttl)).await {
@@ -112,9 +117,7 @@ impl FillPath {
 /// Runs the callers' closures, and lets callers that have no ticket share a load.
 pub(super) struct ClosureLoads {
     cache: Arc<LocalCache>,
-    /// A flight's result is `None` if its load failed.
-    pub(super) flights: Flights<Option<Option<Value>>>,
-    retries: Semaphore,
+    pub(super) flights: Flights<Result<Option<Value>, Error>>,
     /// When the group last warned of uncached loads.
     warned_at: Mutex<Option<Instant>>,
 }
@@ -124,7 +127,6 @@ impl ClosureLoads {
         Self {
             cache: cache.clone(),
             flights: Flights::new(),
-            retries: Semaphore::new(RETRIES_MAX),
             warned_at: Mutex::default(),
         }
     }
@@ -148,13 +150,7 @@ impl ClosureLoads {
                 JoinOutcome::Full => return Err(too_many_flights()),
                 JoinOutcome::Leads(leader, waiter) => break (leader, waiter),
                 JoinOutcome::Joined(waiter) => match runtime.run(|| waiter.wait()).await {
-                    Ok(Some(value)) => return Ok(value),
-                    // No caller sees another's error, so each has to run its own closure.
-                    Ok(None) => {
-                        let permit = runtime.run(|| timeout_at(deadline, self.retries.acquire())).await;
-                        let _permit = permit.map_err(|_| slow_holder_error())?;
-                        return loading.await;
-                    }
+                    Ok(loaded) => return loaded,
                     // The other caller's load was cancelled or took too long.
                     Err(WaitError::LeaderLost) => {}
                     Err(_) => return Err(slow_holder_error()),
@@ -173,7 +169,7 @@ impl ClosureLoads {
             drop(leader);
             return loading.await;
         };
-        leader.deliver(loaded.as_ref().ok().cloned());
+        leader.deliver(loaded.clone());
         loaded
     }
 

@@ -12,6 +12,7 @@
 //! ticket is a [`Version`] that no value ever has. A node that does not know the ticket, such as a new owner, therefore
 //! rejects the put like any other whose condition fails.
 
+mod failures;
 mod get_with;
 mod ticket;
 
@@ -20,7 +21,7 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use self::get_with::ClosureLoads;
+use self::{failures::LoadFailures, get_with::ClosureLoads};
 pub(super) use self::get_with::Filled;
 pub use self::ticket::FillTicket;
 use super::{
@@ -57,6 +58,15 @@ pub enum Fill {
 /// key.
 type TicketOffer = Arc<Mutex<Option<FillTicket>>>;
 
+/// How one caller's wait has ended.
+enum WaitEnd {
+    Got(Fill),
+    /// More than `passes_max` tickets have gone to other callers on this node.
+    PassedOver,
+    /// The closure of another caller on this node has failed.
+    LoadFailed(Error),
+}
+
 /// The limits of one caller's wait.
 #[derive(Clone, Copy)]
 struct FillRequest<'a> {
@@ -64,6 +74,8 @@ struct FillRequest<'a> {
     timeout: Duration,
     /// How many tickets may go to other callers on this node before the caller stops waiting.
     passes_max: u32,
+    /// Whether a closure that fails on this node ends the wait.
+    shares_failures: bool,
     /// If set, a value that fails this test is deleted, so that the caller can fill the key.
     is_readable: Option<IsReadable<'a>>,
 }
@@ -86,6 +98,7 @@ pub(super) struct FillPath {
     /// Requests for a ticket. The callers of one node share them, so an owner has one waiter per key and node.
     requests: Flights<Result<Option<TicketOffer>, Error>>,
     closures: ClosureLoads,
+    failures: LoadFailures,
 }
 
 impl FillPath {
@@ -105,6 +118,7 @@ impl FillPath {
             ticket_calls: ticket_calls.clone(),
             requests: Flights::new(),
             closures: ClosureLoads::new(&parts.cache),
+            failures: LoadFailures::default(),
         }
     }
 
@@ -114,8 +128,12 @@ impl FillPath {
         fill_time: Duration,
         timeout: Duration,
     ) -> Result<Fill, Error> {
-        let request = FillRequest { fill_time, timeout, passes_max: u32::MAX, is_readable: None };
-        self.try_get_or_ticket(key, request).await?.ok_or_else(slow_holder_error)
+        let request = FillRequest { fill_time, timeout, passes_max: u32::MAX, shares_failures: false, is_readable: None };
+        match self.try_get_or_ticket(key, request).await? {
+            WaitEnd::Got(fill) => Ok(fill),
+            WaitEnd::PassedOver => Err(slow_holder_error()),
+            WaitEnd::LoadFailed(error) => Err(error),
+        }
     }
 
     pub(super) async fn abandon_ticket(&self, key: &[u8], id: Version, timeout: Duration) -> Result<(), Error> {
@@ -127,15 +145,14 @@ impl FillPath {
             .map(drop)
     }
 
-    /// Like [`get_or_ticket`](Self::get_or_ticket), but returns `None` once more than `passes_max` tickets have gone to
-    /// other callers on this node.
-    async fn try_get_or_ticket(self: &Arc<Self>, key: &[u8], request: FillRequest<'_>) -> Result<Option<Fill>, Error> {
+    /// Like [`get_or_ticket`](Self::get_or_ticket), but `request` may end the wait sooner.
+    async fn try_get_or_ticket(self: &Arc<Self>, key: &[u8], request: FillRequest<'_>) -> Result<WaitEnd, Error> {
         check_fill_time(request.fill_time)?;
         let is_final = |answer: &Answer| self.ends_fill_wait(answer, false) && !request.rejects(answer);
         let fill = match self.reads.lookup_local(key).filter(is_final) {
             Some(answer) => {
                 self.spans.trace_hit(key, &answer);
-                Ok(Some(Fill::Found(answer)))
+                Ok(WaitEnd::Got(Fill::Found(answer)))
             }
             None => {
                 // Fails if this task holds the ticket of `key`.
@@ -150,17 +167,19 @@ impl FillPath {
             }
         };
         match &fill {
-            Ok(Some(Fill::Found(answer))) => self.counters.count_answer(key, answer),
-            fill => self.counters.count_miss(key, fill.as_ref().err()),
+            Ok(WaitEnd::Got(Fill::Found(answer))) => self.counters.count_answer(key, answer),
+            Ok(WaitEnd::LoadFailed(error)) | Err(error) => self.counters.count_miss(key, Some(error)),
+            Ok(_) => self.counters.count_miss(key, None),
         }
         fill
     }
 
     /// Alternates between getting the key and waiting at its owner, until there is a value or a ticket.
-    async fn wait_for_fill(self: &Arc<Self>, key: &Key, request: FillRequest<'_>) -> Result<Option<Fill>, Error> {
+    async fn wait_for_fill(self: &Arc<Self>, key: &Key, request: FillRequest<'_>) -> Result<WaitEnd, Error> {
         let FillRequest { fill_time, timeout, passes_max, .. } = request;
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
         let (mut reroutes, mut passes, mut has_waited) = (0, 0, false);
+        let mut failure_watch = None;
         loop {
             let answer = match self.reads.lookup_local(key.as_bytes()) {
                 Some(answer) => answer,
@@ -168,10 +187,10 @@ impl FillPath {
             };
             let is_rejected = request.rejects(&answer);
             if self.ends_fill_wait(&answer, has_waited) && !is_rejected {
-                return Ok(Some(Fill::Found(answer)));
+                return Ok(WaitEnd::Got(Fill::Found(answer)));
             }
             if passes > passes_max {
-                return Ok(None);
+                return Ok(WaitEnd::PassedOver);
             }
             if is_rejected {
                 // Callers of another release may keep filling the key.
@@ -188,9 +207,20 @@ impl FillPath {
                     waiter
                 }
             };
-            match waiter.wait().await {
+            let reply = if request.shares_failures {
+                // The watch outlasts this request, because the load may fail during the next get.
+                let watch = failure_watch.get_or_insert_with(|| self.failures.watch(key));
+                tokio::select! {
+                    biased;
+                    error = watch.failed() => return Ok(WaitEnd::LoadFailed(error)),
+                    reply = waiter.wait() => reply,
+                }
+            } else {
+                waiter.wait().await
+            };
+            match reply {
                 Ok(Ok(Some(offer))) => match offer.lock().take_if(|ticket| ticket.fill_time() == fill_time) {
-                    Some(ticket) => return Ok(Some(Fill::Ticket(ticket))),
+                    Some(ticket) => return Ok(WaitEnd::Got(Fill::Ticket(ticket))),
                     // The holder may report "not found" before this caller's next request arrives.
                     None => (passes, has_waited) = (passes.saturating_add(1), true),
                 },
@@ -248,10 +278,10 @@ impl FillPath {
     }
 }
 
-fn describe_fill(span: &SpanHandle, fill: &Option<Fill>) {
-    match fill {
-        Some(Fill::Found(answer)) => describe_answer(span, answer),
-        Some(Fill::Ticket(_)) => span.set("larder.outcome", "ticket"),
-        None => span.set("larder.outcome", "miss"),
+fn describe_fill(span: &SpanHandle, end: &WaitEnd) {
+    match end {
+        WaitEnd::Got(Fill::Found(answer)) => describe_answer(span, answer),
+        WaitEnd::Got(Fill::Ticket(_)) => span.set("larder.outcome", "ticket"),
+        WaitEnd::PassedOver | WaitEnd::LoadFailed(_) => span.set("larder.outcome", "miss"),
     }
 }

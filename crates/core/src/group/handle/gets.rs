@@ -158,18 +158,19 @@ impl Group {
     }
 
     /// Gets `key`, and on a miss runs `load` in the caller's task, once in the whole cluster. Other callers wait for
-    /// its value. If `load` fails, is cancelled or exceeds the group's `hard_timeout`, the next caller runs its own.
+    /// its value. If `load` fails, the callers that wait on this node share its error. If it is cancelled or exceeds the
+    /// group's `hard_timeout`, the next caller runs its own.
     ///
     /// The answer of a caller that loaded has no version or ttl.
     ///
     /// If a write or invalidation overtakes the load, the caller still gets the value, but it is not cached. The
     /// callers on a node share uncached loads if several fills in a row leave the key missing, or if the owner of an
-    /// eventually consistent key is unreachable. If such a load fails, up to 16 of them run their own at once.
+    /// eventually consistent key is unreachable.
     ///
     /// # Errors
     ///
-    /// The error of this caller's own `load`, or as for [`get_or_ticket`](Self::get_or_ticket). A value within
-    /// `stale_if_error` is returned instead.
+    /// The error of the `load` that this caller ran or waited for, or as for [`get_or_ticket`](Self::get_or_ticket). A
+    /// value within `stale_if_error` is returned instead.
     pub async fn get_with<F>(&self, key: impl AsRef<[u8]>, load: impl FnOnce() -> F) -> Result<Answer, Error>
     where
         F: Future<Output = Result<Option<Value>, LoadError>>,

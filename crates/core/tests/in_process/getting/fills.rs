@@ -133,14 +133,50 @@ async fn waiters_hear_not_found_even_if_it_is_not_cached() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failed_load_fails_only_its_caller_and_the_next_one_loads_at_once() {
+async fn failed_load_fails_the_callers_on_its_node_and_another_node_loads_at_once() {
     let cluster = start(&GroupConfig::default()).await;
     let started = Instant::now();
     let load = |number| if number < 2 { Err("the database is down".into()) } else { Ok(Some("v".into())) };
     let (results, loads) = crowd(&cluster, &[0, 1, 2], 20, load).await;
     let errors: Vec<&str> = results.iter().filter_map(|result| Some(result.as_ref().err()?.message())).collect();
-    assert_eq!((errors, loads), (vec!["the database is down"; 2], 3));
+    assert_eq!((errors, loads), (vec!["the database is down"; 2 * 20], 3));
     assert_eq!(started.elapsed(), 3 * LOAD_TIME);
+}
+
+#[tokio::test(start_paused = true)]
+async fn failure_reaches_neither_a_waiter_for_a_ticket_nor_a_later_caller() {
+    let cluster = start(&GroupConfig::default()).await;
+    let failing = crowd(&cluster, &[0], 5, |_| Err("down".into()));
+    let waiting = async {
+        sleep(LOAD_TIME / 2).await;
+        spawn_waiter(&cluster, 0, "k").await.await.unwrap()
+    };
+    let ((results, loads), fill) = tokio::join!(failing, waiting);
+    assert!(loads == 1 && results.iter().all(Result::is_err));
+    drop(expect_ticket(fill));
+    assert!(crowd(&cluster, &[0], 5, |_| Ok(Some("v".into()))).await.0.iter().all(Result::is_ok));
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiters_of_get_with_outlast_a_holder_that_is_cancelled_or_fails_after_its_time() {
+    for is_cancelled in [true, false] {
+        let cluster = start(&GroupConfig { hard_timeout: FILL_TIME, ..GroupConfig::default() }).await;
+        let group = cluster.groups[0].clone();
+        let fail_late = async || {
+            sleep(FILL_TIME + LOAD_TIME / 2).await;
+            Err("down".into())
+        };
+        let holder = tokio::spawn(async move { group.get_with("k", fail_late).await });
+        run_ready_tasks().await;
+        let cancel = async {
+            sleep(LOAD_TIME).await;
+            if is_cancelled {
+                holder.abort();
+            }
+        };
+        let ((results, loads), ()) = tokio::join!(crowd(&cluster, &[0], 5, |_| Ok(Some("v".into()))), cancel);
+        assert!(loads == 1 && results.iter().all(Result::is_ok), "{is_cancelled}: {loads} loads, {results:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -331,6 +367,16 @@ async fn callers_on_a_node_share_uncached_loads_while_the_owner_is_down() {
     assert!(results.iter().all(|result| result.as_ref().unwrap().as_deref() == Some(b"v")));
     assert_eq!(loads, 6, "on each node, two loads start at once and all other callers share the third");
     assert_eq!(crowd(&cluster, &[first], 1, |_| Ok(Some("v".into()))).await.1, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn callers_on_a_node_share_failed_loads_while_the_owner_is_down() {
+    let cluster = start(&GroupConfig::default()).await;
+    let [owner, index, _] = roles(&cluster, "k");
+    cluster.kill(owner);
+    let (results, loads) = crowd(&cluster, &[index], 50, |_| Err("down".into())).await;
+    assert!(results.iter().all(|result| result.as_ref().unwrap_err().message() == "down"));
+    assert_eq!(loads, 3);
 }
 
 #[tokio::test(start_paused = true)]

@@ -122,18 +122,19 @@ async fn errors_for_one_key_leave_the_others_alone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fifty_callers_of_a_failing_get_with_do_not_take_turns() {
-    let ([node], loads) = (start().await, Calls::default());
-    let (group, began) = (node.typed_group::<u32, u32>("g").open().unwrap(), Instant::now());
-    let call = async |caller: u32| {
+async fn callers_of_a_failing_get_with_share_one_load_on_each_node() {
+    let (nodes, loads) = (start::<2>().await, Calls::default());
+    let groups = nodes.each_ref().map(|node| node.typed_group::<u32, u32>("g").open().unwrap());
+    let call = async |caller: usize| {
         let load = async || {
             loads.make(SECOND / 2).await;
-            Err(caller.to_string())
+            Err(io::Error::other("connection timed out"))
         };
-        assert_eq!(group.get_with(1, load).await.unwrap_err().message(), caller.to_string());
+        let error = groups[caller % 2].get_with(1, load).await.unwrap_err();
+        assert!(error.message() == "connection timed out" && error.source().unwrap().is::<io::Error>(), "{error}");
     };
-    join_all((0..50).map(call)).await;
-    assert!(began.elapsed() < 4 * SECOND && loads.at_once() <= 17, "{:?}, {}", began.elapsed(), loads.at_once());
+    join_all((0..100).map(call)).await;
+    assert_eq!((loads.total(), loads.at_once()), (2, 1));
 }
 
 #[tokio::test(start_paused = true)]
