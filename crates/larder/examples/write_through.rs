@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use larder::{LoadError, Node, UpdateError};
-use rusqlite::{Connection, OptionalExtension};
+use rusqlite::{Connection, ErrorCode, OptionalExtension};
 use tokio::{sync::Mutex, task::spawn_blocking};
 
 type Database = Arc<Mutex<Connection>>;
@@ -18,13 +18,19 @@ async fn read_stock(database: Database, item: String) -> Result<Option<i64>, Loa
     Ok(spawn_blocking(read).await??)
 }
 
-async fn write_stock(database: Database, item: String, count: Option<i64>) -> Result<(), UpdateError> {
+async fn write_stock(database: Database, item: String, count: Option<i64>) -> Result<(), LoadError> {
     let write = move || match count {
         Some(count) => database.blocking_lock().execute("REPLACE INTO stock VALUES (?1, ?2)", (item, count)),
         None => database.blocking_lock().execute("DELETE FROM stock WHERE item = ?1", [item]),
     };
-    // A statement that fails changes nothing in SQLite. After any other error, the cache reloads the key.
-    spawn_blocking(write).await.map_err(UpdateError::unknown)?.map(drop).map_err(UpdateError::refused)
+    match spawn_blocking(write).await? {
+        Ok(_) => Ok(()),
+        Err(error) if error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation) => {
+            Err(UpdateError::refused(error).into())
+        }
+        // The cache takes any other error for an unknown outcome, and reads the key from the database for a while.
+        Err(error) => Err(error.into()),
+    }
 }
 
 #[tokio::main]

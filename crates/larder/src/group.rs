@@ -431,6 +431,10 @@ impl<'a> GroupBuilder<'a> {
         self
     }
 
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
     /// Opens the group.
     ///
     /// # Errors

@@ -1,13 +1,13 @@
 //! The [`Store`] trait, which writes changes to an origin.
 
-use std::{fmt, sync::Arc};
+use std::{error::Error as StdError, fmt, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use crate::{
     Change, Error, Key, LoadError, Version,
-    types::{sources_of, write_with_causes},
+    types::{sources_of, with_remote_causes, write_with_causes},
 };
 
 /// A request to apply one change at an origin.
@@ -29,6 +29,9 @@ pub struct Update {
 
 /// The error of a failed origin write. Its text is shown to the writer, so it must not contain secrets.
 /// `{error:#}` adds its causes.
+///
+/// The writer of a typed group may return any error type. Larder looks for this one among that error's causes, also
+/// inside an `anyhow::Error`, and takes every other error for an [unknown outcome](Self::Unknown).
 #[derive(Debug)]
 pub enum UpdateError {
     /// The origin rejected the change, for example because of a constraint. Nothing changed. Write-behind retries only
@@ -77,6 +80,17 @@ impl UpdateError {
         self.cause()?.reason()
     }
 
+    /// Returns `None` if the outcome is unknown.
+    fn rejection(&self) -> Option<&'static Rejection> {
+        match self {
+            Self::Refused(_) if self.is_premature() => Some(&Rejection::Premature),
+            Self::Refused(_) => Some(&Rejection::Refused),
+            Self::Unreached(_) => Some(&Rejection::Unreached),
+            Self::Conflict => Some(&Rejection::Conflict),
+            Self::Unknown(_) => None,
+        }
+    }
+
     fn cause(&self) -> Option<&Error> {
         match self {
             Self::Refused(error) | Self::Unreached(error) | Self::Unknown(error) => error.downcast_ref(),
@@ -91,7 +105,7 @@ impl fmt::Display for UpdateError {
             Self::Refused(error) | Self::Unreached(error) | Self::Unknown(error)
                 if f.alternate() && !error.is::<Error>() =>
             {
-                write_with_causes(f, &error.to_string(), sources_of(self))
+                write_with_causes(f, &error.to_string(), sources_of(&**error))
             }
             Self::Refused(error) | Self::Unreached(error) | Self::Unknown(error) => error.fmt(f),
             Self::Conflict => f.write_str("the origin has a newer version of the key"),
@@ -99,12 +113,55 @@ impl fmt::Display for UpdateError {
     }
 }
 
-impl std::error::Error for UpdateError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
+impl StdError for UpdateError {
+    fn source(&self) -> Option<&(dyn StdError + 'static)> {
+        let own_source = match self {
             Self::Refused(error) | Self::Unreached(error) | Self::Unknown(error) => error.source(),
             Self::Conflict => None,
-        }
+        };
+        own_source.or_else(|| Some(self.rejection()?))
+    }
+}
+
+/// The source of an [`UpdateError`] that has no other. anyhow and transparent error types hide the error that they wrap,
+/// but they pass on its source.
+#[derive(Debug)]
+enum Rejection {
+    Refused,
+    Premature,
+    Unreached,
+    Conflict,
+}
+
+impl fmt::Display for Rejection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the origin is unchanged")
+    }
+}
+
+impl StdError for Rejection {}
+
+/// Converts the error of a program's writer. The outermost [`UpdateError`] in its chain says what became of the change.
+pub fn to_update_error(error: LoadError) -> UpdateError {
+    let error = match error.downcast::<UpdateError>() {
+        Ok(error) => return *error,
+        Err(error) => error,
+    };
+    let outermost = sources_of(&*error).find(|cause| cause.is::<UpdateError>() || cause.is::<Rejection>());
+    let rejection = outermost.and_then(|cause| match cause.downcast_ref::<UpdateError>() {
+        Some(inner) => inner.rejection(),
+        None => cause.downcast_ref(),
+    });
+    let Some(rejection) = rejection else { return UpdateError::Unknown(error) };
+    // Keep only the texts. The caller may be another group's writer, which has changed its own origin by now. If it
+    // passed this error on, the rejection would count for its write too.
+    let causes = sources_of(&*error).filter(|cause| !cause.is::<Rejection>()).map(ToString::to_string);
+    let described = with_remote_causes(Error::origin(&error), causes.collect());
+    match rejection {
+        Rejection::Refused => UpdateError::Refused(described.into()),
+        Rejection::Premature => UpdateError::premature(described),
+        Rejection::Unreached => UpdateError::Unreached(described.into()),
+        Rejection::Conflict => UpdateError::Conflict,
     }
 }
 

@@ -2,8 +2,8 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use larder::{LoadError, Parts};
-use rusqlite::{Connection, params};
+use larder::{LoadError, Parts, UpdateError};
+use rusqlite::{Connection, ErrorCode, params};
 use tokio::{sync::Mutex, task::spawn_blocking};
 
 /// A shop and one of its items.
@@ -18,8 +18,8 @@ pub(crate) struct Price {
 
 pub(crate) fn open(path: &str) -> rusqlite::Result<Database> {
     let database = Connection::open(path)?;
-    database
-        .execute("CREATE TABLE IF NOT EXISTS prices (shop, item, cents, valid_seconds, UNIQUE (shop, item))", [])?;
+    let columns = "shop, item, cents CHECK (cents >= 0), valid_seconds, UNIQUE (shop, item)";
+    database.execute(&format!("CREATE TABLE IF NOT EXISTS prices ({columns})"), [])?;
     Ok(Arc::new(Mutex::new(database)))
 }
 
@@ -40,5 +40,12 @@ pub(crate) async fn save(database: Database, Parts((shop, item)): Id, price: Opt
         }
         (database, None) => database.execute("DELETE FROM prices WHERE shop = ? AND item = ?", params![shop, item]),
     };
-    Ok(spawn_blocking(write).await?.map(drop)?)
+    match spawn_blocking(write).await? {
+        Ok(_) => Ok(()),
+        // A refusal tells the cache that the row is unchanged. After any other error, it has to read the row again.
+        Err(error) if error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation) => {
+            Err(UpdateError::refused("a price can't be negative").into())
+        }
+        Err(error) => Err(error.into()),
+    }
 }

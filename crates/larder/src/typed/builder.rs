@@ -148,8 +148,10 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
     /// Passes each put and delete to `write` before acknowledging it. The value is `None` for a delete. It runs on the
     /// key's owner, one change of a key at a time. The group also needs a [loader](Self::load).
     ///
-    /// An error counts as an unknown outcome, so the key is reloaded. Return an [`UpdateError`](crate::UpdateError) to say that the origin
-    /// is unchanged.
+    /// If the database rejects the change, as for a violated constraint, return
+    /// [`UpdateError::refused`](crate::UpdateError::refused), alone or inside your own error. Any other error counts as
+    /// an unknown outcome: the key is not cached for [`hard_timeout`](Self::hard_timeout), because the change may still
+    /// be applied.
     ///
     /// If the owner runs a release that would lose a part of the value, the put fails and may be retried.
     pub fn write_through<F, E>(
@@ -180,6 +182,9 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
     /// Like [`write_through`](Self::write_through), but acknowledges from the journal and calls `write` after `delay`,
     /// as [`GroupBuilder::write_behind`] describes. A value that the owner's release would not keep whole waits five
     /// minutes for another owner, and then becomes a dead letter.
+    ///
+    /// A change for which `write` returns [`UpdateError::refused`](crate::UpdateError::refused) becomes a dead letter
+    /// too. After any other error, it is retried until it succeeds.
     pub fn write_behind<F, E>(
         self,
         write: impl Fn(K, Option<V>) -> F + Send + Sync + 'static, // To pass it a pool, use `write_behind_with`.
@@ -307,11 +312,13 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
         if let Some(load) = load {
             group = group.loader(TypedLoader { load, codec: codec.clone() }).cache_aside();
         }
-        group = match write {
-            None => group,
-            Some((write, None)) => group.write_through(decoding_store(write, codec.clone())),
-            Some((write, Some(delay))) => group.write_behind(decoding_store(write, codec.clone()), delay),
-        };
+        if let Some((write, delay)) = write {
+            let store = decoding_store(group.name(), write, codec.clone());
+            group = match delay {
+                None => group.write_through(store),
+                Some(delay) => group.write_behind(store, delay),
+            };
+        }
         let decoded = keep_decoded.map(|(len, clone)| DecodedValues::new(len, clone));
         let shared = Arc::new(Shared { codec, decoded, updates: Flights::new(), parses_keys });
         Ok(GroupOf { group: group.open()?, shared, key: PhantomData })

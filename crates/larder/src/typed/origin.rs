@@ -1,15 +1,18 @@
 //! Turns the program's typed functions into a [`Loader`] and a [`Store`].
 
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::HashMap, sync::{Arc, atomic::{AtomicU64, Ordering}}};
 
 use futures_util::future::BoxFuture;
-use larder_core::{Change, Found, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError, Value};
+use larder_core::{Change, Found, LoadError, LoadRequest, Loaded, Loader, LogLimit, Store, Update, UpdateError, Value, internal::to_update_error};
 
 use super::{GroupKey, KeyBuffer, codec::ValueCodec, key::parse_exact};
 use crate::store_fn;
 
 /// The most keys that a batch loader gets at once. Every common database takes a query with that many parameters.
 const BATCH_LEN_MAX: usize = 500;
+
+/// After this many writes of unknown outcome, the log suggests that some may be rejections. Fewer can be an accident.
+const UNKNOWN_OUTCOMES_BEFORE_HINT: u64 = 3;
 
 type Call<A, R> = Box<dyn Fn(A) -> BoxFuture<'static, Result<R, LoadError>> + Send + Sync>;
 
@@ -85,9 +88,11 @@ impl<K: GroupKey, V: Send + 'static> Loader for TypedLoader<K, V> {
 }
 
 pub(super) fn decoding_store<K: GroupKey, V: Send + 'static>(
+    group: &str,
     write: WriteFn<K, V>,
     codec: Arc<ValueCodec<V>>,
-) -> impl Store {
+) -> impl Store + use<K, V> {
+    let errors = Arc::new(WriterErrors { group: group.into(), ..WriterErrors::default() });
     store_fn(move |update: Update| {
         let key = parse_exact(update.key.as_bytes());
         let key = key.ok_or_else(|| UpdateError::refused("the key is not of the group's type"));
@@ -96,6 +101,34 @@ pub(super) fn decoding_store<K: GroupKey, V: Send + 'static>(
             Change::Delete => Ok(None),
         };
         let writing = key.and_then(|key| Ok(write((key, value?))));
-        async move { writing?.await.map_err(|error| error.downcast().map_or_else(UpdateError::Unknown, |known| *known)) }
+        let errors = errors.clone();
+        async move { writing?.await.map_err(|error| errors.convert(error)) }
     })
+}
+
+/// Converts a writer's errors, and notices if it may be reporting rejections as ordinary errors.
+#[derive(Default)]
+struct WriterErrors {
+    group: Box<str>,
+    unknown_outcomes: AtomicU64,
+    log_limit: LogLimit,
+}
+
+impl WriterErrors {
+    fn convert(&self, error: LoadError) -> UpdateError {
+        let error = to_update_error(error);
+        if !matches!(error, UpdateError::Unknown(_)) {
+            return error;
+        }
+        let count = self.unknown_outcomes.fetch_add(1, Ordering::Relaxed) + 1;
+        if count >= UNKNOWN_OUTCOMES_BEFORE_HINT && self.log_limit.admit(()).is_some() {
+            tracing::warn!(
+                group = %self.group,
+                count,
+                "the writer keeps failing with an unknown outcome, which suspends caching of the key or is retried for \
+                 ever: if the database has rejected the change, return UpdateError::refused"
+            );
+        }
+        error
+    }
 }

@@ -128,6 +128,9 @@ async fn sqlite_example_counts_the_raises_of_all_instances() {
     join_all([&a, &b].repeat(10).into_iter().map(|address| send(address, "POST /7/42/raise/5", ""))).await;
     assert!(send(&b, "GET /7/42", "").await.contains(r#""cents":100,"#));
     assert_eq!(database.query_one("SELECT cents FROM prices WHERE item = 42", [], |row| row.get(0)), Ok(100));
+
+    assert!(send(&a, "POST /7/42/raise/-101", "").await.starts_with("HTTP/1.1 502"));
+    assert!(send(&b, "GET /7/42/cached", "").await.contains(r#""cents":100,"#), "a refusal keeps the value cached");
 }
 
 #[tokio::test]

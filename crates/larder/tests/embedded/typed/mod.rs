@@ -4,6 +4,7 @@ mod calls;
 mod edits;
 mod encodings;
 mod failures;
+mod refusals;
 mod releases;
 mod spans;
 mod statistics;

@@ -1,0 +1,95 @@
+//! Writers that report a rejected change, inside the error types that programs really use.
+
+use anyhow::Context;
+use larder::{
+    LoadError, UpdateError,
+    origin::{behind::Behind, journal::JournalConfig},
+};
+use larder_testkit::log::LogCapture;
+
+use super::*;
+
+const REASON: &str = "the email is taken";
+
+#[derive(Debug, thiserror::Error)]
+enum SaveError {
+    #[error("saving the user")]
+    Described(#[source] UpdateError),
+    #[error(transparent)]
+    Transparent(UpdateError),
+}
+
+const WRAPPERS: [fn(UpdateError) -> LoadError; 6] = [
+    |error| error.into(),
+    |error| anyhow::Error::from(error).into(),
+    |error| Err::<(), _>(error).context("saving the user").unwrap_err().into(),
+    |error| SaveError::Described(error).into(),
+    |error| SaveError::Transparent(error).into(),
+    |error| anyhow::Error::from(SaveError::Transparent(error)).into(),
+];
+
+/// Opens a group whose keys all have the value 0, and whose writer always fails.
+fn open_failing(node: &Node, name: &str, fail: impl Fn() -> LoadError + Send + Sync + 'static) -> GroupOf<u32, u32> {
+    let builder = node.typed_group(name).load(async |_| Ok::<_, Error>(Some(0)));
+    builder.write_through(move |_, _| std::future::ready(Err(fail()))).open().unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn refusal_is_found_in_any_wrapper_and_leaves_the_value_cached() {
+    let nodes = start::<2>().await;
+    for (index, wrap) in WRAPPERS.into_iter().enumerate() {
+        let open = |node| open_failing(node, &format!("g{index}"), move || wrap(UpdateError::refused(REASON)));
+        for group in nodes.each_ref().map(open) {
+            group.get(1).await.unwrap();
+            let error = group.put(1, &1).await.unwrap_err();
+            let text = format!("{error:#}");
+            assert!(error.is_origin() && text.ends_with(REASON), "wrapper {index}: {error:?}");
+            assert_eq!(group.peek(1).await.unwrap(), Some(0), "wrapper {index}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unknown_outcome_stays_unknown_in_any_wrapper() {
+    let [node] = start().await;
+    for (index, wrap) in WRAPPERS.into_iter().enumerate() {
+        let group = open_failing(&node, &format!("g{index}"), move || wrap(UpdateError::unknown("no response")));
+        assert_eq!(group.put(1, &1).await.unwrap_err().kind(), ErrorKind::Indeterminate, "wrapper {index}");
+    }
+}
+
+/// The outer writer may have changed its own table before it made that put.
+#[tokio::test(start_paused = true)]
+async fn refusal_of_a_writers_own_put_is_not_taken_for_a_refusal_of_its_change() {
+    let [node] = start().await;
+    let inner = open_failing(&node, "inner", || anyhow::Error::from(UpdateError::refused(REASON)).into());
+    let outer = node.typed_group::<u32, u32>("outer").load(async |_| Ok::<_, Error>(Some(0)));
+    let outer = outer.write_through_with(inner, async |inner, key, _| anyhow::Ok(inner.put(key, &1).await?));
+    assert_eq!(outer.open().unwrap().put(1, &1).await.unwrap_err().kind(), ErrorKind::Indeterminate);
+}
+
+#[tokio::test(start_paused = true)]
+async fn log_names_the_cure_when_a_writer_keeps_failing() {
+    let ([node], log) = (start().await, LogCapture::start());
+    let refusing = open_failing(&node, "refusing", || UpdateError::refused(REASON).into());
+    let failing = open_failing(&node, "failing", || REASON.into());
+    for key in 0..10 {
+        refusing.put(key, &1).await.unwrap_err();
+        failing.put(key, &1).await.unwrap_err();
+        assert_eq!(log.count("UpdateError::refused"), usize::from(key >= 2), "after key {key}");
+    }
+}
+
+/// Runs in real time, because the journal has threads of its own.
+#[tokio::test]
+async fn wrapped_refusal_of_a_flush_becomes_a_dead_letter() {
+    let dir = tempfile::tempdir().unwrap();
+    let behind = Behind::open(dir.path(), JournalConfig::default(), larder::SystemClock).await.unwrap();
+    let node = TestCluster::new().start_node(Node::builder().journal(behind.clone())).await.unwrap();
+    let refuse = async |_, _| Err(anyhow::Error::from(UpdateError::refused(REASON)));
+    let users = node.typed_group::<u32, u32>("users").load(async |_| Ok::<_, Error>(Some(0)));
+    let users = users.write_behind(refuse, Duration::from_millis(1)).open().unwrap();
+    users.put(1, &1).await.unwrap();
+    wait_until(|| users.group().core().record_stats().unwrap().dead_letters == 1).await;
+    behind.close().await;
+}
