@@ -384,9 +384,9 @@ fn backoff_error(what: &str, last: &Error, after: Duration) -> Error {
 
 /// Returns the error for a key that is not loaded because others have failed with `error`. Its message may be about
 /// their data, so it is only kept as the [reason](Error::reason).
-pub(super) fn error_of_others(error: &Error) -> Error {
+fn error_of_others(error: &Error) -> Error {
     const MESSAGE: &str = "loads of other keys have failed: the node's log says why";
-    if error.is_timeout() || error.message() == MESSAGE {
+    if error.is_timeout() {
         return error.clone();
     }
     error.with_message(MESSAGE).with_reason(error.reason().unwrap_or(error.message()))

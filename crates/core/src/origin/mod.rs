@@ -28,7 +28,7 @@ pub(crate) use self::{
     nested::{CallPermit, OriginCall, as_request},
 };
 use self::{
-    circuit_breaker::{CircuitBreaker, error_of_others},
+    circuit_breaker::CircuitBreaker,
     limiter::{OriginLimiter, OriginPermit},
     log::OriginLog,
     queue::PermitKind,
@@ -41,6 +41,7 @@ use crate::{
     stats::{OriginStats, RequestResult},
     support::Halves,
     trace::{OpenSpan, SpanKind, within},
+    types::with_remote_causes,
 };
 
 /// A failed batch is split in half repeatedly to find the bad key. This is how many more requests may fail in a row
@@ -322,7 +323,10 @@ impl Origin {
             is_answered[place] = true;
             deliver(place, result);
         };
-        let (mut failure_streak, mut fatal_error) = match self.bisect(permit, keys, context, note_and_deliver).await {
+        let mut first_error = None;
+        let bisected = self.bisect(permit, keys, context, &mut first_error, note_and_deliver).await;
+        let for_other_keys = |error: &Error| error_of_batch(error, first_error.as_ref());
+        let (mut failure_streak, mut fatal_error) = match bisected {
             Ok(failure_streak) => (failure_streak, None),
             Err(_) if permit.permit.has_asked_for_own_key() => return,
             Err(error) => (0, Some(error)),
@@ -331,8 +335,7 @@ impl Origin {
         if let Some(error) = &mut fatal_error {
             let failed: Vec<&Key> = unanswered.iter().map(|&place| &keys[place]).collect();
             self.log.load_failed(failed.first().copied().unwrap_or(&keys[0]), error);
-            // The error may be about any key of the batch.
-            *error = error_of_others(error);
+            *error = for_other_keys(error);
             self.breaker.record_batch_failure(&failed, error, permit.acquired_at, permit.response_count);
         }
         // Start with the last key, so that a run of bad keys at the front does not look like an outage.
@@ -345,18 +348,19 @@ impl Origin {
             };
             failure_streak = if answer.is_ok() { 0 } else { failure_streak + 1 };
             let is_fatal = |error: &&Error| self.is_unavailable(error, failure_streak);
-            fatal_error = fatal_error.or_else(|| answer.as_ref().err().filter(is_fatal).map(error_of_others));
+            fatal_error = fatal_error.or_else(|| answer.as_ref().err().filter(is_fatal).map(for_other_keys));
             deliver(place, answer);
         }
     }
 
     /// Delivers the results that batch requests can get, and returns how many requests have failed since the last
-    /// success. Fails if further requests would probably fail too.
+    /// success. Fails if further requests would probably fail too. `first_error` receives the error of the whole batch.
     async fn bisect(
         &self,
         permit: &RunningLoad,
         keys: &[Key],
         context: LoadContext<'_>,
+        first_error: &mut Option<Error>,
         mut deliver: impl FnMut(usize, Result<OriginValue, Error>),
     ) -> Result<u32, Error> {
         let failure_streak_max = keys.len().max(1).ilog2() + BISECT_EXTRA_FAILURES_MAX;
@@ -380,6 +384,7 @@ impl Origin {
                         failure_streak = 0;
                     }
                     Err(error) => {
+                        first_error.get_or_insert_with(|| error.clone());
                         failure_streak += u32::from(!error.is_about_one_key());
                         if failure_streak > failure_streak_max || self.is_unavailable(&error, failure_streak) {
                             return Err(error);
@@ -486,6 +491,19 @@ impl Origin {
         }
         result
     }
+}
+
+/// Returns the error for the keys of a batch that are given up after `last_error`.
+///
+/// If the whole batch has failed in the same way, that is their error too. Otherwise its message may be about another
+/// client's key, so it becomes a cause, which only the program and the log see.
+fn error_of_batch(last_error: &Error, first_error: Option<&Error>) -> Error {
+    let is_common = first_error.is_some_and(|first| first.message() == last_error.message());
+    if is_common || last_error.is_timeout() {
+        return last_error.clone();
+    }
+    let general = last_error.with_message("the loader has failed for the batch that included this key");
+    with_remote_causes(general, vec![format!("{last_error:#}")])
 }
 
 const fn update_error_kind(error: &UpdateError) -> &'static str {

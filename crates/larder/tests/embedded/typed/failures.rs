@@ -111,6 +111,24 @@ async fn error_has_the_loaders_own_as_its_source_and_never_quotes_another_keys()
 }
 
 #[tokio::test(start_paused = true)]
+async fn callers_of_a_failing_batch_loader_get_its_error_but_no_message_about_another_key() {
+    type Users = std::collections::HashMap<u32, u32>;
+    let [node] = start().await;
+    let down = async |_| Err::<Users, _>(io::Error::other("connection refused"));
+    let suspended = async |ids: Vec<u32>| Err::<Users, _>(format!("user {} is suspended", ids[0]));
+    let down = node.typed_group::<u32, u32>("down").load_many(down).open().unwrap();
+    let suspended = node.typed_group::<u32, u32>("suspended").load_many(suspended).open().unwrap();
+    for (_, result) in down.get_many(0..100).await {
+        let error = result.unwrap_err();
+        assert!(error.message() == "connection refused" && error.source().unwrap().is::<io::Error>(), "{error}");
+    }
+    for (_, result) in suspended.get_many(0..100).await {
+        let error = result.unwrap_err();
+        assert!(!error.message().contains("user") && format!("{error:#}").ends_with("is suspended"), "{error:#}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn errors_for_one_key_leave_the_others_alone() {
     let [node] = start().await;
     let load = async |id| find_user(id).await.map_err(Error::for_one_key);
