@@ -40,6 +40,7 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
     ///
     /// - [`ErrorKind::OwnerUnreachable`] if the old value is from a release with other fields. In a group without a
     ///   loader, that lasts until the key is put or deleted, or expires.
+    /// - [`ErrorKind::Origin`] if the old value is not a `V` and the group has no loader.
     /// - [`ErrorKind::Overloaded`] if 1,024 updates of the key are waiting on this node.
     /// - [`ErrorKind::TimedOut`] after a minute of conflicts. The owner can only compare values that it caches.
     pub async fn update(
@@ -88,8 +89,15 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
         let version = answer.version.ok_or_else(|| {
             Error::new(ErrorKind::Invalid, "the key's owner reports no versions, which an update needs: use gRPC")
         })?;
-        let old = codec.has_own_version(value).then(|| codec.decode_whole(value, UNREADABLE_ADVICE)).transpose()?;
-        Ok((old, Condition::IfVersion(version)))
+        if !codec.has_own_version(value) {
+            return Ok((None, Condition::IfVersion(version)));
+        }
+        let old = codec.decode_whole(value, UNREADABLE_ADVICE).map_err(|error| match codec.decode(value) {
+            // Nothing is going to replace these bytes, so fail as a get does instead of inviting a retry.
+            Err(undecodable) if !group.has_origin() => undecodable,
+            _ => error,
+        })?;
+        Ok((Some(old), Condition::IfVersion(version)))
     }
 }
 
