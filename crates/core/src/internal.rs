@@ -41,7 +41,11 @@ pub use crate::{
         slots::is_receiving_first_entries,
         stopping::{PeerPlan, StoppingNode},
     },
-    ports::{loader::KeySpelling, origin_store::{Applied, to_update_error}, transport::LinkStatus},
+    ports::{
+        loader::KeySpelling,
+        origin_store::{Applied, to_update_error},
+        transport::LinkStatus,
+    },
     store::{
         handoff::EvictionRank,
         items::{ItemTree, item_at, put_item},

@@ -33,7 +33,7 @@ use tokio::{
 
 use super::{entry::EXPIRED, shared::SlotOwnership};
 use crate::{
-    Member, MemberState, Members, Membership, Moment, Proof,
+    Error, ErrorKind, Member, MemberState, Members, Membership, Moment, Proof,
     cluster::Cluster,
     placement::{Slot, SlotSet},
     types::{LOOK_TIME_MAX, QUIET_PERIOD},
@@ -137,6 +137,19 @@ impl Authority {
     /// Returns whether this node has proof that it owns `slot` and that no other node is active for it.
     pub(crate) fn has_authority(&self, slot: Slot) -> bool {
         self.authority_until(slot).is_some_and(|until| self.cluster.now() < until)
+    }
+
+    /// Returns the error for a request that needs authority. `subject` is "key" or "lock".
+    #[cold]
+    pub(crate) fn unproven_error(&self, subject: &str) -> Error {
+        let has_valid_proof = self.latest.load().as_ref().is_some_and(|proof| self.cluster.now() < proof.until);
+        let reason = if has_valid_proof {
+            "after a start, an outage or a change of owner, it waits for up to lease_ttl until no earlier owner can be serving"
+        } else {
+            "the membership registry has not confirmed it recently, and may be unavailable"
+        };
+        let message = format!("the node can't prove that it owns the {subject}: {reason}");
+        Error::new(ErrorKind::NoAuthority, message).with_retry_after(Duration::from_secs(1))
     }
 
     /// Returns when this node's authority for `slot` expires, if it has any. Later views do not shorten it, because a

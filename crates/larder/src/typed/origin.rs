@@ -1,9 +1,18 @@
 //! Turns the program's typed functions into a [`Loader`] and a [`Store`].
 
-use std::{collections::HashMap, sync::{Arc, atomic::{AtomicU64, Ordering}}};
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
 
 use futures_util::future::BoxFuture;
-use larder_core::{Change, Found, LoadError, LoadRequest, Loaded, Loader, LogLimit, Store, Update, UpdateError, Value, internal::to_update_error};
+use larder_core::{
+    Change, Found, LoadError, LoadRequest, Loaded, Loader, LogLimit, Store, Update, UpdateError, Value,
+    internal::to_update_error,
+};
 
 use super::{GroupKey, KeyBuffer, codec::ValueCodec, key::parse_exact};
 use crate::store_fn;

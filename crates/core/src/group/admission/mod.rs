@@ -59,7 +59,7 @@ use super::{
     moves::GroupMoves, write_state::WriteState,
 };
 use crate::{
-    Error, ErrorKind, Key, Moment,
+    Error, Key, Moment,
     cluster::{Cluster, KeyRoute},
     ownership::{AUTHORITY_WAIT, Authority, SlotGate, SlotOwnership},
     placement::Slot,
@@ -155,7 +155,11 @@ impl GroupAdmission {
     async fn wait_for_proof(&self, slot: Slot, key: &[u8], deadline: Instant) -> Result<(), Error> {
         let until = deadline.min(Instant::now() + AUTHORITY_WAIT);
         let proven = self.gate.fetch_proofs_until(slot, key, || self.is_proven(slot));
-        timeout_at(until, proven).await.map_err(|_| no_authority_error())
+        timeout_at(until, proven).await.map_err(|_| self.no_authority_error())
+    }
+
+    fn no_authority_error(&self) -> Error {
+        self.authority.unproven_error("key")
     }
 
     /// Sleeps until leases that cannot be revoked expire at `until`. Fails immediately if that is past `deadline`.
@@ -176,9 +180,4 @@ impl GroupAdmission {
     fn proven_until(&self, slot: Slot) -> Option<Moment> {
         self.authority.authority_until(slot).filter(|until| self.cache.now() < *until && !self.is_in_doubt())
     }
-}
-
-fn no_authority_error() -> Error {
-    let message = "the node can't prove that it owns the key: the membership registry may be unavailable, or the owner has just changed";
-    Error::new(ErrorKind::NoAuthority, message).with_retry_after(Duration::from_secs(1))
 }

@@ -5,7 +5,7 @@ use std::{future::Future, time::Duration};
 use futures_util::FutureExt;
 use tokio::time::Instant;
 
-use super::{GroupAdmission, no_authority_error};
+use super::GroupAdmission;
 use crate::{
     Error, Key, Moment,
     cluster::KeyRoute,
@@ -344,7 +344,7 @@ impl GroupAdmission {
             FlightResult::Fetched(_) if conditions.role == LoadRole::Owner && !self.is_proven(slot) => {
                 // If the slot has moved during the load, its new owner can serve the waiters.
                 if self.ownership.holds(slot) {
-                    self.cache.fail_flight(no_authority_error())
+                    self.cache.fail_flight(self.no_authority_error())
                 } else {
                     FlightResult::Reroute
                 }

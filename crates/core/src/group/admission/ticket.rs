@@ -2,7 +2,7 @@
 
 use tokio::time::{Instant, timeout_at};
 
-use super::{GroupAdmission, no_authority_error};
+use super::GroupAdmission;
 use crate::{Error, Key, group::errors::unreachable_error, message::Condition, placement::Slot};
 
 impl GroupAdmission {
@@ -28,7 +28,7 @@ impl GroupAdmission {
         if !self.gate.is_active_now(slot, key.as_bytes()) {
             return Err(not_ticket_owner_error());
         }
-        if self.is_proven(slot) { Ok(()) } else { Err(no_authority_error()) }
+        if self.is_proven(slot) { Ok(()) } else { Err(self.no_authority_error()) }
     }
 
     /// A draining node that has handed the slot over says so, because the caller can then ask the new owner.

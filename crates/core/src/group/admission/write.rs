@@ -16,7 +16,7 @@ use std::{
 
 use tokio::time::{Instant, timeout_at};
 
-use super::{GroupAdmission, no_authority_error};
+use super::GroupAdmission;
 use crate::{
     Error, ErrorKind, Key, Moment, Version,
     flight::Writer,
@@ -404,7 +404,7 @@ impl GroupAdmission {
                     return Err(Error::not_owner());
                 }
                 if !self.is_proven(locked.slot()) {
-                    return Err(no_authority_error());
+                    return Err(self.no_authority_error());
                 }
             }
             // The writes of an edit have one deadline.
@@ -497,7 +497,7 @@ impl GroupAdmission {
         if !self.cache.is_strong() {
             return apply();
         }
-        let Some(until) = self.proven_until(slot) else { return Err(no_authority_error()) };
+        let Some(until) = self.proven_until(slot) else { return Err(self.no_authority_error()) };
         // A concurrent claim is answered only after this step, so the claimer sees the write.
         let ack = apply()?;
         if self.cache.now() < until { Ok(ack) } else { Err(unproven_write_error()) }

@@ -124,11 +124,7 @@ pub(super) struct ClosureLoads {
 
 impl ClosureLoads {
     pub(super) fn new(cache: &Arc<LocalCache>) -> Self {
-        Self {
-            cache: cache.clone(),
-            flights: Flights::new(),
-            warned_at: Mutex::default(),
-        }
+        Self { cache: cache.clone(), flights: Flights::new(), warned_at: Mutex::default() }
     }
 
     /// Runs one caller's `load` for the callers on this node, and caches nothing. This node sees no writes of the key,

@@ -21,9 +21,9 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use self::{failures::LoadFailures, get_with::ClosureLoads};
 pub(super) use self::get_with::Filled;
 pub use self::ticket::FillTicket;
+use self::{failures::LoadFailures, get_with::ClosureLoads};
 use super::{
     answer::{Answer, IsReadable},
     cache::LocalCache,
@@ -128,7 +128,8 @@ impl FillPath {
         fill_time: Duration,
         timeout: Duration,
     ) -> Result<Fill, Error> {
-        let request = FillRequest { fill_time, timeout, passes_max: u32::MAX, shares_failures: false, is_readable: None };
+        let request =
+            FillRequest { fill_time, timeout, passes_max: u32::MAX, shares_failures: false, is_readable: None };
         match self.try_get_or_ticket(key, request).await? {
             WaitEnd::Got(fill) => Ok(fill),
             WaitEnd::PassedOver => Err(slow_holder_error()),

@@ -56,8 +56,7 @@ impl LockOwner {
         if !self.gate.is_active_now(slot, name.as_bytes()) {
             return lock_moved_error();
         }
-        let message = "the node can't prove that it owns the lock: the membership registry may be unavailable";
-        Error::new(ErrorKind::NoAuthority, message).with_retry_after(Duration::from_secs(1))
+        self.authority.unproven_error("lock")
     }
 }
 

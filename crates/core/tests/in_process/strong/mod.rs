@@ -205,6 +205,18 @@ async fn reads_and_writes_fail_without_a_proof() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn error_suspects_the_registry_only_while_there_is_no_valid_proof() {
+    let (strong, _, key) = with_table().await;
+    sleep(LEASE_TTL).await;
+    let without_proof = strong.cluster.get(0, &key).await.unwrap_err();
+    assert!(without_proof.message().contains("may be unavailable"), "{without_proof}");
+    strong.prove(0);
+    run_ready_tasks().await;
+    let waiting = strong.cluster.get(0, &key).await.unwrap_err();
+    assert!(waiting.message().contains("waits for up to lease_ttl") && !waiting.message().contains("unavailable"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn load_spanning_a_gap_in_proofs_is_not_returned_to_waiters() {
     let (strong, table, key) = with_table().await;
     table.set(&key, "old");
