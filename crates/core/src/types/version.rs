@@ -86,6 +86,12 @@ impl Version {
     pub const fn incarnation(self) -> u32 {
         self.incarnation
     }
+
+    /// Returns the version of the bytes that an origin has stored in the place of those put under this one (V3). It has
+    /// the same timestamp, which no other write of the key has.
+    pub(crate) const fn revised(self) -> Self {
+        Self { time: self.time, incarnation: self.incarnation.wrapping_add(1) }
+    }
 }
 
 impl fmt::Display for Version {

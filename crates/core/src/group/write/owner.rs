@@ -27,7 +27,7 @@ use crate::{
         write_state::{CompletedWrite, UNPROVEN, WrittenVersion},
     },
     message::{Condition, PeerWrite, WriteOp},
-    origin::CallPermit,
+    origin::{CallPermit, Origin},
     placement::Slot,
     stats::WriteResult,
     store::Meta,
@@ -36,8 +36,12 @@ use crate::{
 
 /// The result of writing a change to the origin.
 enum OriginOutcome {
-    /// The origin applied the change, and the cache follows it with this operation.
-    Done(WriteOp),
+    /// The origin applied the change, and the cache follows it with `op`.
+    Done {
+        op: WriteOp,
+        /// Whether the origin has stored other bytes than those that were put.
+        is_revised: bool,
+    },
     /// The origin applied the change, but another node may have owned the key by then.
     Unproven,
     /// The origin definitely did not apply the change.
@@ -53,7 +57,7 @@ impl OriginOutcome {
     /// node that the value at the origin is uncertain.
     fn idempotency_key(&self, write: &PeerWrite, version: Version) -> Option<Arc<str>> {
         match self {
-            Self::Done(_) => {
+            Self::Done { .. } => {
                 Some(write.idempotency_key.clone().unwrap_or_else(|| placeholder_idempotency_key(version)))
             }
             Self::Refused(_) | Self::Unproven => Some(placeholder_idempotency_key(version)),
@@ -63,7 +67,7 @@ impl OriginOutcome {
 
     fn into_result(self) -> Result<(), Error> {
         match self {
-            Self::Done(_) => Ok(()),
+            Self::Done { .. } => Ok(()),
             Self::Unproven => Err(unproven_write_error()),
             Self::Refused(error) => Err(error),
             Self::Conflict => {
@@ -272,11 +276,11 @@ impl WritePath {
             // 6. If this node still owns the key, update the store. Then unblock the key.
             let apply = |permit: &StorePermit| {
                 self.apply_origin_outcome(write, slot, version, &outcome, permit);
-                matches!(outcome, OriginOutcome::Done(_)).then_some(version)
+                matches!(outcome, OriginOutcome::Done { .. }).then_some(version)
             };
             // A later claim takes this state to the new owner.
             let on_moved = || match outcome {
-                OriginOutcome::Done(_) => on_success(version),
+                OriginOutcome::Done { .. } => on_success(version),
                 OriginOutcome::Refused(_) | OriginOutcome::Unproven => {}
                 OriginOutcome::Conflict | OriginOutcome::Unknown(_) => self.write_state.suspend_caching(key),
             };
@@ -393,7 +397,8 @@ impl WritePath {
                 if self.admission.may_have_been_overtaken(locked, &commit) {
                     OriginOutcome::Unproven
                 } else {
-                    OriginOutcome::Done(op)
+                    let is_revised = origin.reads_back() && bytes_of(&op) != bytes_of(&write.op);
+                    OriginOutcome::Done { op, is_revised }
                 }
             }
             Err(UpdateError::Refused(error) | UpdateError::Unreached(error)) => {
@@ -417,7 +422,9 @@ impl WritePath {
         match origin_outcome {
             OriginOutcome::Refused(error) if !error.withdraws_key() => {}
             OriginOutcome::Refused(_) | OriginOutcome::Unproven => self.moves.drop_replaced_entry(&write.key, slot),
-            OriginOutcome::Done(op) => {
+            OriginOutcome::Done { op, is_revised } => {
+                // The writer takes `version` for that of its own bytes, so a conditional get must not match it (V3).
+                let version = if *is_revised { version.revised() } else { version };
                 // The condition was checked under the write lock, which is still held.
                 let write = StoreWrite { op, condition: Condition::Always, ..StoreWrite::of(write) };
                 if self.apply_to_store(write, slot, version, permit).is_err() {
@@ -442,7 +449,7 @@ impl WritePath {
         self.moves.pull(&write.key, slot).await?;
         let (held, now) = (self.cache.peek_main(&write.key), self.cache.now());
         let is_known = !self.cache.has_origin() || held.as_ref().is_some_and(|hit| now < hit.meta().fresh_until);
-        match write.condition {
+        match self.follow_revision(write) {
             // A key that is not cached may still exist at the origin.
             Condition::IfAbsent if !is_known => {
                 match self.origin.read_uncached(&write.key, write.deadline).await?.value {
@@ -463,6 +470,23 @@ impl WritePath {
             condition if is_met(condition, held.as_ref().and_then(|hit| hit.current_version(now))) => Ok(()),
             _ => Err(version_mismatch_error()),
         }
+    }
+
+    /// Returns the condition of `write`. The version of a put also stands for the origin's revision of its bytes, because
+    /// no other write has come between them (V3).
+    fn follow_revision(&self, write: &PeerWrite) -> Condition {
+        let Condition::IfVersion(version) = write.condition else { return write.condition };
+        let may_be_revised = self.origin.get().is_some_and(Origin::reads_back);
+        let is_revised = may_be_revised
+            && self.cache.store().last_version(write.key.as_bytes(), self.cache.now()) == Some(version.revised());
+        Condition::IfVersion(if is_revised { version.revised() } else { version })
+    }
+}
+
+fn bytes_of(op: &WriteOp) -> Option<&[u8]> {
+    match op {
+        WriteOp::Put { value, .. } => Some(value),
+        WriteOp::Delete | WriteOp::Invalidate { .. } => None,
     }
 }
 

@@ -4,7 +4,7 @@ use std::{future::pending, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use larder_core::{
-    Group, GroupConfig, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError, Value,
+    ErrorKind, Group, GroupConfig, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError, Value,
     peer::Condition,
     store::Tags,
     testing::{fake_peer::FakeNetwork, fake_store::FakeStore, origin::FakeOrigin},
@@ -66,9 +66,31 @@ async fn put_caches_the_origins_bytes_with_its_own_metadata() {
     let value = |text: &'static str| {
         Value::from(text).with_content_type("text/plain").with_tag_list(super::marks::many_tags_ending_in("t"))
     };
-    let version = other.put("k", value("fig"), ttl, Condition::Always, TIMEOUT).await.unwrap();
+    other.put("k", value("fig"), ttl, Condition::Always, TIMEOUT).await.unwrap();
     let hit = owner.get_now(b"k").unwrap();
-    assert_eq!((hit.value, hit.version, hit.ttl_left), (Some(value("FIG")), version, ttl));
+    assert_eq!((hit.value, hit.ttl_left), (Some(value("FIG")), ttl));
+}
+
+/// HTTP answers 304 to a client that names the cached version, so that client must have the cached bytes.
+#[tokio::test(start_paused = true)]
+async fn get_has_the_version_of_a_put_only_if_it_has_its_bytes() {
+    let (_cluster, _, other) = start();
+    for (text, is_stored_as_put) in [("FIG", true), ("fig", false)] {
+        let put = other.put("k", text.into(), None, Condition::Always, TIMEOUT).await.unwrap();
+        let got = other.get("k", TIMEOUT).await.unwrap().version;
+        assert!(got >= put && (got == put) == is_stored_as_put, "{text}: {put:?}, {got:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn version_of_a_revised_put_meets_a_condition_until_the_next_write() {
+    let (_cluster, _, other) = start();
+    let put = async |condition| other.put("k", "fig".into(), None, condition, TIMEOUT).await.map(Option::unwrap);
+    let first = put(Condition::Always).await.unwrap();
+    put(Condition::IfVersion(first)).await.unwrap();
+    assert_eq!(put(Condition::IfVersion(first)).await.unwrap_err().kind(), ErrorKind::VersionMismatch);
+    let read = other.get("k", TIMEOUT).await.unwrap().version.unwrap();
+    put(Condition::IfVersion(read)).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
