@@ -8,7 +8,10 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
 };
 
-use larder::{Group, Key, Node, loader_fn};
+use larder::{
+    Node,
+    untyped::{Group, Key, loader_fn},
+};
 use tokio::task::JoinSet;
 
 static LOADS: AtomicU32 = AtomicU32::new(0);

@@ -6,7 +6,7 @@ use rustix::time::{ClockId, clock_gettime};
 /// The operating system's monotonic and wall clocks.
 ///
 /// ```
-/// use larder::{Clock, SystemClock};
+/// use larder::setup::{Clock, SystemClock};
 ///
 /// let before = SystemClock.now();
 /// assert!(SystemClock.now() >= before);

@@ -188,6 +188,7 @@ impl Group {
     /// Returns a handle to this group that stores values of type `T` as JSON. Create the matching loader with
     /// [`typed_loader_fn`](crate::typed_loader_fn).
     #[must_use]
+    #[doc(hidden)]
     pub fn typed<T: Serialize + DeserializeOwned>(&self) -> TypedGroup<T> {
         TypedGroup::new(self.clone())
     }
@@ -340,7 +341,7 @@ impl<'a> GroupBuilder<'a> {
     ///
     /// ```
     /// use std::{collections::HashMap, sync::{Arc, Mutex}};
-    /// use larder::{Change, Key, Node, Value, loader_fn, store_fn};
+    /// use larder::{Node, untyped::{Change, Key, Value, loader_fn, store_fn}};
     ///
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), larder::Error> {
     /// let rows: Arc<Mutex<HashMap<Key, Value>>> = Arc::default();

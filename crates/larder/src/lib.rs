@@ -1,7 +1,18 @@
 //! Larder is a distributed read-through cache. Each key is owned by one node and is loaded from its origin once, no
 //! matter how many nodes and callers request it. After a write or an invalidation, no node serves an older value.
 //!
-//! This tour leads from an empty project to three nodes in ten minutes.
+//! Most programs need only these types:
+//!
+//! | Type | Purpose |
+//! |---|---|
+//! | [`Node`], from a [`NodeBuilder`] | This process's part of the cache. It finds the other nodes and opens groups. |
+//! | [`GroupOf`], from a [`GroupOfBuilder`] | A cache with your key and value types, and the function that loads a value. |
+//! | [`Error`], with its [`ErrorKind`] | Why a request has failed, and whether to retry it. |
+//! | [`LoadError`], [`UpdateError`] | What your loader and your writer return when they fail. |
+//! | [`ByteSize`] | A group's capacity. |
+//!
+//! The following tour leads from an empty project to three nodes in ten minutes. For a complete service with axum and
+//! SQLite, read [`examples/axum_sqlite`](https://github.com/larder-cache/larder/tree/main/crates/larder/examples/axum_sqlite).
 //!
 //! ```console
 //! $ cargo new shop && cd shop
@@ -91,8 +102,8 @@
 //! | encrypt the calls between nodes, and require tokens | `tls` and `token` on the builder | `tls` |
 //! | serve peers on your own port | [`Node::peer_service`] | |
 //! | write to the origin through the cache | [`write_through`](GroupOfBuilder::write_through) | |
-//! | choose an encoding, or skip decoding | [`Encoding`], [`keep_decoded`](GroupOfBuilder::keep_decoded) | `postcard` |
-//! | cache bytes, and see versions and ages | [`Node::group`], [`Group::lookup`] | |
+//! | choose an encoding, or skip decoding | [`Encoding`](encoding::Encoding), [`keep_decoded`](GroupOfBuilder::keep_decoded) | `postcard` |
+//! | cache bytes, and see versions and ages | [`Node::group`], [`untyped`] | |
 //! | use a ready-made loader | `larder::origin` | `origin-http`, `origin-postgres` and others |
 //! | watch the cache | [`Node::metrics_text`], [`GroupOf::events`] | |
 //! | report through the `metrics` crate | `Node::record_metrics` | `metrics` |
@@ -115,6 +126,8 @@
 mod clock;
 #[cfg(feature = "origin-journal")]
 mod clock_reservation;
+mod compat;
+mod facade;
 mod group;
 #[cfg(feature = "http-api")]
 #[doc(hidden)]
@@ -177,18 +190,12 @@ mod manual {
 }
 
 pub use bytesize::ByteSize;
-pub use clock::SystemClock;
-pub use group::{Group, GroupBuilder};
+#[doc(hidden)]
+pub use compat::*;
+pub use facade::*;
 pub use larder_cluster as cluster;
 pub use larder_core as core;
-pub use larder_core::{
-    Answer, Change, Clock, Error, ErrorKind, GroupConfig, Key, LoadError, LoadRequest, Loaded, Loader, LockGuard,
-    LockService, Locks, Member, Members, Membership, Outcome, Ring, Store, Transport, Update, UpdateError, Value,
-    Version,
-    group::Event,
-    store::{Policy, Tag, TagList, Tags},
-    trace,
-};
+pub use larder_core::{Error, ErrorKind, LoadError, LockGuard, UpdateError};
 #[cfg(any(
     feature = "origin-directory",
     feature = "origin-http",
@@ -199,18 +206,9 @@ pub use larder_core::{
 ))]
 pub use larder_origin as origin;
 pub use larder_peer as peer;
-pub use larder_peer::grpc::PeerEndpoint;
-#[cfg(feature = "tls")]
-pub use larder_peer::security::{Permission, Token};
 #[cfg(feature = "tower")]
-pub use layer::{CacheBody, CacheLayer, CacheService};
-pub use loader::{LoaderFn, loader_fn};
+pub use layer::CacheLayer;
 #[cfg(feature = "test-util")]
 pub use node::TestCluster;
 pub use node::{Node, NodeBuilder};
-pub use store::{StoreFn, store_fn, typed_store_fn};
-#[cfg(feature = "postcard")]
-pub use typed::Postcard;
-pub use typed::{
-    AsKey, Encoding, Events, GroupKey, GroupOf, GroupOfBuilder, Json, KeyBuffer, Parts, TypedGroup, typed_loader_fn,
-};
+pub use typed::{GroupOf, GroupOfBuilder};

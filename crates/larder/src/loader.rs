@@ -16,7 +16,7 @@ pub struct LoaderFn<F, V> {
 /// that requested the key.
 ///
 /// ```
-/// use larder::{Key, loader_fn};
+/// use larder::untyped::{Key, loader_fn};
 ///
 /// let squares = loader_fn(|key: Key| async move {
 ///     let number: u64 = std::str::from_utf8(key.as_bytes())?.parse()?;

@@ -13,7 +13,7 @@ pub struct StoreFn<F>(F);
 /// is certainly unchanged. If the outcome is uncertain, return [`UpdateError::Unknown`].
 ///
 /// ```
-/// use larder::{Change, UpdateError, store_fn};
+/// use larder::{UpdateError, untyped::{Change, store_fn}};
 ///
 /// let reads_only = store_fn(|update| async move {
 ///     match update.change {

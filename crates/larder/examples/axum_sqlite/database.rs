@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use larder::{LoadError, Parts, UpdateError};
+use larder::{LoadError, UpdateError, encoding::Parts};
 use rusqlite::{Connection, ErrorCode, params};
 use tokio::{sync::Mutex, task::spawn_blocking};
 

@@ -73,13 +73,13 @@ const SWEEP_ENTRIES_MAX: usize = 4096;
 /// own [membership](NodeBuilder::membership) also leaves it, in the background.
 ///
 /// ```
-/// use larder::{Key, Node, loader_fn};
+/// use larder::Node;
 ///
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), larder::Error> {
 /// let node = Node::builder().name("a").start().await?;
-/// let loader = loader_fn(|key: Key| async move { Ok::<_, std::io::Error>(Some(key.to_bytes())) });
-/// let echoes = node.group("echoes", loader).open()?;
-/// assert_eq!(echoes.get("hello").await?.as_deref(), Some(&b"hello"[..]));
+/// let square = async |number: u32| Ok::<_, std::io::Error>(number.checked_mul(number));
+/// let squares = node.typed_group::<u32, u32>("squares").load(square).open()?;
+/// assert_eq!(squares.get(12).await?, Some(144));
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]

@@ -46,7 +46,7 @@ impl NodeBuilder {
     /// Adds a token. Once there is one, `Node::router` requires a token for everything but the health checks.
     ///
     /// ```
-    /// use larder::{Permission, Token};
+    /// use larder::serving::{Permission, Token};
     ///
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), larder::Error> {
     /// let web = Token::new("web", "a long random secret").may([Permission::Read]).groups(["users"]);

@@ -12,7 +12,7 @@ use super::{
 /// group.
 ///
 /// ```
-/// use larder::{Encoding, LoadError, Value};
+/// use larder::{LoadError, encoding::Encoding, untyped::Value};
 ///
 /// struct Utf8;
 ///

@@ -23,7 +23,7 @@ use super::{GroupKey, key::parse_exact};
 /// let mut events = names.events();
 /// names.put(1, &"Ada".into()).await?;
 /// names.invalidate(1).await?;
-/// assert_eq!(events.recv().await, Some(larder::Event::Invalidated(1)));
+/// assert_eq!(events.recv().await, Some(larder::events::Event::Invalidated(1)));
 /// # Ok(()) }
 /// ```
 pub struct Events<K>(stream::BoxStream<'static, Event<K>>);

@@ -15,7 +15,7 @@ use smallvec::SmallVec;
 /// for other types:
 ///
 /// ```
-/// use larder::{GroupKey, KeyBuffer};
+/// use larder::encoding::{GroupKey, KeyBuffer};
 ///
 /// struct Digest([u8; 32]);
 ///

@@ -11,7 +11,7 @@ const ESCAPE: u8 = b'\\';
 /// Calls take the bare tuple. The tuple itself can't be a [`GroupKey`], which every type with `Display` is.
 ///
 /// ```
-/// use larder::Parts;
+/// use larder::encoding::Parts;
 ///
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), larder::Error> {
 /// # let node = larder::Node::builder().start().await?;

@@ -177,4 +177,5 @@ fn print_summary(report: &Report, counts: &ClusterCounts, stampede: &StampedeRes
         if stampede.origin_loads == 1 { "" } else { "s" },
         stampede.slowest.as_secs_f64() * 1e3,
     );
+    println!("\nfor a Rust service with this cache, see crates/larder/examples/axum_sqlite");
 }

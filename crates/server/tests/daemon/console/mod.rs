@@ -275,6 +275,8 @@ async fn demo_fits_80_columns_and_opens_the_console() {
     let output = output_of(demo).await;
     let text = str::from_utf8(&output.stdout).unwrap();
     assert!(output.status.success() && text.lines().all(|line| line.chars().count() <= 80), "{output:?}");
+    let example = text.split_whitespace().last().unwrap();
+    assert!(fs::exists(format!("{}/../../{example}/main.rs", env!("CARGO_MANIFEST_DIR"))).unwrap(), "{example}");
     let console = text.lines().find_map(|line| line.strip_prefix("console: ")).unwrap();
     wait_until("the browser", async || fs::read_to_string(&opened).is_ok_and(|url| url.trim() == console)).await;
 }
