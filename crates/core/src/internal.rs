@@ -52,5 +52,5 @@ pub use crate::{
     },
     support::{NodeRuntime, crc_32},
     transfer::copy_watch::CopyDemand,
-    types::{causes_of, has_successor, http_status_and_title, is_listed_as_serving, with_remote_causes},
+    types::{causes_of, has_successor, http_status_and_title, is_listed_as_serving, unrevised, with_remote_causes},
 };

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::{
     Change, Error, Key, LoadError, Version,
-    types::{sources_of, with_remote_causes, write_with_causes},
+    types::{WriteVerdict, sources_of, write_with_causes},
 };
 
 /// A request to apply one change at an origin.
@@ -80,14 +80,13 @@ impl UpdateError {
         self.cause()?.reason()
     }
 
-    /// Returns `None` if the outcome is unknown.
-    fn rejection(&self) -> Option<&'static Rejection> {
+    fn verdict(&self) -> &'static WriteVerdict {
         match self {
-            Self::Refused(_) if self.is_premature() => Some(&Rejection::Premature),
-            Self::Refused(_) => Some(&Rejection::Refused),
-            Self::Unreached(_) => Some(&Rejection::Unreached),
-            Self::Conflict => Some(&Rejection::Conflict),
-            Self::Unknown(_) => None,
+            Self::Refused(_) if self.is_premature() => &WriteVerdict::Premature,
+            Self::Refused(_) => &WriteVerdict::Refused,
+            Self::Unreached(_) => &WriteVerdict::Unreached,
+            Self::Conflict => &WriteVerdict::Conflict,
+            Self::Unknown(_) => &WriteVerdict::Unknown,
         }
     }
 
@@ -115,53 +114,35 @@ impl fmt::Display for UpdateError {
 
 impl StdError for UpdateError {
     fn source(&self) -> Option<&(dyn StdError + 'static)> {
-        let own_source = match self {
-            Self::Refused(error) | Self::Unreached(error) | Self::Unknown(error) => error.source(),
-            Self::Conflict => None,
-        };
-        own_source.or_else(|| Some(self.rejection()?))
+        match self {
+            // One step of a change may have been rejected after another was applied.
+            Self::Unknown(error) if verdict_among_causes(&**error).is_some() => Some(self.verdict()),
+            Self::Unknown(error) => error.source(),
+            Self::Refused(error) | Self::Unreached(error) => error.source().or(Some(self.verdict())),
+            Self::Conflict => Some(self.verdict()),
+        }
     }
 }
 
-/// The source of an [`UpdateError`] that has no other. anyhow and transparent error types hide the error that they wrap,
-/// but they pass on its source.
-#[derive(Debug)]
-enum Rejection {
-    Refused,
-    Premature,
-    Unreached,
-    Conflict,
+/// Returns the verdict of the outermost [`UpdateError`] under `error`.
+fn verdict_among_causes(error: &dyn StdError) -> Option<WriteVerdict> {
+    let mut causes = sources_of(error);
+    causes.find_map(|cause| cause.downcast_ref().map(UpdateError::verdict).or(cause.downcast_ref())).copied()
 }
 
-impl fmt::Display for Rejection {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the origin is unchanged")
-    }
-}
-
-impl StdError for Rejection {}
-
-/// Converts the error of a program's writer. The outermost [`UpdateError`] in its chain says what became of the change.
+/// Converts the error of a program's writer, which may have wrapped an [`UpdateError`].
 pub fn to_update_error(error: LoadError) -> UpdateError {
     let error = match error.downcast::<UpdateError>() {
         Ok(error) => return *error,
         Err(error) => error,
     };
-    let outermost = sources_of(&*error).find(|cause| cause.is::<UpdateError>() || cause.is::<Rejection>());
-    let rejection = outermost.and_then(|cause| match cause.downcast_ref::<UpdateError>() {
-        Some(inner) => inner.rejection(),
-        None => cause.downcast_ref(),
-    });
-    let Some(rejection) = rejection else { return UpdateError::Unknown(error) };
-    // Keep only the texts. The caller may be another group's writer, which has changed its own origin by now. If it
-    // passed this error on, the rejection would count for its write too.
-    let causes = sources_of(&*error).filter(|cause| !cause.is::<Rejection>()).map(ToString::to_string);
-    let described = with_remote_causes(Error::origin(&error), causes.collect());
-    match rejection {
-        Rejection::Refused => UpdateError::Refused(described.into()),
-        Rejection::Premature => UpdateError::premature(described),
-        Rejection::Unreached => UpdateError::Unreached(described.into()),
-        Rejection::Conflict => UpdateError::Conflict,
+    let described = || Error::from_texts_of(&*error);
+    match verdict_among_causes(&*error) {
+        Some(WriteVerdict::Refused) => UpdateError::Refused(described().into()),
+        Some(WriteVerdict::Premature) => UpdateError::premature(described()),
+        Some(WriteVerdict::Unreached) => UpdateError::Unreached(described().into()),
+        Some(WriteVerdict::Conflict) => UpdateError::Conflict,
+        Some(WriteVerdict::Unknown) | None => UpdateError::Unknown(error),
     }
 }
 

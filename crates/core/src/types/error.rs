@@ -2,7 +2,7 @@
 
 use std::{error::Error as StdError, fmt, iter, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
-use super::key::KEY_LEN_MAX;
+use super::{WriteVerdict, key::KEY_LEN_MAX};
 use crate::Excerpt;
 
 /// How many causes of a loader's error are examined. A chain can be circular.
@@ -304,9 +304,21 @@ impl Error {
         // The program's own error type may wrap a marked error.
         let is_about_one_key = sources_of(&*source)
             .any(|cause| cause.downcast_ref::<Self>().is_some_and(|cause| cause.0.is_about_one_key));
+        if sources_of(&*source).any(|cause| cause.is::<WriteVerdict>()) {
+            let described = Self::from_texts_of(&*source);
+            return if is_about_one_key { described.about_one_key() } else { described };
+        }
         let plain = Self::origin(&source);
         let source = Some(Arc::new(AssertUnwindSafe(source)));
         Self(Arc::new(ErrorInner { is_about_one_key, source, ..ErrorInner::clone(&plain.0) }))
+    }
+
+    /// Converts an error that has a [`WriteVerdict`], and keeps only the texts of its chain. The caller may be another
+    /// group's writer, which has changed its own origin by now. If it passed the verdict on, that would count for its
+    /// own write.
+    pub(crate) fn from_texts_of(error: &dyn StdError) -> Self {
+        let causes = sources_of(error).filter(|cause| !cause.is::<WriteVerdict>());
+        with_remote_causes(Self::origin(error), causes.map(ToString::to_string).collect())
     }
 
     pub(crate) fn with_source_of(self, other: &Self) -> Self {

@@ -10,6 +10,7 @@ mod key;
 mod lock;
 mod member;
 mod version;
+mod write_verdict;
 
 pub(crate) use self::{
     clock::Now,
@@ -17,6 +18,7 @@ pub(crate) use self::{
     expiring_set::ExpiringSet,
     lock::QUIET_PERIOD,
     member::CONCURRENT_CALLS_MAX,
+    write_verdict::WriteVerdict,
 };
 pub use self::{
     clock::{Clock, Moment},
@@ -25,5 +27,5 @@ pub use self::{
     key::{KEY_LEN_MAX, Key},
     lock::{LOCK_NAME_LEN_MAX, LOCK_TOKEN_LEN_MAX, LOCK_TTL_MAX, LockName, LockToken},
     member::{LOOK_TIME_MAX, MEMBERS_MAX, Member, MemberState, Members, has_successor, is_listed_as_serving},
-    version::{HybridClock, HybridTime, ParseVersionError, Version},
+    version::{HybridClock, HybridTime, ParseVersionError, Version, unrevised},
 };

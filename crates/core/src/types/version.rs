@@ -94,6 +94,13 @@ impl Version {
     }
 }
 
+/// Returns the version of the put from which `version` comes, if an origin has revised that put's bytes. Otherwise no
+/// value of the key has had the result.
+#[must_use]
+pub const fn unrevised(version: Version) -> Version {
+    Version { time: version.time, incarnation: version.incarnation.wrapping_sub(1) }
+}
+
 impl fmt::Display for Version {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}{:08x}", self.time.0, self.incarnation)

@@ -6,6 +6,7 @@ use std::{sync::Arc, time::Duration};
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use larder_core::{
     ErrorKind, Version,
+    internal::unrevised,
     peer::{Condition, IDEMPOTENCY_KEY_LEN_MAX},
     store::TagList,
 };
@@ -40,8 +41,10 @@ impl VersionFilter {
     /// Returns whether a key at `version` may be written. `None` means that the key has no value.
     pub(super) fn allows(&self, version: Option<Version>) -> bool {
         let names = |tags: &EntityTags, allow_weak| version.is_some_and(|version| tags.matches(version, allow_weak));
+        // The origin may have revised the bytes of a put, whose version then still counts for a write (V3).
+        let names_its_put = |tags: &EntityTags| version.is_some_and(|version| tags.matches(unrevised(version), false));
         // RFC 9110, section 8.8.3.2: If-Match compares strongly, If-None-Match weakly.
-        self.if_match.as_ref().is_none_or(|tags| names(tags, false))
+        self.if_match.as_ref().is_none_or(|tags| names(tags, false) || names_its_put(tags))
             && !self.if_none_match.as_ref().is_some_and(|tags| names(tags, true))
     }
 }
@@ -268,7 +271,7 @@ mod tests {
 
     #[test]
     fn write_can_list_allowed_and_forbidden_versions() {
-        let [one, two]: [Version; 2] = [VERSION, "0193a5c8e00000010000002b"].map(|text| text.parse().unwrap());
+        let [one, two]: [Version; 2] = [VERSION, "0193a5c8e00000020000002a"].map(|text| text.parse().unwrap());
         let allowed = |lines: &[(HeaderName, &str)]| {
             let Ok(Precondition::Versions(versions)) = condition(lines) else { panic!("{lines:?}") };
             [None, Some(one), Some(two)].map(|version| versions.allows(version))
@@ -283,6 +286,15 @@ mod tests {
         }
         assert_eq!(allowed(&[(header::IF_MATCH, "*"), (header::IF_NONE_MATCH, &quoted)]), [false, false, true]);
         assert_eq!(allowed(&[(header::IF_MATCH, "*"), (header::IF_NONE_MATCH, "*")]), [false; 3]);
+    }
+
+    #[test]
+    fn version_of_a_put_names_its_revised_bytes_only_for_a_write() {
+        let revised = "0193a5c8e00000010000002b".parse().ok();
+        let list = format!("\"{VERSION}\", \"0193a5c8e00000000000002a\"");
+        let Ok(Precondition::Versions(versions)) = condition(&[(header::IF_MATCH, &list)]) else { panic!("{list}") };
+        assert!(versions.allows(revised));
+        assert!(!is_not_modified(&headers_of(&[(header::IF_NONE_MATCH, &list)]), revised));
     }
 
     #[test]

@@ -1,18 +1,14 @@
 //! Turns the program's typed functions into a [`Loader`] and a [`Store`].
 
-use std::{
-    collections::HashMap,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use larder_core::{
     Change, Found, LoadError, LoadRequest, Loaded, Loader, LogLimit, Store, Update, UpdateError, Value,
     internal::to_update_error,
 };
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::{GroupKey, KeyBuffer, codec::ValueCodec, key::parse_exact};
 use crate::store_fn;
@@ -20,8 +16,11 @@ use crate::store_fn;
 /// The most keys that a batch loader gets at once. Every common database takes a query with that many parameters.
 const BATCH_LEN_MAX: usize = 500;
 
-/// After this many writes of unknown outcome, the log suggests that some may be rejections. Fewer can be an accident.
-const UNKNOWN_OUTCOMES_BEFORE_HINT: u64 = 3;
+/// After this many ordinary errors of a writer, the log suggests that they may be rejections. Fewer can be an accident.
+const ERRORS_BEFORE_HINT: u64 = 3;
+
+/// After this long without such an error, the count starts again. Write-behind retries a write sooner.
+const ERROR_COUNT_EXPIRY: Duration = Duration::from_secs(120);
 
 type Call<A, R> = Box<dyn Fn(A) -> BoxFuture<'static, Result<R, LoadError>> + Send + Sync>;
 
@@ -119,18 +118,20 @@ pub(super) fn decoding_store<K: GroupKey, V: Send + 'static>(
 #[derive(Default)]
 struct WriterErrors {
     group: Box<str>,
-    unknown_outcomes: AtomicU64,
+    /// How many ordinary errors the writer has returned lately, and when the last one came.
+    recent: Mutex<Option<(u64, Instant)>>,
     log_limit: LogLimit,
 }
 
 impl WriterErrors {
     fn convert(&self, error: LoadError) -> UpdateError {
+        let is_deliberate = error.is::<UpdateError>();
         let error = to_update_error(error);
-        if !matches!(error, UpdateError::Unknown(_)) {
+        if is_deliberate || !matches!(error, UpdateError::Unknown(_)) {
             return error;
         }
-        let count = self.unknown_outcomes.fetch_add(1, Ordering::Relaxed) + 1;
-        if count >= UNKNOWN_OUTCOMES_BEFORE_HINT && self.log_limit.admit(()).is_some() {
+        let count = self.count_error();
+        if count >= ERRORS_BEFORE_HINT && self.log_limit.admit(()).is_some() {
             tracing::warn!(
                 group = %self.group,
                 count,
@@ -139,5 +140,15 @@ impl WriterErrors {
             );
         }
         error
+    }
+
+    fn count_error(&self) -> u64 {
+        let mut recent = self.recent.lock();
+        let count = match *recent {
+            Some((count, last_at)) if last_at.elapsed() < ERROR_COUNT_EXPIRY => count + 1,
+            _ => 1,
+        };
+        *recent = Some((count, Instant::now()));
+        count
     }
 }

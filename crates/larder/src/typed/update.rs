@@ -92,10 +92,10 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
         if !codec.has_own_version(value) {
             return Ok((None, Condition::IfVersion(version)));
         }
-        let old = codec.decode_whole(value, UNREADABLE_ADVICE).map_err(|error| match codec.decode(value) {
-            // Nothing is going to replace these bytes, so fail as a get does instead of inviting a retry.
-            Err(undecodable) if !group.has_origin() => undecodable,
-            _ => error,
+        let old = codec.decode_whole(value, UNREADABLE_ADVICE).map_err(|error| {
+            // Nothing is going to replace such bytes, so fail as a get does instead of inviting a retry.
+            let is_final = !group.has_origin() && !codec.can_decode(value);
+            if is_final { Error::origin(error.message()) } else { error }
         })?;
         Ok((Some(old), Condition::IfVersion(version)))
     }

@@ -36,12 +36,9 @@ mod read;
 mod ticket;
 mod write;
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::SeqCst},
-    },
-    time::Duration,
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::SeqCst},
 };
 
 use tokio::time::{Instant, sleep, timeout_at};

@@ -28,6 +28,10 @@ const WRAPPERS: [fn(UpdateError) -> LoadError; 6] = [
     |error| anyhow::Error::from(SaveError::Transparent(error)).into(),
 ];
 
+fn refusal_of_a_later_step() -> UpdateError {
+    UpdateError::Unknown(UpdateError::refused(REASON).into())
+}
+
 /// Opens a group whose keys all have the value 0, and whose writer always fails.
 fn open_failing(node: &Node, name: &str, fail: impl Fn() -> LoadError + Send + Sync + 'static) -> GroupOf<u32, u32> {
     let builder = node.typed_group(name).load(async |_| Ok::<_, Error>(Some(0)));
@@ -53,27 +57,38 @@ async fn refusal_is_found_in_any_wrapper_and_leaves_the_value_cached() {
 async fn unknown_outcome_stays_unknown_in_any_wrapper() {
     let [node] = start().await;
     for (index, wrap) in WRAPPERS.into_iter().enumerate() {
-        let group = open_failing(&node, &format!("g{index}"), move || wrap(UpdateError::unknown("no response")));
-        assert_eq!(group.put(1, &1).await.unwrap_err().kind(), ErrorKind::Indeterminate, "wrapper {index}");
+        let silent = open_failing(&node, &format!("a{index}"), move || wrap(UpdateError::unknown("no response")));
+        let half_done = open_failing(&node, &format!("b{index}"), move || wrap(refusal_of_a_later_step()));
+        for group in [silent, half_done] {
+            assert_eq!(group.put(1, &1).await.unwrap_err().kind(), ErrorKind::Indeterminate, "{group:?}");
+        }
     }
 }
 
 /// The outer writer may have changed its own table before it made that put.
 #[tokio::test(start_paused = true)]
 async fn refusal_of_a_writers_own_put_is_not_taken_for_a_refusal_of_its_change() {
-    let [node] = start().await;
-    let inner = open_failing(&node, "inner", || anyhow::Error::from(UpdateError::refused(REASON)).into());
-    let outer = node.typed_group::<u32, u32>("outer").load(async |_| Ok::<_, Error>(Some(0)));
-    let outer = outer.write_through_with(inner, async |inner, key, _| anyhow::Ok(inner.put(key, &1).await?));
-    assert_eq!(outer.open().unwrap().put(1, &1).await.unwrap_err().kind(), ErrorKind::Indeterminate);
+    for inner_error in [|| UpdateError::refused(REASON), refusal_of_a_later_step] {
+        let [node] = start().await;
+        let inner = open_failing(&node, "inner", move || WRAPPERS[2](inner_error()));
+        let outer = node.typed_group::<u32, u32>("outer").load(async |_| Ok::<_, Error>(Some(0)));
+        let outer = outer.write_through_with(inner, async |inner, key, _| anyhow::Ok(inner.put(key, &1).await?));
+        assert_eq!(outer.open().unwrap().put(1, &1).await.unwrap_err().kind(), ErrorKind::Indeterminate);
+    }
 }
 
 #[tokio::test(start_paused = true)]
 async fn log_names_the_cure_when_a_writer_keeps_failing() {
     let ([node], log) = (start().await, LogCapture::start());
-    let refusing = open_failing(&node, "refusing", || UpdateError::refused(REASON).into());
+    let refusing = open_failing(&node, "refusing", || WRAPPERS[1](UpdateError::refused(REASON)));
+    let explicit = open_failing(&node, "explicit", || UpdateError::unknown("no response").into());
     let failing = open_failing(&node, "failing", || REASON.into());
+    for key in 10..20 {
+        failing.put(key, &1).await.unwrap_err();
+        sleep(3_600 * SECOND).await;
+    }
     for key in 0..10 {
+        explicit.put(key, &1).await.unwrap_err();
         refusing.put(key, &1).await.unwrap_err();
         failing.put(key, &1).await.unwrap_err();
         assert_eq!(log.count("UpdateError::refused"), usize::from(key >= 2), "after key {key}");

@@ -162,9 +162,9 @@ async fn update_of_a_value_that_an_ended_release_left_names_remedies_that_work()
     join_all([1, 2].map(async |key| olds.put(key, &old()).await.unwrap())).await;
     a.shutdown().await;
     let error = news.update(1, |old| old).await.unwrap_err();
-    assert!(!error.is_retryable() && error.message().contains("invalidate it"), "{error}");
+    assert!(!error.is_retryable() && error.message().contains("put or delete the key"), "{error}");
     news.put(1, &new()).await.unwrap();
-    news.invalidate(2).await.unwrap();
+    news.delete(2).await.unwrap();
     assert_eq!(join_all([1, 2].map(async |key| news.update(key, |old| old).await.unwrap())).await, [Some(new()), None]);
 }
 
