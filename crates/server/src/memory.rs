@@ -52,12 +52,13 @@ fn total_capacity(config: &Settings) -> u64 {
     config.groups.values().fold(0, |sum, group| sum.saturating_add(group.capacity))
 }
 
-/// Returns the name and capacity of each group that may grow to twice its capacity, rather than evict the values of a
-/// lost node.
+/// Returns the name and capacity of each group that may grow to twice its capacity when it takes over the values of
+/// a lost node.
 fn doubling_groups(config: &Settings) -> impl Iterator<Item = (&String, u64)> {
     let has_peers = config.cluster.discovery != Discovery::None;
-    let groups = config.groups.iter().filter(move |(_, group)| has_peers && group.when_full == WhenFull::Reject);
-    groups.map(|(name, group)| (name, group.capacity))
+    let groups = config.groups.iter().filter(move |_| has_peers);
+    let doubling = groups.filter(|(_, group)| group.when_full == WhenFull::Reject || group.copies > 1);
+    doubling.map(|(name, group)| (name, group.capacity))
 }
 
 fn peak_capacity(config: &Settings) -> u64 {
@@ -69,8 +70,8 @@ fn takeover_hint_at(root: &Path, config: &Settings) -> Option<String> {
     let peak = peak_capacity(config);
     let grant = effective_limit(root).filter(|grant| peak > grant.bytes)?;
     Some(format!(
-        "groups.{name}.when_full: with \"reject\", a group uses up to twice its capacity while other nodes are down, so \
-         the groups may take {}, but this process is granted {grant}: add memory, or lower the capacity",
+        "groups.{name}.capacity: a group with copies or with when_full = \"reject\" can double when another node is \
+         lost, so the groups may take {}, but this process is granted {grant}: add memory, or lower the capacity",
         ByteSize(peak)
     ))
 }
@@ -201,15 +202,16 @@ mod tests {
     }
 
     #[test]
-    fn rejecting_group_counts_twice_in_a_cluster_but_draws_no_warning() {
+    fn rejecting_or_copied_group_counts_twice_in_a_cluster_but_draws_no_warning() {
         let root = fake_root(&[]);
-        for (discovery, when_full, gib, has_hint) in [
-            ("gossip", "reject", 3, true),
-            ("gossip", "reject", 2, false),
-            ("gossip", "evict", 3, false),
-            ("none", "reject", 3, false),
+        for (discovery, setting, gib, has_hint) in [
+            ("gossip", "when_full = 'reject'", 3, true),
+            ("gossip", "when_full = 'reject'", 2, false),
+            ("gossip", "copies = 2", 3, true),
+            ("gossip", "when_full = 'evict'", 3, false),
+            ("none", "when_full = 'reject'", 3, false),
         ] {
-            let group = format!("[groups.a]\ncapacity = '{gib}GiB'\nwhen_full = '{when_full}'");
+            let group = format!("[groups.a]\ncapacity = '{gib}GiB'\n{setting}");
             let config = Settings::parse(&format!("cluster.discovery = '{discovery}'\n{group}"), &[]).unwrap();
             assert_eq!(takeover_hint_at(root.path(), &config).is_some(), has_hint, "{discovery} {group}");
             assert_eq!(capacity_warning_at(root.path(), &config), None);

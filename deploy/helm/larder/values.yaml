@@ -60,8 +60,8 @@ proxy:
 # survive a network partition.
 copies: 1
 
-# docs/reference/helm.md derives the memory from the groups' capacities. Copies are a part of those, so to hold as
-# many values with copies, double the capacity and raise the memory for that. A CPU limit can stall a handoff.
+# docs/reference/helm.md derives the memory from the groups' capacities. Count a group with copies twice, because a
+# pod exceeds its capacity while it takes over from another. A CPU limit can stall a handoff.
 resources:
   requests: { cpu: 500m, memory: 512Mi }
   limits: { memory: 512Mi }

@@ -23,7 +23,7 @@ A capacity from a file or a secret counts as 0.
 {{- end }}
 {{- range .Values.extraEnv }}
   {{- $variable := print .name "=" .value | lower }}
-  {{- $lines = append $lines (regexReplaceAll "^larder_(groups)_(.+)_(capacity|when_full)=" $variable "$1.$2.$3=") }}
+  {{- $lines = append $lines (regexReplaceAll "^larder_(groups)_(.+)_(capacity|when_full|copies)=" $variable "$1.$2.$3=") }}
 {{- end }}
 {{- $keys := join "\n" $lines | replace "-" "_" }}
 
@@ -35,12 +35,19 @@ A capacity from a file or a secret counts as 0.
   {{- $groups = append $groups "groups.pages" }}
 {{- end }}
 
+{{- $copiedGroups := list }}
+{{- range regexFindAll "GROUPS_[A-Z0-9]+_COPIES" (include "larder.copiesEnv" .) -1 }}
+  {{- $copiedGroups = append $copiedGroups (lower . | trimSuffix "_copies" | replace "_" ".") }}
+{{- end }}
+{{- $groups = concat $groups $copiedGroups }}
+
 {{- $total := 0 }}
 {{- range uniq $groups }}
   {{- $inGroup := print "(?m)^" . "(\\.|=.*[{,])" }}
   {{- $capacity := regexFindAll (print $inGroup "capacity=[^,}\\n]*") $keys -1 | last | default "256MiB" }}
   {{- $bytes := splitList "=" $capacity | last | include "larder.bytes" }}
-  {{- $mayDouble := and (gt (int $.Values.replicaCount) 1) (regexMatch (print $inGroup "when_full=reject") $keys) }}
+  {{- $takesOverWhenFull := or (has . $copiedGroups) (regexMatch (print $inGroup "(when_full=reject|copies=2)") $keys) }}
+  {{- $mayDouble := and (gt (int $.Values.replicaCount) 1) $takesOverWhenFull }}
   {{- $total = add $total (mul $bytes (ternary 2 1 $mayDouble)) }}
 {{- end }}
 {{- div $total 0x100000 }}

@@ -76,7 +76,7 @@ async fn optional_values_reach_the_api_server() {
         "dashboard": { "enabled": true },
         "redis": { "enabled": true, "cluster": true },
         "copies": 2,
-        "resources": { "limits": { "memory": "1Gi" } },
+        "resources": { "limits": { "memory": "1536Mi" } },
     });
     values.as_object_mut().unwrap().extend(options.as_object().unwrap().clone());
     server.install(&values);
@@ -242,6 +242,8 @@ async fn notes_warn_of_capacities_beyond_the_memory_limit() {
         (json!({ "config": "groups.a.when_full = 'reject'" }), Some("512Mi")),
         (json!({ "config": "groups.a.when_full = 'reject'", "replicaCount": 1 }), None),
         (json!({ "config": "groups.db1.sharded = false", "redis": { "enabled": true } }), Some("512Mi")),
+        (json!({ "config": "groups.a.copies = 2" }), Some("512Mi")),
+        (json!({ "copies": 2, "redis": { "enabled": true } }), Some("1024Mi")),
         (json!({ "extraEnv": [variable] }), Some("1024Mi")),
     ] {
         values["image"] = json!({ "repository": "larder" });

@@ -1,17 +1,21 @@
 //! Checks the formulas in docs/reference/sizing.md against a daemon's resident memory, and prints its rows.
 
-use std::fs;
+use std::{fs, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use larder_testkit::{
     daemon::{Daemon, FREE_PORTS},
     http::client::{Connection, get_key, put_key},
+    poll::poll_until,
 };
+
+use crate::{cluster::Cluster, copies::wait_for_copies};
 
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
 const KEY_LEN: usize = 20;
+const REBUILD_TIME_MAX: Duration = Duration::from_secs(120);
 
 #[tokio::test]
 #[ignore = "run by `cargo xtask deploy`"]
@@ -37,6 +41,39 @@ async fn full_node_holds_the_promised_entries_in_the_promised_memory() {
         println!("| {value_len} | {capacity} | {connections} | {entries_min} | {entries} | {memory_max} | {peak} |");
     }
     assert!(is_within_formulas);
+}
+
+#[tokio::test]
+#[ignore = "run by `cargo xtask deploy`"]
+async fn full_nodes_with_copies_take_over_from_a_crashed_one_in_the_promised_memory() {
+    let (value_len, capacity, connections) = (16 * KIB, 256 * MIB, 16);
+    let memory_max = 2 * capacity * 13 / 10 + 64 * MIB + connections * (64 * KIB + 2 * value_len);
+    for is_sharded in [true, false] {
+        let data = tempfile::tempdir().unwrap();
+        let group = format!("[groups.g]\ncapacity = '{capacity}B'\ncopies = 2\nsharded = {is_sharded}\n");
+        let mut cluster = Cluster::with_gossip(3, &group, data.path()).await;
+        wait_for_copies(&cluster).await;
+        put_keys(&cluster[0], 2 * capacity / value_len, value_len, connections).await;
+        assert!(total(&cluster, &[0, 1, 2], "larder_evictions_total").await > 0, "the group is not full");
+        wait_for_copies(&cluster).await;
+
+        let owned = join_all((0..3).map(|index| cluster[index].metric("larder_cache_items"))).await;
+        let victim = (0..3).max_by_key(|index| owned[*index]).unwrap();
+        let survivors = [(victim + 1) % 3, (victim + 2) % 3];
+        cluster.kill(victim);
+        let is_rebuilt = async || {
+            total(&cluster, &survivors, "larder_restored_values_total").await > 0
+                && total(&cluster, &survivors, "larder_slots_without_copy").await == 0
+        };
+        poll_until(REBUILD_TIME_MAX, "new copies", is_rebuilt).await;
+        let peak = survivors.map(|index| peak_resident_bytes(&cluster[index])).into_iter().max().unwrap();
+        println!("| {is_sharded} | {} | {} |", memory_max / MIB, peak / MIB);
+        assert!(peak <= memory_max);
+    }
+}
+
+async fn total(cluster: &Cluster, nodes: &[usize], metric: &str) -> u64 {
+    join_all(nodes.iter().map(|index| cluster[*index].metric(metric))).await.into_iter().sum()
 }
 
 /// Puts `count` keys, and reads some of them back.
