@@ -63,8 +63,8 @@ impl Node {
 
     /// Limits the bytes of keys and values that this node offers in each handoff (H1). The default is 1 GiB.
     ///
-    /// Zero disables both pushes and lookups at the previous owner. Moved slots then start empty, so a group without an
-    /// origin loses their data.
+    /// Zero turns the handoff off. Moved slots then start empty, so a group with neither an origin nor copies loses
+    /// their data.
     pub fn limit_handoffs(&self, bytes: usize) {
         self.0.ownership.handoff_len_max.store(bytes, Ordering::Relaxed);
     }

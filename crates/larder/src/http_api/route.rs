@@ -112,7 +112,7 @@ pub const HEALTH: Endpoint =
 pub const READY: Endpoint = Endpoint {
     path: "/readyz",
     methods: READ_METHODS,
-    description: "200 once the node is a serving member of its view and has received its entries, else 503; 503 also while it drains or lacks its quorum, and once the disk of its journal has failed.",
+    description: "200 once the node is a serving member of its view and has received its entries, else 503; 503 also while it drains or lacks its quorum and, with write-behind, once the disk of its journal has failed.",
 };
 pub const METRICS: Endpoint = Endpoint { path: "/metrics", methods: READ_METHODS, description: "The metrics below." };
 

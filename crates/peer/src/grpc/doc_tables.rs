@@ -71,7 +71,7 @@ fn write_limits_table(text: &mut String) {
             format!("{} and {}", mib(limits::MESSAGES_LEN_MAX), mib(limits::CONNECTION_MESSAGES_LEN_MAX)),
             "they wait until their deadlines, then `overloaded`",
         ),
-        ("requests that wait for that, per connection", mib(limits::WAITING_LEN_MAX), &overflow),
+        ("requests that wait for that memory, per connection", mib(limits::WAITING_LEN_MAX), &overflow),
         ("from connecting to the first call", seconds(limits::FIRST_STREAM_TIMEOUT), "closed"),
         ("between two calls", seconds(limits::IDLE_TIMEOUT), "closed"),
         ("from the start of a call until its response is read", seconds(limits::CALL_TIME_MAX), "aborted"),

@@ -58,14 +58,14 @@ section! {
         key: Option<PathBuf> = PEM_FILE, Optional("no TLS");
         /// The CA that signs the nodes' certificates. The file may hold several CAs during a rotation.
         ca: Option<PathBuf> = PEM_FILE, Optional("no TLS");
-        /// The names or SPIFFE IDs that make a certificate a node's; `*` matches one label, or an ID's last segment. If
+        /// The names or SPIFFE IDs that identify a node's certificate; `*` matches one label, or an ID's last segment. If
         /// empty, a certificate must bear the host of a member's address.
         node_names: Vec<String> = List { element: NODE_NAME, len_max: NODE_NAMES_MAX }, Default("[]");
         /// Whether `/metrics` needs no token.
         open_metrics: bool = Boolean, Default("false"), live;
         /// Allows listening beyond loopback without TLS and tokens, so that any client can read, write and
-        /// stop the node. Beside `cert`, it is for a cluster that changes over: TLS and plain connections are both
-        /// accepted, tokens are optional, and calls try TLS first.
+        /// stop the node. Together with `cert`, it lets a running cluster move to TLS: TLS and plain connections are
+        /// both accepted, tokens are optional, and calls try TLS first.
         insecure: bool = Boolean, Default("false");
         /// The clients' tokens.
         tokens: Vec<ConfiguredToken> = TokenList, Default("[]"), live;
@@ -86,7 +86,7 @@ section! {
     /// One token. Without any, every caller may do everything. A reload adds, changes and removes tokens,
     /// but removing the last one needs a restart.
     pub(crate) struct TokenConfig {
-        /// Stands for the token in logs and metrics.
+        /// The token's name in logs and metrics.
         name: String = TOKEN_NAME, Required;
         /// The secret that clients send, best given as `"env:NAME"` or `"file:PATH"`. The node keeps only its hash.
         token: Option<Secret> = TokenText, Optional("`sha256` is required");

@@ -79,7 +79,7 @@ section! {
         /// How long a node that is told to stop keeps serving while `/readyz` fails, so that load balancers can turn
         /// away from it. `drain_timeout` starts afterwards.
         shutdown_delay: Duration = up_to(HOUR), Default("0s");
-        /// Takes the place of `drain_timeout` unless that is set. The node may exceed it by up to five minutes, but only
+        /// The time limit of a drain if `drain_timeout` is not set. The node may exceed it by up to five minutes, but only
         /// while other nodes copy the values of its groups with `copies = 2`.
         soft_drain_timeout: Duration = up_to(HOUR), Default("10s");
         /// Whether requests to `listen` and to the proxy are [logged](../operating/monitoring.md#the-access-log), with their keys.
@@ -108,9 +108,9 @@ section! {
         /// uses golang/groupcache's protocol for reads and the client API for writes, and is required by `ring =
         /// "groupcache"`.
         transport: Transport = Choice(&[Keyword("grpc", Transport::Grpc), Keyword("http", Transport::Http)]), Default("grpc");
-        /// The directory for durable state: unflushed writes, the node's clock reservation and, with gossip, the other
-        /// members' addresses. Each node needs its own directory on its own disk. Used if a group writes to its origin,
-        /// the nodes manage locks, discovery is gossip, or a group has `warm_restart`.
+        /// The directory for durable state: unflushed writes, the node's clock reservation, its consent log and, with
+        /// gossip, the other members' addresses. Each node needs its own directory on its own disk. Used if a group writes
+        /// to its origin or has `warm_restart`, the nodes manage locks or have a quorum, or discovery is gossip.
         data_dir: Option<PathBuf> = FilePath { expected: "the path of a directory" }, Optional("`larder-data` if a group uses write-behind; otherwise nothing is stored, so versions and fencing tokens go backwards if the wall clock is set back while the node is down");
         /// This node's share of the keys, relative to the other nodes' weights. Static members all have weight 1.
         weight: u32 = IntegerRange { min: 1_u32, max: 1000 }, Default("1");

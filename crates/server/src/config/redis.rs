@@ -29,16 +29,16 @@ section! {
     pub(crate) struct RedisPortConfig {
         /// The listen address for Redis clients. In a cluster, it requires `transport = "grpc"`.
         listen: Option<SocketAddr> = ListenAddress, Optional("no Redis port");
-        /// The listen address for [cluster clients](../redis.md#cluster-clients). It gives the keys of database 0 other
-        /// slots, so set it on all nodes or on none.
+        /// The listen address for [cluster clients](../redis.md#cluster-clients). It changes how the keys of database 0
+        /// map to slots, so set it on all nodes or on none.
         cluster_listen: Option<SocketAddr> = ListenAddress, Optional("no port for cluster clients");
         /// The address that cluster clients are told to use for this node.
         cluster_advertise: Option<String> = formats::CLIENT_ADDRESS, Optional("the host of `node.advertise` and the port of `cluster_listen`");
         /// The groups that are the databases 0, 1 and so on. The groups `default`, `db0` and `db1` need no table.
-        groups: Option<Vec<String>> = GROUP_NAMES, Optional("with a port, `[\"default\", \"db1\"]`, or `[\"db0\", \"db1\"]` if `default` has an origin");
+        groups: Option<Vec<String>> = GROUP_NAMES, Optional("with `listen` or `cluster_listen`, `[\"default\", \"db1\"]`, or `[\"db0\", \"db1\"]` if `default` has an origin");
         /// The number of databases. Those beyond `groups` keep their keys in the last of them, and so share its memory
         /// and settings.
-        databases: Option<usize> = IntegerRange { min: 1_usize, max: 1_024 }, Optional("with a port, 16 unless `groups` is set");
+        databases: Option<usize> = IntegerRange { min: 1_usize, max: 1_024 }, Optional("with `listen` or `cluster_listen`, 16 unless `groups` is set");
         /// The groups that a key's prefix selects in any database: with `["users"]`, `users:42` is the key `42` of the
         /// group `users`.
         prefixes: Vec<String> = GROUP_NAMES, Default("[]");

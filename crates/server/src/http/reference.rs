@@ -85,7 +85,10 @@ const REQUEST_HEADERS: &[(&str, &str, &str)] = &[
 
 /// The response headers sent with a value: name and description.
 const RESPONSE_HEADERS: &[(&str, &str)] = &[
-    ("`ETag`", "The version in quotes: 24 hexadecimal digits, later versions greater. Also in the response to a PUT."),
+    (
+        "`ETag`",
+        "The version in quotes: 24 hexadecimal digits, later versions greater. Also in the response to a PUT. If the origin changes the bytes of a PUT, gets return another ETag than that response.",
+    ),
     ("`Larder-Fill`", "On a 404: the ticket of the one client that should load the key."),
     ("`Age`", "Seconds since the value's load began."),
     ("`Larder-Ttl-Ms`", "The remaining ttl in milliseconds. Absent if the value has no ttl."),

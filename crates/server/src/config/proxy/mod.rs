@@ -100,7 +100,8 @@ section! {
         via: bool = Boolean, Default("true");
         /// Whether the group's stale windows also apply to responses with `s-maxage`.
         s_maxage_allows_stale: bool = Boolean, Default("false"), live;
-        /// Whether errors and unknown statuses are cached if they state a lifetime. 401, 403, 407 and 429 never are.
+        /// Whether errors and unknown statuses are cached if they state a lifetime. 401, 403, 407, 412, 416 and 429 never
+        /// are.
         cache_errors: bool = Boolean, Default("false"), live;
         /// The disk space for the bodies of [slow clients](proxy.md#slow-clients), in the directory that `TMPDIR` names.
         /// With 0, uploads and downloads pass at their clients' speed.

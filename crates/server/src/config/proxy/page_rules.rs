@@ -37,7 +37,7 @@ section! {
         headers: Option<Vec<String>> = HEADER_CONDITIONS, Optional("any headers");
         /// The request must have one of these cookies. Only a bypass can have this condition.
         cookies: Option<Vec<String>> = NAMES, Optional("any cookies");
-        /// Whether the request goes past the cache. A bypass can only be combined with the next three keys.
+        /// Whether the request bypasses the cache. A bypass can only be combined with the next three keys.
         bypass: bool = Boolean, Default("false");
         /// The `Host` that the application gets.
         upstream_host: Option<String> = UPSTREAM_HOST, Optional("as in `[proxy]`");
@@ -63,7 +63,8 @@ section! {
         ignore_cache_control: bool = Boolean, Default("false");
         /// Whether `Set-Cookie` is removed from the responses to cacheable requests without cookies and `Authorization`.
         drop_set_cookie: bool = Boolean, Default("false");
-        /// Further cookies that are removed from a cacheable request. They cause no bypass, even if one lists them.
+        /// Further cookies that are removed from a cacheable request. They don't cause a bypass, even if
+        /// `bypass_cookies` or a rule lists them.
         ignore_cookies: Vec<String> = NAMES, Default("[]");
         /// Further query parameters that are removed from a cacheable request.
         ignore_query: Vec<String> = NAMES, Default("[]");
