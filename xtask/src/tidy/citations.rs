@@ -1,6 +1,6 @@
-//! Checks that the tests and source files that the protocol's rules cite still exist.
+//! Checks that the tests and source files that the protocol's rules cite still exist, and that its index is right.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 
 use proc_macro2::TokenTree;
 use pulldown_cmark::Event;
@@ -9,6 +9,9 @@ use super::{Violation, documents, rust};
 use crate::workspace::Workspace;
 
 const PROTOCOL_PAGE: &str = "docs/internals/protocol.md";
+
+/// A letter and a number, such as G6.
+type RuleCode = (char, u32);
 
 pub(super) fn check_citations(workspace: &Workspace) -> Vec<Violation> {
     // If the page is missing, the links to it are reported.
@@ -29,6 +32,36 @@ pub(super) fn check_citations(workspace: &Workspace) -> Vec<Violation> {
         }
     }
     violations
+}
+
+/// Checks that the table at the top lists exactly the rules that have a section.
+pub(super) fn check_rule_index(workspace: &Workspace) -> Vec<Violation> {
+    let Some(page) = workspace.file(PROTOCOL_PAGE) else { return Vec::new() };
+    let headings = page.text.lines().filter_map(|line| line.strip_prefix("### ")?.split_once(':'));
+    let rules: BTreeSet<_> = headings.filter_map(|(code, _)| parse_code(code)).collect();
+    let introduction = page.text.lines().take_while(|line| !line.starts_with("## "));
+    let first_cells = introduction.filter_map(|line| line.split('|').nth(1));
+    let listed = first_cells.flat_map(|cell| cell.split(',')).filter_map(parse_range).flatten();
+    // The invariants are rows of a table, and have no sections.
+    let listed: BTreeSet<_> = listed.filter(|(letter, _)| *letter != 'I').collect();
+    let mismatches = rules.symmetric_difference(&listed);
+    let report = |(letter, number): &RuleCode| {
+        Violation::on_line(PROTOCOL_PAGE, 1, format!("the index and the sections disagree about {letter}{number}"))
+    };
+    mismatches.map(report).collect()
+}
+
+/// Parses `G1 to G9` or `S1`.
+fn parse_range(text: &str) -> Option<impl Iterator<Item = RuleCode>> {
+    let (first, last) = text.split_once(" to ").unwrap_or((text, text));
+    let (letter, first) = parse_code(first)?;
+    let (_, last) = parse_code(last)?;
+    Some((first..=last).map(move |number| (letter, number)))
+}
+
+fn parse_code(text: &str) -> Option<RuleCode> {
+    let mut characters = text.trim().chars();
+    Some((characters.next()?, characters.as_str().parse().ok()?))
 }
 
 /// Returns whether `text` looks like a source file or a relative path. HTTP routes start with a slash.
@@ -76,6 +109,15 @@ mod tests {
         {
             assert_eq!(locations(&violations(cited)), ["docs/internals/protocol.md:3"], "{cited}");
         }
+    }
+
+    #[test]
+    fn index_must_list_every_rule_and_no_other() {
+        let mismatches = |codes: &str| {
+            let page = format!("| Codes |\n|---|\n| {codes} |\n\n## Gets\n\n### G1: A\n\n### G2: B\n\n### G4: C\n");
+            check_rule_index(&with_files(&[(PROTOCOL_PAGE, &page)])).len()
+        };
+        assert_eq!(["G1 to G2, G4", "G1 to G4", "G1"].map(mismatches), [0, 1, 2]);
     }
 
     #[test]

@@ -49,6 +49,7 @@ const RULES: &[fn(&Workspace) -> Vec<Violation>] = &[
     documents::check_links,
     documents::check_hidden_lines,
     citations::check_citations,
+    citations::check_rule_index,
 ];
 
 pub(crate) fn check(workspace: &Workspace) -> TaskResult {
