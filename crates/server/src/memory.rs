@@ -7,7 +7,7 @@ use std::{
 
 use bytesize::ByteSize;
 
-use crate::config::{Discovery, Settings, WhenFull};
+use crate::config::{Discovery, GroupSection, Settings, WhenFull};
 
 /// A limit on this process's memory, and its source.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -43,7 +43,9 @@ fn room_for_buffers_at(root: &Path, config: &Settings, max: usize) -> usize {
     const PROCESS_BYTES: u64 = 64 << 20;
     /// A request and its reply with a value of the largest size must fit, even if the groups are too large.
     const ROOM_MIN: u64 = 128 << 20;
-    let needed = (peak_capacity(config) / 10).saturating_mul(13).saturating_add(PROCESS_BYTES);
+    // Copies exceed the capacity only for moments, which is no reason to refuse clients all the time.
+    let lasting = peak_capacity(config, |group| group.when_full == WhenFull::Reject);
+    let needed = (lasting / 10).saturating_mul(13).saturating_add(PROCESS_BYTES);
     let room = effective_limit(root).map(|limit| limit.bytes.saturating_sub(needed).max(ROOM_MIN));
     room.and_then(|room| room.try_into().ok()).unwrap_or(max).min(max)
 }
@@ -52,22 +54,25 @@ fn total_capacity(config: &Settings) -> u64 {
     config.groups.values().fold(0, |sum, group| sum.saturating_add(group.capacity))
 }
 
-/// Returns the name and capacity of each group that may grow to twice its capacity when it takes over the values of
-/// a lost node.
-fn doubling_groups(config: &Settings) -> impl Iterator<Item = (&String, u64)> {
-    let has_peers = config.cluster.discovery != Discovery::None;
-    let groups = config.groups.iter().filter(move |_| has_peers);
-    let doubling = groups.filter(|(_, group)| group.when_full == WhenFull::Reject || group.copies > 1);
-    doubling.map(|(name, group)| (name, group.capacity))
+/// Returns whether a group may grow to twice its capacity when it takes over the values of a lost node.
+fn may_double(group: &GroupSection) -> bool {
+    group.when_full == WhenFull::Reject || group.copies > 1
 }
 
-fn peak_capacity(config: &Settings) -> u64 {
-    doubling_groups(config).fold(total_capacity(config), |sum, (_, capacity)| sum.saturating_add(capacity))
+/// Returns the groups' total capacity, in which those that `doubles` selects count twice if the node has peers.
+fn peak_capacity(config: &Settings, doubles: fn(&GroupSection) -> bool) -> u64 {
+    let has_peers = config.cluster.discovery != Discovery::None;
+    let doubling = config.groups.values().filter(|group| has_peers && doubles(group));
+    doubling.fold(total_capacity(config), |sum, group| sum.saturating_add(group.capacity))
 }
 
 fn takeover_hint_at(root: &Path, config: &Settings) -> Option<String> {
-    let (name, _) = doubling_groups(config).max_by_key(|(_, capacity)| *capacity)?;
-    let peak = peak_capacity(config);
+    if config.cluster.discovery == Discovery::None {
+        return None;
+    }
+    let doubling = config.groups.iter().filter(|(_, group)| may_double(group));
+    let (name, _) = doubling.max_by_key(|(_, group)| group.capacity)?;
+    let peak = peak_capacity(config, may_double);
     let grant = effective_limit(root).filter(|grant| peak > grant.bytes)?;
     Some(format!(
         "groups.{name}.capacity: a group with copies or with when_full = \"reject\" can double when another node is \
@@ -199,6 +204,9 @@ mod tests {
             room_for_buffers_at(root.path(), &config, 1 << 30) >> 20
         };
         assert_eq!(["1GiB", "2560MiB", "5GiB"].map(room_mib), [1_024, 704, 128]);
+
+        let copied = "cluster.discovery = 'gossip'\n[groups.a]\ncapacity = '2560MiB'\ncopies = 2";
+        assert_eq!(room_for_buffers_at(root.path(), &Settings::parse(copied, &[]).unwrap(), 1 << 30) >> 20, 704);
     }
 
     #[test]
