@@ -129,7 +129,8 @@ pub mod update {
 
     pub use crate::{
         message::Change,
-        ports::origin_store::{Store, Update, UpdateError},
+        ports::origin_store::{Store, Update},
+        types::UpdateError,
     };
 }
 

@@ -41,16 +41,15 @@ pub use crate::{
         slots::is_receiving_first_entries,
         stopping::{PeerPlan, StoppingNode},
     },
-    ports::{
-        loader::KeySpelling,
-        origin_store::{Applied, to_update_error},
-        transport::LinkStatus,
-    },
+    ports::{loader::KeySpelling, origin_store::Applied, transport::LinkStatus},
     store::{
         handoff::EvictionRank,
         items::{ItemTree, item_at, put_item},
     },
     support::{NodeRuntime, crc_32},
     transfer::copy_watch::CopyDemand,
-    types::{causes_of, has_successor, http_status_and_title, is_listed_as_serving, unrevised, with_remote_causes},
+    types::{
+        causes_of, has_successor, http_status_and_title, is_listed_as_serving, to_update_error, unrevised,
+        with_remote_causes,
+    },
 };

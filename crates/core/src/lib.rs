@@ -51,14 +51,16 @@ pub use node::Node;
 pub use ports::{
     loader::{Found, LoadRequest, Loaded, Loader},
     membership::{Membership, Proof},
-    origin_store::{Store, Update, UpdateError},
+    origin_store::{Store, Update},
     transport::Transport,
 };
 pub use store::value::{Value, directives::Reuse};
 #[cfg(feature = "simulation")]
 #[doc(hidden)]
 pub use support::simulation;
-pub use types::{Clock, Error, ErrorKind, KEY_LEN_MAX, Key, LoadError, Member, MemberState, Members, Moment, Version};
+pub use types::{
+    Clock, Error, ErrorKind, KEY_LEN_MAX, Key, LoadError, Member, MemberState, Members, Moment, UpdateError, Version,
+};
 #[doc(hidden)]
 pub use {
     cluster::{MemberEvent, NodeConfig, Peer, PeerStats, health, view},

@@ -2,7 +2,10 @@
 
 use std::{error::Error as StdError, fmt, iter, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
-use super::{WriteVerdict, key::KEY_LEN_MAX};
+use super::{
+    key::KEY_LEN_MAX,
+    update_error::{has_verdict, texts_of},
+};
 use crate::Excerpt;
 
 /// How many causes of a loader's error are examined. A chain can be circular.
@@ -304,21 +307,13 @@ impl Error {
         // The program's own error type may wrap a marked error.
         let is_about_one_key = sources_of(&*source)
             .any(|cause| cause.downcast_ref::<Self>().is_some_and(|cause| cause.0.is_about_one_key));
-        if sources_of(&*source).any(|cause| cause.is::<WriteVerdict>()) {
-            let described = Self::from_texts_of(&*source);
+        if has_verdict(&*source) {
+            let described = texts_of(&*source);
             return if is_about_one_key { described.about_one_key() } else { described };
         }
         let plain = Self::origin(&source);
         let source = Some(Arc::new(AssertUnwindSafe(source)));
         Self(Arc::new(ErrorInner { is_about_one_key, source, ..ErrorInner::clone(&plain.0) }))
-    }
-
-    /// Converts an error that has a [`WriteVerdict`], and keeps only the texts of its chain. The caller may be another
-    /// group's writer, which has changed its own origin by now. If it passed the verdict on, that would count for its
-    /// own write.
-    pub(crate) fn from_texts_of(error: &dyn StdError) -> Self {
-        let causes = sources_of(error).filter(|cause| !cause.is::<WriteVerdict>());
-        with_remote_causes(Self::origin(error), causes.map(ToString::to_string).collect())
     }
 
     pub(crate) fn with_source_of(self, other: &Self) -> Self {
@@ -454,12 +449,12 @@ pub fn with_remote_causes(mut error: Error, causes: Vec<String>) -> Error {
     error
 }
 
-pub(crate) fn sources_of(error: &dyn StdError) -> impl Iterator<Item = &(dyn StdError + 'static)> {
+pub(super) fn sources_of(error: &dyn StdError) -> impl Iterator<Item = &(dyn StdError + 'static)> {
     iter::successors(error.source(), |cause| (*cause).source()).take(CAUSES_MAX)
 }
 
 /// Writes `message` and its causes on one line. Some errors quote their source, which is then not repeated.
-pub(crate) fn write_with_causes<'a>(
+pub(super) fn write_with_causes<'a>(
     f: &mut fmt::Formatter<'_>,
     message: &str,
     causes: impl Iterator<Item = &'a (dyn StdError + 'static)>,

@@ -9,17 +9,10 @@ mod http_status;
 mod key;
 mod lock;
 mod member;
+mod update_error;
 mod version;
-mod write_verdict;
 
-pub(crate) use self::{
-    clock::Now,
-    error::{sources_of, write_with_causes},
-    expiring_set::ExpiringSet,
-    lock::QUIET_PERIOD,
-    member::CONCURRENT_CALLS_MAX,
-    write_verdict::WriteVerdict,
-};
+pub(crate) use self::{clock::Now, expiring_set::ExpiringSet, lock::QUIET_PERIOD, member::CONCURRENT_CALLS_MAX};
 pub use self::{
     clock::{Clock, Moment},
     error::{Error, ErrorKind, LoadError, causes_of, with_remote_causes},
@@ -27,5 +20,6 @@ pub use self::{
     key::{KEY_LEN_MAX, Key},
     lock::{LOCK_NAME_LEN_MAX, LOCK_TOKEN_LEN_MAX, LOCK_TTL_MAX, LockName, LockToken},
     member::{LOOK_TIME_MAX, MEMBERS_MAX, Member, MemberState, Members, has_successor, is_listed_as_serving},
+    update_error::{UpdateError, to_update_error},
     version::{HybridClock, HybridTime, ParseVersionError, Version, unrevised},
 };

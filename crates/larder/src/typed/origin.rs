@@ -19,8 +19,8 @@ const BATCH_LEN_MAX: usize = 500;
 /// After this many ordinary errors of a writer, the log suggests that they may be rejections. Fewer can be an accident.
 const ERRORS_BEFORE_HINT: u64 = 3;
 
-/// After this long without such an error, the count starts again. Write-behind retries a write sooner.
-const ERROR_COUNT_EXPIRY: Duration = Duration::from_secs(120);
+/// The time within which those errors must come. Write-behind retries a write at least four times in it.
+const ERROR_COUNT_PERIOD: Duration = Duration::from_secs(120);
 
 type Call<A, R> = Box<dyn Fn(A) -> BoxFuture<'static, Result<R, LoadError>> + Send + Sync>;
 
@@ -118,7 +118,7 @@ pub(super) fn decoding_store<K: GroupKey, V: Send + 'static>(
 #[derive(Default)]
 struct WriterErrors {
     group: Box<str>,
-    /// How many ordinary errors the writer has returned lately, and when the last one came.
+    /// How many ordinary errors the writer has returned lately, and when the first one came.
     recent: Mutex<Option<(u64, Instant)>>,
     log_limit: LogLimit,
 }
@@ -144,11 +144,11 @@ impl WriterErrors {
 
     fn count_error(&self) -> u64 {
         let mut recent = self.recent.lock();
-        let count = match *recent {
-            Some((count, last_at)) if last_at.elapsed() < ERROR_COUNT_EXPIRY => count + 1,
-            _ => 1,
+        let (count, first_at) = match *recent {
+            Some((count, first_at)) if first_at.elapsed() < ERROR_COUNT_PERIOD => (count + 1, first_at),
+            _ => (1, Instant::now()),
         };
-        *recent = Some((count, Instant::now()));
+        *recent = Some((count, first_at));
         count
     }
 }

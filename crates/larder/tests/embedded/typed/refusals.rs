@@ -28,8 +28,10 @@ const WRAPPERS: [fn(UpdateError) -> LoadError; 6] = [
     |error| anyhow::Error::from(SaveError::Transparent(error)).into(),
 ];
 
+/// Like the error of a database driver, the refusal has a source of its own.
 fn refusal_of_a_later_step() -> UpdateError {
-    UpdateError::Unknown(UpdateError::refused(REASON).into())
+    let rejection = anyhow::anyhow!(REASON).context("inserting the row");
+    UpdateError::Unknown(UpdateError::Refused(rejection.into()).into())
 }
 
 /// Opens a group whose keys all have the value 0, and whose writer always fails.
@@ -68,9 +70,14 @@ async fn unknown_outcome_stays_unknown_in_any_wrapper() {
 /// The outer writer may have changed its own table before it made that put.
 #[tokio::test(start_paused = true)]
 async fn refusal_of_a_writers_own_put_is_not_taken_for_a_refusal_of_its_change() {
-    for inner_error in [|| UpdateError::refused(REASON), refusal_of_a_later_step] {
+    let inner_errors: [fn() -> LoadError; 3] = [
+        || WRAPPERS[2](UpdateError::refused(REASON)),
+        || WRAPPERS[2](refusal_of_a_later_step()),
+        || refusal_of_a_later_step().into(),
+    ];
+    for inner_error in inner_errors {
         let [node] = start().await;
-        let inner = open_failing(&node, "inner", move || WRAPPERS[2](inner_error()));
+        let inner = open_failing(&node, "inner", inner_error);
         let outer = node.typed_group::<u32, u32>("outer").load(async |_| Ok::<_, Error>(Some(0)));
         let outer = outer.write_through_with(inner, async |inner, key, _| anyhow::Ok(inner.put(key, &1).await?));
         assert_eq!(outer.open().unwrap().put(1, &1).await.unwrap_err().kind(), ErrorKind::Indeterminate);
