@@ -8,8 +8,8 @@ use crate::{
     world::{Event, World},
 };
 
-/// "A full sharded group evicts as many old values as the remaining nodes can't hold twice". With a few hundred values,
-/// neither its nodes nor their shards fill evenly, so it may keep this much less.
+/// "A full sharded group evicts old values until the remaining nodes can hold the rest twice". With a few hundred
+/// values, neither its nodes nor their shards fill evenly, so it may keep this much less.
 const UNEVEN_PERCENT: usize = 10;
 
 /// An even eviction would leave each of three nodes' shares two thirds of its values. But a copy doesn't know which
