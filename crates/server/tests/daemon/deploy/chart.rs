@@ -243,7 +243,10 @@ async fn notes_warn_of_capacities_beyond_the_memory_limit() {
         (json!({ "config": "groups.a.when_full = 'reject'", "replicaCount": 1 }), None),
         (json!({ "config": "groups.db1.sharded = false", "redis": { "enabled": true } }), Some("512Mi")),
         (json!({ "config": "groups.a.copies = 2" }), Some("512Mi")),
-        (json!({ "copies": 2, "redis": { "enabled": true } }), Some("1024Mi")),
+        (
+            json!({ "copies": 2, "redis": { "enabled": true }, "resources": { "limits": { "memory": "1Gi" } } }),
+            Some("1024Mi"),
+        ),
         (json!({ "extraEnv": [variable] }), Some("1024Mi")),
     ] {
         values["image"] = json!({ "repository": "larder" });
