@@ -61,7 +61,9 @@ async fn unknown_outcome_stays_unknown_in_any_wrapper() {
     for (index, wrap) in WRAPPERS.into_iter().enumerate() {
         let silent = open_failing(&node, &format!("a{index}"), move || wrap(UpdateError::unknown("no response")));
         let half_done = open_failing(&node, &format!("b{index}"), move || wrap(refusal_of_a_later_step()));
-        for group in [silent, half_done] {
+        let plainly_refused = move || wrap(UpdateError::Unknown(UpdateError::refused(REASON).into()));
+        let plain = open_failing(&node, &format!("c{index}"), plainly_refused);
+        for group in [silent, half_done, plain] {
             assert_eq!(group.put(1, &1).await.unwrap_err().kind(), ErrorKind::Indeterminate, "{group:?}");
         }
     }
