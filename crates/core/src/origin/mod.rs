@@ -48,6 +48,10 @@ use crate::{
 /// than one bad key would explain. If a single key then fails too, all keys would probably fail.
 const BISECT_EXTRA_FAILURES_MAX: u32 = 3;
 
+/// The halves of a small batch run out before that limit, and its keys are then loaded one by one. That ends once this
+/// many of the batch's requests have failed and the origin has answered none.
+const UNANSWERED_REQUESTS_MAX: u32 = 12;
+
 /// During an outage, a running batch stops after this many failures in a row. Fewer could be due to bad keys, which can
 /// also cause a false outage.
 const OUTAGE_FAILURES_MAX: u32 = 4;
@@ -332,16 +336,19 @@ impl Origin {
             Err(error) => (0, Some(error)),
         };
         let mut unanswered: Vec<usize> = (0..keys.len()).filter(|&place| !is_answered[place]).collect();
+        let give_up = |places: &[usize], last_error: &Error| {
+            let failed: Vec<&Key> = places.iter().map(|&place| &keys[place]).collect();
+            let error = for_other_keys(last_error);
+            self.breaker.record_batch_failure(&failed, &error, permit.acquired_at, permit.response_count);
+            error
+        };
         if let Some(error) = &mut fatal_error {
-            let failed: Vec<&Key> = unanswered.iter().map(|&place| &keys[place]).collect();
-            self.log.load_failed(failed.first().copied().unwrap_or(&keys[0]), error);
-            *error = for_other_keys(error);
-            self.breaker.record_batch_failure(&failed, error, permit.acquired_at, permit.response_count);
+            self.log.load_failed(&keys[unanswered.first().copied().unwrap_or(0)], error);
+            *error = give_up(&unanswered, error);
         }
-        // Start with the last key, so that a run of bad keys at the front does not look like an outage.
-        let count = unanswered.len();
-        unanswered.rotate_right(count.min(1));
-        for place in unanswered {
+        spread_out(&mut unanswered);
+        let mut has_response = unanswered.len() < keys.len();
+        for (index, &place) in unanswered.iter().enumerate() {
             let answer = match &fatal_error {
                 Some(error) => Err(error.clone()),
                 None => self.load_one(permit, &keys[place], None, context).await,
@@ -349,6 +356,14 @@ impl Origin {
             failure_streak = if answer.is_ok() { 0 } else { failure_streak + 1 };
             let is_fatal = |error: &&Error| self.is_unavailable(error, failure_streak);
             fatal_error = fatal_error.or_else(|| answer.as_ref().err().filter(is_fatal).map(for_other_keys));
+            match &answer {
+                Err(error) if !error.is_about_one_key() => {
+                    if fatal_error.is_none() && !has_response && failure_streak >= UNANSWERED_REQUESTS_MAX {
+                        fatal_error = Some(give_up(&unanswered[index + 1..], error));
+                    }
+                }
+                _ => has_response = true,
+            }
             deliver(place, answer);
         }
     }
@@ -491,6 +506,13 @@ impl Origin {
         }
         result
     }
+}
+
+/// Orders the `places` of a batch so that a run of bad keys does not look like an outage: the last, the first, the
+/// middle, the quarters and so on.
+fn spread_out(places: &mut [usize]) {
+    let last = places.last().copied();
+    places.sort_by_key(|&place| (Some(place) != last, place.reverse_bits()));
 }
 
 /// Returns the error for the keys of a batch that are given up after `last_error`.
