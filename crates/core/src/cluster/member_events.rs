@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::departures::is_orderly;
-use crate::{Excerpt, Member, MemberState, Members, View};
+use crate::{Excerpt, Member, MemberState, Members, View, types::has_successor};
 
 /// A difference between two member lists. Its text completes a sentence that begins with the member's name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -45,11 +45,17 @@ impl MemberEvent {
             peer.health.set_leaving(member.state == MemberState::Draining);
         }
         let is_this_node = *member.name == *own_name;
+        let is_leaving = view.me().is_none_or(|me| me.state == MemberState::Draining);
+        let is_cluster_stopping = is_leaving && !has_successor(view.members(), own_name);
         let address = Excerpt(&member.address);
         let member = Excerpt(&member.name);
         match self {
             // The last node has no peer to drain to, and a running node has not crashed in any case.
             Self::Lost if is_this_node => tracing::info!(%member, %address, "this node is no longer a member"),
+            // A member without a successor has nothing to hand over, and can be gone before its drain is seen.
+            Self::Lost if is_cluster_stopping => {
+                tracing::info!(%member, %address, "a member left or failed, and none serves now")
+            }
             Self::Lost => tracing::warn!(%member, %address, "a member left without draining: it crashed or is cut off"),
             _ => tracing::info!(%member, %address, "a member {self}"),
         }

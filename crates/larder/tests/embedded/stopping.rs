@@ -10,7 +10,7 @@ use larder::{
     origin::{behind::Behind, journal::JournalConfig},
     store_fn,
 };
-use larder_testkit::isolation::passed_in_own_process;
+use larder_testkit::{isolation::passed_in_own_process, log::LogCapture};
 use tokio::{net::UdpSocket, sync::watch};
 
 use super::*;
@@ -26,6 +26,23 @@ async fn shutdown_may_be_called_twice_and_frees_the_ports() {
     TcpListener::bind(node.listen_address().unwrap()).await.unwrap();
     in_time(node.shutdown()).await;
     assert_eq!(node.ready().await.unwrap_err().kind(), ErrorKind::Draining);
+}
+
+#[tokio::test(start_paused = true)]
+async fn member_that_vanishes_is_logged_as_crashed_unless_the_cluster_is_stopping() {
+    use MemberState::{Draining, Serving};
+
+    let member = |name: &str, state| Member { incarnation: 1, state, ..Member::new(name, format!("{name}:1")) };
+    for (own_state, other_state, warnings) in [(Serving, Draining, 1), (Draining, Serving, 1), (Draining, Draining, 0)]
+    {
+        let node = larder::TestCluster::new().start_node(Node::builder().name("a")).await.unwrap();
+        let me = Member { state: own_state, ..node.core().view().members()[0].clone() };
+        let members = [me, member("b", other_state), member("c", Serving)];
+        node.core().change_view(Members::new(members.clone()).unwrap()).unwrap();
+        let log = LogCapture::start();
+        node.core().change_view(Members::new(members[..2].to_vec()).unwrap()).unwrap();
+        assert_eq!((log.count("a member left"), log.count("it crashed")), (1, warnings), "{members:?}");
+    }
 }
 
 #[tokio::test]
