@@ -50,6 +50,6 @@ pub use crate::{
     transfer::copy_watch::CopyDemand,
     types::{
         causes_of, has_successor, http_status_and_title, is_listed_as_serving, to_update_error, unrevised,
-        with_remote_causes,
+        with_refusal, with_remote_causes,
     },
 };

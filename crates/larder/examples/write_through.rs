@@ -26,7 +26,7 @@ async fn write_stock(database: Database, item: String, count: Option<i64>) -> Re
     match spawn_blocking(write).await? {
         Ok(_) => Ok(()),
         Err(error) if error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation) => {
-            Err(UpdateError::refused(error).into())
+            Err(UpdateError::refused_by(error).into())
         }
         // The cache takes any other error for an unknown outcome, and reads the key from the database for a while.
         Err(error) => Err(error.into()),

@@ -1,9 +1,9 @@
 //! [`store_fn`], which turns a closure into a store.
 
-use std::future::Future;
+use std::{fmt::Display, future::Future};
 
 use futures_util::future::BoxFuture;
-use larder_core::{Change, Store, Update, UpdateError};
+use larder_core::{Change, Error, ErrorKind, Store, Update, UpdateError};
 use serde::de::DeserializeOwned;
 
 /// A store that calls a closure; see [`store_fn`].
@@ -70,8 +70,17 @@ where
         async move {
             match decoded {
                 Ok(updating) => updating.await,
-                Err(error) => Err(UpdateError::refused(format!("the value is not of the group's type: {error}"))),
+                Err(error) => Err(malformed_value_error(error)),
             }
         }
     })
+}
+
+/// Refuses a write for the client's mistake, so that it is not reported as a failure of the origin.
+pub(crate) fn malformed_write_error(message: &str) -> UpdateError {
+    UpdateError::Refused(Error::new(ErrorKind::Invalid, message).into())
+}
+
+pub(crate) fn malformed_value_error(problem: impl Display) -> UpdateError {
+    malformed_write_error(&format!("the value is not of the group's type: {problem}"))
 }

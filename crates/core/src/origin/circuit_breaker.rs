@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::streak::FailureStreak;
-use crate::{Error, ErrorKind, Key, support::RandomState};
+use crate::{Error, ErrorKind, Excerpt, Key, support::RandomState};
 
 /// Failures of a key within this time of the first count as one, so that a transient error does not trigger a backoff
 /// for concurrent callers or an immediate retry.
@@ -317,7 +317,7 @@ impl BreakerState {
         if self.streak.as_ref().is_some_and(|streak| streak.is_outage(now)) {
             let next = now + backoff(0, PROBE_BACKOFF_MAX, &mut self.random);
             tracing::warn!(
-                %error,
+                error = %Excerpt(format_args!("{error:#}")),
                 "the origin is unavailable for some or all keys: probing until it responds. If the error is about one \
                  key, a loader should wrap it with Error::for_one_key"
             );

@@ -41,6 +41,7 @@ struct ErrorInner {
     is_for_all_keys: bool,
     is_not_owner: bool,
     is_group_missing_at_owner: bool,
+    is_refused: bool,
     is_premature: bool,
     is_group_full: bool,
     withdraws_key: bool,
@@ -49,9 +50,9 @@ struct ErrorInner {
     source: Option<Arc<AssertUnwindSafe<LoadError>>>,
 }
 
-/// A cause of an error on another node.
+/// A cause of which only the text is kept, such as that of an error on another node.
 #[derive(Debug)]
-struct RemoteCause {
+struct TextCause {
     text: String,
     source: Option<LoadError>,
 }
@@ -159,6 +160,7 @@ impl Error {
             is_about_one_key: false,
             is_not_owner: false,
             is_group_missing_at_owner: false,
+            is_refused: false,
             is_premature: false,
             is_group_full: false,
             withdraws_key: false,
@@ -301,7 +303,8 @@ impl Error {
     /// Converts the error of a loader or a writer, and keeps it as the source.
     pub(crate) fn from_origin(error: LoadError) -> Self {
         let source = match error.downcast::<Self>() {
-            Ok(error) => return *error,
+            // The function may pass on the error of its own put, which says nothing about this request.
+            Ok(error) => return with_refusal(*error, false),
             Err(source) => source,
         };
         // The program's own error type may wrap a marked error.
@@ -384,6 +387,16 @@ impl Error {
         self.kind() == ErrorKind::Origin
     }
 
+    /// Returns whether a write-through was [refused](crate::UpdateError::Refused), as for a violated constraint.
+    /// The same write can succeed only once other data, the schema or the release has changed. This is false if the
+    /// origin could not be reached.
+    ///
+    /// The HTTP transport between nodes does not report refusals, and neither does an owner of an earlier release.
+    #[must_use]
+    pub fn is_refused(&self) -> bool {
+        self.0.is_refused && !self.is_retryable()
+    }
+
     /// Returns whether the deadline passed.
     #[must_use]
     pub fn is_timeout(&self) -> bool {
@@ -421,13 +434,13 @@ impl StdError for Error {
     }
 }
 
-impl fmt::Display for RemoteCause {
+impl fmt::Display for TextCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)
     }
 }
 
-impl StdError for RemoteCause {
+impl StdError for TextCause {
     fn source(&self) -> Option<&(dyn StdError + 'static)> {
         Some(self.source.as_deref()?)
     }
@@ -436,17 +449,28 @@ impl StdError for RemoteCause {
 /// Returns the causes that the [message](Error::message) of `error` leaves out, outermost first. They are for peers and
 /// logs, and never for clients.
 pub fn causes_of(error: &Error) -> impl Iterator<Item = &(dyn StdError + 'static)> {
-    let is_quoted = error.source().is_some_and(|source| !source.is::<RemoteCause>());
+    let is_quoted = error.source().is_some_and(|source| !source.is::<TextCause>());
     sources_of(error).skip(is_quoted.into())
 }
 
 /// Returns a peer's `error` with the texts of its [causes](causes_of) as its sources.
 #[must_use]
 pub fn with_remote_causes(mut error: Error, causes: Vec<String>) -> Error {
-    let link = |source, text| Some(Box::new(RemoteCause { text, source }) as LoadError);
+    let link = |source, text| Some(text_error(text, source));
     let source = causes.into_iter().take(CAUSES_MAX).rev().fold(None, link);
     Arc::make_mut(&mut error.0).source = source.map(|source| Arc::new(AssertUnwindSafe(source)));
     error
+}
+
+/// Sets whether `error` is the origin's [refusal](Error::is_refused) of a write.
+#[must_use]
+pub fn with_refusal(mut error: Error, is_refused: bool) -> Error {
+    Arc::make_mut(&mut error.0).is_refused = is_refused;
+    error
+}
+
+pub(super) fn text_error(text: String, source: Option<LoadError>) -> LoadError {
+    Box::new(TextCause { text, source })
 }
 
 pub(super) fn sources_of(error: &dyn StdError) -> impl Iterator<Item = &(dyn StdError + 'static)> {

@@ -15,7 +15,7 @@ mod version;
 pub(crate) use self::{clock::Now, expiring_set::ExpiringSet, lock::QUIET_PERIOD, member::CONCURRENT_CALLS_MAX};
 pub use self::{
     clock::{Clock, Moment},
-    error::{Error, ErrorKind, LoadError, causes_of, with_remote_causes},
+    error::{Error, ErrorKind, LoadError, causes_of, with_refusal, with_remote_causes},
     http_status::http_status_and_title,
     key::{KEY_LEN_MAX, Key},
     lock::{LOCK_NAME_LEN_MAX, LOCK_TOKEN_LEN_MAX, LOCK_TTL_MAX, LockName, LockToken},

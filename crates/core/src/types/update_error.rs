@@ -2,7 +2,7 @@
 
 use std::{error::Error as StdError, fmt};
 
-use super::error::{Error, LoadError, sources_of, with_remote_causes, write_with_causes};
+use super::error::{Error, LoadError, sources_of, text_error, with_remote_causes, write_with_causes};
 
 /// The error of a failed origin write. Its text is shown to the writer, so it must not contain secrets.
 /// `{error:#}` adds its causes.
@@ -23,14 +23,25 @@ pub enum UpdateError {
 }
 
 impl UpdateError {
-    /// Creates an error for a permanent rejection.
+    /// Creates an error for a permanent rejection. For a driver's error, use [`refused_by`](Self::refused_by).
     pub fn refused(message: impl fmt::Display) -> Self {
         Self::Refused(Error::origin(message).into())
+    }
+
+    /// Like [`refused`](Self::refused), but also keeps the texts of the causes of `error`. Some drivers say no more
+    /// than "db error", and have the database's message as its cause.
+    pub fn refused_by(error: impl Into<LoadError>) -> Self {
+        Self::Refused(WriteVerdict::Refused.after_texts_of(&*error.into()))
     }
 
     /// Creates an error for a temporary failure that changed nothing.
     pub fn unreached(message: impl fmt::Display) -> Self {
         Self::Unreached(Error::origin(message).into())
+    }
+
+    /// Like [`unreached`](Self::unreached), but also keeps the texts of the causes of `error`.
+    pub fn unreached_by(error: impl Into<LoadError>) -> Self {
+        Self::Unreached(WriteVerdict::Unreached.after_texts_of(&*error.into()))
     }
 
     /// Creates an error for a write whose outcome is unknown.
@@ -138,8 +149,8 @@ pub fn to_update_error(error: LoadError) -> UpdateError {
     }
 }
 
-/// The source of an [`UpdateError`] that has no other. anyhow and transparent error types hide the
-/// error that they wrap, but they pass on its source.
+/// The last cause of an [`UpdateError`]. anyhow and transparent error types hide the error that they wrap, but they
+/// pass on its causes.
 #[derive(Clone, Copy, Debug)]
 enum WriteVerdict {
     Refused,
@@ -147,6 +158,18 @@ enum WriteVerdict {
     Unreached,
     Conflict,
     Unknown,
+}
+
+impl WriteVerdict {
+    /// Returns a chain that has the texts of `error` and its causes, and ends with this verdict. The causes share one
+    /// link, because the search for the verdict follows only a limited number.
+    fn after_texts_of(self, error: &dyn StdError) -> LoadError {
+        let mut source = LoadError::from(self);
+        if let Some(cause) = real_causes_of(error).next() {
+            source = text_error(format!("{:#}", texts_of(cause)), Some(source));
+        }
+        text_error(error.to_string(), Some(source))
+    }
 }
 
 impl fmt::Display for WriteVerdict {

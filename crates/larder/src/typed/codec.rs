@@ -6,6 +6,7 @@ use std::time::Duration;
 use larder_core::{Error, ErrorKind, Excerpt, UpdateError, Value, store::TagList};
 
 use super::{Encoding, json_loss::adds_field};
+use crate::store::malformed_value_error;
 
 /// The media type's last parameter, which holds the schema version unless that is 0.
 const SCHEMA_PARAMETER: &str = "larder-schema=";
@@ -83,11 +84,7 @@ impl<V: 'static> ValueCodec<V> {
     #[inline]
     pub(super) fn decode(&self, value: &Value) -> Result<V, Error> {
         if !self.has_own_version(value) {
-            let (theirs, own) = (schema_version_of(value), self.schema_version);
-            return Err(Error::origin(format!(
-                "the value has schema version {theirs} and this node has {own}: HTTP clients end the content type with \
-                 \"; {SCHEMA_PARAMETER}{own}\""
-            )));
+            return Err(self.other_version_error(value));
         }
         self.encoding.decode(value).map_err(|error| {
             Error::origin(format!(
@@ -129,10 +126,22 @@ impl<V: 'static> ValueCodec<V> {
     /// Decodes a value for the writer. What another release's typed caller wrote waits for a node that understands it.
     pub(super) fn decode_written(&self, value: &Value) -> Result<V, UpdateError> {
         if value.is_typed() {
-            self.decode_whole(value, "try again after the deploy").map_err(UpdateError::premature)
-        } else {
-            self.decode(value).map_err(|error| UpdateError::Refused(error.into()))
+            return self.decode_whole(value, "try again after the deploy").map_err(UpdateError::premature);
         }
+        if !self.has_own_version(value) {
+            // During a deploy, the client may be right and this node outdated.
+            return Err(UpdateError::Refused(self.other_version_error(value).into()));
+        }
+        self.encoding.decode(value).map_err(malformed_value_error)
+    }
+
+    #[cold]
+    fn other_version_error(&self, value: &Value) -> Error {
+        let (theirs, own) = (schema_version_of(value), self.schema_version);
+        Error::origin(format!(
+            "the value has schema version {theirs} and this node has {own}: HTTP clients end the content type with \
+             \"; {SCHEMA_PARAMETER}{own}\""
+        ))
     }
 }
 

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{GroupKey, KeyBuffer, codec::ValueCodec, key::parse_exact};
-use crate::store_fn;
+use crate::{store::malformed_write_error, store_fn};
 
 /// The most keys that a batch loader gets at once. Every common database takes a query with that many parameters.
 const BATCH_LEN_MAX: usize = 500;
@@ -103,7 +103,7 @@ pub(super) fn decoding_store<K: GroupKey, V: Send + 'static>(
     let errors = Arc::new(WriterErrors { group: group.into(), ..WriterErrors::default() });
     store_fn(move |update: Update| {
         let key = parse_exact(update.key.as_bytes());
-        let key = key.ok_or_else(|| UpdateError::refused("the key is not of the group's type"));
+        let key = key.ok_or_else(|| malformed_write_error("the key is not of the group's type"));
         let value = match &update.change {
             Change::Put(value) => codec.decode_written(value).map(Some),
             Change::Delete => Ok(None),
@@ -136,7 +136,7 @@ impl WriterErrors {
                 group = %self.group,
                 count,
                 "the writer keeps failing with an unknown outcome, which suspends caching of the key or is retried for \
-                 ever: if the database has rejected the change, return UpdateError::refused"
+                 ever: if the database has rejected the change, return UpdateError::refused or refused_by"
             );
         }
         error

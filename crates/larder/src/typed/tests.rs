@@ -152,7 +152,8 @@ async fn writer_gets_typed_changes_and_its_errors_keep_their_meaning() {
     assert_eq!(rows.lock()[&1], user(1, "red"));
     assert_eq!(users.put(1, &user(1, "closed")).await.unwrap_err().kind(), ErrorKind::Origin);
     assert_eq!(users.put(1, &user(1, "far")).await.unwrap_err().kind(), ErrorKind::Indeterminate);
-    assert_eq!(users.group().put("1", "[]").await.unwrap_err().kind(), ErrorKind::Origin);
+    assert_eq!(users.group().put("1", "[]").await.unwrap_err().kind(), ErrorKind::Invalid);
+    assert_eq!(users.group().delete("one").await.unwrap_err().kind(), ErrorKind::Invalid);
     users.delete(1).await.unwrap();
     assert!(rows.lock().is_empty());
 }

@@ -2,7 +2,7 @@
 
 use std::{error::Error as StdError, fmt, io, iter};
 
-use larder::Error;
+use larder::{Error, UpdateError};
 use larder_testkit::log::LogCapture;
 
 use super::*;
@@ -70,4 +70,33 @@ async fn each_cause_appears_once_on_every_node_and_in_the_owners_log_but_not_for
     assert!(log.count("a load failed") > 0 && log.count("a write failed") > 0);
     assert_eq!(log.count("using the table"), log.count(CHAIN));
     assert!(log.count(CHAIN) >= log.count("a load failed") + log.count("a write failed"));
+}
+
+#[tokio::test]
+async fn every_node_tells_a_refusal_from_an_unreachable_origin() {
+    let nodes = listed_pair().await;
+    let save = async |key, _| {
+        let convert = if key == 1 { UpdateError::refused_by } else { UpdateError::unreached_by };
+        fail().await.map_err(convert)
+    };
+    let open = |node: &Node| node.typed_group::<u32, u32>("rows").load(|_| fail()).write_through(save).open().unwrap();
+    let groups = nodes.each_ref().map(open);
+    wait_until_formed(&nodes.each_ref()).await;
+    for rows in &groups {
+        for key in [1, 2] {
+            let error = rows.put(key, &0).await.unwrap_err();
+            assert_eq!((format!("{error:#}"), error.is_refused()), (CHAIN.into(), key == 1));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn warning_of_an_outage_names_the_causes() {
+    let (node, log) = (Node::builder().start().await.unwrap(), LogCapture::start());
+    let rows = node.typed_group::<u32, u32>("rows").load(|_| fail()).open().unwrap();
+    for key in 0..100 {
+        rows.get(key).await.unwrap_err();
+        sleep(Duration::from_millis(20)).await;
+    }
+    assert_eq!(log.count(&format!("Error::for_one_key {CHAIN}")), 1);
 }

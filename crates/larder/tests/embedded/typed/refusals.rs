@@ -56,6 +56,23 @@ async fn refusal_is_found_in_any_wrapper_and_leaves_the_value_cached() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn drivers_error_keeps_its_causes_and_its_verdict_in_any_wrapper() {
+    let nodes = start::<2>().await;
+    for (index, wrap) in WRAPPERS.into_iter().enumerate() {
+        for is_refused in [true, false] {
+            let convert = if is_refused { UpdateError::refused_by } else { UpdateError::unreached_by };
+            let fail = move || wrap(convert(anyhow::anyhow!(REASON).context("23505").context("db error")));
+            for group in nodes.each_ref().map(|node| open_failing(node, &format!("g{index}-{is_refused}"), fail)) {
+                let error = group.put(1, &1).await.unwrap_err();
+                assert_eq!((error.kind(), error.is_refused()), (ErrorKind::Origin, is_refused), "{group:?}");
+                assert!(format!("{error:#}").ends_with(&format!("db error: 23505: {REASON}")), "{error:?}");
+                assert!(!error.message().contains(REASON), "clients must not see the causes: {error}");
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn unknown_outcome_stays_unknown_in_any_wrapper() {
     let [node] = start().await;
     for (index, wrap) in WRAPPERS.into_iter().enumerate() {
@@ -72,7 +89,8 @@ async fn unknown_outcome_stays_unknown_in_any_wrapper() {
 /// The outer writer may have changed its own table before it made that put.
 #[tokio::test(start_paused = true)]
 async fn refusal_of_a_writers_own_put_is_not_taken_for_a_refusal_of_its_change() {
-    let inner_errors: [fn() -> LoadError; 3] = [
+    let inner_errors: [fn() -> LoadError; 4] = [
+        || UpdateError::refused_by(anyhow::anyhow!(REASON).context("db error")).into(),
         || WRAPPERS[2](UpdateError::refused(REASON)),
         || WRAPPERS[2](refusal_of_a_later_step()),
         || refusal_of_a_later_step().into(),

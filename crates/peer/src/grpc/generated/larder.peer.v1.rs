@@ -1344,6 +1344,9 @@ pub struct Failed {
     /// Whether a write was rejected because its group is full. The previous release never sets this.
     #[prost(bool, optional, tag = "5")]
     pub is_group_full: ::core::option::Option<bool>,
+    /// Whether the origin has rejected a write, as opposed to being unreachable. The previous release never sets this.
+    #[prost(bool, tag = "6")]
+    pub is_refused: bool,
 }
 /// Acknowledges a write.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use larder_core::{
     Error, ErrorKind, Member, MemberState, Members, NodeIdentity, Reuse, Value, Version,
     internal::{
-        ProtocolVersion, causes_of, check_peer_clock, into_full_error, is_full_error, note_peer_release,
+        ProtocolVersion, causes_of, check_peer_clock, into_full_error, is_full_error, note_peer_release, with_refusal,
         with_remote_causes,
     },
     peer::{Condition, PeerMeta, PeerResponse, ReceiverRole},
@@ -237,6 +237,7 @@ pub(crate) fn encode_error(error: &Error) -> Outcome {
         retry_after_ms: error.retry_after().map(millis),
         causes: causes_of(error).map(|cause| truncate_message(&cause.to_string(), ERROR_CAUSE_LEN_MAX)).collect(),
         is_group_full: (error.kind() == ErrorKind::Overloaded).then(|| is_full_error(error)),
+        is_refused: error.is_refused(),
     })
 }
 
@@ -255,6 +256,7 @@ pub(crate) fn parse_error(failed: proto::Failed) -> Error {
     let is_group_full = kind == ErrorKind::Overloaded
         && failed.is_group_full.unwrap_or_else(|| previous_release::says_group_is_full(&failed));
     let mut error = with_remote_causes(Error::new(kind, failed.message), failed.causes);
+    error = with_refusal(error, failed.is_refused);
     if is_group_full {
         error = into_full_error(error);
     }

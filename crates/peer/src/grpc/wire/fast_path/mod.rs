@@ -620,6 +620,7 @@ mod tests {
             retry_after_ms: Some(1),
             causes: vec!["why".into()],
             is_group_full: None,
+            is_refused: true,
         };
         let outcome = prop_oneof![
             8 => any_found().prop_map(|found| Some(Outcome::Found(found))),
