@@ -171,9 +171,20 @@ impl Registrant<ConsulRegistry> {
         clock: impl Clock,
         seed: u64,
     ) -> Result<Self, Error> {
+        Self::start(config, scope, me, Arc::new(clock), seed)
+    }
+
+    /// This is not generic, so that the tasks are not compiled again in each calling crate.
+    fn start(
+        config: ConsulConfig,
+        scope: &ConsulScope,
+        me: Member,
+        clock: Arc<dyn Clock>,
+        seed: u64,
+    ) -> Result<Self, Error> {
         let lease_ttl = config.lease_ttl;
         let registry = ConsulRegistry::new(config, scope, &me)?;
-        Self::spawn(registry, "Consul", me, lease_ttl, Arc::new(clock), seed)
+        Self::spawn(registry, "Consul", me, lease_ttl, clock, seed)
     }
 
     /// Changes to the token of `config`, and reads its TLS files again.

@@ -193,11 +193,17 @@ impl Dns {
         Self::spawn(config, Some(me.into())).await
     }
 
-    async fn spawn(config: DnsConfig, me: Option<String>) -> Result<Self, Error> {
-        let servers = NameServers::new(config.server).map_err(|error| {
-            Error::new(ErrorKind::Invalid, format!("can't determine the name servers: {error}; check /etc/resolv.conf"))
-        })?;
-        Ok(Self::with_servers(config, servers, me).await)
+    /// The future is boxed, so that the resolver is not compiled again in each calling crate.
+    fn spawn(config: DnsConfig, me: Option<String>) -> BoxFuture<'static, Result<Self, Error>> {
+        Box::pin(async move {
+            let servers = NameServers::new(config.server).map_err(|error| {
+                Error::new(
+                    ErrorKind::Invalid,
+                    format!("can't determine the name servers: {error}; check /etc/resolv.conf"),
+                )
+            })?;
+            Ok(Self::with_servers(config, servers, me).await)
+        })
     }
 
     async fn with_servers(DnsConfig { name, every, .. }: DnsConfig, servers: NameServers, me: Option<String>) -> Self {

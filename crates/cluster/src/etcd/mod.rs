@@ -144,9 +144,14 @@ impl Registrant<EtcdRegistry> {
     /// Returns [`ErrorKind::Invalid`](larder_core::ErrorKind::Invalid) if an endpoint is not a valid URL or a TLS file
     /// cannot be read.
     pub fn new(config: EtcdConfig, me: Member, clock: impl Clock, seed: u64) -> Result<Self, Error> {
+        Self::start(config, me, Arc::new(clock), seed)
+    }
+
+    /// This is not generic, so that the tasks are not compiled again in each calling crate.
+    fn start(config: EtcdConfig, me: Member, clock: Arc<dyn Clock>, seed: u64) -> Result<Self, Error> {
         let lease_ttl = config.lease_ttl;
         let registry = EtcdRegistry::new(config, seed, request_time_max(lease_ttl))?;
-        Self::spawn(registry, "etcd", me, lease_ttl, Arc::new(clock), seed)
+        Self::spawn(registry, "etcd", me, lease_ttl, clock, seed)
     }
 
     /// Changes to the user of `config`, and reads its TLS files again.

@@ -208,7 +208,7 @@ impl Gossip {
     /// fails.
     pub async fn start(config: GossipConfig, socket: UdpSocket) -> Result<Self, Error> {
         let keys = GossipKeys::single(config.key);
-        Self::start_with_send_filter(config, socket, keys, None).await
+        Self::spawn(config, socket, keys).await
     }
 
     /// Like [`start`](Self::start), but on a dedicated thread, so that request load delays neither heartbeats nor
@@ -265,7 +265,7 @@ impl Gossip {
         let thread = GossipThread::start(thread::HUNG_AFTER).await.map_err(|error| failed(&error))?;
         let started = thread.run(async move {
             let socket = UdpSocket::from_std(socket).map_err(|error| failed(&error))?;
-            Self::start_with_send_filter(config, socket, keys, None).await
+            Self::spawn(config, socket, keys).await
         });
         let gossip = started.await.map_err(|error| failed(&error))??;
         let gossip = Self { thread: Some(thread), ..gossip };
@@ -279,6 +279,11 @@ impl Gossip {
     fn with_saved_peers(mut self, saved_peers: SavedPeers) -> Self {
         self.tasks.spawn(save_peers_on_change(self.shared.clone(), saved_peers));
         self
+    }
+
+    /// The future is boxed, so that gossip's tasks are not compiled again in each calling crate.
+    fn spawn(config: GossipConfig, socket: UdpSocket, keys: GossipKeys) -> BoxFuture<'static, Result<Self, Error>> {
+        Box::pin(Self::start_with_send_filter(config, socket, keys, None))
     }
 
     async fn start_with_send_filter(

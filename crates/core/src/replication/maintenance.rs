@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::BoxFuture;
 use tokio::{task::JoinSet, time::sleep};
 
 use super::Replication;
@@ -22,14 +23,16 @@ const RECHECK_DELAY: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 impl Replication {
-    /// Runs until the future is dropped.
-    pub(crate) async fn keep_records(&self) {
-        tokio::join!(
-            self.maintain_records(),
-            self.track_journal_ids(),
-            self.server.poll_coverage(),
-            self.replicator.repair_coverage(),
-        );
+    /// Runs until the future is dropped. It is boxed, because each crate that polls a plain future compiles it again.
+    pub(crate) fn keep_records(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            tokio::join!(
+                self.maintain_records(),
+                self.track_journal_ids(),
+                self.server.poll_coverage(),
+                self.replicator.repair_coverage(),
+            );
+        })
     }
 
     async fn maintain_records(&self) {
