@@ -233,6 +233,11 @@ impl CircuitBreaker {
         self.is_healthy.store(false, Ordering::Release);
     }
 
+    /// Puts the `places` of a failed batch into a random order.
+    pub(super) fn shuffle(&self, places: &mut [usize]) {
+        self.state.lock().random.shuffle(places);
+    }
+
     fn hash(&self, key: &Key) -> u64 {
         self.hasher.hash_one(key.as_bytes())
     }

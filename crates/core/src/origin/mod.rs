@@ -49,8 +49,8 @@ use crate::{
 const BISECT_EXTRA_FAILURES_MAX: u32 = 3;
 
 /// The halves of a small batch run out before that limit, and its keys are then loaded one by one. That ends once this
-/// many of the batch's requests have failed and the origin has answered none.
-const UNANSWERED_REQUESTS_MAX: u32 = 12;
+/// many have failed, if the origin has answered none of the batch's requests. A few bad keys stay below this.
+const SINGLE_FAILURES_MAX: usize = 8;
 
 /// During an outage, a running batch stops after this many failures in a row. Fewer could be due to bad keys, which can
 /// also cause a false outage.
@@ -346,7 +346,11 @@ impl Origin {
             self.log.load_failed(&keys[unanswered.first().copied().unwrap_or(0)], error);
             *error = give_up(&unanswered, error);
         }
-        spread_out(&mut unanswered);
+        // Start with the last key and go on at random, so that no run or pattern of bad keys looks like an outage.
+        if unanswered.len() > 1 {
+            unanswered.rotate_right(1);
+            self.breaker.shuffle(&mut unanswered[1..]);
+        }
         let mut has_response = unanswered.len() < keys.len();
         for (index, &place) in unanswered.iter().enumerate() {
             let answer = match &fatal_error {
@@ -358,7 +362,7 @@ impl Origin {
             fatal_error = fatal_error.or_else(|| answer.as_ref().err().filter(is_fatal).map(for_other_keys));
             match &answer {
                 Err(error) if !error.is_about_one_key() => {
-                    if fatal_error.is_none() && !has_response && failure_streak >= UNANSWERED_REQUESTS_MAX {
+                    if fatal_error.is_none() && !has_response && index + 1 == SINGLE_FAILURES_MAX {
                         fatal_error = Some(give_up(&unanswered[index + 1..], error));
                     }
                 }
@@ -506,13 +510,6 @@ impl Origin {
         }
         result
     }
-}
-
-/// Orders the `places` of a batch so that a run of bad keys does not look like an outage: the last, the first, the
-/// middle, the quarters and so on.
-fn spread_out(places: &mut [usize]) {
-    let last = places.last().copied();
-    places.sort_by_key(|&place| (Some(place) != last, place.reverse_bits()));
 }
 
 /// Returns the error for the keys of a batch that are given up after `last_error`.
