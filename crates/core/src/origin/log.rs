@@ -8,6 +8,8 @@ pub(crate) struct OriginLog {
     group: Arc<str>,
     address: Option<Box<str>>,
     limit: LogLimit,
+    /// For errors about a single key or change. Clients can cause any number of those, which must not hide an outage.
+    rejection_limit: LogLimit,
     pub(crate) failures: Failures,
     names_keys: bool,
 }
@@ -18,6 +20,7 @@ impl OriginLog {
             group,
             address: address.map(Box::from),
             limit: LogLimit::default(),
+            rejection_limit: LogLimit::default(),
             failures: Failures::default(),
             names_keys,
         }
@@ -30,10 +33,23 @@ impl OriginLog {
 
     /// A batch is named by its first key.
     pub(super) fn load_failed(&self, key: &Key, error: &Error) {
-        self.failed("load", key, error, error.reason());
+        self.read_failed("load", key, error);
         if !error.is_about_one_key() {
             self.failures.add(self.quote(key.as_bytes()), error, error.reason());
         }
+    }
+
+    pub(super) fn read_failed(&self, request: &str, key: &Key, error: &Error) {
+        let limit = if error.is_about_one_key() { &self.rejection_limit } else { &self.limit };
+        self.failed(limit, request, key, error, error.reason());
+    }
+
+    pub(super) fn write_failed(&self, key: &Key, error: &UpdateError) {
+        let limit = match error {
+            UpdateError::Refused(_) | UpdateError::Conflict => &self.rejection_limit,
+            UpdateError::Unreached(_) | UpdateError::Unknown(_) => &self.limit,
+        };
+        self.failed(limit, "write", key, error, error.reason());
     }
 
     /// Counts a request with these results against the origin, unless that has at most turned down single changes.
@@ -45,9 +61,9 @@ impl OriginLog {
     }
 
     /// Logs that a `request`, such as "load", failed. `reason` is the origin's own.
-    pub(super) fn failed(&self, request: &str, key: &Key, error: &dyn Display, reason: Option<&str>) {
+    fn failed(&self, limit: &LogLimit, request: &str, key: &Key, error: &dyn Display, reason: Option<&str>) {
         let (origin, error) = (self.address.as_deref(), Excerpt(format_args!("{error:#}")).to_string());
-        if let Some(skipped) = self.limit.admit((request, &error)) {
+        if let Some(skipped) = limit.admit((request, &error)) {
             let key = self.quote(key.as_bytes()).map(tracing::field::display);
             tracing::warn!(group = %self.group, origin, key, %error, reason, skipped, "a {request} failed");
         }

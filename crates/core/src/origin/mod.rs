@@ -200,7 +200,7 @@ impl Origin {
         stats.duration.observe(clock.now().since(start));
         stats.results.of(label).add(1);
         if let Err(error) = &result {
-            self.log.failed("write", &key, error, error.reason());
+            self.log.write_failed(&key, error);
             self.log.count_failed_write(slice::from_ref(&result));
         }
         match (span, &result) {
@@ -227,7 +227,7 @@ impl Origin {
         let call = |deadline| self.loader.load(request(key.clone(), None, context.limits, deadline));
         let loaded = self.call(permit, slice::from_ref(key), deadline, call, context).await;
         let found = loaded.and_then(|loaded| validate_loaded(loaded, None, context.limits));
-        found.inspect_err(|error| self.log.failed("read after a write", key, error, error.reason())).ok()
+        found.inspect_err(|error| self.log.read_failed("read after a write", key, error)).ok()
     }
 
     pub(crate) fn loader(&self) -> &dyn Loader {

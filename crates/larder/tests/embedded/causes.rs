@@ -100,3 +100,20 @@ async fn warning_of_an_outage_names_the_causes() {
     }
     assert_eq!(log.count(&format!("Error::for_one_key {CHAIN}")), 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn errors_about_single_keys_do_not_crowd_a_failing_origin_out_of_the_log() {
+    let (node, log) = (Node::builder().start().await.unwrap(), LogCapture::start());
+    let load = async |key| match key {
+        0 => Err(Error::origin("connection refused")),
+        _ => Err(Error::for_one_key(format!("row {key} is hidden"))),
+    };
+    let save = async |key, _| Err(UpdateError::refused(format!("row {key} is locked")));
+    let rows = node.typed_group::<u32, u32>("rows").load(load).write_through(save).open().unwrap();
+    for key in 1..20 {
+        rows.get(key).await.unwrap_err();
+        rows.put(key, &0).await.unwrap_err();
+    }
+    rows.get(0).await.unwrap_err();
+    assert_eq!(log.count("connection refused"), 1);
+}
