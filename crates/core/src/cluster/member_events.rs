@@ -54,7 +54,7 @@ impl MemberEvent {
             Self::Lost if is_this_node => tracing::info!(%member, %address, "this node is no longer a member"),
             // A member without a successor has nothing to hand over, and can be gone before its drain is seen.
             Self::Lost if is_cluster_stopping => {
-                tracing::info!(%member, %address, "a member left or failed, and none serves now")
+                tracing::info!(%member, %address, "a member left or failed, and none serves now");
             }
             Self::Lost => tracing::warn!(%member, %address, "a member left without draining: it crashed or is cut off"),
             _ => tracing::info!(%member, %address, "a member {self}"),
