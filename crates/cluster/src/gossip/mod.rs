@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use chitchat::{ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, spawn_chitchat};
+use chitchat::{ChitchatHandle, spawn_chitchat};
 use futures_util::future::BoxFuture;
 use larder_core::{Clock, Error, ErrorKind, Excerpt, Member, MemberState, Members, Membership};
 use parking_lot::Mutex;
@@ -27,6 +27,7 @@ use tokio::{
 };
 
 use self::{
+    chitchat_config::chitchat_config,
     cipher::DatagramCipher,
     cluster_name::ClusterHash,
     metadata::GossipId,
@@ -39,6 +40,7 @@ use self::{
 };
 
 mod address;
+mod chitchat_config;
 mod cipher;
 mod cluster_name;
 #[cfg(test)]
@@ -381,29 +383,6 @@ impl Gossip {
     #[must_use]
     pub fn traffic(&self) -> GossipTraffic {
         self.shared.counters.traffic()
-    }
-}
-
-fn chitchat_config(gossip_id: &GossipId, bound: SocketAddr) -> ChitchatConfig {
-    ChitchatConfig {
-        chitchat_id: ChitchatId::new(gossip_id.name.clone(), gossip_id.started_ms, gossip_id.gossip_address),
-        cluster_id: CLUSTER_ID.to_owned(),
-        gossip_interval: GOSSIP_INTERVAL,
-        listen_addr: bound,
-        // `contact_seeds` contacts the seeds instead, because it retries host names that do not resolve yet.
-        seed_nodes: Vec::new(),
-        // `Roster` decides which peers are alive. chitchat's own detector only affects which peers it contacts more
-        // often. With a window of one sample, it suspects a silent peer at about the same time as `Roster` does.
-        failure_detector_config: FailureDetectorConfig {
-            phi_threshold: TIMEOUT_DEFAULT.as_secs_f64() / GOSSIP_INTERVAL.as_secs_f64(),
-            sampling_window_size: 1,
-            max_interval: GOSSIP_INTERVAL * 2,
-            initial_interval: GOSSIP_INTERVAL,
-            dead_node_grace_period: DEAD_NODE_RETENTION,
-        },
-        marked_for_deletion_grace_period: DEAD_NODE_RETENTION,
-        catchup_callback: None,
-        extra_liveness_predicate: None,
     }
 }
 
