@@ -1,15 +1,27 @@
 //! Answers probes and clients while a starting node waits for its registry, its origins or its peers.
 
-use std::{convert::Infallible, future::pending, time::Duration};
+use std::{
+    convert::Infallible,
+    future::{pending, ready},
+    time::Duration,
+};
 
+use futures_util::FutureExt;
+use http::{HeaderValue, header};
 use larder::{
     ErrorKind,
-    peer::security::{Port, Security},
+    peer::{
+        accept::{AcceptedConnection, accept_until},
+        security::{Port, Security},
+    },
 };
-use tokio::time::sleep;
+use tokio::{
+    net::{TcpListener, TcpStream},
+    time::sleep,
+};
 
 use super::Listeners;
-use crate::http::{self, HttpLimits, Problem, Request, Response};
+use crate::http::{Body, HttpLimits, Problem, Request, Responder, Response, serve_http1, serve_http2};
 
 /// How long connections wait in the kernel's queue first. An ordinary start is over by then, and serves them.
 const QUEUE_TIME: Duration = Duration::from_secs(3);
@@ -19,21 +31,88 @@ const PROBE_QUEUE_TIME: Duration = Duration::from_millis(500);
 
 /// Serves `/healthz`, so that an orchestrator does not kill the node, and `/readyz/proxy`, because the proxy serves
 /// meanwhile. Answers everything else with 503.
+///
+/// Dropping the future frees the listeners at once. The connections that it has accepted still get their answers.
 pub(super) async fn answer_http(listeners: &Listeners, security: Security) -> Infallible {
-    let serve = |listener, after| {
-        let port = (security.clone(), Port::Http);
-        async move {
-            sleep(after).await;
-            http::serve_secured(listener, port, |_| answer, HttpLimits::default(), pending()).await
-        }
-    };
-    tokio::join!(serve(&listeners.admin, PROBE_QUEUE_TIME), serve(&listeners.clients, QUEUE_TIME));
-    pending().await
+    tokio::select! {
+        never = accept_after(PROBE_QUEUE_TIME, &listeners.admin, &security) => never,
+        never = accept_after(QUEUE_TIME, &listeners.clients, &security) => never,
+    }
 }
 
-async fn answer(request: Request) -> Response {
-    if matches!(request.uri().path(), "/healthz" | "/readyz/proxy") {
-        return Response::new(String::from("ok\n").into());
+async fn accept_after(delay: Duration, listener: &TcpListener, security: &Security) -> Infallible {
+    sleep(delay).await;
+    // Dropping the loop aborts its own tasks, whereas a detached one only gets the signal to drain.
+    let serve = |accepted| {
+        let detached = tokio::spawn(serve_connection(accepted, security.clone()).boxed());
+        detached.map(|ended| ended.unwrap_or_else(|error| tracing::debug!(%error, "a connection ended early")))
+    };
+    accept_until(listener, HttpLimits::default().accepted_max(), pending(), serve).await.1
+}
+
+async fn serve_connection(accepted: AcceptedConnection<TcpStream>, security: Security) {
+    let limits = HttpLimits::default();
+    let is_full = accepted.already_open >= limits.connections_max;
+    let Some((socket, _)) = security.accept(accepted.io, Port::Http).await else { return };
+    match socket.is_http2() {
+        true => Box::pin(serve_http2(socket, StartingNode, limits, is_full, accepted.draining)).await,
+        false => serve_http1(socket, StartingNode, limits, is_full, accepted.draining).await,
     }
+}
+
+#[derive(Clone)]
+struct StartingNode;
+
+impl Responder for StartingNode {
+    type Body = Body;
+
+    const LAST_REQUEST_WAIT: Duration = Duration::from_secs(1);
+
+    fn respond(&self, request: Request) -> impl Future<Output = Response> + Send {
+        let mut response = match request.uri().path() {
+            "/healthz" | "/readyz/proxy" => Response::new(String::from("ok\n").into()),
+            _ => still_starting(),
+        };
+        // The node may be serving by the client's next request, and only a new connection would reach it.
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        ready(response)
+    }
+
+    fn overloaded() -> Response {
+        still_starting()
+    }
+}
+
+fn still_starting() -> Response {
     Problem::new(ErrorKind::NoAuthority, "The node is starting: its log says what it waits for.").into()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    async fn probe(mut connection: TcpStream) -> String {
+        connection.write_all(b"GET /healthz HTTP/1.1\r\nhost: a\r\n\r\n").await.unwrap();
+        let mut response = String::new();
+        connection.read_to_string(&mut response).await.unwrap();
+        response
+    }
+
+    #[tokio::test]
+    async fn probe_that_connects_just_before_the_start_ends_is_answered() {
+        let (listener, security) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), Security::default());
+        let address = listener.local_addr().unwrap();
+        let first = TcpStream::connect(address).await.unwrap();
+        let second = TcpStream::connect(address).await.unwrap();
+        // Once the second connection has its answer, the first has been accepted too.
+        let while_starting = tokio::select! {
+            response = probe(second) => response,
+            never = accept_after(Duration::ZERO, &listener, &security) => match never {},
+        };
+        for response in [while_starting, probe(first).await] {
+            assert!(response.starts_with("HTTP/1.1 200") && response.contains("connection: close"), "{response}");
+        }
+    }
 }
