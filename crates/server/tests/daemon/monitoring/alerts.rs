@@ -152,6 +152,11 @@ async fn lose_a_node(cluster: &mut WatchedCluster, watch: &mut AlertWatch<'_>) {
 
 /// Leaves node `a` with slots whose unflushed writes may be only on the other two, and whose copies are gone.
 async fn remove_two_lost_nodes(cluster: &mut WatchedCluster, watch: &mut AlertWatch<'_>) {
+    // An empty group has nothing to lose.
+    for key in 0..32 {
+        let put = request(Method::PUT, &format!("/v1/groups/kept/keys/{key}"), &[], "v");
+        assert_eq!(cluster.nodes[0].send(put).await.status, 204);
+    }
     cluster.nodes[1..].iter_mut().for_each(|node| node.kill());
     cluster.set_members(0, "a").await;
     let alerts = [
