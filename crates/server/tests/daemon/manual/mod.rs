@@ -258,7 +258,7 @@ impl Drop for Shell {
         let _ = kill_process_group(Pid::from_child(&self.bash), Signal::KILL);
         let _ = self.bash.wait();
         if thread::panicking() {
-            for name in ["origin.log", "a.log", "b.log", "n1.log", "n2.log", "errors.log"] {
+            for name in ["origin.log", "a.log", "b.log", "n1.log", "n2.log", "n3.log", "errors.log"] {
                 eprintln!("── {name} ──\n{}", fs::read_to_string(self.dir.path().join(name)).unwrap_or_default());
             }
         }

@@ -23,6 +23,8 @@ impl Reader {
             TcpListener::bind((&*ip, port)).unwrap_or_else(|error| panic!("the recipes need port {port}: {error}"));
         }
         shell.send(&format!(r#"PATH=$PATH:/usr/sbin; redis-cli() {{ command redis-cli -h {ip} "$@"; }}"#));
+        // Some commands, such as `curl -s`, fail without a message.
+        shell.send(r#"trap 'echo "status $? from $BASH_COMMAND" >> errors.log' ERR"#);
         Self { shell, ip }
     }
 
