@@ -4,8 +4,8 @@ use std::{env, ffi::OsString, fs, path::PathBuf, process::Command};
 
 use crate::{
     TaskResult,
-    command::{WORKSPACE, cargo, run, succeeds},
-    dist::build_daemon,
+    command::{cargo, run, succeeds},
+    dist::{build_daemon, build_test_daemon},
     needs,
     suite::tests_in,
     workspace,
@@ -67,8 +67,7 @@ fn path_with_current_runtimes() -> TaskResult<OsString> {
 
 /// Runs the HTTP cache tests against the proxy. Accepts `[--binary FILE]`.
 pub(crate) fn http_suite(arguments: &[&str]) -> TaskResult {
-    let build = || build_daemon(cargo(["build", "--bin", "larder"]).args(WORKSPACE));
-    let binary = given_binary(arguments)?.map_or_else(build, Ok)?;
+    let binary = given_binary(arguments)?.map_or_else(build_test_daemon, Ok)?;
     let dir = workspace::root().join("target/http-suite");
     let install = ["install", "--ignore-scripts", "--no-audit", "--loglevel=error", "--prefix"];
     run(Command::new("npm").args(install).arg(&dir).args(HTTP_SUITE))?;

@@ -2,10 +2,10 @@
 
 use std::{env, process::Command};
 
-use super::{build_daemon, pack};
+use super::{build_test_daemon, pack};
 use crate::{
     TaskResult,
-    command::{WORKSPACE, cargo, run, succeeds},
+    command::{run, succeeds},
     needs::{self, Prerequisite},
     suite::tests_in,
     workspace,
@@ -21,7 +21,7 @@ const KUBERNETES: [(&str, &str); 4] = [
 
 pub(crate) fn debian() -> TaskResult {
     needs::PACKAGE_TOOLS.iter().try_for_each(Prerequisite::require)?;
-    let binary = build_daemon(cargo(["test", "--no-run", "--test", "daemon"]).args(WORKSPACE))?;
+    let binary = build_test_daemon()?;
     run(tests_in("deploy::packages::", &[]).env("LARDER_DIST", pack(&binary, "dist-debug")?))
 }
 

@@ -13,7 +13,7 @@ use std::{
 pub(crate) use self::release_check::release_check;
 use crate::{
     TaskResult,
-    command::{build_executables, cargo, run_checked, stdout_of},
+    command::{WORKSPACE, build_executables, cargo, run_checked, stdout_of},
     needs,
     workspace::{self, DependencyGraph, recreate_dir},
 };
@@ -83,6 +83,11 @@ pub(crate) fn pack(binary: &Path, folder: &str) -> TaskResult<PathBuf> {
 
 pub(crate) fn build_daemon(build: &mut Command) -> TaskResult<PathBuf> {
     Ok(build_executables(build, |built| built.target.name == "larder")?.remove(0).executable)
+}
+
+/// Builds the daemon as the tests do. `cargo build` selects other features, and would compile most dependencies again.
+pub(crate) fn build_test_daemon() -> TaskResult<PathBuf> {
+    build_daemon(cargo(["test", "--no-run", "--test", "daemon"]).args(WORKSPACE))
 }
 
 /// Installs the files that both formats hold.
