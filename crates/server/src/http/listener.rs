@@ -23,7 +23,7 @@ use larder::{
     http_api::ClientEof,
     peer::{
         accept::{Accept, accept_until},
-        security::{Port, RemoteEnd, Security},
+        security::{Port, RemoteEnd, Security, Socket},
     },
 };
 use larder_core::ErrorKind;
@@ -185,15 +185,25 @@ pub(crate) async fn serve_secured<H: Handler>(
                 () = &mut draining => None,
             };
             let Some((socket, remote)) = secured else { return };
-            let handler = handler_at(remote);
-            match socket.is_http2() {
-                true => Box::pin(serve_http2(socket, handler, limits, is_full, draining)).await,
-                false => serve_http1(socket, handler, limits, is_full, draining).await,
-            }
+            serve_socket(socket, handler_at(remote), limits, is_full, draining).await;
         }
     })
     .await;
     connections.drain_until(deadline).await
+}
+
+/// Serves one connection in the version of HTTP that its handshake has chosen.
+pub(crate) async fn serve_socket(
+    socket: Socket,
+    handler: impl Responder,
+    limits: HttpLimits,
+    is_full: bool,
+    draining: impl Future<Output = ()> + Unpin,
+) {
+    match socket.is_http2() {
+        true => Box::pin(serve_http2(socket, handler, limits, is_full, draining)).await,
+        false => serve_http1(socket, handler, limits, is_full, draining).await,
+    }
 }
 
 /// Serves one connection until it closes, or shuts it down gracefully when `draining` completes.

@@ -29,7 +29,7 @@ pub(crate) use http2::serve_http2;
 pub use larder::http_api::{Body, Problem, ProblemKind};
 pub use larder::peer::accept::Accept;
 pub use listener::{Handler, HttpLimits, serve};
-pub(crate) use listener::{Responder, serve_http1, serve_secured};
+pub(crate) use listener::{Responder, serve_http1, serve_secured, serve_socket};
 pub use reference::reference;
 
 /// An HTTP response whose body is fully in memory and is written to the socket without copying.
