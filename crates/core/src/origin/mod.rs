@@ -1,6 +1,7 @@
 //! [`Origin`]: wraps a group's loader and backing store. It enforces the concurrency limit, `hard_timeout` and the
 //! maximum value size, and turns panics into errors. It knows nothing of what is cached, or of who owns a key.
 
+mod batch;
 mod circuit_breaker;
 mod limiter;
 mod log;
@@ -23,15 +24,16 @@ use std::{
 use futures_util::FutureExt;
 use tokio::time::Instant;
 
-pub(crate) use self::{
-    circuit_breaker::BreakerVerdict,
-    nested::{CallPermit, OriginCall, as_request},
-};
 use self::{
+    batch::BatchLoad,
     circuit_breaker::CircuitBreaker,
     limiter::{OriginLimiter, OriginPermit},
     log::OriginLog,
     queue::PermitKind,
+};
+pub(crate) use self::{
+    circuit_breaker::BreakerVerdict,
+    nested::{CallPermit, OriginCall, as_request},
 };
 use crate::{
     Clock, Error, ErrorKind, Found, Key, LoadError, LoadRequest, Loaded, Loader, Members, Store, Update, UpdateError,
@@ -39,22 +41,8 @@ use crate::{
     cluster::Cluster,
     ports::origin_store::Applied,
     stats::{OriginStats, RequestResult},
-    support::Halves,
     trace::{OpenSpan, SpanKind, within},
-    types::with_remote_causes,
 };
-
-/// A failed batch is split in half repeatedly to find the bad key. This is how many more requests may fail in a row
-/// than one bad key would explain. If a single key then fails too, all keys would probably fail.
-const BISECT_EXTRA_FAILURES_MAX: u32 = 3;
-
-/// The halves of a small batch run out before that limit, and its keys are then loaded one by one. That ends once this
-/// many have failed, if the origin has answered none of the batch's requests. A few bad keys stay below this.
-const SINGLE_FAILURES_MAX: usize = 8;
-
-/// During an outage, a running batch stops after this many failures in a row. Fewer could be due to bad keys, which can
-/// also cause a false outage.
-const OUTAGE_FAILURES_MAX: u32 = 4;
 
 pub(crate) struct Origin {
     loader: Arc<dyn Loader>,
@@ -225,7 +213,7 @@ impl Origin {
         context: LoadContext<'_>,
     ) -> Option<OriginValue> {
         let call = |deadline| self.loader.load(request(key.clone(), None, context.limits, deadline));
-        let loaded = self.call(permit, slice::from_ref(key), deadline, call, context).await;
+        let loaded = self.call(OriginCall::load(self, key, Some(permit)), 1, deadline, call, context).await;
         let found = loaded.and_then(|loaded| validate_loaded(loaded, None, context.limits));
         found.inspect_err(|error| self.log.read_failed("read after a write", key, error)).ok()
     }
@@ -296,7 +284,7 @@ impl Origin {
         }
         let permit = RunningLoad::begin(permit);
         if verdict == BreakerVerdict::Load && !self.breaker.has_outage() || keys.is_empty() {
-            return self.load_by_halves(&permit, keys, context, deliver).await;
+            return BatchLoad::new(self, &permit, keys, context, deliver).run().await;
         }
         let mut places: Vec<usize> = (0..keys.len()).collect();
         if verdict == BreakerVerdict::Probe {
@@ -311,115 +299,7 @@ impl Origin {
             false
         });
         let others: Vec<Key> = places.iter().map(|&place| keys[place].clone()).collect();
-        self.load_by_halves(&permit, &others, context, |other, result| deliver(places[other], result)).await;
-    }
-
-    /// Loads `keys` as a batch. If that fails, a single key may be at fault, so it tries halves and then single keys.
-    async fn load_by_halves(
-        &self,
-        permit: &RunningLoad,
-        keys: &[Key],
-        context: LoadContext<'_>,
-        mut deliver: impl FnMut(usize, Result<OriginValue, Error>),
-    ) {
-        let mut is_answered = vec![false; keys.len()];
-        let note_and_deliver = |place, result| {
-            is_answered[place] = true;
-            deliver(place, result);
-        };
-        let mut first_error = None;
-        let bisected = self.bisect(permit, keys, context, &mut first_error, note_and_deliver).await;
-        let for_other_keys = |error: &Error| error_of_batch(error, first_error.as_ref());
-        let (mut failure_streak, mut fatal_error) = match bisected {
-            Ok(failure_streak) => (failure_streak, None),
-            Err(_) if permit.permit.has_asked_for_own_key() => return,
-            Err(error) => (0, Some(error)),
-        };
-        let mut unanswered: Vec<usize> = (0..keys.len()).filter(|&place| !is_answered[place]).collect();
-        let give_up = |places: &[usize], last_error: &Error| {
-            let failed: Vec<&Key> = places.iter().map(|&place| &keys[place]).collect();
-            let error = for_other_keys(last_error);
-            self.breaker.record_batch_failure(&failed, &error, permit.acquired_at, permit.response_count);
-            error
-        };
-        if let Some(error) = &mut fatal_error {
-            self.log.load_failed(&keys[unanswered.first().copied().unwrap_or(0)], error);
-            *error = give_up(&unanswered, error);
-        }
-        // Start with the last key and go on at random, so that no run or pattern of bad keys looks like an outage.
-        if unanswered.len() > 1 {
-            unanswered.rotate_right(1);
-            self.breaker.shuffle(&mut unanswered[1..]);
-        }
-        let mut has_response = unanswered.len() < keys.len();
-        for (index, &place) in unanswered.iter().enumerate() {
-            let answer = match &fatal_error {
-                Some(error) => Err(error.clone()),
-                None => self.load_one(permit, &keys[place], None, context).await,
-            };
-            failure_streak = if answer.is_ok() { 0 } else { failure_streak + 1 };
-            let is_fatal = |error: &&Error| self.is_unavailable(error, failure_streak);
-            fatal_error = fatal_error.or_else(|| answer.as_ref().err().filter(is_fatal).map(for_other_keys));
-            match &answer {
-                Err(error) if !error.is_about_one_key() => {
-                    if fatal_error.is_none() && !has_response && index + 1 == SINGLE_FAILURES_MAX {
-                        fatal_error = Some(give_up(&unanswered[index + 1..], error));
-                    }
-                }
-                _ => has_response = true,
-            }
-            deliver(place, answer);
-        }
-    }
-
-    /// Delivers the results that batch requests can get, and returns how many requests have failed since the last
-    /// success. Fails if further requests would probably fail too. `first_error` receives the error of the whole batch.
-    async fn bisect(
-        &self,
-        permit: &RunningLoad,
-        keys: &[Key],
-        context: LoadContext<'_>,
-        first_error: &mut Option<Error>,
-        mut deliver: impl FnMut(usize, Result<OriginValue, Error>),
-    ) -> Result<u32, Error> {
-        let failure_streak_max = keys.len().max(1).ilog2() + BISECT_EXTRA_FAILURES_MAX;
-        let (mut halves, mut failure_streak, mut end) = (Halves::of(keys.len()), 0, keys.len());
-        while let Some(half) = halves.next() {
-            // Several keys may be bad, or the origin may be down. The key farthest from the failures tells which.
-            let last_key = (failure_streak == failure_streak_max && end > 0).then(|| end - 1..end);
-            end -= usize::from(last_key.is_some());
-            for part in [last_key.unwrap_or_default(), half.start..half.end.min(end)] {
-                if part.is_empty() {
-                    continue;
-                }
-                let loaded = self.try_load_batch(permit, &keys[part.clone()], context).await;
-                // The loader may have taken the refusal of its request for a missing value.
-                if permit.permit.has_asked_for_own_key() {
-                    return Err(Error::origin("the batch needs another key of its group"));
-                }
-                match loaded {
-                    Ok(found) => {
-                        part.zip(found).for_each(|(place, result)| deliver(place, result));
-                        failure_streak = 0;
-                    }
-                    Err(error) => {
-                        first_error.get_or_insert_with(|| error.clone());
-                        failure_streak += u32::from(!error.is_about_one_key());
-                        if failure_streak > failure_streak_max || self.is_unavailable(&error, failure_streak) {
-                            return Err(error);
-                        }
-                        halves.failed(part);
-                    }
-                }
-            }
-        }
-        Ok(failure_streak)
-    }
-
-    /// Returns whether a batch should send no further requests after `error`, the last of `failure_streak` in a row.
-    fn is_unavailable(&self, error: &Error, failure_streak: u32) -> bool {
-        let is_down = || failure_streak >= OUTAGE_FAILURES_MAX && self.breaker.has_outage();
-        error.is_timeout() || !error.is_about_one_key() && (error.origin_backoff().is_some() || is_down())
+        BatchLoad::new(self, &permit, &others, context, |other, result| deliver(places[other], result)).run().await;
     }
 
     async fn load_one(
@@ -430,36 +310,11 @@ impl Origin {
         context: LoadContext<'_>,
     ) -> Result<OriginValue, Error> {
         let call = |deadline| self.loader.load(request(key.clone(), previous.clone(), context.limits, deadline));
-        let loaded =
-            self.call(&permit.permit, slice::from_ref(key), permit.deadline(context.limits), call, context).await;
+        let running = OriginCall::load(self, key, Some(&permit.permit));
+        let loaded = self.call(running, 1, permit.deadline(context.limits), call, context).await;
         let result = loaded.and_then(|loaded| validate_loaded(loaded, previous, context.limits));
         self.record_result(permit, key, &result);
         result
-    }
-
-    /// Sends one batch request. If the whole batch fails, no failure is recorded for its keys yet.
-    async fn try_load_batch(
-        &self,
-        permit: &RunningLoad,
-        keys: &[Key],
-        context: LoadContext<'_>,
-    ) -> Result<Vec<Result<OriginValue, Error>>, Error> {
-        let call = |deadline| {
-            let requests = keys.iter().map(|key| request(key.clone(), None, context.limits, deadline)).collect();
-            self.loader.load_many(requests)
-        };
-        let answers = self.call(&permit.permit, keys, permit.deadline(context.limits), call, context).await?;
-        if answers.len() != keys.len() {
-            let message = format!("the loader was asked for {} keys and answered {}", keys.len(), answers.len());
-            return Err(Error::origin(message));
-        }
-        let answers = answers.into_iter().zip(keys).map(|(answer, key)| {
-            let result =
-                answer.map_err(Error::from_origin).and_then(|loaded| validate_loaded(loaded, None, context.limits));
-            self.record_result(permit, key, &result);
-            result
-        });
-        Ok(answers.collect())
     }
 
     /// Reports the result of a load to the circuit breaker, and logs a failure.
@@ -478,8 +333,8 @@ impl Origin {
     /// Calls the loader, catching panics and recording metrics.
     async fn call<T, F>(
         &self,
-        permit: &Arc<CallPermit>,
-        keys: &[Key],
+        running: OriginCall,
+        key_count: usize,
         deadline: Instant,
         call: impl FnOnce(Instant) -> F,
         context: LoadContext<'_>,
@@ -491,7 +346,7 @@ impl Origin {
         let start = clock.now();
         // A loader may panic before its first await, too.
         let loading = pin!(AssertUnwindSafe(async { call(deadline).await }).catch_unwind());
-        let loading = OriginCall::load(self, keys, Some(permit)).run(loading);
+        let loading = running.run(loading);
         let span = OpenSpan::child_of_current("larder.origin.load", SpanKind::Client);
         let loaded = within(span.as_deref(), pin!(tokio::time::timeout_at(deadline, loading))).await;
         let (result, label) = match loaded {
@@ -505,24 +360,11 @@ impl Origin {
         stats.duration.observe(clock.now().since(start));
         stats.results.of(label).add(1);
         if let Some(span) = span {
-            span.set("larder.keys", keys.len());
+            span.set("larder.keys", key_count);
             span.end_as(&result);
         }
         result
     }
-}
-
-/// Returns the error for the keys of a batch that are given up after `last_error`.
-///
-/// If the whole batch has failed in the same way, that is their error too. Otherwise its message may be about another
-/// client's key, so it becomes a cause, which only the program and the log see.
-fn error_of_batch(last_error: &Error, first_error: Option<&Error>) -> Error {
-    let is_common = first_error.is_some_and(|first| first.message() == last_error.message());
-    if is_common || last_error.is_timeout() {
-        return last_error.clone();
-    }
-    let general = last_error.with_message("the loader has failed for the batch that included this key");
-    with_remote_causes(general, vec![format!("{last_error:#}")])
 }
 
 const fn update_error_kind(error: &UpdateError) -> &'static str {

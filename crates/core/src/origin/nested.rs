@@ -6,7 +6,7 @@
 //!
 //! The running call is a task-local value, so a task that a loader spawns is an ordinary caller.
 
-use std::{future::Future, pin::Pin, slice, sync::Arc};
+use std::{future::Future, pin::Pin, sync::Arc};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -47,13 +47,17 @@ struct PermitState {
 struct Wait<'a>(&'a CallPermit);
 
 impl OriginCall {
-    pub(crate) fn load<T>(owner: &T, keys: &[Key], permit: Option<&Arc<CallPermit>>) -> Self {
-        let key = if let [key] = keys { Some(key.clone()) } else { None };
-        Self { owner: address_of(owner), key, is_write: false, permit: permit.cloned() }
+    pub(crate) fn load<T>(owner: &T, key: &Key, permit: Option<&Arc<CallPermit>>) -> Self {
+        Self { owner: address_of(owner), key: Some(key.clone()), is_write: false, permit: permit.cloned() }
+    }
+
+    /// A call for a batch, or for some of its keys while the others wait.
+    pub(super) fn batch<T>(owner: &T, permit: &Arc<CallPermit>) -> Self {
+        Self { owner: address_of(owner), key: None, is_write: false, permit: Some(permit.clone()) }
     }
 
     pub(super) fn write<T>(owner: &T, key: &Key, permit: &Arc<CallPermit>) -> Self {
-        Self { is_write: true, ..Self::load(owner, slice::from_ref(key), Some(permit)) }
+        Self { is_write: true, ..Self::load(owner, key, Some(permit)) }
     }
 
     /// Runs `call` as this call.

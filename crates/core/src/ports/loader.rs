@@ -163,8 +163,8 @@ pub trait Loader: Send + Sync + 'static {
 
     /// Loads several keys in one origin request and returns the results in request order.
     ///
-    /// A batch has 2 to [`batch_len_max`](Self::batch_len_max) requests. If the whole batch fails, it is retried in
-    /// parts, since a single key may be the cause. Such a part can have just one request.
+    /// Called only with 2 to [`batch_len_max`](Self::batch_len_max) requests. If the whole batch fails, it is retried
+    /// in halves, since a single key may be the cause. Single keys are retried with [`load`](Self::load).
     fn load_many(
         &self,
         requests: Vec<LoadRequest>,

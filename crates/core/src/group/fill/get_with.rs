@@ -1,7 +1,7 @@
 //! [`get_with`](crate::Group::get_with): fills a key from the caller's closure. If the caller cannot get a ticket, it
 //! still gets a value, which is not cached.
 
-use std::{future::Future, pin::pin, slice, sync::Arc, time::Duration};
+use std::{future::Future, pin::pin, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
@@ -173,7 +173,7 @@ impl ClosureLoads {
     where
         F: Future<Output = Result<Filled, LoadError>>,
     {
-        let call = OriginCall::load(self, slice::from_ref(key), CallPermit::current().as_ref());
+        let call = OriginCall::load(self, key, CallPermit::current().as_ref());
         call.run(pin!(load())).await.map_err(Error::from_origin).inspect_err(|error| self.cache.count_failure(error))
     }
 

@@ -49,6 +49,7 @@ impl Loader for BatchFailingLoader {
         &self,
         requests: Vec<LoadRequest>,
     ) -> BoxFuture<'_, Result<Vec<Result<Loaded, LoadError>>, LoadError>> {
+        assert!(requests.len() > 1, "a single key goes to `load`");
         Box::pin(async move { self.load_batch(&requests).await })
     }
 }
@@ -76,6 +77,9 @@ async fn only_the_bad_key_fails_at_any_position_in_the_batch() {
 async fn several_bad_keys_do_not_look_like_an_outage() {
     for (len, places) in [
         (100, vec![0, 7, 13, 19, 25]),
+        (100, vec![0, 7, 13, 19, 99]),
+        (100, vec![0, 7, 13, 19, 97, 98, 99]),
+        (100, (0..30).collect()),
         (100, (0..90).step_by(5).collect()),
         (18, vec![3, 7, 11, 17]),
         (17, vec![0, 1, 2, 3, 4, 5, 16]),
@@ -126,8 +130,8 @@ async fn small_batch_is_not_retried_per_key_if_all_keys_fail() {
         let origin = BatchFailingLoader { is_unavailable: true.into(), ..BatchFailingLoader::default() };
         let (failed, requests) = failed_keys_and_request_count(origin, &keys).await;
         assert_eq!(failed, keys);
-        // The halves take up to seven requests, and the single keys eight.
-        assert!(requests <= 15, "{requests} requests for {len} keys");
+        // Two batch requests, and eight single keys.
+        assert!(requests <= 10, "{requests} requests for {len} keys");
     }
 }
 
@@ -180,10 +184,14 @@ async fn running_batches_stop_when_the_origin_is_known_to_be_down() {
 /// Retries of the halves of a failed batch share the deadline of the original request.
 #[tokio::test(start_paused = true)]
 async fn batch_bisection_ends_within_one_hard_timeout() {
+    async fn fail_slowly<T>() -> Result<T, LoadError> {
+        tokio::time::sleep(Duration::from_millis(900)).await;
+        Err("a row can't be read".into())
+    }
     struct SlowFailingLoader;
     impl Loader for SlowFailingLoader {
         fn load(&self, _request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
-            Box::pin(async { Err("a row can't be read".into()) })
+            Box::pin(fail_slowly())
         }
         fn batch_len_max(&self) -> usize {
             100
@@ -192,10 +200,7 @@ async fn batch_bisection_ends_within_one_hard_timeout() {
             &self,
             _requests: Vec<LoadRequest>,
         ) -> BoxFuture<'_, Result<Vec<Result<Loaded, LoadError>>, LoadError>> {
-            Box::pin(async {
-                tokio::time::sleep(Duration::from_millis(900)).await;
-                Err("a row can't be read".into())
-            })
+            Box::pin(fail_slowly())
         }
     }
     let config = GroupConfig { hard_timeout: Duration::from_secs(2), ..GroupConfig::default() };

@@ -2,6 +2,8 @@
 
 use std::{error::Error as _, fmt, io, str::FromStr, sync::OnceLock};
 
+use larder_testkit::log::LogCapture;
+
 use super::*;
 
 /// Opens a group whose loader gets its own handle to it.
@@ -122,10 +124,25 @@ async fn callers_of_a_failing_batch_loader_get_its_error_but_no_message_about_an
         let error = result.unwrap_err();
         assert!(error.message() == "connection refused" && error.source().unwrap().is::<io::Error>(), "{error}");
     }
-    for (_, result) in suspended.get_many(0..100).await {
+    for (id, result) in suspended.get_many(0..100).await {
         let error = result.unwrap_err();
-        assert!(!error.message().contains("user") && format!("{error:#}").ends_with("is suspended"), "{error:#}");
+        let names_other_user = error.message().contains("user") && error.message() != format!("user {id} is suspended");
+        assert!(!names_other_user && format!("{error:#}").ends_with("is suspended"), "{error:#}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn broken_batch_loader_is_logged_although_its_keys_load_alone() {
+    let ([node], log) = (start().await, LogCapture::start());
+    let load = async |ids: Vec<u32>| match ids[..] {
+        [id] => Ok([(id, id)].into()),
+        _ => Err(io::Error::other("syntax error")),
+    };
+    let users = node.typed_group::<u32, u32>("users").load_many(load).open().unwrap();
+    for (id, user) in users.get_many(0..100).await {
+        assert_eq!(user.unwrap(), Some(id));
+    }
+    assert_eq!(log.count("syntax error"), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -172,6 +189,23 @@ async fn get_with_serves_a_stale_value_only_when_it_fails_and_until_an_invalidat
         assert_eq!(fill(Err("down")).await, Some(Some(3)));
         group.invalidate(1).await.unwrap();
         assert_eq!(fill(Err("down")).await, None);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_that_is_retried_alone_may_get_another_key_of_its_failed_batch() {
+    const BAD: u32 = 1;
+    let ([node], cell) = (start().await, Arc::new(OnceLock::<GroupOf<u32, u32>>::new()));
+    let builder = node.typed_group("children").load_many_with(cell.clone(), async |cell, keys: Vec<u32>| {
+        if keys.contains(&BAD) {
+            return Err(Error::origin("a row can't be read"));
+        }
+        let root = if keys == [0] { Some(0) } else { cell.get().unwrap().get(0).await? };
+        Ok(keys.into_iter().filter_map(|key| Some((key, root? + key))).collect())
+    });
+    let children = cell.get_or_init(|| builder.open().unwrap());
+    for (key, value) in children.get_many(0..100).await {
+        assert_eq!(value.ok(), (key != BAD).then_some(Some(key)), "key {key}");
     }
 }
 
