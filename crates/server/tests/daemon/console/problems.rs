@@ -20,9 +20,19 @@ async fn problems(node: &Daemon) -> Vec<Value> {
 
 /// Returns the problem of this kind, once `node` lists it.
 pub(crate) async fn named(node: &Daemon, kind: &str) -> Value {
+    first_listed(node, kind, |problem| problem["kind"] == kind).await
+}
+
+/// Waits for a problem that replaces an earlier one of its kind, which stays listed until the node's next check.
+pub(crate) async fn wait_for_detail(node: &Daemon, kind: &str, text: &str) {
+    let has_text = |problem: &Value| problem["detail"].as_str().is_some_and(|detail| detail.contains(text));
+    first_listed(node, text, |problem| problem["kind"] == kind && has_text(problem)).await;
+}
+
+async fn first_listed(node: &Daemon, what: &str, is_wanted: impl Fn(&Value) -> bool) -> Value {
     let mut found = None;
-    poll_every(CHECK_INTERVAL, NAMED_WITHIN, kind, async || {
-        found = problems(node).await.into_iter().find(|problem| problem["kind"] == kind);
+    poll_every(CHECK_INTERVAL, NAMED_WITHIN, what, async || {
+        found = problems(node).await.into_iter().find(&is_wanted);
         found.is_some()
     })
     .await;

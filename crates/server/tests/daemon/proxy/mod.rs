@@ -34,7 +34,7 @@ use tokio::{
 };
 
 use crate::{
-    console::problems::{assert_says, named},
+    console::problems::{assert_says, named, wait_for_detail},
     gossip::{join_with, start_three_nodes, wait_until_settled},
 };
 

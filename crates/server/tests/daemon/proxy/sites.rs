@@ -65,7 +65,7 @@ async fn plugins_purge_both_schemes_on_all_nodes_and_a_refused_pattern_is_a_prob
         }
         assert_eq!(site.request_count() - before, usize::from(is_purged), "{target}");
     }
-    assert_says(&named(&nodes[0], "purges").await, "detail", "/blog/(a|b)");
+    wait_for_detail(&nodes[0], "purges", "/blog/(a|b)").await;
     assert_eq!(nodes[0].get_admin("/metrics").await.sample(r#"larder_proxy_purges_total{result="ok"}"#), 7);
 }
 
