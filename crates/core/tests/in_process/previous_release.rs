@@ -37,7 +37,17 @@ async fn values_of_any_size_survive_restarts_beside_an_older_node() {
             cluster.settle_with_states(&[(round, MemberState::Draining)]).await;
             timeout(SECOND, cluster.nodes[round].handed_over()).await.unwrap();
             sleep(SECOND).await;
-            assert_eq!(cluster.groups[round].store_stats().main.items, 0, "{keeps_copies} {round}");
+            let mut others: Vec<_> = cluster.groups.iter().collect();
+            let stopping = others.remove(round);
+            let owned: u64 = others.iter().map(|group| group.store_stats().main.items).sum();
+            assert_eq!(owned, 60, "{keeps_copies} {round}");
+            if keeps_copies {
+                // The stopping node may keep values for another 30 s after they have arrived elsewhere.
+                let held: u64 = others.into_iter().filter_map(copy_stats).map(|stats| stats.held_values).sum();
+                assert_eq!(held, 60, "{round}");
+            } else {
+                assert_eq!(stopping.store_stats().main.items, 0, "{round}");
+            }
             cluster.settle_with_states(&[]).await;
             for number in 0..60 {
                 let found = group.get(number.to_string(), TIMEOUT).await.unwrap().value;
