@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use futures_util::{StreamExt, stream};
-use tokio::time::timeout;
+use futures_util::{Stream, StreamExt, stream};
+use tokio::{sync::oneshot, time::timeout};
 use tonic::{Code, Status};
 
 use super::{
@@ -30,9 +30,12 @@ impl EtcdClient {
     /// Renews a lease. Returns `None` if it no longer exists.
     pub(crate) async fn keep_alive(&self, lease: i64) -> Result<Option<LeaseKeepAliveResponse>, Status> {
         let rpc = |connection| async move {
-            let request = stream::iter([LeaseKeepAliveRequest { id: lease }]).chain(stream::pending());
-            let responses = LeaseClient::new(connection).lease_keep_alive(request).await?;
-            let response = responses.into_inner().message().await?;
+            let (requests, open) = open_stream(LeaseKeepAliveRequest { id: lease });
+            let mut responses = LeaseClient::new(connection).lease_keep_alive(requests).await?.into_inner();
+            let response = responses.message().await?;
+            // etcd counts a cancelled call as failed, so end the requests and wait until it has ended the responses.
+            drop(open);
+            while responses.message().await?.is_some() {}
             response.ok_or_else(|| Status::unavailable("etcd closed the stream of renewals"))
         };
         match self.call(rpc).await {
@@ -79,10 +82,11 @@ impl EtcdClient {
     ) -> Result<(), Status> {
         let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let rpc = |connection| {
-            let request = stream::iter([create.clone()]).chain(stream::pending());
-            async move { WatchClient::new(connection).watch(request).await }
+            let (requests, open) = open_stream(create.clone());
+            async move { Ok((WatchClient::new(connection).watch(requests).await?.into_inner(), open)) }
         };
-        let mut responses = self.call(rpc).await?.into_inner();
+        // etcd never ends a watch by itself. Dropping both directions cancels it, which does not count as a failure.
+        let (mut responses, _open) = self.call(rpc).await?;
         let event = async {
             while let Some(response) = responses.message().await? {
                 // The compacted history may have contained a matching event.
@@ -97,4 +101,13 @@ impl EtcdClient {
         };
         timeout(WATCH_TIME_MAX, event).await.unwrap_or(Ok(()))
     }
+}
+
+/// Returns a stream of one request, which stays open until the sender is dropped.
+///
+/// The stream must not end at once, because etcd's gRPC proxy then abandons the call. But it must end, because the
+/// connection keeps a call, on both sides, for as long as it may have more requests.
+fn open_stream<T: Send + 'static>(request: T) -> (impl Stream<Item = T> + Send, oneshot::Sender<()>) {
+    let (open, closed) = oneshot::channel();
+    (stream::iter([request]).chain(stream::pending()).take_until(closed), open)
 }
