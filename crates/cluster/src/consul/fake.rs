@@ -234,7 +234,11 @@ impl FakeConsulState {
             let is_passing = now.duration_since(*passed) < Duration::from_millis(ttl) && !is_late;
             json!({
                 "Service": { "ID": id, "Meta": entry["Meta"], "CreateIndex": created },
-                "Checks": [{ "Status": if is_passing { "passing" } else { "critical" }, "ModifyIndex": created }],
+                "Checks": [{
+                    "CheckID": format!("service:{id}"),
+                    "Status": if is_passing { "passing" } else { "critical" },
+                    "ModifyIndex": created,
+                }],
             })
         });
         visible.collect()

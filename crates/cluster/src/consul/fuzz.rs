@@ -22,7 +22,7 @@ fn fuzz_health_lists() {
     let entry = |id: &str, name: &str| {
         let meta = r#""incarnation":"7","address":"a:1","http":"","weight":"1","zone":"z","state":"serving""#;
         let service = format!(r#"{{"ID":"{id}","CreateIndex":4,"Meta":{{"name":"{name}",{meta}}}}}"#);
-        format!(r#"{{"Service":{service},"Checks":[{{"Status":"passing","ModifyIndex":5}}]}}"#)
+        format!(r#"{{"Service":{service},"Checks":[{{"CheckID":"serfHealth","Status":"passing","ModifyIndex":5}}]}}"#)
     };
     let corpus = [
         format!("[{},{}]", entry("1", "a"), entry("2", "a")),

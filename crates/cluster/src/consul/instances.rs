@@ -8,14 +8,14 @@ use serde_json::{Value, json};
 
 use crate::registry::RegistryMetadata;
 
-/// A service instance with no critical checks, including its machine's checks.
+/// A service instance that Consul considers alive.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct ServiceInstance {
     pub(super) id: String,
     pub(super) member: Member,
     /// The Consul index at which the instance was registered.
     created: u64,
-    /// The Consul index since which the instance and its machine have been continuously healthy.
+    /// The Consul index since which the instance has been alive without a break.
     healthy_since: u64,
 }
 
@@ -41,23 +41,43 @@ struct ServiceInfo {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct HealthCheck {
+    #[serde(rename = "CheckID")]
+    id: String,
     status: String,
     /// The Consul index of the check's last change.
     #[serde(default)]
     modify_index: u64,
 }
 
+impl HealthCheck {
+    /// Returns whether this check decides if the instance `id` is a member: its own check, its agent's liveness, and
+    /// maintenance mode.
+    ///
+    /// Consul also lists the other checks of the machine, such as one for disk space. Those may fail on all machines at
+    /// once, while the nodes work.
+    fn decides_membership(&self, id: &str) -> bool {
+        match self.id.split_once(':') {
+            Some(("service" | "_service_maintenance", instance)) => instance == id,
+            _ => matches!(&*self.id, "serfHealth" | "_node_maintenance"),
+        }
+    }
+}
+
 /// Parses a health query response. Skips instances that are critical or are not Larder nodes.
 pub(super) fn parse(body: &[u8]) -> Result<Vec<ServiceInstance>, serde_json::Error> {
     let entries: Vec<HealthEntry> = serde_json::from_slice(body)?;
-    let is_healthy = |health: &HealthEntry| health.checks.iter().flatten().all(|check| check.status != "critical");
-    let instances = entries.into_iter().filter(is_healthy).filter_map(|HealthEntry { service, checks }| {
+    let instances = entries.into_iter().filter_map(|HealthEntry { service, checks }| {
         let ServiceInfo { id, meta, create_index } = service;
+        let mut checks = checks.unwrap_or_default();
+        checks.retain(|check| check.decides_membership(&id));
+        if checks.iter().any(|check| check.status == "critical") {
+            return None;
+        }
         let member = meta.as_ref().and_then(member_from_meta);
         if member.is_none() {
             tracing::debug!("ignoring Consul instance {id:?}: invalid metadata");
         }
-        let healthy_since = checks.iter().flatten().map(|check| check.modify_index).fold(create_index, u64::max);
+        let healthy_since = checks.iter().map(|check| check.modify_index).fold(create_index, u64::max);
         Some(ServiceInstance { id, member: member?, created: create_index, healthy_since })
     });
     Ok(instances.collect())
@@ -140,12 +160,15 @@ mod tests {
 
     use super::*;
 
+    /// `statuses` are those of the instance's own check and of its agent.
     fn health_entry(id: &str, me: &Member, created: u64, statuses: &[&str]) -> Value {
+        let checks = [format!("service:{id}"), "serfHealth".to_owned()].into_iter().zip(statuses);
+        let checks = checks.map(|(id, status)| json!({ "CheckID": id, "Status": status, "ModifyIndex": created }));
         let entry = registration(id, "larder", me, Duration::from_secs(5), Duration::from_secs(60));
         json!({
             "Node": { "Node": "machine" },
             "Service": { "ID": id, "Service": "larder", "Meta": entry["Meta"], "CreateIndex": created },
-            "Checks": statuses.iter().map(|status| json!({ "Status": status, "ModifyIndex": created })).collect::<Vec<_>>(),
+            "Checks": checks.collect::<Vec<_>>(),
         })
     }
 
@@ -186,6 +209,23 @@ mod tests {
         ];
         assert_eq!(read(&all), [a]);
         assert!(parse(b"{").is_err());
+    }
+
+    #[test]
+    fn only_the_own_check_the_agent_and_maintenance_decide_membership() {
+        let (first, second) = (named("a", "one:1", 1), named("a", "two:1", 2));
+        let holder_with = |check: &str, status: &str| {
+            let mut entry = health_entry("a:1", &first, 5, &["passing", "passing"]);
+            let added = json!({ "CheckID": check, "Status": status, "ModifyIndex": 9 });
+            entry["Checks"].as_array_mut().unwrap().push(added);
+            read(&[entry, health_entry("a:2", &second, 7, &["passing", "passing"])]).remove(0)
+        };
+        for check in ["service:a:1", "serfHealth", "_node_maintenance", "_service_maintenance:a:1"] {
+            assert_eq!(holder_with(check, "critical"), second, "{check}");
+        }
+        for check in ["disk", "service:a:1:2", "service:web"] {
+            assert_eq!([holder_with(check, "critical"), holder_with(check, "passing")], [first.clone(), first.clone()]);
+        }
     }
 
     #[test]
