@@ -16,6 +16,7 @@ pub use crate::{
             is_link_congested, is_remote, is_unsharded, mark_reproducible, owned_values, probe_owner, read_at_owner,
             rejects_when_full, sample_keys, scan_within, slot_in, tree_like, tree_of, value_like,
         },
+        gather::{Gathered, gather_answers},
         invalidation::{BacklogStats, INVALIDATION_BACKLOG_MAX},
         largest::LargestEntries,
         scan::ScanReach,
@@ -32,7 +33,7 @@ pub use crate::{
         consent_log_failure,
         groups::{
             OriginWrites, add_scoped_editor, copy_slots, copy_stats, keeps_copies, open_group, open_prepared_group,
-            take_lost_slots, update_group_settings,
+            sweep_expired, take_lost_slots, update_group_settings,
         },
         locks::refused_locks,
         log_consents,

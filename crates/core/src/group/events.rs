@@ -14,7 +14,7 @@ use crate::{
     store::{EvictionReason, MemoryStore},
 };
 
-/// How many events a subscriber may fall behind. That is a sweep's worth of expired entries and as many again, in
+/// How many events a subscriber may fall behind. That is twice what the longest step of a sweep can free, in
 /// about 1 MiB if the keys are short.
 pub const EVENTS_MAX: usize = 8_192;
 

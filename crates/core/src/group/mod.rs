@@ -139,7 +139,7 @@ pub use self::{
 pub(crate) use self::{
     editor::Editors,
     errors::unknown_group_error,
-    handle::{extras, largest, snapshot},
+    handle::{extras, gather, largest, snapshot, sweep},
     host::GroupHost,
     journal::{CoverageLease, RecordDurability, RecordStats, Replicas, unconfirmed_replica_error},
     marks::FAN_OUT_MAX,

@@ -12,6 +12,7 @@
 
 use std::{
     collections::BTreeMap,
+    convert::Infallible,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -27,6 +28,7 @@ use crate::{
         config::GroupSettings,
         copies::{CopySlots, CopyStats, GroupCopies},
         editor::{Editor, ScopedEditor},
+        sweep::sweep_groups,
         unknown_group_error,
     },
     placement::SlotSet,
@@ -113,6 +115,11 @@ pub fn keeps_copies(group: &Group) -> bool {
 #[must_use]
 pub fn copy_slots(group: &Group) -> Option<CopySlots> {
     group.copies().map(GroupCopies::slots)
+}
+
+/// Keeps freeing the expired entries of the node's groups.
+pub async fn sweep_expired(node: Node) -> Infallible {
+    sweep_groups(|| node.groups()).await
 }
 
 /// Returns the slots that a group has reported as lost since the last call.

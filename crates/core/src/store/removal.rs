@@ -1,9 +1,6 @@
 //! Removes many entries in bounded steps: purges of slots, and the sweep for expired and invalidated entries.
 
-use std::{
-    cell::Cell,
-    sync::atomic::{AtomicU64, Ordering},
-};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{Entry, EvictionReason, MemoryStore, Tier, index::IndexCursor, shard::TOUCHED_MAX};
 use crate::{Moment, placement::Slot};
@@ -47,6 +44,16 @@ impl SweepAlarm {
     fn clear(&self) {
         self.0.store(Moment::NEVER.as_nanos(), Ordering::Relaxed);
     }
+}
+
+/// What a sweep has found.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct SweepTally {
+    pub(crate) removed: usize,
+    /// The memory of the examined entries that had expired or were invalidated.
+    pub(crate) freed_bytes: u64,
+    /// The memory of the examined entries that stay.
+    pub(crate) kept_bytes: u64,
 }
 
 /// The result of one bounded step through a shard.
@@ -107,7 +114,7 @@ impl MemoryStore {
         shard_index: usize,
         from: IndexCursor,
         touched_max: usize,
-        reason: impl Fn(&Entry) -> Option<EvictionReason>,
+        mut reason: impl FnMut(&Entry) -> Option<EvictionReason>,
     ) -> RemovalStep {
         let mut to_remove = Vec::new();
         let (touched, next) = {
@@ -142,6 +149,12 @@ impl MemoryStore {
     /// Examines about `entries_max` entries, rounded up to a table of a few hundred, and skips the shards in which
     /// nothing can have expired. Other operations can run during a sweep, but concurrent sweeps are serialized.
     pub fn sweep(&self, now: Moment, entries_max: usize) -> usize {
+        self.sweep_and_tally(now, entries_max).removed
+    }
+
+    /// Like [`sweep`](Self::sweep), and tells how worthwhile it was.
+    pub(crate) fn sweep_and_tally(&self, now: Moment, entries_max: usize) -> SweepTally {
+        let mut tally = SweepTally::default();
         let mut position = self.sweep_position.lock();
         let has_new_marks = self.has_new_marks.swap(false, Ordering::Acquire);
         if has_new_marks {
@@ -150,17 +163,15 @@ impl MemoryStore {
         self.simulation.sweep(now, &self.marks, has_new_marks);
         if position.cursor == IndexCursor::default() && !self.shards.iter().any(|shard| shard.sweep_alarm.is_due(now)) {
             self.readers.reclaim();
-            return 0;
+            return tally;
         }
-        let mut total_removed = 0;
         let mut remaining = entries_max;
         // A sweep that starts mid-shard must visit that shard again to cover its first part.
         let shards_max = self.shards.len() + usize::from(position.cursor != IndexCursor::default());
         let mut shards_done = 0;
         while remaining > 0 && shards_done < shards_max {
             let SweepPosition { shard, cursor } = *position;
-            let step = self.sweep_step(shard, cursor, remaining, now);
-            total_removed += step.removed;
+            let step = self.sweep_step(shard, cursor, remaining, now, &mut tally);
             remaining = remaining.saturating_sub(step.touched);
             *position = match step.next {
                 Some(cursor) => SweepPosition { shard, cursor },
@@ -170,10 +181,17 @@ impl MemoryStore {
                 }
             };
         }
-        total_removed
+        tally
     }
 
-    fn sweep_step(&self, shard_index: usize, from: IndexCursor, touched_max: usize, now: Moment) -> RemovalStep {
+    fn sweep_step(
+        &self,
+        shard_index: usize,
+        from: IndexCursor,
+        touched_max: usize,
+        now: Moment,
+        tally: &mut SweepTally,
+    ) -> RemovalStep {
         let alarm = &self.shards[shard_index].sweep_alarm;
         if from == IndexCursor::default() {
             if !alarm.is_due(now) {
@@ -182,15 +200,19 @@ impl MemoryStore {
             let _locked = self.lock(shard_index);
             alarm.clear();
         }
-        let next_expiry = Cell::new(Moment::NEVER);
+        let mut next_expiry = Moment::NEVER;
         let step = self.remove_matching_step(shard_index, from, touched_max, |entry| {
             let reason = self.removal_reason(entry, now);
-            if reason.is_none() {
-                next_expiry.set(next_expiry.get().min(entry.keep_until()));
+            if reason.is_some() {
+                tally.freed_bytes += entry.cost();
+            } else {
+                tally.kept_bytes += entry.cost();
+                next_expiry = next_expiry.min(entry.keep_until());
             }
             reason
         });
-        alarm.set(next_expiry.get());
+        alarm.set(next_expiry);
+        tally.removed += step.removed;
         step
     }
 }

@@ -61,12 +61,19 @@ pub struct NodeApi {
     commit: &'static str,
     redis_source: OnceLock<Box<dyn Fn() -> larder_peer::RedisStats + Send + Sync>>,
     proxy_source: OnceLock<Box<dyn Fn() -> ProxyStats + Send + Sync>>,
+    certificate_source: OnceLock<Box<dyn Fn() -> Option<i64> + Send + Sync>>,
     problem_source: OnceLock<Weak<dyn ProblemSource>>,
 }
 
 /// Sets where the metrics of the proxy come from. Only the first call counts.
 pub fn set_proxy_source(api: &NodeApi, source: impl Fn() -> ProxyStats + Send + Sync + 'static) {
     api.proxy_source.get_or_init(|| Box::new(source));
+}
+
+/// Sets where the metrics learn the least seconds that the node's other certificates have left, such as the proxy's.
+/// Only the first call counts.
+pub fn set_certificate_source(api: &NodeApi, source: impl Fn() -> Option<i64> + Send + Sync + 'static) {
+    api.certificate_source.get_or_init(|| Box::new(source));
 }
 
 impl NodeApi {
@@ -88,6 +95,7 @@ impl NodeApi {
             commit: COMMIT,
             redis_source: OnceLock::new(),
             proxy_source: OnceLock::new(),
+            certificate_source: OnceLock::new(),
             problem_source: OnceLock::new(),
         }
     }
@@ -164,11 +172,14 @@ impl NodeApi {
                 if !self.security.has_open_metrics() {
                     self.security.authenticate(remote, request).await?.require(Permission::Metrics)?;
                 }
+                let mut security = self.security.stats();
+                let of_others = self.certificate_source.get().and_then(|source| source());
+                security.expiry_seconds = security.expiry_seconds.into_iter().chain(of_others).min();
                 let sources = MetricSources {
                     node: self.node.clone(),
                     groups: self.groups.list(&self.node),
                     locks: self.locks.locks.clone(),
-                    security: self.security.stats(),
+                    security,
                     is_ready: self.check_ready().is_ok(),
                     commit: self.commit,
                     problems: self.problem_source().map(|source| source.count_own()).unwrap_or_default(),
@@ -312,16 +323,7 @@ impl NodeApi {
         let deadline = Instant::now() + headers::timeout(request)?;
         self.uploads
             .read(body, BodyLimit::Fixed(get_many::REQUEST_LEN_MAX), deadline, async |body| {
-                let batch = GetManyRequest::parse(&body)?;
-                let mut room = None;
-                loop {
-                    let encoded =
-                        batch.encode_response(&group.get_many(&batch.keys()?, time_remaining(deadline)).await?);
-                    match self.downloads.hold(encoded.into(), room) {
-                        Ok(encoded) => return Ok(json_bytes(encoded)),
-                        Err(lack) => room = Some(self.downloads.wait(lack, deadline).await?),
-                    }
-                }
+                GetManyRequest::parse(&body)?.answer(&group, &self.downloads, deadline).await.map(json_bytes)
             })
             .await
     }

@@ -1,7 +1,8 @@
 //! [`DownloadBudget`]: limits the memory of the responses that clients have not read yet.
 //!
 //! A response's size is known only once its value is in memory. So if the budget has no room for the value, the request
-//! drops it, waits for room, and then reads it from the cache again.
+//! drops it, waits for room, and then reads it from the cache again. A response of many values takes its room as they
+//! arrive.
 
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -35,15 +36,21 @@ pub(super) struct DownloadBudget {
 
 struct SentBuffer {
     readers: usize,
-    _room: Room,
+    _room: Option<Room>,
 }
 
 /// A part of the budget.
 pub(super) type Room = OwnedSemaphorePermit;
 
-/// The budget lacks this many bytes.
+/// The budget has no room for a response of this many bytes.
 #[derive(Debug)]
 pub(super) struct NoRoom(u32);
+
+impl NoRoom {
+    pub(super) fn for_response(len: usize) -> Self {
+        Self(u32::try_from(len.min(DOWNLOAD_LEN_MAX)).unwrap_or(u32::MAX))
+    }
+}
 
 impl DownloadBudget {
     pub(super) fn new() -> Arc<Self> {
@@ -57,17 +64,30 @@ impl DownloadBudget {
         if bytes.len() <= SMALL_LEN_MAX { Ok(bytes) } else { self.hold_large(bytes, room) }
     }
 
-    fn hold_large(self: &Arc<Self>, bytes: Bytes, room: Option<Room>) -> Result<Bytes, NoRoom> {
-        let len = u32::try_from(bytes.len().min(DOWNLOAD_LEN_MAX)).unwrap_or(u32::MAX);
+    fn hold_large(self: &Arc<Self>, bytes: Bytes, mut room: Option<Room>) -> Result<Bytes, NoRoom> {
         match self.buffers().entry(bytes.as_ptr().addr()) {
             Entry::Occupied(mut sent) => sent.get_mut().readers += 1,
             Entry::Vacant(vacant) => {
-                let room = room.filter(|room| room.num_permits() >= len as usize);
-                let room = room.or_else(|| self.bytes.clone().try_acquire_many_owned(len).ok()).ok_or(NoRoom(len))?;
+                self.grow(&mut room, bytes.len())?;
                 vacant.insert(SentBuffer { readers: 1, _room: room });
             }
         }
         Ok(Bytes::from_owner(Download { bytes, budget: self.clone() }))
+    }
+
+    /// Enlarges `room` for a response of `len` bytes, without waiting.
+    pub(super) fn grow(&self, room: &mut Option<Room>, len: usize) -> Result<(), NoRoom> {
+        let held = room.as_ref().map_or(0, Room::num_permits);
+        if len <= held.max(SMALL_LEN_MAX) {
+            return Ok(());
+        }
+        let NoRoom(needed) = NoRoom::for_response(len);
+        let mut grown = self.bytes.clone().try_acquire_many_owned(needed - held as u32).map_err(|_| NoRoom(needed))?;
+        if let Some(held) = room.take() {
+            grown.merge(held);
+        }
+        *room = Some(grown);
+        Ok(())
     }
 
     /// Waits until `deadline` for the room that a response lacked.

@@ -58,12 +58,6 @@ mod test_cluster;
 #[cfg(feature = "test-util")]
 pub use self::test_cluster::TestCluster;
 
-/// How often expired entries are swept, so that their memory is freed even if they are never read again.
-const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
-
-/// The maximum number of entries that one sweep examines per group. This takes tens of microseconds.
-const SWEEP_ENTRIES_MAX: usize = 4096;
-
 /// A cluster member or a standalone cache. Cheap to clone. Different nodes in the same process share no state.
 ///
 /// Keep a cluster's node alive while its groups are in use: afterwards they fail with [`ErrorKind::Draining`].
@@ -455,7 +449,8 @@ impl NodeBuilder {
         if let Some(file) = self.consent_file {
             tasks.spawn(file.attach(&core));
         }
-        tasks.spawn(sweep(core.clone()).boxed());
+        let sweeping = larder_core::internal::sweep_expired(core.clone());
+        tasks.spawn(async { match sweeping.await {} }.boxed());
         #[cfg(feature = "tls")]
         if security.has_tls() {
             let watching = security.clone().watch_files();
@@ -578,16 +573,5 @@ fn secure_token_generator() -> impl Fn() -> Result<u128, Error> + Send + Sync {
         let rng_error = |_| Error::new(ErrorKind::Draining, "the system's random number generator failed: try again");
         getrandom::fill(&mut bits).map_err(rng_error)?;
         Ok(u128::from_ne_bytes(bits))
-    }
-}
-
-async fn sweep(node: larder_core::Node) {
-    let mut ticks = tokio::time::interval(SWEEP_INTERVAL);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        ticks.tick().await;
-        for group in node.groups() {
-            group.sweep(SWEEP_ENTRIES_MAX);
-        }
     }
 }

@@ -63,7 +63,7 @@ use crate::{
     ownership::{SlotGate, SlotOwnership},
     placement::{Slot, SlotSet},
     stats::Counter,
-    store::EvictionReason,
+    store::{EvictionReason, SweepTally},
 };
 
 /// How well a group's values are protected on this node, and what its takeovers have found.
@@ -280,8 +280,8 @@ impl GroupCopies {
     }
 
     /// Frees up to `entries_max` expired entries of the copies that this node holds.
-    pub(super) fn sweep(&self, now: Moment, entries_max: usize) {
-        self.0.backup.stores.copies.sweep(now, entries_max);
+    pub(super) fn sweep(&self, now: Moment, entries_max: usize) -> SweepTally {
+        self.0.backup.stores.copies.sweep_and_tally(now, entries_max)
     }
 
     /// Stops sending, and frees the copies that this node holds.

@@ -62,7 +62,7 @@ impl Group {
         keys: &[K],
         timeout: Duration,
     ) -> Result<Vec<Result<Answer, Error>>, Error> {
-        self.0.paths.reads.get_many(keys, timeout).await
+        self.0.paths.reads.get_many(keys, timeout, &mut |_| Ok(())).await
     }
 
     /// Hints that `keys` are about to be read or written, so that their misses of the CPU's cache overlap.

@@ -1,11 +1,13 @@
 //! [`Group`]: the public API of a group. It wires the parts and paths together, and passes each call to one of them.
 
 pub(crate) mod extras;
+pub(crate) mod gather;
 mod gets;
 pub(crate) mod largest;
 mod moves;
 mod reports;
 pub(crate) mod snapshot;
+pub(crate) mod sweep;
 mod writes;
 
 use std::{any::Any, fmt, sync::Arc, time::Duration};
@@ -234,18 +236,6 @@ impl Group {
     #[must_use]
     pub fn writes_behind(&self) -> bool {
         self.0.parts.cache.writes_behind()
-    }
-
-    /// Scans up to `entries_max` entries and frees the expired ones. Returns how many were removed.
-    #[doc(hidden)]
-    pub fn sweep(&self, entries_max: usize) -> usize {
-        let now = self.0.parts.cache.now();
-        self.0.parts.cache.tickets().sweep(now);
-        self.0.parts.counters.hot_keys.maintain(now);
-        self.0.parts.curve.update(now);
-        self.copies().into_iter().for_each(|copies| copies.sweep(now, entries_max));
-        self.merger().into_iter().for_each(|merger| merger.sweep(now));
-        self.0.parts.cache.store().sweep(now, entries_max)
     }
 
     #[inline]

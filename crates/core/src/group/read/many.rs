@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::{GetProgress, ReadPath, remote_batch::RemoteBatch};
 use crate::{
-    Error, ErrorKind, Key,
+    Error, ErrorKind, Key, Value,
     cluster::{KeyRoute, no_owner_error},
     flight::WaitError,
     group::{
@@ -22,18 +22,29 @@ use crate::{
     trace::within,
 };
 
+/// Sees each value as soon as it is found. If it returns an error, that replaces the value.
+type ValueFilter<'a> = &'a mut (dyn FnMut(&Value) -> Result<(), Error> + Send);
+
+fn filtered(answer: Result<Answer, Error>, filter: ValueFilter<'_>) -> Result<Answer, Error> {
+    if let Ok(Answer { value: Some(value), .. }) = &answer {
+        filter(value)?;
+    }
+    answer
+}
+
 impl ReadPath {
     pub(in crate::group) async fn get_many<K: AsRef<[u8]>>(
         self: &Arc<Self>,
         keys: &[K],
         timeout: Duration,
+        filter: ValueFilter<'_>,
     ) -> Result<Vec<Result<Answer, Error>>, Error> {
         if keys.len() > GET_MANY_MAX {
             let message = format!("{} keys in one request: the limit is {GET_MANY_MAX}", keys.len());
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let span = self.spans.start("larder.get_many", None);
-        let answers = as_request(within(span.as_deref(), pin!(self.get_all(keys, timeout)))).await;
+        let answers = as_request(within(span.as_deref(), pin!(self.get_all(keys, timeout, filter)))).await;
         if let Some(span) = span {
             let is_miss = |answer: &&Answer| matches!(answer.outcome, Outcome::Miss { .. });
             span.set("larder.keys", keys.len());
@@ -44,7 +55,12 @@ impl ReadPath {
         Ok(answers)
     }
 
-    async fn get_all<K: AsRef<[u8]>>(self: &Arc<Self>, keys: &[K], timeout: Duration) -> Vec<Result<Answer, Error>> {
+    async fn get_all<K: AsRef<[u8]>>(
+        self: &Arc<Self>,
+        keys: &[K],
+        timeout: Duration,
+        filter: ValueFilter<'_>,
+    ) -> Vec<Result<Answer, Error>> {
         let mut has_misses = false;
         let has_one_owner = keys.len() > 1 && self.cache.has_one_owner();
         let look_up = |key: &K| {
@@ -53,7 +69,7 @@ impl ReadPath {
                 has_misses = true;
                 return None;
             };
-            Some(self.counters.count_get_result(key.as_ref(), Ok(answer)))
+            Some(filtered(self.counters.count_get_result(key.as_ref(), Ok(answer)), filter))
         };
         let mut answers: Vec<_> = {
             // The owner of all keys shows each edit of several of them whole or not at all (P9).
@@ -61,7 +77,7 @@ impl ReadPath {
             keys.iter().map(look_up).collect()
         };
         if has_misses {
-            self.cluster.runtime().run(|| self.fetch_missing(keys, &mut answers, timeout)).await;
+            self.cluster.runtime().run(|| self.fetch_missing(keys, &mut answers, timeout, filter)).await;
         }
         answers.into_iter().map(|answer| answer.unwrap_or_else(|| Err(wait_error(WaitError::LeaderLost)))).collect()
     }
@@ -79,6 +95,7 @@ impl ReadPath {
         keys: &[K],
         answers: &mut [Option<Result<Answer, Error>>],
         timeout: Duration,
+        filter: ValueFilter<'_>,
     ) {
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
         let (mut loads, mut remote) = (Vec::new(), RemoteBatch::new(self, deadline));
@@ -95,7 +112,9 @@ impl ReadPath {
             for (index, progress) in mem::take(&mut started) {
                 let key = keys[index].as_ref();
                 match progress {
-                    GetProgress::Done(answer) => answers[index] = Some(self.counters.count_get_result(key, answer)),
+                    GetProgress::Done(answer) => {
+                        answers[index] = Some(filtered(self.counters.count_get_result(key, answer), filter));
+                    }
                     GetProgress::InFlight(joined) => flights.push(async move {
                         (index, self.counters.count_get_result(key, self.fetch_slowly(key, joined, deadline).await))
                     }),
@@ -103,7 +122,7 @@ impl ReadPath {
             }
             tokio::select! {
                 biased;
-                Some((index, answer)) = flights.next() => answers[index] = Some(answer),
+                Some((index, answer)) = flights.next() => answers[index] = Some(filtered(answer, filter)),
                 Some(arrived) = remote.next() => started = arrived,
                 else => break,
             }

@@ -1,4 +1,5 @@
-//! [`RemoteBatch`]: the gets that one `get_many` sends to other nodes. They share one wake-up.
+//! [`RemoteBatch`]: the gets that one `get_many` sends to other nodes. They share one wake-up, unless their
+//! values are large.
 //!
 //! To save the cost of a flight, these gets bypass the flight table, and the link enforces their deadline. A key uses a
 //! flight only if it is already being requested, or if its request is redirected or not answered.
@@ -36,6 +37,9 @@ use crate::{
     trace::SpanHandle,
 };
 
+/// How many bytes of values may arrive before the caller is woken. It may have to find room for them, or drop them.
+const UNSEEN_LEN_MAX: usize = 64 << 10;
+
 /// The caller's side of the batch, which yields the keys' indexes and results. Create it before looking up any owner,
 /// so that it notices a change of owners.
 pub(super) struct RemoteBatch<'a> {
@@ -60,6 +64,8 @@ struct SharedBatch {
 #[derive(Default)]
 struct BatchResults {
     arrived: Vec<(usize, GetProgress)>,
+    /// The length of the values among those.
+    arrived_len: usize,
     /// The caller, and how many results it waits for.
     waiter: Option<(Waker, usize)>,
 }
@@ -110,6 +116,7 @@ impl Stream for RemoteBatch<'_> {
             return Poll::Pending;
         }
         *pending -= results.arrived.len();
+        results.arrived_len = 0;
         Poll::Ready(Some(mem::take(&mut results.arrived)))
     }
 }
@@ -125,14 +132,17 @@ impl Drop for RemoteBatch<'_> {
 }
 
 impl SharedBatch {
-    /// Wakes the caller for the last result, and for one that needs more work.
+    /// Wakes the caller for the last result, for one that needs more work, and for large values.
     #[inline]
     fn deliver(&self, index: usize, progress: GetProgress) {
-        let is_unfinished = matches!(progress, GetProgress::InFlight(_));
         let mut results = self.results.lock();
-        let BatchResults { arrived, waiter } = &mut *results;
+        let BatchResults { arrived, arrived_len, waiter } = &mut *results;
+        if let GetProgress::Done(Ok(Answer { value: Some(value), .. })) = &progress {
+            *arrived_len += value.len();
+        }
+        let is_urgent = matches!(progress, GetProgress::InFlight(_)) || *arrived_len > UNSEEN_LEN_MAX;
         arrived.push((index, progress));
-        if let Some((waker, _)) = waiter.take_if(|(_, awaited)| is_unfinished || *awaited == arrived.len()) {
+        if let Some((waker, _)) = waiter.take_if(|(_, awaited)| is_urgent || *awaited == arrived.len()) {
             drop(results);
             waker.wake();
         }

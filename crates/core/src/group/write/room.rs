@@ -76,7 +76,9 @@ impl WritePath {
         };
         let left = measure().or_else(|| {
             self.cache.store().sweep(self.cache.now(), SWEPT_MAX);
-            self.copies.iter().for_each(|copies| copies.sweep(self.cache.now(), SWEPT_MAX));
+            if let Some(copies) = &self.copies {
+                copies.sweep(self.cache.now(), SWEPT_MAX);
+            }
             measure()
         });
         room.store(left.unwrap_or(0).min(capacity / MEASURED_PARTS), Relaxed);

@@ -1,6 +1,7 @@
 //! Groups with a second copy of each value, through crashes, pauses, joins and drains (K1 to K5, H1, H3).
 
 mod batches;
+mod expiry;
 mod full;
 mod moves;
 mod splits;

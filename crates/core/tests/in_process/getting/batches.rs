@@ -1,5 +1,9 @@
 //! Tests of `get_many` with keys of other nodes, whose requests have no flights.
 
+use larder_core::{
+    group::GET_MANY_VALUES_LEN_MAX,
+    internal::{Gathered, gather_answers},
+};
 use tokio::{task::JoinHandle, time::Instant};
 
 use super::leases::{cluster_without_origin, is_hot, make_hot};
@@ -82,4 +86,43 @@ async fn local_and_remote_keys_share_one_soft_timeout() {
     let answers = cluster.groups[0].get_many(&keys, TIMEOUT).await.unwrap();
     assert!(answers.iter().all(Result::is_ok));
     assert!(start.elapsed() < 2 * soft_timeout, "{:?}", start.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn gathered_values_ask_for_room_as_they_arrive_and_are_only_measured_without_it() {
+    const LEN: usize = 100_000;
+    let cluster = cluster_without_origin().await;
+    let keys = [0, 1, 2].map(|owner| cluster.key_owned_by(owner));
+    for key in &keys {
+        cluster.put(0, key, &"x".repeat(LEN)).await.unwrap();
+    }
+    cluster.network.hold_responses("n2");
+    let (reserved, mut reservations) = tokio::sync::watch::channel(Vec::new());
+    let reserve = |len| {
+        reserved.send_modify(|lens| lens.push(len));
+        len <= LEN
+    };
+    let release = async {
+        run_ready_tasks().await;
+        assert_eq!(*reservations.borrow_and_update(), [LEN, 2 * LEN], "the slow peer delays no other value");
+        cluster.network.release_responses("n2");
+    };
+    let (gathered, ()) = tokio::join!(gather_answers(&cluster.groups[0], &keys, TIMEOUT, "full", reserve), release);
+    assert!(matches!(gathered, Ok(Gathered::NoRoom { values_len }) if values_len == 3 * LEN));
+}
+
+#[tokio::test(start_paused = true)]
+async fn gathered_values_beyond_the_limit_of_a_response_become_errors() {
+    let cluster = Cluster::without_origin(1);
+    let large = GET_MANY_VALUES_LEN_MAX / 9 + 1;
+    cluster.put(0, "large", &"x".repeat(large)).await.unwrap();
+    cluster.put(0, "small", "x").await.unwrap();
+    let keys = [&["large"; 9][..], &["small"]].concat();
+    let Ok(Gathered::Answers(answers)) = gather_answers(&cluster.groups[0], &keys, TIMEOUT, "full", |_| true).await
+    else {
+        panic!("there is room");
+    };
+    let errors =
+        answers.iter().enumerate().filter_map(|(index, answer)| Some((index, answer.as_ref().err()?.message())));
+    assert_eq!(Vec::from_iter(errors), [(8, "full")]);
 }

@@ -1,15 +1,32 @@
 //! The `get-many` endpoint, which reads several keys in one request.
 
-use std::{collections::HashSet, hash::Hash};
+use std::{collections::HashSet, hash::Hash, sync::Arc};
 
 use base64::{Engine, display::Base64Display, engine::general_purpose::STANDARD};
-use larder_core::{Answer, Error, Value, group::GET_MANY_VALUES_LEN_MAX};
+use bytes::Bytes;
+use larder_core::{
+    Answer, Error, Group, Value,
+    internal::{Gathered, gather_answers},
+};
 use serde::{Deserialize, Serialize, Serializer, ser::SerializeMap};
+use tokio::time::Instant;
 
-use crate::http_api::{json, problem::Problem};
+use crate::http_api::{
+    api::time_remaining,
+    downloads::{DownloadBudget, NoRoom},
+    json,
+    problem::Problem,
+};
 
 /// The maximum request size: enough for 1,000 keys of 1 KiB with every byte escaped as six characters.
 pub(crate) const REQUEST_LEN_MAX: usize = 8 << 20;
+
+/// The error of a key whose value would make the response too long.
+const RESPONSE_FULL: &str = "the answer is full: ask for this key in another request";
+
+/// What a response needs besides its keys and values: the names of its fields, and each key's punctuation and padding.
+const FIELDS_LEN: usize = 128;
+const KEY_OVERHEAD_LEN: usize = 10;
 
 /// The JSON body of a `get-many` request.
 #[derive(Deserialize)]
@@ -27,9 +44,41 @@ impl GetManyRequest {
         Ok(Self { keys: deduplicate(keys), keys_b64: deduplicate(keys_b64) })
     }
 
+    /// Gets the keys, and returns the response's body, which counts against `downloads` until it is dropped.
+    pub(in crate::http_api) async fn answer(
+        &self,
+        group: &Group,
+        downloads: &Arc<DownloadBudget>,
+        deadline: Instant,
+    ) -> Result<Bytes, Problem> {
+        let keys = self.keys()?;
+        let keys_len: usize = self.keys.iter().chain(&self.keys_b64).map(|key| key.len() + KEY_OVERHEAD_LEN).sum();
+        let response_len = |values_len: usize| FIELDS_LEN + keys_len + values_len.div_ceil(3) * 4;
+        let mut room = None;
+        loop {
+            let mut expected_len = response_len(0);
+            let reserve = |values_len| {
+                expected_len = response_len(values_len);
+                downloads.grow(&mut room, expected_len).is_ok()
+            };
+            let lack = match gather_answers(group, &keys, time_remaining(deadline), RESPONSE_FULL, reserve).await? {
+                Gathered::NoRoom { values_len } => NoRoom::for_response(response_len(values_len)),
+                Gathered::Answers(answers) => {
+                    match downloads.hold(self.encode_response(&answers, expected_len).into(), room.take()) {
+                        Ok(body) => return Ok(body),
+                        Err(lack) => lack,
+                    }
+                }
+            };
+            // Requests that waited with a part of their room would block each other.
+            drop(room);
+            room = Some(downloads.wait(lack, deadline).await?);
+        }
+    }
+
     /// Returns the decoded keys, in the order in which [`encode_response`](Self::encode_response) expects their
     /// results.
-    pub(crate) fn keys(&self) -> Result<Vec<Vec<u8>>, Problem> {
+    fn keys(&self) -> Result<Vec<Vec<u8>>, Problem> {
         let texts = self.keys.iter().map(|key| Ok(key.clone().into_bytes()));
         let encoded = self.keys_b64.iter().map(|key| {
             STANDARD.decode(key).map_err(|_| Problem::bad_request("One of keys_b64 is not Base64, padded (RFC 4648)."))
@@ -38,18 +87,13 @@ impl GetManyRequest {
     }
 
     /// Serializes the results into the response body.
-    pub(crate) fn encode_response(&self, answers: &[Result<Answer, Error>]) -> Vec<u8> {
-        self.encode_response_within(GET_MANY_VALUES_LEN_MAX, answers)
-    }
-
-    fn encode_response_within(&self, len_max: usize, answers: &[Result<Answer, Error>]) -> Vec<u8> {
+    fn encode_response(&self, answers: &[Result<Answer, Error>], expected_len: usize) -> Vec<u8> {
         let (texts, encoded) = answers.split_at(self.keys.len().min(answers.len()));
-        let mut remaining = len_max;
-        let texts = GroupedResults::new(&self.keys, texts, &mut remaining);
-        let encoded = (!self.keys_b64.is_empty()).then(|| GroupedResults::new(&self.keys_b64, encoded, &mut remaining));
-        let response = GetManyResponse { texts, encoded };
+        let texts = GroupedResults::new(&self.keys, texts);
+        let encoded = (!self.keys_b64.is_empty()).then(|| GroupedResults::new(&self.keys_b64, encoded));
+        let mut body = Vec::with_capacity(expected_len);
         // Serialization cannot fail, because the response contains only strings.
-        serde_json::to_vec(&response).unwrap_or_default()
+        serde_json::to_writer(&mut body, &GetManyResponse { texts, encoded }).map(|()| body).unwrap_or_default()
     }
 }
 
@@ -68,17 +112,11 @@ struct GroupedResults<'a> {
 }
 
 impl<'a> GroupedResults<'a> {
-    fn new(keys: &'a [String], answers: &'a [Result<Answer, Error>], remaining: &mut usize) -> Self {
+    fn new(keys: &'a [String], answers: &'a [Result<Answer, Error>]) -> Self {
         let mut grouped = Self::default();
         for (key, answer) in keys.iter().zip(answers) {
             match answer {
-                Ok(Answer { value: Some(value), .. }) => match remaining.checked_sub(value.len()) {
-                    Some(rest) => {
-                        *remaining = rest;
-                        grouped.values.push((key, value));
-                    }
-                    None => grouped.errors.push((key, "the answer is full: ask for this key in another request")),
-                },
+                Ok(Answer { value: Some(value), .. }) => grouped.values.push((key, value)),
                 Ok(_) => grouped.missing.push(key),
                 Err(error) => grouped.errors.push((key, error.message())),
             }
@@ -163,7 +201,7 @@ mod tests {
         assert_eq!(request.keys().unwrap(), [&b"a"[..], b"b", "ü".as_bytes(), b"\xff", b"\0", b"\x01"]);
         let failed = || Err(Error::origin("down"));
         let answers = [found(Some("va")), found(None), failed(), found(Some("")), found(None), failed()];
-        let response: serde_json::Value = serde_json::from_slice(&request.encode_response(&answers)).unwrap();
+        let response: serde_json::Value = serde_json::from_slice(&request.encode_response(&answers, 0)).unwrap();
         let expected = json!({
             "values": { "a": "dmE=" }, "missing": ["b"], "errors": { "ü": "down" },
             "values_b64": { "/w==": "" }, "missing_b64": ["AA=="], "errors_b64": { "AQ==": "down" },
@@ -173,7 +211,7 @@ mod tests {
 
     #[test]
     fn base64_fields_are_omitted_unless_requested() {
-        let response = GetManyRequest::parse(br#"{"keys":["a"]}"#).unwrap().encode_response(&[found(None)]);
+        let response = GetManyRequest::parse(br#"{"keys":["a"]}"#).unwrap().encode_response(&[found(None)], 0);
         assert_eq!(response, br#"{"values":{},"missing":["a"],"errors":{}}"#);
     }
 
@@ -190,15 +228,5 @@ mod tests {
             assert!(problem.detail().contains(r#"{"keys":["a","b"]}"#));
         }
         assert!(GetManyRequest::parse(b"{\"keys_b64\":[\"/w\"]}").unwrap().keys().is_err());
-    }
-
-    #[test]
-    fn values_beyond_the_size_limit_are_reported_as_errors() {
-        let request = GetManyRequest::parse(br#"{"keys":["a","b","c"]}"#).unwrap();
-        let answers = [found(Some("six by")), found(Some("six by")), found(Some("four"))];
-        let response: serde_json::Value =
-            serde_json::from_slice(&request.encode_response_within(10, &answers)).unwrap();
-        assert_eq!(response["values"].as_object().unwrap().keys().collect::<Vec<_>>(), ["a", "c"]);
-        assert!(response["errors"]["b"].as_str().unwrap().contains("another request"));
     }
 }

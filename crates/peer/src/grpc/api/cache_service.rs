@@ -8,7 +8,8 @@ use futures_util::future::join3;
 use http::HeaderValue;
 use larder_core::{
     Answer, Clock, Error, ErrorKind, Group, Node, Value, Version, check_group_name,
-    group::{GET_MANY_VALUES_LEN_MAX, WriteOptions},
+    group::WriteOptions,
+    internal::{Gathered, gather_answers},
     peer::{Condition, WriteOp},
     stats::GetOutcome,
     store::TagList,
@@ -29,6 +30,12 @@ use crate::{
 
 /// The media type used if neither the origin nor the writer set one.
 const DEFAULT_CONTENT_TYPE: &str = "application/octet-stream";
+
+/// The error of a key whose value would make the response to a `GetMany` too long.
+const RESPONSE_FULL: &str = "the response is full: request this key in another call";
+
+/// What the answer for one key usually needs besides its value.
+const ANSWER_METADATA_LEN: usize = 256;
 
 pub(super) struct CacheService(pub(super) Node);
 
@@ -57,18 +64,28 @@ impl Cache for CacheService {
     async fn get_many(&self, request: Request<GetManyRequest>) -> Result<Response<GetManyResponse>, Status> {
         let (call, caller, GetManyRequest { group, keys }) = split_request(request)?;
         let group = self.group(&group, &caller, Permission::Read)?;
-        let answers = group.get_many(&keys, call.time_left()).await.map_err(status::from_error)?;
-        let mut bytes_left = GET_MANY_VALUES_LEN_MAX;
-        let answers = answers
-            .into_iter()
-            .map(|answer| key_answer(answer, &mut bytes_left, self.0.identity().cluster_clock()))
-            .collect();
-        let answer = GetManyResponse { answers };
-        let values_len = GET_MANY_VALUES_LEN_MAX - bytes_left;
-        call.reserve_response(reservation_len(values_len, answer.encoded_len() - values_len))
-            .await
-            .map_err(status::from_error)?;
-        Ok(Response::new(answer))
+        loop {
+            let mut values_len = 0;
+            let reserve = |len| {
+                values_len = len;
+                call.try_reserve_response(len)
+            };
+            let gathered = gather_answers(&group, &keys, call.time_left(), RESPONSE_FULL, reserve).await;
+            let lacking_len = match gathered.map_err(status::from_error)? {
+                Gathered::NoRoom { values_len } => reservation_len(values_len, keys.len() * ANSWER_METADATA_LEN),
+                Gathered::Answers(answers) => {
+                    let clock = self.0.identity().cluster_clock();
+                    let answers = answers.into_iter().map(|answer| key_answer(answer, clock)).collect();
+                    let response = GetManyResponse { answers };
+                    let len = reservation_len(values_len, response.encoded_len() - values_len);
+                    if call.try_reserve_response(len) {
+                        return Ok(Response::new(response));
+                    }
+                    len
+                }
+            };
+            call.reserve_response(lacking_len).await.map_err(status::from_error)?;
+        }
     }
 
     #[inline]
@@ -155,22 +172,12 @@ fn reservation_len(values_len: usize, metadata_len: usize) -> usize {
     if metadata_len > LONG_MESSAGE_LEN { values_len + metadata_len } else { values_len }
 }
 
-/// Converts the result for one key of a `GetMany` call, and deducts the value's size from the space left in the
-/// response.
-fn key_answer(answer: Result<Answer, Error>, bytes_left: &mut usize, clock: &dyn Clock) -> KeyAnswer {
+/// Converts the result for one key of a `GetMany` call.
+fn key_answer(answer: Result<Answer, Error>, clock: &dyn Clock) -> KeyAnswer {
     let outcome = match answer.map(|answer| to_api_value(answer, clock)) {
         Err(error) => key_answer::Outcome::Failed(to_api_error(&error)),
         Ok(Err(cache_status)) => key_answer::Outcome::NotFound(NotFound { cache_status }),
-        Ok(Ok(value)) => match bytes_left.checked_sub(value.data.len()) {
-            Some(rest) => {
-                *bytes_left = rest;
-                key_answer::Outcome::Value(value)
-            }
-            None => {
-                let message = "the response is full: request this key in another call";
-                key_answer::Outcome::Failed(to_api_error(&Error::new(ErrorKind::TooLarge, message)))
-            }
-        },
+        Ok(Ok(value)) => key_answer::Outcome::Value(value),
     };
     KeyAnswer { outcome: Some(outcome) }
 }

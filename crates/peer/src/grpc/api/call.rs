@@ -218,6 +218,26 @@ impl ClientCall {
         *self.permits.lock() = permits;
         Ok(())
     }
+
+    /// Enlarges the call's share of the budget to `len` bytes, without waiting. Returns whether there was room.
+    pub(super) fn try_reserve_response(&self, len: usize) -> bool {
+        let mut permits = self.permits.lock();
+        // A share of the overflow has no part of the connection's budget, and does not count.
+        let held = permits.as_ref().and_then(|(_, connection)| connection.as_ref());
+        let held = held.map_or(0, |connection| connection.num_permits() as u32);
+        let lacking = to_units(len.min(limits::CONNECTION_MESSAGES_LEN_MAX)).saturating_sub(held);
+        if len <= limits::LONG_MESSAGE_LEN || lacking == 0 {
+            return true;
+        }
+        let Ok(mut connection) = self.budget.connection.clone().try_acquire_many_owned(lacking) else { return false };
+        let Ok(mut global) = self.budget.global.messages.clone().try_acquire_many_owned(lacking) else { return false };
+        if let Some((held_global, Some(held_connection))) = permits.take() {
+            global.merge(held_global);
+            connection.merge(held_connection);
+        }
+        *permits = Some((global, Some(connection)));
+        true
+    }
 }
 
 /// Returns the call's timeout from the `grpc-timeout` header, which holds up to eight digits and a unit.

@@ -1,0 +1,48 @@
+//! Gets several keys for one response, within the memory that a server has for its responses.
+//!
+//! The size of a response is unknown until its values have arrived, and a burst of requests would by then hold all of
+//! theirs. So each value needs room as it arrives. Once there is none, the further values are only measured, and the
+//! server waits for room for all of them before it asks again.
+
+use std::time::Duration;
+
+use super::Group;
+use crate::{Answer, Error, ErrorKind, Value, group::limits::GET_MANY_VALUES_LEN_MAX};
+
+/// The outcome of [`gather_answers`].
+pub enum Gathered {
+    /// The result for each key.
+    Answers(Vec<Result<Answer, Error>>),
+    /// The values were dropped for lack of room.
+    NoRoom {
+        /// Their total length.
+        values_len: usize,
+    },
+}
+
+/// Like [`Group::get_many`], and calls `reserve` with the total length of the values whenever it grows.
+///
+/// Values beyond [`GET_MANY_VALUES_LEN_MAX`] are replaced by an error with `full_message`.
+///
+/// # Errors
+///
+/// Fails if there are too many keys.
+pub async fn gather_answers<K: AsRef<[u8]>>(
+    group: &Group,
+    keys: &[K],
+    timeout: Duration,
+    full_message: &'static str,
+    mut reserve: impl FnMut(usize) -> bool + Send,
+) -> Result<Gathered, Error> {
+    let (mut values_len, mut has_room) = (0, true);
+    let mut keep = |value: &Value| {
+        let fits = values_len + value.len() <= GET_MANY_VALUES_LEN_MAX;
+        if fits {
+            values_len += value.len();
+            has_room = has_room && reserve(values_len);
+        }
+        if fits && has_room { Ok(()) } else { Err(Error::new(ErrorKind::TooLarge, full_message)) }
+    };
+    let answers = group.0.paths.reads.get_many(keys, timeout, &mut keep).await?;
+    Ok(if has_room { Gathered::Answers(answers) } else { Gathered::NoRoom { values_len } })
+}
