@@ -10,8 +10,11 @@ use hyper_util::{
     client::legacy,
     rt::{TokioExecutor, TokioTimer},
 };
+use parking_lot::Mutex;
 use rustls::ClientConfig;
+use tokio::time::Instant;
 
+use crate::CONNECTION_AGE_MAX;
 pub use crate::connector::TcpConnector;
 
 /// A client for `http` and `https` URLs, with request bodies of type `B`. Clones share the connection pool.
@@ -67,5 +70,30 @@ impl HttpClientBuilder {
         let mut options = legacy::Client::builder(TokioExecutor::new());
         options.timer(TokioTimer::new()).pool_timer(TokioTimer::new());
         Self { options, connector, tcp }
+    }
+}
+
+/// A pool of connections that is replaced as a whole after [`CONNECTION_AGE_MAX`]. Requests in flight keep their
+/// connections until they finish.
+pub struct RenewedPool<P> {
+    create: Box<dyn Fn() -> P + Send + Sync>,
+    /// The pool in use, and when it was created.
+    current: Mutex<(P, Instant)>,
+}
+
+impl<P> RenewedPool<P> {
+    /// `create` returns a pool that has no connections yet.
+    pub fn new(create: impl Fn() -> P + Send + Sync + 'static) -> Self {
+        Self { current: Mutex::new((create(), Instant::now())), create: Box::new(create) }
+    }
+
+    /// Passes the current pool to `start`, which must only start a request and not wait for it.
+    pub fn with<T>(&self, start: impl FnOnce(&P) -> T) -> T {
+        let (pool, created_at) = &mut *self.current.lock();
+        if created_at.elapsed() >= CONNECTION_AGE_MAX {
+            *pool = (self.create)();
+            *created_at = Instant::now();
+        }
+        start(pool)
     }
 }

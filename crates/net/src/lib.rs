@@ -23,3 +23,7 @@ pub mod keys;
 pub mod tls;
 
 pub use file::{CREDENTIALS_LEN_MAX, check_file_len, read_file};
+
+/// How long a connection to an origin or an application gets new requests. Without this limit, a busy connection would
+/// never follow a change in DNS or in a load balancer. Dynamic DNS records usually have a TTL of about a minute.
+pub const CONNECTION_AGE_MAX: std::time::Duration = std::time::Duration::from_secs(60);

@@ -158,7 +158,7 @@ impl Roots<'_> {
 }
 
 /// Loads a certificate and its private key, and checks that they match.
-fn load_certified_key(cert: &Path, key: &Path) -> Result<CertifiedKey, TlsError> {
+pub fn load_certified_key(cert: &Path, key: &Path) -> Result<CertifiedKey, TlsError> {
     let chain_pem = PemFile::Cert.read(cert)?;
     let (chain, key_pem) = (PemFile::Cert.parse_certificates(cert, &chain_pem)?, PemFile::Key.read(key)?);
     let completed = with_public_half(&key_pem, &chain_pem);

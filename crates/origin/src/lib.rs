@@ -43,6 +43,8 @@ pub mod object;
 pub mod postgres;
 #[cfg(feature = "redis")]
 pub mod redis;
+#[cfg(any(feature = "postgres", feature = "redis"))]
+mod renewal;
 #[cfg(any(feature = "postgres", feature = "sqlite"))]
 mod sql;
 #[cfg(feature = "sqlite")]
@@ -69,6 +71,13 @@ pub use redis::{RedisChanges, RedisConfig, RedisOrigin};
 pub use sql::SqlFormat;
 #[cfg(feature = "sqlite")]
 pub use sqlite::{SqliteConfig, SqliteOrigin};
+
+/// Items that only Larder's own crates need. They are not offered to users, and may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    #[cfg(any(feature = "postgres", feature = "redis"))]
+    pub use crate::renewal::feed::{FeedSource, FeedSubscription, RenewedFeed};
+}
 
 /// Builds the error for a value that exceeds the request's size limit.
 #[cfg(any(feature = "directory", feature = "http", feature = "postgres", feature = "redis", feature = "sqlite"))]

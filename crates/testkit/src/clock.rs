@@ -1,4 +1,6 @@
-//! Clocks that don't follow tokio's time.
+//! Clocks that don't follow tokio's time, and a way to skip that time beside real servers.
+
+use std::time::Duration;
 
 use larder_core::{Clock, Moment};
 use rustix::time::{ClockId, clock_gettime};
@@ -30,4 +32,11 @@ impl Clock for FrozenClock {
     fn wall_ms(&self) -> u64 {
         self.0
     }
+}
+
+/// Moves tokio's time ahead, and then lets it run again. The timeouts of requests in flight expire too.
+pub async fn skip_time(time: Duration) {
+    tokio::time::pause();
+    tokio::time::advance(time).await;
+    tokio::time::resume();
 }

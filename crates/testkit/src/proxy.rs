@@ -45,6 +45,8 @@ pub struct Proxy {
 
 enum ProxyCommand {
     Cut(oneshot::Sender<()>),
+    Count(oneshot::Sender<usize>),
+    Redirect(SocketAddr, oneshot::Sender<()>),
     Stop(oneshot::Sender<()>),
 }
 
@@ -77,6 +79,19 @@ impl Proxy {
         cut.await.unwrap();
     }
 
+    pub async fn open_connections(&self) -> usize {
+        let (reply, count) = oneshot::channel();
+        assert!(self.commands.send(ProxyCommand::Count(reply)).await.is_ok());
+        count.await.unwrap()
+    }
+
+    /// Sends new connections to another server, as a change in DNS does. Open ones stay.
+    pub async fn redirect(&self, server: SocketAddr) {
+        let (done, redirected) = oneshot::channel();
+        assert!(self.commands.send(ProxyCommand::Redirect(server, done)).await.is_ok());
+        redirected.await.unwrap();
+    }
+
     /// Closes all open connections and stops listening.
     pub async fn stop(self) {
         let (done, stopped) = oneshot::channel();
@@ -88,7 +103,7 @@ impl Proxy {
 async fn run(
     listener: TcpListener,
     mut command_rx: mpsc::Receiver<ProxyCommand>,
-    node: SocketAddr,
+    mut node: SocketAddr,
     mode: watch::Receiver<Mode>,
 ) {
     let mut connections = JoinSet::new();
@@ -102,6 +117,14 @@ async fn run(
                 Some(ProxyCommand::Cut(done)) => {
                     connections.shutdown().await;
                     // The caller may have stopped waiting.
+                    let _ = done.send(());
+                }
+                Some(ProxyCommand::Count(reply)) => {
+                    while connections.try_join_next().is_some() {}
+                    let _ = reply.send(connections.len());
+                }
+                Some(ProxyCommand::Redirect(server, done)) => {
+                    node = server;
                     let _ = done.send(());
                 }
                 Some(ProxyCommand::Stop(done)) => break Some(done),

@@ -6,14 +6,13 @@ use bytes::Bytes;
 use http::{Extensions, Request, Response};
 use http_body_util::Full;
 use hyper::body::{Body, Incoming};
-use hyper_util::client::legacy::{self, ResponseFuture, connect::HttpInfo};
+use hyper_util::client::legacy::{self, connect::HttpInfo};
 use larder_core::store::TagList;
 use larder_net::{
-    client::{HttpClient, HttpClientBuilder},
+    client::{HttpClient, HttpClientBuilder, RenewedPool},
     tls::{Identity, Roots, client_config},
 };
 use parking_lot::Mutex;
-use tokio::time::Instant;
 
 use crate::{ConfigError, tls::config_error};
 
@@ -30,10 +29,6 @@ const IDLE_TIME_MAX: Duration = Duration::from_secs(4);
 /// The maximum number of idle connections. Bounds how many stay open after a burst of concurrent loads.
 const IDLE_CONNECTIONS_MAX: usize = 256;
 
-/// How long a connection accepts new requests. Without this limit a busy connection would never pick up a DNS change.
-/// Dynamic DNS records usually have a TTL of about a minute.
-const CONNECTION_AGE_MAX: Duration = Duration::from_secs(60);
-
 /// The maximum size of one read, in bytes. Response headers can be at most twice this size.
 const READ_LEN_MAX: usize = 64 * 1024;
 
@@ -44,16 +39,14 @@ const HEADER_LINES_MAX: usize = 100 + TagList::LEN_MAX;
 pub(crate) struct PooledClient<B>(Arc<PooledClientState<B>>);
 
 struct PooledClientState<B> {
-    builder: HttpClientBuilder,
-    pool: Mutex<HttpPool<B>>,
+    pool: RenewedPool<HttpPool<B>>,
     /// Opens a connection for each request.
     unpooled: HttpClient<B>,
 }
 
-/// One generation of connections, replaced as a whole after [`CONNECTION_AGE_MAX`].
+/// One generation of connections.
 struct HttpPool<B> {
     client: HttpClient<B>,
-    created_at: Instant,
     /// The local ports of the connections that have delivered a response.
     used_ports: Arc<Mutex<HashSet<u16>>>,
 }
@@ -77,15 +70,15 @@ where
         builder.options.http1_max_headers(HEADER_LINES_MAX);
         let unpooled = builder.build();
         builder.options.pool_max_idle_per_host(IDLE_CONNECTIONS_MAX);
-        let pool = Mutex::new(HttpPool::new(&builder));
-        Ok(Self(Arc::new(PooledClientState { builder, pool, unpooled })))
+        let pool = RenewedPool::new(move || HttpPool { client: builder.build(), used_ports: Arc::default() });
+        Ok(Self(Arc::new(PooledClientState { pool, unpooled })))
     }
 
     /// Sends a request. If a reused connection closes without answering a GET or HEAD, sends that once more on a new
     /// connection (RFC 9112, section 9.3.1).
     pub(crate) async fn request(&self, request: Request<B>) -> Result<Response<Incoming>, legacy::Error> {
         let repeat = request.method().is_safe().then(|| request.clone());
-        let (sending, used_ports) = self.send_pooled(request);
+        let (sending, used_ports) = self.0.pool.with(|pool| (pool.client.request(request), pool.used_ports.clone()));
         match (sending.await, repeat) {
             (Ok(response), _) => {
                 used_ports.lock().extend(local_port(response.extensions()));
@@ -96,26 +89,6 @@ where
             }
             (Err(error), _) => Err(error),
         }
-    }
-
-    fn send_pooled(&self, request: Request<B>) -> (ResponseFuture, Arc<Mutex<HashSet<u16>>>) {
-        let PooledClientState { builder, pool, .. } = &*self.0;
-        let mut pool = pool.lock();
-        if pool.created_at.elapsed() >= CONNECTION_AGE_MAX {
-            // In-flight requests keep their connections until they finish.
-            *pool = HttpPool::new(builder);
-        }
-        (pool.client.request(request), pool.used_ports.clone())
-    }
-}
-
-impl<B> HttpPool<B>
-where
-    B: Body + Send,
-    B::Data: Send,
-{
-    fn new(builder: &HttpClientBuilder) -> Self {
-        Self { client: builder.build(), created_at: Instant::now(), used_ports: Arc::default() }
     }
 }
 

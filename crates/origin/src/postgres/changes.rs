@@ -5,6 +5,7 @@
 
 use std::{
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
@@ -19,7 +20,6 @@ use larder_core::{
 };
 use tokio::{
     sync::mpsc,
-    task::AbortHandle,
     time::{sleep, timeout},
 };
 use tokio_postgres::{AsyncMessage, Client, Config, Notification};
@@ -28,11 +28,15 @@ use super::{
     notification::{self, Notified},
     pool::{ConnectError, connect_error},
     pooler::{is_direct_connection, query_text},
-    servers::{PostgresServers, is_still_wanted},
+    servers::{CLOSE_TIME_MAX, PostgresServers, describe_address, is_still_wanted},
     tls::PostgresTls,
     url::PostgresUrl,
 };
-use crate::{ConfigError, PostgresConfig, root_cause};
+use crate::{
+    ConfigError, PostgresConfig,
+    renewal::feed::{FeedPlace, FeedSource, FeedSubscription, listen_to},
+    root_cause,
+};
 
 /// The interval between pings, and the timeout of each.
 const PING_INTERVAL: Duration = Duration::from_millis(2_400);
@@ -48,6 +52,9 @@ const PROBE_CHANNEL: &str = "larder_probe";
 
 /// How long that test waits for its notification.
 const PROBE_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// Tells one run of a server from all others, and needs no privilege.
+const SERVER_QUERY: &str = "SELECT extract(epoch FROM pg_postmaster_start_time())";
 
 /// The maximum number of queued notifications. Beyond this, the server buffers them.
 const QUEUED_NOTIFICATIONS_MAX: usize = 4_096;
@@ -75,8 +82,9 @@ const CHANNEL_LEN_MAX: usize = 63;
 /// # Ok(())
 /// # }
 /// ```
+#[derive(Clone)]
 pub struct PostgresChanges {
-    servers: PostgresServers,
+    servers: Arc<PostgresServers>,
     ca_file: Option<PathBuf>,
     channel: String,
 }
@@ -122,10 +130,10 @@ fn listen_url_error(error: &ConfigError) -> ConfigError {
     ConfigError::new("listen_url", error.message())
 }
 
-fn parse_servers(url: &str, ca_file: Option<&Path>) -> Result<PostgresServers, ConfigError> {
+fn parse_servers(url: &str, ca_file: Option<&Path>) -> Result<Arc<PostgresServers>, ConfigError> {
     let target = PostgresUrl::parse(url)?;
     let tls = PostgresTls::new(&target.security, ca_file)?;
-    Ok(PostgresServers::new(target, tls))
+    Ok(Arc::new(PostgresServers::new(target, tls)))
 }
 
 impl std::fmt::Debug for PostgresChanges {
@@ -136,9 +144,15 @@ impl std::fmt::Debug for PostgresChanges {
 
 impl ChangeFeed for PostgresChanges {
     fn listen(&self) -> BoxFuture<'_, Result<Changes, LoadError>> {
+        listen_to(Arc::new(self.clone())).boxed()
+    }
+}
+
+impl FeedSource for PostgresChanges {
+    fn subscribe(&self) -> BoxFuture<'_, Result<FeedSubscription, LoadError>> {
         Box::pin(async move {
             // A standby refuses LISTEN, so a host counts only once it has accepted that.
-            let subscribed = self.servers.connect_to_any(|address| self.subscribe(address).boxed()).await;
+            let subscribed = self.servers.connect_to_any(|address| self.subscribe_at(address).boxed()).await;
             subscribed.map_err(|error| {
                 let error = Error::from(error);
                 error.reason().map_or_else(|| error.to_string(), |reason| format!("{error} ({reason})")).into()
@@ -148,7 +162,7 @@ impl ChangeFeed for PostgresChanges {
 }
 
 impl PostgresChanges {
-    async fn subscribe(&self, address: Config) -> Result<Changes, ConnectError> {
+    async fn subscribe_at(&self, address: Config) -> Result<FeedSubscription, ConnectError> {
         let failed = |error| connect_error(&error);
         let (client, mut inbox) = self.connect(&address).await.map_err(failed)?;
         if !is_direct_connection(&client).await.map_err(failed)?
@@ -156,10 +170,12 @@ impl PostgresChanges {
         {
             return Err(ConnectError::NotReady(Error::origin(POOLER_ERROR)));
         }
+        let server = query_text(&client, SERVER_QUERY).await.map_err(failed)?.unwrap_or_default();
+        let place = FeedPlace { address: describe_address(&address), server };
         client.batch_execute(&format!("LISTEN \"{}\"", self.channel.replace('"', "\"\""))).await.map_err(failed)?;
 
         let (channel, log_limit) = (self.channel.clone(), LogLimit::default());
-        let notices = stream::unfold(inbox, |mut inbox| async move { Some((inbox.notices.recv().await?, inbox)) });
+        let notices = stream::unfold(inbox, |mut inbox| async move { Some((inbox.recv().await?, inbox)) });
         let changes = notices.flat_map(move |notice| {
             stream::iter(match notice {
                 Ok(notice) if notice.channel() == channel => {
@@ -169,29 +185,32 @@ impl PostgresChanges {
                 Err(error) => vec![Err(error.into())],
             })
         });
-        Ok(stream::select(changes, stream::once(ping_until_failure(client, address)).map(Err)).boxed())
+        let changes = stream::select(changes, stream::once(ping_until_failure(client, address)).map(Err)).boxed();
+        Ok(FeedSubscription { changes, place: Some(place) })
     }
 
     async fn connect(&self, address: &Config) -> Result<(Client, NoticeInbox), tokio_postgres::Error> {
         let (client, mut connection) = address.connect(self.servers.tls()).await?;
-        let (sender, notices) = mpsc::channel(QUEUED_NOTIFICATIONS_MAX);
-        let reader = tokio::spawn(async move {
-            let close_reason = loop {
-                match poll_fn(|context| connection.poll_message(context)).await {
-                    Some(Ok(AsyncMessage::Notification(notice))) => {
-                        if sender.send(Ok(notice)).await.is_err() {
-                            return;
-                        }
+        let (sender, inbox) = mpsc::channel(QUEUED_NOTIFICATIONS_MAX);
+        tokio::spawn(async move {
+            let reading = async {
+                let close_reason = loop {
+                    match poll_fn(|context| connection.poll_message(context)).await {
+                        // Sending fails only if the inbox was dropped.
+                        Some(Ok(AsyncMessage::Notification(notice))) => drop(sender.send(Ok(notice)).await),
+                        Some(Ok(_)) => {}
+                        Some(Err(error)) => break root_cause(&error),
+                        None => break "the server has closed the connection".to_owned(),
                     }
-                    Some(Ok(_)) => {}
-                    Some(Err(error)) => break root_cause(&error),
-                    None => break "the server has closed the connection".to_owned(),
-                }
+                };
+                drop(sender.send(Err(close_reason)).await);
             };
-            // Sending fails only if the stream was dropped.
-            drop(sender.send(Err(close_reason)).await);
+            tokio::select! {
+                () = reading => {}
+                () = sender.closed().then(|()| sleep(CLOSE_TIME_MAX)) => {}
+            }
         });
-        Ok((client, NoticeInbox { notices, reader: reader.abort_handle() }))
+        Ok((client, inbox))
     }
 
     /// Returns whether `client` hears another connection while it is idle. Behind a pooler, only session mode allows
@@ -207,7 +226,7 @@ impl PostgresChanges {
         let token =
             query_text(&other, &format!("SELECT now()::text, pg_notify('{PROBE_CHANNEL}', now()::text)")).await?;
         let arrival = async {
-            while let Some(Ok(notice)) = inbox.notices.recv().await {
+            while let Some(Ok(notice)) = inbox.recv().await {
                 if Some(notice.payload()) == token.as_deref() {
                     return true;
                 }
@@ -230,16 +249,7 @@ fn read_changes(notice: &Notification, log_limit: &LogLimit) -> Vec<Changed> {
 }
 
 /// A connection's notifications, and finally the reason why it closed. Dropping this closes it.
-struct NoticeInbox {
-    notices: mpsc::Receiver<Result<Notification, String>>,
-    reader: AbortHandle,
-}
-
-impl Drop for NoticeInbox {
-    fn drop(&mut self) {
-        self.reader.abort();
-    }
-}
+type NoticeInbox = mpsc::Receiver<Result<Notification, String>>;
 
 /// Pings the server until it stops responding, then returns the error.
 async fn ping_until_failure(client: Client, address: Config) -> LoadError {

@@ -15,7 +15,7 @@ use tokio::{
     runtime::Handle,
     sync::{OwnedSemaphorePermit, Semaphore},
     task::AbortHandle,
-    time::{Instant, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tokio_postgres::{Client, Config, Error as PostgresError, error::Severity};
 
@@ -23,12 +23,12 @@ use super::{
     cancel::cancel,
     key_type::KeyType,
     pooler::is_direct_connection,
-    servers::{CONNECT_TIME_MAX, PostgresServers, is_still_wanted, wants_primary},
+    servers::{CLOSE_TIME_MAX, CONNECT_TIME_MAX, PostgresServers, is_still_wanted, wants_primary},
     sqlstate,
     statement::{PrepareError, PreparedStatements, SqlStatements, is_read_only, is_statement_name_error},
     tls::PostgresTls,
 };
-use crate::{ConfigError, root_cause};
+use crate::{ConfigError, renewal::RenewalTimer, root_cause};
 
 /// The timeout of a liveness check: one round trip, plus slack for a busy server.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
@@ -59,13 +59,39 @@ struct PostgresPoolState {
     sql: SqlStatements,
     /// Set when a connection that looked direct lost its named statements. Disables named statements from then on.
     are_names_unreliable: AtomicBool,
-    idle: Mutex<Vec<(PreparedConnection, Instant)>>,
+    idle: Mutex<IdleConnections>,
+    renewal: RenewalTimer,
     permits: Arc<Semaphore>,
     /// The type that decides the spellings of keys, as of the latest prepared statements.
     key_type: Mutex<Option<KeyType>>,
     /// Held while a request connects to learn that type. It has the earliest time of the next attempt.
     learning: tokio::sync::Mutex<Option<Instant>>,
     log_limit: LogLimit,
+}
+
+/// The connections that are not in use.
+#[derive(Default)]
+struct IdleConnections {
+    /// Each with the time since which it has been idle. The most recently used one is last.
+    stack: Vec<(PreparedConnection, Instant)>,
+    /// When the connection of the latest renewal was opened. Older ones are not used again.
+    renewed_at: Option<Instant>,
+}
+
+impl IdleConnections {
+    fn add(&mut self, connection: PreparedConnection) {
+        if self.renewed_at.is_some_and(|renewed_at| connection.raw.opened_at < renewed_at) {
+            connection.retire();
+        } else {
+            self.stack.push((connection, Instant::now()));
+        }
+    }
+
+    fn replace_with(&mut self, connection: PreparedConnection) {
+        self.stack.drain(..).for_each(|(old, _)| old.retire());
+        self.renewed_at = Some(connection.raw.opened_at);
+        self.add(connection);
+    }
 }
 
 /// A connection with its prepared statements. Clones share the connection.
@@ -77,13 +103,22 @@ struct PreparedConnection {
     uses_names: bool,
 }
 
+impl PreparedConnection {
+    /// Closes a connection that has no query in flight, and tells the server so.
+    fn retire(self) {
+        self.raw.is_retired.store(true, Ordering::Relaxed);
+    }
+}
+
 /// A client, and the task that reads and writes its socket.
 struct RawConnection {
     client: Client,
     /// The server's address, needed for cancel requests.
     address: Config,
     driver: AbortHandle,
+    opened_at: Instant,
     pinged_at: Mutex<Instant>,
+    is_retired: AtomicBool,
 }
 
 /// A failure to obtain a connection. The caller's query was not sent.
@@ -104,6 +139,7 @@ impl PostgresPool {
             sql,
             are_names_unreliable: AtomicBool::new(false),
             idle: Mutex::default(),
+            renewal: RenewalTimer::new(),
             log_limit: LogLimit::default(),
             key_type: Mutex::default(),
             learning: tokio::sync::Mutex::default(),
@@ -141,6 +177,7 @@ impl PostgresPool {
     }
 
     async fn acquire_with_ping_after(&self, ping_after: Duration) -> Result<PooledConnection, ConnectError> {
+        self.0.renewal.renew_if_due(|| self.0.clone().renew()).await;
         let permit = Arc::clone(&self.0.permits).acquire_owned().await;
         let permit = permit.map_err(|error| ConnectError::Unavailable(error.to_string()))?;
         let connection = self.take_idle(ping_after).await;
@@ -155,7 +192,7 @@ impl PostgresPool {
     async fn take_idle(&self, ping_after: Duration) -> Option<PreparedConnection> {
         loop {
             // The most recently used connection is the least likely to have been closed by the server.
-            let (connection, since) = self.0.idle.lock().pop()?;
+            let (connection, since) = self.0.idle.lock().stack.pop()?;
             if connection.raw.client.is_closed() {
                 continue;
             }
@@ -169,12 +206,23 @@ impl PostgresPool {
                 return Some(connection);
             }
             // The others have been idle for longer, so a firewall or a switchover has hit them too.
-            self.0.idle.lock().clear();
+            self.0.idle.lock().stack.clear();
         }
     }
 }
 
 impl PostgresPoolState {
+    /// Replaces all connections, if a new one can be opened. That one briefly exceeds the pool's limit.
+    async fn renew(self: Arc<Self>) {
+        match self.connect().await {
+            Ok(connection) => self.idle.lock().replace_with(connection),
+            Err(error) => {
+                let error = Error::from(error);
+                tracing::warn!(%error, "the connections to an origin can't be renewed, so the old ones stay in use");
+            }
+        }
+    }
+
     async fn connect(&self) -> Result<PreparedConnection, ConnectError> {
         let is_preparing = &AtomicBool::new(false);
         let connected = self
@@ -194,7 +242,7 @@ impl PostgresPoolState {
     /// connections if their server has become read-only.
     fn record_error(&self, error: Option<&PostgresError>) {
         if error.is_some_and(is_read_only) {
-            self.idle.lock().clear();
+            self.idle.lock().stack.clear();
         }
         if error.is_some_and(is_statement_name_error) {
             self.are_names_unreliable.store(true, Ordering::Relaxed);
@@ -207,8 +255,15 @@ impl PostgresPoolState {
         let (client, driver) = connected.map_err(|error| connect_error(&error))?;
         // The driver's error can be ignored, because the client's queries fail too.
         let driver = tokio::spawn(async move { driver.await.is_ok() }).abort_handle();
-        let raw =
-            Arc::new(RawConnection { client, address: address.clone(), driver, pinged_at: Mutex::new(Instant::now()) });
+        let opened_at = Instant::now();
+        let raw = Arc::new(RawConnection {
+            client,
+            address: address.clone(),
+            driver,
+            opened_at,
+            pinged_at: Mutex::new(opened_at),
+            is_retired: AtomicBool::new(false),
+        });
         // Preparing can block on a table lock, so cancel it on the server if this future is dropped.
         let mut guard = CancelGuard { target: Some((Arc::clone(&raw), self.servers.tls(), None)) };
         let is_session = is_direct_connection(&raw.client).await.map_err(|error| connect_error(&error));
@@ -369,7 +424,7 @@ impl PooledConnection {
         }
         if let Some(permit) = self.permit.take() {
             if !self.client().is_closed() {
-                self.pool.0.idle.lock().push((self.connection.clone(), Instant::now()));
+                self.pool.0.idle.lock().add(self.connection.clone());
             }
             drop(permit);
         }
@@ -422,6 +477,14 @@ impl Drop for CancelGuard {
 
 impl Drop for RawConnection {
     fn drop(&mut self) {
-        self.driver.abort();
+        let Some(runtime) = Handle::try_current().ok().filter(|_| *self.is_retired.get_mut()) else {
+            return self.driver.abort();
+        };
+        // Once the client is gone, the driver ends the session by itself, unless the server is silent.
+        let driver = self.driver.clone();
+        runtime.spawn(async move {
+            sleep(CLOSE_TIME_MAX).await;
+            driver.abort();
+        });
     }
 }

@@ -22,6 +22,10 @@ use super::{pool::ConnectError, pooler::query_text, tls::PostgresTls, url::Postg
 /// s. It is divided among the hosts, and then among each host's addresses.
 pub(super) const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 
+/// How long a connection that is no longer needed has to take its leave. The server counts one that just closes as
+/// abandoned, and may log an error.
+pub(super) const CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
+
 /// The hosts of one database, in the order in which they are tried.
 pub(super) struct PostgresServers {
     target: PostgresUrl,
@@ -104,6 +108,14 @@ pub(super) fn describe(target: &PostgresUrl) -> Box<str> {
         (hosts, ..) => format!("{hosts:?}"),
     };
     target.hosts.iter().map(describe).collect::<Vec<_>>().join(",").into()
+}
+
+/// Describes one of the addresses that [`PostgresServers::connect_to_any`] tries.
+pub(super) fn describe_address(address: &Config) -> String {
+    match (address.get_hostaddrs(), address.get_ports()) {
+        ([ip], [port]) => SocketAddr::new(*ip, *port).to_string(),
+        _ => format!("{:?}", address.get_hosts()),
+    }
 }
 
 pub(super) fn wants_primary(address: &Config) -> bool {

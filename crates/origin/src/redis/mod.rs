@@ -3,7 +3,11 @@
 mod changes;
 mod servers;
 
-use std::{path::PathBuf, sync::Once, time::Duration};
+use std::{
+    path::PathBuf,
+    sync::{Arc, Once},
+    time::Duration,
+};
 
 use futures_util::future::{BoxFuture, join, join_all};
 use larder_core::{
@@ -15,7 +19,7 @@ use tokio::time::{Instant, timeout};
 
 pub use self::changes::RedisChanges;
 use self::servers::{RedisConnection, RedisServers};
-use crate::{ConfigError, describe_unreached, root_cause, too_large};
+use crate::{ConfigError, describe_unreached, renewal::RenewalTimer, root_cause, too_large};
 
 /// How long a connection may be idle before it is pinged ahead of a write. Servers close idle connections (Redis after
 /// one second at the earliest), and a write that races with the close has an unknown outcome.
@@ -154,7 +158,7 @@ impl std::fmt::Debug for RedisConfig {
 /// rejected after they are received. Requires a tokio runtime with time and I/O enabled.
 ///
 /// All requests share one lazily opened connection. It is replaced if it breaks, a request on it is cancelled, or the
-/// server becomes a replica. A load is retried once if its connection breaks.
+/// server becomes a replica. The connection to a single server is also replaced every minute. A load is retried once if its connection breaks.
 ///
 /// As a [`Store`], it sends SET and DEL, which the Redis user must be allowed to run, preceded by PING on an idle
 /// connection. If the connection breaks, the write's outcome is unknown; in cluster mode it is retried while the caller
@@ -185,9 +189,11 @@ pub struct RedisOrigin {
     address: Box<str>,
     writes_ttl: bool,
     pttl_warning: Once,
-    connection: Mutex<SharedRedisConnection>,
+    connection: Arc<Mutex<SharedRedisConnection>>,
     /// Locked while connecting, so that concurrent callers wait for the same attempt.
-    servers: tokio::sync::Mutex<RedisServers>,
+    servers: Arc<tokio::sync::Mutex<RedisServers>>,
+    /// `None` with Sentinels or a cluster, which announce their new servers.
+    renewal: Option<RenewalTimer>,
 }
 
 /// The shared connection and a generation counter that increases on each reconnect.
@@ -197,6 +203,15 @@ struct SharedRedisConnection {
     current: Option<RedisConnection>,
     /// When the connection was opened or last returned a response.
     last_response: Option<Instant>,
+}
+
+impl SharedRedisConnection {
+    /// Commands in flight finish on the previous connection.
+    fn replace(&mut self, opened: RedisConnection) {
+        self.generation += 1;
+        self.current = Some(opened);
+        self.last_response = Some(Instant::now());
+    }
 }
 
 /// The stage at which a Redis command failed.
@@ -214,14 +229,15 @@ impl RedisOrigin {
     ///
     /// Returns an error if `url`, `sentinel`, `ca_file`, `cert_file` or `key_file` is invalid.
     pub fn new(config: RedisConfig) -> Result<Self, ConfigError> {
-        let servers = tokio::sync::Mutex::new(RedisServers::from_config(&config)?);
+        let servers = RedisServers::from_config(&config)?;
         Ok(Self {
-            servers,
+            renewal: matches!(servers, RedisServers::Standalone(_)).then(RenewalTimer::new),
+            servers: Arc::new(servers.into()),
             address: servers::describe(&config.url),
             writes_ttl: config.writes_ttl,
             pttl_warning: Once::new(),
             prefix: config.prefix.into(),
-            connection: Mutex::default(),
+            connection: Arc::default(),
         })
     }
 
@@ -240,14 +256,30 @@ impl RedisOrigin {
         }
         let opened = servers.connect().await?;
         let mut connection = self.connection.lock();
-        connection.generation += 1;
-        connection.current = Some(opened.clone());
-        connection.last_response = Some(Instant::now());
+        connection.replace(opened.clone());
         Ok((opened, connection.generation))
+    }
+
+    async fn renew_if_due(&self) {
+        let Some(renewal) = &self.renewal else { return };
+        let renew = || {
+            let (servers, connection) = (self.servers.clone(), self.connection.clone());
+            async move {
+                match servers.lock().await.connect().await {
+                    Ok(opened) => connection.lock().replace(opened),
+                    Err(error) => {
+                        let error = connect_error_message(&error);
+                        tracing::warn!(%error, "the connection to an origin can't be renewed, so the old one stays in use");
+                    }
+                }
+            }
+        };
+        renewal.renew_if_due(renew).await;
     }
 
     /// Sends a read-only command, retrying once if the connection broke or leads to a replica.
     async fn send_read<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, RedisCommandError> {
+        self.renew_if_due().await;
         let first = if self.has_been_idle() {
             timeout(WAKE_TIME_MAX, self.execute(command)).await
         } else {
@@ -263,6 +295,7 @@ impl RedisOrigin {
 
     /// Sends a write command. Retries only if a replica rejected it, which proves that it was not applied.
     async fn send_write(&self, command: &Cmd) -> Result<(), RedisCommandError> {
+        self.renew_if_due().await;
         if self.has_been_idle() {
             // Ignore the result. If the connection is broken, the PING discards it and the write opens a new one.
             let _ping = timeout(WAKE_TIME_MAX, self.execute::<redis::Value>(&redis::cmd("PING"))).await;

@@ -6,7 +6,9 @@ use larder::{
     Loader,
     core::{Store, changes::ChangeFeed},
     origin::{
-        ConfigError, DirectoryOrigin, HttpOrigin, ObjectOrigin, PostgresOrigin, RedisChanges, RedisOrigin, SqliteOrigin,
+        ConfigError, DirectoryOrigin, HttpOrigin, ObjectOrigin, PostgresOrigin, RedisChanges, RedisOrigin,
+        SqliteOrigin,
+        internal::{FeedSource, RenewedFeed},
     },
 };
 
@@ -23,10 +25,23 @@ pub struct Origin {
     pub changes: Option<Arc<dyn ChangeFeed>>,
 }
 
-impl Origin {
+/// An [`Origin`] whose feed is still its bare source, so that the daemon can exchange that under a running feed.
+#[derive(Default)]
+pub(super) struct OriginParts {
+    pub(super) loader: Option<Arc<dyn Loader>>,
+    pub(super) store: Option<Arc<dyn Store>>,
+    pub(super) changes: Option<Arc<dyn FeedSource>>,
+}
+
+impl OriginParts {
     fn new(origin: impl Loader + Store, is_writable: bool) -> Self {
         let origin = Arc::new(origin);
         Self { store: is_writable.then(|| origin.clone() as Arc<dyn Store>), loader: Some(origin), changes: None }
+    }
+
+    pub(super) fn into_origin(self) -> Origin {
+        let Self { loader, store, changes } = self;
+        Origin { loader, store, changes: changes.map(|source| Arc::new(RenewedFeed(source)) as _) }
     }
 }
 
@@ -37,7 +52,7 @@ impl Origin {
 /// The error names the invalid setting and the problem with it.
 pub async fn origin(origin: &OriginConfig) -> Result<Origin, ConfigError> {
     check_statements(origin, None).await?;
-    create_origin(origin, None)
+    create_origin(origin, None).map(OriginParts::into_origin)
 }
 
 /// Validates the statements of a PostgreSQL origin, if the database is reachable.
@@ -54,28 +69,31 @@ pub(super) async fn check_statements(
 }
 
 /// Creates an origin without contacting a server.
-pub(super) fn create_origin(origin: &OriginConfig, options: Option<&OriginOptions>) -> Result<Origin, ConfigError> {
+pub(super) fn create_origin(
+    origin: &OriginConfig,
+    options: Option<&OriginOptions>,
+) -> Result<OriginParts, ConfigError> {
     Ok(match origin {
-        OriginConfig::None => Origin::default(),
-        OriginConfig::Http(origin) => Origin::new(HttpOrigin::new(origin.settings(options))?, true),
+        OriginConfig::None => OriginParts::default(),
+        OriginConfig::Http(origin) => OriginParts::new(HttpOrigin::new(origin.settings(options))?, true),
         OriginConfig::Sqlite(origin) => {
             let sqlite = SqliteOrigin::open(origin.settings(options))?;
             let is_writable = sqlite.takes_writes();
-            Origin::new(sqlite, is_writable)
+            OriginParts::new(sqlite, is_writable)
         }
         OriginConfig::Postgres(origin) => {
             let postgres = PostgresOrigin::new(origin.settings(options))?;
 
             let is_writable = postgres.takes_writes();
-            let changes = origin.changes()?.map(|changes| Arc::new(changes) as Arc<dyn ChangeFeed>);
-            Origin { changes, ..Origin::new(postgres, is_writable) }
+            let changes = origin.changes()?.map(|changes| Arc::new(changes) as Arc<dyn FeedSource>);
+            OriginParts { changes, ..OriginParts::new(postgres, is_writable) }
         }
-        OriginConfig::Directory(origin) => Origin::new(DirectoryOrigin::open(&origin.path)?, true),
-        OriginConfig::Object(origin) => Origin::new(ObjectOrigin::open(origin.settings(options))?, true),
+        OriginConfig::Directory(origin) => OriginParts::new(DirectoryOrigin::open(&origin.path)?, true),
+        OriginConfig::Object(origin) => OriginParts::new(ObjectOrigin::open(origin.settings(options))?, true),
         OriginConfig::Redis(origin) => {
             let changes = origin.listen.then(|| RedisChanges::new(&origin.settings(options))).transpose()?;
-            let changes = changes.map(|changes| Arc::new(changes) as Arc<dyn ChangeFeed>);
-            Origin { changes, ..Origin::new(RedisOrigin::new(origin.settings(options))?, true) }
+            let changes = changes.map(|changes| Arc::new(changes) as Arc<dyn FeedSource>);
+            OriginParts { changes, ..OriginParts::new(RedisOrigin::new(origin.settings(options))?, true) }
         }
     })
 }

@@ -4,23 +4,25 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use larder::core::{
-    Key, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError, Value,
-    changes::{ChangeFeed, Changes},
-    internal::{Applied, KeySpelling},
+use larder::{
+    core::{
+        Key, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError, Value,
+        internal::{Applied, KeySpelling},
+    },
+    origin::internal::{FeedSource, FeedSubscription},
 };
 use parking_lot::RwLock;
 
-use super::Origin;
+use super::{Origin, origins::OriginParts};
 
 pub(super) struct ReplaceableOrigin {
     loader: Option<Arc<Replaceable<dyn Loader>>>,
     store: Option<Arc<Replaceable<dyn Store>>>,
-    changes: Option<Arc<Replaceable<dyn ChangeFeed>>>,
+    changes: Option<Arc<Replaceable<dyn FeedSource>>>,
 }
 
 impl ReplaceableOrigin {
-    pub(super) fn new(Origin { loader, store, changes }: Origin) -> Self {
+    pub(super) fn new(OriginParts { loader, store, changes }: OriginParts) -> Self {
         let address = loader.as_ref().and_then(|loader| loader.address().map(Box::from));
         Self {
             loader: loader.map(|it| Replaceable::new(it, address)),
@@ -31,14 +33,15 @@ impl ReplaceableOrigin {
 
     /// Returns interfaces that always use the latest origin.
     pub(super) fn interfaces(&self) -> Origin {
-        Origin {
+        let parts = OriginParts {
             loader: self.loader.clone().map(|it| it as _),
             store: self.store.clone().map(|it| it as _),
             changes: self.changes.clone().map(|it| it as _),
-        }
+        };
+        parts.into_origin()
     }
 
-    pub(super) fn replace(&self, Origin { loader, store, changes }: Origin) {
+    pub(super) fn replace(&self, OriginParts { loader, store, changes }: OriginParts) {
         self.loader.iter().zip(loader).for_each(|(it, new)| *it.current.write() = new);
         self.store.iter().zip(store).for_each(|(it, new)| *it.current.write() = new);
         self.changes.iter().zip(changes).for_each(|(it, new)| *it.current.write() = new);
@@ -137,9 +140,8 @@ impl Store for Replaceable<dyn Store> {
     }
 }
 
-/// A subscription keeps its connection, since a new one might cost the group's entries.
-impl ChangeFeed for Replaceable<dyn ChangeFeed> {
-    fn listen(&self) -> BoxFuture<'_, Result<Changes, LoadError>> {
-        Box::pin(async { self.get().listen().await })
+impl FeedSource for Replaceable<dyn FeedSource> {
+    fn subscribe(&self) -> BoxFuture<'_, Result<FeedSubscription, LoadError>> {
+        Box::pin(async { self.get().subscribe().await })
     }
 }

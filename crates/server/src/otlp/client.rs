@@ -12,7 +12,7 @@ use larder::{Clock, SystemClock};
 use larder_core::Excerpt;
 use larder_net::{
     causes::{certificate_advice, root_cause},
-    client::{HttpClient, HttpClientBuilder},
+    client::{HttpClient, HttpClientBuilder, RenewedPool},
     headers::retry_after,
     tls::{Roots, client_config},
 };
@@ -34,7 +34,7 @@ const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
 const RESPONSE_LEN_MAX: usize = 64 << 10;
 
 pub(crate) struct OtlpClient {
-    client: HttpClient<Full<Bytes>>,
+    pool: RenewedPool<HttpClient<Full<Bytes>>>,
     url: Uri,
     headers: HeaderMap,
 }
@@ -92,7 +92,8 @@ impl OtlpClient {
         let default_roots = if url.scheme_str() == Some("https") { Roots::System } else { Roots::Empty };
         let roots = config.ca_file.as_deref().map_or(default_roots, Roots::UsableInFile);
         let tls = client_config(roots, None).map_err(|error| format!("tracing.ca_file: {error}"))?;
-        Ok(Some(Self { client: HttpClientBuilder::http1(tls, Some(CONNECT_TIME_MAX)).build(), url, headers }))
+        let builder = HttpClientBuilder::http1(tls, Some(CONNECT_TIME_MAX));
+        Ok(Some(Self { pool: RenewedPool::new(move || builder.build()), url, headers }))
     }
 
     pub(super) async fn send(&self, body: Bytes) -> Result<(), ExportError> {
@@ -100,7 +101,7 @@ impl OtlpClient {
         (*request.method_mut(), *request.uri_mut()) = (Method::POST, self.url.clone());
         *request.headers_mut() = self.headers.clone();
         let exchange = async {
-            let (head, body) = self.client.request(request).await?.into_parts();
+            let (head, body) = self.pool.with(|pool| pool.request(request)).await?.into_parts();
             // The status decides. A body that can't be read only withholds details.
             let body = Limited::new(body, RESPONSE_LEN_MAX).collect().await.map(|body| body.to_bytes());
             Ok::<_, hyper_util::client::legacy::Error>((head, body.unwrap_or_default()))

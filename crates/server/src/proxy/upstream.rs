@@ -13,14 +13,14 @@ use http::{HeaderName, HeaderValue, Method, Response, StatusCode, Uri, Version, 
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
 use hyper_util::client::legacy::{
-    Client,
+    Client, ResponseFuture,
     connect::{CaptureConnection, HttpInfo, capture_connection},
 };
 use larder::internal::{ResumedByDate, is_event_stream, is_failure, restore_entity_tags};
 use larder_core::{internal::RequestSpan, trace::TraceHeaders};
 use larder_net::{
     causes::{find_source, format_error_chain},
-    client::{HttpClientBuilder, TcpConnector},
+    client::{HttpClientBuilder, RenewedPool, TcpConnector},
     headers::remove_hop_by_hop,
     tls::{Roots, client_config},
 };
@@ -64,7 +64,7 @@ pub(super) struct Upstream {
 }
 
 struct UpstreamClient {
-    pooled: UploadClient,
+    pooled: RenewedPool<UploadClient>,
     /// Opens a connection for each request.
     unpooled: UploadClient,
     addresses: TcpConnector,
@@ -74,6 +74,13 @@ struct UpstreamClient {
     counters: Arc<ProxyCounters>,
     /// Set when the port closes.
     closing: watch::Receiver<bool>,
+}
+
+/// Which connection a request takes.
+#[derive(Clone, Copy)]
+enum ConnectionChoice {
+    Pooled,
+    New,
 }
 
 /// Why there is no response.
@@ -100,8 +107,9 @@ impl Upstream {
             Some(path) => UpstreamConnector::Unix(path.into()),
             None => UpstreamConnector::Tcp(builder.connector()),
         };
-        let pooled = builder.options.build(connector.clone());
-        let unpooled = builder.options.pool_max_idle_per_host(0).build(connector);
+        let options = builder.options.clone();
+        let unpooled = builder.options.pool_max_idle_per_host(0).build(connector.clone());
+        let pooled = RenewedPool::new(move || options.build(connector.clone()));
         let counters = Arc::new(ProxyCounters::new(config));
         let client = Arc::new(UpstreamClient {
             pooled,
@@ -238,10 +246,10 @@ impl UpstreamClient {
         let body = self.receive(&request, body).await?;
         let may_upgrade = request.headers.contains_key(header::UPGRADE);
         let again = (request.method.is_safe() && body.is_end_stream()).then(|| request.clone());
-        let mut result = self.send(&self.pooled, request, body).await;
+        let mut result = self.send(ConnectionChoice::Pooled, request, body).await;
         if let Some(mut again) = again {
             if self.needs_new_connection(&result) {
-                result = self.send(&self.unpooled, again.clone(), empty()).await;
+                result = self.send(ConnectionChoice::New, again.clone(), empty()).await;
             }
             if let (Ok(part), Some(resumed)) = (&result, again.extensions.get::<ResumedByDate>())
                 && resumed.may_not_fit(part.headers())
@@ -249,7 +257,7 @@ impl UpstreamClient {
                 again.headers.remove(header::RANGE);
                 again.headers.remove(header::IF_RANGE);
                 drop(result);
-                result = self.send(&self.unpooled, again, empty()).await;
+                result = self.send(ConnectionChoice::New, again, empty()).await;
             }
         }
         let response = result?;
@@ -276,7 +284,7 @@ impl UpstreamClient {
     /// Waits for the head of the response. The time limit starts again with each piece of the request's body.
     async fn send(
         &self,
-        client: &UploadClient,
+        over: ConnectionChoice,
         request: Parts,
         body: ProxyBody,
     ) -> Result<Response<Incoming>, NoResponse> {
@@ -284,7 +292,7 @@ impl UpstreamClient {
         let upload = Upload { body, state: progress.clone() };
         let mut request = http::Request::from_parts(request, upload);
         let connection = capture_connection(&mut request);
-        let mut response = pin!(client.request(request).map_ok(|response| self.note_address(response, &connection)));
+        let mut response = pin!(self.start(over, request).map_ok(|response| self.note_address(response, &connection)));
         loop {
             tokio::select! {
                 response = &mut response => return response.map_err(|error| match *progress.borrow() {
@@ -299,6 +307,13 @@ impl UpstreamClient {
                     });
                 },
             }
+        }
+    }
+
+    fn start(&self, over: ConnectionChoice, request: http::Request<Upload>) -> ResponseFuture {
+        match over {
+            ConnectionChoice::Pooled => self.pooled.with(|pool| pool.request(request)),
+            ConnectionChoice::New => self.unpooled.request(request),
         }
     }
 

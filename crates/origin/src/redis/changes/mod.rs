@@ -12,7 +12,7 @@ mod tracker;
 use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration};
 
 use futures_util::{
-    StreamExt,
+    FutureExt, StreamExt,
     future::{BoxFuture, try_join_all},
     stream,
 };
@@ -28,7 +28,10 @@ use self::{
     tracker::KeyTracker,
 };
 use super::RedisConfig;
-use crate::ConfigError;
+use crate::{
+    ConfigError,
+    renewal::feed::{FeedSource, FeedSubscription, listen_to},
+};
 
 /// How often to poll Sentinel or the cluster for primaries. Changes on a new primary can be noticed this much later.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
@@ -81,11 +84,22 @@ impl std::fmt::Debug for RedisChanges {
 
 impl ChangeFeed for RedisChanges {
     fn listen(&self) -> BoxFuture<'_, Result<Changes, LoadError>> {
+        listen_to(Arc::new(self.clone())).boxed()
+    }
+}
+
+impl FeedSource for RedisChanges {
+    fn subscribe(&self) -> BoxFuture<'_, Result<FeedSubscription, LoadError>> {
         Box::pin(async move {
             let inbox = Arc::new(Inbox::default());
             let mut subscription = Subscription { feed: self.clone(), inbox: inbox.clone(), trackers: BTreeMap::new() };
             let primaries = self.discovery.find().await?;
+            let address = self.discovery.look_up_single_server().await?;
             subscription.track(&primaries).await?;
+            let place = match address.zip(subscription.trackers.values().next()) {
+                Some((address, tracker)) => Some(tracker.place(address).await?),
+                None => None,
+            };
             let mut task = JoinSet::new();
             task.spawn(async move {
                 let Err(error) = subscription.follow(primaries).await;
@@ -98,7 +112,7 @@ impl ChangeFeed for RedisChanges {
                 let open = next.is_ok().then_some((inbox, task));
                 Some((next, open))
             });
-            Ok(changes.boxed())
+            Ok(FeedSubscription { changes: changes.boxed(), place })
         })
     }
 }

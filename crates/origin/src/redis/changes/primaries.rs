@@ -7,10 +7,10 @@ use parking_lot::Mutex;
 use redis::{
     AsyncConnectionConfig, ConnectionAddr, ConnectionInfo, Value, aio::MultiplexedConnection, sentinel::SentinelClient,
 };
-use tokio::time::timeout;
+use tokio::{net::lookup_host, time::timeout};
 
 use super::tracker::{KeyTracker, RESPONSE_TIMEOUT, command_error, connect};
-use crate::{ConfigError, RedisConfig, redis::servers::RedisServers};
+use crate::{ConfigError, RedisConfig, describe_unreached, redis::servers::RedisServers};
 
 /// Primary servers, keyed by address.
 pub(super) type Primaries = BTreeMap<String, ConnectionInfo>;
@@ -55,6 +55,20 @@ impl Discovery {
                 found.inspect(|found| last.lock().clone_from(found))
             }
         }
+    }
+
+    /// Returns the addresses to which the name of a single server leads. Returns `None` for Sentinels, a cluster or a
+    /// Unix socket.
+    pub(super) async fn look_up_single_server(&self) -> Result<Option<String>, String> {
+        let Self::Standalone(server) = self else { return Ok(None) };
+        let (ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. }) = server.addr() else {
+            return Ok(None);
+        };
+        let found = lookup_host((host.as_str(), *port)).await;
+        let found = found.map_err(|error| format!("the Redis origin {}", describe_unreached(&error)))?;
+        let mut addresses = Vec::from_iter(found.map(|address| address.to_string()));
+        addresses.sort_unstable();
+        Ok(Some(addresses.join(",")))
     }
 
     /// Rediscovers the primaries, using the given tracker's connection in a cluster. Returns `None` if there is no new

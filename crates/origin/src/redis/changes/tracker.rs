@@ -7,14 +7,15 @@ use larder_core::{
     changes::{Changed, SILENCE_MAX},
 };
 use redis::{
-    AsyncConnectionConfig, Client, ConnectionInfo, ErrorKind, ProtocolVersion, PushInfo, PushKind, RedisError, Value,
-    aio::MultiplexedConnection,
+    AsyncConnectionConfig, Client, ConnectionInfo, ErrorKind, InfoDict, ProtocolVersion, PushInfo, PushKind,
+    RedisError, Value, aio::MultiplexedConnection,
 };
 use tokio::{task::JoinSet, time::sleep};
 
 use super::inbox::Inbox;
 use crate::{
     redis::{connect_error_message, is_server_reply},
+    renewal::feed::FeedPlace,
     root_cause,
 };
 
@@ -63,6 +64,17 @@ impl KeyTracker {
         let mut pings = JoinSet::new();
         pings.spawn(ping(connection.clone(), server.addr().to_string(), inbox.clone()));
         Ok(Self { server: server.clone(), connection, _pings: pings })
+    }
+
+    /// Asks the server at `address` which run it is. If the user may not ask that, the address stands for the server.
+    pub(super) async fn place(&self, address: String) -> Result<FeedPlace, LoadError> {
+        let info = match redis::cmd("INFO").arg("server").query_async::<InfoDict>(&mut self.connection.clone()).await {
+            Ok(info) => Some(info),
+            Err(error) if matches!(error.code(), Some("NOPERM" | "ERR")) => None,
+            Err(error) => return Err(connect_error_message(&error).into()),
+        };
+        let server = info.and_then(|info| info.get("run_id")).unwrap_or_else(|| address.clone());
+        Ok(FeedPlace { address, server })
     }
 }
 

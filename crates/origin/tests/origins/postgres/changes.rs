@@ -17,7 +17,7 @@ fn changes(url: String) -> PostgresChanges {
     PostgresChanges::new(&PostgresConfig::new(url, SELECT), r#"Users "changed""#).unwrap()
 }
 
-async fn next(changes: &mut Changes) -> Result<Changed, String> {
+pub(super) async fn next(changes: &mut Changes) -> Result<Changed, String> {
     let next = timeout(TIMEOUT, changes.next()).await.expect("a change is reported");
     next.expect("the stream reports an error before it ends").map_err(|error| error.to_string())
 }

@@ -1,6 +1,15 @@
 //! Tests connections that become unusable because of a firewall, a switchover, a lock or a password.
 
-use larder_testkit::proxy::{Mode, Proxy};
+use futures_util::{FutureExt, StreamExt};
+use larder_core::changes::{ChangeFeed, Changed};
+use larder_net::CONNECTION_AGE_MAX;
+use larder_origin::PostgresChanges;
+use larder_testkit::{
+    clock::skip_time,
+    loopback::ReservedPort,
+    poll::poll_until,
+    proxy::{Mode, Proxy},
+};
 
 use super::*;
 
@@ -60,4 +69,46 @@ async fn wrong_password_and_locked_table_are_named() {
     };
     assert!(failure("tea").await.reason().unwrap().contains("password authentication failed"));
     assert!(failure("jam").await.message().contains("locked"));
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn loads_and_the_feed_follow_a_move_but_keep_their_connections_while_no_new_one_opens() {
+    let [old, new] = [(); 2].map(|()| PostgresServer::start_with_tcp(&[], &[]));
+    old.admin().run(&format!("{TABLE}; ALTER USER larder PASSWORD 'jam'"));
+    new.admin().run(&format!("{TABLE}; ALTER USER larder PASSWORD 'jam'; UPDATE users SET body = 'Bo'"));
+    let (name, nowhere) = (Proxy::before(old.address()).await, ReservedPort::reserve());
+    let config = PostgresConfig::new(format!("postgres://larder:jam@{}/postgres", name.address), SELECT);
+    let origin = PostgresOrigin::new(config.clone()).unwrap();
+    let assert_loads = async |expected| {
+        for loaded in join_all((0..4).map(|_| load(&origin, "42"))).await {
+            assert_eq!(loaded.unwrap().found, value(expected));
+        }
+    };
+    assert_loads("Ada").await;
+    name.redirect(nowhere.address()).await;
+    skip_time(CONNECTION_AGE_MAX).await;
+    assert_loads("Ada").await;
+
+    name.redirect(old.address()).await;
+    let mut changes = PostgresChanges::new(&config, "changed").unwrap().listen().await.unwrap();
+    assert!(changes.next().now_or_never().is_none());
+    name.redirect(new.address()).await;
+    skip_time(CONNECTION_AGE_MAX).await;
+    assert_eq!(super::changes::next(&mut changes).await, Ok(Changed::Everything));
+    for (server, id) in [(&old, "1"), (&new, "2")] {
+        server.admin().run(&format!("NOTIFY changed, '{id}'"));
+        assert_eq!(super::changes::next(&mut changes).await, Ok(Changed::Key(key(id))));
+    }
+    let has_moved = async || load(&origin, "42").await.unwrap().found == value("Bo");
+    poll_until(Duration::from_secs(30), "the move", has_moved).await;
+    assert_loads("Bo").await;
+
+    // The pool and the feed have ended their sessions in good order.
+    drop(changes);
+    let admin = old.admin();
+    let sessions =
+        || admin.run_with("SELECT FROM pg_stat_activity WHERE application_name = $1", vec![Box::new("larder")]);
+    poll_until(Duration::from_secs(30), "the end of the old sessions", async || sessions() == 0).await;
+    assert_eq!(admin.run_with("SELECT FROM pg_stat_database WHERE sessions_abandoned > $1", vec![Box::new(0_i64)]), 0);
 }

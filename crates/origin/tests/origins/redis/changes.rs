@@ -1,16 +1,23 @@
 //! Tests the client tracking change feed against real servers.
 
-use futures_util::StreamExt;
-use larder_core::changes::{ChangeFeed, Changed, Changes, SILENCE_MAX};
-use larder_origin::{RedisChanges, RedisConfig};
+use futures_util::{FutureExt, StreamExt};
+use larder_core::{
+    Found,
+    changes::{ChangeFeed, Changed, Changes, SILENCE_MAX},
+};
+use larder_net::CONNECTION_AGE_MAX;
+use larder_origin::{RedisChanges, RedisConfig, RedisOrigin};
 use larder_testkit::{
+    clock::skip_time,
     loopback::ReservedPort,
+    poll::poll_until,
+    proxy::Proxy,
     servers::{RedisServer, Server},
 };
 use tokio::time::timeout;
 
 use super::{
-    SECRET, key,
+    SECRET, key, load,
     servers::{TIMEOUT, start_cluster, wait_until},
 };
 
@@ -169,4 +176,30 @@ async fn feed_tracks_existing_new_and_promoted_cluster_primaries() {
     };
     wait_until("the failover", || sees_failover(&other) && sees_failover(&added)).await;
     assert_reported(&replica, "b", &mut feed.listen().await.unwrap()).await;
+}
+
+#[tokio::test]
+#[ignore = "needs redis"]
+async fn loads_and_the_feed_follow_a_move_but_keep_their_connections_while_no_new_one_opens() {
+    let [old, new] = [(); 2].map(|()| RedisServer::without_persistence("redis-server", &[]));
+    old.exec("SET k old");
+    new.exec("SET k new");
+    let (name, nowhere) = (Proxy::before(old.address()).await, ReservedPort::reserve());
+    let config = RedisConfig::new(format!("redis://{}", name.address));
+    let origin = RedisOrigin::new(config.clone()).unwrap();
+    let loads = async |expected: &'static str| load(&origin, "k").await.unwrap().found == Found::Value(expected.into());
+    assert!(loads("old").await);
+    name.redirect(nowhere.address()).await;
+    skip_time(CONNECTION_AGE_MAX).await;
+    assert!(loads("old").await);
+
+    name.redirect(old.address()).await;
+    let mut changes = listen(&config).await;
+    assert!(changes.next().now_or_never().is_none());
+    name.redirect(new.address()).await;
+    skip_time(CONNECTION_AGE_MAX).await;
+    assert_eq!(next(&mut changes).await, Ok(Changed::Everything));
+    assert_reported(&old, "at-old", &mut changes).await;
+    assert_reported(&new, "at-new", &mut changes).await;
+    poll_until(TIMEOUT, "the move", async || loads("new").await).await;
 }
