@@ -49,3 +49,10 @@ pub use registry::{LEASE_TTL_MAX, LEASE_TTL_MIN, Registrant};
 pub use static_list::Static;
 #[cfg(any(feature = "registry", feature = "redis"))]
 pub use tls::TlsFiles;
+
+/// Items that only Larder's own crates need. They are not offered to users, and may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    #[cfg(feature = "etcd")]
+    pub use crate::etcd::quota::EtcdQuotaWatch;
+}

@@ -1,6 +1,7 @@
 //! The Larder daemon and its commands. The `larder` binary just calls [`cli::main`].
 //!
 //! - [`assemble`]: builds a daemon from its components.
+//! - `certificates`: follows the expiry of the certificates for the proxy, registries and origins.
 //! - [`config`]: parses the configuration and reports each error with its key and line.
 //! - [`cli`]: defines the command line.
 //! - [`commands`]: implements each command.
@@ -20,6 +21,7 @@
 
 mod advertised_host;
 pub mod assemble;
+mod certificates;
 pub mod cli;
 pub mod commands;
 mod compat;

@@ -20,7 +20,10 @@ use tokio::time::timeout;
 use tonic::{Code, Status, body::Body};
 use tower_service::Service;
 
-use super::proto::{AuthenticateRequest, auth_client::AuthClient};
+use super::{
+    proto::{AuthenticateRequest, auth_client::AuthClient},
+    quota::{ETCD_FULL, is_quota_error},
+};
 use crate::{
     EtcdConfig,
     registry::{RegistryError, parse_base_url, redact_url},
@@ -128,6 +131,7 @@ impl EtcdClient {
                     self.forget_token(generation);
                     was_refreshed = true;
                 }
+                Err(status) if is_quota_error(&status) => return Err(Status::resource_exhausted(ETCD_FULL)),
                 Err(status) if is_endpoint_error(status.code()) => {
                     self.fail_over(generation);
                     return Err(status);

@@ -12,6 +12,7 @@ mod calls;
 pub(crate) mod client;
 #[cfg(test)]
 mod fuzz;
+pub(crate) mod quota;
 #[cfg(test)]
 mod tests;
 
@@ -30,6 +31,7 @@ use self::{
         request_op::Request,
         response_op::Response,
     },
+    quota::is_quota_error,
 };
 use crate::{
     TlsFiles,
@@ -195,6 +197,7 @@ impl Registry for EtcdRegistry {
                     self.forget_lease(lease);
                     continue;
                 }
+                Err(status) if is_quota_error(&status) => return Ok(RegisterOutcome::Full(status.message().into())),
                 Err(status) => return Err(status.into()),
             };
             // The key was deleted in the meantime, so try to create it again.

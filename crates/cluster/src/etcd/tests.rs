@@ -246,7 +246,7 @@ async fn repeated_registration_failure_is_logged_once() {
     let announced = full.announce(MemberState::Serving);
     tokio::select! {
         _ = announced => panic!("registration must fail while etcd is full"),
-        () = within("the reason", log.wait_for("database space exceeded")) => {}
+        () = within("the reason", log.wait_for("--auto-compaction-retention")) => {}
     }
     sleep(TTL).await;
     assert_eq!(log.count("database space exceeded"), 1);

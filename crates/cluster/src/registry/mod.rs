@@ -66,6 +66,8 @@ pub enum RegisterOutcome {
     Done,
     /// Another member already has the name.
     NameTaken(Member),
+    /// The registry has no room for a write, for this reason. It still renews and removes registrations.
+    Full(String),
 }
 
 /// A service that stores member registrations and expires those that are not renewed. Every call has a timeout.

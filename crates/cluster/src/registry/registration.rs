@@ -149,11 +149,15 @@ impl<R: Registry> RegistrationTask<R> {
                 self.schedule_renewal()
             }
             Ok(RegisterOutcome::NameTaken(other)) => self.handle_name_conflict(&other, sequence),
+            Ok(RegisterOutcome::Full(cause)) if state == MemberState::Draining => {
+                self.report(sequence, Err(Error::new(ErrorKind::Overloaded, cause)));
+                REFUSED_RETRY_DELAY
+            }
             Err(RegistryError::Refused(cause)) => {
                 self.report_refusal(sequence, cause);
                 REFUSED_RETRY_DELAY
             }
-            Err(RegistryError::Unavailable(cause)) => {
+            Ok(RegisterOutcome::Full(cause)) | Err(RegistryError::Unavailable(cause)) => {
                 self.log_failure("register this node", cause);
                 self.backoff.next()
             }

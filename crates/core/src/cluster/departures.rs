@@ -21,6 +21,9 @@ pub(crate) struct Departure {
     /// Its entry in the last view that listed it.
     pub(crate) member: Member,
     pub(super) cause: DepartureCause,
+    /// Whether it has said that it stops, because the membership could not record its drain. That is no failure to
+    /// report, but the protocol can't rely on it as it does on a drain.
+    pub(super) was_stopping: bool,
     pub(super) at: Moment,
 }
 
@@ -28,7 +31,12 @@ impl Departure {
     /// Lists the processes that are in the `old` view, but not in the `new` one.
     pub(super) fn between(old: &View, new: &View, at: Moment) -> impl Iterator<Item = Self> {
         let departed = old.members().iter().filter(|member| !new.lists_same_run(member));
-        departed.map(move |member| Self { member: member.clone(), cause: cause(member, old, new), at })
+        departed.map(move |member| Self {
+            member: member.clone(),
+            cause: cause(member, old, new),
+            was_stopping: old.peer(&member.name).is_some_and(|peer| peer.is_stopping()),
+            at,
+        })
     }
 }
 

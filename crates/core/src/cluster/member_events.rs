@@ -39,14 +39,16 @@ impl MemberEvent {
         }))
     }
 
-    /// Logs the event that has led to `view`. From then on, the end of a draining member is not logged as a failure.
-    pub(crate) fn log(self, member: &Member, view: &View, own_name: &str) {
+    /// Logs the event that has led from `old` to `view`. From then on, the end of a draining member is not logged as a
+    /// failure.
+    pub(crate) fn log(self, member: &Member, old: &View, view: &View, own_name: &str) {
         if let Some(peer) = view.peer(&member.name) {
             peer.health.set_leaving(member.state == MemberState::Draining);
         }
         let is_this_node = *member.name == *own_name;
         let is_leaving = view.me().is_none_or(|me| me.state == MemberState::Draining);
         let is_cluster_stopping = is_leaving && !has_successor(view.members(), own_name);
+        let was_stopping = old.peer(&member.name).is_some_and(|peer| peer.is_stopping());
         let address = Excerpt(&member.address);
         let member = Excerpt(&member.name);
         match self {
@@ -56,7 +58,9 @@ impl MemberEvent {
             Self::Lost if is_cluster_stopping => {
                 tracing::info!(%member, %address, "a member left or failed, and none serves now");
             }
-            Self::Lost => tracing::warn!(%member, %address, "a member left without draining: it crashed or is cut off"),
+            Self::Lost if !was_stopping => {
+                tracing::warn!(%member, %address, "a member left without draining: it crashed or is cut off");
+            }
             _ => tracing::info!(%member, %address, "a member {self}"),
         }
     }

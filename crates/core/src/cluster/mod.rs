@@ -45,6 +45,7 @@ pub(crate) use self::{
     departures::Departure,
     failover::report_refusals,
     known_members::{ContactFailure, NEVER_LISTED, NewMembers, REPORT_TTL, ServingStatus},
+    peer::STOP_NOTICE_TTL,
     runs::EndedRun,
     view::{KeyRoute, no_owner_error},
     witness::{LastVouch, NodeRun},

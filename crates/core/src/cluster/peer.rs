@@ -40,6 +40,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// revocations that those edits may be waiting for.
 const EDITS_IN_FLIGHT_MAX: usize = 2_048;
 
+/// How long a peer that said that it was stopping counts as stopping. This covers the delay between the signals of one
+/// shutdown.
+pub(crate) const STOP_NOTICE_TTL: Duration = Duration::from_secs(5);
+
 const WRITE_SPAN: &str = "larder.peer.write";
 const GET_SPAN: &str = "larder.peer.get";
 
@@ -61,6 +65,8 @@ pub struct Peer {
     pub(super) suspected_at: parking_lot::Mutex<Option<Instant>>,
     /// Whether this node leaves the member out of its view although the membership lists it (Q4).
     is_excluded: AtomicBool,
+    /// When the member last said over the link that it is stopping.
+    stop_notice_at: parking_lot::Mutex<Option<Instant>>,
     last_probe: Mutex<Option<(Instant, bool)>>,
     clock: Arc<dyn Clock>,
     contact: Arc<PeerContact>,
@@ -86,6 +92,7 @@ impl Peer {
             client,
             health,
             suspected_at,
+            stop_notice_at: parking_lot::Mutex::default(),
             is_excluded: AtomicBool::new(false),
             last_probe,
             clock,
@@ -132,6 +139,15 @@ impl Peer {
         // Gossip or a registry would have removed a dead process before its exclusion.
         let has_outlived_refusals = self.is_excluded() && self.member.incarnation != 0;
         !has_outlived_refusals && self.link_status().is_some_and(|status| *status.borrow() == LinkStatus::Refused)
+    }
+
+    pub(crate) fn note_stop_notice(&self) {
+        *self.stop_notice_at.lock() = Some(Instant::now());
+    }
+
+    /// Returns whether the member has just said that it is stopping, and has not been found gone since.
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stop_notice_at.lock().is_some_and(|at| at.elapsed() < STOP_NOTICE_TTL) && !self.refuses_connections()
     }
 
     pub(crate) fn is_excluded(&self) -> bool {

@@ -150,10 +150,18 @@ impl RunLog {
 
     /// Returns why the process `member` last left the view, or `None` if it has not, or did so long ago.
     pub(crate) fn departure_cause(&self, member: &Member) -> Option<DepartureCause> {
+        Some(self.last_departure(member)?.cause)
+    }
+
+    /// Like [`departure_cause`](Self::departure_cause), for an operator.
+    pub(crate) fn reported_cause(&self, member: &Member) -> Option<DepartureCause> {
+        let departure = self.last_departure(member)?;
+        Some(if departure.was_stopping { DepartureCause::Orderly } else { departure.cause })
+    }
+
+    fn last_departure(&self, member: &Member) -> Option<Departure> {
         let is_same_run = |other: &Member| other.name == member.name && other.incarnation == member.incarnation;
-        let runs = self.0.lock();
-        let departure = runs.departures().find(|departure| is_same_run(&departure.member))?;
-        Some(departure.cause)
+        self.0.lock().departures().find(|departure| is_same_run(&departure.member)).cloned()
     }
 }
 
@@ -164,7 +172,7 @@ mod tests {
     const AGE: Duration = Duration::from_secs(1);
 
     fn departure(name: &str, cause: DepartureCause) -> Departure {
-        Departure { member: Member::new(name, name), cause, at: Moment::default() }
+        Departure { member: Member::new(name, name), cause, was_stopping: false, at: Moment::default() }
     }
 
     #[test]

@@ -24,7 +24,7 @@ const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// Unlike a comparison of two views, this misses no drain in between.
 #[must_use]
 pub fn departure_cause(node: &Node, member: &Member) -> Option<DepartureCause> {
-    node.0.cluster.runs().departure_cause(member)
+    node.0.cluster.runs().reported_cause(member)
 }
 
 /// Returns the listed members that `node` leaves out of its view, each with the reason (Q4).

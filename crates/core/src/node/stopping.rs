@@ -12,22 +12,21 @@ use std::{
     time::Duration,
 };
 
+use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Node;
 use crate::{
     View,
+    cluster::STOP_NOTICE_TTL,
     message::{ControlCall, ControlReply},
     transfer::copy_watch::CopyDemand,
+    types::CONCURRENT_CALLS_MAX,
 };
 
 /// How long a peer has to say whether it is stopping. It has as long to vouch.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// How long a peer that said that it was stopping counts as stopping together with this node. This covers the delay
-/// between the signals of one shutdown.
-const NOTICE_TTL: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct StopNotices {
@@ -39,6 +38,9 @@ pub(super) struct StopNotices {
 impl Node {
     /// Answers [`ControlCall::Stopping`].
     pub(super) fn handle_stop_notice(&self, from: Arc<str>) -> ControlReply {
+        if let Some(peer) = self.view().peer(&from) {
+            peer.note_stop_notice();
+        }
         self.note_stopping(from, true);
         let is_stopping = self.0.stops.is_stopping.load(Ordering::SeqCst);
         ControlReply::Stopping { is_stopping, is_warming_up: self.0.warm_up.is_receiving_first_entries() }
@@ -46,7 +48,7 @@ impl Node {
 
     fn note_stopping(&self, peer: Arc<str>, is_stopping: bool) {
         let mut peers = self.0.stops.peers.lock();
-        peers.retain(|name, at| *name != peer && at.elapsed() < NOTICE_TTL);
+        peers.retain(|name, at| *name != peer && at.elapsed() < STOP_NOTICE_TTL);
         if is_stopping && self.view().lists(&peer) {
             peers.insert(peer, Instant::now());
         }
@@ -88,11 +90,17 @@ impl<'a> StoppingNode<'a> {
         Some(plan)
     }
 
+    /// Tells all peers that this node is stopping, so that they don't report its departure as a failure.
+    pub async fn tell_peers(&self) {
+        let tell = |peer| async move { _ = self.ask(&peer).await };
+        stream::iter(self.0.view().peer_names()).for_each_concurrent(CONCURRENT_CALLS_MAX, tell).await;
+    }
+
     /// Returns the peers that said in the last seconds that they were stopping. They may have left since.
     #[must_use]
     pub fn recently_stopping(&self) -> Vec<Arc<str>> {
         let peers = self.0.0.stops.peers.lock();
-        peers.iter().filter(|(_, at)| at.elapsed() < NOTICE_TTL).map(|(name, _)| name.clone()).collect()
+        peers.iter().filter(|(_, at)| at.elapsed() < STOP_NOTICE_TTL).map(|(name, _)| name.clone()).collect()
     }
 
     /// Returns whether the node has just started, and is still receiving its first entries.

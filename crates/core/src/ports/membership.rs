@@ -53,7 +53,8 @@ pub trait Membership: Send + Sync + 'static {
     /// # Errors
     ///
     /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if the registry rejects this node permanently, for example
-    /// because a live node has the same name.
+    /// because a live node has the same name. [`ErrorKind::Overloaded`](crate::ErrorKind::Overloaded) if it has no room
+    /// to record a drain, in which case the node [leaves](Self::leave) at once.
     fn announce(&self, _state: MemberState) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(ready(Ok(())))
     }

@@ -69,7 +69,7 @@ impl ViewChanger {
         let Some(members) = choose(old.members()).filter(|members| members != old.members()) else { return Ok(()) };
         let new = self.cluster.next_view(&old, members)?;
         MemberEvent::between(old.members(), new.members())
-            .for_each(|(member, event)| event.log(member, &new, self.cluster.name()));
+            .for_each(|(member, event)| event.log(member, &old, &new, self.cluster.name()));
         tracing::info!(members = new.members().len(), digest = format_args!("{:016x}", new.digest()), "view changed");
         let new = Arc::new(new);
         self.record_departures(&old, &new, self.cluster.now());

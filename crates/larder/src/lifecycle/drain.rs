@@ -7,7 +7,7 @@ use futures_util::{
     future::{join, join_all},
 };
 use larder_core::{
-    Group, Member, MemberState, Membership, Node, View,
+    ErrorKind, Group, Member, MemberState, Membership, Node, View,
     behind::Records,
     internal::{StoppingNode, finish_invalidations, has_successor, is_listed_as_serving},
     placement::Slot,
@@ -75,7 +75,7 @@ impl Drain<'_> {
         // The announcement changes both of these.
         let is_new = self.is_joining() || stopping.is_warming_up();
         let announcement = async {
-            self.announce(&keeps_slots).await;
+            self.announce(&stopping, &keeps_slots).await;
             pending().await
         };
         let serving = async {
@@ -144,9 +144,16 @@ impl Drain<'_> {
     }
 
     /// Announces the drain, and notifies `keeps_slots` if the membership has ignored it.
-    async fn announce(&self, keeps_slots: &Notify) {
-        if let Err(error) = self.membership.announce(MemberState::Draining).await {
-            tracing::error!(%error, "failed to announce this node as draining");
+    async fn announce(&self, stopping: &StoppingNode<'_>, keeps_slots: &Notify) {
+        match self.membership.announce(MemberState::Draining).await {
+            Ok(()) => {}
+            // The peers also claim the slots of a member that has left the list, and this node answers them.
+            Err(error) if error.kind() == ErrorKind::Overloaded => {
+                tracing::warn!(%error, "the drain can't be announced, so this node leaves first and then hands over");
+                stopping.tell_peers().await;
+                self.membership.leave().await;
+            }
+            Err(error) => tracing::error!(%error, "failed to announce this node as draining"),
         }
         // Tell the peers now instead of in the next round of gossip.
         self.membership.look().await;

@@ -7,7 +7,7 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         name: "larder_certificate_expiry_seconds",
         kind: MetricType::Gauge,
         labels: &[],
-        help: "Seconds until the node's certificate, its chain or its CA expires; negative afterwards",
+        help: "Seconds until the first of the certificates that the node presents expires; negative afterwards",
         read: |sources, samples| sources.security.expiry_seconds.map_or(Ok(()), |seconds| samples.signed(seconds)),
     },
     MetricFamily {

@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 mod caller;
 #[cfg_attr(feature = "tls", path = "guard/mod.rs")]
 #[cfg_attr(not(feature = "tls"), path = "no_guard.rs")]
-mod guard;
+pub(crate) mod guard;
 mod socket;
 
 pub use caller::{Caller, Permission, RemoteEnd};

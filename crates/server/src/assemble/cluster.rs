@@ -8,6 +8,7 @@ use larder::{
         Consul, ConsulConfig, ConsulScope, Etcd, EtcdConfig, Static, TlsFiles,
         dns::{Dns, DnsConfig},
         gossip::{Gossip, GossipConfig, GossipKeys, best_address},
+        internal::EtcdQuotaWatch,
         locks::{ConsulLocks, EtcdLocks, FenceRollback, RedisConfig as LocksConfig, RedisLocks},
     },
     core::LockService,
@@ -117,6 +118,19 @@ impl ClusterClients {
             }
         };
         Ok((membership, None))
+    }
+
+    /// Starts to watch etcd's quota, if the node uses etcd.
+    pub(super) fn etcd_quota(
+        &mut self,
+        cluster: &ClusterSection,
+        seed: u64,
+    ) -> Result<Option<Arc<EtcdQuotaWatch>>, larder::Error> {
+        if cluster.discovery != Discovery::Etcd && cluster.locks != LockBackend::Etcd {
+            return Ok(None);
+        }
+        let quota = EtcdQuotaWatch::start(etcd_config(cluster), seed)?;
+        Ok(Some(self.add(quota, |it, new| it.set_credentials(etcd_config(new)))))
     }
 
     /// Creates the external lock service, or returns `None` if the cluster manages its own locks.

@@ -26,6 +26,7 @@ use tokio::{
 };
 
 use crate::{
+    certificates::OtherCertificates,
     commands::Failure,
     config::{DATA_DIR, Discovery, LockBackend, SecretWatch, Settings, Transport, WriteMode},
     console::DaemonParts,
@@ -301,11 +302,16 @@ pub(crate) async fn build_daemon(
     let gossip_keys = (config.cluster.discovery == Discovery::Gossip).then_some(gossip_keys);
     let tracing = otlp.map(|client| (tracing_secrets, client));
     let fence_rollbacks = clients.fence_rollbacks.take();
+    let etcd_quota = clients.etcd_quota(&running.cluster, seed).map_err(to_failure)?;
+    let certificates = Arc::new(OtherCertificates::default());
+    certificates.refresh(&running);
+    api.set_certificate_source(certificates.clone());
     let parts = LiveParts {
         groups: Arc::downgrade(&groups),
         cluster: clients,
         tracing,
         proxy: proxy.as_ref().map(|port| Arc::downgrade(&port.counters())).unwrap_or_default(),
+        certificates: certificates.clone(),
         runtime: Handle::current(),
     };
     let reload = Reload::of_daemon(*running, list, gossip_keys, Some(parts), api.clone());
@@ -313,6 +319,8 @@ pub(crate) async fn build_daemon(
     let console = DaemonParts {
         external_locks,
         fence_rollbacks,
+        etcd_quota,
+        certificates,
         masks_keys: config.console.mask_keys,
         groups: Arc::downgrade(&groups),
         reload: reload.clone(),

@@ -32,7 +32,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use larder::{
-    cluster::locks::FenceRollback,
+    cluster::{internal::EtcdQuotaWatch, locks::FenceRollback},
     http_api::{NodeApi, ProblemSource},
     origin::journal::Journal,
     peer::security::Caller,
@@ -57,7 +57,7 @@ use self::{
     samples::{PortStats, Samples},
 };
 pub(crate) use self::{page::PageFile, routes::ConsoleRoute};
-use crate::{assemble::GroupHost, proxy::ProxyCounters, reload::Reload};
+use crate::{assemble::GroupHost, certificates::OtherCertificates, proxy::ProxyCounters, reload::Reload};
 
 /// How often an unwatched node looks for problems and a new view, and checks whether a sample is due.
 const RECORD_INTERVAL: Duration = Duration::from_secs(1);
@@ -91,6 +91,8 @@ pub(crate) struct DaemonParts {
     pub(crate) external_locks: Option<Locks>,
     /// The latest loss of data in etcd or Consul, if that service manages the locks.
     pub(crate) fence_rollbacks: Option<watch::Receiver<Option<FenceRollback>>>,
+    pub(crate) etcd_quota: Option<Arc<EtcdQuotaWatch>>,
+    pub(crate) certificates: Arc<OtherCertificates>,
     pub(crate) masks_keys: bool,
     pub(crate) groups: Weak<GroupHost>,
     pub(crate) reload: Reload,

@@ -10,6 +10,7 @@ use tokio::runtime::{Builder, Handle};
 
 use crate::{
     assemble::{ClusterClients, GroupHost, HostedOrigin},
+    certificates::OtherCertificates,
     commands::Failure,
     config::{DEFAULT_GROUP, GroupSection, SecretWatch, Settings, WriteMode},
     http::Api,
@@ -24,6 +25,7 @@ pub(crate) struct LiveParts {
     pub(crate) cluster: ClusterClients,
     pub(crate) tracing: Option<(SecretWatch, SharedOtlpClient)>,
     pub(crate) proxy: Weak<ProxyCounters>,
+    pub(crate) certificates: Arc<OtherCertificates>,
     pub(crate) runtime: Handle,
 }
 
@@ -38,6 +40,7 @@ impl LiveParts {
                 OtlpClient::new(new).map(|new| new.into_iter().for_each(|new| client.store(Arc::new(new))))
             }));
         }
+        self.certificates.refresh(running);
         keys
     }
 

@@ -1,6 +1,10 @@
 //! Runs a real etcd server for tests.
 
-use std::{net::SocketAddr, path::PathBuf, process::Command};
+use std::{
+    net::SocketAddr,
+    path::PathBuf,
+    process::{Command, Output},
+};
 
 use super::process::{DATA_DIR, Process, Server};
 use crate::loopback::free_addresses;
@@ -84,15 +88,31 @@ impl EtcdServer {
     pub fn ctl(&self, args: &[&str]) -> String {
         let mut stderr = String::new();
         for _ in 0..TRIES_MAX {
-            let mut command = Command::new("etcdctl");
-            command.env("ETCDCTL_API", "3").args(["--endpoints", &self.url(), "--dial-timeout", "1s"]);
-            let output = command.args(["--command-timeout", "3s"]).args(args).output().expect("etcdctl runs");
+            let output = self.try_ctl(args);
             if output.status.success() {
                 return String::from_utf8_lossy(&output.stdout).into_owned();
             }
             stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         }
         panic!("etcdctl {args:?} fails: {stderr}");
+    }
+
+    fn try_ctl(&self, args: &[&str]) -> Output {
+        let mut command = Command::new("etcdctl");
+        command.env("ETCDCTL_API", "3").args(["--endpoints", &self.url(), "--dial-timeout", "1s"]);
+        command.args(["--command-timeout", "3s"]).args(args).output().expect("etcdctl runs")
+    }
+
+    /// Rewrites one key until the server has reached its quota.
+    pub fn fill_with_history(&self) {
+        let value = "x".repeat(100_000);
+        let is_refused = |_| {
+            let output = self.try_ctl(&["put", "filler", &value]);
+            String::from_utf8_lossy(&output.stderr).contains("database space exceeded")
+        };
+        assert!((0..1_000).any(is_refused), "the quota is too large to fill");
+        // The first refusal raises the alarm, which then refuses small writes too.
+        assert!(self.ctl(&["alarm", "list"]).contains("NOSPACE"));
     }
 
     /// Returns whether this server is the Raft leader.

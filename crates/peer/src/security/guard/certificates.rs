@@ -25,12 +25,10 @@ use rustls::{
     server::{NoServerSessionStorage, WebPkiClientVerifier},
     sign::{CertifiedKey, SingleCertAndKey},
 };
-use tokio::{
-    task::spawn_blocking,
-    time::{Instant, sleep},
-};
+use tokio::{task::spawn_blocking, time::sleep};
 
 use super::{
+    expiry::{CertificateLifetime, ExpiryWarnings, unix_now},
     invalid,
     names::{NodeNames, PeerVerifier},
     validity::Validity,
@@ -42,15 +40,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The largest file. A system's whole trust store has a quarter of this size.
 const FILE_LEN_MAX: u64 = 1 << 20;
-
-/// Warnings start in the last fifth of a certificate's life, because tools that renew it do so before its last third.
-const WARNING_LIFE_DIVISOR: i64 = 5;
-
-/// Warnings start at most this long before a certificate expires.
-const WARNING_SECONDS_MAX: i64 = 30 * 86_400;
-
-/// How often a warning about expiry is repeated.
-const WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// The object identifier of the curve P-521 (RFC 5480), in DER.
 const P521: &[u8] = b"\x06\x05\x2b\x81\x04\x00\x23";
@@ -147,19 +136,19 @@ impl Certificates {
         let new = LoadedCertificates::parse(&self.files, contents, &self.names)?;
         // The authority may be about to change too. Until then, a certificate that works is the better one.
         if let Some(defect) =
-            self.find_defect(&new).filter(|_| self.find_defect(&old).is_none() && old.seconds_left() > 0)
+            self.find_defect(&new).filter(|_| self.find_defect(&old).is_none() && old.lifetime.seconds_left() > 0)
         {
             return Err(defect);
         }
-        tracing::info!(expires_in_seconds = new.seconds_left(), "the certificate files were reloaded");
+        tracing::info!(expires_in_seconds = new.lifetime.seconds_left(), "the certificate files were reloaded");
         self.current.store(Arc::new(new));
         Ok(())
     }
 
     pub(super) async fn watch(self: Arc<Self>) -> Infallible {
-        let (mut previous, mut last_error, mut warned) = (None, None, None);
+        let (mut previous, mut last_error, mut warnings) = (None, None, ExpiryWarnings::default());
         loop {
-            self.current().warn_of_expiry(&self.files.cert, &mut warned);
+            warnings.log_if_due(&self.files.cert, self.current().lifetime);
             sleep(POLL_INTERVAL).await;
             let (this, earlier) = (self.clone(), previous.take());
             let poll = spawn_blocking(move || {
@@ -188,8 +177,7 @@ pub(super) struct LoadedCertificates {
     /// For HTTP/1.1 and HTTP/2.
     clients: [Arc<ClientConfig>; 2],
     pub(super) leaf: CertificateDer<'static>,
-    /// The validity of the certificate that expires first, among the chain and its authority, in Unix seconds.
-    period: (i64, i64),
+    pub(super) lifetime: CertificateLifetime,
     /// Why a node with the same authority would refuse this certificate.
     defect: Option<String>,
 }
@@ -207,8 +195,8 @@ impl LoadedCertificates {
         for authority in &authorities {
             roots.add(authority.clone()).map_err(|error| format!("{ca_path} has an invalid certificate: {error}"))?;
         }
-        let period =
-            first_to_expire(&chain, &authorities).ok_or_else(|| format!("{cert_path} is not a certificate"))?;
+        let lifetime =
+            CertificateLifetime::of(&chain, &authorities).ok_or_else(|| format!("{cert_path} is not a certificate"))?;
         if Validity::parse(&chain[0]).is_some_and(|leaf| leaf.not_after < unix_now()) {
             return Err(format!(
                 "the certificate {cert_path} has expired: renew it, for example with `larder cert node`"
@@ -272,7 +260,7 @@ impl LoadedCertificates {
             (config.resumption, config.alpn_protocols) = (Resumption::disabled(), vec![protocol.into()]);
             Arc::new(config)
         });
-        Ok(Self { contents, servers, clients, leaf: leaf.clone(), period, defect })
+        Ok(Self { contents, servers, clients, leaf: leaf.clone(), lifetime, defect })
     }
 
     pub(super) fn server(&self, port: Port) -> Arc<ServerConfig> {
@@ -281,29 +269,6 @@ impl LoadedCertificates {
 
     pub(super) fn client(&self, version: HttpVersion) -> Arc<ClientConfig> {
         self.clients[version as usize].clone()
-    }
-
-    pub(super) fn seconds_left(&self) -> i64 {
-        self.period.1 - unix_now()
-    }
-
-    /// Logs a warning or an error if one is due. `warned` holds the time of the last, and whether it was an error.
-    fn warn_of_expiry(&self, path: &Path, warned: &mut Option<(Instant, bool)>) {
-        let ((start, end), seconds_left) = (self.period, self.seconds_left());
-        if seconds_left > ((end - start) / WARNING_LIFE_DIVISOR).min(WARNING_SECONDS_MAX) {
-            *warned = None;
-            return;
-        }
-        let (has_expired, path) = (seconds_left < 0, path.display());
-        if warned.is_some_and(|(at, had_expired)| had_expired == has_expired && at.elapsed() < WARNING_INTERVAL) {
-            return;
-        }
-        *warned = Some((Instant::now(), has_expired));
-        if has_expired {
-            tracing::error!("the certificate {path} or its CA has expired, so new connections fail: renew it");
-        } else {
-            tracing::warn!(seconds_left, "the certificate {path} or its CA expires soon: renew it");
-        }
     }
 }
 
@@ -345,19 +310,4 @@ fn parse_pem(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, St
     // The parser's error is left out, because the file may also hold the key.
     let parsed = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>().ok().filter(|all| !all.is_empty());
     parsed.ok_or_else(|| format!("{} has no complete certificate: name a file in PEM format", path.display()))
-}
-
-/// Returns the period that ends first, among the certificates of `chain` and the authority that signed the last.
-fn first_to_expire(chain: &[CertificateDer<'_>], authorities: &[CertificateDer<'_>]) -> Option<(i64, i64)> {
-    let chain: Vec<Validity<'_>> = chain.iter().map(|der| Validity::parse(der)).collect::<Option<_>>()?;
-    let issuer = chain.last()?.issuer;
-    // An authority that was renewed under the same name may be listed twice.
-    let authorities = authorities.iter().filter_map(|der| Validity::parse(der));
-    let authority = authorities.filter(|it| it.subject == issuer).max_by_key(|it| it.not_after);
-    chain.iter().chain(&authority).min_by_key(|it| it.not_after).map(|it| (it.not_before, it.not_after))
-}
-
-/// Reads the system's clock, by which rustls checks certificates too.
-fn unix_now() -> i64 {
-    i64::try_from(UnixTime::now().as_secs()).unwrap_or(i64::MAX)
 }

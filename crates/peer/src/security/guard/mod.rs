@@ -1,8 +1,8 @@
 //! [`Guard`] applies a node's certificates and tokens to its connections and requests.
 //!
-//! `certificates` loads and watches the files, `names` tells a node's certificate from others, and `handshakes` keeps
-//! the cryptography of new connections off the workers. `tokens` identifies clients, and `refusals` counts, logs and
-//! slows down failed attempts.
+//! `certificates` loads and watches the files, `expiry` warns of their end, and `names` tells a node's certificate from
+//! others. `handshakes` keeps the cryptography of new connections off the workers. `tokens` identifies clients, and
+//! `refusals` counts, logs and slows down failed attempts.
 
 use std::{
     convert::Infallible,
@@ -25,6 +25,7 @@ use tokio::{
 use super::{HttpVersion, Port, RemoteEnd, Security, SecurityStats, Socket, Trust, connect_tcp, host_of};
 
 mod certificates;
+pub(crate) mod expiry;
 mod handshakes;
 mod names;
 mod refusals;
@@ -387,7 +388,10 @@ impl Guard {
         ];
         let insecure = insecure.into_iter().filter(|_| self.is_changing_over);
         SecurityStats {
-            expiry_seconds: self.certificates.as_ref().map(|certificates| certificates.current().seconds_left()),
+            expiry_seconds: self
+                .certificates
+                .as_ref()
+                .map(|certificates| certificates.current().lifetime.seconds_left()),
             failures: self.refusals.counts(),
             insecure: insecure.map(|(kind, count)| (kind, count.sum())).collect(),
             tokens: self.tokens.load().counts(),

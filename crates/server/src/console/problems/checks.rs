@@ -18,7 +18,10 @@ use super::{
     crashes::{CRASH_NOTICE_TIME, CrashWatch},
     full_log::FullGroupLog,
 };
-use crate::console::{Console, DaemonParts, text::show};
+use crate::{
+    certificates::CertificateSetting,
+    console::{Console, DaemonParts, text::show},
+};
 
 /// How long the states that every deploy or reconnection passes through may last.
 const SETTLING_TIME: Duration = Duration::from_secs(2);
@@ -63,7 +66,7 @@ pub(in crate::console) struct NodeChecks {
     findings: BTreeMap<FindingTopic, (Instant, Finding)>,
     checked_at: Option<Instant>,
     runs: BTreeMap<FindingTopic, FailureRun>,
-    certificate: CertificateWatch,
+    certificates: BTreeMap<CertificateSetting, CertificateWatch>,
     crashes: CrashWatch,
     full_logs: BTreeMap<FindingTopic, FullGroupLog>,
 }
@@ -95,12 +98,14 @@ impl NodeChecks {
         let mut check = NodeCheck { last, next: self, now_ms: node.clock().wall_ms() };
         check.members(console);
         check.crashes(console);
-        check.settings(console, daemon);
+        check.reload(daemon);
+        check.certificates(console, daemon);
         check.redis_clients(daemon);
         check.upstream(daemon);
         check.purges(daemon);
         check.buffer_files(daemon);
         check.fences(daemon);
+        check.etcd_quota(daemon);
         let mut other_letters = console.journal.as_ref().map_or(0, |journal| journal.stats().held.dead_letters);
         for group in node.groups() {
             check.requests(&group);
@@ -185,6 +190,12 @@ impl NodeCheck<'_> {
         if rollback.noticed_at.elapsed() < CRASH_NOTICE_TIME {
             let detail = format!("fences had reached {}", rollback.from);
             self.found(FindingKind::Fences.of_node(), 1, Some(detail));
+        }
+    }
+
+    fn etcd_quota(&mut self, daemon: &DaemonParts) {
+        if daemon.etcd_quota.as_ref().is_some_and(|quota| quota.is_full()) {
+            self.found(FindingKind::EtcdQuota.of_node(), 1, None);
         }
     }
 
@@ -290,19 +301,33 @@ impl NodeCheck<'_> {
         self.next.full_logs.insert(topic, log);
     }
 
-    fn settings(&mut self, console: &Console, daemon: &DaemonParts) {
+    fn reload(&mut self, daemon: &DaemonParts) {
         if let Some(failure) = daemon.reload.last_failure() {
             self.found(FindingKind::Reload.of_node(), 1, Some(failure.to_string().replace('\n', "; ")));
         }
-        let Some(seconds_left) = console.api.security().stats().expiry_seconds else { return };
-        self.next.certificate = self.last.certificate;
-        if self.next.certificate.is_due(seconds_left) {
-            let detail = match u64::try_from(seconds_left) {
-                Ok(left) => format!("expires in {}", format_duration(Duration::from_secs(left.next_multiple_of(60)))),
-                Err(_) => "has expired".to_owned(),
-            };
-            let topic = FindingKind::Certificate.of_member(console.node().name());
-            self.found(topic, 1, Some(format!("the certificate or its CA {detail}")));
+    }
+
+    fn certificates(&mut self, console: &Console, daemon: &DaemonParts) {
+        let own = CertificateSetting { group: None, key: "security.cert" };
+        let own = console.api.security().stats().expiry_seconds.map(|seconds_left| (own, seconds_left));
+        let mut due: BTreeMap<Option<String>, Vec<String>> = BTreeMap::new();
+        for (setting, seconds_left) in own.into_iter().chain(daemon.certificates.seconds_left()) {
+            let mut watch = self.last.certificates.remove(&setting).unwrap_or_default();
+            if watch.is_due(seconds_left) {
+                let end = match u64::try_from(seconds_left) {
+                    Ok(left) => {
+                        format!("expires in {}", format_duration(Duration::from_secs(left.next_multiple_of(60))))
+                    }
+                    Err(_) => "has expired".to_owned(),
+                };
+                let detail = format!("{}: the certificate or its CA {end}", setting.key);
+                due.entry(setting.group.clone()).or_default().push(detail);
+            }
+            self.next.certificates.insert(setting, watch);
+        }
+        for (group, details) in due {
+            let topic = FindingTopic { group, ..FindingKind::Certificate.of_member(console.node().name()) };
+            self.found(topic, details.len() as u64, Some(details.join("; ")));
         }
     }
 

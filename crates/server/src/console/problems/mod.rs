@@ -24,6 +24,7 @@ const MANUAL: &str = concat!(env!("CARGO_PKG_REPOSITORY"), "/blob/main/docs");
 #[serde(rename_all = "snake_case")]
 pub(super) enum FindingKind {
     Clock,
+    EtcdQuota,
     Recovery,
     Excluded,
     DataDir,
@@ -64,9 +65,10 @@ pub(super) enum FindingKind {
 impl FindingKind {
     /// Each kind with its label in the metrics and its alert. A doubtful setting is no reason for an alert, nor is
     /// a wait that ends by itself. A purge fails because of a setting, and an invalidation waits for a member that has its
-    /// own alert.
-    const KNOWN: [(Self, &str, &str); 30] = [
+    /// own alert. etcd has its own alert for its quota.
+    const KNOWN: [(Self, &str, &str); 31] = [
         (Self::Clock, "clock", ""),
+        (Self::EtcdQuota, "etcd_quota", ""),
         (Self::Recovery, "recovery", "LarderRecoveryWaiting"),
         (Self::Excluded, "excluded", "LarderNodeNotReady"),
         (Self::DataDir, "data_dir", ""),
@@ -127,6 +129,9 @@ impl FindingKind {
         if self == Self::Clock {
             return format!("{MANUAL}/reference/failures.md#a-clock-is-wrong");
         }
+        if self == Self::EtcdQuota {
+            return format!("{MANUAL}/operating/registries.md#etcds-quota");
+        }
         if self == Self::Fences {
             return format!("{MANUAL}/reference/locks.md#restoring-or-replacing-a-backend");
         }
@@ -168,6 +173,9 @@ impl FindingKind {
             }
             Self::Clock => {
                 "Synchronize all clocks with NTP. Once they agree, the nodes recover without a restart. This notice ends 10 minutes after a clock was set back."
+            }
+            Self::EtcdQuota => {
+                "Start etcd with `--auto-compaction-retention=1h`. Then compact it, defragment it and disarm its alarm. Don't restart nodes until then: they can't join again."
             }
             Self::NotReady => "Fix the cause. Until then, load balancers send this node no traffic.",
             Self::Locks => "Wait, and let clients retry. Restarting nodes can only prolong the wait.",
@@ -267,6 +275,7 @@ impl Finding {
         match kind {
             FindingKind::Recovery => format!("Write-behind can't serve {} until other members answer", counted("slot")),
             FindingKind::Clock => "A node's clock is wrong, or was until recently".to_owned(),
+            FindingKind::EtcdQuota => "etcd has reached its quota, so it accepts no new locks or members".to_owned(),
             FindingKind::Member => format!("The member {name} can't be reached"),
             FindingKind::Excluded => format!("The member {name} has lost its keys, because connections with it fail"),
             FindingKind::DataDir => format!("The member {name} can't write to its data_dir"),
@@ -311,6 +320,9 @@ impl Finding {
             FindingKind::Purges => format!("The proxy could not carry out {}", counted("purge")),
             FindingKind::BufferFiles => "The proxy can't write its temporary files".to_owned(),
             FindingKind::Reload => "The last reload of the configuration failed".to_owned(),
+            FindingKind::Certificate if group.is_some() => {
+                format!("The certificate for the origin of {name} needs renewal")
+            }
             FindingKind::Certificate => format!("The certificate of {name} needs renewal"),
             FindingKind::PrivateResponses => format!(
                 "The group {name} has cached {} meant for one client (private, no-store, Vary: * or a cookie)",
@@ -399,6 +411,7 @@ mod tests {
                             kind,
                             FindingKind::Locks
                                 | FindingKind::Clock
+                                | FindingKind::EtcdQuota
                                 | FindingKind::Fences
                                 | FindingKind::AwaitedSlots
                                 | FindingKind::DataDir

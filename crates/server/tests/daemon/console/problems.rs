@@ -39,7 +39,7 @@ async fn first_listed(node: &Daemon, what: &str, is_wanted: impl Fn(&Value) -> b
     found.unwrap()
 }
 
-async fn all_gone(node: &Daemon, what: &str) {
+pub(crate) async fn all_gone(node: &Daemon, what: &str) {
     poll_every(CHECK_INTERVAL, PATIENCE / 2, what, async || problems(node).await.is_empty()).await;
 }
 
@@ -305,4 +305,34 @@ async fn rejecting_group_is_logged_and_stays_a_problem_until_it_has_room() {
     node.rewrite_config(&config("4MiB"));
     assert_eq!(node.post_admin("/v1/reload").await.status, 200);
     wait_until("one problem", async || full_groups().await == ["a"]).await;
+}
+
+#[tokio::test]
+async fn certificates_of_the_proxy_and_for_an_origin_are_named_until_usable_ones_replace_them() {
+    const EXPIRY: &str = "larder_certificate_expiry_seconds";
+    let authority = Authority::new();
+    let [cert, key] = authority.issue("site", &["127.0.0.1"], 3_600);
+    let [client_cert, client_key] = authority.issue("client", &["larder"], 7_200);
+    let node = Daemon::start(&format!(
+        "{FREE_PORTS}[proxy]\nlisten = '127.0.0.1:0'\nupstream = 'http://127.0.0.1:1'\ncert = {cert:?}\nkey = {key:?}\n\
+         [groups.g.origin]\nkind = 'http'\nurl = 'https://127.0.0.1:1/{{key}}'\nca_file = {:?}\n\
+         cert_file = {client_cert:?}\nkey_file = {client_key:?}",
+        authority.ca()
+    ))
+    .await;
+    wait_for_detail(&node, "certificate", "proxy.cert: the certificate or its CA expires in").await;
+    wait_for_detail(&node, "certificate", "origin.cert_file: the certificate or its CA expires in").await;
+    assert!((1..=3_600).contains(&node.metric(EXPIRY).await));
+    for file in ["site.pem", "client.pem"] {
+        wait_until("the warning", async || node.stderr().contains(&format!("{file} or its CA expires soon"))).await;
+    }
+
+    // The node goes on presenting its old certificate to the origin, because the new one lacks its key.
+    let [without_key, _] = authority.issue("other", &["larder"], YEAR);
+    std::fs::copy(without_key, &client_cert).unwrap();
+    authority.issue("site", &["127.0.0.1"], YEAR);
+    wait_until("the proxy's renewal", async || node.metric(EXPIRY).await > 3_600).await;
+    assert!(node.metric(EXPIRY).await <= 7_200);
+    authority.issue("client", &["larder"], YEAR);
+    all_gone(&node, "the renewals").await;
 }
