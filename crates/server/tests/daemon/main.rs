@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "test helpers fail by panicking")]
 
+mod ageing;
 mod behind;
 mod changes;
 mod cluster;
@@ -9,6 +10,7 @@ mod commands;
 mod console;
 mod copies;
 mod deploy;
+mod etcd_quota;
 mod fuzz;
 mod gossip;
 mod groupcache_interop;

@@ -47,6 +47,10 @@ impl Origin {
         Self { address, state }
     }
 
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
     /// Returns the base URL, to which a percent-encoded key is appended.
     pub fn url(&self) -> String {
         format!("http://{}/", self.address)
