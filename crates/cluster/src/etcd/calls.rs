@@ -35,7 +35,10 @@ impl EtcdClient {
             let response = responses.message().await?;
             // etcd counts a cancelled call as failed, so end the requests and wait until it has ended the responses.
             drop(open);
-            while responses.message().await?.is_some() {}
+            if let Err(status) = responses.trailers().await {
+                // The lease is renewed all the same. etcd's gRPC proxy ends every such call with an error.
+                tracing::trace!(%status, "a stream of renewals has ended with an error");
+            }
             response.ok_or_else(|| Status::unavailable("etcd closed the stream of renewals"))
         };
         match self.call(rpc).await {

@@ -95,6 +95,18 @@ async fn foreign_keys_under_the_prefix_are_ignored() {
     assert_eq!(message, "the key /larder/members/odd in etcd is not Larder's: delete it");
 }
 
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn leases_are_renewed_through_the_grpc_proxy() {
+    let server = EtcdServer::start();
+    let (url, _proxy) = server.start_grpc_proxy();
+    let mut node = join_cluster(etcd(&[&url], member("a")), member("a")).await;
+    node.wait_for_members("a").await;
+    for _ in 0..3 {
+        node.wait_for_new_proof().await;
+    }
+}
+
 /// A watch from a compacted revision must trigger a new read.
 #[tokio::test]
 #[ignore = "needs etcd"]

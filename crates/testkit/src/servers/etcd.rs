@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::process::{DATA_DIR, Process, Server};
-use crate::loopback::free_addresses;
+use crate::loopback::{free_address, free_addresses};
 
 /// The maximum number of `etcdctl` attempts while etcd is not responding.
 const TRIES_MAX: usize = 20;
@@ -113,6 +113,16 @@ impl EtcdServer {
         assert!((0..1_000).any(is_refused), "the quota is too large to fill");
         // The first refusal raises the alarm, which then refuses small writes too.
         assert!(self.ctl(&["alarm", "list"]).contains("NOSPACE"));
+    }
+
+    /// Starts etcd's gRPC proxy in front of this server. Returns its URL, and the process, which ends when dropped.
+    #[must_use]
+    pub fn start_grpc_proxy(&self) -> (String, Process) {
+        let (address, mut process) = (free_address().to_string(), Process::new());
+        let mut command = Command::new("etcd");
+        command.args(["grpc-proxy", "start", "--endpoints", &self.url(), "--listen-addr", &address]);
+        process.start(&mut command);
+        (format!("http://{address}"), process)
     }
 
     /// Returns whether this server is the Raft leader.
