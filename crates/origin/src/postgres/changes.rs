@@ -53,7 +53,7 @@ const PROBE_CHANNEL: &str = "larder_probe";
 /// How long that test waits for its notification.
 const PROBE_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Tells one run of a server from all others, and needs no privilege.
+/// Tells one run of a server from all others, and needs no privilege by default.
 const SERVER_QUERY: &str = "SELECT extract(epoch FROM pg_postmaster_start_time())";
 
 /// The maximum number of queued notifications. Beyond this, the server buffers them.
@@ -170,7 +170,10 @@ impl PostgresChanges {
         {
             return Err(ConnectError::NotReady(Error::origin(POOLER_ERROR)));
         }
-        let server = query_text(&client, SERVER_QUERY).await.map_err(failed)?.unwrap_or_default();
+        let server = match query_text(&client, SERVER_QUERY).await {
+            Err(refusal) if refusal.as_db_error().is_some() => None,
+            server => server.map_err(failed)?,
+        };
         let place = FeedPlace { address: describe_address(&address), server };
         client.batch_execute(&format!("LISTEN \"{}\"", self.channel.replace('"', "\"\""))).await.map_err(failed)?;
 

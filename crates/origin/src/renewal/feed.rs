@@ -42,8 +42,17 @@ pub struct FeedSubscription {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct FeedPlace {
     pub(crate) address: String,
-    /// Tells one run of a server from all others, whatever its address.
-    pub(crate) server: String,
+    /// Tells the server from all that have other data, whatever its address. `None` if the user may not ask for that.
+    pub(crate) server: Option<String>,
+}
+
+impl FeedPlace {
+    fn is_other_server_than(&self, other: &Self) -> bool {
+        match (&self.server, &other.server) {
+            (Some(server), Some(other)) => server != other,
+            _ => self.address != other.address,
+        }
+    }
 }
 
 /// The change feed of a [`FeedSource`].
@@ -107,7 +116,7 @@ impl MovingFeed {
 
     /// Returns whether the successor has reached another server.
     fn start_overlap(&mut self, successor: Changes, place: FeedPlace) -> bool {
-        let is_new_server = place.server != self.place.server;
+        let is_new_server = place.is_other_server_than(&self.place);
         if is_new_server {
             tracing::info!(address = place.address, "an origin has moved to another server, so its group is reloaded");
         }
@@ -127,7 +136,10 @@ async fn find_successor(source: Arc<dyn FeedSource>, current: FeedPlace) -> (Cha
     loop {
         sleep(CONNECTION_AGE_MAX).await;
         match source.subscribe().await {
-            Ok(FeedSubscription { changes, place: Some(place) }) if place != current => return (changes, place),
+            // An unknown server may be another one behind the same load balancer, to which the loads have moved.
+            Ok(FeedSubscription { changes, place: Some(place) }) if place != current || place.server.is_none() => {
+                return (changes, place);
+            }
             Ok(_) => {}
             Err(error) => tracing::warn!(%error, "a change feed can't renew its connection, so it keeps the old one"),
         }
@@ -151,7 +163,7 @@ mod tests {
 
     impl FakeSource {
         fn point_to(&self, address: &str, server: &str) {
-            *self.target.lock() = Some(FeedPlace { address: address.into(), server: server.into() });
+            *self.target.lock() = Some(FeedPlace { address: address.into(), server: Some(server.into()) });
         }
 
         fn open_addresses(&self) -> Vec<String> {
@@ -218,6 +230,17 @@ mod tests {
         let late = source.change_at("a");
         assert_eq!(reported_in(SAME_SERVER_OVERLAP, &mut changes).await, [late]);
         assert_eq!(source.open_addresses(), ["b"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn subscription_to_an_unknown_server_is_always_replaced() {
+        let source = Arc::new(FakeSource::default());
+        *source.target.lock() = Some(FeedPlace { address: "a".into(), server: None });
+        let mut changes = listen_to(source.clone()).await.unwrap();
+        let first = source.subscribers.lock()[0].1.clone();
+        assert_eq!(reported_in(CONNECTION_AGE_MAX + SAME_SERVER_OVERLAP, &mut changes).await, []);
+        assert!(first.is_closed());
+        assert_eq!(source.open_addresses(), ["a"]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -14,43 +14,78 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// How long after its start a renewal is waited for. After that, requests use the old connections.
-const RENEWAL_WAIT_MAX: Duration = Duration::from_millis(500);
+/// Connections older than this were idle when their renewal was due. They may lead to a server that was retired long
+/// ago, so requests wait for the renewal.
+const OVERDUE_AGE: Duration = CONNECTION_AGE_MAX.saturating_mul(2);
+
+/// How long that wait takes at most. After it, requests use the old connections, because DNS may be down.
+const OVERDUE_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Decides when an origin replaces the connections for its loads and writes.
 pub(crate) struct RenewalTimer {
-    started_at: Mutex<Instant>,
+    latest: Mutex<Renewal>,
     /// Held for writing during a renewal.
     running: Arc<RwLock<()>>,
 }
 
+#[derive(Clone, Copy)]
+struct Renewal {
+    started_at: Instant,
+    was_overdue: bool,
+}
+
 impl RenewalTimer {
     pub(crate) fn new() -> Self {
-        Self { started_at: Mutex::new(Instant::now()), running: Arc::default() }
+        let latest = Renewal { started_at: Instant::now(), was_overdue: false };
+        Self { latest: Mutex::new(latest), running: Arc::default() }
     }
 
-    /// Runs `renew` in a task if that is due, and waits briefly for a renewal that has just started. After an idle
-    /// time, the old connections may lead to a server that was retired long ago.
+    /// Runs `renew` in a task if that is due, and waits for it if it is overdue.
     pub(crate) async fn renew_if_due<F: Future<Output = ()> + Send + 'static>(&self, renew: impl FnOnce() -> F) {
-        let wait_until = self.start_if_due(renew) + RENEWAL_WAIT_MAX;
-        if Instant::now() < wait_until {
-            let _in_time = timeout_at(wait_until, self.running.read()).await;
+        let Renewal { started_at, was_overdue } = self.start_if_due(renew);
+        if was_overdue && started_at.elapsed() < OVERDUE_WAIT_MAX {
+            let _in_time = timeout_at(started_at + OVERDUE_WAIT_MAX, self.running.read()).await;
         }
     }
 
-    /// Returns when the latest renewal has started.
-    fn start_if_due<F: Future<Output = ()> + Send + 'static>(&self, renew: impl FnOnce() -> F) -> Instant {
-        let mut started_at = self.started_at.lock();
-        if started_at.elapsed() >= CONNECTION_AGE_MAX
+    /// Returns the latest renewal.
+    fn start_if_due<F: Future<Output = ()> + Send + 'static>(&self, renew: impl FnOnce() -> F) -> Renewal {
+        let mut latest = self.latest.lock();
+        let age = latest.started_at.elapsed();
+        if age >= CONNECTION_AGE_MAX
             && let Ok(running) = self.running.clone().try_write_owned()
         {
-            *started_at = Instant::now();
+            *latest = Renewal { started_at: Instant::now(), was_overdue: age >= OVERDUE_AGE };
             let renewal = renew();
             tokio::spawn(async move {
                 renewal.await;
                 drop(running);
             });
         }
-        *started_at
+        *latest
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_an_overdue_renewal_delays_requests() {
+        let (quick, slow) = (OVERDUE_WAIT_MAX / 2, 5 * OVERDUE_WAIT_MAX);
+        let cases = [
+            (CONNECTION_AGE_MAX, slow, Duration::ZERO),
+            (OVERDUE_AGE, quick, quick),
+            (OVERDUE_AGE, slow, OVERDUE_WAIT_MAX),
+        ];
+        for (age, renewal_time, delay) in cases {
+            let timer = RenewalTimer::new();
+            sleep(age).await;
+            let start = Instant::now();
+            timer.renew_if_due(|| sleep(renewal_time)).await;
+            assert_eq!(start.elapsed(), delay);
+        }
     }
 }

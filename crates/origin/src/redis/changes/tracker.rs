@@ -66,15 +66,15 @@ impl KeyTracker {
         Ok(Self { server: server.clone(), connection, _pings: pings })
     }
 
-    /// Asks the server at `address` which run it is. If the user may not ask that, the address stands for the server.
+    /// Asks the server at `address` for its replication ID, which a primary shares with its replicas.
     pub(super) async fn place(&self, address: String) -> Result<FeedPlace, LoadError> {
-        let info = match redis::cmd("INFO").arg("server").query_async::<InfoDict>(&mut self.connection.clone()).await {
-            Ok(info) => Some(info),
-            Err(error) if matches!(error.code(), Some("NOPERM" | "ERR")) => None,
-            Err(error) => return Err(connect_error_message(&error).into()),
-        };
-        let server = info.and_then(|info| info.get("run_id")).unwrap_or_else(|| address.clone());
-        Ok(FeedPlace { address, server })
+        let info =
+            match redis::cmd("INFO").arg("replication").query_async::<InfoDict>(&mut self.connection.clone()).await {
+                Ok(info) => Some(info),
+                Err(error) if matches!(error.code(), Some("NOPERM" | "ERR")) => None,
+                Err(error) => return Err(connect_error_message(&error).into()),
+            };
+        Ok(FeedPlace { address, server: info.and_then(|info| info.get("master_replid")) })
     }
 }
 

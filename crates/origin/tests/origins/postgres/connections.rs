@@ -87,7 +87,7 @@ async fn loads_and_the_feed_follow_a_move_but_keep_their_connections_while_no_ne
     };
     assert_loads("Ada").await;
     name.redirect(nowhere.address()).await;
-    skip_time(CONNECTION_AGE_MAX).await;
+    skip_time(2 * CONNECTION_AGE_MAX).await;
     assert_loads("Ada").await;
 
     name.redirect(old.address()).await;
