@@ -69,6 +69,8 @@ impl DownloadBudget {
             Entry::Occupied(mut sent) => sent.get_mut().readers += 1,
             Entry::Vacant(vacant) => {
                 self.grow(&mut room, bytes.len())?;
+                // The room may rest on an estimate, so give back what is left over.
+                let room = room.and_then(|mut room| room.split(room.num_permits().min(bytes.len())));
                 vacant.insert(SentBuffer { readers: 1, _room: room });
             }
         }

@@ -1,10 +1,12 @@
 //! Gets several keys for one response, within the memory that a server has for its responses.
 //!
 //! The size of a response is unknown until its values have arrived, and a burst of requests would by then hold all of
-//! theirs. So each value needs room as it arrives. Once there is none, the further values are only measured, and the
-//! server waits for room for all of them before it asks again.
+//! theirs. So each value needs room as it arrives. Once there is none, the attempt ends, and the server waits
+//! for room for all values before it asks again.
 
 use std::time::Duration;
+
+use tokio::sync::Notify;
 
 use super::Group;
 use crate::{Answer, Error, ErrorKind, Value, group::limits::GET_MANY_VALUES_LEN_MAX};
@@ -15,7 +17,7 @@ pub enum Gathered {
     Answers(Vec<Result<Answer, Error>>),
     /// The values were dropped for lack of room.
     NoRoom {
-        /// Their total length.
+        /// The expected length of all values, judging by those that had arrived.
         values_len: usize,
     },
 }
@@ -34,15 +36,31 @@ pub async fn gather_answers<K: AsRef<[u8]>>(
     full_message: &'static str,
     mut reserve: impl FnMut(usize) -> bool + Send,
 ) -> Result<Gathered, Error> {
-    let (mut values_len, mut has_room) = (0, true);
+    let (mut values_len, mut value_count, mut has_room, lack) = (0, 0, true, Notify::new());
     let mut keep = |value: &Value| {
         let fits = values_len + value.len() <= GET_MANY_VALUES_LEN_MAX;
         if fits {
             values_len += value.len();
+            value_count += 1;
             has_room = has_room && reserve(values_len);
+        }
+        if !has_room {
+            lack.notify_one();
         }
         if fits && has_room { Ok(()) } else { Err(Error::new(ErrorKind::TooLarge, full_message)) }
     };
-    let answers = group.0.paths.reads.get_many(keys, timeout, &mut keep).await?;
-    Ok(if has_room { Gathered::Answers(answers) } else { Gathered::NoRoom { values_len } })
+    // Waiting for a slow key would keep the room that is taken from others, and leave the next attempt no time.
+    let answers = tokio::select! {
+        biased;
+        answers = group.0.paths.reads.get_many(keys, timeout, &mut keep) => Some(answers?),
+        () = lack.notified() => None,
+    };
+    Ok(match answers {
+        Some(answers) if has_room => Gathered::Answers(answers),
+        Some(_) => Gathered::NoRoom { values_len },
+        None => {
+            let expected_len = values_len.div_ceil(value_count).saturating_mul(keys.len());
+            Gathered::NoRoom { values_len: expected_len.min(GET_MANY_VALUES_LEN_MAX) }
+        }
+    })
 }

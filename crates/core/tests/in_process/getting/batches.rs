@@ -89,7 +89,7 @@ async fn local_and_remote_keys_share_one_soft_timeout() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn gathered_values_ask_for_room_as_they_arrive_and_are_only_measured_without_it() {
+async fn gathered_values_ask_for_room_as_they_arrive_and_wait_for_no_slow_key_without_it() {
     const LEN: usize = 100_000;
     let cluster = cluster_without_origin().await;
     let keys = [0, 1, 2].map(|owner| cluster.key_owned_by(owner));
@@ -97,17 +97,14 @@ async fn gathered_values_ask_for_room_as_they_arrive_and_are_only_measured_witho
         cluster.put(0, key, &"x".repeat(LEN)).await.unwrap();
     }
     cluster.network.hold_responses("n2");
-    let (reserved, mut reservations) = tokio::sync::watch::channel(Vec::new());
+    let (mut reservations, start) = (Vec::new(), Instant::now());
     let reserve = |len| {
-        reserved.send_modify(|lens| lens.push(len));
+        reservations.push(len);
         len <= LEN
     };
-    let release = async {
-        run_ready_tasks().await;
-        assert_eq!(*reservations.borrow_and_update(), [LEN, 2 * LEN], "the slow peer delays no other value");
-        cluster.network.release_responses("n2");
-    };
-    let (gathered, ()) = tokio::join!(gather_answers(&cluster.groups[0], &keys, TIMEOUT, "full", reserve), release);
+    let gathered = gather_answers(&cluster.groups[0], &keys, TIMEOUT, "full", reserve).await;
+    assert_eq!(reservations, [LEN, 2 * LEN]);
+    assert!(start.elapsed() < TIMEOUT / 2, "{:?}", start.elapsed());
     assert!(matches!(gathered, Ok(Gathered::NoRoom { values_len }) if values_len == 3 * LEN));
 }
 
