@@ -75,7 +75,9 @@ async fn wrong_password_and_locked_table_are_named() {
 #[ignore = "needs postgres"]
 async fn loads_and_the_feed_follow_a_move_but_keep_their_connections_while_no_new_one_opens() {
     let [old, new] = [(); 2].map(|()| PostgresServer::start_with_tcp(&[], &[]));
-    old.admin().run(&format!("{TABLE}; ALTER USER larder PASSWORD 'jam'"));
+    // Closing this session would count as abandoning it.
+    let admin = old.admin();
+    admin.run(&format!("{TABLE}; ALTER USER larder PASSWORD 'jam'"));
     new.admin().run(&format!("{TABLE}; ALTER USER larder PASSWORD 'jam'; UPDATE users SET body = 'Bo'"));
     let (name, nowhere) = (Proxy::before(old.address()).await, ReservedPort::reserve());
     let config = PostgresConfig::new(format!("postgres://larder:jam@{}/postgres", name.address), SELECT);
@@ -96,8 +98,8 @@ async fn loads_and_the_feed_follow_a_move_but_keep_their_connections_while_no_ne
     name.redirect(new.address()).await;
     skip_time(CONNECTION_AGE_MAX).await;
     assert_eq!(super::changes::next(&mut changes).await, Ok(Changed::Everything));
-    for (server, id) in [(&old, "1"), (&new, "2")] {
-        server.admin().run(&format!("NOTIFY changed, '{id}'"));
+    for (admin, id) in [(&admin, "1"), (&new.admin(), "2")] {
+        admin.run(&format!("NOTIFY changed, '{id}'"));
         assert_eq!(super::changes::next(&mut changes).await, Ok(Changed::Key(key(id))));
     }
     let has_moved = async || load(&origin, "42").await.unwrap().found == value("Bo");
@@ -106,7 +108,6 @@ async fn loads_and_the_feed_follow_a_move_but_keep_their_connections_while_no_ne
 
     // The pool and the feed have ended their sessions in good order.
     drop(changes);
-    let admin = old.admin();
     let sessions =
         || admin.run_with("SELECT FROM pg_stat_activity WHERE application_name = $1", vec![Box::new("larder")]);
     poll_until(Duration::from_secs(30), "the end of the old sessions", async || sessions() == 0).await;
