@@ -244,8 +244,8 @@ impl Registry for ConsulRegistry {
         }
         let ttl = self.lease_ttl;
         let entry = instances::registration(&self.id, &self.service, me, ttl, DEREGISTER_AFTER.max(ttl));
-        let path = "/v1/agent/service/register?replace-existing-checks=true";
-        self.client.put(path, Some(entry)).await?.error_for_status()?;
+        // This keeps the instance's other checks, so it does not end its maintenance mode.
+        self.client.put("/v1/agent/service/register", Some(entry)).await?.error_for_status()?;
         // Re-registering keeps the status of an existing check, so an expired check would stay critical without this
         // renewal. The reads below verify the result.
         let _is_known = self.renew().await?;
@@ -267,7 +267,7 @@ impl Registry for ConsulRegistry {
             }
         }
         Err(RegistryError::Unavailable(
-            "the agent has not yet synced this node's registration to the Consul servers".to_owned(),
+            "this node is in maintenance mode, or its agent has not yet synced it to the Consul servers".to_owned(),
         ))
     }
 

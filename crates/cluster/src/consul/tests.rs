@@ -6,6 +6,7 @@ use larder_core::{MemberState, Membership, registered_membership_contract};
 use larder_testkit::{
     certificates::Authority,
     log::LogCapture,
+    poll::poll_until,
     proxy::Proxy,
     servers::{ConsulServer, Server},
 };
@@ -334,4 +335,17 @@ fn debug_output_omits_the_token_and_the_urls_password() {
     let config = ConsulConfig { token: Some("hunter2".into()), ..ConsulConfig::new("http://me:hunter2@agent:8500") };
     let output = format!("{config:?}");
     assert!(output.contains("agent:8500") && !output.contains("hunter2"), "{output}");
+}
+
+#[tokio::test]
+#[ignore = "needs consul"]
+async fn registering_again_does_not_end_maintenance_mode() {
+    let (server, me) = (ConsulServer::start(), member("a"));
+    let registry = registry(&server.url(), None, &me);
+    let register = async || matches!(registry.register(&me, |_| false).await, Ok(RegisterOutcome::Done));
+    poll_until(TEST_TIMEOUT, "the registration", register).await;
+    let path = format!("/v1/agent/service/maintenance/{}?enable=true", registry.id);
+    registry.client.put(&path, None).await.unwrap().error_for_status().unwrap();
+    poll_until(TEST_TIMEOUT, "the departure", async || registry.read().await.unwrap().is_empty()).await;
+    assert!(!register().await);
 }
