@@ -90,8 +90,10 @@ impl<'a> StoppingNode<'a> {
         Some(plan)
     }
 
-    /// Tells all peers that this node is stopping, so that they don't report its departure as a failure.
-    pub async fn tell_peers(&self) {
+    /// Prepares for leaving before the handoff. It tells all peers that this node is stopping, so that they don't report
+    /// its departure as a failure.
+    pub async fn prepare_to_leave_first(&self) {
+        self.0.0.copy_watch.note_leaving_first();
         let tell = |peer| async move { _ = self.ask(&peer).await };
         stream::iter(self.0.view().peer_names()).for_each_concurrent(CONCURRENT_CALLS_MAX, tell).await;
     }

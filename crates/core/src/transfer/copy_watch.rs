@@ -1,6 +1,12 @@
 //! [`CopyWatch`] tells a starting or stopping node when the cluster's copies are complete (H3).
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use futures_util::{StreamExt, future::join_all, stream};
 use tokio::time::{Instant, sleep};
@@ -9,7 +15,7 @@ use super::NodeState;
 use crate::{
     Group, Member, Peer, View,
     cluster::{Cluster, DepartureCause},
-    group::GroupRegistry,
+    group::{GroupRegistry, copies::GroupCopies},
     message::{BackupStatus, ControlCall, ControlReply},
     ownership::CLAIM_WAIT,
     types::{CONCURRENT_CALLS_MAX, has_successor},
@@ -38,11 +44,17 @@ pub enum CopyDemand {
 pub(crate) struct CopyWatch {
     cluster: Arc<Cluster>,
     groups: Arc<GroupRegistry>,
+    /// Whether this node leaves the cluster before its handoff, because it can't announce a drain.
+    leaves_first: AtomicBool,
 }
 
 impl CopyWatch {
     pub(crate) fn new(state: &NodeState) -> Self {
-        Self { cluster: state.cluster.clone(), groups: state.groups.clone() }
+        Self { cluster: state.cluster.clone(), groups: state.groups.clone(), leaves_first: AtomicBool::new(false) }
+    }
+
+    pub(crate) fn note_leaving_first(&self) {
+        self.leaves_first.store(true, Relaxed);
     }
 
     pub(crate) fn status(&self) -> BackupStatus {
@@ -98,7 +110,8 @@ impl CopyWatch {
             return if self.is_cut_off_from(first_view).await { CopyDemand::Stalled } else { CopyDemand::Unneeded };
         }
         // Without a quorum, the members only wait to begin their copies (K4).
-        let is_copying = self.cluster.has_quorum() && peers.iter().any(|(_, peer)| peer.is_copying);
+        let may_have_quorum = self.cluster.has_quorum() || self.leaves_first.load(Relaxed);
+        let is_copying = may_have_quorum && peers.iter().any(|(_, peer)| peer.is_copying);
         if is_copying { CopyDemand::Copying } else { CopyDemand::Stalled }
     }
 
@@ -165,7 +178,11 @@ impl CopyWatch {
         };
         let settled: Vec<_> = with_group.iter().filter(is_settled).cloned().collect();
         let has_successor = owners.into_iter().any(may_take_over);
-        has_successor && group.copies().is_some_and(|copies| copies.has_own_slots() || copies.is_needed(&settled))
+        // Only members are told when their copies are replaced. A node that has left must go by the peers' reports.
+        let is_done = |(_, peer): &(_, BackupStatus)| peer.view == view.digest() && !peer.is_copying;
+        let is_replaced = self.leaves_first.load(Relaxed) && have_all_answered && peers.iter().all(is_done);
+        let is_in_use = |copies: &GroupCopies| copies.has_own_slots() || (!is_replaced && copies.is_needed(&settled));
+        has_successor && group.copies().is_some_and(is_in_use)
     }
 
     /// Tells the members of each group whose copies this node no longer holds.

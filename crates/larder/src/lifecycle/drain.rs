@@ -150,7 +150,7 @@ impl Drain<'_> {
             // The peers also claim the slots of a member that has left the list, and this node answers them.
             Err(error) if error.kind() == ErrorKind::Overloaded => {
                 tracing::warn!(%error, "the drain can't be announced, so this node leaves first and then hands over");
-                stopping.tell_peers().await;
+                stopping.prepare_to_leave_first().await;
                 self.membership.leave().await;
             }
             Err(error) => tracing::error!(%error, "failed to announce this node as draining"),

@@ -32,7 +32,7 @@ async fn lists_quota(node: &Daemon) -> bool {
 async fn full_etcd_is_named_and_a_stop_is_neither_a_loss_nor_reported_as_one() {
     let etcd = EtcdServer::start_with_quota(QUOTA);
     let settings = format!("{}\nlocks = 'etcd'", etcd.discovery_settings());
-    let groups = format!("[groups.{GROUP}]");
+    let groups = format!("[groups.{GROUP}]\n[groups.copied]\ncopies = 2");
     let start = async |name| start(name, &settings, &groups).await;
     let (a, b, c) = (start("a").await, start("b").await, start("c").await);
     wait_for_members(&[&a, &b, &c], &["a", "b", "c"]).await;
@@ -65,6 +65,9 @@ async fn full_etcd_is_named_and_a_stop_is_neither_a_loss_nor_reported_as_one() {
     poll_until(NOTICE_TIME_MAX, "the end of the problem", async || !lists_quota(&b).await).await;
     all_gone(&a, "the end of all problems").await;
     for log in [&a, &b, &c].map(Daemon::stderr) {
-        assert!(!["are lost", "are dropped", "without draining"].iter().any(|alarm| log.contains(alarm)), "{log}");
+        assert!(
+            !["are lost", "are dropped", "without draining", "lack a copy"].iter().any(|alarm| log.contains(alarm)),
+            "{log}"
+        );
     }
 }
