@@ -14,6 +14,7 @@ use larder_core::{MemberState, Membership, registered_membership_contract};
 use larder_testkit::{
     certificates::Authority,
     log::LogCapture,
+    poll::poll_until,
     proxy::{Mode, Proxy},
     servers::{EtcdServer, Server},
 };
@@ -100,10 +101,11 @@ async fn foreign_keys_under_the_prefix_are_ignored() {
 async fn leases_are_renewed_through_the_grpc_proxy() {
     let server = EtcdServer::start();
     let (url, _proxy) = server.start_grpc_proxy();
-    let mut node = join_cluster(etcd(&[&url], member("a")), member("a")).await;
-    node.wait_for_members("a").await;
-    for _ in 0..3 {
-        node.wait_for_new_proof().await;
+    let client = EtcdClient::new(EtcdConfig::new([url]), 0, TEST_TIMEOUT).unwrap();
+    poll_until(TEST_TIMEOUT, "the proxy", async || client.grant(TTL).await.is_ok()).await;
+    let lease = client.grant(TEST_TIMEOUT).await.unwrap().id;
+    for _ in 0..20 {
+        assert_eq!(client.keep_alive(lease).await.unwrap().unwrap().id, lease);
     }
 }
 

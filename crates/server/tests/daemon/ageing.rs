@@ -220,12 +220,13 @@ async fn postgres_as_origin_with_a_feed() {
     if passed_in_own_process() {
         return;
     }
-    let postgres = PostgresServer::start_with_tcp(&[], &[]);
+    // Checking passwords would take most of the test's time.
+    let without_passwords = ("pg_hba.conf", "local all all trust\nhost all all 127.0.0.0/8 trust\n");
+    let postgres = PostgresServer::start_with_tcp(&[], &[without_passwords]);
     let admin = postgres.admin();
-    admin.run("ALTER USER larder PASSWORD 'jam'");
     let relay = Proxy::before(postgres.address()).await;
     let settings = format!(
-        "[groups.{GROUP}.origin]\nkind = 'postgres'\nurl = 'postgres://larder:jam@{}/postgres'\n\
+        "[groups.{GROUP}.origin]\nkind = 'postgres'\nurl = 'postgres://larder@{}/postgres'\n\
          select = 'SELECT $1::text'\nlisten = 'changed'",
         relay.address
     );
