@@ -245,14 +245,13 @@ impl StoragePolicy {
         };
         // A server's validators often ignore who asks, so only anonymous clients get a response that arrives stale.
         let may_reach_users = is_fresh && !is_overridden;
-        let is_public = allows_authorization(&directives) || self.is_public_for_cdns(response);
         let freshness = Freshness {
             generated_ms,
             expires_ms: if is_fresh { expires_ms } else { generated_ms },
             while_revalidating_ms: window_end(stated.stale_while_revalidate.unwrap_or(defaults.while_revalidating)),
             if_error_ms: window_end(stated.stale_if_error.unwrap_or(defaults.if_error)),
             is_explicit: may_reach_users && stated.lifetime.is_some(),
-            is_public: may_reach_users && is_public,
+            is_public: may_reach_users && allows_authorization(&directives),
         };
 
         let is_usable = now_ms < freshness.usable_until_ms();
@@ -264,16 +263,11 @@ impl StoragePolicy {
     /// all files as `public`, even those behind a login, so by default it must also address shared caches.
     pub(super) fn stores_authorized(&self, response: &HeaderMap, now_ms: u64) -> bool {
         let (directives, _) = self.read_directives(response, now_ms);
-        self.shares_authorized || directives.s_maxage.is_some() || self.is_public_for_cdns(response)
-    }
-
-    /// `CDN-Cache-Control` is often set for a whole site, so one of the two headers must still say what section 3.5
-    /// demands.
-    fn is_public_for_cdns(&self, response: &HeaderMap) -> bool {
-        let names = [HeaderName::from_static("cdn-cache-control"), header::CACHE_CONTROL];
-        let [for_cdns, for_all] = names.map(|name| cache_control(response, &name));
-        let is_allowed = allows_authorization(&for_cdns) || allows_authorization(&for_all);
-        self.reads_cdn_headers && for_cdns.max_age.is_some() && is_allowed
+        let for_cdns = cache_control(response, &header::CDN_CACHE_CONTROL);
+        let has_lifetime_for_cdns = self.reads_cdn_headers && for_cdns.max_age.is_some();
+        // That header is often set for a whole site, so it must itself say what section 3.5 demands.
+        let is_public_for_cdns = has_lifetime_for_cdns && allows_authorization(&for_cdns);
+        self.shares_authorized || directives.s_maxage.is_some() || is_public_for_cdns
     }
 
     /// Reads the headers that apply to this cache. Those for CDNs replace both `Cache-Control` and `Expires`.

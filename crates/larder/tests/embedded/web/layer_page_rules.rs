@@ -47,16 +47,20 @@ async fn assert_shared_for(app: &App, cases: &[(&str, u32)]) {
 #[tokio::test(start_paused = true)]
 async fn response_to_an_authorized_request_is_shared_only_if_it_addresses_shared_caches() {
     let public = "authorization: a\nx-cache-control: public, max-age=9";
+    let protected = "authorization: a\nx-cache-control: no-store, must-revalidate\nx-cdn-cache-control: max-age=9";
     let app = App::start(CacheLayer::cdn_cache_control).await;
     let cases = [
         (public, 0),
         ("authorization: a\nx-cache-control: max-age=9, must-revalidate", 0),
         ("authorization: a\nx-cdn-cache-control: max-age=9", 0),
         ("authorization: a\nx-cache-control: s-maxage=9", 9),
-        (&format!("{public}\nx-cdn-cache-control: max-age=5"), 5),
+        ("authorization: a\nx-cdn-cache-control: public, max-age=5", 5),
+        (&format!("{public}\nx-cdn-cache-control: max-age=5"), 0),
+        (protected, 0),
     ];
     assert_shared_for(&app, &cases).await;
-    assert_shared_for(&App::start(CacheLayer::share_authorized).await, &[(public, 9)]).await;
+    let lenient = App::start(|cache| cache.cdn_cache_control().share_authorized()).await;
+    assert_shared_for(&lenient, &[(public, 9), (protected, 0)]).await;
 }
 
 #[tokio::test(start_paused = true)]
