@@ -208,7 +208,8 @@ impl CacheLayer {
         self
     }
 
-    /// Like [`bypass_cookies`](Self::bypass_cookies), for whole paths without their queries, such as `/admin/*`.
+    /// Like [`bypass_cookies`](Self::bypass_cookies), for whole paths without their queries, such as `/admin/*`. A
+    /// directory with a final slash covers what is below it too, except for `/` alone.
     pub fn bypass_paths(mut self, paths: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
         let paths = paths.into_iter().map(|path| path.as_ref().to_owned()).collect();
         self.site.add_bypass(None, &RuleConditions { paths, ..RuleConditions::default() }, RuleActions::default());

@@ -31,6 +31,13 @@ impl RuleConditions {
         !self.headers.is_empty() || !self.cookies.is_empty()
     }
 
+    /// Lets each of the `paths` that ends with a slash cover what is below it, as a prefix in nginx or VCL does.
+    pub(super) fn with_directories(&self) -> Self {
+        let is_directory = |path: &&String| path.ends_with('/') && path.contains(|sign| sign != '/' && sign != '*');
+        let contents = self.paths.iter().filter(is_directory).map(|directory| format!("{directory}*"));
+        Self { paths: self.paths.iter().cloned().chain(contents).collect(), ..self.clone() }
+    }
+
     pub(super) fn stamp(&self) -> u64 {
         let Self { paths, except_paths, hosts, query, headers, cookies } = self;
         let mut stamp = KeyInput::new();

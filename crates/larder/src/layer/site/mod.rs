@@ -109,6 +109,7 @@ impl SiteRules {
             None if !conditions.headers.is_empty() => MissReason::BypassHeader,
             None => return,
         };
+        let conditions = &conditions.with_directories();
         let matcher = RequestMatcher::new(conditions, MatchWidth::Wide);
         let stamp = conditions.tells_clients_apart().then(|| conditions.stamp());
         self.bypasses.push(BypassRule { number, reason, matcher, actions, stamp });
@@ -251,6 +252,24 @@ impl SiteRules {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn final_slash_of_a_bypass_covers_the_directory_but_not_the_whole_site() {
+        let list = |texts: &[&str]| Vec::from_iter(texts.iter().map(ToString::to_string));
+        let (paths, except_paths) = (list(&["/", "*/", "/account/"]), list(&["/account/help/"]));
+        let mut site = SiteRules::default();
+        site.add_bypass(
+            Some(1),
+            &RuleConditions { paths, except_paths, ..RuleConditions::default() },
+            RuleActions::default(),
+        );
+        for (path, is_bypassed) in
+            [("/account/orders", true), ("/account/help/", false), ("/account/help/a", true), ("/accounts", false)]
+        {
+            let (request, ()) = http::Request::get(path).body(()).unwrap().into_parts();
+            assert_eq!(site.choose(&request).bypass.is_some(), is_bypassed, "{path}");
+        }
+    }
 
     #[test]
     fn cookie_in_both_lists_is_ignored_only_if_that_list_alone_names_it() {

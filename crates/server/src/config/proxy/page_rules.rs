@@ -117,12 +117,18 @@ impl PageRuleConfig {
         }
     }
 
-    fn ignores_its_condition(&self, ignored_everywhere: &[String]) -> bool {
-        let RuleConditions { query, headers, .. } = self.conditions();
-        let is_ignored = |name| self.ignore_query.iter().chain(ignored_everywhere).any(|it| matches_pattern(it, name));
-        let ignored_headers = self.actions().filter.ignore_headers;
-        query.iter().filter_map(|parameter| parameter.split('=').next()).any(is_ignored)
-            || headers.iter().any(|(name, _)| ignored_headers.contains(name))
+    /// Returns whether this rule matches all requests for the pattern `path` that a `later` rule does.
+    fn covers(&self, later: &Self, path: &str) -> bool {
+        let has = |patterns: &[String], text: &str| patterns.iter().any(|pattern| matches_pattern(pattern, text));
+        let is_wider = |own: &Option<Vec<String>>, other: &Option<Vec<String>>| match (own, other) {
+            (Some(own), Some(other)) => other.iter().all(|text| has(own, text)),
+            (own, _) => own.is_none(),
+        };
+        self.except_paths.is_empty()
+            && self.paths.as_ref().is_none_or(|paths| has(paths, path))
+            && is_wider(&self.hosts, &later.hosts)
+            && is_wider(&self.query, &later.query)
+            && is_wider(&self.headers, &later.headers)
     }
 
     fn conditions(&self) -> RuleConditions {
@@ -206,12 +212,12 @@ impl ProxyConfig {
         warnings.extend(patterns::warnings("proxy.ignore_cookies", &self.ignore_cookies));
         warnings.extend(patterns::warnings("proxy.ignore_query", &self.ignore_query));
         warnings.extend(patterns::warnings("proxy.bypass_headers", &self.bypass_headers));
-        let mut follows_catch_all = false;
         for (index, rule) in self.rules.iter().enumerate() {
-            let RuleConditions { paths, except_paths, query, cookies, .. } = &rule.conditions();
+            let RuleConditions { paths, except_paths, hosts, query, cookies, .. } = &rule.conditions();
             for (key, list) in [
                 ("paths", paths),
                 ("except_paths", except_paths),
+                ("hosts", hosts),
                 ("query", query),
                 ("cookies", cookies),
                 ("headers", &rule.headers.clone().unwrap_or_default()),
@@ -223,26 +229,31 @@ impl ProxyConfig {
             if rule.bypass {
                 continue;
             }
-            if follows_catch_all {
-                warnings.push(format!("proxy.rules[{index}] never applies: put the rule without conditions last"));
-            }
-            if except_paths.is_empty() && rule.lists_of_conditions().iter().all(|(_, list)| list.is_none()) {
-                follows_catch_all = true;
-                if !self.bypass_cookies.is_empty() && rule.ignore_cookies.iter().any(|pattern| pattern == "*") {
-                    warnings.push(format!(
-                        "proxy.rules[{index}].ignore_cookies overrides bypass_cookies for the whole site, so nobody \
-                         can stay logged in: move it to [proxy]"
-                    ));
-                }
-            }
-            if rule.ignores_its_condition(&self.ignore_query) {
+            warnings.extend(self.hidden_rule_warning(index));
+            let is_catch_all =
+                except_paths.is_empty() && rule.lists_of_conditions().iter().all(|(_, list)| list.is_none());
+            let ignores_all_cookies = rule.ignore_cookies.iter().any(|pattern| pattern == "*");
+            if is_catch_all && ignores_all_cookies && !self.bypass_cookies.is_empty() {
                 warnings.push(format!(
-                    "proxy.rules[{index}] depends on a parameter or a header that is then ignored, so requests with \
-                     and without it replace each other's pages: remove the condition, or don't ignore it"
+                    "proxy.rules[{index}].ignore_cookies overrides bypass_cookies for the whole site, so nobody can \
+                     stay logged in: move it to [proxy]"
                 ));
             }
         }
         warnings
+    }
+
+    /// Warns if an earlier rule takes all requests for one of the paths of this one.
+    fn hidden_rule_warning(&self, index: usize) -> Option<String> {
+        let rule = &self.rules[index];
+        let paths = rule.paths.clone().unwrap_or_else(|| vec!["*".to_owned()]);
+        paths.iter().find_map(|path| {
+            let first = self.rules[..index].iter().position(|earlier| !earlier.bypass && earlier.covers(rule, path))?;
+            Some(format!(
+                "proxy.rules[{index}] never applies to {path:?}, because only the first matching rule does: put it \
+                 before proxy.rules[{first}]"
+            ))
+        })
     }
 }
 
@@ -283,5 +294,33 @@ impl ValueKind for PageRuleTable {
 
     fn show(&self, value: &Value) -> toml::Value {
         KEYS.show(value)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::config::DaemonConfig;
+
+    #[test]
+    fn protections_that_can_never_match_are_warned_of() {
+        let rules = |first: &str, second: &str| format!("rules = [{{ {first} }}, {{ {second}, vary = ['X-User'] }}]");
+        let me = "paths = ['/a', '/api/me*']";
+        for (settings, expected) in [
+            ("bypass_cookies = ['logged_in_']".to_owned(), Some("write \"logged_in_*\"")),
+            ("rules = [{ hosts = ['.example.com'], bypass = true }]".to_owned(), Some("write \"*.example.com\"")),
+            ("bypass_cookies = ['logged_in_*']\nbypass_paths = ['/account/']".to_owned(), None),
+            (rules("paths = ['/api/*']", me), Some("rules[1] never applies to \"/api/me*\"")),
+            (rules("ttl = '1m'", "hosts = ['a']"), Some("put it before proxy.rules[0]")),
+            (rules("hosts = ['*.a']", "hosts = ['b.a']"), Some("put it before proxy.rules[0]")),
+            (rules("paths = ['/api/me']", me), None),
+            (rules("paths = ['/api/*'], hosts = ['a']", me), None),
+            (rules("paths = ['/api/*'], except_paths = ['/api/me*']", me), None),
+            (rules("paths = ['/api/*'], bypass = true", me), None),
+        ] {
+            let text = format!("[proxy]\nlisten = '127.0.0.1:80'\nupstream = 'http://app'\n{settings}");
+            let warnings = DaemonConfig::parse(&text, &[]).unwrap().config().proxy.rule_warnings();
+            assert_eq!(warnings.len(), usize::from(expected.is_some()), "{settings}: {warnings:?}");
+            assert!(warnings.iter().zip(expected).all(|(warning, part)| warning.contains(part)), "{warnings:?}");
+        }
     }
 }

@@ -143,13 +143,21 @@ pub(super) fn warnings(key: &str, patterns: &[String]) -> Vec<String> {
         )
     };
     let mut warnings = Vec::from_iter(patterns.iter().filter(is_doubtful).map(warn));
-    if key.ends_with("headers") {
-        for pattern in patterns {
-            let warn = |meant| format!("{key}: {pattern:?} may never match: write {meant:?}");
-            warnings.extend(meant_header(pattern).map(warn));
-        }
+    for pattern in patterns {
+        let warn = |meant| format!("{key}: {pattern:?} may never match: write {meant:?}");
+        warnings.extend(meant_pattern(key, pattern).map(warn));
     }
     warnings
+}
+
+/// Corrects a pattern that was copied from nginx or VCL, where it would also match a part of a name.
+fn meant_pattern(key: &str, pattern: &str) -> Option<String> {
+    match key.rsplit('.').next()? {
+        "headers" | "bypass_headers" => meant_header(pattern),
+        "cookies" | "bypass_cookies" => pattern.ends_with(['_', '-']).then(|| format!("{pattern}*")),
+        "hosts" => pattern.starts_with('.').then(|| format!("*{pattern}")),
+        _ => None,
+    }
 }
 
 /// Corrects a condition on a header that was copied from VCL, where a pattern may also match a part of the value.
