@@ -74,7 +74,7 @@ impl PageRequest {
         let called = CallTime { wall_ms: self.cache.now_ms(), reading: clock_reading(&self.cache.group) };
         let mut result = self.watch_call(handler.call(sent), writer.as_mut(), stored.as_ref()).await;
         if let Ok(response) = &mut result {
-            self.cache.site.drop_set_cookie(self.rules.choice, response);
+            self.cache.site.drop_set_cookie(self.rules.choice, response, self.cache.now_ms());
         }
 
         let has_usable_page = usable_until_ms.is_some_and(|until_ms| self.cache.now_ms() < until_ms);

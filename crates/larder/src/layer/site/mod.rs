@@ -12,6 +12,7 @@ pub(super) mod filter;
 mod languages;
 mod paths;
 pub(super) mod patterns;
+mod set_cookie;
 
 use std::borrow::Cow;
 
@@ -52,6 +53,13 @@ pub(super) struct PageRule {
     pub(super) stamp: Option<u64>,
 }
 
+impl PageRule {
+    /// Returns whether the rule's own `ignore_cookies` lists a cookie of a request or a response.
+    fn exempts(&self, cookie: &[u8]) -> bool {
+        self.exempt_cookies.matches(cookie_name(cookie))
+    }
+}
+
 #[derive(Clone, Debug)]
 struct BypassRule {
     number: Option<usize>,
@@ -69,7 +77,7 @@ impl BypassRule {
         let name = cookie_name(cookie);
         // A bare `*` leaves out the cookies that are ignored by name.
         let is_caught = listed.has_catch_all && !rule.actions.filter.ignore_cookies.matches_by_name(name);
-        (is_caught || listed.matches_by_name(name)) && !rule.exempt_cookies.matches(name)
+        (is_caught || listed.matches_by_name(name)) && !rule.exempts(cookie)
     }
 }
 
@@ -81,6 +89,8 @@ pub struct RuleChoice {
     pub(super) may_use_cache: bool,
     /// Whether the request may use the cache, and the handler gets neither cookies nor `Authorization` with it.
     pub(super) is_anonymous: bool,
+    /// Whether the rule's own `ignore_cookies` has removed a cookie from the request.
+    has_lost_cookies: bool,
 }
 
 impl SiteRules {
@@ -140,7 +150,9 @@ impl SiteRules {
         let mut choice = self.choose(request);
         let is_read = matches!(request.method, Method::GET | Method::HEAD);
         if is_read && choice.bypass.is_none() && !target::must_bypass(request, body) {
-            self.rule(choice).actions.clean(request);
+            let rule = self.rule(choice);
+            choice.has_lost_cookies = cookies(&request.headers).any(|cookie| rule.exempts(cookie));
+            rule.actions.clean(request);
             let headers = &request.headers;
             choice.may_use_cache = true;
             choice.is_anonymous = !headers.contains_key(header::COOKIE) && !headers.contains_key(header::AUTHORIZATION);
@@ -214,6 +226,10 @@ impl SiteRules {
         let must_know = site.edits_sharing_header() || numbered().any(RuleActions::edits_sharing_header);
         let is_for_everyone = must_know && choice.is_anonymous && rule.is_for_everyone(response);
         let headers = response.headers_mut();
+        // The handler has taken this client for a new one, so its cookies would replace the client's session.
+        if rule.drop_set_cookie && choice.has_lost_cookies {
+            set_cookie::remove_if(headers, |line| self.rule(choice).exempts(line));
+        }
         site.hide_in(headers, true);
         site.set_in(headers, is_for_everyone);
         for actions in numbered() {
@@ -224,13 +240,16 @@ impl SiteRules {
 
     /// Removes the cookies of the handler's response, if the rule says so. They stay if the client has credentials or is
     /// just being logged in, because they may be all that keeps its personal page from being stored.
-    pub(super) fn drop_set_cookie<B>(&self, choice: RuleChoice, response: &mut Response<B>) {
+    pub(super) fn drop_set_cookie<B>(&self, choice: RuleChoice, response: &mut Response<B>, now_ms: u64) {
         let rule = self.rule(choice);
         if !rule.actions.drop_set_cookie || !choice.is_anonymous || !rule.actions.may_cache(response) {
             return;
         }
-        let is_login =
-            |line: &HeaderValue| self.bypasses.iter().any(|bypass| bypass.covers_cookie(line.as_bytes(), rule));
+        // Some applications delete their login cookie in every response to an anonymous client.
+        let is_login = |line: &HeaderValue| {
+            let is_bypassed = self.bypasses.iter().any(|bypass| bypass.covers_cookie(line.as_bytes(), rule));
+            is_bypassed && !set_cookie::is_deletion(line, now_ms)
+        };
         if !response.headers().get_all(header::SET_COOKIE).iter().any(is_login) {
             response.headers_mut().remove(header::SET_COOKIE);
         }

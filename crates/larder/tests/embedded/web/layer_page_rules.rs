@@ -143,7 +143,13 @@ async fn minimum_lengthens_only_short_lifetimes_and_a_login_keeps_its_cookie() {
         RuleActions::default(),
     );
     let [app] = proxies([rules]).await;
-    let cases = [(FRESH, 60), ("x-cache-control: max-age=0", 9), ("x-set-cookie: a=1", 9), ("x-set-cookie: user=1", 0)];
+    let cases = [
+        (FRESH, 60),
+        ("x-cache-control: max-age=0", 9),
+        ("x-set-cookie: a=1", 9),
+        ("x-set-cookie: user=1", 0),
+        ("x-set-cookie: a=1\nx-set-cookie: user=deleted; Max-Age=0", 9),
+    ];
     assert_shared_for(&app, &cases).await;
     assert_eq!(app.send("GET /login\nx-status: 302\nx-set-cookie: state=1").await.headers["set-cookie"], "state=1");
 }

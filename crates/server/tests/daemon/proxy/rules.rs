@@ -64,6 +64,21 @@ async fn rule_caches_files_for_users_too_and_edits_both_sides() {
 }
 
 #[tokio::test]
+async fn missing_or_private_file_does_not_replace_the_session_that_its_rule_has_hidden() {
+    let site = Site::start().await;
+    let node = start_proxy(site.address, RULES).await;
+    let new_session = ("reply-set-cookie", "session=new");
+    for (target, reply) in [("/missing.css", ("status", "404")), ("/own.css", ("reply-cache-control", "no-store"))] {
+        let user = get(&node, target, &[("cookie", "session=1"), new_session, reply]).await;
+        assert!(!user.headers.contains_key("set-cookie"), "{target}");
+        let newcomer = get(&node, target, &[new_session, reply]).await;
+        assert_eq!(newcomer.header("set-cookie"), "session=new");
+    }
+    get(&node, "/gone.css", &[("cookie", "session=1"), new_session, ("status", "404"), FRESH]).await;
+    assert!(!is_hit(&get(&node, "/gone.css", &[]).await));
+}
+
+#[tokio::test]
 async fn no_rule_hides_a_bypass_or_tells_other_caches_to_share_a_personal_page() {
     let site = Site::start().await;
     let node = start_proxy(site.address, RULES).await;
