@@ -5,7 +5,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use http::{HeaderMap, HeaderValue, header};
+use http::{HeaderMap, HeaderValue, StatusCode, header};
 use httpdate::parse_http_date;
 
 use crate::headers::{CacheControl, SECONDS_MAX};
@@ -70,6 +70,13 @@ pub fn expires_after(response: &HeaderMap, now: SystemTime) -> Option<Duration> 
     let sent = date(response).unwrap_or(now);
     let lifetime = expires.duration_since(sent).unwrap_or(Duration::ZERO);
     Some(lifetime.min(Duration::from_secs(SECONDS_MAX)))
+}
+
+/// Returns whether a status says that the server is failing or busy, rather than anything about the resource. A stale
+/// response may replace such an error, whereas any other response replaces the stale one.
+#[must_use]
+pub fn is_failure(status: StatusCode) -> bool {
+    status.is_server_error() || matches!(status, StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS)
 }
 
 /// Returns a response's `Date`, unless it is missing or invalid.

@@ -7,6 +7,7 @@ use futures_util::future::join;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use http_body::Body;
 use larder_core::internal::clock_reading;
+use larder_net::freshness::is_failure;
 
 use super::{
     CacheBody, CacheLayer,
@@ -68,6 +69,9 @@ impl PageRequest {
             Some(writer) => replace_conditions(&mut sent.headers, writer, stored.as_ref()),
             None => false,
         };
+        if let (Some(writer), Some(stored), true) = (&mut writer, &stored, self.cache.policy.is_proxy) {
+            writer.keep_on_failure(stored);
+        }
         if let Some(resumed) = ResumedByDate::of(&self.cache, &sent.headers) {
             sent.extensions.insert(resumed);
         }
@@ -179,10 +183,7 @@ impl PageRequest {
     /// page that is still usable.
     fn is_failure<B>(&self, response: &Response<B>, called: CallTime, has_usable_page: bool) -> bool {
         let status = response.status();
-        let is_cacheable_error = status.as_u16() >= 400
-            && self.cache.policy.caches_as_error(status, &self.rule().actions)
-            && self.storable(status, response.headers(), called).is_ok();
-        if is_cacheable_error { has_usable_page } else { rules::is_failure(status) }
+        is_failure(status) && (has_usable_page || self.storable(status, response.headers(), called).is_err())
     }
 
     async fn reply_with<B: Body<Data = Bytes>>(&self, mut whole: StoredResponse) -> Response<CacheBody<B>> {

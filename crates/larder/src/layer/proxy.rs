@@ -21,7 +21,7 @@ pub use super::{
         reasons::{MissCause, MissReason},
         search::{find_pages, stored_page_name},
     },
-    rules::{is_failure, is_shareable_status},
+    rules::is_shareable_status,
     site::{
         RuleChoice, SiteRules,
         actions::RuleActions,

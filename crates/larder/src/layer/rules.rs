@@ -400,11 +400,6 @@ pub(super) fn retention(StoredResponse { freshness, headers, .. }: &StoredRespon
     }
 }
 
-/// Returns whether a status is an error that a stale response may replace (RFC 5861, section 4).
-pub fn is_failure(status: StatusCode) -> bool {
-    matches!(status.as_u16(), 500 | 502..=504)
-}
-
 /// Returns the conditions that ask whether a response is still current (section 4.3.1).
 ///
 /// A response that never had a lifetime may be meant for one client, and a date would confirm it for others too.

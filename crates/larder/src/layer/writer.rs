@@ -23,7 +23,7 @@ use super::{
     CacheLayer,
     entry::{EntryKey, LayerEntry, StoredResponse},
     insight::{labels::PageLabel, reasons::MissReason},
-    rules,
+    rules::{self, Freshness},
     site::PageRule,
     variants::{VariantIndex, VariantPath},
     waiting::FillWait,
@@ -51,6 +51,8 @@ pub(super) struct EntryWriter {
     url_tags: Vec<Tag>,
     /// Only the proxy labels its entries. It is boxed, because each hit moves a writer.
     label: Option<Box<PageLabel>>,
+    /// What replaces the entry if the handler fails.
+    fallback: Option<Box<StoredResponse>>,
 }
 
 pub(super) enum WriteRight {
@@ -94,7 +96,7 @@ pub(super) enum FetchOutcome {
 impl EntryWriter {
     pub(super) fn new(key: EntryKey, path: VariantPath, right: WriteRight) -> Self {
         let has_waiters = matches!(right, WriteRight::Ticket(_));
-        Self { key, path, right, turn: None, has_waiters, url_tags: Vec::new(), label: None }
+        Self { key, path, right, turn: None, has_waiters, url_tags: Vec::new(), label: None, fallback: None }
     }
 
     /// Adds the tags by which the page of `request` is purged. Returns `None` if the page can't have them.
@@ -117,6 +119,16 @@ impl EntryWriter {
 
     pub(super) fn is_variant(&self) -> bool {
         !self.path.is_empty()
+    }
+
+    /// If the handler fails, later requests get the `stale` page at once and revalidate it in the background. Each would
+    /// otherwise wait for the next failure.
+    pub(super) fn keep_on_failure(&mut self, stale: &StoredResponse) {
+        let Freshness { while_revalidating_ms, if_error_ms, .. } = stale.freshness;
+        if while_revalidating_ms < if_error_ms {
+            let freshness = Freshness { while_revalidating_ms: if_error_ms, ..stale.freshness };
+            self.fallback = Some(Box::new(StoredResponse { freshness, ..stale.clone() }));
+        }
     }
 
     /// Waits until no other request in the cluster is about to replace this version of the entry.
@@ -172,34 +184,13 @@ impl EntryWriter {
         response: StoredResponse,
         request: &HeaderMap,
     ) -> Result<bool, Error> {
-        let seen = &cache.shared.seen;
-        let mut tags = BTreeSet::from_iter(cache.response_tags(&response.headers).map(Tag::of));
-        tags.extend(&self.url_tags);
-        let Some(tags) = TagList::from_tags(tags) else {
-            seen.note_refused(self.key, MissReason::TooLarge);
-            return Err(Error::new(ErrorKind::Invalid, "a response has more than 1024 tags, so it is not cached"));
-        };
-        let ttl = rules::retention(&response, cache.now_ms());
-        let requested_at = response.requested_at;
-        let expires_ms = response.freshness.expires_ms;
-        let index = self.path.next_index(request, &response.headers)?;
-        let value = Value::from(LayerEntry::Response(response).encode()).with_tag_list(tags);
-        if value.len() > cache.group.config().value_len_max {
-            seen.note_refused(self.key, MissReason::TooLarge);
-            return Ok(false);
-        }
-        if ttl.is_zero() || is_invalidated_since(&cache.group, &value, requested_at) {
-            return Ok(false);
-        }
-        seen.note(self.key, &value, requested_at, expires_ms);
-        let Some(index) = index else {
-            let value = self.labelled(value, &self.path);
-            return self.write(cache, value, ttl).await;
+        let Some(index) = self.path.next_index(request, &response.headers)? else {
+            return self.store_here(cache, response).await;
         };
         // The variant comes first, so that the waiters find it. It stays unreachable if the index is refused.
         let mut path = self.path.clone();
         let variant = index.follow(request, &mut path);
-        seen.note(variant, &value, requested_at, expires_ms);
+        let Some((value, ttl)) = self.encode(cache, response, &[self.key, variant])? else { return Ok(false) };
         // No other request knows this key yet. It takes a ticket, because a put would wait for a new node's leases.
         let Fill::Ticket(ticket) = cache.get_or_ticket(variant).await? else {
             return Ok(false);
@@ -212,10 +203,53 @@ impl EntryWriter {
         self.write(cache, index, INDEX_TTL.max(ttl)).await
     }
 
+    /// Stores a response that needs no further index.
+    async fn store_here(&mut self, cache: &CacheLayer, response: StoredResponse) -> Result<bool, Error> {
+        let Some((value, ttl)) = self.encode(cache, response, &[self.key])? else { return Ok(false) };
+        let value = self.labelled(value, &self.path);
+        self.write(cache, value, ttl).await
+    }
+
+    /// Returns the value of a response and its ttl, unless it is too large, has expired or was purged. `keys` lead to it.
+    fn encode(
+        &self,
+        cache: &CacheLayer,
+        response: StoredResponse,
+        keys: &[EntryKey],
+    ) -> Result<Option<(Value, Duration)>, Error> {
+        let seen = &cache.shared.seen;
+        let mut tags = BTreeSet::from_iter(cache.response_tags(&response.headers).map(Tag::of));
+        tags.extend(&self.url_tags);
+        let Some(tags) = TagList::from_tags(tags) else {
+            seen.note_refused(self.key, MissReason::TooLarge);
+            return Err(Error::new(ErrorKind::Invalid, "a response has more than 1024 tags, so it is not cached"));
+        };
+        let ttl = rules::retention(&response, cache.now_ms());
+        let requested_at = response.requested_at;
+        let expires_ms = response.freshness.expires_ms;
+        let value = Value::from(LayerEntry::Response(response).encode()).with_tag_list(tags);
+        if value.len() > cache.group.config().value_len_max {
+            seen.note_refused(self.key, MissReason::TooLarge);
+            return Ok(None);
+        }
+        if ttl.is_zero() || is_invalidated_since(&cache.group, &value, requested_at) {
+            return Ok(None);
+        }
+        for key in keys {
+            seen.note(*key, &value, requested_at, expires_ms);
+        }
+        Ok(Some((value, ttl)))
+    }
+
     /// Tells the waiters what has happened. If nothing was stored, a marker lets them all run the handler at once, or in
     /// the proxy take turns after a failure.
     pub(super) async fn release_waiters(mut self, cache: &CacheLayer, outcome: FetchOutcome) {
-        if self.has_waiters && outcome != FetchOutcome::FailedWithUsablePage {
+        if outcome == FetchOutcome::FailedWithUsablePage {
+            if let Some(fallback) = self.fallback.take() {
+                let result = cache.in_time(self.store_here(cache, *fallback)).await;
+                cache.or_warn(result);
+            }
+        } else if self.has_waiters {
             let must_take_turns = outcome == FetchOutcome::Failed && cache.policy.is_proxy;
             let marker = if must_take_turns { LayerEntry::Failing } else { LayerEntry::Uncacheable };
             let result = cache.in_time(self.write_marker(cache, &marker)).await;

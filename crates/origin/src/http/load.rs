@@ -13,7 +13,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::{Body, Incoming};
 use hyper_util::client::legacy;
 use larder_core::{Error, Excerpt, Found, LoadError, LoadRequest, Loaded, Loader, Reuse, Value, store::TagList};
-use larder_net::headers::retry_after;
+use larder_net::{freshness::is_failure, headers::retry_after};
 
 use super::{HttpOrigin, cache_policy::CachePolicy, default_headers, drain, gzip, redirect, validator, with_body};
 use crate::{certificate_advice, describe_unreached, root_cause, too_large};
@@ -151,8 +151,7 @@ impl HttpOrigin {
         {
             return Err(error.leave_origin_alone(after));
         }
-        let is_busy = matches!(status, StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS);
-        Err(if status.is_server_error() || is_busy { error } else { error.withdrawing_key() })
+        Err(if is_failure(status) { error } else { error.withdrawing_key() })
     }
 
     /// Updates a cached value from the headers of a 304.

@@ -3,8 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use http::{HeaderMap, StatusCode, header};
-use larder::internal::{MissReason, ProxyStats, is_failure, key_api_counts};
+use larder::internal::{MissReason, ProxyStats, key_api_counts};
 use larder_core::stats::{Counter, Histogram};
+use larder_net::freshness::is_failure;
 use parking_lot::Mutex;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -44,7 +45,7 @@ const UPSTREAM_RESULTS: [&str; 6] = ["ok", "error", "unreachable", "broken", "ti
 #[derive(Clone, Copy)]
 pub(super) enum UpstreamResult {
     Ok,
-    /// The application has answered with 500, 502, 503 or 504.
+    /// The application has answered with 408, 429 or 5xx.
     Error,
     Unreachable,
     /// The connection has failed, or the response is malformed.

@@ -16,11 +16,12 @@ use hyper_util::client::legacy::{
     Client, ResponseFuture,
     connect::{CaptureConnection, HttpInfo, capture_connection},
 };
-use larder::internal::{ResumedByDate, is_event_stream, is_failure, restore_entity_tags};
+use larder::internal::{ResumedByDate, is_event_stream, restore_entity_tags};
 use larder_core::{internal::RequestSpan, trace::TraceHeaders};
 use larder_net::{
     causes::{find_source, format_error_chain},
     client::{HttpClientBuilder, RenewedPool, TcpConnector},
+    freshness::is_failure,
     headers::remove_hop_by_hop,
     tls::{Roots, client_config},
 };

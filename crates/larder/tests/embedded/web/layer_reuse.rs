@@ -91,13 +91,34 @@ async fn stale_page_replaces_errors_until_it_is_purged() {
     advance(SECOND * 30).await;
     assert!(crowd(&apps, failing).await.iter().all(|it| (it.status, it.run) == (200, Some(1))));
     assert_eq!(apps[0].run_count(), 2);
-    advance(SECOND * 2).await;
+    apps[1].pages.invalidate_tags(["t"]).await.unwrap();
+    apps[0].expect(&[(TAGGED, 3)]).await;
+    advance(SECOND * 30).await;
     let purge = async {
         sleep(SECOND).await;
         apps[1].pages.invalidate_tags(["t"]).await.unwrap();
     };
     let (reply, ()) = tokio::join!(apps[0].send(failing), purge);
-    assert_eq!((reply.status, reply.run), (503, Some(3)));
+    assert_eq!((reply.status, reply.run), (503, Some(4)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_any_failure_the_stale_page_is_served_without_waiting_until_its_window_ends() {
+    for status in [408, 429, 504, 508, 522] {
+        let (apps, failing) = (three_proxies().await, format!("GET /a\nx-status: {status}\nx-seconds: 3"));
+        apps[0].send("GET /a\nx-cache-control: max-age=1, stale-if-error=60").await;
+        advance(SECOND * 2).await;
+        assert_eq!(apps[0].send(&failing).await.run, Some(1), "{status}");
+        for round in 1..4 {
+            let started = Instant::now();
+            assert!(crowd(&apps, &failing).await.iter().all(|reply| reply.run == Some(1)));
+            assert!(started.elapsed() < SECOND, "{status}");
+            sleep(SECOND * 5).await;
+            assert_eq!(apps[0].run_count(), 2 + round, "it is still revalidated");
+        }
+        advance(SECOND * 60).await;
+        assert_eq!(apps[1].send(&failing).await.status, status);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -111,6 +111,8 @@ async fn wait_for_a_hanging_revalidation_counts_from_its_start() {
     // The next attempt keeps nobody waiting.
     assert_eq!((visit(&apps[..1], 35).await, visit(&apps, 36).await, apps[0].run_count()), (35, 36, 3));
     sleep(SECOND * 32).await;
+    apps[0].expect(&[("GET /a", 1)]).await;
+    sleep(SECOND).await;
     apps[0].expect(&[("GET /a", 4)]).await;
 }
 
@@ -126,6 +128,10 @@ async fn error_with_a_lifetime_is_cached_unless_it_is_personal_or_would_replace_
         advance(SECOND * 2).await;
         app.expect(&[(&format!("GET /a\nx-status: {status}"), page)]).await;
     }
+    let withdrawn = format!("GET /b\nx-status: 451\n{FRESH}");
+    app.send("GET /b\nx-cache-control: max-age=1, stale-if-error=60").await;
+    advance(SECOND * 2).await;
+    assert_eq!([app.send(&withdrawn).await.status, app.send("GET /b").await.status], [451, 451]);
 }
 
 #[tokio::test(start_paused = true)]
