@@ -13,6 +13,7 @@ use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use super::{
     body::LARGE_BODY_LEN,
     rules::{Freshness, NO_WINDOW},
+    site::stamp::RuleStamp,
     variants::VariantIndex,
 };
 
@@ -27,7 +28,9 @@ const RESPONSE: u8 = b'R';
 const COMPRESSIBLE_RESPONSE: u8 = b'P';
 const COMPRESSED_RESPONSE: u8 = b'Z';
 /// The stamp of a response's rule follows, and then the response with its own kind.
-const STAMPED: u8 = b'S';
+const STAMPED: u8 = b'T';
+/// Earlier releases write this. Its stamp has only an ID.
+const STAMPED_WITH_ID: u8 = b'S';
 const INDEX: u8 = b'i';
 const INDEX_WITH_ENCODING: u8 = b'e';
 const UNCACHEABLE: u8 = b'u';
@@ -152,8 +155,8 @@ pub(super) struct StoredResponse {
     pub(super) freshness: Freshness,
     /// The hybrid clock of the node that called the handler, just before the call.
     pub(super) requested_at: u64,
-    /// The [stamp](super::site) of the rule under which the proxy has stored it.
-    pub(super) stamp: Option<u64>,
+    /// The stamp of the rule under which the proxy has stored it.
+    pub(super) stamp: Option<RuleStamp>,
     pub(super) status: StatusCode,
     pub(super) headers: HeaderMap,
     pub(super) coding: BodyCoding,
@@ -189,9 +192,12 @@ impl LayerEntry {
                 }
             }
             Self::Response(StoredResponse { freshness, requested_at, stamp, status, headers, coding, body }) => {
-                if let Some(stamp) = stamp {
-                    out.put_u8(STAMPED);
-                    out.put_u64(*stamp);
+                if let Some(RuleStamp { id, safeguards }) = stamp {
+                    out.put_u8(if safeguards.is_some() { STAMPED } else { STAMPED_WITH_ID });
+                    out.put_u64(*id);
+                    if let Some(safeguards) = safeguards {
+                        put_field(&mut out, safeguards);
+                    }
                 }
                 match coding {
                     BodyCoding::AsSent => out.put_u8(RESPONSE),
@@ -225,9 +231,11 @@ impl LayerEntry {
     pub(super) fn decode(bytes: &Bytes) -> Option<Self> {
         let rest = &mut &bytes[..];
         let mut stamp = None;
-        if let [STAMPED, stamped @ ..] = *rest {
+        if let [kind @ (STAMPED | STAMPED_WITH_ID), stamped @ ..] = *rest {
             *rest = stamped;
-            stamp = Some(rest.try_get_u64().ok()?);
+            let id = rest.try_get_u64().ok()?;
+            let safeguards = if *kind == STAMPED { Some(bytes.slice_ref(take_field(rest)?)) } else { None };
+            stamp = Some(RuleStamp { id, safeguards });
         }
         match rest.try_get_u8().ok()? {
             UNCACHEABLE => Some(Self::Uncacheable),
@@ -322,7 +330,7 @@ mod tests {
         let response = LayerEntry::Response(StoredResponse {
             freshness,
             requested_at: 5,
-            stamp: Some(7),
+            stamp: Some(RuleStamp { id: 7, safeguards: Some("1234".into()) }),
             status,
             headers,
             coding: BodyCoding::Gzip { plain_len: 6 },
@@ -350,7 +358,12 @@ mod tests {
             coding: BodyCoding::AsSent,
             body: "body".into(),
         };
-        assert_eq!(LayerEntry::decode(&Bytes::from_static(written)), Some(LayerEntry::Response(expected)));
+        assert_eq!(LayerEntry::decode(&Bytes::from_static(written)), Some(LayerEntry::Response(expected.clone())));
+
+        let stamped = [&b"S\0\0\0\0\0\0\0\x07R"[..], &[0; 24], &written[1..]].concat();
+        let expected =
+            StoredResponse { requested_at: 0, stamp: Some(RuleStamp { id: 7, safeguards: None }), ..expected };
+        assert_eq!(LayerEntry::decode(&stamped.into()), Some(LayerEntry::Response(expected)));
     }
 
     #[test]

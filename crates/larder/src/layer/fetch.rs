@@ -17,7 +17,7 @@ use super::{
     exchange::{HandlerResult, PageHandler, PageRequest},
     insight::reasons::MissReason,
     reply::{ReplyHead, apply_conditions, apply_whole_range, with_status},
-    rules::{self, DefaultWindows, LifetimeSettings},
+    rules,
     waiting::BRIEF_WAIT_MAX,
     writer::{EntryWriter, FetchOutcome},
 };
@@ -308,13 +308,8 @@ impl PageRequest {
         called: CallTime,
     ) -> Result<StoredResponse, MissReason> {
         let now_ms = self.cache.now_ms();
-        let config = self.cache.group.config();
         let rule = &self.rule().actions;
-        let windows = DefaultWindows {
-            while_revalidating: rule.stale_while_revalidate.unwrap_or(config.stale_while_revalidate),
-            if_error: rule.stale_if_error.unwrap_or(config.stale_if_error),
-        };
-        let settings = LifetimeSettings { rule, windows, is_anonymous: self.rules.choice.is_anonymous };
+        let settings = self.cache.lifetime_settings(rule, self.rules.choice.is_anonymous);
         let freshness = match self.cache.policy.freshness(status, headers, settings, called.wall_ms..now_ms) {
             // The rule would have given an anonymous request's response a lifetime.
             Err(MissReason::NoLifetime | MissReason::NoCache)
@@ -332,7 +327,7 @@ impl PageRequest {
         Ok(StoredResponse {
             freshness,
             requested_at: called.reading,
-            stamp: self.rule().stamp,
+            stamp: self.rule().stamp.clone(),
             status,
             headers: rules::stored_headers(headers, now_ms),
             coding: BodyCoding::AsSent,

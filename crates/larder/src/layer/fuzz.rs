@@ -22,7 +22,8 @@ fn fuzz_entries() {
     let response = [&b"R"[..], &[0; 42], &200_u16.to_be_bytes(), b"\0\0\0\x04etag\0\0\0\x01x\0\0\0\0body"].concat();
     let index = [&b"e"[..], &[7; 16], b"\0\0\0\x02br\0\0\0\x06accept"].concat();
     let stamped = [&b"S12345678"[..], &response].concat();
-    for case in cases(&[response, stamped, index], 5_000) {
+    let with_safeguards = [&b"T12345678\0\0\0\x04abcd"[..], &response].concat();
+    for case in cases(&[response, stamped, with_safeguards, index], 5_000) {
         match LayerEntry::decode(&Bytes::copy_from_slice(&case.bytes)) {
             Some(entry) => assert_eq!(LayerEntry::decode(&entry.encode().into()), Some(entry)),
             None => assert!(!case.is_intact),

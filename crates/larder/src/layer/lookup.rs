@@ -1,5 +1,7 @@
 //! Follows a request from its URI's key to its entry.
 
+use std::slice;
+
 use http::request::Parts;
 use larder_core::{Answer, Error, ErrorKind, group::Fill, internal::is_invalidated_since};
 
@@ -8,8 +10,9 @@ use super::{
     body::LARGE_BODY_LEN,
     entry::{BodyCoding, EntryKey, LayerEntry, StoredResponse},
     insight::reasons::MissReason,
+    rule_changes::PageFit,
     site::PageRule,
-    variants::VariantPath,
+    variants::{BY_RULES, VariantPath},
     waiting::FillWait,
     writer::{EntryWriter, WriteRight},
 };
@@ -30,6 +33,16 @@ impl EntryLookup {
     pub(super) fn is_outdated(&self) -> bool {
         self.entry.is_none() && self.writer.replaces_entry()
     }
+}
+
+/// What a request finds at one key.
+#[expect(clippy::large_enum_variant, reason = "a hit should not allocate")]
+enum KeyContent {
+    Entry(LayerEntry),
+    /// The key is missing, or its entry is unreadable, purged or outdated.
+    Nothing,
+    /// A page that nodes with other rules still need.
+    IncompatiblePage,
 }
 
 /// How far a request gets with the entries on this node.
@@ -58,12 +71,12 @@ impl CacheLayer {
     /// The first part of a lookup. Most requests are hits on this node, which need no timer.
     #[inline]
     pub(super) fn lookup_here(&self, mut key: EntryKey, request: &Parts, rule: &PageRule) -> LocalLookup {
-        let mut path = VariantPath::default();
+        let mut path = VariantPath::under(rule);
         for _ in 0..READS_MAX {
             let Some(answer) = self.get_now(key) else { break };
             match self.decode(key, answer, rule) {
-                (Some(LayerEntry::Index(index)), _) => key = index.follow(&request.headers, &mut path),
-                (Some(entry), right) if path.covers(&rule.actions.vary) && self.has_room_for(&entry) => {
+                (KeyContent::Entry(LayerEntry::Index(index)), _) => key = index.follow(&request.headers, &mut path),
+                (KeyContent::Entry(entry), right) if path.covers(&rule.actions.vary) && self.has_room_for(&entry) => {
                     let writer = EntryWriter::new(key, path, right);
                     return LocalLookup::Found(EntryLookup { entry: Some(entry), writer });
                 }
@@ -97,15 +110,23 @@ impl CacheLayer {
         for _ in 0..READS_MAX {
             let read = self.watched(key, wait, self.read(key, rule, may_fill)).await?;
             // A request that has waited too long runs the handler, and stores nothing.
-            let (entry, right) = read.unwrap_or((None, WriteRight::None));
-            if let Some(LayerEntry::Index(index)) = entry {
-                key = index.follow(&request.headers, &mut path);
-                continue;
-            }
+            let (content, right) = read.unwrap_or((KeyContent::Nothing, WriteRight::None));
+            let mut missing = path.missing(&rule.actions.vary);
+            let entry = match content {
+                KeyContent::Entry(LayerEntry::Index(index)) => {
+                    key = index.follow(&request.headers, &mut path);
+                    continue;
+                }
+                KeyContent::Entry(entry) => Some(entry),
+                KeyContent::Nothing => None,
+                KeyContent::IncompatiblePage => {
+                    missing.extend(path.missing(slice::from_ref(&BY_RULES)));
+                    None
+                }
+            };
             if entry.as_ref().is_some_and(|entry| !self.has_room_for(entry)) {
                 return Err(Error::new(ErrorKind::Overloaded, "slow clients occupy all buffers for responses"));
             }
-            let missing = path.missing(&rule.actions.vary);
             let writer = EntryWriter::new(key, path, right);
             if missing.is_empty() {
                 return Ok(EntryLookup { entry, writer });
@@ -124,16 +145,11 @@ impl CacheLayer {
         Err(Error::new(ErrorKind::Overloaded, message))
     }
 
-    async fn read(
-        &self,
-        key: EntryKey,
-        rule: &PageRule,
-        may_fill: bool,
-    ) -> Result<(Option<LayerEntry>, WriteRight), Error> {
+    async fn read(&self, key: EntryKey, rule: &PageRule, may_fill: bool) -> Result<(KeyContent, WriteRight), Error> {
         let answer = if may_fill {
             match self.get_or_ticket(key).await? {
                 Fill::Found(answer) => answer,
-                Fill::Ticket(ticket) => return Ok((None, WriteRight::Ticket(ticket))),
+                Fill::Ticket(ticket) => return Ok((KeyContent::Nothing, WriteRight::Ticket(ticket))),
             }
         } else {
             self.get(key).await?
@@ -156,34 +172,32 @@ impl CacheLayer {
         self.reserve().grow(len)
     }
 
-    /// Returns whether a page was stored under the settings that `rule` has now.
-    pub(super) fn is_stored_under(&self, rule: &PageRule, stored: &StoredResponse) -> bool {
-        stored.stamp.or(self.shared.stamp_of_earlier_pages) == rule.stamp
-    }
-
-    /// Returns the entry in `answer`, unless it is unreadable, purged or outdated, and the right to replace it.
-    fn decode(&self, key: EntryKey, answer: Answer, rule: &PageRule) -> (Option<LayerEntry>, WriteRight) {
-        let entry = answer.value.and_then(|value| {
-            let entry = LayerEntry::decode(&value.to_bytes())?;
-            match (&entry, answer.version) {
-                (LayerEntry::Response(stored), _) if !self.is_stored_under(rule, stored) => {
-                    self.shared.seen.note_refused(key, MissReason::RulesChanged);
-                    return None;
-                }
-                (LayerEntry::Response(stored), _) => {
+    /// Returns what `answer` holds for a request under `rule`, and the right to replace it.
+    fn decode(&self, key: EntryKey, answer: Answer, rule: &PageRule) -> (KeyContent, WriteRight) {
+        let right = answer.version.map_or(WriteRight::None, WriteRight::Replace);
+        let Some(value) = answer.value else { return (KeyContent::Nothing, right) };
+        let Some(entry) = LayerEntry::decode(&value.to_bytes()) else { return (KeyContent::Nothing, right) };
+        match (&entry, answer.version) {
+            (LayerEntry::Response(stored), _) => {
+                let fit = self.fit(rule, stored);
+                if fit == PageFit::Usable {
                     self.shared.seen.note(key, &value, stored.requested_at, stored.freshness.expires_ms);
-                    // The store dates a put from its arrival, so it misses a purge made while the handler ran.
-                    if is_invalidated_since(&self.group, &value, stored.requested_at) {
-                        return None;
-                    }
+                } else {
+                    self.shared.seen.note_refused(key, MissReason::RulesChanged);
                 }
-                (LayerEntry::Index(_), Some(version)) => {
-                    self.shared.seen.note(key, &value, version.reading().to_bits(), u64::MAX);
+                // The store dates a put from its arrival, so it misses a purge made while the handler ran.
+                if fit == PageFit::TooLax || is_invalidated_since(&self.group, &value, stored.requested_at) {
+                    return (KeyContent::Nothing, right);
                 }
-                _ => {}
+                if fit == PageFit::Incompatible {
+                    return (KeyContent::IncompatiblePage, right);
+                }
             }
-            Some(entry)
-        });
-        (entry, answer.version.map_or(WriteRight::None, WriteRight::Replace))
+            (LayerEntry::Index(_), Some(version)) => {
+                self.shared.seen.note(key, &value, version.reading().to_bits(), u64::MAX);
+            }
+            _ => {}
+        }
+        (KeyContent::Entry(entry), right)
     }
 }

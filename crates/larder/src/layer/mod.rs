@@ -5,8 +5,8 @@
 //! hit. Otherwise `fetch.rs` runs the handler, `rules.rs` decides what may be stored, and `writer.rs` stores it.
 //! `entry.rs` defines the keys and values.
 //!
-//! The daemon's proxy is this layer around an HTTP client (`proxy.rs`). Only it uses `compression.rs`, `partial.rs`
-//! and `insight/`.
+//! The daemon's proxy is this layer around an HTTP client (`proxy.rs`). Only it uses `compression.rs`, `partial.rs`,
+//! `rule_changes.rs` and `insight/`.
 
 mod body;
 mod compression;
@@ -21,6 +21,7 @@ mod lookup;
 mod partial;
 pub(crate) mod proxy;
 mod reply;
+mod rule_changes;
 mod rules;
 mod site;
 mod target;

@@ -22,7 +22,9 @@ use super::{
     insight::own_gets::OwnGets,
     lookup::READS_MAX,
     reply::ReplyHead,
+    rule_changes::PageFit,
     rules::RequestRules,
+    site::PageRule,
     variants::VariantPath,
     waiting::FillWait,
 };
@@ -61,9 +63,10 @@ impl CacheLayer {
         request: &Parts,
         rules: &RequestRules,
     ) -> Result<Option<Response<CacheBody<B>>>, Error> {
-        let Some((key, first, stored)) = self.read_head(key, request).await? else { return Ok(None) };
+        let rule = self.site.rule(rules.choice);
+        let Some((key, first, stored)) = self.read_head(key, request, rule).await? else { return Ok(None) };
         let now_ms = self.now_ms();
-        let is_hit = rules.is_hit(&stored, now_ms) && self.is_stored_under(self.site.rule(rules.choice), &stored);
+        let is_hit = rules.is_hit(&stored, now_ms) && self.fit(rule, &stored) == PageFit::Usable;
         if !is_hit || is_invalidated_since(&self.group, &first.bytes, stored.requested_at) {
             return Ok(None);
         }
@@ -89,6 +92,7 @@ impl CacheLayer {
         &self,
         mut key: EntryKey,
         request: &Parts,
+        rule: &PageRule,
     ) -> Result<Option<(EntryKey, ValueSlice, StoredResponse)>, Error> {
         for _ in 0..READS_MAX {
             let (value, slice) = match self.get_now(key) {
@@ -100,7 +104,7 @@ impl CacheLayer {
                 None => break,
             };
             match value.and_then(|value| LayerEntry::decode(&value.into_bytes())) {
-                Some(LayerEntry::Index(index)) => key = index.follow(&request.headers, &mut VariantPath::default()),
+                Some(LayerEntry::Index(index)) => key = index.follow(&request.headers, &mut VariantPath::under(rule)),
                 Some(LayerEntry::Response(stored)) => return Ok(slice.map(|slice| (key, slice, stored))),
                 Some(LayerEntry::Uncacheable | LayerEntry::Failing) | None => break,
             }

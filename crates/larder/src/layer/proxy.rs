@@ -75,7 +75,7 @@ impl ProxyOptions {
     }
 
     fn stamped_rules(&self) -> SiteRules {
-        self.rules.clone().with_stamps(&[self.shares_authorized, self.reads_cms_tags])
+        self.rules.clone().with_stamps(&self.policy())
     }
 }
 

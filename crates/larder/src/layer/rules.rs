@@ -113,9 +113,13 @@ impl Freshness {
         now_ms.max(self.generated_ms) < self.expires_ms
     }
 
+    pub(super) fn lifetime_ms(&self) -> u64 {
+        self.expires_ms.saturating_sub(self.generated_ms)
+    }
+
     /// Returns `false` for a response that was already stale when it arrived.
     fn has_lifetime(&self) -> bool {
-        self.generated_ms < self.expires_ms
+        self.lifetime_ms() > 0
     }
 
     /// Returns whether the response was fresh once, and no longer is.
@@ -303,6 +307,17 @@ impl StoragePolicy {
             return Err(MissReason::Status);
         };
         Ok(rule_ttl.map_or(lifetime, |ttl| ttl.min(lifetime)))
+    }
+}
+
+impl CacheLayer {
+    pub(super) fn lifetime_settings<'a>(&self, rule: &'a RuleActions, is_anonymous: bool) -> LifetimeSettings<'a> {
+        let config = self.group.config();
+        let windows = DefaultWindows {
+            while_revalidating: rule.stale_while_revalidate.unwrap_or(config.stale_while_revalidate),
+            if_error: rule.stale_if_error.unwrap_or(config.stale_if_error),
+        };
+        LifetimeSettings { rule, windows, is_anonymous }
     }
 }
 

@@ -13,7 +13,11 @@ use ring::rand::{SecureRandom, SystemRandom};
 use super::{
     entry::{EntryKey, KeyInput},
     rules,
+    site::PageRule,
 };
+
+/// In an index, this name stands for the stamp of the request's rule, and not for a header.
+pub(super) static BY_RULES: HeaderName = HeaderName::from_static("larder-rules");
 
 /// The encodings that tell clients apart before the server's are known. A client without any of them may get an
 /// uncompressed response that the others would not.
@@ -36,6 +40,8 @@ pub(super) struct VariantPath {
     encodings: Vec<Bytes>,
     /// The [number](VariantIndex::number) of the last index.
     pub(super) last_index: Option<u32>,
+    /// The ID of the stamp of the request's rule.
+    stamp_id: u64,
 }
 
 impl VariantIndex {
@@ -56,8 +62,12 @@ impl VariantIndex {
         let mut input = KeyInput::new();
         input.add(&self.id);
         for name in &self.names {
-            // An absent header differs from an empty one.
-            if let Some(value) = normalized(request, name) {
+            if name == BY_RULES {
+                // An earlier release looks for a header here. That gives one field at most, and so another key.
+                input.add(b"");
+                input.add(&path.stamp_id.to_le_bytes());
+            } else if let Some(value) = normalized(request, name) {
+                // An absent header differs from an empty one.
                 input.add(&value);
             }
             // A value cannot contain a line feed, so that marks the end of a header.
@@ -75,6 +85,11 @@ impl VariantIndex {
 }
 
 impl VariantPath {
+    /// Starts the path of a request to which `rule` applies.
+    pub(super) fn under(rule: &PageRule) -> Self {
+        Self { stamp_id: rule.stamp_id().unwrap_or_default(), ..Self::default() }
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.names.is_empty() && self.encodings.is_empty()
     }

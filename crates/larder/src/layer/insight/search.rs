@@ -15,6 +15,7 @@ use crate::{
     layer::{
         CacheLayer,
         entry::{BodyCoding, LayerEntry},
+        rule_changes::PageFit,
         rules,
     },
     page_tags,
@@ -79,7 +80,7 @@ fn describe(cache: &CacheLayer, value: &Value, show: impl Fn(&[u8]) -> String) -
         LayerEntry::Response(page) if !is_invalidated_since(&cache.group, value, page.requested_at) => page,
         _ => return None,
     };
-    if !cache.site.all().any(|rule| cache.is_stored_under(rule, &page)) {
+    if !cache.site.all().any(|rule| cache.fit(rule, &page) == PageFit::Usable) {
         return None;
     }
     let encoding = match page.coding {

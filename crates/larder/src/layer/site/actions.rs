@@ -5,7 +5,7 @@ use std::{ops::RangeInclusive, time::Duration};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header, request::Parts};
 use larder_net::headers::CacheControl;
 
-use super::{conditions::is_same_variable, filter::RequestFilter};
+use super::{conditions::is_same_variable, filter::RequestFilter, stamp::Safeguards};
 use crate::layer::{entry::KeyInput, rules::takes_rule_ttl};
 
 /// The headers by which the caches in front of this one decide whether to share a response.
@@ -68,7 +68,20 @@ impl RuleActions {
         }
     }
 
-    /// Adds the settings whose change makes a stored page unusable. The others affect only keys or delivery, or merely
+    /// Adds the settings that may keep a page from being personal.
+    pub(super) fn add_safeguards(&self, safeguards: &mut Safeguards) {
+        let ignored = &self.filter.ignore_cookies;
+        safeguards.add_each("ignore_cookies", ignored.names());
+        safeguards.add_if(ignored.has_catch_all, "ignore all cookies");
+        safeguards.add_each("ignore_headers", &self.filter.ignore_headers);
+        safeguards.add_each("vary", &self.vary);
+        // No host is safer than another, so each counts as a safeguard of its own.
+        safeguards.add_each("upstream_host", [self.upstream_host.as_ref().map_or(&[][..], HeaderValue::as_bytes)]);
+        safeguards.add_if(!self.ignore_cache_control, "no ignore_cache_control");
+        safeguards.add_if(!self.drop_set_cookie, "no drop_set_cookie");
+    }
+
+    /// Adds the settings whose change may make a stored page unusable. The others affect only keys or delivery, or merely
     /// tune how long pages last, which is not worth an empty cache.
     pub(super) fn add_to_stamp(&self, stamp: &mut KeyInput) {
         self.filter.ignore_cookies.add_to_stamp(stamp);

@@ -38,6 +38,20 @@ impl RuleConditions {
         Self { paths: self.paths.iter().cloned().chain(contents).collect(), ..self.clone() }
     }
 
+    /// Returns a stamp for each kind of client that these conditions select: one for each cookie, or else for each header.
+    pub(super) fn stamps_by_client(&self) -> Vec<u64> {
+        if self.cookies.is_empty() {
+            let others = Self { headers: Vec::new(), ..self.clone() };
+            return self
+                .headers
+                .iter()
+                .map(|it| Self { headers: vec![it.clone()], ..others.clone() }.stamp())
+                .collect();
+        }
+        let others = Self { cookies: Vec::new(), ..self.clone() };
+        self.cookies.iter().map(|it| Self { cookies: vec![it.clone()], ..others.clone() }.stamp()).collect()
+    }
+
     pub(super) fn stamp(&self) -> u64 {
         let Self { paths, except_paths, hosts, query, headers, cookies } = self;
         let mut stamp = KeyInput::new();

@@ -4,7 +4,7 @@
 //! own, so that no rule can hide one. Settings such as `bypass_paths` are members of that list too.
 //!
 //! A page that was stored under other rules may be one that these rules keep from the cache. The proxy therefore gives
-//! each page the *stamp* of its rule, a hash of the settings that have let it in, and serves no page with another one.
+//! each page the [stamp](stamp) of its rule.
 
 pub(super) mod actions;
 pub(super) mod conditions;
@@ -13,6 +13,7 @@ mod languages;
 mod paths;
 pub(super) mod patterns;
 mod set_cookie;
+pub(super) mod stamp;
 
 use std::borrow::Cow;
 
@@ -25,10 +26,12 @@ use self::{
     filter::{cookie_name, cookies},
     paths::PathReadings,
     patterns::{MatchWidth, NamePatterns},
+    stamp::{RuleStamp, Safeguards},
 };
 use super::{
     entry::KeyInput,
     insight::{names::cookie_names, reasons::MissReason},
+    rules::StoragePolicy,
     target,
 };
 
@@ -39,6 +42,7 @@ pub struct SiteRules {
     rules: Vec<PageRule>,
     /// Applies if none of the `rules` does.
     pub(super) whole_site: PageRule,
+    safeguards_of_bypasses: Safeguards,
 }
 
 #[derive(Clone, Default, Debug)]
@@ -50,10 +54,14 @@ pub(super) struct PageRule {
     /// The rule's own `ignore_cookies`, which cause no bypass.
     exempt_cookies: NamePatterns,
     /// Only the proxy's rules have one.
-    pub(super) stamp: Option<u64>,
+    pub(super) stamp: Option<RuleStamp>,
 }
 
 impl PageRule {
+    pub(super) fn stamp_id(&self) -> Option<u64> {
+        self.stamp.as_ref().map(|stamp| stamp.id)
+    }
+
     /// Returns whether the rule's own `ignore_cookies` lists a cookie of a request or a response.
     fn exempts(&self, cookie: &[u8]) -> bool {
         self.exempt_cookies.matches(cookie_name(cookie))
@@ -122,27 +130,33 @@ impl SiteRules {
         let conditions = &conditions.with_directories();
         let matcher = RequestMatcher::new(conditions, MatchWidth::Wide);
         let stamp = conditions.tells_clients_apart().then(|| conditions.stamp());
+        self.safeguards_of_bypasses.add_each("bypass", conditions.stamps_by_client().into_iter().map(u64::to_le_bytes));
         self.bypasses.push(BypassRule { number, reason, matcher, actions, stamp });
     }
 
-    /// Gives each rule its stamp, which also covers the layer's `switches`.
-    pub(super) fn with_stamps(mut self, switches: &[bool]) -> Self {
+    /// Gives each rule its stamp, which also covers the switches of the layer's `policy`.
+    pub(super) fn with_stamps(mut self, policy: &StoragePolicy) -> Self {
+        let mut of_site = self.safeguards_of_bypasses.clone();
+        of_site.add_if(!policy.shares_authorized, "no share_authorized");
+        of_site.add_if(policy.reads_cms_tags, "purge_from");
         for rule in self.rules.iter_mut().chain([&mut self.whole_site]) {
-            let mut stamp = KeyInput::new();
-            stamp.add(&Vec::from_iter(switches.iter().copied().map(u8::from)));
-            stamp.add_set(self.bypasses.iter().filter_map(|bypass| bypass.stamp).map(u64::to_le_bytes));
-            rule.actions.add_to_stamp(&mut stamp);
-            rule.stamp = Some(stamp.hash().prefix());
+            let mut id = KeyInput::new();
+            id.add(&[policy.shares_authorized, policy.reads_cms_tags].map(u8::from));
+            id.add_set(self.bypasses.iter().filter_map(|bypass| bypass.stamp).map(u64::to_le_bytes));
+            rule.actions.add_to_stamp(&mut id);
+            let mut safeguards = of_site.clone();
+            rule.actions.add_safeguards(&mut safeguards);
+            rule.stamp = Some(RuleStamp::new(id.hash().prefix(), safeguards));
         }
         self
     }
 
-    /// Returns the stamp that the pages of releases without stamps count as having, unless those releases could not
+    /// Returns the stamp's ID that the pages of releases without stamps count as having, unless those releases could not
     /// have had these settings.
     pub(super) fn stamp_of_earlier_pages(&self) -> Option<u64> {
         let is_new = |bypass: &BypassRule| bypass.stamp.is_some() && bypass.reason != MissReason::BypassCookie;
         let has_new_settings = self.bypasses.iter().any(is_new) || self.whole_site.actions.upstream_host.is_some();
-        self.whole_site.stamp.filter(|_| !has_new_settings)
+        self.whole_site.stamp_id().filter(|_| !has_new_settings)
     }
 
     /// Finds the rules for a request. If the cache may answer it, this also removes what they ignore.

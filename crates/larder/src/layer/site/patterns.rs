@@ -113,7 +113,12 @@ impl NamePatterns {
 
     pub(super) fn add_to_stamp(&self, stamp: &mut KeyInput) {
         stamp.add(&[self.has_catch_all.into()]);
-        stamp.add_set(self.others.iter().map(|pattern| pattern.0.join(&b'*')));
+        stamp.add_set(self.names());
+    }
+
+    /// Returns the patterns other than a bare `*`.
+    pub(super) fn names(&self) -> impl Iterator<Item = Vec<u8>> {
+        self.others.iter().map(|pattern| pattern.0.join(&b'*'))
     }
 }
 

@@ -118,6 +118,67 @@ async fn node_with_a_new_bypass_serves_no_page_of_a_node_without_it_and_renders_
     assert!(replies.iter().all(|reply| reply.run == Some(4)));
 }
 
+fn bypassing(cookies: &[&str]) -> SiteRules {
+    let (mut rules, cookies) = (SiteRules::default(), cookies.iter().map(ToString::to_string).collect());
+    rules.add_bypass(None, &RuleConditions { cookies, ..RuleConditions::default() }, RuleActions::default());
+    rules
+}
+
+fn everywhere(actions: RuleActions) -> SiteRules {
+    one_rule(&RuleConditions::default(), actions)
+}
+
+#[tokio::test(start_paused = true)]
+async fn nodes_with_different_rules_settle_on_pages_that_each_of_them_allows() {
+    let host = || everywhere(RuleActions { upstream_host: Some("other".parse().unwrap()), ..RuleActions::default() });
+    let dropping = || everywhere(RuleActions { drop_set_cookie: true, ..RuleActions::default() });
+    // After the first node has stored run 1 and the second has had a request, each serves this run.
+    let cases = [
+        ([bypassing(&["a", "b"]), bypassing(&["a"])], [1, 1]),
+        ([everywhere(with_ttl(10)), everywhere(with_ttl(99))], [1, 1]),
+        ([SiteRules::default(), dropping()], [1, 1]),
+        ([bypassing(&["a"]), bypassing(&["a", "b"])], [2, 2]),
+        ([everywhere(with_ttl(99)), everywhere(with_ttl(10))], [2, 2]),
+        ([dropping(), SiteRules::default()], [2, 2]),
+        ([bypassing(&["a"]), bypassing(&["b"])], [3, 2]),
+        ([SiteRules::default(), host()], [3, 2]),
+    ];
+    for (rules, [first_run, second_run]) in cases {
+        let [first, second] = proxies(rules).await;
+        first.expect(&[("GET /a", 1)]).await;
+        for _ in 0..3 {
+            second.expect(&[("GET /a", second_run)]).await;
+            first.expect(&[("GET /a", first_run)]).await;
+        }
+        for app in [&first, &second] {
+            assert!(app.send("HEAD /a").await.cache_status().starts_with("hit"));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_that_may_not_store_a_page_leaves_it_to_those_that_may() {
+    let [caching, plain] = proxies([everywhere(with_ttl(99)), SiteRules::default()]).await;
+    for (app, run) in [(&caching, 1), (&plain, 2), (&caching, 3), (&plain, 4), (&caching, 3)] {
+        assert_eq!(app.send("GET /a").await.run, Some(run));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn post_and_purge_reach_the_page_under_every_set_of_rules() {
+    let [a, b, c] = proxies([bypassing(&["a"]), bypassing(&["b"]), bypassing(&["c"])]).await;
+    let assert_rendered_anew = async || {
+        a.expect(&[("GET /a", a.run_count() + 1)]).await;
+        b.expect(&[("GET /a", b.run_count() + 1)]).await;
+        a.expect(&[("GET /a", a.run_count() + 1), ("GET /a", a.run_count() + 1)]).await;
+    };
+    assert_rendered_anew().await;
+    c.send("POST /a").await;
+    assert_rendered_anew().await;
+    c.cache.invalidate_prefix("", "/").await.unwrap();
+    assert_rendered_anew().await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn page_without_a_stamp_is_served_unless_a_header_bypasses_the_cache() {
     let runs = Arc::default();

@@ -1,0 +1,43 @@
+//! Decides what becomes of a page that was stored under other rules, as after a reload or during a rollout.
+//!
+//! Nodes with different rules must not keep replacing each other's pages. So a node replaces such a page only if the
+//! other nodes can serve the new one. Otherwise each set of rules gets a variant of its own.
+
+use super::{CacheLayer, entry::StoredResponse, site::PageRule};
+
+/// How a page relates to the rule of a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum PageFit {
+    /// The rule would have let the page in, for at least as long.
+    Usable,
+    /// The rule is stricter, so a page that is stored under it suits both.
+    TooLax,
+    /// Neither side can be expected to serve the other's page.
+    Incompatible,
+}
+
+impl CacheLayer {
+    #[inline]
+    pub(super) fn fit(&self, rule: &PageRule, page: &StoredResponse) -> PageFit {
+        let stamp_id = page.stamp.as_ref().map(|stamp| stamp.id).or(self.shared.stamp_of_earlier_pages);
+        if stamp_id == rule.stamp_id() { PageFit::Usable } else { self.fit_under_other_rules(rule, page) }
+    }
+
+    #[cold]
+    fn fit_under_other_rules(&self, rule: &PageRule, page: &StoredResponse) -> PageFit {
+        let (Some(own), Some(other)) = (&rule.stamp, &page.stamp) else { return PageFit::TooLax };
+        let (settings, stored_ms) = (self.lifetime_settings(&rule.actions, true), page.freshness.generated_ms);
+        // A node that stored nothing would replace the page by a marker.
+        let Ok(allowed) = self.policy.freshness(page.status, &page.headers, settings, stored_ms..stored_ms) else {
+            return PageFit::Incompatible;
+        };
+        let (allowed_ms, given_ms) = (allowed.lifetime_ms(), page.freshness.lifetime_ms());
+        if other.has_all_safeguards_of(own) && given_ms <= allowed_ms {
+            PageFit::Usable
+        } else if own.has_all_safeguards_of(other) && allowed_ms <= given_ms {
+            PageFit::TooLax
+        } else {
+            PageFit::Incompatible
+        }
+    }
+}
