@@ -2,14 +2,14 @@
 //!
 //! A page has one entry, whatever its clients accept. It is compressed as soon as one of them accepts gzip, and from
 //! then on decompressed for the few that don't. The entry keeps the application's own headers, so that revalidation
-//! need not know of this.
+//! need not know of this. The same holds for a page that the application has compressed with gzip itself.
 
 use std::io::{self, Read};
 
 use bytes::Bytes;
 use flate2::{
     Compression,
-    bufread::{GzDecoder, GzEncoder},
+    bufread::{GzEncoder, MultiGzDecoder},
 };
 use http::{HeaderMap, HeaderValue, header};
 use larder_core::{Error, ErrorKind};
@@ -33,7 +33,7 @@ const THREADS_MAX: usize = 4;
 const TEXT_TYPES: [&str; 8] = ["json", "/xml", "+xml", "javascript", "/wasm", "/ttf", "/otf", "icon"];
 
 /// These describe the exact bytes of a body.
-const BYTE_HEADERS: [&str; 5] = ["content-encoding", "content-digest", "repr-digest", "digest", "content-md5"];
+const DIGEST_HEADERS: [&str; 4] = ["content-digest", "repr-digest", "digest", "content-md5"];
 
 /// Ends the strong entity tag of a compressed page. A weak tag would do for caches, but would fail every `If-Match`.
 const GZIP_TAG_END: &[u8] = b"-larder-gzip\"";
@@ -48,9 +48,9 @@ impl Default for CodingThreads {
 }
 
 impl CodingThreads {
-    async fn read_all(&self, coder: impl Read + Send + 'static) -> io::Result<Bytes> {
+    async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
         let _thread = self.0.acquire().await.map_err(io::Error::other)?;
-        spawn_blocking(|| read_all(coder)).await?
+        spawn_blocking(work).await?
     }
 }
 
@@ -82,11 +82,26 @@ impl CacheLayer {
                     response.coding = BodyCoding::AsSent;
                 }
             }
+            BodyCoding::SentAsGzip { .. } if self.may_decompress(&response.headers) => {}
+            BodyCoding::SentAsGzip { .. } if accepts(request, b"gzip") => response.coding = BodyCoding::AsSent,
+            BodyCoding::SentAsGzip { plain_len } => {
+                if let Some(plain) = self.decompress(response.body.clone(), plain_len).await {
+                    describe_as_plain(&mut response.headers);
+                    response.body = plain;
+                    response.coding = BodyCoding::AsSent;
+                }
+            }
+            // A client that has not asked for gzip says nothing about what others get.
+            _ if self.may_decompress(&response.headers) && accepts(request, b"gzip") => {
+                let plain_len = self.measure(response.body.clone()).await;
+                response.coding =
+                    plain_len.map_or(BodyCoding::AsSent, |plain_len| BodyCoding::SentAsGzip { plain_len });
+            }
             _ if !may_compress || plain_len < COMPRESSED_LEN_MIN => response.coding = BodyCoding::AsSent,
             _ if !self.sends_gzip(request) => response.coding = BodyCoding::Compressible,
             _ => {
                 let encoder = GzEncoder::new(io::Cursor::new(response.body.clone()), Compression::default());
-                let result = self.shared.coders.read_all(encoder).await.map_err(coding_error);
+                let result = self.shared.coders.run(|| read_all(encoder)).await.map_err(coding_error);
                 response.coding = BodyCoding::AsSent;
                 if let Some(compressed) = self.or_warn(result)
                     && compressed.len() < plain_len
@@ -99,15 +114,39 @@ impl CacheLayer {
         }
     }
 
+    /// Returns whether one entry serves all clients, even if the response to `request` varies by their encodings.
+    pub(super) fn suits_all_encodings(&self, response: &StoredResponse, request: &HeaderMap) -> bool {
+        let headers = &response.headers;
+        let is_plain = !headers.contains_key(header::CONTENT_ENCODING);
+        // The handler might compress other types for other clients, which the proxy would not do in its place.
+        let loses_nothing = is_text(headers) || accepts(request, b"gzip");
+        response.coding != BodyCoding::AsSent
+            || (self.policy.compresses && is_plain && may_change(headers) && loses_nothing)
+    }
+
+    fn may_decompress(&self, response: &HeaderMap) -> bool {
+        let mut encodings = list(response, &header::CONTENT_ENCODING);
+        let is_gzip = encodings.next().is_some_and(|it| it.eq_ignore_ascii_case(b"gzip")) && encodings.next().is_none();
+        self.policy.compresses && is_gzip && is_text(response) && may_change(response)
+    }
+
+    /// Returns the plain length of a body, unless it is no valid gzip or would be too large for a page.
+    async fn measure(&self, body: Bytes) -> Option<usize> {
+        let len_max = u64::from(u32::try_from(self.stored_len_max()).unwrap_or(u32::MAX));
+        let mut decoder = MultiGzDecoder::new(io::Cursor::new(body)).take(len_max + 1);
+        let len = self.shared.coders.run(move || io::copy(&mut decoder, &mut io::sink())).await.ok()?;
+        (len <= len_max).then_some(len as usize)
+    }
+
     /// Returns `None` if the entry is damaged, which any writer of the group could cause.
     pub(super) async fn decompress(&self, body: Bytes, plain_len: usize) -> Option<Bytes> {
-        let decoder = GzDecoder::new(io::Cursor::new(body)).take(plain_len as u64);
+        let decoder = MultiGzDecoder::new(io::Cursor::new(body)).take(plain_len as u64);
         let plain = if plain_len < LARGE_BODY_LEN {
             read_all(decoder)
         } else {
             // The lookup has found room. Taking it now keeps a burst of requests from counting on the same room.
             let _space = self.reserve().beyond_limit(plain_len);
-            self.shared.coders.read_all(decoder).await
+            self.shared.coders.run(|| read_all(decoder)).await
         };
         let plain = self.or_warn(plain.map_err(coding_error))?;
         (plain.len() == plain_len).then_some(plain)
@@ -144,11 +183,17 @@ fn coding_error(error: impl std::fmt::Display) -> Error {
 }
 
 fn is_compressible(response: &HeaderMap) -> bool {
+    is_text(response) && may_change(response) && !response.contains_key(header::CONTENT_ENCODING)
+}
+
+fn is_text(response: &HeaderMap) -> bool {
     let content_type = response.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let media_type = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
-    let is_text = media_type.starts_with("text/") || TEXT_TYPES.iter().any(|end| media_type.ends_with(end));
-    let describes_exact_bytes = BYTE_HEADERS.iter().any(|name| response.contains_key(*name));
-    is_text && !forbids_changes(response) && !describes_exact_bytes
+    media_type.starts_with("text/") || TEXT_TYPES.iter().any(|end| media_type.ends_with(end))
+}
+
+fn may_change(response: &HeaderMap) -> bool {
+    !forbids_changes(response) && !DIGEST_HEADERS.iter().any(|name| response.contains_key(*name))
 }
 
 fn forbids_changes(headers: &HeaderMap) -> bool {
@@ -175,6 +220,18 @@ pub(super) fn describe_as_gzip(response: &mut HeaderMap) {
     response.insert(header::CONTENT_ENCODING, const { HeaderValue::from_static("gzip") });
     response.remove(header::ACCEPT_RANGES);
     tag_as_gzip(response);
+}
+
+/// Makes the headers of the application's gzip describe the plain body. A strong entity tag names the exact bytes, so it
+/// becomes a weak one.
+pub(super) fn describe_as_plain(response: &mut HeaderMap) {
+    response.remove(header::CONTENT_ENCODING);
+    if let Some(etag) = response.get_mut(header::ETAG)
+        && !etag.as_bytes().starts_with(b"W/")
+        && let Ok(weak) = HeaderValue::try_from([b"W/", etag.as_bytes()].concat())
+    {
+        *etag = weak;
+    }
 }
 
 /// Marks a strong entity tag as that of the compressed body. A weak tag stays as it is.

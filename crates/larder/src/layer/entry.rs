@@ -27,6 +27,7 @@ const KEY_PREFIX: &[u8] = b"larder response 1";
 const RESPONSE: u8 = b'R';
 const COMPRESSIBLE_RESPONSE: u8 = b'P';
 const COMPRESSED_RESPONSE: u8 = b'Z';
+const GZIP_RESPONSE: u8 = b'G';
 /// The stamp of a response's rule follows, and then the response with its own kind.
 const STAMPED: u8 = b'T';
 /// Earlier releases write this. Its stamp has only an ID.
@@ -170,9 +171,10 @@ pub(super) enum BodyCoding {
     AsSent,
     /// These are the handler's bytes, but the first client that accepts gzip has them compressed.
     Compressible,
-    Gzip {
-        plain_len: usize,
-    },
+    /// The proxy has compressed the handler's bytes. The headers describe the plain body.
+    Gzip { plain_len: usize },
+    /// The handler has sent gzip, which is decompressed for the clients that don't accept it.
+    SentAsGzip { plain_len: usize },
 }
 
 impl LayerEntry {
@@ -204,6 +206,10 @@ impl LayerEntry {
                     BodyCoding::Compressible => out.put_u8(COMPRESSIBLE_RESPONSE),
                     BodyCoding::Gzip { plain_len } => {
                         out.put_u8(COMPRESSED_RESPONSE);
+                        out.put_u32(*plain_len as u32);
+                    }
+                    BodyCoding::SentAsGzip { plain_len } => {
+                        out.put_u8(GZIP_RESPONSE);
                         out.put_u32(*plain_len as u32);
                     }
                 }
@@ -249,10 +255,11 @@ impl LayerEntry {
                 }
                 Some(Self::Index(VariantIndex { id, names, encoding }))
             }
-            kind @ (RESPONSE | COMPRESSIBLE_RESPONSE | COMPRESSED_RESPONSE | FRESH_RESPONSE) => {
+            kind @ (RESPONSE | COMPRESSIBLE_RESPONSE | COMPRESSED_RESPONSE | GZIP_RESPONSE | FRESH_RESPONSE) => {
                 let coding = match kind {
                     COMPRESSIBLE_RESPONSE => BodyCoding::Compressible,
                     COMPRESSED_RESPONSE => BodyCoding::Gzip { plain_len: rest.try_get_u32().ok()? as usize },
+                    GZIP_RESPONSE => BodyCoding::SentAsGzip { plain_len: rest.try_get_u32().ok()? as usize },
                     _ => BodyCoding::AsSent,
                 };
                 // A response from an earlier release counts as requested after every purge, and is never served stale.

@@ -8,7 +8,7 @@ use larder_core::{Answer, Error, ErrorKind, group::Fill, internal::is_invalidate
 use super::{
     CacheLayer,
     body::LARGE_BODY_LEN,
-    entry::{BodyCoding, EntryKey, LayerEntry, StoredResponse},
+    entry::{BodyCoding, EntryKey, LayerEntry},
     insight::reasons::MissReason,
     rule_changes::PageFit,
     site::PageRule,
@@ -161,8 +161,10 @@ impl CacheLayer {
     /// long before its memory is used up, so it lacks room only if the files are full too.
     fn has_room_for(&self, entry: &LayerEntry) -> bool {
         let len = match entry {
-            LayerEntry::Response(StoredResponse { coding: BodyCoding::Gzip { plain_len }, .. }) => *plain_len,
-            LayerEntry::Response(stored) => stored.body.len(),
+            LayerEntry::Response(stored) => match stored.coding {
+                BodyCoding::Gzip { plain_len } | BodyCoding::SentAsGzip { plain_len } => plain_len,
+                BodyCoding::AsSent | BodyCoding::Compressible => stored.body.len(),
+            },
             _ => 0,
         };
         if len < LARGE_BODY_LEN || !self.policy.is_proxy {

@@ -14,6 +14,7 @@ use super::{
     CacheBody, CacheLayer, compression,
     entry::{BodyCoding, StoredResponse},
     rules,
+    variants::accepts,
 };
 use crate::range;
 
@@ -39,11 +40,17 @@ impl<B: Body<Data = Bytes>> ReplyHead<B> {
         if stored.coding != BodyCoding::AsSent {
             compression::vary_by_encoding(response.headers_mut());
         }
+        let mut decompressed_len = None;
+        if let BodyCoding::SentAsGzip { plain_len } = stored.coding
+            && !accepts(&request.headers, b"gzip")
+        {
+            compression::describe_as_plain(response.headers_mut());
+            decompressed_len = Some(plain_len);
+        }
         let is_not_modified = apply_conditions(&mut response, &request.headers);
         if is_not_modified || stored.status == StatusCode::NO_CONTENT {
             return Self { response, part: 0..0, decompressed_len: None };
         }
-        let mut decompressed_len = None;
         if let BodyCoding::Gzip { plain_len } = stored.coding {
             if cache.sends_gzip(&request.headers) {
                 compression::describe_as_gzip(response.headers_mut());

@@ -2,7 +2,7 @@
 //!
 //! Clients spell `Accept-Encoding` in many ways, but most servers use only one or two encodings. Comparing that header
 //! would store the same response many times, so a variant index checks only whether the client accepts the encoding of
-//! the server's response.
+//! the server's response. The proxy needs no such index for a page that it can compress or decompress itself.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, header};
@@ -105,8 +105,16 @@ impl VariantPath {
     }
 
     /// Returns the index that has to come between this path and the response to `request`, if any.
-    pub(super) fn next_index(&self, request: &HeaderMap, response: &HeaderMap) -> Result<Option<VariantIndex>, Error> {
-        let varied = rules::vary(response).unwrap_or_default();
+    pub(super) fn next_index(
+        &self,
+        request: &HeaderMap,
+        response: &HeaderMap,
+        suits_all_encodings: bool,
+    ) -> Result<Option<VariantIndex>, Error> {
+        let mut varied = rules::vary(response).unwrap_or_default();
+        if suits_all_encodings {
+            varied.retain(|name| name != header::ACCEPT_ENCODING);
+        }
         let mut names = self.missing(&varied);
         let used = Vec::from_iter(list(response, &header::CONTENT_ENCODING)).join(&b',').to_ascii_lowercase();
         // An encoding that the client has not asked for says nothing about other clients, so the header is compared.

@@ -184,7 +184,8 @@ impl EntryWriter {
         response: StoredResponse,
         request: &HeaderMap,
     ) -> Result<bool, Error> {
-        let Some(index) = self.path.next_index(request, &response.headers)? else {
+        let suits_all_encodings = cache.suits_all_encodings(&response, request);
+        let Some(index) = self.path.next_index(request, &response.headers, suits_all_encodings)? else {
             return self.store_here(cache, response).await;
         };
         // The variant comes first, so that the waiters find it. It stays unreachable if the index is refused.

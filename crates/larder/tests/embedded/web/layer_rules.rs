@@ -1,6 +1,7 @@
 //! What the layer stores and reuses, on one node with paused time.
 
 use std::{
+    io::Read,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
@@ -16,6 +17,7 @@ use axum::{
     response::Response,
     routing::any,
 };
+use flate2::{Compression, read::GzEncoder};
 use futures_util::future::join_all;
 use larder::{ByteSize, CacheLayer, ErrorKind, Group, Key, Node, core::testing::clock::TokioClock, loader_fn};
 use tokio::time::{Instant, advance, sleep, timeout};
@@ -25,8 +27,8 @@ pub(super) const FRESH: &str = "x-cache-control: max-age=60";
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 
 /// A cached handler that responds with the number of its run. It copies each request header `x-NAME` to the response
-/// as `NAME`, except that `status` sets the status, `seconds` a delay and `len` the body's length. The header `seen`
-/// has the URI and the cookies that it got.
+/// as `NAME`, except that `status` sets the status, `seconds` a delay and `len` the body's length. With `gzip`, it
+/// compresses the body and sends it that many times. The header `seen` has the URI and the cookies that it got.
 pub(super) struct App {
     router: Router,
     pub(super) cache: CacheLayer,
@@ -100,7 +102,13 @@ impl App {
 async fn handle(run: usize, uri: Uri, request: HeaderMap) -> Response {
     let number = |name| request.get(name).map(|value| value.to_str().unwrap().parse::<u16>().unwrap());
     sleep(SECOND * number("x-seconds").unwrap_or(0).into()).await;
-    let mut response = Response::new(Body::from(format!("{run:00$}", number("x-len").unwrap_or(1).into())));
+    let mut body = format!("{run:00$}", number("x-len").unwrap_or(1).into()).into_bytes();
+    if let Some(times) = number("x-gzip") {
+        let mut member = Vec::new();
+        GzEncoder::new(&*body, Compression::fast()).read_to_end(&mut member).unwrap();
+        body = member.repeat(times.into());
+    }
+    let mut response = Response::new(Body::from(body));
     *response.status_mut() = StatusCode::from_u16(number("x-status").unwrap_or(200)).unwrap();
     for (name, value) in &request {
         if let Some(name) = name.as_str().strip_prefix("x-") {

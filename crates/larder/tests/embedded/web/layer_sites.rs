@@ -89,6 +89,46 @@ async fn compressed_page_has_an_entity_tag_of_its_own_and_is_revalidated() {
     apps[2].expect(&[(&format!("{request}\nx-cache-control: no-transform"), 1), (&request, 1)]).await;
 }
 
+const OWN_GZIP: &str = "x-vary: Accept-Encoding\nx-content-encoding: gzip\nx-gzip: 1";
+
+fn entry_count(apps: &[App]) -> u64 {
+    apps.iter().map(|app| app.pages.core().store_stats().main.items).sum()
+}
+
+#[tokio::test(start_paused = true)]
+async fn page_that_varies_only_by_encoding_has_one_entry_for_all_clients() {
+    for (first, plain_tag) in [(format!("{GZIP}\n{OWN_GZIP}"), "W/\"v\""), ("x-vary: Accept-Encoding".into(), "\"v\"")]
+    {
+        let apps = three_proxies().await;
+        apps[0].send(&format!("{TEXT}\n{first}")).await;
+        for app in &apps {
+            assert_eq!(gzipped_run(&app.send(&format!("GET /a\n{GZIP}")).await), 1);
+            let plain = app.send("GET /a").await;
+            assert!(plain.run == Some(1) && !plain.headers.contains_key("content-encoding"));
+            assert_eq!([&plain.headers["etag"], &plain.headers["content-length"]], [plain_tag, "5000"]);
+            let confirmed = app.send(&format!("GET /a\nif-none-match: {plain_tag}")).await;
+            assert!(confirmed.status == 304 && confirmed.headers["etag"] == plain_tag);
+        }
+        assert_eq!(entry_count(&apps), 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn page_that_may_not_be_decompressed_keeps_a_variant_for_each_encoding() {
+    for rest in [
+        format!("{OWN_GZIP}\nx-cache-control: no-transform"),
+        format!("{OWN_GZIP}\nx-repr-digest: a"),
+        OWN_GZIP.replace("encoding: gzip", "encoding: br"),
+        OWN_GZIP.replace("x-gzip: 1", "x-gzip: 20000"),
+    ] {
+        let (apps, compressed) = (three_proxies().await, format!("{TEXT}\n{GZIP}\n{rest}"));
+        apps[0].send(&compressed).await;
+        sleep(SECOND).await;
+        apps[1].expect(&[(TEXT, 2)]).await;
+        assert!(apps[2].send(&compressed).await.cache_status().starts_with("hit"), "{rest}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn page_that_the_handler_has_compressed_without_vary_reaches_only_clients_that_accept_it() {
     let compressed = format!("{TEXT}\n{GZIP}\nx-content-encoding: gzip");
