@@ -54,7 +54,7 @@ pub(crate) fn hstrlen(key: &mut Target<'_>, args: Args<'_>) -> Result {
 }
 
 pub(crate) fn hscan(key: &mut Target<'_>, args: Args<'_>) -> Result {
-    scan(key, args, |key| Ok(key.collection(Hash)?.items().map(|(field, value)| (field, Some(value))).collect()))
+    scan(key, args, |key| Ok(key.collection(Hash)?.items().collect()), Some)
 }
 
 pub(crate) fn hrandfield(key: &mut Target<'_>, args: Args<'_>) -> Result {

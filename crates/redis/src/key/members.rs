@@ -4,6 +4,7 @@ use std::hash::BuildHasher;
 
 use bytes::Bytes;
 use indexmap::IndexSet;
+use larder_core::internal::crc_32;
 
 use super::{Target, collection::CollectionKind};
 use crate::{
@@ -11,19 +12,50 @@ use crate::{
     wire::{Args, Reply, ReplyError, Result, integer},
 };
 
-/// Returns all matching members in one page, as Redis does for a small collection. A cursor could not keep its place
-/// while members come and go.
-pub(super) fn scan(
+/// A collection of up to this many members comes in one page, as a small one does in Redis.
+const ONE_PAGE_MAX: usize = 512;
+
+/// Each page costs a pass over the whole collection. So whatever `COUNT` says, a page has at least this share of the
+/// members, or else [`PAGE_FLOOR_MAX`]. Clients pass a page to Lua's `unpack`, which takes up to 8,000 values.
+const PAGES_MAX: usize = 64;
+const PAGE_FLOOR_MAX: usize = 2_000;
+
+/// Returns one page of a collection. `members` lists the names, each with what `value_of` needs.
+///
+/// A cursor is a place in the order of the names' checksums. That order is the same on every node, and does not change
+/// while members come and go, so a scan returns each member that stays.
+pub(super) fn scan<T>(
     key: &mut Target<'_>,
     args: Args<'_>,
-    members: impl FnOnce(&mut Target<'_>) -> Result<Vec<(Bytes, Option<Bytes>)>>,
+    members: impl FnOnce(&mut Target<'_>) -> Result<Vec<(Bytes, T)>>,
+    value_of: impl Fn(T) -> Option<Bytes>,
 ) -> Result {
-    let ScanArgs { glob, type_name: None, .. } = ScanArgs::parse(&args[1..])? else { return Err(ReplyError::SYNTAX) };
+    let ScanArgs { cursor, count, glob, type_name: None } = ScanArgs::parse(&args[1..])? else {
+        return Err(ReplyError::SYNTAX);
+    };
     let members = members(key)?;
-    key.charge(glob.cost(members.iter().map(|(name, _)| name.len()).sum()))?;
-    let matching = members.into_iter().filter(|(name, _)| glob.matches(name));
-    let words = matching.flat_map(|(name, value)| [Some(name), value]).flatten().map(Reply::bulk);
-    Ok(Reply::Array(vec![Reply::bulk("0"), Reply::Array(words.collect())]))
+    let places = Vec::from_iter(members.iter().map(|(name, _)| u64::from(crc_32(name))));
+    let end = end_of_page(&places, cursor, count);
+    let is_on_page = |place: u64| cursor <= place && end.is_none_or(|end| place < end);
+    let page = Vec::from_iter(
+        members.into_iter().zip(places).filter(|(_, place)| is_on_page(*place)).map(|(member, _)| member),
+    );
+    key.charge(glob.cost(page.iter().map(|(name, _)| name.len()).sum()))?;
+    let matching = page.into_iter().filter(|(name, _)| glob.matches(name));
+    let words = matching.flat_map(|(name, value)| [Some(name), value_of(value)]).flatten().map(Reply::bulk);
+    Ok(Reply::Array(vec![Reply::bulk(end.unwrap_or(0).to_string()), Reply::Array(words.collect())]))
+}
+
+/// Returns the cursor of the next page, or `None` if this is the last.
+fn end_of_page(places: &[u64], cursor: u64, count: usize) -> Option<u64> {
+    let page_len = count.max((places.len() / PAGES_MAX).min(PAGE_FLOOR_MAX));
+    let mut ahead = Vec::from_iter(places.iter().copied().filter(|place| cursor <= *place));
+    if places.len() <= ONE_PAGE_MAX || ahead.len() <= page_len {
+        return None;
+    }
+    // Members with the same checksum share a page.
+    let (_, last, _) = ahead.select_nth_unstable(page_len - 1);
+    Some(*last + 1)
 }
 
 /// The members that a command has chosen at random.

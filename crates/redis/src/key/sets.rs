@@ -98,7 +98,7 @@ pub(crate) fn scard(key: &mut Target<'_>, _: Args<'_>) -> Result {
 }
 
 pub(crate) fn sscan(key: &mut Target<'_>, args: Args<'_>) -> Result {
-    scan(key, args, |key| Ok(key.collection(Set)?.items().map(|(member, _)| (member, None)).collect()))
+    scan(key, args, |key| Ok(key.collection(Set)?.items().collect()), |_| None)
 }
 
 pub(crate) fn srandmember(key: &mut Target<'_>, args: Args<'_>) -> Result {

@@ -219,11 +219,11 @@ pub(crate) fn zpop(key: &mut Target<'_>, args: Args<'_>, is_reversed: bool) -> R
 }
 
 pub(crate) fn zscan(key: &mut Target<'_>, args: Args<'_>) -> Result {
-    scan(key, args, |key| {
+    let members = |key: &mut Target<'_>| {
         let set = key.collection(SortedSet)?;
-        let members = members_in(set, 0..set.len() / 2, false, 0, usize::MAX);
-        Ok(members.map(|(member, score)| (member, Some(format_float(score, None).into()))).collect())
-    })
+        Ok(members_in(set, 0..set.len() / 2, false, 0, usize::MAX).collect())
+    };
+    scan(key, args, members, |score| Some(format_float(score, None).into()))
 }
 
 pub(crate) fn zrandmember(key: &mut Target<'_>, args: Args<'_>) -> Result {

@@ -27,7 +27,7 @@ use self::{
 };
 use crate::{
     commands::{self, COMMANDS, Kind, SessionCommand},
-    key::{KeyContext, NamedTargets, Target},
+    key::{KeyContext, NamedTargets, Target, needs_other_keys},
     pubsub::Publication,
     server::{REDIS_VERSION, REDIS_VERSION_NUMBER},
     wire::{Args, Protocol, Reply, ReplyError, Result, integer},
@@ -64,7 +64,7 @@ pub(crate) fn eval_or_ask_for_keys(target: &mut Target<'_>, args: Args<'_>) -> R
 pub(crate) fn eval_on(targets: &mut NamedTargets<'_, '_>, args: Args<'_>) -> Result {
     let (context, limits) = (targets.first().context, MeterLimits::for_edit(targets.first().script_time));
     let (mut messages, mut published_len) = (Vec::new(), 0);
-    let mut runner = |request: Args<'_>| match targets.run(request)? {
+    let mut collect_messages = |reply: Reply| match reply {
         Reply::Publishing(mut publication) => {
             published_len += publication.cost();
             if published_len > PUBLISHED_LEN_MAX {
@@ -80,9 +80,20 @@ pub(crate) fn eval_on(targets: &mut NamedTargets<'_, '_>, args: Args<'_>) -> Res
         }
         reply => Ok(reply),
     };
+    let mut runner = |request: Args<'_>| {
+        let result = targets.run(request).and_then(&mut collect_messages);
+        // A script that caught this would use up its time on calls that can only fail.
+        if result.is_err() && targets.first().exceeded.is_some() { Err(Limit::Edit) } else { Ok(result) }
+    };
     let result = with_sandbox(limits, |sandbox| run(sandbox, context, args, false, &mut runner));
     let first = targets.first();
     first.script_time = limits.time_used();
+    if let Some(error) = first.exceeded.clone().map(ReplyError::from) {
+        if !needs_other_keys(&error) {
+            context.unsupported.note_script(args[0], &error.0);
+        }
+        return Err(error);
+    }
     if let Some(limit) = result.as_ref().err().and_then(sandbox::exceeded_limit) {
         if !matches!(limit, Limit::Listing) {
             context.unsupported.note_script(args[0], &limit.to_string());
@@ -102,12 +113,14 @@ pub(crate) fn needs_sweep(error: &ReplyError) -> bool {
 pub(crate) fn sweep(context: &KeyContext, args: Args<'_>, runner: CommandRunner<'_>) -> Result {
     let sandbox = Sandbox::new()?;
     sandbox.meter.restart(MeterLimits::for_sweep());
-    run(&sandbox, context, args, true, runner)?
+    run(&sandbox, context, args, true, &mut |request| Ok(runner(request)))?
 }
 
 /// Runs `EVAL` on no keys. `runner` makes up the replies to its calls.
 pub(crate) fn rehearse(context: &KeyContext, args: Args<'_>, runner: CommandRunner<'_>) -> Result {
-    with_sandbox(MeterLimits::for_edit(Duration::ZERO), |sandbox| run(sandbox, context, args, false, runner))?
+    with_sandbox(MeterLimits::for_edit(Duration::ZERO), |sandbox| {
+        run(sandbox, context, args, false, &mut |request| Ok(runner(request)))
+    })?
 }
 
 fn limit_error(limit: Limit) -> Error {
@@ -120,7 +133,7 @@ fn run(
     context: &KeyContext,
     args: Args<'_>,
     may_list: bool,
-    runner: CommandRunner<'_>,
+    runner: &mut dyn FnMut(Args<'_>) -> std::result::Result<Result, Limit>,
 ) -> mlua::Result<Result> {
     let (keys, argv) = split_args(args).map_err(mlua::Error::external)?;
     let source = args[0];
@@ -136,7 +149,7 @@ fn run(
             {
                 Err("ERR Write commands are not allowed from read-only scripts.".into())
             }
-            _ => runner(request),
+            _ => runner(request).map_err(mlua::Error::external)?,
         };
         match result.as_ref().map_err(|error| (error, error.unsupported_reason())) {
             Err((_, Some(reason))) => context.unsupported.note_script(source, reason),

@@ -100,6 +100,8 @@ pub(super) enum Limit {
     Instructions(u64),
     Time(Duration),
     Listing,
+    /// The edit has ended without effect, for example because it needs further keys. Its target has the reason.
+    Edit,
 }
 
 /// Counts a script's instructions and time.
@@ -383,6 +385,7 @@ impl fmt::Display for Limit {
             Self::Instructions(max) => write!(f, "the script needs more than {max} instructions"),
             Self::Time(max) => write!(f, "the script needs more than {max:?}"),
             Self::Listing => write!(f, "a script can list keys only outside a transaction"),
+            Self::Edit => write!(f, "the script's edit has ended"),
         }
     }
 }

@@ -98,3 +98,30 @@ async fn large_forwarded_writes_take_turns() {
     assert_eq!(futures_util::future::join_all((0..4).map(set)).await, ["OK"; 4]);
     assert!(started_at.elapsed() >= 4 * latency, "{:?}", started_at.elapsed());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_scan_returns_each_member_that_stays_in_bounded_pages_at_any_node() {
+    let cluster = Cluster::new().await;
+    for (add, remove, scan, item, step) in
+        [("SADD", "SREM", "SSCAN", "m#", 1), ("HSET", "HDEL", "HSCAN", "m# 1", 2), ("ZADD", "ZREM", "ZSCAN", "1 m#", 2)]
+    {
+        let mut client = cluster.connect(0);
+        client.ask(&format!("DEL c; {add} c {}", numbered(item, 2_000, " "))).await;
+        let (mut cursor, mut seen, mut pages) = ("0".to_owned(), Vec::new(), 0);
+        while pages == 0 || cursor != "0" {
+            let reply = cluster.connect(pages % 3).ask(&format!("{scan} c {cursor} COUNT 100")).await;
+            let (next, page) = reply.trim_matches(['[', ']']).split_once(' ').unwrap();
+            let page = Vec::from_iter(page.trim_matches('[').split(' ').step_by(step).map(str::to_owned));
+            assert!(page.len() <= 100, "{scan}: {}", page.len());
+            // Members come and go between the pages.
+            let added = numbered(&item.replace('m', &format!("new{pages}-")), 20, " ");
+            client.ask(&format!("{remove} c {}; {add} c {added}", page[..page.len() / 2 + 1].join(" "))).await;
+            seen.extend(page.into_iter().filter(|name| name.starts_with('m')));
+            (cursor, pages) = (next.to_owned(), pages + 1);
+        }
+        let seen_count = seen.len();
+        assert_eq!((seen_count, std::collections::HashSet::<_>::from_iter(seen).len()), (2_000, 2_000), "{scan}");
+    }
+    let small = cluster.connect(1).ask("HSET small b 1 a 2; HSCAN small 0 COUNT 1").await;
+    assert_eq!(small, "2; [0 [b 1 a 2]]");
+}

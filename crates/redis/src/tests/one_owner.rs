@@ -206,3 +206,14 @@ async fn pipeline_waits_only_once_for_an_owner_that_is_down() {
     let replies = cluster.connect(other).ask(&numbered("SET k# v", 20, "; ")).await;
     assert_eq!(replies.matches("an earlier write of the pipeline has failed").count(), 19, "{replies}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_script_cannot_catch_the_end_of_its_trial_on_one_key() {
+    let cluster = Cluster::unsharded().await;
+    for call in ["pcall(redis.call, 'del', 'other')", "redis.pcall('del', 'other') == 1"] {
+        // A trial that went on would exceed the limit of instructions.
+        let script =
+            format!("SET other 1; EVAL \"if not ({call}) then while true do end end return 7\" 1 own; GET other");
+        assert_eq!(cluster.connect(0).ask(&script).await, "OK; 7; nil");
+    }
+}
