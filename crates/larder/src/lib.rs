@@ -154,7 +154,7 @@ mod typed;
 #[doc(hidden)]
 pub mod internal {
     #[cfg(feature = "http-api")]
-    pub use crate::http_api::api::{set_certificate_source, set_proxy_source};
+    pub use crate::http_api::api::{UNKNOWN_HOST_HEADER, set_certificate_source, set_host_check, set_proxy_source};
     #[cfg(feature = "tower")]
     pub use crate::layer::proxy::*;
     pub use crate::{

@@ -62,7 +62,18 @@ pub struct NodeApi {
     redis_source: OnceLock<Box<dyn Fn() -> larder_peer::RedisStats + Send + Sync>>,
     proxy_source: OnceLock<Box<dyn Fn() -> ProxyStats + Send + Sync>>,
     certificate_source: OnceLock<Box<dyn Fn() -> Option<i64> + Send + Sync>>,
+    is_unknown_host: OnceLock<HostCheck>,
     problem_source: OnceLock<Weak<dyn ProblemSource>>,
+}
+
+type HostCheck = Box<dyn Fn(&[u8]) -> bool + Send + Sync>;
+
+/// The response header that names a host of a purge under which the node's proxy has served no cached page.
+pub const UNKNOWN_HOST_HEADER: &str = "larder-unknown-host";
+
+/// Sets how a purge learns that its host probably has no pages. Only the first call counts.
+pub fn set_host_check(api: &NodeApi, is_unknown: impl Fn(&[u8]) -> bool + Send + Sync + 'static) {
+    api.is_unknown_host.get_or_init(|| Box::new(is_unknown));
 }
 
 /// Sets where the metrics of the proxy come from. Only the first call counts.
@@ -96,6 +107,7 @@ impl NodeApi {
             redis_source: OnceLock::new(),
             proxy_source: OnceLock::new(),
             certificate_source: OnceLock::new(),
+            is_unknown_host: OnceLock::new(),
             problem_source: OnceLock::new(),
         }
     }
@@ -391,12 +403,18 @@ impl NodeApi {
     ) -> Result<Response, Problem> {
         let (group, _) = self.group(group)?;
         let deadline = Instant::now() + headers::timeout(request)?;
-        self.uploads
+        let hosts = self
+            .uploads
             .read(body, BodyLimit::Fixed(get_many::REQUEST_LEN_MAX), deadline, async |body| {
                 invalidate::execute(&group, &body, || time_remaining(deadline)).await
             })
             .await?;
-        Ok(no_content(None))
+        let mut response = no_content(None);
+        let unknown = self.is_unknown_host.get().and_then(|is_unknown| hosts.into_iter().find(|host| is_unknown(host)));
+        if let Some(host) = unknown.and_then(|host| http::HeaderValue::try_from(host).ok()) {
+            response.headers_mut().insert(UNKNOWN_HOST_HEADER, host);
+        }
+        Ok(response)
     }
 
     fn prepare_edit(&self, target: KeyPath<'_>, parts: &Parts) -> Result<HttpEdit, Problem> {

@@ -2,6 +2,7 @@
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use http::Method;
+use larder::internal::UNKNOWN_HOST_HEADER;
 use serde_json::json;
 
 use super::{
@@ -38,7 +39,13 @@ pub(crate) fn run_with_pages(args: &InvalidateArgs, urls: &[String], prefixes: &
     }
     let path = format!("/v1/groups/{group}/invalidate");
     let request = send_request(&node.url, Method::POST, &path, body.to_string().into());
-    run_single_threaded(Attempt::change(subject, "invalidated").run_in_group(&node.url, group, request))?;
+    let response =
+        run_single_threaded(Attempt::change(subject, "invalidated").run_in_group(&node.url, group, request))?;
+    if let Some(host) = response.headers().get(UNKNOWN_HOST_HEADER) {
+        print_error(&format!(
+            "hint: this node has served no cached page of the host {host:?}: write it as clients send it, with any port"
+        ));
+    }
     hint_at_mistaken_key(group, &args.keys);
     if let Some(tag) = tags.iter().find(|tag| tag.contains([' ', ',', '*'])) {
         print_error(&format!("hint: the tag {tag:?} was taken literally: for several tags, repeat --tag"));

@@ -11,11 +11,15 @@ use std::{
 use http::{HeaderValue, Method, Response, header};
 use hyper::body::Body;
 use larder_core::Excerpt;
+use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 use tokio::time::Instant;
 
 use crate::config::ProxyConfig;
 
 const OFF: u64 = u64::MAX;
+
+/// What is percent-encoded in a path, which the log does not put in quotes.
+const CONTROLS_AND_QUOTES: &AsciiSet = &CONTROLS.add(b'"').add(b'\'').add(b'\\');
 
 /// The setting that all connections share. While the log is off, a request costs it one atomic load.
 pub(super) struct AccessLog {
@@ -95,8 +99,9 @@ impl AccessLine {
     }
 }
 
-fn escaped(text: impl AsRef<[u8]>) -> String {
-    Excerpt(text.as_ref().escape_ascii()).to_string()
+/// Prepares text for a field that the log puts in quotes. The log escapes quotes and backslashes itself.
+fn printable(text: impl AsRef<[u8]>) -> String {
+    Excerpt(percent_encode(text.as_ref(), CONTROLS)).to_string()
 }
 
 fn without_user(authority: &str) -> &str {
@@ -125,16 +130,16 @@ impl Drop for AccessLine {
             tracing::info!(
                 target: "larder::access",
                 client = self.client.map(display),
-                forwarded_for = self.forwarded_for.as_ref().map(escaped),
-                host = self.host.as_ref().map(escaped),
+                forwarded_for = self.forwarded_for.as_ref().map(printable),
+                host = self.host.as_ref().map(printable),
                 method = %Excerpt(&self.method),
-                path = %escaped(&self.path),
+                path = %Excerpt(percent_encode(self.path.as_bytes(), CONTROLS_AND_QUOTES)),
                 status = self.status,
                 bytes = self.body_len,
                 duration_ms = elapsed.as_micros() as f64 / 1e3,
                 cache = self.cache_status.as_ref().and_then(|value| value.to_str().ok()),
-                referrer = self.referrer.as_ref().map(escaped),
-                user_agent = self.user_agent.as_ref().map(escaped),
+                referrer = self.referrer.as_ref().map(printable),
+                user_agent = self.user_agent.as_ref().map(printable),
                 "{}", if self.status.is_some() { "answered" } else { "abandoned" },
             );
         }
@@ -152,17 +157,18 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let logs = tracing_subscriber::fmt().with_writer(Arc::new(file.reopen().unwrap())).with_ansi(false);
         let _default = tracing::subscriber::set_default(logs.without_time().finish());
-        let [quick, slow, abandoned] = ["/quick", "/slow\u{9b}", "/abandoned"].map(|path| {
+        let [quick, slow, mut abandoned] = ["/quick", "/slow\u{9b}", "/abandoned"].map(|path| {
             AccessLine::begin(&http::Request::get(path).body(()).unwrap(), None, Duration::from_millis(100))
         });
         tokio::time::advance(Duration::from_millis(99)).await;
         quick.finish(&Response::new(String::new()));
         tokio::time::advance(Duration::from_millis(1)).await;
         slow.finish(&Response::new(String::new()));
+        abandoned.user_agent = Some(HeaderValue::from_static(r#"a "b" c's"#));
         drop(abandoned);
-        let expected = r" INFO larder::access: answered method=GET path=/slow\xc2\x9b status=200 bytes=0 duration_ms=100.0
- INFO larder::access: abandoned method=GET path=/abandoned duration_ms=100.0
-";
+        let expected = r#" INFO larder::access: answered method=GET path=/slow%C2%9B status=200 bytes=0 duration_ms=100.0
+ INFO larder::access: abandoned method=GET path=/abandoned duration_ms=100.0 user_agent="a \"b\" c's"
+"#;
         assert_eq!(std::fs::read_to_string(file.path()).unwrap(), expected);
     }
 }

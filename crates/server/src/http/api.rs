@@ -5,7 +5,7 @@ use std::{collections::HashMap, net::SocketAddr, sync::Arc, time::Duration};
 use futures_util::FutureExt;
 use larder::{
     http_api::NodeApi,
-    internal::{ProxyStats, set_certificate_source, set_proxy_source},
+    internal::{ProxyStats, set_certificate_source, set_host_check, set_proxy_source},
     peer::security::{RemoteEnd, Security},
 };
 use larder_core::{GroupConfig, Locks, Node};
@@ -91,6 +91,10 @@ impl Api {
 
     pub(crate) fn set_proxy_source(&self, source: impl Fn() -> ProxyStats + Send + Sync + 'static) {
         set_proxy_source(&self.handlers, source);
+    }
+
+    pub(crate) fn set_host_check(&self, is_unknown: impl Fn(&[u8]) -> bool + Send + Sync + 'static) {
+        set_host_check(&self.handlers, is_unknown);
     }
 
     pub(crate) fn set_certificate_source(&self, certificates: Arc<crate::certificates::OtherCertificates>) {

@@ -110,7 +110,7 @@ impl ProxyPort {
         let proxy = Arc::new(Proxy {
             upstream,
             node: OnceLock::new(),
-            visited_hosts: VisitedHosts::default(),
+            visited_hosts: Arc::default(),
             purges: Semaphore::new(PURGES_MAX),
             early_purges: Mutex::default(),
             tls,
@@ -146,6 +146,8 @@ impl ProxyPort {
     pub(crate) async fn serve(self, group: Group, api: Api, shutdown: impl Future<Output = Instant>) -> usize {
         let counters = self.counters();
         counters.settings.begin_caching(group.clone());
+        let visited_hosts = self.proxy.visited_hosts.clone();
+        api.set_host_check(move |host| visited_hosts.lacks_all(&[host]));
         self.proxy.node.get_or_init(|| ProxyNode { group, api });
         tokio::spawn(self.proxy.clone().run_early_purges());
         tokio::select! {
@@ -186,7 +188,7 @@ struct Proxy {
     upstream: Upstream,
     /// Empty while the node starts.
     node: OnceLock<ProxyNode>,
-    visited_hosts: VisitedHosts,
+    visited_hosts: Arc<VisitedHosts>,
     /// Limits the purges that are under way.
     purges: Semaphore,
     /// The purges that wait for the node to start.

@@ -30,16 +30,24 @@ struct InvalidateRequest {
     all: bool,
 }
 
-/// Performs the invalidations in `body`. `time_remaining` provides the timeout.
-pub(crate) async fn execute(group: &Group, body: &[u8], time_remaining: impl Fn() -> Duration) -> Result<(), Problem> {
+/// Performs the invalidations in `body`. `time_remaining` provides the timeout. Returns the hosts of its URLs.
+pub(crate) async fn execute(
+    group: &Group,
+    body: &[u8],
+    time_remaining: impl Fn() -> Duration,
+) -> Result<Vec<Vec<u8>>, Problem> {
     let InvalidateRequest { keys, keys_b64, tags, urls, prefixes, all } = parse(body)?;
     let mut tags = Vec::from_iter(tags.iter().map(|tag| tag.as_bytes().trim_ascii().to_vec()));
+    let mut hosts = Vec::new();
     for url in &urls {
-        tags.push(split_url(url).map(|(host, path)| page_tags::of_url(host, &path))?);
+        let (host, path) = split_url(url)?;
+        tags.push(page_tags::of_url(host, &path));
+        hosts.push(host.to_vec());
     }
     for prefix in &prefixes {
         let (host, path) = split_url(prefix)?;
         tags.push(page_tags::of_prefix(host, &path)?);
+        hosts.push(host.to_vec());
     }
     let decoded = keys_b64.iter().map(|key| {
         STANDARD.decode(key).map_err(|_| Problem::bad_request("One of keys_b64 is not Base64, padded (RFC 4648)."))
@@ -50,7 +58,8 @@ pub(crate) async fn execute(group: &Group, body: &[u8], time_remaining: impl Fn(
     let whole_group = async { if all { group.invalidate_all(timeout).await } else { Ok(()) } };
     let tags = join_all(tags.chunks(MARKS_AT_ONCE_MAX).map(|tags| group.invalidate_tags(tags, timeout)));
     let (whole_group, tags, keys) = join3(whole_group, tags, group.invalidate_many(&keys, timeout)).await;
-    Ok(keys.and(whole_group).and(tags.into_iter().collect::<Result<(), _>>())?)
+    keys.and(whole_group).and(tags.into_iter().collect::<Result<(), _>>())?;
+    Ok(hosts)
 }
 
 /// Returns the host of a page's URL, and its path and query. The scheme is optional, because a purge covers both.

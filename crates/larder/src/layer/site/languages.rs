@@ -9,18 +9,39 @@ const ACCEPTED_MAX: usize = 64;
 
 /// Returns the language that the client prefers, or else the first. Returns `None` if none is `offered`.
 pub(super) fn choose<'a>(offered: &'a [HeaderValue], request: &HeaderMap) -> Option<&'a HeaderValue> {
-    let mut best = offered.first()?;
-    let mut best_weight = 0.0;
-    for member in list(request, &header::ACCEPT_LANGUAGE).take(ACCEPTED_MAX) {
-        if let Some((range, weight)) = parse_member(member)
-            && weight > best_weight
-            && let Some(language) = closest(offered, range)
+    let first = offered.first()?;
+    let accepted = || list(request, &header::ACCEPT_LANGUAGE).take(ACCEPTED_MAX).filter_map(parse_member);
+    let Some((range, language)) = preferred(accepted(), |range| closest(offered, range)) else { return Some(first) };
+    if range.as_bytes().get(..language.len()).is_some_and(|start| start.eq_ignore_ascii_case(language.as_bytes())) {
+        return Some(language);
+    }
+    // That is only a guess among the language's regions, and the client may name a better one further on.
+    let named = |other: &str| {
+        let is_other_region = other.split_once('-').is_some_and(|(primary, _)| is_primary_of(primary, range));
+        offered.iter().find(|language| is_other_region && language.as_bytes().eq_ignore_ascii_case(other.as_bytes()))
+    };
+    Some(preferred(accepted(), named).map_or(language, |(_, named)| named))
+}
+
+/// Returns the first of the best-weighted ranges for which `find` has a language, and that language.
+fn preferred<'r, 'a>(
+    accepted: impl Iterator<Item = (&'r str, f32)>,
+    find: impl Fn(&str) -> Option<&'a HeaderValue>,
+) -> Option<(&'r str, &'a HeaderValue)> {
+    let (mut best, mut best_weight) = (None, 0.0);
+    for (range, weight) in accepted {
+        if weight > best_weight
+            && let Some(language) = find(range)
         {
-            best = language;
+            best = Some((range, language));
             best_weight = weight;
         }
     }
-    Some(best)
+    best
+}
+
+fn is_primary_of(primary: &str, range: &str) -> bool {
+    range.split('-').next().is_some_and(|own| own.eq_ignore_ascii_case(primary))
 }
 
 fn parse_member(member: &[u8]) -> Option<(&str, f32)> {
@@ -52,12 +73,15 @@ mod tests {
 
     #[test]
     fn best_weighted_language_wins_and_the_first_is_the_default() {
-        let offered = ["en", "de-CH", "de", "pt-BR"].map(HeaderValue::from_static);
+        let offered = ["en", "de-CH", "de", "pt-BR", "zh-CN", "zh-TW"].map(HeaderValue::from_static);
         for (sent, expected) in [
             ("de-AT,en;q=0.9", "de"),
             ("DE-ch", "de-CH"),
             ("fr, en;q=0.5, pt-PT ; q=0.8", "pt-BR"),
             ("de, en", "de"),
+            ("zh-HK,zh-TW", "zh-TW"),
+            ("zh-HK,zh;q=0.9,en;q=0.8,zh-tw;q=0.7", "zh-TW"),
+            ("zh-HK,pt-BR,zh-TW;q=0", "zh-CN"),
             ("de;q=0, fr", "en"),
             ("d, de;q=x, *", "en"),
         ] {

@@ -30,8 +30,9 @@ impl VisitedHosts {
         hosts.iter().any(|host| self.place(host).load(Relaxed))
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        !self.0.iter().any(|is_visited| is_visited.load(Relaxed))
+    /// Returns whether only other hosts were visited. A node that has had no visitors can't tell.
+    pub(in crate::proxy) fn lacks_all(&self, hosts: &[&[u8]]) -> bool {
+        !self.has_any(hosts) && self.0.iter().any(|is_visited| is_visited.load(Relaxed))
     }
 
     /// Like a purge, this ignores the case and the default ports.

@@ -115,8 +115,7 @@ impl Proxy {
             PurgeScope::Prefix(prefix) if is_nameless && prefix == "/" => purge.scope = PurgeScope::Everything,
             PurgeScope::Tags(_) | PurgeScope::Everything => {}
             _ if self.visited_hosts.has_any(&hosts) => {}
-            // A node that has had no visitors can't tell.
-            _ if !is_nameless && self.visited_hosts.is_empty() => {}
+            _ if !is_nameless && !self.visited_hosts.lacks_all(&hosts) => {}
             _ => {
                 return Err(format!(
                     "it names the host \"{}\", of which this node has served no cached page",

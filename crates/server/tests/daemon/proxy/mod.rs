@@ -314,7 +314,7 @@ async fn crowd_on_three_nodes_shares_one_request_and_purges_reach_all() {
     let purges = [("--url", "https://LARDER/blog/a?b"), ("--prefix", "larder/blog/"), ("--tag", "b")];
     for (round, (flag, name)) in purges.into_iter().enumerate() {
         let output = run_larder(&["invalidate", "pages", flag, name, "--node", &address]).await;
-        assert!(output.status.success(), "{output:?}");
+        assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
         let round = round.to_string();
         for (node, headers) in nodes.iter().flat_map(|node| [(node, &headers[..]), (node, &secure)]) {
             let response = get(node, "/blog/a?b", &[headers, &[("round", &round)]].concat()).await;
@@ -324,6 +324,9 @@ async fn crowd_on_three_nodes_shares_one_request_and_purges_reach_all() {
     assert_eq!(site.request_count(), 1 + 2 * purges.len());
     let output = run_larder(&["invalidate", "pages", "--prefix", "larder/blog", "--node", &address]).await;
     assert!(String::from_utf8_lossy(&output.stderr).contains("ends with a slash"), "{output:?}");
+    let output = run_larder(&["invalidate", "pages", "--url", "www.larder/blog/a", "--node", &address]).await;
+    let hint = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && hint.contains("no cached page of the host \"www.larder\""), "{output:?}");
 }
 
 #[tokio::test]
