@@ -299,7 +299,7 @@ impl ValueKind for PageRuleTable {
 
 #[cfg(test)]
 mod tests {
-    use crate::config::DaemonConfig;
+    use crate::config::Settings;
 
     #[test]
     fn protections_that_can_never_match_are_warned_of() {
@@ -318,7 +318,7 @@ mod tests {
             (rules("paths = ['/api/*'], bypass = true", me), None),
         ] {
             let text = format!("[proxy]\nlisten = '127.0.0.1:80'\nupstream = 'http://app'\n{settings}");
-            let warnings = DaemonConfig::parse(&text, &[]).unwrap().config().proxy.rule_warnings();
+            let warnings = Settings::parse(&text, &[]).unwrap().proxy.rule_warnings();
             assert_eq!(warnings.len(), usize::from(expected.is_some()), "{settings}: {warnings:?}");
             assert!(warnings.iter().zip(expected).all(|(warning, part)| warning.contains(part)), "{warnings:?}");
         }
