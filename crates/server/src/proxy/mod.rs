@@ -380,9 +380,7 @@ impl ProxyConnection {
         let (mut request, body) = request.map(boxed).into_parts();
         let choice = settings.options.rules.apply_to_request(&mut request, &body);
         let upstream_host = settings.options.rules.upstream_host(choice);
-        if settings.config.accepts_purges() {
-            visit.hosts = Some(proxy.visited_hosts.of_request(&request, upstream_host));
-        }
+        visit.hosts = Some(proxy.visited_hosts.of_request(&request, upstream_host));
         let upstream = proxy.upstream.with_host(upstream_host);
         let Some(layer) = settings.layer.clone() else {
             let uncached = proxy.answer_without_cache(upstream, request, body).map(move |mut response| {

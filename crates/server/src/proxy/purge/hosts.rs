@@ -23,7 +23,8 @@ impl VisitedHosts {
         upstream_host: Option<&HeaderValue>,
     ) -> RequestHosts<'_> {
         let hosts = forwarded_hosts(request).into_iter().chain(upstream_host.map(HeaderValue::as_bytes));
-        RequestHosts(hosts.map(|host| self.place(host)).collect())
+        // A store would take the cache line from the other threads at each request.
+        RequestHosts(hosts.map(|host| self.place(host)).filter(|is_visited| !is_visited.load(Relaxed)).collect())
     }
 
     pub(super) fn has_any(&self, hosts: &[&[u8]]) -> bool {
@@ -43,13 +44,12 @@ impl VisitedHosts {
     }
 }
 
-/// The hosts of one request. They count only if its page is cacheable, which a health check's usually is not.
+/// The new hosts of one request. They count only if its page is cacheable, which a health check's usually is not.
 pub(in crate::proxy) struct RequestHosts<'a>(Vec<&'a AtomicBool>);
 
 impl RequestHosts<'_> {
     pub(in crate::proxy) fn mark_visited(self) {
-        // A store would take the cache line from the other threads at each request.
-        for is_visited in self.0.into_iter().filter(|is_visited| !is_visited.load(Relaxed)) {
+        for is_visited in self.0 {
             is_visited.store(true, Relaxed);
         }
     }
