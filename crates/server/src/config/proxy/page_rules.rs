@@ -124,7 +124,7 @@ impl PageRuleConfig {
             (Some(own), Some(other)) => other.iter().all(|text| has(own, text)),
             (own, _) => own.is_none(),
         };
-        self.except_paths.is_empty()
+        !self.except_paths.iter().any(|exception| may_overlap(exception, path))
             && self.paths.as_ref().is_none_or(|paths| has(paths, path))
             && is_wider(&self.hosts, &later.hosts)
             && is_wider(&self.query, &later.query)
@@ -257,6 +257,12 @@ impl ProxyConfig {
     }
 }
 
+/// Returns `false` if no text matches both patterns, as far as their starts show.
+fn may_overlap(one: &str, other: &str) -> bool {
+    let [one, other] = [one, other].map(|pattern| pattern.split('*').next().unwrap_or_default());
+    one.starts_with(other) || other.starts_with(one)
+}
+
 /// Converts texts that their keys have already validated.
 fn parsed<'a, T: FromStr>(texts: impl IntoIterator<Item = &'a String>) -> impl Iterator<Item = T> {
     texts.into_iter().filter_map(|text| text.parse().ok())
@@ -312,6 +318,7 @@ mod tests {
             (rules("paths = ['/api/*']", me), Some("rules[1] never applies to \"/api/me*\"")),
             (rules("ttl = '1m'", "hosts = ['a']"), Some("put it before proxy.rules[0]")),
             (rules("hosts = ['*.a']", "hosts = ['b.a']"), Some("put it before proxy.rules[0]")),
+            (rules("paths = ['/api/*'], except_paths = ['/api/health']", me), Some("never applies")),
             (rules("paths = ['/api/me']", me), None),
             (rules("paths = ['/api/*'], hosts = ['a']", me), None),
             (rules("paths = ['/api/*'], except_paths = ['/api/me*']", me), None),

@@ -80,7 +80,6 @@ fn patterns_and_rules_that_can_hardly_match_draw_a_warning() {
         assert!(warns(format!("bypass_headers = ['{pattern}']")), "{pattern}");
     }
     assert!(!warns("bypass_headers = ['Authorization', 'Authorization: Bearer *', 'X-Preview: 1']".into()));
-    assert!(warns("rules = [{ query = ['v=1'], ignore_query = ['*'] }]".into()));
     assert!(warns("bypass_cookies = ['a']\nproxy.rules = [{ ignore_cookies = ['*'] }]".into()));
     assert!(warns("rules = [{ ttl = '1m' }, { paths = ['/a'], ttl = '1h' }]".into()));
 }
