@@ -337,7 +337,7 @@ impl PageRequest {
 
     /// Releases the waiters of a request that stores nothing.
     async fn give_up(&self, writer: Option<EntryWriter>, outcome: FetchOutcome) {
-        let Some(writer) = writer.filter(EntryWriter::has_waiters) else { return };
+        let Some(writer) = writer.filter(|writer| writer.must_report(outcome)) else { return };
         let cache = self.cache.clone();
         let task = self.cache.spawn(async move { writer.release_waiters(&cache, outcome).await });
         super::wait_for(task, self.cache.policy.is_proxy.then_some(HOLD_TIME_MAX)).await;

@@ -1,8 +1,6 @@
 //! Follows a request from its URI's key to its entry.
 
-use std::slice;
-
-use http::request::Parts;
+use http::{HeaderName, request::Parts};
 use larder_core::{Answer, Error, ErrorKind, group::Fill, internal::is_invalidated_since};
 
 use super::{
@@ -10,9 +8,9 @@ use super::{
     body::LARGE_BODY_LEN,
     entry::{BodyCoding, EntryKey, LayerEntry},
     insight::reasons::MissReason,
-    rule_changes::PageFit,
+    rule_changes::{PageFit, index_between},
     site::PageRule,
-    variants::{BY_RULES, VariantPath},
+    variants::VariantPath,
     waiting::FillWait,
     writer::{EntryWriter, WriteRight},
 };
@@ -39,10 +37,10 @@ impl EntryLookup {
 #[expect(clippy::large_enum_variant, reason = "a hit should not allocate")]
 enum KeyContent {
     Entry(LayerEntry),
-    /// The key is missing, or its entry is unreadable, purged or outdated.
+    /// The key is missing, or its entry is unreadable or purged.
     Nothing,
-    /// A page that nodes with other rules still need.
-    IncompatiblePage,
+    /// A page that only nodes with other rules can use, and the index that would keep it apart.
+    ForeignPage(PageFit, Option<&'static HeaderName>),
 }
 
 /// How far a request gets with the entries on this node.
@@ -112,6 +110,7 @@ impl CacheLayer {
             // A request that has waited too long runs the handler, and stores nothing.
             let (content, right) = read.unwrap_or((KeyContent::Nothing, WriteRight::None));
             let mut missing = path.missing(&rule.actions.vary);
+            let mut index_by_rules = None;
             let entry = match content {
                 KeyContent::Entry(LayerEntry::Index(index)) => {
                     key = index.follow(&request.headers, &mut path);
@@ -119,15 +118,16 @@ impl CacheLayer {
                 }
                 KeyContent::Entry(entry) => Some(entry),
                 KeyContent::Nothing => None,
-                KeyContent::IncompatiblePage => {
-                    missing.extend(path.missing(slice::from_ref(&BY_RULES)));
+                KeyContent::ForeignPage(fit, index) => {
+                    index_by_rules = index.filter(|name| !path.covers(std::slice::from_ref(name)));
+                    missing.extend(index_by_rules.filter(|_| fit == PageFit::Incompatible).cloned());
                     None
                 }
             };
             if entry.as_ref().is_some_and(|entry| !self.has_room_for(entry)) {
                 return Err(Error::new(ErrorKind::Overloaded, "slow clients occupy all buffers for responses"));
             }
-            let writer = EntryWriter::new(key, path, right);
+            let writer = EntryWriter::new(key, path, right).with_index_by_rules(index_by_rules);
             if missing.is_empty() {
                 return Ok(EntryLookup { entry, writer });
             }
@@ -139,7 +139,7 @@ impl CacheLayer {
             // other. Reading the key again finds this index, or a newer entry.
             let too_many_hosts = || Error::new(ErrorKind::Invalid, "a request names too many hosts");
             let mut writer = writer.with_url_tags(self, request, rule).ok_or_else(too_many_hosts)?;
-            path = writer.write_index(self, missing, rule).await?;
+            path = writer.write_index(self, missing, rule.actions.longest_ttl()).await?;
         }
         let message = "the URI's entries kept changing, or its Vary did: send the same Vary in all its responses";
         Err(Error::new(ErrorKind::Overloaded, message))
@@ -188,11 +188,11 @@ impl CacheLayer {
                     self.shared.seen.note_refused(key, MissReason::RulesChanged);
                 }
                 // The store dates a put from its arrival, so it misses a purge made while the handler ran.
-                if fit == PageFit::TooLax || is_invalidated_since(&self.group, &value, stored.requested_at) {
+                if is_invalidated_since(&self.group, &value, stored.requested_at) {
                     return (KeyContent::Nothing, right);
                 }
-                if fit == PageFit::Incompatible {
-                    return (KeyContent::IncompatiblePage, right);
+                if fit != PageFit::Usable {
+                    return (KeyContent::ForeignPage(fit, index_between(rule, stored)), right);
                 }
             }
             (LayerEntry::Index(_), Some(version)) => {

@@ -3,7 +3,14 @@
 //! Nodes with different rules must not keep replacing each other's pages. So a node replaces such a page only if the
 //! other nodes can serve the new one. Otherwise each set of rules gets a variant of its own.
 
-use super::{CacheLayer, entry::StoredResponse, site::PageRule};
+use http::HeaderName;
+
+use super::{
+    CacheLayer,
+    entry::StoredResponse,
+    site::PageRule,
+    variants::{BY_SAFEGUARDS, BY_STAMP_ID},
+};
 
 /// How a page relates to the rule of a request.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -14,6 +21,13 @@ pub(super) enum PageFit {
     TooLax,
     /// Neither side can be expected to serve the other's page.
     Incompatible,
+}
+
+/// Returns the name of the index that would keep `page` apart from the pages under `rule`. If possible, that index does
+/// not depend on lifetimes, so that a later change of a `ttl` finds the pages.
+pub(super) fn index_between(rule: &PageRule, page: &StoredResponse) -> Option<&'static HeaderName> {
+    let (own, other) = (rule.stamp.as_ref()?, page.stamp.as_ref()?);
+    Some(if own.safeguards == other.safeguards { &BY_STAMP_ID } else { &BY_SAFEGUARDS })
 }
 
 impl CacheLayer {

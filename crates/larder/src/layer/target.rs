@@ -8,7 +8,11 @@ use larder_core::store::Tag;
 use larder_net::headers::{list, split};
 use smallvec::SmallVec;
 
-use super::{CacheLayer, entry::EntryKey};
+use super::{
+    CacheLayer,
+    entry::{EntryKey, StoredResponse},
+    site::stamp::RuleStamp,
+};
 use crate::page_tags;
 
 /// The ends of the `X-Forwarded-*` headers from which applications build their links and redirects.
@@ -74,7 +78,7 @@ impl CacheLayer {
     pub(super) fn add_tags(&self, stored: &mut HeaderMap, not_modified: &mut HeaderMap) {
         let known = HashSet::<_>::from_iter(self.response_tags(stored));
         let has_new_tags = self.response_tags(not_modified).any(|tag| !known.contains(tag));
-        for (name, _) in self.tag_headers() {
+        for (name, _) in tag_headers(self.policy.reads_cms_tags) {
             if has_new_tags {
                 for line in not_modified.get_all(name) {
                     stored.append(name, line.clone());
@@ -86,17 +90,28 @@ impl CacheLayer {
 
     /// Returns the tags that a response names.
     pub(super) fn response_tags<'a>(&self, response: &'a HeaderMap) -> impl Iterator<Item = &'a [u8]> {
-        let names = self.tag_headers().flat_map(|(name, separators)| {
-            let lines = response.get_all(name).into_iter();
-            lines.flat_map(move |line| line.as_bytes().split(move |byte| separators.contains(byte)))
-        });
-        names.map(<[u8]>::trim_ascii).filter(|name| !name.is_empty())
+        tags_in(response, self.policy.reads_cms_tags)
     }
 
-    fn tag_headers(&self) -> impl Iterator<Item = (&'static str, &'static [u8])> {
-        let of_cms = CMS_TAG_HEADERS.into_iter().filter(|_| self.policy.reads_cms_tags);
-        TAG_HEADERS.into_iter().chain(of_cms.map(|name| (name, &b", \t"[..])))
+    /// Like [`response_tags`](Self::response_tags). If a node stores another node's page again, the page must keep the
+    /// tags by which that node purges it.
+    pub(super) fn tags_to_store<'a>(&self, page: &'a StoredResponse) -> impl Iterator<Item = &'a [u8]> {
+        let has_cms_tags = self.policy.reads_cms_tags || page.stamp.as_ref().is_some_and(RuleStamp::promises_cms_tags);
+        tags_in(&page.headers, has_cms_tags)
     }
+}
+
+fn tags_in(response: &HeaderMap, reads_cms_tags: bool) -> impl Iterator<Item = &[u8]> {
+    let names = tag_headers(reads_cms_tags).flat_map(|(name, separators)| {
+        let lines = response.get_all(name).into_iter();
+        lines.flat_map(move |line| line.as_bytes().split(move |byte| separators.contains(byte)))
+    });
+    names.map(<[u8]>::trim_ascii).filter(|name| !name.is_empty())
+}
+
+fn tag_headers(reads_cms_tags: bool) -> impl Iterator<Item = (&'static str, &'static [u8])> {
+    let of_cms = CMS_TAG_HEADERS.into_iter().filter(move |_| reads_cms_tags);
+    TAG_HEADERS.into_iter().chain(of_cms.map(|name| (name, &b", \t"[..])))
 }
 
 /// Returns the host of `request`, and those that the proxies on its way have reported. The list ends as soon as it has

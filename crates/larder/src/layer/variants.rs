@@ -16,8 +16,9 @@ use super::{
     site::PageRule,
 };
 
-/// In an index, this name stands for the stamp of the request's rule, and not for a header.
-pub(super) static BY_RULES: HeaderName = HeaderName::from_static("larder-rules");
+/// In an index, these names stand for parts of the stamp of the request's rule, and not for headers.
+pub(super) static BY_SAFEGUARDS: HeaderName = HeaderName::from_static("larder-safeguards");
+pub(super) static BY_STAMP_ID: HeaderName = HeaderName::from_static("larder-stamp-id");
 
 /// The encodings that tell clients apart before the server's are known. A client without any of them may get an
 /// uncompressed response that the others would not.
@@ -40,7 +41,8 @@ pub(super) struct VariantPath {
     encodings: Vec<Bytes>,
     /// The [number](VariantIndex::number) of the last index.
     pub(super) last_index: Option<u32>,
-    /// The ID of the stamp of the request's rule.
+    /// What the request's rule has for [`BY_SAFEGUARDS`] and [`BY_STAMP_ID`].
+    safeguards_id: u64,
     stamp_id: u64,
 }
 
@@ -62,10 +64,11 @@ impl VariantIndex {
         let mut input = KeyInput::new();
         input.add(&self.id);
         for name in &self.names {
-            if name == BY_RULES {
+            if name == BY_SAFEGUARDS || name == BY_STAMP_ID {
+                let id = if name == BY_SAFEGUARDS { path.safeguards_id } else { path.stamp_id };
                 // An earlier release looks for a header here. That gives one field at most, and so another key.
                 input.add(b"");
-                input.add(&path.stamp_id.to_le_bytes());
+                input.add(&id.to_le_bytes());
             } else if let Some(value) = normalized(request, name) {
                 // An absent header differs from an empty one.
                 input.add(&value);
@@ -87,7 +90,7 @@ impl VariantIndex {
 impl VariantPath {
     /// Starts the path of a request to which `rule` applies.
     pub(super) fn under(rule: &PageRule) -> Self {
-        Self { stamp_id: rule.stamp_id().unwrap_or_default(), ..Self::default() }
+        Self { safeguards_id: rule.safeguards_id, stamp_id: rule.stamp_id().unwrap_or_default(), ..Self::default() }
     }
 
     pub(super) fn is_empty(&self) -> bool {

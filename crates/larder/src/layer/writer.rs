@@ -53,6 +53,8 @@ pub(super) struct EntryWriter {
     label: Option<Box<PageLabel>>,
     /// What replaces the entry if the handler fails.
     fallback: Option<Box<StoredResponse>>,
+    /// If the entry is a page of nodes with other rules, the index that would keep it apart.
+    index_by_rules: Option<&'static HeaderName>,
 }
 
 pub(super) enum WriteRight {
@@ -96,7 +98,17 @@ pub(super) enum FetchOutcome {
 impl EntryWriter {
     pub(super) fn new(key: EntryKey, path: VariantPath, right: WriteRight) -> Self {
         let has_waiters = matches!(right, WriteRight::Ticket(_));
-        Self { key, path, right, turn: None, has_waiters, url_tags: Vec::new(), label: None, fallback: None }
+        Self {
+            key,
+            path,
+            right,
+            turn: None,
+            has_waiters,
+            url_tags: Vec::new(),
+            label: None,
+            fallback: None,
+            index_by_rules: None,
+        }
     }
 
     /// Adds the tags by which the page of `request` is purged. Returns `None` if the page can't have them.
@@ -105,12 +117,21 @@ impl EntryWriter {
         Some(Self { url_tags: cache.url_tags(request, rule.actions.upstream_host.as_ref())?, label, ..self })
     }
 
+    pub(super) fn with_index_by_rules(self, index_by_rules: Option<&'static HeaderName>) -> Self {
+        Self { index_by_rules, ..self }
+    }
+
     pub(super) fn key(&self) -> EntryKey {
         self.key
     }
 
     pub(super) fn has_waiters(&self) -> bool {
         self.has_waiters
+    }
+
+    /// Returns whether [`release_waiters`](Self::release_waiters) has anything to do.
+    pub(super) fn must_report(&self, outcome: FetchOutcome) -> bool {
+        self.has_waiters || (outcome == FetchOutcome::FailedWithUsablePage && self.fallback.is_some())
     }
 
     pub(super) fn replaces_entry(&self) -> bool {
@@ -159,16 +180,16 @@ impl EntryWriter {
         cache.or_warn(ticket.fill(marker, Some(ttl.min(FILL_TIME_MAX))).await);
     }
 
-    /// Writes an index of the request headers `names`, and returns the path to it.
+    /// Writes an index of the request headers `names`, and returns the path to it. It lasts for at least `ttl`.
     pub(super) async fn write_index(
         &mut self,
         cache: &CacheLayer,
         names: Vec<HeaderName>,
-        rule: &PageRule,
+        ttl: Duration,
     ) -> Result<VariantPath, Error> {
         let index = VariantIndex::new(names, None)?;
         let index = self.labelled(self.tagged(&LayerEntry::Index(index)), &self.path);
-        self.write(cache, index, INDEX_TTL.max(rule.actions.longest_ttl())).await?;
+        self.write(cache, index, INDEX_TTL.max(ttl)).await?;
         Ok(mem::take(&mut self.path))
     }
 
@@ -219,7 +240,7 @@ impl EntryWriter {
         keys: &[EntryKey],
     ) -> Result<Option<(Value, Duration)>, Error> {
         let seen = &cache.shared.seen;
-        let mut tags = BTreeSet::from_iter(cache.response_tags(&response.headers).map(Tag::of));
+        let mut tags = BTreeSet::from_iter(cache.tags_to_store(&response).map(Tag::of));
         tags.extend(&self.url_tags);
         let Some(tags) = TagList::from_tags(tags) else {
             seen.note_refused(self.key, MissReason::TooLarge);
@@ -248,6 +269,12 @@ impl EntryWriter {
         if outcome == FetchOutcome::FailedWithUsablePage {
             if let Some(fallback) = self.fallback.take() {
                 let result = cache.in_time(self.store_here(cache, *fallback)).await;
+                cache.or_warn(result);
+            }
+        } else if let Some(name) = self.index_by_rules {
+            // The other nodes would replace a marker by their page again, and so on. A failure leaves that page alone.
+            if self.has_waiters && outcome == FetchOutcome::Answered {
+                let result = cache.in_time(self.write_index(cache, vec![name.clone()], Duration::ZERO)).await;
                 cache.or_warn(result);
             }
         } else if self.has_waiters {

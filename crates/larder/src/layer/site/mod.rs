@@ -26,7 +26,7 @@ use self::{
     filter::{cookie_name, cookies},
     paths::PathReadings,
     patterns::{MatchWidth, NamePatterns},
-    stamp::{RuleStamp, Safeguards},
+    stamp::{CMS_TAGS, RuleStamp, Safeguards},
 };
 use super::{
     entry::KeyInput,
@@ -55,6 +55,8 @@ pub(super) struct PageRule {
     exempt_cookies: NamePatterns,
     /// Only the proxy's rules have one.
     pub(super) stamp: Option<RuleStamp>,
+    /// A hash of the stamp's safeguards.
+    pub(super) safeguards_id: u64,
 }
 
 impl PageRule {
@@ -115,7 +117,7 @@ impl SiteRules {
         // The page of a request that was selected by a header must not reach the clients with other values.
         actions.vary.extend(conditions.headers.iter().map(|(name, _)| name.clone()));
         let matcher = RequestMatcher::new(conditions, MatchWidth::Narrow);
-        self.rules.push(PageRule { number: Some(number), matcher, actions, exempt_cookies, stamp: None });
+        self.rules.push(PageRule { number: Some(number), matcher, actions, exempt_cookies, ..PageRule::default() });
     }
 
     /// Appends a bypass. One without a `number` stands for a setting such as `bypass_paths`, whose list may be empty.
@@ -138,7 +140,7 @@ impl SiteRules {
     pub(super) fn with_stamps(mut self, policy: &StoragePolicy) -> Self {
         let mut of_site = self.safeguards_of_bypasses.clone();
         of_site.add_if(!policy.shares_authorized, "no share_authorized");
-        of_site.add_if(policy.reads_cms_tags, "purge_from");
+        of_site.add_if(policy.reads_cms_tags, CMS_TAGS);
         for rule in self.rules.iter_mut().chain([&mut self.whole_site]) {
             let mut id = KeyInput::new();
             id.add(&[policy.shares_authorized, policy.reads_cms_tags].map(u8::from));
@@ -146,6 +148,7 @@ impl SiteRules {
             rule.actions.add_to_stamp(&mut id);
             let mut safeguards = of_site.clone();
             rule.actions.add_safeguards(&mut safeguards);
+            rule.safeguards_id = safeguards.id();
             rule.stamp = Some(RuleStamp::new(id.hash().prefix(), safeguards));
         }
         self

@@ -13,9 +13,12 @@ use crate::layer::entry::KeyInput;
 /// The length of a safeguard's hash. Only the operator chooses what is hashed.
 const SAFEGUARD_LEN: usize = 4;
 
+/// The safeguard that a page has the tags from the headers of WordPress, Drupal and Magento.
+pub(super) const CMS_TAGS: &str = "purge_from";
+
 #[derive(Clone, PartialEq, Debug)]
 pub(in crate::layer) struct RuleStamp {
-    /// A hash of the safeguards and the settings for lifetimes. Equal rules have the same ID in every release.
+    /// A hash of the safeguards and the settings for lifetimes. Releases must agree on it to share their pages.
     pub(in crate::layer) id: u64,
     /// The hashes of the safeguards, in order. An earlier release has recorded none.
     pub(in crate::layer) safeguards: Option<Bytes>,
@@ -26,6 +29,12 @@ impl RuleStamp {
         Self { id, safeguards: Some(safeguards.0.into_iter().flatten().collect()) }
     }
 
+    pub(in crate::layer) fn promises_cms_tags(&self) -> bool {
+        let mut wanted = Safeguards::default();
+        wanted.add_if(true, CMS_TAGS);
+        self.has_all_safeguards_of(&Self::new(self.id, wanted))
+    }
+
     pub(in crate::layer) fn has_all_safeguards_of(&self, other: &Self) -> bool {
         let (Some(own), Some(other)) = (&self.safeguards, &other.safeguards) else { return false };
         let [own, other] = [own, other].map(|hashes| hashes.as_chunks::<SAFEGUARD_LEN>().0);
@@ -34,9 +43,15 @@ impl RuleStamp {
 }
 
 #[derive(Clone, Default, Debug)]
-pub(in crate::layer) struct Safeguards(BTreeSet<[u8; SAFEGUARD_LEN]>);
+pub(super) struct Safeguards(BTreeSet<[u8; SAFEGUARD_LEN]>);
 
 impl Safeguards {
+    pub(super) fn id(&self) -> u64 {
+        let mut input = KeyInput::new();
+        input.add_set(&self.0);
+        input.hash().prefix()
+    }
+
     /// Adds one safeguard for each of a setting's `values`, so that removing one of them retires no page.
     pub(super) fn add_each(&mut self, setting: &str, values: impl IntoIterator<Item: AsRef<[u8]>>) {
         for value in values {
@@ -47,7 +62,7 @@ impl Safeguards {
         }
     }
 
-    pub(in crate::layer) fn add_if(&mut self, is_in_force: bool, name: &str) {
+    pub(super) fn add_if(&mut self, is_in_force: bool, name: &str) {
         self.add_each(name, is_in_force.then_some(""));
     }
 }

@@ -6,7 +6,7 @@ use larder::{
     CacheLayer, TestCluster,
     internal::{ProxyOptions, RuleActions, RuleConditions, SiteRules, proxy_layer},
 };
-use tokio::time::advance;
+use tokio::time::{advance, sleep};
 
 use super::{
     layer_reuse::crowd,
@@ -118,6 +118,13 @@ async fn node_with_a_new_bypass_serves_no_page_of_a_node_without_it_and_renders_
     assert!(replies.iter().all(|reply| reply.run == Some(4)));
 }
 
+/// A new node delays the replacement of an entry until its predecessor's leases would have expired.
+async fn settled_proxies<const N: usize>(rules: [SiteRules; N]) -> [App; N] {
+    let apps = proxies(rules).await;
+    sleep(SECOND * 30).await;
+    apps
+}
+
 fn bypassing(cookies: &[&str]) -> SiteRules {
     let (mut rules, cookies) = (SiteRules::default(), cookies.iter().map(ToString::to_string).collect());
     rules.add_bypass(None, &RuleConditions { cookies, ..RuleConditions::default() }, RuleActions::default());
@@ -144,7 +151,7 @@ async fn nodes_with_different_rules_settle_on_pages_that_each_of_them_allows() {
         ([SiteRules::default(), host()], [3, 2]),
     ];
     for (rules, [first_run, second_run]) in cases {
-        let [first, second] = proxies(rules).await;
+        let [first, second] = settled_proxies(rules).await;
         first.expect(&[("GET /a", 1)]).await;
         for _ in 0..3 {
             second.expect(&[("GET /a", second_run)]).await;
@@ -158,10 +165,41 @@ async fn nodes_with_different_rules_settle_on_pages_that_each_of_them_allows() {
 
 #[tokio::test(start_paused = true)]
 async fn node_that_may_not_store_a_page_leaves_it_to_those_that_may() {
-    let [caching, plain] = proxies([everywhere(with_ttl(99)), SiteRules::default()]).await;
-    for (app, run) in [(&caching, 1), (&plain, 2), (&caching, 3), (&plain, 4), (&caching, 3)] {
-        assert_eq!(app.send("GET /a").await.run, Some(run));
+    let with_cookie = format!("GET /a\n{FRESH}\nx-set-cookie: a=1");
+    let dropping = RuleActions { drop_set_cookie: true, ..RuleActions::default() };
+    for (actions, request) in [(with_ttl(99), "GET /a"), (dropping, &with_cookie)] {
+        let [caching, plain] = settled_proxies([everywhere(actions), SiteRules::default()]).await;
+        for (app, run) in [(&caching, 1), (&plain, 2), (&caching, 3), (&plain, 4), (&caching, 3)] {
+            assert_eq!(app.send(request).await.run, Some(run), "{request}");
+        }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn page_in_a_variant_for_its_rules_outlasts_a_higher_ttl() {
+    let rules = |cookie, seconds| {
+        let mut rules = bypassing(&[cookie]);
+        rules.add_rule(1, &RuleConditions::default(), with_ttl(seconds));
+        rules
+    };
+    let [first, renamed, raised] = settled_proxies([rules("a", 10), rules("b", 10), rules("b", 99)]).await;
+    for (app, run) in [(&first, 1), (&renamed, 2), (&raised, 2)] {
+        app.expect(&[("GET /a", run)]).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn page_keeps_its_tags_when_a_node_that_does_not_read_them_compresses_it() {
+    let (runs, [a, b]) = (Arc::default(), TestCluster::new().start_nodes().await.unwrap());
+    let [reading, other] = [(a, true), (b, false)].map(|(node, reads_cms_tags)| {
+        let options = ProxyOptions { reads_cms_tags, compresses: true, ..ProxyOptions::default() };
+        App::on(node, &runs, |pages| proxy_layer(pages.core().clone(), &options))
+    });
+    reading.expect(&[("GET /a\nx-content-type: text/html\nx-len: 5000\nx-cache-tags: t", 1)]).await;
+    assert_eq!(other.send("GET /a\naccept-encoding: gzip").await.headers["content-encoding"], "gzip");
+    sleep(SECOND * 30).await;
+    reading.pages.invalidate_tags(["t"]).await.unwrap();
+    reading.expect(&[("GET /a", 2)]).await;
 }
 
 #[tokio::test(start_paused = true)]

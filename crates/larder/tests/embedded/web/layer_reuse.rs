@@ -104,10 +104,10 @@ async fn stale_page_replaces_errors_until_it_is_purged() {
 
 #[tokio::test(start_paused = true)]
 async fn after_any_failure_the_stale_page_is_served_without_waiting_until_its_window_ends() {
-    for status in [408, 429, 504, 508, 522] {
+    for (status, max_age) in [(408, 1), (429, 1), (504, 1), (504, 0), (508, 1), (522, 1)] {
         let (apps, failing) = (three_proxies().await, format!("GET /a\nx-status: {status}\nx-seconds: 3"));
-        apps[0].send("GET /a\nx-cache-control: max-age=1, stale-if-error=60").await;
-        advance(SECOND * 2).await;
+        apps[0].send(&format!("GET /a\nx-cache-control: max-age={max_age}, stale-if-error=60")).await;
+        sleep(SECOND * 20).await;
         assert_eq!(apps[0].send(&failing).await.run, Some(1), "{status}");
         for round in 1..4 {
             let started = Instant::now();
