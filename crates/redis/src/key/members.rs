@@ -34,6 +34,7 @@ pub(super) fn scan<T>(
         return Err(ReplyError::SYNTAX);
     };
     let members = members(key)?;
+    key.charge(members.iter().map(|(name, _)| name.len()).sum())?;
     let places = Vec::from_iter(members.iter().map(|(name, _)| u64::from(crc_32(name))));
     let end = end_of_page(&places, cursor, count);
     let is_on_page = |place: u64| cursor <= place && end.is_none_or(|end| place < end);
