@@ -174,7 +174,7 @@ impl PostgresChanges {
             Err(refusal) if refusal.as_db_error().is_some() => None,
             server => server.map_err(failed)?,
         };
-        let place = FeedPlace { address: describe_address(&address), server };
+        let place = FeedPlace { address: describe_address(&address), server_ids: Vec::from_iter(server) };
         client.batch_execute(&format!("LISTEN \"{}\"", self.channel.replace('"', "\"\""))).await.map_err(failed)?;
 
         let (channel, log_limit) = (self.channel.clone(), LogLimit::default());

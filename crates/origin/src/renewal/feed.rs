@@ -42,16 +42,16 @@ pub struct FeedSubscription {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct FeedPlace {
     pub(crate) address: String,
-    /// Tells the server from all that have other data, whatever its address. `None` if the user may not ask for that.
-    pub(crate) server: Option<String>,
+    /// Servers that share one of these have the same data, whatever their addresses. Empty if the user may not ask.
+    pub(crate) server_ids: Vec<String>,
 }
 
 impl FeedPlace {
     fn is_other_server_than(&self, other: &Self) -> bool {
-        match (&self.server, &other.server) {
-            (Some(server), Some(other)) => server != other,
-            _ => self.address != other.address,
+        if self.server_ids.is_empty() || other.server_ids.is_empty() {
+            return self.address != other.address;
         }
+        !self.server_ids.iter().any(|id| other.server_ids.contains(id))
     }
 }
 
@@ -137,7 +137,7 @@ async fn find_successor(source: Arc<dyn FeedSource>, current: FeedPlace) -> (Cha
         sleep(CONNECTION_AGE_MAX).await;
         match source.subscribe().await {
             // An unknown server may be another one behind the same load balancer, to which the loads have moved.
-            Ok(FeedSubscription { changes, place: Some(place) }) if place != current || place.server.is_none() => {
+            Ok(FeedSubscription { changes, place: Some(place) }) if place != current || place.server_ids.is_empty() => {
                 return (changes, place);
             }
             Ok(_) => {}
@@ -163,7 +163,7 @@ mod tests {
 
     impl FakeSource {
         fn point_to(&self, address: &str, server: &str) {
-            *self.target.lock() = Some(FeedPlace { address: address.into(), server: Some(server.into()) });
+            *self.target.lock() = Some(FeedPlace { address: address.into(), server_ids: vec![server.into()] });
         }
 
         fn open_addresses(&self) -> Vec<String> {
@@ -235,7 +235,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn subscription_to_an_unknown_server_is_always_replaced() {
         let source = Arc::new(FakeSource::default());
-        *source.target.lock() = Some(FeedPlace { address: "a".into(), server: None });
+        *source.target.lock() = Some(FeedPlace { address: "a".into(), server_ids: Vec::new() });
         let mut changes = listen_to(source.clone()).await.unwrap();
         let first = source.subscribers.lock()[0].1.clone();
         assert_eq!(reported_in(CONNECTION_AGE_MAX + SAME_SERVER_OVERLAP, &mut changes).await, []);

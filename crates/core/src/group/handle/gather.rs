@@ -11,6 +11,10 @@ use tokio::sync::Notify;
 use super::Group;
 use crate::{Answer, Error, ErrorKind, Value, group::limits::GET_MANY_VALUES_LEN_MAX};
 
+/// By how much an estimate may exceed the values that have arrived. The first may be the only large one, and a request
+/// that waits for too much room holds up the others.
+const ESTIMATE_GROWTH_MAX: usize = 8;
+
 /// The outcome of [`gather_answers`].
 pub enum Gathered {
     /// The result for each key.
@@ -59,7 +63,8 @@ pub async fn gather_answers<K: AsRef<[u8]>>(
         Some(answers) if has_room => Gathered::Answers(answers),
         Some(_) => Gathered::NoRoom { values_len },
         None => {
-            let expected_len = values_len.div_ceil(value_count).saturating_mul(keys.len());
+            let expected_len =
+                values_len.div_ceil(value_count).saturating_mul(keys.len().min(ESTIMATE_GROWTH_MAX * value_count));
             Gathered::NoRoom { values_len: expected_len.min(GET_MANY_VALUES_LEN_MAX) }
         }
     })

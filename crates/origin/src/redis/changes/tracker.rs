@@ -66,15 +66,16 @@ impl KeyTracker {
         Ok(Self { server: server.clone(), connection, _pings: pings })
     }
 
-    /// Asks the server at `address` for its replication ID, which a primary shares with its replicas.
+    /// Asks the server at `address` for its IDs. A primary shares that of replication with its replicas, but changes it
+    /// when they come and go.
     pub(super) async fn place(&self, address: String) -> Result<FeedPlace, LoadError> {
-        let info =
-            match redis::cmd("INFO").arg("replication").query_async::<InfoDict>(&mut self.connection.clone()).await {
-                Ok(info) => Some(info),
-                Err(error) if matches!(error.code(), Some("NOPERM" | "ERR")) => None,
-                Err(error) => return Err(connect_error_message(&error).into()),
-            };
-        Ok(FeedPlace { address, server: info.and_then(|info| info.get("master_replid")) })
+        let info = match redis::cmd("INFO").query_async::<InfoDict>(&mut self.connection.clone()).await {
+            Ok(info) => Some(info),
+            Err(error) if matches!(error.code(), Some("NOPERM" | "ERR")) => None,
+            Err(error) => return Err(connect_error_message(&error).into()),
+        };
+        let server_ids = ["run_id", "master_replid"].into_iter().filter_map(|name| info.as_ref()?.get(name)).collect();
+        Ok(FeedPlace { address, server_ids })
     }
 }
 
