@@ -202,5 +202,7 @@ async fn slow_page_without_a_lifetime_is_refreshed_after_its_client_has_got_the_
     let ([app, _b, _c], page) = (three_proxies().await, "GET /a\nx-cache-control: max-age=0, stale-if-error=600");
     app.expect(&[(page, 1), (&format!("{page}\nx-seconds: 11"), 1)]).await;
     sleep(SECOND * 2).await;
-    app.expect(&[("GET /a\nx-status: 500", 2), (&format!("{page}\nx-seconds: 1"), 4)]).await;
+    app.expect(&[("GET /a\nx-status: 500", 2), (&format!("{page}\nx-seconds: 1"), 2)]).await;
+    sleep(SECOND * 2).await;
+    app.expect(&[("GET /a\nx-status: 500", 4)]).await;
 }
