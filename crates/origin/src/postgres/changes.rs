@@ -144,15 +144,23 @@ impl std::fmt::Debug for PostgresChanges {
 
 impl ChangeFeed for PostgresChanges {
     fn listen(&self) -> BoxFuture<'_, Result<Changes, LoadError>> {
-        listen_to(Arc::new(self.clone())).boxed()
+        listen_to(postgres_feed_source(self.clone())).boxed()
     }
 }
 
-impl FeedSource for PostgresChanges {
+/// Returns the source from which `feed` gets its subscriptions.
+#[must_use]
+pub fn postgres_feed_source(feed: PostgresChanges) -> Arc<dyn FeedSource> {
+    Arc::new(PostgresFeedSource(feed))
+}
+
+struct PostgresFeedSource(PostgresChanges);
+
+impl FeedSource for PostgresFeedSource {
     fn subscribe(&self) -> BoxFuture<'_, Result<FeedSubscription, LoadError>> {
         Box::pin(async move {
             // A standby refuses LISTEN, so a host counts only once it has accepted that.
-            let subscribed = self.servers.connect_to_any(|address| self.subscribe_at(address).boxed()).await;
+            let subscribed = self.0.servers.connect_to_any(|address| self.0.subscribe_at(address).boxed()).await;
             subscribed.map_err(|error| {
                 let error = Error::from(error);
                 error.reason().map_or_else(|| error.to_string(), |reason| format!("{error} ({reason})")).into()

@@ -1,7 +1,7 @@
 //! [`PostgresOrigin`]: stores each key as a row in a PostgreSQL database.
 
 mod cancel;
-mod changes;
+pub(crate) mod changes;
 mod channel_binding;
 mod column_type;
 mod key_precision;

@@ -1,6 +1,6 @@
 //! An origin that stores each key as a string in Redis or Valkey.
 
-mod changes;
+pub(crate) mod changes;
 mod servers;
 
 use std::{

@@ -8,7 +8,7 @@ use larder::{
     origin::{
         ConfigError, DirectoryOrigin, HttpOrigin, ObjectOrigin, PostgresOrigin, RedisChanges, RedisOrigin,
         SqliteOrigin,
-        internal::{FeedSource, RenewedFeed},
+        internal::{FeedSource, RenewedFeed, postgres_feed_source, redis_feed_source},
     },
 };
 
@@ -85,14 +85,14 @@ pub(super) fn create_origin(
             let postgres = PostgresOrigin::new(origin.settings(options))?;
 
             let is_writable = postgres.takes_writes();
-            let changes = origin.changes()?.map(|changes| Arc::new(changes) as Arc<dyn FeedSource>);
+            let changes = origin.changes()?.map(postgres_feed_source);
             OriginParts { changes, ..OriginParts::new(postgres, is_writable) }
         }
         OriginConfig::Directory(origin) => OriginParts::new(DirectoryOrigin::open(&origin.path)?, true),
         OriginConfig::Object(origin) => OriginParts::new(ObjectOrigin::open(origin.settings(options))?, true),
         OriginConfig::Redis(origin) => {
             let changes = origin.listen.then(|| RedisChanges::new(&origin.settings(options))).transpose()?;
-            let changes = changes.map(|changes| Arc::new(changes) as Arc<dyn FeedSource>);
+            let changes = changes.map(redis_feed_source);
             OriginParts { changes, ..OriginParts::new(RedisOrigin::new(origin.settings(options))?, true) }
         }
     })
