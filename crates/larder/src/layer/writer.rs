@@ -272,8 +272,9 @@ impl EntryWriter {
                 cache.or_warn(result);
             }
         } else if let Some(name) = self.index_by_rules {
-            // The other nodes would replace a marker by their page again, and so on. A failure leaves that page alone.
-            if self.has_waiters && outcome == FetchOutcome::Answered {
+            // The other nodes would replace a marker by their page again, and so on. The next request puts the
+            // marker into the variant for this node's rules.
+            if self.has_waiters {
                 let result = cache.in_time(self.write_index(cache, vec![name.clone()], Duration::ZERO)).await;
                 cache.or_warn(result);
             }

@@ -68,6 +68,22 @@ impl PageRule {
     fn exempts(&self, cookie: &[u8]) -> bool {
         self.exempt_cookies.matches(cookie_name(cookie))
     }
+
+    /// Returns a hash of the cookies that `drop_set_cookie` removes even if a bypass lists them. Ignoring a cookie makes
+    /// a request less personal, but it also lets the response to a login be stored. So neither list of two is safer.
+    fn stamp_of_overlooked_logins(&self, bypasses_any_cookie: bool) -> u64 {
+        let mut overlooked = NamePatterns::default();
+        if self.actions.drop_set_cookie {
+            overlooked.add(if bypasses_any_cookie {
+                &self.actions.filter.ignore_cookies
+            } else {
+                &self.exempt_cookies
+            });
+        }
+        let mut stamp = KeyInput::new();
+        overlooked.add_to_stamp(&mut stamp);
+        stamp.hash().prefix()
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -141,6 +157,7 @@ impl SiteRules {
         let mut of_site = self.safeguards_of_bypasses.clone();
         of_site.add_if(!policy.shares_authorized, "no share_authorized");
         of_site.add_if(policy.reads_cms_tags, CMS_TAGS);
+        let bypasses_any_cookie = self.bypasses.iter().any(|bypass| bypass.matcher.cookies.has_catch_all);
         for rule in self.rules.iter_mut().chain([&mut self.whole_site]) {
             let mut id = KeyInput::new();
             id.add(&[policy.shares_authorized, policy.reads_cms_tags].map(u8::from));
@@ -148,6 +165,7 @@ impl SiteRules {
             rule.actions.add_to_stamp(&mut id);
             let mut safeguards = of_site.clone();
             rule.actions.add_safeguards(&mut safeguards);
+            safeguards.add_each("logins", [rule.stamp_of_overlooked_logins(bypasses_any_cookie).to_le_bytes()]);
             rule.safeguards_id = safeguards.id();
             rule.stamp = Some(RuleStamp::new(id.hash().prefix(), safeguards));
         }

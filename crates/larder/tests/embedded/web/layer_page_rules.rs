@@ -176,6 +176,28 @@ async fn node_that_may_not_store_a_page_leaves_it_to_those_that_may() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn response_to_a_login_is_retired_once_its_cookie_is_no_longer_ignored() {
+    let rules = |ignored: &[&str]| {
+        let mut actions = RuleActions { drop_set_cookie: true, ..with_ttl(99) };
+        actions.filter.ignore_cookies = ignored.iter().collect();
+        let mut rules = bypassing(&["session"]);
+        rules.add_rule(1, &RuleConditions::default(), actions);
+        rules
+    };
+    let [ignoring, corrected] = settled_proxies([rules(&["session"]), rules(&[])]).await;
+    ignoring.expect(&[("GET /a\nx-set-cookie: session=1", 1), ("GET /a", 1)]).await;
+    corrected.expect(&[("GET /a", 2)]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn failing_page_is_tried_by_a_few_after_a_new_rule_has_retired_it() {
+    let [lax, strict @ ..] = settled_proxies([SiteRules::default(), bypassing(&["a"]), bypassing(&["a"])]).await;
+    lax.expect(&[("GET /a", 1)]).await;
+    crowd(&strict, "GET /a\nx-status: 503\nx-seconds: 1").await;
+    assert!(lax.run_count() <= 5, "{} runs for 30 requests", lax.run_count());
+}
+
+#[tokio::test(start_paused = true)]
 async fn page_in_a_variant_for_its_rules_outlasts_a_higher_ttl() {
     let rules = |cookie, seconds| {
         let mut rules = bypassing(&[cookie]);
