@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// The only commit whose nodes can share a cluster with current ones.
-const PREVIOUS_RELEASE: &str = "ed62ee17";
+const PREVIOUS_RELEASE: &str = "3deaf58a";
 
 /// Names a `larder` binary to upgrade from, instead of building [`PREVIOUS_RELEASE`].
 const OLD_BINARY_ENV: &str = "LARDER_OLD_BINARY";

@@ -4,19 +4,20 @@
 pub mod behind {
     //! Write-behind: a write is acknowledged once it is in a journal, and is flushed to the origin later.
 
+    #[doc(hidden)]
+    pub use crate::{
+        compat::PIECE_LEN,
+        group::journal::UNFLUSHED_PART,
+        message::{
+            FetchCursor, JournalIds, RECORDS_LEN, RECORDS_MAX, RecordKey as Place, RecordsCall, RecordsOp,
+            RecordsReply, Settled, Settlement,
+        },
+        replication::TOO_OLD_TO_FLUSH_REASON,
+    };
     pub use crate::{
         group::journal::RecordStats,
         message::{Appended, Holder, Mark, Record, RecordId, RecordKey},
         replication::{Records, Takeover},
-    };
-    #[doc(hidden)]
-    pub use crate::{
-        group::journal::UNFLUSHED_PART,
-        message::{
-            FetchCursor, JournalIds, PIECE_LEN, RECORDS_LEN, RECORDS_MAX, RecordKey as Place, RecordsCall, RecordsOp,
-            RecordsReply, SentRecord, Settled, Settlement,
-        },
-        replication::TOO_OLD_TO_FLUSH_REASON,
     };
 }
 

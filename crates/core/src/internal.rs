@@ -23,11 +23,11 @@ pub use crate::{
         snapshot::{FrozenGroup, SavedEntry, ThawingGroup},
         write::room::{into_full_error, is_full_error},
     },
-    identity::clock_checks::{check_peer_clock, clock_problem, note_peer_release},
+    identity::clock_checks::{check_peer_clock, clock_problem},
     message::{
         AnnouncedLabel, BackupOp, BackupReply, BackupStatus, ChangePage, CopyLabel, CopyPage, CopyReceipt, CopyStart,
         CopyUpdate, Coverage, FoundCopies, HandedCopy, KnownCopy, LabelStage, LinkReport, LockPromise, LockReport,
-        LogPosition, ProtocolVersion, PushedPiece, RunEnd, RunReport, SplitPoint, Testimony, WatchCall,
+        LogPosition, RunEnd, RunReport, SplitPoint, Testimony, WatchCall,
     },
     node::{
         consent_log_failure,

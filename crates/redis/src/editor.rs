@@ -145,7 +145,6 @@ fn messages_in(mut fields: &[u8]) -> Option<BTreeMap<i64, Vec<Message>>> {
 
 /// The owner's side.
 pub(crate) struct CommandEditor {
-    pub(crate) name: &'static str,
     pub(crate) context: Arc<KeyContext>,
     pub(crate) databases: Databases,
 }
@@ -165,7 +164,7 @@ thread_local! {
 
 impl ScopedEditor for CommandEditor {
     fn name(&self) -> &'static str {
-        self.name
+        NAME
     }
 
     fn scope(&self, steps: &[u8]) -> std::result::Result<EditScope, Error> {

@@ -26,7 +26,6 @@ mod database;
 mod editor;
 mod glob;
 mod key;
-mod previous_release;
 mod pubsub;
 mod script;
 mod server;

@@ -35,7 +35,7 @@ use crate::{
     connection::Connection,
     cut_off::{CUT_OFF_REPLY, CutOff},
     database::Databases,
-    editor::{self, CommandEditor},
+    editor::CommandEditor,
     key::KeyContext,
     pubsub::{CutCause, Relay},
     script::Scripts,
@@ -124,12 +124,10 @@ impl RedisServer {
     pub fn new(node: Node, config: RedisConfig) -> Self {
         let scripts = Arc::new(Scripts::default());
         let context = Arc::new(KeyContext::new(&node));
-        for name in [crate::previous_release::EDITOR_NAME, editor::NAME] {
-            add_scoped_editor(
-                &node,
-                Arc::new(CommandEditor { name, context: context.clone(), databases: Databases::new(&config) }),
-            );
-        }
+        add_scoped_editor(
+            &node,
+            Arc::new(CommandEditor { context: context.clone(), databases: Databases::new(&config) }),
+        );
         add_scoped_editor(&node, scripts.clone());
         let routes = Arc::new(RouteFinder::default());
         add_scoped_editor(&node, routes.clone());

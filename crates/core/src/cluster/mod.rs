@@ -56,9 +56,7 @@ use self::{
 };
 use crate::{
     Clock, Error, ErrorKind, Member, MemberState, Members, Moment, NodeIdentity, Transport, Version,
-    message::{
-        ControlCall, ControlMessage, ControlReply, PeerError, ProtocolVersion, RecordsCall, RecordsOp, RecordsReply,
-    },
+    message::{ControlCall, ControlMessage, ControlReply, PeerError, RecordsCall, RecordsOp, RecordsReply},
     stats::Counter,
     support::{NodeRuntime, Rule, is_enabled},
     types::HybridTime,
@@ -382,11 +380,6 @@ impl Cluster {
     /// Returns the link to a current or recently departed member.
     pub(crate) fn link_to(&self, name: &str) -> Option<Arc<Peer>> {
         self.peek_view().peer(name).cloned().or_else(|| self.known_members().link_to_departed(name))
-    }
-
-    /// Returns whether the last handshake with a current or recently departed member has shown an older release.
-    pub(crate) fn runs_previous_release(&self, name: &str) -> bool {
-        self.link_to(name).and_then(|peer| peer.protocol_version()).is_some_and(ProtocolVersion::is_older)
     }
 
     /// Returns a link to the node `name` at `address`, whether or not it is a member.

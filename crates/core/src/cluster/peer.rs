@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     Clock, ErrorKind, Member, Moment, PeerClient, Version,
-    message::{ControlMessage, ControlReply, PeerError, PeerGet, PeerResponse, PeerWrite, ProtocolVersion},
+    message::{ControlMessage, ControlReply, PeerError, PeerGet, PeerResponse, PeerWrite},
     ports::transport::{LinkStatus, Requester, SendDecision, oneshot_requester},
     stats::{Histogram, RequestResult, Results, Sizes, SizesSnapshot},
     trace::{OpenSpan, SpanKind, TraceHeaders},
@@ -168,12 +168,6 @@ impl Peer {
         self.health.mark_up();
     }
 
-    /// Returns the version in the peer's latest handshake. It is known once the peer has answered any request. A static
-    /// member keeps its link when it restarts, so its version can change.
-    pub(crate) fn protocol_version(&self) -> Option<ProtocolVersion> {
-        self.client.protocol_version()
-    }
-
     pub(super) fn link_status(&self) -> Option<watch::Receiver<LinkStatus>> {
         self.client.status()
     }
@@ -248,14 +242,6 @@ impl Peer {
     pub(crate) async fn get(self: &Arc<Self>, request: PeerGet) -> Result<PeerResponse, PeerError> {
         let admitted = self.clone().admit(GET_SPAN)?;
         admitted.get(request).await
-    }
-
-    /// Gets one value of a bulk transfer. As with a control message, the outcome does not count for the peer's health.
-    pub(crate) async fn get_in_bulk(&self, request: PeerGet) -> Result<PeerResponse, PeerError> {
-        let deadline = request.deadline;
-        let (requester, response) = oneshot_requester(request, move || SendDecision::Send(deadline));
-        self.client.clone().send_bulk_get(Box::new(requester)).await;
-        response.await
     }
 
     /// Returns whether the peer answers a probe before `deadline`.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{NodeIdentity, READING_AHEAD_MS_MAX, WALL_APART_MS_MAX};
+use super::{NodeIdentity, WALL_APART_MS_MAX};
 use crate::{Error, ErrorKind, types::HybridTime};
 
 /// How far the timestamp in a handshake may be ahead of this node's clock, in milliseconds (V2). A week covers a wrong
@@ -14,11 +14,6 @@ const REFUSAL_NOTICE_TIME: Duration = Duration::from_secs(15);
 
 /// How long a clock that was set back counts as a problem. Catching up takes much longer, but needs no operator.
 const LEAD_NOTICE_TIME: Duration = Duration::from_secs(600);
-
-/// Records whether a peer's handshake shows the previous release.
-pub fn note_peer_release(identity: &NodeIdentity, peer: &str, is_previous: bool) {
-    identity.clock.older_peers.note_hello(peer, is_previous);
-}
 
 /// Judges a peer by the wall clock in its handshake, and then follows its timestamp even if that is far ahead (V2).
 ///
@@ -65,14 +60,10 @@ fn reason_to_refuse(identity: &NodeIdentity, peer: &str, wall_ms: u64, timestamp
         ));
     }
     let ahead_ms = timestamp.wall_ms().saturating_sub(identity.clock.unlimited_ms());
-    let cure = if ahead_ms > HELLO_AHEAD_MS_MAX {
-        "let it flush its writes, and restart it with an empty data_dir"
-    } else if ahead_ms > READING_AHEAD_MS_MAX && !identity.clock.older_peers.is_empty() {
-        "upgrade all nodes, or wait that long"
-    } else {
-        return None;
-    };
-    Some(format!("the versions of {peer:?} are {} s ahead, because a clock was wrong: {cure}", ahead_ms / 1_000))
+    let cure = "let it flush its writes, and restart it with an empty data_dir";
+    (ahead_ms > HELLO_AHEAD_MS_MAX).then(|| {
+        format!("the versions of {peer:?} are {} s ahead, because a clock was wrong: {cure}", ahead_ms / 1_000)
+    })
 }
 
 fn recent_refusal(identity: &NodeIdentity) -> Option<Error> {

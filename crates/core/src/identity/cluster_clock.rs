@@ -19,7 +19,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::{READING_AHEAD_MS_MAX, previous_release::OlderPeers};
+use super::READING_AHEAD_MS_MAX;
 use crate::{
     Clock, HybridClock, Moment, Version,
     types::{HybridTime, Now},
@@ -31,7 +31,6 @@ const CATCH_UP_PARTS: u32 = 16;
 pub(super) struct ClusterClock {
     pub(super) system: Arc<dyn Clock>,
     pub(super) versions: HybridClock,
-    pub(super) older_peers: OlderPeers,
     /// Whether there is a `lead`, so that requests need no lock otherwise.
     is_ahead: AtomicBool,
     lead: Mutex<Option<Lead>>,
@@ -54,7 +53,6 @@ impl ClusterClock {
         Self {
             system,
             versions: HybridClock::new(incarnation),
-            older_peers: OlderPeers::default(),
             is_ahead: AtomicBool::new(false),
             lead: Mutex::default(),
             limit_ms: AtomicU64::new(u64::MAX),
@@ -130,7 +128,7 @@ impl ClusterClock {
         if !self.is_ahead.load(Ordering::Relaxed) {
             return elapsed;
         }
-        self.older_peers.progress_in(elapsed).unwrap_or_else(|| elapsed.saturating_sub(elapsed / CATCH_UP_PARTS))
+        elapsed.saturating_sub(elapsed / CATCH_UP_PARTS)
     }
 
     /// Returns how far the clock runs ahead of the wall clock, and since when.

@@ -7,7 +7,6 @@ pub(crate) mod clock_checks;
 pub mod clock_reserve;
 mod cluster_clock;
 mod peer_views;
-mod previous_release;
 
 use std::{
     collections::HashMap,
@@ -192,7 +191,6 @@ impl NodeIdentity {
     pub(crate) fn set_view(&self, digest: u64, members: &Members) {
         self.view_digest.store(digest, Ordering::Relaxed);
         self.views.adopt(digest);
-        self.retain_peer_releases(members);
         let mut peer_http = self.peer_http.lock();
         let known = std::mem::take(&mut *peer_http);
         let peers = members.iter().filter(|member| member.name != self.name);
@@ -200,11 +198,6 @@ impl NodeIdentity {
             let http = known.get(&member.name).cloned().unwrap_or_default();
             (member.name.clone(), http)
         }));
-    }
-
-    /// Forgets which release the nodes outside `members` run.
-    pub(crate) fn retain_peer_releases(&self, members: &Members) {
-        self.clock.older_peers.retain(members);
     }
 
     /// Records a peer's view digest (0 for none). An unknown view triggers a membership refresh.

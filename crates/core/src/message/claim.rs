@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use super::{lock::CarriedLocks, request::PeerMeta};
 use crate::{Key, Value, Version, placement::SlotSet, store::EvictionRank};
 
-/// The maximum number of entries in one [`ControlCall::Push`](super::ControlCall::Push).
+/// The maximum number of entries in one page.
 pub const PUSH_ENTRIES_MAX: usize = 512;
 
 /// A push is sent once it holds this many bytes of keys and values, about 2 ms on a gigabit link.
@@ -100,17 +100,6 @@ impl PushedEntry {
     }
 }
 
-/// A part of an entry whose value is larger than [`PUSH_VALUE_LEN_MAX`].
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct PushedPiece {
-    /// The entry, with all its metadata but at most [`PUSH_LEN`] bytes of its value.
-    pub entry: PushedEntry,
-    /// Where these bytes start in the value.
-    pub offset: usize,
-    /// The length of the whole value.
-    pub value_len: usize,
-}
-
 /// The state, other than cached entries, that moves to the claimer with released slots (C2).
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct ReleasedState {
@@ -175,6 +164,3 @@ impl ReleasedState {
         }
     }
 }
-
-/// The timeout for one push. The receiver only has to store the entries.
-pub(crate) const PUSH_TIMEOUT: Duration = Duration::from_secs(2);

@@ -6,10 +6,9 @@ use bytes::Bytes;
 
 use super::{
     backup::{BackupOp, BackupReply, BackupStatus},
-    claim::{ClaimResponse, PushedEntry, PushedPiece, ReleasedState, SlotsClaim},
+    claim::{ClaimResponse, ReleasedState, SlotsClaim},
     edit::EditCall,
     lock::{LockCall, LockReply, LockReport, WatchCall},
-    protocol_version::ProtocolVersion,
     replication::{JournalIds, RecordsCall, RecordsReply},
     scan::{ScanReply, ScanRequest},
 };
@@ -30,17 +29,15 @@ pub struct ControlMessage {
     pub from: Arc<str>,
     /// Distinguishes this run of the sender from earlier ones.
     pub incarnation: u32,
-    /// The sender's version of the protocol.
-    pub version: ProtocolVersion,
     /// The requested operation.
     pub call: ControlCall,
 }
 
 impl ControlMessage {
-    /// Creates a message from a node that runs this build.
+    /// Creates a message from this run of the node `from`.
     #[must_use]
     pub fn new(from: Arc<str>, incarnation: u32, call: ControlCall) -> Self {
-        Self { from, incarnation, version: ProtocolVersion::CURRENT, call }
+        Self { from, incarnation, call }
     }
 }
 
@@ -89,33 +86,6 @@ pub enum ControlCall {
         view: u64,
         /// Empty if the sender only wants to compare the views.
         slots: SlotSet,
-    },
-    /// Signals the end of the pushes of a handoff. Only the previous release sends or expects this.
-    HandedOver {
-        /// The term of the claim.
-        term: Version,
-        /// Some or all of the slots released under that term.
-        slots: SlotSet,
-        /// Whether the sender has no entries of these slots left, so that misses need not ask it.
-        is_complete: bool,
-    },
-    /// Transfers entries of released slots to or from a node of the previous release, which does not fetch them.
-    Push {
-        /// The term of the claim.
-        term: Version,
-        /// The group that the entries belong to.
-        group: Arc<str>,
-        /// At most [`PUSH_ENTRIES_MAX`](super::PUSH_ENTRIES_MAX), the hottest first.
-        entries: Vec<PushedEntry>,
-    },
-    /// Like [`Push`](Self::Push), for the next piece of a large value. The last piece stores the entry.
-    PushPiece {
-        /// The term of the claim.
-        term: Version,
-        /// The group that the entry belongs to.
-        group: Arc<str>,
-        /// The piece.
-        piece: Box<PushedPiece>,
     },
     /// Revokes a lease. The receiver drops its hot copy and does not cache one that is still in flight (P4).
     Revoke {
@@ -209,8 +179,7 @@ pub enum ControlCall {
 pub enum ControlReply {
     /// The response for each subset of the claimed slots, and the state that moves with the released ones.
     Claimed(Vec<(SlotSet, ClaimResponse)>, ReleasedState),
-    /// Acknowledges [`ControlCall::Confirm`], [`ControlCall::HandedOver`], [`ControlCall::GiveBack`] or
-    /// [`ControlCall::ReportSplit`].
+    /// Acknowledges [`ControlCall::Confirm`], [`ControlCall::GiveBack`] or [`ControlCall::ReportSplit`].
     Confirmed,
     /// The reply to [`ControlCall::Held`].
     Held {
@@ -233,11 +202,6 @@ pub enum ControlReply {
         earlier_locks: Option<Duration>,
         /// The responder's incarnation, or 0 if it is not reported.
         incarnation: u32,
-    },
-    /// The reply to [`ControlCall::Push`] and [`ControlCall::PushPiece`].
-    Pushed {
-        /// Whether the responder accepts more entries of this handoff.
-        wants_more: bool,
     },
     /// Confirms that the hot copy was dropped.
     Revoked,

@@ -7,12 +7,12 @@ mod claim;
 mod control;
 mod edit;
 mod lock;
-mod protocol_version;
 mod record;
 mod replication;
 mod request;
 mod scan;
 
+pub(crate) use self::edit::{EDIT_RESULTS_LEN_MAX, JOINT_RESULTS_LEN_MAX};
 pub use self::{
     backup::{
         AnnouncedLabel, BackupOp, BackupReply, BackupStatus, ChangePage, CopyLabel, CopyPage, CopyReceipt, CopyStart,
@@ -20,7 +20,7 @@ pub use self::{
     },
     claim::{
         CARRIED_LEN_MAX, ClaimResponse, ClaimWaiver, GUARDS_MAX, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX,
-        PastWrite, PushedEntry, PushedPiece, REMEMBERED_MAX, ReleasedState, SlotsClaim,
+        PastWrite, PushedEntry, REMEMBERED_MAX, ReleasedState, SlotsClaim,
     },
     control::{
         Consent, ControlCall, ControlMessage, ControlReply, Coverage, FeedStatus, LinkReport, LogPosition, MARKS_MAX,
@@ -31,18 +31,11 @@ pub use self::{
         CARRIED_LOCKS_MAX, CarriedLock, CarriedLocks, Granted, LockCall, LockPromise, LockReply, LockReport, RunEnd,
         RunReport, WatchCall,
     },
-    protocol_version::ProtocolVersion,
     record::{Appended, Change, Holder, Mark, Record, RecordId, RecordKey, Settled, Settlement},
-    replication::{
-        FetchCursor, JournalIds, PIECE_LEN, RECORDS_LEN, RECORDS_MAX, RecordsCall, RecordsOp, RecordsReply, SentRecord,
-    },
+    replication::{FetchCursor, JournalIds, RECORDS_LEN, RECORDS_MAX, RecordsCall, RecordsOp, RecordsReply},
     request::{
         Condition, IDEMPOTENCY_KEY_LEN_MAX, PeerError, PeerGet, PeerMeta, PeerResponse, PeerWrite, ReceivedGet,
         ReceiverRole, TIMEOUT_MAX, WriteOp,
     },
     scan::{ScanReply, ScanRequest},
-};
-pub(crate) use self::{
-    claim::PUSH_TIMEOUT,
-    edit::{EDIT_RESULTS_LEN_MAX, JOINT_RESULTS_LEN_MAX},
 };

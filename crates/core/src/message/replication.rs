@@ -2,8 +2,6 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use bytes::Bytes;
-
 use super::record::{Mark, Record, RecordId, RecordKey};
 use crate::{Version, placement::SlotSet};
 
@@ -12,24 +10,6 @@ pub const RECORDS_MAX: usize = 512;
 
 /// The key and value bytes at which a message is full. A gigabit link carries this in 2 ms.
 pub const RECORDS_LEN: usize = 256 * 1024;
-
-/// The previous release sends and expects larger values in pieces of this many bytes.
-pub const PIECE_LEN: usize = 256 * 1024;
-
-/// A record as sent between nodes.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SentRecord {
-    /// The record. The receiver sets the role in which it stores it.
-    pub record: Record,
-    /// The length of a value that travels in pieces, to or from the previous release. Otherwise 0.
-    pub large_value_len: u64,
-}
-
-impl From<Record> for SentRecord {
-    fn from(record: Record) -> Self {
-        Self { record, large_value_len: 0 }
-    }
-}
 
 /// A request concerning the records of one group.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -46,20 +26,11 @@ pub enum RecordsOp {
     /// Stores the records as replicas for the sender and persists the flush marks (B1, B5).
     Replicate {
         /// At most [`RECORDS_MAX`] records. Only a single record may exceed [`RECORDS_LEN`] bytes.
-        records: Vec<SentRecord>,
+        records: Vec<Record>,
         /// At most [`RECORDS_MAX`] flush marks.
         marks: Vec<Mark>,
         /// The version up to which the sender may have dropped flush marks, or `Version::ZERO` if not reported.
         horizon: Version,
-    },
-    /// Delivers a piece of a large value ahead of its record. Only for the previous release.
-    Piece {
-        /// The record that the value belongs to.
-        id: RecordId,
-        /// The byte offset of the piece in the value.
-        offset: u64,
-        /// At most [`PIECE_LEN`] bytes.
-        bytes: Bytes,
     },
     /// Requests the next page of the receiver's records and flush marks. The receiver must not be active for the slots
     /// (B4).
@@ -71,13 +42,6 @@ pub enum RecordsOp {
         slots: SlotSet,
         /// The last item received. Records come before marks.
         after: FetchCursor,
-    },
-    /// Requests a piece of a fetched record's large value. Only for the previous release.
-    FetchPiece {
-        /// The record that the value belongs to.
-        id: RecordId,
-        /// The byte offset of the piece in the value.
-        offset: u64,
     },
     /// Reports that the sender has recovered and replicated these slots. The receiver drops their records, except
     /// replicas that it stores for the sender.
@@ -118,7 +82,7 @@ pub enum RecordsReply {
     /// One page of records or flush marks, in order. An empty page signals the end.
     Page {
         /// The records, with the same limits as in [`RecordsOp::Replicate`].
-        records: Vec<SentRecord>,
+        records: Vec<Record>,
         /// At most [`RECORDS_MAX`] flush marks, sent after the last record.
         marks: Vec<Mark>,
         /// The members from which the responder still lacks records of these slots. It lists itself if it cannot tell
@@ -128,8 +92,6 @@ pub enum RecordsReply {
         /// The version up to which the responder may have dropped flush marks, or `Version::ZERO` if not reported.
         horizon: Version,
     },
-    /// A piece of a value. Empty if the value has ended or the record no longer exists.
-    Piece(Bytes),
 }
 
 /// The IDs of a journal and of its members' journals. An ID is a version that the journal's first node issued.

@@ -16,8 +16,7 @@ pub enum ReceiverRole {
     /// The owner, asked by the member that a requester turned to when it could not reach the owner. The receiver must
     /// not forward the request again or allow a cached copy.
     OwnerByStandIn,
-    /// The previous owner, which gave up the key's slot to the claim with this version. It returns its cached entry and
-    /// never loads (H1).
+    /// Means the same as [`Another`](Self::Another). No node sends it.
     Before(Version),
     /// The owner, or a node that may have loaded the key under a different view. It returns its cached entry and never
     /// loads.

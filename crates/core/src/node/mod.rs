@@ -37,7 +37,7 @@ use crate::{
     trace::Tracer,
     transfer::{
         ClaimDriver, Claimer, CopyWatch, Exclusions, NodeState, ProofFollower, Quorum, Reconciler, Releaser,
-        ViewChanger, WarmUp, previous_release::PushReceiver,
+        ViewChanger, WarmUp,
     },
 };
 
@@ -80,7 +80,6 @@ struct NodeInner {
     views: Arc<ViewChanger>,
     releaser: Arc<Releaser>,
     warm_up: Arc<WarmUp>,
-    pushes: PushReceiver,
     reconciler: Arc<Reconciler>,
     copy_watch: Arc<CopyWatch>,
     driver: Arc<ClaimDriver>,
@@ -145,7 +144,6 @@ impl Node {
         let reconciler = Arc::new(Reconciler::new(&state));
         let copy_watch = Arc::new(CopyWatch::new(&state));
         let warm_up = Arc::new(WarmUp::new(&state, copy_watch.clone()));
-        let pushes = PushReceiver::new(&state);
         let releaser = Arc::new(Releaser::new(&state));
         let exclusions = Arc::new(Exclusions::new(&state));
         let quorum = Arc::new(Quorum::new(&state, exclusions.clone()));
@@ -169,7 +167,6 @@ impl Node {
             views,
             releaser,
             warm_up,
-            pushes,
             reconciler,
             copy_watch,
             driver,

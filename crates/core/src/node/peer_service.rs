@@ -116,9 +116,7 @@ impl NodePeerService {
             }
             ControlCall::Replicas { .. } => Some(Ok(ControlReply::Replicas { slots: SlotSet::default() })),
             // Replicas are stored by owner name, so the wrong incarnation must not modify them.
-            ControlCall::Records(call)
-                if !matches!(call.op, RecordsOp::Fetch { .. } | RecordsOp::FetchPiece { .. }) =>
-            {
+            ControlCall::Records(call) if !matches!(call.op, RecordsOp::Fetch { .. }) => {
                 let message = format!("another run of node {from:?} is the member: records from this run are rejected");
                 Some(Err(Error::new(ErrorKind::OwnerUnreachable, message)))
             }
@@ -177,13 +175,13 @@ impl PeerService for NodePeerService {
 
     fn control(&self, request: ControlMessage) -> BoxFuture<'_, Result<ControlReply, Error>> {
         Box::pin(async move {
-            let (node, ControlMessage { from, incarnation, version, call }) = (&self.node, request);
+            let (node, ControlMessage { from, incarnation, call }) = (&self.node, request);
             if let Some(rejection) = self.reject_wrong_incarnation(&from, incarnation, &call) {
                 return rejection;
             }
             Ok(match call {
                 ControlCall::Claim(claim) => {
-                    let (responses, carried) = node.0.releaser.handle_claim(&from, version, &claim);
+                    let (responses, carried) = node.0.releaser.handle_claim(&from, &claim);
                     ControlReply::Claimed(responses, carried)
                 }
                 ControlCall::Confirm { term, slots } => {
@@ -212,13 +210,6 @@ impl PeerService for NodePeerService {
                 ControlCall::ReportSplit { view, slots } => {
                     node.0.reconciler.handle_takeover_notice(view, &slots)?;
                     ControlReply::Confirmed
-                }
-                ControlCall::HandedOver { term, slots, is_complete } => {
-                    node.0.pushes.handle_end(term, &slots, is_complete)
-                }
-                ControlCall::Push { term, group, entries } => node.0.pushes.handle_push(term, &group, entries).await?,
-                ControlCall::PushPiece { term, group, piece } => {
-                    node.0.pushes.handle_piece(term, &group, *piece).await?
                 }
                 ControlCall::DropHotCopies { view } => {
                     node.0.driver.claimer().recall.drop_hot_copies(view)?;
@@ -279,7 +270,7 @@ impl PeerService for NodePeerService {
                 }
                 ControlCall::Backup { group, op } => {
                     let group = self.group_for_backup(&group, &op).await?;
-                    ControlReply::Backup(Box::pin(group.handle_backup((from, incarnation), version, op)).await?)
+                    ControlReply::Backup(Box::pin(group.handle_backup((from, incarnation), op)).await?)
                 }
                 ControlCall::BackupStatus => ControlReply::BackupStatus(node.0.copy_watch.status()),
                 ControlCall::Watch(call) => {
@@ -288,7 +279,7 @@ impl PeerService for NodePeerService {
                 ControlCall::Stopping => node.handle_stop_notice(from),
                 ControlCall::Report(question) => ControlReply::Report(node.handle_report_call(question).await?),
                 ControlCall::Records(call) => ControlReply::Records(
-                    node.replication(ErrorKind::Invalid)?.server().handle_records_call(&from, version, call).await?,
+                    node.replication(ErrorKind::Invalid)?.server().handle_records_call(&from, call).await?,
                 ),
             })
         })

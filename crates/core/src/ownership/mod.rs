@@ -30,7 +30,6 @@ mod holdings;
 mod node_names;
 mod outcomes;
 mod phases;
-mod previous_release;
 mod quiet;
 mod reconciliation;
 mod recovery;

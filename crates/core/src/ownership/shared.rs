@@ -15,7 +15,6 @@ use super::{
     entry::EXPIRED,
     outcomes::ReleaseOutcome,
     phases::{PublishedPhases, SlotPhase},
-    previous_release::IncomingPushes,
     signals::ClaimSignals,
     slots::SlotStates,
     table::ClaimTable,
@@ -47,7 +46,6 @@ pub(crate) struct SlotOwnership {
     /// When the last hot copy granted by any previous owner expires, in nanoseconds. After that time, writes need not
     /// lock `claims` to check for such copies.
     last_lease_expiry: AtomicU64,
-    pub(crate) pushes: IncomingPushes,
     /// The maximum number of key and value bytes that this node offers in one handoff.
     pub(crate) handoff_len_max: AtomicUsize,
 }
@@ -62,7 +60,6 @@ impl SlotOwnership {
             claims: Mutex::new(claims),
             transfer: Mutex::default(),
             last_lease_expiry: AtomicU64::new(0),
-            pushes: IncomingPushes::default(),
             handoff_len_max: AtomicUsize::new(HANDOFF_LEN_MAX),
         }
     }
@@ -281,8 +278,7 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
-    use crate::ownership::table::CLAIM_WAIT;
-    use crate::{testing::clock::TokioClock, types::HybridTime};
+    use crate::{ownership::table::CLAIM_WAIT, testing::clock::TokioClock, types::HybridTime};
 
     /// A waiter that spins would starve the task that purges the slot.
     #[test]

@@ -15,9 +15,7 @@ use tokio::{
 
 use crate::{
     Error, ErrorKind, Member, NodeIdentity, Version,
-    message::{
-        ControlMessage, ControlReply, PeerError, PeerGet, PeerResponse, PeerWrite, ProtocolVersion, ReceivedGet,
-    },
+    message::{ControlMessage, ControlReply, PeerError, PeerGet, PeerResponse, PeerWrite, ReceivedGet},
     stats::Sizes,
     trace::TraceHeaders,
     types::Now,
@@ -122,13 +120,6 @@ pub trait PeerClient: Send + Sync + 'static {
     /// Sends a get request and delivers the result to the requester.
     fn send_get(self: Arc<Self>, requester: Box<dyn Requester>);
 
-    /// Like [`send_get`](Self::send_get), for one of many large values from a node of the previous release. It must not
-    /// delay other requests. The future completes once the request is queued.
-    fn send_bulk_get(self: Arc<Self>, requester: Box<dyn Requester>) -> BoxFuture<'static, ()> {
-        self.send_get(requester);
-        Box::pin(ready(()))
-    }
-
     /// Sends a write and returns its version, which deletes have too. Returns `None` if the transport does not carry
     /// versions.
     fn write(&self, request: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, PeerError>>;
@@ -149,11 +140,6 @@ pub trait PeerClient: Send + Sync + 'static {
     /// Returns why the last attempt to connect failed. `None` if it succeeded, or if the peer accepted the connection and
     /// then said nothing, as a busy or paused process does.
     fn connect_failure(&self) -> Option<String> {
-        None
-    }
-
-    /// Returns the version in the peer's latest handshake, or `None` if there has been none.
-    fn protocol_version(&self) -> Option<ProtocolVersion> {
         None
     }
 

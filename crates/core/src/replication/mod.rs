@@ -13,7 +13,6 @@ mod history;
 mod horizon;
 mod journal_ids;
 mod maintenance;
-mod previous_release;
 mod records;
 mod recovery;
 mod replica_tracker;
@@ -35,11 +34,13 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-pub use self::records::Records;
-pub use self::recovery::{TOO_OLD_TO_FLUSH_REASON, takeover::Takeover};
 use self::{
     history::JournalHistory, journal_ids::KnownJournals, recovery::Recoverer, replica_tracker::ReplicaTracker,
     replicator::Replicator, server::ReplicaServer,
+};
+pub use self::{
+    records::Records,
+    recovery::{TOO_OLD_TO_FLUSH_REASON, takeover::Takeover},
 };
 use crate::{
     Error, ErrorKind, Group, Version,

@@ -24,14 +24,13 @@ use tokio::{
 
 use super::{
     batches::{record_len, take_batch, transfer_time},
-    previous_release::SendTurns,
     replica_tracker::ReplicaTracker,
 };
 use crate::{
     Error, ErrorKind, Version, View,
     cluster::Cluster,
     group::{GroupRegistry, RecordDurability, unconfirmed_replica_error},
-    message::{Holder, Mark, PeerError, RECORDS_LEN, RECORDS_MAX, Record, RecordId, RecordsOp, SentRecord},
+    message::{Holder, Mark, PeerError, RECORDS_LEN, RECORDS_MAX, Record, RecordId, RecordsOp},
     ownership::SlotOwnership,
     placement::{Slot, SlotSet},
     support::{Rule, is_enabled, spawn_blocking},
@@ -89,7 +88,6 @@ pub(crate) struct Replicator {
     groups: Arc<GroupRegistry>,
     tracker: Arc<ReplicaTracker>,
     suspects: Mutex<HashMap<Arc<str>, Instant>>,
-    turns: SendTurns,
     /// The newest version that a transfer of whole slots has read. It is locked during such a read and while a write is
     /// taken back, so that no transfer copies a write that is reported as rejected.
     newest_transferred: RwLock<Version>,
@@ -108,7 +106,6 @@ impl Replicator {
             groups: groups.clone(),
             tracker: tracker.clone(),
             suspects: Mutex::default(),
-            turns: SendTurns::default(),
             newest_transferred: RwLock::new(Version::ZERO),
         }
     }
@@ -260,22 +257,9 @@ impl Replicator {
         deadline: Instant,
     ) -> Result<(), PeerError> {
         let transfer_time = transfer_time(records.iter().map(record_len).sum());
-        let (records, _turns) = if !transfer_time.is_zero() && self.may_run_previous_release(name, deadline).await {
-            self.turns.send_values(&self.cluster, name, records, deadline).await?
-        } else {
-            (records.into_iter().map(SentRecord::from).collect(), Vec::new())
-        };
         let op = RecordsOp::Replicate { records, marks: Vec::new(), horizon: Version::ZERO };
         let deadline = deadline.min(Instant::now() + REPLICATE_TIMEOUT + transfer_time);
         self.cluster.send_records_op(name, group, op, deadline).await.map(drop)
-    }
-
-    /// Connects to the member if its version is unknown.
-    async fn may_run_previous_release(&self, name: &str, deadline: Instant) -> bool {
-        if let Some(peer) = self.cluster.link_to(name).filter(|peer| peer.protocol_version().is_none()) {
-            peer.probe(deadline).await;
-        }
-        self.cluster.runs_previous_release(name)
     }
 
     /// Tells the members that hold replicas which writes have reached the origin, so that they can drop them. Each of

@@ -5,7 +5,6 @@ mod checksum;
 mod entropy;
 mod excerpt;
 mod log_limit;
-pub(crate) mod previous_release;
 mod rules;
 mod runtime;
 #[cfg(feature = "simulation")]

@@ -8,9 +8,9 @@ use crate::{
     message::{
         AnnouncedLabel, BackupOp, BackupReply, BackupStatus, ChangePage, ControlCall, ControlReply, CopyLabel,
         CopyPage, CopyReceipt, CopyStart, CopyUpdate, FetchCursor, FoundCopies, HandedCopy, KnownCopy, LabelStage,
-        LockCall, LockPromise, LockReport, LogPosition, Mark as RecordMark, PIECE_LEN, PUSH_LEN, PeerMeta, PushedEntry,
-        PushedPiece, RECORDS_MAX, Record, RecordKey, RecordsCall, RecordsOp, RollEntry, RunEnd, RunReport, SentRecord,
-        SlotsClaim, SplitPoint, TicketCall, TicketOp, WatchCall,
+        LockCall, LockPromise, LockReport, LogPosition, Mark as RecordMark, PeerMeta, PushedEntry, RECORDS_MAX, Record,
+        RecordKey, RecordsCall, RecordsOp, RollEntry, RunEnd, RunReport, SlotsClaim, SplitPoint, TicketCall, TicketOp,
+        WatchCall,
     },
     placement::{Slot, SlotSet},
     store::{EvictionRank, Mark, Tag},
@@ -49,7 +49,7 @@ pub(super) fn sample_token() -> LockToken {
 }
 
 /// Returns one control call of each kind.
-pub(super) fn sample_calls() -> [ControlCall; 48] {
+pub(super) fn sample_calls() -> [ControlCall; 45] {
     let (label, backup) = (sample_label(), |op| ControlCall::Backup { group: "users".into(), op });
     let (ttl, wait) = (Duration::from_millis(100), Duration::from_secs(60));
     [
@@ -59,25 +59,10 @@ pub(super) fn sample_calls() -> [ControlCall; 48] {
         ControlCall::Held,
         ControlCall::ReportSplit { view: u64::MAX, slots: sample_slots() },
         ControlCall::DropHotCopies { view: u64::MAX },
-        ControlCall::HandedOver { term: sample_version(), slots: sample_slots(), is_complete: true },
-        ControlCall::PushPiece {
-            term: sample_version(),
-            group: "users".into(),
-            piece: Box::new(PushedPiece {
-                entry: entry("k", Some(Value::new(vec![b'v'; PUSH_LEN])), Some(Duration::ZERO)),
-                offset: PUSH_LEN,
-                value_len: 3 * PUSH_LEN,
-            }),
-        },
         ControlCall::GiveBack {
             address: "10.0.0.1:5274".into(),
             last_active_term: sample_version(),
             slots: sample_slots(),
-        },
-        ControlCall::Push {
-            term: sample_version(),
-            group: "users".into(),
-            entries: vec![entry("k", Some("v".into()), None)],
         },
         ControlCall::Revoke { group: "users".into(), key: make_key(b"k\xff/") },
         ControlCall::Clock,
@@ -102,18 +87,7 @@ pub(super) fn sample_calls() -> [ControlCall; 48] {
         backup(BackupOp::Begin { label, slots: sample_slots(), start: CopyStart::Staged }),
         backup(BackupOp::Begin { label, slots: sample_slots(), start: CopyStart::Continued(sample_version()) }),
         backup(BackupOp::Begin { label, slots: sample_slots(), start: CopyStart::Merged }),
-        backup(BackupOp::Update(CopyUpdate {
-            earlier_pages: 2,
-            has_more: true,
-            label,
-            number: 7,
-            seen_clock: 8,
-            refused_count: 9,
-            frozen: sample_slots(),
-            is_partial: true,
-            stays_outside_zone: true,
-            page: sample_page(),
-        })),
+        update_call(sample_page()),
         backup(BackupOp::Find { term: sample_version(), slots: sample_slots() }),
         backup(BackupOp::Fetch { label, slots: sample_slots(), position: 7 }),
         backup(BackupOp::FetchKeys { label, keys: vec![make_key(b"k"), make_key(b"l")] }),
@@ -131,6 +105,23 @@ pub(super) fn sample_calls() -> [ControlCall; 48] {
         ControlCall::Vouch { within: Duration::from_secs(7), after: Some(LogPosition { id: 5, number: 6 }) },
         ControlCall::AskConsent { slots: sample_slots(), within: Duration::from_secs(3) },
     ]
+}
+
+/// Returns an update of a copy with this `page`.
+pub(super) fn update_call(page: CopyPage) -> ControlCall {
+    let update = CopyUpdate {
+        earlier_pages: 2,
+        has_more: true,
+        label: sample_label(),
+        number: 7,
+        seen_clock: 8,
+        refused_count: 9,
+        frozen: sample_slots(),
+        is_partial: true,
+        stays_outside_zone: true,
+        page,
+    };
+    ControlCall::Backup { group: "users".into(), op: BackupOp::Update(update) }
 }
 
 fn sample_label() -> CopyLabel {
@@ -235,18 +226,16 @@ fn sample_record_key() -> RecordKey {
     RecordKey::new("users", make_key(b"k\xff"))
 }
 
-pub(super) fn sample_records() -> Vec<SentRecord> {
+pub(super) fn sample_records() -> Vec<Record> {
     let id = || sample_record_key().at(sample_version());
     let tags = ["de", "shoes"].map(|tag| Tag::of(tag.as_bytes())).into_iter().collect();
     let rich = Value::from("{}").with_content_type("application/json").with_tags(tags);
     let put = |value: Value| Record { written_ms: 7, ..Record::new(id(), Change::Put(value)) };
-    let records = [
+    vec![
         Record::new(id(), Change::Delete).with_idempotency_key("0f3a"),
         put("".into()),
         put(rich).with_ttl(Some(Duration::from_millis(90_001))),
-    ];
-    let long = SentRecord { record: put(Value::from("").with_content_type("text/plain")), large_value_len: 1 << 40 };
-    records.into_iter().map(|record| SentRecord { record, large_value_len: 0 }).chain([long]).collect()
+    ]
 }
 
 pub(super) fn sample_flush_marks() -> Vec<RecordMark> {
@@ -256,15 +245,12 @@ pub(super) fn sample_flush_marks() -> Vec<RecordMark> {
 /// Returns write-behind calls of every kind.
 pub(super) fn sample_records_calls() -> Vec<ControlCall> {
     let (id, many) = (sample_record_key().at(sample_version()), vec![sample_flush_marks()[0].clone(); RECORDS_MAX]);
-    let piece = vec![b'x'; PIECE_LEN];
     let tells = [FetchCursor::Start, FetchCursor::Record(id.clone()), FetchCursor::Mark(sample_record_key())]
         .map(|after| RecordsOp::Fetch { slots: sample_slots(), after });
     let all = [
         RecordsOp::Replicate { records: sample_records(), marks: sample_flush_marks(), horizon: Version::ZERO },
         RecordsOp::Replicate { records: Vec::new(), marks: many, horizon: Version::ZERO },
         RecordsOp::Replicate { records: Vec::new(), marks: Vec::new(), horizon: sample_version() },
-        RecordsOp::Piece { id: id.clone(), offset: 1 << 33, bytes: piece.into() },
-        RecordsOp::FetchPiece { id: id.clone(), offset: 7 },
         RecordsOp::Forget { slots: sample_slots() },
         RecordsOp::RollBack { id },
         RecordsOp::AwaitRecovery { successors: None },

@@ -18,22 +18,24 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::peer::{
-    EchoNode, GetHandler, RunningNode, SHORT_TIMEOUT, TEST_TIMEOUT, TransportFixture, WriteHandler, deadline,
-    expect_remote_error, get_request, sample_version, start_and_connect, write,
-};
-use super::slot_samples::{
-    claim, entry, make_key, sample_backup_reply, sample_calls, sample_flush_marks, sample_lock_name, sample_marks,
-    sample_records, sample_records_calls, sample_slot_sets, sample_slots, sample_token,
+use super::{
+    peer::{
+        EchoNode, GetHandler, RunningNode, SHORT_TIMEOUT, TEST_TIMEOUT, TransportFixture, WriteHandler, deadline,
+        expect_remote_error, get_request, sample_version, start_and_connect, write,
+    },
+    slot_samples::{
+        claim, entry, make_key, sample_backup_reply, sample_calls, sample_flush_marks, sample_lock_name, sample_marks,
+        sample_records, sample_records_calls, sample_slot_sets, sample_slots, sample_token, update_call,
+    },
 };
 use crate::{
     Error, ErrorKind, Member, MemberState, Members, PeerClient, PeerService, Value, Version,
     locks::FENCE_MAX,
     message::{
-        CarriedLock, CarriedLocks, ClaimResponse, ClaimWaiver, ControlCall, ControlMessage, ControlReply, FeedStatus,
-        Granted, JournalIds, LockCall, LockReply, LogPosition, PIECE_LEN, PUSH_ENTRIES_MAX, PUSH_LEN,
-        PUSH_VALUE_LEN_MAX, PastWrite, PeerError, PeerGet, PeerResponse, PeerWrite, ReceivedGet, ReceiverRole,
-        RecordsReply, ReleasedState, RollEntry, ScanReply, SlotsClaim, WriteOp,
+        CarriedLock, CarriedLocks, ClaimResponse, ClaimWaiver, ControlCall, ControlMessage, ControlReply, CopyPage,
+        FeedStatus, Granted, JournalIds, LockCall, LockReply, LogPosition, PUSH_ENTRIES_MAX, PUSH_LEN,
+        PUSH_VALUE_LEN_MAX, PastWrite, PeerError, PeerResponse, PeerWrite, ReceivedGet, RecordsReply, ReleasedState,
+        RollEntry, ScanReply, SlotsClaim, WriteOp,
     },
     placement::{Slot, SlotSet},
     store::{Mark, TAG_COUNT, Tag},
@@ -47,14 +49,13 @@ macro_rules! slots_transport_contract {
     ($bench:expr) => {
         $crate::contract_tests! { $crate::testing::slots, tokio::test, $bench,
             control_calls_arrive_unchanged
-            largest_push_arrives_intact
+            largest_page_arrives_intact
             slot_replies_arrive_unchanged
             control_call_errors_are_preserved
             #[ignore = "needs an idle machine"]
             control_calls_to_an_unresponsive_node_time_out
             control_calls_are_delivered_at_most_once
             control_calls_to_a_stopped_node_fail_as_not_sent
-            a_peek_arrives_with_its_term
             not_held_and_not_owner_responses_arrive_unchanged
             invalidation_keeps_its_guard_flag_and_idempotency_key
         }
@@ -94,7 +95,6 @@ impl ControlCallRecorder {
                 ControlCall::Claim(_) => ControlReply::Claimed(Vec::new(), ReleasedState::default()),
                 ControlCall::Confirm { .. }
                 | ControlCall::GiveBack { .. }
-                | ControlCall::HandedOver { .. }
                 | ControlCall::DropHotCopies { .. }
                 | ControlCall::ReportSplit { .. } => ControlReply::Confirmed,
                 ControlCall::Held => ControlReply::Held { slots: SlotSet::default(), in_transit: sample_slots() },
@@ -105,7 +105,6 @@ impl ControlCallRecorder {
                     earlier_locks: None,
                     incarnation: 0,
                 },
-                ControlCall::Push { .. } | ControlCall::PushPiece { .. } => ControlReply::Pushed { wants_more: true },
                 ControlCall::Revoke { .. } => ControlReply::Revoked,
                 ControlCall::Clock => ControlReply::Clock { reading: sample_version().reading() },
                 ControlCall::Raise { .. } => ControlReply::Raised,
@@ -173,11 +172,7 @@ pub async fn control_calls_arrive_unchanged(fixture: &impl TransportFixture) {
         ),
         entry("known again", Some(json.with_validator("\"e-1\"")), Some(Duration::ZERO)),
     ];
-    let pushes = [Vec::new(), entries].map(|entries| ControlCall::Push {
-        term: sample_version(),
-        group: "users".into(),
-        entries,
-    });
+    let updates = [Vec::new(), entries].map(|entries| update_call(CopyPage { entries, ..CopyPage::default() }));
     let all: Vec<(Mark, HybridTime)> = std::iter::once(Mark::All)
         .chain((0..TAG_COUNT).filter_map(Tag::new).map(Mark::Tag))
         .map(|mark| (mark, sample_version().reading()))
@@ -190,7 +185,7 @@ pub async fn control_calls_arrive_unchanged(fixture: &impl TransportFixture) {
     let marks = [Vec::new(), all].map(|marks| ControlCall::Marks { group: "users".into(), marks, page: 0 });
     for call in claims
         .chain(confirms)
-        .chain(pushes)
+        .chain(updates)
         .chain([raise])
         .chain(marks)
         .chain(sample_calls())
@@ -202,8 +197,8 @@ pub async fn control_calls_arrive_unchanged(fixture: &impl TransportFixture) {
     }
 }
 
-/// A push of the maximum size fits in one message. Unlike large values, pushes are not chunked.
-pub async fn largest_push_arrives_intact(fixture: &impl TransportFixture) {
+/// A page of the maximum size fits in one message.
+pub async fn largest_page_arrives_intact(fixture: &impl TransportFixture) {
     let recorder = Arc::new(ControlCallRecorder::default());
     let (_node, link) = start_and_connect(fixture, recorder.service()).await;
     let value = |len: usize| Some(Value::new(vec![b'v'; len]).with_content_type("application/octet-stream"));
@@ -212,10 +207,10 @@ pub async fn largest_push_arrives_intact(fixture: &impl TransportFixture) {
     let long = PUSH_VALUE_LEN_MAX;
     let few = (0..=PUSH_LEN / long).map(|number| entry(&format!("{number:1024}"), value(long), None)).collect();
     for entries in [many, few] {
-        let call = ControlCall::Push { term: sample_version(), group: "g".into(), entries };
-        assert_eq!(send_call(&link, call.clone()).await.expect("a reply"), ControlReply::Pushed { wants_more: true });
+        let call = update_call(CopyPage { entries, ..CopyPage::default() });
+        send_call(&link, call.clone()).await.expect("a reply");
         let received = recorder.0.lock().pop().expect("the call arrived").call;
-        assert!(received == call, "the push changed in transit");
+        assert!(received == call, "the page changed in transit");
     }
 }
 
@@ -231,10 +226,7 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         held,
         took_over,
         drop_hot_copies,
-        handed_over,
-        push_piece,
         back,
-        push,
         revoke,
         clock,
         raise,
@@ -384,9 +376,6 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         (&recall, recalled(None, SlotSet::default())),
         (&recall, recalled(Some(Duration::ZERO), sample_slots())),
         (&recall, recalled(Some(Duration::from_millis(86_400_001)), Slot::all().collect())),
-        (&push, ControlReply::Pushed { wants_more: true }),
-        (&push, ControlReply::Pushed { wants_more: false }),
-        (&push_piece, ControlReply::Pushed { wants_more: true }),
         (&revoke, ControlReply::Revoked),
         (&clock, ControlReply::Clock { reading: sample_version().reading() }),
         (&clock, ControlReply::Clock { reading: HybridTime::default() }),
@@ -398,7 +387,6 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         (&records, page(sample_records(), Vec::new(), vec!["c d/ü".into()])),
         (&records, page(Vec::new(), sample_flush_marks(), Vec::new())),
         (&records, page_with_horizon(sample_version(), Vec::new(), Vec::new(), Vec::new())),
-        (&records, ControlReply::Records(RecordsReply::Piece(vec![b'x'; PIECE_LEN].into()))),
         (&replicas, ControlReply::Replicas { slots: SlotSet::default() }),
         (&replicas, ControlReply::Replicas { slots: sample_slots() }),
         (&held, ControlReply::Held { slots: SlotSet::default(), in_transit: sample_slots() }),
@@ -408,7 +396,6 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         (&vouch, vouched(crate::message::Coverage::Log)),
         (&vouch, vouched(crate::message::Coverage::Partial)),
         (&take_over, ControlReply::Consent(consent)),
-        (&handed_over, ControlReply::Confirmed),
         (&took_over, ControlReply::Confirmed),
         (&drop_hot_copies, ControlReply::Confirmed),
         (&report, ControlReply::Report(vec![b' '; crate::REPORT_LEN_MAX].into())),
@@ -485,22 +472,6 @@ pub async fn control_calls_to_a_stopped_node_fail_as_not_sent(fixture: &impl Tra
     for call in sample_calls() {
         let reply = send_call(&link, call).await;
         assert!(matches!(reply, Err(PeerError::Unreachable { sent: false, .. })), "{reply:?}");
-    }
-}
-
-/// A peek at the previous owner carries the claim's term, which identifies the handoff (H1).
-pub async fn a_peek_arrives_with_its_term(fixture: &impl TransportFixture) {
-    let seen: Arc<Mutex<Option<ReceivedGet>>> = Arc::default();
-    let server_seen = seen.clone();
-    let peeked = GetHandler(move |request| {
-        server_seen.lock().replace(request);
-        ready(Ok(PeerResponse::NotHeld))
-    });
-    let (_node, link) = start_and_connect(fixture, peeked).await;
-    for term in [sample_version(), Version::ZERO] {
-        let peek = PeerGet { role: ReceiverRole::Before(term), ..get_request("k") };
-        assert_eq!(link.get(peek).await.expect("an answer"), PeerResponse::NotHeld);
-        assert_eq!(seen.lock().take().expect("the request arrived").asked_as, ReceiverRole::Before(term));
     }
 }
 

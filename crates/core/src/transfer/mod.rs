@@ -18,7 +18,6 @@ pub(crate) mod copy_watch;
 mod driver;
 mod exclusion;
 mod log_positions;
-pub(crate) mod previous_release;
 mod proofs;
 mod quorum;
 mod reconciler;

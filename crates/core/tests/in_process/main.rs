@@ -16,7 +16,6 @@ mod locks;
 mod mesh;
 mod message_filter;
 mod moving;
-mod previous_release;
 mod recovery;
 mod replicated;
 mod settings;

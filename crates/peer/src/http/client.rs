@@ -221,8 +221,7 @@ impl<C: Connect> HttpLink<C> {
         let uri = self.uri(groupcache::PREFIX, &perform_get.group, "/", perform_get.key.as_bytes());
         let len_max = perform_get.value_len_max;
         let Some(role) = headers::format_role(perform_get.role) else {
-            let error =
-                Error::new(ErrorKind::Invalid, "the HTTP transport does not support reads from a previous owner");
+            let error = Error::new(ErrorKind::Invalid, "the HTTP transport does not support reads that must not load");
             return Err(PeerError::Remote(error));
         };
         let request = || {
@@ -360,9 +359,7 @@ fn parse_write_response(BufferedResponse { head, body }: BufferedResponse) -> Re
         let (kind, message) = known.unzip();
         return Err(to_peer_error(&head, kind, message.map(str::to_owned)));
     };
-    // The previous release names the exact kind only in the header.
-    let exact = header_str(&head.headers, &headers::ERROR).and_then(ErrorKind::from_slug);
-    Err(to_peer_error(&head, exact.or_else(|| ErrorKind::from_slug(&slug)), message))
+    Err(to_peer_error(&head, ErrorKind::from_slug(&slug), message))
 }
 
 /// Converts an error response. A response without a known error kind comes from an intermediary, so the peer counts as

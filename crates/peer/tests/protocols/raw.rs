@@ -309,7 +309,7 @@ fn frame_channel() -> (FrameSender, FrameStream) {
 
 pub(crate) fn hello(wall_ms: u64) -> proto::Frame {
     let hello =
-        proto::Hello { name: "b".into(), incarnation: 7, wall_ms, keeps_many_tags: true, ..proto::Hello::default() };
+        proto::Hello { name: "b".into(), incarnation: 7, wall_ms, protocol_version: 2, ..proto::Hello::default() };
     proto::Frame { hello: Some(hello), ..proto::Frame::default() }
 }
 
@@ -340,4 +340,12 @@ fn take_message(bytes: &mut BytesMut) -> Option<BytesMut> {
 fn reason(headers: &HeaderMap) -> Option<String> {
     let message = headers.get("grpc-message").map(|message| message.to_str().unwrap().to_owned());
     message.or_else(|| headers.get("grpc-status").map(|status| status.to_str().unwrap().to_owned()))
+}
+
+/// Returns an update of a copy with these encoded entries.
+pub(crate) fn update_copy(entries: Bytes) -> proto::request::Op {
+    let version = Some(proto::Version::default());
+    let label = Some(proto::CopyLabel { term: version, id: version });
+    let page = Some(proto::CopyPage { entries, ..proto::CopyPage::default() });
+    proto::request::Op::UpdateCopy(Box::new(proto::UpdateCopy { label, page, ..proto::UpdateCopy::default() }))
 }

@@ -45,7 +45,7 @@ const GROUPS: [&str; 3] = ["plain", "through", "behind"];
 /// The size of each batch of keys or locks: enough that each node owns some.
 const BATCH_LEN: usize = 24;
 
-/// Large enough to travel in chunks, and in pieces to or from an old node.
+/// Large enough to travel in chunks.
 const LARGE_VALUE_LEN: usize = 300_000;
 
 /// The longest that the API allows.

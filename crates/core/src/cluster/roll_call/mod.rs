@@ -118,7 +118,6 @@ impl RollCaller {
         let mut roll = self.roll.lock();
         let listed = self.listing.members().borrow().clone();
         self.links.lock().retain(|name, _| listed.position(name).is_some());
-        self.identity.retain_peer_releases(&listed);
         roll.set_listed(listed);
         let result = change(&mut roll);
         let members = roll.members();

@@ -7,9 +7,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::{
-    CopyParts, keeps_no_copies, planner::CopyPlanner, previous_release, restore::collect_late_reply, stream::CopyStream,
-};
+use super::{CopyParts, keeps_no_copies, planner::CopyPlanner, restore::collect_late_reply, stream::CopyStream};
 use crate::{
     group::moves::page::PAGE_TIMEOUT,
     message::{AnnouncedLabel, BackupOp, CopyReceipt, LabelStage, PeerError},
@@ -80,14 +78,7 @@ pub(super) fn has_untold_member(planner: &CopyPlanner) -> bool {
 impl LabelNews {
     pub(super) async fn send(&self, parts: &CopyParts) -> Result<CopyReceipt, PeerError> {
         collect_late_reply(parts, &self.to).await?;
-        if !previous_release::is_run_by(parts, &self.to) {
-            let result = parts.call_for_receipt(&self.to, BackupOp::Announce(self.labels.clone()), PAGE_TIMEOUT).await;
-            // A peer's version is unknown until its first reply.
-            if !previous_release::is_run_by(parts, &self.to) {
-                return result;
-            }
-        }
-        previous_release::announce(parts, &self.to, &self.labels).await
+        parts.call_for_receipt(&self.to, BackupOp::Announce(self.labels.clone()), PAGE_TIMEOUT).await
     }
 
     pub(super) fn note_result(&self, planner: &mut CopyPlanner, result: &Result<CopyReceipt, PeerError>) {

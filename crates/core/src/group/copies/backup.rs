@@ -241,7 +241,7 @@ impl LocalBackup {
     }
 
     /// Replaces the page's patches with the entries that they make. Returns the keys whose patches don't apply (K9).
-    pub(super) fn apply_patches(&self, page: &mut CopyPage) -> Vec<Key> {
+    fn apply_patches(&self, page: &mut CopyPage) -> Vec<Key> {
         let mut unpatched = Vec::new();
         for patch in std::mem::take(&mut page.patches) {
             let held = self.stores.copies.peek(patch.key.as_bytes(), self.cache.now());
@@ -373,7 +373,7 @@ impl LocalBackup {
     }
 
     /// Returns the value of `key` in the copy `id`. Fails unless this node holds that copy.
-    pub(super) fn value(&self, id: Version, key: &Key) -> Result<Option<Hit>, Error> {
+    fn value(&self, id: Version, key: &Key) -> Result<Option<Hit>, Error> {
         let slot = self.cache.slot_of(key);
         let now = self.cache.now();
         let ledger = &self.state.lock().ledger;

@@ -35,7 +35,7 @@ enum LabelRecording {
     #[default]
     Unknown,
     Same,
-    /// It has another `min_members`, runs the previous release, or serves the group without copies.
+    /// It has another `min_members`, or serves the group without copies.
     Different,
 }
 

@@ -21,7 +21,6 @@ mod ledger;
 mod members;
 mod outbox;
 mod planner;
-pub(super) mod previous_release;
 mod refill;
 mod removals;
 mod restore;
@@ -59,7 +58,7 @@ use super::{
 use crate::{
     Error, ErrorKind, Key, Moment,
     cluster::{Cluster, NodeRun},
-    message::{BackupOp, BackupReply, CopyLabel, CopyReceipt, FoundCopies, PeerError, ProtocolVersion, PushedEntry},
+    message::{BackupOp, BackupReply, CopyLabel, CopyReceipt, FoundCopies, PeerError, PushedEntry},
     ownership::{SlotGate, SlotOwnership},
     placement::{Slot, SlotSet},
     stats::Counter,
@@ -112,7 +111,6 @@ struct CopyParts {
     /// Locked after the contents, and before the backup's ledger.
     history: Mutex<SlotHistory>,
     outbox: Arc<CopyOutbox>,
-    pinned: previous_release::PinnedValues,
     backup: Arc<LocalBackup>,
     restored_slots: Counter,
     restored_values: Counter,
@@ -143,7 +141,6 @@ impl GroupCopies {
             tenures: SlotTenures::default(),
             history: Mutex::default(),
             outbox,
-            pinned: previous_release::PinnedValues::default(),
             backup: Arc::new(LocalBackup::new(host, cache)),
             restored_slots: Counter::default(),
             restored_values: Counter::default(),
@@ -168,12 +165,7 @@ impl GroupCopies {
 /// What peers and the rest of the node need.
 impl GroupCopies {
     /// Handles a request from the run `from` of a peer.
-    pub(super) async fn handle(
-        &self,
-        from: NodeRun,
-        version: ProtocolVersion,
-        op: BackupOp,
-    ) -> Result<BackupReply, Error> {
+    pub(super) async fn handle(&self, from: NodeRun, op: BackupOp) -> Result<BackupReply, Error> {
         let CopyParts { cluster, contents, backup, .. } = &*self.0;
         let (sender, incarnation) = &from;
         cluster.hear_run(sender, *incarnation);
@@ -182,12 +174,7 @@ impl GroupCopies {
                 BackupReply::Receipt(backup.begin(from, label, slots, start).await?)
             }
             BackupOp::Announce(labels) => BackupReply::Receipt(backup.record_labels(&from, labels)?),
-            BackupOp::Update(mut update) => {
-                if version.is_older() {
-                    previous_release::add_whole_values(&self.0, sender, &mut update).await?;
-                }
-                BackupReply::Receipt(backup.update(sender, update)?)
-            }
+            BackupOp::Update(update) => BackupReply::Receipt(backup.update(sender, update)?),
             BackupOp::Find { term, slots } => {
                 cluster.identity().observe(term.reading())?;
                 self.release_stranded(&slots);

@@ -143,9 +143,8 @@ impl CopyPlanner {
                 _ => {}
             }
         }
-        let cluster = &self.parts.cluster;
-        by_backup.retain(|backup, parts| parts.len() > 1 && !cluster.runs_previous_release(backup));
-        if by_backup.is_empty() || cluster.needs_confirmation() {
+        by_backup.retain(|_, parts| parts.len() > 1);
+        if by_backup.is_empty() || self.parts.cluster.needs_confirmation() {
             return;
         }
         let served = self.planned.intersection(&self.parts.contents.complete());

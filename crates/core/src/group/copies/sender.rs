@@ -13,7 +13,6 @@ use super::{
     announcer::{LabelNews, due_news, has_untold_member},
     outbox::{CHANGED_KEYS_MAX, ChangedKey, CopyCause, CopyProgress, PendingKeys},
     planner::CopyPlanner,
-    previous_release,
     refill::start_arrivals,
     removals::{DeferredRemovals, QUEUED_REMOVALS_MAX},
     restore::is_cut_off,
@@ -276,21 +275,17 @@ impl CopySender {
             self.planner.streams.push_joint(self.parts.cache.slot_of(&key), &key);
         }
         for stream in self.planner.streams.iter_mut() {
-            if let Some((mut op, timeout)) = stream.next_message(&self.parts, standing, now)
+            if let Some((op, timeout)) = stream.next_message(&self.parts, standing, now)
                 && let Some(backup) = &stream.backup
             {
-                let whole = stream.bases.in_flight();
-                let must_pin = !whole.is_empty() && self.parts.cluster.runs_previous_release(backup);
-                let pin = must_pin.then(|| previous_release::pin_large_values(&self.parts, &mut op, whole));
-                due.push((backup.clone(), stream.label.id, op, timeout, pin));
+                due.push((backup.clone(), stream.label.id, op, timeout));
             }
         }
         drop(paused);
-        for (backup, stream, op, timeout, pin) in due {
+        for (backup, stream, op, timeout) in due {
             let parts = self.parts.clone();
             self.calls.push(Box::pin(async move {
                 let result = parts.call_for_receipt(&backup, op, timeout).await;
-                drop(pin);
                 parts.confirm_membership_if_refused(&result).await;
                 EndedCall { sent: SentCall::Update { backup, stream }, result }
             }));

@@ -5,7 +5,6 @@
 
 mod batch;
 mod in_place;
-mod previous_release;
 mod scoped;
 mod together;
 
@@ -22,12 +21,7 @@ use futures_util::{FutureExt, future::BoxFuture};
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::Instrument;
 
-use self::{
-    batch::BatchCall,
-    in_place::EncodedEdit,
-    previous_release::{UPLOAD_EDITOR, Uploads},
-    together::EditLimits,
-};
+use self::{batch::BatchCall, in_place::EncodedEdit, together::EditLimits};
 pub use self::{
     batch::BatchOwner,
     in_place::{EditOrder, EditOutcome, EditOutcomes, LocalEdit},
@@ -74,7 +68,6 @@ pub(crate) struct EditPath {
     writes: Arc<WritePath>,
     editors: Arc<Editors>,
     curve: Arc<CurveCounters>,
-    uploads: Uploads,
 }
 
 impl EditPath {
@@ -96,7 +89,6 @@ impl EditPath {
             writes: writes.clone(),
             editors: editors.clone(),
             curve: parts.curve.clone(),
-            uploads: Uploads::default(),
         }
     }
 
@@ -132,14 +124,6 @@ impl EditPath {
         if let Some(batch) = BatchCall::decode(call) {
             return self.serve_batch(batch, protocol).await;
         }
-        let uploaded;
-        let call = if call.editor == UPLOAD_EDITOR {
-            let Some(whole) = self.uploads.add(call)? else { return Ok(Bytes::new()) };
-            uploaded = Box::new(whole);
-            &uploaded
-        } else {
-            call
-        };
         self.cache.stats().server_requests.of(protocol).add(1);
         self.check_editable()?;
         let editor = self.editors.get(&call.editor)?;
@@ -184,9 +168,6 @@ impl EditPath {
         match owner.edit(self.cluster.control_message(ControlCall::Edit(call.clone())), call.deadline).await {
             // Nothing was written. If the error is the editor's own, it comes up again on this node.
             Err(PeerError::Remote(error)) if (error.is_invalid() || error.is_too_large()) && has_fallback() => Ok(None),
-            Err(PeerError::Remote(error)) if error.is_too_large() && previous_release::needs_pieces(&owner, call) => {
-                Box::pin(self.edit_in_pieces(&owner, call)).await.map(Some)
-            }
             results => results.map(Some),
         }
     }

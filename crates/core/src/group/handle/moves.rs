@@ -4,8 +4,7 @@ use super::Group;
 use crate::{
     Error, ErrorKind,
     cluster::NodeRun,
-    group::moves::previous_release,
-    message::{BackupOp, BackupReply, CopyLabel, ProtocolVersion},
+    message::{BackupOp, BackupReply, CopyLabel},
     ownership::PurgeExemptions,
     placement::SlotSet,
     store::Tier,
@@ -34,26 +33,15 @@ impl Group {
     }
 
     /// Handles a request from the run `from` of a peer about the group's values.
-    pub(crate) async fn handle_backup(
-        &self,
-        from: NodeRun,
-        version: ProtocolVersion,
-        op: BackupOp,
-    ) -> Result<BackupReply, Error> {
-        let mut reply = match (op, self.copies()) {
+    pub(crate) async fn handle_backup(&self, from: NodeRun, op: BackupOp) -> Result<BackupReply, Error> {
+        Ok(match (op, self.copies()) {
             (BackupOp::Changes { slots, after }, _) => {
                 let page = self.merger().map(|merger| merger.report_changes(&slots, after.as_ref()));
                 BackupReply::Changes(page.unwrap_or_default())
             }
             (op, _) if op.source().is_some_and(CopyLabel::is_release) => self.moves().answer_for_release(op).await?,
-            (op, Some(copies)) => copies.handle(from, version, op).await?,
+            (op, Some(copies)) => copies.handle(from, op).await?,
             (_, None) => return Err(Error::new(ErrorKind::Invalid, "the group has no copies")),
-        };
-        if version.is_older()
-            && let BackupReply::Page(page, _) = &mut reply
-        {
-            previous_release::omit_large_values(page);
-        }
-        Ok(reply)
+        })
     }
 }

@@ -10,7 +10,6 @@ use super::{
     fetch::{FetchStep, PageFetch, RETRY_BACKOFF},
     offer::END_POSITION,
     page::PAGE_TIMEOUT,
-    previous_release,
 };
 use crate::{
     Excerpt, Key, Version,
@@ -21,7 +20,7 @@ use crate::{
 
 /// How long a previous owner may fail to answer before nothing waits for it any more. With typical membership leases, a
 /// node that is paused for longer gets removed.
-pub(super) const RELEASER_SILENCE_MAX: Duration = Duration::from_secs(10);
+const RELEASER_SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// The longest delay before a previous owner that has failed is asked again.
 const RETRY_BACKOFF_MAX: Duration = Duration::from_millis(500);
@@ -113,11 +112,6 @@ impl GroupMoves {
         let mut fetch = PageFetch::new(self, id, source);
         let (mut answered_at, mut backoff) = (Instant::now(), RETRY_BACKOFF);
         let end = loop {
-            if self.cluster.runs_previous_release(releaser)
-                && let Some(end) = previous_release::wait_for_pushes(self, id, source).await
-            {
-                return end;
-            }
             let slots = self.contents.arriving(id);
             if slots.is_empty() || self.cluster.contact().has_ended() {
                 break ReleaseEnd::Complete;

@@ -231,13 +231,6 @@ impl StoreContents {
         self.arriving_where(|arrival| arrival.source().is_some_and(is_release))
     }
 
-    /// Returns the arrival that gets the values of `slot` under this `label`.
-    pub(super) fn arrival_from(&self, label: CopyLabel, slot: Slot) -> Option<ArrivalId> {
-        let table = self.table.lock();
-        let (id, arrival) = table.arrivals.iter().find(|(_, arrival)| arrival.slots.contains(slot))?;
-        (arrival.source()?.label == label).then_some(*id)
-    }
-
     /// Marks `slots` as arriving from `source`, whatever they were before.
     pub(super) fn restart_arrival(
         &self,

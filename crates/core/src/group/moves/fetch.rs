@@ -12,7 +12,6 @@ use super::{
     contents::{ArrivalId, KeyLocation, ValueSource},
     mismatch_error,
     page::TRANSFER_TIMEOUT,
-    previous_release,
 };
 use crate::{
     Error, Key, Moment,
@@ -138,9 +137,6 @@ impl GroupMoves {
         mut keys: Vec<Key>,
         mut on_entries: impl FnMut(Vec<PushedEntry>, Moment),
     ) -> Result<(), PeerError> {
-        if !keys.is_empty() && self.cluster.runs_previous_release(holder) {
-            return previous_release::fetch_keys(self, holder, label, keys, on_entries).await;
-        }
         while !keys.is_empty() {
             let asked = keys.split_off(keys.len().saturating_sub(PUSH_ENTRIES_MAX));
             let (asked_count, asked_at) = (asked.len(), self.cache.now());
@@ -157,7 +153,7 @@ impl GroupMoves {
 
     /// Stores a value of the arrival `id`, unless the key has been written here or has the value already. Calls
     /// `on_arrival` and returns `true` unless it has been written.
-    pub(super) fn store_arrived(
+    fn store_arrived(
         &self,
         (id, label): (ArrivalId, CopyLabel),
         entry: &PushedEntry,
@@ -252,12 +248,8 @@ impl GroupMoves {
         key: &Key,
         timeout: Duration,
     ) -> Result<Option<PushedEntry>, PeerError> {
-        let read = if label.is_release() && self.cluster.runs_previous_release(holder) {
-            previous_release::peek(self, holder, label, key, timeout).await
-        } else {
-            self.request_page(holder, BackupOp::Read { label, key: key.clone() }, timeout).await.map(|(page, _)| page)
-        };
-        let CopyPage { mut entries, omitted, .. } = match read {
+        let read = self.request_page(holder, BackupOp::Read { label, key: key.clone() }, timeout).await;
+        let (CopyPage { mut entries, omitted, .. }, _) = match read {
             Err(error) if error.is_unknown_group() && label.is_release() => return Ok(None),
             read => read?,
         };

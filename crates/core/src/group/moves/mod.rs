@@ -14,7 +14,6 @@ pub(super) mod contents;
 mod fetch;
 mod offer;
 pub(super) mod page;
-pub(crate) mod previous_release;
 
 use std::{
     sync::{Arc, OnceLock, Weak},
@@ -72,7 +71,6 @@ pub(crate) struct GroupMoves {
     /// For each slot, the term of the last release whose arrival has begun.
     begun_releases: Mutex<SlotsBy<Version>>,
     offers: Arc<Offers>,
-    pushed_pieces: previous_release::PushedPieces,
 }
 
 impl GroupMoves {
@@ -97,7 +95,6 @@ impl GroupMoves {
             copies: OnceLock::new(),
             begun_releases: Mutex::default(),
             offers: Arc::default(),
-            pushed_pieces: previous_release::PushedPieces::default(),
         }
     }
 

@@ -310,7 +310,7 @@ impl GroupMoves {
 
     /// Drops the entries of `slots` before `position`, which the new owner has. They would take the room of this node's
     /// own entries.
-    pub(super) fn drop_offered(&self, term: Version, slots: &SlotSet, position: u32) {
+    fn drop_offered(&self, term: Version, slots: &SlotSet, position: u32) {
         // A slot may have returned, and then its entries are in use again.
         let released = self.ownership.released_under(slots, term);
         let confirmed = self.offers.update(term, |offer| offer.confirm(slots, position));
@@ -324,7 +324,7 @@ impl GroupMoves {
     }
 
     /// Returns the entries of `slots` from `position` on, and the position after them if more follow.
-    pub(super) fn read_offered(&self, term: Version, slots: &SlotSet, position: u32) -> (CopyPage, Option<u32>) {
+    fn read_offered(&self, term: Version, slots: &SlotSet, position: u32) -> (CopyPage, Option<u32>) {
         let released = self.ownership.released_under(slots, term);
         self.offers.read(term, |offer| {
             let mut writer = PageWriter::new(&self.cache);
@@ -363,7 +363,7 @@ impl GroupMoves {
 
     /// Returns the key's entry if this node has released its slot under `term`. If the slot is still arriving here, the
     /// entry may come from an earlier owner. Each such step leads to an earlier term, so a read can't loop.
-    pub(super) async fn released_entry(&self, key: &Key, term: Version) -> Result<Option<Hit>, Error> {
+    async fn released_entry(&self, key: &Key, term: Version) -> Result<Option<Hit>, Error> {
         let slot = self.cache.slot_of(key);
         let is_released = || !self.ownership.released_under(&[slot].into_iter().collect(), term).is_empty();
         if is_released() && self.contents.arriving_slots().contains(slot) {

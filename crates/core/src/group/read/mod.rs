@@ -5,7 +5,6 @@ mod load;
 mod load_lock;
 mod many;
 mod peek;
-mod previous_release;
 mod remote_batch;
 mod remote_get;
 mod response;

@@ -14,16 +14,13 @@ use crate::{
     group::{
         admission::{GroupAdmission, PendingLoad},
         cache::LocalCache,
-        copies::GroupCopies,
         errors::owner_unstable_error,
         fetch::{JoinedFlight, LoadRole, split_join_outcome},
         hot::HotCopies,
         insight::{CurveCounters, GroupSpans, run_in},
         limits::ROUTE_TRIES_MAX,
-        moves::GroupMoves,
         origin_calls::OriginCalls,
         parts::GroupParts,
-        read::previous_release,
     },
     message::{PeerError, PeerResponse, ReceivedGet, ReceiverRole},
     placement::Slot,
@@ -39,8 +36,6 @@ pub(crate) struct GetServer {
     cluster: Arc<Cluster>,
     cache: Arc<LocalCache>,
     origin: Arc<OriginCalls>,
-    moves: Arc<GroupMoves>,
-    copies: Option<Arc<GroupCopies>>,
     admission: Arc<GroupAdmission>,
     hot_copies: Arc<HotCopies>,
     spans: Arc<GroupSpans>,
@@ -54,8 +49,6 @@ impl GetServer {
             cluster: parts.cluster.clone(),
             cache: parts.cache.clone(),
             origin: parts.origin.clone(),
-            moves: parts.moves.clone(),
-            copies: parts.copies.clone(),
             admission: parts.admission.clone(),
             hot_copies: parts.hot_copies.clone(),
             spans: parts.spans.clone(),
@@ -120,7 +113,7 @@ impl GetServer {
     ) -> Vec<ServeResult> {
         self.cache.stats().server_requests.of(protocol).add(requests.len() as u64);
         self.curve.count_gets_as_owner(requests.len());
-        let keys: Vec<&[u8]> = requests.iter().map(|request| self.key_to_look_up(request)).collect();
+        let keys: Vec<&[u8]> = requests.iter().map(|request| request.key.as_bytes()).collect();
         let (now, time_ms) = (self.cache.now(), self.cluster.identity().time_ms());
         let (mut found, purges) = (Vec::with_capacity(keys.len()), self.cache.store().purge_count());
         self.cache.store().get_many(&keys, now, |index, hit| {
@@ -144,13 +137,6 @@ impl GetServer {
             None => self.begin_serving_miss(request, protocol, batch),
         });
         replies.collect()
-    }
-
-    /// Returns the request's key, or the empty one, which no entry has. When a holder fetches a large value for its
-    /// copy, that must not count as a read, or the value would outlive newer ones.
-    #[inline]
-    fn key_to_look_up<'a>(&self, request: &'a ReceivedGet) -> &'a [u8] {
-        if matches!(request.asked_as, ReceiverRole::Before(_)) { &[] } else { request.key.as_bytes() }
     }
 
     /// Serves one request. The task's [`TraceHeaders`] name the parent of its span.
@@ -181,10 +167,7 @@ impl GetServer {
         request.key = request.key.detached();
         let ReceivedGet { key, deadline, .. } = &request;
         let slot = Slot::of(self.cache.peer_name(), key.as_bytes());
-        if let ReceiverRole::Before(term) = request.asked_as {
-            return previous_release::serve_moving_value(&self.moves, self.copies.as_deref(), request.key, term);
-        }
-        if request.asked_as == ReceiverRole::Another {
+        if matches!(request.asked_as, ReceiverRole::Another | ReceiverRole::Before(_)) {
             let time_ms = self.cluster.identity().time_ms();
             let cached = self.reads.cached_answer(key.as_bytes()).map(|answer| answer.into_peer_response(time_ms));
             return ServeResult::Now(Ok(cached.unwrap_or(PeerResponse::NotHeld)));

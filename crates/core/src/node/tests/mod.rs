@@ -12,7 +12,7 @@ use crate::{
     GroupConfig, Key, Member, MemberState, Membership, NodeConfig, Version,
     cluster::ContactFailure,
     lock::{LockName, LockToken},
-    message::{CarriedLock, CarriedLocks, ClaimResponse, PastWrite, ProtocolVersion, ReleasedState, SlotsClaim},
+    message::{CarriedLock, CarriedLocks, ClaimResponse, PastWrite, ReleasedState, SlotsClaim},
     ownership::{HANDOFF_TIME, PurgeExemptions},
     placement::{Slot, SlotSet},
     stats::Protocol,
@@ -87,14 +87,14 @@ async fn claim_newly_acquired_slots(unblock: std::sync::mpsc::Sender<()>) {
         Box::pin(b.0.driver.claimer().handle_claim_response(&a, claim.term, b.0.cluster.now(), answers, &carried));
     assert!((&mut answered).now_or_never().is_none(), "the slots are not served yet");
     let next = SlotsClaim { term: b.0.cluster.next_version(), ..claim.clone() };
-    let (answers, _) = b.0.releaser.handle_claim(&a, ProtocolVersion::CURRENT, &next);
+    let (answers, _) = b.0.releaser.handle_claim(&a, &next);
     let is_refused = |answer: &ClaimResponse| matches!(answer, ClaimResponse::Refused { owner: None, .. });
     assert!(answers.iter().all(|(_, answer)| is_refused(answer)), "its stores may hold stale entries: {answers:?}");
     drop(unblock);
     answered.await;
     give_up_entries(&b, &claim.slots);
     let next = SlotsClaim { term: b.0.cluster.next_version(), ..claim };
-    let (answers, passed_on) = b.0.releaser.handle_claim(&a, ProtocolVersion::CURRENT, &next);
+    let (answers, passed_on) = b.0.releaser.handle_claim(&a, &next);
     assert_eq!(answers, [(next.slots, ClaimResponse::Released { was_active: true })]);
     assert_eq!(ReleasedState { locks: None, ..passed_on }, carried);
 }
@@ -128,10 +128,10 @@ async fn proof_of_a_release_is_passed_on_for_no_longer_than_it_is_valid() {
     b.0.driver.claimer().handle_claim_response(&a, claim.term, asked_at, answers, &carried).await;
     give_up_entries(&b, &claim.slots);
     let next = SlotsClaim { term: b.0.cluster.next_version(), ..claim };
-    let (_, passed_on) = b.0.releaser.handle_claim(&a, ProtocolVersion::CURRENT, &next);
+    let (_, passed_on) = b.0.releaser.handle_claim(&a, &next);
     assert_eq!((passed_on.proven, passed_on.proof_left), (carried.proven, seconds(3)));
     sleep(seconds(3)).await;
-    assert!(b.0.releaser.handle_claim(&a, ProtocolVersion::CURRENT, &next).1.proven.is_empty());
+    assert!(b.0.releaser.handle_claim(&a, &next).1.proven.is_empty());
 }
 
 /// Another thread takes the slots away and claims them as soon as this node holds them.
@@ -155,7 +155,7 @@ async fn claim_that_races_with_a_release_gets_its_locks_and_proof() {
         loop {
             let is_applied = applying.is_closed();
             give_up_entries(&node, &next.slots);
-            let (answers, state) = node.0.releaser.handle_claim(&claimer, ProtocolVersion::CURRENT, &next);
+            let (answers, state) = node.0.releaser.handle_claim(&claimer, &next);
             if is_applied || answers.iter().any(|(_, answer)| !matches!(answer, ClaimResponse::Refused { .. })) {
                 break state;
             }
@@ -280,7 +280,7 @@ async fn claim_that_is_redirected_in_a_circle_ends() {
     for (_, claim) in claims {
         for (member, next) in [(&a, &b), (&b, &c), (&c, &a)] {
             let earlier = SlotsClaim { term: Version::new(HybridTime::from_bits(1), 1), ..claim.clone() };
-            let (answers, _) = member.0.releaser.handle_claim(next.name(), ProtocolVersion::CURRENT, &earlier);
+            let (answers, _) = member.0.releaser.handle_claim(next.name(), &earlier);
             assert_eq!(answers, [(earlier.slots, ClaimResponse::Released { was_active: false })]);
         }
     }

@@ -7,9 +7,9 @@ use tokio::time::{Instant, sleep};
 use super::Recoverer;
 use crate::{
     Error, ErrorKind, Version,
-    message::{FetchCursor, Holder, PeerError, Record, RecordId, RecordKey, RecordsOp, RecordsReply, SentRecord},
+    message::{FetchCursor, Holder, PeerError, Record, RecordId, RecordKey, RecordsOp, RecordsReply},
     placement::{Slot, SlotSet},
-    replication::{batches::transfer_time, horizon::Witness, previous_release},
+    replication::{batches::transfer_time, horizon::Witness},
 };
 
 /// The time a member gets to respond, in addition to the time it needs to finish flushes in flight.
@@ -94,7 +94,7 @@ impl Recoverer {
                     let has_released = had_recovered && released.contains(key.slot);
                     Witness { has_released, is_split: self.ownership.is_split(key.slot) }.confirms_pending()
                 };
-                let keys = records.iter().map(|sent| &sent.record.id.place);
+                let keys = records.iter().map(|record| &record.id.place);
                 let pending: Vec<RecordKey> = keys.filter(|key| is_pending(key)).cloned().collect();
                 self.with_recovery(id, |recovery| {
                     recovery.age_check.add_unflushed_keys(pending);
@@ -106,7 +106,7 @@ impl Recoverer {
                 }
                 after = match (marks.last(), records.last()) {
                     (Some(mark), _) => FetchCursor::Mark(mark.place.clone()),
-                    (None, Some(sent)) => FetchCursor::Record(sent.record.id.clone()),
+                    (None, Some(record)) => FetchCursor::Record(record.id.clone()),
                     // The last page names the member if it ever held any of the slots without recovering it, as after a
                     // concurrent start. Only those that it has just released matter, so ask for that page again.
                     (None, None) if !had_recovered && !released.is_empty() && *asked != released => {
@@ -119,18 +119,14 @@ impl Recoverer {
                     }
                 };
                 let mut fetched = Vec::with_capacity(records.len());
-                let is_wanted = |sent: &SentRecord| append_error.is_none() && slots.contains(sent.record.id.place.slot);
-                for sent in records.into_iter().filter(is_wanted) {
-                    if prefers_own && self.owns(&sent.record.id).await.map_err(PeerError::Remote)? {
+                let is_wanted = |record: &Record| append_error.is_none() && slots.contains(record.id.place.slot);
+                for record in records.into_iter().filter(is_wanted) {
+                    if prefers_own && self.owns(&record.id).await.map_err(PeerError::Remote)? {
                         continue;
                     }
                     // Store unconfirmed records as replicas until the age check decides whether to flush them.
                     let holder =
-                        if is_pending(&sent.record.id.place) { Holder::Owner } else { Holder::CopyFor(from.clone()) };
-                    let record = match sent.large_value_len {
-                        0 => sent.record,
-                        _ => previous_release::fetch_value(&self.cluster, from, sent).await?,
-                    };
+                        if is_pending(&record.id.place) { Holder::Owner } else { Holder::CopyFor(from.clone()) };
                     fetched.push(record.held_as(holder));
                 }
                 let stored = async {

@@ -11,20 +11,14 @@ use tokio::{
 };
 
 use self::stand_in::CoverageReports;
-use super::{
-    batches::take_batch,
-    drain::successors_digest,
-    previous_release::{OutgoingValues, ValueAssembler, split_for_sending},
-    recovery::Recoverer,
-    replica_tracker::ReplicaTracker,
-};
+use super::{batches::take_batch, drain::successors_digest, recovery::Recoverer, replica_tracker::ReplicaTracker};
 use crate::{
     Error, ErrorKind, Version, View,
     cluster::Cluster,
     group::GroupRegistry,
     message::{
-        Appended, FetchCursor, Holder, Mark, ProtocolVersion, RECORDS_LEN, RECORDS_MAX, Record, RecordId, RecordKey,
-        RecordsCall, RecordsOp, RecordsReply, SentRecord,
+        Appended, FetchCursor, Holder, Mark, RECORDS_LEN, RECORDS_MAX, Record, RecordId, RecordKey, RecordsCall,
+        RecordsOp, RecordsReply,
     },
     ownership::SlotOwnership,
     placement::{Slot, SlotSet},
@@ -52,8 +46,6 @@ pub(crate) struct ReplicaServer {
     tracker: Arc<ReplicaTracker>,
     recoverer: Arc<Recoverer>,
     reports: CoverageReports,
-    partial: ValueAssembler,
-    outgoing: OutgoingValues,
     /// Whether this node is about to exit, and so reports records without waiting for their flushes.
     has_abandoned_flushes: watch::Sender<bool>,
 }
@@ -73,8 +65,6 @@ impl ReplicaServer {
             tracker: tracker.clone(),
             recoverer: recoverer.clone(),
             reports: CoverageReports::default(),
-            partial: ValueAssembler::default(),
-            outgoing: OutgoingValues::default(),
             has_abandoned_flushes: watch::Sender::new(false),
         }
     }
@@ -86,12 +76,7 @@ impl ReplicaServer {
     }
 
     /// Handles a peer's replication or recovery request.
-    pub(crate) async fn handle_records_call(
-        &self,
-        from: &Arc<str>,
-        version: ProtocolVersion,
-        call: RecordsCall,
-    ) -> Result<RecordsReply, Error> {
+    pub(crate) async fn handle_records_call(&self, from: &Arc<str>, call: RecordsCall) -> Result<RecordsReply, Error> {
         let RecordsCall { group, op } = call;
         match op {
             RecordsOp::Replicate { records, marks, horizon } => {
@@ -100,19 +85,11 @@ impl ReplicaServer {
                 }
                 self.store_replicas(from, records, marks).await
             }
-            RecordsOp::Piece { id, offset, bytes } => {
-                self.partial.add(from, id, offset, &bytes)?;
-                Ok(RecordsReply::Done)
-            }
             RecordsOp::Fetch { slots, .. } if slots.is_empty() => {
                 let missing = self.members_relied_on().await;
                 Ok(RecordsReply::Page { records: Vec::new(), marks: Vec::new(), missing, horizon: Version::ZERO })
             }
-            RecordsOp::Fetch { slots, after } => self.read_records_page(group, slots, after, version).await,
-            RecordsOp::FetchPiece { id, offset } => {
-                let piece = self.outgoing.piece(&*self.tracker.records, id, offset).await?;
-                Ok(RecordsReply::Piece(piece))
-            }
+            RecordsOp::Fetch { slots, after } => self.read_records_page(group, slots, after).await,
             RecordsOp::RollBack { id } => self.drop_replica(from, id).await,
             RecordsOp::AwaitRecovery { successors } => self.confirm_recovery_without(from, successors).await,
             RecordsOp::Forget { slots } => {
@@ -126,12 +103,10 @@ impl ReplicaServer {
     async fn store_replicas(
         &self,
         from: &Arc<str>,
-        records: Vec<SentRecord>,
+        records: Vec<Record>,
         marks: Vec<Mark>,
     ) -> Result<RecordsReply, Error> {
-        let assemble =
-            |sent| self.partial.assemble(from, sent).map(|record| record.held_as(Holder::CopyFor(from.clone())));
-        let records = records.into_iter().map(assemble).collect::<Result<Vec<_>, Error>>()?;
+        let records: Vec<_> = records.into_iter().map(|record| record.held_as(Holder::CopyFor(from.clone()))).collect();
         let slots: Vec<Slot> = records.iter().map(|record| record.id.place.slot).collect();
         let appended = async {
             if self.ownership.slots().is_active_for_any(&slots.iter().copied().collect()) {
@@ -170,7 +145,6 @@ impl ReplicaServer {
         group: Arc<str>,
         slots: SlotSet,
         after: FetchCursor,
-        version: ProtocolVersion,
     ) -> Result<RecordsReply, Error> {
         if self.ownership.slots().is_active_for_any(&slots) {
             return Err(slot_active_error());
@@ -207,8 +181,7 @@ impl ReplicaServer {
                     }
                     // The status applies to the whole page, so end the page where it changes.
                     let page = page.into_iter().take_while(|record| is_known_pending(record) == is_pending);
-                    let to_sent = |record| if version.is_older() { split_for_sending(record).0 } else { record.into() };
-                    let records = take_batch(&mut page.peekable()).into_iter().map(to_sent).collect();
+                    let records = take_batch(&mut page.peekable());
                     return Ok(RecordsReply::Page { records, marks: Vec::new(), missing, horizon: Version::ZERO });
                 }
                 None

@@ -8,11 +8,9 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::Releaser;
 use crate::{
     Excerpt, Group, Version,
-    group::moves::{CLAIMER_SILENCE_MAX, OfferEnd, PROBE_INTERVAL, previous_release::push_offer},
-    message::ProtocolVersion,
+    group::moves::{CLAIMER_SILENCE_MAX, OfferEnd, PROBE_INTERVAL},
     ownership::HANDOFF_TIME,
     placement::SlotSet,
-    transfer::previous_release::end_pushes,
     types::has_successor,
 };
 
@@ -20,7 +18,6 @@ use crate::{
 pub(crate) struct Handoff {
     /// The claimer's name.
     pub(super) to: Arc<str>,
-    pub(super) version: ProtocolVersion,
     pub(super) term: Version,
     pub(super) slots: SlotSet,
 }
@@ -32,8 +29,6 @@ struct GroupHandoff<'a> {
     /// Whether the claimer takes the entries from the group's own store, instead of from a copy.
     is_offered: bool,
     end: OfferEnd,
-    /// Whether no entry is left for a claimer of the previous release to peek at.
-    is_complete: bool,
 }
 
 impl Releaser {
@@ -62,9 +57,8 @@ impl Releaser {
 
     /// Runs until the claimer has all entries of `groups`, or has failed to take them for a while.
     async fn hand_off_in_order(&self, handoff: &Handoff, groups: Vec<Group>, len_left: &mut usize) {
-        let Handoff { to, version, term, slots } = handoff;
+        let Handoff { to, term, slots } = handoff;
         let started_at = Instant::now();
-        let may_lack_groups = self.groups.is_expecting_groups();
         let parts = groups.into_iter().map(|group| GroupHandoff::new(handoff, group));
         let (mut reloadable, mut unique): (Vec<_>, Vec<_>) = parts.partition(|part| part.group.has_origin());
 
@@ -85,12 +79,6 @@ impl Releaser {
                 to = %Excerpt(to),
                 "a handoff took longer than {HANDOFF_TIME:?}, so values without an origin may be lost: add nodes"
             );
-        }
-        if version.is_older() {
-            let received = SlotSet::union_of(self.ownership.claims().recent_releases(self.cluster.now()).values());
-            let may_get_entries = may_lack_groups && !received.is_disjoint(slots);
-            let is_complete = !may_get_entries && parts().all(|part| part.is_complete);
-            end_pushes(&self.cluster, to, *term, slots, is_complete).await;
         }
     }
 
@@ -119,7 +107,7 @@ impl Releaser {
 
     /// Waits until the claimer has a group's entries, or can get them from a copy.
     async fn deliver(&self, part: &mut GroupHandoff<'_>) {
-        let Handoff { to, version, term, slots } = part.handoff;
+        let Handoff { to, term, slots } = part.handoff;
         if !part.is_offered
             && let Some(copies) = part.group.copies()
         {
@@ -131,12 +119,7 @@ impl Releaser {
             }
             part.offer(&mut self.ownership.handoff_len_max()).await;
         }
-        let moves = part.group.moves();
-        if version.is_older() {
-            (part.end, part.is_complete) = push_offer(moves, to, *term, slots).await;
-        } else {
-            part.end = moves.wait_until_taken(to, *term, slots).await;
-        }
+        part.end = part.group.moves().wait_until_taken(to, *term, slots).await;
     }
 
     /// Gives the claimer time to open a group whose values would otherwise be lost.
@@ -160,7 +143,7 @@ impl Releaser {
 
 impl<'a> GroupHandoff<'a> {
     fn new(handoff: &'a Handoff, group: Group) -> Self {
-        Self { handoff, group, is_offered: false, end: OfferEnd::Taken, is_complete: true }
+        Self { handoff, group, is_offered: false, end: OfferEnd::Taken }
     }
 
     async fn offer(&mut self, len_left: &mut usize) {

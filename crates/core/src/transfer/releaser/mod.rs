@@ -13,7 +13,7 @@ use crate::{
     cluster::Cluster,
     group::GroupRegistry,
     locks::LockOwner,
-    message::{CARRIED_LEN_MAX, CarriedLocks, ClaimResponse, ProtocolVersion, ReleasedState, SlotsClaim},
+    message::{CARRIED_LEN_MAX, CarriedLocks, ClaimResponse, ReleasedState, SlotsClaim},
     ownership::{Authority, ReleaseOutcome, SlotOwnership},
     placement::SlotSet,
     replication::WriteBehind,
@@ -52,12 +52,7 @@ impl Releaser {
     }
 
     /// Handles a peer's claim. Returns the responses and the state that moves with the released slots (C2, C3).
-    pub(crate) fn handle_claim(
-        &self,
-        claimer: &Arc<str>,
-        version: ProtocolVersion,
-        claim: &SlotsClaim,
-    ) -> (ClaimAnswers, ReleasedState) {
+    pub(crate) fn handle_claim(&self, claimer: &Arc<str>, claim: &SlotsClaim) -> (ClaimAnswers, ReleasedState) {
         let _transfer = self.ownership.transfer.lock();
         let view = self.cluster.view();
         let now = self.cluster.now();
@@ -104,7 +99,7 @@ impl Releaser {
                 copies.note_release(&to_hand_off);
             }
             tracing::info!(to = %Excerpt(&claimer), slots = to_hand_off.len(), "released slots");
-            self.handoffs.lock().push(Handoff { to: claimer.clone(), version, term: claim.term, slots: to_hand_off });
+            self.handoffs.lock().push(Handoff { to: claimer.clone(), term: claim.term, slots: to_hand_off });
             self.ownership.signals.work.notify_one();
         }
 

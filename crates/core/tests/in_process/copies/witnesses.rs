@@ -1,9 +1,6 @@
 //! With a quorum, the members know which copy is the latest, and wait for the nodes that have it (K2, K3, K10).
 
-use larder_core::{
-    claim::ControlMessage,
-    internal::{CopyStart, ProtocolVersion},
-};
+use larder_core::internal::CopyStart;
 
 use super::*;
 
@@ -202,24 +199,6 @@ async fn restarted_node_is_no_witness_for_the_labels_that_it_has_forgotten() {
     it.form_side(&[0, 3]);
     sleep(RETURN_WAIT + 2 * TAKEOVER_TIME).await;
     assert_eq!(it.cluster.read(0, &key).await, None);
-}
-
-#[tokio::test(start_paused = true)]
-async fn no_node_is_a_witness_beside_a_member_of_the_previous_release() {
-    let it = QuorumCluster::start_empty(&[""; 3], None).await;
-    let is_witness = async || {
-        let op = BackupOp::Find { term: Version::ZERO, slots: Slot::all().take(1).collect() };
-        let find = ControlMessage::new("n1".into(), 2, ControlCall::Backup { group: "g".into(), op });
-        let reply = it.cluster.nodes[0].service(Protocol::Grpc).control(find).await.unwrap();
-        matches!(reply, ControlReply::Backup(BackupReply::Found(found)) if found.witness_for.is_some())
-    };
-    assert!(is_witness().await);
-    it.mesh.networks[0].set_protocol_version("n2", ProtocolVersion::PREVIOUS_RELEASE);
-    it.cluster.put_all(0, "old").await;
-    assert!(!is_witness().await);
-    it.mesh.networks[0].set_protocol_version("n2", ProtocolVersion::CURRENT);
-    sleep(TAKEOVER_TIME).await;
-    assert!(is_witness().await);
 }
 
 #[tokio::test(start_paused = true)]

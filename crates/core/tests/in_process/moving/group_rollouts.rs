@@ -1,6 +1,6 @@
 //! Groups that only some nodes have, and groups that are resized or closed while their node runs.
 
-use larder_core::{ErrorKind, internal::ProtocolVersion, peer::Condition};
+use larder_core::{ErrorKind, peer::Condition};
 
 use crate::{moving::handoff::cluster_with_joiner, replicated::three_nodes, *};
 
@@ -62,21 +62,11 @@ async fn new_capacity_keeps_the_values_that_fit() {
     }
 }
 
+/// Node 1 claims its slots before its program has opened the group, and passes some of them on to node 2 meanwhile.
 #[tokio::test(start_paused = true)]
 async fn values_pass_through_a_node_that_opens_their_group_late() {
-    pass_values_through_late_group(ProtocolVersion::CURRENT).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn late_group_passes_its_values_to_a_node_of_the_previous_release() {
-    pass_values_through_late_group(ProtocolVersion::PREVIOUS_RELEASE).await;
-}
-
-/// Node 1 claims its slots before its program has opened the group, and passes some of them on to node 2 meanwhile.
-async fn pass_values_through_late_group(last_version: ProtocolVersion) {
     let joining = [(1, MemberState::Joining), (2, MemberState::Joining)];
     let network = FakeNetwork::with_claims();
-    network.set_protocol_version("n2", last_version);
     let mut cluster = Cluster::on_network(&network, 3, &GroupConfig::default(), FakeOrigin::new(1), None);
     cluster.set_states(&joining);
     cluster.settle().await;

@@ -8,7 +8,7 @@ mod static_restarts;
 
 use larder_core::{
     Change, ErrorKind, MemberState, Value, Version,
-    behind::{FetchCursor, Holder, Record, Records, RecordsCall, RecordsOp, RecordsReply, SentRecord},
+    behind::{FetchCursor, Holder, Record, Records, RecordsCall, RecordsOp, RecordsReply},
     claim::{ControlCall, ControlMessage, ControlReply},
     group::WriteOptions,
     peer::{Condition, WriteOp},
@@ -276,7 +276,7 @@ pub(crate) fn is_forget(call: &ControlCall) -> bool {
 }
 
 async fn send_replica(fixture: &WriteBehindCluster, from: usize, to: usize, record: Record) {
-    let records = vec![SentRecord { record, large_value_len: 0 }];
+    let records = vec![record];
     send(fixture, from, to, RecordsOp::Replicate { records, marks: Vec::new(), horizon: Version::ZERO }).await;
 }
 

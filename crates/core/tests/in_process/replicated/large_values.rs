@@ -1,10 +1,6 @@
 //! Records with large values are replicated and recovered.
 
-use futures_util::future::join_all;
-use larder_core::{
-    claim::{ControlCall, ControlMessage},
-    internal::ProtocolVersion,
-};
+use larder_core::claim::{ControlCall, ControlMessage};
 
 use super::*;
 
@@ -21,37 +17,13 @@ async fn start_with_latency(latency: Duration) -> WriteBehindCluster {
 
 #[tokio::test(start_paused = true)]
 async fn large_value_is_replicated_and_recovered_intact() {
-    replicate_and_recover_large_value(ProtocolVersion::CURRENT).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn large_value_travels_in_pieces_with_the_previous_release() {
-    replicate_and_recover_large_value(ProtocolVersion::PREVIOUS_RELEASE).await;
-}
-
-async fn replicate_and_recover_large_value(version: ProtocolVersion) {
     let behind = three_nodes().await;
     let [owner, stand_in, third] = behind.cluster.roles("k");
-    behind.cluster.network.set_protocol_version(behind.cluster.nodes[stand_in].name(), version);
-    let long: String = (0..PIECE_LEN * 2 + 7).map(|at| char::from(b'a' + (at % 26) as u8)).collect();
+    let long: String = (0..MIB / 2 + 7).map(|at| char::from(b'a' + (at % 26) as u8)).collect();
     behind.put(owner, "k", &long).await.unwrap();
     behind.kill(owner);
     behind.shrink_view_to(&[stand_in, third]);
     behind.wait_for_value(third, "k", Some(&long)).await;
-}
-
-/// Together they exceed the receive buffer, and none of them is complete when it fills.
-#[tokio::test(start_paused = true)]
-async fn concurrent_large_values_take_turns_with_the_previous_release() {
-    let behind = start_with_latency(Duration::from_millis(1)).await;
-    let (owner, stand_in) = (behind.cluster.owner("{k}"), behind.cluster.stand_in("{k}"));
-    let older = behind.cluster.nodes[stand_in].name();
-    behind.cluster.network.set_protocol_version(older, ProtocolVersion::PREVIOUS_RELEASE);
-    let (keys, value) = ((0..12).map(|number| format!("{{k}}{number}")).collect::<Vec<_>>(), "x".repeat(8 * MIB));
-    for result in join_all(keys.iter().map(|key| behind.put(owner, key, &value))).await {
-        result.unwrap();
-    }
-    assert_eq!(behind.disks[stand_in].all_records().len(), keys.len());
 }
 
 #[tokio::test(start_paused = true)]

@@ -10,7 +10,7 @@ mod writes;
 
 use larder_core::{
     ErrorKind, MemberState, Value, Version,
-    behind::{Holder, PIECE_LEN, Record, Records},
+    behind::{Holder, Record, Records},
     group::WriteOptions,
     peer::{Condition, WriteOp},
     testing::{fake_records::FakeRecords, table::FakeWriteMode},

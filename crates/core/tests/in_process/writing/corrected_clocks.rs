@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use larder_core::{
     Moment, NodeIdentity,
-    internal::{check_peer_clock, clock_problem, note_peer_release},
+    internal::{check_peer_clock, clock_problem},
     version::HybridTime,
 };
 use tokio::time::sleep;
@@ -93,17 +93,10 @@ async fn timestamps_advance_from_a_reservation_until_the_wall_clock_catches_up()
 }
 
 #[tokio::test(start_paused = true)]
-async fn timestamps_are_not_followed_beyond_a_week_or_next_to_an_older_peer() {
-    let (right, fast) = (corrected("a", 0), corrected("c", 600));
+async fn timestamps_are_not_followed_beyond_a_week() {
+    let right = corrected("a", 0);
     assert!(greet(&corrected("c", 8 * 86_400), &right).unwrap_err().message().contains("data_dir"));
-    note_peer_release(&right, "b", true);
-    assert!(greet(&fast, &right).unwrap_err().message().contains("upgrade"));
-    note_peer_release(&right, "b", false);
-    greet(&fast, &right).unwrap();
-
-    note_peer_release(&right, "b", true);
-    sleep(610 * SECOND).await;
-    assert_eq!(right.next_version().reading().wall_ms(), right.wall_ms(), "the older peer waits for this");
+    greet(&corrected("c", 600), &right).unwrap();
 }
 
 #[tokio::test(start_paused = true)]

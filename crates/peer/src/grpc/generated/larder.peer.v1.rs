@@ -57,10 +57,7 @@ pub struct Hello {
     /// differ.
     #[prost(string, tag = "5")]
     pub cluster: ::prost::alloc::string::String,
-    /// Always set. A hello that has neither this nor a version comes from a build that is too old, and is rejected.
-    #[prost(bool, tag = "6")]
-    pub keeps_many_tags: bool,
-    /// The version of this protocol that the sender speaks. Commit ed62ee17 sends none, and has version 0.
+    /// The version of this protocol that the sender speaks.
     #[prost(uint32, tag = "7")]
     pub protocol_version: u32,
     /// The lowest version that the sender accepts. The exchange is rejected if either node's version is below the other's
@@ -94,7 +91,7 @@ pub struct Request {
     /// The operation. A missing or unknown operation is rejected as `bad-request`.
     #[prost(
         oneof = "request::Op",
-        tags = "5, 6, 57, 7, 8, 11, 12, 52, 13, 14, 29, 30, 35, 80, 31, 9, 10, 15, 16, 17, 19, 20, 21, 22, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 85, 56, 45, 46, 47, 48, 49, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 95, 96, 97"
+        tags = "5, 6, 7, 8, 11, 13, 14, 29, 30, 35, 80, 9, 10, 15, 16, 17, 19, 21, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 85, 56, 45, 46, 47, 48, 49, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 95, 96, 97"
     )]
     pub op: ::core::option::Option<request::Op>,
 }
@@ -107,9 +104,6 @@ pub mod request {
         Get(super::Get),
         #[prost(message, tag = "6")]
         Put(super::Put),
-        /// The previous release sends this instead of `put` for a value with more than 15 tags.
-        #[prost(message, tag = "57")]
-        PutWithManyTags(super::Put),
         #[prost(message, tag = "7")]
         Delete(super::Delete),
         /// A liveness check. Takes no key and is answered immediately.
@@ -117,12 +111,6 @@ pub mod request {
         Ping(super::Ping),
         #[prost(message, tag = "11")]
         Claim(super::Claim),
-        /// Entries of the request's group.
-        #[prost(message, tag = "12")]
-        Push(super::Push),
-        /// A piece of a large entry of the request's group.
-        #[prost(message, tag = "52")]
-        PushPiece(::prost::alloc::boxed::Box<super::PushPiece>),
         #[prost(message, tag = "13")]
         Confirm(super::Confirm),
         #[prost(message, tag = "14")]
@@ -135,8 +123,6 @@ pub mod request {
         ReportSplit(super::ReportSplit),
         #[prost(message, tag = "80")]
         DropHotCopies(super::DropHotCopies),
-        #[prost(message, tag = "31")]
-        HandedOver(super::HandedOver),
         #[prost(message, tag = "9")]
         Invalidate(super::Invalidate),
         #[prost(message, tag = "10")]
@@ -152,12 +138,8 @@ pub mod request {
         /// This operation and the next four apply to the request's group.
         #[prost(message, tag = "19")]
         ReplicateRecords(super::ReplicateRecords),
-        #[prost(message, tag = "20")]
-        ReplicatePiece(super::ReplicatePiece),
         #[prost(message, tag = "21")]
         FetchRecords(super::FetchRecords),
-        #[prost(message, tag = "22")]
-        FetchPiece(super::FetchPiece),
         #[prost(message, tag = "23")]
         ForgetRecords(super::ForgetRecords),
         /// Applies to all groups.
@@ -219,7 +201,7 @@ pub mod request {
         FetchCopy(::prost::alloc::boxed::Box<super::FetchCopy>),
         #[prost(message, tag = "74")]
         AskBackupStatus(super::AskBackupStatus),
-        /// A `BeginCopy` with `is_staged` or `continues`, which an older build must not take for an empty copy.
+        /// A `BeginCopy` with `is_staged`, `is_merged` or `continues`.
         #[prost(message, tag = "75")]
         MoveCopy(::prost::alloc::boxed::Box<super::BeginCopy>),
         #[prost(message, tag = "76")]
@@ -233,10 +215,10 @@ pub mod request {
         /// Since protocol version 1.
         #[prost(message, tag = "95")]
         AnnounceLabels(super::AnnounceLabels),
-        /// Since protocol version 2.
+        ///
         #[prost(message, tag = "96")]
         FetchKeys(super::FetchKeys),
-        /// Stands for any other operation except a get or a write. Since protocol version 2.
+        /// Stands for any other operation except a get or a write.
         #[prost(message, tag = "97")]
         Chunked(super::Chunked),
     }
@@ -250,9 +232,6 @@ pub struct Get {
     /// The maximum value size in bytes. A larger value fails with `too-large`.
     #[prost(uint64, tag = "2")]
     pub value_len_max: u64,
-    /// The term of the requester's claim on the key's slot. Set if and only if `asked_as` is `RECEIVER_ROLE_BEFORE`.
-    #[prost(message, optional, tag = "3")]
-    pub term: ::core::option::Option<Version>,
 }
 /// Writes a value.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -501,60 +480,12 @@ pub struct ReportSplit {
     #[prost(bytes = "bytes", tag = "2")]
     pub slots: ::prost::bytes::Bytes,
 }
-/// Marks the end of the handoff for these slots, which may now move again. The response is `Confirmed`.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HandedOver {
-    /// The term of the claim. Required.
-    #[prost(message, optional, tag = "1")]
-    pub term: ::core::option::Option<Version>,
-    /// Some or all of the slots released in that term.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub slots: ::prost::bytes::Bytes,
-    /// Whether the requester has no entries of these slots left, so that misses need not ask it.
-    #[prost(bool, tag = "3")]
-    pub is_complete: bool,
-}
-/// Hands off cached entries of released slots to their new owner (H1).
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Push {
-    /// The term of the claim. Required.
-    #[prost(message, optional, tag = "1")]
-    pub term: ::core::option::Option<Version>,
-    /// An encoded `Entries` message, so that the receiver can count its elements before decoding.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub entries: ::prost::bytes::Bytes,
-}
-/// Hands off the next piece of an entry whose value is too large for `Push`. The response is `Pushed`.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PushPiece {
-    /// The term of the claim. Required.
-    #[prost(message, optional, tag = "1")]
-    pub term: ::core::option::Option<Version>,
-    /// The entry, with at most 256 KiB of its value. Required unless `entry_with_many_tags` is set.
-    #[prost(message, optional, tag = "2")]
-    pub entry: ::core::option::Option<Entry>,
-    /// Where those bytes start in the value.
-    #[prost(uint32, tag = "3")]
-    pub offset: u32,
-    /// The length of the whole value.
-    #[prost(uint32, tag = "4")]
-    pub value_len: u32,
-    /// The previous release sets this instead of `entry` if the value has more than 15 tags.
-    #[prost(message, optional, tag = "5")]
-    pub entry_with_many_tags: ::core::option::Option<Entry>,
-}
 /// At most 512 entries of one group.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Entries {
     /// The entries.
     #[prost(message, repeated, tag = "1")]
     pub entries: ::prost::alloc::vec::Vec<Entry>,
-    /// The previous release lists here the entries whose TTL has ended.
-    #[prost(message, repeated, tag = "2")]
-    pub stale_entries: ::prost::alloc::vec::Vec<Entry>,
-    /// The previous release lists here the entries with more than 15 tags.
-    #[prost(message, repeated, tag = "3")]
-    pub entries_with_many_tags: ::prost::alloc::vec::Vec<Entry>,
 }
 /// A cached entry that is handed off to the new owner of its slot.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -597,9 +528,6 @@ pub struct Entry {
     /// The lifetime that an HTTP origin gave the value, for a revalidation that does not repeat it.
     #[prost(uint32, optional, tag = "12")]
     pub max_age_seconds: ::core::option::Option<u32>,
-    /// Always set, because the previous release would otherwise ignore `max_age_seconds`.
-    #[prost(bool, tag = "13")]
-    pub knows_max_age: bool,
     /// Milliseconds since the TTL ended, if it has.
     #[prost(uint64, tag = "14")]
     pub stale_ms: u64,
@@ -642,7 +570,7 @@ pub struct Record {
     /// Orders the writes to this key. Required.
     #[prost(message, optional, tag = "2")]
     pub version: ::core::option::Option<Version>,
-    /// The value. Absent for a delete, or if the value is sent separately (see `large_value_len`).
+    /// The value. Absent for a delete.
     #[prost(bytes = "bytes", optional, tag = "3")]
     pub value: ::core::option::Option<::prost::bytes::Bytes>,
     /// The media type, or empty if unknown.
@@ -660,15 +588,6 @@ pub struct Record {
     /// The owner's wall clock when the write was acknowledged, in Unix milliseconds.
     #[prost(uint64, tag = "8")]
     pub written_ms: u64,
-    /// If non-zero, the value has this many bytes and is sent separately in pieces. Used for values over 256 KiB.
-    #[prost(uint64, tag = "9")]
-    pub large_value_len: u64,
-    /// The previous release sets this instead of `tags` if there are more than 15.
-    #[prost(uint32, repeated, tag = "10")]
-    pub many_tags: ::prost::alloc::vec::Vec<u32>,
-    /// Replaces `ttl_ms` if `many_tags` is set.
-    #[prost(uint64, optional, tag = "11")]
-    pub many_tags_ttl_ms: ::core::option::Option<u64>,
 }
 /// A flush mark: all writes to a key up to a version have been flushed or no longer need flushing.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -719,19 +638,6 @@ pub struct ReplicateRecords {
     #[prost(bytes = "bytes", tag = "1")]
     pub records: ::prost::bytes::Bytes,
 }
-/// A piece of a large value, sent ahead of its record.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReplicatePiece {
-    /// Required.
-    #[prost(message, optional, tag = "1")]
-    pub record: ::core::option::Option<RecordId>,
-    /// The byte offset within the value. Pieces are sent in order.
-    #[prost(uint64, tag = "2")]
-    pub offset: u64,
-    /// At most 256 KiB.
-    #[prost(bytes = "bytes", tag = "3")]
-    pub data: ::prost::bytes::Bytes,
-}
 /// Fetches a page of the receiver's journal for slots that it has released. Records come first, then flush marks, each
 /// in sorted order (B4).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -745,16 +651,6 @@ pub struct FetchRecords {
     /// Continue after the flush mark with this key. Empty if no mark has been received yet.
     #[prost(bytes = "bytes", tag = "3")]
     pub after_mark: ::prost::bytes::Bytes,
-}
-/// Fetches a piece of a large value whose record was returned in `RecordsPage`.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FetchPiece {
-    /// Required.
-    #[prost(message, optional, tag = "1")]
-    pub record: ::core::option::Option<RecordId>,
-    /// The byte offset within the value.
-    #[prost(uint64, tag = "2")]
-    pub offset: u64,
 }
 /// Reports that recovered records are safely stored. The receiver may delete its own, except for the replicas that it
 /// holds for the sender.
@@ -826,7 +722,7 @@ pub struct Answer {
     pub id: u64,
     #[prost(
         oneof = "answer::Outcome",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 85, 40, 31, 32, 33, 34, 70, 71, 72, 73, 74, 75, 97"
+        tags = "2, 3, 4, 5, 6, 7, 8, 10, 11, 12, 13, 14, 15, 16, 17, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 85, 40, 31, 32, 33, 34, 70, 71, 72, 73, 74, 75, 97"
     )]
     pub outcome: ::core::option::Option<answer::Outcome>,
 }
@@ -855,10 +751,7 @@ pub mod answer {
         /// Response to `Claim`.
         #[prost(message, tag = "8")]
         Claimed(super::Claimed),
-        /// Response to `Push`.
-        #[prost(message, tag = "9")]
-        Pushed(super::Pushed),
-        /// Response to `Confirm`, `GiveBack` and `HandedOver`.
+        /// Response to `Confirm` and `GiveBack`.
         #[prost(message, tag = "10")]
         Confirmed(super::Confirmed),
         /// Response to `Reconcile`.
@@ -882,9 +775,6 @@ pub mod answer {
         /// Response to `FetchRecords`.
         #[prost(message, tag = "17")]
         RecordsPage(super::RecordsPage),
-        /// Response to `FetchPiece`.
-        #[prost(message, tag = "18")]
-        RecordPiece(super::RecordPiece),
         /// Response to `AskReplicas`.
         #[prost(message, tag = "19")]
         Replicas(super::Replicas),
@@ -954,7 +844,7 @@ pub mod answer {
         /// Response to `AskChanges`.
         #[prost(message, tag = "75")]
         Changes(super::Changes),
-        /// Stands for any other response except `Found`. Since protocol version 2.
+        /// Stands for any other response except `Found`.
         #[prost(message, tag = "97")]
         Chunked(super::Chunked),
     }
@@ -1190,13 +1080,6 @@ pub struct RecordsPage {
     #[prost(string, tag = "2")]
     pub group: ::prost::alloc::string::String,
 }
-/// A piece of a value.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RecordPiece {
-    /// At most 256 KiB. Empty at the end of the value, or if the record no longer exists.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub data: ::prost::bytes::Bytes,
-}
 /// The slots that a node holds.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Held {
@@ -1269,7 +1152,7 @@ pub struct Redirect {
     #[prost(message, optional, tag = "2")]
     pub waiver: ::core::option::Option<ClaimWaiver>,
 }
-/// Acknowledges a `Confirm`, `GiveBack` or `HandedOver`.
+/// Acknowledges a `Confirm` or `GiveBack`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Confirmed {}
 /// The response to a reconciliation request.
@@ -1293,13 +1176,6 @@ pub struct Reconciled {
     /// lists them. May be empty.
     #[prost(bytes = "bytes", tag = "5")]
     pub claimed: ::prost::bytes::Bytes,
-}
-/// Confirms that pushed entries were stored or skipped.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Pushed {
-    /// Whether the responder accepts more entries in this handoff.
-    #[prost(bool, tag = "1")]
-    pub wants_more: bool,
 }
 /// A member of the cluster.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1341,10 +1217,10 @@ pub struct Failed {
     /// The causes under a loader's or writer's error, outermost first. They are never passed on to clients.
     #[prost(string, repeated, tag = "4")]
     pub causes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Whether a write was rejected because its group is full. The previous release never sets this.
+    /// Whether a write was rejected because its group is full.
     #[prost(bool, optional, tag = "5")]
     pub is_group_full: ::core::option::Option<bool>,
-    /// Whether the origin has rejected a write, as opposed to being unreachable. The previous release never sets this.
+    /// Whether the origin has rejected a write, as opposed to being unreachable.
     #[prost(bool, tag = "6")]
     pub is_refused: bool,
 }
@@ -1748,7 +1624,7 @@ pub struct BeginCopy {
     /// The `id` of a copy on the receiver whose values become those of the new one (K5, H1).
     #[prost(message, optional, tag = "5")]
     pub continues: ::core::option::Option<Version>,
-    /// Whether the new copy gets the values of the requester's live copies of these slots (K5). Since protocol version 2.
+    /// Whether the new copy gets the values of the requester's live copies of these slots (K5).
     #[prost(bool, tag = "6")]
     pub is_merged: bool,
 }
@@ -1824,12 +1700,9 @@ pub struct CopyReceipt {
     /// Rises whenever the responder has had no room for a value.
     #[prost(uint64, tag = "4")]
     pub gap_count: u64,
-    /// Whether the responder knows `move_copy`, `ReadCopy` and `UpdateCopy.frozen`.
+    /// Always set, because the previous release rejects a receipt without it.
     #[prost(bool, tag = "5")]
     pub can_move: bool,
-    /// Whether the responder knows `CopyPage.patches`.
-    #[prost(bool, tag = "6")]
-    pub can_patch: bool,
     /// Whether the responder has no room for more, in a group that rejects writes when it is full.
     #[prost(bool, tag = "7")]
     pub is_full: bool,
@@ -1863,9 +1736,6 @@ pub struct FoundCopies {
     /// The slots, as in `Claim`, that the responder has released and is about to hold a copy of. May be empty.
     #[prost(bytes = "bytes", tag = "3")]
     pub pending: ::prost::bytes::Bytes,
-    /// See `CopyReceipt.can_move`.
-    #[prost(bool, tag = "4")]
-    pub can_move: bool,
     /// The slots, as in `Claim`, whose values the responder has in its own store. May be empty.
     #[prost(bytes = "bytes", tag = "5")]
     pub unsealed: ::prost::bytes::Bytes,
@@ -2095,8 +1965,6 @@ pub enum ReceiverRole {
     StandIn = 1,
     /// The owner, for a request that a stand-in forwarded. The request must not be forwarded again.
     OwnerByStandIn = 2,
-    /// The previous owner of a slot that the requester has claimed. Returns only cached entries and never loads (H1).
-    Before = 3,
     /// A node that may have loaded the key under a different view. Returns only cached entries and never loads.
     Another = 4,
 }
@@ -2110,7 +1978,6 @@ impl ReceiverRole {
             Self::Owner => "RECEIVER_ROLE_OWNER",
             Self::StandIn => "RECEIVER_ROLE_STAND_IN",
             Self::OwnerByStandIn => "RECEIVER_ROLE_OWNER_BY_STAND_IN",
-            Self::Before => "RECEIVER_ROLE_BEFORE",
             Self::Another => "RECEIVER_ROLE_ANOTHER",
         }
     }
@@ -2120,7 +1987,6 @@ impl ReceiverRole {
             "RECEIVER_ROLE_OWNER" => Some(Self::Owner),
             "RECEIVER_ROLE_STAND_IN" => Some(Self::StandIn),
             "RECEIVER_ROLE_OWNER_BY_STAND_IN" => Some(Self::OwnerByStandIn),
-            "RECEIVER_ROLE_BEFORE" => Some(Self::Before),
             "RECEIVER_ROLE_ANOTHER" => Some(Self::Another),
             _ => None,
         }

@@ -10,7 +10,7 @@ use futures_util::{StreamExt, future::ready, stream};
 use http::{Request, Response, Uri, uri::PathAndQuery};
 use hyper::{body::Incoming, client::conn::http2, rt::Executor};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use larder_core::{Member, NodeIdentity, internal::ProtocolVersion};
+use larder_core::{Member, NodeIdentity};
 use prost::Message;
 use tonic::{Code, Streaming, body::Body, client::Grpc};
 use tower_service::Service;
@@ -61,16 +61,12 @@ pub(super) struct PeerConnection {
 
 impl PeerConnection {
     /// Receives the peer's handshake and checks that the peer is `member`. Must be called before reading other frames.
-    /// Returns the peer's protocol version and the time on its clock.
+    /// Returns the time on the peer's clock.
     ///
     /// # Errors
     ///
     /// Returns the reason why the handshake failed.
-    pub(super) async fn receive_hello(
-        &mut self,
-        identity: &NodeIdentity,
-        member: &Member,
-    ) -> Result<(ProtocolVersion, u64), DialError> {
+    pub(super) async fn receive_hello(&mut self, identity: &NodeIdentity, member: &Member) -> Result<u64, DialError> {
         let first = self.frames.message().await.and_then(|first| first.map(RawFrame::decode).transpose());
         let first = first.map_err(|status| format!("the peer refused: {}", status.message()))?;
         let first = first.ok_or_else(|| "the peer closed the exchange before its hello".to_owned())?;
@@ -80,8 +76,8 @@ impl PeerConnection {
                 first.hello.as_ref().is_some_and(|hello| ![0, hello.incarnation].contains(&member.incarnation));
             DialError { reason, cause: if is_replaced { DialCause::Replaced } else { DialCause::Other } }
         })?;
-        let hello = convert::check_hello(identity, &first).map_err(|error| error.to_string())?;
-        Ok((ProtocolVersion(hello.protocol_version), first.responder_time))
+        convert::check_hello(identity, &first).map_err(|error| error.to_string())?;
+        Ok(first.responder_time)
     }
 }
 

@@ -16,8 +16,8 @@ use http::{
 };
 use larder_core::{
     Error, ErrorKind, Member, NodeIdentity, PeerClient, Transport, Version,
-    claim::{ControlCall, ControlMessage, ControlReply},
-    internal::{LinkStatus, ProtocolVersion},
+    claim::{ControlMessage, ControlReply},
+    internal::LinkStatus,
     peer::{PeerError, PeerWrite, Requester},
     stats::Sizes,
 };
@@ -217,22 +217,6 @@ impl GrpcLink {
         let lane = if is_bulk(&control.request.op) { Box::pin(self.pick_bulk_lane()).await } else { self.pick_lane() };
         send_request(lane, deadline, |sender| RequestKind::Control(Some(control), sender)).await
     }
-
-    /// Sends a control message that does not fit into a frame.
-    async fn call_in_chunks(
-        &self,
-        call: ControlCall,
-        request: ControlRequest,
-        deadline: Instant,
-    ) -> Result<ControlReply, PeerError> {
-        if self.protocol_version().is_none() {
-            ping(self.pick_lane(), deadline).await.map_err(|error| PeerError::not_sent(error.to_string()))?;
-        }
-        if self.protocol_version().is_some_and(ProtocolVersion::is_older) {
-            return control::previous_release::call_in_parts(call, &|part| self.send_control(part, deadline)).await;
-        }
-        control::parse_reply(&call, *self.send_control(request.into_chunked()?, deadline).await?)
-    }
 }
 
 /// Returns whether a request or its reply moves so many bytes that it would delay the requests behind it.
@@ -291,10 +275,6 @@ impl PeerClient for GrpcLink {
         self.pick_lane().push_get(requester);
     }
 
-    fn send_bulk_get(self: Arc<Self>, requester: Box<dyn Requester>) -> BoxFuture<'static, ()> {
-        Box::pin(async move { self.pick_bulk_lane().await.push_get(requester) })
-    }
-
     fn write(&self, request: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, PeerError>> {
         let deadline = request.deadline;
         if frame_builder::write_len(&request) > REQUEST_LEN_MAX {
@@ -309,11 +289,8 @@ impl PeerClient for GrpcLink {
     /// The sender's name and incarnation are not transmitted, because the peer knows them from the handshake.
     fn control(&self, request: ControlMessage, deadline: Instant) -> BoxFuture<'_, Result<ControlReply, PeerError>> {
         Box::pin(async move {
-            let encoded = ControlRequest::of(&request.call);
-            if !encoded.fits_into_frame() {
-                return Box::pin(self.call_in_chunks(request.call, encoded, deadline)).await;
-            }
-            control::parse_reply(&request.call, *self.send_control(encoded.into_inline(), deadline).await?)
+            let outgoing = ControlRequest::of(&request.call).into_outgoing()?;
+            control::parse_reply(&request.call, *self.send_control(outgoing, deadline).await?)
         })
     }
 
@@ -341,10 +318,6 @@ impl PeerClient for GrpcLink {
 
     fn connect_failure(&self) -> Option<String> {
         self.reports.connect_failure.lock().clone()
-    }
-
-    fn protocol_version(&self) -> Option<ProtocolVersion> {
-        *self.reports.protocol_version.lock()
     }
 
     fn batch_sizes(&self) -> Option<&Sizes> {

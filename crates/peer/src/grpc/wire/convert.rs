@@ -5,21 +5,23 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use larder_core::{
     Error, ErrorKind, Member, MemberState, Members, NodeIdentity, Reuse, Value, Version,
-    internal::{
-        ProtocolVersion, causes_of, check_peer_clock, into_full_error, is_full_error, note_peer_release, with_refusal,
-        with_remote_causes,
-    },
+    internal::{causes_of, check_peer_clock, into_full_error, is_full_error, with_refusal, with_remote_causes},
     peer::{Condition, PeerMeta, PeerResponse, ReceiverRole},
     trace::{TraceContext, TraceHeaders},
     version::HybridTime,
 };
 
-use super::previous_release;
 use super::tags;
 use crate::grpc::{
     limits::{ERROR_CAUSE_LEN_MAX, ERROR_TEXT_LEN_MAX},
     proto::{self, Frame, answer::Outcome, condition::When},
 };
+
+/// The version of the protocol between nodes. They exchange it when they connect.
+const PROTOCOL_VERSION: u32 = 2;
+
+/// The lowest version with which this build forms a cluster: that of commit 3deaf58a.
+const LOWEST_PROTOCOL_VERSION: u32 = 2;
 
 /// Returns a frame that contains only this node's timestamp and view digest.
 pub(crate) fn empty_frame(identity: &NodeIdentity) -> Frame {
@@ -34,9 +36,8 @@ pub(crate) fn hello_frame(identity: &NodeIdentity) -> Frame {
         wall_ms: identity.wall_ms(),
         http: identity.http().to_string(),
         cluster: identity.cluster().to_owned(),
-        keeps_many_tags: true,
-        protocol_version: ProtocolVersion::CURRENT.0,
-        lowest_protocol_version: ProtocolVersion::LOWEST_ACCEPTED.0,
+        protocol_version: PROTOCOL_VERSION,
+        lowest_protocol_version: LOWEST_PROTOCOL_VERSION,
     };
     Frame { hello: Some(hello), ..empty_frame(identity) }
 }
@@ -56,8 +57,6 @@ pub(crate) fn check_hello<'a>(identity: &NodeIdentity, first: &'a Frame) -> Resu
         return Err(Error::new(ErrorKind::Invalid, message));
     }
     check_protocol_version(hello)?;
-    let is_previous = ProtocolVersion(hello.protocol_version) == ProtocolVersion::PREVIOUS_RELEASE;
-    note_peer_release(identity, &hello.name, is_previous);
     check_peer_clock(identity, &hello.name, hello.wall_ms, HybridTime::from_bits(first.clock))?;
     check_frame(identity, first)?;
     identity.set_peer_http(&hello.name, &hello.http);
@@ -65,25 +64,21 @@ pub(crate) fn check_hello<'a>(identity: &NodeIdentity, first: &'a Frame) -> Resu
 }
 
 fn check_protocol_version(hello: &proto::Hello) -> Result<(), Error> {
-    // The builds before the previous release send no version either. Most of them also lack this flag.
-    if hello.protocol_version == ProtocolVersion::PREVIOUS_RELEASE.0 && !hello.keeps_many_tags {
-        let message = format!(
-            "node \"{:.256}\" is too old to share a cluster with this release: install the build of commit ed62ee17 on \
+    let message = if hello.protocol_version < LOWEST_PROTOCOL_VERSION {
+        format!(
+            "node \"{:.256}\" is too old to share a cluster with this release: install the build of commit 3deaf58a on \
              all nodes first",
             hello.name
-        );
-        return Err(Error::new(ErrorKind::Invalid, message));
-    }
-    let is_accepted_here = ProtocolVersion(hello.protocol_version) >= ProtocolVersion::LOWEST_ACCEPTED;
-    let is_accepted_there = ProtocolVersion::CURRENT >= ProtocolVersion(hello.lowest_protocol_version);
-    if is_accepted_here && is_accepted_there {
+        )
+    } else if PROTOCOL_VERSION < hello.lowest_protocol_version {
+        format!(
+            "the nodes have the protocol versions {} and {PROTOCOL_VERSION}, which are too far apart: upgrade one \
+             release at a time",
+            hello.protocol_version
+        )
+    } else {
         return Ok(());
-    }
-    let message = format!(
-        "the nodes have the protocol versions {} and {}, which are too far apart: upgrade one release at a time",
-        hello.protocol_version,
-        ProtocolVersion::CURRENT.0
-    );
+    };
     Err(Error::new(ErrorKind::Invalid, message))
 }
 
@@ -122,14 +117,13 @@ pub(crate) fn millis(duration: Duration) -> u64 {
 }
 
 pub(crate) fn encode_get(role: ReceiverRole, value_len_max: usize) -> proto::Get {
-    let (asked_as, term) = match role {
-        ReceiverRole::Owner => (proto::ReceiverRole::Owner, None),
-        ReceiverRole::StandIn => (proto::ReceiverRole::StandIn, None),
-        ReceiverRole::OwnerByStandIn => (proto::ReceiverRole::OwnerByStandIn, None),
-        ReceiverRole::Before(term) => (proto::ReceiverRole::Before, Some(encode_version(term))),
-        ReceiverRole::Another => (proto::ReceiverRole::Another, None),
+    let asked_as = match role {
+        ReceiverRole::Owner => proto::ReceiverRole::Owner,
+        ReceiverRole::StandIn => proto::ReceiverRole::StandIn,
+        ReceiverRole::OwnerByStandIn => proto::ReceiverRole::OwnerByStandIn,
+        ReceiverRole::Another | ReceiverRole::Before(_) => proto::ReceiverRole::Another,
     };
-    proto::Get { asked_as: asked_as.into(), value_len_max: value_len_max as u64, term }
+    proto::Get { asked_as: asked_as.into(), value_len_max: value_len_max as u64 }
 }
 
 /// Converts a remaining TTL to milliseconds. Rounds up, because zero would mark the value as stale.
@@ -137,13 +131,12 @@ pub(crate) fn millis_ceil(left: Duration) -> u64 {
     u64::try_from(left.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
-/// Returns `None` if the role is unknown to this version or lacks the required term.
+/// Returns `None` if the role is unknown to this version.
 pub(crate) fn parse_role(get: &proto::Get) -> Option<ReceiverRole> {
     Some(match proto::ReceiverRole::try_from(get.asked_as).ok()? {
         proto::ReceiverRole::Owner => ReceiverRole::Owner,
         proto::ReceiverRole::StandIn => ReceiverRole::StandIn,
         proto::ReceiverRole::OwnerByStandIn => ReceiverRole::OwnerByStandIn,
-        proto::ReceiverRole::Before => ReceiverRole::Before(parse_version(get.term?)),
         proto::ReceiverRole::Another => ReceiverRole::Another,
     })
 }
@@ -253,11 +246,9 @@ fn truncate_message(text: &str, len_max: usize) -> String {
 /// Converts an error response. Unknown error kinds are treated as origin errors.
 pub(crate) fn parse_error(failed: proto::Failed) -> Error {
     let kind = ErrorKind::from_slug(&failed.slug).unwrap_or(ErrorKind::Origin);
-    let is_group_full = kind == ErrorKind::Overloaded
-        && failed.is_group_full.unwrap_or_else(|| previous_release::says_group_is_full(&failed));
     let mut error = with_remote_causes(Error::new(kind, failed.message), failed.causes);
     error = with_refusal(error, failed.is_refused);
-    if is_group_full {
+    if failed.is_group_full == Some(true) {
         error = into_full_error(error);
     }
     match failed.retry_after_ms {

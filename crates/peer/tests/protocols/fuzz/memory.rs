@@ -23,7 +23,7 @@ use tokio::{sync::Semaphore, time::timeout};
 use crate::{
     fuzz::ALLOCATOR,
     node::{link, node},
-    raw::{self, Raw, RawNode, frame, framed},
+    raw::{self, Raw, RawNode, frame, framed, update_copy},
 };
 
 const MIB: usize = 1 << 20;
@@ -251,9 +251,8 @@ async fn nested_list_of_empty_elements_does_not_amplify_memory() {
     let (address, _node) = node(GatedService::new()).await;
     let mut raw = Raw::hello(address).await;
     let gauge = MemoryGauge::start();
-    let term = Some(proto::Version::default());
-    let push = proto::Push { term, entries: empty(limits::REQUEST_FRAME_LEN_MAX) };
-    raw.send(&frame(vec![request(1, "", Op::Push(push))]).encode_to_vec());
+    let update = update_copy(empty(limits::REQUEST_FRAME_LEN_MAX));
+    raw.send(&frame(vec![request(1, "", update)]).encode_to_vec());
     assert_eq!(count_errors(&until_pong(&mut raw, u64::MAX).await, "bad-request"), 1);
     gauge.assert_below(8 * MIB);
 

@@ -4,9 +4,9 @@ use std::{future::ready, sync::Arc, time::Duration};
 
 use larder_core::{
     Change, Key, PeerClient, Value, Version,
-    behind::{Record, RecordKey, RecordsCall, RecordsOp, RecordsReply, SentRecord},
+    behind::{Record, RecordKey, RecordsCall, RecordsOp, RecordsReply},
     claim::{ControlCall, ControlMessage, ControlReply, PushedEntry},
-    internal::PushedPiece,
+    internal::{BackupOp, BackupReply, CopyLabel, CopyPage},
     peer::{PeerError, PeerMeta, PeerResponse, PeerWrite, WriteOp},
     store::TagList,
     testing::{
@@ -38,18 +38,18 @@ fn leased(count: usize) -> PeerResponse {
     PeerResponse::Found { value: Some(tagged(count)), meta: Some(meta()), lease: Some(Duration::from_secs(1)) }
 }
 
-/// Returns a push, a piece of a push and a replica, each of one value with `count` tags.
-fn control_calls(count: usize) -> [ControlCall; 3] {
+/// Returns the calls and replies that carry a page's entry and a replica, each with `count` tags.
+fn control_calls(count: usize) -> [(ControlCall, ControlReply); 2] {
     let (key, term, value) = (Key::new("k").unwrap(), Version::new(HybridTime::from_bits(7), 1), tagged(count));
     let record = Record::new(RecordKey::new("g", key.clone()).at(term), Change::Put(value.clone()));
-    let records = vec![SentRecord { record: record.with_ttl(Some(Duration::from_secs(5))), large_value_len: 0 }];
+    let records = vec![record.with_ttl(Some(Duration::from_secs(5)))];
+    let read = BackupOp::Read { label: CopyLabel { term, id: term }, key: key.clone() };
     let entry = PushedEntry { key, value: Some(value), meta: meta(), stale_for: Duration::ZERO, rank: None };
-    let piece = Box::new(PushedPiece { entry: entry.clone(), offset: 0, value_len: 1 });
+    let page = CopyPage { entries: vec![entry], ..CopyPage::default() };
     let op = RecordsOp::Replicate { records, marks: Vec::new(), horizon: Version::ZERO };
     [
-        ControlCall::Push { term, group: "g".into(), entries: vec![entry] },
-        ControlCall::PushPiece { term, group: "g".into(), piece },
-        ControlCall::Records(RecordsCall { group: "g".into(), op }),
+        (ControlCall::Backup { group: "g".into(), op: read }, ControlReply::Backup(BackupReply::Page(page, None))),
+        (ControlCall::Records(RecordsCall { group: "g".into(), op }), ControlReply::Records(RecordsReply::Done)),
     ]
 }
 
@@ -79,16 +79,13 @@ async fn puts_and_control_messages_carry_all_tags() {
         let owner = WriteHandler(move |write: PeerWrite| ready(Ok((write.op == expected).then_some(Version::ZERO))));
         assert!(link(node(Arc::new(owner)).await.0).write(write("k", op)).await.unwrap().is_some());
     }
-    for call in control_calls(TagList::LEN_MAX) {
-        let expected = call.clone();
+    for (call, reply) in control_calls(TagList::LEN_MAX) {
+        let (expected, sent) = (call.clone(), reply.clone());
         let receiver = ControlCallHandler(move |request: ControlMessage| {
             assert_eq!(request.call, expected);
-            ready(Ok(match expected {
-                ControlCall::Records(_) => ControlReply::Records(RecordsReply::Done),
-                _ => ControlReply::Pushed { wants_more: true },
-            }))
+            ready(Ok(sent.clone()))
         });
-        send(&link(node(Arc::new(receiver)).await.0), call).await.unwrap();
+        assert_eq!(send(&link(node(Arc::new(receiver)).await.0), call).await.unwrap(), reply);
     }
 }
 
@@ -102,7 +99,7 @@ async fn response_carries_all_tags() {
 async fn peer_that_sends_too_many_tags_gets_no_value_cached() {
     let tags = vec![7; TagList::LEN_MAX + 1];
     let (address, _node) = node(Arc::new(WriteHandler(|_: PeerWrite| ready(Ok(None))))).await;
-    let put = Op::PutWithManyTags(proto::Put { tags: tags.clone(), ..proto::Put::default() });
+    let put = Op::Put(proto::Put { tags: tags.clone(), ..proto::Put::default() });
     let Outcome::Failed(failed) = ask(&mut Raw::hello(address).await, "k", put).await else { panic!("written") };
     assert_eq!(failed.message, "a value has more than 1024 tags");
 

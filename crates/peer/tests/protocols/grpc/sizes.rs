@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::future::{BoxFuture, join_all, ready};
 use larder_core::{
     Change, Error, ErrorKind, Key, PeerService, Value, Version,
-    behind::{FetchCursor, Record, RecordKey, RecordsCall, RecordsOp, RecordsReply, SentRecord},
+    behind::{FetchCursor, Record, RecordKey, RecordsCall, RecordsOp, RecordsReply},
     claim::{ControlCall, ControlMessage, ControlReply},
     peer::{PeerError, PeerGet, PeerResponse, PeerWrite, ReceivedGet, ServeResult, WriteOp},
     placement::SlotSet,
@@ -124,7 +124,7 @@ async fn concurrently_requested_large_values_all_arrive() {
 /// A service that stores records, and returns them on request.
 #[derive(Default)]
 struct StoringService {
-    records: Mutex<Vec<SentRecord>>,
+    records: Mutex<Vec<Record>>,
 }
 
 impl PeerService for StoringService {
@@ -167,7 +167,7 @@ async fn control_message_of_any_size_travels_whole_in_both_directions() {
         };
         let record = |(number, value): (usize, Value)| {
             let id = RecordKey::new("g", Key::new(number.to_string()).unwrap()).at(Version::ZERO);
-            SentRecord { record: Record::new(id, Change::Put(value)), large_value_len: 0 }
+            Record::new(id, Change::Put(value))
         };
         let records: Vec<_> = values.into_iter().enumerate().map(record).collect();
         let replicate = RecordsOp::Replicate { records: records.clone(), marks: Vec::new(), horizon: Version::ZERO };

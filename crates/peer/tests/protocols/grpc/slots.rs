@@ -29,7 +29,7 @@ use tokio::{net::TcpListener, sync::watch, time::timeout};
 
 use crate::{
     node::{link, node},
-    raw::{Raw, RawNode, frame},
+    raw::{Raw, RawNode, frame, update_copy},
 };
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -55,11 +55,8 @@ fn entry() -> proto::Entry {
     proto::Entry { key: "k".into(), value: Some("v".into()), version: term(), ..proto::Entry::default() }
 }
 
-fn push(entries: Vec<proto::Entry>) -> Op {
-    Op::Push(proto::Push {
-        term: term(),
-        entries: proto::Entries { entries, ..proto::Entries::default() }.encode_to_vec().into(),
-    })
+fn page(entries: Vec<proto::Entry>) -> Op {
+    update_copy(proto::Entries { entries }.encode_to_vec().into())
 }
 
 fn request(id: u64, op: Op) -> Request {
@@ -88,7 +85,6 @@ async fn only_malformed_control_messages_are_rejected() {
     let long = || vec![0; 2_049].into();
     let waiver = Some(proto::ClaimWaiver::default());
     let confirm = |slots| Op::Confirm(proto::Confirm { term: term(), slots });
-    let bytes = |entries: &'static [u8]| Op::Push(proto::Push { term: term(), entries: entries.into() });
     let key = |len: usize| proto::Entry { key: vec![b'k'; len].into(), ..entry() };
     let value = |len: usize| proto::Entry { value: Some(vec![0; len].into()), ..entry() };
     let back = || proto::GiveBack { address: "a:1".into(), last_active_term: term(), slots: slots() };
@@ -104,13 +100,12 @@ async fn only_malformed_control_messages_are_rejected() {
         Op::GiveBack(proto::GiveBack { address: String::new(), ..back() }),
         Op::GiveBack(proto::GiveBack { last_active_term: None, ..back() }),
         Op::GiveBack(proto::GiveBack { slots: short(), ..back() }),
-        push(vec![entry(); PUSH_ENTRIES_MAX + 1]),
-        push(vec![proto::Entry::default(); 100 * PUSH_ENTRIES_MAX]),
-        push(vec![entry(), proto::Entry { version: None, ..entry() }]),
-        push(vec![entry(), key(0)]),
-        push(vec![key(1_025), entry()]),
-        bytes(b"no message"),
-        Op::Push(proto::Push { term: None, ..proto::Push::default() }),
+        page(vec![entry(); PUSH_ENTRIES_MAX + 1]),
+        page(vec![proto::Entry::default(); 100 * PUSH_ENTRIES_MAX]),
+        page(vec![entry(), proto::Entry { version: None, ..entry() }]),
+        page(vec![entry(), key(0)]),
+        page(vec![key(1_025), entry()]),
+        update_copy("no message".into()),
     ];
     let accepted = [
         Op::Claim(claim()),
@@ -118,9 +113,9 @@ async fn only_malformed_control_messages_are_rejected() {
         confirm(slots()),
         Op::Reconcile(proto::Reconcile::default()),
         Op::GiveBack(back()),
-        push(vec![]),
-        push(vec![entry(); PUSH_ENTRIES_MAX]),
-        push(vec![key(1_024), value(PUSH_VALUE_LEN_MAX), proto::Entry { value: None, ..entry() }]),
+        page(vec![]),
+        page(vec![entry(); PUSH_ENTRIES_MAX]),
+        page(vec![key(1_024), value(PUSH_VALUE_LEN_MAX), proto::Entry { value: None, ..entry() }]),
     ];
     let cases = refused.into_iter().map(|op| (op, true)).chain(accepted.into_iter().map(|op| (op, false)));
     for (number, (op, is_refused)) in cases.enumerate() {
@@ -160,25 +155,11 @@ async fn only_malformed_control_messages_are_rejected() {
         assert_eq!(is_failed, is_refused, "case {number}: {:?}", answers[0]);
         assert!(matches!(answers[1], Outcome::Found(_)), "case {number}");
     }
-    let unnamed = Request { group: 1, ..request(1, push(vec![entry()])) };
+    let unnamed = Request { group: 1, ..request(1, page(vec![entry()])) };
     raw.send(&frame(vec![unnamed, get(2)]).encode_to_vec());
     assert!(
         matches!(&receive_responses(&mut raw, 2).await[0], Outcome::Failed(failed) if failed.slug == "bad-request")
     );
-}
-
-#[tokio::test]
-async fn a_peek_without_its_term_is_refused() {
-    let mut raw = Raw::hello(node(confirming_service()).await.0).await;
-    let peek = |term| {
-        let asked_as = proto::ReceiverRole::Before.into();
-        Op::Get(proto::Get { asked_as, value_len_max: 100, term })
-    };
-    let requests = [(1, None), (2, term())].map(|(id, term)| Request { key: "k".into(), ..request(id, peek(term)) });
-    raw.send(&frame(requests.into()).encode_to_vec());
-    let answers = receive_responses(&mut raw, 2).await;
-    assert!(matches!(&answers[0], Outcome::Failed(failed) if failed.slug == "bad-request"), "{answers:?}");
-    assert!(matches!(answers[1], Outcome::Found(_)), "{answers:?}");
 }
 
 /// Sends a claim and a get to a peer that responds to the claim with `outcome`. Checks that the get succeeds and
@@ -253,7 +234,6 @@ async fn malformed_response_fails_only_its_own_request() {
         Outcome::LockAcquired(proto::LockAcquired::default()),
         Outcome::LockReleased(proto::LockReleased { was_held: true }),
         Outcome::Claimed(proto::Claimed { responses: "no message".into(), ..proto::Claimed::default() }),
-        Outcome::Pushed(proto::Pushed::default()),
         Outcome::Confirmed(proto::Confirmed {}),
         Outcome::Reconciled(proto::Reconciled { slots: slots(), ..proto::Reconciled::default() }),
         Outcome::Written(proto::Written::default()),
@@ -332,7 +312,7 @@ async fn start_node_counting_refreshes() -> (SocketAddr, watch::Receiver<usize>)
 async fn unknown_view_delays_gets_but_not_control_messages() {
     let (node, mut refresh_count) = start_node_counting_refreshes().await;
     let ops = [Op::Claim(claim()), Op::Confirm(proto::Confirm { term: term(), slots: slots() })];
-    let others = [Op::Reconcile(proto::Reconcile::default()), push(vec![entry()])];
+    let others = [Op::Reconcile(proto::Reconcile::default()), page(vec![entry()])];
     let mut raw = Raw::hello(node).await;
     for (view, op) in (1_000..).zip(ops.into_iter().chain(others)) {
         raw.send(&Frame { view, ..frame(vec![get(1), request(2, op)]) }.encode_to_vec());

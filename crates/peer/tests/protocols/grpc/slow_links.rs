@@ -16,7 +16,7 @@ use futures_util::{
 };
 use larder_core::{
     Change, Error, Member, PeerClient, PeerService, Transport, Value, Version,
-    behind::{Record, RecordKey, RecordsCall, RecordsOp, RecordsReply, SentRecord},
+    behind::{Record, RecordKey, RecordsCall, RecordsOp, RecordsReply},
     claim::{ControlCall, ControlMessage, ControlReply},
     internal::{BackupOp, BackupReply, CopyLabel, CopyPage, LinkStatus},
     peer::{PeerError, PeerGet, PeerResponse, PeerWrite, ReceivedGet, ServeResult, WriteOp},
@@ -193,7 +193,7 @@ async fn large_control_messages_delay_no_vote_or_small_request() {
     let (link, _) = slow_link(8 * MIB, 0);
     let replicate = |_| {
         let id = RecordKey::new("g", get_request("k").key).at(Version::ZERO);
-        let record = SentRecord { record: Record::new(id, Change::Put(vec![7; 16 * MIB].into())), large_value_len: 0 };
+        let record = Record::new(id, Change::Put(vec![7; 16 * MIB].into()));
         let op = RecordsOp::Replicate { records: vec![record], marks: Vec::new(), horizon: Version::ZERO };
         control(&link, ControlCall::Records(RecordsCall { group: "g".into(), op }))
     };

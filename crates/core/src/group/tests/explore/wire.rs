@@ -18,8 +18,7 @@ use crate::{
     Change, Error, LoadError, LoadRequest, Loaded, Loader, Member, NodeIdentity, PeerClient, PeerService, Store,
     Transport, Update, UpdateError, Value, Version,
     message::{
-        ControlCall, ControlMessage, ControlReply, PeerError, PeerResponse, PeerWrite, ProtocolVersion, ReceivedGet,
-        TicketOp, WriteOp,
+        ControlCall, ControlMessage, ControlReply, PeerError, PeerResponse, PeerWrite, ReceivedGet, TicketOp, WriteOp,
     },
     ports::transport::{Requester, SendDecision},
 };
@@ -321,10 +320,6 @@ impl WireLink {
 }
 
 impl PeerClient for WireLink {
-    fn protocol_version(&self) -> Option<ProtocolVersion> {
-        Some(ProtocolVersion::CURRENT)
-    }
-
     fn send_get(self: Arc<Self>, mut requester: Box<dyn Requester>) {
         tokio::spawn(async move {
             let request = requester.request().clone();

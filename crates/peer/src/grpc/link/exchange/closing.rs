@@ -8,7 +8,7 @@
 use std::task::Context;
 
 use futures_util::{FutureExt, future::BoxFuture};
-use larder_core::{Error, ErrorKind, peer::ReceiverRole};
+use larder_core::{Error, ErrorKind};
 use tokio::sync::watch;
 
 use crate::grpc::{
@@ -118,13 +118,9 @@ impl Closing {
         if self.is_member() && control::ignores_view(op) {
             return None;
         }
-        if let Op::Get(get) = op {
+        if matches!(op, Op::Get(_)) {
             // "Not held" makes the requester ask another node.
-            // A new owner must not get that response to a peek, because it would conclude that the key has no value.
-            let is_peek = matches!(convert::parse_role(get), Some(ReceiverRole::Before(_)));
-            if !is_peek {
-                return Some(convert::not_held());
-            }
+            return Some(convert::not_held());
         }
         Some(ShutdownRefusal.encode())
     }

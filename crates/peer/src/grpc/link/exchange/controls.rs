@@ -48,7 +48,7 @@ impl Exchange {
 
     pub(super) fn start_control(&mut self, id: u64, request: ControlRequest, deadline: Instant) {
         let is_quick = matches!(request.op, Op::Edit(_) | Op::UpdateCopy(_));
-        let reply = control::serve(self.service.clone(), self.requester.clone(), self.version, request, deadline);
+        let reply = control::serve(self.service.clone(), self.requester.clone(), request, deadline);
         let mut reply = match reply {
             Ok(reply) => Box::pin(reply),
             Err(error) => return self.respond(id, convert::encode_error(&error)),

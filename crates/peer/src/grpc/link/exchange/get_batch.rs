@@ -37,7 +37,7 @@ impl GetBatch {
         self.traces.push(Some(trace));
     }
 
-    /// Adds a get to the batch. Returns `None` if its role is unknown or lacks the required term.
+    /// Adds a get to the batch. Returns `None` if its role is unknown.
     pub(super) fn add(
         &mut self,
         id: u64,

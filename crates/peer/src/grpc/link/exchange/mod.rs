@@ -29,7 +29,6 @@ use http::HeaderMap;
 use hyper::body::{Body as HttpBody, Frame as Piece};
 use larder_core::{
     Error, ErrorKind, Key, NodeIdentity, PeerService, Version,
-    internal::ProtocolVersion,
     peer::{Condition, PeerResponse, PeerWrite, ServeResult, WriteOp},
 };
 use tokio::{task::JoinSet, time::timeout_at};
@@ -76,7 +75,6 @@ pub(crate) struct Exchange {
     /// The peer's name and incarnation.
     requester: (Arc<str>, u32),
     /// The version in the peer's handshake.
-    version: ProtocolVersion,
     frames: Streaming<RawFrame>,
     acks: UploadAcks,
     /// A frame with an unknown view, its arrival time, and the membership refresh that it waits for. Later frames wait
@@ -132,7 +130,6 @@ impl Exchange {
             service,
             identity,
             requester: (requester.name.as_str().into(), requester.incarnation),
-            version: ProtocolVersion(requester.protocol_version),
             frames,
             acks: UploadAcks::new(received),
             blocked_frame: None,
@@ -300,13 +297,13 @@ impl Exchange {
         match op {
             Op::Get(get) => {
                 if incoming.add(id, &get, (&self.requester.0, group), key, deadline).is_none() {
-                    let message = "unknown role for a get: this node runs an older version, or the term is missing";
+                    let message = "unknown role for a get: this node runs an older version";
                     self.reject(id, ErrorKind::Invalid, message);
                 } else if let Some(trace) = trace {
                     incoming.trace_last(trace);
                 }
             }
-            Op::Put(mut put) | Op::PutWithManyTags(mut put) => {
+            Op::Put(mut put) => {
                 let ttl = put.ttl_ms.map(Duration::from_millis);
                 let Some(condition) = convert::parse_condition(put.condition.take()) else {
                     self.reject(id, ErrorKind::Invalid, "unknown write condition: this node runs an older version");
@@ -433,7 +430,7 @@ impl Exchange {
         // The results of an edit fit into a frame. They don't wait for room, so announcing many could exceed the
         // requester's limit.
         let is_large = outcome.encoded_len() > limits::SLOTS_LEN_MAX && !matches!(outcome, Outcome::Edited(_));
-        if is_large && !self.version.is_older() {
+        if is_large {
             self.responses.push_chunked(id, outcome);
         } else {
             self.responses.push(id, outcome);

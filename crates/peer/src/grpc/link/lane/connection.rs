@@ -87,8 +87,7 @@ impl Lane {
         let mut connection =
             dial(&self.member.address, &self.uri, &self.security, executor, outgoing, self.received.clone(), on_accept)
                 .await?;
-        let (version, responder_time) = connection.receive_hello(&self.identity, &self.member).await?;
-        *self.reports.protocol_version.lock() = Some(version);
+        let responder_time = connection.receive_hello(&self.identity, &self.member).await?;
         self.responder_clock.reset();
         self.responder_clock.observe(responder_time, self.identity.moment());
         Ok(connection)

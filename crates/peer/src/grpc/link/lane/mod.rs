@@ -28,13 +28,7 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use futures_util::Stream;
 use http::Uri;
-use larder_core::{
-    Member, NodeIdentity,
-    clock::Now,
-    internal::{LinkStatus, ProtocolVersion},
-    peer::Requester,
-    stats::Sizes,
-};
+use larder_core::{Member, NodeIdentity, clock::Now, internal::LinkStatus, peer::Requester, stats::Sizes};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::{Notify, watch},
@@ -72,8 +66,6 @@ pub(super) struct LinkReports {
     pub(super) status: watch::Sender<LinkStatus>,
     /// Why the last attempt to connect failed, unless the peer was only slow.
     pub(super) connect_failure: Mutex<Option<String>>,
-    /// The version in the peer's latest handshake.
-    pub(super) protocol_version: Mutex<Option<ProtocolVersion>>,
 }
 
 /// One connection of a link, and the requests pending on it.

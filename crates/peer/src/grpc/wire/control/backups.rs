@@ -143,17 +143,12 @@ impl Format for proto::CopyReceipt {
             is_full: receipt.is_full,
             min_members: receipt.min_members,
             unpatched: PageKeys::encode(&receipt.unpatched),
-            // The previous release would send neither staged copies nor patches without these flags.
             can_move: true,
-            can_patch: true,
         }
     }
 
     fn parse(receipt: Self) -> Result<CopyReceipt, Error> {
-        let Self { refused, clock, is_trusted, gap_count, is_full, min_members, unpatched, can_move, .. } = receipt;
-        if !can_move {
-            return Err(invalid("the node is too old to keep copies: install the build of commit ed62ee17 first"));
-        }
+        let Self { refused, clock, is_trusted, gap_count, is_full, min_members, unpatched, .. } = receipt;
         let (refused, unpatched) = (SlotsOrEmpty::parse(refused)?, PageKeys::parse(unpatched)?);
         Ok(CopyReceipt { refused, clock, is_trusted, gap_count, is_full, min_members, unpatched })
     }
@@ -216,12 +211,11 @@ impl Format for proto::FoundCopies {
             unsealed: SlotsOrEmpty::encode(unsealed),
             announced: LabelList::encode(announced),
             witness_for_ms: Option::<Millis>::encode(witness_for),
-            can_move: true,
         }
     }
 
     fn parse(found: Self) -> Result<FoundCopies, Error> {
-        let Self { incarnation, lists, pending, unsealed, announced, witness_for_ms, .. } = found;
+        let Self { incarnation, lists, pending, unsealed, announced, witness_for_ms } = found;
         let proto::KnownCopies { copies, witnesses } = parse_counted(lists, SLOT_SETS_MAX + MEMBERS_MAX)?;
         Ok(FoundCopies {
             incarnation,

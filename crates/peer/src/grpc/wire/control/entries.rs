@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use larder_core::{
-    Error, Key, Value, Version,
-    claim::{PUSH_ENTRIES_MAX, PUSH_LEN, PushedEntry},
-    internal::{EvictionRank, PushedPiece},
+    Error, Key, Value,
+    claim::{PUSH_ENTRIES_MAX, PushedEntry},
+    internal::EvictionRank,
     peer::PeerMeta,
     version::HybridTime,
 };
@@ -58,28 +58,11 @@ fn parse(list: Bytes) -> Result<Vec<PushedEntry>, Error> {
 }
 
 fn parse_any(entries: Bytes) -> Result<Vec<PushedEntry>, Error> {
-    let proto::Entries { entries, stale_entries, entries_with_many_tags } = parse_counted(entries, PUSH_ENTRIES_MAX)?;
-    if entries.len() + stale_entries.len() + entries_with_many_tags.len() > PUSH_ENTRIES_MAX {
-        return Err(invalid("a push has too many entries"));
+    let proto::Entries { entries } = parse_counted(entries, PUSH_ENTRIES_MAX)?;
+    if entries.len() > PUSH_ENTRIES_MAX {
+        return Err(invalid("a page has too many entries"));
     }
-    let entries = entries.into_iter().chain(stale_entries).chain(entries_with_many_tags);
-    entries.map(parse_entry).collect()
-}
-
-pub(super) fn encode_piece(term: Version, PushedPiece { entry, offset, value_len }: &PushedPiece) -> proto::PushPiece {
-    // A store holds no value of 4 GiB or more.
-    let [offset, value_len] = [offset, value_len].map(|len| u32::try_from(*len).unwrap_or(u32::MAX));
-    let entry = Some(encode_entry(entry));
-    proto::PushPiece { term: Some(encode_version(term)), entry, offset, value_len, entry_with_many_tags: None }
-}
-
-pub(super) fn parse_piece(piece: proto::PushPiece) -> Result<PushedPiece, Error> {
-    let (offset, value_len) = (piece.offset as usize, piece.value_len as usize);
-    let entry = piece.entry.or(piece.entry_with_many_tags);
-    let len_max = PUSH_LEN.min(value_len.saturating_sub(offset));
-    let entry = entry.filter(|entry| entry.value.as_ref().is_some_and(|value| value.len() <= len_max));
-    let entry = parse_entry(entry.ok_or_else(|| invalid("a piece has no value, or is too long"))?)?;
-    Ok(PushedPiece { entry, offset, value_len })
+    entries.into_iter().map(parse_entry).collect()
 }
 
 fn encode_entry(entry: &PushedEntry) -> proto::Entry {
@@ -104,7 +87,6 @@ fn encode_entry(entry: &PushedEntry) -> proto::Entry {
         reuse: value.as_ref().and_then(convert::encode_reuse),
         header_lines: value.as_ref().map(|value| Bytes::copy_from_slice(value.header_lines())).unwrap_or_default(),
         max_age_seconds: value.as_ref().and_then(Value::max_age_seconds),
-        knows_max_age: true,
         stale_ms: millis_ceil(*stale_for),
         idle_ms,
         heat,
@@ -125,7 +107,7 @@ fn parse_entry(entry: proto::Entry) -> Result<PushedEntry, Error> {
         let value = value.with_header_lines(&entry.header_lines).with_max_age_seconds(entry.max_age_seconds);
         if validator.is_empty() { value } else { value.with_validator(validator) }
     });
-    let version = parse_version(version.ok_or_else(|| invalid("a pushed entry has no version"))?);
+    let version = parse_version(version.ok_or_else(|| invalid("an entry has no version"))?);
     let meta = PeerMeta {
         version,
         age: Duration::from_millis(age_ms),
@@ -142,6 +124,8 @@ fn parse_entry(entry: proto::Entry) -> Result<PushedEntry, Error> {
 
 #[cfg(test)]
 mod tests {
+    use larder_core::Version;
+
     use larder_core::Reuse;
     use prost::Message;
 

@@ -19,7 +19,6 @@ mod locks;
 mod mapping;
 mod marks;
 mod members;
-pub(crate) mod previous_release;
 mod records;
 mod replies;
 mod requests;
@@ -31,7 +30,6 @@ use bytes::Bytes;
 use larder_core::{
     Error, ErrorKind, PeerService,
     claim::{ControlCall, ControlMessage, ControlReply},
-    internal::ProtocolVersion,
     peer::PeerError,
 };
 use prost::Message;
@@ -63,16 +61,13 @@ impl ControlRequest {
         requests::encode(call)
     }
 
-    pub(crate) fn fits_into_frame(&self) -> bool {
-        self.op.encoded_len() <= SLOTS_LEN_MAX
-    }
-
-    pub(crate) fn into_inline(self) -> OutgoingControl {
-        OutgoingControl { request: self, body: Bytes::new() }
-    }
-
-    pub(crate) fn into_chunked(self) -> Result<OutgoingControl, PeerError> {
-        if self.op.encoded_len() > CONTROL_LEN_MAX {
+    /// Prepares the request for sending, in chunks if it does not fit into a frame.
+    pub(crate) fn into_outgoing(self) -> Result<OutgoingControl, PeerError> {
+        let len = self.op.encoded_len();
+        if len <= SLOTS_LEN_MAX {
+            return Ok(OutgoingControl { request: self, body: Bytes::new() });
+        }
+        if len > CONTROL_LEN_MAX {
             return Err(PeerError::Remote(too_large()));
         }
         let body = Bytes::from(Request { op: Some(self.op), ..Request::default() }.encode_to_vec());
@@ -106,17 +101,16 @@ pub(crate) fn parse_reply(call: &ControlCall, outcome: Outcome) -> Result<Contro
 pub(crate) fn serve(
     service: Arc<dyn PeerService>,
     (from, incarnation): (Arc<str>, u32),
-    version: ProtocolVersion,
     request: ControlRequest,
     deadline: Instant,
 ) -> Result<impl Future<Output = Result<Outcome, Error>>, Error> {
     let call = requests::parse(request, deadline)?;
-    Ok(async move { service.control(ControlMessage { from, incarnation, version, call }).await.map(replies::encode) })
+    Ok(async move { service.control(ControlMessage { from, incarnation, call }).await.map(replies::encode) })
 }
 
 #[inline]
 pub(crate) fn is_control(op: &Op) -> bool {
-    !matches!(op, Op::Get(_) | Op::Put(_) | Op::PutWithManyTags(_) | Op::Delete(_) | Op::Invalidate(_) | Op::Ping(_))
+    !matches!(op, Op::Get(_) | Op::Put(_) | Op::Delete(_) | Op::Invalidate(_) | Op::Ping(_))
 }
 
 /// Returns whether `op` runs even if the sender's view is unknown. A node must release claimed slots without having

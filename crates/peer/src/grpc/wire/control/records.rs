@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use larder_core::{
     Change, Error, Key, Value, Version,
-    behind::{FetchCursor, Mark, PIECE_LEN, RECORDS_MAX, Record, RecordId, RecordKey, RecordsOp, SentRecord},
+    behind::{FetchCursor, Mark, RECORDS_MAX, Record, RecordId, RecordKey, RecordsOp},
     membership::MEMBERS_MAX,
     peer::IDEMPOTENCY_KEY_LEN_MAX,
     placement::SlotSet,
@@ -34,13 +34,7 @@ pub(super) fn encode_op(op: &RecordsOp) -> Op {
         RecordsOp::Replicate { records, marks, horizon } => {
             Op::ReplicateRecords(proto::ReplicateRecords { records: encode_records(records, marks, &[], *horizon) })
         }
-        RecordsOp::Piece { id, offset, bytes } => {
-            Op::ReplicatePiece(proto::ReplicatePiece { record: record(id), offset: *offset, data: bytes.clone() })
-        }
         RecordsOp::Fetch { slots, after } => Op::FetchRecords(encode_fetch(slots, after)),
-        RecordsOp::FetchPiece { id, offset } => {
-            Op::FetchPiece(proto::FetchPiece { record: record(id), offset: *offset })
-        }
         RecordsOp::Forget { slots } => Op::ForgetRecords(proto::ForgetRecords { slots: Slots::encode(slots) }),
         RecordsOp::RollBack { id } => Op::RollBackRecord(proto::RollBackRecord { record: record(id) }),
         RecordsOp::AwaitRecovery { successors } => Op::AwaitRecovery(proto::AwaitRecovery { successors: *successors }),
@@ -54,12 +48,7 @@ pub(super) fn parse_op(op: Op, group: &Arc<str>) -> Result<RecordsOp, Error> {
             let (records, marks, _, horizon) = parse_records(op.records, group)?;
             RecordsOp::Replicate { records, marks, horizon }
         }
-        Op::ReplicatePiece(op) => {
-            let bytes = Bytes::copy_from_slice(&parse_piece(op.data)?);
-            RecordsOp::Piece { id: id(op.record)?, offset: op.offset, bytes }
-        }
         Op::FetchRecords(op) => parse_fetch(op, group)?,
-        Op::FetchPiece(op) => RecordsOp::FetchPiece { id: id(op.record)?, offset: op.offset },
         Op::ForgetRecords(op) => RecordsOp::Forget { slots: Slots::parse(op.slots)? },
         Op::RollBackRecord(op) => RecordsOp::RollBack { id: id(op.record)? },
         Op::AwaitRecovery(op) => RecordsOp::AwaitRecovery { successors: op.successors },
@@ -79,10 +68,6 @@ fn parse_id(key: &[u8], version: Option<proto::Version>, group: &Arc<str>) -> Re
 fn parse_record_id(place: Option<proto::RecordId>, group: &Arc<str>) -> Result<RecordId, Error> {
     let proto::RecordId { key, version } = place.ok_or_else(|| invalid("the record id is missing"))?;
     parse_id(&key, version, group)
-}
-
-pub(super) fn parse_piece(data: Bytes) -> Result<Bytes, Error> {
-    if data.len() <= PIECE_LEN { Ok(data) } else { Err(invalid("a piece of a value is too long")) }
 }
 
 fn encode_fetch(slots: &SlotSet, after: &FetchCursor) -> proto::FetchRecords {
@@ -106,7 +91,7 @@ fn parse_fetch(request: proto::FetchRecords, group: &Arc<str>) -> Result<Records
 }
 
 pub(super) fn encode_page(
-    records: &[SentRecord],
+    records: &[Record],
     marks: &[Mark],
     missing: &[Arc<str>],
     horizon: Version,
@@ -114,12 +99,12 @@ pub(super) fn encode_page(
     let (total, records) = (records.len(), truncate_to_fit(records));
     // Flush marks are sent only after the last record.
     let marks = if records.len() < total { &[] } else { marks };
-    let keys = records.iter().map(|sent| &sent.record.id.place).chain(marks.iter().map(|mark| &mark.place));
+    let keys = records.iter().map(|record| &record.id.place).chain(marks.iter().map(|mark| &mark.place));
     let group = keys.map(|key| key.group.to_string()).next().unwrap_or_default();
     proto::RecordsPage { records: encode_records(records, marks, missing, horizon), group }
 }
 
-fn encode_records(records: &[SentRecord], marks: &[Mark], missing: &[Arc<str>], horizon: Version) -> Bytes {
+fn encode_records(records: &[Record], marks: &[Mark], missing: &[Arc<str>], horizon: Version) -> Bytes {
     let mark = |mark: &Mark| proto::RecordMark {
         key: mark.place.key.to_bytes(),
         version: Some(encode_version(mark.version)),
@@ -136,16 +121,16 @@ fn encode_records(records: &[SentRecord], marks: &[Mark], missing: &[Arc<str>], 
 
 /// Returns the longest prefix of `records` that fits in a response, but at least one record. The requester fetches the
 /// rest as the next page. This is needed because the core sizes pages by keys, values and tags, not content types.
-fn truncate_to_fit(records: &[SentRecord]) -> &[SentRecord] {
+fn truncate_to_fit(records: &[Record]) -> &[Record] {
     let mut len = 0;
-    let count = records.iter().take_while(|sent| {
-        len += encode_record(sent).encoded_len();
+    let count = records.iter().take_while(|record| {
+        len += encode_record(record).encoded_len();
         len <= SLOTS_LEN_MAX
     });
     &records[..count.count().max(1).min(records.len())]
 }
 
-fn encode_record(SentRecord { record, large_value_len }: &SentRecord) -> proto::Record {
+fn encode_record(record: &Record) -> proto::Record {
     let Record { id, change, ttl, idempotency_key, written_ms, .. } = record;
     let value = match change {
         Change::Put(value) => Some(value),
@@ -154,19 +139,17 @@ fn encode_record(SentRecord { record, large_value_len }: &SentRecord) -> proto::
     proto::Record {
         key: id.place.key.to_bytes(),
         version: Some(encode_version(id.version)),
-        value: value.filter(|_| *large_value_len == 0).map(Value::to_bytes),
+        value: value.map(Value::to_bytes),
         content_type: value.and_then(Value::marked_content_type).map(str::to_owned).unwrap_or_default(),
         tags: value.map(tags::encode).unwrap_or_default(),
         ttl_ms: ttl.map(millis),
         idempotency_key: idempotency_key.as_ref().map(|key| key.to_string()).unwrap_or_default(),
         written_ms: *written_ms,
-        large_value_len: *large_value_len,
-        ..proto::Record::default()
     }
 }
 
 /// Records, flush marks, the members that did not reply, and the horizon.
-type RecordBatch = (Vec<SentRecord>, Vec<Mark>, Vec<Arc<str>>, Version);
+type RecordBatch = (Vec<Record>, Vec<Mark>, Vec<Arc<str>>, Version);
 
 pub(super) fn parse_records(records: Bytes, group: &Arc<str>) -> Result<RecordBatch, Error> {
     let records: proto::Records = parse_counted(records, 2 * RECORDS_MAX + MEMBERS_MAX)?;
@@ -184,29 +167,20 @@ pub(super) fn parse_records(records: Bytes, group: &Arc<str>) -> Result<RecordBa
     Ok((records, marks, missing.into_iter().map(Arc::from).collect(), horizon))
 }
 
-fn parse_record(record: proto::Record, group: &Arc<str>) -> Result<SentRecord, Error> {
-    let proto::Record { key, version, value, content_type, idempotency_key, written_ms, large_value_len, .. } = record;
-    let (tags, ttl_ms) = if record.many_tags.is_empty() {
-        (record.tags, record.ttl_ms)
-    } else {
-        (record.many_tags, record.many_tags_ttl_ms)
-    };
+fn parse_record(record: proto::Record, group: &Arc<str>) -> Result<Record, Error> {
+    let proto::Record { key, version, value, content_type, idempotency_key, written_ms, tags, ttl_ms } = record;
     let id = parse_id(&key, version, group)?;
-    if value.is_some() && large_value_len > 0 {
-        return Err(invalid("a record's value comes twice"));
-    }
     if idempotency_key.len() > IDEMPOTENCY_KEY_LEN_MAX {
         return Err(invalid("an idempotency key is too long"));
     }
     let change = match value {
-        None if large_value_len == 0 => Change::Delete,
-        value => {
-            let bytes = Bytes::copy_from_slice(&value.unwrap_or_default());
+        None => Change::Delete,
+        Some(value) => {
+            let bytes = Bytes::copy_from_slice(&value);
             Change::Put(convert::parse_value(bytes, content_type).with_tag_list(tags::parse(&tags)?))
         }
     };
     let idempotency_key = (!idempotency_key.is_empty()).then(|| idempotency_key.into());
     let ttl = ttl_ms.map(Duration::from_millis);
-    let record = Record { idempotency_key, written_ms, ..Record::new(id, change) }.with_ttl(ttl);
-    Ok(SentRecord { record, large_value_len })
+    Ok(Record { idempotency_key, written_ms, ..Record::new(id, change) }.with_ttl(ttl))
 }

@@ -46,7 +46,6 @@ oneof! {
             incarnation: u32,
         };
         Held { slots, in_transit } <=> Held { slots: SlotsOrEmpty, in_transit: SlotsOrEmpty };
-        Pushed { wants_more } <=> Pushed { wants_more: bool };
         Scan(page) <=> Scanned(page);
 
         // Membership and quorums.
@@ -91,7 +90,6 @@ oneof! {
             Outcome::RecordsPage(records::encode_page(&records, &marks, &missing, horizon))
         }
         // These move their bytes. A row would clone them, which can allocate.
-        ControlReply::Records(RecordsReply::Piece(data)) => Outcome::RecordPiece(proto::RecordPiece { data }),
         ControlReply::Edit(results) => Outcome::Edited(proto::Edited { results }),
         ControlReply::Report(json) => Outcome::Report(proto::Report { json }),
     }
@@ -109,7 +107,6 @@ oneof! {
             let (records, marks, missing, horizon) = records::parse_records(page.records, &page.group.into())?;
             ControlReply::Records(RecordsReply::Page { records, marks, missing, horizon })
         }
-        Outcome::RecordPiece(piece) => ControlReply::Records(RecordsReply::Piece(records::parse_piece(piece.data)?)),
         Outcome::Edited(edited) => ControlReply::Edit(edited.results),
         Outcome::Report(report) => ControlReply::Report(report.json),
         Outcome::Found(_)
@@ -127,12 +124,10 @@ fn is_expected(call: &ControlCall, outcome: &Outcome) -> bool {
         ControlCall::Claim(_) => matches!(outcome, Outcome::Claimed(_)),
         ControlCall::Confirm { .. }
         | ControlCall::GiveBack { .. }
-        | ControlCall::HandedOver { .. }
         | ControlCall::DropHotCopies { .. }
         | ControlCall::ReportSplit { .. } => matches!(outcome, Outcome::Confirmed(_)),
         ControlCall::Reconcile { .. } => matches!(outcome, Outcome::Reconciled(_)),
         ControlCall::Held => matches!(outcome, Outcome::Held(_)),
-        ControlCall::Push { .. } | ControlCall::PushPiece { .. } => matches!(outcome, Outcome::Pushed(_)),
         ControlCall::Scan(_) => matches!(outcome, Outcome::Scanned(_)),
         ControlCall::Roll(_) => matches!(outcome, Outcome::Roll(_)),
         ControlCall::Stopping => matches!(outcome, Outcome::Stopping(_)),
@@ -154,7 +149,7 @@ fn is_expected(call: &ControlCall, outcome: &Outcome) -> bool {
         ControlCall::Journals => matches!(outcome, Outcome::Journals(_)),
         ControlCall::Replicas { .. } => matches!(outcome, Outcome::Replicas(_)),
         ControlCall::Records(_) => {
-            matches!(outcome, Outcome::RecordsDone(_) | Outcome::RecordsPage(_) | Outcome::RecordPiece(_))
+            matches!(outcome, Outcome::RecordsDone(_) | Outcome::RecordsPage(_))
         }
         ControlCall::BackupStatus => matches!(outcome, Outcome::BackupStatus(_)),
         ControlCall::Backup { op, .. } => match op {

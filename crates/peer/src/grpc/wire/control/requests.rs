@@ -15,7 +15,6 @@ use tokio::time::Instant;
 
 use super::{
     ControlRequest, backups,
-    entries::{self, Entries},
     fields::{CopiedBytes, Millis, MillisCeil, Required, RequiredText, Slots, SlotsOrEmpty, invalid},
     mapping::{Format, oneof},
     marks, records,
@@ -24,9 +23,7 @@ use crate::grpc::proto::{self, request::Op};
 
 pub(super) fn encode(call: &ControlCall) -> ControlRequest {
     let (group, key) = match call {
-        ControlCall::Push { group, .. }
-        | ControlCall::PushPiece { group, .. }
-        | ControlCall::Raise { group, .. }
+        ControlCall::Raise { group, .. }
         | ControlCall::Marks { group, .. }
         | ControlCall::Feed { group }
         | ControlCall::Backup { group, .. }
@@ -66,9 +63,6 @@ oneof! {
             <=> GiveBack { address: RequiredText, last_active_term: Required<Version>, slots: Slots };
         Held {} <=> AskHeld {};
         ReportSplit { view, slots } <=> ReportSplit { view: u64, slots: SlotsOrEmpty };
-        Push { group, term, entries } <=> Push { term: Required<Version>, entries: Entries }, header.group;
-        HandedOver { term, slots, is_complete }
-            <=> HandedOver { term: Required<Version>, slots: Slots, is_complete: bool };
         Scan(ScanRequest { group, view, position, prefix, count })
             <=> Scan { view: u64, position: u32, prefix: CopiedBytes, count: u32 }, header.group;
 
@@ -107,7 +101,6 @@ oneof! {
     }
 
     fn encode_op(call: &ControlCall) {
-        ControlCall::PushPiece { term, piece, .. } => Op::PushPiece(Box::new(entries::encode_piece(*term, piece))),
         ControlCall::Raise { marks, to, .. } => {
             let (marks, fingerprints) = marks::encode_list(marks.iter().copied());
             Op::Raise(proto::Raise { marks, fingerprints, to: to.to_bits() })
@@ -120,11 +113,6 @@ oneof! {
     }
 
     fn parse_op(op: Op, header: &RequestHeader) {
-        Op::PushPiece(op) => ControlCall::PushPiece {
-            term: Required::<Version>::parse(op.term)?,
-            group: header.group()?,
-            piece: Box::new(entries::parse_piece(*op)?),
-        },
         Op::Raise(op) => ControlCall::Raise {
             group: header.group()?,
             marks: marks::parse_list(&op.marks, &op.fingerprints)?,
@@ -154,16 +142,14 @@ oneof! {
         | Op::AnnounceLabels(_)
         | Op::AskChanges(_) => ControlCall::Backup { group: header.group()?, op: backups::parse_op(op)? },
         Op::ReplicateRecords(_)
-        | Op::ReplicatePiece(_)
         | Op::FetchRecords(_)
-        | Op::FetchPiece(_)
         | Op::ForgetRecords(_)
         | Op::RollBackRecord(_)
         | Op::AwaitRecovery(_) => {
             let group = header.group()?;
             ControlCall::Records(RecordsCall { op: records::parse_op(op, &group)?, group })
         }
-        Op::Get(_) | Op::Put(_) | Op::PutWithManyTags(_) | Op::Delete(_) | Op::Invalidate(_) | Op::Ping(_) | Op::Chunked(_) => {
+        Op::Get(_) | Op::Put(_) | Op::Delete(_) | Op::Invalidate(_) | Op::Ping(_) | Op::Chunked(_) => {
             return Err(invalid("expected a control message"));
         }
     }

@@ -26,7 +26,6 @@ const VERSION: u64 = key(5, LEN);
 const AGE_MS: u64 = key(6, VARINT);
 const TTL_LEFT_MS: u64 = key(7, VARINT);
 const LOAD_START: u64 = key(10, FIXED64);
-const KNOWS_MAX_AGE: u64 = key(13, VARINT);
 
 /// Appends an entry to an encoded list. `to_message` is called only for an entry that needs prost.
 pub(crate) fn write_entry(out: &mut BytesMut, entry: &PushedEntry, to_message: fn(&PushedEntry) -> proto::Entry) {
@@ -47,7 +46,6 @@ pub(crate) fn write_entry(out: &mut BytesMut, entry: &PushedEntry, to_message: f
     }
     tail.varint(LOAD_START);
     tail.fixed(load_start.to_bits().to_le_bytes());
-    tail.varint_field(KNOWS_MAX_AGE, 1);
 
     let content_type = value.content_type().unwrap_or_default().as_bytes();
     let fields = [(KEY, entry.key.as_bytes()), (VALUE, &value[..]), (CONTENT_TYPE, content_type)];
@@ -97,7 +95,6 @@ fn read_entry(reader: FieldReader<'_>) -> Option<PushedEntry> {
             AGE_MS => age_ms = reader.varint()?,
             TTL_LEFT_MS => ttl_left_ms = Some(reader.varint()?),
             LOAD_START => load_start = reader.fixed64()?,
-            KNOWS_MAX_AGE => _ = reader.varint()?,
             _ => return None,
         }
         Some(())

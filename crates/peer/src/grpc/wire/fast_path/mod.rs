@@ -274,13 +274,9 @@ fn read_version(reader: FieldReader<'_>) -> Option<Version> {
     Some(version)
 }
 
-/// Appends a get to an encoded frame. Gets with a term are rare, so they are encoded by prost.
+/// Appends a get to an encoded frame.
 pub(crate) fn write_get(out: &mut BytesMut, id: u64, group: u32, key_bytes: &[u8], left_ms: u64, get: Get) {
-    let Get { asked_as, value_len_max, term } = get;
-    if term.is_some() {
-        let key = Bytes::copy_from_slice(key_bytes);
-        return write_request(out, &Request { id, group, key, left_ms, op: Some(Op::Get(get)), ..Request::default() });
-    }
+    let Get { asked_as, value_len_max } = get;
     let asked_as = u64::try_from(asked_as).unwrap_or_default();
     let get_len = varint_field_len(asked_as) + varint_field_len(value_len_max);
     let (group, key_len) = (u64::from(group), key_bytes.len() as u64);
@@ -553,7 +549,7 @@ mod tests {
 
     use super::{gets::GetRef, *};
     use crate::grpc::{
-        proto::{Chunk, Failed, NotHeld, Ping, Push, Reconcile},
+        proto::{Chunk, Confirm, Failed, NotHeld, Ping, Reconcile},
         wire::codec::count_fields,
     };
 
@@ -567,9 +563,8 @@ mod tests {
         fn any_get()(
             asked_as in 0..5_i32,
             value_len_max: u64,
-            term in option::weighted(0.2, any_version()),
         ) -> Get {
-            Get { asked_as, value_len_max, term }
+            Get { asked_as, value_len_max }
         }
     }
 
@@ -604,7 +599,7 @@ mod tests {
                 Some(Op::Reconcile(Reconcile { served_your_slots, is_starting }))
             }),
             1 => any_version().prop_map(|term| {
-                Some(Op::Push(Push { term: Some(term), entries: "entries".into() }))
+                Some(Op::Confirm(Confirm { term: Some(term), slots: "slots".into() }))
             }),
             1 => Just(None),
         ];
@@ -731,7 +726,7 @@ mod tests {
         ) {
             let plain = gets.into_iter().map(|(id, get)| {
                 // Avoid ten-byte varints, which fall back to prost.
-                let op = Some(Op::Get(Get { term: None, value_len_max: get.value_len_max >> 1, ..get }));
+                let op = Some(Op::Get(Get {  value_len_max: get.value_len_max >> 1, ..get }));
                 Request { id, key: "k".into(), op, ..Request::default() }
             });
             let (answers, chunks) = (Vec::new(), Vec::new());

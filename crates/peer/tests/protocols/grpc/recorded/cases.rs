@@ -5,8 +5,9 @@ use std::{sync::Arc, time::Duration};
 
 use larder_core::{
     Change, Error, ErrorKind, Key, Member, Members, Value, Version,
-    behind::{FetchCursor, Mark as FlushMark, Record, RecordKey, RecordsCall, RecordsOp, RecordsReply, SentRecord},
+    behind::{FetchCursor, Mark as FlushMark, Record, RecordKey, RecordsCall, RecordsOp, RecordsReply},
     claim::{ClaimResponse, ClaimWaiver, ControlCall, ControlReply, PastWrite, PushedEntry, ReleasedState, SlotsClaim},
+    internal::{BackupOp, BackupReply, CopyLabel, CopyPage, CopyReceipt, HandedCopy},
     lock::{CarriedLock, CarriedLocks, Granted, LockCall, LockName, LockReply, LockToken},
     peer::{Condition, PeerMeta, PeerResponse, ReceiverRole, WriteOp},
     placement::{Slot, SlotSet},
@@ -26,7 +27,8 @@ pub(super) enum Case {
 pub(super) const IDEMPOTENCY_KEY: &str = "0f3a";
 
 pub(super) fn all() -> Vec<Case> {
-    let control = [claims(), marks(), locks(), records()].concat().into_iter().map(Box::new).map(Case::Control);
+    let control =
+        [claims(), moves(), marks(), locks(), records()].concat().into_iter().map(Box::new).map(Case::Control);
     let rejected =
         Case::Rejected(ControlCall::Clock, Error::new(ErrorKind::Overloaded, "later").with_retry_after(ms(7)));
     gets_and_writes().into_iter().chain(control).chain([rejected]).collect()
@@ -39,7 +41,7 @@ fn gets_and_writes() -> Vec<Case> {
         Case::Get(ReceiverRole::Owner, found(Some(value()), Some(ms(900)))),
         Case::Get(ReceiverRole::StandIn, found(None, None)),
         Case::Get(ReceiverRole::OwnerByStandIn, PeerResponse::NotOwner { members, to: Some("c".into()) }),
-        Case::Get(ReceiverRole::Before(version(1)), PeerResponse::NotHeld),
+        Case::Get(ReceiverRole::Another, PeerResponse::NotHeld),
         Case::Write(WriteOp::Put { value: value(), ttl: Some(ms(5)) }, Condition::IfAbsent, version(1)),
         Case::Write(WriteOp::Delete, Condition::IfVersion(version(1)), version(2)),
         Case::Write(WriteOp::Invalidate { ends_guard: true }, Condition::Always, version(3)),
@@ -62,22 +64,34 @@ fn claims() -> Vec<(ControlCall, ControlReply)> {
         earlier_locks: None,
         incarnation: 0,
     };
-    let entries = [Some(value().with_validator("\"e\"")), None].map(|value| PushedEntry {
-        key: key(),
-        value,
-        meta: meta(),
-        stale_for: ms(0),
-        rank: None,
-    });
     vec![
         (ControlCall::Claim(claim), ControlReply::Claimed(responses, released_state())),
         (ControlCall::Confirm { term, slots: slots(2) }, ControlReply::Confirmed),
         (ControlCall::Reconcile { served_your_slots: true, is_starting: false }, reconciled),
-        (
-            ControlCall::Push { term, group: group(), entries: entries.into() },
-            ControlReply::Pushed { wants_more: true },
-        ),
     ]
+}
+
+fn moves() -> Vec<(ControlCall, ControlReply)> {
+    let term = version(4);
+    let label = CopyLabel { term, id: version(5) };
+    let release = CopyLabel { term, id: Version::ZERO };
+    let entry = |value| PushedEntry { key: key(), value, meta: meta(), stale_for: ms(0), rank: None };
+    let entries = [Some(value().with_validator("\"e\"")), Some("plain".into()), None].map(entry).into();
+    let page = CopyPage { entries, omitted: vec![key()], ..CopyPage::default() };
+    let handed = HandedCopy { label, slots: slots(1), also_on: Some("c".into()) };
+    let cases = [
+        (BackupOp::Locate { term, slots: slots(1) }, BackupReply::Handed(vec![handed])),
+        (BackupOp::Fetch { label, slots: slots(1), position: 3 }, BackupReply::Page(page.clone(), Some(6))),
+        (BackupOp::Fetch { label: release, slots: slots(1), position: 0 }, BackupReply::Page(page.clone(), None)),
+        (BackupOp::FetchKeys { label: release, keys: vec![key()] }, BackupReply::Page(page.clone(), None)),
+        (BackupOp::Read { label, key: key() }, BackupReply::Page(page, None)),
+        (
+            BackupOp::Fetch { label: release, slots: slots(1), position: u32::MAX },
+            BackupReply::Page(CopyPage::default(), None),
+        ),
+        (BackupOp::Leave, BackupReply::Receipt(CopyReceipt::default())),
+    ];
+    cases.map(|(op, reply)| (ControlCall::Backup { group: group(), op }, ControlReply::Backup(reply))).into()
 }
 
 fn released_state() -> ReleasedState {
@@ -135,9 +149,8 @@ fn records() -> Vec<(ControlCall, ControlReply)> {
     let id = || record_key().at(version(1));
     let record = |change| Record { written_ms: 7, ..Record::new(id(), change) };
     let records = vec![
-        SentRecord { record: record(Change::Put(value())).with_ttl(Some(ms(90))), large_value_len: 0 },
-        SentRecord { record: record(Change::Delete).with_idempotency_key(IDEMPOTENCY_KEY), large_value_len: 0 },
-        SentRecord { record: record(Change::Put("".into())), large_value_len: 1 << 20 },
+        record(Change::Put(value())).with_ttl(Some(ms(90))),
+        record(Change::Delete).with_idempotency_key(IDEMPOTENCY_KEY),
     ];
     let marks = vec![FlushMark { written_ms: 9, ..FlushMark::new(record_key(), version(2)) }];
     let fetch = |after| RecordsOp::Fetch { slots: slots(1), after };
@@ -148,8 +161,6 @@ fn records() -> Vec<(ControlCall, ControlReply)> {
         (fetch(FetchCursor::Record(id())), page(vec![], marks.clone())),
         (fetch(FetchCursor::Mark(record_key())), page(vec![], vec![])),
         (RecordsOp::Replicate { records, marks, horizon: Version::ZERO }, RecordsReply::Done),
-        (RecordsOp::Piece { id: id(), offset: 3, bytes: "sent".into() }, RecordsReply::Done),
-        (RecordsOp::FetchPiece { id: id(), offset: 4 }, RecordsReply::Piece("fetched".into())),
         (RecordsOp::Forget { slots: slots(2) }, RecordsReply::Done),
         (RecordsOp::RollBack { id: id() }, RecordsReply::Done),
     ];

@@ -1,6 +1,6 @@
-//! Replays a conversation between two nodes of commit ed62ee17, with the current code in each role in turn.
+//! Replays a conversation between two nodes of commit 3deaf58a, with the current code in each role in turn.
 //!
-//! `ed62ee17.bin` holds the frames as that commit's link and server sent them, each after its length as a varint.
+//! `3deaf58a.bin` holds the frames as that commit's link and server sent them, each after its length as a varint.
 //! Requests and responses alternate: first the hellos, then one pair for each of [`cases::all`]. Never
 //! regenerate the file from newer code.
 
@@ -16,7 +16,7 @@ use larder_core::{
     peer::{PeerError, PeerGet, PeerResponse, PeerWrite, ReceivedGet},
     testing::peer::{deadline, get_request, write},
 };
-use larder_peer::grpc::proto::{Frame, answer::Outcome};
+use larder_peer::grpc::proto::{Answer, Entries, Frame, Ping, Request, answer::Outcome, request::Op};
 use prost::Message;
 use tokio::time::timeout_at;
 
@@ -39,7 +39,7 @@ struct Recording {
 
 impl Recording {
     fn read() -> Self {
-        let mut file = Bytes::from_static(include_bytes!("ed62ee17.bin"));
+        let mut file = Bytes::from_static(include_bytes!("3deaf58a.bin"));
         let mut frame = || {
             let len = prost::decode_length_delimiter(&mut file).unwrap();
             file.split_to(len)
@@ -59,7 +59,13 @@ impl Recording {
             let mut raw = old.accept().await;
             raw.expect_hello().await;
             raw.send(&self.hellos.response);
-            let (request, mut response) = (raw.frame().await, Frame::decode(response).unwrap());
+            let mut request = raw.frame().await;
+            // The lane for pages is tested before its first use.
+            if let Request { id, op: Some(Op::Ping(_)), .. } = request.requests[0] {
+                raw.respond([Answer { id, outcome: Some(Outcome::Pong(Ping::default())) }]);
+                request = raw.frame().await;
+            }
+            let mut response = Frame::decode(response).unwrap();
             response.answers[0].id = request.requests[0].id;
             raw.send(&response.encode_to_vec());
             (request, raw)
@@ -77,12 +83,8 @@ async fn old_requests_are_understood_and_get_the_recorded_responses() {
         let mut raw = Raw::begin(node(Arc::new(case.clone())).await.0, &hellos.request).await.unwrap();
         raw.expect_hello().await;
         raw.send(&recorded.request);
-        let mut response = timeout_at(deadline(), raw.frame()).await.unwrap();
-        if let Some(Outcome::Failed(failed)) = &mut response.answers[0].outcome {
-            // The old node ignores this field.
-            failed.is_group_full = None;
-        }
-        assert_eq!(response.answers, Frame::decode(recorded.response).unwrap().answers, "{case:?}");
+        let response = timeout_at(deadline(), raw.frame()).await.unwrap();
+        assert_eq!(shared_fields(response), shared_fields(Frame::decode(recorded.response).unwrap()), "{case:?}");
     }
 }
 
@@ -97,6 +99,14 @@ async fn requests_match_the_recording_and_old_responses_are_understood() {
         expected.requests[0].left_ms = sent.requests[0].left_ms;
         assert_eq!((sent.groups, sent.requests), (expected.groups, expected.requests), "{case:?}");
     }
+}
+
+/// Returns the answers of a frame without the fields that only one of the two releases knows.
+fn shared_fields(mut frame: Frame) -> Vec<Answer> {
+    if let Some(Outcome::CopyPage(page)) = &mut frame.answers[0].outcome {
+        page.entries = Entries::decode(&*page.entries).unwrap().encode_to_vec().into();
+    }
+    frame.answers
 }
 
 async fn send_control(link: &Arc<dyn PeerClient>, call: ControlCall) -> Result<ControlReply, PeerError> {
