@@ -7,7 +7,7 @@ pub use crate::{
         cache::sharding::ENCLOSED_NAME_LEN_MAX,
         config::GroupSettings,
         copies::{CopySlots, CopyStats},
-        edit::{BatchOwner, EDITED_KEYS_MAX, EditOrder, EditOutcome, EditOutcomes, LocalEdit},
+        edit::{BatchOwner, EDITED_KEYS_MAX, EditOrder, EditOutcome, EditOutcomes, LocalEdit, is_edit_rejected},
         editor::{EditScope, KeyOpener, KeyScope, KeyUses, ScopedEditor, draft_of, uses_of, version_of},
         extras::{
             RequestSpan, batch_owner, call_editor_at, check_sharding, client_writes, clock_reading,
@@ -21,7 +21,6 @@ pub use crate::{
         largest::LargestEntries,
         scan::ScanReach,
         snapshot::{FrozenGroup, SavedEntry, ThawingGroup},
-        write::room::{into_full_error, is_full_error},
     },
     identity::clock_checks::{check_peer_clock, clock_problem},
     message::{
@@ -50,7 +49,7 @@ pub use crate::{
     support::{NodeRuntime, crc_32},
     transfer::copy_watch::CopyDemand,
     types::{
-        causes_of, has_successor, http_status_and_title, is_listed_as_serving, to_update_error, unrevised,
-        with_refusal, with_remote_causes,
+        Refusal, causes_of, has_successor, http_status_and_title, is_listed_as_serving, to_update_error, unrevised,
+        with_origin_refusal, with_remote_causes,
     },
 };

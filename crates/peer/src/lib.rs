@@ -24,7 +24,4 @@ pub mod internal {
     pub use crate::grpc::{endpoint::unfinished_work, link::exchange::UnfinishedWork, serve::serve_node_beside};
     #[cfg(feature = "tls")]
     pub use crate::security::guard::expiry::{CertificateLifetime, ExpiryWarnings};
-
-    /// The error type in the header `larder-error` for a write that a full group has rejected.
-    pub const GROUP_FULL: &str = "group-full";
 }

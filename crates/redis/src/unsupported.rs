@@ -39,7 +39,7 @@ impl Unsupported {
     /// Counts a request if it has failed because Larder lacks something.
     pub(crate) fn note_request(&self, request: Args<'_>, error: &ReplyError) {
         // The errors themselves may repeat the client's arguments, which must not reach the log.
-        let (word_count, reason) = match error.0.split(['\'', ':']).next() {
+        let (word_count, reason) = match error.text.split(['\'', ':']).next() {
             Some("ERR unknown subcommand ") => (2, "there is no such subcommand"),
             Some("ERR unknown command ") => (1, "there is no such command"),
             Some("ERR DB index is out of range") => (1, "there is no such database: raise redis.databases"),

@@ -22,12 +22,12 @@ use super::{
     health::{Admission, BACK_OFF_MIN, Health, HealthState, Permit},
 };
 use crate::{
-    Clock, ErrorKind, Member, Moment, PeerClient, Version,
+    Clock, Error, ErrorKind, Member, Moment, PeerClient, Version,
     message::{ControlMessage, ControlReply, PeerError, PeerGet, PeerResponse, PeerWrite},
     ports::transport::{LinkStatus, Requester, SendDecision, oneshot_requester},
     stats::{Histogram, RequestResult, Results, Sizes, SizesSnapshot},
     trace::{OpenSpan, SpanKind, TraceHeaders},
-    types::Now,
+    types::{Now, Refusal},
 };
 
 /// How long the result of a probe is cached.
@@ -217,7 +217,7 @@ impl Peer {
         admitted.sent = Some(self.now());
         let result = self.client.write(request).await;
         admitted.finish(result.as_ref().err(), self.now());
-        result.map_err(decode_refusal)
+        result
     }
 
     /// Sends an edit. Unlike other control messages, it counts as a write for the peer's health and statistics.
@@ -229,10 +229,11 @@ impl Peer {
         admitted.sent = Some(self.now());
         let reply = self.client.control(request, deadline).await;
         // A transport may refuse an edit without sending it, which says nothing about the peer.
-        if !matches!(&reply, Err(PeerError::Remote(error)) if error.is_invalid() || error.is_too_large()) {
+        let may_be_local = |error: &Error| error.refusal() == Some(Refusal::Unsupported) || error.is_too_large();
+        if !matches!(&reply, Err(PeerError::Remote(error)) if may_be_local(error)) {
             admitted.finish(reply.as_ref().err(), self.now());
         }
-        match reply.map_err(decode_refusal)? {
+        match reply? {
             ControlReply::Edit(results) => Ok(results),
             _ => Err(PeerError::interrupted("the response does not match the request")),
         }
@@ -346,13 +347,6 @@ impl Peer {
                 alive
             }
         }
-    }
-}
-
-fn decode_refusal(error: PeerError) -> PeerError {
-    match error {
-        PeerError::Remote(error) => PeerError::Remote(error.decode_refusal()),
-        error => error,
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::{Error, ErrorKind, flight::WaitError};
+use crate::{Error, ErrorKind, flight::WaitError, types::Refusal};
 
 pub(super) fn wait_error(error: WaitError) -> Error {
     match error {
@@ -36,5 +36,6 @@ pub(super) fn version_mismatch_error() -> Error {
 }
 
 pub(crate) fn unknown_group_error(name: &str) -> Error {
-    Error::new(ErrorKind::UnknownGroup, format!("there is no group {name:?}: check the name, or add the group"))
+    Refusal::NoGroup
+        .error(ErrorKind::UnknownGroup, format!("there is no group {name:?}: check the name, or add the group"))
 }

@@ -20,6 +20,7 @@ use crate::{
     placement::Slot,
     stats::Source,
     store::{Hit, Inserted, Mark, Meta, Tier},
+    types::Refusal,
 };
 
 /// The shortest lifetime of a ticket, which travels in whole milliseconds.
@@ -215,5 +216,6 @@ pub fn check_fill_time(fill_time: Duration) -> Result<(), Error> {
 }
 
 pub(super) fn needless_ticket_error() -> Error {
-    Error::new(ErrorKind::Invalid, "the group has an origin, which loads each key once already: use a plain get")
+    Refusal::Unsupported
+        .error(ErrorKind::Invalid, "the group has an origin, which loads each key once already: use a plain get")
 }

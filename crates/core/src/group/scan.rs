@@ -24,6 +24,7 @@ use crate::{
     ownership::SlotGate,
     store::SCAN_POSITION_BITS,
     support::CRC_64,
+    types::Refusal,
 };
 
 /// The width of a cursor. Clients in JavaScript and Lua keep it in a floating-point number.
@@ -187,7 +188,7 @@ impl KeyScanner {
             Ok(ControlReply::Scan(reply)) => Ok((reply.next != Some(position)).then_some(reply)),
             Ok(_) => Err(unreachable_error(&failure("the response does not match the request"))),
             Err(PeerError::TimedOut) => Err(Error::timed_out(&format!("node {owner:?} was asked for its keys"))),
-            Err(PeerError::Remote(error)) if error.is_invalid() => {
+            Err(error) if error.refusal() == Some(Refusal::Unsupported) => {
                 Err(Error::new(ErrorKind::Invalid, failure("upgrade all nodes, and use the gRPC peer transport")))
             }
             Err(error) => Err(unreachable_error(&failure(&error.to_string()))),

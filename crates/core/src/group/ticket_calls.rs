@@ -19,6 +19,7 @@ use crate::{
     cluster::{Cluster, KeyRoute, NodeRun, no_owner_error},
     message::{Condition, ControlCall, ControlReply, PeerError, PeerWrite, TIMEOUT_MAX, TicketCall, TicketOp, WriteOp},
     placement::Slot,
+    types::Refusal,
 };
 
 pub(crate) struct TicketCalls {
@@ -69,9 +70,9 @@ impl TicketCalls {
             }
         }
         reply.map_err(|error| match error {
-            // The arguments were checked here. So the owner's group has an origin.
             error if error.is_unknown_group() => self.admission.missing_at_owner_error(slot, key),
-            PeerError::Remote(error) if error.is_invalid() => Error::new(
+            // The owner's group has an origin.
+            PeerError::Remote(error) if error.refusal() == Some(Refusal::Unsupported) => Error::new(
                 ErrorKind::OwnerUnreachable,
                 format!("the owner issues no fill tickets: {}", error.message()),
             ),

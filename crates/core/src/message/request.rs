@@ -4,7 +4,11 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-use crate::{Error, ErrorKind, Key, Members, Value, Version, trace::TraceContext, types::HybridTime};
+use crate::{
+    Error, ErrorKind, Key, Members, Value, Version,
+    trace::TraceContext,
+    types::{HybridTime, Refusal},
+};
 
 /// The role in which the receiver should serve a get request (G3, S1).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -181,6 +185,14 @@ pub enum PeerError {
 }
 
 impl PeerError {
+    /// Returns the refusal that the peer or the transport has named.
+    pub(crate) fn refusal(&self) -> Option<Refusal> {
+        match self {
+            Self::Remote(error) => error.refusal(),
+            Self::Unreachable { .. } | Self::TimedOut | Self::Unexplained(_) => None,
+        }
+    }
+
     /// Returns whether the peer does not have the request's group.
     pub(crate) fn is_unknown_group(&self) -> bool {
         matches!(self, Self::Remote(error) if error.kind() == ErrorKind::UnknownGroup)

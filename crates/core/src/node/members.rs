@@ -14,7 +14,7 @@ use crate::{
     cluster::{DepartureCause, report_refusals},
     message::RollEntry,
     support::spawn_blocking,
-    types::LOOK_TIME_MAX,
+    types::{LOOK_TIME_MAX, Refusal},
 };
 
 /// The minimum interval between membership refreshes, because peers could report thousands of unknown views.
@@ -102,9 +102,9 @@ impl Node {
 
     pub(crate) fn handle_roll(&self, entries: Vec<RollEntry>) -> Result<Vec<RollEntry>, Error> {
         let membership = self.0.membership.get().and_then(Weak::upgrade);
-        membership
-            .and_then(|membership| membership.exchange_roll(entries))
-            .ok_or_else(|| Error::new(ErrorKind::Invalid, "this node takes no announcements over the link"))
+        membership.and_then(|membership| membership.exchange_roll(entries)).ok_or_else(|| {
+            Refusal::Unsupported.error(ErrorKind::Invalid, "this node takes no announcements over the link")
+        })
     }
 
     /// Returns the current view.

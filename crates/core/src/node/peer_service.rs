@@ -261,7 +261,7 @@ impl PeerService for NodePeerService {
                 }
                 ControlCall::Roll(entries) => ControlReply::Roll(node.handle_roll(entries)?),
                 ControlCall::Feed { group } => ControlReply::Feed(node.group_for_peer(&group)?.paths().feed.status()),
-                // Not `Invalid`, so that the peer asks again. A reload may give this node a journal.
+                // After `Invalid`, a peer of the previous release would not ask again once this node has a journal.
                 ControlCall::Journals => {
                     ControlReply::Journals(node.replication(ErrorKind::UnknownGroup)?.report_journal_ids().await?)
                 }

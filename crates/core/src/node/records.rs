@@ -9,6 +9,7 @@ use crate::{
     Error, ErrorKind, Loader, Ring, Store,
     group::{Consistency, Group, GroupConfig, GroupWriteMode, config::GroupSettings},
     replication::{Records, Replication, Takeover},
+    types::Refusal,
 };
 
 impl Node {
@@ -118,6 +119,6 @@ impl Node {
     /// Returns the replication for a peer's request, or an error of this `kind` if the node has no journal.
     pub(super) fn replication(&self, kind: ErrorKind) -> Result<&Replication, Error> {
         let message = "this node has no journal: configure one on every node of a write-behind group";
-        Ok(self.0.write_behind.get().ok_or_else(|| Error::new(kind, message))?)
+        Ok(self.0.write_behind.get().ok_or_else(|| Refusal::NoJournal.error(kind, message))?)
     }
 }

@@ -12,6 +12,7 @@ use super::Node;
 use crate::{
     Error, ErrorKind,
     message::{ControlCall, ControlMessage, ControlReply, PeerError},
+    types::Refusal,
 };
 
 /// The maximum size of a question in bytes, enough for the longest key in any escaped form.
@@ -66,7 +67,8 @@ impl Node {
 
     pub(crate) async fn handle_report_call(&self, question: Bytes) -> Result<Bytes, Error> {
         let reporter = self.0.reporter.lock().as_ref().and_then(Weak::upgrade);
-        let reporter = reporter.ok_or_else(|| Error::new(ErrorKind::Invalid, "this node has no console"))?;
+        let reporter =
+            reporter.ok_or_else(|| Refusal::Unsupported.error(ErrorKind::Invalid, "this node has no console"))?;
         check_len(reporter.report(check_len(question, QUESTION_LEN_MAX)?).await?, REPORT_LEN_MAX)
     }
 }

@@ -18,7 +18,7 @@ use crate::{
     message::{ControlMessage, ControlReply, PeerError, PeerGet, PeerResponse, PeerWrite, ReceivedGet},
     stats::Sizes,
     trace::TraceHeaders,
-    types::Now,
+    types::{Now, Refusal},
 };
 
 /// A get request together with the callbacks through which the transport reports its progress.
@@ -201,7 +201,7 @@ impl<L: FnMut() -> SendDecision + Send + 'static> Requester for OneshotRequester
 }
 
 fn claims_unsupported() -> Error {
-    Error::new(ErrorKind::Invalid, "this transport does not support slot handoff")
+    Refusal::Unsupported.error(ErrorKind::Invalid, "this transport does not support slot handoff")
 }
 
 /// Creates links to members. `larder-peer` has the implementations, since the messages may change in any release.

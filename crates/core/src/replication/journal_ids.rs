@@ -19,7 +19,7 @@ use crate::{
     cluster::Cluster,
     message::{ControlCall, ControlReply, JournalIds, PeerError},
     replication::Records,
-    types::{CONCURRENT_CALLS_MAX, MEMBERS_MAX},
+    types::{CONCURRENT_CALLS_MAX, MEMBERS_MAX, Refusal},
 };
 
 /// How long a member has to report its IDs, and the delay before it is asked again.
@@ -122,7 +122,10 @@ impl Replication {
         if self.tracker.records.ids().is_none() {
             self.save_journal_ids().await?;
         }
-        self.tracker.records.ids().ok_or_else(|| Error::new(ErrorKind::Invalid, "this node's journal has no ID"))
+        self.tracker
+            .records
+            .ids()
+            .ok_or_else(|| Refusal::Unsupported.error(ErrorKind::Invalid, "this node's journal has no ID"))
     }
 
     /// Saves the IDs of all members that a recovery may ask for, and gives a new journal its own.

@@ -39,7 +39,7 @@ use crate::{
     },
     placement::{Slot, SlotSet},
     store::{Mark, TAG_COUNT, Tag},
-    types::HybridTime,
+    types::{HybridTime, Refusal},
 };
 
 /// Generates the slot transport contract tests. `$bench` creates each test's [`TransportFixture`].
@@ -422,7 +422,12 @@ pub async fn control_call_errors_are_preserved(fixture: &impl TransportFixture) 
     for call in sample_calls() {
         let error = expect_remote_error(send_call(&link, call).await);
         assert_eq!((error.kind(), error.message()), (ErrorKind::Overloaded, "later"));
-        assert_eq!(error.retry_after(), Some(Duration::from_secs(1)));
+        assert_eq!((error.retry_after(), error.refusal()), (Some(Duration::from_secs(1)), None));
+    }
+    for refusal in Refusal::ALL.into_iter().filter(|refusal| *refusal != Refusal::ShuttingDown) {
+        let refuses = move |_| ready(Err(refusal.error(ErrorKind::Invalid, "no")));
+        let (_node, link) = start_and_connect(fixture, ControlCallHandler(refuses)).await;
+        assert_eq!(expect_remote_error(send_call(&link, ControlCall::Held).await).refusal(), Some(refusal));
     }
 }
 

@@ -3,6 +3,7 @@
 use std::{error::Error as StdError, fmt, iter, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
 use super::{
+    Refusal,
     key::KEY_LEN_MAX,
     update_error::{has_verdict, texts_of},
 };
@@ -10,9 +11,6 @@ use crate::Excerpt;
 
 /// How many causes of a loader's error are examined. A chain can be circular.
 const CAUSES_MAX: usize = 16;
-
-/// The wire form of [`Error::not_owner`]. Nodes of other releases send and expect exactly this text.
-const NOT_OWNER: &str = "the node that received the write does not own the key: nothing was written";
 
 /// The error of a failed request. Cheap to clone, because all waiters of a flight share it.
 ///
@@ -39,11 +37,9 @@ struct ErrorInner {
     retry_after: Option<Duration>,
     is_about_one_key: bool,
     is_for_all_keys: bool,
-    is_not_owner: bool,
-    is_group_missing_at_owner: bool,
+    refusal: Option<Refusal>,
     is_refused: bool,
     is_premature: bool,
-    is_group_full: bool,
     withdraws_key: bool,
     reason: Option<Box<str>>,
     /// Only ever read, so a panic cannot leave it half changed.
@@ -158,11 +154,9 @@ impl Error {
             message: message.into(),
             retry_after: None,
             is_about_one_key: false,
-            is_not_owner: false,
-            is_group_missing_at_owner: false,
+            refusal: None,
             is_refused: false,
             is_premature: false,
-            is_group_full: false,
             withdraws_key: false,
             reason: None,
             source: None,
@@ -244,33 +238,22 @@ impl Error {
 
     /// Creates the error with which a node refuses a write of a key that it does not serve.
     pub(crate) fn not_owner() -> Self {
-        Self::new(ErrorKind::OwnerUnreachable, NOT_OWNER).with_retry_after(Duration::from_secs(1)).decode_refusal()
-    }
-
-    /// Restores [`is_not_owner`](Self::is_not_owner), for which the wire has no field, in a peer's reply to a write.
-    pub(crate) fn decode_refusal(mut self) -> Self {
-        Arc::make_mut(&mut self.0).is_not_owner = self.message() == NOT_OWNER;
-        self
+        // The previous release recognizes this refusal by its text.
+        let message = "the node that received the write does not own the key: nothing was written";
+        Refusal::NotOwner.error(ErrorKind::OwnerUnreachable, message).with_retry_after(Duration::from_secs(1))
     }
 
     pub(crate) fn is_not_owner(&self) -> bool {
-        self.0.is_not_owner
+        self.refusal() == Some(Refusal::NotOwner)
     }
 
-    pub(crate) fn into_group_missing_at_owner(self) -> Self {
-        Self(Arc::new(ErrorInner { is_group_missing_at_owner: true, ..ErrorInner::clone(&self.0) }))
+    pub(crate) fn refusal(&self) -> Option<Refusal> {
+        self.0.refusal
     }
 
-    pub(crate) fn is_group_missing_at_owner(&self) -> bool {
-        self.0.is_group_missing_at_owner
-    }
-
-    pub(crate) fn into_group_full(self) -> Self {
-        Self(Arc::new(ErrorInner { is_group_full: true, ..ErrorInner::clone(&self.0) }))
-    }
-
-    pub(crate) fn is_group_full(&self) -> bool {
-        self.0.is_group_full
+    pub(crate) fn with_refusal(mut self, refusal: Option<Refusal>) -> Self {
+        Arc::make_mut(&mut self.0).refusal = refusal;
+        self
     }
 
     pub(crate) fn into_premature(self) -> Self {
@@ -304,7 +287,7 @@ impl Error {
     pub(crate) fn from_origin(error: LoadError) -> Self {
         let source = match error.downcast::<Self>() {
             // The function may pass on the error of its own put, which says nothing about this request.
-            Ok(error) => return with_refusal(*error, false),
+            Ok(error) => return with_origin_refusal(*error, false).with_refusal(None),
             Err(source) => source,
         };
         // The program's own error type may wrap a marked error.
@@ -328,7 +311,7 @@ impl Error {
         Self(Arc::new(ErrorInner {
             message: message.into(),
             source: None,
-            is_not_owner: false,
+            refusal: None,
             ..ErrorInner::clone(&self.0)
         }))
     }
@@ -464,7 +447,7 @@ pub fn with_remote_causes(mut error: Error, causes: Vec<String>) -> Error {
 
 /// Sets whether `error` is the origin's [refusal](Error::is_refused) of a write.
 #[must_use]
-pub fn with_refusal(mut error: Error, is_refused: bool) -> Error {
+pub fn with_origin_refusal(mut error: Error, is_refused: bool) -> Error {
     Arc::make_mut(&mut error.0).is_refused = is_refused;
     error
 }
@@ -494,15 +477,6 @@ pub type LoadError = Box<dyn std::error::Error + Send + Sync>;
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn refusal_by_a_non_owner_keeps_its_wire_form() {
-        let text = "the node that received the write does not own the key: nothing was written";
-        let received = |text| Error::new(ErrorKind::OwnerUnreachable, text).decode_refusal();
-        assert_eq!(Error::not_owner().message(), text);
-        assert!(Error::not_owner().is_not_owner() && received(text).is_not_owner());
-        assert!(!received("the previous owner has not released the key").is_not_owner());
-    }
 
     #[test]
     fn circular_chain_of_causes_is_cut_off() {

@@ -5,12 +5,9 @@ use std::{borrow::Cow, time::Duration};
 use http::{HeaderValue, StatusCode, header};
 use larder_core::{
     Error, ErrorKind,
-    internal::{http_status_and_title, is_full_error},
+    internal::{Refusal, http_status_and_title},
 };
-use larder_peer::{
-    http::headers::{ERROR, LOCK_HELD, LOCK_LOST},
-    internal::GROUP_FULL,
-};
+use larder_peer::http::headers::{ERROR, LOCK_HELD, LOCK_LOST};
 use serde::{Serialize, Serializer};
 
 use super::{Response, route::unknown_path, text};
@@ -134,7 +131,7 @@ pub struct Problem {
     allow: Option<&'static str>,
     /// The length of the value that a requested range lies outside of.
     unsatisfied_len: Option<usize>,
-    is_group_full: bool,
+    refusal: Option<Refusal>,
 }
 
 impl Problem {
@@ -142,7 +139,7 @@ impl Problem {
     pub fn new(kind: impl Into<ProblemKind>, detail: impl Into<Cow<'static, str>>) -> Self {
         let kind = kind.into();
         let allow = (kind == ErrorKind::ReadOnly.into()).then_some(READ_ONLY_ALLOW);
-        Self { kind, detail: detail.into(), retry_after: None, allow, unsatisfied_len: None, is_group_full: false }
+        Self { kind, detail: detail.into(), retry_after: None, allow, unsatisfied_len: None, refusal: None }
     }
 
     /// Creates a 400 for a malformed request.
@@ -181,7 +178,7 @@ impl Problem {
 impl From<&Error> for Problem {
     fn from(error: &Error) -> Self {
         let problem = Self::new(error.kind(), error.message().to_owned());
-        Self { retry_after: error.retry_after(), is_group_full: is_full_error(error), ..problem }
+        Self { retry_after: error.retry_after(), refusal: Refusal::of(error), ..problem }
     }
 }
 
@@ -256,8 +253,9 @@ impl Problem {
         if let Some(Ok(range)) = self.unsatisfied_len.map(|len| format!("bytes */{len}").try_into()) {
             headers.insert(header::CONTENT_RANGE, range);
         }
-        if self.is_group_full {
-            headers.insert(ERROR, HeaderValue::from_static(GROUP_FULL));
+        // The HTTP transport sends its writes to this API.
+        if let Some(refusal @ (Refusal::GroupFull | Refusal::NotOwner)) = self.refusal {
+            headers.insert(ERROR, HeaderValue::from_static(refusal.slug()));
         }
         if let Some(allow) = self.allow {
             headers.insert(header::ALLOW, HeaderValue::from_static(allow));

@@ -16,7 +16,7 @@ use http_body_util::Full;
 use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
 use larder_core::{
     Error, ErrorKind, Member, PeerClient, Transport, Value, Version,
-    internal::into_full_error,
+    internal::Refusal,
     peer::{Condition, PeerError, PeerResponse, PeerWrite, Requester, SendDecision, WriteOp},
     trace::TraceHeaders,
 };
@@ -221,7 +221,8 @@ impl<C: Connect> HttpLink<C> {
         let uri = self.uri(groupcache::PREFIX, &perform_get.group, "/", perform_get.key.as_bytes());
         let len_max = perform_get.value_len_max;
         let Some(role) = headers::format_role(perform_get.role) else {
-            let error = Error::new(ErrorKind::Invalid, "the HTTP transport does not support reads that must not load");
+            let error = Refusal::Unsupported
+                .error(ErrorKind::Invalid, "the HTTP transport does not support reads that must not load");
             return Err(PeerError::Remote(error));
         };
         let request = || {
@@ -376,10 +377,10 @@ fn to_peer_error(head: &Parts, kind: Option<ErrorKind>, message: Option<String>)
         return PeerError::interrupted(format!("unexpected status {}, possibly from a proxy", head.status));
     };
     let message = message.filter(|message| !message.is_empty()).unwrap_or_else(|| head.status.to_string());
-    let mut error = Error::new(kind, message);
-    if header_str(&head.headers, &headers::ERROR) == Some(crate::internal::GROUP_FULL) {
-        error = into_full_error(error);
-    }
+    let error = match header_str(&head.headers, &headers::ERROR).and_then(Refusal::from_slug) {
+        Some(refusal) => refusal.error(kind, message),
+        None => Error::new(kind, message),
+    };
     PeerError::Remote(match headers::parse_retry_after(&head.headers) {
         Some(after) => error.with_retry_after(after),
         None => error,

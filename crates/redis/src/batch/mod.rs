@@ -19,7 +19,7 @@ use indexmap::IndexMap;
 use larder_core::{
     ErrorKind, Group, Key,
     group::GET_MANY_MAX,
-    internal::{EditOutcome, count_read, has_one_owner, is_private, is_remote},
+    internal::{EditOutcome, Refusal, count_read, has_one_owner, is_private, is_remote},
     peer::Condition,
 };
 use larder_peer::security::{Caller, Permission};
@@ -34,8 +34,8 @@ use self::{
 use crate::{
     commands::{Access, KeyCommand, Keys, OPEN_SCRIPT, SCRIPT, WithOrigin},
     database::storable,
-    key::{needs_other_keys, strings::Options},
-    pubsub, script,
+    key::strings::Options,
+    pubsub,
     server::{FREE_LEN_MAX, Shared},
     wire::{Args, Output, Protocol, Reply, ReplyError, Result},
 };
@@ -151,7 +151,7 @@ impl<'a> Batch<'a> {
         let (groups, budget, server) = (&self.groups[..], self.budget, self.server);
         let mut runner = StepRunner { groups, budget, context: &server.context, protocol, wall_ms: 0 };
         let must_run_again = |step: &Step<'_>| match &step.reply {
-            Reply::Error(error) => script::needs_sweep(error) || needs_other_keys(error),
+            Reply::Error(error) => matches!(error.refusal, Some(Refusal::NeedsListing | Refusal::NeedsMoreKeys)),
             _ => false,
         };
         let rest = &mut self.steps[self.scripts_run..];
@@ -366,7 +366,7 @@ impl<'a> Step<'a> {
 fn send(server: &Shared, reply: Reply, output: &mut Output) {
     if let Reply::Error(error) = &reply {
         server.counters.errors.add(1);
-        if script::needs_sweep(error) {
+        if error.refusal == Some(Refusal::NeedsListing) {
             server.context.unsupported.note("eval", "a script can list keys only outside a transaction");
         }
     }
@@ -375,7 +375,7 @@ fn send(server: &Shared, reply: Reply, output: &mut Output) {
 
 fn has_found_no_owner(step: &Step<'_>) -> bool {
     let kinds = [ErrorKind::OwnerUnreachable, ErrorKind::NoAuthority, ErrorKind::TimedOut];
-    matches!(&step.reply, Reply::Error(error) if kinds.into_iter().any(|kind| error.is_of(kind)))
+    matches!(&step.reply, Reply::Error(error) if error.kind.is_some_and(|kind| kinds.contains(&kind)))
 }
 
 /// A write shares its edit with the next steps of its key. The keys of an `MGET` stay together instead.

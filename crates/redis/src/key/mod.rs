@@ -33,7 +33,7 @@ use self::{
 };
 pub(crate) use self::{
     joint::JointCommand,
-    several::{NamedTargets, TargetTable, needs_other_keys},
+    several::{NamedTargets, TargetTable},
 };
 use crate::{
     commands::{Access, KeyCommand},

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use foldhash::fast::RandomState;
 use indexmap::IndexMap;
-use larder_core::{Error, ErrorKind, Key};
+use larder_core::{Error, ErrorKind, Key, internal::Refusal};
 use smallvec::SmallVec;
 
 use super::Target;
@@ -55,13 +55,9 @@ impl TargetTable<'_> {
     }
 }
 
-/// Returns whether a script has ended without effect, and has to run again as an edit of several keys.
-pub(crate) fn needs_other_keys(error: &ReplyError) -> bool {
-    error.0 == ReplyError::from(other_key_error()).0
-}
-
+/// Ends a script without effect, so that it runs again as an edit of several keys.
 fn other_key_error() -> Error {
-    Error::new(ErrorKind::Invalid, "the script needs further keys: nothing was written")
+    Refusal::NeedsMoreKeys.error(ErrorKind::Invalid, "the script needs further keys: nothing was written")
 }
 
 impl<'a> NamedTargets<'_, 'a> {

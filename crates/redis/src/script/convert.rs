@@ -97,7 +97,7 @@ pub(super) fn to_lua(reply: Reply, protocol: Protocol) -> OwnedValue {
         Reply::Bulk(value) => OwnedValue::String(value),
         Reply::Encoded(bytes) => OwnedValue::String(Value::new(bytes)),
         Reply::Status(status) => named("ok", text(status)),
-        Reply::Error(error) => named("err", text(error.0)),
+        Reply::Error(error) => named("err", text(error.text)),
         Reply::Publishing(publication) => convert(publication.reply.unwrap_or_default()),
         Reply::Array(items) | Reply::Push(items) | Reply::Map(items) | Reply::Set(items) | Reply::Pairs(items) => {
             OwnedValue::Array(items.into_iter().map(convert).collect())

@@ -16,7 +16,7 @@ mod work_clock;
 
 use std::{cell::Cell, rc::Rc, time::Duration};
 
-use larder_core::{Error, ErrorKind, Excerpt};
+use larder_core::{Error, ErrorKind, Excerpt, internal::Refusal};
 use mlua::{Lua, LuaString, MultiValue, Table, Value as LuaValue, Variadic};
 
 pub(crate) use self::cache::{KeptScript, Scripts, digest};
@@ -27,7 +27,7 @@ use self::{
 };
 use crate::{
     commands::{self, COMMANDS, Kind, SessionCommand},
-    key::{KeyContext, NamedTargets, Target, needs_other_keys},
+    key::{KeyContext, NamedTargets, Target},
     pubsub::Publication,
     server::{REDIS_VERSION, REDIS_VERSION_NUMBER},
     wire::{Args, Protocol, Reply, ReplyError, Result, integer},
@@ -89,8 +89,8 @@ pub(crate) fn eval_on(targets: &mut NamedTargets<'_, '_>, args: Args<'_>) -> Res
     let first = targets.first();
     first.script_time = limits.time_used();
     if let Some(error) = first.exceeded.clone().map(ReplyError::from) {
-        if !needs_other_keys(&error) {
-            context.unsupported.note_script(args[0], &error.0);
+        if error.refusal != Some(Refusal::NeedsMoreKeys) {
+            context.unsupported.note_script(args[0], &error.text);
         }
         return Err(error);
     }
@@ -102,11 +102,6 @@ pub(crate) fn eval_on(targets: &mut NamedTargets<'_, '_>, args: Args<'_>) -> Res
     }
     let result = result.unwrap_or_else(|error| Err(error.into()));
     if messages.is_empty() { result } else { Ok(Publication::of_script(result.into(), messages)) }
-}
-
-/// Returns whether a script has ended without effect because it lists keys, and has to run again as a sweep.
-pub(crate) fn needs_sweep(error: &ReplyError) -> bool {
-    error.0 == ReplyError::from(limit_error(Limit::Listing)).0
 }
 
 /// Runs `EVAL` as a sweep. This blocks for as long as `runner` does.
@@ -124,7 +119,9 @@ pub(crate) fn rehearse(context: &KeyContext, args: Args<'_>, runner: CommandRunn
 }
 
 fn limit_error(limit: Limit) -> Error {
-    Error::new(ErrorKind::Invalid, format!("{limit}: nothing was written"))
+    // A script that lists keys runs again as a sweep.
+    let refusal = if matches!(limit, Limit::Listing) { Refusal::NeedsListing } else { Refusal::EditRejected };
+    refusal.error(ErrorKind::Invalid, format!("{limit}: nothing was written"))
 }
 
 /// The outer error is an exceeded limit or a fault of the source.
@@ -172,8 +169,8 @@ fn run(
     };
     Ok(sandbox.launch(&script, [keys, argv], &mut handler)?.map_err(|thrown| {
         let error = convert::to_error(&thrown);
-        if error.0.contains(sandbox::MISSING_GLOBAL) {
-            context.unsupported.note_script(source, &error.0);
+        if error.text.contains(sandbox::MISSING_GLOBAL) {
+            context.unsupported.note_script(source, &error.text);
         }
         error
     }))

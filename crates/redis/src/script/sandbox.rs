@@ -355,7 +355,7 @@ fn catch(lua: &Lua, thrown: LuaValue) -> mlua::Result<LuaValue> {
     match thrown {
         LuaValue::Error(error) if exceeded_limit(&error).is_some() => Err(*error),
         LuaValue::String(text) if text == "not enough memory" => Err(mlua::Error::external(Limit::Memory)),
-        LuaValue::Error(error) => lua.create_table_from([("err", ReplyError::from(*error).0)])?.into_lua(lua),
+        LuaValue::Error(error) => lua.create_table_from([("err", ReplyError::from(*error).text)])?.into_lua(lua),
         thrown => Ok(thrown),
     }
 }

@@ -7,7 +7,7 @@ use foldhash::fast::RandomState;
 use indexmap::IndexMap;
 use larder_core::{
     Error, ErrorKind, Group, Key,
-    internal::{EDITED_KEYS_MAX, draft_of, has_one_owner, is_unsharded, slot_in},
+    internal::{EDITED_KEYS_MAX, Refusal, draft_of, has_one_owner, is_edit_rejected, is_unsharded, slot_in},
 };
 use larder_peer::security::Permission;
 
@@ -153,7 +153,7 @@ impl<'a> AtomicCommands<'a> {
             Err(error) => return Some(Err(error)),
         };
         match commands.send(&group, protocol).await {
-            Err(error) if !must_be_atomic && (error.is_invalid() || error.is_too_large()) => None,
+            Err(error) if !must_be_atomic && is_edit_rejected(&error) => None,
             sent => Some(commands.replies_of(&group, sent).map(Option::unwrap_or_default)),
         }
     }
@@ -222,7 +222,7 @@ impl<'a> AtomicCommands<'a> {
         if may_publish && sent.as_ref().is_err_and(|error| error.kind() == ErrorKind::Indeterminate) {
             self.keyspace.server.relay.note_lost_reply();
         }
-        let mut replies = sent.map_err(|error| explain(error.into()))?;
+        let mut replies = sent.map_err(explain)?;
         if matches!(replies.next_reply().into_result()?, Reply::Integer(0)) {
             return Ok(None);
         }
@@ -271,16 +271,16 @@ pub(super) fn have_one_owner((group, one): (&Group, &Key), (other_group, other):
 }
 
 /// Rewords the errors of an edit that another node owns, and that this one can't run in its place.
-fn explain(error: ReplyError) -> ReplyError {
-    if error.0.contains("has no editor") {
-        return ReplyError::unsupported("several keys need an owner that runs this release, and nothing was written");
-    }
-    if error.0.contains("do not fit into a reply") {
-        return ReplyError::unsupported(
+fn explain(error: Error) -> ReplyError {
+    match Refusal::of(&error) {
+        Some(Refusal::NoEditor) => {
+            ReplyError::unsupported("several keys need an owner that runs this release, and nothing was written")
+        }
+        Some(Refusal::ResultsTooLarge) => ReplyError::unsupported(
             "commands on several keys may return 3 MiB through a node that doesn't own them, and nothing was written",
-        );
+        ),
+        _ => error.into(),
     }
-    error
 }
 
 fn too_many_keys() -> ReplyError {

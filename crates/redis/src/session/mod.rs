@@ -157,7 +157,7 @@ impl<'s> Session<'s> {
         if request[0].eq_ignore_ascii_case(b"watch") && self.transaction.is_none() {
             self.watches.fail(&error);
         }
-        if error.0 == login::WRONG_PASSWORD {
+        if error.text == login::WRONG_PASSWORD {
             self.server.counters.wrong_passwords.fetch_add(1, Relaxed);
         }
         if self.login.caller().is_ok() {

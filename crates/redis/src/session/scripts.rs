@@ -4,7 +4,7 @@
 //! that run has no effect, and the script runs again as an edit of several keys or as a sweep.
 
 use bytes::Bytes;
-use larder_core::edit::Draft;
+use larder_core::{edit::Draft, internal::Refusal};
 use larder_peer::security::Permission;
 
 use super::{
@@ -17,7 +17,7 @@ use super::{
 use crate::{
     batch::Batch,
     commands::{KeyCommand, OPEN_SCRIPT, SCRIPT},
-    key::{Target, needs_other_keys},
+    key::Target,
     script::{self, KeptScript},
     wire::{Args, Reply, ReplyError, Result, lower},
 };
@@ -61,11 +61,11 @@ impl Session<'_> {
     }
 
     async fn run_again_if_needed(&self, mut result: Result, source: Bytes, args: Args<'_>) -> Result {
-        if result.as_ref().is_err_and(needs_other_keys) {
+        if result.as_ref().is_err_and(|error| error.refusal == Some(Refusal::NeedsMoreKeys)) {
             self.server.scripts.note_other_keys(&source);
             result = self.run_on_several_keys(&source, args).await;
         }
-        if result.as_ref().is_err_and(script::needs_sweep) {
+        if result.as_ref().is_err_and(|error| error.refusal == Some(Refusal::NeedsListing)) {
             result = sweep(&self.keyspace()?, source, args).await;
         }
         result

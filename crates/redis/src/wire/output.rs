@@ -36,7 +36,7 @@ impl Output {
             (Reply::Double(number), Protocol::Resp2) => self.push(Reply::bulk(format_float(number, None))),
             (Reply::Double(number), Protocol::Resp3) => self.put_line(b',', &format_float(number, None)),
             (Reply::Status(text), _) => self.put_line(b'+', &text),
-            (Reply::Error(error), _) => self.put_line(b'-', &error.0),
+            (Reply::Error(error), _) => self.put_line(b'-', &error.text),
             (Reply::Integer(number), _) => put_number(&mut self.tail, b':', number),
             (Reply::Bulk(value), _) => {
                 put_number(&mut self.tail, b'$', value.len());

@@ -4,7 +4,7 @@ use std::{borrow::Cow, fmt};
 
 use bytes::Bytes;
 use indexmap::IndexSet;
-use larder_core::{Error, ErrorKind, Value, internal::is_full_error};
+use larder_core::{Error, ErrorKind, Value, internal::Refusal};
 
 use crate::pubsub::Publication;
 
@@ -142,7 +142,7 @@ impl Reply {
     pub(crate) fn cost(&self) -> usize {
         let content = match self {
             Self::Null | Self::NullArray | Self::Boolean(_) | Self::Double(_) | Self::Integer(_) => 0,
-            Self::Status(text) | Self::Error(ReplyError(text)) => text.len(),
+            Self::Status(text) | Self::Error(ReplyError { text, .. }) => text.len(),
             Self::Bulk(value) => value.len(),
             Self::Encoded(bytes) => bytes.len(),
             Self::Members(set) => set.count() * size_of::<Self>() + set.bytes_len(),
@@ -164,12 +164,21 @@ impl From<Result> for Reply {
 
 /// An error for a client. Its first word is the code, such as `ERR`.
 #[derive(Clone, Debug)]
-pub(crate) struct ReplyError(pub(crate) Cow<'static, str>);
+pub(crate) struct ReplyError {
+    pub(crate) text: Cow<'static, str>,
+    /// These two are set if this was made from an [`Error`].
+    pub(crate) kind: Option<ErrorKind>,
+    pub(crate) refusal: Option<Refusal>,
+}
 
 impl ReplyError {
-    pub(crate) const SYNTAX: Self = Self(Cow::Borrowed("ERR syntax error"));
+    pub(crate) const SYNTAX: Self = Self::new(Cow::Borrowed("ERR syntax error"));
 
-    pub(crate) const NO_SUCH_KEY: Self = Self(Cow::Borrowed("ERR no such key"));
+    pub(crate) const NO_SUCH_KEY: Self = Self::new(Cow::Borrowed("ERR no such key"));
+
+    const fn new(text: Cow<'static, str>) -> Self {
+        Self { text, kind: None, refusal: None }
+    }
 
     /// Returns the error for something that Redis would do. The reason is logged, so it must not quote the client.
     pub(crate) fn unsupported(reason: impl fmt::Display) -> Self {
@@ -177,12 +186,7 @@ impl ReplyError {
     }
 
     pub(crate) fn unsupported_reason(&self) -> Option<&str> {
-        self.0.strip_prefix("ERR unsupported: ")
-    }
-
-    /// Returns whether this was made from an [`Error`] of that kind.
-    pub(crate) fn is_of(&self, kind: ErrorKind) -> bool {
-        self.0.strip_prefix("ERR ").is_some_and(|rest| rest.starts_with(kind.slug()))
+        self.text.strip_prefix("ERR unsupported: ")
     }
 
     pub(crate) fn arity(command: &str) -> Self {
@@ -203,13 +207,13 @@ impl ReplyError {
 
 impl From<&'static str> for ReplyError {
     fn from(text: &'static str) -> Self {
-        Self(text.into())
+        Self::new(text.into())
     }
 }
 
 impl From<String> for ReplyError {
     fn from(text: String) -> Self {
-        Self(text.into())
+        Self::new(text.into())
     }
 }
 
@@ -217,18 +221,20 @@ impl From<Error> for ReplyError {
     /// Avoids codes such as `TRYAGAIN` and `READONLY`, on which clients repeat a command. It may have changed some of
     /// its keys.
     fn from(error: Error) -> Self {
-        match error.kind() {
+        let refusal = Refusal::of(&error);
+        let text = match error.kind() {
             ErrorKind::Unauthenticated => "NOAUTH Authentication required.".into(),
             ErrorKind::Forbidden => format!("NOPERM {}", error.message()).into(),
-            _ if is_full_error(&error) => format!("OOM {}", error.message()).into(),
+            _ if refusal == Some(Refusal::GroupFull) => format!("OOM {}", error.message()).into(),
             kind => format!("ERR {}: {}", kind.slug(), error.message()).into(),
-        }
+        };
+        Self { text, kind: Some(error.kind()), refusal }
     }
 }
 
 impl fmt::Display for ReplyError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        f.write_str(&self.text)
     }
 }
 

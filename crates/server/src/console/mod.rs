@@ -37,7 +37,7 @@ use larder::{
     origin::journal::Journal,
     peer::security::Caller,
 };
-use larder_core::{Error, ErrorKind, Locks, Node, Reporter, peer::PeerError};
+use larder_core::{Error, ErrorKind, Locks, Node, Reporter, internal::Refusal, peer::PeerError};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::{
@@ -226,7 +226,7 @@ impl ProblemSource for Console {
 
 /// Returns whether a member's error means that it cannot take part in the console.
 fn is_unsupported(error: &PeerError) -> bool {
-    matches!(error, PeerError::Remote(error) if error.kind() == ErrorKind::Invalid)
+    matches!(error, PeerError::Remote(error) if Refusal::of(error) == Some(Refusal::Unsupported))
 }
 
 fn overloaded(error: impl std::fmt::Display) -> Error {

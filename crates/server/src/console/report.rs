@@ -6,7 +6,7 @@
 use std::collections::HashSet;
 
 use bytes::Bytes;
-use larder_core::{Error, ErrorKind, Excerpt, GROUPS_MAX, check_group_name};
+use larder_core::{Error, ErrorKind, Excerpt, GROUPS_MAX, check_group_name, internal::Refusal};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
@@ -163,7 +163,7 @@ pub(super) fn decode<T: DeserializeOwned>(message: &[u8]) -> Result<T, Error> {
 }
 
 fn malformed(error: impl std::fmt::Display) -> Error {
-    Error::new(ErrorKind::Invalid, format!("invalid console message between nodes: {}", Excerpt(error)))
+    Refusal::Unsupported.error(ErrorKind::Invalid, format!("invalid console message between nodes: {}", Excerpt(error)))
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ use self::roll::MemberRoll;
 use crate::{
     Error, Member, MemberState, Members, Membership, NodeIdentity, PeerClient, Transport,
     message::{ControlCall, ControlMessage, ControlReply, PeerError, RollEntry},
-    types::CONCURRENT_CALLS_MAX,
+    types::{CONCURRENT_CALLS_MAX, Refusal},
 };
 
 /// How long a node has to answer. It is also the time that a link takes to give up connecting.
@@ -184,7 +184,7 @@ impl RollCaller {
                 });
                 return true;
             }
-            Err(PeerError::Remote(error)) if error.is_invalid() => {
+            Err(error) if error.refusal() == Some(Refusal::Unsupported) => {
                 self.update(|roll| roll.note_answer(&peer.name, true));
             }
             reply => tracing::debug!(node = %peer.name, ?reply, "a listed node did not answer"),

@@ -60,6 +60,7 @@ use crate::{
     cluster::{Cluster, KeyRoute},
     ownership::{AUTHORITY_WAIT, Authority, SlotGate, SlotOwnership},
     placement::Slot,
+    types::Refusal,
 };
 
 /// Decides whether this node may answer a request of a group.
@@ -121,7 +122,7 @@ impl GroupAdmission {
         unreachable_error(&format!(
             "node {owner:?} owns the key but has no group {group:?}: try again once all nodes have it"
         ))
-        .into_group_missing_at_owner()
+        .with_refusal(Some(Refusal::NoGroup))
     }
 
     #[cfg(test)]

@@ -30,6 +30,7 @@ use crate::{
     stats::Direction,
     store::{Hit, Hottest, Tier},
     support::{Rule, is_enabled, spawn_blocking},
+    types::Refusal,
 };
 
 /// How long a copy that is of no use is kept after its last use. Its next owner normally ends it much sooner.
@@ -117,7 +118,7 @@ impl LocalBackup {
     pub(super) fn record_labels(&self, owner: &NodeRun, labels: Vec<AnnouncedLabel>) -> Result<CopyReceipt, Error> {
         self.check_member(owner)?;
         for AnnouncedLabel { label, .. } in &labels {
-            // The error's own kind would tell the owner that this node keeps no copies, and need not know the label.
+            // An owner of the previous release would conclude from the error's own kind that this node keeps no copies.
             let observed = self.cluster.identity().observe(label.term.max(label.id).reading());
             observed.map_err(|_| unreachable_error("the clock of the copy's owner is too far ahead"))?;
         }
@@ -576,9 +577,9 @@ pub(super) fn run_in_background(work: impl FnOnce() + Send + 'static) {
 }
 
 fn retired_error() -> Error {
-    Error::new(ErrorKind::Invalid, "this node is leaving, and accepts no more copies")
+    Refusal::Leaving.error(ErrorKind::Invalid, "this node is leaving, and accepts no more copies")
 }
 
 fn replaced_error() -> Error {
-    Error::new(ErrorKind::Invalid, "the copy has been replaced")
+    Refusal::CopyReplaced.error(ErrorKind::Invalid, "the copy has been replaced")
 }

@@ -46,6 +46,7 @@ use crate::{
     stats::Protocol,
     store::{Hit, Meta, Tier},
     trace::SpanHandle,
+    types::Refusal,
 };
 
 /// The longest pause before an edit that had no effect starts over. It is about a round trip, which lets competing
@@ -167,7 +168,7 @@ impl EditPath {
         };
         match owner.edit(self.cluster.control_message(ControlCall::Edit(call.clone())), call.deadline).await {
             // Nothing was written. If the error is the editor's own, it comes up again on this node.
-            Err(PeerError::Remote(error)) if (error.is_invalid() || error.is_too_large()) && has_fallback() => Ok(None),
+            Err(PeerError::Remote(error)) if is_edit_rejected(&error) && has_fallback() => Ok(None),
             results => results.map(Some),
         }
     }
@@ -183,11 +184,12 @@ impl EditPath {
         let deadline = call.deadline;
         let room = &AtomicUsize::new(results_len_max);
         let mut edit = EncodedEdit { editor, key, steps, deadline, results: Bytes::new(), room };
-        match self.edit_in_place(slice::from_mut(&mut edit), EditOrder::Any, deadline).await.pop() {
+        let results = match self.edit_in_place(slice::from_mut(&mut edit), EditOrder::Any, deadline).await.pop() {
             Some(EditOutcome::Done(())) => Ok(edit.results),
             Some(EditOutcome::Failed(error)) => Err(error),
             Some(EditOutcome::Skipped) | None => Box::pin(self.edit_queued(editor, call, results_len_max)).await,
-        }
+        };
+        results.map_err(name_rejection)
     }
 
     async fn edit_queued(
@@ -221,7 +223,8 @@ impl EditPath {
             let timeout = call.deadline.saturating_duration_since(Instant::now());
             let answer = self.reads.get(call.key.as_bytes(), timeout).await?;
             let (mut draft, condition) = self.draft_of(answer)?;
-            let results = self.editors.run(editor, &call.steps, slice::from_mut(&mut draft)).await?;
+            let results =
+                self.editors.run(editor, &call.steps, slice::from_mut(&mut draft)).await.map_err(name_rejection)?;
             let Some(op) = draft.into_op() else { return Ok(Some(results)) };
             let write = call.to_write(op, condition);
             self.writes.check_write(&write)?;
@@ -293,7 +296,11 @@ impl EditPath {
                 (Draft::new(None, None), Condition::IfAbsent)
             }
             Answer { version: Some(version), .. } => (Draft::of_answer(answer), Condition::IfVersion(version)),
-            _ => return Err(Error::new(ErrorKind::Invalid, "the key's owner runs groupcache, which can't edit")),
+            _ => {
+                return Err(
+                    Refusal::Unsupported.error(ErrorKind::Invalid, "the key's owner runs groupcache, which can't edit")
+                );
+            }
         };
         Ok((self.in_group(draft), condition))
     }
@@ -306,7 +313,7 @@ impl EditPath {
     fn check_editable(&self) -> Result<(), Error> {
         if self.cache.has_origin() {
             let message = "the group has an origin, so its keys can't be changed in place: use a group without one";
-            return Err(Error::new(ErrorKind::Invalid, message));
+            return Err(Refusal::Unsupported.error(ErrorKind::Invalid, message));
         }
         Ok(())
     }
@@ -326,9 +333,27 @@ async fn detached(mut edit: BoxFuture<'static, Result<Bytes, Error>>) -> Result<
     })
 }
 
+/// Returns whether an edit has had no effect, and can't run in this form at its owner.
+#[must_use]
+pub fn is_edit_rejected(error: &Error) -> bool {
+    use Refusal::{EditRejected, NeedsListing, NeedsMoreKeys, NoEditor, Unsupported};
+    error.is_too_large()
+        || matches!(error.refusal(), Some(Unsupported | NoEditor | EditRejected | NeedsMoreKeys | NeedsListing))
+}
+
+/// Names the refusal in an error of this node's editor, because a program's editor can't do that itself.
+fn name_rejection(error: Error) -> Error {
+    if error.is_invalid() && error.refusal().is_none() {
+        error.with_refusal(Some(Refusal::EditRejected))
+    } else {
+        error
+    }
+}
+
 fn check_results_len(results: &[u8], len_max: usize) -> Result<(), Error> {
     if results.len() > len_max {
-        return Err(Error::new(ErrorKind::TooLarge, "the results do not fit into a reply: nothing was written"));
+        return Err(Refusal::ResultsTooLarge
+            .error(ErrorKind::TooLarge, "the results do not fit into a reply: nothing was written"));
     }
     Ok(())
 }

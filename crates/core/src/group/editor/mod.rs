@@ -20,7 +20,7 @@ use tokio::{
 use self::built_in::{Increment, SetTtl};
 pub(super) use self::draft::KeptMeta;
 pub use self::draft::{Draft, KeyUses, draft_of, uses_of, version_of};
-use crate::{Error, ErrorKind, Excerpt, Key, placement::Slot};
+use crate::{Error, ErrorKind, Excerpt, Key, placement::Slot, types::Refusal};
 
 /// How many editors run at once on a node. A ping or a claim waits behind at most this many slow ones.
 const RUNNING_MAX: usize = 16;
@@ -166,7 +166,8 @@ impl Editors {
 
     pub(super) fn get(&self, name: &str) -> Result<Arc<dyn ScopedEditor>, Error> {
         self.editors.read().iter().find(|editor| editor.name() == name).cloned().ok_or_else(|| {
-            Error::new(ErrorKind::Invalid, format!("the node has no editor {}: call add_editor first", Excerpt(name)))
+            Refusal::NoEditor
+                .error(ErrorKind::Invalid, format!("the node has no editor {}: call add_editor first", Excerpt(name)))
         })
     }
 

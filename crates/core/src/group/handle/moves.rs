@@ -8,6 +8,7 @@ use crate::{
     ownership::PurgeExemptions,
     placement::SlotSet,
     store::Tier,
+    types::Refusal,
 };
 
 impl Group {
@@ -41,7 +42,7 @@ impl Group {
             }
             (op, _) if op.source().is_some_and(CopyLabel::is_release) => self.moves().answer_for_release(op).await?,
             (op, Some(copies)) => copies.handle(from, op).await?,
-            (_, None) => return Err(Error::new(ErrorKind::Invalid, "the group has no copies")),
+            (_, None) => return Err(Refusal::NoCopies.error(ErrorKind::Invalid, "the group has no copies")),
         })
     }
 }

@@ -26,6 +26,7 @@ use crate::{
     },
     message::Condition,
     store::Mark,
+    types::Refusal,
 };
 
 /// How long an attempt in the background may take, beyond waiting for hot copies. Long enough to detect that a member
@@ -124,7 +125,7 @@ impl InvalidationCourier {
         } else {
             self.keys.remove(key, removal, Condition::Always, deadline).await
         };
-        let is_cached_nowhere = result.as_ref().is_err_and(Error::is_group_missing_at_owner)
+        let is_cached_nowhere = result.as_ref().is_err_and(|error| error.refusal() == Some(Refusal::NoGroup))
             && Instant::now() >= invalidation.stand_ins_expire_at
             && self.keys.has_owner_without_group(key, deadline).await;
         if is_cached_nowhere { Ok(InvalidationOutcome::Applied(None)) } else { result }
@@ -182,7 +183,7 @@ impl InvalidationCourier {
                 Ok(_) => self.finish(&invalidation),
                 Err(_) if self.has_stopped() => return,
                 // No caller is left to judge an error, so only a request that can never succeed is given up.
-                Err(error) if !error.is_invalid() => {
+                Err(error) if error.refusal() != Some(Refusal::Unsupported) => {
                     self.warn(&error);
                     sleep(self.cluster.jittered(REPEAT_DELAY)).await;
                     self.queue(invalidation);

@@ -39,7 +39,7 @@ use crate::{
     message::{ControlCall, ControlReply, MARKS_MAX},
     ownership::Authority,
     store::{Mark, NAMES_PER_NUMBER_MAX, TAG_COUNT, Tag},
-    types::HybridTime,
+    types::{HybridTime, Refusal},
 };
 
 /// The maximum number of tags in one [`Group::invalidate_tags`](crate::Group::invalidate_tags).
@@ -99,7 +99,7 @@ impl GroupMarks {
         if !self.cluster.can_broadcast_marks() {
             let message = "tags and whole groups can't be invalidated over the HTTP peer transport: \
                            invalidate keys, or set node.transport to \"grpc\"";
-            return Err(Error::new(ErrorKind::Invalid, message));
+            return Err(Refusal::Unsupported.error(ErrorKind::Invalid, message));
         }
         let view = self.cluster.view();
         let started_at = self.cache.now();

@@ -16,6 +16,7 @@ use crate::{
     placement::Slot,
     ports::loader::KeySpelling,
     store::Tier,
+    types::Refusal,
 };
 
 impl ReadPath {
@@ -76,7 +77,7 @@ impl ReadPath {
                 .value_of(response)
                 .map(|fetched| Answer::from_flight(fetched, false, || self.cache.now()))),
             Err(error) if error.is_unknown_group() => Ok(None),
-            Err(PeerError::Remote(error)) if error.is_invalid() => {
+            Err(error) if error.refusal() == Some(Refusal::Unsupported) => {
                 Err(Error::new(ErrorKind::Invalid, "peek doesn't work over the HTTP peer transport: use gRPC"))
             }
             Err(PeerError::Remote(error) | PeerError::Unexplained(error)) => Err(error),

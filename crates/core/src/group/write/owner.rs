@@ -32,7 +32,7 @@ use crate::{
     stats::WriteResult,
     store::Meta,
     trace::{SpanHandle, within},
-    types::with_refusal,
+    types::with_origin_refusal,
 };
 
 /// The result of writing a change to the origin.
@@ -402,7 +402,9 @@ impl WritePath {
                     OriginOutcome::Done { op, is_revised }
                 }
             }
-            Err(UpdateError::Refused(error)) => OriginOutcome::Refused(with_refusal(Error::from_origin(error), true)),
+            Err(UpdateError::Refused(error)) => {
+                OriginOutcome::Refused(with_origin_refusal(Error::from_origin(error), true))
+            }
             Err(UpdateError::Unreached(error)) => OriginOutcome::Refused(Error::from_origin(error)),
             Err(UpdateError::Conflict) => OriginOutcome::Conflict,
             Err(UpdateError::Unknown(error)) => OriginOutcome::Unknown(Error::from_origin(error)),

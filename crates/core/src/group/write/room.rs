@@ -10,6 +10,7 @@ use crate::{
     Error, ErrorKind, Value,
     message::WriteOp,
     store::{Entry, Hit},
+    types::Refusal,
 };
 
 /// The store is measured again after this part of the capacity has been written, because copies arrive meanwhile.
@@ -21,19 +22,6 @@ const SWEPT_MAX: usize = 1_024;
 /// The bytes that may be written before the store has to be measured again, which locks all its shards.
 #[derive(Default)]
 pub(super) struct KnownRoom(AtomicU64);
-
-/// Returns whether a write was rejected because its group is full. No kind of error stands for that, because clients
-/// know a fixed set of kinds.
-#[must_use]
-pub fn is_full_error(error: &Error) -> bool {
-    error.is_group_full()
-}
-
-/// Makes [`is_full_error`] hold for an error that a transport has received.
-#[must_use]
-pub fn into_full_error(error: Error) -> Error {
-    error.into_group_full()
-}
 
 impl WritePath {
     #[inline]
@@ -89,6 +77,6 @@ impl WritePath {
         let group = self.cache.name();
         let message =
             format!("the group is full on {place}: nothing was written, delete keys or raise groups.{group}.capacity");
-        Error::new(ErrorKind::Overloaded, message).into_group_full()
+        Refusal::GroupFull.error(ErrorKind::Overloaded, message)
     }
 }

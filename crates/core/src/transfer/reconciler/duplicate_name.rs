@@ -22,6 +22,7 @@ use crate::{
     cluster::ContactFailure,
     message::{ControlCall, PeerError},
     placement::SlotSet,
+    types::Refusal,
 };
 
 /// How long the other incarnation may take to drop its old values and reply.
@@ -68,7 +69,8 @@ impl Reconciler {
         slots: SlotSet,
     ) -> Result<(), Error> {
         if from != self.cluster.name() {
-            return Err(Error::new(ErrorKind::Invalid, "slots can only be given back to a node of the same name"));
+            return Err(Refusal::Unsupported
+                .error(ErrorKind::Invalid, "slots can only be given back to a node of the same name"));
         }
         let not_yet = || Error::new(ErrorKind::OwnerUnreachable, "this node can't claim the slots yet: try again");
         let view = self.cluster.view();

@@ -1217,12 +1217,15 @@ pub struct Failed {
     /// The causes under a loader's or writer's error, outermost first. They are never passed on to clients.
     #[prost(string, repeated, tag = "4")]
     pub causes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Whether a write was rejected because its group is full.
+    /// Whether the refusal is `group-full`. Only the previous release reads this.
     #[prost(bool, optional, tag = "5")]
     pub is_group_full: ::core::option::Option<bool>,
     /// Whether the origin has rejected a write, as opposed to being unreachable.
     #[prost(bool, tag = "6")]
     pub is_refused: bool,
+    /// The name of the refusal, such as `no-journal`, or empty if the error is none. The previous release omits this.
+    #[prost(string, optional, tag = "7")]
+    pub refusal: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// Acknowledges a write.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -5,20 +5,20 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use larder_core::{
     Error, ErrorKind, Member, MemberState, Members, NodeIdentity, Reuse, Value, Version,
-    internal::{causes_of, check_peer_clock, into_full_error, is_full_error, with_refusal, with_remote_causes},
+    internal::{Refusal, causes_of, check_peer_clock, with_origin_refusal, with_remote_causes},
     peer::{Condition, PeerMeta, PeerResponse, ReceiverRole},
     trace::{TraceContext, TraceHeaders},
     version::HybridTime,
 };
 
-use super::tags;
+use super::{previous_release, tags};
 use crate::grpc::{
     limits::{ERROR_CAUSE_LEN_MAX, ERROR_TEXT_LEN_MAX},
     proto::{self, Frame, answer::Outcome, condition::When},
 };
 
 /// The version of the protocol between nodes. They exchange it when they connect.
-const PROTOCOL_VERSION: u32 = 2;
+const PROTOCOL_VERSION: u32 = 3;
 
 /// The lowest version with which this build forms a cluster: that of commit 3deaf58a.
 const LOWEST_PROTOCOL_VERSION: u32 = 2;
@@ -229,7 +229,8 @@ pub(crate) fn encode_error(error: &Error) -> Outcome {
         message: truncate_message(error.message(), ERROR_TEXT_LEN_MAX),
         retry_after_ms: error.retry_after().map(millis),
         causes: causes_of(error).map(|cause| truncate_message(&cause.to_string(), ERROR_CAUSE_LEN_MAX)).collect(),
-        is_group_full: (error.kind() == ErrorKind::Overloaded).then(|| is_full_error(error)),
+        refusal: Some(Refusal::of(error).map_or("", Refusal::slug).to_owned()),
+        is_group_full: previous_release::group_full_flag(error),
         is_refused: error.is_refused(),
     })
 }
@@ -246,14 +247,21 @@ fn truncate_message(text: &str, len_max: usize) -> String {
 /// Converts an error response. Unknown error kinds are treated as origin errors.
 pub(crate) fn parse_error(failed: proto::Failed) -> Error {
     let kind = ErrorKind::from_slug(&failed.slug).unwrap_or(ErrorKind::Origin);
-    let mut error = with_remote_causes(Error::new(kind, failed.message), failed.causes);
-    error = with_refusal(error, failed.is_refused);
-    if failed.is_group_full == Some(true) {
-        error = into_full_error(error);
-    }
+    let error = match refusal_in(&failed) {
+        Some(refusal) => refusal.error(kind, failed.message),
+        None => Error::new(kind, failed.message),
+    };
+    let error = with_origin_refusal(with_remote_causes(error, failed.causes), failed.is_refused);
     match failed.retry_after_ms {
         Some(after) => error.with_retry_after(Duration::from_millis(after)),
         None => error,
+    }
+}
+
+pub(crate) fn refusal_in(failed: &proto::Failed) -> Option<Refusal> {
+    match &failed.refusal {
+        Some(slug) => Refusal::from_slug(slug),
+        None => previous_release::refusal_in(failed),
     }
 }
 

@@ -8,34 +8,13 @@
 use std::task::Context;
 
 use futures_util::{FutureExt, future::BoxFuture};
-use larder_core::{Error, ErrorKind};
+use larder_core::{ErrorKind, internal::Refusal};
 use tokio::sync::watch;
 
 use crate::grpc::{
     proto::{answer::Outcome, request::Op},
     wire::{control, convert},
 };
-
-/// The response that a node is shutting down and has not run the request. The requester treats the node as unreachable.
-///
-/// It travels as an [`ErrorKind::Draining`] error, and only its message tells it from other errors of that kind.
-pub(crate) struct ShutdownRefusal;
-
-impl ShutdownRefusal {
-    /// Part of the wire format: peers compare it byte for byte.
-    const MESSAGE: &str = "the node is shutting down and has not run the request";
-
-    fn encode(self) -> Outcome {
-        convert::encode_error(&Error::new(ErrorKind::Draining, Self::MESSAGE))
-    }
-
-    /// Returns `None` for any other outcome.
-    pub(crate) fn decode(outcome: &Outcome) -> Option<Self> {
-        let Outcome::Failed(failed) = outcome else { return None };
-        let is_refusal = failed.slug == ErrorKind::Draining.slug() && failed.message == Self::MESSAGE;
-        is_refusal.then_some(Self)
-    }
-}
 
 /// The requests that a node finishes before it leaves.
 #[derive(Clone, Default)]
@@ -122,7 +101,9 @@ impl Closing {
             // "Not held" makes the requester ask another node.
             return Some(convert::not_held());
         }
-        Some(ShutdownRefusal.encode())
+        // The previous release recognizes this refusal by its text.
+        let message = "the node is shutting down and has not run the request";
+        Some(convert::encode_error(&Refusal::ShuttingDown.error(ErrorKind::Draining, message)))
     }
 
     fn is_member(&self) -> bool {

@@ -34,8 +34,8 @@ use larder_core::{
 use tokio::{task::JoinSet, time::timeout_at};
 use tonic::{Code, Status, Streaming};
 
+pub(crate) use self::closing::Closing;
 pub use self::closing::UnfinishedWork;
-pub(crate) use self::closing::{Closing, ShutdownRefusal};
 use self::{
     backlog::{LargeResult, LoadedResponse, large_len},
     get_batch::{GetBatch, IncomingGet},

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use larder_core::{
     Error, ErrorKind, Version,
     clock::Now,
+    internal::Refusal,
     peer::{PeerError, PeerResponse, Requester, SendDecision, WriteOp},
 };
 use prost::Message;
@@ -13,7 +14,7 @@ use tokio::{sync::oneshot, time::Instant};
 use super::{frame_builder::FrameBuilder, request_table::RequestTable};
 use crate::grpc::{
     limits,
-    link::{exchange::ShutdownRefusal, traced_write::TracedWrite},
+    link::traced_write::TracedWrite,
     proto::{self, answer::Outcome},
     wire::{
         chunks::{self, ChunkAssembler, ChunkSender},
@@ -127,7 +128,7 @@ impl RequestKind {
 
     fn into_completion(self, outcome: Result<Outcome, PeerError>) -> Completion {
         let outcome = match outcome {
-            Ok(outcome) if ShutdownRefusal::decode(&outcome).is_some() => {
+            Ok(Outcome::Failed(failed)) if convert::refusal_in(&failed) == Some(Refusal::ShuttingDown) => {
                 Err(PeerError::not_sent("the peer is shutting down"))
             }
             outcome => outcome,

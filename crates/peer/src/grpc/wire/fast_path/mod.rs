@@ -615,6 +615,7 @@ mod tests {
             retry_after_ms: Some(1),
             causes: vec!["why".into()],
             is_group_full: None,
+            refusal: Some("not-owner".into()),
             is_refused: true,
         };
         let outcome = prop_oneof![
