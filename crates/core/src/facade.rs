@@ -35,8 +35,8 @@ pub mod claim {
 
     pub use crate::message::{
         CARRIED_LEN_MAX, ClaimResponse, ClaimWaiver, Consent, ControlCall, ControlMessage, ControlReply, EditCall,
-        GUARDS_MAX, MARKS_MAX, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX, PastWrite, PushedEntry, REMEMBERED_MAX,
-        ReleasedState, ScanReply, ScanRequest, SlotsClaim,
+        GUARDS_MAX, MARKS_MAX, PAGE_ENTRIES_MAX as PUSH_ENTRIES_MAX, PAGE_LEN as PUSH_LEN, PastWrite, REMEMBERED_MAX,
+        ReleasedState, SMALL_VALUE_LEN_MAX as PUSH_VALUE_LEN_MAX, ScanReply, ScanRequest, SlotsClaim,
     };
 }
 

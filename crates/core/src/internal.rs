@@ -24,9 +24,11 @@ pub use crate::{
     },
     identity::clock_checks::{check_peer_clock, clock_problem},
     message::{
-        AnnouncedLabel, BackupOp, BackupReply, BackupStatus, ChangePage, CopyLabel, CopyPage, CopyReceipt, CopyStart,
-        CopyUpdate, Coverage, FoundCopies, HandedCopy, KnownCopy, LabelStage, LinkReport, LockPromise, LockReport,
-        LogPosition, RunEnd, RunReport, SplitPoint, Testimony, WatchCall,
+        AnnouncedLabel, BackupOp, BackupReply, BackupStatus, ChangePage, CopyLabel, CopyReceipt, CopyStart, CopyUpdate,
+        Coverage, EntryPage, FoundCopies, HandedCopy, HeldSlots, KnownCopy, LabelStage, LinkReport, LockPromise,
+        LockReport, LogPosition, MarksPage, MoveOp, MoveReply, PAGE_ENTRIES_MAX, PAGE_LEN, PageRequest, PeerEntry,
+        RecordsPage, RunEnd, RunReport, SMALL_VALUE_LEN_MAX, ServedSlots, SourceId, SplitPoint, StopStatus, Testimony,
+        WatchCall,
     },
     node::{
         consent_log_failure,

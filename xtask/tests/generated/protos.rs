@@ -27,13 +27,12 @@ fn generate() -> Files {
     // generated server, which would have to build a message struct for every response.
     // A piece is rare, and would enlarge every request.
     let large = [
-        "Request.op.push_piece",
         "Request.op.begin_copy",
         "Request.op.update_copy",
-        "Request.op.fetch_copy",
+        "Request.op.fetch_page",
         "Request.op.move_copy",
-        "Request.op.read_copy",
-        "Answer.outcome.copy_page",
+        "Request.op.read_key",
+        "Answer.outcome.entry_page",
     ];
     let peer = large
         .iter()

@@ -1,6 +1,7 @@
 //! [`Cluster`]: who this node is, who the other members are, and how to reach them. It does not know which slots
 //! this node serves.
 
+mod calls;
 mod consent_log;
 mod contact;
 mod departures;
@@ -26,20 +27,12 @@ use std::{
 };
 
 use arc_swap::{ArcSwap, Guard};
-use futures_util::{StreamExt, stream};
+use futures_util::StreamExt;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout};
 
-pub use self::{
-    consent_log::CONSENT_LOG_LEN_MAX,
-    departures::DepartureCause,
-    failover::FAILOVER_WAIT_DEFAULT,
-    member_events::MemberEvent,
-    peer::{Peer, PeerStats},
-    roll_call::RollCall,
-    view::{Ring, View},
-};
 pub(crate) use self::{
+    calls::{Backoff, CallFailure, CallResult, fan_out},
     consent_log::ConsentLog,
     contact::QUORUM_TTL,
     departures::Departure,
@@ -50,13 +43,21 @@ pub(crate) use self::{
     view::{KeyRoute, no_owner_error},
     witness::{LastVouch, NodeRun},
 };
+pub use self::{
+    consent_log::CONSENT_LOG_LEN_MAX,
+    departures::DepartureCause,
+    failover::FAILOVER_WAIT_DEFAULT,
+    member_events::MemberEvent,
+    peer::{Peer, PeerStats},
+    roll_call::RollCall,
+    view::{Ring, View},
+};
 use self::{
     contact::PeerContact, failover::Failover, known_members::KnownMembers, quorum::warn_of_two_quorums, runs::RunLog,
     witness::QuorumWitness,
 };
 use crate::{
     Clock, Error, ErrorKind, Member, MemberState, Members, Moment, NodeIdentity, Transport, Version,
-    message::{ControlCall, ControlMessage, ControlReply, PeerError, RecordsCall, RecordsOp, RecordsReply},
     stats::Counter,
     support::{NodeRuntime, Rule, is_enabled},
     types::HybridTime,
@@ -67,9 +68,6 @@ const GREETING_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The minimum interval between rounds of greetings.
 const GREETING_INTERVAL_MIN: Duration = Duration::from_millis(100);
-
-/// The maximum number of concurrent greetings. Each uses its own connection.
-const GREETINGS_MAX: usize = 32;
 
 /// The maximum number of links to non-members. Static member lists differ in only a few entries.
 const NON_MEMBER_LINKS_MAX: usize = 64;
@@ -422,23 +420,6 @@ impl Cluster {
         self.has_stopped_claiming.load(Ordering::Relaxed)
     }
 
-    /// Sends a control message to a current or recently departed member, and waits for the reply.
-    pub(crate) async fn call_peer(
-        &self,
-        to: &str,
-        call: ControlCall,
-        deadline: Instant,
-    ) -> Result<ControlReply, PeerError> {
-        let Some(peer) = self.link_to(to) else {
-            return Err(PeerError::not_sent(format!("node {to:?} is not a member")));
-        };
-        peer.send_control_message(self.control_message(call), deadline).await
-    }
-
-    pub(crate) fn control_message(&self, call: ControlCall) -> ControlMessage {
-        ControlMessage::new(self.name().clone(), self.identity().incarnation(), call)
-    }
-
     /// Greets the members whose HTTP address is unknown.
     pub(crate) async fn discover_http_addresses(&self) {
         let unknown = || {
@@ -455,8 +436,7 @@ impl Cluster {
             return;
         }
         let transport = &self.config.transport;
-        let greetings =
-            stream::iter(unknown()).for_each_concurrent(GREETINGS_MAX, async |member| transport.greet(&member).await);
+        let greetings = fan_out(unknown(), |member| transport.greet(&member)).collect::<()>();
         // Members that time out are greeted again on the next call.
         let _in_time = timeout(GREETING_TIMEOUT, greetings).await;
         *last = Some(Instant::now());
@@ -464,28 +444,13 @@ impl Cluster {
 
     /// Returns whether all peers answer a ping by `deadline`.
     pub(crate) async fn probe_peers(&self, deadline: Instant) -> bool {
-        let peers: Vec<_> = self.view().peers().cloned().collect();
-        let probes: Vec<_> = peers.into_iter().map(|peer| async move { peer.probe_afresh(deadline).await }).collect();
-        let answers: Vec<bool> = stream::iter(probes).buffer_unordered(GREETINGS_MAX).collect().await;
+        let view = self.view();
+        let answers: Vec<bool> = fan_out(view.peers(), |peer| peer.probe_afresh(deadline)).collect().await;
         !answers.contains(&false)
     }
 
     pub(crate) fn needs_confirmation(&self) -> bool {
         !self.contact().is_confirmed(|| self.now()) && !self.contact().has_ended() && !self.needs_quorum()
-    }
-
-    pub(crate) async fn send_records_op(
-        &self,
-        to: &str,
-        group: &Arc<str>,
-        op: RecordsOp,
-        deadline: Instant,
-    ) -> Result<RecordsReply, PeerError> {
-        let call = ControlCall::Records(RecordsCall { group: group.clone(), op });
-        match self.call_peer(to, call, deadline).await? {
-            ControlReply::Records(reply) => Ok(reply),
-            _ => Err(PeerError::interrupted("unexpected reply type")),
-        }
     }
 
     pub(crate) fn serving_peers(&self, view: &View) -> Vec<Arc<str>> {

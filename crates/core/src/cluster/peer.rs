@@ -275,8 +275,8 @@ impl Peer {
         }
     }
 
-    /// Sends a control message. Ignores the backoff, because claimers handle their own retries.
-    pub(crate) async fn send_control_message(
+    /// Sends a control message. Ignores the backoff, because `calls.rs` has its own.
+    pub(super) async fn send_control_message(
         &self,
         request: ControlMessage,
         deadline: Instant,

@@ -19,7 +19,7 @@ use super::{cache::LocalCache, host::GroupHost};
 use crate::{
     Key,
     cluster::Cluster,
-    message::{ChangePage, PUSH_LEN, SplitPoint},
+    message::{ChangePage, PAGE_LEN, SplitPoint},
     placement::{Slot, SlotSet, SlotsBy},
 };
 
@@ -149,7 +149,7 @@ impl ChangeRecord {
         let following = state.keys.range::<Key, _>((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
         let mut len = 0;
         for key in following.filter(|key| slots.contains(self.cache.slot_of(key))) {
-            if len >= PUSH_LEN || page.keys.len() == PAGE_KEYS_MAX {
+            if len >= PAGE_LEN || page.keys.len() == PAGE_KEYS_MAX {
                 page.has_more = true;
                 break;
             }

@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
-use tokio::{task::yield_now, time::sleep};
+use tokio::{task::yield_now, time::Instant};
 
 use super::{
     cache::LocalCache,
@@ -16,14 +16,14 @@ use super::{
     host::GroupHost,
     marks::GroupMarks,
     moves::{
-        GroupMoves, mismatch_error,
+        GroupMoves,
         page::{store_entry, store_hit},
     },
 };
 use crate::{
     Key, Moment, Version,
-    cluster::{Cluster, NodeRun},
-    message::{BackupOp, BackupReply, ChangePage, CopyLabel, PeerError, PushedEntry, SplitPoint},
+    cluster::{CallFailure, CallResult, Cluster, NodeRun},
+    message::{ChangePage, CopyLabel, MoveOp, PeerEntry, SourceId, SplitPoint},
     ownership::SlotOwnership,
     placement::{Slot, SlotSet, SlotsBy},
     store::{EvictionRank, Hit, Hottest, Tier},
@@ -33,11 +33,9 @@ use crate::{
 /// How long values stay set aside if their slots are not released to this node. A claim normally ends within seconds.
 const SET_ASIDE_TIME: Duration = Duration::from_secs(60);
 
-/// The time for a page of changed keys, how often it is requested, and the delay between the attempts. The slots'
-/// requests wait meanwhile.
+/// The time for one request for a page of changed keys, and for all attempts at it. The slots' requests wait meanwhile.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(1);
-const PAGE_TRIES_MAX: u32 = 3;
-const PAGE_BACKOFF: Duration = Duration::from_millis(50);
+const PAGE_WAIT: Duration = Duration::from_secs(3);
 
 /// How many entries are examined under one lock.
 const SCAN_BATCH_MAX: usize = 512;
@@ -181,7 +179,7 @@ impl SplitMerger {
         }
     }
 
-    /// Answers [`BackupOp::Changes`].
+    /// Answers [`MoveOp::Changes`].
     pub(super) fn report_changes(&self, slots: &SlotSet, after: Option<&Key>) -> ChangePage {
         let restored = self.copies.iter().flat_map(|copies| copies.restored_from(slots)).collect();
         ChangePage { restored, ..self.record.page(slots, after) }
@@ -217,21 +215,12 @@ impl SplitMerger {
         self.report_loss(&mine, &contested.difference(&merged).difference(&their_base));
     }
 
-    async fn ask_for_changes(&self, from: &str, slots: &SlotSet) -> Result<OtherSide, PeerError> {
-        let (mut side, mut tries) = (OtherSide::default(), 1);
+    async fn ask_for_changes(&self, from: &str, slots: &SlotSet) -> CallResult<OtherSide> {
+        let mut side = OtherSide::default();
         loop {
-            let op = BackupOp::Changes { slots: slots.clone(), after: side.changes.keys.last().cloned() };
-            let page = match self.moves.call(from, op, PAGE_TIMEOUT).await {
-                Ok(BackupReply::Changes(page)) => page,
-                Ok(_) => return Err(mismatch_error()),
-                Err(error @ PeerError::Remote(_)) => return Err(error),
-                Err(error) if tries == PAGE_TRIES_MAX => return Err(error),
-                Err(_) => {
-                    tries += 1;
-                    sleep(PAGE_BACKOFF).await;
-                    continue;
-                }
-            };
+            let op = MoveOp::Changes { slots: slots.clone(), after: side.changes.keys.last().cloned() };
+            let deadline = Instant::now() + PAGE_WAIT;
+            let page: ChangePage = self.cluster.ask_until(from, self.moves.call(op), PAGE_TIMEOUT, deadline).await?;
             let known = side.changes.keys.len();
             side.changes.keys.extend(page.keys);
             if !page.has_more {
@@ -242,7 +231,7 @@ impl SplitMerger {
                 return Ok(OtherSide { restored: page.restored, ..side });
             }
             if side.changes.keys.len() == known || side.changes.keys.len() > RECORDED_KEYS_MAX {
-                return Err(PeerError::interrupted("the list of changed keys does not end"));
+                return Err(CallFailure::malformed("the list of changed keys does not end"));
             }
         }
     }
@@ -287,12 +276,12 @@ impl SplitMerger {
             return SlotSet::default();
         }
         let keys: Vec<_> = theirs.keys.iter().filter(|key| slots.contains(self.cache.slot_of(key))).cloned().collect();
-        let mut changed: BTreeMap<Key, Option<PushedEntry>> = keys.iter().map(|key| (key.clone(), None)).collect();
-        let add = |entries: Vec<PushedEntry>, _| {
+        let mut changed: BTreeMap<Key, Option<PeerEntry>> = keys.iter().map(|key| (key.clone(), None)).collect();
+        let add = |entries: Vec<PeerEntry>, _| {
             let fresh = entries.into_iter().filter(|entry| entry.value.is_some() && !entry.is_stale());
             changed.extend(fresh.map(|entry| (entry.key.clone(), Some(entry))));
         };
-        if self.moves.fetch_keys(from, CopyLabel::of_release(term), keys, add).await.is_err() {
+        if self.moves.fetch_keys(from, SourceId::Release(term), keys, add).await.is_err() {
             return SlotSet::default();
         }
         let slots = self.ownership.slots().held_since(slots, term);
@@ -322,7 +311,7 @@ impl SplitMerger {
     }
 
     /// Applies the other node's state of a key that it has changed after `split_at`.
-    fn apply_change(&self, key: &Key, theirs: Option<PushedEntry>, split_at: Version) {
+    fn apply_change(&self, key: &Key, theirs: Option<PeerEntry>, split_at: Version) {
         let store = self.cache.store();
         let Some(theirs) = theirs else { return drop(store.remove(key.as_bytes())) };
         let is_wanted = match self.cache.peek_main(key) {

@@ -63,8 +63,9 @@
 //! | `GroupJournal` | `journal/` | unflushed write-behind records |
 //! | `GroupMarks` | `marks/` | invalidation of tags and of the whole group |
 //! | `RequestCounters`, `CurveCounters`, `GroupSpans` | `insight/` | reports for operators |
+//! | `GroupMoves` | `moves/` | the entries that follow a slot to its new owner |
 //! | `GroupCopies` | `copies/` | a second copy of each value, in a group without an origin |
-//! | `GroupMoves` | `handoff/` | entries that move with a slot, and tombstones |
+//! | `SplitMerger` | `merge.rs` | the values of slots that two nodes have served at once |
 //! | `WriteState` | `write_state/` | inherited guards, idempotency results and uncacheable keys |
 //! | `GroupAdmission`, `LoadCompleter` | `admission/` | whether this node may answer for a slot |
 //! | `HotCopies` | `hot/` | leases on popular keys, and their revocation |
@@ -142,7 +143,6 @@ pub(crate) use self::{
     handle::{extras, gather, largest, snapshot, sweep},
     host::GroupHost,
     journal::{CoverageLease, RecordDurability, RecordStats, Replicas, unconfirmed_replica_error},
-    marks::FAN_OUT_MAX,
     parts::GroupWriteMode,
     registry::GroupRegistry,
 };

@@ -10,17 +10,17 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::TryStreamExt;
 use tokio::{
     task::yield_now,
-    time::{Instant, sleep, timeout_at},
+    time::{Instant, timeout_at},
 };
 
-use super::{cache::LocalCache, errors::unreachable_error, marks::FAN_OUT_MAX, moves::GroupMoves, parts::GroupParts};
+use super::{cache::LocalCache, errors::unreachable_error, moves::GroupMoves, parts::GroupParts};
 use crate::{
     Error, ErrorKind, KEY_LEN_MAX, Key, View,
-    cluster::{Cluster, no_owner_error},
-    message::{ControlCall, ControlReply, PeerError, ScanReply, ScanRequest, TIMEOUT_MAX},
+    cluster::{Backoff, Cluster, fan_out, no_owner_error},
+    message::{ControlCall, PeerError, ScanReply, ScanRequest, TIMEOUT_MAX},
     ownership::SlotGate,
     store::SCAN_POSITION_BITS,
     support::CRC_64,
@@ -41,9 +41,6 @@ const PAGE_EXAMINED_MAX: u32 = 4 * REPLY_EXAMINED_MAX;
 
 /// How long a call retries an owner that is unreachable or has another view. Views normally agree much sooner.
 const RETRY_PERIOD: Duration = Duration::from_secs(2);
-
-/// The delay before an owner is asked again.
-const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 /// A part of a group's keys, from [`Group::scan`](crate::Group::scan).
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -95,6 +92,7 @@ impl KeyScanner {
             return Ok(ScanPage { keys: Vec::new(), cursor: 0 });
         }
         let (retry_until, deadline) = deadlines(timeout);
+        let mut backoff = Backoff::default();
         let (prefix, count) = (Bytes::copy_from_slice(prefix), count.clamp(1, PAGE_EXAMINED_MAX as usize));
         let (mut page, mut examined) = (ScanPage { keys: Vec::new(), cursor }, 0);
         loop {
@@ -120,19 +118,20 @@ impl KeyScanner {
                 // A handoff can outlast any timeout, so the caller comes back for the rest.
                 Ok(None) if !may_retry => return Ok(ScanPage { cursor: owners.cursor(index, position), ..page }),
                 Err(error) if !may_retry || error.kind() != ErrorKind::OwnerUnreachable => return Err(error),
-                Ok(None) | Err(_) => sleep(RETRY_BACKOFF).await,
+                Ok(None) | Err(_) => backoff.wait(&self.cluster).await,
             }
         }
     }
 
     pub(super) async fn count_keys(&self, reach: ScanReach, prefix: &[u8], timeout: Duration) -> Result<u64, Error> {
         let (retry_until, deadline) = deadlines(timeout);
+        let mut backoff = Backoff::default();
         loop {
             let KeyOwners { names, digest } = self.owners_within(reach)?;
-            let counts = stream::iter(names).map(|owner| self.count_keys_at(owner, prefix, digest, deadline));
-            match counts.buffer_unordered(FAN_OUT_MAX).try_collect::<Vec<u64>>().await {
+            let counts = fan_out(names, |owner| self.count_keys_at(owner, prefix, digest, deadline));
+            match counts.try_collect::<Vec<u64>>().await {
                 Err(error) if error.kind() == ErrorKind::OwnerUnreachable && Instant::now() < retry_until => {
-                    sleep(RETRY_BACKOFF).await;
+                    backoff.wait(&self.cluster).await;
                 }
                 counts => return Ok(counts?.iter().sum()),
             }
@@ -149,6 +148,7 @@ impl KeyScanner {
 
     async fn count_keys_at(&self, owner: Arc<str>, prefix: &[u8], view: u64, deadline: Instant) -> Result<u64, Error> {
         self.cache.check_sharding()?;
+        let mut backoff = Backoff::default();
         let (mut total, mut next) = (0, Some(0));
         while let Some(position) = next {
             let request = ScanRequest {
@@ -160,7 +160,7 @@ impl KeyScanner {
             };
             match self.request_keys(&owner, request, deadline).await? {
                 Some(reply) => (total, next) = (total + u64::from(reply.matched), reply.next),
-                None => sleep(RETRY_BACKOFF).await,
+                None => backoff.wait(&self.cluster).await,
             }
         }
         Ok(total)
@@ -179,14 +179,13 @@ impl KeyScanner {
             Err(PeerError::TimedOut)
         } else if cluster.view().peer(owner).is_none() && owner == &**cluster.name() {
             let served = timeout_at(deadline, self.serve_scan(&request)).await;
-            served.map_or(Err(PeerError::TimedOut), |served| served.map(ControlReply::Scan).map_err(PeerError::Remote))
+            served.map_or(Err(PeerError::TimedOut), |served| served.map_err(PeerError::Remote))
         } else {
-            cluster.call_peer(owner, ControlCall::Scan(request), deadline).await
+            cluster.forward(owner, ControlCall::Scan(request), deadline).await
         };
         let failure = |reason: &str| format!("node {owner:?} can't list its keys: {reason}");
         match reply {
-            Ok(ControlReply::Scan(reply)) => Ok((reply.next != Some(position)).then_some(reply)),
-            Ok(_) => Err(unreachable_error(&failure("the response does not match the request"))),
+            Ok(reply) => Ok((reply.next != Some(position)).then_some(reply)),
             Err(PeerError::TimedOut) => Err(Error::timed_out(&format!("node {owner:?} was asked for its keys"))),
             Err(error) if error.refusal() == Some(Refusal::Unsupported) => {
                 Err(Error::new(ErrorKind::Invalid, failure("upgrade all nodes, and use the gRPC peer transport")))

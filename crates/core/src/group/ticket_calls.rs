@@ -17,7 +17,7 @@ use super::{
 use crate::{
     Error, ErrorKind, Key, Version,
     cluster::{Cluster, KeyRoute, NodeRun, no_owner_error},
-    message::{Condition, ControlCall, ControlReply, PeerError, PeerWrite, TIMEOUT_MAX, TicketCall, TicketOp, WriteOp},
+    message::{Condition, ControlCall, PeerError, PeerWrite, TIMEOUT_MAX, TicketCall, TicketOp, WriteOp},
     placement::Slot,
     types::Refusal,
 };
@@ -97,10 +97,7 @@ impl TicketCalls {
             KeyRoute::Remote(peer) => peer,
         };
         let call = ControlCall::Ticket(TicketCall { group: self.cache.peer_name().clone(), key: key.clone(), op });
-        match self.cluster.call_peer(&peer.member().name, call, deadline).await? {
-            ControlReply::Ticket(granted) => Ok(granted),
-            _ => Err(PeerError::interrupted("the response does not match the request")),
-        }
+        self.cluster.forward(&peer.member().name, call, deadline).await
     }
 
     /// Handles a ticket request from a peer or from a caller on this node. Returns the ID of a ticket that it issued.

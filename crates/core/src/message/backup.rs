@@ -1,11 +1,10 @@
-//! The messages that keep the values of a group without an origin through crashes, moves and splits (K1 to K5, H1, H3,
-//! M1).
+//! The messages that keep a second copy of a group's values (K1 to K5, H3).
 //!
 //! A *backup* is the member that keeps the second copy of an owner's slots.
 
 use std::{sync::Arc, time::Duration};
 
-use super::PushedEntry;
+use super::page::EntryPage;
 use crate::{Key, Version, placement::SlotSet};
 
 /// Names a copy of some slots. Of two copies of a slot, only the one with the higher label can be current.
@@ -18,16 +17,8 @@ pub struct CopyLabel {
 }
 
 impl CopyLabel {
-    pub(crate) const NONE: Self = Self { term: Version::ZERO, id: Version::ZERO };
-
-    /// Names the entries that a node without copies has kept of the slots that it has released under `term` (H1).
-    pub(crate) fn of_release(term: Version) -> Self {
-        Self { term, id: Version::ZERO }
-    }
-
-    pub(crate) fn is_release(self) -> bool {
-        self.id == Version::ZERO
-    }
+    /// Lower than the label of any copy.
+    pub(crate) const MIN: Self = Self { term: Version::ZERO, id: Version::ZERO };
 }
 
 /// What an owner says about the values under one of its labels. A label only ever moves to a later stage.
@@ -50,21 +41,6 @@ pub struct AnnouncedLabel {
     pub slots: SlotSet,
     /// Its stage.
     pub stage: LabelStage,
-}
-
-/// The current state of some keys, in one message.
-#[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct CopyPage {
-    /// At most [`PUSH_ENTRIES_MAX`](super::PUSH_ENTRIES_MAX).
-    pub entries: Vec<PushedEntry>,
-    /// The keys that have no value.
-    pub removed: Vec<Key>,
-    /// The keys whose values do not fit into the page. The receiver asks for them with [`BackupOp::FetchKeys`].
-    pub omitted: Vec<Key>,
-    /// The changes to collections that the receiver has (K9).
-    pub patches: Vec<PushedEntry>,
-    /// Whether this is the last page of a release, and the sender has further entries for [`BackupOp::Read`].
-    pub is_partial: bool,
 }
 
 /// The next changes of a copy. Without any, it only shows that the owner still relies on the copy.
@@ -90,7 +66,7 @@ pub struct CopyUpdate {
     /// Whether this page takes effect only together with the next.
     pub has_more: bool,
     /// The changes.
-    pub page: CopyPage,
+    pub page: EntryPage,
 }
 
 /// What the receiver of a [`BackupOp::Begin`] does with the new copy.
@@ -108,7 +84,7 @@ pub enum CopyStart {
     Merged,
 }
 
-/// A request about the copies of a group, or about the values of slots that move.
+/// A request about the copies of a group.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum BackupOp {
     /// Tells a member of a new copy. It drops any older copy of these slots.
@@ -132,62 +108,8 @@ pub enum BackupOp {
         /// The slots.
         slots: SlotSet,
     },
-    /// Asks for the next page of a copy or a release. For a release, it also confirms the last page.
-    Fetch {
-        /// The copy or the release.
-        label: CopyLabel,
-        /// Some of its slots.
-        slots: SlotSet,
-        /// Where the page starts: 0, or the end of the last one.
-        position: u32,
-    },
-    /// Asks for a page with the first of some keys. It lists the others as omitted.
-    FetchKeys {
-        /// The copy or the release.
-        label: CopyLabel,
-        /// The keys.
-        keys: Vec<Key>,
-    },
-    /// Asks for a page with one key, for which a request is waiting.
-    Read {
-        /// The copy or the release.
-        label: CopyLabel,
-        /// The key.
-        key: Key,
-    },
-    /// Asks the node that has released slots where their values are (H1). Without slots, it only shows whether the
-    /// receiver has the group and keeps copies of it.
-    Locate {
-        /// The term of the release.
-        term: Version,
-        /// The slots.
-        slots: SlotSet,
-    },
     /// Tells a member that the sender holds no copy and accepts none, so that its departure loses nothing (H3).
     Leave,
-    /// Asks the node that has released slots which keys have changed since they were taken over (M1). Unlike the other
-    /// requests, this also applies to a group without copies.
-    Changes {
-        /// The slots.
-        slots: SlotSet,
-        /// The last key of the previous page.
-        after: Option<Key>,
-    },
-}
-
-impl BackupOp {
-    /// Returns the copy or the release whose values this asks for.
-    pub(crate) fn source(&self) -> Option<CopyLabel> {
-        match self {
-            Self::Fetch { label, .. } | Self::FetchKeys { label, .. } | Self::Read { label, .. } => Some(*label),
-            _ => None,
-        }
-    }
-
-    /// Returns whether a new owner sends this to get the values of its slots.
-    pub(crate) fn is_about_move(&self) -> bool {
-        self.source().is_some() || matches!(self, Self::Locate { .. })
-    }
 }
 
 /// A backup's answer to the owner of a copy.
@@ -226,41 +148,6 @@ pub struct KnownCopy {
     pub is_partial: bool,
 }
 
-/// A complete copy that a node has of slots that it has released.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct HandedCopy {
-    /// The copy.
-    pub label: CopyLabel,
-    /// Its slots.
-    pub slots: SlotSet,
-    /// Another member that holds the same copy.
-    pub also_on: Option<Arc<str>>,
-}
-
-/// Says when and from whom slots were taken without a release.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct SplitPoint {
-    /// A version from the time of the takeover.
-    pub since: Version,
-    /// The name and incarnation of the node that should have released them, or `None` if they had no owner.
-    pub from: Option<(Arc<str>, u32)>,
-    /// Whether all keys that have changed since are known.
-    pub is_recorded: bool,
-}
-
-/// The keys that have changed since takeovers, in one message.
-#[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct ChangePage {
-    /// The last takeovers, with their slots.
-    pub takeovers: Vec<(SplitPoint, SlotSet)>,
-    /// The copies from which the responder has restored slots.
-    pub restored: Vec<(CopyLabel, SlotSet)>,
-    /// In ascending order.
-    pub keys: Vec<Key>,
-    /// Whether another page follows.
-    pub has_more: bool,
-}
-
 /// What a member knows of the copies of some slots.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct FoundCopies {
@@ -288,13 +175,6 @@ pub enum BackupReply {
     Receipt(CopyReceipt),
     /// The reply to [`BackupOp::Find`].
     Found(FoundCopies),
-    /// The reply to [`BackupOp::Fetch`], [`BackupOp::FetchKeys`] and [`BackupOp::Read`], with
-    /// the position of the next page if there is one.
-    Page(CopyPage, Option<u32>),
-    /// The reply to [`BackupOp::Locate`].
-    Handed(Vec<HandedCopy>),
-    /// The reply to [`BackupOp::Changes`].
-    Changes(ChangePage),
 }
 
 /// How far a node has got with the copies of its slots.

@@ -2,18 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{lock::CarriedLocks, request::PeerMeta};
-use crate::{Key, Value, Version, placement::SlotSet, store::EvictionRank};
-
-/// The maximum number of entries in one page.
-pub const PUSH_ENTRIES_MAX: usize = 512;
-
-/// A push is sent once it holds this many bytes of keys and values, about 2 ms on a gigabit link.
-pub const PUSH_LEN: usize = 256 * 1024;
-
-/// The size in bytes of the largest value that shares a push with others. Larger values are sent alone, in pieces of
-/// [`PUSH_LEN`].
-pub const PUSH_VALUE_LEN_MAX: usize = 64 * 1024;
+use super::lock::CarriedLocks;
+use crate::{Key, Version, placement::SlotSet};
 
 /// The maximum number of write guards in the response to a claim, across all groups. Few nodes have this many origin
 /// writes in flight.
@@ -75,29 +65,6 @@ pub enum ClaimResponse {
         /// The responding node's promise to drop its own claims.
         waiver: ClaimWaiver,
     },
-}
-
-/// A cached entry that is transferred in a handoff.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct PushedEntry {
-    /// The entry's key.
-    pub key: Key,
-    /// The value, or `None` for a cached "not found".
-    pub value: Option<Value>,
-    /// The entry's version, age and remaining ttl.
-    pub meta: PeerMeta,
-    /// The time since the ttl ended, or zero if the entry is fresh.
-    pub stale_for: Duration,
-    /// The entry's place in the sender's order of eviction, or `None` if the sender does not report it.
-    pub rank: Option<EvictionRank>,
-}
-
-impl PushedEntry {
-    /// Returns whether the entry's ttl has ended.
-    #[must_use]
-    pub fn is_stale(&self) -> bool {
-        self.meta.ttl_left == Some(Duration::ZERO)
-    }
 }
 
 /// The state, other than cached entries, that moves to the claimer with released slots (C2).

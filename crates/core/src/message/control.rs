@@ -9,7 +9,8 @@ use super::{
     claim::{ClaimResponse, ReleasedState, SlotsClaim},
     edit::EditCall,
     lock::{LockCall, LockReply, LockReport, WatchCall},
-    replication::{JournalIds, RecordsCall, RecordsReply},
+    moves::{MoveOp, MoveReply},
+    replication::{JournalIds, RecordsCall, RecordsOp, RecordsReply},
     scan::{ScanReply, ScanRequest},
 };
 use crate::{
@@ -160,6 +161,13 @@ pub enum ControlCall {
         /// The operation.
         op: BackupOp,
     },
+    /// A request for the values of slots that have moved to the sender (H1, M1).
+    Move {
+        /// The group's name.
+        group: Arc<str>,
+        /// The operation.
+        op: MoveOp,
+    },
     /// Asks which groups have second copies, and whether those are complete.
     BackupStatus,
     /// An operation on write-behind records.
@@ -174,6 +182,12 @@ pub enum ControlCall {
     },
 }
 
+impl ControlCall {
+    pub(crate) fn records(group: &Arc<str>, op: RecordsOp) -> Self {
+        Self::Records(RecordsCall { group: group.clone(), op })
+    }
+}
+
 /// The reply to a [`ControlCall`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ControlReply {
@@ -182,27 +196,9 @@ pub enum ControlReply {
     /// Acknowledges [`ControlCall::Confirm`], [`ControlCall::GiveBack`] or [`ControlCall::ReportSplit`].
     Confirmed,
     /// The reply to [`ControlCall::Held`].
-    Held {
-        /// Slots that the responder serves or served and has not released.
-        slots: SlotSet,
-        /// Slots whose release is very recent or unconfirmed.
-        in_transit: SlotSet,
-    },
+    Held(HeldSlots),
     /// The reply to a reconciliation request.
-    Reconciled {
-        /// How long the requester has continuously been in the responder's view, or `None` if it was removed. The
-        /// maximum duration means that it was never listed, which can happen with static member lists.
-        member_for: Option<Duration>,
-        /// Slots that the responder serves or served, and that no node is known to have claimed from it.
-        slots: SlotSet,
-        /// The subset of `slots` to ignore if they were released to the requester. For a starting requester, the
-        /// responder is still claiming them. For one that was partitioned, it has released them without a confirmation.
-        claimed: SlotSet,
-        /// How much longer locks granted by the responder's earlier incarnations may be held, or `None` if unknown.
-        earlier_locks: Option<Duration>,
-        /// The responder's incarnation, or 0 if it is not reported.
-        incarnation: u32,
-    },
+    Reconciled(ServedSlots),
     /// Confirms that the hot copy was dropped.
     Revoked,
     /// The reply to [`ControlCall::Clock`].
@@ -215,12 +211,7 @@ pub enum ControlReply {
     /// The result of a lock operation.
     Lock(LockReply),
     /// The reply to [`ControlCall::Marks`].
-    Marks {
-        /// The responder's marks, at most [`MARKS_MAX`].
-        marks: Vec<(Mark, HybridTime)>,
-        /// The tag number at which the next page starts, if there is one.
-        next_page: Option<u16>,
-    },
+    Marks(MarksPage),
     /// The ID of the fill ticket that the requester now holds. `None` after an acquisition means that the key is cached
     /// or the wait is over, so the requester gets the key again.
     Ticket(Option<Version>),
@@ -245,14 +236,11 @@ pub enum ControlReply {
     /// The reply to [`ControlCall::Watch`].
     Watch(Box<LockReport>),
     /// The reply to [`ControlCall::Stopping`].
-    Stopping {
-        /// Whether the responder has been told to stop.
-        is_stopping: bool,
-        /// Whether the responder has just started and is still receiving its first entries.
-        is_warming_up: bool,
-    },
+    Stopping(StopStatus),
     /// The reply to [`ControlCall::Backup`].
     Backup(BackupReply),
+    /// The reply to [`ControlCall::Move`].
+    Move(MoveReply),
     /// The reply to [`ControlCall::BackupStatus`].
     BackupStatus(BackupStatus),
     /// The result of an operation on write-behind records.
@@ -371,4 +359,48 @@ pub struct LogPosition {
     pub id: u64,
     /// Later consents have higher numbers.
     pub number: u64,
+}
+
+/// The slots that a node has, or has just passed on.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct HeldSlots {
+    /// Slots that the responder serves or served and has not released.
+    pub slots: SlotSet,
+    /// Slots whose release is very recent or unconfirmed.
+    pub in_transit: SlotSet,
+}
+
+/// What a node has served, and how it has seen the requester (W5, A1).
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ServedSlots {
+    /// How long the requester has continuously been in the responder's view, or `None` if it was removed. The
+    /// maximum duration means that it was never listed, which can happen with static member lists.
+    pub member_for: Option<Duration>,
+    /// Slots that the responder serves or served, and that no node is known to have claimed from it.
+    pub slots: SlotSet,
+    /// The subset of `slots` to ignore if they were released to the requester. For a starting requester, the
+    /// responder is still claiming them. For one that was partitioned, it has released them without a confirmation.
+    pub claimed: SlotSet,
+    /// How much longer locks granted by the responder's earlier incarnations may be held, or `None` if unknown.
+    pub earlier_locks: Option<Duration>,
+    /// The responder's incarnation, or 0 if it is not reported.
+    pub incarnation: u32,
+}
+
+/// Some of a group's invalidation marks.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct MarksPage {
+    /// The responder's marks, at most [`MARKS_MAX`].
+    pub marks: Vec<(Mark, HybridTime)>,
+    /// The tag number at which the next page starts, if there is one.
+    pub next_page: Option<u16>,
+}
+
+/// What a node tells a peer that is stopping (H3).
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct StopStatus {
+    /// Whether the responder has been told to stop.
+    pub is_stopping: bool,
+    /// Whether the responder has just started and is still receiving its first entries.
+    pub is_warming_up: bool,
 }

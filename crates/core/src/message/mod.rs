@@ -6,36 +6,45 @@ mod backup;
 mod claim;
 mod control;
 mod edit;
+mod from_reply;
 mod lock;
+mod moves;
+mod page;
 mod record;
 mod replication;
 mod request;
 mod scan;
 
-pub(crate) use self::edit::{EDIT_RESULTS_LEN_MAX, JOINT_RESULTS_LEN_MAX};
 pub use self::{
     backup::{
-        AnnouncedLabel, BackupOp, BackupReply, BackupStatus, ChangePage, CopyLabel, CopyPage, CopyReceipt, CopyStart,
-        CopyUpdate, FoundCopies, HandedCopy, KnownCopy, LabelStage, SplitPoint,
+        AnnouncedLabel, BackupOp, BackupReply, BackupStatus, CopyLabel, CopyReceipt, CopyStart, CopyUpdate,
+        FoundCopies, KnownCopy, LabelStage,
     },
     claim::{
-        CARRIED_LEN_MAX, ClaimResponse, ClaimWaiver, GUARDS_MAX, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX,
-        PastWrite, PushedEntry, REMEMBERED_MAX, ReleasedState, SlotsClaim,
+        CARRIED_LEN_MAX, ClaimResponse, ClaimWaiver, GUARDS_MAX, PastWrite, REMEMBERED_MAX, ReleasedState, SlotsClaim,
     },
     control::{
-        Consent, ControlCall, ControlMessage, ControlReply, Coverage, FeedStatus, LinkReport, LogPosition, MARKS_MAX,
-        RollEntry, Testimony, TicketCall, TicketOp,
+        Consent, ControlCall, ControlMessage, ControlReply, Coverage, FeedStatus, HeldSlots, LinkReport, LogPosition,
+        MARKS_MAX, MarksPage, RollEntry, ServedSlots, StopStatus, Testimony, TicketCall, TicketOp,
     },
     edit::EditCall,
     lock::{
         CARRIED_LOCKS_MAX, CarriedLock, CarriedLocks, Granted, LockCall, LockPromise, LockReply, LockReport, RunEnd,
         RunReport, WatchCall,
     },
+    moves::{ChangePage, HandedCopy, MoveOp, MoveReply, PageRequest, SourceId, SplitPoint},
+    page::{EntryPage, PAGE_ENTRIES_MAX, PAGE_LEN, PeerEntry, SMALL_VALUE_LEN_MAX},
     record::{Appended, Change, Holder, Mark, Record, RecordId, RecordKey, Settled, Settlement},
-    replication::{FetchCursor, JournalIds, RECORDS_LEN, RECORDS_MAX, RecordsCall, RecordsOp, RecordsReply},
+    replication::{
+        FetchCursor, JournalIds, RECORDS_LEN, RECORDS_MAX, RecordsCall, RecordsOp, RecordsPage, RecordsReply,
+    },
     request::{
         Condition, IDEMPOTENCY_KEY_LEN_MAX, PeerError, PeerGet, PeerMeta, PeerResponse, PeerWrite, ReceivedGet,
         ReceiverRole, TIMEOUT_MAX, WriteOp,
     },
     scan::{ScanReply, ScanRequest},
+};
+pub(crate) use self::{
+    edit::{EDIT_RESULTS_LEN_MAX, JOINT_RESULTS_LEN_MAX},
+    from_reply::FromReply,
 };

@@ -80,18 +80,7 @@ pub enum RecordsReply {
     /// The operation succeeded, and its journal changes are durable.
     Done,
     /// One page of records or flush marks, in order. An empty page signals the end.
-    Page {
-        /// The records, with the same limits as in [`RecordsOp::Replicate`].
-        records: Vec<Record>,
-        /// At most [`RECORDS_MAX`] flush marks, sent after the last record.
-        marks: Vec<Mark>,
-        /// The members from which the responder still lacks records of these slots. It lists itself if it cannot tell
-        /// whether the page's records were already flushed: they are replicas, or it had not recovered their slots.
-        /// On the last page, that means that it last held some of the slots without having recovered them.
-        missing: Vec<Arc<str>>,
-        /// The version up to which the responder may have dropped flush marks, or `Version::ZERO` if not reported.
-        horizon: Version,
-    },
+    Page(RecordsPage),
 }
 
 /// The IDs of a journal and of its members' journals. An ID is a version that the journal's first node issued.
@@ -101,4 +90,19 @@ pub struct JournalIds {
     pub own: Version,
     /// The journal that each present or former member had last.
     pub members: BTreeMap<Arc<str>, Version>,
+}
+
+/// Some of a member's records or flush marks.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RecordsPage {
+    /// The records, with the same limits as in [`RecordsOp::Replicate`].
+    pub records: Vec<Record>,
+    /// At most [`RECORDS_MAX`] flush marks, sent after the last record.
+    pub marks: Vec<Mark>,
+    /// The members from which the responder still lacks records of these slots. It lists itself if it cannot tell
+    /// whether the page's records were already flushed: they are replicas, or it had not recovered their slots.
+    /// On the last page, that means that it last held some of the slots without having recovered them.
+    pub missing: Vec<Arc<str>>,
+    /// The version up to which the responder may have dropped flush marks, or `Version::ZERO` if not reported.
+    pub horizon: Version,
 }

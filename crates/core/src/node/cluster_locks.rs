@@ -19,9 +19,9 @@ use tokio::{
 use super::Node;
 use crate::{
     Error, ErrorKind, LockService, Moment,
-    cluster::{KeyRoute, no_owner_error},
+    cluster::{Backoff, KeyRoute, no_owner_error},
     locks::{Acquired, Grant, Hold, LockRequest, slot_of},
-    message::{ControlCall, ControlReply, Granted, LockCall, LockReply, PeerError},
+    message::{ControlCall, Granted, LockCall, LockReply, PeerError},
     types::{LockName, LockToken},
 };
 
@@ -34,12 +34,6 @@ const OWNER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time allowed for the owner's reply, on top of any wait for the lock.
 pub(super) const REPLY_TIME_MAX: Duration = Duration::from_secs(1);
-
-/// Initial retry backoff. It doubles after each attempt, with up to 50% jitter.
-const BACKOFF_MIN: Duration = Duration::from_millis(20);
-
-/// Maximum retry backoff, which bounds the delay in finding a new owner.
-const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
 /// A new lock is renewed immediately if acquiring it took longer than its TTL divided by this number.
 const RENEW_ON_GRANT_TTL_DIVISOR: u32 = 4;
@@ -111,7 +105,7 @@ impl ClusterLocks {
     /// Sends `call` to the lock's current owner, retrying while it is unreachable. Returns the reply and the time the
     /// successful attempt was sent.
     async fn call_owner(&self, deadlines: LockDeadlines, call: LockCall) -> Result<(LockReply, Moment), Error> {
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = Backoff::default();
         loop {
             let sent = self.node.0.cluster.now();
             let error = match self.call_owner_once(deadlines, call.clone()).await {
@@ -122,8 +116,7 @@ impl ClusterLocks {
             if error.kind() != ErrorKind::OwnerUnreachable || remaining.is_zero() {
                 return Err(error);
             }
-            sleep(self.node.0.cluster.jittered(backoff).min(remaining)).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            sleep(backoff.next_delay(&self.node.0.cluster).min(remaining)).await;
         }
     }
 
@@ -139,16 +132,11 @@ impl ClusterLocks {
             KeyRoute::NoOwner => Err(no_owner_error()),
             KeyRoute::Remote(owner) => {
                 let name = owner.member().name.clone();
-                let response = self
-                    .node
-                    .0
-                    .cluster
-                    .call_peer(&name, ControlCall::Lock(call), now + remaining + REPLY_TIME_MAX)
-                    .await;
-                match response {
-                    Ok(ControlReply::Lock(reply)) => Ok(reply),
+                let deadline = now + remaining + REPLY_TIME_MAX;
+                match self.node.0.cluster.forward(&name, ControlCall::Lock(call), deadline).await {
+                    Ok(reply) => Ok(reply),
                     Err(PeerError::Remote(error) | PeerError::Unexplained(error)) => Err(error),
-                    Ok(_) | Err(PeerError::Unreachable { .. } | PeerError::TimedOut) => {
+                    Err(PeerError::Unreachable { .. } | PeerError::TimedOut) => {
                         let message = format!("node {name:?}, which manages the lock, can't be reached: try again");
                         Err(Error::new(ErrorKind::OwnerUnreachable, message).with_retry_after(Duration::from_secs(1)))
                     }

@@ -13,8 +13,8 @@ use crate::{
         cache::{KeyLayout, plain_name_of},
     },
     message::{
-        BackupOp, ClaimResponse, ControlCall, ControlMessage, ControlReply, CopyLabel, PeerResponse, PeerWrite,
-        ReceivedGet, ReceiverRole, RecordsOp, ReleasedState,
+        ClaimResponse, ControlCall, ControlMessage, ControlReply, HeldSlots, MoveOp, PeerResponse, PeerWrite,
+        ReceivedGet, ReceiverRole, RecordsOp, ReleasedState, SourceId,
     },
     placement::SlotSet,
     ports::transport::ServeResult,
@@ -69,14 +69,16 @@ impl NodePeerService {
         }
     }
 
-    async fn group_for_backup(&self, name: &Arc<str>, op: &BackupOp) -> Result<Group, Error> {
-        if !op.is_about_move() {
-            return self.node.group_for_peer(name);
-        }
+    async fn group_for_move(&self, name: &Arc<str>, op: &MoveOp) -> Result<Group, Error> {
+        let is_about_release = match op {
+            MoveOp::Changes { .. } => return self.node.group_for_peer(name),
+            MoveOp::Fetch(SourceId::Release(_), _) | MoveOp::Finish { .. } => true,
+            MoveOp::Fetch(SourceId::Copy(_), _) | MoveOp::Locate { .. } => false,
+        };
         let groups = &self.node.0.groups;
         match groups.group_for_move(name).await {
             // The sender would conclude that the release has no entries.
-            Err(_) if groups.is_expecting_groups() && op.source().is_some_and(CopyLabel::is_release) => {
+            Err(_) if groups.is_expecting_groups() && is_about_release => {
                 Err(Error::new(ErrorKind::OwnerUnreachable, "this node is still opening its groups: try again"))
             }
             found => found,
@@ -205,7 +207,7 @@ impl PeerService for NodePeerService {
                 }
                 ControlCall::Held => {
                     let (slots, in_transit) = node.0.ownership.claims().held_and_in_transit(node.0.cluster.now());
-                    ControlReply::Held { slots, in_transit }
+                    ControlReply::Held(HeldSlots { slots, in_transit })
                 }
                 ControlCall::ReportSplit { view, slots } => {
                     node.0.reconciler.handle_takeover_notice(view, &slots)?;
@@ -269,8 +271,12 @@ impl PeerService for NodePeerService {
                     ControlReply::LockSlots(node.0.locks.slots_with_possible_locks(&from, incarnation))
                 }
                 ControlCall::Backup { group, op } => {
-                    let group = self.group_for_backup(&group, &op).await?;
+                    let group = node.group_for_peer(&group)?;
                     ControlReply::Backup(Box::pin(group.handle_backup((from, incarnation), op)).await?)
+                }
+                ControlCall::Move { group, op } => {
+                    let group = self.group_for_move(&group, &op).await?;
+                    ControlReply::Move(Box::pin(group.handle_move(&(from, incarnation), op)).await?)
                 }
                 ControlCall::BackupStatus => ControlReply::BackupStatus(node.0.copy_watch.status()),
                 ControlCall::Watch(call) => {

@@ -2,7 +2,7 @@
 //!
 //! The core only carries the questions and replies, and limits their size. The daemon's console defines their contents.
 
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::Node;
 use crate::{
     Error, ErrorKind,
-    message::{ControlCall, ControlMessage, ControlReply, PeerError},
+    message::{ControlCall, PeerError},
     types::Refusal,
 };
 
@@ -55,14 +55,11 @@ impl Node {
     /// [`PeerError::Remote`] with [`ErrorKind::Invalid`] if the peer has no reporter, runs an older version, or is
     /// reached over a transport without control messages. Otherwise, the error of the link or of the reporter.
     pub async fn ask_for_report(&self, member: &str, question: Bytes, deadline: Instant) -> Result<Bytes, PeerError> {
-        let peer = self.0.cluster.peek_view().peer(member).cloned();
-        let peer = peer.ok_or_else(|| PeerError::not_sent(format!("node {member:?} is not a member")))?;
-        let (from, incarnation) = (Arc::clone(self.name()), self.identity().incarnation());
-        let request = ControlMessage::new(from, incarnation, ControlCall::Report(question));
-        match peer.send_control_message(request, deadline).await? {
-            ControlReply::Report(reply) => check_len(reply, REPORT_LEN_MAX).map_err(PeerError::Remote),
-            _ => Err(PeerError::interrupted("the response does not match the request")),
+        if self.0.cluster.peek_view().peer(member).is_none() {
+            return Err(PeerError::not_sent(format!("node {member:?} is not a member")));
         }
+        let reply = self.0.cluster.forward(member, ControlCall::Report(question), deadline).await?;
+        check_len(reply, REPORT_LEN_MAX).map_err(PeerError::Remote)
     }
 
     pub(crate) async fn handle_report_call(&self, question: Bytes) -> Result<Bytes, Error> {

@@ -12,17 +12,16 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{StreamExt, stream};
+use futures_util::StreamExt;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Node;
 use crate::{
     View,
-    cluster::STOP_NOTICE_TTL,
-    message::{ControlCall, ControlReply},
+    cluster::{STOP_NOTICE_TTL, fan_out},
+    message::{ControlCall, ControlReply, StopStatus},
     transfer::copy_watch::CopyDemand,
-    types::CONCURRENT_CALLS_MAX,
 };
 
 /// How long a peer has to say whether it is stopping. It has as long to vouch.
@@ -43,7 +42,7 @@ impl Node {
         }
         self.note_stopping(from, true);
         let is_stopping = self.0.stops.is_stopping.load(Ordering::SeqCst);
-        ControlReply::Stopping { is_stopping, is_warming_up: self.0.warm_up.is_receiving_first_entries() }
+        ControlReply::Stopping(StopStatus { is_stopping, is_warming_up: self.0.warm_up.is_receiving_first_entries() })
     }
 
     fn note_stopping(&self, peer: Arc<str>, is_stopping: bool) {
@@ -79,12 +78,10 @@ impl<'a> StoppingNode<'a> {
 
     /// Tells `peer` that this node is stopping. Returns the peer's own plan, or `None` if it does not answer.
     pub async fn ask(&self, peer: &Arc<str>) -> Option<PeerPlan> {
-        let reply = self.0.0.cluster.call_peer(peer, ControlCall::Stopping, Instant::now() + REPLY_TIMEOUT).await;
-        let plan = match reply {
-            Ok(ControlReply::Stopping { is_stopping: true, .. }) => PeerPlan::Stops,
-            Ok(ControlReply::Stopping { is_warming_up: true, .. }) => PeerPlan::WarmsUp,
-            Ok(ControlReply::Stopping { .. }) => PeerPlan::Stays,
-            Ok(_) | Err(_) => return None,
+        let plan = match self.0.0.cluster.ask(peer, ControlCall::Stopping, REPLY_TIMEOUT).await.ok()? {
+            StopStatus { is_stopping: true, .. } => PeerPlan::Stops,
+            StopStatus { is_warming_up: true, .. } => PeerPlan::WarmsUp,
+            StopStatus { .. } => PeerPlan::Stays,
         };
         self.0.note_stopping(peer.clone(), plan == PeerPlan::Stops);
         Some(plan)
@@ -95,7 +92,7 @@ impl<'a> StoppingNode<'a> {
     pub async fn prepare_to_leave_first(&self) {
         self.0.0.copy_watch.note_leaving_first();
         let tell = |peer| async move { _ = self.ask(&peer).await };
-        stream::iter(self.0.view().peer_names()).for_each_concurrent(CONCURRENT_CALLS_MAX, tell).await;
+        fan_out(self.0.view().peer_names(), tell).collect().await
     }
 
     /// Returns the peers that said in the last seconds that they were stopping. They may have left since.

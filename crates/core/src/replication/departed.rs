@@ -9,24 +9,23 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::{StreamExt, stream};
-use tokio::time::{Instant, sleep};
+use futures_util::StreamExt;
 
 use super::Replication;
 use crate::{
-    Error, ErrorKind, MemberState, View,
-    message::{FetchCursor, PeerError, RecordsOp, RecordsReply},
+    Error, MemberState, View,
+    cluster::{
+        Backoff,
+        CallFailure::{Gone, Refused, Unanswered},
+        fan_out,
+    },
+    message::{ControlCall, FetchCursor, RecordsOp, RecordsPage},
     placement::SlotSet,
-    types::CONCURRENT_CALLS_MAX,
+    types::Refusal,
 };
 
 /// How long the requester waits for a member's reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The initial retry backoff, doubled on each attempt. It is short because views usually converge within milliseconds.
-const BACKOFF_MIN: Duration = Duration::from_millis(10);
-
-const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
 impl Replication {
     /// Removes departed members from the journal once this node's slots no longer need them, so that a restart does not
@@ -70,24 +69,21 @@ impl Replication {
     /// view changes.
     pub(super) async fn wait_until_peers_replicated(&self, view: &View, departed: &[Arc<str>]) {
         let Some(group) = self.groups.writing_behind().first().map(|group| group.name().clone()) else { return };
-        let peers = view.peer_names();
-        let wait_for_peer = |peer| self.wait_until_peer_replicated(peer, &group, departed);
-        stream::iter(peers).for_each_concurrent(CONCURRENT_CALLS_MAX, wait_for_peer).await;
+        fan_out(view.peer_names(), |peer| self.wait_until_peer_replicated(peer, &group, departed)).collect().await
     }
 
     async fn wait_until_peer_replicated(&self, peer: Arc<str>, group: &Arc<str>, departed: &[Arc<str>]) {
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = Backoff::default();
         loop {
             let request = RecordsOp::Fetch { slots: SlotSet::default(), after: FetchCursor::Start };
-            match self.cluster.send_records_op(&peer, group, request, Instant::now() + REPLY_TIMEOUT).await {
-                Ok(RecordsReply::Page { missing, .. }) if !departed.iter().any(|name| missing.contains(name)) => return,
-                // The peer has no journal.
-                Err(PeerError::Remote(error)) if error.kind() == ErrorKind::Invalid => return,
-                Ok(_) => {}
-                Err(error) => tracing::debug!(%peer, %error, "failed to ask a member where its replicas are"),
+            match self.cluster.ask(&peer, ControlCall::records(group, request), REPLY_TIMEOUT).await {
+                Ok(RecordsPage { missing, .. }) if departed.iter().any(|name| missing.contains(name)) => {}
+                Ok(_) | Err(Refused(Refusal::NoJournal | Refusal::Unsupported)) => return,
+                Err(error @ (Refused(_) | Gone(_) | Unanswered(_))) => {
+                    tracing::debug!(%peer, %error, "failed to ask a member where its replicas are")
+                }
             }
-            sleep(backoff).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            backoff.wait(&self.cluster).await;
         }
     }
 }

@@ -7,24 +7,28 @@
 //! 2. `c` has not yet fetched from either, and cannot know that they had nothing.
 //! 3. Its new slots return 503 until an operator forces a takeover.
 
-use std::{sync::Arc, time::Duration};
+use std::{future::ready, time::Duration};
 
-use futures_util::{StreamExt, stream};
+use futures_util::StreamExt;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Replication;
 use crate::{
-    ErrorKind, View,
-    message::{PeerError, RecordsOp},
+    View,
+    cluster::{
+        Backoff,
+        CallFailure::{Gone, Refused, Unanswered},
+    },
+    message::{ControlCall, RecordsOp},
     support::CRC_64,
-    types::{CONCURRENT_CALLS_MAX, is_listed_as_serving},
+    types::{Refusal, is_listed_as_serving},
 };
 
 /// How long the draining node waits for a member's reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The pause before a member is asked again, or this node's own recovery is checked again.
-const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// How often this node's own recovery is checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Replication {
     /// Flushes until `flushed_by`, waits for the peers until `until`, and returns the number of pending writes.
@@ -52,39 +56,34 @@ impl Replication {
         let is_recovering =
             || !self.ownership.claims().in_flight.is_empty() || !self.ownership.slots().unrecovered().is_empty();
         while !self.groups.writing_behind().is_empty() && is_recovering() {
-            sleep(RETRY_DELAY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Waits until each serving member has the records of all its slots, and replicas on members that stay.
     async fn wait_until_peers_recovered(&self) {
         let Some(group) = self.groups.writing_behind().first().map(|group| group.name().clone()) else { return };
+        let mut backoff = Backoff::default();
         loop {
             let view = self.cluster.view();
             // Peers may have claimed the slots before this node's own view shows the drain.
             if is_listed_as_serving(view.members(), self.cluster.name()) && !self.ownership.unclaimed().is_empty() {
                 return;
             }
-            let successors = successors_digest(&view, self.cluster.name());
-            let replies = stream::iter(self.cluster.serving_peers(&view))
-                .map(|peer| self.may_be_recovering(peer, &group, successors));
-            let is_needed = replies.buffer_unordered(CONCURRENT_CALLS_MAX).any(std::future::ready).await;
+            let successors = Some(successors_digest(&view, self.cluster.name()));
+            let call = ControlCall::records(&group, RecordsOp::AwaitRecovery { successors });
+            let replies = self.cluster.ask_all(self.cluster.serving_peers(&view), call, REPLY_TIMEOUT);
+            let may_lack_records = |(_, reply)| match reply {
+                Ok(()) | Err(Refused(Refusal::NoJournal | Refusal::Unsupported)) => false,
+                // A dead member counts until it is removed.
+                Err(Refused(_) | Gone(_) | Unanswered(_)) => true,
+            };
+            let is_needed = replies.map(may_lack_records).any(ready).await;
             // Under a new view, more slots may have moved.
             if !is_needed && view.number() == self.cluster.view().number() {
                 return;
             }
-            sleep(RETRY_DELAY).await;
-        }
-    }
-
-    /// Returns whether `peer` may still lack records. A dead one counts until it is removed.
-    async fn may_be_recovering(&self, peer: Arc<str>, group: &Arc<str>, successors: u64) -> bool {
-        let request = RecordsOp::AwaitRecovery { successors: Some(successors) };
-        match self.cluster.send_records_op(&peer, group, request, Instant::now() + REPLY_TIMEOUT).await {
-            Ok(_) => false,
-            // The peer has no journal.
-            Err(PeerError::Remote(error)) => error.kind() != ErrorKind::Invalid,
-            Err(_) => true,
+            backoff.wait(&self.cluster).await;
         }
     }
 }

@@ -9,17 +9,20 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{StreamExt, stream};
+use futures_util::StreamExt;
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use super::Replication;
 use crate::{
     Error, ErrorKind, Peer, Version, View,
-    cluster::Cluster,
-    message::{ControlCall, ControlReply, JournalIds, PeerError},
+    cluster::{
+        CallFailure::{Gone, Refused, Unanswered},
+        Cluster, fan_out,
+    },
+    message::{ControlCall, JournalIds},
     replication::Records,
-    types::{CONCURRENT_CALLS_MAX, MEMBERS_MAX, Refusal},
+    types::{MEMBERS_MAX, Refusal},
 };
 
 /// How long a member has to report its IDs, and the delay before it is asked again.
@@ -88,8 +91,7 @@ impl Replication {
     pub(super) async fn track_journal_ids(&self) {
         loop {
             let view = self.cluster.view();
-            let ask = |peer| self.ask_for_journal_ids(peer);
-            stream::iter(self.journals.unanswered(&view)).for_each_concurrent(CONCURRENT_CALLS_MAX, ask).await;
+            fan_out(self.journals.unanswered(&view), |peer| self.ask_for_journal_ids(peer)).collect::<()>().await;
             let saved = self.save_journal_ids().await;
             // The journal reports its own failure.
             let is_done = saved.is_ok() && self.journals.unanswered(&view).is_empty();
@@ -103,15 +105,12 @@ impl Replication {
     }
 
     async fn ask_for_journal_ids(&self, peer: Arc<Peer>) {
-        let ids = match self
-            .cluster
-            .call_peer(&peer.member().name, ControlCall::Journals, Instant::now() + CALL_TIMEOUT)
-            .await
-        {
-            Ok(ControlReply::Journals(ids)) => Some(ids),
+        let ids = match self.cluster.ask_over(&peer, ControlCall::Journals, CALL_TIMEOUT).await {
+            Ok(ids) => Some(ids),
             // The peer's journal stores no IDs.
-            Err(PeerError::Remote(error)) if error.is_invalid() => None,
-            _ => return,
+            Err(Refused(Refusal::Unsupported)) => None,
+            // A peer without a journal is asked again too, because a reload may give it one.
+            Err(Refused(_) | Gone(_) | Unanswered(_)) => return,
         };
         self.journals.record_answer(peer, ids);
         self.tracker.changed.send_replace(());

@@ -10,11 +10,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{
-    FutureExt, StreamExt, TryFutureExt, TryStreamExt,
-    future::{join, join_all},
-    stream,
-};
+use futures_util::{FutureExt, StreamExt, TryFutureExt, TryStreamExt, future::join, stream};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::{
@@ -28,9 +24,13 @@ use super::{
 };
 use crate::{
     Error, ErrorKind, Version, View,
-    cluster::Cluster,
+    cluster::{
+        CallFailure,
+        CallFailure::{Gone, Unanswered},
+        CallResult, Cluster, fan_out,
+    },
     group::{GroupRegistry, RecordDurability, unconfirmed_replica_error},
-    message::{Holder, Mark, PeerError, RECORDS_LEN, RECORDS_MAX, Record, RecordId, RecordsOp},
+    message::{ControlCall, Holder, Mark, PeerError, RECORDS_LEN, RECORDS_MAX, Record, RecordId, RecordsOp},
     ownership::SlotOwnership,
     placement::{Slot, SlotSet},
     support::{Rule, is_enabled, spawn_blocking},
@@ -211,8 +211,7 @@ impl Replicator {
             ReplicaOutcome::Alone | ReplicaOutcome::NotStored => error,
             ReplicaOutcome::Stored(name) if !replicas.has_unconfirmed => {
                 let op = RecordsOp::RollBack { id: record.id.clone() };
-                let until = Instant::now() + REPLICATE_TIMEOUT;
-                let rolled_back = self.cluster.send_records_op(&name, &record.id.place.group, op, until).await;
+                let rolled_back = self.send(&name, &record.id.place.group, op).await;
                 if rolled_back.is_ok() { error } else { unconfirmed_replica_error() }
             }
             ReplicaOutcome::Stored(_) | ReplicaOutcome::Unknown => unconfirmed_replica_error(),
@@ -255,11 +254,16 @@ impl Replicator {
         group: &Arc<str>,
         records: Vec<Record>,
         deadline: Instant,
-    ) -> Result<(), PeerError> {
+    ) -> CallResult<()> {
         let transfer_time = transfer_time(records.iter().map(record_len).sum());
         let op = RecordsOp::Replicate { records, marks: Vec::new(), horizon: Version::ZERO };
-        let deadline = deadline.min(Instant::now() + REPLICATE_TIMEOUT + transfer_time);
-        self.cluster.send_records_op(name, group, op, deadline).await.map(drop)
+        let timeout = (REPLICATE_TIMEOUT + transfer_time).min(deadline - Instant::now());
+        self.cluster.ask(name, ControlCall::records(group, op), timeout).await
+    }
+
+    /// Sends a message without values to member `name`, and waits until it has persisted the change.
+    async fn send(&self, name: &str, group: &Arc<str>, op: RecordsOp) -> CallResult<()> {
+        self.cluster.ask(name, ControlCall::records(group, op), REPLICATE_TIMEOUT).await
     }
 
     /// Tells the members that hold replicas which writes have reached the origin, so that they can drop them. Each of
@@ -276,7 +280,7 @@ impl Replicator {
                 by_node.entry(name).or_default().push(index);
             }
         }
-        let requests = by_node.into_iter().map(|(name, indexes)| {
+        let mut replies = fan_out(by_node, |(name, indexes)| {
             let batch: Vec<Mark> = indexes.iter().map(|index| marks[*index].clone()).collect();
 
             async move {
@@ -285,7 +289,7 @@ impl Replicator {
             }
         });
         let mut stored_by: Vec<SmallVec<[Arc<str>; 2]>> = vec![SmallVec::new(); marks.len()];
-        for (name, indexes, is_stored) in join_all(requests).await {
+        while let Some((name, indexes, is_stored)) = replies.next().await {
             if !is_stored {
                 self.mark_suspect(&name);
                 continue;
@@ -320,15 +324,12 @@ impl Replicator {
         }
     }
 
-    async fn send_flush_marks(&self, name: &Arc<str>, group: &Arc<str>, marks: &[Mark]) -> Result<(), PeerError> {
+    async fn send_flush_marks(&self, name: &Arc<str>, group: &Arc<str>, marks: &[Mark]) -> CallResult<()> {
         let messages: Vec<Vec<Mark>> = marks.chunks(RECORDS_MAX).map(<[Mark]>::to_vec).collect();
-        let requests =
-            messages.into_iter().map(|marks| {
-                let op = RecordsOp::Replicate { records: Vec::new(), marks, horizon: Version::ZERO };
-                async move {
-                    self.cluster.send_records_op(name, group, op, Instant::now() + REPLICATE_TIMEOUT).await.map(drop)
-                }
-            });
+        let requests = messages.into_iter().map(|marks| {
+            let op = RecordsOp::Replicate { records: Vec::new(), marks, horizon: Version::ZERO };
+            self.send(name, group, op)
+        });
         // Send concurrently, so that the messages share journal commits on the peer.
         stream::iter(requests).buffer_unordered(MARK_MESSAGES_MAX).try_collect().await
     }
@@ -382,7 +383,7 @@ impl Replicator {
 
     async fn send_slot_records(&self, name: &Arc<str>, slots: &SlotSet) -> Result<(), Error> {
         let (slots, records) = (Arc::new(slots.clone()), &self.tracker.records);
-        let to_error = |error: PeerError| Error::new(ErrorKind::OwnerUnreachable, error.to_string());
+        let to_error = |error: CallFailure| Error::new(ErrorKind::OwnerUnreachable, error.to_string());
         for group in &*self.groups.writing_behind() {
             let group = group.name();
             let mut after = None;
@@ -417,10 +418,7 @@ impl Replicator {
             let horizon = records.horizon(group);
             if horizon > Version::ZERO {
                 let op = RecordsOp::Replicate { records: Vec::new(), marks: Vec::new(), horizon };
-                self.cluster
-                    .send_records_op(name, group, op, Instant::now() + REPLICATE_TIMEOUT)
-                    .await
-                    .map_err(to_error)?;
+                self.send(name, group, op).await.map_err(to_error)?;
             }
         }
         Ok(())
@@ -474,8 +472,9 @@ impl Replicator {
     }
 }
 
-/// Returns whether the peer may have applied the request despite `error`.
-fn may_have_applied(error: &PeerError) -> bool {
+/// Returns whether the peer may have applied the request despite its failure.
+fn may_have_applied(failure: &CallFailure) -> bool {
+    let (Gone(error) | Unanswered(error)) = failure else { return false };
     match error {
         PeerError::Unreachable { sent, .. } => *sent,
         PeerError::TimedOut => true,

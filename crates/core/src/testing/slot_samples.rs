@@ -7,10 +7,10 @@ use crate::{
     Change, Key, MemberState, Value, Version,
     message::{
         AnnouncedLabel, BackupOp, BackupReply, BackupStatus, ChangePage, ControlCall, ControlReply, CopyLabel,
-        CopyPage, CopyReceipt, CopyStart, CopyUpdate, FetchCursor, FoundCopies, HandedCopy, KnownCopy, LabelStage,
-        LockCall, LockPromise, LockReport, LogPosition, Mark as RecordMark, PeerMeta, PushedEntry, RECORDS_MAX, Record,
-        RecordKey, RecordsCall, RecordsOp, RollEntry, RunEnd, RunReport, SlotsClaim, SplitPoint, TicketCall, TicketOp,
-        WatchCall,
+        CopyReceipt, CopyStart, CopyUpdate, EntryPage, FetchCursor, FoundCopies, HandedCopy, KnownCopy, LabelStage,
+        LockCall, LockPromise, LockReport, LogPosition, Mark as RecordMark, MoveOp, MoveReply, PageRequest, PeerEntry,
+        PeerMeta, RECORDS_MAX, Record, RecordKey, RecordsCall, RecordsOp, RollEntry, RunEnd, RunReport, SlotsClaim,
+        SourceId, SplitPoint, TicketCall, TicketOp, WatchCall,
     },
     placement::{Slot, SlotSet},
     store::{EvictionRank, Mark, Tag},
@@ -51,6 +51,7 @@ pub(super) fn sample_token() -> LockToken {
 /// Returns one control call of each kind.
 pub(super) fn sample_calls() -> [ControlCall; 45] {
     let (label, backup) = (sample_label(), |op| ControlCall::Backup { group: "users".into(), op });
+    let moving = |op| ControlCall::Move { group: "users".into(), op };
     let (ttl, wait) = (Duration::from_millis(100), Duration::from_secs(60));
     [
         ControlCall::Claim(claim(sample_slots())),
@@ -89,13 +90,13 @@ pub(super) fn sample_calls() -> [ControlCall; 45] {
         backup(BackupOp::Begin { label, slots: sample_slots(), start: CopyStart::Merged }),
         update_call(sample_page()),
         backup(BackupOp::Find { term: sample_version(), slots: sample_slots() }),
-        backup(BackupOp::Fetch { label, slots: sample_slots(), position: 7 }),
-        backup(BackupOp::FetchKeys { label, keys: vec![make_key(b"k"), make_key(b"l")] }),
-        backup(BackupOp::Read { label, key: make_key(b"k") }),
-        backup(BackupOp::Locate { term: sample_version(), slots: sample_slots() }),
+        moving(MoveOp::Fetch(SourceId::Copy(label), PageRequest::Next { slots: sample_slots(), position: 7 })),
+        moving(MoveOp::Fetch(SourceId::Copy(label), PageRequest::Keys(vec![make_key(b"k"), make_key(b"l")]))),
+        moving(MoveOp::Fetch(SourceId::Release(sample_version()), PageRequest::Miss(make_key(b"k")))),
+        moving(MoveOp::Locate { term: sample_version(), slots: sample_slots() }),
         backup(BackupOp::Leave),
         backup(BackupOp::Announce(sample_announcements())),
-        backup(BackupOp::Changes { slots: sample_slots(), after: Some(make_key(b"k")) }),
+        moving(MoveOp::Changes { slots: sample_slots(), after: Some(make_key(b"k")) }),
         ControlCall::BackupStatus,
         ControlCall::Watch(WatchCall::Promise),
         ControlCall::Watch(WatchCall::Raise(SAMPLE_PROMISE)),
@@ -108,7 +109,7 @@ pub(super) fn sample_calls() -> [ControlCall; 45] {
 }
 
 /// Returns an update of a copy with this `page`.
-pub(super) fn update_call(page: CopyPage) -> ControlCall {
+pub(super) fn update_call(page: EntryPage) -> ControlCall {
     let update = CopyUpdate {
         earlier_pages: 2,
         has_more: true,
@@ -133,9 +134,9 @@ fn sample_announcements() -> Vec<AnnouncedLabel> {
     stages.map(|stage| AnnouncedLabel { label: sample_label(), slots: sample_slots(), stage }).into()
 }
 
-fn sample_page() -> CopyPage {
+fn sample_page() -> EntryPage {
     let entries = vec![entry("k", Some("v".into()), None)];
-    CopyPage {
+    EntryPage {
         patches: Vec::clone(&entries),
         entries,
         removed: vec![make_key(b"gone")],
@@ -145,12 +146,19 @@ fn sample_page() -> CopyPage {
 }
 
 pub(super) fn sample_backup_reply(call: &ControlCall) -> ControlReply {
-    let ControlCall::Backup { op, .. } = call else {
-        let groups = vec!["users".into(), "carts".into()];
-        return ControlReply::BackupStatus(BackupStatus { view: u64::MAX, groups, is_copying: true });
-    };
+    match call {
+        ControlCall::Backup { op, .. } => ControlReply::Backup(reply_of_backup(op)),
+        ControlCall::Move { op, .. } => ControlReply::Move(reply_of_source(op)),
+        _ => {
+            let groups = vec!["users".into(), "carts".into()];
+            ControlReply::BackupStatus(BackupStatus { view: u64::MAX, groups, is_copying: true })
+        }
+    }
+}
+
+fn reply_of_backup(op: &BackupOp) -> BackupReply {
     let label = sample_label();
-    ControlReply::Backup(match op {
+    match op {
         BackupOp::Begin { .. } | BackupOp::Announce(_) | BackupOp::Update(_) | BackupOp::Leave => {
             BackupReply::Receipt(CopyReceipt {
                 is_full: true,
@@ -178,13 +186,17 @@ pub(super) fn sample_backup_reply(call: &ControlCall) -> ControlReply {
             witness_for: Some(Duration::from_secs(9)),
             pending: sample_slots(),
         }),
-        BackupOp::Fetch { .. } | BackupOp::FetchKeys { .. } | BackupOp::Read { .. } => {
-            BackupReply::Page(sample_page(), Some(7))
+    }
+}
+
+fn reply_of_source(op: &MoveOp) -> MoveReply {
+    let label = sample_label();
+    match op {
+        MoveOp::Fetch(..) | MoveOp::Finish { .. } => MoveReply::Page(sample_page(), Some(7)),
+        MoveOp::Locate { .. } => {
+            MoveReply::Handed(vec![HandedCopy { label, slots: sample_slots(), also_on: Some("b".into()) }])
         }
-        BackupOp::Locate { .. } => {
-            BackupReply::Handed(vec![HandedCopy { label, slots: sample_slots(), also_on: Some("b".into()) }])
-        }
-        BackupOp::Changes { .. } => BackupReply::Changes(ChangePage {
+        MoveOp::Changes { .. } => MoveReply::Changes(ChangePage {
             takeovers: vec![(
                 SplitPoint { since: sample_version(), from: Some(("b".into(), 8)), is_recorded: true },
                 sample_slots(),
@@ -193,7 +205,7 @@ pub(super) fn sample_backup_reply(call: &ControlCall) -> ControlReply {
             keys: vec![make_key(b"k")],
             has_more: true,
         }),
-    })
+    }
 }
 
 const SAMPLE_PROMISE: LockPromise =
@@ -259,9 +271,9 @@ pub(super) fn sample_records_calls() -> Vec<ControlCall> {
     tells.into_iter().chain(all).map(records_call).collect()
 }
 
-pub(super) fn entry(key: &str, value: Option<Value>, ttl_left: Option<Duration>) -> PushedEntry {
+pub(super) fn entry(key: &str, value: Option<Value>, ttl_left: Option<Duration>) -> PeerEntry {
     let key = Key::copy_from(key.as_bytes()).expect("1 to 1024 bytes");
-    PushedEntry {
+    PeerEntry {
         key,
         value,
         meta: PeerMeta {

@@ -32,10 +32,10 @@ use crate::{
     Error, ErrorKind, Member, MemberState, Members, PeerClient, PeerService, Value, Version,
     locks::FENCE_MAX,
     message::{
-        CarriedLock, CarriedLocks, ClaimResponse, ClaimWaiver, ControlCall, ControlMessage, ControlReply, CopyPage,
-        FeedStatus, Granted, JournalIds, LockCall, LockReply, LogPosition, PUSH_ENTRIES_MAX, PUSH_LEN,
-        PUSH_VALUE_LEN_MAX, PastWrite, PeerError, PeerResponse, PeerWrite, ReceivedGet, RecordsReply, ReleasedState,
-        RollEntry, ScanReply, SlotsClaim, WriteOp,
+        CarriedLock, CarriedLocks, ClaimResponse, ClaimWaiver, ControlCall, ControlMessage, ControlReply, EntryPage,
+        FeedStatus, Granted, HeldSlots, JournalIds, LockCall, LockReply, LogPosition, MarksPage, PAGE_ENTRIES_MAX,
+        PAGE_LEN, PastWrite, PeerError, PeerResponse, PeerWrite, ReceivedGet, RecordsPage, RecordsReply, ReleasedState,
+        RollEntry, SMALL_VALUE_LEN_MAX, ScanReply, ServedSlots, SlotsClaim, StopStatus, WriteOp,
     },
     placement::{Slot, SlotSet},
     store::{Mark, TAG_COUNT, Tag},
@@ -97,18 +97,20 @@ impl ControlCallRecorder {
                 | ControlCall::GiveBack { .. }
                 | ControlCall::DropHotCopies { .. }
                 | ControlCall::ReportSplit { .. } => ControlReply::Confirmed,
-                ControlCall::Held => ControlReply::Held { slots: SlotSet::default(), in_transit: sample_slots() },
-                ControlCall::Reconcile { .. } => ControlReply::Reconciled {
+                ControlCall::Held => {
+                    ControlReply::Held(HeldSlots { slots: SlotSet::default(), in_transit: sample_slots() })
+                }
+                ControlCall::Reconcile { .. } => ControlReply::Reconciled(ServedSlots {
                     claimed: SlotSet::default(),
                     member_for: None,
                     slots: SlotSet::default(),
                     earlier_locks: None,
                     incarnation: 0,
-                },
+                }),
                 ControlCall::Revoke { .. } => ControlReply::Revoked,
                 ControlCall::Clock => ControlReply::Clock { reading: sample_version().reading() },
                 ControlCall::Raise { .. } => ControlReply::Raised,
-                ControlCall::Marks { .. } => ControlReply::Marks { marks: Vec::new(), next_page: None },
+                ControlCall::Marks { .. } => ControlReply::Marks(MarksPage { marks: Vec::new(), next_page: None }),
                 ControlCall::Vouch { .. } => ControlReply::Vouched(Default::default()),
                 ControlCall::AskConsent { .. } => ControlReply::Consent(Default::default()),
                 ControlCall::Ticket(_) => ControlReply::Ticket(None),
@@ -121,10 +123,12 @@ impl ControlCallRecorder {
                 ControlCall::Journals => {
                     ControlReply::Journals(JournalIds { own: sample_version(), members: [].into() })
                 }
-                ControlCall::Backup { .. } | ControlCall::BackupStatus => sample_backup_reply(&request.call),
+                ControlCall::Backup { .. } | ControlCall::Move { .. } | ControlCall::BackupStatus => {
+                    sample_backup_reply(&request.call)
+                }
                 ControlCall::LockSlots => ControlReply::LockSlots(sample_slots()),
                 ControlCall::Watch(_) => ControlReply::Watch(Box::default()),
-                ControlCall::Stopping => ControlReply::Stopping { is_stopping: false, is_warming_up: true },
+                ControlCall::Stopping => ControlReply::Stopping(StopStatus { is_stopping: false, is_warming_up: true }),
                 ControlCall::Replicas { .. } => ControlReply::Replicas { slots: SlotSet::default() },
                 ControlCall::Lock(LockCall::Acquire { .. }) => ControlReply::Lock(LockReply::Acquired(None)),
                 ControlCall::Lock(LockCall::Renew { .. }) => ControlReply::Lock(LockReply::Renewed(None)),
@@ -172,7 +176,7 @@ pub async fn control_calls_arrive_unchanged(fixture: &impl TransportFixture) {
         ),
         entry("known again", Some(json.with_validator("\"e-1\"")), Some(Duration::ZERO)),
     ];
-    let updates = [Vec::new(), entries].map(|entries| update_call(CopyPage { entries, ..CopyPage::default() }));
+    let updates = [Vec::new(), entries].map(|entries| update_call(EntryPage { entries, ..EntryPage::default() }));
     let all: Vec<(Mark, HybridTime)> = std::iter::once(Mark::All)
         .chain((0..TAG_COUNT).filter_map(Tag::new).map(Mark::Tag))
         .map(|mark| (mark, sample_version().reading()))
@@ -202,12 +206,12 @@ pub async fn largest_page_arrives_intact(fixture: &impl TransportFixture) {
     let recorder = Arc::new(ControlCallRecorder::default());
     let (_node, link) = start_and_connect(fixture, recorder.service()).await;
     let value = |len: usize| Some(Value::new(vec![b'v'; len]).with_content_type("application/octet-stream"));
-    let each = PUSH_LEN / PUSH_ENTRIES_MAX;
-    let many = (0..PUSH_ENTRIES_MAX).map(|number| entry(&format!("{number:32}"), value(each - 32), None)).collect();
-    let long = PUSH_VALUE_LEN_MAX;
-    let few = (0..=PUSH_LEN / long).map(|number| entry(&format!("{number:1024}"), value(long), None)).collect();
+    let each = PAGE_LEN / PAGE_ENTRIES_MAX;
+    let many = (0..PAGE_ENTRIES_MAX).map(|number| entry(&format!("{number:32}"), value(each - 32), None)).collect();
+    let long = SMALL_VALUE_LEN_MAX;
+    let few = (0..=PAGE_LEN / long).map(|number| entry(&format!("{number:1024}"), value(long), None)).collect();
     for entries in [many, few] {
-        let call = update_call(CopyPage { entries, ..CopyPage::default() });
+        let call = update_call(EntryPage { entries, ..EntryPage::default() });
         send_call(&link, call.clone()).await.expect("a reply");
         let received = recorder.0.lock().pop().expect("the call arrived").call;
         assert!(received == call, "the page changed in transit");
@@ -250,9 +254,9 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         _merge_copies,
         _update_copy,
         find_copies,
-        fetch_copy,
+        fetch_page,
         _fetch_keys,
-        read_copy,
+        read_key,
         take_copies,
         leave_copies,
         _announce_labels,
@@ -336,15 +340,17 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
     };
     let no_locks = ReleasedState { locks: Some(CarriedLocks::default()), ..ReleasedState::default() };
     let granted = Granted { fence: FENCE_MAX, ttl: Duration::from_secs(60) };
-    let recalled = |member_for: Option<_>, slots: SlotSet| ControlReply::Reconciled {
-        claimed: slots.iter().step_by(2).collect(),
-        member_for,
-        slots,
-        earlier_locks: member_for,
-        incarnation: u32::MAX,
+    let recalled = |member_for: Option<_>, slots: SlotSet| {
+        ControlReply::Reconciled(ServedSlots {
+            claimed: slots.iter().step_by(2).collect(),
+            member_for,
+            slots,
+            earlier_locks: member_for,
+            incarnation: u32::MAX,
+        })
     };
     let page_with_horizon = |horizon, records, marks, missing| {
-        ControlReply::Records(RecordsReply::Page { records, marks, missing, horizon })
+        ControlReply::Records(RecordsReply::Page(RecordsPage { records, marks, missing, horizon }))
     };
     let page = |records, marks, missing| page_with_horizon(Version::ZERO, records, marks, missing);
     let ids = JournalIds { own: sample_version(), members: [("b".into(), sample_version())].into() };
@@ -359,14 +365,14 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         (&lock_slots, ControlReply::LockSlots(sample_slots())),
         (&begin_copy, sample_backup_reply(&begin_copy)),
         (&find_copies, sample_backup_reply(&find_copies)),
-        (&fetch_copy, sample_backup_reply(&fetch_copy)),
-        (&read_copy, sample_backup_reply(&read_copy)),
+        (&fetch_page, sample_backup_reply(&fetch_page)),
+        (&read_key, sample_backup_reply(&read_key)),
         (&take_copies, sample_backup_reply(&take_copies)),
         (&leave_copies, sample_backup_reply(&leave_copies)),
         (&ask_changes, sample_backup_reply(&ask_changes)),
         (&backup_status, sample_backup_reply(&backup_status)),
         (&promise, ControlReply::Watch(Box::new(super::slot_samples::sample_lock_report()))),
-        (&stopping, ControlReply::Stopping { is_stopping: true, is_warming_up: false }),
+        (&stopping, ControlReply::Stopping(StopStatus { is_stopping: true, is_warming_up: false })),
         (&claim, ControlReply::Claimed(outcomes.clone(), ReleasedState::default())),
         (&claim, ControlReply::Claimed(outcomes.clone(), no_locks)),
         (&claim, ControlReply::Claimed(outcomes, carried)),
@@ -380,8 +386,8 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         (&clock, ControlReply::Clock { reading: sample_version().reading() }),
         (&clock, ControlReply::Clock { reading: HybridTime::default() }),
         (&raise, ControlReply::Raised),
-        (&marks, ControlReply::Marks { marks: Vec::new(), next_page: None }),
-        (&marks, ControlReply::Marks { marks: sample_marks(), next_page: Some(9) }),
+        (&marks, ControlReply::Marks(MarksPage { marks: Vec::new(), next_page: None })),
+        (&marks, ControlReply::Marks(MarksPage { marks: sample_marks(), next_page: Some(9) })),
         (&records, ControlReply::Records(RecordsReply::Done)),
         (&records, page(Vec::new(), Vec::new(), Vec::new())),
         (&records, page(sample_records(), Vec::new(), vec!["c d/ü".into()])),
@@ -389,8 +395,8 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         (&records, page_with_horizon(sample_version(), Vec::new(), Vec::new(), Vec::new())),
         (&replicas, ControlReply::Replicas { slots: SlotSet::default() }),
         (&replicas, ControlReply::Replicas { slots: sample_slots() }),
-        (&held, ControlReply::Held { slots: SlotSet::default(), in_transit: sample_slots() }),
-        (&held, ControlReply::Held { slots: sample_slots(), in_transit: SlotSet::default() }),
+        (&held, ControlReply::Held(HeldSlots { slots: SlotSet::default(), in_transit: sample_slots() })),
+        (&held, ControlReply::Held(HeldSlots { slots: sample_slots(), in_transit: SlotSet::default() })),
         (&vouch, ControlReply::Vouched(Default::default())),
         (&vouch, vouched(crate::message::Coverage::Memory)),
         (&vouch, vouched(crate::message::Coverage::Log)),

@@ -1,6 +1,7 @@
 //! [`CopyWatch`] tells a starting or stopping node when the cluster's copies are complete (H3).
 
 use std::{
+    future::ready,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -8,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{StreamExt, future::join_all, stream};
+use futures_util::{StreamExt, future::join_all};
 use tokio::time::{Instant, sleep};
 
 use super::NodeState;
@@ -16,9 +17,9 @@ use crate::{
     Group, Member, Peer, View,
     cluster::{Cluster, DepartureCause},
     group::{GroupRegistry, copies::GroupCopies},
-    message::{BackupStatus, ControlCall, ControlReply},
+    message::{BackupStatus, ControlCall},
     ownership::CLAIM_WAIT,
-    types::{CONCURRENT_CALLS_MAX, has_successor},
+    types::has_successor,
 };
 
 /// How often the members are asked whether their copies are complete.
@@ -67,14 +68,8 @@ impl CopyWatch {
     }
 
     async fn peer_statuses(&self) -> Statuses {
-        let ask = |name: Arc<str>| async move {
-            match self.cluster.call_peer(&name, ControlCall::BackupStatus, Instant::now() + CLAIM_WAIT).await {
-                Ok(ControlReply::BackupStatus(status)) => Some((name, status)),
-                Ok(_) | Err(_) => None,
-            }
-        };
-        let asked = stream::iter(self.cluster.view().peer_names()).map(ask).buffer_unordered(CONCURRENT_CALLS_MAX);
-        asked.collect::<Vec<_>>().await.into_iter().flatten().collect()
+        let replies = self.cluster.ask_all(self.cluster.view().peer_names(), ControlCall::BackupStatus, CLAIM_WAIT);
+        replies.filter_map(|(name, reply)| ready(reply.ok().map(|status| (name, status)))).collect().await
     }
 
     /// Waits until every slot in the cluster that can have a copy has one. A join or a drain also moves the copies of

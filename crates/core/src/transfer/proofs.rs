@@ -3,19 +3,18 @@
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
-use futures_util::{StreamExt, stream};
-use tokio::{sync::watch, time::Instant};
+use futures_util::StreamExt;
+use tokio::sync::watch;
 
 use super::{Exclusions, NodeState, reconciler::Reconciler, view_change::ViewChanger};
 use crate::{
     Member, MemberState, Membership, Proof,
     cluster::Cluster,
     group::GroupRegistry,
-    message::{ControlCall, ControlReply},
+    message::{ControlCall, ServedSlots},
     ownership::{AcceptedProof, Authority},
     placement::{Slot, SlotSet},
     support::spawn_blocking,
-    types::CONCURRENT_CALLS_MAX,
 };
 
 /// How long a member may take to report which slots it served. On timeout it is asked again after the next proof.
@@ -173,16 +172,11 @@ impl ProofFollower {
         if !has_witness && before.members.rank() != current.members.rank() {
             return GapFinding::PossiblyReplaced;
         }
-        let query = async |name: Arc<str>| {
-            let call = ControlCall::Reconcile { served_your_slots: false, is_starting: false };
-            let reply = self.cluster.call_peer(&name, call, Instant::now() + RECONCILE_TIMEOUT).await;
-            (name, reply)
-        };
-        let peers = view.peer_names();
-        let mut replies = stream::iter(peers).map(query).buffer_unordered(CONCURRENT_CALLS_MAX);
+        let call = ControlCall::Reconcile { served_your_slots: false, is_starting: false };
+        let mut replies = self.cluster.ask_all(view.peer_names(), call, RECONCILE_TIMEOUT);
         let mut finding = GapFinding::NotReplaced;
         while let Some((name, reply)) = replies.next().await {
-            let Ok(ControlReply::Reconciled { member_for, slots, .. }) = reply else {
+            let Ok(ServedSlots { member_for, slots, .. }) = reply else {
                 finding = GapFinding::Unknown;
                 continue;
             };

@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, future::ready, sync::Arc, time::Duration};
 use futures_util::{
     Stream, StreamExt,
     future::{join, join_all},
-    stream::{self, FuturesUnordered},
+    stream::FuturesUnordered,
 };
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -17,9 +17,8 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use super::{Exclusions, NodeState, log_positions::LogPositions};
 use crate::{
     Error, ErrorKind, Moment,
-    cluster::{LastVouch, NodeRun, QUORUM_TTL},
-    group::FAN_OUT_MAX,
-    message::{Consent, ControlCall, ControlReply, Coverage, LogPosition, Testimony},
+    cluster::{LastVouch, NodeRun, QUORUM_TTL, fan_out},
+    message::{Consent, ControlCall, Coverage, LogPosition, Testimony},
     ownership::CLAIM_WAIT,
     placement::{Slot, SlotSet},
     support::{Rule, is_enabled},
@@ -143,17 +142,15 @@ impl Quorum {
         ownership.signals.notify_all();
     }
 
-    /// Returns the testimonies of the peers that vouch, as they arrive.
+    /// Returns the testimonies of the peers that vouch, as they arrive. All are asked at once, because no silent minority
+    /// may hold up a quorum.
     fn ask_to_vouch(&self, within: Duration, deadline: Instant) -> impl Stream<Item = (Arc<str>, Testimony)> {
         let ask = |peer: Arc<str>| async move {
             let call = ControlCall::Vouch { within, after: self.positions.lock().of(&peer) };
             let link = self.node.cluster.link_to(&peer)?;
-            let reply = link.send_control_message(self.node.cluster.control_message(call), deadline).await;
+            let reply = self.node.cluster.ask_over(&link, call, deadline - Instant::now()).await;
             self.exclusions.note_reply(&link, &reply);
-            match reply {
-                Ok(ControlReply::Vouched(testimony)) => Some((peer, testimony)),
-                Ok(_) | Err(_) => None,
-            }
+            Some((peer, reply.ok()?))
         };
         self.peers().into_iter().map(ask).collect::<FuturesUnordered<_>>().filter_map(ready)
     }
@@ -162,13 +159,8 @@ impl Quorum {
     /// may have acknowledged invalidations while it did not list this node, and one of these peers was part of it (T2).
     async fn fetch_missed_marks(&self, replies: &[(Arc<str>, Testimony)]) -> bool {
         let groups = if is_enabled(Rule::T2Lapse) { self.node.groups.all() } else { Vec::new() };
-        let mut exchanges = Vec::new();
-        for group in &groups {
-            for (peer, _) in replies {
-                exchanges.push(group.marks().exchange_with(peer));
-            }
-        }
-        stream::iter(exchanges).buffer_unordered(FAN_OUT_MAX).all(ready).await
+        let pairs = groups.iter().flat_map(|group| replies.iter().map(move |(peer, _)| (group, peer)));
+        fan_out(pairs, |(group, peer)| group.marks().exchange_with(peer)).all(ready).await
     }
 
     /// Drops all that this node has of `slots`, as a restart would, and claims its own among them again.
@@ -215,17 +207,14 @@ impl Quorum {
         let own_run = (cluster.name().clone(), cluster.identity().incarnation());
         let own = self.consent(&own_run, slots.clone(), SlotSet::default(), within);
         let ask = |peer: Arc<str>| async move {
-            let reply =
-                cluster.call_peer(&peer, ControlCall::AskConsent { slots: slots.clone(), within }, deadline).await;
-            (Instant::now() <= deadline).then_some((peer, reply))
+            let reply = cluster.ask(&peer, ControlCall::AskConsent { slots: slots.clone(), within }, CLAIM_WAIT).await;
+            (Instant::now() <= deadline).then_some((peer, reply.ok()?))
         };
         let (own, replies) = join(own, join_all(self.peers().into_iter().map(ask))).await;
         let mut tally = Tally::default();
         tally.add(cluster.name().clone(), own);
-        for (peer, reply) in replies.into_iter().flatten() {
-            if let Ok(ControlReply::Consent(consent)) = reply {
-                tally.add(peer, consent);
-            }
+        for (peer, consent) in replies.into_iter().flatten() {
+            tally.add(peer, consent);
         }
         if !tally.rules_out_other_owners(cluster.min_members()) {
             let silent: Vec<_> = tally.vouched_for.difference(&tally.replied).map(|(name, _)| name).collect();

@@ -7,9 +7,6 @@ use super::error::{Error, ErrorKind};
 /// The maximum number of members in a view.
 pub const MEMBERS_MAX: usize = 4096;
 
-/// How many members a background task asks at once.
-pub(crate) const CONCURRENT_CALLS_MAX: usize = 32;
-
 /// The time limit for [`Membership::look`](crate::Membership::look). It is short because a request is waiting and a
 /// healthy registry responds in milliseconds.
 pub const LOOK_TIME_MAX: Duration = Duration::from_millis(250);

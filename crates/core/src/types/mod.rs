@@ -13,7 +13,7 @@ mod refusal;
 mod update_error;
 mod version;
 
-pub(crate) use self::{clock::Now, expiring_set::ExpiringSet, lock::QUIET_PERIOD, member::CONCURRENT_CALLS_MAX};
+pub(crate) use self::{clock::Now, expiring_set::ExpiringSet, lock::QUIET_PERIOD};
 pub use self::{
     clock::{Clock, Moment},
     error::{Error, ErrorKind, LoadError, causes_of, with_origin_refusal, with_remote_causes},

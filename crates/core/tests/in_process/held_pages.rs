@@ -4,7 +4,7 @@ use futures_util::future::BoxFuture;
 use larder_core::{
     PeerService, Version,
     claim::{ControlCall, ControlMessage, ControlReply},
-    internal::{BackupOp, BackupReply},
+    internal::{MoveOp, MoveReply, PageRequest},
     peer::{PeerResponse, PeerWrite, ReceivedGet},
 };
 use tokio::{sync::watch, time::sleep};
@@ -43,12 +43,10 @@ impl PeerService for HeldPages {
     }
 
     fn control(&self, request: ControlMessage) -> BoxFuture<'_, Result<ControlReply, Error>> {
-        let is_fetch = matches!(request.call, ControlCall::Backup { op: BackupOp::Fetch { .. }, .. });
+        let is_fetch = matches!(request.call, ControlCall::Move { op: MoveOp::Fetch(_, PageRequest::Next { .. }), .. });
         Box::pin(async move {
             let reply = self.service.control(request).await?;
-            if is_fetch
-                && matches!(&reply, ControlReply::Backup(BackupReply::Page(page, _)) if !page.entries.is_empty())
-            {
+            if is_fetch && matches!(&reply, ControlReply::Move(MoveReply::Page(page, _)) if !page.entries.is_empty()) {
                 self.is_released.subscribe().wait_for(|is_released| *is_released).await.unwrap();
             }
             Ok(reply)

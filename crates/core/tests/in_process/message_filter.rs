@@ -53,7 +53,7 @@ impl MessageFilter {
         self.is_disabled.store(true, Ordering::Relaxed);
     }
 
-    /// Rejects the selected calls instead, as a build that does not know them would.
+    /// Rejects the selected calls instead, with an error that names no refusal.
     pub(crate) fn reject(&self) {
         self.rejects.store(true, Ordering::Relaxed);
     }
@@ -83,8 +83,7 @@ impl MessageFilter {
         let reply = self.service.control(request).await;
         self.wait_out_stall().await;
         let reply = reply?;
-        let has_records =
-            matches!(&reply, ControlReply::Records(RecordsReply::Page { records, .. }) if !records.is_empty());
+        let has_records = matches!(&reply, ControlReply::Records(RecordsReply::Page(page)) if !page.records.is_empty());
         let held = self.next_page.lock().take_if(|_| has_records);
         if let Some(held) = held {
             let _released = held.await;

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use larder_core::{
     KEY_LEN_MAX,
-    claim::{CARRIED_LEN_MAX, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX},
+    claim::CARRIED_LEN_MAX,
     health,
+    internal::{PAGE_ENTRIES_MAX, PAGE_LEN},
 };
 
 pub use crate::compat::limits::*;
@@ -86,7 +87,7 @@ pub const ERROR_TEXT_LEN_MAX: usize = 8 * 1024;
 pub(crate) const ERROR_CAUSE_LEN_MAX: usize = 1024;
 
 const _: () = assert!(
-    PUSH_LEN + PUSH_VALUE_LEN_MAX + KEY_LEN_MAX + 256 * PUSH_ENTRIES_MAX <= SLOTS_LEN_MAX
+    PAGE_LEN + SMALL_VALUE_LEN_MAX + KEY_LEN_MAX + 256 * PAGE_ENTRIES_MAX <= SLOTS_LEN_MAX
         && FRAME_LEN + REQUEST_LEN_MAX + KEY_LEN_MAX + CHUNK_LEN + FRAME_OVERHEAD_MAX < REQUEST_FRAME_LEN_MAX
         && CLAIM_ANSWERS_MAX * 3 * 1024 + CARRIED_LEN_MAX < ANSWER_LEN_MAX
 );

@@ -346,6 +346,6 @@ fn reason(headers: &HeaderMap) -> Option<String> {
 pub(crate) fn update_copy(entries: Bytes) -> proto::request::Op {
     let version = Some(proto::Version::default());
     let label = Some(proto::CopyLabel { term: version, id: version });
-    let page = Some(proto::CopyPage { entries, ..proto::CopyPage::default() });
+    let page = Some(proto::EntryPage { entries, ..proto::EntryPage::default() });
     proto::request::Op::UpdateCopy(Box::new(proto::UpdateCopy { label, page, ..proto::UpdateCopy::default() }))
 }

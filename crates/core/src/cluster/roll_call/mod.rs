@@ -11,7 +11,6 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use futures_util::{
     StreamExt,
     future::{BoxFuture, ready},
-    stream,
 };
 use parking_lot::Mutex;
 use tokio::{
@@ -23,8 +22,9 @@ use tokio::{
 use self::roll::MemberRoll;
 use crate::{
     Error, Member, MemberState, Members, Membership, NodeIdentity, PeerClient, Transport,
+    cluster::fan_out,
     message::{ControlCall, ControlMessage, ControlReply, PeerError, RollEntry},
-    types::{CONCURRENT_CALLS_MAX, Refusal},
+    types::Refusal,
 };
 
 /// How long a node has to answer. It is also the time that a link takes to give up connecting.
@@ -168,8 +168,8 @@ impl RollCaller {
 
     /// Exchanges rolls with the nodes whose state `is_chosen`. Returns whether any of them sent one.
     async fn call_all(&self, is_chosen: fn(Option<MemberState>) -> bool) -> bool {
-        let calls = stream::iter(self.update(|roll| roll.peers(is_chosen))).map(|peer| self.call(peer));
-        calls.buffer_unordered(CONCURRENT_CALLS_MAX).fold(false, |any, has_sent| ready(any || has_sent)).await
+        let calls = fan_out(self.update(|roll| roll.peers(is_chosen)), |peer| self.call(peer));
+        calls.fold(false, |any, has_sent| ready(any || has_sent)).await
     }
 
     async fn call(&self, peer: Member) -> bool {

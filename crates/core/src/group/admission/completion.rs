@@ -20,7 +20,7 @@ use crate::{
         origin_calls::OriginCalls,
         write_state::WriteState,
     },
-    message::{PushedEntry, Record},
+    message::{PeerEntry, Record},
     origin::OriginValue,
     ownership::{SlotGate, SlotPhase},
     placement::Slot,
@@ -43,7 +43,7 @@ pub(in crate::group) enum LoadOutcome {
     /// An unflushed write-behind record.
     FromRecord(AdmittedLoad, LoadStart, Record),
     /// A value that a peer had already loaded under the load lock, and the time from which its ttl counts.
-    FromPeer(AdmittedLoad, (PushedEntry, Moment)),
+    FromPeer(AdmittedLoad, (PeerEntry, Moment)),
     /// The origin's response.
     FromOrigin(AdmittedLoad, LoadStart, Result<OriginValue, Error>),
 }
@@ -310,16 +310,11 @@ impl LoadCompleter {
     }
 
     /// Completes a flight with a value that a peer had already loaded.
-    fn complete_from_peer(
-        &self,
-        role: LoadRole,
-        (found, as_of): (PushedEntry, Moment),
-        attached: bool,
-    ) -> FlightResult {
+    fn complete_from_peer(&self, role: LoadRole, (found, as_of): (PeerEntry, Moment), attached: bool) -> FlightResult {
         self.cache.stats().loads.of(Source::Peer).add(1);
         let can_cache = attached && role == LoadRole::Owner && self.write_state.is_cacheable(&found.key);
         let stored = can_cache && self.moves.install(&found, as_of);
-        let PushedEntry { value, meta, .. } = found;
+        let PeerEntry { value, meta, .. } = found;
         FlightResult::Fetched(FetchedValue {
             value,
             version: Some(meta.version),

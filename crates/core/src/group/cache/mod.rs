@@ -30,7 +30,6 @@ use self::{
 pub(super) use self::{
     batched_gets::KeyReservation,
     retention::must_revalidate,
-    sharding::LayoutReply,
     tickets::{Issue, OpenTicket},
 };
 use super::{
@@ -44,7 +43,7 @@ use crate::{
     Error, Key, Moment, Version, View,
     cluster::Cluster,
     flight::Flights,
-    message::{PeerGet, PeerMeta, PushedEntry, ReceiverRole},
+    message::{PeerEntry, PeerGet, PeerMeta, ReceiverRole},
     ownership::PurgeExemptions,
     placement::{Slot, SlotSet},
     stats::{GroupStats, LoadErrorKind, Source},
@@ -256,11 +255,11 @@ impl LocalCache {
     }
 
     /// Returns an entry as it travels to another node.
-    pub(super) fn describe(&self, hit: &Hit, rank: Option<EvictionRank>, now: Moment) -> Option<PushedEntry> {
+    pub(super) fn describe(&self, hit: &Hit, rank: Option<EvictionRank>, now: Moment) -> Option<PeerEntry> {
         let meta = hit.meta();
         let ttl_left = (meta.fresh_until != Moment::NEVER).then(|| meta.fresh_until.since(now));
         let (version, load_start) = (meta.version, meta.load_start);
-        Some(PushedEntry {
+        Some(PeerEntry {
             key: Key::copy_from(hit.key()).ok()?,
             value: hit.clone().into_value(),
             meta: PeerMeta { version, age: self.age_of(load_start), ttl_left, load_start },

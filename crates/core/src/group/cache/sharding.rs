@@ -13,15 +13,19 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::LocalCache;
 use crate::{
     Error, ErrorKind, Excerpt,
+    cluster::{
+        CallFailure::{Gone, Refused, Unanswered},
+        CallResult,
+    },
     group::config::GroupSettings,
     message::ControlCall,
     placement::{Slot, SlotSet},
-    types::MEMBERS_MAX,
+    types::{MEMBERS_MAX, Refusal},
 };
 
 /// The longest name of a group that nodes put in braces or brackets. A link allows 64 bytes in all.
@@ -96,15 +100,6 @@ impl Sharding {
     }
 }
 
-/// What a member has said about its layout of a group.
-#[derive(PartialEq, Eq)]
-pub(in crate::group) enum LayoutReply {
-    /// It has the same layout, or does not have the group.
-    Agrees,
-    Dissents(KeyLayout),
-    Silent,
-}
-
 /// Returns the name by which users know the group that nodes call `peer_name`.
 #[inline]
 pub(crate) fn plain_name_of(peer_name: &str) -> &str {
@@ -147,21 +142,21 @@ impl LocalCache {
         Some(Error::new(ErrorKind::NoAuthority, message))
     }
 
-    /// Asks whether `member` has the group with another layout.
-    pub(in crate::group) async fn ask_for_layout(&self, member: &str) -> LayoutReply {
+    /// Returns the layout with which `member` has the group, if that is not this node's.
+    pub(in crate::group) async fn ask_for_other_layout(&self, member: &str) -> CallResult<Option<KeyLayout>> {
         if self.name.len() > ENCLOSED_NAME_LEN_MAX {
-            return LayoutReply::Agrees;
+            return Ok(None);
         }
         for layout in KeyLayout::ALL.into_iter().filter(|layout| *layout != self.sharding.layout) {
             // Every release knows this call, and it changes nothing.
             let probe = ControlCall::Feed { group: layout.peer_name(&self.name) };
-            match self.cluster.call_peer(member, probe, Instant::now() + PROBE_INTERVAL).await {
-                Ok(_) => return LayoutReply::Dissents(layout),
-                Err(error) if error.is_unknown_group() => {}
-                Err(_) => return LayoutReply::Silent,
+            match self.cluster.ask(member, probe, PROBE_INTERVAL).await {
+                Ok(()) => return Ok(Some(layout)),
+                Err(Refused(Refusal::NoGroup)) => {}
+                Err(failure) => return Err(failure),
             }
         }
-        LayoutReply::Agrees
+        Ok(None)
     }
 
     /// Stops serving the group until `member` agrees or is gone.
@@ -181,10 +176,9 @@ async fn wait_for_agreement(cache: Weak<LocalCache>, member: Arc<str>) {
     loop {
         sleep(PROBE_INTERVAL).await;
         let Some(cache) = cache.upgrade() else { return };
-        let is_settled = match cache.ask_for_layout(&member).await {
-            LayoutReply::Agrees => true,
-            LayoutReply::Dissents(_) => false,
-            LayoutReply::Silent => cache.cluster.view().peer(&member).is_none_or(|peer| peer.refuses_connections()),
+        let is_settled = match cache.ask_for_other_layout(&member).await {
+            Ok(None) | Err(Gone(_)) => true,
+            Ok(Some(_)) | Err(Refused(_) | Unanswered(_)) => false,
         };
         if is_settled {
             let mut dissenters = cache.sharding.dissenters.lock();

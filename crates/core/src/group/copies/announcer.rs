@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::{CopyParts, keeps_no_copies, planner::CopyPlanner, restore::collect_late_reply, stream::CopyStream};
+use super::{CopyParts, accepts_no_copies, planner::CopyPlanner, restore::collect_late_reply, stream::CopyStream};
 use crate::{
+    cluster::CallResult,
     group::moves::page::PAGE_TIMEOUT,
-    message::{AnnouncedLabel, BackupOp, CopyReceipt, LabelStage, PeerError},
+    message::{AnnouncedLabel, BackupOp, CopyReceipt, LabelStage},
 };
 
 /// The labels for one member.
@@ -76,14 +77,14 @@ pub(super) fn has_untold_member(planner: &CopyPlanner) -> bool {
 }
 
 impl LabelNews {
-    pub(super) async fn send(&self, parts: &CopyParts) -> Result<CopyReceipt, PeerError> {
+    pub(super) async fn send(&self, parts: &CopyParts) -> CallResult<CopyReceipt> {
         collect_late_reply(parts, &self.to).await?;
-        parts.call_for_receipt(&self.to, BackupOp::Announce(self.labels.clone()), PAGE_TIMEOUT).await
+        parts.cluster.ask(&self.to, parts.call(BackupOp::Announce(self.labels.clone())), PAGE_TIMEOUT).await
     }
 
-    pub(super) fn note_result(&self, planner: &mut CopyPlanner, result: &Result<CopyReceipt, PeerError>) {
+    pub(super) fn note_result(&self, planner: &mut CopyPlanner, result: &CallResult<CopyReceipt>) {
         // A member that keeps no copies is no witness (K3), so it can't deny the label later.
-        let counts_for_quorum = self.had_quorum && result.as_ref().err().is_none_or(keeps_no_copies);
+        let counts_for_quorum = self.had_quorum && result.as_ref().err().is_none_or(accepts_no_copies);
         for AnnouncedLabel { label, slots, stage } in &self.labels {
             let Some(stream) = planner.streams.get_mut(label.id) else { continue };
             if let Ok(receipt) = result

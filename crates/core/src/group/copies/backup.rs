@@ -24,7 +24,7 @@ use crate::{
         },
     },
     message::{
-        AnnouncedLabel, CopyLabel, CopyPage, CopyReceipt, CopyStart, CopyUpdate, FoundCopies, HandedCopy, KnownCopy,
+        AnnouncedLabel, CopyLabel, CopyReceipt, CopyStart, CopyUpdate, EntryPage, FoundCopies, HandedCopy, KnownCopy,
     },
     placement::{Slot, SlotSet},
     stats::Direction,
@@ -204,13 +204,13 @@ impl LocalBackup {
         })
     }
 
-    fn prefetch(&self, page: &CopyPage) {
+    fn prefetch(&self, page: &EntryPage) {
         let keys: SmallVec<[_; 16]> = page.entries.iter().map(|entry| entry.key.as_bytes()).collect();
         self.stores.copies.prefetch(&keys);
     }
 
     /// Applies the changes to keys in the `accepted` slots. Returns how many values could not be stored.
-    fn store_pages(&self, pages: &[CopyPage], accepted: &SlotSet, unmoved: &SlotSet, now: Moment) -> u64 {
+    fn store_pages(&self, pages: &[EntryPage], accepted: &SlotSet, unmoved: &SlotSet, now: Moment) -> u64 {
         let is_accepted = |key: &Key| accepted.contains(self.cache.slot_of(key));
         // The older value may still be in the group's own store, from where it would be moved over the new one.
         let remove_unmoved = |key: &Key| {
@@ -242,7 +242,7 @@ impl LocalBackup {
     }
 
     /// Replaces the page's patches with the entries that they make. Returns the keys whose patches don't apply (K9).
-    fn apply_patches(&self, page: &mut CopyPage) -> Vec<Key> {
+    fn apply_patches(&self, page: &mut EntryPage) -> Vec<Key> {
         let mut unpatched = Vec::new();
         for patch in std::mem::take(&mut page.patches) {
             let held = self.stores.copies.peek(patch.key.as_bytes(), self.cache.now());
@@ -326,9 +326,9 @@ impl LocalBackup {
         label: CopyLabel,
         slots: &SlotSet,
         position: u32,
-    ) -> Result<(CopyPage, Option<u32>), Error> {
+    ) -> Result<(EntryPage, Option<u32>), Error> {
         if self.start_moving(slots) {
-            return Ok((CopyPage::default(), Some(position)));
+            return Ok((EntryPage::default(), Some(position)));
         }
         let store = &self.stores.copies;
         let mut writer = PageWriter::new(&self.cache);
@@ -361,7 +361,7 @@ impl LocalBackup {
     }
 
     /// Returns a page with the first of `keys` in a copy.
-    pub(super) fn page_of_keys(&self, label: CopyLabel, keys: &[Key]) -> Result<CopyPage, Error> {
+    pub(super) fn page_of_keys(&self, label: CopyLabel, keys: &[Key]) -> Result<EntryPage, Error> {
         let mut writer = PageWriter::new(&self.cache);
         for key in keys {
             writer.add(

@@ -7,7 +7,7 @@ use crate::{
     Moment, Version,
     cluster::NodeRun,
     group::moves::contents::take_from,
-    message::{AnnouncedLabel, CopyLabel, CopyPage, CopyStart, LabelStage},
+    message::{AnnouncedLabel, CopyLabel, CopyStart, EntryPage, LabelStage},
     placement::{Slot, SlotSet},
 };
 
@@ -67,7 +67,7 @@ pub(super) struct HeldCopy {
     /// The number of the last update that it has accepted.
     pub(super) last_number: u64,
     /// The pages of a round whose last page has yet to come (K8). They hold at most what the owner's store does.
-    pub(super) held_back: Vec<CopyPage>,
+    pub(super) held_back: Vec<EntryPage>,
     /// A time after which the owner has still relied on this copy.
     pub(super) relied_on_at: Moment,
     /// When it was last updated or read.
@@ -125,7 +125,7 @@ impl HeldCopy {
 impl CopyLedger {
     pub(super) fn new() -> Self {
         Self {
-            labels: Slot::all().map(|_| CopyLabel::NONE).collect(),
+            labels: Slot::all().map(|_| CopyLabel::MIN).collect(),
             announced: Slot::all().map(|_| None).collect(),
             takeovers: Slot::all().map(|_| Version::ZERO).collect(),
             held: Vec::new(),
@@ -139,7 +139,7 @@ impl CopyLedger {
         let mut latest: BTreeMap<CopyLabel, SlotSet> = BTreeMap::new();
         slots.for_each(|slot| {
             let label = self.labels[index(slot)];
-            if label != CopyLabel::NONE {
+            if label != CopyLabel::MIN {
                 latest.entry(label).or_default().insert(slot);
             }
         });

@@ -4,10 +4,15 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-use super::{keeps_no_copies, restore::nodes_max, routes::BackupHealth};
+use super::{accepts_no_copies, restore::nodes_max, routes::BackupHealth};
 use crate::{
     Member, MemberState, Peer, View,
+    cluster::{
+        CallFailure::{Gone, Refused, Unanswered},
+        CallResult,
+    },
     message::{CopyReceipt, PeerError},
+    types::Refusal,
 };
 
 /// How often a member that can't hold copies is tried again.
@@ -84,7 +89,7 @@ impl BackupNotes {
         note.told_at = Some(now);
     }
 
-    pub(super) fn end_telling(&mut self, member: &Member, result: &Result<CopyReceipt, PeerError>, min_members: usize) {
+    pub(super) fn end_telling(&mut self, member: &Member, result: &CallResult<CopyReceipt>, min_members: usize) {
         let note = self.0.entry(member.name.clone()).or_default();
         note.is_being_told = false;
         // A member that has drained accepts no copies, but takes no slots either.
@@ -92,8 +97,8 @@ impl BackupNotes {
         note.recording = match result {
             Ok(receipt) if receipt.min_members as usize == min_members => LabelRecording::Same,
             Ok(_) => LabelRecording::Different,
-            Err(PeerError::Remote(error)) if error.is_invalid() && may_take_slots => LabelRecording::Different,
-            Err(_) => note.recording,
+            Err(Refused(Refusal::NoCopies | Refusal::Leaving)) if may_take_slots => LabelRecording::Different,
+            Err(Refused(_) | Gone(_) | Unanswered(_)) => note.recording,
         };
     }
 
@@ -101,7 +106,7 @@ impl BackupNotes {
     pub(super) fn note_result(
         &mut self,
         peer: &Peer,
-        result: &Result<CopyReceipt, PeerError>,
+        result: &CallResult<CopyReceipt>,
         has_failed_before: bool,
     ) -> Option<BackupHealth> {
         let note = self.0.entry(peer.member().name.clone()).or_default();
@@ -112,8 +117,8 @@ impl BackupNotes {
         }
         let health = match result {
             Ok(_) => BackupHealth::Usable,
-            Err(error) if keeps_no_copies(error) || peer.refuses_connections() => BackupHealth::Absent,
-            Err(PeerError::Unreachable { silent: true, .. }) => BackupHealth::Silent,
+            Err(error) if accepts_no_copies(error) || peer.refuses_connections() => BackupHealth::Absent,
+            Err(Gone(_) | Unanswered(PeerError::Unreachable { silent: true, .. })) => BackupHealth::Silent,
             // A new copy leaves the slots unprotected for a while, so one broken connection is no reason for it.
             Err(_) if has_failed_before => BackupHealth::Silent,
             Err(_) => note.health,

@@ -32,7 +32,7 @@ mod stream;
 mod streams;
 mod tenures;
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 
@@ -51,18 +51,18 @@ use super::{
     moves::{
         GroupMoves, LocalCopies,
         contents::{EndedSlots, StoreContents},
-        mismatch_error,
         page::is_large,
     },
 };
 use crate::{
-    Error, ErrorKind, Key, Moment,
-    cluster::{Cluster, NodeRun},
-    message::{BackupOp, BackupReply, CopyLabel, CopyReceipt, FoundCopies, PeerError, PushedEntry},
+    Error, Key, Moment,
+    cluster::{CallFailure, CallFailure::Refused, Cluster, NodeRun},
+    message::{BackupOp, BackupReply, ControlCall, CopyLabel, EntryPage, FoundCopies, PageRequest, PeerEntry},
     ownership::{SlotGate, SlotOwnership},
     placement::{Slot, SlotSet},
     stats::Counter,
     store::{EvictionReason, SweepTally},
+    types::Refusal,
 };
 
 /// How well a group's values are protected on this node, and what its takeovers have found.
@@ -167,14 +167,12 @@ impl GroupCopies {
     /// Handles a request from the run `from` of a peer.
     pub(super) async fn handle(&self, from: NodeRun, op: BackupOp) -> Result<BackupReply, Error> {
         let CopyParts { cluster, contents, backup, .. } = &*self.0;
-        let (sender, incarnation) = &from;
-        cluster.hear_run(sender, *incarnation);
         Ok(match op {
             BackupOp::Begin { label, slots, start } => {
                 BackupReply::Receipt(backup.begin(from, label, slots, start).await?)
             }
             BackupOp::Announce(labels) => BackupReply::Receipt(backup.record_labels(&from, labels)?),
-            BackupOp::Update(update) => BackupReply::Receipt(backup.update(sender, update)?),
+            BackupOp::Update(update) => BackupReply::Receipt(backup.update(&from.0, update)?),
             BackupOp::Find { term, slots } => {
                 cluster.identity().observe(term.reading())?;
                 self.release_stranded(&slots);
@@ -184,14 +182,23 @@ impl GroupCopies {
                 let found = backup.find(term, &slots);
                 BackupReply::Found(FoundCopies { pending, unsealed: found.unsealed.union(&complete), ..found })
             }
-            BackupOp::Fetch { .. } | BackupOp::FetchKeys { .. } | BackupOp::Read { .. } => self.0.read_page(op)?,
-            BackupOp::Locate { term, slots } => BackupReply::Handed(self.hand_over(term, &slots).await?),
             BackupOp::Leave => {
                 backup.note_retired(from);
                 BackupReply::Receipt(backup.empty_receipt())
             }
-            BackupOp::Changes { .. } => return Err(Error::new(ErrorKind::Invalid, "the request is not about copies")),
         })
+    }
+
+    pub(super) fn hear_run(&self, (name, incarnation): &NodeRun) {
+        self.0.cluster.hear_run(name, *incarnation);
+    }
+
+    pub(super) fn page_of_copy(
+        &self,
+        label: CopyLabel,
+        request: PageRequest,
+    ) -> Result<(EntryPage, Option<u32>), Error> {
+        self.0.page_of_copy(label, request)
     }
 
     /// Declares that the store has all values of `slots`, which have just been acquired and are not served yet.
@@ -285,21 +292,19 @@ impl Drop for GroupCopies {
 }
 
 impl LocalCopies for CopyParts {
-    fn read_page(&self, op: BackupOp) -> Result<BackupReply, Error> {
-        let (page, next) = match op {
-            BackupOp::Fetch { label, slots, position } => self.backup.page(label, &slots, position)?,
-            BackupOp::FetchKeys { label, keys } => (self.backup.page_of_keys(label, &keys)?, None),
-            BackupOp::Read { label, key } => {
+    fn page_of_copy(&self, label: CopyLabel, request: PageRequest) -> Result<(EntryPage, Option<u32>), Error> {
+        Ok(match request {
+            PageRequest::Next { slots, position } => self.backup.page(label, &slots, position)?,
+            PageRequest::Keys(keys) => (self.backup.page_of_keys(label, &keys)?, None),
+            PageRequest::Miss(key) => {
                 let mut page = self.backup.page_of_keys(label, &[key])?;
                 page.omitted.extend(page.entries.pop_if(|entry| is_large(entry)).map(|entry| entry.key));
                 (page, None)
             }
-            _ => return Err(Error::new(ErrorKind::Invalid, "the request is not for the values of a copy")),
-        };
-        Ok(BackupReply::Page(page, next))
+        })
     }
 
-    fn note_arrived(&self, entry: &PushedEntry) {
+    fn note_arrived(&self, entry: &PeerEntry) {
         // The entry from the store takes no memory of its own.
         if is_large(entry)
             && let Some(hit) = self.cache.peek_main(&entry.key)
@@ -311,15 +316,9 @@ impl LocalCopies for CopyParts {
 }
 
 impl CopyParts {
-    async fn call(&self, to: &str, op: BackupOp, timeout: Duration) -> Result<BackupReply, PeerError> {
-        self.moves.call(to, op, timeout).await
-    }
-
-    async fn call_for_receipt(&self, to: &str, op: BackupOp, timeout: Duration) -> Result<CopyReceipt, PeerError> {
-        match self.call(to, op, timeout).await? {
-            BackupReply::Receipt(receipt) => Ok(receipt),
-            _ => Err(mismatch_error()),
-        }
+    /// Addresses a request to this group on a peer.
+    fn call(&self, op: BackupOp) -> ControlCall {
+        ControlCall::Backup { group: self.cache.peer_name().clone(), op }
     }
 
     /// Marks `slots` as absent. `save` runs before anybody learns of that.
@@ -352,7 +351,7 @@ impl CopyParts {
     }
 }
 
-/// Returns whether a peer has said that it keeps no copies of the group, because of its configuration.
-fn keeps_no_copies(error: &PeerError) -> bool {
-    matches!(error, PeerError::Remote(error) if matches!(error.kind(), ErrorKind::UnknownGroup | ErrorKind::Invalid))
+/// Returns whether a member has said that it accepts no copies of the group.
+fn accepts_no_copies(failure: &CallFailure) -> bool {
+    matches!(failure, Refused(Refusal::NoGroup | Refusal::NoCopies | Refusal::Leaving))
 }

@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 
 use crate::{
     Key,
-    message::PushedEntry,
+    message::PeerEntry,
     placement::{Slot, SlotSet},
 };
 
@@ -146,7 +146,7 @@ pub(super) struct CopyOutbox {
 pub(super) struct PendingKeys {
     pub(super) keys: Vec<ChangedKey>,
     /// The large values that this node has just fetched from a copy.
-    pub(super) arrived: Vec<PushedEntry>,
+    pub(super) arrived: Vec<PeerEntry>,
     pub(super) has_overflowed: bool,
     pub(super) is_closed: bool,
 }
@@ -173,7 +173,7 @@ impl CopyOutbox {
         }
     }
 
-    pub(super) fn push_arrived(&self, entry: PushedEntry) {
+    pub(super) fn push_arrived(&self, entry: PeerEntry) {
         let mut pending = self.pending.lock();
         if !pending.is_closed && pending.arrived.len() < ARRIVED_VALUES_MAX {
             pending.arrived.push(entry);

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     Version, View,
-    group::moves::contents::ValueSource,
+    group::moves::contents::CopySource,
     message::{CopyLabel, CopyStart},
     placement::{Slot, SlotSet},
     support::{Rule, is_enabled},
@@ -284,7 +284,7 @@ impl CopyPlanner {
         }
     }
 
-    fn continue_copy(&mut self, slots: &SlotSet, source: &ValueSource, choice: &BackupChoice<'_>) {
+    fn continue_copy(&mut self, slots: &SlotSet, source: &CopySource, choice: &BackupChoice<'_>) {
         let mut backups: Vec<_> = source.holders.iter().filter(|backup| self.is_usable(backup)).collect();
         // The first write outdates all other copies, so the continued one has to survive this node's zone.
         backups.sort_by_key(|name| choice.is_in_own_zone(name));

@@ -4,25 +4,29 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::{
     CopyParts,
     backup::run_in_background,
-    keeps_no_copies,
     ledger::{CopyStage, HeldCopy},
     restore::{CopyWait, RETURN_WAIT, UsableCopy, find_copies, find_substitutes, is_served_elsewhere},
 };
 use crate::{
-    ErrorKind, Excerpt, Key, Version,
+    Excerpt, Key, Version,
+    cluster::{
+        Backoff,
+        CallFailure::{Gone, Refused, Unanswered},
+    },
     group::moves::{
-        FetchStep, PageFetch, RETRY_BACKOFF, ReleaseEnd,
-        contents::{ArrivalId, ValueSource},
+        FetchStep, PageFetch, ReleaseEnd,
+        contents::{ArrivalId, CopySource, ValueSource},
         page::PAGE_TIMEOUT,
     },
-    message::{BackupOp, BackupReply, HandedCopy, PeerError},
+    message::{HandedCopy, MoveOp},
     placement::SlotSet,
     stats::Direction,
+    types::Refusal,
 };
 
 /// How long a copy is waited for while none of its backups sends anything. A silent member is removed sooner.
@@ -71,8 +75,9 @@ pub(super) fn start_arrivals(parts: &Arc<CopyParts>) {
 async fn receive(parts: Arc<CopyParts>, id: ArrivalId, term: Version, releaser: Option<Arc<str>>) {
     // A slot that returns before another node has served it may still have its sealed values in the store. Wait
     // until all of them have moved to the store of copies.
+    let mut backoff = Backoff::default();
     while parts.backup.start_moving(&parts.contents.arriving(id)) {
-        sleep(RETRY_BACKOFF).await;
+        backoff.wait(&parts.cluster).await;
     }
     if let Some(releaser) = releaser {
         match parts.ask_releaser(id, term, &releaser).await {
@@ -89,7 +94,7 @@ async fn receive(parts: Arc<CopyParts>, id: ArrivalId, term: Version, releaser: 
                 for HandedCopy { label, slots, also_on } in copies {
                     // The releaser's values may have to change stores first, so it comes last.
                     let holders = also_on.into_iter().chain([releaser.clone()]).collect();
-                    parts.start_fill(id, &slots, ValueSource { label, holders }, Purpose::Handoff);
+                    parts.start_fill(id, &slots, CopySource { label, holders }, Purpose::Handoff);
                 }
             }
         }
@@ -126,35 +131,26 @@ impl CopyParts {
 
     async fn ask_releaser(&self, id: ArrivalId, term: Version, releaser: &str) -> ReleaserReply {
         let until = Instant::now() + SILENCE_MAX;
+        let is_unreachable = || self.cluster.view().peer(releaser).is_some_and(|peer| peer.unreached_for().is_some());
+        let mut backoff = Backoff::default();
         loop {
             let slots = self.contents.arriving(id);
             if slots.is_empty() || until <= Instant::now() {
                 return ReleaserReply::Copies(Vec::new());
             }
-            match self.call(releaser, BackupOp::Locate { term, slots }, PAGE_TIMEOUT).await {
-                Ok(BackupReply::Handed(copies)) => return ReleaserReply::Copies(copies),
-                Err(PeerError::Remote(error)) if error.is_invalid() => return ReleaserReply::NoCopies,
-                Err(PeerError::Remote(error)) if error.kind() == ErrorKind::UnknownGroup => {
-                    return ReleaserReply::Copies(Vec::new());
-                }
-                // It still waits for its last writes, or for the values themselves.
-                Err(PeerError::Remote(_)) => {}
-                // A search would cut off those writes, so it is only for a releaser that has failed.
-                Ok(_) | Err(_) if self.has_failed(releaser) => return ReleaserReply::Copies(Vec::new()),
-                Ok(_) | Err(_) => {}
+            match self.cluster.ask(releaser, self.moves.call(MoveOp::Locate { term, slots }), PAGE_TIMEOUT).await {
+                Ok(copies) => return ReleaserReply::Copies(copies),
+                Err(Refused(Refusal::NoCopies)) => return ReleaserReply::NoCopies,
+                Err(Refused(Refusal::NoGroup) | Gone(_)) => return ReleaserReply::Copies(Vec::new()),
+                Err(failure) if failure.is_silence() && is_unreachable() => return ReleaserReply::Copies(Vec::new()),
+                // It may still be waiting for its last writes, which a search would cut off.
+                Err(Refused(_) | Unanswered(_)) => {}
             }
-            sleep(RETRY_BACKOFF).await;
+            backoff.wait(&self.cluster).await;
         }
     }
 
-    /// Returns whether a node has left the view, or can't be reached.
-    fn has_failed(&self, name: &str) -> bool {
-        let view = self.cluster.view();
-        let Some(peer) = view.peer(name) else { return true };
-        peer.refuses_connections() || peer.unreached_for().is_some()
-    }
-
-    fn start_fill(self: &Arc<Self>, id: ArrivalId, slots: &SlotSet, mut source: ValueSource, purpose: Purpose) {
+    fn start_fill(self: &Arc<Self>, id: ArrivalId, slots: &SlotSet, mut source: CopySource, purpose: Purpose) {
         let latest_version = source.label.term.max(source.label.id);
         if self.cluster.identity().observe(latest_version.reading()).is_err() {
             return;
@@ -162,7 +158,7 @@ impl CopyParts {
         // If this node is one of the backups, it comes first.
         source.holders.sort_by_key(|backup| backup != self.cluster.name());
         let source = Arc::new(source);
-        let id = self.contents.set_source(id, slots, source.clone());
+        let id = self.contents.set_source(id, slots, ValueSource::Copy(source.clone()));
         // An older or staged copy here would only take the room of the values that arrive.
         let slots = self.contents.arriving(id);
         let is_useless = |copy: &HeldCopy| copy.label < source.label || copy.stage == CopyStage::Staged;
@@ -174,7 +170,7 @@ impl CopyParts {
     }
 
     /// Stores the values of a copy, and then marks its slots as complete.
-    async fn fill(self: Arc<Self>, id: ArrivalId, source: Arc<ValueSource>, purpose: Purpose) {
+    async fn fill(self: Arc<Self>, id: ArrivalId, source: Arc<CopySource>, purpose: Purpose) {
         let extra_capacity = self.backup.stores.make_room_for_move();
         // This node may hold the copy without being a source, for example with gaps. It has no room for both.
         let mut moved = SlotSet::default();
@@ -215,8 +211,10 @@ impl CopyParts {
     }
 
     /// Returns how many values were stored, or `None` if no backup has sent them all.
-    async fn fetch_from_any(self: &Arc<Self>, id: ArrivalId, source: &ValueSource, moved: &SlotSet) -> Option<u64> {
-        let mut fetch = PageFetch::new(&self.moves, id, source);
+    async fn fetch_from_any(self: &Arc<Self>, id: ArrivalId, source: &Arc<CopySource>, moved: &SlotSet) -> Option<u64> {
+        let copy = ValueSource::Copy(source.clone());
+        let mut fetch = PageFetch::new(&self.moves, id, &copy);
+        let mut backoff = Backoff::default();
         // The store of copies must not keep a second instance of what this node takes from it.
         let on_arrival = |key: &Key| {
             if moved.contains(self.cache.slot_of(key)) {
@@ -244,22 +242,25 @@ impl CopyParts {
                 // The backup is still moving the values to its store of copies.
                 Ok(FetchStep::Pending) => {
                     wait.note_progress();
-                    sleep(RETRY_BACKOFF).await;
+                    backoff.wait(&self.cluster).await;
                 }
                 Ok(FetchStep::Advanced) => {
+                    backoff = Backoff::default();
                     advanced_at = Instant::now();
                     wait.note_progress();
                 }
-                Err(error) if self.may_be_slow(backup, &error) && advanced_at.elapsed() < LISTED_BACKUP_WAIT => {
+                Err(Unanswered(error)) if advanced_at.elapsed() < LISTED_BACKUP_WAIT => {
                     tracing::debug!(backup = %Excerpt(backup), %error, "a page of a copy is late");
                     fetch.postpone_holder();
                     wait.note_progress();
-                    sleep(RETRY_BACKOFF).await;
+                    backoff.wait(&self.cluster).await;
                 }
-                Err(error) => {
+                Err(error @ (Refused(_) | Gone(_) | Unanswered(_))) => {
                     tracing::debug!(backup = %Excerpt(backup), %error, "failed to fetch a copy");
                     let may_return = awaits_removed_backups || self.cluster.view().lists(backup);
-                    if may_return && !keeps_no_copies(&error) {
+                    let lacks_copy =
+                        matches!(error, Refused(Refusal::NoGroup | Refusal::NoCopies | Refusal::CopyReplaced));
+                    if may_return && !lacks_copy {
                         fetch.postpone_holder();
                     } else {
                         fetch.drop_holder();
@@ -274,15 +275,9 @@ impl CopyParts {
         None
     }
 
-    /// Returns whether nothing shows that a backup or its copy is gone.
-    fn may_be_slow(&self, backup: &str, error: &PeerError) -> bool {
-        let is_running = self.cluster.view().peer(backup).is_some_and(|peer| !peer.refuses_connections());
-        is_running && !keeps_no_copies(error)
-    }
-
     /// Starts other fills for the slots that have a substitute for the `failed` copy (K10). Returns whether it is worth
     /// looking again.
-    async fn switch_to_substitutes(self: &Arc<Self>, id: ArrivalId, failed: &ValueSource) -> bool {
+    async fn switch_to_substitutes(self: &Arc<Self>, id: ArrivalId, failed: &CopySource) -> bool {
         if !self.cluster.needs_quorum() {
             // A node that has replaced this one has ended the copy, and has its values. Reconciliation claims the slots
             // from it (W5). Had they started empty here, the merge would take this side for the complete one (M1).

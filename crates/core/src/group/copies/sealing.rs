@@ -5,22 +5,23 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::{StreamExt, stream};
-use tokio::time::{sleep, timeout};
+use futures_util::StreamExt;
+use tokio::time::{Instant, timeout};
 
-use super::{CopyParts, GroupCopies, keeps_no_copies};
+use super::{CopyParts, GroupCopies};
 use crate::{
     Error, Version,
+    cluster::{
+        CallFailure::{Gone, Refused, Unanswered},
+        fan_out,
+    },
     group::{
         errors::unreachable_error,
-        moves::{
-            RETRY_BACKOFF,
-            contents::{EndedSlots, take_from},
-        },
+        moves::contents::{EndedSlots, take_from},
     },
-    message::{BackupOp, CopyLabel, CopyStart, HandedCopy, PeerError},
+    message::{BackupOp, CopyLabel, CopyStart, HandedCopy},
     placement::SlotSet,
-    types::CONCURRENT_CALLS_MAX,
+    types::Refusal,
 };
 
 /// How long a request for the copies of released slots waits for them to be sealed. It is then sent again.
@@ -29,8 +30,8 @@ const SEAL_WAIT: Duration = Duration::from_secs(1);
 /// How long a member has to answer a request that costs it no work.
 const NOTICE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How often a member is told that the copies of some slots are void.
-const VOID_TRIES_MAX: u32 = 10;
+/// For how long a member is told that the copies of some slots are void.
+const VOID_TIME: Duration = Duration::from_secs(5);
 
 impl GroupCopies {
     /// Records that a peer has claimed `slots`. Their last writes still get their copies, and then they are sealed.
@@ -90,10 +91,10 @@ impl GroupCopies {
     pub(crate) async fn is_fetched_by(&self, claimer: &str) -> Option<bool> {
         match self.0.moves.probe(claimer).await {
             Ok(()) => Some(true),
-            Err(PeerError::Remote(error)) if error.is_invalid() => Some(false),
+            Err(Refused(Refusal::NoCopies)) => Some(false),
             // Waiting won't help. The values stay sealed, in case the claimer's setting is corrected (P12).
-            Err(error) if error.is_unknown_group() && self.0.cache.is_sharding_disputed() => Some(true),
-            Err(_) => None,
+            Err(Refused(Refusal::NoGroup)) if self.0.cache.is_sharding_disputed() => Some(true),
+            Err(Refused(_) | Gone(_) | Unanswered(_)) => None,
         }
     }
 
@@ -104,11 +105,11 @@ impl GroupCopies {
         let label = parts.label_above_own(slots);
         parts.backup.with_ledger(|ledger| ledger.supersede(label, slots));
         let void = BackupOp::Begin { label, slots: slots.clone(), start: CopyStart::Elsewhere };
-        tokio::spawn(async move { parts.tell_all(&void, VOID_TRIES_MAX).await });
+        tokio::spawn(async move { parts.tell_all(&void, VOID_TIME).await });
     }
 
-    /// Answers [`BackupOp::Locate`].
-    pub(super) async fn hand_over(&self, term: Version, slots: &SlotSet) -> Result<Vec<HandedCopy>, Error> {
+    /// Answers [`MoveOp::Locate`].
+    pub(in crate::group) async fn hand_over(&self, term: Version, slots: &SlotSet) -> Result<Vec<HandedCopy>, Error> {
         let slots = self.0.ownership.released_under(slots, term);
         timeout(SEAL_WAIT, self.wait_until_sealed(&slots))
             .await
@@ -133,7 +134,7 @@ impl GroupCopies {
     pub(crate) async fn retire(&self) {
         if self.0.contents.present().is_empty() && self.0.backup.try_retire() {
             tracing::debug!(group = %self.0.cache.name(), "this node holds no more copies");
-            self.0.tell_all(&BackupOp::Leave, 1).await;
+            self.0.tell_all(&BackupOp::Leave, NOTICE_TIMEOUT).await;
         }
     }
 }
@@ -183,17 +184,15 @@ impl CopyParts {
         self.new_label(slots, highest_term)
     }
 
-    pub(super) async fn tell_all(&self, op: &BackupOp, tries_max: u32) {
-        let tell = |name: Arc<str>| async move {
-            for _ in 0..tries_max {
-                let Err(error) = self.call(&name, op.clone(), NOTICE_TIMEOUT).await else { return };
-                let is_worth_retrying = !keeps_no_copies(&error) && self.cluster.view().lists(&name);
-                if !is_worth_retrying {
-                    return;
-                }
-                sleep(RETRY_BACKOFF).await;
+    /// Sends a notice to all members, and repeats it for up to `time`.
+    async fn tell_all(&self, op: &BackupOp, time: Duration) {
+        let tell = |member: Arc<str>| async move {
+            let call = self.call(op.clone());
+            if let Err(error) = self.cluster.ask_until::<()>(&member, call, NOTICE_TIMEOUT, Instant::now() + time).await
+            {
+                tracing::debug!(%member, %error, "a member has not confirmed a notice about copies");
             }
         };
-        stream::iter(self.cluster.view().peer_names()).for_each_concurrent(CONCURRENT_CALLS_MAX, tell).await;
+        fan_out(self.cluster.view().peer_names(), tell).collect().await
     }
 }

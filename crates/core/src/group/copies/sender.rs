@@ -21,12 +21,13 @@ use super::{
 };
 use crate::{
     Excerpt, Key, Version,
-    message::{CopyReceipt, PUSH_ENTRIES_MAX, PeerError},
+    cluster::CallResult,
+    message::{CopyReceipt, PAGE_ENTRIES_MAX},
     placement::Slot,
 };
 
 /// The scan for a new copy's keys pauses while this many wait for a backup.
-const SCAN_AHEAD_MAX: usize = 4 * PUSH_ENTRIES_MAX;
+const SCAN_AHEAD_MAX: usize = 4 * PAGE_ENTRIES_MAX;
 
 /// How often released slots are checked while their last writes run. The next owner's requests wait meanwhile.
 const SEAL_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -67,7 +68,7 @@ enum SentCall {
 
 struct EndedCall {
     sent: SentCall,
-    result: Result<CopyReceipt, PeerError>,
+    result: CallResult<CopyReceipt>,
 }
 
 /// The properties of a stream whose change calls for a new plan and a new report.
@@ -285,7 +286,7 @@ impl CopySender {
         for (backup, stream, op, timeout) in due {
             let parts = self.parts.clone();
             self.calls.push(Box::pin(async move {
-                let result = parts.call_for_receipt(&backup, op, timeout).await;
+                let result = parts.cluster.ask(&backup, parts.call(op), timeout).await;
                 parts.confirm_membership_if_refused(&result).await;
                 EndedCall { sent: SentCall::Update { backup, stream }, result }
             }));
@@ -310,7 +311,7 @@ impl CopySender {
         }
     }
 
-    fn end_announcement(&mut self, news: &LabelNews, result: &Result<CopyReceipt, PeerError>) {
+    fn end_announcement(&mut self, news: &LabelNews, result: &CallResult<CopyReceipt>) {
         self.has_progressed = true;
         let view = self.planner.view.clone();
         let Some(member) = view.member(&news.to) else { return };
@@ -320,7 +321,7 @@ impl CopySender {
         news.note_result(&mut self.planner, result);
     }
 
-    fn end_update(&mut self, backup: &str, id: Version, result: Result<CopyReceipt, PeerError>) {
+    fn end_update(&mut self, backup: &str, id: Version, result: CallResult<CopyReceipt>) {
         let has_failed_before = self.planner.streams.get_mut(id).is_some_and(|stream| stream.failures > 0);
         self.note_health(backup, &result, has_failed_before);
         let Some(stream) = self.planner.streams.get_mut(id) else { return };
@@ -340,7 +341,7 @@ impl CopySender {
         }
     }
 
-    fn note_health(&mut self, to: &str, result: &Result<CopyReceipt, PeerError>, has_failed_before: bool) {
+    fn note_health(&mut self, to: &str, result: &CallResult<CopyReceipt>, has_failed_before: bool) {
         let CopyPlanner { streams, members, view, needs_plan, .. } = &mut self.planner;
         let Some(peer) = view.peer(to) else { return };
         if let Some(health) = members.note_result(peer, result, has_failed_before) {
@@ -386,7 +387,7 @@ impl CopySender {
 
 impl CopyParts {
     /// A refused node may have been paused and replaced, and must then not outrank its successor (A1).
-    async fn confirm_membership_if_refused(&self, result: &Result<CopyReceipt, PeerError>) {
+    async fn confirm_membership_if_refused(&self, result: &CallResult<CopyReceipt>) {
         if result.as_ref().is_ok_and(|receipt| !receipt.refused.is_empty()) {
             self.gate.confirm_membership().await;
         }

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     Key, Version,
-    message::PushedEntry,
+    message::PeerEntry,
     placement::{Slot, SlotSet},
 };
 
@@ -99,7 +99,7 @@ impl CopyStreams {
     }
 
     /// Tells the stream that continues the copy from which `entry` has arrived that its backup has it too (K9).
-    pub(super) fn note_arrived(&mut self, slot: Slot, entry: PushedEntry) {
+    pub(super) fn note_arrived(&mut self, slot: Slot, entry: PeerEntry) {
         let id = self.current(slot).filter(|stream| stream.is_continued).map(|stream| stream.label.id);
         if let Some(stream) = id.and_then(|id| self.get_mut(id)) {
             stream.bases.assume(entry);

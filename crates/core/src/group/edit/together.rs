@@ -5,16 +5,18 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    convert::identity,
     pin::pin,
 };
 
 use bytes::Bytes;
-use futures_util::{FutureExt, StreamExt, TryFutureExt, TryStreamExt, stream};
+use futures_util::{FutureExt, TryFutureExt, TryStreamExt};
 use tokio::{task::coop::consume_budget, time::timeout_at};
 
 use super::{EditPath, check_results_len, partly_written_error, timed_out_error};
 use crate::{
     Error, ErrorKind, Key, Value,
+    cluster::fan_out,
     group::{
         admission::{AdmittedWrite, JointPermit, LockedWrite},
         editor::{Draft, KeptMeta, KeyScope, ScopedEditor},
@@ -23,7 +25,6 @@ use crate::{
     },
     message::{Condition, EditCall, PeerWrite, WriteOp},
     store::Meta,
-    types::CONCURRENT_CALLS_MAX,
 };
 
 /// The most keys in one edit. Their commit takes some tens of milliseconds.
@@ -296,7 +297,7 @@ async fn run_all(calls: Vec<impl Future<Output = Result<(), Error>>>) -> Result<
     if calls.is_empty() {
         return Ok(());
     }
-    stream::iter(calls).buffer_unordered(CONCURRENT_CALLS_MAX).try_collect().await
+    fan_out(calls, identity).try_collect().await
 }
 
 fn too_many_keys() -> Error {

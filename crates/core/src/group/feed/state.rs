@@ -9,16 +9,15 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{StreamExt, stream};
+use futures_util::StreamExt;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    cluster::Cluster,
+    cluster::{Cluster, fan_out},
     group::{cache::LocalCache, invalidation::InvalidationPath, parts::GroupParts},
-    message::{ControlCall, ControlReply, FeedStatus},
+    message::{ControlCall, FeedStatus},
     ports::change_feed::SILENCE_MAX,
-    types::CONCURRENT_CALLS_MAX,
 };
 
 /// How long a peer has to answer. A silent one counts as not listening.
@@ -131,16 +130,11 @@ impl FeedState {
     }
 
     pub(super) async fn peer_statuses(&self) -> Vec<FeedStatus> {
-        let peers = self.cluster.view().peer_names();
-        stream::iter(peers).map(|peer| self.peer_status(peer)).buffer_unordered(CONCURRENT_CALLS_MAX).collect().await
+        fan_out(self.cluster.view().peer_names(), |peer| self.peer_status(peer)).collect().await
     }
 
     pub(super) async fn peer_status(&self, peer: Arc<str>) -> FeedStatus {
         let call = ControlCall::Feed { group: self.cache.name().clone() };
-        match self.cluster.call_peer(&peer, call, Instant::now() + CALL_TIMEOUT).await {
-            Ok(ControlReply::Feed(status)) => status,
-            // The peer is down, lacks the group, or is of a build that elects its listeners.
-            _ => FeedStatus::default(),
-        }
+        self.cluster.ask(&peer, call, CALL_TIMEOUT).await.unwrap_or_default()
     }
 }

@@ -4,7 +4,8 @@ use super::Group;
 use crate::{
     Error, ErrorKind,
     cluster::NodeRun,
-    message::{BackupOp, BackupReply, CopyLabel},
+    group::copies::GroupCopies,
+    message::{BackupOp, BackupReply, EntryPage, MoveOp, MoveReply, SourceId},
     ownership::PurgeExemptions,
     placement::SlotSet,
     store::Tier,
@@ -33,16 +34,38 @@ impl Group {
         cache.store().drop_where(|slot, tier| dropped.contains(slot) && !is_kept(tier));
     }
 
-    /// Handles a request from the run `from` of a peer about the group's values.
+    /// Handles a request from the run `from` of a peer about the group's copies.
     pub(crate) async fn handle_backup(&self, from: NodeRun, op: BackupOp) -> Result<BackupReply, Error> {
-        Ok(match (op, self.copies()) {
-            (BackupOp::Changes { slots, after }, _) => {
-                let page = self.merger().map(|merger| merger.report_changes(&slots, after.as_ref()));
-                BackupReply::Changes(page.unwrap_or_default())
+        self.copies_for(&from)?.handle(from, op).await
+    }
+
+    /// Handles a request of the run `from`, which has acquired slots.
+    pub(crate) async fn handle_move(&self, from: &NodeRun, op: MoveOp) -> Result<MoveReply, Error> {
+        Ok(match op {
+            MoveOp::Locate { term, slots } => MoveReply::Handed(self.copies_for(from)?.hand_over(term, &slots).await?),
+            MoveOp::Fetch(source, request) => {
+                let (page, next) = match source {
+                    SourceId::Release(term) => self.moves().page_of_release(term, request).await?,
+                    SourceId::Copy(label) => self.copies_for(from)?.page_of_copy(label, request)?,
+                };
+                MoveReply::Page(page, next)
             }
-            (op, _) if op.source().is_some_and(CopyLabel::is_release) => self.moves().answer_for_release(op).await?,
-            (op, Some(copies)) => copies.handle(from, op).await?,
-            (_, None) => return Err(Refusal::NoCopies.error(ErrorKind::Invalid, "the group has no copies")),
+            MoveOp::Finish { term, slots } => {
+                self.moves().finish_offer(term, &slots);
+                MoveReply::Page(EntryPage::default(), None)
+            }
+            MoveOp::Changes { slots, after } => {
+                let page = self.merger().map(|merger| merger.report_changes(&slots, after.as_ref()));
+                MoveReply::Changes(page.unwrap_or_default())
+            }
         })
+    }
+
+    /// Returns the copies for a peer's request, and notes which run of that peer relies on them.
+    fn copies_for(&self, from: &NodeRun) -> Result<&GroupCopies, Error> {
+        let copies =
+            self.copies().ok_or_else(|| Refusal::NoCopies.error(ErrorKind::Invalid, "the group has no copies"))?;
+        copies.hear_run(from);
+        Ok(copies)
     }
 }

@@ -13,8 +13,8 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::join_all;
-use tokio::time::{Instant, sleep};
+use futures_util::StreamExt;
+use tokio::time::Instant;
 
 use self::{
     demand::HotKeySketch,
@@ -26,8 +26,8 @@ use super::{
 };
 use crate::{
     Error, Key, Moment,
-    cluster::Cluster,
-    message::{ControlCall, ControlReply, PeerMeta, PeerResponse, ReceivedGet, ReceiverRole, ReleasedState},
+    cluster::{CallResult, Cluster, fan_out},
+    message::{ControlCall, PeerMeta, PeerResponse, ReceivedGet, ReceiverRole, ReleasedState},
     ownership::SlotOwnership,
     placement::{Slot, SlotSet},
     store::{HOT_SHARE, Inserted, Meta, Tier},
@@ -37,9 +37,6 @@ use crate::{
 
 /// How long to wait for a lessee to confirm a revocation before retrying. Even a busy node needs only milliseconds.
 const REVOKE_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// The delay between revocation attempts.
-const REVOKE_BACKOFF: Duration = Duration::from_millis(20);
 
 /// The maximum rounding error in a hot copy's age: both the owner and this node read their wall clocks in whole
 /// milliseconds.
@@ -214,22 +211,12 @@ impl HotCopies {
             Some(lessees) => lessees.to_vec(),
             None => self.cluster.view().peer_names(),
         };
-        let revoke_from = async |lessee: Arc<str>| {
-            loop {
-                let left = expires_at.since(self.cache.now());
-                if left.is_zero() {
-                    return false;
-                }
-                let call = ControlCall::Revoke { group: self.cache.peer_name().clone(), key: key.clone() };
-                if let Ok(ControlReply::Revoked) =
-                    self.cluster.call_peer(&lessee, call, Instant::now() + REVOKE_TIMEOUT.min(left)).await
-                {
-                    return true;
-                }
-                sleep(REVOKE_BACKOFF.min(expires_at.since(self.cache.now()))).await;
-            }
-        };
-        join_all(lessees.into_iter().map(revoke_from)).await.into_iter().all(|confirmed| confirmed)
+        let call = ControlCall::Revoke { group: self.cache.peer_name().clone(), key: key.clone() };
+        let deadline = Instant::now() + expires_at.since(self.cache.now());
+        let replies =
+            fan_out(&lessees, |lessee| self.cluster.ask_until(lessee, call.clone(), REVOKE_TIMEOUT, deadline));
+        // The other lessees are told even if one fails.
+        replies.collect::<Vec<CallResult<()>>>().await.iter().all(Result::is_ok)
     }
 
     /// Handles a revocation from the owner: drops the hot copy of `key`, including one still in flight (P4). This may

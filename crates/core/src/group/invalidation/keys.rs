@@ -6,15 +6,16 @@ use tokio::time::Instant;
 
 use crate::{
     Error, ErrorKind, Key, Version,
-    cluster::Cluster,
+    cluster::{CallFailure::Refused, Cluster},
     group::{
-        cache::{LayoutReply, LocalCache},
+        cache::LocalCache,
         marks::{Cutoff, GroupMarks},
         parts::GroupParts,
         read::ReadPath,
         write::WritePath,
     },
     message::{Condition, ControlCall, PeerWrite, WriteOp},
+    types::Refusal,
 };
 
 /// How long an owner that has just answered may take to say whether it has the group.
@@ -128,9 +129,9 @@ impl KeyInvalidator {
         let started_at = self.cache.now();
         let Some(owner) = view.owner(self.cache.slot_of(key), key.as_bytes()) else { return false };
         let probe = ControlCall::Revoke { group: self.cache.peer_name().clone(), key: key.clone() };
-        let reply = self.cluster.call_peer(&owner.name, probe, Instant::now() + PROBE_TIMEOUT).await;
-        reply.is_err_and(|error| error.is_unknown_group())
-            && self.cache.ask_for_layout(&owner.name).await == LayoutReply::Agrees
+        let reply = self.cluster.ask::<()>(&owner.name, probe, PROBE_TIMEOUT).await;
+        matches!(reply, Err(Refused(Refusal::NoGroup)))
+            && matches!(self.cache.ask_for_other_layout(&owner.name).await, Ok(None))
             && self.marks.confirm_members(&view, started_at, deadline).await.is_ok()
             && self.cluster.peek_view().number() == view.number()
     }

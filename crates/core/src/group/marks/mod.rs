@@ -24,19 +24,19 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{StreamExt, stream};
+use futures_util::StreamExt;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
 pub(super) use self::cutoff::Cutoff;
-use super::{
-    cache::{LayoutReply, LocalCache},
-    host::GroupHost,
-};
+use super::{cache::LocalCache, host::GroupHost};
 use crate::{
     Error, ErrorKind, Moment, Peer, View,
-    cluster::Cluster,
-    message::{ControlCall, ControlReply, MARKS_MAX},
+    cluster::{
+        CallFailure::{Gone, Refused, Unanswered},
+        Cluster,
+    },
+    message::{ControlCall, ControlReply, FromReply, MARKS_MAX, MarksPage},
     ownership::Authority,
     store::{Mark, NAMES_PER_NUMBER_MAX, TAG_COUNT, Tag},
     types::{HybridTime, Refusal},
@@ -45,14 +45,8 @@ use crate::{
 /// The maximum number of tags in one [`Group::invalidate_tags`](crate::Group::invalidate_tags).
 pub const MARKS_AT_ONCE_MAX: usize = 1_000;
 
-/// The maximum number of members contacted concurrently.
-pub(crate) const FAN_OUT_MAX: usize = 64;
-
 /// How long to wait for a member's reply before retrying.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The delay before an exchange of marks is retried. Jitter shortens it by up to half.
-const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Returns the distinct marks that `tags` hash to.
 pub(super) fn marks_for_tags<T: AsRef<[u8]>>(tags: &[T]) -> Vec<Mark> {
@@ -108,8 +102,8 @@ impl GroupMarks {
         let clocks = self.settle_cutoff(&view, cutoff, is_repeat, clock_deadline).await;
         let to = cutoff.time;
         self.raise_locally(marks.iter().map(|mark| (*mark, to)));
-        let call = || ControlCall::Raise { group: self.cache.peer_name().clone(), marks: marks.to_vec(), to };
-        self.broadcast(&view, deadline, call, |reply| matches!(reply, ControlReply::Raised)).await?;
+        let call = ControlCall::Raise { group: self.cache.peer_name().clone(), marks: marks.to_vec(), to };
+        self.broadcast(&view, deadline, call, |()| true).await?;
         clocks?;
         // Unlike a load, this exchange ensures that a scan that starts later sees the raised marks.
         if self.is_frozen.fetch_or(false, Ordering::AcqRel) {
@@ -165,14 +159,8 @@ impl GroupMarks {
         deadline: Instant,
         mut note: impl FnMut(HybridTime),
     ) -> Result<(), Error> {
-        let observe = |reply| match reply {
-            ControlReply::Clock { reading } if self.cluster.identity().observe(reading).is_ok() => {
-                note(reading);
-                true
-            }
-            _ => false,
-        };
-        self.broadcast(view, deadline, || ControlCall::Clock, observe).await
+        let observe = |reading| self.cluster.identity().observe(reading).map(|()| note(reading)).is_ok();
+        self.broadcast(view, deadline, ControlCall::Clock, observe).await
     }
 
     /// Fails if a node outside `view` may have values, so that the replies of its members since `started_at` are not
@@ -221,31 +209,21 @@ impl GroupMarks {
     }
 
     /// Sends a call to every peer in `view`. Fails if a peer does not reply or `accept` rejects its reply.
-    async fn broadcast(
+    async fn broadcast<R: FromReply>(
         &self,
         view: &View,
         deadline: Instant,
-        call: impl Fn() -> ControlCall,
-        mut accept: impl FnMut(ControlReply) -> bool,
+        call: ControlCall,
+        mut accept: impl FnMut(R) -> bool,
     ) -> Result<(), Error> {
-        let members = view.peer_names();
-        let replies = stream::iter(members).map(|member| {
-            let call = call();
-            async move {
-                let reply = self.cluster.call_peer(&member, call, deadline.min(Instant::now() + CALL_TIMEOUT)).await;
-                (member, reply)
-            }
-        });
-        let mut replies = replies.buffer_unordered(FAN_OUT_MAX);
+        let mut replies = self.cluster.ask_all(view.peer_names(), call, CALL_TIMEOUT.min(deadline - Instant::now()));
         let mut unheard = None;
         while let Some((member, reply)) = replies.next().await {
             let is_confirmed = match reply {
                 Ok(reply) => accept(reply),
                 // A peer without this group has nothing to invalidate, unless it shards the group differently (P12).
-                Err(error) if error.is_unknown_group() => {
-                    self.cache.ask_for_layout(&member).await == LayoutReply::Agrees
-                }
-                Err(_) => false,
+                Err(Refused(Refusal::NoGroup)) => matches!(self.cache.ask_for_other_layout(&member).await, Ok(None)),
+                Err(Refused(_) | Gone(_) | Unanswered(_)) => false,
             };
             if !is_confirmed {
                 unheard = Some(member);
@@ -323,7 +301,7 @@ impl GroupMarks {
     pub(crate) fn exchange(&self, marks: &[(Mark, HybridTime)], page: u16) -> Result<ControlReply, Error> {
         self.merge(marks)?;
         let (marks, next_page) = self.mark_page(page);
-        Ok(ControlReply::Marks { marks, next_page })
+        Ok(ControlReply::Marks(MarksPage { marks, next_page }))
     }
 
     /// Returns whether the group has learned of the invalidations on the other members. A joining node must not serve
@@ -338,30 +316,25 @@ impl GroupMarks {
         while ours < TAG_COUNT || theirs < TAG_COUNT {
             let (marks, our_next_page) = self.mark_page(ours);
             let call = ControlCall::Marks { group: self.cache.peer_name().clone(), marks, page: theirs };
-            match self.cluster.call_peer(member, call, Instant::now() + CALL_TIMEOUT).await {
-                Ok(ControlReply::Marks { marks, next_page }) if next_page.is_none_or(|next| next > theirs) => {
+            match self.cluster.ask(member, call, CALL_TIMEOUT).await {
+                Ok(MarksPage { marks, next_page }) if next_page.is_none_or(|next| next > theirs) => {
                     if self.merge(&marks).is_err() {
                         return false;
                     }
                     (ours, theirs) = (our_next_page.unwrap_or(TAG_COUNT), next_page.unwrap_or(TAG_COUNT));
                 }
                 // A peer without this group has no marks for it, but it may shard the group differently (P12).
-                Err(error) if error.is_unknown_group() => {
-                    let reply = self.cache.ask_for_layout(member).await;
-                    if let LayoutReply::Dissents(layout) = reply {
+                Err(Refused(Refusal::NoGroup)) => {
+                    let reply = self.cache.ask_for_other_layout(member).await;
+                    if let Ok(Some(layout)) = reply {
                         self.cache.note_dissenter(member.into(), layout);
                     }
-                    return reply != LayoutReply::Silent;
+                    return reply.is_ok();
                 }
-                Ok(_) | Err(_) => return false,
+                Ok(_) | Err(Refused(_) | Gone(_) | Unanswered(_)) => return false,
             }
         }
         true
-    }
-
-    /// Sleeps before a retry, with jitter so that nodes waiting for the same member do not retry in lockstep.
-    pub(crate) async fn back_off(&self) {
-        sleep(self.cluster.jittered(RETRY_BACKOFF)).await;
     }
 
     /// Records that the marks have been exchanged with the members that existed when the group was opened.

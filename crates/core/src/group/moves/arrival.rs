@@ -5,28 +5,26 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{
-    GroupMoves,
-    contents::{ArrivalId, ValueSource},
-    fetch::{FetchStep, PageFetch, RETRY_BACKOFF},
-    offer::END_POSITION,
+    CLAIMER_SILENCE_MAX, GroupMoves,
+    contents::{ArrivalId, Release, ValueSource},
+    fetch::{FetchStep, PageFetch},
     page::PAGE_TIMEOUT,
 };
 use crate::{
     Excerpt, Key, Version,
-    message::BackupOp,
+    cluster::{
+        Backoff,
+        CallFailure::{Gone, Refused, Unanswered},
+    },
+    message::MoveOp,
     ownership::HANDOFF_TIME,
     placement::{Slot, SlotSet},
+    types::Refusal,
 };
 
 /// How long a previous owner may fail to answer before nothing waits for it any more. With typical membership leases, a
 /// node that is paused for longer gets removed.
 const RELEASER_SILENCE_MAX: Duration = Duration::from_secs(10);
-
-/// The longest delay before a previous owner that has failed is asked again.
-const RETRY_BACKOFF_MAX: Duration = Duration::from_millis(500);
-
-/// How often the end of a fetch is reported. The previous owner stops waiting for that after a few seconds anyway.
-const END_TRIES_MAX: usize = 4;
 
 /// How often an arrival checks whether its group has the invalidation marks. Fetching them takes one round trip.
 const MARKS_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -57,11 +55,12 @@ impl GroupMoves {
             return;
         }
         begun.assign(&slots, Some(term));
-        let source = Arc::new(ValueSource::of_release(from, term));
-        let id = self.contents.restart_arrival(&slots, source.clone(), |key| self.cache.slot_of(key));
+        let release = Release { from: from.clone(), term };
+        let source = ValueSource::Release(release.clone());
+        let id = self.contents.restart_arrival(&slots, source, |key| self.cache.slot_of(key));
         let this = self.clone();
         self.cluster.runtime().spawn(async move {
-            this.fetch_release(id, &source).await;
+            this.fetch_release(id, &release).await;
             this.contents.end_arrival(id, |key| this.cache.slot_of(key));
         });
     }
@@ -84,18 +83,19 @@ impl GroupMoves {
         from: &Arc<str>,
         term: Version,
     ) -> (ArrivalId, ReleaseEnd) {
-        let (slots, source) = (self.contents.arriving(id), Arc::new(ValueSource::of_release(from, term)));
-        let id = self.contents.set_source(id, &slots, source.clone());
+        let slots = self.contents.arriving(id);
+        let release = Release { from: from.clone(), term };
+        let id = self.contents.set_source(id, &slots, ValueSource::Release(release.clone()));
         self.begun_releases.lock().assign(&slots, Some(term));
-        (id, self.fetch_release(id, &source).await)
+        (id, self.fetch_release(id, &release).await)
     }
 
     /// Returns once no further entry can arrive. The previous owner keeps its entries for [`HANDOFF_TIME`].
-    async fn fetch_release(&self, id: ArrivalId, source: &Arc<ValueSource>) -> ReleaseEnd {
+    async fn fetch_release(&self, id: ArrivalId, release: &Release) -> ReleaseEnd {
         let until = Instant::now() + HANDOFF_TIME;
         let evictions_before = self.evictions();
-        let end = timeout_at(until, self.fetch_all(id, source)).await.unwrap_or(ReleaseEnd::Abandoned);
-        self.report_losses(source, end, self.evictions() - evictions_before);
+        let end = timeout_at(until, self.fetch_all(id, release)).await.unwrap_or(ReleaseEnd::Abandoned);
+        self.report_losses(release, end, self.evictions() - evictions_before);
         if end == ReleaseEnd::Partial {
             self.contents.set_on_demand(id);
             let _is_over = timeout_at(until, self.contents.wait_until(|it| it.arriving(id).is_empty())).await;
@@ -103,14 +103,15 @@ impl GroupMoves {
         end
     }
 
-    async fn fetch_all(&self, id: ArrivalId, source: &Arc<ValueSource>) -> ReleaseEnd {
-        let (released, releaser) = (self.contents.arriving(id), &source.holders[0]);
+    async fn fetch_all(&self, id: ArrivalId, release: &Release) -> ReleaseEnd {
+        let (released, releaser) = (self.contents.arriving(id), &release.from);
         self.wait_until_ready(&released).await;
         let distrusted = self.contents.arriving(id).iter().filter(|slot| !self.accepts_release(*slot)).collect();
         self.give_up(&distrusted);
 
-        let mut fetch = PageFetch::new(self, id, source);
-        let (mut answered_at, mut backoff) = (Instant::now(), RETRY_BACKOFF);
+        let source = ValueSource::Release(release.clone());
+        let mut fetch = PageFetch::new(self, id, &source);
+        let (mut answered_at, mut backoff) = (Instant::now(), Backoff::default());
         let end = loop {
             let slots = self.contents.arriving(id);
             if slots.is_empty() || self.cluster.contact().has_ended() {
@@ -121,13 +122,13 @@ impl GroupMoves {
                 Ok(FetchStep::Done { is_partial: true }) => break ReleaseEnd::Partial,
                 // The previous owner has waited before it answered so.
                 Ok(FetchStep::Pending | FetchStep::Advanced) => {
-                    (answered_at, backoff) = (Instant::now(), RETRY_BACKOFF);
+                    (answered_at, backoff) = (Instant::now(), Backoff::default());
                 }
-                Err(error) if error.is_unknown_group() => return ReleaseEnd::Complete,
-                Err(error) => {
+                Err(Refused(Refusal::NoGroup)) => return ReleaseEnd::Complete,
+                // No other node has the entries, so even one that is gone is worth waiting for.
+                Err(error @ (Refused(_) | Gone(_) | Unanswered(_))) => {
                     tracing::debug!(from = %Excerpt(releaser), %error, "failed to fetch the entries of released slots");
-                    sleep(backoff).await;
-                    backoff = RETRY_BACKOFF_MAX.min(2 * backoff);
+                    backoff.wait(&self.cluster).await;
                 }
             }
             self.contents.set_awaited(id, answered_at.elapsed() >= RELEASER_SILENCE_MAX);
@@ -135,7 +136,7 @@ impl GroupMoves {
         let (group, entries) = (self.cache.name(), fetch.arrived_count);
         tracing::debug!(%group, from = %Excerpt(releaser), slots = released.len(), entries, "fetched a release");
         if !self.contents.is_closed() && !self.cluster.contact().has_ended() {
-            self.report_end(source.clone(), released);
+            self.report_end(release.clone(), released);
         }
         end
     }
@@ -150,18 +151,13 @@ impl GroupMoves {
     }
 
     /// Lets the previous owner drop its entries of `slots`, and leave if it is draining.
-    fn report_end(&self, source: Arc<ValueSource>, slots: SlotSet) {
-        let (cluster, group) = (self.cluster.clone(), self.cache.peer_name().clone());
+    fn report_end(&self, Release { from, term }: Release, slots: SlotSet) {
+        let cluster = self.cluster.clone();
+        let finish = self.call(MoveOp::Finish { term, slots });
+        let deadline = Instant::now() + CLAIMER_SILENCE_MAX;
         tokio::spawn(async move {
-            let (releaser, label) = (&source.holders[0], source.label);
-            for _ in 0..END_TRIES_MAX {
-                let op = BackupOp::Fetch { label, slots: slots.clone(), position: END_POSITION };
-                let call = crate::message::ControlCall::Backup { group: group.clone(), op };
-                let reply = cluster.call_peer(releaser, call, Instant::now() + PAGE_TIMEOUT).await;
-                if reply.is_ok() || cluster.link_to(releaser).is_none() {
-                    return;
-                }
-                sleep(RETRY_BACKOFF_MAX).await;
+            if let Err(error) = cluster.ask_until::<()>(&from, finish, PAGE_TIMEOUT, deadline).await {
+                tracing::debug!(from = %Excerpt(&from), %error, "failed to report the end of a handoff");
             }
         });
     }
@@ -180,7 +176,7 @@ impl GroupMoves {
     pub(super) async fn pull_from_release(
         &self,
         id: ArrivalId,
-        source: &ValueSource,
+        release: &Release,
         key: &Key,
         deadline: Instant,
     ) -> Option<bool> {
@@ -188,10 +184,11 @@ impl GroupMoves {
         if !self.accepts_release(slot) {
             return Some(false);
         }
-        let is_listed = self.cluster.link_to_previous_owner(&source.holders[0]).is_some();
+        let is_listed = self.cluster.link_to_previous_owner(&release.from).is_some();
         // With a limit of zero, a miss does not ask. The previous owner's own limit decides what it sends unasked.
         let has_entry = if is_listed && self.ownership.handoff_len_max() > 0 {
-            self.pull_from_any(id, source, key, deadline.saturating_duration_since(Instant::now())).await?
+            let source = ValueSource::Release(release.clone());
+            self.pull_from_any(id, &source, key, deadline.saturating_duration_since(Instant::now())).await?
         } else {
             false
         };
@@ -217,11 +214,11 @@ impl GroupMoves {
         self.cache.store().stats().main.evictions.capacity
     }
 
-    fn report_losses(&self, source: &ValueSource, end: ReleaseEnd, evicted: u64) {
+    fn report_losses(&self, release: &Release, end: ReleaseEnd, evicted: u64) {
         if self.cache.is_reproducible() {
             return;
         }
-        let (group, from) = (self.cache.name(), Excerpt(&source.holders[0]));
+        let (group, from) = (self.cache.name(), Excerpt(&release.from));
         if end == ReleaseEnd::Abandoned {
             tracing::warn!(%group, %from, "values without an origin may be lost, because their previous owner has failed");
         }

@@ -24,7 +24,7 @@ use tokio::sync::watch;
 
 use crate::{
     Key, Moment, Version,
-    message::{CopyLabel, PushedEntry},
+    message::{CopyLabel, PeerEntry, SourceId},
     placement::{Slot, SlotSet},
     support::RandomState,
 };
@@ -36,19 +36,45 @@ pub(super) const WRITTEN_KEYS_MAX: usize = 262_144;
 /// Identifies slots whose values arrive together.
 pub(in crate::group) type ArrivalId = u64;
 
-/// A current copy or a release, from which a new owner fills its store.
+/// Where a new owner gets the values of its slots.
 #[derive(Clone)]
-pub(in crate::group) struct ValueSource {
+pub(in crate::group) enum ValueSource {
+    Release(Release),
+    Copy(Arc<CopySource>),
+}
+
+/// The store of the node that has released the slots under `term`.
+#[derive(Clone)]
+pub(in crate::group) struct Release {
+    pub(in crate::group) from: Arc<str>,
+    pub(in crate::group) term: Version,
+}
+
+/// A current copy.
+#[derive(Clone)]
+pub(in crate::group) struct CopySource {
     pub(in crate::group) label: CopyLabel,
     /// The nodes that have the values, in the order in which to ask them.
     pub(in crate::group) holders: Vec<Arc<str>>,
 }
 
 impl ValueSource {
-    pub(super) fn of_release(from: &Arc<str>, term: Version) -> Self {
-        Self { label: CopyLabel::of_release(term), holders: vec![from.clone()] }
+    pub(super) fn id(&self) -> SourceId {
+        match self {
+            Self::Release(release) => SourceId::Release(release.term),
+            Self::Copy(copy) => SourceId::Copy(copy.label),
+        }
     }
 
+    pub(super) fn holders(&self) -> &[Arc<str>] {
+        match self {
+            Self::Release(release) => std::slice::from_ref(&release.from),
+            Self::Copy(copy) => &copy.holders,
+        }
+    }
+}
+
+impl CopySource {
     pub(in crate::group) fn is_on(&self, member: &str) -> bool {
         self.holders.iter().any(|holder| **holder == *member)
     }
@@ -58,7 +84,7 @@ impl ValueSource {
 pub(in crate::group) enum KeyLocation {
     OwnStore,
     /// At the source, unless it has arrived already.
-    Source(ArrivalId, Arc<ValueSource>),
+    Source(ArrivalId, ValueSource),
     /// The slot is not here, or its copy has yet to be found.
     Unknown,
 }
@@ -100,15 +126,15 @@ enum ArrivalStage {
     /// The copy has yet to be found.
     Searching,
     /// The sender has yet to see the copy.
-    Found(Arc<ValueSource>),
+    Found(ValueSource),
     /// The sender has seen the copy, and has continued it if possible.
-    Planned(Arc<ValueSource>),
+    Planned(ValueSource),
     /// All pages have arrived, but the source has further values that a miss can read.
-    OnDemand(Arc<ValueSource>),
+    OnDemand(ValueSource),
 }
 
 impl ArrivingSlots {
-    fn source(&self) -> Option<&Arc<ValueSource>> {
+    fn source(&self) -> Option<&ValueSource> {
         match &self.stage {
             ArrivalStage::Searching => None,
             ArrivalStage::Found(source) | ArrivalStage::Planned(source) | ArrivalStage::OnDemand(source) => {
@@ -227,7 +253,8 @@ impl StoreContents {
 
     /// Returns the slots that arrive from the store of a previous owner that `is_chosen`.
     pub(in crate::group) fn released_by(&self, is_chosen: impl Fn(&str) -> bool) -> SlotSet {
-        let is_release = |source: &Arc<ValueSource>| source.label.is_release() && is_chosen(&source.holders[0]);
+        let is_release =
+            |source: &ValueSource| matches!(source, ValueSource::Release(release) if is_chosen(&release.from));
         self.arriving_where(|arrival| arrival.source().is_some_and(is_release))
     }
 
@@ -235,7 +262,7 @@ impl StoreContents {
     pub(super) fn restart_arrival(
         &self,
         slots: &SlotSet,
-        source: Arc<ValueSource>,
+        source: ValueSource,
         slot_of: impl Fn(&Key) -> Slot,
     ) -> ArrivalId {
         let mut table = self.table.lock();
@@ -299,14 +326,14 @@ impl StoreContents {
     }
 
     /// Moves those of `slots` that belong to an arrival into one of their own, with their `source`.
-    pub(in crate::group) fn set_source(&self, id: ArrivalId, slots: &SlotSet, source: Arc<ValueSource>) -> ArrivalId {
+    pub(in crate::group) fn set_source(&self, id: ArrivalId, slots: &SlotSet, source: ValueSource) -> ArrivalId {
         let mut table = self.table.lock();
         let (slots, is_first_source) = match table.arrivals.get_mut(&id) {
             Some(arrival) => (take_from(&mut arrival.slots, slots), matches!(arrival.stage, ArrivalStage::Searching)),
             None => (SlotSet::default(), false),
         };
         // A later source lacks the writes that this node has made meanwhile, so it must not be continued.
-        let can_be_continued = is_first_source && !source.label.is_release();
+        let can_be_continued = is_first_source && matches!(source, ValueSource::Copy(_));
         let stage = if can_be_continued { ArrivalStage::Found(source) } else { ArrivalStage::Planned(source) };
         let id = table.add_arrival(ArrivingSlots { slots, stage, is_awaited: false });
         self.changed.send_replace(());
@@ -314,11 +341,11 @@ impl StoreContents {
     }
 
     /// Returns the arrivals whose copies have been found, and that are not marked as planned.
-    pub(in crate::group) fn unplanned_sources(&self) -> Vec<(ArrivalId, SlotSet, Arc<ValueSource>)> {
+    pub(in crate::group) fn unplanned_sources(&self) -> Vec<(ArrivalId, SlotSet, Arc<CopySource>)> {
         let table = self.table.lock();
         let mut unplanned = Vec::new();
         for (id, arrival) in &table.arrivals {
-            if let ArrivalStage::Found(source) = &arrival.stage {
+            if let ArrivalStage::Found(ValueSource::Copy(source)) = &arrival.stage {
                 unplanned.push((*id, arrival.slots.clone(), source.clone()));
             }
         }
@@ -350,7 +377,7 @@ impl StoreContents {
     pub(in crate::group) fn store_arrived(
         &self,
         id: ArrivalId,
-        entry: &PushedEntry,
+        entry: &PeerEntry,
         slot: Slot,
         store: impl FnOnce(),
     ) -> bool {

@@ -10,19 +10,24 @@ use tokio::{
 use super::{
     GroupMoves,
     contents::{ArrivalId, KeyLocation, ValueSource},
-    mismatch_error,
     page::TRANSFER_TIMEOUT,
 };
 use crate::{
     Error, Key, Moment,
+    cluster::{
+        CallFailure,
+        CallFailure::{Gone, Refused},
+        CallResult,
+    },
     group::errors::unreachable_error,
-    message::{BackupOp, BackupReply, CopyLabel, CopyPage, PUSH_ENTRIES_MAX, PeerError, PushedEntry},
+    message::{EntryPage, MoveOp, PAGE_ENTRIES_MAX, PageRequest, PeerEntry, PeerError, SourceId},
     placement::{Slot, SlotSet},
     stats::Direction,
+    types::Refusal,
 };
 
-/// The delay before a member is asked again.
-pub(in crate::group) const RETRY_BACKOFF: Duration = Duration::from_millis(50);
+/// How often a miss looks for its source again. Not every change of the claims notifies it.
+const MISS_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long a miss waits for the previous owner if the origin has the value too.
 const ORIGIN_MISS_WAIT: Duration = Duration::from_millis(50);
@@ -40,7 +45,7 @@ const COPY_READ_TIMEOUT: Duration = Duration::from_millis(500);
 pub(in crate::group) struct PageFetch<'a> {
     moves: &'a GroupMoves,
     id: ArrivalId,
-    label: CopyLabel,
+    source: SourceId,
     /// The holders that are left, in the order in which to ask them. Each has the keys in an order of its own.
     cursors: Vec<Cursor<'a>>,
     /// How many values have arrived for keys that were not written here.
@@ -58,14 +63,14 @@ pub(in crate::group) enum FetchStep {
     Pending,
     /// A page has been stored, and more follow.
     Advanced,
-    /// The last page has been stored. See [`CopyPage::is_partial`].
+    /// The last page has been stored. See [`EntryPage::is_partial`].
     Done { is_partial: bool },
 }
 
 impl<'a> PageFetch<'a> {
     pub(in crate::group) fn new(moves: &'a GroupMoves, id: ArrivalId, source: &'a ValueSource) -> Self {
-        let cursors = source.holders.iter().map(|holder| Cursor { holder, position: 0 }).collect();
-        Self { moves, id, label: source.label, cursors, arrived_count: 0 }
+        let cursors = source.holders().iter().map(|holder| Cursor { holder, position: 0 }).collect();
+        Self { moves, id, source: source.id(), cursors, arrived_count: 0 }
     }
 
     /// Returns the member that is asked next.
@@ -88,24 +93,24 @@ impl<'a> PageFetch<'a> {
         &mut self,
         slots: SlotSet,
         on_arrival: impl Fn(&Key),
-    ) -> Result<FetchStep, PeerError> {
-        let Self { moves, id, label, .. } = *self;
+    ) -> CallResult<FetchStep> {
+        let Self { moves, id, source, .. } = *self;
         let Cursor { holder, position } =
-            *self.cursors.first().ok_or_else(|| PeerError::not_sent("no holder is left"))?;
-        let mut store = |entries: Vec<PushedEntry>, asked_at| {
+            *self.cursors.first().ok_or_else(|| Gone(PeerError::not_sent("no holder is left")))?;
+        let mut store = |entries: Vec<PeerEntry>, asked_at| {
             for entry in &entries {
-                let has_arrived = moves.store_arrived((id, label), entry, asked_at, || on_arrival(&entry.key));
+                let has_arrived = moves.store_arrived((id, source), entry, asked_at, || on_arrival(&entry.key));
                 self.arrived_count += u64::from(has_arrived);
             }
         };
         let asked_at = moves.cache.now();
         let (page, next) =
-            moves.request_page(holder, BackupOp::Fetch { label, slots, position }, TRANSFER_TIMEOUT).await?;
+            moves.request_page(holder, source, PageRequest::Next { slots, position }, TRANSFER_TIMEOUT).await?;
         if next == Some(position) {
             return Ok(FetchStep::Pending);
         }
         store(page.entries, asked_at);
-        moves.fetch_keys(holder, label, page.omitted, &mut store).await?;
+        moves.fetch_keys(holder, source, page.omitted, &mut store).await?;
         let Some(next) = next else { return Ok(FetchStep::Done { is_partial: page.is_partial }) };
         self.cursors[0].position = next;
         yield_now().await;
@@ -117,33 +122,33 @@ impl GroupMoves {
     async fn request_page(
         &self,
         holder: &str,
-        op: BackupOp,
+        source: SourceId,
+        request: PageRequest,
         timeout: Duration,
-    ) -> Result<(CopyPage, Option<u32>), PeerError> {
-        let is_held_here = *holder == **self.cluster.name() && op.source().is_some_and(|label| !label.is_release());
-        let reply = match self.local_copies().filter(|_| is_held_here) {
-            Some(copies) => copies.read_page(op).map_err(PeerError::Remote)?,
-            None => self.call(holder, op, timeout).await?,
-        };
-        let BackupReply::Page(page, next) = reply else { return Err(mismatch_error()) };
-        Ok((page, next))
+    ) -> CallResult<(EntryPage, Option<u32>)> {
+        if let SourceId::Copy(label) = source
+            && *holder == **self.cluster.name()
+            && let Some(copies) = self.local_copies()
+        {
+            return Ok(copies.page_of_copy(label, request)?);
+        }
+        self.cluster.ask(holder, self.call(MoveOp::Fetch(source, request)), timeout).await
     }
 
     /// Passes the entries of `keys` to `on_entries`, with the time at which they were requested.
     pub(in crate::group) async fn fetch_keys(
         &self,
         holder: &str,
-        label: CopyLabel,
+        source: SourceId,
         mut keys: Vec<Key>,
-        mut on_entries: impl FnMut(Vec<PushedEntry>, Moment),
-    ) -> Result<(), PeerError> {
+        mut on_entries: impl FnMut(Vec<PeerEntry>, Moment),
+    ) -> CallResult<()> {
         while !keys.is_empty() {
-            let asked = keys.split_off(keys.len().saturating_sub(PUSH_ENTRIES_MAX));
+            let asked = keys.split_off(keys.len().saturating_sub(PAGE_ENTRIES_MAX));
             let (asked_count, asked_at) = (asked.len(), self.cache.now());
-            let (page, _) =
-                self.request_page(holder, BackupOp::FetchKeys { label, keys: asked }, TRANSFER_TIMEOUT).await?;
+            let (page, _) = self.request_page(holder, source, PageRequest::Keys(asked), TRANSFER_TIMEOUT).await?;
             if page.omitted.len() >= asked_count {
-                return Err(mismatch_error());
+                return Err(CallFailure::malformed("the page has none of the keys"));
             }
             on_entries(page.entries, asked_at);
             keys.extend(page.omitted);
@@ -155,15 +160,16 @@ impl GroupMoves {
     /// `on_arrival` and returns `true` unless it has been written.
     fn store_arrived(
         &self,
-        (id, label): (ArrivalId, CopyLabel),
-        entry: &PushedEntry,
+        (id, source): (ArrivalId, SourceId),
+        entry: &PeerEntry,
         asked_at: Moment,
         on_arrival: impl FnOnce(),
     ) -> bool {
         let slot = self.cache.slot_of(&entry.key);
+        let is_release = matches!(source, SourceId::Release(_));
         let store = || {
             let is_stored = self.install(entry, self.ttl_start(&entry.meta, asked_at));
-            if is_stored && label.is_release() {
+            if is_stored && is_release {
                 self.cache.stats().handoffs.of(Direction::In).add(1);
             } else if is_stored && let Some(copies) = self.local_copies() {
                 copies.note_arrived(entry);
@@ -171,7 +177,7 @@ impl GroupMoves {
             on_arrival();
         };
         self.cache.loads().with_key_locked(&entry.key, || {
-            let is_acceptable = !label.is_release() || self.accepts_release(slot);
+            let is_acceptable = !is_release || self.accepts_release(slot);
             is_acceptable && self.contents.store_arrived(id, entry, slot, store)
         })
     }
@@ -192,10 +198,9 @@ impl GroupMoves {
                 KeyLocation::OwnStore => return Ok(false),
                 KeyLocation::Source(..) if self.cache.peek_main(key).is_some() => return Ok(false),
                 KeyLocation::Source(id, source) => {
-                    let read = if source.label.is_release() {
-                        self.pull_from_release(id, &source, key, until).await
-                    } else {
-                        self.pull_from_any(id, &source, key, copy_timeout).await
+                    let read = match &source {
+                        ValueSource::Release(release) => self.pull_from_release(id, release, key, until).await,
+                        ValueSource::Copy(_) => self.pull_from_any(id, &source, key, copy_timeout).await,
                     };
                     if let Some(has_entry) = read {
                         return Ok(has_entry);
@@ -206,11 +211,11 @@ impl GroupMoves {
                 KeyLocation::Unknown => {}
             }
             self.check_not_awaited(slot)?;
-            if Instant::now() + RETRY_BACKOFF >= until {
+            if Instant::now() + MISS_POLL_INTERVAL >= until {
                 return Err(unreachable_error("the nodes that may have the key's value do not respond: try again"));
             }
             // Look again after either a change or the delay.
-            drop(timeout(RETRY_BACKOFF, changes.changed()).await);
+            drop(timeout(MISS_POLL_INTERVAL, changes.changed()).await);
         }
     }
 
@@ -233,10 +238,10 @@ impl GroupMoves {
         key: &Key,
         timeout: Duration,
     ) -> Option<bool> {
-        for holder in &source.holders {
+        for holder in source.holders() {
             let asked_at = self.cache.now();
-            let Ok(entry) = self.read_key(holder, source.label, key, timeout).await else { continue };
-            return Some(entry.is_some_and(|entry| self.store_arrived((id, source.label), &entry, asked_at, || {})));
+            let Ok(entry) = self.read_key(holder, source.id(), key, timeout).await else { continue };
+            return Some(entry.is_some_and(|entry| self.store_arrived((id, source.id()), &entry, asked_at, || {})));
         }
         None
     }
@@ -244,17 +249,17 @@ impl GroupMoves {
     async fn read_key(
         &self,
         holder: &str,
-        label: CopyLabel,
+        source: SourceId,
         key: &Key,
         timeout: Duration,
-    ) -> Result<Option<PushedEntry>, PeerError> {
-        let read = self.request_page(holder, BackupOp::Read { label, key: key.clone() }, timeout).await;
-        let (CopyPage { mut entries, omitted, .. }, _) = match read {
-            Err(error) if error.is_unknown_group() && label.is_release() => return Ok(None),
+    ) -> CallResult<Option<PeerEntry>> {
+        let read = self.request_page(holder, source, PageRequest::Miss(key.clone()), timeout).await;
+        let (EntryPage { mut entries, omitted, .. }, _) = match read {
+            Err(Refused(Refusal::NoGroup)) if matches!(source, SourceId::Release(_)) => return Ok(None),
             read => read?,
         };
         // A backup omits a large value, which may need more time than the choice between two backups allows.
-        self.fetch_keys(holder, label, omitted, |large, _| entries = large).await?;
+        self.fetch_keys(holder, source, omitted, |large, _| entries = large).await?;
         Ok(entries.pop())
     }
 }

@@ -26,7 +26,7 @@ use tokio::time::{Instant, timeout};
 pub(crate) use self::offer::{CLAIMER_SILENCE_MAX, OfferEnd, PROBE_INTERVAL};
 pub(super) use self::{
     arrival::ReleaseEnd,
-    fetch::{FetchStep, PageFetch, RETRY_BACKOFF},
+    fetch::{FetchStep, PageFetch},
 };
 use self::{contents::StoreContents, offer::Offers};
 use super::{
@@ -36,7 +36,7 @@ use super::{
 use crate::{
     Error, Key, Moment, Version,
     cluster::Cluster,
-    message::{BackupOp, BackupReply, ControlCall, ControlReply, PeerError, PeerMeta, PushedEntry},
+    message::{ControlCall, CopyLabel, EntryPage, MoveOp, PageRequest, PeerEntry, PeerMeta},
     ownership::{Authority, SlotGate, SlotOwnership},
     placement::{Slot, SlotSet, SlotsBy},
     store::{ConditionalInsert, EvictionRank, Meta, Provenance, Tier},
@@ -49,10 +49,10 @@ const OWNER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The copies that this node keeps of the group.
 pub(super) trait LocalCopies: Send + Sync {
     /// Answers a request for a page, as it would for a peer.
-    fn read_page(&self, op: BackupOp) -> Result<BackupReply, Error>;
+    fn page_of_copy(&self, label: CopyLabel, request: PageRequest) -> Result<(EntryPage, Option<u32>), Error>;
 
     /// Called under the key's lock, after a value has been stored from a copy.
-    fn note_arrived(&self, entry: &PushedEntry);
+    fn note_arrived(&self, entry: &PeerEntry);
 }
 
 pub(crate) struct GroupMoves {
@@ -106,13 +106,9 @@ impl GroupMoves {
         self.copies.get()?.upgrade()
     }
 
-    /// Sends a request about this group's values.
-    pub(super) async fn call(&self, to: &str, op: BackupOp, timeout: Duration) -> Result<BackupReply, PeerError> {
-        let call = ControlCall::Backup { group: self.cache.peer_name().clone(), op };
-        match self.cluster.call_peer(to, call, Instant::now() + timeout).await? {
-            ControlReply::Backup(reply) => Ok(reply),
-            _ => Err(mismatch_error()),
-        }
+    /// Addresses a request to this group on a peer.
+    pub(super) fn call(&self, op: MoveOp) -> ControlCall {
+        ControlCall::Move { group: self.cache.peer_name().clone(), op }
     }
 
     /// Ends all arrivals and offers, because the group is closed.
@@ -266,14 +262,14 @@ impl GroupMoves {
 
     /// Returns whether an invalidation that reached this node before it reached the sender applies to `entry`. It may
     /// be acknowledged while the entry is in transit, and later callers may join the flight that waits for it (T1).
-    pub(super) fn is_invalidated_here(&self, entry: &PushedEntry, as_of: Moment) -> bool {
+    pub(super) fn is_invalidated_here(&self, entry: &PeerEntry, as_of: Moment) -> bool {
         self.cache.store().is_invalidated(entry.value.as_ref(), self.load_start_of(&entry.meta, as_of))
     }
 
     /// Stores an entry whose ttl counts from `as_of`, unless a newer version exists. Called under the key's lock in the
     /// flight table.
-    pub(super) fn install(&self, entry: &PushedEntry, as_of: Moment) -> bool {
-        let PushedEntry { key, value, meta: PeerMeta { version, ttl_left, .. }, stale_for, rank } = entry;
+    pub(super) fn install(&self, entry: &PeerEntry, as_of: Moment) -> bool {
+        let PeerEntry { key, value, meta: PeerMeta { version, ttl_left, .. }, stale_for, rank } = entry;
         // An unflushed record is authoritative for its key (B3).
         if self.journal.newest_version(key).is_some_and(|newest| newest > *version) {
             return false;
@@ -302,10 +298,6 @@ impl GroupMoves {
     }
 }
 
-pub(super) fn mismatch_error() -> PeerError {
-    PeerError::interrupted("the response does not match the request")
-}
-
 #[cfg(test)]
 impl GroupMoves {
     /// Returns whether `slot` is complete, and whether the store has the current state of `key`.
@@ -330,7 +322,7 @@ mod tests {
         let node = Node::new(node_config("a", FakeNetwork::with_claims()), members(&["a", "b"])).unwrap();
         let group = node.open_group("g", GroupConfig::default(), None).unwrap();
         let (moves, slot) = (group.moves(), Slot::of("g", b"{tag}"));
-        let source = Arc::new(contents::ValueSource::of_release(&"b".into(), Version::ZERO));
+        let source = contents::ValueSource::Release(contents::Release { from: "b".into(), term: Version::ZERO });
         let id = moves.contents.restart_arrival(&SlotSet::from_iter([slot]), source, |_| slot);
         moves.contents.set_awaited(id, true);
         for number in 0..contents::WRITTEN_KEYS_MAX {

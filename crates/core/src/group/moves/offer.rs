@@ -22,17 +22,16 @@ use super::{
     page::{PAGE_EXAMINED_MAX, PAGE_TIMEOUT, PageWriter},
 };
 use crate::{
-    Error, ErrorKind, Excerpt, Key, Value, Version,
-    message::{BackupOp, BackupReply, CopyPage, PeerError},
+    Error, Excerpt, Key, Value, Version,
+    cluster::{CallFailure::Refused, CallResult},
+    message::{EntryPage, MoveOp, PageRequest},
     ownership::HANDOFF_TIME,
     placement::{Slot, SlotSet},
     stats::Direction,
     store::{EvictionRank, HEAT_MAX, Hit, Hottest, Tier},
     support::{Rule, is_enabled},
+    types::Refusal,
 };
-
-/// The position with which a new owner says that it wants no further entries.
-pub(super) const END_POSITION: u32 = u32::MAX;
 
 /// How long a previous owner waits for a new owner that does not answer. With typical membership leases, a node that is
 /// paused for longer gets removed.
@@ -125,16 +124,19 @@ impl Offers {
 
 impl Offer {
     /// Removes and returns the entries of `slots` before `position`.
-    fn confirm(&mut self, slots: &SlotSet, position: u32) -> Vec<RankedHit> {
-        let end = self.entries.len().min(position as usize);
+    fn confirm(&mut self, slots: &SlotSet, position: usize) -> Vec<RankedHit> {
+        let end = self.entries.len().min(position);
         let of_slots = self.entries[..end].iter_mut().rev().filter(|(slot, _)| slots.contains(*slot));
         // An earlier request has confirmed all before the first gap.
-        let confirmed = of_slots.map_while(|(_, entry)| entry.take()).collect();
-        if position == END_POSITION {
-            self.taken.insert_all(slots);
-            if self.listed.difference(&self.taken).is_empty() {
-                self.entries = Vec::new();
-            }
+        of_slots.map_while(|(_, entry)| entry.take()).collect()
+    }
+
+    /// Removes and returns all entries of `slots`.
+    fn finish(&mut self, slots: &SlotSet) -> Vec<RankedHit> {
+        let confirmed = self.confirm(slots, self.entries.len());
+        self.taken.insert_all(slots);
+        if self.listed.difference(&self.taken).is_empty() {
+            self.entries = Vec::new();
         }
         confirmed
     }
@@ -220,9 +222,10 @@ impl GroupMoves {
                 continue;
             }
             match self.probe(to).await {
-                Err(error) if error.is_unknown_group() => return OfferEnd::GroupMissing,
+                Err(Refused(Refusal::NoGroup)) => return OfferEnd::GroupMissing,
+                Err(failure) if failure.is_silence() => {}
                 // A page may be on its way over a slow link.
-                Ok(()) | Err(PeerError::Remote(_)) if asked_at.is_some() => answered_at = Instant::now(),
+                Ok(()) | Err(_) if asked_at.is_some() => answered_at = Instant::now(),
                 Ok(()) | Err(_) => {}
             }
             // Only values that would otherwise be lost are worth waiting for a node that has left, or has not begun.
@@ -235,11 +238,10 @@ impl GroupMoves {
         OfferEnd::Taken
     }
 
-    /// Succeeds if the node `to` keeps copies of the group. Otherwise the error is [`ErrorKind::Invalid`] if it has the
-    /// group.
-    pub(in crate::group) async fn probe(&self, to: &str) -> Result<(), PeerError> {
-        let probe = BackupOp::Locate { term: Version::ZERO, slots: SlotSet::default() };
-        self.call(to, probe, PAGE_TIMEOUT).await.map(drop)
+    /// Succeeds if the node `to` keeps copies of the group. Otherwise its refusal shows whether it has the group.
+    pub(in crate::group) async fn probe(&self, to: &str) -> CallResult<()> {
+        let probe = MoveOp::Locate { term: Version::ZERO, slots: SlotSet::default() };
+        self.cluster.ask(to, self.call(probe), PAGE_TIMEOUT).await
     }
 
     pub(crate) fn count_untaken(&self, term: Version, slots: &SlotSet) -> usize {
@@ -269,21 +271,32 @@ impl GroupMoves {
 
 /// The new owner's requests.
 impl GroupMoves {
-    /// Answers a request whose label names a release of this node.
-    pub(in crate::group) async fn answer_for_release(&self, op: BackupOp) -> Result<BackupReply, Error> {
-        let (page, next) = match op {
-            BackupOp::Fetch { label, slots, position } => self.answer_fetch(label.term, &slots, position).await,
-            BackupOp::FetchKeys { label, keys } => (self.released_keys(label.term, &keys).await?, None),
-            BackupOp::Read { label, key } => (self.released_keys(label.term, &[key]).await?, None),
-            _ => return Err(Error::new(ErrorKind::Invalid, "the request is not about a release")),
-        };
-        Ok(BackupReply::Page(page, next))
+    /// Answers [`MoveOp::Fetch`] for this node's release under `term`.
+    pub(in crate::group) async fn page_of_release(
+        &self,
+        term: Version,
+        request: PageRequest,
+    ) -> Result<(EntryPage, Option<u32>), Error> {
+        Ok(match request {
+            PageRequest::Next { slots, position } => self.answer_fetch(term, &slots, position).await,
+            PageRequest::Keys(keys) => (self.released_keys(term, &keys).await?, None),
+            PageRequest::Miss(key) => (self.released_keys(term, &[key]).await?, None),
+        })
     }
 
-    async fn answer_fetch(&self, term: Version, slots: &SlotSet, position: u32) -> (CopyPage, Option<u32>) {
+    /// Answers [`MoveOp::Finish`].
+    pub(in crate::group) fn finish_offer(&self, term: Version, slots: &SlotSet) {
+        if !self.ownership.released_under(slots, term).is_empty() {
+            let confirmed = self.offers.update(term, |offer| offer.finish(slots));
+            self.drop_confirmed(term, slots, &confirmed);
+            self.offers.changed.send_replace(());
+        }
+    }
+
+    async fn answer_fetch(&self, term: Version, slots: &SlotSet, position: u32) -> (EntryPage, Option<u32>) {
         let released = self.ownership.released_under(slots, term);
         if released.is_empty() {
-            return (CopyPage::default(), None);
+            return (EntryPage::default(), None);
         }
         self.offers.update(term, |offer| {
             offer.asked.insert_all(slots);
@@ -295,36 +308,28 @@ impl GroupMoves {
             let expected = if self.keeps_copies { self.ownership.being_offered(&unlisted, term) } else { unlisted };
             !expected.is_empty()
         };
-        if position == END_POSITION || !will_be_listed() {
-            return self.offered_page(term, slots, position);
+        if !will_be_listed() {
+            let confirmed = self.offers.update(term, |offer| offer.confirm(slots, position as usize));
+            self.drop_confirmed(term, slots, &confirmed);
+            return self.read_offered(term, slots, position);
         }
         let _is_ready = timeout(LIST_WAIT, self.offers.wait_until(|| !will_be_listed())).await;
         // Even if the list is ready now, the page would seem older to the new owner by this wait.
-        (CopyPage::default(), Some(position))
+        (EntryPage::default(), Some(position))
     }
 
-    fn offered_page(&self, term: Version, slots: &SlotSet, position: u32) -> (CopyPage, Option<u32>) {
-        self.drop_offered(term, slots, position);
-        if position == END_POSITION { (CopyPage::default(), None) } else { self.read_offered(term, slots, position) }
-    }
-
-    /// Drops the entries of `slots` before `position`, which the new owner has. They would take the room of this node's
-    /// own entries.
-    fn drop_offered(&self, term: Version, slots: &SlotSet, position: u32) {
+    /// Drops the entries of `slots` that the new owner has. They would take the room of this node's own entries.
+    fn drop_confirmed(&self, term: Version, slots: &SlotSet, confirmed: &[RankedHit]) {
         // A slot may have returned, and then its entries are in use again.
         let released = self.ownership.released_under(slots, term);
-        let confirmed = self.offers.update(term, |offer| offer.confirm(slots, position));
         for (hit, _) in confirmed.iter().filter(|(hit, _)| released.contains(hit.meta().slot)) {
             self.cache.store().remove_moved(hit);
         }
         self.cache.stats().handoffs.of(Direction::Out).add(confirmed.len() as u64);
-        if position == END_POSITION {
-            self.offers.changed.send_replace(());
-        }
     }
 
     /// Returns the entries of `slots` from `position` on, and the position after them if more follow.
-    fn read_offered(&self, term: Version, slots: &SlotSet, position: u32) -> (CopyPage, Option<u32>) {
+    fn read_offered(&self, term: Version, slots: &SlotSet, position: u32) -> (EntryPage, Option<u32>) {
         let released = self.ownership.released_under(slots, term);
         self.offers.read(term, |offer| {
             let mut writer = PageWriter::new(&self.cache);
@@ -345,11 +350,11 @@ impl GroupMoves {
             }
             let next = u32::try_from(end).ok().filter(|_| end < offer.entries.len());
             let whole = offer.listed.difference(&offer.partial);
-            (CopyPage { is_partial: !released.difference(&whole).is_empty(), ..writer.page }, next)
+            (EntryPage { is_partial: !released.difference(&whole).is_empty(), ..writer.page }, next)
         })
     }
 
-    async fn released_keys(&self, term: Version, keys: &[Key]) -> Result<CopyPage, Error> {
+    async fn released_keys(&self, term: Version, keys: &[Key]) -> Result<EntryPage, Error> {
         let mut found = Vec::with_capacity(keys.len());
         for key in keys {
             found.push(self.released_entry(key, term).await?);

@@ -1,11 +1,11 @@
-//! Fills a [`CopyPage`] with the current state of keys, and stores the entries of a received page.
+//! Fills a [`EntryPage`] with the current state of keys, and stores the entries of a received page.
 
 use std::time::Duration;
 
 use crate::{
     Key, Moment, Value,
     group::cache::LocalCache,
-    message::{CopyPage, PUSH_ENTRIES_MAX, PUSH_LEN, PUSH_VALUE_LEN_MAX, PeerMeta, PushedEntry},
+    message::{EntryPage, PAGE_ENTRIES_MAX, PAGE_LEN, PeerEntry, PeerMeta, SMALL_VALUE_LEN_MAX},
     store::{EvictionRank, Hit, Inserted, MemoryStore, Meta, Provenance, Tier},
 };
 
@@ -27,8 +27,8 @@ const TRANSFER_LEN_MIN: usize = 16 << 10;
 const LARGE_LEN: usize = 4 << 20;
 
 /// Returns whether the entry's value may take long to send.
-pub(in crate::group) fn is_large(entry: &PushedEntry) -> bool {
-    value_len(entry) > PUSH_VALUE_LEN_MAX
+pub(in crate::group) fn is_large(entry: &PeerEntry) -> bool {
+    value_len(entry) > SMALL_VALUE_LEN_MAX
 }
 
 /// Returns the key's entry if it has a fresh value.
@@ -42,12 +42,12 @@ pub(in crate::group) struct PageWriter<'a> {
     now: Moment,
     len: usize,
     large_len: usize,
-    pub(in crate::group) page: CopyPage,
+    pub(in crate::group) page: EntryPage,
 }
 
 impl<'a> PageWriter<'a> {
     pub(in crate::group) fn new(cache: &'a LocalCache) -> Self {
-        Self { cache, now: cache.now(), len: 0, large_len: 0, page: CopyPage::default() }
+        Self { cache, now: cache.now(), len: 0, large_len: 0, page: EntryPage::default() }
     }
 
     /// Returns how long the receiver has to store the page.
@@ -67,7 +67,7 @@ impl<'a> PageWriter<'a> {
     fn has_part(&self, part: usize) -> bool {
         let count =
             self.page.entries.len() + self.page.removed.len() + self.page.omitted.len() + self.page.patches.len();
-        self.len * part >= PUSH_LEN || self.large_len * part >= LARGE_LEN || count * part >= PUSH_ENTRIES_MAX
+        self.len * part >= PAGE_LEN || self.large_len * part >= LARGE_LEN || count * part >= PAGE_ENTRIES_MAX
     }
 
     /// Adds keys that are not new, with their places in the order of eviction. The oldest go first,
@@ -89,12 +89,12 @@ impl<'a> PageWriter<'a> {
         }
     }
 
-    pub(in crate::group) fn describe(&self, hit: Option<&Hit>, rank: Option<EvictionRank>) -> Option<PushedEntry> {
+    pub(in crate::group) fn describe(&self, hit: Option<&Hit>, rank: Option<EvictionRank>) -> Option<PeerEntry> {
         self.cache.describe(hit?, rank, self.now)
     }
 
     /// Adds the state of a key, even if the page is full.
-    pub(in crate::group) fn add_entry(&mut self, key: &Key, entry: Option<PushedEntry>) {
+    pub(in crate::group) fn add_entry(&mut self, key: &Key, entry: Option<PeerEntry>) {
         self.count(key, entry.as_ref());
         match entry {
             Some(entry) => self.page.entries.push(entry),
@@ -102,12 +102,12 @@ impl<'a> PageWriter<'a> {
         }
     }
 
-    pub(in crate::group) fn add_patch(&mut self, patch: PushedEntry) {
+    pub(in crate::group) fn add_patch(&mut self, patch: PeerEntry) {
         self.count(&patch.key, Some(&patch));
         self.page.patches.push(patch);
     }
 
-    fn count(&mut self, key: &Key, entry: Option<&PushedEntry>) {
+    fn count(&mut self, key: &Key, entry: Option<&PeerEntry>) {
         self.len += key.as_bytes().len();
         match entry {
             Some(entry) if is_large(entry) => self.large_len += value_len(entry),
@@ -118,7 +118,7 @@ impl<'a> PageWriter<'a> {
 }
 
 /// Returns the length of the entry's value with its metadata.
-fn value_len(entry: &PushedEntry) -> usize {
+fn value_len(entry: &PeerEntry) -> usize {
     let Some(value) = &entry.value else { return 0 };
     let text = [value.marked_content_type(), value.validator()].into_iter().flatten().map(str::len).sum::<usize>();
     value.len_with_tags() + value.header_lines().len() + text
@@ -126,8 +126,8 @@ fn value_len(entry: &PushedEntry) -> usize {
 
 /// Stores an entry of a page, and returns whether it fit. As in a handoff, its ttl counts from its arrival, so it never
 /// expires early.
-pub(in crate::group) fn store_entry(cache: &LocalCache, store: &MemoryStore, entry: &PushedEntry, now: Moment) -> bool {
-    let PushedEntry { key, value, meta: PeerMeta { version, ttl_left, load_start, .. }, rank, .. } = entry;
+pub(in crate::group) fn store_entry(cache: &LocalCache, store: &MemoryStore, entry: &PeerEntry, now: Moment) -> bool {
+    let PeerEntry { key, value, meta: PeerMeta { version, ttl_left, load_start, .. }, rank, .. } = entry;
     let fresh_until = ttl_left.map_or(Moment::NEVER, |left| now + left);
     let slot = cache.slot_of(key);
     let keep_until = cache.retained_until(fresh_until);

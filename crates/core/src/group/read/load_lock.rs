@@ -27,7 +27,7 @@ use crate::{
     cluster::Cluster,
     group::{cache::LocalCache, config::LoadLock, host::GroupHost, moves::GroupMoves},
     locks::{LOAD_LOCK_PREFIX, LOCK_WAIT_MAX},
-    message::{PeerResponse, PushedEntry, ReceiverRole},
+    message::{PeerEntry, PeerResponse, ReceiverRole},
     placement::Slot,
     stats::LoadLockResult,
     support::CRC_64,
@@ -143,7 +143,7 @@ impl LoadLocks {
         slot: Slot,
         locked: &LoadLockGuard,
         since: Moment,
-    ) -> Option<(PushedEntry, Moment)> {
+    ) -> Option<(PeerEntry, Moment)> {
         // A strong group may only serve values from the confirmed owner, which the peer may not be.
         if self.cache.is_strong() {
             return None;
@@ -158,7 +158,7 @@ impl LoadLocks {
             if let Ok(PeerResponse::Found { value, meta: Some(meta), .. }) = answer
                 && meta.age <= age_max
             {
-                let entry = PushedEntry { key: key.clone(), value, meta, stale_for: Duration::ZERO, rank: None };
+                let entry = PeerEntry { key: key.clone(), value, meta, stale_for: Duration::ZERO, rank: None };
                 if !self.moves.is_invalidated_here(&entry, as_of) {
                     self.cache.stats().load_locks.of(LoadLockResult::Found).add(1);
                     return Some((entry, as_of));

@@ -14,15 +14,16 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use futures_util::{StreamExt, stream};
+use futures_util::StreamExt;
 use tokio::time::Instant;
 
 use super::LockOwner;
 use crate::{
     Moment,
-    message::{ControlCall, ControlReply},
+    cluster::CallFailure::{Gone, Refused, Unanswered},
+    message::ControlCall,
     placement::{Slot, SlotSet},
-    types::{CONCURRENT_CALLS_MAX, QUIET_PERIOD},
+    types::QUIET_PERIOD,
 };
 
 /// How long the members have to say where they granted locks, and the least time between two such questions.
@@ -133,16 +134,13 @@ impl LockOwner {
         if last_survey.is_some_and(|at| at.elapsed() < SURVEY_TIME) {
             return;
         }
-        let (view, asked_at, deadline) = (self.cluster.view(), self.cluster.now(), Instant::now() + SURVEY_TIME);
+        let (view, asked_at) = (self.cluster.view(), self.cluster.now());
         let mut unused = self.ownership.unclaimed().difference(&self.used_slots());
-        let peers = view.peer_names();
-        let ask = |peer: Arc<str>| async move { self.cluster.call_peer(&peer, ControlCall::LockSlots, deadline).await };
-        let mut replies = stream::iter(peers).map(ask).buffer_unordered(CONCURRENT_CALLS_MAX);
-        while let Some(reply) = replies.next().await {
-            unused = if let Ok(ControlReply::LockSlots(used)) = reply {
-                unused.difference(&used)
-            } else {
-                SlotSet::default()
+        let mut replies = self.cluster.ask_all(view.peer_names(), ControlCall::LockSlots, SURVEY_TIME);
+        while let Some((_, reply)) = replies.next().await {
+            unused = match reply {
+                Ok(used) => unused.difference(&used),
+                Err(Refused(_) | Gone(_) | Unanswered(_)) => SlotSet::default(),
             };
         }
         *last_survey = Some(Instant::now());

@@ -15,7 +15,6 @@ use std::{collections::BTreeMap, future::ready, sync::Arc, time::Duration};
 use futures_util::{
     StreamExt,
     future::{join, join_all},
-    stream,
 };
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep, timeout};
@@ -27,12 +26,12 @@ use self::{
 use super::fence::fence_after;
 use crate::{
     Error, ErrorKind, Moment, View,
-    cluster::{Cluster, NodeRun, Peer, QUORUM_TTL, health::BACK_OFF_MAX},
-    message::{ControlCall, ControlReply, LockPromise, LockReport, PeerError, WatchCall},
+    cluster::{Cluster, NodeRun, Peer, QUORUM_TTL, fan_out, health::BACK_OFF_MAX},
+    message::{ControlCall, LockPromise, LockReport, WatchCall},
     ownership::Authority,
     placement::SlotSet,
     support::{Rule, is_enabled},
-    types::{CONCURRENT_CALLS_MAX, QUIET_PERIOD},
+    types::QUIET_PERIOD,
 };
 
 /// How many nodes watch each member. With two, a node and one of its watchers may fail together.
@@ -218,10 +217,7 @@ impl LockWatch {
         }
         let end = promises.iter().filter_map(GivenPromise::ends_for_cut_off_at).max().unwrap_or_default();
         let (view, call) = (self.cluster.view(), WatchCall::Retract(end.since(self.cluster.now())));
-        let peers: Vec<_> = view.peers().cloned().collect();
-        let confirms = |peer: Arc<Peer>| async move { self.send(&peer, call).await.is_ok() };
-        let replies = stream::iter(peers).map(confirms).buffer_unordered(CONCURRENT_CALLS_MAX);
-        let confirmations = replies.filter(|is_confirmed| ready(*is_confirmed));
+        let confirmations = fan_out(view.peers(), |peer| self.call(peer, call)).filter_map(ready);
         confirmations.take(self.cut_off_max()).count().await == self.cut_off_max()
     }
 
@@ -240,15 +236,7 @@ impl LockWatch {
 
     /// Returns `None` if the call fails.
     async fn call(&self, link: &Peer, call: WatchCall) -> Option<LockReport> {
-        match self.send(link, call).await {
-            Ok(ControlReply::Watch(report)) => Some(*report),
-            Ok(_) | Err(_) => None,
-        }
-    }
-
-    async fn send(&self, link: &Peer, call: WatchCall) -> Result<ControlReply, PeerError> {
-        let message = self.cluster.control_message(ControlCall::Watch(call));
-        link.send_control_message(message, Instant::now() + WATCH_INTERVAL).await
+        self.cluster.ask_over(link, ControlCall::Watch(call), WATCH_INTERVAL).await.ok()
     }
 
     /// Answers a call, apart from the fields about this node's own locks.
@@ -322,9 +310,8 @@ impl LockWatch {
         let asked_at = self.cluster.now();
         let mut reports = BTreeMap::from([(self.cluster.name().clone(), self.report())]);
         let mut survey = LockSurvey { until: asked_at, fence: 0, held_elsewhere: SlotSet::default() };
-        let peers: Vec<_> = view.peers().cloned().collect();
         let ask = |peer: Arc<Peer>| async move { (self.call(&peer, WatchCall::Survey).await, peer) };
-        let mut replies = stream::iter(peers).map(ask).buffer_unordered(CONCURRENT_CALLS_MAX);
+        let mut replies = fan_out(view.peers().cloned(), ask);
         while let Some((report, peer)) = replies.next().await {
             let (report, now) = (report.filter(|report| report.view == view.digest())?, self.cluster.now());
             self.ledger().merge(&report, asked_at, now);

@@ -2,23 +2,25 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::time::{Instant, sleep};
-
 use super::Recoverer;
 use crate::{
     Error, ErrorKind, Version,
-    message::{FetchCursor, Holder, PeerError, Record, RecordId, RecordKey, RecordsOp, RecordsReply},
+    cluster::{
+        Backoff,
+        CallFailure::{Gone, Refused, Unanswered},
+        CallResult,
+    },
+    message::{ControlCall, FetchCursor, Holder, PeerError, Record, RecordId, RecordKey, RecordsOp, RecordsPage},
     placement::{Slot, SlotSet},
     replication::{batches::transfer_time, horizon::Witness},
+    types::Refusal,
 };
 
 /// The time a member gets to respond, in addition to the time it needs to finish flushes in flight.
 const FETCH_GRACE: Duration = Duration::from_secs(3);
 
-/// The initial retry backoff, doubled on each attempt.
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// The extra time that a member gets after its first timeout. It doubles with each further one.
+const EXTRA_TIME_MIN: Duration = Duration::from_secs(1);
 
 impl Recoverer {
     /// Returns the slots of a recovery that member `from` released to this node.
@@ -33,7 +35,7 @@ impl Recoverer {
     /// Fetches a member's records, retrying until it succeeds. Returns the members that it was itself still waiting
     /// for, and its own name if it passed slots on without having recovered them.
     pub(super) async fn fetch_records(&self, id: u64, from: &Arc<str>) -> Vec<Arc<str>> {
-        let (mut backoff, mut released, mut has_marks) = (BACKOFF_MIN, SlotSet::default(), false);
+        let (mut backoff, mut released, mut has_marks) = (Backoff::default(), SlotSet::default(), false);
         let mut extra_time = Duration::ZERO;
         loop {
             // Some slots may have moved to other nodes since the last attempt.
@@ -46,17 +48,17 @@ impl Recoverer {
             released = released.union(&self.slots_released_by(id, from));
             match self.try_fetch_records(id, from, &slots, &released, &mut has_marks, extra_time).await {
                 Ok(missing) => return missing,
-                Err(error) => {
+                Err(Refused(Refusal::NoJournal | Refusal::Unsupported)) => return Vec::new(),
+                Err(error @ (Refused(_) | Gone(_) | Unanswered(_))) => {
                     tracing::debug!(%from, %error, "failed to fetch write-behind records from a member");
                     // A large value may need more time on a slow link, but a member that hangs has to be noticed soon.
-                    if matches!(error, PeerError::TimedOut) {
-                        extra_time = extra_time.saturating_mul(2).max(BACKOFF_MAX);
+                    if matches!(error, Gone(PeerError::TimedOut) | Unanswered(PeerError::TimedOut)) {
+                        extra_time = extra_time.saturating_mul(2).max(EXTRA_TIME_MIN);
                     }
-                    self.set_unreachable(id, from, !matches!(error, PeerError::Remote(_)));
+                    self.set_unreachable(id, from, error.is_silence());
                 }
             }
-            sleep(backoff).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            backoff.wait(&self.cluster).await;
         }
     }
 
@@ -68,7 +70,7 @@ impl Recoverer {
         released: &SlotSet,
         has_marks: &mut bool,
         extra_time: Duration,
-    ) -> Result<Vec<Arc<str>>, PeerError> {
+    ) -> CallResult<Vec<Arc<str>>> {
         // `append_error` is set if the journal had no room for some records.
         let (mut all_missing, mut append_error) = (Vec::new(), None);
         let names = self.with_recovery(id, |recovery| recovery.groups.clone()).unwrap_or_default();
@@ -80,14 +82,8 @@ impl Recoverer {
             let (mut after, mut asked) = (FetchCursor::Start, slots);
             loop {
                 let request = RecordsOp::Fetch { slots: asked.clone(), after: after.clone() };
-                let reply = match self.cluster.send_records_op(from, name, request, Instant::now() + wait).await {
-                    // The member has no journal, and therefore no records.
-                    Err(PeerError::Remote(error)) if error.kind() == ErrorKind::Invalid => return Ok(Vec::new()),
-                    reply => reply?,
-                };
-                let RecordsReply::Page { records, marks, missing, horizon } = reply else {
-                    return Err(PeerError::interrupted("unexpected reply type"));
-                };
+                let RecordsPage { records, marks, missing, horizon } =
+                    self.cluster.ask(from, ControlCall::records(name, request), wait).await?;
                 // A member that had not finished its own recovery cannot know which records are still pending.
                 let had_recovered = !missing.contains(from);
                 let is_pending = |key: &RecordKey| {
@@ -102,7 +98,7 @@ impl Recoverer {
                 });
                 all_missing.extend(missing.into_iter().filter(|name| name != from));
                 if horizon > self.tracker.records.horizon(name) {
-                    self.tracker.records.raise_horizon(name.clone(), horizon).await.map_err(PeerError::Remote)?;
+                    self.tracker.records.raise_horizon(name.clone(), horizon).await?;
                 }
                 after = match (marks.last(), records.last()) {
                     (Some(mark), _) => FetchCursor::Mark(mark.place.clone()),
@@ -121,7 +117,7 @@ impl Recoverer {
                 let mut fetched = Vec::with_capacity(records.len());
                 let is_wanted = |record: &Record| append_error.is_none() && slots.contains(record.id.place.slot);
                 for record in records.into_iter().filter(is_wanted) {
-                    if prefers_own && self.owns(&record.id).await.map_err(PeerError::Remote)? {
+                    if prefers_own && self.owns(&record.id).await? {
                         continue;
                     }
                     // Store unconfirmed records as replicas until the age check decides whether to flush them.
@@ -144,13 +140,13 @@ impl Recoverer {
                     // The journal may be full of writes that peers have since flushed. Continue to the marks, which
                     // come last and free space for a retry.
                     Err(error) if error.kind() == ErrorKind::Overloaded && !*has_marks => append_error = Some(error),
-                    stored => stored.map_err(PeerError::Remote)?,
+                    stored => stored?,
                 }
             }
         }
         *has_marks = true;
         // The member counts as having responded only if all its records were stored.
-        append_error.map_or(Ok(all_missing), |error| Err(PeerError::Remote(error)))
+        append_error.map_or(Ok(all_missing), |error| Err(error.into()))
     }
 
     /// Appends the records of a page. Their slots may have moved since the request:

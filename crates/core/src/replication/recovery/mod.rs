@@ -20,9 +20,9 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
+use futures_util::{StreamExt, stream::FuturesUnordered};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use self::sources::{RecordSources, SourceCandidates};
 use super::{
@@ -35,7 +35,7 @@ use crate::{
     Error, Group, Version, View,
     cluster::Cluster,
     group::GroupRegistry,
-    message::{Holder, RECORDS_LEN, Record, RecordId, RecordsOp},
+    message::{ControlCall, Holder, RECORDS_LEN, Record, RecordId, RecordsOp},
     ownership::SlotOwnership,
     placement::{Slot, SlotSet},
     support::{Rule, is_enabled},
@@ -443,19 +443,15 @@ impl Recoverer {
             if slots.is_empty() {
                 continue;
             }
-            let forget = members.into_iter().map(|member| {
-                let (groups, slots) = (groups.clone(), slots.clone());
-                async move {
-                    for group in &*groups {
-                        let request = RecordsOp::Forget { slots: slots.clone() };
-                        let deadline = Instant::now() + FORGET_TIMEOUT;
-                        if let Err(error) = self.cluster.send_records_op(&member, group, request, deadline).await {
-                            tracing::debug!(to = %member, %error, "failed to ask a member to drop obsolete records");
-                        }
+            for group in &*groups {
+                let call = ControlCall::records(group, RecordsOp::Forget { slots: slots.clone() });
+                let mut replies = self.cluster.ask_all::<()>(members.iter().cloned().collect(), call, FORGET_TIMEOUT);
+                while let Some((member, reply)) = replies.next().await {
+                    if let Err(error) = reply {
+                        tracing::debug!(to = %member, %error, "failed to ask a member to drop obsolete records");
                     }
                 }
-            });
-            join_all(forget).await;
+            }
         }
     }
 

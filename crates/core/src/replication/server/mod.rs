@@ -18,7 +18,7 @@ use crate::{
     group::GroupRegistry,
     message::{
         Appended, FetchCursor, Holder, Mark, RECORDS_LEN, RECORDS_MAX, Record, RecordId, RecordKey, RecordsCall,
-        RecordsOp, RecordsReply,
+        RecordsOp, RecordsPage, RecordsReply,
     },
     ownership::SlotOwnership,
     placement::{Slot, SlotSet},
@@ -87,7 +87,12 @@ impl ReplicaServer {
             }
             RecordsOp::Fetch { slots, .. } if slots.is_empty() => {
                 let missing = self.members_relied_on().await;
-                Ok(RecordsReply::Page { records: Vec::new(), marks: Vec::new(), missing, horizon: Version::ZERO })
+                Ok(RecordsReply::Page(RecordsPage {
+                    records: Vec::new(),
+                    marks: Vec::new(),
+                    missing,
+                    horizon: Version::ZERO,
+                }))
             }
             RecordsOp::Fetch { slots, after } => self.read_records_page(group, slots, after).await,
             RecordsOp::RollBack { id } => self.drop_replica(from, id).await,
@@ -182,7 +187,12 @@ impl ReplicaServer {
                     // The status applies to the whole page, so end the page where it changes.
                     let page = page.into_iter().take_while(|record| is_known_pending(record) == is_pending);
                     let records = take_batch(&mut page.peekable());
-                    return Ok(RecordsReply::Page { records, marks: Vec::new(), missing, horizon: Version::ZERO });
+                    return Ok(RecordsReply::Page(RecordsPage {
+                        records,
+                        marks: Vec::new(),
+                        missing,
+                        horizon: Version::ZERO,
+                    }));
                 }
                 None
             }
@@ -198,7 +208,7 @@ impl ReplicaServer {
         if marks.is_empty() && slots.iter().any(was_not_recovered) {
             missing.push(self.cluster.name().clone());
         }
-        Ok(RecordsReply::Page { records: Vec::new(), marks, missing, horizon })
+        Ok(RecordsReply::Page(RecordsPage { records: Vec::new(), marks, missing, horizon }))
     }
 
     /// Drops the records in `slots` after `owner` has recovered them, except replicas stored for that owner.

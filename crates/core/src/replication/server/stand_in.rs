@@ -2,15 +2,16 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use futures_util::future::join_all;
+use futures_util::StreamExt;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 use super::ReplicaServer;
 use crate::{
     Moment, View,
+    cluster::fan_out,
     group::CoverageLease,
-    message::{ControlCall, ControlReply},
+    message::ControlCall,
     placement::{Slot, SlotSet},
 };
 
@@ -135,7 +136,7 @@ impl ReplicaServer {
             let view = self.cluster.view();
             self.reports.retain_members(&view);
             let owners = view.peers().filter(|peer| peer.is_admitted()).map(|peer| peer.member().name.clone());
-            join_all(owners.map(|owner| self.poll_owner_coverage(&view, owner, until))).await;
+            fan_out(owners, |owner| self.poll_owner_coverage(&view, owner, until)).collect::<()>().await;
             sleep_until(until).await;
         }
     }
@@ -143,11 +144,8 @@ impl ReplicaServer {
     async fn poll_owner_coverage(&self, view: &View, owner: Arc<str>, until: Instant) {
         let (requested_at, dropped) = (self.cluster.now(), self.reports.start_poll(&owner));
         let call = ControlCall::Replicas { view: view.digest(), dropped };
-        match self.cluster.call_peer(&owner, call, until).await {
-            Ok(ControlReply::Replicas { slots }) => {
-                self.reports.finish_poll(&owner, slots, requested_at, view.number());
-            }
-            Ok(_) => {}
+        match self.cluster.ask(&owner, call, until - Instant::now()).await {
+            Ok(slots) => self.reports.finish_poll(&owner, slots, requested_at, view.number()),
             Err(error) => tracing::trace!(%owner, %error, "replica coverage poll failed"),
         }
     }

@@ -8,17 +8,20 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::{
     sync::Semaphore,
-    time::{Instant, sleep_until, timeout},
+    time::{Instant, timeout},
 };
 
 use self::{recall::LeaseRecall, search::SearchOutcome};
 use super::{ClaimAnswers, NodeState, Quorum, reconciler::Reconciler, slots_answered};
 use crate::{
     Excerpt, MemberState, Moment, Version, View,
-    cluster::{Cluster, ContactFailure},
+    cluster::{
+        CallFailure::{Gone, Refused, Unanswered},
+        Cluster, ContactFailure,
+    },
     group::GroupRegistry,
     locks::LockOwner,
-    message::{ClaimResponse, ClaimWaiver, ControlCall, ControlReply, PeerError, ReleasedState, SlotsClaim},
+    message::{ClaimResponse, ClaimWaiver, ControlCall, PeerError, ReleasedState, SlotsClaim},
     ownership::{Authority, CLAIM_WAIT, ClaimProgress, PurgeExemptions, SlotOwnership, SlotPhase},
     placement::{Slot, SlotSet},
     support::{Rule, is_enabled},
@@ -27,11 +30,8 @@ use crate::{
 /// How long to wait for the response to a claim before retrying.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often a confirmation is sent, once per [`CLAIM_TIMEOUT`]. A node that misses them all has probably left.
-const CONFIRM_TRIES_MAX: u32 = 3;
-
-/// The initial backoff after a failed claim. It doubles each time, with 50% jitter.
-pub(super) const CLAIM_BACKOFF_MIN: Duration = Duration::from_millis(20);
+/// How long a confirmation is repeated. A node that misses it for so long has probably left.
+const CONFIRM_TIME: Duration = Duration::from_secs(3);
 
 /// How many claims that have come to a dead end are followed up at once. The others wait, or are sent again.
 ///
@@ -76,14 +76,15 @@ impl Claimer {
         // Read the proof first, so that it is not of a later view than `view`.
         let proof_expiry = self.authority.proof_expiry();
         let view = self.cluster.view();
-        let reply = self.cluster.call_peer(&to, ControlCall::Claim(claim), Instant::now() + CLAIM_TIMEOUT).await;
-        let (answers, carried) = match reply {
-            Ok(ControlReply::Claimed(answers, carried)) => (answers, carried),
-            Ok(_) => return ClaimAttempt::Unanswered,
+        let reply = self.cluster.ask(&to, ControlCall::Claim(claim), CLAIM_TIMEOUT).await;
+        let (answers, carried): (ClaimAnswers, ReleasedState) = match reply {
+            Ok(reply) => reply,
             Err(error) => {
                 let failure = match error {
-                    PeerError::Unreachable { .. } => ContactFailure::Unreachable,
-                    _ => ContactFailure::NoResponse,
+                    Gone(PeerError::Unreachable { .. }) | Unanswered(PeerError::Unreachable { .. }) => {
+                        ContactFailure::Unreachable
+                    }
+                    Refused(_) | Gone(_) | Unanswered(_) => ContactFailure::NoResponse,
                 };
                 self.cluster.known_members().set_claim_failure(&to, Some(failure));
                 tracing::debug!(%to, slots = count, %error, "a claim was not answered");
@@ -321,13 +322,11 @@ impl Claimer {
     /// Tells `from` that its release has arrived. If it never hears that, it distrusts this node's entries when the
     /// slots return to it.
     async fn confirm_release(self: Arc<Self>, from: Arc<str>, term: Version, slots: SlotSet) {
-        for _ in 0..CONFIRM_TRIES_MAX {
-            let confirm = ControlCall::Confirm { term, slots: slots.clone() };
-            let deadline = Instant::now() + CLAIM_TIMEOUT;
-            if self.cluster.call_peer(&from, confirm, deadline).await.is_ok() {
-                return;
-            }
-            sleep_until(deadline).await;
+        let confirm = ControlCall::Confirm { term, slots };
+        if let Err(error) =
+            self.cluster.ask_until::<()>(&from, confirm, CLAIM_TIMEOUT, Instant::now() + CONFIRM_TIME).await
+        {
+            tracing::debug!(%from, %error, "failed to confirm a release");
         }
     }
 }

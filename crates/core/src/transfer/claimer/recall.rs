@@ -3,16 +3,14 @@
 //! Only the dead owner knew who holds its leases, so every member drops all its hot copies. If that fails, the claims
 //! simply wait for `hot_lease` (C4).
 
-use std::{sync::Arc, time::Duration};
+use std::{future::ready, sync::Arc, time::Duration};
 
-use futures_util::{StreamExt, stream};
+use futures_util::StreamExt;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
 
-use super::search::SEARCH_CONCURRENCY_MAX;
 use crate::{
     Error, ErrorKind, MemberState,
-    cluster::{Cluster, Departure},
+    cluster::{Backoff, Cluster, Departure, fan_out},
     group::GroupRegistry,
     message::ControlCall,
     support::{Rule, is_enabled},
@@ -20,9 +18,6 @@ use crate::{
 
 /// How long a member may take to drop its copies. It may first have to refresh its view (W1).
 const RECALL_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The delay before a member is asked again. The nodes remove a dead process within about 100 ms of each other.
-const RECALL_INTERVAL: Duration = Duration::from_millis(40);
 
 pub(crate) struct LeaseRecall {
     cluster: Arc<Cluster>,
@@ -90,17 +85,17 @@ impl LeaseRecall {
         let digest = view.digest();
         let number = view.number();
         let recall_from = |member: Arc<str>| async move {
+            let mut backoff = Backoff::default();
             while this.cluster.peek_view().number() == number && this.is_due() {
                 let call = ControlCall::DropHotCopies { view: digest };
-                if this.cluster.call_peer(&member, call, Instant::now() + RECALL_TIMEOUT).await.is_ok() {
+                if this.cluster.ask::<()>(&member, call, RECALL_TIMEOUT).await.is_ok() {
                     return true;
                 }
-                sleep(RECALL_INTERVAL).await;
+                backoff.wait(&this.cluster).await;
             }
             false
         };
-        let replies = stream::iter(view.peer_names()).map(recall_from).buffer_unordered(SEARCH_CONCURRENCY_MAX);
-        let have_all_dropped = replies.all(std::future::ready).await;
+        let have_all_dropped = fan_out(view.peer_names(), recall_from).all(ready).await;
         if have_all_dropped && self.drop_hot_copies(digest).is_ok() {
             *self.completed.lock() = Some(CompletedRecall { view_number: number, gone });
         }

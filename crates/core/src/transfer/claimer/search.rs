@@ -13,20 +13,18 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::{StreamExt, stream};
-use tokio::time::{Instant, sleep};
+use futures_util::StreamExt;
+use tokio::time::sleep;
 
-use super::{CLAIM_BACKOFF_MIN, Claimer};
+use super::Claimer;
 use crate::{
     Moment,
-    message::{ControlCall, ControlReply},
+    cluster::Backoff,
+    message::{ControlCall, HeldSlots},
     ownership::{CLAIM_WAIT, HANDOFF_TIME, PurgeExemptions},
     placement::SlotSet,
     support::{Rule, is_enabled},
 };
-
-/// The maximum number of members queried concurrently.
-pub(super) const SEARCH_CONCURRENCY_MAX: usize = 64;
 
 /// How long to keep claiming from a node that responds but is not in this node's view. Views normally converge sooner.
 /// If they do not, both nodes serve the slot.
@@ -56,26 +54,18 @@ impl Claimer {
         is_skipped: impl Fn(&str) -> bool,
     ) -> SearchOutcome {
         let view = self.cluster.view();
-        let deadline = Instant::now() + CLAIM_WAIT;
         let mut members = view.peer_names();
         members.retain(|name| !is_skipped(name) && is_enabled(Rule::W5Search));
-        let query = |member: Arc<str>| async move {
-            let reply = self.cluster.call_peer(&member, ControlCall::Held, deadline).await;
-            (reply, member)
-        };
-        let mut replies = stream::iter(members).map(query).buffer_unordered(SEARCH_CONCURRENCY_MAX);
+        let mut replies = self.cluster.ask_all(members, ControlCall::Held, CLAIM_WAIT);
         let mut missing = slots.clone();
         let mut trails = Vec::new();
         let mut have_all_replied = true;
         while !missing.is_empty()
-            && let Some((reply, member)) = replies.next().await
+            && let Some((member, reply)) = replies.next().await
         {
-            let (held, in_transit) = match reply {
-                Ok(ControlReply::Held { slots, in_transit }) => (slots, in_transit),
-                Ok(_) | Err(_) => {
-                    have_all_replied = false;
-                    continue;
-                }
+            let Ok(HeldSlots { slots: held, in_transit }) = reply else {
+                have_all_replied = false;
+                continue;
             };
             let now = self.cluster.now();
             if self.cluster.was_partitioned_from(&member) && !self.cluster.needs_quorum() {
@@ -165,7 +155,7 @@ impl Claimer {
         self.take_over(&due);
         if !waiting.is_empty() || !misdirected.is_empty() {
             // The claims may be overdue again at once, so avoid spinning.
-            let delay = if found.is_empty() { SEARCH_INTERVAL } else { CLAIM_BACKOFF_MIN };
+            let delay = if found.is_empty() { SEARCH_INTERVAL } else { Backoff::default().next_delay(&self.cluster) };
             sleep(delay).await;
         }
     }

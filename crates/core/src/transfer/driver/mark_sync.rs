@@ -1,11 +1,14 @@
 //! Brings the groups' invalidation marks up to date with those of other members (T2).
 
-use std::{future::ready, sync::Arc};
+use std::sync::Arc;
 
-use futures_util::{StreamExt, stream};
+use futures_util::StreamExt;
 
 use super::ClaimDriver;
-use crate::{Group, MemberState, group::FAN_OUT_MAX};
+use crate::{
+    Group, MemberState,
+    cluster::{Backoff, fan_out},
+};
 
 /// The maximum number of attempts to exchange marks with a member.
 const EXCHANGE_TRIES_MAX: usize = 5;
@@ -36,16 +39,12 @@ impl ClaimDriver {
     }
 
     async fn exchange_group_marks(&self, groups: &[Group], members: Vec<Arc<str>>) {
-        let mut exchanges = Vec::new();
-        for group in groups {
-            for member in &members {
-                exchanges.push(self.exchange_marks(group, member));
-            }
-        }
-        stream::iter(exchanges).buffer_unordered(FAN_OUT_MAX).for_each(|()| ready(())).await;
+        let pairs = groups.iter().flat_map(|group| members.iter().map(move |member| (group, member)));
+        fan_out(pairs, |(group, member)| self.exchange_marks(group, member)).collect().await
     }
 
     async fn exchange_marks(&self, group: &Group, member: &Arc<str>) {
+        let mut backoff = Backoff::default();
         for _ in 0..EXCHANGE_TRIES_MAX {
             // A starting node claims nothing meanwhile, so it does not wait for a member that has been removed.
             if !self.cluster.view().lists(member) {
@@ -54,7 +53,7 @@ impl ClaimDriver {
             if group.marks().exchange_with(member).await {
                 return;
             }
-            group.marks().back_off().await;
+            backoff.wait(&self.cluster).await;
         }
         tracing::debug!(%member, group = %group.name(), "failed to exchange invalidation marks with a member");
     }

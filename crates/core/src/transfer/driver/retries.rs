@@ -3,20 +3,16 @@
 use std::{
     collections::{BTreeMap, HashMap},
     sync::Arc,
-    time::Duration,
 };
 
 use tokio::time::Instant;
 
 use super::CLAIM_BACK_INTERVAL;
 use crate::{
-    cluster::Cluster,
+    cluster::{Backoff, Cluster},
     message::SlotsClaim,
-    transfer::claimer::{CLAIM_BACKOFF_MIN, ClaimAttempt},
+    transfer::claimer::ClaimAttempt,
 };
-
-/// The maximum backoff, which bounds how late a recovered node receives the claim.
-const CLAIM_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// The claims that are sent and retried together.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -29,8 +25,8 @@ pub(super) struct ClaimTarget {
 
 /// The retry state for one target, which has at most one round of claims in flight.
 struct ClaimRetryState {
-    /// The number of unanswered attempts.
-    failures: u32,
+    /// Set while the attempts go unanswered.
+    backoff: Option<Backoff>,
     round: ClaimRound,
 }
 
@@ -48,7 +44,7 @@ impl ClaimRetryState {
             // After a refusal, a claim starts over at the first node it was sent to, and is soon redirected to this
             // target again. Keep the target's backoff until then.
             ClaimRound::DueAt(due_at) => {
-                let was_refused = self.failures == 0;
+                let was_refused = self.backoff.is_none();
                 was_refused && now < due_at
             }
         }
@@ -81,7 +77,7 @@ impl ClaimRetries {
         }
         self.0.retain(|target, retry| claims.contains_key(target) || retry.outlives_claims(now));
         claims.retain(|target, _| {
-            let first = ClaimRetryState { failures: 0, round: ClaimRound::DueAt(now) };
+            let first = ClaimRetryState { backoff: None, round: ClaimRound::DueAt(now) };
             let retry = self.0.entry(target.clone()).or_insert(first);
             let is_due = matches!(retry.round, ClaimRound::DueAt(due_at) if due_at <= now);
             if is_due {
@@ -100,14 +96,13 @@ impl ClaimRetries {
                 self.0.remove(target);
             }
             ClaimAttempt::Refused => {
-                let delay = if target.is_polite { CLAIM_BACK_INTERVAL } else { CLAIM_BACKOFF_MIN };
-                retry.failures = 0;
+                let delay = if target.is_polite { CLAIM_BACK_INTERVAL } else { Backoff::default().next_delay(cluster) };
+                retry.backoff = None;
                 retry.round = ClaimRound::DueAt(Instant::now() + delay);
             }
             ClaimAttempt::Unanswered => {
-                let doubled = CLAIM_BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(retry.failures));
-                retry.failures = retry.failures.saturating_add(1);
-                retry.round = ClaimRound::DueAt(Instant::now() + cluster.jittered(doubled.min(CLAIM_BACKOFF_MAX)));
+                let delay = retry.backoff.get_or_insert_default().next_delay(cluster);
+                retry.round = ClaimRound::DueAt(Instant::now() + delay);
             }
         }
     }

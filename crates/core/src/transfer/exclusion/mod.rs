@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::{join, join_all};
+use futures_util::{StreamExt, future::join};
 use parking_lot::Mutex;
 use tokio::{
     sync::Notify,
@@ -25,8 +25,8 @@ use self::verdict::LinkReports;
 use super::NodeState;
 use crate::{
     Excerpt, Group, Member, MemberState, Members, Membership, Peer,
-    cluster::{NodeRun, QUORUM_TTL},
-    message::{ControlCall, ControlReply, LinkReport, PeerError},
+    cluster::{CallFailure, CallResult, NodeRun, QUORUM_TTL, fan_out},
+    message::{ControlCall, LinkReport, Testimony},
 };
 
 /// How often the verdicts are renewed, and the excluded members asked.
@@ -117,8 +117,8 @@ impl Exclusions {
     }
 
     /// Notes the result of asking a peer to vouch. A refusal shows that the link works too.
-    pub(super) fn note_reply(&self, link: &Peer, reply: &Result<ControlReply, PeerError>) {
-        if !matches!(reply, Ok(_) | Err(PeerError::Remote(_))) {
+    pub(super) fn note_reply(&self, link: &Peer, reply: &CallResult<Testimony>) {
+        if reply.as_ref().is_err_and(CallFailure::is_silence) {
             return;
         }
         link.mark_up();
@@ -126,7 +126,7 @@ impl Exclusions {
         self.update(link.member(), |peer| {
             peer.answered_at = now;
             peer.failure.take_if(|(_, found_at)| *found_at + RECOVERY_TIME <= now);
-            if let Ok(ControlReply::Vouched(testimony)) = reply {
+            if let Ok(testimony) = reply {
                 peer.vouched = Some((now, testimony.links.clone()));
             }
         });
@@ -248,9 +248,9 @@ impl Exclusions {
                 .collect()
         };
         let ask = |link: Arc<Peer>| async move {
-            let request = self.node.cluster.control_message(ControlCall::Vouch { within: Duration::ZERO, after: None });
-            self.note_reply(&link, &link.send_control_message(request, deadline).await);
+            let call = ControlCall::Vouch { within: Duration::ZERO, after: None };
+            self.note_reply(&link, &self.node.cluster.ask_over(&link, call, deadline - Instant::now()).await);
         };
-        join_all(links.into_iter().map(ask)).await;
+        fan_out(links, ask).collect().await
     }
 }

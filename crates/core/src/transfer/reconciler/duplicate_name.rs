@@ -14,13 +14,14 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::time::Instant;
-
 use super::Reconciler;
 use crate::{
     Error, ErrorKind, Version,
-    cluster::ContactFailure,
-    message::{ControlCall, PeerError},
+    cluster::{
+        CallFailure::{Gone, Refused, Unanswered},
+        ContactFailure,
+    },
+    message::ControlCall,
     placement::SlotSet,
     types::Refusal,
 };
@@ -42,12 +43,12 @@ impl Reconciler {
         let lost = self.ownership.slots().lost_by_term();
         for (last_active_term, slots) in lost {
             let call = ControlCall::GiveBack { address: address.clone(), last_active_term, slots };
-            match self.cluster.call_peer(self.cluster.name(), call, Instant::now() + GIVE_BACK_TIMEOUT).await {
-                Ok(_) => {}
-                Err(PeerError::Remote(error)) if error.is_invalid() => {
-                    tracing::info!(%error, "the node that took over this name rejected the returned slots");
+            match self.cluster.ask(self.cluster.name(), call, GIVE_BACK_TIMEOUT).await {
+                Ok(()) => {}
+                Err(Refused(Refusal::Unsupported)) => {
+                    tracing::info!("the node that took over this name rejected the returned slots");
                 }
-                Err(error) => {
+                Err(error @ (Refused(_) | Gone(_) | Unanswered(_))) => {
                     tracing::debug!(%error, "failed to return slots to the node that took over this name");
                     return Err(ContactFailure::NoResponse);
                 }

@@ -10,21 +10,24 @@ mod takeovers;
 
 use std::{future::ready, sync::Arc, time::Duration};
 
-use futures_util::{StreamExt, stream};
+use futures_util::StreamExt;
 use tokio::time::{Instant, sleep};
 
 use self::pause_check::CHECK_TIMEOUT;
 use super::NodeState;
 use crate::{
     Excerpt, Moment,
-    cluster::{Cluster, ContactFailure, NEVER_LISTED, REPORT_TTL},
+    cluster::{
+        Backoff,
+        CallFailure::{Gone, Refused, Unanswered},
+        Cluster, ContactFailure, NEVER_LISTED, REPORT_TTL, fan_out,
+    },
     group::GroupRegistry,
     locks::LockOwner,
-    message::{ControlCall, ControlReply, PeerError},
+    message::{ControlCall, ControlReply, PeerError, ServedSlots},
     ownership::{Authority, PurgeExemptions, ReconcileOutcome, SlotGate, SlotOwnership},
     placement::{Slot, SlotSet},
     replication::WriteBehind,
-    types::CONCURRENT_CALLS_MAX,
 };
 
 /// How often to check that a peer has responded recently.
@@ -32,9 +35,6 @@ const CONTACT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long to wait for a reconciliation reply before retrying.
 const RECONCILE_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// The delay before retrying a reconciliation that is blocking requests.
-const RECONCILE_BACKOFF: Duration = Duration::from_millis(10);
 
 /// The result of reconciling with one member.
 struct ReconcileStatus {
@@ -105,7 +105,7 @@ impl Reconciler {
     /// Returns, for each member that replied, how long this node has been in its view.
     pub(super) async fn reconcile_with_all(&self, members: Vec<Arc<str>>) -> Vec<Option<Duration>> {
         let reconcile = |member: Arc<str>| async move { self.reconcile_with(&member).await };
-        let replies = stream::iter(members).map(reconcile).buffer_unordered(CONCURRENT_CALLS_MAX);
+        let replies = fan_out(members, reconcile);
         replies.filter_map(|reply| ready(reply.ok().map(|status| status.member_for))).collect().await
     }
 
@@ -202,18 +202,19 @@ impl Reconciler {
     /// Asks `members` which slots they served, while this node's requests wait for the replies. Requests stop waiting
     /// for an unreachable member, which is asked again later.
     pub(super) async fn reconcile_with_awaited(&self, members: Vec<Arc<str>>) {
-        let reconcile = async |member: Arc<str>| {
+        let reconcile = |member: Arc<str>| async move {
+            let mut backoff = Backoff::default();
             let pending_round = || self.ownership.claims().reconciliation.pending_round(&member);
             while let Some(round) = pending_round() {
                 match self.reconcile_with(&member).await {
                     Ok(ReconcileStatus { is_premature: false, .. }) | Err(ContactFailure::Unreachable) => {
                         self.ownership.claims().mark_reconciled(&member, round);
                     }
-                    Ok(_) | Err(ContactFailure::NoResponse) => sleep(RECONCILE_BACKOFF).await,
+                    Ok(_) | Err(ContactFailure::NoResponse) => backoff.wait(&self.cluster).await,
                 }
             }
         };
-        stream::iter(members).for_each_concurrent(CONCURRENT_CALLS_MAX, reconcile).await;
+        fan_out(members, reconcile).collect().await
     }
 
     async fn send_reconcile_request(&self, from: Arc<str>, wait: Duration) -> Result<ReconcileReport, ContactFailure> {
@@ -228,8 +229,8 @@ impl Reconciler {
         let served_your_slots = self.cluster.known_members().needs_overlap_notice(&from) && has_served_theirs();
         let is_starting = self.ownership.claims().reconciliation.is_starting();
         let call = ControlCall::Reconcile { served_your_slots, is_starting };
-        match self.cluster.call_peer(&from, call, Instant::now() + wait).await {
-            Ok(ControlReply::Reconciled { member_for, slots, claimed, earlier_locks, incarnation }) => {
+        match self.cluster.ask(&from, call, wait).await {
+            Ok(ServedSlots { member_for, slots, claimed, earlier_locks, incarnation }) => {
                 self.cluster.hear_run(&from, incarnation);
                 self.locks.record_earlier_locks(&from, incarnation, earlier_locks);
                 if served_your_slots {
@@ -239,8 +240,8 @@ impl Reconciler {
                 let slots = slots.difference(&self.ownership.slots().acquired_by_release(&claimed));
                 Ok(ReconcileReport { sent, member_for, slots })
             }
-            Ok(_) => Err(ContactFailure::NoResponse),
-            Err(error) => {
+            Err(Refused(_)) => Err(ContactFailure::NoResponse),
+            Err(Gone(error) | Unanswered(error)) => {
                 tracing::debug!(%from, %error, "a reconciliation request failed");
                 let is_unreachable = matches!(error, PeerError::Unreachable { sent: false, .. });
                 Err(if is_unreachable { ContactFailure::Unreachable } else { ContactFailure::NoResponse })
@@ -283,7 +284,7 @@ impl Reconciler {
         let earlier_locks = if is_member { self.locks.earlier_locks_left(from, incarnation) } else { None };
         let member_for = self.cluster.known_members().member_for(from, incarnation, self.cluster.now());
         let incarnation = self.cluster.identity().incarnation();
-        ControlReply::Reconciled { member_for, slots, claimed, earlier_locks, incarnation }
+        ControlReply::Reconciled(ServedSlots { member_for, slots, claimed, earlier_locks, incarnation })
     }
 
     /// Blocks requests until `members` have said which slots they served (W5). Fetches that are already running may

@@ -14,8 +14,8 @@
 
 use std::{future::ready, sync::Arc, time::Duration};
 
-use futures_util::{StreamExt, stream};
-use tokio::time::{Instant, sleep};
+use futures_util::StreamExt;
+use tokio::time::sleep;
 
 use super::Reconciler;
 use crate::{
@@ -23,7 +23,6 @@ use crate::{
     message::ControlCall,
     ownership::{CLAIM_WAIT, PurgeExemptions},
     placement::SlotSet,
-    types::CONCURRENT_CALLS_MAX,
 };
 
 /// How long a member has to reply.
@@ -73,14 +72,10 @@ impl Reconciler {
 
     /// Sends `slots` to all members, including this node. Returns whether all of them are settled under `view`.
     async fn tell_members(self: &Arc<Self>, view: &View, slots: &SlotSet) -> bool {
-        let tell = |member: Arc<str>| async move {
-            let call = ControlCall::ReportSplit { view: view.digest(), slots: slots.clone() };
-            self.cluster.call_peer(&member, call, Instant::now() + REPLY_TIMEOUT).await.is_ok()
-        };
-        let members = view.peer_names();
-        let replies = stream::iter(members).map(tell).buffer_unordered(CONCURRENT_CALLS_MAX);
+        let call = ControlCall::ReportSplit { view: view.digest(), slots: slots.clone() };
+        let replies = self.cluster.ask_all::<()>(view.peer_names(), call, REPLY_TIMEOUT);
         // This node goes last, so that it also notices a view change during the round.
-        replies.all(ready).await
+        replies.all(|(_, reply)| ready(reply.is_ok())).await
             && self.cluster.check_quorum_of(view).is_ok()
             && self.handle_takeover_notice(view.digest(), slots).is_ok()
     }

@@ -11,7 +11,8 @@ use larder_core::{
     ErrorKind, Key,
     claim::{ControlCall, ControlReply},
     internal::{
-        BackupOp, BackupReply, CopyStats, GroupSettings, OriginWrites, copy_stats, invalidation_backlog, open_group,
+        BackupOp, BackupReply, CopyStats, GroupSettings, MoveOp, OriginWrites, PageRequest, copy_stats,
+        invalidation_backlog, open_group,
     },
     store::{Tag, Tags},
 };
@@ -49,7 +50,7 @@ async fn start(count: usize) -> Cluster {
 }
 
 fn is_fetch(call: &ControlCall) -> bool {
-    matches!(call, ControlCall::Backup { op: BackupOp::Fetch { .. }, .. })
+    matches!(call, ControlCall::Move { op: MoveOp::Fetch(_, PageRequest::Next { .. }), .. })
 }
 
 fn keys() -> impl Iterator<Item = String> {
@@ -139,6 +140,24 @@ async fn crash_keeps_values_with_their_ttls_and_tags_and_brings_back_no_deleted_
         }
         assert!((1..4).all(|index| cluster.copies(index).restored_values > 0 && cluster.copies(index).lost_slots == 0));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn error_that_names_no_refusal_does_not_end_a_search_for_copies() {
+    // Node 1 takes over slots whose copies are in the other zone.
+    let listed = names(4).into_iter().zip(["a", "a", "b", "b"]);
+    let listed = listed.map(|(name, zone)| Member { zone: zone.into(), ..Member::new(name.as_str(), name.as_str()) });
+    let cluster = start_with(Members::new(listed).unwrap(), open).await;
+    cluster.put_all(1, "v").await;
+    cluster.wait_for_copies(0..4).await;
+    let is_search = |call: &ControlCall| matches!(call, ControlCall::Backup { op: BackupOp::Find { .. }, .. });
+    let backups = [2, 3].map(|index| MessageFilter::install(&cluster, index, is_search));
+    backups.iter().for_each(|backup| backup.reject());
+    cluster.crash(0);
+    cluster.remove(0, &[1, 2, 3]);
+    sleep(Duration::from_secs(5)).await;
+    backups.iter().for_each(|backup| backup.disable());
+    cluster.assert_all(1, "v").await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
-use larder_core::internal::StoppingNode;
+use larder_core::internal::{MoveOp, StoppingNode};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
@@ -132,7 +132,7 @@ async fn only_owner_keeps_its_values_if_its_first_peer_crashes_while_it_joins() 
     let listed = [member("n0", MemberState::Joining), member("n1", MemberState::Serving)];
     let cluster = start_with(Members::new(listed).unwrap(), open).await;
     cluster.put_all(1, "v").await;
-    MessageFilter::install(&cluster, 1, |call| matches!(call, ControlCall::Backup { op: BackupOp::Locate { .. }, .. }));
+    MessageFilter::install(&cluster, 1, |call| matches!(call, ControlCall::Move { op: MoveOp::Locate { .. }, .. }));
     cluster.set_states(&[]);
     sleep(Duration::from_millis(20)).await;
     cluster.crash(0);

@@ -77,7 +77,7 @@ impl QuorumCluster {
 }
 
 fn is_about_copies(call: &ControlCall) -> bool {
-    matches!(call, ControlCall::Backup { .. })
+    matches!(call, ControlCall::Backup { .. } | ControlCall::Move { .. })
 }
 
 #[tokio::test(start_paused = true)]

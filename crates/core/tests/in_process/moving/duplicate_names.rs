@@ -2,7 +2,8 @@
 //! returns.
 
 use larder_core::{
-    claim::{ClaimResponse, ControlCall, ControlMessage, ControlReply, PUSH_VALUE_LEN_MAX, SlotsClaim},
+    claim::{ClaimResponse, ControlCall, ControlMessage, ControlReply, SlotsClaim},
+    internal::{SMALL_VALUE_LEN_MAX, ServedSlots},
     peer::Condition,
     placement::SlotSet,
 };
@@ -156,7 +157,7 @@ async fn old_incarnation_is_not_mistaken_for_its_successor() {
     let member_for = async |incarnation: u32| {
         let call = ControlCall::Reconcile { served_your_slots: false, is_starting: false };
         match other.control(ControlMessage::new("n0".into(), incarnation, call)).await {
-            Ok(ControlReply::Reconciled { member_for, .. }) => member_for,
+            Ok(ControlReply::Reconciled(ServedSlots { member_for, .. })) => member_for,
             _ => panic!("expected a reconciliation reply"),
         }
     };
@@ -215,7 +216,7 @@ async fn node_that_regains_its_name_sees_writes_of_the_other_incarnation() {
         cluster.change_views(&[1, 2], &member_list(SECOND_INCARNATION));
         sleep(SETTLE_TIME).await;
         // A value too large to be pushed in the handoff is fetched on demand.
-        let long_value = "x".repeat(PUSH_VALUE_LEN_MAX + 1);
+        let long_value = "x".repeat(SMALL_VALUE_LEN_MAX + 1);
         cluster.put(1, &key, "new").await.unwrap();
         cluster.put(1, &long, &long_value).await.unwrap();
         cluster.groups[1].delete(&*deleted, Condition::Always, TIMEOUT).await.unwrap();

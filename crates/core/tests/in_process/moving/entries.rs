@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures_util::future::BoxFuture;
 use larder_core::{
-    Found, LoadError, LoadRequest, Loaded, claim::PUSH_LEN, store::Policy, testing::origin::FakeOriginMode,
+    Found, LoadError, LoadRequest, Loaded, internal::PAGE_LEN, store::Policy, testing::origin::FakeOriginMode,
 };
 use tokio::time::{Instant, sleep, timeout};
 
@@ -52,7 +52,7 @@ async fn restart_in_turn(cluster: &Cluster) {
 
 #[tokio::test(start_paused = true)]
 async fn key_without_an_origin_expires_no_earlier_and_at_most_a_transit_later() {
-    for (is_paged, len) in [(true, 1), (true, 3 * PUSH_LEN), (false, 1)] {
+    for (is_paged, len) in [(true, 1), (true, 3 * PAGE_LEN), (false, 1)] {
         let network = FakeNetwork::with_claims().with_latency(LATENCY);
         let cluster = Cluster::on_network(&network, 2, &GroupConfig::default(), FakeOrigin::new(1), None);
         let _filter = (!is_paged).then(|| HeldPages::of(&cluster, 0));
@@ -157,7 +157,7 @@ async fn large_values_are_not_loaded_again() {
     let (network, loader) = (FakeNetwork::with_claims(), pages.clone() as Arc<dyn Loader>);
     let cluster = Cluster::on_network(&network, 2, &GroupConfig::default(), FakeOrigin::new(1), Some(&loader));
     let cluster = start_with_joiner(cluster).await;
-    let lengths = [100_000, PUSH_LEN, PUSH_LEN + 1, 1 << 20];
+    let lengths = [100_000, PAGE_LEN, PAGE_LEN + 1, 1 << 20];
     for len in lengths {
         cluster.get(0, &len.to_string()).await.unwrap();
     }

@@ -1,5 +1,7 @@
 //! Owners that were paused or cut off and replaced, and return with stale records (B5, H2).
 
+use larder_core::internal::RecordsPage;
+
 use super::*;
 
 #[tokio::test(start_paused = true)]
@@ -158,6 +160,8 @@ async fn previous_owner_does_not_vouch_for_the_late_replica_of_a_replaced_node()
     send_replica(&fixture, owner, stand_in, fixture.records(owner, "k").remove(0)).await;
     let fetch = RecordsOp::Fetch { slots: std::iter::once(slot("k")).collect(), after: FetchCursor::Start };
     let reply = send(&fixture, third, stand_in, fetch).await;
-    let ControlReply::Records(RecordsReply::Page { records, missing, .. }) = reply else { panic!("{reply:?}") };
+    let ControlReply::Records(RecordsReply::Page(RecordsPage { records, missing, .. })) = reply else {
+        panic!("{reply:?}")
+    };
     assert_eq!((records.len(), missing), (1, vec![fixture.cluster.nodes[stand_in].name().clone()]));
 }

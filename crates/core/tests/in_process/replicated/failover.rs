@@ -1,6 +1,9 @@
 //! A new owner recovers the records of its slots, or waits for the members that may have them (B4).
 
+use larder_core::claim::ControlCall;
+
 use super::*;
+use crate::message_filter::MessageFilter;
 
 /// A new owner recovers unflushed records from the other members before it serves the slot (B4).
 #[tokio::test(start_paused = true)]
@@ -24,6 +27,29 @@ async fn new_owner_serves_and_flushes_the_records_of_a_killed_owner() {
     assert_eq!(write().await, version, "it was done already");
     behind.flush_all(&[stand_in, third]).await;
     assert_eq!((behind.table.row("k"), behind.disks[third].flush_mark("g", "k")), (some("new"), Some(version)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn error_that_names_no_refusal_does_not_end_a_fetch_of_records() {
+    let behind = three_nodes().await;
+    behind.table.set("k", "old");
+    let [owner, stand_in, third] = behind.cluster.roles("k");
+    // The replica goes to the third node, so the next owner has to fetch it.
+    let is_about_records = |call: &ControlCall| matches!(call, ControlCall::Records(_));
+    let without_replica = MessageFilter::install(&behind.cluster, stand_in, is_about_records);
+    without_replica.reject();
+    behind.put(owner, "k", "new").await.unwrap();
+    behind.kill(owner);
+    without_replica.disable();
+    assert!(behind.records(stand_in, "k").is_empty());
+
+    let holder = MessageFilter::install(&behind.cluster, third, is_about_records);
+    holder.reject();
+    behind.shrink_view_to(&[stand_in, third]);
+    sleep(Duration::from_secs(5)).await;
+    holder.disable();
+    behind.wait_for_value(third, "k", Some("new")).await;
+    assert_eq!(behind.table.loads(), 0);
 }
 
 /// Starts three nodes, then kills the owner and the stand-in of `k`, which hold both copies of an unflushed write.

@@ -7,6 +7,7 @@ use larder_core::{
     ErrorKind, Found, LoadError, LoadRequest, Loaded, MemberState, Moment, Outcome, Value,
     claim::{ControlCall, ControlMessage, ControlReply},
     group::MARKS_AT_ONCE_MAX,
+    internal::MarksPage,
     peer::Condition,
     store::{Mark, Tag, TagList, Tier},
 };
@@ -15,12 +16,12 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::*;
 use crate::{
     getting::leases::make_hot,
     held_pages::HeldPages,
     message_filter::MessageFilter,
     moving::handoff::{cluster_with_joiner, members_with_states, start_with_joiner},
+    *,
 };
 
 const LEASE: Duration = Duration::from_secs(1);
@@ -559,7 +560,7 @@ async fn invalidations_of_other_tags_remove_nothing_even_after_an_exchange_of_ma
         let call = ControlCall::Marks { group: "g".into(), marks: Vec::new(), page };
         let request = ControlMessage::new(cluster.nodes[0].name().clone(), 1, call);
         match restarted.service(larder_core::stats::Protocol::Grpc).control(request).await.unwrap() {
-            ControlReply::Marks { marks, next_page } => (marks.len(), next_page),
+            ControlReply::Marks(MarksPage { marks, next_page }) => (marks.len(), next_page),
             other => panic!("{other:?}"),
         }
     };

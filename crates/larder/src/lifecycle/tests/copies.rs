@@ -3,7 +3,7 @@
 use larder_core::{
     PeerService, Value, Version,
     claim::{ControlCall, ControlMessage, ControlReply},
-    internal::{BackupOp, GroupSettings, OriginWrites, copy_stats, open_group},
+    internal::{BackupOp, GroupSettings, MoveOp, OriginWrites, PageRequest, copy_stats, open_group},
     peer::{PeerResponse, PeerWrite, ReceivedGet},
 };
 
@@ -33,7 +33,7 @@ impl PeerService for SlowLink {
     fn control(&self, request: ControlMessage) -> BoxFuture<'_, Result<ControlReply, Error>> {
         let has_values = match &request.call {
             ControlCall::Backup { op: BackupOp::Update(update), .. } => !update.page.entries.is_empty(),
-            call => matches!(call, ControlCall::Backup { op: BackupOp::Fetch { .. }, .. }),
+            call => matches!(call, ControlCall::Move { op: MoveOp::Fetch(_, PageRequest::Next { .. }), .. }),
         };
         Box::pin(async move {
             if has_values {

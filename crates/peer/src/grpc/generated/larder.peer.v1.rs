@@ -198,7 +198,7 @@ pub mod request {
         #[prost(message, tag = "72")]
         FindCopies(super::FindCopies),
         #[prost(message, tag = "73")]
-        FetchCopy(::prost::alloc::boxed::Box<super::FetchCopy>),
+        FetchPage(::prost::alloc::boxed::Box<super::FetchPage>),
         #[prost(message, tag = "74")]
         AskBackupStatus(super::AskBackupStatus),
         /// A `BeginCopy` with `is_staged`, `is_merged` or `continues`.
@@ -207,7 +207,7 @@ pub mod request {
         #[prost(message, tag = "76")]
         LocateCopies(super::LocateCopies),
         #[prost(message, tag = "77")]
-        ReadCopy(::prost::alloc::boxed::Box<super::ReadCopy>),
+        ReadKey(::prost::alloc::boxed::Box<super::ReadKey>),
         #[prost(message, tag = "78")]
         LeaveCopies(super::LeaveCopies),
         #[prost(message, tag = "79")]
@@ -832,9 +832,9 @@ pub mod answer {
         /// The response to `find_copies`.
         #[prost(message, tag = "71")]
         FoundCopies(super::FoundCopies),
-        /// The response to `fetch_copy`.
+        /// The response to `fetch_page`.
         #[prost(message, tag = "72")]
-        CopyPage(::prost::alloc::boxed::Box<super::CopyPage>),
+        EntryPage(::prost::alloc::boxed::Box<super::EntryPage>),
         /// The response to `ask_backup_status`.
         #[prost(message, tag = "73")]
         BackupStatus(super::BackupStatus),
@@ -1648,7 +1648,7 @@ pub struct UpdateCopy {
     pub refused_count: u32,
     /// The changes, if any.
     #[prost(message, optional, tag = "5")]
-    pub page: ::core::option::Option<CopyPage>,
+    pub page: ::core::option::Option<EntryPage>,
     /// The slots that the sender has given up, as in `Claim`. The receiver keeps their values until it hears of a later
     /// copy.
     #[prost(bytes = "bytes", tag = "7")]
@@ -1668,7 +1668,7 @@ pub struct UpdateCopy {
 }
 /// The current state of some keys. The lists are encoded, so that the receiver can count their elements first.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CopyPage {
+pub struct EntryPage {
     /// An encoded `Entries` message.
     #[prost(bytes = "bytes", tag = "1")]
     pub entries: ::prost::bytes::Bytes,
@@ -1684,7 +1684,7 @@ pub struct CopyPage {
     /// An encoded `Entries` message whose values are changes to collections that the receiver has (K9).
     #[prost(bytes = "bytes", tag = "5")]
     pub patches: ::prost::bytes::Bytes,
-    /// In the last page of a release, whether the responder has left out entries that `ReadCopy` can still get (H1).
+    /// In the last page of a release, whether the responder has left out entries that `ReadKey` can still get (H1).
     #[prost(bool, tag = "6")]
     pub is_partial: bool,
 }
@@ -1820,7 +1820,7 @@ pub struct Witness {
 }
 /// Asks for the next page of a copy, or of the entries that a previous owner offers (H1).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FetchCopy {
+pub struct FetchPage {
     /// The copy. With an `id` of zero, it names the release under its `term` instead.
     #[prost(message, optional, tag = "1")]
     pub label: ::core::option::Option<CopyLabel>,
@@ -1831,7 +1831,7 @@ pub struct FetchCopy {
     #[prost(uint32, tag = "3")]
     pub position: u32,
 }
-/// Asks for a page with the first of some keys, like `FetchCopy`. The page lists the others as omitted.
+/// Asks for a page with the first of some keys, like `FetchPage`. The page lists the others as omitted.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FetchKeys {
     /// The copy or the release.
@@ -1841,9 +1841,9 @@ pub struct FetchKeys {
     #[prost(bytes = "bytes", tag = "2")]
     pub keys: ::prost::bytes::Bytes,
 }
-/// Asks for one key of a copy or a release. The response is a `CopyPage`.
+/// Asks for one key of a copy or a release. The response is a `EntryPage`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReadCopy {
+pub struct ReadKey {
     /// The copy or the release.
     #[prost(message, optional, tag = "1")]
     pub label: ::core::option::Option<CopyLabel>,

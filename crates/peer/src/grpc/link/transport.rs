@@ -222,7 +222,7 @@ impl GrpcLink {
 /// Returns whether a request or its reply moves so many bytes that it would delay the requests behind it.
 fn is_bulk(op: &Op) -> bool {
     match op {
-        Op::Chunked(_) | Op::FetchCopy(_) | Op::FetchKeys(_) => true,
+        Op::Chunked(_) | Op::FetchPage(_) | Op::FetchKeys(_) => true,
         Op::UpdateCopy(update) => {
             update.page.as_ref().is_some_and(|page| page.entries.len() + page.patches.len() >= BULK_UPDATE_LEN_MIN)
         }

@@ -5,8 +5,8 @@ use std::{future::ready, sync::Arc, time::Duration};
 use larder_core::{
     Change, Key, PeerClient, Value, Version,
     behind::{Record, RecordKey, RecordsCall, RecordsOp, RecordsReply},
-    claim::{ControlCall, ControlMessage, ControlReply, PushedEntry},
-    internal::{BackupOp, BackupReply, CopyLabel, CopyPage},
+    claim::{ControlCall, ControlMessage, ControlReply},
+    internal::{EntryPage, MoveOp, MoveReply, PageRequest, PeerEntry, SourceId},
     peer::{PeerError, PeerMeta, PeerResponse, PeerWrite, WriteOp},
     store::TagList,
     testing::{
@@ -43,12 +43,12 @@ fn control_calls(count: usize) -> [(ControlCall, ControlReply); 2] {
     let (key, term, value) = (Key::new("k").unwrap(), Version::new(HybridTime::from_bits(7), 1), tagged(count));
     let record = Record::new(RecordKey::new("g", key.clone()).at(term), Change::Put(value.clone()));
     let records = vec![record.with_ttl(Some(Duration::from_secs(5)))];
-    let read = BackupOp::Read { label: CopyLabel { term, id: term }, key: key.clone() };
-    let entry = PushedEntry { key, value: Some(value), meta: meta(), stale_for: Duration::ZERO, rank: None };
-    let page = CopyPage { entries: vec![entry], ..CopyPage::default() };
+    let read = MoveOp::Fetch(SourceId::Release(term), PageRequest::Miss(key.clone()));
+    let entry = PeerEntry { key, value: Some(value), meta: meta(), stale_for: Duration::ZERO, rank: None };
+    let page = EntryPage { entries: vec![entry], ..EntryPage::default() };
     let op = RecordsOp::Replicate { records, marks: Vec::new(), horizon: Version::ZERO };
     [
-        (ControlCall::Backup { group: "g".into(), op: read }, ControlReply::Backup(BackupReply::Page(page, None))),
+        (ControlCall::Move { group: "g".into(), op: read }, ControlReply::Move(MoveReply::Page(page, None))),
         (ControlCall::Records(RecordsCall { group: "g".into(), op }), ControlReply::Records(RecordsReply::Done)),
     ]
 }

@@ -8,6 +8,7 @@ use larder_core::{
     Change, Error, ErrorKind, Key, PeerService, Value, Version,
     behind::{FetchCursor, Record, RecordKey, RecordsCall, RecordsOp, RecordsReply},
     claim::{ControlCall, ControlMessage, ControlReply},
+    internal::RecordsPage,
     peer::{PeerError, PeerGet, PeerResponse, PeerWrite, ReceivedGet, ServeResult, WriteOp},
     placement::SlotSet,
     testing::peer::{EchoNode, found, get_request, write},
@@ -144,7 +145,12 @@ impl PeerService for StoringService {
             }
             ControlCall::Records(RecordsCall { op: RecordsOp::Fetch { .. }, .. }) => {
                 let (records, marks, missing) = (self.records.lock().clone(), vec![], vec![]);
-                ControlReply::Records(RecordsReply::Page { records, marks, missing, horizon: Version::ZERO })
+                ControlReply::Records(RecordsReply::Page(RecordsPage {
+                    records,
+                    marks,
+                    missing,
+                    horizon: Version::ZERO,
+                }))
             }
             other => panic!("{other:?}"),
         };
@@ -174,7 +180,9 @@ async fn control_message_of_any_size_travels_whole_in_both_directions() {
         assert_eq!(send(replicate).await, ControlReply::Records(RecordsReply::Done));
         assert!(*service.records.lock() == records);
         let reply = send(RecordsOp::Fetch { slots: SlotSet::default(), after: FetchCursor::Start }).await;
-        let ControlReply::Records(RecordsReply::Page { records: page, .. }) = reply else { panic!("no page") };
+        let ControlReply::Records(RecordsReply::Page(RecordsPage { records: page, .. })) = reply else {
+            panic!("no page")
+        };
         assert!(!page.is_empty() && records.starts_with(&page));
     }
 }

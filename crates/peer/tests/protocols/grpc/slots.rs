@@ -6,10 +6,8 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use larder_core::{
     Error, Member, Members, Membership, PeerService, Version,
-    claim::{
-        ClaimResponse, ControlCall, ControlMessage, ControlReply, PUSH_ENTRIES_MAX, PUSH_VALUE_LEN_MAX, ReleasedState,
-        SlotsClaim,
-    },
+    claim::{ClaimResponse, ControlCall, ControlMessage, ControlReply, ReleasedState, SlotsClaim},
+    internal::{PAGE_ENTRIES_MAX, SMALL_VALUE_LEN_MAX},
     lock::{CarriedLocks, LockCall, LockName, LockReply, LockToken},
     peer::PeerError,
     placement::{Slot, SlotSet},
@@ -100,8 +98,8 @@ async fn only_malformed_control_messages_are_rejected() {
         Op::GiveBack(proto::GiveBack { address: String::new(), ..back() }),
         Op::GiveBack(proto::GiveBack { last_active_term: None, ..back() }),
         Op::GiveBack(proto::GiveBack { slots: short(), ..back() }),
-        page(vec![entry(); PUSH_ENTRIES_MAX + 1]),
-        page(vec![proto::Entry::default(); 100 * PUSH_ENTRIES_MAX]),
+        page(vec![entry(); PAGE_ENTRIES_MAX + 1]),
+        page(vec![proto::Entry::default(); 100 * PAGE_ENTRIES_MAX]),
         page(vec![entry(), proto::Entry { version: None, ..entry() }]),
         page(vec![entry(), key(0)]),
         page(vec![key(1_025), entry()]),
@@ -114,8 +112,8 @@ async fn only_malformed_control_messages_are_rejected() {
         Op::Reconcile(proto::Reconcile::default()),
         Op::GiveBack(back()),
         page(vec![]),
-        page(vec![entry(); PUSH_ENTRIES_MAX]),
-        page(vec![key(1_024), value(PUSH_VALUE_LEN_MAX), proto::Entry { value: None, ..entry() }]),
+        page(vec![entry(); PAGE_ENTRIES_MAX]),
+        page(vec![key(1_024), value(SMALL_VALUE_LEN_MAX), proto::Entry { value: None, ..entry() }]),
     ];
     let cases = refused.into_iter().map(|op| (op, true)).chain(accepted.into_iter().map(|op| (op, false)));
     for (number, (op, is_refused)) in cases.enumerate() {

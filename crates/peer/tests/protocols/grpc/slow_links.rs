@@ -18,7 +18,7 @@ use larder_core::{
     Change, Error, Member, PeerClient, PeerService, Transport, Value, Version,
     behind::{Record, RecordKey, RecordsCall, RecordsOp, RecordsReply},
     claim::{ControlCall, ControlMessage, ControlReply},
-    internal::{BackupOp, BackupReply, CopyLabel, CopyPage, LinkStatus},
+    internal::{EntryPage, LinkStatus, MoveOp, MoveReply, PageRequest, SourceId},
     peer::{PeerError, PeerGet, PeerResponse, PeerWrite, ReceivedGet, ServeResult, WriteOp},
     placement::SlotSet,
     testing::peer::{found, get_request, write},
@@ -65,9 +65,9 @@ impl PeerService for LargeValues {
         if let ControlCall::Records(_) = request.call {
             return Box::pin(ready(Ok(ControlReply::Records(RecordsReply::Done))));
         }
-        let ControlCall::Backup { .. } = request.call else { return Box::pin(ready(Ok(ControlReply::Confirmed))) };
-        let page = CopyPage { removed: vec![get_request(vec![7; KIB]).key; 200], ..CopyPage::default() };
-        Box::pin(ready(Ok(ControlReply::Backup(BackupReply::Page(page, None)))))
+        let ControlCall::Move { .. } = request.call else { return Box::pin(ready(Ok(ControlReply::Confirmed))) };
+        let page = EntryPage { removed: vec![get_request(vec![7; KIB]).key; 200], ..EntryPage::default() };
+        Box::pin(ready(Ok(ControlReply::Move(MoveReply::Page(page, None)))))
     }
 }
 
@@ -127,8 +127,8 @@ async fn control(link: &Arc<dyn PeerClient>, call: ControlCall) -> Result<(), Pe
 
 async fn fetch_page(link: &Arc<dyn PeerClient>) -> Result<(), PeerError> {
     let id = Version::new(HybridTime::from_bits(9), 8);
-    let op = BackupOp::Fetch { label: CopyLabel { term: id, id }, slots: SlotSet::default(), position: 0 };
-    control(link, ControlCall::Backup { group: "g".into(), op }).await
+    let op = MoveOp::Fetch(SourceId::Release(id), PageRequest::Next { slots: SlotSet::default(), position: 0 });
+    control(link, ControlCall::Move { group: "g".into(), op }).await
 }
 
 /// Checks that all `transfers` succeed, and that small requests take at most `limit` meanwhile.

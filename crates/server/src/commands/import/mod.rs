@@ -1,7 +1,7 @@
 //! `larder import`: copies the keys of a running Redis or Valkey to a node's Redis port.
 //!
 //! It is an ordinary client of both servers, because hosted services forbid replication. It therefore takes no snapshot
-//! and follows no changes. Most keys are short strings, and [`copy_page`] copies those together. Each other key takes
+//! and follows no changes. Most keys are short strings, and [`entry_page`] copies those together. Each other key takes
 //! several steps, so many run at once.
 
 mod audit;
@@ -121,7 +121,7 @@ async fn copy_databases(
                 }
                 report.record(database.number, key, outcome)
             };
-            copy_page(&keys, &source, target, record).await?;
+            entry_page(&keys, &source, target, record).await?;
             let asked_at = Instant::now();
             for (key, pttl) in undated.iter().zip(target.pttls_of(&undated).await?) {
                 // If it is gone already, the source shows whether it has expired or was evicted.
@@ -138,7 +138,7 @@ async fn copy_databases(
     Ok(())
 }
 
-async fn copy_page(
+async fn entry_page(
     keys: &[Vec<u8>],
     source: &SourceReader,
     target: &TargetWriter,

@@ -7,25 +7,21 @@ use std::sync::Arc;
 
 use crate::{
     Version,
+    cluster::CallResult,
     group::{
         copies::CopyParts,
-        moves::{contents::take_from, mismatch_error, page::PAGE_TIMEOUT},
+        moves::{contents::take_from, page::PAGE_TIMEOUT},
     },
-    message::{AnnouncedLabel, BackupOp, BackupReply, LabelStage, PeerError},
+    message::{AnnouncedLabel, BackupOp, FoundCopies, LabelStage},
     placement::SlotSet,
 };
 
 /// Asks `member` about the slots that have started empty without its reply. This must precede the announcement of
 /// their new labels, which makes it forget the old ones.
-pub(in crate::group::copies) async fn collect_late_reply(
-    parts: &CopyParts,
-    member: &Arc<str>,
-) -> Result<(), PeerError> {
+pub(in crate::group::copies) async fn collect_late_reply(parts: &CopyParts, member: &Arc<str>) -> CallResult<()> {
     let Some(slots) = parts.history.lock().unanswered.get(member).cloned() else { return Ok(()) };
     let find = BackupOp::Find { term: Version::ZERO, slots: slots.clone() };
-    let BackupReply::Found(found) = parts.call(member, find, PAGE_TIMEOUT).await? else {
-        return Err(mismatch_error());
-    };
+    let found: FoundCopies = parts.cluster.ask(member, parts.call(find), PAGE_TIMEOUT).await?;
     // The values of an owner that is still running return in a merge (M1).
     let view = parts.cluster.view();
     let listed = view.members().iter().map(|member| parts.cluster.runs().incarnation_of(member));

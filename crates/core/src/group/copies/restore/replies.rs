@@ -1,8 +1,8 @@
 //! [`MemberReplies`]: what the members know of some slots' copies, and which of those are provably current (K2, K3).
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, future::ready, sync::Arc, time::Duration};
 
-use futures_util::{StreamExt, stream};
+use futures_util::StreamExt;
 
 use super::{
     trust::known_incarnation,
@@ -10,15 +10,18 @@ use super::{
 };
 use crate::{
     Moment, Peer, Version,
-    cluster::NodeRun,
-    group::{
-        copies::{CopyParts, keeps_no_copies},
-        moves::contents::{ValueSource, take_from},
+    cluster::{
+        CallFailure::{Gone, Refused, Unanswered},
+        NodeRun,
     },
-    message::{BackupOp, BackupReply, CopyLabel, FoundCopies, KnownCopy, LabelStage},
+    group::{
+        copies::CopyParts,
+        moves::contents::{CopySource, take_from},
+    },
+    message::{BackupOp, CopyLabel, FoundCopies, KnownCopy, LabelStage},
     placement::SlotSet,
     support::{Rule, is_enabled},
-    types::CONCURRENT_CALLS_MAX,
+    types::Refusal,
 };
 
 /// How long a member has to say which copies it knows.
@@ -44,7 +47,7 @@ pub(super) struct FoundSlots {
 #[derive(Clone)]
 pub(in crate::group::copies) struct UsableCopy {
     pub(in crate::group::copies) slots: SlotSet,
-    pub(in crate::group::copies) source: ValueSource,
+    pub(in crate::group::copies) source: CopySource,
     pub(in crate::group::copies) lacks_values: bool,
     pub(super) is_owner_gone: bool,
 }
@@ -75,20 +78,18 @@ impl MemberReplies {
     pub(super) async fn ask(parts: &CopyParts, term: Version, slots: &SlotSet) -> Self {
         let cluster = &parts.cluster;
         let received = |found| SearchReply::Found { found, received_at: cluster.now() };
-        let ask = |name: Arc<str>| async move {
-            match parts.call(&name, BackupOp::Find { term, slots: slots.clone() }, FIND_TIMEOUT).await {
-                Ok(BackupReply::Found(found)) => Some((name, received(found))),
-                Err(error) if keeps_no_copies(&error) => Some((name, SearchReply::KeepsNoCopies)),
-                Ok(_) | Err(_) => None,
-            }
-        };
         let asked_at = cluster.now();
         let own = parts.backup.find(term, slots);
         let members = own.members.clone();
         let own = received(own);
-        let others = stream::iter(cluster.view().peer_names()).map(ask).buffer_unordered(CONCURRENT_CALLS_MAX);
-        let others: Vec<_> = others.collect().await;
-        let mut replies: BTreeMap<_, _> = others.into_iter().flatten().collect();
+        let find = parts.call(BackupOp::Find { term, slots: slots.clone() });
+        let answer = |(name, reply)| match reply {
+            Ok(found) => Some((name, received(found))),
+            Err(Refused(Refusal::NoGroup | Refusal::NoCopies)) => Some((name, SearchReply::KeepsNoCopies)),
+            Err(Refused(_) | Gone(_) | Unanswered(_)) => None,
+        };
+        let answers = cluster.ask_all(cluster.view().peer_names(), find, FIND_TIMEOUT).map(answer);
+        let mut replies: BTreeMap<_, _> = answers.filter_map(ready).collect().await;
         replies.insert(cluster.name().clone(), own);
         Self { replies, members, asked_at, min_members: cluster.min_members() }
     }
@@ -271,7 +272,7 @@ fn usable_copies(label: CopyLabel, slots: &SlotSet, mut offers: Vec<CopyOffer<'_
         }
         usable.push(UsableCopy {
             slots,
-            source: ValueSource { label, holders: backups },
+            source: CopySource { label, holders: backups },
             lacks_values: is_partial && !is_empty,
             is_owner_gone,
         });

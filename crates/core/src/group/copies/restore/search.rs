@@ -11,7 +11,7 @@ use crate::{
     Version,
     group::{
         copies::CopyParts,
-        moves::contents::{ArrivalId, ValueSource, take_from},
+        moves::contents::{ArrivalId, CopySource, take_from},
     },
     placement::SlotSet,
     support::{Rule, is_enabled},
@@ -73,7 +73,7 @@ pub(in crate::group::copies) async fn find_copies(
 pub(in crate::group::copies) async fn find_substitutes(
     parts: &CopyParts,
     slots: &SlotSet,
-    failed: &ValueSource,
+    failed: &CopySource,
 ) -> Option<Vec<UsableCopy>> {
     let mut replies = MemberReplies::ask(parts, Version::ZERO, slots).await;
     // This node's own store has the writes under its own later labels.

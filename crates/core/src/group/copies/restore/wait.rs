@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-use crate::group::{
-    copies::CopyParts,
-    moves::{RETRY_BACKOFF, contents::ArrivalId},
+use crate::{
+    cluster::Backoff,
+    group::{copies::CopyParts, moves::contents::ArrivalId},
 };
 
 /// How long a quorum waits for absent nodes before it gives their values up. That outlasts the restart of a switch or the
@@ -16,9 +16,6 @@ pub(in crate::group::copies) const RETURN_WAIT: Duration = Duration::from_secs(3
 /// After this time, the slots' requests fail at once. On a Redis connection they would hold up all later commands.
 const REQUEST_WAIT: Duration = Duration::from_secs(3);
 
-/// The delay between the attempts once requests no longer wait for them.
-const SLOW_BACKOFF: Duration = Duration::from_millis(500);
-
 /// The most that one attempt counts for. A longer one means that this node has stood still, and not its peers.
 const ATTEMPT_TIME_MAX: Duration = Duration::from_millis(2_500);
 
@@ -27,11 +24,12 @@ pub(in crate::group::copies) struct CopyWait<'a> {
     arrival: ArrivalId,
     waited: Duration,
     counted_until: Instant,
+    backoff: Backoff,
 }
 
 impl<'a> CopyWait<'a> {
     pub(in crate::group::copies) fn new(parts: &'a CopyParts, arrival: ArrivalId) -> Self {
-        Self { parts, arrival, waited: Duration::ZERO, counted_until: Instant::now() }
+        Self { parts, arrival, waited: Duration::ZERO, counted_until: Instant::now(), backoff: Backoff::default() }
     }
 
     pub(in crate::group::copies) fn has_lasted(&self, time: Duration) -> bool {
@@ -53,23 +51,20 @@ impl<'a> CopyWait<'a> {
 
     pub(in crate::group::copies) fn note_progress(&mut self) {
         self.parts.contents.set_awaited(self.arrival, false);
-        self.waited = Duration::ZERO;
-        self.counted_until = Instant::now();
+        *self = Self::new(self.parts, self.arrival);
     }
 
     /// Waits before the next attempt.
     pub(in crate::group::copies) async fn back_off(&mut self) {
         let CopyParts { cluster, contents, cache, .. } = self.parts;
-        let refuses_requests = self.refuses_requests();
-        if refuses_requests && contents.set_awaited(self.arrival, true) {
+        if self.refuses_requests() && contents.set_awaited(self.arrival, true) {
             tracing::warn!(
                 group = %cache.name(),
                 slots = cache.slots_in_use(&contents.arriving(self.arrival)).len(),
                 "refusing requests for up to {RETURN_WAIT:?}, because the nodes that have their values may return"
             );
         }
-        let is_urgent = !refuses_requests && cluster.has_quorum();
-        sleep(if is_urgent { RETRY_BACKOFF } else { SLOW_BACKOFF }).await;
+        self.backoff.wait(cluster).await;
         self.waited += self.last_attempt();
         self.counted_until = Instant::now();
     }

@@ -29,7 +29,7 @@ use crate::{
         },
     },
     message::{
-        AnnouncedLabel, BackupOp, CopyLabel, CopyReceipt, CopyStart, CopyUpdate, LabelStage, PUSH_ENTRIES_MAX, PUSH_LEN,
+        AnnouncedLabel, BackupOp, CopyLabel, CopyReceipt, CopyStart, CopyUpdate, LabelStage, PAGE_ENTRIES_MAX, PAGE_LEN,
     },
     placement::SlotSet,
 };
@@ -48,7 +48,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 const FAILING_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// How many keys of a page go to fills and removals even if writes wait. Each write to a full cache causes a removal.
-const OTHERS_PER_PAGE: usize = PUSH_ENTRIES_MAX / 2;
+const OTHERS_PER_PAGE: usize = PAGE_ENTRIES_MAX / 2;
 
 /// How long after a backup has had no room for some values they are all sent again. A full cluster often lacks room
 /// only while slots move, so the delay starts short and doubles.
@@ -337,7 +337,7 @@ impl CopyStream {
     /// Returns whether this staged copy lacks at most a page of changes.
     pub(super) fn has_nearly_caught_up(&self) -> bool {
         // The last keys of a fill can be many pages of large values, and the old copy must stay current meanwhile.
-        self.start.is_none() && self.is_filled() && self.failures == 0 && self.queued() <= PUSH_ENTRIES_MAX
+        self.start.is_none() && self.is_filled() && self.failures == 0 && self.queued() <= PAGE_ENTRIES_MAX
     }
 
     /// Returns the next message and its timeout, if one is due. The keys' states are read now.
@@ -431,7 +431,7 @@ impl CopyStream {
         let count_max = self.round.states.len() + OTHERS_PER_PAGE.max(self.round.states.len());
         let mut others_len = 0;
         while self.round.states.len() < count_max
-            && others_len < PUSH_LEN / 2
+            && others_len < PAGE_LEN / 2
             && let Some(changed) = self.unsent.others.pop_front()
         {
             if changed.is_fill() {

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::{
     Key, Value, Version,
     group::{cache::LocalCache, moves::page::is_large},
-    message::PushedEntry,
+    message::PeerEntry,
     store::{Hit, ItemTree},
     support::RandomState,
     types::HybridTime,
@@ -21,7 +21,7 @@ const TIDY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns whether it pays to remember that a backup has this entry. A large value that is no collection can at least
 /// be confirmed as unchanged.
-fn is_patchable(entry: &PushedEntry) -> bool {
+fn is_patchable(entry: &PeerEntry) -> bool {
     entry.value.as_ref().is_some_and(|value| value.tree().is_some()) || is_large(entry)
 }
 
@@ -30,20 +30,20 @@ fn is_patchable(entry: &PushedEntry) -> bool {
 /// A base may be wrong, for example after a lost receipt. The backup then says that the patch does not apply.
 #[derive(Default)]
 pub(in crate::group::copies) struct PatchBases {
-    confirmed: HashMap<Key, PushedEntry, RandomState>,
-    in_flight: Vec<PushedEntry>,
+    confirmed: HashMap<Key, PeerEntry, RandomState>,
+    in_flight: Vec<PeerEntry>,
     tidied_at: Option<Instant>,
 }
 
 impl PatchBases {
     /// Records that the backup is about to get this state of `key`. Returns a patch, if one will do.
     #[inline]
-    pub(in crate::group::copies) fn advance(&mut self, key: &Key, entry: Option<&PushedEntry>) -> Option<PushedEntry> {
+    pub(in crate::group::copies) fn advance(&mut self, key: &Key, entry: Option<&PeerEntry>) -> Option<PeerEntry> {
         let Some(entry) = entry.filter(|entry| is_patchable(entry)) else {
             self.forget(key);
             return None;
         };
-        self.in_flight.push(PushedEntry { key: key.clone().detached(), ..entry.clone() });
+        self.in_flight.push(PeerEntry { key: key.clone().detached(), ..entry.clone() });
         make_patch(self.confirmed.get(key)?, entry)
     }
 
@@ -55,9 +55,9 @@ impl PatchBases {
     }
 
     /// Records that the backup had `entry` before this stream began.
-    pub(in crate::group::copies) fn assume(&mut self, entry: PushedEntry) {
+    pub(in crate::group::copies) fn assume(&mut self, entry: PeerEntry) {
         let key = entry.key.clone().detached();
-        self.confirmed.entry(key.clone()).or_insert(PushedEntry { key, ..entry });
+        self.confirmed.entry(key.clone()).or_insert(PeerEntry { key, ..entry });
     }
 
     pub(in crate::group::copies) fn absorb(&mut self, other: Self) {
@@ -69,7 +69,7 @@ impl PatchBases {
     }
 
     /// Returns the whole entries behind the patches and large values that the backup has yet to confirm.
-    pub(in crate::group::copies) fn in_flight(&self) -> &[PushedEntry] {
+    pub(in crate::group::copies) fn in_flight(&self) -> &[PeerEntry] {
         &self.in_flight
     }
 
@@ -97,7 +97,7 @@ impl PatchBases {
 }
 
 /// Returns `None` if the patch would not be much shorter than the value.
-fn make_patch(base: &PushedEntry, entry: &PushedEntry) -> Option<PushedEntry> {
+fn make_patch(base: &PeerEntry, entry: &PeerEntry) -> Option<PeerEntry> {
     let value = entry.value.as_ref()?;
     let mut patch = Vec::new();
     patch.put_u64(base.meta.version.reading().to_bits());
@@ -105,7 +105,7 @@ fn make_patch(base: &PushedEntry, entry: &PushedEntry) -> Option<PushedEntry> {
     if entry.meta.version != base.meta.version {
         patch.extend(value.tree()?.patch_from(&tree_of(base.value.as_ref()?)?, value.len() / 2)?);
     }
-    Some(PushedEntry { value: Some(value.with_bytes(patch.into())), ..entry.clone() })
+    Some(PeerEntry { value: Some(value.with_bytes(patch.into())), ..entry.clone() })
 }
 
 /// A collection that has come from another node is flat until its first change.
@@ -114,7 +114,7 @@ fn tree_of(value: &Value) -> Option<ItemTree> {
 }
 
 /// Returns the entry that `patch` makes of the `held` one, or `None` if it is for another version.
-pub(in crate::group::copies) fn apply_patch(patch: &PushedEntry, held: Hit) -> Option<PushedEntry> {
+pub(in crate::group::copies) fn apply_patch(patch: &PeerEntry, held: Hit) -> Option<PeerEntry> {
     let value = patch.value.as_ref()?;
     let mut changes = &value[..];
     let reading = changes.try_get_u64().ok()?;
@@ -124,5 +124,5 @@ pub(in crate::group::copies) fn apply_patch(patch: &PushedEntry, held: Hit) -> O
         return None;
     }
     let patched = tree_of(&held.into_value()?)?.patched(changes)?;
-    Some(PushedEntry { value: Some(value.with_tree(patched)), ..patch.clone() })
+    Some(PeerEntry { value: Some(value.with_tree(patched)), ..patch.clone() })
 }

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use larder_core::{
     Error, GROUPS_MAX, Key, Version,
     internal::{
-        AnnouncedLabel, BackupOp, BackupStatus, ChangePage, CopyLabel, CopyPage, CopyReceipt, CopyStart, CopyUpdate,
-        FoundCopies, HandedCopy, KnownCopy, LabelStage, SplitPoint,
+        AnnouncedLabel, BackupOp, BackupStatus, CopyLabel, CopyReceipt, CopyStart, CopyUpdate, EntryPage, FoundCopies,
+        KnownCopy, LabelStage,
     },
     membership::MEMBERS_MAX,
     placement::{SLOT_COUNT, Slot, SlotSet},
@@ -27,23 +27,18 @@ use crate::grpc::{
 const PAGE_KEYS_MAX: usize = 8_192;
 
 /// The most copies or takeovers in a list. No two of them share a slot.
-const SLOT_SETS_MAX: usize = SLOT_COUNT as usize;
+pub(super) const SLOT_SETS_MAX: usize = SLOT_COUNT as usize;
 
-type Label = Required<proto::CopyLabel>;
+pub(super) type Label = Required<proto::CopyLabel>;
 type LabelList = Counted<SLOT_SETS_MAX, proto::AnnouncedLabels>;
-type PageKeys = Counted<PAGE_KEYS_MAX, proto::Keys>;
+pub(super) type PageKeys = Counted<PAGE_KEYS_MAX, proto::Keys>;
 
 oneof! {
     BackupOp <=> Op {
         Announce(labels) <=> AnnounceLabels(labels);
         Update(update) <=> UpdateCopy(update);
         Find { term, slots } <=> FindCopies { term: Required<Version>, slots: Slots };
-        Fetch { label, slots, position } <=> FetchCopy { label: Label, slots: Slots, position: u32 };
-        FetchKeys { label, keys } <=> FetchKeys { label: Label, keys: PageKeys };
-        Read { label, key } <=> ReadCopy { label: Label, key: Key };
-        Locate { term, slots } <=> LocateCopies { term: Required<Version>, slots: SlotsOrEmpty };
         Leave {} <=> LeaveCopies {};
-        Changes { slots, after } <=> AskChanges { slots: Slots, after: Option<Key> };
     }
 
     pub(super) fn encode_op(op: &BackupOp) {
@@ -158,21 +153,21 @@ impl Format for proto::CopyReceipt {
 struct PageOrEmpty;
 
 impl Format for PageOrEmpty {
-    type Core = CopyPage;
-    type Wire = Option<proto::CopyPage>;
+    type Core = EntryPage;
+    type Wire = Option<proto::EntryPage>;
 
-    fn encode(page: &CopyPage) -> Option<proto::CopyPage> {
+    fn encode(page: &EntryPage) -> Option<proto::EntryPage> {
         Some(encode_page(page, None))
     }
 
-    fn parse(page: Option<proto::CopyPage>) -> Result<CopyPage, Error> {
+    fn parse(page: Option<proto::EntryPage>) -> Result<EntryPage, Error> {
         parse_page(page.unwrap_or_default())
     }
 }
 
-pub(super) fn encode_page(page: &CopyPage, next: Option<u32>) -> proto::CopyPage {
-    let CopyPage { entries, removed, omitted, patches, is_partial } = page;
-    proto::CopyPage {
+pub(super) fn encode_page(page: &EntryPage, next: Option<u32>) -> proto::EntryPage {
+    let EntryPage { entries, removed, omitted, patches, is_partial } = page;
+    proto::EntryPage {
         entries: Entries::encode(entries),
         removed: PageKeys::encode(removed),
         omitted: PageKeys::encode(omitted),
@@ -182,8 +177,8 @@ pub(super) fn encode_page(page: &CopyPage, next: Option<u32>) -> proto::CopyPage
     }
 }
 
-pub(super) fn parse_page(page: proto::CopyPage) -> Result<CopyPage, Error> {
-    Ok(CopyPage {
+pub(super) fn parse_page(page: proto::EntryPage) -> Result<EntryPage, Error> {
+    Ok(EntryPage {
         entries: Entries::parse(page.entries)?,
         removed: PageKeys::parse(page.removed)?,
         omitted: PageKeys::parse(page.omitted)?,
@@ -242,54 +237,6 @@ message! {
 
 message! { (name, incarnation): (Arc<str>, u32) <=> Witness { name: Text, incarnation: u32 } }
 
-message! { copies: Vec<HandedCopy> <=> HandedCopies { copies as list: Counted<SLOT_SETS_MAX, proto::HandedCopyList> } }
-
-message! { copies: Vec<HandedCopy> <=> HandedCopyList { copies: Vec<proto::HandedCopy> } }
-
-message! {
-    HandedCopy <=> HandedCopy {
-        label: Label,
-        slots: SlotNumbers,
-        also_on: Option<Text>,
-    }
-}
-
-impl Format for proto::Changes {
-    type Core = ChangePage;
-    type Wire = Self;
-
-    fn encode(ChangePage { takeovers, restored, keys, has_more }: &ChangePage) -> Self {
-        let restored = restored.iter().map(|(label, slots)| proto::KnownCopy {
-            label: Label::encode(label),
-            slots: SlotNumbers::encode(slots),
-            ..proto::KnownCopy::default()
-        });
-        let takeovers = Vec::<proto::SplitPoint>::encode(takeovers);
-        let lists = proto::ChangeLists { takeovers, restored: restored.collect() };
-        Self { lists: prost::Message::encode_to_vec(&lists).into(), keys: PageKeys::encode(keys), has_more: *has_more }
-    }
-
-    fn parse(Self { lists, keys, has_more }: Self) -> Result<ChangePage, Error> {
-        let proto::ChangeLists { takeovers, restored } = parse_counted(lists, 2 * SLOT_SETS_MAX)?;
-        let restored = Vec::<proto::KnownCopy>::parse(restored)?;
-        Ok(ChangePage {
-            takeovers: Vec::<proto::SplitPoint>::parse(takeovers)?,
-            restored: restored.into_iter().map(|copy| (copy.label, copy.slots)).collect(),
-            keys: PageKeys::parse(keys)?,
-            has_more,
-        })
-    }
-}
-
-message! {
-    (SplitPoint { since, from, is_recorded }, slots): (SplitPoint, SlotSet) <=> SplitPoint {
-        since: Required<Version>,
-        from: Option<proto::Witness>,
-        is_recorded: bool,
-        slots: SlotNumbers,
-    }
-}
-
 message! {
     BackupStatus <=> BackupStatus {
         view: u64,
@@ -315,7 +262,7 @@ impl Format for GroupList {
 }
 
 /// A list of the slots' numbers, which is shorter than a bitmap for each of many disjoint sets.
-struct SlotNumbers;
+pub(super) struct SlotNumbers;
 
 impl Format for SlotNumbers {
     type Core = SlotSet;

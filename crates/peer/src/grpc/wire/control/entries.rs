@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use larder_core::{
-    Error, Key, Value,
-    claim::{PUSH_ENTRIES_MAX, PushedEntry},
-    internal::EvictionRank,
+    self, Error, Key, Value,
+    internal::{EvictionRank, PAGE_ENTRIES_MAX, PeerEntry},
     peer::PeerMeta,
     version::HybridTime,
 };
@@ -27,11 +26,11 @@ use crate::grpc::{
 /// Enough for the fields of an ordinary entry, apart from its key and value.
 const ENTRY_OVERHEAD_LEN: usize = 96;
 
-/// Up to [`PUSH_ENTRIES_MAX`] entries, as an encoded message. An empty list, which is common, skips the codec.
+/// Up to [`PAGE_ENTRIES_MAX`] entries, as an encoded message. An empty list, which is common, skips the codec.
 pub(super) struct Entries;
 
 impl Format for Entries {
-    type Core = Vec<PushedEntry>;
+    type Core = Vec<PeerEntry>;
     type Wire = Bytes;
 
     fn encode(entries: &Self::Core) -> Bytes {
@@ -43,9 +42,9 @@ impl Format for Entries {
     }
 }
 
-fn encode(entries: &[PushedEntry]) -> Bytes {
+fn encode(entries: &[PeerEntry]) -> Bytes {
     let len_of =
-        |it: &PushedEntry| it.key.as_bytes().len() + it.value.as_ref().map_or(0, Value::len) + ENTRY_OVERHEAD_LEN;
+        |it: &PeerEntry| it.key.as_bytes().len() + it.value.as_ref().map_or(0, Value::len) + ENTRY_OVERHEAD_LEN;
     let mut list = BytesMut::with_capacity(entries.iter().map(len_of).sum());
     for entry in entries {
         fast_path::write_entry(&mut list, entry, encode_entry);
@@ -53,20 +52,20 @@ fn encode(entries: &[PushedEntry]) -> Bytes {
     list.freeze()
 }
 
-fn parse(list: Bytes) -> Result<Vec<PushedEntry>, Error> {
-    fast_path::read_entries(&list, count_fields(&list).min(PUSH_ENTRIES_MAX)).map_or_else(|| parse_any(list), Ok)
+fn parse(list: Bytes) -> Result<Vec<PeerEntry>, Error> {
+    fast_path::read_entries(&list, count_fields(&list).min(PAGE_ENTRIES_MAX)).map_or_else(|| parse_any(list), Ok)
 }
 
-fn parse_any(entries: Bytes) -> Result<Vec<PushedEntry>, Error> {
-    let proto::Entries { entries } = parse_counted(entries, PUSH_ENTRIES_MAX)?;
-    if entries.len() > PUSH_ENTRIES_MAX {
+fn parse_any(entries: Bytes) -> Result<Vec<PeerEntry>, Error> {
+    let proto::Entries { entries } = parse_counted(entries, PAGE_ENTRIES_MAX)?;
+    if entries.len() > PAGE_ENTRIES_MAX {
         return Err(invalid("a page has too many entries"));
     }
     entries.into_iter().map(parse_entry).collect()
 }
 
-fn encode_entry(entry: &PushedEntry) -> proto::Entry {
-    let PushedEntry { key, value, meta: PeerMeta { version, age, ttl_left, load_start }, stale_for, rank } = entry;
+fn encode_entry(entry: &PeerEntry) -> proto::Entry {
+    let PeerEntry { key, value, meta: PeerMeta { version, age, ttl_left, load_start }, stale_for, rank } = entry;
     let (idle_ms, heat, is_in_main, is_active_put) = match *rank {
         Some(EvictionRank::Lru { idle }) => (Some(millis_ceil(idle)), None, false, None),
         Some(EvictionRank::S3Fifo { is_in_main, heat }) => (None, Some(heat), is_in_main, None),
@@ -95,7 +94,7 @@ fn encode_entry(entry: &PushedEntry) -> proto::Entry {
     }
 }
 
-fn parse_entry(entry: proto::Entry) -> Result<PushedEntry, Error> {
+fn parse_entry(entry: proto::Entry) -> Result<PeerEntry, Error> {
     let proto::Entry {
         key, value, content_type, validator, version, age_ms, ttl_left_ms, tags, reuse, load_start, ..
     } = entry;
@@ -119,7 +118,7 @@ fn parse_entry(entry: proto::Entry) -> Result<PushedEntry, Error> {
         Some(is_active) => EvictionRank::Put { is_active, heat },
         None => EvictionRank::S3Fifo { is_in_main: entry.is_in_main, heat },
     }));
-    Ok(PushedEntry { key, value, meta, stale_for: Duration::from_millis(entry.stale_ms), rank })
+    Ok(PeerEntry { key, value, meta, stale_for: Duration::from_millis(entry.stale_ms), rank })
 }
 
 #[cfg(test)]
@@ -143,7 +142,7 @@ mod tests {
             PeerMeta { version: Version::ZERO, age: Duration::ZERO, ttl_left: None, load_start: Default::default() };
         for reuse in [directives, Reuse::default()] {
             let value = Some(Value::from("v").with_reuse(reuse));
-            let sent = encode_entry(&PushedEntry {
+            let sent = encode_entry(&PeerEntry {
                 key: Key::new("k").unwrap(),
                 value,
                 meta,
@@ -160,7 +159,7 @@ mod tests {
         let entry = |ttl_left| {
             let meta =
                 PeerMeta { version: Version::ZERO, age: Duration::ZERO, ttl_left, load_start: Default::default() };
-            PushedEntry { key: Key::new("k").unwrap(), value: None, meta, stale_for: Duration::ZERO, rank: None }
+            PeerEntry { key: Key::new("k").unwrap(), value: None, meta, stale_for: Duration::ZERO, rank: None }
         };
         let sent = [0, 1].map(|nanos| encode_entry(&entry(Some(Duration::from_nanos(nanos)))).ttl_left_ms);
         assert_eq!(sent, [Some(0), Some(1)]);
@@ -169,7 +168,7 @@ mod tests {
     #[test]
     fn the_fast_path_agrees_with_prost() {
         let mut rng = fastrand::Rng::with_seed(1);
-        let as_messages = |entries: Vec<PushedEntry>| Vec::from_iter(entries.iter().map(encode_entry));
+        let as_messages = |entries: Vec<PeerEntry>| Vec::from_iter(entries.iter().map(encode_entry));
         for _ in 0..2_000 {
             let entries = Vec::from_iter((0..rng.usize(1..4)).map(|_| random_entry(&mut rng)));
             let mut list = encode(&entries).to_vec();
@@ -183,7 +182,7 @@ mod tests {
         }
     }
 
-    fn random_entry(rng: &mut fastrand::Rng) -> PushedEntry {
+    fn random_entry(rng: &mut fastrand::Rng) -> PeerEntry {
         let [reading, incarnation, age, ttl, load_start] = [(); 5].map(|()| rng.u64(..) >> rng.u32(..64));
         let meta = PeerMeta {
             version: Version::new(HybridTime::from_bits(reading), incarnation as u32),
@@ -204,6 +203,6 @@ mod tests {
         };
         let rank = (rng.u8(..16) == 0).then_some(EvictionRank::Put { is_active: true, heat: 1 });
         let stale_for = Duration::from_secs((rng.u8(..16) == 0).into());
-        PushedEntry { key: Key::new(vec![1; rng.usize(1..200)]).unwrap(), value, meta, stale_for, rank }
+        PeerEntry { key: Key::new(vec![1; rng.usize(1..200)]).unwrap(), value, meta, stale_for, rank }
     }
 }

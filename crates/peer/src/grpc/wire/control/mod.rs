@@ -19,6 +19,7 @@ mod locks;
 mod mapping;
 mod marks;
 mod members;
+mod moves;
 mod records;
 mod replies;
 mod requests;

@@ -5,7 +5,7 @@ use larder_core::{
     behind::RecordsReply,
     changes::FeedStatus,
     claim::{ControlCall, ControlReply, GUARDS_MAX, REMEMBERED_MAX},
-    internal::{BackupOp, BackupReply},
+    internal::{BackupOp, BackupReply, HeldSlots, MarksPage, MoveOp, MoveReply, RecordsPage, ServedSlots, StopStatus},
     lock::{LockCall, LockReply},
     version::HybridTime,
 };
@@ -38,19 +38,19 @@ oneof! {
             carried: Counted<{ GUARDS_MAX + REMEMBERED_MAX }, proto::ReleasedState>,
         };
         Confirmed {} <=> Confirmed {};
-        Reconciled { member_for, slots, claimed, earlier_locks, incarnation } <=> Reconciled {
+        Reconciled(ServedSlots { member_for, slots, claimed, earlier_locks, incarnation }) <=> Reconciled {
             member_for as member_for_ms: Option<Millis>,
             slots: Slots,
             claimed: SlotsOrEmpty,
             earlier_locks as earlier_locks_ms: Option<Millis>,
             incarnation: u32,
         };
-        Held { slots, in_transit } <=> Held { slots: SlotsOrEmpty, in_transit: SlotsOrEmpty };
+        Held(HeldSlots { slots, in_transit }) <=> Held { slots: SlotsOrEmpty, in_transit: SlotsOrEmpty };
         Scan(page) <=> Scanned(page);
 
         // Membership and quorums.
         Roll(entries) <=> Roll(entries);
-        Stopping { is_stopping, is_warming_up } <=> Stopping { is_stopping: bool, is_warming_up: bool };
+        Stopping(StopStatus { is_stopping, is_warming_up }) <=> Stopping { is_stopping: bool, is_warming_up: bool };
         Vouched(testimony) <=> Vouched(testimony);
         Consent(consent) <=> Consent(consent);
 
@@ -67,11 +67,11 @@ oneof! {
         LockSlots(slots) <=> LockSlots { slots: SlotsOrEmpty };
         Ticket(id) <=> Ticket { id: Option<Version> };
 
-        // Second copies.
+        // Second copies and moves.
         Backup(BackupReply::Receipt(receipt)) <=> CopyReceipt(receipt);
         Backup(BackupReply::Found(found)) <=> FoundCopies(found);
-        Backup(BackupReply::Handed(copies)) <=> HandedCopies(copies);
-        Backup(BackupReply::Changes(page)) <=> Changes(page);
+        Move(MoveReply::Handed(copies)) <=> HandedCopies(copies);
+        Move(MoveReply::Changes(page)) <=> Changes(page);
         BackupStatus(status) <=> BackupStatus(status);
 
         // Write-behind.
@@ -81,12 +81,12 @@ oneof! {
     }
 
     pub(super) fn encode(reply: ControlReply) {
-        ControlReply::Marks { marks, next_page } => Outcome::Marks(marks::encode(&marks, next_page)),
+        ControlReply::Marks(MarksPage { marks, next_page }) => Outcome::Marks(marks::encode(&marks, next_page)),
         ControlReply::Watch(report) => Outcome::LockReport(proto::LockReport::encode(&report)),
-        ControlReply::Backup(BackupReply::Page(page, next)) => {
-            Outcome::CopyPage(Box::new(backups::encode_page(&page, next)))
+        ControlReply::Move(MoveReply::Page(page, next)) => {
+            Outcome::EntryPage(Box::new(backups::encode_page(&page, next)))
         }
-        ControlReply::Records(RecordsReply::Page { records, marks, missing, horizon }) => {
+        ControlReply::Records(RecordsReply::Page(RecordsPage { records, marks, missing, horizon })) => {
             Outcome::RecordsPage(records::encode_page(&records, &marks, &missing, horizon))
         }
         // These move their bytes. A row would clone them, which can allocate.
@@ -96,16 +96,16 @@ oneof! {
 
     fn parse_outcome(outcome: Outcome) {
         Outcome::Marks(page) => {
-            ControlReply::Marks { marks: marks::parse(&page)?, next_page: marks::parse_page(&page)? }
+            ControlReply::Marks(MarksPage { marks: marks::parse(&page)?, next_page: marks::parse_page(&page)? })
         }
         Outcome::LockReport(report) => ControlReply::Watch(Box::new(proto::LockReport::parse(report)?)),
-        Outcome::CopyPage(page) => {
+        Outcome::EntryPage(page) => {
             let next = page.next;
-            ControlReply::Backup(BackupReply::Page(backups::parse_page(*page)?, next))
+            ControlReply::Move(MoveReply::Page(backups::parse_page(*page)?, next))
         }
         Outcome::RecordsPage(page) => {
             let (records, marks, missing, horizon) = records::parse_records(page.records, &page.group.into())?;
-            ControlReply::Records(RecordsReply::Page { records, marks, missing, horizon })
+            ControlReply::Records(RecordsReply::Page(RecordsPage { records, marks, missing, horizon }))
         }
         Outcome::Edited(edited) => ControlReply::Edit(edited.results),
         Outcome::Report(report) => ControlReply::Report(report.json),
@@ -157,11 +157,11 @@ fn is_expected(call: &ControlCall, outcome: &Outcome) -> bool {
                 matches!(outcome, Outcome::CopyReceipt(_))
             }
             BackupOp::Find { .. } => matches!(outcome, Outcome::FoundCopies(_)),
-            BackupOp::Fetch { .. } | BackupOp::FetchKeys { .. } | BackupOp::Read { .. } => {
-                matches!(outcome, Outcome::CopyPage(_))
-            }
-            BackupOp::Locate { .. } => matches!(outcome, Outcome::HandedCopies(_)),
-            BackupOp::Changes { .. } => matches!(outcome, Outcome::Changes(_)),
+        },
+        ControlCall::Move { op, .. } => match op {
+            MoveOp::Fetch(..) | MoveOp::Finish { .. } => matches!(outcome, Outcome::EntryPage(_)),
+            MoveOp::Locate { .. } => matches!(outcome, Outcome::HandedCopies(_)),
+            MoveOp::Changes { .. } => matches!(outcome, Outcome::Changes(_)),
         },
     }
 }

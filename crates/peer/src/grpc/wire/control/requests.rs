@@ -17,7 +17,7 @@ use super::{
     ControlRequest, backups,
     fields::{CopiedBytes, Millis, MillisCeil, Required, RequiredText, Slots, SlotsOrEmpty, invalid},
     mapping::{Format, oneof},
-    marks, records,
+    marks, moves, records,
 };
 use crate::grpc::proto::{self, request::Op};
 
@@ -27,6 +27,7 @@ pub(super) fn encode(call: &ControlCall) -> ControlRequest {
         | ControlCall::Marks { group, .. }
         | ControlCall::Feed { group }
         | ControlCall::Backup { group, .. }
+        | ControlCall::Move { group, .. }
         | ControlCall::Scan(ScanRequest { group, .. })
         | ControlCall::Records(RecordsCall { group, .. }) => (Some(group), Bytes::new()),
         ControlCall::Revoke { group, key }
@@ -109,6 +110,7 @@ oneof! {
         ControlCall::Edit(edit) => Op::Edit(proto::Edit { editor: edit.editor.to_string(), steps: edit.steps.clone() }),
         ControlCall::Report(json) => Op::AskReport(proto::Report { json: json.clone() }),
         ControlCall::Backup { op, .. } => backups::encode_op(op),
+        ControlCall::Move { op, .. } => moves::encode_op(op),
         ControlCall::Records(RecordsCall { op, .. }) => records::encode_op(op),
     }
 
@@ -133,14 +135,12 @@ oneof! {
         Op::BeginCopy(_)
         | Op::UpdateCopy(_)
         | Op::FindCopies(_)
-        | Op::FetchCopy(_)
         | Op::MoveCopy(_)
-        | Op::LocateCopies(_)
-        | Op::ReadCopy(_)
-        | Op::FetchKeys(_)
         | Op::LeaveCopies(_)
-        | Op::AnnounceLabels(_)
-        | Op::AskChanges(_) => ControlCall::Backup { group: header.group()?, op: backups::parse_op(op)? },
+        | Op::AnnounceLabels(_) => ControlCall::Backup { group: header.group()?, op: backups::parse_op(op)? },
+        Op::LocateCopies(_) | Op::FetchPage(_) | Op::FetchKeys(_) | Op::ReadKey(_) | Op::AskChanges(_) => {
+            ControlCall::Move { group: header.group()?, op: moves::parse_op(op)? }
+        }
         Op::ReplicateRecords(_)
         | Op::FetchRecords(_)
         | Op::ForgetRecords(_)

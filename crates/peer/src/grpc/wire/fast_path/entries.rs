@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use larder_core::{Key, Reuse, Value, claim::PushedEntry, peer::PeerMeta, version::HybridTime};
+use larder_core::{Key, Reuse, Value, internal::PeerEntry, peer::PeerMeta, version::HybridTime};
 use prost::Message;
 
 use super::{FIXED64, FieldBuffer, FieldReader, LEN, VARINT, key, put_varint, read_version, varint_len};
@@ -28,7 +28,7 @@ const TTL_LEFT_MS: u64 = key(7, VARINT);
 const LOAD_START: u64 = key(10, FIXED64);
 
 /// Appends an entry to an encoded list. `to_message` is called only for an entry that needs prost.
-pub(crate) fn write_entry(out: &mut BytesMut, entry: &PushedEntry, to_message: fn(&PushedEntry) -> proto::Entry) {
+pub(crate) fn write_entry(out: &mut BytesMut, entry: &PeerEntry, to_message: fn(&PeerEntry) -> proto::Entry) {
     put_varint(out, ENTRIES);
     let is_ordinary = entry.rank.is_none() && entry.stale_for.is_zero();
     let Some(value) = entry.value.as_ref().filter(|value| is_ordinary && is_plain(value)) else {
@@ -70,7 +70,7 @@ fn is_plain(value: &Value) -> bool {
 
 /// Decodes a list of `count` entries, whose values share its buffer. Returns `None` if the caller must fall back to
 /// prost.
-pub(crate) fn read_entries(list: &Bytes, count: usize) -> Option<Vec<PushedEntry>> {
+pub(crate) fn read_entries(list: &Bytes, count: usize) -> Option<Vec<PeerEntry>> {
     let mut entries = Vec::with_capacity(count);
     FieldReader::new(list).for_each_field(|key, reader| {
         if key != ENTRIES || entries.len() == count {
@@ -83,7 +83,7 @@ pub(crate) fn read_entries(list: &Bytes, count: usize) -> Option<Vec<PushedEntry
 }
 
 #[inline]
-fn read_entry(reader: FieldReader<'_>) -> Option<PushedEntry> {
+fn read_entry(reader: FieldReader<'_>) -> Option<PeerEntry> {
     let (mut key, mut value, mut content_type) = (None, None, "");
     let (mut version, mut age_ms, mut ttl_left_ms, mut load_start) = (None, 0, None, 0);
     reader.for_each_field(|field, reader| {
@@ -106,5 +106,5 @@ fn read_entry(reader: FieldReader<'_>) -> Option<PushedEntry> {
         load_start: HybridTime::from_bits(load_start),
     };
     let value = value.map(|bytes| parse_value(bytes, content_type.to_owned()));
-    Some(PushedEntry { key: Key::copy_from(key?).ok()?, value, meta, stale_for: Duration::ZERO, rank: None })
+    Some(PeerEntry { key: Key::copy_from(key?).ok()?, value, meta, stale_for: Duration::ZERO, rank: None })
 }

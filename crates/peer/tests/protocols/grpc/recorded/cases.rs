@@ -6,8 +6,11 @@ use std::{sync::Arc, time::Duration};
 use larder_core::{
     Change, Error, ErrorKind, Key, Member, Members, Value, Version,
     behind::{FetchCursor, Mark as FlushMark, Record, RecordKey, RecordsCall, RecordsOp, RecordsReply},
-    claim::{ClaimResponse, ClaimWaiver, ControlCall, ControlReply, PastWrite, PushedEntry, ReleasedState, SlotsClaim},
-    internal::{BackupOp, BackupReply, CopyLabel, CopyPage, CopyReceipt, HandedCopy},
+    claim::{ClaimResponse, ClaimWaiver, ControlCall, ControlReply, PastWrite, ReleasedState, SlotsClaim},
+    internal::{
+        BackupOp, BackupReply, CopyLabel, CopyReceipt, EntryPage, HandedCopy, MarksPage, MoveOp, MoveReply,
+        PageRequest, PeerEntry, RecordsPage, ServedSlots, SourceId,
+    },
     lock::{CarriedLock, CarriedLocks, Granted, LockCall, LockName, LockReply, LockToken},
     peer::{Condition, PeerMeta, PeerResponse, ReceiverRole, WriteOp},
     placement::{Slot, SlotSet},
@@ -57,13 +60,13 @@ fn claims() -> Vec<(ControlCall, ControlReply)> {
         (slots(3), ClaimResponse::Refused { known: version(5), owner: None }),
         (slots(4), ClaimResponse::Redirect { at: "d".into(), waiver }),
     ];
-    let reconciled = ControlReply::Reconciled {
+    let reconciled = ControlReply::Reconciled(ServedSlots {
         member_for: Some(ms(8)),
         slots: slots(5),
         claimed: SlotSet::default(),
         earlier_locks: None,
         incarnation: 0,
-    };
+    });
     vec![
         (ControlCall::Claim(claim), ControlReply::Claimed(responses, released_state())),
         (ControlCall::Confirm { term, slots: slots(2) }, ControlReply::Confirmed),
@@ -74,24 +77,23 @@ fn claims() -> Vec<(ControlCall, ControlReply)> {
 fn moves() -> Vec<(ControlCall, ControlReply)> {
     let term = version(4);
     let label = CopyLabel { term, id: version(5) };
-    let release = CopyLabel { term, id: Version::ZERO };
-    let entry = |value| PushedEntry { key: key(), value, meta: meta(), stale_for: ms(0), rank: None };
+    let (copy, release) = (SourceId::Copy(label), SourceId::Release(term));
+    let next = |position| PageRequest::Next { slots: slots(1), position };
+    let entry = |value| PeerEntry { key: key(), value, meta: meta(), stale_for: ms(0), rank: None };
     let entries = [Some(value().with_validator("\"e\"")), Some("plain".into()), None].map(entry).into();
-    let page = CopyPage { entries, omitted: vec![key()], ..CopyPage::default() };
+    let page = EntryPage { entries, omitted: vec![key()], ..EntryPage::default() };
     let handed = HandedCopy { label, slots: slots(1), also_on: Some("c".into()) };
     let cases = [
-        (BackupOp::Locate { term, slots: slots(1) }, BackupReply::Handed(vec![handed])),
-        (BackupOp::Fetch { label, slots: slots(1), position: 3 }, BackupReply::Page(page.clone(), Some(6))),
-        (BackupOp::Fetch { label: release, slots: slots(1), position: 0 }, BackupReply::Page(page.clone(), None)),
-        (BackupOp::FetchKeys { label: release, keys: vec![key()] }, BackupReply::Page(page.clone(), None)),
-        (BackupOp::Read { label, key: key() }, BackupReply::Page(page, None)),
-        (
-            BackupOp::Fetch { label: release, slots: slots(1), position: u32::MAX },
-            BackupReply::Page(CopyPage::default(), None),
-        ),
-        (BackupOp::Leave, BackupReply::Receipt(CopyReceipt::default())),
+        (MoveOp::Locate { term, slots: slots(1) }, MoveReply::Handed(vec![handed])),
+        (MoveOp::Fetch(copy, next(3)), MoveReply::Page(page.clone(), Some(6))),
+        (MoveOp::Fetch(release, next(0)), MoveReply::Page(page.clone(), None)),
+        (MoveOp::Fetch(release, PageRequest::Keys(vec![key()])), MoveReply::Page(page.clone(), None)),
+        (MoveOp::Fetch(copy, PageRequest::Miss(key())), MoveReply::Page(page, None)),
+        (MoveOp::Finish { term, slots: slots(1) }, MoveReply::Page(EntryPage::default(), None)),
     ];
-    cases.map(|(op, reply)| (ControlCall::Backup { group: group(), op }, ControlReply::Backup(reply))).into()
+    let cases = cases.map(|(op, reply)| (ControlCall::Move { group: group(), op }, ControlReply::Move(reply)));
+    let leave = ControlCall::Backup { group: group(), op: BackupOp::Leave };
+    cases.into_iter().chain([(leave, ControlReply::Backup(BackupReply::Receipt(CopyReceipt::default())))]).collect()
 }
 
 fn released_state() -> ReleasedState {
@@ -126,7 +128,7 @@ fn marks() -> Vec<(ControlCall, ControlReply)> {
         (ControlCall::Raise { group: group(), marks: vec![Mark::All, tag], to: time(2) }, ControlReply::Raised),
         (
             ControlCall::Marks { group: group(), marks: vec![(tag, time(4))], page: 0 },
-            ControlReply::Marks { marks: vec![(Mark::All, time(5)), (tag, time(6))], next_page: None },
+            ControlReply::Marks(MarksPage { marks: vec![(Mark::All, time(5)), (tag, time(6))], next_page: None }),
         ),
     ]
 }
@@ -154,8 +156,9 @@ fn records() -> Vec<(ControlCall, ControlReply)> {
     ];
     let marks = vec![FlushMark { written_ms: 9, ..FlushMark::new(record_key(), version(2)) }];
     let fetch = |after| RecordsOp::Fetch { slots: slots(1), after };
-    let page =
-        |records, marks| RecordsReply::Page { records, marks, missing: vec!["c".into()], horizon: Version::ZERO };
+    let page = |records, marks| {
+        RecordsReply::Page(RecordsPage { records, marks, missing: vec!["c".into()], horizon: Version::ZERO })
+    };
     let cases = [
         (fetch(FetchCursor::Start), page(records.clone(), vec![])),
         (fetch(FetchCursor::Record(id())), page(vec![], marks.clone())),

@@ -104,7 +104,9 @@ async fn requests_match_the_recording_and_old_responses_are_understood() {
 /// Returns the answers of a frame without the fields that only one of the two releases knows.
 fn shared_fields(mut frame: Frame) -> Vec<Answer> {
     match &mut frame.answers[0].outcome {
-        Some(Outcome::CopyPage(page)) => page.entries = Entries::decode(&*page.entries).unwrap().encode_to_vec().into(),
+        Some(Outcome::EntryPage(page)) => {
+            page.entries = Entries::decode(&*page.entries).unwrap().encode_to_vec().into()
+        }
         Some(Outcome::Failed(failed)) => failed.refusal = None,
         _ => {}
     }

@@ -1,0 +1,119 @@
+//! The messages with which a new owner gets the values of its slots.
+//!
+//! On the wire, a release has the form of a copy's label, and its end has the form of a request for a page.
+
+use larder_core::{
+    Error, Key, Version,
+    internal::{ChangePage, CopyLabel, HandedCopy, MoveOp, PageRequest, SourceId, SplitPoint},
+    placement::SlotSet,
+};
+
+use super::{
+    backups::{Label, PageKeys, SLOT_SETS_MAX, SlotNumbers},
+    fields::{Counted, Required, Slots, SlotsOrEmpty, Text, invalid, parse_counted},
+    mapping::{Format, message, oneof},
+};
+use crate::grpc::proto::{self, request::Op};
+
+/// The position that stands for [`MoveOp::Finish`].
+const FINISH_POSITION: u32 = u32::MAX;
+
+oneof! {
+    MoveOp <=> Op {
+        Locate { term, slots } <=> LocateCopies { term: Required<Version>, slots: SlotsOrEmpty };
+        Fetch(source, PageRequest::Keys(keys)) <=> FetchKeys { source as label: SourceId, keys: PageKeys };
+        Fetch(source, PageRequest::Miss(key)) <=> ReadKey { source as label: SourceId, key: Key };
+        Changes { slots, after } <=> AskChanges { slots: Slots, after: Option<Key> };
+    }
+
+    pub(super) fn encode_op(op: &MoveOp) {
+        MoveOp::Fetch(source, PageRequest::Next { slots, position }) => encode_fetch(*source, slots, *position),
+        MoveOp::Finish { term, slots } => encode_fetch(SourceId::Release(*term), slots, FINISH_POSITION),
+    }
+
+    pub(super) fn parse_op(op: Op) {
+        Op::FetchPage(fetch) => parse_fetch(*fetch)?,
+        _ => return Err(invalid("expected a message about a move")),
+    }
+}
+
+fn encode_fetch(source: SourceId, slots: &SlotSet, position: u32) -> Op {
+    Op::FetchPage(Box::new(proto::FetchPage {
+        label: SourceId::encode(&source),
+        slots: Slots::encode(slots),
+        position,
+    }))
+}
+
+fn parse_fetch(fetch: proto::FetchPage) -> Result<MoveOp, Error> {
+    let slots = Slots::parse(fetch.slots)?;
+    Ok(match (SourceId::parse(fetch.label)?, fetch.position) {
+        (SourceId::Release(term), FINISH_POSITION) => MoveOp::Finish { term, slots },
+        (source, position) => MoveOp::Fetch(source, PageRequest::Next { slots, position }),
+    })
+}
+
+impl Format for SourceId {
+    type Core = Self;
+    type Wire = Option<proto::CopyLabel>;
+
+    fn encode(source: &Self) -> Self::Wire {
+        match *source {
+            Self::Release(term) => Label::encode(&CopyLabel { term, id: Version::ZERO }),
+            Self::Copy(label) => Label::encode(&label),
+        }
+    }
+
+    fn parse(label: Self::Wire) -> Result<Self, Error> {
+        let label = Label::parse(label)?;
+        Ok(if label.id == Version::ZERO { Self::Release(label.term) } else { Self::Copy(label) })
+    }
+}
+
+message! { copies: Vec<HandedCopy> <=> HandedCopies { copies as list: Counted<SLOT_SETS_MAX, proto::HandedCopyList> } }
+
+message! { copies: Vec<HandedCopy> <=> HandedCopyList { copies: Vec<proto::HandedCopy> } }
+
+message! {
+    HandedCopy <=> HandedCopy {
+        label: Label,
+        slots: SlotNumbers,
+        also_on: Option<Text>,
+    }
+}
+
+impl Format for proto::Changes {
+    type Core = ChangePage;
+    type Wire = Self;
+
+    fn encode(ChangePage { takeovers, restored, keys, has_more }: &ChangePage) -> Self {
+        let restored = restored.iter().map(|(label, slots)| proto::KnownCopy {
+            label: Label::encode(label),
+            slots: SlotNumbers::encode(slots),
+            ..proto::KnownCopy::default()
+        });
+        let takeovers = Vec::<proto::SplitPoint>::encode(takeovers);
+        let lists = proto::ChangeLists { takeovers, restored: restored.collect() };
+        Self { lists: prost::Message::encode_to_vec(&lists).into(), keys: PageKeys::encode(keys), has_more: *has_more }
+    }
+
+    fn parse(Self { lists, keys, has_more }: Self) -> Result<ChangePage, Error> {
+        let proto::ChangeLists { takeovers, restored } = parse_counted(lists, 2 * SLOT_SETS_MAX)?;
+        let restored = Vec::<proto::KnownCopy>::parse(restored)?;
+        Ok(ChangePage {
+            takeovers: Vec::<proto::SplitPoint>::parse(takeovers)?,
+            restored: restored.into_iter().map(|copy| (copy.label, copy.slots)).collect(),
+            keys: PageKeys::parse(keys)?,
+            has_more,
+        })
+    }
+}
+
+message! {
+    (SplitPoint { since, from, is_recorded }, slots): (SplitPoint, SlotSet) <=> SplitPoint {
+        since: Required<Version>,
+        from: Option<proto::Witness>,
+        is_recorded: bool,
+        slots: SlotNumbers,
+    }
+}
