@@ -160,8 +160,8 @@ pub struct FoundCopies {
     pub members: Vec<(Arc<str>, u32)>,
     /// The slots that it has released, and is about to hold a copy of.
     pub pending: SlotSet,
-    /// The slots whose values it has in its own store. It seals them once it learns that it has been replaced.
-    pub unsealed: SlotSet,
+    /// The slots whose values it has in its own store. It parks them once it learns that it has been replaced.
+    pub in_own_store: SlotSet,
     /// The latest announcements that it has heard.
     pub announced: Vec<AnnouncedLabel>,
     /// For how long it has been a witness, if it is one (K3).

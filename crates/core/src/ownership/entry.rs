@@ -236,7 +236,7 @@ impl SlotEntry {
     pub(super) fn forfeit(&mut self) {
         let state = self.state.forfeited();
         let pending_purges = self.pending_purges.saturating_add(1);
-        // The slot's values are as old as its acquisition, and must not be sealed under the term of a renewal (K4).
+        // The slot's values are as old as its acquisition, and must not be parked under the term of a renewal (K4).
         *self = Self { state, pending_purges, leased_until: self.leased_until, renewal: self.renewal, ..Self::NEW };
     }
 

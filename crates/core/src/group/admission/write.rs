@@ -224,7 +224,7 @@ impl GroupAdmission {
     /// Returns whether this node has kept the slot since the write joined the queue. If not, what it
     /// knows of the key may be outdated, and only the new owner can answer the write.
     pub(in crate::group) async fn has_kept_slot(&self, key: &Key, locked: &LockedWrite) -> bool {
-        // A released slot may be waiting to return, which it can't until this write has let its values be sealed (H1).
+        // A released slot may be waiting to return, which it can't until this write has let its values be parked (H1).
         let term = self.ownership.held_term(locked.slot());
         let is_released = term.is_none() && !self.gate.is_settled_at(locked.slot());
         if is_released || term != locked.held.term {

@@ -47,7 +47,7 @@ pub(super) struct LocalBackup {
     state: Mutex<BackupState>,
     /// Held while outdated values are purged, so that a new copy of their slots can wait for that.
     purging: Mutex<()>,
-    /// Held while the values of sealed copies change stores.
+    /// Held while the values of parked copies change stores.
     moving: Mutex<()>,
 }
 
@@ -303,7 +303,7 @@ impl LocalBackup {
             copies,
             members: trust.members(),
             pending: SlotSet::default(),
-            unsealed: ledger.held_where(|copy| copy.stage == CopyStage::MovingToOwnStore).intersection(slots),
+            in_own_store: ledger.held_where(|copy| copy.stage == CopyStage::MovingToOwnStore).intersection(slots),
             announced: ledger.announced(slots),
             witness_for: if *has_retired { None } else { witness.age(now) },
         }
@@ -319,7 +319,7 @@ impl LocalBackup {
         runs.departure_cause(&member) == Some(DepartureCause::Gone)
     }
 
-    /// Returns the next values of `slots` in a copy, and the position after them. While the values of a sealed copy
+    /// Returns the next values of `slots` in a copy, and the position after them. While the values of a parked copy
     /// change stores, the page is empty and the position stays.
     pub(super) fn page(
         self: &Arc<Self>,
@@ -394,17 +394,17 @@ impl LocalBackup {
         Ok(fresh_value(&self.stores.copies, key.as_bytes(), now))
     }
 
-    /// Returns the copies of `slots` that this node has sealed.
-    pub(super) fn sealed_copies(&self, slots: &SlotSet) -> Vec<HandedCopy> {
+    /// Returns the copies of `slots` that this node has parked.
+    pub(super) fn parked_copies(&self, slots: &SlotSet) -> Vec<HandedCopy> {
         let state = self.state.lock();
         let own = state.ledger.held.iter().filter(|copy| copy.owner == self.own_run());
-        let sealed = own.filter(|copy| !copy.is_partial && copy.stage != CopyStage::MovingToOwnStore);
+        let parked = own.filter(|copy| !copy.is_partial && copy.stage != CopyStage::MovingToOwnStore);
         let describe = |copy: &HeldCopy| HandedCopy {
             label: copy.label,
             slots: copy.slots.intersection(slots),
             also_on: copy.also_on.clone(),
         };
-        sealed.map(describe).filter(|copy| !copy.slots.is_empty()).collect()
+        parked.map(describe).filter(|copy| !copy.slots.is_empty()).collect()
     }
 }
 
@@ -425,7 +425,7 @@ impl LocalBackup {
     }
 
     /// Turns the values of `slots` in the group's own store into a copy. The slots had no later owner before `since`.
-    pub(super) fn seal(&self, label: CopyLabel, slots: SlotSet, also_on: Option<Arc<str>>, since: Moment) {
+    pub(super) fn park(&self, label: CopyLabel, slots: SlotSet, also_on: Option<Arc<str>>, since: Moment) {
         let mut copy = HeldCopy::new(label, self.own_run(), slots, CopyStage::Frozen, self.cache.now());
         copy.relied_on_at = since;
         copy.is_partial = false;
@@ -433,20 +433,20 @@ impl LocalBackup {
         self.with_ledger(|ledger| ledger.add_own(copy, self.cluster.needs_quorum()));
     }
 
-    /// Moves the values of the sealed ones of `slots` to the store of copies, in the background. Returns whether any
+    /// Moves the values of the parked ones of `slots` to the store of copies, in the background. Returns whether any
     /// have yet to move.
     pub(super) fn start_moving(self: &Arc<Self>, slots: &SlotSet) -> bool {
         let unmoved = self.with_ledger(|ledger| ledger.unmoved.intersection(slots));
         let has_unmoved = !unmoved.is_empty();
         if has_unmoved && !self.moving.is_locked() {
             let this = self.clone();
-            run_in_background(move || this.move_sealed(&unmoved));
+            run_in_background(move || this.move_parked(&unmoved));
         }
         has_unmoved
     }
 
     /// Like [`start_moving`](Self::start_moving), but blocks until the values have moved.
-    pub(super) fn move_sealed(&self, slots: &SlotSet) {
+    pub(super) fn move_parked(&self, slots: &SlotSet) {
         let unmoved = || self.with_ledger(|ledger| ledger.unmoved.intersection(slots));
         if unmoved().is_empty() {
             return;

@@ -22,7 +22,7 @@ const REFUSAL_BACKOFF: Duration = Duration::from_millis(10);
 /// backup would otherwise hold up the slots of the other backups too.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A write that may commit, or has committed and is not confirmed yet. Its slot is not sealed meanwhile.
+/// A write that may commit, or has committed and is not confirmed yet. Its slot is not parked meanwhile.
 pub(in crate::group) struct UnconfirmedWrite<'a> {
     copies: &'a GroupCopies,
     slot: Slot,
@@ -45,7 +45,7 @@ impl UnconfirmedWrite<'_> {
         self.copies.0.tenures.of(self.slot) == self.tenure
     }
 
-    /// Lets the slot be sealed.
+    /// Lets the slot be parked.
     fn end(&mut self) {
         if self.is_running {
             self.is_running = false;

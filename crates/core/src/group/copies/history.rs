@@ -17,8 +17,8 @@ pub(super) struct SlotHistory {
     pub(super) opened: SlotsBy<CopyLabel>,
     /// The highest terms under which this node has begun copies. A backup may know one whose receipt never came.
     begun: SlotsBy<Version>,
-    /// The slots whose sealed copy has the values of their last release.
-    pub(super) sealed: SlotSet,
+    /// The slots whose parked copy has the values of their last release.
+    pub(super) parked: SlotSet,
     /// The slots for which this node has reported a loss, until the simulator collects them.
     pub(super) lost: SlotSet,
     /// The slots that have started empty for lack of any label, by the members that did not reply to the search.
@@ -30,7 +30,7 @@ pub(super) struct SlotHistory {
 impl SlotHistory {
     /// Called when `slots` begin to arrive again.
     pub(super) fn forget_earlier_tenure(&mut self, slots: &SlotSet) {
-        take_from(&mut self.sealed, slots);
+        take_from(&mut self.parked, slots);
         self.restored.assign(slots, None);
         self.opened.assign(slots, None);
         self.begun.assign(slots, None);

@@ -27,7 +27,7 @@ pub(super) struct CopyLedger {
     pub(super) held: Vec<HeldCopy>,
     /// The slots of replaced copies, whose values are still in the store of copies.
     pub(super) outdated: SlotSet,
-    /// The slots of this node's own sealed copies, whose values may still be in the group's own store.
+    /// The slots of this node's own parked copies, whose values may still be in the group's own store.
     pub(super) unmoved: SlotSet,
 }
 
@@ -79,7 +79,7 @@ pub(super) struct HeldCopy {
     pub(super) is_in_use: bool,
     /// The owner's zone, if it would move the copy only to a member outside it (K3).
     pub(super) avoided_zone: Option<Arc<str>>,
-    /// For a copy that this node has sealed, the other member that holds it.
+    /// For a copy that this node has parked, the other member that holds it.
     pub(super) also_on: Option<Arc<str>>,
 }
 
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn sealed_values_replace_a_later_copy_only_if_the_cluster_can_split() {
+    fn parked_values_replace_a_later_copy_only_if_the_cluster_can_split() {
         let taken_over: SlotSet = Slot::all().take(2).collect();
         let all: SlotSet = Slot::all().take(5).collect();
         let mut ledger = CopyLedger::new();

@@ -9,7 +9,7 @@
 //! - Whenever a slot gets another owner or backup, its copy gets a higher *label*, which a quorum records before any
 //!   write relies on it (`announcer.rs`). A better backup is filled while the old one stays current (`planner.rs`).
 //! - The backup keeps its copies in a store of their own, which no request reads (`backup.rs`, `ledger.rs`).
-//! - The values of a released slot become one more copy (`sealing.rs`).
+//! - The values of a released slot become one more copy (`parking.rs`).
 //! - A new owner finds a copy for `moves/` to fetch, and goes on updating that copy (`refill.rs`). If the previous
 //!   owner has failed, it asks all members for the highest label (`restore/`).
 
@@ -20,12 +20,12 @@ mod history;
 mod ledger;
 mod members;
 mod outbox;
+mod parking;
 mod planner;
 mod refill;
 mod removals;
 mod restore;
 mod routes;
-mod sealing;
 mod sender;
 mod stores;
 mod stream;
@@ -176,11 +176,11 @@ impl GroupCopies {
             BackupOp::Find { term, slots } => {
                 cluster.identity().observe(term.reading())?;
                 self.release_stranded(&slots);
-                // In this order, a slot that is just being sealed is either pending or offered.
+                // In this order, a slot that is just being parked is either pending or offered.
                 let pending = contents.released().intersection(&slots);
                 let complete = contents.complete().intersection(&slots);
                 let found = backup.find(term, &slots);
-                BackupReply::Found(FoundCopies { pending, unsealed: found.unsealed.union(&complete), ..found })
+                BackupReply::Found(FoundCopies { pending, in_own_store: found.in_own_store.union(&complete), ..found })
             }
             BackupOp::Leave => {
                 backup.note_retired(from);

@@ -295,7 +295,7 @@ impl CopyPlanner {
             by_backup.entry(wanted.unwrap_or(first)).or_default().insert(slot);
         }
         // A claim can be older than the previous owner's last copy. Under that copy's term, the values that its owner
-        // seals after a partition would outrank this node's (K4).
+        // parks after a partition would outrank this node's (K4).
         let least_term = term_after(source.label.term);
         for (backup, slots) in by_backup {
             self.begin(Some(backup), slots, CopyStart::Continued(source.label.id), Some(least_term));
@@ -338,7 +338,7 @@ impl CopyPlanner {
 
     /// Turns the values of released slots into a copy, once their last changes have reached their backups (H1).
     /// Returns whether some slots still have to wait.
-    pub(super) fn seal_released(&mut self) -> bool {
+    pub(super) fn park_released(&mut self) -> bool {
         let CopyParts { contents, tenures, ownership, cache, .. } = &*self.parts;
         let released = contents.released();
         if released.is_empty() {
@@ -364,10 +364,10 @@ impl CopyPlanner {
             let ready = stream.slots.intersection(&released).difference(&busy);
             let can_be_continued = is_healthy && stream.can_be_continued();
             let also_on = if can_be_continued { stream.backup.clone() } else { None };
-            self.parts.seal(&ready.difference(&stream.refused), Some(stream.label), also_on);
-            self.parts.seal(&ready.intersection(&stream.refused), Some(stream.label), None);
+            self.parts.park(&ready.difference(&stream.refused), Some(stream.label), also_on);
+            self.parts.park(&ready.intersection(&stream.refused), Some(stream.label), None);
         }
-        self.parts.seal(&unstreamed.difference(&busy), None, None);
+        self.parts.park(&unstreamed.difference(&busy), None, None);
         !busy.is_disjoint(&released)
     }
 }

@@ -73,7 +73,7 @@ pub(super) fn start_arrivals(parts: &Arc<CopyParts>) {
 
 /// Finds the copies of an arrival's slots, and starts to fetch them. A slot without a usable copy starts empty.
 async fn receive(parts: Arc<CopyParts>, id: ArrivalId, term: Version, releaser: Option<Arc<str>>) {
-    // A slot that returns before another node has served it may still have its sealed values in the store. Wait
+    // A slot that returns before another node has served it may still have its parked values in the store. Wait
     // until all of them have moved to the store of copies.
     let mut backoff = Backoff::default();
     while parts.backup.start_moving(&parts.contents.arriving(id)) {

@@ -30,7 +30,7 @@ use crate::{
 const SCAN_AHEAD_MAX: usize = 4 * PAGE_ENTRIES_MAX;
 
 /// How often released slots are checked while their last writes run. The next owner's requests wait meanwhile.
-const SEAL_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const PARK_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 pub(super) struct CopySender {
     parts: Arc<CopyParts>,
@@ -38,7 +38,7 @@ pub(super) struct CopySender {
     scan: Option<FillScan>,
     removals: DeferredRemovals,
     /// Whether released slots wait for their last writes.
-    is_sealing: bool,
+    is_parking: bool,
     /// Whether a stream has opened or filled since the last report.
     has_progressed: bool,
     calls: FuturesUnordered<BoxFuture<'static, EndedCall>>,
@@ -99,7 +99,7 @@ impl CopySender {
             planner,
             scan: None,
             removals: DeferredRemovals::default(),
-            is_sealing: false,
+            is_parking: false,
             has_progressed: false,
             calls: FuturesUnordered::new(),
         }
@@ -145,8 +145,8 @@ impl CopySender {
             for changed in keys {
                 self.route(changed);
             }
-            if must_plan || self.is_sealing {
-                self.is_sealing = self.planner.seal_released();
+            if must_plan || self.is_parking {
+                self.is_parking = self.planner.park_released();
             }
             let is_scanning = self.scan_step();
             self.planner.promote_staged();
@@ -159,8 +159,8 @@ impl CopySender {
             }
             let messages_due_at = self.planner.streams.iter().filter_map(CopyStream::due_at);
             let mut due_at = messages_due_at.fold(tick_at, Ord::min);
-            if self.is_sealing {
-                due_at = due_at.min(now + SEAL_POLL_INTERVAL);
+            if self.is_parking {
+                due_at = due_at.min(now + PARK_POLL_INTERVAL);
             }
             if due_at < timer.deadline() || timer.is_elapsed() {
                 timer.as_mut().reset(due_at);

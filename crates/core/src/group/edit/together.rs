@@ -126,7 +126,7 @@ impl<'p> JointEdit<'p, '_> {
     /// Returns `None` if the edit has given up its turns to wait for the admission. Otherwise this could happen:
     ///
     /// 1. The slot is released, and a view gives it back. The edit waits for its return.
-    /// 2. The slot returns only once its values are sealed, which waits for its running writes (H1).
+    /// 2. The slot returns only once its values are parked, which waits for its running writes (H1).
     /// 3. One of those waits for a turn that the edit has.
     async fn admit(&mut self, write: &PeerWrite) -> Result<Option<AdmittedWrite>, Error> {
         let mut admission = pin!(self.path.admission.admit_write(write, self.path.cache.slot_of(&write.key)));

@@ -6,7 +6,7 @@
 //! ```text
 //! Absent ── acquired ──► Arriving ── filled ──► Complete
 //!    ▲                       │                     │
-//!    └─────── purged ────────┴─ purged or sealed ──┘
+//!    └─────── purged ────────┴─ purged or parked ──┘
 //! ```
 //!
 //! A group without copies never searches for values, so its slots are complete unless a release is arriving.

@@ -22,7 +22,7 @@ pub(in crate::group) struct WriteBatch<'a> {
     waiting: CopyBatch<'a, BatchMember>,
 }
 
-/// Shows that a write was announced before its commit. In a group with copies, that keeps its slot from being sealed.
+/// Shows that a write was announced before its commit. In a group with copies, that keeps its slot from being parked.
 pub(in crate::group) struct BegunWrite<'a>(Option<UnconfirmedWrite<'a>>);
 
 struct BatchMember {

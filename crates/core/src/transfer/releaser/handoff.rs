@@ -111,7 +111,7 @@ impl Releaser {
         if !part.is_offered
             && let Some(copies) = part.group.copies()
         {
-            let _in_time = timeout(HANDOFF_TIME, copies.wait_until_sealed(slots)).await;
+            let _in_time = timeout(HANDOFF_TIME, copies.wait_until_parked(slots)).await;
             match copies.is_fetched_by(to).await {
                 Some(true) => return part.end = OfferEnd::Taken,
                 None => return part.end = OfferEnd::GroupMissing,

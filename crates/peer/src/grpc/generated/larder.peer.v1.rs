@@ -1741,7 +1741,7 @@ pub struct FoundCopies {
     pub pending: ::prost::bytes::Bytes,
     /// The slots, as in `Claim`, whose values the responder has in its own store. May be empty.
     #[prost(bytes = "bytes", tag = "5")]
-    pub unsealed: ::prost::bytes::Bytes,
+    pub in_own_store: ::prost::bytes::Bytes,
     /// An encoded `AnnouncedLabels` message with the latest announcements that the responder has heard.
     #[prost(bytes = "bytes", tag = "6")]
     pub announced: ::prost::bytes::Bytes,

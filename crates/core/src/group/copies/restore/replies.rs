@@ -39,8 +39,8 @@ pub(super) struct FoundSlots {
     pub(super) unproven: SlotSet,
     /// See [`FoundCopies::pending`].
     pub(super) pending: SlotSet,
-    /// See [`FoundCopies::unsealed`].
-    pub(super) unsealed: SlotSet,
+    /// See [`FoundCopies::in_own_store`].
+    pub(super) in_own_store: SlotSet,
 }
 
 /// A copy that is known to be current.
@@ -133,7 +133,7 @@ impl MemberReplies {
         let mut result = FoundSlots::default();
         for (_, found) in self.found() {
             result.pending.insert_all(&found.pending);
-            result.unsealed.insert_all(&found.unsealed);
+            result.in_own_store.insert_all(&found.in_own_store);
         }
         for (label, slots) in self.latest_labels(slots) {
             let stages = self.stages_of(label);

@@ -67,7 +67,7 @@ pub(in crate::group::copies) async fn find_copies(
 }
 
 /// Searches once for other copies that have all acknowledged writes of the `failed` one. An owner that returns from a cut
-/// seals its values under a new label, so they and its backup's copy can stand in for each other.
+/// parks its values under a new label, so they and its backup's copy can stand in for each other.
 ///
 /// Returns `None` if there are none, and no absent node can have any.
 pub(in crate::group::copies) async fn find_substitutes(
@@ -78,21 +78,21 @@ pub(in crate::group::copies) async fn find_substitutes(
     let mut replies = MemberReplies::ask(parts, Version::ZERO, slots).await;
     // This node's own store has the writes under its own later labels.
     replies.ignore(|label| label > failed.label && label.id.incarnation() == parts.cluster.identity().incarnation());
-    let FoundSlots { mut usable, unsealed, .. } = replies.evaluate(slots);
+    let FoundSlots { mut usable, in_own_store, .. } = replies.evaluate(slots);
     usable.retain(|copy| {
         let label = copy.source.label;
         let has_same_owner = label.id.incarnation() == failed.label.id.incarnation() && label.term >= failed.label.term;
         let is_untried = label != failed.label || copy.source.holders.iter().any(|backup| !failed.is_on(backup));
         has_same_owner && is_untried && !copy.lacks_values
     });
-    let is_hopeless = usable.is_empty() && unsealed.is_empty() && !replies.may_lack_nodes();
+    let is_hopeless = usable.is_empty() && in_own_store.is_empty() && !replies.may_lack_nodes();
     if is_hopeless { None } else { Some(usable) }
 }
 
 /// Returns whether another member has the values of any of `slots` in its own store.
 pub(in crate::group::copies) async fn is_served_elsewhere(parts: &CopyParts, slots: &SlotSet) -> bool {
     let replies = MemberReplies::ask(parts, Version::ZERO, slots).await;
-    replies.found().any(|(name, found)| name != parts.cluster.name() && !found.unsealed.is_empty())
+    replies.found().any(|(name, found)| name != parts.cluster.name() && !found.in_own_store.is_empty())
 }
 
 /// With a quorum, a copy that lacks values is the last resort, because its owner has them all if it is only cut off.
@@ -118,7 +118,7 @@ fn wait_max(
     if cluster.needs_quorum() && is_enabled(Rule::K10) {
         // Fewer nodes than a quorum may not even know that the slots have had values.
         let has_heard_quorum = cluster.has_quorum() && replies.count() >= cluster.min_members();
-        let may_find_values = replies.may_lack_nodes() || !found.unsealed.is_disjoint(left);
+        let may_find_values = replies.may_lack_nodes() || !found.in_own_store.is_disjoint(left);
         if !has_heard_quorum || (lacks_values && may_find_values) {
             return RETURN_WAIT;
         }

@@ -397,7 +397,7 @@ impl CopyStream {
         }
         self.number += 1;
         let has_sent_all_keys = self.fill == FillState::Sending && self.backlog == 0 && !has_more;
-        // The page has skipped the keys of any slot that has just been sealed or purged.
+        // The page has skipped the keys of any slot that has just been parked or purged.
         let ends_fill = has_sent_all_keys && parts.has_all(self);
         if ends_fill {
             self.in_flight = Some(MessageInFlight::LastOfFill);

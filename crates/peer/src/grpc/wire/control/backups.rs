@@ -194,7 +194,7 @@ impl Format for proto::FoundCopies {
     type Wire = Self;
 
     fn encode(found: &FoundCopies) -> Self {
-        let FoundCopies { incarnation, copies, members, pending, unsealed, announced, witness_for } = found;
+        let FoundCopies { incarnation, copies, members, pending, in_own_store, announced, witness_for } = found;
         let lists = proto::KnownCopies {
             copies: Vec::<proto::KnownCopy>::encode(copies),
             witnesses: Vec::<proto::Witness>::encode(members),
@@ -203,21 +203,21 @@ impl Format for proto::FoundCopies {
             incarnation: *incarnation,
             lists: prost::Message::encode_to_vec(&lists).into(),
             pending: SlotsOrEmpty::encode(pending),
-            unsealed: SlotsOrEmpty::encode(unsealed),
+            in_own_store: SlotsOrEmpty::encode(in_own_store),
             announced: LabelList::encode(announced),
             witness_for_ms: Option::<Millis>::encode(witness_for),
         }
     }
 
     fn parse(found: Self) -> Result<FoundCopies, Error> {
-        let Self { incarnation, lists, pending, unsealed, announced, witness_for_ms } = found;
+        let Self { incarnation, lists, pending, in_own_store, announced, witness_for_ms } = found;
         let proto::KnownCopies { copies, witnesses } = parse_counted(lists, SLOT_SETS_MAX + MEMBERS_MAX)?;
         Ok(FoundCopies {
             incarnation,
             copies: Vec::<proto::KnownCopy>::parse(copies)?,
             members: Vec::<proto::Witness>::parse(witnesses)?,
             pending: SlotsOrEmpty::parse(pending)?,
-            unsealed: SlotsOrEmpty::parse(unsealed)?,
+            in_own_store: SlotsOrEmpty::parse(in_own_store)?,
             announced: LabelList::parse(announced)?,
             witness_for: Option::<Millis>::parse(witness_for_ms)?,
         })

@@ -1,6 +1,6 @@
 //! What happens to the values of slots that leave this node, and to its copies when it leaves itself (H1, H3).
 //!
-//! The values of a released slot are never just dropped. They are *sealed*: they become a copy that this node holds for
+//! The values of a released slot are never just dropped. They are *parked*: they become a copy that this node holds for
 //! the next owner, like any other.
 
 use std::{sync::Arc, time::Duration};
@@ -24,8 +24,8 @@ use crate::{
     types::Refusal,
 };
 
-/// How long a request for the copies of released slots waits for them to be sealed. It is then sent again.
-const SEAL_WAIT: Duration = Duration::from_secs(1);
+/// How long a request for the copies of released slots waits for them to be parked. It is then sent again.
+const PARK_WAIT: Duration = Duration::from_secs(1);
 
 /// How long a member has to answer a request that costs it no work.
 const NOTICE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -34,15 +34,15 @@ const NOTICE_TIMEOUT: Duration = Duration::from_millis(500);
 const VOID_TIME: Duration = Duration::from_secs(5);
 
 impl GroupCopies {
-    /// Records that a peer has claimed `slots`. Their last writes still get their copies, and then they are sealed.
+    /// Records that a peer has claimed `slots`. Their last writes still get their copies, and then they are parked.
     pub(crate) fn note_release(&self, slots: &SlotSet) {
-        // If this node never got the values, what it has sealed earlier is not what it releases now.
+        // If this node never got the values, what it has parked earlier is not what it releases now.
         let absent = slots.difference(&self.0.contents.present());
-        take_from(&mut self.0.history.lock().sealed, &absent);
+        take_from(&mut self.0.history.lock().parked, &absent);
         self.0.contents.release(slots, self.0.cache.now());
     }
 
-    /// Has the values of those `slots` sealed that no release is going to hand over:
+    /// Has the values of those `slots` parked that no release is going to hand over:
     ///
     /// 1. A view gives a slot to a node that dies before it has claimed the slot.
     /// 2. The slot returns with its values, and this node claims it from the dead node.
@@ -62,7 +62,7 @@ impl GroupCopies {
     /// Saves what a later owner may need of `slots`, which are about to be purged from the group's store. Returns the
     /// slots that were complete and that no peer had claimed.
     ///
-    /// With a quorum, those are sealed too. The search for their copies then shows whether another node has served them
+    /// With a quorum, those are parked too. The search for their copies then shows whether another node has served them
     /// since this one was last in touch (Q3).
     pub(in crate::group) fn prepare_purge(&self, slots: &SlotSet) -> SlotSet {
         let contents = &self.0.contents;
@@ -76,13 +76,13 @@ impl GroupCopies {
             contents.release(&unclaimed, in_touch_at);
         }
         let arriving = slots.intersection(&contents.arriving_slots());
-        self.0.seal(slots, None, None);
+        self.0.park(slots, None, None);
         self.0.backup.with_ledger(|ledger| ledger.cancel_move_to_own_store(&arriving));
-        self.0.backup.move_sealed(slots);
+        self.0.backup.move_parked(slots);
         unclaimed
     }
 
-    pub(crate) async fn wait_until_sealed(&self, slots: &SlotSet) {
+    pub(crate) async fn wait_until_parked(&self, slots: &SlotSet) {
         self.0.contents.wait_until(|contents| contents.released().is_disjoint(slots)).await;
     }
 
@@ -92,7 +92,7 @@ impl GroupCopies {
         match self.0.moves.probe(claimer).await {
             Ok(()) => Some(true),
             Err(Refused(Refusal::NoCopies)) => Some(false),
-            // Waiting won't help. The values stay sealed, in case the claimer's setting is corrected (P12).
+            // Waiting won't help. The values stay parked, in case the claimer's setting is corrected (P12).
             Err(Refused(Refusal::NoGroup)) if self.0.cache.is_sharding_disputed() => Some(true),
             Err(Refused(_) | Gone(_) | Unanswered(_)) => None,
         }
@@ -111,12 +111,12 @@ impl GroupCopies {
     /// Answers [`MoveOp::Locate`].
     pub(in crate::group) async fn hand_over(&self, term: Version, slots: &SlotSet) -> Result<Vec<HandedCopy>, Error> {
         let slots = self.0.ownership.released_under(slots, term);
-        timeout(SEAL_WAIT, self.wait_until_sealed(&slots))
+        timeout(PARK_WAIT, self.wait_until_parked(&slots))
             .await
             .map_err(|_| unreachable_error("the slots' last writes are still running: try again"))?;
-        let slots = slots.intersection(&self.0.history.lock().sealed);
+        let slots = slots.intersection(&self.0.history.lock().parked);
         self.0.backup.start_moving(&slots);
-        Ok(self.0.backup.sealed_copies(&slots))
+        Ok(self.0.backup.parked_copies(&slots))
     }
 
     /// Returns whether another node may still need values from this one. The `settled` members have said that they
@@ -142,7 +142,7 @@ impl GroupCopies {
 impl CopyParts {
     /// Marks `slots` as absent, and makes a copy of those that were complete and released. Without a `label`, the copy
     /// gets a new one. `also_on` names a backup that has the same values.
-    pub(super) fn seal(&self, slots: &SlotSet, label: Option<CopyLabel>, also_on: Option<Arc<str>>) {
+    pub(super) fn park(&self, slots: &SlotSet, label: Option<CopyLabel>, also_on: Option<Arc<str>>) {
         if slots.is_empty() {
             return;
         }
@@ -150,15 +150,15 @@ impl CopyParts {
             // One label for all would lend the term of a recent slot to those that a successor has served meanwhile.
             for slots in self.split_by_own_term(slots) {
                 let label = self.label_above_own(&slots);
-                self.seal(&slots, Some(label), also_on.clone());
+                self.park(&slots, Some(label), also_on.clone());
             }
             return;
         };
         let keep = |EndedSlots { released, released_at, .. }| {
             let mut history = self.history.lock();
-            history.sealed.insert_all(&released);
+            history.parked.insert_all(&released);
             if !released.is_empty() {
-                self.backup.seal(label, released, also_on, released_at);
+                self.backup.park(label, released, also_on, released_at);
             }
         };
         self.end_tenure(slots, keep);
