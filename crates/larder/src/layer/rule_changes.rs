@@ -33,8 +33,13 @@ pub(super) fn index_between(rule: &PageRule, page: &StoredResponse) -> Option<&'
 impl CacheLayer {
     #[inline]
     pub(super) fn fit(&self, rule: &PageRule, page: &StoredResponse) -> PageFit {
-        let stamp_id = page.stamp.as_ref().map(|stamp| stamp.id).or(self.shared.stamp_of_earlier_pages);
-        if stamp_id == rule.stamp_id() { PageFit::Usable } else { self.fit_under_other_rules(rule, page) }
+        let has_same_rules = match &page.stamp {
+            // The ID leaves out a safeguard, so that it stays the same as in the releases that record none.
+            Some(stamp) if stamp.safeguards.is_some() => page.stamp == rule.stamp,
+            Some(stamp) => Some(stamp.id) == rule.stamp_id(),
+            None => self.shared.stamp_of_earlier_pages == rule.stamp_id(),
+        };
+        if has_same_rules { PageFit::Usable } else { self.fit_under_other_rules(rule, page) }
     }
 
     #[cold]

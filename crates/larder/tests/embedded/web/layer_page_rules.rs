@@ -177,16 +177,22 @@ async fn node_that_may_not_store_a_page_leaves_it_to_those_that_may() {
 
 #[tokio::test(start_paused = true)]
 async fn response_to_a_login_is_retired_once_its_cookie_is_no_longer_ignored() {
-    let rules = |ignored: &[&str]| {
+    let rules = |by_rule: &[&str], by_site: &[&str]| {
         let mut actions = RuleActions { drop_set_cookie: true, ..with_ttl(99) };
-        actions.filter.ignore_cookies = ignored.iter().collect();
-        let mut rules = bypassing(&["session"]);
+        actions.filter.ignore_cookies = by_rule.iter().collect();
+        let mut site = RuleActions::default();
+        site.filter.ignore_cookies = by_site.iter().collect();
+        let mut rules = SiteRules::new(site);
+        let logged_in = RuleConditions { cookies: vec!["session".into()], ..RuleConditions::default() };
+        rules.add_bypass(None, &logged_in, RuleActions::default());
         rules.add_rule(1, &RuleConditions::default(), actions);
         rules
     };
-    let [ignoring, corrected] = settled_proxies([rules(&["session"]), rules(&[])]).await;
-    ignoring.expect(&[("GET /a\nx-set-cookie: session=1", 1), ("GET /a", 1)]).await;
-    corrected.expect(&[("GET /a", 2)]).await;
+    for corrected in [rules(&[], &[]), rules(&[], &["session"])] {
+        let [ignoring, corrected] = settled_proxies([rules(&["session"], &[]), corrected]).await;
+        ignoring.expect(&[("GET /a\nx-set-cookie: session=1", 1), ("GET /a", 1)]).await;
+        corrected.expect(&[("GET /a", 2)]).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
