@@ -1,4 +1,4 @@
-//! Former names of public items, hidden from the docs. `cargo xtask api` fails if one is lost.
+//! Former names of public methods, hidden from the docs. `cargo xtask api` fails if one is lost.
 
 use tokio::time::Instant;
 
@@ -6,9 +6,6 @@ use crate::{
     Key, Member, NodeIdentity,
     flight::{Flights, JoinOutcome, Leader, Writer},
 };
-
-/// Nothing uses this limit, because records travel whole.
-pub const PIECE_LEN: usize = 256 * 1024;
 
 #[doc(hidden)]
 impl<T: Clone + Send + Sync + 'static> Flights<T> {

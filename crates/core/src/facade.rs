@@ -6,7 +6,6 @@ pub mod behind {
 
     #[doc(hidden)]
     pub use crate::{
-        compat::PIECE_LEN,
         group::journal::UNFLUSHED_PART,
         message::{
             FetchCursor, JournalIds, RECORDS_LEN, RECORDS_MAX, RecordKey as Place, RecordsCall, RecordsOp,
@@ -14,6 +13,10 @@ pub mod behind {
         },
         replication::TOO_OLD_TO_FLUSH_REASON,
     };
+
+    /// Nothing uses this limit, because records travel whole.
+    #[doc(hidden)]
+    pub const PIECE_LEN: usize = 256 * 1024;
     pub use crate::{
         group::journal::RecordStats,
         message::{Appended, Holder, Mark, Record, RecordId, RecordKey},

@@ -55,7 +55,7 @@ mod tests {
         Members::new([("a", a), ("b", b)].map(|(name, state)| Member { state, ..Member::new(name, name) })).unwrap()
     }
 
-    /// Starts `a` with values that each need a push of their own, and `b`, which is still joining.
+    /// Starts `a` with values that each need a page of their own, and `b`, which is still joining.
     async fn start_pair(capacity_of_b: u64) -> [(Node, Group); 2] {
         let network = FakeNetwork::with_claims().with_latency(LATENCY);
         let nodes = [("a", 64 << 20), ("b", capacity_of_b)].map(|(name, capacity_bytes)| {

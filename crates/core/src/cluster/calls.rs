@@ -11,7 +11,7 @@ use futures_util::{
     StreamExt,
     stream::{self, BoxStream, BufferUnordered},
 };
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{Cluster, Peer};
 use crate::{
@@ -31,6 +31,9 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
 /// Each delay is this much longer than the last. Clients often wait meanwhile, and doubling could double their wait.
 const BACKOFF_FACTOR: f64 = 1.25;
+
+/// How often a member that is gone is asked. One that has left the view may still answer over a new connection.
+const GONE_TRIES_MAX: u32 = 3;
 
 pub(crate) type CallResult<R> = Result<R, CallFailure>;
 
@@ -93,7 +96,7 @@ impl Cluster {
         self.send(link, call, Instant::now() + timeout).await.map_err(|error| self.judge(&link.member().name, error))
     }
 
-    /// Asks a member until it replies, refuses or is gone, or until `deadline`. Each attempt may take `timeout`.
+    /// Asks a member until it replies, refuses or stays gone, or until `deadline`. Each attempt may take `timeout`.
     pub(crate) async fn ask_until<R: FromReply>(
         &self,
         member: &str,
@@ -102,16 +105,17 @@ impl Cluster {
         deadline: Instant,
     ) -> CallResult<R> {
         let mut backoff = Backoff::default();
+        let mut gone_count = 0;
         loop {
-            let failure = match self.ask(member, call.clone(), timeout.min(deadline - Instant::now())).await {
-                Err(failure @ CallFailure::Unanswered(_)) => failure,
-                result => return result,
-            };
-            let retry_at = Instant::now() + backoff.next_delay(self);
-            if retry_at >= deadline {
-                return Err(failure);
+            let result = self.ask(member, call.clone(), timeout.min(deadline - Instant::now())).await;
+            match result {
+                Ok(_) | Err(CallFailure::Refused(_)) => return result,
+                Err(CallFailure::Gone(_)) => gone_count += 1,
+                Err(CallFailure::Unanswered(_)) => {}
             }
-            sleep_until(retry_at).await;
+            if gone_count == GONE_TRIES_MAX || timeout_at(deadline, backoff.wait(self)).await.is_err() {
+                return result;
+            }
         }
     }
 
@@ -190,7 +194,11 @@ impl Backoff {
         delay
     }
 
+    /// Waits for the next attempt. A new view ends the wait and resets the delay, because it often removes the cause.
     pub(crate) async fn wait(&mut self, cluster: &Cluster) {
-        sleep(self.next_delay(cluster)).await;
+        let mut view_changes = cluster.failover.view_changes.subscribe();
+        if timeout(self.next_delay(cluster), view_changes.changed()).await.is_ok() {
+            *self = Self::default();
+        }
     }
 }

@@ -39,7 +39,7 @@ pub(crate) struct Failover {
     wait: Mutex<Duration>,
     /// When a member that had not drained last left the view.
     last_loss: Mutex<Option<Instant>>,
-    view_changes: watch::Sender<()>,
+    pub(super) view_changes: watch::Sender<()>,
 }
 
 impl Failover {

@@ -98,7 +98,7 @@ pub enum PeerResponse {
         /// The node to try instead, if the peer knows one.
         to: Option<Arc<str>>,
     },
-    /// The key is not cached. Sent only for requests that must not load, such as [`ReceiverRole::Before`].
+    /// The key is not cached. Sent only for requests that must not load, such as [`ReceiverRole::Another`].
     NotHeld,
 }
 

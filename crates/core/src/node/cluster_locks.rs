@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, ready};
 use tokio::{
     sync::{Semaphore, oneshot},
-    time::{Instant, sleep},
+    time::{Instant, timeout},
 };
 
 use super::Node;
@@ -116,7 +116,7 @@ impl ClusterLocks {
             if error.kind() != ErrorKind::OwnerUnreachable || remaining.is_zero() {
                 return Err(error);
             }
-            sleep(backoff.next_delay(&self.node.0.cluster).min(remaining)).await;
+            let _is_in_time = timeout(remaining, backoff.wait(&self.node.0.cluster)).await;
         }
     }
 

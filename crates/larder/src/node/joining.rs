@@ -29,7 +29,7 @@ use super::{
 use crate::lifecycle::{Join, announce_serving, announced_over_link};
 
 /// How long a node stays a joining member for lack of a group. Once it is listed as serving, peers' requests wait as
-/// long for further groups. Previous owners retry their pushes for the same time.
+/// long for further groups. Previous owners wait for the same time.
 const GROUPS_WAIT: Duration = Duration::from_secs(10);
 
 /// How long a node stays a joining member after its first group has opened. Programs open their groups in a row.
@@ -39,7 +39,7 @@ const NEXT_GROUPS_WAIT: Duration = Duration::from_millis(50);
 /// long to appear as a seed does.
 const AGREEMENT_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// The same limit while peers' requests wait for the program to open its groups. A push waits only a little longer.
+/// The same limit while peers' requests wait for the program to open its groups. A handoff waits only a little longer.
 const HURRIED_AGREEMENT_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The most time between two checks that counts towards these limits, and the timeout of a check's pings. A longer gap
@@ -248,7 +248,7 @@ fn has_serving_peer(members: &Members, name: &str) -> bool {
 
 /// The announcement of a node that joins a running cluster. If it were made during the start:
 ///
-/// 1. The node claims its slots, and the previous owners' pushes wait for its groups.
+/// 1. The node claims its slots, and the previous owners' entries wait for its groups.
 /// 2. The program fails before it opens them.
 /// 3. The previous owners regain the slots and purge their entries, since the node may have accepted writes.
 pub(super) struct DeferredAnnouncement {

@@ -43,7 +43,7 @@ async fn loaded_values_move_to_a_node_that_opens_its_group_after_its_claims() {
     let _first = b.plain_group("first").open().unwrap();
     wait_until(|| b.core().has_requests_waiting_for_groups()).await;
     let (moved, group) = (keys_of(&b, "loaded").len() as u64, origin.open(&b));
-    // No get is needed: the push has waited for the group.
+    // No get is needed: the handoff has waited for the group.
     wait_until(|| group.core().store_stats().items() == moved).await;
     assert_eq!(origin.loads(), KEYS);
 }

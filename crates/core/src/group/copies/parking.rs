@@ -108,7 +108,7 @@ impl GroupCopies {
         tokio::spawn(async move { parts.tell_all(&void, VOID_TIME).await });
     }
 
-    /// Answers [`MoveOp::Locate`].
+    /// Answers [`MoveOp::Locate`](crate::message::MoveOp::Locate).
     pub(in crate::group) async fn hand_over(&self, term: Version, slots: &SlotSet) -> Result<Vec<HandedCopy>, Error> {
         let slots = self.0.ownership.released_under(slots, term);
         timeout(PARK_WAIT, self.wait_until_parked(&slots))

@@ -1,4 +1,4 @@
-//! Fills a [`EntryPage`] with the current state of keys, and stores the entries of a received page.
+//! Fills an [`EntryPage`] with the current state of keys, and stores the entries of a received page.
 
 use std::time::Duration;
 

@@ -439,12 +439,12 @@ impl Recoverer {
             return self.pending_cleanup.lock().extend(finished);
         }
         for FinishedRecovery { sources: members, groups, slots } in finished {
-            let slots = self.ownership.slots().still_held(&slots.pairs());
-            if slots.is_empty() {
-                continue;
-            }
             for group in &*groups {
-                let call = ControlCall::records(group, RecordsOp::Forget { slots: slots.clone() });
+                let slots = self.ownership.slots().still_held(&slots.pairs());
+                if slots.is_empty() {
+                    break;
+                }
+                let call = ControlCall::records(group, RecordsOp::Forget { slots });
                 let mut replies = self.cluster.ask_all::<()>(members.iter().cloned().collect(), call, FORGET_TIMEOUT);
                 while let Some((member, reply)) = replies.next().await {
                     if let Err(error) = reply {

@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// The maximum number of attempts to exchange marks with a member.
-const EXCHANGE_TRIES_MAX: usize = 5;
+const EXCHANGE_TRIES_MAX: usize = 7;
 
 impl ClaimDriver {
     /// Exchanges the invalidation timestamps of all groups with new members. A member that does not reply catches up

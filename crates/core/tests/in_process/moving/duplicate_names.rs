@@ -215,7 +215,7 @@ async fn node_that_regains_its_name_sees_writes_of_the_other_incarnation() {
         let (node, second) = start_second(&cluster, member_list(SECOND_INCARNATION), &config);
         cluster.change_views(&[1, 2], &member_list(SECOND_INCARNATION));
         sleep(SETTLE_TIME).await;
-        // A value too large to be pushed in the handoff is fetched on demand.
+        // A value too large for the handoff is fetched on demand.
         let long_value = "x".repeat(SMALL_VALUE_LEN_MAX + 1);
         cluster.put(1, &key, "new").await.unwrap();
         cluster.put(1, &long, &long_value).await.unwrap();

@@ -97,7 +97,7 @@ async fn joiner_takes_over_entries_without_origin_loads() {
     assert_eq!(cluster.groups[3].store_stats().main.items, moved as u64);
 }
 
-/// Previous owners drop the entries that they have pushed. They retain those beyond the limit for the 30 s in which the
+/// Previous owners drop the entries that were fetched. They retain those beyond the limit for the 30 s in which the
 /// new owner may ask for them, and no longer.
 #[tokio::test(start_paused = true)]
 async fn entries_are_freed_once_they_are_fetched_or_the_handoff_window_ends() {

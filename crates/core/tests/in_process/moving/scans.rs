@@ -121,7 +121,7 @@ async fn no_key_is_missed_while_members_join_and_drain() {
 async fn scan_does_not_pass_an_owner_that_waits_for_entries() {
     let mut cluster = cluster_with_joiner(1, false, &GroupConfig::default()).await;
     let keys = fill(&cluster.groups[0], "k", 0..50).await;
-    // Without this task, the previous owner releases its slots but pushes nothing.
+    // Without this task, the previous owner releases its slots but offers nothing.
     cluster.claim_tasks[0].abort();
     cluster.set_states(&[(0, MemberState::Draining)]);
     let (none, cursor) = page(&cluster.groups[1], 0, "", 100).await;

@@ -74,7 +74,6 @@ pub(crate) struct Exchange {
     identity: Arc<NodeIdentity>,
     /// The peer's name and incarnation.
     requester: (Arc<str>, u32),
-    /// The version in the peer's handshake.
     frames: Streaming<RawFrame>,
     acks: UploadAcks,
     /// A frame with an unknown view, its arrival time, and the membership refresh that it waits for. Later frames wait
