@@ -64,7 +64,7 @@ impl Exceptions<'_> {
     }
 
     /// Returns the only node that fails in this run and when it does, if the others must replace it. "No node is
-    /// excluded from a static list, from a cluster with strong groups".
+    /// excluded from a static list or from a cluster with strong groups".
     fn replaceable_node(&self) -> Option<(usize, Duration)> {
         let plan = &self.world.plan;
         if plan.min_members == 1 || plan.discovery == Discovery::Static {
