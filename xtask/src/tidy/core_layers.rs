@@ -38,6 +38,7 @@ const GROUP_LAYERS: &[&[&str]] = &[
     &["moves"],
     &["copies", "insight"],
     &["merge", "write_state"],
+    &["reunion"],
     &["admission"],
     &["hot", "issuer"],
     &["parts"],

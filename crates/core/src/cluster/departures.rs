@@ -1,8 +1,13 @@
 //! [`Departure`]: what this node observes when a process leaves its view. [`RunLog`](super::RunLog) keeps these
 //! observations, and each reader applies its own rule to them.
 
-use super::View;
+use std::time::Duration;
+
+use super::{Cluster, View};
 use crate::{Member, MemberState, Moment};
+
+/// The longest absence after which the members still try to keep their entries. A network fault is mostly over by then.
+pub(crate) const ABSENCE_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// Why a member's process left the view, as far as this node can tell.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -37,6 +42,34 @@ impl Departure {
             was_stopping: old.peer(&member.name).is_some_and(|peer| peer.is_stopping()),
             at,
         })
+    }
+}
+
+impl Cluster {
+    /// Returns whether all other peers have stayed in the view while `returned` was away.
+    pub(crate) fn has_kept_all_but(&self, returned: &str) -> bool {
+        let now = self.now();
+        let Some(departures) = self.runs().departures_within(ABSENCE_MAX, now) else { return false };
+        let left_at = departures.iter().filter(|it| *it.member.name == *returned).map(|it| it.at).max();
+        // If only its view has changed, this node does not know when that was.
+        let absence = left_at.map_or(ABSENCE_MAX, |at| now.since(at));
+        let view = self.view();
+        let mut others =
+            departures.iter().map(|it| &it.member).filter(|it| *it.name != *returned && view.lists_same_run(it));
+        others.all(|member| self.has_listed_for(&member.name, absence))
+    }
+
+    /// Returns whether the view has listed the present run of `name` throughout the last `time`.
+    pub(crate) fn has_listed_for(&self, name: &str, time: Duration) -> bool {
+        let Some(incarnation) = self.peek_view().member(name).map(|member| member.incarnation) else { return false };
+        self.known_members().member_for(name, incarnation, self.now()).is_some_and(|listed| listed >= time)
+    }
+
+    /// Returns whether a member has left the view that may only be cut off, and may still return.
+    pub(crate) fn misses_member(&self) -> bool {
+        let view = self.view();
+        let departures = self.runs().departures_within(ABSENCE_MAX, self.now()).unwrap_or_default();
+        departures.iter().any(|it| it.cause == DepartureCause::Silent && !view.lists(&it.member.name))
     }
 }
 

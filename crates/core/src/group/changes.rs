@@ -1,4 +1,4 @@
-//! [`ChangeRecord`]: the keys that have changed since their slots were taken over without a release (M1).
+//! [`ChangeRecord`]: the keys that have changed since their slots were taken over without a release (M1, M2).
 //!
 //! The previous owner may only be cut off, and still have all values. When the two nodes meet again, this record says
 //! which of those values are outdated. Without a record, all of them may be.

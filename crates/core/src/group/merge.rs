@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// How long values stay set aside if their slots are not released to this node. A claim normally ends within seconds.
-const SET_ASIDE_TIME: Duration = Duration::from_secs(60);
+pub(super) const SET_ASIDE_TIME: Duration = Duration::from_secs(60);
 
 /// The time for one request for a page of changed keys, and for all attempts at it. The slots' requests wait meanwhile.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -69,8 +69,10 @@ enum Side {
 
 /// What the other node says of its side.
 #[derive(Default)]
-struct OtherSide {
-    changes: RecordedChanges,
+pub(super) struct OtherSide {
+    pub(super) changes: RecordedChanges,
+    /// See [`ChangePage::since_view`].
+    pub(super) since_view: Option<u64>,
     restored: Vec<(CopyLabel, SlotSet)>,
 }
 
@@ -144,16 +146,12 @@ impl SplitMerger {
         if slots.is_empty() || !is_enabled(Rule::M1) {
             return;
         }
-        let (mut scan, now) = (Hottest::in_any_order(), self.cache.now());
-        while !scan.is_at_end() {
-            let found = self.cache.store().next_ranked(&mut scan, SCAN_BATCH_MAX, now, |slot| slots.contains(slot));
-            set_aside.values.extend(found.into_iter().filter(|(hit, _)| hit.meta().tier == Tier::Main));
-        }
+        set_aside.values.extend(entries_of(&self.cache, &slots));
         for (label, slots) in self.copies.iter().flat_map(|copies| copies.own_labels(&slots)) {
             set_aside.labels.assign(&slots, Some(label));
         }
         set_aside.slots.insert_all(&slots);
-        set_aside.until = now + SET_ASIDE_TIME;
+        set_aside.until = self.cache.now() + SET_ASIDE_TIME;
     }
 
     fn take_set_aside(&self, slots: &SlotSet) -> SetAside {
@@ -193,7 +191,7 @@ impl SplitMerger {
             return self.record.replace(slots, &RecordedChanges::default());
         }
         let own_changes = self.record.of(&mine.slots);
-        let theirs = match self.ask_for_changes(from, slots).await {
+        let theirs = match ask_for_changes(&self.cluster, &self.moves, from, slots).await {
             Ok(theirs) => theirs,
             Err(error) => {
                 tracing::debug!(%from, %error, "failed to get the keys that a previous owner has changed");
@@ -213,27 +211,6 @@ impl SplitMerger {
         let merged = self.merge_onto_mine(from, term, &own_base, (&mine, &own_changes), &theirs.changes).await;
         self.merge_onto_theirs(term, &their_base, (&mine, &own_changes));
         self.report_loss(&mine, &contested.difference(&merged).difference(&their_base));
-    }
-
-    async fn ask_for_changes(&self, from: &str, slots: &SlotSet) -> CallResult<OtherSide> {
-        let mut side = OtherSide::default();
-        loop {
-            let op = MoveOp::Changes { slots: slots.clone(), after: side.changes.keys.last().cloned() };
-            let deadline = Instant::now() + PAGE_WAIT;
-            let page: ChangePage = self.cluster.ask_until(from, self.moves.call(op), PAGE_TIMEOUT, deadline).await?;
-            let known = side.changes.keys.len();
-            side.changes.keys.extend(page.keys);
-            if !page.has_more {
-                // A record may have been dropped between two pages, so only the last one counts.
-                for (takeover, slots) in page.takeovers {
-                    side.changes.takeovers.assign(&slots, Some(takeover));
-                }
-                return Ok(OtherSide { restored: page.restored, ..side });
-            }
-            if side.changes.keys.len() == known || side.changes.keys.len() > RECORDED_KEYS_MAX {
-                return Err(CallFailure::malformed("the list of changed keys does not end"));
-            }
-        }
     }
 
     /// Returns the slots in which the other node's changes go on top of this node's values, and those in which it is
@@ -284,18 +261,7 @@ impl SplitMerger {
         if self.moves.fetch_keys(from, SourceId::Release(term), keys, add).await.is_err() {
             return SlotSet::default();
         }
-        let slots = self.ownership.slots().held_since(slots, term);
-        let store = self.cache.store();
-        for batch in mine.values.chunks(SCAN_BATCH_MAX) {
-            for (hit, rank) in batch.iter().filter(|(hit, _)| slots.contains(hit.meta().slot)) {
-                store_hit(store, hit, Some(*rank), self.cache.now());
-            }
-            yield_now().await;
-        }
-        // A slot may have been purged again meanwhile, before some of its values were stored.
-        let kept = self.ownership.slots().held_since(&slots, term);
-        self.cache.drop_slots(&slots.difference(&kept));
-        let slots = kept;
+        let slots = store_again(&self.cache, &mine.values, || self.ownership.slots().held_since(slots, term)).await;
         self.moves.give_up(&slots);
         self.record.replace(&slots, own_changes);
         for (key, entry) in changed {
@@ -354,6 +320,62 @@ impl SplitMerger {
              changed: set min_members"
         );
     }
+}
+
+pub(super) async fn ask_for_changes(
+    cluster: &Cluster,
+    moves: &GroupMoves,
+    from: &str,
+    slots: &SlotSet,
+) -> CallResult<OtherSide> {
+    let mut side = OtherSide::default();
+    loop {
+        let op = MoveOp::Changes { slots: slots.clone(), after: side.changes.keys.last().cloned() };
+        let deadline = Instant::now() + PAGE_WAIT;
+        let page: ChangePage = cluster.ask_until(from, moves.call(op), PAGE_TIMEOUT, deadline).await?;
+        let known = side.changes.keys.len();
+        side.changes.keys.extend(page.keys);
+        if !page.has_more {
+            // A record may have been dropped between two pages, so only the last one counts.
+            for (takeover, slots) in page.takeovers {
+                side.changes.takeovers.assign(&slots, Some(takeover));
+            }
+            return Ok(OtherSide { restored: page.restored, since_view: page.since_view, ..side });
+        }
+        if side.changes.keys.len() == known || side.changes.keys.len() > RECORDED_KEYS_MAX {
+            return Err(CallFailure::malformed("the list of changed keys does not end"));
+        }
+    }
+}
+
+/// Returns this node's own entries of `slots`.
+pub(super) fn entries_of(cache: &LocalCache, slots: &SlotSet) -> Vec<(Hit, EvictionRank)> {
+    let mut scan = Hottest::in_any_order();
+    let mut entries = Vec::new();
+    while !scan.is_at_end() {
+        let found = cache.store().next_ranked(&mut scan, SCAN_BATCH_MAX, cache.now(), |slot| slots.contains(slot));
+        entries.extend(found.into_iter().filter(|(hit, _)| hit.meta().tier == Tier::Main));
+    }
+    entries
+}
+
+/// Stores those of `entries` whose slots are `still_held`, and returns these slots.
+pub(super) async fn store_again(
+    cache: &LocalCache,
+    entries: &[(Hit, EvictionRank)],
+    still_held: impl Fn() -> SlotSet,
+) -> SlotSet {
+    let slots = still_held();
+    for batch in entries.chunks(SCAN_BATCH_MAX) {
+        for (hit, rank) in batch.iter().filter(|(hit, _)| slots.contains(hit.meta().slot)) {
+            store_hit(cache.store(), hit, Some(*rank), cache.now());
+        }
+        yield_now().await;
+    }
+    // A slot may have been purged again meanwhile, before some of its values were stored.
+    let kept = still_held();
+    cache.drop_slots(&slots.difference(&kept));
+    kept
 }
 
 /// Returns the slots that the other node has restored from this node's last copy. It has all acknowledged writes then.

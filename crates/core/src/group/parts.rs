@@ -17,6 +17,7 @@ use super::{
     merge::SplitMerger,
     moves::GroupMoves,
     origin_calls::OriginCalls,
+    reunion::Reunion,
     write_state::WriteState,
 };
 use crate::{Loader, Store, cluster::Cluster, message::TIMEOUT_MAX, origin::Origin, ownership::SlotGate};
@@ -52,6 +53,7 @@ pub(super) struct GroupParts {
     pub(super) moves: Arc<GroupMoves>,
     /// `None` unless two sides of a split can have values that exist nowhere else.
     pub(super) merger: Option<SplitMerger>,
+    pub(super) reunion: Option<Reunion>,
     pub(super) write_state: Arc<WriteState>,
     pub(super) admission: Arc<GroupAdmission>,
     pub(super) completer: Arc<LoadCompleter>,
@@ -108,6 +110,7 @@ impl GroupParts {
             issuer: Arc::new(TicketIssuer::new(host, &cache, &marks, &moves, &admission)),
             spans: Arc::new(GroupSpans::new(host, &cache)),
             curve: Arc::new(CurveCounters::new(&cache)),
+            reunion: Reunion::new(host, &cache, &journal, &marks, &moves),
             merger: SplitMerger::new(host, &cache, &marks, copies.clone(), &moves),
             counters: Arc::new(RequestCounters::new(&cache, &origin)),
             cache,

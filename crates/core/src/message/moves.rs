@@ -101,6 +101,8 @@ pub struct ChangePage {
     pub takeovers: Vec<(SplitPoint, SlotSet)>,
     /// The copies from which the responder has restored slots.
     pub restored: Vec<(CopyLabel, SlotSet)>,
+    /// In a group with an origin, the digest of the view under which the responder began its record (M2).
+    pub since_view: Option<u64>,
     /// In ascending order.
     pub keys: Vec<Key>,
     /// Whether another page follows.

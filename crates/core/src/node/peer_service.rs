@@ -210,7 +210,7 @@ impl PeerService for NodePeerService {
                     ControlReply::Held(HeldSlots { slots, in_transit })
                 }
                 ControlCall::ReportSplit { view, slots } => {
-                    node.0.reconciler.handle_takeover_notice(view, &slots)?;
+                    node.0.reconciler.handle_takeover_notice(&from, view, &slots)?;
                     ControlReply::Confirmed
                 }
                 ControlCall::DropHotCopies { view } => {

@@ -46,7 +46,7 @@ mod window;
 pub(crate) use self::{
     authority::{AcceptedProof, Authority},
     gate::{AUTHORITY_WAIT, MembershipCheck, SlotGate},
-    outcomes::{ClaimProgress, PurgeExemptions, ReconcileOutcome, ReleaseOutcome},
+    outcomes::{ClaimProgress, PurgeExemptions, ReconcileOutcome, ReleaseOutcome, Rival},
     phases::SlotPhase,
     shared::SlotOwnership,
     table::{CLAIM_WAIT, HANDOFF_TIME},

@@ -201,6 +201,7 @@ fn reply_of_source(op: &MoveOp) -> MoveReply {
                 SplitPoint { since: sample_version(), from: Some(("b".into(), 8)), is_recorded: true },
                 sample_slots(),
             )],
+            since_view: Some(7),
             restored: vec![(label, sample_slots())],
             keys: vec![make_key(b"k")],
             has_more: true,

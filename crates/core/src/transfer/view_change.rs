@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use super::{NodeState, reconciler::Reconciler};
 use crate::{
-    Error, Member, Members, Moment, View,
+    Error, Group, Member, Members, Moment, View,
     cluster::{Cluster, MemberEvent, NewMembers, ServingStatus},
     group::GroupRegistry,
     locks::LockOwner,
@@ -73,6 +73,7 @@ impl ViewChanger {
         tracing::info!(members = new.members().len(), digest = format_args!("{:016x}", new.digest()), "view changed");
         let new = Arc::new(new);
         self.record_departures(&old, &new, self.cluster.now());
+        self.groups.all().iter().filter_map(Group::reunion).for_each(|reunion| reunion.change_view(&old, &new));
         // Start reconciliation before any request is served under the new view.
         let (newcomers, must_reconcile) = self.record_arrivals(&old, &new, self.cluster.now());
         let gained = self.stop_serving_moved_slots(&new, must_reconcile);

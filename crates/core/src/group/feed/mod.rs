@@ -5,7 +5,8 @@
 //!
 //! A node that subscribes knows nothing of earlier changes, so it needs a peer to *vouch* for them. That peer must have
 //! missed no change, and have invalidated all changes up to the subscription. If there is no such peer, the node
-//! invalidates the whole group.
+//! invalidates the whole group. A node that reaches no peer at all is probably cut off from listeners that have missed
+//! nothing, so it drops only its own entries and keeps asking.
 
 mod state;
 
@@ -15,12 +16,13 @@ use futures_util::StreamExt;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 pub(super) use self::state::FeedState;
-use self::state::{BEAT_INTERVAL, FeedPhase, FollowerState};
+use self::state::{BEAT_INTERVAL, FeedPhase, FollowerState, REJOIN_TIME};
 use crate::{
     LoadError,
     message::FeedStatus,
     placement::Slot,
     ports::change_feed::{ChangeFeed, Changed},
+    support::{Rule, is_enabled, spawn_blocking},
 };
 
 /// How many nodes listen. One may fail without a gap.
@@ -133,14 +135,35 @@ impl FeedFollower<'_> {
         }
     }
 
+    /// Returns whether that has succeeded.
+    async fn drop_own_entries(&self) -> bool {
+        let cache = self.shared.cache.clone();
+        tracing::info!(group = %cache.name(), "dropping this node's entries, because it can't reach the feed's listeners");
+        cache.detach_all_flights();
+        spawn_blocking(move || cache.drop_slots(&Slot::all().collect())).await.is_ok()
+    }
+
     /// Waits until a peer has invalidated all changes before `since`. Returns `false` if none is going to.
     async fn is_vouched_for(&self, since: Instant) -> bool {
         // A round can miss the moment in which one peer takes over from another.
         let mut may_ask_again = false;
+        let mut cut_off_at = None;
         loop {
             let listened = since.elapsed();
-            match self.shared.peer_statuses().await.into_iter().filter_map(|peer| peer.lag).min() {
+            let round = self.shared.ask_peers().await;
+            let lag = round.statuses.iter().filter_map(|peer| peer.lag).min();
+            let may_lack_listener = lag.is_none() && round.lacks_members && self.shared.cache.has_origin();
+            if may_lack_listener && !round.is_in_touch && is_enabled(Rule::T3Alone) {
+                if cut_off_at.is_none() && !self.drop_own_entries().await {
+                    return false;
+                }
+                cut_off_at = Some(Instant::now());
+            }
+            match lag {
                 Some(lag) if lag <= listened => return true,
+                None if may_lack_listener && cut_off_at.is_some_and(|at| at.elapsed() < REJOIN_TIME) => {
+                    may_ask_again = true
+                }
                 None if !may_ask_again => return false,
                 lag => may_ask_again = lag.is_some(),
             }

@@ -14,7 +14,10 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    cluster::{Cluster, fan_out},
+    cluster::{
+        CallFailure::{Gone, Refused, Unanswered},
+        Cluster,
+    },
     group::{cache::LocalCache, invalidation::InvalidationPath, parts::GroupParts},
     message::{ControlCall, FeedStatus},
     ports::change_feed::SILENCE_MAX,
@@ -28,6 +31,18 @@ pub(super) const BEAT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The number of beats that span [`SILENCE_MAX`].
 const BEATS: usize = (SILENCE_MAX.as_millis() / BEAT_INTERVAL.as_millis()) as usize + 1;
+
+/// How long a node that was cut off needs to list and reach all members again, once it has reached the first.
+pub(super) const REJOIN_TIME: Duration = Duration::from_secs(5);
+
+/// What the peers have said about the feed.
+pub(super) struct FeedRound {
+    pub(super) statuses: Vec<FeedStatus>,
+    /// Whether a member that may be running has not answered, or has left the view.
+    pub(super) lacks_members: bool,
+    /// Whether a peer has answered that has not just returned.
+    pub(super) is_in_touch: bool,
+}
 
 #[derive(Default)]
 pub(super) struct FollowerState {
@@ -121,7 +136,8 @@ impl FeedState {
     pub(in crate::group) async fn hand_over(&self) {
         self.is_leaving.store(true, Relaxed);
         while self.status().lag.is_some() {
-            let successors: Vec<_> = self.peer_statuses().await.into_iter().filter(|peer| peer.is_candidate).collect();
+            let successors: Vec<_> =
+                self.ask_peers().await.statuses.into_iter().filter(|peer| peer.is_candidate).collect();
             if successors.is_empty() || successors.iter().any(|peer| peer.lag.is_some()) {
                 return;
             }
@@ -129,8 +145,26 @@ impl FeedState {
         }
     }
 
-    pub(super) async fn peer_statuses(&self) -> Vec<FeedStatus> {
-        fan_out(self.cluster.view().peer_names(), |peer| self.peer_status(peer)).collect().await
+    pub(super) async fn ask_peers(&self) -> FeedRound {
+        let mut round =
+            FeedRound { statuses: Vec::new(), lacks_members: self.cluster.misses_member(), is_in_touch: false };
+        let call = ControlCall::Feed { group: self.cache.name().clone() };
+        let mut replies = self.cluster.ask_all(self.cluster.view().peer_names(), call, CALL_TIMEOUT);
+        while let Some((peer, reply)) = replies.next().await {
+            match reply {
+                Ok(status) => round.statuses.push(status),
+                Err(Refused(_)) => {}
+                Err(Gone(_)) => continue,
+                Err(Unanswered(_)) => {
+                    round.lacks_members = true;
+                    continue;
+                }
+            }
+            round.is_in_touch |= self.cluster.has_listed_for(&peer, REJOIN_TIME);
+        }
+        // A member may have left during the round.
+        round.lacks_members |= self.cluster.misses_member();
+        round
     }
 
     pub(super) async fn peer_status(&self, peer: Arc<str>) -> FeedStatus {

@@ -29,6 +29,7 @@ use super::{
     moves::GroupMoves,
     parts::{GroupParts, GroupWriteMode},
     read::{GetServer, LoadLocks, ReadPath},
+    reunion::Reunion,
     scan::KeyScanner,
     ticket_calls::TicketCalls,
     unreadable::Substitutes,
@@ -180,6 +181,10 @@ impl Group {
 
     pub(crate) fn merger(&self) -> Option<&SplitMerger> {
         self.0.parts.merger.as_ref()
+    }
+
+    pub(crate) fn reunion(&self) -> Option<&Reunion> {
+        self.0.parts.reunion.as_ref()
     }
 
     pub(crate) fn paths(&self) -> &GroupPaths {

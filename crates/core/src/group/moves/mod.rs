@@ -163,6 +163,13 @@ impl GroupMoves {
         self.shield(key, slot, None);
     }
 
+    /// Records that `key` may change at the origin, even if its write fails or ends after the slot has moved (M2).
+    pub(super) fn note_attempt(&self, key: &Key, slot: Slot) {
+        if self.cache.has_origin() {
+            self.changes.note_write(key, slot);
+        }
+    }
+
     /// Accepts no arriving value of `key`, unless it has the `spared` version. Called under the key's lock.
     #[inline]
     pub(super) fn shield(&self, key: &Key, slot: Slot, spared: Option<Version>) {

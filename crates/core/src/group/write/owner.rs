@@ -212,6 +212,7 @@ impl WritePath {
         admitted: AdmittedWrite,
     ) -> Result<Acknowledgement, Error> {
         // 1. Guard the key and wait for earlier writes. A guarded key is not loaded, cached from a load or leased (P2).
+        self.moves.note_attempt(&write.key, self.cache.slot_of(&write.key));
         let locked = self.wait_for_turn(write, admitted).await?;
 
         // 2. If this is a retry of a completed write, repeat its response.

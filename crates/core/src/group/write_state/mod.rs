@@ -95,6 +95,7 @@ impl WriteState {
         let Record { id: RecordId { place: location, version }, idempotency_key, .. } = record;
         self.cache.loads().with_key_locked(&location.key, || {
             self.cache.store().remove_if(location.key.as_bytes(), |hit| hit.meta().version < *version);
+            self.moves.note_attempt(&location.key, location.slot);
             self.moves.shield(&location.key, location.slot, Some(*version));
         });
         // A superseded record may be from a write that was never visible, and whose condition a later one has used.

@@ -281,6 +281,7 @@ impl Claimer {
             let reads = to_purge.iter().filter(is_reading).collect();
             let kept = PurgeExemptions { proven: reads, intact, contested: superseded, ..Default::default() };
             self.groups.drop_slots_except(to_purge.clone(), kept).await;
+            self.groups.restore_spared(from, term, &activated).await;
             self.groups.merge_sides(from, term, &served_by_responder, carried.has_changes).await;
             self.note_takeover(&activated.difference(&served_by_responder), Some(from));
             // No claim may take the slots before the groups know that their entries are on the way.

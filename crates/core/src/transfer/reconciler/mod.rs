@@ -25,7 +25,7 @@ use crate::{
     group::GroupRegistry,
     locks::LockOwner,
     message::{ControlCall, ControlReply, PeerError, ServedSlots},
-    ownership::{Authority, PurgeExemptions, ReconcileOutcome, SlotGate, SlotOwnership},
+    ownership::{Authority, PurgeExemptions, ReconcileOutcome, Rival, SlotGate, SlotOwnership},
     placement::{Slot, SlotSet},
     replication::WriteBehind,
 };
@@ -163,7 +163,7 @@ impl Reconciler {
     ///
     /// If the peer was partitioned from this node, its side may have served any slot, including on a node that has
     /// since died. This node then starts a new term for its other slots too, and drops their entries unless the group
-    /// has no origin.
+    /// has no origin or the peer was alone (M2).
     pub(super) async fn claim_contested_slots(
         &self,
         from: &Arc<str>,
@@ -178,8 +178,10 @@ impl Reconciler {
         };
         let held = self.ownership.unclaimed();
         let proven = self.authority.exclusive_slots(&mine.union(&others));
+        // Entries that another purge is about to drop must not be spared.
+        let is_only_reason = !self.ownership.slots().is_purging_any(&mine.union(&others).intersection(&held));
+        let term = self.cluster.next_version();
         let reconcile = || {
-            let term = self.cluster.next_version();
             let now = self.cluster.now();
             self.ownership.claims().reconcile(mine, &others, (from, sent), term, now)
         };
@@ -190,10 +192,18 @@ impl Reconciler {
         if !slots.is_empty() {
             tracing::info!(from = %Excerpt(&from), slots = slots.len(), "claiming slots that another node also served");
             let dirty = slots.union(&outcome.renewed);
-            let kept =
-                PurgeExemptions { proven, intact: others, contested: slots.intersection(&held), ..Default::default() };
+            let rival = is_only_reason.then(|| Rival::Returned(from.clone()));
+            let kept = PurgeExemptions {
+                proven,
+                rival,
+                intact: others,
+                contested: slots.intersection(&held),
+                ..Default::default()
+            };
             self.groups.drop_slots_except(dirty.clone(), kept).await;
-            self.ownership.claims().mark_purged(&dirty);
+            self.ownership.claims().mark_purged(slots);
+            self.groups.restore_spared(from, term, &outcome.renewed).await;
+            self.ownership.claims().mark_purged(&outcome.renewed);
             self.ownership.claims().publish(&outcome.renewed);
         }
         outcome

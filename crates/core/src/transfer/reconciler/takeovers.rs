@@ -21,7 +21,7 @@ use super::Reconciler;
 use crate::{
     Error, ErrorKind, View,
     message::ControlCall,
-    ownership::{CLAIM_WAIT, PurgeExemptions},
+    ownership::{CLAIM_WAIT, PurgeExemptions, Rival},
     placement::SlotSet,
 };
 
@@ -77,7 +77,7 @@ impl Reconciler {
         // This node goes last, so that it also notices a view change during the round.
         replies.all(|(_, reply)| ready(reply.is_ok())).await
             && self.cluster.check_quorum_of(view).is_ok()
-            && self.handle_takeover_notice(view.digest(), slots).is_ok()
+            && self.handle_takeover_notice(self.cluster.name(), view.digest(), slots).is_ok()
     }
 
     /// Handles the news that two nodes may have served `slots` at once. Eventual groups with an origin reload them, and
@@ -86,7 +86,12 @@ impl Reconciler {
     /// # Errors
     ///
     /// Fails unless this node is settled under the view with this digest. Until then, the slots may still be moving.
-    pub(crate) fn handle_takeover_notice(self: &Arc<Self>, view: u64, slots: &SlotSet) -> Result<(), Error> {
+    pub(crate) fn handle_takeover_notice(
+        self: &Arc<Self>,
+        from: &Arc<str>,
+        view: u64,
+        slots: &SlotSet,
+    ) -> Result<(), Error> {
         // A running purge does not count as a move, or two announcements could make each other fail.
         let is_moving = self.cluster.is_changing_view()
             || !self.gate.is_settled()
@@ -103,7 +108,12 @@ impl Reconciler {
             let this = self.clone();
             let slots = slots.clone();
             // Proofs protect strong groups, and groups without an origin can't load their values again.
-            let kept = PurgeExemptions { proven: slots.clone(), intact: slots.clone(), ..PurgeExemptions::default() };
+            let kept = PurgeExemptions {
+                proven: slots.clone(),
+                intact: slots.clone(),
+                rival: Some(Rival::Announced(from.clone())),
+                ..PurgeExemptions::default()
+            };
             // Reply at once. A large purge could outlast the call, and would then be repeated for ever.
             tokio::spawn(async move {
                 this.groups.drop_slots_except(slots, kept).await;

@@ -1915,6 +1915,9 @@ pub struct Changes {
     /// Whether another page follows.
     #[prost(bool, tag = "3")]
     pub has_more: bool,
+    /// In a group with an origin, the digest of the view under which the responder began its record (M2).
+    #[prost(fixed64, optional, tag = "4")]
+    pub since_view: ::core::option::Option<u64>,
 }
 /// The lists of a `Changes`.
 #[derive(Clone, PartialEq, ::prost::Message)]

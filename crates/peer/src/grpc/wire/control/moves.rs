@@ -86,7 +86,7 @@ impl Format for proto::Changes {
     type Core = ChangePage;
     type Wire = Self;
 
-    fn encode(ChangePage { takeovers, restored, keys, has_more }: &ChangePage) -> Self {
+    fn encode(ChangePage { takeovers, restored, keys, has_more, since_view }: &ChangePage) -> Self {
         let restored = restored.iter().map(|(label, slots)| proto::KnownCopy {
             label: Label::encode(label),
             slots: SlotNumbers::encode(slots),
@@ -94,10 +94,15 @@ impl Format for proto::Changes {
         });
         let takeovers = Vec::<proto::SplitPoint>::encode(takeovers);
         let lists = proto::ChangeLists { takeovers, restored: restored.collect() };
-        Self { lists: prost::Message::encode_to_vec(&lists).into(), keys: PageKeys::encode(keys), has_more: *has_more }
+        Self {
+            lists: prost::Message::encode_to_vec(&lists).into(),
+            keys: PageKeys::encode(keys),
+            has_more: *has_more,
+            since_view: *since_view,
+        }
     }
 
-    fn parse(Self { lists, keys, has_more }: Self) -> Result<ChangePage, Error> {
+    fn parse(Self { lists, keys, has_more, since_view }: Self) -> Result<ChangePage, Error> {
         let proto::ChangeLists { takeovers, restored } = parse_counted(lists, 2 * SLOT_SETS_MAX)?;
         let restored = Vec::<proto::KnownCopy>::parse(restored)?;
         Ok(ChangePage {
@@ -105,6 +110,7 @@ impl Format for proto::Changes {
             restored: restored.into_iter().map(|copy| (copy.label, copy.slots)).collect(),
             keys: PageKeys::parse(keys)?,
             has_more,
+            since_view,
         })
     }
 }
