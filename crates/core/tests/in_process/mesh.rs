@@ -63,3 +63,12 @@ impl Mesh {
         (0..self.nodes.len()).for_each(|other| self.cut(index, other));
     }
 }
+
+/// Returns a list of these nodes of a [`Mesh`], with their incarnations.
+pub(crate) fn listed(indexes: &[usize]) -> Members {
+    let member = |index: &usize| {
+        let name = format!("n{index}");
+        Member { incarnation: *index as u32 + 1, ..Member::new(&*name, &*name) }
+    };
+    Members::new(indexes.iter().map(member)).unwrap()
+}

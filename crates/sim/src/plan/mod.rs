@@ -7,7 +7,7 @@ mod scenario;
 use std::{fmt, ops::Range, time::Duration};
 
 use fastrand::Rng;
-use larder_core::placement::Slot;
+use larder_core::placement::{Slot, SlotTable};
 
 pub(crate) use self::{
     fault::{Fault, PlannedFault},
@@ -101,11 +101,13 @@ const PLAIN: GroupPlan =
 
 const COPIED: GroupPlan = GroupPlan { name: "copied", has_copies: true, ..PLAIN };
 
+const THROUGH: GroupPlan = GroupPlan { name: "through", backing: Backing::Through, ..PLAIN };
+
 const BEHIND: GroupPlan = GroupPlan { name: "behind", backing: Backing::Behind, ..PLAIN };
 
 const GROUPS: [GroupPlan; 5] = [
     PLAIN,
-    GroupPlan { name: "through", backing: Backing::Through, ..PLAIN },
+    THROUGH,
     BEHIND,
     GroupPlan { name: "strong", is_strong: true, ..PLAIN },
     GroupPlan { name: "strong-through", backing: Backing::Through, is_strong: true, ..PLAIN },
@@ -148,6 +150,8 @@ pub(crate) struct Plan {
     pub(crate) groups: Vec<GroupPlan>,
     pub(crate) has_locks: bool,
     pub(crate) origin_fences: bool,
+    /// Whether the groups follow a change feed. It never fails, and reports no changes.
+    pub(crate) has_feed: bool,
     /// The nodes are dealt to this many zones. With several, a slot's copy is often not on its next owner.
     pub(crate) zones: usize,
     /// The capacity of a group with copies.
@@ -184,6 +188,7 @@ impl Plan {
             groups: groups(rng, mode, discovery),
             has_locks: Rng::with_seed(!seed).fork().u8(..LOCKS_ONE_IN) == 0,
             origin_fences: rng.bool(),
+            has_feed: false,
             zones: 1,
             capacity_bytes: CAPACITY_BYTES,
             residents: Residents { count: RESIDENTS_PER_NODE * nodes, value_len: 0 },
@@ -213,6 +218,7 @@ impl Plan {
             20..22 if mode != Mode::Rollout => plan.add_reset(rng, late_start),
             22..26 if mode != Mode::Rollout => plan.add_wrong_clock(rng, late_start),
             26..28 if may_aim && has_quorum => plan.add_read_only_disk(rng, late_start),
+            28..32 if matches!(mode, Mode::Single | Mode::MinMembers) => plan.add_lone_fault(rng),
             _ => {
                 if setup_rng.u8(..MANY_NODES_ONE_IN) == 0 {
                     // Eight nodes with copies and a second group can take a minute.
@@ -252,6 +258,7 @@ impl Plan {
     pub(crate) fn may_need(&self, rule: &str) -> bool {
         match rule {
             "K4" => self.replaces_running_owner,
+            "M2" | "T3Alone" => self.scenario == Scenario::LoneFault,
             _ if rule.starts_with('K') => self.has_copies(),
             _ => !rule.starts_with('B') || self.writes_behind(),
         }
@@ -309,12 +316,19 @@ impl Plan {
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { scenario, discovery, nodes, zones, min_members, origin_fences, .. } = self;
+        let Self { scenario, discovery, nodes, zones, min_members, origin_fences, has_feed, .. } = self;
         let groups: Vec<_> = self.groups.iter().map(|group| group.name).collect();
         write!(f, "{}, {discovery:?}, nodes: {nodes}, zones: {zones}, min_members: {min_members}", scenario.name())?;
-        write!(f, ", groups: {groups:?}, fencing origin: {origin_fences}")?;
+        write!(f, ", groups: {groups:?}, fencing origin: {origin_fences}, feed: {has_feed}")?;
         self.link_bytes_per_second.map_or(Ok(()), |speed| write!(f, ", links: {speed} B/s"))
     }
+}
+
+/// Returns the placement on these nodes. The table numbers them in the order given.
+pub(crate) fn slot_table(nodes: impl IntoIterator<Item = usize>) -> SlotTable {
+    let names: Vec<_> = nodes.into_iter().map(|node| format!("n{node}")).collect();
+    let members: Vec<_> = names.iter().map(|name| (name.as_str(), 1)).collect();
+    SlotTable::new(&members)
 }
 
 fn groups(rng: &mut Rng, mode: Mode, discovery: Discovery) -> Vec<GroupPlan> {

@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use larder_core::placement::SlotTable;
 
 use super::{
-    BEHIND, Backing, COPIED, Discovery, Fault, GroupPlan, LEASE_TTL, Mode, Plan, PlannedFault, Residents, fault_length,
-    millis, pick,
+    BEHIND, Backing, COPIED, Discovery, Fault, GroupPlan, LEASE_TTL, Mode, Plan, PlannedFault, Residents, THROUGH,
+    fault_length, millis, pick, slot_table,
 };
 
 /// A page of a copy is small beside this capacity, as it is in a real group.
@@ -39,10 +38,11 @@ pub(crate) enum Scenario {
     Reset,
     WrongClock,
     ReadOnlyDisk,
+    LoneFault,
 }
 
 impl Scenario {
-    pub(crate) const ALL: [Self; 16] = [
+    pub(crate) const ALL: [Self; 17] = [
         Self::Random,
         Self::Rollout,
         Self::Blackout,
@@ -59,6 +59,7 @@ impl Scenario {
         Self::Reset,
         Self::WrongClock,
         Self::ReadOnlyDisk,
+        Self::LoneFault,
     ];
 
     pub(crate) fn name(self) -> &'static str {
@@ -79,6 +80,7 @@ impl Scenario {
             Self::Reset => "reset",
             Self::WrongClock => "wrong-clock",
             Self::ReadOnlyDisk => "read-only-disk",
+            Self::LoneFault => "lone-fault",
         }
     }
 }
@@ -308,6 +310,19 @@ impl Plan {
         }
     }
 
+    /// Gives one of five nodes a fault while they cache many rows, so that its cost for the origin can be counted.
+    pub(super) fn add_lone_fault(&mut self, rng: &mut Rng) {
+        self.scenario = Scenario::LoneFault;
+        self.groups = vec![pick(rng, [THROUGH, THROUGH, BEHIND])];
+        self.has_feed = rng.bool();
+        self.resize(5);
+        let node = rng.usize(..self.nodes);
+        let cut = Fault::Split { minority: 1 << node };
+        let fault = pick(rng, [cut, cut, Fault::Pause { node }, Fault::Crash { node, keeps_disk: true, moves: false }]);
+        let start = millis(rng, 10_000..11_000);
+        self.add(start, start + millis(rng, 1_000..12_000), fault);
+    }
+
     fn add(&mut self, start: Duration, end: Duration, fault: Fault) {
         let index = self.faults.partition_point(|other| other.start <= start);
         self.faults.insert(index, PlannedFault { start, end, fault });
@@ -318,9 +333,7 @@ impl Plan {
         let mut nodes: Vec<usize> = (0..self.nodes).collect();
         rng.shuffle(&mut nodes);
         if let Some(group) = self.groups.iter().find(|group| group.is_unsharded) {
-            let names: Vec<_> = (0..self.nodes).map(|node| format!("n{node}")).collect();
-            let members: Vec<_> = names.iter().map(|name| (name.as_str(), 1)).collect();
-            let table = SlotTable::new(&members);
+            let table = slot_table(0..self.nodes);
             let slot = group.slot_of("");
             nodes.sort_by_key(|node| (table.owner(slot) != Some(*node), table.stand_in(slot) != Some(*node)));
         }

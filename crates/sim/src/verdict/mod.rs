@@ -1,6 +1,7 @@
 //! Decides whether a run kept the promises: applies the checkers to each key, with the documented [`exceptions`].
 
 mod copies;
+mod cost;
 mod exceptions;
 
 use std::time::Duration;
@@ -37,6 +38,7 @@ impl Failure {
 pub(crate) fn check(world: &World, history: &History) -> Result<(), Failure> {
     let exceptions = Exceptions::new(world, history);
     history.iter().try_for_each(|key| check_key(world, key, &exceptions))?;
+    cost::check(world, history)?;
     copies::check_retention(world, history, &exceptions)?;
     copies::check_protection(world)?;
     copies::check_unsharded_report(history, &exceptions)?;

@@ -18,6 +18,7 @@ use futures_util::{
 use larder_core::{lock::LOCK_TTL_MAX, placement::Slot};
 use tokio::{join, time::sleep};
 
+pub(crate) use self::quiet::IDLE_ROW_PREFIX;
 use self::{client::KeyClient, requests::Request};
 use crate::{
     check::{Operation, Outcome},
@@ -153,14 +154,18 @@ pub(crate) async fn run(world: &Arc<World>) -> History {
         client.neighbours.get_or_init(|| others.filter(|it| it.has_plain_gets()).map(Arc::downgrade).collect());
     }
     let keys: FuturesOrdered<_> = clients.iter().map(|client| use_key(client, rng.fork())).collect();
-    let (recoveries, rows, residents) =
-        join!(keys.collect::<Vec<_>>(), quiet::use_rows(world), quiet::use_residents(world));
+    let (recoveries, rows, idle_rows, residents) = join!(
+        keys.collect::<Vec<_>>(),
+        quiet::use_rows(world),
+        quiet::use_idle_rows(world),
+        quiet::use_residents(world)
+    );
     let deadline = world.now() + RECOVERY_TIME_MAX;
     while world.unflushed() > 0 && world.now() < deadline {
         sleep(PROBE_INTERVAL).await;
     }
     let busy = clients.iter().zip(recoveries).map(|(client, has_recovered)| client.history(has_recovered));
-    residents.into_iter().chain(rows).chain(busy).collect()
+    residents.into_iter().chain(idle_rows).chain(rows).chain(busy).collect()
 }
 
 /// Returns whether the key [`recovers`] in the end.

@@ -7,8 +7,8 @@ use futures_util::future::join_all;
 use tokio::{join, time::sleep};
 
 use super::{
-    History, KeyHistory, PROBE_INTERVAL, RECOVERY_TIME_MAX, Usage, after, await_invalidations, client::KeyClient,
-    read_everywhere, recovers, requests::Request, up_to_ms,
+    History, INVALIDATION_TIME_MAX, KeyHistory, PROBE_INTERVAL, RECOVERY_TIME_MAX, Usage, after, await_invalidations,
+    client::KeyClient, read_everywhere, recovers, requests::Request, up_to_ms,
 };
 use crate::{
     check::Outcome,
@@ -19,6 +19,10 @@ use crate::{
 /// The quiet rows of an ordinary run, and of one that aims at invalidations.
 const ROWS_LEN: usize = 3;
 const AIMED_ROWS_LEN: usize = 24;
+
+/// The rows that show what a fault costs the origin.
+const IDLE_ROWS_LEN: usize = 100;
+pub(crate) const IDLE_ROW_PREFIX: &str = "i";
 
 /// How long before the first fault the clients begin to put the residents, which takes them a second.
 const PUT_LEAD: Duration = Duration::from_secs(2);
@@ -48,6 +52,22 @@ async fn use_row(client: Arc<KeyClient>, mut rng: Rng) -> KeyHistory {
     );
     await_invalidations(&client).await;
     client.history(recovers(&client, false).await)
+}
+
+/// Caches many rows before a lone fault, and reads them again once all that follows from it must have happened.
+pub(super) async fn use_idle_rows(world: &Arc<World>) -> History {
+    let plan = &world.plan;
+    if plan.scenario != Scenario::LoneFault {
+        return History::new();
+    }
+    let mut rng = world.rng();
+    let keys = (0..IDLE_ROWS_LEN).map(|index| format!("{IDLE_ROW_PREFIX}{index}-{}", rng.u16(..)));
+    let clients: Vec<_> = keys.map(|key| KeyClient::new(world, plan.groups[0], key, Usage::Constant, None)).collect();
+    let read_all = || join_all(clients.iter().map(|client| client.send_to_any(Request::Read)));
+    // The invalidation of another key's tag keeps a running load out of the cache, so one read is not enough.
+    let first_reads = [2, 3, 4].map(|lead| after(plan.faults[0].start - Duration::from_secs(lead), read_all()));
+    join!(join_all(first_reads), sleep(plan.faults_end() + INVALIDATION_TIME_MAX));
+    join_all(clients.iter().map(read_resident)).await
 }
 
 /// Puts the residents, and reads them once the faults are over and the copies are complete again.

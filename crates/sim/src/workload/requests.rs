@@ -22,7 +22,7 @@ use super::{CounterKind, LOCK_TTL_IN_USE, Mark, Usage, client::KeyClient, up_to_
 use crate::{
     check::{self, OpKind, Outcome},
     editors::{self, collection_sum},
-    plan::{Backing, HARD_TIMEOUT},
+    plan::{Backing, HARD_TIMEOUT, Scenario},
     values::parse_id,
     world::TICK,
 };
@@ -176,7 +176,7 @@ impl Call {
         let Self { client, group, timeout, .. } = self;
         client.open_invalidation(index);
         let result = match rng.u8(..32) {
-            0 if group.has_origin() => {
+            0 if group.has_origin() && client.world.plan.scenario != Scenario::LoneFault => {
                 client.note_mark(index, Mark::Group);
                 group.invalidate_all(*timeout).await
             }

@@ -3,9 +3,10 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::{StreamExt, future::BoxFuture, stream};
 use larder_core::{
     Change, Error, Key, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError, Value, Version,
+    changes::{ChangeFeed, Changes},
 };
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -106,6 +107,15 @@ impl Loader for OriginClient {
             self.world.origin.loads.lock().push((request.key.clone(), load));
             sleep(latency).await;
             Ok(value.map_or(Loaded::nothing(), Loaded::value))
+        })
+    }
+}
+
+impl ChangeFeed for OriginClient {
+    fn listen(&self) -> BoxFuture<'_, Result<Changes, LoadError>> {
+        Box::pin(async move {
+            sleep(self.latency()).await;
+            Ok(stream::pending().boxed())
         })
     }
 }

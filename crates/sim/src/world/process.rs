@@ -80,7 +80,10 @@ impl Process {
         let Some(node) = join.run(&*membership, start, self.stop.notified()).await? else { return Ok(()) };
         add_editors(node.core());
         for group in &world.plan.groups {
-            self.open_group(node.core(), *group)?;
+            let opened = self.open_group(node.core(), *group)?;
+            if world.plan.has_feed {
+                tokio::spawn(opened.follow_feed(Arc::new(OriginClient { world: world.clone(), group: group.name })));
+            }
         }
         let endpoint = node.peer_service();
         port.send_replace(Some(endpoint.clone()));

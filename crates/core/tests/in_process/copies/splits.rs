@@ -1,6 +1,7 @@
 //! What a group without an origin keeps when two sides of a split meet again (M1).
 
 use super::*;
+use crate::mesh::listed;
 
 const MERGE_TIME: Duration = Duration::from_secs(3);
 
@@ -8,15 +9,6 @@ type Open = fn(&Node) -> Result<Group, Error>;
 
 fn open_without_copies(node: &Node) -> Result<Group, Error> {
     node.open_group("g", GroupConfig::default(), None)
-}
-
-/// Returns a list of these nodes of a [`Mesh`], with their incarnations.
-fn listed(indexes: &[usize]) -> Members {
-    let member = |index: &usize| {
-        let name = format!("n{index}");
-        Member { incarnation: *index as u32 + 1, ..Member::new(&*name, &*name) }
-    };
-    Members::new(indexes.iter().map(member)).unwrap()
 }
 
 struct Split {

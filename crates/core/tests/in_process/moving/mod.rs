@@ -9,6 +9,7 @@ mod group_rollouts;
 pub(crate) mod handoff;
 mod paused_nodes;
 mod quorum;
+mod reunions;
 mod roll_call;
 mod scaling;
 mod scans;

@@ -150,6 +150,36 @@ async fn entries_outlive_both_listeners_only_if_they_hand_the_feed_over() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn node_that_is_cut_off_from_the_listeners_drops_only_its_own_entries_unless_they_have_stopped() {
+    for (listeners_stop, reloads) in [(false, 1), (true, 3)] {
+        let fixture = FeedCluster::start().await;
+        let FeedCluster { cluster, feed, .. } = &fixture;
+        let keys = [0, 1, 2].map(|index| cluster.key_owned_by(index));
+        for key in &keys {
+            feed.table.set(key, "1");
+            cluster.get(0, key).await.unwrap();
+        }
+        let lone = cluster.groups.iter().position(|group| group.is_feed_connected() == Some(false)).unwrap();
+        let others = Vec::from_iter((0..4).filter(|index| *index != lone));
+        for index in &others {
+            cluster.network.hold(cluster.nodes[*index].name());
+        }
+        if listeners_stop {
+            others[..2].iter().for_each(|index| fixture.followers[*index].abort());
+        }
+        sleep(SETTLE_TIME).await;
+        for index in &others {
+            cluster.network.release(cluster.nodes[*index].name());
+        }
+        sleep(SETTLE_TIME).await;
+        for key in &keys {
+            cluster.get(0, key).await.unwrap();
+        }
+        assert_eq!(feed.table.loads() - keys.len(), reloads);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn gap_in_the_feed_invalidates_everything() {
     let fixture = FeedCluster::start().await;
     fixture.feed.change("k", "old");

@@ -1,0 +1,142 @@
+//! What a group with an origin keeps when a node returns that has served on its own (M2).
+
+use larder_core::{
+    Tag,
+    placement::{Slot, SlotTable},
+    testing::table::{FakeTable, FakeWriteMode},
+};
+use tokio::time::sleep;
+
+use crate::{
+    mesh::{Mesh, listed},
+    *,
+};
+
+/// Long enough for all claims, and for the notices of takeovers that follow them.
+const SETTLE_TIME: Duration = Duration::from_secs(10);
+
+const ALL: [usize; 5] = [0, 1, 2, 3, 4];
+const LONE: usize = 4;
+
+struct CachedRows {
+    cluster: Cluster,
+    mesh: Mesh,
+    table: FakeTable,
+    /// Keys that the first node owns, with or without the last.
+    keys: Vec<String>,
+}
+
+impl CachedRows {
+    /// Starts five nodes that have cached every row as "old".
+    async fn start() -> Self {
+        let (mut cluster, mut mesh) = (Cluster::with_claims(0, &GroupConfig::default()), Mesh::new(1));
+        let table = FakeTable::new();
+        let origin = Arc::new(table.clone());
+        let open = |node: &Node| node.open_group_through("g", GroupConfig::default(), origin.clone(), origin.clone());
+        for _ in ALL {
+            mesh.add_node(&mut cluster, listed(&ALL), open);
+        }
+        mesh.connect(&ALL);
+        sleep(SETTLE_TIME).await;
+
+        let without_last = SlotTable::new(&[("n0", 1), ("n1", 1), ("n2", 1), ("n3", 1)]);
+        let stays =
+            |key: &String| cluster.owner(key) == 0 && without_last.owner(Slot::of("g", key.as_bytes())) == Some(0);
+        let keys: Vec<_> = (0..).map(|number| format!("k{number}")).filter(stays).take(20).collect();
+        for key in &keys {
+            let value = Value::from("old").with_tags([Tag::of(key.as_bytes())].into_iter().collect());
+            cluster.groups[1].put(key, value, None, Condition::Always, TIMEOUT).await.unwrap();
+        }
+        Self { cluster, mesh, table, keys }
+    }
+
+    /// Lets the nodes of each side reach and list only each other. Nodes that are on no side are cut off.
+    async fn form(&self, sides: &[&[usize]]) {
+        for index in ALL {
+            self.mesh.cut_off(index);
+        }
+        for side in sides {
+            self.mesh.connect(side);
+            self.cluster.change_views(side, &listed(side));
+        }
+        sleep(SETTLE_TIME).await;
+    }
+
+    async fn cut_off_last_node(&self) {
+        self.form(&[&ALL[..LONE], &[LONE]]).await;
+    }
+
+    /// Reads all rows through a node that doesn't own them, checks them against the table, and returns the loads.
+    async fn read_all(&self) -> usize {
+        let loads = self.table.loads();
+        for key in &self.keys {
+            let read = self.cluster.get(1, key).await.unwrap();
+            assert_eq!(text(&read), self.table.row(key).unwrap(), "{key}");
+        }
+        self.table.loads() - loads
+    }
+
+    async fn change_and_invalidate(&self, node: usize, key: &str) {
+        self.table.set(key, "new");
+        self.cluster.groups[node].invalidate(key, TIMEOUT).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn owners_keep_their_rows_however_often_a_node_is_cut_off() {
+    let rows = CachedRows::start().await;
+    for cut in 0..3 {
+        rows.cut_off_last_node().await;
+        rows.form(&[&ALL]).await;
+        assert_eq!(rows.read_all().await, 0, "cut {cut}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn owner_drops_only_what_the_returning_node_has_written_tried_to_write_or_invalidated() {
+    let rows = CachedRows::start().await;
+    let CachedRows { cluster, table, keys, .. } = &rows;
+    rows.cut_off_last_node().await;
+    cluster.put(LONE, &keys[0], "new").await.unwrap();
+    rows.change_and_invalidate(LONE, &keys[1]).await;
+    table.set(&keys[2], "new");
+    cluster.groups[LONE].invalidate_tags(&[&keys[2]], TIMEOUT).await.unwrap();
+    table.set_write_mode(FakeWriteMode::LoseResponse);
+    cluster.put(LONE, &keys[3], "new").await.unwrap_err();
+    rows.form(&[&ALL]).await;
+    assert_eq!(rows.read_all().await, 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn row_that_the_returning_node_has_cached_does_not_undo_an_invalidation() {
+    let rows = CachedRows::start().await;
+    rows.cut_off_last_node().await;
+    rows.cluster.get(LONE, &rows.keys[0]).await.unwrap();
+    rows.change_and_invalidate(1, &rows.keys[0]).await;
+    rows.form(&[&ALL]).await;
+    assert_eq!(rows.read_all().await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn owner_drops_everything_if_a_node_of_the_other_side_has_died() {
+    let rows = CachedRows::start().await;
+    rows.form(&[&[0, 1, 2], &[3, LONE]]).await;
+    for key in &rows.keys[..10] {
+        rows.change_and_invalidate(LONE, key).await;
+    }
+    rows.form(&[&[0, 1, 2], &[LONE]]).await;
+    rows.form(&[&[0, 1, 2, LONE]]).await;
+    assert_eq!(rows.read_all().await, rows.keys.len());
+}
+
+#[tokio::test(start_paused = true)]
+async fn owner_drops_everything_if_the_returning_node_has_changed_too_many_keys_to_remember() {
+    let rows = CachedRows::start().await;
+    rows.cut_off_last_node().await;
+    for number in 0..=65_536 {
+        rows.cluster.groups[LONE].invalidate(format!("absent{number}"), TIMEOUT).await.unwrap();
+    }
+    rows.change_and_invalidate(LONE, &rows.keys[0]).await;
+    rows.form(&[&ALL]).await;
+    assert_eq!(rows.read_all().await, rows.keys.len());
+}
