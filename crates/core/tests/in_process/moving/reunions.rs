@@ -1,8 +1,8 @@
 //! What a group with an origin keeps when a node returns that has served on its own (M2).
 
 use larder_core::{
-    Tag,
     placement::{Slot, SlotTable},
+    store::Tag,
     testing::table::{FakeTable, FakeWriteMode},
 };
 use tokio::time::sleep;
