@@ -6,8 +6,8 @@ use std::time::Duration;
 use super::{Cluster, View};
 use crate::{Member, MemberState, Moment};
 
-/// The longest absence after which the members still try to keep their entries. A network fault is mostly over by then.
-pub(crate) const ABSENCE_MAX: Duration = Duration::from_secs(15 * 60);
+/// How long a silent member is expected to return. A network fault is mostly over by then.
+const ABSENCE_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// Why a member's process left the view, as far as this node can tell.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -46,19 +46,6 @@ impl Departure {
 }
 
 impl Cluster {
-    /// Returns whether all other peers have stayed in the view while `returned` was away.
-    pub(crate) fn has_kept_all_but(&self, returned: &str) -> bool {
-        let now = self.now();
-        let Some(departures) = self.runs().departures_within(ABSENCE_MAX, now) else { return false };
-        let left_at = departures.iter().filter(|it| *it.member.name == *returned).map(|it| it.at).max();
-        // If only its view has changed, this node does not know when that was.
-        let absence = left_at.map_or(ABSENCE_MAX, |at| now.since(at));
-        let view = self.view();
-        let mut others =
-            departures.iter().map(|it| &it.member).filter(|it| *it.name != *returned && view.lists_same_run(it));
-        others.all(|member| self.has_listed_for(&member.name, absence))
-    }
-
     /// Returns whether the view has listed the present run of `name` throughout the last `time`.
     pub(crate) fn has_listed_for(&self, name: &str, time: Duration) -> bool {
         let Some(incarnation) = self.peek_view().member(name).map(|member| member.incarnation) else { return false };

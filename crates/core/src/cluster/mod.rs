@@ -35,7 +35,7 @@ pub(crate) use self::{
     calls::{Backoff, CallFailure, CallResult, fan_out},
     consent_log::ConsentLog,
     contact::QUORUM_TTL,
-    departures::{ABSENCE_MAX, Departure},
+    departures::Departure,
     failover::report_refusals,
     known_members::{ContactFailure, NEVER_LISTED, NewMembers, REPORT_TTL, ServingStatus},
     peer::STOP_NOTICE_TTL,

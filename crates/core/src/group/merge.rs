@@ -72,7 +72,7 @@ enum Side {
 pub(super) struct OtherSide {
     pub(super) changes: RecordedChanges,
     /// See [`ChangePage::since_view`].
-    pub(super) since_view: Option<u64>,
+    pub(super) since_view: Option<(u64, Duration)>,
     restored: Vec<(CopyLabel, SlotSet)>,
 }
 
@@ -261,7 +261,9 @@ impl SplitMerger {
         if self.moves.fetch_keys(from, SourceId::Release(term), keys, add).await.is_err() {
             return SlotSet::default();
         }
-        let slots = store_again(&self.cache, &mine.values, || self.ownership.slots().held_since(slots, term)).await;
+        let slots =
+            store_again(&self.cache, mine.values.iter().cloned(), || self.ownership.slots().held_since(slots, term))
+                .await;
         self.moves.give_up(&slots);
         self.record.replace(&slots, own_changes);
         for (key, entry) in changed {
@@ -362,15 +364,17 @@ pub(super) fn entries_of(cache: &LocalCache, slots: &SlotSet) -> Vec<(Hit, Evict
 /// Stores those of `entries` whose slots are `still_held`, and returns these slots.
 pub(super) async fn store_again(
     cache: &LocalCache,
-    entries: &[(Hit, EvictionRank)],
+    entries: impl Iterator<Item = (Hit, EvictionRank)>,
     still_held: impl Fn() -> SlotSet,
 ) -> SlotSet {
     let slots = still_held();
-    for batch in entries.chunks(SCAN_BATCH_MAX) {
-        for (hit, rank) in batch.iter().filter(|(hit, _)| slots.contains(hit.meta().slot)) {
-            store_hit(cache.store(), hit, Some(*rank), cache.now());
+    for (index, (hit, rank)) in entries.enumerate() {
+        if slots.contains(hit.meta().slot) {
+            store_hit(cache.store(), &hit, Some(rank), cache.now());
         }
-        yield_now().await;
+        if index % SCAN_BATCH_MAX == SCAN_BATCH_MAX - 1 {
+            yield_now().await;
+        }
     }
     // A slot may have been purged again meanwhile, before some of its values were stored.
     let kept = still_held();

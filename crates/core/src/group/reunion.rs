@@ -4,9 +4,11 @@
 //! that it has changed. An owner therefore sets its entries aside, and stores all but those keys again once it has its
 //! slots back. If anything is in doubt it stores none, because the origin has them all.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, future::ready, sync::Arc, time::Duration};
 
+use futures_util::StreamExt;
 use parking_lot::Mutex;
+use tokio::time::{Instant, timeout_at};
 
 use super::{
     cache::LocalCache,
@@ -19,8 +21,8 @@ use super::{
 };
 use crate::{
     Key, MemberState, Members, Moment, Version, View,
-    cluster::{ABSENCE_MAX, Cluster},
-    message::{ChangePage, SplitPoint},
+    cluster::{Cluster, NodeRun},
+    message::{ChangePage, MoveOp, SplitPoint},
     ownership::{PurgeExemptions, Rival, SlotOwnership},
     placement::{Slot, SlotSet},
     store::{EvictionRank, Hit},
@@ -29,6 +31,9 @@ use crate::{
 
 /// A node that is cut off removes its peers one after the other. Departures within this time belong to one split.
 const SPLIT_TIME: Duration = Duration::from_secs(30);
+
+/// Requests wait while entries are stored again. Those that are left after this time are dropped.
+const RESTORE_TIME_MAX: Duration = Duration::from_secs(2);
 
 pub(crate) struct Reunion {
     cluster: Arc<Cluster>,
@@ -53,8 +58,10 @@ struct RecordStart {
 struct SparedEntries {
     peer: Arc<str>,
     entries: Vec<(Hit, EvictionRank)>,
-    /// The slots whose entries have been checked against the peer's record, and are back in the store.
-    restored: SlotSet,
+    /// The slots whose entries are checked against the peer's record. Any other reason for a purge removes a slot.
+    checked: SlotSet,
+    /// The slots whose takeover the peer has announced. A further announcement may be newer than its record.
+    announced: SlotSet,
     until: Moment,
 }
 
@@ -116,11 +123,17 @@ impl Reunion {
         self.moves.changes.replace(slots, &RecordedChanges::default());
     }
 
-    pub(super) fn report_changes(&self, slots: &SlotSet, after: Option<&Key>) -> ChangePage {
+    pub(super) fn report_changes(
+        &self,
+        (name, incarnation): &NodeRun,
+        slots: &SlotSet,
+        after: Option<&Key>,
+    ) -> ChangePage {
+        let now = self.cluster.now();
+        let member_for = self.cluster.known_members().member_for(name, *incarnation, now);
         let start = self.record_start.lock();
-        // The owner no longer knows who else has left before that time.
-        let recent = start.as_ref().filter(|start| self.cluster.now() < start.at + ABSENCE_MAX);
-        ChangePage { since_view: recent.map(|start| start.digest), ..self.moves.changes.page(slots, after) }
+        let since_view = start.as_ref().map(|start| (start.digest, now.since(start.at)));
+        ChangePage { since_view, member_for, ..self.moves.changes.page(slots, after) }
     }
 }
 
@@ -131,15 +144,14 @@ impl Reunion {
         let mut purged = slots.clone();
         if let Some(spared) = &mut *self.spared.lock() {
             if matches!(&kept.rival, Some(Rival::Announced(peer)) if *peer == spared.peer) {
-                purged.remove_all(&spared.restored);
+                purged.remove_all(&spared.checked.difference(&spared.announced));
+                spared.announced.insert_all(slots);
             }
-            spared.restored.remove_all(&purged);
+            spared.checked.remove_all(&purged);
         }
         if let Some(Rival::Returned(peer)) = &kept.rival {
             self.discard(slots);
-            if self.cluster.has_kept_all_but(peer) {
-                self.set_aside(peer, &kept.contested.union(&kept.intact).intersection(slots));
-            }
+            self.set_aside(peer, &kept.contested.union(&kept.intact).intersection(slots));
         }
         purged
     }
@@ -157,7 +169,15 @@ impl Reunion {
                 spared.entries.append(&mut entries);
                 spared.until = until;
             }
-            other => *other = Some(SparedEntries { peer: peer.clone(), entries, restored: SlotSet::default(), until }),
+            other => {
+                *other = Some(SparedEntries {
+                    peer: peer.clone(),
+                    entries,
+                    checked: SlotSet::default(),
+                    announced: SlotSet::default(),
+                    until,
+                })
+            }
         }
     }
 
@@ -178,27 +198,54 @@ impl Reunion {
     /// Stores the entries of `slots` again that `peer` has not changed. This node must hold the slots under `term`, and
     /// must not accept writes of them yet.
     pub(super) async fn restore(&self, peer: &str, term: Version, slots: &SlotSet) {
-        let Some((_, mut entries)) = self.take(slots).filter(|(rival, _)| **rival == *peer) else { return };
-        let group = self.cache.name();
-        let Some(changes) = self.changes_of(peer, slots).await else {
+        let Some((_, entries)) = self.take(slots).filter(|(rival, _)| **rival == *peer) else { return };
+        if let Some(spared) = &mut *self.spared.lock() {
+            spared.checked.insert_all(slots);
+        }
+        let (group, deadline) = (self.cache.name(), Instant::now() + RESTORE_TIME_MAX);
+        let changes = timeout_at(deadline, self.changes_of(peer, slots)).await.ok().flatten().unwrap_or_default();
+        let Some((split, recorded)) = changes.takeovers.iter().find(|(point, _)| point.is_recorded) else {
             return tracing::info!(%group, peer, "reloading entries, because it is unknown which have changed");
         };
-        let recorded = changes.takeovers.union_where(|point| point.is_recorded).intersection(slots);
-        entries.retain(|(hit, _)| !changes.keys.contains(hit.key()));
-        let still_held = || recorded.iter().filter(|slot| self.ownership.held_term(*slot) == Some(term)).collect();
-        let restored = store_again(&self.cache, &entries, still_held).await;
-        if let Some(spared) = self.spared.lock().as_mut().filter(|spared| *spared.peer == *peer) {
-            spared.restored.insert_all(&restored);
-        }
+
+        let store = self.cache.store();
+        let is_current = |(hit, _): &(Hit, EvictionRank)| {
+            // The peer could not read this node's clock (T1), so its marks count against later loads too.
+            let is_marked = store.is_invalidated(hit.clone().into_value().as_ref(), split.since.reading());
+            let was_reloaded = store.peek(hit.key(), self.cache.now()).is_some();
+            !is_marked && !was_reloaded && !changes.keys.contains(hit.key())
+        };
+        let current = entries.into_iter().take_while(|_| Instant::now() < deadline).filter(is_current);
+        let restored = store_again(&self.cache, current, || self.still_checked(recorded, term)).await;
         tracing::info!(%group, peer, slots = restored.len(), "kept the entries that a returning node has not changed");
+    }
+
+    /// Returns those of `slots` that have neither moved nor been purged since their check began.
+    fn still_checked(&self, slots: &SlotSet, term: Version) -> SlotSet {
+        let checked = self.spared.lock().as_ref().map(|spared| spared.checked.intersection(slots)).unwrap_or_default();
+        checked.iter().filter(|slot| self.ownership.held_term(*slot) == Some(term)).collect()
     }
 
     /// Gets the marks and the changed keys of `peer`. Returns `None` if its side may have changed more.
     async fn changes_of(&self, peer: &str, slots: &SlotSet) -> Option<RecordedChanges> {
         let side = ask_for_changes(&self.cluster, &self.moves, peer, slots).await.ok()?;
-        // A member that is missing or has been away may have been on that side too.
-        let was_alone = side.since_view == Some(self.cluster.view().digest()) && self.cluster.has_kept_all_but(peer);
-        (was_alone && self.marks.exchange_with(peer).await).then_some(side.changes)
+        let (_, absence) = side.since_view.filter(|(digest, _)| *digest == self.cluster.view().digest())?;
+        (self.has_kept_all_but(peer, absence).await && self.marks.exchange_with(peer).await).then_some(side.changes)
+    }
+
+    /// Returns whether this node and all its other peers have listed each other while `returned` was away. A node that
+    /// was paused has seen nobody leave, so the peers must say so too.
+    async fn has_kept_all_but(&self, returned: &str, absence: Duration) -> bool {
+        let mut others = self.cluster.view().peer_names();
+        others.retain(|name| **name != *returned);
+        let call = self.moves.call(MoveOp::Changes { slots: SlotSet::default(), after: None });
+        let replies = self.cluster.ask_all::<ChangePage>(others, call, RESTORE_TIME_MAX);
+        replies
+            .all(|(name, reply)| {
+                let has_listed_me = reply.is_ok_and(|page| page.member_for >= Some(absence));
+                ready(has_listed_me && self.cluster.has_listed_for(&name, absence))
+            })
+            .await
     }
 
     pub(super) fn sweep(&self, now: Moment) {

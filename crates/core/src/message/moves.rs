@@ -1,6 +1,6 @@
 //! The messages with which a new owner gets the values of its slots (H1, M1).
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use super::{backup::CopyLabel, page::EntryPage};
 use crate::{Key, Version, placement::SlotSet};
@@ -101,8 +101,11 @@ pub struct ChangePage {
     pub takeovers: Vec<(SplitPoint, SlotSet)>,
     /// The copies from which the responder has restored slots.
     pub restored: Vec<(CopyLabel, SlotSet)>,
-    /// In a group with an origin, the digest of the view under which the responder began its record (M2).
-    pub since_view: Option<u64>,
+    /// In a group with an origin, the digest of the view under which the responder began its record, and how long ago
+    /// that was (M2).
+    pub since_view: Option<(u64, Duration)>,
+    /// In such a group, how long the responder has listed the requester without a break.
+    pub member_for: Option<Duration>,
     /// In ascending order.
     pub keys: Vec<Key>,
     /// Whether another page follows.

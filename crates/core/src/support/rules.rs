@@ -37,9 +37,9 @@ rules! {
     /// Before a dead owner's slots are taken over early, every member drops its hot copies.
     L3,
     /// A node that regains its quorum first fetches the invalidation marks that it has missed.
-        T2Lapse,
-/// A node that is cut off from the listeners of a feed drops only its own entries.
-T3Alone,
+    T2Lapse,
+    /// A node that is cut off from the listeners of a feed drops only its own entries.
+    T3Alone,
     /// A node with a quorum acknowledges no timestamp that is far beyond those that its peers have seen.
     V2Limit,
     /// A node that lost a slot during a write notifies the new owner before it acknowledges.
@@ -116,9 +116,9 @@ T3Alone,
     /// A quorum waits for absent nodes before it gives their values up.
     K10,
     /// After a split, the keys that neither side has changed keep their values.
-        M1,
-/// When a node returns that has served on its own, the owners keep the entries that it has not changed.
-M2,
+    M1,
+    /// When a node returns that has served on its own, the owners keep the entries that it has not changed.
+    M2,
     /// A group whose entries are being saved acknowledges no invalidation of a tag or of the whole group.
     N1,
     /// A node that restores saved entries advances its clock past them.

@@ -40,7 +40,7 @@ pub(super) struct FeedRound {
     pub(super) statuses: Vec<FeedStatus>,
     /// Whether a member that may be running has not answered, or has left the view.
     pub(super) lacks_members: bool,
-    /// Whether a peer has answered that has not just returned.
+    /// Whether any peer has answered.
     pub(super) is_in_touch: bool,
 }
 
@@ -150,7 +150,7 @@ impl FeedState {
             FeedRound { statuses: Vec::new(), lacks_members: self.cluster.misses_member(), is_in_touch: false };
         let call = ControlCall::Feed { group: self.cache.name().clone() };
         let mut replies = self.cluster.ask_all(self.cluster.view().peer_names(), call, CALL_TIMEOUT);
-        while let Some((peer, reply)) = replies.next().await {
+        while let Some((_, reply)) = replies.next().await {
             match reply {
                 Ok(status) => round.statuses.push(status),
                 Err(Refused(_)) => {}
@@ -160,7 +160,7 @@ impl FeedState {
                     continue;
                 }
             }
-            round.is_in_touch |= self.cluster.has_listed_for(&peer, REJOIN_TIME);
+            round.is_in_touch = true;
         }
         // A member may have left during the round.
         round.lacks_members |= self.cluster.misses_member();

@@ -59,7 +59,7 @@ impl Group {
             }
             MoveOp::Changes { slots, after } => {
                 let page = self.merger().map(|merger| merger.report_changes(&slots, after.as_ref()));
-                let page = page.or_else(|| Some(self.reunion()?.report_changes(&slots, after.as_ref())));
+                let page = page.or_else(|| Some(self.reunion()?.report_changes(from, &slots, after.as_ref())));
                 MoveReply::Changes(page.unwrap_or_default())
             }
         })

@@ -140,3 +140,35 @@ async fn owner_drops_everything_if_the_returning_node_has_changed_too_many_keys_
     rows.form(&[&ALL]).await;
     assert_eq!(rows.read_all().await, rows.keys.len());
 }
+
+/// The first node sees nobody leave, as if it were paused.
+#[tokio::test(start_paused = true)]
+async fn owner_that_was_away_itself_does_not_rely_on_the_record_of_one_peer() {
+    let rows = CachedRows::start().await;
+    rows.form(&[&ALL[1..]]).await;
+    let key = rows
+        .keys
+        .iter()
+        .find(|key| rows.cluster.nodes[LONE].view().is_mine(Slot::of("g", key.as_bytes()), &[]))
+        .unwrap();
+    rows.change_and_invalidate(LONE, key).await;
+    rows.mesh.cut_off(LONE);
+    rows.mesh.connect(&[0, 1]);
+    rows.cluster.change_views(&[1], &listed(&ALL));
+    sleep(SETTLE_TIME).await;
+    assert_eq!(rows.read_all().await, rows.keys.len());
+}
+
+/// The other node's clock may be behind, so the owner can't tell whether the load came before the invalidation.
+#[tokio::test(start_paused = true)]
+async fn tag_that_the_returning_node_has_invalidated_drops_rows_that_were_loaded_during_the_cut() {
+    let rows = CachedRows::start().await;
+    let CachedRows { cluster, keys, .. } = &rows;
+    rows.cut_off_last_node().await;
+    cluster.groups[LONE].invalidate_tags(&["tag"], TIMEOUT).await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    let value = Value::from("new").with_tags([Tag::of(b"tag")].into_iter().collect());
+    cluster.groups[1].put(&keys[0], value, None, Condition::Always, TIMEOUT).await.unwrap();
+    rows.form(&[&ALL]).await;
+    assert_eq!(rows.read_all().await, 1);
+}

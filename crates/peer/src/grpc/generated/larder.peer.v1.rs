@@ -1918,6 +1918,12 @@ pub struct Changes {
     /// In a group with an origin, the digest of the view under which the responder began its record (M2).
     #[prost(fixed64, optional, tag = "4")]
     pub since_view: ::core::option::Option<u64>,
+    /// How long ago that was.
+    #[prost(uint64, tag = "5")]
+    pub record_age_ms: u64,
+    /// In such a group, how long the responder has listed the requester without a break. Absent if it doesn't list it.
+    #[prost(uint64, optional, tag = "6")]
+    pub member_for_ms: ::core::option::Option<u64>,
 }
 /// The lists of a `Changes`.
 #[derive(Clone, PartialEq, ::prost::Message)]

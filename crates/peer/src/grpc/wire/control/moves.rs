@@ -10,7 +10,7 @@ use larder_core::{
 
 use super::{
     backups::{Label, PageKeys, SLOT_SETS_MAX, SlotNumbers},
-    fields::{Counted, Required, Slots, SlotsOrEmpty, Text, invalid, parse_counted},
+    fields::{Counted, Millis, Required, Slots, SlotsOrEmpty, Text, invalid, parse_counted},
     mapping::{Format, message, oneof},
 };
 use crate::grpc::proto::{self, request::Op};
@@ -86,7 +86,7 @@ impl Format for proto::Changes {
     type Core = ChangePage;
     type Wire = Self;
 
-    fn encode(ChangePage { takeovers, restored, keys, has_more, since_view }: &ChangePage) -> Self {
+    fn encode(ChangePage { takeovers, restored, keys, has_more, since_view, member_for }: &ChangePage) -> Self {
         let restored = restored.iter().map(|(label, slots)| proto::KnownCopy {
             label: Label::encode(label),
             slots: SlotNumbers::encode(slots),
@@ -98,11 +98,15 @@ impl Format for proto::Changes {
             lists: prost::Message::encode_to_vec(&lists).into(),
             keys: PageKeys::encode(keys),
             has_more: *has_more,
-            since_view: *since_view,
+            since_view: since_view.map(|(digest, _)| digest),
+            record_age_ms: since_view.map_or(0, |(_, age)| Millis::encode(&age)),
+            member_for_ms: Option::<Millis>::encode(member_for),
         }
     }
 
-    fn parse(Self { lists, keys, has_more, since_view }: Self) -> Result<ChangePage, Error> {
+    fn parse(
+        Self { lists, keys, has_more, since_view, record_age_ms, member_for_ms }: Self,
+    ) -> Result<ChangePage, Error> {
         let proto::ChangeLists { takeovers, restored } = parse_counted(lists, 2 * SLOT_SETS_MAX)?;
         let restored = Vec::<proto::KnownCopy>::parse(restored)?;
         Ok(ChangePage {
@@ -110,7 +114,8 @@ impl Format for proto::Changes {
             restored: restored.into_iter().map(|copy| (copy.label, copy.slots)).collect(),
             keys: PageKeys::parse(keys)?,
             has_more,
-            since_view,
+            since_view: since_view.zip(Some(Millis::parse(record_age_ms)?)),
+            member_for: Option::<Millis>::parse(member_for_ms)?,
         })
     }
 }
