@@ -192,6 +192,23 @@ async fn node_that_restarts_at_once_waits_only_for_its_own_locks() {
     }
 }
 
+/// A static list shows no incarnations, so only the other members can tell the restarted node which run it lists.
+#[tokio::test(start_paused = true)]
+async fn node_that_restarts_behind_a_broken_link_grants_locks_once_that_is_back() {
+    let (mut cluster, mut mesh) = (Cluster::with_claims(0, &GroupConfig::default()), Mesh::new(1));
+    let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);
+    (0..3).for_each(|_| mesh.add_node(&mut cluster, members(&names(3)), open).vouch_for_locks());
+    mesh.connect(&[0, 1, 2]);
+    sleep(Duration::from_secs(70)).await;
+    let mut locks = LockCluster::new(cluster, TokioClock::new());
+    let taken = Taken::from_owner(&locks, 2, 2).await;
+    mesh.restart(&mut locks.cluster, 2, members(&names(3)));
+    mesh.connect(&[1, 2]);
+    sleep(Duration::from_secs(10)).await;
+    mesh.connect(&[0, 1, 2]);
+    taken.assert_followed(&LockCluster::new(locks.cluster, locks.clock), 2, 10..15).await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn short_wait_follows_a_slot_that_moves_on() {
     for moves_after_ms in [0, 1_100, 4_000] {

@@ -303,6 +303,7 @@ impl RunLedger {
 
     /// Adds the ledger of a peer, which was requested at `asked_at`.
     pub(super) fn merge(&mut self, report: &LockReport, asked_at: Moment, now: Moment) {
+        self.identify_awaited_members(report, now);
         let retention = self.retention();
         for RunReport { name, incarnation, unlisted_for, end } in
             report.runs.iter().filter(|run| run.unlisted_for < retention)
@@ -315,6 +316,18 @@ impl RunLedger {
         }
         self.complete_by(now + report.incomplete_for);
         self.settle(now);
+    }
+
+    /// Takes a peer's word for the latest runs of the members of a static list that have not answered yet. This node
+    /// then knows as much as that peer, so a broken link does not make it suspect a run that nobody has seen.
+    fn identify_awaited_members(&mut self, report: &LockReport, now: Moment) {
+        let awaited = self.runs.iter().filter(|((_, incarnation), record)| *incarnation == 0 && record.is_awaited(now));
+        let latest_run =
+            |name: &str| report.runs.iter().filter(|run| *run.name == *name).min_by_key(|run| run.unlisted_for);
+        let latest: Vec<_> = awaited.filter_map(|((name, _), _)| latest_run(name)).collect();
+        for run in latest {
+            self.hear(&(run.name.clone(), run.incarnation), now);
+        }
     }
 
     /// Returns the limits of all runs that are not among the `reports`, or `None` if one of them may still grant locks.
