@@ -77,6 +77,7 @@ pub(crate) struct Authority {
     /// Whether this node has ever had authority for all its slots at once.
     had_full_authority: AtomicBool,
     history: Mutex<AuthorityHistory>,
+    started_at: Moment,
 }
 
 /// The last events after which another node may have served keys without this one's knowledge.
@@ -84,6 +85,8 @@ pub(crate) struct Authority {
 struct AuthorityHistory {
     /// The end of the last gap.
     gap_ended_at: Moment,
+    /// The end of the last [long gap](Authority::last_long_gap).
+    long_gap_ended_at: Moment,
     /// A proof from the series that followed the last gap in which peers took over, or may have. The time before the
     /// first proof is such a gap.
     after_replacement: Option<Arc<AcceptedProof>>,
@@ -121,6 +124,7 @@ impl AcceptedProof {
 impl Authority {
     pub(crate) fn new(cluster: Arc<Cluster>, ownership: Arc<SlotOwnership>) -> Self {
         Self {
+            started_at: cluster.now(),
             cluster,
             ownership,
             latest: ArcSwapOption::empty(),
@@ -352,6 +356,15 @@ impl Authority {
         self.latest.load().as_ref().map_or(EXPIRED, |proof| proof.until)
     }
 
+    /// Returns when this node was last in a gap so long that another node may have joined, waited out its quiet period
+    /// and granted locks. That is the present while such a gap lasts, and the clock's origin if there has been none.
+    pub(crate) fn last_long_gap(&self) -> Moment {
+        let now = self.cluster.now();
+        let read_at = self.latest.load().as_ref().map_or(self.started_at, |proof| proof.sent);
+        let is_in_long_gap = self.uses_proofs() && now.since(read_at) >= QUIET_PERIOD;
+        if is_in_long_gap { now } else { self.history.lock().long_gap_ended_at }
+    }
+
     pub(crate) fn proof_gap_count(&self) -> u64 {
         self.gaps.load(Ordering::Acquire)
     }
@@ -409,6 +422,8 @@ impl Authority {
                     // out if it never saw that peer's view.
                     self.ownership.slots().extend_quiet(&Slot::all().collect(), now + QUIET_PERIOD);
                 }
+                let long_gap_ended_at = self.last_long_gap();
+                self.history.lock().long_gap_ended_at = long_gap_ended_at;
                 self.history.lock().gap_ended_at = sent;
                 self.gaps.fetch_add(1, Ordering::AcqRel);
                 let is_first_proof = before.is_none();

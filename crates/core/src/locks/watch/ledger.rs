@@ -149,6 +149,14 @@ impl RunLedger {
         self.complete_at = self.complete_at.min(time);
     }
 
+    /// Records that runs may have come and gone unnoticed until `time`.
+    pub(super) fn restart_watch(&mut self, time: Moment) {
+        if self.watching_since < time {
+            self.watching_since = time;
+            self.complete_at = Moment::NEVER;
+        }
+    }
+
     pub(super) fn has_departed_runs(&self) -> bool {
         self.runs.values().any(|record| !record.is_listed)
     }

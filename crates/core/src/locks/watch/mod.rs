@@ -93,6 +93,10 @@ impl LockWatch {
     fn ledger(&self) -> MutexGuard<'_, RunLedger> {
         let mut ledger = self.ledger.lock();
         let cluster = &self.cluster;
+        // With a quorum, no run can grant locks unnoticed.
+        if !cluster.needs_quorum() {
+            ledger.restart_watch(self.authority.last_long_gap());
+        }
         ledger.update(cluster.peek_view().members(), self.authority.lease(), cluster.has_quorum(), cluster.now());
         ledger
     }
@@ -118,9 +122,10 @@ impl LockWatch {
         self.knows_recent_runs() && self.ledger().has_departed_runs()
     }
 
-    /// Returns whether a survey may end a quiet period. With a quorum, slots are also taken from runs that return.
+    /// Returns whether a survey may end a quiet period. With a quorum or a registry, that needs no departure: slots
+    /// are also taken from runs that return, and released by runs that have no proof.
     pub(super) fn may_survey(&self) -> bool {
-        self.knows_recent_runs() && (self.cluster.needs_quorum() || self.ledger().has_departed_runs())
+        self.knows_recent_runs() && (self.needs_confirmations() || self.ledger().has_departed_runs())
     }
 
     fn knows_recent_runs(&self) -> bool {

@@ -361,7 +361,8 @@ async fn node_delays_granting_locks_after_a_long_gap_in_proofs() {
         let request = LockRequest::new(name, Duration::from_secs(1), Duration::ZERO).unwrap();
         assert!(matches!(locks.acquire(request.clone()).await.unwrap(), Acquired::Granted(_)));
         sleep(Duration::from_secs(gap_secs)).await;
-        strong.prove_for(LEASE_TTL * 2, &[0, 1]).await;
+        // Long enough for a survey, which must not end this wait (X2).
+        strong.prove_for(LEASE_TTL * 4, &[0, 1]).await;
         let acquired = locks.acquire(request.clone()).await;
         assert_eq!(acquired.is_err_and(|error| error.kind() == ErrorKind::NoAuthority), is_refused, "{gap_secs}");
         strong.prove_for(Duration::from_secs(60), &[0, 1]).await;
@@ -392,6 +393,30 @@ async fn locks_of_an_owner_without_a_proof_return_early() {
     assert!(!acquire(0, 2).await);
     strong.prove_for(Duration::from_secs(6), &[0]).await;
     assert!(acquire(0, 3).await);
+}
+
+/// The joiner can't trust the list of locks in such a release, but every node that can have granted one answers (X2).
+#[tokio::test(start_paused = true)]
+async fn locks_of_a_slot_that_was_released_without_a_proof_return_after_their_ttl() {
+    let mut strong = StrongCluster::without_origin().await;
+    strong.prove_for(Duration::from_secs(70), &[0, 1, 2]).await;
+    let (nodes, all) = (strong.cluster.nodes.clone(), Cluster::without_origin(3));
+    let moves_to_joiner = |name: &LockName| {
+        nodes[0].lock_owner(name).as_deref() == Some("n0") && all.nodes[0].lock_owner(name).as_deref() == Some("n2")
+    };
+    let name = (0..).map(|number| LockName::new(format!("lock {number}")).unwrap()).find(moves_to_joiner).unwrap();
+    let request = LockRequest::new(name, Duration::from_secs(30), Duration::ZERO).unwrap();
+    let acquire = async |index: usize, token| {
+        let locks = ClusterLocks::new(nodes[index].clone(), move || Ok(token));
+        matches!(locks.acquire(request.clone()).await, Ok(Acquired::Granted(_)))
+    };
+    assert!(acquire(0, 1).await);
+    strong.prove_for(LEASE_TTL, &[1, 2]).await;
+    strong.publish_members(members_with_states(&strong.cluster, &[]), &[0, 1, 2]).await;
+    strong.prove_for(Duration::from_secs(24), &[0, 1, 2]).await;
+    assert!(!acquire(2, 2).await, "the first holder has a second left");
+    strong.prove_for(LEASE_TTL + Duration::from_secs(2), &[0, 1, 2]).await;
+    assert!(acquire(2, 3).await);
 }
 
 #[tokio::test(start_paused = true)]
