@@ -36,6 +36,13 @@ impl SlotOwnership {
         self.slots().handoff_windows.union_where(|until| now + HANDOFF_TIME < *until + RETURN_DELAY_MAX)
     }
 
+    /// Returns whether this node [expects](ClaimTable::expect_back) all `slots` back, and their release is unconfirmed.
+    pub(crate) fn are_back_unconfirmed(&self, slots: &SlotSet) -> bool {
+        self.slots()
+            .entries(slots)
+            .all(|(entry, _)| entry.is_mine && entry.grace_until.is_some() && entry.state.is_in_transit())
+    }
+
     /// Like [`released_under`](Self::released_under), for the slots whose claimer this node still waits for.
     pub(crate) fn being_offered(&self, slots: &SlotSet, term: Version) -> SlotSet {
         let is_offered = |retention: Retention| retention.term() == term && retention.is_being_offered();

@@ -226,6 +226,9 @@ impl GroupMoves {
                 Err(failure) if failure.is_silence() => {}
                 // A page may be on its way over a slow link.
                 Ok(()) | Err(_) if asked_at.is_some() => answered_at = Instant::now(),
+                // The node had taken over before the release, and this wait keeps the slots from returning. If it does
+                // want the entries, it refuses to return the slots until it has them.
+                Ok(()) | Err(_) if self.ownership.are_back_unconfirmed(slots) => return OfferEnd::Unanswered,
                 Ok(()) | Err(_) => {}
             }
             // Only values that would otherwise be lost are worth waiting for a node that has left, or has not begun.

@@ -178,6 +178,27 @@ async fn late_handoff_from_a_draining_node_does_not_overwrite_newer_writes() {
     assert_eq!(text(&strong.cluster.get(1, &key).await.unwrap()), "new");
 }
 
+/// Node 0 resumes from a pause, and answers a claim that node 1 has given up. So node 1 never fetches its values.
+#[tokio::test(start_paused = true)]
+async fn release_that_came_after_the_takeover_does_not_delay_the_slots_return() {
+    let mut strong = StrongCluster::without_origin().await;
+    let key = strong.cluster.key_owned_by(0);
+    strong.put(0, &key, "old").await.unwrap();
+    let listed = members_with_states(&strong.cluster, &[(2, MemberState::Joining)]);
+    let claims = MessageFilter::install(&strong.cluster, 0, |call| matches!(call, ControlCall::Claim(_)));
+    strong.publish_members(without(&listed, "n0"), &[0, 1, 2]).await;
+    strong.prove_for(LEASE_TTL * 2, &[1, 2]).await;
+    strong.put(1, &key, "new").await.unwrap();
+
+    claims.deliver().await;
+    claims.disable();
+    strong.publish_members(listed, &[0, 1, 2]).await;
+    strong.prove_for(Duration::from_secs(1), &[0, 1, 2]).await;
+    assert!(strong.cluster.nodes[0].has_all_its_slots());
+    strong.prove_for(LEASE_TTL, &[0, 1, 2]).await;
+    strong.cluster.assert_read(0..2, &key, "new").await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn joiner_that_was_refused_once_still_waits_for_a_cut_off_holder() {
     let (mut strong, key) = with_moving_value("old").await;
