@@ -53,17 +53,9 @@ impl Exceptions<'_> {
         let has_moved = self.owner_changes(key).iter().any(|(at, ..)| outage.contains(at));
         // A node that returns to its quorum "drops its locks" unless its peers can rule out a takeover.
         let has_forfeited = self.starts_during_lapses(key).iter().any(|it| overlap(it, outage));
-        // It is as long if "the slot moves just after an outage of etcd or Consul".
-        let is_unproven = self.needs_proof(key)
-            && self.registry_outages(key).iter().any(|(fault, period)| {
-                let is_back = |at: &Duration| (period.end..period.end + RETRY_TIME + LEASE_TTL).contains(at);
-                let moves_on = self.owner_changes(key).iter().any(|(at, _, has_gained)| *has_gained && is_back(at));
-                outlasts_lease(*fault, period) && overlap(period, outage) && moves_on && *fault == Fault::RegistryDown
-            });
         // It is as long if "the whole cluster is still in its wait after a start".
         let is_starting = outage.start < first_grant(key).min(self.formation().end.max(LEASE_TTL + RETRY_TIME));
         let is_unknown = self.follows_silent_departure(outage)
-            || is_unproven
             || self.has_unknown_ttl(outage)
             || self.has_failed_with_watchers(outage);
         if is_starting || has_forfeited || has_moved && is_unknown {
