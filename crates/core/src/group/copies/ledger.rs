@@ -29,6 +29,8 @@ pub(super) struct CopyLedger {
     pub(super) outdated: SlotSet,
     /// The slots of this node's own parked copies, whose values may still be in the group's own store.
     pub(super) unmoved: SlotSet,
+    /// The slots whose parked values have to leave the group's own store, even if their copy has ended since.
+    pub(super) requested_moves: SlotSet,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -131,6 +133,7 @@ impl CopyLedger {
             held: Vec::new(),
             outdated: SlotSet::default(),
             unmoved: SlotSet::default(),
+            requested_moves: SlotSet::default(),
         }
     }
 
@@ -297,6 +300,12 @@ impl CopyLedger {
         self.record(copy.label, &copy.slots);
         self.unmoved.insert_all(&copy.slots);
         self.add(copy);
+    }
+
+    /// Records that the parked values of `slots` have to leave the group's own store. Returns whether any remain.
+    pub(super) fn request_move(&mut self, slots: &SlotSet) -> bool {
+        self.requested_moves.insert_all(&self.unmoved.intersection(slots));
+        !self.requested_moves.is_disjoint(slots)
     }
 
     fn add(&mut self, copy: HeldCopy) {

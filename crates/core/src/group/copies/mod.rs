@@ -8,7 +8,7 @@
 //!   changes (`stream/patches.rs`).
 //! - Whenever a slot gets another owner or backup, its copy gets a higher *label*, which a quorum records before any
 //!   write relies on it (`announcer.rs`). A better backup is filled while the old one stays current (`planner.rs`).
-//! - The backup keeps its copies in a store of their own, which no request reads (`backup.rs`, `ledger.rs`).
+//! - The backup keeps its copies in a store of their own, which no request reads (`backup/`, `ledger.rs`).
 //! - The values of a released slot become one more copy (`parking.rs`).
 //! - A new owner finds a copy for `moves/` to fetch, and goes on updating that copy (`refill.rs`). If the previous
 //!   owner has failed, it asks all members for the highest label (`restore/`).

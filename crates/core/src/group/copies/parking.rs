@@ -103,7 +103,10 @@ impl GroupCopies {
     pub(crate) fn void_copies(&self, slots: &SlotSet) {
         let parts = self.0.clone();
         let label = parts.label_above_own(slots);
-        parts.backup.with_ledger(|ledger| ledger.supersede(label, slots));
+        parts.backup.with_ledger(|ledger| {
+            ledger.supersede(label, slots);
+            ledger.requested_moves.remove_all(slots);
+        });
         let void = BackupOp::Begin { label, slots: slots.clone(), start: CopyStart::Elsewhere };
         tokio::spawn(async move { parts.tell_all(&void, VOID_TIME).await });
     }

@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
-use larder_core::internal::{MoveOp, StoppingNode};
+use larder_core::{
+    claim::ControlMessage,
+    internal::{CopyLabel, CopyStart, MoveOp, StoppingNode},
+};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
@@ -257,4 +260,51 @@ async fn values_move_between_nodes_with_and_without_copies() {
         cluster.assert_all(2, "v").await;
         cluster.put_all(2, "v").await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn drained_node_is_empty_after_a_second() {
+    let cluster = start_before(DRAIN).await;
+    // The new owners' requests race with the thread that moves the parked values, which large values slow down.
+    for number in 0..30 {
+        cluster.put(1, &format!("large{number}"), &"x".repeat(600_000)).await.unwrap();
+    }
+    for index in (0..3).cycle().take(6) {
+        cluster.settle_with_states(&[(index, MemberState::Draining)]).await;
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(cluster.groups[index].store_stats().main.items, 0);
+        assert_eq!(cluster.copies(index).held_values, 0);
+        cluster.settle_with_states(&[]).await;
+        cluster.assert_all(1, "old").await;
+    }
+}
+
+#[test]
+fn drained_node_drops_parked_values_whose_copy_ends_before_they_have_moved() {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    runtime.enable_time().start_paused(true).max_blocking_threads(1);
+    runtime.build().unwrap().block_on(async {
+        let cluster = start_before(DRAIN).await;
+        let is_locate = |call: &ControlCall| matches!(call, ControlCall::Move { op: MoveOp::Locate { .. }, .. });
+        let filter = MessageFilter::install(&cluster, 0, is_locate);
+        cluster.set_states(DRAIN[1]);
+        sleep(Duration::from_millis(500)).await;
+
+        // The moves that the new owners request have to wait for the only thread.
+        let (free_thread, freed) = tokio::sync::oneshot::channel();
+        let blocker = tokio::task::spawn_blocking(|| freed.blocking_recv());
+        filter.deliver().await;
+        let later = cluster.nodes[1].identity().next_version();
+        let label = CopyLabel { term: later, id: later };
+        let op = BackupOp::Begin { label, slots: Slot::all().collect(), start: CopyStart::Elsewhere };
+        let incarnation = cluster.nodes[1].identity().incarnation();
+        let message = ControlMessage::new("n1".into(), incarnation, ControlCall::Backup { group: "g".into(), op });
+        cluster.nodes[0].service(Protocol::Grpc).control(message).await.unwrap();
+        free_thread.send(()).unwrap();
+        blocker.await.unwrap().unwrap();
+
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(cluster.groups[0].store_stats().main.items, 0);
+        assert_eq!(cluster.copies(0).held_values, 0);
+    });
 }

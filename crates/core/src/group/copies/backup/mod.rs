@@ -1,8 +1,10 @@
 //! [`LocalBackup`] is this node's role as a backup: it holds copies, and answers the requests about them.
 
+mod parked;
+
 use std::{sync::Arc, time::Duration};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use super::{
@@ -20,24 +22,20 @@ use crate::{
         host::GroupHost,
         moves::{
             contents::take_from,
-            page::{PAGE_EXAMINED_MAX, PageWriter, fresh_value, store_entry, store_hit},
+            page::{PAGE_EXAMINED_MAX, PageWriter, fresh_value, store_entry},
         },
     },
     message::{
         AnnouncedLabel, CopyLabel, CopyReceipt, CopyStart, CopyUpdate, EntryPage, FoundCopies, HandedCopy, KnownCopy,
     },
     placement::{Slot, SlotSet},
-    stats::Direction,
-    store::{Hit, Hottest, Tier},
+    store::{Hit, Tier},
     support::{Rule, is_enabled, spawn_blocking},
     types::Refusal,
 };
 
 /// How long a copy that is of no use is kept after its last use. Its next owner normally ends it much sooner.
 const USELESS_COPY_TIME: Duration = Duration::from_secs(30);
-
-/// How many entries change stores under one lock.
-const MOVE_BATCH_MAX: usize = 256;
 
 pub(super) struct LocalBackup {
     cluster: Arc<Cluster>,
@@ -433,46 +431,6 @@ impl LocalBackup {
         self.with_ledger(|ledger| ledger.add_own(copy, self.cluster.needs_quorum()));
     }
 
-    /// Moves the values of the parked ones of `slots` to the store of copies, in the background. Returns whether any
-    /// have yet to move.
-    pub(super) fn start_moving(self: &Arc<Self>, slots: &SlotSet) -> bool {
-        let unmoved = self.with_ledger(|ledger| ledger.unmoved.intersection(slots));
-        let has_unmoved = !unmoved.is_empty();
-        if has_unmoved && !self.moving.is_locked() {
-            let this = self.clone();
-            run_in_background(move || this.move_parked(&unmoved));
-        }
-        has_unmoved
-    }
-
-    /// Like [`start_moving`](Self::start_moving), but blocks until the values have moved.
-    pub(super) fn move_parked(&self, slots: &SlotSet) {
-        let unmoved = || self.with_ledger(|ledger| ledger.unmoved.intersection(slots));
-        if unmoved().is_empty() {
-            return;
-        }
-        let _moving = self.moving.lock();
-        let slots = unmoved();
-        self.purge_outdated();
-        let _room = self.stores.make_room_for_move();
-        let own = self.stores.own();
-        let mut scan = Hottest::in_any_order();
-        while !scan.is_at_end() && !slots.is_empty() {
-            // An update under the same lock either removes the value from the own store first, or finds it moved.
-            let state = self.state.lock();
-            let now = self.cache.now();
-            let is_unmoved = |slot| slots.contains(slot) && state.ledger.unmoved.contains(slot);
-            let found = own.next_ranked(&mut scan, MOVE_BATCH_MAX, now, is_unmoved);
-            for (hit, rank) in found.into_iter().filter(|(hit, _)| hit.meta().tier == Tier::Main) {
-                store_hit(&self.stores.copies, &hit, Some(rank), now);
-                own.remove_moved(&hit);
-                self.cache.stats().handoffs.of(Direction::Out).add(1);
-            }
-            MutexGuard::unlock_fair(state);
-        }
-        self.with_ledger(|ledger| ledger.unmoved = ledger.unmoved.difference(&slots));
-    }
-
     /// Returns whether a new owner may still need one of this node's copies. The `settled` owners have said that they
     /// are not moving their copies to other backups (H3).
     pub(super) fn is_needed(&self, settled: &[Arc<str>]) -> bool {
@@ -527,6 +485,7 @@ impl LocalBackup {
         }
         let has_outdated = !state.ledger.outdated.is_empty();
         drop(state);
+        self.resume_moving();
         let has_work = has_outdated || self.stores.needs_resize();
         if has_work && !self.purging.is_locked() {
             let this = self.clone();
