@@ -155,9 +155,10 @@ pub struct FoundCopies {
     pub incarnation: u32,
     /// The latest copies.
     pub copies: Vec<KnownCopy>,
-    /// If it offers a copy, the other members that it lists, any of which may know a later one. Each has its
-    /// incarnation, or 0 if that is unknown.
+    /// The members that it lists, any of which may know a later copy. An unknown incarnation is 0.
     pub members: Vec<(Arc<str>, u32)>,
+    /// Whether it knows of no removed node that could return with a copy (K10).
+    pub misses_no_member: bool,
     /// The slots that it has released, and is about to hold a copy of.
     pub pending: SlotSet,
     /// The slots whose values it has in its own store. It parks them once it learns that it has been replaced.

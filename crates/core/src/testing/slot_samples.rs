@@ -181,6 +181,7 @@ fn reply_of_backup(op: &BackupOp) -> BackupReply {
                 is_partial: true,
             }],
             members: vec![("b".into(), 8)],
+            misses_no_member: true,
             in_own_store: sample_slots(),
             announced: sample_announcements(),
             witness_for: Some(Duration::from_secs(9)),

@@ -60,6 +60,20 @@ impl QuorumCluster {
         self.form_side(&Vec::from_iter((0..self.members.len()).filter(|index| !victims.contains(index))));
     }
 
+    /// Starts the crashed `victims` again. They have only ever listed the nodes of `side`.
+    fn restart(&mut self, victims: &[usize], side: &[usize]) {
+        for &index in victims {
+            self.members[index].incarnation += 100;
+        }
+        for &index in victims {
+            let view = self.listed(side);
+            self.mesh.restart(&mut self.cluster, index, view);
+            self.cluster.nodes[index].close_groups(&["g".into()]).unwrap();
+            self.cluster.groups[index] = open(&self.cluster.nodes[index]).unwrap();
+        }
+        self.form_side(side);
+    }
+
     /// Withholds the chosen calls of the node `from` to the node `to`.
     fn withhold(&self, from: usize, to: usize, is_chosen: fn(&ControlCall) -> bool) {
         let filter = MessageFilter::install(&self.cluster, to, is_chosen);
@@ -145,6 +159,43 @@ async fn double_crash_of_an_empty_group_causes_no_wait_and_no_report() {
     sleep(TAKEOVER_TIME).await;
     it.cluster.put_all(0, "new").await;
     assert_eq!(it.lost_slots(0..3), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn double_crash_causes_no_wait_once_all_members_are_back() {
+    let mut it = QuorumCluster::start(4).await;
+    it.crash(&[2, 3]);
+    sleep(Duration::from_secs(1)).await;
+    it.restart(&[2, 3], &[0, 1, 2, 3]);
+    sleep(2 * TAKEOVER_TIME).await;
+    it.cluster.put_all(0, "new").await;
+    assert!(it.lost_slots(0..4) > 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn restarted_owner_waits_for_a_backup_that_only_its_peers_remember() {
+    let mut it = QuorumCluster::start(4).await;
+    it.cluster.crash(2);
+    it.form_side(&[3]);
+    it.restart(&[2], &[0, 1, 2]);
+    sleep(3 * TAKEOVER_TIME).await;
+    assert!(it.cluster.copies(2).awaited_slots > 0);
+
+    it.form_side(&[0, 1, 2, 3]);
+    sleep(TAKEOVER_TIME).await;
+    it.cluster.assert_all(0, "old").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn member_that_crashed_long_ago_is_not_waited_for() {
+    let mut it = QuorumCluster::start(5).await;
+    it.crash(&[4]);
+    sleep(5 * RETURN_WAIT).await;
+    it.cluster.crash(2);
+    it.cluster.crash(3);
+    it.restart(&[2, 3], &[0, 1, 2, 3]);
+    sleep(2 * TAKEOVER_TIME).await;
+    it.cluster.put_all(0, "new").await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -1748,6 +1748,9 @@ pub struct FoundCopies {
     /// For how many milliseconds the responder has been a witness (K3). Absent if it is none.
     #[prost(uint64, optional, tag = "7")]
     pub witness_for_ms: ::core::option::Option<u64>,
+    /// Whether the responder knows of no removed node that could return with a copy (K10).
+    #[prost(bool, tag = "8")]
+    pub misses_no_member: bool,
 }
 /// Tells a member of copies that their backups have accepted (K2). The response is a `CopyReceipt`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1782,7 +1785,7 @@ pub struct KnownCopies {
     /// The latest copy of each slot that has had one.
     #[prost(message, repeated, tag = "1")]
     pub copies: ::prost::alloc::vec::Vec<KnownCopy>,
-    /// If a copy is offered, the members that the responder lists. Any of them may know a later one.
+    /// The members that the responder lists. Any of them may know a later copy.
     #[prost(message, repeated, tag = "2")]
     pub witnesses: ::prost::alloc::vec::Vec<Witness>,
 }

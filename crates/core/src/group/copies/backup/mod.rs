@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 
 use super::{
     ledger::{CopyLedger, CopyStage, HeldCopy},
-    restore::{CopyTrust, LabelWitness, is_cut_off, known_incarnation},
+    restore::{CopyTrust, LabelWitness, MemberAbsences, is_cut_off, known_incarnation},
     stores::CopyStores,
     stream::apply_patch,
 };
@@ -53,6 +53,7 @@ struct BackupState {
     ledger: CopyLedger,
     trust: CopyTrust,
     witness: LabelWitness,
+    absences: MemberAbsences,
     /// The store's count of evictions when it was last checked.
     evictions: u64,
     /// Whether this node has told the members that it accepts no more copies (H3).
@@ -74,6 +75,7 @@ impl LocalBackup {
                 ledger: CopyLedger::new(),
                 trust,
                 witness: LabelWitness::new(cache.now()),
+                absences: MemberAbsences::default(),
                 evictions: 0,
                 has_retired: false,
                 is_full: false,
@@ -268,7 +270,7 @@ impl LocalBackup {
     /// Their previous owner may only be paused. It must not get a write confirmed that its successor has missed, so
     /// its updates are refused from now on (K4).
     pub(super) fn find(&self, term: Version, slots: &SlotSet) -> FoundCopies {
-        let BackupState { ledger, trust, witness, has_retired, .. } = &mut *self.state.lock();
+        let BackupState { ledger, trust, witness, absences, has_retired, .. } = &mut *self.state.lock();
         let now = self.cache.now();
         trust.notice_pause(now);
         if is_enabled(Rule::K4) {
@@ -300,6 +302,7 @@ impl LocalBackup {
             incarnation: self.cluster.identity().incarnation(),
             copies,
             members: trust.members(),
+            misses_no_member: absences.are_all_back(&self.cluster, trust),
             pending: SlotSet::default(),
             in_own_store: ledger.held_where(|copy| copy.stage == CopyStage::MovingToOwnStore).intersection(slots),
             announced: ledger.announced(slots),
@@ -463,6 +466,7 @@ impl LocalBackup {
         let evicted = self.stores.copies.stats().main.evictions.capacity;
         let mut state = self.state.lock();
         state.trust.notice_pause(now);
+        state.absences.tidy(&self.cluster, now);
         state.is_full = self.stores.is_overfull();
         let has_evicted = evicted > state.evictions;
         state.evictions = evicted;

@@ -2,8 +2,10 @@
 //!
 //! The new owner asks all members (`search.rs`), and takes the copy with the highest label if their replies prove that
 //! there is no later one (`replies.rs`). A quorum of witnesses proves that (`witness.rs`). Without one, the proof rests on
-//! the failures that the backup has seen (`trust.rs`). While it is in doubt, the new owner waits (`wait.rs`).
+//! the failures that the backup has seen (`trust.rs`). While it is in doubt, the new owner waits (`wait.rs`) for
+//! the nodes that are absent (`absences.rs`).
 
+mod absences;
 #[cfg(test)]
 mod explore;
 mod late_reply;
@@ -14,6 +16,7 @@ mod wait;
 mod witness;
 
 pub(super) use self::{
+    absences::MemberAbsences,
     late_reply::collect_late_reply,
     replies::UsableCopy,
     search::{find_copies, find_substitutes, is_served_elsewhere},

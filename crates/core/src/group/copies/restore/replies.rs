@@ -59,6 +59,8 @@ pub(super) struct MemberReplies {
     /// The members that may know a later copy, according to this node.
     members: Vec<NodeRun>,
     asked_at: Moment,
+    /// How many nodes were asked, including this one.
+    asked_count: usize,
     min_members: usize,
 }
 
@@ -88,10 +90,12 @@ impl MemberReplies {
             Err(Refused(Refusal::NoGroup | Refusal::NoCopies)) => Some((name, SearchReply::KeepsNoCopies)),
             Err(Refused(_) | Gone(_) | Unanswered(_)) => None,
         };
-        let answers = cluster.ask_all(cluster.view().peer_names(), find, FIND_TIMEOUT).map(answer);
+        let peers = cluster.view().peer_names();
+        let asked_count = peers.len() + 1;
+        let answers = cluster.ask_all(peers, find, FIND_TIMEOUT).map(answer);
         let mut replies: BTreeMap<_, _> = answers.filter_map(ready).collect().await;
         replies.insert(cluster.name().clone(), own);
-        Self { replies, members, asked_at, min_members: cluster.min_members() }
+        Self { replies, members, asked_at, asked_count, min_members: cluster.min_members() }
     }
 
     /// Makes it seem that no member has heard of the chosen labels.
@@ -108,9 +112,21 @@ impl MemberReplies {
         self.replies.len()
     }
 
-    /// A member list does not show the nodes that are cut off, but the quorum limits their number.
+    /// Returns whether a node that has not replied could have a copy, or be a witness for one.
     pub(super) fn may_lack_nodes(&self) -> bool {
-        self.count() < nodes_max(self.min_members)
+        // The quorum limits the number of nodes, even if some have been replaced under other names.
+        if self.count() >= nodes_max(self.min_members) {
+            return false;
+        }
+        if self.count() < self.min_members || self.count() < self.asked_count {
+            return true;
+        }
+        self.found().any(|(_, found)| self.knows_absent_node(found))
+    }
+
+    fn knows_absent_node(&self, found: &FoundCopies) -> bool {
+        let lists_silent_member = found.members.iter().any(|(name, _)| !self.includes(name));
+        lists_silent_member || !found.misses_no_member
     }
 
     /// Returns whether `peer` has not replied although it may be running.

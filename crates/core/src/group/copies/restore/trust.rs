@@ -68,6 +68,10 @@ impl CopyTrust {
         }
     }
 
+    pub(super) fn has_retired(&self, run: &NodeRun) -> bool {
+        self.retired.contains(run)
+    }
+
     /// Returns the members that may know a later copy, with their incarnations, or 0 where that is unknown.
     pub(in crate::group::copies) fn members(&self) -> Vec<NodeRun> {
         let view = self.cluster.view();

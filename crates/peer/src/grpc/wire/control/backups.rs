@@ -194,7 +194,16 @@ impl Format for proto::FoundCopies {
     type Wire = Self;
 
     fn encode(found: &FoundCopies) -> Self {
-        let FoundCopies { incarnation, copies, members, pending, in_own_store, announced, witness_for } = found;
+        let FoundCopies {
+            incarnation,
+            copies,
+            members,
+            pending,
+            in_own_store,
+            announced,
+            witness_for,
+            misses_no_member,
+        } = found;
         let lists = proto::KnownCopies {
             copies: Vec::<proto::KnownCopy>::encode(copies),
             witnesses: Vec::<proto::Witness>::encode(members),
@@ -206,11 +215,12 @@ impl Format for proto::FoundCopies {
             in_own_store: SlotsOrEmpty::encode(in_own_store),
             announced: LabelList::encode(announced),
             witness_for_ms: Option::<Millis>::encode(witness_for),
+            misses_no_member: *misses_no_member,
         }
     }
 
     fn parse(found: Self) -> Result<FoundCopies, Error> {
-        let Self { incarnation, lists, pending, in_own_store, announced, witness_for_ms } = found;
+        let Self { incarnation, lists, pending, in_own_store, announced, witness_for_ms, misses_no_member } = found;
         let proto::KnownCopies { copies, witnesses } = parse_counted(lists, SLOT_SETS_MAX + MEMBERS_MAX)?;
         Ok(FoundCopies {
             incarnation,
@@ -220,6 +230,7 @@ impl Format for proto::FoundCopies {
             in_own_store: SlotsOrEmpty::parse(in_own_store)?,
             announced: LabelList::parse(announced)?,
             witness_for: Option::<Millis>::parse(witness_for_ms)?,
+            misses_no_member,
         })
     }
 }
