@@ -67,6 +67,8 @@ pub struct CopyUpdate {
     pub has_more: bool,
     /// The changes.
     pub page: EntryPage,
+    /// Some of the keys that clients have read recently.
+    pub read_keys: Vec<Key>,
 }
 
 /// What the receiver of a [`BackupOp::Begin`] does with the new copy.

@@ -161,9 +161,17 @@ impl MemoryStore {
             puts.sort_by_cached_key(|(hit, _)| hit.meta().version);
             let inactive_bytes = puts.iter().map(|(hit, _)| hit.entry().cost()).sum::<u64>() / 2;
             let mut older_bytes = 0;
+            let mut ranked = Vec::with_capacity(puts.len());
             for (hit, heat) in puts {
-                self.restore_rank(hit.key(), EvictionRank::Put { is_active: older_bytes >= inactive_bytes, heat }, now);
+                let is_active = older_bytes >= inactive_bytes;
                 older_bytes += hit.entry().cost();
+                ranked.push((hit, is_active, heat));
+            }
+            // The oldest values are often all in use, and an eviction spares only so many in a row. So the inactive
+            // values that were read go behind the idle ones.
+            ranked.sort_by_key(|&(_, is_active, heat)| is_active || heat > 0);
+            for (hit, is_active, heat) in ranked {
+                self.restore_rank(hit.key(), EvictionRank::Put { is_active, heat }, now);
             }
         }
     }

@@ -1,7 +1,11 @@
 //! Lists a store's keys in the order of their hashes. A key keeps its place in that order while tables grow, split
 //! and shrink, so a position stays valid without any state in the store.
 
-use super::{MemoryStore, Tier, index::IndexCursor, shard::TOUCHED_MAX};
+use super::{
+    Entry, MemoryStore, Tier,
+    index::IndexCursor,
+    shard::{LockedShard, TOUCHED_MAX},
+};
 use crate::{Moment, placement::Slot};
 
 /// The low bits of a position are the top bits of a shard and a locator. A billion keys leave a thousand per position.
@@ -19,6 +23,29 @@ impl MemoryStore {
     ///
     /// Position 0 is the start, and so is a position of another store. `visit` must not call the store.
     pub(crate) fn scan(&self, position: u32, now: Moment, mut visit: impl FnMut(Slot, &[u8])) -> (u32, Option<u32>) {
+        self.scan_entries(position, now, |_, entry| visit(entry.slot(), entry.key()))
+    }
+
+    /// Like [`scan`](Self::scan), for the values that the policy keeps longer because of a recent use.
+    pub(crate) fn scan_read(
+        &self,
+        position: u32,
+        now: Moment,
+        mut visit: impl FnMut(Slot, &[u8]),
+    ) -> (u32, Option<u32>) {
+        self.scan_entries(position, now, |shard, entry| {
+            if shard.was_read(entry) {
+                visit(entry.slot(), entry.key());
+            }
+        })
+    }
+
+    fn scan_entries(
+        &self,
+        position: u32,
+        now: Moment,
+        mut visit: impl FnMut(&LockedShard<'_>, &Entry),
+    ) -> (u32, Option<u32>) {
         let seed = self.hasher.hash(b"seed").locator().0 % (1 << SEED_BITS);
         let offset = if position >> OFFSET_BITS == seed { position % (1 << OFFSET_BITS) } else { 0 };
         let end = (self.shards.len() as u64) << u32::BITS;
@@ -32,7 +59,7 @@ impl MemoryStore {
                 examined += 1;
                 let is_fresh = now < entry.fresh_until() && self.removal_reason(&entry, now).is_none();
                 if is_fresh && entry.has_value() && entry.tier() == Tier::Main {
-                    visit(entry.slot(), entry.key());
+                    visit(&shard, &entry);
                 }
             });
             self.record_entries_scanned(touched);

@@ -121,6 +121,7 @@ pub(super) fn update_call(page: EntryPage) -> ControlCall {
         is_partial: true,
         stays_outside_zone: true,
         page,
+        read_keys: vec![make_key(b"read")],
     };
     ControlCall::Backup { group: "users".into(), op: BackupOp::Update(update) }
 }

@@ -12,9 +12,8 @@ use crate::{
 /// values, neither its nodes nor their shards fill evenly, so it may keep this much less.
 const UNEVEN_PERCENT: usize = 10;
 
-/// An even eviction would leave each of three nodes' shares two thirds of its values. But a copy doesn't know which
-/// values have been read, so more of the stopped node's are evicted than of the others'.
-const SHARE_KEPT_PERCENT: usize = 20;
+/// An even eviction would leave each of three nodes' shares two thirds of its values.
+const SHARE_KEPT_PERCENT: usize = 40;
 
 /// "A full unsharded group keeps all its values", but the writes of the busy keys may evict one in each of its shards.
 const DISPLACED_MAX: usize = 4;

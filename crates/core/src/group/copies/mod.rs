@@ -9,6 +9,7 @@
 //! - Whenever a slot gets another owner or backup, its copy gets a higher *label*, which a quorum records before any
 //!   write relies on it (`announcer.rs`). A better backup is filled while the old one stays current (`planner.rs`).
 //! - The backup keeps its copies in a store of their own, which no request reads (`backup/`, `ledger.rs`).
+//! - The owner reports which values are read, so that its successor does not evict those (`reads.rs`).
 //! - The values of a released slot become one more copy (`parking.rs`).
 //! - A new owner finds a copy for `moves/` to fetch, and goes on updating that copy (`refill.rs`). If the previous
 //!   owner has failed, it asks all members for the highest label (`restore/`).
@@ -22,6 +23,7 @@ mod members;
 mod outbox;
 mod parking;
 mod planner;
+mod reads;
 mod refill;
 mod removals;
 mod restore;
@@ -123,7 +125,7 @@ impl GroupCopies {
     pub(super) fn start(host: &GroupHost, cache: &Arc<LocalCache>, moves: &Arc<GroupMoves>) -> Self {
         let outbox = Arc::new(CopyOutbox::default());
         let listener = outbox.clone();
-        // The backup follows the owner's evictions. It sees no reads, so on its own it could evict the hottest values.
+        // The backup follows the owner's evictions. On its own it would choose other values, and leave gaps.
         cache.store().listen(move |key, reason| {
             if matches!(reason, EvictionReason::Capacity | EvictionReason::Invalidated)
                 && let Ok(key) = Key::copy_from(key)

@@ -13,6 +13,7 @@ use super::{
     announcer::{LabelNews, due_news, has_untold_member},
     outbox::{CHANGED_KEYS_MAX, ChangedKey, CopyCause, CopyProgress, PendingKeys},
     planner::CopyPlanner,
+    reads::ReadScan,
     refill::start_arrivals,
     removals::{DeferredRemovals, QUEUED_REMOVALS_MAX},
     restore::is_cut_off,
@@ -37,6 +38,7 @@ pub(super) struct CopySender {
     planner: CopyPlanner,
     scan: Option<FillScan>,
     removals: DeferredRemovals,
+    reads: ReadScan,
     /// Whether released slots wait for their last writes.
     is_parking: bool,
     /// Whether a stream has opened or filled since the last report.
@@ -99,6 +101,7 @@ impl CopySender {
             planner,
             scan: None,
             removals: DeferredRemovals::default(),
+            reads: ReadScan::default(),
             is_parking: false,
             has_progressed: false,
             calls: FuturesUnordered::new(),
@@ -124,6 +127,7 @@ impl CopySender {
                 self.planner.streams.iter_mut().for_each(|stream| stream.announcement.retry_writes());
                 self.planner.check_failing_copies();
                 self.tidy();
+                self.reads.report(&parts, &mut self.planner.streams);
                 has_changed = true;
             }
             // A key must not reach a stream from before its slot was purged.

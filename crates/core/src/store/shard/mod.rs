@@ -239,6 +239,14 @@ impl LockedShard<'_> {
         self.state.eviction.rank(entry)
     }
 
+    /// Returns whether the entry has been read recently. LRU can't tell a read from a write.
+    pub(super) fn was_read(&self, entry: &Entry) -> bool {
+        match self.rank(entry) {
+            EvictionRank::Lru { .. } => self.heat(entry) == entry::HEAT_MAX,
+            EvictionRank::S3Fifo { heat, .. } | EvictionRank::Put { heat, .. } => heat > 0,
+        }
+    }
+
     /// Moves the key's entry, if any, to the place in the order of eviction that `rank` describes.
     pub(super) fn restore_rank(&mut self, locator: Locator, key: &[u8], rank: EvictionRank) {
         let StoreShardState { eviction, writer, .. } = &mut *self.state;

@@ -1,6 +1,6 @@
 //! Groups with copies that have filled up and evict, through deploys and crashes (K1, H1).
 
-use larder_core::internal::StoppingNode;
+use larder_core::{internal::StoppingNode, store::Policy};
 use tokio::time::timeout;
 
 use super::*;
@@ -166,4 +166,44 @@ async fn values_that_are_evicted_while_their_slot_arrives_leave_its_copy() {
         .unwrap();
     cluster.announce_state(owner, MemberState::Serving);
     cluster.assert_protected(&[0, 1, 2]).await;
+}
+
+/// Fills three nodes with idle values, while the oldest values, those of [`keys`], are read again and again.
+async fn start_full_with_read_values(policy: Policy) -> Cluster {
+    let open =
+        |node: &Node| open_with(node, GroupConfig { capacity_bytes: CAPACITY, policy, ..GroupConfig::default() });
+    let cluster = start_with(members(&names(3)), open).await;
+    cluster.put_all(0, "read").await;
+    let value = "x".repeat(VALUE_LEN / 4);
+    for round in 0..16 {
+        for number in 0..250 {
+            cluster.put(0, &format!("idle{round}-{number}"), &value).await.unwrap();
+        }
+        for key in keys() {
+            assert!(cluster.read(cluster.owner(&key), &key).await.is_some(), "{key}");
+        }
+    }
+    sleep(RESIZE_TIME).await;
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_sharded_group_keeps_the_read_values_of_a_crashed_node() {
+    for policy in [Policy::S3Fifo, Policy::Lru] {
+        let cluster = start_full_with_read_values(policy).await;
+        cluster.crash(0);
+        cluster.remove(0, &[1, 2]);
+        sleep(FAILOVER_TIME).await;
+        cluster.assert_all(1, "read").await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_sharded_group_keeps_the_read_values_of_a_drained_node() {
+    for policy in [Policy::S3Fifo, Policy::Lru] {
+        let cluster = start_full_with_read_values(policy).await;
+        cluster.drain_fully(0).await;
+        sleep(FAILOVER_TIME).await;
+        cluster.assert_all(1, "read").await;
+    }
 }

@@ -1665,6 +1665,9 @@ pub struct UpdateCopy {
     /// Whether this page takes effect only together with the next.
     #[prost(bool, tag = "11")]
     pub has_more: bool,
+    /// An encoded `Keys` message with some of the keys that clients have read recently.
+    #[prost(bytes = "bytes", tag = "12")]
+    pub read_keys: ::prost::bytes::Bytes,
 }
 /// The current state of some keys. The lists are encoded, so that the receiver can count their elements first.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -155,6 +155,7 @@ impl LocalBackup {
             return Ok(CopyReceipt { unpatched, ..self.empty_receipt() });
         }
         self.prefetch(&page);
+        self.count_reads(&update.read_keys);
         let id = update.label.id;
         let now = self.cache.now();
         let BackupState { ledger, trust, is_full, .. } = &mut *self.state.lock();
@@ -202,6 +203,13 @@ impl LocalBackup {
             is_full: *is_full,
             ..CopyReceipt::default()
         })
+    }
+
+    /// Repeats an owner's reads, so that the values have about the same ranks here as in its store.
+    fn count_reads(&self, keys: &[Key]) {
+        for key in keys {
+            drop(self.stores.copies.get(key.as_bytes(), self.cache.now()));
+        }
     }
 
     fn prefetch(&self, page: &EntryPage) {

@@ -119,6 +119,8 @@ pub(super) struct CopyStream {
     in_flight: Option<MessageInFlight>,
     round: PageRound,
     pub(super) bases: PatchBases,
+    /// The keys that the next update reports as read.
+    pub(super) read_keys: Vec<Key>,
     /// Whether the backup has had the values since before this node owned them.
     pub(super) is_continued: bool,
     /// How many of the unsent keys have [`CopyCause::Fill`].
@@ -181,6 +183,7 @@ impl CopyStream {
             in_flight: None,
             round: PageRound::default(),
             bases: PatchBases::default(),
+            read_keys: Vec::new(),
             is_continued,
             unsent_fills: 0,
             backlog: 0,
@@ -364,7 +367,7 @@ impl CopyStream {
 
     fn is_due(&self, now: Instant) -> bool {
         let Some(due_at) = self.due_at() else { return false };
-        let has_keys = self.is_in_round() || self.queued() > 0;
+        let has_keys = self.is_in_round() || self.queued() > 0 || !self.read_keys.is_empty();
         let is_opening = self.start.is_some() || self.role == StreamRole::CatchingUp;
         let has_news = has_keys || is_opening || self.fill == FillState::Sending;
         let may_send_early = has_news && self.failures == 0;
@@ -414,6 +417,7 @@ impl CopyStream {
             earlier_pages: self.round.sent_pages,
             has_more,
             page: writer.page,
+            read_keys: take(&mut self.read_keys),
         };
         self.round.sent_pages = if has_more { self.round.sent_pages + 1 } else { 0 };
         (BackupOp::Update(update), timeout)

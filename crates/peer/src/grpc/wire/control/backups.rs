@@ -122,6 +122,7 @@ message! {
         earlier_pages: u32,
         has_more: bool,
         page: PageOrEmpty,
+        read_keys: PageKeys,
     }
 }
 
