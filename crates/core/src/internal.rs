@@ -8,7 +8,7 @@ pub use crate::{
         config::GroupSettings,
         copies::{CopySlots, CopyStats},
         edit::{BatchOwner, EDITED_KEYS_MAX, EditOrder, EditOutcome, EditOutcomes, LocalEdit, is_edit_rejected},
-        editor::{EditScope, KeyOpener, KeyScope, KeyUses, ScopedEditor, draft_of, uses_of, version_of},
+        editor::{EditScope, KeyOpener, KeyScope, KeyUses, ScopedEditor, draft_of, reshape, uses_of, version_of},
         extras::{
             RequestSpan, batch_owner, call_editor_at, check_sharding, client_writes, clock_reading,
             count_keys_with_prefix, count_read, edit_all_here, edit_at_peer, edit_here, finish_invalidations,

@@ -92,6 +92,15 @@ impl Version {
     pub(crate) const fn revised(self) -> Self {
         Self { time: self.time, incarnation: self.incarnation.wrapping_add(1) }
     }
+
+    /// Returns the version of the same value with another ttl (V3). Its timestamp still says when the content was
+    /// written, which is what the repeat of an invalidation judges by (T6).
+    ///
+    /// It skips the [revised](Self::revised) version, because a condition on this version holds for that one too.
+    pub(crate) const fn renewed(self) -> Self {
+        let (incarnation, has_carry) = self.incarnation.overflowing_add(2);
+        Self { time: HybridTime(self.time.0 + has_carry as u64), incarnation }
+    }
 }
 
 /// Returns the version of the put from which `version` comes, if an origin has revised that put's bytes. Otherwise no

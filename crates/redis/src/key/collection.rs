@@ -74,6 +74,8 @@ pub(super) struct Collection {
     pub(super) kind: CollectionKind,
     /// Whether the draft had no large collection when this was opened.
     was_small: bool,
+    /// Whether this has become a tree since it was opened.
+    is_converted: bool,
     form: CollectionForm,
 }
 
@@ -90,13 +92,14 @@ impl Collection {
             return Some(Self {
                 kind,
                 was_small: false,
+                is_converted: false,
                 form: CollectionForm::Tree { tree: tree.clone(), is_changed: false },
             });
         }
         let bytes = draft.value().map(Value::to_bytes).unwrap_or_default();
         let was_small = bytes.len() < TREE_LEN_MIN;
         let flat = FlatCollection::open(kind, bytes, version_of(draft), kept)?;
-        Some(Self { kind, was_small, form: CollectionForm::Flat(flat) })
+        Some(Self { kind, was_small, is_converted: false, form: CollectionForm::Flat(flat) })
     }
 
     pub(super) fn encoded_len(&self) -> usize {
@@ -141,13 +144,21 @@ impl Collection {
         }
     }
 
-    /// That counts as a change, so it is only for a key that is being written anyway.
+    /// The tree has to be stored, so this is only for a key that is being written anyway.
     pub(super) fn become_tree_if_large(&mut self) {
         if let CollectionForm::Flat(flat) = &self.form
             && flat.is_worth_a_tree()
             && let Some(tree) = flat.to_tree()
         {
-            self.form = CollectionForm::Tree { tree, is_changed: true };
+            self.form = CollectionForm::Tree { tree, is_changed: flat.is_changed() };
+            self.is_converted = true;
+        }
+    }
+
+    pub(super) fn has_changed_items(&self) -> bool {
+        match &self.form {
+            CollectionForm::Flat(flat) => flat.is_changed(),
+            CollectionForm::Tree { is_changed, .. } => *is_changed,
         }
     }
 
@@ -187,7 +198,7 @@ impl Collection {
     pub(super) fn into_changed_value(self, models: &CollectionModels, kept: &KeptIndexes) -> Option<Value> {
         match self.form {
             CollectionForm::Flat(flat) => Some(models.value_of(self.kind, flat.into_changed_bytes(kept)?)),
-            CollectionForm::Tree { is_changed: false, .. } => None,
+            CollectionForm::Tree { is_changed: false, .. } if !self.is_converted => None,
             CollectionForm::Tree { tree, .. } if self.was_small || tree.encoded_len() < TREE_LEN_MIN / 2 => {
                 Some(models.value_of(self.kind, tree.encode().into()))
             }

@@ -22,7 +22,7 @@ use bytes::Bytes;
 use larder_core::{
     Error, ErrorKind, Node, Value,
     edit::Draft,
-    internal::{put_item, uses_of},
+    internal::{put_item, reshape, uses_of},
     stats::Striped,
 };
 
@@ -132,9 +132,9 @@ impl<'a> Target<'a> {
 
     fn store_collection(&mut self) {
         let Some(collection) = self.collection.take() else { return };
-        if let Some(value) = collection.into_changed_value(&self.context.models, &self.context.indexes) {
-            self.draft.update(value);
-        }
+        let has_changed_items = collection.has_changed_items();
+        let Some(value) = collection.into_changed_value(&self.context.models, &self.context.indexes) else { return };
+        if has_changed_items { self.draft.update(value) } else { reshape(self.draft, value) }
     }
 
     /// Returns the key's collection, which is empty if the key is missing.

@@ -66,6 +66,8 @@ pub(in crate::group) struct KeptMeta {
     /// 2. This node updates the entry.
     /// 3. The mark arrives, and spares the entry as newer.
     pub(in crate::group) load_start: Option<HybridTime>,
+    /// The version to [renew](Version::renewed), if only the ttl has changed.
+    pub(in crate::group) version: Option<Version>,
 }
 
 /// Returns a draft of what a get has found. It belongs to no group.
@@ -79,6 +81,13 @@ pub fn draft_of(answer: Answer) -> Draft {
 #[must_use]
 pub fn version_of(draft: &Draft) -> Option<Version> {
     draft.version
+}
+
+/// Replaces a draft's value with another form of the same content, which does not count as writing it.
+pub fn reshape(draft: &mut Draft, value: Value) {
+    let version = draft.version;
+    draft.update(value);
+    draft.version = version;
 }
 
 impl Draft {
@@ -178,6 +187,7 @@ impl Draft {
         KeptMeta {
             fresh_until: matches!(self.expiry, Expiry::Kept(_)).then_some(stored.fresh_until),
             load_start: (!self.is_replaced).then_some(stored.load_start),
+            version: self.version,
         }
     }
 

@@ -19,7 +19,7 @@ use tokio::{
 
 use self::built_in::{Increment, SetTtl};
 pub(super) use self::draft::KeptMeta;
-pub use self::draft::{Draft, KeyUses, draft_of, uses_of, version_of};
+pub use self::draft::{Draft, KeyUses, draft_of, reshape, uses_of, version_of};
 use crate::{Error, ErrorKind, Excerpt, Key, placement::Slot, types::Refusal};
 
 /// How many editors run at once on a node. A ping or a claim waits behind at most this many slow ones.

@@ -77,6 +77,8 @@ impl KeyInvalidator {
 
     /// Removes the key's value unless it is newer than `cutoff` (T6). Every release and every transport has the
     /// conditional deletes that this uses, and they do no harm however late they arrive.
+    ///
+    /// A change of ttl keeps the version's timestamp, so it does not make a value newer.
     pub(super) async fn remove_if_older(
         &self,
         key: &Key,

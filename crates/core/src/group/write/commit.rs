@@ -102,6 +102,7 @@ impl WritePath {
         {
             return filled;
         }
+        let version = kept.version.map_or(version, Version::renewed);
         match op {
             WriteOp::Put { value, ttl } => {
                 let now = permit.now();

@@ -24,7 +24,7 @@ pub(super) enum By {
 }
 
 impl By {
-    async fn invalidate(self, group: &Group, key: &str, timeout: Duration) -> Result<(), Error> {
+    pub(super) async fn invalidate(self, group: &Group, key: &str, timeout: Duration) -> Result<(), Error> {
         match self {
             Self::Key => group.invalidate(key, timeout).await,
             Self::Delete => group.delete(key, Condition::Always, timeout).await.map(drop),
@@ -35,7 +35,7 @@ impl By {
 }
 
 /// Also returns a key of node 1, which has an outdated value if there is an origin, and otherwise one with the tag `t`.
-async fn three_nodes(has_origin: bool) -> (Cluster, String) {
+pub(super) async fn three_nodes(has_origin: bool) -> (Cluster, String) {
     let cluster = cluster_with_joiner(3, has_origin, &GroupConfig::default()).await;
     sleep(SECOND).await;
     let key = cluster.key_owned_by(1);
@@ -49,7 +49,7 @@ async fn three_nodes(has_origin: bool) -> (Cluster, String) {
     (cluster, key)
 }
 
-async fn wait_for_delivery(cluster: &Cluster) {
+pub(super) async fn wait_for_delivery(cluster: &Cluster) {
     wait_until(2 * TIMEOUT, || invalidation_backlog(&cluster.groups[0]).pending == 0).await;
 }
 
@@ -115,15 +115,48 @@ async fn late_repeat_removes_only_what_is_older_than_the_first_attempt() {
 #[tokio::test(start_paused = true)]
 async fn repeat_that_keeps_an_edited_value_is_not_acknowledged() {
     let (cluster, key) = three_nodes(false).await;
+    cluster.put(1, &key, "1").await.unwrap();
+    sleep(SECOND).await;
     cluster.network.hold("n1");
     let edit = async {
         sleep(2 * SECOND).await;
-        cluster.groups[1].set_ttl(&Key::copy_from(key.as_bytes()).unwrap(), Some(60 * SECOND), TIMEOUT).await.unwrap();
+        cluster.groups[1].increment(&Key::copy_from(key.as_bytes()).unwrap(), 1, None, TIMEOUT).await.unwrap();
         cluster.network.release("n1");
     };
     let (result, ()) = tokio::join!(cluster.groups[0].invalidate(&key, TIMEOUT), edit);
     assert!(result.unwrap_err().message().contains("keeps the newer value"));
     assert!(has_value(&cluster, 0, &key).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeat_judges_a_value_with_a_new_ttl_by_when_its_content_was_written() {
+    for (is_edited, moves) in [(false, false), (false, true), (true, false), (true, true)] {
+        let (mut cluster, mut mesh) = (Cluster::without_origin(0), Mesh::new(1));
+        start_three(&mut cluster, &mut mesh).await;
+        let name = (0..).map(|number| format!("k{number}")).find(|key| cluster.roles(key) == [1, 2, 0]).unwrap();
+        let key = Key::copy_from(name.as_bytes()).unwrap();
+        for _ in 0..2 {
+            cluster.groups[2].increment(&key, 1, None, TIMEOUT).await.unwrap();
+            sleep(SECOND).await;
+        }
+        mesh.cut(0, 1);
+        cluster.groups[0].invalidate(&name, SECOND).await.unwrap_err();
+        if is_edited {
+            cluster.groups[2].increment(&key, 1, None, TIMEOUT).await.unwrap();
+        }
+        for (index, ttl) in [(1, None), (2, Some(60 * SECOND))] {
+            let before = cluster.get(1, &name).await.unwrap().version;
+            cluster.groups[index].set_ttl(&key, ttl, TIMEOUT).await.unwrap();
+            assert!(cluster.get(1, &name).await.unwrap().version > before);
+        }
+        if moves {
+            cluster.set_states(&[(1, MemberState::Draining)]);
+        } else {
+            mesh.connect(&[0, 1]);
+        }
+        wait_for_delivery(&cluster).await;
+        assert_eq!(has_value(&cluster, 2, &name).await, is_edited, "moves: {moves}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
