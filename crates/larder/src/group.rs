@@ -154,8 +154,9 @@ impl Group {
     ///
     /// # Errors
     ///
-    /// See [`Error`]. After [`ErrorKind::Indeterminate`] or a cancellation, the node repeats the invalidation in the
-    /// background. That also holds for tags and the whole group.
+    /// See [`Error`]. After [`ErrorKind::Indeterminate`] or a cancellation, call again until it succeeds. The node
+    /// repeats the invalidation in the background, but only for as long as it runs. That also holds for tags and the
+    /// whole group.
     pub async fn invalidate(&self, key: impl AsRef<[u8]>) -> Result<(), Error> {
         self.0.invalidate(key, self.0.default_timeout()).await
     }

@@ -1,7 +1,11 @@
 //! [`Failover`] shortens a crash for callers: it reports processes that seem gone to the membership (W7), and lets
 //! requests wait until their owner is replaced (W8).
 
-use std::time::Duration;
+use std::{
+    future::pending,
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -37,6 +41,8 @@ const REDIAL_INTERVAL: Duration = Duration::from_millis(25);
 #[derive(Default)]
 pub(crate) struct Failover {
     wait: Mutex<Duration>,
+    /// Whether only an operator changes the members, so that a dead one is not replaced.
+    has_fixed_members: AtomicBool,
     /// When a member that had not drained last left the view.
     last_loss: Mutex<Option<Instant>>,
     pub(super) view_changes: watch::Sender<()>,
@@ -45,6 +51,33 @@ pub(crate) struct Failover {
 impl Failover {
     pub(crate) fn set_wait(&self, wait: Duration) {
         *self.wait.lock() = wait;
+    }
+
+    pub(crate) fn set_fixed_members(&self, are_fixed: bool) {
+        self.has_fixed_members.store(are_fixed, Ordering::Relaxed);
+    }
+
+    /// Returns whether `peer` is *down*: its port refuses connections, and no failover will replace it.
+    pub(crate) fn is_down(&self, peer: &Peer) -> bool {
+        self.has_fixed_members.load(Ordering::Relaxed) && peer.refuses_connections()
+    }
+
+    /// Completes if `peer` is found [down](Self::is_down), and otherwise never.
+    pub(crate) async fn wait_until_down(&self, peer: &Peer, deadline: Instant) {
+        let status = self.has_fixed_members.load(Ordering::Relaxed).then(|| peer.link_status());
+        let Some(mut status) = status.flatten() else { return pending().await };
+        loop {
+            if self.is_down(peer) {
+                // The status is that of the last attempt to connect, and the peer may have returned since.
+                let is_back = peer.probe(deadline).await;
+                if !is_back && self.is_down(peer) {
+                    return;
+                }
+            }
+            if status.changed().await.is_err() {
+                return pending().await;
+            }
+        }
     }
 
     pub(super) fn note_loss(&self) {
@@ -114,7 +147,7 @@ pub(crate) async fn report_refusals(cluster: &Cluster, membership: &dyn Membersh
         tokio::select! {
             biased;
             _ = view_changes.changed() => {}
-            () = async { links.await; std::future::pending().await } => {}
+            () = async { links.await; pending().await } => {}
         }
     }
 }

@@ -51,6 +51,7 @@ impl Node {
     /// Also refreshes the membership whenever a peer reports a view that this node does not know (W1), and tells
     /// it of peers that refuse connections (W7).
     pub async fn follow(self, membership: Arc<dyn Membership>) {
+        self.0.cluster.failover.set_fixed_members(membership.is_fixed());
         let (proofs, proof_source) = (membership.authority(), membership.clone());
         let proving = async {
             match proofs {

@@ -66,8 +66,10 @@ impl Group {
     ///
     /// # Errors
     ///
-    /// - [`ErrorKind::Indeterminate`] if it was not confirmed in time. This node then repeats it in the background, as it
-    ///   does if the caller cancels. Without an origin, a repeat keeps the values that were written since.
+    /// - [`ErrorKind::Indeterminate`] if it was not confirmed in time, or needs a member of a static list that refuses
+    ///   connections. Call again until it succeeds. This node also repeats it in the background, as it does if the caller
+    ///   cancels, but only for as long as it runs. Without an origin, such a repeat keeps the values that were written
+    ///   since.
     /// - [`ErrorKind::Overloaded`] if the group has no origin, and too many invalidations are being repeated.
     /// - [`ErrorKind::NoAuthority`] if this node has no quorum.
     pub async fn invalidate(&self, key: impl AsRef<[u8]>, timeout: Duration) -> Result<(), Error> {

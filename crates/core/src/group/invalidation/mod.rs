@@ -3,15 +3,17 @@
 //! A lost invalidation leaves an old value until its ttl ends, and most groups have none. So a caller repeats its
 //! invalidation until its deadline, and then leaves it in the backlog (`backlog.rs`), where the background repeats it
 //! (`courier.rs`). A single attempt is in `keys.rs` for a key, and in `../marks/` for tags and the group.
+//!
+//! A caller does not wait for a member of a static list that refuses connections, because that can last for hours.
 
 mod backlog;
 mod courier;
 mod keys;
 
-use std::{sync::Arc, time::Duration};
+use std::{future::pending, sync::Arc, time::Duration};
 
 use futures_util::future::{BoxFuture, join_all};
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 pub use self::backlog::{BacklogStats, INVALIDATION_BACKLOG_MAX};
 use self::{
@@ -20,33 +22,47 @@ use self::{
 };
 pub(super) use self::{courier::InvalidationCourier, keys::KeyRemoval};
 use super::{
-    cache::LocalCache, insight::RequestCounters, marks::marks_for_tags, parts::GroupParts, read::ReadPath,
+    admission::GroupAdmission,
+    cache::LocalCache,
+    insight::RequestCounters,
+    marks::{GroupMarks, marks_for_tags},
+    parts::GroupParts,
+    read::ReadPath,
     write::WritePath,
 };
 use crate::{
-    Error, ErrorKind, Key, Version, cluster::Cluster, message::TIMEOUT_MAX, ownership::SlotGate,
-    ports::change_feed::Changed, store::Mark,
+    Error, ErrorKind, Key, Version,
+    cluster::{Backoff, Cluster, KeyRoute, Peer},
+    message::TIMEOUT_MAX,
+    ownership::SlotGate,
+    ports::change_feed::Changed,
+    store::Mark,
 };
 
 /// The maximum number of keys in one [`Group::invalidate_many`](crate::Group::invalidate_many).
 pub const INVALIDATE_MANY_MAX: usize = 1_000;
 
-/// The delay between the attempts of a caller. It doubles each time, because an attempt may call every member. Jitter
-/// shortens it by up to half.
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_millis(400);
+/// A caller makes no further attempt with less time than this, which would hardly cover its round trips.
+const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(50);
+
+/// How long a caller waits for the other members' clocks if the key's owner is down. They answer within milliseconds.
+const CLOCKS_WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// How long the first attempt may take to remove a value that can't be loaded again, beyond waiting for hot copies. A
 /// link gives up on a silent peer sooner.
 const FIRST_ATTEMPT_TIME: Duration = Duration::from_secs(2);
 
-/// When a caller should send an invalidation again, if it needs the confirmation.
+/// When a caller should send an invalidation again.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+type AttemptResult = Result<InvalidationOutcome, Error>;
 
 pub(super) struct InvalidationPath {
     cluster: Arc<Cluster>,
     gate: Arc<SlotGate>,
     cache: Arc<LocalCache>,
+    admission: Arc<GroupAdmission>,
+    marks: Arc<GroupMarks>,
     counters: Arc<RequestCounters>,
     pub(super) courier: Arc<InvalidationCourier>,
 }
@@ -74,6 +90,8 @@ impl InvalidationPath {
             cluster: parts.cluster.clone(),
             gate: parts.gate.clone(),
             cache: parts.cache.clone(),
+            admission: parts.admission.clone(),
+            marks: parts.marks.clone(),
             counters: parts.counters.clone(),
             courier: Arc::new(InvalidationCourier::new(parts, KeyInvalidator::new(parts, reads, writes))),
         }
@@ -174,7 +192,7 @@ impl InvalidationPath {
         self.cache.check_sharding()
     }
 
-    /// Makes attempts until one succeeds or the deadline is near.
+    /// Makes attempts until one succeeds, the deadline is near, or a member that they need is down.
     ///
     /// The first attempt at a key removes any value. If that can't be loaded again, the attempt gets a short deadline,
     /// and the caller waits for that if the attempt is unanswered (T6). Otherwise:
@@ -192,19 +210,18 @@ impl InvalidationPath {
         let may_harm = is_key && !self.cache.is_reproducible();
         let short_deadline = deadline.min(Instant::now() + FIRST_ATTEMPT_TIME + self.cache.config().hot_lease);
         let first_deadline = if may_harm { short_deadline } else { deadline };
-        let mut result = self.courier.attempt(&mut awaited.invalidation, removal.clone(), first_deadline).await;
+        let mut result = self.attempt_unless_down(&mut awaited.invalidation, removal.clone(), first_deadline).await?;
         let is_unanswered = result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Indeterminate);
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = Backoff::default();
         while let Err(error) = &result
             && self.courier.will_repeat(error)
         {
             let time_left = deadline.saturating_duration_since(Instant::now());
-            if time_left <= BACKOFF_MIN {
-                return Err(unconfirmed_error(error));
+            if time_left <= ATTEMPT_TIME_MIN {
+                return Err(unconfirmed_error(cause_of(error)));
             }
-            sleep(self.cluster.jittered(backoff).min(time_left / 2)).await;
-            backoff = BACKOFF_MAX.min(backoff * 2);
-            result = self.courier.attempt(&mut awaited.invalidation, removal.clone(), deadline).await;
+            let _in_time = timeout(time_left / 2, backoff.wait(&self.cluster)).await;
+            result = self.attempt_unless_down(&mut awaited.invalidation, removal.clone(), deadline).await?;
             // This node has stopped, and its refusal would deny what the earlier attempts may have done.
             if result.is_err() && self.courier.has_stopped() {
                 let message = "the node stopped before the invalidation was confirmed: send it to another node";
@@ -224,6 +241,47 @@ impl InvalidationPath {
             }
         }
     }
+
+    /// Returns the result of one attempt, or fails if a member that it needs is down.
+    async fn attempt_unless_down(
+        &self,
+        invalidation: &mut Invalidation,
+        removal: KeyRemoval,
+        deadline: Instant,
+    ) -> Result<AttemptResult, Error> {
+        let InvalidationTarget::Key(key) = &invalidation.target else {
+            // The attempt runs to its end, so that the other members have raised their marks.
+            let result = self.courier.attempt(invalidation, removal, deadline).await;
+            let will_repeat = result.as_ref().is_err_and(|error| self.courier.will_repeat(error));
+            if will_repeat && let Some(peer) = self.cluster.view().peers().find(|it| self.cluster.failover.is_down(it))
+            {
+                return Err(member_down_error(peer));
+            }
+            return Ok(result);
+        };
+        let key = key.clone();
+        // The attempt is a write, which would wait for a failover (W8).
+        let owner = tokio::select! {
+            biased;
+            result = self.courier.attempt(invalidation, removal, deadline) => return Ok(result),
+            owner = self.wait_until_owner_is_down(&key, deadline) => owner,
+        };
+        if !self.cache.is_reproducible() {
+            // The cutoff can't pass the time at which the caller gives up (T6). If the owner's clock was fast, its
+            // backup may have a value with a later timestamp than this node has seen.
+            let until = deadline.min(Instant::now() + CLOCKS_WAIT_MAX);
+            let note = |reading| invalidation.cutoff.allow_for_clock(reading, &self.cluster);
+            let _have_all_answered = self.marks.read_clocks(&self.cluster.view(), until, note).await;
+        }
+        Err(member_down_error(&owner))
+    }
+
+    async fn wait_until_owner_is_down(&self, key: &Key, deadline: Instant) -> Arc<Peer> {
+        let route = self.admission.locate_owner(self.cache.slot_of(key), key.as_bytes());
+        let KeyRoute::Remote(owner) = route else { return pending().await };
+        self.cluster.failover.wait_until_down(&owner, deadline).await;
+        owner
+    }
 }
 
 fn backlog_full_error() -> Error {
@@ -234,10 +292,19 @@ fn backlog_full_error() -> Error {
     Error::new(ErrorKind::Overloaded, message).with_retry_after(RETRY_AFTER)
 }
 
-fn unconfirmed_error(last: &Error) -> Error {
-    // What follows the colon is advice for a request that has ended.
-    let cause = last.message().split_once(": ").map_or(last.message(), |(cause, _)| cause);
-    let message =
-        format!("{cause}: this node keeps repeating the invalidation, and old values may be served meanwhile");
+/// Leaves out what follows the colon, which is advice for a request that has ended.
+fn cause_of(error: &Error) -> &str {
+    error.message().split_once(": ").map_or(error.message(), |(cause, _)| cause)
+}
+
+fn member_down_error(peer: &Peer) -> Error {
+    unconfirmed_error(&format!("node {:?} refuses connections", peer.member().name))
+}
+
+fn unconfirmed_error(cause: &str) -> Error {
+    let message = format!(
+        "{cause}: old values may still be served, so send the invalidation again until it succeeds; this node repeats \
+         it only for as long as it runs"
+    );
     Error::new(ErrorKind::Indeterminate, message).with_retry_after(RETRY_AFTER)
 }

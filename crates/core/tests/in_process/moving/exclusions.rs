@@ -8,9 +8,9 @@ use crate::{mesh::Mesh, *};
 const FAILOVER_TIME: Duration = Duration::from_secs(10);
 
 /// A membership that never notices a fault.
-struct SteadyList {
-    members: tokio::sync::watch::Sender<Members>,
-    is_fixed: bool,
+pub(crate) struct SteadyList {
+    pub(crate) members: tokio::sync::watch::Sender<Members>,
+    pub(crate) is_fixed: bool,
 }
 
 impl larder_core::Membership for SteadyList {

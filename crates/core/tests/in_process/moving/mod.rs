@@ -3,7 +3,7 @@
 mod dead_owners;
 mod duplicate_names;
 mod entries;
-mod exclusions;
+pub(crate) mod exclusions;
 mod forming;
 mod group_rollouts;
 pub(crate) mod handoff;

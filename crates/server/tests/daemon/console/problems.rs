@@ -146,6 +146,10 @@ async fn undelivered_invalidations() {
     let body = json!({ "tags": ["t"], "keys": [cluster.key_owned_by(1, "k").await] }).to_string();
     cluster[1].kill();
     assert_eq!(cluster[0].send(request(Method::POST, "/v1/groups/g/invalidate", &[], body)).await.status, 504);
+    // The 504 comes at once, but an invalidation is no problem before it has been pending for this long.
+    let pending_time = Duration::from_secs(10);
+    let is_listed = async || problems(&cluster[0]).await.iter().any(|problem| problem["kind"] == "invalidations");
+    poll_every(CHECK_INTERVAL, pending_time + NAMED_WITHIN, "invalidations", is_listed).await;
     assert_eq!(named(&cluster[0], "invalidations").await["group"], GROUP);
     assert_eq!(cluster[0].metric("larder_invalidations_pending").await, 2);
     cluster.restart(1).await;
