@@ -40,7 +40,7 @@ pub use crate::{
         log_consents,
         members::{departure_cause, excluded_members, membership_clock_problem, set_failover_wait},
         runtime_of,
-        slots::is_receiving_first_entries,
+        slots::{is_awaiting_marks, is_receiving_first_entries},
         stopping::{PeerPlan, StoppingNode},
     },
     ports::{loader::KeySpelling, origin_store::Applied, transport::LinkStatus},

@@ -12,6 +12,12 @@ pub fn is_receiving_first_entries(node: &Node) -> bool {
     node.0.warm_up.is_receiving_first_entries()
 }
 
+/// Returns whether a group of `node` is still fetching its peers' invalidation marks. The node claims no slot meanwhile.
+#[must_use]
+pub fn is_awaiting_marks(node: &Node) -> bool {
+    node.0.cluster.uses_claims() && node.0.groups.is_awaiting_marks()
+}
+
 #[doc(hidden)]
 impl Node {
     /// Returns whether no slot is moving to or from this node: it [has all its slots](Self::has_all_its_slots), and

@@ -2,7 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use larder_core::{Error, ErrorKind, MemberState, Membership, roll_call::RollCall};
+use larder_core::{
+    Error, ErrorKind, MemberState, Members, Membership, Node, internal::is_awaiting_marks, roll_call::RollCall,
+};
 use larder_peer::{
     grpc::{GrpcTransport, MemberRefusal},
     security::Security,
@@ -29,6 +31,17 @@ const WAITING_WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How often a failed announcement is repeated. Each failure is logged, so this is far longer than a round trip.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long a node delays its announcement for the invalidation marks. Even a busy node fetches them sooner, and the
+/// default join timeout is longer.
+const MARKS_WAIT_MAX: Duration = Duration::from_secs(20);
+
+/// The same limit for a node that DNS lists, and that already serves in its own view. Its peers' tag invalidations wait
+/// for it, and after three seconds it would report that it is ready without its slots.
+const LISTED_MARKS_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// How often a node looks whether it has the marks. A few of them take one round trip.
+const MARKS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A node that is about to start.
 pub struct Join {
@@ -124,8 +137,10 @@ pub fn announced_over_link(dns: Arc<dyn Membership>, node: &NodeBuilder, securit
     Arc::new(RollCall::new(dns, node.identity(), GrpcTransport::with_security(security.clone())))
 }
 
-/// Announces that a running node takes keys. Waits for as long as the registry is unreachable.
-pub async fn announce_serving(membership: &dyn Membership) {
+/// Announces that a running node takes keys, once its open groups have the invalidation marks. Waits for as long as the
+/// registry is unreachable.
+pub async fn announce_serving(node: &Node, membership: &dyn Membership) {
+    wait_for_marks(node).await;
     while let Err(error) = membership.announce(MemberState::Serving).await {
         tracing::error!(%error, "failed to announce this node as serving");
         // Another node has the name, and will keep it.
@@ -138,6 +153,20 @@ pub async fn announce_serving(membership: &dyn Membership) {
     membership.look().await;
 }
 
+/// A node claims no slot without the marks (T2). If peers sent it their gets meanwhile, it would load the values that the
+/// previous owners still have (W4). Without a serving peer, waiting would leave the keys without any owner.
+async fn wait_for_marks(node: &Node) {
+    let wait_max = if node.view().is_serving() { LISTED_MARKS_WAIT_MAX } else { MARKS_WAIT_MAX };
+    let deadline = Instant::now() + wait_max;
+    while is_awaiting_marks(node) && has_serving_peer(node.view().members(), node.name()) && Instant::now() < deadline {
+        sleep(MARKS_POLL_INTERVAL).await;
+    }
+}
+
+pub(crate) fn has_serving_peer(members: &Members, name: &str) -> bool {
+    members.iter().any(|member| member.takes_keys() && *member.name != *name)
+}
+
 #[cfg(test)]
 mod tests {
     use std::{
@@ -146,7 +175,6 @@ mod tests {
     };
 
     use futures_util::future::BoxFuture;
-    use larder_core::Members;
     use tokio::sync::watch;
 
     use super::*;

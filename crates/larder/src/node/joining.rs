@@ -9,8 +9,8 @@ use std::{
 };
 
 use larder_core::{
-    Error, ErrorKind, GroupsExpected, MemberState, Members, NodeIdentity,
-    internal::{is_listed_as_serving, is_receiving_first_entries, runtime_of},
+    Error, ErrorKind, GroupsExpected, MemberState, Members, Membership, NodeIdentity,
+    internal::{is_awaiting_marks, is_listed_as_serving, is_receiving_first_entries, runtime_of},
 };
 use larder_peer::grpc::PeerEndpoint;
 use tokio::{
@@ -26,11 +26,15 @@ use super::{
     settings::ClusterSettings,
     shutdown::LEAVE_TIME_MAX,
 };
-use crate::lifecycle::{Join, announce_serving, announced_over_link};
+use crate::lifecycle::{Join, announce_serving, announced_over_link, has_serving_peer};
 
 /// How long a node stays a joining member for lack of a group. Once it is listed as serving, peers' requests wait as
 /// long for further groups. Previous owners wait for the same time.
 const GROUPS_WAIT: Duration = Duration::from_secs(10);
+
+/// How long a node that DNS lists delays its announcement for lack of a group. Its wait for the marks follows, and both
+/// have to end within the three seconds for which a starting node expects its slots.
+const LISTED_GROUPS_WAIT: Duration = Duration::from_millis(500);
 
 /// How long a node stays a joining member after its first group has opened. Programs open their groups in a row.
 const NEXT_GROUPS_WAIT: Duration = Duration::from_millis(50);
@@ -104,7 +108,7 @@ impl NodeBuilder {
             let is_deferred = has_serving_peer(&members, &name)
                 && match source.registration {
                     Registration::Own => true,
-                    Registration::External => false,
+                    Registration::External => has_announced_peer(&*membership),
                     Registration::Unknown => !is_listed_as_serving(&members, &name),
                 };
             let served_by = match listener {
@@ -202,6 +206,8 @@ impl Node {
         let quorum = self.core.check_quorum();
         let reason = if self.is_mounted && !self.endpoint.0.was_called() {
             "mount node.peer_service() in the server at the address in .advertise(...), or call .listen(address)"
+        } else if !self.view().is_serving() && is_awaiting_marks(&self.core) {
+            "it is still fetching its peers' invalidations; check that they are reachable, or raise .join_timeout(...)"
         } else if !self.view().is_serving() {
             "it is not listed as serving; call .listen(address), and check .name(...) against the member list"
         } else if let Err(error) = &quorum {
@@ -242,8 +248,11 @@ impl Node {
     }
 }
 
-fn has_serving_peer(members: &Members, name: &str) -> bool {
-    members.iter().any(|member| member.takes_keys() && *member.name != *name)
+/// Returns whether a peer that DNS lists has said that it serves. Nodes that start together only presume that of each
+/// other, in entries with the number zero (W6).
+fn has_announced_peer(membership: &dyn Membership) -> bool {
+    let roll = membership.exchange_roll(Vec::new()).unwrap_or_default();
+    roll.iter().any(|entry| entry.number > 0 && entry.state == Some(MemberState::Serving))
 }
 
 /// The announcement of a node that joins a running cluster. If it were made during the start:
@@ -262,7 +271,16 @@ pub(super) struct DeferredAnnouncement {
 impl DeferredAnnouncement {
     /// Announces the node as serving once its program has a group and answers calls, or once no other member serves.
     pub(super) async fn run(self) {
-        let Self { core, source, mounted, has_opened_groups } = self;
+        if self.source.registration == Registration::External {
+            let _in_time = timeout(LISTED_GROUPS_WAIT, self.wait_for_program()).await;
+        } else {
+            self.wait_for_program().await;
+        }
+        announce_serving(&self.core, &*self.source.membership).await;
+    }
+
+    async fn wait_for_program(&self) {
+        let Self { core, mounted, has_opened_groups, .. } = self;
         let mut groups_deadline = Instant::now() + GROUPS_WAIT;
         while has_serving_peer(core.view().members(), core.name()) {
             if !core.groups().is_empty() {
@@ -274,7 +292,6 @@ impl DeferredAnnouncement {
             }
             sleep(POLL_INTERVAL).await;
         }
-        announce_serving(&*source.membership).await;
     }
 }
 

@@ -121,6 +121,31 @@ async fn nodes_listed_in_dns_are_named_after_their_addresses() {
 }
 
 #[tokio::test]
+#[cfg(target_os = "linux")]
+#[ignore = "needs an idle machine"]
+async fn node_listed_in_dns_joins_a_running_cluster_after_opening_its_groups() {
+    let ((dns, server), (first, address)) = (bind().await, bind().await);
+    tokio::spawn(serve_dns(dns));
+    let name = format!("nodes.larder.test.:{}", address.port()).parse().unwrap();
+    let config = DnsConfig { server: Some(server), ..DnsConfig::new(name) };
+    let second = || Node::builder().listen(format!("127.0.0.2:{}", address.port())).dns_with(config.clone()).start();
+    let (a, b) = tokio::try_join!(Node::builder().listen_on(first).dns_with(config.clone()).start(), second()).unwrap();
+    let (plain, _at_b) = (a.plain_group("plain").open().unwrap(), b.plain_group("plain").open().unwrap());
+    wait_until_formed(&[&a, &b]).await;
+    put_all(&plain).await;
+    in_time(b.shutdown()).await;
+    wait_until_formed(&[&a]).await;
+
+    let b = second().await.unwrap();
+    assert_eq!(a.view().members().len(), 1);
+    let at_b = b.plain_group("plain").open().unwrap();
+    get_all(&at_b).await;
+    in_time(b.ready()).await.unwrap();
+    assert!(at_b.core().store_stats().main.items > 0);
+    get_all(&plain).await;
+}
+
+#[tokio::test]
 async fn gossiping_node_announces_its_zone() {
     let node = Node::builder().name("a").zone("west").listen(ANY_PORT).gossip(ANY_PORT, None::<&str>).start();
     let node = in_time(node).await.unwrap();

@@ -9,6 +9,7 @@ mod ending;
 mod examples;
 mod executors;
 mod forming;
+mod joining;
 mod late_groups;
 mod mistakes;
 mod mounting;

@@ -76,7 +76,7 @@ impl Daemon {
 
         let lifecycle = async {
             tokio::select! {
-                () = announce_serving(&*membership).then(|()| pending()) => {}
+                () = announce_serving(node.core(), &*membership).then(|()| pending()) => {}
                 () = wait_for_stop(shutdown, &stopping, self.shutdown_delay) => {}
             }
             self.draining.send_replace(true);

@@ -89,7 +89,7 @@ impl Process {
         port.send_replace(Some(endpoint.clone()));
         world.open_nodes.lock()[self.node] = Some((node.core().clone(), Handle::current()));
         tokio::select! {
-            () = announce_serving(&*membership).then(|()| pending()) => {}
+            () = announce_serving(node.core(), &*membership).then(|()| pending()) => {}
             () = self.stop.notified() => {}
         }
 
