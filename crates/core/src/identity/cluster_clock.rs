@@ -5,6 +5,9 @@
 //! fences after a crash rely on their advancing. So they run on from the monotonic clock, a little slower than real
 //! time, until the wall clock has caught up.
 //!
+//! Timestamps that are less far ahead wait for the wall clock, and *creep* meanwhile. If they only counted events, a busy
+//! node's earlier write would look newer than an idle node's later invalidation (T6).
+//!
 //! With a quorum, the clock also has a *limit*, which each request to vouch renews. A wall clock that jumps ahead would
 //! otherwise issue versions that no peer has seen, and the next owner's would be lower. After a jump that peers would
 //! not follow, the limit stays until a handshake shows that the new time is right.
@@ -28,12 +31,20 @@ use crate::{
 /// Timestamps that are ahead lose one part in this many of the time that passes. Ages are short by as much.
 const CATCH_UP_PARTS: u32 = 16;
 
+/// The steps of a timestamp's counter that make up one millisecond.
+const TICKS_PER_MS: u64 = 1 << 16;
+
+/// How fast timestamps creep. Few nodes issue more versions than that, and the wall clock needs 0.4% longer to catch up.
+const CREEP_TICKS_PER_MS: u64 = 256;
+
 pub(super) struct ClusterClock {
     pub(super) system: Arc<dyn Clock>,
     pub(super) versions: HybridClock,
     /// Whether there is a `lead`, so that requests need no lock otherwise.
     is_ahead: AtomicBool,
     lead: Mutex<Option<Lead>>,
+    /// The bits that the creeping timestamps would have had at the time zero.
+    creep_base: AtomicU64,
     limit_ms: AtomicU64,
     /// The readings of the system's clocks when the wall clock was last trusted.
     trusted_at: Mutex<Option<Now>>,
@@ -55,6 +66,7 @@ impl ClusterClock {
             versions: HybridClock::new(incarnation),
             is_ahead: AtomicBool::new(false),
             lead: Mutex::default(),
+            creep_base: AtomicU64::new(0),
             limit_ms: AtomicU64::new(u64::MAX),
             trusted_at: Mutex::default(),
             awaits_handshake: AtomicBool::new(false),
@@ -63,7 +75,30 @@ impl ClusterClock {
 
     #[inline]
     pub(super) fn next_version(&self) -> Version {
-        self.versions.next(self.time_at(self.system.wall_ms()))
+        let time_ms = self.time_at(self.system.wall_ms());
+        if self.versions.latest().wall_ms() > time_ms {
+            self.creep(time_ms);
+        }
+        self.versions.next(time_ms)
+    }
+
+    /// Lets the timestamps creep on from `timestamp`, if that is ahead of the present `time_ms`.
+    pub(super) fn creep_from(&self, timestamp: HybridTime, time_ms: u64) {
+        if timestamp.wall_ms() > time_ms {
+            self.creep_base.fetch_max(timestamp.to_bits() - time_ms * CREEP_TICKS_PER_MS, Ordering::Relaxed);
+        }
+    }
+
+    #[cold]
+    fn creep(&self, time_ms: u64) {
+        let crept = self.creep_base.load(Ordering::Relaxed) + time_ms * CREEP_TICKS_PER_MS;
+        let latest = self.versions.latest();
+        if crept > latest.to_bits() {
+            self.versions.observe(HybridTime::from_bits(crept));
+        } else if latest.to_bits() - crept > TICKS_PER_MS {
+            // No peer's timestamp explains the lead, so this node's own clock was set back.
+            self.creep_from(latest, time_ms);
+        }
     }
 
     /// Returns the time, given the wall clock's. Unlike [`Clock::wall_ms`], it does not look for a step back.
@@ -120,7 +155,8 @@ impl ClusterClock {
     /// Moves the clock past `timestamp`, however far ahead that is.
     pub(super) fn jump_to(&self, timestamp: HybridTime) {
         self.versions.observe(timestamp);
-        self.advance();
+        let time_ms = self.advance();
+        self.creep_from(timestamp, time_ms);
     }
 
     /// Returns how far the clock moves in `elapsed` at its present rate.

@@ -259,11 +259,13 @@ impl NodeIdentity {
         if timestamp <= self.reading() {
             return Ok(());
         }
-        let ahead_ms = timestamp.wall_ms().saturating_sub(self.clock.unlimited_ms());
+        let time_ms = self.clock.unlimited_ms();
+        let ahead_ms = timestamp.wall_ms().saturating_sub(time_ms);
         if ahead_ms > READING_AHEAD_MS_MAX {
             let message = format!("a clock reading is {ahead_ms} ms ahead of this node's clock");
             return Err(Error::new(ErrorKind::Invalid, message));
         }
+        self.clock.creep_from(timestamp, time_ms);
         self.clock.versions.observe(timestamp);
         Ok(())
     }

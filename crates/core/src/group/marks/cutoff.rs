@@ -1,5 +1,7 @@
 //! [`Cutoff`]: the time of an invalidation's first attempt, which keeps a repeat from removing newer values (T6).
 
+use std::time::Duration;
+
 use crate::{Moment, cluster::Cluster, identity::READING_AHEAD_MS_MAX, types::HybridTime};
 
 #[derive(Clone, Copy)]
@@ -9,13 +11,18 @@ pub(in crate::group) struct Cutoff {
     /// The number of the last view in which all members have reported their clocks.
     pub(in crate::group) agreed_under: Option<u64>,
     began_at: Moment,
+    /// The timestamp of the first attempt, plus as much as that was ahead of this node's clock.
+    with_lead: HybridTime,
     /// When the caller stopped waiting. What it has written since must stay, whatever the clocks say.
     limit: Option<HybridTime>,
 }
 
 impl Cutoff {
     pub(in crate::group) fn now(cluster: &Cluster) -> Self {
-        Self { time: cluster.next_version().reading(), agreed_under: None, began_at: cluster.now(), limit: None }
+        let time = cluster.next_version().reading();
+        let lead_ms = time.wall_ms().saturating_sub(cluster.identity().time_ms());
+        let with_lead = HybridTime::before(time.wall_ms() + lead_ms, Duration::ZERO);
+        Self { time, agreed_under: None, began_at: cluster.now(), with_lead, limit: None }
     }
 
     /// Records that the caller no longer waits.
@@ -32,7 +39,15 @@ impl Cutoff {
         // A clock that is this far ahead has been corrected since, and its timestamps stood still until its node
         // noticed that. The estimate would then spare values from before the first attempt.
         let was_corrected = estimate.wall_ms() > self.time.wall_ms() + READING_AHEAD_MS_MAX;
-        let at_first_attempt = if was_corrected { reading } else { estimate };
+        let at_first_attempt = if was_corrected {
+            reading
+        } else if estimate < self.time {
+            // Timestamps that were ahead have only crept since (V2), so the estimate is too early. The member may have
+            // heard from the fast clock later than this node did.
+            self.with_lead.min(reading)
+        } else {
+            estimate
+        };
         let limited = self.limit.map_or(at_first_attempt, |limit| limit.min(at_first_attempt));
         self.time = self.time.max(limited);
     }
@@ -43,6 +58,7 @@ impl Cutoff {
             time: self.time.max(other.time),
             agreed_under: self.agreed_under.min(other.agreed_under),
             began_at: self.began_at.max(other.began_at),
+            with_lead: self.with_lead.max(other.with_lead),
             limit: self.limit.max(other.limit),
         }
     }

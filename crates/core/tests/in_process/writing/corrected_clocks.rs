@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use super::{
     marks::{has_value, put},
-    repeated_invalidations::{By, invalidate_during_pause},
+    repeated_invalidations::{By, invalidate_during_pause, three_nodes, wait_for_delivery},
 };
 use crate::{getting::leases::make_hot, mesh::Mesh, moving::handoff::cluster_with_joiner, *};
 
@@ -169,6 +169,49 @@ async fn repeated_invalidation_removes_the_value_of_a_corrected_node_whose_times
             }
         };
         tokio::join!(invalidate_during_pause(&cluster, by, &key), reconnect);
+        assert!(!has_value(&cluster, 1, &key).await, "{by:?}");
+    }
+}
+
+/// Passes `timestamp` to all nodes, as the frames of real links would.
+fn spread(cluster: &Cluster, timestamp: HybridTime) {
+    cluster.nodes.iter().for_each(|node| node.identity().observe(timestamp).unwrap());
+}
+
+fn timestamp_ahead(cluster: &Cluster, ms: u64) -> HybridTime {
+    HybridTime::from_bits((cluster.nodes[0].clock().wall_ms() + ms) << 16)
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeat_tells_older_from_newer_values_after_a_clock_was_set_back_by_seconds() {
+    for (by, is_rewritten) in [(By::Key, false), (By::Key, true), (By::Group, false), (By::Group, true)] {
+        let (cluster, key) = three_nodes(false).await;
+        spread(&cluster, timestamp_ahead(&cluster, 8_000));
+        cluster.kill(1);
+        for _ in 0..500 {
+            cluster.put(1, &key, "old").await.unwrap();
+        }
+        sleep(SECOND / 100).await;
+        by.invalidate(&cluster.groups[0], &key, SECOND / 4).await.unwrap_err();
+        sleep(SECOND / 100).await;
+        if is_rewritten {
+            cluster.put(1, &key, "new").await.unwrap();
+        }
+        cluster.reconnect(1);
+        wait_for_delivery(&cluster).await;
+        assert_eq!(has_value(&cluster, 1, &key).await, is_rewritten, "{by:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeat_removes_a_value_with_the_last_timestamp_of_a_clock_that_was_set_back() {
+    for by in [By::Key, By::Group] {
+        let (cluster, key) = three_nodes(false).await;
+        spread(&cluster, timestamp_ahead(&cluster, 4_000));
+        sleep(SECOND / 4).await;
+        cluster.nodes[1].identity().observe(timestamp_ahead(&cluster, 4_000)).unwrap();
+        cluster.put(1, &key, "old").await.unwrap();
+        invalidate_during_pause(&cluster, by, &key).await;
         assert!(!has_value(&cluster, 1, &key).await, "{by:?}");
     }
 }

@@ -7,7 +7,7 @@ use larder_core::{health::BACK_OFF_MAX, lock::LOCK_TTL_MAX};
 use super::{Exceptions, PAGE_TRANSIT_MAX, QUORUM_TTL, breaks_links, failures::FailureKind, until_recovered};
 use crate::{
     check::{OpKind, Operation, Outcome, Period, overlap},
-    plan::{Backing, Discovery, Fault, HARD_TIMEOUT, HOT_LEASE},
+    plan::{Discovery, Fault, HARD_TIMEOUT, HOT_LEASE},
     workload::{KeyHistory, Usage},
     world::{Event, TICK},
 };
@@ -83,20 +83,6 @@ impl Exceptions<'_> {
                 && failures.any(|it| it.nodes.contains(&node) && overlap(&it.period, &near))
         };
         self.world.plan.min_members > 1 && !self.faults.iter().any(steps_as_it_fails)
-    }
-
-    /// "After a fast clock is set back by less than a minute, timestamps stand still for as long as the step. In a group
-    /// without an origin, an invalidation that fails in that time may miss a value that was stored just before it."
-    pub(in crate::verdict) fn may_miss_value(&self, key: &KeyHistory, invalidation: &Operation) -> bool {
-        let stands_still = |(fault, skew): &(Fault, Period)| {
-            let Fault::Skew { ms: ms @ 1.., .. } = *fault else { return false };
-            let standstill = skew.end - 2 * TICK..skew.end + Duration::from_millis(ms as u64);
-            let just_before = invalidation.began.saturating_sub(HOT_LEASE)..invalidation.began;
-            // A row is stored by the fill that holds its ticket.
-            let is_stored = |it: &Operation| it.op == OpKind::Hold && overlap(&it.period(), &just_before);
-            standstill.contains(&invalidation.began) && key.operations.iter().any(is_stored)
-        };
-        key.group.backing == Backing::None && self.faults.iter().any(stands_still)
     }
 
     /// A value "never expires early, but each move lengthens its TTL by the time that it spends in transit."
