@@ -12,7 +12,7 @@ mod state;
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
-use futures_util::StreamExt;
+use futures_util::{StreamExt, future::join_all};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 pub(super) use self::state::FeedState;
@@ -33,6 +33,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The timeout for subscribing to the feed.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a new listener asks again if only some peers answer. After a cut, the links return one by one.
+const RECONNECT_TIME: Duration = Duration::from_secs(1);
 
 /// The initial backoff before reconnecting to the feed, doubled on each failure.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
@@ -93,9 +96,10 @@ impl FeedFollower<'_> {
         }
         ahead.sort_unstable();
         let mut found = 0;
-        for (_, peer) in ahead {
-            found += usize::from(counts(self.shared.peer_status(peer).await));
-            if found == LISTENERS {
+        for peers in ahead.chunks(LISTENERS) {
+            let statuses = join_all(peers.iter().map(|(_, peer)| self.shared.peer_status(peer.clone()))).await;
+            found += statuses.into_iter().filter(|status| counts(*status)).count();
+            if found >= LISTENERS {
                 return true;
             }
         }
@@ -147,23 +151,26 @@ impl FeedFollower<'_> {
     async fn is_vouched_for(&self, since: Instant) -> bool {
         // A round can miss the moment in which one peer takes over from another.
         let mut may_ask_again = false;
-        let mut cut_off_at = None;
+        let mut patience = RECONNECT_TIME;
+        let mut has_dropped_entries = false;
         loop {
             let listened = since.elapsed();
             let round = self.shared.ask_peers().await;
             let lag = round.statuses.iter().filter_map(|peer| peer.lag).min();
-            let may_lack_listener = lag.is_none() && round.lacks_members && self.shared.cache.has_origin();
-            if may_lack_listener && !round.is_in_touch && is_enabled(Rule::T3Alone) {
-                if cut_off_at.is_none() && !self.drop_own_entries().await {
+            let may_lack_listener =
+                lag.is_none() && round.lacks_members && self.shared.cache.has_origin() && is_enabled(Rule::T3Alone);
+            if may_lack_listener && !has_dropped_entries {
+                if !self.drop_own_entries().await {
                     return false;
                 }
-                cut_off_at = Some(Instant::now());
+                has_dropped_entries = true;
+            }
+            if !round.is_in_touch {
+                patience = since.elapsed() + REJOIN_TIME;
             }
             match lag {
                 Some(lag) if lag <= listened => return true,
-                None if may_lack_listener && cut_off_at.is_some_and(|at| at.elapsed() < REJOIN_TIME) => {
-                    may_ask_again = true
-                }
+                None if may_lack_listener && listened < patience => may_ask_again = false,
                 None if !may_ask_again => return false,
                 lag => may_ask_again = lag.is_some(),
             }

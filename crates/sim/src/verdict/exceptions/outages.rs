@@ -167,7 +167,8 @@ impl Exceptions<'_> {
     }
 
     /// If a key's owner and its copy are both gone, "a quorum waits for them for up to 30 s after it has taken the key
-    /// over". If one of them returns, the wait ends with the outage that it has caused.
+    /// over". If one of them returns, the wait ends with the outage that it has caused. It also ends once "all nodes are
+    /// back without the values".
     fn waits_for_returns(&self, key: &KeyHistory) -> Vec<Period> {
         if !key.group.has_copies || key.usage == Usage::Lock || self.world.plan.min_members == 1 {
             return Vec::new();
@@ -180,7 +181,11 @@ impl Exceptions<'_> {
                     taken_at = taken_at.max(step.end);
                 }
             }
-            loss.start..taken_at + QUORUM_TTL + HOT_LEASE + RETURN_WAIT
+            let all_back_at = taken_at.max(self.world.plan.faults_end()) + RETRY_TIME;
+            let only_crashes = self.world.plan.faults.iter().all(|it| matches!(it.fault, Fault::Crash { .. }));
+            let given_up_at =
+                if only_crashes { all_back_at.min(taken_at + RETURN_WAIT) } else { taken_at + RETURN_WAIT };
+            loss.start..given_up_at + QUORUM_TTL + HOT_LEASE
         };
         self.reported_losses(key).into_iter().map(until_given_up).collect()
     }
