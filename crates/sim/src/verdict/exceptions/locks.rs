@@ -6,7 +6,7 @@ use larder_core::lock::LOCK_TTL_MAX;
 
 use super::{
     DISTRUST_TIME, Exceptions, QUORUM_TTL, RECONNECT_TIME, RETRY_TIME, fails_node,
-    failures::{FailureKind, NodeFailure, comes_between, outlasts_lease},
+    failures::{FailureKind, NodeFailure, comes_between},
     silences,
 };
 use crate::{
