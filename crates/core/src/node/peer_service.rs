@@ -252,9 +252,9 @@ impl PeerService for NodePeerService {
                     node.0.cluster.note_marks_fetched_by(&from);
                     let own = node.group(plain_name_of(&group))?;
                     if *own.peer_name() != group {
-                        own.cache().note_dissenter(from.clone(), KeyLayout::of_peer_name(&group));
+                        own.cache().note_dissenter(from, KeyLayout::of_peer_name(&group));
                     }
-                    own.if_known_as(&group)?.marks().exchange(&from, &marks, page)?
+                    own.if_known_as(&group)?.marks().exchange(&marks, page)?
                 }
                 ControlCall::Replicas { view, dropped } => {
                     let server = node.0.write_behind.get().map(|replication| replication.server());

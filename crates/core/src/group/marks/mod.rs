@@ -18,7 +18,7 @@ mod cutoff;
 use std::{
     collections::BTreeSet,
     sync::{
-        Arc, Weak,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
@@ -31,7 +31,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 pub(super) use self::cutoff::Cutoff;
 use super::{cache::LocalCache, host::GroupHost};
 use crate::{
-    Error, ErrorKind, MemberState, Moment, Peer, View,
+    Error, ErrorKind, Moment, Peer, View,
     cluster::{
         CallFailure::{Gone, Refused, Unanswered},
         Cluster,
@@ -66,8 +66,6 @@ pub(crate) struct GroupMarks {
     epoch: AtomicU64,
     /// Held while marks are raised, so that a mark which is found raised has also sealed the loads.
     raising: Mutex<()>,
-    /// The links to the joining members that have fetched all marks. A member that leaves the view gets a new link.
-    informed_joiners: Mutex<Vec<Weak<Peer>>>,
 }
 
 impl GroupMarks {
@@ -80,7 +78,6 @@ impl GroupMarks {
             is_frozen: AtomicBool::default(),
             epoch: AtomicU64::default(),
             raising: Mutex::default(),
-            informed_joiners: Mutex::default(),
         }
     }
 
@@ -301,36 +298,10 @@ impl GroupMarks {
     }
 
     /// Merges a page of a peer's marks and returns a page of this node's.
-    pub(crate) fn exchange(&self, from: &str, marks: &[(Mark, HybridTime)], page: u16) -> Result<ControlReply, Error> {
+    pub(crate) fn exchange(&self, marks: &[(Mark, HybridTime)], page: u16) -> Result<ControlReply, Error> {
         self.merge(marks)?;
         let (marks, next_page) = self.mark_page(page);
-        if next_page.is_none() {
-            self.note_last_page(from);
-        }
         Ok(ControlReply::Marks(MarksPage { marks, next_page }))
-    }
-
-    fn note_last_page(&self, member: &str) {
-        let view = self.cluster.view();
-        let Some(peer) = view.peer(member).filter(|_| is_joining(&view, member)) else { return };
-        let link = Arc::downgrade(peer);
-        let mut informed = self.informed_joiners.lock();
-        informed.retain(|known| known.strong_count() > 0 && !known.ptr_eq(&link));
-        informed.push(link);
-    }
-
-    /// Returns whether this node has to start an exchange with a `member` that has appeared or begun to serve.
-    ///
-    /// A joiner fetches the marks itself, and gets the later ones as a member. Sending them again would keep both nodes
-    /// busy just when the slots move.
-    pub(crate) fn take_need_to_inform(&self, member: &str) -> bool {
-        let view = self.cluster.view();
-        let Some(peer) = view.peer(member).filter(|_| !is_joining(&view, member)) else { return false };
-        let link = Arc::downgrade(peer);
-        let mut informed = self.informed_joiners.lock();
-        let Some(position) = informed.iter().position(|known| known.ptr_eq(&link)) else { return true };
-        informed.swap_remove(position);
-        false
     }
 
     /// Returns whether the group has learned of the invalidations on the other members. A joining node must not serve
@@ -370,10 +341,6 @@ impl GroupMarks {
     pub(crate) fn finish_sync(&self) {
         self.is_synced.store(true, Ordering::Release);
     }
-}
-
-fn is_joining(view: &View, name: &str) -> bool {
-    view.member(name).is_some_and(|member| member.state == MemberState::Joining)
 }
 
 fn unconfirmed_by(member: &str) -> Error {

@@ -22,9 +22,7 @@ impl ClaimDriver {
     pub(crate) async fn sync_marks_with(&self, members: Vec<Arc<str>>) {
         let is_draining = self.cluster.view().me().is_some_and(|me| me.state == MemberState::Draining);
         if !is_draining && !self.cluster.has_stopped_claiming() {
-            let groups = self.groups.all();
-            let needed = pairs(&groups, &members).filter(|(group, member)| group.marks().take_need_to_inform(member));
-            self.exchange_all(needed.collect()).await;
+            self.exchange_group_marks(&self.groups.all(), members).await;
         }
     }
 
@@ -33,14 +31,15 @@ impl ClaimDriver {
     pub(crate) async fn fetch_initial_marks(self: Arc<Self>) {
         let groups: Vec<Group> = self.groups.all().into_iter().filter(|group| !group.marks().is_synced()).collect();
         let members = self.cluster.view().peer_names();
-        self.exchange_all(pairs(&groups, &members).collect()).await;
+        self.exchange_group_marks(&groups, members).await;
         for group in groups {
             group.marks().finish_sync();
         }
         self.ownership.signals.work.notify_one();
     }
 
-    async fn exchange_all(&self, pairs: Vec<(&Group, &Arc<str>)>) {
+    async fn exchange_group_marks(&self, groups: &[Group], members: Vec<Arc<str>>) {
+        let pairs = groups.iter().flat_map(|group| members.iter().map(move |member| (group, member)));
         fan_out(pairs, |(group, member)| self.exchange_marks(group, member)).collect().await
     }
 
@@ -58,8 +57,4 @@ impl ClaimDriver {
         }
         tracing::debug!(%member, group = %group.name(), "failed to exchange invalidation marks with a member");
     }
-}
-
-fn pairs<'a>(groups: &'a [Group], members: &'a [Arc<str>]) -> impl Iterator<Item = (&'a Group, &'a Arc<str>)> {
-    groups.iter().flat_map(move |group| members.iter().map(move |member| (group, member)))
 }

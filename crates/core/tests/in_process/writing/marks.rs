@@ -571,21 +571,3 @@ async fn invalidations_of_other_tags_remove_nothing_even_after_an_exchange_of_ma
     }
     assert_eq!(count, others.len());
 }
-
-#[tokio::test(start_paused = true)]
-async fn members_send_their_marks_only_to_a_joiner_that_has_not_fetched_them() {
-    for has_fetched in [true, false] {
-        let mut cluster = Cluster::with_claims(3, &GroupConfig::default());
-        cluster.set_states(&[(2, MemberState::Joining)]);
-        let is_marks = |call: &ControlCall| matches!(call, ControlCall::Marks { .. });
-        if !has_fetched {
-            MessageFilter::install(&cluster, 0, is_marks).reject();
-        }
-        cluster.start_claims();
-        sleep(TIMEOUT).await;
-        let joiner = MessageFilter::install(&cluster, 2, is_marks);
-        cluster.set_states(&[]);
-        sleep(LEASE / 2).await;
-        assert_eq!(joiner.withheld_count(), usize::from(!has_fetched));
-    }
-}
