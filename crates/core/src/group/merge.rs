@@ -283,7 +283,13 @@ impl SplitMerger {
         let store = self.cache.store();
         let Some(theirs) = theirs else { return drop(store.remove(key.as_bytes())) };
         let is_wanted = match self.cache.peek_main(key) {
-            Some(mine) => mine.meta().version < theirs.meta.version,
+            Some(mine) => {
+                // If both sides have only changed the ttl, the versions don't say which did so last (V3).
+                let has_same_content = mine.meta().version.reading() == theirs.meta.version.reading();
+                let their_expiry = theirs.meta.ttl_left.map_or(Moment::NEVER, |left| self.cache.now() + left);
+                mine.meta().version < theirs.meta.version
+                    || (has_same_content && mine.meta().fresh_until < their_expiry)
+            }
             // An edit keeps the load start. So this side has removed a value that the other has only edited.
             None => theirs.meta.load_start >= split_at.reading(),
         };

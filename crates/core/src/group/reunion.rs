@@ -35,6 +35,8 @@ const SPLIT_TIME: Duration = Duration::from_secs(30);
 /// Requests wait while entries are stored again. Those that are left after this time are dropped.
 const RESTORE_TIME_MAX: Duration = Duration::from_secs(2);
 
+type RankedEntry = (Hit, EvictionRank);
+
 pub(crate) struct Reunion {
     cluster: Arc<Cluster>,
     ownership: Arc<SlotOwnership>,
@@ -57,7 +59,7 @@ struct RecordStart {
 /// What this node has saved from the purges for one peer, under the present view.
 struct SparedEntries {
     peer: Arc<str>,
-    entries: Vec<(Hit, EvictionRank)>,
+    entries: Vec<RankedEntry>,
     /// The slots whose entries are checked against the peer's record. Any other reason for a purge removes a slot.
     checked: SlotSet,
     /// The slots whose takeover the peer has announced. A further announcement may be newer than its record.
@@ -176,7 +178,7 @@ impl Reunion {
                     checked: SlotSet::default(),
                     announced: SlotSet::default(),
                     until,
-                })
+                });
             }
         }
     }
@@ -187,7 +189,7 @@ impl Reunion {
     }
 
     /// Removes the entries of `slots`, and returns them with the peer for which they were set aside.
-    fn take(&self, slots: &SlotSet) -> Option<(Arc<str>, Vec<(Hit, EvictionRank)>)> {
+    fn take(&self, slots: &SlotSet) -> Option<(Arc<str>, Vec<RankedEntry>)> {
         let mut spared = self.spared.lock();
         let SparedEntries { peer, entries, .. } = spared.as_mut()?;
         let taken: Vec<_> = entries.extract_if(.., |(hit, _)| slots.contains(hit.meta().slot)).collect();
@@ -209,7 +211,7 @@ impl Reunion {
         };
 
         let store = self.cache.store();
-        let is_current = |(hit, _): &(Hit, EvictionRank)| {
+        let is_current = |(hit, _): &RankedEntry| {
             // The peer could not read this node's clock (T1), so its marks count against later loads too.
             let is_marked = store.is_invalidated(hit.clone().into_value().as_ref(), split.since.reading());
             let was_reloaded = store.peek(hit.key(), self.cache.now()).is_some();

@@ -92,7 +92,7 @@ impl<'a> StoppingNode<'a> {
     pub async fn prepare_to_leave_first(&self) {
         self.0.0.copy_watch.note_leaving_first();
         let tell = |peer| async move { _ = self.ask(&peer).await };
-        fan_out(self.0.view().peer_names(), tell).collect().await
+        fan_out(self.0.view().peer_names(), tell).collect::<()>().await;
     }
 
     /// Returns the peers that said in the last seconds that they were stopping. They may have left since.

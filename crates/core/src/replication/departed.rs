@@ -69,7 +69,9 @@ impl Replication {
     /// view changes.
     pub(super) async fn wait_until_peers_replicated(&self, view: &View, departed: &[Arc<str>]) {
         let Some(group) = self.groups.writing_behind().first().map(|group| group.name().clone()) else { return };
-        fan_out(view.peer_names(), |peer| self.wait_until_peer_replicated(peer, &group, departed)).collect().await
+        fan_out(view.peer_names(), |peer| self.wait_until_peer_replicated(peer, &group, departed))
+            .collect::<()>()
+            .await;
     }
 
     async fn wait_until_peer_replicated(&self, peer: Arc<str>, group: &Arc<str>, departed: &[Arc<str>]) {
@@ -80,7 +82,7 @@ impl Replication {
                 Ok(RecordsPage { missing, .. }) if departed.iter().any(|name| missing.contains(name)) => {}
                 Ok(_) | Err(Refused(Refusal::NoJournal | Refusal::Unsupported)) => return,
                 Err(error @ (Refused(_) | Gone(_) | Unanswered(_))) => {
-                    tracing::debug!(%peer, %error, "failed to ask a member where its replicas are")
+                    tracing::debug!(%peer, %error, "failed to ask a member where its replicas are");
                 }
             }
             backoff.wait(&self.cluster).await;

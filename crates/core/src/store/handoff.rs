@@ -153,16 +153,17 @@ impl MemoryStore {
             let (shard, mut puts) = (position.shard, Vec::new());
             while position.shard == shard && !position.is_at_end() {
                 for (hit, rank) in self.next_ranked(&mut position, TOUCHED_MAX, now, |_| true) {
-                    if let EvictionRank::Put { heat, .. } = rank {
-                        puts.push((hit, heat));
+                    if let EvictionRank::Put { heat, is_active } = rank {
+                        puts.push((hit, is_active, heat));
                     }
                 }
             }
-            puts.sort_by_cached_key(|(hit, _)| hit.meta().version);
-            let inactive_bytes = puts.iter().map(|(hit, _)| hit.entry().cost()).sum::<u64>() / 2;
+            // The version of a value whose ttl is being renewed stays old, but its half shows that it is in use.
+            puts.sort_by_cached_key(|(hit, was_active, _)| (*was_active, hit.meta().version));
+            let inactive_bytes = puts.iter().map(|(hit, ..)| hit.entry().cost()).sum::<u64>() / 2;
             let mut older_bytes = 0;
             let mut ranked = Vec::with_capacity(puts.len());
-            for (hit, heat) in puts {
+            for (hit, _, heat) in puts {
                 let is_active = older_bytes >= inactive_bytes;
                 older_bytes += hit.entry().cost();
                 ranked.push((hit, is_active, heat));

@@ -137,10 +137,14 @@ pub fn announced_over_link(dns: Arc<dyn Membership>, node: &NodeBuilder, securit
     Arc::new(RollCall::new(dns, node.identity(), GrpcTransport::with_security(security.clone())))
 }
 
-/// Announces that a running node takes keys, once its open groups have the invalidation marks. Waits for as long as the
-/// registry is unreachable.
-pub async fn announce_serving(node: &Node, membership: &dyn Membership) {
+/// Announces that a running node takes keys, once its open groups have the invalidation marks.
+pub async fn announce_when_ready(node: &Node, membership: &dyn Membership) {
     wait_for_marks(node).await;
+    announce_serving(membership).await;
+}
+
+/// Announces that a running node takes keys. Waits for as long as the registry is unreachable.
+pub async fn announce_serving(membership: &dyn Membership) {
     while let Err(error) = membership.announce(MemberState::Serving).await {
         tracing::error!(%error, "failed to announce this node as serving");
         // Another node has the name, and will keep it.

@@ -12,7 +12,7 @@ mod tests;
 
 pub use drain::{Drain, DrainBudget, warn_of_dead_letters};
 pub(crate) use join::has_serving_peer;
-pub use join::{Join, announce_serving, announced_over_link};
+pub use join::{Join, announce_serving, announce_when_ready, announced_over_link};
 use larder_core::Membership;
 pub use overtime::COPY_OVERTIME_MAX;
 use tokio::time::{Instant, timeout_at};

@@ -26,7 +26,7 @@ use super::{
     settings::ClusterSettings,
     shutdown::LEAVE_TIME_MAX,
 };
-use crate::lifecycle::{Join, announce_serving, announced_over_link, has_serving_peer};
+use crate::lifecycle::{Join, announce_when_ready, announced_over_link, has_serving_peer};
 
 /// How long a node stays a joining member for lack of a group. Once it is listed as serving, peers' requests wait as
 /// long for further groups. Previous owners wait for the same time.
@@ -276,7 +276,7 @@ impl DeferredAnnouncement {
         } else {
             self.wait_for_program().await;
         }
-        announce_serving(&self.core, &*self.source.membership).await;
+        announce_when_ready(&self.core, &*self.source.membership).await;
     }
 
     async fn wait_for_program(&self) {

@@ -6,7 +6,7 @@ use larder::{
         stats::Protocol,
         testing::{clock::TokioClock, fake_peer::FakeNetwork, registry::Registry},
     },
-    lifecycle::announce_serving,
+    lifecycle::announce_when_ready,
 };
 
 use super::*;
@@ -22,7 +22,7 @@ async fn joiner_that_is_slow_to_get_the_marks_causes_no_loads() {
         let node = builder.membership(membership.clone()).transport(network.for_new_node()).start().await.unwrap();
         network.add(name, node.core().service(Protocol::Grpc));
         let group = origin.open(&node);
-        announce_serving(node.core(), &*membership).await;
+        announce_when_ready(node.core(), &*membership).await;
         (node, group)
     };
     let (a, group) = start("a", 1).await;

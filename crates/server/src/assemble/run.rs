@@ -5,7 +5,7 @@ use std::{future::pending, time::Duration};
 use futures_util::{FutureExt, future::OptionFuture};
 use larder::{
     core::behind::Records,
-    lifecycle::{Drain, announce_serving, warn_of_dead_letters},
+    lifecycle::{Drain, announce_when_ready, warn_of_dead_letters},
     peer::{
         internal::{UnfinishedWork, serve_node_beside},
         security::Port,
@@ -76,7 +76,7 @@ impl Daemon {
 
         let lifecycle = async {
             tokio::select! {
-                () = announce_serving(node.core(), &*membership).then(|()| pending()) => {}
+                () = announce_when_ready(node.core(), &*membership).then(|()| pending()) => {}
                 () = wait_for_stop(shutdown, &stopping, self.shutdown_delay) => {}
             }
             self.draining.send_replace(true);

@@ -5,7 +5,7 @@ use std::{future::pending, io, sync::Arc, time::Duration};
 use futures_util::{FutureExt, TryFutureExt, future};
 use larder::{
     NodeBuilder,
-    lifecycle::{Drain, Join, announce_serving},
+    lifecycle::{Drain, Join, announce_when_ready},
 };
 use larder_cluster::Static;
 use larder_core::{
@@ -89,7 +89,7 @@ impl Process {
         port.send_replace(Some(endpoint.clone()));
         world.open_nodes.lock()[self.node] = Some((node.core().clone(), Handle::current()));
         tokio::select! {
-            () = announce_serving(node.core(), &*membership).then(|()| pending()) => {}
+            () = announce_when_ready(node.core(), &*membership).then(|()| pending()) => {}
             () = self.stop.notified() => {}
         }
 

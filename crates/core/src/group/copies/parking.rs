@@ -196,6 +196,6 @@ impl CopyParts {
                 tracing::debug!(%member, %error, "a member has not confirmed a notice about copies");
             }
         };
-        fan_out(self.cluster.view().peer_names(), tell).collect().await
+        fan_out(self.cluster.view().peer_names(), tell).collect::<()>().await;
     }
 }

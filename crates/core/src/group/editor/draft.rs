@@ -187,7 +187,8 @@ impl Draft {
         KeptMeta {
             fresh_until: matches!(self.expiry, Expiry::Kept(_)).then_some(stored.fresh_until),
             load_start: (!self.is_replaced).then_some(stored.load_start),
-            version: self.version,
+            // An editor may have put another key's draft in this place.
+            version: self.version.filter(|version| *version == stored.version),
         }
     }
 

@@ -40,7 +40,7 @@ impl ClaimDriver {
 
     async fn exchange_group_marks(&self, groups: &[Group], members: Vec<Arc<str>>) {
         let pairs = groups.iter().flat_map(|group| members.iter().map(move |member| (group, member)));
-        fan_out(pairs, |(group, member)| self.exchange_marks(group, member)).collect().await
+        fan_out(pairs, |(group, member)| self.exchange_marks(group, member)).collect::<()>().await;
     }
 
     async fn exchange_marks(&self, group: &Group, member: &Arc<str>) {

@@ -251,6 +251,6 @@ impl Exclusions {
             let call = ControlCall::Vouch { within: Duration::ZERO, after: None };
             self.note_reply(&link, &self.node.cluster.ask_over(&link, call, deadline - Instant::now()).await);
         };
-        fan_out(links, ask).collect().await
+        fan_out(links, ask).collect::<()>().await;
     }
 }

@@ -224,7 +224,7 @@ impl Reconciler {
                 }
             }
         };
-        fan_out(members, reconcile).collect().await
+        fan_out(members, reconcile).collect::<()>().await;
     }
 
     async fn send_reconcile_request(&self, from: Arc<str>, wait: Duration) -> Result<ReconcileReport, ContactFailure> {

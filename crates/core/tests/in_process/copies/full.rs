@@ -168,8 +168,12 @@ async fn values_that_are_evicted_while_their_slot_arrives_leave_its_copy() {
     cluster.assert_protected(&[0, 1, 2]).await;
 }
 
+const USES: [(Policy, Option<Duration>); 3] =
+    [(Policy::S3Fifo, None), (Policy::S3Fifo, Some(Duration::from_secs(3_600))), (Policy::Lru, None)];
+
 /// Fills three nodes with idle values, while the oldest values, those of [`keys`], are read again and again.
-async fn start_full_with_read_values(policy: Policy) -> Cluster {
+/// With `new_ttl`, each read is followed by a renewal, as for a session.
+async fn start_full_with_read_values(policy: Policy, new_ttl: Option<Duration>) -> Cluster {
     let open =
         |node: &Node| open_with(node, GroupConfig { capacity_bytes: CAPACITY, policy, ..GroupConfig::default() });
     let cluster = start_with(members(&names(3)), open).await;
@@ -180,7 +184,11 @@ async fn start_full_with_read_values(policy: Policy) -> Cluster {
             cluster.put(0, &format!("idle{round}-{number}"), &value).await.unwrap();
         }
         for key in keys() {
-            assert!(cluster.read(cluster.owner(&key), &key).await.is_some(), "{key}");
+            let owner = cluster.owner(&key);
+            assert!(cluster.read(owner, &key).await.is_some(), "{key}");
+            if new_ttl.is_some() {
+                cluster.groups[owner].set_ttl(&Key::new(key).unwrap(), new_ttl, TIMEOUT).await.unwrap();
+            }
         }
     }
     sleep(RESIZE_TIME).await;
@@ -189,8 +197,8 @@ async fn start_full_with_read_values(policy: Policy) -> Cluster {
 
 #[tokio::test(start_paused = true)]
 async fn full_sharded_group_keeps_the_read_values_of_a_crashed_node() {
-    for policy in [Policy::S3Fifo, Policy::Lru] {
-        let cluster = start_full_with_read_values(policy).await;
+    for (policy, new_ttl) in USES {
+        let cluster = start_full_with_read_values(policy, new_ttl).await;
         cluster.crash(0);
         cluster.remove(0, &[1, 2]);
         sleep(FAILOVER_TIME).await;
@@ -200,8 +208,8 @@ async fn full_sharded_group_keeps_the_read_values_of_a_crashed_node() {
 
 #[tokio::test(start_paused = true)]
 async fn full_sharded_group_keeps_the_read_values_of_a_drained_node() {
-    for policy in [Policy::S3Fifo, Policy::Lru] {
-        let cluster = start_full_with_read_values(policy).await;
+    for (policy, new_ttl) in USES {
+        let cluster = start_full_with_read_values(policy, new_ttl).await;
         cluster.drain_fully(0).await;
         sleep(FAILOVER_TIME).await;
         cluster.assert_all(1, "read").await;

@@ -104,6 +104,20 @@ async fn value_that_one_side_has_deleted_stays_deleted_although_the_other_has_ex
 }
 
 #[tokio::test(start_paused = true)]
+async fn value_whose_ttl_both_sides_have_changed_keeps_the_later_expiry() {
+    let split = Split::start(open).await;
+    let key = keys().find(|key| split.cluster.owner(key) == 2).unwrap();
+    split.cut_off_last_node().await;
+    let session = Key::new(key.clone()).unwrap();
+    for (side, secs) in [(2, 10), (0, 600)] {
+        assert!(split.cluster.groups[side].set_ttl(&session, Some(Duration::from_secs(secs)), TIMEOUT).await.unwrap());
+    }
+    split.heal().await;
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(split.cluster.read(0, &key).await.as_deref(), Some("old"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn deleted_value_does_not_come_back_if_its_side_has_changed_too_many_keys_to_remember() {
     let split = Split::start(open).await;
     let (key, view) = (keys().find(|key| split.cluster.owner(key) == 0).unwrap(), split.cluster.nodes[0].view());

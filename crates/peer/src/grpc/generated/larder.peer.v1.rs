@@ -215,7 +215,6 @@ pub mod request {
         /// Since protocol version 1.
         #[prost(message, tag = "95")]
         AnnounceLabels(super::AnnounceLabels),
-        ///
         #[prost(message, tag = "96")]
         FetchKeys(super::FetchKeys),
         /// Stands for any other operation except a get or a write.

@@ -105,7 +105,7 @@ async fn requests_match_the_recording_and_old_responses_are_understood() {
 fn shared_fields(mut frame: Frame) -> Vec<Answer> {
     match &mut frame.answers[0].outcome {
         Some(Outcome::EntryPage(page)) => {
-            page.entries = Entries::decode(&*page.entries).unwrap().encode_to_vec().into()
+            page.entries = Entries::decode(&*page.entries).unwrap().encode_to_vec().into();
         }
         Some(Outcome::Failed(failed)) => failed.refusal = None,
         _ => {}
