@@ -48,7 +48,7 @@ struct MemberRecord {
     /// When it left the view, and the link over which slots can still be claimed from it.
     departure: Option<(Moment, Arc<Peer>)>,
     /// Set if it was already serving when it entered the view, and so may come from the other side of a partition.
-    reunion: Option<Reunion>,
+    reunion: Option<ReturnRecord>,
     /// Whether it has just joined or started serving, and must be asked which slots it served (W5).
     is_newcomer: bool,
     /// Whether this node must still ask it which slots it served, because it did not respond or joined first.
@@ -68,7 +68,7 @@ struct MemberRecord {
 }
 
 #[derive(Clone, Copy)]
-struct Reunion {
+struct ReturnRecord {
     at: Moment,
     /// Whether the member has served slots of this node, if that is known. A joiner's first announcement as serving can
     /// overtake its report that it has not.
@@ -201,7 +201,7 @@ impl KnownMembers {
                 if takes_keys && !is_reconciled {
                     joined.unreconciled.push(member.name.clone());
                     if status == ServingStatus::AlreadyServing {
-                        record.reunion = Some(Reunion { at: now, has_served: was_removed.then_some(true) });
+                        record.reunion = Some(ReturnRecord { at: now, has_served: was_removed.then_some(true) });
                     }
                 }
             }
