@@ -64,6 +64,11 @@ pub(super) struct RecordSources {
     previous: Names,
     /// The previous owners among them, except those that turn out to lack records.
     witnesses: Names,
+    /// Whether one of them has turned out to lack records.
+    has_unfinished_witness: bool,
+    /// The members that lacked records, and could not say who has them. They may be named as previous owners only later.
+    uninformed: Names,
+
     /// Members that any earlier recovery of the slots was missing, here or on a peer.
     named: Names,
     missing_max: usize,
@@ -122,6 +127,8 @@ impl RecordSources {
             required,
             listed: Names::new(),
             has_uninformed_releaser: false,
+            has_unfinished_witness: false,
+            uninformed: Names::new(),
             is_joiner,
             is_static,
         };
@@ -166,13 +173,16 @@ impl RecordSources {
     pub(super) fn mark_responded(&mut self, name: &Arc<str>, missing: Vec<Arc<str>>) {
         self.pending.remove(name);
         self.responded.insert(name.clone());
+        if missing.contains(name) && missing.iter().all(|other| other == name) {
+            self.uninformed.insert(name.clone());
+        }
         if self.releasers.contains(name) && missing.contains(name) {
             // This previous owner had not received all records itself. The members that it was waiting for have
             // the rest, and their second copies may be on members that have since left.
             self.releasers.extend(missing.iter().filter(|other| **other != self.me).cloned());
-            self.witnesses.remove(name);
+            self.has_unfinished_witness |= self.witnesses.remove(name);
             self.requires_listed = true;
-            self.has_uninformed_releaser |= missing.iter().all(|other| other == name);
+            self.has_uninformed_releaser |= self.uninformed.contains(name);
             self.required.append(&mut self.listed);
         }
         if self.required.contains(name) {
@@ -184,8 +194,14 @@ impl RecordSources {
 
     /// Returns whether a member of this node's last run has handed over all records of some slots. It has waited for
     /// the other such members in turn, so the cluster has gone on with their records.
+    ///
+    /// If that member was still recovering, it counts once this node has heard from all that it was waiting for.
     pub(super) fn has_witness(&self) -> bool {
-        !self.is_static && !self.witnesses.is_disjoint(&self.responded)
+        let has_heard_all =
+            self.releasers.union(&self.named).all(|name| *name == self.me || self.responded.contains(name));
+        let has_finished_for_it =
+            self.has_unfinished_witness && has_heard_all && self.releasers.is_disjoint(&self.uninformed);
+        !self.is_static && (has_finished_for_it || !self.witnesses.is_disjoint(&self.responded))
     }
 
     /// Stops waiting for the unreachable leavers that the previous owners did not need. Releases arrive in any

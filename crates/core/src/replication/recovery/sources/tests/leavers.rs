@@ -72,3 +72,18 @@ fn previous_owners_are_named_while_only_leavers_have_yet_to_answer() {
     names(&["first", "middle"]).iter().for_each(|name| sources.mark_responded(name, Vec::new()));
     assert_eq!(sources.missing(is_staying, false), names(&["middle"]));
 }
+
+#[test]
+fn previous_owner_that_was_still_recovering_is_a_witness_once_its_sources_had_all_records() {
+    for (by_first, is_witness) in [(&[][..], true), (&["first"], false), (&["first", "x"], false)] {
+        for order in [[0, 1], [1, 0]] {
+            let mut sources = joiner(&["x", "middle"], &[]);
+            let replies = [("first", by_first), ("middle", &["first", "middle"])];
+            for (name, missing) in order.map(|index| replies[index]) {
+                assert!(!sources.has_witness());
+                sources.mark_responded(&name.into(), names(missing).into_iter().collect());
+            }
+            assert_eq!(sources.has_witness(), is_witness, "{by_first:?} {order:?}");
+        }
+    }
+}
