@@ -76,6 +76,8 @@ pub(super) struct Collection {
     was_small: bool,
     /// Whether this has become a tree since it was opened.
     is_converted: bool,
+    /// The members that the latest scan has listed, each after its place in the scan's order.
+    pub(super) scanned: Vec<(u64, Bytes)>,
     form: CollectionForm,
 }
 
@@ -93,13 +95,14 @@ impl Collection {
                 kind,
                 was_small: false,
                 is_converted: false,
+                scanned: Vec::new(),
                 form: CollectionForm::Tree { tree: tree.clone(), is_changed: false },
             });
         }
         let bytes = draft.value().map(Value::to_bytes).unwrap_or_default();
         let was_small = bytes.len() < TREE_LEN_MIN;
         let flat = FlatCollection::open(kind, bytes, version_of(draft), kept)?;
-        Some(Self { kind, was_small, is_converted: false, form: CollectionForm::Flat(flat) })
+        Some(Self { kind, was_small, is_converted: false, scanned: Vec::new(), form: CollectionForm::Flat(flat) })
     }
 
     pub(super) fn encoded_len(&self) -> usize {
@@ -184,6 +187,10 @@ impl Collection {
             CollectionForm::Flat(flat) => flat.items().into_iter(),
             CollectionForm::Tree { tree, .. } => self.items_in(0..tree.count()).into_iter(),
         }
+    }
+
+    pub(super) fn names(&self) -> Vec<Bytes> {
+        self.items().map(|(name, _)| name).collect()
     }
 
     /// Returns the rank of the first item whose name is not `is_before`.

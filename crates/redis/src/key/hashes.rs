@@ -2,7 +2,7 @@
 
 use super::{
     Target,
-    collection::CollectionKind::Hash,
+    collection::{Collection, CollectionKind::Hash},
     members::{random_ranks, scan},
     numbers::{add, add_floats, float},
 };
@@ -54,7 +54,7 @@ pub(crate) fn hstrlen(key: &mut Target<'_>, args: Args<'_>) -> Result {
 }
 
 pub(crate) fn hscan(key: &mut Target<'_>, args: Args<'_>) -> Result {
-    scan(key, args, |key| Ok(key.collection(Hash)?.items().collect()), Some)
+    scan(key, Hash, args, Collection::names, |hash, field| hash.get(&field).map(|value| [field, value]))
 }
 
 pub(crate) fn hrandfield(key: &mut Target<'_>, args: Args<'_>) -> Result {

@@ -6,7 +6,10 @@ use bytes::Bytes;
 use indexmap::IndexSet;
 use larder_core::internal::crc_32;
 
-use super::{Target, collection::CollectionKind};
+use super::{
+    Target,
+    collection::{Collection, CollectionKind},
+};
 use crate::{
     glob::ScanArgs,
     wire::{Args, Reply, ReplyError, Result, integer},
@@ -20,38 +23,43 @@ const ONE_PAGE_MAX: usize = 512;
 const PAGES_MAX: usize = 64;
 const PAGE_FLOOR_MAX: usize = 2_000;
 
-/// Returns one page of a collection. `members` lists the names, each with what `value_of` needs.
+/// Returns one page of a collection. `names_in` lists its members, and `words_of` looks one up for the reply.
 ///
 /// A cursor is a place in the order of the names' checksums. That order is the same on every node, and does not change
-/// while members come and go, so a scan returns each member that stays.
-pub(super) fn scan<T>(
+/// while members come and go, so a scan returns each member that stays. A scan need not return a member that was added
+/// after its first page, so the later pages of a script reuse the list.
+pub(super) fn scan<const WORDS: usize>(
     key: &mut Target<'_>,
+    kind: CollectionKind,
     args: Args<'_>,
-    members: impl FnOnce(&mut Target<'_>) -> Result<Vec<(Bytes, T)>>,
-    value_of: impl Fn(T) -> Option<Bytes>,
+    names_in: impl FnOnce(&Collection) -> Vec<Bytes>,
+    words_of: impl Fn(&Collection, Bytes) -> Option<[Bytes; WORDS]>,
 ) -> Result {
     let ScanArgs { cursor, count, glob, type_name: None } = ScanArgs::parse(&args[1..])? else {
         return Err(ReplyError::SYNTAX);
     };
-    let members = members(key)?;
-    key.charge(members.iter().map(|(name, _)| name.len()).sum())?;
-    let places = Vec::from_iter(members.iter().map(|(name, _)| u64::from(crc_32(name))));
-    let end = end_of_page(&places, cursor, count);
+    let collection = key.collection(kind)?;
+    if cursor == 0 || collection.scanned.is_empty() {
+        let names = names_in(collection);
+        key.charge(names.iter().map(Bytes::len).sum())?;
+        key.collection(kind)?.scanned = names.into_iter().map(|name| (u64::from(crc_32(&name)), name)).collect();
+    }
+    let members = &key.collection(kind)?.scanned;
+    let end = end_of_page(members, cursor, count);
     let is_on_page = |place: u64| cursor <= place && end.is_none_or(|end| place < end);
-    let page = Vec::from_iter(
-        members.into_iter().zip(places).filter(|(_, place)| is_on_page(*place)).map(|(member, _)| member),
-    );
-    key.charge(glob.cost(page.iter().map(|(name, _)| name.len()).sum()))?;
-    let matching = page.into_iter().filter(|(name, _)| glob.matches(name));
-    let words = matching.flat_map(|(name, value)| [Some(name), value_of(value)]).flatten().map(Reply::bulk);
+    let page = Vec::from_iter(members.iter().filter(|(place, _)| is_on_page(*place)).map(|(_, name)| name.clone()));
+    key.charge(glob.cost(page.iter().map(Bytes::len).sum()))?;
+    let collection = key.collection(kind)?;
+    let matching = page.into_iter().filter(|name| glob.matches(name));
+    let words = matching.filter_map(|name| words_of(collection, name)).flatten().map(Reply::bulk);
     Ok(Reply::Array(vec![Reply::bulk(end.unwrap_or(0).to_string()), Reply::Array(words.collect())]))
 }
 
 /// Returns the cursor of the next page, or `None` if this is the last.
-fn end_of_page(places: &[u64], cursor: u64, count: usize) -> Option<u64> {
-    let page_len = count.max((places.len() / PAGES_MAX).min(PAGE_FLOOR_MAX));
-    let mut ahead = Vec::from_iter(places.iter().copied().filter(|place| cursor <= *place));
-    if places.len() <= ONE_PAGE_MAX || ahead.len() <= page_len {
+fn end_of_page(members: &[(u64, Bytes)], cursor: u64, count: usize) -> Option<u64> {
+    let page_len = count.max((members.len() / PAGES_MAX).min(PAGE_FLOOR_MAX));
+    let mut ahead = Vec::from_iter(members.iter().map(|(place, _)| *place).filter(|place| cursor <= *place));
+    if members.len() <= ONE_PAGE_MAX || ahead.len() <= page_len {
         return None;
     }
     // Members with the same checksum share a page.

@@ -98,7 +98,7 @@ pub(crate) fn scard(key: &mut Target<'_>, _: Args<'_>) -> Result {
 }
 
 pub(crate) fn sscan(key: &mut Target<'_>, args: Args<'_>) -> Result {
-    scan(key, args, |key| Ok(key.collection(Set)?.items().collect()), |_| None)
+    scan(key, Set, args, Collection::names, |set, member| set.get(&member).map(|_| [member]))
 }
 
 pub(crate) fn srandmember(key: &mut Target<'_>, args: Args<'_>) -> Result {

@@ -219,11 +219,11 @@ pub(crate) fn zpop(key: &mut Target<'_>, args: Args<'_>, is_reversed: bool) -> R
 }
 
 pub(crate) fn zscan(key: &mut Target<'_>, args: Args<'_>) -> Result {
-    let members = |key: &mut Target<'_>| {
-        let set = key.collection(SortedSet)?;
-        Ok(members_in(set, 0..set.len() / 2, false, 0, usize::MAX).collect())
-    };
-    scan(key, args, members, |score| Some(format_float(score, None).into()))
+    let names_in =
+        |set: &Collection| members_in(set, 0..set.len() / 2, false, 0, usize::MAX).map(|(member, _)| member).collect();
+    scan(key, SortedSet, args, names_in, |set, member| {
+        score_of(set, &member).map(|score| [member, format_float(score, None).into()])
+    })
 }
 
 pub(crate) fn zrandmember(key: &mut Target<'_>, args: Args<'_>) -> Result {

@@ -125,3 +125,25 @@ async fn a_scan_returns_each_member_that_stays_in_bounded_pages_at_any_node() {
     let small = cluster.connect(1).ask("HSET small b 1 a 2; HSCAN small 0 COUNT 1").await;
     assert_eq!(small, "2; [0 [b 1 a 2]]");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_script_lists_a_collection_once_per_scan_and_sees_its_own_changes() {
+    let cluster = Cluster::new().await;
+    let mut client = cluster.connect(0);
+    // A list of these names for each page would exceed `COST_MAX` in three scans.
+    let fill = "for i = 1, 640 do redis.call('hset', KEYS[1], i .. string.rep('x', 5000), 1) end";
+    client.ask(&format!("EVAL \"{fill}\" 1 h")).await;
+    let sum = "local function sum(cursor) local total = 0 \
+        repeat local page = redis.call('hscan', KEYS[1], cursor) cursor = page[1] \
+        for i = 2, #page[2], 2 do total = total + page[2][i] end until cursor == '0' return total end";
+    let sums = client.ask(&format!("EVAL \"{sum} return {{sum('0'), sum('0'), sum('0')}}\" 1 h")).await;
+    assert_eq!(sums, "[640 640 640]");
+
+    let change = "redis.call('hscan', KEYS[1], 0) \
+        redis.call('hdel', KEYS[1], '1' .. string.rep('x', 5000)) \
+        redis.call('hset', KEYS[1], '2' .. string.rep('x', 5000), 101) \
+        local continued = sum('1') \
+        redis.call('hset', KEYS[1], 'new', 1000)";
+    let sums = client.ask(&format!("EVAL \"{sum} {change} return {{continued, sum('0')}}\" 1 h")).await;
+    assert_eq!(sums, "[739 1739]");
+}
