@@ -51,9 +51,12 @@ impl CacheLayer {
             return PageFit::Incompatible;
         };
         let (allowed_ms, given_ms) = (allowed.lifetime_ms(), page.freshness.lifetime_ms());
+        // A page whose lifetime comes from a rule is only for anonymous clients, so it can't replace one for all.
+        let reaches_same_clients =
+            (allowed.is_explicit || !page.freshness.is_explicit) && (allowed.is_public || !page.freshness.is_public);
         if other.has_all_safeguards_of(own) && given_ms <= allowed_ms {
             PageFit::Usable
-        } else if own.has_all_safeguards_of(other) && allowed_ms <= given_ms {
+        } else if own.has_all_safeguards_of(other) && allowed_ms <= given_ms && reaches_same_clients {
             PageFit::TooLax
         } else {
             PageFit::Incompatible

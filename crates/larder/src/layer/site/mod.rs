@@ -72,16 +72,16 @@ impl PageRule {
     /// Returns a hash of the cookies that `drop_set_cookie` removes even if a bypass lists them. Ignoring a cookie makes
     /// a request less personal, but it also lets the response to a login be stored. So neither list of two is safer.
     fn stamp_of_overlooked_logins(&self, bypasses_any_cookie: bool) -> u64 {
-        let mut overlooked = NamePatterns::default();
+        let (mut exempt, mut ignored) = (NamePatterns::default(), NamePatterns::default());
         if self.actions.drop_set_cookie {
-            overlooked.add(if bypasses_any_cookie {
-                &self.actions.filter.ignore_cookies
-            } else {
-                &self.exempt_cookies
-            });
+            exempt.add(&self.exempt_cookies);
+            if bypasses_any_cookie {
+                ignored.add(&self.actions.filter.ignore_cookies);
+            }
         }
         let mut stamp = KeyInput::new();
-        overlooked.add_to_stamp(&mut stamp);
+        exempt.add_to_stamp(&mut stamp);
+        ignored.add_to_stamp(&mut stamp);
         stamp.hash().prefix()
     }
 }

@@ -164,6 +164,23 @@ async fn nodes_with_different_rules_settle_on_pages_that_each_of_them_allows() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn page_for_clients_with_cookies_is_not_replaced_by_one_that_they_may_not_have() {
+    let rules = |cookies| {
+        let mut rules = bypassing(cookies);
+        rules.add_rule(1, &RuleConditions::default(), with_ttl(60));
+        rules
+    };
+    let [lax, strict] = settled_proxies([rules(&["a"]), rules(&["a", "b"])]).await;
+    let anonymous = "GET /a\nx-cache-control: max-age=60";
+    let with_cookie = &*format!("{anonymous}\ncookie: b=1");
+    assert_eq!(lax.send(with_cookie).await.run, Some(1));
+    for _ in 0..3 {
+        assert_eq!(strict.send(anonymous).await.run, Some(2));
+        assert_eq!(lax.send(with_cookie).await.run, Some(3));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn node_that_may_not_store_a_page_leaves_it_to_those_that_may() {
     let with_cookie = format!("GET /a\n{FRESH}\nx-set-cookie: a=1");
     let dropping = RuleActions { drop_set_cookie: true, ..RuleActions::default() };
@@ -177,7 +194,7 @@ async fn node_that_may_not_store_a_page_leaves_it_to_those_that_may() {
 
 #[tokio::test(start_paused = true)]
 async fn response_to_a_login_is_retired_once_its_cookie_is_no_longer_ignored() {
-    let rules = |by_rule: &[&str], by_site: &[&str]| {
+    let rules = |by_rule: &[&str], by_site: &[&str], in_shop: &str| {
         let mut actions = RuleActions { drop_set_cookie: true, ..with_ttl(99) };
         actions.filter.ignore_cookies = by_rule.iter().collect();
         let mut site = RuleActions::default();
@@ -185,11 +202,14 @@ async fn response_to_a_login_is_retired_once_its_cookie_is_no_longer_ignored() {
         let mut rules = SiteRules::new(site);
         let logged_in = RuleConditions { cookies: vec!["session".into()], ..RuleConditions::default() };
         rules.add_bypass(None, &logged_in, RuleActions::default());
+        let shop = RuleConditions { paths: vec!["/shop/*".into()], cookies: vec![in_shop.into()], ..logged_in };
+        rules.add_bypass(Some(2), &shop, RuleActions::default());
         rules.add_rule(1, &RuleConditions::default(), actions);
         rules
     };
-    for corrected in [rules(&[], &[]), rules(&[], &["session"])] {
-        let [ignoring, corrected] = settled_proxies([rules(&["session"], &[]), corrected]).await;
+    for (by_site, in_shop) in [(&[][..], "cart"), (&["session"], "cart"), (&["session"], "*")] {
+        let [ignoring, corrected] =
+            settled_proxies([rules(&["session"], &[], in_shop), rules(&[], by_site, in_shop)]).await;
         ignoring.expect(&[("GET /a\nx-set-cookie: session=1", 1), ("GET /a", 1)]).await;
         corrected.expect(&[("GET /a", 2)]).await;
     }
