@@ -86,7 +86,7 @@ struct AuthorityHistory {
     /// The end of the last gap.
     gap_ended_at: Moment,
     /// The end of the last [long gap](Authority::last_long_gap).
-    long_gap_ended_at: Moment,
+    long_gap_ended_at: Option<Moment>,
     /// A proof from the series that followed the last gap in which peers took over, or may have. The time before the
     /// first proof is such a gap.
     after_replacement: Option<Arc<AcceptedProof>>,
@@ -357,12 +357,12 @@ impl Authority {
     }
 
     /// Returns when this node was last in a gap so long that another node may have joined, waited out its quiet period
-    /// and granted locks. That is the present while such a gap lasts, and the clock's origin if there has been none.
-    pub(crate) fn last_long_gap(&self) -> Moment {
+    /// and granted locks. That is the present while such a gap lasts.
+    pub(crate) fn last_long_gap(&self) -> Option<Moment> {
         let now = self.cluster.now();
         let read_at = self.latest.load().as_ref().map_or(self.started_at, |proof| proof.sent);
         let is_in_long_gap = self.uses_proofs() && now.since(read_at) >= QUIET_PERIOD;
-        if is_in_long_gap { now } else { self.history.lock().long_gap_ended_at }
+        if is_in_long_gap { Some(now) } else { self.history.lock().long_gap_ended_at }
     }
 
     pub(crate) fn proof_gap_count(&self) -> u64 {

@@ -94,8 +94,10 @@ impl LockWatch {
         let mut ledger = self.ledger.lock();
         let cluster = &self.cluster;
         // With a quorum, no run can grant locks unnoticed.
-        if !cluster.needs_quorum() {
-            ledger.restart_watch(self.authority.last_long_gap());
+        if !cluster.needs_quorum()
+            && let Some(gap_end) = self.authority.last_long_gap()
+        {
+            ledger.restart_watch(gap_end);
         }
         ledger.update(cluster.peek_view().members(), self.authority.lease(), cluster.has_quorum(), cluster.now());
         ledger
@@ -125,7 +127,15 @@ impl LockWatch {
     /// Returns whether a survey may end a quiet period. With a quorum or a registry, that needs no departure: slots
     /// are also taken from runs that return, and released by runs that have no proof.
     pub(super) fn may_survey(&self) -> bool {
-        self.knows_recent_runs() && (self.needs_confirmations() || self.ledger().has_departed_runs())
+        let needs_departure = !self.needs_confirmations() || self.may_have_missed_a_run();
+        self.knows_recent_runs() && (!needs_departure || self.ledger().has_departed_runs())
+    }
+
+    /// Returns whether a run that came and went during an outage of the registry may still have locks. A peer's ledger
+    /// does not rule that out, because a peer of the previous release takes no notice of such an outage.
+    fn may_have_missed_a_run(&self) -> bool {
+        let is_recent = |gap_end| self.cluster.now().since(gap_end) < QUIET_PERIOD;
+        !self.cluster.needs_quorum() && self.authority.last_long_gap().is_some_and(is_recent)
     }
 
     fn knows_recent_runs(&self) -> bool {
