@@ -21,12 +21,13 @@ use super::{
 };
 use crate::{
     Key, MemberState, Members, Moment, Version, View,
-    cluster::{Cluster, NodeRun},
-    message::{ChangePage, MoveOp, SplitPoint},
+    cluster::{Cluster, NEVER_LISTED, NodeRun},
+    message::{ChangePage, MoveOp, SplitPoint, TIMEOUT_MAX},
     ownership::{PurgeExemptions, Rival, SlotOwnership},
     placement::{Slot, SlotSet},
     store::{EvictionRank, Hit},
     support::{Rule, is_enabled},
+    types::HybridTime,
 };
 
 /// A node that is cut off removes its peers one after the other. Departures within this time belong to one split.
@@ -133,6 +134,8 @@ impl Reunion {
     ) -> ChangePage {
         let now = self.cluster.now();
         let member_for = self.cluster.known_members().member_for(name, *incarnation, now);
+        // Static lists may differ, and a node that has never listed the owner has served its slots too.
+        let member_for = member_for.filter(|time| *time != NEVER_LISTED);
         let start = self.record_start.lock();
         let since_view = start.as_ref().map(|start| (start.digest, now.since(start.at)));
         ChangePage { since_view, member_for, ..self.moves.changes.page(slots, after) }
@@ -232,7 +235,13 @@ impl Reunion {
     async fn changes_of(&self, peer: &str, slots: &SlotSet) -> Option<RecordedChanges> {
         let side = ask_for_changes(&self.cluster, &self.moves, peer, slots).await.ok()?;
         let (_, absence) = side.since_view.filter(|(digest, _)| *digest == self.cluster.view().digest())?;
-        (self.has_kept_all_but(peer, absence).await && self.marks.exchange_with(peer).await).then_some(side.changes)
+        // All marks may be too many to wait for. An invalidation that the peer has acknowledged on its own began at
+        // most one timeout before the split, and the others follow with the usual exchange (T2).
+        let split_at = side.changes.takeovers.iter().map(|(point, _)| point.since.reading()).min()?;
+        let since = HybridTime::before(split_at.wall_ms(), TIMEOUT_MAX);
+        let is_complete =
+            self.has_kept_all_but(peer, absence).await && self.marks.exchange_recent_with(peer, since).await;
+        is_complete.then_some(side.changes)
     }
 
     /// Returns whether this node and all its other peers have listed each other while `returned` was away. A node that

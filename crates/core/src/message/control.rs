@@ -116,6 +116,8 @@ pub enum ControlCall {
         marks: Vec<(Mark, HybridTime)>,
         /// The tag number at which the reply starts.
         page: u16,
+        /// The reply may leave out the marks that are older than this.
+        since: HybridTime,
     },
     /// An operation on a fill ticket, sent to the key's owner (F1).
     Ticket(TicketCall),

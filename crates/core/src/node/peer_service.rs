@@ -246,7 +246,7 @@ impl PeerService for NodePeerService {
                     node.group_for_peer(&group)?.marks().confirm_invalidation(&marks, to)?;
                     ControlReply::Raised
                 }
-                ControlCall::Marks { group, marks, page } => {
+                ControlCall::Marks { group, marks, page, since } => {
                     // The sender may not be a member yet. Note it before replying, so that any later invalidation waits
                     // for it to join.
                     node.0.cluster.note_marks_fetched_by(&from);
@@ -254,7 +254,7 @@ impl PeerService for NodePeerService {
                     if *own.peer_name() != group {
                         own.cache().note_dissenter(from, KeyLayout::of_peer_name(&group));
                     }
-                    own.if_known_as(&group)?.marks().exchange(&marks, page)?
+                    own.if_known_as(&group)?.marks().exchange(&marks, page, since)?
                 }
                 ControlCall::Replicas { view, dropped } => {
                     let server = node.0.write_behind.get().map(|replication| replication.server());

@@ -68,7 +68,7 @@ pub(super) fn sample_calls() -> [ControlCall; 45] {
         ControlCall::Revoke { group: "users".into(), key: make_key(b"k\xff/") },
         ControlCall::Clock,
         ControlCall::Raise { group: "users".into(), marks: vec![Mark::All], to: sample_version().reading() },
-        ControlCall::Marks { group: "users".into(), marks: sample_marks(), page: 7 },
+        ControlCall::Marks { group: "users".into(), marks: sample_marks(), page: 7, since: HybridTime::from_bits(3) },
         records_call(RecordsOp::Forget { slots: sample_slots() }),
         ControlCall::Replicas { view: u64::MAX, dropped: sample_slots() },
         ControlCall::Lock(LockCall::Acquire { name: sample_lock_name(), token: sample_token(), ttl, wait }),

@@ -186,7 +186,12 @@ pub async fn control_calls_arrive_unchanged(fixture: &impl TransportFixture) {
         marks: all.iter().map(|(mark, _)| *mark).collect(),
         to: sample_version().reading(),
     };
-    let marks = [Vec::new(), all].map(|marks| ControlCall::Marks { group: "users".into(), marks, page: 0 });
+    let marks = [Vec::new(), all].map(|marks| ControlCall::Marks {
+        group: "users".into(),
+        marks,
+        page: 0,
+        since: HybridTime::default(),
+    });
     for call in claims
         .chain(confirms)
         .chain(updates)

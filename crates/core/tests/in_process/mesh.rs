@@ -7,12 +7,14 @@ pub(crate) struct Mesh {
     nodes: Vec<Node>,
     /// The clock of the nodes that start from now on.
     pub(crate) clock: Arc<dyn Clock>,
+    /// The latency of the calls from the nodes that are added from now on.
+    pub(crate) latency: Option<Duration>,
     min_members: usize,
 }
 
 impl Mesh {
     pub(crate) fn new(min_members: usize) -> Self {
-        Self { networks: Vec::new(), nodes: Vec::new(), clock: Arc::new(TokioClock::new()), min_members }
+        Self { networks: Vec::new(), nodes: Vec::new(), clock: Arc::new(TokioClock::new()), latency: None, min_members }
     }
 
     /// Starts one more node of `cluster`, which has no links yet.
@@ -23,6 +25,7 @@ impl Mesh {
         open: impl Fn(&Node) -> Result<Group, Error>,
     ) -> Node {
         let (index, network) = (self.nodes.len(), FakeNetwork::with_claims());
+        let network = self.latency.map_or(network.clone(), |latency| network.with_latency(latency));
         let config = node_config(format!("n{index}"), network.clone());
         let config = NodeConfig { incarnation: index as u32 + 1, clock: self.clock.clone(), ..config };
         let node = Node::with_min_members(config, view, self.min_members).unwrap();

@@ -34,7 +34,7 @@ use crate::{
     Error, ErrorKind, Moment, Peer, View,
     cluster::{
         CallFailure::{Gone, Refused, Unanswered},
-        Cluster,
+        Cluster, fan_out,
     },
     message::{ControlCall, ControlReply, FromReply, MARKS_MAX, MarksPage},
     ownership::Authority,
@@ -216,7 +216,12 @@ impl GroupMarks {
         call: ControlCall,
         mut accept: impl FnMut(R) -> bool,
     ) -> Result<(), Error> {
-        let mut replies = self.cluster.ask_all(view.peer_names(), call, CALL_TIMEOUT.min(deadline - Instant::now()));
+        // In a large cluster some calls start late, and have only the time that is left.
+        let call = &call;
+        let mut replies = fan_out(view.peer_names(), |member| async move {
+            let reply = self.cluster.ask(&member, call.clone(), CALL_TIMEOUT.min(deadline - Instant::now())).await;
+            (member, reply)
+        });
         let mut unheard = None;
         while let Some((member, reply)) = replies.next().await {
             let is_confirmed = match reply {
@@ -270,14 +275,14 @@ impl GroupMarks {
     }
 
     /// Returns the group's mark and those of the tags from number `first` on that fit into a message, and the number at
-    /// which the next page starts.
-    fn mark_page(&self, first: u16) -> (Vec<(Mark, HybridTime)>, Option<u16>) {
+    /// which the next page starts. Tags whose marks are older than `since` are left out.
+    fn mark_page(&self, first: u16, since: HybridTime) -> (Vec<(Mark, HybridTime)>, Option<u16>) {
         let mut page = Vec::from_iter(self.raised_mark(Mark::All));
         for number in (first..TAG_COUNT).filter_map(Tag::new) {
             if page.len() + NAMES_PER_NUMBER_MAX > MARKS_MAX {
                 return (page, Some(number.number()));
             }
-            page.extend(self.cache.store().marks_under(number));
+            page.extend(self.cache.store().marks_under(number).into_iter().filter(|(_, to)| *to >= since));
         }
         (page, None)
     }
@@ -298,9 +303,14 @@ impl GroupMarks {
     }
 
     /// Merges a page of a peer's marks and returns a page of this node's.
-    pub(crate) fn exchange(&self, marks: &[(Mark, HybridTime)], page: u16) -> Result<ControlReply, Error> {
+    pub(crate) fn exchange(
+        &self,
+        marks: &[(Mark, HybridTime)],
+        page: u16,
+        since: HybridTime,
+    ) -> Result<ControlReply, Error> {
         self.merge(marks)?;
-        let (marks, next_page) = self.mark_page(page);
+        let (marks, next_page) = self.mark_page(page, since);
         Ok(ControlReply::Marks(MarksPage { marks, next_page }))
     }
 
@@ -312,10 +322,15 @@ impl GroupMarks {
 
     /// Exchanges all marks with `member`. Returns whether that succeeded.
     pub(crate) async fn exchange_with(&self, member: &str) -> bool {
+        self.exchange_recent_with(member, HybridTime::default()).await
+    }
+
+    /// Like [`exchange_with`](Self::exchange_with), but may leave out the marks that are older than `since`.
+    pub(super) async fn exchange_recent_with(&self, member: &str, since: HybridTime) -> bool {
         let (mut ours, mut theirs) = (0, 0);
         while ours < TAG_COUNT || theirs < TAG_COUNT {
-            let (marks, our_next_page) = self.mark_page(ours);
-            let call = ControlCall::Marks { group: self.cache.peer_name().clone(), marks, page: theirs };
+            let (marks, our_next_page) = self.mark_page(ours, since);
+            let call = ControlCall::Marks { group: self.cache.peer_name().clone(), marks, page: theirs, since };
             match self.cluster.ask(member, call, CALL_TIMEOUT).await {
                 Ok(MarksPage { marks, next_page }) if next_page.is_none_or(|next| next > theirs) => {
                     if self.merge(&marks).is_err() {

@@ -1,6 +1,7 @@
 //! What a group with an origin keeps when a node returns that has served on its own (M2).
 
 use larder_core::{
+    group::{MARKS_AT_ONCE_MAX, TIMEOUT_MAX},
     placement::{Slot, SlotTable},
     store::Tag,
     testing::table::{FakeTable, FakeWriteMode},
@@ -29,7 +30,11 @@ struct CachedRows {
 impl CachedRows {
     /// Starts five nodes that have cached every row as "old".
     async fn start() -> Self {
-        let (mut cluster, mut mesh) = (Cluster::with_claims(0, &GroupConfig::default()), Mesh::new(1));
+        Self::start_on(Mesh::new(1)).await
+    }
+
+    async fn start_on(mut mesh: Mesh) -> Self {
+        let mut cluster = Cluster::with_claims(0, &GroupConfig::default());
         let table = FakeTable::new();
         let origin = Arc::new(table.clone());
         let open = |node: &Node| node.open_group_through("g", GroupConfig::default(), origin.clone(), origin.clone());
@@ -105,6 +110,34 @@ async fn owner_drops_only_what_the_returning_node_has_written_tried_to_write_or_
     cluster.put(LONE, &keys[3], "new").await.unwrap_err();
     rows.form(&[&ALL]).await;
     assert_eq!(rows.read_all().await, 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_old_marks_do_not_cost_the_rows_after_a_cut() {
+    let mut mesh = Mesh::new(1);
+    mesh.latency = Some(Duration::from_millis(50));
+    let rows = CachedRows::start_on(mesh).await;
+    let CachedRows { cluster, table, keys, .. } = &rows;
+    let tags: Vec<_> = (0..200_000_u32).map(u32::to_be_bytes).collect();
+    for tags in tags.chunks(MARKS_AT_ONCE_MAX) {
+        cluster.groups[0].invalidate_tags(tags, TIMEOUT).await.unwrap();
+    }
+    sleep(TIMEOUT_MAX).await;
+    rows.cut_off_last_node().await;
+    table.set(&keys[0], "new");
+    cluster.groups[LONE].invalidate_tags(&[&keys[0]], TIMEOUT).await.unwrap();
+    rows.form(&[&ALL]).await;
+    assert_eq!(rows.read_all().await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn owner_drops_everything_if_the_returning_node_has_invalidated_the_group() {
+    let rows = CachedRows::start().await;
+    rows.cut_off_last_node().await;
+    rows.table.set(&rows.keys[0], "new");
+    rows.cluster.groups[LONE].invalidate_all(TIMEOUT).await.unwrap();
+    rows.form(&[&ALL]).await;
+    assert_eq!(rows.read_all().await, rows.keys.len());
 }
 
 #[tokio::test(start_paused = true)]

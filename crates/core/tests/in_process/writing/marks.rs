@@ -10,6 +10,7 @@ use larder_core::{
     internal::MarksPage,
     peer::Condition,
     store::{Mark, Tag, TagList, Tier},
+    version::HybridTime,
 };
 use tokio::{
     sync::Notify,
@@ -205,7 +206,7 @@ async fn revalidated_value_is_cached_unless_its_tag_was_invalidated_meanwhile() 
 #[tokio::test(start_paused = true)]
 async fn entry_stamped_by_a_fast_clock_is_still_invalidated() {
     let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
-    let ahead = larder_core::version::HybridTime::from_bits((cluster.nodes[0].clock().wall_ms() + 5_000) << 16);
+    let ahead = HybridTime::from_bits((cluster.nodes[0].clock().wall_ms() + 5_000) << 16);
     let owner = cluster.owner("k");
     cluster.nodes[owner].identity().observe(ahead).unwrap();
     cluster.groups[owner].put("k", tagged("v", &["t"]), None, Condition::Always, TIMEOUT).await.unwrap();
@@ -479,7 +480,7 @@ async fn invalidation_waits_for_a_joining_node() {
     // The joining node fetches node 0's marks before it appears in node 0's view.
     cluster.nodes[0].change_view(members(&rest)).unwrap();
     let service = cluster.nodes[0].service(Protocol::Grpc);
-    let call = ControlCall::Marks { group: "g".into(), marks: Vec::new(), page: 0 };
+    let call = ControlCall::Marks { group: "g".into(), marks: Vec::new(), page: 0, since: HybridTime::default() };
     service.control(ControlMessage::new("n2".into(), 3, call)).await.unwrap();
     let group = cluster.groups[0].clone();
     let invalidation = tokio::spawn(async move { group.invalidate_all(TIMEOUT).await });
@@ -502,7 +503,7 @@ async fn invalidation_does_not_wait_for_a_leaving_node_that_greeted_a_joiner() {
 async fn invalidation_does_not_wait_for_a_node_that_has_joined_and_left() {
     let cluster = cluster_with_joiner(2, true, &GroupConfig::default()).await;
     cluster.set_views(&[0], &[0, 1]);
-    let call = ControlCall::Marks { group: "g".into(), marks: Vec::new(), page: 0 };
+    let call = ControlCall::Marks { group: "g".into(), marks: Vec::new(), page: 0, since: HybridTime::default() };
     let request = ControlMessage::new("n2".into(), 3, call);
     cluster.nodes[0].service(Protocol::Grpc).control(request).await.unwrap();
     cluster.nodes[0].change_view(members_with_states(&cluster, &[(2, MemberState::Joining)])).unwrap();
@@ -557,7 +558,7 @@ async fn invalidations_of_other_tags_remove_nothing_even_after_an_exchange_of_ma
     }
 
     let marks_from = async |page| {
-        let call = ControlCall::Marks { group: "g".into(), marks: Vec::new(), page };
+        let call = ControlCall::Marks { group: "g".into(), marks: Vec::new(), page, since: HybridTime::default() };
         let request = ControlMessage::new(cluster.nodes[0].name().clone(), 1, call);
         match restarted.service(larder_core::stats::Protocol::Grpc).control(request).await.unwrap() {
             ControlReply::Marks(MarksPage { marks, next_page }) => (marks.len(), next_page),

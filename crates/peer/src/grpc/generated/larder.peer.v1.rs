@@ -212,7 +212,6 @@ pub mod request {
         LeaveCopies(super::LeaveCopies),
         #[prost(message, tag = "79")]
         AskChanges(super::AskChanges),
-        /// Since protocol version 1.
         #[prost(message, tag = "95")]
         AnnounceLabels(super::AnnounceLabels),
         #[prost(message, tag = "96")]
@@ -325,6 +324,9 @@ pub struct Marks {
     /// there is one.
     #[prost(uint32, optional, tag = "4")]
     pub page: ::core::option::Option<u32>,
+    /// In a request, the timestamp below which the response may leave marks out.
+    #[prost(fixed64, tag = "5")]
+    pub since: u64,
 }
 /// Acquires a lock that the receiver manages, waiting if necessary. The requester generates the token, so a retry with
 /// the same token returns the existing grant.

@@ -359,6 +359,7 @@ pub mod cache_client {
             self.inner.unary(req, path, codec).await
         }
         /// Invalidates cached entries on every node, by key, by tag or for a whole group. Does not change the origin.
+        /// If some nodes have not confirmed it, the call fails, and you should send it again.
         pub async fn invalidate(
             &mut self,
             request: impl tonic::IntoRequest<super::InvalidateRequest>,
@@ -420,6 +421,7 @@ pub mod cache_server {
             request: tonic::Request<super::DeleteRequest>,
         ) -> std::result::Result<tonic::Response<super::DeleteResponse>, tonic::Status>;
         /// Invalidates cached entries on every node, by key, by tag or for a whole group. Does not change the origin.
+        /// If some nodes have not confirmed it, the call fails, and you should send it again.
         async fn invalidate(
             &self,
             request: tonic::Request<super::InvalidateRequest>,

@@ -15,7 +15,7 @@ use crate::grpc::proto;
 pub(super) fn encode(raised: &[(Mark, HybridTime)], page: Option<u16>) -> proto::Marks {
     let (marks, fingerprints) = encode_list(raised.iter().map(|(mark, _)| *mark));
     let readings = raised.iter().map(|(_, reading)| reading.to_bits()).collect();
-    proto::Marks { marks, readings, fingerprints, page: page.map(u32::from) }
+    proto::Marks { marks, readings, fingerprints, page: page.map(u32::from), since: 0 }
 }
 
 pub(super) fn parse_page(marks: &proto::Marks) -> Result<Option<u16>, Error> {

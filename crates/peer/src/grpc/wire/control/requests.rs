@@ -106,7 +106,9 @@ oneof! {
             let (marks, fingerprints) = marks::encode_list(marks.iter().copied());
             Op::Raise(proto::Raise { marks, fingerprints, to: to.to_bits() })
         }
-        ControlCall::Marks { marks, page, .. } => Op::Marks(marks::encode(marks, Some(*page))),
+        ControlCall::Marks { marks, page, since, .. } => {
+            Op::Marks(proto::Marks { since: since.to_bits(), ..marks::encode(marks, Some(*page)) })
+        }
         ControlCall::Edit(edit) => Op::Edit(proto::Edit { editor: edit.editor.to_string(), steps: edit.steps.clone() }),
         ControlCall::Report(json) => Op::AskReport(proto::Report { json: json.clone() }),
         ControlCall::Backup { op, .. } => backups::encode_op(op),
@@ -122,7 +124,7 @@ oneof! {
         },
         Op::Marks(op) => {
             let page = marks::parse_page(&op)?.unwrap_or_default();
-            ControlCall::Marks { group: header.group()?, marks: marks::parse(&op)?, page }
+            ControlCall::Marks { group: header.group()?, marks: marks::parse(&op)?, page, since: HybridTime::from_bits(op.since) }
         }
         Op::Edit(op) => ControlCall::Edit(EditCall {
             group: header.group()?,

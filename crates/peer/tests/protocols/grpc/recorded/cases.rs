@@ -127,7 +127,7 @@ fn marks() -> Vec<(ControlCall, ControlReply)> {
         (ControlCall::Clock, ControlReply::Clock { reading: time(1) }),
         (ControlCall::Raise { group: group(), marks: vec![Mark::All, tag], to: time(2) }, ControlReply::Raised),
         (
-            ControlCall::Marks { group: group(), marks: vec![(tag, time(4))], page: 0 },
+            ControlCall::Marks { group: group(), marks: vec![(tag, time(4))], page: 0, since: HybridTime::default() },
             ControlReply::Marks(MarksPage { marks: vec![(Mark::All, time(5)), (tag, time(6))], next_page: None }),
         ),
     ]
