@@ -174,7 +174,7 @@ impl TicketIssuer {
         // Count the ttl from now, as for any put. Counted from the ticket, it could be over before a waiter reads it.
         let fresh_until = ttl.map_or(Moment::NEVER, |ttl| self.cache.now() + ttl);
         let (version, load_start) = (ticket.version, ticket.version.reading());
-        let keep_until = if value.is_some() { self.cache.retained_until(fresh_until) } else { fresh_until };
+        let keep_until = self.cache.retained_until(value, fresh_until);
         let meta = Meta { slot, tier: Tier::Main, version, load_start, fresh_until, keep_until };
         if self.cache.store().insert(key.as_bytes(), value.cloned(), meta) == Inserted::TooLarge {
             return Err(capacity_error());

@@ -173,7 +173,11 @@ impl OriginCalls {
     fn merge_put(&self, put: &Value, put_ttl: Option<Duration>, loaded: OriginValue) -> Option<WriteOp> {
         // A put can shorten the lifetime that the origin gives the value, but not extend it.
         let ttl = loaded.ttl.map(|ttl| self.cache.jittered(ttl)).into_iter().chain(put_ttl).min();
-        let (value, ttl) = self.cache.config().apply_expiry(loaded.value, self.cache.effective_ttl(true, ttl));
+        let value = loaded.value.map(|value| {
+            let expiry = value.expiry().into_iter().chain(put_ttl).min();
+            value.with_expiry(expiry)
+        });
+        let (value, ttl) = self.cache.config().apply_expiry(value, self.cache.effective_ttl(true, ttl));
         let mut value = value.filter(|_| ttl != Some(Duration::ZERO))?;
         if let (None, Some(content_type)) = (value.content_type(), put.content_type()) {
             value = value.with_content_type(content_type);

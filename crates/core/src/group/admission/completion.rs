@@ -284,6 +284,7 @@ impl LoadCompleter {
             Change::Put(value) => Some(alias::take_spelling(value).0),
             Change::Delete => None,
         };
+        let value = self.cache.config().expiring_with(value, ttl);
         // Count the ttl and age from this lookup, not from the write. An invalidation since the write does not apply,
         // because the journal still has the key's true value.
         let ttl = self.cache.effective_ttl(value.is_some(), ttl.filter(|_| value.is_some()));
@@ -291,7 +292,8 @@ impl LoadCompleter {
         let (version, load_start) = (id.version, start.timestamp);
         // A stand-in does not cache the value, because a newer record may arrive at any time.
         let stored = attached && role == LoadRole::Owner && ttl != Some(Duration::ZERO) && {
-            let meta = Meta { slot, tier: Tier::Main, version, load_start, fresh_until, keep_until: fresh_until };
+            let keep_until = self.cache.retained_until(value.as_ref(), fresh_until);
+            let meta = Meta { slot, tier: Tier::Main, version, load_start, fresh_until, keep_until };
             matches!(self.cache.store().insert(key.as_bytes(), value.clone(), meta), Inserted::Stored)
         };
         if attached && role == LoadRole::Owner && !stored {

@@ -44,6 +44,11 @@ impl GroupConfig {
         (value.map(|value| value.with_expiry(None).with_reuse(reuse)), Some(ttl))
     }
 
+    /// Closes the stale windows of a written value. The `ttl` of a put is an expiry, which the origin may apply too.
+    pub(in crate::group) fn expiring_with(&self, value: Option<Value>, ttl: Option<Duration>) -> Option<Value> {
+        self.apply_expiry(value.map(|value| value.with_expiry(ttl)), ttl).0
+    }
+
     /// Returns whether `hit` must go when the origin refuses its key, as with HTTP's 403. The origin's own stale
     /// windows cover only its failures (RFC 5861, section 4), whereas the group's `stale_if_error` covers any error.
     pub(in crate::group) fn is_withdrawn_by_refusal(&self, hit: &Hit) -> bool {
@@ -93,14 +98,16 @@ impl LocalCache {
         ttl.mul_f64(1.0 - share * self.jitter.next_fraction())
     }
 
-    /// Returns until when a value that was put is kept. Without an origin, `get_with` may fall back on
-    /// it after it has expired.
+    /// Returns until when the owner keeps an entry. Without an origin, `get_with` may fall back on an expired value.
     #[inline]
-    pub(in crate::group) fn retained_until(&self, fresh_until: Moment) -> Moment {
-        if fresh_until == Moment::NEVER || self.has_origin() {
-            return fresh_until;
+    pub(in crate::group) fn retained_until(&self, value: Option<&Value>, fresh_until: Moment) -> Moment {
+        if fresh_until == Moment::NEVER || value.is_none() {
+            fresh_until
+        } else if self.has_origin() {
+            fresh_until + self.settings.get().retention_past_ttl(value)
+        } else {
+            fresh_until + self.settings.stale_if_error()
         }
-        fresh_until + self.settings.stale_if_error()
     }
 
     /// Returns whether enough of the ttl has elapsed to trigger `refresh_ahead`.

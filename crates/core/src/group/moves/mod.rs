@@ -282,10 +282,7 @@ impl GroupMoves {
             return false;
         }
         let fresh_until = ttl_left.map_or(Moment::NEVER, |left| as_of.before(*stale_for) + left);
-        let keep_until = match value {
-            Some(_) if !self.cache.has_origin() => self.cache.retained_until(fresh_until),
-            _ => fresh_until + self.cache.config().retention_past_ttl(value.as_ref()),
-        };
+        let keep_until = self.cache.retained_until(value.as_ref(), fresh_until);
         // An expiry from before the start of this node's clock would pass for a later one.
         if !stale_for.is_zero() && (keep_until <= as_of || fresh_until == Moment::default()) {
             return false;

@@ -130,7 +130,7 @@ pub(in crate::group) fn store_entry(cache: &LocalCache, store: &MemoryStore, ent
     let PeerEntry { key, value, meta: PeerMeta { version, ttl_left, load_start, .. }, rank, .. } = entry;
     let fresh_until = ttl_left.map_or(Moment::NEVER, |left| now + left);
     let slot = cache.slot_of(key);
-    let keep_until = cache.retained_until(fresh_until);
+    let keep_until = cache.retained_until(value.as_ref(), fresh_until);
     let meta = Meta { slot, tier: Tier::Main, version: *version, load_start: *load_start, fresh_until, keep_until };
     let is_stored = match value {
         Some(value) => store_ranked(store, key.as_bytes(), value, &meta, *rank, now),

@@ -1,14 +1,17 @@
 //! Applies writes to the owner's store. This is the last step of every kind of write, and runs under the keys' locks.
 
+use std::time::Duration;
+
 use super::WritePath;
 use crate::{
-    Error, Key, Moment, Version,
+    Error, Key, Moment, Value, Version,
     group::{
         admission::{Acknowledgement, AdmittedWrite, JointPermit, StorePermit},
         editor::KeptMeta,
         errors::{capacity_error, version_mismatch_error},
     },
     message::{Condition, PeerWrite, WriteOp},
+    origin::Origin,
     placement::Slot,
     store::{Inserted, Meta, Provenance, Tier},
 };
@@ -106,9 +109,11 @@ impl WritePath {
         match op {
             WriteOp::Put { value, ttl } => {
                 let now = permit.now();
+                let expiring = ttl.filter(|_| self.cache.has_origin()).and_then(|ttl| self.expiring_with(value, ttl));
+                let value = expiring.as_ref().unwrap_or(value);
                 let ttl = ttl.or_else(|| self.cache.settings().ttl().map(|ttl| self.cache.jittered(ttl)));
                 let fresh_until = kept.fresh_until.unwrap_or_else(|| ttl.map_or(Moment::NEVER, |ttl| now + ttl));
-                let keep_until = self.cache.retained_until(fresh_until);
+                let keep_until = self.cache.retained_until(Some(value), fresh_until);
                 let load_start = kept.load_start.unwrap_or(version.reading());
                 let meta = Meta { slot, tier: Tier::Main, version, load_start, fresh_until, keep_until };
                 let provenance = if self.cache.has_origin() { Provenance::Loaded } else { Provenance::Put };
@@ -130,6 +135,12 @@ impl WritePath {
         self.moves.note_write(key, slot);
         self.cache.close_ticket(key);
         Ok(version)
+    }
+
+    /// Returns `value` without stale windows, unless it has been read back and has those of a load.
+    fn expiring_with(&self, value: &Value, ttl: Duration) -> Option<Value> {
+        let is_read_back = !self.cache.writes_behind() && self.origin.get().is_some_and(Origin::reads_back);
+        self.cache.config().expiring_with((!is_read_back).then(|| value.clone()), Some(ttl))
     }
 }
 

@@ -4,11 +4,13 @@ use std::{future::pending, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use larder_core::{
-    ErrorKind, Group, GroupConfig, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError, Value,
+    Change, ErrorKind, Group, GroupConfig, Key, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError,
+    Value,
     peer::Condition,
     store::Tags,
     testing::{fake_peer::FakeNetwork, fake_store::FakeStore, origin::FakeOrigin},
 };
+use tokio::time::{Instant, sleep};
 
 use crate::{Cluster, TIMEOUT};
 
@@ -69,6 +71,30 @@ async fn put_caches_the_origins_bytes_with_its_own_metadata() {
     other.put("k", value("fig"), ttl, Condition::Always, TIMEOUT).await.unwrap();
     let hit = owner.get_now(b"k").unwrap();
     assert_eq!((hit.value, hit.ttl_left), (Some(value("FIG")), ttl));
+}
+
+#[tokio::test(start_paused = true)]
+async fn written_value_is_served_in_an_outage_but_never_past_the_ttl_of_its_put() {
+    const TTL: Duration = Duration::from_secs(60);
+    for reads_back in [false, true] {
+        let store = Arc::new(ShoutingOrigin(FakeStore::new(1)));
+        let writer: Arc<dyn Store> = if reads_back { store.clone() } else { Arc::new(store.0.clone()) };
+        let config = GroupConfig { ttl: Some(TTL), stale_if_error: 10 * TTL, ..GroupConfig::default() };
+        let cluster = Cluster::with_groups(&FakeNetwork::default(), 2, FakeOrigin::new(1), |node| {
+            node.open_group_through("g", config.clone(), store.clone(), writer.clone())
+        });
+        for (key, ttl) in [("lasting", None), ("expiring", Some(TTL))] {
+            let group = &cluster.groups[cluster.stand_in(key)];
+            group.put(key, Value::from("A"), ttl, Condition::Always, TIMEOUT).await.unwrap();
+            let (key, change) = (Key::new(key).unwrap(), Change::Put("fail".into()));
+            let (version, deadline) = (cluster.nodes[0].identity().next_version(), Instant::now() + TIMEOUT);
+            store.update(Update { key, change, version, idempotency_key: None, deadline }).await.unwrap();
+        }
+        sleep(2 * TTL).await;
+        let get = async |key| cluster.get(cluster.stand_in(key), key).await;
+        assert_eq!(get("lasting").await.unwrap().value.as_deref(), Some(&b"A"[..]), "{reads_back}");
+        assert_eq!(get("expiring").await.unwrap_err().kind(), ErrorKind::Origin, "{reads_back}");
+    }
 }
 
 /// HTTP answers 304 to a client that names the cached version, so that client must have the cached bytes.
