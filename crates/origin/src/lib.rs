@@ -26,6 +26,15 @@ pub mod behind;
 mod blocking;
 mod compat;
 mod config_error;
+#[cfg(any(
+    feature = "directory",
+    feature = "http",
+    feature = "object",
+    feature = "postgres",
+    feature = "redis",
+    feature = "sqlite"
+))]
+mod definition;
 #[cfg(feature = "directory")]
 pub mod directory;
 #[cfg(feature = "journal")]

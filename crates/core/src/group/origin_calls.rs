@@ -20,6 +20,7 @@ use crate::{
     ports::{loader::KeySpelling, origin_store::Applied},
     stats::OriginStats,
     store::TagList,
+    support::CRC_64,
     trace::{SpanHandle, within},
 };
 
@@ -43,6 +44,11 @@ impl OriginCalls {
     #[inline]
     pub(super) fn is_writable(&self) -> bool {
         self.get().is_some_and(Origin::is_writable)
+    }
+
+    /// Returns a hash of the loader's [definition](crate::Loader::definition).
+    pub(super) fn definition_id(&self) -> Option<u64> {
+        Some(CRC_64.checksum(self.get()?.loader().definition()?.as_bytes()))
     }
 
     /// Recomputes this node's share of the origin's concurrency for `view`.

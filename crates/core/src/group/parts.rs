@@ -95,7 +95,7 @@ impl GroupParts {
         let origin = Arc::new(OriginCalls::new(host, &cache, origin));
         let journal = Arc::new(GroupJournal::new(host, &cache, replicas));
         let marks = Arc::new(GroupMarks::new(host, &cache));
-        let moves = Arc::new(GroupMoves::new(host, &cache, &journal, &marks));
+        let moves = Arc::new(GroupMoves::new(host, &cache, &origin, &journal, &marks));
         let copies = cache.config().keeps_copies.then(|| Arc::new(GroupCopies::start(host, &cache, &moves)));
         let write_state = Arc::new(WriteState::new(host, &cache, &journal, &moves, writes_through));
         let admission = Arc::new(GroupAdmission::new(host, &cache, &journal, &marks, &moves, &write_state));

@@ -27,6 +27,8 @@ pub struct EntryPage {
     pub patches: Vec<PeerEntry>,
     /// Whether this is the last page of a release, and the sender has further entries that a miss can read.
     pub is_partial: bool,
+    /// In a page of a release, a hash of the [definition](crate::Loader::definition) of the sender's loader.
+    pub definition_id: Option<u64>,
 }
 
 /// A cached entry on its way to another node.

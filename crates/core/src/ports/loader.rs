@@ -119,6 +119,12 @@ pub trait Loader: Send + Sync + 'static {
         None
     }
 
+    /// Describes what this loader loads, such as its query, without addresses and secrets. A node takes over no cached
+    /// values from a peer with another definition. The default, `None`, matches every definition.
+    fn definition(&self) -> Option<String> {
+        None
+    }
+
     /// Returns whether a key is a path with an optional query. The HTTP API then takes a request's query as part of the
     /// key.
     fn has_queries_in_keys(&self) -> bool {

@@ -143,6 +143,7 @@ fn sample_page() -> EntryPage {
         removed: vec![make_key(b"gone")],
         omitted: vec![make_key(b"large")],
         is_partial: true,
+        definition_id: Some(7),
     }
 }
 

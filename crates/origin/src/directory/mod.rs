@@ -19,7 +19,7 @@ use futures_util::future::BoxFuture;
 use larder_core::{Error, Key, LoadError, LoadRequest, Loaded, Loader};
 use rustix::{fs::OFlags, io::Errno};
 
-use crate::{ConfigError, blocking::BlockingPool, too_large};
+use crate::{ConfigError, blocking::BlockingPool, definition::Definition, too_large};
 
 /// The maximum number of concurrent file operations. Enough to fill a deep disk queue, while leaving most of tokio's
 /// 512 blocking threads free if a network file system hangs.
@@ -81,6 +81,7 @@ const TEMP_PREFIX: &str = ".larder-tmp-";
 pub struct DirectoryOrigin {
     root: Arc<Path>,
     threads: BlockingPool,
+    definition: String,
 }
 
 impl DirectoryOrigin {
@@ -97,7 +98,8 @@ impl DirectoryOrigin {
         };
         let root = std::path::absolute(&path).map_err(fail)?;
         open_root(&root).map_err(fail)?;
-        Ok(Self { root: root.into(), threads: BlockingPool::new(THREADS_MAX) })
+        let definition = Definition::of("directory").with("path", [path.display()]).into_text();
+        Ok(Self { root: root.into(), threads: BlockingPool::new(THREADS_MAX), definition })
     }
 }
 
@@ -117,6 +119,10 @@ impl Loader for DirectoryOrigin {
             let read = self.threads.run(move || read(&root, &request.key, request.value_len_max)).await??;
             Ok(read.map_or(Loaded::nothing(), Loaded::value))
         })
+    }
+
+    fn definition(&self) -> Option<String> {
+        Some(self.definition.clone())
     }
 }
 

@@ -23,6 +23,10 @@ impl Loader for HttpOrigin {
         Box::pin(async move { Ok(self.get(&request).await?) })
     }
 
+    fn definition(&self) -> Option<String> {
+        Some(self.definition.clone())
+    }
+
     fn address(&self) -> Option<&str> {
         Some(self.url.authority())
     }

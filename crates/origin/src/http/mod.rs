@@ -2,6 +2,7 @@
 
 mod cache_policy;
 pub(crate) mod client;
+mod definition;
 pub(crate) mod gzip;
 mod load;
 mod metadata;
@@ -268,6 +269,7 @@ pub struct HttpOrigin {
     metadata: MetadataHeaders,
     shared_private_responses: AtomicU64,
     log_limit: LogLimit,
+    definition: String,
 }
 
 impl HttpOrigin {
@@ -279,6 +281,7 @@ impl HttpOrigin {
     pub fn new(config: HttpConfig) -> Result<Self, ConfigError> {
         let (url, authorization) = UrlTemplate::parse(&config.url)?;
         check_not_found_statuses(&config.not_found_statuses)?;
+        let definition = config.definition();
         let mut headers = default_headers();
         headers.extend(authorization.map(|value| (AUTHORIZATION, value)));
         add_headers(&mut headers, config.headers)?;
@@ -292,6 +295,7 @@ impl HttpOrigin {
         };
         let client_with = |identity| Client::new(tls.roots(config.ca_file.as_deref()), identity);
         Ok(Self {
+            definition,
             client: client_with(identity)?,
             anonymous_client: (!redirects.hosts.is_empty()).then(|| client_with(None)).transpose()?,
             url,

@@ -23,7 +23,7 @@ use self::{
     name::{NamingScheme, SigningError},
     open::{OpenedStore, TrustRoots},
 };
-use crate::{ConfigError, http::check_not_found_statuses, too_large};
+use crate::{ConfigError, definition::Definition, http::check_not_found_statuses, too_large};
 
 /// The maximum number of attempts when the store throttles a request. The backoffs add up to at most 1.5 s.
 const ATTEMPTS_MAX: u32 = 5;
@@ -161,6 +161,7 @@ pub struct ObjectOrigin {
     not_found_statuses: Vec<u16>,
     /// The bucket or host, for the log.
     address: Option<Box<str>>,
+    definition: String,
 }
 
 impl ObjectOrigin {
@@ -174,8 +175,19 @@ impl ObjectOrigin {
         check_not_found_statuses(&not_found_statuses)?;
         let opened = open::open(&url, &options, TrustRoots::Load(ca_file.as_deref()))?;
         let OpenedStore { store, base, naming, directory, has_conditional_put } = opened;
-        let address = url::Url::parse(&url).ok().and_then(|url| url.host_str().map(Box::from));
-        Ok(Self { store, base, naming, directory, has_conditional_put, not_found_statuses, address })
+        let url = url::Url::parse(&url).ok();
+        let address = url.as_ref().and_then(|url| url.host_str().map(Box::from));
+        // In the URL of a cloud's own scheme, the host is the bucket.
+        let is_server = url.as_ref().is_some_and(|url| url.scheme().starts_with("http"));
+        let names_bucket = |name: &str| name.contains("bucket") || name.contains("container");
+        let definition = Definition::of("object")
+            .with("bucket", address.as_ref().filter(|_| !is_server))
+            .with("bucket", options.iter().filter(|(name, _)| names_bucket(name)).map(|(_, bucket)| bucket))
+            .with("user", url.as_ref().map(url::Url::username))
+            .with("path", url.as_ref().map(url::Url::path))
+            .with("not_found", &not_found_statuses)
+            .into_text();
+        Ok(Self { store, base, naming, directory, has_conditional_put, not_found_statuses, address, definition })
     }
 
     /// Returns the object name for `key`, or `None` if the key is not a valid name.
@@ -277,6 +289,10 @@ impl std::fmt::Debug for ObjectOrigin {
 impl Loader for ObjectOrigin {
     fn address(&self) -> Option<&str> {
         self.address.as_deref()
+    }
+
+    fn definition(&self) -> Option<String> {
+        Some(self.definition.clone())
     }
 
     fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {

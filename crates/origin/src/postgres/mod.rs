@@ -39,7 +39,7 @@ use self::{
 };
 use crate::{
     ConfigError, SqlFormat,
-    sql::{KeyUse, find_key_column, no_upsert_error, warn_of_unknown_spellings},
+    sql::{KeyUse, define_reads, find_key_column, no_upsert_error, warn_of_unknown_spellings},
 };
 
 /// The default pool size. Databases perform better with few connections, and ten nodes with ten each fit PostgreSQL's
@@ -271,6 +271,7 @@ pub struct PostgresOrigin {
     batch_len_max: usize,
     reads_back: bool,
     address: Box<str>,
+    definition: String,
 }
 
 impl PostgresOrigin {
@@ -283,7 +284,13 @@ impl PostgresOrigin {
         let target = config.parse_url()?;
         let tls = PostgresTls::new(&target.security, config.ca_file.as_deref())?;
         let PostgresConfig { sql, batch_len_max, connections_max, reads_back, .. } = config;
+        let login = target.hosts.first();
+        let definition = define_reads("postgres", &sql.select, sql.select_many.as_deref(), sql.format)
+            .with("database", login.and_then(|login| login.get_dbname()))
+            .with("user", login.and_then(|login| login.get_user()))
+            .with("options", login.and_then(|login| login.get_options()));
         Ok(Self {
+            definition: definition.into_text(),
             reads_back,
             address: servers::describe(&target),
             pool: PostgresPool::new(PostgresServers::new(target, tls), sql.clone(), connections_max),
@@ -347,6 +354,10 @@ impl Loader for PostgresOrigin {
             let value = found.map_err(|error| load_error(&error))?;
             Ok(self.sql.format.to_loaded(value, request.value_len_max)?)
         })
+    }
+
+    fn definition(&self) -> Option<String> {
+        Some(self.definition.clone())
     }
 
     fn address(&self) -> Option<&str> {

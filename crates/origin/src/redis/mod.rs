@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout};
 
 pub use self::changes::RedisChanges;
 use self::servers::{RedisConnection, RedisServers};
-use crate::{ConfigError, describe_unreached, renewal::RenewalTimer, root_cause, too_large};
+use crate::{ConfigError, definition::Definition, describe_unreached, renewal::RenewalTimer, root_cause, too_large};
 
 /// How long a connection may be idle before it is pinged ahead of a write. Servers close idle connections (Redis after
 /// one second at the earliest), and a write that races with the close has an unknown outcome.
@@ -194,6 +194,7 @@ pub struct RedisOrigin {
     servers: Arc<tokio::sync::Mutex<RedisServers>>,
     /// `None` with Sentinels or a cluster, which announce their new servers.
     renewal: Option<RenewalTimer>,
+    definition: String,
 }
 
 /// The shared connection and a generation counter that increases on each reconnect.
@@ -230,7 +231,13 @@ impl RedisOrigin {
     /// Returns an error if `url`, `sentinel`, `ca_file`, `cert_file` or `key_file` is invalid.
     pub fn new(config: RedisConfig) -> Result<Self, ConfigError> {
         let servers = RedisServers::from_config(&config)?;
+        let login = servers::login(&config.url);
+        let definition = Definition::of("redis")
+            .with("database", login.as_ref().map(|login| login.db()))
+            .with("user", login.as_ref().and_then(|login| login.username()))
+            .with("prefix", [&config.prefix]);
         Ok(Self {
+            definition: definition.into_text(),
             renewal: matches!(servers, RedisServers::Standalone(_)).then(RenewalTimer::new),
             servers: Arc::new(servers.into()),
             address: servers::describe(&config.url),
@@ -473,6 +480,10 @@ impl std::fmt::Debug for RedisOrigin {
 impl Loader for RedisOrigin {
     fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
         Box::pin(async move { Ok(self.get(request).await?) })
+    }
+
+    fn definition(&self) -> Option<String> {
+        Some(self.definition.clone())
     }
 
     fn address(&self) -> Option<&str> {

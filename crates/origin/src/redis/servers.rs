@@ -139,6 +139,11 @@ pub(super) fn describe(url: &str) -> Box<str> {
     servers.map(|server| server.addr().to_string()).collect::<Vec<_>>().join(",").into()
 }
 
+/// Returns the database and the credentials, which are the same for all hosts.
+pub(super) fn login(url: &str) -> Option<redis::RedisConnectionInfo> {
+    Some(split_url(url, None).pop()?.into_connection_info().ok()?.redis_settings().clone())
+}
+
 /// Splits a multi-host URL: `redis://user@a:1,b:2/0` becomes `redis://user@a:1/0` and `redis://user@b:2/0`.
 fn split_url(url: &str, default_port: Option<u16>) -> Vec<String> {
     let Some((scheme, rest)) = url.split_once("://").filter(|(scheme, _)| !scheme.ends_with("unix")) else {

@@ -8,7 +8,7 @@ use larder_core::{Error, Key, Loaded, LogLimit, UpdateError, Value, internal::Ke
 pub(crate) use self::shape::{KeyUse, Unchanged, WriteShape};
 #[cfg(feature = "postgres")]
 pub(crate) use self::shape::{inserted_table, is_call};
-use crate::{ConfigError, too_large};
+use crate::{ConfigError, definition::Definition, too_large};
 
 /// How an SQL origin turns the row that `select` returns into a value.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -22,6 +22,15 @@ pub enum SqlFormat {
     /// The first column of `select_many` must be the key. It is either the first column of `select` too, or an extra
     /// one before those.
     Row,
+}
+
+/// Returns the part of an origin's definition that comes from its statements.
+pub(crate) fn define_reads(kind: &str, select: &str, select_many: Option<&str>, format: SqlFormat) -> Definition {
+    let format = match format {
+        SqlFormat::Value => "value",
+        SqlFormat::Row => "row",
+    };
+    Definition::of(kind).with("select", [select]).with("select_many", select_many).with("format", [format])
 }
 
 impl SqlFormat {

@@ -24,7 +24,10 @@ use self::{
     statement::check_reads,
     store::SqliteWriteContext,
 };
-use crate::{ConfigError, SqlFormat, sql::warn_of_several_rows};
+use crate::{
+    ConfigError, SqlFormat,
+    sql::{define_reads, warn_of_several_rows},
+};
 
 /// The default batch size. Larger batches barely reduce the per-key cost, and hold more values in memory at once.
 const BATCH_LEN_MAX: usize = 100;
@@ -224,6 +227,7 @@ pub struct SqliteOrigin {
     writes: Option<SqliteWriteContext>,
     reads_back: bool,
     path: Box<str>,
+    definition: String,
 }
 
 /// The statement that loads one value.
@@ -266,7 +270,9 @@ impl SqliteOrigin {
         let key_comparison = connections
             .run_blocking(|connection| KeyComparison::detect(connection, &config.select, config.delete.as_deref()));
         let key_comparison = key_comparison.and_then(|detected| detected).map_err(open_error)?;
+        let definition = define_reads("sqlite", &config.select, config.select_many.as_deref(), config.format);
         Ok(Self {
+            definition: definition.with("database", [config.database()]).into_text(),
             connections,
             reads_back: config.reads_back,
             path: config.database().split('?').next().unwrap_or_default().into(),
@@ -303,6 +309,10 @@ impl Loader for SqliteOrigin {
             let work = move |connection: &Connection| load(connection, &select, &key, value_len_max);
             Ok(self.connections.run(value_len_max, work).await??)
         })
+    }
+
+    fn definition(&self) -> Option<String> {
+        Some(self.definition.clone())
     }
 
     fn address(&self) -> Option<&str> {

@@ -4,6 +4,7 @@
 
 mod behind;
 mod behind_contract;
+mod definitions;
 mod directory;
 mod files;
 mod flush;

@@ -80,6 +80,10 @@ impl Loader for Replaceable<dyn Loader> {
         self.address.as_deref()
     }
 
+    fn definition(&self) -> Option<String> {
+        self.get().definition()
+    }
+
     fn has_queries_in_keys(&self) -> bool {
         self.get().has_queries_in_keys()
     }

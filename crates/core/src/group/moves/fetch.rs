@@ -10,10 +10,10 @@ use tokio::{
 use super::{
     GroupMoves,
     contents::{ArrivalId, KeyLocation, ValueSource},
-    page::TRANSFER_TIMEOUT,
+    page::{PAGE_TIMEOUT, TRANSFER_TIMEOUT},
 };
 use crate::{
-    Error, Key, Moment,
+    Error, Key, Moment, Peer, Version,
     cluster::{
         CallFailure,
         CallFailure::{Gone, Refused},
@@ -132,7 +132,32 @@ impl GroupMoves {
         {
             return Ok(copies.page_of_copy(label, request)?);
         }
-        self.cluster.ask(holder, self.call(MoveOp::Fetch(source, request)), timeout).await
+        let is_next = matches!(request, PageRequest::Next { .. });
+        let (page, next) = self.cluster.ask(holder, self.call(MoveOp::Fetch(source, request)), timeout).await?;
+        if self.is_from_same_origin(&page) {
+            return Ok((page, next));
+        }
+        if is_next {
+            let group = self.cache.name();
+            tracing::info!(%group, holder, "taking over no entries, because the nodes' origins load different values");
+        }
+        Ok((EntryPage::default(), None))
+    }
+
+    /// Returns whether this node's origin would load the same values as that of the page's sender (H2).
+    fn is_from_same_origin(&self, page: &EntryPage) -> bool {
+        page.definition_id.zip(self.origin.definition_id()).is_none_or(|(theirs, own)| theirs == own)
+    }
+
+    /// Returns whether this node may cache a value of `key` that `peer` has loaded.
+    pub(in crate::group) async fn has_same_origin(&self, peer: &Peer, key: &Key) -> bool {
+        if self.origin.definition_id().is_none() || !self.cluster.uses_claims() {
+            return true;
+        }
+        // No slot has this term, so the page is empty.
+        let call = self.call(MoveOp::Fetch(SourceId::Release(Version::ZERO), PageRequest::Miss(key.clone())));
+        let reply: CallResult<(EntryPage, Option<u32>)> = self.cluster.ask_over(peer, call, PAGE_TIMEOUT).await;
+        reply.is_ok_and(|(page, _)| self.is_from_same_origin(&page))
     }
 
     /// Passes the entries of `keys` to `on_entries`, with the time at which they were requested.

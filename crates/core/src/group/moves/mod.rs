@@ -31,7 +31,7 @@ pub(super) use self::{
 use self::{contents::StoreContents, offer::Offers};
 use super::{
     cache::LocalCache, changes::ChangeRecord, errors::unreachable_error, host::GroupHost, journal::GroupJournal,
-    marks::GroupMarks,
+    marks::GroupMarks, origin_calls::OriginCalls,
 };
 use crate::{
     Error, Key, Moment, Version,
@@ -61,6 +61,7 @@ pub(crate) struct GroupMoves {
     authority: Arc<Authority>,
     gate: Arc<SlotGate>,
     cache: Arc<LocalCache>,
+    origin: Arc<OriginCalls>,
     journal: Arc<GroupJournal>,
     marks: Arc<GroupMarks>,
     pub(super) changes: Arc<ChangeRecord>,
@@ -77,6 +78,7 @@ impl GroupMoves {
     pub(super) fn new(
         host: &GroupHost,
         cache: &Arc<LocalCache>,
+        origin: &Arc<OriginCalls>,
         journal: &Arc<GroupJournal>,
         marks: &Arc<GroupMarks>,
     ) -> Self {
@@ -87,6 +89,7 @@ impl GroupMoves {
             authority: host.authority.clone(),
             gate: host.gate.clone(),
             cache: cache.clone(),
+            origin: origin.clone(),
             journal: journal.clone(),
             marks: marks.clone(),
             changes: Arc::new(ChangeRecord::new(host, cache)),

@@ -280,11 +280,12 @@ impl GroupMoves {
         term: Version,
         request: PageRequest,
     ) -> Result<(EntryPage, Option<u32>), Error> {
-        Ok(match request {
+        let (page, next) = match request {
             PageRequest::Next { slots, position } => self.answer_fetch(term, &slots, position).await,
             PageRequest::Keys(keys) => (self.released_keys(term, &keys).await?, None),
             PageRequest::Miss(key) => (self.released_keys(term, &[key]).await?, None),
-        })
+        };
+        Ok((EntryPage { definition_id: self.origin.definition_id(), ..page }, next))
     }
 
     /// Answers [`MoveOp::Finish`].

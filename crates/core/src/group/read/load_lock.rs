@@ -19,7 +19,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::{StreamExt, stream::FuturesUnordered};
+use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
 use tokio::time::{Instant, timeout};
 
 use crate::{
@@ -152,11 +152,13 @@ impl LoadLocks {
         let age_max = self.cache.config().hot_lease + self.cache.now().since(since);
         let as_of = self.cache.now();
         let deadline = Instant::now() + wait;
+        let request = || self.cache.peer_request(key, ReceiverRole::Another, deadline);
         let mut requests: FuturesUnordered<_> =
-            peers.iter().map(|peer| peer.get(self.cache.peer_request(key, ReceiverRole::Another, deadline))).collect();
-        while let Some(answer) = requests.next().await {
+            peers.iter().map(|peer| peer.get(request()).map(move |answer| (peer, answer))).collect();
+        while let Some((peer, answer)) = requests.next().await {
             if let Ok(PeerResponse::Found { value, meta: Some(meta), .. }) = answer
                 && meta.age <= age_max
+                && self.moves.has_same_origin(peer, key).await
             {
                 let entry = PeerEntry { key: key.clone(), value, meta, stale_for: Duration::ZERO, rank: None };
                 if !self.moves.is_invalidated_here(&entry, as_of) {

@@ -1,5 +1,6 @@
 //! Members that join, drain, pause and die, and the slots that move with them.
 
+mod changed_origins;
 mod dead_owners;
 mod duplicate_names;
 mod entries;

@@ -1691,6 +1691,9 @@ pub struct EntryPage {
     /// In the last page of a release, whether the responder has left out entries that `ReadKey` can still get (H1).
     #[prost(bool, tag = "6")]
     pub is_partial: bool,
+    /// In a page of a release, a hash of what the responder's origin loads. Absent if that is unknown.
+    #[prost(fixed64, optional, tag = "7")]
+    pub definition_id: ::core::option::Option<u64>,
 }
 /// A member has recorded a label or applied an update.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -167,12 +167,13 @@ impl Format for PageOrEmpty {
 }
 
 pub(super) fn encode_page(page: &EntryPage, next: Option<u32>) -> proto::EntryPage {
-    let EntryPage { entries, removed, omitted, patches, is_partial } = page;
+    let EntryPage { entries, removed, omitted, patches, is_partial, definition_id } = page;
     proto::EntryPage {
         entries: Entries::encode(entries),
         removed: PageKeys::encode(removed),
         omitted: PageKeys::encode(omitted),
         is_partial: *is_partial,
+        definition_id: *definition_id,
         patches: Entries::encode(patches),
         next,
     }
@@ -184,6 +185,7 @@ pub(super) fn parse_page(page: proto::EntryPage) -> Result<EntryPage, Error> {
         removed: PageKeys::parse(page.removed)?,
         omitted: PageKeys::parse(page.omitted)?,
         is_partial: page.is_partial,
+        definition_id: page.definition_id,
         patches: Entries::parse(page.patches)?,
     })
 }

@@ -1,0 +1,67 @@
+//! Which settings of an origin keep cached values from moving to a node.
+
+use std::collections::HashSet;
+
+use larder_core::Loader;
+use larder_origin::{
+    HttpConfig, HttpOrigin, ObjectConfig, ObjectOrigin, PostgresConfig, PostgresOrigin, RedisConfig, RedisOrigin,
+    SqlFormat,
+};
+
+/// Checks that the first two configurations load the same values, and that all others differ.
+fn assert_only_two_alike<L: Loader, const N: usize>(loaders: [L; N]) {
+    let definitions = loaders.map(|loader| loader.definition().unwrap());
+    assert_eq!(definitions[0], definitions[1]);
+    assert_eq!(HashSet::<&String>::from_iter(&definitions).len(), N - 1, "{definitions:#?}");
+}
+
+#[tokio::test]
+async fn http_origin_differs_by_its_request_but_not_by_its_host_or_secrets() {
+    let users = || HttpConfig::new("http://app:a@one/users/{key}?api_key=a");
+    let configs = [
+        users().header("X-Auth-Token", "a").header("X-Api-Key", "a"),
+        HttpConfig::new("http://app:b@two:81/users/{key}?api_key=b").header("X-Api-Key", "b"),
+        HttpConfig::new("http://app:a@one/v2/users/{key}"),
+        HttpConfig::new("http://app:a@one/users/{key}?fields=plan"),
+        HttpConfig::new("http://app:a@one/users?key={key}"),
+        HttpConfig::new("http://app:a@one/users?token={key}"),
+        HttpConfig::new("http://other:a@one/users/{key}"),
+        users().header("Accept", "application/xml"),
+        users().respect_cache_control(true),
+    ];
+    assert_only_two_alike(configs.map(|config| HttpOrigin::new(config).unwrap()));
+}
+
+#[tokio::test]
+async fn postgres_origin_differs_by_its_query_and_session_but_not_by_its_host_or_password() {
+    let at = |url| PostgresConfig::new(url, "SELECT name FROM users WHERE id = $1");
+    let url = "postgres://app:a@127.0.0.1/shop";
+    let configs = [
+        at(url),
+        at("host=127.0.0.2 port=6432 user=app password=b dbname=shop connect_timeout=3").connections_max(3),
+        at("postgres://app:a@127.0.0.1/staging"),
+        at("postgres://other:a@127.0.0.1/shop"),
+        at("postgres://app:a@127.0.0.1/shop?options=-csearch_path%3Dv2"),
+        at(url).format(SqlFormat::Row),
+        at(url).select_many("SELECT id, name FROM users WHERE id = ANY($1)"),
+        PostgresConfig::new(url, "SELECT plan FROM users WHERE id = $1"),
+    ];
+    assert_only_two_alike(configs.map(|config| PostgresOrigin::new(config).unwrap()));
+}
+
+#[tokio::test]
+async fn redis_and_object_origins_differ_by_the_place_of_their_keys() {
+    let configs = [
+        RedisConfig::new("redis://app:a@127.0.0.1"),
+        RedisConfig::new("redis://app:b@127.0.0.2:6380/0"),
+        RedisConfig::new("redis://app:a@127.0.0.1/1"),
+        RedisConfig::new("redis://other:a@127.0.0.1"),
+        RedisConfig::new("redis://app:a@127.0.0.1").prefix("v2:"),
+    ];
+    assert_only_two_alike(configs.map(|config| RedisOrigin::new(config).unwrap()));
+
+    let at = |url, endpoint| ObjectConfig::new(url).option("aws_endpoint", endpoint);
+    let (one, other) = ("http://127.0.0.1:1", "http://127.0.0.2:1");
+    let configs = [at("s3://a/v1", one), at("s3://a/v1", other), at("s3://b/v1", one), at("s3://a/v2", one)];
+    assert_only_two_alike(configs.map(|config| ObjectOrigin::open(config).unwrap()));
+}
