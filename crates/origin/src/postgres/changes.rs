@@ -148,6 +148,13 @@ impl ChangeFeed for PostgresChanges {
     }
 }
 
+/// Makes an origin with several hosts load only from one that accepts `LISTEN`. A standby may get a change only after
+/// its notification, and the old row would then be cached again.
+#[must_use]
+pub fn skipping_standbys(config: PostgresConfig) -> PostgresConfig {
+    PostgresConfig { skips_standbys: true, ..config }
+}
+
 /// Returns the source from which `feed` gets its subscriptions.
 #[must_use]
 pub fn postgres_feed_source(feed: PostgresChanges) -> Arc<dyn FeedSource> {

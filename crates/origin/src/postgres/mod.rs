@@ -75,6 +75,7 @@ pub struct PostgresConfig {
     batch_len_max: usize,
     connections_max: usize,
     reads_back: bool,
+    skips_standbys: bool,
 }
 
 impl PostgresConfig {
@@ -108,6 +109,7 @@ impl PostgresConfig {
             batch_len_max: BATCH_LEN_MAX,
             connections_max: CONNECTIONS_MAX,
             reads_back: true,
+            skips_standbys: false,
         }
     }
 
@@ -217,7 +219,8 @@ impl PostgresConfig {
         if self.sql.upsert.is_none() && self.sql.upsert_many.is_some() {
             return Err(no_upsert_error());
         }
-        PostgresUrl::parse(&self.url)
+        let target = PostgresUrl::parse(&self.url)?;
+        Ok(PostgresUrl { skips_standbys: self.skips_standbys && target.hosts.len() > 1, ..target })
     }
 }
 

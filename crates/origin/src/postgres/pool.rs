@@ -264,6 +264,7 @@ impl PostgresPoolState {
             pinged_at: Mutex::new(opened_at),
             is_retired: AtomicBool::new(false),
         });
+        self.servers.check_role(&raw.client).await?;
         // Preparing can block on a table lock, so cancel it on the server if this future is dropped.
         let mut guard = CancelGuard { target: Some((Arc::clone(&raw), self.servers.tls(), None)) };
         let is_session = is_direct_connection(&raw.client).await.map_err(|error| connect_error(&error));

@@ -7,6 +7,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
+use larder_core::Error;
 use tokio::{
     net::lookup_host,
     time::{Instant, timeout_at},
@@ -16,7 +17,12 @@ use tokio_postgres::{
     config::{Host, TargetSessionAttrs},
 };
 
-use super::{pool::ConnectError, pooler::query_text, tls::PostgresTls, url::PostgresUrl};
+use super::{
+    pool::{ConnectError, connect_error},
+    pooler::query_text,
+    tls::PostgresTls,
+    url::PostgresUrl,
+};
 
 /// The timeout for connecting and preparing statements. It must leave time for the load within a `hard_timeout` of 10
 /// s. It is divided among the hosts, and then among each host's addresses.
@@ -42,6 +48,21 @@ impl PostgresServers {
     /// Returns the TLS connector for these hosts.
     pub(super) fn tls(&self) -> PostgresTls {
         self.tls.clone()
+    }
+
+    /// Fails if the server of `client` is a standby that must be skipped.
+    pub(super) async fn check_role(&self, client: &Client) -> Result<(), ConnectError> {
+        if !self.target.skips_standbys {
+            return Ok(());
+        }
+        // Unlike `target_session_attrs`, this accepts a user whose transactions are read-only.
+        let is_standby =
+            query_text(client, "SELECT pg_is_in_recovery()").await.map_err(|error| connect_error(&error))?;
+        if is_standby.as_deref() == Some("t") {
+            let message = "only a standby of the PostgreSQL origin answers, and a group with listen needs the primary";
+            return Err(ConnectError::NotReady(Error::origin(message)));
+        }
+        Ok(())
     }
 
     /// Calls `open` for each address until one succeeds. If all fail, returns one of the errors.

@@ -23,6 +23,8 @@ pub(super) struct PostgresUrl {
     pub(super) hosts: Vec<Config>,
     /// Whether new connections rotate among the hosts instead of always trying the first.
     pub(super) is_load_balanced: bool,
+    /// Whether a host is of no use while it is a standby.
+    pub(super) skips_standbys: bool,
     pub(super) security: PostgresTlsOptions,
 }
 
@@ -284,7 +286,12 @@ impl UrlParser {
             is_direct: common.get_ssl_negotiation() == SslNegotiation::Direct,
             ca_file: self.ca_file,
         };
-        Ok(PostgresUrl { hosts: hosts.collect(), is_load_balanced: self.is_load_balanced, security })
+        Ok(PostgresUrl {
+            hosts: hosts.collect(),
+            is_load_balanced: self.is_load_balanced,
+            skips_standbys: false,
+            security,
+        })
     }
 }
 
@@ -365,7 +372,7 @@ mod tests {
     #[test]
     fn urls_from_hosting_providers_are_parsed() {
         let url = "postgresql://me:p%40ss@ep-x-pooler.eu.neon.tech/neondb?sslmode=require&channel_binding=require";
-        let PostgresUrl { hosts, security, is_load_balanced } = parse(url);
+        let PostgresUrl { hosts, security, is_load_balanced, .. } = parse(url);
         let [host] = &hosts[..] else { panic!("{hosts:?}") };
         assert_eq!(host.get_hosts(), [Host::Tcp("ep-x-pooler.eu.neon.tech".to_owned())]);
         assert_eq!((host.get_user(), host.get_password()), (Some("me"), Some(&b"p@ss"[..])));

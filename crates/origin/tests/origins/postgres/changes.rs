@@ -3,8 +3,11 @@
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use larder_core::changes::{ChangeFeed, Changed, Changes, SILENCE_MAX};
-use larder_origin::{PostgresChanges, PostgresConfig};
+use larder_core::{
+    Found, LoadRequest, Loader,
+    changes::{ChangeFeed, Changed, Changes, SILENCE_MAX},
+};
+use larder_origin::{PostgresChanges, PostgresConfig, PostgresOrigin, internal::skipping_standbys};
 use larder_testkit::servers::postgres::PostgresServer;
 use rustix::process::Signal;
 use tokio::time::{Instant, timeout};
@@ -88,6 +91,22 @@ async fn listening_through_a_transaction_pooler_is_rejected() {
     let pooler = PgBouncer::start(&server, 3);
     let Err(error) = changes(pooler.url()).listen().await else { panic!("listening through a pooler must fail") };
     assert!(error.to_string().contains("set listen_url"), "{error}");
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn origin_with_a_feed_loads_from_the_primary_unless_its_only_host_is_a_standby() {
+    let (primary, standby) = (PostgresServer::start(), PostgresServer::start_standby());
+    let both = format!("{},{}", standby.folder().display(), primary.folder().display());
+    for (hosts, is_standby) in [(both, "false"), (standby.folder().display().to_string(), "true")] {
+        let url = format!("host={hosts} user=larder dbname=postgres options=-cdefault_transaction_read_only=on");
+        let config = PostgresConfig::new(url, "SELECT pg_is_in_recovery()::text WHERE $1::text <> ''");
+        let origin = PostgresOrigin::new(skipping_standbys(config)).unwrap();
+        let request =
+            LoadRequest { key: key("1"), previous: None, value_len_max: 99, deadline: Instant::now() + TIMEOUT };
+        let Found::Value(value) = origin.load(request).await.unwrap().found else { panic!("no row") };
+        assert_eq!(&value[..], is_standby.as_bytes());
+    }
 }
 
 #[tokio::test]
