@@ -11,6 +11,7 @@ use super::{
     codec::{TagsOf, TtlOf, ValueCodec},
     decoded::{CloneFn, DECODED_MAX, DecodedValues},
     origin::{LoadFn, TypedLoader, WriteFn, decoding_store},
+    type_check::TypeCheck,
 };
 use crate::{GroupBuilder, Node};
 
@@ -308,6 +309,7 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
             return Err(Error::new(ErrorKind::Invalid, format!("keep_decoded must be at most {DECODED_MAX}")));
         }
         let parses_keys = load.is_some() || ttl_of.is_some();
+        let type_check = TypeCheck::new(load.is_some());
         let codec = Arc::new(ValueCodec { encoding: Box::new(encoding), tags_of, ttl_of, schema_version });
         if let Some(load) = load {
             group = group.loader(TypedLoader { load, codec: codec.clone() }).cache_aside();
@@ -320,7 +322,7 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
             };
         }
         let decoded = keep_decoded.map(|(len, clone)| DecodedValues::new(len, clone));
-        let shared = Arc::new(Shared { codec, decoded, updates: Flights::new(), parses_keys });
+        let shared = Arc::new(Shared { codec, decoded, updates: Flights::new(), parses_keys, type_check });
         Ok(GroupOf { group: group.open()?, shared, key: PhantomData })
     }
 

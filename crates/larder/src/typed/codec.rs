@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use larder_core::{Error, ErrorKind, Excerpt, UpdateError, Value, store::TagList};
 
-use super::{Encoding, json_loss::adds_field};
+use super::{Encoding, json_loss::added_field};
 use crate::store::malformed_value_error;
 
 /// The media type's last parameter, which holds the schema version unless that is 0.
@@ -120,7 +120,7 @@ impl<V: 'static> ValueCodec<V> {
     /// left it out, and the origin may have more than its default.
     pub(super) fn is_own(&self, value: &Value) -> bool {
         let again = self.decode_whole(value, "").ok().and_then(|decoded| self.encoding.encode(&decoded).ok());
-        again.is_some_and(|again| again[..] == value[..] || !adds_field(value, &again))
+        again.is_some_and(|again| again[..] == value[..] || added_field(value, &again).is_none())
     }
 
     /// Decodes a value for the writer. What another release's typed caller wrote waits for a node that understands it.

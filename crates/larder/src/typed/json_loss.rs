@@ -47,8 +47,8 @@ pub(super) fn find<V: Serialize + DeserializeOwned>(encoded: &[u8], decoded: &V)
     })
 }
 
-/// Returns whether both are JSON documents, and `again` has a field that `encoded` lacks.
-pub(super) fn adds_field(encoded: &[u8], again: &[u8]) -> bool {
+/// Names a field that `again` has and `encoded` lacks, if both are JSON documents.
+pub(super) fn added_field(encoded: &[u8], again: &[u8]) -> Option<String> {
     fn collect<'a>(json: &'a Json, path: Path<'a>, found: &mut BTreeSet<Path<'a>>) {
         let below = |step| [&path[..], &[step]].concat();
         match json {
@@ -58,11 +58,11 @@ pub(super) fn adds_field(encoded: &[u8], again: &[u8]) -> bool {
         }
         found.insert(path);
     }
-    let (Ok(encoded), Ok(again)) = (parse(encoded), parse(again)) else { return false };
+    let (encoded, again) = (parse(encoded).ok()?, parse(again).ok()?);
     let (mut before, mut after) = (BTreeSet::new(), BTreeSet::new());
     collect(&encoded, Vec::new(), &mut before);
     collect(&again, Vec::new(), &mut after);
-    !after.is_subset(&before)
+    after.difference(&before).next().map(|path| describe(path))
 }
 
 fn parse(encoded: &[u8]) -> serde_json::Result<Json> {

@@ -17,6 +17,7 @@ mod origin;
 mod parts;
 #[cfg(test)]
 mod tests;
+mod type_check;
 mod unwritten;
 mod update;
 
@@ -38,7 +39,7 @@ pub use self::{
     key::{AsKey, GroupKey, KeyBuffer},
     parts::Parts,
 };
-use self::{codec::ValueCodec, decoded::DecodedValues, key::parse_exact};
+use self::{codec::ValueCodec, decoded::DecodedValues, key::parse_exact, type_check::TypeCheck};
 use crate::Group;
 
 /// A [`Group`] with keys of type `K` and values of type `V`, from [`Node::typed_group`](crate::Node::typed_group). Cheap
@@ -81,6 +82,7 @@ struct Shared<V> {
     updates: Flights<()>,
     /// Whether a key's bytes are turned back into a `K`, for the loader or for `ttl_of`.
     parses_keys: bool,
+    type_check: TypeCheck,
 }
 
 /// An encoded value with a ttl in the place of the group's.
@@ -329,8 +331,11 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
     /// Decodes an answer. The cache has already decided that it may be served, so a kept value can't be stale.
     #[inline]
     fn decode(&self, key: &[u8], answer: &Answer) -> Result<Option<V>, Error> {
-        let Shared { codec, decoded, .. } = &*self.shared;
+        let Shared { codec, decoded, type_check, .. } = &*self.shared;
         let Some(value) = &answer.value else { return Ok(None) };
+        if type_check.is_due() {
+            type_check.check(self.group.core().name(), codec, value);
+        }
         match (decoded, answer.version, answer.outcome) {
             // A substitute has the version of the value that it replaces, but expires sooner.
             (Some(decoded), Some(version), Outcome::Hit(Tier::Main | Tier::Hot)) => {

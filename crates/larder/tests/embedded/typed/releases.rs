@@ -4,6 +4,7 @@ use larder::{
     SystemClock,
     origin::{behind::Behind, journal::JournalConfig},
 };
+use larder_testkit::log::LogCapture;
 
 use super::*;
 
@@ -105,6 +106,26 @@ async fn update_does_not_write_the_default_of_a_field_that_the_old_release_did_n
     a.shutdown().await;
     news.update(key, |old| old).await.unwrap();
     assert_eq!(*saved.lock().unwrap(), [row]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_field_without_a_new_schema_version_causes_a_warning_that_names_it() {
+    #[derive(Clone, Serialize, Deserialize)]
+    struct WithBrand {
+        name: String,
+        brand: Option<String>,
+    }
+    for (schema_version, brand, warnings) in [(0, None, 1), (1, Some("Acme"), 0)] {
+        let ([a, b], loads, log) = (start().await, Calls::default(), LogCapture::start());
+        let _olds = loading(&a, old(), &loads).open().unwrap();
+        let row = WithBrand { name: "Ada".into(), brand: Some("Acme".into()) };
+        let news = loading(&b, row, &loads).schema_version(schema_version).open().unwrap();
+        for _ in 0..3 {
+            news.get(key_of(&b, "users")).await.unwrap();
+            assert_eq!(news.get(key_of(&a, "users")).await.unwrap().unwrap().brand.as_deref(), brand);
+        }
+        assert_eq!([log.count("lacks the field \"brand\" of"), log.count("WithBrand,")], [warnings; 2]);
+    }
 }
 
 #[tokio::test(start_paused = true)]
