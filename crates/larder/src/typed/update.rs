@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use larder_core::{Error, ErrorKind, Key, group::TIMEOUT_MAX, internal::runtime_of, peer::Condition};
+use larder_core::{Answer, Error, ErrorKind, Key, group::TIMEOUT_MAX, internal::runtime_of, peer::Condition};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{AsKey, GroupKey, GroupOf};
@@ -12,6 +12,10 @@ const CONFLICT_BACKOFF_STEP: Duration = Duration::from_millis(1);
 
 /// The longest pause between attempts. Each node has only one contender per key, so this can be short.
 const CONFLICT_BACKOFF_MAX: Duration = Duration::from_millis(50);
+
+/// The longest pause while the owner can't cache the key, as after a write with an unknown outcome. It then rejects
+/// every condition, and each attempt costs the origin a load.
+const UNCACHED_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// A newer release may be able to read the value. If none can, only a write replaces it, because there is no loader.
 const UNREADABLE_ADVICE: &str = "so use the newer release if a deploy is running. Otherwise a retry fails too: put or \
@@ -55,9 +59,10 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
         })?;
         let runtime = runtime_of(group.node());
         runtime.run(|| timeout_at(deadline, turn.turn())).await.map_err(|_| contended_error())?;
-        let mut backoff = Duration::ZERO;
+        let (mut backoff, mut last_read) = (Duration::ZERO, None);
         while Instant::now() < deadline {
-            let (old, condition) = self.read_for_update(&key).await?;
+            let read = self.read_for_update(&key).await?;
+            let (old, condition) = self.decode_for_update(&read)?;
             let new = change(old);
             let written = match &new {
                 Some(value) => self.store(&key, self.encode_put(&key, value)?, condition).await,
@@ -71,13 +76,19 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
             if !backoff.is_zero() {
                 runtime.run(|| sleep(backoff)).await;
             }
-            backoff = (backoff + CONFLICT_BACKOFF_STEP).min(CONFLICT_BACKOFF_MAX);
+            // If the value has not changed, the conflict was with no other writer.
+            backoff = if group.has_origin() && read.value.is_some() && read.value == last_read {
+                (backoff * 2).clamp(CONFLICT_BACKOFF_MAX, UNCACHED_BACKOFF_MAX)
+            } else {
+                (backoff + CONFLICT_BACKOFF_STEP).min(CONFLICT_BACKOFF_MAX)
+            };
+            last_read = read.value;
         }
         Err(contended_error())
     }
 
-    /// Returns the current value, and the condition that it is still current.
-    async fn read_for_update(&self, key: &[u8]) -> Result<(Option<V>, Condition), Error> {
+    /// Gets the current value, and has it loaded again if it is from another release.
+    async fn read_for_update(&self, key: &[u8]) -> Result<Answer, Error> {
         let (group, codec) = (self.group.core(), &*self.shared.codec);
         let is_own = |value: &_| codec.is_own(value);
         let mut answer = group.get(key, group.default_timeout()).await?;
@@ -85,6 +96,12 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
             group.undecodable_values().add(1);
             answer = group.replace_unreadable(key, answer, &is_own, false).await?;
         }
+        Ok(answer)
+    }
+
+    /// Returns the value of `answer`, and the condition that it is still current.
+    fn decode_for_update(&self, answer: &Answer) -> Result<(Option<V>, Condition), Error> {
+        let (group, codec) = (self.group.core(), &*self.shared.codec);
         let Some(value) = &answer.value else { return Ok((None, Condition::IfAbsent)) };
         let version = answer.version.ok_or_else(|| {
             Error::new(ErrorKind::Invalid, "the key's owner reports no versions, which an update needs: use gRPC")

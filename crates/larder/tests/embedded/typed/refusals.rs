@@ -88,6 +88,21 @@ async fn unknown_outcome_stays_unknown_in_any_wrapper() {
 
 /// The outer writer may have changed its own table before it made that put.
 #[tokio::test(start_paused = true)]
+async fn update_after_an_unknown_outcome_waits_without_flooding_the_origin() {
+    let ([node], loads) = (start().await, Calls::default());
+    let load = async |loads: Calls, _: u32| {
+        loads.make(Duration::ZERO).await;
+        Ok::<_, Error>(Some(0_u32))
+    };
+    let save = async |_, value| if value == Some(13) { Err(LoadError::from("no response")) } else { Ok(()) };
+    let counts: GroupOf<u32, u32> =
+        node.typed_group("counts").load_with(loads.clone(), load).write_through(save).open().unwrap();
+    counts.put(1, &13).await.unwrap_err();
+    assert_eq!(counts.update(1, |old| Some(old? + 1)).await.unwrap(), Some(1));
+    assert!(loads.total() <= 20, "{} loads", loads.total());
+}
+
+#[tokio::test(start_paused = true)]
 async fn refusal_of_a_writers_own_put_is_not_taken_for_a_refusal_of_its_change() {
     let inner_errors: [fn() -> LoadError; 4] = [
         || UpdateError::refused_by(anyhow::anyhow!(REASON).context("db error")).into(),
