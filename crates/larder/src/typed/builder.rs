@@ -79,7 +79,7 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
     }
 
     /// Like [`load`](Self::load), in its place, for up to 500 keys at once: those of a [`GroupOf::get_many`] that one
-    /// node owns. A key that the map lacks is "not found". A batch that fails is tried again in halves.
+    /// node owns, or those that it refreshes together. A key that the map lacks is "not found". A batch that fails is tried again in halves.
     pub fn load_many<F, E>(
         mut self,
         load: impl Fn(Vec<K>) -> F + Send + Sync + 'static, // To pass it a pool or other state, use `load_many_with`.

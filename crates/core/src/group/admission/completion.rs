@@ -133,7 +133,7 @@ impl LoadCompleter {
         pause: PauseCheck,
         outcome: LoadOutcome,
     ) {
-        let (PendingLoad { leader, key, slot }, role) = (load, conditions.role);
+        let (PendingLoad { leader, key, slot, .. }, role) = (load, conditions.role);
         let has_same_marks = || conditions.mark_epoch == self.marks.epoch();
         let verify = |result, attached: bool| match self.admission.verify_authority(slot, conditions, result) {
             FlightResult::Fetched(_) if pause.was_paused && !attached => FlightResult::Reroute,
@@ -168,7 +168,7 @@ impl LoadCompleter {
         start: LoadStart,
         loaded: Result<OriginValue, Error>,
     ) {
-        let PendingLoad { leader, key, slot } = load;
+        let PendingLoad { leader, key, slot, .. } = load;
         let raced_with_write = self.may_have_raced_with_write(&key, &loaded);
         leader.complete(|attached| {
             let result = self.complete_from_origin(&key, slot, conditions.role, start, loaded, attached);

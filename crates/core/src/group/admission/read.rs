@@ -33,11 +33,13 @@ pub(in crate::group) struct PendingLoad {
     pub(super) leader: Leader<FlightResult>,
     pub(in crate::group) key: Key,
     pub(in crate::group) slot: Slot,
+    /// For a refresh, the load start of the cached value.
+    pub(in crate::group) replaces: Option<HybridTime>,
 }
 
 impl PendingLoad {
     pub(in crate::group) fn new(leader: Leader<FlightResult>, key: Key, slot: Slot) -> Self {
-        Self { leader, key, slot }
+        Self { leader, key, slot, replaces: None }
     }
 
     pub(in crate::group) fn leader(&self) -> &Leader<FlightResult> {
@@ -167,7 +169,6 @@ impl GroupAdmission {
         &self,
         load: &PendingLoad,
         conditions: &mut LoadConditions,
-        replaces: Option<HybridTime>,
     ) -> Result<AdmittedLoad, FlightResult> {
         let (slot, key) = (load.slot, load.key.as_bytes());
         self.cache.check_sharding().map_err(|error| self.cache.fail_flight(error))?;
@@ -195,7 +196,7 @@ impl GroupAdmission {
                 return Err(self.cache.fail_flight(incomplete_replica_error()));
             }
         }
-        self.recheck_before_load(&load.key, slot, conditions.role, replaces).map_or(Ok(AdmittedLoad(())), Err)
+        self.recheck_before_load(&load.key, slot, conditions.role, load.replaces).map_or(Ok(AdmittedLoad(())), Err)
     }
 
     /// Checks the ownership and the store again, and returns the flight's result if no load is needed. The second
@@ -259,12 +260,7 @@ impl GroupAdmission {
     /// 1. A load waits for a permit, and a write detaches it.
     /// 2. The load starts after the write has got its version, but before the origin has the write.
     /// 3. Its waiters get the old value, with a greater version than the write's.
-    pub(in crate::group) fn recheck_if_detached(
-        &self,
-        load: &PendingLoad,
-        role: LoadRole,
-        replaces: Option<HybridTime>,
-    ) -> Option<FlightResult> {
+    pub(in crate::group) fn recheck_if_detached(&self, load: &PendingLoad, role: LoadRole) -> Option<FlightResult> {
         if load.leader.is_attached() {
             return None;
         }
@@ -273,7 +269,7 @@ impl GroupAdmission {
         if is_being_written || self.journal.newest_version(&load.key).is_some() {
             return Some(FlightResult::Reroute);
         }
-        self.recheck_before_load(&load.key, load.slot, role, replaces)
+        self.recheck_before_load(&load.key, load.slot, role, load.replaces)
     }
 
     /// Checks whether this process was paused during a load, in which case a peer may have replaced it as the owner
@@ -314,7 +310,7 @@ impl GroupAdmission {
         if !is_ready {
             return BatchAdmission::LoadSeparately(load);
         }
-        match self.recheck_before_load(&load.key, load.slot, conditions.role, None) {
+        match self.recheck_before_load(&load.key, load.slot, conditions.role, load.replaces) {
             None => BatchAdmission::Admitted(AdmittedLoad(()), load),
             Some(result) => {
                 // The proof may have expired during the lookup, so check it again after reading the value (A2).

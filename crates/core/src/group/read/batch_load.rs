@@ -4,7 +4,6 @@ use std::{pin::pin, sync::Arc};
 
 use futures_util::future::{join, join_all};
 use tokio::sync::mpsc;
-use tracing::Instrument;
 
 use super::ReadPath;
 use crate::{
@@ -20,25 +19,8 @@ use crate::{
 };
 
 impl ReadPath {
-    /// Spawns the loads of several flights, in the largest batches that the loader accepts.
-    pub(super) fn spawn_loads(self: &Arc<Self>, mut batch: Vec<PendingLoad>) {
-        for pending in &batch {
-            self.curve.count_owner_miss(&pending.key);
-        }
-        let len_max = self.origin.get().map_or(1, |origin| origin.batch_len_max().max(1));
-        while !batch.is_empty() {
-            let rest = batch.split_off(batch.len().min(len_max));
-            let mut part = std::mem::replace(&mut batch, rest);
-            if part.len() > 1 {
-                tokio::spawn(self.clone().run_batch_load(part).in_current_span());
-            } else if let Some(pending) = part.pop() {
-                self.spawn_load(pending, LoadRole::Owner);
-            }
-        }
-    }
-
     /// Like [`load`](Self::load), but serves several flights with one origin request.
-    async fn run_batch_load(self: Arc<Self>, batch: Vec<PendingLoad>) {
+    pub(super) async fn run_batch_load(self: Arc<Self>, batch: Vec<PendingLoad>) {
         let conditions = self.admission.batch_load_conditions().await;
         let (mut ready, mut verdict) = (Vec::with_capacity(batch.len()), BreakerVerdict::Load);
         for (admitted, pending) in self.admit_batch(batch, &conditions).await {
@@ -65,7 +47,7 @@ impl ReadPath {
         };
         let start = self.completer.stamp_load_start();
         let is_overtaken =
-            |pending: &PendingLoad| self.admission.recheck_if_detached(pending, LoadRole::Owner, None).is_some();
+            |pending: &PendingLoad| self.admission.recheck_if_detached(pending, LoadRole::Owner).is_some();
         for (_, pending) in ready.extract_if(.., |(_, pending)| is_overtaken(pending)) {
             pending.reroute();
         }
@@ -92,7 +74,10 @@ impl ReadPath {
                     }
                 }
             }
-            waiting.into_iter().flatten().for_each(|(_, pending)| pending.reroute());
+            for (_, pending) in waiting.into_iter().flatten() {
+                // A refresh has no caller that would start it again.
+                if pending.replaces.is_some() { self.spawn_load(pending, LoadRole::Owner) } else { pending.reroute() }
+            }
         };
         join(within(span.as_ref(), load), complete).await;
     }
@@ -106,7 +91,7 @@ impl ReadPath {
         let (mut ready, mut moved) = (Vec::with_capacity(batch.len()), Vec::new());
         for pending in batch {
             if self.origin.may_be_alias(&pending.key) {
-                tokio::spawn(self.clone().load(pending, LoadRole::Owner, None));
+                tokio::spawn(self.clone().load(pending, LoadRole::Owner));
                 continue;
             }
             match self.admission.admit_to_batch(pending, conditions) {
@@ -114,7 +99,9 @@ impl ReadPath {
                 BatchAdmission::LoadSeparately(pending) => {
                     self.spawn_load(pending, LoadRole::Owner);
                 }
-                BatchAdmission::Admitted(admitted, pending) if self.moves.may_lack_values(pending.slot) => {
+                BatchAdmission::Admitted(admitted, pending)
+                    if pending.replaces.is_none() && self.moves.may_lack_values(pending.slot) =>
+                {
                     moved.push((admitted, pending));
                 }
                 BatchAdmission::Admitted(admitted, pending) => ready.push((admitted, pending)),

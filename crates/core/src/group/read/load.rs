@@ -24,7 +24,6 @@ use crate::{
     ports::loader::KeySpelling,
     stats::Source,
     store::Hit,
-    types::HybridTime,
 };
 
 impl ReadPath {
@@ -52,7 +51,7 @@ impl ReadPath {
 
     /// Runs a load in its own task, and in the `tracing` span of the caller that starts it.
     pub(super) fn spawn_load(self: &Arc<Self>, pending: PendingLoad, role: LoadRole) {
-        tokio::spawn(self.clone().load(pending, role, None).in_current_span());
+        tokio::spawn(self.clone().load(pending, role).in_current_span());
     }
 
     /// Reloads `key` in the background while `hit` is served, unless a load is already in flight.
@@ -66,17 +65,15 @@ impl ReadPath {
         if let Ok((Some(leader), JoinedFlight { waiter, .. })) =
             split_join_outcome(self.cache.loads().join(&key, hard_deadline))
         {
-            let pending = PendingLoad::new(leader, key, hit.meta().slot);
-            let load = self.clone().load(pending, LoadRole::Owner, Some(hit.meta().load_start));
-            let refresh = async move {
-                // A flight without waiters is abandoned, so the refresh acts as its own waiter.
-                let _served_from_the_store = tokio::join!(load, waiter.wait());
-            };
-            self.cluster.runtime().spawn(refresh.instrument(refresh_span(self.cache.name())));
+            let mut pending = PendingLoad::new(leader, key, hit.meta().slot);
+            pending.replaces = Some(hit.meta().load_start);
+            // A flight without waiters is abandoned, so the refresh acts as its own waiter.
+            self.cluster.runtime().spawn(async move { drop(waiter.wait().await) });
+            self.spawn_refresh(pending, refresh_span(self.cache.name()));
         }
     }
 
-    /// Runs a load from admission to completion. For a refresh, `replaces` is the load start of the cached value.
+    /// Runs a load from admission to completion.
     ///
     /// The key is not locked while the origin is called, which allows this race:
     ///
@@ -86,12 +83,8 @@ impl ReadPath {
     ///
     /// So every write and every change of owner detaches the flight, and the final check caches a value only if its
     /// flight is still attached (G6).
-    pub(super) fn load(
-        self: Arc<Self>,
-        pending: PendingLoad,
-        role: LoadRole,
-        replaces: Option<HybridTime>,
-    ) -> BoxFuture<'static, ()> {
+    pub(super) fn load(self: Arc<Self>, pending: PendingLoad, role: LoadRole) -> BoxFuture<'static, ()> {
+        let replaces = pending.replaces;
         // A refresh outlives the request that starts it, so it is no part of that trace.
         let span = if replaces.is_none() { self.spans.trace_flight(pending.leader(), "origin").cloned() } else { None };
         // Boxed because the future is several kilobytes large, and spawning moves it several times.
@@ -109,7 +102,7 @@ impl ReadPath {
 
                     // 1. Wait until this node may answer for the slot.
                     let may_receive_entry = self.moves.may_lack_values(slot);
-                    let admitted = match self.admission.admit_load(&pending, &mut conditions, replaces).await {
+                    let admitted = match self.admission.admit_load(&pending, &mut conditions).await {
                         Ok(admitted) => admitted,
                         Err(result) => return Break(LoadOutcome::Finished(result)),
                     };
@@ -195,7 +188,7 @@ impl ReadPath {
                 Some(Continue(_)) if lock.is_none() && !pending.leader().keep_alive() => None,
                 Some(Continue((admitted, permit))) => 'origin: {
                     let start = self.completer.stamp_origin_load(&pending, role, &conditions);
-                    if let Some(result) = self.admission.recheck_if_detached(&pending, role, replaces) {
+                    if let Some(result) = self.admission.recheck_if_detached(&pending, role) {
                         break 'origin Some(LoadOutcome::Finished(result));
                     }
                     if !start.is_cacheable && self.cache.is_strong() {

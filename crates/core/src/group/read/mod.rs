@@ -1,6 +1,7 @@
 //! The caller's side of a get: looks in the local store, and on a miss joins a flight to the origin or the owner.
 
 mod batch_load;
+mod gather;
 mod load;
 mod load_lock;
 mod many;
@@ -14,6 +15,7 @@ mod wait;
 use std::{future::Future, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub(super) use self::load_lock::LoadLocks;
@@ -23,7 +25,7 @@ use self::{
     wait::{Recipient, Waited},
 };
 use super::{
-    admission::{GroupAdmission, LoadCompleter},
+    admission::{GroupAdmission, LoadCompleter, PendingLoad},
     answer::Answer,
     cache::LocalCache,
     errors::owner_unstable_error,
@@ -65,6 +67,8 @@ pub(super) struct ReadPath {
     spans: Arc<GroupSpans>,
     curve: Arc<CurveCounters>,
     counters: Arc<RequestCounters>,
+    /// The refreshes that wait for their batch. Each is a flight, so the flight table limits their number.
+    refreshes: Mutex<Vec<PendingLoad>>,
     load_locks: LoadLocks,
     responses: PeerResponses,
     _node: NodeHandle,
@@ -83,6 +87,7 @@ impl ReadPath {
             spans: parts.spans.clone(),
             curve: parts.curve.clone(),
             counters: parts.counters.clone(),
+            refreshes: Mutex::default(),
             load_locks,
             responses: PeerResponses::new(parts),
             _node: parts.node.clone(),

@@ -1,5 +1,6 @@
 //! Typed groups in a [`TestCluster`], with paused time.
 
+mod batches;
 mod calls;
 mod edits;
 mod encodings;

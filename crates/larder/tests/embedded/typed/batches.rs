@@ -1,0 +1,63 @@
+//! Refreshes share the calls of a batch loader.
+
+use std::{collections::HashMap, sync::OnceLock};
+
+use larder::GroupConfig;
+
+use super::*;
+
+const TTL: Duration = Duration::from_secs(60);
+const LOAD_TIME: Duration = Duration::from_millis(5);
+
+type Configure = fn(&mut GroupConfig);
+
+fn open_rows(node: &Node, queries: &Calls, configure: Configure) -> GroupOf<u32, u32> {
+    let load = async |queries: Calls, keys: Vec<u32>| {
+        queries.make(LOAD_TIME).await;
+        Ok::<HashMap<u32, u32>, Error>(keys.into_iter().map(|key| (key, key)).collect())
+    };
+    node.typed_group("rows").ttl(TTL).configure(configure).load_many_with(queries.clone(), load).open().unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn refreshes_of_many_values_cost_each_owner_one_query() {
+    let cases: [(Duration, Configure); 2] =
+        [(TTL, |config| config.stale_while_revalidate = TTL), (TTL * 3 / 4, |config| config.refresh_ahead = 0.5)];
+    for (pause, configure) in cases {
+        let (nodes, queries): ([Node; 2], _) = (start().await, Calls::default());
+        let [rows, _other] = nodes.each_ref().map(|node| open_rows(node, &queries, configure));
+        sleep(TTL).await;
+        rows.get_many(0..500).await;
+        sleep(pause).await;
+        let before = queries.total();
+        for _ in 0..2 {
+            let start = Instant::now();
+            assert!(rows.get_many(0..500).await.into_iter().all(|(key, row)| row.unwrap() == Some(key)));
+            assert!(start.elapsed() < LOAD_TIME);
+            sleep(SECOND).await;
+        }
+        assert_eq!(queries.total() - before, 2);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn values_are_refreshed_even_if_their_loader_gets_another_key_of_its_group() {
+    const PARENT: u32 = 99;
+    let ([node], cell, loads) = (start().await, Arc::new(OnceLock::<GroupOf<u32, usize>>::new()), Calls::default());
+    let builder = node.typed_group("rows").ttl(TTL).stale_while_revalidate(TTL);
+    let builder = builder.load_many_with((cell.clone(), loads), async |(cell, loads), keys: Vec<u32>| {
+        if keys != [PARENT] {
+            cell.get().unwrap().get(PARENT).await?;
+        }
+        loads.make(LOAD_TIME).await;
+        Ok::<HashMap<u32, usize>, Error>(keys.into_iter().map(|key| (key, loads.total())).collect())
+    });
+    let rows = cell.get_or_init(|| builder.open().unwrap());
+    let read = async || Vec::from_iter(rows.get_many(0..5).await.into_iter().map(|(_, row)| row.unwrap().unwrap()));
+    let first = read().await;
+    sleep(TTL).await;
+    rows.invalidate(PARENT).await.unwrap();
+    assert_eq!(read().await, first);
+    sleep(SECOND).await;
+    assert!(read().await.iter().zip(&first).all(|(new, old)| new > old));
+}
