@@ -86,7 +86,6 @@ async fn unknown_outcome_stays_unknown_in_any_wrapper() {
     }
 }
 
-/// The outer writer may have changed its own table before it made that put.
 #[tokio::test(start_paused = true)]
 async fn update_after_an_unknown_outcome_waits_without_flooding_the_origin() {
     let ([node], loads) = (start().await, Calls::default());
@@ -102,6 +101,7 @@ async fn update_after_an_unknown_outcome_waits_without_flooding_the_origin() {
     assert!(loads.total() <= 20, "{} loads", loads.total());
 }
 
+/// The outer writer may have changed its own table before it made that put.
 #[tokio::test(start_paused = true)]
 async fn refusal_of_a_writers_own_put_is_not_taken_for_a_refusal_of_its_change() {
     let inner_errors: [fn() -> LoadError; 4] = [
