@@ -119,8 +119,8 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
         self.load_many(move |keys| load(state.clone(), keys))
     }
 
-    /// Marks the meaning of the values. Raise it when a value of the last release would decode but be misread, as after
-    /// a change of unit. The default is 0.
+    /// Marks the meaning of the values. With a loader, raise it whenever the type changes. Without one, raise it when a
+    /// value of the last release would be misread, as after a change of unit. The default is 0.
     ///
     /// No call returns a value of another version, and no writer gets one. Invalidations reach all versions.
     pub fn schema_version(mut self, version: u32) -> Self {
