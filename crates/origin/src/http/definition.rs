@@ -3,13 +3,25 @@
 use super::HttpConfig;
 use crate::definition::Definition;
 
-/// A header or a query parameter counts as a secret if its name contains one of these. Secrets rotate, and a new one
-/// loads the same values.
-const SECRET_WORDS: [&str; 9] = ["auth", "cookie", "credential", "key", "pass", "secret", "session", "sig", "token"];
+/// A header or a query parameter counts as a secret if a word of its name ends with one of these. Secrets rotate, and a
+/// new one loads the same values.
+const SECRET_WORDS: [&str; 11] = [
+    "auth",
+    "authorization",
+    "cookie",
+    "credential",
+    "key",
+    "password",
+    "secret",
+    "session",
+    "sig",
+    "signature",
+    "token",
+];
 
 fn is_secret(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
-    SECRET_WORDS.iter().any(|word| name.contains(word))
+    name.split(['-', '_']).any(|word| SECRET_WORDS.iter().any(|secret| word.ends_with(secret)))
 }
 
 impl HttpConfig {

@@ -14,7 +14,7 @@ use futures_util::{StreamExt, future::BoxFuture, stream::BoxStream};
 use http::StatusCode;
 use larder_core::{Error, Excerpt, Found, Key, LoadError, LoadRequest, Loaded, Loader, Value};
 use larder_net::causes::{certificate_advice, find_source};
-use object_store::{Attribute, GetOptions, GetResult, ObjectStore, path::Path};
+use object_store::{Attribute, GetOptions, GetResult, ObjectStore, ObjectStoreScheme, path::Path};
 use tokio::time::{Instant, sleep};
 
 use self::{
@@ -177,8 +177,9 @@ impl ObjectOrigin {
         let OpenedStore { store, base, naming, directory, has_conditional_put } = opened;
         let url = url::Url::parse(&url).ok();
         let address = url.as_ref().and_then(|url| url.host_str().map(Box::from));
-        // In the URL of a cloud's own scheme, the host is the bucket.
-        let is_server = url.as_ref().is_some_and(|url| url.scheme().starts_with("http"));
+        // In the URL of a cloud's store, the host names the bucket or the account.
+        let is_server =
+            url.as_ref().is_some_and(|url| matches!(ObjectStoreScheme::parse(url), Ok((ObjectStoreScheme::Http, _))));
         let names_bucket = |name: &str| name.contains("bucket") || name.contains("container");
         let definition = Definition::of("object")
             .with("bucket", address.as_ref().filter(|_| !is_server))

@@ -23,6 +23,7 @@ async fn http_origin_differs_by_its_request_but_not_by_its_host_or_secrets() {
         HttpConfig::new("http://app:b@two:81/users/{key}?api_key=b").header("X-Api-Key", "b"),
         HttpConfig::new("http://app:a@one/v2/users/{key}"),
         HttpConfig::new("http://app:a@one/users/{key}?fields=plan"),
+        HttpConfig::new("http://app:a@one/users/{key}?author=7"),
         HttpConfig::new("http://app:a@one/users?key={key}"),
         HttpConfig::new("http://app:a@one/users?token={key}"),
         HttpConfig::new("http://other:a@one/users/{key}"),
