@@ -193,6 +193,13 @@ impl OriginCalls {
         Some(WriteOp::Put { value: value.with_tag_list(tags), ttl })
     }
 
+    /// Returns a written value with closed stale windows, or `None` if it gets those of the group. The `ttl` of a put is
+    /// an expiry, which the origin may apply too.
+    pub(super) fn without_stale_windows(&self, value: &Value, ttl: Option<Duration>) -> Option<Value> {
+        self.get().filter(|origin| ttl.is_some() || origin.loader().sets_stale_windows())?;
+        self.cache.config().apply_expiry(Some(value.clone().with_expiry(Some(Duration::ZERO))), None).0
+    }
+
     /// Returns the origin's ttl for "not found", or `None` if the group's `negative_ttl` applies instead.
     pub(super) fn limit_negative_ttl(&self, ttl: Option<Duration>) -> Option<Duration> {
         let exceeds_limit = |ttl| self.cache.settings().explicit_negative_ttl().is_some_and(|limit| ttl > limit);

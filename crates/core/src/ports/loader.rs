@@ -125,6 +125,12 @@ pub trait Loader: Send + Sync + 'static {
         None
     }
 
+    /// Returns whether the origin decides for each value whether it may be served stale. A written value then never is,
+    /// unless it has been read back.
+    fn sets_stale_windows(&self) -> bool {
+        false
+    }
+
     /// Returns whether a key is a path with an optional query. The HTTP API then takes a request's query as part of the
     /// key.
     fn has_queries_in_keys(&self) -> bool {

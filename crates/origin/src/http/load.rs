@@ -31,6 +31,10 @@ impl Loader for HttpOrigin {
         Some(self.url.authority())
     }
 
+    fn sets_stale_windows(&self) -> bool {
+        self.respect_cache_control
+    }
+
     fn yields_to_zero_negative_ttl(&self) -> bool {
         true
     }

@@ -84,6 +84,10 @@ impl Loader for Replaceable<dyn Loader> {
         self.get().definition()
     }
 
+    fn sets_stale_windows(&self) -> bool {
+        self.get().sets_stale_windows()
+    }
+
     fn has_queries_in_keys(&self) -> bool {
         self.get().has_queries_in_keys()
     }

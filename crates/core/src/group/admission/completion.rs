@@ -284,7 +284,7 @@ impl LoadCompleter {
             Change::Put(value) => Some(alias::take_spelling(value).0),
             Change::Delete => None,
         };
-        let value = self.cache.config().expiring_with(value, ttl);
+        let value = value.map(|value| self.origin.without_stale_windows(&value, ttl).unwrap_or(value));
         // Count the ttl and age from this lookup, not from the write. An invalidation since the write does not apply,
         // because the journal still has the key's true value.
         let ttl = self.cache.effective_ttl(value.is_some(), ttl.filter(|_| value.is_some()));

@@ -44,11 +44,6 @@ impl GroupConfig {
         (value.map(|value| value.with_expiry(None).with_reuse(reuse)), Some(ttl))
     }
 
-    /// Closes the stale windows of a written value. The `ttl` of a put is an expiry, which the origin may apply too.
-    pub(in crate::group) fn expiring_with(&self, value: Option<Value>, ttl: Option<Duration>) -> Option<Value> {
-        self.apply_expiry(value.map(|value| value.with_expiry(ttl)), ttl).0
-    }
-
     /// Returns whether `hit` must go when the origin refuses its key, as with HTTP's 403. The origin's own stale
     /// windows cover only its failures (RFC 5861, section 4), whereas the group's `stale_if_error` covers any error.
     pub(in crate::group) fn is_withdrawn_by_refusal(&self, hit: &Hit) -> bool {

@@ -109,8 +109,8 @@ impl WritePath {
         match op {
             WriteOp::Put { value, ttl } => {
                 let now = permit.now();
-                let expiring = ttl.filter(|_| self.cache.has_origin()).and_then(|ttl| self.expiring_with(value, ttl));
-                let value = expiring.as_ref().unwrap_or(value);
+                let limited = self.origin.get().and_then(|origin| self.limit_stale_windows(origin, value, *ttl));
+                let value = limited.as_ref().unwrap_or(value);
                 let ttl = ttl.or_else(|| self.cache.settings().ttl().map(|ttl| self.cache.jittered(ttl)));
                 let fresh_until = kept.fresh_until.unwrap_or_else(|| ttl.map_or(Moment::NEVER, |ttl| now + ttl));
                 let keep_until = self.cache.retained_until(Some(value), fresh_until);
@@ -137,10 +137,10 @@ impl WritePath {
         Ok(version)
     }
 
-    /// Returns `value` without stale windows, unless it has been read back and has those of a load.
-    fn expiring_with(&self, value: &Value, ttl: Duration) -> Option<Value> {
-        let is_read_back = !self.cache.writes_behind() && self.origin.get().is_some_and(Origin::reads_back);
-        self.cache.config().expiring_with((!is_read_back).then(|| value.clone()), Some(ttl))
+    /// Returns `None` if `value` can be stored as it is. One that has been read back has the windows of a load.
+    fn limit_stale_windows(&self, origin: &Origin, value: &Value, ttl: Option<Duration>) -> Option<Value> {
+        let is_read_back = origin.reads_back() && !self.cache.writes_behind();
+        if is_read_back { None } else { self.origin.without_stale_windows(value, ttl) }
     }
 }
 

@@ -97,6 +97,30 @@ async fn written_value_is_served_in_an_outage_but_never_past_the_ttl_of_its_put(
     }
 }
 
+/// Fails, and would say for each value whether it may be served stale.
+struct StrictOrigin;
+
+impl Loader for StrictOrigin {
+    fn load(&self, _: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
+        Box::pin(async { Err("down".into()) })
+    }
+
+    fn sets_stale_windows(&self) -> bool {
+        true
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn written_value_is_not_served_stale_if_the_origin_has_had_no_say() {
+    let config = GroupConfig { ttl: Some(ORIGINS_TTL), stale_if_error: 10 * ORIGINS_TTL, ..GroupConfig::default() };
+    let cluster = Cluster::with_groups(&FakeNetwork::default(), 1, FakeOrigin::new(1), |node| {
+        node.open_group_through("g", config.clone(), Arc::new(StrictOrigin), Arc::new(FakeStore::new(1)))
+    });
+    cluster.put(0, "k", "A").await.unwrap();
+    sleep(2 * ORIGINS_TTL).await;
+    assert_eq!(cluster.get(0, "k").await.unwrap_err().kind(), ErrorKind::Origin);
+}
+
 /// HTTP answers 304 to a client that names the cached version, so that client must have the cached bytes.
 #[tokio::test(start_paused = true)]
 async fn get_has_the_version_of_a_put_only_if_it_has_its_bytes() {
