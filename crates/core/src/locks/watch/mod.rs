@@ -127,8 +127,7 @@ impl LockWatch {
     /// Returns whether a survey may end a quiet period. With a quorum or a registry, that needs no departure: slots
     /// are also taken from runs that return, and released by runs that have no proof.
     pub(super) fn may_survey(&self) -> bool {
-        let needs_departure = !self.needs_confirmations() || self.may_have_missed_a_run();
-        self.knows_recent_runs() && (!needs_departure || self.ledger().has_departed_runs())
+        self.knows_recent_runs() && (self.needs_confirmations() || self.ledger().has_departed_runs())
     }
 
     /// Returns whether a run that came and went during an outage of the registry may still have locks. A peer's ledger
@@ -140,7 +139,7 @@ impl LockWatch {
 
     fn knows_recent_runs(&self) -> bool {
         let is_complete = self.ledger().incomplete_for(self.cluster.now()).is_zero() || !is_enabled(Rule::X2Start);
-        is_complete && self.cluster.uses_claims()
+        is_complete && self.cluster.uses_claims() && !self.may_have_missed_a_run()
     }
 
     pub(super) fn note_use(&self, ttl: Duration, fence: u64) {
