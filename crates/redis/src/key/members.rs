@@ -42,29 +42,31 @@ pub(super) fn scan<const WORDS: usize>(
     if cursor == 0 || collection.scanned.is_empty() {
         let names = names_in(collection);
         key.charge(names.iter().map(Bytes::len).sum())?;
-        key.collection(kind)?.scanned = names.into_iter().map(|name| (u64::from(crc_32(&name)), name)).collect();
+        let mut members = Vec::from_iter(names.into_iter().map(|name| (u64::from(crc_32(&name)), name)));
+        if members.len() > ONE_PAGE_MAX {
+            members.sort_unstable_by_key(|(place, _)| *place);
+        }
+        key.collection(kind)?.scanned = members;
     }
-    let members = &key.collection(kind)?.scanned;
-    let end = end_of_page(members, cursor, count);
-    let is_on_page = |place: u64| cursor <= place && end.is_none_or(|end| place < end);
-    let page = Vec::from_iter(members.iter().filter(|(place, _)| is_on_page(*place)).map(|(_, name)| name.clone()));
+    let (page, next) = page_at(&key.collection(kind)?.scanned, cursor, count);
     key.charge(glob.cost(page.iter().map(Bytes::len).sum()))?;
     let collection = key.collection(kind)?;
     let matching = page.into_iter().filter(|name| glob.matches(name));
     let words = matching.filter_map(|name| words_of(collection, name)).flatten().map(Reply::bulk);
-    Ok(Reply::Array(vec![Reply::bulk(end.unwrap_or(0).to_string()), Reply::Array(words.collect())]))
+    Ok(Reply::Array(vec![Reply::bulk(next.to_string()), Reply::Array(words.collect())]))
 }
 
-/// Returns the cursor of the next page, or `None` if this is the last.
-fn end_of_page(members: &[(u64, Bytes)], cursor: u64, count: usize) -> Option<u64> {
-    let page_len = count.max((members.len() / PAGES_MAX).min(PAGE_FLOOR_MAX));
-    let mut ahead = Vec::from_iter(members.iter().map(|(place, _)| *place).filter(|place| cursor <= *place));
-    if members.len() <= ONE_PAGE_MAX || ahead.len() <= page_len {
-        return None;
+/// Returns the names on a page, and the cursor of the next page or 0. A large collection's `members` must be sorted.
+fn page_at(members: &[(u64, Bytes)], cursor: u64, count: usize) -> (Vec<Bytes>, u64) {
+    if members.len() <= ONE_PAGE_MAX {
+        return (members.iter().filter(|(place, _)| cursor <= *place).map(|(_, name)| name.clone()).collect(), 0);
     }
+    let page_len = count.max((members.len() / PAGES_MAX).min(PAGE_FLOOR_MAX));
+    let ahead = &members[members.partition_point(|(place, _)| *place < cursor)..];
     // Members with the same checksum share a page.
-    let (_, last, _) = ahead.select_nth_unstable(page_len - 1);
-    Some(*last + 1)
+    let last_place = ahead.get(page_len - 1).map_or(u64::MAX, |(place, _)| *place);
+    let (page, rest) = ahead.split_at(ahead.partition_point(|(place, _)| *place <= last_place));
+    (page.iter().map(|(_, name)| name.clone()).collect(), rest.first().map_or(0, |_| last_place + 1))
 }
 
 /// The members that a command has chosen at random.
