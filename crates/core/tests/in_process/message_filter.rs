@@ -27,6 +27,7 @@ pub(crate) struct MessageFilter {
     call_count: AtomicUsize,
     withheld: Mutex<Vec<ControlMessage>>,
     next_page: Mutex<Option<oneshot::Receiver<()>>>,
+    next_write_delay: Mutex<Option<Duration>>,
     /// The longest stall in milliseconds, and the source of the stalls.
     stalls: Mutex<Option<(u64, fastrand::Rng)>>,
 }
@@ -42,6 +43,7 @@ impl MessageFilter {
             call_count: AtomicUsize::new(0),
             withheld: Mutex::default(),
             next_page: Mutex::default(),
+            next_write_delay: Mutex::default(),
             stalls: Mutex::default(),
         });
         cluster.network.add(cluster.nodes[index].name().clone(), this.clone());
@@ -76,6 +78,11 @@ impl MessageFilter {
         let (sender, receiver) = oneshot::channel();
         *self.next_page.lock() = Some(receiver);
         sender
+    }
+
+    /// Lets the next write arrive after `delay`. Its sender learns at once that the outcome is unknown.
+    pub(crate) fn delay_next_write(&self, delay: Duration) {
+        *self.next_write_delay.lock() = Some(delay);
     }
 
     async fn forward(&self, request: ControlMessage) -> Result<ControlReply, Error> {
@@ -129,7 +136,13 @@ impl PeerService for MessageFilter {
     }
 
     fn write(&self, request: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, Error>> {
-        self.service.write(request)
+        let Some(delay) = self.next_write_delay.lock().take() else { return self.service.write(request) };
+        let service = self.service.clone();
+        tokio::spawn(async move {
+            tokio::time::sleep(delay).await;
+            service.write(request).await
+        });
+        Box::pin(ready(Err(Error::new(ErrorKind::Indeterminate, "the connection broke"))))
     }
 
     fn control(&self, request: ControlMessage) -> BoxFuture<'_, Result<ControlReply, Error>> {

@@ -200,6 +200,8 @@ impl InvalidationPath {
     /// 1. The first attempt is delayed in the network.
     /// 2. A repeat succeeds, and the caller puts a new value.
     /// 3. The first attempt arrives, and removes that value.
+    ///
+    /// In a strong group the repeats wait too. Other clients could otherwise see one invalidation remove two values.
     async fn repeat_until(
         &self,
         mut awaited: AwaitedInvalidation<'_>,
@@ -211,7 +213,10 @@ impl InvalidationPath {
         let short_deadline = deadline.min(Instant::now() + FIRST_ATTEMPT_TIME + self.cache.config().hot_lease);
         let first_deadline = if may_harm { short_deadline } else { deadline };
         let mut result = self.attempt_unless_down(&mut awaited.invalidation, removal.clone(), first_deadline).await?;
-        let is_unanswered = result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Indeterminate);
+        let may_arrive_late = may_harm && result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Indeterminate);
+        if may_arrive_late && self.cache.is_strong() {
+            sleep_until(first_deadline).await;
+        }
         let mut backoff = Backoff::default();
         while let Err(error) = &result
             && self.courier.will_repeat(error)
@@ -229,7 +234,7 @@ impl InvalidationPath {
             }
         }
         awaited.is_finished = true;
-        if may_harm && is_unanswered {
+        if may_arrive_late {
             sleep_until(first_deadline).await;
         }
         match result? {
@@ -298,7 +303,8 @@ fn cause_of(error: &Error) -> &str {
 }
 
 fn member_down_error(peer: &Peer) -> Error {
-    unconfirmed_error(&format!("node {:?} refuses connections", peer.member().name))
+    let name = &peer.member().name;
+    unconfirmed_error(&format!("node {name:?} is down, and has to be started or taken off the member list"))
 }
 
 fn unconfirmed_error(cause: &str) -> Error {

@@ -357,3 +357,21 @@ async fn batch_runs_in_place_only_while_its_owner_has_a_proof() {
     assert_eq!(replace_here(group, &mut outlasting).await, [None]);
     assert_eq!(replace_here(group, &mut [Replace::new(&key, "unproven")]).await, [None]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn delayed_invalidation_and_its_repeat_remove_only_one_value() {
+    let strong = StrongCluster::without_origin().await;
+    let key = strong.cluster.key_owned_by(1);
+    strong.put(1, &key, "old").await.unwrap();
+    MessageFilter::install(&strong.cluster, 1, |_| false).delay_next_write(Duration::from_secs(1));
+    let other_client = async {
+        sleep(Duration::from_millis(900)).await;
+        let before = strong.cluster.get(1, &key).await.unwrap();
+        strong.put(1, &key, "new").await.unwrap();
+        sleep(Duration::from_millis(200)).await;
+        [before, strong.cluster.get(1, &key).await.unwrap()].map(|answer| answer.value.is_some())
+    };
+    let (invalidated, has_value) = tokio::join!(strong.cluster.groups[0].invalidate(&key, TIMEOUT), other_client);
+    invalidated.unwrap();
+    assert_eq!(has_value, [true, false]);
+}

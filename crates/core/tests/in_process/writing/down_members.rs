@@ -36,6 +36,7 @@ async fn invalidation_does_not_wait_for_a_static_member_that_is_down() {
         let error = by.invalidate(&cluster.groups[0], &key, TIMEOUT).await.unwrap_err();
         assert!(start.elapsed() < MOMENT, "{by:?} took {:?}", start.elapsed());
         assert_eq!(error.kind(), ErrorKind::Indeterminate);
+        assert!(error.message().contains("\"n1\" is down, and has to be started"), "{error}");
         assert!(error.message().contains("send the invalidation again"), "{error}");
         assert_eq!(has_value(&cluster, 2, &elsewhere).await, matches!(by, By::Key));
         cluster.groups[0].invalidate(&elsewhere, TIMEOUT).await.unwrap();
