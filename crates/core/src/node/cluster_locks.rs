@@ -72,23 +72,6 @@ pub struct ClusterLocks {
     permits: Arc<Semaphore>,
 }
 
-/// The deadlines of one lock request.
-#[derive(Clone, Copy)]
-struct LockDeadlines {
-    /// When to stop waiting for the lock.
-    wait: Instant,
-    /// When to stop trying to reach the lock's owner.
-    owner: Instant,
-}
-
-impl LockDeadlines {
-    /// Returns the deadlines for a renewal or release, which never waits for the lock.
-    fn without_wait() -> Self {
-        let now = Instant::now();
-        Self { wait: now, owner: now + OWNER_TIMEOUT }
-    }
-}
-
 impl ClusterLocks {
     /// Creates the lock service for `node`'s cluster.
     ///
@@ -104,15 +87,22 @@ impl ClusterLocks {
 
     /// Sends `call` to the lock's current owner, retrying while it is unreachable. Returns the reply and the time the
     /// successful attempt was sent.
-    async fn call_owner(&self, deadlines: LockDeadlines, call: LockCall) -> Result<(LockReply, Moment), Error> {
+    ///
+    /// The time in the lock's queue does not count towards [`OWNER_TIMEOUT`], because a grant at the end of a long wait
+    /// may still have to outlast a silent watcher (X1).
+    async fn call_owner(&self, call: LockCall) -> Result<(LockReply, Moment), Error> {
+        let wait = if let LockCall::Acquire { wait, .. } = &call { *wait } else { Duration::ZERO };
+        let wait_until = Instant::now() + wait;
+        let mut failing_since = None;
         let mut backoff = Backoff::default();
         loop {
             let sent = self.node.0.cluster.now();
-            let error = match self.call_owner_once(deadlines, call.clone()).await {
+            let error = match self.call_owner_once(wait_until, call.clone()).await {
                 Ok(reply) => return Ok((reply, sent)),
                 Err(error) => error,
             };
-            let remaining = deadlines.owner.saturating_duration_since(Instant::now());
+            let failing_since = *failing_since.get_or_insert(Instant::now().min(wait_until));
+            let remaining = wait_until.max(failing_since + OWNER_TIMEOUT).saturating_duration_since(Instant::now());
             if error.kind() != ErrorKind::OwnerUnreachable || remaining.is_zero() {
                 return Err(error);
             }
@@ -120,9 +110,9 @@ impl ClusterLocks {
         }
     }
 
-    async fn call_owner_once(&self, deadlines: LockDeadlines, mut call: LockCall) -> Result<LockReply, Error> {
+    async fn call_owner_once(&self, wait_until: Instant, mut call: LockCall) -> Result<LockReply, Error> {
         let (now, slot) = (Instant::now(), slot_of(call.name()));
-        let remaining = deadlines.wait.saturating_duration_since(now);
+        let remaining = wait_until.saturating_duration_since(now);
         if let LockCall::Acquire { wait, .. } = &mut call {
             *wait = remaining;
         }
@@ -146,11 +136,9 @@ impl ClusterLocks {
     }
 
     async fn request_acquire(&self, request: LockRequest, token: LockToken) -> Result<Acquired, Error> {
-        let now = Instant::now();
-        let deadlines = LockDeadlines { wait: now + request.wait(), owner: now + request.wait().max(OWNER_TIMEOUT) };
         let (name, ttl, wait) = (request.name().clone(), request.ttl(), request.wait());
         let call = LockCall::Acquire { name: name.clone(), token: token.clone(), ttl, wait };
-        match self.call_owner(deadlines, call).await? {
+        match self.call_owner(call).await? {
             (LockReply::Acquired(None), _) => Ok(Acquired::Held),
             (LockReply::Acquired(Some(Granted { fence, ttl })), sent) => {
                 // The TTL must be counted from when the request was sent. After a long wait little of it remains, so
@@ -169,7 +157,7 @@ impl ClusterLocks {
 
     async fn request_renew(&self, name: &LockName, token: &LockToken) -> Result<Option<Hold>, Error> {
         let call = LockCall::Renew { name: name.clone(), token: token.clone() };
-        match self.call_owner(LockDeadlines::without_wait(), call).await? {
+        match self.call_owner(call).await? {
             (LockReply::Renewed(ttl), sent) => Ok(ttl.map(|ttl| Hold { sent, ttl })),
             _ => Err(unexpected_reply_error()),
         }
@@ -177,7 +165,7 @@ impl ClusterLocks {
 
     async fn request_release(&self, name: &LockName, token: &LockToken) -> Result<bool, Error> {
         let call = LockCall::Release { name: name.clone(), token: token.clone() };
-        match self.call_owner(LockDeadlines::without_wait(), call).await? {
+        match self.call_owner(call).await? {
             (LockReply::Released(was_held), _) => Ok(was_held),
             _ => Err(unexpected_reply_error()),
         }

@@ -311,6 +311,20 @@ async fn dead_or_silent_watcher_fails_no_grant() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn silent_watcher_fails_no_grant_at_the_end_of_a_wait() {
+    let locks = watched(3, 0).await;
+    let held = Taken::from_owner(&locks, 2, 2).await;
+    sleep(Duration::from_millis(100)).await;
+    let silence = async {
+        sleep(Duration::from_millis(1_800)).await;
+        locks.cluster.claim_tasks[0].abort();
+        locks.cluster.network.hold("n0");
+    };
+    let (granted, ()) = tokio::join!(locks.acquire(1, &held.name, 30, 2), silence);
+    assert!(granted.unwrap().is_some());
+}
+
+#[tokio::test(start_paused = true)]
 async fn refusal_that_may_be_older_than_a_promise_does_not_end_it() {
     let locks = watched(3, 0).await;
     let owner =
