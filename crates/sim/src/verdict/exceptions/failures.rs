@@ -63,15 +63,17 @@ impl NodeFailure {
 }
 
 impl Exceptions<'_> {
-    /// Returns the failures in the order of their starts. "A graceful stop counts as a failure only in a static list".
+    /// Returns the failures in the order of their starts. "A graceful stop counts as a failure only in a static list",
+    /// or "if no other member is left when it begins."
     pub(super) fn failures(&self) -> Vec<NodeFailure> {
+        let is_static = self.world.plan.discovery == Discovery::Static;
+        // The node itself stops counting two ticks before its drain.
+        let was_alone = |start: Duration| self.fewer_members_than(2).iter().any(|it| it.contains(&(start - 3 * TICK)));
         let failures = self.faults.iter().filter_map(|&(fault, ref period)| {
             let touched = (0..NODES_MAX).filter(|node| fails_node(fault, *node)).collect();
             let (kind, nodes) = match fault {
                 Fault::Crash { .. } => (FailureKind::Stop, touched),
-                Fault::Drain { node, .. } if self.world.plan.discovery == Discovery::Static => {
-                    (FailureKind::Stop, vec![node])
-                }
+                Fault::Drain { node, .. } if is_static || was_alone(period.start) => (FailureKind::Stop, vec![node]),
                 Fault::Pause { .. } | Fault::Split { .. } => (FailureKind::Absence, touched),
                 Fault::RegistryCut { node } => (FailureKind::Absence, vec![node]),
                 Fault::Cut { .. } | Fault::Loss { .. } => (FailureKind::Link, touched),
