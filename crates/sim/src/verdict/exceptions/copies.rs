@@ -127,10 +127,16 @@ impl Exceptions<'_> {
     }
 
     /// "If all nodes that the owner has ever reached have restarted, none is left to report the loss." Returns whether
-    /// they have stopped between `loss` and the takeover.
+    /// they were down at some time between `loss` and the takeover.
     fn leaves_no_witness(&self, key: &KeyHistory, loss: &Period) -> bool {
         let period = loss.start.saturating_sub(FILL_TIME)..until_recovered(loss).end;
-        let has_stopped = |node| self.stopped_runs().iter().any(|(it, run)| *it == node && period.contains(&run.end));
+        let is_back = |node, time: Period| {
+            self.timeline
+                .iter()
+                .any(|(at, it)| matches!(it, Event::Started { node: it, .. } if *it == node) && time.contains(at))
+        };
+        let is_down = |node, stopped_at| stopped_at < period.end && !is_back(node, stopped_at..period.start);
+        let has_stopped = |node| self.stopped_runs().iter().any(|(it, run)| *it == node && is_down(node, run.end));
         let was_never_reached = |node| {
             let pair = BTreeSet::from_iter([node].into_iter().chain(self.first_owner(key)));
             let mut cuts = self.faults.iter().filter(|(fault, _)| breaks_links(*fault) && comes_between(*fault, &pair));
