@@ -42,6 +42,16 @@ pub(super) fn split_join_outcome(
     }
 }
 
+/// Why a caller joins a flight.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Attempt {
+    First,
+    /// An earlier flight was rerouted, or the caller could not decode its value.
+    Repeated,
+    /// The value of an earlier flight was another caller's, so this one needs a solo flight (G8).
+    TurnedAway,
+}
+
 /// The role in which a node loads a key. It determines how long the value is cached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum LoadRole {

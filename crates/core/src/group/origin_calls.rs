@@ -46,6 +46,11 @@ impl OriginCalls {
         self.get().is_some_and(Origin::is_writable)
     }
 
+    /// Returns how many keys one request may have.
+    pub(super) fn batch_len_max(&self) -> usize {
+        self.get().map_or(1, Origin::batch_len_max).max(1)
+    }
+
     /// Returns a hash of the loader's [definition](crate::Loader::definition).
     pub(super) fn definition_id(&self) -> Option<u64> {
         Some(CRC_64.checksum(self.get()?.loader().definition()?.as_bytes()))
@@ -145,7 +150,17 @@ impl OriginCalls {
 
     /// Reads `key` from the origin, bypassing the cache. The request runs to completion even if this future is dropped.
     pub(super) async fn read_uncached(self: &Arc<Self>, key: &Key, deadline: Instant) -> Result<OriginValue, Error> {
-        let permit = self.acquire_load_permit(self.check_breaker(key)?, deadline).await?;
+        self.read_admitted(key, self.check_breaker(key)?, deadline).await
+    }
+
+    /// Like [`read_uncached`](Self::read_uncached), for a key that has passed the circuit breaker.
+    pub(super) async fn read_admitted(
+        self: &Arc<Self>,
+        key: &Key,
+        verdict: BreakerVerdict,
+        deadline: Instant,
+    ) -> Result<OriginValue, Error> {
+        let permit = self.acquire_load_permit(verdict, deadline).await?;
         let (this, key) = (self.clone(), key.clone());
         let span = SpanHandle::current();
         let load = async move { within(span.as_ref(), pin!(this.load(permit, &key))).await };

@@ -19,7 +19,6 @@ use super::{
     answer::{Answer, FetchedValue, IsReadable},
     cache::LocalCache,
     errors::{unreachable_error, wait_error},
-    origin_calls::OriginCalls,
     parts::GroupParts,
     read::ReadPath,
     ticket_calls::{TicketCalls, unflushed_error},
@@ -44,7 +43,6 @@ const SUBSTITUTE_TTL_MAX: Duration = Duration::from_secs(10);
 pub(super) struct Substitutes {
     cluster: Arc<Cluster>,
     cache: Arc<LocalCache>,
-    origin: Arc<OriginCalls>,
     completer: Arc<LoadCompleter>,
     reads: Arc<ReadPath>,
     ticket_calls: Arc<TicketCalls>,
@@ -56,7 +54,6 @@ impl Substitutes {
         Self {
             cluster: parts.cluster.clone(),
             cache: parts.cache.clone(),
-            origin: parts.origin.clone(),
             completer: parts.completer.clone(),
             reads: reads.clone(),
             ticket_calls: ticket_calls.clone(),
@@ -86,7 +83,7 @@ impl Substitutes {
                     // As for any get, an owner that does not answer is no reason to fail.
                     Ok(_) | Err(_) => break,
                 }
-                answer = self.reads.get(key.as_bytes(), deadline.saturating_duration_since(Instant::now())).await?;
+                answer = self.reads.get_again(key.as_bytes(), deadline).await?;
                 if answer.value.as_ref().is_none_or(is_readable) {
                     return Ok(answer);
                 }
@@ -120,7 +117,7 @@ impl Substitutes {
         let (this, name) = (self.clone(), Key::new(substitute_key(version))?);
         let load = async move {
             let start = this.completer.stamp_load_start();
-            let loaded = this.origin.read_uncached(&key, deadline).await;
+            let loaded = this.reads.load_uncached(&key, deadline).await;
             let OriginValue { value, ttl } = loaded.inspect_err(|error| this.cache.count_failure(error))?;
             this.cache.stats().loads.of(Source::StandIn).add(1);
             let ttl = this.cache.effective_ttl(value.is_some(), ttl).map_or(ttl_max, |ttl| ttl.min(ttl_max));

@@ -35,11 +35,13 @@ pub(in crate::group) struct PendingLoad {
     pub(in crate::group) slot: Slot,
     /// For a refresh, the load start of the cached value.
     pub(in crate::group) replaces: Option<HybridTime>,
+    /// Whether the load may wait a moment, so as to share its origin request with others.
+    pub(in crate::group) may_gather: bool,
 }
 
 impl PendingLoad {
     pub(in crate::group) fn new(leader: Leader<FlightResult>, key: Key, slot: Slot) -> Self {
-        Self { leader, key, slot, replaces: None }
+        Self { leader, key, slot, replaces: None, may_gather: false }
     }
 
     pub(in crate::group) fn leader(&self) -> &Leader<FlightResult> {

@@ -1,9 +1,10 @@
 //! Loads several keys that this node owns with one origin request.
 
-use std::{pin::pin, sync::Arc};
+use std::{mem, pin::pin, sync::Arc};
 
 use futures_util::future::{join, join_all};
 use tokio::sync::mpsc;
+use tracing::Instrument;
 
 use super::ReadPath;
 use crate::{
@@ -19,8 +20,24 @@ use crate::{
 };
 
 impl ReadPath {
+    /// Starts the loads of a request's misses, in the largest batches that the loader accepts.
+    pub(super) fn spawn_loads(self: &Arc<Self>, mut loads: Vec<PendingLoad>) {
+        for load in &loads {
+            self.curve.count_owner_miss(&load.key);
+        }
+        while !loads.is_empty() {
+            let rest = loads.split_off(loads.len().min(self.origin.batch_len_max()));
+            let mut batch = mem::replace(&mut loads, rest);
+            if batch.len() > 1 {
+                tokio::spawn(self.clone().run_batch_load(batch).in_current_span());
+            } else if let Some(load) = batch.pop() {
+                self.spawn_load(load, LoadRole::Owner);
+            }
+        }
+    }
+
     /// Like [`load`](Self::load), but serves several flights with one origin request.
-    pub(super) async fn run_batch_load(self: Arc<Self>, batch: Vec<PendingLoad>) {
+    async fn run_batch_load(self: Arc<Self>, batch: Vec<PendingLoad>) {
         let conditions = self.admission.batch_load_conditions().await;
         let (mut ready, mut verdict) = (Vec::with_capacity(batch.len()), BreakerVerdict::Load);
         for (admitted, pending) in self.admit_batch(batch, &conditions).await {
@@ -75,8 +92,7 @@ impl ReadPath {
                 }
             }
             for (_, pending) in waiting.into_iter().flatten() {
-                // A refresh has no caller that would start it again.
-                if pending.replaces.is_some() { self.spawn_load(pending, LoadRole::Owner) } else { pending.reroute() }
+                self.spawn_load(pending, LoadRole::Owner);
             }
         };
         join(within(span.as_ref(), load), complete).await;
@@ -96,12 +112,11 @@ impl ReadPath {
             }
             match self.admission.admit_to_batch(pending, conditions) {
                 BatchAdmission::Completed => {}
-                BatchAdmission::LoadSeparately(pending) => {
+                BatchAdmission::LoadSeparately(mut pending) => {
+                    pending.may_gather = true;
                     self.spawn_load(pending, LoadRole::Owner);
                 }
-                BatchAdmission::Admitted(admitted, pending)
-                    if pending.replaces.is_none() && self.moves.may_lack_values(pending.slot) =>
-                {
+                BatchAdmission::Admitted(admitted, pending) if self.moves.may_lack_values(pending.slot) => {
                     moved.push((admitted, pending));
                 }
                 BatchAdmission::Admitted(admitted, pending) => ready.push((admitted, pending)),

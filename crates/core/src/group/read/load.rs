@@ -16,7 +16,7 @@ use crate::{
     group::{
         admission::{LoadOutcome, PendingLoad},
         answer::FetchedValue,
-        fetch::{FlightResult, JoinedFlight, LoadRole, split_join_outcome},
+        fetch::{Attempt, FlightResult, JoinedFlight, LoadRole, split_join_outcome},
         journal::incomplete_replica_error,
     },
     message::Record,
@@ -27,23 +27,23 @@ use crate::{
 };
 
 impl ReadPath {
-    /// Joins the load of `key` that is in flight, or starts a new one. A caller that was turned away gets a solo
-    /// flight.
+    /// Joins the load of `key` that is in flight, or starts a new one.
     pub(super) fn join_load(
         self: &Arc<Self>,
         key: &Key,
         slot: Slot,
         role: LoadRole,
         deadline: Instant,
-        was_turned_away: bool,
+        attempt: Attempt,
     ) -> Result<JoinedFlight, Error> {
-        let is_solo = was_turned_away || self.cache.expects_private(key);
+        let is_solo = attempt == Attempt::TurnedAway || self.cache.expects_private(key);
         let (leader, joined) = split_join_outcome(self.cache.loads().enter(key, deadline, is_solo))?;
         if let Some(leader) = leader {
             if role == LoadRole::Owner {
                 self.curve.count_owner_miss(key);
             }
-            let pending = PendingLoad::new(leader, key.clone(), slot);
+            let mut pending = PendingLoad::new(leader, key.clone(), slot);
+            pending.may_gather = role == LoadRole::StandIn || attempt == Attempt::Repeated;
             self.spawn_load(pending, role);
         }
         Ok(joined)
@@ -67,9 +67,11 @@ impl ReadPath {
         {
             let mut pending = PendingLoad::new(leader, key, hit.meta().slot);
             pending.replaces = Some(hit.meta().load_start);
+            pending.may_gather = true;
             // A flight without waiters is abandoned, so the refresh acts as its own waiter.
             self.cluster.runtime().spawn(async move { drop(waiter.wait().await) });
-            self.spawn_refresh(pending, refresh_span(self.cache.name()));
+            let refresh = self.clone().load(pending, LoadRole::Owner);
+            self.cluster.runtime().spawn(refresh.instrument(refresh_span(self.cache.name())));
         }
     }
 
@@ -170,9 +172,12 @@ impl ReadPath {
                         Err(error) => return Break(self.failed_outcome(error)),
                     }
 
-                    // 5. Wait for room under the origin's concurrency limit.
+                    // 5. Wait for room under the origin's concurrency limit. Gathered loads do that together.
+                    if pending.may_gather && lock.is_none() && self.gatherer.accepts(verdict) {
+                        return Continue((admitted, None));
+                    }
                     match self.origin.acquire_flight_permit(verdict, || pending.leader().deadline()).await {
-                        Ok(permit) => Continue((admitted, permit)),
+                        Ok(permit) => Continue((admitted, Some(permit))),
                         Err(error) => Break(self.failed_outcome(error)),
                     }
                 });
@@ -197,6 +202,11 @@ impl ReadPath {
                     }
                     // The slot may have left and returned while the load was queued.
                     self.limit_joining(&pending, role);
+                    let Some(permit) = permit else {
+                        let deadline = pending.leader().deadline().unwrap_or_else(Instant::now);
+                        let loaded = self.gatherer.load(pending.key.clone(), deadline).await;
+                        break 'origin Some(LoadOutcome::FromOrigin(admitted, start, loaded));
+                    };
                     // The origin keeps working if all callers cancel, so keep waiting and hold the permit. Otherwise
                     // its concurrency limit would be exceeded.
                     let mut request = pin!(self.origin.load(permit, &pending.key));

@@ -14,7 +14,7 @@ use crate::{
         admission::PendingLoad,
         answer::{Answer, Outcome},
         errors::wait_error,
-        fetch::split_join_outcome,
+        fetch::{Attempt, split_join_outcome},
         limits::GET_MANY_MAX,
     },
     message::TIMEOUT_MAX,
@@ -159,7 +159,7 @@ impl ReadPath {
                 if remote.try_send(index, owner, &key, slot) {
                     return Ok(None);
                 }
-                self.join_remote_get(&key, slot, deadline, false)?
+                self.join_remote_get(&key, slot, deadline, Attempt::First)?
             }
             KeyRoute::NoOwner => return Err(no_owner_error()),
         };

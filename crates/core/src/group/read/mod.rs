@@ -15,21 +15,21 @@ mod wait;
 use std::{future::Future, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub(super) use self::load_lock::LoadLocks;
 pub(crate) use self::serve::GetServer;
 use self::{
+    gather::LoadGatherer,
     response::PeerResponses,
     wait::{Recipient, Waited},
 };
 use super::{
-    admission::{GroupAdmission, LoadCompleter, PendingLoad},
+    admission::{GroupAdmission, LoadCompleter},
     answer::Answer,
     cache::LocalCache,
     errors::owner_unstable_error,
-    fetch::{JoinedFlight, LoadRole},
+    fetch::{Attempt, JoinedFlight, LoadRole},
     host::NodeHandle,
     insight::{CurveCounters, GroupSpans, RequestCounters, describe_answer, run_in},
     journal::GroupJournal,
@@ -42,7 +42,7 @@ use crate::{
     Error, Key, Moment,
     cluster::{Cluster, KeyRoute, no_owner_error},
     message::TIMEOUT_MAX,
-    origin::CallPermit,
+    origin::{CallPermit, OriginValue},
     placement::Slot,
     store::{Hit, PurgeCount, Tier},
     trace::OpenSpan,
@@ -67,8 +67,7 @@ pub(super) struct ReadPath {
     spans: Arc<GroupSpans>,
     curve: Arc<CurveCounters>,
     counters: Arc<RequestCounters>,
-    /// The refreshes that wait for their batch. Each is a flight, so the flight table limits their number.
-    refreshes: Mutex<Vec<PendingLoad>>,
+    gatherer: Arc<LoadGatherer>,
     load_locks: LoadLocks,
     responses: PeerResponses,
     _node: NodeHandle,
@@ -87,7 +86,7 @@ impl ReadPath {
             spans: parts.spans.clone(),
             curve: parts.curve.clone(),
             counters: parts.counters.clone(),
-            refreshes: Mutex::default(),
+            gatherer: Arc::new(LoadGatherer::new(parts.origin.clone())),
             load_locks,
             responses: PeerResponses::new(parts),
             _node: parts.node.clone(),
@@ -114,6 +113,29 @@ impl ReadPath {
         }
     }
 
+    /// Gets a key whose value the caller could not decode. That happens to many keys at once, so their loads gather.
+    pub(super) async fn get_again(self: &Arc<Self>, key: &[u8], deadline: Instant) -> Result<Answer, Error> {
+        if let Some(answer) = self.get_now(key) {
+            return Ok(answer);
+        }
+        self.origin.check_not_loading(key)?;
+        let answer = match self.join_flight(key, deadline, Attempt::Repeated) {
+            Ok(GetProgress::InFlight(joined)) => self.fetch_slowly(key, joined, deadline).await,
+            Ok(GetProgress::Done(answer)) => answer,
+            Err(error) => Err(error),
+        };
+        self.counters.count_get_result(key, answer)
+    }
+
+    /// Loads a key for this node's callers alone, and caches nothing.
+    pub(super) async fn load_uncached(&self, key: &Key, deadline: Instant) -> Result<OriginValue, Error> {
+        let verdict = self.origin.check_breaker(key)?;
+        if self.gatherer.accepts(verdict) {
+            return self.gatherer.load(key.clone(), deadline).await.map_err(Error::without_origin_backoff);
+        }
+        self.origin.read_admitted(key, verdict, deadline).await
+    }
+
     /// Runs the miss path of a get.
     pub(super) fn fetch<'a>(
         self: &'a Arc<Self>,
@@ -132,7 +154,7 @@ impl ReadPath {
             return self.fetch_traced(span, key, timeout).await;
         }
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
-        let mut joined = match self.join_flight(key, deadline, false) {
+        let mut joined = match self.join_flight(key, deadline, Attempt::First) {
             Ok(GetProgress::InFlight(joined)) => joined,
             Ok(GetProgress::Done(answer)) => return self.counters.count_get_result(key, answer),
             Err(error) => return self.counters.count_get_result(key, Err(error)),
@@ -176,12 +198,7 @@ impl ReadPath {
 
     /// Joins or starts the key's flight to the origin or the owner. Returns the answer directly if there is nothing to
     /// fetch.
-    fn join_flight(
-        self: &Arc<Self>,
-        key: &[u8],
-        deadline: Instant,
-        was_turned_away: bool,
-    ) -> Result<GetProgress, Error> {
+    fn join_flight(self: &Arc<Self>, key: &[u8], deadline: Instant, attempt: Attempt) -> Result<GetProgress, Error> {
         self.cluster.check_not_isolated()?;
         self.cache.check_sharding()?;
         let key = Key::copy_from(key)?;
@@ -191,14 +208,10 @@ impl ReadPath {
                 self.curve.count_gets_as_owner(1);
                 match self.authoritative_answer(&key, slot) {
                     Some(answer) => Ok(GetProgress::Done(Ok(answer))),
-                    None => self
-                        .join_load(&key, slot, LoadRole::Owner, deadline, was_turned_away)
-                        .map(GetProgress::InFlight),
+                    None => self.join_load(&key, slot, LoadRole::Owner, deadline, attempt).map(GetProgress::InFlight),
                 }
             }
-            KeyRoute::Remote(_) => {
-                self.join_remote_get(&key, slot, deadline, was_turned_away).map(GetProgress::InFlight)
-            }
+            KeyRoute::Remote(_) => self.join_remote_get(&key, slot, deadline, attempt).map(GetProgress::InFlight),
             KeyRoute::NoOwner => Err(no_owner_error()),
         }
     }
@@ -211,19 +224,22 @@ impl ReadPath {
         mut first: Option<JoinedFlight>,
         deadline: Instant,
     ) -> Result<Answer, Error> {
-        let mut was_turned_away = false;
-        for attempt in 0..ROUTE_TRIES_MAX {
+        let mut attempt = Attempt::First;
+        for tries in 0..ROUTE_TRIES_MAX {
             let joined = match first.take() {
                 Some(joined) => joined,
-                None => match self.join_flight(key, deadline, was_turned_away)? {
+                None => match self.join_flight(key, deadline, attempt)? {
                     GetProgress::InFlight(joined) => joined,
                     GetProgress::Done(answer) => return answer,
                 },
             };
             match self.wait_for_flight(key, joined, deadline, Recipient::Caller).await? {
                 Waited::Answered(answer) => return Ok(answer),
-                Waited::TurnedAway => was_turned_away = true,
-                Waited::Rerouted => self.back_off_before_reroute(attempt, deadline).await?,
+                Waited::TurnedAway => attempt = Attempt::TurnedAway,
+                Waited::Rerouted => {
+                    attempt = attempt.max(Attempt::Repeated);
+                    self.back_off_before_reroute(tries, deadline).await?;
+                }
             }
         }
         Err(owner_unstable_error())

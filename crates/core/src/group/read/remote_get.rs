@@ -16,7 +16,7 @@ use crate::{
     group::{
         answer::FetchedValue,
         errors::{owner_unstable_error, unreachable_error, wait_error},
-        fetch::{FlightResult, JoinedFlight, LoadRole, split_join_outcome},
+        fetch::{Attempt, FlightResult, JoinedFlight, LoadRole, split_join_outcome},
         limits::ROUTE_TRIES_MAX,
     },
     message::{PeerError, PeerGet, PeerResponse, ReceiverRole},
@@ -42,9 +42,9 @@ impl ReadPath {
         key: &Key,
         slot: Slot,
         deadline: Instant,
-        was_turned_away: bool,
+        attempt: Attempt,
     ) -> Result<JoinedFlight, Error> {
-        let is_solo = was_turned_away || self.cache.expects_private(key);
+        let is_solo = attempt == Attempt::TurnedAway || self.cache.expects_private(key);
         let (leader, joined) = split_join_outcome(self.cache.remote_gets().enter(key, deadline, is_solo))?;
         if let Some(leader) = leader {
             match self.spans.trace_flight(&leader, "peer").cloned() {
@@ -241,19 +241,19 @@ impl ReadPath {
     /// Loads a key from the origin on behalf of its owner.
     async fn load_as_stand_in(self: &Arc<Self>, key: &Key, slot: Slot, deadline: Instant) -> FlightResult {
         // Nobody is turned away from a solo flight, so there are at most two rounds.
-        let mut was_turned_away = false;
+        let mut attempt = Attempt::First;
         loop {
             let JoinedFlight { waiter, collapsed } =
-                match self.join_load(key, slot, LoadRole::StandIn, deadline, was_turned_away) {
+                match self.join_load(key, slot, LoadRole::StandIn, deadline, attempt) {
                     Ok(joined) => joined,
                     Err(error) => return FlightResult::Failed(error),
                 };
             let is_solo = waiter.is_solo();
             let result = waiter.wait().await.unwrap_or_else(|error| FlightResult::Failed(wait_error(error)));
-            was_turned_away = self.is_turned_away(key.as_bytes(), &result, collapsed, is_solo);
-            if !was_turned_away {
+            if !self.is_turned_away(key.as_bytes(), &result, collapsed, is_solo) {
                 return result;
             }
+            attempt = Attempt::TurnedAway;
         }
     }
 

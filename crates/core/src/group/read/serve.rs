@@ -15,7 +15,7 @@ use crate::{
         admission::{GroupAdmission, PendingLoad},
         cache::LocalCache,
         errors::owner_unstable_error,
-        fetch::{JoinedFlight, LoadRole, split_join_outcome},
+        fetch::{Attempt, JoinedFlight, LoadRole, split_join_outcome},
         hot::HotCopies,
         insight::{CurveCounters, GroupSpans, run_in},
         limits::ROUTE_TRIES_MAX,
@@ -202,8 +202,8 @@ impl GetServer {
         mut first: Option<JoinedFlight>,
     ) -> Result<PeerResponse, Error> {
         let ReceivedGet { key, deadline, .. } = &request;
-        let mut was_turned_away = false;
-        for attempt in 0..ROUTE_TRIES_MAX {
+        let mut attempt = Attempt::First;
+        for tries in 0..ROUTE_TRIES_MAX {
             let joined = match first.take() {
                 Some(joined) => joined,
                 None => {
@@ -221,7 +221,7 @@ impl GetServer {
                     if role != LoadRole::Owner && !self.cache.has_origin() {
                         return Ok(self.not_found_peer_response());
                     }
-                    self.reads.join_load(key, slot, role, *deadline, was_turned_away)?
+                    self.reads.join_load(key, slot, role, *deadline, attempt)?
                 }
             };
             match self.reads.wait_for_flight(key.as_bytes(), joined, *deadline, Recipient::Peer).await? {
@@ -236,8 +236,11 @@ impl GetServer {
                     }
                     return Ok(response);
                 }
-                Waited::TurnedAway => was_turned_away = true,
-                Waited::Rerouted => self.reads.back_off_before_reroute(attempt, *deadline).await?,
+                Waited::TurnedAway => attempt = Attempt::TurnedAway,
+                Waited::Rerouted => {
+                    attempt = attempt.max(Attempt::Repeated);
+                    self.reads.back_off_before_reroute(tries, *deadline).await?;
+                }
             }
         }
         Err(owner_unstable_error())

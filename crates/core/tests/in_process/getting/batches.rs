@@ -123,3 +123,15 @@ async fn gathered_values_beyond_the_limit_of_a_response_become_errors() {
         answers.iter().enumerate().filter_map(|(index, answer)| Some((index, answer.as_ref().err()?.message())));
     assert_eq!(Vec::from_iter(errors), [(8, "full")]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn stand_ins_load_the_keys_of_a_silent_owner_in_batches() {
+    let cluster = Cluster::with_origin(3, &GroupConfig::default(), FakeOrigin::new(500));
+    cluster.network.hold("n1");
+    let keys: Vec<String> = (0..300).map(|number| format!("k{number}")).collect();
+    for (key, answer) in keys.iter().zip(cluster.groups[0].get_many(&keys, TIMEOUT).await.unwrap()) {
+        assert_eq!(text(&answer.unwrap()), format!("{key}=0"));
+    }
+    // Each of the two nodes loads once as an owner, and once as a stand-in.
+    assert_eq!(cluster.origin.requests(), 4);
+}

@@ -1,4 +1,4 @@
-//! Refreshes share the calls of a batch loader.
+//! Refreshes and reloads share the calls of a batch loader.
 
 use std::{collections::HashMap, sync::OnceLock};
 
@@ -11,12 +11,13 @@ const LOAD_TIME: Duration = Duration::from_millis(5);
 
 type Configure = fn(&mut GroupConfig);
 
+async fn load_rows(queries: Calls, keys: Vec<u32>) -> Result<HashMap<u32, u32>, Error> {
+    queries.make(LOAD_TIME).await;
+    Ok(keys.into_iter().map(|key| (key, key)).collect())
+}
+
 fn open_rows(node: &Node, queries: &Calls, configure: Configure) -> GroupOf<u32, u32> {
-    let load = async |queries: Calls, keys: Vec<u32>| {
-        queries.make(LOAD_TIME).await;
-        Ok::<HashMap<u32, u32>, Error>(keys.into_iter().map(|key| (key, key)).collect())
-    };
-    node.typed_group("rows").ttl(TTL).configure(configure).load_many_with(queries.clone(), load).open().unwrap()
+    node.typed_group("rows").ttl(TTL).configure(configure).load_many_with(queries.clone(), load_rows).open().unwrap()
 }
 
 #[tokio::test(start_paused = true)]
@@ -60,4 +61,20 @@ async fn values_are_refreshed_even_if_their_loader_gets_another_key_of_its_group
     assert_eq!(read().await, first);
     sleep(SECOND).await;
     assert!(read().await.iter().zip(&first).all(|(new, old)| new > old));
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_schema_version_replaces_values_in_batches() {
+    let (cluster, queries) = (TestCluster::new(), Calls::default());
+    let [old_node] = cluster.start_nodes().await.unwrap();
+    let old_rows = open_rows(&old_node, &queries, |_| {});
+    old_rows.get_many(0..500).await;
+    let [new_node] = cluster.start_nodes().await.unwrap();
+    let builder = new_node.typed_group::<u32, u32>("rows").schema_version(1);
+    let rows = builder.load_many_with(queries.clone(), load_rows).open().unwrap();
+    sleep(5 * SECOND).await;
+    let before = queries.total();
+    assert!(rows.get_many(0..500).await.into_iter().all(|(key, row)| row.unwrap() == Some(key)));
+    // The reloads of its own keys and the substitutes for the old node's may each take a query.
+    assert!((1..=2).contains(&(queries.total() - before)), "{}", queries.total() - before);
 }
