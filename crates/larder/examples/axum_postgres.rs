@@ -3,7 +3,7 @@
 //!
 //! `DATABASE_URL=… cargo run -p larder --features axum,gossip --example axum_postgres`
 
-use std::{env, sync::Arc, time::Duration};
+use std::{env, time::Duration};
 
 use axum::{
     Json, Router,
@@ -11,9 +11,10 @@ use axum::{
     http::StatusCode,
     routing::get,
 };
+use deadpool_postgres::{Manager, Pool, PoolError};
 use larder::{GroupOf, Node};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio_postgres::{Client, NoTls};
+use tokio_postgres::NoTls;
 
 #[derive(serde::Serialize, serde::Deserialize)]
 struct User {
@@ -21,11 +22,11 @@ struct User {
     name: String,
 }
 
-type App = State<(Arc<Client>, GroupOf<i64, User>)>;
+type App = State<(Pool, GroupOf<i64, User>)>;
 type Reply<T> = Result<T, (StatusCode, String)>;
 
-async fn find_user(database: Arc<Client>, id: i64) -> Result<Option<User>, tokio_postgres::Error> {
-    let row = database.query_opt("SELECT name FROM users WHERE id = $1", &[&id]).await?;
+async fn find_user(database: Pool, id: i64) -> Result<Option<User>, PoolError> {
+    let row = database.get().await?.query_opt("SELECT name FROM users WHERE id = $1", &[&id]).await?;
     Ok(row.map(|row| User { id, name: row.get(0) }))
 }
 
@@ -36,9 +37,12 @@ async fn show(State((_, users)): App, Path(id): Path<i64>) -> Reply<Json<User>> 
 
 async fn rename(State((database, users)): App, Path(id): Path<i64>, name: String) -> Reply<StatusCode> {
     let upsert = "INSERT INTO users VALUES ($1, $2) ON CONFLICT (id) DO UPDATE SET name = $2";
-    database.execute(upsert, &[&id, &name]).await.map_err(unavailable)?;
-    // Once this returns, no instance serves the old name, not even from a load that was in flight.
+    let connection = database.get().await.map_err(unavailable)?;
+    let written = connection.execute(upsert, &[&id, &name]).await;
+    // Once this returns, no instance serves the old name, not even from a load that was in flight. It follows an error
+    // too, because the connection may have broken after the commit.
     users.invalidate(id).await.map_err(unavailable)?;
+    written.map_err(unavailable)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -49,16 +53,15 @@ fn unavailable(error: impl std::fmt::Display) -> (StatusCode, String) {
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let url = env::var("DATABASE_URL").map_err(|_| "set DATABASE_URL, such as postgres://user@localhost/app")?;
-    let (database, connection) = tokio_postgres::connect(&url, NoTls).await?;
-    tokio::spawn(connection);
-    let database = Arc::new(database);
+    let database = Pool::builder(Manager::new(url.parse()?, NoTls)).build()?;
 
     let builder = Node::builder().name(env::var("NAME").unwrap_or_else(|_| "a".into())).listen("127.0.0.1:0");
     let node = builder.gossip("127.0.0.1:0", env::var("SEED").ok()).start().await?;
-    let reader = database.clone();
-    let users = node.typed_group("users").ttl(Duration::from_secs(300)).load(move |id| find_user(reader.clone(), id));
+    // Raise the schema version whenever `User` changes, so that no release reads the cached values of another.
+    let users = node.typed_group("users").schema_version(1).ttl(Duration::from_secs(300));
+    let users = users.load_with(database.clone(), find_user).open()?;
 
-    let app = Router::new().route("/users/{id}", get(show).put(rename)).with_state((database, users.open()?));
+    let app = Router::new().route("/users/{id}", get(show).put(rename)).with_state((database, users));
     node.ready().await?;
     // Adds /metrics, /healthz, /readyz and the cache's own API, which must not be reachable by the public.
     let app = app.merge(node.router());

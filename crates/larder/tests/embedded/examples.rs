@@ -98,7 +98,7 @@ async fn lock_example_runs_one_job_at_a_time_with_rising_fences() {
 #[tokio::test]
 #[ignore = "needs postgres, an idle machine"]
 async fn axum_example_serves_cached_rows_until_any_instance_changes_them() {
-    let database = PostgresServer::start();
+    let mut database = PostgresServer::start();
     let admin = database.admin();
     admin.run("CREATE TABLE users (id bigint PRIMARY KEY, name text NOT NULL); INSERT INTO users VALUES (1, 'Ada')");
     let (_first, a, seed) = start_service(example("axum_postgres"), &database.url(), "a", None).await;
@@ -109,6 +109,8 @@ async fn axum_example_serves_cached_rows_until_any_instance_changes_them() {
     assert!(send(&b, "GET /users/1", "").await.ends_with(r#""Ada"}"#));
     assert!(send(&b, "PUT /users/1", "Grace").await.starts_with("HTTP/1.1 204"));
     assert!(send(&a, "GET /v1/groups/users/keys/1", "").await.ends_with(r#""Grace"}"#));
+    database.stop();
+    database.restart();
     assert!(send(&a, "GET /users/2", "").await.starts_with("HTTP/1.1 404"));
 }
 
