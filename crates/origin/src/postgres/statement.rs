@@ -150,7 +150,7 @@ pub(super) fn is_stale_statement(error: &Error) -> bool {
         // a parameter no longer matches its column's type.
         Some(db_error) => {
             db_error.code().code().get(..2).is_some_and(|class| ["0A", "26", "42"].contains(&class))
-                || ["08P01", "22P03"].contains(&db_error.code().code())
+                || ["08P01", "22P02", "22P03"].contains(&db_error.code().code())
                 || db_error.routine() == Some("jsonb_recv")
                 || is_read_only(error)
         }

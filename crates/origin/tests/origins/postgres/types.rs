@@ -186,6 +186,11 @@ async fn change_types(origin: &PostgresOrigin, admin: &Admin) {
     assert_loads("42", "\"Cy\"").await;
     origin.update(put(&key("42"), "[1]", 3)).await.unwrap();
     assert_loads("42", "[1]").await;
+    // The prepared statement would still parse the value as JSON.
+    alter_type("v", "text", "v");
+    origin.update(put(&key("42"), "Di", 3)).await.unwrap();
+    assert_loads("42", "Di").await;
+    origin.update(put(&key("42"), "[1]", 3)).await.unwrap();
     // Widen the key column.
     alter_type("k", "bigint", "k");
     admin.run("INSERT INTO t VALUES (3000000000, '[2]')");
