@@ -36,7 +36,7 @@ use tokio::{sync::watch, time::sleep};
 use tonic::{Code, Status};
 
 use super::{
-    Acquisitions, Backoffs, LockDriver, REQUEST_TIME_MAX, WaitLimit,
+    Acquisitions, Backoffs, Cleanups, LockDriver, REQUEST_TIME_MAX, WaitLimit,
     fences::{FenceRollback, OffsetPoller, OffsetRead, OffsetStore, RisingFences, fence_for, parse_offset},
     keep_alive::renew_until_expired,
     refused_error, unavailable_error,
@@ -196,15 +196,24 @@ enum EtcdAttempt {
 }
 
 impl LockDriver for EtcdLockDriver {
-    async fn acquire(&self, request: &LockRequest, wait_limit: &mut WaitLimit<'_>) -> Result<Acquired, Error> {
+    async fn acquire(
+        self: &Arc<Self>,
+        request: &LockRequest,
+        wait_limit: &mut WaitLimit<'_>,
+        cleanups: &Cleanups,
+    ) -> Result<Acquired, Error> {
         loop {
             let lease = self.client.grant(request.ttl()).await.map_err(|status| to_lock_error(&status))?;
             let attempt = self.enqueue_and_wait(request, lease.id, seconds(lease.ttl), wait_limit).await;
             if let Ok(EtcdAttempt::Granted(grant)) = attempt {
                 return Ok(Acquired::Granted(grant));
             }
-            // Best effort: otherwise the lease expires on its own.
-            let _revoked = self.client.revoke(lease.id).await;
+            let this = self.clone();
+            let revoke = move || {
+                let this = this.clone();
+                async move { this.client.revoke(lease.id).await.map_err(|status| to_lock_error(&status)) }
+            };
+            cleanups.run(request.ttl(), revoke).await;
             match attempt {
                 Ok(EtcdAttempt::EntryLost) if !wait_limit.is_reached() => {}
                 Ok(EtcdAttempt::EntryLost) => {

@@ -7,6 +7,7 @@
 //! These clients keep no state about granted locks; the token carries everything they need. See
 //! `docs/reference/locks.md` for each backend's guarantees and [`larder_core::lock`] for how to hold a lock.
 
+mod cleanups;
 #[cfg(feature = "consul")]
 mod consul;
 #[cfg(feature = "etcd")]
@@ -39,6 +40,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
+use self::cleanups::Cleanups;
 #[cfg(feature = "consul")]
 pub use self::consul::{ConsulLocks, SESSION_TTL_MIN as CONSUL_SESSION_TTL_MIN};
 #[cfg(feature = "etcd")]
@@ -59,11 +61,12 @@ const BACKOFF_MAX: Duration = Duration::from_millis(250);
 /// The backend operations that an acquisition task needs.
 trait LockDriver: Send + Sync + 'static {
     /// Acquires the lock, or gives up when the wait limit is reached. The future always runs to completion, and must
-    /// clean up after a failed attempt.
+    /// undo a failed attempt through `cleanups`.
     fn acquire(
-        &self,
+        self: &Arc<Self>,
         request: &LockRequest,
         wait_limit: &mut WaitLimit<'_>,
+        cleanups: &Cleanups,
     ) -> impl Future<Output = Result<Acquired, Error>> + Send;
 
     /// Releases a lock. Returns whether the token still held it.
@@ -104,12 +107,13 @@ impl Backoffs {
 /// Runs a node's lock acquisitions and limits their concurrency.
 struct Acquisitions {
     permits: Arc<Semaphore>,
+    cleanups: Arc<Cleanups>,
 }
 
 impl Acquisitions {
     /// Allows up to `len_max` concurrent acquisitions.
     fn new(len_max: usize) -> Self {
-        Self { permits: Arc::new(Semaphore::new(len_max)) }
+        Self { permits: Arc::new(Semaphore::new(len_max)), cleanups: Arc::new(Cleanups::new()) }
     }
 
     /// Acquires a lock in a separate task, so that dropping the future cannot abandon an in-flight request that may be
@@ -123,16 +127,20 @@ impl Acquisitions {
             let message = "too many pending lock acquisitions on this node: try again later";
             return Box::pin(ready(Err(Error::new(ErrorKind::Overloaded, message))));
         };
-        let deadline = Instant::now() + request.wait();
+        let (deadline, cleanups) = (Instant::now() + request.wait(), self.cleanups.clone());
         Box::pin(async move {
             let (mut reply, reply_rx) = oneshot::channel();
             tokio::spawn(async move {
                 let _permit = permit;
                 let mut wait_limit = WaitLimit { deadline, reply: &mut reply };
-                let acquired = driver.acquire(&request, &mut wait_limit).await;
+                let acquired = driver.acquire(&request, &mut wait_limit, &cleanups).await;
                 if let Err(Ok(Acquired::Granted(grant))) = reply.send(acquired) {
-                    // Best effort: otherwise the lock expires with its TTL.
-                    let _released = driver.release(request.name(), &grant.token).await;
+                    let ttl = grant.hold.ttl;
+                    let release = move || {
+                        let (driver, name, token) = (driver.clone(), request.name().clone(), grant.token.clone());
+                        async move { driver.release(&name, &token).await.map(drop) }
+                    };
+                    cleanups.run(ttl, release).await;
                 }
             });
             let shutting_down =

@@ -262,15 +262,16 @@ async fn timed_out_calls_are_retryable_and_leak_no_locks<S: LockServer>(server: 
     let locks = server.locks();
     let guard = acquire_with_retry(&locks, "a").await;
     server.pause();
-    let error = within("an answer", locks.lock("b").wait(Duration::ZERO).try_acquire()).await.unwrap_err();
+    let longest = locks.lock("b").ttl(Duration::from_secs(60));
+    let error = within("an answer", longest.wait(Duration::ZERO).try_acquire()).await.unwrap_err();
     assert!(error.is_retryable(), "{error}");
     let released = within("an end", guard.release()).await;
     assert!(released.unwrap_err().is_retryable());
     server.resume();
-    for name in ["a", "b"] {
-        let next = acquire_with_retry(&locks, name).await;
-        assert!(next.is_held());
-    }
+    assert!(acquire_with_retry(&locks, "a").await.is_held());
+    // The resumed server may have granted the request that timed out. That lock must not last for its ttl.
+    let next = tokio::time::timeout(Duration::from_secs(30), acquire_with_retry(&locks, "b")).await;
+    assert!(next.unwrap().is_held());
 }
 
 async fn next_holder_receives_the_previous_holders_note<S: LockServer>(server: S) {

@@ -51,7 +51,7 @@ use tokio::{
 
 use self::names::{escape_name, is_session_id, parse_session_id};
 use super::{
-    Acquisitions, Backoffs, LockDriver, REQUEST_TIME_MAX, WaitLimit,
+    Acquisitions, Backoffs, Cleanups, LockDriver, REQUEST_TIME_MAX, WaitLimit,
     fences::{FenceRollback, OffsetPoller, RisingFences, fence_for},
     keep_alive::renew_until_expired,
     refused_error, unavailable_error,
@@ -232,7 +232,12 @@ enum ConsulAttempt {
 }
 
 impl LockDriver for ConsulLockDriver {
-    async fn acquire(&self, request: &LockRequest, wait_limit: &mut WaitLimit<'_>) -> Result<Acquired, Error> {
+    async fn acquire(
+        self: &Arc<Self>,
+        request: &LockRequest,
+        wait_limit: &mut WaitLimit<'_>,
+        cleanups: &Cleanups,
+    ) -> Result<Acquired, Error> {
         let keys = self.keys(request.name());
         let ttl = request.ttl().max(self.session_ttl_min);
         loop {
@@ -267,10 +272,10 @@ impl LockDriver for ConsulLockDriver {
                 Ok(None) if !wait_limit.is_reached() => {}
                 Ok(None) => return Err(unavailable_error(CONSUL, "the session expired while waiting for the lock")),
                 Err(error) => {
-                    // The lock request may have succeeded, so undo it. If that fails too, the session expires on its
-                    // own.
-                    let _unlocked = self.unlock(keys.all(), &session).await;
-                    self.destroy_session(&session).await;
+                    // The lock request may have succeeded, so undo it.
+                    let (this, name) = (self.clone(), request.name().clone());
+                    let undo = move || this.clone().undo_acquisition(name.clone(), session.clone());
+                    cleanups.run(ttl, undo).await;
                     return Err(to_lock_error(error));
                 }
             }
@@ -326,6 +331,13 @@ impl ConsulLockDriver {
         let response = self.client.put("/v1/session/create", Some(body)).await?.error_for_status()?;
         let session = Some(parse_response::<SessionInfo>(&response)?.id).filter(|id| is_session_id(id));
         session.ok_or_else(|| RegistryError::Unavailable("Consul returned an invalid session ID".to_owned()))
+    }
+
+    /// Unlocks first, because a lock whose session is destroyed stays unavailable for its lock-delay.
+    async fn undo_acquisition(self: Arc<Self>, name: LockName, session: String) -> Result<(), Error> {
+        self.unlock(self.keys(&name).all(), &session).await.map_err(to_lock_error)?;
+        self.destroy_session(&session).await;
+        Ok(())
     }
 
     /// Destroys a session. Best effort: otherwise it expires on its own.

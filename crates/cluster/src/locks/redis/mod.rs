@@ -50,7 +50,9 @@ use self::{
     connector::RedisConnector,
     scripts::{ACQUIRE, CANCEL, RELEASE, RENEW},
 };
-use super::{Acquisitions, Backoffs, LockDriver, REQUEST_TIME_MAX, WaitLimit, refused_error, unavailable_error};
+use super::{
+    Acquisitions, Backoffs, Cleanups, LockDriver, REQUEST_TIME_MAX, WaitLimit, refused_error, unavailable_error,
+};
 use crate::TlsFiles;
 
 /// The maximum number of concurrent acquisitions per node. Each costs a few hundred bytes, and all waiters of a lock
@@ -227,7 +229,12 @@ enum RedisAttempt {
 }
 
 impl LockDriver for RedisLockDriver {
-    async fn acquire(&self, request: &LockRequest, wait_limit: &mut WaitLimit<'_>) -> Result<Acquired, Error> {
+    async fn acquire(
+        self: &Arc<Self>,
+        request: &LockRequest,
+        wait_limit: &mut WaitLimit<'_>,
+        cleanups: &Cleanups,
+    ) -> Result<Acquired, Error> {
         let nonce = self.rng.lock().u128(..);
         let token_prefix = format!("{nonce:032x}.{}.", millis(request.ttl()));
         let attempt = self.wait_for_lock(&token_prefix, request, wait_limit).await;
@@ -241,8 +248,12 @@ impl LockDriver for RedisLockDriver {
             let mut command =
                 script(CANCEL, &[&self.key("lock", name), &self.key("queue", name), &self.key("places", name)]);
             command.arg(&token_prefix).arg(self.channel()).arg(name.as_bytes());
-            // Best effort: otherwise the queue entry and any lock expire on their own.
-            let _cancelled = self.query::<bool>(&command).await;
+            let this = self.clone();
+            let cancel = move || {
+                let (this, command) = (this.clone(), command.clone());
+                async move { this.query::<bool>(&command).await.map(drop) }
+            };
+            cleanups.run(request.ttl(), cancel).await;
         }
         attempt
     }
