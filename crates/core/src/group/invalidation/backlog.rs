@@ -47,6 +47,8 @@ pub(super) struct Invalidation {
     pub(super) is_repeat: bool,
     /// When the entries expire that stand-ins had loaded before the invalidation (S1).
     pub(super) stand_ins_expire_at: Instant,
+    /// In a strong group, until when the first attempt can still remove a value, so that no repeat may begin (T6).
+    pub(super) repeat_after: Option<Instant>,
 }
 
 impl Invalidation {
@@ -57,6 +59,7 @@ impl Invalidation {
         self.cutoff = self.cutoff.merge(other.cutoff);
         self.is_repeat &= other.is_repeat;
         self.stand_ins_expire_at = self.stand_ins_expire_at.max(other.stand_ins_expire_at);
+        self.repeat_after = self.repeat_after.max(other.repeat_after);
         left_over
     }
 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{
     backlog::{Backlog, BacklogStats, Destination, Invalidation, InvalidationTarget},
@@ -96,7 +96,14 @@ impl InvalidationCourier {
         let cutoff = Cutoff::now(&self.cluster);
         let stand_in_time = if self.cache.is_strong() { Duration::ZERO } else { self.cache.config().hot_lease };
         let stand_ins_expire_at = Instant::now() + stand_in_time;
-        Invalidation { number: self.backlog.lock().accept(), target, cutoff, is_repeat: false, stand_ins_expire_at }
+        Invalidation {
+            number: self.backlog.lock().accept(),
+            target,
+            cutoff,
+            is_repeat: false,
+            stand_ins_expire_at,
+            repeat_after: None,
+        }
     }
 
     pub(super) fn finish(&self, invalidation: &Invalidation) {
@@ -178,6 +185,9 @@ impl InvalidationCourier {
     async fn work(self: Arc<Self>, destination: Destination) {
         while !self.has_stopped() {
             let Some(mut invalidation) = self.backlog.lock().take(&destination) else { return };
+            if let Some(repeat_after) = invalidation.repeat_after {
+                sleep_until(repeat_after).await;
+            }
             let deadline = Instant::now() + ATTEMPT_TIME + self.cache.config().hot_lease;
             match self.attempt(&mut invalidation, KeyRemoval::PLAIN, deadline).await {
                 Ok(_) => self.finish(&invalidation),

@@ -211,12 +211,18 @@ impl InvalidationPath {
         let is_key = matches!(awaited.invalidation.target, InvalidationTarget::Key(_));
         let may_harm = is_key && !self.cache.is_reproducible();
         let short_deadline = deadline.min(Instant::now() + FIRST_ATTEMPT_TIME + self.cache.config().hot_lease);
-        let first_deadline = if may_harm { short_deadline } else { deadline };
+        let mut first_deadline = if may_harm { short_deadline } else { deadline };
+        if may_harm && self.cache.is_strong() {
+            // This leaves time for a repeat.
+            first_deadline = first_deadline.min(deadline - deadline.saturating_duration_since(Instant::now()) / 2);
+            awaited.invalidation.repeat_after = Some(first_deadline);
+        }
         let mut result = self.attempt_unless_down(&mut awaited.invalidation, removal.clone(), first_deadline).await?;
         let may_arrive_late = may_harm && result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Indeterminate);
-        if may_arrive_late && self.cache.is_strong() {
-            sleep_until(first_deadline).await;
+        if may_arrive_late && let Some(repeat_after) = awaited.invalidation.repeat_after {
+            sleep_until(repeat_after).await;
         }
+        awaited.invalidation.repeat_after = None;
         let mut backoff = Backoff::default();
         while let Err(error) = &result
             && self.courier.will_repeat(error)

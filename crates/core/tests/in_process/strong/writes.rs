@@ -359,6 +359,15 @@ async fn batch_runs_in_place_only_while_its_owner_has_a_proof() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn invalidation_with_a_short_timeout_is_still_repeated() {
+    let strong = StrongCluster::without_origin().await;
+    let key = strong.cluster.key_owned_by(1);
+    strong.put(1, &key, "old").await.unwrap();
+    MessageFilter::install(&strong.cluster, 1, |_| false).delay_next_write(Duration::ZERO);
+    strong.cluster.groups[0].invalidate(&key, Duration::from_secs(1)).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn delayed_invalidation_and_its_repeat_remove_only_one_value() {
     let strong = StrongCluster::without_origin().await;
     let key = strong.cluster.key_owned_by(1);
