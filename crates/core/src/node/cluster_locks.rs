@@ -101,6 +101,10 @@ impl ClusterLocks {
                 Ok(reply) => return Ok((reply, sent)),
                 Err(error) => error,
             };
+            if self.node.0.cluster.now().since(sent) > REPLY_TIME_MAX {
+                // This attempt may have been queued, so earlier failures are over.
+                failing_since = None;
+            }
             let failing_since = *failing_since.get_or_insert(Instant::now().min(wait_until));
             let remaining = wait_until.max(failing_since + OWNER_TIMEOUT).saturating_duration_since(Instant::now());
             if error.kind() != ErrorKind::OwnerUnreachable || remaining.is_zero() {
