@@ -19,6 +19,7 @@ use super::{
     answer::{Answer, FetchedValue, IsReadable},
     cache::LocalCache,
     errors::{unreachable_error, wait_error},
+    origin_calls::OriginCalls,
     parts::GroupParts,
     read::ReadPath,
     ticket_calls::{TicketCalls, unflushed_error},
@@ -43,6 +44,7 @@ const SUBSTITUTE_TTL_MAX: Duration = Duration::from_secs(10);
 pub(super) struct Substitutes {
     cluster: Arc<Cluster>,
     cache: Arc<LocalCache>,
+    origin: Arc<OriginCalls>,
     completer: Arc<LoadCompleter>,
     reads: Arc<ReadPath>,
     ticket_calls: Arc<TicketCalls>,
@@ -54,6 +56,7 @@ impl Substitutes {
         Self {
             cluster: parts.cluster.clone(),
             cache: parts.cache.clone(),
+            origin: parts.origin.clone(),
             completer: parts.completer.clone(),
             reads: reads.clone(),
             ticket_calls: ticket_calls.clone(),
@@ -111,6 +114,7 @@ impl Substitutes {
         replaced: &Answer,
         deadline: Instant,
     ) -> Result<Answer, Error> {
+        self.origin.check_not_loading(key.as_bytes())?;
         // An owner that reports no version shares nothing.
         let version = replaced.version.unwrap_or_else(|| self.cluster.next_version());
         let ttl_max = replaced.ttl_left.map_or(SUBSTITUTE_TTL_MAX, |left| left.min(SUBSTITUTE_TTL_MAX));

@@ -73,7 +73,8 @@ impl ReadPath {
             return;
         }
         let keys: Vec<Key> = ready.iter().map(|(_, pending)| pending.key.clone()).collect();
-        let span = permit.is_ok().then(|| link_flights(&ready).cloned()).flatten();
+        let spans = ready.iter().filter_map(|(_, pending)| pending.leader().span());
+        let span = permit.is_ok().then(|| link_spans(spans).cloned()).flatten();
 
         // A failed batch takes many more requests. Flights that have their result do not wait for those.
         let (results, mut arrivals) = mpsc::unbounded_channel();
@@ -146,8 +147,7 @@ impl ReadPath {
 
 /// Returns the span of the batch's first traced flight, preferably a sampled one, which gets the origin call as its
 /// child. The other flights link to it.
-fn link_flights(batch: &[(AdmittedLoad, PendingLoad)]) -> Option<&SpanHandle> {
-    let spans = batch.iter().filter_map(|(_, pending)| pending.leader().span());
+pub(super) fn link_spans<'a>(spans: impl Iterator<Item = &'a SpanHandle> + Clone) -> Option<&'a SpanHandle> {
     let first = spans.clone().min_by_key(|span| !span.context().is_sampled())?;
     spans.filter(|span| span.context() != first.context()).for_each(|span| span.link(first.context()));
     Some(first)

@@ -1,23 +1,24 @@
 //! [`LoadGatherer`]: lets loads that have started one by one share a call of a batch loader.
 //!
 //! A request's misses start as a batch (`batch_load.rs`). The batch falls apart when its keys are refreshed, rerouted,
-//! loaded by a stand-in or replaced after a deploy, and those loads meet again here. A first miss at its owner does not
-//! come here, so it is never delayed.
+//! loaded by a stand-in or replaced after a deploy, and those loads meet again here. They wait for one origin permit
+//! together, and each then gets a [`BatchPlace`], which it uses as it would use a permit of its own.
 
 use std::{collections::HashSet, mem, pin::pin, sync::Arc, time::Duration};
 
-use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::{
     sync::oneshot,
     time::{Instant, sleep},
 };
-use tracing::Instrument;
+use tracing::{Instrument, Span};
 
+use super::batch_load::link_spans;
 use crate::{
-    Error, Key,
+    Error, ErrorKind, Key,
     flight::WaitError,
     group::{errors::wait_error, origin_calls::OriginCalls},
+    message::TIMEOUT_MAX,
     origin::{BreakerVerdict, OriginValue},
     trace::{SpanHandle, within},
 };
@@ -28,87 +29,150 @@ const GATHER_TIME: Duration = Duration::from_millis(1);
 /// How often that wait starts again because more loads have come.
 const GATHER_ROUNDS_MAX: usize = 10;
 
+type LoadResult = Result<OriginValue, Error>;
+
 pub(super) struct LoadGatherer {
     origin: Arc<OriginCalls>,
-    /// Each is a flight, so the flight tables limit their number.
-    waiting: Mutex<Vec<GatheredLoad>>,
+    state: Mutex<GatherState>,
 }
 
-struct GatheredLoad {
+#[derive(Default)]
+struct GatherState {
+    /// Each was a flight within the last rounds, so the flight tables limit their number.
+    waiting: Vec<WaitingLoad>,
+    last_offered_at: Option<Instant>,
+}
+
+struct WaitingLoad {
     key: Key,
-    /// How long the load may wait for room under the origin's concurrency limit.
+    /// How long the load may wait for the permit.
     deadline: Instant,
-    result: oneshot::Sender<Result<OriginValue, Error>>,
+    trace: Option<SpanHandle>,
+    span: Span,
+    place: oneshot::Sender<Result<BatchPlace, Error>>,
+}
+
+/// A key's place in a batch that has its permit. The batch starts once all its places are used or dropped.
+pub(super) struct BatchPlace(oneshot::Sender<oneshot::Sender<LoadResult>>);
+
+impl BatchPlace {
+    /// Loads the key. The request runs to completion even if this future is dropped.
+    pub(super) async fn load(self) -> LoadResult {
+        let (result, arrival) = oneshot::channel();
+        self.0.send(result).map_err(|_| lost_error())?;
+        arrival.await.unwrap_or_else(|_| Err(lost_error()))
+    }
 }
 
 impl LoadGatherer {
     pub(super) fn new(origin: Arc<OriginCalls>) -> Self {
-        Self { origin, waiting: Mutex::default() }
+        Self { origin, state: Mutex::default() }
     }
 
-    /// Returns whether a load may be gathered. One that tests whether the origin has recovered goes alone.
-    pub(super) fn accepts(&self, verdict: BreakerVerdict) -> bool {
-        verdict == BreakerVerdict::Load && self.origin.batch_len_max() > 1
-    }
-
-    /// Loads `key` from the origin. The request runs to completion even if this future is dropped.
-    pub(super) fn load(
-        self: &Arc<Self>,
-        key: Key,
-        deadline: Instant,
-    ) -> BoxFuture<'static, Result<OriginValue, Error>> {
-        let (result, arrival) = oneshot::channel();
-        let mut waiting = self.waiting.lock();
-        if waiting.is_empty() {
-            tokio::spawn(self.clone().gather(SpanHandle::current()).in_current_span());
+    /// Returns whether a load is to be gathered. One that a caller awaits is, if it follows another at once, so a lone
+    /// miss is not delayed. A load that tests whether the origin has recovered goes alone.
+    pub(super) fn accepts(&self, verdict: BreakerVerdict, is_awaited: bool) -> bool {
+        if verdict != BreakerVerdict::Load || self.origin.batch_len_max() == 1 {
+            return false;
         }
-        waiting.push(GatheredLoad { key, deadline, result });
-        Box::pin(async { arrival.await.unwrap_or_else(|_| Err(wait_error(WaitError::LeaderLost))) })
+        let now = Instant::now();
+        let previous = self.state.lock().last_offered_at.replace(now);
+        !is_awaited || previous.is_some_and(|previous| now <= previous + GATHER_TIME)
     }
 
-    async fn gather(self: Arc<Self>, span: Option<SpanHandle>) {
+    /// Waits for a place in a batch, and tries again if a caller with a later deadline has joined (G5).
+    pub(super) async fn wait_for_place(
+        self: &Arc<Self>,
+        key: &Key,
+        latest_deadline: impl Fn() -> Option<Instant>,
+    ) -> Result<BatchPlace, Error> {
+        loop {
+            let deadline = latest_deadline().unwrap_or_else(Instant::now);
+            match self.enqueue(key, deadline).await.unwrap_or_else(|_| Err(lost_error())) {
+                Err(error) if error.kind() == ErrorKind::Overloaded && latest_deadline() > Some(deadline) => {}
+                place => return place,
+            }
+        }
+    }
+
+    fn enqueue(self: &Arc<Self>, key: &Key, deadline: Instant) -> oneshot::Receiver<Result<BatchPlace, Error>> {
+        let (place, arrival) = oneshot::channel();
+        let load =
+            WaitingLoad { key: key.clone(), deadline, trace: SpanHandle::current(), span: Span::current(), place };
+        let waiting = &mut self.state.lock().waiting;
+        if waiting.is_empty() {
+            tokio::spawn(self.clone().gather());
+        }
+        waiting.push(load);
+        arrival
+    }
+
+    async fn gather(self: Arc<Self>) {
         for _ in 0..GATHER_ROUNDS_MAX {
-            let len_before = self.waiting.lock().len();
+            let len_before = self.state.lock().waiting.len();
             sleep(GATHER_TIME).await;
-            if self.waiting.lock().len() == len_before {
+            if self.state.lock().waiting.len() == len_before {
                 break;
             }
         }
-        let mut loads = mem::take(&mut *self.waiting.lock());
+        let mut loads = mem::take(&mut self.state.lock().waiting);
         // A key has a second flight if a write has detached its first, and a loader expects each key once.
         let mut keys = HashSet::with_capacity(loads.len());
         for repeated in loads.extract_if(.., |load| !keys.insert(load.key.clone())) {
-            self.spawn_batch(vec![repeated], span.clone());
+            self.spawn_batch(vec![repeated]);
         }
         while !loads.is_empty() {
             let rest = loads.split_off(loads.len().min(self.origin.batch_len_max()));
-            self.spawn_batch(mem::replace(&mut loads, rest), span.clone());
+            self.spawn_batch(mem::replace(&mut loads, rest));
         }
     }
 
-    fn spawn_batch(self: &Arc<Self>, batch: Vec<GatheredLoad>, span: Option<SpanHandle>) {
-        let this = self.clone();
-        let run = async move {
-            let unanswered = within(span.as_ref(), pin!(this.load_batch(batch))).await;
-            for load in unanswered {
-                this.spawn_batch(vec![load], span.clone());
-            }
-        };
-        tokio::spawn(run.in_current_span());
+    fn spawn_batch(self: &Arc<Self>, batch: Vec<WaitingLoad>) {
+        let span = batch[0].span.clone();
+        tokio::spawn(self.clone().run_batch(batch).instrument(span));
     }
 
-    /// Returns the loads that have to be made one by one, because the loader has asked for another key of its group.
-    async fn load_batch(&self, batch: Vec<GatheredLoad>) -> Vec<GatheredLoad> {
-        let keys: Vec<Key> = batch.iter().map(|load| load.key.clone()).collect();
+    async fn run_batch(self: Arc<Self>, batch: Vec<WaitingLoad>) {
         let deadline = batch.iter().map(|load| load.deadline).max();
         let permit = self.origin.acquire_flight_permit(BreakerVerdict::Load, || deadline).await;
-        let mut unanswered: Vec<_> = batch.into_iter().map(Some).collect();
+        let trace = link_spans(batch.iter().filter_map(|load| load.trace.as_ref())).cloned();
+        let mut offered = Vec::with_capacity(batch.len());
+        for load in batch {
+            let (place, used) = oneshot::channel();
+            if load.place.send(permit.as_ref().map(|_| BatchPlace(place)).map_err(Error::clone)).is_ok() {
+                offered.push((load.key, used));
+            }
+        }
+        let (mut keys, mut results) = (Vec::new(), Vec::new());
+        for (key, used) in offered {
+            if let Ok(result) = used.await {
+                keys.push(key);
+                results.push(Some(result));
+            }
+        }
+        if keys.is_empty() {
+            return;
+        }
         let deliver = |place: usize, loaded| {
-            if let Some(load) = unanswered[place].take() {
-                let _is_awaited = load.result.send(loaded);
+            if let Some(result) = results[place].take() {
+                let _is_awaited = result.send(loaded);
             }
         };
-        self.origin.load_many(permit, &keys, deliver).await;
-        unanswered.into_iter().flatten().collect()
+        within(trace.as_ref(), pin!(self.origin.load_many(permit, &keys, deliver))).await;
+        // Keys are left if the loader has asked for another key of its group.
+        for (key, result) in keys.into_iter().zip(results) {
+            if let Some(result) = result {
+                tokio::spawn(self.clone().load_alone(key, result).in_current_span());
+            }
+        }
     }
+
+    async fn load_alone(self: Arc<Self>, key: Key, result: oneshot::Sender<LoadResult>) {
+        let deadline = Instant::now() + TIMEOUT_MAX;
+        let _is_awaited = result.send(self.origin.read_uncached(&key, deadline).await);
+    }
+}
+
+fn lost_error() -> Error {
+    wait_error(WaitError::LeaderLost)
 }

@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 use tracing::{Instrument, Span};
 
-use super::ReadPath;
+use super::{ReadPath, gather::BatchPlace};
 use crate::{
     Error, Key,
     group::{
@@ -20,11 +20,18 @@ use crate::{
         journal::incomplete_replica_error,
     },
     message::Record,
+    origin::LoadPermit,
     placement::Slot,
     ports::loader::KeySpelling,
     stats::Source,
     store::Hit,
 };
+
+/// A load's room under the origin's concurrency limit.
+enum OriginRoom {
+    Alone(LoadPermit),
+    InBatch(BatchPlace),
+}
 
 impl ReadPath {
     /// Joins the load of `key` that is in flight, or starts a new one.
@@ -173,11 +180,15 @@ impl ReadPath {
                     }
 
                     // 5. Wait for room under the origin's concurrency limit. Gathered loads do that together.
-                    if pending.may_gather && lock.is_none() && self.gatherer.accepts(verdict) {
-                        return Continue((admitted, None));
-                    }
-                    match self.origin.acquire_flight_permit(verdict, || pending.leader().deadline()).await {
-                        Ok(permit) => Continue((admitted, Some(permit))),
+                    let deadline = || pending.leader().deadline();
+                    let room =
+                        if pending.may_gather && lock.is_none() && self.gatherer.accepts(verdict, replaces.is_none()) {
+                            Box::pin(self.gatherer.wait_for_place(key, deadline)).await.map(OriginRoom::InBatch)
+                        } else {
+                            self.origin.acquire_flight_permit(verdict, deadline).await.map(OriginRoom::Alone)
+                        };
+                    match room {
+                        Ok(room) => Continue((admitted, room)),
                         Err(error) => Break(self.failed_outcome(error)),
                     }
                 });
@@ -191,7 +202,7 @@ impl ReadPath {
                 // From here on the load continues even if all its callers cancel. A load under a load lock is
                 // still abandoned with its last caller.
                 Some(Continue(_)) if lock.is_none() && !pending.leader().keep_alive() => None,
-                Some(Continue((admitted, permit))) => 'origin: {
+                Some(Continue((admitted, room))) => 'origin: {
                     let start = self.completer.stamp_origin_load(&pending, role, &conditions);
                     if let Some(result) = self.admission.recheck_if_detached(&pending, role) {
                         break 'origin Some(LoadOutcome::Finished(result));
@@ -202,10 +213,11 @@ impl ReadPath {
                     }
                     // The slot may have left and returned while the load was queued.
                     self.limit_joining(&pending, role);
-                    let Some(permit) = permit else {
-                        let deadline = pending.leader().deadline().unwrap_or_else(Instant::now);
-                        let loaded = self.gatherer.load(pending.key.clone(), deadline).await;
-                        break 'origin Some(LoadOutcome::FromOrigin(admitted, start, loaded));
+                    let permit = match room {
+                        OriginRoom::Alone(permit) => permit,
+                        OriginRoom::InBatch(place) => {
+                            break 'origin Some(LoadOutcome::FromOrigin(admitted, start, place.load().await));
+                        }
                     };
                     // The origin keeps working if all callers cancel, so keep waiting and hold the permit. Otherwise
                     // its concurrency limit would be exceeded.

@@ -125,13 +125,25 @@ async fn gathered_values_beyond_the_limit_of_a_response_become_errors() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stand_ins_load_the_keys_of_a_silent_owner_in_batches() {
-    let cluster = Cluster::with_origin(3, &GroupConfig::default(), FakeOrigin::new(500));
+async fn stand_in_loads_the_keys_of_a_silent_owner_in_batches() {
+    let cluster = Cluster::with_origin(2, &GroupConfig::default(), FakeOrigin::new(500));
     cluster.network.hold("n1");
     let keys: Vec<String> = (0..300).map(|number| format!("k{number}")).collect();
     for (key, answer) in keys.iter().zip(cluster.groups[0].get_many(&keys, TIMEOUT).await.unwrap()) {
         assert_eq!(text(&answer.unwrap()), format!("{key}=0"));
     }
-    // Each of the two nodes loads once as an owner, and once as a stand-in.
-    assert_eq!(cluster.origin.requests(), 4);
+    // One is for the node's own keys. As the stand-in, it sends the first key ahead of the others.
+    assert_eq!(cluster.origin.requests(), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lone_load_of_a_stand_in_waits_for_no_others() {
+    let elapsed = async |batch_len_max| {
+        let cluster = Cluster::with_origin(2, &GroupConfig::default(), FakeOrigin::new(batch_len_max));
+        cluster.network.remove("n1");
+        let start = Instant::now();
+        cluster.get(0, &cluster.key_owned_by(1)).await.unwrap();
+        start.elapsed()
+    };
+    assert_eq!(elapsed(500).await, elapsed(1).await);
 }

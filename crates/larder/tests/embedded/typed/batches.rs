@@ -75,6 +75,6 @@ async fn new_schema_version_replaces_values_in_batches() {
     sleep(5 * SECOND).await;
     let before = queries.total();
     assert!(rows.get_many(0..500).await.into_iter().all(|(key, row)| row.unwrap() == Some(key)));
-    // The reloads of its own keys and the substitutes for the old node's may each take a query.
-    assert!((1..=2).contains(&(queries.total() - before)), "{}", queries.total() - before);
+    // The node reloads its own keys, and loads substitutes for the others. The first key of each kind may go ahead.
+    assert!((2..=4).contains(&(queries.total() - before)), "{}", queries.total() - before);
 }
