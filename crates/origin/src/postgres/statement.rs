@@ -150,12 +150,19 @@ pub(super) fn is_stale_statement(error: &Error) -> bool {
         // a parameter no longer matches its column's type.
         Some(db_error) => {
             db_error.code().code().get(..2).is_some_and(|class| ["0A", "26", "42"].contains(&class))
-                || ["08P01", "22P02", "22P03"].contains(&db_error.code().code())
+                || ["08P01", "22P03"].contains(&db_error.code().code())
                 || db_error.routine() == Some("jsonb_recv")
                 || is_read_only(error)
         }
         None => error.to_string().starts_with("error deserializing column"),
     }
+}
+
+/// Like [`is_stale_statement`], for a write. A value may also have been parsed as its column's former type, such as
+/// JSON. A procedure can raise the same error after it has committed, so it is not run again for that.
+pub(super) fn is_stale_write(write: Option<&PreparedWrite>, error: &Error) -> bool {
+    let is_unparsed = error.code() == Some(&SqlState::INVALID_TEXT_REPRESENTATION);
+    is_stale_statement(error) || is_unparsed && write.is_some_and(|write| !write.is_call)
 }
 
 /// Returns true if the server takes no writes, as after a switchover.
