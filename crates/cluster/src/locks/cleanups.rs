@@ -1,14 +1,14 @@
 //! [`Cleanups`]: removes what a failed acquisition may have left at its backend.
 //!
 //! A request that has timed out can still be applied when a stalled backend resumes. Its lock would then be held by
-//! nobody until its TTL ends, so the cleanup is repeated until the backend answers.
+//! nobody until its TTL ends, so the cleanup is repeated.
 
 use std::{sync::Arc, time::Duration};
 
-use larder_core::Error;
+use larder_core::{Error, ErrorKind};
 use tokio::{
     sync::{Mutex, Semaphore},
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout_at},
 };
 
 use super::BACKOFF_MAX;
@@ -27,22 +27,30 @@ impl Cleanups {
         Self { places: Arc::new(Semaphore::new(CLEANUPS_MAX)), turn: Arc::default() }
     }
 
-    /// Runs `clean_up`. If that fails, repeats it in the background for up to `ttl`, after which the lock has expired.
+    /// Runs `clean_up`. If the backend is unavailable, repeats that in the background for up to the lock's `ttl`. The
+    /// lock is then left to expire.
     pub(super) async fn run<F>(&self, ttl: Duration, clean_up: impl Fn() -> F + Send + Sync + 'static)
     where
         F: Future<Output = Result<(), Error>> + Send,
     {
-        let Err(error) = clean_up().await else { return };
-        let Ok(place) = self.places.clone().try_acquire_owned() else {
-            return tracing::debug!("leaving a lock that may have been granted to expire: {error}");
-        };
-        let turn = self.turn.clone();
-        let repeat = async move {
-            let (_place, _turn) = (place, turn.lock().await);
-            while clean_up().await.is_err() {
+        let Err(mut error) = clean_up().await else { return };
+        let Ok(place) = self.places.clone().try_acquire_owned() else { return note_given_up(&error) };
+        let (turn, deadline) = (self.turn.clone(), Instant::now() + ttl);
+        tokio::spawn(async move {
+            let _place = place;
+            while error.kind() == ErrorKind::OwnerUnreachable
+                && let Ok(_turn) = timeout_at(deadline, turn.lock()).await
+                && Instant::now() < deadline
+            {
+                let Err(next_error) = clean_up().await else { return };
+                error = next_error;
                 sleep(BACKOFF_MAX).await;
             }
-        };
-        tokio::spawn(timeout(ttl, repeat));
+            note_given_up(&error);
+        });
     }
+}
+
+fn note_given_up(error: &Error) {
+    tracing::debug!("leaving a lock that may have been granted to expire: {error}");
 }
