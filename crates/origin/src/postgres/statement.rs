@@ -158,11 +158,18 @@ pub(super) fn is_stale_statement(error: &Error) -> bool {
     }
 }
 
-/// Like [`is_stale_statement`], for a write. A value may also have been parsed as its column's former type, such as
-/// JSON. A procedure can raise the same error after it has committed, so it is not run again for that.
-pub(super) fn is_stale_write(write: Option<&PreparedWrite>, error: &Error) -> bool {
-    let is_unparsed = error.code() == Some(&SqlState::INVALID_TEXT_REPRESENTATION);
-    is_stale_statement(error) || is_unparsed && write.is_some_and(|write| !write.is_call)
+/// Like [`is_stale_statement`], for a write. Its value may also have been parsed as the column's former type.
+pub(super) fn is_stale_write(error: &Error) -> bool {
+    is_stale_statement(error) || is_unparsed(error)
+}
+
+/// Returns true if a stale write may run again. A procedure can fail to parse something after it has committed.
+pub(super) fn may_rewrite(write: Option<&PreparedWrite>, error: &Error) -> bool {
+    is_stale_statement(error) || is_unparsed(error) && write.is_some_and(|write| !write.is_call)
+}
+
+fn is_unparsed(error: &Error) -> bool {
+    error.code() == Some(&SqlState::INVALID_TEXT_REPRESENTATION)
 }
 
 /// Returns true if the server takes no writes, as after a switchover.

@@ -15,6 +15,7 @@ use super::{
     select_one,
     statement::{
         PreparedStatements, PreparedWrite, SqlStatements, is_read_only, is_stale_write, is_statement_name_error,
+        may_rewrite,
     },
 };
 use crate::sql::{Unchanged, no_row_error, skipped_error};
@@ -128,20 +129,21 @@ impl PostgresOrigin {
         // Pipeline the remaining writes, each in its own transaction.
         let others: Vec<usize> = (0..updates.len()).filter(|&index| results[index].is_none()).collect();
         let mut outcome = join_all(others.iter().map(|&index| apply_update(session, &self.sql, &updates[index]))).await;
-        let is_stale = |index: usize, error: &_| {
-            is_stale_write(statement_for(connection.prepared(), &updates[index].change), error)
-        };
-        let stale: Vec<usize> = (0..others.len())
-            .filter(|&place| outcome[place].as_ref().is_err_and(|it| is_stale(others[place], it)))
-            .collect();
-        if let Some(&first) = stale.first()
-            && connection.reprepare(outcome[first].as_ref().err()).await
+        let outdated = outcome.iter().filter_map(|outcome| outcome.as_ref().err()).find(|error| is_stale_write(error));
+        if let Some(error) = outdated
+            && connection.reprepare(Some(error)).await
         {
             let session = WriteSession { connection: &connection, lock_wait };
-            let retry = |&place: &usize| apply_update(session, &self.sql, &updates[others[place]]);
-            for (&place, retried) in stale.iter().zip(join_all(stale.iter().map(retry)).await) {
-                outcome[place] = retried;
-            }
+            let write_of = |index: usize| statement_for(connection.prepared(), &updates[index].change);
+            let retries = others
+                .iter()
+                .zip(&mut outcome)
+                .filter(|(index, outcome)| outcome.as_ref().is_err_and(|error| may_rewrite(write_of(**index), error)));
+            join_all(
+                retries
+                    .map(async |(&index, outcome)| *outcome = apply_update(session, &self.sql, &updates[index]).await),
+            )
+            .await;
         }
         let mut locked = Vec::new();
         for (&index, outcome) in others.iter().zip(&outcome) {
