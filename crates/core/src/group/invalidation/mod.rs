@@ -52,6 +52,9 @@ const CLOCKS_WAIT_MAX: Duration = Duration::from_millis(100);
 /// link gives up on a silent peer sooner.
 const FIRST_ATTEMPT_TIME: Duration = Duration::from_secs(2);
 
+/// The least time that a first attempt gets in a strong group, if its caller has that much.
+const FIRST_ATTEMPT_TIME_MIN: Duration = Duration::from_millis(500);
+
 /// When a caller should send an invalidation again.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
@@ -213,8 +216,9 @@ impl InvalidationPath {
         let short_deadline = deadline.min(Instant::now() + FIRST_ATTEMPT_TIME + self.cache.config().hot_lease);
         let mut first_deadline = if may_harm { short_deadline } else { deadline };
         if may_harm && self.cache.is_strong() {
-            // This leaves time for a repeat.
-            first_deadline = first_deadline.min(deadline - deadline.saturating_duration_since(Instant::now()) / 2);
+            // Half the time is left for a repeat, unless that would cut a healthy attempt short.
+            let half = deadline.saturating_duration_since(Instant::now()) / 2;
+            first_deadline = first_deadline.min(Instant::now() + half.max(FIRST_ATTEMPT_TIME_MIN));
             awaited.invalidation.repeat_after = Some(first_deadline);
         }
         let mut result = self.attempt_unless_down(&mut awaited.invalidation, removal.clone(), first_deadline).await?;
