@@ -15,7 +15,7 @@ use tracing::{Instrument, Span};
 
 use super::batch_load::link_spans;
 use crate::{
-    Error, ErrorKind, Key,
+    Error, Key,
     flight::WaitError,
     group::{errors::wait_error, origin_calls::OriginCalls},
     message::TIMEOUT_MAX,
@@ -80,19 +80,9 @@ impl LoadGatherer {
         !is_awaited || previous.is_some_and(|previous| now <= previous + GATHER_TIME)
     }
 
-    /// Waits for a place in a batch, and tries again if a caller with a later deadline has joined (G5).
-    pub(super) async fn wait_for_place(
-        self: &Arc<Self>,
-        key: &Key,
-        latest_deadline: impl Fn() -> Option<Instant>,
-    ) -> Result<BatchPlace, Error> {
-        loop {
-            let deadline = latest_deadline().unwrap_or_else(Instant::now);
-            match self.enqueue(key, deadline).await.unwrap_or_else(|_| Err(lost_error())) {
-                Err(error) if error.kind() == ErrorKind::Overloaded && latest_deadline() > Some(deadline) => {}
-                place => return place,
-            }
-        }
+    /// Waits for a place in a batch, which fails if the origin has no room before `deadline`.
+    pub(super) async fn wait_for_place(self: &Arc<Self>, key: &Key, deadline: Instant) -> Result<BatchPlace, Error> {
+        self.enqueue(key, deadline).await.unwrap_or_else(|_| Err(lost_error()))
     }
 
     fn enqueue(self: &Arc<Self>, key: &Key, deadline: Instant) -> oneshot::Receiver<Result<BatchPlace, Error>> {
@@ -132,9 +122,13 @@ impl LoadGatherer {
         tokio::spawn(self.clone().run_batch(batch).instrument(span));
     }
 
-    async fn run_batch(self: Arc<Self>, batch: Vec<WaitingLoad>) {
+    async fn run_batch(self: Arc<Self>, mut batch: Vec<WaitingLoad>) {
         let deadline = batch.iter().map(|load| load.deadline).max();
-        let permit = self.origin.acquire_flight_permit(BreakerVerdict::Load, || deadline).await;
+        let permit = tokio::select! {
+            biased;
+            permit = self.origin.acquire_flight_permit(BreakerVerdict::Load, || deadline) => permit,
+            () = wait_until_abandoned(&mut batch) => return,
+        };
         let trace = link_spans(batch.iter().filter_map(|load| load.trace.as_ref())).cloned();
         let mut offered = Vec::with_capacity(batch.len());
         for load in batch {
@@ -170,6 +164,12 @@ impl LoadGatherer {
     async fn load_alone(self: Arc<Self>, key: Key, result: oneshot::Sender<LoadResult>) {
         let deadline = Instant::now() + TIMEOUT_MAX;
         let _is_awaited = result.send(self.origin.read_uncached(&key, deadline).await);
+    }
+}
+
+async fn wait_until_abandoned(batch: &mut [WaitingLoad]) {
+    for load in batch {
+        load.place.closed().await;
     }
 }
 

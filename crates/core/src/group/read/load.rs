@@ -20,7 +20,7 @@ use crate::{
         journal::incomplete_replica_error,
     },
     message::Record,
-    origin::LoadPermit,
+    origin::{BreakerVerdict, LoadPermit},
     placement::Slot,
     ports::loader::KeySpelling,
     stats::Source,
@@ -180,13 +180,13 @@ impl ReadPath {
                     }
 
                     // 5. Wait for room under the origin's concurrency limit. Gathered loads do that together.
-                    let deadline = || pending.leader().deadline();
-                    let room =
-                        if pending.may_gather && lock.is_none() && self.gatherer.accepts(verdict, replaces.is_none()) {
-                            Box::pin(self.gatherer.wait_for_place(key, deadline)).await.map(OriginRoom::InBatch)
-                        } else {
-                            self.origin.acquire_flight_permit(verdict, deadline).await.map(OriginRoom::Alone)
-                        };
+                    let may_gather = pending.may_gather && lock.is_none();
+                    let room = if may_gather && self.gatherer.accepts(verdict, replaces.is_none()) {
+                        self.wait_for_room_in_batch(&pending).await
+                    } else {
+                        let deadline = || pending.leader().deadline();
+                        self.origin.acquire_flight_permit(verdict, deadline).await.map(OriginRoom::Alone)
+                    };
                     match room {
                         Ok(room) => Continue((admitted, room)),
                         Err(error) => Break(self.failed_outcome(error)),
@@ -244,6 +244,21 @@ impl ReadPath {
             Some(span) => span.around(load),
             None => load,
         }
+    }
+
+    /// If the batch finds no room, a load that a more patient caller has joined meanwhile goes on alone (G5).
+    fn wait_for_room_in_batch<'a>(&'a self, load: &'a PendingLoad) -> BoxFuture<'a, Result<OriginRoom, Error>> {
+        Box::pin(async move {
+            let latest_deadline = || load.leader().deadline();
+            let deadline = latest_deadline().unwrap_or_else(Instant::now);
+            match self.gatherer.wait_for_place(&load.key, deadline).await {
+                Err(_) if latest_deadline() > Some(deadline) => {
+                    let permit = self.origin.acquire_flight_permit(BreakerVerdict::Load, latest_deadline).await;
+                    permit.map(OriginRoom::Alone)
+                }
+                place => place.map(OriginRoom::InBatch),
+            }
+        })
     }
 
     /// Returns the result of a load in a slot that has just moved here, unless the key has no fresh value anywhere.

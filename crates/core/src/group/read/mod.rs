@@ -131,7 +131,7 @@ impl ReadPath {
     pub(super) async fn load_uncached(&self, key: &Key, deadline: Instant) -> Result<OriginValue, Error> {
         let verdict = self.origin.check_breaker(key)?;
         if self.gatherer.accepts(verdict, true) {
-            let place = self.gatherer.wait_for_place(key, || Some(deadline)).await?;
+            let place = self.gatherer.wait_for_place(key, deadline).await?;
             return place.load().await.map_err(Error::without_origin_backoff);
         }
         self.origin.read_admitted(key, verdict, deadline).await
