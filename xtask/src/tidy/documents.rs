@@ -66,7 +66,7 @@ fn links(markdown: &str) -> Vec<(usize, String)> {
 }
 
 /// Returns the reason if a link in the document `from` is broken. External URLs are not checked.
-fn link_error(workspace: &Workspace, from: &str, link: &str) -> Option<&'static str> {
+pub(super) fn link_error(workspace: &Workspace, from: &str, link: &str) -> Option<&'static str> {
     if link.contains("://") || link.starts_with("mailto:") {
         return None;
     }

@@ -9,6 +9,7 @@ mod documents;
 mod layering;
 mod leftovers;
 mod manifests;
+mod printed_links;
 mod rust;
 mod sizes;
 mod type_names;
@@ -48,6 +49,8 @@ const RULES: &[fn(&Workspace) -> Vec<Violation>] = &[
     type_names::check_unique_type_names,
     documents::check_links,
     documents::check_hidden_lines,
+    printed_links::check_printed_links,
+    printed_links::check_links_of_earlier_builds,
     citations::check_citations,
     citations::check_rule_index,
 ];

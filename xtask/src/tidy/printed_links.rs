@@ -1,0 +1,89 @@
+//! Checks the links to the manual that are outside Markdown: in errors, problems, alerts, `--help`, packages and comments.
+
+use super::{Violation, documents::link_error};
+use crate::workspace::Workspace;
+
+/// What comes before a page's path. The problem list builds its links from a constant.
+const PREFIXES: [&str; 2] = ["docs/", "{MANUAL}/"];
+
+/// The tests of these checks name pages that don't exist.
+const CHECKS: &str = "xtask/src/tidy/";
+
+/// The links that earlier builds print. They lead to the branch `main`, so their pages and headings have to stay.
+const PRINTED_BY_EARLIER_BUILDS: [&str; 22] = [
+    "concepts/consistency.md#when-an-invalidation-fails",
+    "concepts/fills.md",
+    "concepts/locks.md#after-a-crash",
+    "concepts/origins.md#private-responses",
+    "operating/console.md",
+    "operating/installing.md",
+    "operating/kubernetes.md",
+    "operating/registries.md#etcds-quota",
+    "operating/runbook.md",
+    "proxy.md",
+    "redis.md#changing-the-setting",
+    "redis.md#trying-an-application",
+    "reference/configuration.md",
+    "reference/failures.md#a-clock-is-wrong",
+    "reference/failures.md#a-node-is-half-alive",
+    "reference/failures.md#limits-of-a-second-copy",
+    "reference/grpc.md",
+    "reference/http.md",
+    "reference/locks.md#restoring-or-replacing-a-backend",
+    "reference/metrics.md",
+    "reference/proxy.md#purge-requests",
+    "reference/proxy.md#slow-clients",
+];
+
+pub(super) fn check_printed_links(workspace: &Workspace) -> Vec<Violation> {
+    let mut violations = Vec::new();
+    for file in workspace.files.iter().filter(|file| !file.path.ends_with(".md") && !file.path.starts_with(CHECKS)) {
+        for (line, text) in (1..).zip(file.text.lines()) {
+            for link in links_in(text) {
+                if let Some(reason) = manual_link_error(workspace, link) {
+                    violations.push(Violation::on_line(&file.path, line, format!("names docs/{link}: {reason}")));
+                }
+            }
+        }
+    }
+    violations
+}
+
+pub(super) fn check_links_of_earlier_builds(workspace: &Workspace) -> Vec<Violation> {
+    let violation = |link| {
+        let reason = manual_link_error(workspace, link)?;
+        Some(Violation::new("docs", format!("earlier builds link to {link}: {reason}")))
+    };
+    PRINTED_BY_EARLIER_BUILDS.into_iter().filter_map(violation).collect()
+}
+
+fn manual_link_error(workspace: &Workspace, link: &str) -> Option<&'static str> {
+    link_error(workspace, "docs/README.md", link)
+}
+
+/// Returns the pages that `line` names, each with its anchor and relative to `docs/`.
+fn links_in(line: &str) -> impl Iterator<Item = &str> {
+    let ends_link = |character: char| !character.is_alphanumeric() && !"/.#-_".contains(character);
+    let rests = PREFIXES.into_iter().flat_map(|prefix| line.split(prefix).skip(1));
+    let paths = rests.filter_map(move |rest| rest.split(ends_link).next());
+    paths.map(|path| path.trim_end_matches('.')).filter(|path| path.contains(".md"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tidy::testing::{locations, with_files};
+
+    #[test]
+    fn printed_link_needs_its_page_and_its_heading() {
+        let text = "see docs/a.md.\nsee docs/b.md.\nhttps://host/docs/a.md#one\n\"{MANUAL}/a.md#two\"\n";
+        let workspace = with_files(&[("docs/a.md", "# One\n"), ("alerts.yaml", text)]);
+        assert_eq!(locations(&check_printed_links(&workspace)), ["alerts.yaml:2", "alerts.yaml:4"]);
+    }
+
+    #[test]
+    fn heading_that_an_earlier_build_prints_has_to_stay() {
+        let missing = |page| check_links_of_earlier_builds(&with_files(&[("docs/concepts/locks.md", page)])).len();
+        assert_eq!(missing("# After a stop\n"), missing("# After a crash\n") + 1);
+    }
+}
