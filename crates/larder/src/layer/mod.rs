@@ -94,6 +94,10 @@ const WARNING_PERIOD_MS: u64 = 10_000;
 /// **A hit skips everything inside the layer.** Put authentication and rate limits outside it. A handler whose response
 /// depends on the client must mark it `private`.
 ///
+/// Requests with a body, `If-Match`, `If-Unmodified-Since` or `Upgrade` go to the handler, as do those whose URI an
+/// axum middleware has rewritten. If a response can't be stored, all requests that wait for it run the handler at once.
+/// Requests for that URI then skip the wait for two minutes, or until a response can be stored.
+///
 /// ```
 /// use std::time::Duration;
 /// # #[cfg(feature = "axum")]

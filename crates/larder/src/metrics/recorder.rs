@@ -19,6 +19,8 @@ impl Node {
     ///
     /// No label names the node. If a process has several, give each its own with [`metrics::with_local_recorder`].
     ///
+    /// A recorder keeps the last values for a member that has left, unless you configure it to drop idle series.
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), larder::Error> {
     /// let node = larder::Node::builder().start().await?;

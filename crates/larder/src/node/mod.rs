@@ -76,6 +76,32 @@ pub use self::test_cluster::TestCluster;
 /// assert_eq!(squares.get(12).await?, Some(144));
 /// # Ok(()) }
 /// ```
+///
+/// # Sync code and other executors
+///
+/// A node needs a tokio runtime to start on, but its callers don't. Loaders, writers, peer connections and lock
+/// renewals run on the node's runtime, and only the closure of `get_with` runs where its caller does. `CacheLayer` and
+/// the router need a tokio server.
+///
+/// Give the node a multi-thread runtime that outlives the requests in flight. A current-thread runtime runs only while
+/// your program blocks on it, so work that it has started can stall. If the node's runtime is a current-thread one or
+/// has shut down, the work of an outside caller runs on the caller's worker threads, or else on up to three extra
+/// threads named `larder`.
+///
+/// ```
+/// fn main() -> Result<(), Box<dyn std::error::Error>> {
+///     let runtime = tokio::runtime::Runtime::new()?; // keep it as long as the node
+///     let node = runtime.block_on(larder::Node::builder().start())?;
+///     let square = async |number: u32| Ok::<_, std::io::Error>(number.checked_mul(number));
+///     let squares = node.typed_group::<u32, u32>("squares").load(square).open()?;
+///
+///     let handle = runtime.handle().clone(); // `futures::executor::block_on` works too
+///     let worker = std::thread::spawn(move || handle.block_on(squares.get(12)));
+///     assert_eq!(worker.join().expect("the thread does not panic")?, Some(144));
+///     runtime.block_on(node.shutdown());
+///     Ok(())
+/// }
+/// ```
 #[derive(Clone)]
 pub struct Node {
     core: larder_core::Node,
@@ -114,6 +140,30 @@ impl Node {
     }
 
     /// Returns a builder for a group that loads missing keys with `loader`.
+    ///
+    /// Implement the loader yourself, or make it from a function with `loader_fn`:
+    ///
+    /// ```
+    /// use std::{io, time::Duration};
+    ///
+    /// use larder::Node;
+    /// use larder::untyped::{Key, loader_fn};
+    ///
+    /// async fn find_user(key: Key) -> io::Result<Option<String>> {
+    ///     // Query your database here.
+    ///     Ok((key.as_bytes() == b"1").then(|| "Ada".to_owned()))
+    /// }
+    ///
+    /// #[tokio::main]
+    /// async fn main() -> Result<(), larder::Error> {
+    ///     let node = Node::builder().name("a").start().await?;
+    ///     let users = node.group("users", loader_fn(find_user)).ttl(Duration::from_secs(300)).open()?;
+    ///
+    ///     assert_eq!(users.get("1").await?, Some("Ada".into()));
+    ///     assert_eq!(users.get("3").await?, None);
+    ///     Ok(())
+    /// }
+    /// ```
     pub fn group(&self, name: impl Into<String>, loader: impl Loader) -> GroupBuilder<'_> {
         GroupBuilder::new(&self.core, &self.snapshots, name.into(), Some(Arc::new(loader)))
     }
@@ -170,6 +220,13 @@ impl Node {
     ///
     /// The service answers every caller, so your server must admit only nodes: [`security`](Self::security) can check
     /// their certificates. Keep the server running until [`shutdown`](Self::shutdown) has returned.
+    ///
+    /// To check a client certificate that your server has verified, pass it to `RemoteEnd::with_verified_certificate`,
+    /// and pass the result to `node.security().require_node(…)`.
+    ///
+    /// The server must accept HTTP/2. It must use TLS if the nodes call `tls`, and must not otherwise. Peers keep their
+    /// streams open, so exempt the path from limits on the size and duration of a body. With tonic, call
+    /// `Server::builder().add_service(node.peer_service())`. Mount the service before you call `ready`.
     #[must_use]
     pub fn peer_service(&self) -> PeerEndpoint {
         self.endpoint.0.clone()
@@ -357,6 +414,13 @@ impl NodeBuilder {
     /// Nodes that start together wait for about two seconds at most until they agree on the owners, so that their
     /// first gets cost one load. A node that registers in a running cluster takes no keys until its first group opens,
     /// for ten seconds at most. If the future is dropped, the node leaves in the background.
+    ///
+    /// If no seed answers within 2 s, the node continues alone and keeps trying. A key that is loading when it moves to
+    /// the new node may be loaded twice, unless you call `ready` before the first get.
+    ///
+    /// A group that opens within 30 s after the node has taken its keys fetches its values from their previous owners.
+    /// Those values are lost if either node stops first. With DNS, the node waits only half a second for its first
+    /// group before it asks its peers which tags they have invalidated.
     ///
     /// # Errors
     ///

@@ -22,6 +22,9 @@ use super::{Node, NodeBuilder, ServedBy, discovery::MemberSource, invalid};
 /// The nodes place, lease and hand over keys as real ones do. [Shut one down](Node::shutdown) to drain it, or drop all
 /// its handles to let it crash. Strong groups need a real registry.
 ///
+/// Unlike a real network, it sends the keys of a `get_many` to other nodes one by one, and lets an error keep its
+/// `source()` on other nodes.
+///
 /// ```
 /// use std::time::Duration;
 ///

@@ -55,6 +55,17 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
     /// An error's message is passed on to the callers that requested the key. Errors for several keys in a row count as
     /// an outage, and all loads back off. So wrap an error that says nothing about the origin's health, such as "the
     /// user is suspended", with [`Error::for_one_key`].
+    ///
+    /// Callers on all nodes see the error's causes with `{error:#}`. On the node that ran `load`, `source()` is its own
+    /// error, which you can downcast unless an `anyhow::Error` hides it. HTTP and gRPC clients see only the message,
+    /// and so do other nodes with the HTTP transport. If `load` panics, the waiting callers get an error.
+    ///
+    /// While `load` waits for another key, it does not count against `origin_concurrency`. A request that would wait
+    /// for its own key fails at once, and a longer cycle times out. These protections do not apply in a task that it
+    /// spawns. A loader whose state holds its own group keeps that group in memory.
+    ///
+    /// On the caller's node, `load` runs in the first caller's `tracing` span, and a background refresh in its own
+    /// span, `larder.refresh`. Spans don't reach other nodes.
     pub fn load<F, E>(
         mut self,
         load: impl Fn(K) -> F + Send + Sync + 'static, // To pass it a pool or other state, use `load_with`.
@@ -80,6 +91,11 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
 
     /// Like [`load`](Self::load), in its place, for up to 500 keys at once: those of a [`GroupOf::get_many`] that one
     /// node owns, or those that it refreshes together. A key that the map lacks is "not found". A batch that fails is tried again in halves.
+    ///
+    /// Several bad keys can look like an outage, so wrap an error that concerns one key in [`Error::for_one_key`].
+    ///
+    /// If `load` gets an uncached key of its own group, the batch is loaded key by key. If it reaches such a key
+    /// through another group or a spawned task, it may wait for its own batch and time out.
     pub fn load_many<F, E>(
         mut self,
         load: impl Fn(Vec<K>) -> F + Send + Sync + 'static, // To pass it a pool or other state, use `load_many_with`.
@@ -123,6 +139,13 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
     /// value of the last release would be misread, as after a change of unit. The default is 0.
     ///
     /// No call returns a value of another version, and no writer gets one. Invalidations reach all versions.
+    ///
+    /// As a reminder, Larder logs a warning if one of the first 1,000 values that a process reads lacks a field of its
+    /// JSON type, and with a loader, `update` first reloads such a value. Neither notices a field with
+    /// `skip_serializing_if`, so an update can write `None` over the origin's data unless you raise the version.
+    ///
+    /// If the key's owner can decode a value but the caller can't, the caller's node loads the value itself, and keeps
+    /// it for up to 10 s or until the key changes. A strong group fails instead.
     pub fn schema_version(mut self, version: u32) -> Self {
         self.hooks.schema_version = version;
         self
@@ -155,6 +178,17 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
     /// be applied.
     ///
     /// If the owner runs a release that would lose a part of the value, the put fails and may be retried.
+    ///
+    /// `UpdateError::refused_by(error)` passes on your driver's error with its causes, which may quote a row. The log
+    /// shows them, but HTTP clients see only the outermost message. Create an `UpdateError` with such a function,
+    /// because `anyhow` can hide a variant that you construct around an error with a source, and the outcome then
+    /// counts as unknown.
+    ///
+    /// With JSON, a put fails if a field has `skip_serializing`, because `write` would get its default. If `write`
+    /// ignores the field, use a `skip_serializing_if` whose function always returns true. A hand-written `Serialize`
+    /// must call `skip_field` for a field that it leaves out of a struct. Larder can't notice `#[serde(skip)]`. Nor can
+    /// it notice `skip_serializing` in a tuple struct, in or beside a field with `flatten`, in an enum with `tag` or
+    /// `untagged`, or in a type that is read by hand or through another type.
     pub fn write_through<F, E>(
         self,
         write: impl Fn(K, Option<V>) -> F + Send + Sync + 'static, // To pass it a pool, use `write_through_with`.
@@ -255,6 +289,8 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
     }
 
     /// Sets how long an expired value may be served if the [loader](Self::load) or [`GroupOf::get_with`] fails (RFC 5861).
+    ///
+    /// A value that was put is served stale too, unless it got a ttl from `put_with_ttl` or `ttl_of`.
     pub fn stale_if_error(self, window: Duration) -> Self {
         self.with(|group| group.stale_if_error(window))
     }

@@ -70,6 +70,9 @@ pub trait Encoding<V>: Send + Sync + 'static {
 ///
 /// It refuses NaN and the infinities. It can't tell `Some(None)` or `Some(())` from `None`, nor untagged variants of
 /// the same shape from each other.
+///
+/// In the checks for lost fields, a field that is read but not written, such as an `alias`, counts as lost if it occurs
+/// more than 64 times in a value, and that count times the value's size exceeds 16 MiB.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Json;
 

@@ -16,6 +16,9 @@ use super::{GroupKey, key::parse_exact};
 /// Subscribe on every node to see the whole cluster. A subscriber never slows
 /// the cache down: if it falls 8,192 events behind, it loses the oldest and receives [`Event::Lagged`].
 ///
+/// For 30 s after a key has moved, its previous owner may also report its removal. Values that have expired or were
+/// invalidated by tag are reported when a get or the background sweep frees them.
+///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), larder::Error> {
 /// let node = larder::Node::builder().start().await?;
