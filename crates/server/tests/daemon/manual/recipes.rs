@@ -1,4 +1,4 @@
-//! Runs the recipes of the pages about Redis clients, sessions, the proxy and HTTP clients.
+//! Runs the recipes of the pages about Redis clients, the proxy and HTTP clients.
 //!
 //! The recipes name fixed ports, so each test replaces 127.0.0.1 with a loopback address of its own.
 
@@ -76,10 +76,10 @@ fn redis_value_outlives_a_node() {
 #[ignore = "needs curl, redis"]
 fn session_is_renewed_and_requests_are_counted() {
     let mut reader = Reader::new();
-    reader.start_nodes("sessions.md#A configuration", "redis.md#Three nodes");
-    assert_eq!(reader.follow("sessions.md#Sessions"), ["OK", r#"{"user":7}"#]);
+    reader.start_nodes("redis.md#Three nodes", "redis.md#Three nodes");
+    assert_eq!(reader.follow("redis.md#Sessions"), ["OK", r#"{"user":7}"#]);
     for count in ["1", "2"] {
-        let printed = reader.follow("sessions.md#Rate limits");
+        let printed = reader.follow("redis.md#Rate limits");
         assert!(printed[0] == count && printed[1].contains(&format!(r#""value":{count}"#)), "{printed:?}");
     }
 }
