@@ -36,7 +36,7 @@ async fn trigger_reports_external_row_changes() {
          CREATE TABLE users (id int PRIMARY KEY, body text REFERENCES teams ON DELETE CASCADE) PARTITION BY RANGE (id);
          CREATE TABLE early_users PARTITION OF users DEFAULT",
     );
-    let page = include_str!("../../../../../docs/origins/postgresql.md");
+    let page = include_str!("../../../../../docs/origins/sql.md");
     let (_, trigger) = page.split_once("CREATE FUNCTION users_changed").unwrap();
     let (trigger, _) = trigger.split_once("```").unwrap();
     admin.run(&format!("CREATE FUNCTION users_changed{trigger}"));
