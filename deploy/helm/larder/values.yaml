@@ -1,4 +1,5 @@
 # docs/operating/kubernetes.md explains the chart. It needs `image.repository`, and either `tls` or `insecure`.
+# examples/ has the recommended values for each use.
 
 image:
   # There is no published image: build one from deploy/Dockerfile.
@@ -18,7 +19,8 @@ minMembers: auto
 allowQuorumLoss: false
 
 # The nodes' configuration file. The chart sets names, addresses, discovery and certificates by variables, which beat
-# this file. A change restarts the pods one at a time.
+# this file. A change restarts the pods one at a time. Anyone who may read a pod can read it, so pass secrets with
+# extraEnv or extraVolumes.
 config: |
   [groups.default]
   capacity = "256MiB"
@@ -29,10 +31,12 @@ redis:
   enabled: false
   # Also serves database 0 to Redis Cluster clients on port 6380. They connect to each pod, so they must run in the same
   # Kubernetes cluster. Changing this empties database 0, which refuses requests until all pods have restarted.
+  # Each pod announces its IP address or, with TLS, its name under the headless service.
   cluster: false
 
 # Serves a web application through the caching proxy, on a service of its own that exposes none of Larder's API. Unless
-# `config` sizes it, this adds the group `pages` with 256MiB: raise the memory for it.
+# `config` sizes it, this adds the group `pages` with 256MiB: raise the memory for it. Other keys of [proxy] and the
+# rules go in `config`. The bodies of slow clients wait in an emptyDir.
 proxy:
   enabled: false
   # The application, such as http://web.shop.svc:8000.
@@ -47,7 +51,8 @@ proxy:
   tlsSecret: ""
   # Keeps a running pod ready when it loses its quorum, because it can still serve the site without the cache. The pod
   # then also stays in the service of the API and the Redis port, which refuse requests without a quorum. Redis
-  # clients are disconnected, and may need several attempts to reach another pod.
+  # clients are disconnected, and may need several attempts to reach another pod. With true, a pod that has not joined
+  # within ten minutes is restarted.
   readyWithoutQuorum: true
   service:
     type: ClusterIP
@@ -55,12 +60,12 @@ proxy:
     # For a LoadBalancer or a NodePort. Local keeps the clients' addresses.
     externalTrafficPolicy: ""
 
-# With 2, the values of the group `default` and of the two default Redis databases survive the crash of a pod. Use it for
-# sessions. For other groups without an origin, set `copies = 2` in `config`. Copies need the quorum of minMembers to
-# survive a network partition.
+# A value of 2 sets `copies = 2` on the group `default`, unless that has an origin, and on the two default Redis
+# databases. For other groups, or if `config` sets redis.groups, set `copies = 2` in `config`, as examples/redis.yaml
+# does. Copies need the quorum of minMembers to survive a network partition.
 copies: 1
 
-# docs/reference/helm.md derives the memory from the groups' capacities. Count a group with copies twice, because a
+# docs/operating/sizing.md derives the memory from the groups' capacities. Count a group with copies twice, because a
 # pod exceeds its capacity while it takes over from another. A CPU limit can stall a handoff.
 resources:
   requests: { cpu: 500m, memory: 512Mi }
@@ -74,10 +79,12 @@ tls:
     issuerRef: {}
     # Names besides the services' and the pods'. `kubectl port-forward` needs localhost.
     extraDnsNames: [localhost]
-  # A ConfigMap whose ca.crt replaces the secret's, as trust-manager provides.
+  # A ConfigMap whose ca.crt replaces the secret's, as trust-manager provides. Set it if your issuer writes no ca.crt,
+  # or to change the CA.
   caConfigMap: ""
 
-# Lets any client that reaches a pod read, write and stop it, without TLS or a token.
+# Lets any client that reaches a pod read, write and stop it, without TLS or a token. Together with `tls`, it lets
+# you move a running cluster to TLS.
 insecure: false
 
 # A secret with gossip-key, admin-token, client-token and metrics-token. By default, the chart generates one. Tools that
@@ -90,7 +97,8 @@ clusterDomain: cluster.local
 # "[::]" if the pods have IPv6 addresses.
 bindAddress: 0.0.0.0
 
-# node.shutdown_delay, node.soft_drain_timeout and node.drain_timeout. The pods' grace period follows from them.
+# node.shutdown_delay, node.soft_drain_timeout and node.drain_timeout. The pods' grace period follows from them, and is
+# 345 s by default, so don't set these keys in `config`.
 shutdownDelaySeconds: 10
 # A pod may take five more minutes than this while others copy its values.
 softDrainTimeoutSeconds: 30

@@ -258,13 +258,22 @@ async fn notes_warn_of_capacities_beyond_the_memory_limit() {
 
 #[tokio::test]
 #[ignore = "run by `cargo xtask deploy`"]
-async fn examples_of_the_manual_work_in_one_file() {
-    let page = read_from_repository("docs/operating/kubernetes.md");
-    let output = dry_run(&ApiServer::start().await, &String::from_iter(between(&page, "```yaml\n", "```")));
-    for part in ["[groups.users]", "LARDER_GROUPS_DB1_COPIES", "LARDER_PROXY_UPSTREAM"] {
-        assert!(output.contains(part), "no {part} in {output}");
+async fn each_example_works_with_the_values_of_the_manual() {
+    let (server, page) = (ApiServer::start().await, read_from_repository("docs/operating/kubernetes.md"));
+    let own_values = String::from_iter(between(&page, "```yaml\n", "```"));
+    for (example, parts) in [
+        ("read-through.yaml", ["[groups.users]", "[groups.users.origin]"]),
+        ("redis.yaml", ["[groups.db1]", "LARDER_REDIS_LISTEN"]),
+        ("proxy.yaml", ["[groups.pages]", "LARDER_PROXY_UPSTREAM"]),
+    ] {
+        let path = format!("deploy/helm/larder/examples/{example}");
+        assert!(page.contains(&path), "the page does not link to {path}");
+        let output = dry_run(&server, &format!("{}{own_values}", read_from_repository(&path)));
+        for part in parts {
+            assert!(output.contains(part), "no {part} in {output}");
+        }
+        assert!(!output.contains("WARNING"), "{output}");
     }
-    assert!(!output.contains("WARNING"), "{output}");
 }
 
 /// Returns the objects and the notes of a new release.

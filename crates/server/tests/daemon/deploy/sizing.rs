@@ -1,4 +1,4 @@
-//! Checks the formulas in docs/reference/sizing.md against a daemon's resident memory, and prints its rows.
+//! Checks the formulas in docs/operating/sizing.md against a daemon's resident memory, and prints its rows.
 
 use std::{fs, time::Duration};
 

@@ -10,6 +10,7 @@
 // Only Linux gives each test a loopback address of its own.
 #[cfg(target_os = "linux")]
 mod recipes;
+mod recommended;
 mod walk_throughs;
 
 use std::{
