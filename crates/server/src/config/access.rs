@@ -51,8 +51,8 @@ section! {
     /// Certificates and tokens. A listener beyond loopback needs both, or `insecure`. See
     /// [tls.md](../operating/tls.md).
     pub(crate) struct AccessConfig {
-        /// This node's certificate, followed by its chain. All TCP listeners and all calls to other nodes then use TLS.
-        /// The node reloads the three files when they change.
+        /// A PEM file with this node's certificate, followed by its chain. All TCP listeners and all calls to other
+        /// nodes then use TLS. The node reloads the three files when they change.
         cert: Option<PathBuf> = PEM_FILE, Optional("no TLS");
         /// The private key of `cert`.
         key: Option<PathBuf> = PEM_FILE, Optional("no TLS");
@@ -90,11 +90,11 @@ section! {
         name: String = TOKEN_NAME, Required;
         /// The secret that clients send, best given as `"env:NAME"` or `"file:PATH"`. The node keeps only its hash.
         token: Option<Secret> = TokenText, Optional("`sha256` is required");
-        /// The SHA-256 of the secret, instead of `token`.
+        /// The SHA-256 of the secret, instead of `token`, as from `printf %s TOKEN | sha256sum`.
         sha256: Option<[u8; 32]> = Sha256Text, Optional("`token` is required");
         /// What the token permits. No permission implies another.
         may: Vec<Permission> = List { element: PERMISSION, len_max: PERMISSIONS_MAX }, Required;
-        /// The groups that the token may read and write.
+        /// The groups that the token may read and write. A name may end in `*`.
         groups: Option<Vec<String>> = List { element: GROUP_PATTERN, len_max: GROUPS_MAX }, Optional("all groups");
     }
 }

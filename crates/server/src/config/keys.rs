@@ -163,7 +163,7 @@ pub enum LockBackend {
 section! {
     /// Cluster membership, key placement and locks.
     pub(crate) struct ClusterSection extends ClusterConfig {
-        /// The name server that resolves `dns_name`.
+        /// The `IP:PORT` of the name server that resolves `dns_name`.
         dns_server: Option<String> = NAME_SERVER, Optional("the system's name servers");
         /// How many nodes, including this one, must be in contact for it to serve. If that is
         /// [more than half](../concepts/consistency.md#a-minimum-size), at most one side of a partition serves.
@@ -195,9 +195,9 @@ section! {
         /// another cluster could get a former member's address, as pods do. Nodes without a cluster name are accepted,
         /// so it can be rolled out one node at a time.
         name: String = formats::LABEL, Default("");
-        /// All members, including this node, which finds its entry by name. Each address is that member's `peer`, or
-        /// its `listen` if `transport` is `"http"`. With `ring = "groupcache"`, it is the URL exactly as the Go peers
-        /// write it.
+        /// All members as `NAME=ADDRESS`, including this node, which finds its entry by name. Each address is that
+        /// member's `peer`, or its `listen` if `transport` is `"http"`. With `ring = "groupcache"`, it is the URL
+        /// exactly as the Go peers write it.
         members: Vec<MemberConfig> = List { element: MemberEntry, len_max: MEMBERS_MAX }, Default("[]"), live;
         /// The DNS name that lists the members: either `HOST:PORT`, which uses A records (AAAA if there are none), or
         /// an SRV name such as `_larder._tcp.example.com`. Members are named by their addresses.
@@ -206,8 +206,8 @@ section! {
         dns_interval: Duration = DurationRange { min: Duration::from_millis(100), max: HOUR }, Default("5s");
         /// The UDP listen address for gossip. The advertised host is `node.advertise`.
         gossip: SocketAddr = ListenAddress, Default("127.0.0.1:5275");
-        /// The gossip addresses of nodes to contact first; two or three are enough for a large cluster. May include
-        /// this node. A host name may have several addresses and is resolved on each use.
+        /// The gossip addresses (`HOST:PORT`) of nodes to contact first; two or three are enough for a large cluster.
+        /// May include this node. A host name may have several addresses and is resolved on each use.
         seeds: Vec<String> = List { element: formats::SEED, len_max: SEEDS_MAX }, Default("[]");
         /// The shared secret that encrypts and authenticates gossip: 32 bytes in base64. Generate one with `head -c 32
         /// /dev/urandom | base64`. To change it in a running cluster, list several: the first encrypts, all are accepted,

@@ -24,7 +24,7 @@ section! {
 
 section! {
     /// Sends traces to an OpenTelemetry receiver. If this table is present, `OTEL_*` variables supply what it leaves
-    /// unset. See [tracing.md](../operating/tracing.md).
+    /// unset. See [Traces](../operating/monitoring.md#traces).
     pub(crate) struct TracingConfig {
         /// The receiver of OTLP over HTTP. If the URL has no path, `/v1/traces` is added.
         endpoint: Option<String> = ENDPOINT, Optional("`OTEL_EXPORTER_OTLP_ENDPOINT`, or no tracing");

@@ -118,13 +118,13 @@ section! {
         /// requested and its value, as in
         /// `SELECT asked.value, users.body FROM json_each($1) AS asked JOIN users ON users.id = asked.value`.
         select_many: Option<String> = formats::SQL, Optional("`select` is run for each key");
-        /// The statement that writes a value. Using `$3` (the version) enables fencing: the statement must not
-        /// overwrite a newer version, and changing no rows counts as a conflict.
+        /// The statement that writes the value `$2` for the key `$1`. Using `$3` (the version) enables fencing: the
+        /// statement must not overwrite a newer version, and changing no rows counts as a conflict.
         upsert: Option<String> = formats::UPSERT, Optional("no values are written");
         /// The statement that writes many values: `$1`, `$2` and `$3` are JSON arrays, such as
         /// `SELECT value, $2 ->> key, $3 ->> key FROM json_each($1)`.
         upsert_many: Option<String> = formats::UPSERT, Optional("`upsert` is run for each value");
-        /// The statement that deletes a value. Using `$3` enables fencing.
+        /// The statement that deletes the key `$1`. Using `$3` (the version) enables fencing.
         delete: Option<String> = formats::DELETE, Optional("no values are deleted");
     }
 }
@@ -143,12 +143,12 @@ section! {
         /// The query that loads a batch. `$1` is an array of keys, and each row must contain a key and its value, as in
         /// `SELECT id, body FROM users WHERE id = ANY($1)`.
         select_many: Option<String> = formats::SQL, Optional("`select` is run for each key");
-        /// The statement that writes a value. Using `$3` (the version) enables fencing: the statement must not
-        /// overwrite a newer version, and changing no rows counts as a conflict.
+        /// The statement that writes the value `$2` for the key `$1`. Using `$3` (the version) enables fencing: the
+        /// statement must not overwrite a newer version, and changing no rows counts as a conflict.
         upsert: Option<String> = formats::UPSERT, Optional("no values are written");
         /// The statement that writes many values: `$1`, `$2` and `$3` are arrays, such as `unnest($1::text[], $2::text[], $3::text[])`.
         upsert_many: Option<String> = formats::UPSERT, Optional("`upsert` is run for each value");
-        /// The statement that deletes a value. Using `$3` enables fencing.
+        /// The statement that deletes the key `$1`. Using `$3` (the version) enables fencing.
         delete: Option<String> = formats::DELETE, Optional("no values are deleted");
         /// The maximum number of connections per node.
         connections: usize = IntegerRange { min: 1_usize, max: 1_000 }, Default("10");

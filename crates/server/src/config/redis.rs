@@ -32,7 +32,7 @@ section! {
         /// The listen address for [cluster clients](../redis.md#cluster-clients). It changes how the keys of database 0
         /// map to slots, so set it on all nodes or on none.
         cluster_listen: Option<SocketAddr> = ListenAddress, Optional("no port for cluster clients");
-        /// The address that cluster clients are told to use for this node.
+        /// The `HOST:PORT` that cluster clients are told to use for this node.
         cluster_advertise: Option<String> = formats::CLIENT_ADDRESS, Optional("the host of `node.advertise` and the port of `cluster_listen`");
         /// The groups that are the databases 0, 1 and so on. The groups `default`, `db0` and `db1` need no table.
         groups: Option<Vec<String>> = GROUP_NAMES, Optional("with `listen` or `cluster_listen`, `[\"default\", \"db1\"]`, or `[\"db0\", \"db1\"]` if `default` has an origin");

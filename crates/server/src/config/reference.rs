@@ -97,17 +97,11 @@ impl ReferenceTable {
         *text += &format!("{}\n", join_lines(about));
         let mut rows = keys.iter().filter(|key| key.kind.tables().is_empty()).map(|key| {
             let meaning = join_lines(key.meaning) + if key.live { " *Live.*" } else { "" };
-            let expected = key.kind.expected();
-            format!(
-                "| `{}` | {} | {} | {} |\n",
-                key.name,
-                key.shown.cell(),
-                escape_cell(&meaning),
-                escape_cell(&expected)
-            )
+            let kind = key.kind.type_and_range();
+            format!("| `{}` | {kind} | {} | {} |\n", key.name, key.shown.cell(), escape_cell(&meaning))
         });
         if let Some(first) = rows.next() {
-            *text += "\n| key | default | meaning | expected |\n|---|---|---|---|\n";
+            *text += "\n| key | type | default | meaning |\n|---|---|---|---|\n";
             *text += &first;
             rows.for_each(|row| *text += &row);
         }

@@ -73,7 +73,7 @@ const REQUEST_HEADERS: &[(&str, &str, &str)] = &[
     (
         "`traceparent`, `tracestate`",
         "any",
-        "The caller's span (W3C Trace Context), if the node [exports traces](../operating/tracing.md). A malformed value is ignored.",
+        "The caller's span (W3C Trace Context), if the node [exports traces](../operating/monitoring.md#traces). A malformed value is ignored.",
     ),
     (
         "`Accept`",

@@ -56,7 +56,8 @@ section! {
         /// The listen address for the application's clients. It needs no token, even beyond loopback. In a cluster, it
         /// requires `transport = "grpc"`.
         listen: Option<SocketAddr> = ListenAddress, Optional("no proxy");
-        /// The application, which is the only server that the proxy connects to.
+        /// The application, as a URL without a path or as a socket such as `unix:/run/app.sock`. It is the only server
+        /// that the proxy connects to.
         upstream: Option<String> = UPSTREAM, Optional("needed with `listen`");
         /// The group that holds the pages, which must have no origin. `pages` needs no table. Of a group's settings,
         /// `max_value` limits the size of a page, and the stale windows apply to responses that state none.
@@ -73,18 +74,20 @@ section! {
         ignore_query: Vec<String> = NAMES, Default("[]"), live;
         /// The paths that are neither served from the cache nor stored.
         bypass_paths: Vec<String> = PATHS, Default("[]"), live;
-        /// The request headers that make a page personal, such as an API key. They work like `bypass_cookies`.
+        /// The request headers that make a page personal, such as `X-API-Key` or `User-Agent: *bot*`. They work like
+        /// `bypass_cookies`.
         bypass_headers: Vec<String> = HEADER_CONDITIONS, Default("[]"), live;
         /// Whether `public` or `must-revalidate` is enough to store the response to a request with `Authorization`, as
         /// in RFC 9111. Clients without credentials then get that response too.
         share_authorized: bool = Boolean, Default("false"), live;
-        /// The site's languages, the default first. In a cacheable request, `Accept-Language` is replaced by the one
-        /// that suits the client best.
+        /// The site's languages, such as `en` or `pt-BR`, the default first. In a cacheable request, `Accept-Language`
+        /// is replaced by the one that suits the client best.
         languages: Vec<String> = LANGUAGES, Default("[]"), live;
         /// The `Host` that the application gets. `X-Forwarded-Host` still has the client's.
         upstream_host: Option<String> = UPSTREAM_HOST, Optional("the client's"), live;
-        /// The addresses that may send [purge requests](proxy.md#purge-requests). Others get 403. If the list is empty,
-        /// such requests go to the application. Never list a load balancer that hides its clients' addresses.
+        /// The IP addresses or networks that may send [purge requests](proxy.md#purge-requests). Others get 403. If the
+        /// list is empty, such requests go to the application. Never list a load balancer that hides its clients'
+        /// addresses.
         purge_from: Vec<String> = List { element: NETWORK, len_max: NETWORKS_MAX }, Default("[]"), live;
         /// The response headers that clients don't get, such as those with tags.
         hide_headers: Vec<String> = HIDDEN_HEADERS, Default("[]"), live;
@@ -108,8 +111,8 @@ section! {
         buffer_files: usize = SizeRange { min: 0_usize, max: 1 << 44 }, Default("1GiB");
         /// How long the upstream may be silent, before or within a response, and a client within a request's body.
         timeout: Duration = from_1ms_to(HOUR), Default("60s");
-        /// The load balancers whose `Forwarded` and `X-Forwarded-*` headers are passed on. Those of other clients are
-        /// removed.
+        /// The IP addresses or networks of the load balancers whose `Forwarded` and `X-Forwarded-*` headers are passed
+        /// on. Those of other clients are removed.
         trusted_proxies: Vec<String> = List { element: NETWORK, len_max: NETWORKS_MAX }, Default("[]");
         /// A PEM file with the site's certificate and its chain. New connections use a renewed one within seconds.
         cert: Option<PathBuf> = PEM_FILE, Optional("plain HTTP");

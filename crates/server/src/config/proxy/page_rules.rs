@@ -25,15 +25,16 @@ section! {
     /// One of the proxy's [rules](proxy-rules.md). The first six keys are conditions, and a request must meet all that
     /// the rule has. Every bypass applies, and of the other rules the first that matches. A reload changes the rules.
     pub(crate) struct PageRuleConfig {
-        /// The paths that the rule is for.
+        /// The paths that the rule is for. In paths, hosts and other patterns, `*` stands for any text.
         paths: Option<Vec<String>> = PATHS, Optional("all paths");
         /// The paths that the rule is not for.
         except_paths: Vec<String> = PATHS, Default("[]");
         /// The hosts that the rule is for. A pattern without a port matches every port.
         hosts: Option<Vec<String>> = HOSTS, Optional("all hosts");
-        /// The request must have one of these query parameters.
+        /// The request must have one of these query parameters, such as `s` or `preview=true`.
         query: Option<Vec<String>> = PARAMETERS, Optional("any query");
-        /// The request must have one of these headers. Unless the rule is a bypass, they become part of the key.
+        /// The request must have one of these headers, such as `X-API-Key` or `User-Agent: *bot*`. Unless the rule is a
+        /// bypass, they become part of the key.
         headers: Option<Vec<String>> = HEADER_CONDITIONS, Optional("any headers");
         /// The request must have one of these cookies. Only a bypass can have this condition.
         cookies: Option<Vec<String>> = NAMES, Optional("any cookies");
@@ -68,7 +69,8 @@ section! {
         ignore_cookies: Vec<String> = NAMES, Default("[]");
         /// Further query parameters that are removed from a cacheable request.
         ignore_query: Vec<String> = NAMES, Default("[]");
-        /// The headers that are removed from a cacheable request.
+        /// The headers that are removed from a cacheable request, other than `Cookie`, `Host`, `Forwarded` and
+        /// `X-Forwarded-*`.
         ignore_headers: Vec<String> = IGNORED_HEADERS, Default("[]");
         /// The request headers that are part of the key, as if the response's `Vary` named them.
         vary: Vec<String> = HEADERS, Default("[]");

@@ -203,6 +203,10 @@ impl Describe for GossipKeyText {
     fn expected(&self) -> String {
         format!("{KEY_LEN} bytes in base64, or a list of up to {KEYS_MAX} such keys")
     }
+
+    fn type_and_range(&self) -> String {
+        self.expected()
+    }
 }
 
 impl Scalar for GossipKeyText {

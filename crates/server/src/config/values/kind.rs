@@ -27,6 +27,11 @@ pub(crate) trait Describe {
     /// Returns a phrase that completes "expected …".
     fn expected(&self) -> String;
 
+    /// Returns the reference's column "type". The format of a string belongs in its key's doc comment.
+    fn type_and_range(&self) -> String {
+        "string".to_owned()
+    }
+
     /// Returns the nested tables, if this type has any.
     fn tables(&self) -> Vec<SubTable> {
         Vec::new()
@@ -174,6 +179,10 @@ impl Describe for Boolean {
     fn expected(&self) -> String {
         "true or false".to_owned()
     }
+
+    fn type_and_range(&self) -> String {
+        "boolean".to_owned()
+    }
 }
 
 impl Scalar for Boolean {
@@ -197,6 +206,10 @@ impl<T: fmt::Display> Describe for IntegerRange<T> {
     fn expected(&self) -> String {
         format!("a whole number from {} to {}", self.min, self.max)
     }
+
+    fn type_and_range(&self) -> String {
+        format!("integer, {} to {}", self.min, self.max)
+    }
 }
 
 impl<T: Clone + TryFrom<i64> + PartialOrd + fmt::Display + 'static> Scalar for IntegerRange<T> {
@@ -217,6 +230,10 @@ pub(crate) struct Fraction {
 impl Describe for Fraction {
     fn expected(&self) -> String {
         format!("a number from 0.0 to {:?}", self.max)
+    }
+
+    fn type_and_range(&self) -> String {
+        format!("number, 0.0 to {:?}", self.max)
     }
 }
 
@@ -258,6 +275,11 @@ impl Describe for DurationRange {
         }
         text
     }
+
+    fn type_and_range(&self) -> String {
+        let (min, max) = (humantime::format_duration(self.min), humantime::format_duration(self.max));
+        if self.max < Duration::MAX { format!("duration, {min} to {max}") } else { format!("duration, from {min}") }
+    }
 }
 
 impl Scalar for DurationRange {
@@ -281,9 +303,16 @@ pub(crate) struct SizeRange<T> {
 
 impl<T: Copy + TryInto<u64>> Describe for SizeRange<T> {
     fn expected(&self) -> String {
-        let shown = |bytes: T| bytesize::ByteSize(bytes.try_into().unwrap_or(u64::MAX));
-        format!(r#"a size such as "64KiB" or "256MiB", from {} to {}"#, shown(self.min), shown(self.max))
+        format!(r#"a size such as "64KiB" or "256MiB", from {} to {}"#, byte_size(self.min), byte_size(self.max))
     }
+
+    fn type_and_range(&self) -> String {
+        format!("size, {} to {}", byte_size(self.min), byte_size(self.max))
+    }
+}
+
+fn byte_size(bytes: impl TryInto<u64>) -> bytesize::ByteSize {
+    bytesize::ByteSize(bytes.try_into().unwrap_or(u64::MAX))
 }
 
 impl<T: Copy + PartialOrd + TryFrom<u64> + TryInto<u64> + 'static> Scalar for SizeRange<T> {
@@ -331,6 +360,10 @@ impl Describe for ListenAddress {
     fn expected(&self) -> String {
         r#"an IP address and a port such as "127.0.0.1:5273" or "[::1]:0""#.to_owned()
     }
+
+    fn type_and_range(&self) -> String {
+        "IP:port".to_owned()
+    }
 }
 
 impl Scalar for ListenAddress {
@@ -362,6 +395,10 @@ impl<T> Choice<T> {
 impl<T> Describe for Choice<T> {
     fn expected(&self) -> String {
         one_of(self.keywords())
+    }
+
+    fn type_and_range(&self) -> String {
+        self.expected()
     }
 }
 
@@ -402,6 +439,10 @@ pub(crate) struct List<K> {
 impl<K: Describe> Describe for List<K> {
     fn expected(&self) -> String {
         format!("an array, each element {}", self.element.expected())
+    }
+
+    fn type_and_range(&self) -> String {
+        format!("array of {}", self.element.type_and_range())
     }
 
     fn tables(&self) -> Vec<SubTable> {
@@ -516,6 +557,10 @@ pub(crate) struct NameMap<K> {
 impl<K: Describe> Describe for NameMap<K> {
     fn expected(&self) -> String {
         format!("a table of names, each with {}", self.values.expected())
+    }
+
+    fn type_and_range(&self) -> String {
+        format!("table of {}", self.values.type_and_range())
     }
 
     fn tables(&self) -> Vec<SubTable> {

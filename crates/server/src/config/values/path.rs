@@ -20,6 +20,10 @@ impl Describe for FilePath {
     fn expected(&self) -> String {
         self.expected.to_owned()
     }
+
+    fn type_and_range(&self) -> String {
+        "path".to_owned()
+    }
 }
 
 impl Scalar for FilePath {

@@ -66,7 +66,8 @@ fn every_alert_links_to_its_section_of_the_runbook_and_has_a_rule_test() {
         ["dashboards/alerts.yaml", "dashboards/alerts.test.yaml", "docs/operating/runbook.md"]
             .map(read_from_repository);
     let alerts = rule_names("alert");
-    assert_eq!(between(&runbook, "\n## ", "\n").collect::<Vec<_>>(), alerts);
+    let sections = between(&runbook, "\n## ", "\n").filter(|heading| !matches!(*heading, "Problems" | "Repairs"));
+    assert_eq!(sections.collect::<Vec<_>>(), alerts);
     let anchors: Vec<String> = alerts.iter().map(|alert| alert.to_lowercase()).collect();
     assert_eq!(between(&rules, "/docs/operating/runbook.md#", "\n").collect::<Vec<_>>(), anchors);
     let tested: BTreeSet<&str> = between(&tests, "alertname=\"", "\"").collect();
