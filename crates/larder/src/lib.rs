@@ -126,7 +126,6 @@
 mod clock;
 #[cfg(feature = "origin-journal")]
 mod clock_reservation;
-mod compat;
 mod facade;
 mod group;
 #[cfg(feature = "http-api")]
@@ -184,14 +183,9 @@ mod manual {
     #[cfg(feature = "axum")]
     #[doc = include_str!("../../../docs/library/axum.md")]
     mod axum {}
-    #[cfg(feature = "gossip")]
-    #[doc = include_str!("../../../docs/reference/library.md")]
-    mod reference {}
 }
 
 pub use bytesize::ByteSize;
-#[doc(hidden)]
-pub use compat::*;
 pub use facade::*;
 pub use larder_cluster as cluster;
 pub use larder_core as core;
@@ -212,3 +206,30 @@ pub use layer::CacheLayer;
 pub use node::TestCluster;
 pub use node::{Node, NodeBuilder};
 pub use typed::{GroupOf, GroupOfBuilder};
+
+// These names stay at the root for the programs that use them. Rustdoc would show them if a glob exported them.
+#[cfg(feature = "postcard")]
+#[doc(hidden)]
+pub use self::encoding::Postcard;
+#[cfg(feature = "tower")]
+#[doc(hidden)]
+pub use self::serving::{CacheBody, CacheService};
+#[cfg(feature = "tls")]
+#[doc(hidden)]
+pub use self::serving::{Permission, Token};
+#[doc(hidden)]
+pub use self::{
+    core::trace,
+    encoding::{AsKey, Encoding, GroupKey, Json, KeyBuffer, Parts},
+    events::{Event, Events},
+    serving::PeerEndpoint,
+    setup::{
+        Clock, GroupConfig, LockService, Locks, Member, Members, Membership, Policy, Ring, SystemClock, Transport,
+    },
+    store::typed_store_fn,
+    typed::{TypedGroup, typed_loader_fn},
+    untyped::{
+        Answer, Change, Group, GroupBuilder, Key, LoadRequest, Loaded, Loader, LoaderFn, Outcome, Store, StoreFn, Tag,
+        TagList, Tags, Update, Value, Version, loader_fn, store_fn,
+    },
+};
