@@ -44,10 +44,33 @@ fn hide_credentials(mut error: clap::Error) -> clap::Error {
     error
 }
 
+/// Adds a tip if a command was given the flag for a node's other port.
+fn explain_address_flag(mut error: clap::Error) -> clap::Error {
+    use clap::error::{ContextKind, ContextValue, ErrorKind};
+    let (ErrorKind::UnknownArgument, Some(ContextValue::String(flag))) =
+        (error.kind(), error.get(ContextKind::InvalidArg))
+    else {
+        return error;
+    };
+    let (variable, tip) = match flag.as_str() {
+        "--admin" => (NODE_ENV, "this command asks the client port (node.listen): give that address with '--node'"),
+        "--node" => (ADMIN_ENV, "this command asks the admin port (node.admin): give that address with '--admin'"),
+        _ => return error,
+    };
+    let root = command_line();
+    let command = env::args_os().skip(1).fold(&root, |command, word| command.find_subcommand(word).unwrap_or(command));
+    if command.get_arguments().any(|argument| argument.get_env().is_some_and(|name| name == variable)) {
+        error.remove(ContextKind::SuggestedArg);
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    }
+    error
+}
+
 /// Parses the process's arguments and runs the command.
 #[must_use]
 pub fn main() -> ExitCode {
-    let matches = command_line().try_get_matches().unwrap_or_else(|error| hide_credentials(error).exit());
+    let matches =
+        command_line().try_get_matches().unwrap_or_else(|error| hide_credentials(explain_address_flag(error)).exit());
     command_line::run(&matches).unwrap_or_else(|failure| failure.report())
 }
 
@@ -137,6 +160,8 @@ pub struct DemoArgs {
 
 /// The environment variable that selects the node to connect to.
 const NODE_ENV: &str = "LARDER_NODE";
+/// The same for the commands that use the admin port.
+const ADMIN_ENV: &str = "LARDER_ADMIN";
 const NODE_DEFAULT: &str = "127.0.0.1:5273";
 
 /// Selects the node to connect to.
@@ -260,7 +285,7 @@ pub struct JournalArgs {
 #[derive(Args, Clone, Debug)]
 pub struct AdminArgs {
     /// The admin address of the node to connect to (node.admin).
-    #[arg(long = "admin", value_name = "URL", env = "LARDER_ADMIN", default_value = "127.0.0.1:5276")]
+    #[arg(long = "admin", value_name = "URL", env = ADMIN_ENV, default_value = "127.0.0.1:5276")]
     pub url: NodeUrl,
 }
 

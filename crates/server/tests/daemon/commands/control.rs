@@ -127,6 +127,28 @@ fn unknown_variable_draws_a_hint_that_passes_a_strict_check() {
 }
 
 #[test]
+fn flag_for_the_other_port_is_explained() {
+    let error = |command, flag| texts(larder().args([command, flag, "127.0.0.1:1"]).output().unwrap(), 2).1;
+    assert!(error("status", "--admin").contains("client port (node.listen): give that address with '--node'"));
+    assert!(error("top", "--node").contains("admin port (node.admin): give that address with '--admin'"));
+    assert!(!error("serve", "--node").contains("this command asks"));
+}
+
+#[test]
+fn serve_says_that_it_does_not_use_the_file_in_its_directory() {
+    let (dir, taken) = (tempfile::tempdir().unwrap(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    std::fs::write(dir.path().join("larder.toml"), "").unwrap();
+    // A port that is taken makes the node exit.
+    let address = taken.local_addr().unwrap().to_string();
+    let log = |more: &[&str]| {
+        let ports = ["--listen", &address, "--peer", "127.0.0.1:0", "--admin", "127.0.0.1:0"];
+        texts(larder().arg("serve").args(ports).args(more).current_dir(&dir).output().unwrap(), 1).1
+    };
+    assert!(log(&[]).contains("start with `--config larder.toml`"));
+    assert!(!log(&["--config", "larder.toml"]).contains("is not used"));
+}
+
+#[test]
 fn warnings_fail_only_a_strict_check() {
     let token = "[groups.users]\n[[security.tokens]]\nname = 'web'\ntoken = 'env:WEB'\nmay = ['read']\ngroups = ";
     for (text, warning) in [
