@@ -157,10 +157,10 @@ impl FindingKind {
                 "Start it, or remove it from the member list. If it is running, check the network and the logs."
             }
             Self::Crash => {
-                "Read its last log lines, and check whether it ran out of memory. `copies = 2` protects a group without an origin. This notice ends after 10 minutes."
+                "Read the member's last log lines, and check whether it ran out of memory. This notice ends after 10 minutes."
             }
             Self::Silence => {
-                "Check its machine and the network: it may be paused, cut off or down. `copies = 2` protects a group without an origin. This notice ends after 10 minutes."
+                "Check the member's machine and the network: it may be paused, cut off or down. This notice ends after 10 minutes."
             }
             Self::AwaitedSlots => {
                 "Repair the network, and don't restart the absent nodes: they may have the only values. After 30 seconds, the slots start empty."
@@ -169,7 +169,7 @@ impl FindingKind {
                 "Look in the logs for two nodes that failed together, or for a network split without `min_members`. Clients must write the values again. This notice ends after 10 minutes."
             }
             Self::Copies => {
-                "Don't stop any node until this clears. Copies need a second member with `copies = 2` and room in the group's `capacity`."
+                "Don't stop any node until this clears. Each copy needs another member that keeps copies of the group, and has room in its `capacity`."
             }
             Self::Clock => {
                 "Synchronize all clocks with NTP. Once they agree, the nodes recover without a restart. This notice ends 10 minutes after a clock was set back."
@@ -343,8 +343,14 @@ pub(super) fn list<'a>(findings: impl Iterator<Item = (&'a str, Finding)>) -> Va
         sum.detail = sum.detail.take().or(detail);
         nodes.push(node);
     }
+    let not_copied = merged.keys().filter(|topic| topic.kind == FindingKind::NotCopied);
+    let lost_members: Vec<_> = not_copied.map(|topic| topic.member.clone()).collect();
     tell_outcomes(&mut merged);
     let problems = merged.into_iter().take(PROBLEMS_MAX).map(|(topic, (finding, nodes))| {
+        let mut action = finding.action().to_owned();
+        if matches!(topic.kind, FindingKind::Crash | FindingKind::Silence) && lost_members.contains(&topic.member) {
+            action.insert_str(0, "Set `copies = 2` for the groups that have lost values. ");
+        }
         json!({
             "kind": topic.kind,
             "group": topic.group,
@@ -353,7 +359,7 @@ pub(super) fn list<'a>(findings: impl Iterator<Item = (&'a str, Finding)>) -> Va
             "since_ms": finding.since_ms,
             "summary": finding.summary(),
             "detail": finding.detail,
-            "action": finding.action(),
+            "action": action,
             "runbook": topic.kind.runbook(),
         })
     });
@@ -397,6 +403,17 @@ mod tests {
         assert_eq!([0, 1, 2].map(|index| &problems[index]["kind"]), ["origin", "gets", "other"]);
         let gets = ["summary", "nodes", "since_ms"].map(|field| problems[1][field].clone());
         assert_eq!(gets, [json!("4 gets of g failed"), json!(["a", "b"]), json!(7)]);
+    }
+
+    #[test]
+    fn copies_are_advised_only_after_a_crash_that_lost_values_without_them() {
+        for (outcome, is_advised) in [(FindingKind::NotCopied, true), (FindingKind::Restored, false)] {
+            let problems = list([FindingKind::Crash, outcome].into_iter().map(|kind| {
+                let finding = json!({ "topic": { "kind": kind, "member": "b" }, "since_ms": 1, "count": 1 });
+                ("a", serde_json::from_value(finding).unwrap())
+            }));
+            assert_eq!(problems[0]["action"].as_str().unwrap().contains("copies = 2"), is_advised);
+        }
     }
 
     #[test]
