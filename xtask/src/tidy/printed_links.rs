@@ -3,6 +3,8 @@
 use super::{Violation, documents::link_error};
 use crate::workspace::Workspace;
 
+const INDEX: &str = "docs/README.md";
+
 /// What comes before a page's path. The problem list builds its links from a constant.
 const PREFIXES: [&str; 2] = ["docs/", "{MANUAL}/"];
 
@@ -50,6 +52,9 @@ pub(super) fn check_printed_links(workspace: &Workspace) -> Vec<Violation> {
 }
 
 pub(super) fn check_links_of_earlier_builds(workspace: &Workspace) -> Vec<Violation> {
+    if workspace.file(INDEX).is_none() {
+        return Vec::new();
+    }
     let violation = |link| {
         let reason = manual_link_error(workspace, link)?;
         Some(Violation::new("docs", format!("earlier builds link to {link}: {reason}")))
@@ -58,7 +63,7 @@ pub(super) fn check_links_of_earlier_builds(workspace: &Workspace) -> Vec<Violat
 }
 
 fn manual_link_error(workspace: &Workspace, link: &str) -> Option<&'static str> {
-    link_error(workspace, "docs/README.md", link)
+    link_error(workspace, INDEX, link)
 }
 
 /// Returns the pages that `line` names, each with its anchor and relative to `docs/`.
@@ -83,7 +88,8 @@ mod tests {
 
     #[test]
     fn heading_that_an_earlier_build_prints_has_to_stay() {
-        let missing = |page| check_links_of_earlier_builds(&with_files(&[("docs/concepts/locks.md", page)])).len();
+        let missing =
+            |page| check_links_of_earlier_builds(&with_files(&[(INDEX, ""), ("docs/concepts/locks.md", page)])).len();
         assert_eq!(missing("# After a stop\n"), missing("# After a crash\n") + 1);
     }
 }
