@@ -4,7 +4,7 @@ use std::{borrow::Cow, sync::Arc, time::Duration};
 
 use super::TraceContext;
 
-/// A finished operation. The fields follow OpenTelemetry's data model; `docs/reference/tracing.md` lists names and
+/// A finished operation. The fields follow OpenTelemetry's data model; `docs/operating/monitoring.md` lists names and
 /// attributes.
 ///
 /// ```

@@ -129,9 +129,9 @@ async fn merged_curve_predicts_real_stores_of_other_capacities() {
     assert!(predicted.iter().zip(&real).all(|(a, b)| (a - b).abs() < 0.04), "{predicted:?} against {real:?}");
 }
 
-/// Measures the error that docs/internals/background.md states.
+/// Measures the error that docs/internals/testing.md states.
 #[tokio::test(start_paused = true)]
-#[ignore = "run by the command in docs/internals/background.md, in an optimized build"]
+#[ignore = "run by the command in docs/internals/testing.md, in an optimized build"]
 async fn curve_error_by_load() {
     let five_seconds = Some(Duration::from_secs(5));
     for (policy, exponent, mebibytes, ttl) in [

@@ -122,7 +122,7 @@ section! {
         /// them. It does not apply to groups with `copies = 2`.
         handoff: usize = SizeRange { min: 0_usize, max: 1 << 44 }, Default("1GiB"), live;
         /// How long a stopping node may take to hand over its slots, finish in-flight requests and leave. If you
-        /// set it, it also limits the [wait for copies](lifecycle.md#choosing-a-grace-period). If you don't,
+        /// set it, it also limits the [wait for copies](../operating/deploys.md#choosing-a-grace-period). If you don't,
         /// `soft_drain_timeout` applies.
         drain_timeout: Duration = up_to(HOUR), Default("10s");
         /// The number of worker threads; 0 means one per core.
@@ -284,7 +284,7 @@ section! {
     /// A group of keys with its own origin and limits. Its name has up to 64 lower-case letters, digits, `_` and `-`,
     /// and starts with a letter or digit.
     pub(crate) struct GroupSection extends GroupConfig {
-        /// Whether a single node [keeps the group's entries](../operating/warm-restarts.md) through a clean stop. It
+        /// Whether a single node [keeps the group's entries](../operating/deploys.md#warm-restarts) through a clean stop. It
         /// needs `node.data_dir`, and has no effect in a cluster.
         warm_restart: bool = Boolean, Default("false"), live;
         /// How many nodes keep each value. With 2, a write is acknowledged once a second node has it in memory, so that
@@ -295,7 +295,7 @@ section! {
         /// so that Redis scripts and transactions are atomic over any of them. That requires a group without an origin,
         /// `transport = "grpc"`, and the same setting on all nodes.
         sharded: bool = Boolean, Default("true");
-        /// What a write does that needs room in a [full group](sizing.md#when-a-group-is-full): evict other values, or
+        /// What a write does that needs room in a [full group](../operating/sizing.md#when-a-group-is-full): evict other values, or
         /// fail. `"reject"` requires a group without an origin.
         when_full: WhenFull = Choice(&[Keyword("evict", WhenFull::Evict), Keyword("reject", WhenFull::Reject)]), Default("evict");
     } and {

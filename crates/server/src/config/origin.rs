@@ -153,7 +153,7 @@ section! {
         /// The maximum number of connections per node.
         connections: usize = IntegerRange { min: 1_usize, max: 1_000 }, Default("10");
         /// The notification channel that reports changed rows, exactly as passed to `pg_notify`. The reported keys are
-        /// invalidated on every node immediately. See [the trigger](../origins/postgresql.md#following-changes).
+        /// invalidated on every node immediately. See [the trigger](../origins/sql.md#following-changes).
         listen: Option<String> = formats::LABEL, Optional("external changes become visible when the TTL expires");
         /// A direct connection for `listen`, needed if `url` points to a pooler that does not forward notifications.
         listen_url: Option<Secret> = POSTGRES_URL, Optional("`url`");

@@ -1,4 +1,4 @@
-//! The spans of a group's operations. `docs/reference/tracing.md` lists their names and attributes.
+//! The spans of a group's operations. `docs/operating/monitoring.md` lists their names and attributes.
 
 use std::sync::Arc;
 

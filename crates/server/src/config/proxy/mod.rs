@@ -91,7 +91,7 @@ section! {
         purge_from: Vec<String> = List { element: NETWORK, len_max: NETWORKS_MAX }, Default("[]"), live;
         /// The response headers that clients don't get, such as those with tags.
         hide_headers: Vec<String> = HIDDEN_HEADERS, Default("[]"), live;
-        /// The [response headers](proxy-rules.md#response-headers) that clients get, in place of the application's.
+        /// The [response headers](proxy.md#response-headers) that clients get, in place of the application's.
         set_headers: BTreeMap<String, String> = SET_HEADERS, Default("{}"), live;
         /// Whether the access log shows the `Referer`, without its query.
         log_referrer: bool = Boolean, Default("false"), live;

@@ -22,7 +22,7 @@ use crate::config::{
 };
 
 section! {
-    /// One of the proxy's [rules](proxy-rules.md). The first six keys are conditions, and a request must meet all that
+    /// One of the proxy's [rules](proxy.md#rules). The first six keys are conditions, and a request must meet all that
     /// the rule has. Every bypass applies, and of the other rules the first that matches. A reload changes the rules.
     pub(crate) struct PageRuleConfig {
         /// The paths that the rule is for. In paths, hosts and other patterns, `*` stands for any text.

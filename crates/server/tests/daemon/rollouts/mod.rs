@@ -1,7 +1,7 @@
 //! Ordinary deploys under load: no request fails, no value is lost or expires early, and hardly any is loaded again.
 //!
 //! `cargo xtask rollouts` runs all scenarios, and prints a table row for each, for
-//! `docs/internals/background.md#rollouts`. The columns are the discovery, the event, the requests, the failed
+//! `docs/internals/testing.md#rollouts`. The columns are the discovery, the event, the requests, the failed
 //! requests, the wrong reads, the reloads, the longest extension of a ttl, and the 99th percentile and the maximum of
 //! the latency during the event.
 
