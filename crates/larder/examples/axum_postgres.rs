@@ -39,8 +39,7 @@ async fn rename(State((database, users)): App, Path(id): Path<i64>, name: String
     let upsert = "INSERT INTO users VALUES ($1, $2) ON CONFLICT (id) DO UPDATE SET name = $2";
     let connection = database.get().await.map_err(unavailable)?;
     let written = connection.execute(upsert, &[&id, &name]).await;
-    // Once this returns, no instance serves the old name, not even from a load that was in flight. It follows an error
-    // too, because the connection may have broken after the commit.
+    // Even a write that failed may have committed. Once this returns, no instance serves the old name.
     users.invalidate(id).await.map_err(unavailable)?;
     written.map_err(unavailable)?;
     Ok(StatusCode::NO_CONTENT)
