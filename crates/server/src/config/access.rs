@@ -17,8 +17,9 @@ use super::{
     origin::Secret,
     section::{Default, Key, Optional, Presence, Reader, Required, Section, section},
     values::{
+        containers::{List, Nested},
         indirect,
-        kind::{Boolean, Choice, Describe, Keyword, List, Nested, Scalar, SubTable, Text, ValueError, ValueKind},
+        kind::{Boolean, Choice, Describe, Keyword, Scalar, SubTable, Text, ValueError, ValueKind},
     },
 };
 

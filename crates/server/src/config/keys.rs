@@ -23,8 +23,9 @@ use super::{
     origin_options::OriginOptions,
     section::{Default, Key, Optional, Presence, Reader, Section, section},
     values::{
+        containers::List,
         formats::{self, DnsNameText, GossipKey, GossipKeyText, MemberConfig, MemberEntry},
-        kind::{Boolean, Choice, DurationRange, Fraction, IntegerRange, Keyword, List, ListenAddress, SizeRange, Text},
+        kind::{Boolean, Choice, DurationRange, Fraction, IntegerRange, Keyword, ListenAddress, SizeRange, Text},
         path::FilePath,
     },
 };

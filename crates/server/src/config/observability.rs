@@ -8,8 +8,9 @@ use super::{
     origin::{HEADERS_MAX, HeaderValue, Secret, TRACING_HEADER_NAME},
     section::{Default, Key, Optional, Presence, Reader, Section, section},
     values::{
+        containers::NameMap,
         formats,
-        kind::{Boolean, Fraction, NameMap, Text},
+        kind::{Boolean, Fraction, Text},
     },
 };
 

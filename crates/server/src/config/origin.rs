@@ -16,10 +16,9 @@ use super::{
     origin_options::{HttpOptions, ObjectOptions, RedisOptions, SqlOptions},
     section::{Default, Key, Optional, Presence, Reader, Required, Section, section},
     values::{
+        containers::NameMap,
         formats,
-        kind::{
-            Boolean, Choice, Describe, IntegerRange, Keyword, NameMap, Scalar, SubTable, Text, ValueError, ValueKind,
-        },
+        kind::{Boolean, Choice, Describe, IntegerRange, Keyword, Scalar, SubTable, Text, ValueError, ValueKind},
         path::FilePath,
     },
 };

@@ -12,8 +12,9 @@ use super::{
     section::{Default, Key, Optional, Presence, Reader, Section, section},
     settings::child,
     values::{
+        containers::{List, Nested},
         formats,
-        kind::{Boolean, Choice, Describe, IntegerRange, Keyword, List, Nested, SubTable, Text, ValueKind},
+        kind::{Boolean, Choice, Describe, IntegerRange, Keyword, SubTable, Text, ValueKind},
     },
 };
 

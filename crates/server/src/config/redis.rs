@@ -11,8 +11,9 @@ use super::{
     origin::{DEFAULT_GROUP, OriginConfig, OriginTable},
     section::{Default, Key, Optional, Presence, Reader, Section, section},
     values::{
+        containers::List,
         formats,
-        kind::{IntegerRange, List, ListenAddress, Text, ValueKind},
+        kind::{IntegerRange, ListenAddress, Text, ValueKind},
     },
 };
 

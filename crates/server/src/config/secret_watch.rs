@@ -18,7 +18,7 @@ use super::{
     expand_home,
     origin::OriginTable,
     settings::child,
-    values::kind::{Nested, ValueKind},
+    values::{containers::Nested, kind::ValueKind},
 };
 
 const MOVED: &str = "a file names another server, database or path: restart the node to use it";

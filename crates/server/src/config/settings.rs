@@ -30,8 +30,9 @@ use super::{
     secret_watch::WrittenConfig,
     section::{Default, Key, Presence, Reader, Section, defaults, section},
     values::{
+        containers::{NameMap, Nested},
         formats,
-        kind::{NameMap, Nested, ValueKind},
+        kind::ValueKind,
     },
 };
 

@@ -25,8 +25,9 @@ use super::{
     redis::peek,
     section::{Default, Key, Optional, Presence, Reader, Section, defaults, section},
     values::{
+        containers::List,
         formats,
-        kind::{Boolean, List, ListenAddress, SizeRange, Text},
+        kind::{Boolean, ListenAddress, SizeRange, Text},
     },
 };
 

@@ -18,7 +18,10 @@ use crate::config::{
     error::ValidationErrors,
     keys::{YEAR, from_1ms_to, up_to},
     section::{Default, Key, Optional, Presence, Reader, Section, section},
-    values::kind::{Boolean, Describe, NameMap, Nested, SubTable, ValueKind},
+    values::{
+        containers::{NameMap, Nested},
+        kind::{Boolean, Describe, SubTable, ValueKind},
+    },
 };
 
 section! {

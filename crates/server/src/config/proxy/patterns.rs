@@ -7,8 +7,9 @@ use larder::internal::is_shareable_status;
 use larder_net::headers::is_hop_by_hop;
 
 use crate::config::values::{
+    containers::{List, NameMap},
     formats::is_valid_authority,
-    kind::{List, NameMap, Text},
+    kind::Text,
 };
 
 /// The most names or patterns in a list. Each request is compared with all of them.

@@ -1,5 +1,6 @@
 //! Parses and validates single values, whichever key they belong to.
 
+pub(super) mod containers;
 pub(super) mod formats;
 pub(super) mod indirect;
 pub(super) mod kind;
