@@ -53,7 +53,7 @@ pub enum Command {
     /// Inspects the write-behind journal of a stopped node.
     #[command(subcommand)]
     Journal(JournalCommand),
-    /// Forces a node to continue without lost members, and reports which acknowledged writes may be lost.
+    /// Forces a node to continue without lost members, and names those whose unflushed writes are given up.
     Takeover(TakeoverArgs),
     /// Lists, retries or drops writes that could not be flushed to the origin.
     #[command(subcommand)]
