@@ -383,7 +383,8 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets the lock service. By default, the cluster's own nodes manage locks ([`ClusterLocks`]).
+    /// Sets the lock service. By default, the cluster's own nodes manage locks
+    /// ([`ClusterLocks`](larder_core::lock::ClusterLocks)).
     pub fn locks(mut self, service: impl LockService) -> Self {
         self.locks = Some(Arc::new(service));
         self
