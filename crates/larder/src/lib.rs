@@ -208,28 +208,32 @@ pub use node::{Node, NodeBuilder};
 pub use typed::{GroupOf, GroupOfBuilder};
 
 // These names stay at the root for the programs that use them. Rustdoc would show them if a glob exported them.
+#[doc(hidden)]
+pub use larder_core::{
+    Answer, Change, Clock, GroupConfig, Key, LoadRequest, Loaded, Loader, LockService, Locks, Member, Members,
+    Membership, Outcome, Ring, Store, Transport, Update, Value, Version,
+    group::Event,
+    store::{Policy, Tag, TagList, Tags},
+    trace,
+};
+#[doc(hidden)]
+pub use larder_peer::grpc::PeerEndpoint;
+#[cfg(feature = "tls")]
+#[doc(hidden)]
+pub use larder_peer::security::{Permission, Token};
+
 #[cfg(feature = "postcard")]
 #[doc(hidden)]
 pub use self::encoding::Postcard;
 #[cfg(feature = "tower")]
 #[doc(hidden)]
 pub use self::serving::{CacheBody, CacheService};
-#[cfg(feature = "tls")]
-#[doc(hidden)]
-pub use self::serving::{Permission, Token};
 #[doc(hidden)]
 pub use self::{
-    core::trace,
     encoding::{AsKey, Encoding, GroupKey, Json, KeyBuffer, Parts},
-    events::{Event, Events},
-    serving::PeerEndpoint,
-    setup::{
-        Clock, GroupConfig, LockService, Locks, Member, Members, Membership, Policy, Ring, SystemClock, Transport,
-    },
+    events::Events,
+    setup::SystemClock,
     store::typed_store_fn,
     typed::{TypedGroup, typed_loader_fn},
-    untyped::{
-        Answer, Change, Group, GroupBuilder, Key, LoadRequest, Loaded, Loader, LoaderFn, Outcome, Store, StoreFn, Tag,
-        TagList, Tags, Update, Value, Version, loader_fn, store_fn,
-    },
+    untyped::{Group, GroupBuilder, LoaderFn, StoreFn, loader_fn, store_fn},
 };
