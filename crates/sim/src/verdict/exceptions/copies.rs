@@ -11,7 +11,7 @@ use crate::{
     check::{Allowances, OpKind, Outcome, Period, overlap},
     plan::{Discovery, Fault, Scenario},
     workload::{KeyHistory, Usage},
-    world::Event,
+    world::{Event, TICK},
 };
 
 /// How long a majority waits for a slot's owner and its backup before it gives their values up.
@@ -103,7 +103,13 @@ impl Exceptions<'_> {
 
     /// Returns when failures may cost the key its value. "The new owner reports cases 2 to 4".
     pub(in crate::verdict) fn reported_losses(&self, key: &KeyHistory) -> Vec<Period> {
-        [self.unprotected_failures(key), self.double_failures(key), self.lost_quorums(key)].concat()
+        [self.unprotected_failures(key), self.double_failures(key), self.lost_quorums(key), self.last_stops()].concat()
+    }
+
+    /// "No value survives if all nodes stop, even gracefully."
+    fn last_stops(&self) -> Vec<Period> {
+        let stops = self.stopped_runs().into_iter().map(|(_, run)| run.end..run.end + TICK);
+        stops.filter(|stop| self.running_throughout(&(stop.end..stop.end)) == 0).collect()
     }
 
     /// Returns the parts of `loss` that a report accounts for. A report covers no value that was written after it. It
