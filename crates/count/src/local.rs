@@ -46,18 +46,19 @@ pub(crate) fn stale_hit(count: usize) -> usize {
     let keys = keys(0, count);
     setup.fill(&keys);
     setup.clock.advance(2 * TTL);
+    // Refreshes gather for some time, so with a running clock their batches would depend on the speed of the machine.
+    setup.runtime.block_on(async { tokio::time::pause() });
     let requested = sample_evenly(&keys, REQUESTS);
     count_instructions(&mut || {
         setup.runtime.block_on(async {
             for key in &requested {
                 let answer = setup.group.get(key, TIMEOUT).await.expect("a stale hit");
                 assert!(matches!(answer.outcome, Outcome::Stale { .. }));
-                // Let the refresh run.
+                // Let the refresh start.
                 yield_now().await;
             }
-            while setup.group.origin_in_flight() > 0 {
-                yield_now().await;
-            }
+            // A paused clock advances only once all refreshes are done.
+            tokio::time::sleep(TTL).await;
         });
     });
     requested.len()
