@@ -20,6 +20,9 @@ pub(crate) const HARD_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const LEASE_TTL: Duration = Duration::from_secs(3);
 pub(crate) const WRITE_DELAY: Duration = Duration::from_millis(300);
 
+/// How long a node takes to give up on a claim or a request to the registry, and to repeat it.
+pub(crate) const RETRY_TIME: Duration = Duration::from_millis(1_500);
+
 /// How long a member is silent before gossip removes it.
 pub(crate) const GOSSIP_DETECTION: Duration = Duration::from_secs(3);
 

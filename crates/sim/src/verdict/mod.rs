@@ -97,6 +97,7 @@ fn check_open_invalidations(world: &World, history: &KeyHistory, exceptions: &Ex
         let change = &mut operations[index];
         if let OpKind::Put(id) = change.op
             && !world.has_lost_backlog(&change.node, change.began)
+            && !exceptions.looks_newer(history, change)
         {
             change.ended = change.ended.max(world.plan.transfers_end()) + INVALIDATION_TIME_MAX;
             change.outcome = Outcome::Acknowledged(Some(id.into()));

@@ -38,7 +38,7 @@ use self::{
     registry::FakeRegistry,
 };
 pub(crate) use self::{origin::FakeOrigin, scheduler::Scheduler};
-use crate::plan::{Fault, LEASE_TTL, NODES_MAX, Plan};
+use crate::plan::{Fault, LEASE_TTL, NODES_MAX, Plan, PlannedFault, RETRY_TIME};
 
 /// How far each runtime advances in its turn. A message arrives in a later tick than it was sent in.
 pub(crate) const TICK: Duration = Duration::from_millis(5);
@@ -205,8 +205,10 @@ impl World {
         let stop = self.timeline.lock().iter().find(|(at, event)| *at >= time && is_stop(event)).map(|it| it.0);
         let Some(stopped_at) = stop else { return false };
         let is_own_drain = |fault| matches!(fault, Fault::Drain { node: drained, .. } if drained == node);
-        let mut felt =
-            self.plan.faults.iter().filter(|it| (it.start..it.felt_until() + LEASE_TTL).contains(&stopped_at));
+        // After an outage of the registry, an owner waits for a lease only once it has noticed its expiry (C6).
+        let notice = |fault| if fault == Fault::RegistryDown { RETRY_TIME } else { Duration::ZERO };
+        let until_over = |it: &PlannedFault| it.start..it.felt_until() + notice(it.fault) + LEASE_TTL;
+        let mut felt = self.plan.faults.iter().filter(|it| until_over(it).contains(&stopped_at));
         felt.any(|it| !is_own_drain(it.fault))
     }
 

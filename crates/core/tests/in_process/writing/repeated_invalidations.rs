@@ -171,6 +171,24 @@ async fn repeat_removes_a_value_that_a_fast_clock_has_stamped() {
     }
 }
 
+/// The repeat can't tell such a value from one that the caller has put after its invalidation failed.
+#[tokio::test(start_paused = true)]
+async fn only_a_new_invalidation_removes_a_value_that_is_stamped_after_the_failure() {
+    for by in [By::Key, By::Group] {
+        let cluster = cluster_with_skewed_clock().await;
+        sleep(2 * TIMEOUT).await;
+        let key = cluster.key_owned_by(1);
+        cluster.kill(1);
+        cluster.put(1, &key, "old").await.unwrap();
+        by.invalidate(&cluster.groups[0], &key, SECOND).await.unwrap_err();
+        cluster.reconnect(1);
+        wait_for_delivery(&cluster).await;
+        assert!(has_value(&cluster, 1, &key).await, "{by:?}");
+        by.invalidate(&cluster.groups[0], &key, TIMEOUT).await.unwrap();
+        assert!(!has_value(&cluster, 1, &key).await, "{by:?}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn repeat_is_not_acknowledged_while_the_first_attempt_can_arrive() {
     let (cluster, key) = three_nodes(false).await;

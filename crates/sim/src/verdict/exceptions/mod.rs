@@ -19,7 +19,7 @@ use larder_core::MemberState;
 
 use crate::{
     check::{Allowances, OpKind, Operation, Outcome, Period},
-    plan::{Backing, Discovery, Fault, HARD_TIMEOUT, HOT_LEASE},
+    plan::{Backing, Discovery, Fault, HARD_TIMEOUT, HOT_LEASE, RETRY_TIME},
     workload::{History, KeyHistory, Usage},
     world::{Event, TICK, World},
 };
@@ -32,9 +32,6 @@ const HANDOFF_TIME: Duration = Duration::from_millis(300);
 
 /// How long a handoff lasts if the previous owner does not report its end (H1).
 const HANDOFF_WINDOW: Duration = Duration::from_secs(30);
-
-/// How long a node takes to give up on a claim or a request to the registry, and to repeat it.
-const RETRY_TIME: Duration = Duration::from_millis(1_500);
 
 /// How long a node with `min_members` serves without its peers.
 const QUORUM_TTL: Duration = Duration::from_secs(2);

@@ -7,7 +7,7 @@ use larder_core::{health::BACK_OFF_MAX, lock::LOCK_TTL_MAX};
 use super::{Exceptions, PAGE_TRANSIT_MAX, QUORUM_TTL, breaks_links, failures::FailureKind, until_recovered};
 use crate::{
     check::{OpKind, Operation, Outcome, Period, overlap},
-    plan::{Discovery, Fault, HARD_TIMEOUT, HOT_LEASE},
+    plan::{Backing, Discovery, Fault, HARD_TIMEOUT, HOT_LEASE},
     workload::{KeyHistory, Usage},
     world::{Event, TICK},
 };
@@ -83,6 +83,18 @@ impl Exceptions<'_> {
                 && failures.any(|it| it.nodes.contains(&node) && overlap(&it.period, &near))
         };
         self.world.plan.min_members > 1 && !self.faults.iter().any(steps_as_it_fails)
+    }
+
+    /// A repeat keeps a row if "a fast clock has stamped it with a time after the 504".
+    pub(in crate::verdict) fn looks_newer(&self, key: &KeyHistory, invalidation: &Operation) -> bool {
+        let mut fills = key.operations.iter().filter(|it| it.op == OpKind::Hold && it.began < invalidation.began);
+        fills.any(|fill| {
+            self.faults.iter().any(|(fault, skew)| {
+                let Fault::Skew { ms, .. } = *fault else { return false };
+                let stamp = fill.ended + Duration::from_millis(ms.unsigned_abs());
+                key.group.backing == Backing::None && overlap(&fill.period(), skew) && stamp > invalidation.ended
+            })
+        })
     }
 
     /// A value "never expires early, but each move lengthens its TTL by the time that it spends in transit."
