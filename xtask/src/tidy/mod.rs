@@ -13,6 +13,7 @@ mod printed_links;
 mod rust;
 mod sizes;
 mod type_names;
+mod versions;
 
 use crate::{TaskResult, workspace::Workspace};
 
@@ -40,6 +41,7 @@ const RULES: &[fn(&Workspace) -> Vec<Violation>] = &[
     layering::check_core_has_no_io,
     core_layers::check_core_layers,
     manifests::check_inherited_settings,
+    versions::check_versions,
     leftovers::check_unfinished_work,
     leftovers::check_local_paths,
     rust::check_module_docs,
