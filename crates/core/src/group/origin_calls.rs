@@ -51,6 +51,10 @@ impl OriginCalls {
         self.get().map_or(1, Origin::batch_len_max).max(1)
     }
 
+    pub(super) fn has_waited_for_cache(&self) -> bool {
+        self.get().is_some_and(Origin::has_waited_for_cache)
+    }
+
     /// Returns a hash of the loader's [definition](crate::Loader::definition).
     pub(super) fn definition_id(&self) -> Option<u64> {
         Some(CRC_64.checksum(self.get()?.loader().definition()?.as_bytes()))

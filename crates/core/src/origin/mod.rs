@@ -16,7 +16,7 @@ use std::{
     slice,
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -53,6 +53,7 @@ pub(crate) struct Origin {
     pub(crate) log: OriginLog,
     /// How many batches have served as probes.
     batch_probes: AtomicUsize,
+    has_waited_for_cache: AtomicBool,
 }
 
 /// A permit to load one key or one batch.
@@ -118,7 +119,15 @@ impl Origin {
     ) -> Self {
         let limiter = OriginLimiter::new(in_flight_max(limits, cluster.view().members(), cluster.name()));
         let log = OriginLog::new(group, loader.address(), names_keys);
-        Self { loader, store, limiter, log, breaker: CircuitBreaker::new(seed), batch_probes: AtomicUsize::new(0) }
+        Self {
+            loader,
+            store,
+            limiter,
+            log,
+            breaker: CircuitBreaker::new(seed),
+            batch_probes: AtomicUsize::new(0),
+            has_waited_for_cache: AtomicBool::new(false),
+        }
     }
 
     pub(crate) fn is_writable(&self) -> bool {
@@ -238,6 +247,11 @@ impl Origin {
         self.loader.batch_len_max()
     }
 
+    /// Returns whether any load so far has waited for a key of this or another group.
+    pub(crate) fn has_waited_for_cache(&self) -> bool {
+        self.has_waited_for_cache.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn in_flight(&self) -> usize {
         self.limiter.in_flight()
     }
@@ -319,6 +333,9 @@ impl Origin {
 
     /// Reports the result of a load to the circuit breaker, and logs a failure.
     fn record_result(&self, permit: &RunningLoad, key: &Key, result: &Result<OriginValue, Error>) {
+        if permit.permit.has_waited() {
+            self.has_waited_for_cache.store(true, Ordering::Relaxed);
+        }
         match result {
             Ok(_) => self.breaker.record_success(key),
             // A key that the loader rejects is the client's mistake, and says nothing about the origin.

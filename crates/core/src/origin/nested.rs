@@ -39,6 +39,7 @@ struct PermitState {
     permit: Option<OriginPermit>,
     /// How many of the call's requests to the cache are pending.
     waits: usize,
+    has_waited: bool,
     /// Whether the call has asked for one of its own keys.
     has_asked_for_own: bool,
 }
@@ -87,6 +88,7 @@ impl CallPermit {
             limiter: permit.limiter().clone(),
             permit: Some(permit),
             waits: 0,
+            has_waited: false,
             has_asked_for_own: false,
         })))
     }
@@ -95,6 +97,10 @@ impl CallPermit {
     #[inline]
     pub(crate) fn current() -> Option<Arc<Self>> {
         CURRENT.try_with(|call| call.permit.clone()).ok().flatten()
+    }
+
+    pub(super) fn has_waited(&self) -> bool {
+        self.0.lock().has_waited
     }
 
     pub(super) fn has_asked_for_own_key(&self) -> bool {
@@ -129,6 +135,7 @@ impl<'a> Wait<'a> {
     fn begin(permit: &'a CallPermit) -> Self {
         let mut state = permit.0.lock();
         state.waits += 1;
+        state.has_waited = true;
         state.permit = None;
         Self(permit)
     }

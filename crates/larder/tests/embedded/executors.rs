@@ -111,6 +111,40 @@ fn loader_may_block_a_threaded_caller_if_the_nodes_runtime_is_gone() {
 }
 
 #[test]
+fn refreshes_go_on_after_a_callers_runtime_has_ended_while_they_were_gathered() {
+    let node = current_thread().block_on(Node::builder().start()).unwrap();
+    let loads = Arc::new(AtomicUsize::new(0));
+    let builder = node.typed_group::<u32, u32>("g").ttl(Duration::from_millis(1)).stale_while_revalidate(TEST_TIMEOUT);
+    let builder = builder.load_many_with(loads.clone(), async |loads, keys: Vec<u32>| {
+        loads.fetch_add(1, Ordering::Relaxed);
+        io::Result::Ok(keys.into_iter().map(|key| (key, key)).collect())
+    });
+    let (group, lasting) = (builder.open().unwrap(), threaded());
+    let wait_for_refresh = || {
+        let before = loads.load(Ordering::Relaxed);
+        lasting.block_on(in_time(async {
+            while loads.load(Ordering::Relaxed) == before {
+                group.get(1).await.unwrap();
+                tokio::task::yield_now().await;
+            }
+        }));
+    };
+    // Only some of the runtimes end at the right moment.
+    for _ in 0..50 {
+        wait_for_refresh();
+        let brief = threaded();
+        brief.block_on(in_time(async {
+            // A refresh has a task and a waiter, and the third task gathers.
+            while brief.metrics().num_alive_tasks() < 3 {
+                group.get(1).await.unwrap();
+                tokio::task::yield_now().await;
+            }
+        }));
+    }
+    wait_for_refresh();
+}
+
+#[test]
 fn dropped_node_leaves_no_task_on_its_runtime() {
     let runtime = threaded();
     drop(runtime.block_on(Node::builder().start()).unwrap());

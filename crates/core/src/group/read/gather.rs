@@ -8,7 +8,7 @@ use std::{collections::HashSet, mem, pin::pin, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::{
-    sync::oneshot,
+    sync::{mpsc, oneshot},
     time::{Instant, sleep},
 };
 use tracing::{Instrument, Span};
@@ -38,9 +38,10 @@ pub(super) struct LoadGatherer {
 
 #[derive(Default)]
 struct GatherState {
-    /// Each was a flight within the last rounds, so the flight tables limit their number.
-    waiting: Vec<WaitingLoad>,
-    last_offered_at: Option<Instant>,
+    /// Leads to the task that gathers, and closes when that has finished or its runtime has ended. Each load in it was
+    /// a flight within the last rounds, so the flight tables limit their number.
+    waiting: Option<mpsc::UnboundedSender<WaitingLoad>>,
+    last_awaited_at: Option<Instant>,
 }
 
 struct WaitingLoad {
@@ -69,15 +70,20 @@ impl LoadGatherer {
         Self { origin, state: Mutex::default() }
     }
 
-    /// Returns whether a load is to be gathered. One that a caller awaits is, if it follows another at once, so a lone
-    /// miss is not delayed. A load that tests whether the origin has recovered goes alone.
+    /// Returns whether a load is to be gathered. A load that tests whether the origin has recovered goes alone.
+    ///
+    /// One that a caller awaits is gathered only if it follows another at once, so a lone miss is not delayed. It also
+    /// goes alone if the loader uses the cache, because the loader of a batch could then wait for one of its own keys.
     pub(super) fn accepts(&self, verdict: BreakerVerdict, is_awaited: bool) -> bool {
         if verdict != BreakerVerdict::Load || self.origin.batch_len_max() == 1 {
             return false;
         }
+        if !is_awaited {
+            return true;
+        }
         let now = Instant::now();
-        let previous = self.state.lock().last_offered_at.replace(now);
-        !is_awaited || previous.is_some_and(|previous| now <= previous + GATHER_TIME)
+        let previous = self.state.lock().last_awaited_at.replace(now);
+        previous.is_some_and(|previous| now <= previous + GATHER_TIME) && !self.origin.has_waited_for_cache()
     }
 
     /// Waits for a place in a batch, which fails if the origin has no room before `deadline`.
@@ -90,22 +96,29 @@ impl LoadGatherer {
         let load =
             WaitingLoad { key: key.clone(), deadline, trace: SpanHandle::current(), span: Span::current(), place };
         let waiting = &mut self.state.lock().waiting;
-        if waiting.is_empty() {
-            tokio::spawn(self.clone().gather());
+        let refused = match waiting {
+            Some(waiting) => waiting.send(load).err().map(|refusal| refusal.0),
+            None => Some(load),
+        };
+        if let Some(first) = refused {
+            let (sender, others) = mpsc::unbounded_channel();
+            *waiting = Some(sender);
+            tokio::spawn(self.clone().gather(first, others));
         }
-        waiting.push(load);
         arrival
     }
 
-    async fn gather(self: Arc<Self>) {
+    async fn gather(self: Arc<Self>, first: WaitingLoad, mut others: mpsc::UnboundedReceiver<WaitingLoad>) {
         for _ in 0..GATHER_ROUNDS_MAX {
-            let len_before = self.state.lock().waiting.len();
+            let len_before = others.len();
             sleep(GATHER_TIME).await;
-            if self.state.lock().waiting.len() == len_before {
+            if others.len() == len_before {
                 break;
             }
         }
-        let mut loads = mem::take(&mut self.state.lock().waiting);
+        others.close();
+        let mut loads = vec![first];
+        while others.recv_many(&mut loads, usize::MAX).await > 0 {}
         // A key has a second flight if a write has detached its first, and a loader expects each key once.
         let mut keys = HashSet::with_capacity(loads.len());
         for repeated in loads.extract_if(.., |load| !keys.insert(load.key.clone())) {

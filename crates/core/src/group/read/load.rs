@@ -201,7 +201,11 @@ impl ReadPath {
                 Some(Break(outcome)) => Some(outcome),
                 // From here on the load continues even if all its callers cancel. A load under a load lock is
                 // still abandoned with its last caller.
-                Some(Continue(_)) if lock.is_none() && !pending.leader().keep_alive() => None,
+                Some(Continue((_, room))) if lock.is_none() && !pending.leader().keep_alive() => {
+                    // A batch starts only once each of its places is used or dropped.
+                    drop(room);
+                    None
+                }
                 Some(Continue((admitted, room))) => 'origin: {
                     let start = self.completer.stamp_origin_load(&pending, role, &conditions);
                     if let Some(result) = self.admission.recheck_if_detached(&pending, role) {

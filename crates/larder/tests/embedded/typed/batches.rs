@@ -78,3 +78,35 @@ async fn new_schema_version_replaces_values_in_batches() {
     // The node reloads its own keys, and loads substitutes for the others. The first key of each kind may go ahead.
     assert!((2..=4).contains(&(queries.total() - before)), "{}", queries.total() - before);
 }
+
+#[tokio::test(start_paused = true)]
+async fn separate_gets_share_no_batch_if_their_loader_may_need_one_of_them() {
+    /// A key from here on is a child, whose loader reaches its parent through a second group.
+    const CHILDREN: u32 = 100;
+    let open = |node: &Node, schema_version| {
+        let cell = Arc::new(OnceLock::<GroupOf<u32, u32>>::new());
+        let parents = node.typed_group::<u32, u32>(&format!("parents{schema_version}"));
+        let parents = parents.load_with(cell.clone(), async |cell, key| cell.get().unwrap().get(key - CHILDREN).await);
+        let builder = node.typed_group("rows").schema_version(schema_version);
+        let builder = builder.load_many_with(parents.open().unwrap(), async |parents, keys: Vec<u32>| {
+            for child in keys.iter().filter(|key| **key >= CHILDREN) {
+                parents.get(*child).await?;
+            }
+            load_rows(Calls::default(), keys).await
+        });
+        cell.get_or_init(|| builder.open().unwrap()).clone()
+    };
+    let cluster = TestCluster::new();
+    let keys = || (0..20).chain(CHILDREN..CHILDREN + 20);
+    let [old_node] = cluster.start_nodes().await.unwrap();
+    let old_rows = open(&old_node, 0);
+    for key in keys() {
+        old_rows.get(key).await.unwrap();
+    }
+    let [new_node] = cluster.start_nodes().await.unwrap();
+    let rows = open(&new_node, 1);
+    old_node.shutdown().await;
+    rows.get(CHILDREN + 50).await.unwrap();
+    let got = join_all(keys().map(|key| rows.get(key))).await;
+    assert!(got.into_iter().map(Result::unwrap).eq(keys().map(Some)));
+}
