@@ -32,7 +32,7 @@ impl Exceptions<'_> {
     /// "A group without an origin can lose values."
     pub(super) fn lost_values(&self, key: &KeyHistory) -> Vec<Period> {
         let gaps = self.proof_gaps(key).chain(self.held_back_views(key)).chain(self.unproven_returns(key));
-        let gaps = gaps.chain(self.joins_beside_silent_members(key)).chain(self.restarts_during_takeovers(key));
+        let gaps = gaps.chain(self.restarts_during_takeovers(key));
         let gaps = gaps.filter(|_| key.group.is_strong);
         self.lost_owners(key)
             .chain(self.broken_handoffs(key))
@@ -117,12 +117,7 @@ impl Exceptions<'_> {
             let during = changes.iter().filter(|(at, ..)| step.contains(at));
             // A strong group loses values if "its new owner can't reach the previous one within 0.9 × `lease_ttl`".
             let patience = if key.group.is_strong { LEASE_TTL * 9 / 10 } else { HANDOFF_SILENCE_MAX };
-            // Only a node that has just started can be "held up for that long by a silent member" (T2).
-            let is_start = |event: &Event| matches!(event, Event::Started { node } if owners.contains(node));
-            let lately = step.start.saturating_sub(RETRY_TIME)..step.end;
-            let is_held_up =
-                key.group.is_strong && self.timeline.iter().any(|(at, it)| is_start(it) && lately.contains(at));
-            let gives_up = (parts_owners || is_held_up) && end >= step.start + patience;
+            let gives_up = parts_owners && end >= step.start + patience;
             let stops = self.drains().any(|(fault, drain)| {
                 let is_cut_short = parts_owners || drain.end - drain.start >= DRAIN_WAIT;
                 is_cut_short && comes_between(fault, &owners) && (step.start..end).contains(&drain.end)
@@ -145,20 +140,6 @@ impl Exceptions<'_> {
             (loses_in(disagreement.start..at) && loses_in(unproven.clone())).then_some(unproven)
         });
         returns.collect()
-    }
-
-    /// "Its new owner can't reach the previous one within 0.9 × `lease_ttl`, or is held up for that long by a silent
-    /// member." A node that has started just after a host fell silent waits for that member's marks (T2).
-    fn joins_beside_silent_members(&self, key: &KeyHistory) -> Vec<Period> {
-        let gains = self.owner_changes(key).into_iter().filter(|(.., has_gained)| *has_gained);
-        let joins = gains.filter(|&(gained_at, owner, _)| {
-            self.periods_of(|fault| matches!(fault, Fault::Crash { moves: true, .. })).any(|crash| {
-                let is_start = |event: &Event| matches!(event, Event::Started { node } if *node == owner);
-                gained_at < crash.start + LEASE_TTL
-                    && self.timeline.iter().any(|(at, event)| is_start(event) && (crash.start..=gained_at).contains(at))
-            })
-        });
-        joins.map(|(at, ..)| at..at + LEASE_TTL).collect()
     }
 
     /// "A member leaves or restarts while the owner has no confirmation". A node that gains a key through the removal of

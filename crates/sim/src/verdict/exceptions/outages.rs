@@ -52,7 +52,6 @@ impl Exceptions<'_> {
         outages.extend(self.waits_for_returns(key));
         outages.extend(self.moves_during_transfers(key));
         outages.push(self.formation());
-        outages.extend(self.first_confirmations(request));
         // "A jump resets each connection once" (V2).
         outages.extend(self.leaps_without_quorum().map(|leap| leap.end..leap.end + RETRY_TIME));
         // A new cluster's "first lock still waits for `lease_ttl`", and a slot that moves before then waits again (C6).
@@ -130,15 +129,6 @@ impl Exceptions<'_> {
         };
         let failures = failures.iter().filter(concerns_key).map(|(_, outage)| outage.clone());
         failures.chain(self.lacks_quorum().into_iter().map(until_over)).collect()
-    }
-
-    /// "A node serves only while it is in contact with at least N members". A node that has just joined asks for that
-    /// before its peers list it, and asks again only once it has given up on a silent member. Returns that time.
-    fn first_confirmations(&self, request: &Operation) -> Vec<Period> {
-        let is_requester = |fault| matches!(fault, Fault::Join { node } if request.node == format!("n{node}"));
-        let starts = self.periods_of(is_requester).map(|join| join.start..join.start + QUORUM_TTL);
-        let has_silent_member = |start: &Period| self.periods_of(silences).any(|silence| overlap(&silence, start));
-        starts.filter(|start| self.world.plan.min_members > 1 && has_silent_member(start)).collect()
     }
 
     /// After a double failure, a write-behind group fails "for as long as two members are missing, or one that may not be
