@@ -145,10 +145,16 @@ impl WriteState {
     }
 
     /// Adds the write guards of `slots` to a release, using at most `room` bytes.
+    ///
+    /// In a strong group, the values that these writes replace at the origin don't move. If a write is never reported,
+    /// the new owner would serve the old value until the guard ends, which is later than the write may take effect.
     pub(crate) fn export_guards(&self, slots: &SlotSet, carried: &mut ReleasedState, room: &mut usize) {
         let name = self.cache.peer_name();
 
         for key in self.cache.loads().committing_keys(|key| slots.contains(self.cache.slot_of(key))) {
+            if self.writes_through && self.cache.is_strong() {
+                self.cache.store().remove(key.as_bytes());
+            }
             carried.add_guard(name, key, room);
         }
     }

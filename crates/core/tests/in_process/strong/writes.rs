@@ -221,6 +221,29 @@ async fn slow_write_that_spans_a_join_succeeds() {
     written.unwrap();
 }
 
+/// A guard whose write is never reported lasts longer than that write may take to show.
+#[tokio::test(start_paused = true)]
+async fn new_owner_does_not_serve_the_value_that_a_running_write_replaces() {
+    let table = FakeTable::new();
+    let mut strong = StrongCluster::start(&table).await;
+    let key = moving_key(&strong.cluster);
+    table.set(&key, "old");
+    assert_eq!(text(&strong.cluster.get(0, &key).await.unwrap()), "old");
+    table.pause_writes();
+    let _put = strong.cluster.spawn_put(0, &key, "new");
+    table.wait_for_writes(1).await;
+    strong.publish_members(members_with_states(&strong.cluster, &[]), &[0, 1, 2]).await;
+    strong.prove_for(Duration::from_secs(1), &[0, 1, 2]).await;
+    // The report can't reach the new owner.
+    strong.cluster.kill(2);
+    table.allow_writes(1);
+    run_ready_tasks().await;
+    assert_eq!(table.row(&key).as_deref(), Some("new"));
+    let group = strong.cluster.groups[2].clone();
+    let (got, ()) = tokio::join!(group.get(&key, 3 * TIMEOUT), strong.prove_for(3 * TIMEOUT, &[0, 1, 2]));
+    assert_eq!(text(&got.unwrap()), "new");
+}
+
 /// The next owner has no guard, and may have judged conditions without knowing of the write.
 #[tokio::test(start_paused = true)]
 async fn slow_write_is_indeterminate_if_the_node_that_inherited_its_guard_dies() {
