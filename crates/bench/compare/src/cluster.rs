@@ -38,7 +38,10 @@ pub(crate) enum ClusterKind {
         warms: bool,
     },
     /// Larder daemons whose clients use the proxy's port.
-    LarderProxy,
+    LarderProxy {
+        /// Whether a node keeps copies of other nodes' pages that it serves often.
+        has_hot_copies: bool,
+    },
     Groupcache,
 }
 
@@ -139,7 +142,7 @@ impl<'a> Cluster<'a> {
     pub(crate) fn path(&self) -> fn(&str) -> String {
         match self.kind {
             ClusterKind::Larder { .. } => |key| client::key_path(key),
-            ClusterKind::LarderProxy => page_path,
+            ClusterKind::LarderProxy { .. } => page_path,
             ClusterKind::Groupcache => |key| format!("/get?key={key}"),
         }
     }
@@ -189,7 +192,7 @@ impl<'a> Cluster<'a> {
         let each = |field: fn(&Node) -> &str| self.nodes.iter().map(field).collect::<Vec<_>>();
         match self.kind {
             ClusterKind::Larder { .. } => owners(keys, &each(|node| &node.name)),
-            ClusterKind::LarderProxy => unreachable!("only a daemon knows the key of a page"),
+            ClusterKind::LarderProxy { .. } => unreachable!("only a daemon knows the key of a page"),
             ClusterKind::Groupcache => {
                 let urls = each(|node| &node.address);
                 let ring = GroupcacheRing::new(&urls);
@@ -230,7 +233,7 @@ impl<'a> Cluster<'a> {
     fn start_node(&self, name: &str, listen: &str) -> BenchResult<Node> {
         match self.kind {
             ClusterKind::Larder { warms } => self.start_daemon(name, listen, warms),
-            ClusterKind::LarderProxy => self.start_daemon(name, listen, true),
+            ClusterKind::LarderProxy { .. } => self.start_daemon(name, listen, true),
             ClusterKind::Groupcache => {
                 let mut command = Command::new(go::program());
                 if let NodeSize::OneWorker { capacity_bytes } = self.size {
@@ -250,8 +253,11 @@ impl<'a> Cluster<'a> {
         let larder = fs::canonicalize(self.larder).map_err(|error| format!("{}: {error}", self.larder.display()))?;
         let mut command = command_for(&larder);
         command.args(["serve", "--peer", any, "--admin", any]).env("LARDER_LOG", "error");
-        let own = if self.kind == ClusterKind::LarderProxy {
+        let own = if let ClusterKind::LarderProxy { has_hot_copies } = self.kind {
             command.args(["--listen", any, "--proxy", listen, "--upstream", &self.origin]);
+            if !has_hot_copies {
+                command.arg(format!("--set=groups.{GROUP}.hot_lease=0s"));
+            }
             [format!("proxy.group={GROUP}"), "proxy.default_ttl=1h".to_owned()]
         } else {
             command.args(["--listen", listen]);
@@ -281,7 +287,7 @@ impl<'a> Cluster<'a> {
     /// Brings every node's member list up to date: waits for daemons to converge, or sends Go nodes the list.
     fn sync_members(&mut self) -> BenchResult<()> {
         match self.kind {
-            ClusterKind::Larder { .. } | ClusterKind::LarderProxy => {
+            ClusterKind::Larder { .. } | ClusterKind::LarderProxy { .. } => {
                 wait_until("the nodes' views to converge", || self.has_converged())?
             }
             ClusterKind::Groupcache => {

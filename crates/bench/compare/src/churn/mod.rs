@@ -62,7 +62,7 @@ pub(crate) struct ChurnOptions {
     /// The path of the daemon binary.
     #[arg(long, default_value = DAEMON.get())]
     larder: PathBuf,
-    /// The output path of the chart.
+    /// The output path of the chart, which shows the rolling restarts.
     #[arg(long, default_value = "target/compare-churn.svg")]
     picture: PathBuf,
 }
@@ -244,19 +244,20 @@ impl ChurnRow {
     }
 }
 
-/// Plots the hit ratio over time, with one panel per case and one line per system.
+/// Plots the hit ratio during a rolling restart, with one panel per cluster size and one line per system.
 fn panels(rows: &[ChurnRow]) -> Vec<Panel> {
     let cases = rows.chunk_by(|one, other| (one.nodes, one.event) == (other.nodes, other.event));
     cases
+        .filter(|case| case[0].event == Event::Rolling)
         .map(|case| {
-            let ChurnRow { nodes, event, .. } = case[0];
+            let title = format!("Hits in % while {} nodes restart in turn", case[0].nodes);
             let seconds = |at: usize| at as f64 * WINDOW.as_secs_f64() - BEFORE.get().as_secs_f64();
             let points =
                 |row: &ChurnRow| (0..).zip(&row.hit_ratios).map(|(at, ratio)| (seconds(at), ratio * 100.0)).collect();
             let lines = case.iter().map(|row| Line { name: row.system, points: points(row) }).collect();
             let windows_len = case.iter().map(|row| row.hit_ratios.len()).max().unwrap_or_default();
             let ticks = [seconds(0), 0.0, seconds(windows_len)].map(|at| (at, format!("{at} s")));
-            Panel { title: format!("{nodes} nodes, {event}: hits in %"), ticks: ticks.to_vec(), lines }
+            Panel { title, ticks: ticks.to_vec(), lines }
         })
         .collect()
 }

@@ -24,7 +24,7 @@ pub(crate) enum System {
 impl System {
     pub(super) fn needs(self) -> &'static [&'static str] {
         match self {
-            Self::Peers(ClusterKind::Larder { .. } | ClusterKind::LarderProxy) => &[],
+            Self::Peers(ClusterKind::Larder { .. } | ClusterKind::LarderProxy { .. }) => &[],
             Self::Peers(ClusterKind::Groupcache) => &["go"],
             Self::Nginx { .. } => &["nginx"],
             Self::Varnish { hashed: false } => &["varnish"],

@@ -1,8 +1,8 @@
 //! The server CPU of a hit at Larder's proxy port, beside nginx's `proxy_cache` and Varnish.
 //!
-//! Each system runs as one node, so the Larder node owns every page. The systems take turns under the same load as in
-//! [`hop`](crate::hop). Every page is checked beforehand. Under load, the benchmark only checks the status codes and
-//! that the origin stays idle.
+//! Each system runs as one node, which has every page. Larder also runs with its default number of workers, and as a
+//! cluster. The systems take turns under the same load as in [`hop`](crate::hop). Every page is checked beforehand.
+//! Under load, the benchmark only checks the status codes and that the origin stays idle.
 
 use std::{fmt, time::Duration};
 
@@ -50,9 +50,19 @@ fn measure(options: &ProxiesOptions, names: &[&str], page_len: usize) -> BenchRe
     let runtime = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let origin = Origin::start(&runtime, Duration::ZERO, page_len)?;
     let _entered = runtime.enter();
-    let size = NodeSize::OneWorker { capacity_bytes: CAPACITY_BYTES };
-    let larder = Cluster::start(ClusterKind::LarderProxy, &options.larder, size, &runtime, origin.url(), 1)?;
-    larder.wait_until_ready();
+    let one_worker = NodeSize::OneWorker { capacity_bytes: CAPACITY_BYTES };
+    let mut clusters = Vec::new();
+    for (name, size, nodes) in [
+        ("larder", one_worker, 1),
+        ("larder with a worker per core", NodeSize::Default, 1),
+        ("larder through one of three nodes", one_worker, 3),
+    ] {
+        // So few pages would all be hot, and no hit would take the hop.
+        let kind = ClusterKind::LarderProxy { has_hot_copies: false };
+        let cluster = Cluster::start(kind, &options.larder, size, &runtime, origin.url(), nodes)?;
+        cluster.wait_until_ready();
+        clusters.push((name, cluster));
+    }
     let is_wanted = |name| names.contains(&name) && needs::is_available(name);
     let mut others = Vec::new();
     if is_wanted("nginx") {
@@ -65,7 +75,10 @@ fn measure(options: &ProxiesOptions, names: &[&str], page_len: usize) -> BenchRe
     if is_wanted("varnish") {
         others.push(("varnish", WebServer::varnish(origin.address, CAPACITY_BYTES)?));
     }
-    let mut servers = vec![("larder", larder.client_addresses()[0], larder.process_ids())];
+    let mut servers = Vec::new();
+    for (name, cluster) in &clusters {
+        servers.push((*name, cluster.client_addresses()[0], cluster.process_ids()));
+    }
     for (name, WebServer { address, process, .. }) in &others {
         servers.push((name, *address, descendants(process.id())?));
     }

@@ -57,7 +57,7 @@ use crate::{
 };
 
 pub(crate) const SYSTEMS: [(&str, System); 6] = [
-    ("larder", System::Peers(ClusterKind::LarderProxy)),
+    ("larder", System::Peers(ClusterKind::LarderProxy { has_hot_copies: true })),
     ("golang/groupcache", System::Peers(ClusterKind::Groupcache)),
     ("nginx", System::Nginx { hashed: false }),
     ("nginx hashed", System::Nginx { hashed: true }),
