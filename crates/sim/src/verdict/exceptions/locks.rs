@@ -149,7 +149,8 @@ impl Exceptions<'_> {
         let was_unwatched = runs.iter().any(|(_, run)| run.end < run.start + FIRST_PROMISE_TIME);
         // A silent run counts as stopped if "fewer than `min_members` runs are absent, or only this one".
         let was_silent = runs.iter().any(|(node, run)| {
-            self.periods_of(|fault| silences(fault) && fails_node(fault, *node)).any(|it| it.contains(&run.end))
+            let mut silences = self.periods_of(|fault| silences(fault) && fails_node(fault, *node));
+            silences.any(|it| (it.start..it.end + RECONNECT_TIME).contains(&run.end))
         });
         was_unwatched || was_silent && runs.len() >= self.world.plan.min_members.max(2)
     }
