@@ -77,9 +77,13 @@ impl Node {
 
     /// Closes all fill tickets and issues no more. Call this before the node stops reading its peers' requests: a
     /// holder's put could no longer arrive, so the waiters would hold up the shutdown until the ticket expires.
+    ///
+    /// A node that has peers also stops granting and renewing cluster locks, because its successor could not learn of
+    /// them.
     pub fn stop_issuing_tickets(&self) {
         self.0.gate.stop_issuing_tickets();
         self.groups().iter().for_each(|group| group.cache().close_tickets(|_| true));
+        self.0.locks.redirect_lock_waiters(|_| true);
     }
 
     /// Stops acting as an owner for good. Call this when the node no longer follows its cluster: other nodes take over

@@ -200,8 +200,12 @@ impl SlotGate {
         self.issues_no_tickets.store(true, Ordering::SeqCst);
     }
 
+    pub(crate) fn issues_tickets(&self) -> bool {
+        !self.issues_no_tickets.load(Ordering::SeqCst)
+    }
+
     pub(crate) fn check_issues_tickets(&self) -> Result<(), Error> {
-        if !self.issues_no_tickets.load(Ordering::SeqCst) {
+        if self.issues_tickets() {
             return Ok(());
         }
         self.cluster.check_running()?;

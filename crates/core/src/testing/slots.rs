@@ -35,7 +35,7 @@ use crate::{
         CarriedLock, CarriedLocks, ClaimResponse, ClaimWaiver, ControlCall, ControlMessage, ControlReply, EntryPage,
         FeedStatus, Granted, HeldSlots, JournalIds, LockCall, LockReply, LogPosition, MarksPage, PAGE_ENTRIES_MAX,
         PAGE_LEN, PastWrite, PeerError, PeerResponse, PeerWrite, ReceivedGet, RecordsPage, RecordsReply, ReleasedState,
-        RollEntry, SMALL_VALUE_LEN_MAX, ScanReply, ServedSlots, SlotsClaim, StopStatus, WriteOp,
+        RollEntry, SMALL_VALUE_LEN_MAX, ScanReply, ServedSlots, SlotsClaim, StopStatus, WatchCall, WriteOp,
     },
     placement::{Slot, SlotSet},
     store::{Mark, TAG_COUNT, Tag},
@@ -440,6 +440,10 @@ pub async fn control_call_errors_are_preserved(fixture: &impl TransportFixture) 
         let (_node, link) = start_and_connect(fixture, ControlCallHandler(refuses)).await;
         assert_eq!(expect_remote_error(send_call(&link, ControlCall::Held).await).refusal(), Some(refusal));
     }
+    let is_leaving = |_| ready(Err(Refusal::ShuttingDown.error(ErrorKind::Draining, "no")));
+    let (_node, link) = start_and_connect(fixture, ControlCallHandler(is_leaving)).await;
+    let error = expect_remote_error(send_call(&link, ControlCall::Watch(WatchCall::Promise)).await);
+    assert_eq!(error.refusal(), Some(Refusal::ShuttingDown));
 }
 
 /// A control call to an unresponsive node times out at its deadline.

@@ -12,7 +12,8 @@ pub enum Refusal {
     NoGroup,
     /// The node does not serve the key.
     NotOwner,
-    /// The node is about to exit. The link reports this as a request that was never sent.
+    /// The node has closed its port and is about to exit. The link reports this as a request that was never sent,
+    /// except to a watcher of the node's locks.
     ShuttingDown,
     /// The node or the transport takes no requests of this kind, because of its configuration.
     Unsupported,

@@ -1,8 +1,9 @@
 //! After a crash, locks are granted again as soon as no earlier one can be held, and no sooner (X1, X2).
 
 use larder_core::{
+    ErrorKind,
     claim::ControlCall,
-    internal::{WatchCall, refused_locks},
+    internal::{Refusal, WatchCall, refused_locks},
     lock::Grant,
     version::HybridTime,
 };
@@ -190,6 +191,32 @@ async fn node_that_restarts_at_once_waits_only_for_its_own_locks() {
             taken.assert_followed(&locks, index, 4..7).await;
         }
     }
+}
+
+/// The connections of its watchers stay open, so neither sees its port refuse one before the promises have ended.
+#[tokio::test(start_paused = true)]
+async fn locks_of_an_owner_that_stops_slowly_return_after_their_ttl() {
+    let locks = watched(3, 0).await;
+    let taken = Taken::from_owner(&locks, 2, 5).await;
+    MessageFilter::install(&locks.cluster, 2, |call| matches!(call, ControlCall::Watch(_)))
+        .reject_with(Refusal::ShuttingDown.error(ErrorKind::Draining, "the node is shutting down"));
+    sleep(Duration::from_secs(4)).await;
+    crash(&locks, 2);
+    locks.cluster.set_views(&[0, 1], &[0, 1]);
+    taken.assert_followed(&locks, 0, 5..9).await;
+}
+
+/// Its watchers would not learn of the grant, and the next owner would grant the lock again while it is held.
+#[tokio::test(start_paused = true)]
+async fn owner_that_has_closed_its_port_grants_no_lock_to_a_waiter() {
+    let locks = watched(3, 0).await;
+    let taken = Taken::from_owner(&locks, 2, 4).await;
+    let stop = async {
+        sleep(WATCH_TIME).await;
+        locks.cluster.nodes[2].stop_issuing_tickets();
+    };
+    let (waited, ()) = tokio::join!(locks.acquire(1, &taken.name, 30, 10), stop);
+    assert_eq!(waited.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
 }
 
 /// A static list shows no incarnations, so only the other members can tell the restarted node which run it lists.

@@ -23,7 +23,7 @@ pub(crate) struct MessageFilter {
     service: Arc<dyn PeerService>,
     should_withhold: fn(&ControlCall) -> bool,
     is_disabled: AtomicBool,
-    rejects: AtomicBool,
+    rejection: Mutex<Option<Error>>,
     call_count: AtomicUsize,
     withheld: Mutex<Vec<ControlMessage>>,
     next_page: Mutex<Option<oneshot::Receiver<()>>>,
@@ -39,7 +39,7 @@ impl MessageFilter {
             service,
             should_withhold,
             is_disabled: AtomicBool::new(false),
-            rejects: AtomicBool::new(false),
+            rejection: Mutex::default(),
             call_count: AtomicUsize::new(0),
             withheld: Mutex::default(),
             next_page: Mutex::default(),
@@ -57,7 +57,11 @@ impl MessageFilter {
 
     /// Rejects the selected calls instead, with an error that names no refusal.
     pub(crate) fn reject(&self) {
-        self.rejects.store(true, Ordering::Relaxed);
+        self.reject_with(Error::new(ErrorKind::Invalid, "unknown call"));
+    }
+
+    pub(crate) fn reject_with(&self, error: Error) {
+        *self.rejection.lock() = Some(error);
     }
 
     /// Lets all further messages through, but delays each control call and its reply, so that they overtake each other.
@@ -152,8 +156,8 @@ impl PeerService for MessageFilter {
         if self.is_disabled.load(Ordering::Relaxed) || !(self.should_withhold)(&request.call) {
             return Box::pin(self.forward(request));
         }
-        if self.rejects.load(Ordering::Relaxed) {
-            return Box::pin(ready(Err(Error::new(ErrorKind::Invalid, "unknown call"))));
+        if let Some(error) = self.rejection.lock().clone() {
+            return Box::pin(ready(Err(error)));
         }
         self.withheld.lock().push(request);
         Box::pin(pending())

@@ -116,6 +116,8 @@ impl PeerEndpoint {
 
     /// Refuses new requests and new peers. The ports of the listeners are free when this returns. Pending
     /// requests are still answered.
+    ///
+    /// Shut the node down first, because its peers take the closed port for the end of its cluster locks.
     pub fn close(&self) {
         let context = self.0.context.lock().take();
         self.0.is_closed.send_replace(true);

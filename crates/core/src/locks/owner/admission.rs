@@ -6,7 +6,11 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{LockOwner, lock_moved_error};
 use crate::{
-    Error, ErrorKind, Moment, locks::table::GrantGate, ownership::SlotPhase, placement::Slot, types::LockName,
+    Error, ErrorKind, Moment,
+    locks::{LOAD_LOCK_PREFIX, table::GrantGate},
+    ownership::SlotPhase,
+    placement::Slot,
+    types::LockName,
 };
 
 /// Minimum time a lock request waits for a pending claim of its slot. A successful claim takes milliseconds.
@@ -40,7 +44,9 @@ impl LockOwner {
     pub(crate) fn lock_gate(&self, slot: Slot, name: &LockName, now: Moment) -> GrantGate {
         let active =
             self.gate.phase(slot, name.as_bytes()) == SlotPhase::Active && self.cluster.contact().is_confirmed(|| now);
-        let Some(lease) = self.authority.lock_authority_lease(slot).filter(|_| active) else {
+        let Some(lease) =
+            self.authority.lock_authority_lease(slot).filter(|_| active && !self.has_stopped_granting(name))
+        else {
             return GrantGate::Closed;
         };
         match self.ownership.quiet_until(slot) {
@@ -53,10 +59,18 @@ impl LockOwner {
 
     pub(crate) fn gate_closed_error(&self, slot: Slot, name: &LockName) -> Error {
         // The next attempt waits until the membership is confirmed again.
-        if !self.gate.is_active_now(slot, name.as_bytes()) {
+        if !self.gate.is_active_now(slot, name.as_bytes()) || self.has_stopped_granting(name) {
             return lock_moved_error();
         }
         self.authority.unproven_error("lock")
+    }
+
+    /// Returns whether this node has stopped reading its peers' requests. Its watchers take the closed port for the end
+    /// of its grants (X2). The gets that it is finishing still need load locks, for which two holders cost only a load.
+    fn has_stopped_granting(&self, name: &LockName) -> bool {
+        !self.gate.issues_tickets()
+            && self.cluster.peek_view().has_peers()
+            && !name.as_bytes().starts_with(LOAD_LOCK_PREFIX)
     }
 }
 

@@ -361,8 +361,15 @@ impl RunLedger {
             let end = all.find_map(|it| it.end.filter(|_| is_last(it) && absent.len() <= cut_off_max))?;
             Some(LockLimits::of(end, now))
         };
-        let mut limits = absent.iter().map(|(run, record)| record.gone.or_else(|| cut_off(run, record)));
-        limits.try_fold(LockLimits::default(), |all, limits| Some(all.max(limits?)))
+        let mut all = LockLimits::default();
+        for (run, record) in &absent {
+            let Some(limits) = record.gone.or_else(|| cut_off(run, record)) else {
+                tracing::debug!(node = %run.0, incarnation = run.1, "nobody knows when the locks of a run expire");
+                return None;
+            };
+            all = all.max(limits);
+        }
+        Some(all)
     }
 }
 

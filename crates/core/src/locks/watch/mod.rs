@@ -26,12 +26,12 @@ use self::{
 use super::fence::fence_after;
 use crate::{
     Error, ErrorKind, Moment, View,
-    cluster::{Cluster, NodeRun, Peer, QUORUM_TTL, fan_out, health::BACK_OFF_MAX},
+    cluster::{CallFailure, CallResult, Cluster, NodeRun, Peer, QUORUM_TTL, fan_out, health::BACK_OFF_MAX},
     message::{ControlCall, LockPromise, LockReport, WatchCall},
     ownership::Authority,
     placement::SlotSet,
     support::{Rule, is_enabled},
-    types::QUIET_PERIOD,
+    types::{QUIET_PERIOD, Refusal},
 };
 
 /// How many nodes watch each member. With two, a node and one of its watchers may fail together.
@@ -213,7 +213,7 @@ impl LockWatch {
         let Some(link) = self.cluster.link_to(&watcher.0) else { return };
         let Some(limits) = self.promises.lock().raise(watcher, self.clock_ms(), self.cluster.now()) else { return };
         let began = self.cluster.now();
-        let is_confirmed = self.call(&link, WatchCall::Raise(limits)).await.is_some();
+        let is_confirmed = self.call(&link, WatchCall::Raise(limits)).await.is_ok();
         if is_confirmed {
             self.promises.lock().end_before(watcher, limits.number);
         } else if link.refuses_connections() && self.cluster.now().since(began) < REFUSAL_AGE_MAX {
@@ -231,7 +231,7 @@ impl LockWatch {
         }
         let end = promises.iter().filter_map(GivenPromise::ends_for_cut_off_at).max().unwrap_or_default();
         let (view, call) = (self.cluster.view(), WatchCall::Retract(end.since(self.cluster.now())));
-        let confirmations = fan_out(view.peers(), |peer| self.call(peer, call)).filter_map(ready);
+        let confirmations = fan_out(view.peers(), |peer| self.call(peer, call)).filter(|it| ready(it.is_ok()));
         confirmations.take(self.cut_off_max()).count().await == self.cut_off_max()
     }
 
@@ -248,9 +248,8 @@ impl LockWatch {
         self.cluster.identity().reading().wall_ms().max(self.cluster.identity().time_ms())
     }
 
-    /// Returns `None` if the call fails.
-    async fn call(&self, link: &Peer, call: WatchCall) -> Option<LockReport> {
-        self.cluster.ask_over(link, ControlCall::Watch(call), WATCH_INTERVAL).await.ok()
+    async fn call(&self, link: &Peer, call: WatchCall) -> CallResult<LockReport> {
+        self.cluster.ask_over(link, ControlCall::Watch(call), WATCH_INTERVAL).await
     }
 
     /// Answers a call, apart from the fields about this node's own locks.
@@ -300,10 +299,12 @@ impl LockWatch {
             let asked_at = self.cluster.now();
             let report = self.call(link, WatchCall::Promise).await;
             let (mut ledger, now) = (self.ledger(), self.cluster.now());
-            if let Some(report) = report {
+            // A connection outlasts the port while the node finishes slow requests.
+            let has_closed_port = matches!(report, Err(CallFailure::Refused(Refusal::ShuttingDown)));
+            if let Ok(report) = report {
                 ledger.hold(&(link.member().name.clone(), report.incarnation), link, report.promise, asked_at, now);
                 ledger.merge(&report, asked_at, now);
-            } else if link.refuses_connections() {
+            } else if has_closed_port || link.refuses_connections() {
                 ledger.note_refusal(link, |run| link.member().matches_incarnation(run.1), now);
             }
         };
@@ -324,7 +325,7 @@ impl LockWatch {
         let asked_at = self.cluster.now();
         let mut reports = BTreeMap::from([(self.cluster.name().clone(), self.report())]);
         let mut survey = LockSurvey { until: asked_at, fence: 0, held_elsewhere: SlotSet::default() };
-        let ask = |peer: Arc<Peer>| async move { (self.call(&peer, WatchCall::Survey).await, peer) };
+        let ask = |peer: Arc<Peer>| async move { (self.call(&peer, WatchCall::Survey).await.ok(), peer) };
         let mut replies = fan_out(view.peers().cloned(), ask);
         while let Some((report, peer)) = replies.next().await {
             let (report, now) = (report.filter(|report| report.view == view.digest())?, self.cluster.now());

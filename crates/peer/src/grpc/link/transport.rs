@@ -16,7 +16,7 @@ use http::{
 };
 use larder_core::{
     Error, ErrorKind, Member, NodeIdentity, PeerClient, Transport, Version,
-    claim::{ControlMessage, ControlReply},
+    claim::{ControlCall, ControlMessage, ControlReply},
     internal::LinkStatus,
     peer::{PeerError, PeerWrite, Requester},
     stats::Sizes,
@@ -28,14 +28,20 @@ use tokio::{
 
 use super::{
     dial::{DialCause, DialError, handshake},
-    lane::{Lane, LinkReports, frame_builder, pending::RequestKind},
+    lane::{
+        Lane, LinkReports, frame_builder,
+        pending::{RequestKind, check_not_shutting_down},
+    },
 };
 use crate::{
     grpc::{
         limits::{BULK_CONNECT_WAIT, BULK_UPDATE_LEN_MIN, CONNECT_TIMEOUT, LANE_LOAD, LANES_MAX, REQUEST_LEN_MAX},
         link::traced_write::TracedWrite,
         proto::{answer::Outcome, request::Op},
-        wire::control::{self, ControlRequest, OutgoingControl},
+        wire::{
+            control::{self, ControlRequest, OutgoingControl},
+            previous_release::may_still_grant_locks,
+        },
     },
     security::Security,
 };
@@ -290,7 +296,10 @@ impl PeerClient for GrpcLink {
     fn control(&self, request: ControlMessage, deadline: Instant) -> BoxFuture<'_, Result<ControlReply, PeerError>> {
         Box::pin(async move {
             let outgoing = ControlRequest::of(&request.call).into_outgoing()?;
-            control::parse_reply(&request.call, *self.send_control(outgoing, deadline).await?)
+            let outcome = *self.send_control(outgoing, deadline).await?;
+            // A watcher has to learn that the port is closed, which an open connection would hide (X2).
+            let is_told = matches!(request.call, ControlCall::Watch(_)) && !may_still_grant_locks(&outcome);
+            control::parse_reply(&request.call, if is_told { outcome } else { check_not_shutting_down(outcome)? })
         })
     }
 

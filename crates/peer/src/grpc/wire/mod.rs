@@ -5,5 +5,5 @@ pub(super) mod codec;
 pub(super) mod control;
 pub(super) mod convert;
 pub(super) mod fast_path;
-mod previous_release;
+pub(crate) mod previous_release;
 pub(crate) mod tags;

@@ -2,7 +2,7 @@
 
 use larder_core::{Error, ErrorKind, claim::ControlCall, internal::Refusal};
 
-use crate::grpc::proto::Failed;
+use crate::grpc::proto::{Failed, answer::Outcome};
 
 /// The kind of each refusal in that release, and the start of its message.
 const REFUSALS: [(ErrorKind, &str, Refusal); 12] = [
@@ -23,6 +23,11 @@ const REFUSALS: [(ErrorKind, &str, Refusal); 12] = [
 pub(super) fn refusal_in(failed: &Failed) -> Option<Refusal> {
     let is_match = |kind: ErrorKind, start: &str| failed.slug == kind.slug() && failed.message.starts_with(start);
     REFUSALS.into_iter().find_map(|(kind, start, refusal)| is_match(kind, start).then_some(refusal))
+}
+
+/// Returns whether `outcome` is a failure of that release, whose nodes go on granting locks after closing their port.
+pub(crate) fn may_still_grant_locks(outcome: &Outcome) -> bool {
+    matches!(outcome, Outcome::Failed(failed) if failed.refusal.is_none())
 }
 
 /// Names the refusals that have many messages, and so can be told only from their `call`.
@@ -53,7 +58,7 @@ mod tests {
     use larder_core::peer::PeerError;
 
     use super::*;
-    use crate::grpc::{proto::answer::Outcome, wire::control::parse_reply};
+    use crate::grpc::wire::control::parse_reply;
 
     fn received(call: &ControlCall, message: &str, name: Option<&str>) -> Option<Refusal> {
         let failed = Failed {

@@ -84,6 +84,16 @@ pub(crate) struct PendingRequests {
     deferred: VecDeque<(u64, Instant)>,
 }
 
+/// Reports a request that a stopping peer has turned away as one that was never sent, so that it can go elsewhere.
+pub(crate) fn check_not_shutting_down(outcome: Outcome) -> Result<Outcome, PeerError> {
+    match outcome {
+        Outcome::Failed(failed) if convert::refusal_in(&failed) == Some(Refusal::ShuttingDown) => {
+            Err(PeerError::not_sent("the peer is shutting down"))
+        }
+        outcome => Ok(outcome),
+    }
+}
+
 impl RequestKind {
     /// Delivers the peer's response. Takes `outcome` by reference because the type is expensive to move.
     #[inline]
@@ -127,12 +137,8 @@ impl RequestKind {
     }
 
     fn into_completion(self, outcome: Result<Outcome, PeerError>) -> Completion {
-        let outcome = match outcome {
-            Ok(Outcome::Failed(failed)) if convert::refusal_in(&failed) == Some(Refusal::ShuttingDown) => {
-                Err(PeerError::not_sent("the peer is shutting down"))
-            }
-            outcome => outcome,
-        };
+        let outcome =
+            if matches!(self, Self::Control(..)) { outcome } else { outcome.and_then(check_not_shutting_down) };
         match self {
             Self::Get(requester) => Completion::Get(requester, outcome.and_then(parse_get_response)),
             Self::Write(_, sender) => Completion::Write(sender, outcome.and_then(parse_write_response)),
