@@ -161,6 +161,32 @@ async fn error_that_names_no_refusal_does_not_end_a_search_for_copies() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn search_does_not_wait_for_a_later_owner_of_its_slots() {
+    let listed = names(5).into_iter().zip(["a", "a", "a", "b", "b"]);
+    let listed = listed.map(|(name, zone)| Member { zone: zone.into(), ..Member::new(name.as_str(), name.as_str()) });
+    let mut listed: Vec<_> = listed.collect();
+    let cluster = start_with(Members::new(listed.clone()).unwrap(), open).await;
+    cluster.put_all(4, "v").await;
+    cluster.wait_for_copies(0..5).await;
+    let is_search = |call: &ControlCall| matches!(call, ControlCall::Backup { op: BackupOp::Find { .. }, .. });
+    let backups = [3, 4].map(|index| MessageFilter::install(&cluster, index, is_search));
+    backups.iter().for_each(|backup| backup.reject());
+    cluster.crash(0);
+    cluster.remove(0, &[1, 2, 3, 4]);
+    // While node 1 searches, some of its slots move to node 2, and on from there.
+    for index in [1, 2] {
+        sleep(Duration::from_secs(2)).await;
+        listed[index].state = MemberState::Draining;
+        cluster.change_views(&[1, 2, 3, 4], &Members::new(listed[1..].to_vec()).unwrap());
+    }
+    sleep(Duration::from_secs(1)).await;
+    backups.iter().for_each(|backup| backup.disable());
+    let answering_since = Instant::now();
+    cluster.assert_all(4, "v").await;
+    assert!(answering_since.elapsed() < Duration::from_secs(3), "{:?}", answering_since.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn values_survive_a_drain_a_join_and_one_crash_after_another() {
     let cluster = start(4).await;
     cluster.put_all(3, "v").await;

@@ -60,9 +60,7 @@ pub(in crate::group::copies) async fn find_copies(
             return had_values;
         }
         wait.back_off().await;
-        if parts.cluster.needs_quorum() {
-            leave_to_next_owner(parts, id);
-        }
+        leave_to_next_owner(parts, id);
     }
 }
 
@@ -136,7 +134,8 @@ fn wait_max(
 }
 
 /// Ends the search for the slots that a peer has claimed meanwhile, which then searches for them itself. Otherwise they
-/// would hold up all other slots of the same release.
+/// would hold up all other slots of the same release. A peer that has passed them on would also report them as pending,
+/// and each of the two would wait for the other.
 fn leave_to_next_owner(parts: &CopyParts, id: ArrivalId) {
     let released = parts.contents.arriving(id).intersection(&parts.contents.released());
     parts.contents.end(&released, |key| parts.cache.slot_of(key), |_| {});
