@@ -8,6 +8,7 @@ use tokio::time::sleep;
 use super::{
     RegisterOutcome, Registry, RegistryError,
     registrant::{RegistrantState, RegistrationStatus},
+    request_time_max,
 };
 use crate::backoff::Backoff;
 
@@ -16,6 +17,9 @@ const RENEWALS_PER_LEASE: u32 = 3;
 
 /// How long a registration may outlive its lease, because registries check for expiry only periodically.
 const EXPIRY_LAG_MAX: Duration = Duration::from_secs(2);
+
+/// How long the members take to register again after an outage, once their pending requests have timed out.
+const RETURN_TIME: Duration = Duration::from_secs(1);
 
 /// How long to wait before retrying a rejected registration.
 const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -66,6 +70,8 @@ pub(super) struct RegistrationTask<R> {
     published_state: Option<MemberState>,
     /// Whether this incarnation has ever been registered.
     was_registered: bool,
+    /// When the members will have registered again, if this node has started during an outage.
+    members_back_at: Moment,
     /// When this node first found its name taken by another member.
     name_taken_since: Option<Moment>,
     /// The error from the last rejected registration.
@@ -85,6 +91,7 @@ impl<R: Registry> RegistrationTask<R> {
             me,
             published_state: None,
             was_registered: false,
+            members_back_at: Moment::default(),
             name_taken_since: None,
             refused: None,
             has_lost_name: false,
@@ -119,10 +126,7 @@ impl<R: Registry> RegistrationTask<R> {
         let is_registered = self.shared.entry.lock().since.is_some();
         if is_registered && self.published_state == Some(state) {
             match self.shared.registry.renew().await {
-                Ok(true) => {
-                    self.report(sequence, Ok(()));
-                    return self.schedule_renewal();
-                }
+                Ok(true) => return self.confirm(sequence),
                 Ok(false) => {
                     tracing::warn!("{} expired this node's registration; registering again", self.shared.registry_name);
                     *self.shared.entry.lock() = RegistrationStatus { since: None, was_lost: true };
@@ -145,8 +149,7 @@ impl<R: Registry> RegistrationTask<R> {
                 if self.last_warning.take().is_some() {
                     tracing::info!("this node is registered with {}", self.shared.registry_name);
                 }
-                self.report(sequence, Ok(()));
-                self.schedule_renewal()
+                self.confirm(sequence)
             }
             Ok(RegisterOutcome::NameTaken(other)) => self.handle_name_conflict(&other, sequence),
             Ok(RegisterOutcome::Full(cause)) if state == MemberState::Draining => {
@@ -159,6 +162,10 @@ impl<R: Registry> RegistrationTask<R> {
             }
             Ok(RegisterOutcome::Full(cause)) | Err(RegistryError::Unavailable(cause)) => {
                 self.log_failure("register this node", cause);
+                if !self.was_registered {
+                    self.members_back_at =
+                        self.shared.clock.now() + request_time_max(self.shared.lease_ttl) + RETURN_TIME;
+                }
                 self.backoff.next()
             }
         }
@@ -217,9 +224,19 @@ impl<R: Registry> RegistrationTask<R> {
         }
     }
 
-    fn schedule_renewal(&mut self) -> Duration {
+    /// Reports that the registration is in place. Returns the delay until its renewal.
+    ///
+    /// An outage may have expired all other registrations. A new node has no earlier list to hold on to, so it waits
+    /// for them. Otherwise it would serve every key as empty, and end the copies of its previous run's values.
+    fn confirm(&mut self, sequence: u64) -> Duration {
         self.backoff.reset();
-        self.shared.lease_ttl / RENEWALS_PER_LEASE
+        let renewal_interval = self.shared.lease_ttl / RENEWALS_PER_LEASE;
+        let wait = self.members_back_at.since(self.shared.clock.now());
+        if !wait.is_zero() {
+            return renewal_interval.min(wait);
+        }
+        self.report(sequence, Ok(()));
+        renewal_interval
     }
 
     fn report_refusal(&mut self, sequence: u64, cause: String) {
@@ -243,4 +260,61 @@ impl<R: Registry> RegistrationTask<R> {
 /// would evict each other forever.
 fn can_replace(me: &Member, other: &Member, is_first: bool) -> bool {
     other.address == me.address && (other.incarnation == me.incarnation || is_first)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use larder_core::{Members, Membership, testing::clock::TokioClock};
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::registry::{Registrant, tests::member};
+
+    /// A registry that is down until the given time.
+    struct LateRegistry(Instant);
+
+    impl LateRegistry {
+        fn answer<T>(&self, answer: T) -> Result<T, RegistryError> {
+            if Instant::now() < self.0 { Err(RegistryError::Unavailable("down".into())) } else { Ok(answer) }
+        }
+    }
+
+    impl Registry for LateRegistry {
+        async fn register(
+            &self,
+            _: &Member,
+            _: impl Fn(&Member) -> bool + Send + Sync,
+        ) -> Result<RegisterOutcome, RegistryError> {
+            self.answer(RegisterOutcome::Done)
+        }
+
+        async fn renew(&self) -> Result<bool, RegistryError> {
+            self.answer(true)
+        }
+
+        async fn deregister(&self) -> Result<(), RegistryError> {
+            self.answer(())
+        }
+
+        async fn read(&self) -> Result<Members, RegistryError> {
+            self.answer(Members::new([member("a")]).unwrap())
+        }
+
+        async fn wait_for_change(&self, _: u64) -> Result<(), RegistryError> {
+            pending().await
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_node_that_starts_during_an_outage_waits_for_the_others_to_register() {
+        for (outage_ms, joined_ms) in [(0, 0..1), (20_000, 22_500..23_500)] {
+            let (started, clock) = (Instant::now(), Arc::new(TokioClock::new()));
+            let registry = LateRegistry(started + Duration::from_millis(outage_ms));
+            let node = Registrant::spawn(registry, "it", member("a"), Duration::from_secs(10), clock, 1).unwrap();
+            node.announce(MemberState::Joining).await.unwrap();
+            assert!(joined_ms.contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
+        }
+    }
 }
