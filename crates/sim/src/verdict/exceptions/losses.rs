@@ -32,7 +32,7 @@ impl Exceptions<'_> {
     /// "A group without an origin can lose values."
     pub(super) fn lost_values(&self, key: &KeyHistory) -> Vec<Period> {
         let gaps = self.proof_gaps(key).chain(self.held_back_views(key)).chain(self.unproven_returns(key));
-        let gaps = gaps.chain(self.restarts_during_takeovers(key));
+        let gaps = gaps.chain(self.restarts_during_takeovers(key)).chain(self.drains_to_crashed_members(key));
         let gaps = gaps.filter(|_| key.group.is_strong);
         self.lost_owners(key)
             .chain(self.broken_handoffs(key))
@@ -140,6 +140,19 @@ impl Exceptions<'_> {
             (loses_in(disagreement.start..at) && loses_in(unproven.clone())).then_some(unproven)
         });
         returns.collect()
+    }
+
+    /// "A member that has crashed counts as a new owner until it is removed". Returns the time after a drain that has
+    /// left the key to no running node.
+    fn drains_to_crashed_members(&self, key: &KeyHistory) -> impl Iterator<Item = Period> {
+        let drains = self.drains().map(|(_, drain)| drain.start).filter(|&at| {
+            let mut crashes = self.periods_of(|fault| matches!(fault, Fault::Crash { .. }));
+            let seen_at = at + 4 * self.healthy_latency();
+            crashes.any(|crash| (crash.start..crash.start + LEASE_TTL / 3).contains(&at))
+                && self.owners_during(key, &(seen_at..seen_at)).is_empty()
+                && !self.owners_during(key, &(at..at)).is_empty()
+        });
+        drains.map(|at| at..at + LEASE_TTL)
     }
 
     /// "A member leaves or restarts while the owner has no confirmation". A node that gains a key through the removal of

@@ -126,6 +126,9 @@ impl Exceptions<'_> {
                 || moves.iter().any(|it| overlap(it, outage))
                 // Together with a second failure, it can cost any node its quorum (Q1) or its proof (A1).
                 || (plan.min_members > 1 || self.needs_proof(key)) && (!is_alone || is_wide_split)
+                // It does so alone if the quorum has no member to spare.
+                || plan.min_members > 1
+                    && self.fewer_members_than(plan.min_members + 1).iter().any(|it| it.contains(&outage.start))
         };
         let failures = failures.iter().filter(concerns_key).map(|(_, outage)| outage.clone());
         failures.chain(self.lacks_quorum().into_iter().map(until_over)).collect()

@@ -85,15 +85,17 @@ impl Exceptions<'_> {
         self.world.plan.min_members > 1 && !self.faults.iter().any(steps_as_it_fails)
     }
 
-    /// A repeat keeps a row if "a fast clock has stamped it with a time after the 504".
+    /// "A repeat keeps the values that were put after the first attempt, as exactly as the nodes' clocks agree". Returns
+    /// whether a row that was read before that attempt may have such a time.
     pub(in crate::verdict) fn looks_newer(&self, key: &KeyHistory, invalidation: &Operation) -> bool {
-        let mut fills = key.operations.iter().filter(|it| it.op == OpKind::Hold && it.began < invalidation.began);
+        let mut fills = key.operations.iter().filter(|it| it.op == OpKind::Hold && it.began <= invalidation.began);
         fills.any(|fill| {
-            self.faults.iter().any(|(fault, skew)| {
-                let Fault::Skew { ms, .. } = *fault else { return false };
-                let stamp = fill.ended + Duration::from_millis(ms.unsigned_abs());
-                key.group.backing == Backing::None && overlap(&fill.period(), skew) && stamp > invalidation.ended
-            })
+            let skews = self.faults.iter().filter_map(|(fault, period)| match *fault {
+                Fault::Skew { ms, .. } if overlap(&fill.period(), period) => Some(ms.unsigned_abs()),
+                _ => None,
+            });
+            let stamp = fill.ended + Duration::from_millis(skews.max().unwrap_or(0));
+            key.group.backing == Backing::None && stamp > invalidation.began
         })
     }
 
