@@ -25,11 +25,14 @@ use crate::{
 /// Sees each value as soon as it is found. If it returns an error, that replaces the value.
 type ValueFilter<'a> = &'a mut (dyn FnMut(&Value) -> Result<(), Error> + Send);
 
+/// Takes a reference, because an answer is expensive to move.
+#[inline]
+fn check_value(answer: &Answer, filter: ValueFilter<'_>) -> Result<(), Error> {
+    answer.value.as_ref().map_or(Ok(()), filter)
+}
+
 fn filtered(answer: Result<Answer, Error>, filter: ValueFilter<'_>) -> Result<Answer, Error> {
-    if let Ok(Answer { value: Some(value), .. }) = &answer {
-        filter(value)?;
-    }
-    answer
+    answer.and_then(|answer| check_value(&answer, filter).map(|()| answer))
 }
 
 impl ReadPath {
@@ -69,7 +72,11 @@ impl ReadPath {
                 has_misses = true;
                 return None;
             };
-            Some(filtered(self.counters.count_get_result(key.as_ref(), Ok(answer)), filter))
+            self.counters.count_answer(key.as_ref(), &answer);
+            match check_value(&answer, filter) {
+                Ok(()) => Some(Ok(answer)),
+                Err(error) => Some(Err(error)),
+            }
         };
         let mut answers: Vec<_> = {
             // The owner of all keys shows each edit of several of them whole or not at all (P9).
