@@ -60,7 +60,10 @@ pub(in crate::group::copies) async fn find_copies(
             return had_values;
         }
         wait.back_off().await;
-        leave_to_next_owner(parts, id);
+        // A next owner that keeps no copies would not search.
+        if replies.found().count() == replies.count() {
+            leave_to_next_owner(parts, id);
+        }
     }
 }
 
