@@ -112,7 +112,9 @@ impl Quorum {
             if is_confirmed || (rules_out_rival_quorum && !has_lapsed()) {
                 cluster.note_in_touch(sent);
             }
-            let is_isolated = trying_since.is_some_and(|since| since.elapsed() >= VOUCH_TIMEOUT);
+            // A joiner's first round may come before its peers list it, and a silent member can make that last a second.
+            let is_first_round = expiry.is_none() && trying_since == Some(start);
+            let is_isolated = !is_first_round && trying_since.is_some_and(|since| since.elapsed() >= VOUCH_TIMEOUT);
             self.report_isolation(is_isolated);
 
             let interval = if is_confirmed { RENEWAL_INTERVAL } else { RETRY_INTERVAL };
