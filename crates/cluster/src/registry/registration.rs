@@ -70,7 +70,8 @@ pub(super) struct RegistrationTask<R> {
     published_state: Option<MemberState>,
     /// Whether this incarnation has ever been registered.
     was_registered: bool,
-    /// When the members will have registered again, if this node has started during an outage.
+    /// When the members will have registered again, if this node has started during an outage. It is
+    /// [`Moment::NEVER`] while that outage lasts.
     members_back_at: Moment,
     /// When this node first found its name taken by another member.
     name_taken_since: Option<Moment>,
@@ -126,7 +127,10 @@ impl<R: Registry> RegistrationTask<R> {
         let is_registered = self.shared.entry.lock().since.is_some();
         if is_registered && self.published_state == Some(state) {
             match self.shared.registry.renew().await {
-                Ok(true) => return self.confirm(sequence),
+                Ok(true) => {
+                    self.report(sequence, Ok(()));
+                    return self.schedule_renewal();
+                }
                 Ok(false) => {
                     tracing::warn!("{} expired this node's registration; registering again", self.shared.registry_name);
                     *self.shared.entry.lock() = RegistrationStatus { since: None, was_lost: true };
@@ -139,6 +143,9 @@ impl<R: Registry> RegistrationTask<R> {
                 }
             }
         }
+        if let Some(wait) = self.time_until_members_are_back().await {
+            return wait;
+        }
         let me = Member { state, ..self.me.clone() };
         match self.shared.registry.register(&me, |other| can_replace(&me, other, !self.was_registered)).await {
             Ok(RegisterOutcome::Done) => {
@@ -149,7 +156,8 @@ impl<R: Registry> RegistrationTask<R> {
                 if self.last_warning.take().is_some() {
                     tracing::info!("this node is registered with {}", self.shared.registry_name);
                 }
-                self.confirm(sequence)
+                self.report(sequence, Ok(()));
+                self.schedule_renewal()
             }
             Ok(RegisterOutcome::NameTaken(other)) => self.handle_name_conflict(&other, sequence),
             Ok(RegisterOutcome::Full(cause)) if state == MemberState::Draining => {
@@ -160,15 +168,32 @@ impl<R: Registry> RegistrationTask<R> {
                 self.report_refusal(sequence, cause);
                 REFUSED_RETRY_DELAY
             }
-            Ok(RegisterOutcome::Full(cause)) | Err(RegistryError::Unavailable(cause)) => {
-                self.log_failure("register this node", cause);
+            Ok(RegisterOutcome::Full(cause)) => self.retry_registration(cause),
+            Err(RegistryError::Unavailable(cause)) => {
                 if !self.was_registered {
-                    self.members_back_at =
-                        self.shared.clock.now() + request_time_max(self.shared.lease_ttl) + RETURN_TIME;
+                    self.members_back_at = Moment::NEVER;
                 }
-                self.backoff.next()
+                self.retry_registration(cause)
             }
         }
+    }
+
+    /// An outage may have expired all registrations. A node that has started meanwhile has no earlier list to hold on
+    /// to, so it lets the others register first. Otherwise it would serve every key as empty, and end the copies of its
+    /// previous run's values.
+    async fn time_until_members_are_back(&mut self) -> Option<Duration> {
+        if self.members_back_at == Moment::NEVER {
+            if let Err(RegistryError::Unavailable(cause)) = self.shared.registry.read().await {
+                return Some(self.retry_registration(cause));
+            }
+            self.members_back_at = self.shared.clock.now() + request_time_max(self.shared.lease_ttl) + RETURN_TIME;
+        }
+        Some(self.members_back_at.since(self.shared.clock.now())).filter(|wait| !wait.is_zero())
+    }
+
+    fn retry_registration(&mut self, cause: String) -> Duration {
+        self.log_failure("register this node", cause);
+        self.backoff.next()
     }
 
     /// Logs a failed registry operation, with rate limiting.
@@ -224,19 +249,9 @@ impl<R: Registry> RegistrationTask<R> {
         }
     }
 
-    /// Reports that the registration is in place. Returns the delay until its renewal.
-    ///
-    /// An outage may have expired all other registrations. A new node has no earlier list to hold on to, so it waits
-    /// for them. Otherwise it would serve every key as empty, and end the copies of its previous run's values.
-    fn confirm(&mut self, sequence: u64) -> Duration {
+    fn schedule_renewal(&mut self) -> Duration {
         self.backoff.reset();
-        let renewal_interval = self.shared.lease_ttl / RENEWALS_PER_LEASE;
-        let wait = self.members_back_at.since(self.shared.clock.now());
-        if !wait.is_zero() {
-            return renewal_interval.min(wait);
-        }
-        self.report(sequence, Ok(()));
-        renewal_interval
+        self.shared.lease_ttl / RENEWALS_PER_LEASE
     }
 
     fn report_refusal(&mut self, sequence: u64, cause: String) {
