@@ -146,11 +146,14 @@ impl Exceptions<'_> {
     /// left the key to no running node.
     fn drains_to_crashed_members(&self, key: &KeyHistory) -> impl Iterator<Item = Period> {
         let drains = self.drains().map(|(_, drain)| drain.start).filter(|&at| {
-            let mut crashes = self.periods_of(|fault| matches!(fault, Fault::Crash { .. }));
-            let seen_at = at + 4 * self.healthy_latency();
-            crashes.any(|crash| (crash.start..crash.start + LEASE_TTL / 3).contains(&at))
-                && self.owners_during(key, &(seen_at..seen_at)).is_empty()
-                && !self.owners_during(key, &(at..at)).is_empty()
+            let has_owner = |at| !self.owners_during(key, &(at..at)).is_empty();
+            // The proof may be a quarter of a lease old when the drain begins.
+            let soon = self.timeline.iter().filter(|it| (at..at + LEASE_TTL * 13 / 20).contains(&it.0));
+            let is_away = |away| !soon.clone().any(|it| matches!(it.1, Event::View { node, .. } if node == away));
+            let mut recent = self.faults.iter().filter(|(_, it)| (it.start..it.start + LEASE_TTL / 3).contains(&at));
+            recent.any(|it| matches!(it.0, Fault::Crash { node, .. } if is_away(node)))
+                && has_owner(at)
+                && !has_owner(at + 4 * self.healthy_latency())
         });
         drains.map(|at| at..at + LEASE_TTL)
     }

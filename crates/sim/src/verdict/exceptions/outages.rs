@@ -112,6 +112,7 @@ impl Exceptions<'_> {
             let is_recent = |lost_at| lost_at >= plan.faults[0].start && time <= lost_at + HANDOFF_WINDOW;
             changes.iter().rfind(|it| it.1 == node && it.0 <= time).is_some_and(|it| it.2 || is_recent(it.0))
         };
+        let had_no_spare_member = |at| self.fewer_members_than(plan.min_members + 1).iter().any(|it| it.contains(&at));
         let concerns_key = |(fault, outage): &&(Fault, Period)| {
             let failed: Vec<_> = (0..NODES_MAX).filter(|node| fails_node(*fault, *node)).collect();
             let all = failures.iter().map(|it| it.1.clone()).chain(self.drains().map(|it| it.1));
@@ -126,9 +127,7 @@ impl Exceptions<'_> {
                 || moves.iter().any(|it| overlap(it, outage))
                 // Together with a second failure, it can cost any node its quorum (Q1) or its proof (A1).
                 || (plan.min_members > 1 || self.needs_proof(key)) && (!is_alone || is_wide_split)
-                // It does so alone if the quorum has no member to spare.
-                || plan.min_members > 1
-                    && self.fewer_members_than(plan.min_members + 1).iter().any(|it| it.contains(&outage.start))
+                || plan.min_members > 1 && had_no_spare_member(outage.start.saturating_sub(3 * TICK))
         };
         let failures = failures.iter().filter(concerns_key).map(|(_, outage)| outage.clone());
         failures.chain(self.lacks_quorum().into_iter().map(until_over)).collect()

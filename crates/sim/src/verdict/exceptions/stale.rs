@@ -88,8 +88,8 @@ impl Exceptions<'_> {
     /// "A repeat keeps the values that were put after the first attempt, as exactly as the nodes' clocks agree". Returns
     /// whether a row that was read before that attempt may have such a time.
     pub(in crate::verdict) fn looks_newer(&self, key: &KeyHistory, invalidation: &Operation) -> bool {
-        let mut fills = key.operations.iter().filter(|it| it.op == OpKind::Hold && it.began <= invalidation.began);
-        fills.any(|fill| {
+        let fills = key.operations.iter().filter(|it| it.op == OpKind::Hold && it.outcome != Outcome::ConditionFailed);
+        fills.filter(|fill| fill.began <= invalidation.began).any(|fill| {
             let skews = self.faults.iter().filter_map(|(fault, period)| match *fault {
                 Fault::Skew { ms, .. } if overlap(&fill.period(), period) => Some(ms.unsigned_abs()),
                 _ => None,
