@@ -87,15 +87,13 @@ async fn requests_of_peers_wait_for_the_quorum_of_a_member_that_they_have_just_r
 #[tokio::test(start_paused = true)]
 async fn new_node_does_not_give_up_after_one_round_that_a_silent_member_has_held_up() {
     let (mut cluster, mut mesh, _) = three_nodes(None).await;
-    cluster.set_views(&[1], &[1, 2]);
     mesh.restart(&mut cluster, 0, members(&names(3)));
     mesh.connect(&[0, 1, 2]);
-    mesh.networks[0].hold("n2");
-    let get = cluster.spawn_get(0, &cluster.key_owned_by(0));
-    sleep(SECOND / 2).await;
-    cluster.set_views(&[1], &[0, 1, 2]);
-    sleep(SECOND).await;
-    mesh.networks[0].release("n2");
+    ["n1", "n2"].iter().for_each(|name| mesh.networks[0].hold(name));
+    sleep(SECOND + SECOND / 4).await;
+    let get = cluster.spawn_get(0, &cluster.key_owned_by(1));
+    sleep(SECOND / 4).await;
+    ["n1", "n2"].iter().for_each(|name| mesh.networks[0].release(name));
     get.await.unwrap().unwrap();
 }
 
