@@ -219,6 +219,16 @@ async fn owner_that_has_closed_its_port_grants_no_lock_to_a_waiter() {
     assert_eq!(waited.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
 }
 
+/// The gets that it is still finishing would otherwise fail, or hold up its shutdown.
+#[tokio::test(start_paused = true)]
+async fn owner_that_has_closed_its_port_still_grants_load_locks() {
+    let locks = watched(3, 0).await;
+    let mut names = (0..).map(|number| format!("\0load\0g\0k{number}"));
+    let name = names.find(|name| locks.owner(name) == 2).unwrap();
+    locks.cluster.nodes[2].stop_issuing_tickets();
+    assert!(locks.acquire(2, &name, 1, 0).await.unwrap().is_some());
+}
+
 /// A static list shows no incarnations, so only the other members can tell the restarted node which run it lists.
 #[tokio::test(start_paused = true)]
 async fn node_that_restarts_behind_a_broken_link_grants_locks_once_that_is_back() {
