@@ -51,7 +51,7 @@ impl NodePeerService {
         let (group, protocol) = (self.node.0.groups.wait_for_group(&request.group, request.deadline), self.protocol);
         let gate = self.node.0.gate.clone();
         Box::pin(async move {
-            if request.asked_as == ReceiverRole::Owner {
+            if matches!(request.asked_as, ReceiverRole::Owner | ReceiverRole::OwnerByStandIn) {
                 gate.wait_for_readmission(request.deadline).await;
             }
             group.await?.serve(request, protocol).await
