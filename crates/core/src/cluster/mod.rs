@@ -122,6 +122,7 @@ pub(crate) struct Cluster {
     in_touch_at: Mutex<Option<Moment>>,
     /// Whether this node has tried for a while to get a quorum. Until then, requests wait for one.
     is_isolated: AtomicBool,
+    has_announced_drain: AtomicBool,
     has_stopped_claiming: AtomicBool,
     /// The number of members that have left or restarted. Requests read it without locking the log.
     departures: Counter,
@@ -168,6 +169,7 @@ impl Cluster {
             witness: QuorumWitness::new(now),
             in_touch_at: Mutex::default(),
             is_isolated: AtomicBool::new(false),
+            has_announced_drain: AtomicBool::default(),
             has_stopped_claiming: AtomicBool::default(),
             departures: Counter::default(),
             failover: Failover::default(),
@@ -409,6 +411,15 @@ impl Cluster {
         let Some(peer) = self.link_to_address(self.name(), address) else { return false };
         self.known_members().keep_link_as_departed(&peer, self.now());
         true
+    }
+
+    pub(crate) fn note_drain_announcement(&self) {
+        self.has_announced_drain.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether peers may list this node as draining, even if its own view does not.
+    pub(crate) fn has_announced_drain(&self) -> bool {
+        self.has_announced_drain.load(Ordering::Relaxed)
     }
 
     /// Takes no more slots from peers, whatever the views say, because this node is about to stop.

@@ -87,6 +87,12 @@ impl<'a> StoppingNode<'a> {
         Some(plan)
     }
 
+    /// Makes the node's releases final. Its peers may see the announcement long before its own view shows it, and it
+    /// would otherwise claim back the slots that they have taken (C5).
+    pub fn prepare_to_announce(&self) {
+        self.0.0.cluster.note_drain_announcement();
+    }
+
     /// Prepares for leaving before the handoff. It tells all peers that this node is stopping, so that they don't report
     /// its departure as a failure.
     pub async fn prepare_to_leave_first(&self) {

@@ -237,7 +237,7 @@ impl ClaimDriver {
 
     /// Claims slots back if `due_at` has come. Returns when to try next, or `None` if there are no such slots.
     async fn claim_back_if_due(&self, due_at: Option<Instant>, now: Instant) -> Option<Instant> {
-        if !self.ownership.slots().has_slots_to_claim_back() {
+        if !self.ownership.slots().has_slots_to_claim_back() || self.cluster.has_announced_drain() {
             return None;
         }
         let due_at = due_at.unwrap_or(now + CLAIM_BACK_INTERVAL);

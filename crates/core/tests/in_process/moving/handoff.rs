@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use larder_core::{ErrorKind, MemberState, Value, peer::Condition};
+use larder_core::{ErrorKind, MemberState, Value, internal::StoppingNode, peer::Condition};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{held_pages::HeldPages, message_filter::MessageFilter, *};
@@ -279,6 +279,26 @@ async fn slot_reclaimed_from_a_dead_node_does_not_serve_old_entries() {
     cluster.kill(2);
     cluster.set_views(&[0, 1], &[0, 1]);
     cluster.assert_read(0..2, &key, "new").await;
+}
+
+/// The draining node's view shows neither its own announcement nor the joiner to which its slots have moved on (C5).
+#[tokio::test(start_paused = true)]
+async fn draining_node_with_an_old_view_does_not_serve_a_slot_that_it_has_released() {
+    let cluster = cluster_with_joiner(3, false, &GroupConfig::default()).await;
+    cluster.set_views(&[0], &[0, 1, 2]);
+    let mut own_keys = keys();
+    own_keys.retain(|key| cluster.owner(key) == 0);
+    StoppingNode::new(&cluster.nodes[0]).prepare_to_announce();
+    for (indexes, listed) in [(&[1, 2][..], &[1, 2][..]), (&[1, 2, 3], &[1, 2, 3])] {
+        cluster.set_views(indexes, listed);
+        sleep(Duration::from_secs(1)).await;
+    }
+    cluster.network.remove("n3");
+    sleep(Duration::from_secs(10)).await;
+    let is_joiners = |key: &&String| cluster.nodes[3].place("g", key.as_bytes()).owner.as_deref() == Some("n3");
+    let key = own_keys.iter().find(is_joiners).unwrap();
+    cluster.put(3, key, "new").await.unwrap();
+    assert_eq!(cluster.put(0, key, "rival").await.unwrap_err().kind(), ErrorKind::OwnerUnreachable);
 }
 
 /// Reconciliation is retried until the peer reports which slots it served (W5).
