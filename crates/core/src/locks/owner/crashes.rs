@@ -55,10 +55,14 @@ impl LockOwner {
         self.refusals.is_in_service.store(true, Ordering::Relaxed);
     }
 
+    /// Returns the time by which a quiet period must have ended for a grant now. The gate adds the registry's lease.
+    pub(super) fn quiet_clock(&self) -> Moment {
+        self.cluster.now().before(self.authority.lease())
+    }
+
     /// Returns the slots in which this node waits for earlier locks to expire, and the longest wait.
     fn quiet_slots(&self) -> (SlotSet, Duration) {
-        // The gate adds the registry's lease to every quiet period.
-        let since = self.cluster.now().before(self.authority.lease());
+        let since = self.quiet_clock();
         let (slots, until) = self.ownership.slots().served_quiet_slots(since);
         (slots, until.since(since))
     }
@@ -114,12 +118,17 @@ impl LockOwner {
         let mut backoff = CHECK_INTERVAL;
         loop {
             let mut changed = self.ownership.signals.changes();
-            let (slots, _) = self.ownership.slots().served_quiet_slots(surveyed_until.max(self.cluster.now()));
-            if slots.is_empty() || !self.watch.may_survey() {
+            let unsurveyed = || self.ownership.slots().served_quiet_slots(surveyed_until.max(self.cluster.now())).0;
+            let slots = unsurveyed();
+            if slots.is_empty() || !(self.watch.may_survey() || self.is_in_first_run()) {
                 survey_at = Instant::now();
                 backoff = CHECK_INTERVAL;
             } else if survey_at <= Instant::now() {
-                surveyed_until = self.shorten_quiet_periods(&slots).await.unwrap_or(surveyed_until);
+                // This can't wait for the first request, because a node that joins meanwhile is not declared new.
+                self.end_needless_quiet_periods().await;
+                if self.watch.may_survey() {
+                    surveyed_until = self.shorten_quiet_periods(&unsurveyed()).await.unwrap_or(surveyed_until);
+                }
                 survey_at = Instant::now() + backoff;
                 backoff = (backoff * 2).min(SURVEY_BACKOFF_MAX);
             }

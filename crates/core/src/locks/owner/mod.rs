@@ -129,7 +129,7 @@ impl LockOwner {
         let wait = if let LockCall::Acquire { wait, .. } = &call { *wait } else { Duration::ZERO };
         let deadline = Instant::now() + wait;
         self.admit_lock_call(slot, call.name(), deadline).await?;
-        self.end_needless_quiet_period(slot).await;
+        self.end_quiet_period_for_request(slot).await;
         match call {
             LockCall::Acquire { name, token, ttl, .. } => {
                 let deadline = self.cluster.now() + deadline.saturating_duration_since(Instant::now());

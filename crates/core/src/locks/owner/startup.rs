@@ -106,7 +106,7 @@ impl LockOwner {
     }
 
     /// Returns whether every node that can have granted a lock is still a member, as far as this node knows.
-    fn is_in_first_run(&self) -> bool {
+    pub(super) fn is_in_first_run(&self) -> bool {
         let earlier = self.earlier.lock();
         earlier.is_first_start && self.has_original_members(&earlier)
     }
@@ -125,13 +125,21 @@ impl LockOwner {
         }
     }
 
-    /// If `slot` is in a quiet period and the cluster is new, ends that period wherever no member has granted a lock.
-    pub(super) async fn end_needless_quiet_period(&self, slot: Slot) {
-        if self.ownership.quiet_until(slot) <= self.cluster.now() || !self.is_in_first_run() {
+    /// Tries to end the quiet period of `slot` for a request. Requests that arrive together share one attempt.
+    pub(super) async fn end_quiet_period_for_request(&self, slot: Slot) {
+        if self.ownership.quiet_until(slot) <= self.quiet_clock() || !self.is_in_first_run() {
             return;
         }
         let mut last_survey = self.last_survey.lock().await;
-        if last_survey.is_some_and(|at| at.elapsed() < SURVEY_TIME) {
+        if last_survey.is_none_or(|at| at.elapsed() >= SURVEY_TIME) {
+            self.end_needless_quiet_periods().await;
+            *last_survey = Some(Instant::now());
+        }
+    }
+
+    /// If the cluster is new, ends the quiet period wherever no member has granted a lock.
+    pub(super) async fn end_needless_quiet_periods(&self) {
+        if !self.is_in_first_run() {
             return;
         }
         let (view, asked_at) = (self.cluster.view(), self.cluster.now());
@@ -143,7 +151,6 @@ impl LockOwner {
                 Err(Refused(_) | Gone(_) | Unanswered(_)) => SlotSet::default(),
             };
         }
-        *last_survey = Some(Instant::now());
         if self.is_in_first_run() && self.cluster.peek_view().number() == view.number() {
             self.ownership.slots().end_quiet_begun_by(&unused, asked_at);
         }
