@@ -61,7 +61,7 @@ pub(in crate::group::copies) async fn find_copies(
         }
         wait.back_off().await;
         // A next owner that keeps no copies would not search.
-        if replies.found().count() == replies.count() {
+        if !replies.has_node_without_copies() {
             leave_to_next_owner(parts, id);
         }
     }
