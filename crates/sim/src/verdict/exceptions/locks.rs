@@ -50,7 +50,7 @@ impl Exceptions<'_> {
     /// "If the previous owner crashed or is cut off, the new owner doesn't know which locks are held." Returns how long
     /// it refuses them after an outage, which already covers the removal and the few seconds that follow.
     fn wait_for_earlier_locks(&self, key: &KeyHistory, outage: &Period) -> Duration {
-        let has_moved = self.owner_changes(key).iter().any(|(at, ..)| outage.contains(at));
+        let moved_at = self.owner_changes(key).into_iter().map(|(at, ..)| at).rfind(|at| outage.contains(at));
         // A node that returns to its quorum "drops its locks" unless its peers can rule out a takeover.
         let has_forfeited = self.starts_during_lapses(key).iter().any(|it| overlap(it, outage));
         // It is as long if "the whole cluster is still in its wait after a start".
@@ -58,10 +58,13 @@ impl Exceptions<'_> {
         let is_unknown = self.follows_silent_departure(outage)
             || self.has_unknown_ttl(outage)
             || self.has_failed_with_watchers(outage);
-        if is_starting || has_forfeited || has_moved && is_unknown {
+        if is_starting || has_forfeited || moved_at.is_some() && is_unknown {
             LOCK_TTL_MAX
-        } else if has_moved {
-            self.wait_for_members(outage).max(LOCK_TTL_IN_USE).min(LOCK_TTL_MAX)
+        } else if let Some(moved_at) = moved_at {
+            // "The time until its removal, plus its longest TTL in use, plus `lease_ttl`, plus up to 4 s"
+            let late_removal = (moved_at + LEASE_TTL + Duration::from_secs(4)).saturating_sub(outage.end);
+            let late_removal = if self.needs_proof(key) { late_removal } else { Duration::ZERO };
+            self.wait_for_members(outage).max(late_removal + LOCK_TTL_IN_USE).min(LOCK_TTL_MAX)
         } else {
             Duration::ZERO
         }
@@ -161,13 +164,8 @@ impl Exceptions<'_> {
         // A new cluster skips the quiet period only "if all members were declared new" (C4), and no joiner is.
         let joins = self.periods_of(|fault| matches!(fault, Fault::Join { .. }));
         outages.extend(joins.filter(|it| it.start < self.formation().end).map(|it| it.start..self.formation().end));
-        // It also needs that "none has left or restarted" before the lock's first request with a proof.
-        let first_grant = first_grant(key);
-        let drains = self.drains().map(|(_, drain)| drain).filter(|_| self.needs_proof(key));
-        let early_drains = drains.filter(|it| it.start < first_grant.min(LEASE_TTL + RETRY_TIME));
         // An owner that is still waiting has no locks to hand over, so each later move starts the wait again.
         let last_move = self.moves(key).last().map_or(Duration::ZERO, |it| it.end);
-        outages.extend(early_drains.map(|it| it.start..it.end.max(last_move) + LEASE_TTL));
         // Once no member is left, "starting all nodes together causes the full 60 s delay".
         let restarts = self.fewer_members_than(1).into_iter().skip(1);
         outages.extend(restarts.map(|it| it.start..it.end.max(last_move) + LEASE_TTL));
