@@ -145,7 +145,9 @@ impl Drain<'_> {
 
     /// Announces the drain, and notifies `keeps_slots` if the membership has ignored it.
     async fn announce(&self, stopping: &StoppingNode<'_>, keeps_slots: &Notify) {
-        stopping.prepare_to_announce();
+        if !self.membership.is_fixed() {
+            stopping.prepare_to_announce();
+        }
         match self.membership.announce(MemberState::Draining).await {
             Ok(()) => {}
             // The peers also claim the slots of a member that has left the list, and this node answers them.
