@@ -259,14 +259,12 @@ impl Exceptions<'_> {
     /// "So many nodes stop or restart that no quorum keeps running, and their consent logs don't rule out a takeover."
     /// One alone never costs a value.
     fn lost_quorums(&self, key: &KeyHistory) -> Vec<Period> {
-        let stops_several = |lapse: &Period| {
-            let is_stop = |event: &Event| matches!(event, Event::Stopped { .. });
-            let period = lapse.start.saturating_sub(FILL_TIME)..until_recovered(lapse).end;
-            self.timeline.iter().filter(|(at, event)| is_stop(event) && period.contains(at)).count() > 1
-        };
+        let stops_several =
+            |it: &Period| self.stops_in(&(it.start.saturating_sub(FILL_TIME)..until_recovered(it).end)) > 1;
         let starts = self.starts_during_lapses(key);
-        let restarts = starts.iter().filter(|it| self.running_throughout(it) < self.world.plan.min_members).cloned();
-        let lapses: Vec<_> = self.lacks_quorum().into_iter().chain(restarts).filter(stops_several).collect();
+        let restarts =
+            starts.iter().filter(|it| (1..self.world.plan.min_members).contains(&self.running_throughout(it)));
+        let lapses: Vec<_> = self.lacks_quorum().into_iter().chain(restarts.cloned()).filter(stops_several).collect();
         let follows_lapse = |start: &Period| lapses.iter().any(|it| overlap(&until_recovered(it), start));
         starts.into_iter().filter(follows_lapse).collect()
     }

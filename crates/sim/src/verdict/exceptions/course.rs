@@ -90,6 +90,10 @@ impl Exceptions<'_> {
         running.len()
     }
 
+    pub(super) fn stops_in(&self, period: &Period) -> usize {
+        self.stopped_runs().iter().filter(|(_, run)| period.contains(&run.end)).count()
+    }
+
     /// Returns the key's moves "within 30 s after a partition has healed".
     pub(super) fn distrusted_moves(&self, key: &KeyHistory) -> Vec<Period> {
         let is_distrusted =
@@ -97,8 +101,8 @@ impl Exceptions<'_> {
         self.moves(key).into_iter().filter(is_distrusted).collect()
     }
 
-    /// "Several changes at once can cost a few slots their entries and locks." Returns the key's moves that began while two nodes were
-    /// joining or stopping. A node has joined once all list it as serving, and stopped once none lists it.
+    /// "Several changes at once can cost a few slots their entries and locks." Returns the key's moves that began while
+    /// two nodes were joining or stopping. A node has joined once all list it as serving, and stopped once none does.
     pub(super) fn moves_during_several_changes(&self, key: &KeyHistory) -> Vec<Period> {
         let first = |from: Duration, is_wanted: &dyn Fn(&Event) -> bool| {
             // A change that has not ended lasts for the rest of the run.
@@ -181,9 +185,8 @@ impl Exceptions<'_> {
     pub(super) fn drains(&self) -> impl Iterator<Item = (Fault, Period)> {
         self.faults.iter().filter_map(|(fault, period)| {
             let Fault::Drain { node, .. } = *fault else { return None };
-            let is_stop = |event: &Event| matches!(event, Event::Stopped { node: stopped } if *stopped == node);
-            let (stopped_at, _) = self.timeline.iter().find(|(at, event)| *at >= period.start && is_stop(event))?;
-            Some((*fault, period.start..*stopped_at))
+            let (_, run) = self.stopped_runs().into_iter().find(|(it, run)| *it == node && run.end >= period.start)?;
+            Some((*fault, period.start..run.end))
         })
     }
 

@@ -35,12 +35,9 @@ impl Exceptions<'_> {
         // With a registry, "an owner that reaches no other member refuses a longer TTL" (X1).
         if self.needs_proof(key) {
             let (pairs, failures) = (self.fewer_members_than(3), self.cluster_failures(key, |_| true, |_, _| true));
-            let is_of_pair = |failure: &Period| {
-                pairs.iter().any(|pair| {
-                    // A failure that only makes the cluster a pair leaves each owner a member.
-                    pair.contains(&failure.start) && pair.start + 2 * TICK < failure.start
-                })
-            };
+            // A failure that only makes the cluster a pair leaves each owner a member.
+            let is_of_pair =
+                |it: &Period| pairs.iter().any(|pair| pair.start + 2 * TICK < it.start && it.start < pair.end);
             let limit = Duration::from_secs(13) + LEASE_TTL;
             outages.extend(failures.into_iter().filter(is_of_pair).map(|it| it.start..it.end.min(it.start + limit)));
         }
@@ -50,7 +47,7 @@ impl Exceptions<'_> {
     /// "If the previous owner crashed or is cut off, the new owner doesn't know which locks are held." Returns how long
     /// it refuses them after an outage, which already covers the removal and the few seconds that follow.
     fn wait_for_earlier_locks(&self, key: &KeyHistory, outage: &Period) -> Duration {
-        let moved_at = self.owner_changes(key).into_iter().map(|(at, ..)| at).rfind(|at| outage.contains(at));
+        let takeover = self.owner_changes(key).into_iter().find(|(at, _, gains)| *gains && outage.contains(at));
         // A node that returns to its quorum "drops its locks" unless its peers can rule out a takeover.
         let has_forfeited = self.starts_during_lapses(key).iter().any(|it| overlap(it, outage));
         // It is as long if "the whole cluster is still in its wait after a start".
@@ -58,12 +55,12 @@ impl Exceptions<'_> {
         let is_unknown = self.follows_silent_departure(outage)
             || self.has_unknown_ttl(outage)
             || self.has_failed_with_watchers(outage);
-        if is_starting || has_forfeited || moved_at.is_some() && is_unknown {
+        if is_starting || has_forfeited || takeover.is_some() && is_unknown {
             LOCK_TTL_MAX
-        } else if let Some(moved_at) = moved_at {
-            // "The time until its removal, plus its longest TTL in use, plus `lease_ttl`, plus up to 4 s"
-            let late_removal = (moved_at + LEASE_TTL + Duration::from_secs(4)).saturating_sub(outage.end);
-            let late_removal = if self.needs_proof(key) { late_removal } else { Duration::ZERO };
+        } else if let Some((removed_at, ..)) = takeover {
+            // It is "the time until its removal, plus its longest TTL in use, plus `lease_ttl`, plus up to 4 s".
+            let delay = if self.needs_proof(key) { LEASE_TTL + Duration::from_secs(4) } else { Duration::ZERO };
+            let late_removal = (removed_at + delay).saturating_sub(outage.end);
             self.wait_for_members(outage).max(late_removal + LOCK_TTL_IN_USE).min(LOCK_TTL_MAX)
         } else {
             Duration::ZERO
@@ -164,8 +161,12 @@ impl Exceptions<'_> {
         // A new cluster skips the quiet period only "if all members were declared new" (C4), and no joiner is.
         let joins = self.periods_of(|fault| matches!(fault, Fault::Join { .. }));
         outages.extend(joins.filter(|it| it.start < self.formation().end).map(|it| it.start..self.formation().end));
+        // It also needs that "none has left or restarted" before the lock's owner has its first proof.
+        let drains = self.drains().map(|(_, drain)| drain).filter(|_| self.needs_proof(key));
+        let early_drains = drains.filter(|it| it.start < first_grant(key).min(LEASE_TTL + RETRY_TIME));
         // An owner that is still waiting has no locks to hand over, so each later move starts the wait again.
         let last_move = self.moves(key).last().map_or(Duration::ZERO, |it| it.end);
+        outages.extend(early_drains.map(|it| it.start..it.end.max(last_move) + LEASE_TTL));
         // Once no member is left, "starting all nodes together causes the full 60 s delay".
         let restarts = self.fewer_members_than(1).into_iter().skip(1);
         outages.extend(restarts.map(|it| it.start..it.end.max(last_move) + LEASE_TTL));

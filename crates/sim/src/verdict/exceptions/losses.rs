@@ -56,9 +56,7 @@ impl Exceptions<'_> {
         let is_changed = changes.any(|change| overlap(&change.period(), split));
         // One increment on a side that lacks the counter replaces its sum.
         let starts_over = is_changed && matches!(key.usage, Usage::Counter(_));
-        let is_stop = |event: &Event| matches!(event, Event::Stopped { .. });
-        let loses_node = self.timeline.iter().any(|(at, event)| is_stop(event) && split.contains(at));
-        starts_over || loses_node && (is_changed || !key.group.has_copies)
+        starts_over || self.stops_in(split) > 0 && (is_changed || !key.group.has_copies)
     }
 
     /// "Without an origin, a repeat keeps the values that were put after the first attempt", but it may remove the
