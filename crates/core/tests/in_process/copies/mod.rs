@@ -160,11 +160,12 @@ async fn error_that_names_no_refusal_does_not_end_a_search_for_copies() {
     cluster.assert_all(1, "v").await;
 }
 
-/// Node 0 crashes, and the `draining` nodes pass its slots on in turn while the search for their copies is held up.
-/// Returns the keys that node 1 took over first.
+/// Node 0 crashes, and the `draining` nodes pass its slots on in turn while the `silent` ones hold up the search for
+/// their copies. Returns the keys that node 1 took over first.
 async fn drain_during_search(
     open: impl Fn(&Node) -> Result<Group, Error>,
     draining: &[usize],
+    silent: &[usize],
 ) -> (Cluster, Vec<String>) {
     let listed = names(5).into_iter().zip(["a", "a", "a", "b", "b"]);
     let listed = listed.map(|(name, zone)| Member { zone: zone.into(), ..Member::new(name.as_str(), name.as_str()) });
@@ -173,7 +174,7 @@ async fn drain_during_search(
     cluster.put_all(4, "v").await;
     cluster.wait_for_copies([0, 1]).await;
     let is_search = |call: &ControlCall| matches!(call, ControlCall::Backup { op: BackupOp::Find { .. }, .. });
-    let backups = [3, 4].map(|index| MessageFilter::install(&cluster, index, is_search));
+    let backups: Vec<_> = silent.iter().map(|index| MessageFilter::install(&cluster, *index, is_search)).collect();
     backups.iter().for_each(|backup| backup.reject());
     let taken = keys().filter(|key| cluster.owner(key) == 0 && cluster.stand_in(key) == 1).collect();
     cluster.crash(0);
@@ -190,7 +191,7 @@ async fn drain_during_search(
 
 #[tokio::test(start_paused = true)]
 async fn search_does_not_wait_for_a_later_owner_of_its_slots() {
-    let (cluster, _) = drain_during_search(open, &[1, 2]).await;
+    let (cluster, _) = drain_during_search(open, &[1, 2], &[3, 4]).await;
     let answering_since = Instant::now();
     cluster.assert_all(4, "v").await;
     assert!(answering_since.elapsed() < Duration::from_secs(3), "{:?}", answering_since.elapsed());
@@ -202,10 +203,12 @@ async fn search_goes_on_for_a_next_owner_that_keeps_no_copies() {
         "n2" => node.open_group("g", GroupConfig::default(), None),
         _ => open(node),
     };
-    let (cluster, taken) = drain_during_search(open, &[1]).await;
-    assert!(!taken.is_empty());
-    for key in taken {
-        assert_eq!(cluster.read(4, &key).await.as_deref(), Some("v"), "{key}");
+    for silent in [&[3, 4][..], &[2, 3, 4]] {
+        let (cluster, taken) = drain_during_search(open, &[1], silent).await;
+        assert!(!taken.is_empty());
+        for key in taken {
+            assert_eq!(cluster.read(4, &key).await.as_deref(), Some("v"), "{key} with {silent:?} silent");
+        }
     }
 }
 

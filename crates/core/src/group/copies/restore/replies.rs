@@ -138,7 +138,7 @@ impl MemberReplies {
         !self.includes(&peer.member().name) && !peer.refuses_connections()
     }
 
-    fn includes(&self, name: &str) -> bool {
+    pub(super) fn includes(&self, name: &str) -> bool {
         self.replies.contains_key(name)
     }
 

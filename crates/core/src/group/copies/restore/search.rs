@@ -13,7 +13,7 @@ use crate::{
         copies::CopyParts,
         moves::contents::{ArrivalId, CopySource, take_from},
     },
-    placement::SlotSet,
+    placement::{Slot, SlotSet},
     support::{Rule, is_enabled},
 };
 
@@ -60,10 +60,7 @@ pub(in crate::group::copies) async fn find_copies(
             return had_values;
         }
         wait.back_off().await;
-        // A next owner that keeps no copies would not search.
-        if !replies.has_node_without_copies() {
-            leave_to_next_owner(parts, id);
-        }
+        leave_to_next_owner(parts, id, &replies);
     }
 }
 
@@ -139,7 +136,15 @@ fn wait_max(
 /// Ends the search for the slots that a peer has claimed meanwhile, which then searches for them itself. Otherwise they
 /// would hold up all other slots of the same release. A peer that has passed them on would also report them as pending,
 /// and each of the two would wait for the other.
-fn leave_to_next_owner(parts: &CopyParts, id: ArrivalId) {
+///
+/// A next owner that keeps no copies would not search, and one that has not replied may be such a node.
+fn leave_to_next_owner(parts: &CopyParts, id: ArrivalId, replies: &MemberReplies) {
+    if replies.has_node_without_copies() {
+        return;
+    }
+    let view = parts.cluster.view();
+    let has_replied = |slot: &Slot| view.owner(*slot, &[]).is_some_and(|owner| replies.includes(&owner.name));
     let released = parts.contents.arriving(id).intersection(&parts.contents.released());
+    let released: SlotSet = released.iter().filter(has_replied).collect();
     parts.contents.end(&released, |key| parts.cache.slot_of(key), |_| {});
 }
