@@ -315,21 +315,18 @@ async fn new_cluster_waits_out_a_departed_members_locks() {
     assert_no_second_holder(&locks, &name, &first, granted).await;
 }
 
-/// Each of the first two nodes has held all slots for a moment, and the third is not declared new.
+/// Each of the first two nodes takes the other for an earlier owner of its slots, and the third is not declared new.
 #[tokio::test(start_paused = true)]
 async fn new_cluster_grants_locks_although_a_node_has_joined_before_the_first_request() {
-    let (names, origin) = (names(3), FakeOrigin::new(1));
+    let founders = Cluster::without_origin(2);
+    let first_view = |index| members_with_states(&founders, &[(index, MemberState::Joining)]);
     let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);
-    let first_view = |index: usize| members(if index < 2 { &names[index..=index] } else { &names[..2] });
-    let cluster = Cluster::with_views(&FakeNetwork::with_claims(), &names, origin, first_view, open);
+    let mut cluster = Cluster::with_views(&FakeNetwork::with_claims(), &names(3), FakeOrigin::new(1), first_view, open);
+    cluster.nodes[..2].iter().for_each(Node::vouch_for_locks);
+    cluster.settle().await;
+    cluster.set_views(&[0, 1], &[0, 1]);
     let locks = LockCluster::new(cluster, TokioClock::new());
-    for index in 0..2 {
-        locks.cluster.nodes[index].vouch_for_locks();
-        locks.cluster.spawn_claims(index);
-    }
-    locks.cluster.set_views(&[0, 1], &[0, 1]);
     sleep(Duration::from_secs(5)).await;
-    locks.cluster.spawn_claims(2);
     locks.cluster.settle_with_states(&[]).await;
     for owner in 0..3 {
         let grant = locks.acquire(0, &locks.lock_owned_by(owner), 1, 0).await;

@@ -289,8 +289,8 @@ async fn draining_node_with_an_old_view_does_not_serve_a_slot_that_it_has_releas
     let mut own_keys = keys();
     own_keys.retain(|key| cluster.owner(key) == 0);
     StoppingNode::new(&cluster.nodes[0]).prepare_to_announce();
-    for (indexes, listed) in [(&[1, 2][..], &[1, 2][..]), (&[1, 2, 3], &[1, 2, 3])] {
-        cluster.set_views(indexes, listed);
+    for joiner in [MemberState::Joining, MemberState::Serving] {
+        cluster.change_views(&[1, 2, 3], &members_with_states(&cluster, &[(0, MemberState::Draining), (3, joiner)]));
         sleep(Duration::from_secs(1)).await;
     }
     cluster.network.remove("n3");

@@ -87,12 +87,14 @@ async fn requests_of_peers_wait_for_the_quorum_of_a_member_that_they_have_just_r
 #[tokio::test(start_paused = true)]
 async fn get_through_a_stand_in_waits_for_the_quorum_of_a_member_that_has_just_been_readmitted() {
     let (cluster, mesh, key) = three_nodes(Some(&Arc::default())).await;
-    let [_, stand_in, requester] = cluster.roles(&key);
+    let requester = cluster.third_node(&key);
+    mesh.cut_off(0);
     cluster.set_views(&[1, 2], &[1, 2]);
     sleep(10 * SECOND).await;
+    mesh.connect(&[0, 1, 2]);
     ["n1", "n2"].iter().for_each(|name| mesh.networks[0].hold(name));
     mesh.networks[requester].remove("n0");
-    cluster.set_views(&[stand_in, requester], &[0, 1, 2]);
+    cluster.set_views(&[1, 2], &[0, 1, 2]);
     sleep(SECOND + SECOND / 10).await;
     let get = cluster.spawn_get(requester, &key);
     sleep(SECOND / 2).await;

@@ -72,6 +72,16 @@ mod tests {
     }
 
     #[test]
+    fn closed_port_ends_the_grants_only_of_a_peer_that_names_the_refusal() {
+        let (kind, message, refusal) = REFUSALS.into_iter().find(|(.., it)| *it == Refusal::ShuttingDown).unwrap();
+        let closed_port = |refusal| {
+            Outcome::Failed(Failed { slug: kind.slug().into(), message: message.into(), refusal, ..Failed::default() })
+        };
+        assert!(may_still_grant_locks(&closed_port(None)));
+        assert!(!may_still_grant_locks(&closed_port(Some(refusal.slug().to_owned()))));
+    }
+
+    #[test]
     fn refusal_is_derived_only_for_a_peer_that_names_none() {
         for (call, message, derived) in [
             (ControlCall::Held, "the group has no copies", Some(Refusal::NoCopies)),
