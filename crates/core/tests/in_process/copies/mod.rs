@@ -248,8 +248,8 @@ async fn member_of_a_static_list_gets_its_values_back_when_it_restarts() {
     cluster.wait_for_copies(0..3).await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn loss_that_only_a_silent_member_knows_of_is_reported_when_it_answers() {
+/// Nodes 0 and 1 lose their values while node 2 is silent.
+async fn restart_two_beside_a_silent_member() -> Cluster {
     let mut cluster = start(3).await;
     cluster.put_all(0, "v").await;
     cluster.wait_for_copies(0..3).await;
@@ -260,6 +260,32 @@ async fn loss_that_only_a_silent_member_knows_of_is_reported_when_it_answers() {
         let node = cluster.restart(index, members(&names(3)));
         (cluster.groups[index], cluster.nodes[index]) = (open(&node).unwrap(), node.clone());
     }
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn loss_that_only_a_removed_member_knows_of_is_reported_when_it_returns() {
+    let cluster = restart_two_beside_a_silent_member().await;
+    // Without incarnations, a removal would pass for an operator's change of a static list.
+    let run = |node: &Node| Member {
+        incarnation: node.identity().incarnation(),
+        ..Member::new(node.name().clone(), node.name().clone())
+    };
+    let list_first =
+        |count| cluster.change_views(&[0, 1], &Members::new(cluster.nodes[..count].iter().map(run)).unwrap());
+    list_first(3);
+    list_first(2);
+    sleep(FAILOVER_TIME).await;
+    assert_eq!(cluster.copies(0).lost_slots, 0);
+    cluster.network.release("n2");
+    list_first(3);
+    sleep(FAILOVER_TIME).await;
+    assert!(cluster.copies(0).lost_slots > 5_000, "{}", cluster.copies(0).lost_slots);
+}
+
+#[tokio::test(start_paused = true)]
+async fn loss_that_only_a_silent_member_knows_of_is_reported_when_it_answers() {
+    let cluster = restart_two_beside_a_silent_member().await;
     sleep(FAILOVER_TIME).await;
     cluster.network.release("n2");
     sleep(FAILOVER_TIME).await;

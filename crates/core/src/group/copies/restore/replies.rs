@@ -112,10 +112,6 @@ impl MemberReplies {
         self.replies.len()
     }
 
-    pub(super) fn has_node_without_copies(&self) -> bool {
-        self.replies.values().any(|reply| matches!(reply, SearchReply::KeepsNoCopies))
-    }
-
     /// Returns whether a node that has not replied could have a copy, or be a witness for one.
     pub(super) fn may_lack_nodes(&self) -> bool {
         // The quorum limits the number of nodes, even if some have been replaced under other names.
@@ -138,7 +134,7 @@ impl MemberReplies {
         !self.includes(&peer.member().name) && !peer.refuses_connections()
     }
 
-    pub(super) fn includes(&self, name: &str) -> bool {
+    fn includes(&self, name: &str) -> bool {
         self.replies.contains_key(name)
     }
 

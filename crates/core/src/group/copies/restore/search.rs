@@ -1,7 +1,7 @@
 //! Finds the current copies of slots that no previous owner has handed over, and decides how long to wait for them (K2,
 //! K10).
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use super::{
     replies::{FoundSlots, MemberReplies, UsableCopy},
@@ -54,8 +54,8 @@ pub(in crate::group::copies) async fn find_copies(
         if wait.has_lasted(wait_max(parts, &replies, &found, &left, &had_values)) {
             found.usable.into_iter().filter(|copy| !copy.slots.is_empty()).for_each(restore);
             let unknown = left.difference(&had_values).difference(&found.empty);
-            for peer in parts.cluster.view().peers().filter(|peer| replies.is_silent(peer)) {
-                parts.history.lock().note_unanswered(&peer.member().name, &unknown);
+            for member in unheard_members(parts, &replies) {
+                parts.history.lock().note_unanswered(&member, &unknown);
             }
             return had_values;
         }
@@ -91,6 +91,14 @@ pub(in crate::group::copies) async fn find_substitutes(
 pub(in crate::group::copies) async fn is_served_elsewhere(parts: &CopyParts, slots: &SlotSet) -> bool {
     let replies = MemberReplies::ask(parts, Version::ZERO, slots).await;
     replies.found().any(|(name, found)| name != parts.cluster.name() && !found.in_own_store.is_empty())
+}
+
+/// Returns the nodes that may be running but have not replied, even if they have been removed meanwhile.
+fn unheard_members(parts: &CopyParts, replies: &MemberReplies) -> Vec<Arc<str>> {
+    let view = parts.cluster.view();
+    let silent = view.peers().filter(|peer| replies.is_silent(peer)).map(|peer| peer.member().name.clone());
+    let removed = parts.cluster.runs().silent_departures().into_iter().filter(|name| !view.lists(name));
+    silent.chain(removed).collect()
 }
 
 /// With a quorum, a copy that lacks values is the last resort, because its owner has them all if it is only cut off.
@@ -139,12 +147,9 @@ fn wait_max(
 ///
 /// A next owner that keeps no copies would not search, and one that has not replied may be such a node.
 fn leave_to_next_owner(parts: &CopyParts, id: ArrivalId, replies: &MemberReplies) {
-    if replies.has_node_without_copies() {
-        return;
-    }
-    let view = parts.cluster.view();
-    let has_replied = |slot: &Slot| view.owner(*slot, &[]).is_some_and(|owner| replies.includes(&owner.name));
+    let will_search = |claimer: Arc<str>| replies.found().any(|(name, _)| *name == claimer);
+    let is_left = |slot: &Slot| parts.ownership.likely_serving_peer(*slot).is_none_or(will_search);
     let released = parts.contents.arriving(id).intersection(&parts.contents.released());
-    let released: SlotSet = released.iter().filter(has_replied).collect();
+    let released: SlotSet = released.iter().filter(is_left).collect();
     parts.contents.end(&released, |key| parts.cache.slot_of(key), |_| {});
 }
