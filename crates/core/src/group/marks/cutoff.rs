@@ -13,7 +13,7 @@ pub(in crate::group) struct Cutoff {
     began_at: Moment,
     /// The timestamp of the first attempt, plus as much as that was ahead of this node's clock.
     with_lead: HybridTime,
-    /// When the caller stopped waiting. What it has written since must stay, whatever the clocks say.
+    /// When the caller stopped waiting. What it has written since must stay, unless a clock has leapt.
     limit: Option<HybridTime>,
 }
 
@@ -37,11 +37,12 @@ impl Cutoff {
         // Two clocks can't order the events within a millisecond, so all of those count as older.
         let estimate = HybridTime::before(reading.wall_ms() + 1, elapsed).min(reading);
         // A clock that is this far ahead has been corrected since, and its timestamps stood still until its node
-        // noticed that. The estimate would then spare values from before the first attempt.
-        let was_corrected = estimate.wall_ms() > self.time.wall_ms() + READING_AHEAD_MS_MAX;
-        let at_first_attempt = if was_corrected {
-            reading
-        } else if estimate < self.time {
+        // noticed that. Both the estimate and the limit would then spare values from before the first attempt.
+        if estimate.wall_ms() > self.time.wall_ms() + READING_AHEAD_MS_MAX {
+            self.time = reading;
+            return;
+        }
+        let at_first_attempt = if estimate < self.time {
             // Timestamps that were ahead have only crept since (V2), so the estimate is too early. The member may have
             // heard from the fast clock later than this node did.
             self.with_lead.min(reading)

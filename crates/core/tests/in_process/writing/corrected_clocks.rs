@@ -147,28 +147,51 @@ async fn repeated_invalidation_arrives_while_timestamps_are_ahead() {
     }
 }
 
+/// Also returns the clock of node 1, which is ten minutes fast, and a key that this node has stored under that clock.
+async fn value_from_the_future() -> (Cluster, Arc<SettableClock>, String) {
+    let (names, clocks) = (names(3), [(); 3].map(|()| Arc::new(SettableClock::default())));
+    let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);
+    let (network, origin) = (FakeNetwork::with_claims(), FakeOrigin::new(1));
+    let clock_of = |index: usize| clocks[index].clone() as _;
+    let mut cluster = Cluster::with_clocks(&network, &names, origin, |_| members(&names), open, clock_of);
+    cluster.settle().await;
+    sleep(SECOND).await;
+    let key = cluster.key_owned_by(1);
+    clocks[1].error_seconds.store(600, Ordering::Relaxed);
+    cluster.put(1, &key, "old").await.unwrap();
+    (cluster, clocks[1].clone(), key)
+}
+
+fn correct_and_greet(cluster: &Cluster, clock: &SettableClock) {
+    clock.error_seconds.store(0, Ordering::Relaxed);
+    for node in &cluster.nodes {
+        greet(cluster.nodes[1].identity(), node.identity()).unwrap();
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn repeated_invalidation_removes_the_value_of_a_corrected_node_whose_timestamps_have_stood_still() {
     for by in [By::Key, By::Group] {
-        let (names, clocks) = (names(3), [(); 3].map(|()| Arc::new(SettableClock::default())));
-        let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);
-        let (network, origin) = (FakeNetwork::with_claims(), FakeOrigin::new(1));
-        let clock_of = |index: usize| clocks[index].clone() as _;
-        let mut cluster = Cluster::with_clocks(&network, &names, origin, |_| members(&names), open, clock_of);
-        cluster.settle().await;
-        sleep(SECOND).await;
-        let key = cluster.key_owned_by(1);
-        clocks[1].error_seconds.store(600, Ordering::Relaxed);
-        cluster.put(1, &key, "old").await.unwrap();
-        clocks[1].error_seconds.store(599, Ordering::Relaxed);
+        let (cluster, clock, key) = value_from_the_future().await;
+        clock.error_seconds.store(599, Ordering::Relaxed);
         let reconnect = async {
             sleep(SECOND).await;
-            clocks[1].error_seconds.store(0, Ordering::Relaxed);
-            for node in &cluster.nodes {
-                greet(cluster.nodes[1].identity(), node.identity()).unwrap();
-            }
+            correct_and_greet(&cluster, &clock);
         };
         tokio::join!(invalidate_during_pause(&cluster, by, &key), reconnect);
+        assert!(!has_value(&cluster, 1, &key).await, "{by:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeat_removes_the_value_of_a_node_that_is_corrected_after_the_caller_has_given_up() {
+    for by in [By::Key, By::Group] {
+        let (cluster, clock, key) = value_from_the_future().await;
+        cluster.kill(1);
+        by.invalidate(&cluster.groups[0], &key, SECOND).await.unwrap_err();
+        correct_and_greet(&cluster, &clock);
+        cluster.reconnect(1);
+        wait_for_delivery(&cluster).await;
         assert!(!has_value(&cluster, 1, &key).await, "{by:?}");
     }
 }
