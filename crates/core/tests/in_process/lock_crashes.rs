@@ -232,18 +232,21 @@ async fn owner_that_has_closed_its_port_still_grants_load_locks() {
 /// A static list shows no incarnations, so only the other members can tell the restarted node which run it lists.
 #[tokio::test(start_paused = true)]
 async fn node_that_restarts_behind_a_broken_link_grants_locks_once_that_is_back() {
-    let (mut cluster, mut mesh) = (Cluster::with_claims(0, &GroupConfig::default()), Mesh::new(1));
-    let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);
-    (0..3).for_each(|_| mesh.add_node(&mut cluster, members(&names(3)), open).vouch_for_locks());
-    mesh.connect(&[0, 1, 2]);
-    sleep(Duration::from_secs(70)).await;
-    let mut locks = LockCluster::new(cluster, TokioClock::new());
-    let taken = Taken::from_owner(&locks, 2, 2).await;
-    mesh.restart(&mut locks.cluster, 2, members(&names(3)));
-    mesh.connect(&[1, 2]);
-    sleep(Duration::from_secs(10)).await;
-    mesh.connect(&[0, 1, 2]);
-    taken.assert_followed(&LockCluster::new(locks.cluster, locks.clock), 2, 10..15).await;
+    // Node 3 watches nodes 1 and 2, but not node 0.
+    for reachable in [1, 0] {
+        let (mut cluster, mut mesh) = (Cluster::with_claims(0, &GroupConfig::default()), Mesh::new(1));
+        let open = |node: &Node| node.open_group("g", GroupConfig::default(), None);
+        (0..4).for_each(|_| mesh.add_node(&mut cluster, members(&names(4)), open).vouch_for_locks());
+        mesh.connect(&[0, 1, 2, 3]);
+        sleep(Duration::from_secs(70)).await;
+        let mut locks = LockCluster::new(cluster, TokioClock::new());
+        let taken = Taken::from_owner(&locks, 3, 2).await;
+        mesh.restart(&mut locks.cluster, 3, members(&names(4)));
+        mesh.connect(&[reachable, 3]);
+        sleep(Duration::from_secs(10)).await;
+        mesh.connect(&[0, 1, 2, 3]);
+        taken.assert_followed(&LockCluster::new(locks.cluster, locks.clock), 3, 10..15).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

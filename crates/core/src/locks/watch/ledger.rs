@@ -326,6 +326,11 @@ impl RunLedger {
         self.settle(now);
     }
 
+    /// Returns whether a member of a static list has not answered yet, but still may in time.
+    pub(super) fn awaits_member(&self, now: Moment) -> bool {
+        self.runs.iter().any(|((_, incarnation), record)| *incarnation == 0 && record.is_awaited(now))
+    }
+
     /// Takes a peer's word for the latest runs of the members of a static list that have not answered yet. This node
     /// then knows as much as that peer, so a broken link does not make it suspect a run that nobody has seen.
     fn identify_awaited_members(&mut self, report: &LockReport, now: Moment) {

@@ -301,12 +301,13 @@ impl LockWatch {
             let (mut ledger, now) = (self.ledger(), self.cluster.now());
             // A connection outlasts the port while the node finishes slow requests.
             let has_closed_port = matches!(report, Err(CallFailure::Refused(Refusal::ShuttingDown)));
-            if let Ok(report) = report {
+            if let Ok(report) = &report {
                 ledger.hold(&(link.member().name.clone(), report.incarnation), link, report.promise, asked_at, now);
-                ledger.merge(&report, asked_at, now);
+                ledger.merge(report, asked_at, now);
             } else if has_closed_port || link.refuses_connections() {
                 ledger.note_refusal(link, |run| link.member().matches_incarnation(run.1), now);
             }
+            report.is_ok()
         };
         let check = async |(run, link): (NodeRun, Arc<Peer>)| {
             if link.refuses_connections()
@@ -316,7 +317,21 @@ impl LockWatch {
             }
         };
         let departed = self.ledger().unconfirmed_departures(self.cluster.now());
-        join(join_all(watched.into_iter().map(ask)), join_all(departed.into_iter().map(check))).await;
+        let (answers, _) =
+            join(join_all(watched.into_iter().map(ask)), join_all(departed.into_iter().map(check))).await;
+        if !answers.contains(&true) && self.ledger().awaits_member(self.cluster.now()) {
+            self.merge_any_ledger(&view).await;
+        }
+    }
+
+    /// Learns the runs of a static list from whichever member answers first. Without that, this node would have to assume
+    /// for a minute that each silent member has had a run that nobody has seen.
+    async fn merge_any_ledger(&self, view: &View) {
+        let asked_at = self.cluster.now();
+        let replies = fan_out(view.peers(), |peer| self.call(peer, WatchCall::Survey));
+        if let Some(report) = replies.filter_map(|reply| ready(reply.ok())).next().await {
+            self.ledger().merge(&report, asked_at, self.cluster.now());
+        }
     }
 
     /// Asks all members of `view`. Returns `None` unless they share it, and every other recent run has ended (X2).
