@@ -136,11 +136,8 @@ impl Exceptions<'_> {
     /// they were down at some time between `loss` and the takeover.
     fn leaves_no_witness(&self, key: &KeyHistory, loss: &Period) -> bool {
         let period = loss.start.saturating_sub(FILL_TIME)..until_recovered(loss).end;
-        let is_back = |node, time: Period| {
-            self.timeline
-                .iter()
-                .any(|(at, it)| matches!(it, Event::Started { node: it, .. } if *it == node) && time.contains(at))
-        };
+        let is_start = |event: &Event, node| matches!(event, Event::Started { node: it } if *it == node);
+        let is_back = |node, time: Period| self.timeline.iter().any(|(at, it)| is_start(it, node) && time.contains(at));
         let is_down = |node, stopped_at| stopped_at < period.end && !is_back(node, stopped_at..period.start);
         let has_stopped = |node| self.stopped_runs().iter().any(|(it, run)| *it == node && is_down(node, run.end));
         let was_never_reached = |node| {
@@ -165,6 +162,7 @@ impl Exceptions<'_> {
                 let hits_copy = comes_between(other.fault, &keepers) || !copies.unprotected.is_empty();
                 let is_short_stall = self.world.plan.min_members > 1
                     && other.kind != FailureKind::Stop
+                    && !self.removals.iter().any(|removal| removal.contains(&at))
                     && other.length().min(at.saturating_sub(other.period.start)) < PROTECTED_STALL;
                 other.period != failure.period
                     && hits_copy

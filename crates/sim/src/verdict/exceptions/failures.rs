@@ -67,7 +67,7 @@ impl Exceptions<'_> {
     /// or "if no other member is left when it begins."
     pub(super) fn failures(&self) -> Vec<NodeFailure> {
         let is_static = self.world.plan.discovery == Discovery::Static;
-        let was_alone = |start: Duration| self.running_throughout(&(start..start)) == 1;
+        let was_alone = |start| self.fewer_members_than(2).iter().any(|it| it.start < start && start < it.end);
         let failures = self.faults.iter().filter_map(|&(fault, ref period)| {
             let touched = (0..NODES_MAX).filter(|node| fails_node(fault, *node)).collect();
             let (kind, nodes) = match fault {

@@ -1,22 +1,14 @@
 //! The reasons for which the cluster may load a row more than once.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
-
-use larder_core::{MemberState, placement::SlotSet};
+use std::time::Duration;
 
 use super::{Exceptions, MISS_WAIT, RETRY_TIME, breaks_links};
 use crate::{
     check::{OpKind, Operation, Period, overlap},
-    plan::{HOT_LEASE, NODES_MAX},
+    plan::HOT_LEASE,
     workload::{INVALIDATION_TIME_MAX, KeyHistory, Mark},
     world::{Event, TICK},
 };
-
-/// An owner "claims the slot back five times a second" (C5).
-const CLAIM_BACK_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Exceptions<'_> {
     /// Returns when a row may have to be loaded again: it is invalidated, a failure brings in stand-ins or loses it, or
@@ -63,9 +55,6 @@ impl Exceptions<'_> {
         let read_may_be_late = 2 * self.healthy_latency() >= MISS_WAIT;
         let own_start = if read_may_be_late { Duration::ZERO } else { Duration::from_nanos(1) };
         reasons.extend(moves.iter().cloned().flat_map(during).map(|load| load.began + own_start..load.ended));
-        for (node, at) in self.hasty_joins() {
-            reasons.extend(during(at..at + TICK).filter(|load| load.node == format!("n{node}")).map(Operation::period));
-        }
         reasons.extend(self.moves_during_several_changes(key));
         // A node that is cut off from any owner loads its keys itself.
         let failures = self.cluster_failures(key, |_| true, |fault, _| breaks_links(fault));
@@ -73,7 +62,7 @@ impl Exceptions<'_> {
         let has_waited = |get: &&Operation| get.op == OpKind::Get && failures.iter().any(|it| it.contains(&get.began));
         reasons.extend(key.operations.iter().filter(has_waited).map(Operation::period));
         let slow_takeovers = failures.iter().flat_map(|failure| self.slow_takeovers(key, failure));
-        for (node, period) in slow_takeovers.chain(self.claims_back()) {
+        for (node, period) in slow_takeovers {
             // That explains the load after a dropped one, but not the dropped load itself.
             let dropped = during(period).filter(|load| load.node == format!("n{node}"));
             reasons.extend(dropped.map(|load| load.began + Duration::from_nanos(1)..load.ended));
@@ -82,21 +71,6 @@ impl Exceptions<'_> {
         reasons.push(self.formation());
         reasons.extend(self.distrusted_moves(key));
         reasons
-    }
-
-    /// If a joiner serves before it has reconciled with a node, "that node's running loads are not cached" (W5).
-    /// Returns which node first listed a member as serving when, if it had only just learned of that member.
-    fn hasty_joins(&self) -> Vec<(usize, Duration)> {
-        let (mut listed_at, mut serving, mut joins) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
-        for (at, event) in &self.timeline {
-            let Event::View { node, members, .. } = event else { continue };
-            for &(member, state, incarnation) in members {
-                let since = *listed_at.entry((node, member, incarnation)).or_insert(*at);
-                let is_new = state == MemberState::Serving && serving.insert((node, member, incarnation));
-                joins.extend((is_new && *at <= since + 2 * self.healthy_latency() + TICK).then_some((*node, *at)));
-            }
-        }
-        joins
     }
 
     /// A slow disk at any consenting node delays a takeover by a round (Q3), and the claimer "drops what it loaded while
@@ -114,31 +88,5 @@ impl Exceptions<'_> {
             }
         }
         waits
-    }
-
-    /// When an owner gets a slot back, "the loads that are running at the owner are then not cached" (C5). Returns
-    /// which node got slots back when, after a peer had them for one view that the node never saw.
-    fn claims_back(&self) -> Vec<(usize, Period)> {
-        let mut views: [Vec<(Duration, &SlotSet)>; NODES_MAX] = Default::default();
-        let mut claims = Vec::new();
-        for (at, event) in &self.timeline {
-            if let Event::Stopped { node } = event {
-                views[*node].clear();
-            }
-            let Event::View { node: peer, slots, .. } = event else { continue };
-            if let [.., (_, before), (borrowed_at, last)] = views[*peer][..] {
-                let borrowed = last.difference(before).difference(slots);
-                for (owner, own_views) in views.iter().enumerate() {
-                    let Some(first) = own_views.iter().rposition(|(since, _)| *since < borrowed_at) else { continue };
-                    let never_lost =
-                        own_views[first..].iter().fold(borrowed.clone(), |kept, (_, own)| kept.intersection(own));
-                    if !never_lost.is_empty() {
-                        claims.push((owner, *at..*at + CLAIM_BACK_INTERVAL + 2 * self.healthy_latency()));
-                    }
-                }
-            }
-            views[*peer].push((*at, slots));
-        }
-        claims
     }
 }

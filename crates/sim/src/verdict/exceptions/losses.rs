@@ -10,7 +10,7 @@ use larder_core::MemberState;
 use super::{
     Exceptions, QUORUM_TTL, RETRY_TIME, breaks_links, cuts_registry, fails_node,
     failures::{comes_between, outlasts_lease},
-    until_recovered,
+    silences, until_recovered,
 };
 use crate::{
     check::{OpKind, Operation, Outcome, Period, overlap},
@@ -24,6 +24,9 @@ const HANDOFF_SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// A drain that lasts this long has begun to give up (H3).
 const DRAIN_WAIT: Duration = Duration::from_millis(8_500);
+
+/// In a strong group, an invalidation is repeated no sooner than this (T6).
+const FIRST_ATTEMPT_TIME_MIN: Duration = Duration::from_millis(500);
 
 /// How long after a consent the peers hear its position in the log, if the disk is slow (Q3).
 const POSITION_DELAY: Duration = Duration::from_millis(2_500);
@@ -73,6 +76,12 @@ impl Exceptions<'_> {
         for leap in self.leaps_without_quorum() {
             let attempts = Self::repeated_invalidations(key).filter(|attempt| overlap(attempt, &leap));
             losses.extend(attempts.map(|attempt| attempt.start..until_recovered(&leap).end));
+        }
+        // One that has succeeded was repeated too if its first reply was lost, and a skew lets both attempts remove.
+        for skew in self.periods_of(|fault| matches!(fault, Fault::Skew { .. })) {
+            let removals = key.operations.iter().filter(|it| it.op == OpKind::Delete).map(Operation::period);
+            let repeated = removals.filter(|it| it.end - it.start >= FIRST_ATTEMPT_TIME_MIN);
+            losses.extend(repeated.filter(|it| overlap(it, &until_recovered(&skew))));
         }
         losses
     }
@@ -148,7 +157,10 @@ impl Exceptions<'_> {
             // The proof may be a quarter of a lease old when the drain begins.
             let soon = self.timeline.iter().filter(|it| (at..at + LEASE_TTL * 13 / 20).contains(&it.0));
             let is_away = |away| !soon.clone().any(|it| matches!(it.1, Event::View { node, .. } if node == away));
-            let mut recent = self.faults.iter().filter(|(_, it)| (it.start..it.start + LEASE_TTL / 3).contains(&at));
+            // The next claim goes to the crashed member first, which takes a second longer if its host is silent.
+            let window = |fault| if silences(fault) { LEASE_TTL * 2 / 3 } else { LEASE_TTL / 3 };
+            let mut recent =
+                self.faults.iter().filter(|(fault, it)| (it.start..it.start + window(*fault)).contains(&at));
             recent.any(|it| matches!(it.0, Fault::Crash { node, .. } if is_away(node)))
                 && has_owner(at)
                 && !has_owner(at + 4 * self.healthy_latency())
