@@ -5,14 +5,14 @@ use std::{env, ffi::OsString, fs, path::PathBuf, process::Command};
 use crate::{
     TaskResult,
     command::{cargo, run, succeeds},
-    dist::{build_daemon, build_test_daemon},
+    dist::{BUILD_DAEMON, build_daemon, build_test_daemon},
     needs,
     suite::tests_in,
     workspace,
 };
 
 /// Makes the test kit start this daemon instead of the one that cargo builds with the tests.
-const BINARY_ENV: &str = "LARDER_TEST_BINARY";
+pub(crate) const BINARY_ENV: &str = "LARDER_TEST_BINARY";
 
 /// Hypothesis is pinned too, because it turns the seed into requests.
 const SCHEMATHESIS: [&str; 2] = ["schemathesis==4.32.5", "hypothesis==6.179.0"];
@@ -56,9 +56,7 @@ fn path_with_current_runtimes() -> TaskResult<OsString> {
     let prefix = workspace::root().join("target/needs/runtimes");
     let bin = prefix.join("bin");
     if !["python3", "node"].iter().all(|program| bin.join(program).exists()) {
-        let mut install = Command::new("micromamba");
-        install.args(["create", "--yes", "--quiet", "--channel", "conda-forge", "--prefix"]).arg(&prefix);
-        run(install.args(RUNTIMES)).map_err(|error| {
+        needs::install_from_conda_forge(&prefix, &RUNTIMES).map_err(|error| {
             format!("Put at least Python 3.12 and Node.js 22.19 on PATH, or install micromamba. {error}")
         })?;
     }
@@ -81,8 +79,7 @@ pub(crate) fn http_suite(arguments: &[&str]) -> TaskResult {
 pub(crate) fn redis_benchmark(arguments: &[&str]) -> TaskResult {
     let mut tests = with_binary("redis_programs::benchmark::", arguments)?;
     if arguments.is_empty() {
-        let mut build = cargo(["build", "--locked", "--package", "larder-server", "--release"]);
-        tests.env(BINARY_ENV, build_daemon(&mut build)?);
+        tests.env(BINARY_ENV, build_daemon(&mut cargo(BUILD_DAEMON))?);
     }
     run(&mut tests)
 }

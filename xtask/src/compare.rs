@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use crate::{
     TaskResult, clients,
     command::{cargo, run, run_to_stderr},
+    dist::BUILD_DAEMON,
     needs,
 };
 
@@ -14,9 +15,6 @@ pub(crate) const COMPARE_MANIFEST: &str = "crates/bench/compare/Cargo.toml";
 /// Cargo arguments for an unoptimized build of the comparisons. It shares many dependencies with the tests' build.
 pub(crate) const COMPARISONS: [&str; 6] =
     ["--locked", "--no-default-features", "--target-dir", "target", "--manifest-path", COMPARE_MANIFEST];
-
-/// Builds the daemon for the comparisons of clusters.
-const BUILD_DAEMON: [&str; 5] = ["build", "--release", "--locked", "--package", "larder-server"];
 
 /// Runs a comparison. The comparisons have their own workspace, so the other systems are only built for them. Prints
 /// nothing to stdout itself, because the output may be JSON.

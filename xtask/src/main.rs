@@ -81,6 +81,7 @@ Before a release
   upgrade   restart clusters of the previous release, or of LARDER_OLD_BINARY, node by node into this one
   package   [--contents]: package the crates and build programs from them, or only check the archives
   dist      [--binary FILE]: make the archive, the Debian package and their checksums in target/dist
+            --pgo: the same with profile-guided optimization, which builds the daemon twice
   deploy    [debian|chart|sizing]: test the Debian package, the Helm chart and the manual's formulas for memory
 ";
 
@@ -116,6 +117,7 @@ fn main() -> ExitCode {
         ["package"] => package::build_and_install(),
         ["package", "--contents"] => Steps::new().step("packages", package::check_contents).finish(),
         ["dist"] => Steps::new().step("dist", dist::build_and_pack).finish(),
+        ["dist", "--pgo"] => Steps::new().step("dist", dist::build_with_pgo_and_pack).finish(),
         ["dist", "--binary", file] => {
             Steps::new().step("dist", || dist::pack(file.as_ref(), "dist").map(drop)).finish()
         }

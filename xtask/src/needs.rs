@@ -3,7 +3,7 @@
 //! Missing software is installed if that needs no interaction. Otherwise it is reported, and its tests are skipped.
 //! Under [`CI`], skipping installable software is an error.
 
-use std::{collections::BTreeSet, env, fmt, process::Command};
+use std::{collections::BTreeSet, env, fmt, path::Path, process::Command};
 
 use crate::{
     TaskResult,
@@ -310,6 +310,18 @@ pub(crate) const REDIS_TRIALS: &[Prerequisite] = &[
     },
 ];
 
+/// The prerequisites of the training load for profile-guided optimization.
+pub(crate) const TRAINING: &[Prerequisite] = &[
+    Prerequisite { used_by: "the training load", ..WRK },
+    Prerequisite {
+        name: "redis-benchmark",
+        probe: "redis-benchmark --version",
+        debian_packages: &["redis-tools"],
+        older_release: None,
+        used_by: "the training load",
+    },
+];
+
 pub(crate) const DPKG: Prerequisite = Prerequisite {
     name: "dpkg",
     probe: "dpkg-deb --version && dpkg-shlibdeps --version && strip --version",
@@ -340,6 +352,13 @@ pub(crate) const PACKAGE_TOOLS: &[Prerequisite] = &[
 
 /// The prerequisites of the chart's tests that Debian has.
 pub(crate) const CHART_TOOLS: &[Prerequisite] = &[BUBBLEWRAP, ETCD, PROMTOOL, CURL];
+
+/// Installs programs that Debian lacks under `prefix`, with micromamba.
+pub(crate) fn install_from_conda_forge(prefix: &Path, packages: &[&str]) -> TaskResult {
+    let mut install = Command::new("micromamba");
+    install.args(["create", "--yes", "--quiet", "--channel", "conda-forge", "--prefix"]).arg(prefix);
+    run_to_stderr(install.args(packages))
+}
 
 /// Returns the names by which tests ask for prerequisites.
 pub(crate) fn names() -> impl Iterator<Item = &'static str> {

@@ -1,6 +1,6 @@
 //! `deploy`: runs the tests of the packages, the Helm chart and the sizing formulas, with a debug build.
 
-use std::{env, process::Command};
+use std::env;
 
 use super::{build_test_daemon, pack};
 use crate::{
@@ -30,9 +30,7 @@ pub(crate) fn chart() -> TaskResult {
     let prefix = workspace::root().join("target/needs/kubernetes");
     let bin = prefix.join("bin");
     if !KUBERNETES.iter().all(|(program, _)| bin.join(program).exists() || succeeds(&format!("command -v {program}"))) {
-        let mut install = Command::new("micromamba");
-        install.args(["create", "--yes", "--quiet", "--channel", "conda-forge", "--prefix"]).arg(&prefix);
-        run(install.args(KUBERNETES.map(|(_, package)| package))).map_err(|error| {
+        needs::install_from_conda_forge(&prefix, &KUBERNETES.map(|(_, package)| package)).map_err(|error| {
             format!(
                 "Put helm, kubectl, kube-apiserver and kube-controller-manager on PATH, or install micromamba. {error}"
             )

@@ -2,6 +2,7 @@
 
 pub(crate) mod check;
 mod licences;
+mod pgo;
 mod release_check;
 
 use std::{
@@ -19,6 +20,9 @@ use crate::{
 };
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// Cargo arguments for the daemon's release build.
+pub(crate) const BUILD_DAEMON: [&str; 5] = ["build", "--release", "--locked", "--package", "larder-server"];
 
 const UNIT: &str = "lib/systemd/system/larder.service";
 
@@ -56,8 +60,12 @@ const MODE: &str = "u=rwX,go=rX";
 
 pub(crate) fn build_and_pack() -> TaskResult {
     needs::DPKG.require()?;
-    let binary = build_daemon(&mut cargo(["build", "--release", "--locked", "--package", "larder-server"]))?;
-    pack(&binary, "dist").map(drop)
+    pack(&build_daemon(&mut cargo(BUILD_DAEMON))?, "dist").map(drop)
+}
+
+pub(crate) fn build_with_pgo_and_pack() -> TaskResult {
+    needs::DPKG.require()?;
+    pack(&pgo::build()?, "dist").map(drop)
 }
 
 /// Replaces `folder` in cargo's target directory with the archive, the package and `SHA256SUMS`. Returns its path.

@@ -10,6 +10,7 @@ mod packages;
 mod pods;
 mod sandbox;
 mod sizing;
+mod training;
 
 use std::time::Duration;
 
