@@ -11,6 +11,8 @@ pub(in crate::group) struct Cutoff {
     /// The number of the last view in which all members have reported their clocks.
     pub(in crate::group) agreed_under: Option<u64>,
     began_at: Moment,
+    /// The wall clock at that moment. Just after a pause, timestamps can lag far behind it (V2).
+    began_wall_ms: u64,
     /// The timestamp of the first attempt, plus as much as that was ahead of this node's clock.
     with_lead: HybridTime,
     /// When the caller stopped waiting. What it has written since must stay, unless a clock has leapt.
@@ -22,7 +24,8 @@ impl Cutoff {
         let time = cluster.next_version().reading();
         let lead_ms = time.wall_ms().saturating_sub(cluster.identity().time_ms());
         let with_lead = HybridTime::before(time.wall_ms() + lead_ms, Duration::ZERO);
-        Self { time, agreed_under: None, began_at: cluster.now(), with_lead, limit: None }
+        let began_wall_ms = cluster.clock().wall_ms();
+        Self { time, agreed_under: None, began_at: cluster.now(), began_wall_ms, with_lead, limit: None }
     }
 
     /// Records that the caller no longer waits.
@@ -38,7 +41,7 @@ impl Cutoff {
         let estimate = HybridTime::before(reading.wall_ms() + 1, elapsed).min(reading);
         // A clock that is this far ahead has been corrected since, and its timestamps stood still until its node
         // noticed that. Both the estimate and the limit would then spare values from before the first attempt.
-        if estimate.wall_ms() > self.time.wall_ms() + READING_AHEAD_MS_MAX {
+        if estimate.wall_ms() > self.time.wall_ms().max(self.began_wall_ms) + READING_AHEAD_MS_MAX {
             self.time = reading;
             return;
         }
@@ -59,6 +62,7 @@ impl Cutoff {
             time: self.time.max(other.time),
             agreed_under: self.agreed_under.min(other.agreed_under),
             began_at: self.began_at.max(other.began_at),
+            began_wall_ms: self.began_wall_ms.max(other.began_wall_ms),
             with_lead: self.with_lead.max(other.with_lead),
             limit: self.limit.max(other.limit),
         }
