@@ -25,7 +25,11 @@ pub(in crate::group::copies) async fn collect_late_reply(parts: &CopyParts, memb
     // The values of an owner that is still running return in a merge (M1).
     let view = parts.cluster.view();
     let listed = view.members().iter().map(|member| parts.cluster.runs().incarnation_of(member));
-    let running: Vec<_> = listed.chain([found.incarnation, parts.cluster.identity().incarnation()]).collect();
+    let mut running: Vec<_> = listed.chain([found.incarnation, parts.cluster.identity().incarnation()]).collect();
+    // So do those of a node on the same side of a split as `member`, which this node has yet to list again.
+    let is_split = parts.cluster.runs().silent_departures().contains(member);
+    let on_its_side = found.members.iter().filter(|(name, _)| is_split && !view.lists(name));
+    running.extend(on_its_side.map(|(_, incarnation)| *incarnation));
     let is_lost =
         |known: &&AnnouncedLabel| known.stage == LabelStage::InUse && !running.contains(&known.label.id.incarnation());
     let had_values = SlotSet::union_of(found.announced.iter().filter(is_lost).map(|known| &known.slots));

@@ -147,8 +147,9 @@ fn wait_max(
 ///
 /// A next owner that keeps no copies would not search, and one that has not replied may be such a node.
 fn leave_to_next_owner(parts: &CopyParts, id: ArrivalId, replies: &MemberReplies) {
-    let will_search = |claimer: Arc<str>| replies.found().any(|(name, _)| *name == claimer);
-    let is_left = |slot: &Slot| parts.ownership.likely_serving_peer(*slot).is_none_or(will_search);
+    let view = parts.cluster.view();
+    let may_need_search = |claimer: Arc<str>| view.lists(&claimer) && replies.found().all(|(name, _)| *name != claimer);
+    let is_left = |slot: &Slot| !parts.ownership.likely_serving_peer(*slot).is_some_and(may_need_search);
     let released = parts.contents.arriving(id).intersection(&parts.contents.released());
     let released: SlotSet = released.iter().filter(is_left).collect();
     parts.contents.end(&released, |key| parts.cache.slot_of(key), |_| {});
