@@ -58,6 +58,8 @@ struct SetAside {
     values: Vec<(Hit, EvictionRank)>,
     /// The labels of the copies that have confirmed this node's last writes.
     labels: SlotsBy<CopyLabel>,
+    /// The labels of the complete copies from which this node has restored the slots.
+    restored: SlotsBy<CopyLabel>,
     until: Moment,
 }
 
@@ -74,6 +76,7 @@ pub(super) struct OtherSide {
     /// See [`ChangePage::since_view`].
     pub(super) since_view: Option<(u64, Duration)>,
     restored: Vec<(CopyLabel, SlotSet)>,
+    confirming: Vec<(CopyLabel, SlotSet)>,
 }
 
 impl SplitMerger {
@@ -150,6 +153,9 @@ impl SplitMerger {
         for (label, slots) in self.copies.iter().flat_map(|copies| copies.own_labels(&slots)) {
             set_aside.labels.assign(&slots, Some(label));
         }
+        for (label, slots) in self.copies.iter().flat_map(|copies| copies.restored_from(&slots)) {
+            set_aside.restored.assign(&slots, Some(label));
+        }
         set_aside.slots.insert_all(&slots);
         set_aside.until = self.cache.now() + SET_ASIDE_TIME;
     }
@@ -161,10 +167,8 @@ impl SplitMerger {
             all.slots.remove_all(slots);
             taken.values = all.values.extract_if(.., |(hit, _)| slots.contains(hit.meta().slot)).collect();
             all.values.shrink_to_fit();
-            for (label, slots) in all.labels.within(slots) {
-                taken.labels.assign(&slots, Some(label));
-            }
-            all.labels.assign(slots, None);
+            taken.labels = take_labels(&mut all.labels, slots);
+            taken.restored = take_labels(&mut all.restored, slots);
         }
         taken
     }
@@ -180,7 +184,8 @@ impl SplitMerger {
     /// Answers [`MoveOp::Changes`].
     pub(super) fn report_changes(&self, slots: &SlotSet, after: Option<&Key>) -> ChangePage {
         let restored = self.copies.iter().flat_map(|copies| copies.restored_from(slots)).collect();
-        ChangePage { restored, ..self.record.page(slots, after) }
+        let confirming = self.copies.iter().flat_map(|copies| copies.final_labels(slots)).collect();
+        ChangePage { restored, confirming, ..self.record.page(slots, after) }
     }
 
     /// Prepares the `slots` that `from` has just released under `term`, before this node serves them. `has_changes`
@@ -200,13 +205,18 @@ impl SplitMerger {
             }
         };
         self.record.replace(slots, &theirs.changes);
-        let contested = mine.slots.difference(&restored_whole(&mine, &theirs));
+        // A side that has restored the other's last copy has all acknowledged writes of both.
+        let contested = mine.slots.difference(&with_same_label(&mine.labels, &theirs.restored));
         if contested.is_empty() {
             return;
         }
         // The changes below have to be noted as writes of this arrival.
         let held = self.ownership.slots().held_since(&contested, term);
         self.moves.expect_release(from, term, &held);
+        let only_mine = with_same_label(&mine.restored, &theirs.confirming).intersection(&contested);
+        let kept =
+            self.merge_onto_mine(from, term, &only_mine, (&mine, &own_changes), &RecordedChanges::default()).await;
+        let contested = contested.difference(&kept);
         let (own_base, their_base) = self.choose_bases(&contested, &own_changes, &theirs.changes);
         let merged = self.merge_onto_mine(from, term, &own_base, (&mine, &own_changes), &theirs.changes).await;
         self.merge_onto_theirs(term, &their_base, (&mine, &own_changes));
@@ -348,7 +358,12 @@ pub(super) async fn ask_for_changes(
             for (takeover, slots) in page.takeovers {
                 side.changes.takeovers.assign(&slots, Some(takeover));
             }
-            return Ok(OtherSide { restored: page.restored, since_view: page.since_view, ..side });
+            return Ok(OtherSide {
+                restored: page.restored,
+                confirming: page.confirming,
+                since_view: page.since_view,
+                ..side
+            });
         }
         if side.changes.keys.len() == known || side.changes.keys.len() > RECORDED_KEYS_MAX {
             return Err(CallFailure::malformed("the list of changed keys does not end"));
@@ -388,9 +403,18 @@ pub(super) async fn store_again(
     kept
 }
 
-/// Returns the slots that the other node has restored from this node's last copy. It has all acknowledged writes then.
-fn restored_whole(mine: &SetAside, theirs: &OtherSide) -> SlotSet {
-    let same = theirs.restored.iter().filter_map(|(label, slots)| Some(mine.labels.get(label)?.intersection(slots)));
+fn take_labels(all: &mut SlotsBy<CopyLabel>, slots: &SlotSet) -> SlotsBy<CopyLabel> {
+    let mut taken = SlotsBy::default();
+    for (label, slots) in all.within(slots) {
+        taken.assign(&slots, Some(label));
+    }
+    all.assign(slots, None);
+    taken
+}
+
+/// Returns the slots for which both sides name the same copy.
+fn with_same_label(mine: &SlotsBy<CopyLabel>, theirs: &[(CopyLabel, SlotSet)]) -> SlotSet {
+    let same = theirs.iter().filter_map(|(label, slots)| Some(mine.get(label)?.intersection(slots)));
     same.fold(SlotSet::default(), |all, slots| all.union(&slots))
 }
 

@@ -101,6 +101,8 @@ pub struct ChangePage {
     pub takeovers: Vec<(SplitPoint, SlotSet)>,
     /// The copies from which the responder has restored slots.
     pub restored: Vec<(CopyLabel, SlotSet)>,
+    /// The copies that have confirmed the responder's last writes.
+    pub confirming: Vec<(CopyLabel, SlotSet)>,
     /// In a group with an origin, the digest of the view under which the responder began its record, and how long ago
     /// that was (M2).
     pub since_view: Option<(u64, Duration)>,

@@ -207,6 +207,7 @@ fn reply_of_source(op: &MoveOp) -> MoveReply {
             since_view: Some((7, Duration::from_secs(6))),
             member_for: Some(Duration::from_secs(9)),
             restored: vec![(label, sample_slots())],
+            confirming: vec![(label, sample_slots()); 2],
             keys: vec![make_key(b"k")],
             has_more: true,
         }),

@@ -215,6 +215,12 @@ impl GroupCopies {
         self.0.history.lock().opened.within(slots)
     }
 
+    /// Like [`own_labels`](Self::own_labels) for released slots, but without those in which a write may yet be confirmed
+    /// under a later label.
+    pub(super) fn final_labels(&self, slots: &SlotSet) -> Vec<(CopyLabel, SlotSet)> {
+        self.own_labels(&slots.difference(&self.0.tenures.being_written(slots)))
+    }
+
     /// Returns the complete copies from which this node has restored some of `slots`.
     pub(super) fn restored_from(&self, slots: &SlotSet) -> Vec<(CopyLabel, SlotSet)> {
         self.0.history.lock().restored.within(slots)

@@ -182,6 +182,9 @@ impl CopyParts {
         // begin an empty one whose label ends the complete copy on the previous owner.
         self.contents.wait_until_planned(id).await;
         if fetched.is_none() {
+            // A merge must not take these slots for complete (M1).
+            let unrestored = self.contents.arriving(id);
+            self.history.lock().restored.assign(&unrestored, None);
             self.check_not_replaced().await;
         }
         let slots = self.cache.slots_in_use(&self.contents.arriving(id));

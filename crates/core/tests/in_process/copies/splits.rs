@@ -274,6 +274,24 @@ async fn minority_that_has_removed_its_successors_early_does_not_restore_what_th
 }
 
 #[tokio::test(start_paused = true)]
+async fn joiner_that_has_restored_the_slots_of_a_member_that_it_never_listed_keeps_its_writes() {
+    let mut split = Split::start(open).await;
+    let side = [0, 1, 3];
+    split.mesh.cut_off(2);
+    split.mesh.add_node(&mut split.cluster, listed(&side), open);
+    split.mesh.connect(&side);
+    // The others still list node 2, so none of them takes its slots over and passes a record on.
+    split.cluster.change_views(&[0, 1], &listed(&[0, 1, 2, 3]));
+    sleep(FAILOVER_TIME).await;
+    split.cluster.change_views(&side, &listed(&side));
+    sleep(MERGE_TIME).await;
+    split.cluster.put_all(3, "new").await;
+
+    split.heal().await;
+    split.cluster.assert_all(0, "new").await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn joiner_that_is_replaced_before_its_values_arrive_gets_them_from_its_successors() {
     let mut split = Split::start(open).await;
     let all = [0, 1, 2, 3];

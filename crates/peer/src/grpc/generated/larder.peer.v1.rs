@@ -1944,6 +1944,9 @@ pub struct ChangeLists {
     /// The copies from which the responder has restored slots.
     #[prost(message, repeated, tag = "2")]
     pub restored: ::prost::alloc::vec::Vec<KnownCopy>,
+    /// The copies that have confirmed the responder's last writes.
+    #[prost(message, repeated, tag = "3")]
+    pub confirming: ::prost::alloc::vec::Vec<KnownCopy>,
 }
 /// Slots that a node has taken without a release.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -86,14 +86,19 @@ impl Format for proto::Changes {
     type Core = ChangePage;
     type Wire = Self;
 
-    fn encode(ChangePage { takeovers, restored, keys, has_more, since_view, member_for }: &ChangePage) -> Self {
-        let restored = restored.iter().map(|(label, slots)| proto::KnownCopy {
+    fn encode(
+        ChangePage { takeovers, restored, confirming, keys, has_more, since_view, member_for }: &ChangePage,
+    ) -> Self {
+        let encode_copy = |(label, slots): &(_, _)| proto::KnownCopy {
             label: Label::encode(label),
             slots: SlotNumbers::encode(slots),
             ..proto::KnownCopy::default()
-        });
-        let takeovers = Vec::<proto::SplitPoint>::encode(takeovers);
-        let lists = proto::ChangeLists { takeovers, restored: restored.collect() };
+        };
+        let lists = proto::ChangeLists {
+            takeovers: Vec::<proto::SplitPoint>::encode(takeovers),
+            restored: restored.iter().map(encode_copy).collect(),
+            confirming: confirming.iter().map(encode_copy).collect(),
+        };
         Self {
             lists: prost::Message::encode_to_vec(&lists).into(),
             keys: PageKeys::encode(keys),
@@ -107,11 +112,15 @@ impl Format for proto::Changes {
     fn parse(
         Self { lists, keys, has_more, since_view, record_age_ms, member_for_ms }: Self,
     ) -> Result<ChangePage, Error> {
-        let proto::ChangeLists { takeovers, restored } = parse_counted(lists, 2 * SLOT_SETS_MAX)?;
-        let restored = Vec::<proto::KnownCopy>::parse(restored)?;
+        let proto::ChangeLists { takeovers, restored, confirming } = parse_counted(lists, 3 * SLOT_SETS_MAX)?;
+        let parse_copies = |copies| {
+            let copies = Vec::<proto::KnownCopy>::parse(copies)?;
+            Ok::<_, Error>(copies.into_iter().map(|copy| (copy.label, copy.slots)).collect())
+        };
         Ok(ChangePage {
             takeovers: Vec::<proto::SplitPoint>::parse(takeovers)?,
-            restored: restored.into_iter().map(|copy| (copy.label, copy.slots)).collect(),
+            restored: parse_copies(restored)?,
+            confirming: parse_copies(confirming)?,
             keys: PageKeys::parse(keys)?,
             has_more,
             since_view: since_view.zip(Some(Millis::parse(record_age_ms)?)),
