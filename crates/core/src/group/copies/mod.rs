@@ -215,8 +215,8 @@ impl GroupCopies {
         self.0.history.lock().opened.within(slots)
     }
 
-    /// Like [`own_labels`](Self::own_labels) for released slots, but without those in which a write may yet be confirmed
-    /// under a later label.
+    /// Like [`own_labels`](Self::own_labels) for released slots, but without those in which a write may yet be
+    /// confirmed under a later label.
     pub(super) fn final_labels(&self, slots: &SlotSet) -> Vec<(CopyLabel, SlotSet)> {
         self.own_labels(&slots.difference(&self.0.tenures.being_written(slots)))
     }

@@ -324,8 +324,8 @@ impl LockWatch {
         }
     }
 
-    /// Learns the runs of a static list from whichever member answers first. Without that, this node would have to assume
-    /// for a minute that each silent member has had a run that nobody has seen.
+    /// Learns the runs of a static list from whichever member answers first. Without that, this node would have to
+    /// assume for a minute that each silent member has had a run that nobody has seen.
     async fn merge_any_ledger(&self, view: &View) {
         let asked_at = self.cluster.now();
         let replies = fan_out(view.peers(), |peer| self.call(peer, WatchCall::Survey));
