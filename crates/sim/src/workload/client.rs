@@ -36,6 +36,7 @@ struct ClientState {
     operations: Vec<Operation>,
     refusals: Vec<usize>,
     marks: Vec<(usize, Mark)>,
+    invalidations: Vec<usize>,
     open_invalidations: Vec<usize>,
     last_id: WriteId,
     rng: Rng,
@@ -53,6 +54,7 @@ impl KeyClient {
             operations: Vec::new(),
             refusals: Vec::new(),
             marks: Vec::new(),
+            invalidations: Vec::new(),
             open_invalidations: Vec::new(),
             last_id: 0,
             rng: world.rng(),
@@ -98,7 +100,9 @@ impl KeyClient {
     }
 
     pub(super) fn open_invalidation(&self, index: usize) {
-        self.state.lock().open_invalidations.push(index);
+        let mut state = self.state.lock();
+        state.invalidations.push(index);
+        state.open_invalidations.push(index);
     }
 
     pub(super) fn close_invalidation(&self, index: usize) {
@@ -157,6 +161,7 @@ impl KeyClient {
             operations: state.operations.clone(),
             refusals: state.refusals.clone(),
             marks: state.marks.clone(),
+            invalidations: state.invalidations.clone(),
             open_invalidations: state.open_invalidations.clone(),
             has_recovered,
         }

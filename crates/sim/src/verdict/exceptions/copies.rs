@@ -159,10 +159,12 @@ impl Exceptions<'_> {
                 let mut keepers = self.recent_owners(key, &(other.period.start..at));
                 let copies = self.copies_at(key.slot(), other.period.start);
                 keepers.extend(copies.backups);
+                let is_removed = |node: &usize| self.is_removed_by(&keepers, *node, &(other.period.start..at));
+                let has_lost_keeper = keepers.iter().filter(|node| other.removes(**node)).any(is_removed);
                 let hits_copy = comes_between(other.fault, &keepers) || !copies.unprotected.is_empty();
                 let is_short_stall = self.world.plan.min_members > 1
                     && other.kind != FailureKind::Stop
-                    && !self.removals.iter().any(|removal| removal.contains(&at))
+                    && !has_lost_keeper
                     && other.length().min(at.saturating_sub(other.period.start)) < PROTECTED_STALL;
                 other.period != failure.period
                     && hits_copy

@@ -122,6 +122,14 @@ impl Exceptions<'_> {
         self.removals.iter().any(|removal| felt.contains(&removal.start))
     }
 
+    /// Returns whether one of `viewers` adopted a view without `member` during `period`.
+    pub(super) fn is_removed_by(&self, viewers: &BTreeSet<usize>, member: usize, period: &Period) -> bool {
+        self.timeline.iter().any(|(at, event)| {
+            let Event::View { node, members, .. } = event else { return false };
+            period.contains(at) && viewers.contains(node) && members.iter().all(|it| it.0 != member)
+        })
+    }
+
     /// Returns whether `failure` can have taken the key from its owner. A node that is only paused or cut off keeps its
     /// keys until it is removed, and "a static list never removes a node".
     pub(super) fn may_displace(&self, key: &KeyHistory, failure: &NodeFailure) -> bool {

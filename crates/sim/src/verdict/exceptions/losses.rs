@@ -79,7 +79,8 @@ impl Exceptions<'_> {
         }
         // One that has succeeded was repeated too if its first reply was lost, and a skew lets both attempts remove.
         for skew in self.periods_of(|fault| matches!(fault, Fault::Skew { .. })) {
-            let removals = key.operations.iter().filter(|it| it.op == OpKind::Delete).map(Operation::period);
+            let invalidations = key.invalidations.iter().map(|index| &key.operations[*index]);
+            let removals = invalidations.filter(|it| it.op == OpKind::Delete).map(Operation::period);
             let repeated = removals.filter(|it| it.end - it.start >= FIRST_ATTEMPT_TIME_MIN);
             losses.extend(repeated.filter(|it| overlap(it, &until_recovered(&skew))));
         }
