@@ -1,5 +1,5 @@
-//! Opens data directories that earlier releases have written. Each folder here is named after a release's commit, and
-//! must never be written again.
+//! Opens data directories that earlier releases have written. Each folder here is named after a release's commit or
+//! version, and must never be written again.
 
 use std::{fs, path::Path};
 
@@ -29,7 +29,7 @@ fn copy_of(fixture: &str) -> TempDir {
 /// the group `warm` held `kept` under `k`.
 #[tokio::test]
 async fn data_directory_of_every_release_opens_whole() {
-    for release in ["02def45", "9b86166b", "7f0db8ae", "01d9d29a", "ed62ee17"] {
+    for release in ["02def45", "9b86166b", "7f0db8ae", "01d9d29a", "ed62ee17", "3deaf58a"] {
         let (dir, sink) = (copy_of(release), Sink::start().await);
         let has_snapshot = dir.path().join("data/snapshot").exists();
         sink.set("gone", "row");
@@ -47,17 +47,21 @@ async fn data_directory_of_every_release_opens_whole() {
     }
 }
 
-/// The proxy had served a page with a lifetime of decades to a client that accepts gzip.
+/// The proxy had served a page with a lifetime of decades to a client that accepts gzip. Where the release has rules,
+/// the page bears the stamp of one.
 #[tokio::test]
 async fn compressed_page_in_a_snapshot_is_served_in_both_encodings() {
-    let (dir, upstream) = (copy_of("ed62ee17-pages"), ReservedPort::reserve());
-    let proxy = format!("[proxy]\nlisten = '127.0.0.1:0'\nupstream = 'http://{}'\n", upstream.address());
-    let daemon =
-        Daemon::start(&config_with_data(dir.path(), &format!("{proxy}[groups.pages]\nwarm_restart = true"))).await;
-    let get = async |encoding| {
-        let headers = [("accept-encoding", encoding)];
-        send_request(daemon.proxy_address.unwrap(), request(http::Method::GET, "/page", &headers, "")).await.unwrap()
-    };
-    assert_eq!(get("identity").await.text(), "<p>A page.</p>\n".repeat(200));
-    assert_eq!(get("gzip").await.header("content-encoding"), "gzip");
+    let rule = "bypass_cookies = ['session']\n[[proxy.rules]]\npaths = ['/page']\nignore_cookies = ['theme']\n";
+    for (release, rules) in [("ed62ee17", ""), ("3deaf58a", rule), ("0.1.1", rule)] {
+        let (dir, upstream) = (copy_of(&format!("{release}-pages")), ReservedPort::reserve());
+        let proxy = format!("[proxy]\nlisten = '127.0.0.1:0'\nupstream = 'http://{}'\n{rules}", upstream.address());
+        let daemon =
+            Daemon::start(&config_with_data(dir.path(), &format!("{proxy}[groups.pages]\nwarm_restart = true"))).await;
+        let get = async |encoding| {
+            let page = request(http::Method::GET, "/page", &[("accept-encoding", encoding)], "");
+            send_request(daemon.proxy_address.unwrap(), page).await.unwrap()
+        };
+        assert_eq!(get("identity").await.text(), "<p>A page.</p>\n".repeat(200), "{release}");
+        assert_eq!(get("gzip").await.header("content-encoding"), "gzip", "{release}");
+    }
 }
