@@ -52,7 +52,7 @@ pub(crate) struct ChurnOptions {
     /// The initial number of nodes.
     #[arg(long, value_delimiter = ',', default_values_t = Scaled::new(&[3, 5, 9][..], &[2]).get().to_vec())]
     nodes: Vec<usize>,
-    #[arg(long, value_delimiter = ',', value_enum, default_values_t = Scaled::new(Event::value_variants(), &[Event::Join]).get().to_vec())]
+    #[arg(long, value_delimiter = ',', value_enum, default_values_t = Scaled::new(Event::value_variants(), &[Event::Rolling]).get().to_vec())]
     events: Vec<Event>,
     #[arg(long, default_value_t = Scaled::new(20_000, 200).get())]
     keys: usize,

@@ -41,7 +41,7 @@ type SizedKey = (String, usize);
 
 /// Returns the groups' part of a node's configuration.
 pub(super) fn config(host: &str) -> String {
-    // From `docs/operating/production.md`.
+    // From `docs/operating/sizing.md`.
     let entries = (0..SESSIONS_LEN).map(session).chain((0..BRIEF_KEYS_LEN).map(brief));
     let total: usize = entries.map(|(key, len)| (key.len() + len) * 5 / 4 + 100).sum();
     let capacity = total * 11 / 10 / (NODES_LEN - 1);
