@@ -96,10 +96,10 @@ fn skip_arguments(names: &[String]) -> Vec<String> {
     names.iter().flat_map(|name| ["--skip".into(), name.clone()]).collect()
 }
 
-/// Returns a command for the daemon's tests, except those that `LARDER_WITHOUT` rules out. Append filters to it.
-pub(crate) fn daemon_tests() -> TaskResult<Command> {
+/// Returns a command for the daemon's tests, except those that `without` rules out. Append filters to it.
+pub(crate) fn daemon_tests(without: &SkipList) -> TaskResult<Command> {
     let (target, mut command) = (["--test", "daemon"], cargo(["test"]));
-    let skipped = SetApart::find(&target, Level::Full, &SkipList::from_env())?.skipped;
+    let skipped = SetApart::find(&target, Level::Full, without)?.skipped;
     command.args(WORKSPACE).args(target).args(["--", "--include-ignored"]).args(skip_arguments(&skipped));
     Ok(command)
 }

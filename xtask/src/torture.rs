@@ -4,7 +4,7 @@ use crate::{
     TaskResult,
     command::run,
     fuzz::parse_seconds_and_seed,
-    needs::SkipList,
+    needs::{self, SkipList},
     suite::{daemon_tests, tests_in},
 };
 
@@ -37,8 +37,9 @@ const RESTARTS: u64 = 20;
 pub(crate) fn torture(arguments: &[&str]) -> TaskResult {
     let (seconds, seed) = parse_seconds_and_seed(arguments)?;
     let seconds = seconds.unwrap_or(DEFAULT_TORTURE_SECONDS);
+    let without = install_servers()?;
     let torture = |arguments: &[&str]| {
-        let mut command = daemon_tests()?;
+        let mut command = daemon_tests(&without)?;
         command.arg("--nocapture").args(arguments);
         command.env("LARDER_TORTURE_SECONDS", seconds.div_ceil(TIMED_TEST_COUNT).to_string());
         command.env("LARDER_TORTURE_ROUNDS", (seconds * ROUNDS).div_ceil(DEFAULT_TORTURE_SECONDS).to_string());
@@ -67,13 +68,21 @@ pub(crate) fn torture(arguments: &[&str]) -> TaskResult {
 /// always wait a minute, until the locks are granted again.
 pub(crate) fn outages(arguments: &[&str]) -> TaskResult {
     let (seconds, _) = parse_seconds_and_seed(arguments)?;
-    let mut command = daemon_tests()?;
+    let without = install_servers()?;
+    let mut command = daemon_tests(&without)?;
     command.args(["registries::", "outage::", "--nocapture", "--test-threads=1"]);
     command.env("LARDER_OUTAGE_SECONDS", seconds.unwrap_or(OUTAGE_SECONDS).to_string());
     run(&mut command)?;
-    let (mut locks, without) = (tests_in("locks::owners::", &[]), SkipList::from_env());
+    let mut locks = tests_in("locks::owners::", &[]);
     for registry in ["etcd", "consul"].into_iter().filter(|name| without.has_name(name)) {
         locks.arg(format!("--skip=by_{registry}"));
     }
     run(&mut locks)
+}
+
+/// Installs what `test` would, which may not have run in this clone. Returns what the tests must do without.
+fn install_servers() -> TaskResult<SkipList> {
+    let mut without = SkipList::default();
+    needs::install_for_tests(&mut without)?;
+    Ok(without)
 }
