@@ -58,9 +58,10 @@ pub struct WindowCounts {
 }
 
 impl WindowCounts {
-    /// Returns the fraction of gets that caused no load.
+    /// Returns the fraction of gets that caused no load. A get and its load can be counted in different windows, so a
+    /// window without hits may have more loads than gets.
     pub fn hit_ratio(self) -> f64 {
-        1.0 - self.loads as f64 / self.gets.max(1) as f64
+        (1.0 - self.loads as f64 / self.gets.max(1) as f64).max(0.0)
     }
 }
 
