@@ -27,8 +27,8 @@ pub use crate::{
         AnnouncedLabel, BackupOp, BackupReply, BackupStatus, ChangePage, CopyLabel, CopyReceipt, CopyStart, CopyUpdate,
         Coverage, EntryPage, FoundCopies, HandedCopy, HeldSlots, KnownCopy, LabelStage, LinkReport, LockPromise,
         LockReport, LogPosition, MarksPage, MoveOp, MoveReply, PAGE_ENTRIES_MAX, PAGE_LEN, PageRequest, PeerEntry,
-        RecordsPage, RunEnd, RunReport, SMALL_VALUE_LEN_MAX, ServedSlots, SourceId, SplitPoint, StopStatus, Testimony,
-        WatchCall,
+        RecordsPage, RunEnd, RunReport, SMALL_VALUE_LEN_MAX, SaltedSource, ServedSlots, SourceId, SplitPoint,
+        StopStatus, Testimony, WatchCall,
     },
     node::{
         consent_log_failure,

@@ -256,13 +256,21 @@ impl<'a> GroupBuilder<'a> {
         self
     }
 
-    /// Sets how long a value stays fresh, counted from the start of its load. By default, a value stays fresh until it
-    /// is evicted or invalidated.
+    /// Sets how long a value stays fresh, counted from the start of its load. The default is five minutes, but a value
+    /// that is put into a group without a loader stays until it is evicted or invalidated.
     ///
     /// Each value's ttl is shortened at random by up to 10%, so that values loaded together do not expire together. For
     /// exact ttls, [configure](Self::configure) a [`ttl_jitter`](GroupConfig::ttl_jitter) of 0.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.settings.config.ttl = Some(ttl);
+        self
+    }
+
+    /// Keeps loaded and filled values until they are evicted or invalidated, in the place of a [`ttl`](Self::ttl). A
+    /// missed invalidation is then never repaired, so this suits values that don't change.
+    pub fn never_expire(mut self) -> Self {
+        self.settings.config.ttl = None;
+        self.settings.config.never_expires = true;
         self
     }
 

@@ -7,6 +7,10 @@ use crate::{Error, ErrorKind, origin::OriginLimits, store::Policy};
 /// The maximum `hot_lease`. It bounds how stale a hot copy can be while the owner is unreachable.
 pub const HOT_LEASE_MAX: Duration = Duration::from_secs(60);
 
+/// The ttl of a loaded value if neither the group nor the origin gives it one. It bounds how long a missed invalidation
+/// is served.
+pub(super) const TTL_DEFAULT: Duration = Duration::from_secs(300);
+
 /// The consistency guarantee of a group.
 ///
 /// ```
@@ -60,14 +64,16 @@ pub struct GroupConfig {
     pub capacity_bytes: u64,
     /// The eviction policy.
     pub policy: Policy,
-    /// How long a value is fresh, counted from the start of its load. With `None` it stays fresh until evicted or
-    /// invalidated.
+    /// How long a value is fresh, counted from the start of its load. With `None`, a value that was loaded, filled or
+    /// put into a group with an origin gets five minutes, and any other value stays until it is evicted or invalidated.
     pub ttl: Option<Duration>,
+    /// Whether a `ttl` of `None` lets loaded and filled values stay until they are evicted or invalidated too.
+    pub never_expires: bool,
     /// The largest fraction (0.0 to 1.0) by which the group's or origin's ttl is randomly shortened, so that values
     /// loaded together do not expire together. A ttl passed to a put is not jittered.
     pub ttl_jitter: f64,
-    /// How long "not found" is cached. Zero disables negative caching. Any value but the default also limits the
-    /// lifetime that an HTTP origin gives a missing key.
+    /// How long "not found" is cached. Zero disables negative caching. It also limits the lifetime that an HTTP origin
+    /// gives a missing key, unless it has its default and the origin was told to respect `Cache-Control` in full.
     pub negative_ttl: Duration,
     /// How long past its ttl a value is served while it is refreshed in the background (RFC 5861).
     pub stale_while_revalidate: Duration,
@@ -100,6 +106,7 @@ impl Default for GroupConfig {
             capacity_bytes: 256 << 20,
             policy: Policy::default(),
             ttl: None,
+            never_expires: false,
             ttl_jitter: 0.1,
             negative_ttl: Duration::from_secs(5),
             stale_while_revalidate: Duration::ZERO,
@@ -132,7 +139,7 @@ impl GroupConfig {
         } else if !is_fraction(self.refresh_ahead) {
             "refresh_ahead must be from 0 to 1"
         } else if self.ttl == Some(Duration::ZERO) {
-            "ttl must be more than 0; leave it out to keep values until they are evicted"
+            "ttl must be more than 0; to keep values until they are evicted, use never_expire"
         } else if self.hard_timeout.is_zero() {
             "hard_timeout must be more than 0"
         } else if self.hot_lease > HOT_LEASE_MAX {
@@ -145,6 +152,13 @@ impl GroupConfig {
             return Ok(());
         };
         Err(Error::new(ErrorKind::Invalid, message))
+    }
+
+    /// Returns the ttl of a loaded or filled value that has no lifetime of its own, or `None` if it never expires.
+    #[must_use]
+    pub fn loaded_ttl(&self) -> Option<Duration> {
+        let default = (!self.never_expires).then_some(TTL_DEFAULT);
+        self.ttl.or(default)
     }
 
     #[inline]

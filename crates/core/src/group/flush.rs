@@ -2,7 +2,7 @@
 
 use std::{any::Any, sync::Arc};
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 
 use super::{
     cache::LocalCache,
@@ -12,8 +12,13 @@ use super::{
     parts::GroupParts,
 };
 use crate::{
-    Error, Key, Moment, Store, Update, UpdateError, cluster::Cluster, message::Settlement, origin::Origin,
-    ownership::SlotGate, ports::origin_store::Applied, stats::RequestResult,
+    Error, Key, Moment, Store, Update, UpdateError,
+    cluster::Cluster,
+    message::{Settled, Settlement},
+    origin::Origin,
+    ownership::SlotGate,
+    ports::origin_store::Applied,
+    stats::RequestResult,
 };
 
 pub(crate) struct FlushPath {
@@ -57,23 +62,30 @@ impl FlushPath {
         })
     }
 
-    /// Persists the outcomes of flushed writes, and invalidates the keys that the origin may not have taken.
+    /// Persists the outcomes of flushed writes, and invalidates the keys whose cached bytes the origin may not have.
     pub(super) async fn settle(&self, settlements: Vec<Settlement>) -> Result<(), Error> {
-        let rejected = self.journal.settle(settlements).await?;
+        let doubtful = self.journal.settle(settlements).await?;
         // Invalidate last. While the record exists, a get would cache it again.
-        for key in rejected {
-            self.invalidate_rejected_key(key).await;
-        }
+        join_all(doubtful.iter().map(|settlement| self.invalidate(settlement))).await;
         Ok(())
     }
 
-    /// Invalidates a key on all nodes because the origin did not accept the cached value.
-    async fn invalidate_rejected_key(&self, key: Key) {
+    /// Invalidates a key on all nodes, so that the next get returns what the origin has made of the write.
+    async fn invalidate(&self, Settlement { key, version, how }: &Settlement) {
         self.gate.wait_for_quorum().await;
+        let flushed =
+            self.cache.peek_main(key).filter(|hit| *how == Settled::Flushed && hit.meta().version == *version);
         let timeout = self.cache.config().hard_timeout;
         if let Err(error) = self.invalidations.invalidate_key(key.as_bytes(), KeyRemoval::PLAIN, timeout).await {
-            tracing::warn!(group = %self.cache.name(), %error, "a value that the origin rejected may still be cached");
+            tracing::warn!(group = %self.cache.name(), %error, "a value that the origin does not have may still be cached");
+            return;
         }
+        // If the origin has stored the bytes as they were put, the writer's version stays valid (V3).
+        self.cache.loads().with_key_locked(key, || {
+            if let Some(hit) = flushed.filter(|_| self.journal.newest_version(key).is_none()) {
+                self.cache.store().remember_version(&hit);
+            }
+        });
     }
 
     /// Wraps `store` so that its requests appear in this group's origin metrics.
@@ -138,11 +150,12 @@ impl Store for MeteredStore {
         Box::pin(async move {
             let timer = self.start_timer();
             let keys: Vec<Key> = updates.iter().map(|update| update.key.clone()).collect();
+            let reads_back = self.store.reads_back();
             let updates = updates.into_iter().map(|update| self.path.origin.as_spelled(update)).collect();
             let results = self.store.flush_and_confirm(updates).await;
             timer.finish(&results);
             let note = |(key, result): (Key, Result<Applied, UpdateError>)| {
-                if result? == Applied::Unconfirmed || self.path.origin.may_be_alias(&key) {
+                if result? == Applied::Unconfirmed || reads_back || self.path.origin.may_be_alias(&key) {
                     self.path.journal.invalidate_once_settled(key);
                 }
                 Ok(())

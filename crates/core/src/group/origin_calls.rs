@@ -15,7 +15,7 @@ use crate::{
     Change, Error, ErrorKind, Key, Update, Value, View,
     cluster::Cluster,
     flight::WaitError,
-    message::{PeerWrite, WriteOp},
+    message::{EntryPage, PeerWrite, SaltedSource, WriteOp},
     origin::{BreakerVerdict, CallPermit, LoadContext, LoadPermit, Origin, OriginCall, OriginLimits, OriginValue},
     ports::{loader::KeySpelling, origin_store::Applied},
     stats::OriginStats,
@@ -58,6 +58,23 @@ impl OriginCalls {
     /// Returns a hash of the loader's [definition](crate::Loader::definition).
     pub(super) fn definition_id(&self) -> Option<u64> {
         Some(CRC_64.checksum(self.get()?.loader().definition()?.as_bytes()))
+    }
+
+    /// Returns the loader's [source](crate::Loader::source_id) for a peer to compare with its own.
+    pub(super) fn salted_source(&self) -> Option<SaltedSource> {
+        let identity = self.cluster.identity();
+        let salt = u64::from(identity.incarnation()) << 32 ^ identity.time_ms();
+        Some(SaltedSource { salt, id: self.get()?.loader().source_id(salt)? })
+    }
+
+    /// Returns whether this node's origin would load the same values as that of the page's sender (H2). What either
+    /// node does not state counts as equal.
+    pub(super) fn loads_same_values(&self, page: &EntryPage) -> bool {
+        let Some(origin) = self.get() else { return true };
+        let is_same_definition = page.definition_id.zip(self.definition_id()).is_none_or(|(theirs, own)| theirs == own);
+        let is_same_source =
+            |theirs: &SaltedSource| origin.loader().source_id(theirs.salt).is_none_or(|own| own == theirs.id);
+        is_same_definition && page.source.as_ref().is_none_or(is_same_source)
     }
 
     /// Recomputes this node's share of the origin's concurrency for `view`.
@@ -129,7 +146,8 @@ impl OriginCalls {
         let Some(origin) = self.get() else { return Ok(OriginValue { value: None, ttl: None }) };
         let limits = self.cache.config().origin_limits();
         let context = self.context(&limits, &self.cache.stats().origin_load);
-        origin.load(permit, key, self.value_to_revalidate(key), context).await
+        let loaded = origin.load(permit, key, self.value_to_revalidate(key), context).await?;
+        Ok(self.limit_lifetime(origin, loaded))
     }
 
     /// Like [`load`](Self::load), but loads several keys in one request and delivers each
@@ -147,7 +165,8 @@ impl OriginCalls {
             (Ok(permit), _) => {
                 let limits = self.cache.config().origin_limits();
                 let context = self.context(&limits, &self.cache.stats().origin_load_many);
-                origin.load_many(permit, keys, context, deliver).await;
+                let limit = |loaded| self.limit_lifetime(origin, loaded);
+                origin.load_many(permit, keys, context, |place, loaded| deliver(place, loaded.map(limit))).await;
             }
         }
     }
@@ -191,7 +210,8 @@ impl OriginCalls {
         let limits = self.cache.config().origin_limits();
         let context = self.context(&limits, &self.cache.stats().origin_load);
         let loaded = Box::pin(origin.read_back(&write.key, permit, deadline, context)).await;
-        loaded.and_then(|loaded| self.merge_put(put, *ttl, loaded)).unwrap_or(WriteOp::Invalidate { ends_guard: false })
+        let merged = loaded.and_then(|loaded| self.merge_put(put, *ttl, self.limit_lifetime(origin, loaded)));
+        merged.unwrap_or(WriteOp::Invalidate { ends_guard: false })
     }
 
     /// Adds the metadata of a put to the value that was read back. Returns `None` if the result can't be cached.
@@ -219,10 +239,25 @@ impl OriginCalls {
         self.cache.config().apply_expiry(Some(value.clone().with_expiry(Some(Duration::ZERO))), None).0
     }
 
-    /// Returns the origin's ttl for "not found", or `None` if the group's `negative_ttl` applies instead.
-    pub(super) fn limit_negative_ttl(&self, ttl: Option<Duration>) -> Option<Duration> {
-        let exceeds_limit = |ttl| self.cache.settings().explicit_negative_ttl().is_some_and(|limit| ttl > limit);
-        ttl.filter(|ttl| !exceeds_limit(*ttl) || !self.get().is_some_and(Origin::yields_to_negative_ttl))
+    /// Shortens a lifetime that is only the origin's advice to what the group's settings allow.
+    fn limit_lifetime(&self, origin: &Origin, loaded: OriginValue) -> OriginValue {
+        let only_shortens = origin.loader().only_shortens_lifetimes();
+        match loaded.value {
+            Some(value) if only_shortens => {
+                let (value, ttl) = self.cache.config().limit_lifetime(value, loaded.ttl);
+                OriginValue { value: Some(value), ttl }
+            }
+            Some(_) => loaded,
+            None => {
+                let ttl_max = if only_shortens {
+                    Some(self.cache.config().negative_ttl)
+                } else {
+                    self.cache.settings().explicit_negative_ttl().filter(|_| origin.yields_to_negative_ttl())
+                };
+                // Without a ttl of its own, the result gets `negative_ttl`.
+                OriginValue { value: None, ttl: loaded.ttl.filter(|ttl| ttl_max.is_none_or(|max| *ttl <= max)) }
+            }
+        }
     }
 
     /// Returns the cached value of `key` if it has a validator, so that the origin can reply "unchanged".

@@ -33,7 +33,7 @@ pub use self::{
         RunReport, WatchCall,
     },
     moves::{ChangePage, HandedCopy, MoveOp, MoveReply, PageRequest, SourceId, SplitPoint},
-    page::{EntryPage, PAGE_ENTRIES_MAX, PAGE_LEN, PeerEntry, SMALL_VALUE_LEN_MAX},
+    page::{EntryPage, PAGE_ENTRIES_MAX, PAGE_LEN, PeerEntry, SMALL_VALUE_LEN_MAX, SaltedSource},
     record::{Appended, Change, Holder, Mark, Record, RecordId, RecordKey, Settled, Settlement},
     replication::{
         FetchCursor, JournalIds, RECORDS_LEN, RECORDS_MAX, RecordsCall, RecordsOp, RecordsPage, RecordsReply,

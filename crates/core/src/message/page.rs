@@ -1,6 +1,6 @@
 //! [`EntryPage`]: the form in which entries travel to a backup or to a new owner.
 
-use std::time::Duration;
+use std::{fmt, time::Duration};
 
 use super::request::PeerMeta;
 use crate::{Key, Value, store::EvictionRank};
@@ -29,6 +29,24 @@ pub struct EntryPage {
     pub is_partial: bool,
     /// In a page of a release, a hash of the [definition](crate::Loader::definition) of the sender's loader.
     pub definition_id: Option<u64>,
+    /// In a page of a release, the server and the secrets with which the sender's loader loads.
+    pub source: Option<SaltedSource>,
+}
+
+/// A loader's [source](crate::Loader::source_id), with the salt that the sender has chosen for it.
+#[derive(Clone, PartialEq, Eq)]
+pub struct SaltedSource {
+    /// Makes the hashes of equal secrets differ from message to message.
+    pub salt: u64,
+    /// Equal for two loaders and one salt if they have the same source.
+    pub id: Vec<u8>,
+}
+
+/// Shows nothing, because a hash would let a reader of the log test guesses of a secret.
+impl fmt::Debug for SaltedSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SaltedSource").finish_non_exhaustive()
+    }
 }
 
 /// A cached entry on its way to another node.

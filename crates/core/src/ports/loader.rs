@@ -125,6 +125,19 @@ pub trait Loader: Send + Sync + 'static {
         None
     }
 
+    /// Identifies the server and the secrets with which this loader loads. Like the [definition](Self::definition), it
+    /// must be equal on two nodes for values to move between them. Secrets appear in it only hashed with `salt`.
+    #[doc(hidden)]
+    fn source_id(&self, _salt: u64) -> Option<Vec<u8>> {
+        self.address().map(Vec::from)
+    }
+
+    /// Returns whether to take over a value that the previous release has cached, from a put or else from a load.
+    #[doc(hidden)]
+    fn accepts_from_previous_release(&self, _value: &Value, _was_put: bool) -> bool {
+        true
+    }
+
     /// Returns whether the origin decides for each value whether it may be served stale. A written value then never is,
     /// unless it has been read back.
     fn sets_stale_windows(&self) -> bool {
@@ -143,10 +156,11 @@ pub trait Loader: Send + Sync + 'static {
         false
     }
 
-    /// Counts the values that this loader has let the group cache although the origin meant them for one client.
+    /// Returns whether the group's stated `ttl`, its stale windows and its `negative_ttl` limit the lifetimes that this
+    /// loader returns.
     #[doc(hidden)]
-    fn shared_private_responses(&self) -> u64 {
-        0
+    fn only_shortens_lifetimes(&self) -> bool {
+        false
     }
 
     /// Returns whether this node's program can decode all of a cached value. If a caller can't either, the value is

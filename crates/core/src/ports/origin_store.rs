@@ -111,7 +111,7 @@ pub trait Store: Send + Sync + 'static {
     }
 
     /// Returns whether the origin may store other bytes than it is given, as a database with defaults or triggers does.
-    /// A write-through put then loads the key again, and caches what it finds.
+    /// A write-through put then loads the key again and caches what it finds, and a write-behind flush invalidates it.
     fn reads_back(&self) -> bool {
         false
     }

@@ -208,6 +208,16 @@ impl MemoryStore {
         (0..self.shards.len()).for_each(|shard_index| self.lock(shard_index).remember_expired(self.hasher.clone()));
     }
 
+    /// Remembers a value that was removed as if it had expired, unless its key has another entry by now.
+    pub(crate) fn remember_version(&self, hit: &Hit) {
+        let hash = self.hasher.hash(hit.key());
+        let mut shard = self.lock_for(hash);
+        let is_replaced = shard.pinned_index().find(hash.locator(), hit.key()).is_some();
+        if let Some(expired) = shard.expired().filter(|_| hit.bytes().is_some() && !is_replaced) {
+            expired.remember(hit.entry());
+        }
+    }
+
     /// Returns the version of the key's main-tier entry, even if it has expired.
     pub(crate) fn last_version(&self, key: &[u8], now: Moment) -> Option<Version> {
         match self.peek(key, now) {

@@ -144,6 +144,7 @@ fn sample_page() -> EntryPage {
         omitted: vec![make_key(b"large")],
         is_partial: true,
         definition_id: Some(7),
+        source: Some(crate::message::SaltedSource { salt: 8, id: b"db:5432".into() }),
     }
 }
 

@@ -42,7 +42,8 @@ fn node_before(answer: Result<Loaded, Error>, config: &GroupConfig) -> (Cluster,
 #[tokio::test(start_paused = true)]
 async fn copies_report_the_ttl_of_the_value_and_end_with_their_lease() {
     for ttl in [None, Some(HOUR)] {
-        let cluster = cluster_with_joiner(3, true, &GroupConfig { ttl, ..with_ttl(HOUR) }).await;
+        let config = GroupConfig { ttl, never_expires: true, ..with_ttl(HOUR) };
+        let cluster = cluster_with_joiner(3, true, &config).await;
         sleep(SECOND).await;
         let far = cluster.third_node("k");
         make_hot(&cluster, "k", &[far]).await;

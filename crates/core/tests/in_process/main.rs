@@ -5,6 +5,7 @@
 
 mod coincidences;
 mod copies;
+mod default_ttl;
 mod events;
 mod getting;
 mod gossip;

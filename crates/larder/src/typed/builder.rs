@@ -269,13 +269,18 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
         self.with(|group| group.capacity(capacity))
     }
 
-    /// Sets how long a value stays fresh, counted from the start of its load. By default, a value stays fresh until it
-    /// is evicted or invalidated.
+    /// Sets how long a value stays fresh, counted from the start of its load. The default is five minutes, but a value
+    /// that is put into a group without a loader stays until it is evicted or invalidated.
     ///
     /// Each value's ttl is shortened at random by up to 10%, so that values loaded together do not expire together. For
     /// exact ttls, [configure](Self::configure) a [`ttl_jitter`](GroupConfig::ttl_jitter) of 0.
     pub fn ttl(self, ttl: Duration) -> Self {
         self.with(|group| group.ttl(ttl))
+    }
+
+    /// Keeps loaded and filled values until they are evicted or invalidated. See [`GroupBuilder::never_expire`].
+    pub fn never_expire(self) -> Self {
+        self.with(GroupBuilder::never_expire)
     }
 
     /// Sets how long a "not found" result is cached. The default is 5 s, and zero disables negative caching.

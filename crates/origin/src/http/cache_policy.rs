@@ -4,13 +4,23 @@ use std::time::{Duration, SystemTime};
 
 use http::{
     HeaderMap,
-    header::{CACHE_CONTROL, EXPIRES, SET_COOKIE, VARY},
+    header::{CACHE_CONTROL, EXPIRES, VARY},
 };
 use larder_core::{Reuse, Value};
 use larder_net::{
     freshness::{StatedFreshness, expires_after},
     headers::{CacheControl, age, list},
 };
+
+/// How far a response's caching directives apply to Larder's own cache.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum CacheControlUse {
+    Ignored,
+    /// They apply within the lifetimes that the group states.
+    Shortens,
+    /// They replace the group's lifetimes.
+    Decides,
+}
 
 /// The caching rules set by a response's `Cache-Control`, `Expires` and `Age` headers.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -40,16 +50,8 @@ impl CachePolicy {
         self.reuse.no_store || list(headers, &VARY).any(|name| name == b"*")
     }
 
-    /// Returns whether the response sets a cookie, and is cached without the origin's consent.
-    ///
-    /// That may be a session. It is only reported, because load balancers add their cookies to any response.
-    pub(super) fn has_doubtful_cookie(&self, headers: &HeaderMap, respects_cache_control: bool) -> bool {
-        headers.contains_key(SET_COOKIE)
-            && !(respects_cache_control && (self.ttl.is_some() || CacheControl::parse(headers).public))
-    }
-
     /// Parses the headers. Returns `None` if both `Cache-Control` and `Expires` are missing.
-    pub(super) fn from_headers(headers: &HeaderMap) -> Option<Self> {
+    pub(super) fn from_headers(headers: &HeaderMap, usage: CacheControlUse) -> Option<Self> {
         if !headers.contains_key(CACHE_CONTROL) && !headers.contains_key(EXPIRES) {
             return None;
         }
@@ -64,12 +66,14 @@ impl CachePolicy {
         let remaining = |lifetime: Duration| lifetime.saturating_sub(age);
         // `None` selects the group's window.
         let default_window = if stated.allows_default_windows { None } else { Some(Duration::ZERO) };
+        // The operator has chosen the group's `stale_if_error`, and few origins mean to cancel it with `s-maxage`.
+        let default_error_window = default_window.filter(|_| usage == CacheControlUse::Decides);
         let reuse = Reuse {
             no_store: directives.no_store || directives.private,
             // Clients may be browsers or shared caches.
             clients_keep: stated.shortest_lifetime.map(remaining),
             stale_while_revalidate: stated.stale_while_revalidate.or(default_window),
-            stale_if_error: stated.stale_if_error.or(default_window),
+            stale_if_error: stated.stale_if_error.or(default_error_window),
         };
         Some(Self {
             ttl: stated.lifetime.map(remaining),
@@ -80,8 +84,8 @@ impl CachePolicy {
 
     /// Returns the rules for `cached` after a 304 with these headers. What it does not repeat still holds (section
     /// 4.3.4).
-    pub(super) fn after_revalidation(cached: &Value, headers: &HeaderMap) -> Self {
-        let sent = Self::from_headers(headers).unwrap_or_default();
+    pub(super) fn after_revalidation(cached: &Value, headers: &HeaderMap, usage: CacheControlUse) -> Self {
+        let sent = Self::from_headers(headers, usage).unwrap_or_default();
         let max_age_seconds = cached.max_age_seconds();
         let age = age(headers).unwrap_or_default();
         let remaining = |seconds| Duration::from_secs(u64::from(seconds)).saturating_sub(age);
@@ -110,7 +114,7 @@ mod tests {
         if let Some(age) = age {
             headers.insert(AGE, HeaderValue::from_static(age));
         }
-        CachePolicy::from_headers(&headers)
+        CachePolicy::from_headers(&headers, CacheControlUse::Decides)
     }
 
     fn ttl_secs(lines: &[&'static str], age: Option<&'static str>) -> Option<u64> {

@@ -1,6 +1,6 @@
 //! Loads a key from an HTTP origin with GET.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -15,7 +15,11 @@ use hyper_util::client::legacy;
 use larder_core::{Error, Excerpt, Found, LoadError, LoadRequest, Loaded, Loader, Reuse, Value, store::TagList};
 use larder_net::{freshness::is_failure, headers::retry_after};
 
-use super::{HttpOrigin, cache_policy::CachePolicy, default_headers, drain, gzip, redirect, validator, with_body};
+use super::{
+    HttpOrigin,
+    cache_policy::{CacheControlUse, CachePolicy},
+    default_headers, drain, gzip, previous_release, redirect, validator, with_body,
+};
 use crate::{certificate_advice, describe_unreached, root_cause, too_large};
 
 impl Loader for HttpOrigin {
@@ -27,12 +31,20 @@ impl Loader for HttpOrigin {
         Some(self.definition.clone())
     }
 
+    fn source_id(&self, salt: u64) -> Option<Vec<u8>> {
+        Some(self.source.id(salt))
+    }
+
+    fn accepts_from_previous_release(&self, value: &Value, was_put: bool) -> bool {
+        previous_release::accepts(self, value, was_put)
+    }
+
     fn address(&self) -> Option<&str> {
         Some(self.url.authority())
     }
 
     fn sets_stale_windows(&self) -> bool {
-        self.respect_cache_control
+        self.cache_control == CacheControlUse::Decides
     }
 
     fn yields_to_zero_negative_ttl(&self) -> bool {
@@ -43,8 +55,8 @@ impl Loader for HttpOrigin {
         self.url.is_reserved
     }
 
-    fn shared_private_responses(&self) -> u64 {
-        self.shared_private_responses.load(Ordering::Relaxed)
+    fn only_shortens_lifetimes(&self) -> bool {
+        self.cache_control == CacheControlUse::Shortens
     }
 }
 
@@ -113,7 +125,6 @@ impl HttpOrigin {
             count += 1;
             let policy = self.policy(&head.headers);
             redirected.is_private |= policy.is_private(&head.headers);
-            redirected.has_doubtful_cookie |= policy.has_doubtful_cookie(&head.headers, self.respect_cache_control);
             redirected.no_store |= policy.reuse.no_store;
             let (ttl, is_permanent) = (policy.ttl, matches!(head.status.as_u16(), 301 | 308));
             if ttl.is_some() || !is_permanent {
@@ -164,7 +175,7 @@ impl HttpOrigin {
 
     /// Updates a cached value from the headers of a 304.
     fn renew(&self, cached: &Value, headers: &HeaderMap) -> Result<Loaded, Error> {
-        let policy = self.filter_directives(CachePolicy::after_revalidation(cached, headers));
+        let policy = self.filter_directives(CachePolicy::after_revalidation(cached, headers, self.cache_control));
         let policy = self.apply_privacy(policy, headers, Redirected::default());
         let Loaded { found, ttl } = self.describe(cached.clone(), headers, policy)?;
         let rules = |value: &Value| (value.reuse(), value.max_age_seconds());
@@ -193,24 +204,14 @@ impl HttpOrigin {
     }
 
     fn policy(&self, headers: &HeaderMap) -> CachePolicy {
-        self.filter_directives(CachePolicy::from_headers(headers).unwrap_or_default())
+        self.filter_directives(CachePolicy::from_headers(headers, self.cache_control).unwrap_or_default())
     }
 
-    /// Keeps a value from being shared if its response, or a redirect to it, is meant for one client. Without
-    /// `respect_cache_control` it is shared all the same, and reported.
+    /// Keeps a value from being shared if its response, or a redirect to it, is meant for one client.
     fn apply_privacy(&self, policy: CachePolicy, headers: &HeaderMap, redirected: Redirected) -> CachePolicy {
         let is_private = redirected.is_private || policy.is_private(headers);
-        if is_private && self.respect_cache_control {
+        if is_private && self.cache_control != CacheControlUse::Ignored {
             return CachePolicy::PRIVATE;
-        }
-        let has_cookie =
-            redirected.has_doubtful_cookie || policy.has_doubtful_cookie(headers, self.respect_cache_control);
-        if (is_private || has_cookie) && self.shared_private_responses.fetch_add(1, Ordering::Relaxed) == 0 {
-            tracing::warn!(
-                origin = %self.url,
-                "a response that is private, no-store, has Vary: * or sets a cookie is cached for all clients: \
-                 set respect_cache_control = true, and have the origin send Cache-Control with each cookie"
-            );
         }
         CachePolicy {
             reuse: Reuse { no_store: policy.reuse.no_store || redirected.no_store, ..policy.reuse },
@@ -220,7 +221,7 @@ impl HttpOrigin {
 
     /// Reduces the response's caching directives to those that the configuration honours.
     fn filter_directives(&self, CachePolicy { ttl, reuse, max_age_seconds }: CachePolicy) -> CachePolicy {
-        if !self.respect_cache_control {
+        if self.cache_control == CacheControlUse::Ignored {
             let Reuse { no_store, clients_keep, .. } = reuse;
             return CachePolicy {
                 ttl: None,
@@ -314,7 +315,6 @@ impl HttpOrigin {
 struct Redirected {
     /// Whether any of the redirects was meant for one client.
     is_private: bool,
-    has_doubtful_cookie: bool,
     /// Whether any of them forbade clients to store it.
     no_store: bool,
 }

@@ -6,6 +6,7 @@ mod definition;
 pub(crate) mod gzip;
 mod load;
 mod metadata;
+mod previous_release;
 mod redirect;
 mod reserved;
 mod store;
@@ -14,7 +15,6 @@ mod validator;
 
 use std::{
     path::{Path, PathBuf},
-    sync::atomic::AtomicU64,
     time::Duration,
 };
 
@@ -31,8 +31,11 @@ use larder_core::{Error, LogLimit, trace::TraceHeaders};
 use larder_net::tls::Identity;
 use tokio::time::timeout;
 
-use self::{client::Client, metadata::MetadataHeaders, redirect::RedirectRules, url_template::UrlTemplate};
-use crate::{ConfigError, tls::TlsUsage};
+use self::{
+    cache_policy::CacheControlUse, client::Client, metadata::MetadataHeaders, redirect::RedirectRules,
+    url_template::UrlTemplate,
+};
+use crate::{ConfigError, definition::Source, tls::TlsUsage};
 
 /// Limits for draining an unwanted response body so that its connection can be reused. Beyond them, a new connection is
 /// cheaper.
@@ -47,15 +50,14 @@ const DRAIN_TIME_MAX: Duration = Duration::from_millis(100);
 /// use larder_origin::{HttpConfig, HttpOrigin};
 ///
 /// let config = HttpConfig::new("http://users.internal/v2/{key}?full=1")
-///     .header("Authorization", "Bearer 0123456789")
-///     .respect_cache_control(true);
+///     .header("Authorization", "Bearer 0123456789");
 /// let origin = HttpOrigin::new(config)?;
 /// # Ok::<(), larder_origin::ConfigError>(())
 /// ```
 #[derive(Clone)]
 pub struct HttpConfig {
     url: String,
-    respect_cache_control: bool,
+    cache_control: CacheControlUse,
     headers: Vec<(String, String)>,
     ca_file: Option<PathBuf>,
     cert_file: Option<PathBuf>,
@@ -79,7 +81,7 @@ impl HttpConfig {
     pub fn new(url: impl Into<String>) -> Self {
         Self {
             url: url.into(),
-            respect_cache_control: false,
+            cache_control: CacheControlUse::Shortens,
             headers: Vec::new(),
             ca_file: None,
             cert_file: None,
@@ -89,18 +91,21 @@ impl HttpConfig {
             redirect_hosts: Vec::new(),
             keep_headers: Vec::new(),
             tags_header: None,
-            reads_back: false,
+            reads_back: true,
         }
     }
 
-    /// Sets whether the origin's `Cache-Control`, `Expires` and `Age` headers determine how long a value is
-    /// cached and served stale (RFC 9111 for shared caches, and RFC 5861). Defaults to `false`.
+    /// Overrides how the origin's `Cache-Control`, `Expires` and `Age` headers apply (RFC 9111 for shared caches, and
+    /// RFC 5861).
     ///
-    /// With it, a response goes to only one caller if it is `private` or `no-store`, or has `Vary: *`. Without it, the
-    /// first such response causes a warning in the log. The origin's restrictions on caching by clients always apply.
+    /// By default they determine how long a value is cached and served stale, but can only shorten the ttl that the
+    /// group states. A response goes to only one caller if it is `private` or `no-store`, or has `Vary: *`.
+    ///
+    /// With `true`, the origin can also lengthen the group's lifetimes. With `false`, every response is cached for all
+    /// callers, even a private one. The origin's restrictions on caching by clients always apply.
     #[must_use]
     pub const fn respect_cache_control(mut self, respect: bool) -> Self {
-        self.respect_cache_control = respect;
+        self.cache_control = if respect { CacheControlUse::Decides } else { CacheControlUse::Ignored };
         self
     }
 
@@ -170,8 +175,8 @@ impl HttpConfig {
         self
     }
 
-    /// Sets whether a write-through put is followed by a GET, whose response is cached instead of the bytes that were
-    /// put. Defaults to `false`, because an API may lag behind its writes.
+    /// Sets whether gets return what the origin serves after a put, instead of the bytes that were put. Defaults to
+    /// `true`, because an API may add an ID or omit a password. Turn it off for an API that lags behind its writes.
     #[must_use]
     pub const fn read_back(mut self, is_on: bool) -> Self {
         self.reads_back = is_on;
@@ -197,7 +202,7 @@ impl HttpConfig {
 impl std::fmt::Debug for HttpConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("HttpConfig")
-            .field("respect_cache_control", &self.respect_cache_control)
+            .field("cache_control", &self.cache_control)
             .field("ca_file", &self.ca_file)
             .field("cert_file", &self.cert_file)
             .field("key_file", &self.key_file)
@@ -260,16 +265,16 @@ pub struct HttpOrigin {
     client: Client,
     url: UrlTemplate,
     headers: HeaderMap,
-    respect_cache_control: bool,
+    cache_control: CacheControlUse,
     reads_back: bool,
     not_found_statuses: Vec<u16>,
     redirects: RedirectRules,
     /// For redirects to other hosts. It has no client certificate.
     anonymous_client: Option<Client>,
     metadata: MetadataHeaders,
-    shared_private_responses: AtomicU64,
     log_limit: LogLimit,
     definition: String,
+    source: Source,
 }
 
 impl HttpOrigin {
@@ -282,6 +287,7 @@ impl HttpOrigin {
         let (url, authorization) = UrlTemplate::parse(&config.url)?;
         check_not_found_statuses(&config.not_found_statuses)?;
         let definition = config.definition();
+        let source = config.source(&url);
         let mut headers = default_headers();
         headers.extend(authorization.map(|value| (AUTHORIZATION, value)));
         add_headers(&mut headers, config.headers)?;
@@ -296,15 +302,15 @@ impl HttpOrigin {
         let client_with = |identity| Client::new(tls.roots(config.ca_file.as_deref()), identity);
         Ok(Self {
             definition,
+            source,
             client: client_with(identity)?,
             anonymous_client: (!redirects.hosts.is_empty()).then(|| client_with(None)).transpose()?,
             url,
             headers,
-            respect_cache_control: config.respect_cache_control,
+            cache_control: config.cache_control,
             reads_back: config.reads_back,
             not_found_statuses: config.not_found_statuses,
             redirects,
-            shared_private_responses: AtomicU64::new(0),
             metadata: MetadataHeaders::new(&config.keep_headers, config.tags_header.as_deref())?,
             log_limit: LogLimit::default(),
         })

@@ -8,7 +8,7 @@ use larder_origin::{
     SqlFormat,
 };
 
-/// Checks that the first two configurations load the same values, and that all others differ.
+/// Checks that the first two loaders have the same definition, and that all others differ.
 fn assert_only_two_alike<L: Loader, const N: usize>(loaders: [L; N]) {
     let definitions = loaders.map(|loader| loader.definition().unwrap());
     assert_eq!(definitions[0], definitions[1]);
@@ -16,7 +16,7 @@ fn assert_only_two_alike<L: Loader, const N: usize>(loaders: [L; N]) {
 }
 
 #[tokio::test]
-async fn http_origin_differs_by_its_request_but_not_by_its_host_or_secrets() {
+async fn http_definition_has_the_request_without_its_host_and_secrets() {
     let users = || HttpConfig::new("http://app:a@one/users/{key}?api_key=a");
     let configs = [
         users().header("X-Auth-Token", "a").header("X-Api-Key", "a"),
@@ -34,7 +34,7 @@ async fn http_origin_differs_by_its_request_but_not_by_its_host_or_secrets() {
 }
 
 #[tokio::test]
-async fn postgres_origin_differs_by_its_query_and_session_but_not_by_its_host_or_password() {
+async fn postgres_definition_has_the_query_and_session_without_the_host_and_password() {
     let at = |url| PostgresConfig::new(url, "SELECT name FROM users WHERE id = $1");
     let url = "postgres://app:a@127.0.0.1/shop";
     let configs = [
@@ -51,7 +51,7 @@ async fn postgres_origin_differs_by_its_query_and_session_but_not_by_its_host_or
 }
 
 #[tokio::test]
-async fn redis_and_object_origins_differ_by_the_place_of_their_keys() {
+async fn redis_and_object_definitions_have_the_place_of_their_keys() {
     let configs = [
         RedisConfig::new("redis://app:a@127.0.0.1"),
         RedisConfig::new("redis://app:b@127.0.0.2:6380/0"),
@@ -65,4 +65,44 @@ async fn redis_and_object_origins_differ_by_the_place_of_their_keys() {
     let (one, other) = ("http://127.0.0.1:1", "http://127.0.0.2:1");
     let configs = [at("s3://a/v1", one), at("s3://a/v1", other), at("s3://b/v1", one), at("s3://a/v2", one)];
     assert_only_two_alike(configs.map(|config| ObjectOrigin::open(config).unwrap()));
+}
+
+/// Checks that values move between the first two loaders, and between no others.
+fn assert_only_two_share_values<L: Loader, const N: usize>(loaders: [L; N]) {
+    let identities = loaders.map(|loader| (loader.definition(), loader.source_id(7).unwrap()));
+    assert_eq!(identities[0], identities[1]);
+    assert_eq!(HashSet::<_>::from_iter(&identities).len(), N - 1, "{identities:?}");
+}
+
+#[tokio::test]
+async fn http_values_belong_to_their_server_and_secrets() {
+    let at = |url| HttpConfig::new(url).header("X-Api-Key", "a");
+    let url = "http://app:a@one/users/{key}?token=a";
+    let configs = [
+        at(url),
+        at("http://app:a@ONE:80/users/{key}?token=a"),
+        at("http://app:a@two/users/{key}?token=a"),
+        at("http://app:a@one:81/users/{key}?token=a"),
+        at("http://app:b@one/users/{key}?token=a"),
+        at("http://app:a@one/users/{key}?token=b"),
+        HttpConfig::new(url).header("X-Api-Key", "b"),
+        at(url).respect_cache_control(false),
+        at(url).read_back(false),
+    ];
+    assert_only_two_share_values(configs.map(|config| HttpOrigin::new(config).unwrap()));
+}
+
+#[tokio::test]
+async fn secrets_are_hashed_with_the_salt() {
+    let origin = HttpOrigin::new(HttpConfig::new("http://one/{key}").header("X-Api-Key", "hunter2")).unwrap();
+    let [one, other] = [1, 2].map(|salt| origin.source_id(salt).unwrap());
+    assert_ne!(one, other);
+    assert!(!String::from_utf8_lossy(&one).contains("hunter2"));
+}
+
+/// Version 0.1.1 compares this text, so the new defaults must not change it.
+#[tokio::test]
+async fn default_http_definition_is_that_of_the_previous_release() {
+    let definition = HttpOrigin::new(HttpConfig::new("http://one/{key}")).unwrap().definition().unwrap();
+    assert_eq!(definition, "http\0path=/{key}\0respect_cache_control=false\0follow_redirects=false");
 }

@@ -114,11 +114,6 @@ impl GroupHost {
         self.flushing.lock().delays.get(group).copied()
     }
 
-    pub(crate) fn shared_private_responses(&self, group: &str) -> u64 {
-        let loader = self.origins.lock().get(group).and_then(|hosted| hosted.origin.interfaces().loader);
-        loader.map_or(0, |loader| loader.shared_private_responses())
-    }
-
     pub(crate) fn open(
         &self,
         name: &str,

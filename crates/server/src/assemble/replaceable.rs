@@ -84,6 +84,14 @@ impl Loader for Replaceable<dyn Loader> {
         self.get().definition()
     }
 
+    fn source_id(&self, salt: u64) -> Option<Vec<u8>> {
+        self.get().source_id(salt)
+    }
+
+    fn accepts_from_previous_release(&self, value: &Value, was_put: bool) -> bool {
+        self.get().accepts_from_previous_release(value, was_put)
+    }
+
     fn sets_stale_windows(&self) -> bool {
         self.get().sets_stale_windows()
     }
@@ -96,8 +104,8 @@ impl Loader for Replaceable<dyn Loader> {
         self.get().yields_to_zero_negative_ttl()
     }
 
-    fn shared_private_responses(&self) -> u64 {
-        self.get().shared_private_responses()
+    fn only_shortens_lifetimes(&self) -> bool {
+        self.get().only_shortens_lifetimes()
     }
 
     fn batch_len_max(&self) -> usize {

@@ -121,7 +121,7 @@ pub(crate) fn without_credentials(text: &str) -> String {
 ///
 /// let flag: Override = "groups.users.ttl=5m".parse()?;
 /// let config = Config::parse("[groups.users]\nttl = '1h'", &[flag]).unwrap();
-/// assert_eq!(config.groups["users"].ttl.unwrap().as_secs(), 300);
+/// assert_eq!(config.groups["users"].settings().ttl.unwrap().as_secs(), 300);
 /// # Ok::<(), String>(())
 /// ```
 #[derive(Clone, PartialEq, Eq)]

@@ -41,7 +41,7 @@ impl fmt::Display for Location {
 /// let mistakes = Config::parse("[groups.users]\nttl = 5", &[]).unwrap_err();
 /// assert_eq!(
 ///     mistakes.iter().next().unwrap().to_string(),
-///     r#"line 2: groups.users.ttl: expected a duration such as "250ms" or "5m", at least 1ms, at most 1year, but found 5"#
+///     r#"line 2: groups.users.ttl: expected "never" or a duration such as "250ms" or "5m", at least 1ms, at most 1year, but found 5"#
 /// );
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug)]

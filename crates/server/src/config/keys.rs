@@ -27,6 +27,7 @@ use super::{
         formats::{self, DnsNameText, GossipKey, GossipKeyText, MemberConfig, MemberEntry},
         kind::{Boolean, Choice, DurationRange, Fraction, IntegerRange, Keyword, ListenAddress, SizeRange, Text},
         path::FilePath,
+        ttl::{Ttl, TtlRange},
     },
 };
 
@@ -316,13 +317,14 @@ section! {
         /// The eviction policy. `"s3-fifo"` drops unread values early, unless they were put into a group without an
         /// origin.
         policy: Policy = Choice(&[Keyword("s3-fifo", Policy::S3Fifo), Keyword("lru", Policy::Lru)]), Default("s3-fifo");
-        /// How long a value is fresh, counted from when its load began.
-        ttl: Option<Duration> = from_1ms_to(YEAR), Optional("until it is evicted or invalidated"), live;
+        /// How long a value is fresh, counted from when its load began. With `"never"`, values stay until they are
+        /// evicted or invalidated.
+        ttl: Option<Ttl> = TtlRange(from_1ms_to(YEAR)), Optional("`\"5m\"`, but never for a value that is put into a group without an origin"), live;
         /// The maximum fraction by which each value's TTL (`ttl` or the origin's) is randomly shortened, so that values
         /// loaded together don't expire together. TTLs set by clients are exact.
         ttl_jitter: f64 = Fraction { max: 1.0 }, Default("0.1"), live;
-        /// How long "not found" is cached; `"0s"` disables this. If it is set, it also limits the lifetime that an
-        /// HTTP origin gives a missing key.
+        /// How long "not found" is cached; `"0s"` disables this. It also limits the lifetime that an
+        /// HTTP origin gives a missing key, though with `respect_cache_control = true` only if it is set.
         negative_ttl: Duration = up_to(YEAR), Default("5s"), live;
         /// How long an expired value may be served while it is reloaded (RFC 5861).
         stale_while_revalidate: Duration = up_to(YEAR), Default("0s"), live;
@@ -392,7 +394,8 @@ impl GroupConfig {
         larder_core::GroupConfig {
             capacity_bytes: self.capacity,
             policy: self.policy,
-            ttl: self.ttl,
+            ttl: self.ttl.and_then(Ttl::duration),
+            never_expires: self.ttl == Some(Ttl::Never),
             ttl_jitter: self.ttl_jitter,
             negative_ttl: self.negative_ttl,
             stale_while_revalidate: self.stale_while_revalidate,

@@ -57,6 +57,7 @@ pub(crate) use settings::{DATA_DIR, Settings};
 pub(crate) use values::formats::is_valid_authority;
 pub use values::formats::{GossipKey, MemberConfig};
 pub(crate) use values::path::expand_home;
+pub use values::ttl::Ttl;
 pub(crate) use values::units::{DurationError, parse_duration};
 
 #[doc(hidden)]

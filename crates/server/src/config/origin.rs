@@ -84,10 +84,10 @@ section! {
         /// in the URL are sent as basic authentication. `{+key}` keeps the key's `/`, `?`, `&` and `=`; see
         /// [A whole API](../origins/http.md#a-whole-api).
         url: Secret = KeyUrl, Required;
-        /// Whether the origin's `Cache-Control` sets the TTL (`max-age`, `no-store`, or else `Expires`) and the stale
-        /// windows (`stale-while-revalidate`, `stale-if-error`). `must-revalidate` and `proxy-revalidate` forbid stale
-        /// values, as does `s-maxage` unless a stale window is given.
-        respect_cache_control: bool = Boolean, Default("false");
+        /// Overrides [how the origin's `Cache-Control` applies](../origins/http.md#how-long-values-are-cached). With
+        /// `true`, it can also lengthen the group's `ttl` and stale windows. With `false`, every response is cached for
+        /// all clients, even a private one.
+        respect_cache_control: Option<bool> = Boolean, Optional("it applies, but can only shorten the group's lifetimes");
         /// Headers to send with each request, such as `headers = { authorization = "env:ORIGIN_TOKEN" }`. `host`
         /// selects a virtual host.
         headers: BTreeMap<String, Secret> = NameMap {

@@ -42,8 +42,8 @@ section! {
         keep_headers: Vec<String> = List { element: HEADER_NAME, len_max: HEADERS_MAX }, Default("[]");
         /// The response header that lists a value's tags, separated by commas or spaces, such as `Surrogate-Key`.
         tags_header: Option<String> = HEADER_NAME, Optional("`Larder-Tags`, separated by commas");
-        /// Whether a write-through put caches what a GET returns afterwards, instead of the bytes that were put.
-        read_back: bool = Boolean, Default("false");
+        /// Whether gets return what a GET returns after a put has reached the origin, instead of the bytes that were put.
+        read_back: bool = Boolean, Default("true");
     }
 }
 
@@ -52,7 +52,7 @@ section! {
     pub(crate) struct SqlOptions {
         /// With `value`, the only column of `select` is the value. With `row`, all its columns are, as a JSON object.
         format: SqlFormat = FORMAT, Default("value");
-        /// Whether a write-through put caches what `select` returns afterwards, instead of the bytes that were put.
+        /// Whether gets return what `select` finds after a put has reached the database, instead of the bytes that were put.
         read_back: bool = Boolean, Default("true");
     }
 }

@@ -36,7 +36,10 @@ impl OriginConfig {
 
 impl HttpOriginConfig {
     pub(crate) fn settings(&self, options: Option<&OriginOptions>) -> HttpConfig {
-        let mut http = HttpConfig::new(self.url.reveal()).respect_cache_control(self.respect_cache_control);
+        let mut http = HttpConfig::new(self.url.reveal());
+        if let Some(respect) = self.respect_cache_control {
+            http = http.respect_cache_control(respect);
+        }
         for (name, value) in &self.headers {
             http = http.header(name, value.reveal());
         }

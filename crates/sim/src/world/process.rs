@@ -165,6 +165,8 @@ impl Process {
             hot_lease: HOT_LEASE,
             hard_timeout: HARD_TIMEOUT,
             consistency: if group.is_strong { Consistency::Strong } else { Consistency::Eventual },
+            // An expiry would hide a lost invalidation.
+            never_expires: true,
             ..GroupConfig::default()
         };
         let origin = Arc::new(OriginClient { world: self.world.clone(), group: group.name });

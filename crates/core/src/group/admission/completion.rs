@@ -215,7 +215,6 @@ impl LoadCompleter {
             // Use the load's start time, so that a write that superseded the load has the greater version.
             None => Version::new(start.timestamp, self.cluster.identity().incarnation()),
         };
-        let ttl = if value.is_some() { ttl } else { self.origin.limit_negative_ttl(ttl) };
         let ttl = self.cache.effective_ttl(value.is_some(), ttl.map(|ttl| self.cache.jittered(ttl)));
         let outlasted_ttl = ttl.filter(|ttl| !ttl.is_zero() && start.moment + *ttl <= now);
         if let (Some(ttl), Some(origin)) = (outlasted_ttl, self.origin.get()) {

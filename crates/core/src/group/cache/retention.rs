@@ -4,7 +4,11 @@
 use std::time::Duration;
 
 use super::LocalCache;
-use crate::{Moment, Reuse, Value, group::GroupConfig, store::Hit};
+use crate::{
+    Moment, Reuse, Value,
+    group::{GroupConfig, config::TTL_DEFAULT},
+    store::Hit,
+};
 
 /// How long past its ttl a value with a [validator](Value::validator) is retained, so that reloading it needs no
 /// transfer if it is unchanged. Most repeat requests come within minutes. The value still counts against the capacity
@@ -44,6 +48,22 @@ impl GroupConfig {
         (value.map(|value| value.with_expiry(None).with_reuse(reuse)), Some(ttl))
     }
 
+    /// Shortens the ttl and the stale windows that an origin has given `value`, so that it is served for no longer than
+    /// the group's stated `ttl` and its own windows allow.
+    pub(in crate::group) fn limit_lifetime(&self, value: Value, ttl: Option<Duration>) -> (Value, Option<Duration>) {
+        let Some(ttl_max) = self.ttl else { return (value, ttl) };
+        let ttl = ttl.map(|ttl| ttl.min(ttl_max));
+        let unused = ttl_max - ttl.unwrap_or(ttl_max);
+        let limit = |own: Option<Duration>, groups| own.map(|own| own.min(unused.saturating_add(groups)));
+        let reuse = value.reuse();
+        let reuse = Reuse {
+            stale_while_revalidate: limit(reuse.stale_while_revalidate, self.stale_while_revalidate),
+            stale_if_error: limit(reuse.stale_if_error, self.stale_if_error),
+            ..reuse
+        };
+        (value.with_reuse(reuse), ttl)
+    }
+
     /// Returns whether `hit` must go when the origin refuses its key, as with HTTP's 403. The origin's own stale
     /// windows cover only its failures (RFC 5861, section 4), whereas the group's `stale_if_error` covers any error.
     pub(in crate::group) fn is_withdrawn_by_refusal(&self, hit: &Hit) -> bool {
@@ -71,15 +91,34 @@ pub(in crate::group) fn must_revalidate(value: Option<&Value>) -> bool {
 }
 
 impl LocalCache {
-    /// Returns how long a value is fresh from the start of its load, or `None` if it never expires. An explicit ttl
-    /// overrides the group's and is not jittered here.
+    /// Returns how long a loaded value is fresh from the start of its load, or `None` if it never expires. An explicit
+    /// ttl overrides the group's and is not jittered here.
     #[inline]
     pub(in crate::group) fn effective_ttl(&self, found: bool, explicit_ttl: Option<Duration>) -> Option<Duration> {
         let config = self.settings.get();
         match explicit_ttl {
             Some(ttl) => Some(ttl),
             None if !found => Some(config.negative_ttl),
-            None => config.ttl.map(|ttl| self.jittered(ttl)),
+            None => config.loaded_ttl().map(|ttl| self.jittered(ttl)),
+        }
+    }
+
+    /// Returns the ttl of a put that names none. Without an origin the value can't be loaded again, so it expires only
+    /// if the group says so.
+    #[inline]
+    pub(in crate::group) fn put_ttl(&self) -> Option<Duration> {
+        if self.has_origin() {
+            return self.effective_ttl(true, None);
+        }
+        self.settings.ttl().map(|ttl| self.jittered(ttl))
+    }
+
+    /// Returns when an entry expires that comes without a ttl from a peer or a snapshot. If this group's loads get a
+    /// ttl, such entries get one too, spread out so that they are not all reloaded at once.
+    pub(in crate::group) fn adopted_expiry(&self, now: Moment) -> Moment {
+        match self.settings.get().loaded_ttl().filter(|_| self.has_origin()) {
+            Some(ttl) => now + ttl.min(TTL_DEFAULT).mul_f64(self.jitter.next_fraction()),
+            None => Moment::NEVER,
         }
     }
 

@@ -133,11 +133,16 @@ impl<'a> ThawingGroup<'a> {
             Some(left) => now.moment + Duration::from_millis(left),
             None => now.moment.before(Duration::from_millis(now.wall_ms - ms)),
         };
-        let (fresh_until, keep_until) =
-            expiry_ms.map_or((Moment::NEVER, Moment::NEVER), |(fresh, keep)| (to_moment(fresh), to_moment(keep)));
+        let cache = self.group.cache();
+        let (fresh_until, keep_until) = match expiry_ms {
+            Some((fresh, keep)) => (to_moment(fresh), to_moment(keep)),
+            None => {
+                let fresh_until = cache.adopted_expiry(now.moment);
+                (fresh_until, cache.retained_until(value.as_ref(), fresh_until))
+            }
+        };
         // An expiry from before the start of this node's clock would pass for a later one.
         let is_live = self.is_downtime_known && now.moment < keep_until && fresh_until != Moment::default();
-        let cache = self.group.cache();
         let is_too_large = value.as_ref().is_some_and(|value| value.len() > cache.settings().value_len_max());
         if expiry_ms.is_some() && !is_live || is_too_large || has_record(self.group, key) {
             return false;

@@ -175,14 +175,13 @@ impl GroupJournal {
         self.doubtful.lock().insert(key);
     }
 
-    /// Persists the outcomes of flushed writes, and returns the keys whose writes the origin may not have taken.
-    pub(super) async fn settle(&self, settlements: Vec<Settlement>) -> Result<Vec<Key>, Error> {
+    /// Persists the outcomes of flushed writes, and returns those whose bytes the origin may not have.
+    pub(super) async fn settle(&self, settlements: Vec<Settlement>) -> Result<Vec<Settlement>, Error> {
         let Some(replicas) = self.replicas() else { return Ok(Vec::new()) };
-        let (mut marks, mut dead_letters, mut rejected) = (Vec::new(), Vec::new(), Vec::new());
+        let is_doubtful = |it: &&Settlement| it.how != Settled::Flushed || self.doubtful.lock().contains(&it.key);
+        let to_invalidate = Vec::from_iter(settlements.iter().filter(is_doubtful).cloned());
+        let (mut marks, mut dead_letters) = (Vec::new(), Vec::new());
         for Settlement { key, version, how } in settlements {
-            if how != Settled::Flushed || self.doubtful.lock().contains(&key) {
-                rejected.push(key.clone());
-            }
             let location = RecordKey::new(self.cache.name().clone(), key);
             match how {
                 Settled::Flushed | Settled::Conflict => marks.push(Mark::new(location, version)),
@@ -199,10 +198,10 @@ impl GroupJournal {
         }
         self.cache.stats().dead_letters.add(letter_count);
         let mut doubtful = self.doubtful.lock();
-        for key in &rejected {
-            doubtful.remove(key);
+        for settlement in &to_invalidate {
+            doubtful.remove(&settlement.key);
         }
-        Ok(rejected)
+        Ok(to_invalidate)
     }
 
     /// Fails if this node has write-behind records of the group, or is about to.

@@ -19,7 +19,7 @@ use crate::{
         CallFailure::{Gone, Refused},
         CallResult,
     },
-    group::errors::unreachable_error,
+    group::{errors::unreachable_error, previous_release},
     message::{EntryPage, MoveOp, PAGE_ENTRIES_MAX, PageRequest, PeerEntry, PeerError, SourceId},
     placement::{Slot, SlotSet},
     stats::Direction,
@@ -133,8 +133,9 @@ impl GroupMoves {
             return Ok(copies.page_of_copy(label, request)?);
         }
         let is_next = matches!(request, PageRequest::Next { .. });
-        let (page, next) = self.cluster.ask(holder, self.call(MoveOp::Fetch(source, request)), timeout).await?;
-        if self.is_from_same_origin(&page) {
+        let (mut page, next) = self.cluster.ask(holder, self.call(MoveOp::Fetch(source, request)), timeout).await?;
+        if self.origin.loads_same_values(&page) {
+            previous_release::filter_page(self.origin.get(), &mut page);
             return Ok((page, next));
         }
         if is_next {
@@ -144,20 +145,16 @@ impl GroupMoves {
         Ok((EntryPage::default(), None))
     }
 
-    /// Returns whether this node's origin would load the same values as that of the page's sender (H2).
-    fn is_from_same_origin(&self, page: &EntryPage) -> bool {
-        page.definition_id.zip(self.origin.definition_id()).is_none_or(|(theirs, own)| theirs == own)
-    }
-
     /// Returns whether this node may cache a value of `key` that `peer` has loaded.
     pub(in crate::group) async fn has_same_origin(&self, peer: &Peer, key: &Key) -> bool {
-        if self.origin.definition_id().is_none() || !self.cluster.uses_claims() {
+        let is_undefined = self.origin.definition_id().is_none() && self.origin.salted_source().is_none();
+        if is_undefined || !self.cluster.uses_claims() {
             return true;
         }
         // No slot has this term, so the page is empty.
         let call = self.call(MoveOp::Fetch(SourceId::Release(Version::ZERO), PageRequest::Miss(key.clone())));
         let reply: CallResult<(EntryPage, Option<u32>)> = self.cluster.ask_over(peer, call, PAGE_TIMEOUT).await;
-        reply.is_ok_and(|(page, _)| self.is_from_same_origin(&page))
+        reply.is_ok_and(|(page, _)| self.origin.loads_same_values(&page))
     }
 
     /// Passes the entries of `keys` to `on_entries`, with the time at which they were requested.

@@ -284,7 +284,10 @@ impl GroupMoves {
         if self.journal.newest_version(key).is_some_and(|newest| newest > *version) {
             return false;
         }
-        let fresh_until = ttl_left.map_or(Moment::NEVER, |left| as_of.before(*stale_for) + left);
+        let fresh_until = match ttl_left {
+            Some(left) => as_of.before(*stale_for) + *left,
+            None => self.cache.adopted_expiry(as_of),
+        };
         let keep_until = self.cache.retained_until(value.as_ref(), fresh_until);
         // An expiry from before the start of this node's clock would pass for a later one.
         if !stale_for.is_zero() && (keep_until <= as_of || fresh_until == Moment::default()) {

@@ -285,7 +285,8 @@ impl GroupMoves {
             PageRequest::Keys(keys) => (self.released_keys(term, &keys).await?, None),
             PageRequest::Miss(key) => (self.released_keys(term, &[key]).await?, None),
         };
-        Ok((EntryPage { definition_id: self.origin.definition_id(), ..page }, next))
+        let definition_id = self.origin.definition_id();
+        Ok((EntryPage { definition_id, source: self.origin.salted_source(), ..page }, next))
     }
 
     /// Answers [`MoveOp::Finish`].

@@ -111,7 +111,7 @@ impl WritePath {
                 let now = permit.now();
                 let limited = self.origin.get().and_then(|origin| self.limit_stale_windows(origin, value, *ttl));
                 let value = limited.as_ref().unwrap_or(value);
-                let ttl = ttl.or_else(|| self.cache.settings().ttl().map(|ttl| self.cache.jittered(ttl)));
+                let ttl = ttl.or_else(|| self.cache.put_ttl());
                 let fresh_until = kept.fresh_until.unwrap_or_else(|| ttl.map_or(Moment::NEVER, |ttl| now + ttl));
                 let keep_until = self.cache.retained_until(Some(value), fresh_until);
                 let load_start = kept.load_start.unwrap_or(version.reading());

@@ -10,8 +10,18 @@ use crate::*;
 /// Gives each key the name of its node.
 struct DefinedOrigin {
     node: Arc<str>,
-    definition: Option<&'static str>,
+    traits: OriginTraits,
 }
+
+#[derive(Clone, Copy, Debug)]
+struct OriginTraits {
+    definition: Option<&'static str>,
+    address: Option<&'static str>,
+    distrusts_previous_release: bool,
+}
+
+const CURRENT: OriginTraits =
+    OriginTraits { definition: Some("id, name, plan"), address: Some("live:80"), distrusts_previous_release: false };
 
 impl Loader for DefinedOrigin {
     fn load(&self, _: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
@@ -19,29 +29,53 @@ impl Loader for DefinedOrigin {
     }
 
     fn definition(&self) -> Option<String> {
-        self.definition.map(str::to_owned)
+        self.traits.definition.map(str::to_owned)
+    }
+
+    fn address(&self) -> Option<&str> {
+        self.traits.address
+    }
+
+    fn accepts_from_previous_release(&self, _: &Value, was_put: bool) -> bool {
+        assert!(!was_put);
+        !self.traits.distrusts_previous_release
+    }
+}
+
+/// Moves keys from `n0` to `n1`, and checks which node has loaded the values that are then served.
+async fn assert_loaded_by(expected: &str, old: OriginTraits, new: OriginTraits) {
+    let cluster = Cluster::with_groups(&FakeNetwork::with_claims(), 2, FakeOrigin::new(1), |node| {
+        let traits = if &**node.name() == "n0" { old } else { new };
+        let origin = DefinedOrigin { node: node.name().clone(), traits };
+        node.open_group("g", GroupConfig::default(), Some(Arc::new(origin)))
+    });
+    let keys = Vec::from_iter((0..40).map(|number| format!("k{number}")).filter(|key| cluster.owner(key) == 1));
+    let cluster = start_with_joiner(cluster).await;
+    for key in &keys {
+        cluster.assert_read(0..1, key, "n0").await;
+    }
+    cluster.set_states(&[(1, MemberState::Serving)]);
+    // The first get fetches its own key, and the others arrive in a page.
+    for key in &keys {
+        assert_eq!(text(&cluster.get(1, key).await.unwrap()), expected, "{key} of {old:?}");
+        sleep(Duration::from_secs(1)).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn joiner_takes_over_no_value_that_its_origin_would_not_have_loaded() {
-    // A peer of the previous release names no definition.
-    for (old, loaded_by) in [(Some("id, name"), "n1"), (Some("id, name, plan"), "n0"), (None, "n0")] {
-        let cluster = Cluster::with_groups(&FakeNetwork::with_claims(), 2, FakeOrigin::new(1), |node| {
-            let definition = if &**node.name() == "n0" { old } else { Some("id, name, plan") };
-            let origin = DefinedOrigin { node: node.name().clone(), definition };
-            node.open_group("g", GroupConfig::default(), Some(Arc::new(origin)))
-        });
-        let keys = Vec::from_iter((0..40).map(|number| format!("k{number}")).filter(|key| cluster.owner(key) == 1));
-        let cluster = start_with_joiner(cluster).await;
-        for key in &keys {
-            cluster.assert_read(0..1, key, "n0").await;
-        }
-        cluster.set_states(&[(1, MemberState::Serving)]);
-        // The first get fetches its own key, and the others arrive in a page.
-        for key in &keys {
-            cluster.assert_read(1..2, key, loaded_by).await;
-            sleep(Duration::from_secs(1)).await;
-        }
-    }
+    assert_loaded_by("n0", CURRENT, CURRENT).await;
+    assert_loaded_by("n0", OriginTraits { definition: None, ..CURRENT }, CURRENT).await;
+    assert_loaded_by("n1", OriginTraits { definition: Some("id, name"), ..CURRENT }, CURRENT).await;
+    assert_loaded_by("n1", OriginTraits { address: Some("staging:80"), ..CURRENT }, CURRENT).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn values_of_the_previous_release_move_unless_the_origin_refuses_them() {
+    // A peer of that release names no source.
+    let previous = OriginTraits { address: None, ..CURRENT };
+    let strict = OriginTraits { distrusts_previous_release: true, ..CURRENT };
+    assert_loaded_by("n0", previous, CURRENT).await;
+    assert_loaded_by("n1", previous, strict).await;
+    assert_loaded_by("n0", CURRENT, strict).await;
 }

@@ -1,4 +1,4 @@
-//! A write-through to an origin that modifies the values that it stores.
+//! Writes to an origin that modifies the values that it stores.
 
 use std::{future::pending, sync::Arc, time::Duration};
 
@@ -8,7 +8,7 @@ use larder_core::{
     Value,
     peer::Condition,
     store::Tags,
-    testing::{fake_peer::FakeNetwork, fake_store::FakeStore, origin::FakeOrigin},
+    testing::{fake_peer::FakeNetwork, fake_records::FakeRecords, fake_store::FakeStore, origin::FakeOrigin},
 };
 use tokio::time::{Instant, sleep};
 
@@ -162,5 +162,40 @@ async fn origins_content_type_tags_and_ttl_survive_the_puts() {
             (hit.value, hit.ttl_left),
             (Some(described("OWN", "text/html", &["origin", "put"])), Some(expected))
         );
+    }
+}
+
+/// Returns a single node that writes behind, and its disk.
+fn start_behind(reads_back: bool) -> (Cluster, FakeRecords) {
+    let origin = Arc::new(ShoutingOrigin(FakeStore::new(1)));
+    let writer: Arc<dyn Store> = if reads_back { origin.clone() } else { Arc::new(origin.0.clone()) };
+    let disk = FakeRecords::new();
+    let cluster = Cluster::with_groups(&FakeNetwork::default(), 1, FakeOrigin::new(1), |node| {
+        node.set_records(Arc::new(disk.clone()), false)?;
+        tokio::spawn(node.clone().keep_records());
+        node.open_group_behind("g", GroupConfig::default(), origin.clone(), writer.clone(), TIMEOUT)
+    });
+    (cluster, disk)
+}
+
+#[tokio::test(start_paused = true)]
+async fn flushed_put_is_replaced_by_what_the_origin_serves() {
+    for (reads_back, expected) in [(true, "FIG"), (false, "fig")] {
+        let (cluster, disk) = start_behind(reads_back);
+        cluster.put(0, "k", "fig").await.unwrap();
+        cluster.assert_read(0..1, "k", "fig").await;
+        disk.flush().await.unwrap();
+        cluster.assert_read(0..1, "k", expected).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn version_of_a_flushed_put_stays_valid_if_the_origin_has_its_bytes() {
+    for (text, is_stored_as_put) in [("FIG", true), ("fig", false)] {
+        let (cluster, disk) = start_behind(true);
+        let version = cluster.put(0, "k", text).await.unwrap().unwrap();
+        disk.flush().await.unwrap();
+        let next = cluster.groups[0].put("k", "plum".into(), None, Condition::IfVersion(version), TIMEOUT).await;
+        assert_eq!(next.is_ok(), is_stored_as_put, "{text}: {next:?}");
     }
 }

@@ -37,6 +37,7 @@ fn group(group: &Group, counts: &ClientCounts) -> Value {
     let (config, stats, store) = (group.config(), group.stats(), group.store_stats());
     let loads = |source| stats.loads.of(source).sum();
     let copies = copy_stats(group);
+    let ttl = if group.has_origin() { config.loaded_ttl() } else { config.ttl };
     json!({
         "name": **group.name(),
         "settings": {
@@ -44,7 +45,7 @@ fn group(group: &Group, counts: &ClientCounts) -> Value {
             "copies": if copies.is_some() { 2 } else { 1 },
             "capacity_bytes": config.capacity_bytes,
             "policy": policy(config.policy),
-            "ttl_ms": config.ttl.map(millis),
+            "ttl_ms": ttl.map(millis),
             "ttl_jitter": config.ttl_jitter,
             "negative_ttl_ms": millis(config.negative_ttl),
             "stale_while_revalidate_ms": millis(config.stale_while_revalidate),

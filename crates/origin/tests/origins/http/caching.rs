@@ -31,7 +31,7 @@ async fn etag_is_revalidated_and_304_means_unchanged() {
 }
 
 #[tokio::test]
-async fn cache_control_sets_the_ttl_only_when_enabled() {
+async fn cache_control_sets_the_ttl_unless_it_is_ignored() {
     let server = Server::start(|received| match received.target() {
         "/v/kept" => MockResponse::new("200 OK\r\nCache-Control: max-age=60\r\nAge: 20", "x"),
         "/v/not-kept" => MockResponse::new("200 OK\r\nCache-Control: no-store", "x"),
@@ -41,15 +41,45 @@ async fn cache_control_sets_the_ttl_only_when_enabled() {
     .await;
     let config = HttpConfig::new(format!("http://{}/v/{{key}}", server.addr()));
     let respecting = HttpOrigin::new(config.clone().respect_cache_control(true)).unwrap();
-    let ignoring = HttpOrigin::new(config).unwrap();
+    let ignoring = HttpOrigin::new(config.respect_cache_control(false)).unwrap();
     for (name, seconds) in [("kept", Some(40)), ("not-kept", Some(0)), ("missing", Some(3)), ("silent", None)] {
         assert_eq!(load(&respecting, name).await.unwrap().ttl, seconds.map(Duration::from_secs), "{name}");
+        assert_eq!(load(&origin(&server), name).await.unwrap().ttl, seconds.map(Duration::from_secs), "{name}");
         assert_eq!(load(&ignoring, name).await.unwrap().ttl, None, "{name}");
+    }
+    let only_shortens = [origin(&server), respecting].map(|origin| origin.only_shortens_lifetimes());
+    assert_eq!(only_shortens, [true, false]);
+}
+
+#[tokio::test]
+async fn s_maxage_alone_leaves_the_groups_stale_if_error_by_default() {
+    for (directives, window) in [("s-maxage=60", None), ("s-maxage=60, must-revalidate", Some(Duration::ZERO))] {
+        let server =
+            Server::start(move |_| MockResponse::new(&format!("200 OK\r\nCache-Control: {directives}"), "x")).await;
+        assert_eq!(value(load(&origin(&server), "k").await.unwrap()).reuse().stale_if_error, window, "{directives}");
     }
 }
 
 #[tokio::test]
-async fn client_lifetime_always_applies_and_stale_windows_only_when_enabled() {
+async fn private_response_or_request_body_of_the_previous_release_is_refused() {
+    let config = HttpConfig::new("http://origin/{key}");
+    let [default, as_before] = [config.clone(), config.respect_cache_control(false).read_back(false)]
+        .map(|config| HttpOrigin::new(config).unwrap());
+    let keep = |seconds| Reuse { clients_keep: Some(Duration::from_secs(seconds)), ..Reuse::default() };
+    for (reuse, was_put, is_accepted) in [
+        (keep(60), false, true),
+        (keep(0), false, false),
+        (Reuse { no_store: true, ..Reuse::default() }, false, false),
+        (Reuse::default(), true, false),
+    ] {
+        let value = Value::from("x").with_reuse(reuse);
+        assert_eq!(default.accepts_from_previous_release(&value, was_put), is_accepted, "{reuse:?}");
+        assert!(as_before.accepts_from_previous_release(&value, was_put), "{reuse:?}");
+    }
+}
+
+#[tokio::test]
+async fn client_lifetime_applies_even_if_cache_control_is_ignored() {
     let cache_control = "max-age=60, stale-while-revalidate=9, stale-if-error=8";
     let server = Server::start(move |received| match received.target() {
         "/v/public" => MockResponse::new(&format!("200 OK\r\nCache-Control: {cache_control}\r\nAge: 20"), "x"),
@@ -61,7 +91,7 @@ async fn client_lifetime_always_applies_and_stale_windows_only_when_enabled() {
     .await;
     let config = HttpConfig::new(format!("http://{}/v/{{key}}", server.addr()));
     let respecting = HttpOrigin::new(config.clone().respect_cache_control(true)).unwrap();
-    let ignoring = HttpOrigin::new(config).unwrap();
+    let ignoring = HttpOrigin::new(config.respect_cache_control(false)).unwrap();
     let seconds = |seconds| Some(Duration::from_secs(seconds));
     let keep = |clients_keep, no_store| Reuse { clients_keep, no_store, ..Reuse::default() };
     let never_stale = |reuse| Reuse { stale_while_revalidate: seconds(0), stale_if_error: seconds(0), ..reuse };
@@ -98,10 +128,11 @@ async fn expires_applies_when_max_age_is_missing() {
         let head = format!("200 OK\r\n{headers}");
         let server = Server::start(move |_| MockResponse::new(&head, "x")).await;
         let config = HttpConfig::new(format!("http://{}/v/{{key}}", server.addr()));
-        let respecting = HttpOrigin::new(config.respect_cache_control(true)).unwrap();
+        let respecting = HttpOrigin::new(config.clone()).unwrap();
+        let ignoring = HttpOrigin::new(config.respect_cache_control(false)).unwrap();
         let lifetime = Some(Duration::from_secs(seconds));
         assert_eq!(load(&respecting, "k").await.unwrap().ttl, lifetime, "{headers}");
-        let ignored = load(&origin(&server), "k").await.unwrap();
+        let ignored = load(&ignoring, "k").await.unwrap();
         assert_eq!((ignored.ttl, value(ignored).reuse().clients_keep), (None, lifetime), "{headers}");
     }
 }
@@ -119,17 +150,13 @@ async fn status_304_can_update_the_cache_policy() {
 }
 
 #[tokio::test]
-async fn response_for_one_client_is_private_or_else_reported() {
-    let log = larder_testkit::log::LogCapture::start();
-    for (header, is_private, reported) in [
-        ("Cache-Control: private, max-age=60", true, [0, 2]),
-        ("Cache-Control: no-store", true, [0, 2]),
-        ("Cache-Control: max-age=60\r\nVary: Accept, *", true, [0, 2]),
-        ("Set-Cookie: session=1", false, [2, 2]),
-        ("Set-Cookie: session=1\r\nCache-Control: no-cache", false, [0, 2]),
-        ("Set-Cookie: balancer=1\r\nCache-Control: max-age=60", false, [0, 2]),
-        ("Set-Cookie: balancer=1\r\nCache-Control: public", false, [0, 2]),
-        ("Cache-Control: no-cache\r\nVary: Accept", false, [0, 0]),
+async fn response_for_one_client_is_private_unless_cache_control_is_ignored() {
+    for (header, is_private) in [
+        ("Cache-Control: private, max-age=60", true),
+        ("Cache-Control: no-store", true),
+        ("Cache-Control: max-age=60\r\nVary: Accept, *", true),
+        ("Set-Cookie: balancer=1", false),
+        ("Cache-Control: no-cache\r\nVary: Accept", false),
     ] {
         let server = Server::start(move |received| match received.target() {
             "/page" => MockResponse::new(&format!("200 OK\r\n{header}"), "x"),
@@ -138,8 +165,8 @@ async fn response_for_one_client_is_private_or_else_reported() {
         })
         .await;
         let config = HttpConfig::new(format!("http://{}/{{key}}", server.addr())).follow_redirects(1);
-        let [respecting, ignoring] =
-            [true, false].map(|respects| HttpOrigin::new(config.clone().respect_cache_control(respects)).unwrap());
+        let respecting = HttpOrigin::new(config.clone()).unwrap();
+        let ignoring = HttpOrigin::new(config.respect_cache_control(false)).unwrap();
         for name in ["page", "moved"] {
             let loaded = load(&respecting, name).await.unwrap();
             let (ttl, value) = (loaded.ttl, value(loaded));
@@ -147,10 +174,7 @@ async fn response_for_one_client_is_private_or_else_reported() {
             assert_eq!(is_uncached && value.reuse().no_store, is_private, "{name}: {header}");
             assert_eq!(load(&ignoring, name).await.unwrap().ttl, None, "{name}: {header}");
         }
-        let reports = [respecting, ignoring].map(|origin| origin.shared_private_responses());
-        assert_eq!(reports, reported, "{header}");
     }
-    assert_eq!(log.count("set respect_cache_control"), 8);
 }
 
 const MODIFIED: &str = "Sun, 06 Nov 1994 08:49:37 GMT";

@@ -142,8 +142,8 @@ async fn invalid_idempotency_key_is_refused_without_sending() {
 }
 
 #[test]
-fn put_is_read_back_only_if_that_is_configured() {
+fn put_is_read_back_unless_that_is_turned_off() {
     let config = HttpConfig::new("http://127.0.0.1/{key}");
-    let configs = [config.clone(), config.read_back(true)];
-    assert_eq!(configs.map(|config| HttpOrigin::new(config).unwrap().reads_back()), [false, true]);
+    let configs = [config.clone(), config.read_back(false)];
+    assert_eq!(configs.map(|config| HttpOrigin::new(config).unwrap().reads_back()), [true, false]);
 }

@@ -1694,6 +1694,12 @@ pub struct EntryPage {
     /// In a page of a release, a hash of what the responder's origin loads. Absent if that is unknown.
     #[prost(fixed64, optional, tag = "7")]
     pub definition_id: ::core::option::Option<u64>,
+    /// In a page of a release, the server and the secrets with which that origin loads. Secrets are hashed with
+    /// `source_salt`. Absent if they are unknown.
+    #[prost(bytes = "bytes", optional, tag = "8")]
+    pub source_id: ::core::option::Option<::prost::bytes::Bytes>,
+    #[prost(fixed64, tag = "9")]
+    pub source_salt: u64,
 }
 /// A member has recorded a label or applied an update.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -146,7 +146,10 @@ impl ProxyConfig {
             near.map(|near| {
                 format!("groups.{near} has no effect on pages, which are in the group {name:?}: rename it")
             }),
-            group.ttl.map(|_| format!("groups.{name}.ttl has no effect on pages: set proxy.default_ttl instead")),
+            group
+                .settings()
+                .ttl
+                .map(|_| format!("groups.{name}.ttl has no effect on pages: set proxy.default_ttl instead")),
             (!group.soft_timeout.is_zero() || group.refresh_ahead > 0.0).then(|| {
                 format!(
                     "groups.{name}: soft_timeout and refresh_ahead have no effect on pages: set stale_while_revalidate"

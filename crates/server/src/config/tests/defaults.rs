@@ -47,3 +47,11 @@ fn committed_docs_match_the_key_definitions() {
         "docs/reference/configuration.md is stale: run UPDATE_DOCS=1 cargo test -p larder-server --lib"
     );
 }
+
+#[test]
+fn loaded_values_expire_unless_the_ttl_is_never() {
+    for (line, seconds) in [("", Some(300)), ("ttl = '1h'", Some(3_600)), ("ttl = 'never'", None)] {
+        let settings = crate::config::Settings::parse(&format!("[groups.g]\n{line}"), &[]).unwrap();
+        assert_eq!(settings.groups["g"].settings().loaded_ttl().map(|ttl| ttl.as_secs()), seconds, "{line}");
+    }
+}

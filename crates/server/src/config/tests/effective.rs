@@ -60,7 +60,7 @@ fn reload_reports_each_key_once_and_in_a_fixed_order() {
     let mut running = Settings::parse(&format!("{origin} }}\n[groups.b]"), &[]).unwrap();
     let new = "console.mask_keys = true\nsecurity = { open_metrics = true, insecure = true }\nredis.prefixes = ['a']\n\
                cluster = { dns_server = '127.0.0.1:53', name = 'c' }\nnode = { access_log = true, zone = 'z' }";
-    let new = format!("{new}\n{origin}, read_back = true }}\ngroups.b.negative_ttl = '1s'");
+    let new = format!("{new}\n{origin}, read_back = false }}\ngroups.b.negative_ttl = '1s'");
     let differences = running.take_live(&Settings::parse(&new, &[]).unwrap());
     let expected = "node.zone cluster.name security.insecure groups.b.negative_ttl groups.a.origin node.access_log \
                     cluster.dns_server redis.prefixes security.open_metrics console.mask_keys";

@@ -41,7 +41,7 @@ fn every_error_is_reported_with_its_key_and_line() {
         ("[groups.a]\norigin = 'http://x/{key}'", "line 2: groups.a.origin: expected a table, but found text"),
         (
             "[groups.a]\nttl = 1979-05-27",
-            "line 2: groups.a.ttl: expected a duration such as \"250ms\" or \"5m\", at least 1ms, at most 1year, but found a date or time",
+            "line 2: groups.a.ttl: expected \"never\" or a duration such as \"250ms\" or \"5m\", at least 1ms, at most 1year, but found a date or time",
         ),
         // Copies.
         ("[groups.a]\ncopies = 3", "line 2: groups.a.copies: expected a whole number from 1 to 2, but found 3"),

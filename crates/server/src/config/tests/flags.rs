@@ -13,7 +13,7 @@ fn a_flag_overrides_the_file() {
     ]);
     let config = Config::parse(text, &flags).unwrap();
     assert_eq!(config.node.workers, 2);
-    assert_eq!(config.groups["users"].ttl, Some(Duration::from_secs(300)));
+    assert_eq!(config.groups["users"].settings().ttl, Some(Duration::from_secs(300)));
     assert!(config.groups["users"].ttl_jitter.abs() < f64::EPSILON);
     assert_eq!(config.groups["new"].capacity, 1 << 20);
 }

@@ -6,4 +6,5 @@ pub(super) mod indirect;
 pub(super) mod kind;
 mod origin_flag;
 pub(super) mod path;
+pub(super) mod ttl;
 pub(super) mod units;

@@ -119,7 +119,6 @@ impl NodeChecks {
                 // The advice on missing copies, to stop no node, would keep the group down.
                 Err(error) => check.found(FindingKind::Sharding.of_group(&group), 1, Some(error.message().to_owned())),
             }
-            check.private_responses(&group, daemon);
             other_letters = other_letters.saturating_sub(check.records(&group, daemon));
         }
         if other_letters > 0 {
@@ -388,19 +387,6 @@ impl NodeCheck<'_> {
         let mut run = self.last.runs.remove(&topic).unwrap_or_default();
         if let count @ 1.. = run.update(failures, successes) {
             self.found(topic.clone(), count, Some(latest()));
-        }
-        self.next.runs.insert(topic, run);
-    }
-
-    /// Lists the private responses that a group has cached, for as long as it may serve one.
-    fn private_responses(&mut self, group: &Group, daemon: &DaemonParts) {
-        let topic = FindingKind::PrivateResponses.of_group(group);
-        let mut run = self.last.runs.remove(&topic).unwrap_or_default();
-        let count = daemon.groups.upgrade().map_or(0, |groups| groups.shared_private_responses(group.name()));
-        let quiet_time = group.config().ttl.map_or(Duration::MAX, |ttl| ttl.max(UNASKED_TIME_MAX));
-        run.add_new(count);
-        if let len @ 1.. = run.end_after(quiet_time) {
-            self.found(topic.clone(), len, None);
         }
         self.next.runs.insert(topic, run);
     }

@@ -53,11 +53,10 @@ pub(super) enum FindingKind {
     SplitTransactions,
     Reload,
     Certificate,
-    PrivateResponses,
     /// These two say what became of a member's values in one group. They are shown as a part of its crash or silence.
     NotCopied,
     Restored,
-    /// Only a later version knows this kind.
+    /// Only another version knows this kind.
     #[serde(other)]
     Other,
 }
@@ -66,7 +65,7 @@ impl FindingKind {
     /// Each kind with its label in the metrics and its alert. A doubtful setting is no reason for an alert, nor is
     /// a wait that ends by itself. A purge fails because of a setting, and an invalidation waits for a member that has its
     /// own alert. etcd has its own alert for its quota.
-    const KNOWN: [(Self, &str, &str); 31] = [
+    const KNOWN: [(Self, &str, &str); 30] = [
         (Self::Clock, "clock", ""),
         (Self::EtcdQuota, "etcd_quota", ""),
         (Self::Recovery, "recovery", "LarderRecoveryWaiting"),
@@ -97,14 +96,10 @@ impl FindingKind {
         (Self::SplitTransactions, "split_transactions", ""),
         (Self::Reload, "reload", "LarderReloadFailed"),
         (Self::Certificate, "certificate", "LarderCertificateExpiring"),
-        (Self::PrivateResponses, "private_responses", ""),
     ];
 
     /// Returns the address of the advice on this kind.
     fn runbook(self) -> String {
-        if self == Self::PrivateResponses {
-            return format!("{MANUAL}/concepts/origins.md#private-responses");
-        }
         if matches!(self, Self::Unsupported | Self::SplitTransactions) {
             return format!("{MANUAL}/redis.md#trying-an-application");
         }
@@ -221,9 +216,6 @@ impl FindingKind {
             Self::Sharding => "Give all nodes the same setting, and restart those that you change.",
             Self::Reload => "Fix the cause and run `larder reload`. Until then, a restart may fail too.",
             Self::Certificate => "Renew it. The node picks up the new files without a restart.",
-            Self::PrivateResponses => {
-                "Set `respect_cache_control = true` for the group's origin, and have the origin send `Cache-Control` with each cookie. Restart the nodes, then invalidate the group."
-            }
             Self::NotCopied | Self::Restored | Self::Other => "Ask that node.",
         }
     }
@@ -324,11 +316,7 @@ impl Finding {
                 format!("The certificate for the origin of {name} needs renewal")
             }
             FindingKind::Certificate => format!("The certificate of {name} needs renewal"),
-            FindingKind::PrivateResponses => format!(
-                "The group {name} has cached {} meant for one client (private, no-store, Vary: * or a cookie)",
-                counted("response")
-            ),
-            FindingKind::Other => "A node with a newer version reports a problem".to_owned(),
+            FindingKind::Other => "A node with another version reports a problem".to_owned(),
         }
     }
 }
@@ -438,7 +426,6 @@ mod tests {
                                 | FindingKind::Sharding
                                 | FindingKind::Unsupported
                                 | FindingKind::SplitTransactions
-                                | FindingKind::PrivateResponses
                         ),
                 "{kind:?}"
             );

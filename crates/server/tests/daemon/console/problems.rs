@@ -216,16 +216,6 @@ async fn token_sees_the_problems_of_its_groups_and_only_an_admin_their_errors() 
     assert_eq!(failing_origins(LIMITED).await, json!([[GROUP, true]]));
 }
 
-#[tokio::test]
-async fn cached_private_response_is_a_problem_that_names_the_setting() {
-    let origin = larder_testkit::http::origin::Origin::start().await;
-    let node = Daemon::start(&format!("{FREE_PORTS}{}", origin.group(""))).await;
-    assert_eq!(node.send(get_key("says/private/")).await.status, 200);
-    let overview = wait_for_json(&node, "/v1/overview", |overview| overview["problems"] != json!([])).await;
-    assert_says(&overview["problems"][0], "summary", "The group g has cached 1 response meant for one client");
-    assert_says(&overview["problems"][0], "action", "respect_cache_control");
-}
-
 /// Puts 2 MiB into a group.
 pub(crate) async fn fill(node: &Daemon, group: &str) {
     for key in 0..128 {

@@ -7,7 +7,7 @@ use larder_core::{
     Error, GROUPS_MAX, Key, Version,
     internal::{
         AnnouncedLabel, BackupOp, BackupStatus, CopyLabel, CopyReceipt, CopyStart, CopyUpdate, EntryPage, FoundCopies,
-        KnownCopy, LabelStage,
+        KnownCopy, LabelStage, SaltedSource,
     },
     membership::MEMBERS_MAX,
     placement::{SLOT_COUNT, Slot, SlotSet},
@@ -167,13 +167,15 @@ impl Format for PageOrEmpty {
 }
 
 pub(super) fn encode_page(page: &EntryPage, next: Option<u32>) -> proto::EntryPage {
-    let EntryPage { entries, removed, omitted, patches, is_partial, definition_id } = page;
+    let EntryPage { entries, removed, omitted, patches, is_partial, definition_id, source } = page;
     proto::EntryPage {
         entries: Entries::encode(entries),
         removed: PageKeys::encode(removed),
         omitted: PageKeys::encode(omitted),
         is_partial: *is_partial,
         definition_id: *definition_id,
+        source_id: source.as_ref().map(|source| source.id.clone().into()),
+        source_salt: source.as_ref().map_or(0, |source| source.salt),
         patches: Entries::encode(patches),
         next,
     }
@@ -186,6 +188,7 @@ pub(super) fn parse_page(page: proto::EntryPage) -> Result<EntryPage, Error> {
         omitted: PageKeys::parse(page.omitted)?,
         is_partial: page.is_partial,
         definition_id: page.definition_id,
+        source: page.source_id.map(|id| SaltedSource { salt: page.source_salt, id: id.into() }),
         patches: Entries::parse(page.patches)?,
     })
 }

@@ -1,0 +1,47 @@
+//! [`Ttl`]: a group's `ttl`, which is a duration or `"never"`.
+
+use std::time::Duration;
+
+use super::kind::{Describe, DurationRange, Scalar, ValueError};
+use crate::config::document::Value;
+
+/// How long a group's values are fresh.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Ttl {
+    /// For this long.
+    After(Duration),
+    /// Until they are evicted or invalidated.
+    Never,
+}
+
+impl Ttl {
+    pub(crate) fn duration(self) -> Option<Duration> {
+        match self {
+            Self::After(duration) => Some(duration),
+            Self::Never => None,
+        }
+    }
+}
+
+pub(crate) struct TtlRange(pub(crate) DurationRange);
+
+impl Describe for TtlRange {
+    fn expected(&self) -> String {
+        format!(r#""never" or {}"#, self.0.expected())
+    }
+
+    fn type_and_range(&self) -> String {
+        format!(r#"{}, or "never""#, self.0.type_and_range())
+    }
+}
+
+impl Scalar for TtlRange {
+    type Value = Ttl;
+
+    fn parse(&self, value: &Value) -> Result<Ttl, ValueError> {
+        match value {
+            Value::Text(text) if text == "never" => Ok(Ttl::Never),
+            value => self.0.parse(value).map(Ttl::After),
+        }
+    }
+}
