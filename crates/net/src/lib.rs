@@ -1,7 +1,7 @@
-//! Code that Larder's crates share for calling other servers. It knows nothing of keys, groups or nodes.
+//! Code that Larder's crates share for calling other servers and for files. It knows nothing of keys, groups or nodes.
 //!
-//! Each public module except `causes` and `der` is behind a feature of the same name, and `freshness` comes with
-//! `headers`. The crate is internal: its API is hidden from rustdoc, and may change in any release.
+//! Each public module except `causes`, `der` and `private_files` is behind a feature of the same name, and `freshness`
+//! comes with `headers`. The crate is internal: its API is hidden from rustdoc, and may change in any release.
 
 #![doc(hidden)]
 #![forbid(unsafe_code)]
@@ -19,6 +19,7 @@ pub mod freshness;
 pub mod headers;
 #[cfg(feature = "keys")]
 pub mod keys;
+pub mod private_files;
 #[cfg(feature = "tls")]
 pub mod tls;
 

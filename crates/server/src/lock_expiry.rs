@@ -11,9 +11,8 @@
 //! files are still accepted. The locks themselves do not survive a restart.
 
 use std::{
-    ffi::OsString,
     fs::{self, File},
-    io::{self, Read, Write},
+    io::{self, Read},
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -25,6 +24,7 @@ use larder_core::{
     Clock, Error, ErrorKind, LockService, Moment,
     lock::{Acquired, Hold, LOCK_TTL_MAX, LOCK_WAIT_MAX, LockName, LockRequest, LockToken},
 };
+use larder_net::private_files;
 use tokio::{sync::Mutex, task::spawn_blocking};
 
 pub use crate::compat::lock_expiry::*;
@@ -152,8 +152,9 @@ impl LockExpiryFile {
     async fn record(&self, recorded: &mut RecordedExpiry, new: RecordedExpiry) -> Result<(), Error> {
         let path = self.path.clone();
         let text = format!("{} {}\n", new.until_ms, millis(new.ttl.max(self.earlier_locks_left())) + 1);
-        let written =
-            spawn_blocking(move || write(&path, &text)).await.unwrap_or_else(|error| Err(io::Error::other(error)));
+        let written = spawn_blocking(move || private_files::replace(&path, text.as_bytes()))
+            .await
+            .unwrap_or_else(|error| Err(io::Error::other(error)));
         written.map_err(|error| {
             let path = self.path.display();
             let message =
@@ -163,21 +164,6 @@ impl LockExpiryFile {
         *recorded = new;
         Ok(())
     }
-}
-
-/// Replaces the file atomically and durably.
-fn write(path: &Path, text: &str) -> io::Result<()> {
-    let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
-    fs::create_dir_all(dir)?;
-    // Use a prefix: with a suffix, the temporary name could be that of another node's file.
-    let mut new_name = OsString::from("new-");
-    new_name.push(path.file_name().ok_or(io::ErrorKind::InvalidInput)?);
-    let new = dir.join(new_name);
-    let mut file = File::create(&new)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&new, path)?;
-    File::open(dir)?.sync_all()
 }
 
 fn millis(time: Duration) -> u64 {

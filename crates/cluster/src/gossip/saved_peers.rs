@@ -8,10 +8,12 @@
 
 use std::{
     fs::{self, File},
-    io::{self, Read, Write},
+    io::{self, Read},
     net::SocketAddr,
     path::{Path, PathBuf},
 };
+
+use larder_net::private_files;
 
 /// The file name within the node's data directory.
 const FILE: &str = "gossip-members";
@@ -91,17 +93,8 @@ fn read(path: &Path) -> io::Result<Vec<SocketAddr>> {
 }
 
 fn write(path: &Path, addresses: &[SocketAddr]) -> io::Result<()> {
-    let directory = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
-    fs::create_dir_all(directory)?;
-    let temp_path = path.with_extension("new");
-    let mut file = File::create(&temp_path)?;
-    writeln!(file, "{FORMAT}")?;
-    for address in addresses {
-        writeln!(file, "{address}")?;
-    }
-    file.sync_all()?;
-    fs::rename(&temp_path, path)?;
-    File::open(directory)?.sync_all()
+    let lines: Vec<String> = addresses.iter().map(|address| format!("{address}\n")).collect();
+    private_files::replace(path, format!("{FORMAT}\n{}", lines.concat()).as_bytes())
 }
 
 #[cfg(test)]

@@ -1,14 +1,13 @@
 //! Stores a node's consent log in a file (Q3). The core decides what the file holds and when it is written.
 
 use std::{
-    fs::{self, File},
-    io::{self, Write},
+    fs, io,
     path::{Path, PathBuf},
 };
 
 use futures_util::future::BoxFuture;
 use larder_core::{Error, internal};
-use larder_net::read_file;
+use larder_net::{private_files, read_file};
 use tokio::task::spawn_blocking;
 
 use super::invalid;
@@ -61,14 +60,10 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send
 fn store(dir: &Path, log: Option<Vec<u8>>) -> io::Result<()> {
     let path = dir.join(FILE_NAME);
     if let Some(log) = log {
-        fs::create_dir_all(dir)?;
-        let new = path.with_extension("new");
-        let mut file = File::create(&new)?;
-        file.write_all(&log)?;
-        file.sync_all()?;
-        fs::rename(new, path)?;
-    } else if path.try_exists()? {
+        return private_files::replace(&path, &log);
+    }
+    if path.try_exists()? {
         fs::remove_file(path)?;
     }
-    File::open(dir)?.sync_all()
+    private_files::sync_directory(dir)
 }

@@ -9,7 +9,7 @@ use crate::snapshot::Snapshots;
 
 impl NodeBuilder {
     /// Sets a directory, of this node alone, for the groups with [`warm_restart`](crate::GroupBuilder::warm_restart).
-    /// The node creates the directory if necessary.
+    /// The node creates the directory if necessary, and only its user may read what it creates.
     ///
     /// Give every run the same directory, also one without such groups, and never restore it from a backup. The node
     /// can't otherwise tell that its saved entries are outdated.

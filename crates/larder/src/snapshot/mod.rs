@@ -12,14 +12,14 @@ mod writer;
 use std::{
     collections::BTreeMap,
     fs::{self, File},
-    io,
+    io::{self, Write},
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
 
 use larder_core::{Error, ErrorKind, Group, Node, version::HybridTime};
-use larder_net::read_file;
+use larder_net::{private_files, read_file};
 use parking_lot::Mutex;
 use tokio::{
     task::spawn_blocking,
@@ -146,7 +146,7 @@ impl Snapshots {
             }
             write_snapshot(&path, header, &groups, until)?;
             File::open(dir.join(MARKER_NAME))?.sync_all()?;
-            File::open(dir)?.sync_all()
+            private_files::sync_directory(&dir)
         };
         let error = match timeout_at(until.max(Instant::now()) + LAST_WRITE_TIME, spawn_blocking(write)).await {
             Ok(Ok(Ok(()))) => return,
@@ -174,9 +174,10 @@ impl Snapshots {
         let mut bits = [0; 16];
         getrandom::fill(&mut bits).map_err(|error| io::Error::other(error.to_string()))?;
         let (id, path) = (u128::from_le_bytes(bits), dir.join(MARKER_NAME));
-        fs::create_dir_all(dir)?;
+        private_files::create_directory(dir)?;
         remove_if_present(&path)?;
-        fs::write(path, format!("{MARKER_PREFIX}{id:032x}\n"))?;
+        let mut marker = private_files::open(&path, File::options().write(true).create_new(true))?;
+        marker.write_all(format!("{MARKER_PREFIX}{id:032x}\n").as_bytes())?;
         Ok(*run_id.insert(id))
     }
 }
@@ -208,7 +209,7 @@ fn take_files(dir: &Path, is_alone: bool, clock_floor: HybridTime) -> io::Result
         tracing::warn!(dir = %dir.display(), "the last run left no snapshot, so groups with warm_restart start empty");
     }
     if run_id.is_some() {
-        match fs::remove_file(dir.join(MARKER_NAME)).and_then(|()| File::open(dir)?.sync_all()) {
+        match fs::remove_file(dir.join(MARKER_NAME)).and_then(|()| private_files::sync_directory(dir)) {
             Err(error) if !has_snapshot => tracing::warn!(dir = %dir.display(), %error, "can't remove a run's marker"),
             removed => removed?,
         }

@@ -3,12 +3,12 @@
 use std::{
     fs::File,
     io::{self, Write},
-    os::unix::fs::OpenOptionsExt,
     path::Path,
     sync::Arc,
 };
 
 use larder_core::{Group, internal::FrozenGroup};
+use larder_net::private_files;
 use tokio::time::Instant;
 
 use super::format::{END_MARK, SnapshotHeader, put_entry, start_block};
@@ -26,8 +26,7 @@ pub(super) fn write_snapshot(
     groups: &[(Group, Arc<[u8]>)],
     until: Instant,
 ) -> io::Result<()> {
-    // Values may be secret.
-    let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+    let file = private_files::open(path, File::options().write(true).create_new(true))?;
     let write = || {
         (&file).write_all(&header.encode())?;
         groups.iter().try_for_each(|(group, origin)| write_group(&file, header, group, origin, until))?;

@@ -2,18 +2,20 @@
 
 use std::{
     ffi::OsString,
-    fs::{self, File, OpenOptions, TryLockError},
+    fs::{self, File, TryLockError},
     io,
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
+use larder_net::private_files;
 use rustix::{fs::FallocateFlags, io::Errno};
 
 use super::{Fill, Storage, StorageFile};
 
-/// Storage in a file on disk. Missing parent directories are created.
+/// Storage in a file on disk. Missing parent directories are created, and only this user may read the new files and
+/// directories.
 ///
 /// While the file is open, a sibling `.lock` file is locked. The data file can't hold the lock itself, because it is
 /// created by a rename. The lock is released even if the process crashes. The [reserve](StorageFile::reserve_len) is a
@@ -54,13 +56,13 @@ impl DiskStorage {
 
     fn create(&self, directory: &Path, fill: Fill<'_>) -> io::Result<()> {
         let new = with_suffix(&self.path, ".new");
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&new)?;
+        let file = private_files::open(&new, File::options().read(true).write(true).create(true).truncate(true))?;
         let file: Arc<dyn StorageFile> =
             Arc::new(DiskFile { file, reserve: with_suffix(&self.path, ".reserve"), _lock: None });
         fill(&file)?;
         file.sync()?;
         fs::rename(&new, &self.path)?;
-        sync_directory(directory)
+        private_files::sync_directory(directory)
     }
 }
 
@@ -70,14 +72,15 @@ impl Storage for DiskStorage {
     }
 
     fn open(&self, fill: Fill<'_>) -> io::Result<Arc<dyn StorageFile>> {
-        let directory = parent_directory(&self.path);
-        create_directory(&directory)?;
-        let lock = OpenOptions::new().write(true).create(true).truncate(false).open(lock_path(&self.path))?;
+        let directory = private_files::parent_directory(&self.path);
+        private_files::create_directory(directory)?;
+        let lock =
+            private_files::open(&lock_path(&self.path), File::options().write(true).create(true).truncate(false))?;
         let lock = FileLock::try_acquire(lock)?;
-        let open = || OpenOptions::new().read(true).write(true).open(&self.path);
+        let open = || private_files::open(&self.path, File::options().read(true).write(true));
         let file = match open() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                self.create(&directory, fill)?;
+                self.create(directory, fill)?;
                 open()?
             }
             opened => opened?,
@@ -137,7 +140,7 @@ impl StorageFile for DiskFile {
 
     fn set_reserve_len(&self, len: u64) -> io::Result<()> {
         let old = self.reserve_len()?;
-        let reserve = OpenOptions::new().write(true).create(true).truncate(false).open(&self.reserve)?;
+        let reserve = private_files::open(&self.reserve, File::options().write(true).create(true).truncate(false))?;
         if old.is_some_and(|old| len < old) {
             reserve.set_len(len)?;
             // Some file systems free the space only after the truncation is synced.
@@ -237,31 +240,6 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = OsString::from(path);
     name.push(suffix);
     name.into()
-}
-
-fn parent_directory(path: &Path) -> PathBuf {
-    match path.parent() {
-        Some(directory) if !directory.as_os_str().is_empty() => directory.to_owned(),
-        _ => PathBuf::from("."),
-    }
-}
-
-/// Creates a directory and its missing parents, syncing each new entry so that it survives a crash.
-fn create_directory(directory: &Path) -> io::Result<()> {
-    if directory.is_dir() {
-        return Ok(());
-    }
-    let parent = parent_directory(directory);
-    create_directory(&parent)?;
-    match fs::create_dir(directory) {
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-        result => result?,
-    }
-    sync_directory(&parent)
-}
-
-fn sync_directory(directory: &Path) -> io::Result<()> {
-    File::open(directory)?.sync_all()
 }
 
 #[cfg(test)]

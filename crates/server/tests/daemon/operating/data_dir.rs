@@ -1,6 +1,6 @@
 //! Tests of the state that a node persists in `node.data_dir`.
 
-use std::{fs, path::Path};
+use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Command};
 
 use larder::{
     SystemClock, Version,
@@ -11,12 +11,14 @@ use larder::{
 };
 use larder_core::{Clock, version::HybridTime};
 use larder_testkit::{
-    daemon::{Daemon, config_with_data},
+    daemon::{Daemon, binary, config_with_data},
     http::client::put_key,
+    poll::poll_until,
 };
 
 use crate::{
     cluster::{Cluster, TransportKind},
+    gossip::{CONVERGENCE_TIMEOUT, gossip_config, join_with},
     locks::services::{LOCK_TIMEOUT, acquire_request, parse_grant, wait_until_granting},
     operating::lifecycle::run_failing_serve,
 };
@@ -165,4 +167,57 @@ async fn read_only_node_creates_no_data_directory() {
     let daemon = Daemon::start(&config).await;
     assert_eq!(daemon.readiness_status().await, 200);
     assert!(!dir.path().join("data").exists());
+}
+
+/// Starts a node whose umask protects nothing.
+async fn start_without_umask(config: &str) -> Daemon {
+    let mut shell = Command::new("sh");
+    shell.args(["-c", r#"umask 0 && exec "$0" "$@""#]).arg(binary());
+    Daemon::serve(&mut shell, config, &["--first-start"]).ready().await
+}
+
+fn mode(path: &Path) -> u32 {
+    path.metadata().unwrap().permissions().mode() & 0o777
+}
+
+/// Stops the node, and asserts that `data` has the files `expected`, and only private ones.
+async fn assert_leaves_private_files(daemon: Daemon, data: &Path, expected: &[&str]) {
+    assert_eq!(daemon.post_admin("/v1/drain").await.status, 202);
+    assert_eq!(daemon.exit_code().await, Some(0), "{}", daemon.stderr());
+    assert_eq!(mode(data), 0o700);
+    for name in expected {
+        assert!(data.join(name).exists(), "there is no {name}");
+    }
+    for path in data.read_dir().unwrap().map(|entry| entry.unwrap().path()) {
+        assert_eq!(mode(&path), 0o600, "{}", path.display());
+    }
+}
+
+#[tokio::test]
+async fn files_of_a_single_node_are_private_also_if_an_earlier_run_shared_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let data = dir.path().join("data");
+    let config = config(dir.path()).replace("'through'", "'behind'") + "[groups.warm]\nwarm_restart = true\n";
+    for name in ["first", "second"] {
+        let daemon = start_without_umask(&config).await;
+        put(&daemon, "secret").await;
+        let lock = daemon.send(acquire_request(name, LOCK_TIMEOUT, LOCK_TIMEOUT)).await;
+        assert_eq!(lock.status, 200, "{lock:?}");
+        let journal = path_in("").display().to_string();
+        assert_leaves_private_files(daemon, &data, &[&journal, "snapshot", "consents", "locks-a"]).await;
+        fs::set_permissions(path_in(&data), fs::Permissions::from_mode(0o644)).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn files_of_a_member_are_private() {
+    let dir = tempfile::tempdir().unwrap();
+    let data = dir.path().join("data");
+    let seed = join_with("a", &[], "").await;
+    let node = format!("listen = '127.0.0.1:0'\npeer = '127.0.0.1:0'\ndata_dir = {data:?}");
+    let config = gossip_config("b", &node, "127.0.0.1:0", &[seed.gossip_address.unwrap()], "min_members = 2");
+    let daemon = start_without_umask(&config).await;
+    let files = ["gossip-members", "consents"];
+    poll_until(CONVERGENCE_TIMEOUT, "the files", async || files.iter().all(|name| data.join(name).exists())).await;
+    assert_leaves_private_files(daemon, &data, &files).await;
 }
