@@ -76,7 +76,8 @@ enum Action {
         /// Purges one of the proxy's pages, such as https://example.com/about. May be repeated.
         #[arg(long = "url", value_name = "URL")]
         urls: Vec<String>,
-        /// Purges the proxy's pages below a URL that ends with a slash. May be repeated.
+        /// Purges the proxy's pages below a URL that ends with a slash. Keys can't be selected by prefix. May
+        /// be repeated.
         #[arg(long = "prefix", value_name = "URL")]
         prefixes: Vec<String>,
     },

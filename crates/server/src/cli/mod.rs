@@ -91,6 +91,9 @@ pub struct ServeArgs {
     /// The configuration file. Without one, the node has a single group named `default`.
     #[arg(long, value_name = "FILE", value_parser = path_parser())]
     pub config: Option<PathBuf>,
+    /// Starts without a configuration file although the working directory has a larder.toml.
+    #[arg(long, conflicts_with = "config")]
+    pub no_config: bool,
     /// The origin of the group `default`: http://HOST/PATH/{key}, http://HOST/{+key} for whole paths,
     /// sqlite:FILE?select=STATEMENT,
     /// postgres://USER@HOST/DATABASE?select=STATEMENT, redis://HOST:PORT/DATABASE or directory:PATH.

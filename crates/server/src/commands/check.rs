@@ -15,8 +15,9 @@ use larder::{
         security::Security,
     },
 };
+use larder_net::private_files;
 
-use super::{Failure, print, print_error};
+use super::{Failure, config_file, print, print_error};
 use crate::{
     advertised_host,
     assemble::missing_resource,
@@ -32,8 +33,11 @@ pub use crate::compat::cli::run_check as run;
 #[derive(Args)]
 pub(crate) struct CheckOptions {
     /// The configuration file.
-    #[arg(long, value_name = "FILE", value_parser = path_parser(), required_unless_present_any = ["print", "strict"])]
+    #[arg(long, value_name = "FILE", value_parser = path_parser())]
     pub(crate) config: Option<PathBuf>,
+    /// Checks only the variables and flags, although the working directory has a larder.toml.
+    #[arg(long, conflicts_with = "config")]
+    pub(crate) no_config: bool,
     /// Sets any configuration key by its dotted path, as `serve` would.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     pub(crate) set: Vec<Override>,
@@ -49,6 +53,12 @@ pub(crate) struct CheckOptions {
 /// are only warnings on stderr, because the configuration may be meant for another machine.
 pub(crate) fn run_with(options: &CheckOptions) -> Result<(), Failure> {
     let path = options.config.as_deref();
+    config_file::check_none_is_overlooked(path, options.no_config)?;
+    if path.is_none() && !(options.no_config || options.print || options.strict) {
+        return Err(Failure::usage(
+            "name the file to check with `--config FILE`, or add `--no-config` to check without one",
+        ));
+    }
     let config = Settings::load_with_environment(path, &options.set);
     let config = &config.map_err(|errors| Failure::invalid_config(path, &errors))?;
     advertised_host::check(config)?;
@@ -191,7 +201,7 @@ fn unwritable_data_dir(config: &Settings) -> Option<String> {
 fn try_writing(dir: &Path) -> io::Result<()> {
     let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
     let probe = existing.join(format!(".larder-check-{}", process::id()));
-    File::create_new(&probe)?;
+    private_files::open(&probe, File::options().write(true).create_new(true))?;
     fs::remove_file(probe)?;
     match File::options().write(true).open(journal::path_in(dir)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

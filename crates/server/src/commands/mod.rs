@@ -19,6 +19,7 @@ pub mod bench;
 pub(crate) mod cert;
 pub mod check;
 mod client;
+mod config_file;
 pub(crate) mod control;
 mod credentials;
 pub mod dead_letters;

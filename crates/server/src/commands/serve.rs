@@ -1,6 +1,6 @@
 //! `larder serve`: runs a node until it is stopped.
 
-use std::{io, path::Path, process, sync::Arc, time::Duration};
+use std::{io, process, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
 use tokio::{
@@ -9,7 +9,7 @@ use tokio::{
     task::spawn_blocking,
 };
 
-use super::{Failure, check::unnamed_gossip};
+use super::{Failure, check::unnamed_gossip, config_file};
 use crate::{
     advertised_host,
     assemble::{Addresses, Daemon, Listeners, build_daemon},
@@ -30,11 +30,9 @@ const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
 ///
 /// Fails if the configuration is invalid or the node cannot start.
 pub fn run(args: &ServeArgs) -> Result<(), Failure> {
+    config_file::check_none_is_overlooked(args.config.as_deref(), args.no_config)?;
     let config = &load_config(args)?;
     logging::start(&args.log.level, args.log.format)?;
-    if args.config.is_none() && Path::new("larder.toml").is_file() {
-        tracing::warn!("the larder.toml in this directory is not used: start with `--config larder.toml` to use it");
-    }
     descriptors::make_room();
     advertised_host::check(config)?;
     let warnings = memory::capacity_warning(config).into_iter().chain(memory::takeover_hint(config));

@@ -98,7 +98,7 @@ impl ServeArgs {
 #[doc(hidden)]
 pub fn run_check(args: &CheckArgs) -> Result<(), Failure> {
     let (config, set) = (Some(args.config.clone()), args.set.clone());
-    check::run_with(&check::CheckOptions { config, set, print: false, strict: false })
+    check::run_with(&check::CheckOptions { config, no_config: false, set, print: false, strict: false })
 }
 
 #[doc(hidden)]

@@ -135,17 +135,34 @@ fn flag_for_the_other_port_is_explained() {
 }
 
 #[test]
-fn serve_says_that_it_does_not_use_the_file_in_its_directory() {
-    let (dir, taken) = (tempfile::tempdir().unwrap(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
-    std::fs::write(dir.path().join("larder.toml"), "").unwrap();
-    // A port that is taken makes the node exit.
+fn file_in_the_directory_must_be_used_or_ignored_explicitly() {
+    let (dir, _) = write_config("[groups.users]");
+    // A port that is taken makes a node that starts exit with 1.
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
-    let log = |more: &[&str]| {
-        let ports = ["--listen", &address, "--peer", "127.0.0.1:0", "--admin", "127.0.0.1:0"];
-        texts(larder().arg("serve").args(ports).args(more).current_dir(&dir).output().unwrap(), 1).1
+    let serve = ["serve", "--listen", &address, "--peer", "127.0.0.1:0", "--admin", "127.0.0.1:0"];
+    let run = |args: &[&str], more: &[&str], code| {
+        texts(larder().args(args).args(more).current_dir(&dir).output().unwrap(), code)
     };
-    assert!(log(&[]).contains("start with `--config larder.toml`"));
-    assert!(!log(&["--config", "larder.toml"]).contains("is not used"));
+    for args in [&serve[..], &["check"], &["check", "--strict"], &["check", "--print"]] {
+        let (stdout, stderr) = run(args, &[], 2);
+        assert!(stderr.contains("`--config larder.toml` to use it, or `--no-config` to ignore it"), "{stderr}");
+        assert_eq!(stdout, "");
+    }
+    for (choice, group) in [(&["--config", "larder.toml"][..], "users"), (&["--no-config"], "default")] {
+        assert!(run(&["check", "--strict"], choice, 0).0.ends_with(&format!("its groups: {group}\n")));
+        assert!(run(&serve, choice, 1).1.contains("node.listen"));
+    }
+    assert!(run(&["check", "--no-config"], &["--config", "larder.toml"], 2).1.contains("cannot be used with"));
+}
+
+#[test]
+fn file_that_only_a_variable_names_is_not_overlooked() {
+    let (_dir, path) = write_config("[groups.users]");
+    let mut check = larder();
+    check.args(["check", "--strict"]).env("LARDER_CONFIG", &path);
+    assert!(texts(check.output().unwrap(), 2).1.contains(r#"`--config "$LARDER_CONFIG"` to use it"#));
+    assert!(texts(check.args(["--config", &path]).output().unwrap(), 0).0.ends_with("its groups: users\n"));
 }
 
 #[test]
