@@ -174,7 +174,7 @@ pub(crate) fn wrk<'a>(server: SocketAddr, path: fn(&'a str) -> String, keys: &'a
     fs::write(&script, format!("local paths = [[{}]]{WRK_SCRIPT}", paths.join("\n")))?;
     let mut command = Command::new("wrk");
     // A proxy's key holds the host, so this is the one that `Clients` sends.
-    command.args(["-H", "Host: larder"]);
+    command.args(["-H", "Host: localhost"]);
     command.args(["-t1", &format!("-c{CONNECTIONS}"), "-d", TURN.get(), "-s"]).arg(script);
     let output = command
         .arg(format!("http://{server}"))

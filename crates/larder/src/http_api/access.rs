@@ -1,6 +1,6 @@
 //! Decides which permission each client route needs. docs/reference/security.md lists the result.
 
-use http::{Method, header, request::Parts};
+use http::{Method, header, request::Parts, uri::Authority};
 use larder_core::{Error, ErrorKind};
 use larder_peer::{
     http::{groupcache, headers},
@@ -42,20 +42,29 @@ pub(super) async fn identify(
 
 /// Refuses a request without a token that another site's page has made a browser send.
 ///
-/// Any page can POST to loopback, but it can't remove `Sec-Fetch-Site`. To add a token or a JSON media type, it needs
-/// the consent of a CORS preflight, which only a proxy in front of the node can give.
+/// Any page can POST to loopback, but it can't remove `Sec-Fetch-Site` or `Origin`. To add a token or a JSON media
+/// type, it needs the consent of a CORS preflight, which only a proxy in front of the node can give.
 pub fn refuse_other_sites(caller: &Caller, parts: &Parts) -> Result<(), Error> {
-    let is_foreign =
-        parts.headers.get("sec-fetch-site").is_some_and(|site| site == "cross-site" || site == "same-site");
     let is_json =
         parts.headers.get(header::CONTENT_TYPE).is_some_and(|it| it.as_bytes().starts_with(b"application/json"));
-    if is_foreign && !is_json && caller.is_unrestricted() {
+    if !is_json && caller.is_unrestricted() && is_cross_site(parts) {
         return Err(Error::new(
             ErrorKind::Forbidden,
             "another site's page sent this request: send it as application/json",
         ));
     }
     Ok(())
+}
+
+fn is_cross_site(parts: &Parts) -> bool {
+    if let Some(site) = parts.headers.get("sec-fetch-site") {
+        return site == "cross-site" || site == "same-site";
+    }
+    // Browsers send only `Origin` to an address that they don't take for secure. 0.0.0.0 is one, and reaches loopback.
+    let text = |name| parts.headers.get(name).and_then(|value| value.to_str().ok());
+    let Some(origin) = text(header::ORIGIN) else { return false };
+    let host = text(header::HOST).or_else(|| parts.uri.authority().map(Authority::as_str));
+    origin.split_once("://").map(|(_, authority)| authority) != host
 }
 
 /// Checks that `caller` may send this request.

@@ -5,12 +5,16 @@
 
 use std::time::Duration;
 
-use http::{Version, header, request::Parts};
+use http::{Request, Version, header, request::Parts};
 use http_body_util::BodyExt;
 use larder_core::ErrorKind;
 use tokio::time::timeout;
 
-use super::{body::RequestBody, problem::ProblemKind};
+use super::{
+    Response,
+    body::RequestBody,
+    problem::{Problem, ProblemKind},
+};
 
 /// The largest body worth discarding. Beyond this, reconnecting is faster for the client than sending the rest.
 const LEN_MAX: u64 = 64 << 10;
@@ -29,6 +33,13 @@ pub async fn discard(parts: &Parts, body: impl RequestBody, error_kind: Option<P
         // Boxed to keep the future small, since most requests have no unread body.
         Box::pin(read_rest(parts, body, error_kind)).await;
     }
+}
+
+/// Answers `request` with `problem`, without handling it.
+pub async fn refuse(request: Request<impl RequestBody>, problem: Problem) -> Response {
+    let (parts, body) = request.into_parts();
+    discard(&parts, body, Some(problem.kind())).await;
+    problem.into()
 }
 
 async fn read_rest(parts: &Parts, mut body: impl RequestBody, error_kind: Option<ProblemKind>) {

@@ -93,6 +93,18 @@ impl Security {
         self.0.as_ref().is_some_and(|guard| guard.has_tls())
     }
 
+    /// Returns whether the node's certificate is valid for `host`, as a client would check it.
+    #[must_use]
+    pub fn has_certificate_for(&self, host: &str) -> bool {
+        self.0.as_ref().is_some_and(|guard| guard.has_certificate_for(host))
+    }
+
+    /// Returns whether the node has a token. Once it has one, it keeps at least one until it stops.
+    #[must_use]
+    pub fn has_tokens(&self) -> bool {
+        self.0.as_ref().is_some_and(|guard| guard.has_tokens())
+    }
+
     /// Sets the source of the members, whose hosts identify nodes' certificates. Only the first call has an effect.
     pub fn follow(&self, members: &Arc<dyn Membership>) {
         if let Some(guard) = &self.0 {

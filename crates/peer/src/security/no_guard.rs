@@ -18,6 +18,14 @@ impl NoGuard {
         match *self {}
     }
 
+    pub(super) fn has_certificate_for(&self, _: &str) -> bool {
+        match *self {}
+    }
+
+    pub(super) fn has_tokens(&self) -> bool {
+        match *self {}
+    }
+
     pub(super) fn insists_on_tls(&self) -> bool {
         match *self {}
     }

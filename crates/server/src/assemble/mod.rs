@@ -298,7 +298,7 @@ pub(crate) async fn build_daemon(
         .map_or_else(|| node.locks().clone(), |expiry_file| locks_with_expiry_file(&node, expiry_file.clone()));
     let max_ages = config.max_ages();
     let api = ApiConfig { node: node.core().clone(), locks: locks.clone(), max_ages, draining: draining_rx };
-    let api = Api::of_daemon(api, security, stopping.subscribe());
+    let api = Api::of_daemon(api, security, stopping.subscribe()).with_own_hosts(config.security.insecure);
     let gossip_keys = (config.cluster.discovery == Discovery::Gossip).then_some(gossip_keys);
     let tracing = otlp.map(|client| (tracing_secrets, client));
     let fence_rollbacks = clients.fence_rollbacks.take();
@@ -328,7 +328,12 @@ pub(crate) async fn build_daemon(
         redis_groups: config.redis.has_port().then(|| [config.redis.databases(), &config.redis.prefixes].concat()),
         proxy: proxy.as_ref().map(|proxy| proxy.counters()),
     };
-    let proxy = proxy.map(|port| Ok(Box::new((*port, node.core().group(&config.proxy.group)?))));
+    let proxy = proxy.map(|port| {
+        let pages = node.core().group(&config.proxy.group)?;
+        // A purge that waits in the client listener's queue may be served before the proxy starts to use the group.
+        larder_core::internal::mark_reproducible(&pages);
+        Ok(Box::new((*port, pages)))
+    });
     let proxy = proxy.transpose().map_err(to_failure)?;
     Ok(Some(Daemon {
         node,

@@ -64,9 +64,9 @@ section! {
         node_names: Vec<String> = List { element: NODE_NAME, len_max: NODE_NAMES_MAX }, Default("[]");
         /// Whether `/metrics` needs no token.
         open_metrics: bool = Boolean, Default("false"), live;
-        /// Allows listening beyond loopback without TLS and tokens, so that any client can read, write and
-        /// stop the node. Together with `cert`, it lets a running cluster move to TLS: TLS and plain connections are
-        /// both accepted, tokens are optional, and calls try TLS first.
+        /// Allows listening beyond loopback without TLS and tokens, and under any host name, so that any client can
+        /// read, write and stop the node. Together with `cert`, it lets a running cluster move to TLS: TLS and plain
+        /// connections are both accepted, tokens are optional, and calls try TLS first.
         insecure: bool = Boolean, Default("false");
         /// The clients' tokens.
         tokens: Vec<ConfiguredToken> = TokenList, Default("[]"), live;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use http::{Method, StatusCode, header, request::Parts};
+use http::{Method, StatusCode, request::Parts};
 use larder::{
     http_api::{NodeApi, help_page, json, refuse_other_sites, unread_body},
     origin::journal::Journal,
@@ -17,6 +17,7 @@ use super::{
     admin_route::{AdminRoute, match_admin_route},
     dead_letters::{DeadLetterApi, parse_page},
     listener::Handler,
+    own_hosts::{OwnHosts, foreign_host},
 };
 use crate::{console::Console, reload::Reload};
 
@@ -48,11 +49,15 @@ pub struct Admin {
     api: Arc<NodeApi>,
     operations: Arc<Operations>,
     console: Arc<Console>,
+    own_hosts: Option<Arc<OwnHosts>>,
     remote: RemoteEnd,
 }
 
 impl Handler for Admin {
     async fn answer(&self, request: Request) -> Response {
+        if self.own_hosts.as_ref().is_some_and(|hosts| hosts.refuses(&request)) {
+            return unread_body::refuse(request, foreign_host()).await;
+        }
         let (parts, body) = request.into_parts();
         let result = match match_admin_route(&parts.method, parts.uri.path()) {
             Ok(route) => self.dispatch(route, &parts).await,
@@ -65,9 +70,9 @@ impl Handler for Admin {
 }
 
 impl Admin {
-    pub(super) fn new(api: Arc<NodeApi>, operations: Operations) -> Self {
+    pub(super) fn new(api: Arc<NodeApi>, own_hosts: Option<Arc<OwnHosts>>, operations: Operations) -> Self {
         let console = Console::new(api.clone(), operations.journal.clone());
-        Self { api, operations: Arc::new(operations), console, remote: RemoteEnd::default() }
+        Self { api, operations: Arc::new(operations), console, own_hosts, remote: RemoteEnd::default() }
     }
 
     pub(crate) fn console(&self) -> &Arc<Console> {
@@ -90,7 +95,6 @@ impl Admin {
         let caller = self.api.security().authenticate(&self.remote, &parts.headers).await?;
         if parts.method == Method::POST {
             refuse_other_sites(&caller, parts)?;
-            refuse_other_origins(&caller, parts)?;
         }
         match route {
             // The console shows only the groups that the token covers.
@@ -146,18 +150,4 @@ impl Admin {
     async fn settle_letter(&self, id: u64, is_retry: bool, member: Option<&str>) -> Result<Response, Problem> {
         Box::pin(self.console.settle_letter(id, is_retry, member)).await?.into_response(id, member)
     }
-}
-
-/// Extends [`refuse_other_sites`] to plain HTTP beyond loopback, where browsers send `Origin` but no `Sec-Fetch-Site`.
-/// Programs send neither.
-fn refuse_other_origins(caller: &Caller, parts: &Parts) -> Result<(), Problem> {
-    let text = |name| parts.headers.get(name).and_then(|value| value.to_str().ok());
-    let host = text(header::HOST).or_else(|| parts.uri.authority().map(http::uri::Authority::as_str));
-    let is_foreign = text(header::ORIGIN).is_some_and(|origin| origin.split_once("://").map(|(_, rest)| rest) != host);
-    let is_json = text(header::CONTENT_TYPE).is_some_and(|media_type| media_type.starts_with("application/json"));
-    if is_foreign && !is_json && !parts.headers.contains_key("sec-fetch-site") && caller.is_unrestricted() {
-        let detail = "Another site's page sent this request: send it as application/json.";
-        return Err(Problem::new(ErrorKind::Forbidden, detail));
-    }
-    Ok(())
 }

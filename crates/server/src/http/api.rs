@@ -4,7 +4,7 @@ use std::{collections::HashMap, net::SocketAddr, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
 use larder::{
-    http_api::NodeApi,
+    http_api::{NodeApi, unread_body},
     internal::{ProxyStats, set_certificate_source, set_host_check, set_proxy_source},
     peer::security::{RemoteEnd, Security},
 };
@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use super::{
     Admin, Handler, Operations, Request, Response,
     access_log::{AccessLine, AccessLog},
+    own_hosts::{OwnHosts, foreign_host},
 };
 
 /// The components needed to create an [`Api`].
@@ -48,6 +49,8 @@ pub struct ApiConfig {
 pub struct Api {
     handlers: Arc<NodeApi>,
     access_log: Arc<AccessLog>,
+    /// `None` if every host is served.
+    own_hosts: Option<Arc<OwnHosts>>,
 }
 
 impl Api {
@@ -62,7 +65,15 @@ impl Api {
         let ApiConfig { node, locks, max_ages, draining } = config;
         let api = NodeApi::new(node, locks, draining, security).with_commit(env!("LARDER_COMMIT"));
         let handlers = Arc::new(api.unready_when(stopping).with_open_groups(&max_ages));
-        Self { handlers, access_log: Arc::new(AccessLog::off()) }
+        Self { handlers, access_log: Arc::new(AccessLog::off()), own_hosts: None }
+    }
+
+    /// Makes both listeners refuse requests for foreign hosts while the node has no tokens, unless `is_insecure`.
+    pub(crate) fn with_own_hosts(mut self, is_insecure: bool) -> Self {
+        if !is_insecure && !self.security().has_tokens() {
+            self.own_hosts = Some(Arc::new(OwnHosts::new(self.handlers.node().clone(), self.security().clone())));
+        }
+        self
     }
 
     pub(crate) fn serve_open_groups(&self, max_ages: &HashMap<String, Duration>) {
@@ -77,7 +88,12 @@ impl Api {
 
     /// Returns the handler for one connection.
     pub(crate) fn clients_at(&self, remote: RemoteEnd) -> Clients {
-        Clients { api: self.handlers.clone(), access_log: self.access_log.clone(), remote }
+        Clients {
+            api: self.handlers.clone(),
+            access_log: self.access_log.clone(),
+            own_hosts: self.own_hosts.clone(),
+            remote,
+        }
     }
 
     /// Logs the clients' requests that take at least `threshold`, or none.
@@ -120,7 +136,7 @@ impl Api {
     /// Returns the handler for the admin listener.
     #[must_use]
     pub fn admin(&self, operations: Operations) -> Admin {
-        Admin::new(self.handlers.clone(), operations)
+        Admin::new(self.handlers.clone(), self.own_hosts.clone(), operations)
     }
 
     /// Limits the size of each handoff. See [`Node::limit_handoffs`].
@@ -143,16 +159,29 @@ impl Api {
 pub struct Clients {
     api: Arc<NodeApi>,
     access_log: Arc<AccessLog>,
+    own_hosts: Option<Arc<OwnHosts>>,
     remote: RemoteEnd,
 }
 
 impl Handler for Clients {
     fn answer(&self, request: Request) -> impl Future<Output = Response> + Send {
-        let Some(threshold) = self.access_log.threshold() else {
+        let is_refused = self.own_hosts.as_ref().is_some_and(|hosts| hosts.refuses(&request));
+        let threshold = self.access_log.threshold();
+        if !is_refused && threshold.is_none() {
             return self.api.answer_client(request, &self.remote).left_future();
+        }
+        let line = threshold.map(|threshold| AccessLine::begin(&request, self.remote.address(), threshold));
+        let answer = async move {
+            let response = match is_refused {
+                true => unread_body::refuse(request, foreign_host()).await,
+                false => self.api.answer_client(request, &self.remote).await,
+            };
+            if let Some(line) = line {
+                line.finish(&response);
+            }
+            response
         };
-        let line = AccessLine::begin(&request, self.remote.address(), threshold);
-        // Boxed, so that the line does not enlarge the future of a request that is not logged.
-        Box::pin(self.api.answer_client(request, &self.remote).inspect(|response| line.finish(response))).right_future()
+        // Boxed, so that neither a refusal nor the line enlarges the future of the other requests.
+        Box::pin(answer).right_future()
     }
 }

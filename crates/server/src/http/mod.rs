@@ -17,6 +17,7 @@ mod framing;
 mod guarded_socket;
 mod http2;
 mod listener;
+mod own_hosts;
 mod reference;
 mod request_line;
 mod tunnel;

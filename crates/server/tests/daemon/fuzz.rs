@@ -23,21 +23,25 @@ const ROUND_TIME_MAX: Duration = Duration::from_secs(20);
 const SMUGGLED_PATH: &str = "/v1/groups/default/keys/smuggled";
 
 /// A request that is only embedded where a correct parser would not treat it as one.
-const SMUGGLED: &str = "PUT /v1/groups/default/keys/smuggled HTTP/1.1\r\nHost: h\r\nContent-Length: 0\r\n\r\n";
+const SMUGGLED: &str = "PUT /v1/groups/default/keys/smuggled HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n";
 
 /// Generates a valid client request: a put, or a get whose response contains `id`.
 fn valid_client_request(rng: &mut Rng, id: usize, body: &str) -> String {
     if rng.bool() {
-        return format!("\r\nGET {} HTTP/1.1\r\nX: {}\r\nhost:h\r\n\r\n", target(id), "y".repeat(rng.usize(..300)));
+        return format!(
+            "\r\nGET {} HTTP/1.1\r\nX: {}\r\nhost:localhost\r\n\r\n",
+            target(id),
+            "y".repeat(rng.usize(..300))
+        );
     }
     let len = body.len();
-    format!("PUT /v1/groups/default/keys/{id} HTTP/1.1\r\nHost: h\r\nContent-Length: {len}\r\n\r\n{body}")
+    format!("PUT /v1/groups/default/keys/{id} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len}\r\n\r\n{body}")
 }
 
 /// Generates a valid admin request. It has no body, because an unread body closes the connection.
 fn valid_admin_request(rng: &mut Rng, _: usize, _: &str) -> String {
     let path = rng.choice(["/healthz", "/readyz", "/metrics"]).expect("some");
-    format!("GET {path} HTTP/1.1\r\nHost: h\r\n\r\n")
+    format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n")
 }
 
 /// Returns a path in an unknown group. The error response contains `id`.

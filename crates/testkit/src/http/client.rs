@@ -120,9 +120,12 @@ pub async fn send_request(address: SocketAddr, request: Request<Full<Bytes>>) ->
     Connection::open(address).await?.send(request).await
 }
 
-/// Builds a request with the given headers and body.
+/// Builds a request with the given headers and body. The host is `localhost`, unless `headers` has one.
 pub fn request(method: Method, path: &str, headers: &[(&str, &str)], body: impl Into<Bytes>) -> Request<Full<Bytes>> {
-    let mut request = Request::builder().method(method).uri(path).header("host", "larder");
+    let mut request = Request::builder().method(method).uri(path);
+    if headers.iter().all(|(name, _)| *name != "host") {
+        request = request.header("host", "localhost");
+    }
     for (name, value) in headers {
         request = request.header(*name, *value);
     }

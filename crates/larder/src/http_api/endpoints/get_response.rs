@@ -22,6 +22,12 @@ pub(crate) const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-statu
 
 const OCTET_STREAM: HeaderValue = HeaderValue::from_static("application/octet-stream");
 
+/// Keeps a browser from running the scripts in a value, which could otherwise use the whole API as its own origin.
+const SANDBOX: HeaderValue = HeaderValue::from_static("sandbox");
+
+/// The common media types in which a browser runs no script of the port's origin, and which need no [`SANDBOX`].
+const INERT_TYPES: [&[u8]; 4] = [b"application/json", b"application/octet-stream", b"text/plain", b"application/pdf"];
+
 /// Used if a cache status is not a valid header value, which should not happen.
 const FALLBACK_STATUS: HeaderValue = HeaderValue::from_static("larder");
 
@@ -80,6 +86,9 @@ pub(crate) fn response(
         return Ok(response);
     }
     let content_type = value.content_type().and_then(|text| HeaderValue::from_str(text).ok());
+    if content_type.as_ref().is_some_and(|content_type| !is_inert(content_type.as_bytes())) {
+        outgoing.append(header::CONTENT_SECURITY_POLICY, SANDBOX);
+    }
     outgoing.insert(header::CONTENT_TYPE, content_type.unwrap_or(OCTET_STREAM));
     let bytes = value.into_bytes();
     if bytes.len() > SHORT_LEN_MAX {
@@ -95,6 +104,12 @@ pub(crate) fn response(
     }
     *response.body_mut() = if is_get { hold(bytes)? } else { bytes }.into();
     Ok(response)
+}
+
+fn is_inert(content_type: &[u8]) -> bool {
+    let Some(parameters) = INERT_TYPES.iter().find_map(|inert| content_type.strip_prefix(*inert)) else { return false };
+    // Of several types that commas separate, a browser takes the last.
+    parameters.is_empty() || parameters.starts_with(b";") && !parameters.contains(&b',')
 }
 
 fn append_kept_headers(outgoing: &mut HeaderMap, value: &Value) {

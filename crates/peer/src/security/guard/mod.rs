@@ -177,7 +177,11 @@ impl Guard {
         self.has_tls() && !self.is_changing_over
     }
 
-    fn has_tokens(&self) -> bool {
+    pub(super) fn has_certificate_for(&self, host: &str) -> bool {
+        self.certificates.as_ref().is_some_and(|certificates| names::is_valid_for(&certificates.current().leaf, host))
+    }
+
+    pub(super) fn has_tokens(&self) -> bool {
         !self.tokens.load().is_empty()
     }
 

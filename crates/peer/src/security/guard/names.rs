@@ -41,6 +41,12 @@ pub fn is_node_name(text: &str) -> bool {
     }
 }
 
+/// Returns whether a client that connects to `host` accepts the names in `certificate`. Here a wildcard does count.
+pub(super) fn is_valid_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
+    let Ok(certificate) = EndEntityCert::try_from(certificate) else { return false };
+    ServerName::try_from(host).is_ok_and(|name| certificate.verify_is_valid_for_subject_name(&name).is_ok())
+}
+
 /// The names that make a certificate a node's. If there are none, the members' hosts do.
 #[derive(Debug)]
 pub(super) struct NodeNames(Vec<String>);

@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// The groups of the Redis port, the key API and the proxy, in the order of the overview, each with its hottest key.
-const GROUPS: [(&str, &str); 3] = [("db0", "session"), (GROUP, "user"), ("pages", "larder/says/max-age=600/")];
+const GROUPS: [(&str, &str); 3] = [("db0", "session"), (GROUP, "user"), ("pages", "localhost/says/max-age=600/")];
 
 /// A rate covers a few seconds, which may begin in the middle of a round of requests.
 const TOLERANCE: f64 = 0.02;

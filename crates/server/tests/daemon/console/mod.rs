@@ -253,7 +253,7 @@ async fn another_sites_page_cannot_retry_a_dead_letter() {
     // The node has no dead letters, so 404 means that the request was let in.
     for (headers, status) in [
         (&[][..], 404),
-        (&[("origin", "http://larder")], 404),
+        (&[("origin", "http://localhost")], 404),
         (&[("origin", "http://proxy.example"), ("content-type", "application/json")], 404),
         (&[("origin", "http://other.example")], 403),
         (&[("origin", "null")], 403),

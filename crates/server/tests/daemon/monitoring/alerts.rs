@@ -134,7 +134,8 @@ async fn misconfigure(cluster: &mut WatchedCluster, watch: &mut AlertWatch<'_>) 
 async fn lose_a_node(cluster: &mut WatchedCluster, watch: &mut AlertWatch<'_>) {
     // An upload that never ends holds up the drain. The interim response shows that the node is reading it.
     let mut upload = TcpStream::connect(cluster.nodes[2].client_address).await.unwrap();
-    let head = "PUT /v1/groups/g/keys/k HTTP/1.1\r\nHost: h\r\nLarder-Timeout-Ms: 60000\r\nContent-Length: 9\r\n\
+    let head = "PUT /v1/groups/g/keys/k HTTP/1.1\r\nHost: localhost\r\nLarder-Timeout-Ms: 60000\r\n\
+                Content-Length: 9\r\n\
                 Expect: 100-continue\r\n\r\n";
     upload.write_all(head.as_bytes()).await.unwrap();
     let mut status = [0; 12];

@@ -18,12 +18,14 @@ use axum::{
     extract::Request,
     response::Response,
 };
+use bytes::Bytes;
 use futures_util::{StreamExt, future::join_all, stream};
 use http::{HeaderName, Method};
+use http_body_util::Full;
 use larder_testkit::{
     certificates::{Authority, YEAR},
     daemon::{Daemon, FREE_PORTS, output_of, run_larder},
-    http::client::{HttpResponse, request, send_request, within},
+    http::client::{self, HttpResponse, RequestError, request, within},
     loopback::ReservedPort,
     poll::poll_until,
 };
@@ -97,6 +99,12 @@ fn table(upstream: SocketAddr, rest: &str) -> String {
 
 async fn start_proxy(upstream: SocketAddr, rest: &str) -> Daemon {
     Daemon::start(&format!("{FREE_PORTS}access_log = true\n{}", table(upstream, rest))).await
+}
+
+/// Sends `request` for the site's host, `larder`.
+async fn send_request(address: SocketAddr, mut request: Request<Full<Bytes>>) -> Result<HttpResponse, RequestError> {
+    request.headers_mut().insert("host", "larder".parse().unwrap());
+    client::send_request(address, request).await
 }
 
 async fn get(node: &Daemon, path: &str, headers: &[(&str, &str)]) -> HttpResponse {

@@ -2,6 +2,7 @@
 
 mod certificates;
 mod commands;
+mod hosts;
 mod http2;
 mod nodes;
 mod real_clients;

@@ -111,9 +111,9 @@ pub(crate) fn generate_script(
             5..7 => {
                 let headers = *rng.choice(HOSTILE_HEADERS).expect("some");
                 let target = target(id);
-                script
-                    .bytes
-                    .extend(format!("POST {target} HTTP/1.1\r\nHost: h\r\n{headers}\r\n0\r\n\r\n{body}").bytes());
+                script.bytes.extend(
+                    format!("POST {target} HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n0\r\n\r\n{body}").bytes(),
+                );
                 intact = false;
             }
             7 => {
@@ -136,7 +136,7 @@ fn chunked(rng: &mut Rng, target: &str) -> String {
         .choice(&["5", "05", "5;x=y", "5 ", "-5", "+5", "5,5", "0x5", "ffffffffffffffff", "10000000000000005"])
         .expect("some");
     let end = *rng.choice(&["0\r\n\r\n", "0\r\nT: t\r\n\r\n", "0\n\n", "0\r\n", ""]).expect("some");
-    format!("POST {target} HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: chunked\r\n\r\n{size}\r\nhello\r\n{end}")
+    format!("POST {target} HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n{size}\r\nhello\r\n{end}")
 }
 
 fn mutate(rng: &mut Rng, bytes: &mut Vec<u8>) {

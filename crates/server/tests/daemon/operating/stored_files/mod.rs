@@ -58,7 +58,7 @@ async fn compressed_page_in_a_snapshot_is_served_in_both_encodings() {
         let daemon =
             Daemon::start(&config_with_data(dir.path(), &format!("{proxy}[groups.pages]\nwarm_restart = true"))).await;
         let get = async |encoding| {
-            let page = request(http::Method::GET, "/page", &[("accept-encoding", encoding)], "");
+            let page = request(http::Method::GET, "/page", &[("host", "larder"), ("accept-encoding", encoding)], "");
             send_request(daemon.proxy_address.unwrap(), page).await.unwrap()
         };
         assert_eq!(get("identity").await.text(), "<p>A page.</p>\n".repeat(200), "{release}");
