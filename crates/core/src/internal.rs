@@ -12,9 +12,10 @@ pub use crate::{
         extras::{
             RequestSpan, batch_owner, call_editor_at, check_sharding, client_writes, clock_reading,
             count_keys_with_prefix, count_read, edit_all_here, edit_at_peer, edit_here, finish_invalidations,
-            has_one_owner, in_current_trace, invalidation_backlog, is_forwarded, is_invalidated_since,
-            is_link_congested, is_remote, is_unsharded, mark_reproducible, owned_values, probe_owner, read_at_owner,
-            rejects_when_full, sample_keys, scan_within, slot_in, tree_like, tree_of, value_like,
+            has_one_owner, holds_pages, in_current_trace, invalidate_selection, invalidation_backlog, is_forwarded,
+            is_invalidated_since, is_link_congested, is_remote, is_unsharded, mark_reproducible, owned_values,
+            probe_owner, read_at_owner, rejects_when_full, sample_keys, scan_within, slot_in, tree_like, tree_of,
+            value_like,
         },
         gather::{Gathered, gather_answers},
         invalidation::{BacklogStats, INVALIDATION_BACKLOG_MAX},

@@ -42,7 +42,7 @@ const GET_MANY: Endpoint =
 const INVALIDATE: Endpoint = Endpoint {
     path: "/v1/groups/{group}/invalidate",
     methods: "POST",
-    description: "Invalidates cached entries on every node without touching the origin: by key with `{\"keys\":[…]}` (or `keys_b64`), at most 1,000, by tag with `{\"tags\":[…]}`, pages of the proxy (`docs/proxy.md`) with `{\"urls\":[…]}` or `{\"prefixes\":[…]}`, at most 1,000 of each, or the whole group with `{\"all\":true}`. 204.",
+    description: "Invalidates cached entries on every node without touching the origin: by key with `{\"keys\":[…]}` (or `keys_b64`), at most 1,000, by tag with `{\"tags\":[…]}`, pages of the proxy (`docs/proxy.md`) with `{\"urls\":[…]}` or `{\"prefixes\":[…]}`, at most 1,000 of each, or the whole group with `{\"all\":true}`. 204. URLs and prefixes get a 400 in any other group, and a 400 invalidates nothing.",
 };
 const GROUPS: Endpoint = Endpoint {
     path: "/v1/groups",

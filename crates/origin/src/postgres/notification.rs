@@ -39,6 +39,8 @@ fn parse_member((name, value): (&String, &Value)) -> Vec<Option<Changed>> {
         ("keys", _) => key_change,
         ("keys_b64", _) => |text| key_change(&BASE64_STANDARD.decode(text).ok()?),
         ("tags", _) => |name| Some(Changed::Tag(name.into())),
+        // Only pages have these. A feed can't refuse the payload, and ignoring it would leave old values cached.
+        ("prefixes" | "urls", _) if !names_nothing(value) => return vec![Some(Changed::Everything), None],
         _ => return vec![None],
     };
     let parse_element = |element: &Value| match element {
@@ -48,6 +50,10 @@ fn parse_member((name, value): (&String, &Value)) -> Vec<Option<Changed>> {
     };
     let elements = value.as_array().map_or(slice::from_ref(value), Vec::as_slice);
     elements.iter().filter(|element| !element.is_null()).map(parse_element).collect()
+}
+
+fn names_nothing(value: &Value) -> bool {
+    value.is_null() || value.as_array().is_some_and(|elements| elements.iter().all(Value::is_null))
 }
 
 fn key_change(bytes: &[u8]) -> Option<Changed> {
@@ -77,6 +83,15 @@ mod tests {
         ] {
             assert_eq!(parse(text).changes, changes, "{text}");
         }
+    }
+
+    #[test]
+    fn prefix_or_url_is_reported_and_invalidates_the_group() {
+        for text in [r#"{"prefixes":["shops/7/"]}"#, r#"{"keys":[42],"urls":"shops/7/jars"}"#] {
+            let Notified { changes, is_understood } = parse(text);
+            assert!(!is_understood && changes.contains(&Changed::Everything), "{text}");
+        }
+        assert!(!parse(r#"{"keys":[42],"prefixes":[],"urls":null}"#).changes.contains(&Changed::Everything));
     }
 
     #[test]

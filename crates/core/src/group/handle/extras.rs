@@ -1,9 +1,9 @@
-//! What the Redis port and the caching layer need of a [`Group`] beyond its public methods.
+//! What the ports and the caching layer need of a [`Group`] beyond its public methods.
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all, join3};
 use tokio::time::Instant;
 
 use super::Group;
@@ -11,8 +11,9 @@ use crate::{
     Error, Key, Moment, Value,
     cluster::{KeyRoute, Peer},
     group::{
+        MARKS_AT_ONCE_MAX,
         edit::{BatchOwner, EditOrder, EditOutcome, EditOutcomes, LocalEdit},
-        invalidation::BacklogStats,
+        invalidation::{BacklogStats, check_invalidated_keys},
         scan::{ScanPage, ScanReach},
     },
     message::EditCall,
@@ -227,6 +228,29 @@ pub async fn finish_invalidations(group: &Group, deadline: Instant) -> usize {
 /// Declares that the group's values can be made again although it has no origin, so that their loss is no error.
 pub fn mark_reproducible(group: &Group) {
     group.0.parts.cache.mark_reproducible();
+}
+
+/// Returns whether a caching layer or the proxy keeps its pages in the group, on this node.
+#[must_use]
+pub fn holds_pages(group: &Group) -> bool {
+    group.is_reproducible() && !group.has_origin()
+}
+
+/// Invalidates keys, any number of tags and, with `all`, the whole group. If a key is malformed or there are too many,
+/// nothing is invalidated.
+pub async fn invalidate_selection(
+    group: &Group,
+    keys: &[impl AsRef<[u8]>],
+    tags: &[impl AsRef<[u8]>],
+    all: bool,
+    timeout: Duration,
+) -> Result<(), Error> {
+    check_invalidated_keys(keys)?;
+    // The parts run together, so that one that fails or waits does not keep the others from being accepted.
+    let whole_group = async { if all { group.invalidate_all(timeout).await } else { Ok(()) } };
+    let tags = join_all(tags.chunks(MARKS_AT_ONCE_MAX).map(|tags| group.invalidate_tags(tags, timeout)));
+    let (whole_group, tags, keys) = join3(whole_group, tags, group.invalidate_many(keys, timeout)).await;
+    keys.and(whole_group).and(tags.into_iter().collect())
 }
 
 /// Reads this node's hybrid clock. An invalidation that starts later picks a later mark (T1).

@@ -42,6 +42,15 @@ use crate::{
 /// The maximum number of keys in one [`Group::invalidate_many`](crate::Group::invalidate_many).
 pub const INVALIDATE_MANY_MAX: usize = 1_000;
 
+/// Checks the number and the form of the keys that one request invalidates.
+pub(super) fn check_invalidated_keys(keys: &[impl AsRef<[u8]>]) -> Result<(), Error> {
+    if keys.len() > INVALIDATE_MANY_MAX {
+        let message = format!("{} keys in one request: the limit is {INVALIDATE_MANY_MAX}", keys.len());
+        return Err(Error::new(ErrorKind::Invalid, message));
+    }
+    keys.iter().try_for_each(|key| Key::check(key.as_ref()))
+}
+
 /// A caller makes no further attempt with less time than this, which would hardly cover its round trips.
 const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(50);
 
@@ -114,11 +123,7 @@ impl InvalidationPath {
     }
 
     pub(super) async fn invalidate_keys<K: AsRef<[u8]>>(&self, keys: &[K], timeout: Duration) -> Result<(), Error> {
-        if keys.len() > INVALIDATE_MANY_MAX {
-            let message = format!("{} keys in one request: the limit is {INVALIDATE_MANY_MAX}", keys.len());
-            return Err(Error::new(ErrorKind::Invalid, message));
-        }
-        keys.iter().try_for_each(|key| Key::check(key.as_ref()))?;
+        check_invalidated_keys(keys)?;
         // All keys are accepted at once, so that neither an error nor a cancellation leaves one out.
         let mut deliveries = Vec::with_capacity(keys.len());
         for key in keys {

@@ -3,8 +3,11 @@
 use std::time::Duration;
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use futures_util::future::{join_all, join3};
-use larder_core::{Group, group::MARKS_AT_ONCE_MAX};
+use larder_core::{
+    Group,
+    group::MARKS_AT_ONCE_MAX,
+    internal::{holds_pages, invalidate_selection},
+};
 use serde::Deserialize;
 
 use crate::{
@@ -31,12 +34,22 @@ struct InvalidateRequest {
 }
 
 /// Performs the invalidations in `body`. `time_remaining` provides the timeout. Returns the hosts of its URLs.
+///
+/// The whole request is checked first, so a 400 means that nothing was invalidated.
 pub(crate) async fn execute(
     group: &Group,
     body: &[u8],
     time_remaining: impl Fn() -> Duration,
 ) -> Result<Vec<Vec<u8>>, Problem> {
     let InvalidateRequest { keys, keys_b64, tags, urls, prefixes, all } = parse(body)?;
+    let names_pages = !urls.is_empty() || !prefixes.is_empty();
+    if names_pages && !holds_pages(group) {
+        return Err(Problem::bad_request(format!(
+            "URLs and prefixes select only the pages of a proxy or a CacheLayer, and this node keeps no pages in the \
+             group {:?}: invalidate its entries by key, by tag or all at once.",
+            group.name()
+        )));
+    }
     let mut tags = Vec::from_iter(tags.iter().map(|tag| tag.as_bytes().trim_ascii().to_vec()));
     let mut hosts = Vec::new();
     for url in &urls {
@@ -53,12 +66,7 @@ pub(crate) async fn execute(
         STANDARD.decode(key).map_err(|_| Problem::bad_request("One of keys_b64 is not Base64, padded (RFC 4648)."))
     });
     let keys = keys.into_iter().map(|key| Ok(key.into_bytes())).chain(decoded).collect::<Result<Vec<_>, Problem>>()?;
-    // The parts run together, so that one that fails or waits does not keep the others from being accepted.
-    let timeout = time_remaining();
-    let whole_group = async { if all { group.invalidate_all(timeout).await } else { Ok(()) } };
-    let tags = join_all(tags.chunks(MARKS_AT_ONCE_MAX).map(|tags| group.invalidate_tags(tags, timeout)));
-    let (whole_group, tags, keys) = join3(whole_group, tags, group.invalidate_many(&keys, timeout)).await;
-    keys.and(whole_group).and(tags.into_iter().collect::<Result<(), _>>())?;
+    invalidate_selection(group, &keys, &tags, all, time_remaining()).await?;
     Ok(hosts)
 }
 

@@ -4,12 +4,11 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures_util::future::join3;
 use http::HeaderValue;
 use larder_core::{
     Answer, Clock, Error, ErrorKind, Group, Node, Value, Version, check_group_name,
-    group::WriteOptions,
-    internal::{Gathered, gather_answers},
+    group::{MARKS_AT_ONCE_MAX, WriteOptions},
+    internal::{Gathered, gather_answers, invalidate_selection},
     peer::{Condition, WriteOp},
     stats::GetOutcome,
     store::TagList,
@@ -122,13 +121,11 @@ impl Cache for CacheService {
         if keys.is_empty() && tags.is_empty() && !all {
             return Err(invalid("nothing to invalidate: give keys or tags, or set all"));
         }
-        // The parts run together, so that one that fails or waits does not keep the others from being accepted.
-        let timeout = call.time_left();
+        if tags.len() > MARKS_AT_ONCE_MAX {
+            return Err(invalid(&format!("{} tags in one request: the limit is {MARKS_AT_ONCE_MAX}", tags.len())));
+        }
         let tags: Vec<&[u8]> = tags.iter().map(|name| trim_tag(name)).collect();
-        let whole_group = async { if all { group.invalidate_all(timeout).await } else { Ok(()) } };
-        let (whole_group, tags, keys) =
-            join3(whole_group, group.invalidate_tags(&tags, timeout), group.invalidate_many(&keys, timeout)).await;
-        keys.and(tags).and(whole_group).map_err(status::from_error)?;
+        invalidate_selection(&group, &keys, &tags, all, call.time_left()).await.map_err(status::from_error)?;
         Ok(Response::new(InvalidateResponse {}))
     }
 }

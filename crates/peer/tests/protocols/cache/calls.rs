@@ -223,6 +223,19 @@ async fn empty_invalidation_is_rejected() {
 }
 
 #[tokio::test]
+async fn rejected_invalidation_applies_none_of_its_parts() {
+    let server = TestServer::start().await;
+    let mut client = server.client().await;
+    let key = Bytes::from("k");
+    client.put(put(&key, "v")).await.unwrap();
+    for (keys, tags) in [(vec![Bytes::new()], Vec::new()), (vec![key.clone()], vec!["t".to_owned(); 1_001])] {
+        let refused = client.invalidate(InvalidateRequest { group: PLAIN.into(), keys, tags, all: true }).await;
+        assert_eq!(unwrap_error(refused), (Code::InvalidArgument, "bad-request".into()));
+        assert!(client.get(get(PLAIN, &key)).await.is_ok());
+    }
+}
+
+#[tokio::test]
 async fn a_ttl_of_zero_is_refused_and_the_old_value_stays() {
     let server = TestServer::start().await;
     let mut client = server.client().await;

@@ -366,10 +366,31 @@ async fn get_many_returns_values_misses_and_errors() {
 #[tokio::test(start_paused = true)]
 async fn each_list_of_an_invalidation_has_its_own_limit() {
     let daemon = TestNode::start().await;
+    larder_core::internal::mark_reproducible(&daemon.node.core().group("plain").unwrap());
     for (count, status) in [(1_000, 204), (1_001, 400)] {
         let names = Vec::from_iter((0..count).map(|number| format!("example.com/{number}/")));
         let body = json!({ "tags": names, "urls": names, "prefixes": names }).to_string();
-        assert_eq!(daemon.request("POST", "/v1/groups/users/invalidate", "", body).await.status, status);
+        assert_eq!(daemon.request("POST", "/v1/groups/plain/invalidate", "", body).await.status, status);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn refused_invalidation_applies_none_of_its_parts() {
+    let daemon = TestNode::start().await;
+    assert_eq!(daemon.put("/v1/groups/plain/keys/k", "", "v").await.status, 204);
+    assert_eq!(daemon.get("/v1/groups/users/keys/k").await.status, 200);
+    for group in ["plain", "users"] {
+        for (body, reason) in [
+            (json!({ "prefixes": ["shops/7/"] }), "keeps no pages"),
+            (json!({ "urls": ["shops/7"], "keys": ["k"], "all": true }), "keeps no pages"),
+            (json!({ "keys": ["k", ""], "all": true }), "key"),
+            (json!({ "keys": vec!["k"; 1_001], "all": true }), "the limit"),
+        ] {
+            let refused = daemon.request("POST", &format!("/v1/groups/{group}/invalidate"), "", body.to_string()).await;
+            assert!(refused.status == 400 && refused.text().contains(reason), "{group}: {refused:?}");
+            assert_eq!(daemon.get(&format!("/v1/groups/{group}/keys/k")).await.status, 200, "{refused:?}");
+            assert_eq!(daemon.loads.load(Ordering::Relaxed), 1, "{refused:?}");
+        }
     }
 }
 

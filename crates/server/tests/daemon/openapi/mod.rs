@@ -12,7 +12,9 @@ const TOKEN: &str = "the-secret-of-schemathesis";
 
 async fn daemon_with_token() -> Daemon {
     let token = format!("[[security.tokens]]\nname = 'all'\ntoken = '{TOKEN}'\nmay = ['read', 'write', 'lock']");
-    Daemon::start_with_flags(&format!("{FREE_PORTS}{token}"), &["--first-start"]).await
+    // Only the proxy's group accepts every kind of invalidation. No request goes to the proxy's port.
+    let proxy = "[groups.default]\n[proxy]\nlisten = '127.0.0.1:0'\nupstream = 'http://127.0.0.1:1'\ngroup = 'default'";
+    Daemon::start_with_flags(&format!("{FREE_PORTS}{proxy}\n{token}"), &["--first-start"]).await
 }
 
 #[tokio::test]
