@@ -62,7 +62,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let app = Router::new().route("/users/{id}", get(show).put(rename)).with_state((database, users));
     node.ready().await?;
-    // Adds /metrics, /healthz, /readyz and the cache's own API, which must not be reachable by the public.
+    // Adds /metrics, /healthz and /readyz. The cache's own API answers 401 until you give the builder a token.
     let app = app.merge(node.router());
     let mut terminate = signal(SignalKind::terminate())?;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;

@@ -8,7 +8,7 @@ use std::{net::SocketAddr, sync::Arc};
 use axum::{
     Router,
     extract::{ConnectInfo, Request, State},
-    routing::any,
+    routing::{MethodRouter, any},
 };
 use http::{Extensions, request::Parts};
 use larder_core::ErrorKind;
@@ -20,6 +20,7 @@ use crate::{
     http_api::{
         NodeApi, PROBLEMS, Problem, Response, problem,
         route::{self, MonitoringRoute},
+        unread_body,
     },
 };
 
@@ -47,8 +48,9 @@ impl Node {
     /// Returns a router that serves `/metrics`, `/healthz`, `/readyz` and the client API under `/v1`, as the daemon
     /// does. It serves all of the node's groups, including those opened later, and has no fallback.
     ///
-    /// **Without a token, every client that reaches the router can read and write every group.** Give the node tokens
-    /// with `NodeBuilder::token` (feature `tls`), or serve the router on a private address. TLS is up to your server.
+    /// The client API can read and change every group, so it answers 401 unless the request has one of the node's
+    /// tokens. Add them with `NodeBuilder::token` (feature `tls`), or see [`insecure_router`](Self::insecure_router).
+    /// TLS is up to your server.
     ///
     /// ```
     /// use axum::{Router, routing::get};
@@ -59,6 +61,37 @@ impl Node {
     /// # Ok(()) }
     /// ```
     pub fn router(&self) -> Router {
+        self.router_with(any(answer_client_with_token))
+    }
+
+    /// Like [`router`](Self::router), but if the node has no token, every caller may read and change every group. Put
+    /// your own check in front of it with `route_layer`.
+    ///
+    /// A private address alone is weaker protection, because a web page can reach it through its visitor's browser.
+    /// This call affects neither the node's other routers nor its peers.
+    ///
+    /// ```
+    /// use axum::{extract::Request, http::StatusCode, middleware::map_request};
+    ///
+    /// /// Your authentication adds this to an operator's requests.
+    /// #[derive(Clone)]
+    /// struct Operator;
+    ///
+    /// async fn require_operator(request: Request) -> Result<Request, StatusCode> {
+    ///     request.extensions().get::<Operator>().ok_or(StatusCode::FORBIDDEN)?;
+    ///     Ok(request)
+    /// }
+    ///
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), larder::Error> {
+    /// let node = larder::Node::builder().start().await?;
+    /// let api = node.insecure_router().route_layer(map_request(require_operator));
+    /// # Ok(()) }
+    /// ```
+    pub fn insecure_router(&self) -> Router {
+        self.router_with(any(answer_client))
+    }
+
+    fn router_with(&self, client_api: MethodRouter<Arc<NodeApi>>) -> Router {
         let api = NodeApi::new(self.core().clone(), self.locks().clone(), self.draining(), self.security().clone());
         let draining = self.draining();
         let monitoring = any(async move |State(api): State<Arc<NodeApi>>, request: Request| {
@@ -69,7 +102,7 @@ impl Node {
             router = router.route(endpoint.path, monitoring.clone());
         }
         for path in CLIENT_PATHS {
-            router = router.route(path, any(answer_client));
+            router = router.route(path, client_api.clone());
         }
         // Error responses link to these pages.
         for kind in problem::all_kinds() {
@@ -90,6 +123,16 @@ async fn answer_monitoring(
         return Err(Problem::new(ErrorKind::Draining, "The node has stopped: keep it alive while its router serves."));
     }
     api.answer_monitoring(route, &request.headers, &remote_end(&request.extensions)).await
+}
+
+/// Refuses every request while the node has no token. Once it has one, the shared handlers check the request's token.
+async fn answer_client_with_token(api: State<Arc<NodeApi>>, request: Request) -> Response {
+    if api.security().has_tokens() {
+        return answer_client(api, request).await;
+    }
+    let detail = "This API needs a token, and the node has none: the program must add one with NodeBuilder::token, or \
+                  serve Node::insecure_router.";
+    unread_body::refuse(request, Problem::new(ErrorKind::Unauthenticated, detail)).await
 }
 
 async fn answer_client(State(api): State<Arc<NodeApi>>, request: Request) -> Response {

@@ -43,7 +43,7 @@ impl NodeBuilder {
         self
     }
 
-    /// Adds a token. Once there is one, `Node::router` requires a token for everything but the health checks.
+    /// Adds a token for the client API of `Node::router`. Once there is one, `/metrics` needs a token too.
     ///
     /// ```
     /// use larder::serving::{Permission, Token};

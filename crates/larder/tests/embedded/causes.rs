@@ -59,7 +59,7 @@ async fn each_cause_appears_once_on_every_node_and_in_the_owners_log_but_not_for
             let error = loaded.get(1).await.unwrap_err();
             assert_eq!(check_chain(&error), is_owner);
         }
-        let body = Server::start(node.router()).await.send("GET /v1/groups/loaded/keys/1").await.body;
+        let body = Server::start(node.insecure_router()).await.send("GET /v1/groups/loaded/keys/1").await.body;
         assert!(body.contains("using the table") && !body.contains("column"), "{body}");
         assert!(check_chain(&filled.get_with(1, fail).await.unwrap_err()));
     }

@@ -11,7 +11,7 @@ const KEY: &str = "a/b?";
 #[tokio::test]
 async fn counter_and_its_ttl_change_through_either_node() {
     let [(a, _), (b, pages)] = two_nodes().await;
-    let servers = [Server::start(a.router()).await, Server::start(b.router()).await];
+    let servers = [Server::start(a.insecure_router()).await, Server::start(b.insecure_router()).await];
     assert_eq!(servers[0].send_body(SET_TTL, r#"{"ttl_ms":1}"#).await.status, 404);
     let steps = [
         (INCREMENT, r#"{"by":5,"ttl_ms":7200000}"#, r#"{"value":5}"#, Some(2)),
@@ -34,7 +34,7 @@ async fn counter_and_its_ttl_change_through_either_node() {
 #[tokio::test]
 async fn mistaken_edit_is_explained_and_changes_nothing() {
     let node = Node::builder().start().await.unwrap();
-    let (pages, server) = (node.plain_group("pages").open().unwrap(), Server::start(node.router()).await);
+    let (pages, server) = (node.plain_group("pages").open().unwrap(), Server::start(node.insecure_router()).await);
     node.group("rows", loader_fn(async |_| Ok::<_, Error>(Some("1")))).open().unwrap();
     pages.put(KEY, "1").await.unwrap();
     pages.put("text", "one").await.unwrap();

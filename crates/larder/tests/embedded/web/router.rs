@@ -10,7 +10,7 @@ use crate::web::server::{Server, two_nodes};
 #[tokio::test]
 async fn keys_arrive_unchanged_and_are_served_by_both_nodes() {
     let [(a, _), (b, pages)] = two_nodes().await;
-    let (first, second) = (Server::start(a.router()).await, Server::start(b.router()).await);
+    let (first, second) = (Server::start(a.insecure_router()).await, Server::start(b.insecure_router()).await);
     for (path, key) in [("k", &b"k"[..]), ("/", b"/"), ("a//b/../c/", b"a//b/../c/"), ("%ff%252F{x}", b"\xff%2F{x}")] {
         let put = first.send_body(&format!("PUT /v1/groups/pages/keys/{path}"), path).await;
         assert_eq!(put.status, 204, "{put:?}");
@@ -25,7 +25,8 @@ async fn every_client_path_is_served_beside_the_programs_routes_and_fallback() {
     let node = Node::builder().first_start().start().await.unwrap();
     let mine = get(async || "mine");
     let app = Router::new().route("/v1/groups/{id}/members", mine.clone()).route("/problems/{id}", mine.clone());
-    let server = Server::start(app.route("/v1/users", mine).fallback(async || "fallback").merge(node.router())).await;
+    let server =
+        Server::start(app.route("/v1/users", mine).fallback(async || "fallback").merge(node.insecure_router())).await;
     // The group is newer than the router.
     node.plain_group("late").open().unwrap();
 
@@ -92,7 +93,7 @@ async fn tokens_guard_everything_but_the_health_checks() {
     let reader = larder::Token::new("reader", "secret").may([larder::Permission::Read]);
     let node = Node::builder().token(reader).start().await.unwrap();
     node.plain_group("pages").open().unwrap().put("k", "v").await.unwrap();
-    let server = Server::start(node.router()).await;
+    let servers = [Server::start(node.router()).await, Server::start(node.insecure_router()).await];
     for (head, without, with) in [
         ("GET /v1/groups/pages/keys/k", 401, 200),
         ("DELETE /v1/groups/pages/keys/k", 401, 403),
@@ -100,8 +101,66 @@ async fn tokens_guard_everything_but_the_health_checks() {
         ("GET /healthz", 200, 200),
         ("GET /problems/forbidden", 200, 200),
     ] {
-        let authorized = server.send(&format!("{head}\nauthorization: Bearer secret")).await;
-        assert_eq!((server.send(head).await.status, authorized.status), (without, with), "{head}");
+        for server in servers {
+            let authorized = server.send(&format!("{head}\nauthorization: Bearer secret")).await;
+            assert_eq!((server.send(head).await.status, authorized.status), (without, with), "{head}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn node_without_a_token_serves_only_health_and_metrics() {
+    for builder in [Node::builder(), Node::builder().open_metrics(), Node::builder().insecure()] {
+        let node = builder.start().await.unwrap();
+        let pages = node.plain_group("pages").open().unwrap();
+        pages.put("k", "1").await.unwrap();
+        let open = Server::start(node.insecure_router()).await;
+        let server = Server::start(node.router()).await;
+        for (head, body) in [
+            ("GET /v1/groups/pages/keys/k", ""),
+            ("PUT /v1/groups/pages/keys/k", "2"),
+            ("DELETE /v1/groups/pages/keys/k\nlarder-passed-on: 1", ""),
+            ("POST /v1/groups/pages/increment/k", "{}"),
+            ("POST /v1/groups/pages/get-many", r#"{"keys":["k"]}"#),
+            ("POST /v1/groups/pages/invalidate", r#"{"all":true}"#),
+            ("GET /v1/groups\nauthorization: Bearer any", ""),
+            ("GET /v1/cluster", ""),
+            ("POST /v1/locks/a", "{}"),
+        ] {
+            let reply = server.send_body(head, body).await;
+            assert!(reply.status == 401 && reply.body.contains("insecure_router"), "{head}: {reply:?}");
+        }
+        for path in ["/healthz", "/readyz", "/metrics", "/problems/unauthenticated"] {
+            assert_eq!(server.send(&format!("GET {path}")).await.status, 200, "{path}");
+        }
+        assert_eq!(open.send("GET /v1/groups/pages/keys/k").await.body, "1");
+    }
+}
+
+#[tokio::test]
+async fn only_a_group_with_a_layer_accepts_a_prefix() {
+    let node = Node::builder().start().await.unwrap();
+    let pages = node.plain_group("pages").open().unwrap();
+    let server = Server::start(node.insecure_router()).await;
+    let purge = async || server.send_body("POST /v1/groups/pages/invalidate", r#"{"prefixes":["shop.test/"]}"#).await;
+    assert_eq!(purge().await.status, 400);
+    let _layer = CacheLayer::new(&pages).unwrap();
+    assert_eq!(purge().await.status, 204);
+}
+
+#[tokio::test]
+async fn browser_runs_no_script_of_a_value() {
+    let node = Node::builder().start().await.unwrap();
+    node.plain_group("pages").open().unwrap();
+    let server = Server::start(node.insecure_router()).await;
+    let active = ["text/html", "image/svg+xml", "application/json+xml", "text/plain; a=b, text/html", "unknown"];
+    let inert = ["application/json", "text/plain; charset=utf-8"];
+    for (types, policy) in [(&active[..], "sandbox"), (&inert, "")] {
+        for media_type in types {
+            server.send_body(&format!("PUT /v1/groups/pages/keys/k\ncontent-type: {media_type}"), "<script>").await;
+            let reply = server.send("GET /v1/groups/pages/keys/k").await;
+            assert_eq!([reply.header("content-type"), reply.header("content-security-policy")], [media_type, policy]);
+        }
     }
 }
 
