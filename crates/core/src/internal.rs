@@ -21,7 +21,7 @@ pub use crate::{
         invalidation::{BacklogStats, INVALIDATION_BACKLOG_MAX},
         largest::LargestEntries,
         scan::ScanReach,
-        snapshot::{FrozenGroup, SavedEntry, ThawingGroup},
+        snapshot::{FrozenGroup, SavedEntry, ThawingGroup, origin_identity},
     },
     identity::clock_checks::{check_peer_clock, clock_problem},
     message::{

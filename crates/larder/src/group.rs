@@ -12,7 +12,10 @@ use larder_core::{
 };
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::{snapshot::Snapshots, typed::TypedGroup};
+use crate::{
+    snapshot::{Snapshots, previous_release},
+    typed::TypedGroup,
+};
 
 /// A set of keys that share an origin and a configuration, distributed across all nodes. Cheap to clone.
 #[derive(Clone)]
@@ -409,8 +412,8 @@ impl<'a> GroupBuilder<'a> {
     /// [`open`](Self::open) then blocks while it reads the saved entries. After the shutdown, all groups of the node fail
     /// with [`ErrorKind::Draining`], because the saved entries would miss their writes.
     ///
-    /// The node compares only a loader's [address](Loader::address). [Invalidate](Group::invalidate_all) the group if its
-    /// code or its other settings have changed.
+    /// The group starts empty if a built-in origin has changed. Of your own loader, the node can compare only the
+    /// [address](Loader::address) and the [definition](Loader::definition).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -461,12 +464,15 @@ impl<'a> GroupBuilder<'a> {
             let message = format!("group {name:?} has .warm_restart(true): give the node's builder .data_dir(...) too");
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        let origin = self.loader.as_ref().map(|loader| format!("loader {}", loader.address().unwrap_or_default()));
-        let origin: Arc<[u8]> = origin.unwrap_or_default().into_bytes().into();
-        let restore: &dyn Fn(&larder_core::Group) = &|group| snapshots.restore(group, &origin);
+        let previous_origins = Vec::from_iter(self.loader.as_deref().map(previous_release::origin_identity));
+        let restore: &dyn Fn(&larder_core::Group) = &|group| snapshots.restore(group, &previous_origins);
         let restore = (restarts_warm && snapshots.has_saved(&name)).then_some(restore);
         let group = open_prepared_group(node, &name, self.settings, self.loader, self.writes, restore)?;
-        snapshots.keep(&name, restarts_warm.then_some(origin));
+        if restarts_warm {
+            snapshots.keep(&name, previous_origins);
+        } else {
+            snapshots.forget(&name);
+        }
         Ok(Group(group))
     }
 }

@@ -6,6 +6,7 @@
 //! because their peers accept writes while they are down.
 
 mod format;
+pub(crate) mod previous_release;
 mod reader;
 mod writer;
 
@@ -49,8 +50,8 @@ pub struct Snapshots {
     is_alone: bool,
     /// The groups of the last run that have not been opened again.
     saved: Mutex<BTreeMap<String, SnapshotReader>>,
-    /// The groups to save, each with what identifies its origin.
-    kept: Mutex<BTreeMap<String, Arc<[u8]>>>,
+    /// The groups to save, each with the ways in which version 0.1.1 may have identified its origin.
+    kept: Mutex<BTreeMap<String, Vec<Vec<u8>>>>,
     /// Set once this run has written its marker.
     run_id: Mutex<Option<u128>>,
 }
@@ -89,26 +90,28 @@ impl Snapshots {
         !self.kept.lock().is_empty()
     }
 
-    /// Makes a clean stop save `group`, whose origin `origin` identifies. With `None`, the group is neither saved nor
-    /// restored.
-    pub fn keep(&self, group: &str, origin: Option<Arc<[u8]>>) {
-        let (Some(dir), Some(origin)) = (&self.dir, origin) else {
-            self.saved.lock().remove(group);
-            self.kept.lock().remove(group);
-            return;
-        };
-        self.kept.lock().insert(group.to_owned(), origin);
+    /// Makes a clean stop save `group`. Entries that version 0.1.1 has saved are restored if it identified their origin
+    /// as one of `previous_origins`.
+    pub fn keep(&self, group: &str, previous_origins: Vec<Vec<u8>>) {
+        let Some(dir) = &self.dir else { return };
+        self.kept.lock().insert(group.to_owned(), previous_origins);
         // Writing it now lets a process that starts before this one has stopped remove it.
         if let Err(error) = self.mark_run(dir) {
             tracing::warn!(dir = %dir.display(), %error, "can't write to the data directory, as a warm restart has to");
         }
     }
 
+    /// Makes sure that `group` is neither saved nor restored.
+    pub fn forget(&self, group: &str) {
+        self.saved.lock().remove(group);
+        self.kept.lock().remove(group);
+    }
+
     /// Loads the saved entries of `group`, which no request may reach yet. Blocks while it reads the file.
-    pub(crate) fn restore(&self, group: &Group, origin: &[u8]) {
+    pub(crate) fn restore(&self, group: &Group, previous_origins: &[Vec<u8>]) {
         let (name, began) = (group.name(), Instant::now());
         let Some(reader) = self.saved.lock().remove(&**name) else { return };
-        if let Err(reason) = reader.load(group, origin) {
+        if let Err(reason) = reader.load(group, previous_origins) {
             return tracing::warn!(group = %name, "the saved entries are not used, because {reason}");
         }
         let (stats, ms) = (group.store_stats().main, began.elapsed().as_millis() as u64);
@@ -117,7 +120,10 @@ impl Snapshots {
 
     /// Loads all groups that are [kept](Self::keep), and discards the other saved ones. No request may reach `node` yet.
     pub fn restore_all(&self, node: &Node) {
-        self.kept_groups(node).iter().for_each(|(group, origin)| self.restore(group, origin));
+        for group in self.kept_groups(node) {
+            let previous_origins = self.kept.lock().get(&**group.name()).cloned().unwrap_or_default();
+            self.restore(&group, &previous_origins);
+        }
         self.saved.lock().clear();
     }
 
@@ -158,10 +164,10 @@ impl Snapshots {
     }
 
     /// Returns the open groups to save. Those without an origin come first, in case time or space runs out.
-    fn kept_groups(&self, node: &Node) -> Vec<(Group, Arc<[u8]>)> {
-        let with_origin = |group: Group| self.kept.lock().get(&**group.name()).cloned().map(|origin| (group, origin));
-        let mut groups: Vec<_> = node.groups().into_iter().filter_map(with_origin).collect();
-        groups.sort_by_key(|(group, _)| group.has_origin());
+    fn kept_groups(&self, node: &Node) -> Vec<Group> {
+        let mut groups = node.groups();
+        groups.retain(|group| self.kept.lock().contains_key(&**group.name()));
+        groups.sort_by_key(Group::has_origin);
         groups
     }
 

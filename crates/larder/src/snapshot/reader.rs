@@ -15,7 +15,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use larder_core::{Group, internal::ThawingGroup};
+use larder_core::{
+    Group,
+    internal::{ThawingGroup, origin_identity},
+};
 
 use super::format::{BLOCK_HEAD_LEN, END_MARK, HEADER_LEN, SnapshotHeader, peek_block};
 
@@ -62,7 +65,8 @@ impl SnapshotReader {
 
     /// Loads the entries into `group`, unless they came from another origin. A snapshot holds no removals, so a
     /// damaged block costs only its own entries.
-    pub(super) fn load(&self, group: &Group, origin: &[u8]) -> Result<(), &'static str> {
+    pub(super) fn load(&self, group: &Group, previous_origins: &[Vec<u8>]) -> Result<(), &'static str> {
+        let origin = origin_identity(group);
         let thawing = ThawingGroup::new(group, self.header.saved_at_ms)?;
         let (next, damaged, has_other_origin) = (AtomicUsize::new(0), AtomicUsize::new(0), AtomicBool::new(false));
         let load_blocks = || {
@@ -73,6 +77,9 @@ impl SnapshotReader {
                 let block = self.file.read_exact_at(&mut block, offset).ok().map(|()| Bytes::from(block));
                 match block.as_ref().and_then(|block| self.header.open_block(block)) {
                     Some((saved_origin, entries)) if saved_origin == origin => thawing.restore(entries),
+                    Some((saved_origin, entries)) if previous_origins.iter().any(|it| it == saved_origin) => {
+                        thawing.restore_from_previous_release(entries);
+                    }
                     Some(_) => has_other_origin.store(true, Relaxed),
                     None => _ = damaged.fetch_add(1, Relaxed),
                 }

@@ -4,10 +4,12 @@ use std::{
     fs::File,
     io::{self, Write},
     path::Path,
-    sync::Arc,
 };
 
-use larder_core::{Group, internal::FrozenGroup};
+use larder_core::{
+    Group,
+    internal::{FrozenGroup, origin_identity},
+};
 use larder_net::private_files;
 use tokio::time::Instant;
 
@@ -19,17 +21,12 @@ const BLOCK_LEN: usize = 256 << 10;
 /// How much a snapshot gives back when it has filled the disk, so that the journal can close and open again.
 const DISK_RESERVE: u64 = 16 << 20;
 
-/// Writes `groups`, each with its origin, to a new file. After an error the file keeps the blocks that it has.
-pub(super) fn write_snapshot(
-    path: &Path,
-    header: SnapshotHeader,
-    groups: &[(Group, Arc<[u8]>)],
-    until: Instant,
-) -> io::Result<()> {
+/// Writes `groups` to a new file. After an error the file keeps the blocks that it has.
+pub(super) fn write_snapshot(path: &Path, header: SnapshotHeader, groups: &[Group], until: Instant) -> io::Result<()> {
     let file = private_files::open(path, File::options().write(true).create_new(true))?;
     let write = || {
         (&file).write_all(&header.encode())?;
-        groups.iter().try_for_each(|(group, origin)| write_group(&file, header, group, origin, until))?;
+        groups.iter().try_for_each(|group| write_group(&file, header, group, until))?;
         (&file).write_all(&END_MARK)?;
         file.sync_all()
     };
@@ -41,14 +38,9 @@ pub(super) fn write_snapshot(
     written
 }
 
-fn write_group(
-    mut file: &File,
-    header: SnapshotHeader,
-    group: &Group,
-    origin: &[u8],
-    until: Instant,
-) -> io::Result<()> {
+fn write_group(mut file: &File, header: SnapshotHeader, group: &Group, until: Instant) -> io::Result<()> {
     let name = group.name();
+    let origin = &origin_identity(group);
     let Some(mut frozen) = FrozenGroup::new(group) else {
         tracing::warn!(group = %name, "the entries are not saved, because their change feed would have a gap");
         return Ok(());

@@ -416,3 +416,45 @@ async fn setting_needs_a_data_directory() {
     let error = node.typed_group::<u32, u32>("g").warm_restart(true).open().map(drop).unwrap_err();
     assert!(error.is_invalid() && error.message().contains(".data_dir("), "{error}");
 }
+
+/// Has the same value under every key.
+struct QueryLoader {
+    query: &'static str,
+    stored: &'static str,
+}
+
+impl larder::Loader for QueryLoader {
+    fn load(&self, _: larder::LoadRequest) -> BoxFuture<'_, Result<larder::Loaded, LoadError>> {
+        Box::pin(async { Ok(larder::Loaded::value(self.stored)) })
+    }
+
+    fn definition(&self) -> Option<String> {
+        Some(self.query.to_owned())
+    }
+}
+
+#[tokio::test]
+async fn entries_are_restored_only_for_a_loader_with_the_same_definition() {
+    let machine = Machine::new();
+    for (query, stored, expected) in [("a", "1", "1"), ("a", "2", "1"), ("b", "3", "3")] {
+        let (node, _) = machine.start().await;
+        assert_eq!(text(&open(node.group("g", QueryLoader { query, stored })), "k").await.unwrap(), expected);
+        node.shutdown().await;
+    }
+}
+
+#[tokio::test]
+async fn restored_entry_without_a_ttl_gets_one_only_in_a_group_with_an_origin() {
+    let machine = Machine::new();
+    let (node, plain) = machine.start().await;
+    plain.put("k", "put").await.unwrap();
+    text(&open(loaded(&node, "old").never_expire()), "k").await;
+    node.shutdown().await;
+
+    let (node, plain) = machine.start().await;
+    let group = open(loaded(&node, "new"));
+    assert_eq!(text(&group, "k").await.unwrap(), "old");
+    machine.clock.0.fetch_add(5 * 60_000, Relaxed);
+    assert_eq!(text(&group, "k").await.unwrap(), "new");
+    assert_eq!(text(&plain, "k").await.unwrap(), "put");
+}

@@ -18,8 +18,8 @@ use tokio::task::JoinSet;
 use super::{
     Origin,
     origins::{check_statements, create_origin},
+    previous_release,
     replaceable::ReplaceableOrigin,
-    warm_restart::origin_identity,
 };
 use crate::{
     commands::Failure,
@@ -31,8 +31,6 @@ pub(crate) struct HostedOrigin {
     origin: ReplaceableOrigin,
     secrets: SecretWatch,
     feed_task: JoinSet<()>,
-    /// Tells a warm restart whether the origin has changed.
-    identity: Option<Arc<[u8]>>,
 }
 
 impl HostedOrigin {
@@ -52,12 +50,7 @@ impl HostedOrigin {
         if group.write != WriteMode::None && origin.store.is_none() {
             return Err(Failure::failed(format!("groups.{name}.write: the origin does not support writes")));
         }
-        Ok(Self {
-            origin: ReplaceableOrigin::new(origin),
-            secrets,
-            feed_task: JoinSet::new(),
-            identity: origin_identity(group),
-        })
+        Ok(Self { origin: ReplaceableOrigin::new(origin), secrets, feed_task: JoinSet::new() })
     }
 }
 
@@ -135,7 +128,7 @@ impl GroupHost {
         if let Some(changes) = changes {
             hosted.feed_task.spawn(async move { match group.follow_feed(changes).await {} }.boxed());
         }
-        self.snapshots.keep(name, hosted.identity.clone().filter(|_| config.warm_restart));
+        self.set_warm_restart(name, config);
         self.origins.lock().insert(name.to_owned(), hosted);
         Ok(())
     }
@@ -143,9 +136,17 @@ impl GroupHost {
     /// Replaces all settings of the open group `name`.
     pub(crate) fn update(&self, name: &str, config: &GroupSection) -> Result<(), Error> {
         update_group_settings(&self.node.group(name)?, |settings| *settings = self.settings_of(name, config))?;
-        let identity = self.origins.lock().get(name).and_then(|hosted| hosted.identity.clone());
-        self.snapshots.keep(name, identity.filter(|_| config.warm_restart));
+        self.set_warm_restart(name, config);
         Ok(())
+    }
+
+    fn set_warm_restart(&self, name: &str, config: &GroupSection) {
+        // Nobody hears a feed's changes while the node is down.
+        if config.warm_restart && !config.origin.has_change_feed() {
+            self.snapshots.keep(name, previous_release::origin_identities(config));
+        } else {
+            self.snapshots.forget(name);
+        }
     }
 
     fn settings_of(&self, name: &str, config: &GroupSection) -> GroupSettings {
@@ -179,18 +180,12 @@ impl GroupHost {
     /// Replaces the origins whose secrets have changed in their files, and returns their keys.
     pub(crate) fn refresh_secrets(&self, config: &mut Settings) -> Vec<String> {
         let mut origins = self.origins.lock();
-        let refreshed = origins.iter_mut().filter_map(|(name, HostedOrigin { origin, secrets, identity, .. })| {
+        let refreshed = origins.iter_mut().filter_map(|(name, HostedOrigin { origin, secrets, .. })| {
             let group = config.groups.get_mut(name)?;
-            let key = secrets.refresh(&mut group.frozen.origin, |new| {
+            secrets.refresh(&mut group.frozen.origin, |new| {
                 origin.replace(create_origin(new, group.origin_options.as_ref()).map_err(|error| error.to_string())?);
                 Ok(())
-            })?;
-            // The group now holds values of two origins, which may differ. A renewed certificate changes nothing.
-            if identity.take_if(|old| origin_identity(group).as_ref() != Some(old)).is_some() && group.warm_restart {
-                tracing::warn!(group = name, "the origin's credentials have changed, so the group will restart empty");
-                self.snapshots.keep(name, None);
-            }
-            Some(key)
+            })
         });
         refreshed.collect()
     }

@@ -40,6 +40,7 @@ use crate::{
 mod cluster;
 mod groups;
 mod origins;
+mod previous_release;
 mod redis;
 mod replaceable;
 mod run;

@@ -22,7 +22,7 @@ use crate::{
     advertised_host,
     assemble::missing_resource,
     cli::path_parser,
-    config::{Discovery, LockBackend, OriginConfig, OriginOptions, Override, Settings, Transport, WriteMode},
+    config::{Discovery, LockBackend, Override, Settings, Transport},
     memory,
     proxy::ProxyPort,
 };
@@ -78,7 +78,7 @@ pub(crate) fn run_with(options: &CheckOptions) -> Result<(), Failure> {
         }
     }
     warnings.iter().for_each(|warning| print_error(&format!("warning: {warning}")));
-    let hints = hints(config).chain(missing_quorum(config)).chain(unwritable_data_dir(config));
+    let hints = missing_quorum(config).into_iter().chain(unwritable_data_dir(config));
     let hints = hints.chain(unnamed_gossip(config));
     let hints = hints.chain(memory::takeover_hint(config)).chain(config.variable_hints.iter().cloned());
     hints.for_each(|hint| print_error(&format!("hint: {hint}")));
@@ -93,20 +93,6 @@ fn warnings(config: &Settings) -> Vec<String> {
     let warnings = startup_warnings(config).into_iter().chain(certificates).chain(memory::capacity_warning(config));
     let warnings = warnings.chain(config.security_warnings()).map(|warning| format!("on this machine, {warning}"));
     warnings.chain(unforwardable_values(config)).chain(config.warnings()).collect()
-}
-
-/// Returns advice on settings that may well be intended, and so never fail a strict check.
-fn hints(config: &Settings) -> impl Iterator<Item = String> {
-    config.groups.iter().filter_map(|(name, group)| {
-        let is_api = matches!(&group.origin, OriginConfig::Http(origin) if origin.url.reveal().contains("{+key}"));
-        let reads_back = matches!(&group.origin_options, Some(OriginOptions::Http(http)) if http.read_back);
-        (is_api && group.write == WriteMode::Through && !reads_back).then(|| {
-            format!(
-                "groups.{name}.origin: gets return the body of the last put, with any write-only fields: \
-                 set read_back = true, unless the API lags behind its writes"
-            )
-        })
-    })
 }
 
 /// Recommends a quorum if a group has copies. This is only a hint, because a small cluster can't afford a quorum.

@@ -8,6 +8,7 @@ use std::{collections::HashSet, time::Duration};
 use super::Group;
 use crate::{
     Key, Moment, Value, Version,
+    group::previous_release,
     placement::Slot,
     store::{ConditionalInsert, EvictionRank, Hottest, Meta, Provenance, Tier},
     support::{Rule, is_enabled},
@@ -33,6 +34,17 @@ pub struct SavedEntry<'a> {
     pub expiry_ms: Option<(u64, u64)>,
     /// The entry's place in the order of eviction.
     pub rank: EvictionRank,
+}
+
+/// Returns what identifies the group's origin and its current secrets in a snapshot. It is empty without an origin.
+#[must_use]
+pub fn origin_identity(group: &Group) -> Vec<u8> {
+    let calls = &group.0.parts.origin;
+    let Some(origin) = calls.get() else { return Vec::new() };
+    let mut identity = b"loader ".to_vec();
+    identity.extend(calls.definition_id().into_iter().flat_map(u64::to_le_bytes));
+    identity.extend(origin.loader().source_id(0).unwrap_or_default());
+    identity
 }
 
 /// A scan of a group that acknowledges no more changes.
@@ -125,6 +137,16 @@ impl<'a> ThawingGroup<'a> {
         if let Some(latest) = latest.filter(|_| is_enabled(Rule::N3)) {
             self.group.0.parts.cluster.identity().start_above(latest);
         }
+    }
+
+    /// Like [`restore`](Self::restore), for entries that version 0.1.1 has saved.
+    pub fn restore_from_previous_release<'e>(&self, entries: impl Iterator<Item = SavedEntry<'e>>) {
+        let origin = self.group.0.parts.origin.get();
+        self.restore(entries.filter(|entry| {
+            let accepts =
+                |origin| previous_release::accepts(origin, entry.value.as_ref(), entry.version, entry.load_start);
+            origin.is_none_or(accepts)
+        }));
     }
 
     fn restore_entry(&self, entry: &SavedEntry<'_>) -> bool {

@@ -201,16 +201,6 @@ fn completions_and_man_pages_cover_the_whole_command_line() {
 }
 
 #[test]
-fn check_recommends_read_back_for_an_api_without_failing() {
-    for (key, more, is_hinted) in [("{+key}", "", true), ("{+key}", "read_back = true", false), ("{key}", "", false)] {
-        let origin = format!("[groups.g.origin]\nkind = 'http'\nurl = 'http://127.0.0.1/{key}'\n{more}");
-        let (_dir, path) = write_config(&format!("[groups.g]\nwrite = 'through'\n{origin}"));
-        let (_, hints) = texts(larder().args(["check", "--strict", "--config", &path]).output().unwrap(), 0);
-        assert_eq!(hints.contains("set read_back = true"), is_hinted, "{origin}");
-    }
-}
-
-#[test]
 fn check_recommends_a_quorum_for_copies_without_failing() {
     let listed = |count: u16| {
         let members = Vec::from_iter((0..count).map(|index| format!("n{index}=127.0.0.1:{}", 5274 + index)));

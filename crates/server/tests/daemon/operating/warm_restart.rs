@@ -70,9 +70,11 @@ async fn entries_are_restored_only_for_the_same_origin() {
 }
 
 #[tokio::test]
-async fn new_credentials_void_the_snapshot_but_a_renewed_certificate_does_not() {
+async fn snapshot_belongs_to_the_credentials_at_the_stop() {
     let certificate = || fs::read_to_string(Authority::new().ca()).unwrap();
-    for (rotates_token, expected) in [(true, "new"), (false, "old")] {
+    for (rotates_token, next_token, expected) in
+        [(true, "monday", "new"), (true, "tuesday", "old"), (false, "monday", "old")]
+    {
         let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
         let (token, ca) = (MountedSecret::new("monday"), MountedSecret::new(&certificate()));
         let secrets = format!("headers.authorization = 'file:{}'\nca_file = {:?}", token.path(), ca.path());
@@ -88,7 +90,7 @@ async fn new_credentials_void_the_snapshot_but_a_renewed_certificate_does_not() 
         sink.set("k", "old");
         assert_eq!(daemon.send(get_key("k")).await.text(), "old");
         daemon.stop_within(STOP_TIME).await;
-        token.set("monday");
+        token.set(next_token);
         sink.set("k", "new");
         assert_eq!(Daemon::start(&config).await.send(get_key("k")).await.text(), expected);
     }
