@@ -8,7 +8,7 @@ mod load;
 mod metadata;
 mod previous_release;
 mod redirect;
-mod reserved;
+pub(crate) mod reserved;
 mod store;
 mod url_template;
 mod validator;
@@ -73,8 +73,9 @@ pub struct HttpConfig {
 impl HttpConfig {
     /// Creates a configuration for an `http` or `https` URL with `{key}` in its path or query.
     ///
-    /// Keys are percent-encoded except for RFC 3986's unreserved characters, so arbitrary bytes arrive intact. The keys
-    /// `.` and `..` are encoded too. A user and password in the URL are sent as basic authentication.
+    /// Keys are percent-encoded except for RFC 3986's unreserved characters, so arbitrary bytes arrive intact. A key
+    /// that would put a `..` segment into the path is invalid, because servers such as nginx resolve it even if it is
+    /// encoded. A user and password in the URL are sent as basic authentication.
     ///
     /// `{+key}` instead keeps the `/`, `?`, `&`, `=` and `%XX` of a key, so that keys are paths with queries. A key
     /// that would leave the URL's path is invalid.

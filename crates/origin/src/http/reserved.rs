@@ -53,18 +53,28 @@ pub(super) fn split_query(target: &str) -> (&str, Option<&str>) {
     target.split_once('?').map_or((target, None), |(path, query)| (path, Some(query)))
 }
 
-/// Returns whether no server would find a parent directory or a host in `path`, however often it is decoded.
+/// Returns whether no server would find a parent directory or a host in `path`.
 fn is_confined(path: &str) -> bool {
-    let decode = |path: &[u8]| percent_decode(path).collect::<Vec<u8>>();
-    let mut path = (0..DECODINGS_MAX).fold(path.as_bytes().to_vec(), |path, _| decode(&path));
-    // URL parsers drop tabs and line breaks, Windows takes `\` for `/`, and servlet containers cut a segment at `;`.
-    path.retain(|byte| !b"\t\r\n".contains(byte));
+    let has_host = |path: Vec<u8>| matches!(path[..], [_, b'/' | b'\\', ..]);
+    !may_have_parent_segment(path.as_bytes()) && !decode_fully(path.as_bytes()).is_some_and(has_host)
+}
+
+/// Returns whether some server would find a `..` segment in `path`, however often it is decoded.
+pub(crate) fn may_have_parent_segment(path: &[u8]) -> bool {
+    // Windows takes `\` for `/`, and servlet containers cut a segment at `;`.
     let is_parent = |segment: &[u8]| {
         segment.split(|byte| b";?#\0".contains(byte)).next().is_some_and(|name| name.trim_ascii() == b"..")
     };
-    decode(&path) == path
-        && !matches!(path[..], [_, b'/' | b'\\', ..])
-        && !path.split(|byte| b"/\\".contains(byte)).any(is_parent)
+    decode_fully(path).is_none_or(|path| path.split(|byte| b"/\\".contains(byte)).any(is_parent))
+}
+
+/// Removes all layers of escapes, and the tabs and line breaks that URL parsers drop. Returns `None` if there are too
+/// many layers.
+fn decode_fully(path: &[u8]) -> Option<Vec<u8>> {
+    let decode = |path: &[u8]| percent_decode(path).collect::<Vec<u8>>();
+    let mut path = (0..DECODINGS_MAX).fold(path.to_vec(), |path, _| decode(&path));
+    path.retain(|byte| !b"\t\r\n".contains(byte));
+    (decode(&path) == path).then_some(path)
 }
 
 /// Fails if a key's query repeats a parameter of the template's, which the origin might prefer.

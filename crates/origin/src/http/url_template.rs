@@ -5,7 +5,7 @@ use http::{
     HeaderValue, Uri,
     uri::{Authority, PathAndQuery, Scheme},
 };
-use larder_core::{Error, KEY_LEN_MAX, Key};
+use larder_core::{Error, ErrorKind, KEY_LEN_MAX, Key};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
 use super::reserved;
@@ -21,8 +21,8 @@ const RESERVED_PLACEHOLDER: &str = "{+key}";
 
 /// A parsed URL template with `{key}` or `{+key}` in its path or query.
 ///
-/// URLs are assembled from the parts and never reparsed. WHATWG parsers would treat the key `..` as the parent
-/// directory, even when it is encoded as `%2E%2E`.
+/// URLs are assembled from the parts and never reparsed. WHATWG parsers would drop the key `.`, even when it is encoded
+/// as `%2E`.
 #[derive(Debug)]
 pub(super) struct UrlTemplate {
     scheme: Scheme,
@@ -30,6 +30,8 @@ pub(super) struct UrlTemplate {
     authority: Authority,
     /// The path and query, split at each `{key}`. Always has at least two parts.
     parts: Vec<Box<str>>,
+    /// The segments of the path that contain `{key}`.
+    key_segments: Vec<Box<str>>,
     /// Whether the placeholder is `{+key}`, which appears only once.
     pub(super) is_reserved: bool,
 }
@@ -73,7 +75,9 @@ impl UrlTemplate {
         if parts.iter().any(|part| part.contains(['{', '}'])) {
             return Err(fail("has braces other than {key}: write them as %7B and %7D"));
         }
-        let template = Self { scheme, authority, parts, is_reserved };
+        let segments = reserved::split_query(path).0.split('/');
+        let key_segments = segments.filter(|segment| segment.contains(PLACEHOLDER)).map(Box::from).collect();
+        let template = Self { scheme, authority, parts, key_segments, is_reserved };
         // If the URL is valid for the longest encoded key, it is valid for every key.
         let longest = "%FF".repeat(KEY_LEN_MAX);
         template
@@ -93,11 +97,21 @@ impl UrlTemplate {
         let target = match key.as_bytes() {
             key if self.is_reserved => reserved::expand(&self.parts[0], key, &self.parts[1])?,
             // Proxies and servers treat `.` and `..` as relative path segments.
-            b"." => self.parts.join("%2E"),
-            b".." => self.parts.join("%2E%2E"),
-            key => self.parts.join(&percent_encode(key, ENCODED).to_string()),
+            b"." => self.expand("%2E")?,
+            b".." => self.expand("%2E%2E")?,
+            key => self.expand(&percent_encode(key, ENCODED).to_string())?,
         };
         self.with_target(target).map_err(Error::origin)
+    }
+
+    /// Returns the path and query with `encoded` in place of `{key}`. Encoding a key's slashes does not confine it,
+    /// because servers such as nginx decode a path before they resolve `..`.
+    fn expand(&self, encoded: &str) -> Result<String, Error> {
+        let mut segments = self.key_segments.iter().map(|segment| segment.replace(PLACEHOLDER, encoded));
+        if segments.any(|segment| reserved::may_have_parent_segment(segment.as_bytes())) {
+            return Err(Error::new(ErrorKind::Invalid, "the key may lead out of the origin's path: remove its .."));
+        }
+        Ok(self.parts.join(encoded))
     }
 
     fn with_target(&self, target: String) -> Result<Uri, http::Error> {
@@ -160,8 +174,7 @@ mod tests {
     #[test]
     fn dot_segment_keys_are_encoded() {
         assert_eq!(expand("http://h/u/{key}", "."), "http://h/u/%2E");
-        assert_eq!(expand("http://h/u/{key}/x", ".."), "http://h/u/%2E%2E/x");
-        assert_eq!(expand("http://h/u/{key}", "../.."), "http://h/u/..%2F..");
+        assert_eq!(expand("http://h/u?k={key}", ".."), "http://h/u?k=%2E%2E");
     }
 
     #[test]
@@ -215,7 +228,11 @@ mod tests {
         let (template, _) = UrlTemplate::parse("http://origin/v/{key}?k={key}&end").unwrap();
         for case in larder_core::testing::fuzz::cases(&["a/b", "..", "a?b=c&d#e", "%2e%2e/@x y"], 2_000) {
             let Ok(key) = Key::copy_from(&case.bytes) else { continue };
-            let url = template.for_key(&key).unwrap();
+            let Ok(url) = template.for_key(&key) else {
+                assert!(case.bytes.iter().any(|byte| b".%".contains(byte)), "{key:?}");
+                continue;
+            };
+            assert!(!case.bytes.split(|byte| *byte == b'/').any(|segment| segment == b".."), "{url}");
             let segment = url.path().strip_prefix("/v/").unwrap();
             assert!(!segment.contains(['/', '\\', '&', ';']) && !matches!(segment, "." | ".."), "{url}");
             assert_eq!((url.host(), url.query()), (Some("origin"), Some(&*format!("k={segment}&end"))));

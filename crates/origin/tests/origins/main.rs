@@ -14,6 +14,7 @@ mod loads;
 mod logs;
 mod mock_server;
 mod object;
+mod parent_segments;
 mod postgres;
 mod redis;
 mod spellings;

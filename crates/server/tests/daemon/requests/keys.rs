@@ -53,7 +53,15 @@ async fn key_reaches_the_origin_unchanged_from_every_node(transport: TransportKi
     let origin = Origin::start().await;
     let cluster = Cluster::start(transport, 3, &origin.group("")).await;
     let mut owners = [0; 3];
-    for (key, encodings) in KEY_ENCODINGS {
+    let has_parent_segment = |key: &[u8]| key.split(|byte| *byte == b'/').any(|segment| segment == b"..");
+    let (refused, loaded): (Vec<_>, Vec<_>) =
+        KEY_ENCODINGS.iter().copied().partition(|(key, _)| has_parent_segment(key));
+    for encoding in refused.iter().flat_map(|(_, encodings)| *encodings) {
+        for node in &cluster.nodes {
+            assert_eq!(node.send(get(&path(encoding))).await.status, 400, "{encoding}");
+        }
+    }
+    for (key, encodings) in &loaded {
         let escaped = key.escape_ascii();
         for encoding in *encodings {
             for node in &cluster.nodes {
@@ -68,7 +76,7 @@ async fn key_reaches_the_origin_unchanged_from_every_node(transport: TransportKi
         assert_eq!(origin.loads(key), 1, "{escaped}: {:?}", origin.request_paths());
         owners[cluster.owner(encodings[0]).await] += 1;
     }
-    assert_eq!(origin.request_paths().len(), KEY_ENCODINGS.len());
+    assert_eq!(origin.request_paths().len(), loaded.len());
     assert!(owners.iter().all(|&keys| keys > 0), "each node owns some: {owners:?}");
 }
 
