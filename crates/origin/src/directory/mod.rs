@@ -1,6 +1,7 @@
 //! An origin that stores each key as a file in a directory.
 
-mod store;
+mod access;
+pub(crate) mod store;
 
 use std::{
     ffi::OsStr,
@@ -48,6 +49,9 @@ const TEMP_PREFIX: &str = ".larder-tmp-";
 /// As a [`Store`](larder_core::Store), it writes a temporary file, calls `fsync`, and renames it over the old one. The
 /// key therefore has a complete old or new value, even after a power failure. Subdirectories are created as needed and
 /// never removed. A write to a symbolic link replaces the link with a file.
+///
+/// The new file gets the mode of the old one, without the setuid and setgid bits. It also gets the old owner and group
+/// if the process may set them. Access control lists are not copied.
 ///
 /// A write is rejected permanently if the path is invalid or names a directory. A full disk or an unwritable directory
 /// is a retryable failure. Writes are not fenced: if two nodes write the same file, the last one wins. A killed process
@@ -128,7 +132,7 @@ impl Loader for DirectoryOrigin {
 
 /// Returns whether `key` is a canonical relative path. Keys like `a//b` and `a/./b` are rejected because they would
 /// alias `a/b`.
-fn is_valid_path(key: &Key) -> bool {
+pub(crate) fn is_valid_path(key: &Key) -> bool {
     let is_name = |part: &[u8]| !matches!(part, b"" | b"." | b"..") && !part.starts_with(TEMP_PREFIX.as_bytes());
     key.as_bytes().split(|&byte| byte == b'/').all(is_name)
 }

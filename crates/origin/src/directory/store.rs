@@ -2,7 +2,7 @@
 
 use std::{ffi::OsStr, io, os::unix::ffi::OsStrExt, path::Path, sync::Arc};
 
-use cap_std::fs::{Dir, OpenOptions};
+use cap_std::fs::{Dir, Metadata, OpenOptions, OpenOptionsExt};
 use futures_util::future::BoxFuture;
 use larder_core::{Change, Key, Store, Update, UpdateError, Version};
 use rustix::{
@@ -10,11 +10,15 @@ use rustix::{
     io::Errno,
 };
 
-use super::{DirectoryOrigin, TEMP_PREFIX, is_not_found, is_valid_path, open_root};
+use super::{DirectoryOrigin, TEMP_PREFIX, access::FileAccess, is_not_found, is_valid_path, open_root};
 
 /// The maximum number of temporary file names to try. Names include the write's version, so they collide only if a
 /// write is retried concurrently or after a crash.
 const TEMP_NAME_ATTEMPTS_MAX: u32 = 16;
+
+/// The mode of a temporary file until it gets that of the file that it replaces. Another user who opened it in between
+/// could read the value later.
+const PRIVATE_MODE: u32 = 0o600;
 
 impl Store for DirectoryOrigin {
     fn update(&self, update: Update) -> BoxFuture<'_, Result<(), UpdateError>> {
@@ -42,8 +46,41 @@ fn put(directory: &Dir, key: &Key, value: &[u8], version: Version) -> Result<(),
     }
     let (parent, name) = split_key(key);
     let parent = open_or_create_subdirectory(directory, parent).map_err(not_applied_error)?;
-    let written = write_temp_file(&parent, value, version).map_err(not_applied_error)?;
-    let renamed = parent.rename(&written, &parent, name).map_err(|error| {
+    // This follows a link as a load does, so the key's value stays as private as it was.
+    let replaced = find_file(directory.metadata(OsStr::from_bytes(key.as_bytes())))?;
+    write_file(&parent, name, value, version, replaced.as_ref().map(FileAccess::of))
+}
+
+/// Replaces the file at `path`, wherever its links lead. Returns `false` if there is no such file.
+#[cfg(feature = "object")]
+pub(crate) fn replace_file(path: &Path, value: &[u8], version: Version) -> Result<bool, UpdateError> {
+    let replaced = find_file(std::fs::metadata(path).map(Metadata::from_just_metadata))?;
+    let (Some(replaced), Some(parent), Some(name)) = (replaced, path.parent(), path.file_name()) else {
+        return Ok(false);
+    };
+    let parent = open_root(parent).map_err(not_applied_error)?;
+    write_file(&parent, name, value, version, Some(FileAccess::of(&replaced)))?;
+    Ok(true)
+}
+
+/// Returns the result of looking up a path if that is a regular file.
+fn find_file(found: io::Result<Metadata>) -> Result<Option<Metadata>, UpdateError> {
+    match found {
+        Ok(metadata) => Ok(metadata.is_file().then_some(metadata)),
+        Err(error) if is_not_found(&error) => Ok(None),
+        Err(error) => Err(not_applied_error(error)),
+    }
+}
+
+fn write_file(
+    parent: &Dir,
+    name: &OsStr,
+    value: &[u8],
+    version: Version,
+    access: Option<FileAccess>,
+) -> Result<(), UpdateError> {
+    let written = write_temp_file(parent, value, version, access).map_err(not_applied_error)?;
+    let renamed = parent.rename(&written, parent, name).map_err(|error| {
         // A failed rename normally changes nothing, but after an I/O error it may have taken effect.
         if is_indeterminate(&error) { indeterminate_error(error) } else { not_applied_error(error) }
     });
@@ -52,7 +89,7 @@ fn put(directory: &Dir, key: &Key, value: &[u8], version: Version) -> Result<(),
         let _removed = parent.remove_file(&written);
     }
     renamed?;
-    sync_directory(&parent).map_err(indeterminate_error)
+    sync_directory(parent).map_err(indeterminate_error)
 }
 
 fn delete(directory: &Dir, key: &Key) -> Result<(), UpdateError> {
@@ -122,15 +159,22 @@ fn open_or_create_subdirectory(root: &Dir, path: &Path) -> io::Result<Dir> {
     Ok(parent)
 }
 
-/// Writes and syncs a temporary file. Returns its name.
-fn write_temp_file(parent: &Dir, value: &[u8], version: Version) -> io::Result<String> {
+/// Writes and syncs a temporary file. Returns its name. Without `access`, the umask decides its mode.
+fn write_temp_file(parent: &Dir, value: &[u8], version: Version, access: Option<FileAccess>) -> io::Result<String> {
+    let mut options = OpenOptions::new();
+    options.write(true).create_new(true);
+    if access.is_some() {
+        options.mode(PRIVATE_MODE);
+    }
     for number in 0..TEMP_NAME_ATTEMPTS_MAX {
         let name = format!("{TEMP_PREFIX}{version}-{number}");
-        let mut file = match parent.open_with(&name, OpenOptions::new().write(true).create_new(true)) {
+        let mut file = match parent.open_with(&name, &options) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
-            opened => opened?,
+            opened => opened?.into_std(),
         };
-        let written = io::Write::write_all(&mut file, value).and_then(|()| file.sync_all());
+        let written = io::Write::write_all(&mut file, value)
+            .and_then(|()| access.map_or(Ok(()), |access| access.apply_to(&file)))
+            .and_then(|()| file.sync_all());
         if let Err(error) = written {
             let _removed = parent.remove_file(&name);
             return Err(error);

@@ -46,6 +46,11 @@ store_contract!(writes, directory());
 behind_contract!(behind_writes, directory());
 
 #[tokio::test]
+async fn put_keeps_the_mode_and_owner_of_the_file_that_it_replaces() {
+    directory().assert_put_keeps_mode_and_owner().await;
+}
+
+#[tokio::test]
 async fn slash_in_a_key_selects_a_subdirectory() {
     let directory = directory();
     fs::create_dir_all(directory.path("de/.hidden")).unwrap();
