@@ -14,7 +14,9 @@ use futures_util::{StreamExt, future::BoxFuture, stream::BoxStream};
 use http::StatusCode;
 use larder_core::{Error, Excerpt, Found, Key, LoadError, LoadRequest, Loaded, Loader, Value};
 use larder_net::causes::{certificate_advice, find_source};
-use object_store::{Attribute, GetOptions, GetResult, ObjectStore, ObjectStoreScheme, path::Path};
+use object_store::{
+    Attribute, GetOptions, GetResult, ObjectStore, ObjectStoreScheme, local::LocalFileSystem, path::Path,
+};
 use tokio::time::{Instant, sleep};
 
 use self::{
@@ -23,7 +25,13 @@ use self::{
     name::{NamingScheme, SigningError},
     open::{OpenedStore, TrustRoots},
 };
-use crate::{ConfigError, definition::Definition, http::check_not_found_statuses, too_large};
+use crate::{
+    ConfigError,
+    definition::Definition,
+    directory::is_valid_path,
+    http::{check_not_found_statuses, reserved::may_have_parent_segment},
+    too_large,
+};
 
 /// The maximum number of attempts when the store throttles a request. The backoffs add up to at most 1.5 s.
 const ATTEMPTS_MAX: u32 = 5;
@@ -108,7 +116,7 @@ impl std::fmt::Debug for ObjectConfig {
 ///
 /// - A key that is not a valid object name is not found. Names must be UTF-8, within the length limit, and free of
 ///   control characters and `.` or `..` segments. WebDAV, file and memory stores also forbid empty segments (`/a`,
-///   `a//b`, `a/`).
+///   `a//b`, `a/`). WebDAV and Azure forbid other spellings of `..` too, such as `..\a` and `%2e%2e`.
 /// - A missing bucket or directory is an error.
 /// - Cached values are revalidated by ETag.
 /// - Objects with `Content-Encoding: gzip` are decompressed. `br`, `zstd`, `deflate` and `compress` are errors. Other
@@ -126,7 +134,8 @@ impl std::fmt::Debug for ObjectConfig {
 ///
 /// Deletes are unconditional, so a node that pauses after the check can delete a newer object. A deleted object also
 /// loses its version. This origin therefore doesn't [fence](larder_core::Store::fences). With `file` and WebDAV,
-/// versions are not compared and the last write wins.
+/// versions are not compared and the last write wins. With `file`, a put keeps the mode of the file that it replaces,
+/// as with a [`DirectoryOrigin`](crate::DirectoryOrigin).
 ///
 /// S3, WebDAV, file and memory stores are tested. Google Cloud Storage and Azure rely on `object_store` and are
 /// untested.
@@ -156,8 +165,12 @@ pub struct ObjectOrigin {
     naming: NamingScheme,
     /// The root directory, for a `file` store.
     directory: Option<Arc<std::path::Path>>,
+    /// Maps the names of a `file` store to paths.
+    files: Option<LocalFileSystem>,
     /// Whether the store supports version metadata and conditional puts.
     has_conditional_put: bool,
+    /// Whether the server may take `\` for `/`, or resolve other spellings of `..`.
+    resolves_paths: bool,
     not_found_statuses: Vec<u16>,
     /// The bucket or host, for the log.
     address: Option<Box<str>>,
@@ -174,7 +187,7 @@ impl ObjectOrigin {
         let ObjectConfig { url, options, ca_file, not_found_statuses } = config;
         check_not_found_statuses(&not_found_statuses)?;
         let opened = open::open(&url, &options, TrustRoots::Load(ca_file.as_deref()))?;
-        let OpenedStore { store, base, naming, directory, has_conditional_put } = opened;
+        let OpenedStore { store, base, naming, directory, files, has_conditional_put, resolves_paths } = opened;
         let url = url::Url::parse(&url).ok();
         let address = url.as_ref().and_then(|url| url.host_str().map(Box::from));
         // In the URL of a cloud's store, the host names the bucket or the account.
@@ -188,11 +201,29 @@ impl ObjectOrigin {
             .with("path", url.as_ref().map(url::Url::path))
             .with("not_found", &not_found_statuses)
             .into_text();
-        Ok(Self { store, base, naming, directory, has_conditional_put, not_found_statuses, address, definition })
+        Ok(Self {
+            store,
+            base,
+            naming,
+            directory,
+            files,
+            has_conditional_put,
+            resolves_paths,
+            not_found_statuses,
+            address,
+            definition,
+        })
     }
 
     /// Returns the object name for `key`, or `None` if the key is not a valid name.
     fn object_name(&self, key: &Key) -> Option<Path> {
+        if self.resolves_paths && may_have_parent_segment(key.as_bytes()) {
+            return None;
+        }
+        // This hides the temporary files of puts.
+        if self.directory.is_some() && !is_valid_path(key) {
+            return None;
+        }
         self.naming.object_name(&self.base, key)
     }
 

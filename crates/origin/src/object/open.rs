@@ -26,7 +26,10 @@ pub(super) struct OpenedStore {
     pub(super) base: Path,
     pub(super) naming: NamingScheme,
     pub(super) directory: Option<Arc<std::path::Path>>,
+    pub(super) files: Option<LocalFileSystem>,
     pub(super) has_conditional_put: bool,
+    /// Whether the server may take `\` for `/`, or resolve other spellings of `..`.
+    pub(super) resolves_paths: bool,
 }
 
 type StoreOptions = [(String, String)];
@@ -93,13 +96,16 @@ fn reject_options(options: &StoreOptions) -> Result<(), ConfigError> {
 
 pub(super) fn open(url: &str, options: &StoreOptions, roots: TrustRoots<'_>) -> Result<OpenedStore, ConfigError> {
     let (url, scheme, base) = parse(url)?;
+    let resolves_paths = matches!(scheme, ObjectStoreScheme::Http | ObjectStoreScheme::MicrosoftAzure);
     let without_options = |store: Arc<dyn ObjectStore>, base, directory, has_conditional_put| {
         reject_options(options).map(|()| OpenedStore {
             store,
             base,
             naming: NamingScheme::Paths,
             directory,
+            files: None,
             has_conditional_put,
+            resolves_paths,
         })
     };
     let remote = |store, has_conditional_put| OpenedStore {
@@ -107,7 +113,9 @@ pub(super) fn open(url: &str, options: &StoreOptions, roots: TrustRoots<'_>) -> 
         base: base.clone(),
         naming: NamingScheme::Flat,
         directory: None,
+        files: None,
         has_conditional_put,
+        resolves_paths,
     };
     match scheme {
         ObjectStoreScheme::Memory => without_options(Arc::new(InMemory::new()), base, None, true),
@@ -116,7 +124,9 @@ pub(super) fn open(url: &str, options: &StoreOptions, roots: TrustRoots<'_>) -> 
             let store = LocalFileSystem::new_with_prefix(&path).map_err(|error| {
                 url_error(&format!("{} can't be opened as a directory: {}", path.display(), root_cause(&error)))
             })?;
-            without_options(Arc::new(store.with_fsync(true)), Path::default(), Some(path.into()), false)
+            let files = Some(store.clone());
+            let opened = without_options(Arc::new(store.with_fsync(true)), Path::default(), Some(path.into()), false)?;
+            Ok(OpenedStore { files, ..opened })
         }
         ObjectStoreScheme::Http => {
             let connector = roots.connector(url.scheme() == "https")?;

@@ -9,12 +9,13 @@ use object_store::{
     path::Path,
 };
 
-use tokio::time::Instant;
+use tokio::{task::spawn_blocking, time::Instant};
 
 use super::{
     ObjectOrigin, connector::StatusError, describe_cause, explain, io_kind, is_invalid_path, is_valid_header_value,
     name::SigningError,
 };
+use crate::directory::store::replace_file;
 
 /// The metadata field for an object's version. Azure allows only letters, and S3 only lowercase.
 const VERSION: Attribute = Attribute::Metadata(std::borrow::Cow::Borrowed("larderversion"));
@@ -45,6 +46,9 @@ impl Store for ObjectOrigin {
             if !content_type.is_none_or(is_valid_header_value) {
                 return Err(UpdateError::refused("the value's content type is not a valid header value"));
             }
+            if self.replace_local_file(&name, &update).await? {
+                return Ok(());
+            }
             match self.has_conditional_put {
                 true => self.compare_and_write(&name, &update).await,
                 false => self.write(&name, &update, PutMode::Overwrite).await.map_err(|error| update_error(&error)),
@@ -54,6 +58,16 @@ impl Store for ObjectOrigin {
 }
 
 impl ObjectOrigin {
+    /// Applies a put to an existing file of a `file` store, and returns `false` for any other update. `object_store`
+    /// would give the file the default mode.
+    async fn replace_local_file(&self, name: &Path, update: &Update) -> Result<bool, UpdateError> {
+        let (Some(files), Change::Put(value)) = (&self.files, &update.change) else { return Ok(false) };
+        let path = files.path_to_filesystem(name).map_err(|error| update_error(&error))?;
+        let value = value.clone();
+        let version = update.version;
+        spawn_blocking(move || replace_file(&path, &value, version)).await.map_err(UpdateError::unknown)?
+    }
+
     async fn compare_and_write(&self, name: &Path, update: &Update) -> Result<(), UpdateError> {
         for _ in 0..PUT_ATTEMPTS_MAX {
             // Nothing has been written yet, so a failure here never leaves the outcome unknown.

@@ -44,6 +44,11 @@ loader_contract!(of_files, files());
 store_contract!(writes_of_files, files());
 behind_contract!(behind_writes_of_files, files());
 
+#[tokio::test]
+async fn put_keeps_the_mode_and_owner_of_the_file_that_it_replaces() {
+    files().assert_put_keeps_mode_and_owner().await;
+}
+
 /// An object stored by the mock server.
 #[derive(Clone)]
 struct Object {

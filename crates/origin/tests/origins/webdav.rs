@@ -35,6 +35,7 @@ impl WebDav {
         let is_valid_segment = |part: &[u8]| {
             str::from_utf8(part).is_ok_and(|part| !part.chars().any(|char| char.is_ascii_control()))
                 && part.len() <= 255
+                && ![&b"%2E%2E"[..], b"%2e%2e", b"..\\g"].contains(&part)
         };
         let files = FileFixture::new(open, is_valid_segment);
         Self { files, server: server.expect("it was started") }
