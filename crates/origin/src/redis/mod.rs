@@ -349,9 +349,10 @@ impl RedisOrigin {
             Ok(left_ms) => Some(Duration::from_millis(left_ms.try_into().unwrap_or(0))),
             Err(RedisCommandError::Execute(error)) if matches!(error.code(), Some("NOPERM" | "ERR")) => {
                 let (origin, reason) = (&self.address, Excerpt(&error));
-                let message = "Redis refuses PTTL, so keys are cached past their expiry: allow +pttl";
+                let message = "Redis refuses PTTL, so loaded values are not cached: allow +pttl";
                 self.pttl_warning.call_once(|| tracing::warn!(%origin, %reason, "{message}"));
-                None
+                // The key may expire at any moment.
+                Some(Duration::ZERO)
             }
             Err(failure) => return Err(load_error(failure)),
         };

@@ -233,7 +233,7 @@ async fn expiry_is_read_if_allowed_and_written_if_wanted() {
     assert_eq!(round_trip(&plain).await, None);
     assert!((hour / 2..=hour).contains(&round_trip(&expiring).await.unwrap()));
     server.cli(&["ACL", "SETUSER", "default", "-pttl"]);
-    assert_eq!([round_trip(&expiring).await, round_trip(&expiring).await], [None, None]);
+    assert_eq!([round_trip(&expiring).await, round_trip(&expiring).await], [Some(Duration::ZERO); 2]);
     assert_eq!(log.count("refuses PTTL"), 1);
 }
 
