@@ -18,7 +18,7 @@ mod store;
 mod tls;
 mod url;
 
-use std::{collections::HashMap, path::PathBuf};
+use std::path::PathBuf;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
@@ -39,7 +39,7 @@ use self::{
 };
 use crate::{
     ConfigError, SqlFormat,
-    sql::{KeyUse, define_reads, find_key_column, no_upsert_error, warn_of_unknown_spellings},
+    sql::{BatchRows, KeyRows, KeyUse, define_reads, find_key_column, no_upsert_error, warn_of_unknown_spellings},
 };
 
 /// The default pool size. Databases perform better with few connections, and ten nodes with ten each fit PostgreSQL's
@@ -90,10 +90,12 @@ impl PostgresConfig {
     /// With several hosts, the first reachable one is used; `target_session_attrs=read-write` selects the primary.
     /// Transaction poolers such as PgBouncer are detected, and no prepared statements are left on them.
     ///
-    /// `select` takes the key as `$1` and returns the value as its only column. Only the first row is used. Keys and
-    /// values may be text, `bytea`, JSON, integers in canonical form, or hyphenated UUIDs in either case. Keys may also
-    /// be dates and timestamps in ISO 8601, decimal numbers, IP addresses or an enum's labels. A key that is invalid
-    /// for the type of `$1` is not found: for example `x` or `042` for an integer, or invalid UTF-8 for text.
+    /// `select` takes the key as `$1` and returns the value as its only column. If it finds several rows, the load
+    /// fails.
+    ///
+    /// Keys and values may be text, `bytea`, JSON, integers in canonical form, or hyphenated UUIDs in either case. Keys
+    /// may also be dates and timestamps in ISO 8601, decimal numbers, IP addresses or an enum's labels. A key that is
+    /// invalid for the type of `$1` is not found: for example `x` or `042` for an integer, or invalid UTF-8 for text.
     pub fn new(url: impl Into<String>, select: impl Into<Box<str>>) -> Self {
         Self {
             url: url.into(),
@@ -354,8 +356,8 @@ impl Loader for PostgresOrigin {
                 found = select_one(&connection, &request.key).await;
             }
             connection.release_after(found.as_ref().err());
-            let value = found.map_err(|error| load_error(&error))?;
-            Ok(self.sql.format.to_loaded(value, request.value_len_max)?)
+            let rows = found.map_err(|error| load_error(&error))?;
+            Ok(rows.into_loaded(self.sql.reads(), request.value_len_max)?)
         })
     }
 
@@ -396,7 +398,7 @@ impl Loader for PostgresOrigin {
             }
             connection.release_after(found.as_ref().err());
             let results = requests.iter().zip(found.map_err(|error| load_error(&error))?);
-            Ok(results.map(|(request, value)| Ok(self.sql.format.to_loaded(value, request.value_len_max)?)).collect())
+            Ok(results.map(|(request, rows)| Ok(rows.into_loaded(self.sql.reads(), request.value_len_max)?)).collect())
         })
     }
 }
@@ -443,20 +445,18 @@ async fn refresh_types_for_keys(connection: &mut PooledConnection, keys: &[&Key]
     Ok(())
 }
 
-/// Runs `select` for `key` and returns the value, if any.
-async fn select_one(connection: &PooledConnection, key: &Key) -> QueryResult<Option<Bytes>> {
+/// Runs `select` for `key`.
+async fn select_one(connection: &PooledConnection, key: &Key) -> QueryResult<KeyRows> {
     let select = &connection.prepared().select;
     if !select.key_type.can_hold(key.as_bytes()) {
-        return Ok(None);
+        return Ok(KeyRows::default());
     }
     let rows = match select.run(connection.client(), key.as_bytes()).await {
-        Err(error) if is_unknown_label(&error) => return Ok(None),
+        Err(error) if is_unknown_label(&error) => return Ok(KeyRows::default()),
         rows => rows?,
     };
-    if rows.len() > 1 {
-        connection.warn_of_several_rows();
-    }
-    rows.first().map_or(Ok(None), |row| copy_column(row, 0))
+    let first = rows.first().map_or(Ok(None), |row| copy_column(row, 0))?;
+    Ok(KeyRows::selected(first, rows.len() > 1))
 }
 
 /// Copies a column out of the connection's larger read buffer.
@@ -464,8 +464,8 @@ fn copy_column(row: &Row, index: usize) -> QueryResult<Option<Bytes>> {
     Ok(row.try_get::<_, Option<ColumnValue<'_>>>(index)?.map(|ColumnValue(value)| Bytes::copy_from_slice(&value)))
 }
 
-/// Returns the values of `keys`, in order.
-async fn select_all(connection: &PooledConnection, keys: &[&Key]) -> QueryResult<Vec<Option<Bytes>>> {
+/// Returns the rows of `keys`, in order.
+async fn select_all(connection: &PooledConnection, keys: &[&Key]) -> QueryResult<Vec<KeyRows>> {
     let mut found = match &connection.prepared().select_many {
         Some(select_many) => match select_batch(connection, select_many, keys).await {
             Err(error) if is_unknown_label(&error) => vec![None; keys.len()],
@@ -480,22 +480,20 @@ async fn select_all(connection: &PooledConnection, keys: &[&Key]) -> QueryResult
         Ok::<_, tokio_postgres::Error>(())
     });
     try_join_all(lookups).await?;
-    Ok(found.into_iter().map(Option::flatten).collect())
+    Ok(found.into_iter().map(Option::unwrap_or_default).collect())
 }
 
-/// Runs `select_many` and returns one result per key: `None` for no row, `Some(None)` for NULL.
+/// Runs `select_many` and returns one result per key, which is `None` if the key has to be looked up with `select`.
 async fn select_batch(
     connection: &PooledConnection,
     select_many: &PreparedSelect,
     keys: &[&Key],
-) -> QueryResult<Vec<Option<Option<Bytes>>>> {
+) -> QueryResult<Vec<Option<KeyRows>>> {
     let key_type = select_many.key_type;
     let parsed: Vec<_> = keys.iter().map(|key| key_type.parse(key.as_bytes())).collect();
-    // Maps each requested key to its first row. A row with any other key is the database's spelling of a requested key,
-    // and is ignored.
-    let mut found: HashMap<&[u8], Option<Option<Bytes>>> = parsed.iter().flatten().map(|key| (&**key, None)).collect();
-    if !found.is_empty() {
-        let requested: Vec<&[u8]> = found.keys().copied().collect();
+    let mut found = BatchRows::new(parsed.iter().flatten().map(|key| &**key));
+    let requested = found.keys();
+    if !requested.is_empty() {
         for row in select_many.run_many(connection.client(), &requested).await? {
             let first = copy_column(&row, 0)?.unwrap_or_default();
             let keyed = match select_many.row_key {
@@ -503,14 +501,12 @@ async fn select_batch(
                 Some(row_key) => row_key.split(&first).map(|(key, value)| (key, Some(value))),
             };
             let Some((key, value)) = keyed else { continue };
-            match key_type.parse(&key).and_then(|key| found.get_mut(&*key)) {
-                Some(first @ None) => *first = Some(value),
-                Some(Some(_)) => connection.warn_of_several_rows(),
-                None => {}
+            if let Some(key) = key_type.parse(&key) {
+                found.add(&key, value);
             }
         }
     }
-    Ok(parsed.iter().map(|key| found.get(key.as_deref()?).cloned().flatten()).collect())
+    Ok(parsed.iter().map(|key| found.get(key.as_deref()?)).collect())
 }
 
 /// Returns an error's SQLSTATE as five ASCII characters. A server or a proxy can send any text in its place.

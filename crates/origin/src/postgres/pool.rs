@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use larder_core::{Error, Excerpt, LogLimit, UpdateError};
+use larder_core::{Error, Excerpt, UpdateError};
 use larder_net::causes::certificate_advice;
 use parking_lot::Mutex;
 use tokio::{
@@ -66,7 +66,6 @@ struct PostgresPoolState {
     key_type: Mutex<Option<KeyType>>,
     /// Held while a request connects to learn that type. It has the earliest time of the next attempt.
     learning: tokio::sync::Mutex<Option<Instant>>,
-    log_limit: LogLimit,
 }
 
 /// The connections that are not in use.
@@ -140,7 +139,6 @@ impl PostgresPool {
             are_names_unreliable: AtomicBool::new(false),
             idle: Mutex::default(),
             renewal: RenewalTimer::new(),
-            log_limit: LogLimit::default(),
             key_type: Mutex::default(),
             learning: tokio::sync::Mutex::default(),
             permits,
@@ -381,10 +379,6 @@ impl PooledConnection {
 
     pub(super) fn prepared(&self) -> &PreparedStatements {
         &self.connection.prepared
-    }
-
-    pub(super) fn warn_of_several_rows(&self) {
-        crate::sql::warn_of_several_rows(&self.pool.0.log_limit, &self.pool.0.sql.select);
     }
 
     /// Prepares the statements again and returns true on success. Call this after a [stale statement

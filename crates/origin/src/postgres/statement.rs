@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     ConfigError, SqlFormat,
-    sql::{KeyUse, WriteShape, has_extra_key_column, is_call},
+    sql::{KeyUse, Reads, WriteShape, has_extra_key_column, is_call},
 };
 
 /// The SQL text of the configured statements.
@@ -188,6 +188,15 @@ fn unspecified_type() -> Type {
 }
 
 impl SqlStatements {
+    pub(super) fn reads(&self) -> Reads<'_> {
+        Reads {
+            database: "PostgreSQL",
+            select: &self.select,
+            select_many: self.select_many.as_deref(),
+            format: self.format,
+        }
+    }
+
     /// Returns true if a write statement calls a procedure.
     pub(super) fn has_call(&self) -> bool {
         [&self.upsert, &self.delete, &self.upsert_many].into_iter().flatten().any(|sql| is_call(sql))

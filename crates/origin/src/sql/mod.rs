@@ -1,13 +1,17 @@
 //! What the SQLite and PostgreSQL origins share.
 
+mod rows;
 mod shape;
 
 use bytes::Bytes;
-use larder_core::{Error, Key, Loaded, LogLimit, UpdateError, Value, internal::KeySpelling};
+use larder_core::{Error, Key, Loaded, UpdateError, Value, internal::KeySpelling};
 
-pub(crate) use self::shape::{KeyUse, Unchanged, WriteShape};
 #[cfg(feature = "postgres")]
 pub(crate) use self::shape::{inserted_table, is_call};
+pub(crate) use self::{
+    rows::{BatchRows, KeyRows, Reads},
+    shape::{KeyUse, Unchanged, WriteShape},
+};
 use crate::{ConfigError, definition::Definition, too_large};
 
 /// How an SQL origin turns the row that `select` returns into a value.
@@ -64,16 +68,6 @@ fn reads_one_table(select: &str) -> bool {
     let select = select.to_ascii_lowercase();
     let tables = select.split_whitespace().skip_while(|word| *word != "from").take_while(|word| *word != "where");
     select.matches("select").count() == 1 && !tables.into_iter().any(|word| word == "join" || word.contains(','))
-}
-
-pub(crate) fn warn_of_several_rows(limit: &LogLimit, statement: &str) {
-    if let Some(skipped) = limit.admit(statement) {
-        tracing::warn!(
-            statement,
-            skipped,
-            "a select matched several rows for one key, and the first is served: select by a unique column"
-        );
-    }
 }
 
 pub(crate) fn no_upsert_error() -> ConfigError {

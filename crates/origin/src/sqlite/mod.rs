@@ -8,13 +8,10 @@ mod statement;
 mod store;
 mod writer;
 
-use std::{
-    collections::{HashMap, hash_map::Entry},
-    sync::Arc,
-};
+use std::{collections::HashSet, sync::Arc};
 
 use futures_util::future::BoxFuture;
-use larder_core::{Error, Key, LoadError, LoadRequest, Loaded, Loader, LogLimit, internal::KeySpelling};
+use larder_core::{Error, Key, LoadError, LoadRequest, Loaded, Loader, internal::KeySpelling};
 use rusqlite::{Connection, types::ToSqlOutput};
 
 use self::{
@@ -26,7 +23,7 @@ use self::{
 };
 use crate::{
     ConfigError, SqlFormat,
-    sql::{define_reads, warn_of_several_rows},
+    sql::{BatchRows, KeyRows, Reads, define_reads},
 };
 
 /// The default batch size. Larger batches barely reduce the per-key cost, and hold more values in memory at once.
@@ -62,7 +59,8 @@ impl SqliteConfig {
     /// Creates a configuration. `url` is a file path, optionally prefixed with `sqlite:` or `sqlite://`, or a `file:`
     /// URI such as `file:users.db?immutable=1`.
     ///
-    /// `select` takes the key as `$1` and returns the value as its only column. Only the first row is used.
+    /// `select` takes the key as `$1` and returns the value as its only column. If it finds several rows, the load
+    /// fails.
     ///
     /// The key is bound as text if it is UTF-8, and as a blob otherwise. SQLite's comparison rules apply, so both `42`
     /// and `042` match the integer 42. A key compared by `=` with a `BLOB` column is tried as a blob first, then as
@@ -237,7 +235,12 @@ struct SelectStatement {
     format: SqlFormat,
     /// Whether the value in a row of `select_many` starts at the second column.
     has_extra_key_column: bool,
-    log_limit: LogLimit,
+}
+
+impl SelectStatement {
+    fn reads<'sql>(&'sql self, select_many: Option<&'sql str>) -> Reads<'sql> {
+        Reads { database: "SQLite", select: &self.sql, select_many, format: self.format }
+    }
 }
 
 impl SqliteOrigin {
@@ -264,7 +267,6 @@ impl SqliteOrigin {
             sql: config.select.as_str().into(),
             format: config.format,
             has_extra_key_column,
-            log_limit: LogLimit::default(),
         });
         let writes = SqliteWriteContext::open(&config, &select)?;
         let key_comparison = connections
@@ -298,16 +300,14 @@ impl std::fmt::Debug for SqliteOrigin {
     }
 }
 
-/// The result for one key. SQLite errors are returned separately, because they fail the whole batch.
-type KeyResult = Result<Loaded, Error>;
-
 impl Loader for SqliteOrigin {
     fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
         let LoadRequest { key, value_len_max, .. } = request;
         let select = Arc::clone(&self.select);
         Box::pin(async move {
-            let work = move |connection: &Connection| load(connection, &select, &key, value_len_max);
-            Ok(self.connections.run(value_len_max, work).await??)
+            let work = move |connection: &Connection| select_one(connection, &select, &key);
+            let rows = self.connections.run(value_len_max, work).await?;
+            Ok(rows.into_loaded(self.select.reads(None), value_len_max)?)
         })
     }
 
@@ -336,15 +336,19 @@ impl Loader for SqliteOrigin {
         Box::pin(async move {
             let value_len_max = requests.iter().map(|request| request.value_len_max).max().unwrap_or(0);
             let work = move |connection: &Connection| {
-                let found = match select_many {
-                    Some(select_many) => load_batch(connection, &select, &select_many, &requests)?,
-                    None => HashMap::new(),
+                let found = match &select_many {
+                    Some(select_many) => select_batch(connection, &select, select_many, &requests)?,
+                    None => BatchRows::new([]),
                 };
-                let resolve = |request: &LoadRequest| match found.get(request.key.as_bytes()) {
-                    Some(result) => Ok(result.clone()),
-                    None => load(connection, &select, &request.key, request.value_len_max),
+                let resolve = |request: &LoadRequest| {
+                    let rows = match found.get(request.key.as_bytes()) {
+                        Some(rows) => rows,
+                        None => select_one(connection, &select, &request.key)?,
+                    };
+                    Ok(rows.into_loaded(select.reads(select_many.as_deref()), request.value_len_max))
                 };
-                requests.iter().map(resolve).collect::<Result<Vec<_>, QueryError>>()
+                // An error of SQLite fails the whole batch, and any other error only its key.
+                requests.iter().map(resolve).collect::<Result<Vec<Result<Loaded, Error>>, QueryError>>()
             };
             let results = self.connections.run(value_len_max, work).await?;
             Ok(results.into_iter().map(|result| result.map_err(LoadError::from)).collect())
@@ -352,71 +356,41 @@ impl Loader for SqliteOrigin {
     }
 }
 
-fn load(
-    connection: &Connection,
-    select: &SelectStatement,
-    key: &Key,
-    value_len_max: usize,
-) -> Result<KeyResult, QueryError> {
+/// Runs `select` for `key`.
+fn select_one(connection: &Connection, select: &SelectStatement, key: &Key) -> Result<KeyRows, QueryError> {
+    let failed = |error| QueryError::while_running(connection, &select.sql, error);
     for bound in select.key_column.representations(key) {
         let mut statement = connection.prepare_cached(&select.sql)?;
         let mut rows = statement.query([ToSqlOutput::Borrowed(bound)])?;
-        let row = rows.next().map_err(|error| QueryError::while_running(connection, &select.sql, error))?;
-        if let Some(row) = row {
+        if let Some(row) = rows.next().map_err(failed)? {
             let value = read_value(connection, select.format, row, 0)?;
-            // A row that fails to be computed is a further row too.
-            if !matches!(rows.next(), Ok(None)) {
-                warn_of_several_rows(&select.log_limit, &select.sql);
-            }
-            return Ok(select.format.to_loaded(value, value_len_max));
+            let has_more = rows.next().map_err(failed)?.is_some();
+            return Ok(KeyRows::selected(value, has_more));
         }
     }
-    Ok(Ok(Loaded::nothing()))
+    Ok(KeyRows::default())
 }
 
 /// Runs `select_many` for the UTF-8 keys and returns the rows found.
-fn load_batch<'requests>(
+fn select_batch<'requests>(
     connection: &Connection,
     select: &SelectStatement,
     select_many: &str,
     requests: &'requests [LoadRequest],
-) -> Result<HashMap<&'requests [u8], KeyResult>, QueryError> {
-    let text = |request: &'requests LoadRequest| str::from_utf8(request.key.as_bytes()).ok();
-    let requested: HashMap<_, _> = requests.iter().filter_map(|request| Some((text(request)?, request))).collect();
+) -> Result<BatchRows<'requests>, QueryError> {
+    let texts = requests.iter().filter_map(|request| str::from_utf8(request.key.as_bytes()).ok());
+    let requested: HashSet<&str> = texts.collect();
+    let mut found = BatchRows::new(requested.iter().map(|key| key.as_bytes()));
     if requested.is_empty() {
-        return Ok(HashMap::new());
+        return Ok(found);
     }
-    let keys: serde_json::Value = requested.keys().copied().collect();
+    let keys: serde_json::Value = requested.into_iter().collect();
     let mut statement = connection.prepare_cached(select_many)?;
     let mut rows = statement.query([keys.to_string()])?;
-    let mut found = HashMap::with_capacity(requested.len());
     while let Some(row) = rows.next().map_err(|error| QueryError::while_running(connection, select_many, error))? {
-        let key = column_bytes(connection, row.get_ref(0)?)?;
-        // Skip keys that the database returned in a different form, such as `42` for `042`.
-        let Some(request) = key.and_then(|key| requested.get(str::from_utf8(&key).ok()?)) else { continue };
-        if let Entry::Vacant(entry) = found.entry(request.key.as_bytes()) {
-            let value = read_value(connection, select.format, row, select.has_extra_key_column.into())?;
-            entry.insert(select.format.to_loaded(value, request.value_len_max));
-        } else {
-            warn_of_several_rows(&select.log_limit, select_many);
+        if let Some(key) = column_bytes(connection, row.get_ref(0)?)? {
+            found.add(&key, read_value(connection, select.format, row, select.has_extra_key_column.into())?);
         }
     }
     Ok(found)
-}
-
-#[cfg(test)]
-mod tests {
-    use larder_testkit::log::LogCapture;
-
-    use super::*;
-
-    #[test]
-    fn select_with_several_rows_is_reported() {
-        let origin = SqliteOrigin::open(SqliteConfig::new(":memory:", "SELECT value FROM json_each($1)")).unwrap();
-        let (connection, log) = (Connection::open_in_memory().unwrap(), LogCapture::start());
-        for (key, warnings) in [("[7]", 0), ("[7,8]", 1)] {
-            let loaded = load(&connection, &origin.select, &Key::new(key).unwrap(), 1).ok().unwrap();
-            assert_eq!((loaded.unwrap(), log.count("several rows")), (Loaded::value("7"), warnings));
-        }
-    }
 }

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use larder_core::{Change, Found, Key, Store, Update, UpdateError, Value, halves::Halves, internal::Applied};
+use larder_core::{Change, Key, Store, Update, UpdateError, halves::Halves, internal::Applied};
 use rusqlite::{
     Connection, ErrorCode, ffi,
     types::{ToSqlOutput, ValueRef},
@@ -12,8 +13,8 @@ use rusqlite::{
 use super::{
     SelectStatement, SqliteConfig, SqliteOrigin,
     key::KeyColumn,
-    load,
     read_pool::error_message,
+    select_one,
     statement::{WriteParameters, WriteStatement},
     writer::{SqliteWriter, TransactionError},
 };
@@ -186,10 +187,8 @@ impl SqliteStatements {
         Ok(forms)
     }
 
-    fn stored_value(&self, connection: &Connection, key: &Key) -> rusqlite::Result<Option<Value>> {
-        // Without a limit on its size, no value is an error.
-        let loaded = load(connection, &self.select, key, usize::MAX).map_err(|failed| failed.error)?;
-        Ok(if let Ok(Found::Value(value)) = loaded.map(|loaded| loaded.found) { Some(value) } else { None })
+    fn stored_value(&self, connection: &Connection, key: &Key) -> rusqlite::Result<Option<Bytes>> {
+        Ok(select_one(connection, &self.select, key).map_err(|failed| failed.error)?.first)
     }
 
     /// Applies a batch. Returns `None` if the updates must be applied separately, for example to find a conflict.

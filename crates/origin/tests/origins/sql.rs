@@ -1,14 +1,14 @@
 //! Tests behaviour that SQLite and PostgreSQL must share: rows as values, and the classification of failed writes.
 
 use larder_core::{
-    Key, Loaded, Loader, Store, UpdateError, Value,
+    Error, Key, LoadError, Loaded, Loader, Store, UpdateError, Value,
     testing::{
         loader::request,
         store::{delete, put},
     },
 };
 use larder_origin::{PostgresConfig, PostgresOrigin, SqlFormat, SqliteConfig, SqliteOrigin};
-use larder_testkit::{log::LogCapture, servers::postgres::PostgresServer};
+use larder_testkit::servers::postgres::PostgresServer;
 
 use crate::{
     spellings::{NEVER, flush, start},
@@ -38,6 +38,7 @@ async fn sqlite_serves_rows_and_judges_writes() {
         let (origin, run) =
             (SqliteOrigin::open(config).unwrap(), |sql: &str| database.writer.execute_batch(sql).unwrap());
         assert_rows_are_objects(&origin, run).await;
+        assert_several_rows_fail_only_their_key(&origin, run).await;
         assert_only_bad_values_are_condemned(&origin, run).await;
     }
 }
@@ -56,11 +57,7 @@ async fn postgres_serves_rows_and_judges_writes() {
             .upsert_many("UPDATE jars SET shelf = v FROM unnest($1::int[], $2::text[]) AS put (k, v) WHERE id = k");
         let (origin, run) = (PostgresOrigin::new(config).unwrap(), |sql: &str| admin.run(sql));
         assert_rows_are_objects(&origin, run).await;
-        let log = LogCapture::start();
-        for (id, warnings) in [(1, 0), (3, 1)] {
-            origin.load(request(&key(id))).await.unwrap();
-            assert_eq!(log.count("several rows"), warnings);
-        }
+        assert_several_rows_fail_only_their_key(&origin, run).await;
         assert_only_bad_values_are_condemned(&origin, run).await;
     }
 }
@@ -116,6 +113,58 @@ async fn assert_rows_are_objects(origin: &impl Loader, run: impl Fn(&str)) {
     assert_row(r#"{"id":1,"shelf":"top","litres":0.5}"#).await;
     run("ALTER TABLE jars ADD COLUMN lid text");
     assert_row(r#"{"id":1,"shelf":"top","litres":0.5,"lid":null}"#).await;
+}
+
+/// Checks that a load has failed for its key alone, and names the statement in the setting `setting`.
+fn assert_several_rows(result: &Result<Loaded, LoadError>, setting: &str) {
+    let error = result.as_ref().unwrap_err().downcast_ref::<Error>().unwrap();
+    assert!(error.is_origin() && error.is_about_one_key(), "{error:?}");
+    assert!(error.message().contains(&format!("'s {setting} found several rows")), "{error}");
+    assert!(error.reason().unwrap().contains("SELECT"), "{error:?}");
+}
+
+async fn assert_several_rows_fail_only_their_key(origin: &impl Loader, run: impl Fn(&str)) {
+    run("INSERT INTO jars (id, litres) VALUES (4, 1), (4, 2)");
+    for id in [3, 4] {
+        assert_several_rows(&origin.load(request(&key(id))).await, "select");
+    }
+    let batch = origin.load_many([1, 3, 4, 9].map(|id| request(&key(id))).into()).await.unwrap();
+    assert_eq!(*batch[0].as_ref().unwrap(), origin.load(request(&key(1))).await.unwrap());
+    assert_several_rows(&batch[1], "select");
+    assert_several_rows(&batch[2], "select_many");
+    assert_eq!(*batch[3].as_ref().unwrap(), Loaded::nothing());
+}
+
+const PEOPLE: &str = "CREATE TABLE people (name text, body text);
+    INSERT INTO people VALUES ('ada', 'first'), ('Ada', 'second'), ('bo', 'only')";
+const SELECT_PERSON: &str = "SELECT body FROM people WHERE lower(name) = lower($1)";
+
+/// `select_many` returns the rows of `ada` under two spellings, and the row of `bo` once for each requested spelling.
+async fn assert_batch_counts_rows_as_select_does(origin: &impl Loader) {
+    let requests = ["ada", "bo", "BO"].map(|name| request(&Key::new(name).unwrap()));
+    let batch = origin.load_many(requests.into()).await.unwrap();
+    assert_several_rows(&batch[0], "select");
+    for result in &batch[1..] {
+        assert_eq!(*result.as_ref().unwrap(), Loaded::value("only"));
+    }
+}
+
+#[tokio::test]
+async fn sqlite_batch_counts_rows_under_every_spelling() {
+    let database = Database::new(PEOPLE);
+    let config = SqliteConfig::new(&database.url, SELECT_PERSON)
+        .select_many("SELECT name, body FROM json_each($1) AS asked JOIN people ON lower(name) = lower(asked.value)");
+    assert_batch_counts_rows_as_select_does(&SqliteOrigin::open(config).unwrap()).await;
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn postgres_batch_counts_rows_under_every_spelling() {
+    let server = PostgresServer::start();
+    server.admin().run(PEOPLE);
+    let config = PostgresConfig::new(server.url(), SELECT_PERSON)
+        .select_many("SELECT name, body FROM unnest($1::text[]) AS asked JOIN people ON lower(name) = lower(asked)");
+    assert_batch_counts_rows_as_select_does(&PostgresOrigin::new(config).unwrap()).await;
 }
 
 pub(crate) fn verdict(result: &Result<(), UpdateError>) -> &'static str {
