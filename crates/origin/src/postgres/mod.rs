@@ -10,6 +10,7 @@ mod lock_wait;
 mod notification;
 mod pool;
 mod pooler;
+mod procedure;
 mod rejection;
 mod row;
 mod servers;
@@ -164,7 +165,7 @@ impl PostgresConfig {
     /// ```
     ///
     /// If any write is refused or conflicts, the batch is rolled back and split up, so that the other writes still
-    /// succeed.
+    /// succeed. A procedure that commits by itself could not be rolled back, so its batches are written with `upsert`.
     #[must_use]
     pub fn upsert_many(mut self, statement: impl Into<Box<str>>) -> Self {
         self.sql.upsert_many = Some(statement.into());

@@ -1,6 +1,6 @@
 //! Prepares and validates the configured statements on a connection.
 
-use std::{future::pending, time::Duration};
+use std::{future::pending, sync::atomic::AtomicBool, time::Duration};
 
 use futures_util::future::{join_all, try_join3};
 use larder_core::{Excerpt, Version};
@@ -16,6 +16,7 @@ use super::{
     key_type::KeyType,
     lock_wait,
     pooler::query_text,
+    procedure::is_stale_inside,
     row::{self, RowKey},
 };
 use crate::{
@@ -76,6 +77,8 @@ pub(super) struct PreparedWrite {
     pub(super) version_type: Option<ColumnType>,
     /// Whether the statement calls a procedure, which does not report how many rows it changes.
     pub(super) is_call: bool,
+    /// Set once the procedure of `upsert_many` has tried to commit. This connection then sends it no more batches.
+    pub(super) commits: AtomicBool,
     pub(super) shape: WriteShape,
 }
 
@@ -163,9 +166,12 @@ pub(super) fn is_stale_write(error: &Error) -> bool {
     is_stale_statement(error) || is_unparsed(error)
 }
 
-/// Returns true if a stale write may run again. A procedure can fail to parse something after it has committed.
+/// Returns true if a stale write may run again. A procedure can fail in the same ways after it has committed.
 pub(super) fn may_rewrite(write: Option<&PreparedWrite>, error: &Error) -> bool {
-    is_stale_statement(error) || is_unparsed(error) && write.is_some_and(|write| !write.is_call)
+    if write.is_some_and(|write| write.is_call) {
+        return is_stale_statement(error) && !is_stale_inside(error);
+    }
+    is_stale_write(error)
 }
 
 fn is_unparsed(error: &Error) -> bool {
@@ -487,7 +493,16 @@ impl PreparedWrite {
         let shape = WriteShape::new(&statements.select, sql);
         let shape = if statements.format == SqlFormat::Row && uses_value { shape.for_rows() } else { shape };
         let is_call = is_call(sql);
-        Ok(Some(Self { statement, key_type, key_precision: None, value_type, version_type: version, is_call, shape }))
+        Ok(Some(Self {
+            statement,
+            key_type,
+            key_precision: None,
+            value_type,
+            version_type: version,
+            is_call,
+            commits: AtomicBool::new(false),
+            shape,
+        }))
     }
 
     /// Returns whether the statement would write the row of another key.

@@ -1,6 +1,6 @@
 //! Single and batched writes to PostgreSQL.
 
-use std::{slice, time::Duration};
+use std::{slice, sync::atomic::Ordering, time::Duration};
 
 use futures_util::future::{BoxFuture, join_all};
 use larder_core::{Change, Key, Store, Update, UpdateError, halves::Halves, internal::Applied};
@@ -11,6 +11,7 @@ use super::{
     PostgresOrigin, is_unknown_label,
     lock_wait::{PATIENT_LOCK_WAIT, WriteSession, is_lock_timeout},
     pool::PooledConnection,
+    procedure::{CallSchedule, is_refused_commit},
     rejection::{RejectionCause, rejection_cause, to_update_error},
     select_one,
     statement::{
@@ -43,6 +44,10 @@ enum PostgresWriteOutcome {
     Unverified,
     /// Refused locally, without being sent to the server.
     Refused(&'static str),
+    /// Not sent, because the batch has run out of time.
+    Postponed,
+    /// Still running when the batch had to report its results.
+    CutOff,
 }
 
 /// The results of one attempt to apply some updates.
@@ -57,6 +62,12 @@ struct WriteAttempt {
 impl WriteAttempt {
     fn unreached(len: usize, error: &larder_core::Error) -> Self {
         let results = (0..len).map(|_| Err(UpdateError::Unreached(error.clone().into()))).collect();
+        Self { results, locked: Vec::new(), lock_timeout: Duration::MAX }
+    }
+
+    /// Fails the updates that have no result yet.
+    fn ended_early(results: Vec<Option<WriteResult>>, error: impl Fn() -> UpdateError) -> Self {
+        let results = results.into_iter().map(|result| result.unwrap_or_else(|| Err(error()))).collect();
         Self { results, locked: Vec::new(), lock_timeout: Duration::MAX }
     }
 }
@@ -113,37 +124,38 @@ impl PostgresOrigin {
         let time_left = |update: &Update| update.deadline.saturating_duration_since(Instant::now() + LOCK_REPORT_TIME);
         let lock_wait = updates.iter().map(time_left).fold(turn.lock_wait.min(lock_timeout), Duration::min);
         let session = WriteSession { connection: &connection, lock_wait };
+        let schedule = match updates.iter().map(|update| update.deadline).min() {
+            Some(deadline) if updates.len() > 1 && self.sql.has_call() => CallSchedule::until(deadline),
+            _ => CallSchedule::default(),
+        };
 
         let mut results: Vec<Option<WriteResult>> = updates.iter().map(|_| None).collect();
-        if let Err(error) = apply_in_batches(session, &self.sql, updates, &mut results).await {
-            // The transaction may still be open, which would make the next write on this connection fail.
-            connection.close_after_error(&error);
-            let not_sent = || {
-                Err(UpdateError::unreached(
-                    "the write was not sent, because the PostgreSQL origin failed earlier in the batch",
-                ))
-            };
-            let results = results.into_iter().map(|result| result.unwrap_or_else(not_sent)).collect();
-            return WriteAttempt { results, locked: Vec::new(), lock_timeout };
+        match schedule.run(apply_in_batches(session, schedule, &self.sql, updates, &mut results)).await {
+            Some(Ok(())) => {}
+            Some(Err(error)) => {
+                // The transaction may still be open, which would make the next write on this connection fail.
+                connection.close_after_error(&error);
+                let message = "the write was not sent, because the PostgreSQL origin failed earlier in the batch";
+                return WriteAttempt::ended_early(results, || UpdateError::unreached(message));
+            }
+            None => return WriteAttempt::ended_early(results, cut_off_error),
         }
-        // Pipeline the remaining writes, each in its own transaction.
         let others: Vec<usize> = (0..updates.len()).filter(|&index| results[index].is_none()).collect();
-        let mut outcome = join_all(others.iter().map(|&index| apply_update(session, &self.sql, &updates[index]))).await;
+        let singles: Vec<&Update> = others.iter().map(|&index| &updates[index]).collect();
+        let mut outcome = apply_singly(session, schedule, &self.sql, &singles).await;
         let outdated = outcome.iter().filter_map(|outcome| outcome.as_ref().err()).find(|error| is_stale_write(error));
         if let Some(error) = outdated
+            && schedule.may_start()
             && connection.reprepare(Some(error)).await
         {
             let session = WriteSession { connection: &connection, lock_wait };
-            let write_of = |index: usize| statement_for(connection.prepared(), &updates[index].change);
-            let retries = others
-                .iter()
-                .zip(&mut outcome)
-                .filter(|(index, outcome)| outcome.as_ref().is_err_and(|error| may_rewrite(write_of(**index), error)));
-            join_all(
-                retries
-                    .map(async |(&index, outcome)| *outcome = apply_update(session, &self.sql, &updates[index]).await),
-            )
-            .await;
+            let write_of = |at: usize| statement_for(connection.prepared(), &singles[at].change);
+            let is_stale = |at: &usize| outcome[*at].as_ref().is_err_and(|error| may_rewrite(write_of(*at), error));
+            let stale: Vec<usize> = (0..singles.len()).filter(is_stale).collect();
+            let retries: Vec<&Update> = stale.iter().map(|&at| singles[at]).collect();
+            for (at, retried) in stale.into_iter().zip(apply_singly(session, schedule, &self.sql, &retries).await) {
+                outcome[at] = retried;
+            }
         }
         let mut locked = Vec::new();
         for (&index, outcome) in others.iter().zip(&outcome) {
@@ -152,9 +164,14 @@ impl PostgresOrigin {
                 locked.push(index);
             }
         }
-        let errors = outcome.iter().filter_map(|outcome| outcome.as_ref().err());
-        // Prefer a connection error, since any one of those makes the connection unusable.
-        connection.release_after(errors.max_by_key(|error| error.as_db_error().is_none()));
+        if outcome.iter().any(|outcome| matches!(outcome, Ok(PostgresWriteOutcome::CutOff))) {
+            // This cancels the call.
+            drop(connection);
+        } else {
+            let errors = outcome.iter().filter_map(|outcome| outcome.as_ref().err());
+            // Prefer a connection error, since any one of those makes the connection unusable.
+            connection.release_after(errors.max_by_key(|error| error.as_db_error().is_none()));
+        }
         let mut outcome = outcome.iter().map(|outcome| to_update_result(outcome, &self.sql));
         let results = results.into_iter().filter_map(|result| result.or_else(|| outcome.next())).collect();
         WriteAttempt { results, locked, lock_timeout }
@@ -169,6 +186,7 @@ fn has_time_to_retry(update: &Update) -> bool {
 /// returns an error, which leaves the connection in an unknown state.
 async fn apply_in_batches(
     session: WriteSession<'_>,
+    schedule: CallSchedule,
     sql: &SqlStatements,
     updates: &[Update],
     results: &mut [Option<WriteResult>],
@@ -180,11 +198,16 @@ async fn apply_in_batches(
     };
     let indices: Vec<usize> = (0..updates.len()).filter(|&index| fits(&updates[index])).collect();
     let mut halves = Halves::of(indices.len());
-    while let Some(part) = halves.next() {
+    while let Some(part) = halves.next()
+        && schedule.may_start()
+        && !write.commits.load(Ordering::Relaxed)
+    {
         let indices = &indices[part.clone()];
         let batch = UpsertBatch::from_updates(indices.iter().map(|&index| &updates[index]));
         match batch.apply(session, write).await {
             Ok(Some(_)) if write.is_call => {
+                // These are committed, even if looking for their rows is cut off.
+                indices.iter().for_each(|&index| results[index] = Some(Ok(Applied::Unconfirmed)));
                 let judge = |&index: &usize| judge_unchanged(session.connection, sql, write, &updates[index]);
                 for (&index, outcome) in indices.iter().zip(join_all(indices.iter().map(judge)).await) {
                     results[index] = Some(to_update_result(&Ok(outcome), sql));
@@ -197,6 +220,7 @@ async fn apply_in_batches(
             Ok(None) => halves.failed(part),
             // Each half with a locked row would wait for it again.
             Err(error) if is_lock_timeout(&error) => {}
+            Err(error) if is_refused_commit(&error) => write.commits.store(true, Ordering::Relaxed),
             Err(error) => {
                 indices.iter().for_each(|&index| results[index] = Some(Err(to_update_error(&error, sql))));
                 // Any other cause is unknown, or has made `BEGIN` or `ROLLBACK` itself fail.
@@ -210,6 +234,29 @@ async fn apply_in_batches(
         }
     }
     Ok(())
+}
+
+/// Applies each update in its own transaction. They are pipelined unless the schedule has limits, because a statement
+/// that has been sent can't be held back.
+async fn apply_singly(
+    session: WriteSession<'_>,
+    schedule: CallSchedule,
+    sql: &SqlStatements,
+    updates: &[&Update],
+) -> Vec<Result<PostgresWriteOutcome, Error>> {
+    if !schedule.is_limited() {
+        return join_all(updates.iter().map(|update| apply_update(session, sql, update))).await;
+    }
+    let mut outcomes = Vec::with_capacity(updates.len());
+    for update in updates {
+        if !schedule.may_start() {
+            break;
+        }
+        let outcome = schedule.run(apply_update(session, sql, update)).await;
+        outcomes.push(outcome.unwrap_or(Ok(PostgresWriteOutcome::CutOff)));
+    }
+    outcomes.resize_with(updates.len(), || Ok(PostgresWriteOutcome::Postponed));
+    outcomes
 }
 
 /// Applies one update in its own transaction.
@@ -351,11 +398,8 @@ impl<'updates> UpsertBatch<'updates> {
     async fn apply(&self, session: WriteSession<'_>, write: &PreparedWrite) -> Result<Option<u64>, Error> {
         let client = session.connection.client();
         let run = || write.run_many(client, &self.keys, &self.values, &self.versions);
-        if write.is_call {
-            return none_if_rejected(run().await);
-        }
-        // The row count does not tell which rows were missed. Use a transaction so that the other rows can be rolled
-        // back and aren't written twice.
+        // The row count does not tell which rows were missed, nor an error which rows a procedure has committed. Use a
+        // transaction so that the other rows can be rolled back and aren't written twice.
         client.batch_execute(&session.begin()).await?;
         let changed = match none_if_rejected(run().await) {
             Err(error) if rejection_cause(&error).is_some() => {
@@ -365,7 +409,12 @@ impl<'updates> UpsertBatch<'updates> {
             changed => changed?,
         };
         let len = self.keys.len() as u64;
-        if changed == Some(len) || changed > Some(len) && !write.reports_conflicts() {
+        let is_complete = match changed {
+            None => false,
+            Some(_) if write.is_call => true,
+            Some(changed) => changed == len || changed > len && !write.reports_conflicts(),
+        };
+        if is_complete {
             return none_if_rejected(client.batch_execute("COMMIT").await).map(|outcome| outcome.and(changed));
         }
         client.batch_execute("ROLLBACK").await?;
@@ -377,7 +426,7 @@ impl<'updates> UpsertBatch<'updates> {
 fn none_if_rejected<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
     match result {
         Ok(result) => Ok(Some(result)),
-        Err(error) if is_lock_timeout(&error) => Err(error),
+        Err(error) if is_lock_timeout(&error) || is_refused_commit(&error) => Err(error),
         Err(error) if rejection_cause(&error).is_some_and(|cause| cause != RejectionCause::Server) => Ok(None),
         Err(error) => Err(error),
     }
@@ -398,8 +447,16 @@ fn to_update_result(outcome: &Result<PostgresWriteOutcome, Error>, sql: &SqlStat
         Ok(PostgresWriteOutcome::Refused(reason)) => {
             UpdateError::refused(format_args!("the PostgreSQL origin {reason}"))
         }
+        Ok(PostgresWriteOutcome::Postponed) => UpdateError::unreached(
+            "the write was not sent, because the PostgreSQL origin was slow earlier in the batch",
+        ),
+        Ok(PostgresWriteOutcome::CutOff) => cut_off_error(),
         Err(error) => to_update_error(error, sql),
     })
+}
+
+fn cut_off_error() -> UpdateError {
+    UpdateError::unknown("the PostgreSQL origin did not finish the write in time: see pg_locks, or raise hard_timeout")
 }
 
 impl Store for PostgresOrigin {

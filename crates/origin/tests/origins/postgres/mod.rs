@@ -4,6 +4,7 @@ mod changes;
 mod connections;
 mod locks;
 mod pooled;
+mod procedures;
 mod round_trips;
 mod skipped;
 mod types;
