@@ -85,7 +85,7 @@ pub use sqlite::{SqliteConfig, SqliteOrigin};
 #[doc(hidden)]
 pub mod internal {
     #[cfg(feature = "postgres")]
-    pub use crate::postgres::changes::{postgres_feed_source, skipping_standbys};
+    pub use crate::postgres::changes::postgres_feed_source;
     #[cfg(feature = "redis")]
     pub use crate::redis::changes::redis_feed_source;
     #[cfg(any(feature = "postgres", feature = "redis"))]

@@ -28,7 +28,8 @@ use super::{
     notification::{self, Notified},
     pool::{ConnectError, connect_error},
     pooler::{is_direct_connection, query_text},
-    servers::{CLOSE_TIME_MAX, PostgresServers, describe_address, is_still_wanted},
+    role::ServerRole,
+    servers::{CLOSE_TIME_MAX, Opened, PostgresServers, describe_address},
     tls::PostgresTls,
     url::PostgresUrl,
 };
@@ -148,13 +149,6 @@ impl ChangeFeed for PostgresChanges {
     }
 }
 
-/// Makes an origin with several hosts load only from one that accepts `LISTEN`. A standby may get a change only after
-/// its notification, and the old row would then be cached again.
-#[must_use]
-pub fn skipping_standbys(config: PostgresConfig) -> PostgresConfig {
-    PostgresConfig { skips_standbys: true, ..config }
-}
-
 /// Returns the source from which `feed` gets its subscriptions.
 #[must_use]
 pub fn postgres_feed_source(feed: PostgresChanges) -> Arc<dyn FeedSource> {
@@ -167,7 +161,8 @@ impl FeedSource for PostgresFeedSource {
     fn subscribe(&self) -> BoxFuture<'_, Result<FeedSubscription, LoadError>> {
         Box::pin(async move {
             // A standby refuses LISTEN, so a host counts only once it has accepted that.
-            let subscribed = self.0.servers.connect_to_any(|address| self.0.subscribe_at(address).boxed()).await;
+            let subscribed =
+                self.0.servers.connect_to_any(|address, role| self.0.subscribe_at(address, role).boxed()).await;
             subscribed.map_err(|error| {
                 let error = Error::from(error);
                 error.reason().map_or_else(|| error.to_string(), |reason| format!("{error} ({reason})")).into()
@@ -177,9 +172,12 @@ impl FeedSource for PostgresFeedSource {
 }
 
 impl PostgresChanges {
-    async fn subscribe_at(&self, address: Config) -> Result<FeedSubscription, ConnectError> {
+    async fn subscribe_at(&self, address: Config, role: ServerRole) -> Opened<FeedSubscription> {
         let failed = |error| connect_error(&error);
         let (client, mut inbox) = self.connect(&address).await.map_err(failed)?;
+        if !role.is_held_by(&client).await.map_err(failed)? {
+            return Ok(None);
+        }
         if !is_direct_connection(&client).await.map_err(failed)?
             && !self.is_notified(&address, &client, &mut inbox).await.map_err(failed)?
         {
@@ -203,8 +201,8 @@ impl PostgresChanges {
                 Err(error) => vec![Err(error.into())],
             })
         });
-        let changes = stream::select(changes, stream::once(ping_until_failure(client, address)).map(Err)).boxed();
-        Ok(FeedSubscription { changes, place: Some(place) })
+        let changes = stream::select(changes, stream::once(ping_until_failure(client, role)).map(Err)).boxed();
+        Ok(Some(FeedSubscription { changes, place: Some(place) }))
     }
 
     async fn connect(&self, address: &Config) -> Result<(Client, NoticeInbox), tokio_postgres::Error> {
@@ -270,10 +268,10 @@ fn read_changes(notice: &Notification, log_limit: &LogLimit) -> Vec<Changed> {
 type NoticeInbox = mpsc::Receiver<Result<Notification, String>>;
 
 /// Pings the server until it stops responding, then returns the error.
-async fn ping_until_failure(client: Client, address: Config) -> LoadError {
+async fn ping_until_failure(client: Client, role: ServerRole) -> LoadError {
     loop {
         sleep(PING_INTERVAL).await;
-        match timeout(PING_INTERVAL, is_still_wanted(&client, &address)).await {
+        match timeout(PING_INTERVAL, role.ping(&client)).await {
             Ok(Ok(true)) => {}
             Ok(Ok(false)) => return "the server is no longer the primary".into(),
             Ok(Err(error)) => return root_cause(&error).into(),

@@ -12,6 +12,7 @@ mod pool;
 mod pooler;
 mod procedure;
 mod rejection;
+mod role;
 mod row;
 mod servers;
 mod statement;
@@ -76,7 +77,6 @@ pub struct PostgresConfig {
     batch_len_max: usize,
     connections_max: usize,
     reads_back: bool,
-    skips_standbys: bool,
 }
 
 impl PostgresConfig {
@@ -88,7 +88,9 @@ impl PostgresConfig {
     /// The default is `disable` for Unix sockets and loopback addresses, and `prefer` otherwise.
     /// `channel_binding=require` binds authentication to the certificate.
     ///
-    /// With several hosts, the first reachable one is used; `target_session_attrs=read-write` selects the primary.
+    /// With several hosts or addresses, only the primary is used, unless `target_session_attrs` says otherwise. If the
+    /// URL has one name, and all its addresses answer as standbys, those are used.
+    ///
     /// Transaction poolers such as PgBouncer are detected, and no prepared statements are left on them.
     ///
     /// `select` takes the key as `$1` and returns the value as its only column. If it finds several rows, the load
@@ -112,7 +114,6 @@ impl PostgresConfig {
             batch_len_max: BATCH_LEN_MAX,
             connections_max: CONNECTIONS_MAX,
             reads_back: true,
-            skips_standbys: false,
         }
     }
 
@@ -222,8 +223,7 @@ impl PostgresConfig {
         if self.sql.upsert.is_none() && self.sql.upsert_many.is_some() {
             return Err(no_upsert_error());
         }
-        let target = PostgresUrl::parse(&self.url)?;
-        Ok(PostgresUrl { skips_standbys: self.skips_standbys && target.hosts.len() > 1, ..target })
+        PostgresUrl::parse(&self.url)
     }
 }
 

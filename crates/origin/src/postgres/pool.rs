@@ -23,7 +23,8 @@ use super::{
     cancel::cancel,
     key_type::KeyType,
     pooler::is_direct_connection,
-    servers::{CLOSE_TIME_MAX, CONNECT_TIME_MAX, PostgresServers, is_still_wanted, wants_primary},
+    role::ServerRole,
+    servers::{CLOSE_TIME_MAX, CONNECT_TIME_MAX, Opened, PostgresServers},
     sqlstate,
     statement::{PrepareError, PreparedStatements, SqlStatements, is_read_only, is_statement_name_error},
     tls::PostgresTls,
@@ -40,7 +41,7 @@ const CANCEL_TIME_MAX: Duration = Duration::from_secs(1);
 /// unknown outcome.
 const PING_AFTER_IDLE: Duration = Duration::from_millis(500);
 
-/// How often a busy connection checks that its server is still the primary, if the URL asks for that.
+/// How often a busy connection checks that its server is still the primary, if it was chosen as that.
 const PRIMARY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a request waits for the first connection, only to learn the type of the keys.
@@ -114,6 +115,8 @@ struct RawConnection {
     client: Client,
     /// The server's address, needed for cancel requests.
     address: Config,
+    /// The role for which the server was chosen.
+    role: ServerRole,
     driver: AbortHandle,
     opened_at: Instant,
     pinged_at: Mutex<Instant>,
@@ -194,12 +197,12 @@ impl PostgresPool {
             if connection.raw.client.is_closed() {
                 continue;
             }
-            let RawConnection { client, address, pinged_at, .. } = &*connection.raw;
-            let is_check_due = wants_primary(address) && pinged_at.lock().elapsed() >= PRIMARY_CHECK_INTERVAL;
+            let RawConnection { client, role, pinged_at, .. } = &*connection.raw;
+            let is_check_due = role.follows_primary() && pinged_at.lock().elapsed() >= PRIMARY_CHECK_INTERVAL;
             if since.elapsed() < ping_after && !is_check_due {
                 return Some(connection);
             }
-            if let Ok(Ok(true)) = timeout(PING_TIMEOUT, is_still_wanted(client, address)).await {
+            if let Ok(Ok(true)) = timeout(PING_TIMEOUT, role.ping(client)).await {
                 *pinged_at.lock() = Instant::now();
                 return Some(connection);
             }
@@ -223,10 +226,8 @@ impl PostgresPoolState {
 
     async fn connect(&self) -> Result<PreparedConnection, ConnectError> {
         let is_preparing = &AtomicBool::new(false);
-        let connected = self
-            .servers
-            .connect_to_any(|address| Box::pin(async move { self.open(&address, is_preparing).await }))
-            .await;
+        let connected =
+            self.servers.connect_to_any(|address, role| Box::pin(self.open(address, role, is_preparing))).await;
         match connected {
             Err(ConnectError::Unavailable(_)) if is_preparing.load(Ordering::Relaxed) => {
                 let message = "the PostgreSQL origin is up, but a table seems to be locked: see pg_locks";
@@ -248,7 +249,7 @@ impl PostgresPoolState {
     }
 
     /// Leaves `is_preparing` set if it is dropped while the server prepares the statements.
-    async fn open(&self, address: &Config, is_preparing: &AtomicBool) -> Result<PreparedConnection, ConnectError> {
+    async fn open(&self, address: Config, role: ServerRole, is_preparing: &AtomicBool) -> Opened<PreparedConnection> {
         let connected = address.connect(self.servers.tls()).await;
         let (client, driver) = connected.map_err(|error| connect_error(&error))?;
         // The driver's error can be ignored, because the client's queries fail too.
@@ -256,13 +257,17 @@ impl PostgresPoolState {
         let opened_at = Instant::now();
         let raw = Arc::new(RawConnection {
             client,
-            address: address.clone(),
+            address,
+            role,
             driver,
             opened_at,
             pinged_at: Mutex::new(opened_at),
             is_retired: AtomicBool::new(false),
         });
-        self.servers.check_role(&raw.client).await?;
+        if !role.is_held_by(&raw.client).await.map_err(|error| connect_error(&error))? {
+            raw.is_retired.store(true, Ordering::Relaxed);
+            return Ok(None);
+        }
         // Preparing can block on a table lock, so cancel it on the server if this future is dropped.
         let mut guard = CancelGuard { target: Some((Arc::clone(&raw), self.servers.tls(), None)) };
         let is_session = is_direct_connection(&raw.client).await.map_err(|error| connect_error(&error));
@@ -273,7 +278,7 @@ impl PostgresPoolState {
         };
         is_preparing.store(false, Ordering::Relaxed);
         guard.target = None;
-        connection
+        connection.map(Some)
     }
 
     async fn prepare(&self, raw: Arc<RawConnection>, is_session: bool) -> Result<PreparedConnection, ConnectError> {

@@ -1,4 +1,7 @@
 //! Connects to one of the hosts listed in a PostgreSQL URL.
+//!
+//! A standby gets each change later than its primary, so a load from it could cache a row that has just been deleted.
+//! Where the URL leaves a choice, only the primary is therefore used.
 
 use std::{
     net::SocketAddr,
@@ -7,22 +10,13 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use larder_core::Error;
 use tokio::{
     net::lookup_host,
     time::{Instant, timeout_at},
 };
-use tokio_postgres::{
-    Client, Config,
-    config::{Host, TargetSessionAttrs},
-};
+use tokio_postgres::{Config, config::Host};
 
-use super::{
-    pool::{ConnectError, connect_error},
-    pooler::query_text,
-    tls::PostgresTls,
-    url::PostgresUrl,
-};
+use super::{pool::ConnectError, role::ServerRole, tls::PostgresTls, url::PostgresUrl};
 
 /// The timeout for connecting and preparing statements. It must leave time for the load within a `hard_timeout` of 10
 /// s. It is divided among the hosts, and then among each host's addresses.
@@ -40,6 +34,19 @@ pub(super) struct PostgresServers {
     tls: PostgresTls,
 }
 
+/// The result of opening a connection. It is `None` if the server does not have the role that was asked for.
+pub(super) type Opened<T> = Result<Option<T>, ConnectError>;
+
+/// Why a search has found no server.
+#[derive(Default)]
+struct Misses {
+    /// The error to report.
+    failure: Option<ConnectError>,
+    /// The addresses whose servers have another role.
+    other_roles: Vec<Config>,
+    has_timed_out: bool,
+}
+
 impl PostgresServers {
     pub(super) fn new(target: PostgresUrl, tls: PostgresTls) -> Self {
         Self { target, next_host: AtomicUsize::new(0), tls }
@@ -50,51 +57,86 @@ impl PostgresServers {
         self.tls.clone()
     }
 
-    /// Fails if the server of `client` is a standby that must be skipped.
-    pub(super) async fn check_role(&self, client: &Client) -> Result<(), ConnectError> {
-        if !self.target.skips_standbys {
-            return Ok(());
-        }
-        // Unlike `target_session_attrs`, this accepts a user whose transactions are read-only.
-        let is_standby =
-            query_text(client, "SELECT pg_is_in_recovery()").await.map_err(|error| connect_error(&error))?;
-        if is_standby.as_deref() == Some("t") {
-            let message = "only a standby of the PostgreSQL origin answers, and a group with listen needs the primary";
-            return Err(ConnectError::NotReady(Error::origin(message)));
-        }
-        Ok(())
-    }
-
-    /// Calls `open` for each address until one succeeds. If all fail, returns one of the errors.
+    /// Calls `open` with each address and the role that its server must have, until one succeeds.
     pub(super) async fn connect_to_any<'a, T>(
         &'a self,
-        open: impl Fn(Config) -> BoxFuture<'a, Result<T, ConnectError>> + Send,
+        open: impl Fn(Config, ServerRole) -> BoxFuture<'a, Opened<T>> + Send + Sync,
     ) -> Result<T, ConnectError> {
         let hosts = &self.target.hosts;
         let first =
             if self.target.is_load_balanced { self.next_host.fetch_add(1, Ordering::Relaxed) % hosts.len() } else { 0 };
         let deadline = Instant::now() + CONNECT_TIME_MAX;
-        let mut failure = None;
+        let mut misses = Misses::default();
         for (tried, host) in hosts[first..].iter().chain(&hosts[..first]).enumerate() {
             let deadline = attempt_deadline(deadline, hosts.len() - tried);
             let addresses = match timeout_at(deadline, resolve(host)).await {
                 Ok(Ok(addresses)) => addresses,
                 Ok(Err(error)) => {
-                    record_failure(&mut failure, ConnectError::Unavailable(error.to_string()));
+                    misses.record(ConnectError::Unavailable(error.to_string()));
                     continue;
                 }
-                Err(_) => Vec::new(),
-            };
-            let len = addresses.len();
-            for (tried, address) in addresses.into_iter().enumerate() {
-                match timeout_at(attempt_deadline(deadline, len - tried), open(address)).await {
-                    Ok(Ok(connection)) => return Ok(connection),
-                    Ok(Err(error)) => record_failure(&mut failure, error),
-                    Err(_) => {}
+                Err(_) => {
+                    misses.has_timed_out = true;
+                    continue;
                 }
+            };
+            let has_choice = hosts.len() > 1 || addresses.len() > 1;
+            let role = self.target.role.unwrap_or(if has_choice { ServerRole::Primary } else { ServerRole::Any });
+            if let Some(connection) = try_addresses(addresses, role, deadline, &open, &mut misses).await {
+                return Ok(connection);
             }
         }
-        Err(failure.unwrap_or_else(|| ConnectError::Unavailable(format!("no answer within {CONNECT_TIME_MAX:?}"))))
+        // A name that leads only to standbys is meant for reading. An address that has not answered may be the primary.
+        let have_all_answered = misses.failure.is_none() && !misses.has_timed_out;
+        if self.target.role.is_none() && self.target.has_one_name() && have_all_answered {
+            let standbys = std::mem::take(&mut misses.other_roles);
+            if let Some(connection) = try_addresses(standbys, ServerRole::Any, deadline, &open, &mut misses).await {
+                return Ok(connection);
+            }
+        }
+        Err(misses.into_error(self.target.role))
+    }
+}
+
+async fn try_addresses<'a, T>(
+    addresses: Vec<Config>,
+    role: ServerRole,
+    deadline: Instant,
+    open: &(impl Fn(Config, ServerRole) -> BoxFuture<'a, Opened<T>> + Sync),
+    misses: &mut Misses,
+) -> Option<T> {
+    let len = addresses.len();
+    for (tried, address) in addresses.into_iter().enumerate() {
+        match timeout_at(attempt_deadline(deadline, len - tried), open(address.clone(), role)).await {
+            Ok(Ok(Some(connection))) => return Some(connection),
+            Ok(Ok(None)) => misses.other_roles.push(address),
+            Ok(Err(error)) => misses.record(error),
+            Err(_) => misses.has_timed_out = true,
+        }
+    }
+    None
+}
+
+impl Misses {
+    /// Chooses the error to report. Configuration errors take priority, because they need operator action.
+    fn record(&mut self, error: ConnectError) {
+        if self.failure.is_none() || matches!(error, ConnectError::Misconfigured(_)) {
+            self.failure = Some(error);
+        }
+    }
+
+    fn into_error(self, stated_role: Option<ServerRole>) -> ConnectError {
+        match self.failure {
+            None | Some(ConnectError::Unavailable(_)) if !self.other_roles.is_empty() => {
+                let reason = match stated_role {
+                    Some(_) => "no server that answers fits target_session_attrs",
+                    None => "only standbys answer, and loading their older rows needs target_session_attrs=any",
+                };
+                ConnectError::Unavailable(reason.to_owned())
+            }
+            Some(failure) => failure,
+            None => ConnectError::Unavailable(format!("no answer within {CONNECT_TIME_MAX:?}")),
+        }
     }
 }
 
@@ -102,13 +144,6 @@ impl PostgresServers {
 fn attempt_deadline(deadline: Instant, len: usize) -> Instant {
     let now = Instant::now();
     now + deadline.saturating_duration_since(now) / u32::try_from(len).unwrap_or(u32::MAX).max(1)
-}
-
-/// Chooses the error to report. Configuration errors take priority, because they need operator action.
-fn record_failure(failure: &mut Option<ConnectError>, error: ConnectError) {
-    if failure.is_none() || matches!(error, ConnectError::Misconfigured(_)) {
-        *failure = Some(error);
-    }
 }
 
 /// Returns one configuration per resolved address of `host`, so that each address gets its own timeout.
@@ -137,16 +172,4 @@ pub(super) fn describe_address(address: &Config) -> String {
         ([ip], [port]) => SocketAddr::new(*ip, *port).to_string(),
         _ => format!("{:?}", address.get_hosts()),
     }
-}
-
-pub(super) fn wants_primary(address: &Config) -> bool {
-    address.get_target_session_attrs() == TargetSessionAttrs::ReadWrite
-}
-
-/// Pings a server. Returns `false` if it was chosen as the primary and has become read-only.
-pub(super) async fn is_still_wanted(client: &Client, address: &Config) -> Result<bool, tokio_postgres::Error> {
-    if !wants_primary(address) {
-        return client.check_connection().await.map(|()| true);
-    }
-    Ok(query_text(client, "SHOW transaction_read_only").await?.as_deref() != Some("on"))
 }

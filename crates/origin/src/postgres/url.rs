@@ -8,6 +8,7 @@ use tokio_postgres::{
     config::{ChannelBinding, SslMode, SslNegotiation},
 };
 
+use super::role::ServerRole;
 use crate::{ConfigError, tls::TlsUsage};
 
 /// The default `application_name`, shown in the server's list of connections.
@@ -23,8 +24,8 @@ pub(super) struct PostgresUrl {
     pub(super) hosts: Vec<Config>,
     /// Whether new connections rotate among the hosts instead of always trying the first.
     pub(super) is_load_balanced: bool,
-    /// Whether a host is of no use while it is a standby.
-    pub(super) skips_standbys: bool,
+    /// The URL's `target_session_attrs`, if it has that parameter.
+    pub(super) role: Option<ServerRole>,
     pub(super) security: PostgresTlsOptions,
 }
 
@@ -67,6 +68,7 @@ struct UrlParser {
     mode: Option<LibpqSslMode>,
     ca_file: Option<PathBuf>,
     is_load_balanced: bool,
+    role: Option<ServerRole>,
 }
 
 fn url_error(message: impl Into<Box<str>>) -> ConfigError {
@@ -86,6 +88,15 @@ impl PostgresUrl {
             None => parser.parse_keywords(url)?,
         }
         parser.finish()
+    }
+
+    /// Returns whether there is only one host name and port, even if `hostaddr` gives it several addresses.
+    pub(super) fn has_one_name(&self) -> bool {
+        let has_same_name = |left: &Config, right: &Config| {
+            let is_named = !left.get_hosts().is_empty();
+            is_named && left.get_hosts() == right.get_hosts() && left.get_ports() == right.get_ports()
+        };
+        self.hosts.windows(2).all(|pair| has_same_name(&pair[0], &pair[1]))
     }
 }
 
@@ -192,12 +203,10 @@ impl UrlParser {
                     _ => return Err(invalid_value("disable or random")),
                 };
             }
-            "target_session_attrs" => match value {
-                "any" | "read-write" | "read-only" => self.pass_through(name, value)?,
-                "primary" => self.pass_through(name, "read-write")?,
-                "standby" => self.pass_through(name, "read-only")?,
-                _ => return Err(invalid_value("any, read-write, read-only, primary or standby")),
-            },
+            "target_session_attrs" => {
+                let invalid = || invalid_value("any, read-write, read-only, primary or standby");
+                self.role = Some(ServerRole::parse(value).ok_or_else(invalid)?);
+            }
             "keepalives_count" => self.pass_through("keepalives_retries", value)?,
             "dbname"
             | "options"
@@ -286,12 +295,7 @@ impl UrlParser {
             is_direct: common.get_ssl_negotiation() == SslNegotiation::Direct,
             ca_file: self.ca_file,
         };
-        Ok(PostgresUrl {
-            hosts: hosts.collect(),
-            is_load_balanced: self.is_load_balanced,
-            skips_standbys: false,
-            security,
-        })
+        Ok(PostgresUrl { hosts: hosts.collect(), is_load_balanced: self.is_load_balanced, role: self.role, security })
     }
 }
 
@@ -361,7 +365,7 @@ fn parse_value(input: &mut Peekable<Chars<'_>>) -> Option<String> {
 mod tests {
     use std::path::Path;
 
-    use tokio_postgres::config::{Host, TargetSessionAttrs};
+    use tokio_postgres::config::Host;
 
     use super::*;
 
@@ -420,7 +424,7 @@ mod tests {
         let hosts = target.hosts.iter().map(|host| (host.get_hosts()[0].clone(), host.get_ports()[0]));
         let expected = [("a", 1), ("b", 5432), ("::1", 3)].map(|(host, port)| (Host::Tcp(host.to_owned()), port));
         assert_eq!(hosts.collect::<Vec<_>>(), expected);
-        assert!(target.is_load_balanced && target.hosts[2].get_target_session_attrs() == TargetSessionAttrs::ReadWrite);
+        assert!(target.is_load_balanced && target.role == Some(ServerRole::Primary));
         let target = parse(r"host=a,b hostaddr=127.0.0.1,127.0.0.2 port = 7 password='it\'s \\ it' user=u");
         assert_eq!(target.hosts[1].get_hostaddrs(), ["127.0.0.2".parse::<IpAddr>().unwrap()]);
         assert_eq!((target.hosts[1].get_ports(), target.hosts[1].get_password()), (&[7][..], Some(&br"it's \ it"[..])));

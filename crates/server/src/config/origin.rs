@@ -133,9 +133,10 @@ section! {
     /// Keys and values may be text, `bytea`, JSON, integers or UUIDs. Keys may also be dates, timestamps, `numeric`,
     /// `inet` or enums.
     pub struct PostgresOriginConfig {
-        /// A libpq connection string, which may point to a pooler such as PgBouncer. With several hosts, the first
-        /// reachable one is used. TLS verifies the server's certificate and name; `sslmode=verify-ca` skips the name.
-        /// Without `sslmode`, TLS is used if the server supports it and is not local.
+        /// A libpq connection string, which may point to a pooler such as PgBouncer. With several hosts or addresses,
+        /// the primary is used, unless `target_session_attrs` says otherwise. TLS verifies the server's certificate and
+        /// name; `sslmode=verify-ca` skips the name. Without `sslmode`, TLS is used if the server supports it and is
+        /// not local.
         url: Secret = POSTGRES_URL, Required;
         /// The query that loads a value, such as `SELECT body FROM users WHERE id = $1`.
         select: String = formats::SQL, Required;

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 
 use larder::origin::{
     ConfigError, HttpConfig, ObjectConfig, PostgresChanges, PostgresConfig, RedisConfig, SqliteConfig,
-    internal::skipping_standbys,
 };
 
 use super::{
@@ -82,9 +81,6 @@ impl PostgresOriginConfig {
         let mut postgres = PostgresConfig::new(self.url.reveal(), self.select.as_str());
         if let Some(OriginOptions::Sql(options)) = options {
             postgres = postgres.format(options.format).read_back(options.read_back);
-        }
-        if self.listen.is_some() && self.listen_url.is_none() {
-            postgres = skipping_standbys(postgres);
         }
         postgres = with_text(postgres, &self.select_many, PostgresConfig::select_many);
         postgres = with_text(postgres, &self.upsert, PostgresConfig::upsert);

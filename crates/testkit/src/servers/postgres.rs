@@ -77,14 +77,32 @@ impl PostgresServer {
         server
     }
 
-    /// Starts a read-only server that waits for a primary's changes.
-    pub fn start_standby() -> Self {
+    /// Starts a server at `address` that can have standbys. It asks for no passwords.
+    pub fn start_primary(address: SocketAddr) -> Self {
         let mut server = Self::stopped();
-        fs::write(server.data().join("standby.signal"), "").unwrap();
-        // A standby may not have less of these than the server that wrote its files.
-        server.settings = ["wal_level=replica", "max_connections=100", "max_wal_senders=10"].map(str::to_owned).into();
+        let hba_rules = "local all all trust\nlocal replication all trust\nhost all all 127.0.0.0/8 trust\n";
+        fs::write(server.data().join("pg_hba.conf"), hba_rules).unwrap();
+        server.address = Some(address);
+        server.settings = ["wal_level=replica", "max_wal_senders=10", "wal_keep_size=16MB"].map(str::to_owned).into();
         server.restart();
         server
+    }
+
+    /// Starts a standby at `address` that streams the changes of this [primary](Self::start_primary).
+    pub fn start_standby(&self, address: SocketAddr) -> Self {
+        let process = Process::in_directory(memory_backed_dir());
+        let mut standby = Self { process, address: Some(address), settings: self.settings.clone() };
+        chown_to_server_user(standby.folder());
+        let output = program("pg_basebackup")
+            .args(["--no-sync", "--checkpoint=fast", "--write-recovery-conf", "--dbname"])
+            .arg(format!("{} port={}", self.url(), self.address().port()))
+            .arg("--pgdata")
+            .arg(standby.data())
+            .output()
+            .expect("pg_basebackup can be started");
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        standby.restart();
+        standby
     }
 
     /// Sets up a server without starting it.
@@ -180,6 +198,14 @@ impl Drop for PostgresServer {
             self.stop();
         }
     }
+}
+
+/// Runs `query` with PostgreSQL's own client. Returns its output, or `None` if it fails.
+pub fn psql(url: &str, query: &str) -> Option<String> {
+    let mut command = program("psql");
+    command.args(["--no-psqlrc", "--tuples-only", "--no-align", "--dbname", url, "--command", query]);
+    let output = command.output().expect("psql can be started");
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
 }
 
 /// A statement, its parameters, and the channel for its row count.

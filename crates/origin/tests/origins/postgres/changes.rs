@@ -3,11 +3,8 @@
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use larder_core::{
-    Found, LoadRequest, Loader,
-    changes::{ChangeFeed, Changed, Changes, SILENCE_MAX},
-};
-use larder_origin::{PostgresChanges, PostgresConfig, PostgresOrigin, internal::skipping_standbys};
+use larder_core::changes::{ChangeFeed, Changed, Changes, SILENCE_MAX};
+use larder_origin::{PostgresChanges, PostgresConfig};
 use larder_testkit::servers::postgres::PostgresServer;
 use rustix::process::Signal;
 use tokio::time::{Instant, timeout};
@@ -94,30 +91,11 @@ async fn listening_through_a_transaction_pooler_is_rejected() {
 }
 
 #[tokio::test]
-#[ignore = "needs postgres"]
-async fn origin_with_a_feed_loads_from_the_primary_unless_its_only_host_is_a_standby() {
-    let (primary, standby) = (PostgresServer::start(), PostgresServer::start_standby());
-    let both = format!("{},{}", standby.folder().display(), primary.folder().display());
-    for (hosts, is_standby) in [(both, "false"), (standby.folder().display().to_string(), "true")] {
-        let url = format!("host={hosts} user=larder dbname=postgres options=-cdefault_transaction_read_only=on");
-        let config = PostgresConfig::new(url, "SELECT pg_is_in_recovery()::text WHERE $1::text <> ''");
-        let origin = PostgresOrigin::new(skipping_standbys(config)).unwrap();
-        let request =
-            LoadRequest { key: key("1"), previous: None, value_len_max: 99, deadline: Instant::now() + TIMEOUT };
-        let Found::Value(value) = origin.load(request).await.unwrap().found else { panic!("no row") };
-        assert_eq!(&value[..], is_standby.as_bytes());
-    }
-}
-
-#[tokio::test]
 #[ignore = "needs postgres, pgbouncer"]
-async fn feed_works_through_a_session_pooler_and_past_a_standby() {
-    let (server, standby) = (PostgresServer::start(), PostgresServer::start_standby());
+async fn feed_works_through_a_session_pooler() {
+    let server = PostgresServer::start();
     let pooler = PgBouncer::in_mode("session", &server, 3);
-    let both = format!("host={},{} user=larder dbname=postgres", standby.folder().display(), server.folder().display());
-    for url in [pooler.url(), both] {
-        let mut stream = changes(url).listen().await.unwrap();
-        server.admin().run(r#"SELECT pg_notify('Users "changed"', '7')"#);
-        assert_eq!(next(&mut stream).await, Ok(Changed::Key(key("7"))));
-    }
+    let mut stream = changes(pooler.url()).listen().await.unwrap();
+    server.admin().run(r#"SELECT pg_notify('Users "changed"', '7')"#);
+    assert_eq!(next(&mut stream).await, Ok(Changed::Key(key("7"))));
 }

@@ -7,6 +7,7 @@ mod pooled;
 mod procedures;
 mod round_trips;
 mod skipped;
+mod standbys;
 mod types;
 mod urls;
 

@@ -60,22 +60,3 @@ async fn unresponsive_host_leaves_time_for_the_next() {
     let origin = PostgresOrigin::new(PostgresConfig::new(url, "SELECT $1::text")).unwrap();
     assert_eq!(load(&origin, "k").await.unwrap(), Loaded::value("k"));
 }
-
-#[tokio::test]
-#[ignore = "needs postgres"]
-async fn target_session_attrs_selects_the_writable_host() {
-    let (standby, primary) = (PostgresServer::start(), PostgresServer::start());
-    standby.admin().run("ALTER SYSTEM SET default_transaction_read_only = on");
-    standby.admin().run("SELECT pg_reload_conf()");
-    let url = format!(
-        "postgres:///postgres?host={},{}&user=larder&target_session_attrs=read-write",
-        standby.folder().display(),
-        primary.folder().display(),
-    );
-    // Wait for the reloaded setting to take effect.
-    let is_read_only = "SELECT FROM pg_settings WHERE name = $1 AND setting = 'on'";
-    while standby.admin().run_with(is_read_only, vec![Box::new("default_transaction_read_only")]) == 0 {}
-    let select = "SELECT current_setting('unix_socket_directories') || $1";
-    let origin = PostgresOrigin::new(PostgresConfig::new(url, select)).unwrap();
-    assert_eq!(load(&origin, "!").await.unwrap(), Loaded::value(format!("{}!", primary.folder().display())));
-}
