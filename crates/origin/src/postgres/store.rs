@@ -131,14 +131,15 @@ impl PostgresOrigin {
 
         let mut results: Vec<Option<WriteResult>> = updates.iter().map(|_| None).collect();
         match schedule.run(apply_in_batches(session, schedule, &self.sql, updates, &mut results)).await {
-            Some(Ok(())) => {}
+            Some(Ok(())) if schedule.may_start() => {}
             Some(Err(error)) => {
                 // The transaction may still be open, which would make the next write on this connection fail.
                 connection.close_after_error(&error);
                 let message = "the write was not sent, because the PostgreSQL origin failed earlier in the batch";
                 return WriteAttempt::ended_early(results, || UpdateError::unreached(message));
             }
-            None => return WriteAttempt::ended_early(results, cut_off_error),
+            // An unknown outcome makes the flusher split the batch, which may be too large for its time.
+            Some(Ok(())) | None => return WriteAttempt::ended_early(results, cut_off_error),
         }
         let others: Vec<usize> = (0..updates.len()).filter(|&index| results[index].is_none()).collect();
         let singles: Vec<&Update> = others.iter().map(|&index| &updates[index]).collect();

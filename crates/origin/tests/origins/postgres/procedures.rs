@@ -74,6 +74,18 @@ async fn batch_that_meets_a_lock_reports_its_committed_rows_in_time() {
     assert_eq!(count_rows(&postgres), 3);
 }
 
+/// The flusher splits a batch with an unknown outcome, but would retry an unreached one whole, for ever.
+#[tokio::test]
+#[ignore = "needs postgres, an idle machine"]
+async fn batch_that_fails_too_late_to_be_split_is_left_to_the_flusher() {
+    let postgres = start("PERFORM pg_sleep(0.06);");
+    let deadline = Instant::now() + Duration::from_secs(4);
+    let updates = batch_with(36, "bad").into_iter().map(|update| Update { deadline, ..update }).collect();
+    let results = postgres.origin.update_many(updates).await;
+    assert!(results.iter().all(|result| matches!(result, Err(UpdateError::Unknown(_)))), "{results:?}");
+    assert_eq!(count_rows(&postgres), 0);
+}
+
 #[tokio::test]
 #[ignore = "needs postgres"]
 async fn procedure_that_misses_a_table_after_its_commit_is_not_repeated_at_once() {
