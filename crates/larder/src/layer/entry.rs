@@ -12,7 +12,7 @@ use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 
 use super::{
     body::LARGE_BODY_LEN,
-    rules::{Freshness, NO_WINDOW},
+    rules::{CookieSharing, Freshness, NO_WINDOW},
     site::stamp::RuleStamp,
     variants::VariantIndex,
 };
@@ -38,6 +38,12 @@ const UNCACHEABLE: u8 = b'u';
 const FAILING: u8 = b'f';
 /// Earlier releases write this. It lacks the first three fields of a [`RESPONSE`].
 const FRESH_RESPONSE: u8 = b'r';
+
+/// The bits of the byte that says which requests with credentials may have a response. Earlier releases set only the
+/// first. They read any byte but 1 as not public, and so can serve our pages.
+const FOR_AUTHORIZATION: u8 = 1;
+const NOT_FOR_COOKIES: u8 = 2;
+const FOR_COOKIES: u8 = 4;
 
 /// Room for the headers of a usual response, and for those that a hit adds.
 const HEADERS_EXPECTED: usize = 12;
@@ -218,7 +224,7 @@ impl LayerEntry {
                 out.put_u64(freshness.if_error_ms);
                 out.put_u64(freshness.generated_ms);
                 out.put_u64(freshness.expires_ms);
-                out.put_slice(&[freshness.is_explicit.into(), freshness.is_public.into()]);
+                out.put_slice(&[freshness.is_explicit.into(), encode_sharing(freshness)]);
                 out.put_u16(status.as_u16());
                 for (name, value) in headers {
                     put_field(&mut out, name.as_ref());
@@ -271,13 +277,18 @@ impl LayerEntry {
                     while_revalidating_ms = rest.try_get_u64().ok()?;
                     if_error_ms = rest.try_get_u64().ok()?;
                 }
+                let generated_ms = rest.try_get_u64().ok()?;
+                let expires_ms = rest.try_get_u64().ok()?;
+                let is_explicit = rest.try_get_u8().ok()? == 1;
+                let sharing = rest.try_get_u8().ok()?;
                 let freshness = Freshness {
+                    generated_ms,
+                    expires_ms,
                     while_revalidating_ms,
                     if_error_ms,
-                    generated_ms: rest.try_get_u64().ok()?,
-                    expires_ms: rest.try_get_u64().ok()?,
-                    is_explicit: rest.try_get_u8().ok()? == 1,
-                    is_public: rest.try_get_u8().ok()? == 1,
+                    is_explicit,
+                    is_public: sharing & FOR_AUTHORIZATION != 0,
+                    cookies: decode_cookie_sharing(sharing)?,
                 };
                 let status = StatusCode::from_u16(rest.try_get_u16().ok()?).ok()?;
                 let mut headers = HeaderMap::with_capacity(HEADERS_EXPECTED);
@@ -299,6 +310,24 @@ impl LayerEntry {
             }
             _ => None,
         }
+    }
+}
+
+fn encode_sharing(freshness: &Freshness) -> u8 {
+    let for_cookies = match freshness.cookies {
+        CookieSharing::Allowed => FOR_COOKIES,
+        CookieSharing::Refused => NOT_FOR_COOKIES,
+        CookieSharing::Unknown => 0,
+    };
+    if freshness.is_public { for_cookies | FOR_AUTHORIZATION } else { for_cookies }
+}
+
+fn decode_cookie_sharing(sharing: u8) -> Option<CookieSharing> {
+    match sharing & !FOR_AUTHORIZATION {
+        FOR_COOKIES => Some(CookieSharing::Allowed),
+        NOT_FOR_COOKIES => Some(CookieSharing::Refused),
+        0 => Some(CookieSharing::Unknown),
+        _ => None,
     }
 }
 
@@ -326,11 +355,13 @@ mod tests {
         if_error_ms: 0,
         is_explicit: false,
         is_public: true,
+        cookies: CookieSharing::Unknown,
     };
 
     #[test]
     fn entries_survive_encoding_and_a_truncated_head_is_rejected() {
-        let freshness = Freshness { while_revalidating_ms: 3, if_error_ms: 4, ..FRESHNESS };
+        let freshness =
+            Freshness { while_revalidating_ms: 3, if_error_ms: 4, cookies: CookieSharing::Allowed, ..FRESHNESS };
         let links = [&b"a"[..], b"", b"\xff"].map(|value| (LINK, HeaderValue::from_bytes(value).unwrap()));
         let status = StatusCode::GONE;
         let headers = HeaderMap::from_iter(links);

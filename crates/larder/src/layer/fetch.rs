@@ -324,6 +324,9 @@ impl PageRequest {
             return Err(MissReason::Authorization);
         }
         rules::vary(headers).ok_or(MissReason::Vary)?;
+        if self.rules.has_cookie && !self.cache.policy.stores_with_cookie(headers, now_ms) {
+            return Err(MissReason::Cookie);
+        }
         Ok(StoredResponse {
             freshness,
             requested_at: called.reading,

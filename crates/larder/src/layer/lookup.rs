@@ -37,7 +37,7 @@ impl EntryLookup {
 #[expect(clippy::large_enum_variant, reason = "a hit should not allocate")]
 enum KeyContent {
     Entry(LayerEntry),
-    /// The key is missing, or its entry is unreadable or purged.
+    /// The key is missing, or its entry is unreadable, purged or retired.
     Nothing,
     /// A page that only nodes with other rules can use, and the index that would keep it apart.
     ForeignPage(PageFit, Option<&'static HeaderName>),
@@ -178,17 +178,18 @@ impl CacheLayer {
     fn decode(&self, key: EntryKey, answer: Answer, rule: &PageRule) -> (KeyContent, WriteRight) {
         let right = answer.version.map_or(WriteRight::None, WriteRight::Replace);
         let Some(value) = answer.value else { return (KeyContent::Nothing, right) };
-        let Some(entry) = LayerEntry::decode(&value.to_bytes()) else { return (KeyContent::Nothing, right) };
-        match (&entry, answer.version) {
+        let Some(mut entry) = LayerEntry::decode(&value.to_bytes()) else { return (KeyContent::Nothing, right) };
+        match (&mut entry, answer.version) {
             (LayerEntry::Response(stored), _) => {
+                let is_retired = !self.adopt(rule, stored);
                 let fit = self.fit(rule, stored);
-                if fit == PageFit::Usable {
+                if fit == PageFit::Usable && !is_retired {
                     self.shared.seen.note(key, &value, stored.requested_at, stored.freshness.expires_ms);
                 } else {
                     self.shared.seen.note_refused(key, MissReason::RulesChanged);
                 }
                 // The store dates a put from its arrival, so it misses a purge made while the handler ran.
-                if is_invalidated_since(&self.group, &value, stored.requested_at) {
+                if is_retired || is_invalidated_since(&self.group, &value, stored.requested_at) {
                     return (KeyContent::Nothing, right);
                 }
                 if fit != PageFit::Usable {

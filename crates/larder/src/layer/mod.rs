@@ -19,6 +19,7 @@ mod insight;
 mod invalidation;
 mod lookup;
 mod partial;
+mod previous_release;
 pub(crate) mod proxy;
 mod reply;
 mod rule_changes;
@@ -92,7 +93,8 @@ const WARNING_PERIOD_MS: u64 = 10_000;
 /// `Surrogate-Key` or `Cache-Tag`. If the cache fails, the handler answers.
 ///
 /// **A hit skips everything inside the layer.** Put authentication and rate limits outside it. A handler whose response
-/// depends on the client must mark it `private`.
+/// depends on the client must mark it `private`. As a safeguard, `max-age` alone does not store the response to a
+/// request with a `Cookie` or `Authorization`. That takes `s-maxage`, or for cookies also `Vary: Cookie`.
 ///
 /// Requests with a body, `If-Match`, `If-Unmodified-Since` or `Upgrade` go to the handler, as do those whose URI an
 /// axum middleware has rewritten. If a response can't be stored, all requests that wait for it run the handler at once.
@@ -232,7 +234,7 @@ impl CacheLayer {
 
     /// Also stores the response to a request with `Authorization` if it merely says `public` or `must-revalidate`, as
     /// RFC 9111 allows. Clients without credentials then get it too. By default, it needs `s-maxage`, because many
-    /// servers mark all files as `public`, even those behind a login.
+    /// servers mark all files as `public`, even those behind a login. This does not extend to requests with cookies.
     pub fn share_authorized(mut self) -> Self {
         self.policy.shares_authorized = true;
         self

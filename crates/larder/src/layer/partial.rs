@@ -64,7 +64,10 @@ impl CacheLayer {
         rules: &RequestRules,
     ) -> Result<Option<Response<CacheBody<B>>>, Error> {
         let rule = self.site.rule(rules.choice);
-        let Some((key, first, stored)) = self.read_head(key, request, rule).await? else { return Ok(None) };
+        let Some((key, first, mut stored)) = self.read_head(key, request, rule).await? else { return Ok(None) };
+        if !self.adopt(rule, &mut stored) {
+            return Ok(None);
+        }
         let now_ms = self.now_ms();
         let is_hit = rules.is_hit(&stored, now_ms) && self.fit(rule, &stored) == PageFit::Usable;
         if !is_hit || is_invalidated_since(&self.group, &first.bytes, stored.requested_at) {

@@ -8,6 +8,7 @@ use http::HeaderName;
 use super::{
     CacheLayer,
     entry::StoredResponse,
+    rules::CookieSharing,
     site::PageRule,
     variants::{BY_SAFEGUARDS, BY_STAMP_ID},
 };
@@ -52,8 +53,10 @@ impl CacheLayer {
         };
         let (allowed_ms, given_ms) = (allowed.lifetime_ms(), page.freshness.lifetime_ms());
         // A page whose lifetime comes from a rule is only for anonymous clients, so it can't replace one for all.
-        let reaches_same_clients =
-            (allowed.is_explicit || !page.freshness.is_explicit) && (allowed.is_public || !page.freshness.is_public);
+        let loses_cookies =
+            page.freshness.cookies == CookieSharing::Allowed && allowed.cookies != CookieSharing::Allowed;
+        let loses_authorization = page.freshness.is_public && !allowed.is_public;
+        let reaches_same_clients = !loses_cookies && !loses_authorization;
         if other.has_all_safeguards_of(own) && given_ms <= allowed_ms {
             PageFit::Usable
         } else if own.has_all_safeguards_of(other) && allowed_ms <= given_ms && reaches_same_clients {

@@ -78,7 +78,7 @@ pub(super) struct RequestRules {
     pub(super) wait: FillWait,
     pub(super) has_authorization: bool,
     /// Whether the request has a cookie that is not part of the key.
-    has_cookie: bool,
+    pub(super) has_cookie: bool,
 }
 
 /// For how long, and for which requests, a response may be reused. Times are in milliseconds since 1970.
@@ -96,6 +96,16 @@ pub(super) struct Freshness {
     pub(super) is_explicit: bool,
     /// Whether the handler allowed sharing with requests that have `Authorization` (section 3.5).
     pub(super) is_public: bool,
+    pub(super) cookies: CookieSharing,
+}
+
+/// Whether a response may answer a request with a cookie that no setting mentions.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum CookieSharing {
+    Allowed,
+    Refused,
+    /// An earlier release has stored the response, perhaps for such a request.
+    Unknown,
 }
 
 impl Freshness {
@@ -174,7 +184,7 @@ impl RequestRules {
         if self.has_authorization && !freshness.is_public {
             return Err(MissReason::Authorization);
         }
-        if self.has_cookie && !freshness.is_explicit {
+        if self.has_cookie && freshness.cookies != CookieSharing::Allowed {
             // Such a response would be no hit without the cookie either.
             let is_never_fresh = freshness.expires_ms.max(freshness.while_revalidating_ms) <= freshness.generated_ms;
             return Err(if is_never_fresh { MissReason::NoCache } else { MissReason::Cookie });
@@ -249,14 +259,16 @@ impl StoragePolicy {
         };
         // A server's validators often ignore who asks, so only anonymous clients get a response that arrives stale.
         let may_reach_users = is_fresh && !is_overridden;
-        let freshness = Freshness {
+        let mut freshness = Freshness {
             generated_ms,
             expires_ms: if is_fresh { expires_ms } else { generated_ms },
             while_revalidating_ms: window_end(stated.stale_while_revalidate.unwrap_or(defaults.while_revalidating)),
             if_error_ms: window_end(stated.stale_if_error.unwrap_or(defaults.if_error)),
             is_explicit: may_reach_users && stated.lifetime.is_some(),
             is_public: may_reach_users && allows_authorization(&directives),
+            cookies: CookieSharing::Refused,
         };
+        freshness.cookies = self.cookie_sharing(response, &freshness);
 
         let is_usable = now_ms < freshness.usable_until_ms();
         let can_revalidate = outlives_expiry && has_validator(response, &freshness);
@@ -274,8 +286,24 @@ impl StoragePolicy {
         self.shares_authorized || directives.s_maxage.is_some() || is_public_for_cdns
     }
 
+    /// Returns whether the response to a request with a cookie may be stored. Sites set `max-age` and `public` on all
+    /// their pages for the sake of browsers, so the response must address shared caches, or be kept for that cookie.
+    pub(super) fn stores_with_cookie(&self, response: &HeaderMap, now_ms: u64) -> bool {
+        let (directives, _) = self.read_directives(response, now_ms);
+        let for_cdns = cache_control(response, &header::CDN_CACHE_CONTROL);
+        let has_lifetime_for_cdns = self.reads_cdn_headers && for_cdns.max_age.is_some();
+        let varies_by_cookie = vary(response).is_some_and(|names| names.contains(&header::COOKIE));
+        directives.s_maxage.is_some() || has_lifetime_for_cdns || varies_by_cookie
+    }
+
+    /// As with `Authorization`, `public` is enough to serve a response that a request without cookies has stored.
+    pub(super) fn cookie_sharing(&self, response: &HeaderMap, freshness: &Freshness) -> CookieSharing {
+        let is_for_users = freshness.is_public || self.stores_with_cookie(response, freshness.generated_ms);
+        if freshness.is_explicit && is_for_users { CookieSharing::Allowed } else { CookieSharing::Refused }
+    }
+
     /// Reads the headers that apply to this cache. Those for CDNs replace both `Cache-Control` and `Expires`.
-    fn read_directives(&self, response: &HeaderMap, now_ms: u64) -> (CacheControl, StatedFreshness) {
+    pub(super) fn read_directives(&self, response: &HeaderMap, now_ms: u64) -> (CacheControl, StatedFreshness) {
         if self.reads_cdn_headers
             && let Some(directives) = targeted_directives(response)
         {

@@ -142,7 +142,7 @@ pub(crate) fn explain_miss(reason: MissReason, names: &[&str]) -> (&'static str,
         ),
         MissReason::Expired => (
             "The page had expired",
-            "Raise `default_ttl`, or set the group's `stale_while_revalidate`. Set `bypass_cookies` before the application sends a longer `max-age`.",
+            "Raise `default_ttl` or the application's `max-age`, or set the group's `stale_while_revalidate`.",
         ),
         MissReason::Evicted => ("The page was evicted", "Raise the group's `capacity`."),
         MissReason::Purged => ("The page was purged", "If this is frequent, purge fewer pages at a time."),
@@ -152,9 +152,10 @@ pub(crate) fn explain_miss(reason: MissReason, names: &[&str]) -> (&'static str,
         ),
         MissReason::Cookie => (
             "The request has a cookie",
-            "Only you know whether a cookie is personal: this is a guess from the names. The application won't see an \
-             ignored cookie, so put any that changes the page in `bypass_cookies`. Do the same with an undecided one, \
-             unless you know that only scripts read it.",
+            "A cookie that no setting mentions may make a page personal, so its requests miss. These settings are a \
+             guess from the names. Put each undecided cookie that changes a page in `bypass_cookies`, and then set \
+             `ignore_cookies = [\"*\"]`, which hides all others from the application. Or have it send `s-maxage` with \
+             the pages that are the same for everyone.",
         ),
         MissReason::Authorization => (
             "The request has credentials",
@@ -174,16 +175,14 @@ pub(crate) fn explain_miss(reason: MissReason, names: &[&str]) -> (&'static str,
         }
         MissReason::NoCache => (
             "The response is stale at once",
-            "It says `no-cache` or `max-age=0`, or has expired. Pages for users who are logged in often do, and a \
-             lifetime would show them to everyone. Set `bypass_cookies` first, and only then give public pages a \
-             lifetime with `CDN-Cache-Control`.",
+            "It says `no-cache` or `max-age=0`, or has expired. Give the public pages a `max-age`, or a rule with \
+             `ttl`. Neither stores the page of a request with a cookie.",
         ),
         MissReason::NoLifetime => (
             "The response states no lifetime",
             "Set `default_ttl`, which covers only requests without cookies. Pages may then be this old, and one that \
              depends on the client's address or on a header outside its `Vary` reaches the wrong visitors: list those \
-             in `bypass_paths` or `bypass_headers`. If the application is to send `max-age` instead, set `bypass_cookies` first, or \
-             personal pages are shown to everyone.",
+             in `bypass_paths` or `bypass_headers`.",
         ),
         MissReason::Status => (
             "The status is not cached",

@@ -75,12 +75,12 @@ pub fn find_pages(
 
 fn describe(cache: &CacheLayer, value: &Value, show: impl Fn(&[u8]) -> String) -> Option<serde_json::Value> {
     let (label, parent) = read_label(value).unwrap_or_default();
-    let page = match LayerEntry::decode(&value.to_bytes())? {
+    let mut page = match LayerEntry::decode(&value.to_bytes())? {
         LayerEntry::Index(index) => return Some(json!({ "parent": parent, "index": index.number() })),
         LayerEntry::Response(page) if !is_invalidated_since(&cache.group, value, page.requested_at) => page,
         _ => return None,
     };
-    if !cache.site.all().any(|rule| cache.fit(rule, &page) == PageFit::Usable) {
+    if !cache.site.all().any(|rule| cache.fit(rule, &page) == PageFit::Usable && cache.adopt(rule, &mut page)) {
         return None;
     }
     let encoding = match page.coding {

@@ -5,7 +5,11 @@ use std::{ops::RangeInclusive, time::Duration};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header, request::Parts};
 use larder_net::headers::CacheControl;
 
-use super::{conditions::is_same_variable, filter::RequestFilter, stamp::Safeguards};
+use super::{
+    conditions::is_same_variable,
+    filter::RequestFilter,
+    stamp::{NO_COOKIES, Safeguards},
+};
 use crate::layer::{entry::KeyInput, rules::takes_rule_ttl};
 
 /// The headers by which the caches in front of this one decide whether to share a response.
@@ -72,7 +76,7 @@ impl RuleActions {
     pub(super) fn add_safeguards(&self, safeguards: &mut Safeguards) {
         let ignored = &self.filter.ignore_cookies;
         safeguards.add_each("ignore_cookies", ignored.names());
-        safeguards.add_if(ignored.has_catch_all, "ignore all cookies");
+        safeguards.add_if(ignored.has_catch_all, NO_COOKIES);
         safeguards.add_each("ignore_headers", &self.filter.ignore_headers);
         safeguards.add_each("vary", &self.vary);
         // No host is safer than another, so each counts as a safeguard of its own.

@@ -148,7 +148,7 @@ impl SiteRules {
         let conditions = &conditions.with_directories();
         let matcher = RequestMatcher::new(conditions, MatchWidth::Wide);
         let stamp = conditions.tells_clients_apart().then(|| conditions.stamp());
-        self.safeguards_of_bypasses.add_each("bypass", conditions.stamps_by_client().into_iter().map(u64::to_le_bytes));
+        self.safeguards_of_bypasses.add_bypass(conditions);
         self.bypasses.push(BypassRule { number, reason, matcher, actions, stamp });
     }
 

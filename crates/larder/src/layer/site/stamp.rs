@@ -7,7 +7,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use http::header::COOKIE;
 
+use super::conditions::RuleConditions;
 use crate::layer::entry::KeyInput;
 
 /// The length of a safeguard's hash. Only the operator chooses what is hashed.
@@ -15,6 +17,9 @@ const SAFEGUARD_LEN: usize = 4;
 
 /// The safeguard that a page has the tags from the headers of WordPress, Drupal and Magento.
 pub(super) const CMS_TAGS: &str = "purge_from";
+
+/// The safeguard that all cookies were removed from a page's request.
+pub(super) const NO_COOKIES: &str = "ignore all cookies";
 
 #[derive(Clone, PartialEq, Debug)]
 pub(in crate::layer) struct RuleStamp {
@@ -33,6 +38,16 @@ impl RuleStamp {
         let mut wanted = Safeguards::default();
         wanted.add_if(true, CMS_TAGS);
         self.has_all_safeguards_of(&Self::new(self.id, wanted))
+    }
+
+    /// Returns whether a setting has kept every cookie from the page's request.
+    pub(in crate::layer) fn rules_out_cookies(&self) -> bool {
+        let mut sufficient = Safeguards::default();
+        sufficient.add_if(true, NO_COOKIES);
+        sufficient.add_bypass(&RuleConditions { cookies: vec!["*".into()], ..RuleConditions::default() });
+        sufficient.add_bypass(&RuleConditions { headers: vec![(COOKIE, "*".into())], ..RuleConditions::default() });
+        let own = self.safeguards.as_deref().unwrap_or_default().as_chunks::<SAFEGUARD_LEN>().0;
+        own.iter().any(|safeguard| sufficient.0.contains(safeguard))
     }
 
     pub(in crate::layer) fn has_all_safeguards_of(&self, other: &Self) -> bool {
@@ -60,6 +75,10 @@ impl Safeguards {
             input.add(value.as_ref());
             self.0.insert((input.hash().prefix() as u32).to_be_bytes());
         }
+    }
+
+    pub(super) fn add_bypass(&mut self, conditions: &RuleConditions) {
+        self.add_each("bypass", conditions.stamps_by_client().into_iter().map(u64::to_le_bytes));
     }
 
     pub(super) fn add_if(&mut self, is_in_force: bool, name: &str) {

@@ -76,7 +76,8 @@ async fn ttl_replaces_the_lifetime_only_of_pages_that_cannot_be_personal() {
         ("authorization: a\nx-cache-control: public", 0),
         ("cookie: a=1", 0),
         ("cookie: a=1\nx-cache-control: max-age=5\nx-set-cookie: a=1", 0),
-        ("cookie: a=1\nx-cache-control: max-age=500", 100),
+        ("cookie: a=1\nx-cache-control: max-age=500", 0),
+        ("cookie: a=1\nx-cache-control: s-maxage=500", 100),
         ("x-status: 404", 0),
         ("x-status: 410\nx-cache-control: max-age=5", 0),
         ("x-status: 500", 1),
@@ -171,7 +172,7 @@ async fn page_for_clients_with_cookies_is_not_replaced_by_one_that_they_may_not_
         rules
     };
     let [lax, strict] = settled_proxies([rules(&["a"]), rules(&["a", "b"])]).await;
-    let anonymous = "GET /a\nx-cache-control: max-age=60";
+    let anonymous = "GET /a\nx-cache-control: s-maxage=60";
     let with_cookie = &*format!("{anonymous}\ncookie: b=1");
     assert_eq!(lax.send(with_cookie).await.run, Some(1));
     for _ in 0..3 {

@@ -124,7 +124,7 @@ async fn after_any_failure_the_stale_page_is_served_without_waiting_until_its_wi
 #[tokio::test(start_paused = true)]
 async fn refresh_that_turns_out_personal_ends_the_stale_page_and_is_not_shared() {
     let app = proxy().await;
-    app.send(&format!("{TAGGED}\nx-etag: \"v\"")).await;
+    app.send(&format!("{TAGGED}\nx-cache-control: public\nx-etag: \"v\"")).await;
     advance(SECOND * 11).await;
     assert!(!app.send("GET /a\ncookie: a\nx-set-cookie: b").await.headers.contains_key("set-cookie"));
     sleep(SECOND).await;

@@ -191,7 +191,7 @@ async fn responses_and_requests_that_cannot_be_shared_store_nothing() {
 #[tokio::test(start_paused = true)]
 async fn credentials_share_only_what_the_handler_allows() {
     let app = App::start(|cache| cache.default_ttl(SECOND * 60)).await;
-    app.expect(&[("GET /a", 1), ("GET /a\nauthorization: x", 2), ("GET /a\ncookie: x", 1)]).await;
+    app.expect(&[("GET /a", 1), ("GET /a\nauthorization: x", 2), ("GET /a", 1)]).await;
     app.expect(&[("GET /b\nauthorization: x\nx-cache-control: s-maxage=9", 3), ("GET /b\nauthorization: y", 3)]).await;
     let (anonymous, personal) = ("GET /c\nx-cache-control: ", "GET /c\nx-cache-control: \ncookie: x");
     app.expect(&[(personal, 4), (anonymous, 5), (personal, 6), (anonymous, 5)]).await;

@@ -50,7 +50,7 @@ async fn handler_sees_ignored_cookies_and_parameters_only_in_requests_that_bypas
         ("GET /nested/a?b&utm_a", 8, "/a?b -"),
         ("GET /nested/a?b", 8, "/a?b -"),
     ] {
-        let reply = app.send(&format!("{head}\n{FRESH}")).await;
+        let reply = app.send(&format!("{head}\nx-cache-control: s-maxage=60")).await;
         assert_eq!((reply.run, reply.headers["seen"].to_str().unwrap()), (Some(run), seen), "{head}");
     }
 }

@@ -2,6 +2,7 @@
 
 mod edits;
 mod layer_cluster;
+mod layer_cookies;
 mod layer_links;
 mod layer_page_rules;
 mod layer_reuse;

@@ -33,6 +33,7 @@ async fn each_miss_has_its_reason_in_the_header_the_log_and_the_metric() {
         ("no-store", &[("reply-cache-control", "no-store")]),
         ("no-cache", &[("reply-cache-control", "max-age=0")]),
         ("authorization", &[FRESH, ("authorization", "a")]),
+        ("cookie", &[FRESH, ("cookie", "a=1")]),
         ("vary", &[FRESH, ("reply-vary", "*")]),
         ("status", &[FRESH, ("status", "403")]),
         ("stream", &[FRESH, ("reply-content-type", "text/event-stream")]),
@@ -92,6 +93,27 @@ async fn suggested_settings_make_a_blog_cacheable_and_reveal_no_values() {
     repeat_until("hit", &node, "/", &[]).await;
     assert_eq!(reason(&node, "/?utm_medium=mail", &reader).await, "hit");
     assert_eq!(reason(&node, "/", &author).await, "bypass-cookie");
+}
+
+#[tokio::test]
+async fn suggested_settings_lead_a_site_with_max_age_to_hits() {
+    let site = Site::start().await;
+    let reader = [FRESH, ("cookie", "_ga=1; theme=dark")];
+    let user = [FRESH, ("cookie", "_ga=2; sessionid=a")];
+    let node = start_proxy(site.address, "[groups.pages]").await;
+    get(&node, "/a", &reader).await;
+    get(&node, "/a", &user).await;
+    let is_complete = |overview: &Value| overview["groups"][0]["misses"][0]["settings"][2].is_string();
+    let overview = wait_for_json(&node, "/v1/overview", is_complete).await;
+    let row = &overview["groups"][0]["misses"][0];
+    let suggested = [r#"bypass_cookies = ["sessionid"]"#, r#"ignore_cookies = ["_ga"]"#, r#"# undecided = ["theme"]"#];
+    assert_eq!(row["settings"], json!(suggested));
+    let for_the_rest = r#"ignore_cookies = ["*"]"#;
+    assert!(row["action"].as_str().unwrap().contains(for_the_rest), "{row}");
+
+    let node = start_proxy(site.address, &format!("{}\n{for_the_rest}", suggested[0])).await;
+    repeat_until("hit", &node, "/a", &reader).await;
+    assert_eq!(reason(&node, "/a", &user).await, "bypass-cookie");
 }
 
 #[tokio::test]

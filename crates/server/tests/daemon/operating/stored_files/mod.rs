@@ -3,12 +3,13 @@
 
 use std::{fs, path::Path};
 
+use axum::Router;
 use larder_testkit::{
     daemon::{Daemon, config_with_data},
-    http::client::{get_key, request, send_request},
-    loopback::ReservedPort,
+    http::client::{HttpResponse, get_key, request, send_request},
 };
 use tempfile::TempDir;
+use tokio::net::TcpListener;
 
 use crate::support::sink::{Sink, SinkMode};
 
@@ -47,21 +48,73 @@ async fn data_directory_of_every_release_opens_whole() {
     }
 }
 
-/// The proxy had served a page with a lifetime of decades to a client that accepts gzip. Where the release has rules,
+/// The settings under which the fixtures with several pages were written.
+const COOKIE_RULES: &str = "bypass_cookies = ['session']
+rules = [{ paths = ['/ignored'], ignore_cookies = ['*'] }, { paths = ['/keyed'], vary = ['Cookie'] }]";
+
+/// Starts a proxy on the data in `dir`. Its application answers every request with `new`.
+async fn start_proxy(dir: &TempDir, rules: &str) -> Daemon {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let upstream = listener.local_addr().unwrap();
+    let application = Router::new().fallback(async || ([("cache-control", "s-maxage=600")], "new"));
+    tokio::spawn(axum::serve(listener, application).into_future());
+    let proxy = format!("[proxy]\nlisten = '127.0.0.1:0'\nupstream = 'http://{upstream}'\n{rules}");
+    Daemon::start(&config_with_data(dir.path(), &format!("{proxy}\n[groups.pages]\nwarm_restart = true"))).await
+}
+
+async fn get_page(daemon: &Daemon, path: &str, headers: &[(&str, &str)]) -> HttpResponse {
+    let headers = [&[("host", "larder")], headers].concat();
+    send_request(daemon.proxy_address.unwrap(), request(http::Method::GET, path, &headers, "")).await.unwrap()
+}
+
+async fn assert_served_in_both_encodings(daemon: &Daemon, path: &str, headers: &[(&str, &str)]) {
+    assert_eq!(get_page(daemon, path, headers).await.text(), "<p>A page.</p>\n".repeat(200), "{path}");
+    let compressed = get_page(daemon, path, &[headers, &[("accept-encoding", "gzip")]].concat()).await;
+    assert_eq!(compressed.header("content-encoding"), "gzip", "{path}");
+}
+
+async fn assert_retired(daemon: &Daemon, path: &str) {
+    let response = get_page(daemon, path, &[]).await;
+    let status = response.header("cache-status");
+    assert!(response.text() == "new" && status.contains("rules-changed"), "{path}: {status}");
+}
+
+/// The proxy had served a page with a `max-age` of decades to a client that accepts gzip. Where the release has rules,
 /// the page bears the stamp of one.
 #[tokio::test]
-async fn compressed_page_in_a_snapshot_is_served_in_both_encodings() {
-    let rule = "bypass_cookies = ['session']\n[[proxy.rules]]\npaths = ['/page']\nignore_cookies = ['theme']\n";
+async fn page_of_every_earlier_format_is_read_and_retired_if_it_may_be_personal() {
+    let rule = "bypass_cookies = ['session']\n[[proxy.rules]]\npaths = ['/page']\nignore_cookies = ['theme']";
     for (release, rules) in [("ed62ee17", ""), ("3deaf58a", rule), ("0.1.1", rule)] {
-        let (dir, upstream) = (copy_of(&format!("{release}-pages")), ReservedPort::reserve());
-        let proxy = format!("[proxy]\nlisten = '127.0.0.1:0'\nupstream = 'http://{}'\n{rules}", upstream.address());
-        let daemon =
-            Daemon::start(&config_with_data(dir.path(), &format!("{proxy}[groups.pages]\nwarm_restart = true"))).await;
-        let get = async |encoding| {
-            let page = request(http::Method::GET, "/page", &[("host", "larder"), ("accept-encoding", encoding)], "");
-            send_request(daemon.proxy_address.unwrap(), page).await.unwrap()
-        };
-        assert_eq!(get("identity").await.text(), "<p>A page.</p>\n".repeat(200), "{release}");
-        assert_eq!(get("gzip").await.header("content-encoding"), "gzip", "{release}");
+        let dir = copy_of(&format!("{release}-pages"));
+        assert_retired(&start_proxy(&dir, rules).await, "/page").await;
     }
+}
+
+/// Each page was compressed for a client with the cookie `user=a`. The pages `/ignored` and `/keyed` have a `max-age`,
+/// and the others are named after their headers.
+#[tokio::test]
+async fn only_the_pages_that_may_have_been_rendered_for_a_cookie_are_retired() {
+    let dir = copy_of("0.1.1-cookies");
+    let daemon = start_proxy(&dir, COOKIE_RULES).await;
+    for path in ["/max-age", "/public", "/expires"] {
+        assert_retired(&daemon, path).await;
+    }
+    for path in ["/s-maxage", "/cdn", "/vary", "/ignored", "/keyed"] {
+        assert_served_in_both_encodings(&daemon, path, &[("cookie", "user=a")]).await;
+    }
+}
+
+/// These are the same pages, but the first three were rendered for a client without cookies.
+#[tokio::test]
+async fn pages_that_record_their_rule_for_cookies_are_served() {
+    let dir = copy_of("0.2.0-pages");
+    let daemon = start_proxy(&dir, COOKIE_RULES).await;
+    let cookie = [("cookie", "user=a")];
+    for path in ["/max-age", "/public", "/expires"] {
+        assert_served_in_both_encodings(&daemon, path, &[]).await;
+    }
+    for path in ["/public", "/s-maxage", "/cdn", "/vary", "/ignored", "/keyed"] {
+        assert_served_in_both_encodings(&daemon, path, &cookie).await;
+    }
+    assert_eq!(get_page(&daemon, "/max-age", &cookie).await.text(), "new");
 }
