@@ -1,5 +1,6 @@
 //! The table `[proxy]`, and the group that it implies.
 
+mod mistakes;
 mod page_rules;
 mod patterns;
 
@@ -79,7 +80,7 @@ section! {
         /// `bypass_cookies`.
         bypass_headers: Vec<String> = HEADER_CONDITIONS, Default("[]"), live;
         /// Whether `public` or `must-revalidate` is enough to store the response to a request with `Authorization`, as
-        /// in RFC 9111. Clients without credentials then get that response too.
+        /// in RFC 9111. Clients without credentials then get that response too. It does not extend to cookies.
         share_authorized: bool = Boolean, Default("false"), live;
         /// The site's languages, such as `en` or `pt-BR`, the default first. In a cacheable request, `Accept-Language`
         /// is replaced by the one that suits the client best.
@@ -156,7 +157,9 @@ impl ProxyConfig {
                 )
             }),
         ];
-        warnings.into_iter().flatten().chain(self.rule_warnings()).collect()
+        let doubtful = self.rule_mistakes().into_iter().filter(|mistake| !mistake.is_error);
+        let of_rules = doubtful.map(|mistake| format!("{}: {}", mistake.key, mistake.advice));
+        warnings.into_iter().flatten().chain(of_rules).collect()
     }
 
     /// Returns the application's Unix socket, unless it has a URL.

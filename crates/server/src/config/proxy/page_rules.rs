@@ -3,13 +3,13 @@
 use std::{collections::BTreeMap, str::FromStr, time::Duration};
 
 use http::HeaderMap;
-use larder::internal::{RequestFilter, RuleActions, RuleConditions, SiteRules, matches_pattern};
+use larder::internal::{RequestFilter, RuleActions, RuleConditions, SiteRules};
 
 use super::{
     ProxyConfig,
     patterns::{
-        self, HEADER_CONDITIONS, HEADERS, HIDDEN_HEADERS, HOSTS, IGNORED_HEADERS, NAMES, PARAMETERS, PATHS,
-        PATTERNS_MAX, SET_HEADERS, STATUS, UPSTREAM_HOST, header_condition, statuses,
+        HEADER_CONDITIONS, HEADERS, HIDDEN_HEADERS, HOSTS, IGNORED_HEADERS, NAMES, PARAMETERS, PATHS, PATTERNS_MAX,
+        SET_HEADERS, STATUS, UPSTREAM_HOST, header_condition, statuses,
     },
 };
 use crate::config::{
@@ -81,7 +81,7 @@ section! {
 }
 
 impl PageRuleConfig {
-    fn lists_of_conditions(&self) -> [(&'static str, &Option<Vec<String>>); 5] {
+    pub(super) fn lists_of_conditions(&self) -> [(&'static str, &Option<Vec<String>>); 5] {
         let Self { paths, hosts, query, headers, cookies, .. } = self;
         [("paths", paths), ("hosts", hosts), ("query", query), ("headers", headers), ("cookies", cookies)]
     }
@@ -120,20 +120,6 @@ impl PageRuleConfig {
         } else {
             None
         }
-    }
-
-    /// Returns whether this rule matches all requests for the pattern `path` that a `later` rule does.
-    fn covers(&self, later: &Self, path: &str) -> bool {
-        let has = |patterns: &[String], text: &str| patterns.iter().any(|pattern| matches_pattern(pattern, text));
-        let is_wider = |own: &Option<Vec<String>>, other: &Option<Vec<String>>| match (own, other) {
-            (Some(own), Some(other)) => other.iter().all(|text| has(own, text)),
-            (own, _) => own.is_none(),
-        };
-        !self.except_paths.iter().any(|exception| may_overlap(exception, path))
-            && self.paths.as_ref().is_none_or(|paths| has(paths, path))
-            && is_wider(&self.hosts, &later.hosts)
-            && is_wider(&self.query, &later.query)
-            && is_wider(&self.headers, &later.headers)
     }
 
     fn conditions(&self) -> RuleConditions {
@@ -209,63 +195,6 @@ impl ProxyConfig {
             ..RuleActions::default()
         }
     }
-
-    /// Warns of the patterns and the rules that will probably never match.
-    pub(super) fn rule_warnings(&self) -> Vec<String> {
-        let mut warnings = patterns::warnings("proxy.bypass_cookies", &self.bypass_cookies);
-        warnings.extend(patterns::warnings("proxy.bypass_paths", &self.bypass_paths));
-        warnings.extend(patterns::warnings("proxy.ignore_cookies", &self.ignore_cookies));
-        warnings.extend(patterns::warnings("proxy.ignore_query", &self.ignore_query));
-        warnings.extend(patterns::warnings("proxy.bypass_headers", &self.bypass_headers));
-        for (index, rule) in self.rules.iter().enumerate() {
-            let RuleConditions { paths, except_paths, hosts, query, cookies, .. } = &rule.conditions();
-            for (key, list) in [
-                ("paths", paths),
-                ("except_paths", except_paths),
-                ("hosts", hosts),
-                ("query", query),
-                ("cookies", cookies),
-                ("headers", &rule.headers.clone().unwrap_or_default()),
-                ("ignore_cookies", &rule.ignore_cookies),
-                ("ignore_query", &rule.ignore_query),
-            ] {
-                warnings.extend(patterns::warnings(&format!("proxy.rules[{index}].{key}"), list));
-            }
-            if rule.bypass {
-                continue;
-            }
-            warnings.extend(self.hidden_rule_warning(index));
-            let is_catch_all =
-                except_paths.is_empty() && rule.lists_of_conditions().iter().all(|(_, list)| list.is_none());
-            let ignores_all_cookies = rule.ignore_cookies.iter().any(|pattern| pattern == "*");
-            if is_catch_all && ignores_all_cookies && !self.bypass_cookies.is_empty() {
-                warnings.push(format!(
-                    "proxy.rules[{index}].ignore_cookies overrides bypass_cookies for the whole site, so nobody can \
-                     stay logged in: move it to [proxy]"
-                ));
-            }
-        }
-        warnings
-    }
-
-    /// Warns if an earlier rule takes all requests for one of the paths of this one.
-    fn hidden_rule_warning(&self, index: usize) -> Option<String> {
-        let rule = &self.rules[index];
-        let paths = rule.paths.clone().unwrap_or_else(|| vec!["*".to_owned()]);
-        paths.iter().find_map(|path| {
-            let first = self.rules[..index].iter().position(|earlier| !earlier.bypass && earlier.covers(rule, path))?;
-            Some(format!(
-                "proxy.rules[{index}] never applies to {path:?}, because only the first matching rule does: put it \
-                 before proxy.rules[{first}]"
-            ))
-        })
-    }
-}
-
-/// Returns `false` if no text matches both patterns, as far as their starts show.
-fn may_overlap(one: &str, other: &str) -> bool {
-    let [one, other] = [one, other].map(|pattern| pattern.split('*').next().unwrap_or_default());
-    one.starts_with(other) || other.starts_with(one)
 }
 
 /// Converts texts that their keys have already validated.
@@ -305,34 +234,5 @@ impl ValueKind for PageRuleTable {
 
     fn show(&self, value: &Value) -> toml::Value {
         KEYS.show(value)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use crate::config::Settings;
-
-    #[test]
-    fn protections_that_can_never_match_are_warned_of() {
-        let rules = |first: &str, second: &str| format!("rules = [{{ {first} }}, {{ {second}, vary = ['X-User'] }}]");
-        let me = "paths = ['/a', '/api/me*']";
-        for (settings, expected) in [
-            ("bypass_cookies = ['logged_in_']".to_owned(), Some("write \"logged_in_*\"")),
-            ("rules = [{ hosts = ['.example.com'], bypass = true }]".to_owned(), Some("write \"*.example.com\"")),
-            ("bypass_cookies = ['logged_in_*']\nbypass_paths = ['/account/']".to_owned(), None),
-            (rules("paths = ['/api/*']", me), Some("rules[1] never applies to \"/api/me*\"")),
-            (rules("ttl = '1m'", "hosts = ['a']"), Some("put it before proxy.rules[0]")),
-            (rules("hosts = ['*.a']", "hosts = ['b.a']"), Some("put it before proxy.rules[0]")),
-            (rules("paths = ['/api/*'], except_paths = ['/api/health']", me), Some("never applies")),
-            (rules("paths = ['/api/me']", me), None),
-            (rules("paths = ['/api/*'], hosts = ['a']", me), None),
-            (rules("paths = ['/api/*'], except_paths = ['/api/me*']", me), None),
-            (rules("paths = ['/api/*'], bypass = true", me), None),
-        ] {
-            let text = format!("[proxy]\nlisten = '127.0.0.1:80'\nupstream = 'http://app'\n{settings}");
-            let warnings = Settings::parse(&text, &[]).unwrap().proxy.rule_warnings();
-            assert_eq!(warnings.len(), usize::from(expected.is_some()), "{settings}: {warnings:?}");
-            assert!(warnings.iter().zip(expected).all(|(warning, part)| warning.contains(part)), "{warnings:?}");
-        }
     }
 }

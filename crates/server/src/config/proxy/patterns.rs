@@ -1,4 +1,4 @@
-//! The values of the proxy's lists, and the warning about a pattern that can hardly match what its author meant.
+//! The values of the proxy's lists, and the advice on a pattern that can hardly match what its author meant.
 
 use std::ops::RangeInclusive;
 
@@ -117,8 +117,8 @@ pub(super) fn statuses(text: &str) -> Option<RangeInclusive<u16>> {
     (first >= 200 && last <= 599).then_some(first..=last)
 }
 
-/// Warns of each pattern of the setting `key` that looks like something else. Such a bypass would leak silently.
-pub(super) fn warnings(key: &str, patterns: &[String]) -> Vec<String> {
+/// Returns what to write instead of each pattern that looks like something else. `key` is the last part of its key.
+pub(super) fn doubts(key: &str, patterns: &[String]) -> Vec<String> {
     let is_path = key.ends_with("paths");
     let signs: &[&str] = if is_path {
         &SIGNS_IN_PATHS
@@ -136,24 +136,24 @@ pub(super) fn warnings(key: &str, patterns: &[String]) -> Vec<String> {
         let has_sign = pattern.ends_with(['$', ',', ' ']) || signs.iter().any(|sign| pattern.contains(sign));
         has_stray_bracket || has_class || has_dot_star || has_sign
     };
-    let escape = if is_path { ", and percent-encode a sign that is part of the path" } else { "" };
-    let warn = |pattern| {
-        format!(
-            "{key}: {pattern:?} looks like a regular expression or a mistyped list, and may never match: write each \
-             pattern as an element of its own, with * for any text{escape}"
-        )
-    };
-    let mut warnings = Vec::from_iter(patterns.iter().filter(is_doubtful).map(warn));
-    for pattern in patterns {
-        let warn = |meant| format!("{key}: {pattern:?} may never match: write {meant:?}");
-        warnings.extend(meant_pattern(key, pattern).map(warn));
+    let escape =
+        if is_path { "percent-encode a sign that is part of the path" } else { "for a sign that is meant literally" };
+    let mut doubts = Vec::new();
+    for pattern in patterns.iter().filter(is_doubtful) {
+        doubts.push(format!(
+            "{pattern:?} looks like a regular expression or a mistyped list, and may never match: write each pattern \
+             as an element of its own, with * for any text, and {escape}"
+        ));
     }
-    warnings
+    for pattern in patterns {
+        doubts.extend(meant_pattern(key, pattern).map(|meant| format!("{pattern:?} may never match: write {meant:?}")));
+    }
+    doubts
 }
 
 /// Corrects a pattern that was copied from nginx or VCL, where it would also match a part of a name.
 fn meant_pattern(key: &str, pattern: &str) -> Option<String> {
-    match key.rsplit('.').next()? {
+    match key {
         "headers" | "bypass_headers" => meant_header(pattern),
         "cookies" | "bypass_cookies" => pattern.ends_with(['_', '-']).then(|| format!("{pattern}*")),
         "hosts" => pattern.starts_with('.').then(|| format!("*{pattern}")),

@@ -1,7 +1,7 @@
 //! The rules of `[proxy]`.
 
 use super::RuleChecker;
-use crate::config::{Discovery, OriginConfig, Settings, Transport};
+use crate::config::{Discovery, OriginConfig, Settings, Transport, document::Value, error::Location};
 
 impl RuleChecker<'_> {
     pub(super) fn check_proxy(&mut self) {
@@ -38,6 +38,18 @@ impl RuleChecker<'_> {
         if has_origin || redis.serves(&proxy.group) {
             let (group, other_use) = (&proxy.group, if has_origin { "has an origin" } else { "serves Redis clients" });
             self.report("proxy.group", format!("the group {group:?} {other_use}: give the proxy a group of its own"));
+        }
+        for mistake in proxy.rule_mistakes().into_iter().filter(|mistake| mistake.is_error) {
+            let of_rule = mistake.rule.and_then(|index| self.location_of_rule(index));
+            let location = of_rule.unwrap_or_else(|| self.document.location_of(&mistake.key));
+            self.violations.add(location, mistake.key, mistake.advice);
+        }
+    }
+
+    fn location_of_rule(&self, index: usize) -> Option<Location> {
+        match &self.document.get("proxy.rules")?.value {
+            Value::Array(tables) => Some(tables.get(index)?.location),
+            _ => None,
         }
     }
 }

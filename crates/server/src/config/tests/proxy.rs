@@ -62,26 +62,79 @@ fn each_mistake_in_the_proxy_table_is_reported_once() {
     }
 }
 
+/// Returns the errors in some keys of `[proxy]`, or else the warnings.
+fn findings(keys: &str) -> Result<String, String> {
+    let text = format!("[proxy]\nlisten = '127.0.0.1:80'\nupstream = 'http://app'\n{keys}");
+    Settings::parse(&text, &[]).map(|settings| settings.warnings().concat()).map_err(|errors| errors.to_string())
+}
+
 #[test]
-fn patterns_and_rules_that_can_hardly_match_draw_a_warning() {
-    let warns = |line: String| !Settings::parse(&format!("{PROXY}proxy.{line}"), &[]).unwrap().warnings().is_empty();
+fn pattern_that_can_hardly_match_is_an_error_in_a_bypass() {
     for (key, doubtful, ordinary) in [
         ("bypass_cookies", "[a b] [id] SESS[a-z0-9]+ [sS]ession my[tT]oken user_.* id$", ".AspNetCore.* user[id] *"),
         ("bypass_paths", "/account/.* /a/*,/b /a$ /user/[0-9]+ /user/:id", "/index.* /c++/* /wiki/A_(b) /%2E*"),
     ] {
         for (patterns, expected) in [(doubtful, true), (ordinary, false)] {
             for pattern in patterns.split(' ') {
-                assert_eq!(warns(format!("{key} = ['{pattern}']")), expected, "{pattern}");
+                assert_eq!(findings(&format!("{key} = ['{pattern}']")).is_err(), expected, "{pattern}");
             }
         }
     }
-    assert!(warns("rules = [{ paths = ['/a/.+'], bypass = true }]".into()));
     for pattern in ["Authorization: Bearer .+", "Authorization: Bearer", "req.http.X-API-Key", "X-API-Key: .*"] {
-        assert!(warns(format!("bypass_headers = ['{pattern}']")), "{pattern}");
+        assert!(findings(&format!("bypass_headers = ['{pattern}']")).is_err(), "{pattern}");
     }
-    assert!(!warns("bypass_headers = ['Authorization', 'Authorization: Bearer *', 'X-Preview: 1']".into()));
-    assert!(warns("bypass_cookies = ['a']\nproxy.rules = [{ ignore_cookies = ['*'] }]".into()));
-    assert!(warns("rules = [{ ttl = '1m' }, { paths = ['/a'], ttl = '1h' }]".into()));
+    let ordinary = "bypass_headers = ['Authorization', 'Authorization: Bearer *', 'X-Preview: 1']";
+    assert_eq!(findings(ordinary), Ok(String::new()));
+}
+
+fn two_rules(first: &str, second: &str) -> String {
+    format!("[[proxy.rules]]\n{first}\n[[proxy.rules]]\n{second}")
+}
+
+#[test]
+fn protection_that_can_never_apply_is_an_error() {
+    let me = "paths = ['/a', '/api/me*']\nvary = ['X-User']";
+    let cart = "paths = ['/shop/*']\ncookies = ['cart']\nbypass = true";
+    for (keys, expected) in [
+        ("bypass_cookies = ['logged_in_']".to_owned(), "line 4: proxy.bypass_cookies: \"logged_in_\" may never match"),
+        ("rules = [{ hosts = ['.example.com'], bypass = true }]".into(), "write \"*.example.com\""),
+        ("rules = [{ paths = ['/a/.+'], bypass = true }]".into(), "proxy.rules[0].paths: "),
+        ("rules = [{ paths = ['/a/.+'], vary = ['X-User'] }]".into(), "proxy.rules[0].paths: "),
+        ("rules = [{ except_paths = ['/a/.+'], ttl = '1m' }]".into(), "proxy.rules[0].except_paths: "),
+        (two_rules("paths = ['/api/*']", me), "line 6: proxy.rules[1]: this rule never applies to \"/api/me*\""),
+        (two_rules("paths = ['/api/*']\nexcept_paths = ['/api/health']", me), "never applies"),
+        (two_rules("hosts = ['*.a']", "hosts = ['b.a']\nvary = ['X-User']"), "put it before proxy.rules[0]"),
+        (two_rules("ttl = '1m'", "headers = ['X-User']"), "put it before proxy.rules[0]"),
+        (two_rules("ttl = '1m'", "paths = ['/a']\nttl = '0s'"), "put it before proxy.rules[0]"),
+        (two_rules("paths = ['/shop/*']\nignore_cookies = ['*']", cart), "rules[0].ignore_cookies overrides it"),
+        (two_rules(cart, "ignore_cookies = ['ca*']"), "rules[1].ignore_cookies overrides it"),
+        ("bypass_cookies = ['a']\nrules = [{ ignore_cookies = ['*'] }]".into(), "move that list to [proxy]"),
+    ] {
+        let errors = findings(&keys).unwrap_err();
+        assert!(errors.contains(expected) && errors.lines().count() == 1, "{keys}: {errors}");
+    }
+}
+
+#[test]
+fn mistake_that_cannot_leak_a_page_is_at_most_a_warning() {
+    let me = "paths = ['/a', '/api/me*']\nvary = ['X-User']";
+    let with_session = |rules: String| format!("bypass_cookies = ['session']\n{rules}");
+    for (keys, expected) in [
+        ("ignore_query = ['utm_.*']".to_owned(), "proxy.ignore_query: "),
+        ("rules = [{ paths = ['/a/.+'], ttl = '1m' }]".into(), "proxy.rules[0].paths: "),
+        (two_rules("ttl = '1m'", "paths = ['/a']\nttl = '1h'"), "never applies"),
+        (two_rules("vary = ['x-user']", me), "never applies"),
+        ("bypass_cookies = ['logged_in_*']\nbypass_paths = ['/account/']".into(), ""),
+        (two_rules("paths = ['/api/me']", me), ""),
+        (two_rules("paths = ['/api/*']\nhosts = ['a']", me), ""),
+        (two_rules("paths = ['/api/*']\nexcept_paths = ['/api/me*']", me), ""),
+        (two_rules("paths = ['/api/*']\nbypass = true", me), ""),
+        (with_session(two_rules("paths = ['*.css']\nignore_cookies = ['*']", "ttl = '1m'")), ""),
+        (with_session(two_rules("paths = ['/account/*']", "ignore_cookies = ['*']")), ""),
+    ] {
+        let warnings = findings(&keys).unwrap();
+        assert!(warnings.contains(expected) && warnings.is_empty() == expected.is_empty(), "{keys}: {warnings}");
+    }
 }
 
 #[test]

@@ -21,7 +21,7 @@ upstream_host   = "files.internal"
 set_headers     = { "Access-Control-Allow-Origin" = "*", "Cache-Control" = "public, max-age=9" }
 
 [[proxy.rules]]
-headers = ["X-API-Key", "User-Agent: *monitor*", "X-Token: .*"]
+headers = ["X-API-Key", "User-Agent: *monitor*", "X-Token: *"]
 bypass  = true
 
 [[proxy.rules]]
@@ -127,6 +127,28 @@ async fn reload_drops_only_the_pages_that_the_new_rules_may_forbid() {
         assert_eq!(reload(unrelated).await["changed"], json!([]));
     }
     assert!(get(&node, "/a", &client).await.header("cache-status").ends_with("bypass-header"));
+}
+
+#[tokio::test]
+async fn mistaken_bypass_or_hidden_vary_neither_starts_nor_reloads() {
+    let site = Site::start().await;
+    let config = |rest: &str| format!("{FREE_PORTS}{}", table(site.address, rest));
+    let node = Daemon::start(&config("bypass_paths = ['/account/*']")).await;
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("larder.toml");
+    for (mistake, advice) in [
+        ("bypass_paths = ['/account/.+']", "looks like a regular expression"),
+        ("rules = [{ ttl = '1m' }, { paths = ['/account/*'], vary = ['X-User'] }]", "put it before proxy.rules[0]"),
+    ] {
+        node.rewrite_config(&config(mistake));
+        let refusal = node.post_admin("/v1/reload").await;
+        assert!(refusal.status == 400 && refusal.text().contains(advice), "{refusal:?}");
+        assert!(get(&node, "/account/a", &[FRESH]).await.header("cache-status").ends_with("bypass-path"));
+
+        std::fs::write(&file, config(mistake)).unwrap();
+        let output = run_larder(&["serve", "--config", file.to_str().unwrap()]).await;
+        assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains(advice), "{output:?}");
+    }
 }
 
 #[tokio::test]
