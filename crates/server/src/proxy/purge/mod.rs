@@ -85,8 +85,8 @@ impl ProxyConnection {
 
 impl Proxy {
     /// Carries out a client's purge, and counts its result.
-    async fn purge(self: Arc<Self>, mut purge: Purge) -> PurgeResult {
-        let unknown_host = self.check_host(&mut purge).err();
+    async fn purge(self: Arc<Self>, purge: Purge) -> PurgeResult {
+        let unknown_host = self.check_host(&purge).err();
         let (mut result, mut cause) = if let Some((node, layer)) = self.cache() {
             let waiting = self.purges.try_acquire();
             purge.run(node, &layer, if waiting.is_ok() { PURGE_TIMEOUT } else { Duration::ZERO }).await
@@ -106,13 +106,11 @@ impl Proxy {
         Some((self.node.get()?, self.settings().layer.clone()?))
     }
 
-    /// Fails if a purge names a host that probably has no pages. Drupal's purge of a site whose name it does not know
-    /// becomes a purge of everything.
-    fn check_host(&self, purge: &mut Purge) -> Result<(), String> {
+    /// Fails if a purge names a host that probably has no pages.
+    fn check_host(&self, purge: &Purge) -> Result<(), String> {
         let hosts = forwarded_hosts(&purge.request);
         let is_nameless = hosts == [DRUPAL_DEFAULT_HOST];
         match &purge.scope {
-            PurgeScope::Prefix(prefix) if is_nameless && prefix == "/" => purge.scope = PurgeScope::Everything,
             PurgeScope::Tags(_) | PurgeScope::Everything => {}
             _ if self.visited_hosts.has_any(&hosts) => {}
             _ if !is_nameless && !self.visited_hosts.lacks_all(&hosts) => {}

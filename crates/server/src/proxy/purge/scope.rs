@@ -81,6 +81,8 @@ impl PurgeScope {
         let start = open_ends.into_iter().find_map(|end| pattern.strip_suffix(end)).unwrap_or(pattern);
         match start.strip_suffix('$') {
             Some(page) => literal(page).map(Self::Page),
+            // Drupal names the host of the editor who has asked for this, which need not be the one that visitors use.
+            None if start == "/" => Some(Self::Everything),
             None => literal(start).filter(|prefix| prefix.ends_with('/')).map(Self::Prefix),
         }
     }
@@ -134,7 +136,7 @@ mod tests {
             ("PURGE /wiki/A*_(search)", Page("/wiki/A*_(search)".into())),
             ("PURGE /a\\.xml$\nx-purge-method: regex", Page("/a.xml".into())),
             ("PURGE /v1.2/.*\nx-purge-method: regex", Prefix("/v1.2/".into())),
-            ("PURGE /.*", Prefix("/".into())),
+            ("PURGE /.*", Everything),
             ("BAN /report(1).pdf?f[0]=a", Page("/report(1).pdf?f[0]=a".into())),
             ("BAN /news/*", Prefix("/news/".into())),
             ("PURGE /\nx-purge-method: tags\nx-cache-tags-pattern: p-12|home", tags("p-12 home")),

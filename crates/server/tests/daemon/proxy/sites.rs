@@ -47,6 +47,8 @@ async fn plugins_purge_both_schemes_on_all_nodes_and_a_refused_pattern_is_a_prob
     let page = [FRESH, ("x-forwarded-proto", "https"), ("reply-x-cache-tags", "p-1,home")];
     let first = get(&nodes[0], "/blog/a", &page).await;
     assert!(!first.headers.contains_key("x-cache-tags") && !first.text().contains("via"));
+    // The editors' host has cached pages too.
+    get(&nodes[0], "http://editor/logo", &[FRESH]).await;
     for (method, target, header, status, is_purged) in [
         ("PURGE", "http://larder/blog/a", ("user-agent", "MediaWiki"), 200, true),
         ("PURGE", "/blog/a?utm_id=1", ("x-purge-method", "default"), 200, true),
@@ -54,6 +56,7 @@ async fn plugins_purge_both_schemes_on_all_nodes_and_a_refused_pattern_is_a_prob
         ("BAN", "http://cache/tags", ("cache-tags", "p-2 home"), 200, true),
         ("PURGE", "http://cache/", ("x-magento-tags-pattern", ".*"), 200, true),
         ("BAN", "http://default/.*", ("user-agent", "Drupal"), 200, true),
+        ("BAN", "http://editor/.*", ("user-agent", "Drupal"), 200, true),
         ("PURGE", "/shop/.*", ("x-purge-method", "regex"), 200, false),
         ("PURGE", "/blog/a", ("x-forwarded-for", "192.0.2.1"), 403, false),
         ("PURGE", "/blog/(a|b)", ("x-purge-method", "regex"), 400, false),
@@ -66,7 +69,7 @@ async fn plugins_purge_both_schemes_on_all_nodes_and_a_refused_pattern_is_a_prob
         assert_eq!(site.request_count() - before, usize::from(is_purged), "{target}");
     }
     wait_for_detail(&nodes[0], "purges", "/blog/(a|b)").await;
-    assert_eq!(nodes[0].get_admin("/metrics").await.sample(r#"larder_proxy_purges_total{result="ok"}"#), 7);
+    assert_eq!(nodes[0].get_admin("/metrics").await.sample(r#"larder_proxy_purges_total{result="ok"}"#), 8);
 }
 
 #[tokio::test]
