@@ -454,7 +454,7 @@ async fn restored_entry_without_a_ttl_gets_one_only_in_a_group_with_an_origin() 
     let (node, plain) = machine.start().await;
     let group = open(loaded(&node, "new"));
     assert_eq!(text(&group, "k").await.unwrap(), "old");
-    machine.clock.0.fetch_add(5 * 60_000, Relaxed);
+    machine.pass(5 * MINUTE);
     assert_eq!(text(&group, "k").await.unwrap(), "new");
     assert_eq!(text(&plain, "k").await.unwrap(), "put");
 }

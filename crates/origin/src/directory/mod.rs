@@ -128,6 +128,10 @@ impl Loader for DirectoryOrigin {
     fn definition(&self) -> Option<String> {
         Some(self.definition.clone())
     }
+
+    fn source_id(&self, _salt: u64) -> Option<Vec<u8>> {
+        Some(self.root.as_os_str().as_encoded_bytes().into())
+    }
 }
 
 /// Returns whether `key` is a canonical relative path. Keys like `a//b` and `a/./b` are rejected because they would

@@ -7,7 +7,7 @@ mod name;
 mod open;
 mod store;
 
-use std::{io, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, io, path::PathBuf, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, future::BoxFuture, stream::BoxStream};
@@ -27,7 +27,7 @@ use self::{
 };
 use crate::{
     ConfigError,
-    definition::Definition,
+    definition::{Definition, Source},
     directory::is_valid_path,
     http::{check_not_found_statuses, reserved::may_have_parent_segment},
     too_large,
@@ -175,6 +175,7 @@ pub struct ObjectOrigin {
     /// The bucket or host, for the log.
     address: Option<Box<str>>,
     definition: String,
+    source: Source,
 }
 
 impl ObjectOrigin {
@@ -188,6 +189,7 @@ impl ObjectOrigin {
         check_not_found_statuses(&not_found_statuses)?;
         let opened = open::open(&url, &options, TrustRoots::Load(ca_file.as_deref()))?;
         let OpenedStore { store, base, naming, directory, files, has_conditional_put, resolves_paths } = opened;
+        let source = source_of(&url, &options);
         let url = url::Url::parse(&url).ok();
         let address = url.as_ref().and_then(|url| url.host_str().map(Box::from));
         // In the URL of a cloud's store, the host names the bucket or the account.
@@ -212,6 +214,7 @@ impl ObjectOrigin {
             not_found_statuses,
             address,
             definition,
+            source,
         })
     }
 
@@ -318,6 +321,13 @@ impl std::fmt::Debug for ObjectOrigin {
     }
 }
 
+/// Identifies the store and the credentials. The options of the HTTP client, such as its timeouts, change no value.
+fn source_of(url: &str, options: &[(String, String)]) -> Source {
+    let options = options.iter().filter(|(name, _)| name.parse::<object_store::ClientConfigKey>().is_err());
+    let options = BTreeSet::from_iter(options.map(|(name, value)| format!("{name}={value}")));
+    Definition::of(url).with("option", options).into_source()
+}
+
 impl Loader for ObjectOrigin {
     fn address(&self) -> Option<&str> {
         self.address.as_deref()
@@ -325,6 +335,10 @@ impl Loader for ObjectOrigin {
 
     fn definition(&self) -> Option<String> {
         Some(self.definition.clone())
+    }
+
+    fn source_id(&self, salt: u64) -> Option<Vec<u8>> {
+        Some(self.source.id(salt))
     }
 
     fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {

@@ -278,6 +278,7 @@ pub struct PostgresOrigin {
     reads_back: bool,
     address: Box<str>,
     definition: String,
+    source: String,
 }
 
 impl PostgresOrigin {
@@ -297,6 +298,7 @@ impl PostgresOrigin {
             .with("options", login.and_then(|login| login.get_options()));
         Ok(Self {
             definition: definition.into_text(),
+            source: servers::identify(&target),
             reads_back,
             address: servers::describe(&target),
             pool: PostgresPool::new(PostgresServers::new(target, tls), sql.clone(), connections_max),
@@ -364,6 +366,10 @@ impl Loader for PostgresOrigin {
 
     fn definition(&self) -> Option<String> {
         Some(self.definition.clone())
+    }
+
+    fn source_id(&self, _salt: u64) -> Option<Vec<u8>> {
+        Some(self.source.clone().into_bytes())
     }
 
     fn address(&self) -> Option<&str> {

@@ -166,6 +166,14 @@ pub(super) fn describe(target: &PostgresUrl) -> Box<str> {
     target.hosts.iter().map(describe).collect::<Vec<_>>().join(",").into()
 }
 
+/// Identifies the servers, in whatever order the URL lists them.
+pub(super) fn identify(target: &PostgresUrl) -> String {
+    let identify = |host: &Config| format!("{:?} {:?} {:?}", host.get_hosts(), host.get_hostaddrs(), host.get_ports());
+    let mut hosts = Vec::from_iter(target.hosts.iter().map(identify));
+    hosts.sort();
+    hosts.concat()
+}
+
 /// Describes one of the addresses that [`PostgresServers::connect_to_any`] tries.
 pub(super) fn describe_address(address: &Config) -> String {
     match (address.get_hostaddrs(), address.get_ports()) {

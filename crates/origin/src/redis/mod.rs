@@ -4,6 +4,7 @@ pub(crate) mod changes;
 mod servers;
 
 use std::{
+    collections::BTreeSet,
     path::PathBuf,
     sync::{Arc, Once},
     time::Duration,
@@ -195,6 +196,7 @@ pub struct RedisOrigin {
     /// `None` with Sentinels or a cluster, which announce their new servers.
     renewal: Option<RenewalTimer>,
     definition: String,
+    source: String,
 }
 
 /// The shared connection and a generation counter that increases on each reconnect.
@@ -236,11 +238,15 @@ impl RedisOrigin {
             .with("database", login.as_ref().map(|login| login.db()))
             .with("user", login.as_ref().and_then(|login| login.username()))
             .with("prefix", [&config.prefix]);
+        let address = servers::describe(&config.url);
+        let hosts = BTreeSet::from_iter(address.split(','));
+        let source = Definition::of("redis").with("host", hosts).with("sentinel", &config.sentinel);
         Ok(Self {
             definition: definition.into_text(),
+            source: source.into_text(),
             renewal: matches!(servers, RedisServers::Standalone(_)).then(RenewalTimer::new),
             servers: Arc::new(servers.into()),
-            address: servers::describe(&config.url),
+            address,
             writes_ttl: config.writes_ttl,
             pttl_warning: Once::new(),
             prefix: config.prefix.into(),
@@ -485,6 +491,10 @@ impl Loader for RedisOrigin {
 
     fn definition(&self) -> Option<String> {
         Some(self.definition.clone())
+    }
+
+    fn source_id(&self, _salt: u64) -> Option<Vec<u8>> {
+        Some(self.source.clone().into_bytes())
     }
 
     fn address(&self) -> Option<&str> {

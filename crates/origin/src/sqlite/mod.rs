@@ -315,6 +315,11 @@ impl Loader for SqliteOrigin {
         Some(self.definition.clone())
     }
 
+    fn source_id(&self, _salt: u64) -> Option<Vec<u8>> {
+        let path = std::path::absolute(self.path.strip_prefix("file:").unwrap_or(&self.path)).ok()?;
+        Some(path.into_os_string().into_encoded_bytes())
+    }
+
     fn address(&self) -> Option<&str> {
         Some(&self.path)
     }

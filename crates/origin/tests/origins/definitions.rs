@@ -106,3 +106,36 @@ async fn default_http_definition_is_that_of_the_previous_release() {
     let definition = HttpOrigin::new(HttpConfig::new("http://one/{key}")).unwrap().definition().unwrap();
     assert_eq!(definition, "http\0path=/{key}\0respect_cache_control=false\0follow_redirects=false");
 }
+
+#[tokio::test]
+async fn database_values_belong_to_their_servers_but_not_to_a_password() {
+    let urls = [
+        "postgres://app:a@one,two/shop",
+        "postgres://app:b@two:5432,one/shop",
+        "postgres://app:a@one,three/shop",
+        "postgres://app:a@one:6432,two/shop",
+        "host=one,two hostaddr=127.0.0.1,127.0.0.2 user=app dbname=shop",
+    ];
+    assert_only_two_share_values(urls.map(|url| PostgresOrigin::new(PostgresConfig::new(url, "SELECT $1")).unwrap()));
+
+    let configs = [
+        RedisConfig::new("redis://app:a@one"),
+        RedisConfig::new("redis://app:b@one:6379"),
+        RedisConfig::new("redis://app:a@two"),
+        RedisConfig::new("redis://app:a@one:6380"),
+        RedisConfig::new("redis://app:a@one").sentinel("shop"),
+        RedisConfig::new("redis://app:a@one").sentinel("staging"),
+    ];
+    assert_only_two_share_values(configs.map(|config| RedisOrigin::new(config).unwrap()));
+}
+
+#[tokio::test]
+async fn objects_belong_to_their_endpoint_and_credentials() {
+    let at = |endpoint, key| {
+        let config = ObjectConfig::new("s3://a/v1").option("aws_endpoint", endpoint);
+        config.option("aws_access_key_id", "id").option("aws_secret_access_key", key)
+    };
+    let (one, other) = ("http://127.0.0.1:1", "http://127.0.0.2:1");
+    let configs = [at(one, "a"), at(one, "a").option("timeout", "9s"), at(other, "a"), at(one, "b")];
+    assert_only_two_share_values(configs.map(|config| ObjectOrigin::open(config).unwrap()));
+}
