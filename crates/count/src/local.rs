@@ -16,7 +16,7 @@ const TTL: Duration = Duration::from_secs(60);
 const BATCH_LEN: usize = 64;
 
 pub(crate) fn hit(keys: usize) -> usize {
-    hits(config_for(keys), keys)
+    hits(GroupConfig { never_expires: true, ..config_for(keys) }, keys)
 }
 
 pub(crate) fn hit_with_ttl(keys: usize) -> usize {

@@ -61,7 +61,7 @@ impl Node {
     /// # Ok(()) }
     /// ```
     pub fn router(&self) -> Router {
-        self.router_with(any(answer_client_with_token))
+        self.router_with(&any(answer_client_with_token))
     }
 
     /// Like [`router`](Self::router), but if the node has no token, every caller may read and change every group. Put
@@ -88,10 +88,10 @@ impl Node {
     /// # Ok(()) }
     /// ```
     pub fn insecure_router(&self) -> Router {
-        self.router_with(any(answer_client))
+        self.router_with(&any(answer_client))
     }
 
-    fn router_with(&self, client_api: MethodRouter<Arc<NodeApi>>) -> Router {
+    fn router_with(&self, client_api: &MethodRouter<Arc<NodeApi>>) -> Router {
         let api = NodeApi::new(self.core().clone(), self.locks().clone(), self.draining(), self.security().clone());
         let draining = self.draining();
         let monitoring = any(async move |State(api): State<Arc<NodeApi>>, request: Request| {
