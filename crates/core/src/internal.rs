@@ -22,6 +22,7 @@ pub use crate::{
         largest::LargestEntries,
         scan::ScanReach,
         snapshot::{FrozenGroup, SavedEntry, ThawingGroup, origin_identity},
+        unreadable_values::{check_flushed, load_uncached},
     },
     identity::clock_checks::{check_peer_clock, clock_problem},
     message::{
@@ -48,8 +49,9 @@ pub use crate::{
     store::{
         handoff::EvictionRank,
         items::{ItemTree, item_at, put_item},
+        value::shape::{shape_of, shaped_content_type, with_shape},
     },
-    support::{NodeRuntime, crc_32},
+    support::{NodeRuntime, crc_32, crc_64},
     transfer::copy_watch::CopyDemand,
     types::{
         Refusal, causes_of, has_successor, http_status_and_title, is_listed_as_serving, to_update_error, unrevised,

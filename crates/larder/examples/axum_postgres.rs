@@ -56,8 +56,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let builder = Node::builder().name(env::var("NAME").unwrap_or_else(|_| "a".into())).listen("127.0.0.1:0");
     let node = builder.gossip("127.0.0.1:0", env::var("SEED").ok()).start().await?;
-    // Raise the schema version whenever `User` changes, so that no release reads the cached values of another.
-    let users = node.typed_group("users").schema_version(1).ttl(Duration::from_secs(300));
+    let users = node.typed_group("users").ttl(Duration::from_secs(300));
     let users = users.load_with(database.clone(), find_user).open()?;
 
     let app = Router::new().route("/users/{id}", get(show).put(rename)).with_state((database, users));

@@ -4,7 +4,7 @@
 pub mod encoding {
     #[cfg(feature = "postcard")]
     pub use crate::typed::Postcard;
-    pub use crate::typed::{AsKey, Encoding, GroupKey, Json, KeyBuffer, Parts};
+    pub use crate::typed::{AsKey, Encoding, GroupKey, Json, KeyBuffer, Parts, Shape};
 }
 
 /// What [`GroupOf::events`](crate::GroupOf::events) reports.

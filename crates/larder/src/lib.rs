@@ -111,7 +111,7 @@
 //! | cache a handler's responses | `CacheLayer` | `tower` |
 //! | load many keys with one query, with a pool | [`load_many_with`](GroupOfBuilder::load_many_with) | |
 //! | change a value atomically | [`GroupOf::update`] | |
-//! | change a value's type in a rolling deploy | [`schema_version`](GroupOfBuilder::schema_version) | |
+//! | change what values mean in a rolling deploy | [`schema_version`](GroupOfBuilder::schema_version) | |
 //! | fail one key without suspecting the origin | [`Error::for_one_key`] | |
 //! | test with a cluster in one process and paused time | `TestCluster` | `test-util` |
 //! | take a cluster-wide lock | [`Node::lock`] | |

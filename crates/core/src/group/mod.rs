@@ -142,7 +142,7 @@ pub use self::{
 pub(crate) use self::{
     editor::Editors,
     errors::unknown_group_error,
-    handle::{extras, gather, largest, snapshot, sweep},
+    handle::{extras, gather, largest, snapshot, sweep, unreadable_values},
     host::GroupHost,
     journal::{CoverageLease, RecordDurability, RecordStats, Replicas, unconfirmed_replica_error},
     parts::GroupWriteMode,

@@ -1,4 +1,5 @@
-//! Replaces a cached value that the caller can't decode, because another release of its program encoded it (G7).
+//! Replaces a cached value that the caller can't read, because another release of its program encoded it (G7). That
+//! includes a value that would decode, but was written for another shape of the type.
 //!
 //! 1. The caller reports the value to the key's owner. If the owner can't decode the value either, it invalidates the
 //!    key, and the caller gets the key again. So a retired release's values are replaced once, for all callers.
@@ -25,7 +26,7 @@ use super::{
     ticket_calls::{TicketCalls, unflushed_error},
 };
 use crate::{
-    Error, Key, Version,
+    Error, Key, Value, Version,
     cluster::Cluster,
     message::TicketOp,
     origin::{OriginValue, as_request},
@@ -99,6 +100,28 @@ impl Substitutes {
             self.load_substitute(key, &answer, deadline).await
         };
         Box::pin(self.cluster.runtime().run(|| as_request(replace())))
+    }
+
+    /// Reports a value to its owner without replacing it, and fails if it may be an unflushed write.
+    pub(super) async fn check_flushed(&self, key: &[u8], version: Version) -> Result<(), Error> {
+        let key = Key::copy_from(key)?;
+        let report = || async {
+            let deadline = Instant::now() + self.default_timeout;
+            self.ticket_calls.call_ticket_owner(&key, TicketOp::Reject(version), deadline).await
+        };
+        let reply = self.cluster.runtime().run(|| as_request(report())).await;
+        reply.map(drop).map_err(|_| unflushed_error())
+    }
+
+    /// Loads `key` for one caller, whatever its owner holds.
+    pub(super) async fn load_uncached(&self, key: &[u8]) -> Result<Option<Value>, Error> {
+        let key = Key::copy_from(key)?;
+        let load = || async {
+            self.origin.check_not_loading(key.as_bytes())?;
+            self.reads.load_uncached(&key, Instant::now() + self.default_timeout).await
+        };
+        let loaded = self.cluster.runtime().run(|| as_request(load())).await;
+        loaded.map(|loaded| loaded.value).inspect_err(|error| self.cache.count_failure(error))
     }
 
     fn cached_substitute(&self, version: Version) -> Option<Answer> {

@@ -6,6 +6,12 @@ pub(crate) static CRC_16: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_
 
 pub(crate) static CRC_64: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_XZ);
 
+/// Returns the CRC-64 (XZ) of `bytes`.
+#[must_use]
+pub fn crc_64(bytes: &[u8]) -> u64 {
+    CRC_64.checksum(bytes)
+}
+
 /// Returns the CRC-32 (IEEE) of `bytes`.
 #[must_use]
 pub fn crc_32(bytes: &[u8]) -> u32 {

@@ -19,4 +19,9 @@ pub(crate) use self::{
     excerpt::QuotedKey,
     rules::{Rule, is_enabled},
 };
-pub use self::{checksum::crc_32, excerpt::Excerpt, log_limit::LogLimit, runtime::NodeRuntime};
+pub use self::{
+    checksum::{crc_32, crc_64},
+    excerpt::Excerpt,
+    log_limit::LogLimit,
+    runtime::NodeRuntime,
+};

@@ -115,7 +115,7 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         name: "larder_undecodable_values",
         kind: MetricType::Counter,
         labels: &["group"],
-        help: "Cached values that a typed call could not decode, or that had another schema version",
+        help: "Cached values that a typed call could not decode, or that had another shape or schema version",
         read: |sources, samples| {
             sources.each_group(|name, group| samples.count(&[name], group.undecodable_values().sum()))
         },

@@ -11,7 +11,6 @@ use super::{
     codec::{TagsOf, TtlOf, ValueCodec},
     decoded::{CloneFn, DECODED_MAX, DecodedValues},
     origin::{LoadFn, TypedLoader, WriteFn, decoding_store},
-    type_check::TypeCheck,
 };
 use crate::{GroupBuilder, Node};
 
@@ -135,16 +134,12 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
         self.load_many(move |keys| load(state.clone(), keys))
     }
 
-    /// Marks the meaning of the values. With a loader, raise it whenever the type changes. Without one, raise it when a
-    /// value of the last release would be misread, as after a change of unit. The default is 0.
+    /// Marks the meaning of the values. Raise it when a value of the last release would be misread, as after a change
+    /// of unit. The default is 0. A group with a loader notices a change of the type's fields by itself.
     ///
     /// No call returns a value of another version, and no writer gets one. Invalidations reach all versions.
     ///
-    /// As a reminder, Larder logs a warning if one of the first 1,000 values that a process reads lacks a field of its
-    /// JSON type, and with a loader, `update` first reloads such a value. Neither notices a field with
-    /// `skip_serializing_if`, so an update can write `None` over the origin's data unless you raise the version.
-    ///
-    /// If the key's owner can decode a value but the caller can't, the caller's node loads the value itself, and keeps
+    /// If the key's owner has another version or shape, the caller's node loads the value itself, and keeps
     /// it for up to 10 s or until the key changes. A strong group fails instead.
     pub fn schema_version(mut self, version: u32) -> Self {
         self.hooks.schema_version = version;
@@ -177,7 +172,8 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
     /// an unknown outcome: the key is not cached for [`hard_timeout`](Self::hard_timeout), because the change may still
     /// be applied.
     ///
-    /// If the owner runs a release that would lose a part of the value, the put fails and may be retried.
+    /// If the owner runs a release that would lose a part of the value, the put fails and may be retried. If the
+    /// owner's type has more fields, it calls the loader first, so that they keep their data.
     ///
     /// `UpdateError::refused_by(error)` passes on your driver's error with its causes, which may quote a row. The log
     /// shows them, but HTTP clients see only the outermost message. Create an `UpdateError` with such a function,
@@ -350,20 +346,21 @@ impl<'a, K: GroupKey, V: Send + 'static, C> GroupOfBuilder<'a, K, V, C> {
             return Err(Error::new(ErrorKind::Invalid, format!("keep_decoded must be at most {DECODED_MAX}")));
         }
         let parses_keys = load.is_some() || ttl_of.is_some();
-        let type_check = TypeCheck::new(load.is_some());
-        let codec = Arc::new(ValueCodec { encoding: Box::new(encoding), tags_of, ttl_of, schema_version });
-        if let Some(load) = load {
+        let shape = load.is_some().then(|| encoding.shape());
+        let codec = Arc::new(ValueCodec { encoding: Box::new(encoding), tags_of, ttl_of, schema_version, shape });
+        let load = load.map(Arc::new);
+        if let Some(load) = load.clone() {
             group = group.loader(TypedLoader { load, codec: codec.clone() }).cache_aside();
         }
         if let Some((write, delay)) = write {
-            let store = decoding_store(group.name(), write, codec.clone());
+            let store = decoding_store(group.name(), write, load, codec.clone());
             group = match delay {
                 None => group.write_through(store),
                 Some(delay) => group.write_behind(store, delay),
             };
         }
         let decoded = keep_decoded.map(|(len, clone)| DecodedValues::new(len, clone));
-        let shared = Arc::new(Shared { codec, decoded, updates: Flights::new(), parses_keys, type_check });
+        let shared = Arc::new(Shared { codec, decoded, updates: Flights::new(), parses_keys });
         Ok(GroupOf { group: group.open()?, shared, key: PhantomData })
     }
 

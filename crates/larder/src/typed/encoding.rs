@@ -4,6 +4,7 @@ use larder_core::{LoadError, Value};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
+    Shape,
     inspect::{Format, check},
     json_loss, unwritten,
 };
@@ -46,6 +47,15 @@ pub trait Encoding<V>: Send + Sync + 'static {
     /// Fails if the bytes are not a `V`.
     fn decode(&self, value: &Value) -> Result<V, LoadError>;
 
+    /// Describes the structure of `V`. In a group with a loader, a value that was encoded for another shape counts as
+    /// missing.
+    ///
+    /// The default knows only the size of `V`, which most new fields change, but not those behind a pointer or in a
+    /// collection. So return [`Shape::from_serde`] for a serde format, or else [`Shape::from_description`].
+    fn shape(&self) -> Shape<V> {
+        Shape::from_description(&format!("{} bytes", size_of::<V>()))
+    }
+
     /// Returns whether [`encode`](Self::encode) can succeed for a value that would not come back, as serde's attributes
     /// allow. The group then decodes each value before it stores it.
     fn needs_read_back(&self) -> bool {
@@ -85,6 +95,10 @@ impl<V: Serialize + DeserializeOwned> Encoding<V> for Json {
         Ok(serde_json::from_slice(value)?)
     }
 
+    fn shape(&self) -> Shape<V> {
+        Shape::from_serde(true)
+    }
+
     fn needs_read_back(&self) -> bool {
         true
     }
@@ -103,8 +117,9 @@ pub(super) fn encode_json<V: Serialize>(value: &V) -> Result<Value, LoadError> {
     Ok(Value::new(serde_json::to_vec(value)?).with_content_type("application/json"))
 }
 
-/// A compact binary [`Encoding`] that decodes faster than JSON (feature `postcard`). It stores no field names, so raise
-/// the group's [schema version](crate::GroupOfBuilder::schema_version) whenever the type changes.
+/// A compact binary [`Encoding`] that decodes faster than JSON (feature `postcard`). It stores no field names, so in
+/// a group without a loader, raise the [schema version](crate::GroupOfBuilder::schema_version) whenever the type
+/// changes.
 ///
 /// It refuses what it could not read back: skipped and flattened fields, and enums with `tag` or `untagged`.
 #[cfg(feature = "postcard")]
@@ -127,6 +142,10 @@ impl<V: Serialize + DeserializeOwned> Encoding<V> for Postcard {
             }
             Err(error) => Err(error.into()),
         }
+    }
+
+    fn shape(&self) -> Shape<V> {
+        Shape::from_serde(false)
     }
 
     fn needs_read_back(&self) -> bool {

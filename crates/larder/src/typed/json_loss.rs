@@ -13,7 +13,7 @@ const PROBED_LEN_MAX: usize = 16 << 20;
 const PROBES_MIN: usize = 64;
 
 /// The field names that lead to a part of a document. `None` stands for all elements of an array.
-type Path<'a> = Vec<Option<&'a str>>;
+pub(super) type Path<'a> = Vec<Option<&'a str>>;
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Difference<'a> {
@@ -47,22 +47,28 @@ pub(super) fn find<V: Serialize + DeserializeOwned>(encoded: &[u8], decoded: &V)
     })
 }
 
-/// Names a field that `again` has and `encoded` lacks, if both are JSON documents.
-pub(super) fn added_field(encoded: &[u8], again: &[u8]) -> Option<String> {
-    fn collect<'a>(json: &'a Json, path: Path<'a>, found: &mut BTreeSet<Path<'a>>) {
+/// Returns whether `again` has a field that `encoded` lacks, if both are JSON documents.
+pub(super) fn has_added_field(encoded: &[u8], again: &[u8]) -> bool {
+    let (Ok(encoded), Ok(again)) = (parse(encoded), parse(again)) else { return false };
+    !paths_with(&again, |_| true).is_subset(&paths_with(&encoded, |_| true))
+}
+
+/// Returns the paths at which `document` has a part that `is_wanted`.
+pub(super) fn paths_with(document: &Json, is_wanted: fn(&Json) -> bool) -> BTreeSet<Path<'_>> {
+    let mut found = BTreeSet::new();
+    let mut parts = vec![(document, Path::new())];
+    while let Some((json, path)) = parts.pop() {
         let below = |step| [&path[..], &[step]].concat();
         match json {
-            Json::Object(fields) => fields.iter().for_each(|(name, field)| collect(field, below(Some(name)), found)),
-            Json::Array(elements) => elements.iter().for_each(|element| collect(element, below(None), found)),
+            Json::Object(fields) => parts.extend(fields.iter().map(|(name, it)| (it, below(Some(name.as_str()))))),
+            Json::Array(elements) => parts.extend(elements.iter().map(|element| (element, below(None)))),
             _ => {}
         }
-        found.insert(path);
+        if is_wanted(json) {
+            found.insert(path);
+        }
     }
-    let (encoded, again) = (parse(encoded).ok()?, parse(again).ok()?);
-    let (mut before, mut after) = (BTreeSet::new(), BTreeSet::new());
-    collect(&encoded, Vec::new(), &mut before);
-    collect(&again, Vec::new(), &mut after);
-    after.difference(&before).next().map(|path| describe(path))
+    found
 }
 
 fn parse(encoded: &[u8]) -> serde_json::Result<Json> {
@@ -150,7 +156,7 @@ fn fields_at<'a>(json: &'a mut Json, path: &[Option<&str>]) -> Vec<&'a mut Json>
     }
 }
 
-fn describe(path: &[Option<&str>]) -> String {
+pub(super) fn describe(path: &[Option<&str>]) -> String {
     let names: Vec<&str> = path.iter().flatten().copied().collect();
     if names.is_empty() { "a part of the value".to_owned() } else { format!("the field {:?}", names.join(".")) }
 }

@@ -2,7 +2,7 @@
 //!
 //! The cache holds bytes, so that any node and any language can read them. `key.rs` and `codec.rs` convert to and from
 //! them, and `decoded.rs` saves the conversion for hot keys. During a deploy the bytes may come from another release,
-//! so a value that can't be decoded counts as a miss if it can be loaded again.
+//! so a value that has another `shape/` or can't be decoded counts as a miss if it can be loaded again.
 
 mod builder;
 mod codec;
@@ -10,14 +10,15 @@ mod decoded;
 mod encoding;
 mod events;
 mod inspect;
+mod json_completion;
 mod json_loss;
 mod json_view;
 mod key;
 mod origin;
 mod parts;
+mod shape;
 #[cfg(test)]
 mod tests;
-mod type_check;
 mod unwritten;
 mod update;
 
@@ -25,8 +26,12 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use futures_util::future::{BoxFuture, join_all};
 use larder_core::{
-    Answer, Error, ErrorKind, Excerpt, LoadError, Outcome, Value, flight::Flights, group::GET_MANY_MAX,
-    peer::Condition, store::Tier,
+    Answer, Error, ErrorKind, Excerpt, LoadError, Outcome, Value,
+    flight::Flights,
+    group::GET_MANY_MAX,
+    internal::{check_flushed, load_uncached},
+    peer::Condition,
+    store::Tier,
 };
 
 #[cfg(feature = "postcard")]
@@ -38,8 +43,9 @@ pub use self::{
     json_view::{TypedGroup, typed_loader_fn},
     key::{AsKey, GroupKey, KeyBuffer},
     parts::Parts,
+    shape::Shape,
 };
-use self::{codec::ValueCodec, decoded::DecodedValues, key::parse_exact, type_check::TypeCheck};
+use self::{codec::ValueCodec, decoded::DecodedValues, key::parse_exact};
 use crate::Group;
 
 /// A [`Group`] with keys of type `K` and values of type `V`, from [`Node::typed_group`](crate::Node::typed_group). Cheap
@@ -82,14 +88,14 @@ struct Shared<V> {
     updates: Flights<()>,
     /// Whether a key's bytes are turned back into a `K`, for the loader or for `ttl_of`.
     parses_keys: bool,
-    type_check: TypeCheck,
 }
 
 /// An encoded value with a ttl in the place of the group's.
 type EncodedPut = (Value, Option<Duration>);
 
 impl<K: GroupKey, V: 'static> GroupOf<K, V> {
-    /// Returns the value of `key`, or `None` if it does not exist. A cached value that can't be decoded is loaded again.
+    /// Returns the value of `key`, or `None` if it does not exist. A cached value is loaded again if it was written for
+    /// another shape of `V`, or can't be decoded.
     ///
     /// # Errors
     ///
@@ -97,7 +103,7 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
     ///
     /// - [`ErrorKind::Invalid`] if the loader could not restore the key from its bytes.
     /// - [`ErrorKind::Origin`] if the cached bytes are not a `V` and the group has no loader.
-    /// - [`ErrorKind::OwnerUnreachable`] if they are not a `V`, and are an unflushed write.
+    /// - [`ErrorKind::OwnerUnreachable`] if they are an unflushed write that this release can't make a whole `V` of.
     pub async fn get(&self, key: impl AsKey<K>) -> Result<Option<V>, Error> {
         let (key, group) = (KeyBuffer::of(&key), self.group.core());
         let cached = group.get_now(&key);
@@ -125,11 +131,18 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
     ///
     /// # Errors
     ///
-    /// As for [`get`](Self::get), but no stand-in answers for an unreachable owner.
+    /// As for [`get`](Self::get), but no stand-in answers for an unreachable owner, and an unflushed write of another
+    /// shape is always an error.
     pub async fn peek(&self, key: impl AsKey<K>) -> Result<Option<V>, Error> {
         let (key, group) = (self.checked_key(&key)?, self.group.core());
-        let answer = group.peek(&key, group.default_timeout()).await?;
-        answer.and_then(|answer| self.read(&key, &answer)).unwrap_or(Ok(None))
+        let Some(answer) = group.peek(&key, group.default_timeout()).await? else { return Ok(None) };
+        if let Some(result) = self.read(&key, &answer) {
+            return result;
+        }
+        if let Some(version) = answer.version.filter(|_| group.writes_behind()) {
+            check_flushed(group, &key, version).await?;
+        }
+        Ok(None)
     }
 
     /// Returns the value of `key`, and on a miss runs `load` in this task, once in the whole cluster. The group must
@@ -325,17 +338,36 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
     /// Replaces an answer that can't be decoded. Boxed, to keep the future of a hit small.
     fn reload<'a>(&'a self, key: &'a [u8], answer: Answer) -> BoxFuture<'a, Result<Answer, Error>> {
         let (group, codec) = (self.group.core(), &*self.shared.codec);
-        Box::pin(async move { group.replace_unreadable(key, answer, &|value| codec.can_decode(value), true).await })
+        Box::pin(async move {
+            match group.replace_unreadable(key, answer.clone(), &|value| codec.can_decode(value), true).await {
+                Err(error) if group.writes_behind() && error.kind() == ErrorKind::OwnerUnreachable => {
+                    Self::complete_unflushed(group, codec, key, answer).await?.ok_or(error)
+                }
+                replaced => replaced,
+            }
+        })
+    }
+
+    /// The origin is older than an unflushed write, so it supplies only the fields that the write's release does not
+    /// know. Returns `None` if that can't be done.
+    async fn complete_unflushed(
+        group: &larder_core::Group,
+        codec: &ValueCodec<V>,
+        key: &[u8],
+        answer: Answer,
+    ) -> Result<Option<Answer>, Error> {
+        let Some(Ok(write)) = answer.value.as_ref().map(|value| codec.begin_completion(value)) else { return Ok(None) };
+        let stored = load_uncached(group, key).await?;
+        let completed = codec.complete(&write, stored.as_ref()).ok();
+        // Without a version, the decoded value is not kept.
+        Ok(completed.map(|value| Answer { value: Some(value), version: None, ..answer }))
     }
 
     /// Decodes an answer. The cache has already decided that it may be served, so a kept value can't be stale.
     #[inline]
     fn decode(&self, key: &[u8], answer: &Answer) -> Result<Option<V>, Error> {
-        let Shared { codec, decoded, type_check, .. } = &*self.shared;
+        let Shared { codec, decoded, .. } = &*self.shared;
         let Some(value) = &answer.value else { return Ok(None) };
-        if type_check.is_due() {
-            type_check.check(self.group.core().name(), codec, value);
-        }
         match (decoded, answer.version, answer.outcome) {
             // A substitute has the version of the value that it replaces, but expires sooner.
             (Some(decoded), Some(version), Outcome::Hit(Tier::Main | Tier::Hot)) => {

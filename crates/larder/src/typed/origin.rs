@@ -4,7 +4,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use larder_core::{
-    Change, Found, LoadError, LoadRequest, Loaded, Loader, LogLimit, Store, Update, UpdateError, Value,
+    Change, Found, Key, LoadError, LoadRequest, Loaded, Loader, LogLimit, Store, Update, UpdateError, Value,
     internal::to_update_error,
 };
 use parking_lot::Mutex;
@@ -32,18 +32,18 @@ pub(super) enum LoadFn<K, V> {
 }
 
 pub(super) struct TypedLoader<K, V> {
-    pub(super) load: LoadFn<K, V>,
+    pub(super) load: Arc<LoadFn<K, V>>,
     pub(super) codec: Arc<ValueCodec<V>>,
 }
 
 impl<K: GroupKey, V: Send + 'static> TypedLoader<K, V> {
-    /// Loads the keys of `requests`, and returns their values in the same order.
-    async fn find(&self, requests: &[LoadRequest]) -> Result<Vec<Option<V>>, LoadError> {
+    /// Loads the keys, and returns their values in the same order.
+    async fn find(&self, requested: &[&Key]) -> Result<Vec<Option<V>>, LoadError> {
         // An HTTP client can ask for any bytes. If they are not a `K`, no such key exists.
-        let keys = requests.iter().map(|request| parse_exact::<K>(request.key.as_bytes()));
-        match &self.load {
+        let keys = requested.iter().map(|key| parse_exact::<K>(key.as_bytes()));
+        match &*self.load {
             LoadFn::One(load) => {
-                let mut values = Vec::with_capacity(requests.len());
+                let mut values = Vec::with_capacity(requested.len());
                 for key in keys.collect::<Vec<_>>() {
                     values.push(if let Some(key) = key { load(key).await? } else { None });
                 }
@@ -54,9 +54,18 @@ impl<K: GroupKey, V: Send + 'static> TypedLoader<K, V> {
                 let found = if keys.is_empty() { HashMap::new() } else { load(keys).await? };
                 let mut found: HashMap<Vec<u8>, V> =
                     found.into_iter().map(|(key, value)| (KeyBuffer::of::<K>(&key).to_vec(), value)).collect();
-                Ok(requests.iter().map(|request| found.remove(request.key.as_bytes())).collect())
+                Ok(requested.iter().map(|key| found.remove(key.as_bytes())).collect())
             }
         }
+    }
+
+    /// Decodes a write of another shape, so that the columns which its release does not know keep their data.
+    async fn complete(&self, key: &Key, written: &Value) -> Result<V, UpdateError> {
+        let write = self.codec.begin_completion(written).map_err(UpdateError::premature)?;
+        let stored = self.find(&[key]).await.map_err(UpdateError::unreached_by)?.pop().flatten();
+        let (stored, _) = self.codec.encode_loaded(key.as_bytes(), stored).map_err(UpdateError::premature)?;
+        let completed = self.codec.complete(&write, stored.as_ref());
+        completed.and_then(|value| self.codec.decode(&value)).map_err(UpdateError::premature)
     }
 
     fn encode(&self, request: &LoadRequest, value: Option<V>) -> Result<Loaded, LoadError> {
@@ -68,7 +77,7 @@ impl<K: GroupKey, V: Send + 'static> TypedLoader<K, V> {
 impl<K: GroupKey, V: Send + 'static> Loader for TypedLoader<K, V> {
     fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
         Box::pin(async move {
-            let value = self.find(std::slice::from_ref(&request)).await?.pop().flatten();
+            let value = self.find(&[&request.key]).await?.pop().flatten();
             self.encode(&request, value)
         })
     }
@@ -78,7 +87,7 @@ impl<K: GroupKey, V: Send + 'static> Loader for TypedLoader<K, V> {
     }
 
     fn batch_len_max(&self) -> usize {
-        match self.load {
+        match *self.load {
             LoadFn::One(_) => 1,
             LoadFn::Many(_) => BATCH_LEN_MAX,
         }
@@ -89,29 +98,54 @@ impl<K: GroupKey, V: Send + 'static> Loader for TypedLoader<K, V> {
         requests: Vec<LoadRequest>,
     ) -> BoxFuture<'_, Result<Vec<Result<Loaded, LoadError>>, LoadError>> {
         Box::pin(async move {
-            let values = self.find(&requests).await?;
+            let keys: Vec<&Key> = requests.iter().map(|request| &request.key).collect();
+            let values = self.find(&keys).await?;
             Ok(requests.iter().zip(values).map(|(request, value)| self.encode(request, value)).collect())
         })
     }
 }
 
+/// Without a loader the group does not open, so the store is never called.
 pub(super) fn decoding_store<K: GroupKey, V: Send + 'static>(
     group: &str,
     write: WriteFn<K, V>,
+    load: Option<Arc<LoadFn<K, V>>>,
     codec: Arc<ValueCodec<V>>,
 ) -> impl Store + use<K, V> {
-    let errors = Arc::new(WriterErrors { group: group.into(), ..WriterErrors::default() });
+    let loader = load.map(|load| TypedLoader { load, codec: codec.clone() });
+    let errors = WriterErrors { group: group.into(), ..WriterErrors::default() };
+    let writer = Arc::new(TypedWriter { write, loader, codec, errors });
     store_fn(move |update: Update| {
-        let key = parse_exact(update.key.as_bytes());
-        let key = key.ok_or_else(|| malformed_write_error("the key is not of the group's type"));
-        let value = match &update.change {
-            Change::Put(value) => codec.decode_written(value).map(Some),
-            Change::Delete => Ok(None),
-        };
-        let writing = key.and_then(|key| Ok(write((key, value?))));
-        let errors = errors.clone();
-        async move { writing?.await.map_err(|error| errors.convert(error)) }
+        let writer = writer.clone();
+        async move { writer.apply(update).await }
     })
+}
+
+struct TypedWriter<K, V> {
+    write: WriteFn<K, V>,
+    loader: Option<TypedLoader<K, V>>,
+    codec: Arc<ValueCodec<V>>,
+    errors: WriterErrors,
+}
+
+impl<K: GroupKey, V: Send + 'static> TypedWriter<K, V> {
+    async fn apply(&self, update: Update) -> Result<(), UpdateError> {
+        let key = parse_exact(update.key.as_bytes());
+        let key = key.ok_or_else(|| malformed_write_error("the key is not of the group's type"))?;
+        let value = match &update.change {
+            Change::Put(value) => Some(self.decode(&update.key, value).await?),
+            Change::Delete => None,
+        };
+        (self.write)((key, value)).await.map_err(|error| self.errors.convert(error))
+    }
+
+    async fn decode(&self, key: &Key, value: &Value) -> Result<V, UpdateError> {
+        let decoded = self.codec.decode_written(value)?;
+        match &self.loader {
+            Some(loader) if self.codec.has_other_shape(value, &decoded) => loader.complete(key, value).await,
+            _ => Ok(decoded),
+        }
+    }
 }
 
 /// Converts a writer's errors, and notices if it may be reporting rejections as ordinary errors.

@@ -8,6 +8,7 @@ mod moves;
 mod reports;
 pub(crate) mod snapshot;
 pub(crate) mod sweep;
+pub(crate) mod unreadable_values;
 mod writes;
 
 use std::{any::Any, fmt, sync::Arc, time::Duration};

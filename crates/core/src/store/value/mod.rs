@@ -1,6 +1,7 @@
 //! The [`Value`] type that the cache stores.
 
 pub(crate) mod directives;
+pub(crate) mod shape;
 pub(super) mod tag;
 mod tree_bytes;
 
@@ -10,6 +11,7 @@ use bytes::Bytes;
 
 use self::{
     directives::Reuse,
+    shape::{shaped_content_type, split_shape},
     tag::{Tag, TagList, Tags},
     tree_bytes::TreeBytes,
 };
@@ -278,15 +280,15 @@ impl Value {
     /// Returns the media type, if the origin or writer set one.
     #[must_use]
     pub fn content_type(&self) -> Option<&str> {
-        let marked = self.marked_content_type()?;
-        Some(marked.strip_suffix(TYPED_MARK).unwrap_or(marked))
+        let shaped = shaped_content_type(self)?;
+        Some(split_shape(shaped).map_or(shaped, |(media_type, _)| media_type))
     }
 
     /// Marks the value as written by a typed caller, so that no writer may drop a part of it.
     #[doc(hidden)]
     #[must_use]
     pub fn marked_as_typed(self) -> Self {
-        let marked = [self.content_type().unwrap_or("application/octet-stream"), TYPED_MARK].concat();
+        let marked = [shaped_content_type(&self).unwrap_or("application/octet-stream"), TYPED_MARK].concat();
         self.with_content_type(marked)
     }
 

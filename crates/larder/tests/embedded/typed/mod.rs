@@ -2,11 +2,13 @@
 
 mod batches;
 mod calls;
+mod deploys;
 mod edits;
 mod encodings;
 mod failures;
 mod refusals;
 mod releases;
+mod shapes;
 mod spans;
 mod statistics;
 

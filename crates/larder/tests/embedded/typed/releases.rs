@@ -4,7 +4,6 @@ use larder::{
     SystemClock,
     origin::{behind::Behind, journal::JournalConfig},
 };
-use larder_testkit::log::LogCapture;
 
 use super::*;
 
@@ -109,26 +108,6 @@ async fn update_does_not_write_the_default_of_a_field_that_the_old_release_did_n
 }
 
 #[tokio::test(start_paused = true)]
-async fn new_field_without_a_new_schema_version_causes_a_warning_that_names_it() {
-    #[derive(Clone, Serialize, Deserialize)]
-    struct WithBrand {
-        name: String,
-        brand: Option<String>,
-    }
-    for (schema_version, brand, warnings) in [(0, None, 1), (1, Some("Acme"), 0)] {
-        let ([a, b], loads, log) = (start().await, Calls::default(), LogCapture::start());
-        let _olds = loading(&a, old(), &loads).open().unwrap();
-        let row = WithBrand { name: "Ada".into(), brand: Some("Acme".into()) };
-        let news = loading(&b, row, &loads).schema_version(schema_version).open().unwrap();
-        for _ in 0..3 {
-            news.get(key_of(&b, "users")).await.unwrap();
-            assert_eq!(news.get(key_of(&a, "users")).await.unwrap().unwrap().brand.as_deref(), brand);
-        }
-        assert_eq!([log.count("lacks the field \"brand\" of"), log.count("WithBrand,")], [warnings; 2]);
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn each_schema_version_gets_its_own_values_and_invalidations_reach_both() {
     let (nodes, euros) = (start::<2>().await, Arc::new(AtomicUsize::new(0)));
     let groups = [(&nodes[0], 0, 1), (&nodes[1], 2, 100)].map(|(node, version, unit)| {
@@ -200,7 +179,7 @@ async fn value_of_another_schema_version_is_missing_without_a_loader() {
     assert_eq!(first.get_with(1, async || Ok::<_, Error>(Some(3))).await.unwrap(), Some(3));
 }
 
-async fn start_with_journal(cluster: &TestCluster, dir: &std::path::Path) -> (Node, Behind) {
+pub(super) async fn start_with_journal(cluster: &TestCluster, dir: &std::path::Path) -> (Node, Behind) {
     let behind = Behind::open(dir, JournalConfig::default(), SystemClock).await.unwrap();
     (cluster.start_node(Node::builder().journal(behind.clone())).await.unwrap(), behind)
 }
