@@ -3,27 +3,42 @@
 use std::fmt::{Arguments, Display};
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, TryFutureExt, join_all};
 use http::{
-    HeaderName, HeaderValue, Method, Request, StatusCode, Uri,
+    HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri,
     header::{CONTENT_LENGTH, CONTENT_TYPE},
 };
 use http_body_util::Full;
 use hyper_util::client::legacy;
-use larder_core::{Change, Store, Update, UpdateError};
+use larder_core::{Change, Store, Update, UpdateError, Version, internal::Applied};
 
 use super::{HttpOrigin, drain, with_body};
 use crate::{certificate_advice, describe_unreached, root_cause};
 
-/// Carries the write's version, so that the origin can reject writes older than its current value.
+/// Carries the write's version, so that the origin can reject writes older than its current value. In a
+/// rejection, it carries the origin's version.
 const LARDER_VERSION: HeaderName = HeaderName::from_static("larder-version");
 
 /// Lets the origin distinguish a retry from a new write (draft-ietf-httpapi-idempotency-key-header).
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
+/// Why a write is sent, which decides what a 409 or 412 means.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WriteKind {
+    /// The client is still waiting, and is told of a conflict.
+    Through,
+    /// The client was told of success, and a conflict discards the write.
+    Flush,
+}
+
 impl Store for HttpOrigin {
     fn update(&self, update: Update) -> BoxFuture<'_, Result<(), UpdateError>> {
-        Box::pin(self.write(update))
+        Box::pin(self.write(update, WriteKind::Through))
+    }
+
+    fn flush_and_confirm(&self, updates: Vec<Update>) -> BoxFuture<'_, Vec<Result<Applied, UpdateError>>> {
+        let flush = |update| self.write(update, WriteKind::Flush).map_ok(|()| Applied::Confirmed);
+        Box::pin(join_all(updates.into_iter().map(flush)))
     }
 
     fn reads_back(&self) -> bool {
@@ -32,7 +47,8 @@ impl Store for HttpOrigin {
 }
 
 impl HttpOrigin {
-    async fn write(&self, update: Update) -> Result<(), UpdateError> {
+    async fn write(&self, update: Update, kind: WriteKind) -> Result<(), UpdateError> {
+        let version = update.version;
         let is_delete = update.change == Change::Delete;
         let url = self.url.for_key(&update.key).map_err(|error| UpdateError::Refused(error.into()))?;
         let request = self
@@ -42,13 +58,17 @@ impl HttpOrigin {
         // delayed duplicate could overwrite a newer write.
         let response = self.client.request(request).await.map_err(|error| self.no_response_error(&error))?;
         let status = response.status();
+        // Ordinary APIs also answer 409, for example to a duplicate email. A flush is therefore discarded only if the
+        // origin shows that it has this write or a later one.
+        let is_superseded = version_in(response.headers()).is_some_and(|stored| stored >= version);
+        let may_conflict = kind == WriteKind::Through || is_superseded;
         let text = drain(response.into_body()).await;
         let refusal =
             || with_body(self.origin_error(format_args!("refused the change with {status}: see its log")), &text);
         match status {
             status if status.is_success() => Ok(()),
             StatusCode::NOT_FOUND | StatusCode::GONE if is_delete => Ok(()),
-            StatusCode::CONFLICT | StatusCode::PRECONDITION_FAILED => Err(UpdateError::Conflict),
+            StatusCode::CONFLICT | StatusCode::PRECONDITION_FAILED if may_conflict => Err(UpdateError::Conflict),
             // The server timed out, but it may have received the whole request.
             StatusCode::REQUEST_TIMEOUT => {
                 Err(self.unknown_outcome_error(format_args!("answered {status}: see its log")))
@@ -122,4 +142,8 @@ impl HttpOrigin {
     fn unknown_outcome_error(&self, detail: Arguments<'_>) -> UpdateError {
         UpdateError::unknown(format_args!("the origin {} {detail}", self.url))
     }
+}
+
+fn version_in(headers: &HeaderMap) -> Option<Version> {
+    headers.get(LARDER_VERSION)?.to_str().ok()?.parse().ok()
 }

@@ -99,6 +99,27 @@ async fn status_code_determines_the_write_outcome() {
 }
 
 #[tokio::test]
+async fn flush_is_a_conflict_only_if_the_origin_shows_a_version_that_is_not_older() {
+    let header = |sequence| format!("\r\nLarder-Version: {}", version(sequence));
+    let malformed = "\r\nLarder-Version: z".to_owned();
+    let cases = [(String::new(), false), (malformed, false), (header(4), false), (header(5), true), (header(6), true)];
+    for status in ["409 Conflict", "412 Precondition Failed"] {
+        for (header, is_conflict) in &cases {
+            let head = format!("{status}{header}");
+            let server = Server::start(move |_| MockResponse::new(&head, "duplicate email")).await;
+            let results = origin(&server).flush_and_confirm(vec![put(&key("k"), "v", 5)]).await;
+            let [Err(error)] = &results[..] else { panic!("{results:?}") };
+            if *is_conflict {
+                assert!(matches!(error, UpdateError::Conflict), "{status}{header}: {error:?}");
+            } else {
+                assert!(matches!(error, UpdateError::Refused(_)) && !error.is_premature(), "{header}: {error:?}");
+                assert_eq!(error.reason(), Some("duplicate email"));
+            }
+        }
+    }
+}
+
+#[tokio::test]
 async fn write_is_never_resent_after_a_broken_response() {
     let broken = Mutex::new(vec![
         MockResponse::Close(b"SSH-2.0-hunter2\r\n\r\n".into()),

@@ -113,7 +113,9 @@ impl LedgerState {
         let mut entries = self.entries.lock();
         let entry = entries.entry(key.to_owned()).or_default();
         if version <= entry.version {
-            return status(StatusCode::CONFLICT);
+            let mut response = status(StatusCode::CONFLICT);
+            response.headers_mut().insert("larder-version", entry.version.to_string().parse().unwrap());
+            return response;
         }
         *entry = LedgerEntry { id, version };
         status(StatusCode::NO_CONTENT)

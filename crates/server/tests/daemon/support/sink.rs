@@ -274,7 +274,9 @@ impl Sink {
             let newest = newest.entry(key.clone()).or_default();
             if version < *newest {
                 self.fenced_writes.fetch_add(1, Relaxed);
-                return status(StatusCode::PRECONDITION_FAILED);
+                let mut response = status(StatusCode::PRECONDITION_FAILED);
+                response.headers_mut().insert("larder-version", newest.parse().unwrap());
+                return response;
             }
             newest.clone_from(&version);
         }
