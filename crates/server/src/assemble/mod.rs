@@ -44,6 +44,7 @@ mod previous_release;
 mod redis;
 mod replaceable;
 mod run;
+mod stranded_writes;
 mod waiting;
 mod warm_restart;
 
@@ -199,6 +200,7 @@ pub(crate) async fn build_daemon(
     let mut probes = Box::pin(waiting::answer_http(&listeners, security.clone()));
     let prepare = async {
         let (journal, origins) = (open_journal(config).await?, open_origins(config).await?);
+        stranded_writes::check(config, journal.as_ref()).await?;
         let expiry_file = open_lock_expiry_file(config, &name)?.map(Arc::new);
         let service = clients.lock_service(&config.cluster, seed).map_err(to_failure)?;
         let (membership, list) = clients.membership(config, me, gossip, rng.u64(..)).await?;

@@ -1,10 +1,10 @@
 //! Write-behind on a single node: acknowledged writes reach the origin despite node crashes and origin outages.
 
-use std::{collections::HashMap, path::Path, time::Duration};
+use std::{collections::HashMap, os::unix::fs::symlink, path::Path, time::Duration};
 
 use larder_testkit::{
-    daemon::{Daemon, config_with_data},
-    http::client::{delete_key, get_key, put_key, within},
+    daemon::{Daemon, FREE_PORTS, binary, command_for, config_with_data},
+    http::client::{GROUP, delete_key, get_key, put_key, within},
 };
 
 use crate::{
@@ -58,6 +58,44 @@ async fn acknowledged_writes_survive_a_crash_and_reach_the_origin() {
     assert_eq!(daemon.metric("larder_write_behind_oldest_seconds").await, 0);
     assert_eq!(daemon.send(get_key("k0")).await.text(), "newer");
     sink.assert_in_order();
+}
+
+#[tokio::test]
+async fn node_does_not_start_while_a_group_that_no_longer_writes_behind_has_unflushed_writes() {
+    for data_dir in ["", "data_dir = 'data'\n"] {
+        let sink = Sink::start().await;
+        let without_group = format!("{FREE_PORTS}{data_dir}");
+        let behind = format!("{without_group}{}", sink.group(NEVER_FLUSH));
+        let through = format!("{without_group}{}", sink.group("").replace("behind", "through"));
+        let mut daemon = Daemon::start(&behind).await;
+        put(&daemon, "a", "1").await;
+        put(&daemon, "b", "2").await;
+        daemon.kill();
+        for config in [&through, &without_group] {
+            // A daemon always gets a new directory, so the old one's journal is linked into it.
+            let mut command = command_for(Path::new("sh"));
+            command.args(["-c", r#"ln -s "$0"/*data . && exec "$@""#]).arg(daemon.file("")).arg(binary());
+            let refused = Daemon::serve(&mut command, config, &[]);
+            assert_eq!(within(SHUTDOWN_TIMEOUT, "the refusal", refused.exit_code()).await, Some(1), "{config}");
+            let message = refused.stderr();
+            assert!(message.contains(&format!("(2 in {GROUP:?})")) && message.contains("\"behind\""), "{message}");
+        }
+        daemon = daemon.kill_and_restart(&format!("{without_group}{}", sink.group("write_delay = '10ms'"))).await;
+        wait_for_metric(&daemon, "larder_write_behind_pending", 0).await;
+        daemon = daemon.kill_and_restart(&through).await;
+        daemon.wait_until_ready().await;
+        assert_eq!(daemon.send(get_key("b")).await.text(), "2");
+    }
+}
+
+#[tokio::test]
+async fn node_without_a_journal_starts_beside_one_that_has_unflushed_writes() {
+    let (dir, sink) = (tempfile::tempdir().unwrap(), Sink::start().await);
+    let writer = Daemon::start(&config(dir.path(), &sink, NEVER_FLUSH)).await;
+    put(&writer, "a", "1").await;
+    let other = Daemon::start(FREE_PORTS).await;
+    symlink(dir.path().join("data"), other.file("larder-data")).unwrap();
+    other.kill_and_restart(FREE_PORTS).await.wait_until_ready().await;
 }
 
 #[tokio::test]
