@@ -5,7 +5,9 @@
 //! before its TTL expires.
 
 mod child;
+mod descendants;
 mod http_locks;
+mod watchdog;
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -79,7 +81,10 @@ async fn run_with_lock(args: &LockArgs) -> Result<u8, Failure> {
         return Err(Failure::new(Exit::NotAcquired, message));
     };
     let outcome = match Child::start(&args.command, guard.fence()) {
-        Ok(child) => supervise(&guard, &node, child, signals).await,
+        Ok(mut child) => {
+            let outcome = supervise(&guard, &node, &mut child, signals).await;
+            outcome.and_then(|outcome| child.dismiss_watchdog().map(|()| outcome))
+        }
         Err(error) => {
             print_error(&format!("{:?} can't be run: {error}", args.command[0]));
             let code = if error.kind() == io::ErrorKind::NotFound { NOT_FOUND } else { NOT_RUNNABLE };
@@ -106,7 +111,7 @@ struct CommandOutcome {
 async fn supervise(
     guard: &LockGuard,
     node: &HttpLocks,
-    mut child: Child,
+    child: &mut Child,
     mut signals: SignalQueue,
 ) -> io::Result<CommandOutcome> {
     loop {
@@ -123,7 +128,7 @@ async fn supervise(
     let now = SystemClock.now();
     let kill_at = node.held_until().max(now + GRACE_MIN).min(now + GRACE_MAX);
     let code = tokio::select! {
-        code = child.wait_for_group() => code?,
+        code = child.wait_for_all() => code?,
         () = wait_until(kill_at) => {
             child.signal(Signal::KILL);
             child.wait().await?

@@ -1,14 +1,20 @@
 //! Black-box tests of `larder lock`: argument and signal forwarding, exit codes, and stopping the command before
 //! another client acquires the lock.
 
-use std::{fs, os::fd::OwnedFd, path::Path, process::Stdio, time::Duration};
+use std::{
+    fs,
+    os::fd::OwnedFd,
+    path::Path,
+    process::{Command, Stdio},
+    time::Duration,
+};
 
 use larder_testkit::{
     child::KillOnDrop,
-    daemon::{Daemon, larder, run_larder},
+    daemon::{Daemon, binary, command_for, larder, run_larder},
     http::client::within,
     loopback::ReservedPort,
-    poll::POLL_INTERVAL,
+    poll::{POLL_INTERVAL, poll_until},
     servers::{ConsulServer, EtcdServer, RedisServer, Server},
 };
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
@@ -35,6 +41,21 @@ impl LockProcess {
         let node = format!("http://{}", node.client_address);
         let mut command = larder();
         command.args(["lock", "job", "--node", &node]).args(flags).args(["--", "sh", "-c", script]);
+        Self::spawn(command)
+    }
+
+    /// Runs `larder lock` in the foreground of a new terminal. The terminal stays open afterwards, because its hangup
+    /// would kill what is left of the command.
+    fn start_in_terminal(node: &Daemon, flags: &str, script: &str) -> Self {
+        let address = node.client_address;
+        let line = format!(r#""$BINARY" lock job --node {address} {flags} -- sh -c "$JOB"; echo "exit $?"; read end"#);
+        let mut command = command_for(Path::new("script"));
+        command.args(["--quiet", "--command", &line, "/dev/null"]).stdin(Stdio::piped());
+        command.env("SHELL", "/bin/sh").env("BINARY", binary()).env("JOB", script);
+        Self::spawn(command)
+    }
+
+    fn spawn(mut command: Command) -> Self {
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let stdout = OwnedFd::from(child.stdout.take().unwrap());
         Self { child: KillOnDrop(child), lines: BufReader::new(Receiver::from_owned_fd(stdout).unwrap()).lines() }
@@ -43,6 +64,10 @@ impl LockProcess {
     /// Reads the next line of the command's stdout.
     async fn read_line(&mut self) -> String {
         within(LOCK_TIMEOUT, "a line", self.lines.next_line()).await.unwrap().expect("the command closed stdout")
+    }
+
+    async fn read_pid(&mut self) -> Pid {
+        Pid::from_raw(self.read_line().await.parse().unwrap()).unwrap()
     }
 
     fn signal(&self, signal: Signal) {
@@ -209,6 +234,59 @@ async fn losing_the_lock_terminates_the_command() {
     assert!(code == Some(137) && lost(&message), "{code:?} {message}");
 }
 
+/// A script that prints the PIDs of `larder lock`, of itself and of a grandchild that only SIGKILL ends. It also
+/// reports SIGUSR1.
+const FAMILY: &str = r#"trap 'echo USR1' USR1; echo $PPID; echo $$
+    (trap '' USR1; sh -c 'trap "" TERM; echo $$; exec sleep 90'; true) & wait; wait"#;
+
+/// An orphan may stay a zombie, which does not count as running.
+fn is_running(pid: Pid) -> bool {
+    fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_pid())).is_ok_and(|stat| !stat.contains(") Z "))
+}
+
+#[tokio::test]
+#[ignore = "needs redis"]
+async fn killing_larder_kills_the_command_and_its_descendants() {
+    for is_in_terminal in [false, true] {
+        let (_redis, node) = with_redis().await;
+        let mut locker = if is_in_terminal {
+            LockProcess::start_in_terminal(&node, "", FAMILY)
+        } else {
+            LockProcess::start(&node, &[], FAMILY)
+        };
+        let [larder, command, grandchild] = [locker.read_pid().await, locker.read_pid().await, locker.read_pid().await];
+        // A forwarded signal shows that `larder lock` has finished starting the command.
+        kill_process(larder, Signal::USR1).unwrap();
+        assert_eq!(locker.read_line().await, "USR1");
+        assert!(is_running(command) && is_running(grandchild));
+        kill_process(larder, Signal::KILL).unwrap();
+        poll_until(LOCK_TIMEOUT, "the command's end", async || !is_running(command) && !is_running(grandchild)).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs redis"]
+async fn losing_the_lock_in_a_terminal_kills_the_commands_descendants() {
+    let (redis, node) = with_redis().await;
+    let mut locker = LockProcess::start_in_terminal(&node, "--ttl 3s", FAMILY);
+    let [_, _, grandchild] = [locker.read_pid().await, locker.read_pid().await, locker.read_pid().await];
+    assert_eq!(redis.cli(&["DEL", "larder:lock:job"]).trim(), "1");
+    while locker.read_line().await != "exit 143" {}
+    poll_until(LOCK_TIMEOUT, "the grandchild's end", async || !is_running(grandchild)).await;
+}
+
+#[tokio::test]
+#[ignore = "needs redis"]
+async fn process_that_the_command_leaves_behind_keeps_running() {
+    let (_redis, node) = with_redis().await;
+    let script = "(trap 'echo alive; exit' USR1; sh -c 'echo $PPID'; LOOP) 2>/dev/null &".replace("LOOP", LOOP);
+    let mut locker = LockProcess::start(&node, &[], &script);
+    let survivor = locker.read_pid().await;
+    poll_until(LOCK_TIMEOUT, "the exit", async || !is_running(Pid::from_child(&locker.child.0))).await;
+    kill_process(survivor, Signal::USR1).unwrap();
+    assert_eq!(locker.read_line().await, "alive");
+}
+
 by_each_lock_server!(
     paused_holders_command_is_fenced_off_and_killed,
     command_is_killed_before_the_next_holder_starts_if_renewal_fails
@@ -250,7 +328,7 @@ async fn paused_holders_command_is_fenced_off_and_killed(backend: impl LockServe
     let flags = ["--ttl", "2s", "--wait", "60s"];
     let mut first =
         LockProcess::start(&a, &flags, &format!("{IGNORE_SIGTERM}; echo $$; {}", fence_writer_script(&path)));
-    let group = Pid::from_raw(first.read_line().await.parse().unwrap()).unwrap();
+    let group = first.read_pid().await;
     wait_for_fences(&path, 1).await;
     first.signal(Signal::STOP);
     kill_process_group(group, Signal::STOP).unwrap();
