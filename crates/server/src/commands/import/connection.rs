@@ -41,7 +41,7 @@ impl ImportConnection {
         let greeted = timeout(CONNECT_TIMEOUT, Self::greet(endpoint)).await;
         let connection =
             greeted.map_err(|_| no_answer(endpoint, &format!("timed out after {CONNECT_TIMEOUT:?}")))??;
-        if let Some(password) = &endpoint.password {
+        if let Some(password) = &connection.endpoint.password {
             let reply =
                 connection.try_send::<()>(pipe().cmd("AUTH").arg(&endpoint.user).arg(password.reveal())).await?;
             // The server's own message may quote the password.
@@ -56,9 +56,14 @@ impl ImportConnection {
     /// Connects, and checks that the server speaks RESP before it is sent a password.
     async fn greet(endpoint: &Endpoint) -> Result<Self, Failure> {
         let shared = connect(endpoint).await.map_err(|error| not_connected(endpoint, &error))?;
-        let connection = Self { endpoint: endpoint.clone(), shared };
-        match connection.try_send::<()>(pipe().cmd("PING")).await? {
-            Err(reply) if reply.code == "NOAUTH" && endpoint.password.is_none() => {
+        let mut connection = Self { endpoint: endpoint.clone(), shared };
+        let reply = connection.try_send::<()>(pipe().cmd("PING")).await?;
+        let wants_password = reply.as_ref().is_err_and(|reply| reply.code == "NOAUTH");
+        if endpoint.password.is_none() && (wants_password || endpoint.user.is_some()) {
+            connection.endpoint.password.clone_from(&endpoint.spare_password);
+        }
+        match reply {
+            Err(_) if wants_password && connection.endpoint.password.is_none() => {
                 Err(Failure::failed(format!("{endpoint} requires a password: see `larder import --help`")))
             }
             Err(reply) if !reply.denies_access() => Err(connection.failure(&reply)),

@@ -17,6 +17,9 @@ pub(super) struct Endpoint {
     pub(super) tls: Option<Arc<ClientConfig>>,
     pub(super) user: Option<String>,
     pub(super) password: Option<Secret>,
+    /// Stands in for a missing `password`, but only if the URL names a user or the server asks for one. It comes from
+    /// the environment, so it may be meant for another server.
+    pub(super) spare_password: Option<Secret>,
     pub(super) database: Option<i64>,
 }
 
@@ -55,6 +58,7 @@ impl Endpoint {
             tls: has_tls.then(tls).transpose().map_err(Failure::usage)?.map(Arc::new),
             user: settings.username().map(str::to_owned),
             password: settings.password().map(Secret::new),
+            spare_password: None,
             database: names_database.then_some(settings.db()),
         })
     }

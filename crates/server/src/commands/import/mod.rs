@@ -32,7 +32,7 @@ use self::{
     trust::AnyNameVerifier,
 };
 use super::{Credentials, Failure, run_single_threaded};
-use crate::cli::path_parser;
+use crate::{cli::path_parser, config::Secret};
 
 /// How many keys are copied at once. This hides the round trips, and barely delays the source's other clients.
 const CONCURRENT_KEYS_MAX: usize = 128;
@@ -44,7 +44,8 @@ const PASSWORD_ENV: &str = "REDISCLI_AUTH";
 #[derive(Args)]
 pub(crate) struct ImportArgs {
     /// The server to read: redis://USER:PASSWORD@HOST:PORT/DATABASE, or rediss:// for TLS. Without a database, all are
-    /// copied. Prefer REDISCLI_AUTH for the password, since other users can see arguments.
+    /// copied. Prefer REDISCLI_AUTH for the password, since other users can see arguments. It is ignored if it holds
+    /// Larder's token.
     source: String,
     /// The Redis port of any node (redis.listen). Keys keep their database unless this URL names another.
     #[arg(long, value_name = "URL", default_value = "127.0.0.1:6379")]
@@ -70,12 +71,21 @@ pub(crate) struct ImportArgs {
 }
 
 pub(crate) fn run(args: &ImportArgs, credentials: &Credentials) -> Result<(), Failure> {
-    let source = args.source_endpoint()?;
+    let mut source = args.source_endpoint()?;
     let target = args.target_endpoint(credentials)?;
+    source.spare_password = password_from_env(&target, credentials);
     if target.database.is_some() && source.database.is_none() {
         return Err(Failure::usage("--to names a database, so the source must name one too, as in redis://HOST/0"));
     }
     run_single_threaded(import(args, &source, target))
+}
+
+/// Returns the password in [`PASSWORD_ENV`], unless it is Larder's token, which may be there for `redis-cli`.
+fn password_from_env(target: &Endpoint, credentials: &Credentials) -> Option<Secret> {
+    let password = std::env::var(PASSWORD_ENV).ok().filter(|password| !password.is_empty())?;
+    let mut tokens = target.password.iter().chain(&credentials.token);
+    let is_token = tokens.any(|token| token.reveal().trim_ascii() == password.trim_ascii());
+    (!is_token).then(|| Secret::new(password))
 }
 
 async fn import(args: &ImportArgs, source: &Endpoint, target: Endpoint) -> Result<(), Failure> {
@@ -200,7 +210,7 @@ impl ImportArgs {
         if has_files && source.tls.is_none() {
             return Err(Failure::usage("--source-ca and --source-cert need TLS: begin the source with rediss://"));
         }
-        Ok(source.or_password(std::env::var(PASSWORD_ENV).ok().as_deref()))
+        Ok(source)
     }
 
     fn target_endpoint(&self, credentials: &Credentials) -> Result<Endpoint, Failure> {

@@ -41,6 +41,29 @@ async fn read_only_user_imports_over_tls_with_passwords_from_variables() {
 
 #[tokio::test]
 #[ignore = "needs redis"]
+async fn source_gets_the_password_variable_only_if_it_asks_and_that_is_not_larders_token() {
+    let (_node, anonymous) = node_with(&token_table("'read', 'write'")).await;
+    let with_token = anonymous.replace("//", &format!("//:{TOKEN}@"));
+    let run = async |source: &RedisServer, target: &str, variables: &[(&str, &str)]| {
+        let mut command = larder();
+        command.args(["import", &source.url(), "--to", target, "--replace"]).envs(variables.iter().copied());
+        output_of(command).await
+    };
+    // This source would reject any password.
+    let open = redis_with("SET k v");
+    assert_totals(&run(&open, &with_token, &[("REDISCLI_AUTH", "another token")]).await, [1, 0, 0, 0]);
+
+    let closed = redis_with("SET k v; CONFIG SET requirepass secret");
+    let token = ("REDISCLI_AUTH", TOKEN);
+    assert_fails(&run(&closed, &with_token, &[token]).await, 1, "requires a password");
+    assert_fails(&run(&closed, &anonymous, &[token, ("LARDER_TOKEN", TOKEN)]).await, 1, "requires a password");
+    let rejected_logins: Vec<redis::Value> = call(&format!("redis://:secret@{}", closed.address()), "ACL LOG");
+    assert_eq!(rejected_logins, []);
+    assert_totals(&run(&closed, &with_token, &[("REDISCLI_AUTH", "secret")]).await, [1, 0, 0, 0]);
+}
+
+#[tokio::test]
+#[ignore = "needs redis"]
 async fn wrong_servers_and_credentials_are_explained_without_the_password() {
     let server = redis_with("SET k v; CONFIG SET requirepass secret");
     let (node, anonymous) = node_with(&token_table("'read'")).await;
