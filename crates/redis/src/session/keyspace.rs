@@ -36,9 +36,6 @@ const KEYS_PAGE_LEN: usize = 10_000;
 /// The pause before a flush scans again. A scan without any owner fails at once.
 const SCAN_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// So many keys are deleted in a second or two.
-const DELETED_KEYS_MAX: u64 = 100_000;
-
 pub(super) struct Keyspace<'a> {
     pub(super) server: &'a Shared,
     pub(super) db: usize,
@@ -235,14 +232,11 @@ async fn count_of_guests(group: &Group, reach: ScanReach, database: &Database) -
 
 async fn flush_group(group: &Group, database: &Database, is_all: bool) -> Result<()> {
     let flush_all = || async { group.invalidate_all(group.default_timeout()).await.map_err(ReplyError::from) };
-    if is_all {
+    if is_all || !database.is_shared {
         return flush_all().await;
     }
-    let deleted = match may_flush_group(group, database).await {
-        Ok(true) => return flush_all().await,
-        Ok(false) => delete_keys(group, ScanReach::Cluster, database).await,
-        Err(error) => Err(error),
-    };
+    // Even if the group's other databases are empty now, one may get its first key during the flush.
+    let deleted = delete_keys(group, ScanReach::Cluster, database).await;
     // The node can't repeat a scan in the background, but with an origin it does no harm to drop too much.
     if deleted.is_err() && group.has_origin() { flush_all().await } else { deleted }
 }
@@ -261,15 +255,6 @@ where
             result => return Ok(result?),
         }
     }
-}
-
-/// Returns whether `database` is emptied with its whole group. Another database that was empty may have just got its
-/// first key, so that is only done where deleting key by key would take too long.
-async fn may_flush_group(group: &Group, database: &Database) -> Result<bool> {
-    Ok(!database.is_shared
-        || database.prefix.is_empty()
-            && wait_for_owners(group, || group.count_keys(group.default_timeout())).await? > DELETED_KEYS_MAX
-            && count_of_guests(group, ScanReach::Cluster, database).await? == 0)
 }
 
 /// Deletes the keys of a database one by one, for a flush that must leave other keys of its group.
