@@ -27,6 +27,10 @@ impl HttpTarget {
         Self { client: NodeClient::new(node.clone()), node, group: group.to_owned() }
     }
 
+    async fn groups(&self) -> Result<Value, Failure> {
+        self.client.get_json("/v1/groups").await.map_err(|failure| Attempt::read("the groups").explain(failure))
+    }
+
     async fn fetch(&self, key: &Key) -> Outcome {
         let Ok(response) = self.client.send(Method::GET, &key_path(&self.group, key), Bytes::new()).await else {
             return Outcome::Failed("unreachable");
@@ -60,14 +64,20 @@ impl Target for HttpTarget {
         if let Err(failure @ Failure { refusal: Some((StatusCode::FORBIDDEN, _)), .. }) = owner {
             return Err(Attempt::read(key_name(&self.group, &first)).explain(failure));
         }
-        let groups =
-            self.client.get_json("/v1/groups").await.map_err(|failure| Attempt::read("the groups").explain(failure))?;
+        let groups = self.groups().await?;
         let names: Vec<&str> = groups["groups"].as_array().into_iter().flatten().filter_map(name).collect();
         if names.contains(&self.group.as_str()) {
             return Ok(());
         }
         let (node, names) = (&self.node, names.join(", "));
         Err(Failure::usage(format!("there is no group {:?} at {node}; its groups: {names}", self.group)))
+    }
+
+    async fn has_origin(&self, _first: Key) -> Result<bool, Failure> {
+        let groups = self.groups().await?;
+        let group = groups["groups"].as_array().into_iter().flatten().find(|group| name(group) == Some(&self.group));
+        let has_origin = group.and_then(|group| group["settings"]["has_origin"].as_bool());
+        has_origin.ok_or_else(|| Failure::failed(format!("{} does not describe the group {:?}", self.node, self.group)))
     }
 
     async fn get(&self, key: Key) -> Outcome {

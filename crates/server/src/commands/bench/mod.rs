@@ -37,6 +37,13 @@ trait Target: Send + Sync + 'static {
     /// The error explains the problem and how to fix it.
     async fn check(&self, first: Key) -> Result<(), Failure>;
 
+    /// Returns whether the group has an origin. `first` is a key that is about to be written if it has none.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the node does not tell.
+    async fn has_origin(&self, first: Key) -> Result<bool, Failure>;
+
     fn get(&self, key: Key) -> impl Future<Output = Outcome> + Send;
 
     /// # Errors
@@ -72,7 +79,14 @@ async fn bench<T: Target>(target: T, args: &BenchArgs, seed: u64) -> Result<(), 
         // The last key is the longest.
         key(&args.prefix, args.keys - 1).map_err(|error| Failure::usage(format!("--prefix: {error}")))?;
         let first = key(&args.prefix, 0).map_err(|error| Failure::usage(format!("--prefix: {error}")))?;
-        target.check(first).await?;
+        target.check(first.clone()).await?;
+        if args.value_size.is_some() && target.has_origin(first).await? {
+            let group = &args.group;
+            return Err(Failure::usage(format!(
+                "the group {group:?} has an origin, whose values --value-size could overwrite: omit it, or name a \
+                 group without an origin"
+            )));
+        }
         populate(&target, args).await
     };
     tokio::select! {

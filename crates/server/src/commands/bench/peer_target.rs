@@ -13,7 +13,8 @@ use larder::{
 use larder_bench::Outcome;
 use larder_core::{
     ErrorKind, Key, Member, Members, NodeIdentity, PeerClient, Transport,
-    group::TIMEOUT_DEFAULT,
+    claim::{ControlCall, ControlMessage},
+    group::{TIMEOUT_DEFAULT, TicketCall, TicketOp},
     peer::{Condition, PeerError, PeerGet, PeerResponse, PeerWrite, ReceiverRole, WriteOp},
     placement::{Slot, SlotTable},
 };
@@ -28,6 +29,12 @@ use crate::commands::{
     Exit, Failure,
     client::{CONNECT_TIMEOUT, NodeClient},
 };
+
+/// The name under which nodes know the benchmark.
+const NAME: &str = "larder bench";
+
+/// The shortest time for a fill ticket that nodes accept.
+const FILL_TIME: Duration = Duration::from_millis(1);
 
 /// The maximum value size to accept. No group stores larger values.
 const VALUE_LEN_MAX: usize = 1 << 30;
@@ -86,7 +93,7 @@ impl PeerTarget {
     pub(super) fn new(address: &str, group: &str, security: Security) -> Result<Self, Failure> {
         let usage_error = |error: larder_core::Error| Failure::usage(format!("--peer: {error}"));
         let transport = GrpcTransport::with_security(security);
-        transport.set_identity(Arc::new(NodeIdentity::new("larder bench", process::id(), Arc::new(SystemClock))));
+        transport.set_identity(Arc::new(NodeIdentity::new(NAME, process::id(), Arc::new(SystemClock))));
         let members = Members::new([Member::new(address, address)]).map_err(usage_error)?;
         let owners = RoutingTable::new(members, &transport, None).map_err(usage_error)?;
         Ok(Self { address: address.to_owned(), group: group.into(), transport, owners: RwLock::new(Arc::new(owners)) })
@@ -148,6 +155,13 @@ impl PeerTarget {
         Failure::new(Exit::Unreachable, message)
     }
 
+    fn failure(&self, error: PeerError) -> Failure {
+        match error {
+            PeerError::Unreachable { message, .. } => self.unreachable(&message),
+            error => Failure::failed(error.to_string()),
+        }
+    }
+
     /// Explains why an address accepts connections but does not speak the peer protocol.
     async fn diagnose_wrong_protocol(&self, reason: &PeerError) -> Failure {
         let address = &self.address;
@@ -193,6 +207,22 @@ impl Target for PeerTarget {
         }
     }
 
+    /// The peer protocol does not describe groups, so this asks for a fill ticket. Only a group with an origin calls
+    /// that request invalid.
+    async fn has_origin(&self, first: Key) -> Result<bool, Failure> {
+        let link = self.owners.read().link(&self.group, &first).map_err(|error| self.failure(error))?;
+        let op = TicketOp::Acquire { fill_time: FILL_TIME, wait: Duration::ZERO };
+        let call = ControlCall::Ticket(TicketCall { group: self.group.clone(), key: first, op });
+        let message = ControlMessage::new(NAME.into(), process::id(), call);
+        match link.control(message, Instant::now() + TIMEOUT_DEFAULT).await {
+            Ok(_) => Ok(false),
+            Err(PeerError::Remote(error)) if error.kind() == ErrorKind::Invalid => Ok(true),
+            // The node looks for an origin before it finds that another node owns the key.
+            Err(PeerError::Remote(error)) if error.kind() == ErrorKind::OwnerUnreachable => Ok(false),
+            Err(error) => Err(self.failure(error)),
+        }
+    }
+
     async fn get(&self, key: Key) -> Outcome {
         match self.get_from_owner(&key).await {
             Ok(outcome) => outcome.unwrap_or(Outcome::Failed("not-owner")),
@@ -223,9 +253,6 @@ impl Target for PeerTarget {
             self.get(key.clone()).await;
             written = put().await;
         }
-        written.map(drop).map_err(|error| match error {
-            PeerError::Unreachable { message, .. } => self.unreachable(&message),
-            error => Failure::failed(error.to_string()),
-        })
+        written.map(drop).map_err(|error| self.failure(error))
     }
 }

@@ -275,18 +275,21 @@ async fn unknown_group_is_a_usage_error() {
 }
 
 #[tokio::test]
-async fn value_size_on_a_read_only_group_fails_before_any_get() {
-    let origin = Origin::start().await;
-    let node = start_with_transport("grpc", &origin.group("")).await;
-    let peer = peer_address(&node).await;
-    for target in [["--node", &url(&node)], ["--peer", &peer]] {
-        let output = bench(&[&target[..], &["--value-size", "10"]].concat()).await;
-        assert_eq!((output.status.code(), output.stdout.len()), (Some(1), 0), "{output:?}");
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        let prefix = "larder: the keys can't be written (omit --value-size to skip writing): ";
-        assert!(stderr.starts_with(prefix) && stderr.lines().count() == 1, "{stderr}");
+async fn value_size_is_refused_for_a_group_with_an_origin() {
+    let message = format!(
+        "the group {GROUP:?} has an origin, whose values --value-size could overwrite: omit it, or name a group \
+         without an origin"
+    );
+    for settings in ["write = 'through'", "write = 'behind'", ""] {
+        let origin = Origin::start().await;
+        let node = start_with_transport("grpc", &origin.group(settings)).await;
+        let peer = peer_address(&node).await;
+        for target in [["--node", &url(&node)], ["--peer", &peer]] {
+            let flags = ["--value-size", "10", "--keys", "3", "--duration", "50ms"];
+            assert_fails(&bench(&[&target[..], &flags].concat()).await, 2, &message);
+        }
+        assert_eq!((node.metric("larder_writes_total").await, node.metric("larder_gets_total").await), (0, 0));
     }
-    assert_eq!(node.metric("larder_gets_total").await, 0);
 }
 
 #[tokio::test]
