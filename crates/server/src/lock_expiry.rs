@@ -35,6 +35,9 @@ const COVERAGE_MIN: Duration = Duration::from_secs(LOCK_WAIT_MAX.as_secs() + LOC
 /// Extra time added to the recorded expiry, so that the file is synced at most once per this interval.
 const COVERAGE_MARGIN: Duration = Duration::from_secs(60);
 
+/// The node's name follows this in the file's name.
+const FILE_PREFIX: &str = "locks-";
+
 /// How much of the file is read. It holds two numbers of at most 20 digits.
 const FILE_BYTES_MAX: u64 = 64;
 
@@ -63,14 +66,43 @@ impl RecordedExpiry {
         };
         Some(Self { until_ms: until_ms.parse().ok()?, ttl: ttl.min(LOCK_TTL_MAX) })
     }
+
+    /// The run that wrote this has ended, so none of its locks lasts longer than one TTL from now.
+    fn remaining(&self) -> Duration {
+        Duration::from_millis(self.until_ms.saturating_sub(SystemClock.wall_ms())).min(self.ttl)
+    }
+}
+
+/// Reads the files of all nodes in `dir`. The last run may have had another name, because the default name follows the
+/// host's name and the peer port.
+fn read_all(dir: &Path) -> io::Result<Vec<RecordedExpiry>> {
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    let mut all = Vec::new();
+    for entry in entries {
+        let entry = entry?;
+        if !entry.file_name().to_string_lossy().starts_with(FILE_PREFIX) || entry.path().is_dir() {
+            continue;
+        }
+        let text = match File::open(entry.path()) {
+            // Another node in this directory has just stopped.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            file => io::read_to_string(file?.take(FILE_BYTES_MAX))?,
+        };
+        // If the file is corrupt, assume that locks are still held.
+        all.push(RecordedExpiry::parse(&text).unwrap_or(RecordedExpiry { until_ms: u64::MAX, ttl: LOCK_TTL_MAX }));
+    }
+    Ok(all)
 }
 
 impl LockExpiryFile {
-    /// Reads the expiry file of `node` in `dir`, if it exists. Does not create the file.
+    /// Reads the expiry files that earlier runs have left in `dir`, under any name. Does not create that of `node`.
     ///
     /// # Errors
     ///
-    /// Fails if the file exists but cannot be read.
+    /// Fails if a file exists but cannot be read.
     ///
     /// # Examples
     ///
@@ -82,18 +114,10 @@ impl LockExpiryFile {
     /// # Ok::<(), std::io::Error>(())
     /// ```
     pub fn open(dir: &Path, node: &str) -> io::Result<Self> {
-        let path = dir.join(format!("locks-{node}"));
-        let RecordedExpiry { until_ms, ttl } =
-            match File::open(&path).and_then(|file| io::read_to_string(file.take(FILE_BYTES_MAX))) {
-                // If the file is corrupt, assume that locks are still held.
-                Ok(text) => {
-                    RecordedExpiry::parse(&text).unwrap_or(RecordedExpiry { until_ms: u64::MAX, ttl: LOCK_TTL_MAX })
-                }
-                Err(error) if error.kind() == io::ErrorKind::NotFound => RecordedExpiry::default(),
-                Err(error) => return Err(error),
-            };
-        // Earlier runs have ended, so none of their locks lasts longer than one TTL from now.
-        let remaining = Duration::from_millis(until_ms.saturating_sub(SystemClock.wall_ms())).min(ttl);
+        let path = dir.join(format!("{FILE_PREFIX}{node}"));
+        let earlier = read_all(dir)?;
+        let until_ms = earlier.iter().map(|expiry| expiry.until_ms).max().unwrap_or(0);
+        let remaining = earlier.iter().map(RecordedExpiry::remaining).max().unwrap_or_default();
         let recorded = Mutex::new(RecordedExpiry { until_ms, ttl: Duration::ZERO });
         Ok(Self { path, recorded, earlier_locks_expire_at: SystemClock.now() + remaining })
     }
@@ -226,7 +250,7 @@ mod tests {
         let locks = Locks::new(ExpiryRecordingLocks::new(FakeLocks::new(clock), expiry_file), clock);
         let guard = locks.lock("job").acquire().await.unwrap();
         assert!(!LockExpiryFile::open(&dir, "a").unwrap().is_over());
-        assert!(LockExpiryFile::open(&dir, "b").unwrap().is_over(), "each node has its own file");
+        assert!(!LockExpiryFile::open(&dir, "b").unwrap().is_over(), "the node may have been renamed");
         guard.release().await.unwrap();
         fs::write(dir.join("locks-a"), (SystemClock.wall_ms() - 1).to_string()).unwrap();
         assert!(LockExpiryFile::open(&dir, "a").unwrap().is_over());
@@ -295,7 +319,7 @@ mod tests {
             LockExpiryFile::open(dir.path(), node).unwrap().extend_if_needed(LOCK_TTL_MAX).await.unwrap();
         }
         for node in nodes {
-            assert!(!LockExpiryFile::open(dir.path(), node).unwrap().is_over(), "{node} lost its file");
+            assert!(dir.path().join(format!("locks-{node}")).exists(), "{node} lost its file");
         }
     }
 

@@ -226,7 +226,7 @@ impl std::fmt::Debug for HttpConfig {
 /// | response | outcome |
 /// |---|---|
 /// | 2xx; 404 or 410 for a DELETE | applied |
-/// | 409, 412 | conflict: the origin has a version newer than `Larder-Version` |
+/// | 409, 412 | conflict; a flush is rejected instead, unless the response's `Larder-Version` is not below its own |
 /// | 401, 403, 407, 423, 425, 429; failure to connect | not applied, can be retried |
 /// | 404, 405, 421, 424 | [premature](larder_core::UpdateError::premature): the route or a parent may yet appear |
 /// | other 4xx except 408 | rejected, nothing changed |

@@ -344,7 +344,7 @@ pub struct BenchArgs {
     /// The key distribution: zipf:0.99 (skewed, with PREFIX0 the most popular) or uniform.
     #[arg(long, value_name = "DIST", default_value = "zipf:0.99")]
     pub dist: Distribution,
-    /// Writes all keys first, with values of this size (100, 4KiB). By default nothing is written.
+    /// Writes all keys first, with values of this size (100, 4KiB). Only for a group without an origin.
     #[arg(long, value_name = "B", value_parser = value_len)]
     pub value_size: Option<usize>,
     /// The maximum number of concurrent gets.

@@ -77,8 +77,10 @@ section! {
     /// A web server. A load is a GET of `url`: 200, 203 and 204 return the value, 404 and 410 mean "not found", and
     /// any other status is a failure. Writes are PUT and DELETE requests to the same URL, with
     /// `Larder-Version` (24 hexadecimal digits, increasing) and `Idempotency-Key`. For a write, 2xx means success, and
-    /// 409 and 412 mean that the server has a newer version. Any other 4xx except 408 means that nothing changed; of
-    /// these, 401, 403, 407, 423, 425 and 429 may be retried. After any other status, the outcome is unknown.
+    /// 409 and 412 mean that the server has a newer version; write-behind believes that only if the response
+    /// [shows it](../concepts/journal.md#the-origin-rejects-a-write). Any other 4xx except 408 means that nothing
+    /// changed; of these, 401, 403, 407, 423, 425 and 429 may be retried. After any other status, the outcome is
+    /// unknown.
     pub struct HttpOriginConfig {
         /// The URL template. `{key}` in the path or query is replaced by the percent-encoded key. A user and password
         /// in the URL are sent as basic authentication. `{+key}` keeps the key's `/`, `?`, `&` and `=`; see

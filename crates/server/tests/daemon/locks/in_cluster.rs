@@ -133,6 +133,16 @@ async fn single_node_grants_immediately_but_not_twice_after_a_crash() {
 }
 
 #[tokio::test]
+async fn single_node_does_not_grant_twice_after_its_name_has_changed() {
+    let node = Daemon::start(&format!("{FREE_PORTS}name = 'old'")).await;
+    parse_grant(&node.send(acquire_request("job", TTL, Duration::ZERO)).await);
+    let node = node.kill_and_restart(&format!("{FREE_PORTS}name = 'new'")).await;
+    node.wait_until_ready().await;
+    let refused = node.send(acquire_request("job", TTL, Duration::ZERO)).await;
+    assert_eq!(refused.problem(), (503, "no-authority".to_owned()));
+}
+
+#[tokio::test]
 async fn single_node_that_stops_gracefully_waits_only_for_its_held_locks() {
     const SHORT_TTL: Duration = Duration::from_secs(2);
     let data = tempfile::tempdir().unwrap();
