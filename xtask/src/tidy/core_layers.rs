@@ -30,7 +30,7 @@ const CORE_LAYERS: &[&[&str]] = &[
 
 /// The same for the modules of `group/`.
 const GROUP_LAYERS: &[&[&str]] = &[
-    &["alias", "answer", "config", "errors", "events", "fingerprint", "limits", "previous_release"],
+    &["alias", "answer", "config", "errors", "events", "fingerprint", "limits"],
     &["editor"],
     &["fetch", "host"],
     &["cache"],

@@ -112,7 +112,6 @@ mod merge;
 pub(crate) mod moves;
 mod origin_calls;
 mod parts;
-mod previous_release;
 mod read;
 pub(crate) mod registry;
 mod reunion;

@@ -134,7 +134,7 @@ pub trait Loader: Send + Sync + 'static {
 
     /// Returns whether to take over a value that the previous release has cached, from a put or else from a load.
     #[doc(hidden)]
-    fn accepts_from_previous_release(&self, _value: &Value, _was_put: bool) -> bool {
+    fn accepts_from_previous_release(&self, _value: &Value, _age: Duration, _was_put: bool) -> bool {
         true
     }
 

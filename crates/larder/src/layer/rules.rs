@@ -279,10 +279,8 @@ impl StoragePolicy {
     /// all files as `public`, even those behind a login, so by default it must also address shared caches.
     pub(super) fn stores_authorized(&self, response: &HeaderMap, now_ms: u64) -> bool {
         let (directives, _) = self.read_directives(response, now_ms);
-        let for_cdns = cache_control(response, &header::CDN_CACHE_CONTROL);
-        let has_lifetime_for_cdns = self.reads_cdn_headers && for_cdns.max_age.is_some();
         // That header is often set for a whole site, so it must itself say what section 3.5 demands.
-        let is_public_for_cdns = has_lifetime_for_cdns && allows_authorization(&for_cdns);
+        let is_public_for_cdns = self.lifetime_for_cdns(response).is_some_and(|it| allows_authorization(&it));
         self.shares_authorized || directives.s_maxage.is_some() || is_public_for_cdns
     }
 
@@ -290,10 +288,14 @@ impl StoragePolicy {
     /// their pages for the sake of browsers, so the response must address shared caches, or be kept for that cookie.
     pub(super) fn stores_with_cookie(&self, response: &HeaderMap, now_ms: u64) -> bool {
         let (directives, _) = self.read_directives(response, now_ms);
-        let for_cdns = cache_control(response, &header::CDN_CACHE_CONTROL);
-        let has_lifetime_for_cdns = self.reads_cdn_headers && for_cdns.max_age.is_some();
         let varies_by_cookie = vary(response).is_some_and(|names| names.contains(&header::COOKIE));
-        directives.s_maxage.is_some() || has_lifetime_for_cdns || varies_by_cookie
+        directives.s_maxage.is_some() || self.lifetime_for_cdns(response).is_some() || varies_by_cookie
+    }
+
+    /// Returns the directives of `CDN-Cache-Control`, if they apply to this cache and state a lifetime.
+    fn lifetime_for_cdns(&self, response: &HeaderMap) -> Option<CacheControl> {
+        let for_cdns = cache_control(response, &header::CDN_CACHE_CONTROL);
+        (self.reads_cdn_headers && for_cdns.max_age.is_some()).then_some(for_cdns)
     }
 
     /// As with `Authorization`, `public` is enough to serve a response that a request without cookies has stored.

@@ -12,7 +12,9 @@ use http::{
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Body, Incoming};
 use hyper_util::client::legacy;
-use larder_core::{Error, Excerpt, Found, LoadError, LoadRequest, Loaded, Loader, Reuse, Value, store::TagList};
+use larder_core::{
+    Error, Excerpt, Found, GroupConfig, LoadError, LoadRequest, Loaded, Loader, Reuse, Value, store::TagList,
+};
 use larder_net::{freshness::is_failure, headers::retry_after};
 
 use super::{
@@ -35,8 +37,8 @@ impl Loader for HttpOrigin {
         Some(self.source.id(salt))
     }
 
-    fn accepts_from_previous_release(&self, value: &Value, was_put: bool) -> bool {
-        previous_release::accepts(self, value, was_put)
+    fn accepts_from_previous_release(&self, value: &Value, age: Duration, was_put: bool) -> bool {
+        previous_release::accepts(self, value, age, was_put)
     }
 
     fn address(&self) -> Option<&str> {
@@ -141,6 +143,11 @@ impl HttpOrigin {
         ttls.push(ttl);
         let shortest = ttls.iter().flatten().min().copied();
         Ok(match found {
+            // An expiry would cancel the group's stale windows, so a step without a lifetime counts as the default ttl.
+            Found::Value(value) if ttls.contains(&None) && self.only_shortens_lifetimes() => {
+                let ttl = shortest.min(GroupConfig::default().loaded_ttl());
+                Loaded { found: Found::Value(value.with_expiry(redirects_last)), ttl }
+            }
             // A step without a lifetime has the group's ttl.
             Found::Value(value) if ttls.contains(&None) => Loaded::value(value.with_expiry(shortest)),
             // The stale windows end with the redirects too.

@@ -1,7 +1,7 @@
 //! [`Replaceable`]: an origin that is exchanged for another when its secrets change. Requests in flight finish on the
 //! old one.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use larder::{
@@ -88,8 +88,8 @@ impl Loader for Replaceable<dyn Loader> {
         self.get().source_id(salt)
     }
 
-    fn accepts_from_previous_release(&self, value: &Value, was_put: bool) -> bool {
-        self.get().accepts_from_previous_release(value, was_put)
+    fn accepts_from_previous_release(&self, value: &Value, age: Duration, was_put: bool) -> bool {
+        self.get().accepts_from_previous_release(value, age, was_put)
     }
 
     fn sets_stale_windows(&self) -> bool {

@@ -153,7 +153,7 @@ pub(crate) fn explain_miss(reason: MissReason, names: &[&str]) -> (&'static str,
         MissReason::Cookie => (
             "The request has a cookie",
             "A cookie that no setting mentions may make a page personal, so its requests miss. These settings are a \
-             guess from the names. Put each undecided cookie that changes a page in `bypass_cookies`, and then set \
+             guess from the most frequent names. Put every other cookie that changes a page in `bypass_cookies`, and then set \
              `ignore_cookies = [\"*\"]`, which hides all others from the application. Or have it send `s-maxage` with \
              the pages that are the same for everyone.",
         ),

@@ -8,7 +8,7 @@ use std::{collections::HashSet, time::Duration};
 use super::Group;
 use crate::{
     Key, Moment, Value, Version,
-    group::previous_release,
+    group::moves::previous_release,
     placement::Slot,
     store::{ConditionalInsert, EvictionRank, Hottest, Meta, Provenance, Tier},
     support::{Rule, is_enabled},
@@ -143,9 +143,8 @@ impl<'a> ThawingGroup<'a> {
     pub fn restore_from_previous_release<'e>(&self, entries: impl Iterator<Item = SavedEntry<'e>>) {
         let origin = self.group.0.parts.origin.get();
         self.restore(entries.filter(|entry| {
-            let accepts =
-                |origin| previous_release::accepts(origin, entry.value.as_ref(), entry.version, entry.load_start);
-            origin.is_none_or(accepts)
+            let age = self.group.cache().age_of(entry.load_start);
+            previous_release::accepts(origin, entry.value.as_ref(), entry.version, entry.load_start, age)
         }));
     }
 

@@ -11,6 +11,7 @@ use super::{
     GroupMoves,
     contents::{ArrivalId, KeyLocation, ValueSource},
     page::{PAGE_TIMEOUT, TRANSFER_TIMEOUT},
+    previous_release,
 };
 use crate::{
     Error, Key, Moment, Peer, Version,
@@ -19,7 +20,7 @@ use crate::{
         CallFailure::{Gone, Refused},
         CallResult,
     },
-    group::{errors::unreachable_error, previous_release},
+    group::errors::unreachable_error,
     message::{EntryPage, MoveOp, PAGE_ENTRIES_MAX, PageRequest, PeerEntry, PeerError, SourceId},
     placement::{Slot, SlotSet},
     stats::Direction,
@@ -133,9 +134,11 @@ impl GroupMoves {
             return Ok(copies.page_of_copy(label, request)?);
         }
         let is_next = matches!(request, PageRequest::Next { .. });
-        let (mut page, next) = self.cluster.ask(holder, self.call(MoveOp::Fetch(source, request)), timeout).await?;
+        let (mut page, next): (EntryPage, _) =
+            self.cluster.ask(holder, self.call(MoveOp::Fetch(source, request)), timeout).await?;
         if self.origin.loads_same_values(&page) {
-            previous_release::filter_page(self.origin.get(), &mut page);
+            page.entries
+                .retain(|entry| previous_release::accepts_entry(self.origin.get(), page.source.as_ref(), entry));
             return Ok((page, next));
         }
         if is_next {
@@ -145,16 +148,19 @@ impl GroupMoves {
         Ok((EntryPage::default(), None))
     }
 
-    /// Returns whether this node may cache a value of `key` that `peer` has loaded.
-    pub(in crate::group) async fn has_same_origin(&self, peer: &Peer, key: &Key) -> bool {
+    /// Returns whether this node may cache an entry that `peer` has loaded.
+    pub(in crate::group) async fn may_adopt(&self, peer: &Peer, entry: &PeerEntry) -> bool {
         let is_undefined = self.origin.definition_id().is_none() && self.origin.salted_source().is_none();
         if is_undefined || !self.cluster.uses_claims() {
             return true;
         }
         // No slot has this term, so the page is empty.
-        let call = self.call(MoveOp::Fetch(SourceId::Release(Version::ZERO), PageRequest::Miss(key.clone())));
+        let call = self.call(MoveOp::Fetch(SourceId::Release(Version::ZERO), PageRequest::Miss(entry.key.clone())));
         let reply: CallResult<(EntryPage, Option<u32>)> = self.cluster.ask_over(peer, call, PAGE_TIMEOUT).await;
-        reply.is_ok_and(|(page, _)| self.origin.loads_same_values(&page))
+        reply.is_ok_and(|(page, _)| {
+            self.origin.loads_same_values(&page)
+                && previous_release::accepts_entry(self.origin.get(), page.source.as_ref(), entry)
+        })
     }
 
     /// Passes the entries of `keys` to `on_entries`, with the time at which they were requested.

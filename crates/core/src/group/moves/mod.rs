@@ -14,6 +14,7 @@ pub(super) mod contents;
 mod fetch;
 mod offer;
 pub(super) mod page;
+pub(super) mod previous_release;
 
 use std::{
     sync::{Arc, OnceLock, Weak},

@@ -158,10 +158,9 @@ impl LoadLocks {
         while let Some((peer, answer)) = requests.next().await {
             if let Ok(PeerResponse::Found { value, meta: Some(meta), .. }) = answer
                 && meta.age <= age_max
-                && self.moves.has_same_origin(peer, key).await
             {
                 let entry = PeerEntry { key: key.clone(), value, meta, stale_for: Duration::ZERO, rank: None };
-                if !self.moves.is_invalidated_here(&entry, as_of) {
+                if self.moves.may_adopt(peer, &entry).await && !self.moves.is_invalidated_here(&entry, as_of) {
                     self.cache.stats().load_locks.of(LoadLockResult::Found).add(1);
                     return Some((entry, as_of));
                 }

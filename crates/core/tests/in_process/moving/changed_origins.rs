@@ -36,7 +36,7 @@ impl Loader for DefinedOrigin {
         self.traits.address
     }
 
-    fn accepts_from_previous_release(&self, _: &Value, was_put: bool) -> bool {
+    fn accepts_from_previous_release(&self, _: &Value, _: Duration, was_put: bool) -> bool {
         assert!(!was_put);
         !self.traits.distrusts_previous_release
     }

@@ -61,20 +61,35 @@ async fn s_maxage_alone_leaves_the_groups_stale_if_error_by_default() {
 }
 
 #[tokio::test]
+async fn lifetime_behind_a_bare_redirect_leaves_the_groups_stale_windows_by_default() {
+    for (max_age, ttl) in [(60, 60), (3_600, 300)] {
+        let server = Server::start(move |received| match received.target() {
+            "/moved" => MockResponse::new("302 Found\r\nLocation: /page", ""),
+            _ => MockResponse::new(&format!("200 OK\r\nCache-Control: max-age={max_age}"), "x"),
+        })
+        .await;
+        let config = HttpConfig::new(format!("http://{}/{{key}}", server.addr())).follow_redirects(1);
+        let loaded = load(&HttpOrigin::new(config).unwrap(), "moved").await.unwrap();
+        assert_eq!((loaded.ttl, value(loaded).expiry()), (Some(Duration::from_secs(ttl)), None));
+    }
+}
+
+#[tokio::test]
 async fn private_response_or_request_body_of_the_previous_release_is_refused() {
     let config = HttpConfig::new("http://origin/{key}");
     let [default, as_before] = [config.clone(), config.respect_cache_control(false).read_back(false)]
         .map(|config| HttpOrigin::new(config).unwrap());
+    let age = Duration::from_secs(3);
     let keep = |seconds| Reuse { clients_keep: Some(Duration::from_secs(seconds)), ..Reuse::default() };
     for (reuse, was_put, is_accepted) in [
         (keep(60), false, true),
-        (keep(0), false, false),
+        (keep(2), false, false),
         (Reuse { no_store: true, ..Reuse::default() }, false, false),
         (Reuse::default(), true, false),
     ] {
         let value = Value::from("x").with_reuse(reuse);
-        assert_eq!(default.accepts_from_previous_release(&value, was_put), is_accepted, "{reuse:?}");
-        assert!(as_before.accepts_from_previous_release(&value, was_put), "{reuse:?}");
+        assert_eq!(default.accepts_from_previous_release(&value, age, was_put), is_accepted, "{reuse:?}");
+        assert!(as_before.accepts_from_previous_release(&value, age, was_put), "{reuse:?}");
     }
 }
 

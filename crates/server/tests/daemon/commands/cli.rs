@@ -311,7 +311,7 @@ fn check_reports_every_error_with_its_line() {
     let (_dir, path) = write_config("[node]\nworker = 2\n[groups.users]\nttl = 5\n");
     let expected = format!(
         "larder: {path}, line 2: node.worker: there is no such key; did you mean node.workers?
-larder: {path}, line 4: groups.users.ttl: expected a duration such as \"250ms\" or \"5m\", at least 1ms, at most 1year, but found 5
+larder: {path}, line 4: groups.users.ttl: expected \"never\" or a duration such as \"250ms\" or \"5m\", at least 1ms, at most 1year, but found 5
 "
     );
     assert_fails(&larder().args(["check", "--config", &path]).output().unwrap(), 1, &expected);
@@ -325,7 +325,7 @@ fn check_lists_the_groups_of_a_valid_configuration() {
     assert_prints(&output, &format!("{path} is valid; its groups: sessions, users\n"));
     let output = larder().args(["check", "--config", &path]).env("LARDER_TEST_TTL", "hunter2").output().unwrap();
     let expected = format!(
-        "larder: {path}, line 2: groups.users.ttl: expected a duration such as \"250ms\" or \"5m\", at least 1ms, at most 1year, but found something else in env:LARDER_TEST_TTL\n"
+        "larder: {path}, line 2: groups.users.ttl: expected \"never\" or a duration such as \"250ms\" or \"5m\", at least 1ms, at most 1year, but found something else in env:LARDER_TEST_TTL\n"
     );
     assert_fails(&output, 1, &expected);
 }
