@@ -108,7 +108,8 @@ async fn axum_example_serves_cached_rows_until_any_instance_changes_them() {
     admin.run("UPDATE users SET name = 'changed behind the cache'");
     assert!(send(&b, "GET /users/1", "").await.ends_with(r#""Ada"}"#));
     assert!(send(&b, "PUT /users/1", "Grace").await.starts_with("HTTP/1.1 204"));
-    assert!(send(&a, "GET /v1/groups/users/keys/1", "").await.ends_with(r#""Grace"}"#));
+    assert!(send(&a, "GET /users/1", "").await.ends_with(r#""Grace"}"#));
+    assert!(send(&a, "GET /v1/groups/users/keys/1", "").await.starts_with("HTTP/1.1 401"));
     database.stop();
     database.restart();
     assert!(send(&a, "GET /users/2", "").await.starts_with("HTTP/1.1 404"));

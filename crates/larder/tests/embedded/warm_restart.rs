@@ -293,11 +293,11 @@ async fn values_with_an_origin_are_kept_only_through_a_short_stop() {
     for (minutes, expected) in [(10, "old"), (11, "new"), (-1, "new")] {
         let machine = Machine::new();
         let (node, _) = machine.start().await;
-        text(&open(loaded(&node, "old")), "k").await;
+        text(&open(loaded(&node, "old").never_expire()), "k").await;
         node.shutdown().await;
         machine.clock.0.store(START_MS.saturating_add_signed(minutes * 60_000), Relaxed);
         let (node, _) = machine.start().await;
-        assert_eq!(text(&open(loaded(&node, "new")), "k").await.unwrap(), expected, "{minutes}");
+        assert_eq!(text(&open(loaded(&node, "new").never_expire()), "k").await.unwrap(), expected, "{minutes}");
     }
 }
 

@@ -321,10 +321,9 @@ impl std::fmt::Debug for ObjectOrigin {
     }
 }
 
-/// Identifies the store and the credentials. The options of the HTTP client, such as its timeouts, change no value.
+/// Identifies the store and the credentials.
 fn source_of(url: &str, options: &[(String, String)]) -> Source {
-    let options = options.iter().filter(|(name, _)| name.parse::<object_store::ClientConfigKey>().is_err());
-    let options = BTreeSet::from_iter(options.map(|(name, value)| format!("{name}={value}")));
+    let options = BTreeSet::from_iter(options.iter().map(|(name, value)| format!("{name}={value}")));
     Definition::of(url).with("option", options).into_source()
 }
 

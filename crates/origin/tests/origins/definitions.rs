@@ -136,6 +136,6 @@ async fn objects_belong_to_their_endpoint_and_credentials() {
         config.option("aws_access_key_id", "id").option("aws_secret_access_key", key)
     };
     let (one, other) = ("http://127.0.0.1:1", "http://127.0.0.2:1");
-    let configs = [at(one, "a"), at(one, "a").option("timeout", "9s"), at(other, "a"), at(one, "b")];
+    let configs = [at(one, "a"), at(one, "a"), at(other, "a"), at(one, "b")];
     assert_only_two_share_values(configs.map(|config| ObjectOrigin::open(config).unwrap()));
 }

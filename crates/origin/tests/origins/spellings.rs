@@ -26,7 +26,8 @@ const UUIDS: [&str; 3] = [
 /// Starts a cluster that writes behind with `delay`, or else through. Each node has an origin of its own.
 pub(crate) async fn start<O: Loader + Store>(delay: Option<Duration>, origin: impl Fn() -> O) -> Vec<TestNode> {
     start_cluster(|node| {
-        let (origin, config) = (Arc::new(origin()), GroupConfig { negative_ttl: NEVER, ..GroupConfig::default() });
+        let origin = Arc::new(origin());
+        let config = GroupConfig { never_expires: true, negative_ttl: NEVER, ..GroupConfig::default() };
         match delay {
             Some(delay) => node.open_group_behind("g", config, origin.clone(), origin, delay),
             None => node.open_group_through("g", config, origin.clone(), origin),

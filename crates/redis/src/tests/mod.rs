@@ -65,7 +65,8 @@ impl Cluster {
             open_group(&node, "db0", db0.clone(), None, OriginWrites::None).unwrap();
             node.open_group("db1", GroupConfig::default(), None).unwrap();
             node.open_group("reports", GroupConfig::default(), Some(table.clone())).unwrap();
-            node.open_group_through("users", GroupConfig::default(), table.clone(), table.clone()).unwrap();
+            let lasting = GroupConfig { never_expires: true, ..GroupConfig::default() };
+            node.open_group_through("users", lasting, table.clone(), table.clone()).unwrap();
             network.add(name, node.service(Protocol::Grpc));
             claims.push(tokio::spawn(node.clone().claim_slots()));
             let (groups, prefixes) = (vec!["db0".into(), "db1".into()], vec!["users".into(), "reports".into()]);

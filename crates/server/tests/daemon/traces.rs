@@ -68,17 +68,26 @@ impl Receiver {
 
     /// Receives `count` spans, requires that they form one chain below the client's span, and returns them in order.
     async fn chain(&mut self, count: usize) -> Vec<Value> {
-        let (mut spans, mut chain) = (Vec::new(), Vec::<Value>::new());
+        into_chain(&self.next_spans(count).await)
+    }
+
+    async fn next_spans(&mut self, count: usize) -> Vec<Value> {
+        let mut spans = Vec::new();
         for _ in 0..count {
             spans.push(self.next_span().await);
         }
-        while chain.len() < count {
-            let parent = chain.last().map_or(CLIENT_SPAN.into(), |span| span["id"].clone());
-            let child = spans.iter().find(|span| span["parent"] == parent && span["trace"] == TRACE);
-            chain.push(child.unwrap_or_else(|| panic!("{parent} has no child in {spans:#?}")).clone());
-        }
-        chain
+        spans
     }
+}
+
+fn into_chain(spans: &[Value]) -> Vec<Value> {
+    let mut chain = Vec::<Value>::new();
+    while chain.len() < spans.len() {
+        let parent = chain.last().map_or(CLIENT_SPAN.into(), |span| span["id"].clone());
+        let child = spans.iter().find(|span| span["parent"] == parent && span["trace"] == TRACE);
+        chain.push(child.unwrap_or_else(|| panic!("{parent} has no child in {spans:#?}")).clone());
+    }
+    chain
 }
 
 /// Returns the node, name and kind of each span.
@@ -141,7 +150,11 @@ async fn get_and_put_across_two_nodes_and_an_origin_each_arrive_as_one_tree(tran
         "b larder.serve.write SERVER",
         "b larder.origin.write CLIENT",
     ];
-    assert_eq!(outline(&receiver.chain(4).await), expected);
+    let spans = receiver.next_spans(5).await;
+    let (read_back, write): (Vec<_>, Vec<_>) = spans.into_iter().partition(|span| span["name"] == "larder.origin.load");
+    let write = into_chain(&write);
+    assert_eq!(outline(&write), expected);
+    assert_eq!(read_back[0]["parent"], write[2]["id"]);
 }
 
 #[tokio::test]

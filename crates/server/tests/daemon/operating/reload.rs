@@ -70,7 +70,7 @@ async fn reload_applies_dynamic_settings_and_lists_those_needing_a_restart() {
         let rest = origin.group(group);
         format!("[node]\nlisten = '127.0.0.1:{listen}'\nadmin = '127.0.0.1:0'\npeer = '127.0.0.1:0'\n{rest}")
     };
-    let node = Daemon::start(&config("0", "")).await;
+    let node = Daemon::start(&config("0", "ttl = 'never'")).await;
     let response = node.send(get_key("before")).await;
     assert_eq!((response.header("larder-ttl-ms"), response.header("cache-control")), ("", "no-cache"));
     let group = "ttl = '1h'\nttl_jitter = 0.0\ndownstream_max_age = '5s'\ncapacity = '1MiB'";
@@ -105,7 +105,7 @@ async fn invalid_reload_changes_nothing_and_reports_every_error() {
     node.signal(Signal::HUP);
     wait_for_log(node, "line 4: groups.g.capacity", 2).await;
     assert_eq!(node.send(get("/v1/cluster")).await.json()["members"].as_array().unwrap().len(), 2);
-    assert!(node.send(get("/v1/groups")).await.json()["groups"][0]["settings"]["ttl_ms"].is_null());
+    assert_eq!(node.send(get("/v1/groups")).await.json()["groups"][0]["settings"]["ttl_ms"], 300_000);
     assert_eq!(node.send(get_key("k")).await.text(), origin_value("k"));
 }
 

@@ -136,12 +136,13 @@ impl Platform {
         )
     }
 
+    /// Puts are not read back, so that every further load is the cost of the event.
     fn groups(&self) -> String {
         let group = |name: &str, write: &str, origin: &Sink| {
             let (address, token) = (origin.address, self.token.path());
             format!(
                 "[groups.{name}]\nwrite = '{write}'\n[groups.{name}.origin]\nkind = 'http'\n\
-                 url = 'http://{address}/{{key}}'\nheaders.authorization = 'file:{token}'\n"
+                 url = 'http://{address}/{{key}}'\nheaders.authorization = 'file:{token}'\nread_back = false\n"
             )
         };
         let added = if self.adds_group { group(ADDED_GROUP, "none", &self.added_origin) } else { String::new() };
