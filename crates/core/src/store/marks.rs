@@ -278,7 +278,6 @@ mod tests {
     fn tag_without_a_fingerprint_stands_for_every_name_with_its_number() {
         let (name, time) = (Tag::of(b"user:7"), HybridTime::from_bits(9));
         let number = Tag::new(name.number()).unwrap();
-        assert_eq!(name, number);
         for (raised, carried) in [(name, number), (number, name)] {
             let marks = StoreMarks::default();
             marks.raise(Mark::Tag(raised), time).unwrap();

@@ -199,7 +199,7 @@ impl Value {
     /// Like [`with_tags`](Self::with_tags), for up to [`TagList::LEN_MAX`] tags.
     #[must_use]
     pub fn with_tag_list(self, TagList(tags): TagList) -> Self {
-        if tags.is_empty() && self.tag_list().is_empty() {
+        if tags.is_empty() && self.tags().is_empty() {
             return self;
         }
         self.with_metadata(|metadata| metadata.tags = tags)
@@ -212,7 +212,7 @@ impl Value {
         if self.metadata().is_none() && other.metadata().is_none() {
             return self;
         }
-        self.with_tag_list(TagList(other.tag_list().into()))
+        self.with_tag_list(TagList(other.tags().into()))
     }
 
     /// Sets the HTTP headers to serve with the value, as lines of the form `name: value\n`.
@@ -306,22 +306,21 @@ impl Value {
         self.metadata()?.content_type.as_deref()
     }
 
-    /// Returns the value's first [`TAGS_MAX`](crate::store::TAGS_MAX) tags. Use [`tag_list`](Self::tag_list) to read
-    /// all of them, and [`with_tags_of`](Self::with_tags_of) to copy them to another value.
+    /// Returns all of the value's tags. [`with_tags_of`](Self::with_tags_of) copies them to another value.
     #[must_use]
-    pub fn tags(&self) -> Tags {
-        self.tag_list().iter().copied().collect()
+    pub fn tags(&self) -> &[Tag] {
+        self.metadata().map_or(&[], |metadata| metadata.tags())
     }
 
-    /// Returns all of the value's tags.
+    /// The same as [`tags`](Self::tags).
     #[must_use]
     pub fn tag_list(&self) -> &[Tag] {
-        self.metadata().map_or(&[], |metadata| metadata.tags())
+        self.tags()
     }
 
     /// Returns the length of the bytes and the tags, by which batches and queues of values are limited.
     pub(crate) fn len_with_tags(&self) -> usize {
-        self.len() + size_of_val(self.tag_list())
+        self.len() + size_of_val(self.tags())
     }
 
     /// Returns the [HTTP headers](Self::with_header_lines) to serve with the value.
@@ -403,7 +402,7 @@ impl PartialEq for Value {
         **self == **other
             && self.content_type() == other.content_type()
             && self.validator() == other.validator()
-            && self.tag_list() == other.tag_list()
+            && self.tags() == other.tags()
             && self.header_lines() == other.header_lines()
     }
 }

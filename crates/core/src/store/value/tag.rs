@@ -1,10 +1,5 @@
 //! [`Tag`], [`Tags`] and [`TagList`]: labels for invalidating related entries together.
 
-use std::{
-    cmp::Ordering,
-    hash::{Hash, Hasher},
-};
-
 use crate::support::{CRC_64, crc_32};
 
 /// Number of distinct [tag numbers](Tag::number).
@@ -13,10 +8,13 @@ pub const TAG_COUNT: u16 = 4_096;
 /// Maximum tags in a [`Tags`]. A [`TagList`] holds more.
 pub const TAGS_MAX: usize = 15;
 
+/// The bit that is set in every fingerprint.
+const HAS_FINGERPRINT: u32 = 1 << 31;
+
 /// A hashed tag name: one of [`TAG_COUNT`] numbers, and a fingerprint that tells the names of one number apart.
 ///
 /// A tag [without a fingerprint](Self::new) stands for every name with its number. It is invalidated together with each
-/// of them and compares equal to each, so don't mix the two kinds in a set.
+/// of them, but equals none of them.
 ///
 /// # Examples
 ///
@@ -29,56 +27,24 @@ pub const TAGS_MAX: usize = 15;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct Tag {
     number: u16,
-    fingerprint: TagFingerprint,
-}
-
-/// 31 more bits of a name's hash, below a top bit that is always set. Zero matches any name.
-#[derive(Clone, Copy, Eq, Default, Debug)]
-struct TagFingerprint(u32);
-
-impl TagFingerprint {
-    const ANY: Self = Self(0);
-    const TOP_BIT: u32 = 1 << 31;
-
-    fn of(name: &[u8]) -> Self {
-        // CRCs are linear, so similar names would collide in whole series without the multiplication.
-        Self((CRC_64.checksum(name).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33) as u32 | Self::TOP_BIT)
-    }
-}
-
-impl Ord for TagFingerprint {
-    fn cmp(&self, other: &Self) -> Ordering {
-        if self.0 == 0 || other.0 == 0 { Ordering::Equal } else { self.0.cmp(&other.0) }
-    }
-}
-
-impl PartialOrd for TagFingerprint {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for TagFingerprint {
-    fn eq(&self, other: &Self) -> bool {
-        self.cmp(other).is_eq()
-    }
-}
-
-impl Hash for TagFingerprint {
-    fn hash<H: Hasher>(&self, _: &mut H) {}
+    /// 31 more bits of the name's hash, below [`HAS_FINGERPRINT`]. Zero if the name is unknown.
+    fingerprint: u32,
 }
 
 impl Tag {
     /// Hashes a tag name, alike on every node. The number is the low bits of its CRC-32 (IEEE).
     #[must_use]
     pub fn of(name: &[u8]) -> Self {
-        Self { number: (crc_32(name) % u32::from(TAG_COUNT)) as u16, fingerprint: TagFingerprint::of(name) }
+        let number = (crc_32(name) % u32::from(TAG_COUNT)) as u16;
+        // CRCs are linear, so similar names would collide in whole series without the multiplication.
+        let mixed = CRC_64.checksum(name).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        Self { number, fingerprint: (mixed >> 33) as u32 | HAS_FINGERPRINT }
     }
 
     /// Returns the tag with this number, or `None` if it is out of range.
     #[must_use]
     pub const fn new(number: u16) -> Option<Self> {
-        if number < TAG_COUNT { Some(Self { number, fingerprint: TagFingerprint::ANY }) } else { None }
+        if number < TAG_COUNT { Some(Self { number, fingerprint: 0 }) } else { None }
     }
 
     /// Returns the tag's number, which is less than [`TAG_COUNT`].
@@ -91,14 +57,14 @@ impl Tag {
     #[doc(hidden)]
     #[must_use]
     pub fn fingerprint(self) -> Option<u32> {
-        (self.fingerprint.0 != 0).then_some(self.fingerprint.0)
+        (self.fingerprint != 0).then_some(self.fingerprint)
     }
 
     /// Adds a fingerprint that a peer sent, unless `bits` is none.
     #[doc(hidden)]
     #[must_use]
     pub const fn with_fingerprint(self, bits: u32) -> Self {
-        if bits & TagFingerprint::TOP_BIT == 0 { self } else { Self { fingerprint: TagFingerprint(bits), ..self } }
+        if bits & HAS_FINGERPRINT == 0 { self } else { Self { fingerprint: bits, ..self } }
     }
 }
 
@@ -117,14 +83,12 @@ impl Tag {
 #[repr(C, align(8))]
 pub struct Tags {
     len: u16,
-    /// `None` while there are no tags. [`Tags::NONE`] could not be a pattern if it held a [`Tag`], whose equality is
-    /// not structural.
-    tags: Option<[Tag; TAGS_MAX]>,
+    tags: [Tag; TAGS_MAX],
 }
 
 impl Tags {
     /// No tags.
-    pub const NONE: Self = Self { len: 0, tags: None };
+    pub const NONE: Self = Self { len: 0, tags: [Tag { number: 0, fingerprint: 0 }; TAGS_MAX] };
 
     /// Hashes tag names, skipping repeated ones. Returns `None` if more than [`TAGS_MAX`] remain.
     pub fn from_names(names: impl IntoIterator<Item: AsRef<[u8]>>) -> Option<Self> {
@@ -135,7 +99,7 @@ impl Tags {
 
     /// Adds a tag. Returns false without adding it if there are already [`TAGS_MAX`].
     pub fn push(&mut self, tag: Tag) -> bool {
-        let Some(free) = self.tags.get_or_insert_default().get_mut(usize::from(self.len)) else { return false };
+        let Some(free) = self.tags.get_mut(usize::from(self.len)) else { return false };
         *free = tag;
         self.len += 1;
         true
@@ -149,18 +113,16 @@ impl Tags {
 
     /// Iterates over the tags in insertion order.
     pub fn iter(&self) -> impl Iterator<Item = Tag> + '_ {
-        self.tags.as_ref().map_or(&[][..], |tags| &tags[..usize::from(self.len)]).iter().copied()
+        self.tags[..usize::from(self.len)].iter().copied()
     }
 }
 
-/// Collects the first [`TAGS_MAX`] tags and ignores the rest.
+/// Panics if there are more than [`TAGS_MAX`] tags, because an invalidation of a dropped tag would miss the value.
 impl FromIterator<Tag> for Tags {
     fn from_iter<I: IntoIterator<Item = Tag>>(tags: I) -> Self {
         let mut all = Self::NONE;
         for tag in tags {
-            if !all.push(tag) {
-                break;
-            }
+            assert!(all.push(tag), "`Tags` holds at most {TAGS_MAX} tags: use `TagList::from_tags`");
         }
         all
     }
@@ -176,7 +138,7 @@ impl FromIterator<Tag> for Tags {
 /// use larder_core::{Value, store::TagList};
 ///
 /// let tags = TagList::from_names((0..40).map(|id| format!("product:{id}"))).ok_or("too many tags")?;
-/// assert_eq!(Value::from("<html>").with_tag_list(tags).tag_list().len(), 40);
+/// assert_eq!(Value::from("<html>").with_tag_list(tags).tags().len(), 40);
 /// # Ok::<(), &str>(())
 /// ```
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -215,12 +177,37 @@ impl TagList {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
+    use crate::Value;
 
     #[test]
     fn empty_tags_match_the_constant_as_a_pattern() {
         let all = [Tags::default(), Tags::from_iter([]), Tags::from_iter([Tag::default()])];
         assert_eq!(all.map(|tags| matches!(tags, Tags::NONE)), [true, true, false]);
+    }
+
+    #[test]
+    fn value_returns_all_its_tags() {
+        let tags = Vec::from_iter((0..TagList::LEN_MAX).map(|id| Tag::of(&id.to_be_bytes())));
+        let value = Value::from("v").with_tag_list(TagList::from_tags(tags.clone()).unwrap());
+        assert_eq!(value.tags(), tags);
+    }
+
+    #[test]
+    #[should_panic(expected = "use `TagList::from_tags`")]
+    fn collecting_too_many_tags_drops_none_silently() {
+        let _: Tags = (0..=TAGS_MAX).map(|id| Tag::of(&id.to_be_bytes())).collect();
+    }
+
+    #[test]
+    fn tag_without_a_fingerprint_equals_no_name_with_its_number() {
+        let number = Tag::new(7).unwrap();
+        let names = (0_u32..).map(|id| Tag::of(&id.to_be_bytes())).filter(|tag| tag.number() == 7);
+        let tags = Vec::from_iter([number].into_iter().chain(names.take(2)));
+        assert!(!tags[1..].contains(&number));
+        assert_eq!(BTreeSet::from_iter(&tags).len(), 3);
     }
 
     #[test]
