@@ -2,7 +2,8 @@
 //! [`Report`] holds the latencies.
 //!
 //! The generator is independent of any cache: the caller supplies a function from a key index to a future. It can
-//! therefore drive in-process nodes, a daemon over HTTP, or other systems.
+//! therefore drive in-process nodes, a daemon over HTTP, or other systems. The crate is internal: its API is hidden
+//! from rustdoc, and may change in any release.
 //!
 //! ```
 //! use std::time::Duration;
@@ -24,6 +25,7 @@
 //! # }
 //! ```
 
+#![doc(hidden)]
 #![forbid(unsafe_code)]
 
 mod distribution;
@@ -35,11 +37,8 @@ mod timetable;
 mod zipf;
 
 pub use distribution::{Distribution, DistributionError, Keys};
+pub use interleave::{Spread, interleave};
 pub use load::{CALLERS_MAX, Load, Outcome, Pace, Plan};
 pub use report::{Latency, Report};
+pub use scaled::Scaled;
 pub use zipf::Zipf;
-#[doc(hidden)]
-pub use {
-    interleave::{Spread, interleave},
-    scaled::Scaled,
-};

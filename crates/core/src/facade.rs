@@ -4,23 +4,19 @@
 pub mod behind {
     //! Write-behind: a write is acknowledged once it is in a journal, and is flushed to the origin later.
 
-    #[doc(hidden)]
-    pub use crate::{
-        group::journal::UNFLUSHED_PART,
-        message::{
-            FetchCursor, JournalIds, RECORDS_LEN, RECORDS_MAX, RecordKey as Place, RecordsCall, RecordsOp,
-            RecordsReply, Settled, Settlement,
-        },
-        replication::TOO_OLD_TO_FLUSH_REASON,
-    };
-
-    /// Nothing uses this limit, because records travel whole.
-    #[doc(hidden)]
-    pub const PIECE_LEN: usize = 256 * 1024;
     pub use crate::{
         group::journal::RecordStats,
         message::{Appended, Holder, Mark, Record, RecordId, RecordKey},
         replication::{Records, Takeover},
+    };
+    #[doc(hidden)]
+    pub use crate::{
+        group::journal::UNFLUSHED_PART,
+        message::{
+            FetchCursor, JournalIds, RECORDS_LEN, RECORDS_MAX, RecordsCall, RecordsOp, RecordsReply, Settled,
+            Settlement,
+        },
+        replication::TOO_OLD_TO_FLUSH_REASON,
     };
 }
 
@@ -38,25 +34,7 @@ pub mod claim {
 
     pub use crate::message::{
         CARRIED_LEN_MAX, ClaimResponse, ClaimWaiver, Consent, ControlCall, ControlMessage, ControlReply, EditCall,
-        GUARDS_MAX, MARKS_MAX, PAGE_ENTRIES_MAX as PUSH_ENTRIES_MAX, PAGE_LEN as PUSH_LEN, PastWrite, REMEMBERED_MAX,
-        ReleasedState, SMALL_VALUE_LEN_MAX as PUSH_VALUE_LEN_MAX, ScanReply, ScanRequest, SlotsClaim,
-    };
-}
-
-#[doc(hidden)]
-pub mod edit {
-    //! Atomic changes of one key, which [`Group::edit`](crate::Group::edit) runs at the key's owner.
-
-    pub use crate::group::editor::{Draft, Editor};
-}
-
-#[doc(hidden)]
-pub mod loader {
-    //! Reading from an origin.
-
-    pub use crate::{
-        ports::loader::{Found, LoadRequest, Loaded, Loader},
-        types::LoadError,
+        GUARDS_MAX, MARKS_MAX, PastWrite, REMEMBERED_MAX, ReleasedState, ScanReply, ScanRequest, SlotsClaim,
     };
 }
 
@@ -103,10 +81,6 @@ pub mod membership {
 pub mod peer {
     //! The writes that a node sends to a key's owner, and their conditions.
 
-    #[doc(hidden)]
-    pub use self::{
-        PeerResponse as PeerAnswer, ReceivedGet as PeerQuestion, ReceiverRole as AskedAs, ServeResult as Reply,
-    };
     pub use crate::message::{Condition, IDEMPOTENCY_KEY_LEN_MAX, WriteOp};
     #[doc(hidden)]
     pub use crate::{
@@ -120,28 +94,8 @@ pub mod roll_call {
     pub use crate::{cluster::RollCall, message::RollEntry};
 }
 
-#[doc(hidden)]
-pub mod standing {
-    //! What a node tells its peers about itself.
-
-    pub use crate::identity::{NodeIdentity, NodeIdentity as Standing, READING_AHEAD_MS_MAX, WALL_APART_MS_MAX};
-}
-
-#[doc(hidden)]
-pub mod update {
-    //! Writing to an origin.
-
-    pub use crate::{
-        message::Change,
-        ports::origin_store::{Store, Update},
-        types::UpdateError,
-    };
-}
-
 pub mod version {
     //! Versions, and the hybrid timestamps in them.
 
-    #[doc(hidden)]
-    pub use crate::types::{HybridClock, HybridTime as Reading};
     pub use crate::types::{HybridTime, ParseVersionError, Version};
 }

@@ -17,7 +17,6 @@
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod cluster;
-mod compat;
 mod facade;
 #[doc(hidden)]
 pub mod flight;
@@ -65,9 +64,9 @@ pub use types::{
 pub use {
     cluster::{MemberEvent, NodeConfig, Peer, PeerStats, health, view},
     group::registry::{check_group_name, late_groups::GroupsExpected},
-    identity::{NodeIdentity, NodeIdentity as Standing, clock_reserve as reserve},
+    identity::NodeIdentity,
     node::{KeyPlace, QUESTION_LEN_MAX, REPORT_LEN_MAX, Reporter},
     ports::transport::{PeerClient, PeerService},
-    support::{Excerpt, LogLimit, bisection as halves},
+    support::{Excerpt, LogLimit},
     types::{HybridClock, clock},
 };

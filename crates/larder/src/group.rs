@@ -10,12 +10,8 @@ use larder_core::{
     peer::Condition,
     store::Policy,
 };
-use serde::{Serialize, de::DeserializeOwned};
 
-use crate::{
-    snapshot::{Snapshots, previous_release},
-    typed::TypedGroup,
-};
+use crate::snapshot::{Snapshots, previous_release};
 
 /// A set of keys that share an origin and a configuration, distributed across all nodes. Cheap to clone.
 #[derive(Clone)]
@@ -187,14 +183,6 @@ impl Group {
     #[must_use]
     pub fn events(&self) -> GroupEvents {
         self.0.events()
-    }
-
-    /// Returns a handle to this group that stores values of type `T` as JSON. Create the matching loader with
-    /// [`typed_loader_fn`](crate::typed_loader_fn).
-    #[must_use]
-    #[doc(hidden)]
-    pub fn typed<T: Serialize + DeserializeOwned>(&self) -> TypedGroup<T> {
-        TypedGroup::new(self.clone())
     }
 
     /// Returns the underlying core group, which exposes counters, settings and lower-level operations.

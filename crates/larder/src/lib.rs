@@ -183,6 +183,8 @@ mod manual {
     #[cfg(feature = "axum")]
     #[doc = include_str!("../../../docs/library/axum.md")]
     mod axum {}
+    #[doc = include_str!("../tests/embedded/programs_0_1_1/manual.md")]
+    mod release_0_1_1 {}
 }
 
 pub use bytesize::ByteSize;
@@ -233,7 +235,5 @@ pub use self::{
     encoding::{AsKey, Encoding, GroupKey, Json, KeyBuffer, Parts},
     events::Events,
     setup::SystemClock,
-    store::typed_store_fn,
-    typed::{TypedGroup, typed_loader_fn},
     untyped::{Group, GroupBuilder, LoaderFn, StoreFn, loader_fn, store_fn},
 };

@@ -1,10 +1,9 @@
 //! [`store_fn`], which turns a closure into a store.
 
-use std::{fmt::Display, future::Future};
+use std::future::Future;
 
 use futures_util::future::BoxFuture;
-use larder_core::{Change, Error, ErrorKind, Store, Update, UpdateError};
-use serde::de::DeserializeOwned;
+use larder_core::{Store, Update, UpdateError};
 
 /// A store that calls a closure; see [`store_fn`].
 pub struct StoreFn<F>(F);
@@ -39,48 +38,4 @@ where
     fn update(&self, update: Update) -> BoxFuture<'_, Result<(), UpdateError>> {
         Box::pin((self.0)(update))
     }
-}
-
-/// Like [`store_fn`], but also passes the closure the value, decoded from JSON into `T`. The value is `None` for a
-/// delete.
-///
-/// ```
-/// #[derive(serde::Deserialize)]
-/// struct User { name: String }
-///
-/// let store = larder::typed_store_fn(|update, user: Option<User>| async move {
-///     println!("{:?} is {:?} as of {}", update.key, user.map(|user| user.name), update.version);
-///     Ok(())
-/// });
-/// # let _ = store;
-/// ```
-pub fn typed_store_fn<F, Fut, T>(update: F) -> impl Store
-where
-    F: Fn(Update, Option<T>) -> Fut + Send + Sync + 'static,
-    Fut: Future<Output = Result<(), UpdateError>> + Send + 'static,
-    T: DeserializeOwned + Send + 'static,
-{
-    store_fn(move |change: Update| {
-        let value = match &change.change {
-            Change::Put(value) => serde_json::from_slice(value).map(Some),
-            Change::Delete => Ok(None),
-        };
-        // Do not call the origin if the value failed to decode.
-        let decoded = value.map(|value| update(change, value));
-        async move {
-            match decoded {
-                Ok(updating) => updating.await,
-                Err(error) => Err(malformed_value_error(error)),
-            }
-        }
-    })
-}
-
-/// Refuses a write for the client's mistake, so that it is not reported as a failure of the origin.
-pub(crate) fn malformed_write_error(message: &str) -> UpdateError {
-    UpdateError::Refused(Error::new(ErrorKind::Invalid, message).into())
-}
-
-pub(crate) fn malformed_value_error(problem: impl Display) -> UpdateError {
-    malformed_write_error(&format!("the value is not of the group's type: {problem}"))
 }

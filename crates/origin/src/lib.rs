@@ -24,7 +24,6 @@
 pub mod behind;
 #[cfg(any(feature = "directory", feature = "journal", feature = "sqlite"))]
 mod blocking;
-mod compat;
 mod config_error;
 #[cfg(any(
     feature = "directory",

@@ -10,7 +10,6 @@
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod accept;
-mod compat;
 pub mod grpc;
 pub mod http;
 mod redis_stats;

@@ -19,8 +19,7 @@ use std::{cell::Cell, collections::BTreeMap, sync::Arc};
 use bytes::{Buf, BufMut, Bytes};
 use larder_core::{
     Error, ErrorKind, Group, Key,
-    edit::Draft,
-    internal::{EditScope, KeyOpener, KeyScope, ScopedEditor, read_at_owner, version_of},
+    internal::{Draft, EditScope, Editor, KeyOpener, KeyScope},
 };
 use typed_arena::Arena;
 
@@ -97,7 +96,7 @@ impl Edit {
 
     /// Returns `None` if this node has to get the value and run the commands itself.
     pub(crate) async fn read(self, group: &Group, key: &[u8]) -> Option<EditReplies> {
-        read_at_owner(group, Key::copy_from(key).ok()?, NAME, self.steps.into()).await.map(EditReplies::new)
+        group.read_at_owner(Key::copy_from(key).ok()?, NAME, self.steps.into()).await.map(EditReplies::new)
     }
 }
 
@@ -162,7 +161,7 @@ thread_local! {
     static BUFFERS: Cell<Option<Box<EditBuffers>>> = const { Cell::new(None) };
 }
 
-impl ScopedEditor for CommandEditor {
+impl Editor for CommandEditor {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -321,7 +320,7 @@ impl CommandEditor {
 
 /// Returns what `WATCH` remembers of a key.
 pub(crate) fn version_text(draft: &Draft) -> String {
-    version_of(draft).map(|version| version.to_string()).unwrap_or_default()
+    draft.version().map(|version| version.to_string()).unwrap_or_default()
 }
 
 fn run_step(target: &mut Target<'_>, request: Args<'_>) -> Result {

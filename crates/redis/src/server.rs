@@ -13,7 +13,7 @@ use std::{
 };
 
 use futures_util::{FutureExt, TryFutureExt, future::BoxFuture};
-use larder_core::{Group, Member, MemberState, Node, internal::add_scoped_editor, stats::Striped};
+use larder_core::{Group, Member, MemberState, Node, stats::Striped};
 use larder_peer::{
     RedisStats,
     accept::{Accept, AcceptedConnection, OpenConnections, accept_until},
@@ -124,15 +124,12 @@ impl RedisServer {
     pub fn new(node: Node, config: RedisConfig) -> Self {
         let scripts = Arc::new(Scripts::default());
         let context = Arc::new(KeyContext::new(&node));
-        add_scoped_editor(
-            &node,
-            Arc::new(CommandEditor { context: context.clone(), databases: Databases::new(&config) }),
-        );
-        add_scoped_editor(&node, scripts.clone());
+        node.add_editor(Arc::new(CommandEditor { context: context.clone(), databases: Databases::new(&config) }));
+        node.add_editor(scripts.clone());
         let routes = Arc::new(RouteFinder::default());
-        add_scoped_editor(&node, routes.clone());
+        node.add_editor(routes.clone());
         let relay = Arc::new(Relay::new(&node, context.channels.clone()));
-        add_scoped_editor(&node, relay.clone());
+        node.add_editor(relay.clone());
         let counters =
             Counters { commands: COMMANDS.iter().map(|_| Striped::default()).collect(), ..Counters::default() };
         let (databases, sweeps) = (Databases::new(&config), Arc::new(Semaphore::new(SWEEPS_MAX)));

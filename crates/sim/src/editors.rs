@@ -7,8 +7,7 @@ use std::{iter, sync::Arc};
 use bytes::{Buf, Bytes};
 use larder_core::{
     Error, Key, Node, Value,
-    edit::{Draft, Editor},
-    internal::{EditScope, ItemTree, KeyScope, ScopedEditor, add_scoped_editor, tree_like, tree_of},
+    internal::{Draft, EditScope, Editor, ItemTree, KeyScope, tree_like, tree_of},
 };
 
 use crate::{
@@ -27,9 +26,9 @@ const LARGE_SCRIPT_LENS: [usize; 7] = [60 << 10, 60 << 10, 60 << 10, 60 << 10, 6
 const ITEMS_LEN: u8 = 32;
 
 pub(crate) fn add_editors(node: &Node) {
-    add_scoped_editor(node, Arc::new(Script { name: SCRIPT, further_lens: &[0, 0] }));
-    add_scoped_editor(node, Arc::new(Script { name: LARGE_SCRIPT, further_lens: &LARGE_SCRIPT_LENS }));
-    add_scoped_editor(node, Arc::new(Arc::new(Collection) as Arc<dyn Editor>));
+    node.add_editor(Arc::new(Script { name: SCRIPT, further_lens: &[0, 0] }));
+    node.add_editor(Arc::new(Script { name: LARGE_SCRIPT, further_lens: &LARGE_SCRIPT_LENS }));
+    node.add_editor(Arc::new(Collection));
 }
 
 pub(crate) fn steps(by: u64, key: &Key) -> Bytes {
@@ -47,7 +46,7 @@ struct Script {
     further_lens: &'static [usize],
 }
 
-impl ScopedEditor for Script {
+impl Editor for Script {
     fn name(&self) -> &'static str {
         self.name
     }
@@ -79,7 +78,8 @@ impl Editor for Collection {
         COLLECTION
     }
 
-    fn apply(&self, mut steps: &[u8], draft: &mut Draft) -> Result<Bytes, Error> {
+    fn apply(&self, mut steps: &[u8], drafts: &mut [Draft]) -> Result<Bytes, Error> {
+        let draft = &mut drafts[0];
         let item = |count: u8| [count; LARGE_VALUE_LEN / ITEMS_LEN as usize];
         let mut items = draft.value().map(items_of).unwrap_or_default();
         if draft.value().is_none() {

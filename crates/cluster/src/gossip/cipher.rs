@@ -44,9 +44,9 @@ const HEADER_LEN: usize = TIMESTAMP_OFFSET + 8;
 pub(super) const OVERHEAD: usize = HEADER_LEN + MAX_TAG_LEN;
 
 /// The maximum difference between a datagram's timestamp and the receiver's wall clock, in milliseconds. It is the
-/// allowed clock skew ([`WALL_APART_MS_MAX`](larder_core::standing::WALL_APART_MS_MAX), V2) plus a few seconds for
+/// allowed clock skew ([`WALL_APART_MS_MAX`](larder_core::internal::WALL_APART_MS_MAX), V2) plus a few seconds for
 /// transit.
-pub(super) const TIMESTAMP_SKEW_MS_MAX: u64 = larder_core::standing::WALL_APART_MS_MAX + 5_000;
+pub(super) const TIMESTAMP_SKEW_MS_MAX: u64 = larder_core::internal::WALL_APART_MS_MAX + 5_000;
 
 /// The reason a datagram was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

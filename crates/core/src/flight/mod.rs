@@ -72,8 +72,6 @@ pub use waiter::Waiter;
 use waker_list::WakerList;
 pub use writer::Writer;
 
-#[doc(hidden)]
-pub use self::JoinOutcome as Boarding;
 use crate::{Key, support::RandomState, trace::OpenSpan};
 
 /// The approximate capacity of a flight table, which is enforced per shard. Each flight belongs to an open request and

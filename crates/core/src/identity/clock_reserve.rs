@@ -12,20 +12,6 @@ use tokio::sync::{Notify, watch};
 use crate::{Error, types::HybridTime};
 
 /// The persisted upper limit of a node's clock, which callers can wait on.
-///
-/// # Examples
-///
-/// ```
-/// use larder_core::{reserve::ClockReserve, version::HybridTime};
-///
-/// # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
-/// let reserve = ClockReserve::default();
-/// reserve.covers(HybridTime::from_bits(7)).await?; // There is no limit yet.
-/// reserve.begin();
-/// reserve.extend(HybridTime::from_bits(7));
-/// reserve.covers(HybridTime::from_bits(7)).await?;
-/// # Ok::<(), larder_core::Error>(()) }).unwrap();
-/// ```
 pub struct ClockReserve {
     state: watch::Sender<ReserveState>,
     /// Notified when a caller needs a higher limit.

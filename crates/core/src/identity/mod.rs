@@ -4,7 +4,7 @@
 //! neither the node nor the transports.
 
 pub(crate) mod clock_checks;
-pub mod clock_reserve;
+mod clock_reserve;
 mod cluster_clock;
 mod peer_views;
 
@@ -30,7 +30,7 @@ pub const WALL_APART_MS_MAX: u64 = 10_000;
 
 /// How far a received timestamp may be ahead of this node's clock, in milliseconds (V2). Only a handshake can move the
 /// clock further.
-pub const READING_AHEAD_MS_MAX: u64 = 60_000;
+pub(crate) const READING_AHEAD_MS_MAX: u64 = 60_000;
 
 /// The maximum length of a member's HTTP address, in bytes. Ample for a DNS name and a port.
 const HTTP_LEN_MAX: usize = 512;
@@ -45,7 +45,7 @@ const HTTP_LEN_MAX: usize = 512;
 /// ```
 /// # #[cfg(feature = "testing")] {
 /// use std::sync::Arc;
-/// use larder_core::{standing::NodeIdentity, testing::clock::TokioClock};
+/// use larder_core::{NodeIdentity, testing::clock::TokioClock};
 ///
 /// # tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(async {
 /// let identity = NodeIdentity::new("a", 1, Arc::new(TokioClock::new()));
@@ -249,7 +249,7 @@ impl NodeIdentity {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if the timestamp is more than [`READING_AHEAD_MS_MAX`] ahead of the cluster clock
+    /// [`ErrorKind::Invalid`] if the timestamp is more than `READING_AHEAD_MS_MAX` ahead of the cluster clock
     /// (V2), or if this node's wall clock has leapt ahead and needs a new handshake. The clock is left unchanged.
     pub fn observe(&self, timestamp: HybridTime) -> Result<(), Error> {
         if self.clock.awaits_handshake() {

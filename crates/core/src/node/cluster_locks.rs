@@ -47,21 +47,15 @@ type TokenGenerator = dyn Fn() -> Result<u128, Error> + Send + Sync;
 /// See `docs/reference/locks.md` for the guarantees.
 ///
 /// ```
-/// # #[cfg(feature = "testing")] {
-/// use larder_core::{Locks, lock::ClusterLocks, testing::clock::TokioClock};
-/// # use std::sync::Arc;
-/// # use larder_core::{Member, Members, Node, NodeConfig, Ring, testing::fake_peer::FakeNetwork};
+/// use larder_core::{Clock, Error, Locks, Node, lock::ClusterLocks};
 ///
-/// # tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(async {
-/// # let (clock, transport) = (Arc::new(TokioClock::new()), Arc::new(FakeNetwork::default()));
-/// # let config = NodeConfig { name: "a".into(), http: "".into(), ring: Ring::Slots, incarnation: 1, seed: 1, clock, transport };
-/// # let node = Node::new(config, Members::new([Member::new("a", "a:1")]).unwrap()).unwrap();
-/// node.vouch_for_locks(); // First start, so no earlier locks exist.
-/// let random = || Ok(4); // Use the OS random number generator in production.
-/// let locks = Locks::new(ClusterLocks::new(node, random), TokioClock::new());
-/// assert!(locks.lock("nightly-job").acquire().await.unwrap().is_held());
-/// # });
-/// # }
+/// async fn run_job(node: Node, clock: impl Clock, random: fn() -> Result<u128, Error>) -> Result<(), Error> {
+///     let locks = Locks::new(ClusterLocks::new(node, random), clock);
+///     let guard = locks.lock("nightly-job").acquire().await?;
+///     // Run the job here.
+///     guard.release().await?;
+///     Ok(())
+/// }
 /// ```
 #[derive(Clone)]
 pub struct ClusterLocks {

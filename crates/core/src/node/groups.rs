@@ -27,7 +27,7 @@ use crate::{
         cache::{plain_name_of, sharding::ENCLOSED_NAME_LEN_MAX},
         config::GroupSettings,
         copies::{CopySlots, CopyStats, GroupCopies},
-        editor::{Editor, ScopedEditor},
+        editor::Editor,
         sweep::sweep_groups,
         unknown_group_error,
     },
@@ -128,11 +128,6 @@ pub fn take_lost_slots(group: &Group) -> Option<SlotSet> {
     group.copies().map(GroupCopies::take_lost_slots)
 }
 
-/// Like [`Node::add_editor`], for an editor whose steps have other scopes too.
-pub fn add_scoped_editor(node: &Node, editor: Arc<dyn ScopedEditor>) {
-    node.0.editors.add(editor);
-}
-
 /// Like [`Group::set_config`], for all of a group's settings.
 pub fn update_group_settings(group: &Group, change: impl FnOnce(&mut GroupSettings)) -> Result<(), Error> {
     group.update_settings(change)
@@ -198,16 +193,6 @@ impl Node {
         self.open_group_with(name, GroupSettings::of(config), Some(loader), GroupWriteMode::Through(store), None)
     }
 
-    /// Opens a group whose puts change only the cache, for an application that writes to the origin itself. A value
-    /// that was put can be evicted and loaded again like any other.
-    ///
-    /// # Errors
-    ///
-    /// As for [`open_group`](Self::open_group).
-    pub fn open_group_aside(&self, name: &str, config: GroupConfig, loader: Arc<dyn Loader>) -> Result<Group, Error> {
-        self.open_group_with(name, GroupSettings::of(config), Some(loader), GroupWriteMode::Aside, None)
-    }
-
     pub(super) fn open_group_with(
         &self,
         name: &str,
@@ -266,7 +251,7 @@ impl Node {
     /// Offers `editor` to the [edits](Group::edit) of all groups, in place of any editor with the same name. The node
     /// keeps it, so an editor that holds the node or a group keeps them from being freed.
     pub fn add_editor(&self, editor: Arc<dyn Editor>) {
-        self.0.editors.add(Arc::new(editor));
+        self.0.editors.add(editor);
     }
 
     /// Closes all of the named groups, or none. Their handles must not be used afterwards.

@@ -48,19 +48,9 @@ use crate::{
 /// `larder` crate, which adds the system clocks and the background tasks.
 ///
 /// ```
-/// # #[cfg(feature = "testing")] {
-/// # use std::sync::Arc;
-/// use larder_core::{Group, GroupConfig, Member, Members, Node, NodeConfig, Ring};
-/// # use larder_core::testing::{clock::TokioClock, fake_peer::FakeNetwork};
-///
-/// # fn main() -> Result<(), larder_core::Error> {
-/// # let (clock, transport) = (Arc::new(TokioClock::new()), Arc::new(FakeNetwork::default()));
-/// let (name, http) = ("a".into(), "10.0.0.1:5273".into());
-/// let config = NodeConfig { name, http, ring: Ring::Slots, incarnation: 1, seed: 42, clock, transport };
-/// let node = Node::new(config, Members::new([Member::new("a", "10.0.0.1:5274")])?)?;
-/// let group: Group = node.open_group("plain", GroupConfig::default(), None)?;
-/// assert_eq!(node.place("plain", b"k").owner.as_deref(), Some("a"));
-/// # Ok(()) } main().unwrap(); }
+/// fn describe(group: &larder_core::Group) -> String {
+///     format!("{} on {}", group.name(), group.node().name())
+/// }
 /// ```
 pub struct Node(
     Arc<NodeInner>,
@@ -216,20 +206,4 @@ impl Node {
 #[must_use]
 pub fn runtime_of(node: &Node) -> &NodeRuntime {
     node.0.cluster.runtime()
-}
-
-/// Former names, which keep existing programs compiling.
-#[doc(hidden)]
-impl Node {
-    pub fn has_begun_to_prove(&self) -> bool {
-        self.has_established_authority()
-    }
-
-    pub fn standing(&self) -> &Arc<NodeIdentity> {
-        self.identity()
-    }
-
-    pub async fn meet_members(&self) {
-        self.discover_http_addresses().await;
-    }
 }

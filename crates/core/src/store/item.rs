@@ -120,7 +120,7 @@ impl std::fmt::Debug for Hit {
     }
 }
 
-/// The outcome of [`insert`](super::Store::insert).
+/// The outcome of [`insert`](super::MemoryStore::insert).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use]
 pub enum Inserted {
@@ -130,7 +130,7 @@ pub enum Inserted {
     TooLarge,
 }
 
-/// The outcome of a conditional insert such as [`insert_if`](super::Store::insert_if).
+/// The outcome of a conditional insert such as [`insert_if`](super::MemoryStore::insert_if).
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[must_use]
 pub enum ConditionalInsert {
@@ -139,6 +139,6 @@ pub enum ConditionalInsert {
     /// The condition failed. Contains the key's current entry, if any.
     Refused(Option<Hit>),
     /// The condition held, but the value is too large. Nothing was evicted. The key's old entry remains, except after
-    /// [`insert_newer`](super::Store::insert_newer), which removes it.
+    /// [`insert_newer`](super::MemoryStore::insert_newer), which removes it.
     TooLarge,
 }

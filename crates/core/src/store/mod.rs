@@ -75,8 +75,6 @@ use parking_lot::Mutex;
 
 use self::value::Value;
 pub use self::value::tag::{TAG_COUNT, TAGS_MAX, Tag, TagList, Tags};
-#[doc(hidden)]
-pub use self::{ConditionalInsert as Judged, MemoryStore as Store};
 use crate::{Moment, Version, types::HybridTime};
 use budget::CapacityBudget;
 pub(crate) use entry::Entry;

@@ -11,7 +11,7 @@ const UNSPLIT_BATCH_LEN_MAX: usize = 8;
 /// A stack of index ranges to try as batches. Once it is empty, the caller must try the unfinished items individually.
 ///
 /// ```
-/// use larder_core::halves::Halves;
+/// use larder_core::internal::Halves;
 ///
 /// let mut halves = Halves::of(100);
 /// let all = halves.next().unwrap_or_default();

@@ -1,6 +1,6 @@
 //! Small tools that know nothing about caches.
 
-pub mod bisection;
+mod bisection;
 mod checksum;
 mod entropy;
 mod excerpt;
@@ -12,16 +12,16 @@ pub mod simulation;
 
 #[cfg(test)]
 pub(crate) use self::rules::without_rule;
-pub(crate) use self::{
-    bisection::Halves,
-    checksum::{CRC_16, CRC_64},
-    entropy::{FastRandomState, RandomState, spawn_blocking},
-    excerpt::QuotedKey,
-    rules::{Rule, is_enabled},
-};
 pub use self::{
+    bisection::Halves,
     checksum::{crc_32, crc_64},
     excerpt::Excerpt,
     log_limit::LogLimit,
     runtime::NodeRuntime,
+};
+pub(crate) use self::{
+    checksum::{CRC_16, CRC_64},
+    entropy::{FastRandomState, RandomState, spawn_blocking},
+    excerpt::QuotedKey,
+    rules::{Rule, is_enabled},
 };

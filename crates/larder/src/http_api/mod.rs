@@ -31,8 +31,6 @@ pub use client_eof::ClientEof;
 pub use endpoints::node_info::ProblemSource;
 use http::{HeaderValue, header};
 pub use json::json;
-#[doc(hidden)]
-pub use larder_peer::RedisStats as RedisMetrics;
 pub use problem::{PROBLEMS, Problem, ProblemKind, help_page};
 
 /// An HTTP response whose body is fully in memory.

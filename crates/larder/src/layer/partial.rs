@@ -11,8 +11,7 @@ use http::{Method, Response, header, request::Parts};
 use http_body::Body;
 use larder_core::{
     Error, ErrorKind, Key, Value,
-    edit::Draft,
-    internal::{EditScope, ScopedEditor, is_invalidated_since, is_remote, read_at_owner, version_of},
+    internal::{Draft, EditScope, Editor, is_invalidated_since, is_remote},
     store::{Tag, TagList},
 };
 
@@ -142,7 +141,7 @@ impl CacheLayer {
     async fn read_slice(&self, key: EntryKey, range: Range<usize>) -> Option<ValueSlice> {
         let steps = [range.start, range.end].map(|offset| (offset as u64).to_be_bytes()).concat();
         let key = Key::copy_from(key.as_ref()).ok()?;
-        let reply = read_at_owner(&self.group, key, EDITOR, steps.into()).await?;
+        let reply = self.group.read_at_owner(key, EDITOR, steps.into()).await?;
         let rest = &mut &reply[..];
         let value_len = usize::try_from(rest.try_get_u64().ok()?).ok()?;
         let version = reply.slice_ref(take_field(rest)?);
@@ -156,7 +155,7 @@ impl CacheLayer {
 /// The owner's side of [`CacheLayer::read_slice`]. Its reply for a missing key is empty.
 pub(super) struct SliceReader(pub(super) Arc<OwnGets>);
 
-impl ScopedEditor for SliceReader {
+impl Editor for SliceReader {
     fn name(&self) -> &'static str {
         EDITOR
     }
@@ -168,7 +167,7 @@ impl ScopedEditor for SliceReader {
     fn apply(&self, steps: &[u8], drafts: &mut [Draft]) -> Result<Bytes, Error> {
         let draft = &drafts[0];
         self.0.add_served(draft.value().is_some());
-        let (Some(value), Some(version)) = (draft.value(), version_of(draft)) else { return Ok(Bytes::new()) };
+        let (Some(value), Some(version)) = (draft.value(), draft.version()) else { return Ok(Bytes::new()) };
         let bytes = decode_range(steps, value.len()).and_then(|range| value.get(range));
         let bytes = bytes.ok_or_else(|| Error::new(ErrorKind::Invalid, "the range of a slice is malformed"))?;
         let mut reply = Vec::new();

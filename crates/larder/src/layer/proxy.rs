@@ -6,7 +6,7 @@ use std::{
 };
 
 use http::request::Parts;
-use larder_core::{Error, Group, group::FILL_TIME_MAX, internal::add_scoped_editor};
+use larder_core::{Error, Group, group::FILL_TIME_MAX};
 
 pub use super::{
     BUFFERS_LEN_MAX,
@@ -83,7 +83,7 @@ impl ProxyOptions {
 /// does not wait for an unreachable owner, and it protects a failing handler.
 pub fn proxy_layer(group: Group, options: &ProxyOptions) -> CacheLayer {
     let own_gets = Arc::new(OwnGets::default());
-    add_scoped_editor(group.node(), Arc::new(SliceReader(own_gets.clone())));
+    group.node().add_editor(Arc::new(SliceReader(own_gets.clone())));
     let site = options.stamped_rules();
     let policy = options.policy();
     let seen = SeenEntries::with_slots();

@@ -10,7 +10,6 @@ use larder_core::{
 };
 
 use super::{Encoding, Shape, json_completion, json_loss::has_added_field};
-use crate::store::malformed_value_error;
 
 /// The media type's last parameter, which holds the schema version unless that is 0.
 const SCHEMA_PARAMETER: &str = "larder-schema=";
@@ -215,7 +214,8 @@ impl<V: 'static> ValueCodec<V> {
             // During a deploy, the client may be right and this node outdated.
             return Err(UpdateError::Refused(self.other_version_error(value).into()));
         }
-        self.encoding.decode(value).map_err(malformed_value_error)
+        let decoded = self.encoding.decode(value);
+        decoded.map_err(|error| malformed_write_error(&format!("the value is not of the group's type: {error}")))
     }
 
     #[cold]
@@ -233,7 +233,12 @@ fn other_release_error(problem: &str, advice: &str) -> Error {
     Error::new(ErrorKind::OwnerUnreachable, message).with_retry_after(OTHER_RELEASE_RETRY)
 }
 
-pub(super) fn unwritten_field_error(field: &str) -> Error {
+/// Refuses a write for the client's mistake, so that it is not reported as a failure of the origin.
+pub(super) fn malformed_write_error(message: &str) -> UpdateError {
+    UpdateError::Refused(Error::new(ErrorKind::Invalid, message).into())
+}
+
+fn unwritten_field_error(field: &str) -> Error {
     invalid(format!(
         "the field {field:?} is not serialized, so the writer would get its default: remove `skip_serializing`, or \
          if the writer ignores the field, use a `skip_serializing_if` that is always true"

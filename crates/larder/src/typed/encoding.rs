@@ -88,7 +88,8 @@ pub struct Json;
 
 impl<V: Serialize + DeserializeOwned> Encoding<V> for Json {
     fn encode(&self, value: &V) -> Result<Value, LoadError> {
-        encode_json(value)
+        check(value, Format::Json)?;
+        Ok(Value::new(serde_json::to_vec(value)?).with_content_type("application/json"))
     }
 
     fn decode(&self, value: &Value) -> Result<V, LoadError> {
@@ -110,11 +111,6 @@ impl<V: Serialize + DeserializeOwned> Encoding<V> for Json {
     fn lost_in_encoding(&self, value: &V, encoded: &Value) -> Option<String> {
         unwritten::find(value, encoded).map(Into::into)
     }
-}
-
-pub(super) fn encode_json<V: Serialize>(value: &V) -> Result<Value, LoadError> {
-    check(value, Format::Json)?;
-    Ok(Value::new(serde_json::to_vec(value)?).with_content_type("application/json"))
 }
 
 /// A compact binary [`Encoding`] that decodes faster than JSON (feature `postcard`). It stores no field names, so in

@@ -12,7 +12,6 @@ mod events;
 mod inspect;
 mod json_completion;
 mod json_loss;
-mod json_view;
 mod key;
 mod origin;
 mod parts;
@@ -40,7 +39,6 @@ pub use self::{
     builder::GroupOfBuilder,
     encoding::{Encoding, Json},
     events::Events,
-    json_view::{TypedGroup, typed_loader_fn},
     key::{AsKey, GroupKey, KeyBuffer},
     parts::Parts,
     shape::Shape,

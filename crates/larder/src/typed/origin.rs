@@ -10,8 +10,12 @@ use larder_core::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{GroupKey, KeyBuffer, codec::ValueCodec, key::parse_exact};
-use crate::{store::malformed_write_error, store_fn};
+use super::{
+    GroupKey, KeyBuffer,
+    codec::{ValueCodec, malformed_write_error},
+    key::parse_exact,
+};
+use crate::untyped::store_fn;
 
 /// The most keys that a batch loader gets at once. Every common database takes a query with that many parameters.
 const BATCH_LEN_MAX: usize = 500;

@@ -177,11 +177,7 @@ async fn writer_never_gets_the_default_of_a_field_that_is_not_serialized() {
         })
         .open()
         .unwrap();
-    for error in [
-        logins.put(1, &login()).await.unwrap_err(),
-        logins.update(1, |old| old).await.unwrap_err(),
-        logins.group().typed::<Login>().put("1", &login()).await.unwrap_err(),
-    ] {
+    for error in [logins.put(1, &login()).await.unwrap_err(), logins.update(1, |old| old).await.unwrap_err()] {
         assert!(error.kind() == ErrorKind::Invalid && error.message().contains("\"hash\""), "{error}");
     }
     logins.delete(1).await.unwrap();

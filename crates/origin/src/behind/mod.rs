@@ -30,34 +30,18 @@ use crate::{
 /// # Examples
 ///
 /// ```
-/// use std::{sync::Arc, time::Duration};
+/// use std::time::Duration;
 ///
-/// use larder_core::{
-///     GroupConfig, Key, Member, Members, Node, NodeConfig, Ring, Value,
-///     peer::Condition,
-///     testing::{clock::TokioClock, fake_peer::FakeNetwork, fake_store::FakeStore},
-/// };
+/// use larder_core::testing::clock::TokioClock;
 /// use larder_origin::{behind::Behind, journal::JournalConfig};
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let folder = tempfile::tempdir()?;
 /// let behind = Behind::open(folder.path(), JournalConfig::default(), TokioClock::new()).await?;
-/// let (clock, transport) = (Arc::new(TokioClock::new()), Arc::new(FakeNetwork::default()));
-/// let config =
-///     NodeConfig { name: "a".into(), http: "".into(), ring: Ring::Slots, incarnation: 1, seed: 42, clock, transport };
-/// let node = Node::new(config, Members::new([Member::new("a", "")])?)?;
-/// node.set_records(Arc::new(behind.clone()), true)?;
-/// let keeping = tokio::spawn(node.clone().keep_records());
-///
-/// let origin = Arc::new(FakeStore::new(100));
-/// let delay = Duration::from_millis(1);
-/// let users = node.open_group_behind("users", GroupConfig::default(), origin.clone(), origin.clone(), delay)?;
-/// users.put("42", Value::from("Ada"), None, Condition::Always, Duration::from_secs(5)).await?;
-/// // The write is now durable and queued for the origin.
-/// behind.flush_all(Duration::from_secs(5)).await;
-/// assert_eq!(origin.value(&Key::new("42")?).as_deref(), Some(&b"Ada"[..]));
-/// # keeping.abort();
+/// // Pass a clone to `NodeBuilder::journal`, and open the groups with `write_behind`.
+/// let unflushed = behind.flush_all(Duration::from_secs(5)).await;
+/// assert_eq!(unflushed, 0);
 /// behind.close().await;
 /// # Ok(())
 /// # }

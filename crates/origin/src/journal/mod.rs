@@ -42,7 +42,6 @@ use self::{
     tables::UncheckedGroups,
     writer::{JournalState, JournalWriter, QueuedOp, WriterMessage},
 };
-pub use crate::compat::journal::*;
 use crate::{blocking::BlockingPool, storage::Storage};
 
 pub use error::JournalError;
@@ -123,9 +122,9 @@ pub struct JournalStats {
 /// # Examples
 ///
 /// ```
-/// use larder_core::{Change, Key, Version, testing::clock::TokioClock, version::HybridTime};
+/// use larder_core::testing::clock::TokioClock;
 /// use larder_origin::{
-///     journal::{Journal, JournalConfig, Mark, Record, RecordKey, Scope},
+///     journal::{Journal, JournalConfig},
 ///     storage::DiskStorage,
 /// };
 ///
@@ -135,15 +134,10 @@ pub struct JournalStats {
 /// let storage = DiskStorage::new(folder.path().join("journal.larder"));
 /// let journal = Journal::open(storage, JournalConfig::default(), TokioClock::new()).await?;
 ///
-/// let place = RecordKey::new("users", Key::new("42")?);
-/// let version = Version::new(HybridTime::from_bits(1 << 16), 7);
-/// journal.append(Record::new(place.clone().at(version), Change::Put("Zaphod".into()))).await?;
-/// // The record now survives a crash or power failure.
-/// assert!(journal.newest(place.clone()).await?.is_some());
-///
-/// // Mark the record as flushed to the origin.
-/// journal.settle(vec![Mark::new(place.clone(), version)]).await?;
-/// assert!(journal.records(Scope::All, None, 10).await?.is_empty());
+/// // List the first ten writes that wait for an operator.
+/// for letter in journal.dead_letters(0, 10).await? {
+///     println!("{letter:?}");
+/// }
 /// journal.close().await;
 /// # Ok(())
 /// # }

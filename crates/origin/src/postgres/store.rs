@@ -3,7 +3,10 @@
 use std::{slice, sync::atomic::Ordering, time::Duration};
 
 use futures_util::future::{BoxFuture, join_all};
-use larder_core::{Change, Key, Store, Update, UpdateError, halves::Halves, internal::Applied};
+use larder_core::{
+    Change, Key, Store, Update, UpdateError,
+    internal::{Applied, Halves},
+};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_postgres::Error;
 

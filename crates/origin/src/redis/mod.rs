@@ -199,6 +199,9 @@ pub struct RedisOrigin {
     source: String,
 }
 
+// The compiler can't infer this trait for the Redis clients inside.
+impl std::panic::UnwindSafe for RedisOrigin {}
+
 /// The shared connection and a generation counter that increases on each reconnect.
 #[derive(Default)]
 struct SharedRedisConnection {

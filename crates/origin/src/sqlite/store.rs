@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use larder_core::{Change, Key, Store, Update, UpdateError, halves::Halves, internal::Applied};
+use larder_core::{
+    Change, Key, Store, Update, UpdateError,
+    internal::{Applied, Halves},
+};
 use rusqlite::{
     Connection, ErrorCode, ffi,
     types::{ToSqlOutput, ValueRef},

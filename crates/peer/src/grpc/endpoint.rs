@@ -35,12 +35,10 @@ use crate::{accept::Accept, security::Security};
 /// itself. Each peer keeps a few streams open for as long as it runs, so the server must not limit the duration or the
 /// size of a request's body.
 ///
-/// ```no_run
-/// # async fn run(node: larder_core::Node) -> std::io::Result<()> {
-/// use larder_core::stats::Protocol;
-/// use larder_peer::grpc::PeerEndpoint;
+/// `larder::Node::peer_service` returns a node's endpoint. It can also serve a listener by itself:
 ///
-/// let endpoint = PeerEndpoint::new(node.service(Protocol::Grpc), node.identity().clone());
+/// ```no_run
+/// # async fn run(endpoint: larder_peer::grpc::PeerEndpoint) -> std::io::Result<()> {
 /// let serving = tokio::spawn(endpoint.serve(tokio::net::TcpListener::bind("127.0.0.1:5274").await?));
 /// endpoint.close();
 /// serving.await?;

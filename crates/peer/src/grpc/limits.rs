@@ -9,8 +9,6 @@ use larder_core::{
     internal::{PAGE_ENTRIES_MAX, PAGE_LEN},
 };
 
-pub use crate::compat::limits::*;
-
 /// Maximum connections per link, besides the one for bulk transfers. HTTP/2 uses one lock per connection, so a connection
 /// can keep only about one core busy.
 pub const LANES_MAX: usize = 4;

@@ -11,7 +11,6 @@ use tonic::{
 };
 use tonic_types::{ErrorDetails, StatusExt};
 
-pub use crate::compat::status::*;
 use crate::http::headers::{LOCK_HELD, LOCK_LOST, NOT_FOUND};
 
 /// The `domain` in every `google.rpc.ErrorInfo` that Larder returns.

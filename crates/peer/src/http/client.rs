@@ -43,13 +43,11 @@ const BASE_LEN_MAX: usize = 4 * 1024;
 /// # Examples
 ///
 /// ```
-/// use larder_core::{Member, Transport};
+/// use larder_core::Transport;
 /// use larder_peer::http::HttpTransport;
 ///
-/// let transport = HttpTransport::new();
-/// let link = transport.link(&Member::new("b", "http://10.0.0.2:8080"))?;
-/// assert!(transport.link(&Member::new("c", "https://10.0.0.3")).is_err());
-/// # Ok::<(), larder_core::Error>(())
+/// let transport = HttpTransport::new(); // Pass it to `NodeBuilder::transport`.
+/// assert_eq!(transport.name(), "http");
 /// ```
 #[derive(Clone, Debug)]
 pub struct HttpTransport<C = HttpConnector> {

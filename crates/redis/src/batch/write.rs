@@ -5,11 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use larder_core::{
     Answer, ErrorKind, Group, Peer,
-    edit::Draft,
-    internal::{
-        BatchOwner, EditOrder, EditOutcome, EditOutcomes, LocalEdit, batch_owner, draft_of, edit_all_here,
-        edit_at_peer, edit_here,
-    },
+    internal::{BatchOwner, Draft, EditOrder, EditOutcome, EditOutcomes, LocalEdit},
     peer::Condition,
 };
 use smallvec::SmallVec;
@@ -43,7 +39,7 @@ pub(super) struct StepRunner<'a> {
 impl StepRunner<'_> {
     #[inline]
     pub(super) fn read(&self, answer: Answer, steps: &mut [&mut Step<'_>]) {
-        let mut draft = draft_of(answer);
+        let mut draft = Draft::of_answer(answer);
         let mut target = Target::new(&mut draft, self.context, self.wall_ms);
         for step in steps {
             target.cost = self.budget.cost();
@@ -55,7 +51,7 @@ impl StepRunner<'_> {
     /// Returns the key's owner if the steps can share a batch with those of its other keys.
     pub(super) fn batch_owner(&self, steps: &KeySteps<'_, '_>, order: EditOrder) -> Option<BatchOwner> {
         let group = &self.groups[steps[0].group];
-        let owner = batch_owner(group, &steps[0].key)?;
+        let owner = group.batch_owner(&steps[0].key)?;
         if owner == BatchOwner::ThisNode {
             return Some(owner);
         }
@@ -98,7 +94,7 @@ impl StepRunner<'_> {
         for steps in writes.iter_mut().take(BATCHED_KEYS_MAX) {
             edits.push(OwnEdit { runner: self, steps });
         }
-        edit_here(group, &mut edits, order, group.default_timeout()).await
+        group.edit_here(&mut edits, order, group.default_timeout()).await
     }
 
     /// Runs writes of one group in one step, if this node has all of that group and they need not wait.
@@ -108,13 +104,13 @@ impl StepRunner<'_> {
         for steps in writes {
             edits.push(OwnEdit { runner: self, steps });
         }
-        edit_all_here(group, &mut edits, group.default_timeout()).await
+        group.edit_all_here(&mut edits, group.default_timeout()).await
     }
 
     async fn write_at_peer(&self, peer: &Arc<Peer>, writes: &mut [KeySteps<'_, '_>], order: EditOrder) -> EditOutcomes {
         let (group, header) = (&self.groups[writes[0][0].group], Edit::new(self.protocol, self.wall_ms));
         let edits = encoded(writes, header.steps());
-        let outcomes = edit_at_peer(group, (peer, editor::NAME), edits, order, group.default_timeout()).await;
+        let outcomes = group.edit_at_peer((peer, editor::NAME), edits, order, group.default_timeout()).await;
         let decode = |(outcome, steps): (_, &mut KeySteps<'_, '_>)| match outcome {
             EditOutcome::Done(results) => {
                 let mut replies = EditReplies::new(results);

@@ -15,7 +15,7 @@ use std::{
 
 use larder_core::{
     Group, Peer,
-    internal::{BatchOwner, batch_owner, slot_in},
+    internal::{BatchOwner, slot_in},
     placement::{Slot, SlotSet},
 };
 use tokio::time::{Instant, sleep};
@@ -80,7 +80,7 @@ impl Redirects {
             self.group = server.first_database().ok();
         }
         let (group, key) = (self.group.as_ref()?, first_key()?);
-        let BatchOwner::Peer(owner) = batch_owner(group, key)? else { return None };
+        let BatchOwner::Peer(owner) = group.batch_owner(key)? else { return None };
         let slot = slot_in(group, key);
         (may_redirect || self.slots.contains(slot)).then_some(Misrouted { slot, owner })
     }

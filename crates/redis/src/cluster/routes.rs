@@ -14,8 +14,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use larder_core::{
     Error, Group, Key, Member, View,
-    edit::Draft,
-    internal::{EditScope, ScopedEditor, call_editor_at},
+    internal::{Draft, EditScope, Editor},
     placement::Slot,
 };
 use parking_lot::Mutex;
@@ -105,7 +104,7 @@ async fn ask(group: &Group, view: &View, member: &Member) -> Option<ListedNode> 
         return None;
     }
     let message = (Key::copy_from(PLACEHOLDER_KEY).ok()?, Bytes::new());
-    match call_editor_at(group, (peer, EDITOR), message, PEER_TIMEOUT).await {
+    match group.call_editor_at((peer, EDITOR), message, PEER_TIMEOUT).await {
         Ok(answer) => {
             let (digest, address) = answer.split_first_chunk()?;
             let address = AnnouncedAddress::parse(str::from_utf8(address).ok()?)?;
@@ -119,7 +118,7 @@ async fn ask(group: &Group, view: &View, member: &Member) -> Option<ListedNode> 
     }
 }
 
-impl ScopedEditor for RouteFinder {
+impl Editor for RouteFinder {
     fn name(&self) -> &'static str {
         EDITOR
     }

@@ -12,8 +12,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use larder_core::{
     Value,
-    edit::Draft,
-    internal::{ItemTree, tree_like, tree_of, value_like, version_of},
+    internal::{Draft, ItemTree, tree_like, tree_of, value_like},
 };
 
 use super::flat::{FlatCollection, KeptIndexes, TREE_LEN_MIN};
@@ -101,7 +100,7 @@ impl Collection {
         }
         let bytes = draft.value().map(Value::to_bytes).unwrap_or_default();
         let was_small = bytes.len() < TREE_LEN_MIN;
-        let flat = FlatCollection::open(kind, bytes, version_of(draft), kept)?;
+        let flat = FlatCollection::open(kind, bytes, draft.version(), kept)?;
         Some(Self { kind, was_small, is_converted: false, scanned: Vec::new(), form: CollectionForm::Flat(flat) })
     }
 

@@ -21,8 +21,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use larder_core::{
     Error, ErrorKind, Node, Value,
-    edit::Draft,
-    internal::{put_item, reshape, uses_of},
+    internal::{Draft, put_item},
     stats::Striped,
 };
 
@@ -114,13 +113,13 @@ impl<'a> Target<'a> {
             (Access::Read | Access::Part, _) | (Access::Both, "getex" | "getdel" | "getset") => {
                 if self.exists() {
                     self.context.hits.add(1);
-                    uses_of(self.draft).hits += 1;
+                    self.draft.uses.hits += 1;
                 } else {
                     self.context.misses.add(1);
-                    uses_of(self.draft).misses += 1;
+                    self.draft.uses.misses += 1;
                 }
             }
-            (Access::Write | Access::Both, _) => uses_of(self.draft).writes += 1,
+            (Access::Write | Access::Both, _) => self.draft.uses.writes += 1,
         }
     }
 
@@ -134,7 +133,7 @@ impl<'a> Target<'a> {
         let Some(collection) = self.collection.take() else { return };
         let has_changed_items = collection.has_changed_items();
         let Some(value) = collection.into_changed_value(&self.context.models, &self.context.indexes) else { return };
-        if has_changed_items { self.draft.update(value) } else { reshape(self.draft, value) }
+        if has_changed_items { self.draft.update(value) } else { self.draft.reshape(value) }
     }
 
     /// Returns the key's collection, which is empty if the key is missing.

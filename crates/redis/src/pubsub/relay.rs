@@ -15,8 +15,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use larder_core::{
     Error, ErrorKind, Excerpt, Group, Key, Node, Peer, View,
-    edit::Draft,
-    internal::{EditScope, ScopedEditor, call_editor_at},
+    internal::{Draft, EditScope, Editor},
 };
 use parking_lot::Mutex;
 use tokio::{
@@ -344,7 +343,7 @@ impl Relay {
     }
 }
 
-impl ScopedEditor for Relay {
+impl Editor for Relay {
     fn name(&self) -> &'static str {
         EDITOR
     }
@@ -368,7 +367,7 @@ pub(super) async fn call_relay(
     timeout: Duration,
 ) -> Result<Bytes, Error> {
     // An edit needs a key, which says nothing here.
-    call_editor_at(group, (peer, EDITOR), (Key::copy_from(b"~pubsub~")?, call.into()), timeout).await
+    group.call_editor_at((peer, EDITOR), (Key::copy_from(b"~pubsub~")?, call.into()), timeout).await
 }
 
 pub(super) fn malformed() -> Error {

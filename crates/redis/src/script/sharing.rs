@@ -14,8 +14,7 @@ use futures_util::{
 };
 use larder_core::{
     Error, ErrorKind, Group, Key, Peer,
-    edit::Draft,
-    internal::{EditScope, ScopedEditor, call_editor_at},
+    internal::{Draft, EditScope, Editor},
 };
 use tokio::time::{Instant, sleep};
 
@@ -138,11 +137,11 @@ impl<'a> ScriptPeer<'a> {
 
     async fn ask(&self, verb: u8, body: &[u8]) -> Result<Bytes> {
         let message = (Key::copy_from(PLACEHOLDER_KEY)?, [&[verb], body].concat().into());
-        Ok(call_editor_at(self.group, (&self.peer, EDITOR), message, PEER_TIMEOUT).await?)
+        Ok(self.group.call_editor_at((&self.peer, EDITOR), message, PEER_TIMEOUT).await?)
     }
 }
 
-impl ScopedEditor for Scripts {
+impl Editor for Scripts {
     fn name(&self) -> &'static str {
         EDITOR
     }

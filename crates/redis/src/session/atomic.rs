@@ -7,7 +7,7 @@ use foldhash::fast::RandomState;
 use indexmap::IndexMap;
 use larder_core::{
     Error, ErrorKind, Group, Key,
-    internal::{EDITED_KEYS_MAX, Refusal, draft_of, has_one_owner, is_edit_rejected, is_unsharded, slot_in},
+    internal::{Draft, EDITED_KEYS_MAX, Refusal, has_one_owner, is_unsharded, slot_in},
 };
 use larder_peer::security::Permission;
 
@@ -53,7 +53,7 @@ impl Watches {
             if self.keys.len() == WATCHED_KEYS_MAX {
                 return Err(ReplyError::unsupported(format!("a connection watches up to {WATCHED_KEYS_MAX} keys")));
             }
-            let version = version_text(&draft_of(group.get(&key, group.default_timeout()).await?));
+            let version = version_text(&Draft::of_answer(group.get(&key, group.default_timeout()).await?));
             self.keys.push((group, key, version));
         }
         Ok(Reply::OK)
@@ -153,7 +153,7 @@ impl<'a> AtomicCommands<'a> {
             Err(error) => return Some(Err(error)),
         };
         match commands.send(&group, protocol).await {
-            Err(error) if !must_be_atomic && is_edit_rejected(&error) => None,
+            Err(error) if !must_be_atomic && error.is_edit_rejected() => None,
             sent => Some(commands.replies_of(&group, sent).map(Option::unwrap_or_default)),
         }
     }

@@ -4,7 +4,7 @@
 //! that run has no effect, and the script runs again as an edit of several keys or as a sweep.
 
 use bytes::Bytes;
-use larder_core::{edit::Draft, internal::Refusal};
+use larder_core::internal::{Draft, Refusal};
 use larder_peer::security::Permission;
 
 use super::{

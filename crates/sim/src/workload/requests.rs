@@ -11,7 +11,7 @@ use fastrand::Rng;
 use larder_core::{
     Answer, Error, ErrorKind, Group, Key, LockService, Node, Version,
     group::{Fill, FillTicket},
-    internal::{BatchOwner, EditOrder, EditOutcome, batch_owner, edit_at_peer},
+    internal::{BatchOwner, EditOrder, EditOutcome},
     lock::{Acquired, ClusterLocks, Hold, LockName, LockRequest},
     peer::Condition,
     version::HybridTime,
@@ -212,12 +212,12 @@ impl Call {
     async fn increment_number(&self, by: u64, is_batched: bool) -> Outcome {
         let increment = async |_| {
             let (key, deadline) = (Key::new(self.client.key.clone())?, Instant::now() + self.timeout);
-            let batched = match batch_owner(&self.group, key.as_bytes()).filter(|_| is_batched) {
+            let batched = match self.group.batch_owner(key.as_bytes()).filter(|_| is_batched) {
                 // This is how the Redis port sends the writes of a pipeline.
                 Some(BatchOwner::Peer(owner)) => {
                     let edits = iter::once((key.as_bytes(), |steps: &mut Vec<u8>| steps.extend(by.to_be_bytes())));
                     let target = (&owner, "larder.increment");
-                    edit_at_peer(&self.group, target, edits, EditOrder::Any, self.timeout).await.remove(0)
+                    self.group.edit_at_peer(target, edits, EditOrder::Any, self.timeout).await.remove(0)
                 }
                 // A batch on this node is what `increment` makes.
                 Some(BatchOwner::ThisNode) | None => EditOutcome::Skipped,

@@ -19,7 +19,7 @@ use crate::{
     Error, ErrorKind, Key,
     group::{
         admission::{Acknowledgement, AdmittedWrite},
-        editor::{Draft, EditScope, KeptMeta, KeyUses, ScopedEditor, without_panics},
+        editor::{Draft, EditScope, Editor, KeptMeta, KeyUses, without_panics},
         write::{BegunWrite, StoreWrite, WriteBatch, unconfirmed_error},
     },
     message::{Condition, WriteOp},
@@ -82,7 +82,7 @@ pub enum EditOrder {
 
 /// An edit whose steps an editor interprets.
 pub(super) struct EncodedEdit<'a> {
-    pub(super) editor: &'a dyn ScopedEditor,
+    pub(super) editor: &'a dyn Editor,
     pub(super) key: &'a [u8],
     pub(super) steps: &'a [u8],
     pub(super) deadline: Instant,

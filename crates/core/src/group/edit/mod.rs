@@ -31,7 +31,7 @@ use super::{
     admission::GroupAdmission,
     answer::{Answer, Outcome},
     cache::LocalCache,
-    editor::{Draft, EditScope, Editors, KeyScope, KeyUses, ScopedEditor},
+    editor::{Draft, EditScope, Editor, Editors, KeyScope, KeyUses},
     hot::HotCopies,
     insight::{CurveCounters, GroupSpans, RequestCounters, run_in},
     moves::GroupMoves,
@@ -131,7 +131,7 @@ impl EditPath {
         self.edit_as_owner(&*editor, call, EDIT_RESULTS_LEN_MAX).await
     }
 
-    async fn route_edit(self: &Arc<Self>, editor: &Arc<dyn ScopedEditor>, call: &EditCall) -> Result<Bytes, Error> {
+    async fn route_edit(self: &Arc<Self>, editor: &Arc<dyn Editor>, call: &EditCall) -> Result<Bytes, Error> {
         let slot = self.cache.slot_of(&call.key);
         let edit_at = |target| self.edit_at(target, editor, call);
         if let Some(results) = self.writes.route_to_owner(&call.key, slot, call.deadline, edit_at).await? {
@@ -147,7 +147,7 @@ impl EditPath {
     async fn edit_at(
         self: &Arc<Self>,
         target: KeyRoute,
-        editor: &Arc<dyn ScopedEditor>,
+        editor: &Arc<dyn Editor>,
         call: &EditCall,
     ) -> Result<Option<Bytes>, PeerError> {
         let owner = match target {
@@ -168,14 +168,14 @@ impl EditPath {
         };
         match owner.edit(self.cluster.control_message(ControlCall::Edit(call.clone())), call.deadline).await {
             // Nothing was written. If the error is the editor's own, it comes up again on this node.
-            Err(PeerError::Remote(error)) if is_edit_rejected(&error) && has_fallback() => Ok(None),
+            Err(PeerError::Remote(error)) if error.is_edit_rejected() && has_fallback() => Ok(None),
             results => results.map(Some),
         }
     }
 
     async fn edit_as_owner(
         &self,
-        editor: &dyn ScopedEditor,
+        editor: &dyn Editor,
         call: &EditCall,
         results_len_max: usize,
     ) -> Result<Bytes, Error> {
@@ -192,12 +192,7 @@ impl EditPath {
         results.map_err(name_rejection)
     }
 
-    async fn edit_queued(
-        &self,
-        editor: &dyn ScopedEditor,
-        call: &EditCall,
-        results_len_max: usize,
-    ) -> Result<Bytes, Error> {
+    async fn edit_queued(&self, editor: &dyn Editor, call: &EditCall, results_len_max: usize) -> Result<Bytes, Error> {
         match editor.scope(&call.steps)? {
             EditScope::Read => Box::pin(self.serve_read(editor, call)).await,
             EditScope::Node => self.editors.run(editor, &call.steps, &mut []).await,
@@ -215,7 +210,7 @@ impl EditPath {
 
     /// Runs the editor on this node, because the owner or the transport lacks it, or the results are too large
     /// for a reply.
-    async fn edit_by_conditional_write(&self, editor: &dyn ScopedEditor, call: &EditCall) -> Result<Bytes, Error> {
+    async fn edit_by_conditional_write(&self, editor: &dyn Editor, call: &EditCall) -> Result<Bytes, Error> {
         let slot = self.cache.slot_of(&call.key);
         let _turn =
             timeout_at(call.deadline, self.editors.lock_for_fallback(slot)).await.map_err(|_| timed_out_error())?;
@@ -333,15 +328,18 @@ async fn detached(mut edit: BoxFuture<'static, Result<Bytes, Error>>) -> Result<
     })
 }
 
-/// Returns whether an edit has had no effect, and can't run in this form at its owner.
-#[must_use]
-pub fn is_edit_rejected(error: &Error) -> bool {
-    use Refusal::{EditRejected, NeedsListing, NeedsMoreKeys, NoEditor, Unsupported};
-    error.is_too_large()
-        || matches!(error.refusal(), Some(Unsupported | NoEditor | EditRejected | NeedsMoreKeys | NeedsListing))
+#[doc(hidden)]
+impl Error {
+    /// Returns whether an edit has had no effect, and can't run in this form at its owner.
+    #[must_use]
+    pub fn is_edit_rejected(&self) -> bool {
+        use Refusal::{EditRejected, NeedsListing, NeedsMoreKeys, NoEditor, Unsupported};
+        self.is_too_large()
+            || matches!(self.refusal(), Some(Unsupported | NoEditor | EditRejected | NeedsMoreKeys | NeedsListing))
+    }
 }
 
-/// Names the refusal in an error of this node's editor, because a program's editor can't do that itself.
+/// Names the refusal in an error of this node's editor, so that no editor has to do that itself.
 fn name_rejection(error: Error) -> Error {
     if error.is_invalid() && error.refusal().is_none() {
         error.with_refusal(Some(Refusal::EditRejected))

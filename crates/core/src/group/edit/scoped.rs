@@ -10,7 +10,7 @@ use crate::{
     Error,
     cluster::{KeyRoute, Peer},
     group::{
-        editor::{Draft, ScopedEditor},
+        editor::{Draft, Editor},
         write::into_write_error,
     },
     message::{ControlCall, EDIT_RESULTS_LEN_MAX, EditCall},
@@ -36,7 +36,7 @@ impl EditPath {
     }
 
     /// Runs the editor on the answer to an ordinary get, so a read has the guarantees of a get and waits for no write.
-    pub(super) async fn serve_read(&self, editor: &dyn ScopedEditor, call: &EditCall) -> Result<Bytes, Error> {
+    pub(super) async fn serve_read(&self, editor: &dyn Editor, call: &EditCall) -> Result<Bytes, Error> {
         let timeout = call.deadline.saturating_duration_since(Instant::now());
         let mut draft = Draft::of_answer(self.reads.get(call.key.as_bytes(), timeout).await?);
         let results = self.editors.run(editor, &call.steps, slice::from_mut(&mut draft)).await?;

@@ -19,7 +19,7 @@ use crate::{
     cluster::fan_out,
     group::{
         admission::{AdmittedWrite, JointPermit, LockedWrite},
-        editor::{Draft, KeptMeta, KeyScope, ScopedEditor},
+        editor::{Draft, Editor, KeptMeta, KeyScope},
         errors::capacity_error,
         write::{StoreWrite, WriteBatch},
     },
@@ -47,7 +47,7 @@ pub(super) struct EditLimits {
 /// One attempt at an edit.
 struct JointEdit<'p, 'c> {
     path: &'p EditPath,
-    editor: &'c dyn ScopedEditor,
+    editor: &'c dyn Editor,
     call: &'c EditCall,
     scope: &'c KeyScope,
     limits: EditLimits,
@@ -74,7 +74,7 @@ impl EditPath {
     /// Edits keys that this node owns in one step.
     pub(super) async fn edit_together(
         &self,
-        editor: &dyn ScopedEditor,
+        editor: &dyn Editor,
         call: &EditCall,
         scope: &KeyScope,
         limits: EditLimits,

@@ -26,7 +26,8 @@ impl Editor for Increment {
         "larder.increment"
     }
 
-    fn apply(&self, steps: &[u8], draft: &mut Draft) -> Result<Bytes, Error> {
+    fn apply(&self, steps: &[u8], drafts: &mut [Draft]) -> Result<Bytes, Error> {
+        let draft = &mut drafts[0];
         let (by, ttl_if_new) = steps.split_first_chunk().ok_or_else(malformed_error)?;
         let ttl = parse_ttl(ttl_if_new)?.filter(|_| draft.value().is_none());
         let count = draft.value().map_or(Some(0), |value| parse_counter(value)).ok_or_else(|| {
@@ -64,7 +65,8 @@ impl Editor for SetTtl {
         "larder.set-ttl"
     }
 
-    fn apply(&self, steps: &[u8], draft: &mut Draft) -> Result<Bytes, Error> {
+    fn apply(&self, steps: &[u8], drafts: &mut [Draft]) -> Result<Bytes, Error> {
+        let draft = &mut drafts[0];
         let exists = draft.value().is_some();
         draft.set_ttl(parse_ttl(steps)?);
         Ok(Bytes::from_static(if exists { &[1] } else { &[0] }))

@@ -11,7 +11,7 @@ const ENDLESS_TTL: Duration = Duration::from_secs(1_000 * 365 * 86_400);
 ///
 /// ```
 /// use std::time::Duration;
-/// use larder_core::edit::Draft;
+/// use larder_core::internal::Draft;
 ///
 /// let mut draft = Draft::new(Some("old".into()), Some(Duration::from_secs(9)));
 /// draft.update("new".into());
@@ -28,7 +28,8 @@ pub struct Draft {
     is_replaced: bool,
     group_ttl: Option<Duration>,
     value_len_max: usize,
-    pub(in crate::group) uses: KeyUses,
+    /// An editor may count its steps here. An edit that counts none is one write if it changes the key.
+    pub uses: KeyUses,
 }
 
 /// What clients have asked of a key in one edit. It enters the group's statistics if the edit takes effect.
@@ -40,12 +41,6 @@ pub struct KeyUses {
     pub misses: u32,
     /// The writes, whether or not they have changed the key.
     pub writes: u32,
-}
-
-/// Lets an editor count its steps. An edit that counts none is one write if it changes the key.
-#[inline]
-pub fn uses_of(draft: &mut Draft) -> &mut KeyUses {
-    &mut draft.uses
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -70,26 +65,6 @@ pub(in crate::group) struct KeptMeta {
     pub(in crate::group) version: Option<Version>,
 }
 
-/// Returns a draft of what a get has found. It belongs to no group.
-#[inline]
-#[must_use]
-pub fn draft_of(answer: Answer) -> Draft {
-    Draft::of_answer(answer)
-}
-
-/// Returns the version of a draft's value, unless the key is missing or the value has been changed.
-#[must_use]
-pub fn version_of(draft: &Draft) -> Option<Version> {
-    draft.version
-}
-
-/// Replaces a draft's value with another form of the same content, which does not count as writing it.
-pub fn reshape(draft: &mut Draft, value: Value) {
-    let version = draft.version;
-    draft.update(value);
-    draft.version = version;
-}
-
 impl Draft {
     /// Creates a draft that belongs to no group, so it has no default ttl and no size limit.
     #[must_use]
@@ -108,8 +83,10 @@ impl Draft {
         }
     }
 
+    /// Returns a draft of what a get has found. It belongs to no group.
+    #[must_use]
     #[inline]
-    pub(in crate::group) fn of_answer(Answer { value, version, ttl_left, .. }: Answer) -> Self {
+    pub fn of_answer(Answer { value, version, ttl_left, .. }: Answer) -> Self {
         Self { version: version.filter(|_| value.is_some()), ..Self::new(value, ttl_left) }
     }
 
@@ -121,6 +98,19 @@ impl Draft {
     #[inline]
     pub(in crate::group) fn in_group(self, group_ttl: Option<Duration>, value_len_max: usize) -> Self {
         Self { group_ttl, value_len_max, ..self }
+    }
+
+    /// Returns the version of the value, unless the key is missing or the value has been changed.
+    #[must_use]
+    pub fn version(&self) -> Option<Version> {
+        self.version
+    }
+
+    /// Replaces the value with another form of the same content, which does not count as writing it.
+    pub fn reshape(&mut self, value: Value) {
+        let version = self.version;
+        self.update(value);
+        self.version = version;
     }
 
     /// Returns the value, or `None` if the key is missing.

@@ -19,7 +19,7 @@ use tokio::{
 
 use self::built_in::{Increment, SetTtl};
 pub(super) use self::draft::KeptMeta;
-pub use self::draft::{Draft, KeyUses, draft_of, reshape, uses_of, version_of};
+pub use self::draft::{Draft, KeyUses};
 use crate::{Error, ErrorKind, Excerpt, Key, placement::Slot, types::Refusal};
 
 /// How many editors run at once on a node. A ping or a claim waits behind at most this many slow ones.
@@ -30,40 +30,6 @@ const SLOW_RUN: Duration = Duration::from_micros(200);
 
 /// How many keys a node edits by conditional writes at once, enough to fill frames.
 const FALLBACK_LOCKS: usize = 256;
-
-/// Interprets the steps of an [edit](crate::Group::edit). [Add it](crate::Node::add_editor) to every node.
-///
-/// ```
-/// use bytes::Bytes;
-/// use larder_core::{Error, edit::{Draft, Editor}};
-///
-/// /// Stores the steps as the value, and returns the old one.
-/// struct Swap;
-///
-/// impl Editor for Swap {
-///     fn name(&self) -> &'static str {
-///         "swap"
-///     }
-///
-///     fn apply(&self, steps: &[u8], draft: &mut Draft) -> Result<Bytes, Error> {
-///         let old = draft.value().map(|value| value.to_bytes());
-///         draft.update(steps.to_vec().into());
-///         Ok(old.unwrap_or_default())
-///     }
-/// }
-/// ```
-pub trait Editor: Send + Sync + 'static {
-    /// Returns the name by which nodes ask each other for this editor. Change it with the format of the steps.
-    fn name(&self) -> &'static str;
-
-    /// Applies `steps` to `draft` and returns their results, within milliseconds. It may run several times for one
-    /// edit, of which at most one takes effect, so it must change nothing but the draft.
-    ///
-    /// # Errors
-    ///
-    /// An error discards the draft and goes to the caller.
-    fn apply(&self, steps: &[u8], draft: &mut Draft) -> Result<Bytes, Error>;
-}
 
 /// What the steps of an edit touch.
 #[derive(Debug)]
@@ -90,19 +56,42 @@ pub struct KeyScope {
 /// Returns the draft of a key that an edit does not have yet.
 pub type KeyOpener<'a> = &'a mut dyn FnMut(Key) -> Result<Draft, Error>;
 
-/// An [`Editor`] whose steps say what they touch. The owner learns that from the steps, so no message has to.
-pub trait ScopedEditor: Send + Sync + 'static {
-    /// As [`Editor::name`].
+/// Interprets the steps of an [edit](crate::Group::edit). [Add it](crate::Node::add_editor) to every node.
+///
+/// ```
+/// use bytes::Bytes;
+/// use larder_core::{Error, internal::{Draft, Editor}};
+///
+/// /// Stores the steps as the value, and returns the old one.
+/// struct Swap;
+///
+/// impl Editor for Swap {
+///     fn name(&self) -> &'static str {
+///         "swap"
+///     }
+///
+///     fn apply(&self, steps: &[u8], drafts: &mut [Draft]) -> Result<Bytes, Error> {
+///         let old = drafts[0].value().map(|value| value.to_bytes());
+///         drafts[0].update(steps.to_vec().into());
+///         Ok(old.unwrap_or_default())
+///     }
+/// }
+/// ```
+pub trait Editor: Send + Sync + 'static {
+    /// Returns the name by which nodes ask each other for this editor. Change it with the format of the steps.
     fn name(&self) -> &'static str;
 
-    /// Returns the scope of `steps`.
+    /// Returns what `steps` touch. The owner learns that from the steps, so no message has to say it.
     ///
     /// # Errors
     ///
     /// If the steps are malformed.
-    fn scope(&self, steps: &[u8]) -> Result<EditScope, Error>;
+    fn scope(&self, _steps: &[u8]) -> Result<EditScope, Error> {
+        Ok(EditScope::Key)
+    }
 
-    /// As [`Editor::apply`], with one draft for each key of the scope.
+    /// Applies `steps` to the drafts, one for each key of the scope, and returns their results within milliseconds. It
+    /// may run several times for one edit, of which at most one takes effect, so it must change nothing but the drafts.
     ///
     /// # Errors
     ///
@@ -120,20 +109,6 @@ pub trait ScopedEditor: Send + Sync + 'static {
     }
 }
 
-impl ScopedEditor for Arc<dyn Editor> {
-    fn name(&self) -> &'static str {
-        (**self).name()
-    }
-
-    fn scope(&self, _: &[u8]) -> Result<EditScope, Error> {
-        Ok(EditScope::Key)
-    }
-
-    fn apply(&self, steps: &[u8], drafts: &mut [Draft]) -> Result<Bytes, Error> {
-        (**self).apply(steps, &mut drafts[0])
-    }
-}
-
 /// Turns an editor's panic into an error, so that it fails only its own edit.
 pub(in crate::group) fn without_panics<R>(apply: impl FnOnce() -> Result<R, Error>) -> Result<R, Error> {
     catch_unwind(AssertUnwindSafe(apply))
@@ -141,16 +116,15 @@ pub(in crate::group) fn without_panics<R>(apply: impl FnOnce() -> Result<R, Erro
 }
 
 pub(crate) struct Editors {
-    editors: RwLock<Vec<Arc<dyn ScopedEditor>>>,
+    editors: RwLock<Vec<Arc<dyn Editor>>>,
     running: Semaphore,
     fallback_locks: [Mutex<()>; FALLBACK_LOCKS],
 }
 
 impl Default for Editors {
     fn default() -> Self {
-        let built_in: [Arc<dyn Editor>; 2] = [Arc::new(Increment), Arc::new(SetTtl)];
         Self {
-            editors: RwLock::new(built_in.map(|editor| Arc::new(editor) as Arc<dyn ScopedEditor>).into()),
+            editors: RwLock::new(vec![Arc::new(Increment), Arc::new(SetTtl)]),
             running: Semaphore::new(RUNNING_MAX),
             fallback_locks: std::array::from_fn(|_| Mutex::new(())),
         }
@@ -158,25 +132,20 @@ impl Default for Editors {
 }
 
 impl Editors {
-    pub(crate) fn add(&self, editor: Arc<dyn ScopedEditor>) {
+    pub(crate) fn add(&self, editor: Arc<dyn Editor>) {
         let mut editors = self.editors.write();
         editors.retain(|known| known.name() != editor.name());
         editors.push(editor);
     }
 
-    pub(super) fn get(&self, name: &str) -> Result<Arc<dyn ScopedEditor>, Error> {
+    pub(super) fn get(&self, name: &str) -> Result<Arc<dyn Editor>, Error> {
         self.editors.read().iter().find(|editor| editor.name() == name).cloned().ok_or_else(|| {
             Refusal::NoEditor
                 .error(ErrorKind::Invalid, format!("the node has no editor {}: call add_editor first", Excerpt(name)))
         })
     }
 
-    pub(super) async fn run(
-        &self,
-        editor: &dyn ScopedEditor,
-        steps: &[u8],
-        drafts: &mut [Draft],
-    ) -> Result<Bytes, Error> {
+    pub(super) async fn run(&self, editor: &dyn Editor, steps: &[u8], drafts: &mut [Draft]) -> Result<Bytes, Error> {
         self.run_with(|| editor.apply(steps, drafts)).await
     }
 

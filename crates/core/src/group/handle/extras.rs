@@ -1,6 +1,6 @@
 //! What the ports and the caching layer need of a [`Group`] beyond its public methods.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all, join3};
@@ -9,14 +9,12 @@ use tokio::time::Instant;
 use super::Group;
 use crate::{
     Error, Key, Moment, Value,
-    cluster::{KeyRoute, Peer},
+    cluster::KeyRoute,
     group::{
         MARKS_AT_ONCE_MAX,
-        edit::{BatchOwner, EditOrder, EditOutcome, EditOutcomes, LocalEdit},
         invalidation::{BacklogStats, check_invalidated_keys},
         scan::{ScanPage, ScanReach},
     },
-    message::EditCall,
     placement::Slot,
     store::ItemTree,
     trace::{AttributeValue, OpenSpan, SpanHandle, SpanKind, TraceHeaders},
@@ -38,44 +36,10 @@ pub fn is_remote(group: &Group, key: &[u8]) -> bool {
     group.0.paths.edits.is_remote(key)
 }
 
-/// Returns the node that owns `key`, if the key can be edited in a batch.
-#[must_use]
-pub fn batch_owner(group: &Group, key: &[u8]) -> Option<BatchOwner> {
-    group.0.paths.edits.batch_owner(key)
-}
-
 /// Returns whether a write of `key` would be sent to another node.
 #[must_use]
 pub fn is_forwarded(group: &Group, key: &[u8]) -> bool {
     !group.0.parts.cluster.peek_view().is_mine(Slot::of(group.peer_name(), key), key)
-}
-
-/// Runs as many of `edits` as fit into one batch, and at least one. Their keys should be this node's.
-pub async fn edit_here(
-    group: &Group,
-    edits: &mut [impl LocalEdit],
-    order: EditOrder,
-    timeout: Duration,
-) -> EditOutcomes {
-    group.0.paths.edits.edit_here(edits, order, timeout).await
-}
-
-/// Runs all of `edits` in one step, or none. They are skipped unless their keys are distinct, and this node has the
-/// whole group and nothing to wait for.
-pub async fn edit_all_here(group: &Group, edits: &mut [impl LocalEdit], timeout: Duration) -> EditOutcome {
-    group.0.paths.edits.edit_all_here(edits, timeout).await
-}
-
-/// Sends as many of `edits` as fit into one request, for an owner and an editor. Each is a key and a function that writes
-/// its steps.
-pub async fn edit_at_peer<'k>(
-    group: &Group,
-    target: (&Arc<Peer>, &'static str),
-    edits: impl Iterator<Item = (&'k [u8], impl FnOnce(&mut Vec<u8>))>,
-    order: EditOrder,
-    timeout: Duration,
-) -> EditOutcomes<Bytes> {
-    group.0.parts.cluster.runtime().run(|| group.0.paths.edits.edit_at_peer(target, edits, order, timeout)).await
 }
 
 /// Returns a value with these bytes that shares the metadata of `model`, which saves two allocations.
@@ -134,30 +98,6 @@ pub fn has_one_owner(group: &Group) -> bool {
 /// With the error that the group's requests get.
 pub fn check_sharding(group: &Group) -> Result<(), Error> {
     group.0.parts.cache.check_sharding()
-}
-
-/// Has `peer` run steps whose scope is [`Node`](crate::internal::EditScope::Node). An earlier release must own `key`.
-///
-/// # Errors
-///
-/// If the peer fails or doesn't answer in time.
-pub async fn call_editor_at(
-    group: &Group,
-    (peer, editor): (&Arc<Peer>, &'static str),
-    (key, steps): (Key, Bytes),
-    timeout: Duration,
-) -> Result<Bytes, Error> {
-    let deadline = Instant::now() + timeout;
-    let call = EditCall { group: group.peer_name().clone(), key, editor: editor.into(), steps, deadline };
-    group.0.parts.cluster.runtime().run(|| group.0.paths.edits.send_once(peer, call)).await
-}
-
-/// Has another node that owns `key` run steps whose scope is [`Read`](crate::internal::EditScope::Read), so that only
-/// their results travel. After `None`, the caller has to get the value, which also waits for a failover.
-pub async fn read_at_owner(group: &Group, key: Key, editor: &'static str, steps: Bytes) -> Option<Bytes> {
-    let deadline = Instant::now() + group.default_timeout() / 2;
-    let call = EditCall { group: group.peer_name().clone(), key, editor: editor.into(), steps, deadline };
-    group.0.paths.edits.read_at_owner(call).await
 }
 
 /// Like [`Group::count_keys`], for the keys that begin with `prefix`.

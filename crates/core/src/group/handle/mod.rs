@@ -1,5 +1,6 @@
 //! [`Group`]: the public API of a group. It wires the parts and paths together, and passes each call to one of them.
 
+mod edits;
 pub(crate) mod extras;
 pub(crate) mod gather;
 mod gets;

@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 
 use super::Group;
 use crate::{
-    Error, ErrorKind, Key, Locks, Value, Version,
+    Error, ErrorKind, Key, Value, Version,
     group::{
         editor::{
             Editor,
@@ -184,12 +184,6 @@ impl Group {
     /// without a listener the whole group is invalidated, which requires the gRPC transport.
     pub async fn follow_feed(self, feed: Arc<dyn ChangeFeed>) -> Infallible {
         self.0.paths.feed.follow(feed).await
-    }
-
-    /// Like [`follow_feed`](Self::follow_feed). It uses no locks.
-    #[doc(hidden)]
-    pub async fn follow_changes(self, feed: Arc<dyn ChangeFeed>, _locks: Locks) -> Infallible {
-        self.follow_feed(feed).await
     }
 
     /// Makes another node listen in place of this one, and waits until the group no longer depends on this one to

@@ -4,8 +4,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use larder_core::{
     ErrorKind,
-    edit::Draft,
-    internal::{BatchOwner, EditOrder, EditOutcome, LocalEdit, batch_owner, edit_at_peer, edit_here},
+    internal::{BatchOwner, Draft, EditOrder, EditOutcome, LocalEdit},
 };
 
 use crate::*;
@@ -41,7 +40,7 @@ impl LocalEdit for Replace<'_> {
 }
 
 pub(crate) async fn replace_here(group: &Group, edits: &mut [Replace<'_>]) -> Vec<PlainOutcome<()>> {
-    edit_here(group, edits, EditOrder::Any, TIMEOUT).await.into_iter().map(to_plain).collect()
+    group.edit_here(edits, EditOrder::Any, TIMEOUT).await.into_iter().map(to_plain).collect()
 }
 
 /// Sends keys with their steps to the first key's owner, which is another node.
@@ -52,9 +51,9 @@ pub(crate) async fn edit_at_owner(
     order: EditOrder,
     timeout: Duration,
 ) -> Vec<PlainOutcome<Bytes>> {
-    let Some(BatchOwner::Peer(owner)) = batch_owner(group, edits[0].0.as_bytes()) else { panic!("the key is local") };
+    let Some(BatchOwner::Peer(owner)) = group.batch_owner(edits[0].0.as_bytes()) else { panic!("the key is local") };
     let edits = edits.iter().map(|(key, steps)| (key.as_bytes(), |buffer: &mut Vec<u8>| buffer.extend(*steps)));
-    edit_at_peer(group, (&owner, editor), edits, order, timeout).await.into_iter().map(to_plain).collect()
+    group.edit_at_peer((&owner, editor), edits, order, timeout).await.into_iter().map(to_plain).collect()
 }
 
 fn to_plain<R>(outcome: EditOutcome<R>) -> PlainOutcome<R> {

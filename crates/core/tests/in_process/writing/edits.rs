@@ -7,8 +7,7 @@ use futures_util::{FutureExt, future::join_all};
 use larder_core::{
     ErrorKind, Key,
     claim::ControlCall,
-    edit::{Draft, Editor},
-    internal::EditOrder,
+    internal::{Draft, EditOrder, Editor},
     testing::slots::ControlCallHandler,
 };
 use tokio::time::{Instant, sleep};
@@ -30,7 +29,8 @@ impl Editor for Append {
         "append"
     }
 
-    fn apply(&self, steps: &[u8], draft: &mut Draft) -> Result<Bytes, Error> {
+    fn apply(&self, steps: &[u8], drafts: &mut [Draft]) -> Result<Bytes, Error> {
+        let draft = &mut drafts[0];
         let value = Bytes::from([draft.value().map_or(&[][..], |value| value), steps].concat());
         draft.update(value.clone().into());
         match steps {
@@ -244,7 +244,7 @@ impl Editor for Slow {
         "slow"
     }
 
-    fn apply(&self, _: &[u8], _: &mut Draft) -> Result<Bytes, Error> {
+    fn apply(&self, _: &[u8], _: &mut [Draft]) -> Result<Bytes, Error> {
         tokio::time::advance(Duration::from_millis(15)).now_or_never();
         Ok(Bytes::new())
     }
@@ -343,7 +343,7 @@ impl Editor for Spin {
         "spin"
     }
 
-    fn apply(&self, _: &[u8], _: &mut Draft) -> Result<Bytes, Error> {
+    fn apply(&self, _: &[u8], _: &mut [Draft]) -> Result<Bytes, Error> {
         let end = Instant::now() + Duration::from_millis(1);
         while Instant::now() < end {}
         self.0.fetch_add(1, Relaxed);

@@ -105,7 +105,7 @@ async fn refused_put_names_the_cause() {
     let [node] = start().await;
     let floats = node.typed_group::<u32, Option<f64>>("floats").open().unwrap();
     assert!(floats.put(1, &Some(f64::INFINITY)).await.unwrap_err().message().contains("JSON has no inf"));
-    assert!(floats.group().typed::<f64>().put("1", &f64::NAN).await.unwrap_err().message().contains("JSON has no NaN"));
+    assert!(floats.put(1, &Some(f64::NAN)).await.unwrap_err().message().contains("JSON has no NaN"));
     let notes = node.typed_group::<u32, Forgetful>("notes").open().unwrap();
     assert!(notes.put(1, &Forgetful { note: 1 }).await.unwrap_err().message().contains("the field \"note\""));
 }

@@ -48,23 +48,14 @@ use crate::{
 
 /// Creates gRPC links to other nodes. Each [`Member::address`] must have the form `host:port`.
 ///
-/// A node registers its identity with its transport automatically. To use a transport without a node, call
-/// [`set_identity`](Transport::set_identity) first.
-///
 /// # Examples
 ///
 /// ```
-/// use std::sync::Arc;
-/// use larder_core::{Member, NodeIdentity, Transport, testing::clock::TokioClock};
+/// use larder_core::Transport;
 /// use larder_peer::grpc::GrpcTransport;
 ///
-/// # tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(async {
-/// let transport = GrpcTransport::new();
-/// assert!(transport.link(&Member::new("b", "10.0.0.2:5274")).is_err(), "no node is registered yet");
-/// transport.set_identity(Arc::new(NodeIdentity::new("a", 1, Arc::new(TokioClock::new()))));
-/// assert!(transport.link(&Member::new("b", "10.0.0.2:5274")).is_ok());
-/// assert!(transport.link(&Member::new("c", "10.0.0.3")).is_err(), "the port is missing");
-/// # });
+/// let transport = GrpcTransport::new(); // Pass it to `NodeBuilder::transport`.
+/// assert_eq!(transport.name(), "grpc");
 /// ```
 #[derive(Default, Debug)]
 pub struct GrpcTransport {
@@ -331,5 +322,22 @@ impl PeerClient for GrpcLink {
 
     fn batch_sizes(&self) -> Option<&Sizes> {
         Some(&self.reports.batch_sizes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use larder_core::testing::clock::TokioClock;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn link_needs_an_identity_and_a_port() {
+        let transport = GrpcTransport::new();
+        let member = Member::new("b", "127.0.0.1:5274");
+        assert!(transport.link(&member).is_err());
+        transport.set_identity(Arc::new(NodeIdentity::new("a", 1, Arc::new(TokioClock::new()))));
+        assert!(transport.link(&member).is_ok());
+        assert!(transport.link(&Member::new("c", "127.0.0.1")).is_err());
     }
 }
