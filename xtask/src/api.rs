@@ -1,4 +1,4 @@
-//! Checks that the libraries' public API stays compatible with the baseline in `xtask/api`.
+//! Checks that the API that rustdoc shows stays compatible with the baseline in `xtask/api`.
 //!
 //! This module only produces rustdoc's JSON. The comparison is the test `public_api`, so that xtask itself
 //! builds without its dependencies.
@@ -21,12 +21,12 @@ pub(crate) fn update() -> TaskResult {
     run(comparison().env("UPDATE_API", "1"))
 }
 
-/// Includes hidden items, which must keep working too. This run of rustdoc also checks all links.
+/// This run of rustdoc also checks all links.
 fn write_json() -> TaskResult {
     run(cargo(["doc", "--no-deps"])
         .args(WORKSPACE)
         .env("RUSTDOC", workspace::root().join("xtask/api/rustdoc"))
-        .env("RUSTDOCFLAGS", "-Z unstable-options --output-format json --document-hidden-items -D warnings"))
+        .env("RUSTDOCFLAGS", "-Z unstable-options --output-format json -D warnings"))
 }
 
 fn comparison() -> Command {

@@ -40,8 +40,8 @@ pub(crate) fn build_and_install() -> ExitCode {
     };
     Steps::new()
         .step("own rusqlite", || outside.resolve_with_own_rusqlite(&packages))
-        .step("crate programs", || outside.run_old_programs(&packages))
-        .step("git programs", || outside.run_old_programs(&Source::Git))
+        .step("crate programs", || outside.run_examples(&packages))
+        .step("git programs", || outside.run_examples(&Source::Git))
         .step("crate install", || outside.install_and_run_demo(&packages))
         .step("git install", || outside.install_and_run_demo(&Source::Git))
         .step("cargo package", || run(&mut package(&outside.link_to_target_dir()?)))

@@ -15,16 +15,11 @@ use crate::{
     workspace,
 };
 
-/// Programs that were written against commit 02def45, each with a line that it must print.
-const OLD_PROGRAMS: [(&str, &str); 3] = [
-    ("cluster", "300 callers on three nodes: 1 load"),
-    ("embed", "100 callers: 1 load,"),
-    ("typed", "CHF was never asked before"),
-];
+/// The examples that need no feature and no database, each with a text that it must print.
+const EXAMPLES: [(&str, &str); 3] =
+    [("embed", "100 callers: 1 load,"), ("lock", " begins with fence "), ("typed", "CHF was never asked before")];
 
-const OLD_PROGRAMS_DIR: &str = "crates/larder/tests/embedded/old_programs";
-
-const OLD_PROGRAMS_DEPENDENCIES: &str = r#"
+const EXAMPLES_DEPENDENCIES: &str = r#"
 serde = { version = "1", features = ["derive"] }
 tokio = { version = "1", features = ["macros", "net", "rt-multi-thread", "time"] }
 "#;
@@ -100,18 +95,18 @@ impl OutsideDir {
         Ok(link)
     }
 
-    /// Builds the old programs with the library's default features, and runs them.
-    pub(super) fn run_old_programs(&self, source: &Source) -> TaskResult {
+    /// Builds the examples with the library's default features, and runs them.
+    pub(super) fn run_examples(&self, source: &Source) -> TaskResult {
         let project =
-            self.create_project(&format!("programs-{}", source.name()), source, "[]", OLD_PROGRAMS_DEPENDENCIES)?;
+            self.create_project(&format!("programs-{}", source.name()), source, "[]", EXAMPLES_DEPENDENCIES)?;
         // The workspace's versions of third-party crates are the ones that are already built.
         fs::copy(workspace::root().join("Cargo.lock"), project.join("Cargo.lock"))?;
-        for (name, _) in OLD_PROGRAMS {
-            let program = workspace::root().join(format!("{OLD_PROGRAMS_DIR}/{name}.rs"));
+        for (name, _) in EXAMPLES {
+            let program = workspace::root().join(format!("crates/larder/examples/{name}.rs"));
             fs::copy(program, project.join(format!("src/bin/{name}.rs")))?;
         }
         run(self.cargo(source, &["build"]).current_dir(&project))?;
-        OLD_PROGRAMS.into_iter().try_for_each(|(name, expected)| {
+        EXAMPLES.into_iter().try_for_each(|(name, expected)| {
             self.expect_output(Command::new(self.target_dir.join("debug").join(name)), expected)
         })
     }

@@ -24,7 +24,7 @@ const CORE_LAYERS: &[&[&str]] = &[
     &["replication"],
     &["transfer"],
     &["node"],
-    &["facade", "compat", "internal", "testing"],
+    &["facade", "internal", "testing"],
     &["lib"],
 ];
 

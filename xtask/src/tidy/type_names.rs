@@ -28,9 +28,9 @@ pub(super) fn check_unique_type_names(workspace: &Workspace) -> Vec<Violation> {
     violations
 }
 
-/// Generated code and the old names in `compat.rs` are not ours to choose.
+/// The names in generated code are not ours to choose.
 fn is_checked(file: &TextFile) -> bool {
-    file.is_rust() && !file.path.contains("/generated/") && !file.path.ends_with("/compat.rs")
+    file.is_rust() && !file.path.contains("/generated/")
 }
 
 /// Returns the names of structs, enums, unions, traits and aliases. `type` counts only directly in a module, because
@@ -75,10 +75,8 @@ mod tests {
     }
 
     #[test]
-    fn other_crates_old_names_and_associated_types_may_repeat_a_name() {
-        for path in
-            ["crates/b/src/lib.rs", "crates/a/src/compat.rs", "crates/a/src/generated/b.rs", "crates/a/tests/b.rs"]
-        {
+    fn other_crates_generated_code_and_associated_types_may_repeat_a_name() {
+        for path in ["crates/b/src/lib.rs", "crates/a/src/generated/b.rs", "crates/a/tests/b.rs"] {
             assert_eq!(violations(path, "struct Item;"), [], "{path}");
         }
         assert_eq!(violations("crates/a/src/b.rs", "impl Iterator for B { type Item = u8; } // struct Item"), []);

@@ -67,19 +67,6 @@ impl Listing {
         missing
     }
 
-    /// Returns the facts that `baseline` lacks, although it may know their items under other paths of `current`.
-    pub(crate) fn added_to(&self, baseline: &Self, current: &Self) -> Vec<String> {
-        let resolve = current.resolver();
-        let normalize = |(item, fact): (&str, &str)| resolve(&format!("{item}: {}", fact.trim_start_matches("const ")));
-        let known_facts: BTreeSet<String> = baseline.facts().map(normalize).collect();
-        let known_paths: BTreeSet<&str> = baseline.aliases().map(|(alias, _)| alias).collect();
-        let added = self.facts().filter_map(|(item, fact)| match fact.strip_prefix(ALIAS) {
-            Some(path) => (!known_paths.contains(path) && !baseline.0.contains_key(path)).then(|| path.to_owned()),
-            None => (!known_facts.contains(&normalize((item, fact)))).then(|| format!("{item}: {fact}")),
-        });
-        added.collect()
-    }
-
     /// Returns a function that replaces each alias in a text with the main path of its item.
     fn resolver(&self) -> impl Fn(&str) -> String {
         let main_paths: BTreeMap<&str, &str> = self.aliases().collect();

@@ -1,26 +1,21 @@
 //! Builds a listing from rustdoc's JSON. The `public-api` crate finds the items and renders their signatures; this
 //! module groups them, and gives each item a single main path in all crates.
 
-use std::{
-    collections::{HashMap, HashSet},
-    fmt::Display,
-    fs,
-    path::Path,
-};
+use std::{collections::HashMap, fmt::Display, fs, path::Path};
 
 use public_api::{PublicItem, tokens::Token};
 use serde_json::Value;
 
-use super::{
-    is_exempt, is_internal,
-    listing::{ALIAS, IMPLEMENTS, Listing, replace_paths},
-};
+use super::listing::{ALIAS, IMPLEMENTS, Listing, replace_paths};
 
 /// The version of rustdoc's JSON that Rust 1.95 writes. Raise it together with xtask's `rust-version` and `public-api`.
 const FORMAT_VERSION: u64 = 57;
 
 /// Traits that stable code can't name.
 const UNSTABLE_TRAITS: [&str; 4] = ["Freeze", "StructuralPartialEq", "TrivialClone", "UnsafeUnpin"];
+
+/// The structs that programs only receive and never construct, so that they may gain a field.
+const RESULTS: [&str; 3] = ["Answer", "DeadLetter", "SizesSnapshot"];
 
 /// Maps each path of an item, including the private path of its definition, to the item's main path.
 type MainPaths = HashMap<String, String>;
@@ -32,53 +27,26 @@ pub(crate) struct CrateDoc {
     children: HashMap<u32, Vec<PublicItem>>,
 }
 
-/// The API of some crates, without its exempt items.
-#[derive(Default)]
-pub(crate) struct Api {
-    pub(crate) all: Listing,
-    /// The part that is not offered to users: what rustdoc hides, and what names an `internal` type. Here a hidden main
-    /// path is listed like an alias.
-    pub(crate) hidden: Listing,
-}
-
-/// The declaration of an item, a member or an implementation.
-struct Declaration {
-    text: String,
-    is_hidden: bool,
-}
-
-pub(crate) fn list(docs: &[CrateDoc]) -> Api {
+pub(crate) fn list(docs: &[CrateDoc]) -> Listing {
     let main_paths: MainPaths = docs.iter().flat_map(CrateDoc::main_paths).collect();
-    let mut api = Api::default();
+    let mut listing = Listing::default();
     for doc in docs {
-        let root = doc.entry(&doc.json["root"]);
-        let visible_paths: HashSet<String> =
-            HashSet::from_iter(doc.visible_paths(root, root["name"].as_str().unwrap()));
-        let visible_items: HashSet<&String> = visible_paths.iter().filter_map(|path| main_paths.get(path)).collect();
         for item in doc.module_items() {
             let path = declared_path(item);
             let main_path = &main_paths[&path];
-            if is_exempt(main_path) || is_internal(&path) {
-                continue;
-            }
-            if !visible_paths.contains(&path) {
-                api.hidden.add(main_path, format!("{ALIAS}{path}"));
-            }
             if path != *main_path {
-                api.all.add(main_path, format!("{ALIAS}{path}"));
+                listing.add(main_path, format!("{ALIAS}{path}"));
                 continue;
             }
-            for Declaration { text, is_hidden } in doc.describe(item, !visible_items.contains(main_path)) {
-                let text = replace_paths(&text, |path| shorten(path, main_path, &main_paths));
-                let Some(fact) = to_fact(&text) else { continue };
-                if is_hidden || fact.contains("::internal::") {
-                    api.hidden.add(main_path, fact.clone());
+            for declaration in doc.describe(item) {
+                let declaration = replace_paths(&declaration, |path| shorten(path, main_path, &main_paths));
+                if let Some(fact) = to_fact(&declaration) {
+                    listing.add(main_path, fact);
                 }
-                api.all.add(main_path, fact);
             }
         }
     }
-    api
+    listing
 }
 
 impl CrateDoc {
@@ -109,24 +77,7 @@ impl CrateDoc {
         modules.flat_map(|(_, items)| items)
     }
 
-    /// Returns the paths that rustdoc shows in `module` and below it.
-    fn visible_paths(&self, module: &Value, prefix: &str) -> Vec<String> {
-        let mut paths = Vec::new();
-        for entry in module["inner"]["module"]["items"].as_array().into_iter().flatten().map(|id| self.entry(id)) {
-            let import = &entry["inner"]["use"];
-            let (name, target) =
-                if import.is_object() { (&import["name"], self.entry(&import["id"])) } else { (&entry["name"], entry) };
-            let Some(name) = name.as_str().filter(|_| !is_marked_hidden(entry) && !is_marked_hidden(target)) else {
-                continue;
-            };
-            let path = if import["is_glob"] == true { prefix.to_owned() } else { format!("{prefix}::{name}") };
-            paths.extend(self.visible_paths(target, &path));
-            paths.push(path);
-        }
-        paths
-    }
-
-    /// Chooses for each item the shortest public path that ends in its current name, if possible outside `internal`.
+    /// Chooses for each item the shortest public path that ends in its current name.
     fn main_paths(&self) -> MainPaths {
         let mut paths_by_id: HashMap<u32, Vec<String>> = HashMap::new();
         for item in self.module_items() {
@@ -135,7 +86,7 @@ impl CrateDoc {
         let mut main_paths = MainPaths::new();
         for (id, mut paths) in paths_by_id {
             let name = self.entry(id)["name"].as_str();
-            paths.sort_by_key(|path| (is_internal(path), path.rsplit("::").next() != name, path.len(), path.clone()));
+            paths.sort_by_key(|path| (path.rsplit("::").next() != name, path.len(), path.clone()));
             if let Some(definition) = self.json["paths"][id.to_string()]["path"].as_array() {
                 paths.push(definition.iter().filter_map(Value::as_str).collect::<Vec<_>>().join("::"));
             }
@@ -145,17 +96,12 @@ impl CrateDoc {
     }
 
     /// Returns the declarations of an item, its members and its implementations.
-    ///
-    /// Members are hidden with their parent. Implementations of traits never count as hidden, because they can't move
-    /// to `internal`.
-    fn describe(&self, item: &PublicItem, is_parent_hidden: bool) -> Vec<Declaration> {
+    fn describe(&self, item: &PublicItem) -> Vec<String> {
         let entry = self.entry(item.id().0);
         let inner = &entry["inner"];
-        let is_hidden = (is_parent_hidden || is_marked_hidden(entry)) && !inner["impl"]["trait"].is_object();
-        let mut lines = vec![Declaration { text: item.to_string(), is_hidden }];
+        let mut lines = vec![item.to_string()];
         if let Some(members) = self.closed_members(entry) {
-            let text = format!("exactly {} {{ {} }}", declared_path(item), members.join(", "));
-            lines.push(Declaration { text, is_hidden });
+            lines.push(format!("exactly {} {{ {} }}", declared_path(item), members.join(", ")));
         }
         for child in self.children.get(&item.id().0).into_iter().flatten() {
             let child_inner = &self.entry(child.id().0)["inner"];
@@ -164,7 +110,7 @@ impl CrateDoc {
                 || inner["impl"]["trait"].is_object() && child_inner["function"].is_object()
                 || inner["trait"].is_object() && self.entry(implementor).is_object();
             if !is_listed_elsewhere {
-                lines.extend(self.describe(child, is_hidden));
+                lines.extend(self.describe(child));
             }
         }
         lines
@@ -177,7 +123,7 @@ impl CrateDoc {
         let (parent, key) = match kind.as_str() {
             "trait" => (inner, "items"),
             "enum" => (inner, "variants"),
-            "struct" => (&inner["kind"]["plain"], "fields"),
+            "struct" if !self.may_gain_fields(entry) => (&inner["kind"]["plain"], "fields"),
             "variant" => (&inner["kind"]["struct"], "fields"),
             _ => return None,
         };
@@ -190,10 +136,13 @@ impl CrateDoc {
         names.sort_unstable();
         Some(names)
     }
-}
 
-fn is_marked_hidden(entry: &Value) -> bool {
-    entry["attrs"].as_array().into_iter().flatten().any(|attribute| attribute["other"] == "#[doc(hidden)]")
+    /// Returns whether a struct is a result, or has a default with which programs fill the fields that they don't name.
+    fn may_gain_fields(&self, entry: &Value) -> bool {
+        let mut implementations = entry["inner"]["struct"]["impls"].as_array().into_iter().flatten();
+        let has_default = implementations.any(|id| self.entry(id)["inner"]["impl"]["trait"]["path"] == "Default");
+        has_default || RESULTS.iter().any(|name| entry["name"] == *name)
+    }
 }
 
 /// Returns the first path in an item's declaration, which is its own.

@@ -1,11 +1,13 @@
-//! The example `typed` of commit 02def45.
+//! Caches values of a custom type, and serves a stale value while the source is down.
+//!
+//! `cargo run -p larder --example typed`
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
-use larder::{Key, Node, Outcome, typed_loader_fn};
+use larder::{Node, untyped::Outcome};
 
 #[derive(serde::Serialize, serde::Deserialize, Debug)]
 struct Rate {
@@ -15,23 +17,22 @@ struct Rate {
 
 static DOWN: AtomicBool = AtomicBool::new(false);
 
-async fn rate(key: Key) -> Result<Option<Rate>, String> {
+async fn rate(currency: String) -> Result<Option<Rate>, String> {
     if DOWN.load(Ordering::Relaxed) {
         return Err("the exchange does not answer".into());
     }
-    let currency = key.as_bytes().escape_ascii().to_string();
     Ok((currency != "ABC").then_some(Rate { currency, per_euro: 1.08 }))
 }
 
 #[tokio::main]
-pub(crate) async fn main() -> Result<(), larder::Error> {
+pub(super) async fn main() -> Result<(), larder::Error> {
     let node = Node::builder().start().await?;
     let rates = node
-        .group("rates", typed_loader_fn(rate))
+        .typed_group::<String, Rate>("rates")
+        .load(rate)
         .ttl(Duration::from_millis(50))
         .stale_if_error(Duration::from_secs(3600))
-        .open()?
-        .typed::<Rate>();
+        .open()?;
 
     println!("USD: {:?}", rates.get("USD").await?);
     println!("ABC: {:?}", rates.get("ABC").await?);
