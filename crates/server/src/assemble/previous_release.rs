@@ -51,3 +51,116 @@ fn http_text(group: &GroupSection, http: &HttpOriginConfig, read_back: bool) -> 
 fn reveal<'a>(secrets: impl IntoIterator<Item = &'a Secret>) -> String {
     format!("{:?}", Vec::from_iter(secrets.into_iter().map(Secret::reveal)))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Settings;
+
+    /// Checks that `text`, which version 0.1.1 hashed for an origin with these keys, identifies that origin.
+    #[track_caller]
+    fn assert_identifies(keys: &str, text: &str) {
+        let config = Settings::parse(&format!("[groups.g.origin]\n{keys}"), &[]).unwrap();
+        let text = text.replace("CWD", env::current_dir().unwrap().to_str().unwrap());
+        let saved = digest(&SHA256, text.as_bytes()).as_ref().to_vec();
+        assert!(origin_identities(&config.groups["g"]).contains(&saved), "{keys}");
+    }
+
+    #[test]
+    fn http_origin_keeps_its_digest() {
+        let keys = "kind = 'http'\nurl = 'https://web/{key}'";
+        let plain = "Http(HttpOriginConfig { url: Secret(…), respect_cache_control: false, headers: {}, \
+                     ca_file: None, cert_file: None, key_file: None })";
+        assert_identifies(keys, &format!("{plain} None [\"https://web/{{key}}\"]"));
+        assert_identifies(
+            &format!("{keys}\nread_back = true"),
+            &format!(
+                "{plain} Some(Http(HttpOptions {{ not_found_statuses: [], follow_redirects: 0, redirect_hosts: [], \
+                 keep_headers: [], tags_header: None, read_back: true }})) [\"https://web/{{key}}\"]"
+            ),
+        );
+        assert_identifies(
+            &format!(
+                "{keys}\nrespect_cache_control = true\nheaders.a = 'b'\nca_file = 'ca'\ncert_file = 'cert'\n\
+                 key_file = 'key'\nnot_found_statuses = [403]\nfollow_redirects = 2\nredirect_hosts = ['cdn']\n\
+                 keep_headers = ['link']\ntags_header = 'tags'"
+            ),
+            "Http(HttpOriginConfig { url: Secret(…), respect_cache_control: true, headers: {\"a\": Secret(…)}, \
+             ca_file: Some(\"ca\"), cert_file: Some(\"cert\"), key_file: Some(\"key\") }) \
+             Some(Http(HttpOptions { not_found_statuses: [403], follow_redirects: 2, redirect_hosts: [\"cdn\"], \
+             keep_headers: [\"link\"], tags_header: Some(\"tags\"), read_back: false })) [\"https://web/{key}\", \"b\"]",
+        );
+    }
+
+    #[test]
+    fn sqlite_origin_keeps_its_digest() {
+        let keys = "kind = 'sqlite'\nurl = 'u.db'\nselect = 'S $1'";
+        assert_identifies(
+            keys,
+            "Sqlite(SqliteOriginConfig { url: \"u.db\", select: \"S $1\", select_many: None, upsert: None, \
+             upsert_many: None, delete: None }) None Some(\"CWD\")",
+        );
+        assert_identifies(
+            &format!("{keys}\nselect_many = 'M $1'\nupsert = 'U $1 $2'\ndelete = 'D $1'\nformat = 'row'"),
+            "Sqlite(SqliteOriginConfig { url: \"u.db\", select: \"S $1\", select_many: Some(\"M $1\"), \
+             upsert: Some(\"U $1 $2\"), upsert_many: None, delete: Some(\"D $1\") }) \
+             Some(Sql(SqlOptions { format: Row, read_back: true })) Some(\"CWD\")",
+        );
+    }
+
+    #[test]
+    fn postgres_origin_keeps_its_digest() {
+        let keys = "kind = 'postgres'\nurl = 'postgres://me@db/shop'\nselect = 'S $1'";
+        assert_identifies(
+            keys,
+            "Postgres(PostgresOriginConfig { url: Secret(…), select: \"S $1\", select_many: None, upsert: None, \
+             upsert_many: None, delete: None, connections: 10, listen: None, listen_url: None, ca_file: None }) \
+             None [\"postgres://me@db/shop\"]",
+        );
+        assert_identifies(
+            &format!("{keys}\nupsert = 'U $1 $2'\nupsert_many = 'M $1 $2'\nconnections = 3\nread_back = false"),
+            "Postgres(PostgresOriginConfig { url: Secret(…), select: \"S $1\", select_many: None, \
+             upsert: Some(\"U $1 $2\"), upsert_many: Some(\"M $1 $2\"), delete: None, connections: 3, listen: None, \
+             listen_url: None, ca_file: None }) Some(Sql(SqlOptions { format: Value, read_back: false })) \
+             [\"postgres://me@db/shop\"]",
+        );
+    }
+
+    #[test]
+    fn directory_origin_keeps_its_digest() {
+        assert_identifies(
+            "kind = 'directory'\npath = 'files'",
+            "Directory(DirectoryOriginConfig { path: \"files\" }) None Some(\"CWD/files\")",
+        );
+    }
+
+    #[test]
+    fn object_origin_keeps_its_digest() {
+        let keys = "kind = 'object'\nurl = 's3://b/p'";
+        assert_identifies(
+            keys,
+            "Object(ObjectOriginConfig { url: Secret(…), options: {}, ca_file: None }) None [\"s3://b/p\"]",
+        );
+        assert_identifies(
+            &format!("{keys}\noptions.aws_region = 'r'\nnot_found_statuses = [403]"),
+            "Object(ObjectOriginConfig { url: Secret(…), options: {\"aws_region\": Secret(…)}, ca_file: None }) \
+             Some(Object(ObjectOptions { not_found_statuses: [403] })) [\"s3://b/p\", \"r\"]",
+        );
+    }
+
+    #[test]
+    fn redis_origin_keeps_its_digest() {
+        let keys = "kind = 'redis'\nurl = 'redis://db'";
+        assert_identifies(
+            keys,
+            "Redis(RedisOriginConfig { url: Secret(…), prefix: \"\", listen: false, cluster: false, sentinel: None, \
+             sentinel_password: None, ca_file: None, cert_file: None, key_file: None }) None [\"redis://db\"]",
+        );
+        assert_identifies(
+            &format!("{keys}\nprefix = 'p:'\nsentinel = 'main'\nsentinel_password = 's'\nwrite_ttl = true"),
+            "Redis(RedisOriginConfig { url: Secret(…), prefix: \"p:\", listen: false, cluster: false, \
+             sentinel: Some(\"main\"), sentinel_password: Some(Secret(…)), ca_file: None, cert_file: None, \
+             key_file: None }) Some(Redis(RedisOptions { write_ttl: true })) [\"redis://db\"]",
+        );
+    }
+}
