@@ -7,6 +7,7 @@
 //! - A command that ends in `&` starts a server, which is listening once it has printed its output.
 //! - The `toml` block is saved as `larder.toml`.
 
+mod frozen;
 // Only Linux gives each test a loopback address of its own.
 #[cfg(target_os = "linux")]
 mod recipes;
@@ -78,30 +79,38 @@ fn readme_shows_a_miss_and_then_a_hit() {
 
 #[test]
 fn configuration_examples_pass_larder_check() {
-    // A valid gossip key also works as a password or a token.
-    let secret = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
-    let dir = tempfile::tempdir().unwrap();
-    let mut check = Command::new(LARDER);
-    check.args(["check", "--config", "larder.toml"]).current_dir(&dir);
-    check.envs(
-        ["LARDER_GOSSIP_KEY", "LARDER_ETCD_PASSWORD", "LARDER_CONSUL_TOKEN", "LARDER_WEB_TOKEN"]
-            .map(|name| (name, secret)),
-    );
-
     let mut checked = 0;
     for page in pages(Path::new(DOCS)) {
         let text = fs::read_to_string(&page).unwrap();
         for (_, example) in code_blocks(&text).filter(|(language, _)| *language == "toml") {
-            fs::write(dir.path().join("larder.toml"), example).unwrap();
-            let output = check.output().unwrap();
-            let errors = String::from_utf8_lossy(&output.stderr);
-            assert!(output.status.success(), "{}:\n{example}\n{errors}", page.display());
+            let errors = check_example(&page.to_string_lossy(), example);
             let lacks_quorum = example.contains("discovery") && errors.contains("without a quorum");
             assert!(!lacks_quorum, "{}:\n{example}\n{errors}", page.display());
             checked += 1;
         }
     }
     assert!(checked > 10, "found only {checked} examples");
+}
+
+/// Asserts that `larder check` accepts an example from `source`, and returns its warnings and hints.
+fn check_example(source: &str, example: &str) -> String {
+    // A valid gossip key also works as a password or a token.
+    let secret = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("larder.toml"), example).unwrap();
+    let mut check = Command::new(LARDER);
+    check.args(["check", "--config", "larder.toml"]).current_dir(&dir);
+    check.envs(
+        ["LARDER_GOSSIP_KEY", "LARDER_ETCD_PASSWORD", "LARDER_CONSUL_TOKEN", "LARDER_WEB_TOKEN"]
+            .map(|name| (name, secret)),
+    );
+    if example.contains("env:LARDER_NAME") {
+        check.env("LARDER_NAME", "a");
+    }
+    let output = check.output().unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(output.status.success(), "{source}:\n{example}\n{errors}");
+    errors
 }
 
 /// Returns the Markdown files in `dir` and its subdirectories.
