@@ -17,7 +17,7 @@ use crate::{commands::Failure, output::Output};
 
 /// The format of log lines.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, ValueEnum)]
-pub enum LogFormat {
+pub(crate) enum LogFormat {
     /// Human-readable text.
     #[default]
     Human,
@@ -33,7 +33,7 @@ pub enum LogFormat {
 /// # Errors
 ///
 /// Fails if `level` is invalid or logging is already initialized.
-pub fn start(level: &str, format: LogFormat) -> Result<(), Failure> {
+pub(crate) fn start(level: &str, format: LogFormat) -> Result<(), Failure> {
     let (directives, unknown_word) = normalize_filter(level);
     let filter = EnvFilter::builder()
         .parse(directives)

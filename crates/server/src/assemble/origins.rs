@@ -12,17 +12,16 @@ use larder::{
     },
 };
 
-use crate::config::{OriginConfig, OriginOptions};
+use crate::config::OriginConfig;
 
 /// The interfaces through which a group reads, writes and watches its origin.
-#[derive(Clone, Default)]
-pub struct Origin {
+pub(super) struct Origin {
     /// Loads values. `None` for a group without an origin.
-    pub loader: Option<Arc<dyn Loader>>,
+    pub(super) loader: Option<Arc<dyn Loader>>,
     /// Writes values, if the origin supports it. SQL origins need a configured write statement.
-    pub store: Option<Arc<dyn Store>>,
+    pub(super) store: Option<Arc<dyn Store>>,
     /// Reports external changes to the origin, if listening is configured.
-    pub changes: Option<Arc<dyn ChangeFeed>>,
+    pub(super) changes: Option<Arc<dyn ChangeFeed>>,
 }
 
 /// An [`Origin`] whose feed is still its bare source, so that the daemon can exchange that under a running feed.
@@ -45,23 +44,10 @@ impl OriginParts {
     }
 }
 
-/// Creates an origin, and validates its SQL statements if the database is reachable.
-///
-/// # Errors
-///
-/// The error names the invalid setting and the problem with it.
-pub async fn origin(origin: &OriginConfig) -> Result<Origin, ConfigError> {
-    check_statements(origin, None).await?;
-    create_origin(origin, None).map(OriginParts::into_origin)
-}
-
 /// Validates the statements of a PostgreSQL origin, if the database is reachable.
-pub(super) async fn check_statements(
-    origin: &OriginConfig,
-    options: Option<&OriginOptions>,
-) -> Result<(), ConfigError> {
+pub(super) async fn check_statements(origin: &OriginConfig) -> Result<(), ConfigError> {
     if let OriginConfig::Postgres(origin) = origin
-        && !PostgresOrigin::new(origin.settings(options))?.check().await?
+        && !PostgresOrigin::new(origin.settings())?.check().await?
     {
         tracing::warn!("a PostgreSQL origin can't be reached or is not ready: loads will fail until it is available");
     }
@@ -69,31 +55,28 @@ pub(super) async fn check_statements(
 }
 
 /// Creates an origin without contacting a server.
-pub(super) fn create_origin(
-    origin: &OriginConfig,
-    options: Option<&OriginOptions>,
-) -> Result<OriginParts, ConfigError> {
+pub(super) fn create_origin(origin: &OriginConfig) -> Result<OriginParts, ConfigError> {
     Ok(match origin {
         OriginConfig::None => OriginParts::default(),
-        OriginConfig::Http(origin) => OriginParts::new(HttpOrigin::new(origin.settings(options))?, true),
+        OriginConfig::Http(origin) => OriginParts::new(HttpOrigin::new(origin.settings())?, true),
         OriginConfig::Sqlite(origin) => {
-            let sqlite = SqliteOrigin::open(origin.settings(options))?;
+            let sqlite = SqliteOrigin::open(origin.settings())?;
             let is_writable = sqlite.takes_writes();
             OriginParts::new(sqlite, is_writable)
         }
         OriginConfig::Postgres(origin) => {
-            let postgres = PostgresOrigin::new(origin.settings(options))?;
+            let postgres = PostgresOrigin::new(origin.settings())?;
 
             let is_writable = postgres.takes_writes();
             let changes = origin.changes()?.map(postgres_feed_source);
             OriginParts { changes, ..OriginParts::new(postgres, is_writable) }
         }
         OriginConfig::Directory(origin) => OriginParts::new(DirectoryOrigin::open(&origin.path)?, true),
-        OriginConfig::Object(origin) => OriginParts::new(ObjectOrigin::open(origin.settings(options))?, true),
+        OriginConfig::Object(origin) => OriginParts::new(ObjectOrigin::open(origin.settings())?, true),
         OriginConfig::Redis(origin) => {
-            let changes = origin.listen.then(|| RedisChanges::new(&origin.settings(options))).transpose()?;
+            let changes = origin.listen.then(|| RedisChanges::new(&origin.settings())).transpose()?;
             let changes = changes.map(redis_feed_source);
-            OriginParts { changes, ..OriginParts::new(RedisOrigin::new(origin.settings(options))?, true) }
+            OriginParts { changes, ..OriginParts::new(RedisOrigin::new(origin.settings())?, true) }
         }
     })
 }
@@ -104,8 +87,8 @@ pub(super) fn create_origin(
 pub(crate) fn missing_resource(origin: &OriginConfig) -> Option<String> {
     let result = match origin {
         OriginConfig::None => Ok(()),
-        OriginConfig::Redis(origin) => RedisOrigin::new(origin.settings(None)).map(drop),
-        OriginConfig::Http(origin) => HttpOrigin::new(origin.settings(None)).map(drop),
+        OriginConfig::Redis(origin) => RedisOrigin::new(origin.settings()).map(drop),
+        OriginConfig::Http(origin) => HttpOrigin::new(origin.settings()).map(drop),
         OriginConfig::Sqlite(origin) => {
             let file = origin.database();
             // Skip SQLite URIs and special names such as `:memory:`.
@@ -114,10 +97,10 @@ pub(crate) fn missing_resource(origin: &OriginConfig) -> Option<String> {
             return is_path.then(|| File::open(&file).map_err(read_error).err()).flatten();
         }
         OriginConfig::Postgres(origin) => {
-            PostgresOrigin::new(origin.settings(None)).and_then(|_| origin.changes()).map(drop)
+            PostgresOrigin::new(origin.settings()).and_then(|_| origin.changes()).map(drop)
         }
         OriginConfig::Directory(origin) => DirectoryOrigin::open(&origin.path).map(drop),
-        OriginConfig::Object(origin) => ObjectOrigin::open(origin.settings(None)).map(drop),
+        OriginConfig::Object(origin) => ObjectOrigin::open(origin.settings()).map(drop),
     };
     result.err().map(|error| error.to_string())
 }
@@ -125,12 +108,14 @@ pub(crate) fn missing_resource(origin: &OriginConfig) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Config;
+    use crate::config::Settings;
 
     async fn open_origin(table: &str) -> Result<Origin, ConfigError> {
         let text = format!("[groups.users.origin]\n{table}");
-        let config = Config::parse(&text, &[]).unwrap_or_else(|mistakes| panic!("{mistakes}"));
-        origin(&config.groups["users"].origin).await
+        let config = Settings::parse(&text, &[]).unwrap_or_else(|mistakes| panic!("{mistakes}"));
+        let origin = &config.groups["users"].origin;
+        check_statements(origin).await?;
+        create_origin(origin).map(OriginParts::into_origin)
     }
 
     #[tokio::test]

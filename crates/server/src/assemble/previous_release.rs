@@ -4,48 +4,101 @@
 
 use std::{env, path};
 
+use larder::origin::SqlFormat;
 use ring::digest::{SHA256, digest};
 
-use crate::config::{GroupSection, HttpOriginConfig, OriginConfig, OriginOptions, Secret};
+use crate::config::{
+    GroupSection, HttpOriginConfig, ObjectOriginConfig, OriginConfig, PostgresOriginConfig, RedisOriginConfig, Secret,
+    SqliteOriginConfig,
+};
 
 /// Returns the digests that version 0.1.1 may have saved for the group's origin.
 pub(super) fn origin_identities(group: &GroupSection) -> Vec<Vec<u8>> {
-    let as_today = |hidden: String| vec![format!("{:?} {:?} {hidden}", group.origin, group.origin_options)];
     let texts = match &group.origin {
         OriginConfig::None => Vec::new(),
         // `read_back` had another default.
-        OriginConfig::Http(http) => [false, true].map(|read_back| http_text(group, http, read_back)).into(),
-        OriginConfig::Object(object) => as_today(reveal([&object.url].into_iter().chain(object.options.values()))),
-        OriginConfig::Postgres(postgres) => as_today(reveal([&postgres.url])),
-        OriginConfig::Redis(redis) => as_today(reveal([&redis.url])),
-        OriginConfig::Directory(directory) => as_today(format!("{:?}", path::absolute(&directory.path).ok())),
-        OriginConfig::Sqlite(_) => as_today(format!("{:?}", env::current_dir().ok())),
+        OriginConfig::Http(http) => vec![http_text(http, false), http_text(http, true)],
+        OriginConfig::Object(object) => vec![object_text(object)],
+        OriginConfig::Postgres(postgres) => vec![postgres_text(postgres)],
+        OriginConfig::Redis(redis) => vec![redis_text(redis)],
+        OriginConfig::Sqlite(sqlite) => vec![sqlite_text(sqlite)],
+        OriginConfig::Directory(directory) => {
+            let path = &directory.path;
+            vec![format!("Directory(DirectoryOriginConfig {{ path: {path:?} }}) None {:?}", path::absolute(path).ok())]
+        }
     };
     texts.iter().map(|text| digest(&SHA256, text.as_bytes()).as_ref().into()).collect()
 }
 
-fn http_text(group: &GroupSection, http: &HttpOriginConfig, read_back: bool) -> String {
-    const DEFAULT_LISTS: &str =
-        "not_found_statuses: [], follow_redirects: 0, redirect_hosts: [], keep_headers: [], tags_header: None";
-    let HttpOriginConfig { url, respect_cache_control, headers, ca_file, cert_file, key_file } = http;
-    let respects = respect_cache_control.unwrap_or(false);
-    let lists = match &group.origin_options {
-        Some(OriginOptions::Http(it)) => format!(
-            "not_found_statuses: {:?}, follow_redirects: {}, redirect_hosts: {:?}, keep_headers: {:?}, tags_header: {:?}",
-            it.not_found_statuses, it.follow_redirects, it.redirect_hosts, it.keep_headers, it.tags_header
-        ),
-        _ => DEFAULT_LISTS.to_owned(),
-    };
-    let options = if lists == DEFAULT_LISTS && !read_back {
-        "None".to_owned()
-    } else {
-        format!("Some(Http(HttpOptions {{ {lists}, read_back: {read_back} }}))")
-    };
-    let hidden = reveal([url].into_iter().chain(headers.values()));
+fn http_text(http: &HttpOriginConfig, read_back: bool) -> String {
+    const DEFAULTS: &str = "not_found_statuses: [], follow_redirects: 0, redirect_hosts: [], keep_headers: [], \
+                            tags_header: None, read_back: false";
+    let HttpOriginConfig { url, headers, ca_file, cert_file, key_file, .. } = http;
+    let HttpOriginConfig { not_found_statuses, follow_redirects, redirect_hosts, keep_headers, tags_header, .. } = http;
+    let respects = http.respect_cache_control.unwrap_or(false);
+    let fields = format!(
+        "not_found_statuses: {not_found_statuses:?}, follow_redirects: {follow_redirects}, \
+         redirect_hosts: {redirect_hosts:?}, keep_headers: {keep_headers:?}, tags_header: {tags_header:?}, \
+         read_back: {read_back}"
+    );
+    let options = options_text("Http", &fields, DEFAULTS);
+    let secrets = reveal([url].into_iter().chain(headers.values()));
     format!(
         "Http(HttpOriginConfig {{ url: {url:?}, respect_cache_control: {respects}, headers: {headers:?}, \
-         ca_file: {ca_file:?}, cert_file: {cert_file:?}, key_file: {key_file:?} }}) {options} {hidden}"
+         ca_file: {ca_file:?}, cert_file: {cert_file:?}, key_file: {key_file:?} }}) {options} {secrets}"
     )
+}
+
+fn object_text(object: &ObjectOriginConfig) -> String {
+    let ObjectOriginConfig { url, options, ca_file, not_found_statuses } = object;
+    let more = options_text("Object", &format!("not_found_statuses: {not_found_statuses:?}"), "not_found_statuses: []");
+    let secrets = reveal([url].into_iter().chain(options.values()));
+    format!(
+        "Object(ObjectOriginConfig {{ url: {url:?}, options: {options:?}, ca_file: {ca_file:?} }}) {more} {secrets}"
+    )
+}
+
+fn postgres_text(postgres: &PostgresOriginConfig) -> String {
+    let PostgresOriginConfig { url, select, select_many, upsert, upsert_many, delete, .. } = postgres;
+    let PostgresOriginConfig { connections, listen, listen_url, ca_file, .. } = postgres;
+    let options = sql_options_text(postgres.format, postgres.read_back);
+    let secrets = reveal([url]);
+    format!(
+        "Postgres(PostgresOriginConfig {{ url: {url:?}, select: {select:?}, select_many: {select_many:?}, \
+         upsert: {upsert:?}, upsert_many: {upsert_many:?}, delete: {delete:?}, connections: {connections}, \
+         listen: {listen:?}, listen_url: {listen_url:?}, ca_file: {ca_file:?} }}) {options} {secrets}"
+    )
+}
+
+fn redis_text(redis: &RedisOriginConfig) -> String {
+    let RedisOriginConfig { url, prefix, listen, cluster, sentinel, sentinel_password, .. } = redis;
+    let RedisOriginConfig { ca_file, cert_file, key_file, write_ttl, .. } = redis;
+    let options = options_text("Redis", &format!("write_ttl: {write_ttl}"), "write_ttl: false");
+    let secrets = reveal([url]);
+    format!(
+        "Redis(RedisOriginConfig {{ url: {url:?}, prefix: {prefix:?}, listen: {listen}, cluster: {cluster}, \
+         sentinel: {sentinel:?}, sentinel_password: {sentinel_password:?}, ca_file: {ca_file:?}, \
+         cert_file: {cert_file:?}, key_file: {key_file:?} }}) {options} {secrets}"
+    )
+}
+
+fn sqlite_text(sqlite: &SqliteOriginConfig) -> String {
+    let SqliteOriginConfig { url, select, select_many, upsert, upsert_many, delete, format, read_back } = sqlite;
+    let options = sql_options_text(*format, *read_back);
+    let directory = env::current_dir().ok();
+    format!(
+        "Sqlite(SqliteOriginConfig {{ url: {url:?}, select: {select:?}, select_many: {select_many:?}, \
+         upsert: {upsert:?}, upsert_many: {upsert_many:?}, delete: {delete:?} }}) {options} {directory:?}"
+    )
+}
+
+fn sql_options_text(format: SqlFormat, read_back: bool) -> String {
+    options_text("Sql", &format!("format: {format:?}, read_back: {read_back}"), "format: Value, read_back: true")
+}
+
+/// Some keys of each kind were in a second struct, which was absent if all of them had their defaults.
+fn options_text(kind: &str, fields: &str, defaults: &str) -> String {
+    if fields == defaults { "None".to_owned() } else { format!("Some({kind}({kind}Options {{ {fields} }}))") }
 }
 
 fn reveal<'a>(secrets: impl IntoIterator<Item = &'a Secret>) -> String {

@@ -28,7 +28,7 @@ use ring::{
 use tempfile::NamedTempFile;
 
 use super::{Failure, print};
-use crate::cli::{path_parser, positive_duration};
+use crate::cli::parsers::{path_parser, positive_duration};
 
 /// A certificate is valid from this long ago, for machines whose clocks are behind.
 const BACKDATING: Duration = Duration::from_secs(3_600);

@@ -21,50 +21,47 @@ use super::{Failure, config_file, print, print_error};
 use crate::{
     advertised_host,
     assemble::missing_resource,
-    cli::path_parser,
+    cli::parsers::path_parser,
     config::{Discovery, LockBackend, Override, Settings, Transport},
     memory,
     proxy::ProxyPort,
 };
 
-#[doc(hidden)]
-pub use crate::compat::cli::run_check as run;
-
 #[derive(Args)]
-pub(crate) struct CheckOptions {
+pub(crate) struct CheckArgs {
     /// The configuration file.
     #[arg(long, value_name = "FILE", value_parser = path_parser())]
-    pub(crate) config: Option<PathBuf>,
+    config: Option<PathBuf>,
     /// Checks only the variables and flags, although the working directory has a larder.toml.
     #[arg(long, conflicts_with = "config")]
-    pub(crate) no_config: bool,
+    no_config: bool,
     /// Sets any configuration key by its dotted path, as `serve` would.
     #[arg(long = "set", value_name = "KEY=VALUE")]
-    pub(crate) set: Vec<Override>,
+    set: Vec<Override>,
     /// Prints the effective configuration as TOML, with secrets hidden.
     #[arg(long)]
-    pub(crate) print: bool,
+    print: bool,
     /// Fails if there is a warning.
     #[arg(long)]
-    pub(crate) strict: bool,
+    strict: bool,
 }
 
 /// Prints every error with its line, or a summary if the configuration is valid. Missing files and insufficient memory
 /// are only warnings on stderr, because the configuration may be meant for another machine.
-pub(crate) fn run_with(options: &CheckOptions) -> Result<(), Failure> {
-    let path = options.config.as_deref();
-    config_file::check_none_is_overlooked(path, options.no_config)?;
-    if path.is_none() && !(options.no_config || options.print || options.strict) {
+pub(crate) fn run(args: &CheckArgs) -> Result<(), Failure> {
+    let path = args.config.as_deref();
+    config_file::check_none_is_overlooked(path, args.no_config)?;
+    if path.is_none() && !(args.no_config || args.print || args.strict) {
         return Err(Failure::usage(
             "name the file to check with `--config FILE`, or add `--no-config` to check without one",
         ));
     }
-    let config = Settings::load_with_environment(path, &options.set);
+    let config = Settings::load(path, &args.set);
     let config = &config.map_err(|errors| Failure::invalid_config(path, &errors))?;
     advertised_host::check(config)?;
     let warnings = warnings(config);
-    let fails = options.strict && !warnings.is_empty();
-    if options.print {
+    let fails = args.strict && !warnings.is_empty();
+    if args.print {
         print(config.effective_toml().as_bytes())?;
     } else if !fails {
         let groups: Vec<&str> = config.groups.keys().map(String::as_str).collect();
@@ -127,12 +124,10 @@ pub(super) fn unnamed_gossip(config: &Settings) -> Option<String> {
 fn unforwardable_values(config: &Settings) -> impl Iterator<Item = String> {
     let has_link = config.cluster.discovery != Discovery::None && config.node.transport == Transport::Grpc;
     let len_max = READY_LEN_MAX.min(PARTIAL_LEN_MAX);
-    config.groups.iter().filter(move |(_, group)| has_link && group.settings().value_len_max > len_max).map(
-        move |(name, _)| {
-            let mib = len_max >> 20;
-            format!("groups.{name}.max_value: nodes can't forward values over {mib} MiB to each other: lower it")
-        },
-    )
+    config.groups.iter().filter(move |(_, group)| has_link && group.max_value > len_max).map(move |(name, _)| {
+        let mib = len_max >> 20;
+        format!("groups.{name}.max_value: nodes can't forward values over {mib} MiB to each other: lower it")
+    })
 }
 
 /// Loads the certificate files, and checks them as a node with peers does at its start.

@@ -32,37 +32,29 @@ const JSON_BYTES_MAX: usize = 16 << 20;
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// A node's HTTP address: `http://HOST:PORT`, `https://HOST:PORT` or `HOST:PORT`.
-///
-/// # Examples
-///
-/// ```
-/// use larder_server::commands::NodeUrl;
-///
-/// assert_eq!("web1:5273".parse::<NodeUrl>()?, "http://web1:5273/".parse()?);
-/// assert!("ftp://web1".parse::<NodeUrl>().is_err());
-/// # Ok::<(), String>(())
-/// ```
 #[derive(Clone, Debug)]
-pub struct NodeUrl {
+pub(crate) struct NodeUrl {
     url: String,
     has_written_scheme: bool,
     credentials: Credentials,
 }
 
 impl NodeUrl {
-    /// Sets what requests to this address carry and trust. An address without a scheme then uses TLS if there is an
+    /// Adds what requests to this address carry and trust. An address without a scheme then uses TLS if there is an
     /// authority, or if a token would leave the machine.
-    pub(crate) fn set_credentials(&mut self, credentials: Credentials) -> Result<(), String> {
+    pub(crate) fn with_credentials(&self, credentials: Credentials) -> Result<Self, Failure> {
         let is_local = |host: &str| {
             host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
         };
         let is_local = self.url.parse::<Uri>().is_ok_and(|uri| uri.host().is_some_and(is_local));
-        if !self.has_written_scheme && (credentials.ca.is_some() || credentials.token.is_some() && !is_local) {
-            self.url = self.url.replacen("http://", "https://", 1);
+        let mut node = Self { credentials, ..self.clone() };
+        let Credentials { token, ca } = &node.credentials;
+        if !self.has_written_scheme && (ca.is_some() || token.is_some() && !is_local) {
+            node.url = self.url.replacen("http://", "https://", 1);
         }
-        self.credentials = credentials;
         // Report a bad file or token before the command has begun.
-        self.client().and(self.credentials.authorization()).map(drop)
+        node.client().and(node.credentials.authorization()).map_err(Failure::usage)?;
+        Ok(node)
     }
 
     fn has_tls(&self) -> bool {
@@ -73,14 +65,6 @@ impl NodeUrl {
         Ok(HttpClientBuilder::http1(self.credentials.tls(self.has_tls())?, Some(CONNECT_TIMEOUT)).build())
     }
 }
-
-impl PartialEq for NodeUrl {
-    fn eq(&self, other: &Self) -> bool {
-        (&self.url, &self.credentials) == (&other.url, &other.credentials)
-    }
-}
-
-impl Eq for NodeUrl {}
 
 impl FromStr for NodeUrl {
     type Err = String;

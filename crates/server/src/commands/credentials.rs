@@ -9,7 +9,7 @@ use rustls::ClientConfig;
 use crate::config::Secret;
 
 /// The values of `--token` and `--ca`.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Credentials {
     pub(crate) token: Option<Secret>,
     pub(crate) ca: Option<PathBuf>,

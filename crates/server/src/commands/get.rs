@@ -12,19 +12,20 @@ use super::{
     client::{RESPONSE_TIMEOUT, key_path, send_request},
     print, run_single_threaded,
 };
-use crate::cli::KeyArgs;
+use crate::cli::options::KeyArgs;
 
 /// Streams the value to stdout. A terminal gets it with control characters escaped, and with a newline.
 ///
 /// # Errors
 ///
 /// Fails if the key or group does not exist or the node is unreachable.
-pub fn run(args: &KeyArgs) -> Result<(), Failure> {
+pub(crate) fn run(args: &KeyArgs) -> Result<(), Failure> {
+    let node = args.node.url()?;
     run_single_threaded(async {
         let path = key_path(&args.group, &args.key);
-        let request = send_request(&args.node.url, Method::GET, &path, Bytes::new());
+        let request = send_request(&node, Method::GET, &path, Bytes::new());
         let attempt = Attempt::read(key_name(&args.group, &args.key));
-        let response = attempt.run_in_group(&args.node.url, &args.group, request).await?;
+        let response = attempt.run_in_group(&node, &args.group, request).await?;
         let mut body = Limited::new(response.into_body(), VALUE_LEN_MAX as usize);
         let (is_terminal, mut pending) = (io::stdout().is_terminal(), Vec::new());
         while let Some(frame) = tokio::time::timeout(RESPONSE_TIMEOUT, body.frame())

@@ -1,22 +1,50 @@
 //! `larder journal`: inspects the write-behind journal of a stopped node without modifying it.
 
+use std::path::PathBuf;
+
 use base64::{Engine, engine::general_purpose::STANDARD};
+use clap::{Args, Subcommand};
 use larder::origin::journal::{self, DeadLetter, Holder, JournalError, JournalItem, Record, Report};
 use larder_core::{Change, Key};
 use serde_json::{Value, json};
 
 use super::{Failure, format_timestamp, print};
-use crate::cli::JournalArgs;
+use crate::cli::parsers::path_parser;
 
 /// How much output to buffer before writing to stdout.
 const OUTPUT_BUFFER_BYTES: usize = 64 << 10;
+
+#[derive(Subcommand)]
+pub(crate) enum JournalCommand {
+    /// Lists unflushed writes and dead letters.
+    List(JournalArgs),
+    /// Reads the whole journal and reports any corruption.
+    Check(JournalArgs),
+}
+
+#[derive(Args)]
+pub(crate) struct JournalArgs {
+    /// The node's data directory (node.data_dir).
+    #[arg(long, value_name = "DIR", value_parser = path_parser())]
+    data_dir: PathBuf,
+    /// Prints one JSON object per line.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(crate) fn run(command: &JournalCommand) -> Result<(), Failure> {
+    match command {
+        JournalCommand::List(args) => list(args),
+        JournalCommand::Check(args) => check(args),
+    }
+}
 
 /// Prints records and dead letters, one per line.
 ///
 /// # Errors
 ///
 /// Fails if the journal is unreadable or corrupt.
-pub fn list(args: &JournalArgs) -> Result<(), Failure> {
+fn list(args: &JournalArgs) -> Result<(), Failure> {
     let (mut text, mut failed) = (String::new(), None);
     let report = inspect(args, |item| {
         if failed.is_some() {
@@ -54,7 +82,7 @@ pub fn list(args: &JournalArgs) -> Result<(), Failure> {
 /// # Errors
 ///
 /// Fails if the journal is unreadable or corrupt.
-pub fn check(args: &JournalArgs) -> Result<(), Failure> {
+fn check(args: &JournalArgs) -> Result<(), Failure> {
     let report = inspect(args, |_| {})?;
     if args.json {
         let bad: Vec<Value> = report.bad.iter().map(|bad| json!({ "what": bad.what, "why": bad.why })).collect();

@@ -15,30 +15,30 @@ use crate::{
 };
 
 mod attempt;
-pub mod bench;
+pub(crate) mod bench;
 pub(crate) mod cert;
-pub mod check;
+pub(crate) mod check;
 mod client;
 mod config_file;
 pub(crate) mod control;
 mod credentials;
-pub mod dead_letters;
-pub mod demo;
-pub mod get;
+pub(crate) mod dead_letters;
+pub(crate) mod demo;
+pub(crate) mod get;
 pub(crate) mod import;
-pub mod invalidate;
-pub mod journal;
-pub mod lock;
-pub mod owner;
-pub mod rm;
-pub mod serve;
-pub mod set;
-pub mod status;
-pub mod takeover;
+pub(crate) mod invalidate;
+pub(crate) mod journal;
+pub(crate) mod lock;
+pub(crate) mod owner;
+pub(crate) mod rm;
+pub(crate) mod serve;
+pub(crate) mod set;
+pub(crate) mod status;
+pub(crate) mod takeover;
 mod terminal;
 pub(crate) mod top;
 
-pub use client::NodeUrl;
+pub(crate) use client::NodeUrl;
 pub(crate) use credentials::Credentials;
 use terminal::{error_lines, print_error};
 pub(crate) use terminal::{escaped, print};
@@ -48,7 +48,7 @@ pub(crate) const VALUE_LEN_MAX: u64 = 1 << 30;
 
 /// The exit code of a failed command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Exit {
+pub(crate) enum Exit {
     /// A general failure.
     Failed = 1,
     /// Invalid arguments, including an unknown group.
@@ -62,16 +62,6 @@ pub enum Exit {
 }
 
 /// A command's error, with a message and an exit code.
-///
-/// # Examples
-///
-/// ```
-/// use larder_server::commands::{Exit, Failure};
-///
-/// let failure = Failure::usage("there is no group \"usrs\"");
-/// assert_eq!(failure.exit(), Exit::Usage);
-/// assert_eq!(failure.to_string(), "there is no group \"usrs\"");
-/// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Failure {
     exit: Exit,
@@ -82,17 +72,17 @@ pub struct Failure {
 
 impl Failure {
     /// Creates a failure. `message` should be one sentence that tells the user what to do.
-    pub fn new(exit: Exit, message: impl Into<String>) -> Self {
+    pub(crate) fn new(exit: Exit, message: impl Into<String>) -> Self {
         Self { exit, message: message.into(), refusal: None }
     }
 
     /// Creates a general failure (exit code 1).
-    pub fn failed(message: impl Into<String>) -> Self {
+    pub(crate) fn failed(message: impl Into<String>) -> Self {
         Self::new(Exit::Failed, message)
     }
 
     /// Creates a usage error (exit code 2).
-    pub fn usage(message: impl Into<String>) -> Self {
+    pub(crate) fn usage(message: impl Into<String>) -> Self {
         Self::new(Exit::Usage, message)
     }
 
@@ -109,8 +99,7 @@ impl Failure {
     }
 
     /// The exit code.
-    #[must_use]
-    pub const fn exit(&self) -> Exit {
+    pub(crate) const fn exit(&self) -> Exit {
         self.exit
     }
 

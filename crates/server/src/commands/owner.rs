@@ -1,5 +1,6 @@
 //! `larder owner`: shows which node owns a key.
 
+use clap::Args;
 use serde::Deserialize;
 
 use super::{
@@ -8,7 +9,16 @@ use super::{
     client::{get_json, owner_path},
     print, run_single_threaded,
 };
-use crate::cli::OwnerArgs;
+use crate::cli::options::KeyArgs;
+
+#[derive(Args)]
+pub(crate) struct OwnerArgs {
+    #[command(flatten)]
+    key: KeyArgs,
+    /// Prints the node's JSON response.
+    #[arg(long)]
+    json: bool,
+}
 
 /// The response to `GET /v1/cluster/owner/{group}/{key}`.
 #[derive(Deserialize)]
@@ -26,12 +36,12 @@ struct OwnerResponse {
 /// # Errors
 ///
 /// Fails if the group does not exist or the node is unreachable.
-pub fn run(args: &OwnerArgs) -> Result<(), Failure> {
+pub(crate) fn run(args: &OwnerArgs) -> Result<(), Failure> {
     let key = &args.key;
+    let node = key.node.url()?;
     let path = owner_path(&key.group, &key.key);
     let attempt = Attempt::read(format!("the owner of {}", key_name(&key.group, &key.key)));
-    let response =
-        run_single_threaded(attempt.run_in_group(&key.node.url, &key.group, get_json(&key.node.url, &path)))?;
+    let response = run_single_threaded(attempt.run_in_group(&node, &key.group, get_json(&node, &path)))?;
     if args.json {
         return print(format!("{response}\n").as_bytes());
     }

@@ -9,18 +9,19 @@ use super::{
     client::{key_path, send_request},
     run_single_threaded,
 };
-use crate::cli::KeyArgs;
+use crate::cli::options::KeyArgs;
 
 /// Removes the key. Succeeds even if it does not exist.
 ///
 /// # Errors
 ///
 /// Fails if the node rejects the request or is unreachable.
-pub fn run(args: &KeyArgs) -> Result<(), Failure> {
+pub(crate) fn run(args: &KeyArgs) -> Result<(), Failure> {
+    let node = args.node.url()?;
     let path = key_path(&args.group, &args.key);
-    let request = send_request(&args.node.url, Method::DELETE, &path, Bytes::new());
+    let request = send_request(&node, Method::DELETE, &path, Bytes::new());
     let attempt = Attempt::change(key_name(&args.group, &args.key), "removed");
-    run_single_threaded(attempt.run_in_group(&args.node.url, &args.group, request))?;
+    run_single_threaded(attempt.run_in_group(&node, &args.group, request))?;
     hint_at_mistaken_key(&args.group, std::slice::from_ref(&args.key));
     Ok(())
 }

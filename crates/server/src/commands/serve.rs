@@ -1,7 +1,8 @@
 //! `larder serve`: runs a node until it is stopped.
 
-use std::{io, process, sync::Arc, time::Duration};
+use std::{io, path::PathBuf, process, sync::Arc, time::Duration};
 
+use clap::Args;
 use futures_util::FutureExt;
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
@@ -13,8 +14,8 @@ use super::{Failure, check::unnamed_gossip, config_file};
 use crate::{
     advertised_host,
     assemble::{Addresses, Daemon, Listeners, build_daemon},
-    cli::ServeArgs,
-    config::Settings,
+    cli::{options::LogArgs, parsers::path_parser},
+    config::{Override, Settings},
     descriptors, logging, memory,
     output::Output,
     reload::Reload,
@@ -24,14 +25,84 @@ use crate::{
 /// How long to wait at exit for blocking calls that cannot be cancelled, such as DNS lookups.
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
 
+#[derive(Args, Clone)]
+pub(crate) struct ServeArgs {
+    /// The configuration file. Without one, the node has a single group named `default`.
+    #[arg(long, value_name = "FILE", value_parser = path_parser())]
+    config: Option<PathBuf>,
+    /// Starts without a configuration file although the working directory has a larder.toml.
+    #[arg(long, conflicts_with = "config")]
+    no_config: bool,
+    /// The origin of the group `default`: http://HOST/PATH/{key}, http://HOST/{+key} for whole paths,
+    /// sqlite:FILE?select=STATEMENT,
+    /// postgres://USER@HOST/DATABASE?select=STATEMENT, redis://HOST:PORT/DATABASE or directory:PATH.
+    #[arg(long, value_name = "URL", value_parser = Override::origin)]
+    origin: Option<Override>,
+    /// The address to listen on for clients (node.listen).
+    #[arg(long, value_name = "ADDR")]
+    listen: Option<String>,
+    /// The address to listen on for other nodes (node.peer).
+    #[arg(long, value_name = "ADDR")]
+    peer: Option<String>,
+    /// The address to listen on for health checks and metrics (node.admin).
+    #[arg(long, value_name = "ADDR")]
+    admin: Option<String>,
+    /// The address to listen on for Redis clients (redis.listen).
+    #[arg(long, value_name = "ADDR")]
+    redis: Option<String>,
+    /// The address to listen on as a caching proxy (proxy.listen).
+    #[arg(long, value_name = "ADDR")]
+    proxy: Option<String>,
+    /// The web application behind the proxy (proxy.upstream).
+    #[arg(long, value_name = "URL")]
+    upstream: Option<String>,
+    /// The gossip address of a node in the cluster to join (cluster.seeds, with discovery "gossip"). May be repeated.
+    #[arg(long, value_name = "ADDR")]
+    join: Vec<String>,
+    /// Declares that the cluster is new or was down for at least a minute, so no earlier lock can still be held.
+    /// Otherwise, a node that cannot learn the held locks from a peer grants no cluster locks for its first minute,
+    /// unless membership is static and every member has a node.data_dir.
+    #[arg(long)]
+    first_start: bool,
+    /// Sets any configuration key by its dotted path. May be repeated; the last value wins.
+    /// Variables such as LARDER_GROUPS_USERS_TTL set keys too: they override the file, and flags override them.
+    #[arg(long = "set", value_name = "KEY=VALUE")]
+    set: Vec<Override>,
+    #[command(flatten)]
+    log: LogArgs,
+}
+
+impl ServeArgs {
+    /// Loads the configuration file, and applies the `LARDER_*` variables and then the flags on top of it.
+    pub(crate) fn load_settings(&self) -> Result<Settings, Failure> {
+        let flags = [
+            ("--listen", "node.listen", &self.listen),
+            ("--peer", "node.peer", &self.peer),
+            ("--admin", "node.admin", &self.admin),
+            ("--redis", "redis.listen", &self.redis),
+            ("--proxy", "proxy.listen", &self.proxy),
+            ("--upstream", "proxy.upstream", &self.upstream),
+        ];
+        let flags = flags.into_iter().filter_map(|(flag, key, value)| Some(Override::new(flag, key, value.as_ref()?)));
+        let seeds = format!("{:?}", self.join);
+        let join = [("cluster.discovery", "gossip"), ("cluster.seeds", &seeds)];
+        let join = join.into_iter().filter(|_| !self.join.is_empty());
+        let join = join.map(|(key, value)| Override::new("--join", key, value));
+        let overrides: Vec<Override> =
+            self.origin.iter().cloned().chain(flags).chain(join).chain(self.set.iter().cloned()).collect();
+        let path = self.config.as_deref();
+        Settings::load(path, &overrides).map_err(|errors| Failure::invalid_config(path, &errors))
+    }
+}
+
 /// Runs a node.
 ///
 /// # Errors
 ///
 /// Fails if the configuration is invalid or the node cannot start.
-pub fn run(args: &ServeArgs) -> Result<(), Failure> {
+pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
     config_file::check_none_is_overlooked(args.config.as_deref(), args.no_config)?;
-    let config = &load_config(args)?;
+    let config = &args.load_settings()?;
     logging::start(&args.log.level, args.log.format)?;
     descriptors::make_room();
     advertised_host::check(config)?;
@@ -53,10 +124,6 @@ pub fn run(args: &ServeArgs) -> Result<(), Failure> {
     served
 }
 
-fn load_config(args: &ServeArgs) -> Result<Settings, Failure> {
-    args.load_settings().map_err(|errors| Failure::invalid_config(args.config.as_deref(), &errors))
-}
-
 async fn serve(config: &Settings, args: ServeArgs) -> Result<(), Failure> {
     let signal_error = |error: io::Error| Failure::failed(format!("can't install signal handlers: {error}"));
     let signals = ShutdownSignals::listen().map_err(signal_error)?;
@@ -71,7 +138,7 @@ async fn serve(config: &Settings, args: ServeArgs) -> Result<(), Failure> {
     let listeners = Listeners::open(config).await?;
     let assembled =
         build_daemon(config, listeners, args.first_start, |loader| loader, wait_for_stop(stopped.clone())).await?;
-    let Some(daemon) = assembled.map(|daemon| daemon.reloading_from(move || load_config(&args))) else {
+    let Some(daemon) = assembled.map(|daemon| daemon.reloading_from(move || args.load_settings())) else {
         tracing::info!("stopped before it served");
         return Ok(());
     };

@@ -1,5 +1,6 @@
 //! `larder status`: the cluster's problems, and its members, groups and held locks as one node sees them.
 
+use clap::Args;
 use comfy_table::{CellAlignment, Table, presets};
 use larder_core::Excerpt;
 use serde_json::{Value, json};
@@ -11,27 +12,32 @@ use super::{
     print, run_single_threaded,
     top::{PLAIN_WIDTH, problem_lines},
 };
-use crate::cli::StatusArgs;
+use crate::cli::options::NodeArgs;
+
+#[derive(Args)]
+pub(crate) struct StatusArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Prints the node's responses as JSON: `{"cluster": …, "groups": …, "locks": …}`.
+    #[arg(long)]
+    json: bool,
+}
 
 /// Prints the problems, the members, the groups' counters, and the locks if there are any.
 ///
 /// # Errors
 ///
 /// Fails if a request to the node fails.
-pub fn run(args: &StatusArgs) -> Result<(), Failure> {
+pub(crate) fn run(args: &StatusArgs) -> Result<(), Failure> {
+    let node = &args.node.url()?;
     let (cluster, groups, locks) = run_single_threaded(async {
-        let node = &args.node.url;
         let cluster = get_json(node, "/v1/cluster?problems=true").await?;
         let locks = async {
             // The node would log and count the refusal.
             if cluster["may_lock"] == false {
                 return Ok(Value::Null);
             }
-            match get_json(node, "/v1/locks").await {
-                // An older node does not say whether the token may use locks.
-                Err(Failure { refusal: Some((http::StatusCode::FORBIDDEN, _)), .. }) => Ok(Value::Null),
-                locks => locks,
-            }
+            get_json(node, "/v1/locks").await
         };
         let (groups, locks) = tokio::try_join!(get_json(node, "/v1/groups"), locks)?;
         Ok((cluster, groups, locks))
@@ -89,8 +95,8 @@ const COUNTERS: [(&str, &str); 9] = [
     ("bytes", "/counters/cache_bytes/main"),
 ];
 
-/// The counters that older nodes lack. They come last, so that the other columns keep their places.
-const LATER_COUNTERS: [&str; 3] = ["writes", "errors", "evictions"];
+/// The columns after the hit ratio, each named after its counter.
+const LAST_COUNTERS: [&str; 3] = ["writes", "errors", "evictions"];
 
 /// Returns whether a group's hit ratio is higher than its hits and misses suggest.
 fn has_hits_at_owners(group: &Value) -> bool {
@@ -101,9 +107,7 @@ fn has_hits_at_owners(group: &Value) -> bool {
 
 fn counters_table(groups: &Value) -> Table {
     let names = COUNTERS.map(|(name, _)| name);
-    let later =
-        Vec::from_iter(LATER_COUNTERS.into_iter().filter(|name| groups["groups"][0]["counters"][name].is_u64()));
-    let columns = [&["group"], names.as_slice(), &["hits here or at owner"], &later].concat();
+    let columns = [&["group"], names.as_slice(), &["hits here or at owner"], &LAST_COUNTERS].concat();
     let mut table = table(&columns, &columns[1..]);
     for group in groups["groups"].as_array().into_iter().flatten() {
         let cells = COUNTERS.map(|(_, pointer)| group.pointer(pointer).map_or("-".to_owned(), text));
@@ -111,8 +115,8 @@ fn counters_table(groups: &Value) -> Table {
             [Some(hits), Some(gets)] if gets > 0.0 => format!("{:.1}%", 100.0 * hits / gets),
             _ => "-".to_owned(),
         };
-        let later = later.iter().map(|name| text(&group["counters"][name]));
-        table.add_row(std::iter::once(text(&group["name"])).chain(cells).chain([ratio]).chain(later));
+        let last = LAST_COUNTERS.map(|name| text(&group["counters"][name]));
+        table.add_row(std::iter::once(text(&group["name"])).chain(cells).chain([ratio]).chain(last));
     }
     table
 }

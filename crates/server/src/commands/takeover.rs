@@ -4,15 +4,15 @@ use bytes::Bytes;
 use http::Method;
 
 use super::{Failure, attempt::Attempt, client::NodeClient, print, run_single_threaded};
-use crate::cli::TakeoverArgs;
+use crate::cli::options::AdminArgs;
 
 /// Requests the takeover and prints the node's summary of which writes may be lost.
 ///
 /// # Errors
 ///
 /// Fails if the request to the node fails.
-pub fn run(args: &TakeoverArgs) -> Result<(), Failure> {
-    let client = NodeClient::for_admin(args.admin.url.clone());
+pub(crate) fn run(admin: &AdminArgs) -> Result<(), Failure> {
+    let client = NodeClient::for_admin(admin.url()?);
     let response = run_single_threaded(client.request_json(Method::POST, "/v1/takeover", Bytes::new()))
         .map_err(|failure| Attempt::change("the takeover", "made").explain(failure))?;
     print(format!("{}\n", response["told"].as_str().unwrap_or_default()).as_bytes())

@@ -9,12 +9,12 @@ use larder::peer::security::{
 use larder_core::GROUPS_MAX;
 
 use super::{
+    Secret,
     difference::Differences,
     document::{Entry, Value},
     effective::HIDDEN,
     error::ValidationErrors,
     keys::PEM_FILE,
-    origin::Secret,
     section::{Default, Key, Optional, Presence, Reader, Required, Section, section},
     values::{
         containers::{List, Nested},

@@ -113,17 +113,6 @@ pub(crate) fn without_credentials(text: &str) -> String {
 }
 
 /// A configuration value set by a command-line flag.
-///
-/// # Examples
-///
-/// ```
-/// use larder_server::config::{Config, Override};
-///
-/// let flag: Override = "groups.users.ttl=5m".parse()?;
-/// let config = Config::parse("[groups.users]\nttl = '1h'", &[flag]).unwrap();
-/// assert_eq!(config.groups["users"].settings().ttl.unwrap().as_secs(), 300);
-/// # Ok::<(), String>(())
-/// ```
 #[derive(Clone, PartialEq, Eq)]
 pub struct Override {
     pub(super) flag: &'static str,
@@ -133,7 +122,7 @@ pub struct Override {
 
 impl Override {
     /// Sets the dotted path `key` to `value`, which may be TOML or plain text. Errors are attributed to `flag`.
-    pub fn new(flag: &'static str, key: impl Into<String>, value: impl Into<String>) -> Self {
+    pub(crate) fn new(flag: &'static str, key: impl Into<String>, value: impl Into<String>) -> Self {
         Self { flag, key: key.into(), value: value.into() }
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use larder::lifecycle::COPY_OVERTIME_MAX;
 
-use super::{NodeConfig, Settings, section::defaults};
+use super::Settings;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct DrainTime {
@@ -15,10 +15,8 @@ pub(crate) struct DrainTime {
 
 impl Settings {
     pub(crate) fn drain_time(&self) -> DrainTime {
-        // A program sets the field without writing the key.
-        let is_changed = self.node.drain_timeout != defaults::<NodeConfig>().drain_timeout;
-        if self.is_given("node.drain_timeout") || is_changed {
-            DrainTime { timeout: self.node.drain_timeout, copy_overtime: Duration::ZERO }
+        if self.node.drain_timeout.is_stated {
+            DrainTime { timeout: self.node.drain_timeout.value, copy_overtime: Duration::ZERO }
         } else {
             DrainTime { timeout: self.node.soft_drain_timeout, copy_overtime: COPY_OVERTIME_MAX }
         }

@@ -16,7 +16,7 @@ pub(super) const HIDDEN: &str = "…";
 impl Settings {
     /// Returns every key that is set or has a default, as TOML without secrets.
     pub(crate) fn effective_toml(&self) -> String {
-        self.written.root().map(|root| show_table(&Self::keys(), &root.value).to_string()).unwrap_or_default()
+        self.written.root().map(|root| show_table(Self::KEYS, &root.value).to_string()).unwrap_or_default()
     }
 }
 
@@ -24,9 +24,8 @@ impl Settings {
 pub(super) fn show_table(keys: &[Key], table: &Value) -> toml::Table {
     let show = |key: &Key| match (table.as_table()?.get(key.name), key.shown) {
         (Some(entry), _) => Some((key.show)(&entry.value)),
-        // Writing out these defaults would make them limits.
-        (None, _) if matches!(key.name, "negative_ttl" | "drain_timeout") => None,
         (None, DefaultColumn::Default(text)) => Some((key.show)(&Value::untyped(text))),
+        // Writing out a soft default would make it a limit.
         (None, _) => None,
     };
     keys.iter().filter_map(|key| Some((key.name.to_owned(), show(key)?))).collect()

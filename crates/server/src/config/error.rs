@@ -8,11 +8,11 @@ use std::{cmp::Ordering, fmt};
 use super::{document::Value, typography};
 
 /// The maximum number of errors reported, so that an unrelated file cannot flood memory or the screen.
-pub const ERRORS_MAX: usize = 200;
+pub(crate) const ERRORS_MAX: usize = 200;
 
 /// The source location of a configuration value.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Location {
+pub(crate) enum Location {
     /// A command-line flag, such as `--set`, or a variable, such as `LARDER_NODE_LISTEN`.
     Flag(&'static str),
     /// A line of the configuration file, starting at 1.
@@ -32,26 +32,14 @@ impl fmt::Display for Location {
 }
 
 /// One error in a configuration.
-///
-/// # Examples
-///
-/// ```
-/// use larder_server::config::Config;
-///
-/// let mistakes = Config::parse("[groups.users]\nttl = 5", &[]).unwrap_err();
-/// assert_eq!(
-///     mistakes.iter().next().unwrap().to_string(),
-///     r#"line 2: groups.users.ttl: expected "never" or a duration such as "250ms" or "5m", at least 1ms, at most 1year, but found 5"#
-/// );
-/// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ValidationError {
+pub(crate) struct ValidationError {
     /// The flag or line that caused the error.
-    pub place: Location,
+    pub(crate) place: Location,
     /// The key's dotted path, or empty if the error is not about a key.
-    pub key: String,
+    pub(crate) key: String,
     /// A description of the problem and the expected value.
-    pub message: String,
+    pub(crate) message: String,
 }
 
 impl fmt::Display for ValidationError {
@@ -67,16 +55,6 @@ impl fmt::Display for ValidationError {
 }
 
 /// All errors in a configuration: those in flags first, then by line. Never empty when returned in an `Err`.
-///
-/// # Examples
-///
-/// ```
-/// use larder_server::config::Config;
-///
-/// let mistakes = Config::parse("[node]\nport = 1\nworkers = -1", &[]).unwrap_err();
-/// assert_eq!(mistakes.len(), 2);
-/// assert!(!mistakes.are_all_in_flags());
-/// ```
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ValidationErrors {
     errors: Vec<ValidationError>,
@@ -155,25 +133,22 @@ impl ValidationErrors {
     }
 
     /// Iterates over the errors.
-    pub fn iter(&self) -> impl Iterator<Item = &ValidationError> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &ValidationError> {
         self.errors.iter()
     }
 
     /// Returns the number of errors.
-    #[must_use]
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.errors.len()
     }
 
     /// Returns whether there are no errors.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.errors.is_empty()
     }
 
     /// Returns whether every error comes from a flag or a variable rather than the file.
-    #[must_use]
-    pub fn are_all_in_flags(&self) -> bool {
+    pub(crate) fn are_all_in_flags(&self) -> bool {
         self.errors.iter().all(|error| matches!(error.place, Location::Flag(_)))
     }
 }

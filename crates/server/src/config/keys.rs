@@ -1,7 +1,7 @@
 //! Defines the keys of `[node]`, `[cluster]` and `[groups.NAME]`.
 //!
-//! Programs construct the public `*Config` structs, so those are frozen. A new key is a field of [`NodeSection`],
-//! [`ClusterSection`] or [`GroupSection`], from which its parsing, reloading, printing and documentation follow.
+//! A key is a field of [`NodeSection`], [`ClusterSection`] or [`GroupSection`], from which its parsing, reloading,
+//! printing and documentation follow.
 //!
 //! Each key's doc comment is also its description in `docs/reference/configuration.md`.
 
@@ -9,7 +9,7 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use larder::cluster::{ETCD_ENDPOINTS_MAX, LEASE_TTL_MAX, LEASE_TTL_MIN, dns::DnsName, gossip};
 use larder_core::{
-    Ring,
+    GroupConfig, Ring,
     group::{Consistency, HOT_LEASE_MAX, LoadLock},
     internal::GroupSettings,
     lock::LOCK_TTL_MAX,
@@ -19,14 +19,14 @@ use larder_core::{
 
 use super::{
     difference::Differences,
-    origin::{OriginConfig, OriginTable, REDIS_URL, Secret, SecretText},
-    origin_options::OriginOptions,
-    section::{Default, Key, Optional, Presence, Reader, Section, section},
+    origin::{OriginConfig, OriginTable, REDIS_URL},
+    section::{Default, Key, MaybeStated, Optional, Presence, Reader, Section, SoftDefault, section},
     values::{
         containers::List,
         formats::{self, DnsNameText, GossipKey, GossipKeyText, MemberConfig, MemberEntry},
         kind::{Boolean, Choice, DurationRange, Fraction, IntegerRange, Keyword, ListenAddress, SizeRange, Text},
         path::FilePath,
+        secret::{Secret, SecretText},
         ttl::{Ttl, TtlRange},
     },
 };
@@ -57,7 +57,7 @@ pub(super) const fn from_1ms_to(max: Duration) -> DurationRange {
 
 /// Whether and when puts and deletes are written to the origin.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum WriteMode {
+pub(crate) enum WriteMode {
     /// Never write to the origin.
     None,
     /// Write to the origin before acknowledging.
@@ -68,7 +68,7 @@ pub enum WriteMode {
 
 /// The protocol used between nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Transport {
+pub(crate) enum Transport {
     /// Larder's own protocol, which batches many requests per message.
     Grpc,
     /// golang/groupcache's protocol for reads, the client API for writes.
@@ -77,23 +77,7 @@ pub enum Transport {
 
 section! {
     /// This node's name, listeners and runtime settings.
-    pub(crate) struct NodeSection extends NodeConfig {
-        /// How long a node that is told to stop keeps serving while `/readyz` fails, so that load balancers can turn
-        /// away from it. `drain_timeout` starts afterwards.
-        shutdown_delay: Duration = up_to(HOUR), Default("0s");
-        /// The time limit of a drain if `drain_timeout` is not set. The node may exceed it by up to five minutes, but only
-        /// while other nodes copy the values of its groups with `copies = 2`.
-        soft_drain_timeout: Duration = up_to(HOUR), Default("10s");
-        /// Whether requests to `listen` and to the proxy are [logged](../operating/monitoring.md#the-access-log), with their keys.
-        access_log: bool = Boolean, Default("false"), live;
-        /// With `access_log`, only requests that take at least this long are logged.
-        access_log_threshold: Duration = up_to(HOUR), Default("0s"), live;
-    }
-}
-
-section! {
-    /// The frozen keys of `[node]`.
-    pub struct NodeConfig {
+    pub(crate) struct NodeSection {
         /// The node's name, unique in the cluster.
         name: Option<String> = formats::NODE_NAME, Optional("the host's name and the port of `peer`, as in `web1-5274`; with `discovery = \"dns\"`, the address of `peer` as others reach it");
         /// The listen address for the client HTTP API and the groupcache-compatible peer path.
@@ -126,15 +110,25 @@ section! {
         /// How long a stopping node may take to hand over its slots, finish in-flight requests and leave. If you
         /// set it, it also limits the [wait for copies](../operating/deploys.md#choosing-a-grace-period). If you don't,
         /// `soft_drain_timeout` applies.
-        drain_timeout: Duration = up_to(HOUR), Default("10s");
+        drain_timeout: MaybeStated<Duration> = up_to(HOUR), SoftDefault("10s");
         /// The number of worker threads; 0 means one per core.
         workers: usize = IntegerRange { min: 0_usize, max: 1024 }, Default("0");
+        /// How long a node that is told to stop keeps serving while `/readyz` fails, so that load balancers can turn
+        /// away from it. `drain_timeout` starts afterwards.
+        shutdown_delay: Duration = up_to(HOUR), Default("0s");
+        /// The time limit of a drain if `drain_timeout` is not set. The node may exceed it by up to five minutes, but only
+        /// while other nodes copy the values of its groups with `copies = 2`.
+        soft_drain_timeout: Duration = up_to(HOUR), Default("10s");
+        /// Whether requests to `listen` and to the proxy are [logged](../operating/monitoring.md#the-access-log), with their keys.
+        access_log: bool = Boolean, Default("false"), live;
+        /// With `access_log`, only requests that take at least this long are logged.
+        access_log_threshold: Duration = up_to(HOUR), Default("0s"), live;
     }
 }
 
 /// How cluster members are discovered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Discovery {
+pub(crate) enum Discovery {
     /// No discovery: the node runs standalone.
     None,
     /// Members are listed in `members`.
@@ -151,7 +145,7 @@ pub enum Discovery {
 
 /// The service that manages locks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum LockBackend {
+pub(crate) enum LockBackend {
     /// The cluster's own nodes.
     Cluster,
     /// The etcd cluster in `cluster.etcd`.
@@ -164,24 +158,7 @@ pub enum LockBackend {
 
 section! {
     /// Cluster membership, key placement and locks.
-    pub(crate) struct ClusterSection extends ClusterConfig {
-        /// The `IP:PORT` of the name server that resolves `dns_name`.
-        dns_server: Option<String> = NAME_SERVER, Optional("the system's name servers");
-        /// How many nodes, including this one, must be in contact for it to serve. If that is
-        /// [more than half](../concepts/consistency.md#a-minimum-size), at most one side of a partition serves.
-        min_members: usize = IntegerRange { min: 1_usize, max: MEMBERS_MAX }, Default("1");
-        /// With gossip, a member that is silent for this long is removed. One whose port refuses connections gets a
-        /// tenth of this time. Raise it on all nodes if pauses or a lossy network remove healthy members.
-        gossip_timeout: Duration = DurationRange { min: gossip::TIMEOUT_MIN, max: gossip::TIMEOUT_MAX }, Default("3s");
-        /// How long after an owner's failure its requests wait for another owner, within their own timeouts. With
-        /// `"0s"` they fail instead. Keep it 3 s above `gossip_timeout`, or above `lease_ttl`.
-        failover_wait: Duration = up_to(HOUR), Default("6s");
-    }
-}
-
-section! {
-    /// The frozen keys of `[cluster]`.
-    pub struct ClusterConfig {
+    pub(crate) struct ClusterSection {
         /// How members are discovered. `"none"` runs a standalone node, `"static"` uses the list in `members`, `"dns"`
         /// resolves `dns_name`, and `"gossip"` learns members from other nodes. With `"etcd"` or `"consul"`, nodes
         /// register in that service.
@@ -273,6 +250,17 @@ section! {
         /// How keys are assigned to nodes. `"slots"` is Larder's own placement. `"groupcache"` is golang/groupcache's
         /// ring, for clusters with Go peers.
         ring: Ring = Choice(&[Keyword("slots", Ring::Slots), Keyword("groupcache", Ring::Groupcache)]), Default("slots");
+        /// The `IP:PORT` of the name server that resolves `dns_name`.
+        dns_server: Option<String> = NAME_SERVER, Optional("the system's name servers");
+        /// How many nodes, including this one, must be in contact for it to serve. If that is
+        /// [more than half](../concepts/consistency.md#a-minimum-size), at most one side of a partition serves.
+        min_members: usize = IntegerRange { min: 1_usize, max: MEMBERS_MAX }, Default("1");
+        /// With gossip, a member that is silent for this long is removed. One whose port refuses connections gets a
+        /// tenth of this time. Raise it on all nodes if pauses or a lossy network remove healthy members.
+        gossip_timeout: Duration = DurationRange { min: gossip::TIMEOUT_MIN, max: gossip::TIMEOUT_MAX }, Default("3s");
+        /// How long after an owner's failure its requests wait for another owner, within their own timeouts. With
+        /// `"0s"` they fail instead. Keep it 3 s above `gossip_timeout`, or above `lease_ttl`.
+        failover_wait: Duration = up_to(HOUR), Default("6s");
     }
 }
 
@@ -285,31 +273,7 @@ pub(crate) enum WhenFull {
 section! {
     /// A group of keys with its own origin and limits. Its name has up to 64 lower-case letters, digits, `_` and `-`,
     /// and starts with a letter or digit.
-    pub(crate) struct GroupSection extends GroupConfig {
-        /// Whether a single node [keeps the group's entries](../operating/deploys.md#warm-restarts) through a clean stop. It
-        /// needs `node.data_dir`, and has no effect in a cluster.
-        warm_restart: bool = Boolean, Default("false"), live;
-        /// How many nodes keep each value. With 2, a write is acknowledged once a second node has it in memory, so that
-        /// it [survives a crash](../concepts/consistency.md#a-second-copy). That requires a group without an origin,
-        /// eventual consistency and `transport = "grpc"`. The copies count against `capacity`.
-        copies: usize = IntegerRange { min: 1_usize, max: 2 }, Default("1");
-        /// Whether the keys are spread over the nodes. With `false`, [one node owns them all](../redis.md#sharding),
-        /// so that Redis scripts and transactions are atomic over any of them. That requires a group without an origin,
-        /// `transport = "grpc"`, and the same setting on all nodes.
-        sharded: bool = Boolean, Default("true");
-        /// What a write does that needs room in a [full group](../operating/sizing.md#when-a-group-is-full): evict other values, or
-        /// fail. `"reject"` requires a group without an origin.
-        when_full: WhenFull = Choice(&[Keyword("evict", WhenFull::Evict), Keyword("reject", WhenFull::Reject)]), Default("evict");
-    } and {
-        pub(crate) origin_options: Option<OriginOptions>,
-        /// Whether `negative_ttl` is written out, which makes even its default a limit.
-        pub(crate) is_negative_ttl_set: bool,
-    }
-}
-
-section! {
-    /// The frozen keys of `[groups.NAME]`.
-    pub struct GroupConfig {
+    pub(crate) struct GroupSection {
         /// The group's memory budget per node for keys, values and bookkeeping, including hot copies and the
         /// copies that the node holds for others. All groups together must fit in the machine's memory or cgroup
         /// limit.
@@ -325,7 +289,7 @@ section! {
         ttl_jitter: f64 = Fraction { max: 1.0 }, Default("0.1"), live;
         /// How long "not found" is cached; `"0s"` disables this. It also limits the lifetime that an
         /// HTTP origin gives a missing key, though with `respect_cache_control = true` only if it is set.
-        negative_ttl: Duration = up_to(YEAR), Default("5s"), live;
+        negative_ttl: MaybeStated<Duration> = up_to(YEAR), SoftDefault("5s"), live;
         /// How long an expired value may be served while it is reloaded (RFC 5861).
         stale_while_revalidate: Duration = up_to(YEAR), Default("0s"), live;
         /// How long an expired value may be served if the origin fails (RFC 5861).
@@ -368,16 +332,29 @@ section! {
         load_lock: LoadLock = Choice(&[Keyword("off", LoadLock::Off), Keyword("on", LoadLock::On), Keyword("strict", LoadLock::Strict)]), Default("off");
         /// The source that missing values are loaded from.
         origin: OriginConfig = OriginTable, Default("{ kind = \"none\" }");
+        /// Whether a single node [keeps the group's entries](../operating/deploys.md#warm-restarts) through a clean stop. It
+        /// needs `node.data_dir`, and has no effect in a cluster.
+        warm_restart: bool = Boolean, Default("false"), live;
+        /// How many nodes keep each value. With 2, a write is acknowledged once a second node has it in memory, so that
+        /// it [survives a crash](../concepts/consistency.md#a-second-copy). That requires a group without an origin,
+        /// eventual consistency and `transport = "grpc"`. The copies count against `capacity`.
+        copies: usize = IntegerRange { min: 1_usize, max: 2 }, Default("1");
+        /// Whether the keys are spread over the nodes. With `false`, [one node owns them all](../redis.md#sharding),
+        /// so that Redis scripts and transactions are atomic over any of them. That requires a group without an origin,
+        /// `transport = "grpc"`, and the same setting on all nodes.
+        sharded: bool = Boolean, Default("true");
+        /// What a write does that needs room in a [full group](../operating/sizing.md#when-a-group-is-full): evict other values, or
+        /// fail. `"reject"` requires a group without an origin.
+        when_full: WhenFull = Choice(&[Keyword("evict", WhenFull::Evict), Keyword("reject", WhenFull::Reject)]), Default("evict");
     }
 }
 
 impl GroupSection {
     /// Returns the core's settings for this group. `masks_keys` is `console.mask_keys`.
     pub(crate) fn core_settings(&self, masks_keys: bool) -> GroupSettings {
-        let is_negative_ttl_set = self.is_negative_ttl_set;
         GroupSettings {
-            config: self.frozen.settings(),
-            is_negative_ttl_set,
+            config: self.settings(),
+            is_negative_ttl_set: self.negative_ttl.is_stated,
             names_failed_keys: !masks_keys,
             keeps_copies: self.copies > 1,
             is_unsharded: !self.sharded,
@@ -385,19 +362,16 @@ impl GroupSection {
             rejects_when_full: self.when_full == WhenFull::Reject,
         }
     }
-}
 
-impl GroupConfig {
     /// Converts to the core's public settings, leaving out those that only the daemon uses.
-    #[must_use]
-    pub fn settings(&self) -> larder_core::GroupConfig {
-        larder_core::GroupConfig {
+    pub(crate) fn settings(&self) -> GroupConfig {
+        GroupConfig {
             capacity_bytes: self.capacity,
             policy: self.policy,
             ttl: self.ttl.and_then(Ttl::duration),
             never_expires: self.ttl == Some(Ttl::Never),
             ttl_jitter: self.ttl_jitter,
-            negative_ttl: self.negative_ttl,
+            negative_ttl: self.negative_ttl.value,
             stale_while_revalidate: self.stale_while_revalidate,
             stale_if_error: self.stale_if_error,
             refresh_ahead: self.refresh_ahead,

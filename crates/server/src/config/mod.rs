@@ -1,7 +1,7 @@
 //! Parses a TOML file, variables and flags into typed structs, and reports every error with its key and line.
 //!
-//! `Settings` is the result, and the only model that the daemon uses. `keys.rs`, `access.rs`, `observability.rs`,
-//! `redis.rs` and `origin*.rs` define the keys of its tables. The parser, the defaults, the comparison on a reload and
+//! [`Settings`] is the result. `keys.rs`, `access.rs`, `observability.rs`,
+//! `redis.rs` and `origin.rs` define the keys of its tables. The parser, the defaults, the comparison on a reload and
 //! `docs/reference/configuration.md` are derived from them. `values/` validates individual values, and `rules/` checks
 //! constraints between keys. Acting on the settings is left to the `assemble` module.
 
@@ -18,7 +18,6 @@ mod keys;
 mod node_name;
 mod observability;
 mod origin;
-mod origin_options;
 mod origin_settings;
 mod proxy;
 mod redis;
@@ -35,33 +34,28 @@ use larder::http_api::{
     typography,
 };
 
-pub use difference::Difference;
+pub(crate) use difference::Difference;
 pub use document::Override;
 pub(crate) use document::without_credentials;
-pub use error::{ERRORS_MAX, Location, ValidationError, ValidationErrors};
-#[doc(hidden)]
-pub use keys::{ClusterConfig, GroupConfig, NodeConfig};
+pub use error::ValidationErrors;
+pub(crate) use error::{Location, ValidationError};
 pub(crate) use keys::{ClusterSection, GroupSection, WhenFull};
-pub use keys::{Discovery, LockBackend, Transport, WriteMode};
+pub(crate) use keys::{Discovery, LockBackend, Transport, WriteMode};
 pub(crate) use observability::TracingConfig;
 pub(crate) use origin::DEFAULT_GROUP;
-pub use origin::{
-    DirectoryOriginConfig, HttpOriginConfig, ObjectOriginConfig, OriginConfig, PostgresOriginConfig, RedisOriginConfig,
-    Secret, SqliteOriginConfig,
+pub(crate) use origin::{
+    HttpOriginConfig, ObjectOriginConfig, OriginConfig, PostgresOriginConfig, RedisOriginConfig, SqliteOriginConfig,
 };
-pub(crate) use origin_options::OriginOptions;
 pub(crate) use proxy::ProxyConfig;
 pub use reference::reference;
 pub(crate) use secret_watch::SecretWatch;
-pub(crate) use settings::{DATA_DIR, Settings};
+pub(crate) use settings::DATA_DIR;
+pub use settings::Settings;
 pub(crate) use values::formats::is_valid_authority;
-pub use values::formats::{GossipKey, MemberConfig};
+pub(crate) use values::formats::{GossipKey, MemberConfig};
 pub(crate) use values::path::expand_home;
-pub use values::ttl::Ttl;
+pub(crate) use values::secret::Secret;
 pub(crate) use values::units::{DurationError, parse_duration};
-
-#[doc(hidden)]
-pub use crate::compat::config::*;
 
 /// The maximum file size, enough for a thousand groups with every key set.
 const FILE_BYTES_MAX: u64 = 4 << 20;

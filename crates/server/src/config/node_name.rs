@@ -2,39 +2,16 @@
 
 use std::net::SocketAddr;
 
-use super::keys::NodeConfig;
+use super::keys::NodeSection;
 
-impl NodeConfig {
+impl NodeSection {
     /// Returns the configured node name, or else the host name followed by `peer_port`, the port of the peer listener.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// use larder_server::config::Config;
-    ///
-    /// let config = Config::parse("[node]\nname = 'a'", &[])?;
-    /// assert_eq!(config.node.name(5274), "a");
-    /// assert!(Config::parse("", &[])?.node.name(5274).ends_with("-5274"));
-    /// # Ok::<(), larder_server::config::ValidationErrors>(())
-    /// ```
-    #[must_use]
-    pub fn name(&self, peer_port: u16) -> String {
+    pub(crate) fn name(&self, peer_port: u16) -> String {
         self.name.clone().unwrap_or_else(|| format!("{}-{peer_port}", host_name()))
     }
 
     /// Returns the `host:port` to advertise for a listener bound to `bound`.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// use larder_server::config::Config;
-    ///
-    /// let config = Config::parse("[node]\nadvertise = 'web1'", &[])?;
-    /// assert_eq!(config.node.advertised("127.0.0.1:5273".parse().unwrap()), "web1:5273");
-    /// # Ok::<(), larder_server::config::ValidationErrors>(())
-    /// ```
-    #[must_use]
-    pub fn advertised(&self, bound: SocketAddr) -> String {
+    pub(crate) fn advertised(&self, bound: SocketAddr) -> String {
         let port = bound.port();
         match &self.advertise {
             Some(host) if host.contains(':') => format!("[{host}]:{port}"),

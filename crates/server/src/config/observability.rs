@@ -3,9 +3,10 @@
 use std::{collections::BTreeMap, path::PathBuf};
 
 use super::{
+    Secret,
     difference::Differences,
     keys::PEM_FILE,
-    origin::{HEADERS_MAX, HeaderValue, Secret, TRACING_HEADER_NAME},
+    origin::{HEADERS_MAX, HeaderValue, TRACING_HEADER_NAME},
     section::{Default, Key, Optional, Presence, Reader, Section, section},
     values::{
         containers::NameMap,

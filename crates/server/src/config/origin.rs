@@ -2,24 +2,25 @@
 
 use std::{
     collections::BTreeMap,
-    fmt,
     fs::{self, File},
     io::Read,
     path::PathBuf,
 };
+
+use larder::origin::SqlFormat;
 
 use super::{
     difference::Differences,
     document::{Entry, Value},
     effective::{hide_in_url, show_table},
     error::ValidationErrors,
-    origin_options::{HttpOptions, ObjectOptions, RedisOptions, SqlOptions},
     section::{Default, Key, Optional, Presence, Reader, Required, Section, section},
     values::{
-        containers::NameMap,
+        containers::{List, NameMap},
         formats,
         kind::{Boolean, Choice, Describe, IntegerRange, Keyword, Scalar, SubTable, Text, ValueError, ValueKind},
         path::FilePath,
+        secret::{Secret, SecretText},
     },
 };
 
@@ -29,12 +30,22 @@ pub(super) const HEADERS_MAX: usize = 64;
 /// The maximum number of object store options, more than any store supports.
 const OPTIONS_MAX: usize = 64;
 
+/// The most statuses or hosts in a list, more than an origin uses.
+const LIST_LEN_MAX: usize = 64;
+
+const STATUSES: List<IntegerRange<u16>> = List { element: IntegerRange { min: 201, max: 599 }, len_max: LIST_LEN_MAX };
+
+const HEADER_NAME: Text =
+    Text { expected: "the name of a header", is_valid: |name| http::HeaderName::try_from(name).is_ok() };
+
+const FORMAT: Choice<SqlFormat> = Choice(&[Keyword("value", SqlFormat::Value), Keyword("row", SqlFormat::Row)]);
+
 /// The group that `--origin` configures.
 pub(crate) const DEFAULT_GROUP: &str = "default";
 
 /// The source that a group loads its values from.
 #[derive(Clone, PartialEq, Debug)]
-pub enum OriginConfig {
+pub(crate) enum OriginConfig {
     /// No origin: the group holds only the values put into it.
     None,
     /// A web server.
@@ -49,6 +60,14 @@ pub enum OriginConfig {
     Object(ObjectOriginConfig),
     /// A Redis server.
     Redis(RedisOriginConfig),
+}
+
+impl OriginConfig {
+    /// Returns whether the origin reports its changes.
+    pub(crate) fn has_change_feed(&self) -> bool {
+        matches!(self, Self::Postgres(origin) if origin.listen.is_some())
+            || matches!(self, Self::Redis(origin) if origin.listen)
+    }
 }
 
 /// The value of an origin's `kind` key. [`OriginTable::read`] maps each kind to its settings.
@@ -81,7 +100,7 @@ section! {
     /// [shows it](../concepts/journal.md#the-origin-rejects-a-write). Any other 4xx except 408 means that nothing
     /// changed; of these, 401, 403, 407, 423, 425 and 429 may be retried. After any other status, the outcome is
     /// unknown.
-    pub struct HttpOriginConfig {
+    pub(crate) struct HttpOriginConfig {
         /// The URL template. `{key}` in the path or query is replaced by the percent-encoded key. A user and password
         /// in the URL are sent as basic authentication. `{+key}` keeps the key's `/`, `?`, `&` and `=`; see
         /// [A whole API](../origins/http.md#a-whole-api).
@@ -104,12 +123,25 @@ section! {
         cert_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("no client certificate");
         /// A PEM file with the private key for `cert_file`.
         key_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("no client certificate");
+        /// The statuses besides 404 and 410 with which a load means "not found".
+        not_found_statuses: Vec<u16> = STATUSES, Default("[]");
+        /// How many redirects a load follows. Writes follow none.
+        follow_redirects: usize = IntegerRange { min: 0_usize, max: 20 }, Default("0");
+        /// The other hosts that redirects may lead to, each with an optional port. They get no `headers`, password or
+        /// client certificate.
+        redirect_hosts: Vec<String> = List { element: formats::LABEL, len_max: LIST_LEN_MAX }, Default("[]");
+        /// The response headers that are cached and served with a value, such as `["link"]`.
+        keep_headers: Vec<String> = List { element: HEADER_NAME, len_max: HEADERS_MAX }, Default("[]");
+        /// The response header that lists a value's tags, separated by commas or spaces, such as `Surrogate-Key`.
+        tags_header: Option<String> = HEADER_NAME, Optional("`Larder-Tags`, separated by commas");
+        /// Whether gets return what a GET returns after a put has reached the origin, instead of the bytes that were put.
+        read_back: bool = Boolean, Default("true");
     }
 }
 
 section! {
     /// An SQLite database. NULL or a missing row means "not found".
-    pub struct SqliteOriginConfig {
+    pub(crate) struct SqliteOriginConfig {
         /// The path of the database file, optionally prefixed with `sqlite:`, or an SQLite URI such as
         /// `file:users.db?immutable=1`.
         url: String = DatabaseUrl, Required;
@@ -127,6 +159,10 @@ section! {
         upsert_many: Option<String> = formats::UPSERT, Optional("`upsert` is run for each value");
         /// The statement that deletes the key `$1`. Using `$3` (the version) enables fencing.
         delete: Option<String> = formats::DELETE, Optional("no values are deleted");
+        /// With `value`, the only column of `select` is the value. With `row`, all its columns are, as a JSON object.
+        format: SqlFormat = FORMAT, Default("value");
+        /// Whether gets return what `select` finds after a put has reached the database, instead of the bytes that were put.
+        read_back: bool = Boolean, Default("true");
     }
 }
 
@@ -134,7 +170,7 @@ section! {
     /// A PostgreSQL database. NULL, a missing row, or a key that is invalid for the type of `$1` means "not found".
     /// Keys and values may be text, `bytea`, JSON, integers or UUIDs. Keys may also be dates, timestamps, `numeric`,
     /// `inet` or enums.
-    pub struct PostgresOriginConfig {
+    pub(crate) struct PostgresOriginConfig {
         /// A libpq connection string, which may point to a pooler such as PgBouncer. With several hosts or addresses,
         /// the primary is used, unless `target_session_attrs` says otherwise. TLS verifies the server's certificate and
         /// name; `sslmode=verify-ca` skips the name. Without `sslmode`, TLS is used if the server supports it and is
@@ -161,12 +197,16 @@ section! {
         listen_url: Option<Secret> = POSTGRES_URL, Optional("`url`");
         /// A PEM file with the CA certificates for verifying the server. Overrides `sslrootcert` in `url`.
         ca_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("the system's trust store");
+        /// With `value`, the only column of `select` is the value. With `row`, all its columns are, as a JSON object.
+        format: SqlFormat = FORMAT, Default("value");
+        /// Whether gets return what `select` finds after a put has reached the database, instead of the bytes that were put.
+        read_back: bool = Boolean, Default("true");
     }
 }
 
 section! {
     /// A directory with one file per key. Paths outside it are "not found". Writes rename a new file over the old one.
-    pub struct DirectoryOriginConfig {
+    pub(crate) struct DirectoryOriginConfig {
         /// The path of the directory.
         path: PathBuf = FilePath { expected: "the path of a directory" }, Required;
     }
@@ -178,7 +218,7 @@ section! {
     /// S3-compatible stores without `If-Match`, set `aws_conditional_put = "disabled"`. Objects with `Content-Encoding:
     /// gzip` are decompressed. Google's and Microsoft's stores are supported through the object_store crate but are
     /// untested.
-    pub struct ObjectOriginConfig {
+    pub(crate) struct ObjectOriginConfig {
         /// The store's URL: `s3://bucket/path` (S3 and compatible stores), `gs://bucket/path`, `az://container/path`,
         /// `https://host/path` (WebDAV), or `file:///path` for local files (not treated as a `file:` reference).
         /// `memory:///` is for experiments and is lost when the node stops.
@@ -194,13 +234,16 @@ section! {
         }, Default("{}");
         /// A PEM file with the CA certificates for verifying the store.
         ca_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("the system's trust store");
+        /// The error statuses besides 404 and 410 that mean "not found". S3 needs `[403]` if the role lacks
+        /// `s3:ListBucket`.
+        not_found_statuses: Vec<u16> = STATUSES, Default("[]");
     }
 }
 
 section! {
     /// Redis or Valkey. Uses strings, and the user needs the permissions `~PREFIX* +get +pttl +set +del`.
     /// Does not support fencing.
-    pub struct RedisOriginConfig {
+    pub(crate) struct RedisOriginConfig {
         /// The server's URL; `rediss://` enables TLS. With `cluster` or `sentinel` it may list several hosts, as in
         /// `redis://user:password@a:6379,b:6379/0`.
         url: Secret = REDIS_URL, Required;
@@ -222,6 +265,8 @@ section! {
         cert_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("no client certificate");
         /// A PEM file with the private key for `cert_file`.
         key_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("needed with `cert_file`");
+        /// Whether a put with a TTL of its own makes the key expire in Redis too. The group's `ttl` never does.
+        write_ttl: bool = Boolean, Default("false");
     }
 }
 
@@ -234,16 +279,16 @@ impl Describe for OriginTable {
     }
 
     fn tables(&self) -> Vec<SubTable> {
-        fn table<S: Section>(kind: &'static str, options: &[Key]) -> SubTable {
-            SubTable { suffix: "", variant: Some(kind), about: S::ABOUT, keys: [&S::keys(), options].concat() }
+        fn table<S: Section>(kind: &'static str) -> SubTable {
+            SubTable { suffix: "", variant: Some(kind), about: S::ABOUT, keys: S::KEYS }
         }
         vec![
-            table::<HttpOriginConfig>("http", &HttpOptions::keys()),
-            table::<SqliteOriginConfig>("sqlite", &SqlOptions::keys()),
-            table::<PostgresOriginConfig>("postgres", &SqlOptions::keys()),
-            table::<DirectoryOriginConfig>("directory", &[]),
-            table::<ObjectOriginConfig>("object", &ObjectOptions::keys()),
-            table::<RedisOriginConfig>("redis", &RedisOptions::keys()),
+            table::<HttpOriginConfig>("http"),
+            table::<SqliteOriginConfig>("sqlite"),
+            table::<PostgresOriginConfig>("postgres"),
+            table::<DirectoryOriginConfig>("directory"),
+            table::<ObjectOriginConfig>("object"),
+            table::<RedisOriginConfig>("redis"),
         ]
     }
 }
@@ -265,28 +310,26 @@ impl ValueKind for OriginTable {
         // The valid keys depend on the kind, so stop if it is invalid.
         let kind = KIND.read(&kind_path, &kind, errors)?;
         let location = entry.location;
-        Some(match kind {
+        let origin = match kind {
             OriginKind::None => {
                 Reader::expect_empty(path, location, &table, errors);
                 OriginConfig::None
             }
-            OriginKind::Http => {
-                OriginConfig::Http(Reader::section_beside(&HttpOptions::keys(), path, location, &table, errors)?)
-            }
-            OriginKind::Sqlite => {
-                OriginConfig::Sqlite(Reader::section_beside(&SqlOptions::keys(), path, location, &table, errors)?)
-            }
-            OriginKind::Postgres => {
-                OriginConfig::Postgres(Reader::section_beside(&SqlOptions::keys(), path, location, &table, errors)?)
-            }
+            OriginKind::Http => OriginConfig::Http(Reader::section(path, location, &table, errors)?),
+            OriginKind::Sqlite => OriginConfig::Sqlite(Reader::section(path, location, &table, errors)?),
+            OriginKind::Postgres => OriginConfig::Postgres(Reader::section(path, location, &table, errors)?),
             OriginKind::Directory => OriginConfig::Directory(Reader::section(path, location, &table, errors)?),
-            OriginKind::Object => {
-                OriginConfig::Object(Reader::section_beside(&ObjectOptions::keys(), path, location, &table, errors)?)
-            }
-            OriginKind::Redis => {
-                OriginConfig::Redis(Reader::section_beside(&RedisOptions::keys(), path, location, &table, errors)?)
-            }
-        })
+            OriginKind::Object => OriginConfig::Object(Reader::section(path, location, &table, errors)?),
+            OriginKind::Redis => OriginConfig::Redis(Reader::section(path, location, &table, errors)?),
+        };
+        // Skip this check after a parse error, because it would run on substituted defaults.
+        if !errors.affects(path)
+            && let Err(error) = origin.check()
+        {
+            let key = error.setting();
+            errors.add(table.get(key).unwrap_or(entry).location, format!("{path}.{key}"), error.message());
+        }
+        Some(origin)
     }
 
     fn show(&self, value: &Value) -> toml::Value {
@@ -295,65 +338,9 @@ impl ValueKind for OriginTable {
         let kind = written.and_then(|kind| KIND.read("", kind, &mut ValidationErrors::default()));
         let name = KIND.0.iter().find(|keyword| Some(keyword.1) == kind).map(|keyword| keyword.0);
         let keys = self.tables().into_iter().find(|table| table.variant == name).map(|table| table.keys);
-        let mut table = show_table(&keys.unwrap_or_default(), value);
+        let mut table = show_table(keys.unwrap_or_default(), value);
         table.extend(written.map(|kind| ("kind".to_owned(), KIND.show(&kind.value))));
         table.into()
-    }
-}
-
-/// A string that is redacted in `Debug` output.
-///
-/// # Examples
-///
-/// ```
-/// use larder_server::config::Secret;
-///
-/// let token = Secret::new("Bearer 12345");
-/// assert_eq!(format!("{token:?}"), "Secret(…)");
-/// assert_eq!(token.reveal(), "Bearer 12345");
-/// ```
-#[derive(Clone, PartialEq, Eq)]
-pub struct Secret(String);
-
-impl Secret {
-    /// Wraps `text` as a secret.
-    pub fn new(text: impl Into<String>) -> Self {
-        Self(text.into())
-    }
-
-    /// Returns the secret in plain text.
-    #[must_use]
-    pub fn reveal(&self) -> &str {
-        &self.0
-    }
-}
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret(…)")
-    }
-}
-
-/// Parses any string, such as a password, into a [`Secret`].
-pub(super) struct SecretText;
-
-impl Describe for SecretText {
-    fn expected(&self) -> String {
-        "text".to_owned()
-    }
-}
-
-impl Scalar for SecretText {
-    type Value = Secret;
-
-    fn parse(&self, value: &Value) -> Result<Secret, ValueError> {
-        match value {
-            Value::Text(text) => Ok(Secret::new(text)),
-            Value::Integer(_) | Value::Float(_) => {
-                Err(ValueError::Custom("expected text: put it in quotation marks".into()))
-            }
-            _ => Err(ValueError::Unexpected),
-        }
     }
 }
 

@@ -8,7 +8,6 @@ use larder::origin::{
 };
 
 use super::{
-    OriginOptions,
     origin::{
         HttpOriginConfig, ObjectOriginConfig, OriginConfig, PostgresOriginConfig, RedisOriginConfig, SqliteOriginConfig,
     },
@@ -17,24 +16,24 @@ use super::{
 
 impl OriginConfig {
     /// Validates the settings without opening files or contacting servers.
-    pub(super) fn check(&self, options: Option<&OriginOptions>) -> Result<(), ConfigError> {
+    pub(super) fn check(&self) -> Result<(), ConfigError> {
         match self {
             // These origins have nothing to validate without opening files.
             Self::None | Self::Sqlite(_) | Self::Directory(_) => Ok(()),
-            Self::Http(origin) => origin.settings(options).check(),
+            Self::Http(origin) => origin.settings().check(),
             Self::Postgres(origin) => {
-                origin.settings(options).check()?;
+                origin.settings().check()?;
                 let Some(channel) = &origin.listen else { return Ok(()) };
                 PostgresChanges::check(channel, origin.listen_url.as_ref().map(|url| url.reveal()))
             }
-            Self::Object(origin) => origin.settings(options).check(),
-            Self::Redis(origin) => origin.settings(options).check(),
+            Self::Object(origin) => origin.settings().check(),
+            Self::Redis(origin) => origin.settings().check(),
         }
     }
 }
 
 impl HttpOriginConfig {
-    pub(crate) fn settings(&self, options: Option<&OriginOptions>) -> HttpConfig {
+    pub(crate) fn settings(&self) -> HttpConfig {
         let mut http = HttpConfig::new(self.url.reveal());
         if let Some(respect) = self.respect_cache_control {
             http = http.respect_cache_control(respect);
@@ -42,14 +41,12 @@ impl HttpOriginConfig {
         for (name, value) in &self.headers {
             http = http.header(name, value.reveal());
         }
-        if let Some(OriginOptions::Http(options)) = options {
-            http = with_text(http, &options.tags_header, HttpConfig::tags_header)
-                .not_found_statuses(options.not_found_statuses.iter().copied())
-                .follow_redirects(options.follow_redirects)
-                .redirect_hosts(&options.redirect_hosts)
-                .keep_headers(&options.keep_headers)
-                .read_back(options.read_back);
-        }
+        http = with_text(http, &self.tags_header, HttpConfig::tags_header)
+            .not_found_statuses(self.not_found_statuses.iter().copied())
+            .follow_redirects(self.follow_redirects)
+            .redirect_hosts(&self.redirect_hosts)
+            .keep_headers(&self.keep_headers)
+            .read_back(self.read_back);
         http = with_file(http, &self.ca_file, HttpConfig::ca_file);
         http = with_file(http, &self.cert_file, HttpConfig::cert_file);
         with_file(http, &self.key_file, HttpConfig::key_file)
@@ -64,11 +61,8 @@ impl SqliteOriginConfig {
         path.unwrap_or_else(|| url.to_owned())
     }
 
-    pub(crate) fn settings(&self, options: Option<&OriginOptions>) -> SqliteConfig {
-        let mut sqlite = SqliteConfig::new(self.database(), &self.select);
-        if let Some(OriginOptions::Sql(options)) = options {
-            sqlite = sqlite.format(options.format).read_back(options.read_back);
-        }
+    pub(crate) fn settings(&self) -> SqliteConfig {
+        let mut sqlite = SqliteConfig::new(self.database(), &self.select).format(self.format).read_back(self.read_back);
         sqlite = with_text(sqlite, &self.select_many, SqliteConfig::select_many);
         sqlite = with_text(sqlite, &self.upsert, SqliteConfig::upsert);
         sqlite = with_text(sqlite, &self.upsert_many, SqliteConfig::upsert_many);
@@ -77,11 +71,9 @@ impl SqliteOriginConfig {
 }
 
 impl PostgresOriginConfig {
-    pub(crate) fn settings(&self, options: Option<&OriginOptions>) -> PostgresConfig {
-        let mut postgres = PostgresConfig::new(self.url.reveal(), self.select.as_str());
-        if let Some(OriginOptions::Sql(options)) = options {
-            postgres = postgres.format(options.format).read_back(options.read_back);
-        }
+    pub(crate) fn settings(&self) -> PostgresConfig {
+        let mut postgres =
+            PostgresConfig::new(self.url.reveal(), self.select.as_str()).format(self.format).read_back(self.read_back);
         postgres = with_text(postgres, &self.select_many, PostgresConfig::select_many);
         postgres = with_text(postgres, &self.upsert, PostgresConfig::upsert);
         postgres = with_text(postgres, &self.upsert_many, PostgresConfig::upsert_many);
@@ -92,7 +84,7 @@ impl PostgresOriginConfig {
     /// Creates the change feed if `listen` is configured.
     pub(crate) fn changes(&self) -> Result<Option<PostgresChanges>, ConfigError> {
         let Some(channel) = &self.listen else { return Ok(None) };
-        let changes = PostgresChanges::new(&self.settings(None), channel.as_str())?;
+        let changes = PostgresChanges::new(&self.settings(), channel.as_str())?;
         match &self.listen_url {
             Some(url) => changes.at(url.reveal()).map(Some),
             None => Ok(Some(changes)),
@@ -101,24 +93,19 @@ impl PostgresOriginConfig {
 }
 
 impl ObjectOriginConfig {
-    pub(crate) fn settings(&self, options: Option<&OriginOptions>) -> ObjectConfig {
+    pub(crate) fn settings(&self) -> ObjectConfig {
         let mut object = ObjectConfig::new(self.url.reveal());
         for (name, value) in &self.options {
             object = object.option(name, value.reveal());
         }
-        if let Some(OriginOptions::Object(options)) = options {
-            object = object.not_found_statuses(options.not_found_statuses.iter().copied());
-        }
+        object = object.not_found_statuses(self.not_found_statuses.iter().copied());
         with_file(object, &self.ca_file, ObjectConfig::ca_file)
     }
 }
 
 impl RedisOriginConfig {
-    pub(crate) fn settings(&self, options: Option<&OriginOptions>) -> RedisConfig {
-        let mut redis = RedisConfig::new(self.url.reveal()).prefix(self.prefix.as_str());
-        if let Some(OriginOptions::Redis(options)) = options {
-            redis = redis.write_ttl(options.write_ttl);
-        }
+    pub(crate) fn settings(&self) -> RedisConfig {
+        let mut redis = RedisConfig::new(self.url.reveal()).prefix(self.prefix.as_str()).write_ttl(self.write_ttl);
         if self.cluster {
             redis = redis.cluster();
         }

@@ -67,7 +67,7 @@ pub(super) fn defaults() -> Vec<(String, &'static str, String)> {
 /// Returns all configuration tables, including nested ones.
 fn tables() -> Vec<ReferenceTable> {
     let mut tables = Vec::new();
-    collect_tables("", &Settings::keys(), &mut tables);
+    collect_tables("", Settings::KEYS, &mut tables);
     tables
 }
 
@@ -112,7 +112,7 @@ impl ReferenceTable {
 impl DefaultColumn {
     fn cell(self) -> String {
         match self {
-            Self::Default(text) => format!("`{}`", to_toml(text)),
+            Self::Default(text) | Self::SoftDefault(text) => format!("`{}`", to_toml(text)),
             Self::Absent(meaning) => format!("absent: {}", escape_cell(meaning)),
             Self::Required => "required".to_owned(),
         }

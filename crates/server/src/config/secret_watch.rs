@@ -248,10 +248,11 @@ impl HasSecrets for OriginConfig {
 
 impl HasSecrets for ClusterSection {
     fn reread_secrets(&mut self, watch: &SecretWatch) -> Result<(), String> {
-        if let (old, Some(Self { frozen: new, .. })) = (&mut self.frozen, watch.read(&Nested::<Self>::new())?) {
-            (old.etcd_user, old.etcd_password) = (new.etcd_user, new.etcd_password);
-            old.consul_token = new.consul_token;
-            rotate_url(&mut old.redis, new.redis)?;
+        if let Some(new) = watch.read(&Nested::<Self>::new())? {
+            self.etcd_user = new.etcd_user;
+            self.etcd_password = new.etcd_password;
+            self.consul_token = new.consul_token;
+            rotate_url(&mut self.redis, new.redis)?;
         }
         Ok(())
     }

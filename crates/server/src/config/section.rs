@@ -29,6 +29,7 @@ pub(super) struct Key {
 #[derive(Clone, Copy)]
 pub(super) enum DefaultColumn {
     Default(&'static str),
+    SoftDefault(&'static str),
     Absent(&'static str),
     Required,
 }
@@ -66,6 +67,35 @@ impl<K: ValueKind> Presence<K> for Default {
 
     fn take_live(&self, kind: &K, old: &mut K::Output, new: &K::Output, found: &mut Differences<'_>) {
         kind.take_live(old, new, found);
+    }
+}
+
+/// Like [`Default`], for a key that is a stricter limit when it is written out, even with the same value.
+pub(super) struct SoftDefault(pub(super) &'static str);
+
+/// The value of a key with a [`SoftDefault`].
+#[derive(Clone, PartialEq, Debug)]
+pub(crate) struct MaybeStated<T> {
+    pub(crate) value: T,
+    pub(crate) is_stated: bool,
+}
+
+impl SoftDefault {
+    pub(super) const fn shown(&self) -> DefaultColumn {
+        DefaultColumn::SoftDefault(self.0)
+    }
+}
+
+impl<K: ValueKind> Presence<K> for SoftDefault {
+    type Field = MaybeStated<K::Output>;
+
+    fn take(&self, kind: &K, name: &str, reader: &mut Reader<'_>) -> Option<Self::Field> {
+        let value = Default(self.0).take(kind, name, reader)?;
+        Some(MaybeStated { value, is_stated: reader.table.contains_key(name) })
+    }
+
+    fn take_live(&self, _kind: &K, old: &mut Self::Field, new: &Self::Field, found: &mut Differences<'_>) {
+        found.compare_and_apply(old, new);
     }
 }
 
@@ -120,8 +150,8 @@ pub(super) trait Section: Clone + PartialEq {
     /// The lines of the struct's doc comment.
     const ABOUT: &'static [&'static str];
 
-    /// Returns the section's keys, in field order.
-    fn keys() -> Vec<Key>;
+    /// The section's keys, in field order.
+    const KEYS: &'static [Key];
 
     /// Reads every key. Returns `None` only if a required key is missing or invalid.
     fn read(reader: &mut Reader<'_>) -> Option<Self>;
@@ -152,28 +182,9 @@ impl<'a> Reader<'a> {
         table: &'a Table,
         errors: &'a mut ValidationErrors,
     ) -> Option<S> {
-        Self::section_beside(&[], path, location, table, errors)
-    }
-
-    /// Like [`section`](Self::section), but leaves the keys in `rest` to
-    /// [`unless_default`](Self::unless_default).
-    pub(super) fn section_beside<S: Section>(
-        rest: &[Key],
-        path: &'a str,
-        location: Location,
-        table: &'a Table,
-        errors: &'a mut ValidationErrors,
-    ) -> Option<S> {
         let mut reader = Self { path, location, table, errors };
-        reader.reject_unknown_keys(&[&S::keys(), rest].concat());
+        reader.reject_unknown_keys(S::KEYS);
         S::read(&mut reader)
-    }
-
-    /// Reads a section's keys from a table that has others too. Returns `None` if all have their defaults.
-    pub(super) fn unless_default<S: Section>(path: &str, table: &Table, errors: &mut ValidationErrors) -> Option<S> {
-        let mut read = |table: &Table| S::read(&mut Reader { path, location: Location::Unwritten, table, errors });
-        let defaults = read(&Table::default())?;
-        read(table).filter(|section| *section != defaults)
     }
 
     /// Reports every key in `table` as unknown.
@@ -223,12 +234,11 @@ fn table_label(path: &str) -> String {
 /// Defines a [`Section`]. Write each key as a doc comment followed by `key: Type = kind, presence;`. Append `, live` if
 /// the key can be reloaded without a restart.
 ///
-/// A section that `extends` a public one holds it in the field `frozen`, dereferences to it and lists its keys first.
 /// The fields after `and` are not keys: they start with their `Default`, and the caller fills and compares them.
 macro_rules! section {
     (
         $(#[doc = $about:literal])+
-        $vis:vis struct $section:ident $(extends $frozen:ident)? {
+        $vis:vis struct $section:ident {
             $($(#[doc = $meaning:literal])+ $key:ident: $type:ty = $kind:expr, $presence:expr $(, $live:ident)?;)*
         }
         $(and { $($(#[doc = $purpose:literal])* $field_vis:vis $field:ident: $field_type:ty,)+ })?
@@ -236,47 +246,32 @@ macro_rules! section {
         $(#[doc = $about])+
         #[derive(Clone, PartialEq, Debug)]
         $vis struct $section {
-            $($vis frozen: $frozen,)?
-            $($(#[doc = $meaning])+ $vis $key: $type,)*
+            $($(#[doc = $meaning])+ pub(crate) $key: $type,)*
             $($($(#[doc = $purpose])* $field_vis $field: $field_type,)+)?
         }
-
-        $(impl std::ops::Deref for $section {
-            type Target = $frozen;
-
-            fn deref(&self) -> &$frozen {
-                &self.frozen
-            }
-        })?
 
         impl Section for $section {
             const ABOUT: &'static [&'static str] = &[$($about),+];
 
-            fn keys() -> Vec<Key> {
-                const OWN: &[Key] = &[$(Key {
-                    name: stringify!($key),
-                    meaning: &[$($meaning),+],
-                    kind: &$kind,
-                    shown: $presence.shown(),
-                    show: |value| $crate::config::values::kind::ValueKind::show(&$kind, value),
-                    live: section!(@live $($live)?),
-                },)*];
-                [$($frozen::keys().as_slice(),)? OWN].concat()
-            }
+            const KEYS: &'static [Key] = &[$(Key {
+                name: stringify!($key),
+                meaning: &[$($meaning),+],
+                kind: &$kind,
+                shown: $presence.shown(),
+                show: |value| $crate::config::values::kind::ValueKind::show(&$kind, value),
+                live: section!(@live $($live)?),
+            },)*];
 
             fn read(reader: &mut Reader<'_>) -> Option<Self> {
                 // Read all keys before returning early, so that every error is reported.
                 $(let $key = $presence.take(&$kind, stringify!($key), reader);)*
                 Some(Self {
-                    $(frozen: $frozen::read(reader)?,)?
                     $($key: $key?,)*
                     $($($field: std::default::Default::default(),)+)?
                 })
             }
 
             fn take_live(&mut self, new: &Self, found: &mut Differences<'_>) {
-                $($frozen::take_live(&mut self.frozen, &new.frozen, found);
-                found.begin_added_keys();)?
                 $($presence.take_live(&$kind, &mut self.$key, &new.$key, &mut found.at(stringify!($key), section!(@live $($live)?)));)*
             }
         }

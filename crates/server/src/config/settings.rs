@@ -22,13 +22,12 @@ use super::{
     keys::{ClusterSection, GroupSection, NodeSection},
     observability::{ConsoleConfig, TracingConfig},
     origin::DEFAULT_GROUP,
-    origin_options::GroupTable,
     proxy::{self, ProxyConfig},
     read_file,
     redis::{self, RedisPortConfig},
     rules,
     secret_watch::WrittenConfig,
-    section::{Default, Key, Presence, Reader, Section, defaults, section},
+    section::{Default, Key, Presence, Reader, Section, section},
     values::{
         containers::{NameMap, Nested},
         formats,
@@ -52,8 +51,8 @@ const URLS: [&str; 3] = ["url", "listen_url", "redis"];
 const SECRET_WORDS: [&str; 6] = ["auth", "cookie", "key", "password", "secret", "token"];
 
 section! {
-    /// The complete configuration of a node. The public `Config` and `DaemonConfig` only convert to and from it.
-    pub(crate) struct Settings {
+    /// The complete configuration of a node.
+    pub struct Settings {
         /// This node's name, listeners and runtime settings.
         node: NodeSection = Nested::<NodeSection>::new(), Default("{}");
         /// Cluster membership, key placement and locks.
@@ -64,7 +63,7 @@ section! {
         groups: BTreeMap<String, GroupSection> = NameMap {
             suffix: ".NAME",
             names: formats::GROUP_NAME,
-            values: GroupTable,
+            values: Nested::<GroupSection>::new(),
             len_max: GROUPS_MAX,
         }, Default("{}");
         /// What the admin listener shows.
@@ -87,23 +86,14 @@ section! {
 }
 
 impl Settings {
-    /// Returns the defaults of the whole file, without any group, and those of a group.
-    pub(crate) fn defaults() -> (Self, GroupSection) {
-        (defaults(), defaults())
-    }
-
-    /// Reads the file at `path`, if given, and applies `overrides`. Returns all errors, ordered by line.
+    /// Reads the file at `path`, if given, and applies the `LARDER_*` variables of this process and then `overrides`.
+    /// Returns all errors, ordered by line.
     pub(crate) fn load(path: Option<&Path>, overrides: &[Override]) -> Result<Self, ValidationErrors> {
-        Self::parse_from(path, &path.map_or(Ok(String::new()), read_file)?, &[], overrides)
-    }
-
-    /// Like [`load`](Self::load), with the `LARDER_*` variables of this process between the file and `overrides`.
-    pub(crate) fn load_with_environment(path: Option<&Path>, overrides: &[Override]) -> Result<Self, ValidationErrors> {
         Self::parse_from(path, &path.map_or(Ok(String::new()), read_file)?, &environment::of_process(), overrides)
     }
 
     /// Parses a configuration from `text` and applies `overrides`. Returns all errors, ordered by line.
-    pub(crate) fn parse(text: &str, overrides: &[Override]) -> Result<Self, ValidationErrors> {
+    pub fn parse(text: &str, overrides: &[Override]) -> Result<Self, ValidationErrors> {
         Self::parse_from(None, text, &[], overrides)
     }
 

@@ -22,18 +22,6 @@ use super::{
 use crate::{console::Console, reload::Reload};
 
 /// The handles through which the admin API controls the daemon.
-///
-/// ```
-/// use larder_server::{config::Config, http::{Api, ApiConfig, Operations}, reload::Reload};
-///
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let node = larder::Node::builder().name("a").start().await?;
-/// let (draining, watched) = tokio::sync::watch::channel(false);
-/// let api = Api::new(ApiConfig { node: node.core().clone(), locks: node.locks().clone(), max_ages: Default::default(), draining: watched });
-/// let reload = Reload::new(Config::parse("", &[])?, None, api.clone());
-/// let _admin = api.admin(Operations { draining, reload, journal: None });
-/// # Ok(()) }
-/// ```
 pub struct Operations {
     /// Setting this to `true` starts a drain.
     pub draining: watch::Sender<bool>,

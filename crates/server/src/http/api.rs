@@ -140,7 +140,7 @@ impl Api {
     }
 
     /// Limits the size of each handoff. See [`Node::limit_handoffs`].
-    pub fn limit_handoffs(&self, bytes: usize) {
+    pub(crate) fn limit_handoffs(&self, bytes: usize) {
         self.handlers.node().limit_handoffs(bytes);
     }
 

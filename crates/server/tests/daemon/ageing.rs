@@ -14,10 +14,6 @@ use std::{
 
 use futures_util::future::join_all;
 use larder_net::CONNECTION_AGE_MAX;
-use larder_server::{
-    assemble::{Listeners, assemble_daemon},
-    config::DaemonConfig,
-};
 use larder_testkit::{
     clock::skip_time,
     daemon::config_with_data,
@@ -37,7 +33,10 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::locks::services::{LOCK_TIMEOUT, acquire_request, parse_grant, release_request, renew_request};
+use crate::{
+    locks::services::{LOCK_TIMEOUT, acquire_request, parse_grant, release_request, renew_request},
+    support::in_process::daemon_from,
+};
 
 /// The number of rounds after the warm-up, unless `LARDER_AGEING_ROUNDS` is set.
 const ROUNDS: u64 = 40;
@@ -67,10 +66,7 @@ struct AgeingNode {
 impl AgeingNode {
     async fn start(settings: &str) -> (Self, tempfile::TempDir) {
         let dir = tempfile::tempdir().unwrap();
-        let config = DaemonConfig::parse(&config_with_data(dir.path(), settings), &[]).unwrap();
-        let (listeners, unchanged) = (Listeners::bind(config.config()).await.unwrap(), config.clone());
-        let daemon = assemble_daemon(&config, listeners, true, move || Ok(unchanged.clone()), pending()).await;
-        let daemon = daemon.unwrap().unwrap();
+        let daemon = daemon_from(&config_with_data(dir.path(), settings)).await;
         let clients = daemon.addresses().clients;
         tokio::spawn(daemon.run(pending()));
         (Self { clients, uses: AtomicUsize::new(0) }, dir)

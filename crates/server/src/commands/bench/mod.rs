@@ -3,6 +3,7 @@
 //! [`larder_bench`] schedules and times the requests. This module provides the output and two targets: the client HTTP
 //! API and the gRPC peer protocol.
 
+mod args;
 mod http_target;
 mod peer_target;
 mod screen;
@@ -11,16 +12,13 @@ use std::{future::Future, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use larder::peer::security::{Security, SecuritySettings};
 use larder_bench::{Load, Outcome, Pace, Plan, Report};
 use larder_core::{ErrorKind, Key};
 use tokio::time::{Instant, interval};
 
+pub(crate) use self::args::BenchArgs;
 use self::{http_target::HttpTarget, peer_target::PeerTarget, screen::BenchProgress};
 use super::{Failure, print, run_multi_threaded};
-use crate::cli::BenchArgs;
-#[doc(hidden)]
-pub use crate::compat::cli::run_bench as run;
 
 /// How often the progress bar is redrawn.
 const DRAW_INTERVAL: Duration = Duration::from_millis(250);
@@ -52,18 +50,14 @@ trait Target: Send + Sync + 'static {
     async fn put(&self, key: Key, value: Bytes) -> Result<(), Failure>;
 }
 
-/// Runs the benchmark and prints the results. `--peer` shows the certificate in `settings`. The default seed is random.
-pub(crate) fn run_with(args: &BenchArgs, settings: SecuritySettings, seed: Option<u64>) -> Result<(), Failure> {
+/// Runs the benchmark and prints the results.
+pub(crate) fn run(args: &BenchArgs) -> Result<(), Failure> {
     // 32 bits are short to type, and exact in every reader of JSON.
-    let seed = seed.unwrap_or_else(|| fastrand::u32(..).into());
-    let security = Security::new(settings).map_err(|error| Failure::usage(error.to_string()))?;
+    let seed = args.seed.unwrap_or_else(|| fastrand::u32(..).into());
     run_multi_threaded(async {
         match &args.peer {
-            Some(address) => bench(PeerTarget::new(address, &args.group, security)?, args, seed).await,
-            None => {
-                let node = args.node().map_err(|error| Failure::usage(format!("LARDER_NODE: {error}")))?;
-                bench(HttpTarget::new(node, &args.group), args, seed).await
-            }
+            Some(address) => bench(PeerTarget::new(address, &args.group, args.peer_security()?)?, args, seed).await,
+            None => bench(HttpTarget::new(args.node()?, &args.group), args, seed).await,
         }
     })
 }

@@ -6,7 +6,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use larder_bench::{Latency, Report};
 use serde::Serialize;
 
-use crate::cli::BenchArgs;
+use super::BenchArgs;
 
 /// An open-loop run that overruns its duration by more than this did not sustain the requested rate.
 const OVERTIME_MAX: Duration = Duration::from_secs(1);

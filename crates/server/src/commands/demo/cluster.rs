@@ -73,8 +73,8 @@ impl DemoCluster {
             members.push(MemberConfig { name: name(index), address });
             listeners.push(bound);
         }
-        config.cluster.frozen.discovery = Discovery::Static;
-        config.cluster.frozen.members = members;
+        config.cluster.discovery = Discovery::Static;
+        config.cluster.members = members;
 
         let origin_requests = Arc::new(AtomicU64::new(0));
         let add_latency =
@@ -82,7 +82,7 @@ impl DemoCluster {
         let mut groups = Vec::new();
         let mut daemons = JoinSet::new();
         for (index, listeners) in listeners.into_iter().enumerate() {
-            config.node.frozen.name = Some(name(index));
+            config.node.name = Some(name(index));
             let daemon = build_daemon(&config, listeners, true, add_latency, pending()).await?;
             let daemon = daemon.ok_or_else(|| Failure::failed("startup was cancelled"))?;
             groups.push(daemon.node().core().group(GROUP).map_err(|error| failed("the group", &error))?);

@@ -9,6 +9,7 @@ mod screen;
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
+use clap::Args;
 use larder::core::{group::TIMEOUT_DEFAULT, stats::GetOutcome};
 use larder_bench::{Distribution, Load, Outcome, Pace, Plan, Report};
 use tokio::{signal::ctrl_c, task::JoinSet, time::Instant};
@@ -18,9 +19,10 @@ use self::{
     screen::{Screen, ScreenSnapshot},
 };
 use super::{Failure, run_multi_threaded};
-#[doc(hidden)]
-pub use crate::compat::cli::run_demo as run;
-use crate::{cli::DemoArgs, logging};
+use crate::{
+    cli::{options::LogArgs, parsers::positive_duration},
+    logging,
+};
 
 /// Enough callers for gets to overlap, but not so many that CPU contention dominates the latency.
 const CALLERS_PER_NODE: usize = 16;
@@ -38,29 +40,41 @@ const STEADY_GETS_PER_SECOND: f64 = 3_000.0;
 /// When such a load ends if nobody interrupts it.
 const STEADY_TIME_MAX: Duration = Duration::from_secs(3_600);
 
-/// What `--open` changes.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct DemoOptions {
-    pub(crate) opens_console: bool,
-    /// Whether a steady load runs until it is interrupted, on a cache that is too small for all keys.
-    pub(crate) is_steady: bool,
+#[derive(Args)]
+pub(crate) struct DemoArgs {
+    /// The number of nodes.
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=64))]
+    nodes: u16,
+    /// How long to generate load.
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = positive_duration)]
+    // Without a duration, a steady load runs until it is interrupted, on a cache that is too small for all keys.
+    #[arg(default_value_if("open", "true", None))]
+    duration: Option<Duration>,
+    /// The number of distinct keys to request.
+    #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
+    keys: u32,
+    #[command(flatten)]
+    log: LogArgs,
+    /// Opens the console in a browser. Without --duration, a light load then runs until Ctrl-C, for up to an hour.
+    #[arg(long)]
+    open: bool,
 }
 
 /// Runs the demonstration.
-pub(crate) fn run_with(args: &DemoArgs, options: DemoOptions) -> Result<(), Failure> {
+pub(crate) fn run(args: &DemoArgs) -> Result<(), Failure> {
     logging::start(&args.log.level, args.log.format)?;
-    run_multi_threaded(demo(args, options))
+    run_multi_threaded(demo(args))
 }
 
-async fn demo(args: &DemoArgs, options: DemoOptions) -> Result<(), Failure> {
-    let cluster = Arc::new(DemoCluster::start(args.nodes, args.keys, options.is_steady).await?);
+async fn demo(args: &DemoArgs) -> Result<(), Failure> {
+    let cluster = Arc::new(DemoCluster::start(args.nodes, args.keys, args.duration.is_none()).await?);
     let callers = CALLERS_PER_NODE * usize::from(args.nodes);
-    let (pace, duration, load) = if options.is_steady {
+    let (pace, duration, load) = if let Some(duration) = args.duration {
+        let load = format!("{CALLERS_PER_NODE} callers a node, for {}", humantime::format_duration(duration));
+        (Pace::Closed { callers }, duration, load)
+    } else {
         let load = format!("{STEADY_GETS_PER_SECOND} gets a second, until Ctrl-C");
         (Pace::Open { callers, per_second: STEADY_GETS_PER_SECOND }, STEADY_TIME_MAX, load)
-    } else {
-        let load = format!("{CALLERS_PER_NODE} callers a node, for {}", humantime::format_duration(args.duration));
-        (Pace::Closed { callers }, args.duration, load)
     };
     let plan =
         Plan { distribution: Distribution::Zipf { exponent: 0.99 }, keys: args.keys.into(), pace, duration, seed: 1 };
@@ -78,7 +92,7 @@ async fn demo(args: &DemoArgs, options: DemoOptions) -> Result<(), Failure> {
         first.admin,
         first.clients,
     ));
-    if options.opens_console
+    if args.open
         && let Err(error) = browser::open(&console)
     {
         screen.print_paragraph(&format!("can't start a browser: {error}\nopen the console yourself, or set BROWSER"));
@@ -178,4 +192,20 @@ fn print_summary(report: &Report, counts: &ClusterCounts, stampede: &StampedeRes
         stampede.slowest.as_secs_f64() * 1e3,
     );
     println!("\nfor a Rust service with this cache, see crates/larder/examples/axum_sqlite");
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Command, FromArgMatches};
+
+    use super::*;
+
+    #[test]
+    fn load_has_no_end_only_with_open_and_without_a_duration() {
+        for (line, seconds) in [("demo", Some(10)), ("demo --open", None), ("demo --open --duration 10s", Some(10))] {
+            let matches = DemoArgs::augment_args(Command::new("demo")).get_matches_from(line.split(' '));
+            let args = DemoArgs::from_arg_matches(&matches).unwrap();
+            assert_eq!(args.duration, seconds.map(Duration::from_secs), "{line}");
+        }
+    }
 }

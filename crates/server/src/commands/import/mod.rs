@@ -32,7 +32,10 @@ use self::{
     trust::AnyNameVerifier,
 };
 use super::{Credentials, Failure, run_single_threaded};
-use crate::{cli::path_parser, config::Secret};
+use crate::{
+    cli::{options::CredentialArgs, parsers::path_parser},
+    config::Secret,
+};
 
 /// How many keys are copied at once. This hides the round trips, and barely delays the source's other clients.
 const CONCURRENT_KEYS_MAX: usize = 128;
@@ -68,9 +71,12 @@ pub(crate) struct ImportArgs {
     /// The private key of --source-cert.
     #[arg(long, value_name = "FILE", value_parser = path_parser(), requires = "source_cert")]
     source_key: Option<PathBuf>,
+    #[command(flatten)]
+    credentials: CredentialArgs,
 }
 
-pub(crate) fn run(args: &ImportArgs, credentials: &Credentials) -> Result<(), Failure> {
+pub(crate) fn run(args: &ImportArgs) -> Result<(), Failure> {
+    let credentials = &args.credentials.read()?;
     let mut source = args.source_endpoint()?;
     let target = args.target_endpoint(credentials)?;
     source.spare_password = password_from_env(&target, credentials);

@@ -9,10 +9,14 @@ mod descendants;
 mod http_locks;
 mod watchdog;
 
-use std::{io, sync::Arc, time::Duration};
+use std::{ffi::OsString, io, sync::Arc, time::Duration};
 
+use clap::{Args, builder::TypedValueParser};
 use larder::SystemClock;
-use larder_core::{Clock, ErrorKind, Locks, Moment, lock::LockGuard};
+use larder_core::{
+    Clock, ErrorKind, Locks, Moment,
+    lock::{LOCK_TTL_MIN, LockGuard, LockName, LockRequest},
+};
 use rustix::process::Signal;
 use tokio::{
     signal::unix::{self, SignalKind, signal},
@@ -25,7 +29,7 @@ use self::{
     http_locks::HttpLocks,
 };
 use super::{Exit, Failure, print_error, run_single_threaded};
-use crate::cli::LockArgs;
+use crate::cli::{options::NodeArgs, parsers::duration};
 
 /// The longest time that a command gets to clean up after losing its lock. It gets less if the TTL expires sooner.
 const GRACE_MAX: Duration = Duration::from_secs(2);
@@ -55,19 +59,59 @@ const FORWARDED: [(Signal, fn() -> SignalKind); 6] = [
 /// The capacity of the signal queue. The operating system itself keeps only one pending signal of each kind.
 const SIGNALS_MAX: usize = 16;
 
+#[derive(Args)]
+pub(crate) struct LockArgs {
+    /// The lock's name: 1 to 1024 arbitrary bytes.
+    #[arg(value_parser = lock_name_parser())]
+    name: LockName,
+    /// How long the lock lasts if this process dies: 100ms to 60s. It is renewed three times per TTL.
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = lock_ttl)]
+    ttl: Duration,
+    /// How long to wait if the lock is held: up to 60s. With 0s, fails immediately.
+    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = lock_wait)]
+    wait: Duration,
+    #[command(flatten)]
+    node: NodeArgs,
+    /// The command to run while the lock is held, with its arguments. It receives the fencing token in LARDER_FENCE.
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    command: Vec<OsString>,
+}
+
+/// Parses a lock name from the argument's raw bytes.
+fn lock_name_parser() -> impl TypedValueParser<Value = LockName> {
+    clap::builder::OsStringValueParser::new().try_map(|text| LockName::new(text.into_encoded_bytes()))
+}
+
+fn lock_ttl(text: &str) -> Result<Duration, String> {
+    lock_time(text, |name, ttl| LockRequest::new(name, ttl, Duration::ZERO))
+}
+
+fn lock_wait(text: &str) -> Result<Duration, String> {
+    lock_time(text, |name, wait| LockRequest::new(name, LOCK_TTL_MIN, wait))
+}
+
+fn lock_time(
+    text: &str,
+    request: impl FnOnce(LockName, Duration) -> Result<LockRequest, larder_core::Error>,
+) -> Result<Duration, String> {
+    let time = duration(text)?;
+    let checked = LockName::new("any").and_then(|name| request(name, time));
+    checked.map(|_| time).map_err(|error| error.message().to_owned())
+}
+
 /// Acquires the lock, runs the command and releases the lock. Returns the command's exit code.
 ///
 /// # Errors
 ///
 /// Fails if the lock cannot be acquired.
-pub fn run(args: &LockArgs) -> Result<u8, Failure> {
+pub(crate) fn run(args: &LockArgs) -> Result<u8, Failure> {
     run_single_threaded(run_with_lock(args))
 }
 
 async fn run_with_lock(args: &LockArgs) -> Result<u8, Failure> {
     let mut signals =
         SignalQueue::listen().map_err(|error| Failure::failed(format!("can't install signal handlers: {error}")))?;
-    let node = Arc::new(HttpLocks::new(args.node.url.clone(), args.ttl));
+    let node = Arc::new(HttpLocks::new(args.node.url()?, args.ttl));
     let locks = Locks::new(node.clone(), SystemClock);
     let lock = locks.lock(args.name.as_bytes().to_vec()).ttl(args.ttl).wait(args.wait);
     let acquired = tokio::select! {

@@ -29,7 +29,7 @@ use tokio::{
 
 pub(super) use self::problems::problem_lines;
 use super::{Failure, client::NodeClient, print, run_single_threaded};
-use crate::cli::AdminArgs;
+use crate::cli::options::AdminArgs;
 
 const PATH: &str = "/v1/overview";
 
@@ -42,10 +42,10 @@ pub(super) const PLAIN_WIDTH: usize = 80;
 /// How many key presses may wait while the screen is drawn.
 const INPUT_QUEUE_LEN: usize = 16;
 
-#[derive(Args, Debug)]
+#[derive(Args)]
 pub(crate) struct TopArgs {
     #[command(flatten)]
-    pub(crate) admin: AdminArgs,
+    admin: AdminArgs,
     /// Prints one plain listing, even on a terminal.
     #[arg(long)]
     once: bool,
@@ -53,7 +53,7 @@ pub(crate) struct TopArgs {
 
 pub(crate) fn run(args: &TopArgs) -> Result<(), Failure> {
     run_single_threaded(async {
-        let client = NodeClient::for_admin(args.admin.url.clone());
+        let client = NodeClient::for_admin(args.admin.url()?);
         // Fail before the screen is taken over.
         let overview = client.get_json(PATH).await?;
         if args.once || !io::stdout().is_terminal() {

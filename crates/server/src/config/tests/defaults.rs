@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn group_defaults_match_the_core() {
-    let mut settings = Config::parse("", &[]).unwrap().groups["default"].settings();
+    let mut settings = Settings::parse("", &[]).unwrap().groups["default"].settings();
     let core = larder_core::GroupConfig::default();
     // Leave the eviction policy out of the comparison.
     settings.policy = core.policy;
@@ -18,7 +18,7 @@ fn defaults_match_the_reference() {
         text += &format!("{}.{key} = {default}\n", path.replace("NAME", "default"));
     }
     assert!(text.contains("groups.default.max_value = \"8MiB\"\n"), "{text}");
-    assert_eq!(Config::parse(&text, &[]), Config::parse("", &[]));
+    assert_eq!(Settings::parse(&text, &[]), Settings::parse("", &[]));
 }
 
 #[test]
@@ -30,7 +30,7 @@ fn reference_lists_every_key_and_has_a_valid_example() {
         assert!(text.contains(&format!("| `{key}` |")), "{key}");
     }
     let example = text.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
-    let parsed = Config::parse(example, &[]);
+    let parsed = Settings::parse(example, &[]);
     assert!(parsed.is_ok(), "{parsed:?} in:\n{example}");
 }
 
@@ -51,7 +51,7 @@ fn committed_docs_match_the_key_definitions() {
 #[test]
 fn loaded_values_expire_unless_the_ttl_is_never() {
     for (line, seconds) in [("", Some(300)), ("ttl = '1h'", Some(3_600)), ("ttl = 'never'", None)] {
-        let settings = crate::config::Settings::parse(&format!("[groups.g]\n{line}"), &[]).unwrap();
+        let settings = Settings::parse(&format!("[groups.g]\n{line}"), &[]).unwrap();
         assert_eq!(settings.groups["g"].settings().loaded_ttl().map(|ttl| ttl.as_secs()), seconds, "{line}");
     }
 }

@@ -50,19 +50,19 @@ fn negative_ttl_that_restates_its_default_is_a_live_change() {
     let [mut running, new] =
         ["", "negative_ttl = '5s'"].map(|line| Settings::parse(&format!("[groups.g]\n{line}"), &[]).unwrap());
     assert!(running.take_live(&new).iter().map(|it| (&*it.key, it.live)).eq([("groups.g.negative_ttl", true)]));
-    assert!(running.groups["g"].is_negative_ttl_set);
+    assert!(running.groups["g"].core_settings(false).is_negative_ttl_set);
     assert_eq!(Settings::parse(&new.effective_toml(), &[]), Ok(running));
 }
 
 #[test]
-fn reload_reports_each_key_once_and_in_a_fixed_order() {
+fn reload_reports_each_key_once_and_in_the_order_of_their_definitions() {
     let origin = "groups.a.origin = { kind = 'http', url = 'http://x/{key}'";
     let mut running = Settings::parse(&format!("{origin} }}\n[groups.b]"), &[]).unwrap();
     let new = "console.mask_keys = true\nsecurity = { open_metrics = true, insecure = true }\nredis.prefixes = ['a']\n\
                cluster = { dns_server = '127.0.0.1:53', name = 'c' }\nnode = { access_log = true, zone = 'z' }";
     let new = format!("{new}\n{origin}, read_back = false }}\ngroups.b.negative_ttl = '1s'");
     let differences = running.take_live(&Settings::parse(&new, &[]).unwrap());
-    let expected = "node.zone cluster.name security.insecure groups.b.negative_ttl groups.a.origin node.access_log \
-                    cluster.dns_server redis.prefixes security.open_metrics console.mask_keys";
+    let expected = "node.zone node.access_log cluster.name cluster.dns_server security.insecure security.open_metrics \
+                    groups.a.origin groups.b.negative_ttl console.mask_keys redis.prefixes";
     assert_eq!(Vec::from_iter(differences.into_iter().map(|it| it.key)).join(" "), expected);
 }

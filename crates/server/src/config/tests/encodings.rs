@@ -28,10 +28,10 @@ headers = { accept = "text/plain" }
 "#;
 
 /// Writes `bytes` to a file and loads it as a configuration.
-fn load(bytes: &[u8]) -> Result<Config, ValidationErrors> {
+fn load(bytes: &[u8]) -> Result<Settings, ValidationErrors> {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(file.path(), bytes).unwrap();
-    Config::load(Some(file.path()), &[])
+    load_file(file.path())
 }
 
 fn utf16(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
@@ -115,7 +115,7 @@ fn secret_file_may_use_any_supported_encoding() {
     let with_bom = "\u{feff}hünter2\r\n";
     for bytes in [with_bom.into(), utf16(with_bom, u16::to_le_bytes), "hünter2\n".into()] {
         fs::write(file.path(), bytes).unwrap();
-        assert_eq!(Config::parse(&text, &[]).unwrap().cluster.etcd_password.reveal(), "hünter2");
+        assert_eq!(Settings::parse(&text, &[]).unwrap().cluster.etcd_password.reveal(), "hünter2");
     }
     fs::write(file.path(), b"h\xfcnter2").unwrap();
     let found = error_text(&text);
@@ -127,7 +127,7 @@ fn tilde_in_paths_expands_to_home() {
     let home = env::home_dir().unwrap();
     let config =
         "node.data_dir = '~/larder'\n[groups.a.origin]\nkind = 'sqlite'\nurl = 'sqlite:~/users.db'\nselect = '$1'";
-    let config = Config::parse(config, &[]).unwrap();
+    let config = Settings::parse(config, &[]).unwrap();
     assert_eq!(config.node.data_dir, Some(home.join("larder")));
     let OriginConfig::Sqlite(sqlite) = &config.groups["a"].origin else { panic!("not sqlite") };
     assert_eq!(Path::new(&sqlite.database()), home.join("users.db"));

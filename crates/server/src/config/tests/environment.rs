@@ -24,7 +24,7 @@ fn assert_same(text: &str, variables: &[&'static str], flags: &[&str]) {
 fn flags_beat_variables_which_beat_the_file() {
     let text = "[node]\nname = 'file'\nzone = 'file'\nworkers = 1";
     let variables = ["LARDER_NODE_NAME=variable", "LARDER_NODE_ZONE=variable", "LARDER_NODE_WORKERS="];
-    let node = parse(text, &variables, &["node.name=flag"]).unwrap().node.frozen;
+    let node = parse(text, &variables, &["node.name=flag"]).unwrap().node;
     assert_eq!((node.name.as_deref(), &*node.zone, node.workers), (Some("flag"), "variable", 1));
 }
 

@@ -417,7 +417,7 @@ fn every_error_is_reported_with_its_key_and_line() {
 #[test]
 fn errors_in_different_tables_are_found_in_one_pass() {
     let text = "[node]\nlisten = '0.0.0.0:1'\nworkers = -1\n[groups.a]\nttl = 1\n[groups.b]\nsoft_timeout = '1h'\n[groups.c.origin]\nkind = 'http'";
-    let errors = Config::parse(text, &[]).unwrap_err();
+    let errors = Settings::parse(text, &[]).unwrap_err();
     let keys: Vec<&str> = errors.iter().map(|error| error.key.as_str()).collect();
     // The missing URL makes one group invalid, but the listener rule is still checked.
     assert_eq!(keys, ["node.listen", "node.workers", "groups.a.ttl", "groups.b.soft_timeout", "groups.c.origin.url"]);
@@ -439,27 +439,27 @@ fn member_and_group_counts_are_limited() {
 fn undecodable_oversized_or_missing_file_is_an_error() {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(file.path(), b"[node]\nname = \"\xff\"").unwrap();
-    let errors = Config::load(Some(file.path()), &[]).unwrap_err();
+    let errors = load_file(file.path()).unwrap_err();
     assert_eq!(
         errors.to_string(),
         "line 2: this is not TOML: expected UTF-8 text, but found the byte 0xFF: save the file as UTF-8"
     );
     fs::write(file.path(), "#".repeat(FILE_BYTES_MAX as usize + 1)).unwrap();
-    let errors = Config::load(Some(file.path()), &[]).unwrap_err();
+    let errors = load_file(file.path()).unwrap_err();
     assert_eq!(errors.to_string(), "the file is too long: the limit is 4194304 bytes");
-    let errors = Config::load(Some(&file.path().join("x")), &[]).unwrap_err();
+    let errors = load_file(&file.path().join("x")).unwrap_err();
     assert!(errors.to_string().starts_with("the file can't be read: "), "{errors}");
 }
 
 #[test]
 fn error_list_is_bounded() {
     let text: String = (0..10_000).map(|index| format!("x{index} = 1\n")).collect();
-    assert_eq!(Config::parse(&text, &[]).unwrap_err().len(), ERRORS_MAX);
-    assert!(Config::parse(&"[".repeat(100_000), &[]).is_err());
-    assert!(Config::parse(&format!("a = {}", "[".repeat(100_000)), &[]).is_err());
-    assert!(Config::parse(&format!("a{} = 1", ".a".repeat(50_000)), &[]).is_err());
-    assert!(Config::parse(&format!("{{ a{} = ", ".a".repeat(78)).repeat(20)[2..], &[]).is_err());
-    assert!(Config::parse("", &overrides(&[&format!("a{}=1", ".a".repeat(50_000))])).is_err());
+    assert_eq!(Settings::parse(&text, &[]).unwrap_err().len(), ERRORS_MAX);
+    assert!(Settings::parse(&"[".repeat(100_000), &[]).is_err());
+    assert!(Settings::parse(&format!("a = {}", "[".repeat(100_000)), &[]).is_err());
+    assert!(Settings::parse(&format!("a{} = 1", ".a".repeat(50_000)), &[]).is_err());
+    assert!(Settings::parse(&format!("{{ a{} = ", ".a".repeat(78)).repeat(20)[2..], &[]).is_err());
+    assert!(Settings::parse("", &overrides(&[&format!("a{}=1", ".a".repeat(50_000))])).is_err());
 }
 
 /// Generates almost-valid configurations, which exercise the code beyond the TOML parser.
@@ -508,7 +508,7 @@ proptest! {
         let flags: Vec<Override> = flag.parse().into_iter().collect();
         for text in [&text, &near] {
             for flags in [&[], flags.as_slice()] {
-                if let Err(errors) = Config::parse(text, flags) {
+                if let Err(errors) = Settings::parse(text, flags) {
                     prop_assert!(!errors.is_empty());
                     let lines = text.matches('\n').count() + 1;
                     let within = |place| !matches!(place, Location::Line(line) if line == 0 || line > lines);
@@ -516,5 +516,16 @@ proptest! {
                 }
             }
         }
+    }
+}
+
+#[test]
+fn origin_keys_are_checked_together() {
+    for line in
+        ["keep_headers = ['set-cookie']", "not_found_statuses = [304]", "redirect_hosts = ['cdn']", "format = 'row'"]
+    {
+        let errors =
+            error_text(&format!("[groups.g.origin]\nkind = 'http'\nurl = 'http://127.0.0.1/{{+key}}'\n{line}"));
+        assert!(errors.contains(line.split(' ').next().unwrap()), "{errors}");
     }
 }

@@ -11,7 +11,7 @@ fn a_flag_overrides_the_file() {
         "groups.users.ttl_jitter=0",
         "groups.new.capacity=\"1MiB\"",
     ]);
-    let config = Config::parse(text, &flags).unwrap();
+    let config = Settings::parse(text, &flags).unwrap();
     assert_eq!(config.node.workers, 2);
     assert_eq!(config.groups["users"].settings().ttl, Some(Duration::from_secs(300)));
     assert!(config.groups["users"].ttl_jitter.abs() < f64::EPSILON);
@@ -20,7 +20,7 @@ fn a_flag_overrides_the_file() {
 
 #[test]
 fn last_flag_wins_and_strings_may_look_like_numbers() {
-    let config = Config::parse("", &overrides(&["node.name=a", "node.name=7", "node.zone=true"])).unwrap();
+    let config = Settings::parse("", &overrides(&["node.name=a", "node.name=7", "node.zone=true"])).unwrap();
     assert_eq!((config.node.name.as_deref(), config.node.zone.as_str()), (Some("7"), "true"));
 }
 
@@ -32,7 +32,7 @@ fn flag_accepts_arrays_and_tables() {
         "cluster.members=['a=x:1', 'b=x:2']",
         "groups.users={ ttl = '1s', origin = { kind = 'directory', path = '.' } }",
     ]);
-    let config = Config::parse("", &flags).unwrap();
+    let config = Settings::parse("", &flags).unwrap();
     assert_eq!(config.cluster.members[1], MemberConfig { name: "b".into(), address: "x:2".into() });
     assert_eq!(config.groups["users"].origin, OriginConfig::Directory(DirectoryOriginConfig { path: ".".into() }));
 }
@@ -58,7 +58,7 @@ fn error_in_a_flag_names_the_flag() {
         ),
     ];
     for (flag, expected) in cases {
-        let errors = Config::parse("", &overrides(&[flag])).unwrap_err();
+        let errors = Settings::parse("", &overrides(&[flag])).unwrap_err();
         assert_eq!(errors.to_string(), expected, "{flag}");
         assert!(errors.are_all_in_flags());
     }

@@ -15,11 +15,16 @@ use std::time::Duration;
 
 use larder_core::Ring;
 
-use super::*;
+use super::{error::ERRORS_MAX, origin::DirectoryOriginConfig, *};
 
 /// Returns the errors in `text`, one per line.
 fn error_text(text: &str) -> String {
-    Config::parse(text, &[]).unwrap_err().to_string()
+    Settings::parse(text, &[]).unwrap_err().to_string()
+}
+
+/// Reads a file, without the variables of this process.
+fn load_file(path: &Path) -> Result<Settings, ValidationErrors> {
+    Settings::parse_from(Some(path), &read_file(path)?, &[], &[])
 }
 
 fn overrides(pairs: &[&str]) -> Vec<Override> {
@@ -28,7 +33,7 @@ fn overrides(pairs: &[&str]) -> Vec<Override> {
 
 #[test]
 fn an_empty_configuration_is_one_group_without_an_origin() {
-    let config = Config::parse("", &[]).unwrap();
+    let config = Settings::parse("", &[]).unwrap();
     assert_eq!(config.groups.keys().collect::<Vec<_>>(), ["default"]);
     let group = &config.groups["default"];
     assert_eq!(group.origin, OriginConfig::None);
@@ -36,18 +41,18 @@ fn an_empty_configuration_is_one_group_without_an_origin() {
     assert_eq!((group.ttl, group.hot_lease), (None, Duration::from_secs(1)));
     assert_eq!(config.node.peer.to_string(), "127.0.0.1:5274");
     assert_eq!((config.cluster.discovery, config.cluster.ring), (Discovery::None, Ring::Slots));
-    assert_eq!(config, Config::parse("[node]\n[groups]", &[]).unwrap());
+    assert_eq!(config, Settings::parse("[node]\n[groups]", &[]).unwrap());
 }
 
 #[test]
 fn configured_group_replaces_the_default_group() {
-    let config = Config::parse("[groups.users]", &[]).unwrap();
+    let config = Settings::parse("[groups.users]", &[]).unwrap();
     assert_eq!(config.groups.keys().collect::<Vec<_>>(), ["users"]);
 }
 
 #[test]
 fn members_are_allowed_when_discovery_is_none() {
-    let config = Config::parse("[cluster]\ndiscovery = 'none'\nmembers = ['a=x:1']", &[]).unwrap();
+    let config = Settings::parse("[cluster]\ndiscovery = 'none'\nmembers = ['a=x:1']", &[]).unwrap();
     assert_eq!(config.cluster.members.len(), 1);
 }
 
@@ -56,7 +61,7 @@ fn non_loopback_gossip_is_allowed_with_key_or_insecure() {
     let key = "gossip_key = 'AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8='";
     let gossip = "[cluster]\ndiscovery = 'gossip'\ngossip = '10.0.0.1:0'\nseeds = ['web1:5275', '[::1]:5275']";
     for rest in [key, "[security]\ninsecure = true"] {
-        let config = Config::parse(&format!("{gossip}\n{rest}"), &[]).unwrap();
+        let config = Settings::parse(&format!("{gossip}\n{rest}"), &[]).unwrap();
         assert_eq!(config.cluster.seeds, ["web1:5275", "[::1]:5275"]);
         assert!(!format!("{config:?}").contains("AAEC"), "the key should be redacted");
     }
@@ -72,7 +77,7 @@ fn locks_key_selects_the_backend() {
         ("locks = 'redis'\nredis = 'rediss://me:hunter2@x:1/2'", LockBackend::Redis),
         ("locks = 'redis'\nredis = 'env:PATH'", LockBackend::Redis),
     ] {
-        let parsed = Config::parse(&format!("[cluster]\n{settings}"), &[]);
+        let parsed = Settings::parse(&format!("[cluster]\n{settings}"), &[]);
         if settings.contains("env:") {
             let errors = parsed.unwrap_err().to_string();
             assert!(
@@ -90,16 +95,16 @@ fn locks_key_selects_the_backend() {
 #[test]
 fn insecure_allows_public_listeners_and_port_0_can_be_shared() {
     let text = "[node]\nlisten = '0.0.0.0:0'\npeer = '127.0.0.1:0'\nadmin = 'localhost:0'\n[security]\ninsecure = true";
-    let config = Config::parse(text, &[]).unwrap();
+    let config = Settings::parse(text, &[]).unwrap();
     assert_eq!(config.node.admin.to_string(), "127.0.0.1:0");
     assert_eq!(config.node.listen.to_string(), "0.0.0.0:0");
-    assert!(Config::parse("node.listen = '[::ffff:127.0.0.1]:1'", &[]).is_ok());
+    assert!(Settings::parse("node.listen = '[::ffff:127.0.0.1]:1'", &[]).is_ok());
 }
 
 #[test]
 fn origin_flag_configures_the_default_group() {
     let origin =
-        |url: &str| Config::parse("", &[Override::origin(url).unwrap()]).unwrap().groups["default"].origin.clone();
+        |url: &str| Settings::parse("", &[Override::origin(url).unwrap()]).unwrap().groups["default"].origin.clone();
     let OriginConfig::Http(http) = origin("http://x:9000/users/{key}?a='b'") else { panic!("not http") };
     assert_eq!(http.url.reveal(), "http://x:9000/users/{key}?a='b'");
     let OriginConfig::Sqlite(sqlite) =
@@ -126,7 +131,7 @@ fn origin_flag_configures_the_default_group() {
     for url in ["", "users", "s3://b/{key}", "sqlite:x.db", "postgres:x", "postgres://db/users"] {
         assert!(Override::origin(url).is_err(), "{url}");
     }
-    let found = Config::parse("", &[Override::origin("http://x/users").unwrap()]).unwrap_err().to_string();
+    let found = Settings::parse("", &[Override::origin("http://x/users").unwrap()]).unwrap_err().to_string();
     assert!(found.starts_with("--origin: groups.default.origin.url: expected an http://"), "{found}");
 }
 
@@ -134,7 +139,7 @@ fn origin_flag_configures_the_default_group() {
 fn data_dir_is_used_only_when_state_must_be_durable() {
     let data_dir = |text: &str| {
         let origin = "origin = { kind = 'directory', path = '.' }";
-        Config::parse(&format!("{text}\n{origin}"), &[]).unwrap().data_dir()
+        Settings::parse(&format!("{text}\n{origin}"), &[]).unwrap().data_dir()
     };
     assert_eq!(data_dir("[groups.a]\nwrite = 'behind'"), Some("larder-data".into()));
     assert_eq!(data_dir("node.data_dir = 'x'\n[groups.a]\nwrite = 'behind'"), Some("x".into()));
@@ -148,12 +153,12 @@ fn data_dir_is_used_only_when_state_must_be_durable() {
 
 #[test]
 fn default_name_is_host_name_and_peer_port() {
-    let config = Config::parse("", &[]).unwrap();
+    let config = Settings::parse("", &[]).unwrap();
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     assert_eq!(config.node.name(1234), format!("{host}-1234"));
     assert_eq!(config.node.advertised("[::1]:5".parse().unwrap()), "[::1]:5");
     assert_eq!(config.node.advertised("0.0.0.0:5".parse().unwrap()), format!("{host}:5"));
-    let config = Config::parse("node.advertise = 'fe80::1'", &[]).unwrap();
+    let config = Settings::parse("node.advertise = 'fe80::1'", &[]).unwrap();
     assert_eq!(config.node.advertised("0.0.0.0:5".parse().unwrap()), "[fe80::1]:5");
 }
 
@@ -168,6 +173,6 @@ fn clusters_on_one_machine_may_stay_on_loopback() {
         discoveries.iter().flat_map(|discovery| ["", "advertise = '127.0.0.1'"].map(|it| (discovery, it)))
     {
         let config = format!("[node]\nname = 'a'\n{advertise}\n[cluster]\n{discovery}");
-        assert!(Config::parse(&config, &[]).is_ok(), "{config}");
+        assert!(Settings::parse(&config, &[]).is_ok(), "{config}");
     }
 }

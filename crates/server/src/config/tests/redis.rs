@@ -58,5 +58,4 @@ fn each_mistake_in_the_redis_table_is_reported_once() {
         error_text("redis.listen = '0.0.0.0:6379'").contains("redis.listen: 0.0.0.0:6379 is not a loopback address")
     );
     assert!(error_text("redis.cluster_listen = '0.0.0.0:6380'").contains("0.0.0.0:6380 is not a loopback address"));
-    assert!(error_text("redis.listen = '127.0.0.1:6379'").contains("a Config can't hold [redis]"));
 }

@@ -7,16 +7,16 @@ fn file_reference_is_read_without_trailing_newline() {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(file.path(), "7\r\n").unwrap();
     let path = file.path().display();
-    let config = Config::parse(&format!("node.workers = 'file:{path}'\nnode.zone = 'file:{path}'"), &[]).unwrap();
+    let config = Settings::parse(&format!("node.workers = 'file:{path}'\nnode.zone = 'file:{path}'"), &[]).unwrap();
     assert_eq!((config.node.workers, config.node.zone.as_str()), (7, "7"));
 
     for text in ["7\n", "7"] {
         fs::write(file.path(), text).unwrap();
-        assert_eq!(Config::parse(&format!("node.zone = 'file:{path}'"), &[]).unwrap().node.zone, "7");
+        assert_eq!(Settings::parse(&format!("node.zone = 'file:{path}'"), &[]).unwrap().node.zone, "7");
     }
     fs::write(file.path(), "['b=x:1', 'a=x:2']\n").unwrap();
     let text = format!("node.name = 'a'\n[cluster]\ndiscovery = 'static'\nmembers = 'file:{path}'");
-    assert_eq!(Config::parse(&text, &[]).unwrap().cluster.members[1].address, "x:2");
+    assert_eq!(Settings::parse(&text, &[]).unwrap().cluster.members[1].address, "x:2");
 
     fs::write(file.path(), "7".repeat(70_000)).unwrap();
     let expected = format!("line 1: node.zone: the file {path:?} is too long: the limit is 65536 bytes");
@@ -29,7 +29,7 @@ fn sqlite_uri_is_not_treated_as_a_file_reference() {
     let path = |name: &str| dir.path().join(name).display().to_string();
     let url = |url: &str| {
         let text = format!("[groups.a.origin]\nkind = 'sqlite'\nselect = 'SELECT $1'\nurl = '{url}'");
-        let OriginConfig::Sqlite(origin) = Config::parse(&text, &[]).unwrap().groups["a"].origin.clone() else {
+        let OriginConfig::Sqlite(origin) = Settings::parse(&text, &[]).unwrap().groups["a"].origin.clone() else {
             panic!("not sqlite")
         };
         origin.url
@@ -79,7 +79,7 @@ fn errors_never_quote_a_referenced_file() {
 fn the_password_of_an_origin_is_not_shown() {
     let origin =
         |url: &str| format!("[groups.a.origin]\nkind = 'http'\nurl = '{url}'\nheaders = {{ token = 'hunter2' }}");
-    let config = Config::parse(&origin("http://me:hunter2@x/{key}"), &[]).unwrap();
+    let config = Settings::parse(&origin("http://me:hunter2@x/{key}"), &[]).unwrap();
     assert!(!format!("{config:?}").contains("hunter2"));
     assert!(!error_text(&origin("http://me:hunter2@x/")).contains("hunter2"));
 }
@@ -112,7 +112,7 @@ fn the_password_of_a_database_is_not_shown() {
                 if kind == "redis" { "" } else { "select = '$1'" }
             )
         };
-        let config = Config::parse(&origin(url), &[]).unwrap();
+        let config = Settings::parse(&origin(url), &[]).unwrap();
         assert!(!format!("{config:?}").contains("hunter2"));
         assert!(!error_text(&origin("ftp://hunter2")).contains("hunter2"));
         assert!(!Override::origin("ftp://me:hunter2@x").unwrap_err().contains("hunter2"));

@@ -33,15 +33,8 @@ fn public_configuration_is_named_only_if_an_origin_in_it_has_a_secret() {
         (&sqlite, false),
     ] {
         std::fs::write(&file, format!("[groups.a.origin]\n{origin}")).unwrap();
-        let warnings = Settings::load(Some(file.path()), &[]).unwrap().security_warnings();
+        let warnings = load_file(file.path()).unwrap().security_warnings();
         assert_eq!(warnings.iter().any(|warning| warning.contains("chmod o-r")), is_named, "{origin}");
-    }
-}
-
-#[test]
-fn config_without_security_refuses_to_drop_certificates_or_tokens() {
-    for text in [FILES, TOKEN] {
-        assert!(Config::parse(text, &[]).unwrap_err().to_string().contains("DaemonConfig"));
     }
 }
 

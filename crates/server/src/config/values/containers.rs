@@ -105,7 +105,7 @@ impl<S: Section> Describe for Nested<S> {
     }
 
     fn tables(&self) -> Vec<SubTable> {
-        vec![SubTable { suffix: "", variant: None, about: S::ABOUT, keys: S::keys() }]
+        vec![SubTable { suffix: "", variant: None, about: S::ABOUT, keys: S::KEYS }]
     }
 }
 
@@ -125,7 +125,7 @@ impl<S: Section> ValueKind for Nested<S> {
     }
 
     fn show(&self, value: &Value) -> toml::Value {
-        show_table(&S::keys(), value).into()
+        show_table(S::KEYS, value).into()
     }
 }
 

@@ -129,11 +129,11 @@ pub(crate) fn is_host_and_port(text: &str) -> bool {
 
 /// A member of a static cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct MemberConfig {
+pub(crate) struct MemberConfig {
     /// The member's name, unique in the cluster.
-    pub name: String,
+    pub(crate) name: String,
     /// The member's address as configured: `host:port`, or a URL with `ring = "groupcache"`.
-    pub address: String,
+    pub(crate) address: String,
 }
 
 /// Parses a member written as `name=address`.
@@ -161,26 +161,12 @@ impl Scalar for MemberEntry {
 }
 
 /// The shared secret for gossip, or several while one replaces another. Redacted in `Debug` output.
-///
-/// # Examples
-///
-/// ```
-/// use larder_server::config::Config;
-///
-/// let key = "cluster.gossip_key='AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8='".parse().unwrap();
-/// let config = Config::parse("", &[key])?;
-/// let key = config.cluster.gossip_key.unwrap();
-/// assert_eq!(format!("{key:?}"), "GossipKey(…)");
-/// assert_eq!(key.reveal()[..3], [0, 1, 2]);
-/// # Ok::<(), larder_server::config::ValidationErrors>(())
-/// ```
 #[derive(Clone, PartialEq, Eq)]
-pub struct GossipKey(Vec<Option<[u8; KEY_LEN]>>);
+pub(crate) struct GossipKey(Vec<Option<[u8; KEY_LEN]>>);
 
 impl GossipKey {
     /// Returns the raw bytes of the first key.
-    #[must_use]
-    pub fn reveal(&self) -> [u8; KEY_LEN] {
+    pub(crate) fn reveal(&self) -> [u8; KEY_LEN] {
         // The parser accepts no list without a key.
         self.0.iter().flatten().next().copied().unwrap_or_default()
     }

@@ -43,7 +43,7 @@ pub(crate) struct SubTable {
     /// The origin kind, which distinguishes tables that share a path.
     pub(crate) variant: Option<&'static str>,
     pub(crate) about: &'static [&'static str],
-    pub(crate) keys: Vec<Key>,
+    pub(crate) keys: &'static [Key],
 }
 
 /// The type of a configuration value, with its parser.

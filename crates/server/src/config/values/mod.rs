@@ -6,5 +6,6 @@ pub(super) mod indirect;
 pub(super) mod kind;
 mod origin_flag;
 pub(super) mod path;
+pub(super) mod secret;
 pub(super) mod ttl;
 pub(super) mod units;

@@ -16,7 +16,7 @@ impl Override {
     /// # Errors
     ///
     /// Fails with a message that lists the supported forms.
-    pub fn origin(url: &str) -> Result<Self, String> {
+    pub(crate) fn origin(url: &str) -> Result<Self, String> {
         let quoted = |text: &str| toml::Value::from(text).to_string();
         let table = if url.starts_with("http://") || url.starts_with("https://") {
             format!("{{ kind = \"http\", url = {} }}", quoted(url))

@@ -7,7 +7,7 @@ use crate::config::document::Value;
 
 /// How long a group's values are fresh.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Ttl {
+pub(crate) enum Ttl {
     /// For this long.
     After(Duration),
     /// Until they are evicted or invalidated.

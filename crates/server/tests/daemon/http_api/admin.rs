@@ -10,25 +10,25 @@ use larder::{Member, Node, SystemClock, cluster::Static};
 use larder_core::{Clock, GroupConfig, group::Consistency};
 use larder_server::{
     commands::Failure,
-    config::Config,
+    config::Settings,
     http::{Api, ApiConfig, HttpLimits, Operations},
-    reload::Reload,
 };
+use larder_testkit::daemon::FREE_PORTS;
 use tokio::sync::watch;
 
-use crate::http_api::{
-    api::TestNode,
-    client::{RawResponse, Server},
+use crate::{
+    http_api::{
+        api::TestNode,
+        client::{RawResponse, Server},
+    },
+    support::in_process::daemon_from,
 };
 
-/// Returns the admin operations of a node with an empty configuration.
-fn operations(api: &Api, draining: &watch::Sender<bool>) -> Operations {
-    let config = Config::parse("", &[]).unwrap();
-    Operations { draining: draining.clone(), reload: Reload::new(config, None, api.clone()), journal: None }
-}
-
-fn serve_admin(api: &Api, draining: &watch::Sender<bool>) -> Server {
-    Server::with_handler(api.admin(operations(api, draining)), HttpLimits::default())
+/// Serves the admin API of `api`, which is not reloaded.
+async fn serve_admin(api: &Api, draining: &watch::Sender<bool>) -> Server {
+    let reload = daemon_from(FREE_PORTS).await.reload();
+    let operations = Operations { draining: draining.clone(), reload, journal: None };
+    Server::with_handler(api.admin(operations), HttpLimits::default())
 }
 
 async fn post(admin: &Server, path: &str) -> RawResponse {
@@ -38,7 +38,7 @@ async fn post(admin: &Server, path: &str) -> RawResponse {
 #[tokio::test(start_paused = true)]
 async fn a_serving_member_is_healthy_and_ready_until_it_drains() {
     let daemon = TestNode::start().await;
-    let admin = serve_admin(&daemon.api, &daemon.draining);
+    let admin = serve_admin(&daemon.api, &daemon.draining).await;
     for path in ["/healthz", "/readyz"] {
         assert_eq!(admin.get(path).await.status, 200, "{path}");
     }
@@ -61,21 +61,22 @@ async fn node_missing_from_the_member_list_is_not_ready() {
         max_ages: Default::default(),
         draining: watched,
     });
-    let admin = serve_admin(&api, &draining);
+    let admin = serve_admin(&api, &draining).await;
     assert_eq!(admin.get("/healthz").await.status, 200);
     assert_eq!(admin.get("/readyz").await.status, 503);
 }
 
 #[tokio::test]
 async fn reload_reports_each_changed_key_and_rejects_invalid_files() {
-    let daemon = TestNode::start().await;
-    let Operations { draining, reload, journal } = operations(&daemon.api, &daemon.draining);
-    let texts = Mutex::new(vec!["node.zone = 'b'\ngroups.default.ttl = '5m'", "[groups.x]", "node.zone = 1"]);
-    let reload = reload.reading(move || {
+    let edited = format!("{FREE_PORTS}zone = 'b'\n[groups.default]\nttl = '5m'");
+    let texts = Mutex::new(vec![edited, format!("{FREE_PORTS}[groups.x]"), "node.zone = 1".to_owned()]);
+    let daemon = daemon_from(FREE_PORTS).await.reloading_from(move || {
         let text = texts.lock().unwrap().remove(0);
-        Config::parse(text, &[]).map_err(|errors| Failure::invalid_config(None, &errors))
+        Settings::parse(&text, &[]).map_err(|errors| Failure::invalid_config(None, &errors))
     });
-    let admin = Server::with_handler(daemon.api.admin(Operations { draining, reload, journal }), HttpLimits::default());
+    let node = TestNode::start().await;
+    let operations = Operations { draining: node.draining.clone(), reload: daemon.reload(), journal: None };
+    let admin = Server::with_handler(node.api.admin(operations), HttpLimits::default());
     let first = post(&admin, "/v1/reload").await;
     assert_eq!((first.status, first.header("content-type")), (200, "application/json"));
     assert_eq!(first.text(), r#"{"changed":["groups.default.ttl"],"needs_restart":["node.zone"]}"#);
@@ -101,7 +102,7 @@ async fn metrics_reflect_the_requests_served() {
     }
     daemon.request("PUT", "/v1/groups/plain/keys/k", "", "x").await;
     daemon.request("DELETE", "/v1/groups/plain/keys/k", "", "").await;
-    let admin = serve_admin(&daemon.api, &daemon.draining);
+    let admin = serve_admin(&daemon.api, &daemon.draining).await;
     let response = admin.get("/metrics").await;
     assert!(response.header("content-type").starts_with("application/openmetrics-text; version=1.0.0"));
     assert!(response.text().ends_with("# EOF\n"));
@@ -149,7 +150,7 @@ async fn metrics(admin: &Server, accept: &str) -> RawResponse {
 async fn metrics_format_follows_the_accept_header() {
     let daemon = TestNode::start().await;
     daemon.get("/v1/groups/users/keys/1").await;
-    let admin = serve_admin(&daemon.api, &daemon.draining);
+    let admin = serve_admin(&daemon.api, &daemon.draining).await;
     for accept in ["*/*", "text/html,*/*;q=0.8", PROMETHEUS_ACCEPTS] {
         let response = metrics(&admin, accept).await;
         assert!(response.header("content-type").starts_with("application/openmetrics-text; version=1.0.0"), "{accept}");
@@ -177,7 +178,7 @@ const PROMETHEUS_ACCEPTS: &str = "application/openmetrics-text;version=1.0.0,app
 async fn promtool_finds_nothing_wrong_with_the_metrics() {
     let daemon = TestNode::start().await;
     daemon.get("/v1/groups/users/keys/1").await;
-    let admin = serve_admin(&daemon.api, &daemon.draining);
+    let admin = serve_admin(&daemon.api, &daemon.draining).await;
     let text = metrics(&admin, "text/plain").await;
     let mut promtool = Command::new("promtool")
         .args(["check", "metrics"])
@@ -196,7 +197,7 @@ async fn promtool_finds_nothing_wrong_with_the_metrics() {
 #[tokio::test(start_paused = true)]
 async fn process_metrics_are_exported() {
     let daemon = TestNode::start().await;
-    let admin = serve_admin(&daemon.api, &daemon.draining);
+    let admin = serve_admin(&daemon.api, &daemon.draining).await;
     let response = metrics(&admin, "text/plain").await;
     let samples = samples(response.text());
     let sample = |name: &str| samples.iter().find(|sample| sample.0 == name).unwrap_or_else(|| panic!("no {name}")).1;
@@ -217,7 +218,7 @@ async fn node_with_a_strong_group_is_not_ready_without_a_proof() {
     let daemon = TestNode::start().await;
     let config = GroupConfig { consistency: Consistency::Strong, ..GroupConfig::default() };
     daemon.node.core().open_group("strong", config, None).unwrap();
-    let admin = serve_admin(&daemon.api, &daemon.draining);
+    let admin = serve_admin(&daemon.api, &daemon.draining).await;
     let ready = admin.get("/readyz").await;
     assert_eq!((ready.status, &*ready.problem()), (503, "no-authority"));
 }

@@ -1,33 +1,33 @@
 //! Fully assembled in-process daemons that communicate over gRPC.
 
-use std::time::Duration;
+use std::{future::pending, time::Duration};
 
 use larder::core::{peer::Condition, stats::Protocol};
 use larder_server::{
-    assemble::{Listeners, assemble},
-    config::{Config, Discovery, MemberConfig},
+    assemble::{Listeners, build_daemon},
+    config::Settings,
 };
+use larder_testkit::daemon::FREE_PORTS;
 use tokio::{sync::oneshot, task::JoinHandle};
 
 #[tokio::test]
 async fn assembled_daemons_serve_each_other_over_grpc_and_stop() {
-    let text = "[node]\ntransport = 'grpc'\nlisten = '127.0.0.1:0'\npeer = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\n[groups.plain]";
-    let mut config = Config::parse(text, &[]).unwrap();
+    let ports = Settings::parse(FREE_PORTS, &[]).unwrap();
     let (mut listeners, mut members) = (Vec::new(), Vec::new());
     for name in ["a", "b"] {
-        let bound = Listeners::bind(&config).await.unwrap();
-        let address = bound.addresses().unwrap().peers.expect("a listener for peers").to_string();
-        members.push(MemberConfig { name: name.into(), address });
+        let bound = Listeners::open(&ports).await.unwrap();
+        let address = bound.addresses().unwrap().peers.expect("a listener for peers");
+        members.push(format!("{name}={address}"));
         listeners.push(bound);
     }
-    config.cluster.discovery = Discovery::Static;
-    config.cluster.members = members;
     let mut groups = Vec::new();
     let mut running: Vec<(oneshot::Sender<()>, JoinHandle<usize>)> = Vec::new();
     for (name, listeners) in ["a", "b"].into_iter().zip(listeners) {
-        config.node.name = Some(name.into());
-        let same = config.clone();
-        let daemon = assemble(&config, listeners, true, move || Ok(same.clone())).await.unwrap();
+        let text = format!(
+            "{FREE_PORTS}name = '{name}'\n[cluster]\ndiscovery = 'static'\nmembers = {members:?}\n[groups.plain]"
+        );
+        let config = Settings::parse(&text, &[]).unwrap();
+        let daemon = build_daemon(&config, listeners, true, |loader| loader, pending()).await.unwrap().unwrap();
         groups.push(daemon.node().core().group("plain").unwrap());
         let (stop, stopped) = oneshot::channel();
         let shutdown = async { drop(stopped.await) };

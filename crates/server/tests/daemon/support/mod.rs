@@ -4,6 +4,7 @@ pub(super) mod balancer;
 pub(super) mod checker;
 pub(super) mod concurrent_gets;
 pub(super) mod gossip_relays;
+pub(super) mod in_process;
 pub(super) mod malformed_requests;
 pub(super) mod raw_response;
 pub(super) mod redis_client;

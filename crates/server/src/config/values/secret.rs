@@ -1,0 +1,51 @@
+//! [`Secret`]: a password or a token, which is kept out of logs.
+
+use std::fmt;
+
+use super::kind::{Describe, Scalar, ValueError};
+use crate::config::document::Value;
+
+/// A string that is redacted in `Debug` output.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct Secret(String);
+
+impl Secret {
+    /// Wraps `text` as a secret.
+    pub(crate) fn new(text: impl Into<String>) -> Self {
+        Self(text.into())
+    }
+
+    /// Returns the secret in plain text.
+    pub(crate) fn reveal(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret(…)")
+    }
+}
+
+/// Parses any string, such as a password, into a [`Secret`].
+pub(crate) struct SecretText;
+
+impl Describe for SecretText {
+    fn expected(&self) -> String {
+        "text".to_owned()
+    }
+}
+
+impl Scalar for SecretText {
+    type Value = Secret;
+
+    fn parse(&self, value: &Value) -> Result<Secret, ValueError> {
+        match value {
+            Value::Text(text) => Ok(Secret::new(text)),
+            Value::Integer(_) | Value::Float(_) => {
+                Err(ValueError::Custom("expected text: put it in quotation marks".into()))
+            }
+            _ => Err(ValueError::Unexpected),
+        }
+    }
+}
