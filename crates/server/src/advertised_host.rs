@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
 use crate::{
     commands::Failure,
-    config::{Discovery, Settings},
+    config::{DiscoveryKind, Settings},
 };
 
 /// Rejects a `node.advertise` host name at which peers could not reach this node. May block on DNS.
@@ -24,15 +24,15 @@ pub(crate) fn check(config: &Settings) -> Result<(), Failure> {
 fn check_with_resolver(resolve: impl Fn(&str) -> Vec<IpAddr>, config: &Settings) -> Result<(), Failure> {
     let Settings { node, cluster, .. } = config;
     let is_advertised = match cluster.discovery {
-        Discovery::None | Discovery::Static => false,
-        Discovery::Dns | Discovery::Gossip | Discovery::Etcd | Discovery::Consul => true,
+        DiscoveryKind::None | DiscoveryKind::Static => false,
+        DiscoveryKind::Dns | DiscoveryKind::Gossip | DiscoveryKind::Etcd | DiscoveryKind::Consul => true,
     };
     let Some(host) = node.advertise.as_deref().filter(|host| is_advertised && host.parse::<IpAddr>().is_err()) else {
         return Ok(());
     };
     let found = resolve(host);
     let Some(first) = found.first() else { return Ok(()) };
-    let gossip = (cluster.discovery == Discovery::Gossip).then_some(("cluster.gossip", cluster.gossip));
+    let gossip = (cluster.discovery == DiscoveryKind::Gossip).then_some(("cluster.gossip", cluster.gossip));
     let external = found.iter().find(|ip| !ip.is_loopback());
     for (key, bound) in [("node.peer", node.peer)].into_iter().chain(gossip) {
         let (ip, is_loopback) = (bound.ip(), bound.ip().is_loopback());

@@ -10,7 +10,7 @@ use larder::peer::internal::{CertificateLifetime, ExpiryWarnings};
 use larder_net::{CREDENTIALS_LEN_MAX, read_file, tls::load_certified_key};
 use parking_lot::Mutex;
 
-use crate::config::{Discovery, LockBackend, OriginConfig, Settings};
+use crate::config::{DiscoveryKind, LockBackendKind, OriginConfig, Settings};
 
 /// Where the configuration names a certificate.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -74,13 +74,13 @@ impl CertificateFile {
 /// Returns the paths of each certificate in use, and of its key.
 fn presented_by(config: &Settings) -> Vec<(CertificateSetting, &PathBuf, &PathBuf)> {
     let Settings { cluster, proxy, .. } = config;
-    let uses_etcd = cluster.discovery == Discovery::Etcd || cluster.locks == LockBackend::Etcd;
-    let uses_consul = cluster.discovery == Discovery::Consul || cluster.locks == LockBackend::Consul;
+    let uses_etcd = cluster.discovery == DiscoveryKind::Etcd || cluster.locks == LockBackendKind::Etcd;
+    let uses_consul = cluster.discovery == DiscoveryKind::Consul || cluster.locks == LockBackendKind::Consul;
     let of_node = [
         (proxy.listen.is_some(), "proxy.cert", &proxy.cert, &proxy.key),
         (uses_etcd, "cluster.etcd_cert", &cluster.etcd_cert, &cluster.etcd_key),
         (uses_consul, "cluster.consul_cert", &cluster.consul_cert, &cluster.consul_key),
-        (cluster.locks == LockBackend::Redis, "cluster.redis_cert", &cluster.redis_cert, &cluster.redis_key),
+        (cluster.locks == LockBackendKind::Redis, "cluster.redis_cert", &cluster.redis_cert, &cluster.redis_key),
     ];
     let of_node = of_node.into_iter().filter(|(is_used, ..)| *is_used).filter_map(|(_, name, cert, key)| {
         Some((CertificateSetting { group: None, key: name }, cert.as_ref()?, key.as_ref()?))

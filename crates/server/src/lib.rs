@@ -10,7 +10,7 @@
 //! - [`commands`]: implements each command.
 //! - `console`: gathers the state of the whole cluster, and serves the page that shows it.
 //! - [`http`]: serves the client and admin HTTP APIs.
-//! - [`lock_expiry`]: lets a standalone node know after a restart whether locks may still be held.
+//! - `lock_expiry`: lets a standalone node know after a restart whether locks may still be held.
 //! - `logging`: sets up logging.
 //! - `memory`, `output`, `advertised_host`: memory limits, non-blocking output, and checks of the advertised address.
 //! - `otlp`: exports traces.
@@ -32,7 +32,7 @@ pub mod config;
 mod console;
 mod descriptors;
 pub mod http;
-pub mod lock_expiry;
+mod lock_expiry;
 mod logging;
 mod memory;
 mod otlp;

@@ -27,8 +27,6 @@ use larder_core::{
 use larder_net::private_files;
 use tokio::{sync::Mutex, task::spawn_blocking};
 
-pub use crate::compat::lock_expiry::*;
-
 /// How far in the future the recorded expiry must be before a request proceeds: the longest wait plus the longest TTL.
 const COVERAGE_MIN: Duration = Duration::from_secs(LOCK_WAIT_MAX.as_secs() + LOCK_TTL_MAX.as_secs());
 
@@ -42,7 +40,7 @@ const FILE_PREFIX: &str = "locks-";
 const FILE_BYTES_MAX: u64 = 64;
 
 /// A file that records the time by which all locks granted by a node will have expired.
-pub struct LockExpiryFile {
+pub(crate) struct LockExpiryFile {
     path: PathBuf,
     recorded: Mutex<RecordedExpiry>,
     /// When all locks granted by earlier runs will have expired.
@@ -103,17 +101,7 @@ impl LockExpiryFile {
     /// # Errors
     ///
     /// Fails if a file exists but cannot be read.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// use larder_server::lock_expiry::LockExpiryFile;
-    ///
-    /// let folder = tempfile::tempdir()?;
-    /// assert!(LockExpiryFile::open(folder.path(), "a")?.is_over(), "no lock was ever granted");
-    /// # Ok::<(), std::io::Error>(())
-    /// ```
-    pub fn open(dir: &Path, node: &str) -> io::Result<Self> {
+    pub(crate) fn open(dir: &Path, node: &str) -> io::Result<Self> {
         let path = dir.join(format!("{FILE_PREFIX}{node}"));
         let earlier = read_all(dir)?;
         let until_ms = earlier.iter().map(|expiry| expiry.until_ms).max().unwrap_or(0);
@@ -124,7 +112,7 @@ impl LockExpiryFile {
 
     /// Returns whether all locks from earlier runs have expired. Call this at startup.
     #[must_use]
-    pub fn is_over(&self) -> bool {
+    pub(crate) fn is_over(&self) -> bool {
         self.recorded.try_lock().is_ok_and(|recorded| recorded.until_ms <= SystemClock.wall_ms())
     }
 
@@ -132,7 +120,7 @@ impl LockExpiryFile {
     /// and no more will be granted.
     ///
     /// Keeps the file if a lock granted by an earlier run may still be held, because nothing else records that lock.
-    pub fn remove(&self) {
+    pub(crate) fn remove(&self) {
         if SystemClock.now() < self.earlier_locks_expire_at {
             return;
         }
@@ -195,14 +183,14 @@ fn millis(time: Duration) -> u64 {
 }
 
 /// A lock service wrapper that updates the expiry file before granting or renewing a lock.
-pub struct ExpiryRecordingLocks<S> {
+pub(crate) struct ExpiryRecordingLocks<S> {
     service: S,
     expiry_file: Arc<LockExpiryFile>,
 }
 
 impl<S: LockService> ExpiryRecordingLocks<S> {
     /// Wraps `service` so that the given file covers every lock it grants.
-    pub fn new(service: S, expiry_file: Arc<LockExpiryFile>) -> Self {
+    pub(crate) fn new(service: S, expiry_file: Arc<LockExpiryFile>) -> Self {
         Self { service, expiry_file }
     }
 }

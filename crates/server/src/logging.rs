@@ -13,7 +13,7 @@ use clap::ValueEnum;
 use tracing::field::Field;
 use tracing_subscriber::{EnvFilter, field::MakeExt, filter::LevelFilter, fmt, fmt::format};
 
-use crate::{commands::Failure, output::Output};
+use crate::{commands::Failure, output::LineOutput};
 
 /// The format of log lines.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, ValueEnum)]
@@ -38,7 +38,7 @@ pub(crate) fn start(level: &str, format: LogFormat) -> Result<(), Failure> {
     let filter = EnvFilter::builder()
         .parse(directives)
         .map_err(|error| Failure::usage(format!("--log {level:?} is neither a level nor a filter: {error}")))?;
-    let stderr = Arc::new(Output::stderr());
+    let stderr = Arc::new(LineOutput::stderr());
     let logs = fmt().with_env_filter(filter).with_writer(stderr.clone()).with_ansi(io::stderr().is_terminal());
     match format {
         LogFormat::Human => logs.fmt_fields(format::debug_fn(write_field).delimited(" ")).try_init(),
@@ -90,7 +90,7 @@ fn normalize_filter(filter: &str) -> (String, Option<&str>) {
 
 /// Reports panics through the non-blocking stderr writer. The default hook would block the thread if stderr is not
 /// being read.
-fn install_panic_hook(stderr: Arc<Output>) {
+fn install_panic_hook(stderr: Arc<LineOutput>) {
     panic::set_hook(Box::new(move |panic| {
         let (thread, trace) = (thread::current(), Backtrace::capture());
         let mut message = format!("thread '{}' {panic}\n", thread.name().unwrap_or("<unnamed>"));

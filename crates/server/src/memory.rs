@@ -7,7 +7,7 @@ use std::{
 
 use bytesize::ByteSize;
 
-use crate::config::{Discovery, GroupSection, Settings, WhenFull};
+use crate::config::{DiscoveryKind, GroupSection, Settings, WhenFull};
 
 /// A limit on this process's memory, and its source.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -61,13 +61,13 @@ fn may_double(group: &GroupSection) -> bool {
 
 /// Returns the groups' total capacity, in which those that `doubles` selects count twice if the node has peers.
 fn peak_capacity(config: &Settings, doubles: fn(&GroupSection) -> bool) -> u64 {
-    let has_peers = config.cluster.discovery != Discovery::None;
+    let has_peers = config.cluster.discovery != DiscoveryKind::None;
     let doubling = config.groups.values().filter(|group| has_peers && doubles(group));
     doubling.fold(total_capacity(config), |sum, group| sum.saturating_add(group.capacity))
 }
 
 fn takeover_hint_at(root: &Path, config: &Settings) -> Option<String> {
-    if config.cluster.discovery == Discovery::None {
+    if config.cluster.discovery == DiscoveryKind::None {
         return None;
     }
     let doubling = config.groups.iter().filter(|(_, group)| may_double(group));

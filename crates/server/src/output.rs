@@ -1,4 +1,4 @@
-//! [`Output`], a non-blocking writer for stdout and stderr.
+//! [`LineOutput`], a non-blocking writer for stdout and stderr.
 //!
 //! If the reader has died or stalled, or the disk is full, the line is dropped and the node keeps running.
 
@@ -29,7 +29,7 @@ const SOCKET_WAIT_MAX: Duration = Duration::from_millis(1);
 const POLLED_WRITE_LEN_MAX: usize = if cfg!(target_os = "linux") { 4096 } else { 512 };
 
 /// A best-effort line writer that drops output instead of blocking or failing.
-pub(crate) struct Output(Mutex<LineSink>);
+pub(crate) struct LineOutput(Mutex<LineSink>);
 
 struct LineSink {
     writer: Box<dyn Write + Send>,
@@ -37,7 +37,7 @@ struct LineSink {
     is_truncated: bool,
 }
 
-impl Output {
+impl LineOutput {
     pub(crate) fn stdout() -> Self {
         Self::from_fd(io::stdout().as_fd())
     }
@@ -83,7 +83,7 @@ impl LineSink {
     }
 }
 
-impl Write for &Output {
+impl Write for &LineOutput {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.write_lines(bytes);
         Ok(bytes.len())
@@ -143,7 +143,7 @@ mod tests {
     #[test]
     fn full_pipe_drops_lines_and_later_lines_are_intact() {
         let (mut reader, writer) = io::pipe().unwrap();
-        let output = Output::from_fd(writer.as_fd());
+        let output = LineOutput::from_fd(writer.as_fd());
         let line = [&[b'x'; 999][..], b"\n"].concat();
         // More than any pipe holds.
         for _ in 0..2_000 {
@@ -173,7 +173,7 @@ mod tests {
     #[test]
     fn other_writers_of_the_pipe_stay_blocking() {
         let (_reader, writer) = io::pipe().unwrap();
-        let _output = Output::from_fd(writer.as_fd());
+        let _output = LineOutput::from_fd(writer.as_fd());
         assert!(!rustix::fs::fcntl_getfl(&writer).unwrap().contains(OFlags::NONBLOCK));
     }
 }

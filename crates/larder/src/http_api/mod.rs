@@ -3,7 +3,7 @@
 //! `route.rs` selects the endpoint, `access.rs` checks the caller, and [`NodeApi`] handles the request with
 //! `endpoints/`. `problem.rs` builds error responses. Listening and connection limits are left to the server.
 //!
-//! This module is public only for `larder-server`. Programs use `Node::router` or `larder_server::http`.
+//! This module is public only for `larder-server`. Programs use `Node::router`.
 
 mod access;
 pub(crate) mod api;

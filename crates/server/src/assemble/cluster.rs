@@ -21,7 +21,7 @@ use tokio::{
 
 use crate::{
     commands::Failure,
-    config::{self, ClusterSection, Discovery, LockBackend, SecretWatch, Settings, Transport},
+    config::{self, ClusterSection, DiscoveryKind, LockBackendKind, PeerProtocol, SecretWatch, Settings},
     reload::SECRETS_INTERVAL,
 };
 
@@ -81,21 +81,21 @@ impl ClusterClients {
         let to_failure = |error: larder::Error| Failure::failed(error.to_string());
         let Settings { node, cluster, .. } = config;
         let membership: Arc<dyn Membership> = match cluster.discovery {
-            Discovery::None => {
+            DiscoveryKind::None => {
                 // A standalone node has no peers that need to tell its incarnations apart.
                 Arc::new(Static::new([Member { incarnation: 0, ..me }]).map_err(to_failure)?)
             }
-            Discovery::Static => {
+            DiscoveryKind::Static => {
                 let list = Static::new(static_members(config)).map_err(to_failure)?;
                 return Ok((Arc::new(list.clone()), Some(list)));
             }
-            Discovery::Dns => {
+            DiscoveryKind::Dns => {
                 let name = cluster.dns_name.clone().ok_or_else(|| Failure::failed("cluster.dns_name is missing"))?;
                 let server = cluster.dns_server.as_ref().and_then(|server| server.parse().ok());
                 let dns = DnsConfig { name, every: cluster.dns_interval, server };
                 Arc::new(Dns::start_as(dns, &*me.name).await.map_err(to_failure)?)
             }
-            Discovery::Gossip => {
+            DiscoveryKind::Gossip => {
                 let socket = socket.ok_or_else(|| Failure::failed("there is no socket for gossip"))?;
                 let bound = socket.local_addr().map_err(|error| Failure::failed(format!("no address: {error}")))?;
                 let seeds = cluster.seeds.clone();
@@ -107,11 +107,11 @@ impl ClusterClients {
                 gossip.set_timeout(cluster.gossip_timeout);
                 Arc::new(gossip)
             }
-            Discovery::Etcd => {
+            DiscoveryKind::Etcd => {
                 let etcd = Etcd::new(etcd_config(cluster), me, SystemClock, seed).map_err(to_failure)?;
                 self.add::<Etcd>(etcd, |it, new| it.set_credentials(etcd_config(new)))
             }
-            Discovery::Consul => {
+            DiscoveryKind::Consul => {
                 let scope = consul_scope(cluster);
                 let consul = Consul::in_scope(consul_config(cluster), &scope, me, SystemClock, seed);
                 self.add::<Consul>(consul.map_err(to_failure)?, |it, new| it.set_credentials(&consul_config(new)))
@@ -126,7 +126,7 @@ impl ClusterClients {
         cluster: &ClusterSection,
         seed: u64,
     ) -> Result<Option<Arc<EtcdQuotaWatch>>, larder::Error> {
-        if cluster.discovery != Discovery::Etcd && cluster.locks != LockBackend::Etcd {
+        if cluster.discovery != DiscoveryKind::Etcd && cluster.locks != LockBackendKind::Etcd {
             return Ok(None);
         }
         let quota = EtcdQuotaWatch::start(etcd_config(cluster), seed)?;
@@ -141,20 +141,20 @@ impl ClusterClients {
     ) -> Result<Option<Arc<dyn LockService>>, larder::Error> {
         let clock = SystemClock;
         Ok(match cluster.locks {
-            LockBackend::Cluster => None,
-            LockBackend::Etcd => {
+            LockBackendKind::Cluster => None,
+            LockBackendKind::Etcd => {
                 let locks = EtcdLocks::new(etcd_config(cluster), clock, seed)?;
                 self.fence_rollbacks = Some(locks.rollbacks());
                 Some(self.add::<EtcdLocks>(locks, |it, new| it.set_credentials(etcd_config(new))))
             }
-            LockBackend::Consul => {
+            LockBackendKind::Consul => {
                 let session_ttl_min = cluster.consul_session_ttl_min;
                 let scope = consul_scope(cluster);
                 let locks = ConsulLocks::in_scope(consul_config(cluster), scope, session_ttl_min, clock, seed)?;
                 self.fence_rollbacks = Some(locks.rollbacks());
                 Some(self.add::<ConsulLocks>(locks, |it, new| it.set_credentials(&consul_config(new))))
             }
-            LockBackend::Redis => {
+            LockBackendKind::Redis => {
                 let [ca, cert, key] = [&cluster.redis_ca, &cluster.redis_cert, &cluster.redis_key].map(Clone::clone);
                 let config = LocksConfig::new(cluster.redis.reveal());
                 let locks = RedisLocks::with_tls(config, TlsFiles { ca, cert, key }, clock, seed)?;
@@ -167,8 +167,8 @@ impl ClusterClients {
 /// Returns the members listed in the configuration.
 pub(crate) fn static_members(config: &Settings) -> impl Iterator<Item = Member> {
     config.cluster.members.iter().map(|it| match config.node.transport {
-        Transport::Grpc => Member::new(it.name.as_str(), it.address.as_str()),
-        Transport::Http => http_member(it),
+        PeerProtocol::Grpc => Member::new(it.name.as_str(), it.address.as_str()),
+        PeerProtocol::Http => http_member(it),
     })
 }
 

@@ -16,14 +16,14 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 use super::{
-    Origin,
+    OriginInterfaces,
     origins::{check_statements, create_origin},
     previous_release,
     replaceable::ReplaceableOrigin,
 };
 use crate::{
     commands::Failure,
-    config::{Discovery, GroupSection, SecretWatch, Settings, WriteMode},
+    config::{DiscoveryKind, GroupSection, SecretWatch, Settings, WriteMode},
 };
 
 /// A group's origin, and what keeps it current.
@@ -37,7 +37,7 @@ impl HostedOrigin {
     /// Checks the statements of the group `name` against its database.
     pub(crate) async fn check(config: &Settings, name: &str) -> Result<(), Failure> {
         let group = &config.groups[name];
-        let checked = check_statements(&group.origin, group.origin_options.as_ref()).await;
+        let checked = check_statements(&group.origin).await;
         checked.map_err(|error| Failure::failed(format!("groups.{name}.origin: {error}")))
     }
 
@@ -45,8 +45,7 @@ impl HostedOrigin {
     pub(crate) fn new(config: &Settings, name: &str) -> Result<Self, Failure> {
         let (group, key) = (&config.groups[name], format!("groups.{name}.origin"));
         let secrets = SecretWatch::new(config, key.clone(), &group.origin);
-        let origin = create_origin(&group.origin, group.origin_options.as_ref())
-            .map_err(|error| Failure::failed(format!("{key}: {error}")))?;
+        let origin = create_origin(&group.origin).map_err(|error| Failure::failed(format!("{key}: {error}")))?;
         if group.write != WriteMode::None && origin.store.is_none() {
             return Err(Failure::failed(format!("groups.{name}.write: the origin does not support writes")));
         }
@@ -86,7 +85,7 @@ impl GroupHost {
         behind: Option<Behind>,
         snapshots: Arc<Snapshots>,
     ) -> Self {
-        let has_fixed_members = matches!(config.cluster.discovery, Discovery::None | Discovery::Static);
+        let has_fixed_members = matches!(config.cluster.discovery, DiscoveryKind::None | DiscoveryKind::Static);
         Self {
             node,
             journal,
@@ -114,7 +113,7 @@ impl GroupHost {
         mut hosted: HostedOrigin,
         wrap_loader: &dyn Fn(Arc<dyn Loader>) -> Arc<dyn Loader>,
     ) -> Result<(), Error> {
-        let Origin { loader, store, changes } = hosted.origin.interfaces();
+        let OriginInterfaces { loader, store, changes } = hosted.origin.interfaces();
         let writes = match (config.write, store) {
             (WriteMode::Through, Some(store)) => OriginWrites::Through(store),
             (WriteMode::Behind, Some(store)) => {
@@ -182,8 +181,8 @@ impl GroupHost {
         let mut origins = self.origins.lock();
         let refreshed = origins.iter_mut().filter_map(|(name, HostedOrigin { origin, secrets, .. })| {
             let group = config.groups.get_mut(name)?;
-            secrets.refresh(&mut group.frozen.origin, |new| {
-                origin.replace(create_origin(new, group.origin_options.as_ref()).map_err(|error| error.to_string())?);
+            secrets.refresh(&mut group.origin, |new| {
+                origin.replace(create_origin(new).map_err(|error| error.to_string())?);
                 Ok(())
             })
         });

@@ -28,11 +28,11 @@ use tokio::{
 use crate::{
     certificates::OtherCertificates,
     commands::Failure,
-    config::{DATA_DIR, Discovery, LockBackend, SecretWatch, Settings, Transport, WriteMode},
+    config::{DATA_DIR, DiscoveryKind, LockBackendKind, PeerProtocol, SecretWatch, Settings, WriteMode},
     console::DaemonParts,
     http::{Api, ApiConfig},
     lock_expiry::{ExpiryRecordingLocks, LockExpiryFile},
-    otlp::{Exporter, OtlpClient},
+    otlp::{OtlpClient, SpanExporter},
     proxy::ProxyPort,
     reload::{LiveParts, Reload},
 };
@@ -50,10 +50,8 @@ mod warm_restart;
 
 pub(crate) use cluster::{ClusterClients, static_members};
 pub(crate) use groups::{GroupHost, HostedOrigin};
+use origins::OriginInterfaces;
 pub(crate) use origins::missing_resource;
-pub use origins::{Origin, origin};
-
-pub use crate::compat::assemble::*;
 
 /// A daemon's sockets. They are bound first, so that startup fails early if a port is in use.
 pub struct Listeners {
@@ -69,18 +67,22 @@ pub struct Listeners {
 
 impl Listeners {
     /// Binds the configured addresses.
-    pub(crate) async fn open(config: &Settings) -> Result<Self, Failure> {
+    pub async fn open(config: &Settings) -> Result<Self, Failure> {
         let Settings { node, cluster, .. } = config;
         let peers = match node.transport {
-            Transport::Grpc => Some(bind(node.peer, "node.peer")?),
-            Transport::Http => None,
+            PeerProtocol::Grpc => Some(bind(node.peer, "node.peer")?),
+            PeerProtocol::Http => None,
         };
         let gossip = match cluster.discovery {
-            Discovery::Gossip => {
+            DiscoveryKind::Gossip => {
                 let bound = UdpSocket::bind(cluster.gossip).await;
                 Some(bound.map_err(|error| bind_error(cluster.gossip, "cluster.gossip", &error))?)
             }
-            Discovery::None | Discovery::Static | Discovery::Dns | Discovery::Etcd | Discovery::Consul => None,
+            DiscoveryKind::None
+            | DiscoveryKind::Static
+            | DiscoveryKind::Dns
+            | DiscoveryKind::Etcd
+            | DiscoveryKind::Consul => None,
         };
         let (clients, admin) = (bind(node.listen, "node.listen")?, bind(node.admin, "node.admin")?);
         Ok(Self { clients, peers, admin, gossip })
@@ -150,13 +152,13 @@ pub struct Daemon {
     /// The node's durable state, if the configuration needs any.
     journal: Option<Journal>,
     /// Sends spans to a receiver, if one is configured.
-    exporter: Option<Box<Exporter>>,
+    exporter: Option<Box<SpanExporter>>,
 }
 
 /// Builds a daemon, with each origin's loader passed through `wrap_loader`. `is_first_start` declares that no lock from
 /// an earlier run can still be held. Startup waits for an unreachable registry: if `stop` completes first, the node
 /// leaves the cluster and this returns `None`.
-pub(crate) async fn build_daemon(
+pub async fn build_daemon(
     config: &Settings,
     mut listeners: Listeners,
     is_first_start: bool,
@@ -180,7 +182,7 @@ pub(crate) async fn build_daemon(
     let address = addresses.peers.map_or_else(|| http.clone(), |peers| config.node.advertised(peers));
     let name: Arc<str> = match (config.cluster.discovery, &config.node.name) {
         // DNS discovery names members by their addresses.
-        (Discovery::Dns, None) => address.as_str().into(),
+        (DiscoveryKind::Dns, None) => address.as_str().into(),
         _ => config.node.name(addresses.peers.unwrap_or(config.node.peer).port()).into(),
     };
     let mut rng = new_rng();
@@ -221,20 +223,20 @@ pub(crate) async fn build_daemon(
         builder.cluster(config.cluster.name.as_str()).incarnation(incarnation).min_members(config.cluster.min_members);
     builder = builder.failover_wait(config.cluster.failover_wait);
     let data_dir = config.data_dir().or_else(|| config.node.data_dir.clone());
-    let is_alone = config.cluster.discovery == Discovery::None;
+    let is_alone = config.cluster.discovery == DiscoveryKind::None;
     let snapshots = Snapshots::take(data_dir.clone(), is_alone, journal.as_ref().map(Journal::clock_floor));
     let snapshots = Arc::new(snapshots.await.map_err(to_failure)?);
     if let Some(dir) = data_dir {
         builder = builder.consent_dir(dir);
     }
-    let uses_dns = config.cluster.discovery == Discovery::Dns;
-    if uses_dns && config.node.transport == Transport::Grpc {
+    let uses_dns = config.cluster.discovery == DiscoveryKind::Dns;
+    if uses_dns && config.node.transport == PeerProtocol::Grpc {
         membership = announced_over_link(membership, &builder, &security);
     }
     builder = match config.node.transport {
-        Transport::Grpc => builder.transport(GrpcTransport::with_security(security.clone())),
-        Transport::Http if security.has_tls() => builder.transport(HttpTransport::with_security(security.clone())),
-        Transport::Http => builder.transport(HttpTransport::new()),
+        PeerProtocol::Grpc => builder.transport(GrpcTransport::with_security(security.clone())),
+        PeerProtocol::Http if security.has_tls() => builder.transport(HttpTransport::with_security(security.clone())),
+        PeerProtocol::Http => builder.transport(HttpTransport::new()),
     };
     if let Some(journal) = &journal {
         builder = builder.clock_journal(journal.clone());
@@ -252,7 +254,7 @@ pub(crate) async fn build_daemon(
     if is_first_start || expiry_file.as_ref().is_some_and(|expiry_file| expiry_file.is_over()) {
         builder = builder.first_start();
     }
-    let address = (config.cluster.discovery != Discovery::None).then_some(address);
+    let address = (config.cluster.discovery != DiscoveryKind::None).then_some(address);
     let drain_timeout = config.drain_time().timeout;
     let join = Join { builder, address, security: security.clone(), listener, leave_time_max: drain_timeout };
     let start = |builder: NodeBuilder, peers: Option<TcpListener>| async {
@@ -262,7 +264,7 @@ pub(crate) async fn build_daemon(
             node.core().limit_earlier_locks(expiry_file.earlier_locks_left());
         }
         let redis = redis::server(node.core().clone(), config);
-        let start_exporter = |client| Exporter::new(client, node.core(), config);
+        let start_exporter = |client| SpanExporter::new(client, node.core(), config);
         let exporter = otlp.clone().map(start_exporter).transpose()?.map(Box::new);
         let groups = Arc::new(GroupHost::new(node.core().clone(), config, journal.clone(), behind, snapshots.clone()));
         for ((name, group), origin) in config.groups.iter().zip(origins) {
@@ -302,7 +304,7 @@ pub(crate) async fn build_daemon(
     let max_ages = config.max_ages();
     let api = ApiConfig { node: node.core().clone(), locks: locks.clone(), max_ages, draining: draining_rx };
     let api = Api::of_daemon(api, security, stopping.subscribe()).with_own_hosts(config.security.insecure);
-    let gossip_keys = (config.cluster.discovery == Discovery::Gossip).then_some(gossip_keys);
+    let gossip_keys = (config.cluster.discovery == DiscoveryKind::Gossip).then_some(gossip_keys);
     let tracing = otlp.map(|client| (tracing_secrets, client));
     let fence_rollbacks = clients.fence_rollbacks.take();
     let etcd_quota = clients.etcd_quota(&running.cluster, seed).map_err(to_failure)?;
@@ -318,7 +320,7 @@ pub(crate) async fn build_daemon(
         runtime: Handle::current(),
     };
     let reload = Reload::of_daemon(*running, list, gossip_keys, Some(parts), api.clone());
-    let external_locks = (config.cluster.locks != LockBackend::Cluster).then(|| locks.clone());
+    let external_locks = (config.cluster.locks != LockBackendKind::Cluster).then(|| locks.clone());
     let console = DaemonParts {
         external_locks,
         fence_rollbacks,
@@ -383,7 +385,7 @@ async fn open_journal(config: &Settings) -> Result<Option<Journal>, Failure> {
 /// Opens the lock expiry file if this is a standalone node that manages its own locks.
 fn open_lock_expiry_file(config: &Settings, name: &str) -> Result<Option<LockExpiryFile>, Failure> {
     let Settings { cluster, .. } = config;
-    if cluster.locks != LockBackend::Cluster || cluster.discovery != Discovery::None {
+    if cluster.locks != LockBackendKind::Cluster || cluster.discovery != DiscoveryKind::None {
         return Ok(None);
     }
     let dir = config.node.data_dir.as_deref().unwrap_or(Path::new(DATA_DIR));
@@ -405,7 +407,7 @@ fn new_rng() -> fastrand::Rng {
 
 impl Daemon {
     /// Sets the function that reads the configuration again. Without one, a reload changes nothing.
-    pub(crate) fn reloading_from(self, read: impl Fn() -> Result<Settings, Failure> + Send + Sync + 'static) -> Self {
+    pub fn reloading_from(self, read: impl Fn() -> Result<Settings, Failure> + Send + Sync + 'static) -> Self {
         Self { reload: self.reload.reading_settings(read), ..self }
     }
 

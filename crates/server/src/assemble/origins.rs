@@ -15,7 +15,7 @@ use larder::{
 use crate::config::OriginConfig;
 
 /// The interfaces through which a group reads, writes and watches its origin.
-pub(super) struct Origin {
+pub(super) struct OriginInterfaces {
     /// Loads values. `None` for a group without an origin.
     pub(super) loader: Option<Arc<dyn Loader>>,
     /// Writes values, if the origin supports it. SQL origins need a configured write statement.
@@ -24,7 +24,7 @@ pub(super) struct Origin {
     pub(super) changes: Option<Arc<dyn ChangeFeed>>,
 }
 
-/// An [`Origin`] whose feed is still its bare source, so that the daemon can exchange that under a running feed.
+/// An [`OriginInterfaces`] whose feed is still its bare source, so that the daemon can exchange that under a running feed.
 #[derive(Default)]
 pub(super) struct OriginParts {
     pub(super) loader: Option<Arc<dyn Loader>>,
@@ -38,9 +38,9 @@ impl OriginParts {
         Self { store: is_writable.then(|| origin.clone() as Arc<dyn Store>), loader: Some(origin), changes: None }
     }
 
-    pub(super) fn into_origin(self) -> Origin {
+    pub(super) fn into_origin(self) -> OriginInterfaces {
         let Self { loader, store, changes } = self;
-        Origin { loader, store, changes: changes.map(|source| Arc::new(RenewedFeed(source)) as _) }
+        OriginInterfaces { loader, store, changes: changes.map(|source| Arc::new(RenewedFeed(source)) as _) }
     }
 }
 
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
     use crate::config::Settings;
 
-    async fn open_origin(table: &str) -> Result<Origin, ConfigError> {
+    async fn open_origin(table: &str) -> Result<OriginInterfaces, ConfigError> {
         let text = format!("[groups.users.origin]\n{table}");
         let config = Settings::parse(&text, &[]).unwrap_or_else(|mistakes| panic!("{mistakes}"));
         let origin = &config.groups["users"].origin;
@@ -149,7 +149,7 @@ mod tests {
             ),
         ];
         for (table, loads, is_writable) in origins {
-            let Origin { loader, store, .. } =
+            let OriginInterfaces { loader, store, .. } =
                 open_origin(&table).await.unwrap_or_else(|error| panic!("{table}: {error}"));
             assert_eq!((loader.is_some(), store.is_some()), (loads, is_writable), "{table}");
         }

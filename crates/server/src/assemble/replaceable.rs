@@ -13,7 +13,7 @@ use larder::{
 };
 use parking_lot::RwLock;
 
-use super::{Origin, origins::OriginParts};
+use super::{OriginInterfaces, origins::OriginParts};
 
 pub(super) struct ReplaceableOrigin {
     loader: Option<Arc<Replaceable<dyn Loader>>>,
@@ -32,7 +32,7 @@ impl ReplaceableOrigin {
     }
 
     /// Returns interfaces that always use the latest origin.
-    pub(super) fn interfaces(&self) -> Origin {
+    pub(super) fn interfaces(&self) -> OriginInterfaces {
         let parts = OriginParts {
             loader: self.loader.clone().map(|it| it as _),
             store: self.store.clone().map(|it| it as _),

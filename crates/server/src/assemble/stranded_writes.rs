@@ -15,13 +15,13 @@ use larder::{
 
 use crate::{
     commands::Failure,
-    config::{DATA_DIR, Discovery, Settings, WriteMode},
+    config::{DATA_DIR, DiscoveryKind, Settings, WriteMode},
 };
 
 /// Fails if a group has unflushed writes and does not write behind. `in_use` is the journal that the node has just
 /// opened, if its configuration needs one.
 pub(super) async fn check(config: &Settings, in_use: Option<&Journal>) -> Result<(), Failure> {
-    if config.cluster.discovery != Discovery::None {
+    if config.cluster.discovery != DiscoveryKind::None {
         return Ok(());
     }
     let path = journal::path_in(config.node.data_dir.as_deref().unwrap_or(Path::new(DATA_DIR)));

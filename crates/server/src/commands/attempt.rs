@@ -1,4 +1,4 @@
-//! [`Attempt`] turns a node's error response into a command error that states what failed, then what to do.
+//! [`CommandAttempt`] turns a node's error response into a command error that states what failed, then what to do.
 //!
 //! A node's advice is written for HTTP clients. It is replaced here when a command, flag or group setting is more
 //! helpful.
@@ -12,13 +12,13 @@ use super::{Failure, NodeUrl, client::get_json, print_error};
 const GROUPS_SHOWN_MAX: usize = 10;
 
 /// Describes the operation that a command attempted, for use in error messages.
-pub(super) struct Attempt {
+pub(super) struct CommandAttempt {
     subject: String,
     /// The past participle of the change, such as "removed"; `None` for a read.
     change: Option<&'static str>,
 }
 
-impl Attempt {
+impl CommandAttempt {
     pub(super) fn read(subject: impl Into<String>) -> Self {
         Self { subject: subject.into(), change: None }
     }

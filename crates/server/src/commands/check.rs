@@ -22,7 +22,7 @@ use crate::{
     advertised_host,
     assemble::missing_resource,
     cli::parsers::path_parser,
-    config::{Discovery, LockBackend, Override, Settings, Transport},
+    config::{DiscoveryKind, LockBackendKind, Override, PeerProtocol, Settings},
     memory,
     proxy::ProxyPort,
 };
@@ -100,11 +100,11 @@ fn missing_quorum(config: &Settings) -> Option<String> {
     }
     let (name, _) = groups.iter().find(|(_, group)| group.copies > 1)?;
     let advice = match (cluster.discovery, cluster.members.len()) {
-        (Discovery::None, _) => {
+        (DiscoveryKind::None, _) => {
             "form a cluster of three or more nodes, and set cluster.min_members to a majority".into()
         }
-        (Discovery::Static, ..3) => "list three members, and set cluster.min_members = 2".into(),
-        (Discovery::Static, listed) => format!("set cluster.min_members = {}", listed / 2 + 1),
+        (DiscoveryKind::Static, ..3) => "list three members, and set cluster.min_members = 2".into(),
+        (DiscoveryKind::Static, listed) => format!("set cluster.min_members = {}", listed / 2 + 1),
         _ => "set cluster.min_members to a majority of the nodes, such as 2 of 3".into(),
     };
     Some(format!("groups.{name}.copies: without a quorum, a network partition can still lose values: {advice}"))
@@ -112,7 +112,7 @@ fn missing_quorum(config: &Settings) -> Option<String> {
 
 /// Recommends a cluster name if nothing tells this cluster's gossip from another's.
 pub(super) fn unnamed_gossip(config: &Settings) -> Option<String> {
-    let is_unnamed = config.cluster.discovery == Discovery::Gossip && config.cluster.name.is_empty();
+    let is_unnamed = config.cluster.discovery == DiscoveryKind::Gossip && config.cluster.name.is_empty();
     (is_unnamed && config.gossip_keys().contains(&None)).then(|| {
         "cluster.name: this cluster merges with another if one of that cluster's nodes gets a former member's address: \
          set cluster.name or cluster.gossip_key"
@@ -122,7 +122,7 @@ pub(super) fn unnamed_gossip(config: &Settings) -> Option<String> {
 
 /// Returns a warning for each group that allows larger values than the link between nodes carries.
 fn unforwardable_values(config: &Settings) -> impl Iterator<Item = String> {
-    let has_link = config.cluster.discovery != Discovery::None && config.node.transport == Transport::Grpc;
+    let has_link = config.cluster.discovery != DiscoveryKind::None && config.node.transport == PeerProtocol::Grpc;
     let len_max = READY_LEN_MAX.min(PARTIAL_LEN_MAX);
     config.groups.iter().filter(move |(_, group)| has_link && group.max_value > len_max).map(move |(name, _)| {
         let mib = len_max >> 20;
@@ -133,11 +133,12 @@ fn unforwardable_values(config: &Settings) -> impl Iterator<Item = String> {
 /// Loads the certificate files, and checks them as a node with peers does at its start.
 fn check_certificates(config: &Settings) -> Result<(), larder::Error> {
     let (Settings { node, cluster, security, .. }, loaded) = (config, Security::new(config.security_settings())?);
-    if cluster.discovery == Discovery::None || security.insecure {
+    if cluster.discovery == DiscoveryKind::None || security.insecure {
         return Ok(());
     }
     let name = node.name(node.peer.port());
-    let listed = cluster.members.iter().find(|member| cluster.discovery == Discovery::Static && member.name == name);
+    let listed =
+        cluster.members.iter().find(|member| cluster.discovery == DiscoveryKind::Static && member.name == name);
     loaded.check_own_certificate(&listed.map_or_else(|| node.advertised(node.peer), |me| me.address.clone()))
 }
 
@@ -148,15 +149,16 @@ fn startup_warnings(config: &Settings) -> Vec<String> {
         .iter()
         .filter_map(|(name, group)| Some(format!("groups.{name}.origin.{}", missing_resource(&group.origin)?)));
     let uses = |discovery, backend| cluster.discovery == discovery || cluster.locks == backend;
-    let is_tls = uses(Discovery::Etcd, LockBackend::Etcd) && cluster.etcd.iter().any(|url| url.starts_with("https:"));
+    let is_tls =
+        uses(DiscoveryKind::Etcd, LockBackendKind::Etcd) && cluster.etcd.iter().any(|url| url.starts_with("https:"));
     let etcd = [("etcd_ca", &cluster.etcd_ca), ("etcd_cert", &cluster.etcd_cert), ("etcd_key", &cluster.etcd_key)];
-    let is_consul = uses(Discovery::Consul, LockBackend::Consul) && cluster.consul.starts_with("https:");
+    let is_consul = uses(DiscoveryKind::Consul, LockBackendKind::Consul) && cluster.consul.starts_with("https:");
     let consul =
         [("consul_ca", &cluster.consul_ca), ("consul_cert", &cluster.consul_cert), ("consul_key", &cluster.consul_key)];
     let consul = consul.into_iter().filter(|_| is_consul);
     let redis =
         [("redis_ca", &cluster.redis_ca), ("redis_cert", &cluster.redis_cert), ("redis_key", &cluster.redis_key)];
-    let redis = redis.into_iter().filter(|_| cluster.locks == LockBackend::Redis);
+    let redis = redis.into_iter().filter(|_| cluster.locks == LockBackendKind::Redis);
     let files = etcd.into_iter().filter(|_| is_tls).chain(consul).chain(redis).filter_map(|(key, path)| {
         let path = path.as_deref()?;
         let error = File::open(path).err()?;

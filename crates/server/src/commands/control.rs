@@ -7,7 +7,7 @@ use clap::Args;
 use http::{Method, StatusCode};
 use tokio::time::{sleep, timeout};
 
-use super::{Credentials, Failure, attempt::Attempt, client::NodeClient, print, run_single_threaded};
+use super::{Credentials, Failure, attempt::CommandAttempt, client::NodeClient, print, run_single_threaded};
 use crate::cli::{
     options::{AdminAddressArgs, AdminArgs, CaArgs},
     parsers::duration,
@@ -54,7 +54,7 @@ pub(crate) fn ready(args: &ReadyArgs) -> Result<(), Failure> {
 pub(crate) fn reload(admin: &AdminArgs) -> Result<(), Failure> {
     let client = NodeClient::for_admin(admin.url()?);
     let reloaded = run_single_threaded(client.request_json(Method::POST, "/v1/reload", Bytes::new()))
-        .map_err(|failure| Attempt::change("the configuration", "reloaded").explain(failure))?;
+        .map_err(|failure| CommandAttempt::change("the configuration", "reloaded").explain(failure))?;
     let mut text = String::new();
     for (field, label) in [("changed", "changed"), ("needs_restart", "needs a restart")] {
         let keys = reloaded[field].as_array().into_iter().flatten().filter_map(|key| key.as_str());
@@ -68,7 +68,7 @@ pub(crate) fn drain(DrainArgs { admin, wait }: &DrainArgs) -> Result<(), Failure
     let client = NodeClient::for_admin(admin.url()?);
     run_single_threaded(async {
         let started = client.request(Method::POST, "/v1/drain", Bytes::new()).await;
-        started.map_err(|failure| Attempt::change("the drain", "started").explain(failure))?;
+        started.map_err(|failure| CommandAttempt::change("the drain", "started").explain(failure))?;
         if wait.is_zero() {
             return print(b"draining\n");
         }

@@ -10,7 +10,8 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
 use super::{
-    Exit, Failure, attempt::Attempt, client::NodeClient, format_timestamp, print, print_error, run_single_threaded,
+    Exit, Failure, attempt::CommandAttempt, client::NodeClient, format_timestamp, print, print_error,
+    run_single_threaded,
 };
 use crate::cli::{options::AdminArgs, parsers::group};
 
@@ -93,7 +94,7 @@ pub(crate) fn run(command: DeadLettersCommand) -> Result<(), Failure> {
 /// Prints a node's dead letters, one per line, and says if other members have some too.
 async fn list(node: &NodeClient, as_json: bool) -> Result<(), Failure> {
     let listed = visit_letters(node, None, |letter| print_letter(&letter, as_json)).await;
-    listed.map_err(|failure| Attempt::read("the dead letters").explain(failure))?;
+    listed.map_err(|failure| CommandAttempt::read("the dead letters").explain(failure))?;
     let overview = get_overview(node).await?;
     if items(&overview["dead_letters"]).any(|letter| letter["node"] != overview["node"]) {
         print_error("other members hold dead letters: list them with --cluster");
@@ -151,7 +152,7 @@ async fn retry_all(node: &NodeClient, group: Option<&str>, is_forced: bool) -> R
 /// Prints one dead letter and its value.
 async fn show(node: &NodeClient, id: u64) -> Result<(), Failure> {
     let letter = node.get_json(&format!("{}/{id}", path(None))).await;
-    let letter = letter.map_err(|failure| Attempt::read(format!("dead letter {id}")).explain(failure))?;
+    let letter = letter.map_err(|failure| CommandAttempt::read(format!("dead letter {id}")).explain(failure))?;
     print(format!("{letter:#}\n").as_bytes())
 }
 
@@ -161,11 +162,13 @@ async fn settle(node: &NodeClient, member: Option<&str>, id: u64, is_retry: bool
         if is_retry { (Method::POST, "/retry", "retried") } else { (Method::DELETE, "", "dropped") };
     let settled = node.request(method, &format!("{}/{id}{suffix}", path(member)), Bytes::new()).await;
     let holder = member.map(|member| format!(" of {}", Excerpt(member))).unwrap_or_default();
-    settled.map(drop).map_err(|failure| Attempt::change(format!("dead letter {id}{holder}"), done).explain(failure))
+    settled
+        .map(drop)
+        .map_err(|failure| CommandAttempt::change(format!("dead letter {id}{holder}"), done).explain(failure))
 }
 
 async fn get_overview(node: &NodeClient) -> Result<Value, Failure> {
-    node.get_json("/v1/overview").await.map_err(|failure| Attempt::read("the members").explain(failure))
+    node.get_json("/v1/overview").await.map_err(|failure| CommandAttempt::read("the members").explain(failure))
 }
 
 /// Passes on the dead letters of every member that answers, and then fails if any did not.
@@ -175,8 +178,9 @@ async fn visit_cluster(node: &NodeClient, mut visit: impl FnMut(Value) -> Result
     let mut failures = Vec::new();
     for member in members.filter_map(|member| member["name"].as_str()) {
         if let Err(failure) = visit_letters(node, Some(member), &mut visit).await {
-            failures
-                .push(Attempt::read(format!("the dead letters of {}", Excerpt(member))).explain(failure).to_string());
+            failures.push(
+                CommandAttempt::read(format!("the dead letters of {}", Excerpt(member))).explain(failure).to_string(),
+            );
         }
     }
     if failures.is_empty() { Ok(()) } else { Err(Failure::failed(failures.join("\n"))) }

@@ -8,7 +8,7 @@ use http_body_util::{BodyExt, Limited};
 
 use super::{
     Failure, VALUE_LEN_MAX,
-    attempt::{Attempt, key_name},
+    attempt::{CommandAttempt, key_name},
     client::{RESPONSE_TIMEOUT, key_path, send_request},
     print, run_single_threaded,
 };
@@ -24,7 +24,7 @@ pub(crate) fn run(args: &KeyArgs) -> Result<(), Failure> {
     run_single_threaded(async {
         let path = key_path(&args.group, &args.key);
         let request = send_request(&node, Method::GET, &path, Bytes::new());
-        let attempt = Attempt::read(key_name(&args.group, &args.key));
+        let attempt = CommandAttempt::read(key_name(&args.group, &args.key));
         let response = attempt.run_in_group(&node, &args.group, request).await?;
         let mut body = Limited::new(response.into_body(), VALUE_LEN_MAX as usize);
         let (is_terminal, mut pending) = (io::stdout().is_terminal(), Vec::new());

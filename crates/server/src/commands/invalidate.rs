@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::{
     Failure,
-    attempt::{Attempt, hint_at_mistaken_key, key_name},
+    attempt::{CommandAttempt, hint_at_mistaken_key, key_name},
     client::send_request,
     print_error, run_single_threaded,
 };
@@ -64,7 +64,8 @@ pub(crate) fn run(args: &InvalidateArgs) -> Result<(), Failure> {
     let body = json!({ "keys_b64": keys, "tags": tags, "urls": urls, "prefixes": prefixes, "all": all });
     let path = format!("/v1/groups/{group}/invalidate");
     let request = send_request(&node, Method::POST, &path, body.to_string().into());
-    let response = run_single_threaded(Attempt::change(subject, "invalidated").run_in_group(&node, group, request))?;
+    let response =
+        run_single_threaded(CommandAttempt::change(subject, "invalidated").run_in_group(&node, group, request))?;
     if let Some(host) = response.headers().get(UNKNOWN_HOST_HEADER) {
         print_error(&format!(
             "hint: this node has served no cached page of the host {host:?}: write it as clients send it, with any port"

@@ -11,7 +11,7 @@ use futures_util::FutureExt;
 
 use crate::{
     config::{Location, ValidationError, ValidationErrors},
-    output::Output,
+    output::LineOutput,
 };
 
 mod attempt;
@@ -111,7 +111,7 @@ impl Failure {
 
     /// Like [`report`](Self::report), but never blocks, so that a daemon exits even if its stderr is not being read.
     pub(crate) fn report_nonblocking(&self) -> ExitCode {
-        Output::stderr().write_lines(error_lines(&self.message).as_bytes());
+        LineOutput::stderr().write_lines(error_lines(&self.message).as_bytes());
         ExitCode::from(self.exit as u8)
     }
 }

@@ -5,7 +5,7 @@ use serde::Deserialize;
 
 use super::{
     Failure,
-    attempt::{Attempt, key_name},
+    attempt::{CommandAttempt, key_name},
     client::{get_json, owner_path},
     print, run_single_threaded,
 };
@@ -40,7 +40,7 @@ pub(crate) fn run(args: &OwnerArgs) -> Result<(), Failure> {
     let key = &args.key;
     let node = key.node.url()?;
     let path = owner_path(&key.group, &key.key);
-    let attempt = Attempt::read(format!("the owner of {}", key_name(&key.group, &key.key)));
+    let attempt = CommandAttempt::read(format!("the owner of {}", key_name(&key.group, &key.key)));
     let response = run_single_threaded(attempt.run_in_group(&node, &key.group, get_json(&node, &path)))?;
     if args.json {
         return print(format!("{response}\n").as_bytes());

@@ -5,7 +5,7 @@ use http::Method;
 
 use super::{
     Failure,
-    attempt::{Attempt, hint_at_mistaken_key, key_name},
+    attempt::{CommandAttempt, hint_at_mistaken_key, key_name},
     client::{key_path, send_request},
     run_single_threaded,
 };
@@ -20,7 +20,7 @@ pub(crate) fn run(args: &KeyArgs) -> Result<(), Failure> {
     let node = args.node.url()?;
     let path = key_path(&args.group, &args.key);
     let request = send_request(&node, Method::DELETE, &path, Bytes::new());
-    let attempt = Attempt::change(key_name(&args.group, &args.key), "removed");
+    let attempt = CommandAttempt::change(key_name(&args.group, &args.key), "removed");
     run_single_threaded(attempt.run_in_group(&node, &args.group, request))?;
     hint_at_mistaken_key(&args.group, std::slice::from_ref(&args.key));
     Ok(())

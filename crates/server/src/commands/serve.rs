@@ -17,7 +17,7 @@ use crate::{
     cli::{options::LogArgs, parsers::path_parser},
     config::{Override, Settings},
     descriptors, logging, memory,
-    output::Output,
+    output::LineOutput,
     reload::Reload,
     systemd::ServiceNotifier,
 };
@@ -184,7 +184,7 @@ fn print_addresses(daemon: &Daemon) {
     }
     text += &format!("  admin    {scheme}://{admin}\n");
     // Do not block if stdout is not being read.
-    Output::stdout().write_lines(text.as_bytes());
+    LineOutput::stdout().write_lines(text.as_bytes());
     tracing::info!(node = name, %clients, %admin, "serving");
 }
 

@@ -12,7 +12,7 @@ use http::{HeaderName, Method};
 
 use super::{
     Exit, Failure, NodeUrl, VALUE_LEN_MAX,
-    attempt::{Attempt, fetch_setting, key_name},
+    attempt::{CommandAttempt, fetch_setting, key_name},
     client::{NodeClient, get_json, key_path, owner_path},
     run_single_threaded,
 };
@@ -51,7 +51,7 @@ pub(crate) fn run(args: SetArgs) -> Result<(), Failure> {
         };
         put(&node, &key, value.into(), ttl).await
     };
-    let attempt = Attempt::change(key_name(&key.group, &key.key), "set");
+    let attempt = CommandAttempt::change(key_name(&key.group, &key.key), "set");
     run_single_threaded(attempt.run_in_group(&node, &key.group, set))
 }
 

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{
     Failure,
-    attempt::Attempt,
+    attempt::CommandAttempt,
     client::get_json,
     print, run_single_threaded,
     top::{PLAIN_WIDTH, problem_lines},
@@ -42,7 +42,7 @@ pub(crate) fn run(args: &StatusArgs) -> Result<(), Failure> {
         let (groups, locks) = tokio::try_join!(get_json(node, "/v1/groups"), locks)?;
         Ok((cluster, groups, locks))
     })
-    .map_err(|failure| Attempt::read("the status").explain(failure))?;
+    .map_err(|failure| CommandAttempt::read("the status").explain(failure))?;
     if args.json {
         return print(format!("{}\n", json!({ "cluster": cluster, "groups": groups, "locks": locks })).as_bytes());
     }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use http::Method;
 
-use super::{Failure, attempt::Attempt, client::NodeClient, print, run_single_threaded};
+use super::{Failure, attempt::CommandAttempt, client::NodeClient, print, run_single_threaded};
 use crate::cli::options::AdminArgs;
 
 /// Requests the takeover and prints the node's summary of which writes may be lost.
@@ -14,6 +14,6 @@ use crate::cli::options::AdminArgs;
 pub(crate) fn run(admin: &AdminArgs) -> Result<(), Failure> {
     let client = NodeClient::for_admin(admin.url()?);
     let response = run_single_threaded(client.request_json(Method::POST, "/v1/takeover", Bytes::new()))
-        .map_err(|failure| Attempt::change("the takeover", "made").explain(failure))?;
+        .map_err(|failure| CommandAttempt::change("the takeover", "made").explain(failure))?;
     print(format!("{}\n", response["told"].as_str().unwrap_or_default()).as_bytes())
 }

@@ -11,31 +11,31 @@ use larder_core::GROUPS_MAX;
 use super::{
     Secret,
     difference::Differences,
-    document::{Entry, Value},
+    document::{RawEntry, RawValue},
     effective::HIDDEN,
     error::ValidationErrors,
     keys::PEM_FILE,
-    section::{Default, Key, Optional, Presence, Reader, Required, Section, section},
+    section::{Default, KeyDefinition, KeyPresence, Mandatory, Optional, Reader, Section, section},
     values::{
         containers::{List, Nested},
         indirect,
-        kind::{Boolean, Choice, Describe, Keyword, Scalar, SubTable, Text, ValueError, ValueKind},
+        kind::{Boolean, CheckedText, Choice, Describe, Keyword, ScalarKind, SubTable, ValueError, ValueKind},
     },
 };
 
 /// A token shorter than this draws a warning. Sixteen random characters hold about 96 bits.
 pub(super) const TOKEN_LEN_ADVISED: usize = 16;
 
-const NODE_NAME: Text = Text {
+const NODE_NAME: CheckedText = CheckedText {
     expected: r#"a host name such as "*.larder.svc", an IP address, or a SPIFFE ID such as "spiffe://example.org/larder""#,
     is_valid: is_node_name,
 };
 
-const TOKEN_NAME: Text =
-    Text { expected: r#"a name of up to 64 letters, digits, ".", "_" and "-""#, is_valid: Token::is_valid_name };
+const TOKEN_NAME: CheckedText =
+    CheckedText { expected: r#"a name of up to 64 letters, digits, ".", "_" and "-""#, is_valid: Token::is_valid_name };
 
-const GROUP_PATTERN: Text =
-    Text { expected: r#"a group's name, or the start of one followed by "*""#, is_valid: is_group_pattern };
+const GROUP_PATTERN: CheckedText =
+    CheckedText { expected: r#"a group's name, or the start of one followed by "*""#, is_valid: is_group_pattern };
 
 const PERMISSION: Choice<Permission> = Choice(&[
     Keyword("read", Permission::Read),
@@ -88,13 +88,13 @@ section! {
     /// but removing the last one needs a restart.
     pub(crate) struct TokenConfig {
         /// The token's name in logs and metrics.
-        name: String = TOKEN_NAME, Required;
+        name: String = TOKEN_NAME, Mandatory;
         /// The secret that clients send, best given as `"env:NAME"` or `"file:PATH"`. The node keeps only its hash.
         token: Option<Secret> = TokenText, Optional("`sha256` is required");
         /// The SHA-256 of the secret, instead of `token`, as from `printf %s TOKEN | sha256sum`.
         sha256: Option<[u8; 32]> = Sha256Text, Optional("`token` is required");
         /// What the token permits. No permission implies another.
-        may: Vec<Permission> = List { element: PERMISSION, len_max: PERMISSIONS_MAX }, Required;
+        may: Vec<Permission> = List { element: PERMISSION, len_max: PERMISSIONS_MAX }, Mandatory;
         /// The groups that the token may read and write. A name may end in `*`.
         groups: Option<Vec<String>> = List { element: GROUP_PATTERN, len_max: GROUPS_MAX }, Optional("all groups");
     }
@@ -129,16 +129,16 @@ impl Describe for TokenList {
 impl ValueKind for TokenList {
     type Output = Vec<ConfiguredToken>;
 
-    fn read(&self, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<Self::Output> {
+    fn read(&self, path: &str, entry: &RawEntry, errors: &mut ValidationErrors) -> Option<Self::Output> {
         let mut report = |message: String| errors.add(entry.location, path, message);
         let mut entry = entry.clone();
         let (location, fetched) = (entry.location, indirect::resolve(&entry.value).map_err(&mut report).ok()?);
-        if let Value::Plain(text) | Value::Fetched { text, .. } = fetched.as_ref().unwrap_or(&entry.value) {
-            entry.value = Value::parse_toml(text).unwrap_or(Value::Other("text"));
+        if let RawValue::Plain(text) | RawValue::Fetched { text, .. } = fetched.as_ref().unwrap_or(&entry.value) {
+            entry.value = RawValue::parse_toml(text).unwrap_or(RawValue::Other("text"));
             entry.set_location(location);
         }
         let elements = match &entry.value {
-            Value::Array(elements) if elements.iter().all(|it| matches!(it.value, Value::Table(_))) => elements,
+            RawValue::Array(elements) if elements.iter().all(|it| matches!(it.value, RawValue::Table(_))) => elements,
             _ => {
                 errors.add(location, path, format!("expected {}", self.expected()));
                 return None;
@@ -158,7 +158,7 @@ impl ValueKind for TokenList {
         checked.map(|()| tokens).map_err(|error| errors.add(location, path, error.message())).ok()
     }
 
-    fn show(&self, value: &Value) -> toml::Value {
+    fn show(&self, value: &RawValue) -> toml::Value {
         TOKEN_TABLES.show(value)
     }
 }
@@ -186,11 +186,11 @@ impl Describe for TokenText {
     }
 }
 
-impl Scalar for TokenText {
+impl ScalarKind for TokenText {
     type Value = Secret;
 
-    fn parse(&self, value: &Value) -> Result<Secret, ValueError> {
-        let text = if let Value::Text(text) = value { text.trim_ascii() } else { "" };
+    fn parse(&self, value: &RawValue) -> Result<Secret, ValueError> {
+        let text = if let RawValue::Text(text) = value { text.trim_ascii() } else { "" };
         let is_valid = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic());
         is_valid.then(|| Secret::new(text)).ok_or_else(|| ValueError::Custom(format!("expected {}", self.expected())))
     }
@@ -204,11 +204,11 @@ impl Describe for Sha256Text {
     }
 }
 
-impl Scalar for Sha256Text {
+impl ScalarKind for Sha256Text {
     type Value = [u8; 32];
 
-    fn parse(&self, value: &Value) -> Result<[u8; 32], ValueError> {
-        let text = if let Value::Text(text) = value { text.trim_ascii() } else { "" };
+    fn parse(&self, value: &RawValue) -> Result<[u8; 32], ValueError> {
+        let text = if let RawValue::Text(text) = value { text.trim_ascii() } else { "" };
         let digest = HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok().and_then(|bytes| bytes.try_into().ok());
         digest.ok_or_else(|| ValueError::Custom(format!("expected {}", self.expected())))
     }

@@ -2,7 +2,7 @@
 
 /// A key whose value differs between two configurations.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Difference {
+pub(crate) struct KeyDifference {
     /// The key's dotted path. An added or removed group is reported once, under the group's path.
     pub(crate) key: String,
     /// Whether the change can take effect without a restart.
@@ -13,12 +13,12 @@ pub(crate) struct Difference {
 pub(super) struct Differences<'a> {
     path: String,
     live: bool,
-    found: &'a mut Vec<Difference>,
+    found: &'a mut Vec<KeyDifference>,
 }
 
 impl Differences<'_> {
     /// Returns the differences that `compare` records, in the order of the keys' definitions.
-    pub(super) fn collect(compare: impl FnOnce(&mut Differences<'_>)) -> Vec<Difference> {
+    pub(super) fn collect(compare: impl FnOnce(&mut Differences<'_>)) -> Vec<KeyDifference> {
         let mut found = Vec::new();
         compare(&mut Differences { path: String::new(), live: false, found: &mut found });
         found
@@ -47,6 +47,6 @@ impl Differences<'_> {
 
     /// Records that the current key differs.
     pub(super) fn record(&mut self) {
-        self.found.push(Difference { key: self.path.clone(), live: self.live });
+        self.found.push(KeyDifference { key: self.path.clone(), live: self.live });
     }
 }

@@ -21,20 +21,20 @@ const DEPTH_MAX: usize = 8;
 const SHOWN_CHARS_MAX: usize = 60;
 
 /// A table of values.
-pub(super) type Table = BTreeMap<String, Entry>;
+pub(super) type Table = BTreeMap<String, RawEntry>;
 
 /// A value and its source location.
 #[derive(Clone, Debug)]
-pub(super) struct Entry {
+pub(super) struct RawEntry {
     pub(super) location: Location,
-    pub(super) value: Value,
+    pub(super) value: RawValue,
 }
 
 /// A raw, unvalidated value.
 #[derive(Clone, Debug)]
-pub(super) enum Value {
+pub(super) enum RawValue {
     Table(Table),
-    Array(Vec<Entry>),
+    Array(Vec<RawEntry>),
     Text(String),
     /// Unquoted text from a flag, a variable or a default. Its type depends on the key.
     Plain(String),
@@ -50,7 +50,7 @@ pub(super) enum Value {
     Other(&'static str),
 }
 
-impl Value {
+impl RawValue {
     /// Parses untyped text as a TOML value, if it is one.
     pub(super) fn parse_toml(text: &str) -> Option<Self> {
         let value = DeValue::parse(text).ok()?;
@@ -76,7 +76,7 @@ impl Value {
 }
 
 /// Describes the value for an error message.
-impl fmt::Display for Value {
+impl fmt::Display for RawValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Table(_) => f.write_str("a table"),
@@ -149,7 +149,7 @@ impl std::str::FromStr for Override {
 /// A parsed but unvalidated configuration.
 #[derive(Clone, Debug)]
 pub(super) struct Document {
-    pub(super) root: Entry,
+    pub(super) root: RawEntry,
 }
 
 impl Document {
@@ -164,7 +164,7 @@ impl Document {
                 .add_syntax_error(line, || paste_hint(text, line, &span).unwrap_or_else(|| error.message().to_owned()));
         }
         let location = |span: Range<usize>| Location::Line(lines.line(span.start));
-        let root = Entry { location: Location::Unwritten, value: convert_table(table.get_ref(), &location, 0) };
+        let root = RawEntry { location: Location::Unwritten, value: convert_table(table.get_ref(), &location, 0) };
         Self { root }
     }
 
@@ -176,17 +176,17 @@ impl Document {
             errors.add(location, flag.key.as_str(), "this is not a key: expected a dotted path such as node.workers");
             return;
         }
-        let value = Value::untyped(&flag.value);
+        let value = RawValue::untyped(&flag.value);
         let mut entry = &mut self.root;
         for name in &names {
-            if !matches!(entry.value, Value::Table(_)) {
-                *entry = Entry { location, value: Value::Table(Table::new()) };
+            if !matches!(entry.value, RawValue::Table(_)) {
+                *entry = RawEntry { location, value: RawValue::Table(Table::new()) };
             }
-            let Value::Table(table) = &mut entry.value else { return };
-            let empty = || Entry { location, value: Value::Table(Table::new()) };
+            let RawValue::Table(table) = &mut entry.value else { return };
+            let empty = || RawEntry { location, value: RawValue::Table(Table::new()) };
             entry = table.entry((*name).to_owned()).or_insert_with(empty);
         }
-        *entry = Entry { location, value };
+        *entry = RawEntry { location, value };
         entry.set_location(location);
     }
 
@@ -195,13 +195,13 @@ impl Document {
         if self.get(key).is_some() {
             return;
         }
-        let empty = || Entry { location: Location::Unwritten, value: Value::Table(Table::new()) };
+        let empty = || RawEntry { location: Location::Unwritten, value: RawValue::Table(Table::new()) };
         let mut entry = &mut self.root;
         for name in key.split('.') {
-            let Value::Table(table) = &mut entry.value else { return };
+            let RawValue::Table(table) = &mut entry.value else { return };
             entry = table.entry(name.to_owned()).or_insert_with(empty);
         }
-        entry.value = Value::untyped(text);
+        entry.value = RawValue::untyped(text);
     }
 
     /// Adds an empty group called `name` if no group is configured.
@@ -212,7 +212,7 @@ impl Document {
     }
 
     /// Returns the entry at the dotted path `key`.
-    pub(super) fn get(&self, key: &str) -> Option<&Entry> {
+    pub(super) fn get(&self, key: &str) -> Option<&RawEntry> {
         key.split('.').try_fold(&self.root, |entry, name| entry.value.as_table()?.get(name))
     }
 
@@ -226,24 +226,24 @@ impl Document {
     }
 }
 
-impl Entry {
+impl RawEntry {
     /// Sets the location of this entry and all its descendants.
     pub(super) fn set_location(&mut self, location: Location) {
         self.location = location;
         match &mut self.value {
-            Value::Table(table) => table.values_mut().for_each(|entry| entry.set_location(location)),
-            Value::Array(entries) => entries.iter_mut().for_each(|entry| entry.set_location(location)),
+            RawValue::Table(table) => table.values_mut().for_each(|entry| entry.set_location(location)),
+            RawValue::Array(entries) => entries.iter_mut().for_each(|entry| entry.set_location(location)),
             _ => {}
         }
     }
 }
 
-impl Entry {
+impl RawEntry {
     /// Gives an array element the location and source of the text it was parsed from, so that secrets stay hidden.
     pub(super) fn inherit_source(&mut self, array: &Self) {
         self.set_location(array.location);
-        if let (Value::Text(text), Value::Fetched { source, .. }) = (&self.value, &array.value) {
-            self.value = Value::Fetched { text: text.clone(), source: source.clone() };
+        if let (RawValue::Text(text), RawValue::Fetched { source, .. }) = (&self.value, &array.value) {
+            self.value = RawValue::Fetched { text: text.clone(), source: source.clone() };
         }
     }
 }
@@ -266,33 +266,33 @@ fn span_text<'a>(text: &'a str, span: &Range<usize>) -> &'a str {
     rest.get(..span.len().max(first)).unwrap_or(&rest[..first])
 }
 
-fn convert_table(table: &DeTable<'_>, location: &dyn Fn(Range<usize>) -> Location, depth: usize) -> Value {
+fn convert_table(table: &DeTable<'_>, location: &dyn Fn(Range<usize>) -> Location, depth: usize) -> RawValue {
     let convert_entry = |(key, value): (&Spanned<_>, &Spanned<DeValue<'_>>)| {
         let key: &Spanned<std::borrow::Cow<'_, str>> = key;
         // Use the key's span, because a table's own span may point at a different header.
-        let entry = Entry { location: location(key.span()), value: convert(value.get_ref(), location, depth + 1) };
+        let entry = RawEntry { location: location(key.span()), value: convert(value.get_ref(), location, depth + 1) };
         (key.get_ref().to_string(), entry)
     };
-    Value::Table(table.iter().map(convert_entry).collect())
+    RawValue::Table(table.iter().map(convert_entry).collect())
 }
 
-fn convert(value: &DeValue<'_>, location: &dyn Fn(Range<usize>) -> Location, depth: usize) -> Value {
+fn convert(value: &DeValue<'_>, location: &dyn Fn(Range<usize>) -> Location, depth: usize) -> RawValue {
     if depth > DEPTH_MAX {
-        return Value::Other("more nested tables or arrays than any key has");
+        return RawValue::Other("more nested tables or arrays than any key has");
     }
     match value {
-        DeValue::String(text) => Value::Text(text.to_string()),
+        DeValue::String(text) => RawValue::Text(text.to_string()),
         DeValue::Integer(number) => i64::from_str_radix(number.as_str(), number.radix())
-            .map_or(Value::Other("an integer beyond 64 bits"), Value::Integer),
-        DeValue::Float(number) => number.as_str().parse().map_or(Value::Other("not a number"), Value::Float),
-        DeValue::Boolean(flag) => Value::Boolean(*flag),
-        DeValue::Datetime(_) => Value::Other("a date or time"),
+            .map_or(RawValue::Other("an integer beyond 64 bits"), RawValue::Integer),
+        DeValue::Float(number) => number.as_str().parse().map_or(RawValue::Other("not a number"), RawValue::Float),
+        DeValue::Boolean(flag) => RawValue::Boolean(*flag),
+        DeValue::Datetime(_) => RawValue::Other("a date or time"),
         DeValue::Array(array) => {
-            let convert_entry = |value: &Spanned<DeValue<'_>>| Entry {
+            let convert_entry = |value: &Spanned<DeValue<'_>>| RawEntry {
                 location: location(value.span()),
                 value: convert(value.get_ref(), location, depth + 1),
             };
-            Value::Array(array.iter().map(convert_entry).collect())
+            RawValue::Array(array.iter().map(convert_entry).collect())
         }
         DeValue::Table(table) => convert_table(table, location, depth),
     }

@@ -5,8 +5,8 @@
 
 use super::{
     Settings,
-    document::Value,
-    section::{DefaultColumn, Key, Section},
+    document::RawValue,
+    section::{DefaultColumn, KeyDefinition, Section},
     without_credentials,
 };
 
@@ -21,10 +21,10 @@ impl Settings {
 }
 
 /// Shows the `keys` of `table`, with the defaults of those that it lacks.
-pub(super) fn show_table(keys: &[Key], table: &Value) -> toml::Table {
-    let show = |key: &Key| match (table.as_table()?.get(key.name), key.shown) {
+pub(super) fn show_table(keys: &[KeyDefinition], table: &RawValue) -> toml::Table {
+    let show = |key: &KeyDefinition| match (table.as_table()?.get(key.name), key.shown) {
         (Some(entry), _) => Some((key.show)(&entry.value)),
-        (None, DefaultColumn::Default(text)) => Some((key.show)(&Value::untyped(text))),
+        (None, DefaultColumn::Default(text)) => Some((key.show)(&RawValue::untyped(text))),
         // Writing out a soft default would make it a limit.
         (None, _) => None,
     };

@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, env, ffi::OsString, sync::LazyLock};
 
 use super::{
     Location, Override, ValidationErrors,
-    document::{Document, Value},
+    document::{Document, RawValue},
     error::nearest,
     reference,
     settings::add_implied_groups,
@@ -59,7 +59,7 @@ pub(super) fn apply(
     let mut referenced = BTreeSet::new();
     collect_references(&file.root.value, &mut referenced);
     for text in flags.iter().map(|flag| &*flag.value).chain(variables.iter().filter_map(|(_, value)| value.to_str())) {
-        collect_references(&Value::untyped(text.trim_end()), &mut referenced);
+        collect_references(&RawValue::untyped(text.trim_end()), &mut referenced);
     }
     let mut keys = KeyFinder::new(file, flags, variables);
     let sets_key = |(name, value): &&Variable| {
@@ -217,11 +217,11 @@ fn suggest(path: &str) -> String {
 }
 
 /// Collects the variables that `value` reads with `env:`.
-fn collect_references(value: &Value, names: &mut BTreeSet<String>) {
+fn collect_references(value: &RawValue, names: &mut BTreeSet<String>) {
     match value {
-        Value::Table(table) => table.values().for_each(|entry| collect_references(&entry.value, names)),
-        Value::Array(elements) => elements.iter().for_each(|entry| collect_references(&entry.value, names)),
-        Value::Text(text) | Value::Plain(text) => names.extend(text.strip_prefix("env:").map(str::to_owned)),
+        RawValue::Table(table) => table.values().for_each(|entry| collect_references(&entry.value, names)),
+        RawValue::Array(elements) => elements.iter().for_each(|entry| collect_references(&entry.value, names)),
+        RawValue::Text(text) | RawValue::Plain(text) => names.extend(text.strip_prefix("env:").map(str::to_owned)),
         _ => {}
     }
 }

@@ -5,7 +5,7 @@
 
 use std::{cmp::Ordering, fmt};
 
-use super::{document::Value, typography};
+use super::{document::RawValue, typography};
 
 /// The maximum number of errors reported, so that an unrelated file cannot flood memory or the screen.
 pub(crate) const ERRORS_MAX: usize = 200;
@@ -107,10 +107,10 @@ impl ValidationErrors {
     }
 
     /// Records an "expected …, but found …" error for `key`.
-    pub(super) fn add_mismatch(&mut self, place: Location, key: &str, expected: &str, found: &Value) {
+    pub(super) fn add_mismatch(&mut self, place: Location, key: &str, expected: &str, found: &RawValue) {
         // Give no hint for referenced values, since it could reveal part of a secret.
         let hint = match found {
-            Value::Text(text) | Value::Plain(text) => typography::first_lookalike_hint(text),
+            RawValue::Text(text) | RawValue::Plain(text) => typography::first_lookalike_hint(text),
             _ => None,
         };
         let hint = hint.map(|hint| format!("; {hint}")).unwrap_or_default();
@@ -135,11 +135,6 @@ impl ValidationErrors {
     /// Iterates over the errors.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &ValidationError> {
         self.errors.iter()
-    }
-
-    /// Returns the number of errors.
-    pub(crate) fn len(&self) -> usize {
-        self.errors.len()
     }
 
     /// Returns whether there are no errors.

@@ -20,11 +20,13 @@ use larder_core::{
 use super::{
     difference::Differences,
     origin::{OriginConfig, OriginTable, REDIS_URL},
-    section::{Default, Key, MaybeStated, Optional, Presence, Reader, Section, SoftDefault, section},
+    section::{Default, KeyDefinition, KeyPresence, MaybeStated, Optional, Reader, Section, SoftDefault, section},
     values::{
         containers::List,
         formats::{self, DnsNameText, GossipKey, GossipKeyText, MemberConfig, MemberEntry},
-        kind::{Boolean, Choice, DurationRange, Fraction, IntegerRange, Keyword, ListenAddress, SizeRange, Text},
+        kind::{
+            Boolean, CheckedText, Choice, DurationRange, Fraction, IntegerRange, Keyword, ListenAddress, SizeRange,
+        },
         path::FilePath,
         secret::{Secret, SecretText},
         ttl::{Ttl, TtlRange},
@@ -40,7 +42,7 @@ pub(super) const YEAR: Duration = Duration::from_secs(31_557_600);
 
 pub(super) const PEM_FILE: FilePath = FilePath { expected: "the path of a PEM file" };
 
-const NAME_SERVER: Text = Text {
+const NAME_SERVER: CheckedText = CheckedText {
     expected: r#"an IP address and a port, such as "127.0.0.1:8600""#,
     is_valid: |text| text.parse::<SocketAddr>().is_ok(),
 };
@@ -68,7 +70,7 @@ pub(crate) enum WriteMode {
 
 /// The protocol used between nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Transport {
+pub(crate) enum PeerProtocol {
     /// Larder's own protocol, which batches many requests per message.
     Grpc,
     /// golang/groupcache's protocol for reads, the client API for writes.
@@ -93,7 +95,7 @@ section! {
         /// The protocol between nodes; must be the same on all of them. `"grpc"` is Larder's own protocol. `"http"`
         /// uses golang/groupcache's protocol for reads and the client API for writes, and is required by `ring =
         /// "groupcache"`.
-        transport: Transport = Choice(&[Keyword("grpc", Transport::Grpc), Keyword("http", Transport::Http)]), Default("grpc");
+        transport: PeerProtocol = Choice(&[Keyword("grpc", PeerProtocol::Grpc), Keyword("http", PeerProtocol::Http)]), Default("grpc");
         /// The directory for durable state: unflushed writes, the node's clock reservation, its consent log and, with
         /// gossip, the other members' addresses. Each node needs its own directory on its own disk. Used if a group writes
         /// to its origin or has `warm_restart`, the nodes manage locks or have a quorum, or discovery is gossip.
@@ -128,7 +130,7 @@ section! {
 
 /// How cluster members are discovered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Discovery {
+pub(crate) enum DiscoveryKind {
     /// No discovery: the node runs standalone.
     None,
     /// Members are listed in `members`.
@@ -145,7 +147,7 @@ pub(crate) enum Discovery {
 
 /// The service that manages locks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum LockBackend {
+pub(crate) enum LockBackendKind {
     /// The cluster's own nodes.
     Cluster,
     /// The etcd cluster in `cluster.etcd`.
@@ -162,13 +164,13 @@ section! {
         /// How members are discovered. `"none"` runs a standalone node, `"static"` uses the list in `members`, `"dns"`
         /// resolves `dns_name`, and `"gossip"` learns members from other nodes. With `"etcd"` or `"consul"`, nodes
         /// register in that service.
-        discovery: Discovery = Choice(&[
-            Keyword("none", Discovery::None),
-            Keyword("static", Discovery::Static),
-            Keyword("dns", Discovery::Dns),
-            Keyword("gossip", Discovery::Gossip),
-            Keyword("etcd", Discovery::Etcd),
-            Keyword("consul", Discovery::Consul),
+        discovery: DiscoveryKind = Choice(&[
+            Keyword("none", DiscoveryKind::None),
+            Keyword("static", DiscoveryKind::Static),
+            Keyword("dns", DiscoveryKind::Dns),
+            Keyword("gossip", DiscoveryKind::Gossip),
+            Keyword("etcd", DiscoveryKind::Etcd),
+            Keyword("consul", DiscoveryKind::Consul),
         ]), Default("none");
         /// The cluster's name. In gossip and over gRPC, nodes reject peers with a different one. Set it if a node of
         /// another cluster could get a former member's address, as pods do. Nodes without a cluster name are accepted,
@@ -233,11 +235,11 @@ section! {
         /// The lock backend; must be the same on every node. `"cluster"` uses the nodes themselves. `"etcd"`,
         /// `"consul"` and `"redis"` use that service's settings in this table. See [locks.md](../concepts/locks.md) for
         /// the guarantees of each.
-        locks: LockBackend = Choice(&[
-            Keyword("cluster", LockBackend::Cluster),
-            Keyword("etcd", LockBackend::Etcd),
-            Keyword("consul", LockBackend::Consul),
-            Keyword("redis", LockBackend::Redis),
+        locks: LockBackendKind = Choice(&[
+            Keyword("cluster", LockBackendKind::Cluster),
+            Keyword("etcd", LockBackendKind::Etcd),
+            Keyword("consul", LockBackendKind::Consul),
+            Keyword("redis", LockBackendKind::Redis),
         ]), Default("cluster");
         /// The server URL for `locks = "redis"`. May include a user and password; `rediss://` enables TLS.
         redis: Secret = REDIS_URL, Default("redis://127.0.0.1:6379");

@@ -34,25 +34,25 @@ use larder::http_api::{
     typography,
 };
 
-pub(crate) use difference::Difference;
+pub(crate) use difference::KeyDifference;
 pub use document::Override;
 pub(crate) use document::without_credentials;
 pub use error::ValidationErrors;
 pub(crate) use error::{Location, ValidationError};
-pub(crate) use keys::{ClusterSection, GroupSection, WhenFull};
-pub(crate) use keys::{Discovery, LockBackend, Transport, WriteMode};
+pub(crate) use keys::{
+    ClusterSection, DiscoveryKind, GroupSection, LockBackendKind, PeerProtocol, WhenFull, WriteMode,
+};
 pub(crate) use observability::TracingConfig;
-pub(crate) use origin::DEFAULT_GROUP;
 pub(crate) use origin::{
-    HttpOriginConfig, ObjectOriginConfig, OriginConfig, PostgresOriginConfig, RedisOriginConfig, SqliteOriginConfig,
+    DEFAULT_GROUP, HttpOriginConfig, ObjectOriginConfig, OriginConfig, PostgresOriginConfig, RedisOriginConfig,
+    SqliteOriginConfig,
 };
 pub(crate) use proxy::ProxyConfig;
 pub use reference::reference;
 pub(crate) use secret_watch::SecretWatch;
 pub(crate) use settings::DATA_DIR;
 pub use settings::Settings;
-pub(crate) use values::formats::is_valid_authority;
-pub(crate) use values::formats::{GossipKey, MemberConfig};
+pub(crate) use values::formats::{GossipKey, MemberConfig, is_valid_authority};
 pub(crate) use values::path::expand_home;
 pub(crate) use values::secret::Secret;
 pub(crate) use values::units::{DurationError, parse_duration};

@@ -7,11 +7,11 @@ use super::{
     difference::Differences,
     keys::PEM_FILE,
     origin::{HEADERS_MAX, HeaderValue, TRACING_HEADER_NAME},
-    section::{Default, Key, Optional, Presence, Reader, Section, section},
+    section::{Default, KeyDefinition, KeyPresence, Optional, Reader, Section, section},
     values::{
         containers::NameMap,
         formats,
-        kind::{Boolean, Fraction, Text},
+        kind::{Boolean, CheckedText, Fraction},
     },
 };
 
@@ -49,7 +49,7 @@ section! {
     }
 }
 
-const ENDPOINT: Text = Text {
+const ENDPOINT: CheckedText = CheckedText {
     expected: r#"an http or https URL without a password or query, such as "http://127.0.0.1:4318""#,
     is_valid: TracingConfig::is_endpoint,
 };

@@ -11,14 +11,16 @@ use larder::origin::SqlFormat;
 
 use super::{
     difference::Differences,
-    document::{Entry, Value},
+    document::{RawEntry, RawValue},
     effective::{hide_in_url, show_table},
     error::ValidationErrors,
-    section::{Default, Key, Optional, Presence, Reader, Required, Section, section},
+    section::{Default, KeyDefinition, KeyPresence, Mandatory, Optional, Reader, Section, section},
     values::{
         containers::{List, NameMap},
         formats,
-        kind::{Boolean, Choice, Describe, IntegerRange, Keyword, Scalar, SubTable, Text, ValueError, ValueKind},
+        kind::{
+            Boolean, CheckedText, Choice, Describe, IntegerRange, Keyword, ScalarKind, SubTable, ValueError, ValueKind,
+        },
         path::FilePath,
         secret::{Secret, SecretText},
     },
@@ -35,8 +37,8 @@ const LIST_LEN_MAX: usize = 64;
 
 const STATUSES: List<IntegerRange<u16>> = List { element: IntegerRange { min: 201, max: 599 }, len_max: LIST_LEN_MAX };
 
-const HEADER_NAME: Text =
-    Text { expected: "the name of a header", is_valid: |name| http::HeaderName::try_from(name).is_ok() };
+const HEADER_NAME: CheckedText =
+    CheckedText { expected: "the name of a header", is_valid: |name| http::HeaderName::try_from(name).is_ok() };
 
 const FORMAT: Choice<SqlFormat> = Choice(&[Keyword("value", SqlFormat::Value), Keyword("row", SqlFormat::Row)]);
 
@@ -104,7 +106,7 @@ section! {
         /// The URL template. `{key}` in the path or query is replaced by the percent-encoded key. A user and password
         /// in the URL are sent as basic authentication. `{+key}` keeps the key's `/`, `?`, `&` and `=`; see
         /// [A whole API](../origins/http.md#a-whole-api).
-        url: Secret = KeyUrl, Required;
+        url: Secret = KeyUrl, Mandatory;
         /// Overrides [how the origin's `Cache-Control` applies](../origins/http.md#how-long-values-are-cached). With
         /// `true`, it can also lengthen the group's `ttl` and stale windows. With `false`, every response is cached for
         /// all clients, even a private one.
@@ -144,9 +146,9 @@ section! {
     pub(crate) struct SqliteOriginConfig {
         /// The path of the database file, optionally prefixed with `sqlite:`, or an SQLite URI such as
         /// `file:users.db?immutable=1`.
-        url: String = DatabaseUrl, Required;
+        url: String = DatabaseUrl, Mandatory;
         /// The query that loads a value, such as `SELECT body FROM users WHERE id = $1`.
-        select: String = formats::SQL, Required;
+        select: String = formats::SQL, Mandatory;
         /// The query that loads a batch. `$1` is a JSON array of keys, and each row must contain a key exactly as
         /// requested and its value, as in
         /// `SELECT asked.value, users.body FROM json_each($1) AS asked JOIN users ON users.id = asked.value`.
@@ -175,9 +177,9 @@ section! {
         /// the primary is used, unless `target_session_attrs` says otherwise. TLS verifies the server's certificate and
         /// name; `sslmode=verify-ca` skips the name. Without `sslmode`, TLS is used if the server supports it and is
         /// not local.
-        url: Secret = POSTGRES_URL, Required;
+        url: Secret = POSTGRES_URL, Mandatory;
         /// The query that loads a value, such as `SELECT body FROM users WHERE id = $1`.
-        select: String = formats::SQL, Required;
+        select: String = formats::SQL, Mandatory;
         /// The query that loads a batch. `$1` is an array of keys, and each row must contain a key and its value, as in
         /// `SELECT id, body FROM users WHERE id = ANY($1)`.
         select_many: Option<String> = formats::SQL, Optional("`select` is run for each key");
@@ -208,7 +210,7 @@ section! {
     /// A directory with one file per key. Paths outside it are "not found". Writes rename a new file over the old one.
     pub(crate) struct DirectoryOriginConfig {
         /// The path of the directory.
-        path: PathBuf = FilePath { expected: "the path of a directory" }, Required;
+        path: PathBuf = FilePath { expected: "the path of a directory" }, Mandatory;
     }
 }
 
@@ -222,13 +224,13 @@ section! {
         /// The store's URL: `s3://bucket/path` (S3 and compatible stores), `gs://bucket/path`, `az://container/path`,
         /// `https://host/path` (WebDAV), or `file:///path` for local files (not treated as a `file:` reference).
         /// `memory:///` is for experiments and is lost when the node stops.
-        url: Secret = STORE_URL, Required;
+        url: Secret = STORE_URL, Mandatory;
         /// Options for the object_store crate, such as `options = { aws_region = "eu-central-1", aws_access_key_id =
         /// "env:S3_KEY_ID", aws_secret_access_key = "env:S3_SECRET" }`. Set `aws_endpoint` for S3-compatible stores. No
         /// other environment variables are read.
         options: BTreeMap<String, Secret> = NameMap {
             suffix: "",
-            names: Text { expected: "the name of an option", is_valid: is_option_name },
+            names: CheckedText { expected: "the name of an option", is_valid: is_option_name },
             values: SecretText,
             len_max: OPTIONS_MAX,
         }, Default("{}");
@@ -246,7 +248,7 @@ section! {
     pub(crate) struct RedisOriginConfig {
         /// The server's URL; `rediss://` enables TLS. With `cluster` or `sentinel` it may list several hosts, as in
         /// `redis://user:password@a:6379,b:6379/0`.
-        url: Secret = REDIS_URL, Required;
+        url: Secret = REDIS_URL, Mandatory;
         /// The prefix added to each key in Redis.
         prefix: String = formats::LABEL, Default("\"\"");
         /// Whether keys changed by other programs are invalidated on every node immediately. Requires Redis 6 or later;
@@ -296,8 +298,8 @@ impl Describe for OriginTable {
 impl ValueKind for OriginTable {
     type Output = OriginConfig;
 
-    fn read(&self, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<OriginConfig> {
-        let Value::Table(table) = &entry.value else {
+    fn read(&self, path: &str, entry: &RawEntry, errors: &mut ValidationErrors) -> Option<OriginConfig> {
+        let RawValue::Table(table) = &entry.value else {
             errors.add_mismatch(entry.location, path, &self.expected(), entry.value.without_text());
             return None;
         };
@@ -310,7 +312,7 @@ impl ValueKind for OriginTable {
         // The valid keys depend on the kind, so stop if it is invalid.
         let kind = KIND.read(&kind_path, &kind, errors)?;
         let location = entry.location;
-        let origin = match kind {
+        Some(match kind {
             OriginKind::None => {
                 Reader::expect_empty(path, location, &table, errors);
                 OriginConfig::None
@@ -321,18 +323,10 @@ impl ValueKind for OriginTable {
             OriginKind::Directory => OriginConfig::Directory(Reader::section(path, location, &table, errors)?),
             OriginKind::Object => OriginConfig::Object(Reader::section(path, location, &table, errors)?),
             OriginKind::Redis => OriginConfig::Redis(Reader::section(path, location, &table, errors)?),
-        };
-        // Skip this check after a parse error, because it would run on substituted defaults.
-        if !errors.affects(path)
-            && let Err(error) = origin.check()
-        {
-            let key = error.setting();
-            errors.add(table.get(key).unwrap_or(entry).location, format!("{path}.{key}"), error.message());
-        }
-        Some(origin)
+        })
     }
 
-    fn show(&self, value: &Value) -> toml::Value {
+    fn show(&self, value: &RawValue) -> toml::Value {
         let written = value.as_table().and_then(|table| table.get("kind"));
         // The kind selects the other keys, so it is resolved even if it is a reference. Its errors have been reported.
         let kind = written.and_then(|kind| KIND.read("", kind, &mut ValidationErrors::default()));
@@ -354,11 +348,11 @@ impl Describe for KeyUrl {
     }
 }
 
-impl Scalar for KeyUrl {
+impl ScalarKind for KeyUrl {
     type Value = Secret;
 
-    fn parse(&self, value: &Value) -> Result<Secret, ValueError> {
-        let Value::Text(text) = value else { return Err(ValueError::Unexpected) };
+    fn parse(&self, value: &RawValue) -> Result<Secret, ValueError> {
+        let RawValue::Text(text) = value else { return Err(ValueError::Unexpected) };
         let template = text.replace("{+key}", "{key}");
         let uri = template.replace("{key}", "key").parse::<http::Uri>();
         let scheme = uri.is_ok_and(|uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some());
@@ -388,10 +382,10 @@ impl Describe for DatabaseUrl {
     }
 }
 
-impl Scalar for DatabaseUrl {
+impl ScalarKind for DatabaseUrl {
     type Value = String;
 
-    fn parse(&self, value: &Value) -> Result<String, ValueError> {
+    fn parse(&self, value: &RawValue) -> Result<String, ValueError> {
         formats::DATABASE.parse(value)
     }
 
@@ -425,13 +419,13 @@ impl Describe for SecretUrl {
     }
 }
 
-impl Scalar for SecretUrl {
+impl ScalarKind for SecretUrl {
     type Value = Secret;
 
-    fn parse(&self, value: &Value) -> Result<Secret, ValueError> {
+    fn parse(&self, value: &RawValue) -> Result<Secret, ValueError> {
         match value {
-            Value::Text(text) if (self.is_valid)(text) => Ok(Secret::new(text)),
-            Value::Text(_) => Err(ValueError::Custom(format!("expected {}", self.expected))),
+            RawValue::Text(text) if (self.is_valid)(text) => Ok(Secret::new(text)),
+            RawValue::Text(_) => Err(ValueError::Custom(format!("expected {}", self.expected))),
             _ => Err(ValueError::Unexpected),
         }
     }
@@ -500,24 +494,24 @@ impl Describe for HeaderValue {
     }
 }
 
-impl Scalar for HeaderValue {
+impl ScalarKind for HeaderValue {
     type Value = Secret;
 
-    fn parse(&self, value: &Value) -> Result<Secret, ValueError> {
+    fn parse(&self, value: &RawValue) -> Result<Secret, ValueError> {
         match value {
-            Value::Text(text) if http::HeaderValue::from_str(text).is_ok() => Ok(Secret::new(text)),
-            Value::Text(_) => Err(ValueError::Custom(format!("expected {}", self.expected()))),
+            RawValue::Text(text) if http::HeaderValue::from_str(text).is_ok() => Ok(Secret::new(text)),
+            RawValue::Text(_) => Err(ValueError::Custom(format!("expected {}", self.expected()))),
             _ => Err(ValueError::Unexpected),
         }
     }
 }
 
-const ORIGIN_HEADER_NAME: Text = Text {
+const ORIGIN_HEADER_NAME: CheckedText = CheckedText {
     expected: "the name of a header other than connection, content-length, te, trailer, transfer-encoding and upgrade",
     is_valid: is_header_name,
 };
 
-pub(super) const TRACING_HEADER_NAME: Text = Text {
+pub(super) const TRACING_HEADER_NAME: CheckedText = CheckedText {
     expected: "the name of a header other than connection, content-length, host, te, trailer, transfer-encoding and upgrade",
     is_valid: |name| is_header_name(name) && !name.eq_ignore_ascii_case("host"),
 };

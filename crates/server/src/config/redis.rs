@@ -9,11 +9,11 @@ use super::{
     difference::Differences,
     document::Document,
     origin::{DEFAULT_GROUP, OriginConfig, OriginTable},
-    section::{Default, Key, Optional, Presence, Reader, Section, section},
+    section::{Default, KeyDefinition, KeyPresence, Optional, Reader, Section, section},
     values::{
         containers::List,
         formats,
-        kind::{IntegerRange, ListenAddress, Text, ValueKind},
+        kind::{CheckedText, IntegerRange, ListenAddress, ValueKind},
     },
 };
 
@@ -23,7 +23,7 @@ const IMPLIED_GROUPS: [&str; 3] = [DEFAULT_GROUP, "db0", "db1"];
 /// The default `max_value` of a database. Redis takes values of 512 MB, and this is the most that nodes forward.
 const DATABASE_MAX_VALUE: &str = "64MiB";
 
-const GROUP_NAMES: List<Text> = List { element: formats::GROUP_NAME, len_max: GROUPS_MAX };
+const GROUP_NAMES: List<CheckedText> = List { element: formats::GROUP_NAME, len_max: GROUPS_MAX };
 
 section! {
     /// Serves [Redis clients](../redis.md). Give all nodes the same `groups` and `prefixes`.

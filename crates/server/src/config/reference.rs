@@ -1,10 +1,10 @@
 //! Generates `docs/reference/configuration.md` from the key definitions. `reference.md` is the template, in which each
 //! `<!-- keys: PATH -->` line is replaced by the tables for that path.
 
-use super::document::Value;
+use super::document::RawValue;
 use super::{
     Settings,
-    section::{DefaultColumn, Key, Section},
+    section::{DefaultColumn, KeyDefinition, Section},
     values::kind::SubTable,
 };
 
@@ -46,7 +46,7 @@ pub(super) fn path_of_key(name: &str) -> Option<String> {
 pub(super) fn key_paths() -> Vec<String> {
     let tables = tables().into_iter().filter(ReferenceTable::has_key_paths);
     let paths = tables.flat_map(|ReferenceTable { path, table }| {
-        let names = table.keys.into_iter().map(|key| key.name).chain(table.variant.map(|_| "kind"));
+        let names = table.keys.iter().map(|key| key.name).chain(table.variant.map(|_| "kind"));
         names.map(move |name| format!("{path}.{name}"))
     });
     paths.collect()
@@ -56,7 +56,7 @@ pub(super) fn key_paths() -> Vec<String> {
 #[cfg(test)]
 pub(super) fn defaults() -> Vec<(String, &'static str, String)> {
     let tables = tables().into_iter().filter(|table| table.table.variant.is_none() && table.has_key_paths());
-    let keys = tables.flat_map(|table| table.table.keys.into_iter().map(move |key| (table.path.clone(), key)));
+    let keys = tables.flat_map(|table| table.table.keys.iter().map(move |key| (table.path.clone(), key)));
     keys.filter_map(|(path, key)| match key.shown {
         DefaultColumn::Default(text) => Some((path, key.name, to_toml(text))),
         _ => None,
@@ -71,14 +71,14 @@ fn tables() -> Vec<ReferenceTable> {
     tables
 }
 
-fn collect_tables(path: &str, keys: &[Key], tables: &mut Vec<ReferenceTable>) {
+fn collect_tables(path: &str, keys: &[KeyDefinition], tables: &mut Vec<ReferenceTable>) {
     for key in keys {
         for table in key.kind.tables() {
             let dot = if path.is_empty() { "" } else { "." };
             let path = format!("{path}{dot}{}{}", key.name, table.suffix);
-            let keys = table.keys.clone();
+            let keys = table.keys;
             tables.push(ReferenceTable { path: path.clone(), table });
-            collect_tables(&path, &keys, tables);
+            collect_tables(&path, keys, tables);
         }
     }
 }
@@ -114,14 +114,14 @@ impl DefaultColumn {
         match self {
             Self::Default(text) | Self::SoftDefault(text) => format!("`{}`", to_toml(text)),
             Self::Absent(meaning) => format!("absent: {}", escape_cell(meaning)),
-            Self::Required => "required".to_owned(),
+            Self::Mandatory => "required".to_owned(),
         }
     }
 }
 
 /// Formats a default value as TOML, quoting it if necessary.
 fn to_toml(text: &str) -> String {
-    if Value::parse_toml(text).is_some() { text.to_owned() } else { format!("\"{text}\"") }
+    if RawValue::parse_toml(text).is_some() { text.to_owned() } else { format!("\"{text}\"") }
 }
 
 /// Joins the lines of a doc comment into one line.

@@ -14,7 +14,7 @@ use std::{
 
 use super::{
     ClusterSection, FILE_BYTES_MAX, OriginConfig, Secret, Settings, TracingConfig, ValidationErrors,
-    document::{Document, Entry, Value},
+    document::{Document, RawEntry, RawValue},
     expand_home,
     origin::OriginTable,
     settings::child,
@@ -25,14 +25,14 @@ const MOVED: &str = "a file names another server, database or path: restart the 
 
 /// A configuration as it was written, with its references unresolved. It takes no part in comparisons.
 #[derive(Clone, Default)]
-pub(super) struct WrittenConfig(Option<Arc<Entry>>);
+pub(super) struct WrittenConfig(Option<Arc<RawEntry>>);
 
 impl WrittenConfig {
     pub(super) fn new(document: &Document) -> Self {
         Self(Some(Arc::new(document.root.clone())))
     }
 
-    pub(super) fn root(&self) -> Option<&Entry> {
+    pub(super) fn root(&self) -> Option<&RawEntry> {
         self.0.as_deref()
     }
 }
@@ -70,7 +70,7 @@ pub(crate) trait HasSecrets: Clone + PartialEq {
 pub(crate) struct SecretWatch {
     key: String,
     /// The table as it was written, if it has references that can be read again.
-    written: Option<Entry>,
+    written: Option<RawEntry>,
     /// The referenced files that had contents at first.
     references: Vec<PathBuf>,
     /// A hash of the [credential files](HasSecrets::credential_files) in use.
@@ -134,11 +134,11 @@ impl SecretWatch {
     }
 }
 
-fn referenced_files(entry: &Entry) -> Vec<PathBuf> {
+fn referenced_files(entry: &RawEntry) -> Vec<PathBuf> {
     match &entry.value {
-        Value::Table(table) => table.values().flat_map(referenced_files).collect(),
-        Value::Array(elements) => elements.iter().flat_map(referenced_files).collect(),
-        Value::Text(text) | Value::Plain(text) => {
+        RawValue::Table(table) => table.values().flat_map(referenced_files).collect(),
+        RawValue::Array(elements) => elements.iter().flat_map(referenced_files).collect(),
+        RawValue::Text(text) | RawValue::Plain(text) => {
             Vec::from_iter(text.strip_prefix("file:").and_then(|path| expand_home(path.into()).ok()).map(PathBuf::from))
         }
         _ => Vec::new(),

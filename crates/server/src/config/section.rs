@@ -5,7 +5,7 @@
 
 use super::{
     difference::Differences,
-    document::{Entry, Table, Value},
+    document::{RawEntry, RawValue, Table},
     error::{Location, ValidationErrors, nearest},
     reference,
     values::kind::{Describe, ValueKind},
@@ -13,14 +13,14 @@ use super::{
 
 /// A key's metadata, used for error messages and the generated reference.
 #[derive(Clone, Copy)]
-pub(super) struct Key {
+pub(super) struct KeyDefinition {
     pub(super) name: &'static str,
     /// The lines of the key's doc comment.
     pub(super) meaning: &'static [&'static str],
     pub(super) kind: &'static dyn Describe,
     pub(super) shown: DefaultColumn,
     /// The kind's [`ValueKind::show`].
-    pub(super) show: fn(&Value) -> toml::Value,
+    pub(super) show: fn(&RawValue) -> toml::Value,
     /// Whether the key can be reloaded without a restart.
     pub(super) live: bool,
 }
@@ -31,11 +31,11 @@ pub(super) enum DefaultColumn {
     Default(&'static str),
     SoftDefault(&'static str),
     Absent(&'static str),
-    Required,
+    Mandatory,
 }
 
 /// Determines how a missing key is handled.
-pub(super) trait Presence<K: ValueKind> {
+pub(super) trait KeyPresence<K: ValueKind> {
     /// The type of the struct field.
     type Field;
 
@@ -55,13 +55,13 @@ impl Default {
     }
 }
 
-impl<K: ValueKind> Presence<K> for Default {
+impl<K: ValueKind> KeyPresence<K> for Default {
     type Field = K::Output;
 
     fn take(&self, kind: &K, name: &str, reader: &mut Reader<'_>) -> Option<K::Output> {
         reader.read(kind, name).or_else(|| {
-            let value = Value::untyped(self.0);
-            kind.read(&reader.path_of(name), &Entry { location: Location::Unwritten, value }, reader.errors)
+            let value = RawValue::untyped(self.0);
+            kind.read(&reader.path_of(name), &RawEntry { location: Location::Unwritten, value }, reader.errors)
         })
     }
 
@@ -86,7 +86,7 @@ impl SoftDefault {
     }
 }
 
-impl<K: ValueKind> Presence<K> for SoftDefault {
+impl<K: ValueKind> KeyPresence<K> for SoftDefault {
     type Field = MaybeStated<K::Output>;
 
     fn take(&self, kind: &K, name: &str, reader: &mut Reader<'_>) -> Option<Self::Field> {
@@ -108,7 +108,7 @@ impl Optional {
     }
 }
 
-impl<K: ValueKind> Presence<K> for Optional {
+impl<K: ValueKind> KeyPresence<K> for Optional {
     type Field = Option<K::Output>;
 
     fn take(&self, kind: &K, name: &str, reader: &mut Reader<'_>) -> Option<Self::Field> {
@@ -121,15 +121,15 @@ impl<K: ValueKind> Presence<K> for Optional {
 }
 
 /// A key that must be present.
-pub(super) struct Required;
+pub(super) struct Mandatory;
 
-impl Required {
+impl Mandatory {
     pub(super) const fn shown(&self) -> DefaultColumn {
-        DefaultColumn::Required
+        DefaultColumn::Mandatory
     }
 }
 
-impl<K: ValueKind> Presence<K> for Required {
+impl<K: ValueKind> KeyPresence<K> for Mandatory {
     type Field = K::Output;
 
     fn take(&self, kind: &K, name: &str, reader: &mut Reader<'_>) -> Option<K::Output> {
@@ -151,7 +151,7 @@ pub(super) trait Section: Clone + PartialEq {
     const ABOUT: &'static [&'static str];
 
     /// The section's keys, in field order.
-    const KEYS: &'static [Key];
+    const KEYS: &'static [KeyDefinition];
 
     /// Reads every key. Returns `None` only if a required key is missing or invalid.
     fn read(reader: &mut Reader<'_>) -> Option<Self>;
@@ -202,7 +202,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reports each key in the table that is not in `keys`.
-    fn reject_unknown_keys(&mut self, keys: &[Key]) {
+    fn reject_unknown_keys(&mut self, keys: &[KeyDefinition]) {
         for (name, entry) in self.table {
             if !keys.iter().any(|key| key.name == name) {
                 self.errors.add(entry.location, self.path_of(name), no_such_key(self.path, name, keys));
@@ -211,7 +211,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-fn no_such_key(path: &str, name: &str, keys: &[Key]) -> String {
+fn no_such_key(path: &str, name: &str, keys: &[KeyDefinition]) -> String {
     let suggestion = match nearest(name, keys.iter().map(|key| key.name)) {
         Some(near) if path.is_empty() => Some(near.to_owned()),
         Some(near) => Some(format!("{path}.{near}")),
@@ -253,7 +253,7 @@ macro_rules! section {
         impl Section for $section {
             const ABOUT: &'static [&'static str] = &[$($about),+];
 
-            const KEYS: &'static [Key] = &[$(Key {
+            const KEYS: &'static [KeyDefinition] = &[$(KeyDefinition {
                 name: stringify!($key),
                 meaning: &[$($meaning),+],
                 kind: &$kind,

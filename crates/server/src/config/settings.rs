@@ -12,10 +12,10 @@ use larder::{cluster::gossip::KEY_LEN, peer::security::SecuritySettings};
 use larder_core::GROUPS_MAX;
 
 use super::{
-    Difference, Discovery, GossipKey, LockBackend, Override, ValidationErrors, WriteMode,
+    DiscoveryKind, GossipKey, KeyDifference, LockBackendKind, Override, ValidationErrors, WriteMode,
     access::{AccessConfig, ConfiguredToken, TOKEN_LEN_ADVISED},
     difference::Differences,
-    document::{Document, Entry, Table, Value},
+    document::{Document, RawEntry, RawValue, Table},
     environment::{self, IgnoredVariables, Variable},
     error::Location,
     expand_home,
@@ -27,7 +27,7 @@ use super::{
     redis::{self, RedisPortConfig},
     rules,
     secret_watch::WrittenConfig,
-    section::{Default, Key, Presence, Reader, Section, section},
+    section::{Default, KeyDefinition, KeyPresence, Reader, Section, section},
     values::{
         containers::{NameMap, Nested},
         formats,
@@ -114,6 +114,9 @@ impl Settings {
         }
         add_implied_groups(&mut document);
         let mut settings = Nested::<Self>::new().read("", &document.root, &mut errors);
+        if let Some(settings) = &settings {
+            rules::check_origins(settings, &document, &mut errors);
+        }
         if let Some(settings) = &mut settings
             && !errors.has_syntax_errors()
         {
@@ -133,7 +136,7 @@ impl Settings {
         (settings.files, settings.tokens) = (access.files(), access.tokens());
         settings.node_names.clone_from(&access.node_names);
         (settings.has_open_metrics, settings.is_insecure) = (access.open_metrics, access.insecure);
-        settings.is_standalone = self.cluster.discovery == Discovery::None;
+        settings.is_standalone = self.cluster.discovery == DiscoveryKind::None;
         settings
     }
 
@@ -145,7 +148,7 @@ impl Settings {
     /// Returns whether a host beyond loopback could join by gossip although `security.insecure` is not set.
     pub(crate) fn exposes_gossip(&self) -> bool {
         let is_reachable =
-            self.cluster.discovery == Discovery::Gossip && !self.cluster.gossip.ip().to_canonical().is_loopback();
+            self.cluster.discovery == DiscoveryKind::Gossip && !self.cluster.gossip.ip().to_canonical().is_loopback();
         is_reachable && self.gossip_keys().contains(&None) && !self.security.insecure
     }
 
@@ -166,12 +169,12 @@ impl Settings {
             return Some(self.node.data_dir.clone().unwrap_or_else(|| DATA_DIR.into()));
         }
         // Fencing tokens, like versions, must keep increasing across restarts.
-        let keeps_locks = self.cluster.locks == LockBackend::Cluster;
+        let keeps_locks = self.cluster.locks == LockBackendKind::Cluster;
         self.node.data_dir.clone().filter(|_| keeps_locks || has(WriteMode::Through))
     }
 
     /// Copies the reloadable settings from `new`. Returns all keys that differ, including those that need a restart.
-    pub(crate) fn take_live(&mut self, new: &Self) -> Vec<Difference> {
+    pub(crate) fn take_live(&mut self, new: &Self) -> Vec<KeyDifference> {
         Differences::collect(|found| Section::take_live(self, new, found))
     }
 
@@ -191,9 +194,9 @@ impl Settings {
         }
         for (name, group) in self.groups.iter().filter(|(_, group)| group.warm_restart) {
             let reason = match self.cluster.discovery {
-                Discovery::None if !group.origin.has_change_feed() => continue,
-                Discovery::None => "with a change feed, because the changes during a stop would be missed",
-                Discovery::Static => {
+                DiscoveryKind::None if !group.origin.has_change_feed() => continue,
+                DiscoveryKind::None => "with a change feed, because the changes during a stop would be missed",
+                DiscoveryKind::Static => {
                     "in a cluster: a static list has no handoff, so set copies = 2 to keep values without an origin \
                      through a restart"
                 }
@@ -214,14 +217,14 @@ impl Settings {
         }
         warnings.extend(self.proxy.warnings(&self.groups));
         let (silence, wait) = (self.cluster.gossip_timeout, self.cluster.failover_wait);
-        if self.cluster.discovery == Discovery::Gossip && !wait.is_zero() && wait <= silence {
+        if self.cluster.discovery == DiscoveryKind::Gossip && !wait.is_zero() && wait <= silence {
             warnings.push(
                 "cluster.failover_wait ends before a silent member is removed: set it 3s above gossip_timeout".into(),
             );
         }
         // With any other discovery, only the running node knows the cluster's size.
         let (min_members, listed) = (self.cluster.min_members, self.cluster.members.len());
-        if self.cluster.discovery == Discovery::Static && (2..=listed / 2).contains(&min_members) {
+        if self.cluster.discovery == DiscoveryKind::Static && (2..=listed / 2).contains(&min_members) {
             warnings.push(format!(
                 "cluster.min_members: both sides of a partition can have {min_members} of {listed} members: set it to {}",
                 listed / 2 + 1
@@ -242,7 +245,7 @@ impl Settings {
                 "the token {name:?} has fewer than {TOKEN_LEN_ADVISED} characters: make one with `larder cert token`"
             )
         });
-        let (has_tls, has_peers) = (access.cert.is_some(), cluster.discovery != Discovery::None);
+        let (has_tls, has_peers) = (access.cert.is_some(), cluster.discovery != DiscoveryKind::None);
         let gap = if has_tls && access.insecure {
             Some(
                 "security.insecure allows access without TLS or a token: remove it once all clients and nodes have switched",
@@ -263,33 +266,33 @@ pub(super) fn add_implied_groups(document: &mut Document) {
     proxy::add_group(document);
 }
 
-pub(super) fn child<'a>(entry: &'a Entry, name: &str) -> Option<&'a Entry> {
+pub(super) fn child<'a>(entry: &'a RawEntry, name: &str) -> Option<&'a RawEntry> {
     entry.value.as_table()?.get(name)
 }
 
 /// Collects the files with secrets that `entry`, the value of `key`, names. `source` is the configuration file.
-fn find_secret_files(key: &str, entry: &Entry, source: Option<&Path>, found: &mut Vec<(String, PathBuf)>) {
+fn find_secret_files(key: &str, entry: &RawEntry, source: Option<&Path>, found: &mut Vec<(String, PathBuf)>) {
     let name = key.rsplit('.').next().unwrap_or(key);
     let path = match &entry.value {
         // Its `file:` URL names the database itself.
-        Value::Table(table)
+        RawValue::Table(table)
             if table.get("kind").is_some_and(
-                |kind| matches!(&kind.value, Value::Text(kind) | Value::Plain(kind) if kind == "sqlite"),
+                |kind| matches!(&kind.value, RawValue::Text(kind) | RawValue::Plain(kind) if kind == "sqlite"),
             ) =>
         {
             None
         }
-        Value::Table(table) => {
+        RawValue::Table(table) => {
             for (name, entry) in table {
                 find_secret_files(format!("{key}.{name}").trim_start_matches('.'), entry, source, found);
             }
             None
         }
-        Value::Array(elements) => {
+        RawValue::Array(elements) => {
             elements.iter().for_each(|element| find_secret_files(key, element, source, found));
             None
         }
-        Value::Text(text) | Value::Plain(text) if !text.is_empty() && !text.starts_with("env:") => {
+        RawValue::Text(text) | RawValue::Plain(text) if !text.is_empty() && !text.starts_with("env:") => {
             let to_path = |text: &str| expand_home(text.into()).ok().map(PathBuf::from);
             match text.strip_prefix("file:") {
                 None if KEY_FILES.contains(&name) => to_path(text),

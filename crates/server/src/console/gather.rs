@@ -75,11 +75,11 @@ pub(super) struct Gathering {
 pub(super) struct Gatherer {
     /// Locked for the duration of a round.
     latest: tokio::sync::Mutex<Option<Arc<Gathering>>>,
-    replies: Mutex<CollectedReplies>,
+    replies: Mutex<GatheredReplies>,
 }
 
 #[derive(Default)]
-struct CollectedReplies {
+struct GatheredReplies {
     members: HashMap<Arc<str>, MemberStatus>,
     history: Arc<ClusterHistory>,
     has_changed_old_step: bool,
@@ -180,7 +180,7 @@ impl Console {
     fn store_reply(&self, name: &str, reply: Result<NodeReport, PeerError>) {
         let now_ms = self.node().clock().wall_ms();
         let mut replies = self.gatherer.replies.lock();
-        let CollectedReplies { members, history, has_changed_old_step } = &mut *replies;
+        let GatheredReplies { members, history, has_changed_old_step } = &mut *replies;
         let Some(status) = members.get_mut(name) else { return };
         let was_unreachable = matches!(status.contact, Contact::Unreachable(_));
         (status.contact, status.report) = match reply {

@@ -33,7 +33,7 @@ pub struct Operations {
 
 /// Handles requests to the admin listener.
 #[derive(Clone)]
-pub struct Admin {
+pub struct AdminHandler {
     api: Arc<NodeApi>,
     operations: Arc<Operations>,
     console: Arc<Console>,
@@ -41,7 +41,7 @@ pub struct Admin {
     remote: RemoteEnd,
 }
 
-impl Handler for Admin {
+impl Handler for AdminHandler {
     async fn answer(&self, request: Request) -> Response {
         if self.own_hosts.as_ref().is_some_and(|hosts| hosts.refuses(&request)) {
             return unread_body::refuse(request, foreign_host()).await;
@@ -57,7 +57,7 @@ impl Handler for Admin {
     }
 }
 
-impl Admin {
+impl AdminHandler {
     pub(super) fn new(api: Arc<NodeApi>, own_hosts: Option<Arc<OwnHosts>>, operations: Operations) -> Self {
         let console = Console::new(api.clone(), operations.journal.clone());
         Self { api, operations: Arc::new(operations), console, own_hosts, remote: RemoteEnd::default() }

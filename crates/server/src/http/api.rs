@@ -12,7 +12,7 @@ use larder_core::{GroupConfig, Locks, Node};
 use tokio::sync::watch;
 
 use super::{
-    Admin, Handler, Operations, Request, Response,
+    AdminHandler, Handler, Operations, Request, Response,
     access_log::{AccessLine, AccessLog},
     own_hosts::{OwnHosts, foreign_host},
 };
@@ -82,13 +82,13 @@ impl Api {
 
     /// Returns the handler for clients and for peers that use the HTTP transport.
     #[must_use]
-    pub fn clients(&self) -> Clients {
+    pub fn clients(&self) -> ClientHandler {
         self.clients_at(RemoteEnd::default())
     }
 
     /// Returns the handler for one connection.
-    pub(crate) fn clients_at(&self, remote: RemoteEnd) -> Clients {
-        Clients {
+    pub(crate) fn clients_at(&self, remote: RemoteEnd) -> ClientHandler {
+        ClientHandler {
             api: self.handlers.clone(),
             access_log: self.access_log.clone(),
             own_hosts: self.own_hosts.clone(),
@@ -135,8 +135,8 @@ impl Api {
 
     /// Returns the handler for the admin listener.
     #[must_use]
-    pub fn admin(&self, operations: Operations) -> Admin {
-        Admin::new(self.handlers.clone(), self.own_hosts.clone(), operations)
+    pub fn admin(&self, operations: Operations) -> AdminHandler {
+        AdminHandler::new(self.handlers.clone(), self.own_hosts.clone(), operations)
     }
 
     /// Limits the size of each handoff. See [`Node::limit_handoffs`].
@@ -149,21 +149,26 @@ impl Api {
     /// # Errors
     ///
     /// As for [`larder_core::Group::set_config`].
-    pub fn set_group(&self, name: &str, config: GroupConfig, max_age: Duration) -> Result<(), larder_core::Error> {
+    pub(crate) fn set_group(
+        &self,
+        name: &str,
+        config: GroupConfig,
+        max_age: Duration,
+    ) -> Result<(), larder_core::Error> {
         self.handlers.set_group(name, config, max_age)
     }
 }
 
 /// Handles requests to the client listener.
 #[derive(Clone)]
-pub struct Clients {
+pub struct ClientHandler {
     api: Arc<NodeApi>,
     access_log: Arc<AccessLog>,
     own_hosts: Option<Arc<OwnHosts>>,
     remote: RemoteEnd,
 }
 
-impl Handler for Clients {
+impl Handler for ClientHandler {
     fn answer(&self, request: Request) -> impl Future<Output = Response> + Send {
         let is_refused = self.own_hosts.as_ref().is_some_and(|hosts| hosts.refuses(&request));
         let threshold = self.access_log.threshold();

@@ -1,4 +1,4 @@
-//! [`CountedSocket`] tells a slow reader from a client that has stopped reading.
+//! [`MeteredSocket`] tells a slow reader from a client that has stopped reading.
 
 use std::{
     io,
@@ -13,18 +13,18 @@ use std::{
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// A socket that adds up the bytes written to it. The sum may wrap.
-pub(super) struct CountedSocket<Io> {
+pub(super) struct MeteredSocket<Io> {
     pub(super) socket: Io,
     pub(super) written: Arc<AtomicUsize>,
 }
 
-impl<Io: AsyncRead + Unpin> AsyncRead for CountedSocket<Io> {
+impl<Io: AsyncRead + Unpin> AsyncRead for MeteredSocket<Io> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, read: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.get_mut().socket).poll_read(cx, read)
     }
 }
 
-impl<Io: AsyncWrite + Unpin> AsyncWrite for CountedSocket<Io> {
+impl<Io: AsyncWrite + Unpin> AsyncWrite for MeteredSocket<Io> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[io::IoSlice::new(bytes)])
     }

@@ -47,7 +47,7 @@ const HALF_CLOSED_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The part of a request that the connection expects next.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ReadStage {
+enum RequestStage {
     /// The request line and headers.
     Headers,
     /// This many more bytes of a body.
@@ -110,7 +110,7 @@ impl Drop for BusyGuard<'_> {
 /// A socket wrapper that validates request headers and enforces timeouts.
 pub(super) struct GuardedSocket<'a, Io> {
     io: Io,
-    stage: ReadStage,
+    stage: RequestStage,
     pub(super) escapes_targets: bool,
     /// Bytes read from the socket but not yet passed to hyper.
     buffer: BytesMut,
@@ -145,7 +145,7 @@ impl<'a, Io: AsyncRead + AsyncWrite + Unpin> GuardedSocket<'a, Io> {
         let now = Instant::now();
         Self {
             io,
-            stage: ReadStage::Headers,
+            stage: RequestStage::Headers,
             escapes_targets: false,
             buffer: BytesMut::new(),
             ready_len: 0,
@@ -170,8 +170,9 @@ impl<'a, Io: AsyncRead + AsyncWrite + Unpin> GuardedSocket<'a, Io> {
 
     /// Closes the connection, discarding unread input first so that the client can read the last response.
     pub(super) async fn close(mut self, failed: bool) {
-        let has_unread =
-            failed || matches!(self.stage, ReadStage::Body(_) | ReadStage::Passthrough) || !self.buffer.is_empty();
+        let has_unread = failed
+            || matches!(self.stage, RequestStage::Body(_) | RequestStage::Passthrough)
+            || !self.buffer.is_empty();
         let lingering = async {
             // An error means that the connection is already closed.
             if self.io.shutdown().await.is_err() || self.is_eof || !has_unread {
@@ -186,7 +187,7 @@ impl<'a, Io: AsyncRead + AsyncWrite + Unpin> GuardedSocket<'a, Io> {
     /// Determines how many buffered bytes are ready for hyper. If none are, more must be read.
     fn scan_buffer(&mut self) {
         match self.stage {
-            ReadStage::Headers => {
+            RequestStage::Headers => {
                 // Ignore empty lines before a request (RFC 9112, section 2.2).
                 while self.buffer.starts_with(b"\r\n") {
                     self.buffer.advance(2);
@@ -200,25 +201,25 @@ impl<'a, Io: AsyncRead + AsyncWrite + Unpin> GuardedSocket<'a, Io> {
                         self.finish_headers(framing);
                     }
                     HeaderScan::Partial { .. } if self.buffer.len() >= self.head_len_max => {
-                        self.stage = ReadStage::Passthrough;
+                        self.stage = RequestStage::Passthrough;
                     }
                     HeaderScan::Partial { scanned } => self.scanned = scanned,
                     HeaderScan::Rejected(reason) => {
                         tracing::debug!(reason, "refused a request");
                         self.buffer = BytesMut::from(INVALID_REQUEST);
                         self.ready_len = INVALID_REQUEST.len();
-                        self.stage = ReadStage::Closed;
+                        self.stage = RequestStage::Closed;
                     }
                 }
             }
-            ReadStage::Body(remaining) => {
+            RequestStage::Body(remaining) => {
                 self.ready_len = self.buffer.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
                 self.advance_body(remaining, self.ready_len);
             }
-            ReadStage::Passthrough => {}
-            ReadStage::Closed => {}
+            RequestStage::Passthrough => {}
+            RequestStage::Closed => {}
         }
-        if self.stage == ReadStage::Passthrough {
+        if self.stage == RequestStage::Passthrough {
             self.ready_len = self.buffer.len();
         }
     }
@@ -227,18 +228,18 @@ impl<'a, Io: AsyncRead + AsyncWrite + Unpin> GuardedSocket<'a, Io> {
         self.is_new = false;
         self.scanned = 0;
         self.stage = match framing {
-            Framing::Length(0) => ReadStage::Headers,
-            Framing::Length(len) => ReadStage::Body(len),
-            Framing::Chunked => ReadStage::Passthrough,
+            Framing::Length(0) => RequestStage::Headers,
+            Framing::Length(len) => RequestStage::Body(len),
+            Framing::Chunked => RequestStage::Passthrough,
         };
     }
 
     fn advance_body(&mut self, remaining: u64, by: usize) {
         let remaining = remaining.saturating_sub(by as u64);
         if remaining > 0 {
-            self.stage = ReadStage::Body(remaining);
+            self.stage = RequestStage::Body(remaining);
         } else {
-            self.stage = ReadStage::Headers;
+            self.stage = RequestStage::Headers;
             self.progress.bodies_received.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -247,8 +248,8 @@ impl<'a, Io: AsyncRead + AsyncWrite + Unpin> GuardedSocket<'a, Io> {
     fn split_input(&mut self, read: &mut ReadBuf<'_>, before: usize) {
         let new = &read.filled()[before..];
         let keep = match self.stage {
-            ReadStage::Headers if self.escapes_targets && request_line::needs_escaping(new) => 0,
-            ReadStage::Headers => match framing::scan_headers(new, 0) {
+            RequestStage::Headers if self.escapes_targets && request_line::needs_escaping(new) => 0,
+            RequestStage::Headers => match framing::scan_headers(new, 0) {
                 // Fast path: on a busy connection, nearly every read contains one request's complete headers.
                 HeaderScan::Complete { len, framing } if self.buffer.is_empty() && !new.starts_with(b"\r\n") => {
                     self.finish_headers(framing);
@@ -256,13 +257,13 @@ impl<'a, Io: AsyncRead + AsyncWrite + Unpin> GuardedSocket<'a, Io> {
                 }
                 _ => 0,
             },
-            ReadStage::Body(remaining) => {
+            RequestStage::Body(remaining) => {
                 let len = new.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
                 self.advance_body(remaining, len);
                 len
             }
-            ReadStage::Passthrough => new.len(),
-            ReadStage::Closed => 0,
+            RequestStage::Passthrough => new.len(),
+            RequestStage::Closed => 0,
         };
         if keep < new.len() {
             if self.buffer.is_empty() && !self.is_new {
@@ -275,7 +276,7 @@ impl<'a, Io: AsyncRead + AsyncWrite + Unpin> GuardedSocket<'a, Io> {
 
     /// Reports EOF to hyper, but delays it briefly while a request is being handled.
     fn poll_eof(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let has_request = self.progress.is_busy.load(Ordering::Relaxed) && !matches!(self.stage, ReadStage::Body(_));
+        let has_request = self.progress.is_busy.load(Ordering::Relaxed) && !matches!(self.stage, RequestStage::Body(_));
         if has_request && !self.has_timed_out(cx) { Poll::Pending } else { Poll::Ready(Ok(())) }
     }
 
@@ -350,7 +351,7 @@ impl<Io: AsyncRead + AsyncWrite + Unpin> AsyncRead for GuardedSocket<'_, Io> {
                 this.ready_len -= len;
                 return Poll::Ready(Ok(()));
             }
-            if this.stage == ReadStage::Closed {
+            if this.stage == RequestStage::Closed {
                 return Poll::Ready(Ok(()));
             }
             if this.is_eof {
@@ -360,7 +361,7 @@ impl<Io: AsyncRead + AsyncWrite + Unpin> AsyncRead for GuardedSocket<'_, Io> {
             let Poll::Ready(result) = Pin::new(&mut this.io).poll_read(cx, read) else {
                 if this.has_timed_out(cx) {
                     // hyper treats this as EOF and closes the connection.
-                    this.stage = ReadStage::Closed;
+                    this.stage = RequestStage::Closed;
                     this.is_eof = true;
                     return Poll::Ready(Ok(()));
                 }

@@ -1,7 +1,7 @@
 //! The HTTP server for clients, peers and operators.
 //!
 //! [`serve`] accepts a connection, `guarded_socket.rs` validates each request's headers, hyper parses them, and
-//! [`Clients`] or [`Admin`] handles the request. With TLS, a client may choose HTTP/2 instead (`http2.rs`). The
+//! [`ClientHandler`] or [`AdminHandler`] handles the request. With TLS, a client may choose HTTP/2 instead (`http2.rs`). The
 //! handlers that an embedded node also serves are in the library's `http_api` module.
 //!
 //! No web framework is used: there are only a dozen paths, keys must not be normalised, and a hit should cost little
@@ -22,8 +22,8 @@ mod reference;
 mod request_line;
 mod tunnel;
 
-pub use admin::{Admin, Operations};
-pub use api::{Api, ApiConfig, Clients};
+pub use admin::{AdminHandler, Operations};
+pub use api::{Api, ApiConfig, ClientHandler};
 pub(crate) use dead_letters::{DeadLetterApi, LetterOutcome};
 pub(crate) use http2::serve_http2;
 #[doc(inline)]

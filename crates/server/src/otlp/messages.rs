@@ -32,7 +32,7 @@ struct ResourceSpans {
 #[derive(Clone, Message)]
 pub(super) struct Resource {
     #[prost(message, repeated, tag = "1")]
-    attributes: Vec<KeyValue>,
+    attributes: Vec<OtlpKeyValue>,
 }
 
 #[derive(Message)]
@@ -70,7 +70,7 @@ struct OtlpSpan {
     #[prost(fixed64, tag = "8")]
     end_time_unix_nano: u64,
     #[prost(message, repeated, tag = "9")]
-    attributes: Vec<KeyValue>,
+    attributes: Vec<OtlpKeyValue>,
     #[prost(message, repeated, tag = "13")]
     links: Vec<SpanLink>,
     #[prost(message, optional, tag = "15")]
@@ -98,7 +98,7 @@ struct SpanStatus {
 }
 
 #[derive(Clone, Message)]
-struct KeyValue {
+struct OtlpKeyValue {
     #[prost(string, tag = "1")]
     key: String,
     #[prost(message, required, tag = "2")]
@@ -177,12 +177,12 @@ fn convert_span(span: Span) -> OtlpSpan {
     }
 }
 
-fn key_value((key, value): (&str, AttributeValue)) -> KeyValue {
+fn key_value((key, value): (&str, AttributeValue)) -> OtlpKeyValue {
     let value = match value {
         AttributeValue::Text(text) => AnyValue { text: Some(text.into_owned()), ..AnyValue::default() },
         AttributeValue::Boolean(flag) => AnyValue { flag: Some(flag), ..AnyValue::default() },
         AttributeValue::Integer(integer) => AnyValue { integer: Some(integer), ..AnyValue::default() },
         _ => AnyValue::default(),
     };
-    KeyValue { key: key.to_owned(), value }
+    OtlpKeyValue { key: key.to_owned(), value }
 }

@@ -46,7 +46,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// A client that is replaced when its secrets change.
 pub(crate) type SharedOtlpClient = Arc<ArcSwap<OtlpClient>>;
 
-pub(crate) struct Exporter {
+pub(crate) struct SpanExporter {
     client: SharedOtlpClient,
     resource: Resource,
     spans: SpanQueue,
@@ -54,14 +54,14 @@ pub(crate) struct Exporter {
     last_warning: Option<(Instant, u64)>,
 }
 
-/// A running [`Exporter`]. Dropping it stops the export.
+/// A running [`SpanExporter`]. Dropping it stops the export.
 pub(crate) struct ExportTask {
     task: JoinSet<()>,
     /// Dropped to make the task send what is queued and end.
     stop: oneshot::Sender<()>,
 }
 
-impl Exporter {
+impl SpanExporter {
     /// Turns on the tracing of `node`, which must not have groups yet.
     pub(crate) fn new(client: SharedOtlpClient, node: &Node, daemon: &Settings) -> Result<Self, Error> {
         let config = &daemon.tracing;

@@ -36,7 +36,7 @@ pub(super) fn empty() -> ProxyBody {
 }
 
 /// The body of a client's request, which reports its progress.
-pub(super) struct Upload {
+pub(super) struct VisitorBody {
     pub(super) body: ProxyBody,
     pub(super) state: watch::Sender<UploadState>,
 }
@@ -50,7 +50,7 @@ pub(super) enum UploadState {
     Failed,
 }
 
-impl Body for Upload {
+impl Body for VisitorBody {
     type Data = Bytes;
     type Error = BoxedError;
 
@@ -74,7 +74,7 @@ impl Body for Upload {
 }
 
 /// The body of the upstream's response.
-pub(super) struct Download {
+pub(super) struct UpstreamBody {
     /// `None` once the port has ended a stream of events.
     body: Option<Incoming>,
     silence_max: Duration,
@@ -85,7 +85,7 @@ pub(super) struct Download {
     request: Option<(OwnedSemaphorePermit, Arc<ProxyCounters>)>,
 }
 
-impl Download {
+impl UpstreamBody {
     pub(super) fn new(
         body: Incoming,
         silence_max: Duration,
@@ -103,7 +103,7 @@ impl Download {
     }
 }
 
-impl Body for Download {
+impl Body for UpstreamBody {
     type Data = Bytes;
     type Error = BoxedError;
 

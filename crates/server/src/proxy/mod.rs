@@ -90,7 +90,7 @@ type RuledResponse = (ProxyResponse, RuleChoice);
 
 /// The proxy's port. It serves even while its node waits to join, so that a registry's outage does not stop the site.
 pub(crate) struct ProxyPort {
-    proxy: Arc<Proxy>,
+    proxy: Arc<CachingProxy>,
     pub(crate) url: String,
     /// Dropped once the node serves.
     attached: oneshot::Sender<()>,
@@ -107,7 +107,7 @@ impl ProxyPort {
         let url = format!("{}://{address}", if tls.is_some() { "https" } else { "http" });
         let upstream = Upstream::new(config, closing.subscribe())?;
         let limits = HttpLimits { idle_time_max: IDLE_TIME_MIN.max(config.timeout), ..HttpLimits::default() };
-        let proxy = Arc::new(Proxy {
+        let proxy = Arc::new(CachingProxy {
             upstream,
             node: OnceLock::new(),
             visited_hosts: Arc::default(),
@@ -184,7 +184,7 @@ fn tls_acceptor(config: &ProxyConfig) -> Result<Option<TlsAcceptor>, String> {
     Ok(Some(Arc::new(tls).into()))
 }
 
-struct Proxy {
+struct CachingProxy {
     upstream: Upstream,
     /// Empty while the node starts.
     node: OnceLock<ProxyNode>,
@@ -206,7 +206,7 @@ trait ClientSocket: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ClientSocket for T {}
 
-impl Proxy {
+impl CachingProxy {
     fn settings(&self) -> Arc<ProxySettings> {
         self.upstream.counters().settings.current()
     }
@@ -290,7 +290,7 @@ impl Proxy {
 
 /// Handles the requests of one connection.
 #[derive(Clone)]
-struct ProxyConnection(Arc<(Arc<Proxy>, ProxyClient, SocketAddr)>);
+struct ProxyConnection(Arc<(Arc<CachingProxy>, ProxyClient, SocketAddr)>);
 
 impl Responder for ProxyConnection {
     type Body = ProxyBody;

@@ -29,7 +29,7 @@ use tokio::{sync::watch, time::timeout};
 use tower_service::Service;
 
 use super::{
-    bodies::{Download, ProxyBody, SILENT, Upload, UploadState, boxed, empty},
+    bodies::{ProxyBody, SILENT, UploadState, UpstreamBody, VisitorBody, boxed, empty},
     connector::UpstreamConnector,
     forwarding::via,
     spool::Spool,
@@ -56,7 +56,7 @@ const FORM_TYPES: [&str; 2] = ["multipart/form-data", "application/x-www-form-ur
 const URL_OF_SOCKET: &str = "http://localhost";
 
 type ProxyRequest = http::Request<ProxyBody>;
-type UploadClient = Client<UpstreamConnector, Upload>;
+type UploadClient = Client<UpstreamConnector, VisitorBody>;
 
 pub(super) struct Upstream {
     client: Arc<UpstreamClient>,
@@ -199,7 +199,7 @@ impl UpstreamClient {
         // A browser reconnects by itself, and the stream would otherwise use up the whole drain.
         let is_endless = is_get && is_event_stream(headers) && !headers.contains_key(header::CONTENT_LENGTH);
         let closing = is_endless.then(|| self.closing.clone());
-        response.map(|body| boxed(Download::new(body, self.timeout, closing, (open, self.counters.clone()))))
+        response.map(|body| boxed(UpstreamBody::new(body, self.timeout, closing, (open, self.counters.clone()))))
     }
 
     /// Points a request at the upstream, whatever its `Host`.
@@ -290,7 +290,7 @@ impl UpstreamClient {
         body: ProxyBody,
     ) -> Result<Response<Incoming>, NoResponse> {
         let (progress, mut state) = watch::channel(UploadState::Flowing);
-        let upload = Upload { body, state: progress.clone() };
+        let upload = VisitorBody { body, state: progress.clone() };
         let mut request = http::Request::from_parts(request, upload);
         let connection = capture_connection(&mut request);
         let mut response = pin!(self.start(over, request).map_ok(|response| self.note_address(response, &connection)));
@@ -311,7 +311,7 @@ impl UpstreamClient {
         }
     }
 
-    fn start(&self, over: ConnectionChoice, request: http::Request<Upload>) -> ResponseFuture {
+    fn start(&self, over: ConnectionChoice, request: http::Request<VisitorBody>) -> ResponseFuture {
         match over {
             ConnectionChoice::Pooled => self.pooled.with(|pool| pool.request(request)),
             ConnectionChoice::New => self.unpooled.request(request),

@@ -8,7 +8,7 @@ use larder_core::{Excerpt, stats::GetOutcome};
 use tokio::time::Instant;
 
 use super::{
-    Proxy,
+    CachingProxy,
     purge::RequestHosts,
     stats::CacheOutcome,
     traffic::{SLOW_TIME_MIN, SlowRequest},
@@ -18,7 +18,7 @@ use super::{
 const ABANDONED_FAILURE_TIME: Duration = Duration::from_secs(1);
 
 pub(super) struct PageVisit<'a> {
-    proxy: &'a Proxy,
+    proxy: &'a CachingProxy,
     started: Instant,
     method: Method,
     target: Option<PathAndQuery>,
@@ -29,7 +29,7 @@ pub(super) struct PageVisit<'a> {
 }
 
 impl<'a> PageVisit<'a> {
-    pub(super) fn begin<B>(proxy: &'a Proxy, request: &Request<B>, host: Option<HeaderValue>) -> Self {
+    pub(super) fn begin<B>(proxy: &'a CachingProxy, request: &Request<B>, host: Option<HeaderValue>) -> Self {
         Self {
             proxy,
             started: Instant::now(),

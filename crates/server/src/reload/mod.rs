@@ -15,7 +15,7 @@ use tokio::{task::spawn_blocking, time::sleep};
 use crate::{
     assemble::static_members,
     commands::Failure,
-    config::{Difference, Discovery, Settings, Transport},
+    config::{DiscoveryKind, KeyDifference, PeerProtocol, Settings},
     http::Api,
 };
 
@@ -140,12 +140,14 @@ impl ReloadTarget {
             self.parts.as_ref().map_or(Ok(Vec::new()), |parts| parts.regroup(&mut self.config, new, &self.api))?;
         let (mut config, old) = (self.config.clone(), &self.config);
         let mut differences = config.take_live(new);
-        differences.extend(regrouped.into_iter().map(|name| Difference { key: format!("groups.{name}"), live: true }));
+        differences
+            .extend(regrouped.into_iter().map(|name| KeyDifference { key: format!("groups.{name}"), live: true }));
         let moves_gossip = differences.iter().any(|it| it.key == "cluster.discovery" || it.key == "cluster.gossip");
         let mut defer = |key: &str| differences.iter_mut().filter(|it| it.key == key).for_each(|it| it.live = false);
         // The new file may be safe only together with keys that need a restart, so a reload never opens the node. Nor
         // may it demand tokens of peers that have no certificate to show instead, or of clients that lack TLS so far.
-        let has_http_peers = config.node.transport == Transport::Http && config.cluster.discovery != Discovery::None;
+        let has_http_peers =
+            config.node.transport == PeerProtocol::Http && config.cluster.discovery != DiscoveryKind::None;
         let is_early = has_http_peers || new.security.cert.is_some() && old.security.tokens.is_empty();
         if config.security.tokens.is_empty() || config.security.cert.is_none() && is_early {
             config.security.tokens.clone_from(&old.security.tokens);
@@ -154,13 +156,13 @@ impl ReloadTarget {
         // Peers that have not been reloaded yet would not understand a key that was not on the list.
         let is_staged = config.gossip_keys().first().is_some_and(|first| old.gossip_keys().contains(first));
         if !is_staged || moves_gossip || config.exposes_gossip() || self.gossip_keys.is_none() {
-            config.cluster.frozen.gossip_key.clone_from(&old.cluster.gossip_key);
+            config.cluster.gossip_key.clone_from(&old.cluster.gossip_key);
             defer("cluster.gossip_key");
         }
         let is_reinterpreted = differences.iter().any(|it| MEMBER_LIST_DEPENDENCIES.contains(&it.key.as_str()));
         // A lower `min_members` needs a restart, and until then the node could not serve with so short a list.
         if is_reinterpreted || config.cluster.members.len() < old.cluster.min_members || self.list.is_none() {
-            config.cluster.frozen.members.clone_from(&old.cluster.members);
+            config.cluster.members.clone_from(&old.cluster.members);
             differences.iter_mut().filter(|it| it.key == "cluster.members").for_each(|it| it.live = false);
         }
         // A table for another application, or the lack of one, must not remove the bypasses of this application.
@@ -197,9 +199,9 @@ impl ReloadTarget {
         new.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
         self.api.set_access_log(config.access_log_threshold());
         self.config = config;
-        let (changed, needs_restart): (Vec<Difference>, Vec<Difference>) =
+        let (changed, needs_restart): (Vec<KeyDifference>, Vec<KeyDifference>) =
             differences.into_iter().partition(|difference| difference.live);
-        let keys = |differences: Vec<Difference>| differences.into_iter().map(|difference| difference.key).collect();
+        let keys = |differences: Vec<KeyDifference>| differences.into_iter().map(|difference| difference.key).collect();
         Ok(Reloaded { changed: keys(changed), needs_restart: keys(needs_restart) })
     }
 }

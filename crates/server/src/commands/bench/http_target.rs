@@ -8,10 +8,10 @@ use larder_core::{ErrorKind, Key};
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::Target;
+use super::BenchTarget;
 use crate::commands::{
     Failure, NodeUrl,
-    attempt::{Attempt, key_name},
+    attempt::{CommandAttempt, key_name},
     client::{self, NodeClient, RESPONSE_TIMEOUT, key_path},
 };
 
@@ -28,7 +28,7 @@ impl HttpTarget {
     }
 
     async fn groups(&self) -> Result<Value, Failure> {
-        self.client.get_json("/v1/groups").await.map_err(|failure| Attempt::read("the groups").explain(failure))
+        self.client.get_json("/v1/groups").await.map_err(|failure| CommandAttempt::read("the groups").explain(failure))
     }
 
     async fn fetch(&self, key: &Key) -> Outcome {
@@ -52,7 +52,7 @@ impl HttpTarget {
     }
 }
 
-impl Target for HttpTarget {
+impl BenchTarget for HttpTarget {
     fn name(&self) -> String {
         self.node.to_string()
     }
@@ -62,7 +62,7 @@ impl Target for HttpTarget {
         // The list omits the groups that the token does not cover. This request needs the same permission as a get.
         let owner = self.client.get_json(&client::owner_path(&self.group, &first)).await;
         if let Err(failure @ Failure { refusal: Some((StatusCode::FORBIDDEN, _)), .. }) = owner {
-            return Err(Attempt::read(key_name(&self.group, &first)).explain(failure));
+            return Err(CommandAttempt::read(key_name(&self.group, &first)).explain(failure));
         }
         let groups = self.groups().await?;
         let names: Vec<&str> = groups["groups"].as_array().into_iter().flatten().filter_map(name).collect();
@@ -85,7 +85,7 @@ impl Target for HttpTarget {
     }
 
     async fn put(&self, key: Key, value: Bytes) -> Result<(), Failure> {
-        let (path, attempt) = (key_path(&self.group, &key), Attempt::change(key_name(&self.group, &key), "set"));
+        let (path, attempt) = (key_path(&self.group, &key), CommandAttempt::change(key_name(&self.group, &key), "set"));
         attempt.run_in_group(&self.node, &self.group, self.client.request(Method::PUT, &path, value)).await.map(drop)
     }
 }

@@ -24,7 +24,7 @@ use super::{Failure, print, run_multi_threaded};
 const DRAW_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The endpoint that a benchmark sends requests to.
-trait Target: Send + Sync + 'static {
+trait BenchTarget: Send + Sync + 'static {
     /// Returns the name to show in reports.
     fn name(&self) -> String;
 
@@ -67,7 +67,7 @@ fn key(prefix: &str, index: u64) -> Result<Key, larder_core::Error> {
     Key::new(format!("{prefix}{index}"))
 }
 
-async fn bench<T: Target>(target: T, args: &BenchArgs, seed: u64) -> Result<(), Failure> {
+async fn bench<T: BenchTarget>(target: T, args: &BenchArgs, seed: u64) -> Result<(), Failure> {
     let mut interrupt = pin!(tokio::signal::ctrl_c());
     let prepared = async {
         // The last key is the longest.
@@ -103,7 +103,7 @@ async fn bench<T: Target>(target: T, args: &BenchArgs, seed: u64) -> Result<(), 
 }
 
 /// Writes a value to every key if `--value-size` was given.
-async fn populate<T: Target>(target: &T, args: &BenchArgs) -> Result<(), Failure> {
+async fn populate<T: BenchTarget>(target: &T, args: &BenchArgs) -> Result<(), Failure> {
     let Some(len) = args.value_size else { return Ok(()) };
     let value = Bytes::from(vec![b'x'; len]);
     let bar = BenchProgress::for_keys(args.keys);
@@ -124,7 +124,7 @@ async fn populate<T: Target>(target: &T, args: &BenchArgs) -> Result<(), Failure
 }
 
 /// Generates load until it finishes or is interrupted. Returns the results so far and whether it was interrupted.
-async fn run_load<T: Target>(
+async fn run_load<T: BenchTarget>(
     target: T,
     args: &BenchArgs,
     seed: u64,

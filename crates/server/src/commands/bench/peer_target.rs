@@ -24,7 +24,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::Target;
+use super::BenchTarget;
 use crate::commands::{
     Exit, Failure,
     client::{CONNECT_TIMEOUT, NodeClient},
@@ -187,7 +187,7 @@ impl PeerTarget {
     }
 }
 
-impl Target for PeerTarget {
+impl BenchTarget for PeerTarget {
     fn name(&self) -> String {
         self.address.clone()
     }

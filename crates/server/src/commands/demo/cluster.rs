@@ -25,7 +25,7 @@ use tokio::task::JoinSet;
 use crate::{
     assemble::{Addresses, Listeners, build_daemon},
     commands::Failure,
-    config::{Discovery, MemberConfig, Settings},
+    config::{DiscoveryKind, MemberConfig, Settings},
 };
 
 /// The artificial latency added to each origin request.
@@ -73,7 +73,7 @@ impl DemoCluster {
             members.push(MemberConfig { name: name(index), address });
             listeners.push(bound);
         }
-        config.cluster.discovery = Discovery::Static;
+        config.cluster.discovery = DiscoveryKind::Static;
         config.cluster.members = members;
 
         let origin_requests = Arc::new(AtomicU64::new(0));

@@ -17,7 +17,7 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 
-use super::endpoint::{Endpoint, SOURCE};
+use super::endpoint::{RedisEndpoint, SOURCE};
 use crate::commands::{Exit, Failure, client::CONNECT_TIMEOUT};
 
 /// How long a reply may take. This covers a failover in Larder, or the largest value at 10 Mbit/s.
@@ -25,7 +25,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A connection that pipelines the commands of concurrent callers.
 pub(super) struct ImportConnection {
-    pub(super) endpoint: Endpoint,
+    pub(super) endpoint: RedisEndpoint,
     shared: MultiplexedConnection,
 }
 
@@ -37,7 +37,7 @@ pub(super) struct ErrorReply {
 
 impl ImportConnection {
     /// Connects, logs in and selects `database`.
-    pub(super) async fn open(endpoint: &Endpoint, database: i64) -> Result<Self, Failure> {
+    pub(super) async fn open(endpoint: &RedisEndpoint, database: i64) -> Result<Self, Failure> {
         let greeted = timeout(CONNECT_TIMEOUT, Self::greet(endpoint)).await;
         let connection =
             greeted.map_err(|_| no_answer(endpoint, &format!("timed out after {CONNECT_TIMEOUT:?}")))??;
@@ -54,7 +54,7 @@ impl ImportConnection {
     }
 
     /// Connects, and checks that the server speaks RESP before it is sent a password.
-    async fn greet(endpoint: &Endpoint) -> Result<Self, Failure> {
+    async fn greet(endpoint: &RedisEndpoint) -> Result<Self, Failure> {
         let shared = connect(endpoint).await.map_err(|error| not_connected(endpoint, &error))?;
         let mut connection = Self { endpoint: endpoint.clone(), shared };
         let reply = connection.try_send::<()>(pipe().cmd("PING")).await?;
@@ -124,7 +124,7 @@ impl ErrorReply {
 }
 
 /// Opens the socket here, so that certificates are treated as in the other commands.
-async fn connect(endpoint: &Endpoint) -> io::Result<MultiplexedConnection> {
+async fn connect(endpoint: &RedisEndpoint) -> io::Result<MultiplexedConnection> {
     let (host, port) = match &endpoint.address {
         ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => (host, *port),
         ConnectionAddr::Unix(path) => return multiplex(UnixStream::connect(path).await?).await,
@@ -147,7 +147,7 @@ async fn multiplex(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static)
     Ok(connection)
 }
 
-fn not_connected(endpoint: &Endpoint, error: &io::Error) -> Failure {
+fn not_connected(endpoint: &RedisEndpoint, error: &io::Error) -> Failure {
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
     if endpoint.role != SOURCE || !matches!(cause, Some(rustls::Error::InvalidCertificate(_))) {
         return no_answer(endpoint, error);
@@ -159,7 +159,7 @@ fn not_connected(endpoint: &Endpoint, error: &io::Error) -> Failure {
     Failure::new(Exit::Unreachable, message)
 }
 
-fn no_answer(endpoint: &Endpoint, cause: &dyn Display) -> Failure {
+fn no_answer(endpoint: &RedisEndpoint, cause: &dyn Display) -> Failure {
     let cause = cause.to_string().replace('\n', " ");
     let tls = if endpoint.tls.is_some() { "with TLS, and check the certificates" } else { "without TLS" };
     let message = format!("{endpoint} does not answer ({}): check that it is a Redis port {tls}", cause.trim());

@@ -1,4 +1,4 @@
-//! [`Endpoint`] holds what a URL says about the source or the target. It is displayed without its credentials.
+//! [`RedisEndpoint`] holds what a URL says about the source or the target. It is displayed without its credentials.
 
 use std::{fmt, sync::Arc};
 
@@ -10,7 +10,7 @@ use crate::{commands::Failure, config::Secret};
 pub(super) const SOURCE: &str = "the source";
 
 #[derive(Clone)]
-pub(super) struct Endpoint {
+pub(super) struct RedisEndpoint {
     /// What messages call the server.
     pub(super) role: &'static str,
     pub(super) address: ConnectionAddr,
@@ -23,7 +23,7 @@ pub(super) struct Endpoint {
     pub(super) database: Option<i64>,
 }
 
-impl Endpoint {
+impl RedisEndpoint {
     /// Parses a URL, or an address whose scheme follows from `prefers_tls`. Calls `tls` only if the scheme needs it.
     pub(super) fn parse(
         role: &'static str,
@@ -81,7 +81,7 @@ impl Endpoint {
     }
 }
 
-impl fmt::Display for Endpoint {
+impl fmt::Display for RedisEndpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} at {}", self.role, self.address)
     }

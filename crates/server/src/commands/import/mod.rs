@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 use self::{
     audit::KeyAudit,
-    endpoint::Endpoint,
+    endpoint::RedisEndpoint,
     entry::{CopyOutcome, NotCopied, RedisType, expiry_of},
     report::ImportReport,
     source::SourceReader,
@@ -87,14 +87,14 @@ pub(crate) fn run(args: &ImportArgs) -> Result<(), Failure> {
 }
 
 /// Returns the password in [`PASSWORD_ENV`], unless it is Larder's token, which may be there for `redis-cli`.
-fn password_from_env(target: &Endpoint, credentials: &Credentials) -> Option<Secret> {
+fn password_from_env(target: &RedisEndpoint, credentials: &Credentials) -> Option<Secret> {
     let password = std::env::var(PASSWORD_ENV).ok().filter(|password| !password.is_empty())?;
     let mut tokens = target.password.iter().chain(&credentials.token);
     let is_token = tokens.any(|token| token.reveal().trim_ascii() == password.trim_ascii());
     (!is_token).then(|| Secret::new(password))
 }
 
-async fn import(args: &ImportArgs, source: &Endpoint, target: Endpoint) -> Result<(), Failure> {
+async fn import(args: &ImportArgs, source: &RedisEndpoint, target: RedisEndpoint) -> Result<(), Failure> {
     let mut target = TargetWriter::open(target, args.replace).await?;
     let databases = survey::databases(source).await?;
     // A database that Larder lacks fails the import before anything is written.
@@ -198,7 +198,7 @@ async fn copy_key(key: &[u8], kind: RedisType, source: &SourceReader, target: &T
 }
 
 impl ImportArgs {
-    fn source_endpoint(&self) -> Result<Endpoint, Failure> {
+    fn source_endpoint(&self) -> Result<RedisEndpoint, Failure> {
         let has_files = self.source_ca.is_some() || self.source_cert.is_some();
         let tls = || {
             let roots = self.source_ca.as_deref().map_or(Roots::System, Roots::UsableInFile);
@@ -212,15 +212,15 @@ impl ImportArgs {
             }
             Ok(config)
         };
-        let source = Endpoint::parse(endpoint::SOURCE, &self.source, has_files, tls)?;
+        let source = RedisEndpoint::parse(endpoint::SOURCE, &self.source, has_files, tls)?;
         if has_files && source.tls.is_none() {
             return Err(Failure::usage("--source-ca and --source-cert need TLS: begin the source with rediss://"));
         }
         Ok(source)
     }
 
-    fn target_endpoint(&self, credentials: &Credentials) -> Result<Endpoint, Failure> {
-        let target = Endpoint::parse("the target", &self.to, credentials.ca.is_some(), || credentials.tls(true))?;
+    fn target_endpoint(&self, credentials: &Credentials) -> Result<RedisEndpoint, Failure> {
+        let target = RedisEndpoint::parse("the target", &self.to, credentials.ca.is_some(), || credentials.tls(true))?;
         Ok(target.or_password(credentials.token.as_ref().map(|token| token.reveal().trim_ascii())))
     }
 }

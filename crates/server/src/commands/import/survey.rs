@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use redis::{InfoDict, Value, from_redis_value_ref, pipe};
 
-use super::{connection::ImportConnection, endpoint::Endpoint};
+use super::{connection::ImportConnection, endpoint::RedisEndpoint};
 use crate::commands::Failure;
 
 /// How many databases are tried. Redis has 16 by default, but a proxy may accept any number.
@@ -14,13 +14,13 @@ const DATABASES_MAX: i64 = 1024;
 
 /// One database of one server.
 pub(super) struct SourceDatabase {
-    pub(super) server: Endpoint,
+    pub(super) server: RedisEndpoint,
     pub(super) number: i64,
     pub(super) keys: u64,
 }
 
 /// Returns the databases that have keys, among those that the source's URL covers.
-pub(super) async fn databases(source: &Endpoint) -> Result<Vec<SourceDatabase>, Failure> {
+pub(super) async fn databases(source: &RedisEndpoint) -> Result<Vec<SourceDatabase>, Failure> {
     let connection = ImportConnection::open(source, 0).await?;
     // Addresses would not show whether the source and the target are nodes of the same cluster.
     if connection.is_larder().await? {
@@ -58,7 +58,7 @@ async fn hello_field(connection: &ImportConnection, name: &str) -> Result<Option
     Ok(hello.ok().and_then(|(fields,)| from_redis_value_ref(fields.get(name)?).ok()))
 }
 
-async fn primaries(connection: &ImportConnection) -> Result<Vec<Endpoint>, Failure> {
+async fn primaries(connection: &ImportConnection) -> Result<Vec<RedisEndpoint>, Failure> {
     let source = &connection.endpoint;
     // If this is missing, only `CLUSTER SLOTS` shows the mode.
     let mode = hello_field(connection, "mode").await?;
@@ -85,7 +85,7 @@ fn primary_of(range: &Value) -> Option<(Option<String>, u16)> {
     from_redis_value_ref(host).ok().zip(from_redis_value_ref(port).ok())
 }
 
-async fn databases_of(server: &Endpoint) -> Result<Vec<SourceDatabase>, Failure> {
+async fn databases_of(server: &RedisEndpoint) -> Result<Vec<SourceDatabase>, Failure> {
     let connection = ImportConnection::open(server, server.database.unwrap_or(0)).await?;
     let count_selected = async |number| {
         let (keys,) = connection.send(pipe().cmd("DBSIZE")).await?;

@@ -8,7 +8,7 @@ use tokio::sync::Semaphore;
 
 use super::{
     connection::{ErrorReply, ImportConnection},
-    endpoint::Endpoint,
+    endpoint::RedisEndpoint,
     entry::{CollectionType, CopyOutcome, ImportedEntry, MemberPage, NotCopied},
 };
 use crate::commands::Failure;
@@ -32,7 +32,7 @@ pub(super) struct TargetWriter {
 }
 
 impl TargetWriter {
-    pub(super) async fn open(target: Endpoint, replaces: bool) -> Result<Self, Failure> {
+    pub(super) async fn open(target: RedisEndpoint, replaces: bool) -> Result<Self, Failure> {
         let connection = ImportConnection::open(&target, 0).await?;
         // This also protects the source if the arguments are swapped, or both name it.
         if !connection.is_larder().await? {

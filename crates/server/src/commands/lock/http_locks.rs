@@ -51,7 +51,7 @@ struct GrantResponse {
 
 /// The response body of a successful renewal.
 #[derive(Deserialize)]
-struct RenewResponse {
+struct RenewalResponse {
     ttl_ms: u64,
 }
 
@@ -169,7 +169,7 @@ impl LockService for HttpLocks {
         Box::pin(async {
             let (sent, body) = (SystemClock.now(), json!({ "token": token.as_str() }).to_string());
             Ok(match self.send(Method::PUT, &lock_path(name), body, self.renewal_time_max).await? {
-                LockResponse::Done(body) => Some(self.record_grant(sent, parse::<RenewResponse>(&body)?.ttl_ms)),
+                LockResponse::Done(body) => Some(self.record_grant(sent, parse::<RenewalResponse>(&body)?.ttl_ms)),
                 LockResponse::Conflict => None,
             })
         })

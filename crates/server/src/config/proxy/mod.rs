@@ -24,11 +24,11 @@ use super::{
     error::nearest,
     keys::{GroupSection, HOUR, PEM_FILE, YEAR, from_1ms_to},
     redis::peek,
-    section::{Default, Key, Optional, Presence, Reader, Section, defaults, section},
+    section::{Default, KeyDefinition, KeyPresence, Optional, Reader, Section, defaults, section},
     values::{
         containers::List,
         formats,
-        kind::{Boolean, ListenAddress, SizeRange, Text},
+        kind::{Boolean, CheckedText, ListenAddress, SizeRange},
     },
 };
 
@@ -38,7 +38,7 @@ const PAGES_GROUP: &str = "pages";
 /// The most trusted networks. The largest CDNs publish a few hundred.
 const NETWORKS_MAX: usize = 1_024;
 
-const UPSTREAM: Text = Text {
+const UPSTREAM: CheckedText = CheckedText {
     expected: r#"an http or https URL without a path, such as "http://127.0.0.1:8000", or a socket such as "unix:/run/app.sock""#,
     is_valid: |text| match socket_path(text) {
         Some(path) => path.is_absolute() && std::os::unix::net::SocketAddr::from_pathname(path).is_ok(),
@@ -46,8 +46,10 @@ const UPSTREAM: Text = Text {
     },
 };
 
-const NETWORK: Text =
-    Text { expected: r#"an IP address or a network such as "10.0.0.0/8""#, is_valid: |text| network(text).is_some() };
+const NETWORK: CheckedText = CheckedText {
+    expected: r#"an IP address or a network such as "10.0.0.0/8""#,
+    is_valid: |text| network(text).is_some(),
+};
 
 /// The most rules. Each request is compared with all of them.
 const RULES_MAX: usize = 1_024;

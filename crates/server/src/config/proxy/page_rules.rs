@@ -14,10 +14,10 @@ use super::{
 };
 use crate::config::{
     difference::Differences,
-    document::{Entry, Value},
+    document::{RawEntry, RawValue},
     error::ValidationErrors,
     keys::{YEAR, from_1ms_to, up_to},
-    section::{Default, Key, Optional, Presence, Reader, Section, section},
+    section::{Default, KeyDefinition, KeyPresence, Optional, Reader, Section, section},
     values::{
         containers::{NameMap, Nested},
         kind::{Boolean, Describe, SubTable, ValueKind},
@@ -224,7 +224,7 @@ impl Describe for PageRuleTable {
 impl ValueKind for PageRuleTable {
     type Output = PageRuleConfig;
 
-    fn read(&self, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<PageRuleConfig> {
+    fn read(&self, path: &str, entry: &RawEntry, errors: &mut ValidationErrors) -> Option<PageRuleConfig> {
         let rule = KEYS.read(path, entry, errors)?;
         if let Some((key, advice)) = rule.contradiction() {
             errors.add(entry.location, format!("{path}.{key}"), advice);
@@ -232,7 +232,7 @@ impl ValueKind for PageRuleTable {
         Some(rule)
     }
 
-    fn show(&self, value: &Value) -> toml::Value {
+    fn show(&self, value: &RawValue) -> toml::Value {
         KEYS.show(value)
     }
 }

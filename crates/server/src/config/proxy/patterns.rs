@@ -9,7 +9,7 @@ use larder_net::headers::is_hop_by_hop;
 use crate::config::values::{
     containers::{List, NameMap},
     formats::is_valid_authority,
-    kind::Text,
+    kind::CheckedText,
 };
 
 /// The most names or patterns in a list. Each request is compared with all of them.
@@ -28,46 +28,46 @@ const SIGNS_IN_NAMES: [&str; 12] = ["+", "(", "{", "\"", "'", "[a-", "[A-", "[0-
 /// The same for the value of a header, which may well have a plus or parentheses.
 const SIGNS_IN_HEADERS: [&str; 9] = [" .*", ":.*", ".+", "(.", "(?", "]+", "[a-", "[A-", "[0-"];
 
-pub(super) const NAMES: List<Text> =
+pub(super) const NAMES: List<CheckedText> =
     list(r#"a name in which * stands for any text, such as "utm_*", and no regular expression"#, |text| {
         !text.is_empty() && !text.contains([' ', '=', ';', ',', '&', '?', '^', '|', '\\'])
     });
 
-pub(super) const PATHS: List<Text> =
+pub(super) const PATHS: List<CheckedText> =
     list(r#"a path without a query, in which * stands for any text, such as "/admin/*""#, |text| {
         text.starts_with(['/', '*']) && !text.contains(['?', '|', '\\'])
     });
 
-pub(super) const HOSTS: List<Text> =
+pub(super) const HOSTS: List<CheckedText> =
     list(r#"a host in which * stands for any text, such as "*.example.com""#, |text| {
         text.replace('*', "1").parse().is_ok_and(|host| is_valid_authority(&host)) && !text.contains(['@', ',', '$'])
     });
 
-pub(super) const PARAMETERS: List<Text> =
+pub(super) const PARAMETERS: List<CheckedText> =
     list(r#"a query parameter in which * stands for any text, such as "s" or "preview=true""#, |text| {
         !text.is_empty() && !text.contains(['&', '?', '^', '|', '\\'])
     });
 
-pub(super) const HEADER_CONDITIONS: List<Text> = list(
+pub(super) const HEADER_CONDITIONS: List<CheckedText> = list(
     r#"a header's whole name, perhaps with a pattern for its value, such as "X-API-Key" or "User-Agent: *bot*""#,
     |text| header_condition(text).is_some(),
 );
 
-pub(super) const HEADERS: List<Text> =
+pub(super) const HEADERS: List<CheckedText> =
     list(r#"a header's whole name, such as "CF-IPCountry""#, |text| header_name(text).is_some());
 
-pub(super) const IGNORED_HEADERS: List<Text> =
+pub(super) const IGNORED_HEADERS: List<CheckedText> =
     list("a header's whole name, other than Cookie, Host, Forwarded and X-Forwarded-*", |text| {
         let is_needed =
             |name: &str| matches!(name, "cookie" | "host" | "forwarded") || name.starts_with("x-forwarded-");
         header_name(text).is_some_and(|name| !is_needed(name.as_str()))
     });
 
-pub(super) const LANGUAGES: List<Text> = list(r#"a language tag such as "en" or "pt-BR""#, |text| {
+pub(super) const LANGUAGES: List<CheckedText> = list(r#"a language tag such as "en" or "pt-BR""#, |text| {
     text.split('-').all(|part| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_alphanumeric()))
 });
 
-const EDITED_HEADER: Text = Text {
+const EDITED_HEADER: CheckedText = CheckedText {
     expected: r#"the whole name of a header that clients don't need to read the body, such as "Surrogate-Key""#,
     is_valid: |text| {
         let is_needed = |name: &str| is_hop_by_hop(name) || matches!(name, "content-length" | "content-encoding");
@@ -75,27 +75,27 @@ const EDITED_HEADER: Text = Text {
     },
 };
 
-pub(super) const HIDDEN_HEADERS: List<Text> = List { element: EDITED_HEADER, len_max: PATTERNS_MAX };
+pub(super) const HIDDEN_HEADERS: List<CheckedText> = List { element: EDITED_HEADER, len_max: PATTERNS_MAX };
 
-pub(super) const SET_HEADERS: NameMap<Text> = NameMap {
+pub(super) const SET_HEADERS: NameMap<CheckedText> = NameMap {
     suffix: "",
     names: EDITED_HEADER,
-    values: Text { expected: "a header's value", is_valid: |text| HeaderValue::from_str(text).is_ok() },
+    values: CheckedText { expected: "a header's value", is_valid: |text| HeaderValue::from_str(text).is_ok() },
     len_max: SET_HEADERS_MAX,
 };
 
-pub(super) const UPSTREAM_HOST: Text = Text {
+pub(super) const UPSTREAM_HOST: CheckedText = CheckedText {
     expected: r#"a host with an optional port, such as "app.internal""#,
     is_valid: |text| text.parse().is_ok_and(|host| is_valid_authority(&host)) && !text.contains(['@', '*']),
 };
 
-pub(super) const STATUS: Text = Text {
+pub(super) const STATUS: CheckedText = CheckedText {
     expected: r#"a status such as 404 or a class such as 5xx, other than 206, 304, 401, 403, 407, 412, 416 and 429, which are never stored"#,
     is_valid: |text| statuses(text).is_some_and(|mut statuses| statuses.any(is_shareable_status)),
 };
 
-const fn list(expected: &'static str, is_valid: fn(&str) -> bool) -> List<Text> {
-    List { element: Text { expected, is_valid }, len_max: PATTERNS_MAX }
+const fn list(expected: &'static str, is_valid: fn(&str) -> bool) -> List<CheckedText> {
+    List { element: CheckedText { expected, is_valid }, len_max: PATTERNS_MAX }
 }
 
 fn header_name(text: &str) -> Option<HeaderName> {

@@ -3,7 +3,7 @@
 use larder_core::{group::Consistency, internal::ENCLOSED_NAME_LEN_MAX};
 
 use super::RuleChecker;
-use crate::config::{Transport, keys::WhenFull, origin::OriginConfig};
+use crate::config::{PeerProtocol, keys::WhenFull, origin::OriginConfig};
 
 impl RuleChecker<'_> {
     pub(super) fn check_sharding(&mut self) {
@@ -12,7 +12,7 @@ impl RuleChecker<'_> {
             if group.origin != OriginConfig::None {
                 self.report(&key, "sharded = false is for groups without an origin: leave it out");
             }
-            if self.config.node.transport == Transport::Http {
+            if self.config.node.transport == PeerProtocol::Http {
                 self.report(&key, "sharded = false needs node.transport = \"grpc\"");
             }
             if name.len() > ENCLOSED_NAME_LEN_MAX {
@@ -42,7 +42,7 @@ impl RuleChecker<'_> {
                     "2 copies require eventual consistency: remove copies or consistency",
                 ),
                 (
-                    self.config.node.transport == Transport::Http,
+                    self.config.node.transport == PeerProtocol::Http,
                     "2 copies need node.transport = \"grpc\", which nodes use to send them",
                 ),
             ];

@@ -15,9 +15,9 @@ use larder_core::{
 
 use super::{
     Settings,
-    document::{Document, Value, without_credentials},
+    document::{Document, RawValue, without_credentials},
     error::ValidationErrors,
-    keys::{Discovery, LockBackend, Transport, WriteMode},
+    keys::{DiscoveryKind, LockBackendKind, PeerProtocol, WriteMode},
     origin::OriginConfig,
     values::formats,
 };
@@ -34,6 +34,19 @@ struct RuleChecker<'a> {
     /// Errors found while parsing individual keys.
     parse_errors: &'a ValidationErrors,
     violations: ValidationErrors,
+}
+
+/// Lets each origin check its own keys. This comes before [`check`], whose rules skip an origin that has an error.
+pub(super) fn check_origins(config: &Settings, document: &Document, errors: &mut ValidationErrors) {
+    for (name, group) in &config.groups {
+        let path = format!("groups.{name}.origin");
+        if !errors.affects(&path)
+            && let Err(error) = group.origin.check()
+        {
+            let key = format!("{path}.{}", error.setting());
+            errors.add(document.location_of(&key), key, error.message());
+        }
+    }
 }
 
 /// Returns all rule violations among the keys that parsed successfully.
@@ -98,7 +111,7 @@ impl RuleChecker<'_> {
     }
 
     fn check_consistency(&mut self) {
-        let can_prove_ownership = matches!(self.config.cluster.discovery, Discovery::Etcd | Discovery::Consul);
+        let can_prove_ownership = matches!(self.config.cluster.discovery, DiscoveryKind::Etcd | DiscoveryKind::Consul);
         for (name, group) in &self.config.groups {
             let key = format!("groups.{name}.consistency");
             if group.consistency == Consistency::Strong
@@ -148,8 +161,8 @@ impl RuleChecker<'_> {
         if consistency == Consistency::Strong && self.all_parsed(&[&format!("groups.{name}.consistency")]) {
             self.report(key, "\"behind\" requires eventual consistency: set \"through\", or leave consistency out");
         }
-        let is_standalone = cluster.discovery == Discovery::None;
-        if node.transport == Transport::Http
+        let is_standalone = cluster.discovery == DiscoveryKind::None;
+        if node.transport == PeerProtocol::Http
             && !is_standalone
             && self.all_parsed(&["cluster.discovery", "node.transport"])
         {
@@ -162,7 +175,7 @@ impl RuleChecker<'_> {
 
     fn check_warm_restarts(&mut self) {
         let Settings { node, cluster, groups, .. } = self.config;
-        let lacks_dir = cluster.discovery == Discovery::None && node.data_dir.is_none();
+        let lacks_dir = cluster.discovery == DiscoveryKind::None && node.data_dir.is_none();
         if lacks_dir && self.all_parsed(&["cluster.discovery", "node.data_dir"]) {
             for (name, _) in groups.iter().filter(|(_, group)| group.warm_restart) {
                 let message = "the entries need a directory to be saved in: set node.data_dir too";
@@ -198,15 +211,19 @@ impl RuleChecker<'_> {
         }
         let key = "cluster.members";
         match cluster.discovery {
-            Discovery::None if !cluster.members.is_empty() && self.document.get("cluster.discovery").is_none() => {
+            DiscoveryKind::None if !cluster.members.is_empty() && self.document.get("cluster.discovery").is_none() => {
                 self.report(key, "members are only used with discovery = \"static\": set it too");
             }
-            Discovery::None | Discovery::Dns | Discovery::Gossip | Discovery::Etcd | Discovery::Consul => {}
-            Discovery::Static if cluster.members.is_empty() => {
+            DiscoveryKind::None
+            | DiscoveryKind::Dns
+            | DiscoveryKind::Gossip
+            | DiscoveryKind::Etcd
+            | DiscoveryKind::Consul => {}
+            DiscoveryKind::Static if cluster.members.is_empty() => {
                 let message = "this key is missing: discovery = \"static\" needs every member, such as [\"a=10.0.0.1:5274\", \"b=10.0.0.2:5274\"]";
                 self.report(key, message);
             }
-            Discovery::Static => {
+            DiscoveryKind::Static => {
                 self.check_duplicate_members();
                 self.check_own_entry();
                 if self.config.node.weight != 1 {
@@ -223,11 +240,11 @@ impl RuleChecker<'_> {
             return;
         }
         let (key, listed) = ("cluster.min_members", cluster.members.len());
-        if cluster.discovery == Discovery::None {
+        if cluster.discovery == DiscoveryKind::None {
             self.report(key, "a node without peers would never serve: set cluster.discovery, or leave this key out");
-        } else if node.transport == Transport::Http {
+        } else if node.transport == PeerProtocol::Http {
             self.report(key, "nodes that speak HTTP can't form a quorum: set node.transport to \"grpc\"");
-        } else if cluster.discovery == Discovery::Static && (1..count).contains(&listed) {
+        } else if cluster.discovery == DiscoveryKind::Static && (1..count).contains(&listed) {
             let majority = listed / 2 + 1;
             self.report(key, format!("cluster.members lists only {listed}: set this to {majority}, or add members"));
         }
@@ -235,13 +252,14 @@ impl RuleChecker<'_> {
 
     fn check_transport(&mut self) {
         let discovery = match self.config.cluster.discovery {
-            Discovery::None | Discovery::Static => return,
-            Discovery::Dns => "dns",
-            Discovery::Gossip => "gossip",
-            Discovery::Etcd => "etcd",
-            Discovery::Consul => "consul",
+            DiscoveryKind::None | DiscoveryKind::Static => return,
+            DiscoveryKind::Dns => "dns",
+            DiscoveryKind::Gossip => "gossip",
+            DiscoveryKind::Etcd => "etcd",
+            DiscoveryKind::Consul => "consul",
         };
-        if self.config.node.transport == Transport::Http && self.all_parsed(&["cluster.discovery", "node.transport"]) {
+        if self.config.node.transport == PeerProtocol::Http && self.all_parsed(&["cluster.discovery", "node.transport"])
+        {
             let message = format!(
                 "{discovery:?} needs node.transport = \"grpc\": nodes that speak HTTP need a list of static members"
             );
@@ -255,11 +273,11 @@ impl RuleChecker<'_> {
             return;
         }
         match (cluster.discovery, &cluster.dns_name) {
-            (Discovery::Dns, None) => {
+            (DiscoveryKind::Dns, None) => {
                 let message = "this key is missing: discovery = \"dns\" needs a name to look members up under, such as \"larder.default.svc:5274\"";
                 self.report("cluster.dns_name", message);
             }
-            (Discovery::Dns, Some(_)) if node.weight != 1 => {
+            (DiscoveryKind::Dns, Some(_)) if node.weight != 1 => {
                 self.report("node.weight", "expected 1: DNS discovery does not support weights");
             }
             (_, Some(_)) if self.document.get("cluster.discovery").is_none() => {
@@ -280,7 +298,7 @@ impl RuleChecker<'_> {
         ]) {
             return;
         }
-        if cluster.discovery != Discovery::Gossip {
+        if cluster.discovery != DiscoveryKind::Gossip {
             if !cluster.seeds.is_empty() && self.document.get("cluster.discovery").is_none() {
                 self.report("cluster.seeds", "seeds are only used with discovery = \"gossip\": set it too");
             }
@@ -324,10 +342,10 @@ impl RuleChecker<'_> {
         if !self.all_parsed(&["cluster", "node"]) {
             return;
         }
-        let gossips = cluster.discovery == Discovery::Gossip;
+        let gossips = cluster.discovery == DiscoveryKind::Gossip;
         match cluster.discovery {
-            Discovery::None | Discovery::Static => return,
-            Discovery::Dns | Discovery::Gossip | Discovery::Etcd | Discovery::Consul => {}
+            DiscoveryKind::None | DiscoveryKind::Static => return,
+            DiscoveryKind::Dns | DiscoveryKind::Gossip | DiscoveryKind::Etcd | DiscoveryKind::Consul => {}
         }
         let Some(advertised) = node.advertise.as_ref().and_then(|host| host.parse::<IpAddr>().ok()) else { return };
         if advertised.to_canonical().is_loopback() {
@@ -390,7 +408,7 @@ impl RuleChecker<'_> {
             self.report("cluster.redis", "redis is only used with locks = \"redis\": set it too");
         }
         let redis = &self.config.cluster.redis;
-        if self.config.cluster.locks == LockBackend::Redis && RedisConfig::new(redis.reveal()).check().is_err() {
+        if self.config.cluster.locks == LockBackendKind::Redis && RedisConfig::new(redis.reveal()).check().is_err() {
             // Omit the parse error, because it might quote a password.
             self.report("cluster.redis", "invalid Redis URL: expected one such as \"redis://127.0.0.1:6379/0\"");
         }
@@ -403,8 +421,8 @@ impl RuleChecker<'_> {
     /// Returns whether cluster locks are selected but the transport does not support them.
     fn are_locks_unsupported(&self) -> bool {
         let Settings { node, cluster, .. } = self.config;
-        let is_standalone = cluster.discovery == Discovery::None;
-        cluster.locks == LockBackend::Cluster && node.transport == Transport::Http && !is_standalone
+        let is_standalone = cluster.discovery == DiscoveryKind::None;
+        cluster.locks == LockBackendKind::Cluster && node.transport == PeerProtocol::Http && !is_standalone
     }
 
     fn check_load_locks(&mut self) {
@@ -450,7 +468,7 @@ impl RuleChecker<'_> {
             let key = format!("groups.{name}.origin.listen");
             if has_url && !listens {
                 self.report(&format!("{key}_url"), "listen_url needs a channel in listen: set that too");
-            } else if listens && self.config.node.transport == Transport::Http {
+            } else if listens && self.config.node.transport == PeerProtocol::Http {
                 let message = "nodes that speak HTTP can't invalidate whole groups, as is needed after a lost connection: set node.transport to \"grpc\"";
                 self.report(&key, message);
             }
@@ -494,17 +512,17 @@ impl RuleChecker<'_> {
             return;
         }
         if cluster.ring == Ring::Groupcache {
-            if cluster.discovery != Discovery::Static {
+            if cluster.discovery != DiscoveryKind::Static {
                 self.report("cluster.ring", "\"groupcache\" needs discovery = \"static\" and members");
             }
-            if self.config.node.transport != Transport::Http {
+            if self.config.node.transport != PeerProtocol::Http {
                 self.report(
                     "cluster.ring",
                     "\"groupcache\" needs node.transport = \"http\", which Go nodes speak: set that too",
                 );
             }
         }
-        if cluster.discovery != Discovery::Static {
+        if cluster.discovery != DiscoveryKind::Static {
             return;
         }
         for (index, member) in cluster.members.iter().enumerate() {
@@ -537,7 +555,7 @@ impl RuleChecker<'_> {
     fn report_member(&mut self, index: usize, message: String) {
         let key = "cluster.members";
         let location = match self.document.get(key).map(|entry| &entry.value) {
-            Some(Value::Array(elements)) => elements[index].location,
+            Some(RawValue::Array(elements)) => elements[index].location,
             _ => self.document.location_of(key),
         };
         self.violations.add(location, format!("{key}[{index}]"), message);

@@ -1,7 +1,7 @@
 //! The rules of `[proxy]`.
 
 use super::RuleChecker;
-use crate::config::{Discovery, OriginConfig, Settings, Transport, document::Value, error::Location};
+use crate::config::{DiscoveryKind, OriginConfig, PeerProtocol, Settings, document::RawValue, error::Location};
 
 impl RuleChecker<'_> {
     pub(super) fn check_proxy(&mut self) {
@@ -23,7 +23,7 @@ impl RuleChecker<'_> {
         if upstream.trim_end_matches('/').ends_with(&format!("//{listen}")) {
             self.report("proxy.upstream", "this is the proxy's own address: name the application's");
         }
-        if node.transport == Transport::Http && cluster.discovery != Discovery::None {
+        if node.transport == PeerProtocol::Http && cluster.discovery != DiscoveryKind::None {
             self.report("proxy.listen", "nodes that speak HTTP can't share pages: set node.transport to \"grpc\"");
         }
         if proxy.cert.is_some() != proxy.key.is_some() {
@@ -48,7 +48,7 @@ impl RuleChecker<'_> {
 
     fn location_of_rule(&self, index: usize) -> Option<Location> {
         match &self.document.get("proxy.rules")?.value {
-            Value::Array(tables) => Some(tables.get(index)?.location),
+            RawValue::Array(tables) => Some(tables.get(index)?.location),
             _ => None,
         }
     }

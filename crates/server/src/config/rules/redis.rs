@@ -3,14 +3,14 @@
 use larder_core::internal::ENCLOSED_NAME_LEN_MAX;
 
 use super::RuleChecker;
-use crate::config::{Discovery, Settings, Transport, error::nearest, origin::OriginConfig};
+use crate::config::{DiscoveryKind, PeerProtocol, Settings, error::nearest, origin::OriginConfig};
 
 impl RuleChecker<'_> {
     pub(super) fn check_redis_port(&mut self) {
         let Settings { node, cluster, redis, .. } = self.config;
         if let Some((key, _)) = redis.listeners().next()
-            && node.transport == Transport::Http
-            && cluster.discovery != Discovery::None
+            && node.transport == PeerProtocol::Http
+            && cluster.discovery != DiscoveryKind::None
         {
             let message = "nodes that speak HTTP can't forward Redis commands: set node.transport to \"grpc\"";
             self.report(key, message);

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 
 use super::{RuleChecker, is_loopback};
-use crate::config::{Discovery, Settings, Transport};
+use crate::config::{DiscoveryKind, PeerProtocol, Settings};
 
 impl RuleChecker<'_> {
     pub(super) fn check_security(&mut self) {
@@ -20,7 +20,7 @@ impl RuleChecker<'_> {
         if !has_tls && !access.node_names.is_empty() {
             self.report("security.node_names", "names are only used with TLS: set security.cert, key and ca too");
         }
-        let has_http_peers = node.transport == Transport::Http && cluster.discovery != Discovery::None;
+        let has_http_peers = node.transport == PeerProtocol::Http && cluster.discovery != DiscoveryKind::None;
         if !has_tls && has_http_peers && !access.tokens.is_empty() {
             let message = "with transport = \"http\", nodes need certificates to authenticate to each other when tokens are set: set \
                            security.cert, key and ca too";

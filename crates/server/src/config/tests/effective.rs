@@ -62,7 +62,7 @@ fn reload_reports_each_key_once_and_in_the_order_of_their_definitions() {
                cluster = { dns_server = '127.0.0.1:53', name = 'c' }\nnode = { access_log = true, zone = 'z' }";
     let new = format!("{new}\n{origin}, read_back = false }}\ngroups.b.negative_ttl = '1s'");
     let differences = running.take_live(&Settings::parse(&new, &[]).unwrap());
-    let expected = "node.zone node.access_log cluster.name cluster.dns_server security.insecure security.open_metrics \
+    let expected = "node.zone node.access_log cluster.name cluster.dns_server security.open_metrics security.insecure \
                     groups.a.origin groups.b.negative_ttl console.mask_keys redis.prefixes";
     assert_eq!(Vec::from_iter(differences.into_iter().map(|it| it.key)).join(" "), expected);
 }

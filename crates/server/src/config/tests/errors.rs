@@ -454,7 +454,7 @@ fn undecodable_oversized_or_missing_file_is_an_error() {
 #[test]
 fn error_list_is_bounded() {
     let text: String = (0..10_000).map(|index| format!("x{index} = 1\n")).collect();
-    assert_eq!(Settings::parse(&text, &[]).unwrap_err().len(), ERRORS_MAX);
+    assert_eq!(Settings::parse(&text, &[]).unwrap_err().iter().count(), ERRORS_MAX);
     assert!(Settings::parse(&"[".repeat(100_000), &[]).is_err());
     assert!(Settings::parse(&format!("a = {}", "[".repeat(100_000)), &[]).is_err());
     assert!(Settings::parse(&format!("a{} = 1", ".a".repeat(50_000)), &[]).is_err());

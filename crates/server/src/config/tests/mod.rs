@@ -40,7 +40,7 @@ fn an_empty_configuration_is_one_group_without_an_origin() {
     assert_eq!((group.capacity, group.max_value), (256 << 20, 8 << 20));
     assert_eq!((group.ttl, group.hot_lease), (None, Duration::from_secs(1)));
     assert_eq!(config.node.peer.to_string(), "127.0.0.1:5274");
-    assert_eq!((config.cluster.discovery, config.cluster.ring), (Discovery::None, Ring::Slots));
+    assert_eq!((config.cluster.discovery, config.cluster.ring), (DiscoveryKind::None, Ring::Slots));
     assert_eq!(config, Settings::parse("[node]\n[groups]", &[]).unwrap());
 }
 
@@ -70,12 +70,12 @@ fn non_loopback_gossip_is_allowed_with_key_or_insecure() {
 #[test]
 fn locks_key_selects_the_backend() {
     for (settings, backend) in [
-        ("", LockBackend::Cluster),
-        ("locks = 'cluster'", LockBackend::Cluster),
-        ("locks = 'etcd'\netcd = ['http://x:1']\netcd_prefix = '/here/'", LockBackend::Etcd),
-        ("locks = 'consul'\nconsul = 'http://x:1'\nconsul_session_ttl_min = '1s'", LockBackend::Consul),
-        ("locks = 'redis'\nredis = 'rediss://me:hunter2@x:1/2'", LockBackend::Redis),
-        ("locks = 'redis'\nredis = 'env:PATH'", LockBackend::Redis),
+        ("", LockBackendKind::Cluster),
+        ("locks = 'cluster'", LockBackendKind::Cluster),
+        ("locks = 'etcd'\netcd = ['http://x:1']\netcd_prefix = '/here/'", LockBackendKind::Etcd),
+        ("locks = 'consul'\nconsul = 'http://x:1'\nconsul_session_ttl_min = '1s'", LockBackendKind::Consul),
+        ("locks = 'redis'\nredis = 'rediss://me:hunter2@x:1/2'", LockBackendKind::Redis),
+        ("locks = 'redis'\nredis = 'env:PATH'", LockBackendKind::Redis),
     ] {
         let parsed = Settings::parse(&format!("[cluster]\n{settings}"), &[]);
         if settings.contains("env:") {

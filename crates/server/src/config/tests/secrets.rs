@@ -85,6 +85,13 @@ fn the_password_of_an_origin_is_not_shown() {
 }
 
 #[test]
+fn gossip_key_is_decoded_and_not_shown() {
+    let config = Settings::parse("cluster.gossip_key = 'AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8='", &[]).unwrap();
+    assert_eq!(config.gossip_keys()[0].unwrap()[..3], [0, 1, 2]);
+    assert_eq!(format!("{:?}", config.cluster.gossip_key), "Some(GossipKey(…))");
+}
+
+#[test]
 fn rejected_value_is_quoted_without_its_credentials() {
     let http = "[groups.a.origin]\nkind = 'http'\nurl = ";
     for (text, quoted) in [

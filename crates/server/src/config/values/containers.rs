@@ -4,11 +4,11 @@ use std::{collections::BTreeMap, marker::PhantomData};
 
 use super::{
     indirect,
-    kind::{Describe, SubTable, Text, ValueKind},
+    kind::{CheckedText, Describe, SubTable, ValueKind},
 };
 use crate::config::{
     difference::Differences,
-    document::{Entry, Value},
+    document::{RawEntry, RawValue},
     effective::show_table,
     error::ValidationErrors,
     section::{Reader, Section},
@@ -37,7 +37,7 @@ impl<K: Describe> Describe for List<K> {
 impl<K: ValueKind> ValueKind for List<K> {
     type Output = Vec<K::Output>;
 
-    fn read(&self, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<Self::Output> {
+    fn read(&self, path: &str, entry: &RawEntry, errors: &mut ValidationErrors) -> Option<Self::Output> {
         let fetched = match indirect::resolve(&entry.value) {
             Ok(fetched) => fetched,
             Err(message) => {
@@ -45,17 +45,17 @@ impl<K: ValueKind> ValueKind for List<K> {
                 return None;
             }
         };
-        let mut entry = Entry { location: entry.location, value: fetched.unwrap_or_else(|| entry.value.clone()) };
-        if let Value::Plain(text) | Value::Fetched { text, .. } = &entry.value
-            && let Some(Value::Array(mut elements)) = Value::parse_toml(text)
+        let mut entry = RawEntry { location: entry.location, value: fetched.unwrap_or_else(|| entry.value.clone()) };
+        if let RawValue::Plain(text) | RawValue::Fetched { text, .. } = &entry.value
+            && let Some(RawValue::Array(mut elements)) = RawValue::parse_toml(text)
         {
             elements.iter_mut().for_each(|element| element.inherit_source(&entry));
-            entry.value = Value::Array(elements);
+            entry.value = RawValue::Array(elements);
         } else if let Some(values) = comma_separated(&entry.value) {
             entry.value =
-                Value::Array(values.into_iter().map(|value| Entry { location: entry.location, value }).collect());
+                RawValue::Array(values.into_iter().map(|value| RawEntry { location: entry.location, value }).collect());
         }
-        let Value::Array(entries) = &entry.value else {
+        let RawValue::Array(entries) = &entry.value else {
             errors.add_mismatch(entry.location, path, &self.expected(), &entry.value);
             return None;
         };
@@ -71,10 +71,10 @@ impl<K: ValueKind> ValueKind for List<K> {
         (read.len() == entries.len()).then_some(read)
     }
 
-    fn show(&self, value: &Value) -> toml::Value {
+    fn show(&self, value: &RawValue) -> toml::Value {
         let elements = match (indirect::as_reference(value), value) {
             (Some(reference), _) => return reference.into(),
-            (None, Value::Array(elements)) => elements.iter().map(|element| element.value.clone()).collect(),
+            (None, RawValue::Array(elements)) => elements.iter().map(|element| element.value.clone()).collect(),
             (None, value) => comma_separated(value).unwrap_or_default(),
         };
         Vec::from_iter(elements.iter().map(|element| self.element.show(element))).into()
@@ -83,10 +83,10 @@ impl<K: ValueKind> ValueKind for List<K> {
 
 /// Splits the `a, b` of a flag or a variable. Text with quotation marks is more likely a mistyped array, and a
 /// comma before an `@` may be part of a password.
-fn comma_separated(value: &Value) -> Option<Vec<Value>> {
-    let Value::Plain(text) = value else { return None };
+fn comma_separated(value: &RawValue) -> Option<Vec<RawValue>> {
+    let RawValue::Plain(text) = value else { return None };
     (!text.contains(['"', '\'', '@'])).then(|| {
-        text.strip_suffix(',').unwrap_or(text).split(',').map(|word| Value::Plain(word.trim().to_owned())).collect()
+        text.strip_suffix(',').unwrap_or(text).split(',').map(|word| RawValue::Plain(word.trim().to_owned())).collect()
     })
 }
 
@@ -112,8 +112,8 @@ impl<S: Section> Describe for Nested<S> {
 impl<S: Section> ValueKind for Nested<S> {
     type Output = S;
 
-    fn read(&self, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<S> {
-        let Value::Table(table) = &entry.value else {
+    fn read(&self, path: &str, entry: &RawEntry, errors: &mut ValidationErrors) -> Option<S> {
+        let RawValue::Table(table) = &entry.value else {
             errors.add_mismatch(entry.location, path, &self.expected(), &entry.value);
             return None;
         };
@@ -124,7 +124,7 @@ impl<S: Section> ValueKind for Nested<S> {
         old.take_live(new, differences);
     }
 
-    fn show(&self, value: &Value) -> toml::Value {
+    fn show(&self, value: &RawValue) -> toml::Value {
         show_table(S::KEYS, value).into()
     }
 }
@@ -133,7 +133,7 @@ impl<S: Section> ValueKind for Nested<S> {
 pub(crate) struct NameMap<K> {
     /// The placeholder for the name in the generated reference.
     pub(crate) suffix: &'static str,
-    pub(crate) names: Text,
+    pub(crate) names: CheckedText,
     pub(crate) values: K,
     pub(crate) len_max: usize,
 }
@@ -155,8 +155,8 @@ impl<K: Describe> Describe for NameMap<K> {
 impl<K: ValueKind> ValueKind for NameMap<K> {
     type Output = BTreeMap<String, K::Output>;
 
-    fn read(&self, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<Self::Output> {
-        let Value::Table(table) = &entry.value else {
+    fn read(&self, path: &str, entry: &RawEntry, errors: &mut ValidationErrors) -> Option<Self::Output> {
+        let RawValue::Table(table) = &entry.value else {
             errors.add_mismatch(entry.location, path, &self.expected(), entry.value.without_text());
             return None;
         };
@@ -169,7 +169,7 @@ impl<K: ValueKind> ValueKind for NameMap<K> {
         for (name, entry) in table {
             let path = format!("{path}.{name}");
             if !(self.names.is_valid)(name) {
-                let name = Value::Text(name.clone());
+                let name = RawValue::Text(name.clone());
                 errors.add_mismatch(entry.location, &path, self.names.expected, &name);
             }
             read.extend(self.values.read(&path, entry, errors).map(|value| (name.clone(), value)));
@@ -193,7 +193,7 @@ impl<K: ValueKind> ValueKind for NameMap<K> {
         }
     }
 
-    fn show(&self, value: &Value) -> toml::Value {
+    fn show(&self, value: &RawValue) -> toml::Value {
         let entries = value.as_table().into_iter().flatten();
         toml::Value::Table(entries.map(|(name, entry)| (name.clone(), self.values.show(&entry.value))).collect())
     }

@@ -10,59 +10,63 @@ use larder::cluster::{
 
 use super::{
     indirect,
-    kind::{Describe, Scalar, Text, ValueError},
+    kind::{CheckedText, Describe, ScalarKind, ValueError},
 };
-use crate::config::{document::Value, effective::HIDDEN};
+use crate::config::{document::RawValue, effective::HIDDEN};
 
 /// The longest node name, zone or host name, in bytes; a DNS name has at most 253.
 const NAME_BYTES_MAX: usize = 253;
 
 /// `[a-z0-9][a-z0-9_-]{0,63}`.
-pub(crate) const GROUP_NAME: Text = Text {
+pub(crate) const GROUP_NAME: CheckedText = CheckedText {
     expected: "a group's name: a lower-case letter or a digit first, then lower-case letters, digits, \"_\" and \"-\", 64 in all",
     is_valid: |text| larder_core::check_group_name(text).is_ok(),
 };
 
-pub(crate) const NODE_NAME: Text =
-    Text { expected: "a name of letters, digits, \".\", \"_\", \"-\", \":\", \"[\" and \"]\"", is_valid: is_node_name };
+pub(crate) const NODE_NAME: CheckedText = CheckedText {
+    expected: "a name of letters, digits, \".\", \"_\", \"-\", \":\", \"[\" and \"]\"",
+    is_valid: is_node_name,
+};
 
-pub(crate) const HOST: Text = Text { expected: "a host name or an IP address, without a port", is_valid: is_host };
+pub(crate) const HOST: CheckedText =
+    CheckedText { expected: "a host name or an IP address, without a port", is_valid: is_host };
 
-pub(crate) const SEED: Text =
-    Text { expected: r#"a host and a port such as "10.0.0.1:5275""#, is_valid: is_host_and_port };
+pub(crate) const SEED: CheckedText =
+    CheckedText { expected: r#"a host and a port such as "10.0.0.1:5275""#, is_valid: is_host_and_port };
 
-pub(crate) const CLIENT_ADDRESS: Text =
-    Text { expected: r#"a host and a port such as "cache-1.example.com:6380""#, is_valid: is_host_and_port };
+pub(crate) const CLIENT_ADDRESS: CheckedText =
+    CheckedText { expected: r#"a host and a port such as "cache-1.example.com:6380""#, is_valid: is_host_and_port };
 
-pub(crate) const ETCD: Text =
-    Text { expected: "the URL of an etcd member such as \"http://127.0.0.1:2379\"", is_valid: is_bare_url };
+pub(crate) const ETCD: CheckedText =
+    CheckedText { expected: "the URL of an etcd member such as \"http://127.0.0.1:2379\"", is_valid: is_bare_url };
 
-pub(crate) const ETCD_PREFIX: Text =
-    Text { expected: "a key prefix such as \"/larder/\", at most 253 bytes", is_valid: is_label };
+pub(crate) const ETCD_PREFIX: CheckedText =
+    CheckedText { expected: "a key prefix such as \"/larder/\", at most 253 bytes", is_valid: is_label };
 
-pub(crate) const CONSUL: Text =
-    Text { expected: "the URL of a Consul agent such as \"http://127.0.0.1:8500\"", is_valid: is_bare_url };
+pub(crate) const CONSUL: CheckedText =
+    CheckedText { expected: "the URL of a Consul agent such as \"http://127.0.0.1:8500\"", is_valid: is_bare_url };
 
-pub(crate) const CONSUL_SERVICE: Text =
-    Text { expected: "the name of a service: letters, digits and \"-\", at most 63", is_valid: is_service_name };
+pub(crate) const CONSUL_SERVICE: CheckedText =
+    CheckedText { expected: "the name of a service: letters, digits and \"-\", at most 63", is_valid: is_service_name };
 
-pub(crate) const LABEL: Text =
-    Text { expected: "a word of at most 253 bytes, without control characters", is_valid: is_label };
+pub(crate) const LABEL: CheckedText =
+    CheckedText { expected: "a word of at most 253 bytes, without control characters", is_valid: is_label };
 
-pub(crate) const SQL: Text = Text { expected: "an SQL statement in which $1 stands for the key", is_valid: is_sql };
+pub(crate) const SQL: CheckedText =
+    CheckedText { expected: "an SQL statement in which $1 stands for the key", is_valid: is_sql };
 
-pub(crate) const UPSERT: Text = Text {
+pub(crate) const UPSERT: CheckedText = CheckedText {
     expected: "an SQL statement in which $1 stands for the key, $2 for the value and, if it is there, $3 for the version",
     is_valid: is_upsert,
 };
 
-pub(crate) const DELETE: Text = Text {
+pub(crate) const DELETE: CheckedText = CheckedText {
     expected: "an SQL statement in which $1 stands for the key and, if it is there, $3 for the version",
     is_valid: is_sql,
 };
 
-pub(crate) const DATABASE: Text =
-    Text { expected: "the path of a database file, such as \"users.db\"", is_valid: is_database };
+pub(crate) const DATABASE: CheckedText =
+    CheckedText { expected: "the path of a database file, such as \"users.db\"", is_valid: is_database };
 
 /// Colons and brackets are allowed because DNS discovery names members by their addresses.
 fn is_node_name(text: &str) -> bool {
@@ -145,11 +149,11 @@ impl Describe for MemberEntry {
     }
 }
 
-impl Scalar for MemberEntry {
+impl ScalarKind for MemberEntry {
     type Value = MemberConfig;
 
-    fn parse(&self, value: &Value) -> Result<MemberConfig, ValueError> {
-        let Value::Text(text) = value else { return Err(ValueError::Unexpected) };
+    fn parse(&self, value: &RawValue) -> Result<MemberConfig, ValueError> {
+        let RawValue::Text(text) = value else { return Err(ValueError::Unexpected) };
         match text.split_once('=') {
             // The address format depends on the ring, so rules.rs checks it.
             Some((name, address)) if is_node_name(name) && !address.is_empty() => {
@@ -165,12 +169,6 @@ impl Scalar for MemberEntry {
 pub(crate) struct GossipKey(Vec<Option<[u8; KEY_LEN]>>);
 
 impl GossipKey {
-    /// Returns the raw bytes of the first key.
-    pub(crate) fn reveal(&self) -> [u8; KEY_LEN] {
-        // The parser accepts no list without a key.
-        self.0.iter().flatten().next().copied().unwrap_or_default()
-    }
-
     pub(crate) fn all(&self) -> Vec<Option<[u8; KEY_LEN]>> {
         self.0.clone()
     }
@@ -195,20 +193,20 @@ impl Describe for GossipKeyText {
     }
 }
 
-impl Scalar for GossipKeyText {
+impl ScalarKind for GossipKeyText {
     type Value = GossipKey;
 
-    fn parse(&self, value: &Value) -> Result<GossipKey, ValueError> {
+    fn parse(&self, value: &RawValue) -> Result<GossipKey, ValueError> {
         // Do not quote an invalid key, since it may differ from the real one by a single character.
         let invalid = || ValueError::Custom(format!("expected {}", self.expected()));
         let values = match value {
-            Value::Array(elements) => elements.iter().map(|element| &element.value).collect(),
+            RawValue::Array(elements) => elements.iter().map(|element| &element.value).collect(),
             value => vec![value],
         };
         let mut keys = Vec::new();
         for value in values {
             let fetched = indirect::resolve(value).map_err(ValueError::Custom)?;
-            let (Value::Text(text) | Value::Fetched { text, .. }) = fetched.as_ref().unwrap_or(value) else {
+            let (RawValue::Text(text) | RawValue::Fetched { text, .. }) = fetched.as_ref().unwrap_or(value) else {
                 return Err(invalid());
             };
             for word in text.split([',', '\n']).map(str::trim).filter(|word| !word.is_empty()) {
@@ -235,11 +233,11 @@ impl Describe for DnsNameText {
     }
 }
 
-impl Scalar for DnsNameText {
+impl ScalarKind for DnsNameText {
     type Value = DnsName;
 
-    fn parse(&self, value: &Value) -> Result<DnsName, ValueError> {
-        let Value::Text(text) = value else { return Err(ValueError::Unexpected) };
+    fn parse(&self, value: &RawValue) -> Result<DnsName, ValueError> {
+        let RawValue::Text(text) = value else { return Err(ValueError::Unexpected) };
         text.parse().map_err(|_| ValueError::Unexpected)
     }
 }

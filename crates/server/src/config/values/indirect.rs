@@ -3,7 +3,7 @@
 use std::{env, fs::File, io::Read};
 
 use super::path::expand_home;
-use crate::config::{document::Value, encoding};
+use crate::config::{document::RawValue, encoding};
 
 /// The maximum size of a referenced file. Secrets are short, and a wrong path must not exhaust memory.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
@@ -13,8 +13,8 @@ const FILE_BYTES_MAX: u64 = 64 * 1024;
 /// # Errors
 ///
 /// Fails with a user-facing message if the variable or file cannot be read.
-pub(crate) fn resolve(value: &Value) -> Result<Option<Value>, String> {
-    let (Value::Text(text) | Value::Plain(text)) = value else { return Ok(None) };
+pub(crate) fn resolve(value: &RawValue) -> Result<Option<RawValue>, String> {
+    let (RawValue::Text(text) | RawValue::Plain(text)) = value else { return Ok(None) };
     let fetched = if let Some(name) = text.strip_prefix("env:") {
         read_env(name)?
     } else if let Some(path) = text.strip_prefix("file:") {
@@ -22,12 +22,12 @@ pub(crate) fn resolve(value: &Value) -> Result<Option<Value>, String> {
     } else {
         return Ok(None);
     };
-    Ok(Some(Value::Fetched { text: fetched, source: text.clone() }))
+    Ok(Some(RawValue::Fetched { text: fetched, source: text.clone() }))
 }
 
 /// Returns the text of `value` if it is a reference.
-pub(crate) fn as_reference(value: &Value) -> Option<&str> {
-    let (Value::Text(text) | Value::Plain(text)) = value else { return None };
+pub(crate) fn as_reference(value: &RawValue) -> Option<&str> {
+    let (RawValue::Text(text) | RawValue::Plain(text)) = value else { return None };
     (text.starts_with("env:") || text.starts_with("file:")).then_some(text)
 }
 

@@ -14,10 +14,10 @@ use super::{
 use crate::config::{
     Secret,
     difference::Differences,
-    document::{Entry, Value},
+    document::{RawEntry, RawValue},
     effective::HIDDEN,
     error::{ValidationErrors, nearest},
-    section::Key,
+    section::KeyDefinition,
 };
 
 /// Describes a value type for error messages and the generated reference.
@@ -43,7 +43,7 @@ pub(crate) struct SubTable {
     /// The origin kind, which distinguishes tables that share a path.
     pub(crate) variant: Option<&'static str>,
     pub(crate) about: &'static [&'static str],
-    pub(crate) keys: &'static [Key],
+    pub(crate) keys: &'static [KeyDefinition],
 }
 
 /// The type of a configuration value, with its parser.
@@ -52,10 +52,10 @@ pub(crate) trait ValueKind: Describe {
     type Output: PartialEq + Clone;
 
     /// Parses `entry` and records any errors.
-    fn read(&self, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<Self::Output>;
+    fn read(&self, path: &str, entry: &RawEntry, errors: &mut ValidationErrors) -> Option<Self::Output>;
 
     /// Renders a value that [`read`](Self::read) has accepted, with its defaults and without its secrets.
-    fn show(&self, value: &Value) -> toml::Value;
+    fn show(&self, value: &RawValue) -> toml::Value;
 
     /// Records how `new` differs from `old` and applies the reloadable changes. By default, compares the value as a
     /// whole.
@@ -65,12 +65,12 @@ pub(crate) trait ValueKind: Describe {
 }
 
 /// A type that holds a single value, which may be given as an `env:` or `file:` reference.
-pub(crate) trait Scalar: Describe {
+pub(crate) trait ScalarKind: Describe {
     /// The parsed value.
     type Value: PartialEq + Clone + 'static;
 
     /// Validates and converts a typed TOML value.
-    fn parse(&self, value: &Value) -> Result<Self::Value, ValueError>;
+    fn parse(&self, value: &RawValue) -> Result<Self::Value, ValueError>;
 
     /// Returns whether the text is a literal value even though it looks like a reference.
     fn is_literal(&self, _text: &str) -> bool {
@@ -92,12 +92,12 @@ pub(crate) enum ValueError {
     Custom(String),
 }
 
-impl<S: Scalar> ValueKind for S {
+impl<S: ScalarKind> ValueKind for S {
     type Output = S::Value;
 
-    fn read(&self, path: &str, entry: &Entry, errors: &mut ValidationErrors) -> Option<S::Value> {
+    fn read(&self, path: &str, entry: &RawEntry, errors: &mut ValidationErrors) -> Option<S::Value> {
         let resolved = match &entry.value {
-            Value::Text(text) | Value::Plain(text) if self.is_literal(text) => Ok(None),
+            RawValue::Text(text) | RawValue::Plain(text) if self.is_literal(text) => Ok(None),
             value => indirect::resolve(value),
         };
         let fetched = match resolved {
@@ -109,7 +109,7 @@ impl<S: Scalar> ValueKind for S {
         };
         let value = fetched.as_ref().unwrap_or(&entry.value);
         let parsed = match value {
-            Value::Plain(text) | Value::Fetched { text, .. } => parse_untyped(self, text),
+            RawValue::Plain(text) | RawValue::Fetched { text, .. } => parse_untyped(self, text),
             value => self.parse(value),
         };
         match parsed {
@@ -134,39 +134,39 @@ impl<S: Scalar> ValueKind for S {
         }
     }
 
-    fn show(&self, value: &Value) -> toml::Value {
+    fn show(&self, value: &RawValue) -> toml::Value {
         if let Some(reference) = indirect::as_reference(value).filter(|text| !self.is_literal(text)) {
             return reference.into();
         }
         match value {
-            Value::Plain(text) => match Value::parse_toml(text).filter(|typed| self.parse(typed).is_ok()) {
+            RawValue::Plain(text) => match RawValue::parse_toml(text).filter(|typed| self.parse(typed).is_ok()) {
                 Some(typed) => self.show(&typed),
                 None => self.redact(text).into(),
             },
-            Value::Text(text) => self.redact(text).into(),
-            Value::Integer(number) => (*number).into(),
-            Value::Float(number) => (*number).into(),
-            Value::Boolean(flag) => (*flag).into(),
-            Value::Array(elements) => Vec::from_iter(elements.iter().map(|it| self.show(&it.value))).into(),
-            Value::Table(_) | Value::Fetched { .. } | Value::Other(_) => HIDDEN.into(),
+            RawValue::Text(text) => self.redact(text).into(),
+            RawValue::Integer(number) => (*number).into(),
+            RawValue::Float(number) => (*number).into(),
+            RawValue::Boolean(flag) => (*flag).into(),
+            RawValue::Array(elements) => Vec::from_iter(elements.iter().map(|it| self.show(&it.value))).into(),
+            RawValue::Table(_) | RawValue::Fetched { .. } | RawValue::Other(_) => HIDDEN.into(),
         }
     }
 }
 
 /// Parses untyped text as a TOML value first, and as a string if that fails.
-fn parse_untyped<S: Scalar>(kind: &S, text: &str) -> Result<S::Value, ValueError> {
-    if let Some(typed) = Value::parse_toml(text)
+fn parse_untyped<S: ScalarKind>(kind: &S, text: &str) -> Result<S::Value, ValueError> {
+    if let Some(typed) = RawValue::parse_toml(text)
         && let Ok(parsed) = kind.parse(&typed)
     {
         return Ok(parsed);
     }
-    kind.parse(&Value::Text(text.to_owned()))
+    kind.parse(&RawValue::Text(text.to_owned()))
 }
 
 /// Returns a string's contents if they would be valid without the quotation marks.
-fn unquoted<'a, S: Scalar>(kind: &S, value: &'a Value) -> Option<&'a str> {
-    let Value::Text(text) = value else { return None };
-    let typed = Value::parse_toml(text).filter(|typed| !matches!(typed, Value::Text(_)))?;
+fn unquoted<'a, S: ScalarKind>(kind: &S, value: &'a RawValue) -> Option<&'a str> {
+    let RawValue::Text(text) = value else { return None };
+    let typed = RawValue::parse_toml(text).filter(|typed| !matches!(typed, RawValue::Text(_)))?;
     kind.parse(&typed).is_ok().then_some(text)
 }
 
@@ -183,12 +183,12 @@ impl Describe for Boolean {
     }
 }
 
-impl Scalar for Boolean {
+impl ScalarKind for Boolean {
     type Value = bool;
 
-    fn parse(&self, value: &Value) -> Result<bool, ValueError> {
+    fn parse(&self, value: &RawValue) -> Result<bool, ValueError> {
         match value {
-            Value::Boolean(flag) => Ok(*flag),
+            RawValue::Boolean(flag) => Ok(*flag),
             _ => Err(ValueError::Unexpected),
         }
     }
@@ -210,11 +210,11 @@ impl<T: fmt::Display> Describe for IntegerRange<T> {
     }
 }
 
-impl<T: Clone + TryFrom<i64> + PartialOrd + fmt::Display + 'static> Scalar for IntegerRange<T> {
+impl<T: Clone + TryFrom<i64> + PartialOrd + fmt::Display + 'static> ScalarKind for IntegerRange<T> {
     type Value = T;
 
-    fn parse(&self, value: &Value) -> Result<T, ValueError> {
-        let Value::Integer(number) = value else { return Err(ValueError::Unexpected) };
+    fn parse(&self, value: &RawValue) -> Result<T, ValueError> {
+        let RawValue::Integer(number) = value else { return Err(ValueError::Unexpected) };
         let number = T::try_from(*number).map_err(|_| ValueError::Unexpected)?;
         if (&self.min..=&self.max).contains(&&number) { Ok(number) } else { Err(ValueError::Unexpected) }
     }
@@ -235,15 +235,15 @@ impl Describe for Fraction {
     }
 }
 
-impl Scalar for Fraction {
+impl ScalarKind for Fraction {
     type Value = f64;
 
-    fn parse(&self, value: &Value) -> Result<f64, ValueError> {
+    fn parse(&self, value: &RawValue) -> Result<f64, ValueError> {
         let number = match value {
-            Value::Float(number) => *number,
-            Value::Integer(0) => 0.0,
-            Value::Integer(1) => 1.0,
-            Value::Integer(percent @ 2..=100) => {
+            RawValue::Float(number) => *number,
+            RawValue::Integer(0) => 0.0,
+            RawValue::Integer(1) => 1.0,
+            RawValue::Integer(percent @ 2..=100) => {
                 let share = *percent as f64 / 100.0;
                 return Err(ValueError::Custom(format!(
                     "expected {}, but found {value}; {value}% is {share:?}",
@@ -280,11 +280,11 @@ impl Describe for DurationRange {
     }
 }
 
-impl Scalar for DurationRange {
+impl ScalarKind for DurationRange {
     type Value = Duration;
 
-    fn parse(&self, value: &Value) -> Result<Duration, ValueError> {
-        let Value::Text(text) = value else { return Err(ValueError::Unexpected) };
+    fn parse(&self, value: &RawValue) -> Result<Duration, ValueError> {
+        let RawValue::Text(text) = value else { return Err(ValueError::Unexpected) };
         let duration = units::parse_duration(text).map_err(|error| match error {
             DurationError::Ambiguous(reason) => ValueError::Custom(format!("{value} is ambiguous: {reason}")),
             DurationError::Invalid => ValueError::Unexpected,
@@ -313,14 +313,14 @@ fn byte_size(bytes: impl TryInto<u64>) -> bytesize::ByteSize {
     bytesize::ByteSize(bytes.try_into().unwrap_or(u64::MAX))
 }
 
-impl<T: Copy + PartialOrd + TryFrom<u64> + TryInto<u64> + 'static> Scalar for SizeRange<T> {
+impl<T: Copy + PartialOrd + TryFrom<u64> + TryInto<u64> + 'static> ScalarKind for SizeRange<T> {
     type Value = T;
 
-    fn parse(&self, value: &Value) -> Result<T, ValueError> {
+    fn parse(&self, value: &RawValue) -> Result<T, ValueError> {
         let size = match value {
-            Value::Text(text) => text.parse().map_err(|_| ValueError::Unexpected)?,
+            RawValue::Text(text) => text.parse().map_err(|_| ValueError::Unexpected)?,
             // Zero is the same in every unit.
-            Value::Integer(0) => bytesize::ByteSize(0),
+            RawValue::Integer(0) => bytesize::ByteSize(0),
             _ => return Err(ValueError::Unexpected),
         };
         let size = T::try_from(size.0).map_err(|_| ValueError::Unexpected)?;
@@ -329,23 +329,23 @@ impl<T: Copy + PartialOrd + TryFrom<u64> + TryInto<u64> + 'static> Scalar for Si
 }
 
 /// A string that is validated by a predicate.
-pub(crate) struct Text {
+pub(crate) struct CheckedText {
     pub(crate) expected: &'static str,
     pub(crate) is_valid: fn(&str) -> bool,
 }
 
-impl Describe for Text {
+impl Describe for CheckedText {
     fn expected(&self) -> String {
         self.expected.to_owned()
     }
 }
 
-impl Scalar for Text {
+impl ScalarKind for CheckedText {
     type Value = String;
 
-    fn parse(&self, value: &Value) -> Result<String, ValueError> {
+    fn parse(&self, value: &RawValue) -> Result<String, ValueError> {
         match value {
-            Value::Text(text) if (self.is_valid)(text) => Ok(text.clone()),
+            RawValue::Text(text) if (self.is_valid)(text) => Ok(text.clone()),
             _ => Err(ValueError::Unexpected),
         }
     }
@@ -364,11 +364,11 @@ impl Describe for ListenAddress {
     }
 }
 
-impl Scalar for ListenAddress {
+impl ScalarKind for ListenAddress {
     type Value = SocketAddr;
 
-    fn parse(&self, value: &Value) -> Result<SocketAddr, ValueError> {
-        let Value::Text(text) = value else { return Err(ValueError::Unexpected) };
+    fn parse(&self, value: &RawValue) -> Result<SocketAddr, ValueError> {
+        let RawValue::Text(text) = value else { return Err(ValueError::Unexpected) };
         match text.strip_prefix("localhost:") {
             Some(port) => {
                 port.parse().map(|port| (Ipv4Addr::LOCALHOST, port).into()).map_err(|_| ValueError::Unexpected)
@@ -400,11 +400,11 @@ impl<T> Describe for Choice<T> {
     }
 }
 
-impl<T: Copy + PartialEq> Scalar for Choice<T> {
+impl<T: Copy + PartialEq> ScalarKind for Choice<T> {
     type Value = T;
 
-    fn parse(&self, value: &Value) -> Result<T, ValueError> {
-        let Value::Text(text) = value else { return Err(ValueError::Unexpected) };
+    fn parse(&self, value: &RawValue) -> Result<T, ValueError> {
+        let RawValue::Text(text) = value else { return Err(ValueError::Unexpected) };
         if let Some(Keyword(_, chosen)) = self.0.iter().find(|Keyword(name, _)| name == text) {
             return Ok(*chosen);
         }

@@ -8,8 +8,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::kind::{Describe, Scalar, ValueError};
-use crate::config::document::Value;
+use super::kind::{Describe, ScalarKind, ValueError};
+use crate::config::document::RawValue;
 
 /// The path of a file or directory.
 pub(crate) struct FilePath {
@@ -26,11 +26,11 @@ impl Describe for FilePath {
     }
 }
 
-impl Scalar for FilePath {
+impl ScalarKind for FilePath {
     type Value = PathBuf;
 
-    fn parse(&self, value: &Value) -> Result<PathBuf, ValueError> {
-        let Value::Text(text) = value else { return Err(ValueError::Unexpected) };
+    fn parse(&self, value: &RawValue) -> Result<PathBuf, ValueError> {
+        let RawValue::Text(text) = value else { return Err(ValueError::Unexpected) };
         if text.is_empty() || text.contains('\0') {
             return Err(ValueError::Unexpected);
         }

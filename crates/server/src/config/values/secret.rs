@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use super::kind::{Describe, Scalar, ValueError};
-use crate::config::document::Value;
+use super::kind::{Describe, ScalarKind, ValueError};
+use crate::config::document::RawValue;
 
 /// A string that is redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
@@ -36,13 +36,13 @@ impl Describe for SecretText {
     }
 }
 
-impl Scalar for SecretText {
+impl ScalarKind for SecretText {
     type Value = Secret;
 
-    fn parse(&self, value: &Value) -> Result<Secret, ValueError> {
+    fn parse(&self, value: &RawValue) -> Result<Secret, ValueError> {
         match value {
-            Value::Text(text) => Ok(Secret::new(text)),
-            Value::Integer(_) | Value::Float(_) => {
+            RawValue::Text(text) => Ok(Secret::new(text)),
+            RawValue::Integer(_) | RawValue::Float(_) => {
                 Err(ValueError::Custom("expected text: put it in quotation marks".into()))
             }
             _ => Err(ValueError::Unexpected),

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::kind::{Describe, DurationRange, Scalar, ValueError};
-use crate::config::document::Value;
+use super::kind::{Describe, DurationRange, ScalarKind, ValueError};
+use crate::config::document::RawValue;
 
 /// How long a group's values are fresh.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,12 +35,12 @@ impl Describe for TtlRange {
     }
 }
 
-impl Scalar for TtlRange {
+impl ScalarKind for TtlRange {
     type Value = Ttl;
 
-    fn parse(&self, value: &Value) -> Result<Ttl, ValueError> {
+    fn parse(&self, value: &RawValue) -> Result<Ttl, ValueError> {
         match value {
-            Value::Text(text) if text == "never" => Ok(Ttl::Never),
+            RawValue::Text(text) if text == "never" => Ok(Ttl::Never),
             value => self.0.parse(value).map(Ttl::After),
         }
     }

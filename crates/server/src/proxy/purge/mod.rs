@@ -20,7 +20,7 @@ use larder_core::{Error, ErrorKind, Excerpt, group::MARKS_AT_ONCE_MAX};
 pub(super) use self::hosts::{RequestHosts, VisitedHosts};
 use self::{scope::PurgeScope, sender::check_sender};
 use super::{
-    Proxy, ProxyConnection, ProxyNode, ProxyResponse,
+    CachingProxy, ProxyConnection, ProxyNode, ProxyResponse,
     stats::{FailureCause, PurgeResult},
     text,
 };
@@ -83,7 +83,7 @@ impl ProxyConnection {
     }
 }
 
-impl Proxy {
+impl CachingProxy {
     /// Carries out a client's purge, and counts its result.
     async fn purge(self: Arc<Self>, purge: Purge) -> PurgeResult {
         let unknown_host = self.check_host(&purge).err();

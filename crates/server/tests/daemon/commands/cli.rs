@@ -359,8 +359,8 @@ const CLUSTER: &str = r#"{"self":"a","view":{"digest":"00ff","settled":true},"me
     {"name":"a","state":"serving","http":"127.0.0.1:5273","peer":"127.0.0.1:5274","slots":8192,"weight":1,"zone":""},
     {"name":"b","state":"serving","http":"","peer":"127.0.0.1:5374","slots":8192,"weight":1,"zone":"west"}]}"#;
 
-const GROUPS: &str =
-    r#"{"groups":[{"name":"users","settings":{},"counters":{"gets":10,"hits":{"main":7,"hot":1},"misses":2}}]}"#;
+const GROUPS: &str = r#"{"groups":[{"name":"users","settings":{},
+    "counters":{"gets":10,"hits":{"main":7,"hot":1},"misses":2,"writes":3,"errors":4,"evictions":5}}]}"#;
 
 const LOCKS: &str = r#"{"locks":[{"name":"nightly","node":"b","fence":7,"ttl_left_ms":9000,"waiters":2}]}"#;
 
@@ -385,7 +385,10 @@ fn status_shows_the_members_and_the_groups() {
     assert_eq!(rows[0], ["asked", "a,", "view", "00ff", "(settled)"]);
     assert!(rows.contains(&vec!["member", "state", "http", "peer", "slots", "weight", "zone"]), "{printed}");
     assert!(rows.contains(&vec!["b", "serving", "-", "127.0.0.1:5374", "8192", "1", "west"]), "{printed}");
-    assert!(rows.contains(&vec!["users", "10", "7", "1", "-", "2", "-", "-", "-", "-", "-"]), "{printed}");
+    assert!(
+        rows.contains(&vec!["users", "10", "7", "1", "-", "2", "-", "-", "-", "-", "-", "3", "4", "5"]),
+        "{printed}"
+    );
     assert!(rows.contains(&vec!["nightly", "b", "7", "9000", "2"]), "{printed}");
 }
 
