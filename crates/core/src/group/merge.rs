@@ -23,7 +23,7 @@ use super::{
 use crate::{
     Key, Moment, Version,
     cluster::{CallFailure, CallResult, Cluster, NodeRun},
-    message::{ChangePage, CopyLabel, MoveOp, PeerEntry, SourceId, SplitPoint},
+    message::{ChangePage, CopyLabel, PeerEntry, SourceId, SplitPoint, call},
     ownership::SlotOwnership,
     placement::{Slot, SlotSet, SlotsBy},
     store::{EvictionRank, Hit, Hottest, Tier},
@@ -181,7 +181,7 @@ impl SplitMerger {
         }
     }
 
-    /// Answers [`MoveOp::Changes`].
+    /// Answers [`MoveOp::Changes`](crate::message::MoveOp::Changes).
     pub(super) fn report_changes(&self, slots: &SlotSet, after: Option<&Key>) -> ChangePage {
         let restored = self.copies.iter().flat_map(|copies| copies.restored_from(slots)).collect();
         let confirming = self.copies.iter().flat_map(|copies| copies.final_labels(slots)).collect();
@@ -348,9 +348,9 @@ pub(super) async fn ask_for_changes(
 ) -> CallResult<OtherSide> {
     let mut side = OtherSide::default();
     loop {
-        let op = MoveOp::Changes { slots: slots.clone(), after: side.changes.keys.last().cloned() };
+        let call = call::changes(moves.peer_name(), slots.clone(), side.changes.keys.last().cloned());
         let deadline = Instant::now() + PAGE_WAIT;
-        let page: ChangePage = cluster.ask_until(from, moves.call(op), PAGE_TIMEOUT, deadline).await?;
+        let page = cluster.ask_until(from, call, PAGE_TIMEOUT, deadline).await?;
         let known = side.changes.keys.len();
         side.changes.keys.extend(page.keys);
         if !page.has_more {

@@ -22,7 +22,7 @@ use super::{
 use crate::{
     Key, MemberState, Members, Moment, Version, View,
     cluster::{Cluster, NEVER_LISTED, NodeRun},
-    message::{ChangePage, MoveOp, SplitPoint, TIMEOUT_MAX},
+    message::{ChangePage, SplitPoint, TIMEOUT_MAX, call},
     ownership::{PurgeExemptions, Rival, SlotOwnership},
     placement::{Slot, SlotSet},
     store::{EvictionRank, Hit},
@@ -249,8 +249,8 @@ impl Reunion {
     async fn has_kept_all_but(&self, returned: &str, absence: Duration) -> bool {
         let mut others = self.cluster.view().peer_names();
         others.retain(|name| **name != *returned);
-        let call = self.moves.call(MoveOp::Changes { slots: SlotSet::default(), after: None });
-        let replies = self.cluster.ask_all::<ChangePage>(others, call, RESTORE_TIME_MAX);
+        let call = call::changes(self.moves.peer_name(), SlotSet::default(), None);
+        let replies = self.cluster.ask_all(others, call, RESTORE_TIME_MAX);
         replies
             .all(|(name, reply)| {
                 let has_listed_me = reply.is_ok_and(|page| page.member_for >= Some(absence));

@@ -20,7 +20,7 @@ use super::{cache::LocalCache, errors::unreachable_error, moves::GroupMoves, par
 use crate::{
     Error, ErrorKind, KEY_LEN_MAX, Key, View,
     cluster::{Backoff, Cluster, fan_out, no_owner_error},
-    message::{ControlCall, PeerError, ScanReply, ScanRequest, TIMEOUT_MAX},
+    message::{PeerError, ScanReply, ScanRequest, TIMEOUT_MAX, call},
     ownership::SlotGate,
     store::SCAN_POSITION_BITS,
     support::CRC_64,
@@ -181,7 +181,7 @@ impl KeyScanner {
             let served = timeout_at(deadline, self.serve_scan(&request)).await;
             served.map_or(Err(PeerError::TimedOut), |served| served.map_err(PeerError::Remote))
         } else {
-            cluster.forward(owner, ControlCall::Scan(request), deadline).await
+            cluster.forward(owner, call::scan(request), deadline).await
         };
         let failure = |reason: &str| format!("node {owner:?} can't list its keys: {reason}");
         match reply {

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     Error, ErrorKind, Key, Version,
     cluster::{Cluster, KeyRoute, NodeRun, no_owner_error},
-    message::{Condition, ControlCall, PeerError, PeerWrite, TIMEOUT_MAX, TicketCall, TicketOp, WriteOp},
+    message::{Condition, PeerError, PeerWrite, TIMEOUT_MAX, TicketCall, TicketOp, WriteOp, call},
     placement::Slot,
     types::Refusal,
 };
@@ -96,7 +96,7 @@ impl TicketCalls {
             KeyRoute::NoOwner => return Err(PeerError::Remote(no_owner_error())),
             KeyRoute::Remote(peer) => peer,
         };
-        let call = ControlCall::Ticket(TicketCall { group: self.cache.peer_name().clone(), key: key.clone(), op });
+        let call = call::ticket(TicketCall { group: self.cache.peer_name().clone(), key: key.clone(), op });
         self.cluster.forward(&peer.member().name, call, deadline).await
     }
 

@@ -10,7 +10,7 @@ use super::{
     edit::EditCall,
     lock::{LockCall, LockReply, LockReport, WatchCall},
     moves::{MoveOp, MoveReply},
-    replication::{JournalIds, RecordsCall, RecordsOp, RecordsReply},
+    replication::{JournalIds, RecordsCall, RecordsReply},
     scan::{ScanReply, ScanRequest},
 };
 use crate::{
@@ -182,12 +182,6 @@ pub enum ControlCall {
         /// Slots whose replicas the sender may have dropped. The receiver must stop counting them as replicated.
         dropped: SlotSet,
     },
-}
-
-impl ControlCall {
-    pub(crate) fn records(group: &Arc<str>, op: RecordsOp) -> Self {
-        Self::Records(RecordsCall { group: group.clone(), op })
-    }
 }
 
 /// The reply to a [`ControlCall`].

@@ -1,12 +1,13 @@
 //! What nodes send each other, whatever the transport. This is plain data: the layers above act on it.
 //!
-//! `request.rs` has gets and writes. Everything else is a *control message*, listed in `control.rs`.
+//! `request.rs` has gets and writes. Everything else is a *control message*, listed in `control.rs`. `call.rs`
+//! pairs each with its reply.
 
 mod backup;
+pub(crate) mod call;
 mod claim;
 mod control;
 mod edit;
-mod from_reply;
 mod lock;
 mod moves;
 mod page;
@@ -45,6 +46,6 @@ pub use self::{
     scan::{ScanReply, ScanRequest},
 };
 pub(crate) use self::{
+    call::Call,
     edit::{EDIT_RESULTS_LEN_MAX, JOINT_RESULTS_LEN_MAX},
-    from_reply::FromReply,
 };

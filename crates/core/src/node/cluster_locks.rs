@@ -21,7 +21,7 @@ use crate::{
     Error, ErrorKind, LockService, Moment,
     cluster::{Backoff, KeyRoute, no_owner_error},
     locks::{Acquired, Grant, Hold, LockRequest, slot_of},
-    message::{ControlCall, Granted, LockCall, LockReply, PeerError},
+    message::{Granted, LockCall, LockReply, PeerError, call},
     types::{LockName, LockToken},
 };
 
@@ -121,7 +121,7 @@ impl ClusterLocks {
             KeyRoute::Remote(owner) => {
                 let name = owner.member().name.clone();
                 let deadline = now + remaining + REPLY_TIME_MAX;
-                match self.node.0.cluster.forward(&name, ControlCall::Lock(call), deadline).await {
+                match self.node.0.cluster.forward(&name, call::lock(call), deadline).await {
                     Ok(reply) => Ok(reply),
                     Err(PeerError::Remote(error) | PeerError::Unexplained(error)) => Err(error),
                     Err(PeerError::Unreachable { .. } | PeerError::TimedOut) => {

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::Node;
 use crate::{
     Error, ErrorKind,
-    message::{ControlCall, PeerError},
+    message::{PeerError, call},
     types::Refusal,
 };
 
@@ -58,7 +58,7 @@ impl Node {
         if self.0.cluster.peek_view().peer(member).is_none() {
             return Err(PeerError::not_sent(format!("node {member:?} is not a member")));
         }
-        let reply = self.0.cluster.forward(member, ControlCall::Report(question), deadline).await?;
+        let reply = self.0.cluster.forward(member, call::report(question), deadline).await?;
         check_len(reply, REPORT_LEN_MAX).map_err(PeerError::Remote)
     }
 

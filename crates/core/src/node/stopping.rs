@@ -20,7 +20,7 @@ use super::Node;
 use crate::{
     View,
     cluster::{STOP_NOTICE_TTL, fan_out},
-    message::{ControlCall, ControlReply, StopStatus},
+    message::{ControlReply, StopStatus, call},
     transfer::copy_watch::CopyDemand,
 };
 
@@ -35,7 +35,7 @@ pub(super) struct StopNotices {
 }
 
 impl Node {
-    /// Answers [`ControlCall::Stopping`].
+    /// Answers [`ControlCall::Stopping`](crate::message::ControlCall::Stopping).
     pub(super) fn handle_stop_notice(&self, from: Arc<str>) -> ControlReply {
         if let Some(peer) = self.view().peer(&from) {
             peer.note_stop_notice();
@@ -78,7 +78,7 @@ impl<'a> StoppingNode<'a> {
 
     /// Tells `peer` that this node is stopping. Returns the peer's own plan, or `None` if it does not answer.
     pub async fn ask(&self, peer: &Arc<str>) -> Option<PeerPlan> {
-        let plan = match self.0.0.cluster.ask(peer, ControlCall::Stopping, REPLY_TIMEOUT).await.ok()? {
+        let plan = match self.0.0.cluster.ask(peer, call::stopping(), REPLY_TIMEOUT).await.ok()? {
             StopStatus { is_stopping: true, .. } => PeerPlan::Stops,
             StopStatus { is_warming_up: true, .. } => PeerPlan::WarmsUp,
             StopStatus { .. } => PeerPlan::Stays,

@@ -19,7 +19,7 @@ use crate::{
         CallFailure::{Gone, Refused, Unanswered},
         fan_out,
     },
-    message::{ControlCall, FetchCursor, RecordsOp, RecordsPage},
+    message::{FetchCursor, RecordsPage, call},
     placement::SlotSet,
     types::Refusal,
 };
@@ -77,8 +77,8 @@ impl Replication {
     async fn wait_until_peer_replicated(&self, peer: Arc<str>, group: &Arc<str>, departed: &[Arc<str>]) {
         let mut backoff = Backoff::default();
         loop {
-            let request = RecordsOp::Fetch { slots: SlotSet::default(), after: FetchCursor::Start };
-            match self.cluster.ask(&peer, ControlCall::records(group, request), REPLY_TIMEOUT).await {
+            let call = call::fetch_records(group.clone(), SlotSet::default(), FetchCursor::Start);
+            match self.cluster.ask(&peer, call, REPLY_TIMEOUT).await {
                 Ok(RecordsPage { missing, .. }) if departed.iter().any(|name| missing.contains(name)) => {}
                 Ok(_) | Err(Refused(Refusal::NoJournal | Refusal::Unsupported)) => return,
                 Err(error @ (Refused(_) | Gone(_) | Unanswered(_))) => {

@@ -19,7 +19,7 @@ use crate::{
         Backoff,
         CallFailure::{Gone, Refused, Unanswered},
     },
-    message::{ControlCall, RecordsOp},
+    message::call,
     support::CRC_64,
     types::{Refusal, is_listed_as_serving},
 };
@@ -71,7 +71,7 @@ impl Replication {
                 return;
             }
             let successors = Some(successors_digest(&view, self.cluster.name()));
-            let call = ControlCall::records(&group, RecordsOp::AwaitRecovery { successors });
+            let call = call::await_recovery(group.clone(), successors);
             let replies = self.cluster.ask_all(self.cluster.serving_peers(&view), call, REPLY_TIMEOUT);
             let may_lack_records = |(_, reply)| match reply {
                 Ok(()) | Err(Refused(Refusal::NoJournal | Refusal::Unsupported)) => false,

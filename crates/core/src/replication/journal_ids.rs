@@ -20,7 +20,7 @@ use crate::{
         CallFailure::{Gone, Refused, Unanswered},
         Cluster, fan_out,
     },
-    message::{ControlCall, JournalIds},
+    message::{JournalIds, call},
     replication::Records,
     types::{MEMBERS_MAX, Refusal},
 };
@@ -105,7 +105,7 @@ impl Replication {
     }
 
     async fn ask_for_journal_ids(&self, peer: Arc<Peer>) {
-        let ids = match self.cluster.ask_over(&peer, ControlCall::Journals, CALL_TIMEOUT).await {
+        let ids = match self.cluster.ask_over(&peer, call::journals(), CALL_TIMEOUT).await {
             Ok(ids) => Some(ids),
             // The peer's journal stores no IDs.
             Err(Refused(Refusal::Unsupported)) => None,
@@ -116,7 +116,7 @@ impl Replication {
         self.tracker.changed.send_replace(());
     }
 
-    /// Answers [`ControlCall::Journals`].
+    /// Answers [`ControlCall::Journals`](crate::message::ControlCall::Journals).
     pub(crate) async fn report_journal_ids(&self) -> Result<JournalIds, Error> {
         if self.tracker.records.ids().is_none() {
             self.save_journal_ids().await?;

@@ -30,7 +30,7 @@ use crate::{
         CallResult, Cluster, fan_out,
     },
     group::{GroupRegistry, RecordDurability, unconfirmed_replica_error},
-    message::{ControlCall, Holder, Mark, PeerError, RECORDS_LEN, RECORDS_MAX, Record, RecordId, RecordsOp},
+    message::{Holder, Mark, PeerError, RECORDS_LEN, RECORDS_MAX, Record, RecordId, call},
     ownership::SlotOwnership,
     placement::{Slot, SlotSet},
     support::{Rule, is_enabled, spawn_blocking},
@@ -210,8 +210,7 @@ impl Replicator {
             _ if error.kind() == ErrorKind::Indeterminate => error,
             ReplicaOutcome::Alone | ReplicaOutcome::NotStored => error,
             ReplicaOutcome::Stored(name) if !replicas.has_unconfirmed => {
-                let op = RecordsOp::RollBack { id: record.id.clone() };
-                let rolled_back = self.send(&name, &record.id.place.group, op).await;
+                let rolled_back = self.cluster.ask(&name, call::roll_back(record.id.clone()), REPLICATE_TIMEOUT).await;
                 if rolled_back.is_ok() { error } else { unconfirmed_replica_error() }
             }
             ReplicaOutcome::Stored(_) | ReplicaOutcome::Unknown => unconfirmed_replica_error(),
@@ -256,14 +255,9 @@ impl Replicator {
         deadline: Instant,
     ) -> CallResult<()> {
         let transfer_time = transfer_time(records.iter().map(record_len).sum());
-        let op = RecordsOp::Replicate { records, marks: Vec::new(), horizon: Version::ZERO };
+        let call = call::replicate(group.clone(), records, Vec::new(), Version::ZERO);
         let timeout = (REPLICATE_TIMEOUT + transfer_time).min(deadline - Instant::now());
-        self.cluster.ask(name, ControlCall::records(group, op), timeout).await
-    }
-
-    /// Sends a message without values to member `name`, and waits until it has persisted the change.
-    async fn send(&self, name: &str, group: &Arc<str>, op: RecordsOp) -> CallResult<()> {
-        self.cluster.ask(name, ControlCall::records(group, op), REPLICATE_TIMEOUT).await
+        self.cluster.ask(name, call, timeout).await
     }
 
     /// Tells the members that hold replicas which writes have reached the origin, so that they can drop them. Each of
@@ -327,8 +321,8 @@ impl Replicator {
     async fn send_flush_marks(&self, name: &Arc<str>, group: &Arc<str>, marks: &[Mark]) -> CallResult<()> {
         let messages: Vec<Vec<Mark>> = marks.chunks(RECORDS_MAX).map(<[Mark]>::to_vec).collect();
         let requests = messages.into_iter().map(|marks| {
-            let op = RecordsOp::Replicate { records: Vec::new(), marks, horizon: Version::ZERO };
-            self.send(name, group, op)
+            let call = call::replicate(group.clone(), Vec::new(), marks, Version::ZERO);
+            self.cluster.ask(name, call, REPLICATE_TIMEOUT)
         });
         // Send concurrently, so that the messages share journal commits on the peer.
         stream::iter(requests).buffer_unordered(MARK_MESSAGES_MAX).try_collect().await
@@ -417,8 +411,8 @@ impl Replicator {
             // transfer.
             let horizon = records.horizon(group);
             if horizon > Version::ZERO {
-                let op = RecordsOp::Replicate { records: Vec::new(), marks: Vec::new(), horizon };
-                self.send(name, group, op).await.map_err(to_error)?;
+                let call = call::replicate(group.clone(), Vec::new(), Vec::new(), horizon);
+                self.cluster.ask(name, call, REPLICATE_TIMEOUT).await.map_err(to_error)?;
             }
         }
         Ok(())

@@ -17,7 +17,7 @@ use crate::{
     Group, Member, Peer, View,
     cluster::{Cluster, DepartureCause},
     group::{GroupRegistry, copies::GroupCopies},
-    message::{BackupStatus, ControlCall},
+    message::{BackupStatus, call},
     ownership::CLAIM_WAIT,
     types::has_successor,
 };
@@ -68,7 +68,7 @@ impl CopyWatch {
     }
 
     async fn peer_statuses(&self) -> Statuses {
-        let replies = self.cluster.ask_all(self.cluster.view().peer_names(), ControlCall::BackupStatus, CLAIM_WAIT);
+        let replies = self.cluster.ask_all(self.cluster.view().peer_names(), call::backup_status(), CLAIM_WAIT);
         replies.filter_map(|(name, reply)| ready(reply.ok().map(|status| (name, status)))).collect().await
     }
 

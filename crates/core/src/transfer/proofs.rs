@@ -11,7 +11,7 @@ use crate::{
     Member, MemberState, Membership, Proof,
     cluster::Cluster,
     group::GroupRegistry,
-    message::{ControlCall, ServedSlots},
+    message::{ServedSlots, call},
     ownership::{AcceptedProof, Authority},
     placement::{Slot, SlotSet},
     support::spawn_blocking,
@@ -172,7 +172,8 @@ impl ProofFollower {
         if !has_witness && before.members.rank() != current.members.rank() {
             return GapFinding::PossiblyReplaced;
         }
-        let call = ControlCall::Reconcile { served_your_slots: false, is_starting: false };
+        // This node neither reports an overlap nor is starting.
+        let call = call::reconcile(false, false);
         let mut replies = self.cluster.ask_all(view.peer_names(), call, RECONCILE_TIMEOUT);
         let mut finding = GapFinding::NotReplaced;
         while let Some((name, reply)) = replies.next().await {

@@ -18,7 +18,7 @@ use super::{Exclusions, NodeState, log_positions::LogPositions};
 use crate::{
     Error, ErrorKind, Moment,
     cluster::{LastVouch, NodeRun, QUORUM_TTL, fan_out},
-    message::{Consent, ControlCall, Coverage, LogPosition, Testimony},
+    message::{Consent, Coverage, LogPosition, Testimony, call},
     ownership::CLAIM_WAIT,
     placement::{Slot, SlotSet},
     support::{Rule, is_enabled},
@@ -148,7 +148,7 @@ impl Quorum {
     /// may hold up a quorum.
     fn ask_to_vouch(&self, within: Duration, deadline: Instant) -> impl Stream<Item = (Arc<str>, Testimony)> {
         let ask = |peer: Arc<str>| async move {
-            let call = ControlCall::Vouch { within, after: self.positions.lock().of(&peer) };
+            let call = call::vouch(within, self.positions.lock().of(&peer));
             let link = self.node.cluster.link_to(&peer)?;
             let reply = self.node.cluster.ask_over(&link, call, deadline - Instant::now()).await;
             self.exclusions.note_reply(&link, &reply);
@@ -209,7 +209,7 @@ impl Quorum {
         let own_run = (cluster.name().clone(), cluster.identity().incarnation());
         let own = self.consent(&own_run, slots.clone(), SlotSet::default(), within);
         let ask = |peer: Arc<str>| async move {
-            let reply = cluster.ask(&peer, ControlCall::AskConsent { slots: slots.clone(), within }, CLAIM_WAIT).await;
+            let reply = cluster.ask(&peer, call::ask_consent(slots.clone(), within), CLAIM_WAIT).await;
             (Instant::now() <= deadline).then_some((peer, reply.ok()?))
         };
         let (own, replies) = join(own, join_all(self.peers().into_iter().map(ask))).await;
@@ -246,7 +246,7 @@ impl Quorum {
         ownership.claims().claimed_from(is_gone)
     }
 
-    /// Answers [`ControlCall::Vouch`].
+    /// Answers [`ControlCall::Vouch`](crate::message::ControlCall::Vouch).
     pub(crate) fn handle_vouch(
         &self,
         (from, incarnation): NodeRun,
@@ -264,7 +264,7 @@ impl Quorum {
         Ok(Testimony { links: self.exclusions.report(), absent: self.positions.lock().absent(), ..testimony })
     }
 
-    /// Answers [`ControlCall::AskConsent`].
+    /// Answers [`ControlCall::AskConsent`](crate::message::ControlCall::AskConsent).
     pub(crate) async fn handle_takeover(&self, claimer: &NodeRun, slots: &SlotSet, within: Duration) -> Consent {
         let in_use = self.node.ownership.claims().renounce_unless_in_use(slots, self.node.cluster.now());
         self.consent(claimer, slots.difference(&in_use), in_use, within).await

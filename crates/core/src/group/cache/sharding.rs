@@ -23,7 +23,7 @@ use crate::{
         CallResult,
     },
     group::config::GroupSettings,
-    message::ControlCall,
+    message::call,
     placement::{Slot, SlotSet},
     types::{MEMBERS_MAX, Refusal},
 };
@@ -148,10 +148,10 @@ impl LocalCache {
             return Ok(None);
         }
         for layout in KeyLayout::ALL.into_iter().filter(|layout| *layout != self.sharding.layout) {
-            // Every release knows this call, and it changes nothing.
-            let probe = ControlCall::Feed { group: layout.peer_name(&self.name) };
+            // This call changes nothing.
+            let probe = call::feed(layout.peer_name(&self.name));
             match self.cluster.ask(member, probe, PROBE_INTERVAL).await {
-                Ok(()) => return Ok(Some(layout)),
+                Ok(_) => return Ok(Some(layout)),
                 Err(Refused(Refusal::NoGroup)) => {}
                 Err(failure) => return Err(failure),
             }

@@ -11,7 +11,7 @@ use super::{CopyParts, accepts_no_copies, planner::CopyPlanner, restore::collect
 use crate::{
     cluster::CallResult,
     group::moves::page::PAGE_TIMEOUT,
-    message::{AnnouncedLabel, BackupOp, CopyReceipt, LabelStage},
+    message::{AnnouncedLabel, CopyReceipt, LabelStage, call},
 };
 
 /// The labels for one member.
@@ -79,7 +79,8 @@ pub(super) fn has_untold_member(planner: &CopyPlanner) -> bool {
 impl LabelNews {
     pub(super) async fn send(&self, parts: &CopyParts) -> CallResult<CopyReceipt> {
         collect_late_reply(parts, &self.to).await?;
-        parts.cluster.ask(&self.to, parts.call(BackupOp::Announce(self.labels.clone())), PAGE_TIMEOUT).await
+        let call = call::announce_copies(parts.cache.peer_name().clone(), self.labels.clone());
+        parts.cluster.ask(&self.to, call, PAGE_TIMEOUT).await
     }
 
     pub(super) fn note_result(&self, planner: &mut CopyPlanner, result: &CallResult<CopyReceipt>) {

@@ -59,7 +59,7 @@ use super::{
 use crate::{
     Error, Key, Moment,
     cluster::{CallFailure, CallFailure::Refused, Cluster, NodeRun},
-    message::{BackupOp, BackupReply, ControlCall, CopyLabel, EntryPage, FoundCopies, PageRequest, PeerEntry},
+    message::{BackupOp, BackupReply, CopyLabel, EntryPage, FoundCopies, PageRequest, PeerEntry},
     ownership::{SlotGate, SlotOwnership},
     placement::{Slot, SlotSet},
     stats::Counter,
@@ -324,11 +324,6 @@ impl LocalCopies for CopyParts {
 }
 
 impl CopyParts {
-    /// Addresses a request to this group on a peer.
-    fn call(&self, op: BackupOp) -> ControlCall {
-        ControlCall::Backup { group: self.cache.peer_name().clone(), op }
-    }
-
     /// Marks `slots` as absent. `save` runs before anybody learns of that.
     fn end_tenure(&self, slots: &SlotSet, save: impl FnOnce(EndedSlots)) {
         let end = |ended: EndedSlots| {

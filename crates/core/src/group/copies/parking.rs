@@ -19,7 +19,7 @@ use crate::{
         errors::unreachable_error,
         moves::contents::{EndedSlots, take_from},
     },
-    message::{BackupOp, CopyLabel, CopyStart, HandedCopy},
+    message::{Call, CopyLabel, CopyReceipt, CopyStart, HandedCopy, call},
     placement::SlotSet,
     types::Refusal,
 };
@@ -107,7 +107,7 @@ impl GroupCopies {
             ledger.supersede(label, slots);
             ledger.requested_moves.remove_all(slots);
         });
-        let void = BackupOp::Begin { label, slots: slots.clone(), start: CopyStart::Elsewhere };
+        let void = call::begin_copy(parts.cache.peer_name().clone(), label, slots.clone(), CopyStart::Elsewhere);
         tokio::spawn(async move { parts.tell_all(&void, VOID_TIME).await });
     }
 
@@ -137,7 +137,7 @@ impl GroupCopies {
     pub(crate) async fn retire(&self) {
         if self.0.contents.present().is_empty() && self.0.backup.try_retire() {
             tracing::debug!(group = %self.0.cache.name(), "this node holds no more copies");
-            self.0.tell_all(&BackupOp::Leave, NOTICE_TIMEOUT).await;
+            self.0.tell_all(&call::leave_copies(self.0.cache.peer_name().clone()), NOTICE_TIMEOUT).await;
         }
     }
 }
@@ -188,11 +188,10 @@ impl CopyParts {
     }
 
     /// Sends a notice to all members, and repeats it for up to `time`.
-    async fn tell_all(&self, op: &BackupOp, time: Duration) {
+    async fn tell_all(&self, notice: &Call<CopyReceipt>, time: Duration) {
         let tell = |member: Arc<str>| async move {
-            let call = self.call(op.clone());
-            if let Err(error) = self.cluster.ask_until::<()>(&member, call, NOTICE_TIMEOUT, Instant::now() + time).await
-            {
+            let deadline = Instant::now() + time;
+            if let Err(error) = self.cluster.ask_until(&member, notice.clone(), NOTICE_TIMEOUT, deadline).await {
                 tracing::debug!(%member, %error, "a member has not confirmed a notice about copies");
             }
         };

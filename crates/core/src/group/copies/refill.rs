@@ -23,7 +23,7 @@ use crate::{
         contents::{ArrivalId, CopySource, ValueSource},
         page::PAGE_TIMEOUT,
     },
-    message::{HandedCopy, MoveOp},
+    message::{HandedCopy, call},
     placement::SlotSet,
     stats::Direction,
     types::Refusal,
@@ -138,7 +138,8 @@ impl CopyParts {
             if slots.is_empty() || until <= Instant::now() {
                 return ReleaserReply::Copies(Vec::new());
             }
-            match self.cluster.ask(releaser, self.moves.call(MoveOp::Locate { term, slots }), PAGE_TIMEOUT).await {
+            let locate = call::locate(self.cache.peer_name().clone(), term, slots);
+            match self.cluster.ask(releaser, locate, PAGE_TIMEOUT).await {
                 Ok(copies) => return ReleaserReply::Copies(copies),
                 Err(Refused(Refusal::NoCopies)) => return ReleaserReply::NoCopies,
                 Err(Refused(Refusal::NoGroup) | Gone(_)) => return ReleaserReply::Copies(Vec::new()),

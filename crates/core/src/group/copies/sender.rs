@@ -280,17 +280,17 @@ impl CopySender {
             self.planner.streams.push_joint(self.parts.cache.slot_of(&key), &key);
         }
         for stream in self.planner.streams.iter_mut() {
-            if let Some((op, timeout)) = stream.next_message(&self.parts, standing, now)
+            if let Some((call, timeout)) = stream.next_message(&self.parts, standing, now)
                 && let Some(backup) = &stream.backup
             {
-                due.push((backup.clone(), stream.label.id, op, timeout));
+                due.push((backup.clone(), stream.label.id, call, timeout));
             }
         }
         drop(paused);
-        for (backup, stream, op, timeout) in due {
+        for (backup, stream, call, timeout) in due {
             let parts = self.parts.clone();
             self.calls.push(Box::pin(async move {
-                let result = parts.cluster.ask(&backup, parts.call(op), timeout).await;
+                let result = parts.cluster.ask(&backup, call, timeout).await;
                 parts.confirm_membership_if_refused(&result).await;
                 EndedCall { sent: SentCall::Update { backup, stream }, result }
             }));

@@ -19,7 +19,7 @@ use crate::{
         Cluster,
     },
     group::{cache::LocalCache, invalidation::InvalidationPath, parts::GroupParts},
-    message::{ControlCall, FeedStatus},
+    message::{FeedStatus, call},
     ports::change_feed::SILENCE_MAX,
 };
 
@@ -148,7 +148,7 @@ impl FeedState {
     pub(super) async fn ask_peers(&self) -> FeedRound {
         let mut round =
             FeedRound { statuses: Vec::new(), lacks_members: self.cluster.misses_member(), is_in_touch: false };
-        let call = ControlCall::Feed { group: self.cache.name().clone() };
+        let call = call::feed(self.cache.name().clone());
         let mut replies = self.cluster.ask_all(self.cluster.view().peer_names(), call, CALL_TIMEOUT);
         while let Some((_, reply)) = replies.next().await {
             match reply {
@@ -168,7 +168,7 @@ impl FeedState {
     }
 
     pub(super) async fn peer_status(&self, peer: Arc<str>) -> FeedStatus {
-        let call = ControlCall::Feed { group: self.cache.name().clone() };
+        let call = call::feed(self.cache.name().clone());
         self.cluster.ask(&peer, call, CALL_TIMEOUT).await.unwrap_or_default()
     }
 }

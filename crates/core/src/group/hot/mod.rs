@@ -27,7 +27,7 @@ use super::{
 use crate::{
     Error, Key, Moment,
     cluster::{CallResult, Cluster, fan_out},
-    message::{ControlCall, PeerMeta, PeerResponse, ReceivedGet, ReceiverRole, ReleasedState},
+    message::{PeerMeta, PeerResponse, ReceivedGet, ReceiverRole, ReleasedState, call},
     ownership::SlotOwnership,
     placement::{Slot, SlotSet},
     store::{HOT_SHARE, Inserted, Meta, Tier},
@@ -211,7 +211,7 @@ impl HotCopies {
             Some(lessees) => lessees.to_vec(),
             None => self.cluster.view().peer_names(),
         };
-        let call = ControlCall::Revoke { group: self.cache.peer_name().clone(), key: key.clone() };
+        let call = call::revoke(self.cache.peer_name().clone(), key.clone());
         let deadline = Instant::now() + expires_at.since(self.cache.now());
         let replies =
             fan_out(&lessees, |lessee| self.cluster.ask_until(lessee, call.clone(), REVOKE_TIMEOUT, deadline));

@@ -14,7 +14,7 @@ use crate::{
         read::ReadPath,
         write::WritePath,
     },
-    message::{Condition, ControlCall, PeerWrite, WriteOp},
+    message::{Condition, PeerWrite, WriteOp, call},
     types::Refusal,
 };
 
@@ -130,8 +130,8 @@ impl KeyInvalidator {
         let view = self.cluster.view();
         let started_at = self.cache.now();
         let Some(owner) = view.owner(self.cache.slot_of(key), key.as_bytes()) else { return false };
-        let probe = ControlCall::Revoke { group: self.cache.peer_name().clone(), key: key.clone() };
-        let reply = self.cluster.ask::<()>(&owner.name, probe, PROBE_TIMEOUT).await;
+        let probe = call::revoke(self.cache.peer_name().clone(), key.clone());
+        let reply = self.cluster.ask(&owner.name, probe, PROBE_TIMEOUT).await;
         matches!(reply, Err(Refused(Refusal::NoGroup)))
             && matches!(self.cache.ask_for_other_layout(&owner.name).await, Ok(None))
             && self.marks.confirm_members(&view, started_at, deadline).await.is_ok()

@@ -36,7 +36,7 @@ use crate::{
         CallFailure::{Gone, Refused, Unanswered},
         Cluster, fan_out,
     },
-    message::{ControlCall, ControlReply, FromReply, MARKS_MAX, MarksPage},
+    message::{Call, ControlReply, MARKS_MAX, MarksPage, call},
     ownership::Authority,
     store::{Mark, NAMES_PER_NUMBER_MAX, TAG_COUNT, Tag},
     types::{HybridTime, Refusal},
@@ -102,7 +102,7 @@ impl GroupMarks {
         let clocks = self.settle_cutoff(&view, cutoff, is_repeat, clock_deadline).await;
         let to = cutoff.time;
         self.raise_locally(marks.iter().map(|mark| (*mark, to)));
-        let call = ControlCall::Raise { group: self.cache.peer_name().clone(), marks: marks.to_vec(), to };
+        let call = call::raise(self.cache.peer_name().clone(), marks.to_vec(), to);
         self.broadcast(&view, deadline, call, |()| true).await?;
         clocks?;
         // Unlike a load, this exchange ensures that a scan that starts later sees the raised marks.
@@ -160,7 +160,7 @@ impl GroupMarks {
         mut note: impl FnMut(HybridTime),
     ) -> Result<(), Error> {
         let observe = |reading| self.cluster.identity().observe(reading).map(|()| note(reading)).is_ok();
-        self.broadcast(view, deadline, ControlCall::Clock, observe).await
+        self.broadcast(view, deadline, call::clock(), observe).await
     }
 
     /// Fails if a node outside `view` may have values, so that the replies of its members since `started_at` are not
@@ -209,11 +209,11 @@ impl GroupMarks {
     }
 
     /// Sends a call to every peer in `view`. Fails if a peer does not reply or `accept` rejects its reply.
-    async fn broadcast<R: FromReply>(
+    async fn broadcast<R: Clone>(
         &self,
         view: &View,
         deadline: Instant,
-        call: ControlCall,
+        call: Call<R>,
         mut accept: impl FnMut(R) -> bool,
     ) -> Result<(), Error> {
         // In a large cluster some calls start late, and have only the time that is left.
@@ -330,7 +330,7 @@ impl GroupMarks {
         let (mut ours, mut theirs) = (0, 0);
         while ours < TAG_COUNT || theirs < TAG_COUNT {
             let (marks, our_next_page) = self.mark_page(ours, since);
-            let call = ControlCall::Marks { group: self.cache.peer_name().clone(), marks, page: theirs, since };
+            let call = call::marks(self.cache.peer_name().clone(), marks, theirs, since);
             match self.cluster.ask(member, call, CALL_TIMEOUT).await {
                 Ok(MarksPage { marks, next_page }) if next_page.is_none_or(|next| next > theirs) => {
                     if self.merge(&marks).is_err() {

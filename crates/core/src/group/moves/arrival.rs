@@ -16,7 +16,7 @@ use crate::{
         Backoff,
         CallFailure::{Gone, Refused, Unanswered},
     },
-    message::MoveOp,
+    message::call,
     ownership::HANDOFF_TIME,
     placement::{Slot, SlotSet},
     types::Refusal,
@@ -153,10 +153,10 @@ impl GroupMoves {
     /// Lets the previous owner drop its entries of `slots`, and leave if it is draining.
     fn report_end(&self, Release { from, term }: Release, slots: SlotSet) {
         let cluster = self.cluster.clone();
-        let finish = self.call(MoveOp::Finish { term, slots });
+        let finish = call::finish_move(self.peer_name(), term, slots);
         let deadline = Instant::now() + CLAIMER_SILENCE_MAX;
         tokio::spawn(async move {
-            if let Err(error) = cluster.ask_until::<()>(&from, finish, PAGE_TIMEOUT, deadline).await {
+            if let Err(error) = cluster.ask_until(&from, finish, PAGE_TIMEOUT, deadline).await {
                 tracing::debug!(from = %Excerpt(&from), %error, "failed to report the end of a handoff");
             }
         });

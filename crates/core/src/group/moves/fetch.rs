@@ -21,7 +21,7 @@ use crate::{
         CallResult,
     },
     group::errors::unreachable_error,
-    message::{EntryPage, MoveOp, PAGE_ENTRIES_MAX, PageRequest, PeerEntry, PeerError, SourceId},
+    message::{EntryPage, PAGE_ENTRIES_MAX, PageRequest, PeerEntry, PeerError, SourceId, call},
     placement::{Slot, SlotSet},
     stats::Direction,
     types::Refusal,
@@ -134,8 +134,8 @@ impl GroupMoves {
             return Ok(copies.page_of_copy(label, request)?);
         }
         let is_next = matches!(request, PageRequest::Next { .. });
-        let (mut page, next): (EntryPage, _) =
-            self.cluster.ask(holder, self.call(MoveOp::Fetch(source, request)), timeout).await?;
+        let fetch = call::fetch_page(self.peer_name(), source, request);
+        let (mut page, next) = self.cluster.ask(holder, fetch, timeout).await?;
         if self.origin.loads_same_values(&page) {
             page.entries
                 .retain(|entry| previous_release::accepts_entry(self.origin.get(), page.source.as_ref(), entry));
@@ -155,8 +155,9 @@ impl GroupMoves {
             return true;
         }
         // No slot has this term, so the page is empty.
-        let call = self.call(MoveOp::Fetch(SourceId::Release(Version::ZERO), PageRequest::Miss(entry.key.clone())));
-        let reply: CallResult<(EntryPage, Option<u32>)> = self.cluster.ask_over(peer, call, PAGE_TIMEOUT).await;
+        let source = SourceId::Release(Version::ZERO);
+        let call = call::fetch_page(self.peer_name(), source, PageRequest::Miss(entry.key.clone()));
+        let reply = self.cluster.ask_over(peer, call, PAGE_TIMEOUT).await;
         reply.is_ok_and(|(page, _)| {
             self.origin.loads_same_values(&page)
                 && previous_release::accepts_entry(self.origin.get(), page.source.as_ref(), entry)

@@ -37,7 +37,7 @@ use super::{
 use crate::{
     Error, Key, Moment, Version,
     cluster::Cluster,
-    message::{ControlCall, CopyLabel, EntryPage, MoveOp, PageRequest, PeerEntry, PeerMeta},
+    message::{CopyLabel, EntryPage, PageRequest, PeerEntry, PeerMeta},
     ownership::{Authority, SlotGate, SlotOwnership},
     placement::{Slot, SlotSet, SlotsBy},
     store::{ConditionalInsert, EvictionRank, Meta, Provenance, Tier},
@@ -110,9 +110,9 @@ impl GroupMoves {
         self.copies.get()?.upgrade()
     }
 
-    /// Addresses a request to this group on a peer.
-    pub(super) fn call(&self, op: MoveOp) -> ControlCall {
-        ControlCall::Move { group: self.cache.peer_name().clone(), op }
+    /// Returns the name under which peers know this group.
+    pub(super) fn peer_name(&self) -> Arc<str> {
+        self.cache.peer_name().clone()
     }
 
     /// Ends all arrivals and offers, because the group is closed.

@@ -24,7 +24,7 @@ use super::{
 use crate::{
     Error, Excerpt, Key, Value, Version,
     cluster::{CallFailure::Refused, CallResult},
-    message::{EntryPage, MoveOp, PageRequest},
+    message::{EntryPage, PageRequest, call},
     ownership::HANDOFF_TIME,
     placement::{Slot, SlotSet},
     stats::Direction,
@@ -243,8 +243,8 @@ impl GroupMoves {
 
     /// Succeeds if the node `to` keeps copies of the group. Otherwise its refusal shows whether it has the group.
     pub(in crate::group) async fn probe(&self, to: &str) -> CallResult<()> {
-        let probe = MoveOp::Locate { term: Version::ZERO, slots: SlotSet::default() };
-        self.cluster.ask(to, self.call(probe), PAGE_TIMEOUT).await
+        let probe = call::locate(self.peer_name(), Version::ZERO, SlotSet::default());
+        self.cluster.ask(to, probe, PAGE_TIMEOUT).await.map(drop)
     }
 
     pub(crate) fn count_untaken(&self, term: Version, slots: &SlotSet) -> usize {
@@ -274,7 +274,7 @@ impl GroupMoves {
 
 /// The new owner's requests.
 impl GroupMoves {
-    /// Answers [`MoveOp::Fetch`] for this node's release under `term`.
+    /// Answers [`MoveOp::Fetch`](crate::message::MoveOp::Fetch) for this node's release under `term`.
     pub(in crate::group) async fn page_of_release(
         &self,
         term: Version,
@@ -289,7 +289,7 @@ impl GroupMoves {
         Ok((EntryPage { definition_id, source: self.origin.salted_source(), ..page }, next))
     }
 
-    /// Answers [`MoveOp::Finish`].
+    /// Answers [`MoveOp::Finish`](crate::message::MoveOp::Finish).
     pub(in crate::group) fn finish_offer(&self, term: Version, slots: &SlotSet) {
         if !self.ownership.released_under(slots, term).is_empty() {
             let confirmed = self.offers.update(term, |offer| offer.finish(slots));

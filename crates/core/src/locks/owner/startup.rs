@@ -21,7 +21,7 @@ use super::LockOwner;
 use crate::{
     Moment,
     cluster::CallFailure::{Gone, Refused, Unanswered},
-    message::ControlCall,
+    message::call,
     placement::{Slot, SlotSet},
     types::QUIET_PERIOD,
 };
@@ -111,7 +111,7 @@ impl LockOwner {
         earlier.is_first_start && self.has_original_members(&earlier)
     }
 
-    /// Answers [`ControlCall::LockSlots`].
+    /// Answers [`ControlCall::LockSlots`](crate::message::ControlCall::LockSlots).
     pub(crate) fn slots_with_possible_locks(&self, requester: &Arc<str>, incarnation: u32) -> SlotSet {
         if self.cluster.peek_view().peer(requester).is_none() {
             return Slot::all().collect();
@@ -144,7 +144,7 @@ impl LockOwner {
         }
         let (view, asked_at) = (self.cluster.view(), self.cluster.now());
         let mut unused = self.ownership.unclaimed().difference(&self.used_slots());
-        let mut replies = self.cluster.ask_all(view.peer_names(), ControlCall::LockSlots, SURVEY_TIME);
+        let mut replies = self.cluster.ask_all(view.peer_names(), call::lock_slots(), SURVEY_TIME);
         while let Some((_, reply)) = replies.next().await {
             unused = match reply {
                 Ok(used) => unused.difference(&used),

@@ -27,7 +27,7 @@ use super::fence::fence_after;
 use crate::{
     Error, ErrorKind, Moment, View,
     cluster::{CallFailure, CallResult, Cluster, NodeRun, Peer, QUORUM_TTL, fan_out, health::BACK_OFF_MAX},
-    message::{ControlCall, LockPromise, LockReport, WatchCall},
+    message::{LockPromise, LockReport, WatchCall, call},
     ownership::Authority,
     placement::SlotSet,
     support::{Rule, is_enabled},
@@ -249,7 +249,7 @@ impl LockWatch {
     }
 
     async fn call(&self, link: &Peer, call: WatchCall) -> CallResult<LockReport> {
-        self.cluster.ask_over(link, ControlCall::Watch(call), WATCH_INTERVAL).await
+        self.cluster.ask_over(link, call::watch(call), WATCH_INTERVAL).await
     }
 
     /// Answers a call, apart from the fields about this node's own locks.

@@ -10,7 +10,7 @@ use crate::{
         CallFailure::{Gone, Refused, Unanswered},
         CallResult,
     },
-    message::{ControlCall, FetchCursor, Holder, PeerError, Record, RecordId, RecordKey, RecordsOp, RecordsPage},
+    message::{FetchCursor, Holder, PeerError, Record, RecordId, RecordKey, RecordsPage, call},
     placement::{Slot, SlotSet},
     replication::{batches::transfer_time, horizon::Witness},
     types::Refusal,
@@ -81,9 +81,8 @@ impl Recoverer {
             let wait = config.hard_timeout + FETCH_GRACE + extra_time.min(transfer_time(config.value_len_max));
             let (mut after, mut asked) = (FetchCursor::Start, slots);
             loop {
-                let request = RecordsOp::Fetch { slots: asked.clone(), after: after.clone() };
-                let RecordsPage { records, marks, missing, horizon } =
-                    self.cluster.ask(from, ControlCall::records(name, request), wait).await?;
+                let call = call::fetch_records(name.clone(), asked.clone(), after.clone());
+                let RecordsPage { records, marks, missing, horizon } = self.cluster.ask(from, call, wait).await?;
                 // A member that had not finished its own recovery cannot know which records are still pending.
                 let had_recovered = !missing.contains(from);
                 let is_pending = |key: &RecordKey| {

@@ -35,7 +35,7 @@ use crate::{
     Error, Group, Version, View,
     cluster::Cluster,
     group::GroupRegistry,
-    message::{ControlCall, Holder, RECORDS_LEN, Record, RecordId, RecordsOp},
+    message::{Holder, RECORDS_LEN, Record, RecordId, call},
     ownership::SlotOwnership,
     placement::{Slot, SlotSet},
     support::{Rule, is_enabled},
@@ -444,8 +444,8 @@ impl Recoverer {
                 if slots.is_empty() {
                     break;
                 }
-                let call = ControlCall::records(group, RecordsOp::Forget { slots });
-                let mut replies = self.cluster.ask_all::<()>(members.iter().cloned().collect(), call, FORGET_TIMEOUT);
+                let call = call::forget_records(group.clone(), slots);
+                let mut replies = self.cluster.ask_all(members.iter().cloned().collect(), call, FORGET_TIMEOUT);
                 while let Some((member, reply)) = replies.next().await {
                     if let Err(error) = reply {
                         tracing::debug!(to = %member, %error, "failed to ask a member to drop obsolete records");

@@ -11,7 +11,7 @@ use crate::{
     Moment, View,
     cluster::fan_out,
     group::CoverageLease,
-    message::ControlCall,
+    message::call,
     placement::{Slot, SlotSet},
 };
 
@@ -143,7 +143,7 @@ impl ReplicaServer {
 
     async fn poll_owner_coverage(&self, view: &View, owner: Arc<str>, until: Instant) {
         let (requested_at, dropped) = (self.cluster.now(), self.reports.start_poll(&owner));
-        let call = ControlCall::Replicas { view: view.digest(), dropped };
+        let call = call::replicas(view.digest(), dropped);
         match self.cluster.ask(&owner, call, until - Instant::now()).await {
             Ok(slots) => self.reports.finish_poll(&owner, slots, requested_at, view.number()),
             Err(error) => tracing::trace!(%owner, %error, "replica coverage poll failed"),

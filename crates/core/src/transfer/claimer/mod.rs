@@ -21,7 +21,7 @@ use crate::{
     },
     group::GroupRegistry,
     locks::LockOwner,
-    message::{ClaimResponse, ClaimWaiver, ControlCall, PeerError, ReleasedState, SlotsClaim},
+    message::{ClaimResponse, ClaimWaiver, PeerError, ReleasedState, SlotsClaim, call},
     ownership::{Authority, CLAIM_WAIT, ClaimProgress, PurgeExemptions, SlotOwnership, SlotPhase},
     placement::{Slot, SlotSet},
     support::{Rule, is_enabled},
@@ -76,8 +76,8 @@ impl Claimer {
         // Read the proof first, so that it is not of a later view than `view`.
         let proof_expiry = self.authority.proof_expiry();
         let view = self.cluster.view();
-        let reply = self.cluster.ask(&to, ControlCall::Claim(claim), CLAIM_TIMEOUT).await;
-        let (answers, carried): (ClaimAnswers, ReleasedState) = match reply {
+        let reply = self.cluster.ask(&to, call::claim(claim), CLAIM_TIMEOUT).await;
+        let (answers, carried) = match reply {
             Ok(reply) => reply,
             Err(error) => {
                 let failure = match error {
@@ -323,10 +323,8 @@ impl Claimer {
     /// Tells `from` that its release has arrived. If it never hears that, it distrusts this node's entries when the
     /// slots return to it.
     async fn confirm_release(self: Arc<Self>, from: Arc<str>, term: Version, slots: SlotSet) {
-        let confirm = ControlCall::Confirm { term, slots };
-        if let Err(error) =
-            self.cluster.ask_until::<()>(&from, confirm, CLAIM_TIMEOUT, Instant::now() + CONFIRM_TIME).await
-        {
+        let confirm = call::confirm(term, slots);
+        if let Err(error) = self.cluster.ask_until(&from, confirm, CLAIM_TIMEOUT, Instant::now() + CONFIRM_TIME).await {
             tracing::debug!(%from, %error, "failed to confirm a release");
         }
     }

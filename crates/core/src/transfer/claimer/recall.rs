@@ -12,7 +12,7 @@ use crate::{
     Error, ErrorKind, MemberState,
     cluster::{Backoff, Cluster, Departure, fan_out},
     group::GroupRegistry,
-    message::ControlCall,
+    message::call,
     support::{Rule, is_enabled},
 };
 
@@ -87,8 +87,7 @@ impl LeaseRecall {
         let recall_from = |member: Arc<str>| async move {
             let mut backoff = Backoff::default();
             while this.cluster.peek_view().number() == number && this.is_due() {
-                let call = ControlCall::DropHotCopies { view: digest };
-                if this.cluster.ask::<()>(&member, call, RECALL_TIMEOUT).await.is_ok() {
+                if this.cluster.ask(&member, call::drop_hot_copies(digest), RECALL_TIMEOUT).await.is_ok() {
                     return true;
                 }
                 backoff.wait(&this.cluster).await;

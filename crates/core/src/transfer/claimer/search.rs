@@ -20,7 +20,7 @@ use super::Claimer;
 use crate::{
     Group, Moment,
     cluster::Backoff,
-    message::{ControlCall, HeldSlots},
+    message::{HeldSlots, call},
     ownership::{CLAIM_WAIT, HANDOFF_TIME, PurgeExemptions},
     placement::SlotSet,
     support::{Rule, is_enabled},
@@ -56,7 +56,7 @@ impl Claimer {
         let view = self.cluster.view();
         let mut members = view.peer_names();
         members.retain(|name| !is_skipped(name) && is_enabled(Rule::W5Search));
-        let mut replies = self.cluster.ask_all(members, ControlCall::Held, CLAIM_WAIT);
+        let mut replies = self.cluster.ask_all(members, call::held(), CLAIM_WAIT);
         let mut missing = slots.clone();
         let mut trails = Vec::new();
         let mut have_all_replied = true;

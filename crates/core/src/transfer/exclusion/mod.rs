@@ -26,7 +26,7 @@ use super::NodeState;
 use crate::{
     Excerpt, Group, Member, MemberState, Members, Membership, Peer,
     cluster::{CallFailure, CallResult, NodeRun, QUORUM_TTL, fan_out},
-    message::{ControlCall, LinkReport, Testimony},
+    message::{LinkReport, Testimony, call},
 };
 
 /// How often the verdicts are renewed, and the excluded members asked.
@@ -248,7 +248,7 @@ impl Exclusions {
                 .collect()
         };
         let ask = |link: Arc<Peer>| async move {
-            let call = ControlCall::Vouch { within: Duration::ZERO, after: None };
+            let call = call::vouch(Duration::ZERO, None);
             self.note_reply(&link, &self.node.cluster.ask_over(&link, call, deadline - Instant::now()).await);
         };
         fan_out(links, ask).collect::<()>().await;

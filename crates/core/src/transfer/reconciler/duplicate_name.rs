@@ -21,7 +21,7 @@ use crate::{
         CallFailure::{Gone, Refused, Unanswered},
         ContactFailure,
     },
-    message::ControlCall,
+    message::call,
     placement::SlotSet,
     types::Refusal,
 };
@@ -42,7 +42,7 @@ impl Reconciler {
         }
         let lost = self.ownership.slots().lost_by_term();
         for (last_active_term, slots) in lost {
-            let call = ControlCall::GiveBack { address: address.clone(), last_active_term, slots };
+            let call = call::give_back(address.clone(), last_active_term, slots);
             match self.cluster.ask(self.cluster.name(), call, GIVE_BACK_TIMEOUT).await {
                 Ok(()) => {}
                 Err(Refused(Refusal::Unsupported)) => {

@@ -24,7 +24,7 @@ use crate::{
     },
     group::GroupRegistry,
     locks::LockOwner,
-    message::{ControlCall, ControlReply, PeerError, ServedSlots},
+    message::{ControlReply, PeerError, ServedSlots, call},
     ownership::{Authority, PurgeExemptions, ReconcileOutcome, Rival, SlotGate, SlotOwnership},
     placement::{Slot, SlotSet},
     replication::WriteBehind,
@@ -238,7 +238,7 @@ impl Reconciler {
         };
         let served_your_slots = self.cluster.known_members().needs_overlap_notice(&from) && has_served_theirs();
         let is_starting = self.ownership.claims().reconciliation.is_starting();
-        let call = ControlCall::Reconcile { served_your_slots, is_starting };
+        let call = call::reconcile(served_your_slots, is_starting);
         match self.cluster.ask(&from, call, wait).await {
             Ok(ServedSlots { member_for, slots, claimed, earlier_locks, incarnation }) => {
                 self.cluster.hear_run(&from, incarnation);

@@ -20,7 +20,7 @@ use tokio::time::sleep;
 use super::Reconciler;
 use crate::{
     Error, ErrorKind, View,
-    message::ControlCall,
+    message::call,
     ownership::{CLAIM_WAIT, PurgeExemptions, Rival},
     placement::SlotSet,
 };
@@ -72,8 +72,8 @@ impl Reconciler {
 
     /// Sends `slots` to all members, including this node. Returns whether all of them are settled under `view`.
     async fn tell_members(self: &Arc<Self>, view: &View, slots: &SlotSet) -> bool {
-        let call = ControlCall::ReportSplit { view: view.digest(), slots: slots.clone() };
-        let replies = self.cluster.ask_all::<()>(view.peer_names(), call, REPLY_TIMEOUT);
+        let call = call::report_split(view.digest(), slots.clone());
+        let replies = self.cluster.ask_all(view.peer_names(), call, REPLY_TIMEOUT);
         // This node goes last, so that it also notices a view change during the round.
         replies.all(|(_, reply)| ready(reply.is_ok())).await
             && self.cluster.check_quorum_of(view).is_ok()

@@ -12,7 +12,7 @@ use crate::{
         copies::CopyParts,
         moves::{contents::take_from, page::PAGE_TIMEOUT},
     },
-    message::{AnnouncedLabel, BackupOp, FoundCopies, LabelStage},
+    message::{AnnouncedLabel, LabelStage, call},
     placement::SlotSet,
 };
 
@@ -20,8 +20,8 @@ use crate::{
 /// their new labels, which makes it forget the old ones.
 pub(in crate::group::copies) async fn collect_late_reply(parts: &CopyParts, member: &Arc<str>) -> CallResult<()> {
     let Some(slots) = parts.history.lock().unanswered.get(member).cloned() else { return Ok(()) };
-    let find = BackupOp::Find { term: Version::ZERO, slots: slots.clone() };
-    let found: FoundCopies = parts.cluster.ask(member, parts.call(find), PAGE_TIMEOUT).await?;
+    let find = call::find_copies(parts.cache.peer_name().clone(), Version::ZERO, slots.clone());
+    let found = parts.cluster.ask(member, find, PAGE_TIMEOUT).await?;
     // The values of an owner that is still running return in a merge (M1).
     let view = parts.cluster.view();
     let listed = view.members().iter().map(|member| parts.cluster.runs().incarnation_of(member));

@@ -18,7 +18,7 @@ use crate::{
         copies::CopyParts,
         moves::contents::{CopySource, take_from},
     },
-    message::{BackupOp, CopyLabel, FoundCopies, KnownCopy, LabelStage},
+    message::{CopyLabel, FoundCopies, KnownCopy, LabelStage, call},
     placement::SlotSet,
     support::{Rule, is_enabled},
     types::Refusal,
@@ -84,7 +84,7 @@ impl MemberReplies {
         let own = parts.backup.find(term, slots);
         let members = own.members.clone();
         let own = received(own);
-        let find = parts.call(BackupOp::Find { term, slots: slots.clone() });
+        let find = call::find_copies(parts.cache.peer_name().clone(), term, slots.clone());
         let answer = |(name, reply)| match reply {
             Ok(found) => Some((name, received(found))),
             Err(Refused(Refusal::NoGroup | Refusal::NoCopies)) => Some((name, SearchReply::KeepsNoCopies)),

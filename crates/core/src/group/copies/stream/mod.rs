@@ -29,7 +29,8 @@ use crate::{
         },
     },
     message::{
-        AnnouncedLabel, BackupOp, CopyLabel, CopyReceipt, CopyStart, CopyUpdate, LabelStage, PAGE_ENTRIES_MAX, PAGE_LEN,
+        AnnouncedLabel, Call, CopyLabel, CopyReceipt, CopyStart, CopyUpdate, LabelStage, PAGE_ENTRIES_MAX, PAGE_LEN,
+        call,
     },
     placement::SlotSet,
 };
@@ -349,7 +350,7 @@ impl CopyStream {
         parts: &CopyParts,
         standing: OwnerStanding,
         now: Instant,
-    ) -> Option<(BackupOp, Duration)> {
+    ) -> Option<(Call<CopyReceipt>, Duration)> {
         if !self.is_due(now) {
             return None;
         }
@@ -360,9 +361,11 @@ impl CopyStream {
             self.start = Some(CopyStart::Continued(self.label.id));
         }
         if let Some(start) = self.start {
-            return Some((BackupOp::Begin { label: self.label, slots: self.slots.clone(), start }, PAGE_TIMEOUT));
+            let begin = call::begin_copy(parts.cache.peer_name().clone(), self.label, self.slots.clone(), start);
+            return Some((begin, PAGE_TIMEOUT));
         }
-        Some(self.next_update(parts, standing, now))
+        let (update, timeout) = self.next_update(parts, standing, now);
+        Some((call::update_copy(parts.cache.peer_name().clone(), update), timeout))
     }
 
     fn is_due(&self, now: Instant) -> bool {
@@ -379,7 +382,7 @@ impl CopyStream {
         !self.round.states.is_empty()
     }
 
-    fn next_update(&mut self, parts: &CopyParts, standing: OwnerStanding, now: Instant) -> (BackupOp, Duration) {
+    fn next_update(&mut self, parts: &CopyParts, standing: OwnerStanding, now: Instant) -> (CopyUpdate, Duration) {
         let is_later_page = self.is_in_round();
         self.bases.tidy(&parts.cache, now);
         let mut writer = PageWriter::new(&parts.cache);
@@ -420,7 +423,7 @@ impl CopyStream {
             read_keys: take(&mut self.read_keys),
         };
         self.round.sent_pages = if has_more { self.round.sent_pages + 1 } else { 0 };
-        (BackupOp::Update(update), timeout)
+        (update, timeout)
     }
 
     /// Reads the keys of all joint commits and waiting writes, and about half a page of others.
