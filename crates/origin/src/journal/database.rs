@@ -28,11 +28,10 @@ use redb::{Builder, ReadableDatabase, StorageBackend};
 use super::{JournalError, reserve, tables};
 use crate::storage::StorageFile;
 
-/// The file format that every release reads.
-pub(super) const FORMAT: u32 = 1;
+/// The format of a new file.
+const FORMAT: u32 = 1;
 
-/// The format of a file that may hold records with many tags. An older release would take those for damage, and advise
-/// removing the file.
+/// The format of a file that may hold records with many tags.
 pub(super) const FORMAT_MANY_TAGS: u32 = 2;
 
 /// The size of the header. Equal to redb's page size, so that its pages stay aligned.
@@ -262,13 +261,9 @@ impl JournalDatabase {
         &self.backend.file
     }
 
-    pub(super) fn format(&self) -> u32 {
-        self.format.load(Ordering::Relaxed)
-    }
-
     /// Changes the header's format, durably. That rewrites 16 bytes of one sector.
     pub(super) fn set_format(&self, format: u32) -> io::Result<()> {
-        if self.format() != format {
+        if self.format.load(Ordering::Relaxed) != format {
             self.backend.check_writable()?;
             self.backend.track_write_result("writing", self.file().write(0, &encode_header(format)))?;
             self.backend.sync_data()?;

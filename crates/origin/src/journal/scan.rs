@@ -14,7 +14,7 @@ use redb::{ReadableTable, ReadableTableMetadata};
 
 use super::{
     JournalError, RESERVATION_LEAD_MAX,
-    database::{FORMAT, JournalDatabase},
+    database::JournalDatabase,
     index::{IndexDelta, JournalIndex},
     ops,
     queries::{EntryLabel, JournalSnapshot},
@@ -51,7 +51,6 @@ pub(super) struct ScanResult {
     pub(super) ids: Option<JournalIds>,
     /// Every group with records to flush, as a run that starts now must see it.
     pub(super) unchecked: UncheckedGroups,
-    has_many_tags: bool,
 }
 
 /// Reads every entry and rebuilds the index. Fails on any corruption.
@@ -74,14 +73,14 @@ pub(super) fn rebuild_index(database: &JournalDatabase, name: &Arc<str>) -> Resu
         *bound = to.min(*bound);
     };
     let records = snapshot.table(tables::RECORDS)?;
-    let (mut found, mut owned_groups, mut has_many_tags) = (0, HashSet::new(), false);
+    let mut found = 0;
+    let mut owned_groups = HashSet::new();
     for entry in snapshot.range(&records, &[], None)? {
         let (table_key, bytes) = entry.map_err(|error| snapshot.read_error(error))?;
         let (table_key, bytes) = (table_key.value(), bytes.value());
         let record =
             snapshot.check_decoded(&EntryLabel { kind: "a record", table_key }, record::decode(table_key, bytes))?;
         newest = newest.max(record.id.version.reading());
-        has_many_tags |= record::has_many_tags(&record);
         bound(&record.id.place.group, Version::new(record.id.version.reading(), 0));
         if record.holder == Holder::Owner {
             owned_groups.insert(Arc::clone(&record.id.place.group));
@@ -113,7 +112,6 @@ pub(super) fn rebuild_index(database: &JournalDatabase, name: &Arc<str>) -> Resu
         let letter =
             snapshot.check_decoded(&format_args!("dead letter {id}"), record::decode_dead_letter(id, bytes))?;
         newest = newest.max(letter.record.id.version.reading());
-        has_many_tags |= record::has_many_tags(&letter.record);
         let group = letter.record.id.place.group;
         index.apply(IndexDelta::DeadLetterAdded { group, cost: ops::cost(&[], bytes) });
         found += 1;
@@ -133,18 +131,7 @@ pub(super) fn rebuild_index(database: &JournalDatabase, name: &Arc<str>) -> Resu
         members: metadata.members,
         ids: metadata.ids,
         unchecked,
-        has_many_tags,
     })
-}
-
-/// Returns a file that no longer needs the newer format to the older one, so that the node can be downgraded.
-pub(super) fn lower_format(database: &JournalDatabase, name: &Arc<str>) -> Result<(), JournalError> {
-    if database.format() == FORMAT || rebuild_index(database, name)?.has_many_tags {
-        return Ok(());
-    }
-    database
-        .set_format(FORMAT)
-        .map_err(|error| JournalError::Open { file: name.clone(), cause: error.to_string().into() })
 }
 
 /// Checks that the scan found as many entries as the table's stored count.
@@ -194,7 +181,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn file_has_format_2_only_while_it_may_hold_many_tags() {
+    async fn file_gets_format_2_with_its_first_record_of_many_tags() {
         let disk = FakeDisk::new(1);
         let format = || disk.image().unwrap()[11];
         let put = |number, count| {
@@ -209,10 +196,6 @@ mod tests {
         assert_eq!(format(), 2);
         journal.close().await;
         assert_eq!(format(), 2);
-        let journal = open_journal(&disk).await;
-        journal.settle(vec![mark("users", 2)]).await.unwrap();
-        journal.close().await;
-        assert_eq!(format(), 1);
     }
 
     /// The legacy horizon applies to groups that still have marks. Other groups are not known to have lost any.

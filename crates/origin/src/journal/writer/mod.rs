@@ -41,7 +41,6 @@ use super::{
     index::{IndexDelta, JournalIndex},
     ops::{EncodedRecord, JournalOp, OpOutcome},
     reserve::DiskReserve,
-    scan,
     tables::{ApplyContext, ApplyError, Tables, UncheckedGroups},
 };
 use crate::storage::StorageFile;
@@ -230,10 +229,7 @@ impl JournalWriter {
         }
         // The file closes when its last reference is dropped.
         let database = self.shared.database.write().take();
-        if let Some(Err(error)) = database.map(|database| scan::lower_format(&database, &self.shared.name)) {
-            tracing::warn!(%error, "the journal keeps format 2, which older releases can't open");
-        }
-        drop((self.file, self.reserve));
+        drop((database, self.file, self.reserve));
         close.map(|done| done.send(()));
     }
 
