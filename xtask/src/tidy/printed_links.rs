@@ -11,8 +11,8 @@ const PREFIXES: [&str; 2] = ["docs/", "{MANUAL}/"];
 /// The tests of these checks name pages that don't exist.
 const CHECKS: &str = "xtask/src/tidy/";
 
-/// The links that earlier builds print. They lead to the branch `main`, so their pages and headings have to stay.
-const PRINTED_BY_EARLIER_BUILDS: [&str; 22] = [
+/// The links that the previous release prints. They lead to the branch `main`, so their pages and headings have to stay.
+const PRINTED_BY_PREVIOUS_RELEASE: [&str; 22] = [
     "concepts/consistency.md#when-an-invalidation-fails",
     "concepts/fills.md",
     "concepts/locks.md#after-a-crash",
@@ -57,9 +57,9 @@ pub(super) fn check_links_of_earlier_builds(workspace: &Workspace) -> Vec<Violat
     }
     let violation = |link| {
         let reason = manual_link_error(workspace, link)?;
-        Some(Violation::new("docs", format!("earlier builds link to {link}: {reason}")))
+        Some(Violation::new("docs", format!("the previous release links to {link}: {reason}")))
     };
-    PRINTED_BY_EARLIER_BUILDS.into_iter().filter_map(violation).collect()
+    PRINTED_BY_PREVIOUS_RELEASE.into_iter().filter_map(violation).collect()
 }
 
 fn manual_link_error(workspace: &Workspace, link: &str) -> Option<&'static str> {
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn heading_that_an_earlier_build_prints_has_to_stay() {
+    fn heading_that_the_previous_release_prints_has_to_stay() {
         let missing =
             |page| check_links_of_earlier_builds(&with_files(&[(INDEX, ""), ("docs/concepts/locks.md", page)])).len();
         assert_eq!(missing("# After a stop\n"), missing("# After a crash\n") + 1);

@@ -51,7 +51,7 @@ pub(crate) fn admin_client(url: &str, token: Option<&str>) -> ConsulClient {
 }
 
 /// Sends an administrative PUT to the agent, retrying until it succeeds.
-pub(crate) async fn admin_put(client: &ConsulClient, path: &str, body: serde_json::Value) -> serde_json::Value {
+async fn admin_put(client: &ConsulClient, path: &str, body: serde_json::Value) -> serde_json::Value {
     let done = async {
         loop {
             let response = client.put(path, Some(body.clone())).await;

@@ -23,8 +23,7 @@ pub(super) struct GossipMetadata {
     weight: u32,
     zone: String,
     state: AnnouncedState,
-    /// When the node took its name; see [`Announcement::Member`]. Older versions omit this field.
-    #[serde(default)]
+    /// When the node took its name; see [`Announcement::Member`].
     named_ms: u64,
 }
 
@@ -150,14 +149,6 @@ mod tests {
         let more = encoded.replacen('{', r#"{"colour":"blue","#, 1);
         assert_eq!(decode(&"a".into(), Some(&more)), decode(&"a".into(), Some(&encoded)));
         assert_eq!(decode(&"a".into(), Some(&encoded.replace("serving", "pondering"))), Announcement::Unknown);
-    }
-
-    #[test]
-    fn missing_name_timestamp_defaults_to_zero() {
-        let encoded = encode(&Member::new("a", "a:1"), Some(MemberState::Serving), 7).unwrap();
-        let less = encoded.replace(r#","named_ms":7"#, "");
-        assert_ne!(less, encoded);
-        assert_eq!(decode(&"a".into(), Some(&less)), Announcement::Member(Member::new("a", "a:1"), 0));
     }
 
     #[test]

@@ -349,11 +349,7 @@ mod by_consul {
     use super::*;
     use crate::{
         ConsulConfig,
-        consul::{
-            client::ConsulClient,
-            fake::FakeConsul,
-            tests::{admin_client, admin_put},
-        },
+        consul::{fake::FakeConsul, tests::admin_client},
     };
 
     impl LockServer for ConsulServer {
@@ -369,58 +365,15 @@ mod by_consul {
 
     each_lock_scenario!(all, ConsulServer, "needs consul");
 
-    /// Simulates a node of an older version, which escapes lock names with `%`.
-    struct LegacyNode {
-        client: ConsulClient,
-        session: String,
-    }
-
-    impl LegacyNode {
-        async fn connect(url: &str) -> Self {
-            let client = admin_client(url, None);
-            let body = json!({ "TTL": "10000ms", "LockDelay": "0ms", "Behavior": "delete", "NodeChecks": [] });
-            let session = admin_put(&client, "/v1/session/create", body).await;
-            Self { client, session: session["ID"].as_str().unwrap().to_owned() }
-        }
-
-        async fn end_session(&self) {
-            self.client.put(&format!("/v1/session/destroy/{}", self.session), None).await.unwrap();
-        }
-
-        async fn try_lock(&self) -> bool {
-            let key = "larder/locks/nightly%2Djob";
-            let lock = json!([{ "KV": { "Verb": "lock", "Key": key, "Value": "", "Session": self.session } }]);
-            self.client.put("/v1/txn", Some(lock)).await.unwrap().status.is_success()
-        }
-    }
-
-    async fn assert_mutual_exclusion_with_legacy_node(url: &str) {
-        let service = ConsulLocks::new(ConsulConfig::new(url), Duration::from_secs(1), BootClock, 1).unwrap();
-        let locks = Locks::new(service, BootClock);
-        let legacy = LegacyNode::connect(url).await;
-        assert!(legacy.try_lock().await);
-        assert!(locks.lock("nightly-job").ttl(TTL).wait(Duration::ZERO).try_acquire().await.unwrap().is_none());
-        legacy.end_session().await;
-
-        let guard = acquire_with_retry(&locks, "nightly-job").await;
-        let legacy = LegacyNode::connect(url).await;
-        assert!(!legacy.try_lock().await);
-        sleep(TTL * 2).await;
-        assert!(guard.is_held(), "it is renewed");
-        assert!(guard.release().await.unwrap());
-        assert!(legacy.try_lock().await);
-    }
-
     #[tokio::test]
-    #[ignore = "needs consul"]
-    async fn legacy_and_current_nodes_exclude_each_other() {
-        assert_mutual_exclusion_with_legacy_node(&ConsulServer::start().url()).await;
-    }
-
-    /// Consul 1.21.5 rejects KV requests for keys that contain `%`.
-    #[tokio::test]
-    async fn legacy_nodes_are_excluded_even_if_the_agent_rejects_their_keys() {
-        assert_mutual_exclusion_with_legacy_node(&FakeConsul::start().await.url()).await;
+    async fn node_of_the_previous_release_can_release_a_lock() {
+        let consul = FakeConsul::start().await;
+        let service = ConsulLocks::new(ConsulConfig::new(consul.url()), TTL, BootClock, 1).unwrap();
+        let guard = Locks::new(service, BootClock).lock("nightly-job").ttl(TEST_TIMEOUT).acquire().await.unwrap();
+        let unlock = |key| json!({ "KV": { "Verb": "unlock", "Key": key, "Session": guard.token().as_str() } });
+        let both = json!([unlock("larder/locks/nightly-job"), unlock("larder/locks/nightly%2Djob")]);
+        let response = admin_client(&consul.url(), None).put("/v1/txn", Some(both)).await.unwrap();
+        assert!(response.status.is_success());
     }
 
     /// Acquires a lock and starts a second acquisition of it. Returns once the second is watching the lock's key.

@@ -263,10 +263,7 @@ impl PeerService for NodePeerService {
                 }
                 ControlCall::Roll(entries) => ControlReply::Roll(node.handle_roll(entries)?),
                 ControlCall::Feed { group } => ControlReply::Feed(node.group_for_peer(&group)?.paths().feed.status()),
-                // After `Invalid`, a peer of the previous release would not ask again once this node has a journal.
-                ControlCall::Journals => {
-                    ControlReply::Journals(node.replication(ErrorKind::UnknownGroup)?.report_journal_ids().await?)
-                }
+                ControlCall::Journals => ControlReply::Journals(node.replication()?.report_journal_ids().await?),
                 ControlCall::LockSlots => {
                     ControlReply::LockSlots(node.0.locks.slots_with_possible_locks(&from, incarnation))
                 }
@@ -284,9 +281,9 @@ impl PeerService for NodePeerService {
                 }
                 ControlCall::Stopping => node.handle_stop_notice(from),
                 ControlCall::Report(question) => ControlReply::Report(node.handle_report_call(question).await?),
-                ControlCall::Records(call) => ControlReply::Records(
-                    node.replication(ErrorKind::Invalid)?.server().handle_records_call(&from, call).await?,
-                ),
+                ControlCall::Records(call) => {
+                    ControlReply::Records(node.replication()?.server().handle_records_call(&from, call).await?)
+                }
             })
         })
     }

@@ -116,9 +116,9 @@ impl Node {
         replication.drain_records(flushed_by, until).await
     }
 
-    /// Returns the replication for a peer's request, or an error of this `kind` if the node has no journal.
-    pub(super) fn replication(&self, kind: ErrorKind) -> Result<&Replication, Error> {
+    /// Returns the replication for a peer's request, or a refusal if the node has no journal.
+    pub(super) fn replication(&self) -> Result<&Replication, Error> {
         let message = "this node has no journal: configure one on every node of a write-behind group";
-        Ok(self.0.write_behind.get().ok_or_else(|| Refusal::NoJournal.error(kind, message))?)
+        Ok(self.0.write_behind.get().ok_or_else(|| Refusal::NoJournal.error(ErrorKind::Invalid, message))?)
     }
 }

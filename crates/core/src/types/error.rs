@@ -238,7 +238,6 @@ impl Error {
 
     /// Creates the error with which a node refuses a write of a key that it does not serve.
     pub(crate) fn not_owner() -> Self {
-        // The previous release recognizes this refusal by its text.
         let message = "the node that received the write does not own the key: nothing was written";
         Refusal::NotOwner.error(ErrorKind::OwnerUnreachable, message).with_retry_after(Duration::from_secs(1))
     }
@@ -374,7 +373,7 @@ impl Error {
     /// The same write can succeed only once other data, the schema or the release has changed. This is false if the
     /// origin could not be reached.
     ///
-    /// The HTTP transport between nodes does not report refusals, and neither does an owner of an earlier release.
+    /// The HTTP transport between nodes does not report refusals.
     #[must_use]
     pub fn is_refused(&self) -> bool {
         self.0.is_refused && !self.is_retryable()

@@ -195,13 +195,11 @@ pub(super) fn put_meta(headers: &mut HeaderMap, meta: &PeerMeta) {
     }
 }
 
-/// Returns `None` unless both the version and the age are present. golang/groupcache sends neither.
+/// Returns `None` unless the version, the load start and the age are present. golang/groupcache sends none of them.
 pub(super) fn parse_meta(headers: &HeaderMap) -> Option<PeerMeta> {
-    let version = headers.get(header::ETAG).and_then(parse_etag)?;
     Some(PeerMeta {
-        // An older node sends none, and must not seem to have had the value cached.
-        load_start: headers.get(LOAD_START).and_then(parse_value).map_or(version.reading(), HybridTime::from_bits),
-        version,
+        version: headers.get(header::ETAG).and_then(parse_etag)?,
+        load_start: headers.get(LOAD_START).and_then(parse_value).map(HybridTime::from_bits)?,
         age: parse_millis(headers, &AGE_MS)?,
         ttl_left: parse_millis(headers, &TTL_MS),
     })

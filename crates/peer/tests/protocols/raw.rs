@@ -309,7 +309,7 @@ fn frame_channel() -> (FrameSender, FrameStream) {
 
 pub(crate) fn hello(wall_ms: u64) -> proto::Frame {
     let hello =
-        proto::Hello { name: "b".into(), incarnation: 7, wall_ms, protocol_version: 2, ..proto::Hello::default() };
+        proto::Hello { name: "b".into(), incarnation: 7, wall_ms, protocol_version: 3, ..proto::Hello::default() };
     proto::Frame { hello: Some(hello), ..proto::Frame::default() }
 }
 

@@ -6,8 +6,8 @@
 //! fence (`../fences.rs`).
 //!
 //! Lock names are escaped to letters, digits, `-` and `_`, because Consul 1.21.5 restricts the characters in KV
-//! requests. Builds before commit 89053799 escape with `%`. For mutual exclusion with them, both forms of the key are
-//! locked and released in one transaction, where Consul accepts any key.
+//! requests. The [previous release](previous_release) needs a second key, which is used only in transactions, where
+//! Consul accepts any key.
 //!
 //! The note for the next holder is stored under `{service}/locks/note/{name}/`. It belongs to a separate per-node
 //! session, so it expires automatically. A new holder reads the note and replaces it with its own.
@@ -30,6 +30,7 @@
 
 mod names;
 mod offset;
+mod previous_release;
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -41,7 +42,6 @@ use larder_core::{
     Clock, Error, ErrorKind, LockService, Moment,
     lock::{Acquired, Grant, Hold, LOCK_TTL_MAX, LockName, LockRequest, LockToken},
 };
-use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::{
@@ -74,8 +74,8 @@ const ACQUISITIONS_MAX: usize = 128;
 /// How long a blocking query waits.
 const QUERY_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// The retry interval when a blocking query cannot detect the release: during a lock-delay, or while an older node
-/// holds only the legacy key.
+/// The retry interval when a blocking query cannot detect the release: during a lock-delay, or while only the second
+/// key is held.
 const DELAYED_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long one session is used for new notes. Each note lives at least this long, after which it is out of date
@@ -209,13 +209,13 @@ struct ConsulLockDriver {
 /// The Consul keys that represent one lock.
 struct LockKeys {
     key: String,
-    /// The key that older Larder versions use, if it differs.
-    legacy: Option<String>,
+    /// See [`previous_release`].
+    second: Option<String>,
 }
 
 impl LockKeys {
     fn all(&self) -> impl Iterator<Item = &str> {
-        std::iter::once(&*self.key).chain(self.legacy.as_deref())
+        std::iter::once(&*self.key).chain(self.second.as_deref())
     }
 }
 
@@ -225,7 +225,7 @@ enum ConsulAttempt {
     Granted(u64),
     /// Another session held the key.
     HeldByOther,
-    /// The key is in its lock-delay, or an older node holds the legacy key.
+    /// The key is in its lock-delay, or only the second key is held.
     Delayed,
     /// This session no longer exists.
     SessionLost,
@@ -547,10 +547,9 @@ impl ConsulLockDriver {
     }
 
     fn keys(&self, name: &LockName) -> LockKeys {
-        let [key, legacy] =
-            [escape_name(name.as_bytes()), percent_encode(name.as_bytes(), NON_ALPHANUMERIC).to_string()]
-                .map(|name| format!("{}{name}", self.prefix));
-        LockKeys { legacy: Some(legacy).filter(|legacy| *legacy != key), key }
+        let key = format!("{}{}", self.prefix, escape_name(name.as_bytes()));
+        let second = previous_release::second_key(&self.prefix, name, &key);
+        LockKeys { key, second }
     }
 
     /// Returns the key of a lock's note. Escaped names contain no `/`, so this is neither a lock key nor a prefix of

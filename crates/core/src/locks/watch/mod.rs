@@ -130,16 +130,9 @@ impl LockWatch {
         self.knows_recent_runs() && (self.needs_confirmations() || self.ledger().has_departed_runs())
     }
 
-    /// Returns whether a run that came and went during an outage of the registry may still have locks. A peer's ledger
-    /// does not rule that out, because a peer of the previous release takes no notice of such an outage.
-    fn may_have_missed_a_run(&self) -> bool {
-        let is_recent = |gap_end| self.cluster.now().since(gap_end) < QUIET_PERIOD;
-        !self.cluster.needs_quorum() && self.authority.last_long_gap().is_some_and(is_recent)
-    }
-
     fn knows_recent_runs(&self) -> bool {
         let is_complete = self.ledger().incomplete_for(self.cluster.now()).is_zero() || !is_enabled(Rule::X2Start);
-        is_complete && self.cluster.uses_claims() && !self.may_have_missed_a_run()
+        is_complete && self.cluster.uses_claims()
     }
 
     pub(super) fn note_use(&self, ttl: Duration, fence: u64) {

@@ -938,7 +938,7 @@ pub struct ReleasedState {
     /// stale (H2). May be empty.
     #[prost(bytes = "bytes", tag = "7")]
     pub distrusted: ::prost::bytes::Bytes,
-    /// Milliseconds for which the previous owner's proofs of all `proven` slots remain valid. Older versions send 0.
+    /// Milliseconds for which the previous owner's proofs of all `proven` slots remain valid.
     #[prost(uint64, tag = "8")]
     pub proof_left_ms: u64,
     /// Whether the previous owner has a record of changed keys for some of the slots. See `AskChanges`.
@@ -1218,13 +1218,11 @@ pub struct Failed {
     /// The causes under a loader's or writer's error, outermost first. They are never passed on to clients.
     #[prost(string, repeated, tag = "4")]
     pub causes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Whether the refusal is `group-full`. Only the previous release reads this.
-    #[prost(bool, optional, tag = "5")]
-    pub is_group_full: ::core::option::Option<bool>,
     /// Whether the origin has rejected a write, as opposed to being unreachable.
     #[prost(bool, tag = "6")]
     pub is_refused: bool,
-    /// The name of the refusal, such as `no-journal`, or empty if the error is none. The previous release omits this.
+    /// The name of the refusal, such as `no-journal`, or empty if the error is none. It is sent even if it is empty,
+    /// because Larder 0.1.1 otherwise guesses a refusal from the error's kind and text.
     #[prost(string, optional, tag = "7")]
     pub refusal: ::core::option::Option<::prost::alloc::string::String>,
 }
@@ -1493,7 +1491,7 @@ pub struct Vouched {
     /// The slots whose takeover the responder may have consented to, as in `Claim`. Empty for none.
     #[prost(bytes = "bytes", tag = "1")]
     pub taken: ::prost::bytes::Bytes,
-    /// Set if the responder has run for less than `within_ms`. It replaces `taken`, which then has all slots.
+    /// Set if the responder has run for less than `within_ms`. It replaces `taken`, which is then empty.
     #[prost(message, optional, tag = "2")]
     pub restart: ::core::option::Option<Restart>,
     /// How far the responder's consent log has got, if it keeps one.
@@ -1716,9 +1714,6 @@ pub struct CopyReceipt {
     /// Rises whenever the responder has had no room for a value.
     #[prost(uint64, tag = "4")]
     pub gap_count: u64,
-    /// Always set, because the previous release rejects a receipt without it.
-    #[prost(bool, tag = "5")]
-    pub can_move: bool,
     /// Whether the responder has no room for more, in a group that rejects writes when it is full.
     #[prost(bool, tag = "7")]
     pub is_full: bool,

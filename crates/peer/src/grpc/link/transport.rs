@@ -38,10 +38,7 @@ use crate::{
         limits::{BULK_CONNECT_WAIT, BULK_UPDATE_LEN_MIN, CONNECT_TIMEOUT, LANE_LOAD, LANES_MAX, REQUEST_LEN_MAX},
         link::traced_write::TracedWrite,
         proto::{answer::Outcome, request::Op},
-        wire::{
-            control::{self, ControlRequest, OutgoingControl},
-            previous_release::may_still_grant_locks,
-        },
+        wire::control::{self, ControlRequest, OutgoingControl},
     },
     security::Security,
 };
@@ -289,8 +286,8 @@ impl PeerClient for GrpcLink {
             let outgoing = ControlRequest::of(&request.call).into_outgoing()?;
             let outcome = *self.send_control(outgoing, deadline).await?;
             // A watcher has to learn that the port is closed, which an open connection would hide (X2).
-            let is_told = matches!(request.call, ControlCall::Watch(_)) && !may_still_grant_locks(&outcome);
-            control::parse_reply(&request.call, if is_told { outcome } else { check_not_shutting_down(outcome)? })
+            let is_watcher = matches!(request.call, ControlCall::Watch(_));
+            control::parse_reply(&request.call, if is_watcher { outcome } else { check_not_shutting_down(outcome)? })
         })
     }
 

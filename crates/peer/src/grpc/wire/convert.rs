@@ -11,7 +11,7 @@ use larder_core::{
     version::HybridTime,
 };
 
-use super::{previous_release, tags};
+use super::tags;
 use crate::grpc::{
     limits::{ERROR_CAUSE_LEN_MAX, ERROR_TEXT_LEN_MAX},
     proto::{self, Frame, answer::Outcome, condition::When},
@@ -20,8 +20,8 @@ use crate::grpc::{
 /// The version of the protocol between nodes. They exchange it when they connect.
 const PROTOCOL_VERSION: u32 = 3;
 
-/// The lowest version with which this build forms a cluster: that of commit 3deaf58a.
-const LOWEST_PROTOCOL_VERSION: u32 = 2;
+/// The lowest version with which this build forms a cluster: that of Larder 0.1.1.
+const LOWEST_PROTOCOL_VERSION: u32 = 3;
 
 /// Returns a frame that contains only this node's timestamp and view digest.
 pub(crate) fn empty_frame(identity: &NodeIdentity) -> Frame {
@@ -66,8 +66,7 @@ pub(crate) fn check_hello<'a>(identity: &NodeIdentity, first: &'a Frame) -> Resu
 fn check_protocol_version(hello: &proto::Hello) -> Result<(), Error> {
     let message = if hello.protocol_version < LOWEST_PROTOCOL_VERSION {
         format!(
-            "node \"{:.256}\" is too old to share a cluster with this release: install the build of commit 3deaf58a on \
-             all nodes first",
+            "node \"{:.256}\" is too old to share a cluster with this release: upgrade all nodes to Larder 0.1.1 first",
             hello.name
         )
     } else if PROTOCOL_VERSION < hello.lowest_protocol_version {
@@ -230,7 +229,6 @@ pub(crate) fn encode_error(error: &Error) -> Outcome {
         retry_after_ms: error.retry_after().map(millis),
         causes: causes_of(error).map(|cause| truncate_message(&cause.to_string(), ERROR_CAUSE_LEN_MAX)).collect(),
         refusal: Some(Refusal::of(error).map_or("", Refusal::slug).to_owned()),
-        is_group_full: previous_release::group_full_flag(error),
         is_refused: error.is_refused(),
     })
 }
@@ -259,10 +257,7 @@ pub(crate) fn parse_error(failed: proto::Failed) -> Error {
 }
 
 pub(crate) fn refusal_in(failed: &proto::Failed) -> Option<Refusal> {
-    match &failed.refusal {
-        Some(slug) => Refusal::from_slug(slug),
-        None => previous_release::refusal_in(failed),
-    }
+    Refusal::from_slug(failed.refusal())
 }
 
 pub(crate) fn encode_written(new: Option<Version>) -> Outcome {
@@ -322,7 +317,7 @@ pub(crate) fn parse_not_owner(not_owner: proto::NotOwner) -> Result<PeerResponse
     Ok(PeerResponse::NotOwner { members: Members::new(members)?, to })
 }
 
-/// Encodes the sender's span. Older nodes ignore a context that has more than the two IDs.
+/// Encodes the sender's span. The flags and the state follow the two IDs only if they are needed.
 pub(crate) fn encode_trace(trace: Option<TraceHeaders>) -> Bytes {
     let Some(trace) = trace else { return Bytes::new() };
     let context = trace.context();

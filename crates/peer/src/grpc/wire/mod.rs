@@ -5,5 +5,4 @@ pub(super) mod codec;
 pub(super) mod control;
 pub(super) mod convert;
 pub(super) mod fast_path;
-pub(crate) mod previous_release;
 pub(crate) mod tags;

@@ -215,7 +215,7 @@ async fn get_many_is_limited_to_64_mib_and_reports_keys_that_do_not_fit() {
 /// Returns a peer's handshake frame.
 fn hello(server: &TestServer) -> proto::Frame {
     let hello = proto::Hello {
-        protocol_version: 2,
+        protocol_version: 3,
         name: "z".into(),
         incarnation: 9,
         wall_ms: server.node.identity().wall_ms(),

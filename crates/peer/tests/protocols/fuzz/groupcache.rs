@@ -61,7 +61,7 @@ async fn fuzz_responses() {
             });
         }
     });
-    let meta = "ETag: \"00000000000100000000002a\"\r\nLarder-Age-Ms: 5\r\nLarder-Ttl-Ms: 900";
+    let meta = "ETag: \"00000000000100000000002a\"\r\nLarder-Load-Start: 1\r\nLarder-Age-Ms: 5\r\nLarder-Ttl-Ms: 900";
     let corpus = [
         (format!("200 OK\r\n{meta}\r\nCache-Control: max-age=3\r\nLarder-Value-Type: a/b"), "\x18\x07\x0a\x05value"),
         ("200 OK".to_owned(), "\x0a\x05value\x11\0\0\0\0\0\0\0\0"),

@@ -25,9 +25,9 @@ async fn newer_node_is_refused_only_if_it_does_not_accept_this_version() {
 }
 
 #[tokio::test]
-async fn node_from_before_the_previous_release_is_told_which_build_to_install() {
+async fn node_from_before_the_previous_release_is_told_which_release_to_install() {
     let mut first = hello(WALL_MS);
-    first.hello.as_mut().unwrap().protocol_version = 0;
+    first.hello.as_mut().unwrap().protocol_version = 2;
     let refusal = Raw::begin(node(Arc::new(EchoNode)).await.0, &first.encode_to_vec()).await.err().unwrap();
-    assert!(format!("{refusal:?}").contains("commit%203deaf58a"), "{refusal:?}");
+    assert!(format!("{refusal:?}").contains("Larder%200.1.1"), "{refusal:?}");
 }

@@ -118,9 +118,7 @@ impl LocalBackup {
     pub(super) fn record_labels(&self, owner: &NodeRun, labels: Vec<AnnouncedLabel>) -> Result<CopyReceipt, Error> {
         self.check_member(owner)?;
         for AnnouncedLabel { label, .. } in &labels {
-            // An owner of the previous release would conclude from the error's own kind that this node keeps no copies.
-            let observed = self.cluster.identity().observe(label.term.max(label.id).reading());
-            observed.map_err(|_| unreachable_error("the clock of the copy's owner is too far ahead"))?;
+            self.cluster.identity().observe(label.term.max(label.id).reading())?;
         }
         let BackupState { ledger, has_retired, .. } = &mut *self.state.lock();
         if *has_retired {

@@ -101,7 +101,6 @@ impl Closing {
             // "Not held" makes the requester ask another node.
             return Some(convert::not_held());
         }
-        // The previous release recognizes this refusal by its text.
         let message = "the node is shutting down and has not run the request";
         Some(convert::encode_error(&Refusal::ShuttingDown.error(ErrorKind::Draining, message)))
     }

@@ -139,12 +139,11 @@ impl Format for proto::CopyReceipt {
             is_full: receipt.is_full,
             min_members: receipt.min_members,
             unpatched: PageKeys::encode(&receipt.unpatched),
-            can_move: true,
         }
     }
 
     fn parse(receipt: Self) -> Result<CopyReceipt, Error> {
-        let Self { refused, clock, is_trusted, gap_count, is_full, min_members, unpatched, .. } = receipt;
+        let Self { refused, clock, is_trusted, gap_count, is_full, min_members, unpatched } = receipt;
         let (refused, unpatched) = (SlotsOrEmpty::parse(refused)?, PageKeys::parse(unpatched)?);
         Ok(CopyReceipt { refused, clock, is_trusted, gap_count, is_full, min_members, unpatched })
     }

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use larder_core::{
     Error,
     claim::Consent,
     internal::{Coverage, LinkReport, LogPosition, Testimony},
     membership::MEMBERS_MAX,
-    placement::Slot,
 };
 
 use super::{
@@ -50,13 +50,11 @@ impl Format for proto::Vouched {
 
     fn encode(Testimony { consented, coverage, position, absent, links }: &Testimony) -> Self {
         let consented = SlotsOrEmpty::encode(consented);
-        // An older requester reads only `taken`, and asks for no log.
         let (taken, restart) = match coverage {
             Coverage::Memory => (consented, None),
-            Coverage::Log | Coverage::Partial => (
-                SlotsOrEmpty::encode(&Slot::all().collect()),
-                Some(proto::Restart { consented, is_logged: *coverage == Coverage::Log }),
-            ),
+            Coverage::Log | Coverage::Partial => {
+                (Bytes::new(), Some(proto::Restart { consented, is_logged: *coverage == Coverage::Log }))
+            }
         };
         let position = position.as_ref().map(proto::LogPosition::encode);
         Self {
@@ -102,17 +100,5 @@ message! {
     (name, position): (Arc<str>, LogPosition) <=> NodeLog {
         name: Text,
         position: Required<proto::LogPosition>,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn older_build_and_this_one_take_each_others_restart_for_a_takeover_of_all_slots() {
-        let restarted = proto::Vouched::encode(&Testimony { coverage: Coverage::Partial, ..Testimony::default() });
-        let older = proto::Vouched::parse(proto::Vouched { taken: restarted.taken, ..Default::default() }).unwrap();
-        assert_eq!(older, Testimony { consented: Slot::all().collect(), ..Testimony::default() });
     }
 }

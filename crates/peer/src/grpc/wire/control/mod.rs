@@ -36,7 +36,7 @@ use larder_core::{
 use prost::Message;
 use tokio::time::Instant;
 
-use super::{convert, previous_release};
+use super::convert;
 use crate::grpc::{
     limits::{CONTROL_LEN_MAX, SLOTS_LEN_MAX},
     proto::{Chunked, Request, answer::Outcome, request::Op},
@@ -91,10 +91,7 @@ pub(crate) fn parse_chunked(body: Bytes) -> Result<Op, Error> {
 /// Validates the peer's response to `call`.
 pub(crate) fn parse_reply(call: &ControlCall, outcome: Outcome) -> Result<ControlReply, PeerError> {
     match outcome {
-        Outcome::Failed(failed) => {
-            let failed = previous_release::with_refusal_of(call, failed);
-            Err(PeerError::Remote(convert::parse_error(failed)))
-        }
+        Outcome::Failed(failed) => Err(PeerError::Remote(convert::parse_error(failed))),
         outcome => replies::parse(call, outcome)
             .map_err(|error| PeerError::interrupted(format!("the peer sent an invalid response: {error}"))),
     }

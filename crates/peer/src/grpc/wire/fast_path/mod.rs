@@ -614,7 +614,6 @@ mod tests {
             message: "later".into(),
             retry_after_ms: Some(1),
             causes: vec!["why".into()],
-            is_group_full: None,
             refusal: Some("not-owner".into()),
             is_refused: true,
         };

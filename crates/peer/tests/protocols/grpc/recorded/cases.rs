@@ -9,7 +9,7 @@ use larder_core::{
     claim::{ClaimResponse, ClaimWaiver, ControlCall, ControlReply, PastWrite, ReleasedState, SlotsClaim},
     internal::{
         BackupOp, BackupReply, CopyLabel, CopyReceipt, EntryPage, HandedCopy, MarksPage, MoveOp, MoveReply,
-        PageRequest, PeerEntry, RecordsPage, ServedSlots, SourceId,
+        PageRequest, PeerEntry, RecordsPage, Refusal, ServedSlots, SourceId,
     },
     lock::{CarriedLock, CarriedLocks, Granted, LockCall, LockName, LockReply, LockToken},
     peer::{Condition, PeerMeta, PeerResponse, ReceiverRole, WriteOp},
@@ -32,9 +32,17 @@ pub(super) const IDEMPOTENCY_KEY: &str = "0f3a";
 pub(super) fn all() -> Vec<Case> {
     let control =
         [claims(), moves(), marks(), locks(), records()].concat().into_iter().map(Box::new).map(Case::Control);
-    let rejected =
-        Case::Rejected(ControlCall::Clock, Error::new(ErrorKind::Overloaded, "later").with_retry_after(ms(7)));
-    gets_and_writes().into_iter().chain(control).chain([rejected]).collect()
+    gets_and_writes().into_iter().chain(control).chain(rejections()).collect()
+}
+
+fn rejections() -> Vec<Case> {
+    vec![
+        Case::Rejected(ControlCall::Clock, Error::new(ErrorKind::Overloaded, "later").with_retry_after(ms(7))),
+        Case::Rejected(ControlCall::Clock, Refusal::GroupFull.error(ErrorKind::Overloaded, "full")),
+        Case::Rejected(ControlCall::Journals, Refusal::NoJournal.error(ErrorKind::Invalid, "no journal")),
+        // Without an empty name, that release would take this error for a refusal.
+        Case::Rejected(ControlCall::Journals, Error::new(ErrorKind::Invalid, "the clock is wrong")),
+    ]
 }
 
 fn gets_and_writes() -> Vec<Case> {

@@ -1,6 +1,6 @@
-//! Replays a conversation between two nodes of commit 3deaf58a, with the current code in each role in turn.
+//! Replays a conversation between two nodes of Larder 0.1.1, with the current code in each role in turn.
 //!
-//! `3deaf58a.bin` holds the frames as that commit's link and server sent them, each after its length as a varint.
+//! `0.1.1.bin` holds the frames as that release's link and server sent them, each after its length as a varint.
 //! Requests and responses alternate: first the hellos, then one pair for each of [`cases::all`]. Never
 //! regenerate the file from newer code.
 
@@ -13,10 +13,11 @@ use futures_util::future::BoxFuture;
 use larder_core::{
     Error, PeerClient, PeerService, Version,
     claim::{ControlCall, ControlMessage, ControlReply},
+    internal::Refusal,
     peer::{PeerError, PeerGet, PeerResponse, PeerWrite, ReceivedGet},
     testing::peer::{deadline, get_request, write},
 };
-use larder_peer::grpc::proto::{Answer, Entries, Frame, Ping, Request, answer::Outcome, request::Op};
+use larder_peer::grpc::proto::{Answer, Frame, Ping, Request, answer::Outcome, request::Op};
 use prost::Message;
 use tokio::time::timeout_at;
 
@@ -39,7 +40,7 @@ struct Recording {
 
 impl Recording {
     fn read() -> Self {
-        let mut file = Bytes::from_static(include_bytes!("3deaf58a.bin"));
+        let mut file = Bytes::from_static(include_bytes!("0.1.1.bin"));
         let mut frame = || {
             let len = prost::decode_length_delimiter(&mut file).unwrap();
             file.split_to(len)
@@ -84,7 +85,7 @@ async fn old_requests_are_understood_and_get_the_recorded_responses() {
         raw.expect_hello().await;
         raw.send(&recorded.request);
         let response = timeout_at(deadline(), raw.frame()).await.unwrap();
-        assert_eq!(shared_fields(response), shared_fields(Frame::decode(recorded.response).unwrap()), "{case:?}");
+        assert_eq!(response.answers, Frame::decode(recorded.response).unwrap().answers, "{case:?}");
     }
 }
 
@@ -99,18 +100,6 @@ async fn requests_match_the_recording_and_old_responses_are_understood() {
         expected.requests[0].left_ms = sent.requests[0].left_ms;
         assert_eq!((sent.groups, sent.requests), (expected.groups, expected.requests), "{case:?}");
     }
-}
-
-/// Returns the answers of a frame without the fields that only one of the two releases knows.
-fn shared_fields(mut frame: Frame) -> Vec<Answer> {
-    match &mut frame.answers[0].outcome {
-        Some(Outcome::EntryPage(page)) => {
-            page.entries = Entries::decode(&*page.entries).unwrap().encode_to_vec().into();
-        }
-        Some(Outcome::Failed(failed)) => failed.refusal = None,
-        _ => {}
-    }
-    frame.answers
 }
 
 async fn send_control(link: &Arc<dyn PeerClient>, call: ControlCall) -> Result<ControlReply, PeerError> {
@@ -134,6 +123,7 @@ impl Case {
                 let Err(PeerError::Remote(error)) = send_control(link, call).await else { panic!("not rejected") };
                 let parts = |error: &Error| (error.kind(), error.message().to_owned(), error.retry_after());
                 assert_eq!(parts(&error), parts(&expected));
+                assert_eq!(Refusal::of(&error), Refusal::of(&expected));
             }
         }
     }
