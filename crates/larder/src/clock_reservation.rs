@@ -3,9 +3,13 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use larder_core::{Error, Node, lock::LOCK_TTL_MAX, version::HybridTime};
 use larder_origin::journal::{Journal, JournalError, RESERVATION_LEAD_MAX};
-use tokio::time::sleep;
+use tokio::{
+    task::{AbortHandle, JoinSet},
+    time::sleep,
+};
 
 /// How far past the hybrid clock to reserve when that clock is ahead of the cluster clock. This covers millions of
 /// versions. A larger margin would push the clock further ahead on each quick restart.
@@ -18,15 +22,38 @@ const RENEW_AFTER: Duration = Duration::from_secs(5);
 /// The backoff after the disk was full or overloaded.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Advances the node's clock past every timestamp in the journal. The node then issues only reserved versions, so
-/// [`renew_reservation`] must run. `is_fixed` means that the membership is static.
-pub(crate) fn restore_clock(node: &Node, journal: &Journal, is_fixed: bool) {
-    let (identity, floor) = (node.identity(), journal.clock_floor());
-    if is_fixed {
-        node.limit_earlier_locks(earlier_locks_remaining(floor, identity.wall_ms()));
+/// The journal in which a node reserves its timestamps, and the task that does so.
+pub(crate) struct ClockReservation {
+    pub(crate) journal: Journal,
+    renewals: AbortHandle,
+}
+
+impl ClockReservation {
+    /// Advances the node's clock past every timestamp in the journal. The node then issues only the versions that a new
+    /// task in `tasks` reserves. `is_fixed` means that the membership is static.
+    pub(crate) fn start(node: &Node, journal: Journal, is_fixed: bool, tasks: &mut JoinSet<()>) -> Self {
+        let identity = node.identity();
+        let floor = journal.clock_floor();
+        if is_fixed {
+            node.limit_earlier_locks(earlier_locks_remaining(floor, identity.wall_ms()));
+        }
+        identity.start_above(floor);
+        identity.reserve().begin();
+        let renewals = tasks.spawn(renew_reservation(node.clone(), journal.clone(), is_fixed).boxed());
+        Self { journal, renewals }
     }
-    identity.start_above(floor);
-    identity.reserve().begin();
+}
+
+/// Stops renewing the `reservation`. Returns a time that no reservation of this run exceeds, even one that is still
+/// being written, and that the first one of any later run does.
+pub(crate) fn end_reservation(node: &Node, reservation: Option<ClockReservation>) -> u64 {
+    let identity = node.identity();
+    let mut reserved = identity.reading();
+    if let Some(ClockReservation { journal, renewals }) = reservation {
+        renewals.abort();
+        reserved = reserved.max(journal.clock_floor());
+    }
+    reserved.wall_ms().max(identity.cluster_clock().wall_ms() + RESERVATION_LEAD_MAX.as_millis() as u64)
 }
 
 /// Returns how much longer a lock from an earlier run may be held. That run granted no lock after `floor`, the end of
@@ -43,7 +70,7 @@ fn earlier_locks_remaining(floor: HybridTime, now_ms: u64) -> Duration {
 ///
 /// After a failure, the node goes on like one that has no disk, unless its membership `is_fixed`. Its next run would
 /// then conclude from the old reservation that no lock is held.
-pub(crate) async fn renew_reservation(node: Node, journal: Journal, is_fixed: bool) {
+async fn renew_reservation(node: Node, journal: Journal, is_fixed: bool) {
     let identity = node.identity();
     let reserve = identity.reserve();
     loop {

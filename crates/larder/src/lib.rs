@@ -133,8 +133,6 @@ mod group;
 pub mod http_api;
 #[cfg(feature = "tower")]
 mod layer;
-#[doc(hidden)]
-pub mod lifecycle;
 mod loader;
 mod metrics;
 mod node;
@@ -158,6 +156,10 @@ pub mod internal {
     pub use crate::layer::proxy::*;
     pub use crate::{
         metrics::{ClientCounts, ProxyStats},
+        node::{
+            drain::{COPY_OVERTIME_MAX, DrainBudget},
+            server::{RegistryHandle, ServerPorts, ServerSetup, SettingNames},
+        },
         snapshot::Snapshots,
     };
 }

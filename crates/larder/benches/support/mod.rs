@@ -1,8 +1,8 @@
 //! Benchmark helpers: an in-process cluster over loopback gRPC, test keys, and statistics across rounds.
 
-use std::{env, future::pending, time::Duration};
+use std::{env, time::Duration};
 
-use larder::{Member, Node, NodeBuilder, Value, cluster::Static, peer::grpc};
+use larder::{Member, Node, NodeBuilder, Value, cluster::Static};
 use tokio::{
     net::TcpListener,
     runtime::Runtime,
@@ -49,8 +49,9 @@ impl Cluster {
         for (index, (name, listener)) in listeners.into_iter().enumerate() {
             let builder = Node::builder().name(name).membership(membership.clone());
             let node = build(index, builder).start().await.unwrap();
-            let (served, locks) = (node.core().clone(), node.locks().clone());
-            servers.spawn(grpc::serve_node(listener, served, locks, || true, pending()));
+            let endpoint = node.peer_service();
+            endpoint.serve_clients(node.core().clone(), node.locks().clone(), || true);
+            servers.spawn(endpoint.serve(listener));
             nodes.push(node);
         }
         let serve = async {

@@ -1,6 +1,7 @@
 //! Validates and binds the address on which a node serves its peers, and derives the address that it advertises.
 
 use std::{
+    fmt::Display,
     io,
     net::{IpAddr, SocketAddr},
 };
@@ -27,7 +28,7 @@ impl<S> SocketSource<S> {
         match self {
             Self::Bound(socket) => local_addr(socket).map_err(|error| no_address(&error)),
             Self::Address(text) => {
-                let bad_address = |reason: &dyn std::fmt::Display| {
+                let bad_address = |reason: &dyn Display| {
                     invalid(format!(".{call}({text:?}): {reason}; expected host:port, such as \"127.0.0.1:5274\""))
                 };
                 let mut found = lookup_host(text).await.map_err(|error| bad_address(&error))?;
@@ -41,7 +42,7 @@ pub(super) fn no_address(error: &io::Error) -> Error {
     invalid(format!("the socket has no address: {error}"))
 }
 
-pub(super) fn bind_error(call: &str, address: SocketAddr, error: &io::Error) -> Error {
+pub(super) fn bind_error(call: &str, address: impl Display, error: &io::Error) -> Error {
     invalid(format!("can't listen on {address}: {error}; give .{call}(...) another address, or port 0"))
 }
 
@@ -157,6 +158,13 @@ impl PeerAddress {
         }
     }
 
+    /// Takes the listener of a server, which has checked its addresses and publishes one of its own.
+    pub(super) async fn of_server(listen: Option<SocketSource<TcpListener>>) -> Result<Self, Error> {
+        let Some(source) = listen else { return Ok(Self { listen: None, advertised: None }) };
+        let address = source.resolve("listen", TcpListener::local_addr).await?;
+        Ok(Self { listen: Some((source, address)), advertised: None })
+    }
+
     /// Binds the listener, if there is one.
     pub(super) fn bind(self) -> Result<BoundPeerAddress, Error> {
         let listener = match self.listen {
@@ -172,14 +180,13 @@ impl PeerAddress {
             Some(advertised) => advertised.port.or(local.map(|it| it.port())).map(|port| advertised.with_port(port)),
             None => local.map(|local| local.to_string()),
         };
-        Ok(BoundPeerAddress { listener, local, published: published.unwrap_or_default() })
+        Ok(BoundPeerAddress { listener, published: published.unwrap_or_default() })
     }
 }
 
-/// A node's listener and addresses.
+/// A node's listener and address.
 pub(super) struct BoundPeerAddress {
     pub(super) listener: Option<TcpListener>,
-    pub(super) local: Option<SocketAddr>,
     /// The `host:port` to tell peers.
     pub(super) published: String,
 }

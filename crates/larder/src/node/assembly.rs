@@ -1,57 +1,148 @@
 //! Puts a [`Node`] together from its builder and its membership, and starts its background tasks.
 
-use std::sync::{Arc, Mutex, atomic::AtomicBool};
+use std::sync::{Arc, Mutex};
 
-use futures_util::FutureExt;
-use larder_core::{Error, ErrorKind, LockService, Locks, NodeConfig, lock::ClusterLocks, stats::Protocol};
+use futures_util::{FutureExt, future::BoxFuture};
+use larder_core::{
+    Error, ErrorKind, LockService, Locks, Membership, NodeConfig, behind::Records, lock::ClusterLocks, stats::Protocol,
+};
 use larder_peer::grpc::{GrpcTransport, PeerEndpoint};
 use tokio::{net::TcpListener, sync::watch, task::JoinSet};
 
 use super::{
     Node, NodeBuilder, OwnedEndpoint,
+    addresses::no_address,
+    announcement::{DeferredAnnouncement, expect_groups},
     discovery::MemberSource,
-    joining::{DeferredAnnouncement, expect_groups},
     quorum::QuorumLocks,
     reachability::{PeerSetup, ReachabilityCheck},
     shutdown::{StopOnDrop, Supervisor},
 };
 
+/// How a starting node answers its peers.
+pub(super) enum ServedBy {
+    /// The node is alone, or its program announces it and serves its peers.
+    Nobody,
+    Address {
+        /// `None` if the program's own server answers at the node's address.
+        listener: Option<TcpListener>,
+        /// Whether the node stays a joining member for now.
+        is_deferred: bool,
+    },
+    #[cfg(feature = "test-util")]
+    TestCluster(super::test_cluster::TestEndpoint),
+}
+
 impl NodeBuilder {
     /// Creates the core node and spawns its tasks. They are boxed, so that tokio's task code is compiled once for all.
     pub(super) fn assemble(
-        self,
-        source: MemberSource,
+        mut self,
+        source: &MemberSource,
         served_by: ServedBy,
         mut rng: fastrand::Rng,
     ) -> Result<Node, Error> {
-        let name = self.name_or_default();
-        let Self { http, ring, transport, clock, incarnation, seed, locks, is_first_start, journal, settings, .. } =
-            self;
-        let (membership, security) = (source.membership.clone(), self.security);
-        security.follow(&membership);
-        // A program that brings a transport also brings the server for it, which this node knows nothing about.
-        let is_wired_by_hand = settings.discovery.is_some() && transport.is_none();
-        let config = NodeConfig {
-            name,
-            http,
-            ring,
-            incarnation: incarnation.unwrap_or_else(|| rng.u32(1..)),
-            seed: rng.u64(..),
-            clock: clock.clone(),
-            transport: transport.unwrap_or_else(|| Arc::new(GrpcTransport::with_security(security.clone()))),
+        let membership = source.membership.clone();
+        self.security.follow(&membership);
+        let core = self.create_core(&membership, &mut rng)?;
+        let locks = self.create_locks(&core, &mut rng);
+        let service = core.service(Protocol::Grpc);
+        let endpoint = PeerEndpoint::with_security(service, core.identity().clone(), self.security.clone());
+        let setup = self.peer_setup(&served_by);
+        // A node that is alone or wired by hand leaves its groups usable when it is dropped.
+        let stops_on_drop = !matches!(served_by, ServedBy::Nobody);
+        let listen_address = match &served_by {
+            ServedBy::Address { listener: Some(listener), .. } => {
+                Some(listener.local_addr().map_err(|error| no_address(&error))?)
+            }
+            _ => None,
         };
-        let core =
-            larder_core::Node::with_min_members(config, membership.members().borrow().clone(), self.min_members)?;
-        core.identity().name_cluster(self.cluster);
-        core.pass_rolls_to(&membership);
-        larder_core::internal::set_failover_wait(&core, settings.failover_wait);
-        if let Some(journal) = &journal {
+
+        let mut tasks = self.spawn_upkeep(&core);
+        let mut supervisor = Supervisor {
+            #[cfg(feature = "origin-journal")]
+            clock: self.clock_journal.take().map(|journal| {
+                crate::clock_reservation::ClockReservation::start(&core, journal, membership.is_fixed(), &mut tasks)
+            }),
+            core: core.clone(),
+            source: source.clone(),
+            endpoint: endpoint.clone(),
+            ports: self.server.as_ref().map(|server| server.ports.clone()),
+            journal: watch::Sender::new(self.journal.clone()),
+            has_opened_groups: watch::Sender::new(false),
+            drain_timeout: self.settings.drain_timeout,
+            copy_overtime: self.server.as_ref().map_or(self.settings.copy_overtime, |server| server.copy_overtime),
+            startup_tasks: JoinSet::new(),
+            listener: JoinSet::new(),
+            member_tasks: JoinSet::new(),
+            stop_on_drop: stops_on_drop.then(|| StopOnDrop(core.clone())),
+            snapshots: self.snapshots.clone(),
+            is_private: !stops_on_drop && self.settings.discovery.is_none(),
+        };
+        self.meet_peers(&mut supervisor, served_by, setup);
+        supervisor.member_tasks.spawn(keep_records(core.clone(), supervisor.journal.subscribe()).boxed());
+        supervisor.member_tasks.spawn(core.clone().follow(membership.clone()).boxed());
+        supervisor.member_tasks.spawn(core.clone().claim_slots().boxed());
+
+        let journal = supervisor.journal.clone();
+        let has_opened_groups = supervisor.has_opened_groups.clone();
+        let draining = watch::Sender::new(false);
+        let (is_running, running) = watch::channel(());
+        tasks.spawn(supervisor.run(draining.subscribe(), is_running).boxed());
+        Ok(Node {
+            _stop_on_drop: stops_on_drop.then(|| Arc::new(StopOnDrop(core.clone()))),
+            core,
+            locks,
+            draining,
+            running,
+            members: membership.members(),
+            has_fixed_members: membership.is_fixed(),
+            journal,
+            endpoint: Arc::new(OwnedEndpoint(endpoint)),
+            security: self.security,
+            is_mounted: setup == Some(PeerSetup::Mounted),
+            has_opened_groups,
+            join_timeout: self.settings.join_timeout,
+            listen_address,
+            gossip_address: source.gossip_address,
+            snapshots: self.snapshots,
+            _tasks: Arc::new(tasks),
+        })
+    }
+
+    fn create_core(
+        &self,
+        membership: &Arc<dyn Membership>,
+        rng: &mut fastrand::Rng,
+    ) -> Result<larder_core::Node, Error> {
+        let config = NodeConfig {
+            name: self.name_or_default(),
+            http: self.http.clone(),
+            ring: self.ring,
+            incarnation: self.incarnation.unwrap_or_else(|| rng.u32(1..)),
+            seed: rng.u64(..),
+            clock: self.clock.clone(),
+            transport: self.transport.clone().unwrap_or_else(|| Arc::new(self.grpc_transport())),
+        };
+        let members = membership.members().borrow().clone();
+        let core = larder_core::Node::with_min_members(config, members, self.min_members)?;
+        core.identity().name_cluster(self.cluster.clone());
+        core.pass_rolls_to(membership);
+        larder_core::internal::set_failover_wait(&core, self.settings.failover_wait);
+        if let Some(journal) = &self.journal {
             core.set_records(journal.clone(), membership.is_fixed())?;
         }
-        if is_first_start {
+        if self.is_first_start {
             core.vouch_for_locks();
         }
-        let service: Arc<dyn LockService> = match (locks, seed) {
+        Ok(core)
+    }
+
+    pub(super) fn grpc_transport(&self) -> GrpcTransport {
+        GrpcTransport::with_security(self.security.clone())
+    }
+
+    fn create_locks(&mut self, core: &larder_core::Node, rng: &mut fastrand::Rng) -> Locks {
+        let service: Arc<dyn LockService> = match (self.locks.take(), self.seed) {
             (Some(service), _) if self.min_members > 1 => Arc::new(QuorumLocks { node: core.clone(), service }),
             (Some(service), _) => service,
             (None, None) => Arc::new(ClusterLocks::new(core.clone(), secure_token_generator())),
@@ -63,114 +154,92 @@ impl NodeBuilder {
             }
         };
         core.lock_loads_with(service.clone());
-        let locks = Locks::at(core.name().clone(), service, clock);
+        Locks::at(core.name().clone(), service, self.clock.clone())
+    }
+
+    /// Spawns the tasks that run until the node is dropped.
+    fn spawn_upkeep(&mut self, core: &larder_core::Node) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
-        #[cfg(feature = "origin-journal")]
-        if let Some(journal) = self.clock_journal {
-            let is_fixed = membership.is_fixed();
-            crate::clock_reservation::restore_clock(&core, &journal, is_fixed);
-            tasks.spawn(crate::clock_reservation::renew_reservation(core.clone(), journal, is_fixed).boxed());
-        }
-        if let Some(file) = self.consent_file {
-            tasks.spawn(file.attach(&core));
+        if let Some(file) = self.consent_file.take() {
+            tasks.spawn(file.attach(core));
         }
         let sweeping = larder_core::internal::sweep_expired(core.clone());
         tasks.spawn(async { match sweeping.await {} }.boxed());
         #[cfg(feature = "tls")]
-        if security.has_tls() {
-            let watching = security.clone().watch_files();
+        if self.security.has_tls() {
+            let watching = self.security.clone().watch_files();
             tasks.spawn(async { match watching.await {} }.boxed());
         }
+        tasks
+    }
 
-        let endpoint =
-            PeerEndpoint::with_security(core.service(Protocol::Grpc), core.identity().clone(), security.clone());
-        let (members, registration, gossip_address) =
-            (membership.members(), source.registration, source.gossip_address);
-        let (mut startup_tasks, mut listener, mut member_tasks) = (JoinSet::new(), JoinSet::new(), JoinSet::new());
-        // A node that is alone or wired by hand leaves its groups usable when it is dropped.
-        let stop_on_drop = || (!matches!(served_by, ServedBy::Nobody)).then(|| StopOnDrop(core.clone()));
-        let (node_stops, supervisor_stops) = (stop_on_drop(), stop_on_drop());
-        if node_stops.is_some() {
-            startup_tasks.spawn(expect_groups(core.expect_groups(), core.name().to_string(), members.clone()).boxed());
+    /// Returns who serves the node's peers, or `None` if the node can't check that.
+    fn peer_setup(&self, served_by: &ServedBy) -> Option<PeerSetup> {
+        match served_by {
+            ServedBy::Address { .. } if self.server.is_some() => self.uses_grpc().then_some(PeerSetup::Server),
+            ServedBy::Address { listener: Some(_), .. } => Some(PeerSetup::Listener),
+            ServedBy::Address { listener: None, .. } => Some(PeerSetup::Mounted),
+            // A program that brings a transport also brings the server for it, which this node knows nothing about.
+            _ => (self.settings.discovery.is_some() && self.transport.is_none()).then_some(PeerSetup::Manual),
         }
-        let (setup, is_deferred) = match served_by {
-            ServedBy::Nobody => (is_wired_by_hand.then_some(PeerSetup::Manual), false),
-            ServedBy::Listener { socket, is_deferred } => {
-                listener.spawn(endpoint.serve(socket).boxed());
-                (Some(PeerSetup::Listener), is_deferred)
+    }
+
+    /// Spawns the tasks that answer the peers, announce the node to them, and check that they can call it.
+    fn meet_peers(&self, supervisor: &mut Supervisor, served_by: ServedBy, setup: Option<PeerSetup>) {
+        let Supervisor { core, source, endpoint, has_opened_groups, startup_tasks, .. } = supervisor;
+        let is_server = self.server.is_some();
+        let when_open = |task| if is_server { run_after(has_opened_groups.subscribe(), task).boxed() } else { task };
+        if !is_server && !matches!(served_by, ServedBy::Nobody) {
+            let members = source.membership.members();
+            startup_tasks.spawn(expect_groups(core.expect_groups(), core.name().to_string(), members).boxed());
+        }
+        match served_by {
+            ServedBy::Nobody => {}
+            ServedBy::Address { listener, is_deferred } => {
+                if let Some(listener) = listener {
+                    supervisor.listener.spawn(when_open(endpoint.serve(listener).boxed()));
+                }
+                if is_deferred {
+                    let announcement = DeferredAnnouncement {
+                        core: core.clone(),
+                        source: source.clone(),
+                        mounted: (setup == Some(PeerSetup::Mounted)).then(|| endpoint.clone()),
+                        has_opened_groups: has_opened_groups.subscribe(),
+                    };
+                    startup_tasks.spawn(when_open(announcement.run().boxed()));
+                }
             }
-            ServedBy::Program { is_deferred } => (Some(PeerSetup::Mounted), is_deferred),
             #[cfg(feature = "test-util")]
             ServedBy::TestCluster(endpoint) => {
-                member_tasks.spawn(endpoint.serve(&core).boxed());
-                (None, false)
+                supervisor.member_tasks.spawn(endpoint.serve(core).boxed());
             }
-        };
-        let (is_mounted, has_opened_groups) = (setup == Some(PeerSetup::Mounted), Arc::<AtomicBool>::default());
-        if is_deferred {
-            let (core, source, has_opened_groups) = (core.clone(), source.clone(), has_opened_groups.clone());
-            let mounted = is_mounted.then(|| endpoint.clone());
-            startup_tasks.spawn(DeferredAnnouncement { core, source, mounted, has_opened_groups }.run().boxed());
         }
         if let Some(setup) = setup {
-            let (core, endpoint) = (core.clone(), endpoint.clone());
-            let transport = GrpcTransport::with_security(security.clone());
-            startup_tasks.spawn(ReachabilityCheck { core, endpoint, transport, registration, setup }.run().boxed());
+            let check = ReachabilityCheck {
+                core: core.clone(),
+                endpoint: endpoint.clone(),
+                transport: self.grpc_transport(),
+                registration: source.registration,
+                setup,
+                setting_names: self.server.as_ref().map(|server| server.setting_names).unwrap_or_default(),
+            };
+            startup_tasks.spawn(when_open(check.run().boxed()));
         }
-        member_tasks.spawn(core.clone().keep_records().boxed());
-        member_tasks.spawn(core.clone().follow(membership).boxed());
-        member_tasks.spawn(core.clone().claim_slots().boxed());
-
-        let supervisor = Supervisor {
-            core: core.clone(),
-            source,
-            endpoint: endpoint.clone(),
-            journal,
-            drain_timeout: settings.drain_timeout,
-            copy_overtime: settings.copy_overtime,
-            startup_tasks,
-            listener,
-            member_tasks,
-            stop_on_drop: supervisor_stops,
-            snapshots: self.snapshots.clone(),
-            has_discovery: settings.discovery.is_some(),
-        };
-        let ((draining, draining_rx), (running_tx, running)) = (watch::channel(false), watch::channel(()));
-        tasks.spawn(supervisor.run(draining_rx, running_tx).boxed());
-        Ok(Node {
-            core,
-            locks,
-            draining,
-            running,
-            members,
-            endpoint: Arc::new(OwnedEndpoint(endpoint)),
-            _stop_on_drop: node_stops.map(Arc::new),
-            security,
-            is_mounted,
-            has_opened_groups,
-            join_timeout: settings.join_timeout,
-            listen_address: None,
-            gossip_address,
-            snapshots: self.snapshots,
-            _tasks: Arc::new(tasks),
-        })
     }
 }
 
-/// How a starting node answers its peers. If `is_deferred`, the node stays a joining member for now.
-pub(super) enum ServedBy {
-    /// The node is alone, or its program announces it and serves its peers.
-    Nobody,
-    Listener {
-        socket: TcpListener,
-        is_deferred: bool,
-    },
-    /// The program mounts the peer service.
-    Program {
-        is_deferred: bool,
-    },
-    #[cfg(feature = "test-util")]
-    TestCluster(super::test_cluster::TestEndpoint),
+/// Runs `task` once `flag` is `true`.
+async fn run_after(mut flag: watch::Receiver<bool>, task: BoxFuture<'static, ()>) {
+    if flag.wait_for(|is_set| *is_set).await.is_ok() {
+        task.await;
+    }
+}
+
+/// Recovers and replicates write-behind records, once the node has a journal.
+async fn keep_records(core: larder_core::Node, mut journal: watch::Receiver<Option<Arc<dyn Records>>>) {
+    if journal.wait_for(Option::is_some).await.is_ok() {
+        core.keep_records().await;
+    }
 }
 
 /// Returns a cryptographically secure generator for lock tokens.

@@ -8,10 +8,10 @@ use futures_util::{
     future::{BoxFuture, Shared},
 };
 use larder_cluster::{Static, parse_member};
-use larder_core::{Clock, Error, Member, Membership};
+use larder_core::{Error, Member, Membership};
 use tokio::net::TcpListener;
 
-use super::{addresses::PeerAddress, invalid, settings::ClusterSettings, shutdown::LeaveOnDrop};
+use super::{NodeBuilder, addresses::PeerAddress, invalid, shutdown::LeaveOnDrop};
 #[cfg(feature = "gossip")]
 use super::{addresses::SocketSource, gossip::CheckedGossip};
 
@@ -25,6 +25,8 @@ pub(super) enum Discovery {
         socket: SocketSource<tokio::net::UdpSocket>,
         seeds: Vec<String>,
     },
+    #[cfg(feature = "gossip")]
+    CheckedGossip(CheckedGossip),
     #[cfg(feature = "etcd")]
     Etcd(larder_cluster::EtcdConfig),
     #[cfg(feature = "consul")]
@@ -77,104 +79,116 @@ impl MemberSource {
     }
 }
 
-/// What a node is before it has an address.
-pub(super) struct Candidate {
-    /// `None` if the program has not named the node.
-    pub(super) name: Option<Arc<str>>,
-    pub(super) incarnation: u32,
-    pub(super) http: Arc<str>,
-    pub(super) has_tls: bool,
-    #[cfg(feature = "gossip")]
-    pub(super) cluster: Arc<str>,
-    #[cfg_attr(
-        not(any(feature = "gossip", feature = "etcd", feature = "consul")),
-        expect(dead_code, reason = "only these features need a clock and a seed")
-    )]
-    pub(super) clock_and_seed: (Arc<dyn Clock>, u64),
-}
-
-/// A node's name, listener and membership. The node is not announced yet.
+/// A node's listener and membership. The node is not announced yet.
 pub(super) struct Discovered {
-    pub(super) name: Arc<str>,
     pub(super) source: MemberSource,
     pub(super) listener: Option<TcpListener>,
-    pub(super) listen_address: Option<SocketAddr>,
-    /// The address that the node tells its peers.
-    pub(super) address: String,
+    /// The address that the node tells its peers. `None` if it will never have any.
+    pub(super) address: Option<String>,
 }
 
-/// Checks `settings`, binds the sockets and starts the membership. Binds nothing unless the settings are valid.
-pub(super) async fn discover(settings: ClusterSettings, candidate: Candidate) -> Result<Discovered, Error> {
-    let ClusterSettings { discovery, listen, advertise, zone, is_insecure, gossip_keys, .. } = settings;
-    let Some(discovery) = discovery else {
-        return Err(invalid(
-            "this node has no way to find its peers: call .gossip(...), .members(...), .etcd(...), .consul(...) or \
-             .dns(...)",
-        ));
-    };
-    if gossip_keys.is_some() && !discovery.is_gossip() {
-        return Err(invalid(".gossip_key(...) has no effect without .gossip(bind, seeds): remove it, or call both"));
-    }
-    let Candidate { name, incarnation, http, has_tls, .. } = &candidate;
-    discovery.check_name(name.as_deref())?;
-    let address =
-        PeerAddress::check(listen, advertise, is_insecure || *has_tls, discovery.publishes_address(name.is_some()))
-            .await?;
-    let bind = async |address: PeerAddress| {
-        let bound = address.bind()?;
-        let name = name.clone().unwrap_or_else(|| bound.published.as_str().into());
-        let me = Member {
-            incarnation: *incarnation,
-            http: http.clone(),
-            zone: zone.as_str().into(),
-            ..Member::new(name, bound.published.as_str())
+impl NodeBuilder {
+    /// Checks the settings, binds the sockets and starts the membership. Binds nothing unless the settings are valid.
+    #[cfg_attr(
+        not(any(feature = "gossip", feature = "etcd", feature = "consul")),
+        expect(unused_variables, reason = "only these features need a seed")
+    )]
+    pub(super) async fn start_discovery(&mut self, seed: u64) -> Result<Discovered, Error> {
+        let address = match self.server {
+            Some(_) => PeerAddress::of_server(self.settings.listen.take()).await?,
+            None => self.check_cluster_settings().await?,
         };
-        Ok::<_, Error>((bound, me))
-    };
-    let ((bound, me), source) = match discovery {
-        Discovery::Custom(membership) => (bind(address).await?, MemberSource::custom(membership)),
-        Discovery::Members(entries) => {
-            let list = parse_members(&entries, name.as_deref().unwrap_or_default())?;
-            (bind(address).await?, MemberSource::new(Arc::new(list), Registration::External))
+        let Some(discovery) = self.settings.discovery.take() else {
+            // A single node has no peers that need to tell its incarnations apart.
+            let (listener, me) = self.bind(address)?;
+            let alone = Static::new([Member { incarnation: 0, ..me }])?;
+            return Ok(Discovered { source: MemberSource::custom(Arc::new(alone)), listener, address: None });
+        };
+        let (listener, me);
+        let source = match discovery {
+            Discovery::Custom(membership) => {
+                (listener, me) = self.bind(address)?;
+                if self.server.is_some() && !membership.is_fixed() {
+                    MemberSource::new(membership, Registration::Own)
+                } else {
+                    MemberSource::custom(membership)
+                }
+            }
+            Discovery::Members(entries) => {
+                let list = parse_members(&entries, self.name.as_deref().unwrap_or_default())?;
+                (listener, me) = self.bind(address)?;
+                MemberSource::new(Arc::new(list), Registration::External)
+            }
+            #[cfg(feature = "gossip")]
+            Discovery::Gossip { socket, seeds } => {
+                super::gossip::check_timeout(self.settings.gossip_timeout)?;
+                let keys = self.settings.gossip_keys.take();
+                let gossip = CheckedGossip::check(socket, seeds, keys, self.settings.is_insecure, &address).await?;
+                (listener, me) = self.bind(address)?;
+                gossip.start(self, me.clone(), seed).await?
+            }
+            #[cfg(feature = "gossip")]
+            Discovery::CheckedGossip(gossip) => {
+                (listener, me) = self.bind(address)?;
+                gossip.start(self, me.clone(), seed).await?
+            }
+            #[cfg(feature = "etcd")]
+            Discovery::Etcd(config) => {
+                (listener, me) = self.bind(address)?;
+                let etcd = larder_cluster::Etcd::new(config, me.clone(), self.clock.clone(), seed)?;
+                MemberSource::new(self.registry.attach(etcd), Registration::Own)
+            }
+            #[cfg(feature = "consul")]
+            Discovery::Consul(config, scope) => {
+                (listener, me) = self.bind(address)?;
+                let consul = larder_cluster::Consul::in_scope(config, &scope, me.clone(), self.clock.clone(), seed)?;
+                MemberSource::new(self.registry.attach(consul), Registration::Own)
+            }
+            #[cfg(feature = "dns")]
+            Discovery::Dns(config) => {
+                let config = config?;
+                (listener, me) = self.bind(address)?;
+                let dns = larder_cluster::dns::Dns::start_as(config, &*me.name).await?;
+                MemberSource::new(Arc::new(dns), Registration::External)
+            }
+        };
+        Ok(Discovered { source, listener, address: Some(me.address.to_string()) })
+    }
+
+    /// Checks the calls that every way of finding members depends on.
+    async fn check_cluster_settings(&mut self) -> Result<PeerAddress, Error> {
+        let settings = &mut self.settings;
+        let Some(discovery) = &settings.discovery else {
+            return Err(invalid(
+                "this node has no way to find its peers: call .gossip(...), .members(...), .etcd(...), .consul(...) or \
+                 .dns(...)",
+            ));
+        };
+        if settings.gossip_keys.is_some() && !discovery.is_gossip() {
+            return Err(invalid(
+                ".gossip_key(...) has no effect without .gossip(bind, seeds): remove it, or call both",
+            ));
         }
-        #[cfg(feature = "gossip")]
-        Discovery::Gossip { socket, seeds } => {
-            super::gossip::check_timeout(settings.gossip_timeout)?;
-            let gossip = CheckedGossip::check(socket, seeds, gossip_keys, is_insecure, &address).await?;
-            let ((bound, me), (clock, seed)) = (bind(address).await?, candidate.clock_and_seed.clone());
-            let (gossip, local) = gossip.start(me.clone(), &candidate.cluster, clock, seed).await?;
-            gossip.set_timeout(settings.gossip_timeout);
-            let (closed, gossip) = (gossip.thread_ended().boxed().shared(), Arc::new(gossip));
-            let source = MemberSource::new(gossip.clone(), Registration::Own);
-            let has_starting_peers = Arc::new(move || gossip.has_starting_peers());
-            ((bound, me), MemberSource { has_starting_peers, closed, gossip_address: Some(local), ..source })
+        discovery.check_name(self.name.as_deref())?;
+        let may_leave_loopback = settings.is_insecure || self.security.has_tls();
+        let is_published = discovery.publishes_address(self.name.is_some());
+        PeerAddress::check(settings.listen.take(), settings.advertise.take(), may_leave_loopback, is_published).await
+    }
+
+    /// Binds the listener, and returns the node's entry for the member list. An unnamed node is named after its address.
+    fn bind(&mut self, address: PeerAddress) -> Result<(Option<TcpListener>, Member), Error> {
+        let bound = address.bind()?;
+        let published = self.server.as_ref().map_or(&*bound.published, |server| &server.address);
+        let name = self.name.get_or_insert_with(|| published.into());
+        let mut me = Member::new(name.clone(), published);
+        me.incarnation = self.incarnation.unwrap_or_default();
+        me.http = self.http.clone();
+        me.zone = self.settings.zone.as_str().into();
+        if let Some(server) = &self.server {
+            me.weight = server.weight;
         }
-        #[cfg(feature = "etcd")]
-        Discovery::Etcd(config) => {
-            let ((bound, me), (clock, seed)) = (bind(address).await?, candidate.clock_and_seed.clone());
-            let etcd = larder_cluster::Etcd::new(config, me.clone(), clock, seed)?;
-            ((bound, me), MemberSource::new(Arc::new(etcd), Registration::Own))
-        }
-        #[cfg(feature = "consul")]
-        Discovery::Consul(config, scope) => {
-            let ((bound, me), (clock, seed)) = (bind(address).await?, candidate.clock_and_seed.clone());
-            let consul = larder_cluster::Consul::in_scope(config, &scope, me.clone(), clock, seed)?;
-            ((bound, me), MemberSource::new(Arc::new(consul), Registration::Own))
-        }
-        #[cfg(feature = "dns")]
-        Discovery::Dns(config) => {
-            let (config, (bound, me)) = (config?, bind(address).await?);
-            let dns = larder_cluster::dns::Dns::start_as(config, &*me.name).await?;
-            ((bound, me), MemberSource::new(Arc::new(dns), Registration::External))
-        }
-    };
-    Ok(Discovered {
-        name: me.name,
-        source,
-        listener: bound.listener,
-        listen_address: bound.local,
-        address: bound.published,
-    })
+        Ok((bound.listener, me))
+    }
 }
 
 impl Discovery {

@@ -3,22 +3,24 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use futures_util::FutureExt;
 use larder_cluster::gossip::{Gossip, GossipConfig, GossipKeys, KEY_LEN, TIMEOUT_MAX, TIMEOUT_MIN, best_address};
-use larder_core::{Clock, Error, Member};
+use larder_core::{Error, Member};
 use tokio::net::{UdpSocket, lookup_host};
 
 use super::{
+    NodeBuilder,
     addresses::{HostPort, PeerAddress, SocketSource, bind_error, is_loopback, no_address},
+    discovery::{MemberSource, Registration},
     invalid,
 };
 
 /// The checked arguments of `gossip` and `gossip_key`. Nothing is bound yet.
 pub(super) struct CheckedGossip {
-    socket: SocketSource<UdpSocket>,
-    bind: SocketAddr,
-    advertise: SocketAddr,
-    seeds: Vec<String>,
-    keys: GossipKeys,
+    pub(super) socket: SocketSource<UdpSocket>,
+    pub(super) advertise: SocketAddr,
+    pub(super) seeds: Vec<String>,
+    pub(super) keys: GossipKeys,
 }
 
 impl CheckedGossip {
@@ -68,27 +70,32 @@ impl CheckedGossip {
                 )));
             }
         }
-        Ok(Self { socket, bind, advertise, seeds, keys: GossipKeys::new(keys)? })
+        // A second lookup of a host name could find an address that was not checked.
+        let socket = match socket {
+            SocketSource::Address(_) => SocketSource::Address(bind.to_string()),
+            bound @ SocketSource::Bound(_) => bound,
+        };
+        Ok(Self { socket, advertise, seeds, keys: GossipKeys::new(keys)? })
     }
 
-    /// Binds the socket and starts gossiping on a thread. Also returns the socket's address.
-    pub(super) async fn start(
-        self,
-        me: Member,
-        cluster: &str,
-        clock: Arc<dyn Clock>,
-        seed: u64,
-    ) -> Result<(Gossip, SocketAddr), Error> {
-        let Self { socket, bind, advertise, seeds, keys } = self;
+    /// Binds the socket and starts gossiping on a thread.
+    pub(super) async fn start(self, node: &NodeBuilder, me: Member, seed: u64) -> Result<MemberSource, Error> {
+        let Self { socket, advertise, seeds, keys } = self;
         let socket = match socket {
             SocketSource::Bound(socket) => socket,
-            SocketSource::Address(_) => {
-                UdpSocket::bind(bind).await.map_err(|error| bind_error("gossip", bind, &error))?
+            SocketSource::Address(bind) => {
+                UdpSocket::bind(&bind).await.map_err(|error| bind_error("gossip", &bind, &error))?
             }
         };
-        let local = socket.local_addr().map_err(|error| no_address(&error))?;
-        let config = GossipConfig { advertise, seeds, seed, ..GossipConfig::new(me, clock) };
-        Ok((Gossip::start_with_keys(config, socket, keys.for_cluster(cluster), None).await?, local))
+        let gossip_address = Some(socket.local_addr().map_err(|error| no_address(&error))?);
+        let config = GossipConfig { advertise, seeds, seed, ..GossipConfig::new(me, node.clock.clone()) };
+        let keys = keys.for_cluster(&node.cluster);
+        let gossip = Arc::new(Gossip::start_with_keys(config, socket, keys, node.data_dir.clone()).await?);
+        gossip.set_timeout(node.settings.gossip_timeout);
+        let closed = gossip.thread_ended().boxed().shared();
+        let source = MemberSource::new(gossip.clone(), Registration::Own);
+        let has_starting_peers = Arc::new(move || gossip.has_starting_peers());
+        Ok(MemberSource { has_starting_peers, closed, gossip_address, ..source })
     }
 }
 

@@ -1,16 +1,12 @@
 //! [`Node`] and its [builder](NodeBuilder), which combine a core node with the system clock, a membership and
 //! background tasks.
 //!
-//! The submodules make a node part of a cluster. `settings` has the builder calls, `discovery` checks them and binds the
-//! sockets, `assembly` starts the node's tasks, `joining` announces it, and `shutdown` takes it out again.
+//! The submodules make a node part of a cluster, in this order. `settings` has the builder calls, and `discovery` checks
+//! them and binds the sockets. `start` then runs `join`, which waits until the members accept the node, and `assembly`,
+//! which starts its tasks. `announcement` lets it take keys, and `ready` waits for them. `shutdown` takes the node out
+//! again with a `drain`. The daemon and the simulator run the same steps, with the hooks in `server`.
 
-use std::{
-    fmt,
-    net::SocketAddr,
-    path::PathBuf,
-    sync::{Arc, atomic::AtomicBool},
-    time::Duration,
-};
+use std::{fmt, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -26,25 +22,31 @@ use self::{
     assembly::ServedBy,
     consent_file::ConsentFile,
     discovery::{Discovery, MemberSource},
+    server::{RegistryHandle, ServerSetup},
     settings::ClusterSettings,
     shutdown::StopOnDrop,
 };
 use crate::{GroupBuilder, SystemClock, snapshot::Snapshots};
 
 mod addresses;
+mod announcement;
 mod assembly;
 mod consent_file;
 mod data_dir;
 mod discovery;
+pub(crate) mod drain;
 #[cfg(feature = "gossip")]
 mod gossip;
-mod joining;
+mod join;
 mod quorum;
 mod reachability;
+mod ready;
 #[cfg(feature = "tls")]
 mod security;
+pub(crate) mod server;
 mod settings;
 mod shutdown;
+mod start;
 #[cfg(feature = "test-util")]
 mod test_cluster;
 
@@ -105,13 +107,16 @@ pub struct Node {
     running: watch::Receiver<()>,
     /// The membership's latest list, which the view follows.
     members: watch::Receiver<Members>,
+    has_fixed_members: bool,
+    /// The write-behind journal, once the node has one.
+    journal: watch::Sender<Option<Arc<dyn Records>>>,
     endpoint: Arc<OwnedEndpoint>,
     _stop_on_drop: Option<Arc<StopOnDrop>>,
     security: Security,
     /// Whether the program has to mount the endpoint.
     is_mounted: bool,
     /// Set by [`ready`](Self::ready), after which the node does not wait for a first group.
-    has_opened_groups: Arc<AtomicBool>,
+    has_opened_groups: watch::Sender<bool>,
     join_timeout: Duration,
     listen_address: Option<SocketAddr>,
     gossip_address: Option<SocketAddr>,
@@ -251,6 +256,8 @@ pub struct NodeBuilder {
     http: Arc<str>,
     cluster: Arc<str>,
     settings: ClusterSettings,
+    server: Option<ServerSetup>,
+    registry: RegistryHandle,
     min_members: usize,
     consent_dir: Option<PathBuf>,
     /// Read from that directory when the node starts.
@@ -280,6 +287,8 @@ impl Default for NodeBuilder {
             http: Arc::from(""),
             cluster: Arc::from(""),
             settings: ClusterSettings::default(),
+            server: None,
+            registry: RegistryHandle::default(),
             min_members: 1,
             consent_dir: None,
             consent_file: None,
@@ -425,6 +434,10 @@ impl NodeBuilder {
         self.check_min_members()?;
         self.open_files().await?;
         let rng = fastrand::Rng::with_seed(self.seed.unwrap_or_else(random_seed));
+        if let Some(server) = &self.server {
+            self.security = server.security.clone();
+            return self.join_cluster_boxed(rng).await;
+        }
         #[cfg(feature = "tls")]
         {
             self.security = self.load_security()?;
@@ -441,7 +454,7 @@ impl NodeBuilder {
             Some(_) => None,
         };
         match source {
-            Some(source) => self.assemble(source, ServedBy::Nobody, rng),
+            Some(source) => self.assemble(&source, ServedBy::Nobody, rng),
             None => self.join_cluster_boxed(rng).await,
         }
     }

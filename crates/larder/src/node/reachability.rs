@@ -6,7 +6,7 @@ use larder_core::{Member, MemberState, Node};
 use larder_peer::grpc::{GrpcTransport, PeerEndpoint};
 use tokio::time::{Instant, sleep};
 
-use super::discovery::Registration;
+use super::{discovery::Registration, server::SettingNames};
 
 /// How long a problem must last before it is logged. A program needs a moment to start its server, and peers call a
 /// new member within a second.
@@ -32,6 +32,7 @@ pub(super) struct ReachabilityCheck {
     pub(super) transport: GrpcTransport,
     pub(super) registration: Registration,
     pub(super) setup: PeerSetup,
+    pub(super) setting_names: SettingNames,
 }
 
 /// Who serves a node's peers.
@@ -39,6 +40,8 @@ pub(super) struct ReachabilityCheck {
 pub(super) enum PeerSetup {
     Listener,
     Mounted,
+    /// A server, which answers from the moment that this check starts.
+    Server,
     /// The program has given only a membership, so it has to announce and serve the node.
     Manual,
 }
@@ -56,7 +59,8 @@ impl ReachabilityCheck {
         let started = Instant::now();
         // The problem that was logged last, and when.
         let (mut warn_at, mut logged) = (started + GRACE, None::<(String, Instant)>);
-        if self.setup == PeerSetup::Manual {
+        // No announcement waits for the check then, and a peer's call usually makes it unnecessary.
+        if matches!(self.setup, PeerSetup::Manual | PeerSetup::Server) {
             sleep(GRACE).await;
         }
         loop {
@@ -81,7 +85,8 @@ impl ReachabilityCheck {
     }
 
     async fn check(&self, age: Duration) -> Reachability {
-        let Self { core, endpoint, transport, registration, setup } = self;
+        let Self { core, endpoint, transport, registration, setup, setting_names } = self;
+        let SettingNames { name, listen, advertise } = setting_names;
         let view = core.view();
         let me = view.members().position(core.name()).map(|index| &view.members()[index]);
         let has_peers = view.peers().next().is_some();
@@ -100,20 +105,25 @@ impl ReachabilityCheck {
                 return Reachability::Untested;
             }
         }
+        if *setup == PeerSetup::Server && !has_peers {
+            return Reachability::Untested;
+        }
         if endpoint.was_called_by_peer() {
             return Reachability::Proven;
         }
         let Some(me) = me else {
-            return Reachability::Doubtful(
-                "this node is not in the member list, so it owns no keys: check .name(...) against the list".into(),
-            );
+            return Reachability::Doubtful(format!(
+                "this node is not in the member list, so it owns no keys: check {name} against the list"
+            ));
         };
         let address = &me.address;
         if !endpoint.was_called()
             && let Err(error) = transport.check_member(core.identity(), me).await
         {
             let advice = match setup {
-                PeerSetup::Listener => "check that this address leads to the one in .listen(...), and .advertise(...)",
+                PeerSetup::Listener | PeerSetup::Server => {
+                    &format!("check that this address leads to the one in {listen}, and {advertise}")
+                }
                 PeerSetup::Mounted => {
                     "mount node.peer_service() in the server at this address, which must accept HTTP/2, with TLS \
                      only if the node has .tls(...), or correct .advertise(...)"
@@ -132,7 +142,7 @@ impl ReachabilityCheck {
         } else if has_peers && me.state != MemberState::Joining && expects_call {
             Reachability::Doubtful(format!(
                 "no peer has called this node, although it reaches itself at {address}: check that other machines can \
-                 connect there, or call .advertise(host)"
+                 connect there, or correct {advertise}"
             ))
         } else {
             Reachability::Untested

@@ -12,8 +12,7 @@ use tokio::net::TcpListener;
 #[cfg(feature = "gossip")]
 use tokio::net::UdpSocket;
 
-use super::{NodeBuilder, addresses::SocketSource, discovery::Discovery};
-use crate::lifecycle::COPY_OVERTIME_MAX;
+use super::{NodeBuilder, addresses::SocketSource, discovery::Discovery, drain::COPY_OVERTIME_MAX};
 
 /// The default of [`NodeBuilder::join_timeout`]. Joining takes up to 8 s by gossip, and a registry frees the name of a
 /// crashed node after its lease, 5 s by default.

@@ -1,4 +1,4 @@
-//! Stops an embedded node: with a [`Drain`] when it is shut down, and at once when it is dropped.
+//! Stops a node: with a [`Drain`] when it is shut down, and at once when it is dropped.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -17,11 +17,10 @@ use tokio::{
 use super::{
     Node,
     discovery::{MemberSource, Registration},
+    drain::{Drain, DrainBudget, LAST_STEP_TIME_MIN},
+    server::ServerPorts,
 };
-use crate::{
-    lifecycle::{Drain, leave, warn_of_dead_letters},
-    snapshot::Snapshots,
-};
+use crate::snapshot::Snapshots;
 
 /// How long a failed start or a dropped node may take to leave the cluster, and then to close its socket. Both take
 /// milliseconds.
@@ -54,6 +53,18 @@ impl Node {
         // Nothing is ever sent, so this returns when the channel closes.
         drop(self.running.clone().changed().await);
     }
+}
+
+/// Removes this node from the member list, and gives up at `until`.
+pub(super) async fn leave(membership: &dyn Membership, until: Instant) {
+    if timeout_at(until, membership.leave()).await.is_err() {
+        tracing::warn!("timed out notifying peers that this node is leaving: they will detect it as failed");
+    }
+}
+
+/// Removes a node that has not served from the member list. That takes no longer than a drain could.
+pub(super) async fn leave_without_drain(membership: &dyn Membership, drain_timeout: Duration) {
+    leave(membership, Instant::now() + drain_timeout.clamp(LAST_STEP_TIME_MIN, LEAVE_TIME_MAX)).await;
 }
 
 /// Removes a node from the member list if it is dropped without having left.
@@ -96,7 +107,12 @@ pub(super) struct Supervisor {
     pub(super) core: larder_core::Node,
     pub(super) source: MemberSource,
     pub(super) endpoint: PeerEndpoint,
-    pub(super) journal: Option<Arc<dyn Records>>,
+    /// The client ports, if the node is part of a server.
+    pub(super) ports: Option<Arc<dyn ServerPorts>>,
+    pub(super) journal: watch::Sender<Option<Arc<dyn Records>>>,
+    #[cfg(feature = "origin-journal")]
+    pub(super) clock: Option<crate::clock_reservation::ClockReservation>,
+    pub(super) has_opened_groups: watch::Sender<bool>,
     pub(super) drain_timeout: Duration,
     pub(super) copy_overtime: Duration,
     /// The tasks that complete the start. They end before the drain begins.
@@ -107,8 +123,8 @@ pub(super) struct Supervisor {
     pub(super) member_tasks: JoinSet<()>,
     pub(super) stop_on_drop: Option<StopOnDrop>,
     pub(super) snapshots: Arc<Snapshots>,
-    /// Whether the node was given a way to find members. If not, its groups stay usable after the shutdown.
-    pub(super) has_discovery: bool,
+    /// Whether the node has neither an address nor a way to find members. Its groups then stay usable after the shutdown.
+    pub(super) is_private: bool,
 }
 
 impl Supervisor {
@@ -117,46 +133,113 @@ impl Supervisor {
         if draining.wait_for(|is_draining| *is_draining).await.is_err() {
             return;
         }
-        let Self { core, source, endpoint, journal, mut listener, .. } = self;
-        let stop_on_drop = self.stop_on_drop.or_else(|| self.has_discovery.then(|| StopOnDrop(core.clone())));
-        // The write state of groups that are not open yet must last until it has moved on with its slots (C2).
-        let late_groups = core.expect_groups();
-        self.startup_tasks.shutdown().await;
+        if !self.is_private && self.stop_on_drop.is_none() {
+            self.stop_on_drop = Some(StopOnDrop(self.core.clone()));
+        }
+        // A server that has failed to open its groups has neither served nor taken anything over.
+        if self.ports.is_some() && !*self.has_opened_groups.borrow() {
+            self.startup_tasks.shutdown().await;
+            self.endpoint.close();
+            return leave_without_drain(&*self.source.membership, self.drain_timeout).await;
+        }
         let end = Instant::now() + self.drain_timeout;
+        let mut budget = self.drain().await;
+        self.warn_of_dead_letters();
+        // A private node that saves nothing stays usable, and so goes on reserving.
+        let clock_limit_ms = if self.snapshots.keeps_groups() { self.end_clock_reservation() } else { u64::MAX };
+        self.snapshots.clone().save(&self.core, end - budget.close_journal, clock_limit_ms).await;
+        budget.end = budget.end.max(end);
+        if let Some(ports) = &self.ports {
+            ports.finish_within(budget);
+        }
+        drop(self.stop_on_drop);
+        self.member_tasks.shutdown().await;
+        let closed = self.source.closed.clone();
+        drop(self.source);
+        if timeout_at(budget.last_step_until(budget.close_journal), closed).await.is_err() {
+            tracing::warn!("the gossip socket was not closed in time");
+        }
+    }
+
+    /// Hands over, closes the ports and leaves.
+    async fn drain(&mut self) -> DrainBudget {
+        let Self { core, source, endpoint, ports, listener, .. } = self;
+        // The write state of groups that are not open yet must last until it has moved on with its slots (C2).
+        let late_groups = ports.is_none().then(|| core.expect_groups());
+        self.startup_tasks.shutdown().await;
+        let journal = self.journal.borrow().clone();
         let drain = Drain {
-            node: &core,
+            node: core,
             membership: &*source.membership,
             records: journal.as_deref(),
             timeout: self.snapshots.time_before_saving(self.drain_timeout),
             copy_overtime: self.copy_overtime,
             may_keep_slots: source.registration != Registration::Own,
-            keeps_groups_usable: stop_on_drop.is_none() && !self.snapshots.keeps_groups(),
-            closes_journal: false,
+            keeps_groups_usable: self.is_private && !self.snapshots.keeps_groups(),
+            closes_journal: ports.is_some(),
         };
-        if !source.membership.is_fixed() && !drain.may_keep_slots {
-            unfinished_work(&endpoint).stay_member_meanwhile();
+        if source.registration == Registration::Own {
+            unfinished_work(endpoint).stay_member_meanwhile();
         }
-        let close_port = |until| async move {
+        let close = |until| {
             drop(late_groups);
-            endpoint.close();
-            let answered = async { tokio::join!(listener.join_next(), endpoint.wait_until_idle()) };
-            if timeout_at(until, answered).await.is_err() {
-                tracing::warn!("not all requests of peers were answered in time");
-            }
-            listener.shutdown().await;
+            close_ports(ports.as_deref(), endpoint, listener, until)
         };
-        let budget = drain.run(close_port, || source.leave_on_drop.disarm()).await;
-        if let Some(journal) = &journal {
-            warn_of_dead_letters(core.groups().iter().map(|group| journal.stats(group.name()).dead_letters).sum());
-        }
-        // The program may keep its journal open, so the clock in that has no limit.
-        self.snapshots.save(&core, end, u64::MAX).await;
-        drop(stop_on_drop);
-        self.member_tasks.shutdown().await;
-        let closed = source.closed.clone();
-        drop(source);
-        if timeout_at(budget.last_step_until(Duration::ZERO), closed).await.is_err() {
-            tracing::warn!("the gossip socket was not closed in time");
+        drain.run(close, || source.leave_on_drop.disarm()).await
+    }
+
+    fn warn_of_dead_letters(&self) {
+        let journal = self.journal.borrow().clone();
+        let in_groups = |journal: Arc<dyn Records>| -> u64 {
+            self.core.groups().iter().map(|group| journal.stats(group.name()).dead_letters).sum()
+        };
+        let count = journal.map_or(0, in_groups);
+        // This count includes the groups that are not open.
+        #[cfg(feature = "origin-journal")]
+        let count = count.max(self.clock.as_ref().map_or(0, |clock| clock.journal.stats().held.dead_letters));
+        if count > 0 {
+            tracing::error!(
+                count,
+                "this node stops with dead letters, which no other node has: keep its data directory, start it again, \
+                 and retry or drop them"
+            );
         }
     }
+
+    /// Returns the time above which a journal's clock shows that a later run has begun.
+    fn end_clock_reservation(&mut self) -> u64 {
+        #[cfg(feature = "origin-journal")]
+        return crate::clock_reservation::end_reservation(&self.core, self.clock.take());
+        #[cfg(not(feature = "origin-journal"))]
+        u64::MAX
+    }
+}
+
+/// Stops accepting clients and peers, and answers their pending requests up to `until`.
+async fn close_ports(
+    ports: Option<&dyn ServerPorts>,
+    endpoint: &PeerEndpoint,
+    listener: &mut JoinSet<()>,
+    until: Instant,
+) {
+    // The clients' requests may wait for peers, which in turn may wait for this node's answers.
+    let unfinished = unfinished_work(endpoint).hold();
+    if let Some(ports) = ports {
+        ports.close(until).await;
+    }
+    endpoint.close();
+    let clients = async {
+        if let Some(ports) = ports {
+            ports.wait_until_idle(until).await;
+        }
+        drop(unfinished);
+    };
+    let peers = async {
+        let answered = async { tokio::join!(listener.join_next(), endpoint.wait_until_idle()) };
+        if timeout_at(until, answered).await.is_err() {
+            tracing::warn!("not all requests of peers were answered in time");
+        }
+        listener.shutdown().await;
+    };
+    tokio::join!(clients, peers);
 }

@@ -90,7 +90,7 @@ impl TestCluster {
         let served_by = ServedBy::TestCluster(TestEndpoint { network: self.network.clone(), address });
         let rng = fastrand::Rng::with_seed(builder.seed.unwrap_or(number.into()));
         let builder = builder.transport(self.network.for_new_node());
-        let node = builder.assemble(MemberSource::custom(membership.clone()), served_by, rng)?;
+        let node = builder.assemble(&MemberSource::custom(membership.clone()), served_by, rng)?;
         membership.announce(MemberState::Serving).await?;
         node.ready().await?;
         Ok(node)

@@ -63,7 +63,11 @@ impl Snapshots {
     /// # Errors
     ///
     /// Fails if a snapshot's marker can't be removed, because it could then undo the writes of this run.
-    pub async fn take(dir: Option<PathBuf>, is_alone: bool, clock_floor: Option<HybridTime>) -> Result<Self, Error> {
+    pub(crate) async fn take(
+        dir: Option<PathBuf>,
+        is_alone: bool,
+        clock_floor: Option<HybridTime>,
+    ) -> Result<Self, Error> {
         let Some(dir) = dir else { return Ok(Self { is_alone, ..Self::default() }) };
         let (marker, kept_in) = (dir.join(MARKER_NAME), is_alone.then(|| dir.clone()));
         let taken = spawn_blocking(move || take_files(&dir, is_alone, clock_floor.unwrap_or_default())).await;
@@ -85,8 +89,7 @@ impl Snapshots {
     }
 
     /// Returns whether a clean stop has any group to save.
-    #[must_use]
-    pub fn keeps_groups(&self) -> bool {
+    pub(crate) fn keeps_groups(&self) -> bool {
         !self.kept.lock().is_empty()
     }
 
@@ -129,14 +132,13 @@ impl Snapshots {
 
     /// Returns the part of the drain timeout that the steps before [`save`](Self::save) may use. One slow request
     /// would otherwise leave no time for it.
-    #[must_use]
-    pub fn time_before_saving(&self, drain_timeout: Duration) -> Duration {
+    pub(crate) fn time_before_saving(&self, drain_timeout: Duration) -> Duration {
         if self.keeps_groups() { drain_timeout / 2 } else { drain_timeout }
     }
 
     /// Stops `node` for good and saves the kept groups until `until`, if there are any (N1). The next start rejects the
     /// snapshot if its journal's clock is beyond `clock_limit_ms`.
-    pub async fn save(self: Arc<Self>, node: &Node, until: Instant, clock_limit_ms: u64) {
+    pub(crate) async fn save(self: Arc<Self>, node: &Node, until: Instant, clock_limit_ms: u64) {
         self.saved.lock().clear();
         let groups = self.kept_groups(node);
         let Some(dir) = self.dir.clone().filter(|_| !groups.is_empty()) else { return };

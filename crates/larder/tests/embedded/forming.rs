@@ -152,3 +152,18 @@ async fn gossiping_node_announces_its_zone() {
     in_time(node.ready()).await.unwrap();
     assert_eq!(&*node.core().view().members()[0].zone, "west");
 }
+
+#[tokio::test]
+async fn node_with_a_data_directory_rejoins_without_seeds() {
+    let dir = tempfile::tempdir().unwrap();
+    let start = || in_time(gossiping("a", None).data_dir(dir.path()).start());
+    let a = start().await.unwrap();
+    let b = in_time(gossiping("b", Some(&a)).start()).await.unwrap();
+    wait_until_formed(&[&a, &b]).await;
+    let saved = || std::fs::read_to_string(dir.path().join("gossip-members")).unwrap_or_default();
+    wait_until(|| saved().contains(&b.gossip_address().unwrap().to_string())).await;
+    in_time(a.shutdown()).await;
+
+    let a = start().await.unwrap();
+    wait_until_formed(&[&a, &b]).await;
+}

@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::{Request, Response};
-use larder_core::{NodeIdentity, PeerService};
+use larder_core::{Locks, Node, NodeIdentity, PeerService};
 use parking_lot::Mutex;
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -20,7 +20,7 @@ use tokio::{
 use tonic::{Status, body::Body, server::NamedService};
 
 use super::{
-    api::client_services::{too_many_connections, unimplemented},
+    api::client_services::{ClientServices, too_many_connections, unimplemented},
     limits,
     link::exchange::UnfinishedWork,
     serve::{Callers, EXCHANGE_PATH, ExchangeAcceptor, ListenerContext, serve_listener},
@@ -35,7 +35,7 @@ use crate::{accept::Accept, security::Security};
 /// itself. Each peer keeps a few streams open for as long as it runs, so the server must not limit the duration or the
 /// size of a request's body.
 ///
-/// `larder::Node::peer_service` returns a node's endpoint. It can also serve a listener by itself:
+/// `larder::Node::peer_service` returns a node's endpoint:
 ///
 /// ```no_run
 /// # async fn run(endpoint: larder_peer::grpc::PeerEndpoint) -> std::io::Result<()> {
@@ -94,17 +94,28 @@ impl PeerEndpoint {
         }))
     }
 
+    /// Makes the listeners also serve `larder.v1.Cache`, `larder.v1.Lock` (backed by `locks`), server reflection and
+    /// `grpc.health.v1` (backed by `is_ready`). Call this before a future of [`serve`](Self::serve) first runs.
+    #[doc(hidden)]
+    pub fn serve_clients(&self, node: Node, locks: Locks, is_ready: impl Fn() -> bool + Send + Sync + 'static) {
+        if let Some(context) = &mut *self.0.context.lock() {
+            let clients = ClientServices::new(node, locks, Arc::new(is_ready), context.shutting_down.clone());
+            context.clients = Some(Arc::new(clients));
+        }
+    }
+
     /// Serves peers on `listener`. The future completes once the endpoint is [closed](Self::close) and the pending
     /// requests are answered. Dropping it aborts the connections.
     pub fn serve(&self, listener: TcpListener) -> impl Future<Output = ()> + Send + use<> {
         let context = self.0.context.lock();
-        let serving = context.clone().map(|context| {
+        let listener = context.is_some().then(|| {
             let mut listeners = self.0.listeners.lock();
             listeners.push(listener);
-            (context, EndpointListener { state: self.0.clone(), index: listeners.len() - 1 })
+            EndpointListener { state: self.0.clone(), index: listeners.len() - 1 }
         });
         async move {
-            let Some((context, listener)) = serving else { return };
+            let Some(listener) = listener else { return };
+            let Some(context) = listener.state.context.lock().clone() else { return };
             let mut is_closed = context.shutting_down.clone();
             // This cannot fail, because the listener keeps the sender.
             let closed = async move { drop(is_closed.wait_for(|is_closed| *is_closed).await) };

@@ -6,7 +6,7 @@
 //!
 //! - [`GrpcTransport`] creates links to peers. A link uses one to four *lanes*, depending on load. Each lane has one
 //!   connection, one task and its pending requests.
-//! - `serve()` serves peers. `serve_node()` also serves `larder.v1.Cache`, `larder.v1.Lock`, reflection and
+//! - `serve()` serves peers. The daemon also serves `larder.v1.Cache`, `larder.v1.Lock`, reflection and
 //!   `grpc.health.v1` on the same listener. These are ordinary gRPC services, usable from generated clients in any
 //!   language.
 //! - [`PeerEndpoint`] serves peers in a program's own tonic, axum or hyper server.
@@ -34,10 +34,7 @@ pub use link::GrpcTransport;
 #[doc(hidden)]
 pub use link::simulation;
 #[doc(hidden)]
-pub use {
-    link::MemberRefusal,
-    serve::{serve, serve_node, serve_node_with_security},
-};
+pub use {link::MemberRefusal, serve::serve};
 
 /// Generated messages and service of the peer protocol.
 #[allow(

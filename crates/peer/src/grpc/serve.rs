@@ -17,7 +17,7 @@ use http::{HeaderValue, Request, Response, header::CONTENT_TYPE};
 use http_body_util::BodyExt;
 use hyper::{body::Incoming, rt::Executor, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use larder_core::{Locks, Node, NodeIdentity, PeerService, stats::Protocol};
+use larder_core::{NodeIdentity, PeerService};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpStream},
@@ -76,66 +76,6 @@ pub async fn serve(
     let (callers, security) = (watch::Sender::default(), Security::default());
     let work = UnfinishedWork::default();
     let context = ListenerContext { service, identity, clients: None, shutting_down, work, callers, security };
-    serve_listener(listener, context, || end.send_modify(|has_ended| *has_ended = true), shutdown).await;
-}
-
-/// Serves peers as [`serve()`] does, and also serves clients on the same `listener`.
-///
-/// The client services are `larder.v1.Cache`, `larder.v1.Lock` (backed by `locks`), server reflection and
-/// `grpc.health.v1` (backed by `is_ready`).
-///
-/// When `shutdown` completes, the server stops accepting connections and finishes the calls in progress. Dropping the
-/// future aborts all connections.
-///
-/// # Examples
-///
-/// ```no_run
-/// # async fn run(node: larder_core::Node, locks: larder_core::Locks) -> std::io::Result<()> {
-/// let listener = tokio::net::TcpListener::bind("127.0.0.1:5274").await?;
-/// let handle = node.clone();
-/// let is_ready = move || handle.view().is_serving();
-/// larder_peer::grpc::serve_node(listener, node, locks, is_ready, std::future::pending()).await;
-/// # Ok(())
-/// # }
-/// ```
-pub async fn serve_node(
-    listener: TcpListener,
-    node: Node,
-    locks: Locks,
-    is_ready: impl Fn() -> bool + Send + Sync + 'static,
-    shutdown: impl Future<Output = ()>,
-) {
-    serve_node_with_security(listener, node, locks, Security::default(), is_ready, shutdown).await;
-}
-
-/// Like [`serve_node`], but peers need a certificate and clients a token, as far as `security` has these. Health checks
-/// need neither.
-pub async fn serve_node_with_security(
-    listener: TcpListener,
-    node: Node,
-    locks: Locks,
-    security: Security,
-    is_ready: impl Fn() -> bool + Send + Sync + 'static,
-    shutdown: impl Future<Output = ()>,
-) {
-    serve_node_beside(UnfinishedWork::default(), listener, node, locks, security, is_ready, shutdown).await;
-}
-
-/// Like [`serve_node_with_security`], but after `shutdown` it also waits for the `work` of the node's other ports.
-pub async fn serve_node_beside(
-    work: UnfinishedWork,
-    listener: TcpListener,
-    node: Node,
-    locks: Locks,
-    security: Security,
-    is_ready: impl Fn() -> bool + Send + Sync + 'static,
-    shutdown: impl Future<Output = ()>,
-) {
-    let (end, shutting_down) = watch::channel(false);
-    let (service, identity) = (node.service(Protocol::Grpc), node.identity().clone());
-    let clients = ClientServices::new(node, locks, Arc::new(is_ready), shutting_down.clone());
-    let (clients, callers) = (Some(Arc::new(clients)), watch::Sender::default());
-    let context = ListenerContext { service, identity, clients, shutting_down, work, callers, security };
     serve_listener(listener, context, || end.send_modify(|has_ended| *has_ended = true), shutdown).await;
 }
 

@@ -1,17 +1,18 @@
-//! Creates the membership and the lock service from `[cluster]`, and keeps their credentials current.
+//! Translates `[cluster]` into builder calls, and keeps the credentials of its registry and lock service current.
 
-use std::{convert::Infallible, net::SocketAddr, sync::Arc};
+use std::{any::Any, convert::Infallible, net::SocketAddr, sync::Arc};
 
 use larder::{
-    Member, Membership, SystemClock,
+    ErrorKind, NodeBuilder,
     cluster::{
         Consul, ConsulConfig, ConsulScope, Etcd, EtcdConfig, Static, TlsFiles,
-        dns::{Dns, DnsConfig},
-        gossip::{Gossip, GossipConfig, GossipKeys, best_address},
+        dns::DnsConfig,
+        gossip::{GossipKeys, best_address},
         internal::EtcdQuotaWatch,
         locks::{ConsulLocks, EtcdLocks, FenceRollback, RedisConfig as LocksConfig, RedisLocks},
     },
-    core::LockService,
+    core::{LockService, Member},
+    setup::SystemClock,
 };
 use tokio::{
     net::{UdpSocket, lookup_host},
@@ -19,6 +20,7 @@ use tokio::{
     time::sleep,
 };
 
+use super::to_failure;
 use crate::{
     commands::Failure,
     config::{self, ClusterSection, DiscoveryKind, LockBackendKind, PeerProtocol, SecretWatch, Settings},
@@ -27,10 +29,16 @@ use crate::{
 
 type SetCredentials = Box<dyn Fn(&ClusterSection) -> Result<(), larder::Error> + Send>;
 
-/// The clients of etcd, Consul and Redis that a daemon has created.
+/// The parts of `[cluster]` that change while a daemon runs, above all its clients of etcd, Consul and Redis.
 pub(crate) struct ClusterClients {
     secrets: SecretWatch,
     clients: Vec<SetCredentials>,
+    /// Spreads out the clients' retries.
+    seed: u64,
+    /// The member list, if discovery is static.
+    pub(super) list: Option<Static>,
+    /// The keys, if discovery is gossip.
+    pub(super) gossip_keys: Option<GossipKeys>,
     pub(super) fence_rollbacks: Option<watch::Receiver<Option<FenceRollback>>>,
 }
 
@@ -39,6 +47,9 @@ impl ClusterClients {
         Self {
             secrets: SecretWatch::new(config, "cluster".into(), &config.cluster),
             clients: Vec::new(),
+            seed: random_seed(),
+            list: None,
+            gossip_keys: None,
             fence_rollbacks: None,
         }
     }
@@ -69,77 +80,83 @@ impl ClusterClients {
         client
     }
 
-    /// Creates the configured membership. For static discovery, also returns the list so that a reload can update it.
-    /// Self-registering backends register `me` on the first announcement.
-    pub(super) async fn membership(
+    /// Like [`add`](Self::add), for the registry's client, which the node creates when it starts.
+    fn add_registry<T: Any + Send + Sync>(
         &mut self,
+        builder: &NodeBuilder,
+        set: fn(&T, &ClusterSection) -> Result<(), larder::Error>,
+    ) {
+        let registry = builder.registry();
+        self.clients.push(Box::new(move |cluster| match registry.get::<T>() {
+            Some(client) => set(&client, cluster),
+            // The error makes the next refresh pass the secrets on again.
+            None => Err(larder::Error::new(ErrorKind::NoAuthority, "the node is not registered")),
+        }));
+    }
+
+    /// Makes the builder calls for `[cluster]`. With gossip, the node takes `gossip_socket`.
+    pub(super) async fn configure(
+        &mut self,
+        builder: NodeBuilder,
         config: &Settings,
-        me: Member,
-        (socket, gossip_keys): (Option<UdpSocket>, &GossipKeys),
-        seed: u64,
-    ) -> Result<(Arc<dyn Membership>, Option<Static>), Failure> {
-        let to_failure = |error: larder::Error| Failure::failed(error.to_string());
-        let Settings { node, cluster, .. } = config;
-        let membership: Arc<dyn Membership> = match cluster.discovery {
-            DiscoveryKind::None => {
-                // A standalone node has no peers that need to tell its incarnations apart.
-                Arc::new(Static::new([Member { incarnation: 0, ..me }]).map_err(to_failure)?)
-            }
+        gossip_socket: Option<UdpSocket>,
+    ) -> Result<NodeBuilder, Failure> {
+        let cluster = &config.cluster;
+        let mut builder = builder
+            .cluster(cluster.name.as_str())
+            .ring(cluster.ring)
+            .min_members(cluster.min_members)
+            .gossip_timeout(cluster.gossip_timeout)
+            .failover_wait(cluster.failover_wait);
+        if let Some(service) = self.lock_service(cluster).map_err(to_failure)? {
+            builder = builder.locks(service);
+        }
+        Ok(match cluster.discovery {
+            DiscoveryKind::None => builder,
             DiscoveryKind::Static => {
                 let list = Static::new(static_members(config)).map_err(to_failure)?;
-                return Ok((Arc::new(list.clone()), Some(list)));
+                builder.membership(self.list.insert(list).clone())
             }
             DiscoveryKind::Dns => {
                 let name = cluster.dns_name.clone().ok_or_else(|| Failure::failed("cluster.dns_name is missing"))?;
                 let server = cluster.dns_server.as_ref().and_then(|server| server.parse().ok());
-                let dns = DnsConfig { name, every: cluster.dns_interval, server };
-                Arc::new(Dns::start_as(dns, &*me.name).await.map_err(to_failure)?)
+                builder.dns_with(DnsConfig { name, every: cluster.dns_interval, server })
             }
             DiscoveryKind::Gossip => {
-                let socket = socket.ok_or_else(|| Failure::failed("there is no socket for gossip"))?;
+                let socket = gossip_socket.ok_or_else(|| Failure::failed("there is no socket for gossip"))?;
                 let bound = socket.local_addr().map_err(|error| Failure::failed(format!("no address: {error}")))?;
-                let seeds = cluster.seeds.clone();
-                let advertise = resolve_advertised(&node.advertised(bound), bound).await?;
-                let gossip = GossipConfig { advertise, seeds, seed, ..GossipConfig::new(me, Arc::new(SystemClock)) };
-                let dir = config.data_dir().or_else(|| node.data_dir.clone());
-                let gossip =
-                    Gossip::start_with_keys(gossip, socket, gossip_keys.clone(), dir).await.map_err(to_failure)?;
-                gossip.set_timeout(cluster.gossip_timeout);
-                Arc::new(gossip)
+                let advertise = resolve_advertised(&config.node.advertised(bound), bound).await?;
+                let keys = GossipKeys::new(config.gossip_keys()).map_err(to_failure)?;
+                self.gossip_keys = Some(keys.clone());
+                builder.checked_gossip(socket, advertise, cluster.seeds.clone(), keys)
             }
             DiscoveryKind::Etcd => {
-                let etcd = Etcd::new(etcd_config(cluster), me, SystemClock, seed).map_err(to_failure)?;
-                self.add::<Etcd>(etcd, |it, new| it.set_credentials(etcd_config(new)))
+                self.add_registry::<Etcd>(&builder, |it, new| it.set_credentials(etcd_config(new)));
+                builder.etcd_with(etcd_config(cluster))
             }
             DiscoveryKind::Consul => {
-                let scope = consul_scope(cluster);
-                let consul = Consul::in_scope(consul_config(cluster), &scope, me, SystemClock, seed);
-                self.add::<Consul>(consul.map_err(to_failure)?, |it, new| it.set_credentials(&consul_config(new)))
+                self.add_registry::<Consul>(&builder, |it, new| it.set_credentials(&consul_config(new)));
+                builder.consul_with(consul_config(cluster), consul_scope(cluster))
             }
-        };
-        Ok((membership, None))
+        })
     }
 
     /// Starts to watch etcd's quota, if the node uses etcd.
     pub(super) fn etcd_quota(
         &mut self,
         cluster: &ClusterSection,
-        seed: u64,
     ) -> Result<Option<Arc<EtcdQuotaWatch>>, larder::Error> {
         if cluster.discovery != DiscoveryKind::Etcd && cluster.locks != LockBackendKind::Etcd {
             return Ok(None);
         }
-        let quota = EtcdQuotaWatch::start(etcd_config(cluster), seed)?;
+        let quota = EtcdQuotaWatch::start(etcd_config(cluster), self.seed)?;
         Ok(Some(self.add(quota, |it, new| it.set_credentials(etcd_config(new)))))
     }
 
     /// Creates the external lock service, or returns `None` if the cluster manages its own locks.
-    pub(super) fn lock_service(
-        &mut self,
-        cluster: &ClusterSection,
-        seed: u64,
-    ) -> Result<Option<Arc<dyn LockService>>, larder::Error> {
+    fn lock_service(&mut self, cluster: &ClusterSection) -> Result<Option<Arc<dyn LockService>>, larder::Error> {
         let clock = SystemClock;
+        let seed = self.seed;
         Ok(match cluster.locks {
             LockBackendKind::Cluster => None,
             LockBackendKind::Etcd => {
@@ -162,6 +179,11 @@ impl ClusterClients {
             }
         })
     }
+}
+
+#[expect(clippy::disallowed_methods, reason = "seeds the clients' random number generators")]
+fn random_seed() -> u64 {
+    fastrand::u64(..)
 }
 
 /// Returns the members listed in the configuration.

@@ -1,15 +1,14 @@
-//! [`GroupHost`]: opens and closes a daemon's groups, at its start and on a reload.
+//! [`DaemonGroups`]: opens and closes a daemon's groups, at its start and on a reload.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
 use larder::{
-    Error, ErrorKind,
+    Error, ErrorKind, Node,
     core::{
-        Loader, Node,
+        Loader,
         internal::{GroupSettings, OriginWrites, open_group, update_group_settings},
     },
-    internal::Snapshots,
     origin::{behind::Behind, journal::Journal},
 };
 use parking_lot::Mutex;
@@ -23,7 +22,7 @@ use super::{
 };
 use crate::{
     commands::Failure,
-    config::{DiscoveryKind, GroupSection, SecretWatch, Settings, WriteMode},
+    config::{GroupSection, SecretWatch, Settings, WriteMode},
 };
 
 /// A group's origin, and what keeps it current.
@@ -54,47 +53,34 @@ impl HostedOrigin {
 }
 
 /// The origins and background tasks of a daemon's groups.
-pub(crate) struct GroupHost {
+pub(crate) struct DaemonGroups {
     node: Node,
     journal: Option<Journal>,
-    has_fixed_members: bool,
     masks_keys: bool,
     /// The group that cluster clients use.
     routed_group: Option<String>,
     origins: Mutex<BTreeMap<String, HostedOrigin>>,
     flushing: Mutex<Flushing>,
-    pub(super) snapshots: Arc<Snapshots>,
 }
 
 #[derive(Default)]
 struct Flushing {
     /// Set once a group writes behind.
     behind: Option<Behind>,
-    /// Recovers and replicates records, if the node was started without them.
-    task: JoinSet<()>,
     /// The `write_delay` of each group that writes behind.
     delays: BTreeMap<String, Duration>,
     is_stopping: bool,
 }
 
-impl GroupHost {
-    pub(super) fn new(
-        node: Node,
-        config: &Settings,
-        journal: Option<Journal>,
-        behind: Option<Behind>,
-        snapshots: Arc<Snapshots>,
-    ) -> Self {
-        let has_fixed_members = matches!(config.cluster.discovery, DiscoveryKind::None | DiscoveryKind::Static);
+impl DaemonGroups {
+    pub(super) fn new(node: Node, config: &Settings, journal: Option<Journal>, behind: Option<Behind>) -> Self {
         Self {
             node,
             journal,
-            has_fixed_members,
             masks_keys: config.console.mask_keys,
             routed_group: config.redis.routed_group().cloned(),
             origins: Mutex::default(),
             flushing: Mutex::new(Flushing { behind, ..Flushing::default() }),
-            snapshots,
         }
     }
 
@@ -123,7 +109,8 @@ impl GroupHost {
             }
             (WriteMode::None, _) | (_, None) => OriginWrites::None,
         };
-        let group = open_group(&self.node, name, self.settings_of(name, config), loader.map(wrap_loader), writes)?;
+        let group =
+            open_group(self.node.core(), name, self.settings_of(name, config), loader.map(wrap_loader), writes)?;
         if let Some(changes) = changes {
             hosted.feed_task.spawn(async move { match group.follow_feed(changes).await {} }.boxed());
         }
@@ -134,7 +121,7 @@ impl GroupHost {
 
     /// Replaces all settings of the open group `name`.
     pub(crate) fn update(&self, name: &str, config: &GroupSection) -> Result<(), Error> {
-        update_group_settings(&self.node.group(name)?, |settings| *settings = self.settings_of(name, config))?;
+        update_group_settings(&self.node.core().group(name)?, |settings| *settings = self.settings_of(name, config))?;
         self.set_warm_restart(name, config);
         Ok(())
     }
@@ -142,9 +129,9 @@ impl GroupHost {
     fn set_warm_restart(&self, name: &str, config: &GroupSection) {
         // Nobody hears a feed's changes while the node is down.
         if config.warm_restart && !config.origin.has_change_feed() {
-            self.snapshots.keep(name, previous_release::origin_identities(config));
+            self.node.snapshots().keep(name, previous_release::origin_identities(config));
         } else {
-            self.snapshots.forget(name);
+            self.node.snapshots().forget(name);
         }
     }
 
@@ -160,8 +147,7 @@ impl GroupHost {
         }
         if let (None, Some(journal)) = (&flushing.behind, &self.journal) {
             let behind = Behind::from_journal(journal.clone());
-            self.node.set_records(Arc::new(behind.clone()), self.has_fixed_members)?;
-            flushing.task.spawn(self.node.clone().keep_records().boxed());
+            self.node.add_journal(Arc::new(behind.clone()))?;
             flushing.behind = Some(behind);
         }
         Ok(())
@@ -169,7 +155,7 @@ impl GroupHost {
 
     /// Closes all of the named groups, or none if one has unflushed writes.
     pub(crate) fn close(&self, names: &[Arc<str>]) -> Result<(), Error> {
-        self.node.close_groups(names)?;
+        self.node.core().close_groups(names)?;
         let stays = |name: &String| names.iter().all(|closed| **closed != **name);
         self.flushing.lock().delays.retain(|name, _| stays(name));
         self.origins.lock().retain(|name, _| stays(name));

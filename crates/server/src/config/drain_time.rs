@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use larder::lifecycle::COPY_OVERTIME_MAX;
+use larder::internal::COPY_OVERTIME_MAX;
 
 use super::Settings;
 

@@ -57,7 +57,7 @@ use self::{
     samples::{PortStats, Samples},
 };
 pub(crate) use self::{page::PageFile, routes::ConsoleRoute};
-use crate::{assemble::GroupHost, certificates::OtherCertificates, proxy::ProxyCounters, reload::Reload};
+use crate::{assemble::DaemonGroups, certificates::OtherCertificates, proxy::ProxyCounters, reload::Reload};
 
 /// How often an unwatched node looks for problems and a new view, and checks whether a sample is due.
 const RECORD_INTERVAL: Duration = Duration::from_secs(1);
@@ -94,7 +94,7 @@ pub(crate) struct DaemonParts {
     pub(crate) etcd_quota: Option<Arc<EtcdQuotaWatch>>,
     pub(crate) certificates: Arc<OtherCertificates>,
     pub(crate) masks_keys: bool,
-    pub(crate) groups: Weak<GroupHost>,
+    pub(crate) groups: Weak<DaemonGroups>,
     pub(crate) reload: Reload,
     pub(crate) redis: larder_redis::RedisServer,
     /// The groups that Redis clients can reach, or `None` without a Redis port.

@@ -9,7 +9,7 @@ use larder::core::group::Consistency;
 use tokio::runtime::{Builder, Handle};
 
 use crate::{
-    assemble::{ClusterClients, GroupHost, HostedOrigin},
+    assemble::{ClusterClients, DaemonGroups, HostedOrigin},
     certificates::OtherCertificates,
     commands::Failure,
     config::{DEFAULT_GROUP, GroupSection, SecretWatch, Settings, WriteMode},
@@ -21,7 +21,7 @@ use crate::{
 
 pub(crate) struct LiveParts {
     /// Weak, so that the groups' tasks end with the daemon.
-    pub(crate) groups: Weak<GroupHost>,
+    pub(crate) groups: Weak<DaemonGroups>,
     pub(crate) cluster: ClusterClients,
     pub(crate) tracing: Option<(SecretWatch, SharedOtlpClient)>,
     pub(crate) proxy: Weak<ProxyCounters>,

@@ -1,25 +1,25 @@
-//! [`Process`]: one incarnation of a node. It joins, serves and drains with the same steps as the daemon.
+//! [`Process`]: one incarnation of a node. It starts, awaits and stops the node through the builder, as the daemon does.
 
 use std::{future::pending, io, sync::Arc, time::Duration};
 
-use futures_util::{FutureExt, TryFutureExt, future};
+use futures_util::future::BoxFuture;
 use larder::{
     NodeBuilder,
-    lifecycle::{Drain, Join, announce_when_ready},
+    internal::{COPY_OVERTIME_MAX, ServerPorts, ServerSetup, SettingNames},
 };
 use larder_cluster::Static;
 use larder_core::{
-    Clock, Error, Group, GroupConfig, Member, Membership, Moment, Node,
-    behind::Records,
+    Clock, Error, ErrorKind, Group, GroupConfig, Member, Membership, Moment, Node,
     group::Consistency,
     internal::{GroupSettings, OriginWrites, open_group},
     testing::clock::TokioClock,
 };
-use larder_peer::{grpc::GrpcTransport, internal::unfinished_work, security::Security};
+use larder_peer::{grpc::PeerEndpoint, security::Security};
+use parking_lot::Mutex;
 use tokio::{
     runtime::Handle,
-    sync::Notify,
-    time::{sleep, timeout_at},
+    sync::watch,
+    time::{Instant, sleep, timeout_at},
 };
 
 use super::{Event, World, gossip::FakeGossip, journal::FakeJournal, origin::OriginClient, registry::RegistryClient};
@@ -48,36 +48,21 @@ pub(super) struct Process {
     pub(super) incarnation: u32,
     /// How often the node's address has changed.
     pub(super) moves: u32,
-    /// Starts the drain.
-    pub(super) stop: Arc<Notify>,
+    /// Becomes `true` when the node is to shut down.
+    pub(super) stop: watch::Receiver<bool>,
 }
 
 impl Process {
     pub(super) async fn run(self) -> Result<(), Error> {
-        let (world, me) = (&self.world, Member { incarnation: self.incarnation, ..self.member(self.node, self.moves) });
-        let clock = HostClock { world: world.clone(), node: self.node, boot: world.now(), uptime: TokioClock::new() };
-        let port = world.listen(me.address.clone());
-        let membership = self.membership(me.clone(), clock.clone())?;
-        let journal = world.plan.writes_behind().then(|| FakeJournal::mount(world, self.node));
-        let mut builder = larder::Node::builder()
-            .name(me.name)
-            .incarnation(me.incarnation)
-            .seed(world.rng().u64(..))
-            .clock(clock)
-            .transport(GrpcTransport::new())
-            .min_members(world.plan.min_members)
-            .membership(membership.clone());
-        if let Some(journal) = &journal {
-            builder = builder.journal(journal.clone());
-        }
-        if world.tick_start().is_zero() {
-            builder = builder.first_start();
-        }
-
-        let (address, security) = (Some(me.address.to_string()), Security::default());
-        let join = Join { builder, address, security, listener: None, leave_time_max: DRAIN_TIMEOUT };
-        let start = |builder: NodeBuilder, _| builder.start().inspect_ok(|node| self.log_consents(node.core()));
-        let Some(node) = join.run(&*membership, start, self.stop.notified()).await? else { return Ok(()) };
+        let world = &self.world;
+        let me = Member { incarnation: self.incarnation, ..self.member(self.node, self.moves) };
+        let peer_port = Mutex::new(Some(world.listen(me.address.clone())));
+        let ports = Arc::new(HostPorts { world: world.clone(), node: self.node, peer_port });
+        let node = match self.builder(me, ports.clone())?.start().await {
+            Err(error) if error.kind() == ErrorKind::Draining && *self.stop.borrow() => return Ok(()),
+            started => started?,
+        };
+        self.log_consents(node.core());
         add_editors(node.core());
         for group in &world.plan.groups {
             let opened = self.open_group(node.core(), *group)?;
@@ -85,42 +70,51 @@ impl Process {
                 tokio::spawn(opened.follow_feed(Arc::new(OriginClient { world: world.clone(), group: group.name })));
             }
         }
-        let endpoint = node.peer_service();
-        port.send_replace(Some(endpoint.clone()));
-        world.open_nodes.lock()[self.node] = Some((node.core().clone(), Handle::current()));
+        ports.open(&node);
+        let serve = async {
+            node.ready().await?;
+            pending().await
+        };
+        let mut stop = self.stop.clone();
         tokio::select! {
-            () = announce_when_ready(node.core(), &*membership).then(|()| pending()) => {}
-            () = self.stop.notified() => {}
+            biased;
+            failed = serve => return failed,
+            // This cannot fail, because the scheduler drops the sender with the process.
+            _ = stop.wait_for(|is_stopping| *is_stopping) => {}
         }
-
-        let drain = Drain {
-            node: node.core(),
-            membership: &*membership,
-            records: journal.as_ref().map(|journal| journal as &dyn Records),
-            timeout: DRAIN_TIMEOUT,
-            copy_overtime: larder::lifecycle::COPY_OVERTIME_MAX,
-            may_keep_slots: false,
-            keeps_groups_usable: false,
-            closes_journal: false,
-        };
-        if !membership.is_fixed() {
-            unfinished_work(&endpoint).stay_member_meanwhile();
-        }
-        let close_ports = |until| async move {
-            world.note_reported_losses(self.node);
-            world.open_nodes.lock()[self.node] = None;
-            let unfinished = unfinished_work(&endpoint).hold();
-            drop(port);
-            endpoint.close();
-            let clients = async {
-                let _idle = world.requests_in_flight[self.node].write().await;
-                drop(unfinished);
-            };
-            let idle = future::join(endpoint.wait_until_idle(), clients);
-            let _in_time = timeout_at(until, idle).await;
-        };
-        drain.run(close_ports, || ()).await;
+        node.shutdown().await;
         Ok(())
+    }
+
+    fn builder(&self, me: Member, ports: Arc<HostPorts>) -> Result<NodeBuilder, Error> {
+        let world = &self.world;
+        let clock = HostClock { world: world.clone(), node: self.node, boot: world.now(), uptime: TokioClock::new() };
+        let setup = ServerSetup {
+            address: me.address.to_string(),
+            weight: me.weight,
+            security: Security::default(),
+            copy_overtime: COPY_OVERTIME_MAX,
+            setting_names: SettingNames::default(),
+            is_cancelled: self.stop.clone(),
+            ports,
+        };
+        let mut builder = larder::Node::builder()
+            .name(me.name.clone())
+            .incarnation(me.incarnation)
+            .membership(self.membership(me, clock.clone())?)
+            .seed(world.rng().u64(..))
+            .clock(clock)
+            .min_members(world.plan.min_members)
+            .join_timeout(Duration::MAX)
+            .drain_timeout(DRAIN_TIMEOUT)
+            .server(setup);
+        if world.plan.writes_behind() {
+            builder = builder.journal(FakeJournal::mount(world, self.node));
+        }
+        if world.tick_start().is_zero() {
+            builder = builder.first_start();
+        }
+        Ok(builder)
     }
 
     fn log_consents(&self, node: &Node) {
@@ -181,7 +175,10 @@ impl Process {
                 open_group(node, group.name, settings, None, OriginWrites::None)
             }
             Backing::None => node.open_group(group.name, config, None),
-            Backing::Through => node.open_group_through(group.name, config, origin.clone(), origin),
+            Backing::Through => {
+                let settings = GroupSettings { config, ..GroupSettings::default() };
+                open_group(node, group.name, settings, Some(origin.clone()), OriginWrites::Through(origin))
+            }
             Backing::Behind => node.open_group_behind(group.name, config, origin.clone(), origin, WRITE_DELAY),
         }
     }
@@ -190,6 +187,39 @@ impl Process {
         let member = Member::new(format!("n{node}"), format!("n{node}-{moves}.invalid:1"));
         let plan = &self.world.plan;
         if plan.zones > 1 { Member { zone: ["a", "b", "c"][plan.zone_of(node)].into(), ..member } } else { member }
+    }
+}
+
+/// The ports at which a process answers its peers and its clients.
+struct HostPorts {
+    world: Arc<World>,
+    node: usize,
+    /// `None` once it is closed.
+    peer_port: Mutex<Option<watch::Sender<Option<PeerEndpoint>>>>,
+}
+
+impl HostPorts {
+    fn open(&self, node: &larder::Node) {
+        if let Some(port) = &*self.peer_port.lock() {
+            port.send_replace(Some(node.peer_service()));
+        }
+        self.world.open_nodes.lock()[self.node] = Some((node.core().clone(), Handle::current()));
+    }
+}
+
+impl ServerPorts for HostPorts {
+    fn close(&self, _until: Instant) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            self.world.note_reported_losses(self.node);
+            self.world.open_nodes.lock()[self.node] = None;
+            *self.peer_port.lock() = None;
+        })
+    }
+
+    fn wait_until_idle(&self, until: Instant) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let _in_time = timeout_at(until, self.world.requests_in_flight[self.node].write()).await;
+        })
     }
 }
 

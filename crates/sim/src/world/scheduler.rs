@@ -9,7 +9,7 @@ use std::{
 use larder_core::{Member, placement::Slot};
 use tokio::{
     runtime::{Builder, Runtime},
-    sync::Notify,
+    sync::watch,
     task::{JoinHandle, LocalSet},
     time::{advance, sleep},
 };
@@ -38,7 +38,7 @@ struct Host {
 struct RunningProcess {
     runtime: Runtime,
     main: JoinHandle<()>,
-    stop: Arc<Notify>,
+    stop: watch::Sender<bool>,
     paused_for: Duration,
     recorded_view: Option<u64>,
 }
@@ -83,7 +83,9 @@ impl Scheduler {
             Fault::Join { node } => self.hosts[node].should_run = true,
             Fault::Drain { node, .. } => {
                 self.hosts[node].should_run = false;
-                self.hosts[node].running.iter().for_each(|process| process.stop.notify_one());
+                if let Some(process) = &self.hosts[node].running {
+                    process.stop.send_replace(true);
+                }
             }
             Fault::Crash { node, keeps_disk, moves } => {
                 self.hosts[node].should_run = false;
@@ -142,9 +144,10 @@ impl Scheduler {
     fn start(&mut self, node: usize) -> io::Result<()> {
         self.starts += 1;
         self.world.record(Event::Started { node });
-        let (runtime, stop) = (paused_runtime()?, Arc::new(Notify::new()));
+        let runtime = paused_runtime()?;
+        let stop = watch::Sender::new(false);
         let (world, incarnation, moves) = (self.world(), self.starts, self.hosts[node].moves);
-        let process = Process { world, node, incarnation, moves, stop: stop.clone() };
+        let process = Process { world, node, incarnation, moves, stop: stop.subscribe() };
         let main = runtime.spawn(async move {
             if let Err(error) = Box::pin(process.run()).await {
                 panic!("n{node} failed to start: {error}");

@@ -10,6 +10,7 @@ use std::{
 
 use larder_core::{
     Group, GroupConfig, Locks, Node, NodeConfig,
+    stats::Protocol,
     testing::{
         clock::TokioClock,
         fake_locks::FakeLocks,
@@ -19,8 +20,8 @@ use larder_core::{
     },
 };
 use larder_peer::grpc::{
+    PeerEndpoint,
     api::{DeleteRequest, GetManyRequest, GetRequest, PutRequest, cache_client::CacheClient},
-    serve_node,
     status::ERROR,
 };
 use larder_testkit::{http::channel::Channel, loopback::own_address};
@@ -73,10 +74,15 @@ impl TestServer {
         let ready = Arc::new(AtomicBool::new(true));
         let is_ready = ready.clone();
         let (stop, stopped) = oneshot::channel::<()>();
-        let (served_node, lock_service) = (node.clone(), Locks::new(locks.clone(), clock));
+        let endpoint = PeerEndpoint::new(node.service(Protocol::Grpc), node.identity().clone());
+        let is_ready = move || is_ready.load(Ordering::Relaxed);
+        endpoint.serve_clients(node.clone(), Locks::new(locks.clone(), clock), is_ready);
         let listener = tokio::spawn(async move {
-            let is_ready = move || is_ready.load(Ordering::Relaxed);
-            serve_node(listener, served_node, lock_service, is_ready, async { drop(stopped.await) }).await;
+            let close = async {
+                drop(stopped.await);
+                endpoint.close();
+            };
+            tokio::join!(endpoint.serve(listener), close);
         });
         Self { address, node, origin, network, locks, ready, stop: Some(stop), listener }
     }

@@ -1,6 +1,6 @@
 //! Fuzzes the gRPC API for clients: each call's message, its length prefix and its deadline.
 
-use std::{future::pending, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{HeaderValue, Request};
@@ -9,6 +9,7 @@ use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use larder_core::{
     GroupConfig, Locks, Node, NodeConfig,
+    stats::Protocol,
     testing::{
         clock::TokioClock,
         fake_locks::FakeLocks,
@@ -17,7 +18,7 @@ use larder_core::{
         node::{members, node_config},
     },
 };
-use larder_peer::grpc::{api, serve_node};
+use larder_peer::grpc::{PeerEndpoint, api};
 use prost::Message;
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -64,7 +65,9 @@ async fn fuzz_calls() {
     node.open_group("g", GroupConfig::default(), None).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    tokio::spawn(serve_node(listener, node, Locks::new(FakeLocks::new(clock), clock), || true, pending()));
+    let endpoint = PeerEndpoint::new(node.service(Protocol::Grpc), node.identity().clone());
+    endpoint.serve_clients(node, Locks::new(FakeLocks::new(clock), clock), || true);
+    tokio::spawn(endpoint.serve(listener));
 
     let calls = calls();
     let corpus = calls.each_ref().map(|(_, message)| {

@@ -7,6 +7,7 @@ mod log_failures;
 mod memory;
 mod probes;
 mod quorum;
+mod reachability;
 pub(super) mod reload;
 pub(super) mod secrets;
 mod stored_files;

@@ -1,21 +1,15 @@
 //! Brings a node into its cluster, or takes it out again if its start fails.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
-use larder_core::{
-    Error, ErrorKind, MemberState, Members, Membership, Node, internal::is_awaiting_marks, roll_call::RollCall,
-};
-use larder_peer::{
-    grpc::{GrpcTransport, MemberRefusal},
-    security::Security,
-};
+use larder_core::{Error, ErrorKind, MemberState, Membership};
+use larder_peer::grpc::{GrpcTransport, MemberRefusal};
 use tokio::{
     net::TcpListener,
     time::{Instant, sleep},
 };
 
-use super::leave;
-use crate::NodeBuilder;
+use super::{NodeBuilder, shutdown::leave_without_drain};
 
 /// How often a starting node asks again a member that does not know its host. A DNS answer or an operator's new list
 /// takes seconds to arrive.
@@ -29,67 +23,45 @@ const DISAGREEMENT_TIME_MAX: Duration = Duration::from_secs(25);
 /// How often a node repeats why it has not started.
 const WAITING_WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
-/// How often a failed announcement is repeated. Each failure is logged, so this is far longer than a round trip.
-const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
-
-/// How long a node delays its announcement for the invalidation marks. Even a busy node fetches them sooner, and the
-/// default join timeout is longer.
-const MARKS_WAIT_MAX: Duration = Duration::from_secs(20);
-
-/// The same limit for a node that DNS lists, and that already serves in its own view. Its peers' tag invalidations wait
-/// for it, and after three seconds it would report that it is ready without its slots.
-const LISTED_MARKS_WAIT_MAX: Duration = Duration::from_secs(2);
-
-/// How often a node looks whether it has the marks. A few of them take one round trip.
-const MARKS_POLL_INTERVAL: Duration = Duration::from_millis(5);
-
 /// A node that is about to start.
-pub struct Join {
-    /// The node's settings, which must include its incarnation.
-    pub builder: NodeBuilder,
+pub(super) struct Join {
+    /// The node's settings, which must include its name and incarnation.
+    pub(super) builder: NodeBuilder,
     /// Where peers reach the node, unless the member list has another address. `None` if it will never have peers.
-    pub address: Option<String>,
-    /// The certificates that the members have to accept.
-    pub security: Security,
+    pub(super) address: Option<String>,
     /// The gRPC port, which answers the handshakes of other starting nodes.
-    pub listener: Option<TcpListener>,
-    /// How long leaving may take after a failed start.
-    pub leave_time_max: Duration,
+    pub(super) listener: Option<TcpListener>,
 }
 
 impl Join {
     /// Announces that the node is joining, waits until the members accept it, and calls `start`.
     ///
-    /// On failure, or if `stop` completes first, the node leaves. Otherwise peers would wait until its lease expired or
-    /// they detected its failure.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the announcement or `start` fails, or if the members will not accept the node's certificate.
-    pub async fn run<T, F: Future<Output = Result<T, Error>>>(
+    /// On failure, or if `given_up` completes first, the node leaves. Otherwise peers would wait until its lease expired
+    /// or they detected its failure.
+    pub(super) async fn run<T, F: Future<Output = Result<T, Error>>>(
         self,
         membership: &dyn Membership,
         start: impl FnOnce(NodeBuilder, Option<TcpListener>) -> F,
-        stop: impl Future<Output = ()>,
-    ) -> Result<Option<T>, Error> {
-        let leave_time_max = self.leave_time_max;
+        given_up: impl Future<Output = Error>,
+    ) -> Result<T, Error> {
+        let drain_timeout = self.builder.settings.drain_timeout;
         let joined = async move {
             membership.announce(MemberState::Joining).await?;
             membership.look().await;
-            let transport = GrpcTransport::with_security(self.security.clone());
+            let transport = self.builder.grpc_transport();
             tokio::select! {
                 biased;
                 accepted = self.wait_until_accepted(membership, &transport) => accepted?,
                 never = transport.answer_while_waiting(self.listener.as_ref()) => match never {},
             }
-            start(self.builder, self.listener).await.map(Some)
+            start(self.builder, self.listener).await
         };
         let joined = tokio::select! {
             joined = Box::pin(joined) => joined,
-            () = stop => Ok(None),
+            error = given_up => Err(error),
         };
-        if !matches!(joined, Ok(Some(_))) {
-            leave(membership, Instant::now() + leave_time_max).await;
+        if joined.is_err() {
+            leave_without_drain(membership, drain_timeout).await;
         }
         joined
     }
@@ -101,7 +73,7 @@ impl Join {
         let (identity, lists) = (self.builder.identity(), membership.members());
         let members = lists.borrow().clone();
         let address = members.position(identity.name()).map_or(address, |me| &members[me].address);
-        self.security.check_own_certificate(address)?;
+        self.builder.security.check_own_certificate(address)?;
         // The HTTP transport has no claims, so there is nothing to wait for.
         if !self.builder.uses_grpc() {
             return Ok(());
@@ -130,47 +102,6 @@ impl Join {
     }
 }
 
-/// Lets the nodes that `dns` lists announce themselves over the link.
-pub fn announced_over_link(dns: Arc<dyn Membership>, node: &NodeBuilder, security: &Security) -> Arc<dyn Membership> {
-    // A node's certificate must be accepted before it can announce itself.
-    security.follow(&dns);
-    Arc::new(RollCall::new(dns, node.identity(), GrpcTransport::with_security(security.clone())))
-}
-
-/// Announces that a running node takes keys, once its open groups have the invalidation marks.
-pub async fn announce_when_ready(node: &Node, membership: &dyn Membership) {
-    wait_for_marks(node).await;
-    announce_serving(membership).await;
-}
-
-/// Announces that a running node takes keys. Waits for as long as the registry is unreachable.
-pub async fn announce_serving(membership: &dyn Membership) {
-    while let Err(error) = membership.announce(MemberState::Serving).await {
-        tracing::error!(%error, "failed to announce this node as serving");
-        // Another node has the name, and will keep it.
-        if error.is_invalid() {
-            return;
-        }
-        sleep(ANNOUNCE_INTERVAL).await;
-    }
-    // Tell the peers now instead of in the next round of gossip.
-    membership.look().await;
-}
-
-/// A node claims no slot without the marks (T2). If peers sent it their gets meanwhile, it would load the values that the
-/// previous owners still have (W4). Without a serving peer, waiting would leave the keys without any owner.
-async fn wait_for_marks(node: &Node) {
-    let wait_max = if node.view().is_serving() { LISTED_MARKS_WAIT_MAX } else { MARKS_WAIT_MAX };
-    let deadline = Instant::now() + wait_max;
-    while is_awaiting_marks(node) && has_serving_peer(node.view().members(), node.name()) && Instant::now() < deadline {
-        sleep(MARKS_POLL_INTERVAL).await;
-    }
-}
-
-pub(crate) fn has_serving_peer(members: &Members, name: &str) -> bool {
-    members.iter().any(|member| member.takes_keys() && *member.name != *name)
-}
-
 #[cfg(test)]
 mod tests {
     use std::{
@@ -178,7 +109,8 @@ mod tests {
         sync::Mutex,
     };
 
-    use futures_util::future::BoxFuture;
+    use futures_util::{FutureExt, future::BoxFuture};
+    use larder_core::Members;
     use tokio::sync::watch;
 
     use super::*;
@@ -209,24 +141,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn node_leaves_if_startup_fails_or_is_cancelled() {
         let second = Duration::from_secs(1);
-        let join = || Join {
-            builder: NodeBuilder::default(),
-            address: None,
-            security: Security::default(),
-            listener: None,
-            leave_time_max: second,
-        };
+        let join = || Join { builder: NodeBuilder::default().drain_timeout(second), address: None, listener: None };
         let registry = FakeMembership::default();
         let failed = async { Err::<(), _>(Error::new(ErrorKind::Invalid, "no such thing")) };
         assert!(join().run(&registry, |_, _| failed, pending()).await.is_err());
         assert_eq!(registry.events.lock().unwrap().split_off(0), ["joins", "leaves"]);
-        assert_eq!(join().run(&registry, |_, _| async { Ok(()) }, pending()).await.unwrap(), Some(()));
+        join().run(&registry, |_, _| async { Ok(()) }, pending()).await.unwrap();
         assert_eq!(registry.events.lock().unwrap().split_off(0), ["joins"]);
 
         let registry = FakeMembership { is_unreachable: true, ..FakeMembership::default() };
-        let stop = tokio::time::sleep(second);
-        let started = tokio::time::Instant::now();
-        assert_eq!(join().run(&registry, |_, _| async { Ok(()) }, stop).await.unwrap(), None);
+        let stop = sleep(second).map(|()| Error::new(ErrorKind::Draining, "stopped"));
+        let started = Instant::now();
+        let error = join().run(&registry, |_, _| async { Ok(()) }, stop).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Draining);
         assert_eq!(registry.events.lock().unwrap().split_off(0), ["joins", "leaves"]);
         assert_eq!(started.elapsed(), 2 * second, "leaving should time out when the registry is unreachable");
     }

@@ -1,5 +1,10 @@
 //! Takes a node out of its cluster within the drain timeout, without losing what it holds (H3).
 
+mod overtime;
+mod quorum_guard;
+#[cfg(test)]
+mod tests;
+
 use std::{future::pending, sync::Arc, time::Duration};
 
 use futures_util::{
@@ -17,15 +22,16 @@ use tokio::{
     time::{Instant, sleep_until, timeout_at},
 };
 
-use super::{
-    leave,
+pub use self::overtime::COPY_OVERTIME_MAX;
+use self::{
     overtime::{stay_for_copies, warn_of_missing_copies},
     quorum_guard::{ClusterOutlook, QuorumGuard},
 };
+use super::shutdown::leave;
 
 /// The minimum time allowed for leaving the cluster and for closing the journal, even if the drain timeout has passed.
 /// Both normally take milliseconds, while skipping them costs peers seconds.
-const LAST_STEP_TIME_MIN: Duration = Duration::from_millis(100);
+pub(super) const LAST_STEP_TIME_MIN: Duration = Duration::from_millis(100);
 
 /// How long a node stays that is stopped while it joins. Peers may yet see it as serving, and then have to claim their
 /// slots back from it. Peers that never list it would wait for it with their invalidations (T2). Announcements normally
@@ -37,23 +43,23 @@ const JOINER_STAY: Duration = Duration::from_millis(500);
 const INVALIDATIONS_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// A node that is about to leave.
-pub struct Drain<'a> {
+pub(super) struct Drain<'a> {
     /// The node, whose tasks and ports must run during the drain.
-    pub node: &'a Node,
+    pub(super) node: &'a Node,
     /// The membership that the node has joined.
-    pub membership: &'a dyn Membership,
+    pub(super) membership: &'a dyn Membership,
     /// The node's write-behind records, if it keeps any.
-    pub records: Option<&'a dyn Records>,
+    pub(super) records: Option<&'a dyn Records>,
     /// The time for all steps together.
-    pub timeout: Duration,
+    pub(super) timeout: Duration,
     /// How much longer the node may stay while peers copy its values. Zero if the user has set the timeout.
-    pub copy_overtime: Duration,
+    pub(super) copy_overtime: Duration,
     /// Whether the membership may ignore that the node drains. No peer then claims its slots.
-    pub may_keep_slots: bool,
+    pub(super) may_keep_slots: bool,
     /// Whether the program may go on using the groups, because the node is private to it.
-    pub keeps_groups_usable: bool,
+    pub(super) keeps_groups_usable: bool,
     /// Whether the caller has to close the journal within the timeout. If not, flushing may use all the time left.
-    pub closes_journal: bool,
+    pub(super) closes_journal: bool,
 }
 
 impl Drain<'_> {
@@ -62,7 +68,7 @@ impl Drain<'_> {
     ///
     /// `close_ports` stops accepting requests, and answers the pending ones until the deadline that it is given.
     /// `on_left` runs before the last flush, which may be cancelled.
-    pub async fn run<F: Future<Output = ()>>(
+    pub(super) async fn run<F: Future<Output = ()>>(
         self,
         close_ports: impl FnOnce(Instant) -> F,
         on_left: impl FnOnce(),
@@ -390,17 +396,6 @@ impl DrainBudget {
     #[must_use]
     pub fn last_step_until(self, reserved: Duration) -> Instant {
         (self.end - reserved).max(Instant::now() + LAST_STEP_TIME_MIN)
-    }
-}
-
-/// Logs that a stopping node has this many dead letters, unless there are none.
-pub fn warn_of_dead_letters(count: u64) {
-    if count > 0 {
-        tracing::error!(
-            count,
-            "this node stops with dead letters, which no other node has: keep its data directory, start it again, and \
-             retry or drop them"
-        );
     }
 }
 
