@@ -9,9 +9,15 @@ use larder_testkit::{
     http::client::{HttpResponse, get_key, request, send_request},
 };
 use tempfile::TempDir;
-use tokio::net::TcpListener;
+use tokio::{
+    net::{TcpListener, UdpSocket},
+    time::timeout,
+};
 
-use crate::support::sink::{Sink, SinkMode};
+use crate::{
+    gossip::CONVERGENCE_TIMEOUT,
+    support::sink::{Sink, SinkMode},
+};
 
 /// Returns a directory that has a fixture's files in `data`.
 fn copy_of(fixture: &str) -> TempDir {
@@ -117,4 +123,36 @@ async fn pages_that_record_their_rule_for_cookies_are_served() {
         assert_served_in_both_encodings(&daemon, path, &cookie).await;
     }
     assert_eq!(get_page(&daemon, "/max-age", &cookie).await.text(), "new");
+}
+
+/// The node of 0.1.1 was killed while it held a lock with a ttl of 30 s. The older file has only a time, as that
+/// release wrote it. The test moves that time into the past and into the future.
+#[tokio::test]
+async fn lock_expiry_file_of_either_form_delays_locks_only_until_its_time() {
+    let acquire_after_start = async |release: &str, until_ms: &str| {
+        let dir = copy_of(&format!("{release}-locks"));
+        let path = dir.path().join("data/locks-a");
+        let mut text = fs::read_to_string(&path).unwrap();
+        text.replace_range(..until_ms.len(), until_ms);
+        fs::write(path, text).unwrap();
+        let daemon = Daemon::start(&config_with_data(dir.path(), "")).await;
+        daemon.send(request(http::Method::POST, "/v1/locks/job", &[], r#"{"ttl_ms":1000,"wait_ms":0}"#)).await
+    };
+    for (release, delay_seconds) in [("0.1.1", 1..=31), ("7f0db8ae", 32..=60)] {
+        let granted = acquire_after_start(release, "1000000000000").await;
+        assert!(granted.text().contains("fence"), "{release}: {granted:?}");
+        let refused = acquire_after_start(release, "9000000000000").await;
+        assert_eq!(refused.status, 503, "{release}: {refused:?}");
+        assert!(delay_seconds.contains(&refused.header("retry-after").parse().unwrap()), "{release}: {refused:?}");
+    }
+}
+
+/// The node had one peer. The file fixes its address, which is on an IP address that no other test uses.
+#[tokio::test]
+async fn node_without_seeds_contacts_the_gossip_peers_that_an_earlier_release_has_saved() {
+    let peer = UdpSocket::bind("127.77.1.2:47275").await.unwrap();
+    let dir = copy_of("0.1.1-gossip");
+    let cluster = "[cluster]\ndiscovery = 'gossip'\ngossip = '127.0.0.1:0'";
+    let _daemon = Daemon::start_without_waiting(&config_with_data(dir.path(), cluster));
+    timeout(CONVERGENCE_TIMEOUT, peer.recv(&mut [0; 1_500])).await.unwrap().unwrap();
 }
