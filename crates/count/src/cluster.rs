@@ -2,12 +2,7 @@
 
 use std::{future::pending, sync::Arc, time::Duration};
 
-use larder_core::{
-    Group, GroupConfig, Member, Members, Node, NodeConfig, Ring,
-    internal::{GroupSettings, OriginWrites, copy_stats, open_group},
-    stats::Protocol,
-    trace::TraceConfig,
-};
+use larder_core::{Group, GroupConfig, Member, Members, Node, NodeConfig, Ring, stats::Protocol, trace::TraceConfig};
 use larder_peer::grpc::{GrpcTransport, serve};
 use tokio::{
     net::TcpListener,
@@ -73,11 +68,11 @@ fn open(node: &Node, deployment: Deployment, count: usize) -> Group {
     // A new node's writes would first wait for the leases of an earlier run.
     let config = GroupConfig { hot_lease: Duration::ZERO, ..config_for(count) };
     let keeps_copies = deployment == Deployment::WithCopies;
-    let settings = GroupSettings { config, keeps_copies, ..GroupSettings::default() };
-    open_group(node, "default", settings, None, OriginWrites::None).expect("the settings are valid")
+    let settings = GroupConfig { keeps_copies, ..config };
+    node.open_group("default", settings, None).expect("the settings are valid")
 }
 
 fn is_at_rest(group: &Group) -> bool {
-    let has_copies = copy_stats(group).is_none_or(|stats| stats.slots_without_copy == 0);
+    let has_copies = group.copy_stats().is_none_or(|stats| stats.slots_without_copy == 0);
     group.node().is_settled() && group.node().has_no_moving_slots() && has_copies
 }

@@ -18,18 +18,19 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use larder::{
-    Change, Group, GroupConfig, Key, Store, SystemClock, Update, UpdateError, Value, Version,
+    UpdateError,
     core::{
         behind::{Record, RecordKey},
         version::HybridTime,
     },
-    loader_fn,
     origin::{
         PostgresConfig, PostgresOrigin, SqliteConfig, SqliteOrigin,
         behind::Behind,
         journal::{Journal, JournalConfig, JournalStats, path_in},
         storage::DiskStorage,
     },
+    setup::{GroupConfig, SystemClock},
+    untyped::{Change, Group, Key, Store, Update, Value, Version, loader_fn},
 };
 use larder_bench::Scaled;
 use larder_testkit::{needs::is_available, servers::postgres::PostgresServer};

@@ -13,12 +13,13 @@ use std::{
 use http::{HeaderMap, HeaderValue, header};
 use http_body_util::BodyExt;
 use larder::{
-    Key, Member, Node,
+    Node,
     cluster::Static,
     core::stats::{GetOutcome, Histogram},
     http_api::{NodeApi, route::MonitoringRoute},
-    loader_fn,
     peer::security::RemoteEnd,
+    setup::Member,
+    untyped::{Key, loader_fn},
 };
 use larder_bench::Scaled;
 use tokio::net::TcpSocket;

@@ -6,7 +6,7 @@ use bytesize::ByteSize;
 use larder_core::{
     Answer, Error, ErrorKind, GroupConfig, Key, LoadError, Loader, Store, Value,
     group::{GroupEvents, LoadLock},
-    internal::{GroupSettings, OriginWrites, open_prepared_group},
+    internal::OriginWrites,
     peer::Condition,
     store::Policy,
 };
@@ -203,7 +203,7 @@ impl fmt::Debug for Group {
 pub struct GroupBuilder<'a> {
     node: &'a larder_core::Node,
     name: String,
-    settings: GroupSettings,
+    config: GroupConfig,
     loader: Option<Arc<dyn Loader>>,
     writes: OriginWrites,
     snapshots: &'a Snapshots,
@@ -221,7 +221,7 @@ impl<'a> GroupBuilder<'a> {
         Self {
             node,
             name,
-            settings: GroupSettings::default(),
+            config: GroupConfig::default(),
             loader,
             writes: OriginWrites::None,
             snapshots,
@@ -237,13 +237,13 @@ impl<'a> GroupBuilder<'a> {
 
     /// Sets the memory budget for keys, values and bookkeeping.
     pub fn capacity(mut self, capacity: ByteSize) -> Self {
-        self.settings.config.capacity_bytes = capacity.as_u64();
+        self.config.capacity_bytes = capacity.as_u64();
         self
     }
 
     /// Sets the eviction policy.
     pub fn policy(mut self, policy: Policy) -> Self {
-        self.settings.config.policy = policy;
+        self.config.policy = policy;
         self
     }
 
@@ -253,41 +253,41 @@ impl<'a> GroupBuilder<'a> {
     /// Each value's ttl is shortened at random by up to 10%, so that values loaded together do not expire together. For
     /// exact ttls, [configure](Self::configure) a [`ttl_jitter`](GroupConfig::ttl_jitter) of 0.
     pub fn ttl(mut self, ttl: Duration) -> Self {
-        self.settings.config.ttl = Some(ttl);
+        self.config.ttl = Some(ttl);
         self
     }
 
     /// Keeps loaded and filled values until they are evicted or invalidated, in the place of a [`ttl`](Self::ttl). A
     /// missed invalidation is then never repaired, so this suits values that don't change.
     pub fn never_expire(mut self) -> Self {
-        self.settings.config.ttl = None;
-        self.settings.config.never_expires = true;
+        self.config.ttl = None;
+        self.config.never_expires = true;
         self
     }
 
     /// Sets how long a "not found" result is cached. Zero disables negative caching. This also limits the lifetime
     /// that an HTTP origin gives a missing key.
     pub fn negative_ttl(mut self, ttl: Duration) -> Self {
-        self.settings.config.negative_ttl = ttl;
-        self.settings.is_negative_ttl_set = true;
+        self.config.negative_ttl = ttl;
+        self.config.is_negative_ttl_set = true;
         self
     }
 
     /// Sets how long an expired value may be served while it is reloaded in the background (RFC 5861).
     pub fn stale_while_revalidate(mut self, window: Duration) -> Self {
-        self.settings.config.stale_while_revalidate = window;
+        self.config.stale_while_revalidate = window;
         self
     }
 
     /// Sets how long an expired value may be served if reloading it fails (RFC 5861).
     pub fn stale_if_error(mut self, window: Duration) -> Self {
-        self.settings.config.stale_if_error = window;
+        self.config.stale_if_error = window;
         self
     }
 
     /// Sets the time limit for one load. Above the default of 10 s, requests wait that much longer too, up to 60 s.
     pub fn hard_timeout(mut self, timeout: Duration) -> Self {
-        self.settings.config.hard_timeout = timeout;
+        self.config.hard_timeout = timeout;
         self
     }
 
@@ -316,7 +316,7 @@ impl<'a> GroupBuilder<'a> {
     /// The group must have no loader. It keeps the values that it takes over from other nodes even beyond its
     /// [capacity](Self::capacity), up to twice that.
     pub fn reject_when_full(mut self) -> Self {
-        self.settings.rejects_when_full = true;
+        self.config.rejects_when_full = true;
         self
     }
 
@@ -325,7 +325,7 @@ impl<'a> GroupBuilder<'a> {
     ///
     /// The group must have no loader. It refuses all requests while the nodes disagree about this setting.
     pub fn sharded(mut self, is_sharded: bool) -> Self {
-        self.settings.is_unsharded = !is_sharded;
+        self.config.is_unsharded = !is_sharded;
         self
     }
 
@@ -337,7 +337,7 @@ impl<'a> GroupBuilder<'a> {
     }
 
     /// Writes each put and delete to `store` before acknowledging it. The key's owner applies changes to that key one
-    /// at a time. Use [`store_fn`](crate::store_fn) to create a store from a closure.
+    /// at a time. Use [`store_fn`](crate::untyped::store_fn) to create a store from a closure.
     ///
     /// ```
     /// use std::{collections::HashMap, sync::{Arc, Mutex}};
@@ -384,13 +384,13 @@ impl<'a> GroupBuilder<'a> {
     /// Sets whether loads acquire a cluster-wide lock, which prevents duplicate loads even while nodes disagree about a
     /// key's owner.
     pub fn load_lock(mut self, load_lock: LoadLock) -> Self {
-        self.settings.config.load_lock = load_lock;
+        self.config.load_lock = load_lock;
         self
     }
 
     /// Sets the maximum number of concurrent loads on this node.
     pub fn origin_concurrency(mut self, loads: usize) -> Self {
-        self.settings.config.origin_concurrency = loads;
+        self.config.origin_concurrency = loads;
         self
     }
 
@@ -420,15 +420,16 @@ impl<'a> GroupBuilder<'a> {
     }
 
     /// Replaces the whole configuration.
+    #[expect(clippy::needless_pass_by_value, reason = "programs pass a value")]
     pub fn config(mut self, config: GroupConfig) -> Self {
-        self.settings.config = config;
-        self.settings.is_negative_ttl_set = false;
+        self.config.replace_shown(&config);
+        self.config.is_negative_ttl_set = false;
         self
     }
 
     /// Changes settings that have no method of their own, and keeps the others.
     pub fn configure(mut self, change: impl FnOnce(&mut GroupConfig)) -> Self {
-        change(&mut self.settings.config);
+        change(&mut self.config);
         self
     }
 
@@ -446,7 +447,7 @@ impl<'a> GroupBuilder<'a> {
         if !(1..=2).contains(&self.copies) {
             return Err(Error::new(ErrorKind::Invalid, format!("copies must be 1 or 2, not {}", self.copies)));
         }
-        self.settings.keeps_copies = self.copies == 2;
+        self.config.keeps_copies = self.copies == 2;
         let Self { node, name, snapshots, restarts_warm, .. } = self;
         if restarts_warm && snapshots.lacks_dir() {
             let message = format!("group {name:?} has .warm_restart(true): give the node's builder .data_dir(...) too");
@@ -455,7 +456,7 @@ impl<'a> GroupBuilder<'a> {
         let previous_origins = Vec::from_iter(self.loader.as_deref().map(previous_release::origin_identity));
         let restore: &dyn Fn(&larder_core::Group) = &|group| snapshots.restore(group, &previous_origins);
         let restore = (restarts_warm && snapshots.has_saved(&name)).then_some(restore);
-        let group = open_prepared_group(node, &name, self.settings, self.loader, self.writes, restore)?;
+        let group = node.open_group_with(&name, self.config, self.loader, self.writes, restore)?;
         if restarts_warm {
             snapshots.keep(&name, previous_origins);
         } else {

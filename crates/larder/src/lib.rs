@@ -151,7 +151,7 @@ mod typed;
 #[doc(hidden)]
 pub mod internal {
     #[cfg(feature = "http-api")]
-    pub use crate::http_api::api::{UNKNOWN_HOST_HEADER, set_certificate_source, set_host_check, set_proxy_source};
+    pub use crate::http_api::api::UNKNOWN_HOST_HEADER;
     #[cfg(feature = "tower")]
     pub use crate::layer::proxy::*;
     pub use crate::{
@@ -210,32 +210,3 @@ pub use layer::CacheLayer;
 pub use node::TestCluster;
 pub use node::{Node, NodeBuilder};
 pub use typed::{GroupOf, GroupOfBuilder};
-
-// These names stay at the root for the programs that use them. Rustdoc would show them if a glob exported them.
-#[doc(hidden)]
-pub use larder_core::{
-    Answer, Change, Clock, GroupConfig, Key, LoadRequest, Loaded, Loader, LockService, Locks, Member, Members,
-    Membership, Outcome, Ring, Store, Transport, Update, Value, Version,
-    group::Event,
-    store::{Policy, Tag, TagList, Tags},
-    trace,
-};
-#[doc(hidden)]
-pub use larder_peer::grpc::PeerEndpoint;
-#[cfg(feature = "tls")]
-#[doc(hidden)]
-pub use larder_peer::security::{Permission, Token};
-
-#[cfg(feature = "postcard")]
-#[doc(hidden)]
-pub use self::encoding::Postcard;
-#[cfg(feature = "tower")]
-#[doc(hidden)]
-pub use self::serving::{CacheBody, CacheService};
-#[doc(hidden)]
-pub use self::{
-    encoding::{AsKey, Encoding, GroupKey, Json, KeyBuffer, Parts},
-    events::Events,
-    setup::SystemClock,
-    untyped::{Group, GroupBuilder, LoaderFn, StoreFn, loader_fn, store_fn},
-};

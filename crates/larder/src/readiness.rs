@@ -1,6 +1,6 @@
 //! Decides whether a node is ready, for `/readyz`, gRPC's health service and the metric `larder_ready`.
 
-use larder_core::{Error, ErrorKind, Node, internal::is_receiving_first_entries};
+use larder_core::{Error, ErrorKind, Node};
 
 /// Checks that the node can serve requests, and returns the reason if it cannot.
 pub(crate) fn check(node: &Node, is_draining: bool) -> Result<(), Error> {
@@ -19,7 +19,7 @@ pub(crate) fn check(node: &Node, is_draining: bool) -> Result<(), Error> {
         let detail = "The node is claiming slots from their previous owners: this takes milliseconds if they respond.";
         return Err(Error::new(ErrorKind::NoAuthority, detail));
     }
-    if is_receiving_first_entries(node) {
+    if node.is_receiving_first_entries() {
         let detail =
             "The node has started and is receiving its entries from its peers: wait before you stop another node.";
         return Err(Error::new(ErrorKind::NoAuthority, detail));

@@ -83,10 +83,6 @@ pub use sqlite::{SqliteConfig, SqliteOrigin};
 /// Items that only Larder's own crates need. They are not offered to users, and may change in any release.
 #[doc(hidden)]
 pub mod internal {
-    #[cfg(feature = "postgres")]
-    pub use crate::postgres::changes::postgres_feed_source;
-    #[cfg(feature = "redis")]
-    pub use crate::redis::changes::redis_feed_source;
     #[cfg(any(feature = "postgres", feature = "redis"))]
     pub use crate::renewal::feed::{FeedSource, FeedSubscription, RenewedFeed};
 }

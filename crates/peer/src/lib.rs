@@ -20,7 +20,7 @@ pub use redis_stats::{RedisStats, SlowCommand};
 /// Items that only Larder's own crates need. They are not offered to users, and may change in any release.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::grpc::{endpoint::unfinished_work, link::exchange::UnfinishedWork};
+    pub use crate::grpc::link::exchange::UnfinishedWork;
     #[cfg(feature = "tls")]
     pub use crate::security::guard::expiry::{CertificateLifetime, ExpiryWarnings};
 }

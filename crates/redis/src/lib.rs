@@ -44,8 +44,5 @@ pub use server::{RedisConfig, RedisServer};
 /// Items that only Larder's own crates need. They are not offered to users, and may change in any release.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::{
-        cluster::{AnnouncedAddress, redirect_last_clients},
-        server::{serve_cluster_clients, serve_stream},
-    };
+    pub use crate::cluster::{AnnouncedAddress, redirect_last_clients};
 }

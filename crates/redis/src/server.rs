@@ -291,26 +291,29 @@ impl<A: Accept> Accept for KeptOpen<'_, A> {
     }
 }
 
-/// Like [`RedisServer::serve`], but speaks Redis Cluster's protocol for database 0, whose group must have Redis's slots.
-/// All nodes tell their clients to reach this one at `address`.
-pub async fn serve_cluster_clients(
-    server: &RedisServer,
-    listener: impl Accept<Io = TcpStream>,
-    address: AnnouncedAddress,
-    security: Security,
-    shutdown: impl Future<Output = Instant>,
-) -> usize {
-    RouteFinder::announce(&server.0, address);
-    server.serve_port(PortMode::Cluster, listener, security, shutdown).await
-}
+#[doc(hidden)]
+impl RedisServer {
+    /// Like [`RedisServer::serve`], but speaks Redis Cluster's protocol for database 0, whose group must have Redis's slots.
+    /// All nodes tell their clients to reach this one at `address`.
+    pub async fn serve_cluster_clients(
+        &self,
+        listener: impl Accept<Io = TcpStream>,
+        address: AnnouncedAddress,
+        security: Security,
+        shutdown: impl Future<Output = Instant>,
+    ) -> usize {
+        RouteFinder::announce(&self.0, address);
+        self.serve_port(PortMode::Cluster, listener, security, shutdown).await
+    }
 
-/// Serves one connection that is no socket, without authentication.
-pub fn serve_stream(
-    server: &RedisServer,
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-) -> BoxFuture<'static, io::Result<()>> {
-    let (server, login) = (server.clone(), Login::new(Security::default(), RemoteEnd::default()));
-    Box::pin(async move { Connection::new(&server.0, PortMode::Standalone, stream, login).serve(pending()).await })
+    /// Serves one connection that is no socket, without authentication.
+    pub fn serve_stream(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    ) -> BoxFuture<'static, io::Result<()>> {
+        let (server, login) = (self.clone(), Login::new(Security::default(), RemoteEnd::default()));
+        Box::pin(async move { Connection::new(&server.0, PortMode::Standalone, stream, login).serve(pending()).await })
+    }
 }
 
 impl fmt::Debug for RedisServer {

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use larder_core::{Group, internal::is_forwarded};
+use larder_core::Group;
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
     time::timeout,
@@ -48,7 +48,7 @@ pub(crate) async fn wait_for_room<'a>(
     (group, key): (&Group, &[u8]),
     request_len: usize,
 ) -> Result<Option<TransitRoom<'a>>> {
-    if request_len <= FREE_LEN_MAX || !is_forwarded(group, key) {
+    if request_len <= FREE_LEN_MAX || !group.is_forwarded(key) {
         return Ok(None);
     }
     let Transit { units, units_max } = &server.transit;

@@ -19,8 +19,7 @@ use std::{
 
 use fastrand::Rng;
 use larder_core::{
-    Clock, Moment, Node, NodeConfig,
-    internal::{GroupSettings, OriginWrites, open_group},
+    Clock, GroupConfig, Moment, Node, NodeConfig,
     stats::Protocol,
     testing::{
         clock::TokioClock,
@@ -276,8 +275,8 @@ async fn start_nodes(now_s: u64, layout: Layout) -> Vec<SocketAddr> {
         let node =
             Node::new(NodeConfig { clock, ..node_config(name, network.for_new_node()) }, members(names)).unwrap();
         for group in &config.groups {
-            let settings = GroupSettings { is_unsharded: layout == Layout::Unsharded, ..GroupSettings::default() };
-            open_group(&node, group, settings, None, OriginWrites::None).unwrap();
+            let settings = GroupConfig { is_unsharded: layout == Layout::Unsharded, ..GroupConfig::default() };
+            node.open_group(group, settings, None).unwrap();
         }
         network.add(name, node.service(Protocol::Grpc));
         tokio::spawn(node.clone().claim_slots());

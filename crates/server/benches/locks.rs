@@ -15,12 +15,12 @@ use std::{
 };
 
 use larder::{
-    SystemClock,
     cluster::{
         ConsulConfig, EtcdConfig,
         locks::{CONSUL_SESSION_TTL_MIN, ConsulLocks, EtcdLocks, RedisConfig, RedisLocks},
     },
     core::Locks,
+    setup::SystemClock,
 };
 use larder_bench::Scaled;
 use larder_testkit::{

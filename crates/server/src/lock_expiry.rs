@@ -19,7 +19,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use larder::SystemClock;
+use larder::setup::SystemClock;
 use larder_core::{
     Clock, Error, ErrorKind, LockService, Moment,
     lock::{Acquired, Hold, LOCK_TTL_MAX, LOCK_WAIT_MAX, LockName, LockRequest, LockToken},

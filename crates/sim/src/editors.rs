@@ -7,7 +7,7 @@ use std::{iter, sync::Arc};
 use bytes::{Buf, Bytes};
 use larder_core::{
     Error, Key, Node, Value,
-    internal::{Draft, EditScope, Editor, ItemTree, KeyScope, tree_like, tree_of},
+    internal::{Draft, EditScope, Editor, ItemTree, KeyScope},
 };
 
 use crate::{
@@ -90,13 +90,13 @@ impl Editor for Collection {
             items.set(&name, Some(&item(old[0] + 1)));
         }
         let sum = sum_of(&items);
-        draft.update(tree_like(&Value::from(""), items));
+        draft.update(Value::from("").with_tree(items));
         Ok(sum.to_be_bytes().to_vec().into())
     }
 }
 
 fn items_of(value: &Value) -> ItemTree {
-    tree_of(value).cloned().or_else(|| ItemTree::parse(value)).unwrap_or_default()
+    value.tree().cloned().or_else(|| ItemTree::parse(value)).unwrap_or_default()
 }
 
 fn sum_of(items: &ItemTree) -> u64 {

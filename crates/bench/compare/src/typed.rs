@@ -6,7 +6,10 @@
 use std::{hint::black_box, sync::Arc};
 
 use foldhash::fast::RandomState;
-use larder::{Encoding, GroupOf, Json, Node, Postcard};
+use larder::{
+    GroupOf, Node,
+    encoding::{Encoding, Json, Postcard},
+};
 use larder_bench::Scaled;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Runtime;

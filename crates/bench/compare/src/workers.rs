@@ -11,7 +11,7 @@ use std::{
 
 use larder::Node;
 use larder_bench::Scaled;
-use larder_redis::{RedisConfig, RedisServer, internal::serve_stream};
+use larder_redis::{RedisConfig, RedisServer};
 use serde::Serialize;
 use tokio::{
     io::{AsyncRead, ReadBuf, join, sink},
@@ -89,7 +89,7 @@ fn rate_of(ports: &[&Port], command: &[&str], seed: usize) -> BenchResult<f64> {
     let clients: Vec<_> = clients.map(|port| (port, ReplayedClient::new(command, &mut random))).collect();
     let count = (clients.len() * PIPELINES_PER_CONNECTION.get() * PIPELINE_LEN) as u64;
     let (before, watch) = (ports.iter().map(|port| port.commands_run()).sum::<u64>(), Stopwatch::start());
-    let serve = |(port, replay): (&&Port, _)| port.runtime.spawn(serve_stream(&port.server, join(replay, sink())));
+    let serve = |(port, replay): (&&Port, _)| port.runtime.spawn(port.server.serve_stream(join(replay, sink())));
     for connection in Vec::from_iter(clients.into_iter().map(serve)) {
         ports[0].runtime.block_on(connection)??;
     }

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::departures::is_orderly;
-use crate::{Excerpt, Member, MemberState, Members, View, types::has_successor};
+use crate::{Excerpt, Member, MemberState, Members, View};
 
 /// A difference between two member lists. Its text completes a sentence that begins with the member's name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -47,7 +47,7 @@ impl MemberEvent {
         }
         let is_this_node = *member.name == *own_name;
         let is_leaving = view.me().is_none_or(|me| me.state == MemberState::Draining);
-        let is_cluster_stopping = is_leaving && !has_successor(view.members(), own_name);
+        let is_cluster_stopping = is_leaving && !view.members().has_successor(own_name);
         let was_stopping = old.peer(&member.name).is_some_and(|peer| peer.is_stopping());
         let address = Excerpt(&member.address);
         let member = Excerpt(&member.name);

@@ -60,6 +60,8 @@ pub struct Answer {
     pub ttl_left: Option<Duration>,
     /// Whether the get was a hit, a stale hit or a miss.
     pub outcome: Outcome,
+    /// Whether this node missed, and the key's owner had the value cached.
+    pub is_owner_hit: bool,
 }
 
 impl Answer {
@@ -73,24 +75,31 @@ impl Answer {
             Outcome::Stale { by: now.since(meta.fresh_until) }
         };
         let ttl_left = (meta.fresh_until != Moment::NEVER).then(|| meta.fresh_until.since(now));
-        Self { version: Some(meta.version), load_start: meta.load_start, ttl_left, outcome, value: hit.into_value() }
+        Self {
+            version: Some(meta.version),
+            load_start: meta.load_start,
+            ttl_left,
+            outcome,
+            is_owner_hit: false,
+            value: hit.into_value(),
+        }
     }
 
     #[inline]
     pub(super) fn from_flight(fetched: FetchedValue, collapsed: bool, now: impl FnOnce() -> Moment) -> Self {
-        let FetchedValue { value, version, load_start, fresh_until, source, stored, .. } = fetched;
+        let FetchedValue { value, version, load_start, fresh_until, source, stored, is_owner_hit, .. } = fetched;
         let outcome = if fresh_until == FetchedValue::STALE {
             Outcome::Stale { by: Duration::ZERO }
         } else {
             Outcome::Miss { source, collapsed, stored }
         };
         let ttl_left = (fresh_until != Moment::NEVER).then(|| fresh_until.since(now()));
-        Self { value, version, load_start, ttl_left, outcome }
+        Self { value, version, load_start, ttl_left, outcome, is_owner_hit }
     }
 
     pub(super) fn not_found(load_start: HybridTime) -> Self {
         let outcome = Outcome::Miss { source: Source::Origin, collapsed: false, stored: false };
-        Self { value: None, version: None, load_start, ttl_left: None, outcome }
+        Self { value: None, version: None, load_start, ttl_left: None, outcome, is_owner_hit: false }
     }
 
     /// Returns the time since the value's load started. Pass the node's
@@ -109,12 +118,7 @@ impl Answer {
     #[inline]
     #[must_use]
     pub fn is_cluster_hit(&self) -> bool {
-        match self.outcome {
-            Outcome::Hit(_) | Outcome::Stale { .. } => true,
-            Outcome::Miss { source, .. } => {
-                source == Source::Peer && self.load_start == mark_owner_hit(self.load_start)
-            }
-        }
+        self.is_owner_hit || !matches!(self.outcome, Outcome::Miss { .. })
     }
 
     /// Formats the outcome as an HTTP `Cache-Status` header value (RFC 9211). A hit at the owner is listed first, as
@@ -162,15 +166,6 @@ impl Answer {
     }
 }
 
-/// Notes in the load start of a peer's value that the peer had it cached.
-///
-/// Programs construct [`Answer`] and [`Outcome`], so neither can gain a field. That load start is an estimate in whole
-/// milliseconds, which leaves the timestamp's counter unused.
-#[inline]
-pub(super) const fn mark_owner_hit(load_start: HybridTime) -> HybridTime {
-    HybridTime::from_bits(load_start.to_bits() | u16::MAX as u64)
-}
-
 /// The smallest remaining ttl reported to a peer for a fresh value.
 const TTL_LEFT_MIN: Duration = Duration::from_nanos(1);
 
@@ -181,10 +176,13 @@ pub(super) fn looks_private(value: Option<&Value>, ttl_left: Option<Duration>) -
     ttl_left.is_some_and(|left| left <= Duration::from_millis(1)) && value.is_some_and(|value| value.reuse().no_store)
 }
 
-/// Returns whether `answer` must not serve any other request than the one that got it.
-#[must_use]
-pub fn is_private(answer: &Answer) -> bool {
-    matches!(answer.outcome, Outcome::Miss { .. }) && looks_private(answer.value.as_ref(), answer.ttl_left)
+#[doc(hidden)]
+impl Answer {
+    /// Returns whether this answer must not serve any other request than the one that got it.
+    #[must_use]
+    pub fn is_private(&self) -> bool {
+        matches!(self.outcome, Outcome::Miss { .. }) && looks_private(self.value.as_ref(), self.ttl_left)
+    }
 }
 
 /// The value and metadata that a successful flight delivers to its waiters.
@@ -196,6 +194,7 @@ pub(super) struct FetchedValue {
     pub(super) fresh_until: Moment,
     pub(super) source: Source,
     pub(super) stored: bool,
+    pub(super) is_owner_hit: bool,
     /// Whether only the caller that started the flight may have the value (G8).
     pub(super) is_private: bool,
 }
@@ -203,24 +202,17 @@ pub(super) struct FetchedValue {
 impl FetchedValue {
     /// Turns the answer for one key into the result of another key's flight, which caches nothing.
     pub(super) fn from_answer(answer: Answer, now: Moment) -> Self {
-        let (source, load_start) = match answer.outcome {
-            Outcome::Miss { source, .. } => (source, answer.load_start),
-            Outcome::Hit(_) | Outcome::Stale { .. } => (Source::Peer, mark_owner_hit(answer.load_start)),
+        let source = match answer.outcome {
+            Outcome::Miss { source, .. } => source,
+            Outcome::Hit(_) | Outcome::Stale { .. } => Source::Peer,
         };
         let fresh_until = match answer.outcome {
             Outcome::Stale { .. } => Self::STALE,
             Outcome::Hit(_) | Outcome::Miss { .. } => answer.ttl_left.map_or(Moment::NEVER, |left| now + left),
         };
-        let is_private = is_private(&answer);
-        Self {
-            value: answer.value,
-            version: answer.version,
-            load_start,
-            fresh_until,
-            source,
-            stored: false,
-            is_private,
-        }
+        let (is_private, is_owner_hit) = (answer.is_private(), answer.is_cluster_hit());
+        let Answer { value, version, load_start, .. } = answer;
+        Self { value, version, load_start, fresh_until, source, stored: false, is_owner_hit, is_private }
     }
 
     /// The `fresh_until` of a value that a peer served stale. Only that peer knows the real expiry.

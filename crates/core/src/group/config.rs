@@ -1,6 +1,6 @@
-//! [`GroupSettings`]: how a group caches and loads its values. [`GroupConfig`] is their public part.
+//! [`GroupConfig`]: how a group caches and loads its values.
 
-use std::{ops::Deref, time::Duration};
+use std::time::Duration;
 
 use crate::{Error, ErrorKind, origin::OriginLimits, store::Policy};
 
@@ -98,6 +98,25 @@ pub struct GroupConfig {
     pub origin_budget: usize,
     /// Whether each load takes a cluster-wide lock on its key. Such loads are not batched.
     pub load_lock: LoadLock,
+    /// Whether the user has set `negative_ttl`. If so, it limits an origin's lifetime for "not found" even when it
+    /// equals the default.
+    #[doc(hidden)]
+    pub is_negative_ttl_set: bool,
+    /// Whether the log and the list of failures name the key of a failed load. Keys may be secret.
+    #[doc(hidden)]
+    pub names_failed_keys: bool,
+    /// Whether a second node keeps a copy of each value. Only for eventual groups without an origin.
+    #[doc(hidden)]
+    pub keeps_copies: bool,
+    /// Whether all keys have one owner, so that an edit can cover any of them. Only for groups without an origin.
+    #[doc(hidden)]
+    pub is_unsharded: bool,
+    /// Whether each key has the slot that Redis Cluster gives it. Only for sharded groups without an origin.
+    #[doc(hidden)]
+    pub has_redis_slots: bool,
+    /// Whether a write that needs room fails, instead of evicting other values. Only for groups without an origin.
+    #[doc(hidden)]
+    pub rejects_when_full: bool,
 }
 
 impl Default for GroupConfig {
@@ -120,6 +139,12 @@ impl Default for GroupConfig {
             origin_concurrency: 64,
             origin_budget: 0,
             load_lock: LoadLock::Off,
+            is_negative_ttl_set: false,
+            names_failed_keys: false,
+            keeps_copies: false,
+            is_unsharded: false,
+            has_redis_slots: false,
+            rejects_when_full: false,
         }
     }
 }
@@ -166,40 +191,21 @@ impl GroupConfig {
         let Self { hard_timeout, value_len_max, origin_concurrency, origin_budget, .. } = *self;
         OriginLimits { hard_timeout, value_len_max, concurrency: origin_concurrency, budget: origin_budget }
     }
-}
 
-/// All settings of a group. A new setting is a field here, because programs construct a [`GroupConfig`] and a new field
-/// would break them.
-#[derive(Clone, PartialEq, Debug, Default)]
-pub struct GroupSettings {
-    /// The settings that programs can read and replace. `Deref` reaches them too.
-    pub config: GroupConfig,
-    /// Whether the user has set `negative_ttl`. If so, it limits an origin's lifetime for "not found" even when it
-    /// equals the default.
-    pub is_negative_ttl_set: bool,
-    /// Whether the log and the list of failures name the key of a failed load. Keys may be secret.
-    pub names_failed_keys: bool,
-    /// Whether a second node keeps a copy of each value. Only for eventual groups without an origin.
-    pub keeps_copies: bool,
-    /// Whether all keys have one owner, so that an edit can cover any of them. Only for groups without an origin.
-    pub is_unsharded: bool,
-    /// Whether each key has the slot that Redis Cluster gives it. Only for sharded groups without an origin.
-    pub has_redis_slots: bool,
-    /// Whether a write that needs room fails, instead of evicting other values. Only for groups without an origin.
-    pub rejects_when_full: bool,
-}
-
-impl Deref for GroupSettings {
-    type Target = GroupConfig;
-
-    fn deref(&self) -> &GroupConfig {
-        &self.config
-    }
-}
-
-impl GroupSettings {
-    pub(crate) fn of(config: GroupConfig) -> Self {
-        Self { config, ..Self::default() }
+    /// Takes over the fields of `new` that rustdoc shows. Programs don't know the others, so those must stay.
+    #[doc(hidden)]
+    pub fn replace_shown(&mut self, new: &Self) {
+        let Self { is_negative_ttl_set, names_failed_keys, keeps_copies, .. } = *self;
+        let Self { is_unsharded, has_redis_slots, rejects_when_full, .. } = *self;
+        *self = Self {
+            is_negative_ttl_set,
+            names_failed_keys,
+            keeps_copies,
+            is_unsharded,
+            has_redis_slots,
+            rejects_when_full,
+            ..*new
+        };
     }
 
     /// Returns the size at which the store evicts. A group that rejects writes gets there only if it has to take over the

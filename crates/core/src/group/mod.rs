@@ -141,7 +141,7 @@ pub use self::{
 pub(crate) use self::{
     editor::Editors,
     errors::unknown_group_error,
-    handle::{extras, gather, largest, snapshot, sweep, unreadable_values},
+    handle::{gather, largest, snapshot, spans, sweep},
     host::GroupHost,
     journal::{CoverageLease, RecordDurability, RecordStats, Replicas, unconfirmed_replica_error},
     parts::GroupWriteMode,

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use super::{
     admission::{GroupAdmission, LoadCompleter},
     cache::LocalCache,
-    config::GroupSettings,
+    config::GroupConfig,
     copies::GroupCopies,
     host::{GroupHost, NodeHandle},
     hot::HotCopies,
@@ -68,7 +68,7 @@ impl GroupParts {
     pub(super) fn new(
         host: &GroupHost,
         name: Arc<str>,
-        config: GroupSettings,
+        config: GroupConfig,
         loader: Option<Arc<dyn Loader>>,
         writes: GroupWriteMode,
     ) -> Self {

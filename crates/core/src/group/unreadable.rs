@@ -163,6 +163,7 @@ impl Substitutes {
                 source: Source::StandIn,
                 stored,
                 is_private: false,
+                is_owner_hit: false,
             })
         };
         let fetched =

@@ -15,36 +15,39 @@ const REFUSAL_NOTICE_TIME: Duration = Duration::from_secs(15);
 /// How long a clock that was set back counts as a problem. Catching up takes much longer, but needs no operator.
 const LEAD_NOTICE_TIME: Duration = Duration::from_secs(600);
 
-/// Judges a peer by the wall clock in its handshake, and then follows its timestamp even if that is far ahead (V2).
-///
-/// # Errors
-///
-/// [`ErrorKind::Invalid`], with the cause and the cure, if the handshake must be refused.
-pub fn check_peer_clock(identity: &NodeIdentity, peer: &str, wall_ms: u64, timestamp: HybridTime) -> Result<(), Error> {
-    let Some(reason) = reason_to_refuse(identity, &format!("{peer:.256}"), wall_ms, timestamp) else {
-        identity.clock.trust_wall();
-        identity.clock.jump_to(timestamp);
-        return Ok(());
-    };
-    if recent_refusal(identity).is_none() {
-        tracing::warn!("refusing a peer: {reason}");
+#[doc(hidden)]
+impl NodeIdentity {
+    /// Judges a peer by the wall clock in its handshake, and then follows its timestamp even if that is far ahead (V2).
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`], with the cause and the cure, if the handshake must be refused.
+    pub fn check_peer_clock(&self, peer: &str, wall_ms: u64, timestamp: HybridTime) -> Result<(), Error> {
+        let Some(reason) = reason_to_refuse(self, &format!("{peer:.256}"), wall_ms, timestamp) else {
+            self.clock.trust_wall();
+            self.clock.jump_to(timestamp);
+            return Ok(());
+        };
+        if recent_refusal(self).is_none() {
+            tracing::warn!("refusing a peer: {reason}");
+        }
+        let error = Error::new(ErrorKind::Invalid, reason);
+        *self.clock_refusal.lock() = Some((self.moment(), error.clone()));
+        Err(error)
     }
-    let error = Error::new(ErrorKind::Invalid, reason);
-    *identity.clock_refusal.lock() = Some((identity.moment(), error.clone()));
-    Err(error)
-}
 
-/// Describes a clock that is wrong or was lately set back, for the list of problems.
-#[must_use]
-pub fn clock_problem(identity: &NodeIdentity) -> Option<String> {
-    if let Some(error) = recent_refusal(identity) {
-        return Some(error.message().to_owned());
+    /// Describes a clock that is wrong or was lately set back, for the list of problems.
+    #[must_use]
+    pub fn clock_problem(&self) -> Option<String> {
+        if let Some(error) = recent_refusal(self) {
+            return Some(error.message().to_owned());
+        }
+        let (ahead, began_at) = self.clock.lead()?;
+        (self.moment().since(began_at) < LEAD_NOTICE_TIME).then(|| {
+            let seconds = ahead.as_secs();
+            format!("a clock was set back, so versions are {seconds} s ahead of the wall clock of {:?}", self.name)
+        })
     }
-    let (ahead, began_at) = identity.clock.lead()?;
-    (identity.moment().since(began_at) < LEAD_NOTICE_TIME).then(|| {
-        let seconds = ahead.as_secs();
-        format!("a clock was set back, so versions are {seconds} s ahead of the wall clock of {:?}", identity.name)
-    })
 }
 
 fn reason_to_refuse(identity: &NodeIdentity, peer: &str, wall_ms: u64, timestamp: HybridTime) -> Option<String> {

@@ -25,13 +25,10 @@ use crate::{
     group::{
         Consistency, Group, GroupConfig, GroupHost, GroupWriteMode,
         cache::{plain_name_of, sharding::ENCLOSED_NAME_LEN_MAX},
-        config::GroupSettings,
-        copies::{CopySlots, CopyStats, GroupCopies},
         editor::Editor,
         sweep::sweep_groups,
         unknown_group_error,
     },
-    placement::SlotSet,
 };
 
 /// The groups and lock service that a node's handles keep alive.
@@ -60,77 +57,12 @@ pub enum OriginWrites {
     Behind(Arc<dyn Store>, Duration),
 }
 
-/// Opens a group with all of its settings. It fails as the `open_group*` methods of [`Node`] do.
-pub fn open_group(
-    node: &Node,
-    name: &str,
-    settings: GroupSettings,
-    loader: Option<Arc<dyn Loader>>,
-    writes: OriginWrites,
-) -> Result<Group, Error> {
-    open_prepared_group(node, name, settings, loader, writes, None)
-}
-
 /// Fills a new group before any request can reach it.
 pub(super) type PrepareGroup<'a> = Option<&'a dyn Fn(&Group)>;
-
-/// Like [`open_group`], and first passes the new group to `prepare`. The group misses changes of the view meanwhile,
-/// so only a single node may give one.
-pub fn open_prepared_group(
-    node: &Node,
-    name: &str,
-    settings: GroupSettings,
-    loader: Option<Arc<dyn Loader>>,
-    writes: OriginWrites,
-    prepare: PrepareGroup<'_>,
-) -> Result<Group, Error> {
-    let mode = match (&loader, writes) {
-        (_, OriginWrites::None) | (None, OriginWrites::Aside) => GroupWriteMode::None,
-        (Some(_), OriginWrites::Aside) => GroupWriteMode::Aside,
-        (Some(_), OriginWrites::Through(store)) => GroupWriteMode::Through(store),
-        (Some(loader), OriginWrites::Behind(store, delay)) => {
-            return node.open_behind_with(name, settings, loader.clone(), store, delay, prepare);
-        }
-        (None, OriginWrites::Through(_) | OriginWrites::Behind(..)) => {
-            let message = "a group that writes to an origin has to load from it, too: open it with a loader";
-            return Err(Error::new(ErrorKind::Invalid, message));
-        }
-    };
-    node.open_group_with(name, settings, loader, mode, prepare)
-}
-
-/// Returns the state of a group's second copies, if it keeps any.
-#[must_use]
-pub fn copy_stats(group: &Group) -> Option<CopyStats> {
-    group.copies().map(GroupCopies::stats)
-}
-
-/// Returns whether a group has `copies = 2`.
-#[must_use]
-pub fn keeps_copies(group: &Group) -> bool {
-    group.copies().is_some()
-}
-
-/// Like [`copy_stats`], but names the slots.
-#[must_use]
-pub fn copy_slots(group: &Group) -> Option<CopySlots> {
-    group.copies().map(GroupCopies::slots)
-}
 
 /// Keeps freeing the expired entries of the node's groups.
 pub async fn sweep_expired(node: Node) -> Infallible {
     sweep_groups(|| node.groups()).await
-}
-
-/// Returns the slots that a group has reported as lost since the last call.
-#[must_use]
-pub fn take_lost_slots(group: &Group) -> Option<SlotSet> {
-    group.copies().map(GroupCopies::take_lost_slots)
-}
-
-/// Like [`Group::set_config`], for all of a group's settings.
-pub fn update_group_settings(group: &Group, change: impl FnOnce(&mut GroupSettings)) -> Result<(), Error> {
-    group.update_settings(change)
 }
 
 /// A clone keeps the groups open, even if the original handle does not.
@@ -175,28 +107,38 @@ impl Node {
     /// [`ErrorKind::Invalid`] if the name is in use or does not match
     /// `[a-z0-9][a-z0-9_-]{0,63}`, a setting is invalid, or [`GROUPS_MAX`](crate::GROUPS_MAX) groups are already open.
     pub fn open_group(&self, name: &str, config: GroupConfig, loader: Option<Arc<dyn Loader>>) -> Result<Group, Error> {
-        self.open_group_with(name, GroupSettings::of(config), loader, GroupWriteMode::None, None)
+        self.open_group_with(name, config, loader, OriginWrites::None, None)
     }
 
-    /// Opens a group whose puts and deletes are written to `store` before they are acknowledged.
-    ///
-    /// # Errors
-    ///
-    /// As for [`open_group`](Self::open_group).
-    pub fn open_group_through(
+    /// Like [`open_group`](Self::open_group), for a group that may write to its origin. `prepare` gets the new group
+    /// before any request does. The group misses changes of the view meanwhile, so only a single node may give one.
+    pub fn open_group_with(
         &self,
         name: &str,
         config: GroupConfig,
-        loader: Arc<dyn Loader>,
-        store: Arc<dyn Store>,
+        loader: Option<Arc<dyn Loader>>,
+        writes: OriginWrites,
+        prepare: PrepareGroup<'_>,
     ) -> Result<Group, Error> {
-        self.open_group_with(name, GroupSettings::of(config), Some(loader), GroupWriteMode::Through(store), None)
+        let mode = match (&loader, writes) {
+            (_, OriginWrites::None) | (None, OriginWrites::Aside) => GroupWriteMode::None,
+            (Some(_), OriginWrites::Aside) => GroupWriteMode::Aside,
+            (Some(_), OriginWrites::Through(store)) => GroupWriteMode::Through(store),
+            (Some(loader), OriginWrites::Behind(store, delay)) => {
+                return self.register_behind(name, config, loader.clone(), store, delay, prepare);
+            }
+            (None, OriginWrites::Through(_) | OriginWrites::Behind(..)) => {
+                let message = "a group that writes to an origin has to load from it, too: open it with a loader";
+                return Err(Error::new(ErrorKind::Invalid, message));
+            }
+        };
+        self.register_group(name, config, loader, mode, prepare)
     }
 
-    pub(super) fn open_group_with(
+    pub(super) fn register_group(
         &self,
         name: &str,
-        config: GroupSettings,
+        config: GroupConfig,
         loader: Option<Arc<dyn Loader>>,
         writes: GroupWriteMode,
         prepare: PrepareGroup<'_>,
@@ -286,7 +228,7 @@ impl Node {
 impl Group {
     /// Returns the node that hosts this group. A clone of the node keeps all its groups open.
     #[must_use]
-    #[expect(clippy::expect_used, reason = "only `open_group_with` creates groups")]
+    #[expect(clippy::expect_used, reason = "only `register_group` creates groups")]
     pub fn node(&self) -> &Node {
         self.host().downcast_ref().expect("a group's host is a node")
     }

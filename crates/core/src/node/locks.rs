@@ -58,10 +58,10 @@ impl Node {
     pub fn limit_earlier_locks(&self, remaining: Duration) {
         self.0.locks.limit_earlier_locks(remaining);
     }
-}
 
-/// Returns in how many slots `node` refuses locks because earlier ones may still be held, and for how much longer.
-#[must_use]
-pub fn refused_locks(node: &Node) -> Option<(usize, Duration)> {
-    node.0.locks.refused_locks()
+    /// Returns in how many slots this node refuses locks because earlier ones may still be held, and for how much longer.
+    #[must_use]
+    pub fn refused_locks(&self) -> Option<(usize, Duration)> {
+        self.0.locks.refused_locks()
+    }
 }

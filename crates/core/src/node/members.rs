@@ -20,32 +20,32 @@ use crate::{
 /// The minimum interval between membership refreshes, because peers could report thousands of unknown views.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
-/// Returns why the process `member`, as an earlier view listed it, has left the view of `node` or was replaced in it.
-/// Unlike a comparison of two views, this misses no drain in between.
-#[must_use]
-pub fn departure_cause(node: &Node, member: &Member) -> Option<DepartureCause> {
-    node.0.cluster.runs().reported_cause(member)
-}
-
-/// Returns the listed members that `node` leaves out of its view, each with the reason (Q4).
-#[must_use]
-pub fn excluded_members(node: &Node) -> Vec<(Arc<str>, String)> {
-    node.0.exclusions.reasons()
-}
-
-/// Describes a wrong clock that keeps a peer out of the member list of `node`, so that no handshake reveals it.
-#[must_use]
-pub fn membership_clock_problem(node: &Node) -> Option<String> {
-    node.0.membership.get()?.upgrade()?.clock_problem()
-}
-
-/// Sets how long after an owner's failure its requests wait for a successor (W8). A new node lets none wait.
-pub fn set_failover_wait(node: &Node, wait: Duration) {
-    node.0.cluster.failover.set_wait(wait);
-}
-
 #[doc(hidden)]
 impl Node {
+    /// Returns why the process `member`, as an earlier view listed it, has left the view of this node or was replaced in it.
+    /// Unlike a comparison of two views, this misses no drain in between.
+    #[must_use]
+    pub fn departure_cause(&self, member: &Member) -> Option<DepartureCause> {
+        self.0.cluster.runs().reported_cause(member)
+    }
+
+    /// Returns the listed members that this node leaves out of its view, each with the reason (Q4).
+    #[must_use]
+    pub fn excluded_members(&self) -> Vec<(Arc<str>, String)> {
+        self.0.exclusions.reasons()
+    }
+
+    /// Describes a wrong clock that keeps a peer out of the member list of this node, so that no handshake reveals it.
+    #[must_use]
+    pub fn membership_clock_problem(&self) -> Option<String> {
+        self.0.membership.get()?.upgrade()?.clock_problem()
+    }
+
+    /// Sets how long after an owner's failure its requests wait for a successor (W8). A new node lets none wait.
+    pub fn set_failover_wait(&self, wait: Duration) {
+        self.0.cluster.failover.set_wait(wait);
+    }
+
     /// Applies each member list from `membership` until it closes. Invalid lists are logged and skipped.
     ///
     /// Also refreshes the membership whenever a peer reports a view that this node does not know (W1), and tells

@@ -20,7 +20,6 @@ use parking_lot::Mutex;
 
 pub use self::{
     cluster_locks::ClusterLocks,
-    consents::{consent_log_failure, log_consents},
     reports::{QUESTION_LEN_MAX, REPORT_LEN_MAX, Reporter},
 };
 use self::{groups::NodeResources, peer_service::NodePeerService};
@@ -200,10 +199,10 @@ impl Node {
     pub fn clock(&self) -> &dyn Clock {
         &**self.0.cluster.clock()
     }
-}
 
-/// Returns the runtime on which `node` runs the tasks and timers of requests.
-#[must_use]
-pub fn runtime_of(node: &Node) -> &NodeRuntime {
-    node.0.cluster.runtime()
+    /// Returns the runtime on which this node runs the tasks and timers of requests.
+    #[must_use]
+    pub fn runtime(&self) -> &NodeRuntime {
+        self.0.cluster.runtime()
+    }
 }

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use super::{Node, NodeInner, groups::PrepareGroup};
 use crate::{
     Error, ErrorKind, Loader, Ring, Store,
-    group::{Consistency, Group, GroupConfig, GroupWriteMode, config::GroupSettings},
+    group::{Consistency, Group, GroupConfig, GroupWriteMode},
     replication::{Records, Replication, Takeover},
     types::Refusal,
 };
@@ -53,26 +53,10 @@ impl Node {
 
     /// Opens a write-behind group. Puts and deletes are acknowledged once they are in the [journal](Self::set_records).
     /// Changes to a key are coalesced for `write_delay`, and then the newest is written to `store`.
-    ///
-    /// # Errors
-    ///
-    /// As for [`open_group`](Self::open_group). Also [`ErrorKind::Invalid`] if the node has no journal, consistency is
-    /// strong, the ring has no slots, or the transport does not support claims.
-    pub fn open_group_behind(
+    pub(super) fn register_behind(
         &self,
         name: &str,
         config: GroupConfig,
-        loader: Arc<dyn Loader>,
-        store: Arc<dyn Store>,
-        write_delay: Duration,
-    ) -> Result<Group, Error> {
-        self.open_behind_with(name, GroupSettings::of(config), loader, store, write_delay, None)
-    }
-
-    pub(super) fn open_behind_with(
-        &self,
-        name: &str,
-        config: GroupSettings,
         loader: Arc<dyn Loader>,
         store: Arc<dyn Store>,
         write_delay: Duration,
@@ -94,7 +78,7 @@ impl Node {
         let _context = self.0.cluster.runtime().enter();
         replication.open_group(name, || {
             let group =
-                self.open_group_with(name, config, Some(loader), GroupWriteMode::Behind(replication.clone()), prepare)?;
+                self.register_group(name, config, Some(loader), GroupWriteMode::Behind(replication.clone()), prepare)?;
             replication.records().open(&group, group.paths().flushes.metered_store(store), write_delay);
             Ok(group)
         })

@@ -5,21 +5,21 @@ use std::sync::atomic::Ordering;
 use super::Node;
 use crate::{Error, Group};
 
-/// Returns whether `node` has just started, and its peers have yet to hand over all that they have for it. If one of them
-/// stopped now, the others would need room for its entries and for these as well.
-#[must_use]
-pub fn is_receiving_first_entries(node: &Node) -> bool {
-    node.0.warm_up.is_receiving_first_entries()
-}
-
-/// Returns whether a group of `node` is still fetching its peers' invalidation marks. The node claims no slot meanwhile.
-#[must_use]
-pub fn is_awaiting_marks(node: &Node) -> bool {
-    node.0.cluster.uses_claims() && node.0.groups.is_awaiting_marks()
-}
-
 #[doc(hidden)]
 impl Node {
+    /// Returns whether this node has just started, and its peers have yet to hand over all that they have for it. If one of them
+    /// stopped now, the others would need room for its entries and for these as well.
+    #[must_use]
+    pub fn is_receiving_first_entries(&self) -> bool {
+        self.0.warm_up.is_receiving_first_entries()
+    }
+
+    /// Returns whether a group of this node is still fetching its peers' invalidation marks. The node claims no slot meanwhile.
+    #[must_use]
+    pub fn is_awaiting_marks(&self) -> bool {
+        self.0.cluster.uses_claims() && self.0.groups.is_awaiting_marks()
+    }
+
     /// Returns whether no slot is moving to or from this node: it [has all its slots](Self::has_all_its_slots), and
     /// peers have claimed the slots that it lost.
     #[must_use]

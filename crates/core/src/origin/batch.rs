@@ -9,7 +9,7 @@ use std::ops::Range;
 use tokio::time::Instant;
 
 use super::{LoadContext, Origin, OriginCall, OriginValue, RunningLoad, request, validate_loaded};
-use crate::{Error, Key, LoadError, Loaded, support::Halves, types::with_remote_causes};
+use crate::{Error, Key, LoadError, Loaded, support::Halves};
 
 /// After this many batch requests have failed in a row, a single key must load before the next one is sent.
 const BATCH_FAILURES_MAX: usize = 2;
@@ -185,7 +185,7 @@ impl<'a, D: FnMut(usize, Result<OriginValue, Error>)> BatchLoad<'a, D> {
             return Stop::Unavailable(last_error.clone());
         }
         let general = last_error.with_message("the loader has failed for the batch that included this key");
-        Stop::Unavailable(with_remote_causes(general, vec![format!("{last_error:#}")]))
+        Stop::Unavailable(general.with_remote_causes(vec![format!("{last_error:#}")]))
     }
 
     fn give_up(&mut self, error: &Error) {

@@ -21,7 +21,7 @@ use crate::{
     },
     message::call,
     support::CRC_64,
-    types::{Refusal, is_listed_as_serving},
+    types::Refusal,
 };
 
 /// How long the draining node waits for a member's reply.
@@ -67,7 +67,7 @@ impl Replication {
         loop {
             let view = self.cluster.view();
             // Peers may have claimed the slots before this node's own view shows the drain.
-            if is_listed_as_serving(view.members(), self.cluster.name()) && !self.ownership.unclaimed().is_empty() {
+            if view.members().lists_as_serving(self.cluster.name()) && !self.ownership.unclaimed().is_empty() {
                 return;
             }
             let successors = Some(successors_digest(&view, self.cluster.name()));

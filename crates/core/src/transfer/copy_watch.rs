@@ -19,7 +19,6 @@ use crate::{
     group::{GroupRegistry, copies::GroupCopies},
     message::{BackupStatus, call},
     ownership::CLAIM_WAIT,
-    types::has_successor,
 };
 
 /// How often the members are asked whether their copies are complete.
@@ -111,7 +110,7 @@ impl CopyWatch {
     }
 
     fn has_successor(&self) -> bool {
-        has_successor(self.cluster.view().members(), self.cluster.name())
+        self.cluster.view().members().has_successor(self.cluster.name())
     }
 
     /// Returns whether no successor is left, although one of an `earlier` view may still be running and be back soon.

@@ -286,7 +286,7 @@ impl Error {
     pub(crate) fn from_origin(error: LoadError) -> Self {
         let source = match error.downcast::<Self>() {
             // The function may pass on the error of its own put, which says nothing about this request.
-            Ok(error) => return with_origin_refusal(*error, false).with_refusal(None),
+            Ok(error) => return error.with_origin_refusal(false).with_refusal(None),
             Err(source) => source,
         };
         // The program's own error type may wrap a marked error.
@@ -398,7 +398,7 @@ impl Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if f.alternate() {
-            return write_with_causes(f, self.message(), causes_of(self));
+            return write_with_causes(f, self.message(), self.causes());
         }
         f.write_str(&self.0.message)
     }
@@ -428,27 +428,30 @@ impl StdError for TextCause {
     }
 }
 
-/// Returns the causes that the [message](Error::message) of `error` leaves out, outermost first. They are for peers and
-/// logs, and never for clients.
-pub fn causes_of(error: &Error) -> impl Iterator<Item = &(dyn StdError + 'static)> {
-    let is_quoted = error.source().is_some_and(|source| !source.is::<TextCause>());
-    sources_of(error).skip(is_quoted.into())
-}
+#[doc(hidden)]
+impl Error {
+    /// Returns the causes that the [message](Error::message) of this error leaves out, outermost first. They are for peers and
+    /// logs, and never for clients.
+    pub fn causes(&self) -> impl Iterator<Item = &(dyn StdError + 'static)> {
+        let is_quoted = self.source().is_some_and(|source| !source.is::<TextCause>());
+        sources_of(self).skip(is_quoted.into())
+    }
 
-/// Returns a peer's `error` with the texts of its [causes](causes_of) as its sources.
-#[must_use]
-pub fn with_remote_causes(mut error: Error, causes: Vec<String>) -> Error {
-    let link = |source, text| Some(text_error(text, source));
-    let source = causes.into_iter().take(CAUSES_MAX).rev().fold(None, link);
-    Arc::make_mut(&mut error.0).source = source.map(|source| Arc::new(AssertUnwindSafe(source)));
-    error
-}
+    /// Returns a peer's error with the texts of its [causes](Self::causes) as its sources.
+    #[must_use]
+    pub fn with_remote_causes(mut self, causes: Vec<String>) -> Error {
+        let link = |source, text| Some(text_error(text, source));
+        let source = causes.into_iter().take(CAUSES_MAX).rev().fold(None, link);
+        Arc::make_mut(&mut self.0).source = source.map(|source| Arc::new(AssertUnwindSafe(source)));
+        self
+    }
 
-/// Sets whether `error` is the origin's [refusal](Error::is_refused) of a write.
-#[must_use]
-pub fn with_origin_refusal(mut error: Error, is_refused: bool) -> Error {
-    Arc::make_mut(&mut error.0).is_refused = is_refused;
-    error
+    /// Sets whether this error is the origin's [refusal](Error::is_refused) of a write.
+    #[must_use]
+    pub fn with_origin_refusal(mut self, is_refused: bool) -> Error {
+        Arc::make_mut(&mut self.0).is_refused = is_refused;
+        self
+    }
 }
 
 pub(super) fn text_error(text: String, source: Option<LoadError>) -> LoadError {
@@ -492,7 +495,7 @@ mod tests {
             }
         }
         let error = Error::from_origin(Box::new(Circular));
-        assert_eq!((format!("{error:#}"), causes_of(&error).count()), ("again".into(), CAUSES_MAX - 1));
+        assert_eq!((format!("{error:#}"), error.causes().count()), ("again".into(), CAUSES_MAX - 1));
     }
 
     #[test]

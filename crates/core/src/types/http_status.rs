@@ -4,27 +4,30 @@
 
 use super::ErrorKind;
 
-/// Returns the status of `kind`, and its title as an RFC 9457 problem.
-#[must_use]
-pub const fn http_status_and_title(kind: ErrorKind) -> (u16, &'static str) {
-    match kind {
-        ErrorKind::Invalid => (400, "The key, the group, a header or the body is malformed."),
-        ErrorKind::Unauthenticated => (401, "The request has no token, or an unknown one."),
-        ErrorKind::Forbidden => (403, "The token may not do this, or not in this group."),
-        ErrorKind::UnknownGroup => (404, "There is no such group."),
-        ErrorKind::ReadOnly => (405, "The group has an origin and is read-only."),
-        ErrorKind::VersionMismatch => (412, "The condition of If-Match or If-None-Match does not hold."),
-        ErrorKind::IdempotencyKeyReused => {
-            (422, "The Idempotency-Key was already used for a different write to the key.")
+#[doc(hidden)]
+impl ErrorKind {
+    /// Returns the HTTP status, and its title as an RFC 9457 problem.
+    #[must_use]
+    pub const fn http_status_and_title(self) -> (u16, &'static str) {
+        match self {
+            Self::Invalid => (400, "The key, the group, a header or the body is malformed."),
+            Self::Unauthenticated => (401, "The request has no token, or an unknown one."),
+            Self::Forbidden => (403, "The token may not do this, or not in this group."),
+            Self::UnknownGroup => (404, "There is no such group."),
+            Self::ReadOnly => (405, "The group has an origin and is read-only."),
+            Self::VersionMismatch => (412, "The condition of If-Match or If-None-Match does not hold."),
+            Self::IdempotencyKeyReused => {
+                (422, "The Idempotency-Key was already used for a different write to the key.")
+            }
+            Self::TooLarge => (413, "The key or the value is over its limit."),
+            Self::Overloaded => (503, "Too many requests are pending."),
+            Self::OwnerUnreachable => (503, "No node that may serve the key is reachable."),
+            Self::NoAuthority => (503, "The node can't confirm that it owns the key."),
+            Self::Draining => (503, "The node is leaving."),
+            Self::TimedOut => (504, "The deadline passed."),
+            Self::Indeterminate => (504, "A write was sent and its outcome is unknown."),
+            Self::Origin => (502, "The origin failed, or can't be reached."),
         }
-        ErrorKind::TooLarge => (413, "The key or the value is over its limit."),
-        ErrorKind::Overloaded => (503, "Too many requests are pending."),
-        ErrorKind::OwnerUnreachable => (503, "No node that may serve the key is reachable."),
-        ErrorKind::NoAuthority => (503, "The node can't confirm that it owns the key."),
-        ErrorKind::Draining => (503, "The node is leaving."),
-        ErrorKind::TimedOut => (504, "The deadline passed."),
-        ErrorKind::Indeterminate => (504, "A write was sent and its outcome is unknown."),
-        ErrorKind::Origin => (502, "The origin failed, or can't be reached."),
     }
 }
 
@@ -36,7 +39,7 @@ impl axum_core::response::IntoResponse for super::Error {
     fn into_response(self) -> axum_core::response::Response {
         use http::{StatusCode, header};
 
-        let (slug, (status, title)) = (self.kind().slug(), http_status_and_title(self.kind()));
+        let (slug, (status, title)) = (self.kind().slug(), self.kind().http_status_and_title());
         // Slugs and titles have no characters that JSON escapes.
         let body = format!(r#"{{"type":"{slug}","title":"{title}","status":{status}}}"#);
         let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);

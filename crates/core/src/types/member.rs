@@ -193,15 +193,18 @@ impl std::ops::Deref for Members {
     }
 }
 
-/// Returns whether the member `name` takes keys.
-#[must_use]
-pub fn is_listed_as_serving(members: &Members, name: &str) -> bool {
-    members.position(name).is_some_and(|index| members[index].takes_keys())
-}
+#[doc(hidden)]
+impl Members {
+    /// Returns whether the member `name` takes keys.
+    #[must_use]
+    pub fn lists_as_serving(&self, name: &str) -> bool {
+        self.position(name).is_some_and(|index| self[index].takes_keys())
+    }
 
-/// Returns whether another member may take the slots of `leaver`. A joining member counts: it holds replicas too, may
-/// start to serve at any moment, and may be the only one that can save the values.
-#[must_use]
-pub fn has_successor(members: &Members, leaver: &str) -> bool {
-    members.iter().any(|member| member.weight > 0 && member.state != MemberState::Draining && *member.name != *leaver)
+    /// Returns whether another member may take the slots of `leaver`. A joining member counts: it holds replicas too, may
+    /// start to serve at any moment, and may be the only one that can save the values.
+    #[must_use]
+    pub fn has_successor(&self, leaver: &str) -> bool {
+        self.iter().any(|member| member.weight > 0 && member.state != MemberState::Draining && *member.name != *leaver)
+    }
 }

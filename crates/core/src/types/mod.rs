@@ -16,12 +16,11 @@ mod version;
 pub(crate) use self::{clock::Now, expiring_set::ExpiringSet, lock::QUIET_PERIOD};
 pub use self::{
     clock::{Clock, Moment},
-    error::{Error, ErrorKind, LoadError, causes_of, with_origin_refusal, with_remote_causes},
-    http_status::http_status_and_title,
+    error::{Error, ErrorKind, LoadError},
     key::{KEY_LEN_MAX, Key},
     lock::{LOCK_NAME_LEN_MAX, LOCK_TOKEN_LEN_MAX, LOCK_TTL_MAX, LockName, LockToken},
-    member::{LOOK_TIME_MAX, MEMBERS_MAX, Member, MemberState, Members, has_successor, is_listed_as_serving},
+    member::{LOOK_TIME_MAX, MEMBERS_MAX, Member, MemberState, Members},
     refusal::Refusal,
     update_error::{UpdateError, to_update_error},
-    version::{HybridClock, HybridTime, ParseVersionError, Version, unrevised},
+    version::{HybridClock, HybridTime, ParseVersionError, Version},
 };

@@ -2,7 +2,7 @@
 
 use std::{error::Error as StdError, fmt};
 
-use super::error::{Error, LoadError, sources_of, text_error, with_remote_causes, write_with_causes};
+use super::error::{Error, LoadError, sources_of, text_error, write_with_causes};
 
 /// The error of a failed origin write. Its text is shown to the writer, so it must not contain secrets.
 /// `{error:#}` adds its causes.
@@ -120,7 +120,7 @@ pub(super) fn has_verdict(error: &(dyn StdError + 'static)) -> bool {
 /// Converts an error that has a verdict, and keeps only the texts of its chain. The caller may be another group's
 /// writer, which has changed its own origin by now. If it passed the verdict on, that would count for its own write.
 pub(super) fn texts_of(error: &dyn StdError) -> Error {
-    with_remote_causes(Error::origin(error), real_causes_of(error).map(ToString::to_string).collect())
+    Error::origin(error).with_remote_causes(real_causes_of(error).map(ToString::to_string).collect())
 }
 
 fn real_causes_of(error: &dyn StdError) -> impl Iterator<Item = &(dyn StdError + 'static)> {

@@ -103,11 +103,14 @@ impl Version {
     }
 }
 
-/// Returns the version of the put from which `version` comes, if an origin has revised that put's bytes. Otherwise no
-/// value of the key has had the result.
-#[must_use]
-pub const fn unrevised(version: Version) -> Version {
-    Version { time: version.time, incarnation: version.incarnation.wrapping_sub(1) }
+#[doc(hidden)]
+impl Version {
+    /// Returns the version of the put from which this one comes, if an origin has revised that put's bytes. Otherwise no
+    /// value of the key has had the result.
+    #[must_use]
+    pub const fn unrevised(self) -> Version {
+        Version { time: self.time, incarnation: self.incarnation.wrapping_sub(1) }
+    }
 }
 
 impl fmt::Display for Version {

@@ -90,7 +90,7 @@ async fn only_an_explicit_negative_ttl_limits_the_origins_lifetime() {
         let config = GroupConfig { negative_ttl, ..with_ttl(SECOND) };
         let (cluster, _) = node_before(Ok(Loaded::nothing().with_ttl(HOUR)), &config);
         let group = &cluster.groups[0];
-        larder_core::internal::update_group_settings(group, |it| it.is_negative_ttl_set = is_marked).unwrap();
+        group.update_config(|it| it.is_negative_ttl_set = is_marked).unwrap();
         // Replacing the public settings keeps the others.
         group.set_config(config).unwrap();
         assert_eq!(cluster.get(0, "k").await.unwrap().ttl_left, Some(expected));

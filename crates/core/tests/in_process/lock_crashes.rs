@@ -3,7 +3,7 @@
 use larder_core::{
     ErrorKind,
     claim::ControlCall,
-    internal::{Refusal, WatchCall, refused_locks},
+    internal::{Refusal, WatchCall},
     lock::Grant,
     version::HybridTime,
 };
@@ -80,14 +80,14 @@ async fn crashed_owner() {
     crash(&locks, 2);
     locks.cluster.set_views(&[0, 1], &[0, 1]);
     sleep(Duration::from_secs(3)).await;
-    let refused: Vec<_> = locks.cluster.nodes[..2].iter().filter_map(refused_locks).collect();
+    let refused: Vec<_> = locks.cluster.nodes[..2].iter().filter_map(Node::refused_locks).collect();
     assert!(
         refused.len() == 2 && refused.iter().all(|(slots, left)| *slots > 2_000 && left.as_secs() < 4),
         "{refused:?}"
     );
     taken.assert_followed(&locks, 0, 5..7).await;
     sleep(WATCH_TIME).await;
-    assert!(locks.cluster.nodes[..2].iter().all(|node| refused_locks(node).is_none()));
+    assert!(locks.cluster.nodes[..2].iter().all(|node| node.refused_locks().is_none()));
 }
 
 async fn silent_owner() {
@@ -116,9 +116,9 @@ async fn owner_that_dies_in_the_clusters_first_minute() {
     crash(&locks, 2);
     locks.cluster.set_views(&[0, 1], &[0, 1]);
     sleep(Duration::from_secs(50)).await;
-    assert_eq!(refused_locks(&locks.cluster.nodes[0]), None, "no lock was requested");
+    assert_eq!(locks.cluster.nodes[0].refused_locks(), None, "no lock was requested");
     assert!(locks.acquire(0, &name, 1, 0).await.is_err(), "a lock from before the start may be held");
-    assert!(refused_locks(&locks.cluster.nodes[locks.owner(&name)]).is_some());
+    assert!(locks.cluster.nodes[locks.owner(&name)].refused_locks().is_some());
     locks.acquire(0, &name, 1, 60).await.unwrap().unwrap();
     assert!(started.elapsed() >= Duration::from_secs(60));
 }
@@ -428,7 +428,7 @@ async fn locks_of_an_owner_that_is_replaced_and_readmitted_return_after_their_tt
     let taken = Taken::from_owner(&locks, 2, 20).await;
     mesh.cut_off(2);
     locks.cluster.set_views(&[0, 1], &[0, 1]);
-    let is_refusing = |node| refused_locks(node).is_some();
+    let is_refusing = |node: &Node| node.refused_locks().is_some();
     wait_until(Duration::from_secs(5), || locks.cluster.nodes[..2].iter().all(is_refusing)).await;
     mesh.connect(&[0, 1, 2]);
     locks.cluster.set_views(&[0, 1], &[0, 1, 2]);

@@ -2,7 +2,7 @@
 
 use std::{env, time::Duration};
 
-use larder::{Member, Node, NodeBuilder, Value, cluster::Static};
+use larder::{Node, NodeBuilder, cluster::Static, setup::Member, untyped::Value};
 use tokio::{
     net::TcpListener,
     runtime::Runtime,

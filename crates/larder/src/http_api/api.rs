@@ -8,7 +8,7 @@ use std::{
 
 use http::{HeaderMap, Request, StatusCode, header, request::Parts};
 use larder_core::{
-    ErrorKind, Group, GroupConfig, Key, Locks, Node, PeerService, Value, Version,
+    ErrorKind, Group, Key, Locks, Node, PeerService, Value, Version,
     group::Fill,
     peer::{Condition, WriteOp},
     stats::{GetOutcome, Protocol},
@@ -71,20 +71,23 @@ type HostCheck = Box<dyn Fn(&[u8]) -> bool + Send + Sync>;
 /// The response header that names a host of a purge under which the node's proxy has served no cached page.
 pub const UNKNOWN_HOST_HEADER: &str = "larder-unknown-host";
 
-/// Sets how a purge learns that its host probably has no pages. Only the first call counts.
-pub fn set_host_check(api: &NodeApi, is_unknown: impl Fn(&[u8]) -> bool + Send + Sync + 'static) {
-    api.is_unknown_host.get_or_init(|| Box::new(is_unknown));
-}
+#[doc(hidden)]
+impl NodeApi {
+    /// Sets how a purge learns that its host probably has no pages. Only the first call counts.
+    pub fn set_host_check(&self, is_unknown: impl Fn(&[u8]) -> bool + Send + Sync + 'static) {
+        self.is_unknown_host.get_or_init(|| Box::new(is_unknown));
+    }
 
-/// Sets where the metrics of the proxy come from. Only the first call counts.
-pub fn set_proxy_source(api: &NodeApi, source: impl Fn() -> ProxyStats + Send + Sync + 'static) {
-    api.proxy_source.get_or_init(|| Box::new(source));
-}
+    /// Sets where the metrics of the proxy come from. Only the first call counts.
+    pub fn set_proxy_source(&self, source: impl Fn() -> ProxyStats + Send + Sync + 'static) {
+        self.proxy_source.get_or_init(|| Box::new(source));
+    }
 
-/// Sets where the metrics learn the least seconds that the node's other certificates have left, such as the proxy's.
-/// Only the first call counts.
-pub fn set_certificate_source(api: &NodeApi, source: impl Fn() -> Option<i64> + Send + Sync + 'static) {
-    api.certificate_source.get_or_init(|| Box::new(source));
+    /// Sets where the metrics learn the least seconds that the node's other certificates have left, such as the proxy's.
+    /// Only the first call counts.
+    pub fn set_certificate_source(&self, source: impl Fn() -> Option<i64> + Send + Sync + 'static) {
+        self.certificate_source.get_or_init(|| Box::new(source));
+    }
 }
 
 impl NodeApi {
@@ -158,11 +161,6 @@ impl NodeApi {
     /// Returns the certificates and tokens that requests are checked against.
     pub fn security(&self) -> &Security {
         &self.security
-    }
-
-    /// Updates the settings and the `max_age` of a group that [`with_open_groups`](Self::with_open_groups) listed.
-    pub fn set_group(&self, name: &str, config: GroupConfig, max_age: Duration) -> Result<(), larder_core::Error> {
-        self.groups.update(name, config, max_age)
     }
 
     /// Checks that the node can serve requests, and returns the reason if it cannot.

@@ -3,10 +3,7 @@
 use std::{borrow::Cow, time::Duration};
 
 use http::{HeaderValue, StatusCode, header};
-use larder_core::{
-    Error, ErrorKind,
-    internal::{Refusal, http_status_and_title},
-};
+use larder_core::{Error, ErrorKind, internal::Refusal};
 use larder_peer::http::headers::{ERROR, LOCK_HELD, LOCK_LOST};
 use serde::{Serialize, Serializer};
 
@@ -99,7 +96,7 @@ impl ProblemKind {
                 (StatusCode::UNSUPPORTED_MEDIA_TYPE, "Request bodies with a Content-Encoding are not supported.")
             }
             Self::Error(kind) => {
-                let (status, title) = http_status_and_title(kind);
+                let (status, title) = kind.http_status_and_title();
                 // The core has only valid statuses.
                 (if let Ok(status) = StatusCode::from_u16(status) { status } else { StatusCode::BAD_GATEWAY }, title)
             }

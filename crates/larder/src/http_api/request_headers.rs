@@ -6,7 +6,6 @@ use std::{sync::Arc, time::Duration};
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use larder_core::{
     ErrorKind, Version,
-    internal::unrevised,
     peer::{Condition, IDEMPOTENCY_KEY_LEN_MAX},
     store::TagList,
 };
@@ -42,7 +41,7 @@ impl VersionFilter {
     pub(super) fn allows(&self, version: Option<Version>) -> bool {
         let names = |tags: &EntityTags, allow_weak| version.is_some_and(|version| tags.matches(version, allow_weak));
         // The origin may have revised the bytes of a put, whose version then still counts for a write (V3).
-        let names_its_put = |tags: &EntityTags| version.is_some_and(|version| tags.matches(unrevised(version), false));
+        let names_its_put = |tags: &EntityTags| version.is_some_and(|version| tags.matches(version.unrevised(), false));
         // RFC 9110, section 8.8.3.2: If-Match compares strongly, If-None-Match weakly.
         self.if_match.as_ref().is_none_or(|tags| names(tags, false) || names_its_put(tags))
             && !self.if_none_match.as_ref().is_some_and(|tags| names(tags, true))

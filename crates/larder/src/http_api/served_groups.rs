@@ -7,7 +7,7 @@ use std::{
 };
 
 use arc_swap::ArcSwapOption;
-use larder_core::{Error, Group, GroupConfig, Node};
+use larder_core::{Group, Node};
 
 /// The groups that the API serves. Without a list, those are all that the node has when a request arrives, and clients
 /// must revalidate every value.
@@ -41,21 +41,5 @@ impl ServedGroups {
             None => node.groups(),
             Some(groups) => groups.values().map(|(group, _)| group.clone()).collect(),
         }
-    }
-
-    /// Changes the settings of a listed group. Does nothing for any other name.
-    pub(super) fn update(&self, name: &str, config: GroupConfig, max_age: Duration) -> Result<(), Error> {
-        let Some((group, old_max_age)) = self.0.load_full().and_then(|groups| groups.get(name).cloned()) else {
-            return Ok(());
-        };
-        group.set_config(config)?;
-        if max_age != old_max_age {
-            self.0.rcu(|groups| {
-                let mut groups = GroupList::clone(groups.as_ref()?);
-                groups.entry(group.name().clone()).and_modify(|listed| listed.1 = max_age);
-                Some(Arc::new(groups))
-            });
-        }
-        Ok(())
     }
 }

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use futures_util::future::join;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use http_body::Body;
-use larder_core::internal::clock_reading;
 use larder_net::freshness::is_failure;
 
 use super::{
@@ -75,7 +74,7 @@ impl PageRequest {
         if let Some(resumed) = ResumedByDate::of(&self.cache, &sent.headers) {
             sent.extensions.insert(resumed);
         }
-        let called = CallTime { wall_ms: self.cache.now_ms(), reading: clock_reading(&self.cache.group) };
+        let called = CallTime { wall_ms: self.cache.now_ms(), reading: self.cache.group.clock_reading() };
         let mut result = self.watch_call(handler.call(sent), writer.as_mut(), stored.as_ref()).await;
         if let Ok(response) = &mut result {
             self.cache.site.drop_set_cookie(self.rules.choice, response, self.cache.now_ms());

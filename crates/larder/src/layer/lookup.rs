@@ -1,7 +1,7 @@
 //! Follows a request from its URI's key to its entry.
 
 use http::{HeaderName, request::Parts};
-use larder_core::{Answer, Error, ErrorKind, group::Fill, internal::is_invalidated_since};
+use larder_core::{Answer, Error, ErrorKind, group::Fill};
 
 use super::{
     CacheLayer,
@@ -189,7 +189,7 @@ impl CacheLayer {
                     self.shared.seen.note_refused(key, MissReason::RulesChanged);
                 }
                 // The store dates a put from its arrival, so it misses a purge made while the handler ran.
-                if is_retired || is_invalidated_since(&self.group, &value, stored.requested_at) {
+                if is_retired || self.group.is_invalidated_since(&value, stored.requested_at) {
                     return (KeyContent::Nothing, right);
                 }
                 if fit != PageFit::Usable {

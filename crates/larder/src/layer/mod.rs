@@ -45,11 +45,7 @@ use bytes::Bytes;
 use bytesize::ByteSize;
 use http::{HeaderName, Request, Response};
 use http_body::Body;
-use larder_core::{
-    Error, ErrorKind,
-    group::FILL_TIME_MAX,
-    internal::{in_current_trace, runtime_of},
-};
+use larder_core::{Error, ErrorKind, group::FILL_TIME_MAX, internal::in_current_trace};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tower_layer::Layer;
@@ -64,7 +60,7 @@ use self::{
     rules::StoragePolicy,
     site::{SiteRules, actions::RuleActions, conditions::RuleConditions},
 };
-use crate::{Group, page_tags};
+use crate::{page_tags, untyped::Group};
 
 /// The memory for bodies that are being stored or wait for their clients, unless eight of the largest need more. While
 /// it is used up, responses pass through without being cached.
@@ -171,7 +167,7 @@ impl CacheLayer {
     }
 
     fn with_defaults(group: larder_core::Group) -> Self {
-        larder_core::internal::mark_reproducible(&group);
+        group.mark_reproducible();
         Self {
             group,
             site: SiteRules::default(),
@@ -333,7 +329,7 @@ impl CacheLayer {
         let work = in_current_trace(Box::pin(work));
         let (done, output) = oneshot::channel();
         // The request need not wait for the output.
-        runtime_of(self.group.node()).spawn(async move { drop(done.send(work.await)) });
+        self.group.node().runtime().spawn(async move { drop(done.send(work.await)) });
         output
     }
 

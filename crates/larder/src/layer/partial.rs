@@ -11,7 +11,7 @@ use http::{Method, Response, header, request::Parts};
 use http_body::Body;
 use larder_core::{
     Error, ErrorKind, Key, Value,
-    internal::{Draft, EditScope, Editor, is_invalidated_since, is_remote},
+    internal::{Draft, EditScope, Editor},
     store::{Tag, TagList},
 };
 
@@ -69,7 +69,7 @@ impl CacheLayer {
         }
         let now_ms = self.now_ms();
         let is_hit = rules.is_hit(&stored, now_ms) && self.fit(rule, &stored) == PageFit::Usable;
-        if !is_hit || is_invalidated_since(&self.group, &first.bytes, stored.requested_at) {
+        if !is_hit || self.group.is_invalidated_since(&first.bytes, stored.requested_at) {
             return Ok(None);
         }
         let body_start = first.bytes.len() - stored.body.len();
@@ -99,7 +99,7 @@ impl CacheLayer {
         for _ in 0..READS_MAX {
             let (value, slice) = match self.get_now(key) {
                 Some(answer) => (answer.value, None),
-                None if is_remote(&self.group, key.as_ref()) => {
+                None if self.group.is_remote(key.as_ref()) => {
                     let slice = self.while_owner_answers(key, self.read_slice(key, 0..HEAD_LEN_MAX)).await?;
                     (slice.as_ref().map(|slice| slice.bytes.clone()), slice)
                 }

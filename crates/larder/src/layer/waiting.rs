@@ -6,10 +6,7 @@
 
 use std::{future::pending, sync::atomic::Ordering::Relaxed, time::Duration};
 
-use larder_core::{
-    Error, ErrorKind,
-    internal::{is_link_congested, probe_owner},
-};
+use larder_core::{Error, ErrorKind};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{CacheLayer, entry::EntryKey};
@@ -106,7 +103,7 @@ impl CacheLayer {
         let verdict = async {
             // Waiters share their gets but not their pings, so only a late answer causes a ping.
             sleep(time_max / 4).await;
-            if is_link_congested(&self.group, key.as_ref(), deadline).await {
+            if self.group.is_link_congested(key.as_ref(), deadline).await {
                 return Ok(());
             }
             sleep_until(deadline).await;
@@ -115,7 +112,7 @@ impl CacheLayer {
         tokio::select! {
             biased;
             // The shared get must not fail others at this request's deadline.
-            result = probe_owner(&self.group, key.as_ref(), self.timeout) => result,
+            result = self.group.probe_owner(key.as_ref(), self.timeout) => result,
             result = verdict => result,
         }
     }

@@ -14,7 +14,6 @@ use http::{HeaderMap, HeaderName, request::Parts};
 use larder_core::{
     Error, ErrorKind, Value, Version,
     group::{FILL_TIME_MAX, Fill, FillTicket},
-    internal::is_invalidated_since,
     peer::Condition,
     store::{Tag, TagList},
 };
@@ -254,7 +253,7 @@ impl EntryWriter {
             seen.note_refused(self.key, MissReason::TooLarge);
             return Ok(None);
         }
-        if ttl.is_zero() || is_invalidated_since(&cache.group, &value, requested_at) {
+        if ttl.is_zero() || cache.group.is_invalidated_since(&value, requested_at) {
             return Ok(None);
         }
         for key in keys {

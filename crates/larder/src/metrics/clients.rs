@@ -1,6 +1,6 @@
 //! [`ClientCounts`]: the one definition of a group's figures, for the metrics, `larder status` and the console.
 
-use larder_core::{Group, internal::client_writes, stats::Source};
+use larder_core::{Group, stats::Source};
 
 use super::ProxyStats;
 
@@ -43,7 +43,7 @@ impl ClientCounts {
             stale_hits: stats.stale_hits.sum(),
             misses: stats.misses.sum(),
             origin_loads: stats.loads.of(Source::Origin).sum(),
-            writes: client_writes(group),
+            writes: group.client_writes(),
             failed_gets: group.failed_requests().gets.sum(),
             failed_writes: group.failed_requests().writes.sum(),
         }

@@ -5,7 +5,6 @@ use std::fmt;
 use super::{ClientCounts, MetricFamily, MetricSources, MetricType};
 use larder_core::{
     Group, GroupConfig, MemberState,
-    internal::invalidation_backlog,
     stats::{
         Direction, GetOutcome, LoadErrorKind, LoadLockResult, LockResult, OriginStats, Protocol, RequestResult, Source,
         WriteResult,
@@ -364,7 +363,7 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         labels: &["group"],
         help: "Invalidations that this node has accepted, and repeats until they arrive",
         read: |sources, samples| {
-            sources.each_group(|name, group| samples.gauge(&[name], invalidation_backlog(group).pending))
+            sources.each_group(|name, group| samples.gauge(&[name], group.invalidation_backlog().pending))
         },
     },
     MetricFamily {

@@ -2,11 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use larder_core::{
-    GroupsExpected, MemberState, Members, Membership, Node,
-    internal::{is_awaiting_marks, is_listed_as_serving},
-    roll_call::RollCall,
-};
+use larder_core::{GroupsExpected, MemberState, Members, Membership, Node, roll_call::RollCall};
 use larder_peer::grpc::PeerEndpoint;
 use tokio::{
     sync::watch,
@@ -56,7 +52,7 @@ pub(super) fn must_defer(source: &MemberSource, members: &Members, name: &str) -
         && match source.registration {
             Registration::Own => true,
             Registration::External => has_announced_peer(&*source.membership),
-            Registration::Unknown => !is_listed_as_serving(members, name),
+            Registration::Unknown => !members.lists_as_serving(name),
         }
 }
 
@@ -111,7 +107,7 @@ impl DeferredAnnouncement {
 /// Keeps peers' requests waiting for groups until the node has been serving for [`GROUPS_WAIT`].
 pub(super) async fn expect_groups(_expected: GroupsExpected, name: String, mut members: watch::Receiver<Members>) {
     // An error means that the list has stopped changing, so there is nothing to wait for either.
-    drop(members.wait_for(|members| is_listed_as_serving(members, &name)).await);
+    drop(members.wait_for(|members| members.lists_as_serving(&name)).await);
     sleep(GROUPS_WAIT).await;
 }
 
@@ -134,7 +130,8 @@ async fn announce_serving(membership: &dyn Membership) {
 async fn wait_for_marks(node: &Node) {
     let wait_max = if node.view().is_serving() { LISTED_MARKS_WAIT_MAX } else { MARKS_WAIT_MAX };
     let deadline = Instant::now() + wait_max;
-    while is_awaiting_marks(node) && has_serving_peer(node.view().members(), node.name()) && Instant::now() < deadline {
+    while node.is_awaiting_marks() && has_serving_peer(node.view().members(), node.name()) && Instant::now() < deadline
+    {
         sleep(MARKS_POLL_INTERVAL).await;
     }
 }

@@ -127,7 +127,7 @@ impl NodeBuilder {
         let core = larder_core::Node::with_min_members(config, members, self.min_members)?;
         core.identity().name_cluster(self.cluster.clone());
         core.pass_rolls_to(membership);
-        larder_core::internal::set_failover_wait(&core, self.settings.failover_wait);
+        core.set_failover_wait(self.settings.failover_wait);
         if let Some(journal) = &self.journal {
             core.set_records(journal.clone(), membership.is_fixed())?;
         }

@@ -44,7 +44,7 @@ impl ConsentFile {
     /// Makes `node` log its consents here, and returns the task that writes them.
     pub(super) fn attach(self, node: &larder_core::Node) -> BoxFuture<'static, ()> {
         let Self { dir, stored } = self;
-        Box::pin(internal::log_consents(node, stored.as_deref(), move |log| {
+        Box::pin(node.log_consents(stored.as_deref(), move |log| {
             let dir = dir.clone();
             let in_dir = |dir: &Path, error| io::Error::other(format!("{}: {error}", dir.display()));
             blocking(move || store(&dir, log).map_err(|error| in_dir(&dir, error)))

@@ -8,7 +8,7 @@ use super::{NodeBuilder, consent_file::ConsentFile};
 use crate::snapshot::Snapshots;
 
 impl NodeBuilder {
-    /// Sets a directory, of this node alone, for the groups with [`warm_restart`](crate::GroupBuilder::warm_restart).
+    /// Sets a directory, of this node alone, for the groups with [`warm_restart`](crate::untyped::GroupBuilder::warm_restart).
     /// A node that gossips saves its peers' addresses there, so that it rejoins them after a restart even without seeds.
     /// The node creates the directory if necessary, and only its user may read what it creates.
     ///

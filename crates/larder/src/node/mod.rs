@@ -26,7 +26,7 @@ use self::{
     settings::ClusterSettings,
     shutdown::StopOnDrop,
 };
-use crate::{GroupBuilder, SystemClock, snapshot::Snapshots};
+use crate::{setup::SystemClock, snapshot::Snapshots, untyped::GroupBuilder};
 
 mod addresses;
 mod announcement;

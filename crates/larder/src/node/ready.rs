@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use larder_core::{
-    Error, ErrorKind, MemberState,
-    internal::{is_awaiting_marks, is_receiving_first_entries, runtime_of},
-};
+use larder_core::{Error, ErrorKind, MemberState};
 use tokio::time::{Instant, sleep};
 
 use super::Node;
@@ -39,7 +36,7 @@ impl Node {
     /// - [`ErrorKind::TimedOut`] after the [join timeout](NodeBuilder::join_timeout). The message says what is missing.
     ///   The node keeps trying, so the call may be repeated.
     pub async fn ready(&self) -> Result<(), Error> {
-        runtime_of(&self.core).run(|| self.wait_until_ready()).await
+        self.core.runtime().run(|| self.wait_until_ready()).await
     }
 
     async fn wait_until_ready(&self) -> Result<(), Error> {
@@ -51,7 +48,7 @@ impl Node {
             }
             // Entries that wait for a group would never arrive if the program opens it only after this call.
             let awaits_entries =
-                || is_receiving_first_entries(&self.core) && !self.core.has_requests_waiting_for_groups();
+                || self.core.is_receiving_first_entries() && !self.core.has_requests_waiting_for_groups();
             match (self.unready_reason(), began.elapsed() >= self.join_timeout) {
                 (Some(reason), true) => {
                     let message = format!("this node was not ready within {:?}: {reason}", self.join_timeout);
@@ -71,7 +68,7 @@ impl Node {
         let quorum = self.core.check_quorum();
         let reason = if self.is_mounted && !self.endpoint.0.was_called() {
             "mount node.peer_service() in the server at the address in .advertise(...), or call .listen(address)"
-        } else if !self.view().is_serving() && is_awaiting_marks(&self.core) {
+        } else if !self.view().is_serving() && self.core.is_awaiting_marks() {
             "it is still fetching its peers' invalidations; check that they are reachable, or raise .join_timeout(...)"
         } else if !self.view().is_serving() {
             "it is not listed as serving; call .listen(address), and check .name(...) against the member list"

@@ -91,7 +91,7 @@ impl NodeBuilder {
     }
 
     /// Labels this node's location, such as its availability zone. A group with two
-    /// [copies](crate::GroupBuilder::copies) keeps them in different zones if it can. A fixed list of
+    /// [copies](crate::untyped::GroupBuilder::copies) keeps them in different zones if it can. A fixed list of
     /// [`members`](Self::members) carries no zones, and a membership of your own sets them itself.
     pub fn zone(mut self, zone: impl Into<String>) -> Self {
         self.settings.zone = zone.into();
@@ -215,7 +215,7 @@ impl NodeBuilder {
     /// hour. If the time runs out, leaving and closing the sockets still get 200 ms.
     ///
     /// By default, a node stays for up to five more minutes while its peers copy the values of its groups with
-    /// [copies](crate::GroupBuilder::copies). A timeout that is set here limits that wait too.
+    /// [copies](crate::untyped::GroupBuilder::copies). A timeout that is set here limits that wait too.
     pub fn drain_timeout(mut self, timeout: Duration) -> Self {
         self.settings.drain_timeout = timeout.min(DRAIN_TIMEOUT_MAX);
         self.settings.copy_overtime = Duration::ZERO;

@@ -6,7 +6,7 @@ use std::{
 };
 
 use larder_core::{Membership, behind::Records};
-use larder_peer::{grpc::PeerEndpoint, internal::unfinished_work};
+use larder_peer::grpc::PeerEndpoint;
 use tokio::{
     runtime::Handle,
     sync::watch,
@@ -36,7 +36,7 @@ impl Node {
     /// If the others would be fewer than [`min_members`](super::NodeBuilder::min_members), it first waits for another
     /// member. Anything that it leaves behind is logged as an error.
     ///
-    /// A single node saves its groups with [`warm_restart`](crate::GroupBuilder::warm_restart).
+    /// A single node saves its groups with [`warm_restart`](crate::untyped::GroupBuilder::warm_restart).
     ///
     /// Every call waits for the same shutdown, which continues if the caller stops waiting. Close the node's journal
     /// afterwards, if it has one.
@@ -179,7 +179,7 @@ impl Supervisor {
             closes_journal: ports.is_some(),
         };
         if source.registration == Registration::Own {
-            unfinished_work(endpoint).stay_member_meanwhile();
+            endpoint.unfinished_work().stay_member_meanwhile();
         }
         let close = |until| {
             drop(late_groups);
@@ -223,7 +223,7 @@ async fn close_ports(
     until: Instant,
 ) {
     // The clients' requests may wait for peers, which in turn may wait for this node's answers.
-    let unfinished = unfinished_work(endpoint).hold();
+    let unfinished = endpoint.unfinished_work().hold();
     if let Some(ports) = ports {
         ports.close(until).await;
     }

@@ -15,10 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use larder_core::{
-    Group,
-    internal::{ThawingGroup, origin_identity},
-};
+use larder_core::{Group, internal::ThawingGroup};
 
 use super::format::{BLOCK_HEAD_LEN, END_MARK, HEADER_LEN, SnapshotHeader, peek_block};
 
@@ -66,7 +63,7 @@ impl SnapshotReader {
     /// Loads the entries into `group`, unless they came from another origin. A snapshot holds no removals, so a
     /// damaged block costs only its own entries.
     pub(super) fn load(&self, group: &Group, previous_origins: &[Vec<u8>]) -> Result<(), &'static str> {
-        let origin = origin_identity(group);
+        let origin = group.origin_identity();
         let thawing = ThawingGroup::new(group, self.header.saved_at_ms)?;
         let (next, damaged, has_other_origin) = (AtomicUsize::new(0), AtomicUsize::new(0), AtomicBool::new(false));
         let load_blocks = || {

@@ -6,10 +6,7 @@ use std::{
     path::Path,
 };
 
-use larder_core::{
-    Group,
-    internal::{FrozenGroup, origin_identity},
-};
+use larder_core::{Group, internal::FrozenGroup};
 use larder_net::private_files;
 use tokio::time::Instant;
 
@@ -40,7 +37,7 @@ pub(super) fn write_snapshot(path: &Path, header: SnapshotHeader, groups: &[Grou
 
 fn write_group(mut file: &File, header: SnapshotHeader, group: &Group, until: Instant) -> io::Result<()> {
     let name = group.name();
-    let origin = &origin_identity(group);
+    let origin = &group.origin_identity();
     let Some(mut frozen) = FrozenGroup::new(group) else {
         tracing::warn!(group = %name, "the entries are not saved, because their change feed would have a gap");
         return Ok(());

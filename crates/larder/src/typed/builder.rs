@@ -12,7 +12,7 @@ use super::{
     decoded::{CloneFn, DECODED_MAX, DecodedValues},
     origin::{LoadFn, TypedLoader, WriteFn, decoding_store},
 };
-use crate::{GroupBuilder, Node};
+use crate::{Node, untyped::GroupBuilder};
 
 /// Configures and opens a [`GroupOf`]. Every node of a cluster must open the group in the same way, apart from
 /// [changes of the value's type](Self::schema_version).

@@ -3,11 +3,7 @@
 
 use std::time::Duration;
 
-use larder_core::{
-    Error, ErrorKind, Excerpt, UpdateError, Value,
-    internal::{shape_of, with_shape},
-    store::TagList,
-};
+use larder_core::{Error, ErrorKind, Excerpt, UpdateError, Value, store::TagList};
 
 use super::{Encoding, Shape, json_completion, json_loss::has_added_field};
 
@@ -89,7 +85,7 @@ impl<V: 'static> ValueCodec<V> {
             encoded = encoded.with_content_type(versioned);
         }
         if let Some(shape) = &self.shape {
-            encoded = with_shape(encoded, shape.mark_of(decoded.as_ref().unwrap_or(value)));
+            encoded = encoded.with_shape(shape.mark_of(decoded.as_ref().unwrap_or(value)));
         }
         if let Some(tags_of) = &self.tags_of {
             let tags =
@@ -120,7 +116,7 @@ impl<V: 'static> ValueCodec<V> {
     #[inline]
     fn unknown_mark<'a>(&self, value: &'a Value) -> Option<&'a str> {
         let shape = self.shape.as_ref()?;
-        shape_of(value).filter(|mark| !shape.knows(mark))
+        value.shape().filter(|mark| !shape.knows(mark))
     }
 
     pub(super) fn has_other_shape(&self, value: &Value, decoded: &V) -> bool {

@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 /// A type that can be the key of a [`GroupOf`](crate::GroupOf).
 ///
 /// Every type with [`Display`] and [`FromStr`] is one, and its key is its text. Integers are therefore decimal and
-/// strings UTF-8, so `curl` and SQL reach the same keys. [`Parts`](crate::Parts) joins several. Implement the trait
+/// strings UTF-8, so `curl` and SQL reach the same keys. [`Parts`](crate::encoding::Parts) joins several. Implement the trait
 /// for other types:
 ///
 /// ```

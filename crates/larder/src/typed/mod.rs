@@ -25,12 +25,8 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use futures_util::future::{BoxFuture, join_all};
 use larder_core::{
-    Answer, Error, ErrorKind, Excerpt, LoadError, Outcome, Value,
-    flight::Flights,
-    group::GET_MANY_MAX,
-    internal::{check_flushed, load_uncached},
-    peer::Condition,
-    store::Tier,
+    Answer, Error, ErrorKind, Excerpt, LoadError, Outcome, Value, flight::Flights, group::GET_MANY_MAX,
+    peer::Condition, store::Tier,
 };
 
 #[cfg(feature = "postcard")]
@@ -44,7 +40,7 @@ pub use self::{
     shape::Shape,
 };
 use self::{codec::ValueCodec, decoded::DecodedValues, key::parse_exact};
-use crate::Group;
+use crate::untyped::Group;
 
 /// A [`Group`] with keys of type `K` and values of type `V`, from [`Node::typed_group`](crate::Node::typed_group). Cheap
 /// to clone.
@@ -138,7 +134,7 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
             return result;
         }
         if let Some(version) = answer.version.filter(|_| group.writes_behind()) {
-            check_flushed(group, &key, version).await?;
+            group.check_flushed(&key, version).await?;
         }
         Ok(None)
     }
@@ -355,7 +351,7 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
         answer: Answer,
     ) -> Result<Option<Answer>, Error> {
         let Some(Ok(write)) = answer.value.as_ref().map(|value| codec.begin_completion(value)) else { return Ok(None) };
-        let stored = load_uncached(group, key).await?;
+        let stored = group.load_uncached(key).await?;
         let completed = codec.complete(&write, stored.as_ref()).ok();
         // Without a version, the decoded value is not kept.
         Ok(completed.map(|value| Answer { value: Some(value), version: None, ..answer }))

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use larder_core::{Answer, Error, ErrorKind, Key, group::TIMEOUT_MAX, internal::runtime_of, peer::Condition};
+use larder_core::{Answer, Error, ErrorKind, Key, group::TIMEOUT_MAX, peer::Condition};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{AsKey, GroupKey, GroupOf};
@@ -57,7 +57,7 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
         let mut turn = self.shared.updates.write(&Key::copy_from(&key)?).ok_or_else(|| {
             Error::new(ErrorKind::Overloaded, "too many updates of the key are waiting: nothing was written, try again")
         })?;
-        let runtime = runtime_of(group.node());
+        let runtime = group.node().runtime();
         runtime.run(|| timeout_at(deadline, turn.turn())).await.map_err(|_| contended_error())?;
         let (mut backoff, mut last_read) = (Duration::ZERO, None);
         while Instant::now() < deadline {
@@ -119,12 +119,12 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
 }
 
 impl<K: GroupKey> GroupOf<K, i64> {
-    /// Adds `by` to the value of `key` and returns the sum, as [`Group::increment`](crate::Group::increment) does.
+    /// Adds `by` to the value of `key` and returns the sum, as [`Group::increment`](crate::untyped::Group::increment) does.
     /// Unlike [`update`](Self::update), it keeps the expiry, and takes one request however many callers contend.
     ///
     /// # Errors
     ///
-    /// As for [`Group::increment`](crate::Group::increment). Also [`ErrorKind::Invalid`] if the group has tags,
+    /// As for [`Group::increment`](crate::untyped::Group::increment). Also [`ErrorKind::Invalid`] if the group has tags,
     /// `ttl_of`, a schema version or an encoding that does not write decimal text, because the owner applies none.
     pub async fn increment(&self, key: impl AsKey<K>, by: i64, ttl_if_new: Option<Duration>) -> Result<i64, Error> {
         let codec = &*self.shared.codec;

@@ -8,9 +8,10 @@ use std::{
 };
 
 use larder::{
-    Change, Group, Key, Node, NodeBuilder, SystemClock, Value, loader_fn,
+    Node, NodeBuilder,
     origin::{behind::Behind, journal::JournalConfig},
-    store_fn,
+    setup::SystemClock,
+    untyped::{Change, Group, Key, Value, loader_fn, store_fn},
 };
 
 use crate::{gossiping, in_time, put_all, wait_until, wait_until_formed};

@@ -2,7 +2,12 @@
 
 use std::sync::Arc;
 
-use larder::{Member, Node, SystemClock, core::NodeIdentity, peer::grpc::GrpcTransport};
+use larder::{
+    Node,
+    core::NodeIdentity,
+    peer::grpc::GrpcTransport,
+    setup::{Member, SystemClock},
+};
 use larder_testkit::certificates::{Authority, YEAR};
 
 use crate::{ANY_PORT, assert_one_load_and_handover, gossiping, wait_until};
@@ -21,7 +26,7 @@ async fn nodes_on_different_hosts_cooperate_over_tls_and_refuse_a_plain_caller()
     assert_one_load_and_handover(&a, &b).await;
 
     let me = Member::new("a", format!("127.0.0.1:{}", a.listen_address().unwrap().port()));
-    assert!(GrpcTransport::check_address(&NodeIdentity::new("c", 1, Arc::new(SystemClock)), &me).await.is_err());
+    assert!(GrpcTransport::new().check_member(&NodeIdentity::new("c", 1, Arc::new(SystemClock)), &me).await.is_err());
     wait_until(|| a.metrics_text().contains("larder_auth_failures_total{reason=\"plain\"} 1\n")).await;
 }
 

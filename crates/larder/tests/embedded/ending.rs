@@ -3,11 +3,12 @@
 use std::{future::pending, time::Duration};
 
 use larder::{
-    Clock, Group, Key, Member, Node, SystemClock,
+    Node,
     cluster::Static,
     core::{Moment, group::LoadLock, peer::Condition, stats::Protocol},
-    loader_fn,
     peer::grpc,
+    setup::{Clock, Member, SystemClock},
+    untyped::{Group, Key, loader_fn},
 };
 use tokio::{net::TcpListener, sync::watch, task::JoinSet, time::timeout};
 
@@ -152,7 +153,7 @@ async fn write_behind_node_is_freed_after_its_journal_closes() {
     let dir = tempfile::tempdir().unwrap();
     let behind = Behind::open(dir.path(), JournalConfig::default(), SystemClock).await.unwrap();
     let node = Node::builder().clock(clock).journal(behind.clone()).start().await.unwrap();
-    let store = larder::store_fn(|_update| async { Ok(()) });
+    let store = larder::untyped::store_fn(|_update| async { Ok(()) });
     let users = node.group("users", loader_fn(load)).write_behind(store, Duration::ZERO).open().unwrap();
     users.put("k", "v").await.unwrap();
     behind.close().await;

@@ -9,9 +9,10 @@ use std::{
 
 use futures_util::FutureExt;
 use larder::{
-    Error, GroupOf, SystemClock,
+    Error, GroupOf,
     core::group::Fill,
     origin::{behind::Behind, journal::JournalConfig},
+    setup::SystemClock,
 };
 use tokio::{
     runtime::{Builder, Handle, Runtime},

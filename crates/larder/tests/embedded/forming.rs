@@ -1,11 +1,11 @@
 //! Nodes find each other with each source of members.
 
 use larder::{
-    Member, SystemClock,
     cluster::{
         dns::DnsConfig,
         gossip::{Gossip, GossipConfig},
     },
+    setup::{Member, SystemClock},
 };
 use larder_testkit::servers::{ConsulServer, EtcdServer, Server};
 use tokio::{

@@ -7,7 +7,7 @@ use larder::{
         peer::{Condition, PeerWrite, WriteOp},
         stats::Protocol,
     },
-    store_fn,
+    untyped::store_fn,
 };
 use tokio::{sync::watch, time::Instant};
 

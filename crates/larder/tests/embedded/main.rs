@@ -32,7 +32,10 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use larder::{Group, Key, Node, NodeBuilder, loader_fn};
+use larder::{
+    Node, NodeBuilder,
+    untyped::{Group, Key, loader_fn},
+};
 use larder_testkit::loopback::own_address;
 use tokio::{
     net::TcpListener,

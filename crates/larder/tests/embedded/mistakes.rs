@@ -1,6 +1,6 @@
 //! A start with incomplete settings fails with an error that names the call to add or change.
 
-use larder::{ErrorKind, Member, cluster::Static, peer::http::HttpTransport};
+use larder::{ErrorKind, cluster::Static, peer::http::HttpTransport, setup::Member};
 use larder_testkit::log::LogCapture;
 
 use super::*;

@@ -2,12 +2,13 @@
 
 use axum::{Router, routing::get};
 use larder::{
-    Member, Members, Membership, PeerEndpoint, SystemClock,
     cluster::{
         Static,
         gossip::{Gossip, GossipConfig},
     },
     core::MemberState,
+    serving::PeerEndpoint,
+    setup::{Member, Members, Membership, SystemClock},
 };
 use larder_testkit::log::LogCapture;
 use tokio::{

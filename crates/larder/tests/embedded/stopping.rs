@@ -4,11 +4,12 @@ use std::{future::pending, sync::atomic::AtomicBool};
 
 use futures_util::future::BoxFuture;
 use larder::{
-    ErrorKind, Member, Members, Membership, SystemClock,
+    ErrorKind,
     cluster::Static,
     core::{MemberState, placement::Slot},
     origin::{behind::Behind, journal::JournalConfig},
-    store_fn,
+    setup::{Member, Members, Membership, SystemClock},
+    untyped::store_fn,
 };
 use larder_testkit::{isolation::passed_in_own_process, log::LogCapture};
 use tokio::{net::UdpSocket, sync::watch};

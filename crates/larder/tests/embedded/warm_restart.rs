@@ -14,15 +14,14 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use larder::{
-    ByteSize, Change, Clock, ErrorKind, Group, GroupBuilder, Key, LoadError, Node, NodeBuilder, Policy, SystemClock,
-    TagList, Value,
+    ByteSize, ErrorKind, LoadError, Node, NodeBuilder,
     core::{
         Moment, Reuse,
         changes::{ChangeFeed, Changes},
     },
-    loader_fn,
     origin::{behind::Behind, journal::JournalConfig},
-    store_fn,
+    setup::{Clock, Policy, SystemClock},
+    untyped::{Change, Group, GroupBuilder, Key, TagList, Value, loader_fn, store_fn},
 };
 use tempfile::TempDir;
 use tokio::sync::Notify;
@@ -423,9 +422,9 @@ struct QueryLoader {
     stored: &'static str,
 }
 
-impl larder::Loader for QueryLoader {
-    fn load(&self, _: larder::LoadRequest) -> BoxFuture<'_, Result<larder::Loaded, LoadError>> {
-        Box::pin(async { Ok(larder::Loaded::value(self.stored)) })
+impl larder::untyped::Loader for QueryLoader {
+    fn load(&self, _: larder::untyped::LoadRequest) -> BoxFuture<'_, Result<larder::untyped::Loaded, LoadError>> {
+        Box::pin(async { Ok(larder::untyped::Loaded::value(self.stored)) })
     }
 
     fn definition(&self) -> Option<String> {

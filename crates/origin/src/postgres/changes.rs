@@ -145,24 +145,16 @@ impl std::fmt::Debug for PostgresChanges {
 
 impl ChangeFeed for PostgresChanges {
     fn listen(&self) -> BoxFuture<'_, Result<Changes, LoadError>> {
-        listen_to(postgres_feed_source(self.clone())).boxed()
+        listen_to(Arc::new(self.clone())).boxed()
     }
 }
 
-/// Returns the source from which `feed` gets its subscriptions.
-#[must_use]
-pub fn postgres_feed_source(feed: PostgresChanges) -> Arc<dyn FeedSource> {
-    Arc::new(PostgresFeedSource(feed))
-}
-
-struct PostgresFeedSource(PostgresChanges);
-
-impl FeedSource for PostgresFeedSource {
+impl FeedSource for PostgresChanges {
     fn subscribe(&self) -> BoxFuture<'_, Result<FeedSubscription, LoadError>> {
         Box::pin(async move {
             // A standby refuses LISTEN, so a host counts only once it has accepted that.
             let subscribed =
-                self.0.servers.connect_to_any(|address, role| self.0.subscribe_at(address, role).boxed()).await;
+                self.servers.connect_to_any(|address, role| self.subscribe_at(address, role).boxed()).await;
             subscribed.map_err(|error| {
                 let error = Error::from(error);
                 error.reason().map_or_else(|| error.to_string(), |reason| format!("{error} ({reason})")).into()

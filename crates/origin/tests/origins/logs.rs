@@ -4,8 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use larder_core::{
-    Error, Group, LoadError, LoadRequest, Loaded, Loader, Member, Members, Node, NodeConfig, Ring,
-    internal::{GroupSettings, OriginWrites, open_group},
+    Error, Group, GroupConfig, LoadError, LoadRequest, Loaded, Loader, Member, Members, Node, NodeConfig, Ring,
     testing::{clock::TokioClock, fake_peer::FakeNetwork},
 };
 use larder_testkit::log::LogCapture;
@@ -30,15 +29,15 @@ impl Loader for SlowOrigin {
 }
 
 fn group_before(origin: SlowOrigin) -> (Node, Group) {
-    group_with(GroupSettings::default(), origin)
+    group_with(GroupConfig::default(), origin)
 }
 
-fn group_with(settings: GroupSettings, origin: SlowOrigin) -> (Node, Group) {
+fn group_with(settings: GroupConfig, origin: SlowOrigin) -> (Node, Group) {
     let (clock, transport) = (Arc::new(TokioClock::new()), Arc::new(FakeNetwork::default()));
     let config =
         NodeConfig { name: "a".into(), http: "".into(), ring: Ring::Slots, incarnation: 1, seed: 1, clock, transport };
     let node = Node::new(config, Members::new([Member::new("a", "a")]).unwrap()).unwrap();
-    let group = open_group(&node, "jars", settings, Some(Arc::new(origin)), OriginWrites::None).unwrap();
+    let group = node.open_group("jars", settings, Some(Arc::new(origin))).unwrap();
     (node, group)
 }
 
@@ -66,7 +65,7 @@ async fn failed_load_names_its_key_escaped_and_shortened_but_only_on_request() {
     let key = [&b"a\"\n\x1b\xff"[..], "é\u{202e}".as_bytes(), &[b'k'; 1_000]].concat();
     let quoted = format!(r#""a\"\n\u{{1b}}\xffé\u{{202e}}{}"…"#, "k".repeat(118));
     for names_keys in [false, true] {
-        let settings = GroupSettings { names_failed_keys: names_keys, ..GroupSettings::default() };
+        let settings = GroupConfig { names_failed_keys: names_keys, ..GroupConfig::default() };
         let (log, (_node, group)) =
             (LogCapture::start(), group_with(settings, SlowOrigin(Err(Error::origin("refused")))));
         assert_eq!(group.get(&key, 5 * SECOND).await.unwrap_err().to_string(), "refused");

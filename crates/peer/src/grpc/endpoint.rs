@@ -172,10 +172,13 @@ impl PeerEndpoint {
     }
 }
 
-/// Returns the requests that `endpoint` finishes after it is closed.
-#[must_use]
-pub fn unfinished_work(endpoint: &PeerEndpoint) -> &UnfinishedWork {
-    &endpoint.0.work
+#[doc(hidden)]
+impl PeerEndpoint {
+    /// Returns the requests that the endpoint finishes after it is closed.
+    #[must_use]
+    pub fn unfinished_work(&self) -> &UnfinishedWork {
+        &self.0.work
+    }
 }
 
 impl std::fmt::Debug for PeerEndpoint {

@@ -8,7 +8,6 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use larder_core::{
     Clock, Error, ErrorKind, Key, PeerService,
-    internal::shaped_content_type,
     peer::{PeerMeta, PeerResponse, ReceivedGet},
 };
 use tokio::time::Instant;
@@ -36,7 +35,7 @@ pub async fn serve(
     match answer {
         // The requester would reject the oversized headers and consider this node broken.
         Ok(PeerResponse::Found { value: Some(value), .. })
-            if shaped_content_type(&value).is_some_and(|media_type| media_type.len() > headers::VALUE_TYPE_LEN_MAX) =>
+            if value.shaped_content_type().is_some_and(|media_type| media_type.len() > headers::VALUE_TYPE_LEN_MAX) =>
         {
             let message = "the value's media type is too long to send to another node: use a shorter one";
             error_response(&Error::new(ErrorKind::TooLarge, message))
@@ -46,7 +45,7 @@ pub async fn serve(
             let mut response = Response::new(Body::value(value.to_bytes(), expire));
             let headers = response.headers_mut();
             headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(message::MEDIA_TYPE));
-            if let Some(media_type) = shaped_content_type(&value).and_then(|it| HeaderValue::from_str(it).ok()) {
+            if let Some(media_type) = value.shaped_content_type().and_then(|it| HeaderValue::from_str(it).ok()) {
                 headers.insert(headers::VALUE_TYPE, media_type);
             }
             headers::put_header_lines(headers, value.header_lines());

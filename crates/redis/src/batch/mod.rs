@@ -19,7 +19,7 @@ use indexmap::IndexMap;
 use larder_core::{
     ErrorKind, Group, Key,
     group::GET_MANY_MAX,
-    internal::{EditOutcome, Refusal, count_read, has_one_owner, is_private, is_remote},
+    internal::{EditOutcome, Refusal},
     peer::Condition,
 };
 use larder_peer::security::{Caller, Permission};
@@ -134,7 +134,7 @@ impl<'a> Batch<'a> {
     /// Adds an `EVAL` or `EVALSHA` that has one key.
     pub(crate) fn add_script(&mut self, source: Bytes, args: Args<'a>, db: usize, caller: &Caller) -> Result<()> {
         let mut step = Step { script: Some(source), ..self.step(&SCRIPT, args[2], args, db, caller)? };
-        if has_one_owner(&self.groups[step.group]) {
+        if self.groups[step.group].has_one_owner() {
             step.command = &OPEN_SCRIPT;
         }
         self.commands.push(PendingReply::Steps(Keys::One, self.steps.len()..self.steps.len() + 1));
@@ -247,7 +247,7 @@ impl<'a> Batch<'a> {
         }
         let steps = &mut self.steps[hits..];
         // Where one node has all keys, clients rely on the order between keys, as they do with one Redis.
-        let is_ordered: SmallVec<[_; 4]> = groups.iter().map(|it| !self.is_transaction && has_one_owner(it)).collect();
+        let is_ordered: SmallVec<[_; 4]> = groups.iter().map(|it| !self.is_transaction && it.has_one_owner()).collect();
         if !steps.iter().any(|step| is_ordered[step.group] && step.writes()) {
             return run_by_key(&runner, steps.iter_mut().collect()).await;
         }
@@ -395,7 +395,7 @@ async fn run_by_key(runner: &StepRunner<'_>, steps: Vec<&mut Step<'_>>) {
     let writes: Vec<_> = reads.extract_if(.., |steps| steps.iter().any(|step| step.writes())).collect();
     let is_remote_part = |steps: &mut KeySteps<'_, '_>| {
         let group = &runner.groups[steps[0].group];
-        steps.iter().all(|step| step.is_for_owner) && !group.has_origin() && is_remote(group, &steps[0].key)
+        steps.iter().all(|step| step.is_for_owner) && !group.has_origin() && group.is_remote(&steps[0].key)
     };
     let parts: Vec<_> = reads.extract_if(.., is_remote_part).collect();
     if writes.is_empty() && parts.is_empty() {
@@ -474,11 +474,11 @@ async fn read_once<'s, 'a>(runner: &StepRunner<'_>, mut reads: Vec<KeySteps<'s, 
         for (steps, answer) in chunk.iter_mut().zip(answers.unwrap_or_else(|error| vec![Err(error); len])) {
             match answer {
                 Ok(answer) => {
-                    if steps.len() > 1 && is_private(&answer) {
+                    if steps.len() > 1 && answer.is_private() {
                         turned_away.extend(steps.drain(1..).map(|step| KeySteps::from_iter([step])));
                     }
                     for step in &steps[1..] {
-                        count_read(&groups[index], &step.key, answer.is_cluster_hit());
+                        groups[index].count_read(&step.key, answer.is_cluster_hit());
                     }
                     runner.read(answer, steps);
                 }

@@ -1,7 +1,7 @@
 //! Distributes the writes of a pipeline over their keys' owners.
 
 use futures_util::{FutureExt, StreamExt, future::join_all, stream::FuturesUnordered};
-use larder_core::internal::{BatchOwner, EditOrder, has_one_owner};
+use larder_core::internal::{BatchOwner, EditOrder};
 use smallvec::SmallVec;
 use tokio::task::coop::consume_budget;
 
@@ -91,7 +91,7 @@ async fn write_next(runner: &StepRunner<'_>, writes: &mut [KeySteps<'_, '_>]) ->
         Box::pin(runner.write_alone(&mut writes[0])).await;
         return OrderedBatch { count: 1, was_in_vain: false };
     };
-    let has_all_keys = owner == BatchOwner::ThisNode && has_one_owner(&runner.groups[group]);
+    let has_all_keys = owner == BatchOwner::ThisNode && runner.groups[group].has_one_owner();
     let has_same_way = |steps: &&KeySteps<'_, '_>| {
         steps[0].group == group
             && (has_all_keys || runner.batch_owner(steps, EditOrder::AsGiven).as_ref() == Some(&owner))

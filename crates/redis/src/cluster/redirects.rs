@@ -15,7 +15,7 @@ use std::{
 
 use larder_core::{
     Group, Peer,
-    internal::{BatchOwner, slot_in},
+    internal::BatchOwner,
     placement::{Slot, SlotSet},
 };
 use tokio::time::{Instant, sleep};
@@ -81,7 +81,7 @@ impl Redirects {
         }
         let (group, key) = (self.group.as_ref()?, first_key()?);
         let BatchOwner::Peer(owner) = group.batch_owner(key)? else { return None };
-        let slot = slot_in(group, key);
+        let slot = group.slot_of(key);
         (may_redirect || self.slots.contains(slot)).then_some(Misrouted { slot, owner })
     }
 

@@ -12,7 +12,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use larder_core::{
     Value,
-    internal::{Draft, ItemTree, tree_like, tree_of, value_like},
+    internal::{Draft, ItemTree},
 };
 
 use super::flat::{FlatCollection, KeptIndexes, TREE_LEN_MIN};
@@ -64,7 +64,7 @@ impl Default for CollectionModels {
 
 impl CollectionModels {
     pub(super) fn value_of(&self, kind: CollectionKind, bytes: Bytes) -> Value {
-        value_like(&self.0[kind as usize], bytes)
+        self.0[kind as usize].with_bytes(bytes)
     }
 }
 
@@ -89,7 +89,7 @@ enum CollectionForm {
 impl Collection {
     /// Returns `None` if the draft's bytes are no collection.
     pub(super) fn open(kind: CollectionKind, draft: &Draft, kept: &KeptIndexes) -> Option<Self> {
-        if let Some(tree) = draft.value().and_then(tree_of) {
+        if let Some(tree) = draft.value().and_then(Value::tree) {
             return Some(Self {
                 kind,
                 was_small: false,
@@ -208,7 +208,7 @@ impl Collection {
             CollectionForm::Tree { tree, .. } if self.was_small || tree.encoded_len() < TREE_LEN_MIN / 2 => {
                 Some(models.value_of(self.kind, tree.encode().into()))
             }
-            CollectionForm::Tree { tree, .. } => Some(tree_like(&models.0[self.kind as usize], tree)),
+            CollectionForm::Tree { tree, .. } => Some(models.0[self.kind as usize].with_tree(tree)),
         }
     }
 }

@@ -7,7 +7,7 @@ use indexmap::IndexSet;
 use larder_core::{
     Error, ErrorKind, Group, Key,
     group::{GET_MANY_MAX, INVALIDATE_MANY_MAX, TIMEOUT_MAX},
-    internal::{ScanReach, count_keys_with_prefix, has_one_owner, scan_within},
+    internal::ScanReach,
     peer::Condition,
 };
 use larder_peer::security::{Caller, Permission};
@@ -74,7 +74,7 @@ impl Keyspace<'_> {
         let database = self.server.databases.get(self.db)?;
         let group = self.group(&database.group, Permission::Read)?;
         let reach = self.reach().await?;
-        let count = count_keys_with_prefix(&group, reach, &database.prefix).await?;
+        let count = group.count_keys_with_prefix(reach, &database.prefix).await?;
         Ok(Reply::count(count.saturating_sub(count_of_guests(&group, reach, database).await?)))
     }
 
@@ -123,7 +123,7 @@ impl Keyspace<'_> {
 
     /// Returns the group of a name, if one edit can cover any of its keys.
     pub(super) fn group_with_one_owner(&self, name: &[u8]) -> Option<Group> {
-        self.server.node.group(self.server.databases.locate(self.db, name).ok()?.0).ok().filter(has_one_owner)
+        self.server.node.group(self.server.databases.locate(self.db, name).ok()?.0).ok().filter(Group::has_one_owner)
     }
 
     /// Returns the group and the key of a name whose value the caller may read, and that can be edited.
@@ -178,7 +178,7 @@ impl Keyspace<'_> {
         let prefix = scan.glob.prefix();
         let (group, key_prefix) = self.server.databases.locate(self.db, &prefix)?;
         let group = self.group(group, Permission::Read)?;
-        let mut page = scan_within(&group, self.reach().await?, scan.cursor, &key_prefix, scan.count).await?;
+        let mut page = group.scan_within(self.reach().await?, scan.cursor, &key_prefix, scan.count).await?;
         let name_of = |key: &Key| match key.as_bytes() {
             EMPTY_KEY => prefix.clone(),
             key => [&prefix, &key[key_prefix.len()..]].concat(),
@@ -227,7 +227,7 @@ async fn count_of_guests(group: &Group, reach: ScanReach, database: &Database) -
     if !database.is_shared || !database.prefix.is_empty() {
         return Ok(0);
     }
-    wait_for_owners(group, || count_keys_with_prefix(group, reach, SHARED_MARK)).await
+    wait_for_owners(group, || group.count_keys_with_prefix(reach, SHARED_MARK)).await
 }
 
 async fn flush_group(group: &Group, database: &Database, is_all: bool) -> Result<()> {
@@ -262,7 +262,7 @@ async fn delete_keys(group: &Group, reach: ScanReach, database: &Database) -> Re
     let (mut cursor, start, timeout) = (0, Instant::now(), group.default_timeout());
     while start.elapsed() < TIMEOUT_MAX {
         let mut page =
-            wait_for_owners(group, || scan_within(group, reach, cursor, &database.prefix, KEYS_PAGE_LEN)).await?;
+            wait_for_owners(group, || group.scan_within(reach, cursor, &database.prefix, KEYS_PAGE_LEN)).await?;
         page.keys.retain(|key| database.has(key.as_bytes()));
         for keys in page.keys.chunks(INVALIDATE_MANY_MAX) {
             // The node repeats only these keys, and not those that the scan has yet to find.

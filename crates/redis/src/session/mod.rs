@@ -16,7 +16,6 @@ mod transaction;
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use bytes::Buf;
-use larder_core::internal::is_unsharded;
 use tokio::time::Instant;
 
 use self::{
@@ -247,7 +246,7 @@ impl<'s> Session<'s> {
             return false;
         }
         let group = self.keyspace().ok().and_then(|keyspace| keyspace.group_with_one_owner(request[1]));
-        group.is_some_and(|group| command.access.writes() || is_unsharded(&group))
+        group.is_some_and(|group| command.access.writes() || group.is_unsharded())
     }
 
     async fn run_over_keys<'a>(

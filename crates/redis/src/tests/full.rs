@@ -5,7 +5,7 @@ use super::*;
 #[tokio::test(start_paused = true)]
 async fn a_full_group_rejects_only_what_needs_room_and_loses_nothing_to_a_crash() {
     let config = GroupConfig { capacity_bytes: 256 << 10, ..GroupConfig::default() };
-    let settings = GroupSettings { config, keeps_copies: true, rejects_when_full: true, ..GroupSettings::default() };
+    let settings = GroupConfig { keeps_copies: true, rejects_when_full: true, ..config };
     let cluster = Cluster::start(Duration::from_millis(1), 1 << 30, &settings).await;
     let (mut client, value) = (cluster.connect(0), "x".repeat(1_000));
     let mut stored = Vec::new();
@@ -23,7 +23,7 @@ async fn a_full_group_rejects_only_what_needs_room_and_loses_nothing_to_a_crash(
 
     cluster.crash(2);
     tokio::time::sleep(Duration::from_secs(15)).await;
-    assert!((0..2).all(|node| copy_stats(&cluster.db0(node)).unwrap().slots_without_copy == 0));
+    assert!((0..2).all(|node| cluster.db0(node).copy_stats().unwrap().slots_without_copy == 0));
     assert_eq!(client.ask(&format!("EXISTS {}", stored.join(" "))).await, stored.len().to_string());
     for growing in ["APPEND k1 x", "SADD new x", "MSETNX {t}a 1 {t}b 1"] {
         client.assert_fails(growing, "OOM").await;
@@ -42,7 +42,7 @@ async fn a_full_group_rejects_only_what_needs_room_and_loses_nothing_to_a_crash(
 #[tokio::test(start_paused = true)]
 async fn large_values_are_not_evicted_from_their_shards_and_a_flush_makes_room_at_once() {
     let config = GroupConfig { capacity_bytes: 16 << 20, ..GroupConfig::default() };
-    let settings = GroupSettings { config, is_unsharded: true, rejects_when_full: true, ..GroupSettings::default() };
+    let settings = GroupConfig { is_unsharded: true, rejects_when_full: true, ..config };
     let cluster = Cluster::start(Duration::from_millis(1), 1 << 30, &settings).await;
     let mut client = cluster.connect(0);
     client.ask(&numbered("SETRANGE large# 900000 x", 4, "; ")).await;
@@ -55,7 +55,7 @@ async fn large_values_are_not_evicted_from_their_shards_and_a_flush_makes_room_a
 #[tokio::test(start_paused = true)]
 async fn an_owner_with_room_rejects_writes_while_its_holder_is_full() {
     let settings =
-        GroupSettings { is_unsharded: true, keeps_copies: true, rejects_when_full: true, ..GroupSettings::default() };
+        GroupConfig { is_unsharded: true, keeps_copies: true, rejects_when_full: true, ..GroupConfig::default() };
     let cluster = Cluster::start(Duration::from_millis(1), 1 << 30, &settings).await;
     let (owner, other) = cluster.owner_and_other();
     for holder in (0..3).filter(|node| *node != owner) {

@@ -18,7 +18,6 @@ use std::{future::pending, sync::Arc, time::Duration};
 
 use larder_core::{
     Group, GroupConfig, Node,
-    internal::{GroupSettings, OriginWrites, copy_stats, open_group},
     stats::Protocol,
     testing::{
         fake_peer::FakeNetwork,
@@ -46,23 +45,23 @@ impl Cluster {
 
     /// Paused time stands still while a sweep has a thread, so a test of one needs a network without latency.
     async fn with(latency: Duration, buffered_bytes_max: usize) -> Self {
-        Self::start(latency, buffered_bytes_max, &GroupSettings::default()).await
+        Self::start(latency, buffered_bytes_max, &GroupConfig::default()).await
     }
 
     /// Database 0 has one owner and two copies.
     async fn unsharded() -> Self {
-        let settings = GroupSettings { is_unsharded: true, keeps_copies: true, ..GroupSettings::default() };
+        let settings = GroupConfig { is_unsharded: true, keeps_copies: true, ..GroupConfig::default() };
         Self::start(Duration::from_millis(1), RedisConfig::default().buffered_bytes_max, &settings).await
     }
 
-    async fn start(latency: Duration, buffered_bytes_max: usize, db0: &GroupSettings) -> Self {
+    async fn start(latency: Duration, buffered_bytes_max: usize, db0: &GroupConfig) -> Self {
         let (names, table) = (["n0", "n1", "n2"], Arc::new(FakeTable::new()));
         let network = FakeNetwork::with_claims();
         let network = if latency.is_zero() { network } else { network.with_latency(latency) };
         let mut claims = Vec::new();
         let servers = names.map(|name| {
             let node = Node::new(node_config(name, network.for_new_node()), members(&names)).unwrap();
-            open_group(&node, "db0", db0.clone(), None, OriginWrites::None).unwrap();
+            node.open_group("db0", db0.clone(), None).unwrap();
             node.open_group("db1", GroupConfig::default(), None).unwrap();
             node.open_group("reports", GroupConfig::default(), Some(table.clone())).unwrap();
             let lasting = GroupConfig { never_expires: true, ..GroupConfig::default() };

@@ -109,8 +109,8 @@ async fn no_node_serves_a_group_while_they_disagree_about_its_sharding() {
     let reopen = async |is_unsharded| {
         let node = &cluster.servers[other].0.node;
         node.close_groups(&["db0".into()]).unwrap();
-        let settings = GroupSettings { is_unsharded, keeps_copies: true, ..GroupSettings::default() };
-        open_group(node, "db0", settings, None, OriginWrites::None).unwrap();
+        let settings = GroupConfig { is_unsharded, keeps_copies: true, ..GroupConfig::default() };
+        node.open_group("db0", settings, None).unwrap();
         sleep(Duration::from_secs(2)).await;
     };
     reopen(false).await;

@@ -36,9 +36,9 @@ pub(crate) struct ClusterClients {
     /// Spreads out the clients' retries.
     seed: u64,
     /// The member list, if discovery is static.
-    pub(super) list: Option<Static>,
+    pub(crate) list: Option<Static>,
     /// The keys, if discovery is gossip.
-    pub(super) gossip_keys: Option<GossipKeys>,
+    pub(crate) gossip_keys: Option<GossipKeys>,
     pub(super) fence_rollbacks: Option<watch::Receiver<Option<FenceRollback>>>,
 }
 

@@ -5,10 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use futures_util::FutureExt;
 use larder::{
     Error, ErrorKind, Node,
-    core::{
-        Loader,
-        internal::{GroupSettings, OriginWrites, open_group, update_group_settings},
-    },
+    core::{GroupConfig, Loader, internal::OriginWrites},
     origin::{behind::Behind, journal::Journal},
 };
 use parking_lot::Mutex;
@@ -109,8 +106,13 @@ impl DaemonGroups {
             }
             (WriteMode::None, _) | (_, None) => OriginWrites::None,
         };
-        let group =
-            open_group(self.node.core(), name, self.settings_of(name, config), loader.map(wrap_loader), writes)?;
+        let group = self.node.core().open_group_with(
+            name,
+            self.settings_of(name, config),
+            loader.map(wrap_loader),
+            writes,
+            None,
+        )?;
         if let Some(changes) = changes {
             hosted.feed_task.spawn(async move { match group.follow_feed(changes).await {} }.boxed());
         }
@@ -121,7 +123,7 @@ impl DaemonGroups {
 
     /// Replaces all settings of the open group `name`.
     pub(crate) fn update(&self, name: &str, config: &GroupSection) -> Result<(), Error> {
-        update_group_settings(&self.node.core().group(name)?, |settings| *settings = self.settings_of(name, config))?;
+        self.node.core().group(name)?.update_config(|settings| *settings = self.settings_of(name, config))?;
         self.set_warm_restart(name, config);
         Ok(())
     }
@@ -135,9 +137,9 @@ impl DaemonGroups {
         }
     }
 
-    fn settings_of(&self, name: &str, config: &GroupSection) -> GroupSettings {
+    fn settings_of(&self, name: &str, config: &GroupSection) -> GroupConfig {
         let has_redis_slots = self.routed_group.as_deref() == Some(name);
-        GroupSettings { has_redis_slots, ..config.core_settings(self.masks_keys) }
+        GroupConfig { has_redis_slots, names_failed_keys: !self.masks_keys, ..config.settings() }
     }
 
     fn start_flushing(&self) -> Result<(), Error> {

@@ -225,8 +225,6 @@ impl Daemon {
 
         let fence_rollbacks = clients.fence_rollbacks.take();
         let etcd_quota = clients.etcd_quota(&running.cluster)?;
-        let list = clients.list.take();
-        let gossip_keys = clients.gossip_keys.take();
         let proxy = sockets.proxy.as_ref().map(|port| port.counters());
         let parts = LiveParts {
             groups: Arc::downgrade(&groups),
@@ -236,7 +234,7 @@ impl Daemon {
             certificates: certificates.clone(),
             runtime: Handle::current(),
         };
-        let reload = Reload::of_daemon(*running, list, gossip_keys, Some(parts), api.clone());
+        let reload = Reload::new(*running, parts, api.clone());
         let console = DaemonParts {
             external_locks: (config.cluster.locks != LockBackendKind::Cluster).then(|| locks.clone()),
             fence_rollbacks,
@@ -252,7 +250,7 @@ impl Daemon {
         let pages = sockets.proxy.as_ref().map(|_| node.core().group(&config.proxy.group)).transpose()?;
         if let Some(pages) = &pages {
             // A purge that waits in the client listener's queue may be served before the proxy starts to use the group.
-            larder_core::internal::mark_reproducible(pages);
+            pages.mark_reproducible();
         }
         Ok(Self {
             node,

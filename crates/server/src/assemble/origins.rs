@@ -3,13 +3,13 @@
 use std::{fs::File, io, sync::Arc};
 
 use larder::{
-    Loader,
     core::{Store, changes::ChangeFeed},
     origin::{
         ConfigError, DirectoryOrigin, HttpOrigin, ObjectOrigin, PostgresOrigin, RedisChanges, RedisOrigin,
         SqliteOrigin,
-        internal::{FeedSource, RenewedFeed, postgres_feed_source, redis_feed_source},
+        internal::{FeedSource, RenewedFeed},
     },
+    untyped::Loader,
 };
 
 use crate::config::OriginConfig;
@@ -68,14 +68,14 @@ pub(super) fn create_origin(origin: &OriginConfig) -> Result<OriginParts, Config
             let postgres = PostgresOrigin::new(origin.settings())?;
 
             let is_writable = postgres.takes_writes();
-            let changes = origin.changes()?.map(postgres_feed_source);
+            let changes = origin.changes()?.map(|changes| Arc::new(changes) as Arc<dyn FeedSource>);
             OriginParts { changes, ..OriginParts::new(postgres, is_writable) }
         }
         OriginConfig::Directory(origin) => OriginParts::new(DirectoryOrigin::open(&origin.path)?, true),
         OriginConfig::Object(origin) => OriginParts::new(ObjectOrigin::open(origin.settings())?, true),
         OriginConfig::Redis(origin) => {
             let changes = origin.listen.then(|| RedisChanges::new(&origin.settings())).transpose()?;
-            let changes = changes.map(redis_feed_source);
+            let changes = changes.map(|changes| Arc::new(changes) as Arc<dyn FeedSource>);
             OriginParts { changes, ..OriginParts::new(RedisOrigin::new(origin.settings())?, true) }
         }
     })

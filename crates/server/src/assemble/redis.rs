@@ -5,10 +5,7 @@ use std::net::SocketAddr;
 use futures_util::future::OptionFuture;
 use larder::peer::security::Security;
 use larder_core::Node;
-use larder_redis::{
-    RedisConfig, RedisServer,
-    internal::{AnnouncedAddress, serve_cluster_clients},
-};
+use larder_redis::{RedisConfig, RedisServer, internal::AnnouncedAddress};
 use tokio::{net::TcpListener, time::Instant};
 
 use super::bind;
@@ -43,7 +40,7 @@ impl RedisPorts {
         let standalone = self.standalone.map(|listener| server.serve(listener, security.clone(), shutdown()));
         let cluster = self
             .cluster
-            .map(|(listener, address)| serve_cluster_clients(&server, listener, address, security, shutdown()));
+            .map(|(listener, address)| server.serve_cluster_clients(listener, address, security, shutdown()));
         let (standalone, cluster) = tokio::join!(OptionFuture::from(standalone), OptionFuture::from(cluster));
         standalone.unwrap_or(0) + cluster.unwrap_or(0)
     }

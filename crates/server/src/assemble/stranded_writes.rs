@@ -6,11 +6,11 @@
 use std::path::Path;
 
 use larder::{
-    SystemClock,
     origin::{
         journal::{self, Journal, JournalConfig, JournalError},
         storage::DiskStorage,
     },
+    setup::SystemClock,
 };
 
 use crate::{

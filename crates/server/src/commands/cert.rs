@@ -13,8 +13,8 @@ use std::{
 use clap::{Args, Subcommand};
 use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
 use larder::{
-    Clock, SystemClock,
     peer::security::{CertificateFiles, Security, SecuritySettings, Token, is_group_pattern, is_node_name},
+    setup::{Clock, SystemClock},
 };
 use larder_net::{CREDENTIALS_LEN_MAX, read_file};
 use rcgen::{

@@ -11,7 +11,6 @@ use larder::cluster::{ETCD_ENDPOINTS_MAX, LEASE_TTL_MAX, LEASE_TTL_MIN, dns::Dns
 use larder_core::{
     GroupConfig, Ring,
     group::{Consistency, HOT_LEASE_MAX, LoadLock},
-    internal::GroupSettings,
     lock::LOCK_TTL_MAX,
     membership::MEMBERS_MAX,
     store::Policy,
@@ -352,20 +351,7 @@ section! {
 }
 
 impl GroupSection {
-    /// Returns the core's settings for this group. `masks_keys` is `console.mask_keys`.
-    pub(crate) fn core_settings(&self, masks_keys: bool) -> GroupSettings {
-        GroupSettings {
-            config: self.settings(),
-            is_negative_ttl_set: self.negative_ttl.is_stated,
-            names_failed_keys: !masks_keys,
-            keeps_copies: self.copies > 1,
-            is_unsharded: !self.sharded,
-            has_redis_slots: false,
-            rejects_when_full: self.when_full == WhenFull::Reject,
-        }
-    }
-
-    /// Converts to the core's public settings, leaving out those that only the daemon uses.
+    /// Returns the core's settings for this group, leaving out those that other tables decide.
     pub(crate) fn settings(&self) -> GroupConfig {
         GroupConfig {
             capacity_bytes: self.capacity,
@@ -385,6 +371,11 @@ impl GroupSection {
             origin_concurrency: self.origin_concurrency,
             origin_budget: self.origin_budget,
             load_lock: self.load_lock,
+            is_negative_ttl_set: self.negative_ttl.is_stated,
+            keeps_copies: self.copies > 1,
+            is_unsharded: !self.sharded,
+            rejects_when_full: self.when_full == WhenFull::Reject,
+            ..GroupConfig::default()
         }
     }
 }

@@ -2,10 +2,7 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
-use larder_core::{
-    MemberEvent, Node, View,
-    internal::{DepartureCause, departure_cause},
-};
+use larder_core::{MemberEvent, Node, View, internal::DepartureCause};
 
 use super::samples::{STEP_MS, STEPS_MAX};
 
@@ -46,7 +43,7 @@ impl MemberChanges {
         for (member, event) in MemberEvent::between(old.members(), view.members()) {
             let has_ended = matches!(event, MemberEvent::Left | MemberEvent::Lost | MemberEvent::Restarted);
             let ended = old.members().position(&member.name).filter(|_| has_ended && member.name != *node.name());
-            let failure = match ended.and_then(|index| departure_cause(node, &old.members()[index])) {
+            let failure = match ended.and_then(|index| node.departure_cause(&old.members()[index])) {
                 Some(DepartureCause::Gone) => Some(CRASHED),
                 Some(DepartureCause::Silent) => Some(FELL_SILENT),
                 Some(DepartureCause::Orderly) | None => None,

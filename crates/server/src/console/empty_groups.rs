@@ -12,7 +12,7 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use larder_core::{Member, Node, internal::keeps_copies, membership::MEMBERS_MAX};
+use larder_core::{Member, Node, membership::MEMBERS_MAX};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
@@ -83,7 +83,7 @@ impl OwnEmptyGroups {
     fn check(&mut self, node: &Node) {
         self.used_at.retain(|_, at| at.elapsed() < EMPTY_TIME_MIN);
         let mut groups = BTreeSet::new();
-        for group in node.groups().iter().filter(|group| !group.has_origin() && !keeps_copies(group)) {
+        for group in node.groups().iter().filter(|group| !group.has_origin() && !group.keeps_copies()) {
             if group.store_stats().main.items > 0 {
                 self.used_at.insert(group.name().clone(), Instant::now());
             } else if !self.used_at.contains_key(group.name()) && groups.len() < LISTED_GROUPS_MAX {

@@ -3,13 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use larder::{Change, internal::is_page_key, origin::journal::DeadLetter};
-use larder_core::{
-    Error, Excerpt, Group, Moment,
-    internal::{copy_stats, is_unsharded},
-    lock::HeldLock,
-    store::Tier,
-};
+use larder::{internal::is_page_key, origin::journal::DeadLetter, untyped::Change};
+use larder_core::{Error, Excerpt, Group, Moment, lock::HeldLock, store::Tier};
 use larder_redis::RedisStats;
 use serde_json::{Value, json};
 use tokio::{task::spawn_blocking, time::timeout};
@@ -187,14 +182,14 @@ impl Console {
 fn describe_group(group: &Group, recent: GroupReport) -> GroupReport {
     let (store, now_ms) = (group.store_stats(), group.node().clock().wall_ms());
     let curve = group.miss_ratio_curve();
-    let copies = copy_stats(group);
+    let copies = group.copy_stats();
     GroupReport {
         name: group.name().to_string(),
         items: store.items(),
         // The group's own store shrinks to leave room for the copies.
         bytes: store.bytes() + copies.as_ref().map_or(0, |copies| copies.held_bytes),
         capacity: group.config().capacity_bytes,
-        holders: is_unsharded(group).then_some(if copies.is_some() { 2 } else { 1 }),
+        holders: group.is_unsharded().then_some(if copies.is_some() { 2 } else { 1 }),
         curve: curve.points.iter().map(|point| (point.capacity_bytes, (point.hit_ratio * 1e4).round() / 1e4)).collect(),
         curve_gets: curve.gets,
         behind: group.record_stats().map(|stats| BehindReport {

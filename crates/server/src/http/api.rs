@@ -5,10 +5,10 @@ use std::{collections::HashMap, net::SocketAddr, sync::Arc, time::Duration};
 use futures_util::FutureExt;
 use larder::{
     http_api::{NodeApi, unread_body},
-    internal::{ProxyStats, set_certificate_source, set_host_check, set_proxy_source},
+    internal::ProxyStats,
     peer::security::{RemoteEnd, Security},
 };
-use larder_core::{GroupConfig, Locks, Node};
+use larder_core::{Locks, Node};
 use tokio::sync::watch;
 
 use super::{
@@ -106,16 +106,16 @@ impl Api {
     }
 
     pub(crate) fn set_proxy_source(&self, source: impl Fn() -> ProxyStats + Send + Sync + 'static) {
-        set_proxy_source(&self.handlers, source);
+        self.handlers.set_proxy_source(source);
     }
 
     pub(crate) fn set_host_check(&self, is_unknown: impl Fn(&[u8]) -> bool + Send + Sync + 'static) {
-        set_host_check(&self.handlers, is_unknown);
+        self.handlers.set_host_check(is_unknown);
     }
 
     pub(crate) fn set_certificate_source(&self, certificates: Arc<crate::certificates::OtherCertificates>) {
         let least_left = move || certificates.seconds_left().into_iter().map(|(_, seconds)| seconds).min();
-        set_certificate_source(&self.handlers, least_left);
+        self.handlers.set_certificate_source(least_left);
     }
 
     /// Starts a request's line in the access log, if that is on.
@@ -142,20 +142,6 @@ impl Api {
     /// Limits the size of each handoff. See [`Node::limit_handoffs`].
     pub(crate) fn limit_handoffs(&self, bytes: usize) {
         self.handlers.node().limit_handoffs(bytes);
-    }
-
-    /// Updates a group's settings and how long clients may cache its values. Does nothing if the group is not served.
-    ///
-    /// # Errors
-    ///
-    /// As for [`larder_core::Group::set_config`].
-    pub(crate) fn set_group(
-        &self,
-        name: &str,
-        config: GroupConfig,
-        max_age: Duration,
-    ) -> Result<(), larder_core::Error> {
-        self.handlers.set_group(name, config, max_age)
     }
 }
 

@@ -5,12 +5,12 @@
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use larder::{
-    Change,
     http_api::{json, no_content},
     origin::{
         behind::{Retried, retry_dead_letter},
         journal::{DeadLetter, Journal, JournalError, PAGE_LEN_MAX},
     },
+    untyped::Change,
 };
 use larder_core::{Error, Node, REPORT_LEN_MAX, behind::TOO_OLD_TO_FLUSH_REASON, group::TIMEOUT_DEFAULT};
 use serde::{Deserialize, Serialize};

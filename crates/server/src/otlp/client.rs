@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Full, Limited};
-use larder::{Clock, SystemClock};
+use larder::setup::{Clock, SystemClock};
 use larder_core::Excerpt;
 use larder_net::{
     causes::{certificate_advice, root_cause},

@@ -30,12 +30,12 @@ use futures_util::{FutureExt, future::ready};
 use http::{HeaderValue, Response, StatusCode, Version, header, request::Parts};
 use hyper::body::Body;
 use larder::{
-    CacheBody,
     internal::{LARGE_BODY_LEN, RuleChoice, WholeFileRequest, respond_from_cache, take_whole_body},
     peer::{
         accept::{DrainSignal, accept_until},
         http::headers,
     },
+    serving::CacheBody,
 };
 use larder_core::{Group, internal::RequestSpan};
 use larder_net::tls::server_config;

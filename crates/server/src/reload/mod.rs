@@ -7,7 +7,6 @@ mod parts;
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
-use larder::cluster::{Static, gossip::GossipKeys};
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::{task::spawn_blocking, time::sleep};
@@ -60,26 +59,16 @@ pub struct Reload {
 /// The active configuration and the components that a reload updates.
 struct ReloadTarget {
     config: Settings,
-    /// The member list, if discovery is static.
-    list: Option<Static>,
-    /// The keys, if discovery is gossip.
-    gossip_keys: Option<GossipKeys>,
-    parts: Option<LiveParts>,
+    parts: LiveParts,
     api: Api,
 }
 
 impl Reload {
     /// Reloading changes nothing until a source is set with [`reading_settings`](Self::reading_settings).
-    pub(crate) fn of_daemon(
-        config: Settings,
-        list: Option<Static>,
-        gossip_keys: Option<GossipKeys>,
-        parts: Option<LiveParts>,
-        api: Api,
-    ) -> Self {
+    pub(crate) fn new(config: Settings, parts: LiveParts, api: Api) -> Self {
         api.set_access_log(config.access_log_threshold());
         let unchanged = config.clone();
-        let running = ReloadTarget { config, list, gossip_keys, parts, api };
+        let running = ReloadTarget { config, parts, api };
         Self {
             read: Arc::new(move || Ok(unchanged.clone())),
             running: Arc::new(Mutex::new(running)),
@@ -129,15 +118,14 @@ impl Reload {
 
 impl ReloadTarget {
     fn refresh_secrets(&mut self) -> Vec<String> {
-        self.parts.as_mut().map(|parts| parts.refresh_secrets(&mut self.config)).unwrap_or_default()
+        self.parts.refresh_secrets(&mut self.config)
     }
 
     fn apply(&mut self, new: &Settings) -> Result<Reloaded, Failure> {
         let to_failure = |error: larder::Error| Failure::failed(error.to_string());
         self.api.security().reload_files().map_err(|error| Failure::failed(format!("security: {error}")))?;
         // This goes first, because it is the step that a valid file can fail.
-        let regrouped =
-            self.parts.as_ref().map_or(Ok(Vec::new()), |parts| parts.regroup(&mut self.config, new, &self.api))?;
+        let regrouped = self.parts.regroup(&mut self.config, new, &self.api)?;
         let (mut config, old) = (self.config.clone(), &self.config);
         let mut differences = config.take_live(new);
         differences
@@ -155,13 +143,16 @@ impl ReloadTarget {
         }
         // Peers that have not been reloaded yet would not understand a key that was not on the list.
         let is_staged = config.gossip_keys().first().is_some_and(|first| old.gossip_keys().contains(first));
-        if !is_staged || moves_gossip || config.exposes_gossip() || self.gossip_keys.is_none() {
+        if !is_staged || moves_gossip || config.exposes_gossip() || self.parts.cluster.gossip_keys.is_none() {
             config.cluster.gossip_key.clone_from(&old.cluster.gossip_key);
             defer("cluster.gossip_key");
         }
         let is_reinterpreted = differences.iter().any(|it| MEMBER_LIST_DEPENDENCIES.contains(&it.key.as_str()));
         // A lower `min_members` needs a restart, and until then the node could not serve with so short a list.
-        if is_reinterpreted || config.cluster.members.len() < old.cluster.min_members || self.list.is_none() {
+        if is_reinterpreted
+            || config.cluster.members.len() < old.cluster.min_members
+            || self.parts.cluster.list.is_none()
+        {
             config.cluster.members.clone_from(&old.cluster.members);
             differences.iter_mut().filter(|it| it.key == "cluster.members").for_each(|it| it.live = false);
         }
@@ -170,10 +161,10 @@ impl ReloadTarget {
             config.proxy.clone_from(&old.proxy);
             differences.iter_mut().filter(|it| it.key.starts_with("proxy.")).for_each(|it| it.live = false);
         }
-        if let Some(list) = &self.list {
+        if let Some(list) = &self.parts.cluster.list {
             list.set(static_members(&config)).map_err(to_failure)?;
         }
-        if let Some(keys) = &self.gossip_keys {
+        if let Some(keys) = &self.parts.cluster.gossip_keys {
             keys.replace(config.gossip_keys()).map_err(to_failure)?;
         }
         if config.security != old.security {
@@ -182,16 +173,15 @@ impl ReloadTarget {
                 .replace_tokens(config.security.tokens(), config.security.open_metrics)
                 .map_err(to_failure)?;
         }
-        if let Some(proxy) = self.parts.as_ref().and_then(|parts| parts.proxy.upgrade()) {
+        if let Some(proxy) = self.parts.proxy.upgrade() {
             proxy.reload(&config.proxy);
         }
         self.api.limit_handoffs(config.node.handoff);
-        // Without a host, a program has opened the groups itself, and only their public settings change.
-        let host = self.parts.as_ref().and_then(|parts| parts.groups.upgrade());
-        for (name, group) in &config.groups {
-            let result = host.as_ref().map_or(Ok(()), |host| host.update(name, group));
-            let result = result.and_then(|()| self.api.set_group(name, group.settings(), group.downstream_max_age));
-            result.map_err(|error| Failure::failed(format!("groups.{name}: {error}")))?;
+        if let Some(groups) = self.parts.groups.upgrade() {
+            for (name, group) in &config.groups {
+                groups.update(name, group).map_err(|error| Failure::failed(format!("groups.{name}: {error}")))?;
+            }
+            self.api.serve_open_groups(&config.max_ages());
         }
         if config.security != old.security {
             new.security_warnings().iter().for_each(|warning| tracing::warn!("{warning}"));

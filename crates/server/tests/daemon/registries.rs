@@ -7,9 +7,9 @@ use std::{
 
 use futures_util::future::join_all;
 use larder::{
-    Member, SystemClock,
     cluster::{Consul, ConsulConfig, Etcd, EtcdConfig},
     core::Membership,
+    setup::{Member, SystemClock},
 };
 use larder_testkit::{
     daemon::Daemon,

@@ -10,7 +10,7 @@ use larder_core::{Value, store::Tags};
 use parking_lot::Mutex;
 
 use super::{
-    KeyHistory, Mark, Usage,
+    KeyHistory, MarkScope, Usage,
     requests::{Call, Request},
 };
 use crate::{
@@ -35,7 +35,7 @@ pub(super) struct KeyClient {
 struct ClientState {
     operations: Vec<Operation>,
     refusals: Vec<usize>,
-    marks: Vec<(usize, Mark)>,
+    marks: Vec<(usize, MarkScope)>,
     invalidations: Vec<usize>,
     open_invalidations: Vec<usize>,
     last_id: WriteId,
@@ -95,7 +95,7 @@ impl KeyClient {
         self.state.lock().refusals.push(index);
     }
 
-    pub(super) fn note_mark(&self, index: usize, mark: Mark) {
+    pub(super) fn note_mark(&self, index: usize, mark: MarkScope) {
         self.state.lock().marks.push((index, mark));
     }
 

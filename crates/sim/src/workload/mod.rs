@@ -78,7 +78,7 @@ pub(crate) struct KeyHistory {
     /// The indices of the operations that failed although their clients had allowed enough time.
     pub(crate) refusals: Vec<usize>,
     /// The indices of the operations that invalidated a tag or the whole group.
-    pub(crate) marks: Vec<(usize, Mark)>,
+    pub(crate) marks: Vec<(usize, MarkScope)>,
     /// The indices of all invalidations. Without an origin, their operations look like deletes.
     pub(crate) invalidations: Vec<usize>,
     /// The indices of the invalidations that returned `indeterminate`, or never returned. Their nodes repeat them.
@@ -99,7 +99,7 @@ impl KeyHistory {
 
 /// What an invalidation mark covers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Mark {
+pub(crate) enum MarkScope {
     /// The key's own tag.
     Tag,
     Group,

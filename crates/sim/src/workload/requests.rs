@@ -18,7 +18,7 @@ use larder_core::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::{CounterKind, LOCK_TTL_IN_USE, Mark, Usage, client::KeyClient, up_to_ms};
+use super::{CounterKind, LOCK_TTL_IN_USE, MarkScope, Usage, client::KeyClient, up_to_ms};
 use crate::{
     check::{self, OpKind, Outcome},
     editors::{self, collection_sum},
@@ -177,11 +177,11 @@ impl Call {
         client.open_invalidation(index);
         let result = match rng.u8(..32) {
             0 if group.has_origin() && client.world.plan.scenario != Scenario::LoneFault => {
-                client.note_mark(index, Mark::Group);
+                client.note_mark(index, MarkScope::Group);
                 group.invalidate_all(*timeout).await
             }
             1..12 if group.has_origin() || client.usage == Usage::Row => {
-                client.note_mark(index, Mark::Tag);
+                client.note_mark(index, MarkScope::Tag);
                 group.invalidate_tags(&[&client.key], *timeout).await
             }
             _ => group.invalidate(&client.key, *timeout).await,

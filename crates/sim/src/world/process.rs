@@ -9,10 +9,8 @@ use larder::{
 };
 use larder_cluster::Static;
 use larder_core::{
-    Clock, Error, ErrorKind, Group, GroupConfig, Member, Membership, Moment, Node,
-    group::Consistency,
-    internal::{GroupSettings, OriginWrites, open_group},
-    testing::clock::TokioClock,
+    Clock, Error, ErrorKind, Group, GroupConfig, Member, Membership, Moment, Node, group::Consistency,
+    internal::OriginWrites, testing::clock::TokioClock,
 };
 use larder_peer::{grpc::PeerEndpoint, security::Security};
 use parking_lot::Mutex;
@@ -123,7 +121,7 @@ impl Process {
         }
         let (world, index) = (self.world.clone(), self.node);
         let stored = world.consent_logs.lock()[index].clone();
-        tokio::spawn(larder_core::internal::log_consents(node, stored.as_deref(), move |log| {
+        tokio::spawn(node.log_consents(stored.as_deref(), move |log| {
             let world = world.clone();
             async move {
                 if world.has_fault(Fault::ReadOnlyDisk { node: index }) {
@@ -153,6 +151,7 @@ impl Process {
     }
 
     fn open_group(&self, node: &Node, group: GroupPlan) -> Result<Group, Error> {
+        let has_copies = group.has_copies && matches!(group.backing, Backing::None);
         let config = GroupConfig {
             capacity_bytes: if group.has_copies { self.world.plan.capacity_bytes } else { CAPACITY_BYTES },
             value_len_max: if group.has_copies { 2 * LARGE_VALUE_LEN } else { 1_024 },
@@ -161,26 +160,17 @@ impl Process {
             consistency: if group.is_strong { Consistency::Strong } else { Consistency::Eventual },
             // An expiry would hide a lost invalidation.
             never_expires: true,
+            keeps_copies: has_copies,
+            is_unsharded: has_copies && group.is_unsharded,
             ..GroupConfig::default()
         };
         let origin = Arc::new(OriginClient { world: self.world.clone(), group: group.name });
-        match group.backing {
-            Backing::None if group.has_copies => {
-                let settings = GroupSettings {
-                    config,
-                    keeps_copies: true,
-                    is_unsharded: group.is_unsharded,
-                    ..GroupSettings::default()
-                };
-                open_group(node, group.name, settings, None, OriginWrites::None)
-            }
-            Backing::None => node.open_group(group.name, config, None),
-            Backing::Through => {
-                let settings = GroupSettings { config, ..GroupSettings::default() };
-                open_group(node, group.name, settings, Some(origin.clone()), OriginWrites::Through(origin))
-            }
-            Backing::Behind => node.open_group_behind(group.name, config, origin.clone(), origin, WRITE_DELAY),
-        }
+        let writes = match group.backing {
+            Backing::None => return node.open_group(group.name, config, None),
+            Backing::Through => OriginWrites::Through(origin.clone()),
+            Backing::Behind => OriginWrites::Behind(origin.clone(), WRITE_DELAY),
+        };
+        node.open_group_with(group.name, config, Some(origin), writes, None)
     }
 
     fn member(&self, node: usize, moves: u32) -> Member {

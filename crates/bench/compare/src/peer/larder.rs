@@ -6,15 +6,16 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use hyper::{Request, body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use larder::{
-    ByteSize, Error, Group, GroupConfig, Key, Member, Node, SystemClock,
+    ByteSize, Error, Node,
     cluster::Static,
     core::stats::Protocol,
-    loader_fn,
     peer::{
         grpc::{GrpcTransport, PeerEndpoint},
         http::{HttpTransport, groupcache},
         security::Security,
     },
+    setup::{GroupConfig, Member, SystemClock},
+    untyped::{Group, Key, loader_fn},
 };
 use larder_bench::Keys;
 use parking_lot::Mutex;

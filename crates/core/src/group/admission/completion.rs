@@ -252,6 +252,7 @@ impl LoadCompleter {
             self.cache.store().remove(key.as_bytes());
         }
         FlightResult::Fetched(FetchedValue {
+            is_owner_hit: false,
             is_private: ttl == Some(Duration::ZERO) && value.as_ref().is_some_and(|value| value.reuse().no_store),
             value,
             version: Some(version),
@@ -307,6 +308,7 @@ impl LoadCompleter {
             source,
             stored,
             is_private: false,
+            is_owner_hit: false,
         })
     }
 
@@ -324,6 +326,7 @@ impl LoadCompleter {
             source: Source::Peer,
             stored,
             is_private: false,
+            is_owner_hit: false,
         })
     }
 }

@@ -252,6 +252,7 @@ impl GroupAdmission {
                 source: role.source(),
                 stored: true,
                 is_private: false,
+                is_owner_hit: false,
             })
         })
     }

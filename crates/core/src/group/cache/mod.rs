@@ -34,7 +34,7 @@ pub(super) use self::{
 };
 use super::{
     answer::{Answer, FetchedValue},
-    config::{Consistency, GroupSettings},
+    config::{Consistency, GroupConfig},
     events::EventSource,
     fetch::FlightResult,
     host::GroupHost,
@@ -83,7 +83,7 @@ impl LocalCache {
     pub(super) fn new(
         host: &GroupHost,
         name: Arc<str>,
-        config: GroupSettings,
+        config: GroupConfig,
         has_origin: bool,
         writes_behind: bool,
         (hash_seed, jitter_seed): (u64, u64),
@@ -176,7 +176,7 @@ impl LocalCache {
 
     /// Do not hold the guard across an `await`.
     #[inline]
-    pub(super) fn config(&self) -> Guard<Arc<GroupSettings>> {
+    pub(super) fn config(&self) -> Guard<Arc<GroupConfig>> {
         self.settings.get()
     }
 
@@ -280,6 +280,7 @@ impl LocalCache {
             source: Source::Origin,
             stored: false,
             is_private: false,
+            is_owner_hit: false,
         }
     }
 

@@ -11,16 +11,10 @@ use std::{
 use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
 
-use crate::{
-    Error,
-    group::{GroupConfig, config::GroupSettings},
-    store::MemoryStore,
-};
+use crate::{Error, group::GroupConfig, store::MemoryStore};
 
 pub(in crate::group) struct LiveConfig {
-    current: ArcSwap<GroupSettings>,
-    /// A copy of the public part, which programs can get without an allocation.
-    public: ArcSwap<GroupConfig>,
+    current: ArcSwap<GroupConfig>,
     hot_path: HotPathSettings,
     update_lock: Mutex<()>,
 }
@@ -38,7 +32,7 @@ struct HotPathSettings {
 }
 
 impl HotPathSettings {
-    fn set(&self, config: &GroupSettings) {
+    fn set(&self, config: &GroupConfig) {
         self.refreshes_ahead.store(config.refresh_ahead > 0.0, Ordering::Relaxed);
         self.has_soft_timeout.store(!config.soft_timeout.is_zero(), Ordering::Relaxed);
         self.has_ttl.store(config.ttl.is_some(), Ordering::Relaxed);
@@ -48,20 +42,20 @@ impl HotPathSettings {
 }
 
 impl LiveConfig {
-    pub(super) fn new(settings: GroupSettings) -> Self {
-        let (hot_path, public) = (HotPathSettings::default(), ArcSwap::from_pointee(settings.config.clone()));
+    pub(super) fn new(settings: GroupConfig) -> Self {
+        let hot_path = HotPathSettings::default();
         hot_path.set(&settings);
-        Self { current: ArcSwap::from_pointee(settings), public, hot_path, update_lock: Mutex::new(()) }
+        Self { current: ArcSwap::from_pointee(settings), hot_path, update_lock: Mutex::new(()) }
     }
 
     /// Returns the current settings. Do not hold the guard across an `await`.
-    pub(in crate::group) fn get(&self) -> Guard<Arc<GroupSettings>> {
+    pub(in crate::group) fn get(&self) -> Guard<Arc<GroupConfig>> {
         self.current.load()
     }
 
-    /// Returns an owned snapshot of the public settings.
+    /// Returns an owned snapshot of the settings.
     pub(in crate::group) fn to_arc(&self) -> Arc<GroupConfig> {
-        self.public.load_full()
+        self.current.load_full()
     }
 
     #[inline]
@@ -102,12 +96,12 @@ impl LiveConfig {
     /// Applies `change` to the settings of the group and of its `store`, unless the result is invalid.
     pub(in crate::group) fn update(
         &self,
-        change: impl FnOnce(&mut GroupSettings),
+        change: impl FnOnce(&mut GroupConfig),
         store: &MemoryStore,
     ) -> Result<(), Error> {
         let _guard = self.update_lock.lock();
         let old = self.current.load_full();
-        let mut new = GroupSettings::clone(&old);
+        let mut new = GroupConfig::clone(&old);
         change(&mut new);
         new.check()?;
         old.check_change(&new)?;
@@ -115,7 +109,6 @@ impl LiveConfig {
             store.set_capacity(new.store_capacity());
         }
         self.hot_path.set(&new);
-        self.public.store(Arc::new(new.config.clone()));
         self.current.store(Arc::new(new));
         Ok(())
     }

@@ -22,7 +22,7 @@ use crate::{
         CallFailure::{Gone, Refused, Unanswered},
         CallResult,
     },
-    group::config::GroupSettings,
+    group::config::GroupConfig,
     message::call,
     placement::{Slot, SlotSet},
     types::{MEMBERS_MAX, Refusal},
@@ -48,11 +48,11 @@ pub(crate) enum KeyLayout {
 impl KeyLayout {
     const ALL: [Self; 3] = [Self::Sharded, Self::Unsharded, Self::RedisSlots];
 
-    pub(crate) fn of(settings: &GroupSettings) -> Self {
+    pub(crate) fn of(settings: &GroupConfig) -> Self {
         match settings {
-            GroupSettings { is_unsharded: true, .. } => Self::Unsharded,
-            GroupSettings { has_redis_slots: true, .. } => Self::RedisSlots,
-            GroupSettings { .. } => Self::Sharded,
+            GroupConfig { is_unsharded: true, .. } => Self::Unsharded,
+            GroupConfig { has_redis_slots: true, .. } => Self::RedisSlots,
+            GroupConfig { .. } => Self::Sharded,
         }
     }
 
@@ -93,7 +93,7 @@ pub(super) struct Sharding {
 }
 
 impl Sharding {
-    pub(super) fn new(name: &Arc<str>, settings: &GroupSettings) -> Self {
+    pub(super) fn new(name: &Arc<str>, settings: &GroupConfig) -> Self {
         let layout = KeyLayout::of(settings);
         let peer_name = layout.peer_name(name);
         Self { layout, peer_name, dissenters: Mutex::default(), has_dissenters: AtomicBool::new(false) }

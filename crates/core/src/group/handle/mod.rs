@@ -1,22 +1,25 @@
 //! [`Group`]: the public API of a group. It wires the parts and paths together, and passes each call to one of them.
 
 mod edits;
-pub(crate) mod extras;
 pub(crate) mod gather;
 mod gets;
+mod invalidations;
 pub(crate) mod largest;
 mod moves;
+mod owners;
 mod reports;
+mod scans;
 pub(crate) mod snapshot;
+pub(crate) mod spans;
 pub(crate) mod sweep;
-pub(crate) mod unreadable_values;
+mod unreadable_values;
 mod writes;
 
 use std::{any::Any, fmt, sync::Arc, time::Duration};
 
 use super::{
     cache::LocalCache,
-    config::{GroupConfig, GroupSettings},
+    config::GroupConfig,
     copies::GroupCopies,
     edit::EditPath,
     feed::FeedState,
@@ -108,7 +111,7 @@ impl Group {
     pub(crate) fn new(
         host: &GroupHost,
         name: Arc<str>,
-        config: GroupSettings,
+        config: GroupConfig,
         loader: Option<Arc<dyn Loader>>,
         writes: GroupWriteMode,
     ) -> Self {
@@ -137,11 +140,14 @@ impl Group {
     /// Returns [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) and changes nothing if `config` is invalid or modifies
     /// a setting that is fixed while the group is open: `consistency`, `policy`, or `hard_timeout` and `hot_lease`
     /// (peers may be waiting for these to elapse).
+    #[expect(clippy::needless_pass_by_value, reason = "programs pass a value")]
     pub fn set_config(&self, config: GroupConfig) -> Result<(), Error> {
-        self.update_settings(|settings| settings.config = config)
+        self.update_config(|current| current.replace_shown(&config))
     }
 
-    pub(crate) fn update_settings(&self, change: impl FnOnce(&mut GroupSettings)) -> Result<(), Error> {
+    /// Like [`set_config`](Self::set_config), for the hidden fields too.
+    #[doc(hidden)]
+    pub fn update_config(&self, change: impl FnOnce(&mut GroupConfig)) -> Result<(), Error> {
         self.0.parts.cache.settings().update(change, self.0.parts.cache.store())?;
         loop {
             let view = self.0.parts.cluster.view();

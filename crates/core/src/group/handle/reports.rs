@@ -3,11 +3,13 @@
 use super::Group;
 use crate::{
     group::{
+        copies::{CopySlots, CopyStats, GroupCopies},
         events::GroupEvents,
         insight::{FailedRequests, HotKey, MissRatioCurve},
         journal::RecordStats,
     },
     origin::Origin,
+    placement::SlotSet,
     stats::{Counter, Failures, GroupStats},
     store::StoreStats,
 };
@@ -101,5 +103,61 @@ impl Group {
     #[must_use]
     pub fn record_stats(&self) -> Option<RecordStats> {
         self.0.parts.journal.replicas().map(|replicas| replicas.record_stats(self.name()))
+    }
+}
+
+#[doc(hidden)]
+impl Group {
+    /// Counts a read that shares the get of another.
+    pub fn count_read(&self, key: &[u8], is_hit: bool) {
+        self.0.parts.counters.count_read(key, is_hit);
+    }
+
+    /// Returns how many writes this node has answered as their owner, without failures. Each Redis command counts once for
+    /// each of its keys.
+    #[must_use]
+    pub fn client_writes(&self) -> u64 {
+        self.0.parts.counters.writes.sum()
+    }
+
+    /// Returns whether the group has `when_full = "reject"`.
+    #[must_use]
+    pub fn rejects_when_full(&self) -> bool {
+        self.0.parts.cache.config().rejects_when_full
+    }
+
+    /// Declares that the group's values can be made again although it has no origin, so that their loss is no error.
+    pub fn mark_reproducible(&self) {
+        self.0.parts.cache.mark_reproducible();
+    }
+
+    /// Returns whether a caching layer or the proxy keeps its pages in the group, on this node.
+    #[must_use]
+    pub fn holds_pages(&self) -> bool {
+        self.is_reproducible() && !self.has_origin()
+    }
+
+    /// Returns the state of a group's second copies, if it keeps any.
+    #[must_use]
+    pub fn copy_stats(&self) -> Option<CopyStats> {
+        self.copies().map(GroupCopies::stats)
+    }
+
+    /// Returns whether a group has `copies = 2`.
+    #[must_use]
+    pub fn keeps_copies(&self) -> bool {
+        self.copies().is_some()
+    }
+
+    /// Like [`copy_stats`](Self::copy_stats), but names the slots.
+    #[must_use]
+    pub fn copy_slots(&self) -> Option<CopySlots> {
+        self.copies().map(GroupCopies::slots)
+    }
+
+    /// Returns the slots that a group has reported as lost since the last call.
+    #[must_use]
+    pub fn take_lost_slots(&self) -> Option<SlotSet> {
+        self.copies().map(GroupCopies::take_lost_slots)
     }
 }

@@ -36,15 +36,18 @@ pub struct SavedEntry<'a> {
     pub rank: EvictionRank,
 }
 
-/// Returns what identifies the group's origin and its current secrets in a snapshot. It is empty without an origin.
-#[must_use]
-pub fn origin_identity(group: &Group) -> Vec<u8> {
-    let calls = &group.0.parts.origin;
-    let Some(origin) = calls.get() else { return Vec::new() };
-    let mut identity = b"loader ".to_vec();
-    identity.extend(calls.definition_id().into_iter().flat_map(u64::to_le_bytes));
-    identity.extend(origin.loader().source_id(0).unwrap_or_default());
-    identity
+#[doc(hidden)]
+impl Group {
+    /// Returns what identifies the group's origin and its current secrets in a snapshot. It is empty without an origin.
+    #[must_use]
+    pub fn origin_identity(&self) -> Vec<u8> {
+        let calls = &self.0.parts.origin;
+        let Some(origin) = calls.get() else { return Vec::new() };
+        let mut identity = b"loader ".to_vec();
+        identity.extend(calls.definition_id().into_iter().flat_map(u64::to_le_bytes));
+        identity.extend(origin.loader().source_id(0).unwrap_or_default());
+        identity
+    }
 }
 
 /// A scan of a group that acknowledges no more changes.

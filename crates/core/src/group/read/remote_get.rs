@@ -207,7 +207,13 @@ impl ReadPath {
         if let KeyRoute::Remote(stand_in) = place {
             let response = self.get_from_peer(leader, &stand_in, ReceiverRole::StandIn).await;
             match response.map(|response| self.responses.value_of(response)) {
-                Ok(Some(fetched)) => return FlightResult::Fetched(FetchedValue { source: Source::StandIn, ..fetched }),
+                Ok(Some(fetched)) => {
+                    return FlightResult::Fetched(FetchedValue {
+                        source: Source::StandIn,
+                        is_owner_hit: false,
+                        ..fetched
+                    });
+                }
                 Err(error) if error.is_unknown_group() => {}
                 Err(PeerError::Remote(error)) => return FlightResult::Failed(error),
                 Err(PeerError::TimedOut) => {

@@ -10,7 +10,7 @@ use crate::{
     cluster::Cluster,
     group::{
         alias,
-        answer::{FetchedValue, looks_private, mark_owner_hit},
+        answer::{FetchedValue, looks_private},
         cache::LocalCache,
         hot::HotCopies,
         marks::GroupMarks,
@@ -78,12 +78,20 @@ impl PeerResponses {
         let load_start = HybridTime::before(time_ms, meta.map_or(Duration::ZERO, |meta| meta.age));
         // An owner that has the value cached either leases it or omits its load start.
         let was_cached = lease.is_some() || meta.is_some_and(|meta| meta.load_start == HybridTime::default());
-        let load_start = if was_cached { mark_owner_hit(load_start) } else { load_start };
         let version = meta.map(|meta| meta.version);
         // An older release serves an unflushed put with its marks (G9). It does not cache that, so it is no hit.
         let value =
             if !was_cached && self.cache.writes_behind() { value.map(|it| alias::take_spelling(it).0) } else { value };
-        FetchedValue { value, version, load_start, fresh_until, source: Source::Peer, stored: false, is_private }
+        FetchedValue {
+            value,
+            version,
+            load_start,
+            fresh_until,
+            source: Source::Peer,
+            stored: false,
+            is_owner_hit: was_cached,
+            is_private,
+        }
     }
 }
 

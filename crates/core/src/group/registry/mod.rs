@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use parking_lot::RwLock;
 
 use self::{late_groups::LateGroups, weak::WeakGroup};
-use super::{cache::plain_name_of, config::GroupSettings, errors::unknown_group_error, handle::Group};
+use super::{cache::plain_name_of, config::GroupConfig, errors::unknown_group_error, handle::Group};
 use crate::{
     Error, ErrorKind, Moment, Version,
     cluster::Cluster,
@@ -91,8 +91,8 @@ impl GroupRegistry {
     pub(crate) fn open(
         &self,
         name: &str,
-        config: GroupSettings,
-        create: impl FnOnce(Arc<str>, GroupSettings) -> Group,
+        config: GroupConfig,
+        create: impl FnOnce(Arc<str>, GroupConfig) -> Group,
         keep: impl FnOnce(&Group),
     ) -> Result<Group, Error> {
         check_group_name(name)?;

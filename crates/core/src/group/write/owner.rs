@@ -32,7 +32,6 @@ use crate::{
     stats::WriteResult,
     store::Meta,
     trace::{SpanHandle, within},
-    types::with_origin_refusal,
 };
 
 /// The result of writing a change to the origin.
@@ -404,7 +403,7 @@ impl WritePath {
                 }
             }
             Err(UpdateError::Refused(error)) => {
-                OriginOutcome::Refused(with_origin_refusal(Error::from_origin(error), true))
+                OriginOutcome::Refused(Error::from_origin(error).with_origin_refusal(true))
             }
             Err(UpdateError::Unreached(error)) => OriginOutcome::Refused(Error::from_origin(error)),
             Err(UpdateError::Conflict) => OriginOutcome::Conflict,

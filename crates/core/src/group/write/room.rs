@@ -1,7 +1,7 @@
 //! Rejects the writes that need room in a full group, for `when_full = "reject"`.
 //!
 //! Only clients' writes are checked. The values that a node takes over in a deploy or after a crash must not be lost, so
-//! the store itself has a [higher limit](crate::group::config::GroupSettings::store_capacity).
+//! the store itself has a [higher limit](crate::group::config::GroupConfig::store_capacity).
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 

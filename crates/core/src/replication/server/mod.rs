@@ -22,7 +22,6 @@ use crate::{
     },
     ownership::SlotOwnership,
     placement::{Slot, SlotSet},
-    types::is_listed_as_serving,
 };
 
 /// The time, beyond the origin's timeout, that flushes in flight get to persist their results.
@@ -273,7 +272,7 @@ impl ReplicaServer {
             let has_stand_in = !self.cluster.serving_peers(&view).is_empty();
             let is_safe =
                 if has_stand_in { self.tracker.is_replicated(&view) } else { self.tracker.has_all_records(&view) };
-            self.groups.writing_behind().is_empty() || (!is_listed_as_serving(view.members(), leaver) && is_safe)
+            self.groups.writing_behind().is_empty() || (!view.members().lists_as_serving(leaver) && is_safe)
         };
         match timeout(RECOVERY_WAIT, self.tracker.wait_for_records(is_done)).await {
             Ok(()) if successors.is_some_and(|theirs| theirs != successors_digest(&self.cluster.view(), leaver)) => {

@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use self::{
     directives::Reuse,
-    shape::{shaped_content_type, split_shape},
+    shape::split_shape,
     tag::{Tag, TagList, Tags},
     tree_bytes::TreeBytes,
 };
@@ -143,8 +143,11 @@ impl Value {
         }
     }
 
+    /// Returns the tree of a value that has one. Reading its bytes instead would encode the whole collection.
+    #[doc(hidden)]
     #[inline]
-    pub(crate) fn tree(&self) -> Option<&ItemTree> {
+    #[must_use]
+    pub fn tree(&self) -> Option<&ItemTree> {
         self.tree_bytes().map(TreeBytes::tree)
     }
 
@@ -159,7 +162,9 @@ impl Value {
     }
 
     /// Returns a value with the bytes of `tree` and the same metadata.
-    pub(crate) fn with_tree(&self, tree: ItemTree) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_tree(&self, tree: ItemTree) -> Self {
         self.with_bytes(Bytes::new()).with_rare_metadata(|rare| rare.tree = Some(Box::new(TreeBytes::new(tree))))
     }
 
@@ -264,8 +269,10 @@ impl Value {
         Self(ValueRepr::Bytes { bytes, metadata })
     }
 
-    /// Returns a value with these bytes and the same metadata.
-    pub(crate) fn with_bytes(&self, bytes: Bytes) -> Self {
+    /// Returns a value with these bytes that shares this one's metadata, which saves two allocations.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_bytes(&self, bytes: Bytes) -> Self {
         let value = Self(ValueRepr::Bytes { bytes, metadata: self.metadata().cloned() });
         if value.tree().is_some() { value.with_rare_metadata(|rare| rare.tree = None) } else { value }
     }
@@ -280,7 +287,7 @@ impl Value {
     /// Returns the media type, if the origin or writer set one.
     #[must_use]
     pub fn content_type(&self) -> Option<&str> {
-        let shaped = shaped_content_type(self)?;
+        let shaped = self.shaped_content_type()?;
         Some(split_shape(shaped).map_or(shaped, |(media_type, _)| media_type))
     }
 
@@ -288,7 +295,7 @@ impl Value {
     #[doc(hidden)]
     #[must_use]
     pub fn marked_as_typed(self) -> Self {
-        let marked = [shaped_content_type(&self).unwrap_or("application/octet-stream"), TYPED_MARK].concat();
+        let marked = [self.shaped_content_type().unwrap_or("application/octet-stream"), TYPED_MARK].concat();
         self.with_content_type(marked)
     }
 

@@ -10,28 +10,31 @@ const SHAPE_MARK: &str = ";larder-shape=";
 
 const SHAPE_DIGITS: usize = 16;
 
-/// Returns `value` with this shape.
-#[must_use]
-pub fn with_shape(value: Value, shape: u64) -> Value {
-    let media_type = value.content_type().unwrap_or("application/octet-stream");
-    let version = previous_release::repeated_version(media_type);
-    let marked = format!("{media_type}{SHAPE_MARK}{shape:0SHAPE_DIGITS$x}{version}");
-    value.with_content_type(marked)
-}
+#[doc(hidden)]
+impl Value {
+    /// Returns the value with this shape.
+    #[must_use]
+    pub fn with_shape(self, shape: u64) -> Value {
+        let media_type = self.content_type().unwrap_or("application/octet-stream");
+        let version = previous_release::repeated_version(media_type);
+        let marked = format!("{media_type}{SHAPE_MARK}{shape:0SHAPE_DIGITS$x}{version}");
+        self.with_content_type(marked)
+    }
 
-/// Returns the value's shape as 16 lowercase hexadecimal digits, which a hit can compare without parsing them.
-#[inline]
-#[must_use]
-pub fn shape_of(value: &Value) -> Option<&str> {
-    split_shape(shaped_content_type(value)?).map(|(_, shape)| shape)
-}
+    /// Returns the value's shape as 16 lowercase hexadecimal digits, which a hit can compare without parsing them.
+    #[inline]
+    #[must_use]
+    pub fn shape(&self) -> Option<&str> {
+        split_shape(self.shaped_content_type()?).map(|(_, shape)| shape)
+    }
 
-/// Returns the media type with the shape, as a cached value must carry it to another node.
-#[inline]
-#[must_use]
-pub fn shaped_content_type(value: &Value) -> Option<&str> {
-    let marked = value.marked_content_type()?;
-    Some(marked.strip_suffix(TYPED_MARK).unwrap_or(marked))
+    /// Returns the media type with the shape, as a cached value must carry it to another node.
+    #[inline]
+    #[must_use]
+    pub fn shaped_content_type(&self) -> Option<&str> {
+        let marked = self.marked_content_type()?;
+        Some(marked.strip_suffix(TYPED_MARK).unwrap_or(marked))
+    }
 }
 
 /// Returns the media type and the shape, if there is one. It looks only at the end, because every hit calls it.

@@ -11,7 +11,6 @@ use crate::{
     group::moves::{CLAIMER_SILENCE_MAX, OfferEnd, PROBE_INTERVAL},
     ownership::HANDOFF_TIME,
     placement::SlotSet,
-    types::has_successor,
 };
 
 /// The slots that were released to one claim.
@@ -136,7 +135,7 @@ impl Releaser {
 
     /// Waits until this node has no slots or entries left to pass on, or no peer is left to take them.
     pub(crate) async fn handed_over(&self) {
-        let has_others = || has_successor(self.cluster.view().members(), self.cluster.name());
+        let has_others = || self.cluster.view().members().has_successor(self.cluster.name());
         self.ownership.wait_until(|ownership| !has_others() || !ownership.has_slots_to_hand_over()).await;
     }
 }

@@ -25,8 +25,8 @@ async fn start_full(layout: Layout, zones: &[&str]) -> Cluster {
     let is_unsharded = layout == Layout::Unsharded;
     let open = |node: &Node| {
         let config = GroupConfig { capacity_bytes: CAPACITY, ..GroupConfig::default() };
-        let settings = GroupSettings { config, keeps_copies: true, is_unsharded, ..GroupSettings::default() };
-        open_group(node, "g", settings, None, OriginWrites::None)
+        let settings = GroupConfig { keeps_copies: true, is_unsharded, ..config };
+        node.open_group("g", settings, None)
     };
     let member = |(name, zone): (String, &&str)| Member { zone: (*zone).into(), ..Member::new(&*name, &*name) };
     let listed = names(zones.len()).into_iter().zip(zones).map(member);

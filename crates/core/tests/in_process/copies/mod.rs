@@ -10,10 +10,7 @@ mod witnesses;
 use larder_core::{
     ErrorKind, Key,
     claim::{ControlCall, ControlReply},
-    internal::{
-        BackupOp, BackupReply, CopyStats, GroupSettings, MoveOp, OriginWrites, PageRequest, copy_stats,
-        invalidation_backlog, open_group,
-    },
+    internal::{BackupOp, BackupReply, CopyStats, MoveOp, PageRequest},
     store::{Tag, Tags},
 };
 use tokio::time::{Instant, sleep};
@@ -26,9 +23,9 @@ const FAILOVER_TIME: Duration = Duration::from_secs(15);
 /// How long a quorum waits for the nodes that have a slot's values.
 const RETURN_WAIT: Duration = Duration::from_secs(30);
 
-fn open_with(node: &Node, config: GroupConfig) -> Result<Group, Error> {
-    let settings = GroupSettings { config, keeps_copies: true, ..GroupSettings::default() };
-    open_group(node, "g", settings, None, OriginWrites::None)
+fn open_with(node: &Node, mut config: GroupConfig) -> Result<Group, Error> {
+    config.keeps_copies = true;
+    node.open_group("g", config, None)
 }
 
 fn open(node: &Node) -> Result<Group, Error> {
@@ -59,7 +56,7 @@ fn keys() -> impl Iterator<Item = String> {
 
 impl Cluster {
     fn copies(&self, index: usize) -> CopyStats {
-        copy_stats(&self.groups[index]).unwrap()
+        self.groups[index].copy_stats().unwrap()
     }
 
     async fn wait_for_copies(&self, indexes: impl IntoIterator<Item = usize> + Clone) {
@@ -325,11 +322,11 @@ async fn repeated_invalidation_does_not_yield_to_a_value_that_the_backup_lacks()
     cluster.groups[0].invalidate(&key, Duration::from_secs(1)).await.unwrap_err();
     assert_eq!(cluster.put(0, &key, "new").await.unwrap_err().kind(), ErrorKind::Indeterminate);
     sleep(FAILOVER_TIME).await;
-    assert_eq!(invalidation_backlog(&cluster.groups[0]).pending, 1, "the backup still has the old value");
+    assert_eq!(cluster.groups[0].invalidation_backlog().pending, 1, "the backup still has the old value");
 
     cluster.network.release("n1");
     sleep(FAILOVER_TIME).await;
-    assert_eq!(invalidation_backlog(&cluster.groups[0]).pending, 0);
+    assert_eq!(cluster.groups[0].invalidation_backlog().pending, 0);
     assert_eq!(cluster.read(0, &key).await.as_deref(), Some("new"));
 }
 
@@ -524,7 +521,7 @@ async fn full_group_keeps_the_copies_of_the_values_that_are_read_within_its_capa
         assert!(own.main.evictions.capacity > 0 && held > CAPACITY / 3, "{own:?}, {held}");
         assert!(own.bytes() + held <= CAPACITY + CAPACITY / 64, "{own:?}, {held}");
     }
-    let [owned, held] = [|it: &Group| it.store_stats().main.items, |it: &Group| copy_stats(it).unwrap().held_values]
+    let [owned, held] = [|it: &Group| it.store_stats().main.items, |it: &Group| it.copy_stats().unwrap().held_values]
         .map(|count| cluster.groups.iter().map(count).sum::<u64>());
     assert_eq!(owned, held);
 }
@@ -606,8 +603,8 @@ async fn survivor_keeps_its_values_if_a_crash_costs_it_the_quorum_and_the_peer_r
 #[tokio::test(start_paused = true)]
 async fn only_an_eventual_group_without_an_origin_can_have_copies() {
     let cluster = Cluster::with_claims(1, &GroupConfig::default());
-    let settings = GroupSettings { keeps_copies: true, ..GroupSettings::default() };
+    let settings = GroupConfig { keeps_copies: true, ..GroupConfig::default() };
     let loader: Arc<dyn Loader> = Arc::new(FakeOrigin::new(1));
-    let refused = open_group(&cluster.nodes[0], "h", settings, Some(loader), OriginWrites::None).unwrap_err();
+    let refused = cluster.nodes[0].open_group("h", settings, Some(loader)).unwrap_err();
     assert!(refused.is_invalid() && refused.message().contains("without an origin"), "{refused}");
 }

@@ -3,7 +3,7 @@
 use larder_core::{
     ErrorKind, Key,
     claim::{ControlCall, ControlMessage},
-    internal::{DepartureCause, FAILOVER_WAIT_DEFAULT, departure_cause, set_failover_wait},
+    internal::{DepartureCause, FAILOVER_WAIT_DEFAULT},
 };
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
@@ -25,7 +25,7 @@ async fn start(has_origin: bool) -> (Cluster, String) {
     let loader = has_origin.then(|| Arc::new(origin.clone()) as Arc<dyn Loader>);
     let config = GroupConfig { hot_lease: LEASE, ..GroupConfig::default() };
     let mut cluster = Cluster::on_network(&FakeNetwork::with_claims(), 4, &config, origin, loader.as_ref());
-    cluster.nodes.iter().for_each(|node| set_failover_wait(node, FAILOVER_WAIT_DEFAULT));
+    cluster.nodes.iter().for_each(|node| node.set_failover_wait(FAILOVER_WAIT_DEFAULT));
     cluster.settle().await;
     sleep(LEASE).await;
     let key = (0..).map(|number| format!("k{number}")).find(|key| cluster.roles(key)[..2] == [0, 1]).unwrap();
@@ -143,7 +143,7 @@ async fn requests_wait_until_the_successor_has_removed_the_owner_too() {
 async fn wait_for_a_dead_static_member_counts_from_its_failure() {
     let (cluster, key) = start(false).await;
     kill_owner(&cluster);
-    set_failover_wait(&cluster.nodes[3], Duration::ZERO);
+    cluster.nodes[3].set_failover_wait(Duration::ZERO);
     let failure_time = async |index| {
         let start = Instant::now();
         let (put, get) = tokio::join!(cluster.put(index, &key, "new"), cluster.get(index, &key));
@@ -280,7 +280,7 @@ async fn departure_is_recorded_with_its_cause() {
     cluster.network.kill("n3");
     assert!(!node.probe_peers(Instant::now() + TIMEOUT).await);
     node.change_view(Members::new([all[1].clone()]).unwrap()).unwrap();
-    let causes: Vec<_> = all.iter().map(|member| departure_cause(node, member)).collect();
+    let causes: Vec<_> = all.iter().map(|member| node.departure_cause(member)).collect();
     assert_eq!(causes, [Some(DepartureCause::Gone), None, Some(DepartureCause::Silent), Some(DepartureCause::Orderly)]);
 }
 

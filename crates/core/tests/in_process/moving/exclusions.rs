@@ -1,6 +1,5 @@
 //! A quorum replaces a listed member that it can't connect to, and nobody else (Q4).
 
-use larder_core::internal::excluded_members;
 use tokio::time::sleep;
 
 use crate::{mesh::Mesh, *};
@@ -56,7 +55,7 @@ async fn member_behind_a_firewall_is_replaced_and_returns_by_itself() {
         sleep(FAILOVER_TIME).await;
         tokio::time::timeout(Duration::from_millis(100), cluster.put(1, &key, "new")).await.unwrap().unwrap();
         cluster.nodes[0].check_quorum().unwrap_err();
-        assert!(matches!(&excluded_members(&cluster.nodes[2])[..], [(name, _)] if &**name == "n0"));
+        assert!(matches!(&cluster.nodes[2].excluded_members()[..], [(name, _)] if &**name == "n0"));
 
         mesh.connect(&[0, 1, 2]);
         sleep(FAILOVER_TIME).await;

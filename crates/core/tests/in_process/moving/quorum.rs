@@ -3,7 +3,7 @@
 
 use std::future::ready;
 
-use larder_core::{ErrorKind, internal::log_consents};
+use larder_core::ErrorKind;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{mesh::Mesh, *};
@@ -230,7 +230,7 @@ impl Logging {
     fn mount(&self, index: usize) {
         let disk = self.disks[index].clone();
         let stored = disk.borrow().clone();
-        tokio::spawn(log_consents(&self.cluster.nodes[index], stored.as_deref(), move |log| {
+        tokio::spawn(self.cluster.nodes[index].log_consents(stored.as_deref(), move |log| {
             disk.send_replace(log);
             ready(Ok(()))
         }));
@@ -365,7 +365,7 @@ async fn consent_on_a_read_only_disk_counts_only_if_the_previous_owner_is_gone()
     for is_gone in [true, false] {
         let (cluster, mesh, key) = three_nodes(None).await;
         let writes = std::sync::atomic::AtomicU32::new(0);
-        tokio::spawn(log_consents(&cluster.nodes[1], None, move |_| {
+        tokio::spawn(cluster.nodes[1].log_consents(None, move |_| {
             let is_first = writes.fetch_add(1, std::sync::atomic::Ordering::Relaxed) == 0;
             ready(if is_first { Ok(()) } else { Err(std::io::ErrorKind::ReadOnlyFilesystem.into()) })
         }));
@@ -377,6 +377,6 @@ async fn consent_on_a_read_only_disk_counts_only_if_the_previous_owner_is_gone()
         cluster.set_views(&[1, 2], &[1, 2]);
         sleep(5 * SECOND).await;
         assert_eq!(cluster.put(2, &key, "new").await.is_ok(), is_gone);
-        assert!(larder_core::internal::consent_log_failure(&cluster.nodes[1]).is_some());
+        assert!(cluster.nodes[1].consent_log_failure().is_some());
     }
 }

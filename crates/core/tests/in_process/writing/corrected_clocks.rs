@@ -2,11 +2,7 @@
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use larder_core::{
-    Moment, NodeIdentity,
-    internal::{check_peer_clock, clock_problem},
-    version::HybridTime,
-};
+use larder_core::{Moment, NodeIdentity, version::HybridTime};
 use tokio::time::sleep;
 
 use super::{
@@ -44,14 +40,14 @@ fn corrected(name: &str, error_seconds: i64) -> NodeIdentity {
 }
 
 fn greet(from: &NodeIdentity, to: &NodeIdentity) -> Result<(), Error> {
-    check_peer_clock(to, from.name(), from.wall_ms(), from.reading())
+    to.check_peer_clock(from.name(), from.wall_ms(), from.reading())
 }
 
 async fn cluster_ahead(has_origin: bool) -> Cluster {
     let cluster = cluster_with_joiner(3, has_origin, &GroupConfig::default()).await;
     let ahead = corrected("x", 600).reading();
     for node in &cluster.nodes {
-        check_peer_clock(node.identity(), "x", node.clock().wall_ms(), ahead).unwrap();
+        node.identity().check_peer_clock("x", node.clock().wall_ms(), ahead).unwrap();
     }
     sleep(SECOND).await;
     cluster
@@ -61,8 +57,8 @@ async fn cluster_ahead(has_origin: bool) -> Cluster {
 async fn timestamps_are_followed_only_once_the_wall_clocks_agree() {
     let (right, fast) = (corrected("a", 0), corrected("c", 600));
     assert!(right.observe(fast.reading()).is_err());
-    assert!(check_peer_clock(&right, "c", right.wall_ms() + 600_000, fast.reading()).is_err());
-    let problem = clock_problem(&right).unwrap();
+    assert!(right.check_peer_clock("c", right.wall_ms() + 600_000, fast.reading()).is_err());
+    let problem = right.clock_problem().unwrap();
     assert!(problem.contains("\"c\" is 600 s ahead") && problem.contains("NTP"), "{problem}");
     assert_eq!(right.next_version().reading().wall_ms(), right.wall_ms());
 
@@ -70,9 +66,9 @@ async fn timestamps_are_followed_only_once_the_wall_clocks_agree() {
     greet(&fast, &right).unwrap();
     assert!(right.next_version() > earlier);
     sleep(20 * SECOND).await;
-    assert!(clock_problem(&right).unwrap().contains("set back"));
+    assert!(right.clock_problem().unwrap().contains("set back"));
     sleep(600 * SECOND).await;
-    assert_eq!(clock_problem(&right), None);
+    assert_eq!(right.clock_problem(), None);
 }
 
 #[tokio::test(start_paused = true)]
@@ -291,7 +287,7 @@ async fn clock_that_leaps_ahead_counts_only_if_a_peer_shows_the_same_time() {
         if is_corrected {
             clock.error_seconds.store(0, Ordering::Relaxed);
         }
-        check_peer_clock(fast, "n1", clock.wall_ms(), right.reading()).unwrap();
+        fast.check_peer_clock("n1", clock.wall_ms(), right.reading()).unwrap();
         sleep(2 * SECOND).await;
         fast.observe(right.reading()).unwrap();
         assert_eq!(fast.next_version().reading().wall_ms(), clock.wall_ms());

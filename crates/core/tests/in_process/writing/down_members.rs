@@ -1,9 +1,6 @@
 //! An invalidation waits for a member whose process is gone only if that member may be replaced (T5, W8).
 
-use larder_core::{
-    ErrorKind,
-    internal::{FAILOVER_WAIT_DEFAULT, set_failover_wait},
-};
+use larder_core::{ErrorKind, internal::FAILOVER_WAIT_DEFAULT};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -18,7 +15,7 @@ const MOMENT: Duration = Duration::from_millis(50);
 async fn with_dead_member(is_fixed: bool) -> (Cluster, String) {
     let (cluster, key) = three_nodes(false).await;
     let node = cluster.nodes[0].clone();
-    set_failover_wait(&node, FAILOVER_WAIT_DEFAULT);
+    node.set_failover_wait(FAILOVER_WAIT_DEFAULT);
     let members = watch::Sender::new(node.view().members().clone());
     tokio::spawn(node.follow(Arc::new(SteadyList { members, is_fixed })));
     sleep(MOMENT).await;

@@ -1,13 +1,7 @@
 //! A node repeats an invalidation until it has arrived, and a late one removes nothing newer (T5 to T7).
 
 use futures_util::FutureExt;
-use larder_core::{
-    ErrorKind, Key,
-    group::MARKS_AT_ONCE_MAX,
-    internal::{
-        GroupSettings, INVALIDATION_BACKLOG_MAX, OriginWrites, finish_invalidations, invalidation_backlog, open_group,
-    },
-};
+use larder_core::{ErrorKind, Key, group::MARKS_AT_ONCE_MAX, internal::INVALIDATION_BACKLOG_MAX};
 use tokio::time::{Instant, sleep};
 
 use super::marks::{cluster_with_skewed_clock, has_value, put};
@@ -50,7 +44,7 @@ pub(super) async fn three_nodes(has_origin: bool) -> (Cluster, String) {
 }
 
 pub(super) async fn wait_for_delivery(cluster: &Cluster) {
-    wait_until(2 * TIMEOUT, || invalidation_backlog(&cluster.groups[0]).pending == 0).await;
+    wait_until(2 * TIMEOUT, || cluster.groups[0].invalidation_backlog().pending == 0).await;
 }
 
 /// Invalidates through node 0 while node 1 pauses for two seconds.
@@ -83,7 +77,7 @@ async fn invalidation_arrives_after_its_deadline_or_its_cancellation() {
             assert!(error.kind() == ErrorKind::Indeterminate && error.is_retryable(), "{error:?}");
         }
         sleep(20 * SECOND).await;
-        assert_eq!(invalidation_backlog(&cluster.groups[0]).pending, 1);
+        assert_eq!(cluster.groups[0].invalidation_backlog().pending, 1);
         cluster.network.release("n1");
         wait_for_delivery(&cluster).await;
         cluster.assert_read(0..3, &key, &format!("{key}=1")).await;
@@ -226,7 +220,7 @@ async fn dead_owner_holds_up_no_other_keys() {
     cluster.reconnect(1);
     sleep(3 * SECOND).await;
     cluster.assert_read(1..2, &key, &format!("{key}=1")).await;
-    assert!((500..1_000).contains(&invalidation_backlog(&cluster.groups[0]).pending), "a key is queued once");
+    assert!((500..1_000).contains(&cluster.groups[0].invalidation_backlog().pending), "a key is queued once");
 }
 
 /// Pauses node 1, and cancels invalidations of unused tags until node 0 has too many.
@@ -242,7 +236,7 @@ fn overfill_backlog(cluster: &Cluster) {
 async fn full_backlog_drops_a_group_with_an_origin() {
     let (cluster, key) = three_nodes(true).await;
     overfill_backlog(&cluster);
-    assert_eq!(invalidation_backlog(&cluster.groups[0]).pending, 1);
+    assert_eq!(cluster.groups[0].invalidation_backlog().pending, 1);
     cluster.network.release("n1");
     wait_for_delivery(&cluster).await;
     cluster.assert_read(0..3, &key, &format!("{key}=1")).await;
@@ -252,7 +246,7 @@ async fn full_backlog_drops_a_group_with_an_origin() {
 async fn full_backlog_refuses_invalidations_without_an_origin() {
     let (cluster, key) = three_nodes(false).await;
     overfill_backlog(&cluster);
-    assert!(invalidation_backlog(&cluster.groups[0]).is_full);
+    assert!(cluster.groups[0].invalidation_backlog().is_full);
     assert_eq!(cluster.groups[0].invalidate(&key, TIMEOUT).await.unwrap_err().kind(), ErrorKind::Overloaded);
     cluster.network.release("n1");
     wait_for_delivery(&cluster).await;
@@ -266,7 +260,7 @@ async fn stopping_node_waits_for_its_backlog() {
     cluster.kill(1);
     cluster.groups[0].invalidate(&key, SECOND).await.unwrap_err();
     cluster.reconnect(1);
-    finish_invalidations(&cluster.groups[0], Instant::now() + TIMEOUT).await;
+    cluster.groups[0].finish_invalidations(Instant::now() + TIMEOUT).await;
     assert!(!has_value(&cluster, 1, &key).await);
 }
 
@@ -328,8 +322,8 @@ async fn owner_is_not_skipped_if_it_expects_the_group_or_shards_it_differently()
 
     // Without its claim task, the owner does not tell its peers of the disagreement.
     cluster.claim_tasks[1].abort();
-    let settings = GroupSettings { is_unsharded: true, ..GroupSettings::default() };
-    let _unsharded = open_group(owner, "g", settings, None, OriginWrites::None).unwrap();
+    let settings = GroupConfig { is_unsharded: true, ..GroupConfig::default() };
+    let _unsharded = owner.open_group("g", settings, None).unwrap();
     for by in [By::Key, By::Tag] {
         by.invalidate(&cluster.groups[0], &key, TIMEOUT).await.unwrap_err();
     }

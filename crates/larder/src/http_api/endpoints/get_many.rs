@@ -4,10 +4,7 @@ use std::{collections::HashSet, hash::Hash, sync::Arc};
 
 use base64::{Engine, display::Base64Display, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use larder_core::{
-    Answer, Error, Group, Value,
-    internal::{Gathered, gather_answers},
-};
+use larder_core::{Answer, Error, Group, Value, internal::Gathered};
 use serde::{Deserialize, Serialize, Serializer, ser::SerializeMap};
 use tokio::time::Instant;
 
@@ -61,7 +58,7 @@ impl GetManyRequest {
                 expected_len = response_len(values_len);
                 downloads.grow(&mut room, expected_len).is_ok()
             };
-            let lack = match gather_answers(group, &keys, time_remaining(deadline), RESPONSE_FULL, reserve).await? {
+            let lack = match group.gather_answers(&keys, time_remaining(deadline), RESPONSE_FULL, reserve).await? {
                 Gathered::NoRoom { values_len } => NoRoom::for_response(response_len(values_len)),
                 Gathered::Answers(answers) => {
                     match downloads.hold(self.encode_response(&answers, expected_len).into(), room.take()) {
@@ -191,6 +188,7 @@ mod tests {
             load_start: HybridTime::default(),
             ttl_left: None,
             outcome: Outcome::Hit(Tier::Main),
+            is_owner_hit: false,
         })
     }
 

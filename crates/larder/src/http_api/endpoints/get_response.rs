@@ -180,7 +180,14 @@ mod tests {
     fn answer(value: Option<Value>, outcome: Outcome) -> Answer {
         let load_start = HybridTime::from_bits(92_500 << 16);
         let version = value.is_some().then(|| Version::new(load_start, 42));
-        Answer { value, version, load_start, ttl_left: Some(Duration::from_millis(1_234)), outcome }
+        Answer {
+            value,
+            version,
+            load_start,
+            ttl_left: Some(Duration::from_millis(1_234)),
+            outcome,
+            is_owner_hit: false,
+        }
     }
 
     fn respond(outcome: Outcome, value: Option<Value>, request: &HeaderMap) -> Response {

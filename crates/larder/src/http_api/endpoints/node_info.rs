@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use larder_core::{Group, KeyPlace, Node, internal::copy_stats, stats::Source, store::Policy};
+use larder_core::{Group, KeyPlace, Node, stats::Source, store::Policy};
 use larder_peer::{RedisStats, security::Caller};
 use serde_json::{Value, json};
 
@@ -36,7 +36,7 @@ pub(crate) fn groups(groups: &[Group], proxy: Option<&ProxyStats>, redis: Option
 fn group(group: &Group, counts: &ClientCounts) -> Value {
     let (config, stats, store) = (group.config(), group.stats(), group.store_stats());
     let loads = |source| stats.loads.of(source).sum();
-    let copies = copy_stats(group);
+    let copies = group.copy_stats();
     let ttl = if group.has_origin() { config.loaded_ttl() } else { config.ttl };
     json!({
         "name": **group.name(),

@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use larder_core::{
     Group, Value,
-    internal::is_invalidated_since,
     store::{Tag, TagList},
 };
 use parking_lot::Mutex;
@@ -78,7 +77,7 @@ impl SeenEntries {
             return seen.fate;
         }
         let tagged = Value::from("").with_tag_list(TagList::from_tags(seen.tags.iter().copied())?);
-        if is_invalidated_since(group, &tagged, seen.since) {
+        if group.is_invalidated_since(&tagged, seen.since) {
             return Some(MissReason::Purged);
         }
         if seen.expires_ms <= now_ms {

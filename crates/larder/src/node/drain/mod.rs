@@ -12,9 +12,7 @@ use futures_util::{
     future::{join, join_all},
 };
 use larder_core::{
-    ErrorKind, Group, Member, MemberState, Membership, Node, View,
-    behind::Records,
-    internal::{StoppingNode, finish_invalidations, has_successor, is_listed_as_serving},
+    ErrorKind, Group, Member, MemberState, Membership, Node, View, behind::Records, internal::StoppingNode,
     placement::Slot,
 };
 use tokio::{
@@ -166,7 +164,7 @@ impl Drain<'_> {
         }
         // Tell the peers now instead of in the next round of gossip.
         self.membership.look().await;
-        if self.may_keep_slots && is_listed_as_serving(&self.membership.members().borrow(), self.node.name()) {
+        if self.may_keep_slots && self.membership.members().borrow().lists_as_serving(self.node.name()) {
             keeps_slots.notify_one();
         }
     }
@@ -245,7 +243,7 @@ impl Drain<'_> {
         let until = (Instant::now() + budget.feeds.min(INVALIDATIONS_WAIT_MAX)).min(budget.flush_by);
         let delivered = async {
             for group in self.node.groups() {
-                finish_invalidations(&group, until).await;
+                group.finish_invalidations(until).await;
             }
         };
         tokio::select! {
@@ -260,7 +258,7 @@ impl Drain<'_> {
     async fn report_invalidations(&self) {
         let until = Instant::now() + LAST_STEP_TIME_MIN;
         for group in self.node.groups() {
-            let count = finish_invalidations(&group, until).await;
+            let count = group.finish_invalidations(until).await;
             if count > 0 {
                 tracing::error!(
                     group = %group.name(),
@@ -314,7 +312,7 @@ impl Drain<'_> {
 
     /// Returns whether another member may take this node's slots.
     fn has_successor(&self) -> bool {
-        !self.membership.is_fixed() && has_successor(self.node.view().members(), self.node.name())
+        !self.membership.is_fixed() && self.node.view().members().has_successor(self.node.name())
     }
 
     /// Logs the slots and values that the handoff has not moved.

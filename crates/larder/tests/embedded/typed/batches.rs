@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, sync::OnceLock};
 
-use larder::GroupConfig;
+use larder::setup::GroupConfig;
 
 use super::*;
 

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use larder::{Parts, UpdateError};
+use larder::{UpdateError, encoding::Parts};
 
 use super::*;
 

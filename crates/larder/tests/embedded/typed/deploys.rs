@@ -153,7 +153,10 @@ async fn releases_do_not_evict_each_others_values() {
 async fn value_without_a_shape_is_read_if_it_decodes_but_not_updated_if_it_lacks_a_field() {
     let ([node], table) = (start().await, Table::new());
     let news = table.new_release(&node).open().unwrap();
-    news.group().put("1", larder::Value::from(r#"{"cents":9}"#).with_content_type("application/json")).await.unwrap();
+    news.group()
+        .put("1", larder::untyped::Value::from(r#"{"cents":9}"#).with_content_type("application/json"))
+        .await
+        .unwrap();
     assert_eq!((news.get(1).await.unwrap(), table.loads.total()), (Some(New { cents: 9, brand: None }), 0));
     assert_eq!(news.update(1, |row| row).await.unwrap(), Some(acme(5)));
 }

@@ -33,7 +33,7 @@ async fn increment_is_refused_where_a_put_would_store_more_than_the_number() {
     for counts in [
         group("versioned").schema_version(2).open().unwrap(),
         group("tagged").tags(|_: &i64| ["t"]).open().unwrap(),
-        group("binary").encoding(larder::Postcard).open().unwrap(),
+        group("binary").encoding(larder::encoding::Postcard).open().unwrap(),
     ] {
         assert!(counts.increment(7, 1, None).await.unwrap_err().message().contains("use update"), "{counts:?}");
     }

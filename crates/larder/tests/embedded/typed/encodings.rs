@@ -5,7 +5,7 @@ use std::{
     fmt::Debug,
 };
 
-use larder::{Encoding, Json, Postcard};
+use larder::encoding::{Encoding, Json, Postcard};
 use proptest::{
     prelude::*,
     strategy::ValueTree,

@@ -141,7 +141,7 @@ async fn log_names_the_cure_when_a_writer_keeps_failing() {
 #[tokio::test]
 async fn wrapped_refusal_of_a_flush_becomes_a_dead_letter() {
     let dir = tempfile::tempdir().unwrap();
-    let behind = Behind::open(dir.path(), JournalConfig::default(), larder::SystemClock).await.unwrap();
+    let behind = Behind::open(dir.path(), JournalConfig::default(), larder::setup::SystemClock).await.unwrap();
     let node = TestCluster::new().start_node(Node::builder().journal(behind.clone())).await.unwrap();
     let refuse = async |_, _| Err(anyhow::Error::from(UpdateError::refused(REASON)));
     let users = node.typed_group::<u32, u32>("users").load(async |_| Ok::<_, Error>(Some(0)));

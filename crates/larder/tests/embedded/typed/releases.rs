@@ -1,8 +1,8 @@
 //! Two releases of a program in one cluster.
 
 use larder::{
-    SystemClock,
     origin::{behind::Behind, journal::JournalConfig},
+    setup::SystemClock,
 };
 
 use super::*;

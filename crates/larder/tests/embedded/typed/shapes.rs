@@ -6,7 +6,11 @@ use std::{
     num::NonZeroU32,
 };
 
-use larder::{Encoding, Json, LoadError, Postcard, Value, encoding::Shape};
+use larder::{
+    LoadError,
+    encoding::{Encoding, Json, Postcard, Shape},
+    untyped::Value,
+};
 use serde::{Deserializer, de::DeserializeOwned};
 use serde_json::json;
 

@@ -1,6 +1,10 @@
 //! The `increment` and `ttl` endpoints.
 
-use larder::{Error, Node, Permission, Token, loader_fn};
+use larder::{
+    Error, Node,
+    serving::{Permission, Token},
+    untyped::loader_fn,
+};
 
 use crate::web::server::{PATIENCE, Server, two_nodes};
 

@@ -15,7 +15,11 @@ use axum::{
     routing::{MethodRouter, any, get},
 };
 use futures_util::{StreamExt, future::join_all, stream};
-use larder::{CacheLayer, GroupConfig, Member, Node, cluster::Static};
+use larder::{
+    CacheLayer, Node,
+    cluster::Static,
+    setup::{GroupConfig, Member},
+};
 use larder_testkit::log::LogCapture;
 use tokio::{
     io::{AsyncBufReadExt, BufReader},

@@ -10,11 +10,13 @@ use std::{
 };
 
 use larder::{
-    Group, Member, Node,
+    Node,
     cluster::Static,
     core::{stats::Protocol, testing::fake_peer::FakeNetwork},
     internal::{ProxyOptions, proxy_layer},
     peer::grpc,
+    setup::Member,
+    untyped::Group,
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, copy},

@@ -5,10 +5,12 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use axum::{Router, body::Body, extract::Request, http::HeaderMap, routing::get};
 use futures_util::{StreamExt, future::join_all, stream};
 use larder::{
-    CacheLayer, Group, Member, Node, TestCluster,
+    CacheLayer, Node, TestCluster,
     cluster::Static,
     core::peer::Condition,
     internal::{ProxyOptions, proxy_layer},
+    setup::Member,
+    untyped::Group,
 };
 use tokio::{
     net::TcpListener,

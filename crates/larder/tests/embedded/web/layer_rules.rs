@@ -19,7 +19,11 @@ use axum::{
 };
 use flate2::{Compression, read::GzEncoder};
 use futures_util::future::join_all;
-use larder::{ByteSize, CacheLayer, ErrorKind, Group, Key, Node, core::testing::clock::TokioClock, loader_fn};
+use larder::{
+    ByteSize, CacheLayer, ErrorKind, Node,
+    core::testing::clock::TokioClock,
+    untyped::{Group, Key, loader_fn},
+};
 use tokio::time::{Instant, advance, sleep, timeout};
 use tower_service::Service;
 

@@ -90,7 +90,7 @@ async fn node_that_was_shut_down_or_dropped_is_not_ready() {
 
 #[tokio::test]
 async fn tokens_guard_everything_but_the_health_checks() {
-    let reader = larder::Token::new("reader", "secret").may([larder::Permission::Read]);
+    let reader = larder::serving::Token::new("reader", "secret").may([larder::serving::Permission::Read]);
     let node = Node::builder().token(reader).start().await.unwrap();
     node.plain_group("pages").open().unwrap().put("k", "v").await.unwrap();
     let servers = [Server::start(node.router()).await, Server::start(node.insecure_router()).await];

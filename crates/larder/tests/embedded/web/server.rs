@@ -3,7 +3,7 @@
 use std::{future::pending, net::SocketAddr, time::Duration};
 
 use axum::Router;
-use larder::{Member, Node, cluster::Static, core::stats::Protocol, peer::grpc};
+use larder::{Node, cluster::Static, core::stats::Protocol, peer::grpc, setup::Member};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -14,7 +14,7 @@ use tokio::{
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Starts two nodes that serve each other over gRPC, each with the plain group `pages`.
-pub(crate) async fn two_nodes() -> [(Node, larder::Group); 2] {
+pub(crate) async fn two_nodes() -> [(Node, larder::untyped::Group); 2] {
     let (a, b) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
     let members = [("a", &a), ("b", &b)].map(|(name, at)| Member::new(name, at.local_addr().unwrap().to_string()));
     let members = Static::new(members).unwrap();

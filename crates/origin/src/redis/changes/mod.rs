@@ -84,26 +84,17 @@ impl std::fmt::Debug for RedisChanges {
 
 impl ChangeFeed for RedisChanges {
     fn listen(&self) -> BoxFuture<'_, Result<Changes, LoadError>> {
-        listen_to(redis_feed_source(self.clone())).boxed()
+        listen_to(Arc::new(self.clone())).boxed()
     }
 }
 
-/// Returns the source from which `feed` gets its subscriptions.
-#[must_use]
-pub fn redis_feed_source(feed: RedisChanges) -> Arc<dyn FeedSource> {
-    Arc::new(RedisFeedSource(feed))
-}
-
-struct RedisFeedSource(RedisChanges);
-
-impl FeedSource for RedisFeedSource {
+impl FeedSource for RedisChanges {
     fn subscribe(&self) -> BoxFuture<'_, Result<FeedSubscription, LoadError>> {
         Box::pin(async move {
             let inbox = Arc::new(Inbox::default());
-            let mut subscription =
-                Subscription { feed: self.0.clone(), inbox: inbox.clone(), trackers: BTreeMap::new() };
-            let primaries = self.0.discovery.find().await?;
-            let address = self.0.discovery.look_up_single_server().await?;
+            let mut subscription = Subscription { feed: self.clone(), inbox: inbox.clone(), trackers: BTreeMap::new() };
+            let primaries = self.discovery.find().await?;
+            let address = self.discovery.look_up_single_server().await?;
             subscription.track(&primaries).await?;
             let place = match address.zip(subscription.trackers.values().next()) {
                 Some((address, tracker)) => Some(tracker.place(address).await?),

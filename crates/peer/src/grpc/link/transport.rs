@@ -80,16 +80,7 @@ impl GrpcTransport {
     ///
     /// [`ErrorKind::Invalid`] if the address is malformed. [`ErrorKind::OwnerUnreachable`], with the reason, if nothing
     /// answers in time or another node does.
-    #[doc(hidden)]
-    pub async fn check_address(identity: &NodeIdentity, member: &Member) -> Result<(), Error> {
-        Self::new().check_member(identity, member).await
-    }
-
-    /// Like [`check_address`](Self::check_address), with this transport's certificate.
-    ///
-    /// # Errors
-    ///
-    /// Also [`ErrorKind::Forbidden`] if the member does not take the certificate for a node's.
+    /// [`ErrorKind::Forbidden`] if the member does not take this transport's certificate for a node's.
     #[doc(hidden)]
     pub async fn check_member(&self, identity: &NodeIdentity, member: &Member) -> Result<(), Error> {
         let uri = parse_address(&member.address)?;

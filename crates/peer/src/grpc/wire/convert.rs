@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use larder_core::{
     Error, ErrorKind, Member, MemberState, Members, NodeIdentity, Reuse, Value, Version,
-    internal::{Refusal, causes_of, check_peer_clock, with_origin_refusal, with_remote_causes},
+    internal::Refusal,
     peer::{Condition, PeerMeta, PeerResponse, ReceiverRole},
     trace::{TraceContext, TraceHeaders},
     version::HybridTime,
@@ -57,7 +57,7 @@ pub(crate) fn check_hello<'a>(identity: &NodeIdentity, first: &'a Frame) -> Resu
         return Err(Error::new(ErrorKind::Invalid, message));
     }
     check_protocol_version(hello)?;
-    check_peer_clock(identity, &hello.name, hello.wall_ms, HybridTime::from_bits(first.clock))?;
+    identity.check_peer_clock(&hello.name, hello.wall_ms, HybridTime::from_bits(first.clock))?;
     check_frame(identity, first)?;
     identity.set_peer_http(&hello.name, &hello.http);
     Ok(hello)
@@ -227,7 +227,7 @@ pub(crate) fn encode_error(error: &Error) -> Outcome {
         slug: error.kind().slug().to_owned(),
         message: truncate_message(error.message(), ERROR_TEXT_LEN_MAX),
         retry_after_ms: error.retry_after().map(millis),
-        causes: causes_of(error).map(|cause| truncate_message(&cause.to_string(), ERROR_CAUSE_LEN_MAX)).collect(),
+        causes: error.causes().map(|cause| truncate_message(&cause.to_string(), ERROR_CAUSE_LEN_MAX)).collect(),
         refusal: Some(Refusal::of(error).map_or("", Refusal::slug).to_owned()),
         is_refused: error.is_refused(),
     })
@@ -249,7 +249,7 @@ pub(crate) fn parse_error(failed: proto::Failed) -> Error {
         Some(refusal) => refusal.error(kind, failed.message),
         None => Error::new(kind, failed.message),
     };
-    let error = with_origin_refusal(with_remote_causes(error, failed.causes), failed.is_refused);
+    let error = error.with_remote_causes(failed.causes).with_origin_refusal(failed.is_refused);
     match failed.retry_after_ms {
         Some(after) => error.with_retry_after(Duration::from_millis(after)),
         None => error,

@@ -7,8 +7,8 @@ use std::{process, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use larder::{
-    SystemClock,
     peer::{grpc::GrpcTransport, security::Security},
+    setup::SystemClock,
 };
 use larder_bench::Outcome;
 use larder_core::{

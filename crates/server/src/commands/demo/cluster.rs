@@ -15,8 +15,9 @@ use futures_util::{
     future::{BoxFuture, pending},
 };
 use larder::{
-    LoadError, LoadRequest, Loaded, Loader,
+    LoadError,
     core::{self, stats::Source},
+    untyped::{LoadRequest, Loaded, Loader},
 };
 use rusqlite::Connection;
 use tempfile::TempDir;

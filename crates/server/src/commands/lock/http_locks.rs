@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::{Method, StatusCode};
-use larder::SystemClock;
+use larder::setup::SystemClock;
 use larder_core::{
     Clock, Error, ErrorKind, LockService, Moment,
     lock::{Acquired, Grant, Hold, LockName, LockRequest, LockToken},

@@ -12,7 +12,7 @@ mod watchdog;
 use std::{ffi::OsString, io, sync::Arc, time::Duration};
 
 use clap::{Args, builder::TypedValueParser};
-use larder::SystemClock;
+use larder::setup::SystemClock;
 use larder_core::{
     Clock, ErrorKind, Locks, Moment,
     lock::{LOCK_TTL_MIN, LockGuard, LockName, LockRequest},

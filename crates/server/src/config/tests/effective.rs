@@ -50,7 +50,7 @@ fn negative_ttl_that_restates_its_default_is_a_live_change() {
     let [mut running, new] =
         ["", "negative_ttl = '5s'"].map(|line| Settings::parse(&format!("[groups.g]\n{line}"), &[]).unwrap());
     assert!(running.take_live(&new).iter().map(|it| (&*it.key, it.live)).eq([("groups.g.negative_ttl", true)]));
-    assert!(running.groups["g"].core_settings(false).is_negative_ttl_set);
+    assert!(running.groups["g"].settings().is_negative_ttl_set);
     assert_eq!(Settings::parse(&new.effective_toml(), &[]), Ok(running));
 }
 

@@ -5,10 +5,6 @@ use std::{collections::BTreeMap, mem, time::Duration};
 use humantime::format_duration;
 use larder_core::{
     ErrorKind, Excerpt, Group, MemberState,
-    internal::{
-        check_sharding, clock_problem, consent_log_failure, copy_stats, excluded_members, invalidation_backlog,
-        membership_clock_problem, refused_locks, rejects_when_full,
-    },
     stats::{Failures, RequestResult},
 };
 use tokio::time::Instant;
@@ -114,7 +110,7 @@ impl NodeChecks {
             if console.proxy().is_none_or(|proxy| *proxy.group != **group.name()) {
                 check.evictions(&group);
             }
-            match check_sharding(&group) {
+            match group.check_sharding() {
                 Ok(()) => check.copies(&group),
                 // The advice on missing copies, to stop no node, would keep the group down.
                 Err(error) => check.found(FindingKind::Sharding.of_group(&group), 1, Some(error.message().to_owned())),
@@ -219,16 +215,16 @@ impl NodeCheck<'_> {
                 self.found(FindingKind::Member.of_member(&member.name), 1, Some(format!("at {}", member.address)));
             }
         }
-        for (name, reason) in excluded_members(node) {
+        for (name, reason) in node.excluded_members() {
             self.found(FindingKind::Excluded.of_member(&name), 1, Some(reason));
         }
         let journal_failure = console.journal.as_ref().and_then(|journal| journal.failure());
         let needs_restart =
             journal_failure.map(|_| "its journal has failed, and only a restart opens it again".to_owned());
-        if let Some(error) = needs_restart.or_else(|| consent_log_failure(node)) {
+        if let Some(error) = needs_restart.or_else(|| node.consent_log_failure()) {
             self.found(FindingKind::DataDir.of_member(node.name()), 1, Some(error));
         }
-        if let Some(detail) = clock_problem(node.identity()).or_else(|| membership_clock_problem(node)) {
+        if let Some(detail) = node.identity().clock_problem().or_else(|| node.membership_clock_problem()) {
             self.found(FindingKind::Clock.of_node(), 1, Some(detail));
         }
         let waiting = node.pending_takeover();
@@ -236,7 +232,7 @@ impl NodeCheck<'_> {
             let detail = format!("unflushed writes may be on {}", waiting.without.join(", "));
             self.found(FindingKind::Recovery.of_node(), waiting.slots as u64, Some(detail));
         }
-        if let Some((slots, left)) = refused_locks(node) {
+        if let Some((slots, left)) = node.refused_locks() {
             let detail = format!("for at most {} s more", left.as_secs() + 1);
             self.found(FindingKind::Locks.of_node(), slots as u64, Some(detail));
         }
@@ -254,7 +250,7 @@ impl NodeCheck<'_> {
 
     /// Lists the slots that lack a copy, with the reason if they can't get one, and those that were lately lost.
     fn copies(&mut self, group: &Group) {
-        let Some(stats) = copy_stats(group) else { return };
+        let Some(stats) = group.copy_stats() else { return };
         if stats.slots_without_copy > 0 {
             let view = group.node().view();
             let weighted = || view.members().iter().filter(|member| member.weight > 0);
@@ -285,7 +281,7 @@ impl NodeCheck<'_> {
 
     /// Lists and logs the evictions of a group whose settings show that it is more than a cache.
     fn evictions(&mut self, group: &Group) {
-        if !rejects_when_full(group) && copy_stats(group).is_none() {
+        if !group.rejects_when_full() && group.copy_stats().is_none() {
             return;
         }
         let topic = FindingKind::Evictions.of_group(group);
@@ -344,7 +340,7 @@ impl NodeCheck<'_> {
     }
 
     fn invalidations(&mut self, group: &Group) {
-        let backlog = invalidation_backlog(group);
+        let backlog = group.invalidation_backlog();
         if backlog.is_full || backlog.age > INVALIDATION_TIME_MAX + group.config().hot_lease {
             let detail = backlog.is_full.then(|| "the backlog is full, so new invalidations are refused".to_owned());
             self.found(FindingKind::Invalidations.of_group(group), backlog.pending, detail);
@@ -355,7 +351,7 @@ impl NodeCheck<'_> {
     fn writes(&mut self, group: &Group) {
         let topic = FindingKind::Writes.of_group(group);
         let failures = &group.failed_requests().writes;
-        if !rejects_when_full(group) {
+        if !group.rejects_when_full() {
             return self.failures(topic, failures, None);
         }
         let mut run = self.last.runs.remove(&topic).unwrap_or_default();
@@ -408,7 +404,7 @@ impl NodeCheck<'_> {
 }
 
 fn is_full(group: &Group) -> bool {
-    let used = group.store_stats().main.bytes + copy_stats(group).map_or(0, |copies| copies.held_bytes);
+    let used = group.store_stats().main.bytes + group.copy_stats().map_or(0, |copies| copies.held_bytes);
     let capacity = group.config().capacity_bytes;
     capacity.saturating_sub(used) < capacity / FREE_PARTS
 }

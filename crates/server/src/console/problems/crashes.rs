@@ -2,10 +2,7 @@
 
 use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
-use larder_core::{
-    Excerpt, Member, Node, View,
-    internal::{DepartureCause, copy_stats, departure_cause, is_unsharded},
-};
+use larder_core::{Excerpt, Member, Node, View, internal::DepartureCause};
 use tokio::time::Instant;
 
 use super::{FindingKind, FindingTopic};
@@ -50,9 +47,9 @@ impl CrashWatch {
     pub(super) fn update(&mut self, node: &Node, page_group: Option<&str>, empty_groups: &PeersEmptyGroups) {
         // A restore follows its view change, so the counters are read first. Otherwise its crash could be missing.
         let groups = node.groups().into_iter().filter(|group| !group.has_origin());
-        let groups = groups.filter(|group| page_group != Some(&**group.name()) || copy_stats(group).is_some());
+        let groups = groups.filter(|group| page_group != Some(&**group.name()) || group.copy_stats().is_some());
         let groups: BTreeMap<_, _> =
-            groups.map(|group| (group.name().clone(), copy_stats(&group).map(|it| it.restored_values))).collect();
+            groups.map(|group| (group.name().clone(), group.copy_stats().map(|it| it.restored_values))).collect();
         let view = node.view();
         let old = self.view.replace(view.clone()).unwrap_or_else(|| view.clone());
         let listed_run = |name: &str| view.members().position(name).map(|index| view.members()[index].incarnation);
@@ -60,7 +57,7 @@ impl CrashWatch {
         let stays =
             |member: &Member| member.name == *node.name() || listed_run(&member.name) == Some(member.incarnation);
         for member in old.members().iter().filter(|member| !stays(member)) {
-            let kind = match departure_cause(node, member) {
+            let kind = match node.departure_cause(member) {
                 Some(DepartureCause::Gone) => FindingKind::Crash,
                 Some(DepartureCause::Silent) => FindingKind::Silence,
                 Some(DepartureCause::Orderly) | None => continue,
@@ -151,7 +148,7 @@ fn was_empty(node: &Node, notices: &PeersEmptyGroups, member: &Member, group: &s
 
 /// Returns whether `member` has owned keys of a group in the `old` view.
 fn owned_keys(node: &Node, old: &View, member: &Member, group: &str) -> bool {
-    if node.group(group).is_ok_and(|group| is_unsharded(&group)) {
+    if node.group(group).is_ok_and(|group| group.is_unsharded()) {
         return old.owner(node.place(group, &[]).slot, &[]).is_some_and(|owner| owner.name == member.name);
     }
     member.weight > 0

@@ -4,9 +4,9 @@ use std::{fs, path::Path, process::Output, time::Duration};
 
 use http::Method;
 use larder::{
-    Change, Key, Version,
     core::version::HybridTime,
     origin::journal::{Mark, Record, RecordKey},
+    untyped::{Change, Key, Version},
 };
 use larder_testkit::{
     daemon::{Daemon, run_larder},

@@ -6,9 +6,9 @@
 use std::{collections::BTreeSet, fs, path::Path};
 
 use larder::{
-    Change, Key, Value, Version,
     core::version::HybridTime,
     origin::journal::{Record, RecordKey},
+    untyped::{Change, Key, Value, Version},
 };
 use larder_testkit::{
     daemon::{Daemon, config_with_data},

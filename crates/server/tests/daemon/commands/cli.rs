@@ -414,8 +414,8 @@ async fn create_journal(dir: &std::path::Path) {
     let clock = larder_core::testing::clock::TokioClock::new();
     let journal = Journal::open(DiskStorage::new(path_in(dir)), JournalConfig::default(), clock).await.unwrap();
     let record = |key: &'static [u8], number| {
-        let id = RecordKey::new("users", larder::Key::new(key).unwrap())
-            .at(larder::Version::new(HybridTime::from_bits(number), 7));
+        let id = RecordKey::new("users", larder::untyped::Key::new(key).unwrap())
+            .at(larder::untyped::Version::new(HybridTime::from_bits(number), 7));
         Record { written_ms: 1_750_000_000_000, ..Record::new(id, Change::Put("Zaphod".into())) }
     };
     let copy = Record { change: Change::Delete, ..record(b"\xff", 2).held_as(Holder::CopyFor("n2".into())) };

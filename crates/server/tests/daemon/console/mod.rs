@@ -10,9 +10,9 @@ use std::{fs, os::unix::fs::PermissionsExt, path::Path, time::Duration};
 
 use http::Method;
 use larder::{
-    Change, Key, Version,
     core::version::HybridTime,
     origin::journal::{Record, RecordKey},
+    untyped::{Change, Key, Version},
 };
 use larder_testkit::{
     daemon::{Daemon, FREE_PORTS, larder, output_of, run_larder},

@@ -6,7 +6,11 @@ use std::{
     sync::Mutex,
 };
 
-use larder::{Member, Node, SystemClock, cluster::Static};
+use larder::{
+    Node,
+    cluster::Static,
+    setup::{Member, SystemClock},
+};
 use larder_core::{Clock, GroupConfig, group::Consistency};
 use larder_server::{
     commands::Failure,

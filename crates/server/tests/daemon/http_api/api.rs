@@ -9,7 +9,11 @@ use std::{
     time::Duration,
 };
 
-use larder::{Key, Node, loader_fn, peer::http::path};
+use larder::{
+    Node,
+    peer::http::path,
+    untyped::{Key, loader_fn},
+};
 use larder_core::{
     Locks,
     testing::{clock::TokioClock, fake_locks::FakeLocks, loader::edge_case_keys},
@@ -33,10 +37,10 @@ pub(crate) struct TestNode {
 
 impl TestNode {
     pub(crate) async fn start() -> Self {
-        Self::start_with_clock(larder::SystemClock).await
+        Self::start_with_clock(larder::setup::SystemClock).await
     }
 
-    pub(crate) async fn start_with_clock(clock: impl larder::Clock) -> Self {
+    pub(crate) async fn start_with_clock(clock: impl larder::setup::Clock) -> Self {
         let node = Node::builder().name("a").seed(1).clock(clock).start().await.unwrap();
         let loads = Arc::<AtomicUsize>::default();
         node.plain_group("plain").open().unwrap();
@@ -366,7 +370,7 @@ async fn get_many_returns_values_misses_and_errors() {
 #[tokio::test(start_paused = true)]
 async fn each_list_of_an_invalidation_has_its_own_limit() {
     let daemon = TestNode::start().await;
-    larder_core::internal::mark_reproducible(&daemon.node.core().group("plain").unwrap());
+    daemon.node.core().group("plain").unwrap().mark_reproducible();
     for (count, status) in [(1_000, 204), (1_001, 400)] {
         let names = Vec::from_iter((0..count).map(|number| format!("example.com/{number}/")));
         let body = json!({ "tags": names, "urls": names, "prefixes": names }).to_string();

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use larder::{Member, Node, cluster::Static, loader_fn, peer::http::HttpTransport};
+use larder::{Node, cluster::Static, peer::http::HttpTransport, setup::Member, untyped::loader_fn};
 use larder_core::stats::RequestResult;
 use larder_server::http::{Api, ApiConfig, HttpLimits, serve};
 use tokio::{
@@ -34,14 +34,14 @@ impl NodePair {
             let node = Node::builder().name(name).membership(members).transport(HttpTransport::new());
             let node = node.start().await.unwrap();
             node.plain_group("plain").open().unwrap();
-            let origin = loader_fn(|key: larder::Key| async move {
-                Ok::<_, std::io::Error>(Some(larder::Value::from(key.as_bytes().to_vec())))
+            let origin = loader_fn(|key: larder::untyped::Key| async move {
+                Ok::<_, std::io::Error>(Some(larder::untyped::Value::from(key.as_bytes().to_vec())))
             });
             node.group("users", origin).open().unwrap();
             let brief = loader_fn(|_| async { Ok::<_, std::io::Error>(Some("old")) });
             let (ttl, window) = (Duration::from_millis(1), Duration::from_secs(600));
             node.group("brief", brief).ttl(ttl).stale_while_revalidate(window).open().unwrap();
-            let broken = loader_fn(|_| async { Err::<Option<larder::Value>, _>("the database is down") });
+            let broken = loader_fn(|_| async { Err::<Option<larder::untyped::Value>, _>("the database is down") });
             node.group("broken", broken).open().unwrap();
             let (_, watched) = watch::channel(false);
             let api = Api::new(ApiConfig {

@@ -36,7 +36,7 @@ async fn assembled_daemons_serve_each_other_over_grpc_and_stop() {
     for number in 0..20 {
         let key = format!("key {number}");
         let timeout = Duration::from_secs(10);
-        let value = larder::Value::from(format!("value {number}"));
+        let value = larder::untyped::Value::from(format!("value {number}"));
         groups[0].put(&key, value.clone(), None, Condition::Always, timeout).await.unwrap();
         for group in &groups {
             assert_eq!(group.get(&key, timeout).await.unwrap().value, Some(value.clone()));

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use larder::{Clock, SystemClock};
+use larder::setup::{Clock, SystemClock};
 use larder_testkit::{
     http::client::{get, send_request},
     loopback::ReservedPort,

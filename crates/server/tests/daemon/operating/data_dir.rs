@@ -3,11 +3,12 @@
 use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Command};
 
 use larder::{
-    SystemClock, Version,
     origin::{
         journal::{Journal, JournalConfig, path_in},
         storage::DiskStorage,
     },
+    setup::SystemClock,
+    untyped::Version,
 };
 use larder_core::{Clock, version::HybridTime};
 use larder_testkit::{

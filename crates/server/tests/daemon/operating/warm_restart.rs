@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path, time::Duration};
 
-use larder::{SystemClock, origin::journal::RESERVATION_LEAD_MAX};
+use larder::{origin::journal::RESERVATION_LEAD_MAX, setup::SystemClock};
 use larder_core::{Clock, version::HybridTime};
 use larder_testkit::{
     certificates::Authority,

@@ -66,7 +66,7 @@ async fn refused_peer_keeps_its_connection_until_it_has_sent_its_hello() {
     let call = |path: &str| request(Method::POST, &format!("http://larder{path}"), &[], vec![0; 5]);
     let (send_hello, hello) = tokio::sync::oneshot::channel();
     let late_hello = StreamBody::new(hello.map(|hello| Ok(Frame::data(hello.unwrap()))).into_stream());
-    let exchange = sender.send_request(call(larder::PeerEndpoint::PATH).map(|_| late_hello.boxed()));
+    let exchange = sender.send_request(call(larder::serving::PeerEndpoint::PATH).map(|_| late_hello.boxed()));
     wait_for_log(&node, "only nodes may send this request").await;
     // The second call would follow the node's notice that it closes the connection.
     for _ in 0..2 {

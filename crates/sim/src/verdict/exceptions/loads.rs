@@ -6,7 +6,7 @@ use super::{Exceptions, MISS_WAIT, RETRY_TIME, breaks_links};
 use crate::{
     check::{OpKind, Operation, Period, overlap},
     plan::HOT_LEASE,
-    workload::{INVALIDATION_TIME_MAX, KeyHistory, Mark},
+    workload::{INVALIDATION_TIME_MAX, KeyHistory, MarkScope},
     world::{Event, TICK},
 };
 
@@ -45,8 +45,8 @@ impl Exceptions<'_> {
                 let first_later = during(period.end..end).min_by_key(|load| load.began);
                 reasons.extend(first_later.map(Operation::period));
                 match mark {
-                    Mark::Group => reasons.push(period),
-                    Mark::Tag => reasons.extend(during(period).map(Operation::period)),
+                    MarkScope::Group => reasons.push(period),
+                    MarkScope::Tag => reasons.extend(during(period).map(Operation::period)),
                 }
             }
         }

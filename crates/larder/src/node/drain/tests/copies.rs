@@ -3,7 +3,7 @@
 use larder_core::{
     PeerService, Value, Version,
     claim::{ControlCall, ControlMessage, ControlReply},
-    internal::{BackupOp, GroupSettings, MoveOp, OriginWrites, PageRequest, copy_stats, open_group},
+    internal::{BackupOp, MoveOp, PageRequest},
     peer::{PeerResponse, PeerWrite, ReceivedGet},
 };
 
@@ -46,7 +46,7 @@ impl PeerService for SlowLink {
 
 impl Running {
     fn owned_and_held(&self) -> (u64, u64) {
-        (self.group.store_stats().main.items, copy_stats(&self.group).unwrap().held_values)
+        (self.group.store_stats().main.items, self.group.copy_stats().unwrap().held_values)
     }
 }
 
@@ -56,8 +56,8 @@ impl Cluster {
         let cluster = Self { network: FakeNetwork::with_claims(), list: watch::Sender::default(), starts: 1.into() };
         let mut nodes = ["a", "b", "c"].map(|name| cluster.start(name));
         for running in &mut nodes {
-            let settings = GroupSettings { keeps_copies: true, is_unsharded: true, ..GroupSettings::default() };
-            running.group = open_group(&running.node, "copied", settings, None, OriginWrites::None).unwrap();
+            let settings = GroupConfig { keeps_copies: true, is_unsharded: true, ..GroupConfig::default() };
+            running.group = running.node.open_group("copied", settings, None).unwrap();
         }
         sleep(10 * SECOND).await;
         for key in 0..VALUES {

@@ -14,7 +14,7 @@ use std::{
 use futures_util::future::{BoxFuture, join_all};
 use larder_core::{
     Error, Group, GroupConfig, Member, MemberState, Members, Membership, Node, NodeConfig,
-    internal::{StoppingNode, is_receiving_first_entries},
+    internal::StoppingNode,
     peer::Condition,
     stats::Protocol,
     testing::{fake_peer::FakeNetwork, node::node_config},
@@ -159,7 +159,7 @@ async fn drain_that_would_break_the_quorum_serves_until_the_missing_member_is_ba
         cluster.network.release("a");
         let mut list = cluster.list.subscribe();
         list.wait_for(|list| list.iter().any(|member| member.state == MemberState::Draining)).await.unwrap();
-        assert!(!is_receiving_first_entries(&a.node));
+        assert!(!a.node.is_receiving_first_entries());
         a
     };
     let (took, a) = tokio::join!(cluster.stop(c), returning);

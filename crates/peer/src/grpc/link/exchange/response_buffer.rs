@@ -8,7 +8,6 @@ use std::{collections::VecDeque, mem, time::Duration};
 use bytes::{BufMut, Bytes, BytesMut};
 use larder_core::{
     Error, ErrorKind, NodeIdentity, Value,
-    internal::shaped_content_type,
     peer::{PeerMeta, PeerResponse},
 };
 use prost::Message;
@@ -143,7 +142,7 @@ impl ResponseBuffer {
         let (tags, mut is_chunked) = (value.as_ref().map(tags::encode), false);
         let mut queue = &mut self.small;
         if let Some(value) = &value {
-            found.content_type = shaped_content_type(value).unwrap_or_default();
+            found.content_type = value.shaped_content_type().unwrap_or_default();
             found.tags = tags.as_deref().unwrap_or_default();
             found.reuse = convert::encode_reuse(value);
             found.header_lines = value.header_lines();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use larder_core::{
     self, Error, Key, Value,
-    internal::{EvictionRank, PAGE_ENTRIES_MAX, PeerEntry, shaped_content_type},
+    internal::{EvictionRank, PAGE_ENTRIES_MAX, PeerEntry},
     peer::PeerMeta,
     version::HybridTime,
 };
@@ -76,7 +76,7 @@ fn encode_entry(entry: &PeerEntry) -> proto::Entry {
     proto::Entry {
         key: key.to_bytes(),
         value: value.as_ref().map(Value::to_bytes),
-        content_type: text(value.as_ref().and_then(shaped_content_type)),
+        content_type: text(value.as_ref().and_then(Value::shaped_content_type)),
         validator: text(value.as_ref().and_then(Value::validator)),
         version: Some(encode_version(*version)),
         age_ms: millis(*age),

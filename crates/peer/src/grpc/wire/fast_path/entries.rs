@@ -6,12 +6,7 @@
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use larder_core::{
-    Key, Reuse, Value,
-    internal::{PeerEntry, shaped_content_type},
-    peer::PeerMeta,
-    version::HybridTime,
-};
+use larder_core::{Key, Reuse, Value, internal::PeerEntry, peer::PeerMeta, version::HybridTime};
 use prost::Message;
 
 use super::{FIXED64, FieldBuffer, FieldReader, LEN, VARINT, key, put_varint, read_version, varint_len};
@@ -52,7 +47,7 @@ pub(crate) fn write_entry(out: &mut BytesMut, entry: &PeerEntry, to_message: fn(
     tail.varint(LOAD_START);
     tail.fixed(load_start.to_bits().to_le_bytes());
 
-    let content_type = shaped_content_type(value).unwrap_or_default().as_bytes();
+    let content_type = value.shaped_content_type().unwrap_or_default().as_bytes();
     let fields = [(KEY, entry.key.as_bytes()), (VALUE, &value[..]), (CONTENT_TYPE, content_type)];
     let fields = if content_type.is_empty() { &fields[..2] } else { &fields[..] };
     let fields_len: usize = fields.iter().map(|(_, bytes)| 1 + varint_len(bytes.len() as u64) + bytes.len()).sum();

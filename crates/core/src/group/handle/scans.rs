@@ -1,0 +1,69 @@
+//! The methods of [`Group`] with which the ports and the console go through its keys.
+
+use std::time::Duration;
+
+use super::Group;
+use crate::{
+    Error, Key, Moment, Value,
+    group::scan::{ScanPage, ScanReach},
+};
+
+/// How many entries [`Group::sample_keys`] examines, which takes about a millisecond.
+const SAMPLED_MAX: u32 = 8_192;
+
+#[doc(hidden)]
+impl Group {
+    /// Like [`Group::count_keys`], for the keys that begin with `prefix`.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Group::count_keys`].
+    pub async fn count_keys_with_prefix(&self, reach: ScanReach, prefix: &[u8]) -> Result<u64, Error> {
+        self.0.paths.scanner.count_keys(reach, prefix, self.default_timeout()).await
+    }
+
+    /// Like [`Group::scan`], for the keys within `reach`.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Group::scan`].
+    pub async fn scan_within(
+        &self,
+        reach: ScanReach,
+        cursor: u64,
+        prefix: &[u8],
+        count: usize,
+    ) -> Result<ScanPage, Error> {
+        self.0.paths.scanner.scan(reach, cursor, prefix, count, self.default_timeout()).await
+    }
+
+    /// Returns the values that this node owns, in no order. A large store takes too long for a worker thread.
+    pub fn owned_values(&self) -> impl Iterator<Item = Value> {
+        let cache = self.cache();
+        let mut next = Some(0);
+        let steps = std::iter::from_fn(move || {
+            let mut keys = Vec::new();
+            (_, next) = cache.store().scan(next?, cache.now(), |_, key| keys.extend(Key::copy_from(key)));
+            Some(keys)
+        });
+        steps.flatten().filter_map(move |key| cache.fresh_entry(&key)?.into_value())
+    }
+
+    /// Returns some of this node's keys with their remaining ttls, and how many keys each stands for. That is 1 unless the
+    /// group is large.
+    #[must_use]
+    pub fn sample_keys(&self) -> (Vec<(Key, Option<Duration>)>, f64) {
+        let (store, now) = (self.0.parts.cache.store(), self.0.parts.cache.now());
+        let (mut keys, mut next, mut examined) = (Vec::new(), Some(0), 0);
+        while let Some(position) = next.filter(|_| examined < SAMPLED_MAX) {
+            let (count, end) = store.scan(position, now, |_, key| keys.extend(Key::copy_from(key)));
+            (next, examined) = (end, examined + count);
+        }
+        let with_ttl = |key: Key| {
+            let expiry = store.peek(key.as_bytes(), now)?.meta().fresh_until;
+            Some((key, (expiry != Moment::NEVER).then(|| expiry.since(now))))
+        };
+        let weight = next.map_or(1.0, |_| store.stats().items() as f64 / f64::from(examined));
+        (keys.into_iter().filter_map(with_ttl).collect(), weight)
+    }
+}
