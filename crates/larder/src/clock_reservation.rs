@@ -33,11 +33,7 @@ impl ClockReservation {
     /// task in `tasks` reserves. `is_fixed` means that the membership is static.
     pub(crate) fn start(node: &Node, journal: Journal, is_fixed: bool, tasks: &mut JoinSet<()>) -> Self {
         let identity = node.identity();
-        let floor = journal.clock_floor();
-        if is_fixed {
-            node.limit_earlier_locks(earlier_locks_remaining(floor, identity.wall_ms()));
-        }
-        identity.start_above(floor);
+        identity.start_above(journal.clock_floor());
         identity.reserve().begin();
         let renewals = tasks.spawn(renew_reservation(node.clone(), journal.clone(), is_fixed).boxed());
         Self { journal, renewals }
@@ -54,6 +50,11 @@ pub(crate) fn end_reservation(node: &Node, reservation: Option<ClockReservation>
         reserved = reserved.max(journal.clock_floor());
     }
     reserved.wall_ms().max(identity.cluster_clock().wall_ms() + RESERVATION_LEAD_MAX.as_millis() as u64)
+}
+
+/// Lets a node with a static membership grant locks as soon as those of the journal's earlier runs have expired.
+pub(crate) fn limit_earlier_locks(node: &Node, journal: &Journal) {
+    node.limit_earlier_locks(earlier_locks_remaining(journal.clock_floor(), node.identity().wall_ms()));
 }
 
 /// Returns how much longer a lock from an earlier run may be held. That run granted no lock after `floor`, the end of

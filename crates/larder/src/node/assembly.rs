@@ -134,6 +134,13 @@ impl NodeBuilder {
         if self.is_first_start {
             core.vouch_for_locks();
         }
+        #[cfg(feature = "origin-journal")]
+        if let Some(journal) = &self.clock_journal
+            && membership.is_fixed()
+            && !self.server.as_ref().is_some_and(|server| server.has_unjournaled_locks)
+        {
+            crate::clock_reservation::limit_earlier_locks(&core, journal);
+        }
         Ok(core)
     }
 

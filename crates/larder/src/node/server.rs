@@ -26,6 +26,8 @@ pub struct ServerSetup {
     pub security: Security,
     /// How much longer than its drain timeout the node may stay while peers copy its values.
     pub copy_overtime: Duration,
+    /// Whether an earlier run may have granted locks without the journal, whose clock then says nothing about them.
+    pub has_unjournaled_locks: bool,
     /// The names by which warnings refer to the server's settings.
     pub setting_names: SettingNames,
     /// Cancels the start when it becomes `true`. The node then leaves, and `start` fails with `Draining`.

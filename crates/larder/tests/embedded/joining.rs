@@ -38,6 +38,7 @@ async fn start_server(
         weight: 1,
         security: Default::default(),
         copy_overtime: Duration::ZERO,
+        has_unjournaled_locks: false,
         setting_names: Default::default(),
         is_cancelled: watch::channel(false).1,
         ports: Arc::new(NoPorts),

@@ -139,7 +139,7 @@ impl<'a> Startup<'a> {
             .drain_timeout(config.drain_time().timeout)
             // The daemon waits for its registry and its peers until it is stopped.
             .join_timeout(Duration::MAX)
-            .server(self.server_setup());
+            .server(self.server_setup(files));
         if let Some(listener) = self.peer_listener.take() {
             builder = builder.listen_on(listener);
         }
@@ -162,7 +162,7 @@ impl<'a> Startup<'a> {
         self.clients.configure(builder, config, self.gossip_socket.take()).await
     }
 
-    fn server_setup(&self) -> ServerSetup {
+    fn server_setup(&self, files: &NodeFiles) -> ServerSetup {
         let config = self.config;
         // A node that has taken its snapshot must finish its start, so that it can save the entries again.
         let is_alone = config.cluster.discovery == DiscoveryKind::None;
@@ -172,6 +172,7 @@ impl<'a> Startup<'a> {
             weight: config.node.weight,
             security: self.security.clone(),
             copy_overtime: config.drain_time().copy_overtime,
+            has_unjournaled_locks: files.has_unjournaled_locks(),
             setting_names: SETTING_NAMES,
             is_cancelled: if restarts_warm { watch::channel(false).1 } else { self.stopping.subscribe() },
             ports: self.ports.clone(),
@@ -262,6 +263,12 @@ impl NodeFiles {
         stranded_writes::check(config, journal.as_ref()).await?;
         let lock_expiry = open_lock_expiry_file(config, name)?.map(Arc::new);
         Ok(Self { journal, lock_expiry })
+    }
+
+    /// A change of the configuration can give a node a journal that its last run did not have.
+    fn has_unjournaled_locks(&self) -> bool {
+        let (Some(journal), Some(file)) = (&self.journal, &self.lock_expiry) else { return false };
+        file.was_written_after(journal.clock_floor().wall_ms())
     }
 }
 

@@ -92,6 +92,7 @@ impl Process {
             weight: me.weight,
             security: Security::default(),
             copy_overtime: COPY_OVERTIME_MAX,
+            has_unjournaled_locks: false,
             setting_names: SettingNames::default(),
             is_cancelled: self.stop.clone(),
             ports,

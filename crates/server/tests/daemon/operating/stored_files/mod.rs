@@ -126,7 +126,8 @@ async fn pages_that_record_their_rule_for_cookies_are_served() {
 }
 
 /// The node of 0.1.1 was killed while it held a lock with a ttl of 30 s. The older file has only a time, as that
-/// release wrote it. The test moves that time into the past and into the future.
+/// release wrote it. The test moves that time into the past and into the future. Neither node had a journal, so the
+/// new one must not be taken for proof that no lock is held.
 #[tokio::test]
 async fn lock_expiry_file_of_either_form_delays_locks_only_until_its_time() {
     let acquire_after_start = async |release: &str, until_ms: &str| {
