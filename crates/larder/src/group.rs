@@ -429,7 +429,9 @@ impl<'a> GroupBuilder<'a> {
 
     /// Changes settings that have no method of their own, and keeps the others.
     pub fn configure(mut self, change: impl FnOnce(&mut GroupConfig)) -> Self {
-        change(&mut self.config);
+        let mut changed = self.config.clone();
+        change(&mut changed);
+        self.config.replace_shown(&changed);
         self
     }
 

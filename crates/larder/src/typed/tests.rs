@@ -190,8 +190,9 @@ async fn writer_never_gets_the_default_of_a_field_that_is_not_serialized() {
 #[tokio::test]
 async fn full_group_can_reject_a_put_instead_of_evicting() {
     let node = start().await;
-    let notes = node.typed_group::<u32, String>("notes").capacity(crate::ByteSize::mib(1)).reject_when_full();
-    let notes = notes.open().unwrap();
+    // Replacing the shown settings must keep those that have only a method.
+    let notes = node.typed_group::<u32, String>("notes").reject_when_full().configure(|it| *it = Default::default());
+    let notes = notes.capacity(crate::ByteSize::mib(1)).open().unwrap();
     let note = "x".repeat(4_096);
     let mut last = Ok(());
     for key in 0..1_024 {
