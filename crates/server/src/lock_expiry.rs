@@ -128,12 +128,6 @@ impl LockExpiryFile {
         let _ignored = fs::remove_file(&self.path);
     }
 
-    /// Returns whether an earlier run has certainly recorded locks after this wall-clock time. Call this at startup.
-    pub(crate) fn was_written_after(&self, time_ms: u64) -> bool {
-        let until_ms_max = time_ms.saturating_add(millis(COVERAGE_MIN + COVERAGE_MARGIN));
-        self.recorded.try_lock().is_ok_and(|recorded| recorded.until_ms > until_ms_max)
-    }
-
     /// Returns how long locks from earlier runs may still be held.
     pub(crate) fn earlier_locks_left(&self) -> Duration {
         self.earlier_locks_expire_at.since(SystemClock.now())

@@ -172,7 +172,8 @@ impl<'a> Startup<'a> {
             weight: config.node.weight,
             security: self.security.clone(),
             copy_overtime: config.drain_time().copy_overtime,
-            has_unjournaled_locks: files.has_unjournaled_locks(),
+            // A change of the configuration can give a node a journal that its last run did not have.
+            has_unjournaled_locks: files.lock_expiry.is_some(),
             setting_names: SETTING_NAMES,
             is_cancelled: if restarts_warm { watch::channel(false).1 } else { self.stopping.subscribe() },
             ports: self.ports.clone(),
@@ -263,12 +264,6 @@ impl NodeFiles {
         stranded_writes::check(config, journal.as_ref()).await?;
         let lock_expiry = open_lock_expiry_file(config, name)?.map(Arc::new);
         Ok(Self { journal, lock_expiry })
-    }
-
-    /// A change of the configuration can give a node a journal that its last run did not have.
-    fn has_unjournaled_locks(&self) -> bool {
-        let (Some(journal), Some(file)) = (&self.journal, &self.lock_expiry) else { return false };
-        file.was_written_after(journal.clock_floor().wall_ms())
     }
 }
 
