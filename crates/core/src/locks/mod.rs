@@ -243,13 +243,10 @@ fn invalid(message: String) -> Error {
 /// The start of the name of a lock around a load.
 pub(crate) const LOAD_LOCK_PREFIX: &[u8] = b"\0load\0";
 
-/// The start of the name of a lock with which older builds elect the follower of an origin's changes.
-const CHANGES_LOCK_PREFIX: &str = "larder-changes/";
-
 /// Returns whether `name` is one that nodes use for their own locks.
 #[must_use]
 pub fn is_reserved_name(name: &[u8]) -> bool {
-    name.starts_with(LOAD_LOCK_PREFIX) || name.starts_with(CHANGES_LOCK_PREFIX.as_bytes())
+    name.starts_with(LOAD_LOCK_PREFIX)
 }
 
 #[cfg(test)]

@@ -22,9 +22,9 @@ const CHECK_TIME_MAX: Duration = Duration::from_millis(100);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Node {
-    /// Waits until the node is a serving member, has its [quorum](NodeBuilder::min_members), has taken over its slots
-    /// and, if the program mounts [`peer_service`](Self::peer_service), has been called there. Within the join timeout,
-    /// it also waits for the slots' entries, so that a rolling restart may then stop the next node.
+    /// Waits until the node is a serving member, has its [quorum](super::NodeBuilder::min_members), has taken over its
+    /// slots and, if the program mounts [`peer_service`](Self::peer_service), has been called there. Within the join
+    /// timeout, it also waits for the slots' entries, so that a rolling restart may then stop the next node.
     ///
     /// Call this after opening the groups. A node that joins a running cluster takes no keys before its first group
     /// opens, and this call tells it not to wait for one. Requests work before the node is ready, but a key that is
@@ -33,7 +33,7 @@ impl Node {
     /// # Errors
     ///
     /// - [`ErrorKind::Draining`] if the node is shutting down.
-    /// - [`ErrorKind::TimedOut`] after the [join timeout](NodeBuilder::join_timeout). The message says what is missing.
+    /// - [`ErrorKind::TimedOut`] after the [join timeout](super::NodeBuilder::join_timeout). The message says what is missing.
     ///   The node keeps trying, so the call may be repeated.
     pub async fn ready(&self) -> Result<(), Error> {
         self.core.runtime().run(|| self.wait_until_ready()).await

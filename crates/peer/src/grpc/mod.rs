@@ -6,10 +6,9 @@
 //!
 //! - [`GrpcTransport`] creates links to peers. A link uses one to four *lanes*, depending on load. Each lane has one
 //!   connection, one task and its pending requests.
-//! - `serve()` serves peers. The daemon also serves `larder.v1.Cache`, `larder.v1.Lock`, reflection and
-//!   `grpc.health.v1` on the same listener. These are ordinary gRPC services, usable from generated clients in any
-//!   language.
-//! - [`PeerEndpoint`] serves peers in a program's own tonic, axum or hyper server.
+//! - [`PeerEndpoint`] serves peers, on the node's listener or in a program's own tonic, axum or hyper server. The daemon
+//!   also serves `larder.v1.Cache`, `larder.v1.Lock`, reflection and `grpc.health.v1` there. These are ordinary gRPC
+//!   services, usable from generated clients in any language.
 //! - `proto` contains the peer messages and [`api`] the client messages. `status` maps errors to gRPC statuses.
 //!
 //! Request semantics, failover and backing off from failed peers belong to the core crate.

@@ -32,7 +32,7 @@ pub(crate) struct InvalidateArgs {
     /// Invalidates all entries with this tag. May be repeated.
     #[arg(long = "tag", value_name = "TAG")]
     tags: Vec<String>,
-    /// Purges one of the proxy's pages, such as https://example.com/about. May be repeated.
+    /// Purges one of the proxy's pages, such as `https://example.com/about`. May be repeated.
     #[arg(long = "url", value_name = "URL")]
     urls: Vec<String>,
     /// Purges the proxy's pages below a URL that ends with a slash. Keys can't be selected by prefix. May

@@ -135,7 +135,6 @@ impl<'a> QuorumGuard<'a> {
                 }
                 Some(plan) => {
                     stopping += 1;
-                    // A draining node of an older build waits for nobody.
                     remaining += usize::from(plan == PeerPlan::Stops && (is_draining(peer), &peer.name) < my_rank);
                 }
             }

@@ -29,7 +29,6 @@ async fn limited_token_reaches_no_other_group_by_any_route() {
         "GET /v1/cluster/owner/private/k",
         "GET /_groupcache/private%2Fg/k",
         "POST /v1/locks/%00load%00private%00k",
-        "POST /v1/locks/larder-changes/private/x",
     ] {
         assert_eq!(send("limited", node.client_address, line, &[]).await.status, 403, "{line}");
     }
