@@ -27,7 +27,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{HttpLimits, Request, Responder, counted::MeteredSocket};
+use super::{HttpLimits, Request, Responder, counted::count_writes};
 
 /// The most concurrent requests of a connection. RFC 9113 recommends at least 100.
 const STREAMS_MAX: u32 = 256;
@@ -79,7 +79,7 @@ pub(crate) async fn serve_http2<R: Responder>(
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .max_header_list_size(u32::try_from(limits.head_len_max).unwrap_or(u32::MAX))
-            .serve_connection(TokioIo::new(MeteredSocket { socket, written: written.clone() }), service)
+            .serve_connection(TokioIo::new(count_writes(socket, written.clone())), service)
     );
     let (first, idle) =
         if is_full { (OVERFLOW_TIME_MAX, OVERFLOW_TIME_MAX) } else { (limits.head_time_max, limits.idle_time_max) };

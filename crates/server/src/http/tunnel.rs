@@ -16,7 +16,7 @@ use tokio::{
     time::sleep,
 };
 
-use super::counted::MeteredSocket;
+use super::counted::count_writes;
 
 /// A tunnel is closed after a period of this length in which neither side has sent anything. Nothing else would tell
 /// that both have vanished.
@@ -30,8 +30,8 @@ pub(super) async fn run(
 ) -> io::Result<()> {
     let written = Arc::new(AtomicUsize::new(0));
     let socket = TokioIo::new(upstream.await.map_err(io::Error::other)?);
-    let mut upstream = MeteredSocket { socket, written: written.clone() };
-    let mut client = MeteredSocket { socket: client, written: written.clone() };
+    let mut upstream = count_writes(socket, written.clone());
+    let mut client = count_writes(client, written.clone());
     let copy = async {
         upstream.write_all(early).await?;
         copy_bidirectional(&mut client, &mut upstream).await.map(drop)

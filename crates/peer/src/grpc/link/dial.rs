@@ -12,10 +12,11 @@ use hyper::{body::Incoming, client::conn::http2, rt::Executor};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use larder_core::{Member, NodeIdentity};
 use prost::Message;
+use tokio_util::io::InspectReader;
 use tonic::{Code, Streaming, body::Body, client::Grpc};
 use tower_service::Service;
 
-use super::progress::{CountedSocket, ReceivedBytes};
+use super::progress::ReceivedBytes;
 use crate::{
     grpc::{
         limits,
@@ -136,12 +137,14 @@ where
             _ => DialCause::Other,
         },
     })?;
+    // Count at the socket, because HTTP/2 would report the bytes only at the end of each of its frames.
+    let socket = InspectReader::new(socket, move |bytes| received.add(bytes.len()));
     let (sender, connection) = http2::Builder::new(executor.clone())
         .timer(TokioTimer::new())
         .initial_stream_window_size(limits::STREAM_WINDOW)
         .initial_connection_window_size(limits::CONNECTION_WINDOW)
         .max_frame_size(limits::HTTP_FRAME_LEN_MAX)
-        .handshake(TokioIo::new(CountedSocket { socket, received }))
+        .handshake(TokioIo::new(socket))
         .await
         .map_err(|error| format!("the HTTP/2 handshake failed: {error}"))?;
     executor.execute(connection);

@@ -4,20 +4,14 @@
 //! the bytes flow the other way, the responder acknowledges them with empty frames.
 
 use std::{
-    io::{self, IoSlice},
-    pin::Pin,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
-    task::{Context, Poll},
     time::Duration,
 };
 
-use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
-    time::Instant,
-};
+use tokio::time::Instant;
 
 /// The shortest time between two acknowledgements. It is half the silence after which a lane pings.
 const ACK_INTERVAL: Duration = Duration::from_millis(250);
@@ -65,46 +59,5 @@ impl UploadAcks {
             self.sent_at = now;
         }
         is_due
-    }
-}
-
-/// Counts the bytes read from a socket. HTTP/2 would report them only at the end of each of its frames.
-pub(super) struct CountedSocket<S> {
-    pub(super) socket: S,
-    pub(super) received: ReceivedBytes,
-}
-
-impl<S: AsyncRead + Unpin> AsyncRead for CountedSocket<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let len_before = buffer.filled().len();
-        let read = Pin::new(&mut self.socket).poll_read(cx, buffer);
-        self.received.add(buffer.filled().len() - len_before);
-        read
-    }
-}
-
-impl<S: AsyncWrite + Unpin> AsyncWrite for CountedSocket<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write(cx, bytes)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write_vectored(cx, slices)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.socket.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_shutdown(cx)
     }
 }
