@@ -71,7 +71,7 @@ impl Transport for NullTransport {
 
 impl PeerClient for NullTransport {
     fn send_get(self: Arc<Self>, mut requester: Box<dyn Requester>) {
-        requester.on_response(Err(unreachable()));
+        requester.on_response(Err(unreachable()), None);
     }
 
     fn write(&self, _request: PeerWrite) -> BoxFuture<'_, Result<Option<Version>, PeerError>> {

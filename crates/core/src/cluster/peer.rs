@@ -189,7 +189,7 @@ impl Peer {
     #[inline]
     pub(crate) fn send_get(self: Arc<Self>, mut requester: impl Requester) {
         match self.admit(GET_SPAN) {
-            Err(error) => requester.on_response(Err(error)),
+            Err(error) => requester.on_response(Err(error), None),
             Ok(admitted) => admitted.send(requester),
         }
     }
@@ -419,13 +419,6 @@ struct TrackedRequester<A> {
     requester: A,
 }
 
-impl<A> TrackedRequester<A> {
-    /// Reads the clocks, or returns `None` if the request has finished.
-    fn now(&self) -> Option<Now> {
-        self.admitted.as_ref().map(|admitted| Now::read(&*admitted.peer.clock))
-    }
-}
-
 impl<A: Requester> Requester for TrackedRequester<A> {
     fn request(&self) -> &PeerGet {
         self.requester.request()
@@ -435,30 +428,17 @@ impl<A: Requester> Requester for TrackedRequester<A> {
         Some(self.admitted.as_ref()?.span.as_ref()?.headers())
     }
 
-    fn before_send(&mut self) -> SendDecision {
-        match self.now() {
-            Some(now) => self.before_send_at(now),
-            None => SendDecision::Cancel,
-        }
+    fn before_send(&mut self, now: Option<Now>) -> SendDecision {
+        let Some(admitted) = &mut self.admitted else { return SendDecision::Cancel };
+        let now = now.unwrap_or_else(|| Now::read(&*admitted.peer.clock));
+        admitted.sent = Some(now.moment);
+        self.requester.before_send(Some(now))
     }
 
-    fn before_send_at(&mut self, now: Now) -> SendDecision {
-        if let Some(admitted) = &mut self.admitted {
-            admitted.sent = Some(now.moment);
-        }
-        self.requester.before_send_at(now)
-    }
-
-    fn on_response(&mut self, response: Result<PeerResponse, PeerError>) {
-        if let Some(now) = self.now() {
-            self.on_response_at(response, now);
-        }
-    }
-
-    fn on_response_at(&mut self, response: Result<PeerResponse, PeerError>, now: Now) {
-        if let Some(admitted) = self.admitted.take() {
-            admitted.finish(response.as_ref().err(), now.moment);
-        }
-        self.requester.on_response_at(response, now);
+    fn on_response(&mut self, response: Result<PeerResponse, PeerError>, now: Option<Now>) {
+        let Some(admitted) = self.admitted.take() else { return };
+        let now = now.unwrap_or_else(|| Now::read(&*admitted.peer.clock));
+        admitted.finish(response.as_ref().err(), now.moment);
+        self.requester.on_response(response, Some(now));
     }
 }

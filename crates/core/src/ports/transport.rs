@@ -35,20 +35,13 @@ pub trait Requester: Send + 'static {
 
     /// Called just before the request is written, or earlier if the transport cannot control when that happens. Callers
     /// that ask for the key after this must not share the response, which could predate their call (G2).
-    fn before_send(&mut self) -> SendDecision;
-
-    /// Like [`Self::before_send`], for transports that read the clock once per batch.
-    fn before_send_at(&mut self, _now: Now) -> SendDecision {
-        self.before_send()
-    }
+    ///
+    /// A transport that reads the clocks once per batch passes `now`. Without it, the requester reads them itself.
+    fn before_send(&mut self, now: Option<Now>) -> SendDecision;
 
     /// Called once with the result. Must return quickly without blocking, because other responses are queued behind it.
-    fn on_response(&mut self, response: Result<PeerResponse, PeerError>);
-
-    /// Like [`Self::on_response`], for transports that read the clock once per batch.
-    fn on_response_at(&mut self, response: Result<PeerResponse, PeerError>, _now: Now) {
-        self.on_response(response);
-    }
+    /// `now` is as for [`Self::before_send`].
+    fn on_response(&mut self, response: Result<PeerResponse, PeerError>, now: Option<Now>);
 }
 
 /// Tells the transport whether to send a queued request.
@@ -187,14 +180,14 @@ impl<L: FnMut() -> SendDecision + Send + 'static> Requester for OneshotRequester
         &self.request
     }
 
-    fn before_send(&mut self) -> SendDecision {
+    fn before_send(&mut self, _: Option<Now>) -> SendDecision {
         match &self.sender {
             Some(sender) if !sender.is_closed() => (self.before_send)(),
             _ => SendDecision::Cancel,
         }
     }
 
-    fn on_response(&mut self, response: Result<PeerResponse, PeerError>) {
+    fn on_response(&mut self, response: Result<PeerResponse, PeerError>, _: Option<Now>) {
         // Ignore the error: the caller has stopped waiting.
         drop(self.sender.take().map(|sender| sender.send(response)));
     }

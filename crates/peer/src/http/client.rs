@@ -174,7 +174,7 @@ impl<C: Connect> PeerClient for HttpLink<C> {
             let deadline = requester.request().deadline;
             let request = self.liveness.wait_while_alive(self.perform_get(&mut *requester), &*self);
             let response = timeout_at(deadline, request).await.unwrap_or(Err(PeerError::TimedOut));
-            requester.on_response(response);
+            requester.on_response(response, None);
         });
     }
 
@@ -224,7 +224,7 @@ impl<C: Connect> HttpLink<C> {
             return Err(PeerError::Remote(error));
         };
         let request = || {
-            let SendDecision::Send(deadline) = requester.before_send() else { return None };
+            let SendDecision::Send(deadline) = requester.before_send(None) else { return None };
             let mut head = self.request_parts(Method::GET, &uri, deadline);
             head.headers.insert(headers::ASKED_AS, role.clone());
             headers::put_trace(&mut head.headers, requester.trace());

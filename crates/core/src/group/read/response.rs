@@ -140,22 +140,15 @@ impl<T: ResponseTarget> Requester for OwnerRequest<T> {
         &self.request
     }
 
-    fn before_send(&mut self) -> SendDecision {
-        self.before_send_at(self.target.responses().clocks())
-    }
-
-    fn before_send_at(&mut self, now: Now) -> SendDecision {
-        self.sent_at = now.moment;
+    fn before_send(&mut self, now: Option<Now>) -> SendDecision {
+        self.sent_at = now.unwrap_or_else(|| self.target.responses().clocks()).moment;
         self.target.before_send(&self.request)
     }
 
-    fn on_response(&mut self, response: PeerGetResult) {
-        self.on_response_at(response, self.target.responses().clocks());
-    }
-
     #[inline]
-    fn on_response_at(&mut self, response: PeerGetResult, now: Now) {
+    fn on_response(&mut self, response: PeerGetResult, now: Option<Now>) {
         let Self { request, owner, slot, sent_at, mark_epoch, target } = self;
+        let now = now.unwrap_or_else(|| target.responses().clocks());
         match response {
             Ok(PeerResponse::Found { value, meta, lease }) => {
                 let fetched = target.responses().accept_value(value, meta, lease, now);

@@ -325,9 +325,9 @@ impl PeerClient for WireLink {
             let request = requester.request().clone();
             let text = format!("get {:?}", request.role);
             if self.port.submit(WireStepKind::Send, self.port.index, text.clone()).await == WireAction::Drop {
-                return requester.on_response(Err(PeerError::not_sent("the link broke")));
+                return requester.on_response(Err(PeerError::not_sent("the link broke")), None);
             }
-            let SendDecision::Send(deadline) = requester.before_send() else { return };
+            let SendDecision::Send(deadline) = requester.before_send(None) else { return };
             let (group, key, asked_as) = (request.group, request.key, request.role);
             let name = Some(name(self.port.index));
             let serve = move |service: Arc<dyn PeerService>| -> ServiceFuture<PeerResponse> {
@@ -336,7 +336,7 @@ impl PeerClient for WireLink {
                 Box::pin(async move { service.serve_get(request).await })
             };
             let answer = self.exchange(deadline, Some(text), WireStepKind::Request, serve, describe_response).await;
-            requester.on_response(answer);
+            requester.on_response(answer, None);
         });
     }
 

@@ -100,7 +100,7 @@ impl RequestKind {
     pub(crate) fn complete(self, outcome: &mut Option<Outcome>, now: Now) {
         match (self, outcome) {
             (Self::Get(mut requester), Some(Outcome::Found(found))) => {
-                requester.on_response_at(Ok(convert::parse_found(std::mem::take(found))), now);
+                requester.on_response(Ok(convert::parse_found(std::mem::take(found))), Some(now));
             }
             (kind, outcome) => {
                 let unknown_response =
@@ -152,7 +152,7 @@ impl Completion {
     /// Delivers the result, unless the caller has stopped waiting.
     pub(crate) fn deliver(self, now: Now) {
         match self {
-            Self::Get(mut requester, response) => requester.on_response_at(response, now),
+            Self::Get(mut requester, response) => requester.on_response(response, Some(now)),
             Self::Write(sender, outcome) => drop(sender.send(outcome)),
             Self::Control(sender, outcome) => drop(sender.send(outcome)),
             Self::Ping(sender, outcome) => drop(sender.map(|sender| sender.send(outcome))),
@@ -281,7 +281,7 @@ impl PendingRequests {
         while self.in_flight < limits::IN_FLIGHT_MAX || self.is_ping_first() {
             let (id, deadline, request) = self.table.pop_front()?;
             match &mut request.kind {
-                RequestKind::Get(requester) => match requester.before_send_at(now) {
+                RequestKind::Get(requester) => match requester.before_send(Some(now)) {
                     SendDecision::Send(latest) => {
                         frame.push_get(id, requester.request(), requester.trace(), latest);
                         request.is_sent = true;
