@@ -1,4 +1,4 @@
-//! Opens SQLite connections and detects when the database file is replaced.
+//! Opens SQLite connections, keeps the idle ones, and detects when the database file is replaced.
 
 use std::{
     borrow::Cow,
@@ -21,7 +21,7 @@ const WAL_SUFFIXES: [&str; 2] = ["-wal", "-shm"];
 pub(super) const STALE_WAL_ERROR: &str = "the database file was replaced, but the old write-ahead log still exists: \
     delete the database's -wal and -shm files";
 
-/// The location and open options of an SQLite database.
+/// The location and open options of an SQLite database, and its idle connections. Clones share the connections.
 #[derive(Clone)]
 pub(super) struct SqliteFile {
     url: Arc<str>,
@@ -30,6 +30,7 @@ pub(super) struct SqliteFile {
     /// The path as configured, with symlinks unresolved. `None` for an in-memory database.
     file: Option<Arc<Path>>,
     last: Arc<Mutex<Option<LastUsedFiles>>>,
+    idle: Arc<Mutex<Vec<FileConnection>>>,
 }
 
 /// Identifies the most recently used database file and its WAL files.
@@ -52,23 +53,46 @@ type WalFileId = (FileId, Option<SystemTime>);
 
 impl SqliteFile {
     /// Opens the first connection. `lock_time_max` is the busy timeout for all connections.
-    pub(super) fn open_first(
-        url: &str,
-        flags: OpenFlags,
-        lock_time_max: Duration,
-    ) -> rusqlite::Result<(Self, FileConnection)> {
+    pub(super) fn open_first(url: &str, flags: OpenFlags, lock_time_max: Duration) -> rusqlite::Result<Self> {
         let flags = flags | OpenFlags::SQLITE_OPEN_NO_MUTEX | OpenFlags::SQLITE_OPEN_URI;
-        let mut database = Self { url: url.into(), flags, lock_time_max, file: None, last: Arc::default() };
+        let mut database =
+            Self { url: url.into(), flags, lock_time_max, file: None, last: Arc::default(), idle: Arc::default() };
         // Open twice: only SQLite knows whether the URL refers to a file, and `open` needs the file's identity
         // beforehand.
         let found = database.open()?;
         database.file =
             found.connection.path().filter(|path| !path.is_empty()).map(|found| unresolved_path(url, found));
         let first = database.open()?;
-        Ok((database, first))
+        database.idle.lock().push(first);
+        Ok(database)
     }
 
-    pub(super) fn open(&self) -> rusqlite::Result<FileConnection> {
+    /// Takes an idle connection or opens a new one. Closes connections whose file has been replaced.
+    pub(super) fn take_or_open(&self) -> rusqlite::Result<FileConnection> {
+        loop {
+            let popped = self.idle.lock().pop();
+            let Some(opened) = popped else { return self.open() };
+            if !self.is_replaced(&opened) {
+                return Ok(opened);
+            }
+        }
+    }
+
+    /// Keeps a connection that has just been used for the next request.
+    pub(super) fn put_back(&self, opened: FileConnection) {
+        self.record_wal_files(&opened);
+        self.idle.lock().push(opened);
+    }
+
+    /// Runs `work` on this thread.
+    pub(super) fn run_blocking<T>(&self, work: impl FnOnce(&mut Connection) -> T) -> rusqlite::Result<T> {
+        let mut opened = self.take_or_open()?;
+        let result = work(&mut opened.connection);
+        self.put_back(opened);
+        Ok(result)
+    }
+
+    fn open(&self) -> rusqlite::Result<FileConnection> {
         // Identify the file before opening it. If it is replaced in between, we merely reconnect once more. In the
         // opposite order, we would serve the old file forever.
         let file = self.file_id();
@@ -83,12 +107,12 @@ impl SqliteFile {
     }
 
     /// Returns true if the connection's file has been replaced or deleted. SQLite itself would keep using the old file.
-    pub(super) fn is_replaced(&self, opened: &FileConnection) -> bool {
+    fn is_replaced(&self, opened: &FileConnection) -> bool {
         opened.file.is_some() && opened.file != self.file_id()
     }
 
     /// Records which WAL files belong to the file that a connection has just used.
-    pub(super) fn record_wal_files(&self, opened: &FileConnection) {
+    fn record_wal_files(&self, opened: &FileConnection) {
         // Identify the WAL files first. They belong to this database only if it is still in place afterwards.
         let logs = wal_file_ids(&opened.connection);
         if let Some(file) = opened.file

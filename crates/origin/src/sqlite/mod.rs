@@ -259,8 +259,8 @@ impl SqliteOrigin {
         };
         let connections = SqliteReadPool::open(config.database()).map_err(open_error)?;
         let has_extra_key_column =
-            connections.run_blocking(|connection| check_reads(connection, &config)).map_err(open_error)??;
-        let key_column = connections.run_blocking(|connection| KeyColumn::detect(connection, &config.select));
+            connections.database.run_blocking(|connection| check_reads(connection, &config)).map_err(open_error)??;
+        let key_column = connections.database.run_blocking(|connection| KeyColumn::detect(connection, &config.select));
         let key_column = key_column.and_then(|key_column| key_column).map_err(open_error)?;
         let select = Arc::new(SelectStatement {
             key_column,
@@ -270,6 +270,7 @@ impl SqliteOrigin {
         });
         let writes = SqliteWriteContext::open(&config, &select)?;
         let key_comparison = connections
+            .database
             .run_blocking(|connection| KeyComparison::detect(connection, &config.select, config.delete.as_deref()));
         let key_comparison = key_comparison.and_then(|detected| detected).map_err(open_error)?;
         let definition = define_reads("sqlite", &config.select, config.select_many.as_deref(), config.format);

@@ -9,10 +9,9 @@ use std::{
 };
 
 use larder_core::{Error, Excerpt};
-use parking_lot::Mutex;
 use rusqlite::{Connection, ErrorCode, OpenFlags, limits::Limit};
 
-use super::file::{FileConnection, SqliteFile};
+use super::file::SqliteFile;
 use crate::{blocking::BlockingPool, too_large};
 
 /// The maximum number of read connections. Reads scale with cores, and each connection uses up to 2 MiB of page cache.
@@ -31,27 +30,17 @@ const LENGTH_LIMIT_MIN: usize = 16 * 1024 * 1024;
 
 /// A bounded pool of read-only connections, opened on demand.
 pub(super) struct SqliteReadPool {
-    database: SqliteFile,
-    idle: Arc<Mutex<Vec<FileConnection>>>,
+    pub(super) database: SqliteFile,
     threads: BlockingPool,
 }
 
 impl SqliteReadPool {
     /// Creates the pool and opens its first connection.
     pub(super) fn open(database: &str) -> rusqlite::Result<Self> {
-        let (database, first) = SqliteFile::open_first(database, OpenFlags::SQLITE_OPEN_READ_ONLY, LOCK_TIME_MAX)?;
+        let database = SqliteFile::open_first(database, OpenFlags::SQLITE_OPEN_READ_ONLY, LOCK_TIME_MAX)?;
         // SQLite opens files lazily. Read the header now to detect an invalid file.
-        first.connection.pragma_query_value(None, "schema_version", |_| Ok(()))?;
-        Ok(Self { database, idle: Arc::new(Mutex::new(vec![first])), threads: BlockingPool::new(CONNECTIONS_MAX) })
-    }
-
-    /// Runs `work` on this thread.
-    pub(super) fn run_blocking<T>(&self, work: impl FnOnce(&mut Connection) -> T) -> rusqlite::Result<T> {
-        let mut opened = take_or_open(&self.database, &self.idle)?;
-        let result = work(&mut opened.connection);
-        self.database.record_wal_files(&opened);
-        self.idle.lock().push(opened);
-        Ok(result)
+        database.run_blocking(|connection| connection.pragma_query_value(None, "schema_version", |_| Ok(())))??;
+        Ok(Self { database, threads: BlockingPool::new(CONNECTIONS_MAX) })
     }
 
     /// Runs `work` on another thread. When the future is dropped its queries are interrupted.
@@ -62,10 +51,9 @@ impl SqliteReadPool {
     ) -> Result<T, Error> {
         let cancelled = Arc::new(AtomicBool::new(false));
         let _guard = InterruptGuard(Arc::clone(&cancelled));
-        let idle = Arc::clone(&self.idle);
         let database = self.database.clone();
         let done = self.threads.run(move || {
-            let mut opened = take_or_open(&database, &idle)?;
+            let mut opened = database.take_or_open()?;
             let connection = &mut opened.connection;
             let length_max = value_len_max.max(LENGTH_LIMIT_MIN);
             connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, i32::try_from(length_max).unwrap_or(i32::MAX))?;
@@ -74,23 +62,11 @@ impl SqliteReadPool {
             let result = work(connection);
             // Discard the connection after any error.
             if result.is_ok() {
-                database.record_wal_files(&opened);
-                idle.lock().push(opened);
+                database.put_back(opened);
             }
             result
         });
         done.await?.map_err(|failed: QueryError| failed.to_load_error(value_len_max))
-    }
-}
-
-/// Takes an idle connection or opens a new one. Closes connections whose file has been replaced.
-fn take_or_open(database: &SqliteFile, idle: &Mutex<Vec<FileConnection>>) -> rusqlite::Result<FileConnection> {
-    loop {
-        let popped = idle.lock().pop();
-        let Some(opened) = popped else { return database.open() };
-        if !database.is_replaced(&opened) {
-            return Ok(opened);
-        }
     }
 }
 

@@ -86,6 +86,7 @@ impl SqliteWriteContext {
         };
         let writer = SqliteWriter::open(config.database()).map_err(open_error)?;
         let statements = writer
+            .database
             .run_blocking(|connection| {
                 if connection.is_readonly("main").is_ok_and(|is_readonly| is_readonly) {
                     return Err(ConfigError::new("url", format!("{} is read-only", config.database())));

@@ -9,12 +9,11 @@ use std::{
 };
 
 use larder_core::{Error, UpdateError};
-use parking_lot::Mutex;
 use rusqlite::{Connection, ErrorCode, OpenFlags, ffi};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    file::{FileConnection, STALE_WAL_ERROR, SqliteFile},
+    file::{STALE_WAL_ERROR, SqliteFile},
     read_pool::{INSTRUCTIONS_PER_CANCEL_CHECK, InterruptGuard, LOCK_TIME_MAX, error_message},
 };
 use crate::blocking::BlockingPool;
@@ -35,8 +34,7 @@ const OTHER_ROWS_CODES: [i32; 3] =
 
 /// Owns the write connection and reopens it when needed.
 pub(super) struct SqliteWriter {
-    database: SqliteFile,
-    idle: Arc<Mutex<Option<FileConnection>>>,
+    pub(super) database: SqliteFile,
     threads: BlockingPool,
 }
 
@@ -58,18 +56,8 @@ pub(super) enum TransactionError {
 impl SqliteWriter {
     /// Opens the connection.
     pub(super) fn open(database: &str) -> rusqlite::Result<Self> {
-        let (database, first) =
-            SqliteFile::open_first(database, OpenFlags::SQLITE_OPEN_READ_WRITE, LOCK_ATTEMPT_TIMEOUT)?;
-        Ok(Self { database, idle: Arc::new(Mutex::new(Some(first))), threads: BlockingPool::new(WRITERS_MAX) })
-    }
-
-    /// Runs `work` on this thread, on the connection that [`open`](Self::open) has opened.
-    pub(super) fn run_blocking<T>(&self, work: impl FnOnce(&Connection) -> T) -> rusqlite::Result<T> {
-        let opened = take_or_open(&self.database, &self.idle)?;
-        let result = work(&opened.connection);
-        self.database.record_wal_files(&opened);
-        *self.idle.lock() = Some(opened);
-        Ok(result)
+        let database = SqliteFile::open_first(database, OpenFlags::SQLITE_OPEN_READ_WRITE, LOCK_ATTEMPT_TIMEOUT)?;
+        Ok(Self { database, threads: BlockingPool::new(WRITERS_MAX) })
     }
 
     /// Runs `work` in a transaction on a blocking thread, retrying while another process holds the lock. Commits if
@@ -83,10 +71,10 @@ impl SqliteWriter {
         let _guard = InterruptGuard(Arc::clone(&cancelled));
         let work = Arc::new(work);
         loop {
-            let (idle, database) = (Arc::clone(&self.idle), self.database.clone());
+            let database = self.database.clone();
             let (work, cancelled) = (Arc::clone(&work), Arc::clone(&cancelled));
             let attempt = self.threads.run(move || {
-                let mut opened = take_or_open(&database, &idle).map_err(classify_error)?;
+                let mut opened = database.take_or_open().map_err(classify_error)?;
                 let connection = &mut opened.connection;
                 // See `SqliteReadPool::run`.
                 let flag = Arc::clone(&cancelled);
@@ -101,8 +89,7 @@ impl SqliteWriter {
                 });
                 // Reuse the connection only if it is in a known good state.
                 if connection.is_autocommit() && !matches!(result, Err(TransactionError::Unknown(_))) {
-                    database.record_wal_files(&opened);
-                    *idle.lock() = Some(opened);
+                    database.put_back(opened);
                 }
                 result
             });
@@ -113,12 +100,6 @@ impl SqliteWriter {
             }
         }
     }
-}
-
-/// Takes the idle connection, or opens a new one if there is none or the file was replaced.
-fn take_or_open(database: &SqliteFile, idle: &Mutex<Option<FileConnection>>) -> rusqlite::Result<FileConnection> {
-    let idle = idle.lock().take();
-    idle.filter(|opened| !database.is_replaced(opened)).map_or_else(|| database.open(), Ok)
 }
 
 fn transact<T>(
