@@ -46,7 +46,7 @@ impl NodeBuilder {
         let core = self.create_core(&membership, &mut rng)?;
         let locks = self.create_locks(&core, &mut rng);
         let service = core.service(Protocol::Grpc);
-        let endpoint = PeerEndpoint::with_security(service, core.identity().clone(), self.security.clone());
+        let endpoint = PeerEndpoint::new(service, core.identity().clone(), self.security.clone());
         let setup = self.peer_setup(&served_by);
         // A node that is alone or wired by hand leaves its groups usable when it is dropped.
         let stops_on_drop = !matches!(served_by, ServedBy::Nobody);

@@ -62,17 +62,11 @@ impl PeerEndpoint {
     /// The path that peers call, for a router.
     pub const PATH: &'static str = EXCHANGE_PATH;
 
-    /// Creates an endpoint that answers peers with `service`.
+    /// Creates an endpoint that answers peers with `service`. [`serve`](Self::serve) admits only the nodes that `security`
+    /// accepts.
     #[must_use]
     #[doc(hidden)]
-    pub fn new(service: Arc<dyn PeerService>, identity: Arc<NodeIdentity>) -> Self {
-        Self::with_security(service, identity, Security::default())
-    }
-
-    /// Like [`new`](Self::new), but [`serve`](Self::serve) admits only the nodes that `security` accepts.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn with_security(service: Arc<dyn PeerService>, identity: Arc<NodeIdentity>, security: Security) -> Self {
+    pub fn new(service: Arc<dyn PeerService>, identity: Arc<NodeIdentity>, security: Security) -> Self {
         let ((is_closed, shutting_down), callers) = (watch::channel(false), watch::Sender::default());
         let work = UnfinishedWork::default();
         let context = ListenerContext {

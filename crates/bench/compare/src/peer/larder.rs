@@ -61,9 +61,7 @@ pub(crate) async fn serve(protocol: Protocol, has_tls: bool, hot_lease: Duration
     tokio::spawn(async move {
         match protocol {
             Protocol::Grpc => {
-                PeerEndpoint::with_security(core.service(protocol), core.identity().clone(), security)
-                    .serve(listener)
-                    .await;
+                PeerEndpoint::new(core.service(protocol), core.identity().clone(), security).serve(listener).await;
             }
             Protocol::Http => serve_http(listener, core).await,
         }

@@ -74,7 +74,7 @@ impl TestServer {
         let ready = Arc::new(AtomicBool::new(true));
         let is_ready = ready.clone();
         let (stop, stopped) = oneshot::channel::<()>();
-        let endpoint = PeerEndpoint::new(node.service(Protocol::Grpc), node.identity().clone());
+        let endpoint = PeerEndpoint::new(node.service(Protocol::Grpc), node.identity().clone(), Default::default());
         let is_ready = move || is_ready.load(Ordering::Relaxed);
         endpoint.serve_clients(node.clone(), Locks::new(locks.clone(), clock), is_ready);
         let listener = tokio::spawn(async move {

@@ -65,7 +65,7 @@ async fn fuzz_calls() {
     node.open_group("g", GroupConfig::default(), None).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let endpoint = PeerEndpoint::new(node.service(Protocol::Grpc), node.identity().clone());
+    let endpoint = PeerEndpoint::new(node.service(Protocol::Grpc), node.identity().clone(), Default::default());
     endpoint.serve_clients(node, Locks::new(FakeLocks::new(clock), clock), || true);
     tokio::spawn(endpoint.serve(listener));
 

@@ -94,7 +94,8 @@ fn throttled(mut sent: ByteStream, bytes_per_second: usize, faults: Arc<Faults>)
 
 /// Returns a link whose connections each have this speed.
 fn slow_link(bytes_per_second: usize, value_len: usize) -> (Arc<dyn PeerClient>, Arc<Faults>) {
-    let endpoint = PeerEndpoint::new(Arc::new(LargeValues(vec![7; value_len].into())), standing("b", WALL_MS));
+    let endpoint =
+        PeerEndpoint::new(Arc::new(LargeValues(vec![7; value_len].into())), standing("b", WALL_MS), Default::default());
     let faults = Arc::new(Faults::default());
     let switches = faults.clone();
     let connect = move |_: &str, requests| {
