@@ -142,11 +142,6 @@ impl JournalIndex {
         sum
     }
 
-    pub(super) fn oldest(&self, group: &str, len_max: usize) -> Vec<RecordId> {
-        let ages = self.groups.get(group).into_iter().flat_map(|group| &group.owned_by_age);
-        ages.take(len_max).map(|(_, id)| id.clone()).collect()
-    }
-
     /// Returns the group's records in `slots` that this node must flush.
     pub(super) fn owned(&self, group: &str, slots: &SlotSet) -> Vec<RecordId> {
         let ages = self.groups.get(group).into_iter().flat_map(|group| &group.owned_by_age);

@@ -52,7 +52,6 @@ pub use record::{DeadLetter, RECORD_OVERHEAD};
 #[doc(hidden)]
 pub use {
     inspect::{DAMAGED_ITEMS_MAX, DamagedItem, JournalItem, Report, inspect},
-    queries::Scope,
     record::TEXT_LEN_MAX,
 };
 
@@ -473,12 +472,6 @@ impl Journal {
     /// Same as [`append`](Self::append).
     pub async fn raise_horizon(&self, group: Arc<str>, to: Version) -> Result<(), JournalError> {
         self.submit(JournalOp::RaiseHorizon(group, to)).await.map(drop)
-    }
-
-    /// Returns up to `len_max` of the group's records that this node must flush, oldest first.
-    #[must_use]
-    pub fn oldest(&self, group: &str, len_max: usize) -> Vec<RecordId> {
-        self.shared.index.lock().oldest(group, len_max)
     }
 
     /// Returns the group's records in `slots` that this node must flush, oldest first.

@@ -2,10 +2,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use larder_core::{
-    Key,
-    placement::{Slot, SlotSet},
-};
+use larder_core::placement::{Slot, SlotSet};
 use redb::{ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable};
 use tokio::time::{Instant, timeout_at};
 
@@ -24,35 +21,6 @@ const PAGE_BYTES_MAX: usize = 8 << 20;
 
 /// How long a reader waits while the journal is compacted or reopened on a full disk. A large journal takes seconds.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Selects the part of the journal to read.
-#[derive(Clone, Debug)]
-pub enum Scope {
-    /// The whole journal.
-    All,
-    /// All keys of one group.
-    Group(Arc<str>),
-    /// All keys in one slot of a group.
-    Slot(Arc<str>, Slot),
-    /// A single key of a group.
-    Key(RecordKey),
-}
-
-impl Scope {
-    /// Returns the scope of a single key.
-    pub fn key(group: impl Into<Arc<str>>, key: Key) -> Self {
-        Self::Key(RecordKey::new(group, key))
-    }
-
-    fn prefix(&self) -> Vec<u8> {
-        match self {
-            Self::All => Vec::new(),
-            Self::Group(group) => table_keys::group(group),
-            Self::Slot(group, slot) => table_keys::slot(group, *slot),
-            Self::Key(place) => table_keys::key(place),
-        }
-    }
-}
 
 impl Journal {
     /// Returns a page of dead letters with IDs above `after`, limited by `len_max` and [`PAGE_LEN_MAX`], and to a few
@@ -152,26 +120,9 @@ impl Journal {
         .await
     }
 
-    /// Returns the page of records in `scope` that follows `after`, ordered by group, slot, key and version.
+    /// Returns the page of the group's records in `slots` that follows `after`, ordered by slot, key and version.
     ///
-    /// A page is limited by `len_max` and [`PAGE_LEN_MAX`], and to a few megabytes. An empty page means that no records
-    /// are left.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`record`](Self::record).
-    pub async fn records(
-        &self,
-        scope: Scope,
-        after: Option<RecordId>,
-        len_max: usize,
-    ) -> Result<Vec<Record>, JournalError> {
-        let after = after.map(|id| table_keys::record(&id));
-        self.read_page(tables::RECORDS, scope, after, len_max, "a record", record::decode).await
-    }
-
-    /// Returns a page of about `bytes_max` bytes of the group's records in `slots`. Paging works as in
-    /// [`records`](Self::records).
+    /// A page is limited by [`PAGE_LEN_MAX`], and to about `bytes_max` bytes. An empty page means that no records are left.
     ///
     /// # Errors
     ///
@@ -183,9 +134,8 @@ impl Journal {
         after: Option<RecordId>,
         bytes_max: usize,
     ) -> Result<Vec<Record>, JournalError> {
-        let (after, budget) =
-            (after.map(|id| table_keys::record(&id)), PageBudget { bytes_max, ..PageBudget::new(PAGE_LEN_MAX) });
-        self.read_page_in_slots(tables::RECORDS, (group, slots), after, budget, "a record", record::decode).await
+        let after = after.map(|id| table_keys::record(&id));
+        self.read_page(tables::RECORDS, (group, slots), after, bytes_max, "a record", record::decode).await
     }
 
     /// Returns the page of the group's flush marks in `slots` that follows `after`.
@@ -199,8 +149,8 @@ impl Journal {
         slots: Arc<SlotSet>,
         after: Option<RecordKey>,
     ) -> Result<Vec<Mark>, JournalError> {
-        let (after, budget) = (after.map(|place| table_keys::key(&place)), PageBudget::new(PAGE_LEN_MAX));
-        self.read_page_in_slots(tables::MARKS, (group, slots), after, budget, "a mark", record::decode_mark).await
+        let after = after.map(|place| table_keys::key(&place));
+        self.read_page(tables::MARKS, (group, slots), after, PAGE_BYTES_MAX, "a mark", record::decode_mark).await
     }
 
     /// Returns the flush mark of a key.
@@ -209,22 +159,16 @@ impl Journal {
     ///
     /// Same as [`record`](Self::record).
     pub async fn mark(&self, place: RecordKey) -> Result<Option<Mark>, JournalError> {
-        Ok(self.marks(Scope::Key(place), None, 1).await?.pop())
-    }
-
-    /// Returns a page of the flush marks in `scope`. Paging works as in [`records`](Self::records).
-    ///
-    /// # Errors
-    ///
-    /// Same as [`record`](Self::record).
-    pub async fn marks(
-        &self,
-        scope: Scope,
-        after: Option<RecordKey>,
-        len_max: usize,
-    ) -> Result<Vec<Mark>, JournalError> {
-        let after = after.map(|place| table_keys::key(&place));
-        self.read_page(tables::MARKS, scope, after, len_max, "a mark", record::decode_mark).await
+        self.read(move |snapshot| {
+            let table = snapshot.table(tables::MARKS)?;
+            let table_key = table_keys::key(&place);
+            let stored = table.get(&table_key[..]).map_err(|error| snapshot.read_error(error))?;
+            let label = EntryLabel { kind: "a mark", table_key: &table_key };
+            stored
+                .map(|stored| snapshot.check_decoded(&label, record::decode_mark(&table_key, stored.value())))
+                .transpose()
+        })
+        .await
     }
 
     async fn read<T: Send + 'static>(
@@ -268,34 +212,9 @@ impl Journal {
     async fn read_page<T: Send + 'static>(
         &self,
         table: redb::TableDefinition<'static, &'static [u8], &'static [u8]>,
-        scope: Scope,
-        after: Option<Vec<u8>>,
-        len_max: usize,
-        kind: &'static str,
-        decode: fn(&[u8], &[u8]) -> Result<T, Corruption>,
-    ) -> Result<Vec<T>, JournalError> {
-        self.read(move |snapshot| {
-            let table = snapshot.table(table)?;
-            let (mut found, mut budget) = (Vec::new(), PageBudget::new(len_max));
-            for entry in snapshot.range(&table, &scope.prefix(), after.as_deref())? {
-                let (table_key, stored) = entry.map_err(|error| snapshot.read_error(error))?;
-                let place = EntryLabel { kind, table_key: table_key.value() };
-                found.push(snapshot.check_decoded(&place, decode(table_key.value(), stored.value()))?);
-                if !budget.consume(found.len(), stored.value().len()) {
-                    break;
-                }
-            }
-            Ok(found)
-        })
-        .await
-    }
-
-    async fn read_page_in_slots<T: Send + 'static>(
-        &self,
-        table: redb::TableDefinition<'static, &'static [u8], &'static [u8]>,
         (group, slots): (Arc<str>, Arc<SlotSet>),
         after: Option<Vec<u8>>,
-        budget: PageBudget,
+        bytes_max: usize,
         kind: &'static str,
         decode: fn(&[u8], &[u8]) -> Result<T, Corruption>,
     ) -> Result<Vec<T>, JournalError> {
@@ -306,7 +225,7 @@ impl Journal {
                 let number = table_key.get(prefix.len()..)?.first_chunk()?;
                 Slot::new(u16::from_be_bytes(*number))
             };
-            let (mut found, mut after, mut budget) = (Vec::new(), after.clone(), budget);
+            let (mut found, mut after, mut bytes) = (Vec::new(), after.clone(), 0);
             'from: loop {
                 for entry in snapshot.range(&table, &prefix, after.as_deref())? {
                     let (table_key, stored) = entry.map_err(|error| snapshot.read_error(error))?;
@@ -321,7 +240,8 @@ impl Journal {
                         continue 'from;
                     }
                     found.push(snapshot.check_decoded(&place, decode(table_key.value(), stored.value()))?);
-                    if !budget.consume(found.len(), stored.value().len()) {
+                    bytes += stored.value().len();
+                    if found.len() >= PAGE_LEN_MAX || bytes >= bytes_max {
                         break 'from;
                     }
                 }
@@ -330,26 +250,6 @@ impl Journal {
             Ok(found)
         })
         .await
-    }
-}
-
-/// Tracks the count and size limits of one page of results.
-#[derive(Clone, Copy)]
-struct PageBudget {
-    len_max: usize,
-    bytes_max: usize,
-    bytes: usize,
-}
-
-impl PageBudget {
-    fn new(len_max: usize) -> Self {
-        Self { len_max: len_max.min(PAGE_LEN_MAX), bytes_max: PAGE_BYTES_MAX, bytes: 0 }
-    }
-
-    /// Accounts for the page's `len`th item, of size `bytes`. Returns true if another item may follow.
-    fn consume(&mut self, len: usize, bytes: usize) -> bool {
-        self.bytes += bytes;
-        len < self.len_max && self.bytes < self.bytes_max
     }
 }
 

@@ -17,7 +17,7 @@ use larder_core::{
 };
 use larder_origin::{
     flush::{BATCHES_UNDER_WAY_MAX, Flush, FlushConfig, Ledger, Settled, Settlement},
-    journal::{Journal, JournalConfig, Record, RecordId, RecordKey, Scope},
+    journal::{Journal, JournalConfig, Record, RecordId, RecordKey},
     storage::fake::FakeDisk,
 };
 use parking_lot::Mutex;
@@ -455,7 +455,7 @@ async fn journal_is_flushed_and_refused_writes_become_dead_letters() {
     let config = FlushConfig { write_delay: DELAY, timeout: TIMEOUT, seed: 7 };
     let limit = Arc::new(Arc::new(Semaphore::new(4)));
     let flush = Flush::new("users", config, Arc::clone(&origin) as Arc<dyn Store>, Arc::new(journal.clone()), limit);
-    for id in journal.oldest("users", usize::MAX) {
+    for id in journal.owned("users", &Slot::all().collect()) {
         flush.recorded(&id);
     }
     let running = tokio::spawn(flush.clone().run(pending()));
@@ -463,7 +463,8 @@ async fn journal_is_flushed_and_refused_writes_become_dead_letters() {
     running.abort();
 
     assert_eq!(origin.batch_sizes(), [3], "only the newest record of each key is sent");
-    assert!(journal.records(Scope::All, None, 10).await.unwrap().is_empty());
+    let left = journal.records_in("users".into(), Arc::new(Slot::all().collect()), None, 1 << 20).await.unwrap();
+    assert!(left.is_empty());
     let dead = journal.dead_letters(0, 10).await.unwrap();
     assert!(dead.len() == 3 && dead.iter().all(|letter| letter.record.id.place.key.as_bytes() == b"poison"));
     assert_eq!(journal.mark(id("a", 1).place).await.unwrap().unwrap().version, version(3));

@@ -39,7 +39,7 @@ async fn original_format_1_journal_is_readable_and_writable() {
         let mut found = all_records(&journal).await;
         found.sort_by(|one, other| one.id.cmp(&other.id));
         assert_eq!(found, expected, "run {run}");
-        let marks = journal.marks(Scope::All, None, 10).await.unwrap();
+        let marks = marks(&journal).await;
         let mut marks: Vec<_> = marks.into_iter().map(|mark| (mark.place, mark.version)).collect();
         marks.sort();
         let settled = [("settled1", 1), ("settled4", 4), ("refused", 14)];

@@ -16,9 +16,13 @@ use std::{
     time::Duration,
 };
 
-use larder_core::{Change, Clock, Key, Moment, Value, Version, version::HybridTime};
+use larder_core::{
+    Change, Clock, Key, Moment, Value, Version,
+    placement::{Slot, SlotSet},
+    version::HybridTime,
+};
 use larder_origin::{
-    journal::{Journal, JournalConfig, JournalError, Record, RecordId, RecordKey, Scope},
+    journal::{Journal, JournalConfig, JournalError, Mark, Record, RecordId, RecordKey},
     storage::Storage,
 };
 
@@ -63,12 +67,21 @@ fn record(key: &str, number: u64) -> Record {
     Record::new(id(key, number), Change::Put(value))
 }
 
-/// Returns all records in the journal's order.
+fn all_slots() -> Arc<SlotSet> {
+    Arc::new(Slot::all().collect())
+}
+
+/// Returns the first page of the marks of `users`.
+async fn marks(journal: &Journal) -> Vec<Mark> {
+    journal.marks_in("users".into(), all_slots(), None).await.unwrap()
+}
+
+/// Returns all records of `users` in the journal's order.
 async fn all_records(journal: &Journal) -> Vec<Record> {
     let mut all: Vec<Record> = Vec::new();
     loop {
         let after = all.last().map(|record| record.id.clone());
-        let page = journal.records(Scope::All, after, 100).await.unwrap();
+        let page = journal.records_in("users".into(), all_slots(), after, 1 << 20).await.unwrap();
         if page.is_empty() {
             return all;
         }

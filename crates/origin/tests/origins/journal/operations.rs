@@ -2,7 +2,6 @@
 
 use std::sync::{Arc, OnceLock};
 
-use larder_core::placement::Slot;
 use larder_origin::{
     journal::{Appended, Holder, Mark, QUEUE_BYTES_MAX, RECORD_OVERHEAD, RESERVATION_LEAD_MAX, path_in},
     storage::{DiskStorage, Fill, StorageFile, fake::FakeDisk},
@@ -22,7 +21,8 @@ async fn records_survive_reopening_in_version_order() {
     journal.close().await;
 
     let journal = open(disk).await.unwrap();
-    let records_of_a = journal.records(Scope::Key(group_key("a")), None, 10).await.unwrap();
+    let mut records_of_a = all_records(&journal).await;
+    records_of_a.retain(|record| record.id.place == group_key("a"));
     assert_eq!(
         records_of_a.iter().map(|record| record.id.version).collect::<Vec<_>>(),
         [version(2), version(5), version(9)]
@@ -35,25 +35,25 @@ async fn records_survive_reopening_in_version_order() {
 }
 
 #[tokio::test]
-async fn records_are_filtered_by_scope_and_paginated() {
+async fn records_are_filtered_by_group_and_slot_and_paginated() {
     let journal = open(FakeDisk::new(1)).await.unwrap();
     let other = RecordKey::new("users2", Key::new("a").unwrap()).at(version(1));
     let mut records: Vec<Record> = (0..10).map(|number| record(&format!("{{tag}}{number}"), 1)).collect();
     records.extend([record("a", 1), record("a", 2), Record::new(other.clone(), Change::Delete)]);
     journal.append_all(records).await.unwrap();
-    let count = async |scope| journal.records(scope, None, 100).await.unwrap().len();
-    assert_eq!(count(Scope::All).await, 13);
-    assert_eq!(count(Scope::Group("users".into())).await, 12);
-    assert_eq!(count(Scope::Group("users2".into())).await, 1);
-    assert_eq!(count(Scope::Slot("users".into(), Slot::of("users", b"{tag}"))).await, 10);
-    assert_eq!(count(Scope::Key(group_key("a"))).await, 2);
-    assert_eq!(all_records(&journal).await.len(), 13);
-    let page = journal.records(Scope::Key(group_key("a")), Some(id("a", 1)), 10).await.unwrap();
+    let slot_of = |key: &str| Arc::new([group_key(key).slot].into_iter().collect::<SlotSet>());
+    let count = async |group: &str, slots| journal.records_in(group.into(), slots, None, 1 << 20).await.unwrap().len();
+    assert_eq!(count("users", all_slots()).await, 12);
+    assert_eq!(count("users2", all_slots()).await, 1);
+    assert_eq!(count("users", slot_of("{tag}")).await, 10);
+    assert_eq!(count("users", slot_of("a")).await, 2);
+    assert_eq!(all_records(&journal).await.len(), 12);
+    let page = journal.records_in("users".into(), slot_of("a"), Some(id("a", 1)), 1 << 20).await.unwrap();
     assert_eq!(page.len(), 1);
     assert_eq!(page[0].id, id("a", 2));
-    // A key with the same prefix is outside the scope.
+    // A key with the same prefix is another key.
     journal.append(record("aa", 1)).await.unwrap();
-    assert_eq!(count(Scope::Key(group_key("a"))).await, 2);
+    assert_eq!(journal.newest(group_key("a")).await.unwrap().unwrap().id, id("a", 2));
 }
 
 #[tokio::test]
@@ -84,7 +84,7 @@ async fn marks_are_pruned_and_records_below_the_horizon_become_dead_letters() {
         clock.advance(Duration::from_secs(1));
         journal.settle(vec![Mark::new(group_key(&format!("k{number}")), version(number))]).await.unwrap();
     }
-    let left = journal.marks(Scope::All, None, 10).await.unwrap();
+    let left = marks(&journal).await;
     assert_eq!(left.len(), 3);
     assert_eq!(journal.horizon(), version(2));
 
@@ -97,7 +97,7 @@ async fn marks_are_pruned_and_records_below_the_horizon_become_dead_letters() {
 
     clock.advance(Duration::from_secs(25 * 60 * 60));
     journal.forget_old_marks().await.unwrap();
-    assert!(journal.marks(Scope::All, None, 10).await.unwrap().is_empty());
+    assert!(marks(&journal).await.is_empty());
     assert_eq!(journal.horizon(), version(5));
     // A stored record is known to be unflushed, so its holder can change even below the horizon.
     let replica = record("k1", 3).held_as(Holder::CopyFor("n2".into()));
@@ -172,7 +172,7 @@ async fn records_can_change_holder_and_be_dropped_without_a_mark() {
     journal.append_all(vec![replica("a"), replica("b"), record("c", 1)]).await.unwrap();
     let stats = journal.group_stats("users");
     assert_eq!((stats.records, stats.copies), (1, 2));
-    assert_eq!(journal.oldest("users", 10), [id("c", 1)], "replicas are flushed by their owners");
+    assert_eq!(journal.owned("users", &all_slots()), [id("c", 1)], "replicas are flushed by their owners");
 
     assert_eq!(journal.hold(vec![id("a", 1), id("z", 1)], Holder::Owner).await.unwrap(), 1);
     assert_eq!(journal.record(id("a", 1)).await.unwrap().unwrap().holder, Holder::Owner);
