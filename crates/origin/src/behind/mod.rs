@@ -340,7 +340,7 @@ impl Records for Behind {
 
     fn release(&self, slots: Arc<SlotSet>, until: Instant) -> BoxFuture<'_, ()> {
         let flushes = self.all_flushers();
-        Box::pin(async move { drop(join_all(flushes.iter().map(|flush| flush.release_all(&slots, until))).await) })
+        Box::pin(async move { drop(join_all(flushes.iter().map(|flush| flush.release(&slots, until))).await) })
     }
 
     fn drain(&self, until: Instant) -> BoxFuture<'_, usize> {

@@ -11,10 +11,7 @@ use std::{
 };
 
 use futures_util::{FutureExt, future::BoxFuture};
-use larder_core::{
-    Change, Error, Key, LogLimit, Store, Update, UpdateError, Version,
-    placement::{Slot, SlotSet},
-};
+use larder_core::{Change, Error, Key, LogLimit, Store, Update, UpdateError, Version, placement::SlotSet};
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, Semaphore, watch},
@@ -256,19 +253,11 @@ impl Flush {
         self.0.wakeup.notify_one();
     }
 
-    /// Stops flushing a slot that has moved to another node, and waits for its in-flight flushes to finish.
-    pub async fn release(&self, slot: Slot) {
-        let mut completions = self.0.completions.subscribe();
-        self.0.scheduler.lock().release(slot);
-        // Cannot fail, because `self` owns the sender.
-        let _ = completions.wait_for(|_| self.0.scheduler.lock().under_way(slot) == 0).await;
-    }
-
     /// Stops flushing slots that have moved to another node. Waits for their in-flight flushes, but not past `until`.
-    pub async fn release_all(&self, slots: &SlotSet, until: Instant) {
+    pub async fn release(&self, slots: &SlotSet, until: Instant) {
         let mut completions = self.0.completions.subscribe();
-        self.0.scheduler.lock().release_all(|slot| slots.contains(slot));
-        let is_idle = |_: &u64| self.0.scheduler.lock().under_way_of(|slot| slots.contains(slot)) == 0;
+        self.0.scheduler.lock().release(|slot| slots.contains(slot));
+        let is_idle = |_: &u64| self.0.scheduler.lock().under_way(|slot| slots.contains(slot)) == 0;
         // The only possible error is the timeout, because `self` owns the sender.
         let _ = timeout_at(until, completions.wait_for(is_idle)).await;
     }

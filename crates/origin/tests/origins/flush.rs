@@ -257,7 +257,7 @@ async fn flush_is_not_sent_if_reading_its_records_used_up_the_timeout() {
     *fixture.ledger.read_time.lock() = Some(2 * TIMEOUT);
     fixture.record("a", 1);
     sleep(TIMEOUT).await;
-    fixture.flush.release_all(&Slot::all().collect(), Instant::now() + 2 * TIMEOUT).await;
+    fixture.flush.release(&Slot::all().collect(), Instant::now() + 2 * TIMEOUT).await;
     assert!(fixture.origin.requests.lock().is_empty());
 }
 
@@ -391,7 +391,7 @@ async fn releasing_a_slot_waits_for_its_flush_and_starts_no_more() {
     let slot = id("{x}", 1).place.slot;
     let release = tokio::spawn({
         let flush = fixture.flush.clone();
-        async move { flush.release(slot).await }
+        async move { flush.release(&[slot].into_iter().collect(), Instant::now() + 2 * TIMEOUT).await }
     });
     sleep(DELAY * 3).await;
     assert!(!release.is_finished(), "a flush is under way");

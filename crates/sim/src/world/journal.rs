@@ -175,7 +175,7 @@ impl Records for FakeJournal {
     fn release(&self, slots: Arc<SlotSet>, until: Instant) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             if let Some(flush) = self.flush.get() {
-                flush.release_all(&slots, until).await;
+                flush.release(&slots, until).await;
             }
         })
     }

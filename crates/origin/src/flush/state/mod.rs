@@ -511,14 +511,9 @@ impl Flusher {
         }
     }
 
-    /// Stops flushing a slot that has moved to another node. Its queued keys are dropped, and its in-flight flushes
-    /// finish without retries. Returns the number still in flight.
-    pub fn release(&mut self, slot: Slot) -> usize {
-        self.release_all(|other| other == slot)
-    }
-
-    /// Like [`release`](Self::release), for all slots that match the predicate.
-    pub fn release_all(&mut self, is_released: impl Fn(Slot) -> bool) -> usize {
+    /// Stops flushing the slots that match the predicate, which have moved to another node. Their queued keys are dropped,
+    /// and their in-flight flushes finish without retries. Returns the number still in flight.
+    pub fn release(&mut self, is_released: impl Fn(Slot) -> bool) -> usize {
         let mut in_flight = 0;
         let queued = &mut self.queued;
         self.keys.retain(|_, pending| {
@@ -541,15 +536,9 @@ impl Flusher {
         in_flight
     }
 
-    /// Returns the number of keys in `slot` whose flush is in flight or whose flush result is being saved.
-    #[must_use]
-    pub fn under_way(&self, slot: Slot) -> usize {
-        self.under_way_of(|other| other == slot)
-    }
-
     /// Returns the number of keys being flushed or settled in the slots that match the predicate.
     #[must_use]
-    pub fn under_way_of(&self, is_included: impl Fn(Slot) -> bool) -> usize {
+    pub fn under_way(&self, is_included: impl Fn(Slot) -> bool) -> usize {
         let is_under_way = |phase: &FlushPhase| matches!(phase, FlushPhase::Flushing(_) | FlushPhase::Settling(_));
         self.keys.values().filter(|pending| is_included(pending.slot) && is_under_way(&pending.phase)).count()
     }

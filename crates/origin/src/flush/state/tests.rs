@@ -367,9 +367,9 @@ fn released_slot_finishes_in_flight_flushes_and_starts_no_more() {
     harness.record("{x}waiting", 1);
     harness.record("{y}elsewhere", 1);
     let slot = slot(&key("{x}"));
-    assert_eq!(harness.flusher.release(slot), 1);
+    assert_eq!(harness.flusher.release(|other| other == slot), 1);
     assert_eq!(harness.complete(&batch, |_| Outcome::Flushed).len(), 1, "the result is still persisted");
-    assert_eq!(harness.flusher.under_way(slot), 0);
+    assert_eq!(harness.flusher.under_way(|other| other == slot), 0);
     harness.now += DELAY;
     assert_eq!(names(&harness.take().unwrap()), ["{y}elsewhere"]);
     assert!(harness.take().is_none());
@@ -381,7 +381,7 @@ fn regained_slot_is_flushed_again() {
     harness.record("{x}a", 1);
     harness.record("{x}b", 1);
     let batch = harness.next();
-    harness.flusher.release(slot(&key("{x}")));
+    harness.flusher.release(|other| other == slot(&key("{x}")));
     harness.record("{x}a", 1);
     harness.complete(&batch, |_| Outcome::Unknown);
     assert_eq!(names(&harness.next()), ["{x}a"]);
