@@ -38,7 +38,7 @@ pub const BACK_OFF_MAX: Duration = Duration::from_millis(500);
 /// use larder_core::health::{Admission, FAILURES_MAX, Health};
 /// use tokio::time::Instant;
 ///
-/// let health = Health::new(7);
+/// let health = Health::new("".into(), 7);
 /// let now = Instant::now();
 /// for _ in 0..FAILURES_MAX {
 ///     let Admission::Go(permit) = health.admit(|| now) else { unreachable!() };
@@ -108,14 +108,9 @@ struct HealthMachine {
 }
 
 impl Health {
-    /// Creates a tracker that considers the peer up. `seed` determines the backoff jitter.
+    /// Creates a tracker that considers the peer up. `name` is for log messages, and `seed` determines the backoff jitter.
     #[must_use]
-    pub fn new(seed: u64) -> Self {
-        Self::named("".into(), seed)
-    }
-
-    /// Like [`Self::new`], with a peer name for log messages.
-    pub(crate) fn named(name: Arc<str>, seed: u64) -> Self {
+    pub fn new(name: Arc<str>, seed: u64) -> Self {
         let random = fastrand::Rng::with_seed(seed);
         let machine = HealthMachine {
             state: HealthState::Up,
@@ -309,7 +304,7 @@ mod tests {
 
     /// Returns a peer in its first backoff, and when that backoff ends.
     fn peer_in_backoff(now: Instant) -> (Health, Instant) {
-        let health = Health::new(1);
+        let health = Health::new("".into(), 1);
         (0..FAILURES_MAX).for_each(|_| expect_permit(&health, now).failed(now));
         let until = expect_backoff(&health, now);
         (health, until)
@@ -317,7 +312,7 @@ mod tests {
 
     #[test]
     fn three_consecutive_failures_start_a_backoff() {
-        let (now, health) = (Instant::now(), Health::new(1));
+        let (now, health) = (Instant::now(), Health::new("".into(), 1));
         for _ in 0..5 {
             expect_permit(&health, now).failed(now);
             expect_permit(&health, now).failed(now);
@@ -356,7 +351,7 @@ mod tests {
     #[test]
     fn backoff_doubles_up_to_the_limit_and_resets_after_a_success() {
         for seed in 0..200 {
-            let (health, mut now) = (Health::new(seed), Instant::now());
+            let (health, mut now) = (Health::new("".into(), seed), Instant::now());
             let mut spans = Vec::new();
             while spans.len() < 40 {
                 expect_permit(&health, now).failed(now);
@@ -379,7 +374,7 @@ mod tests {
     fn jitter_spreads_out_the_retries_of_different_nodes() {
         let now = Instant::now();
         let backoff_end = |seed| {
-            let health = Health::new(seed);
+            let health = Health::new("".into(), seed);
             (0..FAILURES_MAX).for_each(|_| expect_permit(&health, now).failed(now));
             expect_backoff(&health, now)
         };
@@ -390,7 +385,7 @@ mod tests {
 
     #[test]
     fn one_unanswered_ping_starts_a_backoff() {
-        let (now, health) = (Instant::now(), Health::new(1));
+        let (now, health) = (Instant::now(), Health::new("".into(), 1));
         let waiting: Vec<_> = (0..FAILURES_MAX).map(|_| expect_permit(&health, now)).collect();
         health.silent(now);
         let until = expect_backoff(&health, now);
@@ -408,7 +403,7 @@ mod tests {
 
     #[test]
     fn concurrent_failures_cause_only_one_backoff() {
-        let (now, health) = (Instant::now(), Health::new(1));
+        let (now, health) = (Instant::now(), Health::new("".into(), 1));
         let many: Vec<_> = (0..100).map(|_| expect_permit(&health, now)).collect();
         many.into_iter().for_each(|permit| permit.failed(now));
         assert!(expect_backoff(&health, now) - now <= 2 * BACK_OFF_MIN);
@@ -416,7 +411,7 @@ mod tests {
 
     #[test]
     fn failures_from_before_a_back_off_do_not_count_after_it() {
-        let (now, health) = (Instant::now(), Health::new(1));
+        let (now, health) = (Instant::now(), Health::new("".into(), 1));
         let old: Vec<_> = (0..2 * FAILURES_MAX).map(|_| expect_permit(&health, now)).collect();
         (0..FAILURES_MAX).for_each(|_| expect_permit(&health, now).failed(now));
         let until = expect_backoff(&health, now);
@@ -428,7 +423,7 @@ mod tests {
 
     #[test]
     fn late_response_ends_the_backoff_and_the_probe_is_ignored() {
-        let (now, health) = (Instant::now(), Health::new(1));
+        let (now, health) = (Instant::now(), Health::new("".into(), 1));
         let slow = expect_permit(&health, now);
         (0..FAILURES_MAX).for_each(|_| expect_permit(&health, now).failed(now));
         let until = expect_backoff(&health, now);

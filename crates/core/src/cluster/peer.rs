@@ -82,7 +82,7 @@ impl Peer {
         contact: Arc<PeerContact>,
         seed: u64,
     ) -> Self {
-        let health = Health::named(member.name.clone(), seed);
+        let health = Health::new(member.name.clone(), seed);
         let stats = PeerStats::default();
         let edits = Semaphore::new(EDITS_IN_FLIGHT_MAX);
         let suspected_at = parking_lot::Mutex::default();

@@ -42,7 +42,7 @@ const PAGE_EXAMINED_MAX: u32 = 4 * REPLY_EXAMINED_MAX;
 /// How long a call retries an owner that is unreachable or has another view. Views normally agree much sooner.
 const RETRY_PERIOD: Duration = Duration::from_secs(2);
 
-/// A part of a group's keys, from [`Group::scan`](crate::Group::scan).
+/// A part of a group's keys, from `Group::scan_within`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct ScanPage {
@@ -79,7 +79,7 @@ impl KeyScanner {
         }
     }
 
-    pub(super) async fn scan(
+    pub(crate) async fn scan(
         &self,
         reach: ScanReach,
         cursor: u64,
@@ -123,7 +123,7 @@ impl KeyScanner {
         }
     }
 
-    pub(super) async fn count_keys(&self, reach: ScanReach, prefix: &[u8], timeout: Duration) -> Result<u64, Error> {
+    pub(crate) async fn count_keys(&self, reach: ScanReach, prefix: &[u8], timeout: Duration) -> Result<u64, Error> {
         let (retry_until, deadline) = deadlines(timeout);
         let mut backoff = Backoff::default();
         loop {

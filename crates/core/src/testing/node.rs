@@ -1,11 +1,12 @@
-//! The settings and member lists with which tests start nodes, and shorthands for opening their groups.
+//! The settings and member lists with which tests start nodes, and shorthands for their groups.
 
 use std::{sync::Arc, time::Duration};
 
 use super::clock::TokioClock;
 use crate::{
     Error, Group, GroupConfig, Loader, Member, Members, Node, NodeConfig, Ring, Store, Transport,
-    internal::OriginWrites,
+    group::scan::ScanPage,
+    internal::{OriginWrites, ScanReach},
 };
 
 /// Returns the settings of a node in its first incarnation, with a fixed seed and a [`TokioClock`] of its own.
@@ -52,5 +53,21 @@ impl Node {
         write_delay: Duration,
     ) -> Result<Group, Error> {
         self.open_group_with(name, config, Some(loader), OriginWrites::Behind(store, write_delay), None)
+    }
+}
+
+#[doc(hidden)]
+impl Group {
+    /// Scans the keys of the whole cluster, from any executor.
+    pub async fn scan(&self, cursor: u64, prefix: &[u8], count: usize, timeout: Duration) -> Result<ScanPage, Error> {
+        self.node()
+            .runtime()
+            .run(|| self.paths().scanner.scan(ScanReach::Cluster, cursor, prefix, count, timeout))
+            .await
+    }
+
+    /// Counts the keys of the whole cluster, from any executor.
+    pub async fn count_keys(&self, timeout: Duration) -> Result<u64, Error> {
+        self.node().runtime().run(|| self.paths().scanner.count_keys(ScanReach::Cluster, &[], timeout)).await
     }
 }

@@ -10,7 +10,6 @@ use crate::{
     group::{
         answer::{Answer, IsReadable},
         fill::{Fill, Filled},
-        scan::{ScanPage, ScanReach},
     },
     message::{PeerResponse, ReceivedGet},
     ports::transport::ServeResult,
@@ -196,38 +195,5 @@ impl Group {
         F: Future<Output = Result<Filled, LoadError>>,
     {
         self.0.paths.fills()?.get_with(key, is_readable, replaces_unreadable, load).await
-    }
-
-    /// Returns the next page of the keys that start with `prefix` and have a fresh value at their owner. Start with
-    /// cursor 0, and continue until a page's cursor is 0. Nothing is loaded, and the eviction order does not change.
-    ///
-    /// `count` is a hint: a page may have fewer keys, or a few hundred more. A key that is cached throughout the scan
-    /// is returned, and more than once only if the owners change. A group with an origin may omit entries that are
-    /// being handed off.
-    ///
-    /// # Errors
-    ///
-    /// - [`ErrorKind::OwnerUnreachable`](crate::ErrorKind::OwnerUnreachable) or
-    ///   [`ErrorKind::TimedOut`](crate::ErrorKind::TimedOut) if an owner does not answer. `cursor` stays valid.
-    /// - [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if an owner runs an older version, or the peer transport is
-    ///   HTTP.
-    #[doc(hidden)]
-    pub async fn scan(&self, cursor: u64, prefix: &[u8], count: usize, timeout: Duration) -> Result<ScanPage, Error> {
-        self.0
-            .parts
-            .cluster
-            .runtime()
-            .run(|| self.0.paths.scanner.scan(ScanReach::Cluster, cursor, prefix, count, timeout))
-            .await
-    }
-
-    /// Counts the keys that a [scan](Self::scan) would return. Every owner examines all its entries for this.
-    ///
-    /// # Errors
-    ///
-    /// As for [`scan`](Self::scan). It also times out if a handoff does not end in time.
-    #[doc(hidden)]
-    pub async fn count_keys(&self, timeout: Duration) -> Result<u64, Error> {
-        self.0.parts.cluster.runtime().run(|| self.0.paths.scanner.count_keys(ScanReach::Cluster, &[], timeout)).await
     }
 }

@@ -13,20 +13,29 @@ const SAMPLED_MAX: u32 = 8_192;
 
 #[doc(hidden)]
 impl Group {
-    /// Like [`Group::count_keys`], for the keys that begin with `prefix`.
+    /// Counts the keys that a [scan](Self::scan_within) would return. Every owner examines all its entries for this.
     ///
     /// # Errors
     ///
-    /// As for [`Group::count_keys`].
+    /// As for [`scan_within`](Self::scan_within). It also times out if a handoff does not end in time.
     pub async fn count_keys_with_prefix(&self, reach: ScanReach, prefix: &[u8]) -> Result<u64, Error> {
         self.0.paths.scanner.count_keys(reach, prefix, self.default_timeout()).await
     }
 
-    /// Like [`Group::scan`], for the keys within `reach`.
+    /// Returns the next page of the keys that start with `prefix` and have a fresh value at their owner. Only keys
+    /// within `reach` count. Start with cursor 0, and continue until a page's cursor is 0. Nothing is loaded, and
+    /// the eviction order does not change.
+    ///
+    /// `count` is a hint: a page may have fewer keys, or a few hundred more. A key that is cached throughout the scan
+    /// is returned, and more than once only if the owners change. A group with an origin may omit entries that are
+    /// being handed off.
     ///
     /// # Errors
     ///
-    /// As for [`Group::scan`].
+    /// - [`ErrorKind::OwnerUnreachable`](crate::ErrorKind::OwnerUnreachable) or
+    ///   [`ErrorKind::TimedOut`](crate::ErrorKind::TimedOut) if an owner does not answer. `cursor` stays valid.
+    /// - [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if an owner runs an older version, or the peer transport is
+    ///   HTTP.
     pub async fn scan_within(
         &self,
         reach: ScanReach,
