@@ -8,7 +8,10 @@ mod retry;
 
 use std::{any::Any, collections::BTreeMap, fmt, future::ready, path::PathBuf, sync::Arc, time::Duration};
 
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::{
+    TryFutureExt,
+    future::{BoxFuture, join_all},
+};
 use larder_core::{
     Clock, Error, Group, Store, Version,
     behind::{Appended, Holder, JournalIds, Mark, Record, RecordId, RecordKey, RecordStats, Records, Settlement},
@@ -115,12 +118,6 @@ impl Behind {
     fn all_flushers(&self) -> Vec<Flush> {
         self.0.flushers.lock().values().map(|flusher| flusher.flush.clone()).collect()
     }
-
-    fn box_journal_call<T: Send>(
-        call: impl Future<Output = Result<T, JournalError>> + Send + 'static,
-    ) -> BoxFuture<'static, Result<T, Error>> {
-        Box::pin(async move { call.await.map_err(Error::from) })
-    }
 }
 
 /// Connects a flusher to its group. Records are read from the local journal. Flush results go to the group, which saves
@@ -173,8 +170,7 @@ impl Records for Behind {
     }
 
     fn remember_members(&self, members: Vec<Arc<str>>) -> BoxFuture<'_, Result<(), Error>> {
-        let journal = self.0.journal.clone();
-        Self::box_journal_call(async move { journal.remember_members(members).await })
+        Box::pin(self.0.journal.remember_members(members).err_into())
     }
 
     fn ids(&self) -> Option<JournalIds> {
@@ -182,8 +178,7 @@ impl Records for Behind {
     }
 
     fn remember_ids(&self, ids: JournalIds) -> BoxFuture<'_, Result<(), Error>> {
-        let journal = self.0.journal.clone();
-        Self::box_journal_call(async move { journal.remember_ids(ids).await })
+        Box::pin(self.0.journal.remember_ids(ids).err_into())
     }
 
     fn unchecked_groups(&self) -> Option<BTreeMap<Arc<str>, HybridTime>> {
@@ -191,18 +186,15 @@ impl Records for Behind {
     }
 
     fn mark_checked(&self, group: Arc<str>) -> BoxFuture<'_, Result<(), Error>> {
-        let journal = self.0.journal.clone();
-        Self::box_journal_call(async move { journal.mark_checked(group).await })
+        Box::pin(self.0.journal.mark_checked(group).err_into())
     }
 
     fn append(&self, records: Vec<Record>) -> BoxFuture<'_, Result<Vec<Appended>, Error>> {
-        let journal = self.0.journal.clone();
-        Self::box_journal_call(async move { journal.append_all(records).await })
+        Box::pin(self.0.journal.append_all(records).err_into())
     }
 
     fn append_of_any_age(&self, records: Vec<Record>) -> BoxFuture<'_, Result<Vec<Appended>, Error>> {
-        let journal = self.0.journal.clone();
-        Self::box_journal_call(async move { journal.append_of_any_age(records).await })
+        Box::pin(self.0.journal.append_of_any_age(records).err_into())
     }
 
     fn horizon(&self, group: &str) -> Version {
@@ -210,33 +202,27 @@ impl Records for Behind {
     }
 
     fn raise_horizon(&self, group: Arc<str>, to: Version) -> BoxFuture<'_, Result<(), Error>> {
-        let journal = self.0.journal.clone();
-        Self::box_journal_call(async move { journal.raise_horizon(group, to).await })
+        Box::pin(self.0.journal.raise_horizon(group, to).err_into())
     }
 
     fn settle(&self, marks: Vec<Mark>) -> BoxFuture<'_, Result<(), Error>> {
-        let journal = self.0.journal.clone();
-        Self::box_journal_call(async move { journal.settle(marks).await.map(drop) })
+        Box::pin(self.0.journal.settle(marks).map_ok(drop).err_into())
     }
 
     fn bury(&self, letters: Vec<(RecordId, Arc<str>)>) -> BoxFuture<'_, Result<(), Error>> {
-        let journal = self.0.journal.clone();
-        Self::box_journal_call(async move { journal.bury(letters).await.map(drop) })
+        Box::pin(self.0.journal.bury(letters).map_ok(drop).err_into())
     }
 
     fn hold(&self, ids: Vec<RecordId>, holder: Holder) -> BoxFuture<'_, Result<(), Error>> {
-        let journal = self.0.journal.clone();
-        Self::box_journal_call(async move { journal.hold(ids, holder).await.map(drop) })
+        Box::pin(self.0.journal.hold(ids, holder).map_ok(drop).err_into())
     }
 
     fn discard(&self, ids: Vec<RecordId>) -> BoxFuture<'_, Result<(), Error>> {
-        let journal = self.0.journal.clone();
-        Self::box_journal_call(async move { journal.drop_records(ids).await.map(drop) })
+        Box::pin(self.0.journal.drop_records(ids).map_ok(drop).err_into())
     }
 
     fn discard_if_held(&self, records: Vec<(RecordId, Holder)>) -> BoxFuture<'_, Result<(), Error>> {
-        let journal = self.0.journal.clone();
-        Self::box_journal_call(async move { journal.drop_records_if_held(records).await.map(drop) })
+        Box::pin(self.0.journal.drop_records_if_held(records).map_ok(drop).err_into())
     }
 
     fn newest_version(&self, place: &RecordKey) -> Option<Version> {
@@ -244,13 +230,11 @@ impl Records for Behind {
     }
 
     fn record(&self, id: RecordId) -> BoxFuture<'_, Result<Option<Record>, Error>> {
-        let journal = self.0.journal.clone();
-        Self::box_journal_call(async move { journal.record(id).await })
+        Box::pin(self.0.journal.record(id).err_into())
     }
 
     fn newest(&self, place: RecordKey) -> BoxFuture<'_, Result<Option<Record>, Error>> {
-        let journal = self.0.journal.clone();
-        Self::box_journal_call(async move { journal.newest(place).await })
+        Box::pin(self.0.journal.newest(place).err_into())
     }
 
     fn records(
@@ -260,8 +244,7 @@ impl Records for Behind {
         after: Option<RecordId>,
         bytes_max: usize,
     ) -> BoxFuture<'_, Result<Vec<Record>, Error>> {
-        let journal = self.0.journal.clone();
-        Self::box_journal_call(async move { journal.records_in(group, slots, after, bytes_max).await })
+        Box::pin(self.0.journal.records_in(group, slots, after, bytes_max).err_into())
     }
 
     fn marks(
@@ -270,8 +253,7 @@ impl Records for Behind {
         slots: Arc<SlotSet>,
         after: Option<RecordKey>,
     ) -> BoxFuture<'_, Result<Vec<Mark>, Error>> {
-        let journal = self.0.journal.clone();
-        Self::box_journal_call(async move { journal.marks_in(group, slots, after).await })
+        Box::pin(self.0.journal.marks_in(group, slots, after).err_into())
     }
 
     fn stats(&self, group: &str) -> RecordStats {
