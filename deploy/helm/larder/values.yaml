@@ -10,9 +10,9 @@ image:
 imagePullSecrets: []
 
 replicaCount: 3
-# cluster.min_members. With auto, a new release needs a majority of three or more replicas. A release that runs without
-# the setting stays so, and so does the output of `helm template`: give those a number. With copies, they get the
-# majority as soon as their podManagementPolicy is Parallel.
+# cluster.min_members. With auto, a new release needs a majority of its replicas, and keeps that rule in upgrades. So does
+# one with copies whose podManagementPolicy is Parallel. Any other release must state a number, and so must one with two
+# replicas, and `helm template`. With 1, pods that can't reach each other serve separately, and can lose writes.
 minMembers: auto
 # Lets an upgrade lower replicaCount to the running pods' minMembers or below. Requests fail during that rollout. Turn
 # it off again afterwards, because --reuse-values keeps it.

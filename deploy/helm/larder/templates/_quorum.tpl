@@ -1,9 +1,12 @@
 {{/*
-The podManagementPolicy and minMembers in effect, and the running pods' minMembers, as JSON. 0 stands for no setting.
+The podManagementPolicy and minMembers in effect, and the running pods' minMembers, as JSON. 0 stands for a number
+that is unknown or not set. `isInExtraEnv` tells that the chart must not set the variable a second time.
 
 A StatefulSet's policy is immutable, so only one that is known to be new gets Parallel and a quorum by default. Under
 `helm template`, nothing is known: `lookup` returns no list at all, rather than an empty one. The list is of secrets
 because Helm needs that permission anyway.
+
+Where the chart can't choose a quorum, the user must choose. It runs without one unasked only if there is no second pod.
 */}}
 {{- define "larder.quorum" -}}
 {{- $name := include "larder.name" . }}
@@ -21,10 +24,16 @@ because Helm needs that permission anyway.
 {{- $count := int .Values.minMembers }}
 {{- $policy := or $isNew (gt (max $count $runningCount) 1) | empty | ternary "OrderedReady" "Parallel" }}
 {{- $policy = coalesce .Values.podManagementPolicy $running.podManagementPolicy $policy }}
+{{- $own := dict }}
+{{- range .Values.extraEnv }}
+  {{- if eq .name "LARDER_CLUSTER_MIN_MEMBERS" }}{{ $own = . }}{{ end }}
+{{- end }}
 {{- /* Without a quorum, a partition loses values despite their copies. */}}
-{{- $hasOwnCount := contains "LARDER_CLUSTER_MIN_MEMBERS" (toJson .Values.extraEnv) }}
-{{- $wantsQuorum := or $isNew $runningCount (and (include "larder.hasCopies" .) (not $hasOwnCount)) }}
-{{- if and (not $count) (eq $policy "Parallel") $wantsQuorum }}{{ $count = $majority }}{{ end }}
+{{- $wantsQuorum := or $isNew $runningCount (include "larder.hasCopies" .) }}
+{{- if and (not $count) (not $own) (eq $policy "Parallel") $wantsQuorum (ne $replicas 2) }}
+  {{- $count = $majority }}
+{{- end }}
+{{- $inEffect := empty $own | ternary $count (int $own.value) }}
 
 {{- if and $replicas (lt $replicas (int $running.replicas)) }}
   {{- /* The rollout of a lower minMembers may not have reached all pods yet. */}}
@@ -43,17 +52,53 @@ because Helm needs that permission anyway.
   {{- fail "Set minMembers below replicaCount, or no pod would serve while one restarts." }}
 {{- else if and $replicas (gt $runningCount 1) (ge $runningCount $replicas) (not .Values.allowQuorumLoss) }}
   {{- print "The running pods need " $runningCount " members, so replicaCount=" $replicas " would interrupt the service. "
-    "First roll out minMembers=" (max $count 1) " with the current replicaCount, and wait until all pods have it. Or "
-    "set allowQuorumLoss=true." | fail }}
+    "First roll out minMembers=" ($inEffect | default $majority) " with the current replicaCount, and wait until all "
+    "pods have it. Or set allowQuorumLoss=true." | fail }}
+{{- else if and $own (not $own.value) (not $own.valueFrom) }}
+  {{- fail "LARDER_CLUSTER_MIN_MEMBERS is empty in extraEnv. Remove it, and set minMembers." }}
+{{- else if not (or $count $own) }}
+  {{- $isParallel := eq ($running.podManagementPolicy | default "") "Parallel" }}
+  {{- $needsNewSet := not (or $isNew $isParallel) }}
+  {{- dict "name" $name "namespace" .Release.Namespace "replicas" $replicas "needsNewSet" $needsNewSet
+    | include "larder.quorumChoices" | fail }}
 {{- end }}
-{{- dict "podManagementPolicy" $policy "minMembers" $count "running" $runningCount | toJson }}
+{{- dict "podManagementPolicy" $policy "minMembers" $inEffect "isInExtraEnv" (not (empty $own)) "running" $runningCount
+  | toJson }}
 {{- end -}}
 
-{{/* The minMembers of a pod or of a pod template, or nothing. */}}
+{{- define "larder.quorumChoices" -}}
+Set minMembers, because the chart can't choose a quorum for this release.
+
+To run without a quorum, set the following. Pods that can't reach each other then serve separately, which can lose
+acknowledged writes and give a lock two holders.
+
+  minMembers: 1
+
+To run with a quorum, set:
+{{ if lt .replicas 3 }}
+  replicaCount: 3
+{{- end }}
+  minMembers: {{ div (max .replicas 3) 2 | add1 }}
+  podManagementPolicy: Parallel
+{{- if .needsNewSet }}
+
+Kubernetes can't change the policy of a StatefulSet. If yours exists with OrderedReady, first run this command, which
+leaves the pods running:
+
+  kubectl --namespace {{ .namespace }} delete statefulset {{ .name }} --cascade=orphan
+{{- end }}
+
+If the release runs an older version of Larder, upgrade it with minMembers: 1 before you turn the quorum on.
+See "The quorum" in docs/operating/kubernetes.md.
+{{- end -}}
+
+{{/* The minMembers of a pod or of a pod template, or nothing. If the variable is there twice, the last one counts. */}}
 {{- define "larder.minMembersOf" -}}
+{{- $count := "" }}
 {{- range ((.).spec).containers }}
   {{- range .env }}
-    {{- if eq .name "LARDER_CLUSTER_MIN_MEMBERS" }}{{ .value }}{{ end }}
+    {{- if eq .name "LARDER_CLUSTER_MIN_MEMBERS" }}{{ $count = .value | default "" }}{{ end }}
   {{- end }}
 {{- end }}
+{{- $count }}
 {{- end -}}

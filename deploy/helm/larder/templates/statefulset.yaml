@@ -1,7 +1,6 @@
 {{- $tlsSecret := include "larder.tlsSecret" . }}
 {{- $scheme := empty $tlsSecret | ternary "HTTP" "HTTPS" }}
 {{- $domain := include "larder.podDomain" . }}
-{{- $quorum := include "larder.quorum" . | fromJson }}
 {{- $image := required "Set image.repository to an image built from deploy/Dockerfile." .Values.image.repository }}
 {{- $sizesDatabases := regexMatch "db1|\\bgroups *=" .Values.config }}
 {{- $hasDefaultMemory := eq (toString ((.Values.resources).limits).memory) "512Mi" }}
@@ -18,6 +17,7 @@
 {{- if and $proxy $hasDefaultMemory (not (regexMatch "(?m)^[^#\n]*\\b(groups\\.pages\\b|(pages|group) *=)" .Values.config)) }}
 {{ fail "256MiB of pages don't fit in 512Mi beside the other groups. Raise resources.limits.memory to 1Gi, or size [groups.pages] in config." }}
 {{- end }}
+{{- $quorum := include "larder.quorum" . | fromJson }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -115,8 +115,8 @@ spec:
             {{- end }}
             - { name: LARDER_CLUSTER_NAME, value: {{ include "larder.host" . }} }
             - { name: LARDER_CLUSTER_DISCOVERY, value: {{ .Values.discovery }} }
-            {{- with $quorum.minMembers }}
-            - { name: LARDER_CLUSTER_MIN_MEMBERS, value: {{ quote . }} }
+            {{- if not $quorum.isInExtraEnv }}
+            - { name: LARDER_CLUSTER_MIN_MEMBERS, value: {{ quote $quorum.minMembers }} }
             {{- end }}
             {{- if eq .Values.discovery "gossip" }}
             - { name: LARDER_CLUSTER_GOSSIP, value: "{{ .Values.bindAddress }}:5275" }

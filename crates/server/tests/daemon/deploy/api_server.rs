@@ -88,7 +88,8 @@ impl ApiServer {
             |line| run(self.command(line).arg(repository_path("deploy/helm/larder")).arg("--values=values.json"));
         helm("helm lint --strict");
         helm("helm upgrade --install cache");
-        self.write("dry.yaml", &helm("helm template dry"));
+        // The chart chooses a quorum only if it can ask the server whether the release is new.
+        self.write("dry.yaml", &helm("helm template dry --dry-run=server"));
         self.run("kubectl create --dry-run=server --validate=strict --warnings-as-errors --filename dry.yaml");
     }
 

@@ -1,6 +1,6 @@
 //! Installs the Helm chart on a real API server, and runs real nodes and a real Prometheus from the stored objects.
 
-use std::process::Command;
+use std::{fs, process::Command};
 
 use larder_testkit::{
     certificates::YEAR,
@@ -162,7 +162,10 @@ async fn new_release_has_a_quorum_and_an_existing_one_keeps_its_policy() {
         format!("{policy} with {count}\n{}", String::from_utf8(output.stdout).unwrap())
     };
     for (release, values, expected) in [
-        ("new", "replicaCount=2", "Parallel with 1"),
+        ("new", "replicaCount=2", "replicaCount: 3\n  minMembers: 2"),
+        ("new", "replicaCount=1", "Parallel with 1"),
+        ("new", "replicaCount=2", "minMembers: 1"),
+        ("new", "replicaCount=2,minMembers=1", "Parallel with 1"),
         ("new", "replicaCount=4", "Parallel with 3"),
         ("new", "replicaCount=3", "First roll out minMembers=2"),
         ("new", "replicaCount=3,allowQuorumLoss=true", "interrupts the service"),
@@ -172,8 +175,11 @@ async fn new_release_has_a_quorum_and_an_existing_one_keeps_its_policy() {
         ("new", "minMembers=3", "below replicaCount"),
         ("new", "replicaCount=0", "Parallel with 1"),
         ("new", "replicaCount=4,minMembers=2", "Parallel with 2"),
-        ("old", "podManagementPolicy=OrderedReady", "OrderedReady with none"),
-        ("old", "replicaCount=5", "OrderedReady with none"),
+        ("old", "podManagementPolicy=OrderedReady", "minMembers: 1"),
+        ("old", "podManagementPolicy=OrderedReady,minMembers=1", "OrderedReady with 1"),
+        ("old", "replicaCount=5", "delete statefulset old-larder --cascade=orphan"),
+        ("old", "copies=2", "minMembers: 1"),
+        ("old", "replicaCount=5,minMembers=1", "OrderedReady with 1"),
         ("old", "minMembers=2", "--cascade=orphan"),
     ] {
         let outcome = upgrade(release, values);
@@ -188,13 +194,63 @@ async fn new_release_has_a_quorum_and_an_existing_one_keeps_its_policy() {
 
     server.run("kubectl delete statefulset old-larder new-larder");
     server.run("kubectl run new-larder-0 --image=larder --env=LARDER_CLUSTER_MIN_MEMBERS=2");
-    for (release, expected) in [("old", "OrderedReady with none"), ("new", "Parallel with 2")] {
+    for (release, expected) in [("old", "minMembers: 1"), ("new", "Parallel with 2")] {
         let outcome = upgrade(release, "replicaCount=3");
         assert!(outcome.contains(expected), "{release} without its StatefulSet: {outcome}");
     }
-    let mut template = server.command("helm template old --set image.repository=larder,insecure=true");
-    let rendered = run(template.arg(repository_path("deploy/helm/larder")));
-    assert!(rendered.contains("Policy: OrderedReady") && !rendered.contains("MIN_MEMBERS"), "{rendered}");
+}
+
+#[tokio::test]
+#[ignore = "run by `cargo xtask deploy`"]
+async fn release_without_the_setting_must_choose_and_keeps_its_policy() {
+    let server = ApiServer::start().await;
+    for (release, policy) in [("a", "OrderedReady"), ("b", "Parallel")] {
+        let helm = |line: String| server.command(&line).arg(repository_path("deploy/helm/larder")).output().unwrap();
+        let values = format!("image.repository=larder,insecure=true,minMembers=1,podManagementPolicy={policy}");
+        assert!(helm(format!("helm install {release} --set {values}")).status.success());
+        server.run(&format!("kubectl set env statefulset/{release}-larder LARDER_CLUSTER_MIN_MEMBERS-"));
+
+        let upgrade = |count: &str| {
+            helm(format!("helm upgrade {release} --reuse-values --set podManagementPolicy=,minMembers={count}"))
+        };
+        let refusal = String::from_utf8(upgrade("auto").stderr).unwrap();
+        assert!(refusal.contains("minMembers: 1") && refusal.contains("minMembers: 2"), "{refusal}");
+        assert_eq!(refusal.contains("--cascade=orphan"), policy == "OrderedReady", "{refusal}");
+
+        let output = upgrade("1");
+        assert!(output.status.success(), "{output:?}");
+        assert!(!String::from_utf8_lossy(&output.stdout).contains("partition"), "{output:?}");
+        let set = &server.get("statefulset", &format!("{release}-larder"))["spec"];
+        assert_eq!(set["podManagementPolicy"], policy);
+        let count = named(&set["template"]["spec"]["containers"][0]["env"], "LARDER_CLUSTER_MIN_MEMBERS");
+        assert_eq!(count.unwrap()["value"], "1");
+    }
+}
+
+#[test]
+#[ignore = "run by `cargo xtask deploy`"]
+fn rendering_without_a_server_needs_a_stated_quorum() {
+    for (replicas, majority) in [(1, 2), (2, 2), (3, 2), (5, 3)] {
+        let refusal = render(json!({ "replicaCount": replicas })).unwrap_err();
+        for part in ["minMembers: 1", &format!("minMembers: {majority}"), "Policy: Parallel", "--cascade=orphan"] {
+            assert!(refusal.contains(part), "no {part} in {refusal}");
+        }
+    }
+    let name = "LARDER_CLUSTER_MIN_MEMBERS";
+    let reference = json!({ "configMapKeyRef": { "name": "a", "key": "b" } });
+    for (values, policy, setting) in [
+        (json!({ "minMembers": 1 }), "OrderedReady", r#"MIN_MEMBERS, value: "1""#),
+        (json!({ "minMembers": 2 }), "Parallel", r#"MIN_MEMBERS, value: "2""#),
+        (json!({ "copies": 2, "podManagementPolicy": "Parallel" }), "Parallel", r#"MIN_MEMBERS, value: "2""#),
+        (json!({ "extraEnv": [{ "name": name, "value": "2" }] }), "OrderedReady", r#"value: "2""#),
+        (json!({ "extraEnv": [{ "name": name, "valueFrom": reference }] }), "OrderedReady", "configMapKeyRef"),
+    ] {
+        let objects = render(values).unwrap();
+        assert!(objects.contains(&format!("Policy: {policy}")) && objects.contains(setting), "{objects}");
+        assert_eq!(objects.matches(name).count(), 1, "{objects}");
+    }
+    let refusal = render(json!({ "minMembers": 2, "extraEnv": [{ "name": name, "value": "" }] })).unwrap_err();
+    assert!(refusal.contains("is empty in extraEnv"), "{refusal}");
 }
 
 #[test]
@@ -215,7 +271,11 @@ fn missing_and_misspelt_values_are_named() {
         ("image.repository=larder,insecure=true,copies=2,config=[groups.own] # groups.default", "on your own groups"),
     ] {
         let chart = repository_path("deploy/helm/larder");
-        let output = Command::new("helm").args(["template", "--set", values]).arg(chart).output().unwrap();
+        let output = Command::new("helm")
+            .args(["template", "--set", "minMembers=1", "--set", values])
+            .arg(chart)
+            .output()
+            .unwrap();
         assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains(advice), "{values}");
     }
 }
@@ -273,6 +333,23 @@ async fn each_example_works_with_the_values_of_the_manual() {
             assert!(output.contains(part), "no {part} in {output}");
         }
         assert!(!output.contains("WARNING"), "{output}");
+    }
+}
+
+/// Returns the objects that `helm template` prints, or its error.
+fn render(mut values: Value) -> Result<String, String> {
+    values["image"] = json!({ "repository": "larder" });
+    values["insecure"] = json!(true);
+    values["resources"] = json!({ "limits": { "memory": "2Gi" } });
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("values.json");
+    fs::write(&file, values.to_string()).unwrap();
+    let chart = repository_path("deploy/helm/larder");
+    let output = Command::new("helm").args(["template", "--values"]).arg(file).arg(chart).output().unwrap();
+    if output.status.success() {
+        Ok(String::from_utf8(output.stdout).unwrap())
+    } else {
+        Err(String::from_utf8(output.stderr).unwrap())
     }
 }
 

@@ -145,10 +145,9 @@ fn quorum_cases() -> Vec<Case> {
     let case = |values: Value, count: u32| Case { values, expected: json!({ "config.cluster.min_members": count }) };
     let own_count = json!([{ "name": "LARDER_CLUSTER_MIN_MEMBERS", "value": "4" }]);
     vec![
-        case(json!({ "copies": 2, "podManagementPolicy": "OrderedReady" }), 1),
-        case(json!({ "copies": 2 }), 1),
+        case(json!({ "copies": 2, "podManagementPolicy": "OrderedReady", "minMembers": 1 }), 1),
         // Each other name replaces the StatefulSet, whose policy can't change.
-        case(json!({ "fullnameOverride": "a", "podManagementPolicy": "Parallel" }), 1),
+        case(json!({ "fullnameOverride": "a", "podManagementPolicy": "Parallel", "minMembers": 1 }), 1),
         case(json!({ "fullnameOverride": "a", "copies": 2, "replicaCount": 5 }), 3),
         case(json!({ "fullnameOverride": "a", "copies": 2, "replicaCount": 5, "minMembers": 4 }), 4),
         case(json!({ "fullnameOverride": "b", "podManagementPolicy": "Parallel", "config": "groups.g.copies = 2" }), 2),
