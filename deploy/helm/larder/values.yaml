@@ -26,7 +26,8 @@ config: |
   capacity = "256MiB"
 
 # Serves Redis clients on port 6379. Unless `config` sets redis.groups, this adds the groups of databases 0 and 1 that
-# it lacks, with 256MiB each: raise the memory for them.
+# it lacks, with 256MiB each: raise the memory for them. Each database without an origin must state `sharded` in `config`,
+# as in examples/redis.yaml, except database 0 with `cluster`.
 redis:
   enabled: false
   # Also serves database 0 to Redis Cluster clients on port 6380. They connect to each pod, so they must run in the same

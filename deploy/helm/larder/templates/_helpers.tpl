@@ -65,3 +65,23 @@ may   = {{ splitList " " $may | toJson }}
 {{- end }}
 {{- end }}
 {{- end -}}
+
+{{/*
+`config` without comments, blanks and quotes, and with each key's table before it, as in `groups.users.ttl=5m`. An array
+takes one line. Older versions of Helm can't parse TOML.
+*/}}
+{{- define "larder.configLines" -}}
+{{- $text := regexReplaceAll "#.*|[ \\t\\r\"']" (toString .Values.config) "" }}
+{{- $text = regexReplaceAll "([\\[{,])\\n+|\\n+([\\]}])" $text "${1}${2}" }}
+{{- $lines := list }}
+{{- $table := "" }}
+{{- range splitList "\n" $text }}
+  {{- if hasPrefix "[" . }}
+    {{- $table = print (trimAll "[]" .) "." }}
+    {{- $lines = append $lines $table }}
+  {{- else }}
+    {{- $lines = append $lines (print $table .) }}
+  {{- end }}
+{{- end }}
+{{- join "\n" $lines }}
+{{- end -}}

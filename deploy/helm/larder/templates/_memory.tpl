@@ -6,21 +6,9 @@
 {{- mulf (trimSuffix $unit $text | float64) (get $factors $unit | default 0) | int64 }}
 {{- end -}}
 
-{{/*
-The MiB that the full groups of a pod take. Older versions of Helm can't parse TOML, so this reads `config` line by line.
-A capacity from a file or a secret counts as 0.
-*/}}
+{{/* The MiB that the full groups of a pod take. A capacity from a file or a secret counts as 0. */}}
 {{- define "larder.capacityMib" -}}
-{{- $lines := list }}
-{{- $table := "" }}
-{{- range regexReplaceAll "#.*|[ \\t\\r\"']" (toString .Values.config) "" | splitList "\n" }}
-  {{- if hasPrefix "[" . }}
-    {{- $table = print (trimAll "[]" .) "." }}
-    {{- $lines = append $lines $table }}
-  {{- else }}
-    {{- $lines = append $lines (print $table .) }}
-  {{- end }}
-{{- end }}
+{{- $lines := include "larder.configLines" . | splitList "\n" }}
 {{- range .Values.extraEnv }}
   {{- $variable := print .name "=" .value | lower }}
   {{- $lines = append $lines (regexReplaceAll "^larder_(groups)_(.+)_(capacity|when_full|copies)=" $variable "$1.$2.$3=") }}

@@ -17,6 +17,7 @@
 {{- if and $proxy $hasDefaultMemory (not (regexMatch "(?m)^[^#\n]*\\b(groups\\.pages\\b|(pages|group) *=)" .Values.config)) }}
 {{ fail "256MiB of pages don't fit in 512Mi beside the other groups. Raise resources.limits.memory to 1Gi, or size [groups.pages] in config." }}
 {{- end }}
+{{- include "larder.checkSharding" . }}
 {{- $quorum := include "larder.quorum" . | fromJson }}
 apiVersion: apps/v1
 kind: StatefulSet

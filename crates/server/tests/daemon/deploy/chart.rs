@@ -75,6 +75,7 @@ async fn optional_values_reach_the_api_server() {
         "persistence": { "enabled": false },
         "dashboard": { "enabled": true },
         "redis": { "enabled": true, "cluster": true },
+        "config": "groups.db1.sharded = false",
         "copies": 2,
         "resources": { "limits": { "memory": "1536Mi" } },
     });
@@ -255,6 +256,43 @@ fn rendering_without_a_server_needs_a_stated_quorum() {
 
 #[test]
 #[ignore = "run by `cargo xtask deploy`"]
+fn redis_database_without_an_origin_must_state_sharded() {
+    let config = |text: &str| json!({ "config": text });
+    let variable = |name: &str, value: &str| json!({ "extraEnv": [{ "name": name, "value": value }] });
+    for (mut values, unstated) in [
+        (json!({}), Some("default, db1")),
+        (json!({ "copies": 2 }), Some("default, db1")),
+        (json!({ "redis": { "enabled": false } }), None),
+        (json!({ "redis": { "enabled": true, "cluster": true } }), Some("db1")),
+        (json!({ "redis": { "enabled": false }, "config": "redis.listen = '0.0.0.0:1'" }), Some("default, db1")),
+        (config("[groups.default]\nsharded = true\n[groups.db1]\n# sharded = true"), Some("db1")),
+        (config("[groups]\ndefault = { ttl = '1h', sharded = true }\n'db1'.sharded = false"), None),
+        (config("groups = { default = { sharded = true }, db1 = { sharded = true } }"), None),
+        (config("[groups.default.origin]\nkind = 'http'"), Some("db0, db1")),
+        (config("[groups.default]\norigin = { kind = 'none' }"), Some("default, db1")),
+        (config("[groups.default]\norigin_budget = 1\n[groups.db10]\nsharded = true"), Some("default, db1")),
+        (config("[redis]\ngroups = [\n  'a-b', # first\n  'c'\n]\n[groups.c]\norigin.kind = 'http'"), Some("a-b")),
+        (config("redis = { groups = ['a', 'b'], databases = 2 }\ngroups.a.sharded = true"), Some("b")),
+        (config("redis.groups = 'env:DATABASES'"), None),
+        (config("[[security.tokens]]\ngroups = ['a']"), Some("default, db1")),
+        (variable("LARDER_GROUPS_DB1_SHARDED", "true"), Some("default")),
+        (variable("LARDER_GROUPS_DB1_SHARDED", ""), Some("default, db1")),
+        (variable("LARDER_GROUPS_DEFAULT_ORIGIN_KIND", "http"), Some("db0, db1")),
+        (variable("LARDER_REDIS_GROUPS", "a,b"), Some("a, b")),
+    ] {
+        values["minMembers"] = json!(2);
+        values.as_object_mut().unwrap().entry("redis").or_insert(json!({ "enabled": true }));
+        let refusal = render(values.clone()).err().unwrap_or_default();
+        assert_eq!(between(&refusal, "these Redis databases: ", ".\n").next(), unstated, "{values}: {refusal}");
+        for part in ["sharded = false\n  copies  = 2", "sharded = true", "not atomic"] {
+            assert_eq!(refusal.contains(part), unstated.is_some(), "{values}: {refusal}");
+        }
+        assert_eq!(refusal.is_empty(), unstated.is_none(), "{values}: {refusal}");
+    }
+}
+
+#[test]
+#[ignore = "run by `cargo xtask deploy`"]
 fn missing_and_misspelt_values_are_named() {
     for (values, advice) in [
         ("insecure=true", "Set image.repository"),
@@ -285,6 +323,7 @@ fn missing_and_misspelt_values_are_named() {
 async fn notes_warn_of_capacities_beyond_the_memory_limit() {
     let server = ApiServer::start().await;
     let large = "[groups.a]\ncapacity = \"4GiB\"";
+    let databases = "groups.default.sharded = false\ngroups.db1.sharded = false";
     let limited = |memory: Value| json!({ "config": large, "resources": { "limits": { "memory": memory } } });
     let variable = json!({ "name": "LARDER_GROUPS_DEFAULT_CAPACITY", "value": "1GiB" });
     for (mut values, expected) in [
@@ -301,10 +340,15 @@ async fn notes_warn_of_capacities_beyond_the_memory_limit() {
         (json!({ "config": "[groups.a] # capacity = '4GiB'\n[groups.b]\ncapacity = 'env:SIZE'" }), None),
         (json!({ "config": "groups.a.when_full = 'reject'" }), Some("512Mi")),
         (json!({ "config": "groups.a.when_full = 'reject'", "replicaCount": 1 }), None),
-        (json!({ "config": "groups.db1.sharded = false", "redis": { "enabled": true } }), Some("512Mi")),
+        (json!({ "config": databases, "redis": { "enabled": true } }), Some("512Mi")),
         (json!({ "config": "groups.a.copies = 2" }), Some("512Mi")),
         (
-            json!({ "copies": 2, "redis": { "enabled": true }, "resources": { "limits": { "memory": "1Gi" } } }),
+            json!({
+                "copies": 2,
+                "config": databases,
+                "redis": { "enabled": true },
+                "resources": { "limits": { "memory": "1Gi" } },
+            }),
             Some("1024Mi"),
         ),
         (json!({ "extraEnv": [variable] }), Some("1024Mi")),

@@ -25,6 +25,8 @@ const CERTIFICATE_VALUES: &str = "tls.certManager tls.caConfigMap";
 
 const ORIGIN: &str = "origin = { kind = 'directory', path = '/var/lib/larder' }";
 
+const DATABASES: &str = "[groups.default]\nsharded = true\n[groups.db1]\nsharded = true";
+
 const GOSSIP_KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
 /// Values for the chart, and what [`describe`] must then return, by dotted path. `IP` stands for the pod's address.
@@ -86,15 +88,19 @@ fn every_value_that_configures_larder_has_a_case() {
 }
 
 fn copies_cases() -> Vec<Case> {
-    let with_redis = |config: &str, copies: Value| Case {
-        values: json!({ "copies": 2, "redis": { "enabled": true }, "config": config }),
-        expected: json!({ "copies": copies }),
+    let with_redis = |config: &str, copies: Value| {
+        let first = if copies["db0"].is_null() { "DEFAULT" } else { "DB0" };
+        let variables = [sharded(first), sharded("DB1")];
+        Case {
+            values: json!({ "copies": 2, "redis": { "enabled": true }, "config": config, "extraEnv": variables }),
+            expected: json!({ "copies": copies }),
+        }
     };
     let databases = || json!({ "default": 2, "db1": 2 });
     let token = "[[security.tokens]]\nname = 'web'\ntoken = 'a-long-enough-secret'\nmay = ['read']\ngroups = ['*']";
     vec![
         Case {
-            values: json!({ "copies": 2, "redis": { "enabled": true } }),
+            values: json!({ "copies": 2, "redis": { "enabled": true }, "config": DATABASES }),
             expected: json!({ "copies": databases(), "zone": "", "config.cluster.min_members": 2 }),
         },
         Case {
@@ -102,7 +108,7 @@ fn copies_cases() -> Vec<Case> {
             expected: json!({ "copies": { "default": 2 }, "zone": "east" }),
         },
         Case {
-            values: json!({ "redis": { "enabled": true } }),
+            values: json!({ "redis": { "enabled": true }, "config": DATABASES }),
             expected: json!({ "copies": { "default": 1, "db1": 1 } }),
         },
         Case {
@@ -132,12 +138,17 @@ fn copies_cases() -> Vec<Case> {
             values: json!({
                 "copies": 2,
                 "redis": { "enabled": true },
-                "config": format!("[groups.default]\n{token}"),
+                "config": format!("{DATABASES}\n{token}"),
                 "extraEnv": [{ "name": "LARDER_TOKEN", "value": "a-long-enough-secret" }],
             }),
             expected: json!({ "copies": databases() }),
         },
     ]
+}
+
+/// Returns the variable that states `sharded` for a group, whose name is in capitals.
+fn sharded(group: &str) -> Value {
+    json!({ "name": format!("LARDER_GROUPS_{group}_SHARDED"), "value": "true" })
 }
 
 /// These cases upgrade one release, which has no quorum at first.
@@ -182,9 +193,12 @@ fn node_cases(etcd_url: &str) -> Vec<Case> {
         { "secret": { "name": "extra", "items": [{ "key": "zone", "path": "zone" }] } },
     ] } });
     vec![
-        Case { values: json!({ "redis": { "enabled": true }, "proxy": proxy }), expected: listeners("IP") },
         Case {
-            values: json!({ "redis": { "enabled": true, "cluster": true } }),
+            values: json!({ "redis": { "enabled": true }, "config": DATABASES, "proxy": proxy }),
+            expected: listeners("IP"),
+        },
+        Case {
+            values: json!({ "redis": { "enabled": true, "cluster": true }, "config": "groups.db1.sharded = true" }),
             expected: json!({ "config.redis.cluster_listen": "IP:6380", "config.redis.cluster_advertise": null }),
         },
         Case {
@@ -192,7 +206,7 @@ fn node_cases(etcd_url: &str) -> Vec<Case> {
             expected: json!({ "config.node.soft_drain_timeout": "42s" }),
         },
         Case {
-            values: json!({ "redis": { "enabled": true }, "proxy": proxy, "bindAddress": "[::]" }),
+            values: json!({ "redis": { "enabled": true }, "config": DATABASES, "proxy": proxy, "bindAddress": "[::]" }),
             expected: listeners("[::ffff:IP]"),
         },
         Case {
