@@ -92,7 +92,9 @@ insecure: false
 # use `helm template`, such as Argo CD, need this, or each rendering would have other secrets.
 existingSecret: ""
 
-# gossip, or etcd or consul with their keys in `config`. Give each release its own etcd_prefix or consul_service.
+# gossip, or etcd or consul with their keys in `config`. The cluster's name is that of the service, such as
+# larder.shop.svc. If releases in two Kubernetes clusters share that name and a registry, give each its own etcd_prefix
+# or consul_service.
 discovery: gossip
 clusterDomain: cluster.local
 # "[::]" if the pods have IPv6 addresses.

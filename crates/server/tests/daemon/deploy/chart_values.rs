@@ -239,7 +239,11 @@ fn node_cases(etcd_url: &str) -> Vec<Case> {
         },
         Case {
             values: json!({ "discovery": "etcd", "config": format!("cluster.etcd = ['{etcd_url}']") }),
-            expected: json!({ "config.cluster.discovery": "etcd", "config.proxy.listen": null }),
+            expected: json!({
+                "config.cluster.discovery": "etcd",
+                "config.cluster.name": "cache-larder.shop.svc",
+                "config.proxy.listen": null,
+            }),
         },
     ]
 }
