@@ -92,6 +92,28 @@ If the release runs an older version of Larder, upgrade it with minMembers: 1 be
 See "The quorum" in docs/operating/kubernetes.md.
 {{- end -}}
 
+{{/*
+How a rollout waits until DNS has a new pod's address: "minReadySeconds", "probe" or nothing. Without a quorum, the next
+pod would serve alone if it found only former addresses there.
+
+Before Kubernetes 1.34, a rollout with Parallel ignores minReadySeconds, so the pod's readiness has to wait instead. That
+would only prolong the outage of a single pod. But a pod that is left after scaling down keeps the delay, because a
+change would restart it and lose its values. `helm template` can't tell the two apart.
+*/}}
+{{- define "larder.dnsWait" -}}
+{{- if gt (int .quorum.minMembers) 1 }}
+{{- else if eq .quorum.podManagementPolicy "OrderedReady" }}minReadySeconds
+{{- else if eq .root.Values.discovery "gossip" }}
+  {{- $namespace := .root.Release.Namespace }}
+  {{- $needsDelay := or (gt (int .root.Values.replicaCount) 1) (not (lookup "v1" "Secret" $namespace "")) }}
+  {{- $running := lookup "apps/v1" "StatefulSet" $namespace (include "larder.name" .root) }}
+  {{- range ((($running.spec).template).spec).containers }}
+    {{- $needsDelay = or $needsDelay (.readinessProbe).initialDelaySeconds }}
+  {{- end }}
+  {{- if $needsDelay }}probe{{ end }}
+{{- end }}
+{{- end -}}
+
 {{/* The minMembers of a pod or of a pod template, or nothing. If the variable is there twice, the last one counts. */}}
 {{- define "larder.minMembersOf" -}}
 {{- $count := "" }}

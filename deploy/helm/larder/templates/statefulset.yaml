@@ -28,9 +28,11 @@ spec:
   serviceName: {{ include "larder.name" . }}-headless
   replicas: {{ .Values.replicaCount }}
   podManagementPolicy: {{ $quorum.podManagementPolicy }}
-  {{- if le (int $quorum.minMembers) 1 }}
+  {{- $dnsWait := include "larder.dnsWait" (dict "root" . "quorum" $quorum) }}
+  {{- $dnsWaitSeconds := 35 }}
+  {{- if eq $dnsWait "minReadySeconds" }}
   # DNS may remember its last answer for 30 s. Without a quorum, a pod that finds no other there would serve alone.
-  minReadySeconds: 35
+  minReadySeconds: {{ $dnsWaitSeconds }}
   {{- end }}
   selector:
     matchLabels:
@@ -172,6 +174,10 @@ spec:
           # One failure means little: every node is unready for a moment when it gains slots.
           readinessProbe:
             httpGet: { path: {{ ternary "/readyz/proxy" "/readyz" $staysReady }}, port: admin, scheme: {{ $scheme }} }
+            {{- if eq $dnsWait "probe" }}
+            # The next pod must find this one in DNS, which may remember its last answer for 30 s.
+            initialDelaySeconds: {{ $dnsWaitSeconds }}
+            {{- end }}
             periodSeconds: 3
             timeoutSeconds: 3
             failureThreshold: 3

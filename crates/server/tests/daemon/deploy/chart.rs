@@ -254,6 +254,31 @@ fn rendering_without_a_server_needs_a_stated_quorum() {
     assert!(refusal.contains("is empty in extraEnv"), "{refusal}");
 }
 
+/// Before Kubernetes 1.34, `minReadySeconds` does not slow a rollout with `Parallel`.
+#[tokio::test]
+#[ignore = "run by `cargo xtask deploy`"]
+async fn rollout_without_a_quorum_waits_for_dns_under_either_policy() {
+    let server = ApiServer::start().await;
+    for (release, values, min_ready, probe_delay) in [
+        ("a", "minMembers=1,podManagementPolicy=OrderedReady", Some(35), None),
+        ("b", "minMembers=2", None, None),
+        ("c", "minMembers=1,discovery=etcd", None, None),
+        ("d", "minMembers=1,replicaCount=1", None, None),
+        ("d", "minMembers=1,replicaCount=2", None, Some(35)),
+        // A change of the probe would restart the last pod.
+        ("d", "minMembers=1,replicaCount=1", None, Some(35)),
+    ] {
+        let line = format!("helm upgrade --install {release} --set image.repository=larder,insecure=true,{values}");
+        run(server.command(&line).arg(repository_path("deploy/helm/larder")));
+        let set = &server.get("statefulset", &format!("{release}-larder"))["spec"];
+        let probe = &set["template"]["spec"]["containers"][0]["readinessProbe"];
+        assert_eq!(set["minReadySeconds"].as_u64(), min_ready, "{release}, {values}");
+        assert_eq!(probe["initialDelaySeconds"].as_u64(), probe_delay, "{release}, {values}");
+    }
+    let objects = render(json!({ "minMembers": 1, "replicaCount": 1, "podManagementPolicy": "Parallel" })).unwrap();
+    assert!(objects.contains("initialDelaySeconds: 35"), "{objects}");
+}
+
 #[test]
 #[ignore = "run by `cargo xtask deploy`"]
 fn redis_database_without_an_origin_must_state_sharded() {
