@@ -1,6 +1,6 @@
 {{/*
 The podManagementPolicy and minMembers in effect, and the running pods' minMembers, as JSON. 0 stands for a number
-that is unknown or not set. `isInExtraEnv` tells that the chart must not set the variable a second time.
+that is unknown or not set. `variable` is the value of the chart's own variable, which is empty if extraEnv sets it.
 
 A StatefulSet's policy is immutable, so only one that is known to be new gets Parallel and a quorum by default. Under
 `helm template`, nothing is known: `lookup` returns no list at all, rather than an empty one. The list is of secrets
@@ -34,6 +34,12 @@ Where the chart can't choose a quorum, the user must choose. It runs without one
   {{- $count = $majority }}
 {{- end }}
 {{- $inEffect := empty $own | ternary $count (int $own.value) }}
+{{- $variable := empty $own | ternary (toString $count) "" }}
+{{- $runningCounts := include "larder.minMembersValues" $running.template | fromJsonArray }}
+{{- if and $own (gt (len $runningCounts) 1) }}
+  {{- /* Chart 0.1.1 set the variable beside that of extraEnv. A patch that removes one of the two removes both. */}}
+  {{- $variable = first $runningCounts }}
+{{- end }}
 
 {{- if and $replicas (lt $replicas (int $running.replicas)) }}
   {{- /* The rollout of a lower minMembers may not have reached all pods yet. */}}
@@ -62,8 +68,7 @@ Where the chart can't choose a quorum, the user must choose. It runs without one
   {{- dict "name" $name "namespace" .Release.Namespace "replicas" $replicas "needsNewSet" $needsNewSet
     | include "larder.quorumChoices" | fail }}
 {{- end }}
-{{- dict "podManagementPolicy" $policy "minMembers" $inEffect "isInExtraEnv" (not (empty $own)) "running" $runningCount
-  | toJson }}
+{{- dict "podManagementPolicy" $policy "minMembers" $inEffect "variable" $variable "running" $runningCount | toJson }}
 {{- end -}}
 
 {{- define "larder.quorumChoices" -}}
@@ -116,11 +121,16 @@ change would restart it and lose its values. `helm template` can't tell the two 
 
 {{/* The minMembers of a pod or of a pod template, or nothing. If the variable is there twice, the last one counts. */}}
 {{- define "larder.minMembersOf" -}}
-{{- $count := "" }}
+{{- include "larder.minMembersValues" . | fromJsonArray | last | default "" }}
+{{- end -}}
+
+{{/* The values of all variables that set minMembers in a pod or in a pod template, as JSON. */}}
+{{- define "larder.minMembersValues" -}}
+{{- $values := list }}
 {{- range ((.).spec).containers }}
   {{- range .env }}
-    {{- if eq .name "LARDER_CLUSTER_MIN_MEMBERS" }}{{ $count = .value | default "" }}{{ end }}
+    {{- if eq .name "LARDER_CLUSTER_MIN_MEMBERS" }}{{ $values = append $values .value }}{{ end }}
   {{- end }}
 {{- end }}
-{{- $count }}
+{{- toJson $values }}
 {{- end -}}

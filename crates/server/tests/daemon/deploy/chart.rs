@@ -228,6 +228,26 @@ async fn release_without_the_setting_must_choose_and_keeps_its_policy() {
     }
 }
 
+/// Chart 0.1.1 set the variable beside that of `extraEnv`, and a patch can't remove only one of them.
+#[tokio::test]
+#[ignore = "run by `cargo xtask deploy`"]
+async fn pods_that_have_the_quorum_twice_keep_both_variables() {
+    let (server, name) = (ApiServer::start().await, "LARDER_CLUSTER_MIN_MEMBERS");
+    let mut values = values("insecure", json!(true));
+    values["replicaCount"] = json!(5);
+    server.install(&values);
+    let own = json!({ "name": name, "value": "4" });
+    let patch = json!([{ "op": "add", "path": "/spec/template/spec/containers/0/env/-", "value": own }]);
+    server.run(&format!("kubectl patch statefulset {NAME} --type=json --patch={patch}"));
+
+    values["extraEnv"] = json!([own]);
+    server.write("values.json", &values.to_string());
+    let mut helm = server.command("helm upgrade cache --dry-run=server --values=values.json");
+    let output = run(helm.arg(repository_path("deploy/helm/larder")));
+    assert_eq!(output.matches(name).count(), 2, "{output}");
+    assert!(output.contains(r#"MIN_MEMBERS, value: "3""#), "{output}");
+}
+
 #[test]
 #[ignore = "run by `cargo xtask deploy`"]
 fn rendering_without_a_server_needs_a_stated_quorum() {
