@@ -10,9 +10,9 @@ image:
 imagePullSecrets: []
 
 replicaCount: 3
-# cluster.min_members. With auto, a new release needs a majority of its replicas, and keeps that rule in upgrades. So does
-# one with copies whose podManagementPolicy is Parallel. Any other release must state a number, and so must one with two
-# replicas, and `helm template`. With 1, pods that can't reach each other serve separately, and can lose writes.
+# cluster.min_members. With auto, a new release needs a majority of its replicas, and keeps that rule in upgrades. So
+# does one with copies whose podManagementPolicy is Parallel. Other releases must state a number, as must two replicas
+# and `helm template`. With 1, pods that can't reach each other serve separately, and can lose writes.
 minMembers: auto
 # Lets an upgrade lower replicaCount to the running pods' minMembers or below. Requests fail during that rollout. Turn
 # it off again afterwards, because --reuse-values keeps it.
@@ -26,8 +26,8 @@ config: |
   capacity = "256MiB"
 
 # Serves Redis clients on port 6379. Unless `config` sets redis.groups, this adds the groups of databases 0 and 1 that
-# it lacks, with 256MiB each: raise the memory for them. Each database without an origin must state `sharded` in `config`,
-# as in examples/redis.yaml, except database 0 with `cluster`.
+# it lacks, with 256MiB each: raise the memory for them. Each database without an origin must state `sharded` in
+# `config`, as in examples/redis.yaml, except database 0 with `cluster`.
 redis:
   enabled: false
   # Also serves database 0 to Redis Cluster clients on port 6380. They connect to each pod, so they must run in the same
@@ -109,7 +109,8 @@ softDrainTimeoutSeconds: 30
 drainTimeoutSeconds: null
 
 # Parallel, which a quorum needs, or OrderedReady. By default, a release keeps its policy and a new one gets Parallel.
-# `helm template` can't tell them apart, and gives OrderedReady unless minMembers is above 1.
+# `helm template` can't tell them apart, and gives OrderedReady unless minMembers is above 1. State it if extraEnv sets
+# the quorum, or before you change minMembers to or from 1.
 podManagementPolicy: ""
 
 persistence:

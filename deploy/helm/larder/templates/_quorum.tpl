@@ -101,8 +101,8 @@ See "The quorum" in docs/operating/kubernetes.md.
 How a rollout waits until DNS has a new pod's address: "minReadySeconds", "probe" or nothing. Without a quorum, the next
 pod would serve alone if it found only former addresses there.
 
-Before Kubernetes 1.34, a rollout with Parallel ignores minReadySeconds, so the pod's readiness has to wait instead. That
-would only prolong the outage of a single pod. But a pod that is left after scaling down keeps the delay, because a
+Before Kubernetes 1.34, a rollout with Parallel ignores minReadySeconds, so the pod's readiness has to wait instead.
+That would only prolong the outage of a single pod. But a pod that is left after scaling down keeps the delay, because a
 change would restart it and lose its values. `helm template` can't tell the two apart.
 */}}
 {{- define "larder.dnsWait" -}}

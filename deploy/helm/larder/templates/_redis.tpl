@@ -1,5 +1,5 @@
 {{/*
-Fails if a Redis database must state `sharded` and doesn't. The node has the same rule, but would halt a rollout with it.
+Fails if a Redis database must state `sharded` and doesn't. The node's own check would halt a rollout.
 What the chart can't read, such as a list of groups from a secret, is left to the node.
 */}}
 {{- define "larder.checkSharding" -}}
@@ -17,7 +17,7 @@ What the chart can't read, such as a list of groups from a secret, is left to th
 {{- $databases := list (empty $defaultHasOrigin | ternary "default" "db0") "db1" }}
 {{- $listed := regexFind (print $inRedis "groups=(\\[[^\\]]*|[^,}\\n]*)") $keys | splitList "=" | last }}
 {{- with $env.LARDER_REDIS_GROUPS | default $listed }}
-  {{- $databases = contains ":" . | ternary list (regexFindAll "[\\w.-]+" . -1) }}
+  {{- $databases = contains ":" . | ternary list (regexFindAll "[\\w-]+" . -1) }}
 {{- end }}
 
 {{- $unstated := list }}
@@ -64,10 +64,10 @@ across keys of different pods.
 
 {{/* What comes before a key of this group in larder.configLines, as a regular expression. */}}
 {{- define "larder.groupPattern" -}}
-(?m)^groups(\.|=.*[{,]){{ regexQuoteMeta . }}(\.|=.*[{,])
+(?m)^groups(\.|=.*[{,]){{ . }}(\.|=.*[{,])
 {{- end -}}
 
 {{/* What comes before a key of this group in a variable's name. */}}
 {{- define "larder.groupVariable" -}}
-LARDER_GROUPS_{{ upper . | replace "-" "_" | replace "." "_" }}_
+LARDER_GROUPS_{{ upper . | replace "-" "_" }}_
 {{- end -}}
