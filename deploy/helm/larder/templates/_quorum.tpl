@@ -36,9 +36,13 @@ Where the chart can't choose a quorum, the user must choose. It runs without one
 {{- $inEffect := empty $own | ternary $count (int $own.value) }}
 {{- $variable := empty $own | ternary (toString $count) "" }}
 {{- $runningCounts := include "larder.minMembersValues" $running.template | fromJsonArray }}
-{{- if and $own (gt (len $runningCounts) 1) }}
+{{- if gt (len $runningCounts) 1 }}
   {{- /* Chart 0.1.1 set the variable beside that of extraEnv. A patch that removes one of the two removes both. */}}
   {{- $variable = first $runningCounts }}
+  {{- if or (not $own) (ne (toString $own.value) (last $runningCounts | toString)) }}
+    {{- print "The StatefulSet has LARDER_CLUSTER_MIN_MEMBERS twice, so Helm can't change it. First run: kubectl "
+      "delete statefulset " $name " --cascade=orphan" | fail }}
+  {{- end }}
 {{- end }}
 
 {{- if and $replicas (lt $replicas (int $running.replicas)) }}

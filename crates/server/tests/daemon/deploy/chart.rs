@@ -246,6 +246,11 @@ async fn pods_that_have_the_quorum_twice_keep_both_variables() {
     let output = run(helm.arg(repository_path("deploy/helm/larder")));
     assert_eq!(output.matches(name).count(), 2, "{output}");
     assert!(output.contains(r#"MIN_MEMBERS, value: "3""#), "{output}");
+
+    values["extraEnv"][0]["value"] = json!("3");
+    server.write("values.json", &values.to_string());
+    let refusal = String::from_utf8(helm.output().unwrap().stderr).unwrap();
+    assert!(refusal.contains("twice") && refusal.contains("--cascade=orphan"), "{refusal}");
 }
 
 #[test]
