@@ -32,7 +32,8 @@ fn fuzz_health_lists() {
         format!(r#"[{},{{"Service":{{"ID":"web","Meta":null}},"Checks":null}}]"#, entry("1", "a")),
     ];
     for case in cases(&corpus, 2_000) {
-        let members = instances::parse(&case.bytes).map(|listed| Members::new(instances::members(&listed)).unwrap());
+        let members =
+            instances::parse(&case.bytes, "").map(|listed| Members::new(instances::members(&listed)).unwrap());
         assert!(members.is_ok_and(|members| members.len() == 1) || !case.is_intact);
     }
 }

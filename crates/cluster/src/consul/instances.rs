@@ -63,8 +63,8 @@ impl HealthCheck {
     }
 }
 
-/// Parses a health query response. Skips instances that are critical or are not Larder nodes.
-pub(super) fn parse(body: &[u8]) -> Result<Vec<ServiceInstance>, serde_json::Error> {
+/// Parses a health query response. Skips instances that are critical or are not Larder nodes of `cluster`.
+pub(super) fn parse(body: &[u8], cluster: &str) -> Result<Vec<ServiceInstance>, serde_json::Error> {
     let entries: Vec<HealthEntry> = serde_json::from_slice(body)?;
     let instances = entries.into_iter().filter_map(|HealthEntry { service, checks }| {
         let ServiceInfo { id, meta, create_index } = service;
@@ -73,9 +73,9 @@ pub(super) fn parse(body: &[u8]) -> Result<Vec<ServiceInstance>, serde_json::Err
         if checks.iter().any(|check| check.status == "critical") {
             return None;
         }
-        let member = meta.as_ref().and_then(member_from_meta);
+        let member = meta.and_then(|meta| member_from_meta(&meta, cluster));
         if member.is_none() {
-            tracing::debug!("ignoring Consul instance {id:?}: invalid metadata");
+            tracing::debug!("ignoring Consul instance {id:?}: it is not a node of this cluster");
         }
         let healthy_since = checks.iter().map(|check| check.modify_index).fold(create_index, u64::max);
         Some(ServiceInstance { id, member: member?, created: create_index, healthy_since })
@@ -83,7 +83,7 @@ pub(super) fn parse(body: &[u8]) -> Result<Vec<ServiceInstance>, serde_json::Err
     Ok(instances.collect())
 }
 
-fn member_from_meta(meta: &BTreeMap<String, String>) -> Option<Member> {
+fn member_from_meta(meta: &BTreeMap<String, String>, cluster: &str) -> Option<Member> {
     let field = |name: &str| meta.get(name).cloned();
     let metadata = RegistryMetadata {
         incarnation: field("incarnation")?.parse().ok()?,
@@ -92,9 +92,10 @@ fn member_from_meta(meta: &BTreeMap<String, String>) -> Option<Member> {
         weight: field("weight")?.parse().ok()?,
         zone: field("zone")?,
         state: field("state")?,
+        cluster: field("cluster").unwrap_or_default(),
     };
     let name = field("name").filter(|name| !name.is_empty())?;
-    Some(metadata.into_member(&name))
+    metadata.belongs_to(cluster).then(|| metadata.into_member(&name))
 }
 
 /// Returns the instance that owns `name`: the latest incarnation at the address that has been healthy the longest. The
@@ -127,8 +128,16 @@ pub(super) fn members(instances: &[ServiceInstance]) -> impl Iterator<Item = Mem
 }
 
 /// Builds the body of a registration request. If the check is new to the agent, it starts out passing for `ttl`.
-pub(super) fn registration(id: &str, service: &str, me: &Member, ttl: Duration, deregister_after: Duration) -> Value {
-    let RegistryMetadata { incarnation, address, http, weight, zone, state } = RegistryMetadata::from(me);
+pub(super) fn registration(
+    id: &str,
+    service: &str,
+    cluster: &str,
+    me: &Member,
+    ttl: Duration,
+    deregister_after: Duration,
+) -> Value {
+    let RegistryMetadata { incarnation, address, http, weight, zone, state, cluster } =
+        RegistryMetadata::new(me, cluster);
     let (host, port) = address.rsplit_once(':').unwrap_or((&address, ""));
     json!({
         "ID": id,
@@ -138,6 +147,7 @@ pub(super) fn registration(id: &str, service: &str, me: &Member, ttl: Duration, 
         "Port": port.parse::<u16>().unwrap_or_default(),
         "Meta": {
             "name": &*me.name,
+            "cluster": cluster,
             "incarnation": incarnation.to_string(),
             "address": &address,
             "http": http,
@@ -164,7 +174,7 @@ mod tests {
     fn health_entry(id: &str, me: &Member, created: u64, statuses: &[&str]) -> Value {
         let checks = [format!("service:{id}"), "serfHealth".to_owned()].into_iter().zip(statuses);
         let checks = checks.map(|(id, status)| json!({ "CheckID": id, "Status": status, "ModifyIndex": created }));
-        let entry = registration(id, "larder", me, Duration::from_secs(5), Duration::from_secs(60));
+        let entry = registration(id, "larder", "", me, Duration::from_secs(5), Duration::from_secs(60));
         json!({
             "Node": { "Node": "machine" },
             "Service": { "ID": id, "Service": "larder", "Meta": entry["Meta"], "CreateIndex": created },
@@ -178,7 +188,7 @@ mod tests {
 
     fn read(entries: &[Value]) -> Vec<Member> {
         let body = serde_json::to_vec(entries).unwrap();
-        members(&parse(&body).unwrap()).collect()
+        members(&parse(&body, "").unwrap()).collect()
     }
 
     #[test]
@@ -192,7 +202,7 @@ mod tests {
         };
         let read = read(&[health_entry("larder-a", &member, 7, &["passing", "passing"])]);
         assert_eq!(read.as_slice(), std::slice::from_ref(&member));
-        let entry = registration("id", "larder", &member, Duration::from_millis(2500), Duration::from_secs(60));
+        let entry = registration("id", "larder", "", &member, Duration::from_millis(2500), Duration::from_secs(60));
         assert_eq!((&entry["Address"], &entry["Port"]), (&json!("::1"), &json!(5274)));
         assert_eq!(entry["Check"]["TTL"], "2500ms");
     }
@@ -208,7 +218,7 @@ mod tests {
             json!({ "Service": { "ID": "y" }, "Checks": [] }),
         ];
         assert_eq!(read(&all), [a]);
-        assert!(parse(b"{").is_err());
+        assert!(parse(b"{", "").is_err());
     }
 
     #[test]

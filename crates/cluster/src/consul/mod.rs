@@ -171,19 +171,21 @@ impl Registrant<ConsulRegistry> {
         clock: impl Clock,
         seed: u64,
     ) -> Result<Self, Error> {
-        Self::start(config, scope, me, Arc::new(clock), seed)
+        Self::in_cluster(config, scope, "", me, Arc::new(clock), seed)
     }
 
-    /// This is not generic, so that the tasks are not compiled again in each calling crate.
-    fn start(
+    /// Like [`in_scope`](Self::in_scope), but leaves out the members of clusters with another name than `cluster`.
+    #[doc(hidden)]
+    pub fn in_cluster(
         config: ConsulConfig,
         scope: &ConsulScope,
+        cluster: &str,
         me: Member,
         clock: Arc<dyn Clock>,
         seed: u64,
     ) -> Result<Self, Error> {
         let lease_ttl = config.lease_ttl;
-        let registry = ConsulRegistry::new(config, scope, &me)?;
+        let registry = ConsulRegistry::new(config, scope, cluster, &me)?;
         Self::spawn(registry, "Consul", me, lease_ttl, clock, seed)
     }
 
@@ -201,13 +203,14 @@ impl Registrant<ConsulRegistry> {
 pub struct ConsulRegistry {
     client: ConsulClient,
     service: String,
+    cluster: String,
     /// This node's instance ID, which is unique per incarnation.
     id: String,
     lease_ttl: Duration,
 }
 
 impl ConsulRegistry {
-    fn new(config: ConsulConfig, scope: &ConsulScope, me: &Member) -> Result<Self, Error> {
+    fn new(config: ConsulConfig, scope: &ConsulScope, cluster: &str, me: &Member) -> Result<Self, Error> {
         let service = &config.service;
         let is_label = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
         if !(1..=SERVICE_LEN_MAX).contains(&service.len()) || !service.bytes().all(is_label) {
@@ -217,7 +220,7 @@ impl ConsulRegistry {
         }
         let client = ConsulClient::new(&config, scope, request_time_max(config.lease_ttl))?;
         let id = format!("{service}-{}-{:08x}", me.name, me.incarnation);
-        Ok(Self { client, service: config.service, id, lease_ttl: config.lease_ttl })
+        Ok(Self { client, service: config.service, cluster: cluster.into(), id, lease_ttl: config.lease_ttl })
     }
 }
 
@@ -243,7 +246,7 @@ impl Registry for ConsulRegistry {
             return self.yield_name(previous).await;
         }
         let ttl = self.lease_ttl;
-        let entry = instances::registration(&self.id, &self.service, me, ttl, DEREGISTER_AFTER.max(ttl));
+        let entry = instances::registration(&self.id, &self.service, &self.cluster, me, ttl, DEREGISTER_AFTER.max(ttl));
         // This keeps the instance's other checks, so it does not end its maintenance mode.
         self.client.put("/v1/agent/service/register", Some(entry)).await?.error_for_status()?;
         // Re-registering keeps the status of an existing check, so an expired check would stay critical without this
@@ -313,7 +316,7 @@ impl ConsulRegistry {
                 "Consul hides members from this node, whose token needs {permission}"
             )));
         }
-        let listed = instances::parse(&response.body).map_err(|error| {
+        let listed = instances::parse(&response.body, &self.cluster).map_err(|error| {
             RegistryError::Unavailable(format!("Consul's list of instances can't be read: {}", Excerpt(error)))
         })?;
         Ok((listed, response.index))

@@ -43,7 +43,7 @@ fn consul(config: ConsulConfig, me: Member) -> Consul {
 
 /// Creates a bare registry client with no background tasks.
 fn registry(url: &str, token: Option<&str>, me: &Member) -> ConsulRegistry {
-    ConsulRegistry::new(config(url, token), &ConsulScope::default(), me).unwrap()
+    ConsulRegistry::new(config(url, token), &ConsulScope::default(), "", me).unwrap()
 }
 
 pub(crate) fn admin_client(url: &str, token: Option<&str>) -> ConsulClient {
@@ -140,7 +140,7 @@ async fn expired_registration_is_restored_by_registering_again() {
     let server = ConsulServer::start();
     let me = member("a");
     let config = ConsulConfig { lease_ttl: Duration::from_secs(1), ..ConsulConfig::new(server.url()) };
-    let registry = ConsulRegistry::new(config, &ConsulScope::default(), &me).unwrap();
+    let registry = ConsulRegistry::new(config, &ConsulScope::default(), "", &me).unwrap();
     let register = async || {
         while !matches!(registry.register(&me, |_| true).await, Ok(RegisterOutcome::Done)) {
             sleep(SYNC_POLL_INTERVAL).await;
@@ -324,7 +324,7 @@ async fn mutual_tls_authenticates_both_ends() {
     for wrong in
         [TlsFiles { ca: Some(stranger.ca()), ..tls.clone() }, TlsFiles { cert: None, key: None, ..tls.clone() }]
     {
-        let registry = ConsulRegistry::new(config(&wrong), &ConsulScope::default(), &member("b")).unwrap();
+        let registry = ConsulRegistry::new(config(&wrong), &ConsulScope::default(), "", &member("b")).unwrap();
         let failure = registry.read().await.unwrap_err();
         assert!(matches!(failure, RegistryError::Unavailable(_)), "{failure}");
     }

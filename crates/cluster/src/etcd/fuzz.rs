@@ -32,7 +32,7 @@ fn script() -> Vec<(&'static str, StatusCode, Vec<u8>)> {
     let header = Some(ResponseHeader { revision: 9, raft_term: 2 });
     let entry = KeyValue {
         key: b"/larder/members/a".into(),
-        value: serde_json::to_vec(&RegistryMetadata::from(&Member::new("a", "a:1"))).unwrap(),
+        value: serde_json::to_vec(&RegistryMetadata::new(&Member::new("a", "a:1"), "")).unwrap(),
         create_revision: 9,
         mod_revision: 9,
         lease: 3,
@@ -81,7 +81,7 @@ async fn fuzz_responses_and_events() {
     })
     .await;
     let (config, ttl) = (EtcdConfig::new([&server.url]), Duration::from_secs(5));
-    let registry = EtcdRegistry::new(config.clone(), 0, ttl).unwrap();
+    let registry = EtcdRegistry::new(config.clone(), "", 0, ttl).unwrap();
     let locks = EtcdLocks::new(config, TokioClock::new(), 1).unwrap();
     let me = Member::new("a", "a:1");
     for case in cases(&corpus, 60) {

@@ -146,13 +146,20 @@ impl Registrant<EtcdRegistry> {
     /// Returns [`ErrorKind::Invalid`](larder_core::ErrorKind::Invalid) if an endpoint is not a valid URL or a TLS file
     /// cannot be read.
     pub fn new(config: EtcdConfig, me: Member, clock: impl Clock, seed: u64) -> Result<Self, Error> {
-        Self::start(config, me, Arc::new(clock), seed)
+        Self::in_cluster(config, "", me, Arc::new(clock), seed)
     }
 
-    /// This is not generic, so that the tasks are not compiled again in each calling crate.
-    fn start(config: EtcdConfig, me: Member, clock: Arc<dyn Clock>, seed: u64) -> Result<Self, Error> {
+    /// Like [`new`](Self::new), but leaves out the members of clusters with another name than `cluster`.
+    #[doc(hidden)]
+    pub fn in_cluster(
+        config: EtcdConfig,
+        cluster: &str,
+        me: Member,
+        clock: Arc<dyn Clock>,
+        seed: u64,
+    ) -> Result<Self, Error> {
         let lease_ttl = config.lease_ttl;
-        let registry = EtcdRegistry::new(config, seed, request_time_max(lease_ttl))?;
+        let registry = EtcdRegistry::new(config, cluster, seed, request_time_max(lease_ttl))?;
         Self::spawn(registry, "etcd", me, lease_ttl, clock, seed)
     }
 
@@ -171,6 +178,7 @@ pub struct EtcdRegistry {
     client: EtcdClient,
     /// The prefix of all member keys.
     members_prefix: Vec<u8>,
+    cluster: String,
     lease_ttl: Duration,
     /// The ID of the lease attached to this node's key.
     lease: Mutex<Option<i64>>,
@@ -183,7 +191,7 @@ impl Registry for EtcdRegistry {
         can_replace: impl Fn(&Member) -> bool + Send + Sync,
     ) -> Result<RegisterOutcome, RegistryError> {
         let key = [&*self.members_prefix, me.name.as_bytes()].concat();
-        let value = serde_json::to_vec(&RegistryMetadata::from(me))
+        let value = serde_json::to_vec(&RegistryMetadata::new(me, &self.cluster))
             .map_err(|error| RegistryError::Refused(error.to_string()))?;
         // The precondition for the put. The first attempt requires that the key does not exist.
         let mut expected = TargetUnion::CreateRevision(0);
@@ -205,10 +213,18 @@ impl Registry for EtcdRegistry {
                 expected = TargetUnion::CreateRevision(0);
                 continue;
             };
-            let Some(other) = self.parse_entry(&existing) else {
+            let Some((name, metadata)) = self.parse_entry(&existing) else {
                 let key = String::from_utf8_lossy(&key).into_owned();
                 return Err(RegistryError::Refused(format!("the key {key} in etcd is not Larder's: delete it")));
             };
+            let other = metadata.clone().into_member(name);
+            if !can_replace(&other) && !metadata.belongs_to(&self.cluster) {
+                return Err(RegistryError::Refused(format!(
+                    "a node of the cluster {:?} has the name {name:?} under the same prefix in etcd: rename this node, \
+                     or give its cluster another prefix",
+                    metadata.cluster
+                )));
+            }
             if !can_replace(&other) {
                 return Ok(RegisterOutcome::NameTaken(other));
             }
@@ -240,7 +256,9 @@ impl Registry for EtcdRegistry {
         };
         let response = self.client.range(request, LIST_LEN_MAX).await?;
         let rank = response.header.map_or(0, |header| header.revision).unsigned_abs();
-        let members = Members::new(response.kvs.iter().filter_map(|entry| self.parse_entry(entry)));
+        let entries = response.kvs.iter().filter_map(|entry| self.parse_entry(entry));
+        let own = entries.filter(|(_, metadata)| metadata.belongs_to(&self.cluster));
+        let members = Members::new(own.map(|(name, metadata)| metadata.into_member(name)));
         Ok(members.map_err(|error| RegistryError::Unavailable(error.message().to_owned()))?.ranked(rank))
     }
 
@@ -255,10 +273,10 @@ impl Registry for EtcdRegistry {
 }
 
 impl EtcdRegistry {
-    fn new(config: EtcdConfig, seed: u64, request_time_max: Duration) -> Result<Self, Error> {
+    fn new(config: EtcdConfig, cluster: &str, seed: u64, request_time_max: Duration) -> Result<Self, Error> {
         let (members_prefix, lease_ttl) = (format!("{}members/", config.prefix).into_bytes(), config.lease_ttl);
         let client = EtcdClient::new(config, seed, request_time_max)?;
-        Ok(Self { client, members_prefix, lease_ttl, lease: Mutex::default() })
+        Ok(Self { client, members_prefix, cluster: cluster.into(), lease_ttl, lease: Mutex::default() })
     }
 
     /// Returns this node's lease, creating it if necessary.
@@ -287,12 +305,12 @@ impl EtcdRegistry {
         Ok(if response.succeeded { None } else { Some(first_read_key(response)) })
     }
 
-    /// Parses a member from its etcd entry. Returns `None` if the entry is malformed.
-    fn parse_entry(&self, entry: &KeyValue) -> Option<Member> {
+    /// Returns the name and the metadata in an etcd entry, or `None` if the entry is malformed.
+    fn parse_entry<'a>(&self, entry: &'a KeyValue) -> Option<(&'a str, RegistryMetadata)> {
         let name =
             std::str::from_utf8(entry.key.strip_prefix(&*self.members_prefix)?).ok().filter(|name| !name.is_empty())?;
         match serde_json::from_slice::<RegistryMetadata>(&entry.value) {
-            Ok(metadata) => Some(metadata.into_member(name)),
+            Ok(metadata) => Some((name, metadata)),
             Err(error) => {
                 tracing::debug!("the entry {name:?} in etcd can't be read: {error}");
                 None

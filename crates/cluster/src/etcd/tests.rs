@@ -301,7 +301,8 @@ async fn mutual_tls_authenticates_both_ends() {
 
 /// Creates a bare registry client with no background tasks.
 fn registry(server: &EtcdServer, tls: TlsFiles) -> EtcdRegistry {
-    EtcdRegistry::new(EtcdConfig { tls, lease_ttl: TTL, ..EtcdConfig::new([server.url()]) }, 0, TEST_TIMEOUT).unwrap()
+    EtcdRegistry::new(EtcdConfig { tls, lease_ttl: TTL, ..EtcdConfig::new([server.url()]) }, "", 0, TEST_TIMEOUT)
+        .unwrap()
 }
 
 /// A proxy to etcd that forwards everything except watch events.

@@ -15,10 +15,13 @@ pub(crate) struct RegistryMetadata {
     pub(crate) weight: u32,
     pub(crate) zone: String,
     pub(crate) state: String,
+    /// The name of the member's cluster, or empty.
+    #[serde(default)]
+    pub(crate) cluster: String,
 }
 
-impl From<&Member> for RegistryMetadata {
-    fn from(member: &Member) -> Self {
+impl RegistryMetadata {
+    pub(crate) fn new(member: &Member, cluster: &str) -> Self {
         Self {
             incarnation: member.incarnation,
             address: member.address.as_ref().into(),
@@ -26,11 +29,16 @@ impl From<&Member> for RegistryMetadata {
             weight: member.weight,
             zone: member.zone.as_ref().into(),
             state: member.state.to_string(),
+            cluster: cluster.into(),
         }
     }
-}
 
-impl RegistryMetadata {
+    /// Returns whether a node of `cluster` counts this one as a member. Nodes without a cluster name count on both
+    /// sides, so that a running cluster can get its name node by node.
+    pub(crate) fn belongs_to(&self, cluster: &str) -> bool {
+        self.cluster.is_empty() || cluster.is_empty() || self.cluster == cluster
+    }
+
     /// Builds a member named `name`. An unknown state maps to `Joining`, so that the member is not treated as an owner.
     pub(crate) fn into_member(self, name: &str) -> Member {
         let state = STATES.into_iter().find(|state| state.to_string() == self.state);
@@ -60,9 +68,10 @@ mod tests {
                 state,
                 ..Member::new("a", "p:1")
             };
-            assert_eq!(RegistryMetadata::from(&member).into_member("a"), member);
+            assert_eq!(RegistryMetadata::new(&member, "").into_member("a"), member);
         }
-        let unknown = RegistryMetadata { state: "resting".into(), ..RegistryMetadata::from(&Member::new("a", "p:1")) };
+        let known = RegistryMetadata::new(&Member::new("a", "p:1"), "");
+        let unknown = RegistryMetadata { state: "resting".into(), ..known };
         assert_eq!(unknown.into_member("a").state, MemberState::Joining);
     }
 }

@@ -135,13 +135,21 @@ impl NodeBuilder {
             #[cfg(feature = "etcd")]
             Discovery::Etcd(config) => {
                 (listener, me) = self.bind(address)?;
-                let etcd = larder_cluster::Etcd::new(config, me.clone(), self.clock.clone(), seed)?;
+                let etcd =
+                    larder_cluster::Etcd::in_cluster(config, &self.cluster, me.clone(), self.clock.clone(), seed)?;
                 MemberSource::new(self.registry.attach(etcd), Registration::Own)
             }
             #[cfg(feature = "consul")]
             Discovery::Consul(config, scope) => {
                 (listener, me) = self.bind(address)?;
-                let consul = larder_cluster::Consul::in_scope(config, &scope, me.clone(), self.clock.clone(), seed)?;
+                let consul = larder_cluster::Consul::in_cluster(
+                    config,
+                    &scope,
+                    &self.cluster,
+                    me.clone(),
+                    self.clock.clone(),
+                    seed,
+                )?;
                 MemberSource::new(self.registry.attach(consul), Registration::Own)
             }
             #[cfg(feature = "dns")]
@@ -170,6 +178,12 @@ impl NodeBuilder {
             ));
         }
         discovery.check_name(self.name.as_deref())?;
+        if self.cluster.is_empty() && discovery.registers_in_default_place() {
+            return Err(invalid(
+                "another deployment in the same registry would join this cluster: call .cluster(name) with a name \
+                 such as \"shop-production\". A new cluster may have its own prefix or service instead",
+            ));
+        }
         let may_leave_loopback = settings.is_insecure || self.security.has_tls();
         let is_published = discovery.publishes_address(self.name.is_some());
         PeerAddress::check(settings.listen.take(), settings.advertise.take(), may_leave_loopback, is_published).await
@@ -196,6 +210,16 @@ impl Discovery {
         match self {
             #[cfg(feature = "gossip")]
             Self::Gossip { .. } => true,
+            _ => false,
+        }
+    }
+
+    fn registers_in_default_place(&self) -> bool {
+        match self {
+            #[cfg(feature = "etcd")]
+            Self::Etcd(config) => config.prefix == larder_cluster::EtcdConfig::new(None::<String>).prefix,
+            #[cfg(feature = "consul")]
+            Self::Consul(config, _) => config.service == larder_cluster::ConsulConfig::new("").service,
             _ => false,
         }
     }
