@@ -154,9 +154,9 @@ impl Reunion {
             }
             spared.checked.remove_all(&purged);
         }
-        if let Some(Rival::Returned(peer)) = &kept.rival {
+        if let Some(Rival::Returned { peer, outdated }) = &kept.rival {
             self.discard(slots);
-            self.set_aside(peer, &kept.contested.union(&kept.intact).intersection(slots));
+            self.set_aside(peer, &kept.contested.union(&kept.intact).intersection(slots).difference(outdated));
         }
         purged
     }

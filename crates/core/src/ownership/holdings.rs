@@ -90,6 +90,11 @@ impl SlotStates {
         self.entries(slots).any(|(entry, _)| entry.pending_purges > 0)
     }
 
+    /// Returns those of `slots` for which the stores have yet to be purged or merged.
+    pub(crate) fn purging(&self, slots: &SlotSet) -> SlotSet {
+        self.matching(slots, |entry| entry.pending_purges > 0)
+    }
+
     /// Returns those of `slots` whose entries this node has kept from an earlier term.
     pub(crate) fn intact(&self, slots: &SlotSet) -> SlotSet {
         self.matching(slots, |entry| entry.is_intact)

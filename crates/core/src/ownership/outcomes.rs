@@ -43,15 +43,15 @@ pub(crate) struct PurgeExemptions {
     /// This node has served these slots and has not released them. Groups without an origin keep their values aside, to
     /// merge them with those of the node that has served the slots too (M1).
     pub(crate) contested: SlotSet,
-    /// Set if the only reason for the purge is that a peer may have served the slots too (M2).
+    /// Set if the reason for the purge is that a peer may have served the slots too (M2).
     pub(crate) rival: Option<Rival>,
 }
 
 /// A peer that has taken slots without a release.
 #[derive(Clone, Debug)]
 pub(crate) enum Rival {
-    /// It has reported them in a reconciliation.
-    Returned(Arc<str>),
+    /// It has reported them in a reconciliation. The entries of the `outdated` slots are being purged anyway.
+    Returned { peer: Arc<str>, outdated: Box<SlotSet> },
     /// It has announced them after the members have settled, in case a reconciliation has missed some.
     Announced(Arc<str>),
 }

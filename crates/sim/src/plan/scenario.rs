@@ -5,8 +5,8 @@ use std::time::Duration;
 use fastrand::Rng;
 
 use super::{
-    BEHIND, Backing, COPIED, Discovery, Fault, GroupPlan, LEASE_TTL, Mode, Plan, PlannedFault, Residents, THROUGH,
-    fault_length, millis, pick, slot_table,
+    BEHIND, Backing, COPIED, Discovery, Fault, GroupPlan, LEASE_TTL, Mode, PLAIN, Plan, PlannedFault, Residents,
+    THROUGH, fault_length, millis, pick, slot_table,
 };
 
 /// A page of a copy is small beside this capacity, as it is in a real group.
@@ -313,7 +313,8 @@ impl Plan {
     /// Gives one of five nodes a fault while they cache many rows, so that its cost for the origin can be counted.
     pub(super) fn add_lone_fault(&mut self, rng: &mut Rng) {
         self.scenario = Scenario::LoneFault;
-        self.groups = vec![pick(rng, [THROUGH, THROUGH, BEHIND])];
+        // The values of the second group have to be merged after a cut, which keeps its slots busy for longer.
+        self.groups = vec![pick(rng, [THROUGH, THROUGH, BEHIND]), PLAIN];
         self.has_feed = rng.bool();
         self.resize(5);
         let node = rng.usize(..self.nodes);

@@ -179,7 +179,7 @@ impl Reconciler {
         let held = self.ownership.unclaimed();
         let proven = self.authority.exclusive_slots(&mine.union(&others));
         // Entries that another purge is about to drop must not be spared.
-        let is_only_reason = !self.ownership.slots().is_purging_any(&mine.union(&others).intersection(&held));
+        let outdated = Box::new(self.ownership.slots().purging(&held));
         let term = self.cluster.next_version();
         let reconcile = || {
             let now = self.cluster.now();
@@ -192,10 +192,9 @@ impl Reconciler {
         if !slots.is_empty() {
             tracing::info!(from = %Excerpt(&from), slots = slots.len(), "claiming slots that another node also served");
             let dirty = slots.union(&outcome.renewed);
-            let rival = is_only_reason.then(|| Rival::Returned(from.clone()));
             let kept = PurgeExemptions {
                 proven,
-                rival,
+                rival: Some(Rival::Returned { peer: from.clone(), outdated }),
                 intact: others,
                 contested: slots.intersection(&held),
                 ..Default::default()
