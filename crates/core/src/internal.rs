@@ -1,7 +1,7 @@
 //! Items that only Larder's own crates need. They are not offered to users, and may change in any release.
 
 pub use crate::{
-    cluster::{CONSENT_LOG_LEN_MAX, DepartureCause, FAILOVER_WAIT_DEFAULT},
+    cluster::{CONSENT_LOG_LEN_MAX, DepartureCause, FAILOVER_WAIT_DEFAULT, Tenure, TenureLog},
     group::{
         cache::sharding::ENCLOSED_NAME_LEN_MAX,
         copies::{CopySlots, CopyStats},
@@ -10,17 +10,18 @@ pub use crate::{
         gather::Gathered,
         invalidation::{BacklogStats, INVALIDATION_BACKLOG_MAX},
         largest::LargestEntries,
+        saved_values::SavedValues,
         scan::ScanReach,
         snapshot::{FrozenGroup, SavedEntry, ThawingGroup},
         spans::{RequestSpan, in_current_trace},
     },
     identity::WALL_APART_MS_MAX,
     message::{
-        AnnouncedLabel, BackupOp, BackupReply, BackupStatus, ChangePage, CopyLabel, CopyReceipt, CopyStart, CopyUpdate,
-        Coverage, EntryPage, FoundCopies, HandedCopy, HeldSlots, KnownCopy, LabelStage, LinkReport, LockPromise,
-        LockReport, LogPosition, MarksPage, MoveOp, MoveReply, PAGE_ENTRIES_MAX, PAGE_LEN, PageRequest, PeerEntry,
-        RecordsPage, RunEnd, RunReport, SMALL_VALUE_LEN_MAX, SaltedSource, ServedSlots, SourceId, SplitPoint,
-        StopStatus, Testimony, WatchCall,
+        AbsenceReport, AnnouncedLabel, BackupOp, BackupReply, BackupStatus, ChangePage, CopyLabel, CopyReceipt,
+        CopyStart, CopyUpdate, Coverage, EntryPage, FoundCopies, HandedCopy, HeldSlots, InvalidationTarget, KnownCopy,
+        LabelStage, LastRun, LinkReport, LockPromise, LockReport, LogPosition, MarksPage, MoveOp, MoveReply,
+        PAGE_ENTRIES_MAX, PAGE_LEN, PageRequest, PeerEntry, PendingInvalidation, RecordsPage, RunEnd, RunReport,
+        SMALL_VALUE_LEN_MAX, SaltedSource, ServedSlots, SourceId, SplitPoint, StopStatus, Testimony, WatchCall,
     },
     node::{
         groups::{OriginWrites, sweep_expired},

@@ -11,7 +11,11 @@ use larder_core::{
     store::Policy,
 };
 
-use crate::snapshot::{Snapshots, previous_release};
+use crate::{
+    Node,
+    node::quorum::missing_quorum_error,
+    snapshot::{KeptGroup, previous_release},
+};
 
 /// A set of keys that share an origin and a configuration, distributed across all nodes. Cheap to clone.
 #[derive(Clone)]
@@ -201,31 +205,24 @@ impl fmt::Debug for Group {
 /// Configures and opens a [`Group`]. Defaults come from [`GroupConfig::default`].
 #[must_use = "a group does nothing until it is opened"]
 pub struct GroupBuilder<'a> {
-    node: &'a larder_core::Node,
+    node: &'a Node,
     name: String,
     config: GroupConfig,
     loader: Option<Arc<dyn Loader>>,
     writes: OriginWrites,
-    snapshots: &'a Snapshots,
-    restarts_warm: bool,
+    restarts_warm: Option<bool>,
     copies: usize,
 }
 
 impl<'a> GroupBuilder<'a> {
-    pub(crate) fn new(
-        node: &'a larder_core::Node,
-        snapshots: &'a Snapshots,
-        name: String,
-        loader: Option<Arc<dyn Loader>>,
-    ) -> Self {
+    pub(crate) fn new(node: &'a Node, name: String, loader: Option<Arc<dyn Loader>>) -> Self {
         Self {
             node,
             name,
             config: GroupConfig::default(),
             loader,
             writes: OriginWrites::None,
-            snapshots,
-            restarts_warm: false,
+            restarts_warm: None,
             copies: 1,
         }
     }
@@ -394,11 +391,16 @@ impl<'a> GroupBuilder<'a> {
         self
     }
 
-    /// Sets whether a single node keeps the group's entries from its [shutdown](crate::Node::shutdown) to its next start.
-    /// That needs a [data directory](crate::NodeBuilder::data_dir), and has no effect in a cluster.
+    /// Sets whether the node keeps the group's entries in its [data directory](crate::NodeBuilder::data_dir) from its
+    /// [shutdown](crate::Node::shutdown) to its next start. By default it keeps a group without a loader, unless that
+    /// holds the pages of a `CacheLayer`.
     ///
-    /// [`open`](Self::open) then blocks while it reads the saved entries. After the shutdown, all groups of the node fail
-    /// with [`ErrorKind::Draining`], because the saved entries would miss their writes.
+    /// A single node can keep any group, and [`open`](Self::open) then blocks while it reads the saved entries. A member
+    /// of a [fixed list](crate::NodeBuilder::members) keeps only groups with neither a loader nor copies, and has to open
+    /// them within ten seconds of its start. Other nodes hand their entries over instead.
+    ///
+    /// After a shutdown that saves a group, all groups of the node fail with [`ErrorKind::Draining`], because the saved
+    /// entries would miss their writes.
     ///
     /// The group starts empty if a built-in origin has changed. Of your own loader, the node can compare only the
     /// [address](Loader::address) and the [definition](Loader::definition).
@@ -415,7 +417,7 @@ impl<'a> GroupBuilder<'a> {
     /// # Ok(()) }
     /// ```
     pub fn warm_restart(mut self, is_enabled: bool) -> Self {
-        self.restarts_warm = is_enabled;
+        self.restarts_warm = Some(is_enabled);
         self
     }
 
@@ -443,27 +445,45 @@ impl<'a> GroupBuilder<'a> {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if the name is invalid or already in use, or a setting is
-    /// invalid.
+    /// [`ErrorKind::Invalid`] if the name is invalid or already in use, or a setting is invalid. A group that has no
+    /// loader or that writes behind also needs the node's [`min_members`](crate::NodeBuilder::min_members), if the
+    /// members are not a fixed list.
     pub fn open(mut self) -> Result<Group, Error> {
         if !(1..=2).contains(&self.copies) {
             return Err(Error::new(ErrorKind::Invalid, format!("copies must be 1 or 2, not {}", self.copies)));
         }
         self.config.keeps_copies = self.copies == 2;
-        let Self { node, name, snapshots, restarts_warm, .. } = self;
-        if restarts_warm && snapshots.lacks_dir() {
-            let message = format!("group {name:?} has .warm_restart(true): give the node's builder .data_dir(...) too");
-            return Err(Error::new(ErrorKind::Invalid, message));
-        }
+        self.check_quorum_is_chosen()?;
+        let restarts_warm = self.is_kept_through_restarts()?;
+        let Self { node, name, .. } = self;
+        let snapshots = &node.snapshots;
         let previous_origins = Vec::from_iter(self.loader.as_deref().map(previous_release::origin_identity));
         let restore: &dyn Fn(&larder_core::Group) = &|group| snapshots.restore(group, &previous_origins);
         let restore = (restarts_warm && snapshots.has_saved(&name)).then_some(restore);
-        let group = node.open_group_with(&name, self.config, self.loader, self.writes, restore)?;
+        let group = node.core().open_group_with(&name, self.config, self.loader, self.writes, restore)?;
         if restarts_warm {
-            snapshots.keep(&name, previous_origins);
+            snapshots.keep(&name, KeptGroup { previous_origins, is_requested: self.restarts_warm.is_some() });
         } else {
             snapshots.forget(&name);
         }
         Ok(Group(group))
+    }
+
+    fn check_quorum_is_chosen(&self) -> Result<(), Error> {
+        let holds_only_copy = self.loader.is_none() || matches!(self.writes, OriginWrites::Behind(..));
+        if holds_only_copy && self.node.lacks_quorum_setting {
+            return Err(missing_quorum_error(&format!("group {:?} can lose acknowledged writes", self.name)));
+        }
+        Ok(())
+    }
+
+    fn is_kept_through_restarts(&self) -> Result<bool, Error> {
+        let Self { node, name, loader, restarts_warm, copies, .. } = self;
+        if *restarts_warm == Some(true) && node.snapshots.lacks_dir() {
+            let message = format!("group {name:?} has .warm_restart(true): give the node's builder .data_dir(...) too");
+            return Err(Error::new(ErrorKind::Invalid, message));
+        }
+        let is_possible = node.snapshots.can_keep_any_group() || loader.is_none() && *copies == 1;
+        Ok(is_possible && restarts_warm.unwrap_or(loader.is_none()))
     }
 }

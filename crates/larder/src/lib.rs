@@ -160,7 +160,7 @@ pub mod internal {
             drain::{COPY_OVERTIME_MAX, DrainBudget},
             server::{RegistryHandle, ServerPorts, ServerSetup, SettingNames},
         },
-        snapshot::Snapshots,
+        snapshot::{KeptGroup, Snapshots},
     };
 }
 

@@ -14,6 +14,7 @@ mod peer;
 mod quorum;
 mod roll_call;
 mod runs;
+mod tenures;
 pub mod view;
 mod witness;
 
@@ -50,11 +51,12 @@ pub use self::{
     member_events::MemberEvent,
     peer::{Peer, PeerStats},
     roll_call::RollCall,
+    tenures::{Tenure, TenureLog},
     view::{Ring, View},
 };
 use self::{
     contact::PeerContact, failover::Failover, known_members::KnownMembers, quorum::warn_of_two_quorums, runs::RunLog,
-    witness::QuorumWitness,
+    tenures::ListHistory, witness::QuorumWitness,
 };
 use crate::{
     Clock, Error, ErrorKind, Member, MemberState, Members, Moment, NodeIdentity, Transport, Version,
@@ -111,6 +113,8 @@ pub(crate) struct Cluster {
     view_changes: Counter,
     known_members: KnownMembers,
     runs: RunLog,
+    /// `None` unless the members are a static list.
+    list_history: Mutex<Option<ListHistory>>,
     /// The address that this incarnation had when it was removed from the member list, if it ever was.
     former_address: Mutex<Option<Arc<str>>>,
     /// Links to non-members, by address.
@@ -162,6 +166,7 @@ impl Cluster {
             view_changes: Counter::default(),
             known_members: KnownMembers::default(),
             runs: RunLog::default(),
+            list_history: Mutex::default(),
             former_address: Mutex::default(),
             non_member_links: Mutex::default(),
             contact,
@@ -245,6 +250,7 @@ impl Cluster {
     pub(crate) fn hear_run(&self, name: &str, incarnation: u32) {
         if let Some(peer) = self.peek_view().peer(name) {
             self.runs.hear(peer.member(), incarnation, self.now());
+            self.note_listed_run(&peer.member().name, incarnation);
         }
     }
 

@@ -141,7 +141,7 @@ pub use self::{
 pub(crate) use self::{
     editor::Editors,
     errors::unknown_group_error,
-    handle::{gather, largest, snapshot, spans, sweep},
+    handle::{gather, largest, saved_values, snapshot, spans, sweep},
     host::GroupHost,
     journal::{CoverageLease, RecordDurability, RecordStats, Replicas, unconfirmed_replica_error},
     parts::GroupWriteMode,

@@ -20,7 +20,13 @@ use super::{
     reunion::Reunion,
     write_state::WriteState,
 };
-use crate::{Loader, Store, cluster::Cluster, message::TIMEOUT_MAX, origin::Origin, ownership::SlotGate};
+use crate::{
+    Loader, Store,
+    cluster::Cluster,
+    message::TIMEOUT_MAX,
+    origin::Origin,
+    ownership::{SlotGate, SlotOwnership},
+};
 
 /// The time that a request needs besides a call of the origin.
 const ROUTING_TIME: Duration = Duration::from_secs(1);
@@ -44,6 +50,7 @@ pub(super) struct GroupParts {
     pub(super) node: NodeHandle,
     pub(super) cluster: Arc<Cluster>,
     pub(super) gate: Arc<SlotGate>,
+    pub(super) ownership: Arc<SlotOwnership>,
     pub(super) cache: Arc<LocalCache>,
     pub(super) origin: Arc<OriginCalls>,
     pub(super) journal: Arc<GroupJournal>,
@@ -105,6 +112,7 @@ impl GroupParts {
             node: host.node.clone(),
             cluster: host.cluster.clone(),
             gate: host.gate.clone(),
+            ownership: host.ownership.clone(),
             completer: Arc::new(LoadCompleter::new(&admission, &origin)),
             hot_copies: Arc::new(HotCopies::new(host, &cache, &admission)),
             issuer: Arc::new(TicketIssuer::new(host, &cache, &marks, &moves, &admission)),

@@ -5,11 +5,12 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 
 use super::{
-    AnnouncedLabel, BackupOp, BackupReply, BackupStatus, ChangePage, ClaimResponse, Consent, ControlCall, ControlReply,
-    CopyLabel, CopyReceipt, CopyStart, CopyUpdate, EntryPage, FeedStatus, FetchCursor, FoundCopies, HandedCopy,
-    HeldSlots, JournalIds, LockCall, LockReply, LockReport, LogPosition, Mark as FlushMark, MarksPage, MoveOp,
-    MoveReply, PageRequest, Record, RecordId, RecordsCall, RecordsOp, RecordsPage, RecordsReply, ReleasedState,
-    ScanReply, ScanRequest, ServedSlots, SlotsClaim, SourceId, StopStatus, Testimony, TicketCall, WatchCall,
+    AbsenceReport, AnnouncedLabel, BackupOp, BackupReply, BackupStatus, ChangePage, ClaimResponse, Consent,
+    ControlCall, ControlReply, CopyLabel, CopyReceipt, CopyStart, CopyUpdate, EntryPage, FeedStatus, FetchCursor,
+    FoundCopies, HandedCopy, HeldSlots, JournalIds, LastRun, LockCall, LockReply, LockReport, LogPosition,
+    Mark as FlushMark, MarksPage, MoveOp, MoveReply, PageRequest, PendingInvalidation, Record, RecordId, RecordsCall,
+    RecordsOp, RecordsPage, RecordsReply, ReleasedState, ScanReply, ScanRequest, ServedSlots, SlotsClaim, SourceId,
+    StopStatus, Testimony, TicketCall, WatchCall,
 };
 use crate::{Key, Version, placement::SlotSet, store::Mark, types::HybridTime};
 
@@ -69,7 +70,15 @@ pub(crate) fn stopping() -> Call<StopStatus> {
     call!(ControlCall::Stopping, Stopping(status) => status)
 }
 
+pub(crate) fn absence(group: Arc<str>, last_run: LastRun) -> Call<AbsenceReport> {
+    call!(ControlCall::Absence { group, last_run }, Absence(report) => report)
+}
+
 // Invalidation.
+
+pub(crate) fn adopt_invalidations(group: Arc<str>, pending: Vec<PendingInvalidation>) -> Call<()> {
+    call!(ControlCall::AdoptInvalidations { group, pending }, Confirmed {} => ())
+}
 
 pub(crate) fn drop_hot_copies(view: u64) -> Call<()> {
     call!(ControlCall::DropHotCopies { view }, Confirmed {} => ())

@@ -11,6 +11,7 @@ use super::{
     lock::{LockCall, LockReply, LockReport, WatchCall},
     moves::{MoveOp, MoveReply},
     replication::{JournalIds, RecordsCall, RecordsReply},
+    restart::{AbsenceReport, LastRun, PendingInvalidation},
     scan::{ScanReply, ScanRequest},
 };
 use crate::{
@@ -156,6 +157,21 @@ pub enum ControlCall {
     Watch(WatchCall),
     /// Says that the sender is stopping, and asks whether the receiver is too (H3).
     Stopping,
+    /// Asks the receiver to repeat the invalidations that the stopping sender could not deliver (T5). The reply is
+    /// [`ControlReply::Confirmed`].
+    AdoptInvalidations {
+        /// The group's name.
+        group: Arc<str>,
+        /// The sender's backlog.
+        pending: Vec<PendingInvalidation>,
+    },
+    /// Asks what the sender has missed since it saved a group's values (N4).
+    Absence {
+        /// The group's name.
+        group: Arc<str>,
+        /// The run that saved them.
+        last_run: LastRun,
+    },
     /// An operation on the second copies of a group's values (K1 to K4).
     Backup {
         /// The group's name.
@@ -233,6 +249,8 @@ pub enum ControlReply {
     Watch(Box<LockReport>),
     /// The reply to [`ControlCall::Stopping`].
     Stopping(StopStatus),
+    /// The reply to [`ControlCall::Absence`].
+    Absence(AbsenceReport),
     /// The reply to [`ControlCall::Backup`].
     Backup(BackupReply),
     /// The reply to [`ControlCall::Move`].

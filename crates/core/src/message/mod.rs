@@ -14,6 +14,7 @@ mod page;
 mod record;
 mod replication;
 mod request;
+mod restart;
 mod scan;
 
 pub use self::{
@@ -43,6 +44,7 @@ pub use self::{
         Condition, IDEMPOTENCY_KEY_LEN_MAX, PeerError, PeerGet, PeerMeta, PeerResponse, PeerWrite, ReceivedGet,
         ReceiverRole, TIMEOUT_MAX, WriteOp,
     },
+    restart::{AbsenceReport, InvalidationTarget, LastRun, PendingInvalidation},
     scan::{ScanReply, ScanRequest},
 };
 pub(crate) use self::{

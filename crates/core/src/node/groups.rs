@@ -111,7 +111,7 @@ impl Node {
     }
 
     /// Like [`open_group`](Self::open_group), for a group that may write to its origin. `prepare` gets the new group
-    /// before any request does. The group misses changes of the view meanwhile, so only a single node may give one.
+    /// before any request does. The group misses changes of the view meanwhile, so in a cluster it must store nothing.
     pub fn open_group_with(
         &self,
         name: &str,

@@ -11,8 +11,8 @@ use tokio::time::{Instant, sleep, timeout};
 use super::Node;
 use crate::{
     Error, ErrorKind, Member, Members, Membership, View,
-    cluster::{DepartureCause, report_refusals},
-    message::RollEntry,
+    cluster::{DepartureCause, NodeRun, TenureLog, report_refusals},
+    message::{AbsenceReport, InvalidationTarget, LastRun, RollEntry},
     support::spawn_blocking,
     types::{LOOK_TIME_MAX, Refusal},
 };
@@ -39,6 +39,26 @@ impl Node {
     #[must_use]
     pub fn membership_clock_problem(&self) -> Option<String> {
         self.0.membership.get()?.upgrade()?.clock_problem()
+    }
+
+    /// Lets this member of a static list tell the others which slots they have kept while they were down (N4). `saved`
+    /// are the [`tenures`](Self::tenures) at the end of its last run. Call this before the node follows its list.
+    pub fn record_tenures(&self, saved: Option<TenureLog>) {
+        self.0.cluster.record_tenures(saved);
+    }
+
+    /// Returns what [`record_tenures`](Self::record_tenures) has recorded.
+    #[must_use]
+    pub fn tenures(&self) -> Option<TenureLog> {
+        self.0.cluster.tenures()
+    }
+
+    pub(super) fn report_absence(&self, member: &NodeRun, group: &str, last_run: LastRun) -> AbsenceReport {
+        let slots = self.0.cluster.slots_kept_for(member, last_run);
+        // A node without the group has no invalidations for it.
+        let mut pending = self.group_for_peer(group).map_or(Vec::new(), |group| group.invalidation_courier().pending());
+        pending.retain(|invalidation| matches!(invalidation.target, InvalidationTarget::Key(_)));
+        AbsenceReport { is_complete: slots.is_some(), slots: slots.unwrap_or_default(), pending }
     }
 
     /// Sets how long after an owner's failure its requests wait for a successor (W8). A new node lets none wait.

@@ -280,6 +280,13 @@ impl PeerService for NodePeerService {
                     ControlReply::Watch(Box::new(node.0.locks.handle_watch_call(&(from, incarnation), call)?))
                 }
                 ControlCall::Stopping => node.handle_stop_notice(from),
+                ControlCall::AdoptInvalidations { group, pending } => {
+                    node.group_for_peer(&group)?.invalidation_courier().adopt(pending)?;
+                    ControlReply::Confirmed
+                }
+                ControlCall::Absence { group, last_run } => {
+                    ControlReply::Absence(node.report_absence(&(from, incarnation), &group, last_run))
+                }
                 ControlCall::Report(question) => ControlReply::Report(node.handle_report_call(question).await?),
                 ControlCall::Records(call) => {
                     ControlReply::Records(node.replication()?.server().handle_records_call(&from, call).await?)

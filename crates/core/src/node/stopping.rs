@@ -12,20 +12,22 @@ use std::{
     time::Duration,
 };
 
-use futures_util::StreamExt;
+use futures_util::{StreamExt, future::join_all};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Node;
 use crate::{
-    View,
+    Group, View,
     cluster::{STOP_NOTICE_TTL, fan_out},
-    message::{ControlReply, StopStatus, call},
+    message::{ControlReply, PendingInvalidation, StopStatus, call},
     transfer::copy_watch::CopyDemand,
 };
 
 /// How long a peer has to say whether it is stopping. It has as long to vouch.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+
+type GroupBacklog = (Group, Vec<PendingInvalidation>);
 
 #[derive(Default)]
 pub(super) struct StopNotices {
@@ -101,6 +103,50 @@ impl<'a> StoppingNode<'a> {
         fan_out(self.0.view().peer_names(), tell).collect::<()>().await;
     }
 
+    /// Ends the repeats of this node's pending invalidations, and leaves them to peers (T5). Returns the groups for which
+    /// no peer has taken them by `deadline`, each with their number.
+    pub async fn hand_over_invalidations(&self, deadline: Instant) -> Vec<(Group, usize)> {
+        let peers = self.0.view().peer_names();
+        let mut backlogs = Vec::new();
+        for group in self.0.groups() {
+            let pending = group.invalidation_courier().pending();
+            if !pending.is_empty() {
+                backlogs.push((group, pending));
+            }
+        }
+        if !backlogs.is_empty() && !peers.is_empty() {
+            backlogs.iter().for_each(|(group, _)| group.invalidation_courier().close());
+            self.offer_backlogs(&mut backlogs, peers, deadline).await;
+        }
+        backlogs.into_iter().map(|(group, pending)| (group, pending.len())).collect()
+    }
+
+    /// Tries the peers in the order in which they answer. Those that are stopping too come last.
+    async fn offer_backlogs(&self, backlogs: &mut Vec<GroupBacklog>, peers: Vec<Arc<str>>, deadline: Instant) {
+        // Each step leaves time for another, in case a peer falls silent.
+        let timeout = || deadline.saturating_duration_since(Instant::now()) / 2;
+        let mut replies = self.0.0.cluster.ask_all(peers, call::stopping(), timeout().min(REPLY_TIMEOUT));
+        let mut last_resorts = Vec::new();
+        while !backlogs.is_empty() {
+            let peer = match replies.next().await {
+                Some((peer, Ok(StopStatus { is_stopping: false, .. }))) => peer,
+                Some((peer, Ok(_))) => {
+                    last_resorts.push(peer);
+                    continue;
+                }
+                Some((_, Err(_))) => continue,
+                None => match last_resorts.pop() {
+                    Some(peer) => peer,
+                    None => return,
+                },
+            };
+            let offers =
+                backlogs.iter().map(|(group, it)| group.invalidation_courier().hand_over(&peer, it, timeout()));
+            let mut are_taken = join_all(offers).await.into_iter();
+            backlogs.retain(|_| are_taken.next() == Some(false));
+        }
+    }
+
     /// Returns the peers that said in the last seconds that they were stopping. They may have left since.
     #[must_use]
     pub fn recently_stopping(&self) -> Vec<Arc<str>> {
@@ -126,13 +172,14 @@ impl<'a> StoppingNode<'a> {
         self.values_left_in(|group| !group.has_origin())
     }
 
-    /// Like [`values_left`](Self::values_left), but without the values that can be made again, such as pages.
+    /// Like [`values_left`](Self::values_left), but without the values that can be made again, such as pages, and without
+    /// those of the groups that are about to be `saved`.
     #[must_use]
-    pub fn irreplaceable_values_left(&self) -> u64 {
-        self.values_left_in(|group| !group.is_reproducible())
+    pub fn irreplaceable_values_left(&self, saved: &[Group]) -> u64 {
+        self.values_left_in(|group| !group.is_reproducible() && saved.iter().all(|it| it.name() != group.name()))
     }
 
-    fn values_left_in(&self, is_counted: fn(&crate::Group) -> bool) -> u64 {
+    fn values_left_in(&self, is_counted: impl Fn(&Group) -> bool) -> u64 {
         if !self.0.0.ownership.has_slots_to_hand_over() {
             return 0;
         }

@@ -7,10 +7,10 @@ use crate::{
     Change, Key, MemberState, Value, Version,
     message::{
         AnnouncedLabel, BackupOp, BackupReply, BackupStatus, ChangePage, ControlCall, ControlReply, CopyLabel,
-        CopyReceipt, CopyStart, CopyUpdate, EntryPage, FetchCursor, FoundCopies, HandedCopy, KnownCopy, LabelStage,
-        LockCall, LockPromise, LockReport, LogPosition, Mark as RecordMark, MoveOp, MoveReply, PageRequest, PeerEntry,
-        PeerMeta, RECORDS_MAX, Record, RecordKey, RecordsCall, RecordsOp, RollEntry, RunEnd, RunReport, SlotsClaim,
-        SourceId, SplitPoint, TicketCall, TicketOp, WatchCall,
+        CopyReceipt, CopyStart, CopyUpdate, EntryPage, FetchCursor, FoundCopies, HandedCopy, InvalidationTarget,
+        KnownCopy, LabelStage, LastRun, LockCall, LockPromise, LockReport, LogPosition, Mark as RecordMark, MoveOp,
+        MoveReply, PageRequest, PeerEntry, PeerMeta, PendingInvalidation, RECORDS_MAX, Record, RecordKey, RecordsCall,
+        RecordsOp, RollEntry, RunEnd, RunReport, SlotsClaim, SourceId, SplitPoint, TicketCall, TicketOp, WatchCall,
     },
     placement::{Slot, SlotSet},
     store::{EvictionRank, Mark, Tag},
@@ -49,7 +49,7 @@ pub(super) fn sample_token() -> LockToken {
 }
 
 /// Returns one control call of each kind.
-pub(super) fn sample_calls() -> [ControlCall; 45] {
+pub(super) fn sample_calls() -> [ControlCall; 47] {
     let (label, backup) = (sample_label(), |op| ControlCall::Backup { group: "users".into(), op });
     let moving = |op| ControlCall::Move { group: "users".into(), op };
     let (ttl, wait) = (Duration::from_millis(100), Duration::from_secs(60));
@@ -105,7 +105,24 @@ pub(super) fn sample_calls() -> [ControlCall; 45] {
         ControlCall::Stopping,
         ControlCall::Vouch { within: Duration::from_secs(7), after: Some(LogPosition { id: 5, number: 6 }) },
         ControlCall::AskConsent { slots: sample_slots(), within: Duration::from_secs(3) },
+        ControlCall::AdoptInvalidations { group: "users".into(), pending: sample_backlog() },
+        ControlCall::Absence {
+            group: "users".into(),
+            last_run: LastRun { incarnation: u32::MAX, stopped_at: sample_version().reading() },
+        },
     ]
+}
+
+/// Returns a pending invalidation of a key, and one of marks.
+pub(super) fn sample_backlog() -> Vec<PendingInvalidation> {
+    let marks = sample_marks().into_iter().map(|(mark, _)| mark).collect();
+    let pending = |target| PendingInvalidation {
+        target,
+        cutoff: HybridTime::from_bits(3),
+        cutoff_max: sample_version().reading(),
+        age: Duration::from_millis(1_234),
+    };
+    vec![pending(InvalidationTarget::Key(make_key(b"k\xff"))), pending(InvalidationTarget::Marks(marks))]
 }
 
 /// Returns an update of a copy with this `page`.

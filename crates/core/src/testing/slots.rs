@@ -24,18 +24,20 @@ use super::{
         expect_remote_error, get_request, sample_version, start_and_connect, write,
     },
     slot_samples::{
-        claim, entry, make_key, sample_backup_reply, sample_calls, sample_flush_marks, sample_lock_name, sample_marks,
-        sample_records, sample_records_calls, sample_slot_sets, sample_slots, sample_token, update_call,
+        claim, entry, make_key, sample_backlog, sample_backup_reply, sample_calls, sample_flush_marks,
+        sample_lock_name, sample_marks, sample_records, sample_records_calls, sample_slot_sets, sample_slots,
+        sample_token, update_call,
     },
 };
 use crate::{
     Error, ErrorKind, Member, MemberState, Members, PeerClient, PeerService, Value, Version,
     locks::FENCE_MAX,
     message::{
-        CarriedLock, CarriedLocks, ClaimResponse, ClaimWaiver, ControlCall, ControlMessage, ControlReply, EntryPage,
-        FeedStatus, Granted, HeldSlots, JournalIds, LockCall, LockReply, LogPosition, MarksPage, PAGE_ENTRIES_MAX,
-        PAGE_LEN, PastWrite, PeerError, PeerResponse, PeerWrite, ReceivedGet, RecordsPage, RecordsReply, ReleasedState,
-        RollEntry, SMALL_VALUE_LEN_MAX, ScanReply, ServedSlots, SlotsClaim, StopStatus, WatchCall, WriteOp,
+        AbsenceReport, CarriedLock, CarriedLocks, ClaimResponse, ClaimWaiver, ControlCall, ControlMessage,
+        ControlReply, EntryPage, FeedStatus, Granted, HeldSlots, JournalIds, LockCall, LockReply, LogPosition,
+        MarksPage, PAGE_ENTRIES_MAX, PAGE_LEN, PastWrite, PeerError, PeerResponse, PeerWrite, ReceivedGet, RecordsPage,
+        RecordsReply, ReleasedState, RollEntry, SMALL_VALUE_LEN_MAX, ScanReply, ServedSlots, SlotsClaim, StopStatus,
+        WatchCall, WriteOp,
     },
     placement::{Slot, SlotSet},
     store::{Mark, TAG_COUNT, Tag},
@@ -96,7 +98,9 @@ impl ControlCallRecorder {
                 ControlCall::Confirm { .. }
                 | ControlCall::GiveBack { .. }
                 | ControlCall::DropHotCopies { .. }
+                | ControlCall::AdoptInvalidations { .. }
                 | ControlCall::ReportSplit { .. } => ControlReply::Confirmed,
+                ControlCall::Absence { .. } => ControlReply::Absence(Default::default()),
                 ControlCall::Held => {
                     ControlReply::Held(HeldSlots { slots: SlotSet::default(), in_transit: sample_slots() })
                 }
@@ -274,6 +278,8 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         stopping,
         vouch,
         take_over,
+        adopt_invalidations,
+        absence,
     ] = sample_calls();
     let vouched = |coverage| {
         let position = |id| LogPosition { id, number: 2 };
@@ -367,6 +373,15 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         ),
         (&feed, ControlReply::Feed(FeedStatus { is_candidate: true, lag: Some(Duration::from_secs(5)) })),
         (&journals, ControlReply::Journals(ids)),
+        (&adopt_invalidations, ControlReply::Confirmed),
+        (
+            &absence,
+            ControlReply::Absence(AbsenceReport {
+                is_complete: true,
+                slots: sample_slots(),
+                pending: sample_backlog(),
+            }),
+        ),
         (&lock_slots, ControlReply::LockSlots(sample_slots())),
         (&begin_copy, sample_backup_reply(&begin_copy)),
         (&find_copies, sample_backup_reply(&find_copies)),

@@ -14,7 +14,7 @@ use super::{
     addresses::no_address,
     announcement::{DeferredAnnouncement, expect_groups},
     discovery::MemberSource,
-    quorum::QuorumLocks,
+    quorum::{QuorumLocks, missing_quorum_error},
     reachability::{PeerSetup, ReachabilityCheck},
     shutdown::{StopOnDrop, Supervisor},
 };
@@ -44,7 +44,9 @@ impl NodeBuilder {
         let membership = source.membership.clone();
         self.security.follow(&membership);
         let core = self.create_core(&membership, &mut rng)?;
-        let locks = self.create_locks(&core, &mut rng);
+        self.snapshots.begin_run(&core)?;
+        let lacks_quorum_setting = self.min_members.is_none() && !membership.is_fixed();
+        let locks = self.create_locks(&core, lacks_quorum_setting, &mut rng);
         let service = core.service(Protocol::Grpc);
         let endpoint = PeerEndpoint::new(service, core.identity().clone(), self.security.clone());
         let setup = self.peer_setup(&served_by);
@@ -96,6 +98,7 @@ impl NodeBuilder {
             running,
             members: membership.members(),
             has_fixed_members: membership.is_fixed(),
+            lacks_quorum_setting,
             journal,
             endpoint: Arc::new(OwnedEndpoint(endpoint)),
             security: self.security,
@@ -124,7 +127,7 @@ impl NodeBuilder {
             transport: self.transport.clone().unwrap_or_else(|| Arc::new(self.grpc_transport())),
         };
         let members = membership.members().borrow().clone();
-        let core = larder_core::Node::with_min_members(config, members, self.min_members)?;
+        let core = larder_core::Node::with_min_members(config, members, self.quorum())?;
         core.identity().name_cluster(self.cluster.clone());
         core.pass_rolls_to(membership);
         core.set_failover_wait(self.settings.failover_wait);
@@ -148,9 +151,13 @@ impl NodeBuilder {
         GrpcTransport::with_security(self.security.clone())
     }
 
-    fn create_locks(&mut self, core: &larder_core::Node, rng: &mut fastrand::Rng) -> Locks {
-        let service: Arc<dyn LockService> = match (self.locks.take(), self.seed) {
-            (Some(service), _) if self.min_members > 1 => Arc::new(QuorumLocks { node: core.clone(), service }),
+    fn create_locks(&mut self, core: &larder_core::Node, lacks_quorum_setting: bool, rng: &mut fastrand::Rng) -> Locks {
+        let refuses_locks = lacks_quorum_setting && self.locks.is_none();
+        let mut service: Arc<dyn LockService> = match (self.locks.take(), self.seed) {
+            (Some(service), _) if self.quorum() > 1 => {
+                let node = core.clone();
+                Arc::new(QuorumLocks { check: Box::new(move || node.check_quorum()), service })
+            }
             (Some(service), _) => service,
             (None, None) => Arc::new(ClusterLocks::new(core.clone(), secure_token_generator())),
             // A seeded run must be reproducible, so its lock tokens are predictable.
@@ -160,7 +167,12 @@ impl NodeBuilder {
                 Arc::new(ClusterLocks::new(core.clone(), next_token))
             }
         };
+        // A second holder of a load lock costs only a second load.
         core.lock_loads_with(service.clone());
+        if refuses_locks {
+            let check = Box::new(|| Err(missing_quorum_error("a lock can have two holders")));
+            service = Arc::new(QuorumLocks { check, service });
+        }
         Locks::at(core.name().clone(), service, self.clock.clone())
     }
 
@@ -198,7 +210,9 @@ impl NodeBuilder {
         let when_open = |task| if is_server { run_after(has_opened_groups.subscribe(), task).boxed() } else { task };
         if !is_server && !matches!(served_by, ServedBy::Nobody) {
             let members = source.membership.members();
-            startup_tasks.spawn(expect_groups(core.expect_groups(), core.name().to_string(), members).boxed());
+            let snapshots = self.snapshots.clone();
+            let expected = expect_groups(core.expect_groups(), core.name().to_string(), members);
+            startup_tasks.spawn(expected.map(move |()| snapshots.stop_expecting_groups()).boxed());
         }
         match served_by {
             ServedBy::Nobody => {}

@@ -38,7 +38,7 @@ pub(crate) mod drain;
 #[cfg(feature = "gossip")]
 mod gossip;
 mod join;
-mod quorum;
+pub(crate) mod quorum;
 mod reachability;
 mod ready;
 #[cfg(feature = "tls")]
@@ -108,6 +108,8 @@ pub struct Node {
     /// The membership's latest list, which the view follows.
     members: watch::Receiver<Members>,
     has_fixed_members: bool,
+    /// Whether the cluster can split, and the program has not said how many nodes must be in contact.
+    pub(crate) lacks_quorum_setting: bool,
     /// The write-behind journal, once the node has one.
     journal: watch::Sender<Option<Arc<dyn Records>>>,
     endpoint: Arc<OwnedEndpoint>,
@@ -120,7 +122,7 @@ pub struct Node {
     join_timeout: Duration,
     listen_address: Option<SocketAddr>,
     gossip_address: Option<SocketAddr>,
-    snapshots: Arc<Snapshots>,
+    pub(crate) snapshots: Arc<Snapshots>,
     /// Background tasks, aborted when the node is dropped.
     _tasks: Arc<JoinSet<()>>,
 }
@@ -163,12 +165,12 @@ impl Node {
     /// }
     /// ```
     pub fn group(&self, name: impl Into<String>, loader: impl Loader) -> GroupBuilder<'_> {
-        GroupBuilder::new(&self.core, &self.snapshots, name.into(), Some(Arc::new(loader)))
+        GroupBuilder::new(self, name.into(), Some(Arc::new(loader)))
     }
 
     /// Returns a builder for a group without an origin, which holds only the values put into it.
     pub fn plain_group(&self, name: impl Into<String>) -> GroupBuilder<'_> {
-        GroupBuilder::new(&self.core, &self.snapshots, name.into(), None)
+        GroupBuilder::new(self, name.into(), None)
     }
 
     /// Returns this node's current view of the members and the slots they own.
@@ -258,7 +260,7 @@ pub struct NodeBuilder {
     settings: ClusterSettings,
     server: Option<ServerSetup>,
     registry: RegistryHandle,
-    min_members: usize,
+    min_members: Option<usize>,
     consent_dir: Option<PathBuf>,
     /// Read from that directory when the node starts.
     consent_file: Option<ConsentFile>,
@@ -289,7 +291,7 @@ impl Default for NodeBuilder {
             settings: ClusterSettings::default(),
             server: None,
             registry: RegistryHandle::default(),
-            min_members: 1,
+            min_members: None,
             consent_dir: None,
             consent_file: None,
             data_dir: None,
@@ -324,8 +326,9 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets the cluster name. In gossip and over gRPC, the node rejects peers from other clusters, such as one that has
-    /// taken over a dead member's address.
+    /// Sets the cluster name. The node rejects peers from other clusters, such as one that has taken over a dead member's
+    /// address, or one that registers in the same etcd or Consul. Those two require a name, unless the cluster has its
+    /// own prefix or service. Nodes without a name are accepted, so a running cluster can get one node by node.
     pub fn cluster(mut self, name: impl Into<Arc<str>>) -> Self {
         self.cluster = name.into();
         self

@@ -1,4 +1,5 @@
-//! [`NodeBuilder::min_members`], and its effect on external lock services. The core enforces it everywhere else.
+//! [`NodeBuilder::min_members`]: when a program has to choose it, and its effect on locks. The core enforces it
+//! everywhere else.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -11,15 +12,23 @@ use larder_core::{
 use super::{NodeBuilder, discovery::Discovery, invalid};
 
 impl NodeBuilder {
-    /// Sets how many nodes, including this one, must be in contact for it to serve. With the default of 1, both sides
-    /// of a partition serve.
+    /// Sets how many nodes, including this one, must be in contact for it to serve. With 1, both sides of a partition
+    /// serve, so acknowledged writes can be lost and a lock can have two holders.
+    ///
+    /// No count suits every size of cluster. So unless the members are a fixed list, a program must call this before it
+    /// can open a group that has no loader or that writes behind, or take a lock from the cluster. For any other program
+    /// the default is 1.
     ///
     /// Give every node the same count, above half of the most nodes that ever run at once. A node without that quorum
     /// starts, but is not [ready](super::Node::ready), and its requests fail with
     /// [`NoAuthority`](larder_core::ErrorKind::NoAuthority). So start the nodes without waiting for each to be ready.
     pub fn min_members(mut self, count: usize) -> Self {
-        self.min_members = count;
+        self.min_members = Some(count);
         self
+    }
+
+    pub(super) fn quorum(&self) -> usize {
+        self.min_members.unwrap_or(1)
     }
 
     /// Sets a directory, of this node alone, in which it logs the takeovers that it consents to under
@@ -34,7 +43,7 @@ impl NodeBuilder {
 
     /// Rejects a count that the node could never reach, before its peers hear of it.
     pub(super) fn check_min_members(&self) -> Result<(), Error> {
-        let advice = match (self.min_members, &self.settings.discovery) {
+        let advice = match (self.quorum(), &self.settings.discovery) {
             (0, _) => "counts this node too: give it 1 or more",
             (2.., None) => "needs peers: call .gossip(...), .members(...), .etcd(...), .consul(...) or .dns(...)",
             (count @ 2.., Some(Discovery::Members(list))) if count > list.len() => {
@@ -42,26 +51,34 @@ impl NodeBuilder {
             }
             _ => return Ok(()),
         };
-        Err(invalid(format!(".min_members({}) {advice}", self.min_members)))
+        Err(invalid(format!(".min_members({}) {advice}", self.quorum())))
     }
 }
 
-/// An external lock service that grants nothing through a node without a quorum (Q1).
+/// Returns the error for a program that has not chosen a quorum, although a partition could cost it a `loss`.
+pub(crate) fn missing_quorum_error(loss: &str) -> Error {
+    invalid(format!(
+        "if both sides of a network partition serve, {loss}: give the node's builder .min_members(n) with a majority of \
+         the nodes, which is 2 for three and 3 for five, or .min_members(1) to accept that"
+    ))
+}
+
+/// A lock service that grants nothing while `check` fails, as it does on a node without a quorum (Q1).
 ///
 /// Holders may still renew and release, because the service keeps their locks exclusive.
 pub(super) struct QuorumLocks {
-    pub(super) node: larder_core::Node,
+    pub(super) check: Box<dyn Fn() -> Result<(), Error> + Send + Sync>,
     pub(super) service: Arc<dyn LockService>,
 }
 
 impl LockService for QuorumLocks {
     fn acquire(&self, request: LockRequest) -> BoxFuture<'_, Result<Acquired, Error>> {
         Box::pin(async {
-            self.node.check_quorum()?;
+            (self.check)()?;
             let name = request.name().clone();
             let acquired = self.service.acquire(request).await?;
             // The wait for the lock may have outlasted the quorum.
-            if let (Acquired::Granted(grant), Err(error)) = (&acquired, self.node.check_quorum()) {
+            if let (Acquired::Granted(grant), Err(error)) = (&acquired, (self.check)()) {
                 self.service.release(&name, &grant.token).await?;
                 return Err(error);
             }

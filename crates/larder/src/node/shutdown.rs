@@ -36,7 +36,8 @@ impl Node {
     /// If the others would be fewer than [`min_members`](super::NodeBuilder::min_members), it first waits for another
     /// member. Anything that it leaves behind is logged as an error.
     ///
-    /// A single node saves its groups with [`warm_restart`](crate::untyped::GroupBuilder::warm_restart).
+    /// A single node or a member of a fixed list saves its groups for a
+    /// [warm restart](crate::untyped::GroupBuilder::warm_restart) instead.
     ///
     /// Every call waits for the same shutdown, which continues if the caller stops waiting. Close the node's journal
     /// afterwards, if it has one.
@@ -176,6 +177,7 @@ impl Supervisor {
             copy_overtime: self.copy_overtime,
             may_keep_slots: source.registration != Registration::Own,
             keeps_groups_usable: self.is_private && !self.snapshots.keeps_groups(),
+            saved_groups: self.snapshots.kept_groups(core),
             closes_journal: ports.is_some(),
         };
         if source.registration == Registration::Own {

@@ -86,7 +86,9 @@ impl TestCluster {
         let member = Member { incarnation: number, ..Member::new(name.clone(), address.clone()) };
         let membership: Arc<dyn Membership> = Arc::new(self.registry.join(member));
         membership.announce(MemberState::Joining).await?;
-        let builder = builder.name(name).incarnation(number).clock(self.clock).first_start();
+        // Nothing can split this cluster.
+        let quorum = builder.quorum();
+        let builder = builder.min_members(quorum).name(name).incarnation(number).clock(self.clock).first_start();
         let served_by = ServedBy::TestCluster(TestEndpoint { network: self.network.clone(), address });
         let rng = fastrand::Rng::with_seed(builder.seed.unwrap_or(number.into()));
         let builder = builder.transport(self.network.for_new_node());

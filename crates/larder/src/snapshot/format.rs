@@ -1,17 +1,24 @@
-//! The bytes of a snapshot, as `docs/internals/snapshot.md` describes them. Every later release must read version 1.
+//! The bytes of a snapshot, as `docs/internals/snapshot.md` describes them. Every later release must read both versions.
 
 use std::{fs::File, io::Read, path::Path, time::Duration};
 
 use bytes::{Buf, BufMut, Bytes};
 use larder_core::{
     Key, Reuse, Value, Version,
-    internal::{EvictionRank, SavedEntry, crc_32},
+    internal::{EvictionRank, LastRun, SavedEntry, Tenure, TenureLog, crc_32},
+    placement::SlotSet,
     store::{Tag, TagList},
     version::HybridTime,
 };
 
 const MAGIC: [u8; 8] = *b"LARDERWR";
-const VERSION: u32 = 1;
+const SINGLE_NODE_VERSION: u32 = 1;
+
+/// The version for a member of a static list, whose file starts with a [`MemberRecord`].
+const MEMBER_VERSION: u32 = 2;
+
+/// Stands in place of a group's name in the block with the [`MemberRecord`]. No group can have this name.
+pub(super) const MEMBER_BLOCK: &str = "/member";
 
 pub(super) const HEADER_LEN: usize = 48;
 
@@ -34,6 +41,8 @@ const HAS_EXPIRY: u8 = 8;
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(super) struct SnapshotHeader {
+    /// Whether a member of a static list wrote the file, and not a single node.
+    pub(super) is_from_member: bool,
     /// Identifies the run that wrote the file.
     pub(super) run_id: u128,
     pub(super) saved_at_ms: u64,
@@ -44,7 +53,7 @@ pub(super) struct SnapshotHeader {
 impl SnapshotHeader {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
-        out.put_u32_le(VERSION);
+        out.put_u32_le(if self.is_from_member { MEMBER_VERSION } else { SINGLE_NODE_VERSION });
         out.put_u128_le(self.run_id);
         out.put_u64_le(self.saved_at_ms);
         out.put_u64_le(self.clock_limit_ms);
@@ -54,11 +63,17 @@ impl SnapshotHeader {
 
     pub(super) fn decode(bytes: &[u8; HEADER_LEN]) -> Result<Self, &'static str> {
         let mut rest = bytes.strip_prefix(&MAGIC).ok_or("it is not a snapshot")?;
-        if rest.get_u32_le() != VERSION {
-            return Err("it has a version that this release does not know");
-        }
-        let header =
-            Self { run_id: rest.get_u128_le(), saved_at_ms: rest.get_u64_le(), clock_limit_ms: rest.get_u64_le() };
+        let is_from_member = match rest.get_u32_le() {
+            SINGLE_NODE_VERSION => false,
+            MEMBER_VERSION => true,
+            _ => return Err("it has a version that this release does not know"),
+        };
+        let header = Self {
+            is_from_member,
+            run_id: rest.get_u128_le(),
+            saved_at_ms: rest.get_u64_le(),
+            clock_limit_ms: rest.get_u64_le(),
+        };
         if header.encode() == bytes { Ok(header) } else { Err("its header is damaged") }
     }
 
@@ -86,6 +101,45 @@ impl SnapshotHeader {
         take_name(&mut rest)?;
         let origin = take_bytes(&mut rest)?;
         Some((origin, std::iter::from_fn(move || take_entry(&mut rest, block))))
+    }
+}
+
+/// What a member of a static list saves beside its values (N4).
+#[derive(Clone, PartialEq, Debug)]
+pub(super) struct MemberRecord {
+    /// For asking the other members whether the values are still current.
+    pub(super) last_run: LastRun,
+    /// For answering that question when they ask it.
+    pub(super) tenures: TenureLog,
+}
+
+impl MemberRecord {
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        out.put_u32_le(self.last_run.incarnation);
+        out.put_u64_le(self.last_run.stopped_at.to_bits());
+        out.put_u64_le(self.tenures.known_since.to_bits());
+        for Tenure { member, since, slots } in &self.tenures.tenures {
+            put_bytes(&mut out, member.as_bytes());
+            out.put_u64_le(since.to_bits());
+            put_bytes(&mut out, &slots.to_bytes());
+        }
+        out
+    }
+
+    pub(super) fn decode(mut rest: &[u8]) -> Option<Self> {
+        let take_time = |rest: &mut &[u8]| rest.try_get_u64_le().ok().map(HybridTime::from_bits);
+        let last_run = LastRun { incarnation: rest.try_get_u32_le().ok()?, stopped_at: take_time(&mut rest)? };
+        let known_since = take_time(&mut rest)?;
+        let mut tenures = Vec::new();
+        while !rest.is_empty() {
+            tenures.push(Tenure {
+                member: str::from_utf8(take_bytes(&mut rest)?).ok()?.into(),
+                since: take_time(&mut rest)?,
+                slots: SlotSet::from_bytes(take_bytes(&mut rest)?)?,
+            });
+        }
+        Some(Self { last_run, tenures: TenureLog { known_since, tenures } })
     }
 }
 

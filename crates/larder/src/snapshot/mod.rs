@@ -1,11 +1,12 @@
-//! Warm restarts: a single node saves the entries of some groups at a clean stop, and loads them at its next start.
+//! Warm restarts: a node that nobody can hand its entries to saves them at a clean stop, and loads them at its next start.
 //!
-//! A snapshot is stale once a later run has accepted a write. To detect that, a run writes its ID to both the snapshot
-//! and a *marker* file, and a snapshot is loaded only if the two IDs match. Every start removes the marker before it
-//! serves requests (N2). The core decides which entries are saved and restored. Nodes of a cluster use no snapshot,
-//! because their peers accept writes while they are down.
+//! A snapshot is stale once a later run has accepted a write, so every start removes it before it serves requests (N2).
+//! A single node also writes its run's ID to both the snapshot and a *marker* file, and loads a snapshot only if the two
+//! IDs match. A member of a static list asks its peers instead (`member.rs`). The core decides which entries are saved
+//! and restored. Other nodes of a cluster use no snapshot, because their peers take their keys over.
 
 mod format;
+mod member;
 pub(crate) mod previous_release;
 mod reader;
 mod writer;
@@ -14,6 +15,7 @@ use std::{
     collections::BTreeMap,
     fs::{self, File},
     io::{self, Write},
+    mem,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -27,7 +29,12 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use self::{format::SnapshotHeader, reader::SnapshotReader, writer::write_snapshot};
+use self::{
+    format::{MEMBER_BLOCK, SnapshotHeader},
+    member::MemberRestores,
+    reader::SnapshotReader,
+    writer::write_snapshot,
+};
 
 const FILE_NAME: &str = "snapshot";
 
@@ -42,45 +49,98 @@ const MARKER_LEN_MAX: u64 = 64;
 /// How long after the deadline a write that is under way may take. A disk that takes longer is not waited for.
 const LAST_WRITE_TIME: Duration = Duration::from_millis(100);
 
+/// Decides which of a node's groups can be saved.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum SnapshotRole {
+    /// Any group.
+    SingleNode,
+    /// The groups with neither an origin nor copies, whose keys no peer serves while the node is down.
+    StaticMember,
+    #[default]
+    None,
+}
+
+/// How a group is saved.
+#[derive(Clone, Default)]
+pub struct KeptGroup {
+    /// The ways in which version 0.1.1 may have identified its origin in a snapshot.
+    pub previous_origins: Vec<Vec<u8>>,
+    /// Whether it is saved even if its values can be made again, as pages can.
+    pub is_requested: bool,
+}
+
 /// The snapshot that a node has started from, and the one that it will leave. The default does nothing.
 #[derive(Default)]
 pub struct Snapshots {
-    /// `None` in a cluster, and without a data directory.
+    /// `None` if the node saves nothing.
     dir: Option<PathBuf>,
-    is_alone: bool,
+    role: SnapshotRole,
     /// The groups of the last run that have not been opened again.
     saved: Mutex<BTreeMap<String, SnapshotReader>>,
-    /// The groups to save, each with the ways in which version 0.1.1 may have identified its origin.
-    kept: Mutex<BTreeMap<String, Vec<Vec<u8>>>>,
+    kept: Mutex<BTreeMap<String, KeptGroup>>,
     /// Set once this run has written its marker.
     run_id: Mutex<Option<u128>>,
+    member: MemberRestores,
 }
 
 impl Snapshots {
-    /// Takes the snapshot out of `dir`, so that no later start can use it. Every start must call this before it serves,
-    /// and before it opens its consent log. `clock_floor` is that of the node's journal, if it has one.
+    /// Opens the snapshot in `dir`, and removes it unless [`begin_run`](Self::begin_run) will. Every start must call this
+    /// before it opens its consent log. `clock_floor` is that of the node's journal, if it has one.
     ///
     /// # Errors
     ///
     /// Fails if a snapshot's marker can't be removed, because it could then undo the writes of this run.
     pub(crate) async fn take(
         dir: Option<PathBuf>,
-        is_alone: bool,
+        role: SnapshotRole,
         clock_floor: Option<HybridTime>,
     ) -> Result<Self, Error> {
-        let Some(dir) = dir else { return Ok(Self { is_alone, ..Self::default() }) };
-        let (marker, kept_in) = (dir.join(MARKER_NAME), is_alone.then(|| dir.clone()));
-        let taken = spawn_blocking(move || take_files(&dir, is_alone, clock_floor.unwrap_or_default())).await;
-        let saved = taken.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
-            let advice = "which must not outlast this start: make its directory writable";
-            Error::new(ErrorKind::Invalid, format!("can't remove {}, {advice}: {error}", marker.display()))
-        })?;
-        Ok(Self { dir: kept_in, is_alone, saved: Mutex::new(saved), ..Self::default() })
+        let Some(dir) = dir else { return Ok(Self { role, ..Self::default() }) };
+        let marker = dir.join(MARKER_NAME);
+        let kept_in = (role != SnapshotRole::None).then(|| dir.clone());
+        let taken = spawn_blocking(move || take_files(&dir, role, clock_floor.unwrap_or_default())).await;
+        let taken = taken.unwrap_or_else(|error| Err(error.into()));
+        let mut saved = taken.map_err(|error| removal_error(&marker, &error))?;
+        let member = MemberRestores::after(saved.remove(MEMBER_BLOCK).and_then(|reader| reader.member_record()));
+        if role == SnapshotRole::StaticMember && member.last.is_none() && !saved.is_empty() {
+            tracing::warn!("the snapshot is not used, because its first block is damaged");
+            saved.clear();
+        }
+        Ok(Self { dir: kept_in, role, saved: Mutex::new(saved), member, ..Self::default() })
+    }
+
+    /// Removes the snapshot of a member that is about to serve. Until now its start could fail or be cancelled, which
+    /// must not cost it the values.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the snapshot stays, because it could then undo the writes of this run.
+    pub(crate) fn begin_run(&self, node: &Node) -> Result<(), Error> {
+        if self.role != SnapshotRole::StaticMember {
+            return Ok(());
+        }
+        if let Some(dir) = self.dir.as_ref().filter(|dir| has_snapshot_file(dir)) {
+            let path = dir.join(FILE_NAME);
+            let removed = fs::remove_file(&path).and_then(|()| private_files::sync_directory(dir));
+            removed.map_err(|error| removal_error(&path, &error))?;
+        }
+        let last = self.member.last.clone();
+        if let Some(last) = &last {
+            // New tenures must be later than the saved ones, even if the wall clock went back.
+            node.identity().start_above(last.last_run.stopped_at);
+        }
+        node.record_tenures(last.map(|last| last.tenures));
+        Ok(())
     }
 
     /// Returns whether the node is a single one that has no directory for a snapshot.
     pub(crate) fn lacks_dir(&self) -> bool {
-        self.is_alone && self.dir.is_none()
+        self.role == SnapshotRole::SingleNode && self.dir.is_none()
+    }
+
+    /// Returns whether the node can save a group whose values are also at its origin or on a second node.
+    pub(crate) fn can_keep_any_group(&self) -> bool {
+        self.role == SnapshotRole::SingleNode
     }
 
     /// Returns whether the last run has left entries for `group`.
@@ -89,15 +149,14 @@ impl Snapshots {
     }
 
     /// Returns whether a clean stop has any group to save.
-    pub(crate) fn keeps_groups(&self) -> bool {
+    pub fn keeps_groups(&self) -> bool {
         !self.kept.lock().is_empty()
     }
 
-    /// Makes a clean stop save `group`. Entries that version 0.1.1 has saved are restored if it identified their origin
-    /// as one of `previous_origins`.
-    pub fn keep(&self, group: &str, previous_origins: Vec<Vec<u8>>) {
+    /// Makes a clean stop save `group`.
+    pub fn keep(&self, group: &str, how: KeptGroup) {
         let Some(dir) = &self.dir else { return };
-        self.kept.lock().insert(group.to_owned(), previous_origins);
+        self.kept.lock().insert(group.to_owned(), how);
         // Writing it now lets a process that starts before this one has stopped remove it.
         if let Err(error) = self.mark_run(dir) {
             tracing::warn!(dir = %dir.display(), %error, "can't write to the data directory, as a warm restart has to");
@@ -110,24 +169,34 @@ impl Snapshots {
         self.kept.lock().remove(group);
     }
 
-    /// Loads the saved entries of `group`, which no request may reach yet. Blocks while it reads the file.
+    /// Loads the saved entries of `group`, which no request may reach yet. On a single node, this blocks while it reads
+    /// the file.
     pub(crate) fn restore(&self, group: &Group, previous_origins: &[Vec<u8>]) {
-        let (name, began) = (group.name(), Instant::now());
-        let Some(reader) = self.saved.lock().remove(&**name) else { return };
-        if let Err(reason) = reader.load(group, previous_origins) {
-            return tracing::warn!(group = %name, "the saved entries are not used, because {reason}");
+        let Some(reader) = self.saved.lock().remove(&**group.name()) else { return };
+        if self.role == SnapshotRole::StaticMember {
+            self.member.start(group, reader);
+        } else if let Err(reason) = reader.load(group, None, previous_origins) {
+            warn_of_unused_entries(group.name(), reason);
         }
-        let (stats, ms) = (group.store_stats().main, began.elapsed().as_millis() as u64);
-        tracing::info!(group = %name, entries = stats.items, evicted = stats.evictions.capacity, ms, "restarted warm");
     }
 
     /// Loads all groups that are [kept](Self::keep), and discards the other saved ones. No request may reach `node` yet.
     pub fn restore_all(&self, node: &Node) {
         for group in self.kept_groups(node) {
-            let previous_origins = self.kept.lock().get(&**group.name()).cloned().unwrap_or_default();
-            self.restore(&group, &previous_origins);
+            let kept = self.kept.lock().get(&**group.name()).cloned().unwrap_or_default();
+            self.restore(&group, &kept.previous_origins);
         }
         self.saved.lock().clear();
+    }
+
+    /// Discards what a member has saved of the groups that are not open. From now on, its peers take it that those have
+    /// no values to invalidate (T7).
+    pub(crate) fn stop_expecting_groups(&self) {
+        if self.role == SnapshotRole::StaticMember {
+            for name in mem::take(&mut *self.saved.lock()).keys() {
+                warn_of_unused_entries(name, "the group was not opened soon after the start");
+            }
+        }
     }
 
     /// Returns the part of the drain timeout that the steps before [`save`](Self::save) may use. One slow request
@@ -143,17 +212,21 @@ impl Snapshots {
         let groups = self.kept_groups(node);
         let Some(dir) = self.dir.clone().filter(|_| !groups.is_empty()) else { return };
         node.stop_serving();
+        let member = self.member.finish(node).await;
         let (path, saved_at_ms) = (dir.join(FILE_NAME), node.clock().wall_ms());
         let write = move || {
-            let header = SnapshotHeader { run_id: self.mark_run(&dir)?, saved_at_ms, clock_limit_ms };
+            let is_from_member = member.is_some();
+            let header = SnapshotHeader { is_from_member, run_id: self.mark_run(&dir)?, saved_at_ms, clock_limit_ms };
             // A snapshot that another process has left meanwhile lacks this run's changes.
             let path = dir.join(FILE_NAME);
             remove_if_present(&path)?;
-            if read_marker(&dir) != Some(header.run_id) {
+            if !is_from_member && read_marker(&dir) != Some(header.run_id) {
                 return Err(io::Error::other("another process has used the data directory: give each node its own"));
             }
-            write_snapshot(&path, header, &groups, until)?;
-            File::open(dir.join(MARKER_NAME))?.sync_all()?;
+            write_snapshot(&path, header, member.as_ref(), &groups, until)?;
+            if !is_from_member {
+                File::open(dir.join(MARKER_NAME))?.sync_all()?;
+            }
             private_files::sync_directory(&dir)
         };
         let error = match timeout_at(until.max(Instant::now()) + LAST_WRITE_TIME, spawn_blocking(write)).await {
@@ -166,14 +239,16 @@ impl Snapshots {
     }
 
     /// Returns the open groups to save. Those without an origin come first, in case time or space runs out.
-    fn kept_groups(&self, node: &Node) -> Vec<Group> {
+    pub(crate) fn kept_groups(&self, node: &Node) -> Vec<Group> {
         let mut groups = node.groups();
-        groups.retain(|group| self.kept.lock().contains_key(&**group.name()));
+        let is_saved =
+            |group: &Group, how: &KeptGroup| !group.is_reproducible() || how.is_requested && self.can_keep_any_group();
+        groups.retain(|group| self.kept.lock().get(&**group.name()).is_some_and(|how| is_saved(group, how)));
         groups.sort_by_key(Group::has_origin);
         groups
     }
 
-    /// Returns this run's ID, and writes the marker the first time.
+    /// Returns this run's ID, and writes a single node's marker the first time.
     fn mark_run(&self, dir: &Path) -> io::Result<u128> {
         let mut run_id = self.run_id.lock();
         if let Some(id) = *run_id {
@@ -183,38 +258,58 @@ impl Snapshots {
         getrandom::fill(&mut bits).map_err(|error| io::Error::other(error.to_string()))?;
         let (id, path) = (u128::from_le_bytes(bits), dir.join(MARKER_NAME));
         private_files::create_directory(dir)?;
-        remove_if_present(&path)?;
-        let mut marker = private_files::open(&path, File::options().write(true).create_new(true))?;
-        marker.write_all(format!("{MARKER_PREFIX}{id:032x}\n").as_bytes())?;
+        if self.role == SnapshotRole::SingleNode {
+            remove_if_present(&path)?;
+            let mut marker = private_files::open(&path, File::options().write(true).create_new(true))?;
+            marker.write_all(format!("{MARKER_PREFIX}{id:032x}\n").as_bytes())?;
+        }
         Ok(*run_id.insert(id))
     }
 }
 
-/// Opens the snapshot if it is valid, and then removes it and its marker.
-fn take_files(dir: &Path, is_alone: bool, clock_floor: HybridTime) -> io::Result<BTreeMap<String, SnapshotReader>> {
+fn warn_of_unused_entries(group: &str, reason: &str) {
+    tracing::warn!(group, "the saved entries are not used, because {reason}");
+}
+
+fn removal_error(path: &Path, error: &io::Error) -> Error {
+    let advice = "which must not outlast this start: make its directory writable";
+    Error::new(ErrorKind::Invalid, format!("can't remove {}, {advice}: {error}", path.display()))
+}
+
+/// Opening a pipe or a device could block forever, and a user's own file may have the same name.
+fn has_snapshot_file(dir: &Path) -> bool {
+    let path = dir.join(FILE_NAME);
+    path.is_file() && format::has_magic(&path)
+}
+
+/// Opens the snapshot if it is valid, and then removes its marker. A member's snapshot is left for later.
+fn take_files(dir: &Path, role: SnapshotRole, clock_floor: HybridTime) -> io::Result<BTreeMap<String, SnapshotReader>> {
     let (path, run_id) = (dir.join(FILE_NAME), read_marker(dir));
-    let check = |header: &SnapshotHeader| match () {
-        () if !is_alone => Err("the node is now a member of a cluster"),
+    let check = |header: &SnapshotHeader| match role {
+        SnapshotRole::StaticMember if header.is_from_member => Ok(()),
+        _ if header.is_from_member => Err("the node is no longer a member of a static list"),
+        SnapshotRole::StaticMember | SnapshotRole::None => Err("the node is now a member of a cluster"),
         // Builds without a consent log leave the marker alone, but each of their runs reserves time in the journal (V2).
-        () if run_id != Some(header.run_id) || clock_floor.wall_ms() > header.clock_limit_ms => {
+        SnapshotRole::SingleNode if run_id != Some(header.run_id) || clock_floor.wall_ms() > header.clock_limit_ms => {
             Err("it is not from the node's last run")
         }
-        () => Ok(()),
+        SnapshotRole::SingleNode => Ok(()),
     };
     let mut saved = BTreeMap::new();
-    // Opening a pipe or a device could block forever, and a user's own file may have the same name.
-    let has_snapshot = path.is_file() && (run_id.is_some() || format::has_magic(&path));
+    let has_snapshot = has_snapshot_file(dir) || run_id.is_some() && path.is_file();
     if has_snapshot {
         match SnapshotReader::open_all(&path, check) {
             Ok(groups) => saved = groups,
             Err(error) => tracing::warn!(path = %path.display(), reason = %error, "the snapshot is not used"),
         }
-        if let Err(error) = fs::remove_file(&path) {
+        if role != SnapshotRole::StaticMember
+            && let Err(error) = fs::remove_file(&path)
+        {
             tracing::warn!(path = %path.display(), %error, "can't remove the snapshot, which no later start will use");
         }
     }
     if run_id.is_some() && !has_snapshot {
-        tracing::warn!(dir = %dir.display(), "the last run left no snapshot, so groups with warm_restart start empty");
+        tracing::warn!(dir = %dir.display(), "the last run left no snapshot, so the groups start empty");
     }
     if run_id.is_some() {
         match fs::remove_file(dir.join(MARKER_NAME)).and_then(|()| private_files::sync_directory(dir)) {

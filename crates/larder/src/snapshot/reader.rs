@@ -15,9 +15,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use larder_core::{Group, internal::ThawingGroup};
+use larder_core::{
+    Group,
+    internal::{SavedValues, ThawingGroup},
+};
+use tokio::time::Instant;
 
-use super::format::{BLOCK_HEAD_LEN, END_MARK, HEADER_LEN, SnapshotHeader, peek_block};
+use super::format::{BLOCK_HEAD_LEN, END_MARK, HEADER_LEN, MemberRecord, SnapshotHeader, peek_block};
 
 /// The most threads that load one group. Inserts wait for memory, and more threads would wait for each other's locks.
 const LOAD_THREADS_MAX: usize = 4;
@@ -60,19 +64,36 @@ impl SnapshotReader {
         }
     }
 
+    fn read_block(&self, offset: u64, len: usize) -> Option<Bytes> {
+        let mut block = vec![0; len];
+        self.file.read_exact_at(&mut block, offset).ok().map(|()| block.into())
+    }
+
+    /// Reads the first block as a member's record, unless it is damaged.
+    pub(super) fn member_record(&self) -> Option<MemberRecord> {
+        let &(offset, len) = self.blocks.first()?;
+        let block = self.read_block(offset, len)?;
+        let (record, _) = self.header.open_block(&block)?;
+        MemberRecord::decode(record)
+    }
+
     /// Loads the entries into `group`, unless they came from another origin. A snapshot holds no removals, so a
     /// damaged block costs only its own entries.
-    pub(super) fn load(&self, group: &Group, previous_origins: &[Vec<u8>]) -> Result<(), &'static str> {
+    pub(super) fn load(
+        &self,
+        group: &Group,
+        arrival: Option<&SavedValues>,
+        previous_origins: &[Vec<u8>],
+    ) -> Result<(), &'static str> {
+        let began = Instant::now();
         let origin = group.origin_identity();
-        let thawing = ThawingGroup::new(group, self.header.saved_at_ms)?;
+        let thawing = ThawingGroup::new(group, arrival, self.header.saved_at_ms)?;
         let (next, damaged, has_other_origin) = (AtomicUsize::new(0), AtomicUsize::new(0), AtomicBool::new(false));
         let load_blocks = || {
             while !has_other_origin.load(Relaxed)
                 && let Some(&(offset, len)) = self.blocks.get(next.fetch_add(1, Relaxed))
             {
-                let mut block = vec![0; len];
-                let block = self.file.read_exact_at(&mut block, offset).ok().map(|()| Bytes::from(block));
-                match block.as_ref().and_then(|block| self.header.open_block(block)) {
+                match self.read_block(offset, len).as_ref().and_then(|block| self.header.open_block(block)) {
                     Some((saved_origin, entries)) if saved_origin == origin => thawing.restore(entries),
                     Some((saved_origin, entries)) if previous_origins.iter().any(|it| it == saved_origin) => {
                         thawing.restore_from_previous_release(entries);
@@ -97,6 +118,11 @@ impl SnapshotReader {
         if !thawing.is_downtime_known() {
             tracing::warn!(group = %group.name(), "the clock went back, so saved values with a ttl are dropped");
         }
-        if has_other_origin.into_inner() { Err("the group's origin has changed") } else { Ok(()) }
+        if has_other_origin.into_inner() {
+            return Err("the group's origin has changed");
+        }
+        let (stats, ms) = (group.store_stats().main, began.elapsed().as_millis() as u64);
+        tracing::info!(group = %group.name(), entries = stats.items, evicted = stats.evictions.capacity, ms, "restarted warm");
+        Ok(())
     }
 }

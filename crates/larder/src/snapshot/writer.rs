@@ -10,7 +10,7 @@ use larder_core::{Group, internal::FrozenGroup};
 use larder_net::private_files;
 use tokio::time::Instant;
 
-use super::format::{END_MARK, SnapshotHeader, put_entry, start_block};
+use super::format::{END_MARK, MEMBER_BLOCK, MemberRecord, SnapshotHeader, put_entry, start_block};
 
 /// A block ends with the first entry beyond this length. It then still fits in a core's cache for its checksum.
 const BLOCK_LEN: usize = 256 << 10;
@@ -19,10 +19,22 @@ const BLOCK_LEN: usize = 256 << 10;
 const DISK_RESERVE: u64 = 16 << 20;
 
 /// Writes `groups` to a new file. After an error the file keeps the blocks that it has.
-pub(super) fn write_snapshot(path: &Path, header: SnapshotHeader, groups: &[Group], until: Instant) -> io::Result<()> {
+pub(super) fn write_snapshot(
+    path: &Path,
+    header: SnapshotHeader,
+    member: Option<&MemberRecord>,
+    groups: &[Group],
+    until: Instant,
+) -> io::Result<()> {
     let file = private_files::open(path, File::options().write(true).create_new(true))?;
     let write = || {
         (&file).write_all(&header.encode())?;
+        if let Some(record) = member {
+            let mut block = Vec::new();
+            start_block(&mut block, MEMBER_BLOCK, &record.encode());
+            header.finish_block(&mut block);
+            (&file).write_all(&block)?;
+        }
         groups.iter().try_for_each(|group| write_group(&file, header, group, until))?;
         (&file).write_all(&END_MARK)?;
         file.sync_all()

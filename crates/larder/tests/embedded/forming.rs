@@ -57,7 +57,7 @@ async fn first_gets_of_listed_nodes_cost_one_load_if_one_starts_a_moment_later()
 #[ignore = "needs etcd"]
 async fn nodes_meet_in_etcd_and_hand_over() {
     let etcd = EtcdServer::start();
-    let start = |name| Node::builder().name(name).listen(ANY_PORT).etcd([etcd.url()]).start();
+    let start = |name| Node::builder().name(name).cluster("c").listen(ANY_PORT).etcd([etcd.url()]).start();
     let (a, b) = tokio::try_join!(start("a"), start("b")).unwrap();
     assert_one_load_and_handover(&a, &b).await;
 }
@@ -66,7 +66,7 @@ async fn nodes_meet_in_etcd_and_hand_over() {
 #[ignore = "needs consul"]
 async fn nodes_meet_in_consul_and_hand_over() {
     let consul = ConsulServer::start();
-    let start = |name| Node::builder().name(name).listen(ANY_PORT).consul(consul.url()).start();
+    let start = |name| Node::builder().name(name).cluster("c").listen(ANY_PORT).consul(consul.url()).start();
     let (a, b) = tokio::try_join!(start("a"), start("b")).unwrap();
     assert_one_load_and_handover(&a, &b).await;
 }

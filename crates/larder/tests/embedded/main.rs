@@ -64,7 +64,7 @@ async fn bind() -> (TcpListener, SocketAddr) {
 /// frees.
 fn gossiping(name: &str, seed: Option<&Node>) -> NodeBuilder {
     let address = own_address();
-    Node::builder().name(name).listen(address).gossip(address, seed.and_then(Node::gossip_address))
+    Node::builder().name(name).listen(address).gossip(address, seed.and_then(Node::gossip_address)).min_members(1)
 }
 
 /// Starts two nodes with a static member list.

@@ -1,6 +1,13 @@
 //! A start with incomplete settings fails with an error that names the call to add or change.
 
-use larder::{ErrorKind, cluster::Static, peer::http::HttpTransport, setup::Member};
+use larder::{
+    ErrorKind,
+    cluster::Static,
+    origin::{behind::Behind, journal::JournalConfig},
+    peer::http::HttpTransport,
+    setup::{Member, SystemClock},
+    untyped::store_fn,
+};
 use larder_testkit::log::LogCapture;
 
 use super::*;
@@ -49,6 +56,8 @@ async fn incomplete_settings_name_the_missing_call() {
         (named().min_members(0), "give it 1 or more"),
         (named().min_members(2), ".min_members(2) needs peers"),
         (listening().members(list).min_members(3), "more than .members(...) lists"),
+        (listening().etcd(["http://127.0.0.1:1"]), "call .cluster(name)"),
+        (listening().consul("http://127.0.0.1:1"), "call .cluster(name)"),
         (listening().dns("nodes.larder.test:1"), "leave out .name(...)"),
         (Node::builder().listen(ANY_PORT).dns("nodes.larder.test"), "expected HOST:PORT"),
         (listening().gossip(ANY_PORT, NO_SEEDS).transport(HttpTransport::new()), "remove .transport(...)"),
@@ -66,8 +75,8 @@ async fn invalid_registry_url_is_reported_without_its_secrets() {
         ("ftp://me:secret?secret@127.0.0.1:1", r#""ftp://...@?...""#),
     ];
     for (url, shown) in cases {
-        assert_refused(named().listen(ANY_PORT).etcd([url]), shown).await;
-        assert_refused(named().listen(ANY_PORT).consul(url), shown).await;
+        assert_refused(named().cluster("c").listen(ANY_PORT).etcd([url]), shown).await;
+        assert_refused(named().cluster("c").listen(ANY_PORT).consul(url), shown).await;
     }
 }
 
@@ -100,7 +109,11 @@ async fn name_or_port_of_a_live_node_is_refused() {
 #[tokio::test]
 async fn start_gives_up_on_a_registry_that_does_not_answer() {
     let (_mute, address) = bind().await;
-    let builder = named().listen(ANY_PORT).etcd([format!("http://{address}")]).join_timeout(Duration::from_millis(50));
+    let builder = named()
+        .cluster("c")
+        .listen(ANY_PORT)
+        .etcd([format!("http://{address}")])
+        .join_timeout(Duration::from_millis(50));
     let error = in_time(builder.start()).await.err().unwrap();
     assert!(error.kind() == ErrorKind::TimedOut && error.message().contains(".join_timeout("), "{error}");
 }
@@ -118,4 +131,30 @@ async fn only_a_group_without_a_loader_has_two_copies_and_none_has_more() {
     // A lone node acknowledges the write, and reports the missing copies.
     in_time(typed("g", 2).open().unwrap().put(1, &2)).await.unwrap();
     assert!(node.metrics_text().contains("larder_slots_without_copy{group=\"g\"} 16384\n"));
+}
+
+#[tokio::test]
+async fn quorum_is_required_only_where_a_partition_could_lose_something() {
+    let dir = tempfile::tempdir().unwrap();
+    let journal = Behind::open(dir.path(), JournalConfig::default(), SystemClock).await.unwrap();
+    let builder = named().listen(ANY_PORT).gossip(ANY_PORT, NO_SEEDS).journal(journal.clone());
+    let node = builder.first_start().start().await.unwrap();
+    let loaded = |name: &str| node.group(name, loader_fn(async |key: Key| Ok::<_, Infallible>(Some(key.to_bytes()))));
+    let store = || store_fn(async |_| Ok(()));
+    loaded("through").write_through(store()).open().unwrap();
+    let group = loaded("read").open().unwrap();
+    in_time(node.ready()).await.unwrap();
+    assert_eq!(group.get("k").await.unwrap(), Some("k".into()));
+
+    let refused = [
+        node.plain_group("plain").open().map(drop),
+        node.plain_group("copied").copies(2).open().map(drop),
+        loaded("behind").write_behind(store(), TEST_TIMEOUT).open().map(drop),
+        node.lock("job").try_acquire().await.map(drop),
+    ];
+    for result in refused {
+        let error = result.unwrap_err();
+        assert!(error.is_invalid() && error.message().contains(".min_members(n)"), "{error}");
+    }
+    journal.close().await;
 }

@@ -42,7 +42,8 @@ async fn find_user(_id: i64) -> Result<Option<User>, std::io::Error> {
 #[expect(unused_must_use, reason = "some calls are made only to check their form")]
 async fn start(name: &str, seeds: Option<String>) -> Result<(Node, [GroupOf<i64, User>; 2]), Error> {
     let user = User { team: "blue".into() };
-    let node = larder::Node::builder().name(name).listen("127.0.0.1:0").gossip("127.0.0.1:0", seeds).start().await?;
+    let builder = larder::Node::builder().name(name).listen("127.0.0.1:0").gossip("127.0.0.1:0", seeds);
+    let node = builder.min_members(1).start().await?;
 
     let users = node
         .typed_group::<i64, User>("users")

@@ -6,6 +6,7 @@ use futures_util::FutureExt;
 use larder::{
     Error, ErrorKind, Node,
     core::{GroupConfig, Loader, internal::OriginWrites},
+    internal::KeptGroup,
     origin::{behind::Behind, journal::Journal},
 };
 use parking_lot::Mutex;
@@ -53,9 +54,8 @@ impl HostedOrigin {
 pub(crate) struct DaemonGroups {
     node: Node,
     journal: Option<Journal>,
-    masks_keys: bool,
-    /// The group that cluster clients use.
-    routed_group: Option<String>,
+    /// Only the keys that need a restart are read from this.
+    started_with: Box<Settings>,
     origins: Mutex<BTreeMap<String, HostedOrigin>>,
     flushing: Mutex<Flushing>,
 }
@@ -74,8 +74,7 @@ impl DaemonGroups {
         Self {
             node,
             journal,
-            masks_keys: config.console.mask_keys,
-            routed_group: config.redis.routed_group().cloned(),
+            started_with: Box::new(config.clone()),
             origins: Mutex::default(),
             flushing: Mutex::new(Flushing { behind, ..Flushing::default() }),
         }
@@ -129,17 +128,18 @@ impl DaemonGroups {
     }
 
     fn set_warm_restart(&self, name: &str, config: &GroupSection) {
-        // Nobody hears a feed's changes while the node is down.
-        if config.warm_restart && !config.origin.has_change_feed() {
-            self.node.snapshots().keep(name, previous_release::origin_identities(config));
+        if self.started_with.restarts_warm(name, config) {
+            let previous_origins = previous_release::origin_identities(config);
+            self.node.snapshots().keep(name, KeptGroup { previous_origins, is_requested: true });
         } else {
             self.node.snapshots().forget(name);
         }
     }
 
     fn settings_of(&self, name: &str, config: &GroupSection) -> GroupConfig {
-        let has_redis_slots = self.routed_group.as_deref() == Some(name);
-        GroupConfig { has_redis_slots, names_failed_keys: !self.masks_keys, ..config.settings() }
+        let Settings { redis, console, .. } = &*self.started_with;
+        let has_redis_slots = redis.routed_group().is_some_and(|routed| routed == name);
+        GroupConfig { has_redis_slots, names_failed_keys: !console.mask_keys, ..config.settings() }
     }
 
     fn start_flushing(&self) -> Result<(), Error> {

@@ -166,7 +166,7 @@ impl<'a> Startup<'a> {
         let config = self.config;
         // A node that has taken its snapshot must finish its start, so that it can save the entries again.
         let is_alone = config.cluster.discovery == DiscoveryKind::None;
-        let restarts_warm = is_alone && config.groups.values().any(|group| group.warm_restart);
+        let restarts_warm = is_alone && config.groups.iter().any(|(name, group)| config.restarts_warm(name, group));
         ServerSetup {
             address: self.address(),
             weight: config.node.weight,

@@ -12,7 +12,7 @@ use larder::{cluster::gossip::KEY_LEN, peer::security::SecuritySettings};
 use larder_core::GROUPS_MAX;
 
 use super::{
-    DiscoveryKind, GossipKey, KeyDifference, LockBackendKind, Override, ValidationErrors, WriteMode,
+    DiscoveryKind, GossipKey, KeyDifference, LockBackendKind, Override, PeerProtocol, ValidationErrors, WriteMode,
     access::{AccessConfig, ConfiguredToken, TOKEN_LEN_ADVISED},
     difference::Differences,
     document::{Document, RawEntry, RawValue, Table},
@@ -21,7 +21,7 @@ use super::{
     expand_home,
     keys::{ClusterSection, GroupSection, NodeSection},
     observability::{ConsoleConfig, TracingConfig},
-    origin::DEFAULT_GROUP,
+    origin::{DEFAULT_GROUP, OriginConfig},
     proxy::{self, ProxyConfig},
     read_file,
     redis::{self, RedisPortConfig},
@@ -173,6 +173,37 @@ impl Settings {
         self.node.data_dir.clone().filter(|_| keeps_locks || has(WriteMode::Through))
     }
 
+    /// Returns whether a clean stop saves the entries of the group `name`, if the node has a data directory.
+    pub(crate) fn restarts_warm(&self, name: &str, group: &GroupSection) -> bool {
+        let is_wanted = group.warm_restart.unwrap_or_else(|| self.has_only_copy(name, group));
+        is_wanted && self.can_restart_warm(name, group).is_ok()
+    }
+
+    /// Returns whether a group's values can be neither loaded nor rendered again.
+    fn has_only_copy(&self, name: &str, group: &GroupSection) -> bool {
+        let holds_pages = self.proxy.listen.is_some() && self.proxy.group == name;
+        group.origin == OriginConfig::None && !holds_pages
+    }
+
+    fn can_restart_warm(&self, name: &str, group: &GroupSection) -> Result<(), &'static str> {
+        match self.cluster.discovery {
+            DiscoveryKind::None if group.origin.has_change_feed() => {
+                Err("with a change feed, because the changes during a stop would be missed")
+            }
+            DiscoveryKind::None => Ok(()),
+            DiscoveryKind::Static if self.node.transport == PeerProtocol::Http => {
+                Err("in a cluster whose nodes speak HTTP, because they can't tell who has owned a key")
+            }
+            DiscoveryKind::Static if group.copies > 1 || !self.has_only_copy(name, group) => {
+                Err("on a static member, which saves only the values that have neither an origin nor a copy")
+            }
+            DiscoveryKind::Static => Ok(()),
+            DiscoveryKind::Dns | DiscoveryKind::Gossip | DiscoveryKind::Etcd | DiscoveryKind::Consul => {
+                Err("in a cluster, where the handoff covers a restart, and copies = 2 also a crash")
+            }
+        }
+    }
+
     /// Copies the reloadable settings from `new`. Returns all keys that differ, including those that need a restart.
     pub(crate) fn take_live(&mut self, new: &Self) -> Vec<KeyDifference> {
         Differences::collect(|found| Section::take_live(self, new, found))
@@ -192,17 +223,10 @@ impl Settings {
                 )
             }));
         }
-        for (name, group) in self.groups.iter().filter(|(_, group)| group.warm_restart) {
-            let reason = match self.cluster.discovery {
-                DiscoveryKind::None if !group.origin.has_change_feed() => continue,
-                DiscoveryKind::None => "with a change feed, because the changes during a stop would be missed",
-                DiscoveryKind::Static => {
-                    "in a cluster: a static list has no handoff, so set copies = 2 to keep values without an origin \
-                     through a restart"
-                }
-                _ => "in a cluster, where the handoff covers a restart, and copies = 2 also a crash",
-            };
-            warnings.push(format!("groups.{name}.warm_restart has no effect {reason}"));
+        for (name, group) in self.groups.iter().filter(|(_, group)| group.warm_restart == Some(true)) {
+            if let Err(reason) = self.can_restart_warm(name, group) {
+                warnings.push(format!("groups.{name}.warm_restart has no effect {reason}"));
+            }
         }
         let has_copies = |name: &String| self.groups.get(name).is_some_and(|group| group.copies > 1);
         let is_missed = |name: &&String| has_copies(name) && !self.redis.serves(name);

@@ -8,6 +8,7 @@ pub(crate) mod largest;
 mod moves;
 mod owners;
 mod reports;
+pub(crate) mod saved_values;
 mod scans;
 pub(crate) mod snapshot;
 pub(crate) mod spans;
@@ -167,7 +168,7 @@ impl Group {
         &self.0.parts.marks
     }
 
-    pub(crate) fn invalidation_courier(&self) -> &InvalidationCourier {
+    pub(crate) fn invalidation_courier(&self) -> &Arc<InvalidationCourier> {
         &self.0.paths.invalidations.courier
     }
 
@@ -226,7 +227,9 @@ impl Group {
     }
 
     /// Returns whether a lost value can be made again, so that its loss is no error.
-    pub(crate) fn is_reproducible(&self) -> bool {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_reproducible(&self) -> bool {
         self.0.parts.cache.is_reproducible()
     }
 

@@ -5,11 +5,11 @@
 
 use std::{collections::HashSet, time::Duration};
 
-use super::Group;
+use super::{Group, saved_values::SavedValues};
 use crate::{
     Key, Moment, Value, Version,
     group::moves::previous_release,
-    placement::Slot,
+    placement::{Slot, SlotSet},
     store::{ConditionalInsert, EvictionRank, Hottest, Meta, Provenance, Tier},
     support::{Rule, is_enabled},
     types::{HybridTime, Now},
@@ -55,6 +55,8 @@ pub struct FrozenGroup<'a> {
     group: &'a Group,
     /// The keys of writes that the origin or the journal may still take.
     committing: HashSet<Key>,
+    /// The slots of other members, whose entries may still be here after a handoff.
+    released: SlotSet,
     scan: Hottest,
     now: Now,
 }
@@ -72,7 +74,8 @@ impl<'a> FrozenGroup<'a> {
         // This locks every key, so it also waits for the writes that passed their final check just before the stop.
         let committing = parts.cache.loads().committing_keys(|_| true).into_iter().collect();
         let (scan, now) = (Hottest::in_any_order(), parts.cluster.identity().now());
-        group.paths().feed.is_connected().is_none().then_some(Self { group, committing, scan, now })
+        let released = Slot::all().collect::<SlotSet>().difference(&parts.ownership.unclaimed());
+        group.paths().feed.is_connected().is_none().then_some(Self { group, committing, released, scan, now })
     }
 
     /// Passes the next few hundred entries to `visit`. Returns `false` after the last.
@@ -82,8 +85,9 @@ impl<'a> FrozenGroup<'a> {
         let to_wall =
             |at: Moment| (now.wall_ms + millis(at.since(now.moment))).saturating_sub(millis(now.moment.since(at)));
         for (hit, rank) in store.next_ranked(&mut self.scan, usize::MAX, now.moment, |_| true) {
-            let (key, Meta { tier, version, load_start, fresh_until, keep_until, .. }) = (hit.key(), hit.meta());
-            if tier == Tier::Main && !self.committing.contains(key) && !has_record(self.group, key) {
+            let (key, Meta { slot, tier, version, load_start, fresh_until, keep_until }) = (hit.key(), hit.meta());
+            let is_own = tier == Tier::Main && !self.released.contains(slot);
+            if is_own && !self.committing.contains(key) && !has_record(self.group, key) {
                 let expiry_ms = (fresh_until != Moment::NEVER).then(|| (to_wall(fresh_until), to_wall(keep_until)));
                 visit(&SavedEntry { key, value: hit.clone().into_value(), version, load_start, expiry_ms, rank });
             }
@@ -98,9 +102,11 @@ fn has_record(group: &Group, key: &[u8]) -> bool {
     group.writes_behind() && Key::copy_from(key).is_ok_and(|key| journal.newest_version(&key).is_some())
 }
 
-/// A group that takes saved entries, and that no request can reach yet.
+/// A group that takes saved entries.
 pub struct ThawingGroup<'a> {
     group: &'a Group,
+    /// Without this, no request may reach the group yet.
+    arrival: Option<&'a SavedValues>,
     now: Now,
     is_downtime_known: bool,
 }
@@ -111,7 +117,7 @@ impl<'a> ThawingGroup<'a> {
     /// # Errors
     ///
     /// Returns the reason if all of them may be stale.
-    pub fn new(group: &'a Group, saved_at_ms: u64) -> Result<Self, &'static str> {
+    pub fn new(group: &'a Group, arrival: Option<&'a SavedValues>, saved_at_ms: u64) -> Result<Self, &'static str> {
         let now = group.0.parts.cluster.identity().now();
         if now.wall_ms < saved_at_ms && is_enabled(Rule::N3) {
             // The keys that are not restored had versions too.
@@ -122,7 +128,7 @@ impl<'a> ThawingGroup<'a> {
             Some(downtime) if group.has_origin() && downtime > DOWNTIME_MAX => {
                 Err("the node was down for so long that it may have missed invalidations")
             }
-            downtime => Ok(Self { group, now, is_downtime_known: downtime.is_some() }),
+            downtime => Ok(Self { group, arrival, now, is_downtime_known: downtime.is_some() }),
         }
     }
 
@@ -175,10 +181,17 @@ impl<'a> ThawingGroup<'a> {
         let meta = Meta { slot, tier: Tier::Main, version, load_start, fresh_until, keep_until };
         let is_loaded = cache.has_origin() || value.is_none() || matches!(rank, EvictionRank::S3Fifo { .. });
         let provenance = if is_loaded { Provenance::Loaded } else { Provenance::Put };
-        let inserted = cache.store().insert_newer_as(key, value.as_ref(), provenance, &meta, now.moment);
-        let is_stored = matches!(inserted, ConditionalInsert::Stored);
-        if is_stored {
-            cache.store().restore_rank(key, rank, now.moment);
+        let mut is_stored = false;
+        let mut store = || {
+            let inserted = cache.store().insert_newer_as(key, value.as_ref(), provenance, &meta, now.moment);
+            is_stored = matches!(inserted, ConditionalInsert::Stored);
+            if is_stored {
+                cache.store().restore_rank(key, rank, now.moment);
+            }
+        };
+        match self.arrival {
+            Some(arrival) => arrival.store_if_current(key, version, slot, store),
+            None => store(),
         }
         is_stored
     }
@@ -228,7 +241,7 @@ mod tests {
             let load_start = HybridTime::from_bits(saved_at_ms << 16);
             let (version, rank) = (Version::new(load_start, 7), EvictionRank::Put { is_active: true, heat: 0 });
             let entry = SavedEntry { key: b"k", value: Some("v".into()), version, load_start, expiry_ms: None, rank };
-            ThawingGroup::new(&group, saved_at_ms).unwrap().restore([entry].into_iter());
+            ThawingGroup::new(&group, None, saved_at_ms).unwrap().restore([entry].into_iter());
             let is_cached = || group.cache().store().peek(b"k", group.cache().now()).is_some();
             assert!(is_cached() && is_invalidation_acknowledged(&group));
             is_cached()

@@ -12,9 +12,8 @@ use std::{
 use tokio::time::Instant;
 
 use crate::{
-    Key,
     group::marks::{Cutoff, MARKS_AT_ONCE_MAX},
-    store::Mark,
+    message::InvalidationTarget,
 };
 
 /// The most keys and tags that a node queues for one group. With short keys, they take about 20 MB.
@@ -22,12 +21,6 @@ pub const INVALIDATION_BACKLOG_MAX: usize = 65_536;
 
 /// The most attempts in flight to one destination. That many fill a frame well, and cost little while they fail.
 const WORKERS_MAX: usize = 64;
-
-#[derive(Clone, PartialEq, Eq, Hash)]
-pub(super) enum InvalidationTarget {
-    Key(Key),
-    Marks(Vec<Mark>),
-}
 
 impl InvalidationTarget {
     fn len(&self) -> usize {
@@ -92,6 +85,8 @@ pub(super) struct Backlog {
     next_number: u64,
     /// When each unfinished invalidation was accepted, whether it is queued or under way.
     unfinished: BTreeMap<u64, Instant>,
+    /// Those that a caller or a worker is attempting, as they were before that.
+    under_way: BTreeMap<u64, Invalidation>,
     queues: BTreeMap<Destination, DestinationQueue>,
     /// The number of keys and tags in the queues.
     queued_len: usize,
@@ -116,15 +111,22 @@ impl DestinationQueue {
 }
 
 impl Backlog {
-    /// Returns the number of a new invalidation, which is pending until it is [finished](Self::finish).
-    pub(super) fn accept(&mut self) -> u64 {
+    /// Creates an invalidation from its number. It is pending until it is [finished](Self::finish).
+    pub(super) fn accept(&mut self, create: impl FnOnce(u64) -> Invalidation) -> Invalidation {
         self.next_number += 1;
         self.unfinished.insert(self.next_number, Instant::now());
-        self.next_number
+        let invalidation = create(self.next_number);
+        self.under_way.insert(self.next_number, invalidation.clone());
+        invalidation
     }
 
     pub(super) fn finish(&mut self, number: u64) {
         self.unfinished.remove(&number);
+        self.under_way.remove(&number);
+    }
+
+    pub(super) fn all(&self) -> impl Iterator<Item = &Invalidation> {
+        self.under_way.values().chain(self.queues.values().flat_map(|queue| queue.by_target.values()))
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -143,6 +145,7 @@ impl Backlog {
 
     /// Queues an invalidation. Returns whether the caller must start a worker, which [takes](Self::take) from that queue.
     pub(super) fn push(&mut self, destination: Destination, invalidation: Invalidation) -> bool {
+        self.under_way.remove(&invalidation.number);
         let queue = self.queues.entry(destination).or_default();
         if let Some(queued) = queue.by_target.get_mut(&invalidation.target) {
             self.unfinished.remove(&queued.absorb(&invalidation));
@@ -178,11 +181,13 @@ impl Backlog {
             }
         }
         self.queued_len -= next.target.len();
+        self.under_way.insert(next.number, next.clone());
         Some(next)
     }
 
     /// Empties the queues in favour of an invalidation of the `whole_group`, which the caller must then queue.
     pub(super) fn replace_with(&mut self, whole_group: &mut Invalidation) {
+        self.under_way.remove(&whole_group.number);
         for queue in self.queues.values_mut() {
             queue.order = VecDeque::new();
             for queued in mem::take(&mut queue.by_target).into_values() {

@@ -13,8 +13,11 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{
-    backlog::{Backlog, BacklogStats, Destination, Invalidation, InvalidationTarget},
+    FIRST_ATTEMPT_TIME,
+    backlog::{Backlog, BacklogStats, Destination, Invalidation},
+    backlog_full_error,
     keys::{InvalidationOutcome, KeyInvalidator, KeyRemoval},
+    previous_release,
 };
 use crate::{
     Error, ErrorKind,
@@ -24,7 +27,7 @@ use crate::{
         marks::{Cutoff, GroupMarks},
         parts::GroupParts,
     },
-    message::Condition,
+    message::{Condition, InvalidationTarget, PendingInvalidation, call},
     store::Mark,
     types::Refusal,
 };
@@ -83,7 +86,7 @@ impl InvalidationCourier {
     }
 
     /// Ends the repeats, whose tasks would otherwise keep a closed group and its node alive.
-    pub(in crate::group) fn close(&self) {
+    pub(crate) fn close(&self) {
         self.is_closed.store(true, Relaxed);
     }
 
@@ -93,17 +96,20 @@ impl InvalidationCourier {
 
     /// Starts an invalidation, which the caller must either [finish](Self::finish) or [queue](Self::queue).
     pub(super) fn accept(&self, target: InvalidationTarget) -> Invalidation {
-        let cutoff = Cutoff::now(&self.cluster);
+        self.accept_with(target, Cutoff::now(&self.cluster))
+    }
+
+    fn accept_with(&self, target: InvalidationTarget, cutoff: Cutoff) -> Invalidation {
         let stand_in_time = if self.cache.is_strong() { Duration::ZERO } else { self.cache.config().hot_lease };
         let stand_ins_expire_at = Instant::now() + stand_in_time;
-        Invalidation {
-            number: self.backlog.lock().accept(),
+        self.backlog.lock().accept(|number| Invalidation {
+            number,
             target,
             cutoff,
             is_repeat: false,
             stand_ins_expire_at,
             repeat_after: None,
-        }
+        })
     }
 
     pub(super) fn finish(&self, invalidation: &Invalidation) {
@@ -130,7 +136,7 @@ impl InvalidationCourier {
         let result = if is_repeat && !self.cache.is_reproducible() {
             Box::pin(self.keys.remove_if_older(key, cutoff, deadline)).await
         } else {
-            self.keys.remove(key, removal, Condition::Always, deadline).await
+            self.keys.remove_value(key, removal, Condition::Always, cutoff, deadline).await
         };
         let is_cached_nowhere = result.as_ref().is_err_and(|error| error.refusal() == Some(Refusal::NoGroup))
             && Instant::now() >= invalidation.stand_ins_expire_at
@@ -212,5 +218,49 @@ impl InvalidationCourier {
             *warned_at = Some(Instant::now());
             tracing::warn!(group = %self.cache.name(), %error, "an invalidation has not arrived yet, and is repeated");
         }
+    }
+}
+
+/// How the backlog of a stopping node moves to a peer.
+impl InvalidationCourier {
+    /// Lists the invalidations that are not delivered yet, including those whose callers still wait.
+    pub(crate) fn pending(&self) -> Vec<PendingInvalidation> {
+        let backlog = self.backlog.lock();
+        backlog.all().map(|it| it.cutoff.describe(it.target.clone(), &self.cluster)).collect()
+    }
+
+    /// Asks `peer` to repeat the `pending` invalidations. Returns whether it has agreed.
+    pub(crate) async fn hand_over(&self, peer: &str, pending: &[PendingInvalidation], timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
+        let call = call::adopt_invalidations(self.cache.peer_name().clone(), pending.to_vec());
+        match self.cluster.ask(peer, call, timeout).await {
+            Ok(()) => true,
+            Err(failure) if failure.is_unknown_call() => {
+                previous_release::hand_over(&self.cluster, &self.cache, peer, pending, deadline).await
+            }
+            Err(failure) => {
+                tracing::debug!(peer, %failure, "a peer has not taken over the pending invalidations");
+                false
+            }
+        }
+    }
+
+    pub(crate) fn adopt(self: &Arc<Self>, pending: Vec<PendingInvalidation>) -> Result<(), Error> {
+        if self.has_stopped() {
+            return Err(Error::new(ErrorKind::Draining, "this node repeats no more invalidations"));
+        }
+        if self.stats().is_full {
+            return Err(backlog_full_error());
+        }
+        // In a strong group, an attempt of the sender may have removed a value, or may still do so (T6).
+        let is_strong = self.cache.is_strong();
+        let repeat_after = is_strong.then(|| Instant::now() + FIRST_ATTEMPT_TIME + self.cache.config().hot_lease);
+        for invalidation in pending {
+            let mut cutoff = Cutoff::resume(&invalidation, &self.cluster);
+            cutoff.is_final = is_strong && matches!(invalidation.target, InvalidationTarget::Key(_));
+            let accepted = self.accept_with(invalidation.target, cutoff);
+            self.queue(Invalidation { is_repeat: true, repeat_after, ..accepted });
+        }
+        Ok(())
     }
 }

@@ -63,7 +63,29 @@ impl KeyInvalidator {
         }
     }
 
-    pub(super) async fn remove(
+    /// Sends a write that may remove a value.
+    ///
+    /// In a strong group, a write whose outcome stays unknown makes the cutoff final. If it has removed a value, then it
+    /// has also advanced the owner's clock past the cutoff, so no later value can pass for an older one (T6).
+    pub(super) async fn remove_value(
+        &self,
+        key: &Key,
+        removal: KeyRemoval,
+        condition: Condition,
+        cutoff: &mut Cutoff,
+        deadline: Instant,
+    ) -> Result<InvalidationOutcome, Error> {
+        let was_final = cutoff.is_final;
+        // This comes first, because the caller may cancel the write.
+        cutoff.is_final |= self.cache.is_strong();
+        let result = self.remove(key, removal, condition, deadline).await;
+        if result.as_ref().is_err_and(|error| error.kind() != ErrorKind::Indeterminate) {
+            cutoff.is_final = was_final;
+        }
+        result
+    }
+
+    async fn remove(
         &self,
         key: &Key,
         KeyRemoval { op, idempotency_key }: KeyRemoval,
@@ -114,7 +136,7 @@ impl KeyInvalidator {
         if version.reading() > cutoff.time {
             return Ok(InvalidationOutcome::Overtaken);
         }
-        match self.remove(key, KeyRemoval::CONDITIONAL, Condition::IfVersion(version), deadline).await {
+        match self.remove_value(key, KeyRemoval::CONDITIONAL, Condition::IfVersion(version), cutoff, deadline).await {
             Err(error) if error.kind() == ErrorKind::VersionMismatch => Err(changed_error()),
             removed => removed,
         }

@@ -2,13 +2,14 @@
 //!
 //! A lost invalidation leaves an old value until its ttl ends, and most groups have none. So a caller repeats its
 //! invalidation until its deadline, and then leaves it in the backlog (`backlog.rs`), where the background repeats it
-//! (`courier.rs`). A single attempt is in `keys.rs` for a key, and in `../marks/` for tags and the group.
+//! (`courier.rs`) or, after a stop, a peer does. A single attempt is in `keys.rs` for a key, and in `../marks/` for tags and the group.
 //!
 //! A caller does not wait for a member of a static list that refuses connections, because that can last for hours.
 
 mod backlog;
 mod courier;
 mod keys;
+mod previous_release;
 
 use std::{future::pending, sync::Arc, time::Duration};
 
@@ -17,7 +18,7 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 pub use self::backlog::{BacklogStats, INVALIDATION_BACKLOG_MAX};
 use self::{
-    backlog::{Invalidation, InvalidationTarget},
+    backlog::Invalidation,
     keys::{InvalidationOutcome, KeyInvalidator},
 };
 pub(super) use self::{courier::InvalidationCourier, keys::KeyRemoval};
@@ -33,7 +34,7 @@ use super::{
 use crate::{
     Error, ErrorKind, Key, Version,
     cluster::{Backoff, Cluster, KeyRoute, Peer},
-    message::TIMEOUT_MAX,
+    message::{InvalidationTarget, TIMEOUT_MAX},
     ownership::SlotGate,
     ports::change_feed::Changed,
     store::Mark,
@@ -325,7 +326,7 @@ fn member_down_error(peer: &Peer) -> Error {
 fn unconfirmed_error(cause: &str) -> Error {
     let message = format!(
         "{cause}: old values may still be served, so send the invalidation again until it succeeds; this node repeats \
-         it only for as long as it runs"
+         it too, but would forget it in a crash"
     );
     Error::new(ErrorKind::Indeterminate, message).with_retry_after(RETRY_AFTER)
 }

@@ -9,7 +9,8 @@
 //!    └─────── purged ────────┴─ purged or parked ──┘
 //! ```
 //!
-//! A group without copies never searches for values, so its slots are complete unless a release is arriving.
+//! A group without copies never searches for values, so its slots are complete unless the values of a release, or those
+//! that the node's last run has saved, are arriving.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -24,7 +25,7 @@ use tokio::sync::watch;
 
 use crate::{
     Key, Moment, Version,
-    message::{CopyLabel, PeerEntry, SourceId},
+    message::{CopyLabel, SourceId},
     placement::{Slot, SlotSet},
     support::RandomState,
 };
@@ -123,6 +124,9 @@ struct ArrivingSlots {
 }
 
 enum ArrivalStage {
+    /// The node's last run has saved the values (N4). A purge does not end this, because it only drops what the node has
+    /// loaded while it was claiming the slots. A release does.
+    Saved,
     /// The copy has yet to be found.
     Searching,
     /// The sender has yet to see the copy.
@@ -136,7 +140,7 @@ enum ArrivalStage {
 impl ArrivingSlots {
     fn source(&self) -> Option<&ValueSource> {
         match &self.stage {
-            ArrivalStage::Searching => None,
+            ArrivalStage::Saved | ArrivalStage::Searching => None,
             ArrivalStage::Found(source) | ArrivalStage::Planned(source) | ArrivalStage::OnDemand(source) => {
                 Some(source)
             }
@@ -265,6 +269,19 @@ impl StoreContents {
         source: ValueSource,
         slot_of: impl Fn(&Key) -> Slot,
     ) -> ArrivalId {
+        self.replace_arrival(slots, ArrivalStage::Planned(source), slot_of)
+    }
+
+    /// Marks `slots` as arriving from the node's last run.
+    pub(in crate::group) fn expect_saved(&self, slots: &SlotSet, slot_of: impl Fn(&Key) -> Slot) -> ArrivalId {
+        self.replace_arrival(slots, ArrivalStage::Saved, slot_of)
+    }
+
+    pub(super) fn saved(&self) -> SlotSet {
+        self.arriving_where(|arrival| matches!(arrival.stage, ArrivalStage::Saved))
+    }
+
+    fn replace_arrival(&self, slots: &SlotSet, stage: ArrivalStage, slot_of: impl Fn(&Key) -> Slot) -> ArrivalId {
         let mut table = self.table.lock();
         let slots = if table.is_closed { SlotSet::default() } else { slots.clone() };
         table.take_from_arrivals(&slots);
@@ -272,7 +289,7 @@ impl StoreContents {
         take_from(&mut table.complete, &slots);
         self.publish(&slots, false);
         self.changed.send_replace(());
-        table.add_arrival(ArrivingSlots { slots, stage: ArrivalStage::Planned(source), is_awaited: false })
+        table.add_arrival(ArrivingSlots { slots, stage, is_awaited: false })
     }
 
     /// Marks the absent ones of `slots` as arriving.
@@ -377,14 +394,15 @@ impl StoreContents {
     pub(in crate::group) fn store_arrived(
         &self,
         id: ArrivalId,
-        entry: &PeerEntry,
+        key: &Key,
+        version: Version,
         slot: Slot,
         store: impl FnOnce(),
     ) -> bool {
         let table = self.table.lock();
         let is_arriving = table.arrivals.get(&id).is_some_and(|arrival| arrival.slots.contains(slot));
-        let is_spared = |spared: &Option<Version>| *spared == Some(entry.meta.version);
-        let is_wanted = is_arriving && table.written.get(&entry.key).is_none_or(is_spared);
+        let is_spared = |spared: &Option<Version>| *spared == Some(version);
+        let is_wanted = is_arriving && table.written.get(key).is_none_or(is_spared);
         if is_wanted {
             store();
         }

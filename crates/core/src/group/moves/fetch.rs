@@ -207,7 +207,7 @@ impl GroupMoves {
         };
         self.cache.loads().with_key_locked(&entry.key, || {
             let is_acceptable = !is_release || self.accepts_release(slot);
-            is_acceptable && self.contents.store_arrived(id, entry, slot, store)
+            is_acceptable && self.contents.store_arrived(id, &entry.key, entry.meta.version, slot, store)
         })
     }
 

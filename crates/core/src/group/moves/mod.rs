@@ -153,10 +153,15 @@ impl GroupMoves {
     }
 
     fn check_not_awaited(&self, slot: Slot) -> Result<(), Error> {
-        if self.contents.awaited().contains(slot) {
-            return Err(unreachable_error("the nodes that have the key's value are away, and may return: try again"));
+        if !self.contents.awaited().contains(slot) {
+            return Ok(());
         }
-        Ok(())
+        Err(unreachable_error(if self.contents.saved().contains(slot) {
+            "the key's owner has restarted, and uses its saved values once a majority of the members runs: start them, or \
+             take them off the list"
+        } else {
+            "the nodes that have the key's value are away, and may return: try again"
+        }))
     }
 
     /// Records that `key` was written here, so that no arriving value replaces its new state (H2). Called under the
@@ -233,18 +238,18 @@ impl GroupMoves {
         !released.is_empty() && !self.receiving(&released).is_empty()
     }
 
-    /// Waits until none of `slots` is [receiving](Self::receiving) the values of a release.
+    /// Waits until none of `slots` is [receiving](Self::receiving) the values of a release or of the last run.
     pub(crate) async fn wait_until_received(&self, slots: &SlotSet) {
         let has_received = |contents: &StoreContents| {
-            let from_releases = slots.intersection(&contents.released_by(|_| true));
-            from_releases.is_empty() || self.receiving(&from_releases).is_empty()
+            let arriving = slots.intersection(&contents.released_by(|_| true).union(&contents.saved()));
+            arriving.is_empty() || self.receiving(&arriving).is_empty()
         };
         while timeout(OWNER_CHECK_INTERVAL, self.contents.wait_until(has_received)).await.is_err() {}
     }
 
     /// Takes no more values of `slots`, which are being purged or have been filled in another way.
     pub(super) fn give_up(&self, slots: &SlotSet) {
-        self.contents.end_arrivals_of(slots, |key| self.cache.slot_of(key));
+        self.contents.end_arrivals_of(&slots.difference(&self.contents.saved()), |key| self.cache.slot_of(key));
     }
 }
 

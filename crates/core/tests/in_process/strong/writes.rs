@@ -3,7 +3,10 @@
 use larder_core::testing::table::FakeWriteMode;
 
 use super::*;
-use crate::writing::batches::{Replace, replace_here};
+use crate::writing::{
+    batches::{Replace, replace_here},
+    corrected_clocks::SettableClock,
+};
 
 #[tokio::test(start_paused = true)]
 async fn queued_write_does_not_reach_the_origin_after_the_proof_expires() {
@@ -406,4 +409,28 @@ async fn delayed_invalidation_and_its_repeat_remove_only_one_value() {
     let (invalidated, has_value) = tokio::join!(strong.cluster.groups[0].invalidate(&key, TIMEOUT), other_client);
     invalidated.unwrap();
     assert_eq!(has_value, [true, false]);
+}
+
+/// The repeat asks the members for their clocks, and one that has jumped would move its cutoff past the later put.
+#[tokio::test(start_paused = true)]
+async fn repeat_of_an_invalidation_spares_a_later_put_although_a_clock_jumps() {
+    let (names, clocks) = (names(3), [(); 3].map(|()| Arc::new(SettableClock::default())));
+    let open = |node: &Node| node.open_group("g", config(), None);
+    let clock = |index: usize| clocks[index].clone() as Arc<dyn Clock>;
+    let network = FakeNetwork::with_claims();
+    let cluster = Cluster::with_clocks(&network, &names, FakeOrigin::new(1), |_| members(&names), open, clock);
+    let strong = StrongCluster::from_cluster(cluster).await;
+    let key = strong.cluster.key_owned_by(1);
+    strong.put(1, &key, "old").await.unwrap();
+    MessageFilter::install(&strong.cluster, 1, |_| false).delay_next_write(Duration::ZERO);
+    let other_client = async {
+        sleep(Duration::from_millis(100)).await;
+        assert_eq!(strong.cluster.get(1, &key).await.unwrap().value, None);
+        strong.put(1, &key, "new").await.unwrap();
+        clocks[1].error_seconds.store(1, Ordering::Relaxed);
+        strong.prove_for(TIMEOUT, &[0, 1]).await;
+    };
+    let (invalidated, ()) = tokio::join!(strong.cluster.groups[0].invalidate(&key, TIMEOUT), other_client);
+    assert_eq!(error_kind(invalidated), ErrorKind::Indeterminate);
+    assert_eq!(text(&strong.cluster.get(1, &key).await.unwrap()), "new");
 }

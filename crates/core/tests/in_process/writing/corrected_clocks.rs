@@ -14,9 +14,9 @@ use crate::{getting::leases::make_hot, mesh::Mesh, moving::handoff::cluster_with
 const SECOND: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
-struct SettableClock {
+pub(crate) struct SettableClock {
     right: TokioClock,
-    error_seconds: AtomicI64,
+    pub(crate) error_seconds: AtomicI64,
 }
 
 impl Clock for SettableClock {

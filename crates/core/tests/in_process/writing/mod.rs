@@ -3,7 +3,7 @@
 pub(crate) mod batches;
 pub(crate) mod behind;
 mod changes;
-mod corrected_clocks;
+pub(crate) mod corrected_clocks;
 mod down_members;
 mod edits;
 pub(crate) mod marks;

@@ -12,12 +12,12 @@ use futures_util::{
     future::{join, join_all},
 };
 use larder_core::{
-    ErrorKind, Group, Member, MemberState, Membership, Node, View, behind::Records, internal::StoppingNode,
-    placement::Slot,
+    ErrorKind, Group, Member, MemberState, Membership, Node, View, behind::Records, group::Consistency,
+    internal::StoppingNode, placement::Slot,
 };
 use tokio::{
     sync::Notify,
-    time::{Instant, sleep_until, timeout_at},
+    time::{Instant, sleep, sleep_until, timeout_at},
 };
 
 pub use self::overtime::COPY_OVERTIME_MAX;
@@ -40,6 +40,13 @@ const JOINER_STAY: Duration = Duration::from_millis(500);
 /// list, and may be away for hours.
 const INVALIDATIONS_WAIT_MAX: Duration = Duration::from_secs(10);
 
+/// How long a member may take to show that it is alive. It is asked again, so this only bounds how late its removal is
+/// noticed.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The pause before the members are asked again.
+const PROBE_INTERVAL: Duration = Duration::from_millis(50);
+
 /// A node that is about to leave.
 pub(super) struct Drain<'a> {
     /// The node, whose tasks and ports must run during the drain.
@@ -56,6 +63,8 @@ pub(super) struct Drain<'a> {
     pub(super) may_keep_slots: bool,
     /// Whether the program may go on using the groups, because the node is private to it.
     pub(super) keeps_groups_usable: bool,
+    /// The groups whose values the caller saves afterwards.
+    pub(super) saved_groups: Vec<Group>,
     /// Whether the caller has to close the journal within the timeout. If not, flushing may use all the time left.
     pub(super) closes_journal: bool,
 }
@@ -110,7 +119,7 @@ impl Drain<'_> {
             never = announcement => never,
             served = serving => served,
         };
-        self.report_invalidations().await;
+        self.hand_over_invalidations(budget.last_step_until(journal_time + budget.leave / 2), &stopping).await;
         self.report_slots_and_values(&stopping);
         leave(self.membership, budget.last_step_until(journal_time)).await;
         on_left();
@@ -129,6 +138,7 @@ impl Drain<'_> {
     /// Serves on while the quorum needs this node. Then flushes, if no other node will take the unflushed writes over.
     async fn prepare(&self, budget: DrainBudget, guard: &QuorumGuard<'_>, stopping: &StoppingNode<'_>) {
         guard.wait_for_replacement(budget.announce_by).await;
+        let _in_time = timeout_at(budget.announce_by, self.wait_for_live_successors()).await;
         let Some(records) = self.records else { return };
         let is_fixed = self.membership.is_fixed();
         if is_fixed || guard.outlook().await == ClusterOutlook::Stops {
@@ -144,6 +154,19 @@ impl Drain<'_> {
             // Flushing continues without the write delay after this wait.
             let soon = Instant::now() + budget.flush;
             let _in_time = timeout_at(if is_fixed { soon } else { soon.max(budget.announce_by) }, flushed).await;
+        }
+    }
+
+    /// Waits until all members answer, if this node has strong values that can't be loaded again (H3). Otherwise:
+    ///
+    /// 1. A member crashes, and stays listed until its lease ends.
+    /// 2. This node announces its drain, which gives slots to that member. It gets no more proofs for them.
+    /// 3. Its last proof expires before the next owner claims the slots, so that owner must not trust their values (C6).
+    async fn wait_for_live_successors(&self) {
+        let needs_proof = |group: &Group| group.config().consistency == Consistency::Strong && !group.has_origin();
+        while self.node.groups().iter().any(needs_proof) && !self.node.probe_peers(Instant::now() + PROBE_TIMEOUT).await
+        {
+            sleep(PROBE_INTERVAL).await;
         }
     }
 
@@ -237,7 +260,7 @@ impl Drain<'_> {
         }
     }
 
-    /// Serves on while invalidations are pending, because no other node would repeat them (T5). That is worth
+    /// Serves on while invalidations are pending, because a node that is cut off can't hand them over (T5). That is worth
     /// waiting for a lost quorum, but not if the nodes with the old values are stopping too.
     async fn deliver_invalidations(&self, budget: DrainBudget, guard: &QuorumGuard<'_>) {
         let until = (Instant::now() + budget.feeds.min(INVALIDATIONS_WAIT_MAX)).min(budget.flush_by);
@@ -253,20 +276,21 @@ impl Drain<'_> {
         }
     }
 
-    /// Gives the invalidations of the last requests a moment, and logs all that are left. Peers can't connect to this
-    /// node any more, so a long wait would hold up theirs.
-    async fn report_invalidations(&self) {
-        let until = Instant::now() + LAST_STEP_TIME_MIN;
+    /// Leaves the invalidations that are still pending to a peer, and logs those that none takes (T5).
+    async fn hand_over_invalidations(&self, until: Instant, stopping: &StoppingNode<'_>) {
+        // Those of the last requests may need only a moment.
+        let soon = Instant::now() + LAST_STEP_TIME_MIN;
         for group in self.node.groups() {
-            let count = group.finish_invalidations(until).await;
-            if count > 0 {
-                tracing::error!(
-                    group = %group.name(),
-                    count,
-                    "this node stops with invalidations that have not reached every node: send them again, or \
-                     invalidate the whole group, unless the missing member has restarted since"
-                );
-            }
+            group.finish_invalidations(soon).await;
+        }
+        let until = until.max(Instant::now() + LAST_STEP_TIME_MIN);
+        for (group, count) in stopping.hand_over_invalidations(until).await {
+            tracing::error!(
+                group = %group.name(),
+                count,
+                "this node stops with invalidations that have not reached every node, and no peer has taken them \
+                 over: send them again, or invalidate the whole group"
+            );
         }
     }
 
@@ -318,7 +342,7 @@ impl Drain<'_> {
     /// Logs the slots and values that the handoff has not moved.
     fn report_slots_and_values(&self, stopping: &StoppingNode<'_>) {
         let slots = stopping.slots_left();
-        let values = stopping.irreplaceable_values_left();
+        let values = stopping.irreplaceable_values_left(&self.saved_groups);
         if slots > 0 && (self.has_successor() || !self.membership.is_fixed() && self.node.check_quorum().is_err()) {
             tracing::error!(
                 slots,

@@ -6,6 +6,7 @@
 //! Change a program only by an upgrade step from the changelog, and list that here:
 //!
 //! - `axum_postgres` calls `insecure_router` instead of `router`.
+//! - The manual's node that registers in etcd calls `cluster` and `min_members`.
 
 mod axum_postgres;
 mod axum_sqlite;

@@ -91,7 +91,7 @@ pub struct Request {
     /// The operation. A missing or unknown operation is rejected as `bad-request`.
     #[prost(
         oneof = "request::Op",
-        tags = "5, 6, 7, 8, 11, 13, 14, 29, 30, 35, 80, 9, 10, 15, 16, 17, 19, 21, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 85, 56, 45, 46, 47, 48, 49, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 95, 96, 97"
+        tags = "5, 6, 7, 8, 11, 13, 14, 29, 30, 35, 80, 9, 10, 15, 16, 17, 19, 21, 23, 24, 28, 34, 25, 26, 27, 32, 33, 40, 41, 42, 43, 44, 85, 56, 45, 46, 47, 48, 49, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 95, 96, 98, 99, 97"
     )]
     pub op: ::core::option::Option<request::Op>,
 }
@@ -216,6 +216,10 @@ pub mod request {
         AnnounceLabels(super::AnnounceLabels),
         #[prost(message, tag = "96")]
         FetchKeys(super::FetchKeys),
+        #[prost(message, tag = "98")]
+        AdoptInvalidations(super::AdoptInvalidations),
+        #[prost(message, tag = "99")]
+        AskAbsence(super::AskAbsence),
         /// Stands for any other operation except a get or a write.
         #[prost(message, tag = "97")]
         Chunked(super::Chunked),
@@ -723,7 +727,7 @@ pub struct Answer {
     pub id: u64,
     #[prost(
         oneof = "answer::Outcome",
-        tags = "2, 3, 4, 5, 6, 7, 8, 10, 11, 12, 13, 14, 15, 16, 17, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 85, 40, 31, 32, 33, 34, 70, 71, 72, 73, 74, 75, 97"
+        tags = "2, 3, 4, 5, 6, 7, 8, 10, 11, 12, 13, 14, 15, 16, 17, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 85, 40, 31, 32, 33, 34, 70, 71, 72, 73, 74, 75, 76, 97"
     )]
     pub outcome: ::core::option::Option<answer::Outcome>,
 }
@@ -845,6 +849,9 @@ pub mod answer {
         /// Response to `AskChanges`.
         #[prost(message, tag = "75")]
         Changes(super::Changes),
+        /// Response to `AskAbsence`.
+        #[prost(message, tag = "76")]
+        Absence(super::Absence),
         /// Stands for any other response except `Found`.
         #[prost(message, tag = "97")]
         Chunked(super::Chunked),
@@ -1326,6 +1333,66 @@ pub struct Stopping {
     /// Whether the responder has just started and is still receiving its first entries.
     #[prost(bool, tag = "2")]
     pub is_warming_up: bool,
+}
+/// Asks the receiver to repeat the invalidations of the request's group that the stopping sender could not deliver (T5).
+/// The response is `Confirmed`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AdoptInvalidations {
+    /// An encoded `PendingInvalidations`.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub pending: ::prost::bytes::Bytes,
+}
+/// The invalidations that a node has accepted and not delivered.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PendingInvalidations {
+    /// In any order.
+    #[prost(message, repeated, tag = "1")]
+    pub invalidations: ::prost::alloc::vec::Vec<PendingInvalidation>,
+}
+/// The invalidation of either a key or marks.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PendingInvalidation {
+    /// Empty for an invalidation of marks.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// See `Raise.marks`.
+    #[prost(uint32, repeated, tag = "2")]
+    pub marks: ::prost::alloc::vec::Vec<u32>,
+    /// See `Raise.fingerprints`.
+    #[prost(fixed32, repeated, tag = "3")]
+    pub fingerprints: ::prost::alloc::vec::Vec<u32>,
+    /// The hybrid timestamp up to which it removes values (T6).
+    #[prost(fixed64, tag = "4")]
+    pub cutoff: u64,
+    /// The hybrid timestamp up to which a member's fast clock may move the cutoff.
+    #[prost(fixed64, tag = "5")]
+    pub cutoff_max: u64,
+    /// The time since the first attempt, in milliseconds.
+    #[prost(uint64, tag = "6")]
+    pub age_ms: u64,
+}
+/// Asks what the sender, a member of a static list, has missed since it saved the values of the request's group (N4).
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AskAbsence {
+    /// The incarnation of the run that saved them.
+    #[prost(uint32, tag = "1")]
+    pub incarnation: u32,
+    /// The hybrid timestamp at which they were last known to be current.
+    #[prost(fixed64, tag = "2")]
+    pub stopped_at: u64,
+}
+/// What the responder knows of the time in which the sender was down.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Absence {
+    /// Whether it knows its member lists of that whole time.
+    #[prost(bool, tag = "1")]
+    pub is_complete: bool,
+    /// The slots that have had no other owner, as a bitmap. Empty if there are none.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub slots: ::prost::bytes::Bytes,
+    /// An encoded `PendingInvalidations`, with those of keys that the responder is still repeating.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub pending: ::prost::bytes::Bytes,
 }
 /// Asks a member of a new cluster in which slots it may have granted locks (C4).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

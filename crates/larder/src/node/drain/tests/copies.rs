@@ -53,7 +53,12 @@ impl Running {
 impl Cluster {
     /// Returns the owner of an unsharded group, its backup and a third node, all behind slow links.
     async fn with_slow_copies() -> (Self, [Running; 3]) {
-        let cluster = Self { network: FakeNetwork::with_claims(), list: watch::Sender::default(), starts: 1.into() };
+        let cluster = Self {
+            min_members: 2,
+            network: FakeNetwork::with_claims(),
+            list: watch::Sender::default(),
+            starts: 1.into(),
+        };
         let mut nodes = ["a", "b", "c"].map(|name| cluster.start(name));
         for running in &mut nodes {
             let settings = GroupConfig { keeps_copies: true, is_unsharded: true, ..GroupConfig::default() };

@@ -1,6 +1,7 @@
 //! Tests draining whole nodes on a fake network, with time paused.
 
 mod copies;
+mod invalidations;
 
 use std::{
     future::ready,
@@ -14,6 +15,7 @@ use std::{
 use futures_util::future::{BoxFuture, join_all};
 use larder_core::{
     Error, Group, GroupConfig, Member, MemberState, Members, Membership, Node, NodeConfig,
+    group::Consistency,
     internal::StoppingNode,
     peer::Condition,
     stats::Protocol,
@@ -41,6 +43,7 @@ fn drain<'a>(node: &'a Node, membership: &'a dyn Membership) -> Drain<'a> {
         copy_overtime: COPY_OVERTIME_MAX,
         may_keep_slots: false,
         keeps_groups_usable: false,
+        saved_groups: Vec::new(),
         closes_journal: false,
     }
 }
@@ -87,6 +90,12 @@ struct Running {
 }
 
 impl Running {
+    /// Returns the stored keys that `owner` has in this node's view.
+    fn keys_of(&self, owner: &str) -> Vec<String> {
+        let is_owned = |key: &String| self.node.place("g", key.as_bytes()).owner.as_deref() == Some(owner);
+        (0..KEYS).map(|key| key.to_string()).filter(is_owned).collect()
+    }
+
     async fn assert_reads_all(&self) {
         for key in 0..KEYS {
             assert!(self.group.get(key.to_string(), TIMEOUT).await.unwrap().value.is_some(), "{key} is lost");
@@ -94,17 +103,22 @@ impl Running {
     }
 }
 
-/// A cluster with `min_members = 2`.
 struct Cluster {
+    min_members: usize,
     network: FakeNetwork,
     list: watch::Sender<Members>,
     starts: AtomicU32,
 }
 
 impl Cluster {
-    /// Starts `a`, `b` and `c`, and stores values without an origin.
+    /// Starts `a`, `b` and `c` with a quorum of two, and stores values without an origin.
     async fn of_three() -> (Self, [Running; 3]) {
-        let cluster = Self { network: FakeNetwork::with_claims(), list: watch::Sender::default(), starts: 1.into() };
+        Self::with_min_members(2).await
+    }
+
+    async fn with_min_members(min_members: usize) -> (Self, [Running; 3]) {
+        let cluster =
+            Self { min_members, network: FakeNetwork::with_claims(), list: watch::Sender::default(), starts: 1.into() };
         let nodes = ["a", "b", "c"].map(|name| cluster.start(name));
         sleep(10 * SECOND).await;
         for key in 0..KEYS {
@@ -126,7 +140,7 @@ impl Cluster {
         let listing = Arc::new(Listing { name, incarnation, list: self.list.clone() });
         listing.set(Some(MemberState::Joining));
         let config = NodeConfig { incarnation, ..node_config(name, self.network.for_new_node()) };
-        let node = Node::with_min_members(config, self.list.borrow().clone(), 2).unwrap();
+        let node = Node::with_min_members(config, self.list.borrow().clone(), self.min_members).unwrap();
         let group = node.open_group("g", GroupConfig::default(), None).unwrap();
         self.network.add(name, node.service(Protocol::Grpc));
         let mut tasks = JoinSet::new();
@@ -348,26 +362,19 @@ async fn joiner_stops_waiting_for_a_silent_member_once_that_is_removed() {
     assert_ne!(StoppingNode::new(&b).slots_left(), 0, "the joiner has claimed no slot");
 }
 
+/// Slots that went to the crashed member would reach their next owner too late for it to trust their values (H3).
 #[tokio::test(start_paused = true)]
-async fn node_without_values_stays_through_a_cut_for_its_pending_invalidation() {
+async fn drain_with_strong_values_is_announced_once_a_crashed_member_is_removed() {
     let (cluster, [a, _b, c]) = Cluster::of_three().await;
-    let keys_of = |owner: &str| {
-        let is_owned = |key: &String| a.node.place("g", key.as_bytes()).owner.as_deref() == Some(owner);
-        Vec::from_iter((0..KEYS).map(|key| key.to_string()).filter(is_owned))
+    let config = GroupConfig { consistency: Consistency::Strong, ..GroupConfig::default() };
+    let _strong = c.node.open_group("strong", config, None).unwrap();
+    let crashed = a.listing.clone();
+    cluster.network.remove("a");
+    drop(a);
+    let removal = async {
+        sleep(4 * SECOND).await;
+        assert!(cluster.list.borrow().iter().all(|member| member.state == MemberState::Serving));
+        crashed.set(None);
     };
-    c.group.invalidate_many(&keys_of("c"), TIMEOUT).await.unwrap();
-    let key = keys_of("a").remove(0);
-    for peer in ["a", "b"] {
-        cluster.network.hold(peer);
-    }
-    c.group.invalidate(&key, SECOND).await.unwrap_err();
-    let healing = async {
-        sleep(6 * SECOND).await;
-        for peer in ["a", "b"] {
-            cluster.network.release(peer);
-        }
-    };
-    let (took, ()) = tokio::join!(cluster.stop(c), healing);
-    assert!(took >= 6 * SECOND, "{took:?}");
-    assert!(a.group.get(&key, TIMEOUT).await.unwrap().value.is_none());
+    tokio::join!(cluster.stop(c), removal);
 }

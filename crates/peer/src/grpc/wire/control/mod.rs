@@ -10,6 +10,7 @@
 //! [`STREAMS_MAX`](crate::grpc::limits::STREAMS_MAX) streams, so waiting lock acquisitions could block the release that
 //! they wait for. Frames also provide the sender's identity, clock and view, and track whether a request was sent.
 
+mod backlogs;
 mod backups;
 mod claims;
 mod consent;

@@ -5,12 +5,16 @@ use larder_core::{
     behind::RecordsReply,
     changes::FeedStatus,
     claim::{ControlCall, ControlReply, GUARDS_MAX, REMEMBERED_MAX},
-    internal::{BackupOp, BackupReply, HeldSlots, MarksPage, MoveOp, MoveReply, RecordsPage, ServedSlots, StopStatus},
+    internal::{
+        AbsenceReport, BackupOp, BackupReply, HeldSlots, MarksPage, MoveOp, MoveReply, RecordsPage, ServedSlots,
+        StopStatus,
+    },
     lock::{LockCall, LockReply},
     version::HybridTime,
 };
 
 use super::{
+    backlogs::PendingList,
     backups,
     fields::{Counted, Millis, MillisCeil, Slots, SlotsOrEmpty, invalid},
     locks::LockTtl,
@@ -51,6 +55,8 @@ oneof! {
         // Membership and quorums.
         Roll(entries) <=> Roll(entries);
         Stopping(StopStatus { is_stopping, is_warming_up }) <=> Stopping { is_stopping: bool, is_warming_up: bool };
+        Absence(AbsenceReport { is_complete, slots, pending })
+            <=> Absence { is_complete: bool, slots: SlotsOrEmpty, pending: PendingList };
         Vouched(testimony) <=> Vouched(testimony);
         Consent(consent) <=> Consent(consent);
 
@@ -125,12 +131,14 @@ fn is_expected(call: &ControlCall, outcome: &Outcome) -> bool {
         ControlCall::Confirm { .. }
         | ControlCall::GiveBack { .. }
         | ControlCall::DropHotCopies { .. }
+        | ControlCall::AdoptInvalidations { .. }
         | ControlCall::ReportSplit { .. } => matches!(outcome, Outcome::Confirmed(_)),
         ControlCall::Reconcile { .. } => matches!(outcome, Outcome::Reconciled(_)),
         ControlCall::Held => matches!(outcome, Outcome::Held(_)),
         ControlCall::Scan(_) => matches!(outcome, Outcome::Scanned(_)),
         ControlCall::Roll(_) => matches!(outcome, Outcome::Roll(_)),
         ControlCall::Stopping => matches!(outcome, Outcome::Stopping(_)),
+        ControlCall::Absence { .. } => matches!(outcome, Outcome::Absence(_)),
         ControlCall::Vouch { .. } => matches!(outcome, Outcome::Vouched(_)),
         ControlCall::AskConsent { .. } => matches!(outcome, Outcome::Consent(_)),
         ControlCall::Revoke { .. } => matches!(outcome, Outcome::Revoked(_)),

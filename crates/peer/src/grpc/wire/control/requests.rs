@@ -8,13 +8,16 @@ use larder_core::{
     behind::RecordsCall,
     claim::{ControlCall, EditCall, ScanRequest},
     group::{TicketCall, TicketOp, check_fill_time},
+    internal::LastRun,
     lock::{LockCall, LockName, LockRequest, LockToken},
     version::HybridTime,
 };
 use tokio::time::Instant;
 
 use super::{
-    ControlRequest, backups,
+    ControlRequest,
+    backlogs::PendingList,
+    backups,
     fields::{CopiedBytes, Millis, MillisCeil, Required, RequiredText, Slots, SlotsOrEmpty, invalid},
     mapping::{Format, oneof},
     marks, moves, records,
@@ -26,6 +29,8 @@ pub(super) fn encode(call: &ControlCall) -> ControlRequest {
         ControlCall::Raise { group, .. }
         | ControlCall::Marks { group, .. }
         | ControlCall::Feed { group }
+        | ControlCall::AdoptInvalidations { group, .. }
+        | ControlCall::Absence { group, .. }
         | ControlCall::Backup { group, .. }
         | ControlCall::Move { group, .. }
         | ControlCall::Scan(ScanRequest { group, .. })
@@ -70,6 +75,8 @@ oneof! {
         // Membership and quorums.
         Roll(entries) <=> Roll(entries);
         Stopping {} <=> AskStopping {};
+        Absence { group, last_run: LastRun { incarnation, stopped_at } }
+            <=> AskAbsence { incarnation: u32, stopped_at: HybridTime }, header.group;
         Vouch { within, after } <=> Vouch { within as within_ms: MillisCeil, after: Option<proto::LogPosition> };
         AskConsent { slots, within } <=> AskConsent { slots: Slots, within as within_ms: MillisCeil };
 
@@ -77,6 +84,7 @@ oneof! {
         Revoke { group, key } <=> Revoke {}, header.group, header.key;
         DropHotCopies { view } <=> DropHotCopies { view: u64 };
         Clock {} <=> AskClock {};
+        AdoptInvalidations { group, pending } <=> AdoptInvalidations { pending: PendingList }, header.group;
         Feed { group } <=> AskFeed {}, header.group;
 
         // Locks.

@@ -1,5 +1,7 @@
 //! Tests that a single node keeps its entries through a clean stop, and never gets back one that was removed.
 
+mod members;
+
 use std::{
     convert::Infallible,
     fs,
@@ -14,7 +16,7 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use larder::{
-    ByteSize, ErrorKind, LoadError, Node, NodeBuilder,
+    ByteSize, CacheLayer, ErrorKind, LoadError, Node, NodeBuilder,
     core::{
         Moment, Reuse,
         changes::{ChangeFeed, Changes},
@@ -83,6 +85,12 @@ impl Machine {
     fn snapshot(&self) -> PathBuf {
         self.dir.path().join("snapshot")
     }
+
+    fn write_snapshot(&self, hex: &str) {
+        let digits = Vec::from_iter(hex.chars().filter_map(|digit| digit.to_digit(16)));
+        let bytes = Vec::from_iter(digits.chunks(2).map(|pair| (pair[0] << 4 | pair[1]) as u8));
+        fs::write(self.snapshot(), bytes).unwrap();
+    }
 }
 
 fn open(group: GroupBuilder<'_>) -> Group {
@@ -137,7 +145,7 @@ async fn entries_keep_their_metadata_versions_and_expiry() {
     group.delete("deleted").await.unwrap();
     group.invalidate_tags(["old"]).await.unwrap();
     let version = group.lookup("lasting", TEST_TIMEOUT).await.unwrap().version;
-    let cold = node.plain_group("cold").open().unwrap();
+    let cold = node.plain_group("cold").warm_restart(false).open().unwrap();
     cold.put("k", "v").await.unwrap();
     node.shutdown().await;
     assert_eq!(fs::metadata(machine.snapshot()).unwrap().permissions().mode() & 0o777, 0o600);
@@ -152,12 +160,32 @@ async fn entries_keep_their_metadata_versions_and_expiry() {
     assert_eq!((text(&group, "rich").await, text(&open(node.plain_group("cold")), "k").await), (None, None));
 }
 
+#[tokio::test]
+async fn only_values_that_exist_nowhere_else_are_saved_by_default() {
+    let machine = Machine::new();
+    let open_all = |node: &Node| {
+        let groups = [node.plain_group("plain"), node.plain_group("copied").copies(2), node.plain_group("pages")];
+        let groups = groups.map(|group| group.open().unwrap());
+        let _layer = CacheLayer::new(&groups[2]).unwrap();
+        groups
+    };
+    let node = machine.builder().start().await.unwrap();
+    for group in open_all(&node) {
+        group.put("k", "v").await.unwrap();
+    }
+    text(&loaded(&node, "old").open().unwrap(), "k").await;
+    node.shutdown().await;
+
+    let node = machine.builder().start().await.unwrap();
+    assert_eq!(open_all(&node).map(|group| group.core().store_stats().items()), [1, 1, 0]);
+    assert_eq!(text(&loaded(&node, "new").open().unwrap(), "k").await.unwrap(), "new");
+}
+
 /// Never change that file: every release must read it.
 #[tokio::test]
 async fn snapshot_of_version_1_is_read() {
     let machine = Machine::new();
-    let digits = Vec::from_iter(include_str!("snapshot_v1.hex").chars().filter_map(|digit| digit.to_digit(16)));
-    fs::write(machine.snapshot(), Vec::from_iter(digits.chunks(2).map(|pair| (pair[0] << 4 | pair[1]) as u8))).unwrap();
+    machine.write_snapshot(include_str!("snapshot_v1.hex"));
     fs::write(machine.dir.path().join("consents"), "warm restart 0123456789abcdef0011223344556677\n").unwrap();
     machine.pass(MINUTE / 3);
     let (node, plain) = machine.start().await;

@@ -1,0 +1,136 @@
+//! [`SavedValues`]: lets a member of a static list use the values that it saved at its last stop (N4).
+//!
+//! They arrive like those of a handoff: a miss waits for them, and none replaces what has been written since the start.
+
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
+use futures_util::StreamExt;
+use tokio::time::Instant;
+
+use super::Group;
+use crate::{
+    Key, Version,
+    cluster::{Backoff, fan_out},
+    group::moves::contents::ArrivalId,
+    message::{AbsenceReport, InvalidationTarget, LastRun, call},
+    placement::{Slot, SlotSet},
+    types::HybridTime,
+};
+
+/// How long a member may take for its report, which can have a whole backlog of invalidations.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long requests and the node's readiness wait for a majority of the members. That covers a start with a quorum.
+const MAJORITY_WAIT: Duration = Duration::from_secs(8);
+
+/// The saved values of one group, which are arriving until this is dropped.
+pub struct SavedValues {
+    group: Group,
+    arrival: ArrivalId,
+    /// The slots that no member knows to have had another owner.
+    slots: SlotSet,
+    /// The keys whose invalidations the members are still repeating, each with the time up to which those apply.
+    invalidated: HashMap<Key, HybridTime>,
+}
+
+impl SavedValues {
+    /// Makes the misses of a group with neither an origin nor copies wait. No request may have reached it yet.
+    #[must_use]
+    pub fn expect(group: &Group) -> Self {
+        let slots = group.0.parts.cluster.view().own_slots().clone();
+        let arrival = group.moves().contents.expect_saved(&slots, |key| group.cache().slot_of(key));
+        Self { group: group.clone(), arrival, slots, invalidated: HashMap::new() }
+    }
+
+    /// Returns the group that the values belong to.
+    #[must_use]
+    pub fn group(&self) -> &Group {
+        &self.group
+    }
+
+    /// Waits until a majority of the members, including this one, has said which slots have had no other owner since
+    /// `last_run`. Any other member that answers can rule slots out too.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason if no value may be used.
+    pub async fn confirm(&mut self, last_run: LastRun) -> Result<(), &'static str> {
+        let group = self.group.clone();
+        let cluster = &group.0.parts.cluster;
+        let began = Instant::now();
+        let mut backoff = Backoff::default();
+        loop {
+            if self.has_claimed_its_slots() && self.ask_members(last_run).await? {
+                self.slots = self.slots.intersection(&group.0.parts.ownership.unclaimed());
+                return if self.slots.is_empty() { Err("their keys have had another owner meanwhile") } else { Ok(()) };
+            }
+            if began.elapsed() >= MAJORITY_WAIT && group.moves().contents.set_awaited(self.arrival, true) {
+                tracing::warn!(group = %group.name(), "the saved values are used once a majority of the members runs");
+            }
+            backoff.wait(cluster).await;
+        }
+    }
+
+    /// A claim ends with a purge, which would drop the values again.
+    fn has_claimed_its_slots(&self) -> bool {
+        let parts = &self.group.0.parts;
+        parts.cluster.has_quorum() && parts.gate.is_settled() && !parts.ownership.slots().is_purging_any(&self.slots)
+    }
+
+    /// Asks each member once. Returns whether a majority knows of the whole absence, and fails if none ever will.
+    async fn ask_members(&mut self, last_run: LastRun) -> Result<bool, &'static str> {
+        let group = self.group.clone();
+        let peers = group.0.parts.cluster.view().peer_names();
+        let peers_needed = peers.len().div_ceil(2);
+        let mut possible_witnesses = peers.len();
+        let mut witnesses = 0;
+        let mut reports = fan_out(peers, |peer| ask_for_report(&group, peer, last_run));
+        while let Some(report) = reports.next().await {
+            let Some(AbsenceReport { is_complete, slots, pending }) = report else { continue };
+            if is_complete {
+                witnesses += 1;
+                self.slots = self.slots.intersection(&slots);
+            } else {
+                possible_witnesses -= 1;
+            }
+            for invalidation in pending {
+                if let InvalidationTarget::Key(key) = invalidation.target {
+                    let until = self.invalidated.entry(key).or_default();
+                    *until = invalidation.cutoff_max.max(*until);
+                }
+            }
+        }
+        if possible_witnesses < peers_needed {
+            return Err("too few members can tell whether their keys have had another owner meanwhile");
+        }
+        Ok(witnesses >= peers_needed)
+    }
+
+    /// Runs `store` for a saved value, unless its key has changed since it was saved.
+    pub(super) fn store_if_current(&self, key: &[u8], version: Version, slot: Slot, store: impl FnOnce()) {
+        let Ok(key) = Key::copy_from(key) else { return };
+        let is_invalidated = self.invalidated.get(&key).is_some_and(|until| version.reading() <= *until);
+        if self.slots.contains(slot) && !is_invalidated {
+            let contents = &self.group.moves().contents;
+            let store = || contents.store_arrived(self.arrival, &key, version, slot, store);
+            self.group.cache().loads().with_key_locked(&key, store);
+        }
+    }
+}
+
+impl Drop for SavedValues {
+    fn drop(&mut self) {
+        self.group.moves().contents.end_arrival(self.arrival, |key| self.group.cache().slot_of(key));
+    }
+}
+
+/// Gets the report of `peer`, and the tags that it has invalidated. Returns `None` if it does not answer.
+async fn ask_for_report(group: &Group, peer: Arc<str>, last_run: LastRun) -> Option<AbsenceReport> {
+    let call = call::absence(group.peer_name().clone(), last_run);
+    let report = match group.0.parts.cluster.ask(&peer, call, REPORT_TIMEOUT).await {
+        Ok(report) => report,
+        Err(failure) if failure.is_unknown_call() => AbsenceReport::default(),
+        Err(_) => return None,
+    };
+    group.marks().exchange_with(&peer).await.then_some(report)
+}

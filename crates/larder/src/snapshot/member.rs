@@ -1,0 +1,68 @@
+//! [`MemberRestores`]: loads the saved values of a member of a static list, once its peers have confirmed them (N4).
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::SeqCst},
+};
+
+use larder_core::{
+    Group, Node,
+    internal::{LastRun, SavedValues},
+};
+use tokio::{sync::watch, task::spawn_blocking};
+
+use super::{format::MemberRecord, reader::SnapshotReader, warn_of_unused_entries};
+
+/// The restores of one run. Dropping this ends those that are still waiting.
+#[derive(Default)]
+pub(super) struct MemberRestores {
+    /// What the last run has saved beside its values.
+    pub(super) last: Option<MemberRecord>,
+    /// Each restore holds a receiver.
+    is_stopping: watch::Sender<bool>,
+    /// Whether values were loaded without a confirmation, in order to be saved again.
+    has_unconfirmed_values: Arc<AtomicBool>,
+}
+
+impl MemberRestores {
+    pub(super) fn after(last: Option<MemberRecord>) -> Self {
+        Self { last, ..Self::default() }
+    }
+
+    /// Makes the misses of `group` wait for its saved values, and loads those in the background.
+    pub(super) fn start(&self, group: &Group, reader: SnapshotReader) {
+        let Some(MemberRecord { last_run, .. }) = self.last else { return };
+        let mut values = SavedValues::expect(group);
+        let mut is_stopping = self.is_stopping.subscribe();
+        let has_unconfirmed_values = self.has_unconfirmed_values.clone();
+        let name = group.name().clone();
+        group.node().runtime().spawn(async move {
+            let confirmed = tokio::select! {
+                confirmed = values.confirm(last_run) => confirmed,
+                stopped = is_stopping.wait_for(|is_stopping| *is_stopping) => {
+                    if stopped.is_err() {
+                        return;
+                    }
+                    has_unconfirmed_values.store(true, SeqCst);
+                    Ok(())
+                }
+            };
+            let load = move || confirmed.and_then(|()| reader.load(values.group(), Some(&values), &[]));
+            if let Err(reason) = spawn_blocking(load).await.unwrap_or(Err("loading them has failed")) {
+                warn_of_unused_entries(&name, reason);
+            }
+        });
+    }
+
+    /// Waits until all saved values are in their groups, and returns the record to save with them. `node` must have
+    /// stopped serving.
+    pub(super) async fn finish(&self, node: &Node) -> Option<MemberRecord> {
+        let now = node.identity().next_version().reading();
+        self.is_stopping.send_replace(true);
+        self.is_stopping.closed().await;
+        let unconfirmed = self.last.as_ref().filter(|_| self.has_unconfirmed_values.load(SeqCst));
+        let stopped_at = unconfirmed.map_or(now, |last| last.last_run.stopped_at);
+        let last_run = LastRun { incarnation: node.identity().incarnation(), stopped_at };
+        Some(MemberRecord { last_run, tenures: node.tenures()? })
+    }
+}

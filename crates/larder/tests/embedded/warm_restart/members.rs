@@ -1,0 +1,160 @@
+//! Tests that the members of a static list keep the values that exist nowhere else through their restarts (N4).
+
+use std::net::SocketAddr;
+
+use futures_util::future::join_all;
+use larder::{cluster::Static, setup::Member};
+use larder_testkit::loopback::free_addresses;
+
+use super::*;
+use crate::keys;
+
+const NAMES: [&str; 3] = ["a", "b", "c"];
+
+/// Long enough for an invalidation to reach the members that run.
+const SHORT_WAIT: Duration = Duration::from_millis(500);
+
+struct Fleet {
+    dirs: [TempDir; 3],
+    addresses: [SocketAddr; 3],
+    list: Static,
+}
+
+struct Running {
+    node: Node,
+    group: Group,
+}
+
+impl Fleet {
+    /// Starts all members, and puts each key's name as its value, with the key as its tag.
+    async fn filled() -> (Self, [Running; 3]) {
+        let addresses = free_addresses();
+        let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
+        let fleet = Self { dirs, addresses, list: Static::new(members(&addresses)).unwrap() };
+        let nodes = fleet.start_all().await;
+        for key in keys() {
+            let value = Value::from(key.clone()).with_tag_list(TagList::from_names([&key]).unwrap());
+            nodes[0].group.put(key, value).await.unwrap();
+        }
+        (fleet, nodes)
+    }
+
+    async fn start(&self, index: usize) -> Running {
+        let builder = Node::builder().name(NAMES[index]).listen(self.addresses[index]).membership(self.list.clone());
+        let node = builder.data_dir(self.dirs[index].path()).start().await.unwrap();
+        Running { group: node.plain_group("plain").open().unwrap(), node }
+    }
+
+    async fn start_all(&self) -> [Running; 3] {
+        let nodes: [Running; 3] = tokio::join!(self.start(0), self.start(1), self.start(2)).into();
+        for running in &nodes {
+            in_time(running.node.ready()).await.unwrap();
+        }
+        nodes
+    }
+
+    /// Lists only the first `len` members, and waits until `nodes` have noticed.
+    async fn shorten_list(&self, len: usize, nodes: [&Running; 2]) {
+        self.list.set(members(&self.addresses[..len])).unwrap();
+        for running in nodes {
+            wait_until(|| running.node.view().members().len() == len).await;
+        }
+    }
+}
+
+fn members(addresses: &[SocketAddr]) -> impl Iterator<Item = Member> {
+    NAMES.into_iter().zip(addresses).map(|(name, address)| Member::new(name, address.to_string()))
+}
+
+impl Running {
+    async fn stop(self) {
+        in_time(self.node.shutdown()).await;
+    }
+
+    fn own_keys(&self) -> Vec<String> {
+        let core = self.node.core();
+        keys().filter(|key| core.place("plain", key.as_bytes()).owner.as_ref() == Some(core.name())).collect()
+    }
+
+    async fn assert_has(&self, keys: impl IntoIterator<Item = String>) {
+        for key in keys {
+            assert_eq!(text(&self.group, &key).await, Some(key));
+        }
+    }
+}
+
+#[tokio::test]
+async fn values_outlast_a_rolling_restart_and_a_stop_of_all_members() {
+    let (fleet, nodes) = Fleet::filled().await;
+    let mut restarted = Vec::new();
+    for (index, running) in nodes.into_iter().enumerate() {
+        running.stop().await;
+        let running = fleet.start(index).await;
+        // These gets do not wait for readiness.
+        running.assert_has(keys()).await;
+        restarted.push(running);
+    }
+    join_all(restarted.into_iter().map(Running::stop)).await;
+    let nodes = fleet.start_all().await;
+    nodes[0].assert_has(keys()).await;
+}
+
+#[tokio::test]
+async fn member_applies_the_invalidations_that_it_has_missed_before_it_serves() {
+    let (fleet, [a, b, c]) = Fleet::filled().await;
+    let mut own_keys = c.own_keys();
+    let [by_key, by_tag] = [(); 2].map(|()| own_keys.pop().unwrap());
+    c.stop().await;
+    a.group.core().invalidate(&by_key, SHORT_WAIT).await.unwrap_err();
+    b.group.core().invalidate_tags(&[&by_tag], SHORT_WAIT).await.unwrap_err();
+    let c = fleet.start(2).await;
+    assert_eq!([text(&c.group, &by_key).await, text(&c.group, &by_tag).await], [None, None]);
+    c.assert_has(own_keys).await;
+}
+
+#[tokio::test]
+async fn value_does_not_return_if_its_key_has_had_another_owner() {
+    let (fleet, [a, b, c]) = Fleet::filled().await;
+    let deleted = c.own_keys().remove(0);
+    c.stop().await;
+    fleet.shorten_list(2, [&a, &b]).await;
+    a.group.delete(&deleted).await.unwrap();
+    fleet.shorten_list(3, [&a, &b]).await;
+    let c = fleet.start(2).await;
+    assert_eq!(text(&c.group, &deleted).await, None);
+}
+
+#[tokio::test]
+async fn member_without_a_majority_neither_denies_nor_loses_its_values() {
+    let (fleet, nodes) = Fleet::filled().await;
+    let key = nodes[2].own_keys().remove(0);
+    join_all(nodes.map(Running::stop)).await;
+    let alone = fleet.start(2).await;
+    alone.group.core().get(&key, SHORT_WAIT).await.unwrap_err();
+    alone.stop().await;
+    let nodes = fleet.start_all().await;
+    nodes[0].assert_has(keys()).await;
+}
+
+#[tokio::test]
+async fn values_do_not_return_after_a_crash_of_the_next_run() {
+    let (fleet, [_a, _b, c]) = Fleet::filled().await;
+    c.stop().await;
+    let snapshot = fleet.dirs[2].path().join("snapshot");
+    assert!(snapshot.exists());
+    let _c = fleet.start(2).await;
+    assert!(!snapshot.exists());
+}
+
+/// Never change that file: every release must read it.
+#[tokio::test]
+async fn snapshot_of_version_2_is_read() {
+    let machine = Machine::new();
+    machine.write_snapshot(include_str!("snapshot_v2.hex"));
+    machine.pass(Duration::from_secs(1));
+    let [address] = free_addresses();
+    let node = machine.builder().name("a").listen(address).members([format!("a={address}")]).start().await.unwrap();
+    let group = node.plain_group("plain").open().unwrap();
+    assert_eq!(text(&group, "a").await.unwrap(), "1");
+    assert_has_rich_value(&group).await;
+}
