@@ -36,7 +36,6 @@ struct ClientState {
     operations: Vec<Operation>,
     refusals: Vec<usize>,
     marks: Vec<(usize, MarkScope)>,
-    invalidations: Vec<usize>,
     open_invalidations: Vec<usize>,
     last_id: WriteId,
     rng: Rng,
@@ -54,7 +53,6 @@ impl KeyClient {
             operations: Vec::new(),
             refusals: Vec::new(),
             marks: Vec::new(),
-            invalidations: Vec::new(),
             open_invalidations: Vec::new(),
             last_id: 0,
             rng: world.rng(),
@@ -100,9 +98,7 @@ impl KeyClient {
     }
 
     pub(super) fn open_invalidation(&self, index: usize) {
-        let mut state = self.state.lock();
-        state.invalidations.push(index);
-        state.open_invalidations.push(index);
+        self.state.lock().open_invalidations.push(index);
     }
 
     pub(super) fn close_invalidation(&self, index: usize) {
@@ -161,7 +157,6 @@ impl KeyClient {
             operations: state.operations.clone(),
             refusals: state.refusals.clone(),
             marks: state.marks.clone(),
-            invalidations: state.invalidations.clone(),
             open_invalidations: state.open_invalidations.clone(),
             has_recovered,
         }

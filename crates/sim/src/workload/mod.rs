@@ -79,8 +79,6 @@ pub(crate) struct KeyHistory {
     pub(crate) refusals: Vec<usize>,
     /// The indices of the operations that invalidated a tag or the whole group.
     pub(crate) marks: Vec<(usize, MarkScope)>,
-    /// The indices of all invalidations. Without an origin, their operations look like deletes.
-    pub(crate) invalidations: Vec<usize>,
     /// The indices of the invalidations that returned `indeterminate`, or never returned. Their nodes repeat them.
     pub(crate) open_invalidations: Vec<usize>,
     /// Whether all nodes served the key within [`RECOVERY_TIME_MAX`].

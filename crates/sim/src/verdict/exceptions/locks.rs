@@ -58,7 +58,7 @@ impl Exceptions<'_> {
         if is_starting || has_forfeited || takeover.is_some() && is_unknown {
             LOCK_TTL_MAX
         } else if let Some((removed_at, ..)) = takeover {
-            // It is "the time until its removal, plus its longest TTL in use, plus `lease_ttl`, plus up to 4 s".
+            // "That TTL counts from the node's removal, and the new owner waits for `lease_ttl` and up to 4 s more."
             let delay = if self.needs_proof(key) { LEASE_TTL + Duration::from_secs(4) } else { Duration::ZERO };
             let late_removal = (removed_at + delay).saturating_sub(outage.end);
             self.wait_for_members(outage).max(late_removal + LOCK_TTL_IN_USE).min(LOCK_TTL_MAX)

@@ -10,7 +10,7 @@ use larder_core::MemberState;
 use super::{
     Exceptions, QUORUM_TTL, RETRY_TIME, breaks_links, cuts_registry, fails_node,
     failures::{comes_between, outlasts_lease},
-    silences, until_recovered,
+    until_recovered,
 };
 use crate::{
     check::{OpKind, Operation, Outcome, Period, overlap},
@@ -25,9 +25,6 @@ const HANDOFF_SILENCE_MAX: Duration = Duration::from_secs(10);
 /// A drain that lasts this long has begun to give up (H3).
 const DRAIN_WAIT: Duration = Duration::from_millis(8_500);
 
-/// In a strong group, an invalidation is repeated no sooner than this (T6).
-const FIRST_ATTEMPT_TIME_MIN: Duration = Duration::from_millis(500);
-
 /// How long after a consent the peers hear its position in the log, if the disk is slow (Q3).
 const POSITION_DELAY: Duration = Duration::from_millis(2_500);
 
@@ -35,7 +32,7 @@ impl Exceptions<'_> {
     /// "A group without an origin can lose values."
     pub(super) fn lost_values(&self, key: &KeyHistory) -> Vec<Period> {
         let gaps = self.proof_gaps(key).chain(self.held_back_views(key)).chain(self.unproven_returns(key));
-        let gaps = gaps.chain(self.restarts_during_takeovers(key)).chain(self.drains_to_crashed_members(key));
+        let gaps = gaps.chain(self.restarts_during_takeovers(key));
         let gaps = gaps.filter(|_| key.group.is_strong);
         self.lost_owners(key)
             .chain(self.broken_handoffs(key))
@@ -76,13 +73,6 @@ impl Exceptions<'_> {
         for leap in self.leaps_without_quorum() {
             let attempts = Self::repeated_invalidations(key).filter(|attempt| overlap(attempt, &leap));
             losses.extend(attempts.map(|attempt| attempt.start..until_recovered(&leap).end));
-        }
-        // One that has succeeded was repeated too if its first reply was lost, and a skew lets both attempts remove.
-        for skew in self.periods_of(|fault| matches!(fault, Fault::Skew { .. })) {
-            let invalidations = key.invalidations.iter().map(|index| &key.operations[*index]);
-            let removals = invalidations.filter(|it| it.op == OpKind::Delete).map(Operation::period);
-            let repeated = removals.filter(|it| it.end - it.start >= FIRST_ATTEMPT_TIME_MIN);
-            losses.extend(repeated.filter(|it| overlap(it, &until_recovered(&skew))));
         }
         losses
     }
@@ -148,25 +138,6 @@ impl Exceptions<'_> {
             (loses_in(disagreement.start..at) && loses_in(unproven.clone())).then_some(unproven)
         });
         returns.collect()
-    }
-
-    /// "A member that has crashed counts as a new owner until it is removed". Returns the time after a drain that has
-    /// left the key to no running node.
-    fn drains_to_crashed_members(&self, key: &KeyHistory) -> impl Iterator<Item = Period> {
-        let drains = self.drains().map(|(_, drain)| drain.start).filter(|&at| {
-            let has_owner = |at| !self.owners_during(key, &(at..at)).is_empty();
-            // The proof may be a quarter of a lease old when the drain begins.
-            let soon = self.timeline.iter().filter(|it| (at..at + LEASE_TTL * 13 / 20).contains(&it.0));
-            let is_away = |away| !soon.clone().any(|it| matches!(it.1, Event::View { node, .. } if node == away));
-            // The next claim goes to the crashed member first, which takes a second longer if its host is silent.
-            let window = |fault| if silences(fault) { LEASE_TTL * 2 / 3 } else { LEASE_TTL / 3 };
-            let mut recent =
-                self.faults.iter().filter(|(fault, it)| (it.start..it.start + window(*fault)).contains(&at));
-            recent.any(|it| matches!(it.0, Fault::Crash { node, .. } if is_away(node)))
-                && has_owner(at)
-                && !has_owner(at + 4 * self.healthy_latency())
-        });
-        drains.map(|at| at..at + LEASE_TTL)
     }
 
     /// "A member leaves or restarts while the owner has no confirmation". A node that gains a key through the removal of
