@@ -73,8 +73,9 @@ mod tests {
 
     #[test]
     fn unreachable_name_is_rejected_with_advice() {
-        let gossip =
-            |peer: &str, gossip: &str| format!("peer = '{peer}'\n[cluster]\ndiscovery = 'gossip'\ngossip = '{gossip}'");
+        let gossip = |peer: &str, gossip: &str| {
+            format!("peer = '{peer}'\n[cluster]\ndiscovery = 'gossip'\nmin_members = 1\ngossip = '{gossip}'")
+        };
         let all = gossip("0.0.0.0:5274", "0.0.0.0:5275");
         let cases: [(&[&str], &str, &str); 4] = [
             (&["127.0.1.1"], &all, "set node.advertise to the IP address at which others reach it"),
@@ -82,7 +83,7 @@ mod tests {
             (&["127.0.1.1"], &gossip("127.0.0.1:5274", "127.0.0.1:5275"), "set node.advertise = \"127.0.0.1\""),
             (
                 &["10.0.0.1"],
-                "[cluster]\ndiscovery = 'etcd'",
+                "[cluster]\ndiscovery = 'etcd'\nmin_members = 1\nname = 'c'",
                 "set node.peer = \"10.0.0.1:5274\", where others reach it",
             ),
         ];
@@ -94,16 +95,16 @@ mod tests {
 
     #[test]
     fn possibly_reachable_name_is_accepted() {
-        let all = "peer = '0.0.0.0:5274'\n[cluster]\ndiscovery = 'gossip'\ngossip = '0.0.0.0:5275'";
+        let all = "peer = '0.0.0.0:5274'\n[cluster]\ndiscovery = 'gossip'\nmin_members = 1\ngossip = '0.0.0.0:5275'";
         let cases: [(&[&str], &str); 6] = [
             (&["10.0.0.1"], all),
             (&["127.0.1.1", "10.0.0.1"], all),
             // The name does not resolve locally.
             (&[], all),
             // Peers resolve the name themselves.
-            (&["127.0.1.1"], "peer = '0.0.0.0:5274'\n[cluster]\ndiscovery = 'etcd'"),
+            (&["127.0.1.1"], "peer = '0.0.0.0:5274'\n[cluster]\ndiscovery = 'etcd'\nmin_members = 1\nname = 'c'"),
             // All nodes are on this machine.
-            (&["127.0.0.1"], "[cluster]\ndiscovery = 'gossip'"),
+            (&["127.0.0.1"], "[cluster]\ndiscovery = 'gossip'\nmin_members = 1"),
             // The name is never advertised.
             (&["10.0.0.1"], "[cluster]\ndiscovery = 'none'"),
         ];

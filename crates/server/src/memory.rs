@@ -205,7 +205,8 @@ mod tests {
         };
         assert_eq!(["1GiB", "2560MiB", "5GiB"].map(room_mib), [1_024, 704, 128]);
 
-        let copied = "cluster.discovery = 'gossip'\n[groups.a]\ncapacity = '2560MiB'\ncopies = 2";
+        let copied =
+            "cluster = { discovery = 'gossip', min_members = 2 }\n[groups.a]\ncapacity = '2560MiB'\ncopies = 2";
         assert_eq!(room_for_buffers_at(root.path(), &Settings::parse(copied, &[]).unwrap(), 1 << 30) >> 20, 704);
     }
 
@@ -220,7 +221,8 @@ mod tests {
             ("none", "when_full = 'reject'", 3, false),
         ] {
             let group = format!("[groups.a]\ncapacity = '{gib}GiB'\n{setting}");
-            let config = Settings::parse(&format!("cluster.discovery = '{discovery}'\n{group}"), &[]).unwrap();
+            let cluster = format!("cluster = {{ discovery = '{discovery}', min_members = 1 }}");
+            let config = Settings::parse(&format!("{cluster}\n{group}"), &[]).unwrap();
             assert_eq!(takeover_hint_at(root.path(), &config).is_some(), has_hint, "{discovery} {group}");
             assert_eq!(capacity_warning_at(root.path(), &config), None);
         }

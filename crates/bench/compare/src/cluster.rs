@@ -268,6 +268,7 @@ impl<'a> Cluster<'a> {
             ("node.name", name),
             ("cluster.discovery", "gossip"),
             ("cluster.gossip", any),
+            ("cluster.min_members", "1"),
             ("node.handoff", if warms { "1GiB" } else { "0B" }),
         ] {
             command.args(["--set", &format!("{key}={value}")]);

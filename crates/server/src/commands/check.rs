@@ -75,8 +75,7 @@ pub(crate) fn run(args: &CheckArgs) -> Result<(), Failure> {
         }
     }
     warnings.iter().for_each(|warning| print_error(&format!("warning: {warning}")));
-    let hints = missing_quorum(config).into_iter().chain(unwritable_data_dir(config));
-    let hints = hints.chain(unnamed_gossip(config));
+    let hints = unwritable_data_dir(config).into_iter().chain(unnamed_gossip(config));
     let hints = hints.chain(memory::takeover_hint(config)).chain(config.variable_hints.iter().cloned());
     hints.for_each(|hint| print_error(&format!("hint: {hint}")));
     if fails { Err(Failure::failed("--strict allows no warnings")) } else { Ok(()) }
@@ -90,24 +89,6 @@ fn warnings(config: &Settings) -> Vec<String> {
     let warnings = startup_warnings(config).into_iter().chain(certificates).chain(memory::capacity_warning(config));
     let warnings = warnings.chain(config.security_warnings()).map(|warning| format!("on this machine, {warning}"));
     warnings.chain(unforwardable_values(config)).chain(config.warnings()).collect()
-}
-
-/// Recommends a quorum if a group has copies. This is only a hint, because a small cluster can't afford a quorum.
-fn missing_quorum(config: &Settings) -> Option<String> {
-    let Settings { cluster, groups, .. } = config;
-    if cluster.min_members > 1 {
-        return None;
-    }
-    let (name, _) = groups.iter().find(|(_, group)| group.copies > 1)?;
-    let advice = match (cluster.discovery, cluster.members.len()) {
-        (DiscoveryKind::None, _) => {
-            "form a cluster of three or more nodes, and set cluster.min_members to a majority".into()
-        }
-        (DiscoveryKind::Static, ..3) => "list three members, and set cluster.min_members = 2".into(),
-        (DiscoveryKind::Static, listed) => format!("set cluster.min_members = {}", listed / 2 + 1),
-        _ => "set cluster.min_members to a majority of the nodes, such as 2 of 3".into(),
-    };
-    Some(format!("groups.{name}.copies: without a quorum, a network partition can still lose values: {advice}"))
 }
 
 /// Recommends a cluster name if nothing tells this cluster's gossip from another's.
@@ -200,7 +181,8 @@ mod tests {
     fn gossip_without_a_name_or_a_key_gets_a_hint() {
         let key = format!("gossip_key = '{}='", "A".repeat(43));
         for (line, has_hint) in [("", true), ("name = 'live'", false), (key.as_str(), false)] {
-            let text = format!("[cluster]\ndiscovery = 'gossip'\n{line}\n[groups.g]\ncapacity = '1GiB'");
+            let text =
+                format!("[cluster]\ndiscovery = 'gossip'\nmin_members = 2\n{line}\n[groups.g]\ncapacity = '1GiB'");
             assert_eq!(unnamed_gossip(&Settings::parse(&text, &[]).unwrap()).is_some(), has_hint, "{text}");
         }
     }
@@ -208,8 +190,8 @@ mod tests {
     #[test]
     fn max_value_beyond_the_link_is_a_warning_only_in_a_cluster() {
         for (discovery, size, count) in [("gossip", "65MiB", 1), ("gossip", "64MiB", 0), ("none", "65MiB", 0)] {
-            let text =
-                format!("cluster.discovery = '{discovery}'\n[groups.g]\ncapacity = '1GiB'\nmax_value = '{size}'");
+            let cluster = format!("cluster = {{ discovery = '{discovery}', min_members = 1 }}");
+            let text = format!("{cluster}\n[groups.g]\ncapacity = '1GiB'\nmax_value = '{size}'");
             assert_eq!(unforwardable_values(&Settings::parse(&text, &[]).unwrap()).count(), count, "{text}");
         }
     }

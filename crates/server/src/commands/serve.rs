@@ -59,6 +59,9 @@ pub(crate) struct ServeArgs {
     /// The gossip address of a node in the cluster to join (cluster.seeds, with discovery "gossip"). May be repeated.
     #[arg(long, value_name = "ADDR")]
     join: Vec<String>,
+    /// How many nodes must be in contact to serve (cluster.min_members): a majority, such as 2 of 3.
+    #[arg(long, value_name = "N")]
+    min_members: Option<String>,
     /// Declares that the cluster is new or was down for at least a minute, so no earlier lock can still be held.
     /// Otherwise, a node that cannot learn the held locks from a peer grants no cluster locks for its first minute,
     /// unless membership is static and every member has a node.data_dir.
@@ -82,6 +85,7 @@ impl ServeArgs {
             ("--redis", "redis.listen", &self.redis),
             ("--proxy", "proxy.listen", &self.proxy),
             ("--upstream", "proxy.upstream", &self.upstream),
+            ("--min-members", "cluster.min_members", &self.min_members),
         ];
         let flags = flags.into_iter().filter_map(|(flag, key, value)| Some(Override::new(flag, key, value.as_ref()?)));
         let seeds = format!("{:?}", self.join);
@@ -143,7 +147,7 @@ async fn serve(config: &Settings, args: ServeArgs) -> Result<(), Failure> {
         return Ok(());
     };
     print_addresses(&daemon);
-    if config.groups.values().any(|group| group.warm_restart) {
+    if daemon.node().snapshots().keeps_groups() {
         // The process ends with the node, and freeing millions of entries one by one would delay its next start.
         std::mem::forget(daemon.node().core().clone());
     }

@@ -97,7 +97,7 @@ section! {
         transport: PeerProtocol = Choice(&[Keyword("grpc", PeerProtocol::Grpc), Keyword("http", PeerProtocol::Http)]), Default("grpc");
         /// The directory for durable state: unflushed writes, the node's clock reservation, its consent log and, with
         /// gossip, the other members' addresses. Each node needs its own directory on its own disk. Used if a group writes
-        /// to its origin or has `warm_restart`, the nodes manage locks or have a quorum, or discovery is gossip.
+        /// to its origin or restarts warm, the nodes manage locks or have a quorum, or discovery is gossip.
         data_dir: Option<PathBuf> = FilePath { expected: "the path of a directory" }, Optional("`larder-data` if a group uses write-behind; otherwise nothing is stored, so versions and fencing tokens go backwards if the wall clock is set back while the node is down");
         /// This node's share of the keys, relative to the other nodes' weights. Static members all have weight 1.
         weight: u32 = IntegerRange { min: 1_u32, max: 1000 }, Default("1");
@@ -171,9 +171,9 @@ section! {
             Keyword("etcd", DiscoveryKind::Etcd),
             Keyword("consul", DiscoveryKind::Consul),
         ]), Default("none");
-        /// The cluster's name. In gossip and over gRPC, nodes reject peers with a different one. Set it if a node of
-        /// another cluster could get a former member's address, as pods do. Nodes without a cluster name are accepted,
-        /// so it can be rolled out one node at a time.
+        /// The cluster's name. Nodes with a different one are not members. Set it if a node of another cluster could get
+        /// a former member's address, as pods do. Discovery through etcd or Consul requires it, unless the cluster has its
+        /// own `etcd_prefix` or `consul_service`. Nodes without a name are accepted, so it can be added node by node.
         name: String = formats::LABEL, Default("");
         /// All members as `NAME=ADDRESS`, including this node, which finds its entry by name. Each address is that
         /// member's `peer`, or its `listen` if `transport` is `"http"`. With `ring = "groupcache"`, it is the URL
@@ -255,6 +255,7 @@ section! {
         dns_server: Option<String> = NAME_SERVER, Optional("the system's name servers");
         /// How many nodes, including this one, must be in contact for it to serve. If that is
         /// [more than half](../concepts/consistency.md#a-minimum-size), at most one side of a partition serves.
+        /// Gossip, DNS, etcd and Consul require this key.
         min_members: usize = IntegerRange { min: 1_usize, max: MEMBERS_MAX }, Default("1");
         /// With gossip, a member that is silent for this long is removed. One whose port refuses connections gets a
         /// tenth of this time. Raise it on all nodes if pauses or a lossy network remove healthy members.
@@ -333,16 +334,17 @@ section! {
         load_lock: LoadLock = Choice(&[Keyword("off", LoadLock::Off), Keyword("on", LoadLock::On), Keyword("strict", LoadLock::Strict)]), Default("off");
         /// The source that missing values are loaded from.
         origin: OriginConfig = OriginTable, Default("{ kind = \"none\" }");
-        /// Whether a single node [keeps the group's entries](../operating/deploys.md#warm-restarts) through a clean stop. It
-        /// needs `node.data_dir`, and has no effect in a cluster.
-        warm_restart: bool = Boolean, Default("false"), live;
+        /// Whether the node [keeps the group's entries](../operating/deploys.md#warm-restarts) in `node.data_dir` through a
+        /// clean stop. A single node can keep any group, and a static member those with neither an origin nor copies.
+        warm_restart: Option<bool> = Boolean, Optional("`true` for a group without an origin, except for the proxy's pages"), live;
         /// How many nodes keep each value. With 2, a write is acknowledged once a second node has it in memory, so that
         /// it [survives a crash](../concepts/consistency.md#a-second-copy). That requires a group without an origin,
         /// eventual consistency and `transport = "grpc"`. The copies count against `capacity`.
         copies: usize = IntegerRange { min: 1_usize, max: 2 }, Default("1");
         /// Whether the keys are spread over the nodes. With `false`, [one node owns them all](../redis.md#sharding),
         /// so that Redis scripts and transactions are atomic over any of them. That requires a group without an origin,
-        /// `transport = "grpc"`, and the same setting on all nodes.
+        /// `transport = "grpc"`, and the same setting on all nodes. In a cluster, a Redis database without an origin
+        /// requires this key, unless `redis.cluster_listen` serves it.
         sharded: bool = Boolean, Default("true");
         /// What a write does that needs room in a [full group](../operating/sizing.md#when-a-group-is-full): evict other values, or
         /// fail. `"reject"` requires a group without an origin.

@@ -167,7 +167,10 @@ async fn etcd_as_registry_and_lock_service() {
     }
     let etcd = EtcdServer::start();
     let relay = Proxy::before(etcd.address()).await;
-    let settings = format!("[cluster]\ndiscovery = 'etcd'\nlocks = 'etcd'\netcd = ['{}']", relay.url());
+    let settings = format!(
+        "[cluster]\ndiscovery = 'etcd'\nname = 'c'\nmin_members = 1\nlocks = 'etcd'\netcd = ['{}']",
+        relay.url()
+    );
     let (node, _dir) = AgeingNode::start(&settings).await;
     let count = async || {
         let page = send_request(etcd.address(), get("/metrics")).await.unwrap();
@@ -194,7 +197,10 @@ async fn consul_as_registry_and_lock_service() {
     }
     let consul = ConsulServer::start();
     let relay = Proxy::before(consul.address()).await;
-    let settings = format!("[cluster]\ndiscovery = 'consul'\nlocks = 'consul'\nconsul = '{}'", relay.url());
+    let settings = format!(
+        "[cluster]\ndiscovery = 'consul'\nname = 'c'\nmin_members = 1\nlocks = 'consul'\nconsul = '{}'",
+        relay.url()
+    );
     let (node, _dir) = AgeingNode::start(&settings).await;
     let len_of = async |path| {
         let list = send_request(consul.address(), get(path)).await.unwrap();

@@ -25,12 +25,12 @@ use crate::{
     history::torture::seed,
     support::{
         checker::Checker,
-        redis_client::{REDIS_PORT, RedisClient},
+        redis_client::{REDIS_PORT, RedisClient, SHARDED_DATABASES},
     },
 };
 
-const GROUP_TABLE: &str = "[groups.default]\n";
-pub(crate) const GROUP_WITH_COPIES: &str = "[groups.default]\ncopies = 2\n";
+pub(crate) const GROUP_WITH_COPIES: &str =
+    "[groups.db1]\nsharded = true\n[groups.default]\nsharded = true\ncopies = 2\n";
 
 /// The number of writes that are acknowledged before and after each fault.
 const WRITES_PER_PHASE: usize = 100;
@@ -180,10 +180,10 @@ async fn restart_node(cluster: &mut Cluster, index: usize, kill: Option<(usize, 
 #[ignore = "needs an idle machine"]
 async fn rolling_restart_turns_copies_on_and_a_later_kill_loses_nothing() {
     let data = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::with_gossip(3, &format!("{REDIS_PORT}{GROUP_TABLE}"), data.path()).await;
+    let mut cluster = Cluster::with_gossip(3, &format!("{REDIS_PORT}{SHARDED_DATABASES}"), data.path()).await;
     let mut writers = RedisWriters::start(&cluster, fastrand::Rng::with_seed(1)).await;
     for index in 0..3 {
-        cluster.configs[index] = cluster.configs[index].replace(GROUP_TABLE, GROUP_WITH_COPIES);
+        cluster.configs[index] = cluster.configs[index].replace(SHARDED_DATABASES, GROUP_WITH_COPIES);
         cluster[index].rewrite_config(&cluster.configs[index]);
         assert_eq!(cluster[index].post_admin("/v1/reload").await.json()["needs_restart"][0], "groups.default.copies");
         cluster.stop(index, CONVERGENCE_TIMEOUT).await;

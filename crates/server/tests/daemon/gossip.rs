@@ -63,18 +63,22 @@ pub(crate) async fn start_first_node(name: &str) -> Daemon {
 const EPHEMERAL_LISTENERS: &str = "listen = \"127.0.0.1:0\"\npeer = \"127.0.0.1:0\"";
 
 /// Starts a node that gossips at `gossip`. `node` holds extra lines for the `[node]` section.
+/// The line with which any number of nodes serve.
+pub(crate) const NO_QUORUM: &str = "min_members = 1\n";
+
 pub(crate) async fn start(name: &str, node: &str, gossip: &str, seeds: &[SocketAddr], groups: &str) -> Daemon {
     Daemon::start(&gossip_config(name, node, gossip, seeds, groups)).await
 }
 
-/// Returns the configuration of a gossip node.
+/// Returns the configuration of a gossip node. It has no quorum, unless `groups` begins with one.
 pub(crate) fn gossip_config(name: &str, node: &str, gossip: &str, seeds: &[SocketAddr], groups: &str) -> String {
     let seeds: Vec<String> = seeds.iter().map(SocketAddr::to_string).collect();
     let key = gossip_key();
+    let quorum = if groups.starts_with("min_members") { "" } else { NO_QUORUM };
     format!(
         "[node]\nname = \"{name}\"\nadmin = \"127.0.0.1:0\"\n{node}\n\
          [cluster]\ndiscovery = \"gossip\"\ngossip = \"{gossip}\"\nseeds = {seeds:?}\n\
-         gossip_key = \"{key}\"\n{groups}"
+         gossip_key = \"{key}\"\n{quorum}{groups}"
     )
 }
 
@@ -217,7 +221,14 @@ async fn node_with_a_duplicate_name_fails_to_start() {
     let args = ["serve", "--listen", "127.0.0.1:0", "--peer", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--join", &seed];
     let key = format!("cluster.gossip_key={}", gossip_key());
     let mut duplicate = larder();
-    duplicate.args(args).args(["--set", "node.name=b", "--set", "cluster.gossip=127.0.0.1:0", "--set", &key]);
+    duplicate.args(args).arg("--min-members=1").args([
+        "--set",
+        "node.name=b",
+        "--set",
+        "cluster.gossip=127.0.0.1:0",
+        "--set",
+        &key,
+    ]);
     let output = tokio::task::spawn_blocking(move || duplicate.output().unwrap());
     let output = within(CONVERGENCE_TIMEOUT, "the refusal", output).await.unwrap();
     assert_eq!(output.status.code(), Some(1));
@@ -235,7 +246,7 @@ async fn a_node_finds_itself_under_a_dns_name() {
     let peer = port.address();
     let config = format!(
         "[node]\nlisten = \"127.0.0.1:0\"\npeer = \"{peer}\"\nadmin = \"127.0.0.1:0\"\n\
-         [cluster]\ndiscovery = \"dns\"\ndns_name = \"localhost:{}\"\n{}",
+         [cluster]\n{NO_QUORUM}discovery = \"dns\"\ndns_name = \"localhost:{}\"\n{}",
         peer.port(),
         origin.group("")
     );

@@ -18,7 +18,7 @@ use crate::{
     gossip::CONVERGENCE_TIMEOUT,
     support::{
         concurrent_gets::{ConcurrentGets, wait_for_earlier_requests},
-        redis_client::{CLUSTER_PORT_FLAG, REDIS_PORT, RedisClient},
+        redis_client::{CLUSTER_PORT_FLAG, REDIS_PORT, RedisClient, SHARDED_DATABASES, UNSHARDED_DATABASES},
     },
 };
 
@@ -30,8 +30,8 @@ async fn clients_of(cluster: &Cluster, len: usize) -> Vec<RedisClient> {
 }
 
 #[tokio::test]
-async fn flag_alone_gives_a_cluster_sixteen_separate_databases() {
-    let cluster = Cluster::with_flags(TransportKind::Grpc, &["abc"; 3], "", &REDIS_FLAG).await;
+async fn flag_gives_a_cluster_sixteen_separate_databases() {
+    let cluster = Cluster::with_flags(TransportKind::Grpc, &["abc"; 3], SHARDED_DATABASES, &REDIS_FLAG).await;
     let mut clients = clients_of(&cluster, 4).await;
     let writes = [
         ("SET k zero", "+OK"),
@@ -97,7 +97,7 @@ async fn unsupported_command_shows_in_the_log_the_metrics_and_the_problems() {
 #[tokio::test]
 async fn redis_and_http_clients_on_three_nodes_share_one_load() {
     let origin = Origin::start().await;
-    let config = format!("{REDIS_PORT}prefixes = ['g']\n{}", origin.group(""));
+    let config = format!("{REDIS_PORT}prefixes = ['g']\n{SHARDED_DATABASES}{}", origin.group(""));
     let cluster = Cluster::start(TransportKind::Grpc, 3, &config).await;
     let mut clients = clients_of(&cluster, 150).await;
     origin.hold();
@@ -114,7 +114,7 @@ async fn redis_and_http_clients_on_three_nodes_share_one_load() {
 #[tokio::test]
 async fn contended_increments_and_scripts_return_each_number_once() {
     const SCRIPT: &str = "local n = redis.call('GET', KEYS[1]) + 1; redis.call('SET', KEYS[1], n); return n";
-    let cluster = Cluster::start(TransportKind::Grpc, 3, REDIS_PORT).await;
+    let cluster = Cluster::start(TransportKind::Grpc, 3, &format!("{REDIS_PORT}{SHARDED_DATABASES}")).await;
     let count = async |mut client: RedisClient| {
         let mut numbers = Vec::new();
         for command in [&["INCR", "n"][..], &["EVAL", SCRIPT, "1", "n"]].repeat(20) {
@@ -198,7 +198,8 @@ async fn metrics_count_connections_commands_and_errors() {
 #[tokio::test]
 async fn each_pipelined_get_of_a_private_response_asks_the_origin() {
     let (origin, key) = (Origin::start().await, "says/private/");
-    let config = format!("{REDIS_PORT}prefixes = ['g']\n{}respect_cache_control = true", origin.group(""));
+    let config =
+        format!("{REDIS_PORT}prefixes = ['g']\n{SHARDED_DATABASES}{}respect_cache_control = true", origin.group(""));
     let cluster = Cluster::start(TransportKind::Grpc, 3, &config).await;
     let mut clients = clients_of(&cluster, 9).await;
     // One write makes the commands a single batch.
@@ -212,7 +213,7 @@ async fn each_pipelined_get_of_a_private_response_asks_the_origin() {
 
 #[tokio::test]
 async fn script_over_any_keys_sends_and_returns_megabytes_through_every_node() {
-    let config = format!("{REDIS_PORT}[groups.default]\nsharded = false\ncopies = 2");
+    let config = format!("{REDIS_PORT}{UNSHARDED_DATABASES}copies = 2");
     let cluster = Cluster::start(TransportKind::Grpc, 3, &config).await;
     let page = String::from_iter((0..300_000).map(|number| number.to_string()));
     let script = "redis.call('hset', 'page', 'body', ARGV[1]) return {redis.call('incr', 'saves'), ARGV[1]}";

@@ -28,7 +28,8 @@ use tokio::time::sleep;
 
 use crate::{
     gossip::{
-        CONVERGENCE_TIMEOUT, NAMES, get_all_keys, keys, wait_for_members, wait_for_members_within, wait_until_settled,
+        CONVERGENCE_TIMEOUT, NAMES, NO_QUORUM, get_all_keys, keys, wait_for_members, wait_for_members_within,
+        wait_until_settled,
     },
     support::gossip_relays::GossipRelays,
 };
@@ -101,7 +102,7 @@ impl Registry for ConsulServer {
     }
 
     fn discovery_settings_at(url: &str) -> String {
-        format!("discovery = \"consul\"\nconsul = \"{url}\"")
+        format!("name = \"test\"\n{NO_QUORUM}discovery = \"consul\"\nconsul = \"{url}\"")
     }
 
     fn observe(&self) -> Box<dyn Membership> {
@@ -110,7 +111,7 @@ impl Registry for ConsulServer {
 }
 
 fn etcd_settings(urls: &[String]) -> String {
-    format!("discovery = \"etcd\"\netcd = {urls:?}")
+    format!("name = \"test\"\n{NO_QUORUM}discovery = \"etcd\"\netcd = {urls:?}")
 }
 
 /// Starts a node with the given `[cluster]` settings and groups.
@@ -214,11 +215,23 @@ macro_rules! by_each_registry {
 pub(crate) use by_each_registry;
 
 by_each_registry!(
+    clusters_with_different_names_stay_apart,
     crashed_node_is_removed_when_its_lease_expires,
     departing_node_is_removed_before_its_lease_expires,
     gets_continue_while_the_registry_is_down_or_paused,
     strong_group_is_served_only_with_a_proof_of_authority,
 );
+
+async fn clusters_with_different_names_stay_apart(registry: impl Registry) {
+    let named = |name: &str| registry.discovery_settings().replace("name = \"test\"", &format!("name = {name:?}"));
+    let a = start("a", &named("production"), "").await;
+    let b = start("b", &named("staging"), "").await;
+    let c = start("c", &named("production"), "").await;
+    // The observer has no name, like the nodes of a cluster that is just getting one.
+    wait_until_listed(&registry, "abc").await;
+    wait_for_members(&[&a, &c], &["a", "c"]).await;
+    wait_for_members(&[&b], &["b"]).await;
+}
 
 #[tokio::test]
 #[ignore = "needs etcd"]

@@ -21,6 +21,29 @@ impl RuleChecker<'_> {
         self.check_group_list("redis.groups", redis.databases());
         self.check_group_list("redis.prefixes", &redis.prefixes);
         self.check_cluster_port();
+        self.check_sharding_is_chosen();
+    }
+
+    /// Redis clients expect atomic transactions, which a sharded database lacks. Changing the default instead would
+    /// empty the databases of a running cluster.
+    fn check_sharding_is_chosen(&mut self) {
+        let Settings { node, cluster, redis, groups, .. } = self.config;
+        if cluster.discovery == DiscoveryKind::None || node.transport == PeerProtocol::Http || redis.listen.is_none() {
+            return;
+        }
+        for name in redis.databases().iter().filter(|name| redis.routed_group() != Some(name)) {
+            let key = format!("groups.{name}.sharded");
+            let lacks_origin = groups.get(name).is_some_and(|group| group.origin == OriginConfig::None);
+            if lacks_origin && self.document.get(&key).is_none() && self.all_parsed(&[&format!("groups.{name}")]) {
+                let message = format!(
+                    "this key is missing, which a Redis database needs in a cluster. For a new cluster, write \
+                     sharded = false and copies = 2 under [groups.{name}]: one node then owns all keys, as in Redis. To \
+                     keep the values of a running cluster, write sharded = true: the keys are spread over the nodes, so \
+                     MULTI and RENAME are not atomic across keys, and a script's keys need a common hash tag"
+                );
+                self.report(&key, message);
+            }
+        }
     }
 
     fn check_cluster_port(&mut self) {

@@ -43,7 +43,11 @@ fn variable_finds_its_group_or_adds_one() {
 #[test]
 fn variables_set_lists_tables_and_the_names_in_tables() {
     for seeds in ["LARDER_CLUSTER_SEEDS=[::1]:1, b:2", "LARDER_CLUSTER_SEEDS=['[::1]:1', 'b:2']\n"] {
-        assert_same("cluster.discovery = 'gossip'", &[seeds], &["cluster.seeds=['[::1]:1', 'b:2']"]);
+        assert_same(
+            "cluster.discovery = 'gossip'\ncluster.min_members = 2",
+            &[seeds],
+            &["cluster.seeds=['[::1]:1', 'b:2']"],
+        );
     }
     assert_same(
         "tracing.headers.Authorization = 'old'",

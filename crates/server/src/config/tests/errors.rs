@@ -50,8 +50,8 @@ fn every_error_is_reported_with_its_key_and_line() {
             "line 2: groups.a.copies: 2 copies are for groups without an origin: this group reloads its values after a crash, so leave copies out",
         ),
         (
-            "[cluster]\ndiscovery = 'etcd'\n[groups.a]\ncopies = 2\nconsistency = 'strong'",
-            "line 4: groups.a.copies: 2 copies require eventual consistency: remove copies or consistency",
+            "[cluster]\ndiscovery = 'etcd'\nmin_members = 1\nname = 'c'\n[groups.a]\ncopies = 2\nconsistency = 'strong'",
+            "line 6: groups.a.copies: 2 copies require eventual consistency: remove copies or consistency",
         ),
         (
             "[node]\ntransport = 'http'\n[groups.a]\ncopies = 2",
@@ -107,7 +107,7 @@ fn every_error_is_reported_with_its_key_and_line() {
             "line 2: cluster.lease_ttl: expected a duration such as \"250ms\" or \"5m\", at least 1s, at most 10m, but found \"100ms\"",
         ),
         (
-            "[cluster]\ndiscovery = 'etcd'\netcd = ['10.0.0.1:2379']",
+            "[cluster]\ndiscovery = 'etcd'\netcd = ['10.0.0.1:2379']\nmin_members = 1\nname = 'c'",
             "line 3: cluster.etcd[0]: expected the URL of an etcd member such as \"http://127.0.0.1:2379\", but found \"10.0.0.1:2379\"",
         ),
         (
@@ -124,15 +124,15 @@ fn every_error_is_reported_with_its_key_and_line() {
             "line 2: cluster.consul: consul is only used with discovery = \"consul\" or locks = \"consul\": set one of them too",
         ),
         (
-            "[cluster]\ndiscovery = 'etcd'\netcd_key = 'key.pem'",
+            "[cluster]\ndiscovery = 'etcd'\netcd_key = 'key.pem'\nmin_members = 1\nname = 'c'",
             "line 3: cluster.etcd_key: a certificate and its key are both required: set etcd_cert and etcd_key",
         ),
         (
-            "[cluster]\ndiscovery = 'etcd'\netcd_password = 'secret'",
+            "[cluster]\ndiscovery = 'etcd'\netcd_password = 'secret'\nmin_members = 1\nname = 'c'",
             "line 3: cluster.etcd_password: a user and a password are both required: set etcd_user and etcd_password",
         ),
         (
-            "[node]\ntransport = 'http'\n[cluster]\ndiscovery = 'consul'",
+            "[node]\ntransport = 'http'\n[cluster]\ndiscovery = 'consul'\nmin_members = 1\nname = 'c'",
             "line 4: cluster.discovery: \"consul\" needs node.transport = \"grpc\": nodes that speak HTTP need a list of static members",
         ),
         // Locks.
@@ -165,8 +165,8 @@ fn every_error_is_reported_with_its_key_and_line() {
             "line 3: cluster.consul_session_ttl_min: expected a duration such as \"250ms\" or \"5m\", at least 1ms, at most 1m, but found \"2m\"",
         ),
         (
-            "[cluster]\ndiscovery = 'etcd'\n[groups.a]\nwrite = 'behind'\nconsistency = 'strong'\norigin = { kind = 'directory', path = '.' }",
-            "line 4: groups.a.write: \"behind\" requires eventual consistency: set \"through\", or leave consistency out",
+            "[cluster]\ndiscovery = 'etcd'\nmin_members = 1\nname = 'c'\n[groups.a]\nwrite = 'behind'\nconsistency = 'strong'\norigin = { kind = 'directory', path = '.' }",
+            "line 6: groups.a.write: \"behind\" requires eventual consistency: set \"through\", or leave consistency out",
         ),
         (
             "[node]\nname = 'a'\ntransport = 'http'\n[cluster]\ndiscovery = 'static'\nmembers = ['a=x:1']\n[groups.a]\nwrite = 'behind'\norigin = { kind = 'directory', path = '.' }",
@@ -300,7 +300,7 @@ fn every_error_is_reported_with_its_key_and_line() {
             "line 6: cluster.members[1]: expected the URL exactly as the Go peers write it, such as \"a=http://10.0.0.1:8080\", but found \"b=x:8080\"\nline 6: cluster.members[2]: expected the URL exactly as the Go peers write it, such as \"a=http://10.0.0.1:8080\", but found \"c=http://x:8080/\"",
         ),
         (
-            "[cluster]\ndiscovery = 'dns'",
+            "[cluster]\ndiscovery = 'dns'\nmin_members = 1",
             "line 1: cluster.dns_name: this key is missing: discovery = \"dns\" needs a name to look members up under, such as \"larder.default.svc:5274\"",
         ),
         (
@@ -312,36 +312,36 @@ fn every_error_is_reported_with_its_key_and_line() {
             "line 2: cluster.dns_name: expected HOST:PORT such as \"larder.default.svc:5274\", or the name of SRV records such as \"_larder._tcp.example.com\", but found \"larder\"",
         ),
         (
-            "[node]\nweight = 2\n[cluster]\ndiscovery = 'dns'\ndns_name = '_larder._tcp.x'",
+            "[node]\nweight = 2\n[cluster]\ndiscovery = 'dns'\ndns_name = '_larder._tcp.x'\nmin_members = 1",
             "line 2: node.weight: expected 1: DNS discovery does not support weights",
         ),
         (
-            "[node]\ntransport = 'http'\n[cluster]\ndiscovery = 'gossip'",
+            "[node]\ntransport = 'http'\n[cluster]\ndiscovery = 'gossip'\nmin_members = 1",
             "line 4: cluster.discovery: \"gossip\" needs node.transport = \"grpc\": nodes that speak HTTP need a list of static members",
         ),
         (
-            "[cluster]\ndiscovery = 'gossip'\ngossip = '10.0.0.1:5275'",
+            "[cluster]\ndiscovery = 'gossip'\ngossip = '10.0.0.1:5275'\nmin_members = 1",
             "line 3: cluster.gossip: 10.0.0.1:5275 is not a loopback address, so other machines can reach it: set cluster.gossip_key, or security.insecure = true if the network is trusted",
         ),
         (
-            "[cluster]\ndiscovery = 'gossip'\ngossip = '[::]:5275'\ngossip_key = 'AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8='",
+            "[cluster]\ndiscovery = 'gossip'\ngossip = '[::]:5275'\ngossip_key = 'AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8='\nmin_members = 1",
             "line 3: cluster.gossip: [::]:5275 is a wildcard address: set node.advertise to the address that other nodes connect to",
         ),
         // Unreachable advertised addresses.
         (
-            "[node]\nadvertise = '10.0.0.1'\n[cluster]\ndiscovery = 'etcd'",
+            "[node]\nadvertise = '10.0.0.1'\n[cluster]\ndiscovery = 'etcd'\nmin_members = 1\nname = 'c'",
             "line 2: node.advertise: this node advertises 10.0.0.1, but node.peer listens on 127.0.0.1:5274, which only this machine reaches: set node.peer = \"10.0.0.1:5274\" too",
         ),
         (
-            "[node]\nadvertise = '10.0.0.1'\npeer = '0.0.0.0:5274'\n[security]\ninsecure = true\n[cluster]\ndiscovery = 'gossip'",
+            "[node]\nadvertise = '10.0.0.1'\npeer = '0.0.0.0:5274'\n[security]\ninsecure = true\n[cluster]\ndiscovery = 'gossip'\nmin_members = 1",
             "line 2: node.advertise: this node advertises 10.0.0.1, but cluster.gossip listens on 127.0.0.1:5275, which only this machine reaches: set cluster.gossip = \"10.0.0.1:5275\" too",
         ),
         (
-            "[node]\nadvertise = '127.0.0.1'\n[cluster]\ndiscovery = 'gossip'\nseeds = ['127.0.0.1:1', '10.0.0.2:5275']",
+            "[node]\nadvertise = '127.0.0.1'\n[cluster]\ndiscovery = 'gossip'\nseeds = ['127.0.0.1:1', '10.0.0.2:5275']\nmin_members = 1",
             "line 2: node.advertise: 127.0.0.1 is a loopback address, but 10.0.0.2:5275, one of cluster.seeds, is elsewhere: set the address at which others reach this node",
         ),
         (
-            "[cluster]\ngossip = '10.0.0.1:5275'\ndiscovery = 'gossip'\nseeds = ['10.0.0.1:1', '10.0.0.2:5275']\n[security]\ninsecure = true",
+            "[cluster]\ngossip = '10.0.0.1:5275'\ndiscovery = 'gossip'\nseeds = ['10.0.0.1:1', '10.0.0.2:5275']\nmin_members = 1\n[security]\ninsecure = true",
             "line 2: cluster.gossip: this node gossips with 10.0.0.2:5275, but node.peer listens on 127.0.0.1:5274, which only this machine reaches: set node.peer = \"10.0.0.1:5274\" too",
         ),
         (
@@ -349,15 +349,15 @@ fn every_error_is_reported_with_its_key_and_line() {
             "line 2: cluster.seeds: seeds are only used with discovery = \"gossip\": set it too",
         ),
         (
-            "[cluster]\ndiscovery = 'gossip'\nseeds = ['10.0.0.1']",
+            "[cluster]\ndiscovery = 'gossip'\nseeds = ['10.0.0.1']\nmin_members = 1",
             "line 3: cluster.seeds[0]: expected a host and a port such as \"10.0.0.1:5275\", but found \"10.0.0.1\"",
         ),
         (
-            "[cluster]\ndiscovery = 'gossip'\ngossip_key = 'AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8'",
+            "[cluster]\ndiscovery = 'gossip'\ngossip_key = 'AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8'\nmin_members = 1",
             "line 3: cluster.gossip_key: expected 32 bytes in base64, or a list of up to 4 such keys",
         ),
         (
-            "[cluster]\ndiscovery = 'gossip'\ngossip_key = 'AAECAw=='",
+            "[cluster]\ndiscovery = 'gossip'\ngossip_key = 'AAECAw=='\nmin_members = 1",
             "line 3: cluster.gossip_key: expected 32 bytes in base64, or a list of up to 4 such keys",
         ),
         // Errors from the origins' own validation.
@@ -390,7 +390,7 @@ fn every_error_is_reported_with_its_key_and_line() {
             "line 3: cluster.redis: invalid Redis URL: expected one such as \"redis://127.0.0.1:6379/0\"",
         ),
         (
-            "[cluster]\ndiscovery = 'consul'\nconsul = 'http://x:99999'",
+            "[cluster]\ndiscovery = 'consul'\nconsul = 'http://x:99999'\nmin_members = 1\nname = 'c'",
             "line 3: cluster.consul: expected the URL of a Consul agent such as \"http://127.0.0.1:8500\", but found \"http://x:99999\"",
         ),
         // TOML syntax errors.

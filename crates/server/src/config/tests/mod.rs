@@ -1,5 +1,6 @@
 //! Tests for parsing valid configurations, and shared helpers.
 
+mod choices;
 mod defaults;
 mod effective;
 mod encodings;
@@ -59,7 +60,8 @@ fn members_are_allowed_when_discovery_is_none() {
 #[test]
 fn non_loopback_gossip_is_allowed_with_key_or_insecure() {
     let key = "gossip_key = 'AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8='";
-    let gossip = "[cluster]\ndiscovery = 'gossip'\ngossip = '10.0.0.1:0'\nseeds = ['web1:5275', '[::1]:5275']";
+    let gossip =
+        "[cluster]\ndiscovery = 'gossip'\nmin_members = 2\ngossip = '10.0.0.1:0'\nseeds = ['web1:5275', '[::1]:5275']";
     for rest in [key, "[security]\ninsecure = true"] {
         let config = Settings::parse(&format!("{gossip}\n{rest}"), &[]).unwrap();
         assert_eq!(config.cluster.seeds, ["web1:5275", "[::1]:5275"]);
@@ -165,14 +167,14 @@ fn default_name_is_host_name_and_peer_port() {
 #[test]
 fn clusters_on_one_machine_may_stay_on_loopback() {
     let discoveries = [
-        "discovery = 'etcd'",
+        "discovery = 'etcd'\nname = 'c'",
         "discovery = 'gossip'\nseeds = ['127.0.0.1:5375', '[::1]:5275', 'localhost:5275']",
         "discovery = 'static'\nmembers = ['a=127.0.0.1:5274', 'b=127.0.0.1:5374']",
     ];
     for (discovery, advertise) in
         discoveries.iter().flat_map(|discovery| ["", "advertise = '127.0.0.1'"].map(|it| (discovery, it)))
     {
-        let config = format!("[node]\nname = 'a'\n{advertise}\n[cluster]\n{discovery}");
+        let config = format!("[node]\nname = 'a'\n{advertise}\n[cluster]\nmin_members = 2\n{discovery}");
         assert!(Settings::parse(&config, &[]).is_ok(), "{config}");
     }
 }

@@ -342,7 +342,10 @@ fn check_accepts_the_same_overrides_as_serve() {
 
 #[test]
 fn serve_names_the_flag_that_is_wrong() {
-    let output = larder().args(["serve", "--listen", "0.0.0.0:0", "--join", "x:1", "--join", "x"]).output().unwrap();
+    let output = larder()
+        .args(["serve", "--listen=0.0.0.0:0", "--min-members=2", "--join", "x:1", "--join", "x"])
+        .output()
+        .unwrap();
     assert_fails(
         &output,
         2,
@@ -491,7 +494,8 @@ fn check_warns_if_capacity_exceeds_available_memory() {
 #[test]
 fn check_and_serve_reject_an_unreachable_advertised_address() {
     let node = "[node]\nadvertise = 'localhost'\npeer = '127.0.0.2:0'\nlisten = '127.0.0.1:0'\nadmin = '127.0.0.1:0'\n";
-    let (_dir, path) = write_config(&format!("{node}[cluster]\ndiscovery = 'gossip'\ngossip = '127.0.0.2:0'"));
+    let (_dir, path) =
+        write_config(&format!("{node}[cluster]\ndiscovery = 'gossip'\nmin_members = 1\ngossip = '127.0.0.2:0'"));
     for command in ["check", "serve"] {
         let output = larder().args([command, "--config", &path]).output().unwrap();
         let stderr = String::from_utf8(output.stderr).unwrap();

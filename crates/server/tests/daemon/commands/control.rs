@@ -201,28 +201,6 @@ fn completions_and_man_pages_cover_the_whole_command_line() {
 }
 
 #[test]
-fn check_recommends_a_quorum_for_copies_without_failing() {
-    let listed = |count: u16| {
-        let members = Vec::from_iter((0..count).map(|index| format!("n{index}=127.0.0.1:{}", 5274 + index)));
-        format!("discovery = 'static'\nmembers = {members:?}")
-    };
-    for (cluster, copies, advice) in [
-        ("discovery = 'gossip'", 2, Some("set cluster.min_members to a majority of the nodes")),
-        (&listed(4), 2, Some("set cluster.min_members = 3")),
-        (&listed(2), 2, Some("list three members")),
-        ("", 2, Some("form a cluster")),
-        ("discovery = 'gossip'\nmin_members = 2", 2, None),
-        ("discovery = 'gossip'", 1, None),
-    ] {
-        let groups = format!("[groups.a]\n[groups.b]\ncopies = {copies}\n[groups.c]\ncopies = {copies}");
-        let (_dir, path) = write_config(&format!("node.name = 'n0'\n[cluster]\nname = 'c'\n{cluster}\n{groups}"));
-        let (_, hints) = texts(larder().args(["check", "--strict", "--config", &path]).output().unwrap(), 0);
-        assert_eq!(hints.lines().count(), usize::from(advice.is_some()), "{cluster}: {hints}");
-        assert!(advice.is_none_or(|it| hints.contains("hint: groups.b.copies") && hints.contains(it)), "{hints}");
-    }
-}
-
-#[test]
 fn check_notices_a_data_dir_that_cannot_be_written_and_leaves_nothing_behind() {
     let (dir, path) = write_config("[groups.g]");
     // Not even root can create a directory below a file.

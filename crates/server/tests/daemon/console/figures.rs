@@ -115,7 +115,10 @@ async fn top_agrees(node: &Daemon, tallies: [Tally; 3]) -> bool {
 async fn console_top_status_and_metrics_count_what_the_clients_of_each_port_saw() {
     let site = Origin::start().await;
     let proxy = format!("[proxy]\nlisten = '127.0.0.1:0'\nupstream = '{}'\n", site.url());
-    let nodes = start_three_nodes(&format!("{proxy}{REDIS_PORT}groups = ['db0']\n[groups.{GROUP}]")).await;
+    let nodes = start_three_nodes(&format!(
+        "{proxy}{REDIS_PORT}groups = ['db0']\n[groups.db0]\nsharded = true\n[groups.{GROUP}]"
+    ))
+    .await;
     let mut tallies = [Tally::default(); 3];
     let mut rounds = 0;
     wait_until("the console and top to agree with the clients", async || {

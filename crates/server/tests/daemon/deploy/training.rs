@@ -10,6 +10,7 @@ use larder_testkit::{
 };
 
 use super::PATIENCE;
+use crate::copies::GROUP_WITH_COPIES;
 use crate::{
     cluster::{Cluster, TransportKind},
     monitoring::run,
@@ -42,7 +43,7 @@ async fn three_nodes_serve_pages_gets_and_writes() {
     let origin = Origin::start().await;
     let proxy =
         format!("[proxy]\nlisten = '127.0.0.1:0'\nupstream = 'http://{}'\ndefault_ttl = '10m'\n", origin.address());
-    let groups = format!("{proxy}[groups.pages]\n[groups.default]\ncopies = 2\n[groups.db1]\n{}", origin.group(""));
+    let groups = format!("{proxy}[groups.pages]\n{GROUP_WITH_COPIES}{}", origin.group(""));
     let cluster = Cluster::with_flags(TransportKind::Grpc, &["abc"; 3], &groups, &["--redis=127.0.0.1:0"]).await;
 
     request_pages(cluster.nodes[0].proxy_address.unwrap());

@@ -83,17 +83,15 @@ fn configuration_examples_pass_larder_check() {
     for page in pages(Path::new(DOCS)) {
         let text = fs::read_to_string(&page).unwrap();
         for (_, example) in code_blocks(&text).filter(|(language, _)| *language == "toml") {
-            let errors = check_example(&page.to_string_lossy(), example);
-            let lacks_quorum = example.contains("discovery") && errors.contains("without a quorum");
-            assert!(!lacks_quorum, "{}:\n{example}\n{errors}", page.display());
+            check_example(&page.to_string_lossy(), example);
             checked += 1;
         }
     }
     assert!(checked > 10, "found only {checked} examples");
 }
 
-/// Asserts that `larder check` accepts an example from `source`, and returns its warnings and hints.
-fn check_example(source: &str, example: &str) -> String {
+/// Asserts that `larder check` accepts an example from `source`.
+fn check_example(source: &str, example: &str) {
     // A valid gossip key also works as a password or a token.
     let secret = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
     let dir = tempfile::tempdir().unwrap();
@@ -108,9 +106,8 @@ fn check_example(source: &str, example: &str) -> String {
         check.env("LARDER_NAME", "a");
     }
     let output = check.output().unwrap();
-    let errors = String::from_utf8_lossy(&output.stderr).into_owned();
+    let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{source}:\n{example}\n{errors}");
-    errors
 }
 
 /// Returns the Markdown files in `dir` and its subdirectories.

@@ -70,8 +70,10 @@ async fn a_node_that_cannot_open_an_origin_never_joins_its_cluster() {
 async fn node_waiting_for_its_registry_exits_on_signal() {
     let closed_port = ReservedPort::reserve();
     let url = format!("http://{}", closed_port.address());
-    let registries =
-        [format!("discovery = 'etcd'\netcd = ['{url}']"), format!("discovery = 'consul'\nconsul = '{url}'")];
+    let registries = [
+        format!("discovery = 'etcd'\nname = 'c'\nmin_members = 1\netcd = ['{url}']"),
+        format!("discovery = 'consul'\nname = 'c'\nmin_members = 1\nconsul = '{url}'"),
+    ];
     for (registry, signal) in registries.into_iter().zip([Signal::TERM, Signal::INT]) {
         let node = Daemon::start_without_waiting(&node_config(&registry));
         poll_until(CONVERGENCE_TIMEOUT, "logging the registry error", async || node.stderr().contains("can't be read"))

@@ -21,7 +21,9 @@ use crate::{
 async fn node_that_waits_for_its_registry_is_healthy_but_not_ready() {
     let [admin, etcd] = free_addresses();
     let node = FREE_PORTS.replace("admin = '127.0.0.1:0'", &format!("admin = '{admin}'"));
-    let node = Daemon::start_without_waiting(&format!("{node}[cluster]\ndiscovery = 'etcd'\netcd = ['http://{etcd}']"));
+    let node = Daemon::start_without_waiting(&format!(
+        "{node}[cluster]\ndiscovery = 'etcd'\nname = 'c'\nmin_members = 1\netcd = ['http://{etcd}']"
+    ));
     wait_for_log(&node, "etcd can't be read", 1).await;
     for (path, status) in [("/healthz", 200), ("/readyz", 503)] {
         assert_eq!(within(CONVERGENCE_TIMEOUT, path, send_request(admin, get(path))).await.unwrap().status, status);

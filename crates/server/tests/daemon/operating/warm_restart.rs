@@ -15,7 +15,7 @@ use super::{
     reload::wait_for_log,
     secrets::{MountedSecret, ROTATED},
 };
-use crate::support::sink::Sink;
+use crate::support::{redis_client::SHARDED_DATABASES, sink::Sink};
 
 const STOP_TIME: Duration = Duration::from_secs(30);
 
@@ -99,11 +99,19 @@ async fn snapshot_belongs_to_the_credentials_at_the_stop() {
 #[tokio::test]
 async fn check_explains_where_the_setting_does_nothing() {
     let feed = "origin = { kind = 'redis', url = 'redis://127.0.0.1:1', listen = true }";
+    let gossip = "cluster.discovery = 'gossip'\ncluster.min_members = 2\n";
+    let listed = "node.name = 'a'\ncluster.discovery = 'static'\ncluster.members = ['a=127.0.0.1:5274']";
     for (top, group, is_valid, expected) in [
         ("", "", false, "set node.data_dir"),
-        ("cluster.discovery = 'gossip'\ncluster.gossip_timeout = '20s'", "", true, "set it 3s above gossip_timeout"),
-        ("cluster.discovery = 'gossip'\nredis.listen = '127.0.0.1:1'", "copies = 2", true, "no effect for Redis"),
-        ("cluster.discovery = 'gossip'", "", true, "the handoff covers a restart, and copies"),
+        (&format!("{gossip}cluster.gossip_timeout = '20s'"), "", true, "set it 3s above gossip_timeout"),
+        (
+            &format!("{gossip}redis.listen = '127.0.0.1:1'\n{SHARDED_DATABASES}"),
+            "copies = 2",
+            true,
+            "no effect for Redis",
+        ),
+        (gossip, "", true, "the handoff covers a restart, and copies"),
+        (listed, "copies = 2", true, "on a static member, which saves only"),
         ("node.data_dir = 'data'", feed, true, "no effect with a change feed"),
     ] {
         let (_dir, path) = write_config(&format!("{top}\n[groups.g]\nwarm_restart = true\n{group}"));

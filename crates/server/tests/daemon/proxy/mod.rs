@@ -396,7 +396,7 @@ async fn refusal_of_an_upload_that_the_application_has_not_read_reaches_the_clie
 async fn site_is_up_while_the_node_waits_for_its_registry() {
     let (site, [etcd, proxy, admin]) = (Site::start().await, [(); 3].map(|()| ReservedPort::reserve()));
     let config = format!(
-        "{}[cluster]\ndiscovery = 'etcd'\netcd = ['http://{}']\n{}",
+        "{}[cluster]\ndiscovery = 'etcd'\nname = 'c'\nmin_members = 1\netcd = ['http://{}']\n{}",
         FREE_PORTS.replace("admin = '127.0.0.1:0'", &format!("admin = '{}'", admin.address())),
         etcd.address(),
         table(site.address, "").replace("127.0.0.1:0", &proxy.address().to_string()),

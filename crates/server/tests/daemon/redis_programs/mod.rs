@@ -7,6 +7,7 @@ mod trials;
 use larder_testkit::daemon::{Daemon, FREE_PORTS};
 
 use crate::cluster::{Cluster, TransportKind};
+use crate::support::redis_client::{SHARDED_DATABASES, UNSHARDED_DATABASES};
 
 /// Opens the databases 0 and 1. Each node has one worker, as Redis has one thread.
 const FLAGS: [&str; 4] =
@@ -17,7 +18,7 @@ async fn start_single_node() -> Daemon {
 }
 
 async fn start_three_nodes() -> Cluster {
-    Cluster::with_flags(TransportKind::Grpc, &["abc"; 3], "", &FLAGS).await
+    Layout::Sharded.start_three_nodes().await
 }
 
 /// How a cluster places the keys of its databases.
@@ -30,8 +31,8 @@ enum Layout {
 impl Layout {
     async fn start_three_nodes(self) -> Cluster {
         let groups = match self {
-            Self::Sharded => return start_three_nodes().await,
-            Self::Unsharded => "[groups.default]\nsharded = false\n[groups.db1]\nsharded = false\n",
+            Self::Sharded => SHARDED_DATABASES,
+            Self::Unsharded => UNSHARDED_DATABASES,
         };
         Cluster::with_flags(TransportKind::Grpc, &["abc"; 3], groups, &FLAGS).await
     }

@@ -132,7 +132,7 @@ impl Platform {
         let redis = sessions::config(&host.to_string());
         format!(
             "[node]\n{name}listen = '{host}:0'\nadmin = '{host}:0'\npeer = '{peer}'\ndata_dir = {data:?}\n\
-             shutdown_delay = '{delay_ms}ms'\n[cluster]\n{cluster}\n{groups}{redis}"
+             shutdown_delay = '{delay_ms}ms'\n[cluster]\nname = 'c'\nmin_members = 1\n{cluster}\n{groups}{redis}"
         )
     }
 

@@ -47,7 +47,8 @@ pub(super) fn config(host: &str) -> String {
     let capacity = total * 11 / 10 / (NODES_LEN - 1);
     format!(
         "[redis]\nlisten = '{host}:0'\ngroups = ['sessions', 'evicting']\n\
-         [groups.sessions]\ncapacity = '{capacity}B'\n[groups.evicting]\ncapacity = '{EVICTING_CAPACITY}B'\n"
+         [groups.sessions]\nsharded = true\ncapacity = '{capacity}B'\n\
+         [groups.evicting]\nsharded = true\ncapacity = '{EVICTING_CAPACITY}B'\n"
     )
 }
 

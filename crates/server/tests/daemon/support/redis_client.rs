@@ -9,6 +9,12 @@ use tokio::{
 /// The table that opens the Redis port.
 pub(crate) const REDIS_PORT: &str = "[redis]\nlisten = '127.0.0.1:0'\n";
 
+/// The tables that a cluster needs for its Redis databases. Further lines belong to database 0.
+pub(crate) const SHARDED_DATABASES: &str = "[groups.db1]\nsharded = true\n[groups.default]\nsharded = true\n";
+
+/// Like [`SHARDED_DATABASES`], but one node owns all keys of a database.
+pub(crate) const UNSHARDED_DATABASES: &str = "[groups.db1]\nsharded = false\n[groups.default]\nsharded = false\n";
+
 pub(crate) const CLUSTER_PORT_FLAG: &str = "--set=redis.cluster_listen=127.0.0.1:0";
 
 pub(crate) struct RedisClient<Io = TcpStream>(BufReader<Io>);

@@ -6,6 +6,7 @@ use redis::Commands;
 
 use super::*;
 use crate::cluster::{Cluster, TransportKind};
+use crate::support::redis_client::{SHARDED_DATABASES, UNSHARDED_DATABASES};
 
 #[tokio::test]
 #[ignore = "needs redis"]
@@ -37,7 +38,7 @@ async fn large_collections_are_read_in_pages_and_arrive_through_any_node() {
     // Each collection is larger than an edit that one node sends to another.
     let members = Vec::from_iter((0..2000).map(|number| format!("{number} {number:0400}"))).join(" ");
     let source = redis_with(&format!("HSET hash {members}; SADD set {members}; ZADD zset {members}"));
-    let config = format!("{REDIS_PORT}[groups.default]\ncopies = 2");
+    let config = format!("{REDIS_PORT}{SHARDED_DATABASES}copies = 2");
     let cluster = Cluster::start(TransportKind::Grpc, 2, &config).await;
     let contents = |url: &str| {
         let hash: BTreeMap<String, String> = call(url, "HGETALL hash");
@@ -136,7 +137,7 @@ async fn evictions_during_the_import_fail_it() {
 #[ignore = "needs redis"]
 async fn evictions_on_another_node_fail_the_import() {
     let source = redis_with("DEBUG POPULATE 2000 key 2000");
-    let config = format!("{REDIS_PORT}[groups.default]\nsharded = false\ncapacity = '1MiB'");
+    let config = format!("{REDIS_PORT}{UNSHARDED_DATABASES}capacity = '1MiB'");
     let cluster = Cluster::start(TransportKind::Grpc, 2, &config).await;
     for target in cluster.nodes.iter().map(url_of) {
         assert_fails(&import(&source.url(), &target, &[]).await, 1, "Larder no longer has");

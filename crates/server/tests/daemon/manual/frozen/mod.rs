@@ -4,7 +4,9 @@
 //! under its `deploy/`. Each follows a line `==== PATH` that names its source.
 //!
 //! If the test fails, fix the daemon. A deliberate break amends the copy by its upgrade step in `CHANGELOG.md`, and by
-//! nothing else. The copy does not follow today's manual.
+//! nothing else. The copy does not follow today's manual. These are the amendments:
+//!
+//! - The clusters that meet in etcd or Consul have a `name`.
 
 use super::check_example;
 

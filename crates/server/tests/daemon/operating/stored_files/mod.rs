@@ -153,7 +153,7 @@ async fn lock_expiry_file_of_either_form_delays_locks_only_until_its_time() {
 async fn node_without_seeds_contacts_the_gossip_peers_that_an_earlier_release_has_saved() {
     let peer = UdpSocket::bind("127.77.1.2:47275").await.unwrap();
     let dir = copy_of("0.1.1-gossip");
-    let cluster = "[cluster]\ndiscovery = 'gossip'\ngossip = '127.0.0.1:0'";
+    let cluster = "[cluster]\ndiscovery = 'gossip'\nmin_members = 1\ngossip = '127.0.0.1:0'";
     let _daemon = Daemon::start_without_waiting(&config_with_data(dir.path(), cluster));
     timeout(CONVERGENCE_TIMEOUT, peer.recv(&mut [0; 1_500])).await.unwrap().unwrap();
 }

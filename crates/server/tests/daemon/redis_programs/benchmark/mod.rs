@@ -20,7 +20,7 @@ use super::{FLAGS, start_single_node, start_three_nodes};
 use crate::{
     cluster::{Cluster, TransportKind},
     monitoring::run,
-    support::redis_client::RedisClient,
+    support::redis_client::{RedisClient, SHARDED_DATABASES},
 };
 
 const CLIENTS: usize = 50;
@@ -100,7 +100,7 @@ async fn nodes_with_copies_valkey_cluster_and_nutcracker_serve_the_same_callers(
 
 async fn start_nodes_with_copies(flags: &[&str]) -> Vec<Daemon> {
     let flags = [&FLAGS[..], &["--set=groups.default.copies=2"], flags].concat();
-    Cluster::with_flags(TransportKind::Grpc, &["abc"; 3], "", &flags).await.nodes
+    Cluster::with_flags(TransportKind::Grpc, &["abc"; 3], SHARDED_DATABASES, &flags).await.nodes
 }
 
 /// The processes of one server or cluster.

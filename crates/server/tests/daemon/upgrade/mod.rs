@@ -3,6 +3,8 @@
 //! A restart may lose data by design. With a static member list, for example, no other node takes over the stopped
 //! node's entries and locks. Each test therefore also restarts old nodes as old ones, and compares the losses.
 
+mod required_keys;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     env,
@@ -35,7 +37,7 @@ use crate::{
     locks::services::{acquire_request, parse_grant, renew_request},
     support::{
         checker::Checker,
-        redis_client::{REDIS_PORT, RedisClient},
+        redis_client::{REDIS_PORT, RedisClient, SHARDED_DATABASES},
         sink::{Sink, SinkMode},
     },
 };
@@ -81,7 +83,7 @@ async fn killed_nodes_lose_no_more_in_an_upgrade_than_in_a_restart() {
 #[ignore = "run by `cargo xtask upgrade`, with an old binary"]
 async fn hashes_stay_readable_and_writable_on_both_builds() {
     let (old, data) = (old_binary(), tempfile::tempdir().unwrap());
-    let mut cluster = Cluster::configure_gossip(3, REDIS_PORT, data.path()).await;
+    let mut cluster = Cluster::configure_gossip(3, &format!("{REDIS_PORT}{SHARDED_DATABASES}"), data.path()).await;
     start_in_turn(&mut cluster, &old).await;
     // Every other hash is large enough to be sorted and indexed.
     let (mut counts, len_of) = ([0; BATCH_LEN], |hash: usize| [3, 600][hash % 2]);
