@@ -1,5 +1,5 @@
-//! An axum service that caches rows of `users (id bigint PRIMARY KEY, name text NOT NULL)`. To start another instance,
-//! give it its own `NAME`, and the first one's gossip address as `SEED`.
+//! An axum service that caches rows of `users (id bigint PRIMARY KEY, name text NOT NULL)`. To run several instances, give
+//! each its own `NAME` and `GOSSIP` address, and list all those addresses in `SEED`, separated by commas.
 //!
 //! `DATABASE_URL=… cargo run -p larder --features axum,gossip --example axum_postgres`
 
@@ -54,8 +54,9 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let url = env::var("DATABASE_URL").map_err(|_| "set DATABASE_URL, such as postgres://user@localhost/app")?;
     let database = Pool::builder(Manager::new(url.parse()?, NoTls)).build()?;
 
-    let builder = Node::builder().name(env::var("NAME").unwrap_or_else(|_| "a".into())).listen("127.0.0.1:0");
-    let node = builder.gossip("127.0.0.1:0", env::var("SEED").ok()).start().await?;
+    let var = |name, default: &str| env::var(name).unwrap_or_else(|_| default.into());
+    let builder = Node::builder().name(var("NAME", "a")).listen("127.0.0.1:0");
+    let node = builder.gossip(var("GOSSIP", "127.0.0.1:0"), var("SEED", "").split_terminator(',')).start().await?;
     let users = node.typed_group("users").ttl(Duration::from_secs(300));
     let users = users.load_with(database.clone(), find_user).open()?;
 

@@ -25,9 +25,9 @@ async fn load(key: Key) -> Result<Option<String>, Infallible> {
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut nodes: Vec<(Node, Group)> = Vec::new();
     for name in ["a", "b", "c"] {
-        // Port 0 picks a free port. The first node is the seed of the others.
-        let seed = nodes.first().and_then(|(node, _)| node.gossip_address());
-        let node = Node::builder().name(name).listen("127.0.0.1:0").gossip("127.0.0.1:0", seed).start().await?;
+        // Port 0 picks a free port. Nodes that restart need fixed ports, so that each has all others as seeds.
+        let seeds = nodes.iter().filter_map(|(node, _)| node.gossip_address());
+        let node = Node::builder().name(name).listen("127.0.0.1:0").gossip("127.0.0.1:0", seeds).start().await?;
         let group = node.group("things", loader_fn(load)).open()?;
         node.ready().await?;
         nodes.push((node, group));
