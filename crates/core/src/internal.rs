@@ -1,7 +1,7 @@
 //! Items that only Larder's own crates need. They are not offered to users, and may change in any release.
 
 pub use crate::{
-    cluster::{CONSENT_LOG_LEN_MAX, DepartureCause, FAILOVER_WAIT_DEFAULT, Tenure, TenureLog},
+    cluster::{CONSENT_LOG_LEN_MAX, DepartureCause, FAILOVER_WAIT_DEFAULT, HeardRun, Tenure, TenureLog},
     group::{
         cache::sharding::ENCLOSED_NAME_LEN_MAX,
         copies::{CopySlots, CopyStats},

@@ -51,12 +51,12 @@ pub use self::{
     member_events::MemberEvent,
     peer::{Peer, PeerStats},
     roll_call::RollCall,
-    tenures::{Tenure, TenureLog},
+    tenures::{HeardRun, Tenure, TenureLog},
     view::{Ring, View},
 };
 use self::{
     contact::PeerContact, failover::Failover, known_members::KnownMembers, quorum::warn_of_two_quorums, runs::RunLog,
-    tenures::ListHistory, witness::QuorumWitness,
+    witness::QuorumWitness,
 };
 use crate::{
     Clock, Error, ErrorKind, Member, MemberState, Members, Moment, NodeIdentity, Transport, Version,
@@ -114,7 +114,7 @@ pub(crate) struct Cluster {
     known_members: KnownMembers,
     runs: RunLog,
     /// `None` unless the members are a static list.
-    list_history: Mutex<Option<ListHistory>>,
+    tenure_log: Mutex<Option<TenureLog>>,
     /// The address that this incarnation had when it was removed from the member list, if it ever was.
     former_address: Mutex<Option<Arc<str>>>,
     /// Links to non-members, by address.
@@ -166,7 +166,7 @@ impl Cluster {
             view_changes: Counter::default(),
             known_members: KnownMembers::default(),
             runs: RunLog::default(),
-            list_history: Mutex::default(),
+            tenure_log: Mutex::default(),
             former_address: Mutex::default(),
             non_member_links: Mutex::default(),
             contact,

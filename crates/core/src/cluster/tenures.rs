@@ -3,9 +3,9 @@
 //! A listed member keeps its slots while it is down, so no other node can write their keys. That ends if an operator
 //! changes the list meanwhile, and the member itself can't tell that afterwards. So it asks the other members.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use super::{Cluster, NodeRun, View};
+use super::{Cluster, NodeRun, QUORUM_TTL, View};
 use crate::{
     message::LastRun,
     placement::{Slot, SlotSet},
@@ -23,13 +23,26 @@ pub struct Tenure {
     pub slots: SlotSet,
 }
 
-/// The tenures under a node's present list. It outlasts a clean stop.
+/// A process that has run under a member's name.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct HeardRun {
+    /// The member's name.
+    pub member: Arc<str>,
+    /// The process's incarnation.
+    pub incarnation: u32,
+    /// When this node first heard from it.
+    pub first_heard_at: HybridTime,
+}
+
+/// What a member of a static list can tell about the others. It outlasts a clean stop.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TenureLog {
     /// When the log begins. The node does not know which lists it had before.
     pub known_since: HybridTime,
     /// At most one for each slot.
     pub tenures: Vec<Tenure>,
+    /// The latest two of each member, the older one first.
+    pub runs: Vec<HeardRun>,
 }
 
 impl TenureLog {
@@ -50,6 +63,11 @@ impl TenureLog {
         }
         let begun = by_owner.into_iter().map(|(member, slots)| Tenure { member: member.clone(), since: now, slots });
         self.tenures.extend(begun);
+        self.runs.retain(|run| view.lists(&run.member));
+    }
+
+    fn runs_of(&self, member: &str) -> impl DoubleEndedIterator<Item = &HeardRun> {
+        self.runs.iter().filter(move |run| *run.member == *member)
     }
 
     fn slots_owned_since(&self, member: &str, time: HybridTime) -> Option<SlotSet> {
@@ -58,63 +76,55 @@ impl TenureLog {
     }
 }
 
-/// What a member of a static list can tell about the others.
-pub(super) struct ListHistory {
-    log: TenureLog,
-    runs: BTreeMap<Arc<str>, LatestRuns>,
-}
-
-struct LatestRuns {
-    current: HeardRun,
-    previous: Option<HeardRun>,
-}
-
-#[derive(Clone, Copy)]
-struct HeardRun {
-    incarnation: u32,
-    first_heard_at: HybridTime,
-}
-
 impl Cluster {
     /// Begins to record the tenures, or continues the log that the last run has `saved`.
     pub(crate) fn record_tenures(&self, saved: Option<TenureLog>) {
         let now = self.next_version().reading();
-        let mut log = saved.unwrap_or(TenureLog { known_since: now, tenures: Vec::new() });
+        let mut log = saved.unwrap_or(TenureLog { known_since: now, tenures: Vec::new(), runs: Vec::new() });
         log.follow(&self.view(), now);
-        *self.list_history.lock() = Some(ListHistory { log, runs: BTreeMap::new() });
+        *self.tenure_log.lock() = Some(log);
     }
 
     pub(crate) fn tenures(&self) -> Option<TenureLog> {
-        self.list_history.lock().as_ref().map(|history| history.log.clone())
+        self.tenure_log.lock().clone()
     }
 
     /// Call this before any slot moves under `view`.
     pub(crate) fn update_tenures(&self, view: &View) {
-        if let Some(history) = &mut *self.list_history.lock() {
-            history.log.follow(view, self.next_version().reading());
-            history.runs.retain(|name, _| view.lists(name));
+        if let Some(log) = &mut *self.tenure_log.lock() {
+            log.follow(view, self.next_version().reading());
         }
     }
 
-    pub(super) fn note_listed_run(&self, name: &Arc<str>, incarnation: u32) {
-        let Some(history) = &mut *self.list_history.lock() else { return };
-        let previous = history.runs.get(name).map(|runs| runs.current);
-        if previous.is_none_or(|run| run.incarnation != incarnation) {
-            let current = HeardRun { incarnation, first_heard_at: self.next_version().reading() };
-            history.runs.insert(name.clone(), LatestRuns { current, previous });
+    pub(super) fn note_listed_run(&self, member: &Arc<str>, incarnation: u32) {
+        let Some(log) = &mut *self.tenure_log.lock() else { return };
+        let latest = log.runs_of(member).next_back().map(|run| run.incarnation);
+        if latest != Some(incarnation) {
+            log.runs.retain(|run| run.member != *member || Some(run.incarnation) == latest);
+            let first_heard_at = self.next_version().reading();
+            log.runs.push(HeardRun { member: member.clone(), incarnation, first_heard_at });
         }
+    }
+
+    /// Describes this run for the next one. If its quorum has lapsed, the others may have changed their lists since.
+    pub(crate) fn this_run(&self) -> LastRun {
+        let now = self.next_version().reading();
+        let lapse = self.in_touch_at().map_or(Duration::ZERO, |at| self.now().since(at + QUORUM_TTL));
+        let stopped_at = if lapse.is_zero() { now } else { HybridTime::before(now.wall_ms(), lapse) };
+        LastRun { incarnation: self.identity().incarnation(), stopped_at }
     }
 
     /// Returns the slots that have had no other owner between `last_run` and the present run of a member, or `None` if
     /// this node can't tell.
     pub(crate) fn slots_kept_for(&self, (name, incarnation): &NodeRun, last_run: LastRun) -> Option<SlotSet> {
         self.hear_run(name, *incarnation);
-        let history = self.list_history.lock();
-        let ListHistory { log, runs } = history.as_ref()?;
+        let log = self.tenure_log.lock();
+        let log = log.as_ref()?;
         // A process with the member's name and another data directory has owned all its slots.
-        let is_between =
-            |run: HeardRun| run.incarnation != last_run.incarnation && run.first_heard_at > last_run.stopped_at;
-        if runs.get(name).and_then(|runs| runs.previous).is_some_and(is_between) {
+        let is_between = |run: &HeardRun| {
+            ![last_run.incarnation, *incarnation].contains(&run.incarnation) && run.first_heard_at > last_run.stopped_at
+        };
+        if log.runs_of(name).any(is_between) {
             return Some(SlotSet::default());
         }
         log.slots_owned_since(name, last_run.stopped_at)

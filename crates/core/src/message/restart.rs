@@ -42,6 +42,6 @@ pub struct AbsenceReport {
     pub is_complete: bool,
     /// The slots that have had no other owner.
     pub slots: SlotSet,
-    /// The invalidations of keys that the node is still repeating.
+    /// The invalidations that the node is still repeating.
     pub pending: Vec<PendingInvalidation>,
 }

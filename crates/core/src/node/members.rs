@@ -12,7 +12,7 @@ use super::Node;
 use crate::{
     Error, ErrorKind, Member, Members, Membership, View,
     cluster::{DepartureCause, NodeRun, TenureLog, report_refusals},
-    message::{AbsenceReport, InvalidationTarget, LastRun, RollEntry},
+    message::{AbsenceReport, LastRun, RollEntry},
     support::spawn_blocking,
     types::{LOOK_TIME_MAX, Refusal},
 };
@@ -53,11 +53,16 @@ impl Node {
         self.0.cluster.tenures()
     }
 
+    /// Returns what the next run has to ask its peers about, if this one saves its values now.
+    #[must_use]
+    pub fn this_run(&self) -> LastRun {
+        self.0.cluster.this_run()
+    }
+
     pub(super) fn report_absence(&self, member: &NodeRun, group: &str, last_run: LastRun) -> AbsenceReport {
         let slots = self.0.cluster.slots_kept_for(member, last_run);
         // A node without the group has no invalidations for it.
-        let mut pending = self.group_for_peer(group).map_or(Vec::new(), |group| group.invalidation_courier().pending());
-        pending.retain(|invalidation| matches!(invalidation.target, InvalidationTarget::Key(_)));
+        let pending = self.group_for_peer(group).map_or(Vec::new(), |group| group.pending_invalidations());
         AbsenceReport { is_complete: slots.is_some(), slots: slots.unwrap_or_default(), pending }
     }
 

@@ -281,7 +281,7 @@ impl PeerService for NodePeerService {
                 }
                 ControlCall::Stopping => node.handle_stop_notice(from),
                 ControlCall::AdoptInvalidations { group, pending } => {
-                    node.group_for_peer(&group)?.invalidation_courier().adopt(pending)?;
+                    node.group_for_peer(&group)?.adopt_invalidations(pending)?;
                     ControlReply::Confirmed
                 }
                 ControlCall::Absence { group, last_run } => {

@@ -109,7 +109,7 @@ impl<'a> StoppingNode<'a> {
         let peers = self.0.view().peer_names();
         let mut backlogs = Vec::new();
         for group in self.0.groups() {
-            let pending = group.invalidation_courier().pending();
+            let pending = group.pending_invalidations();
             if !pending.is_empty() {
                 backlogs.push((group, pending));
             }

@@ -5,8 +5,7 @@ use std::{fs::File, io::Read, path::Path, time::Duration};
 use bytes::{Buf, BufMut, Bytes};
 use larder_core::{
     Key, Reuse, Value, Version,
-    internal::{EvictionRank, LastRun, SavedEntry, Tenure, TenureLog, crc_32},
-    placement::SlotSet,
+    internal::{EvictionRank, SavedEntry, crc_32},
     store::{Tag, TagList},
     version::HybridTime,
 };
@@ -14,10 +13,10 @@ use larder_core::{
 const MAGIC: [u8; 8] = *b"LARDERWR";
 const SINGLE_NODE_VERSION: u32 = 1;
 
-/// The version for a member of a static list, whose file starts with a [`MemberRecord`].
+/// The version for a member of a static list, whose file starts with its record (`member_record.rs`).
 const MEMBER_VERSION: u32 = 2;
 
-/// Stands in place of a group's name in the block with the [`MemberRecord`]. No group can have this name.
+/// Stands in place of a group's name in the block with a member's record. No group can have this name.
 pub(super) const MEMBER_BLOCK: &str = "/member";
 
 pub(super) const HEADER_LEN: usize = 48;
@@ -101,45 +100,6 @@ impl SnapshotHeader {
         take_name(&mut rest)?;
         let origin = take_bytes(&mut rest)?;
         Some((origin, std::iter::from_fn(move || take_entry(&mut rest, block))))
-    }
-}
-
-/// What a member of a static list saves beside its values (N4).
-#[derive(Clone, PartialEq, Debug)]
-pub(super) struct MemberRecord {
-    /// For asking the other members whether the values are still current.
-    pub(super) last_run: LastRun,
-    /// For answering that question when they ask it.
-    pub(super) tenures: TenureLog,
-}
-
-impl MemberRecord {
-    pub(super) fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::new();
-        out.put_u32_le(self.last_run.incarnation);
-        out.put_u64_le(self.last_run.stopped_at.to_bits());
-        out.put_u64_le(self.tenures.known_since.to_bits());
-        for Tenure { member, since, slots } in &self.tenures.tenures {
-            put_bytes(&mut out, member.as_bytes());
-            out.put_u64_le(since.to_bits());
-            put_bytes(&mut out, &slots.to_bytes());
-        }
-        out
-    }
-
-    pub(super) fn decode(mut rest: &[u8]) -> Option<Self> {
-        let take_time = |rest: &mut &[u8]| rest.try_get_u64_le().ok().map(HybridTime::from_bits);
-        let last_run = LastRun { incarnation: rest.try_get_u32_le().ok()?, stopped_at: take_time(&mut rest)? };
-        let known_since = take_time(&mut rest)?;
-        let mut tenures = Vec::new();
-        while !rest.is_empty() {
-            tenures.push(Tenure {
-                member: str::from_utf8(take_bytes(&mut rest)?).ok()?.into(),
-                since: take_time(&mut rest)?,
-                slots: SlotSet::from_bytes(take_bytes(&mut rest)?)?,
-            });
-        }
-        Some(Self { last_run, tenures: TenureLog { known_since, tenures } })
     }
 }
 
@@ -281,12 +241,12 @@ fn take_metadata(rest: &mut &[u8], mut value: Value) -> Option<Value> {
     Some(value.with_expiry(expiry).with_max_age_seconds(max_age.map(|age| age.as_secs() as u32)).with_tag_list(tags))
 }
 
-fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+pub(super) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.put_u32_le(bytes.len() as u32);
     out.put_slice(bytes);
 }
 
-fn take_bytes<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+pub(super) fn take_bytes<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let len = rest.try_get_u32_le().ok()?;
     rest.split_off(..len as usize)
 }

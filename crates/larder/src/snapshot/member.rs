@@ -1,17 +1,20 @@
 //! [`MemberRestores`]: loads the saved values of a member of a static list, once its peers have confirmed them (N4).
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering::SeqCst},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    time::Duration,
 };
 
 use larder_core::{
     Group, Node,
-    internal::{LastRun, SavedValues},
+    internal::{PendingInvalidation, SavedValues},
 };
 use tokio::{sync::watch, task::spawn_blocking};
 
-use super::{format::MemberRecord, reader::SnapshotReader, warn_of_unused_entries};
+use super::{member_record::MemberRecord, reader::SnapshotReader, warn_of_unused_entries};
 
 /// The restores of one run. Dropping this ends those that are still waiting.
 #[derive(Default)]
@@ -31,7 +34,8 @@ impl MemberRestores {
 
     /// Makes the misses of `group` wait for its saved values, and loads those in the background.
     pub(super) fn start(&self, group: &Group, reader: SnapshotReader) {
-        let Some(MemberRecord { last_run, .. }) = self.last else { return };
+        let Some(MemberRecord { last_run, ref backlog, .. }) = self.last else { return };
+        resume_invalidations(group, backlog);
         let mut values = SavedValues::expect(group);
         let mut is_stopping = self.is_stopping.subscribe();
         let has_unconfirmed_values = self.has_unconfirmed_values.clone();
@@ -54,15 +58,35 @@ impl MemberRestores {
         });
     }
 
-    /// Waits until all saved values are in their groups, and returns the record to save with them. `node` must have
+    /// Waits until all saved values are in their groups, and returns the record to save with `groups`. `node` must have
     /// stopped serving.
-    pub(super) async fn finish(&self, node: &Node) -> Option<MemberRecord> {
-        let now = node.identity().next_version().reading();
+    pub(super) async fn finish(&self, node: &Node, groups: &[Group]) -> Option<MemberRecord> {
+        let mut last_run = node.this_run();
         self.is_stopping.send_replace(true);
         self.is_stopping.closed().await;
-        let unconfirmed = self.last.as_ref().filter(|_| self.has_unconfirmed_values.load(SeqCst));
-        let stopped_at = unconfirmed.map_or(now, |last| last.last_run.stopped_at);
-        let last_run = LastRun { incarnation: node.identity().incarnation(), stopped_at };
-        Some(MemberRecord { last_run, tenures: node.tenures()? })
+        if let Some(last) = self.last.as_ref().filter(|_| self.has_unconfirmed_values()) {
+            last_run.stopped_at = last.last_run.stopped_at;
+        }
+        let mut backlog = Vec::new();
+        for group in groups {
+            backlog.extend(group.pending_invalidations().into_iter().map(|pending| (group.name().clone(), pending)));
+        }
+        Some(MemberRecord { last_run, tenures: node.tenures()?, backlog })
+    }
+
+    pub(super) fn has_unconfirmed_values(&self) -> bool {
+        self.has_unconfirmed_values.load(SeqCst)
+    }
+}
+
+/// Repeats the invalidations of `group` that the last run has not delivered. Other members may have saved those values.
+fn resume_invalidations(group: &Group, backlog: &[(Arc<str>, PendingInvalidation)]) {
+    let now_ms = group.node().clock().wall_ms();
+    let resumed = backlog.iter().filter(|(name, _)| name == group.name()).map(|(_, pending)| PendingInvalidation {
+        age: Duration::from_millis(now_ms.saturating_sub(pending.cutoff.wall_ms())),
+        ..pending.clone()
+    });
+    if let Err(error) = group.adopt_invalidations(resumed.collect()) {
+        tracing::error!(group = %group.name(), %error, "the last run's invalidations are lost: invalidate the group");
     }
 }

@@ -7,6 +7,7 @@
 
 mod format;
 mod member;
+mod member_record;
 pub(crate) mod previous_release;
 mod reader;
 mod writer;
@@ -81,6 +82,8 @@ pub struct Snapshots {
     /// Set once this run has written its marker.
     run_id: Mutex<Option<u128>>,
     member: MemberRestores,
+    /// No earlier run has used a later time.
+    clock_floor: HybridTime,
 }
 
 impl Snapshots {
@@ -96,9 +99,9 @@ impl Snapshots {
         clock_floor: Option<HybridTime>,
     ) -> Result<Self, Error> {
         let Some(dir) = dir else { return Ok(Self { role, ..Self::default() }) };
-        let marker = dir.join(MARKER_NAME);
+        let (marker, clock_floor) = (dir.join(MARKER_NAME), clock_floor.unwrap_or_default());
         let kept_in = (role != SnapshotRole::None).then(|| dir.clone());
-        let taken = spawn_blocking(move || take_files(&dir, role, clock_floor.unwrap_or_default())).await;
+        let taken = spawn_blocking(move || take_files(&dir, role, clock_floor)).await;
         let taken = taken.unwrap_or_else(|error| Err(error.into()));
         let mut saved = taken.map_err(|error| removal_error(&marker, &error))?;
         let member = MemberRestores::after(saved.remove(MEMBER_BLOCK).and_then(|reader| reader.member_record()));
@@ -106,7 +109,7 @@ impl Snapshots {
             tracing::warn!("the snapshot is not used, because its first block is damaged");
             saved.clear();
         }
-        Ok(Self { dir: kept_in, role, saved: Mutex::new(saved), member, ..Self::default() })
+        Ok(Self { dir: kept_in, role, saved: Mutex::new(saved), member, clock_floor, ..Self::default() })
     }
 
     /// Removes the snapshot of a member that is about to serve. Until now its start could fail or be cancelled, which
@@ -125,10 +128,9 @@ impl Snapshots {
             removed.map_err(|error| removal_error(&path, &error))?;
         }
         let last = self.member.last.clone();
-        if let Some(last) = &last {
-            // New tenures must be later than the saved ones, even if the wall clock went back.
-            node.identity().start_above(last.last_run.stopped_at);
-        }
+        // New tenures must be later than all that the last run has seen, even if that was ahead of the wall clock.
+        let stopped_at = last.as_ref().map(|last| last.last_run.stopped_at);
+        node.identity().start_above(self.clock_floor.max(stopped_at.unwrap_or_default()));
         node.record_tenures(last.map(|last| last.tenures));
         Ok(())
     }
@@ -212,7 +214,7 @@ impl Snapshots {
         let groups = self.kept_groups(node);
         let Some(dir) = self.dir.clone().filter(|_| !groups.is_empty()) else { return };
         node.stop_serving();
-        let member = self.member.finish(node).await;
+        let member = self.member.finish(node, &groups).await;
         let (path, saved_at_ms) = (dir.join(FILE_NAME), node.clock().wall_ms());
         let write = move || {
             let is_from_member = member.is_some();
@@ -223,7 +225,8 @@ impl Snapshots {
             if !is_from_member && read_marker(&dir) != Some(header.run_id) {
                 return Err(io::Error::other("another process has used the data directory: give each node its own"));
             }
-            write_snapshot(&path, header, member.as_ref(), &groups, until)?;
+            let is_unconfirmed = self.member.has_unconfirmed_values();
+            write_snapshot(&path, header, member.as_ref(), &groups, is_unconfirmed, until)?;
             if !is_from_member {
                 File::open(dir.join(MARKER_NAME))?.sync_all()?;
             }

@@ -21,7 +21,10 @@ use larder_core::{
 };
 use tokio::time::Instant;
 
-use super::format::{BLOCK_HEAD_LEN, END_MARK, HEADER_LEN, MemberRecord, SnapshotHeader, peek_block};
+use super::{
+    format::{BLOCK_HEAD_LEN, END_MARK, HEADER_LEN, SnapshotHeader, peek_block},
+    member_record::MemberRecord,
+};
 
 /// The most threads that load one group. Inserts wait for memory, and more threads would wait for each other's locks.
 const LOAD_THREADS_MAX: usize = 4;

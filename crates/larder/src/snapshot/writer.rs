@@ -10,7 +10,10 @@ use larder_core::{Group, internal::FrozenGroup};
 use larder_net::private_files;
 use tokio::time::Instant;
 
-use super::format::{END_MARK, MEMBER_BLOCK, MemberRecord, SnapshotHeader, put_entry, start_block};
+use super::{
+    format::{END_MARK, MEMBER_BLOCK, SnapshotHeader, put_entry, start_block},
+    member_record::MemberRecord,
+};
 
 /// A block ends with the first entry beyond this length. It then still fits in a core's cache for its checksum.
 const BLOCK_LEN: usize = 256 << 10;
@@ -24,6 +27,7 @@ pub(super) fn write_snapshot(
     header: SnapshotHeader,
     member: Option<&MemberRecord>,
     groups: &[Group],
+    is_unconfirmed: bool,
     until: Instant,
 ) -> io::Result<()> {
     let file = private_files::open(path, File::options().write(true).create_new(true))?;
@@ -35,7 +39,7 @@ pub(super) fn write_snapshot(
             header.finish_block(&mut block);
             (&file).write_all(&block)?;
         }
-        groups.iter().try_for_each(|group| write_group(&file, header, group, until))?;
+        groups.iter().try_for_each(|group| write_group(&file, header, group, is_unconfirmed, until))?;
         (&file).write_all(&END_MARK)?;
         file.sync_all()
     };
@@ -47,13 +51,22 @@ pub(super) fn write_snapshot(
     written
 }
 
-fn write_group(mut file: &File, header: SnapshotHeader, group: &Group, until: Instant) -> io::Result<()> {
+fn write_group(
+    mut file: &File,
+    header: SnapshotHeader,
+    group: &Group,
+    is_unconfirmed: bool,
+    until: Instant,
+) -> io::Result<()> {
     let name = group.name();
     let origin = &group.origin_identity();
     let Some(mut frozen) = FrozenGroup::new(group) else {
         tracing::warn!(group = %name, "the entries are not saved, because their change feed would have a gap");
         return Ok(());
     };
+    if is_unconfirmed {
+        frozen.include_unclaimed_slots();
+    }
     let (mut block, mut entries) = (Vec::with_capacity(2 * BLOCK_LEN), 0_u64);
     let mut write_block = |block: &mut Vec<u8>| {
         header.finish_block(block);

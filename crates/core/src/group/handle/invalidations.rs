@@ -12,6 +12,7 @@ use crate::{
         MARKS_AT_ONCE_MAX,
         invalidation::{BacklogStats, check_invalidated_keys},
     },
+    message::PendingInvalidation,
     types::HybridTime,
 };
 
@@ -38,6 +39,19 @@ impl Group {
     #[must_use]
     pub fn invalidation_backlog(&self) -> BacklogStats {
         self.invalidation_courier().stats()
+    }
+
+    /// Lists the invalidations that this node has not delivered yet.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn pending_invalidations(&self) -> Vec<PendingInvalidation> {
+        self.invalidation_courier().pending()
+    }
+
+    /// Repeats the invalidations that a peer, or this node's last run, has not delivered.
+    #[doc(hidden)]
+    pub fn adopt_invalidations(&self, pending: Vec<PendingInvalidation>) -> Result<(), Error> {
+        self.invalidation_courier().adopt(pending)
     }
 
     /// Waits until the group's pending invalidations are delivered, or until `deadline`. Returns how many are left.

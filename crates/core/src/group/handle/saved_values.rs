@@ -12,7 +12,7 @@ use crate::{
     Key, Version,
     cluster::{Backoff, fan_out},
     group::moves::contents::ArrivalId,
-    message::{AbsenceReport, InvalidationTarget, LastRun, call},
+    message::{AbsenceReport, InvalidationTarget, LastRun, PendingInvalidation, call},
     placement::{Slot, SlotSet},
     types::HybridTime,
 };
@@ -20,8 +20,8 @@ use crate::{
 /// How long a member may take for its report, which can have a whole backlog of invalidations.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long requests and the node's readiness wait for a majority of the members. That covers a start with a quorum.
-const MAJORITY_WAIT: Duration = Duration::from_secs(8);
+/// How long requests and the node's readiness wait for the other members. That covers a start with a quorum.
+const WITNESS_WAIT: Duration = Duration::from_secs(8);
 
 /// The saved values of one group, which are arriving until this is dropped.
 pub struct SavedValues {
@@ -48,8 +48,8 @@ impl SavedValues {
         &self.group
     }
 
-    /// Waits until a majority of the members, including this one, has said which slots have had no other owner since
-    /// `last_run`. Any other member that answers can rule slots out too.
+    /// Waits until the members have said which slots have had no other owner since `last_run`. Those that stay silent
+    /// must be too few for a quorum, so that they can't have served a slot among themselves.
     ///
     /// # Errors
     ///
@@ -64,8 +64,8 @@ impl SavedValues {
                 self.slots = self.slots.intersection(&group.0.parts.ownership.unclaimed());
                 return if self.slots.is_empty() { Err("their keys have had another owner meanwhile") } else { Ok(()) };
             }
-            if began.elapsed() >= MAJORITY_WAIT && group.moves().contents.set_awaited(self.arrival, true) {
-                tracing::warn!(group = %group.name(), "the saved values are used once a majority of the members runs");
+            if began.elapsed() >= WITNESS_WAIT && group.moves().contents.set_awaited(self.arrival, true) {
+                tracing::warn!(group = %group.name(), "the saved values are used once more members run");
             }
             backoff.wait(cluster).await;
         }
@@ -77,33 +77,46 @@ impl SavedValues {
         parts.cluster.has_quorum() && parts.gate.is_settled() && !parts.ownership.slots().is_purging_any(&self.slots)
     }
 
-    /// Asks each member once. Returns whether a majority knows of the whole absence, and fails if none ever will.
+    /// Asks each member once. Returns whether enough of them know of the whole absence, and fails if they never will.
     async fn ask_members(&mut self, last_run: LastRun) -> Result<bool, &'static str> {
         let group = self.group.clone();
-        let peers = group.0.parts.cluster.view().peer_names();
-        let peers_needed = peers.len().div_ceil(2);
+        let cluster = &group.0.parts.cluster;
+        let peers = cluster.view().peer_names();
+        let peers_needed = (peers.len() + 1).saturating_sub(cluster.min_members());
         let mut possible_witnesses = peers.len();
         let mut witnesses = 0;
         let mut reports = fan_out(peers, |peer| ask_for_report(&group, peer, last_run));
         while let Some(report) = reports.next().await {
-            let Some(AbsenceReport { is_complete, slots, pending }) = report else { continue };
+            let Some((AbsenceReport { is_complete, slots, pending }, has_sent_marks)) = report else { continue };
+            self.apply_invalidations(pending)?;
             if is_complete {
-                witnesses += 1;
+                witnesses += usize::from(has_sent_marks);
                 self.slots = self.slots.intersection(&slots);
             } else {
                 possible_witnesses -= 1;
             }
-            for invalidation in pending {
-                if let InvalidationTarget::Key(key) = invalidation.target {
-                    let until = self.invalidated.entry(key).or_default();
-                    *until = invalidation.cutoff_max.max(*until);
-                }
-            }
         }
+        // A stopping peer may have left its backlog to this node.
+        self.apply_invalidations(group.pending_invalidations())?;
         if possible_witnesses < peers_needed {
             return Err("too few members can tell whether their keys have had another owner meanwhile");
         }
         Ok(witnesses >= peers_needed)
+    }
+
+    /// Applies invalidations that have yet to arrive, because the values must not be served until then.
+    fn apply_invalidations(&mut self, pending: Vec<PendingInvalidation>) -> Result<(), &'static str> {
+        let mut marks = Vec::new();
+        for PendingInvalidation { target, cutoff, cutoff_max, .. } in pending {
+            match target {
+                InvalidationTarget::Key(key) => {
+                    let until = self.invalidated.entry(key).or_default();
+                    *until = cutoff_max.max(*until);
+                }
+                InvalidationTarget::Marks(raised) => marks.extend(raised.into_iter().map(|mark| (mark, cutoff))),
+            }
+        }
+        self.group.marks().merge(&marks).map_err(|_| "an invalidation of them has a time that is far ahead")
     }
 
     /// Runs `store` for a saved value, unless its key has changed since it was saved.
@@ -124,13 +137,13 @@ impl Drop for SavedValues {
     }
 }
 
-/// Gets the report of `peer`, and the tags that it has invalidated. Returns `None` if it does not answer.
-async fn ask_for_report(group: &Group, peer: Arc<str>, last_run: LastRun) -> Option<AbsenceReport> {
+/// Gets the report of `peer`, or `None` if it does not answer. Also returns whether it has sent its marks.
+async fn ask_for_report(group: &Group, peer: Arc<str>, last_run: LastRun) -> Option<(AbsenceReport, bool)> {
+    // This comes first, because a peer that is still opening the group refuses it, and would report no backlog.
+    let has_sent_marks = group.marks().exchange_with(&peer).await;
     let call = call::absence(group.peer_name().clone(), last_run);
-    let report = match group.0.parts.cluster.ask(&peer, call, REPORT_TIMEOUT).await {
-        Ok(report) => report,
-        Err(failure) if failure.is_unknown_call() => AbsenceReport::default(),
-        Err(_) => return None,
-    };
-    group.marks().exchange_with(&peer).await.then_some(report)
+    match group.0.parts.cluster.ask(&peer, call, REPORT_TIMEOUT).await {
+        Ok(report) => Some((report, has_sent_marks)),
+        Err(failure) => failure.is_unknown_call().then(|| (AbsenceReport::default(), has_sent_marks)),
+    }
 }

@@ -55,7 +55,7 @@ pub struct FrozenGroup<'a> {
     group: &'a Group,
     /// The keys of writes that the origin or the journal may still take.
     committing: HashSet<Key>,
-    /// The slots of other members, whose entries may still be here after a handoff.
+    /// The slots whose entries are outdated, or still here after a handoff.
     released: SlotSet,
     scan: Hottest,
     now: Now,
@@ -74,8 +74,15 @@ impl<'a> FrozenGroup<'a> {
         // This locks every key, so it also waits for the writes that passed their final check just before the stop.
         let committing = parts.cache.loads().committing_keys(|_| true).into_iter().collect();
         let (scan, now) = (Hottest::in_any_order(), parts.cluster.identity().now());
-        let released = Slot::all().collect::<SlotSet>().difference(&parts.ownership.unclaimed());
+        let unclaimed = parts.ownership.unclaimed();
+        let current = unclaimed.difference(&parts.ownership.slots().purging(&unclaimed));
+        let released = Slot::all().collect::<SlotSet>().difference(&current);
         group.paths().feed.is_connected().is_none().then_some(Self { group, committing, released, scan, now })
+    }
+
+    /// Also includes the slots that the node has not claimed, for a member whose saved values were never confirmed (N4).
+    pub fn include_unclaimed_slots(&mut self) {
+        self.released.remove_all(self.group.0.parts.cluster.view().own_slots());
     }
 
     /// Passes the next few hundred entries to `visit`. Returns `false` after the last.

@@ -292,7 +292,7 @@ impl GroupMarks {
     }
 
     /// Raises those of a peer's marks that are news to this node.
-    fn merge(&self, marks: &[(Mark, HybridTime)]) -> Result<(), Error> {
+    pub(in crate::group) fn merge(&self, marks: &[(Mark, HybridTime)]) -> Result<(), Error> {
         let news: Vec<_> =
             marks.iter().copied().filter(|(mark, to)| !self.cache.store().has_mark(*mark, *to)).collect();
         if let Some(latest) = news.iter().map(|(_, to)| *to).max() {

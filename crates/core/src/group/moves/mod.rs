@@ -157,7 +157,7 @@ impl GroupMoves {
             return Ok(());
         }
         Err(unreachable_error(if self.contents.saved().contains(slot) {
-            "the key's owner has restarted, and uses its saved values once a majority of the members runs: start them, or \
+            "the key's owner has restarted, and uses its saved values once more members run: start them, or \
              take them off the list"
         } else {
             "the nodes that have the key's value are away, and may return: try again"

@@ -63,7 +63,7 @@ pub(super) struct Drain<'a> {
     pub(super) may_keep_slots: bool,
     /// Whether the program may go on using the groups, because the node is private to it.
     pub(super) keeps_groups_usable: bool,
-    /// The groups whose values the caller saves afterwards.
+    /// The groups whose values and pending invalidations the caller saves afterwards.
     pub(super) saved_groups: Vec<Group>,
     /// Whether the caller has to close the journal within the timeout. If not, flushing may use all the time left.
     pub(super) closes_journal: bool,
@@ -284,7 +284,9 @@ impl Drain<'_> {
             group.finish_invalidations(soon).await;
         }
         let until = until.max(Instant::now() + LAST_STEP_TIME_MIN);
-        for (group, count) in stopping.hand_over_invalidations(until).await {
+        let mut left = stopping.hand_over_invalidations(until).await;
+        left.retain(|(group, _)| self.saved_groups.iter().all(|saved| saved.name() != group.name()));
+        for (group, count) in left {
             tracing::error!(
                 group = %group.name(),
                 count,

@@ -14,10 +14,14 @@ const NAMES: [&str; 3] = ["a", "b", "c"];
 /// Long enough for an invalidation to reach the members that run.
 const SHORT_WAIT: Duration = Duration::from_millis(500);
 
+/// A member without a quorum waits for it until half of this time is over.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(6);
+
 struct Fleet {
     dirs: [TempDir; 3],
     addresses: [SocketAddr; 3],
     list: Static,
+    min_members: usize,
 }
 
 struct Running {
@@ -27,10 +31,10 @@ struct Running {
 
 impl Fleet {
     /// Starts all members, and puts each key's name as its value, with the key as its tag.
-    async fn filled() -> (Self, [Running; 3]) {
+    async fn filled(min_members: usize) -> (Self, [Running; 3]) {
         let addresses = free_addresses();
         let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
-        let fleet = Self { dirs, addresses, list: Static::new(members(&addresses)).unwrap() };
+        let fleet = Self { dirs, addresses, list: Static::new(members(&addresses)).unwrap(), min_members };
         let nodes = fleet.start_all().await;
         for key in keys() {
             let value = Value::from(key.clone()).with_tag_list(TagList::from_names([&key]).unwrap());
@@ -40,8 +44,18 @@ impl Fleet {
     }
 
     async fn start(&self, index: usize) -> Running {
+        self.start_in(index, &self.dirs[index]).await
+    }
+
+    async fn start_in(&self, index: usize, dir: &TempDir) -> Running {
         let builder = Node::builder().name(NAMES[index]).listen(self.addresses[index]).membership(self.list.clone());
-        let node = builder.data_dir(self.dirs[index].path()).start().await.unwrap();
+        let node = builder
+            .min_members(self.min_members)
+            .drain_timeout(DRAIN_TIMEOUT)
+            .data_dir(dir.path())
+            .start()
+            .await
+            .unwrap();
         Running { group: node.plain_group("plain").open().unwrap(), node }
     }
 
@@ -54,7 +68,7 @@ impl Fleet {
     }
 
     /// Lists only the first `len` members, and waits until `nodes` have noticed.
-    async fn shorten_list(&self, len: usize, nodes: [&Running; 2]) {
+    async fn list_first(&self, len: usize, nodes: &[&Running]) {
         self.list.set(members(&self.addresses[..len])).unwrap();
         for running in nodes {
             wait_until(|| running.node.view().members().len() == len).await;
@@ -85,7 +99,7 @@ impl Running {
 
 #[tokio::test]
 async fn values_outlast_a_rolling_restart_and_a_stop_of_all_members() {
-    let (fleet, nodes) = Fleet::filled().await;
+    let (fleet, nodes) = Fleet::filled(1).await;
     let mut restarted = Vec::new();
     for (index, running) in nodes.into_iter().enumerate() {
         running.stop().await;
@@ -101,7 +115,7 @@ async fn values_outlast_a_rolling_restart_and_a_stop_of_all_members() {
 
 #[tokio::test]
 async fn member_applies_the_invalidations_that_it_has_missed_before_it_serves() {
-    let (fleet, [a, b, c]) = Fleet::filled().await;
+    let (fleet, [a, b, c]) = Fleet::filled(1).await;
     let mut own_keys = c.own_keys();
     let [by_key, by_tag] = [(); 2].map(|()| own_keys.pop().unwrap());
     c.stop().await;
@@ -113,20 +127,64 @@ async fn member_applies_the_invalidations_that_it_has_missed_before_it_serves() 
 }
 
 #[tokio::test]
-async fn value_does_not_return_if_its_key_has_had_another_owner() {
-    let (fleet, [a, b, c]) = Fleet::filled().await;
+async fn missed_invalidations_outlast_a_stop_of_all_members() {
+    let (fleet, [a, b, c]) = Fleet::filled(1).await;
+    let mut own_keys = c.own_keys();
+    let [by_key, by_tag] = [(); 2].map(|()| own_keys.pop().unwrap());
+    c.stop().await;
+    a.stop().await;
+    b.group.core().invalidate(&by_key, SHORT_WAIT).await.unwrap_err();
+    b.group.core().invalidate_tags(&[&by_tag], SHORT_WAIT).await.unwrap_err();
+    b.stop().await;
+    let [_a, _b, c] = fleet.start_all().await;
+    assert_eq!([text(&c.group, &by_key).await, text(&c.group, &by_tag).await], [None, None]);
+    c.assert_has(own_keys).await;
+}
+
+#[tokio::test]
+async fn value_does_not_return_after_a_run_in_another_directory() {
+    let (fleet, [a, b, c]) = Fleet::filled(1).await;
     let deleted = c.own_keys().remove(0);
     c.stop().await;
-    fleet.shorten_list(2, [&a, &b]).await;
+    let other_dir = tempfile::tempdir().unwrap();
+    let c = fleet.start_in(2, &other_dir).await;
+    c.group.delete(&deleted).await.unwrap();
+    join_all([a, b, c].map(Running::stop)).await;
+    let nodes = fleet.start_all().await;
+    assert_eq!(text(&nodes[2].group, &deleted).await, None);
+}
+
+#[tokio::test]
+async fn value_does_not_return_if_its_key_has_had_another_owner() {
+    let (fleet, [a, b, c]) = Fleet::filled(1).await;
+    let deleted = c.own_keys().remove(0);
+    c.stop().await;
+    fleet.list_first(2, &[&a, &b]).await;
     a.group.delete(&deleted).await.unwrap();
-    fleet.shorten_list(3, [&a, &b]).await;
+    fleet.list_first(3, &[&a, &b]).await;
     let c = fleet.start(2).await;
     assert_eq!(text(&c.group, &deleted).await, None);
 }
 
 #[tokio::test]
-async fn member_without_a_majority_neither_denies_nor_loses_its_values() {
-    let (fleet, nodes) = Fleet::filled().await;
+async fn member_waits_for_every_member_that_could_have_served_alone() {
+    let (fleet, [a, b, c]) = Fleet::filled(1).await;
+    let deleted = c.own_keys().remove(0);
+    join_all([b, c].map(Running::stop)).await;
+    fleet.list_first(1, &[&a]).await;
+    a.group.delete(&deleted).await.unwrap();
+    a.stop().await;
+    fleet.list_first(3, &[]).await;
+    let (_b, c) = (fleet.start(1).await, fleet.start(2).await);
+    c.group.core().get(&deleted, 4 * SHORT_WAIT).await.unwrap_err();
+    let _a = fleet.start(0).await;
+    wait_until(|| c.node.core().view().peers().all(|peer| peer.unreached_for().is_none())).await;
+    assert_eq!(text(&c.group, &deleted).await, None);
+}
+
+#[tokio::test]
+async fn member_without_a_quorum_neither_denies_nor_loses_its_values() {
+    let (fleet, nodes) = Fleet::filled(2).await;
     let key = nodes[2].own_keys().remove(0);
     join_all(nodes.map(Running::stop)).await;
     let alone = fleet.start(2).await;
@@ -138,7 +196,7 @@ async fn member_without_a_majority_neither_denies_nor_loses_its_values() {
 
 #[tokio::test]
 async fn values_do_not_return_after_a_crash_of_the_next_run() {
-    let (fleet, [_a, _b, c]) = Fleet::filled().await;
+    let (fleet, [_a, _b, c]) = Fleet::filled(1).await;
     c.stop().await;
     let snapshot = fleet.dirs[2].path().join("snapshot");
     assert!(snapshot.exists());
@@ -157,4 +215,6 @@ async fn snapshot_of_version_2_is_read() {
     let group = node.plain_group("plain").open().unwrap();
     assert_eq!(text(&group, "a").await.unwrap(), "1");
     assert_has_rich_value(&group).await;
+    // The file has these values, and pending invalidations for them.
+    assert_eq!([text(&group, "invalidated").await, text(&group, "tagged").await], [None, None]);
 }

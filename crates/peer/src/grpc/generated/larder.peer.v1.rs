@@ -1390,7 +1390,7 @@ pub struct Absence {
     /// The slots that have had no other owner, as a bitmap. Empty if there are none.
     #[prost(bytes = "bytes", tag = "2")]
     pub slots: ::prost::bytes::Bytes,
-    /// An encoded `PendingInvalidations`, with those of keys that the responder is still repeating.
+    /// An encoded `PendingInvalidations`, with those that the responder is still repeating.
     #[prost(bytes = "bytes", tag = "3")]
     pub pending: ::prost::bytes::Bytes,
 }

@@ -205,7 +205,7 @@ impl FindingKind {
                 "This is harmless if a library only wraps a pipeline in MULTI. If other clients must never see a part of it, give its keys one {hash tag}, or set `sharded = false` for their group. This notice ends 5 minutes after the last one."
             }
             Self::Invalidations => {
-                "Bring the unreachable member back, or remove it. Clients may get old values until then. Don't stop the nodes that list this: only they can repeat the invalidations."
+                "Bring the unreachable member back, or remove it. Clients may get old values until then. Don't kill the nodes that list this: only a graceful stop hands their invalidations on."
             }
             Self::BufferFiles => {
                 "Slow clients can occupy the application. Set TMPDIR to a writable directory with room, or set `proxy.buffer_files = 0`."
