@@ -57,7 +57,8 @@ async fn first_gets_of_listed_nodes_cost_one_load_if_one_starts_a_moment_later()
 #[ignore = "needs etcd"]
 async fn nodes_meet_in_etcd_and_hand_over() {
     let etcd = EtcdServer::start();
-    let start = |name| Node::builder().name(name).cluster("c").listen(ANY_PORT).etcd([etcd.url()]).start();
+    let start =
+        |name| Node::builder().name(name).cluster("c").min_members(1).listen(ANY_PORT).etcd([etcd.url()]).start();
     let (a, b) = tokio::try_join!(start("a"), start("b")).unwrap();
     assert_one_load_and_handover(&a, &b).await;
 }
@@ -66,7 +67,8 @@ async fn nodes_meet_in_etcd_and_hand_over() {
 #[ignore = "needs consul"]
 async fn nodes_meet_in_consul_and_hand_over() {
     let consul = ConsulServer::start();
-    let start = |name| Node::builder().name(name).cluster("c").listen(ANY_PORT).consul(consul.url()).start();
+    let start =
+        |name| Node::builder().name(name).cluster("c").min_members(1).listen(ANY_PORT).consul(consul.url()).start();
     let (a, b) = tokio::try_join!(start("a"), start("b")).unwrap();
     assert_one_load_and_handover(&a, &b).await;
 }
@@ -79,7 +81,7 @@ async fn node_with_a_listener_announces_itself_through_the_programs_membership()
     let seeds = vec![a.gossip_address().unwrap().to_string()];
     let config = GossipConfig { seeds, ..GossipConfig::new(me, Arc::new(SystemClock)) };
     let gossip = Gossip::start(config, UdpSocket::bind(ANY_PORT).await.unwrap()).await.unwrap();
-    let b = Node::builder().name("b").listen_on(listener).membership(gossip).start().await.unwrap();
+    let b = Node::builder().name("b").listen_on(listener).membership(gossip).min_members(1).start().await.unwrap();
     assert_one_load_and_handover(&a, &b).await;
 }
 
@@ -113,8 +115,11 @@ async fn nodes_listed_in_dns_are_named_after_their_addresses() {
     let config = DnsConfig { server: Some(server), ..DnsConfig::new(name) };
     let origin = CountingOrigin::default();
     let (a, _b) = tokio::join!(
-        start_and_get(Node::builder().listen_on(first).dns_with(config.clone()), &origin),
-        start_and_get(Node::builder().listen(format!("127.0.0.2:{}", address.port())).dns_with(config), &origin),
+        start_and_get(Node::builder().listen_on(first).min_members(1).dns_with(config.clone()), &origin),
+        start_and_get(
+            Node::builder().listen(format!("127.0.0.2:{}", address.port())).min_members(1).dns_with(config),
+            &origin
+        ),
     );
     assert_eq!(**a.core().name(), address.to_string());
     assert_eq!(origin.loads(), KEYS);
@@ -128,8 +133,12 @@ async fn node_listed_in_dns_joins_a_running_cluster_after_opening_its_groups() {
     tokio::spawn(serve_dns(dns));
     let name = format!("nodes.larder.test.:{}", address.port()).parse().unwrap();
     let config = DnsConfig { server: Some(server), ..DnsConfig::new(name) };
-    let second = || Node::builder().listen(format!("127.0.0.2:{}", address.port())).dns_with(config.clone()).start();
-    let (a, b) = tokio::try_join!(Node::builder().listen_on(first).dns_with(config.clone()).start(), second()).unwrap();
+    let second = || {
+        Node::builder().listen(format!("127.0.0.2:{}", address.port())).min_members(1).dns_with(config.clone()).start()
+    };
+    let (a, b) =
+        tokio::try_join!(Node::builder().listen_on(first).min_members(1).dns_with(config.clone()).start(), second())
+            .unwrap();
     let (plain, _at_b) = (a.plain_group("plain").open().unwrap(), b.plain_group("plain").open().unwrap());
     wait_until_formed(&[&a, &b]).await;
     put_all(&plain).await;

@@ -22,7 +22,7 @@ use super::*;
 
 async fn start_unmounted(name: &str, address: SocketAddr, seed: Option<&Node>) -> Node {
     let seeds = seed.and_then(Node::gossip_address);
-    Node::builder().name(name).advertise(address).gossip(ANY_PORT, seeds).start().await.unwrap()
+    Node::builder().name(name).advertise(address).gossip(ANY_PORT, seeds).min_members(1).start().await.unwrap()
 }
 
 #[tokio::test]

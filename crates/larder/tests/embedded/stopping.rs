@@ -116,7 +116,8 @@ async fn listed_nodes(hangs: bool) -> ([NodeBuilder; 2], Arc<UnchangingList>) {
     let ((a, at_a), (b, at_b)) = (bind().await, bind().await);
     let list = Static::new([Member::new("a", at_a.to_string()), Member::new("b", at_b.to_string())]).unwrap();
     let list = Arc::new(UnchangingList { list, leaves: AtomicUsize::new(0), hangs, exit: Default::default() });
-    let builder = |name, listener| Node::builder().name(name).listen_on(listener).membership(list.clone());
+    let builder =
+        |name, listener| Node::builder().name(name).listen_on(listener).membership(list.clone()).min_members(1);
     ([builder("a", a), builder("b", b)], list)
 }
 

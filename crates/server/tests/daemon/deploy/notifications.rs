@@ -84,7 +84,7 @@ async fn drain_gets_extra_time_for_copies_unless_its_timeout_is_set() {
 #[tokio::test]
 async fn systemd_hears_nothing_until_the_node_is_a_member() {
     let (systemd, dns, [first, second]) = (NotifySocket::bind(), NameServer::start().await, free_addresses());
-    let cluster = format!("[cluster]\n{}\ndns_interval = '100ms'", dns.add(first));
+    let cluster = format!("[cluster]\n{}\nmin_members = 1\ndns_interval = '100ms'", dns.add(first));
     let config = |peer| FREE_PORTS.replace("peer = '127.0.0.1:0'", &format!("peer = '{peer}'")) + &cluster;
     let _member = Daemon::start(&config(first)).await;
     let node = systemd.start_node(&config(second)).await;

@@ -15,7 +15,7 @@ mod recommended;
 mod walk_throughs;
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeSet, HashMap},
     env, fs,
     io::{BufRead, BufReader, Write},
     os::unix::process::CommandExt,
@@ -26,6 +26,7 @@ use std::{
     time::Duration,
 };
 
+use larder_testkit::loopback::{ReservedPort, free_addresses};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
 
@@ -41,7 +42,11 @@ const STATUS_MARKER: &str = "command finished with status ";
 #[test]
 #[ignore = "needs curl, python, redis"]
 fn guide_commands_print_the_output_shown() {
-    let guide = fs::read_to_string(Path::new(DOCS).join("guide.md")).unwrap();
+    let mut guide = fs::read_to_string(Path::new(DOCS).join("guide.md")).unwrap();
+    // A UDP port can't be reserved, so gossip gets an IP address that no other test uses.
+    for (shown, used) in ["5275", "5375", "5475"].into_iter().zip(free_addresses::<3>()) {
+        guide = guide.replace(&format!("127.0.0.1:{shown}"), &used.to_string());
+    }
     let mut ports = PortMap::new(&guide);
     let mut shell = Shell::start();
     let mut commands_run = 0;
@@ -174,26 +179,29 @@ fn line_matches(shown: &str, printed: &str) -> bool {
     }
 }
 
-/// Maps the guide's ports to the ports in use.
-///
-/// Each port maps to 0 until a server prints the port that the system chose for it. Picking free ports in advance would
-/// race with other tests.
-struct PortMap(HashMap<String, String>);
+/// Maps the guide's ports to the ports in use, which are reserved ones unless a server prints another.
+struct PortMap {
+    ports: HashMap<String, String>,
+    _reserved: Vec<ReservedPort>,
+}
 
 impl PortMap {
     fn new(guide: &str) -> Self {
-        let ports = guide.split("127.0.0.1:").skip(1).filter_map(|rest| split_at_numbers(rest).next());
-        Self(ports.map(|port| (port.to_owned(), "0".to_owned())).collect())
+        let shown = guide.split("127.0.0.1:").skip(1).filter_map(|rest| split_at_numbers(rest).next());
+        let shown = BTreeSet::from_iter(shown);
+        let reserved = Vec::from_iter(shown.iter().map(|_| ReservedPort::reserve()));
+        let used = reserved.iter().map(|port| port.address().port().to_string());
+        Self { ports: shown.into_iter().map(str::to_owned).zip(used).collect(), _reserved: reserved }
     }
 
     fn substitute(&self, text: &str) -> String {
-        split_at_numbers(text).map(|part| self.0.get(part).map_or(part, String::as_str)).collect()
+        split_at_numbers(text).map(|part| self.ports.get(part).map_or(part, String::as_str)).collect()
     }
 
     /// Records the ports that a server printed in place of those that the guide shows.
     fn learn(&mut self, shown: &str, printed: &str) {
         for (shown, printed) in split_at_numbers(shown).zip(split_at_numbers(printed)) {
-            if let Some(port) = self.0.get_mut(shown) {
+            if let Some(port) = self.ports.get_mut(shown) {
                 printed.clone_into(port);
             }
         }

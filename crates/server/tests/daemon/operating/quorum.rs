@@ -106,7 +106,8 @@ async fn run_without_a_quorum_removes_the_consent_log() {
     let data = tempfile::tempdir().unwrap();
     let log = data.path().join("consents");
     std::fs::write(&log, "an earlier run's").unwrap();
-    let _node = Daemon::start(&format!("{FREE_PORTS}\ndata_dir = {:?}\n[groups.g]", data.path())).await;
+    let _node =
+        Daemon::start(&format!("{FREE_PORTS}\ndata_dir = {:?}\n[groups.g]\nwarm_restart = false", data.path())).await;
     assert!(!log.exists());
 }
 

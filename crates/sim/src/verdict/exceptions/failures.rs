@@ -63,8 +63,8 @@ impl NodeFailure {
 }
 
 impl Exceptions<'_> {
-    /// Returns the failures in the order of their starts. "A graceful stop counts as a failure only in a static list",
-    /// or "if no other member is left when it begins."
+    /// Returns the failures in the order of their starts. No simulated node saves a snapshot, so "a graceful stop counts
+    /// as a failure only in a static list", or "if no other member is left when it begins."
     pub(super) fn failures(&self) -> Vec<NodeFailure> {
         let is_static = self.world.plan.discovery == Discovery::Static;
         let was_alone = |start| self.fewer_members_than(2).iter().any(|it| it.start < start && start < it.end);

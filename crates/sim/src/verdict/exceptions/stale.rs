@@ -42,8 +42,8 @@ impl Exceptions<'_> {
         outages.chain(disagreements).filter(|(period, _)| !is_exempt(period)).map(with_lease).collect()
     }
 
-    /// "A graceful stop counts as a failure only in a static list", and only from when the node really stops. That may
-    /// be later than planned, and its port closes one request earlier.
+    /// Without a snapshot, "a graceful stop counts as a failure only in a static list", and only from when the node really
+    /// stops. That may be later than planned, and its port closes one request earlier.
     fn outage_of(&self, fault: Fault, planned: &Period) -> Option<Period> {
         if !matches!(fault, Fault::Drain { .. }) {
             return Some(planned.clone());
