@@ -64,7 +64,7 @@ impl Process {
         add_editors(node.core());
         for group in &world.plan.groups {
             let opened = self.open_group(node.core(), *group)?;
-            if world.plan.has_feed {
+            if world.plan.has_feed && group.backing != Backing::None {
                 tokio::spawn(opened.follow_feed(Arc::new(OriginClient { world: world.clone(), group: group.name })));
             }
         }
