@@ -139,7 +139,7 @@ impl Exceptions<'_> {
         let second_failures = self.timeline.iter().filter_map(|(at, event)| {
             let Event::CopyLost { node, key: lost, holders } = event else { return None };
             let is_the_crash = |fault| matches!(fault, Fault::Crash { node: crashed, .. } if crashed == *node);
-            let loss = until_recovered(&self.periods_of(is_the_crash).find(|crash| crash.contains(at))?);
+            let loss = self.until_copied_back(&self.periods_of(is_the_crash).find(|crash| crash.contains(at))?);
             let failures = self.failures().into_iter().filter(|it| holders.iter().any(|holder| it.removes(*holder)));
             let failures = failures.filter(|it| it.kind == FailureKind::Stop || self.causes_removal(it));
             let failures = failures.map(|it| it.period);
@@ -153,5 +153,17 @@ impl Exceptions<'_> {
             (lost.as_bytes() == key.key.as_bytes()).then_some(other.start.max(loss.start))
         });
         second_failures.min()
+    }
+
+    /// "A member of a static list gets its writes back only once it has heard from the other members."
+    fn until_copied_back(&self, crash: &Period) -> Period {
+        let mut loss = until_recovered(crash);
+        let delays = self.periods_of(breaks_links).filter(|_| self.world.plan.discovery == Discovery::Static);
+        for delay in delays {
+            if overlap(&delay, &loss) {
+                loss.end = loss.end.max(until_recovered(&delay).end);
+            }
+        }
+        loss
     }
 }
