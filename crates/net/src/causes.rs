@@ -40,7 +40,7 @@ pub fn certificate_advice(error: &dyn Error, ca: &str, cert: &str) -> Option<Str
     } else if has(&["UnsupportedSignatureAlgorithm"]) {
         format!("its certificate {UNSUPPORTED_SIGNATURE}")
     } else if has(&["CaUsedAsEndEntity"]) {
-        format!("its certificate is a CA certificate: issue one with CA:FALSE, and set the signing CA in {ca}")
+        format!("its certificate is a CA certificate that is not trusted: set that very file in {ca}")
     } else if has(&["expired", "Expired", "not valid yet", "NotValidYet"]) {
         "its certificate has expired or is not valid yet: renew it, or check the clocks".to_owned()
     } else {

@@ -22,6 +22,8 @@ pub mod keys;
 pub mod private_files;
 #[cfg(feature = "tls")]
 pub mod tls;
+#[cfg(feature = "tls")]
+mod verifier;
 
 pub use file::{CREDENTIALS_LEN_MAX, check_file_len, read_file};
 

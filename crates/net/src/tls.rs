@@ -27,6 +27,7 @@ use crate::{
     CREDENTIALS_LEN_MAX, check_file_len,
     keys::{KEY_KINDS, with_public_half},
     read_file,
+    verifier::ServerVerifier,
 };
 
 /// How long a server uses its certificate before a handshake reads the files again.
@@ -81,11 +82,12 @@ pub enum PemFile {
 
 /// Builds a client's configuration. Fails if a file or the system's trust store is unusable.
 pub fn client_config(roots: Roots<'_>, identity: Option<Identity<'_>>) -> Result<ClientConfig, TlsError> {
+    let roots = Arc::new(roots.load()?);
     let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()))
         .with_safe_default_protocol_versions()
-        .map_err(|error| TlsError { file: None, message: format!("can't set up TLS: {error}") })?
-        .with_root_certificates(roots.load()?);
-    Ok(match identity {
+        .map_err(setup_error)?
+        .with_root_certificates(roots.clone());
+    let mut config = match identity {
         None => builder.with_no_client_auth(),
         Some(Identity::Fixed(cert, key)) => {
             builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(load_certified_key(cert, key)?)))
@@ -98,7 +100,18 @@ pub fn client_config(roots: Roots<'_>, identity: Option<Identity<'_>>) -> Result
             config.resumption = Resumption::disabled();
             config
         }
-    })
+    };
+    ServerVerifier::install(&mut config, roots, true).map_err(setup_error)?;
+    Ok(config)
+}
+
+/// Makes a client verify that one of `roots` has issued a server's certificate, but not for which host.
+pub fn accept_any_name(config: &mut ClientConfig, roots: Roots<'_>) -> Result<(), TlsError> {
+    ServerVerifier::install(config, Arc::new(roots.load()?), false).map_err(setup_error)
+}
+
+fn setup_error(error: impl Display) -> TlsError {
+    TlsError { file: None, message: format!("can't set up TLS: {error}") }
 }
 
 /// Builds the configuration of a server that asks for no client certificate, and follows changes of its own files.
@@ -107,7 +120,7 @@ pub fn server_config(cert: &Path, key: &Path) -> Result<ServerConfig, TlsError> 
     let files = ReloadingCertificate { cert: cert.to_owned(), key: key.to_owned(), last };
     Ok(ServerConfig::builder_with_provider(Arc::new(default_provider()))
         .with_safe_default_protocol_versions()
-        .map_err(|error| TlsError { file: None, message: format!("can't set up TLS: {error}") })?
+        .map_err(setup_error)?
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(ServerCertificate { files, read_at: Mutex::new(Instant::now()) })))
 }

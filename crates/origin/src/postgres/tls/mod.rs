@@ -1,5 +1,7 @@
 //! A minimal rustls connector for `tokio_postgres`.
 
+mod channel_binding;
+
 use std::{
     io,
     path::Path,
@@ -9,21 +11,13 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use larder_net::tls::{PemFile, TlsError, client_config};
-use rustls::{
-    CertificateError, DigitallySignedStruct, Error, SignatureScheme,
-    client::{
-        WebPkiServerVerifier,
-        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-    },
-    crypto::ring::default_provider,
-    pki_types::{CertificateDer, ServerName, UnixTime},
-};
+use larder_net::tls::{PemFile, TlsError, accept_any_name, client_config};
+use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_postgres::tls::{ChannelBinding, MakeTlsConnect, TlsConnect, TlsStream};
 use tokio_rustls::{TlsConnector, client::TlsStream as Encrypted};
 
-use super::{channel_binding, url::PostgresTlsOptions};
+use super::url::PostgresTlsOptions;
 use crate::{ConfigError, tls};
 
 /// The ALPN protocol that PostgreSQL requires for direct TLS connections.
@@ -49,62 +43,12 @@ impl PostgresTls {
         let roots = security.mode.roots(ca_file.or(security.ca_file.as_deref()));
         let mut config = client_config(roots, None).map_err(config_error)?;
         if !security.checks_name {
-            let roots = roots.load().map_err(config_error)?;
-            let verifier =
-                WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::new(default_provider())).build();
-            let verifier =
-                verifier.map_err(|error| ConfigError::new("url", format!("can't be reached by TLS: {error}")))?;
-            config.dangerous().set_certificate_verifier(Arc::new(CaOnlyVerifier(verifier)));
+            accept_any_name(&mut config, roots).map_err(config_error)?;
         }
         if security.is_direct {
             config.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
         }
         Ok(Self { connector: Arc::new(config).into(), uses_channel_binding: security.uses_channel_binding })
-    }
-}
-
-/// Verifies the certificate chain but not the host name, for `sslmode=verify-ca`.
-#[derive(Debug)]
-struct CaOnlyVerifier(Arc<WebPkiServerVerifier>);
-
-impl ServerCertVerifier for CaOnlyVerifier {
-    fn verify_server_cert(
-        &self,
-        certificate: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        ocsp: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        match self.0.verify_server_cert(certificate, intermediates, name, ocsp, now) {
-            // The name is checked last, so all other checks have passed.
-            Err(Error::InvalidCertificate(
-                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) => Ok(ServerCertVerified::assertion()),
-            verified => verified,
-        }
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify_tls12_signature(message, certificate, signed)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify_tls13_signature(message, certificate, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_verify_schemes()
     }
 }
 
