@@ -27,7 +27,12 @@ pub use crate::{
         groups::{OriginWrites, sweep_expired},
         stopping::{PeerPlan, StoppingNode},
     },
-    ports::{loader::KeySpelling, origin_store::Applied, transport::LinkStatus},
+    ports::{
+        change_feed::{FeedServer, MOVE_TIME_MAX},
+        loader::KeySpelling,
+        origin_store::Applied,
+        transport::LinkStatus,
+    },
     store::{
         handoff::EvictionRank,
         items::{ItemTree, item_at, put_item},

@@ -15,7 +15,6 @@ use crate::{
     Error, Key, Moment, Store, Update, UpdateError,
     cluster::Cluster,
     message::{Settled, Settlement},
-    origin::Origin,
     ownership::SlotGate,
     ports::origin_store::Applied,
     stats::RequestResult,
@@ -44,11 +43,10 @@ impl FlushPath {
 
     /// Acquires a permit for one flush, once this node is sure that it still owns its keys (A1).
     pub(super) fn origin_turn(self: &Arc<Self>) -> BoxFuture<'static, Box<dyn Any + Send>> {
-        let permit = self.origin.get().map(Origin::acquire_flush_permit);
         let this = self.clone();
         Box::pin(async move {
-            let permit = match permit {
-                Some(permit) => Box::new(permit.await) as Box<dyn Any + Send>,
+            let permit = match this.origin.get() {
+                Some(origin) => Box::new(origin.acquire_flush_permit().await) as Box<dyn Any + Send>,
                 None => Box::new(()),
             };
             this.gate.confirm_membership().await;
@@ -129,7 +127,7 @@ impl OriginWriteTimer<'_> {
     fn finish(mut self, results: &[Result<Applied, UpdateError>]) {
         self.result = if results.iter().all(Result::is_ok) { RequestResult::Ok } else { RequestResult::Error };
         if let Some(origin) = self.path.origin.get() {
-            origin.log.count_failed_write(results);
+            origin.record_writes(results);
         }
     }
 }

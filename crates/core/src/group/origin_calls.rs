@@ -51,6 +51,10 @@ impl OriginCalls {
         self.get().map_or(1, Origin::batch_len_max).max(1)
     }
 
+    pub(super) fn hard_timeout(&self) -> Duration {
+        self.cache.config().hard_timeout
+    }
+
     pub(super) fn has_waited_for_cache(&self) -> bool {
         self.get().is_some_and(Origin::has_waited_for_cache)
     }
@@ -150,19 +154,17 @@ impl OriginCalls {
         Ok(self.limit_lifetime(origin, loaded))
     }
 
-    /// Like [`load`](Self::load), but loads several keys in one request and delivers each
-    /// result with its key's place. Without a permit, every key gets that error.
+    /// Like [`load`](Self::load), but loads several keys in one request and delivers each result with its key's place.
     pub(super) async fn load_many(
         &self,
-        permit: Result<LoadPermit, Error>,
+        permit: LoadPermit,
         keys: &[Key],
         mut deliver: impl FnMut(usize, Result<OriginValue, Error>),
     ) {
-        let Some(origin) = self.get() else { return };
-        match (permit, keys) {
-            (Err(error), _) => (0..keys.len()).for_each(|place| deliver(place, Err(error.clone()))),
-            (Ok(permit), [key]) => deliver(0, self.load(permit, key).await),
-            (Ok(permit), _) => {
+        match (self.get(), keys) {
+            (None, _) | (_, []) => {}
+            (Some(_), [key]) => deliver(0, self.load(permit, key).await),
+            (Some(origin), _) => {
                 let limits = self.cache.config().origin_limits();
                 let context = self.context(&limits, &self.cache.stats().origin_load_many);
                 let limit = |loaded| self.limit_lifetime(origin, loaded);
@@ -173,17 +175,7 @@ impl OriginCalls {
 
     /// Reads `key` from the origin, bypassing the cache. The request runs to completion even if this future is dropped.
     pub(super) async fn read_uncached(self: &Arc<Self>, key: &Key, deadline: Instant) -> Result<OriginValue, Error> {
-        self.read_admitted(key, self.check_breaker(key)?, deadline).await
-    }
-
-    /// Like [`read_uncached`](Self::read_uncached), for a key that has passed the circuit breaker.
-    pub(super) async fn read_admitted(
-        self: &Arc<Self>,
-        key: &Key,
-        verdict: BreakerVerdict,
-        deadline: Instant,
-    ) -> Result<OriginValue, Error> {
-        let permit = self.acquire_load_permit(verdict, deadline).await?;
+        let permit = self.acquire_load_permit(self.check_breaker(key)?, deadline).await?;
         let (this, key) = (self.clone(), key.clone());
         let span = SpanHandle::current();
         let load = async move { within(span.as_ref(), pin!(this.load(permit, &key))).await };

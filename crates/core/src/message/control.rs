@@ -301,6 +301,8 @@ pub struct FeedStatus {
     pub is_candidate: bool,
     /// Set if the node listens and has missed nothing. It has invalidated all changes that are older than this.
     pub lag: Option<Duration>,
+    /// Identifies the server that the node listens to, or the former one until the origin's move is complete.
+    pub server: Option<u64>,
 }
 
 /// The latest announcement of one node.

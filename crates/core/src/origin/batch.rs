@@ -26,8 +26,9 @@ const OUTAGE_FAILURES_MAX: usize = 4;
 enum Stop {
     /// Further requests would probably fail too. The remaining keys get this error.
     Unavailable(Error),
-    /// The loader needs another key of its group, so the remaining keys must be loaded separately.
-    NeedsOwnKey,
+    /// The remaining keys must be loaded separately. Either the loader needs another key of its group, or the batch's
+    /// time is up, which one slow key can cause.
+    Separate,
 }
 
 pub(super) struct BatchLoad<'a, D> {
@@ -67,7 +68,7 @@ impl<'a, D: FnMut(usize, Result<OriginValue, Error>)> BatchLoad<'a, D> {
 
     pub(super) async fn run(mut self) {
         match self.load_all().await {
-            Ok(()) | Err(Stop::NeedsOwnKey) => {}
+            Ok(()) | Err(Stop::Separate) => {}
             Err(Stop::Unavailable(error)) => self.give_up(&error),
         }
     }
@@ -119,7 +120,7 @@ impl<'a, D: FnMut(usize, Result<OriginValue, Error>)> BatchLoad<'a, D> {
                 self.note_response();
                 Ok(true)
             }
-            Err(error) if forbids_retries(&error) => {
+            Err(error) if asks_for_pause(&error) => {
                 origin.log.load_failed(&keys[places[0]], &error);
                 Err(self.unavailable(&error))
             }
@@ -141,7 +142,7 @@ impl<'a, D: FnMut(usize, Result<OriginValue, Error>)> BatchLoad<'a, D> {
         let load = |deadline| origin.loader.load(request(keys[place].clone(), None, context.limits, deadline));
         let loaded = self.call(1, load).await?;
         let result = self.record(place, loaded);
-        let failure = result.as_ref().err().filter(|error| error.is_timeout() || !error.is_about_one_key()).cloned();
+        let failure = result.as_ref().err().filter(|error| !error.is_about_one_key()).cloned();
         self.answer(place, result);
         let Some(error) = failure else {
             self.note_response();
@@ -149,7 +150,7 @@ impl<'a, D: FnMut(usize, Result<OriginValue, Error>)> BatchLoad<'a, D> {
         };
         self.single_failures += 1;
         let is_outage = self.single_failures >= OUTAGE_FAILURES_MAX && self.origin.breaker.has_outage();
-        if is_outage || self.single_failures >= failures_max || forbids_retries(&error) {
+        if is_outage || self.single_failures >= failures_max || asks_for_pause(&error) {
             return Err(self.unavailable(&error));
         }
         self.previous_error = Some(error);
@@ -165,7 +166,8 @@ impl<'a, D: FnMut(usize, Result<OriginValue, Error>)> BatchLoad<'a, D> {
         let deadline = self.permit.deadline(self.context.limits);
         let loaded = self.origin.call(running, key_count, deadline, load, self.context).await;
         // The loader may have taken the refusal of its request for a missing value.
-        if self.permit.permit.has_asked_for_own_key() { Err(Stop::NeedsOwnKey) } else { Ok(loaded) }
+        let must_separate = self.permit.permit.has_asked_for_own_key() || loaded.as_ref().is_err_and(Error::is_timeout);
+        if must_separate { Err(Stop::Separate) } else { Ok(loaded) }
     }
 
     /// Validates a key's result, and reports it to the circuit breaker and the log.
@@ -181,7 +183,7 @@ impl<'a, D: FnMut(usize, Result<OriginValue, Error>)> BatchLoad<'a, D> {
     /// another client's key, so it becomes a cause, which only the program and the log see.
     fn unavailable(&self, last_error: &Error) -> Stop {
         let is_common = self.previous_error.as_ref().is_none_or(|previous| previous.message() == last_error.message());
-        if is_common || last_error.is_timeout() {
+        if is_common {
             return Stop::Unavailable(last_error.clone());
         }
         let general = last_error.with_message("the loader has failed for the batch that included this key");
@@ -221,7 +223,6 @@ impl<'a, D: FnMut(usize, Result<OriginValue, Error>)> BatchLoad<'a, D> {
     }
 }
 
-/// Returns whether the batch's time is up, or the origin has asked for a pause.
-fn forbids_retries(error: &Error) -> bool {
-    error.is_timeout() || !error.is_about_one_key() && error.origin_backoff().is_some()
+fn asks_for_pause(error: &Error) -> bool {
+    !error.is_about_one_key() && error.origin_backoff().is_some()
 }

@@ -3,7 +3,7 @@
 //! - A key that fails repeatedly gets an exponential backoff.
 //! - If nothing succeeds for long enough, the origin is considered unavailable for the keys that the [`FailureStreak`]
 //!   covers. Of those, only occasional probes are let through until a load succeeds.
-//! - If the origin sends a [retry hint](Error::retry_after), no load is sent until then.
+//! - If the origin sends a [retry hint](Error::retry_after), no load, write or flush is sent until then.
 //!
 //! A response about a single key, such as "not found" or an oversized value, shows that the origin is up.
 //!
@@ -187,6 +187,31 @@ impl CircuitBreaker {
         state.cooldown_error(now).or_else(|| Some(state.outage_of(key)?.to_error(true, now)))
     }
 
+    /// Returns when the pause that the origin has asked for ends, if it has not yet.
+    pub(super) fn pause_end(&self) -> Option<Instant> {
+        if self.is_healthy.load(Ordering::Acquire) {
+            return None;
+        }
+        self.state.lock().cooldown.as_ref().map(|(until, _)| *until).filter(|until| Instant::now() < *until)
+    }
+
+    /// Fails during a pause that the origin has asked for.
+    pub(super) fn check_not_paused(&self) -> Result<(), Error> {
+        if self.is_healthy.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        self.state.lock().cooldown_error(Instant::now()).map_or(Ok(()), Err)
+    }
+
+    /// Begins the pause that the error of a write asks for, if any.
+    pub(super) fn record_write_failure(&self, error: &Error) {
+        if error.origin_backoff().is_some() {
+            let mut state = self.state.lock();
+            state.start_cooldown(error, Instant::now());
+            self.is_healthy.store(false, Ordering::Release);
+        }
+    }
+
     /// Returns whether any key has an [`outage_error`](Self::outage_error).
     pub(super) fn has_outage(&self) -> bool {
         if self.is_healthy.load(Ordering::Acquire) {
@@ -331,7 +356,7 @@ impl BreakerState {
         }
     }
 
-    /// Suspends loads for as long as the error's retry hint requests.
+    /// Suspends requests for as long as the error's retry hint requests.
     fn start_cooldown(&mut self, error: &Error, now: Instant) {
         let Some(after) = error.origin_backoff() else { return };
         let until = now + after.min(RETRY_AFTER_MAX);
@@ -390,7 +415,7 @@ fn backoff_error(what: &str, last: &Error, after: Duration) -> Error {
 /// Returns the error for a key that is not loaded because others have failed with `error`. Its message may be about
 /// their data, so it is only kept as the [reason](Error::reason).
 fn error_of_others(error: &Error) -> Error {
-    const MESSAGE: &str = "loads of other keys have failed: the node's log says why";
+    const MESSAGE: &str = "requests for other keys have failed: the node's log says why";
     if error.is_timeout() {
         return error.clone();
     }

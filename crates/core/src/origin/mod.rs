@@ -22,7 +22,7 @@ use std::{
 };
 
 use futures_util::FutureExt;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 use self::{
     batch::BatchLoad,
@@ -134,14 +134,36 @@ impl Origin {
         self.store.is_some()
     }
 
-    /// Waits until `deadline` for a permit to write through.
+    /// Waits until `deadline` for a permit to write through, and for the end of a pause that the origin has asked for.
     pub(crate) async fn acquire_write_permit(&self, deadline: Instant) -> Result<OriginPermit, Error> {
-        self.limiter.acquire(PermitKind::Write(Some(deadline))).await
+        while let Some(end) = self.pause_end().filter(|end| *end < deadline) {
+            sleep_until(end).await;
+        }
+        self.breaker.check_not_paused()?;
+        let permit = self.limiter.acquire(PermitKind::Write(Some(deadline))).await?;
+        self.breaker.check_not_paused().map(|()| permit)
     }
 
-    /// Waits without a deadline for a permit to flush. The future does not borrow `self`.
-    pub(crate) fn acquire_flush_permit(&self) -> impl Future<Output = OriginPermit> + Send + use<> {
-        self.limiter.clone().acquire_without_deadline()
+    /// Waits without a deadline for a permit to flush, and for the end of any pause.
+    pub(crate) async fn acquire_flush_permit(&self) -> OriginPermit {
+        loop {
+            let permit = self.limiter.clone().acquire_without_deadline().await;
+            let Some(end) = self.pause_end() else { return permit };
+            drop(permit);
+            sleep_until(end).await;
+        }
+    }
+
+    /// Returns when the pause that the origin has asked for ends, if it has not yet.
+    pub(crate) fn pause_end(&self) -> Option<Instant> {
+        self.breaker.pause_end()
+    }
+
+    /// Counts the failures of one request's writes, and begins the pause that they ask for.
+    pub(crate) fn record_writes(&self, results: &[Result<Applied, UpdateError>]) {
+        self.log.count_failed_write(results);
+        let failures = results.iter().filter_map(|result| result.as_ref().err()?.cause());
+        failures.for_each(|error| self.breaker.record_write_failure(error));
     }
 
     /// Decides whether `key` may be loaded now.
@@ -198,7 +220,7 @@ impl Origin {
         stats.results.of(label).add(1);
         if let Err(error) = &result {
             self.log.write_failed(&key, error);
-            self.log.count_failed_write(slice::from_ref(&result));
+            self.record_writes(slice::from_ref(&result));
         }
         match (span, &result) {
             (None, _) => {}
@@ -279,7 +301,8 @@ impl Origin {
     }
 
     /// Loads several keys in one request. Calls `deliver` once for each key, with its place and result, as soon as the
-    /// result is known. If the loader misses a key of its own group, the rest are left to be loaded separately.
+    /// result is known. If the time runs out, or the loader misses a key of its own group, the rest are left to be
+    /// loaded separately.
     /// Once started, the future must run to completion.
     pub(crate) async fn load_many(
         &self,
@@ -297,7 +320,7 @@ impl Origin {
             }
         }
         let permit = RunningLoad::begin(permit);
-        if verdict == BreakerVerdict::Load && !self.breaker.has_outage() || keys.is_empty() {
+        if verdict == BreakerVerdict::Load && !self.breaker.has_outage() {
             return BatchLoad::new(self, &permit, keys, context, deliver).run().await;
         }
         let mut places: Vec<usize> = (0..keys.len()).collect();

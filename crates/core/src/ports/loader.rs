@@ -182,6 +182,12 @@ pub trait Loader: Send + Sync + 'static {
         Box::pin(ready(()))
     }
 
+    /// Returns why the origin may match several spellings of a key by a rule that the loader does not know, if it may.
+    #[doc(hidden)]
+    fn unknown_spellings(&self) -> Option<&'static str> {
+        None
+    }
+
     /// Returns the maximum batch size for [`load_many`](Self::load_many). The default, 1, disables batching.
     fn batch_len_max(&self) -> usize {
         1

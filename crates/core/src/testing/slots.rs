@@ -371,7 +371,10 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
             &roll,
             ControlReply::Roll(vec![RollEntry { name: "b".into(), number: 0, state: Some(MemberState::Draining) }]),
         ),
-        (&feed, ControlReply::Feed(FeedStatus { is_candidate: true, lag: Some(Duration::from_secs(5)) })),
+        (
+            &feed,
+            ControlReply::Feed(FeedStatus { is_candidate: true, lag: Some(Duration::from_secs(5)), server: Some(7) }),
+        ),
         (&journals, ControlReply::Journals(ids)),
         (&adopt_invalidations, ControlReply::Confirmed),
         (

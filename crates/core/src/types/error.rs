@@ -372,8 +372,6 @@ impl Error {
     /// Returns whether a write-through was [refused](crate::UpdateError::Refused), as for a violated constraint.
     /// The same write can succeed only once other data, the schema or the release has changed. This is false if the
     /// origin could not be reached.
-    ///
-    /// The HTTP transport between nodes does not report refusals.
     #[must_use]
     pub fn is_refused(&self) -> bool {
         self.0.is_refused && !self.is_retryable()

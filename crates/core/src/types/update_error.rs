@@ -78,7 +78,7 @@ impl UpdateError {
         }
     }
 
-    fn cause(&self) -> Option<&Error> {
+    pub(crate) fn cause(&self) -> Option<&Error> {
         match self {
             Self::Refused(error) | Self::Unreached(error) | Self::Unknown(error) => error.downcast_ref(),
             Self::Conflict => None,

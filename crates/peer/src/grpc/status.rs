@@ -63,11 +63,12 @@ pub const fn code(kind: ErrorKind) -> Code {
 pub(super) fn from_error(error: Error) -> Status {
     let code = code(error.kind());
     let default_retry_after = (code == Code::Unavailable).then_some(RETRY_AFTER);
+    let info = error.is_refused().then(|| ("refused".to_owned(), "true".to_owned()));
     build_status(
         code,
         error.kind().slug(),
         error.message(),
-        HashMap::new(),
+        HashMap::from_iter(info),
         error.retry_after().or(default_retry_after),
     )
 }

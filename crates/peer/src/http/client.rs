@@ -330,11 +330,11 @@ fn parse_get_response(
     })
 }
 
-/// Returns the `type` of an RFC 9457 problem document, and its `detail` or else its `title`.
-fn parse_problem(body: &[u8]) -> Option<(String, Option<String>)> {
+/// Returns the `type` of an RFC 9457 problem document, its `detail` or else its `title`, and its `refused`.
+fn parse_problem(body: &[u8]) -> Option<(String, Option<String>, bool)> {
     let problem: serde_json::Value = serde_json::from_slice(body).ok()?;
     let field = |name| problem[name].as_str().map(str::to_owned);
-    Some((field("type")?, field("detail").or_else(|| field("title"))))
+    Some((field("type")?, field("detail").or_else(|| field("title")), problem["refused"] == true))
 }
 
 /// Converts the client API's response to a forwarded write.
@@ -342,7 +342,7 @@ fn parse_write_response(BufferedResponse { head, body }: BufferedResponse) -> Re
     if head.status.is_success() {
         return Ok(head.headers.get(header::ETAG).and_then(headers::parse_etag));
     }
-    let Some((slug, message)) = body.and_then(|body| parse_problem(&body)) else {
+    let Some((slug, message, is_refused)) = body.and_then(|body| parse_problem(&body)) else {
         // These statuses prove that nothing was written.
         let known = match head.status {
             // The peer has no client API, for example because it is a Go node.
@@ -358,7 +358,10 @@ fn parse_write_response(BufferedResponse { head, body }: BufferedResponse) -> Re
         let (kind, message) = known.unzip();
         return Err(to_peer_error(&head, kind, message.map(str::to_owned)));
     };
-    Err(to_peer_error(&head, ErrorKind::from_slug(&slug), message))
+    Err(match to_peer_error(&head, ErrorKind::from_slug(&slug), message) {
+        PeerError::Remote(error) => PeerError::Remote(error.with_origin_refusal(is_refused)),
+        error => error,
+    })
 }
 
 /// Converts an error response. A response without a known error kind comes from an intermediary, so the peer counts as

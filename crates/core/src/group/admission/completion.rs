@@ -158,27 +158,6 @@ impl LoadCompleter {
         }
     }
 
-    /// Like [`complete_load`](Self::complete_load), but for one key of a batch. After a pause, the waiters of a
-    /// detached flight are rerouted even if the load failed.
-    pub(in crate::group) fn complete_batched_load(
-        &self,
-        (_, load): (AdmittedLoad, PendingLoad),
-        conditions: &LoadConditions,
-        pause: PauseCheck,
-        start: LoadStart,
-        loaded: Result<OriginValue, Error>,
-    ) {
-        let PendingLoad { leader, key, slot, .. } = load;
-        let raced_with_write = self.may_have_raced_with_write(&key, &loaded);
-        leader.complete(|attached| {
-            let result = self.complete_from_origin(&key, slot, conditions.role, start, loaded, attached);
-            if (pause.was_paused || raced_with_write) && !attached {
-                return FlightResult::Reroute;
-            }
-            self.admission.verify_authority(slot, conditions, result)
-        });
-    }
-
     /// Returns whether a load may have read the result of a write-through that is still in flight. The load would
     /// report a different version than the write, and later gets could still hit the older value. Its waiters must
     /// retry instead.

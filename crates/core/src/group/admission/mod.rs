@@ -45,7 +45,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 pub(super) use self::{
     completion::{LoadCompleter, LoadOutcome},
-    read::{AdmittedLoad, BatchAdmission, LoadConditions, PendingLoad},
+    read::PendingLoad,
     write::{
         Acknowledgement, AdmittedWrite, CommitPermit, JointPermit, LockedWrite, MovedWrite, OnSuccess, StorePermit,
         unproven_write_error,

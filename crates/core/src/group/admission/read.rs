@@ -2,7 +2,6 @@
 
 use std::{future::Future, time::Duration};
 
-use futures_util::FutureExt;
 use tokio::time::Instant;
 
 use super::GroupAdmission;
@@ -12,7 +11,6 @@ use crate::{
     flight::Leader,
     group::{
         answer::FetchedValue,
-        config::LoadLock,
         fetch::{FlightResult, LoadRole},
         journal::{CoverageLease, incomplete_replica_error},
     },
@@ -35,22 +33,17 @@ pub(in crate::group) struct PendingLoad {
     pub(in crate::group) slot: Slot,
     /// For a refresh, the load start of the cached value.
     pub(in crate::group) replaces: Option<HybridTime>,
-    /// Whether the load may wait a moment, so as to share its origin request with others.
-    pub(in crate::group) may_gather: bool,
+    /// Whether the origin has already answered this load by asking for a pause.
+    pub(in crate::group) is_repeat: bool,
 }
 
 impl PendingLoad {
     pub(in crate::group) fn new(leader: Leader<FlightResult>, key: Key, slot: Slot) -> Self {
-        Self { leader, key, slot, replaces: None, may_gather: false }
+        Self { leader, key, slot, replaces: None, is_repeat: false }
     }
 
     pub(in crate::group) fn leader(&self) -> &Leader<FlightResult> {
         &self.leader
-    }
-
-    /// Makes the waiters start again, which needs no final check.
-    pub(in crate::group) fn reroute(self) {
-        self.leader.complete(|_| FlightResult::Reroute);
     }
 }
 
@@ -89,15 +82,6 @@ pub(in crate::group) struct AdmittedLoad(());
 #[derive(Clone, Copy)]
 pub(in crate::group) struct PauseCheck {
     pub(super) was_paused: bool,
-}
-
-/// Whether a load may share an origin request with other keys.
-pub(in crate::group) enum BatchAdmission {
-    Admitted(AdmittedLoad, PendingLoad),
-    /// The load must wait or check another source first, which would delay the batch.
-    LoadSeparately(PendingLoad),
-    /// No load was needed, and the flight is complete.
-    Completed,
 }
 
 impl GroupAdmission {
@@ -286,41 +270,6 @@ impl GroupAdmission {
             self.gate.confirm_membership().await;
         }
         PauseCheck { was_paused: !is_confirmed || self.authority.doubt_count() != conditions.doubt_count }
-    }
-
-    /// Completes a load with an error, which needs no final check.
-    pub(in crate::group) fn fail_load(&self, load: PendingLoad, error: Error) {
-        load.leader.complete(|_| self.cache.fail_flight(error));
-    }
-
-    /// Records the conditions for a batch of loads. Confirms this node's membership first, once for all keys.
-    pub(in crate::group) async fn batch_load_conditions(&self) -> LoadConditions {
-        self.gate.confirm_membership().await;
-        self.load_conditions(LoadRole::Owner)
-    }
-
-    /// Like [`admit_load`](Self::admit_load), but for one key of a batch. Never waits.
-    pub(in crate::group) fn admit_to_batch(&self, load: PendingLoad, conditions: &LoadConditions) -> BatchAdmission {
-        let needs_lock = self.cache.config().load_lock != LoadLock::Off;
-        // Check the guard first: a write that arrives after that detaches the flight, so the other checks stay valid.
-        let is_ready = load.leader.cleared().now_or_never().is_some()
-            && self.gate.phase(load.slot, load.key.as_bytes()) == SlotPhase::Active
-            && self.is_proven(load.slot)
-            && self.journal.has_no_record(&load.key, load.slot)
-            && self.write_state.is_cacheable(&load.key)
-            && !needs_lock
-            && self.cluster.check_running().is_ok();
-        if !is_ready {
-            return BatchAdmission::LoadSeparately(load);
-        }
-        match self.recheck_before_load(&load.key, load.slot, conditions.role, load.replaces) {
-            None => BatchAdmission::Admitted(AdmittedLoad(()), load),
-            Some(result) => {
-                // The proof may have expired during the lookup, so check it again after reading the value (A2).
-                load.leader.complete(|_| self.verify_authority(load.slot, conditions, result));
-                BatchAdmission::Completed
-            }
-        }
     }
 
     /// Turns a fetched value into an error if this node may no longer serve it. In a strong group, the registry's

@@ -7,6 +7,9 @@
 //! missed no change, and have invalidated all changes up to the subscription. If there is no such peer, the node
 //! invalidates the whole group. A node that reaches no peer at all is probably cut off from listeners that have missed
 //! nothing, so it drops only its own entries and keeps asking.
+//!
+//! A peer that listens to another server shows that the origin has moved. The new listener then invalidates the group at
+//! once, and again when no node loads from the former server any more.
 
 mod state;
 
@@ -21,7 +24,7 @@ use crate::{
     LoadError,
     message::FeedStatus,
     placement::Slot,
-    ports::change_feed::{ChangeFeed, Changed},
+    ports::change_feed::{ChangeFeed, Changed, MOVE_TIME_MAX},
     support::{Rule, is_enabled, spawn_blocking},
 };
 
@@ -108,21 +111,27 @@ impl FeedFollower<'_> {
 
     /// Follows the feed until it fails or other nodes have taken over.
     async fn listen(&self) -> Result<(), LoadError> {
-        let Ok(listening) = timeout(SUBSCRIBE_TIMEOUT, self.feed.listen()).await else {
+        let Ok(listening) = timeout(SUBSCRIBE_TIMEOUT, self.feed.listen_at_server()).await else {
             return Err(format!("the origin did not answer within {SUBSCRIBE_TIMEOUT:?}").into());
         };
-        let (mut changes, since) = (listening?, Instant::now());
+        let ((mut changes, server), since) = (listening?, Instant::now());
+        *self.state.server.lock() = server;
         tracing::info!(group = %self.shared.cache.name(), "this node now follows the origin's change feed for the cluster");
         *self.state.phase.lock() = FeedPhase::Unvouched;
         self.state.beats.lock().clear();
         let replaced = async {
-            if self.is_further || !self.is_vouched_for(since).await {
+            let has_moved = !self.is_further && self.learn_of_move().await;
+            if self.is_further || has_moved || !self.is_vouched_for(since).await {
                 self.shared.invalidations.queue_change(Changed::Everything);
             }
             *self.state.phase.lock() = FeedPhase::Current;
             while !self.is_outranked_by(|peer| peer.is_candidate && peer.lag.is_some()).await {
+                if since.elapsed() >= MOVE_TIME_MAX && self.state.former_server.lock().take().is_some() {
+                    self.shared.invalidations.queue_change(Changed::Everything);
+                }
                 sleep(POLL_INTERVAL).await;
             }
+            *self.state.former_server.lock() = None;
         };
         let (mut replaced, mut beats) = (std::pin::pin!(replaced), interval(BEAT_INTERVAL));
         beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -137,6 +146,16 @@ impl FeedFollower<'_> {
                 _ = beats.tick() => self.state.beat(),
             }
         }
+    }
+
+    /// Returns whether a peer listens to another server than this node, or knows of a move that is not complete.
+    async fn learn_of_move(&self) -> bool {
+        let Some(own) = self.state.server.lock().get() else { return false };
+        let round = self.shared.ask_peers().await;
+        let other = round.statuses.iter().filter_map(|peer| peer.server).find(|server| *server != own);
+        let mut former = self.state.former_server.lock();
+        *former = former.or(other);
+        former.is_some()
     }
 
     /// Returns whether that has succeeded.

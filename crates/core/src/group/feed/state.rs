@@ -20,7 +20,7 @@ use crate::{
     },
     group::{cache::LocalCache, invalidation::InvalidationPath, parts::GroupParts},
     message::{FeedStatus, call},
-    ports::change_feed::SILENCE_MAX,
+    ports::change_feed::{FeedServer, SILENCE_MAX},
 };
 
 /// How long a peer has to answer. A silent one counts as not listening.
@@ -51,6 +51,9 @@ pub(super) struct FollowerState {
     pub(super) error: Mutex<String>,
     /// The last beats of the present subscription. Counting them leaves out any time for which the process was paused.
     pub(super) beats: Mutex<VecDeque<Instant>>,
+    pub(super) server: Mutex<FeedServer>,
+    /// The server of an earlier listener, if the origin has moved since and some node may still load from there.
+    pub(super) former_server: Mutex<Option<u64>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
@@ -117,9 +120,11 @@ impl FeedState {
     pub(crate) fn status(&self) -> FeedStatus {
         let Some(follower) = self.follower() else { return FeedStatus::default() };
         let phase = *follower.phase.lock();
+        let server = follower.former_server.lock().or_else(|| follower.server.lock().get());
         FeedStatus {
             is_candidate: phase != FeedPhase::Failed && !self.is_leaving.load(Relaxed),
             lag: (phase == FeedPhase::Current).then(|| follower.lag(&self.invalidations)),
+            server: server.filter(|_| phase == FeedPhase::Current),
         }
     }
 

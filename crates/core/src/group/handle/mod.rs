@@ -226,6 +226,13 @@ impl Group {
         self.0.parts.cache.has_origin()
     }
 
+    /// Returns why a write may leave other spellings of its key stale, if it may.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unknown_spellings(&self) -> Option<&'static str> {
+        self.0.parts.origin.get()?.loader().unknown_spellings()
+    }
+
     /// Returns whether a lost value can be made again, so that its loss is no error.
     #[doc(hidden)]
     #[must_use]

@@ -1,26 +1,28 @@
-//! [`LoadGatherer`]: lets loads that have started one by one share a call of a batch loader.
+//! [`LoadGatherer`]: lets loads share a call of a batch loader.
 //!
-//! A request's misses start as a batch (`batch_load.rs`). The batch falls apart when its keys are refreshed, rerouted,
-//! loaded by a stand-in or replaced after a deploy, and those loads meet again here. They wait for one origin permit
-//! together, and each then gets a [`BatchPlace`], which it uses as it would use a permit of its own.
+//! Each load takes its own steps (`load.rs`) until it needs the origin. Those that get there together pass the circuit
+//! breaker and wait for one origin permit together. Each then gets a [`BatchPlace`], which it uses as it would use a
+//! permit of its own. The misses of one request meet at once, and other loads within a few milliseconds.
 
-use std::{collections::HashSet, mem, pin::pin, sync::Arc, time::Duration};
+use std::{collections::HashSet, mem, sync::Arc, time::Duration};
 
+use futures_util::{FutureExt, future::BoxFuture};
 use parking_lot::Mutex;
 use tokio::{
     sync::{mpsc, oneshot},
+    task::unconstrained,
     time::{Instant, sleep},
 };
 use tracing::{Instrument, Span};
 
-use super::batch_load::link_spans;
+use super::slow_batch::{RunningBatch, patience_of};
 use crate::{
     Error, Key,
     flight::WaitError,
     group::{errors::wait_error, origin_calls::OriginCalls},
     message::TIMEOUT_MAX,
     origin::{BreakerVerdict, OriginValue},
-    trace::{SpanHandle, within},
+    trace::SpanHandle,
 };
 
 /// How long a load waits for the next one.
@@ -29,7 +31,17 @@ const GATHER_TIME: Duration = Duration::from_millis(1);
 /// How often that wait starts again because more loads have come.
 const GATHER_ROUNDS_MAX: usize = 10;
 
-type LoadResult = Result<OriginValue, Error>;
+pub(super) type LoadResult = Result<OriginValue, Error>;
+
+/// Whether a load waits for others.
+pub(super) enum Gathering {
+    Never,
+    /// Only if it follows another at once, so that a lone miss is not delayed.
+    InBursts,
+    Always,
+    /// With the other misses of its request. If it has to wait for something else first, it joins later loads.
+    InRequest(mpsc::UnboundedSender<WaitingLoad>),
+}
 
 pub(super) struct LoadGatherer {
     origin: Arc<OriginCalls>,
@@ -44,9 +56,10 @@ struct GatherState {
     last_awaited_at: Option<Instant>,
 }
 
-struct WaitingLoad {
+pub(super) struct WaitingLoad {
     key: Key,
     /// How long the load may wait for the permit.
+    queued_at: Instant,
     deadline: Instant,
     trace: Option<SpanHandle>,
     span: Span,
@@ -70,55 +83,96 @@ impl LoadGatherer {
         Self { origin, state: Mutex::default() }
     }
 
-    /// Returns whether a load is to be gathered. A load that tests whether the origin has recovered goes alone.
+    /// Returns whether a load is to be gathered.
     ///
-    /// One that a caller awaits is gathered only if it follows another at once, so a lone miss is not delayed. It also
-    /// goes alone if the loader uses the cache, because the loader of a batch could then wait for one of its own keys.
-    pub(super) fn accepts(&self, verdict: BreakerVerdict, is_awaited: bool) -> bool {
-        if verdict != BreakerVerdict::Load || self.origin.batch_len_max() == 1 {
-            return false;
+    /// A burst is not if the loader uses the cache, because the loader of a batch could then wait for one of its own keys.
+    pub(super) fn accepts(&self, gathering: &Gathering) -> bool {
+        match gathering {
+            Gathering::Never => false,
+            _ if self.origin.batch_len_max() == 1 => false,
+            Gathering::Always | Gathering::InRequest(_) => true,
+            Gathering::InBursts => {
+                let now = Instant::now();
+                let previous = self.state.lock().last_awaited_at.replace(now);
+                previous.is_some_and(|previous| now <= previous + GATHER_TIME) && !self.origin.has_waited_for_cache()
+            }
         }
-        if !is_awaited {
-            return true;
-        }
-        let now = Instant::now();
-        let previous = self.state.lock().last_awaited_at.replace(now);
-        previous.is_some_and(|previous| now <= previous + GATHER_TIME) && !self.origin.has_waited_for_cache()
     }
 
-    /// Waits for a place in a batch, which fails if the origin has no room before `deadline`.
-    pub(super) async fn wait_for_place(self: &Arc<Self>, key: &Key, deadline: Instant) -> Result<BatchPlace, Error> {
-        self.enqueue(key, deadline).await.unwrap_or_else(|_| Err(lost_error()))
+    /// Runs each of a request's `misses` until it first waits, and then sends those that wait for a place.
+    pub(super) fn spawn_request<T: Send + 'static>(
+        self: &Arc<Self>,
+        misses: Vec<T>,
+        start: impl Fn(T, Gathering) -> BoxFuture<'static, ()> + Send + 'static,
+    ) {
+        let this = self.clone();
+        let request = async move {
+            let (sender, waiting) = mpsc::unbounded_channel();
+            for miss in misses {
+                let mut load = start(miss, Gathering::InRequest(sender.clone()));
+                if (&mut load).now_or_never().is_none() {
+                    tokio::spawn(load.in_current_span());
+                }
+            }
+            this.spawn_batches(waiting).await;
+        };
+        // A load that only yields to other tasks would miss the batch.
+        tokio::spawn(unconstrained(request).in_current_span());
     }
 
-    fn enqueue(self: &Arc<Self>, key: &Key, deadline: Instant) -> oneshot::Receiver<Result<BatchPlace, Error>> {
+    /// Waits for a place in a batch, which fails if the key is backing off or the origin has no room before `deadline`.
+    pub(super) async fn wait_for_place(
+        self: &Arc<Self>,
+        key: &Key,
+        deadline: Instant,
+        gathering: &Gathering,
+    ) -> Result<BatchPlace, Error> {
         let (place, arrival) = oneshot::channel();
-        let load =
-            WaitingLoad { key: key.clone(), deadline, trace: SpanHandle::current(), span: Span::current(), place };
+        let load = WaitingLoad {
+            key: key.clone(),
+            queued_at: Instant::now(),
+            deadline,
+            trace: SpanHandle::current(),
+            span: Span::current(),
+            place,
+        };
+        match gathering {
+            Gathering::InRequest(request) => request.send(load).unwrap_or_else(|late| self.enqueue(late.0)),
+            Gathering::Never | Gathering::InBursts | Gathering::Always => self.enqueue(load),
+        }
+        arrival.await.unwrap_or_else(|_| Err(lost_error()))
+    }
+
+    fn enqueue(self: &Arc<Self>, load: WaitingLoad) {
         let waiting = &mut self.state.lock().waiting;
         let refused = match waiting {
             Some(waiting) => waiting.send(load).err().map(|refusal| refusal.0),
             None => Some(load),
         };
         if let Some(first) = refused {
-            let (sender, others) = mpsc::unbounded_channel();
+            let (sender, loads) = mpsc::unbounded_channel();
+            if sender.send(first).is_ok() {
+                tokio::spawn(self.clone().gather(loads));
+            }
             *waiting = Some(sender);
-            tokio::spawn(self.clone().gather(first, others));
         }
-        arrival
     }
 
-    async fn gather(self: Arc<Self>, first: WaitingLoad, mut others: mpsc::UnboundedReceiver<WaitingLoad>) {
+    async fn gather(self: Arc<Self>, waiting: mpsc::UnboundedReceiver<WaitingLoad>) {
         for _ in 0..GATHER_ROUNDS_MAX {
-            let len_before = others.len();
+            let len_before = waiting.len();
             sleep(GATHER_TIME).await;
-            if others.len() == len_before {
+            if waiting.len() == len_before {
                 break;
             }
         }
-        others.close();
-        let mut loads = vec![first];
-        while others.recv_many(&mut loads, usize::MAX).await > 0 {}
+        self.spawn_batches(waiting).await;
+    }
+
+    async fn spawn_batches(self: &Arc<Self>, mut waiting: mpsc::UnboundedReceiver<WaitingLoad>) {
+        waiting.close();
+        let mut loads = Vec::new();
+        while waiting.recv_many(&mut loads, usize::MAX).await > 0 {}
         // A key has a second flight if a write has detached its first, and a loader expects each key once.
         let mut keys = HashSet::with_capacity(loads.len());
         for repeated in loads.extract_if(.., |load| !keys.insert(load.key.clone())) {
@@ -135,14 +189,18 @@ impl LoadGatherer {
         tokio::spawn(self.clone().run_batch(batch).instrument(span));
     }
 
-    async fn run_batch(self: Arc<Self>, mut batch: Vec<WaitingLoad>) {
-        let deadline = batch.iter().map(|load| load.deadline).max();
+    async fn run_batch(self: Arc<Self>, batch: Vec<WaitingLoad>) {
+        let (mut batch, verdict) = self.pass_breaker(batch);
+        let Some(last_deadline) = batch.iter().map(|load| load.deadline).max() else { return };
         let permit = tokio::select! {
             biased;
-            permit = self.origin.acquire_flight_permit(BreakerVerdict::Load, || deadline) => permit,
+            permit = self.origin.acquire_flight_permit(verdict, || Some(last_deadline)) => permit,
             () = wait_until_abandoned(&mut batch) => return,
         };
-        let trace = link_spans(batch.iter().filter_map(|load| load.trace.as_ref())).cloned();
+        let awaited = batch.iter().filter(|load| load.deadline > Instant::now());
+        let patience = awaited.map(|load| patience_of(load.queued_at, load.deadline)).min().unwrap_or(TIMEOUT_MAX);
+        let traces = batch.iter().filter_map(|load| load.trace.as_ref());
+        let trace = permit.is_ok().then(|| link_spans(traces).cloned()).flatten();
         let mut offered = Vec::with_capacity(batch.len());
         for load in batch {
             let (place, used) = oneshot::channel();
@@ -150,34 +208,42 @@ impl LoadGatherer {
                 offered.push((load.key, used));
             }
         }
-        let (mut keys, mut results) = (Vec::new(), Vec::new());
+        let mut running = RunningBatch::new(&self.origin);
         for (key, used) in offered {
             if let Ok(result) = used.await {
-                keys.push(key);
-                results.push(Some(result));
+                running.add(key, result);
             }
         }
-        if keys.is_empty() {
-            return;
-        }
-        let deliver = |place: usize, loaded| {
-            if let Some(result) = results[place].take() {
-                let _is_awaited = result.send(loaded);
-            }
-        };
-        within(trace.as_ref(), pin!(self.origin.load_many(permit, &keys, deliver))).await;
-        // Keys are left if the loader has asked for another key of its group.
-        for (key, result) in keys.into_iter().zip(results) {
-            if let Some(result) = result {
-                tokio::spawn(self.clone().load_alone(key, result).in_current_span());
-            }
+        if let Ok(permit) = permit {
+            running.load(permit, patience, trace.as_ref()).await;
         }
     }
 
-    async fn load_alone(self: Arc<Self>, key: Key, result: oneshot::Sender<LoadResult>) {
-        let deadline = Instant::now() + TIMEOUT_MAX;
-        let _is_awaited = result.send(self.origin.read_uncached(&key, deadline).await);
+    /// Fails the loads that are backing off. If the breaker lets one through to test the origin, the others follow it.
+    fn pass_breaker(&self, batch: Vec<WaitingLoad>) -> (Vec<WaitingLoad>, BreakerVerdict) {
+        let (mut admitted, mut verdict) = (Vec::with_capacity(batch.len()), BreakerVerdict::Load);
+        for load in batch {
+            if verdict != BreakerVerdict::Probe {
+                match self.origin.check_breaker(&load.key) {
+                    Ok(key_verdict) => verdict = key_verdict,
+                    Err(error) => {
+                        let _is_awaited = load.place.send(Err(error));
+                        continue;
+                    }
+                }
+            }
+            admitted.push(load);
+        }
+        (admitted, verdict)
     }
+}
+
+/// Returns the span of the batch's first traced flight, preferably a sampled one, which gets the origin call as its
+/// child. The other flights link to it.
+fn link_spans<'a>(spans: impl Iterator<Item = &'a SpanHandle> + Clone) -> Option<&'a SpanHandle> {
+    let first = spans.clone().min_by_key(|span| !span.context().is_sampled())?;
+    spans.filter(|span| span.context() != first.context()).for_each(|span| span.link(first.context()));
+    Some(first)
 }
 
 async fn wait_until_abandoned(batch: &mut [WaitingLoad]) {

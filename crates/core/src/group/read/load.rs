@@ -7,15 +7,20 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 use tracing::{Instrument, Span};
 
-use super::{ReadPath, gather::BatchPlace};
+use super::{
+    ReadPath,
+    gather::{BatchPlace, Gathering},
+};
 use crate::{
-    Error, Key,
+    Error, ErrorKind, Key,
+    flight::Leader,
     group::{
         admission::{LoadOutcome, PendingLoad},
         answer::FetchedValue,
+        config::LoadLock,
         fetch::{Attempt, FlightResult, JoinedFlight, LoadRole, split_join_outcome},
         journal::incomplete_replica_error,
     },
@@ -49,16 +54,36 @@ impl ReadPath {
             if role == LoadRole::Owner {
                 self.curve.count_owner_miss(key);
             }
-            let mut pending = PendingLoad::new(leader, key.clone(), slot);
-            pending.may_gather = role == LoadRole::StandIn || attempt == Attempt::Repeated;
-            self.spawn_load(pending, role);
+            let may_be_one_of_many = role == LoadRole::StandIn || attempt == Attempt::Repeated;
+            let gathering = if may_be_one_of_many { Gathering::InBursts } else { Gathering::Never };
+            self.spawn_load(PendingLoad::new(leader, key.clone(), slot), role, gathering);
         }
         Ok(joined)
     }
 
     /// Runs a load in its own task, and in the `tracing` span of the caller that starts it.
-    pub(super) fn spawn_load(self: &Arc<Self>, pending: PendingLoad, role: LoadRole) {
-        tokio::spawn(self.clone().load(pending, role).in_current_span());
+    fn spawn_load(self: &Arc<Self>, pending: PendingLoad, role: LoadRole, gathering: Gathering) {
+        tokio::spawn(self.clone().load(pending, role, gathering).in_current_span());
+    }
+
+    /// Creates a load that [`spawn_loads`](Self::spawn_loads) starts later, when the request's span is no longer
+    /// current.
+    #[inline]
+    pub(super) fn defer_load(&self, leader: Leader<FlightResult>, key: &Key, slot: Slot) -> PendingLoad {
+        self.spans.trace_flight(&leader, "origin");
+        PendingLoad::new(leader, key.clone(), slot)
+    }
+
+    /// Starts the loads of a request's misses, in the largest batches that the loader accepts.
+    pub(super) fn spawn_loads(self: &Arc<Self>, loads: Vec<PendingLoad>) {
+        for load in &loads {
+            self.curve.count_owner_miss(&load.key);
+        }
+        if loads.len() < 2 || self.origin.batch_len_max() == 1 {
+            return loads.into_iter().for_each(|load| self.spawn_load(load, LoadRole::Owner, Gathering::Never));
+        }
+        let this = self.clone();
+        self.gatherer.spawn_request(loads, move |load, gathering| this.clone().load(load, LoadRole::Owner, gathering));
     }
 
     /// Reloads `key` in the background while `hit` is served, unless a load is already in flight.
@@ -74,10 +99,9 @@ impl ReadPath {
         {
             let mut pending = PendingLoad::new(leader, key, hit.meta().slot);
             pending.replaces = Some(hit.meta().load_start);
-            pending.may_gather = true;
             // A flight without waiters is abandoned, so the refresh acts as its own waiter.
             self.cluster.runtime().spawn(async move { drop(waiter.wait().await) });
-            let refresh = self.clone().load(pending, LoadRole::Owner);
+            let refresh = self.clone().load(pending, LoadRole::Owner, Gathering::Always);
             self.cluster.runtime().spawn(refresh.instrument(refresh_span(self.cache.name())));
         }
     }
@@ -92,7 +116,7 @@ impl ReadPath {
     ///
     /// So every write and every change of owner detaches the flight, and the final check caches a value only if its
     /// flight is still attached (G6).
-    pub(super) fn load(self: Arc<Self>, pending: PendingLoad, role: LoadRole) -> BoxFuture<'static, ()> {
+    fn load(self: Arc<Self>, mut pending: PendingLoad, role: LoadRole, gathering: Gathering) -> BoxFuture<'static, ()> {
         let replaces = pending.replaces;
         // A refresh outlives the request that starts it, so it is no part of that trace.
         let span = if replaces.is_none() { self.spans.trace_flight(pending.leader(), "origin").cloned() } else { None };
@@ -153,7 +177,18 @@ impl ReadPath {
                         return Break(LoadOutcome::Finished(self.result_without_origin(key)));
                     }
 
-                    // 4. Pass the circuit breaker, and take the load lock if the group uses one.
+                    // 4. Wait out a short pause of the origin. Gathered loads take the remaining steps together.
+                    while let Some(end) = self.pause_to_wait_out(&pending) {
+                        sleep_until(end).await;
+                    }
+                    if self.gatherer.accepts(&gathering) && self.cache.config().load_lock == LoadLock::Off {
+                        return match self.wait_for_room_in_batch(&pending, &gathering).await {
+                            Ok(room) => Continue((admitted, room)),
+                            Err(error) => Break(self.failed_outcome(error)),
+                        };
+                    }
+
+                    // 5. Pass the circuit breaker, take any load lock, and wait for room under the concurrency limit.
                     let verdict = match self.origin.check_breaker(key) {
                         Ok(verdict) => verdict,
                         Err(error) => return Break(self.failed_outcome(error)),
@@ -178,17 +213,8 @@ impl ReadPath {
                         }
                         Err(error) => return Break(self.failed_outcome(error)),
                     }
-
-                    // 5. Wait for room under the origin's concurrency limit. Gathered loads do that together.
-                    let may_gather = pending.may_gather && lock.is_none();
-                    let room = if may_gather && self.gatherer.accepts(verdict, replaces.is_none()) {
-                        self.wait_for_room_in_batch(&pending).await
-                    } else {
-                        let deadline = || pending.leader().deadline();
-                        self.origin.acquire_flight_permit(verdict, deadline).await.map(OriginRoom::Alone)
-                    };
-                    match room {
-                        Ok(room) => Continue((admitted, room)),
+                    match self.origin.acquire_flight_permit(verdict, || pending.leader().deadline()).await {
+                        Ok(permit) => Continue((admitted, OriginRoom::Alone(permit))),
                         Err(error) => Break(self.failed_outcome(error)),
                     }
                 });
@@ -238,6 +264,12 @@ impl ReadPath {
                 }
             };
 
+            let has_failed = matches!(outcome, Some(LoadOutcome::FromOrigin(_, _, Err(_))));
+            if has_failed && !pending.is_repeat && self.pause_to_wait_out(&pending).is_some() {
+                pending.is_repeat = true;
+                return self.spawn_load(pending, role, Gathering::Always);
+            }
+
             // 7. Find out whether this node was paused. The final check then caches the value and wakes the waiters.
             let pause = self.admission.check_for_pause(&conditions).await;
             if let Some(outcome) = outcome {
@@ -250,13 +282,24 @@ impl ReadPath {
         }
     }
 
+    /// Returns the end of a pause that the origin has asked for, if a caller can wait that long and has no stale value.
+    fn pause_to_wait_out(&self, load: &PendingLoad) -> Option<Instant> {
+        let end = self.origin.get()?.pause_end()?;
+        let is_awaited = load.replaces.is_none() && load.leader().deadline() > Some(end);
+        (is_awaited && self.stale_fallback(load.key.as_bytes()).is_none()).then_some(end)
+    }
+
     /// If the batch finds no room, a load that a more patient caller has joined meanwhile goes on alone (G5).
-    fn wait_for_room_in_batch<'a>(&'a self, load: &'a PendingLoad) -> BoxFuture<'a, Result<OriginRoom, Error>> {
+    fn wait_for_room_in_batch<'a>(
+        &'a self,
+        load: &'a PendingLoad,
+        gathering: &'a Gathering,
+    ) -> BoxFuture<'a, Result<OriginRoom, Error>> {
         Box::pin(async move {
             let latest_deadline = || load.leader().deadline();
             let deadline = latest_deadline().unwrap_or_else(Instant::now);
-            match self.gatherer.wait_for_place(&load.key, deadline).await {
-                Err(_) if latest_deadline() > Some(deadline) => {
+            match self.gatherer.wait_for_place(&load.key, deadline, gathering).await {
+                Err(error) if error.kind() == ErrorKind::Overloaded && latest_deadline() > Some(deadline) => {
                     let permit = self.origin.acquire_flight_permit(BreakerVerdict::Load, latest_deadline).await;
                     permit.map(OriginRoom::Alone)
                 }
@@ -266,7 +309,7 @@ impl ReadPath {
     }
 
     /// Returns the result of a load in a slot that has just moved here, unless the key has no fresh value anywhere.
-    pub(super) async fn pull_moving_value(&self, key: &Key, slot: Slot) -> Option<FlightResult> {
+    async fn pull_moving_value(&self, key: &Key, slot: Slot) -> Option<FlightResult> {
         let has_pulled = match self.moves.pull(key, slot).await {
             Ok(has_pulled) => has_pulled,
             Err(error) if error.is_not_owner() => return Some(FlightResult::Reroute),

@@ -1,6 +1,5 @@
 //! The caller's side of a get: looks in the local store, and on a miss joins a flight to the origin or the owner.
 
-mod batch_load;
 mod gather;
 mod load;
 mod load_lock;
@@ -10,6 +9,7 @@ mod remote_batch;
 mod remote_get;
 mod response;
 mod serve;
+mod slow_batch;
 mod wait;
 
 use std::{future::Future, sync::Arc, time::Duration};
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 pub(super) use self::load_lock::LoadLocks;
 pub(crate) use self::serve::GetServer;
 use self::{
-    gather::LoadGatherer,
+    gather::{Gathering, LoadGatherer},
     response::PeerResponses,
     wait::{Recipient, Waited},
 };
@@ -129,12 +129,11 @@ impl ReadPath {
 
     /// Loads a key for this node's callers alone, and caches nothing.
     pub(super) async fn load_uncached(&self, key: &Key, deadline: Instant) -> Result<OriginValue, Error> {
-        let verdict = self.origin.check_breaker(key)?;
-        if self.gatherer.accepts(verdict, true) {
-            let place = self.gatherer.wait_for_place(key, deadline).await?;
+        if self.gatherer.accepts(&Gathering::InBursts) {
+            let place = self.gatherer.wait_for_place(key, deadline, &Gathering::InBursts).await?;
             return place.load().await.map_err(Error::without_origin_backoff);
         }
-        self.origin.read_admitted(key, verdict, deadline).await
+        self.origin.read_uncached(key, deadline).await
     }
 
     /// Runs the miss path of a get.

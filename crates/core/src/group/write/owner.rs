@@ -405,9 +405,13 @@ impl WritePath {
             Err(UpdateError::Refused(error)) => {
                 OriginOutcome::Refused(Error::from_origin(error).with_origin_refusal(true))
             }
-            Err(UpdateError::Unreached(error)) => OriginOutcome::Refused(Error::from_origin(error)),
+            Err(UpdateError::Unreached(error)) => {
+                OriginOutcome::Refused(Error::from_origin(error).without_origin_backoff())
+            }
             Err(UpdateError::Conflict) => OriginOutcome::Conflict,
-            Err(UpdateError::Unknown(error)) => OriginOutcome::Unknown(Error::from_origin(error)),
+            Err(UpdateError::Unknown(error)) => {
+                OriginOutcome::Unknown(Error::from_origin(error).without_origin_backoff())
+            }
         };
         Ok((commit, version, origin_outcome))
     }

@@ -4,6 +4,7 @@ use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream};
 use larder_core::{
     Key, LoadError,
     changes::{ChangeFeed, Changed, Changes},
+    internal::{FeedServer, MOVE_TIME_MAX},
     testing::table::FakeTable,
 };
 use tokio::{
@@ -23,6 +24,8 @@ struct FakeFeed {
     table: FakeTable,
     changes: broadcast::Sender<Option<Changed>>,
     subscriptions: Arc<watch::Sender<usize>>,
+    /// The server that a new subscription reaches.
+    server: &'static str,
 }
 
 impl ChangeFeed for FakeFeed {
@@ -34,6 +37,12 @@ impl ChangeFeed for FakeFeed {
             Some((feed.ok_or_else(|| LoadError::from("the connection broke")), receiver))
         });
         std::future::ready(Ok(changes.boxed())).boxed()
+    }
+
+    fn listen_at_server(&self) -> BoxFuture<'_, Result<(Changes, FeedServer), LoadError>> {
+        let server = FeedServer::default();
+        server.set(Some(self.server));
+        Box::pin(async { Ok((self.listen().await?, server)) })
     }
 }
 
@@ -59,8 +68,12 @@ struct FeedCluster {
 impl FeedCluster {
     /// Starts a cluster in which three nodes follow the change feed.
     async fn start() -> Self {
-        let feed =
-            FakeFeed { table: FakeTable::new(), changes: broadcast::channel(64).0, subscriptions: Arc::default() };
+        let feed = FakeFeed {
+            table: FakeTable::new(),
+            changes: broadcast::channel(64).0,
+            subscriptions: Arc::default(),
+            server: "old",
+        };
         let cluster = Cluster::write_through(&FakeNetwork::with_claims(), 4, &GroupConfig::default(), &feed.table);
         let cluster = start_with_joiner(cluster).await;
         let mut fixture = Self { cluster, feed, followers: Vec::new() };
@@ -243,4 +256,20 @@ async fn nodes_report_whether_they_are_subscribed() {
     feed.changes.send(None).unwrap();
     crate::run_ready_tasks().await;
     assert!(listeners.iter().all(|group| group.is_feed_connected() == Some(false)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn listener_that_starts_during_a_move_invalidates_the_group_before_and_after_it() {
+    let mut fixture = FeedCluster::start().await;
+    fixture.feed.table.set("k", "old");
+    fixture.get_on_all_nodes("k").await;
+    let listener = fixture.listener();
+    fixture.followers[listener].abort();
+    fixture.feed.server = "new";
+    fixture.follow(listener);
+    for (value, wait) in [("moved", SETTLE_TIME), ("loaded late", MOVE_TIME_MAX)] {
+        fixture.feed.table.set("k", value);
+        sleep(wait).await;
+        assert_eq!(fixture.get_on_all_nodes("k").await, [value; 3]);
+    }
 }

@@ -1290,6 +1290,9 @@ pub struct Feed {
     /// Set if the node listens and has missed nothing. It has invalidated all changes older than this many milliseconds.
     #[prost(uint64, optional, tag = "2")]
     pub lag_ms: ::core::option::Option<u64>,
+    /// A hash of the identity of the origin's server. While the origin moves, it is that of the former server.
+    #[prost(fixed64, optional, tag = "3")]
+    pub server: ::core::option::Option<u64>,
 }
 /// Asks for the ID of the receiver's journal (B6).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

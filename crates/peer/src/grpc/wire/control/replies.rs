@@ -64,7 +64,11 @@ oneof! {
         Revoked {} <=> Revoked {};
         Clock { reading } <=> Clock { reading: HybridTime };
         Raised {} <=> Raised {};
-        Feed(FeedStatus { is_candidate, lag }) <=> Feed { is_candidate: bool, lag as lag_ms: Option<MillisCeil> };
+        Feed(FeedStatus { is_candidate, lag, server }) <=> Feed {
+            is_candidate: bool,
+            lag as lag_ms: Option<MillisCeil>,
+            server: Option<u64>,
+        };
 
         // Locks and fill tickets.
         Lock(LockReply::Acquired(granted)) <=> LockAcquired { granted: Option<proto::GrantedLock> };

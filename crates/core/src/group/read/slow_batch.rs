@@ -1,0 +1,129 @@
+//! [`RunningBatch`]: keeps one slow key from failing the others that share its batch.
+//!
+//! Nobody can tell which key delays a batch. So once half of the time is over, the keys are also loaded one by one, and
+//! each gets the value that arrives first. Those loads start few at a time, because the whole origin may be slow.
+
+use std::{pin::pin, sync::Arc, time::Duration};
+
+use futures_util::{
+    FutureExt, StreamExt,
+    future::{join, pending},
+    stream::FuturesUnordered,
+};
+use parking_lot::Mutex;
+use tokio::{
+    sync::{Semaphore, oneshot},
+    time::{Instant, timeout},
+};
+
+use super::gather::LoadResult;
+use crate::{
+    Key,
+    group::origin_calls::OriginCalls,
+    message::TIMEOUT_MAX,
+    origin::LoadPermit,
+    trace::{SpanHandle, within},
+};
+
+/// How many separate loads start at first. Each that succeeds makes room for two more, and each that is slow for one.
+const SEPARATE_LOADS_MIN: usize = 3;
+
+/// A batch has at least this long by itself, even if a caller has used up its time in the queue for the origin.
+const PATIENCE_MIN: Duration = Duration::from_millis(100);
+
+/// Returns how long a batch that starts now may take before a load that was queued at `queued_at` runs separately.
+pub(super) fn patience_of(queued_at: Instant, deadline: Instant) -> Duration {
+    let half_left = deadline.saturating_duration_since(Instant::now()) / 2;
+    half_left.max(PATIENCE_MIN.min(deadline.saturating_duration_since(queued_at) / 2))
+}
+
+/// A separate load counts as slow after this part of the batch's patience.
+const SLOW_LOAD_DIVISOR: u32 = 8;
+
+pub(super) struct RunningBatch<'a> {
+    origin: &'a Arc<OriginCalls>,
+    keys: Vec<Key>,
+    /// Where each key's result goes, until it has one.
+    results: Mutex<Vec<Option<oneshot::Sender<LoadResult>>>>,
+    /// Limits the separate loads.
+    window: Semaphore,
+}
+
+impl<'a> RunningBatch<'a> {
+    pub(super) fn new(origin: &'a Arc<OriginCalls>) -> Self {
+        Self { origin, keys: Vec::new(), results: Mutex::default(), window: Semaphore::new(SEPARATE_LOADS_MIN) }
+    }
+
+    pub(super) fn add(&mut self, key: Key, result: oneshot::Sender<LoadResult>) {
+        self.keys.push(key);
+        self.results.get_mut().push(Some(result));
+    }
+
+    /// Gives each key its result. `patience` is the [least](patience_of) of their callers.
+    pub(super) async fn load(&self, permit: LoadPermit, patience: Duration, trace: Option<&SpanHandle>) {
+        let (began, hard_timeout) = (Instant::now(), self.origin.hard_timeout());
+        let request = async {
+            let deliver = |place, loaded| self.deliver(place, loaded);
+            within(trace, pin!(self.origin.load_many(permit, &self.keys, deliver))).await;
+            // A loader that needs another key of its group ends the batch early, and may then wait for any of them.
+            if began.elapsed() < hard_timeout {
+                self.window.add_permits(self.keys.len());
+            }
+        };
+        let request = request.shared();
+        if self.keys.len() < 2 {
+            return request.await;
+        }
+        let patience = patience.min(hard_timeout / 2);
+        let _is_over = timeout(patience, request.clone()).await;
+        let separate_loads = async {
+            let unanswered = (0..self.keys.len()).filter(|place| !self.is_answered(*place));
+            let loads: FuturesUnordered<_> =
+                unanswered.map(|at| self.load_separately(at, patience / SLOW_LOAD_DIVISOR, request.clone())).collect();
+            tokio::select! {
+                biased;
+                () = self.wait_until_answered_by(request.clone()) => {}
+                () = loads.collect() => {}
+            }
+        };
+        // The request holds its permit until the origin has answered.
+        join(request.clone(), separate_loads).await;
+    }
+
+    async fn wait_until_answered_by(&self, request: impl Future<Output = ()>) {
+        request.await;
+        if !(0..self.keys.len()).all(|place| self.is_answered(place)) {
+            pending::<()>().await;
+        }
+    }
+
+    async fn load_separately(&self, place: usize, slow_time: Duration, request: impl Future<Output = ()>) {
+        let Ok(turn) = self.window.acquire().await else { return };
+        if self.is_answered(place) {
+            return;
+        }
+        let mut load = pin!(self.origin.read_uncached(&self.keys[place], Instant::now() + TIMEOUT_MAX));
+        let in_time = timeout(slow_time, &mut load).await;
+        drop(turn);
+        let loaded = match in_time {
+            Ok(loaded) => loaded,
+            Err(_slow) => load.await,
+        };
+        if loaded.is_ok() {
+            self.window.add_permits(1);
+        } else {
+            // The batch may still have the value.
+            request.await;
+        }
+        self.deliver(place, loaded);
+    }
+
+    fn is_answered(&self, place: usize) -> bool {
+        self.results.lock()[place].as_ref().is_none_or(oneshot::Sender::is_closed)
+    }
+
+    fn deliver(&self, place: usize, loaded: LoadResult) {
+        let result = self.results.lock()[place].take();
+        let _is_awaited = result.map(|result| result.send(loaded));
+    }
+}
