@@ -54,6 +54,8 @@ pub mod redis;
 #[cfg(any(feature = "postgres", feature = "redis"))]
 mod renewal;
 #[cfg(any(feature = "postgres", feature = "sqlite"))]
+mod shared;
+#[cfg(any(feature = "postgres", feature = "sqlite"))]
 mod sql;
 #[cfg(feature = "sqlite")]
 pub mod sqlite;

@@ -5,7 +5,7 @@ use std::{
     panic::AssertUnwindSafe,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -21,6 +21,7 @@ use tokio::{
 
 use super::{
     Settled, Settlement,
+    outage::Outage,
     state::{Batch, Flusher, Outcome, RETRY_MAX, RETRY_MIN, batch_window},
 };
 use crate::journal::{Journal, JournalError, Mark, Record, RecordId, RecordKey};
@@ -201,8 +202,7 @@ struct FlushDriver {
     to_settle: Mutex<Vec<Settlement>>,
     settling: tokio::sync::Mutex<()>,
     counters: FlushCounters,
-    /// Whether the last batch failed as a whole. Only changes of this are logged.
-    is_failing: AtomicBool,
+    outage: Mutex<Outage>,
     log_limit: LogLimit,
 }
 
@@ -237,7 +237,7 @@ impl Flush {
             ledger,
             limit,
             in_flight: watch::Sender::default(),
-            is_failing: AtomicBool::new(false),
+            outage: Mutex::default(),
             log_limit: LogLimit::default(),
             to_settle: Mutex::default(),
             settling: tokio::sync::Mutex::default(),
@@ -278,6 +278,7 @@ impl Flush {
 
     async fn wait_until_empty(&self, until: Instant) -> usize {
         let mut completions = self.0.completions.subscribe();
+        self.0.outage.lock().suspend();
         self.0.wakeup.notify_one();
         let _ = timeout_at(until, completions.wait_for(|_| self.0.scheduler.lock().is_empty())).await;
         self.pending()
@@ -313,7 +314,9 @@ impl Flush {
         let mut in_flight = self.0.in_flight.subscribe();
         loop {
             let due = self.0.scheduler.lock().wake_at();
-            let has_room = *in_flight.borrow_and_update() < BATCHES_UNDER_WAY_MAX;
+            let due = due.map(|due| self.0.outage.lock().start_of(due));
+            let under_way = *in_flight.borrow_and_update();
+            let has_room = under_way < self.0.outage.lock().batches_max();
             let is_due = due.is_some_and(|due| due <= Instant::now()) && has_room;
             if is_due {
                 origin_permit.get_or_insert_with(|| self.0.limit.turn());
@@ -325,8 +328,7 @@ impl Flush {
                 // Build the batch only once the permit is granted, so it includes keys that became due while waiting.
                 permit = wait_for_permit(&mut origin_permit) => {
                     origin_permit = None;
-                    let batch = self.0.scheduler.lock().take(Instant::now());
-                    if let Some(batch) = batch {
+                    if let Some(batch) = self.0.next_batch() {
                         let inner = Arc::clone(&self.0);
                         inner.in_flight.send_modify(|count| *count += 1);
                         tasks.spawn(inner.flush(batch, permit, stopping.subscribe()));
@@ -375,6 +377,20 @@ async fn sleep_until_due(until: Option<Instant>) {
 }
 
 impl FlushDriver {
+    /// Returns the batch to send with a permit. An outage may have begun during the wait for it.
+    fn next_batch(&self) -> Option<Batch> {
+        let (now, under_way) = (Instant::now(), *self.in_flight.borrow());
+        let outage = self.outage.lock();
+        if under_way >= outage.batches_max() || outage.start_of(now) > now {
+            return None;
+        }
+        let mut scheduler = self.scheduler.lock();
+        if outage.wants_least_tried_write() {
+            scheduler.promote_least_tried(now);
+        }
+        scheduler.take(now)
+    }
+
     /// Sends one batch to the origin and persists the results.
     async fn flush(self: Arc<Self>, batch: Batch, origin_permit: Box<dyn Any + Send>, stopping: watch::Receiver<bool>) {
         let outcomes = self.send_batch(&batch.items).await;
@@ -424,7 +440,7 @@ impl FlushDriver {
         let is_empty = updates.is_empty();
         let results = self.update(updates, deadline).await;
         if !is_empty {
-            self.log_origin_state(&results);
+            self.record_origin_state(&results);
         }
         let mut results = results.into_iter();
         let outcome = |(exists, item): (bool, _)| {
@@ -477,11 +493,12 @@ impl FlushDriver {
         }
     }
 
-    /// Logs when the origin starts to fail whole batches, and when it answers again. No results mean no response.
-    fn log_origin_state(&self, results: &[Result<(), UpdateError>]) {
+    /// Notes when the origin starts to fail whole batches, and when it answers again. No results mean no response.
+    fn record_origin_state(&self, results: &[Result<(), UpdateError>]) {
         let is_failing =
             results.iter().all(|it| matches!(it, Err(UpdateError::Unreached(_) | UpdateError::Unknown(_))));
-        match (self.is_failing.swap(is_failing, Relaxed), is_failing) {
+        let was_failing = self.outage.lock().record(Instant::now(), is_failing);
+        match (was_failing, is_failing) {
             (false, true) => {
                 let error = results.iter().find_map(|result| result.as_ref().err());
                 let reason = error.and_then(UpdateError::reason);

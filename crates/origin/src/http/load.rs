@@ -15,12 +15,12 @@ use hyper_util::client::legacy;
 use larder_core::{
     Error, Excerpt, Found, GroupConfig, LoadError, LoadRequest, Loaded, Loader, Reuse, Value, store::TagList,
 };
-use larder_net::{freshness::is_failure, headers::retry_after};
+use larder_net::freshness::is_failure;
 
 use super::{
     HttpOrigin,
     cache_policy::{CacheControlUse, CachePolicy},
-    default_headers, drain, gzip, previous_release, redirect, validator, with_body,
+    default_headers, drain, gzip, previous_release, redirect, requested_pause, validator, with_body,
 };
 use crate::{certificate_advice, describe_unreached, root_cause, too_large};
 
@@ -172,9 +172,7 @@ impl HttpOrigin {
             return Ok(Loaded { found: Found::Nothing, ttl: policy.ttl });
         }
         let error = with_body(self.origin_error(format_args!("answered {status}: see its log")), &text);
-        if matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS)
-            && let Some(after) = retry_after(&head.headers, None)
-        {
+        if let Some(after) = requested_pause(status, &head.headers) {
             return Err(error.leave_origin_alone(after));
         }
         Err(if is_failure(status) { error } else { error.withdrawing_key() })

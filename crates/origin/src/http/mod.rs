@@ -9,7 +9,7 @@ mod metadata;
 mod previous_release;
 mod redirect;
 pub(crate) mod reserved;
-mod store;
+pub(crate) mod store;
 mod url_template;
 mod validator;
 
@@ -211,10 +211,16 @@ impl std::fmt::Debug for HttpConfig {
     }
 }
 
+/// Returns for how long a failing response asks its client to stay away.
+pub(crate) fn requested_pause(status: http::StatusCode, headers: &http::HeaderMap) -> Option<std::time::Duration> {
+    let has_failed = status.is_client_error() || status.is_server_error();
+    larder_net::headers::retry_after(headers, None).filter(|_| has_failed)
+}
+
 /// An origin that loads each key with an HTTP GET (RFC 9110).
 ///
 /// Statuses 200, 203 and 204 return the value, and 404 or 410 means not found. Other statuses are errors, unless they
-/// are [configured](HttpConfig). `Retry-After` is honoured on 429 and 503. gzip is unpacked, but requested only by a
+/// are [configured](HttpConfig). `Retry-After` is honoured on every error. gzip is unpacked, but requested only by a
 /// configured `Accept-Encoding`. Any other `Content-Encoding` is an error.
 ///
 /// A value keeps its `Content-Type`. Its `ETag`, or else its `Last-Modified`, becomes the

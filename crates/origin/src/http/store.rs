@@ -1,6 +1,9 @@
 //! Writes to an HTTP origin by sending PUT or DELETE to the key's URL.
 
-use std::fmt::{Arguments, Display};
+use std::{
+    fmt::{Arguments, Display},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, TryFutureExt, join_all};
@@ -10,9 +13,9 @@ use http::{
 };
 use http_body_util::Full;
 use hyper_util::client::legacy;
-use larder_core::{Change, Store, Update, UpdateError, Version, internal::Applied};
+use larder_core::{Change, Error, Store, Update, UpdateError, Version, internal::Applied};
 
-use super::{HttpOrigin, drain, with_body};
+use super::{HttpOrigin, drain, requested_pause, with_body};
 use crate::{certificate_advice, describe_unreached, root_cause};
 
 /// Carries the write's version, so that the origin can reject writes older than its current value. In a
@@ -62,12 +65,18 @@ impl HttpOrigin {
         // origin shows that it has this write or a later one.
         let is_superseded = version_in(response.headers()).is_some_and(|stored| stored >= version);
         let may_conflict = kind == WriteKind::Through || is_superseded;
+        let pause = requested_pause(status, response.headers());
         let text = drain(response.into_body()).await;
         let refusal =
             || with_body(self.origin_error(format_args!("refused the change with {status}: see its log")), &text);
+        if status.is_success() || is_delete && matches!(status, StatusCode::NOT_FOUND | StatusCode::GONE) {
+            return Ok(());
+        }
+        if let Some(pause) = pause {
+            let error = self.origin_error(format_args!("answered {status} and asks for a pause: see its log"));
+            return Err(failed_with_pause(error, status, pause));
+        }
         match status {
-            status if status.is_success() => Ok(()),
-            StatusCode::NOT_FOUND | StatusCode::GONE if is_delete => Ok(()),
             StatusCode::CONFLICT | StatusCode::PRECONDITION_FAILED if may_conflict => Err(UpdateError::Conflict),
             // The server timed out, but it may have received the whole request.
             StatusCode::REQUEST_TIMEOUT => {
@@ -142,6 +151,13 @@ impl HttpOrigin {
     fn unknown_outcome_error(&self, detail: Arguments<'_>) -> UpdateError {
         UpdateError::unknown(format_args!("the origin {} {detail}", self.url))
     }
+}
+
+/// Returns the error of a write whose response has a `Retry-After`. That header makes any refusal a temporary one.
+pub(crate) fn failed_with_pause(error: Error, status: StatusCode, pause: Duration) -> UpdateError {
+    let error = error.leave_origin_alone(pause).into();
+    let may_be_applied = status.is_server_error() || status == StatusCode::REQUEST_TIMEOUT;
+    if may_be_applied { UpdateError::Unknown(error) } else { UpdateError::Unreached(error) }
 }
 
 fn version_in(headers: &HeaderMap) -> Option<Version> {

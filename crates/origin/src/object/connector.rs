@@ -1,10 +1,14 @@
 //! Sends `object_store` requests through the HTTP origin's client, avoiding a second HTTP library and TLS stack.
+//!
+//! The kind of an error decides whether `object_store` repeats the request. A write that may have arrived always fails
+//! with a kind that it doesn't repeat, because a delayed duplicate could overwrite a newer write.
 
-use std::path::Path;
+use std::{path::Path, time::Duration};
 
 use async_trait::async_trait;
 use http::{StatusCode, header::LOCATION};
 use http_body_util::{BodyExt, Limited};
+use larder_net::freshness::is_failure;
 use object_store::{
     ClientOptions,
     client::{
@@ -14,7 +18,11 @@ use object_store::{
 };
 
 use super::name::{Signer, restore_empty_segments};
-use crate::{ConfigError, http::client::PooledClient, tls::TlsUsage};
+use crate::{
+    ConfigError,
+    http::{client::PooledClient, requested_pause},
+    tls::TlsUsage,
+};
 
 #[derive(Clone)]
 pub(super) struct ObjectConnector {
@@ -23,8 +31,7 @@ pub(super) struct ObjectConnector {
 }
 
 impl ObjectConnector {
-    pub(super) fn new(is_https: bool, ca_file: Option<&Path>) -> Result<Self, ConfigError> {
-        let tls = if is_https { TlsUsage::Always } else { TlsUsage::Never };
+    pub(super) fn new(tls: TlsUsage, ca_file: Option<&Path>) -> Result<Self, ConfigError> {
         Ok(Self { client: PooledClient::new(tls.roots(ca_file), None)?, signer: Signer::default() })
     }
 
@@ -51,6 +58,8 @@ pub(super) struct StatusError {
     pub(super) status: StatusCode,
     /// Whether the store rejected the request permanently.
     pub(super) is_permanent: bool,
+    /// The delay in its `Retry-After`.
+    pub(super) pause: Option<Duration>,
     /// The bucket's region, if the request was signed for a different one.
     region: Option<Box<str>>,
 }
@@ -71,19 +80,13 @@ impl std::fmt::Display for StatusError {
     }
 }
 
-impl StatusError {
-    /// Returns true if the request may succeed after a backoff, as with S3's `SlowDown`.
-    pub(super) fn is_throttled(&self) -> bool {
-        matches!(self.status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE)
-    }
-}
-
 /// The error codes for a missing bucket: one for S3 and Google, one for Azure.
 const MISSING_BUCKET_CODES: [&str; 2] = ["NoSuchBucket", "ContainerNotFound"];
 
 /// The error codes for an object that the store will never accept. Other 400 errors, such as an expired token or a
 /// wrong region, can be fixed.
-const INVALID_OBJECT_CODES: [&str; 4] = ["EntityTooLarge", "KeyTooLong", "MetadataTooLarge", "InvalidObjectName"];
+const INVALID_OBJECT_CODES: [&str; 5] =
+    ["EntityTooLarge", "KeyTooLong", "MetadataTooLarge", "InvalidObjectName", "InvalidResourceName"];
 
 /// The header in which S3 reports a bucket's region.
 const REGION_HEADER: &str = "x-amz-bucket-region";
@@ -95,8 +98,9 @@ const ERROR_LEN_MAX: usize = 64 << 10;
 impl HttpService for ObjectConnector {
     async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
         restore_empty_segments(&mut request, &self.signer).await?;
+        let transient = if request.method().is_safe() { HttpErrorKind::Interrupted } else { HttpErrorKind::Unknown };
         let response = self.client.request(request).await.map_err(|error| {
-            let kind = if error.is_connect() { HttpErrorKind::Connect } else { HttpErrorKind::Interrupted };
+            let kind = if error.is_connect() { HttpErrorKind::Connect } else { transient };
             HttpError::new(kind, error)
         })?;
         let status = response.status();
@@ -104,12 +108,12 @@ impl HttpService for ObjectConnector {
         let is_region_redirect =
             status.is_redirection() && status != StatusCode::NOT_MODIFIED && !response.headers().contains_key(LOCATION);
         if !status.is_client_error() && !status.is_server_error() && !is_region_redirect {
-            let broken = |error| HttpError::new(HttpErrorKind::Interrupted, error);
+            let broken = move |error| HttpError::new(transient, error);
             return Ok(response.map(|body| HttpResponseBody::new(body.map_err(broken))));
         }
         let (parts, body) = response.into_parts();
         let body = Limited::new(body, ERROR_LEN_MAX).collect().await;
-        let body = body.map_err(|error| HttpError::new_boxed(HttpErrorKind::Interrupted, error))?.to_bytes();
+        let body = body.map_err(|error| HttpError::new_boxed(transient, error))?.to_bytes();
         let text = String::from_utf8_lossy(&body);
         let has_code = |codes: &[&str]| codes.iter().any(|code| text.contains(code));
         // `object_store` has error variants for these statuses. It hides all others, so we report those ourselves.
@@ -121,7 +125,8 @@ impl HttpService for ObjectConnector {
             | StatusCode::PRECONDITION_FAILED => true,
             _ => false,
         };
-        if is_known {
+        let pause = requested_pause(status, &parts.headers).filter(|_| status != StatusCode::NOT_FOUND);
+        if is_known && pause.is_none() {
             return Ok(HttpResponse::from_parts(parts, body.into()));
         }
         let is_permanent = match status {
@@ -133,7 +138,8 @@ impl HttpService for ObjectConnector {
         let is_wrong_region = is_region_redirect || has_code(&["AuthorizationHeaderMalformed"]);
         let region = reported.or_else(|| text.split_once("<Region>")?.1.split_once('<').map(|(region, _)| region));
         let region = region.filter(|region| is_wrong_region && is_region(region)).map(Into::into);
-        Err(HttpError::new(HttpErrorKind::Unknown, StatusError { status, is_permanent, region }))
+        let kind = if is_failure(status) && pause.is_none() { transient } else { HttpErrorKind::Unknown };
+        Err(HttpError::new(kind, StatusError { status, is_permanent, pause, region }))
     }
 }
 

@@ -7,17 +7,14 @@ mod name;
 mod open;
 mod store;
 
-use std::{collections::BTreeSet, io, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, io, path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, future::BoxFuture, stream::BoxStream};
 use http::StatusCode;
 use larder_core::{Error, Excerpt, Found, Key, LoadError, LoadRequest, Loaded, Loader, Value};
 use larder_net::causes::{certificate_advice, find_source};
-use object_store::{
-    Attribute, GetOptions, GetResult, ObjectStore, ObjectStoreScheme, local::LocalFileSystem, path::Path,
-};
-use tokio::time::{Instant, sleep};
+use object_store::{Attribute, GetOptions, ObjectStore, ObjectStoreScheme, local::LocalFileSystem, path::Path};
 
 use self::{
     connector::StatusError,
@@ -32,12 +29,6 @@ use crate::{
     http::{check_not_found_statuses, reserved::may_have_parent_segment},
     too_large,
 };
-
-/// The maximum number of attempts when the store throttles a request. The backoffs add up to at most 1.5 s.
-const ATTEMPTS_MAX: u32 = 5;
-
-/// The maximum backoff before the first retry. Doubles with each retry.
-const BACKOFF_INITIAL: Duration = Duration::from_millis(100);
 
 /// The settings of an [`ObjectOrigin`].
 ///
@@ -132,8 +123,8 @@ impl std::fmt::Debug for ObjectConfig {
 /// `larderversion`. A write first reads that version and reports a conflict if it is newer. A put then succeeds only if
 /// the ETag is unchanged.
 ///
-/// Deletes are unconditional, so a node that pauses after the check can delete a newer object. A deleted object also
-/// loses its version. This origin therefore doesn't [fence](larder_core::Store::fences). With `file` and WebDAV,
+/// An ETag covers only the bytes, deletes are unconditional, and a deleted object loses its version. So a node that
+/// pauses after the check can still replace or delete a newer object. This origin therefore doesn't [fence](larder_core::Store::fences). With `file` and WebDAV,
 /// versions are not compared and the last write wins. With `file`, a put keeps the mode of the file that it replaces,
 /// as with a [`DirectoryOrigin`](crate::DirectoryOrigin).
 ///
@@ -230,29 +221,6 @@ impl ObjectOrigin {
         self.naming.object_name(&self.base, key)
     }
 
-    /// Gets an object, retrying throttled requests while the deadline allows.
-    async fn get_with_retries(
-        &self,
-        name: &Path,
-        options: GetOptions,
-        deadline: Instant,
-    ) -> object_store::Result<GetResult> {
-        let mut backoff = BACKOFF_INITIAL;
-        for _ in 1..ATTEMPTS_MAX {
-            match self.store.get_opts(name, options.clone()).await {
-                Err(error)
-                    if find_source(&error).is_some_and(StatusError::is_throttled)
-                        && Instant::now() + backoff < deadline =>
-                {
-                    sleep(add_jitter(backoff, name)).await;
-                    backoff *= 2;
-                }
-                result => return result,
-            }
-        }
-        self.store.get_opts(name, options).await
-    }
-
     async fn get(&self, request: LoadRequest) -> Result<Loaded, Error> {
         let Some(name) = self.object_name(&request.key) else { return Ok(Loaded::nothing()) };
         // A validator that is not a valid header value did not come from this origin.
@@ -260,7 +228,7 @@ impl ObjectOrigin {
         let validator = validator.map(str::to_owned);
         let may_be_unchanged = validator.is_some();
         let options = GetOptions { if_none_match: validator, ..GetOptions::default() };
-        let found = match self.get_with_retries(&name, options, request.deadline).await {
+        let found = match self.store.get_opts(&name, options).await {
             Ok(found) => found,
             Err(object_store::Error::NotModified { .. }) if may_be_unchanged => {
                 return Ok(Loaded { found: Found::Unchanged, ttl: None });
@@ -345,13 +313,6 @@ impl Loader for ObjectOrigin {
     }
 }
 
-/// Scales a backoff to between 50% and 100% by a hash of the object name, so that throttled requests don't all retry
-/// together.
-fn add_jitter(backoff: Duration, name: &Path) -> Duration {
-    let hash = name.as_ref().bytes().fold(0_u32, |hash, byte| hash.wrapping_mul(31).wrapping_add(byte.into()));
-    backoff / 2 + backoff / 2 * (hash % 1000) / 1000
-}
-
 fn is_valid_header_value(text: &str) -> bool {
     http::HeaderValue::from_str(text).is_ok()
 }
@@ -383,6 +344,9 @@ fn load_error(problem: &str, error: &object_store::Error) -> Error {
         Some((code, _)) => failed.with_reason(code),
         None => failed,
     };
+    if let Some(pause) = find_source::<StatusError>(error).and_then(|error| error.pause) {
+        return failed.leave_origin_alone(pause);
+    }
     // A 404 that gets here means that the bucket is missing.
     let is_refusal = |status: StatusCode| status.is_client_error() && !matches!(status.as_u16(), 404 | 408 | 429);
     let is_about_one_key = status_of(error).is_some_and(is_refusal)

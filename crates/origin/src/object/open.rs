@@ -1,10 +1,10 @@
 //! Builds an object store from a URL and options.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use larder_net::{CREDENTIALS_LEN_MAX, check_file_len};
 use object_store::{
-    ClientConfigKey, ObjectStore, ObjectStoreScheme, RetryConfig,
+    BackoffConfig, ClientConfigKey, ObjectStore, ObjectStoreScheme, RetryConfig,
     aws::{AmazonS3Builder, AmazonS3ConfigKey},
     azure::{AzureConfigKey, MicrosoftAzureBuilder},
     gcp::{GoogleCloudStorageBuilder, GoogleConfigKey},
@@ -19,7 +19,18 @@ use super::{
     connector::ObjectConnector,
     name::{NamingScheme, Signer},
 };
-use crate::{ConfigError, root_cause};
+use crate::{ConfigError, root_cause, tls::TlsUsage};
+
+/// How `object_store` repeats reads. The backoffs add up to at most 1.5 s, so a client that still waits gets the error.
+const RETRIES: RetryConfig = RetryConfig {
+    backoff: BackoffConfig {
+        init_backoff: Duration::from_millis(50),
+        max_backoff: Duration::from_millis(800),
+        base: 2.0,
+    },
+    max_retries: 4,
+    retry_timeout: Duration::from_secs(3),
+};
 
 pub(super) struct OpenedStore {
     pub(super) store: Arc<dyn ObjectStore>,
@@ -44,10 +55,10 @@ pub(super) enum TrustRoots<'path> {
 }
 
 impl TrustRoots<'_> {
-    fn connector(self, is_https: bool) -> Result<ObjectConnector, ConfigError> {
+    fn connector(self, tls: TlsUsage) -> Result<ObjectConnector, ConfigError> {
         match self {
-            Self::Load(ca_file) => ObjectConnector::new(is_https, ca_file),
-            Self::Skip => ObjectConnector::new(false, None),
+            Self::Load(ca_file) => ObjectConnector::new(tls, ca_file),
+            Self::Skip => ObjectConnector::new(TlsUsage::Never, None),
         }
     }
 }
@@ -121,17 +132,19 @@ pub(super) fn open(url: &str, options: &StoreOptions, roots: TrustRoots<'_>) -> 
         ObjectStoreScheme::Memory => without_options(Arc::new(InMemory::new()), base, None, true),
         ObjectStoreScheme::Local => {
             let path = local_directory(&url)?;
-            let store = LocalFileSystem::new_with_prefix(&path).map_err(|error| {
-                url_error(&format!("{} can't be opened as a directory: {}", path.display(), root_cause(&error)))
-            })?;
+            std::fs::metadata(path.join(""))
+                .map_err(|error| url_error(&format!("{} can't be opened as a directory: {error}", path.display())))?;
+            // A store with a prefix would resolve the links in it only once.
+            let store = LocalFileSystem::new();
             let files = Some(store.clone());
-            let opened = without_options(Arc::new(store.with_fsync(true)), Path::default(), Some(path.into()), false)?;
+            let opened = without_options(Arc::new(store.with_fsync(true)), base, Some(path.into()), false)?;
             Ok(OpenedStore { files, ..opened })
         }
         ObjectStoreScheme::Http => {
-            let connector = roots.connector(url.scheme() == "https")?;
+            let connector =
+                roots.connector(if url.scheme() == "https" { TlsUsage::Always } else { TlsUsage::Never })?;
             let builder = HttpBuilder::new().with_url(&url[..Position::BeforePath]);
-            let store = map_build_error(&url, builder.with_http_connector(connector).with_retry(no_retries()).build())?;
+            let store = map_build_error(&url, builder.with_http_connector(connector).with_retry(RETRIES).build())?;
             without_options(Arc::new(store), base, None, false)
         }
         ObjectStoreScheme::AmazonS3 => {
@@ -148,7 +161,7 @@ pub(super) fn open(url: &str, options: &StoreOptions, roots: TrustRoots<'_>) -> 
             }
             let connector = cloud_connector(options, roots)?;
             let signer = Signer::clone(connector.signer());
-            let store = map_build_error(&url, builder.with_http_connector(connector).with_retry(no_retries()).build())?;
+            let store = map_build_error(&url, builder.with_http_connector(connector).with_retry(RETRIES).build())?;
             signer.get_or_init(|| Arc::clone(store.credentials()));
             Ok(remote(Arc::new(store), has_conditional_put))
         }
@@ -161,7 +174,7 @@ pub(super) fn open(url: &str, options: &StoreOptions, roots: TrustRoots<'_>) -> 
                 }
                 builder = builder.with_config(key, value);
             }
-            let builder = builder.with_http_connector(cloud_connector(options, roots)?).with_retry(no_retries());
+            let builder = builder.with_http_connector(cloud_connector(options, roots)?).with_retry(RETRIES);
             Ok(remote(Arc::new(map_build_error(&url, builder.build())?), true))
         }
         ObjectStoreScheme::MicrosoftAzure => {
@@ -173,20 +186,14 @@ pub(super) fn open(url: &str, options: &StoreOptions, roots: TrustRoots<'_>) -> 
                 }
                 builder = builder.with_config(key, value);
             }
-            let builder = builder.with_http_connector(cloud_connector(options, roots)?).with_retry(no_retries());
+            let builder = builder.with_http_connector(cloud_connector(options, roots)?).with_retry(RETRIES);
             Ok(remote(Arc::new(map_build_error(&url, builder.build())?), true))
         }
         _ => Err(url_error("names a store that this version does not support")),
     }
 }
 
-/// Disables automatic retries, because a delayed duplicate could overwrite a newer write. The caller decides when to
-/// retry.
-fn no_retries() -> RetryConfig {
-    RetryConfig { max_retries: 0, ..RetryConfig::default() }
-}
-
-/// Creates the connector for a cloud store. Uses TLS unless an option sets an `http://` endpoint.
+/// Creates the connector for a cloud store.
 fn cloud_connector(options: &StoreOptions, roots: TrustRoots<'_>) -> Result<ObjectConnector, ConfigError> {
     // The options that name a file of credentials end like this, and `object_store` reads it without a limit.
     let is_file = |name: &str| ["_file", "_path", "_account", "_credentials"].iter().any(|end| name.ends_with(end));
@@ -197,7 +204,8 @@ fn cloud_connector(options: &StoreOptions, roots: TrustRoots<'_>) -> Result<Obje
         }
     }
     let is_plain = options.iter().any(|(name, value)| name.contains("endpoint") && value.starts_with("http://"));
-    roots.connector(!is_plain)
+    // The plain endpoint may be only that of the credentials.
+    roots.connector(if is_plain { TlsUsage::IfOffered } else { TlsUsage::Always })
 }
 
 fn parse_option_name<K: std::str::FromStr>(name: &str) -> Result<K, ConfigError> {

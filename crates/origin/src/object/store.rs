@@ -1,6 +1,7 @@
 //! Puts and deletes objects, checking versions if the store supports it.
 
 use futures_util::future::BoxFuture;
+use http::StatusCode;
 use larder_core::{Change, Store, Update, UpdateError, Version};
 use larder_net::causes::find_source;
 use object_store::{
@@ -9,13 +10,13 @@ use object_store::{
     path::Path,
 };
 
-use tokio::{task::spawn_blocking, time::Instant};
+use tokio::task::spawn_blocking;
 
 use super::{
     ObjectOrigin, connector::StatusError, describe_cause, explain, io_kind, is_invalid_path, is_valid_header_value,
-    name::SigningError,
+    name::SigningError, status_of,
 };
-use crate::directory::store::replace_file;
+use crate::{directory::store::replace_file, http::store::failed_with_pause};
 
 /// The metadata field for an object's version. Azure allows only letters, and S3 only lowercase.
 const VERSION: Attribute = Attribute::Metadata(std::borrow::Cow::Borrowed("larderversion"));
@@ -71,11 +72,10 @@ impl ObjectOrigin {
     async fn compare_and_write(&self, name: &Path, update: &Update) -> Result<(), UpdateError> {
         for _ in 0..PUT_ATTEMPTS_MAX {
             // Nothing has been written yet, so a failure here never leaves the outcome unknown.
-            let existing =
-                self.fetch_metadata(name, update.deadline).await.map_err(|error| match update_error(&error) {
-                    UpdateError::Unknown(cause) => UpdateError::Unreached(cause),
-                    other => other,
-                })?;
+            let existing = self.fetch_metadata(name).await.map_err(|error| match update_error(&error) {
+                UpdateError::Unknown(cause) => UpdateError::Unreached(cause),
+                other => other,
+            })?;
             let mode = match existing {
                 Some(ExistingObject { version: Some(version), .. }) if version > update.version => {
                     return Err(UpdateError::Conflict);
@@ -93,9 +93,9 @@ impl ObjectOrigin {
         Err(UpdateError::unreached("the object kept changing during the write: check for other writers"))
     }
 
-    async fn fetch_metadata(&self, name: &Path, deadline: Instant) -> object_store::Result<Option<ExistingObject>> {
+    async fn fetch_metadata(&self, name: &Path) -> object_store::Result<Option<ExistingObject>> {
         let options = GetOptions { head: true, ..GetOptions::default() };
-        match self.get_with_retries(name, options, deadline).await {
+        match self.store.get_opts(name, options).await {
             Ok(found) => {
                 let version = found.attributes.get(&VERSION).and_then(|version| version.parse().ok());
                 let precondition = UpdateVersion { e_tag: found.meta.e_tag, version: found.meta.version };
@@ -103,6 +103,8 @@ impl ObjectOrigin {
             }
             Err(Error::NotFound { .. }) => Ok(None),
             Err(error) if self.has_not_found_status(&error) => Ok(None),
+            // The response to a HEAD has no body, so only the write can tell whether the name is at fault.
+            Err(error) if status_of(&error) == Some(StatusCode::BAD_REQUEST) => Ok(None),
             Err(error) => Err(error),
         }
     }
@@ -145,16 +147,18 @@ fn update_error(error: &Error) -> UpdateError {
         Error::PermissionDenied { .. } | Error::Unauthenticated { .. } | Error::NotFound { .. } => unreached(),
         Error::InvalidPath { .. } | Error::NotSupported { .. } | Error::NotImplemented { .. } => refused(),
         _ => match find_source::<StatusError>(error) {
+            Some(&StatusError { status, pause: Some(pause), .. }) => {
+                let error = larder_core::Error::origin(format_args!("the object store asks for a pause {detail}"));
+                failed_with_pause(error, status, pause)
+            }
             Some(StatusError { is_permanent: true, .. }) => refused(),
             // Conditional puts are the only optional feature we use, so 501 means that the store lacks them.
-            Some(StatusError { status: http::StatusCode::NOT_IMPLEMENTED, .. }) => {
-                UpdateError::unreached(format_args!(
-                    "the object store did not accept the change ({}): if it does not support If-Match, set aws_conditional_put to disabled in options",
-                    describe_cause(error)
-                ))
-            }
+            Some(StatusError { status: StatusCode::NOT_IMPLEMENTED, .. }) => UpdateError::unreached(format_args!(
+                "the object store did not accept the change ({}): if it does not support If-Match, set aws_conditional_put to disabled in options",
+                describe_cause(error)
+            )),
             // The server timed out, but it may have received the whole request.
-            Some(StatusError { status: http::StatusCode::REQUEST_TIMEOUT, .. }) => unknown(),
+            Some(StatusError { status: StatusCode::REQUEST_TIMEOUT, .. }) => unknown(),
             Some(StatusError { status, .. }) if status.is_client_error() || status.is_redirection() => unreached(),
             Some(_) => unknown(),
             None if find_source::<SigningError>(error).is_some() => refused(),

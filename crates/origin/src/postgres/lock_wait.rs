@@ -10,10 +10,7 @@ use futures_util::future::join3;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio_postgres::{Client, Error, error::SqlState};
 
-use super::{pool::PooledConnection, pooler::query_text};
-
-/// Writes leave one connection in this many to loads, and at least one unless the pool has no other.
-const CONNECTIONS_PER_RESERVED: usize = 4;
+use super::{pool::PooledConnection, pooler::query_text, quota::write_share};
 
 /// How long most writes wait for a lock. It outlasts an ordinary short transaction, and each locked row of a batch
 /// delays the others by this much.
@@ -36,7 +33,7 @@ pub(super) struct WriteTurn<'turns> {
 
 impl WriteTurns {
     pub(super) fn new(connections: usize) -> Self {
-        let share = (connections - connections.div_ceil(CONNECTIONS_PER_RESERVED)).max(1);
+        let share = write_share(connections);
         Self { all: Semaphore::new(share), patient: Semaphore::new((share / 2).max(1)) }
     }
 

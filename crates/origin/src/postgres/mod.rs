@@ -2,46 +2,50 @@
 
 mod cancel;
 pub(crate) mod changes;
-mod channel_binding;
 mod column_type;
+mod connections;
 mod key_precision;
 mod key_type;
 mod lock_wait;
-mod notification;
 mod pool;
 mod pooler;
 mod procedure;
+mod quota;
 mod rejection;
 mod role;
 mod row;
 mod servers;
+mod spelling;
 mod statement;
 mod store;
 mod tls;
 mod url;
 
-use std::path::PathBuf;
+use std::{path::PathBuf, sync::OnceLock};
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use larder_core::{Error, Key, LoadError, LoadRequest, Loaded, Loader, internal::KeySpelling};
-use tokio_postgres::{Row, error::DbError, types::Type};
+use tokio_postgres::{Row, error::DbError};
 
 pub use changes::PostgresChanges;
 
 use self::{
-    column_type::{ColumnType, ColumnValue},
+    column_type::ColumnValue,
+    connections::SharedConnections,
     key_type::KeyType,
     lock_wait::WriteTurns,
     pool::{ConnectError, PooledConnection, PostgresPool},
+    quota::Purpose,
     servers::PostgresServers,
+    spelling::find_unknown_spellings,
     statement::{PreparedSelect, SqlStatements, is_stale_statement},
     tls::PostgresTls,
     url::PostgresUrl,
 };
 use crate::{
     ConfigError, SqlFormat,
-    sql::{BatchRows, KeyRows, KeyUse, define_reads, find_key_column, no_upsert_error, warn_of_unknown_spellings},
+    sql::{BatchRows, KeyRows, KeyUse, define_reads, no_upsert_error, warn_of_unknown_spellings},
 };
 
 /// The default pool size. Databases perform better with few connections, and ten nodes with ten each fit PostgreSQL's
@@ -197,6 +201,9 @@ impl PostgresConfig {
 
     /// Sets the maximum number of connections. Defaults to 10; must be at least 1. Requests wait when all are in use.
     /// Writes leave a quarter of them to loads.
+    ///
+    /// The origins of a process that have the same `url` and `ca_file` share one pool, whose size is the largest of
+    /// their limits. Up to half of it is held back for those that use no connection at the moment.
     #[must_use]
     pub const fn connections_max(mut self, connections: usize) -> Self {
         self.connections_max = connections;
@@ -279,6 +286,7 @@ pub struct PostgresOrigin {
     address: Box<str>,
     definition: String,
     source: String,
+    unknown_spellings: OnceLock<&'static str>,
 }
 
 impl PostgresOrigin {
@@ -290,6 +298,7 @@ impl PostgresOrigin {
     pub fn new(config: PostgresConfig) -> Result<Self, ConfigError> {
         let target = config.parse_url()?;
         let tls = PostgresTls::new(&target.security, config.ca_file.as_deref())?;
+        let shared = SharedConnections::of(&target, config.ca_file.as_deref());
         let PostgresConfig { sql, batch_len_max, connections_max, reads_back, .. } = config;
         let login = target.hosts.first();
         let definition = define_reads("postgres", &sql.select, sql.select_many.as_deref(), sql.format)
@@ -301,10 +310,11 @@ impl PostgresOrigin {
             source: servers::identify(&target),
             reads_back,
             address: servers::describe(&target),
-            pool: PostgresPool::new(PostgresServers::new(target, tls), sql.clone(), connections_max),
+            pool: PostgresPool::new(shared, PostgresServers::new(target, tls), sql.clone(), connections_max),
             write_turns: WriteTurns::new(connections_max),
             sql,
             batch_len_max,
+            unknown_spellings: OnceLock::new(),
         })
     }
 
@@ -318,12 +328,12 @@ impl PostgresOrigin {
     /// `upsert_many` is invalid.
     pub async fn check(&self) -> Result<bool, ConfigError> {
         if KeyUse::of(&self.sql.select) == KeyUse::Converted {
-            warn_of_unknown_spellings(&self.sql.select, "the statement converts the key or its column");
+            self.report_unknown_spellings("the statement converts the key or its column");
         }
         match self.pool.acquire_verified().await {
             Ok(connection) => {
                 if let Some(reason) = find_unknown_spellings(&connection, &self.sql.select).await {
-                    warn_of_unknown_spellings(&self.sql.select, reason);
+                    self.report_unknown_spellings(reason);
                 }
                 connection.release();
             }
@@ -331,6 +341,12 @@ impl PostgresOrigin {
             Err(ConnectError::Misconfigured(error)) => return Err(error),
         }
         Ok(true)
+    }
+
+    fn report_unknown_spellings(&self, reason: &'static str) {
+        if self.unknown_spellings.set(reason).is_ok() {
+            warn_of_unknown_spellings(&self.sql.select, reason);
+        }
     }
 
     /// Returns true if `upsert` or `delete` is set. Otherwise all writes are refused.
@@ -349,7 +365,7 @@ impl std::fmt::Debug for PostgresOrigin {
 impl Loader for PostgresOrigin {
     fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
         Box::pin(async move {
-            let mut connection = self.pool.acquire().await.map_err(Error::from)?;
+            let mut connection = self.pool.acquire(Purpose::Load).await.map_err(Error::from)?;
             refresh_types_for_keys(&mut connection, &[&request.key]).await?;
             let mut found = select_one(&connection, &request.key).await;
             if let Err(error) = &found
@@ -377,7 +393,16 @@ impl Loader for PostgresOrigin {
     }
 
     fn key_spelling(&self, key: &Key) -> KeySpelling {
-        self.pool.key_type().map_or_else(|| KeyType::guess_spelling(key), |key_type| key_type.spelling(key))
+        let Some(key_type) = self.pool.key_type() else { return KeyType::guess_spelling(key) };
+        let has_other_case = |char: char| !char.is_ascii() && (char.is_lowercase() || char.is_uppercase());
+        if key_type == KeyType::Citext && str::from_utf8(key.as_bytes()).is_ok_and(|key| key.contains(has_other_case)) {
+            self.report_unknown_spellings("the database also ignores the case of letters outside ASCII");
+        }
+        key_type.spelling(key)
+    }
+
+    fn unknown_spellings(&self) -> Option<&'static str> {
+        self.unknown_spellings.get().copied()
     }
 
     fn learn_key_spellings(&self) -> BoxFuture<'_, ()> {
@@ -393,7 +418,7 @@ impl Loader for PostgresOrigin {
         requests: Vec<LoadRequest>,
     ) -> BoxFuture<'_, Result<Vec<Result<Loaded, LoadError>>, LoadError>> {
         Box::pin(async move {
-            let mut connection = self.pool.acquire().await.map_err(Error::from)?;
+            let mut connection = self.pool.acquire(Purpose::Load).await.map_err(Error::from)?;
             let keys: Vec<&Key> = requests.iter().map(|request| &request.key).collect();
             refresh_types_for_keys(&mut connection, &keys).await?;
             let mut found = select_all(&connection, &keys).await;
@@ -411,28 +436,6 @@ impl Loader for PostgresOrigin {
 }
 
 type QueryResult<T> = Result<T, tokio_postgres::Error>;
-
-/// Returns why the key column has spellings that are not mapped to a canonical one, if it has.
-async fn find_unknown_spellings(connection: &PooledConnection, select: &str) -> Option<&'static str> {
-    const LOOSE_COLUMNS: &str = "SELECT FROM pg_attribute JOIN pg_collation ON pg_collation.oid = attcollation
-        JOIN pg_class ON pg_class.oid = attrelid
-        WHERE NOT collisdeterministic AND lower(attname) = lower($1) AND strpos(lower($2), lower(relname)) > 0";
-    let prepared = connection.prepared();
-    match prepared.select.key_type {
-        key_type if key_type != prepared.spelled_as => {
-            Some("the rule of the key's type may not hold in select, upsert or delete")
-        }
-        KeyType::Citext => Some("citext also ignores the case of letters outside ASCII"),
-        KeyType::Column(ColumnType::Jsonb) => Some("jsonb ignores spaces and the order of members"),
-        _ => {
-            let column = find_key_column(select)?;
-            // This fails before PostgreSQL 12, which has no such collations.
-            let found =
-                connection.client().query_typed(LOOSE_COLUMNS, &[(&column, Type::TEXT), (&select, Type::TEXT)]).await;
-            found.is_ok_and(|rows| !rows.is_empty()).then_some("the column has a nondeterministic collation")
-        }
-    }
-}
 
 /// Returns whether the server has rejected a key as no label of its enum.
 fn is_unknown_label(error: &tokio_postgres::Error) -> bool {

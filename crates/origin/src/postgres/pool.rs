@@ -1,8 +1,8 @@
-//! A bounded pool of PostgreSQL connections, each with its statements prepared.
+//! [`PostgresPool`]: gives an origin one of its database's connections, with the origin's statements prepared.
 
 use std::{
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -11,38 +11,24 @@ use std::{
 use larder_core::{Error, Excerpt, UpdateError};
 use larder_net::causes::certificate_advice;
 use parking_lot::Mutex;
-use tokio::{
-    runtime::Handle,
-    sync::{OwnedSemaphorePermit, Semaphore},
-    task::AbortHandle,
-    time::{Instant, sleep, timeout},
-};
+use tokio::time::{Instant, timeout};
 use tokio_postgres::{Client, Config, Error as PostgresError, error::Severity};
 
 use super::{
-    cancel::cancel,
+    connections::{CancelGuard, RawConnection, SharedConnections},
     key_type::KeyType,
     pooler::is_direct_connection,
+    quota::{Grant, Purpose, Share},
     role::ServerRole,
-    servers::{CLOSE_TIME_MAX, CONNECT_TIME_MAX, Opened, PostgresServers},
+    servers::{CONNECT_TIME_MAX, Opened, PostgresServers},
     sqlstate,
-    statement::{PrepareError, PreparedStatements, SqlStatements, is_read_only, is_statement_name_error},
-    tls::PostgresTls,
+    statement::{PrepareError, PreparedStatements, SqlStatements, is_read_only},
 };
-use crate::{ConfigError, renewal::RenewalTimer, root_cause};
-
-/// The timeout of a liveness check: one round trip, plus slack for a busy server.
-const PING_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The timeout of a cancel request. The connection counts against the pool limit until then.
-const CANCEL_TIME_MAX: Duration = Duration::from_secs(1);
+use crate::{ConfigError, root_cause};
 
 /// A connection idle for longer than this is pinged before use, because a write sent on a dead connection has an
 /// unknown outcome.
 const PING_AFTER_IDLE: Duration = Duration::from_millis(500);
-
-/// How often a busy connection checks that its server is still the primary, if it was chosen as that.
-const PRIMARY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a request waits for the first connection, only to learn the type of the keys.
 const LEARN_TIME_MAX: Duration = Duration::from_secs(2);
@@ -51,76 +37,25 @@ const LEARN_TIME_MAX: Duration = Duration::from_secs(2);
 /// barely slows write-behind. One that refuses connections is soon asked again.
 const LEARN_PAUSE_FACTOR: u32 = 10;
 
-/// A pool of connections to one database, opened on demand. Clones share the pool.
+/// One origin's access to the connections of its database, which are opened on demand.
 #[derive(Clone)]
 pub(super) struct PostgresPool(Arc<PostgresPoolState>);
 
-struct PostgresPoolState {
+pub(super) struct PostgresPoolState {
+    shared: Arc<SharedConnections>,
+    share: Arc<Share>,
     servers: PostgresServers,
     sql: SqlStatements,
-    /// Set when a connection that looked direct lost its named statements. Disables named statements from then on.
-    are_names_unreliable: AtomicBool,
-    idle: Mutex<IdleConnections>,
-    renewal: RenewalTimer,
-    permits: Arc<Semaphore>,
     /// The type that decides the spellings of keys, as of the latest prepared statements.
     key_type: Mutex<Option<KeyType>>,
     /// Held while a request connects to learn that type. It has the earliest time of the next attempt.
     learning: tokio::sync::Mutex<Option<Instant>>,
 }
 
-/// The connections that are not in use.
-#[derive(Default)]
-struct IdleConnections {
-    /// Each with the time since which it has been idle. The most recently used one is last.
-    stack: Vec<(PreparedConnection, Instant)>,
-    /// When the connection of the latest renewal was opened. Older ones are not used again.
-    renewed_at: Option<Instant>,
-}
-
-impl IdleConnections {
-    fn add(&mut self, connection: PreparedConnection) {
-        if self.renewed_at.is_some_and(|renewed_at| connection.raw.opened_at < renewed_at) {
-            connection.retire();
-        } else {
-            self.stack.push((connection, Instant::now()));
-        }
-    }
-
-    fn replace_with(&mut self, connection: PreparedConnection) {
-        self.stack.drain(..).for_each(|(old, _)| old.retire());
-        self.renewed_at = Some(connection.raw.opened_at);
-        self.add(connection);
-    }
-}
-
-/// A connection with its prepared statements. Clones share the connection.
-#[derive(Clone)]
+/// A connection with the prepared statements of one origin.
 struct PreparedConnection {
     raw: Arc<RawConnection>,
     prepared: Arc<PreparedStatements>,
-    /// Whether this connection uses named prepared statements.
-    uses_names: bool,
-}
-
-impl PreparedConnection {
-    /// Closes a connection that has no query in flight, and tells the server so.
-    fn retire(self) {
-        self.raw.is_retired.store(true, Ordering::Relaxed);
-    }
-}
-
-/// A client, and the task that reads and writes its socket.
-struct RawConnection {
-    client: Client,
-    /// The server's address, needed for cancel requests.
-    address: Config,
-    /// The role for which the server was chosen.
-    role: ServerRole,
-    driver: AbortHandle,
-    opened_at: Instant,
-    pinged_at: Mutex<Instant>,
-    is_retired: AtomicBool,
 }
 
 /// A failure to obtain a connection. The caller's query was not sent.
@@ -134,18 +69,25 @@ pub(super) enum ConnectError {
 }
 
 impl PostgresPool {
-    pub(super) fn new(servers: PostgresServers, sql: SqlStatements, connections_max: usize) -> Self {
-        let permits = Arc::new(Semaphore::new(connections_max));
-        Self(Arc::new(PostgresPoolState {
+    pub(super) fn new(
+        shared: Arc<SharedConnections>,
+        servers: PostgresServers,
+        sql: SqlStatements,
+        connections_max: usize,
+    ) -> Self {
+        let state = Arc::new(PostgresPoolState {
+            share: shared.quota.join(connections_max),
+            shared,
             servers,
             sql,
-            are_names_unreliable: AtomicBool::new(false),
-            idle: Mutex::default(),
-            renewal: RenewalTimer::new(),
             key_type: Mutex::default(),
             learning: tokio::sync::Mutex::default(),
-            permits,
-        }))
+        });
+        let mut users = state.shared.users.lock();
+        users.retain(|user| user.strong_count() > 0);
+        users.push(Arc::downgrade(&state));
+        drop(users);
+        Self(state)
     }
 
     /// Returns the type that decides the spellings of keys, unless the server has never been reached.
@@ -160,7 +102,7 @@ impl PostgresPool {
         if self.key_type().is_some() || next_attempt.is_some_and(|next| started < next) {
             return;
         }
-        match timeout(LEARN_TIME_MAX, self.acquire()).await {
+        match timeout(LEARN_TIME_MAX, self.acquire(Purpose::Load)).await {
             Ok(Ok(connection)) => connection.release(),
             // The load or the flush that follows reports the error.
             Ok(Err(_)) | Err(_) => *next_attempt = Some(Instant::now() + started.elapsed() * LEARN_PAUSE_FACTOR),
@@ -168,59 +110,66 @@ impl PostgresPool {
     }
 
     /// Waits for a connection and returns it for exclusive use.
-    pub(super) async fn acquire(&self) -> Result<PooledConnection, ConnectError> {
-        self.acquire_with_ping_after(PING_AFTER_IDLE).await
+    pub(super) async fn acquire(&self, purpose: Purpose) -> Result<PooledConnection, ConnectError> {
+        self.acquire_with_ping_after(purpose, PING_AFTER_IDLE).await
     }
 
     /// Like [`acquire`](Self::acquire), but always pings an idle connection first.
     pub(super) async fn acquire_verified(&self) -> Result<PooledConnection, ConnectError> {
-        self.acquire_with_ping_after(Duration::ZERO).await
+        self.acquire_with_ping_after(Purpose::Load, Duration::ZERO).await
     }
 
-    async fn acquire_with_ping_after(&self, ping_after: Duration) -> Result<PooledConnection, ConnectError> {
-        self.0.renewal.renew_if_due(|| self.0.clone().renew()).await;
-        let permit = Arc::clone(&self.0.permits).acquire_owned().await;
-        let permit = permit.map_err(|error| ConnectError::Unavailable(error.to_string()))?;
-        let connection = self.take_idle(ping_after).await;
-        let connection = match connection {
-            Some(connection) => connection,
+    async fn acquire_with_ping_after(
+        &self,
+        purpose: Purpose,
+        ping_after: Duration,
+    ) -> Result<PooledConnection, ConnectError> {
+        let shared = &self.0.shared;
+        shared.renewal.renew_if_due(|| renew(shared.clone())).await;
+        let grant = self.0.share.acquire(purpose).await;
+        let grant = grant.ok_or_else(|| ConnectError::Unavailable("its pool is closed".to_owned()))?;
+        let connection = match shared.take_idle(ping_after).await {
+            Some(raw) => self.0.take_over(raw).await?,
             None => self.0.connect().await?,
         };
-        Ok(PooledConnection { pool: self.clone(), connection, is_poisoned: false, permit: Some(permit) })
-    }
-
-    /// Takes a live idle connection, discarding dead ones.
-    async fn take_idle(&self, ping_after: Duration) -> Option<PreparedConnection> {
-        loop {
-            // The most recently used connection is the least likely to have been closed by the server.
-            let (connection, since) = self.0.idle.lock().stack.pop()?;
-            if connection.raw.client.is_closed() {
-                continue;
-            }
-            let RawConnection { client, role, pinged_at, .. } = &*connection.raw;
-            let is_check_due = role.follows_primary() && pinged_at.lock().elapsed() >= PRIMARY_CHECK_INTERVAL;
-            if since.elapsed() < ping_after && !is_check_due {
-                return Some(connection);
-            }
-            if let Ok(Ok(true)) = timeout(PING_TIMEOUT, role.ping(client)).await {
-                *pinged_at.lock() = Instant::now();
-                return Some(connection);
-            }
-            // The others have been idle for longer, so a firewall or a switchover has hit them too.
-            self.0.idle.lock().stack.clear();
-        }
+        Ok(PooledConnection { pool: self.clone(), connection, is_poisoned: false, grant: Some(grant) })
     }
 }
 
+/// Replaces all connections, if any origin can prepare its statements on a new one. That one briefly exceeds the pool's
+/// limit.
+async fn renew(shared: Arc<SharedConnections>) {
+    let users = Vec::from_iter(shared.users.lock().iter().filter_map(Weak::upgrade));
+    let mut failure = None;
+    for user in users {
+        match user.connect().await {
+            Ok(connection) => return shared.replace_with(connection.raw),
+            Err(error) => failure = Some(error),
+        }
+        if matches!(failure, Some(ConnectError::Unavailable(_))) {
+            break;
+        }
+    }
+    if let Some(error) = failure.map(Error::from) {
+        tracing::warn!(%error, "the connections to an origin can't be renewed, so the old ones stay in use");
+    }
+}
+
+fn locked_table_error() -> ConnectError {
+    ConnectError::NotReady(Error::origin("the PostgreSQL origin is up, but a table seems to be locked: see pg_locks"))
+}
+
 impl PostgresPoolState {
-    /// Replaces all connections, if a new one can be opened. That one briefly exceeds the pool's limit.
-    async fn renew(self: Arc<Self>) {
-        match self.connect().await {
-            Ok(connection) => self.idle.lock().replace_with(connection),
-            Err(error) => {
-                let error = Error::from(error);
-                tracing::warn!(%error, "the connections to an origin can't be renewed, so the old ones stay in use");
-            }
+    /// Readies an idle connection, which may have served only other origins so far.
+    async fn take_over(&self, raw: Arc<RawConnection>) -> Result<PreparedConnection, ConnectError> {
+        let prepared = raw.prepared.lock().get(&self.share.id).cloned();
+        if let Some(prepared) = prepared {
+            return Ok(PreparedConnection { raw, prepared });
+        }
+        match timeout(CONNECT_TIME_MAX, self.prepare_or_cancel(raw)).await {
+            Ok(Err(ConnectError::Unavailable(_))) => self.connect().await,
+            Ok(prepared) => prepared,
+            Err(_) => Err(locked_table_error()),
         }
     }
 
@@ -229,72 +178,51 @@ impl PostgresPoolState {
         let connected =
             self.servers.connect_to_any(|address, role| Box::pin(self.open(address, role, is_preparing))).await;
         match connected {
-            Err(ConnectError::Unavailable(_)) if is_preparing.load(Ordering::Relaxed) => {
-                let message = "the PostgreSQL origin is up, but a table seems to be locked: see pg_locks";
-                Err(ConnectError::NotReady(Error::origin(message)))
-            }
+            Err(ConnectError::Unavailable(_)) if is_preparing.load(Ordering::Relaxed) => Err(locked_table_error()),
             connected => connected,
-        }
-    }
-
-    /// Disables named statements for new connections if `error` shows that the names are unreliable. Closes the idle
-    /// connections if their server has become read-only.
-    fn record_error(&self, error: Option<&PostgresError>) {
-        if error.is_some_and(is_read_only) {
-            self.idle.lock().stack.clear();
-        }
-        if error.is_some_and(is_statement_name_error) {
-            self.are_names_unreliable.store(true, Ordering::Relaxed);
         }
     }
 
     /// Leaves `is_preparing` set if it is dropped while the server prepares the statements.
     async fn open(&self, address: Config, role: ServerRole, is_preparing: &AtomicBool) -> Opened<PreparedConnection> {
-        let connected = address.connect(self.servers.tls()).await;
-        let (client, driver) = connected.map_err(|error| connect_error(&error))?;
-        // The driver's error can be ignored, because the client's queries fail too.
-        let driver = tokio::spawn(async move { driver.await.is_ok() }).abort_handle();
-        let opened_at = Instant::now();
-        let raw = Arc::new(RawConnection {
-            client,
-            address,
-            role,
-            driver,
-            opened_at,
-            pinged_at: Mutex::new(opened_at),
-            is_retired: AtomicBool::new(false),
-        });
-        if !role.is_held_by(&raw.client).await.map_err(|error| connect_error(&error))? {
-            raw.is_retired.store(true, Ordering::Relaxed);
+        let failed = |error| connect_error(&error);
+        let raw = RawConnection::open(address, role, self.servers.tls()).await.map_err(failed)?;
+        if !role.is_held_by(&raw.client).await.map_err(failed)? {
+            raw.retire();
             return Ok(None);
         }
-        // Preparing can block on a table lock, so cancel it on the server if this future is dropped.
-        let mut guard = CancelGuard { target: Some((Arc::clone(&raw), self.servers.tls(), None)) };
-        let is_session = is_direct_connection(&raw.client).await.map_err(|error| connect_error(&error));
+        raw.is_session.store(is_direct_connection(&raw.client).await.map_err(failed)?, Ordering::Relaxed);
         is_preparing.store(true, Ordering::Relaxed);
-        let connection = match is_session {
-            Ok(is_session) => self.prepare(raw, is_session).await,
-            Err(error) => Err(error),
-        };
+        let connection = self.prepare_or_cancel(Arc::new(raw)).await;
         is_preparing.store(false, Ordering::Relaxed);
-        guard.target = None;
         connection.map(Some)
     }
 
-    async fn prepare(&self, raw: Arc<RawConnection>, is_session: bool) -> Result<PreparedConnection, ConnectError> {
-        if is_session && !self.are_names_unreliable.load(Ordering::Relaxed) {
+    /// Preparing can block on a table lock, so this cancels it on the server if it is dropped.
+    async fn prepare_or_cancel(&self, raw: Arc<RawConnection>) -> Result<PreparedConnection, ConnectError> {
+        let mut guard = CancelGuard { target: Some((Arc::clone(&raw), self.servers.tls(), None)) };
+        let connection = self.prepare(raw).await;
+        guard.target = None;
+        connection
+    }
+
+    async fn prepare(&self, raw: Arc<RawConnection>) -> Result<PreparedConnection, ConnectError> {
+        let are_names_unreliable = &self.shared.are_names_unreliable;
+        if raw.is_session.load(Ordering::Relaxed) && !are_names_unreliable.load(Ordering::Relaxed) {
             match PreparedStatements::in_session(&raw.client, &self.sql).await {
-                Err(PrepareError::NameConflict) => self.are_names_unreliable.store(true, Ordering::Relaxed),
-                prepared => return Ok(self.adopt(raw, prepared?, true)),
+                Err(PrepareError::NameConflict) => are_names_unreliable.store(true, Ordering::Relaxed),
+                prepared => return Ok(self.adopt(raw, prepared?)),
             }
         }
         let prepared = PreparedStatements::in_transaction(&raw.client, &self.sql).await?;
-        Ok(self.adopt(raw, prepared, false))
+        Ok(self.adopt(raw, prepared))
     }
 
-    fn adopt(&self, raw: Arc<RawConnection>, prepared: PreparedStatements, uses_names: bool) -> PreparedConnection {
+    fn adopt(&self, raw: Arc<RawConnection>, prepared: PreparedStatements) -> PreparedConnection {
         *self.key_type.lock() = Some(prepared.spelled_as);
-        PreparedConnection { raw, prepared: Arc::new(prepared), uses_names }
+        let prepared = Arc::new(prepared);
+        raw.prepared.lock().insert(self.share.id, Arc::clone(&prepared));
+        PreparedConnection { raw, prepared }
     }
 }
 
@@ -374,7 +302,7 @@ pub(super) struct PooledConnection {
     /// Whether a failed prepare may have left a transaction open. Writes in that transaction would never commit.
     is_poisoned: bool,
     /// `None` once the connection has been released.
-    permit: Option<OwnedSemaphorePermit>,
+    grant: Option<Grant>,
 }
 
 impl PooledConnection {
@@ -390,12 +318,11 @@ impl PooledConnection {
     /// error](super::statement::is_stale_statement), or when a key doesn't fit a column that may have been widened.
     pub(super) async fn reprepare(&mut self, error: Option<&PostgresError>) -> bool {
         let pool = &self.pool.0;
-        pool.record_error(error);
-        let PreparedConnection { raw, uses_names, .. } = &self.connection;
+        pool.shared.record_error(error);
         let prepared = match error {
             // The URL may lead to another server by now.
             Some(error) if is_read_only(error) => None,
-            _ => timeout(CONNECT_TIME_MAX, pool.prepare(Arc::clone(raw), *uses_names)).await.ok(),
+            _ => timeout(CONNECT_TIME_MAX, pool.prepare(Arc::clone(&self.connection.raw))).await.ok(),
         };
         let result = match prepared {
             // tokio-postgres caches type information per connection. It may be stale too, so reconnect.
@@ -422,11 +349,11 @@ impl PooledConnection {
         if self.is_poisoned {
             return;
         }
-        if let Some(permit) = self.permit.take() {
+        if let Some(grant) = self.grant.take() {
             if !self.client().is_closed() {
-                self.pool.0.idle.lock().add(self.connection.clone());
+                self.pool.0.shared.put_back(Arc::clone(&self.connection.raw));
             }
-            drop(permit);
+            drop(grant);
         }
     }
 
@@ -437,54 +364,20 @@ impl PooledConnection {
         if error.as_db_error().is_some_and(|db_error| db_error.parsed_severity() == Some(Severity::Error)) {
             self.release();
         } else {
-            self.permit = None;
+            self.grant = None;
         }
     }
 
     /// Closes the connection after an error that may have left a transaction open.
     pub(super) fn close_after_error(self, error: &PostgresError) {
-        self.pool.0.record_error(Some(error));
+        self.pool.0.shared.record_error(Some(error));
     }
 }
 
 impl Drop for PooledConnection {
     fn drop(&mut self) {
-        let Some(permit) = self.permit.take() else { return };
+        let Some(grant) = self.grant.take() else { return };
         let raw = Arc::clone(&self.connection.raw);
-        drop(CancelGuard { target: Some((raw, self.pool.0.servers.tls(), Some(permit))) });
-    }
-}
-
-/// On drop, cancels the running query on the server, then closes the connection and releases its permit.
-struct CancelGuard {
-    target: Option<(Arc<RawConnection>, PostgresTls, Option<OwnedSemaphorePermit>)>,
-}
-
-impl Drop for CancelGuard {
-    fn drop(&mut self) {
-        let (Some((raw, tls, permit)), Ok(runtime)) = (self.target.take(), Handle::try_current()) else { return };
-        if raw.client.is_closed() {
-            return;
-        }
-        runtime.spawn(async move {
-            // The server keeps running a query after its client disconnects, so cancel it explicitly. Close the
-            // connection even if that fails.
-            let _result = timeout(CANCEL_TIME_MAX, cancel(&raw.client, &raw.address, tls)).await;
-            drop((raw, permit));
-        });
-    }
-}
-
-impl Drop for RawConnection {
-    fn drop(&mut self) {
-        let Some(runtime) = Handle::try_current().ok().filter(|_| *self.is_retired.get_mut()) else {
-            return self.driver.abort();
-        };
-        // Once the client is gone, the driver ends the session by itself, unless the server is silent.
-        let driver = self.driver.clone();
-        runtime.spawn(async move {
-            sleep(CLOSE_TIME_MAX).await;
-            driver.abort();
-        });
+        drop(CancelGuard { target: Some((raw, self.pool.0.servers.tls(), Some(grant))) });
     }
 }

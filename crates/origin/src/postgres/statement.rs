@@ -15,13 +15,13 @@ use super::{
     key_precision::KeyPrecision,
     key_type::KeyType,
     lock_wait,
-    pooler::query_text,
     procedure::is_stale_inside,
     row::{self, RowKey},
+    spelling::spelled_as,
 };
 use crate::{
     ConfigError, SqlFormat,
-    sql::{KeyUse, Reads, WriteShape, has_extra_key_column, is_call},
+    sql::{Reads, WriteShape, has_extra_key_column, is_call},
 };
 
 /// The SQL text of the configured statements.
@@ -348,31 +348,6 @@ fn element_type(sql_type: &Type, is_array: bool) -> Option<&Type> {
         Kind::Array(element) => Some(element),
         _ => None,
     }
-}
-
-/// Returns the type that decides the spellings of keys. Writes get the canonical spelling, so they must take it as that
-/// type too. Only a put of a `citext` keeps its spelling.
-///
-/// A `citext` or `char(n)` reaches a statement as it is spelled, so a second use of it could tell spellings apart. In a
-/// Turkish database, `I` and `i` are different letters.
-async fn spelled_as(
-    client: &Client,
-    sql: &SqlStatements,
-    key_type: KeyType,
-    upsert: Option<&PreparedWrite>,
-    delete: Option<&PreparedWrite>,
-) -> Result<KeyType, Error> {
-    let is_once = |sql: &str| matches!(KeyUse::of(sql), KeyUse::Compared { .. } | KeyUse::Once);
-    let is_used_once = is_once(&sql.select) && sql.delete.as_deref().is_none_or(is_once);
-    let mut writes = upsert.filter(|_| key_type != KeyType::Citext).into_iter().chain(delete);
-    let has_other_type = writes.any(|write| write.key_type != key_type);
-    let holds = match key_type {
-        _ if has_other_type && key_type.has_spellings() => false,
-        KeyType::Citext => is_used_once && query_text(client, "SELECT lower('I')").await?.as_deref() == Some("i"),
-        KeyType::Padded => is_used_once,
-        _ => true,
-    };
-    Ok(if holds { key_type } else { KeyType::Column(ColumnType::Text) })
 }
 
 /// In the row format, compares the columns of `select_many` with those of `select`.

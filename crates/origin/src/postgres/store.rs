@@ -15,6 +15,7 @@ use super::{
     lock_wait::{PATIENT_LOCK_WAIT, WriteSession, is_lock_timeout},
     pool::PooledConnection,
     procedure::{CallSchedule, is_refused_commit},
+    quota::Purpose,
     rejection::{RejectionCause, rejection_cause, to_update_error},
     select_one,
     statement::{
@@ -114,7 +115,7 @@ impl PostgresOrigin {
 
     async fn attempt(&self, updates: &[Update]) -> WriteAttempt {
         let turn = self.write_turns.acquire(updates.len()).await;
-        let mut connection = match self.pool.acquire().await {
+        let mut connection = match self.pool.acquire(Purpose::Write).await {
             Ok(connection) => connection,
             Err(error) => return WriteAttempt::unreached(updates.len(), &error.into()),
         };

@@ -18,7 +18,7 @@ const APPLICATION_NAME: &str = "larder";
 const SHOWN_LEN_MAX: usize = 32;
 
 /// The hosts and TLS settings from a connection string.
-#[derive(Debug)]
+#[derive(Clone, PartialEq, Debug)]
 pub(super) struct PostgresUrl {
     /// One configuration per host, in the order they are tried.
     pub(super) hosts: Vec<Config>,

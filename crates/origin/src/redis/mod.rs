@@ -1,6 +1,7 @@
 //! An origin that stores each key as a string in Redis or Valkey.
 
 pub(crate) mod changes;
+mod cluster;
 mod servers;
 
 use std::{
@@ -16,6 +17,7 @@ use larder_core::{
 };
 use parking_lot::Mutex;
 use redis::{Cmd, FromRedisValue, RedisError};
+use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout};
 
 pub use self::changes::RedisChanges;
@@ -159,11 +161,12 @@ impl std::fmt::Debug for RedisConfig {
 /// rejected after they are received. Requires a tokio runtime with time and I/O enabled.
 ///
 /// All requests share one lazily opened connection. It is replaced if it breaks, a request on it is cancelled, or the
-/// server becomes a replica. The connection to a single server is also replaced every minute. A load is retried once if its connection breaks.
+/// server becomes a replica. The connection to a single server is also replaced every minute. A load is retried once if
+/// its connection breaks. A cluster's client reconnects by itself.
 ///
 /// As a [`Store`], it sends SET and DEL, which the Redis user must be allowed to run, preceded by PING on an idle
-/// connection. If the connection breaks, the write's outcome is unknown; in cluster mode it is retried while the caller
-/// waits. Writes are not fenced: a delayed write from a paused node may overwrite a newer one.
+/// connection. If the connection breaks, the write's outcome is unknown, and it is not sent again.
+/// Writes are not fenced: a delayed write from a paused node may overwrite a newer one.
 ///
 /// # Examples
 ///
@@ -247,7 +250,7 @@ impl RedisOrigin {
         Ok(Self {
             definition: definition.into_text(),
             source: source.into_text(),
-            renewal: matches!(servers, RedisServers::Standalone(_)).then(RenewalTimer::new),
+            renewal: matches!(servers, RedisServers::Standalone(_)).then(RenewalTimer::default),
             servers: Arc::new(servers.into()),
             address,
             writes_ttl: config.writes_ttl,
@@ -277,36 +280,41 @@ impl RedisOrigin {
     }
 
     async fn renew_if_due(&self) {
-        let Some(renewal) = &self.renewal else { return };
-        let renew = || {
-            let (servers, connection) = (self.servers.clone(), self.connection.clone());
-            async move {
-                match servers.lock().await.connect().await {
-                    Ok(opened) => connection.lock().replace(opened),
-                    Err(error) => {
-                        let error = connect_error_message(&error);
-                        tracing::warn!(%error, "the connection to an origin can't be renewed, so the old one stays in use");
-                    }
+        if let Some(renewal) = &self.renewal {
+            renewal.renew_if_due(|| self.renew()).await;
+        }
+    }
+
+    /// Replaces the connection if a new one can load. A server accepts connections while it reads its snapshot, for
+    /// example. Does nothing if another connection is being opened.
+    fn renew(&self) -> impl Future<Output = ()> + Send + use<> {
+        let (servers, connection, prefix) = (self.servers.clone(), self.connection.clone(), self.prefix.clone());
+        async move {
+            let Ok(mut servers) = servers.try_lock() else { return };
+            match servers.connect_and_read(&prefix).await {
+                Ok(opened) => connection.lock().replace(opened),
+                Err(error) => {
+                    let error = connect_error_message(&error);
+                    tracing::warn!(%error, "the connection to an origin can't be renewed, so the old one stays in use");
                 }
             }
-        };
-        renewal.renew_if_due(renew).await;
+        }
     }
 
     /// Sends a read-only command, retrying once if the connection broke or leads to a replica.
     async fn send_read<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, RedisCommandError> {
         self.renew_if_due().await;
         let first = if self.has_been_idle() {
-            timeout(WAKE_TIME_MAX, self.execute(command)).await
+            timeout(WAKE_TIME_MAX, self.read_once(command)).await
         } else {
-            Ok(self.execute(command).await)
+            Ok(self.read_once(command).await)
         };
         match first {
             Ok(Err(RedisCommandError::Execute(error))) if !is_server_reply(&error) || is_replica(&error) => {}
             Ok(result) => return result,
             Err(_elapsed) => {}
         }
-        self.execute(command).await
+        self.read_once(command).await
     }
 
     /// Sends a write command. Retries only if a replica rejected it, which proves that it was not applied.
@@ -314,13 +322,11 @@ impl RedisOrigin {
         self.renew_if_due().await;
         if self.has_been_idle() {
             // Ignore the result. If the connection is broken, the PING discards it and the write opens a new one.
-            let _ping = timeout(WAKE_TIME_MAX, self.execute::<redis::Value>(&redis::cmd("PING"))).await;
+            let _ping = timeout(WAKE_TIME_MAX, self.write_once(&redis::cmd("PING"))).await;
         }
-        match self.execute::<redis::Value>(command).await {
-            Err(RedisCommandError::Execute(error)) if is_replica(&error) => {
-                self.execute::<redis::Value>(command).await.map(drop)
-            }
-            result => result.map(drop),
+        match self.write_once(command).await {
+            Err(RedisCommandError::Execute(error)) if is_replica(&error) => self.write_once(command).await,
+            result => result,
         }
     }
 
@@ -330,12 +336,25 @@ impl RedisOrigin {
             && connection.last_response.is_none_or(|answered| answered.elapsed() >= PING_AFTER_IDLE)
     }
 
-    async fn execute<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, RedisCommandError> {
-        let (mut connection, generation) = self.ensure_connected().await.map_err(RedisCommandError::Connect)?;
-        let mut guard = CommandGuard { origin: self, generation, has_response: false };
-        let result = connection.query(command).await;
-        guard.has_response =
-            result.as_ref().map_or_else(|error| is_server_reply(error) && !is_replica(error), |_| true);
+    async fn read_once<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, RedisCommandError> {
+        self.execute(|connection| connection.read(command)).await
+    }
+
+    async fn write_once(&self, command: &Cmd) -> Result<(), RedisCommandError> {
+        self.execute(|connection| connection.write(command)).await
+    }
+
+    async fn execute<T, F>(&self, send: impl FnOnce(RedisConnection) -> F) -> Result<T, RedisCommandError>
+    where
+        F: Future<Output = Result<T, RedisError>>,
+    {
+        let (connection, generation) = self.ensure_connected().await.map_err(RedisCommandError::Connect)?;
+        let is_cluster = connection.is_cluster();
+        let mut guard = CommandGuard { origin: self, generation, is_usable: false };
+        let result = send(connection).await;
+        // A cluster's client repairs itself after an error.
+        guard.is_usable =
+            is_cluster || result.as_ref().err().is_none_or(|error| is_server_reply(error) && !is_replica(error));
         result.map_err(RedisCommandError::Execute)
     }
 
@@ -391,6 +410,7 @@ impl RedisOrigin {
                     "the Redis origin refused the change ({}): see its log",
                     Excerpt(code)
                 ))),
+                None if cluster::was_not_sent(&error) => UpdateError::unreached(connect_error_message(&error)),
                 None => UpdateError::unknown(format_args!(
                     "the Redis origin did not confirm the write, so its outcome is unknown ({}): see its log",
                     root_cause(&error)
@@ -411,9 +431,13 @@ fn load_error(failure: RedisCommandError) -> Error {
         None => format!("the Redis origin did not complete its response ({}): see its log", root_cause(&error)),
     };
     let failed = Error::origin(message).with_reason(&error);
+    if is_about_one_key(&error) { failed.about_one_key() } else { failed }
+}
+
+fn is_about_one_key(error: &RedisError) -> bool {
     // NOPERM names either the command or the key.
     let is_denied_key = error.code() == Some("NOPERM") && error.detail().is_some_and(|text| text.contains("to access"));
-    if error.code() == Some("WRONGTYPE") || is_denied_key { failed.about_one_key() } else { failed }
+    error.code() == Some("WRONGTYPE") || is_denied_key
 }
 
 /// Returns whether the server sent this error, which means that the connection still works.
@@ -464,7 +488,7 @@ fn connect_error_message(error: &RedisError) -> String {
 struct CommandGuard<'origin> {
     origin: &'origin RedisOrigin,
     generation: u64,
-    has_response: bool,
+    is_usable: bool,
 }
 
 impl Drop for CommandGuard<'_> {
@@ -473,10 +497,13 @@ impl Drop for CommandGuard<'_> {
         if connection.generation != self.generation {
             return;
         }
-        if self.has_response {
+        if self.is_usable {
             connection.last_response = Some(Instant::now());
-        } else {
+        } else if !connection.current.as_ref().is_some_and(RedisConnection::is_cluster) {
             connection.current = None;
+        } else if let Ok(runtime) = Handle::try_current() {
+            // The client would wait for ever for a primary that hangs, but it may be the only way to the other nodes.
+            runtime.spawn(self.origin.renew());
         }
     }
 }

@@ -10,27 +10,19 @@ use redis::{
     AsyncConnectionConfig, Client, ClientTlsConfig, Cmd, ConnectionAddr, ConnectionInfo, ErrorKind, FromRedisValue,
     IntoConnectionInfo, RedisError, TlsCertificates, TlsMode,
     aio::MultiplexedConnection,
-    cluster::{ClusterClient, ClusterClientBuilder},
-    cluster_async::ClusterConnection,
     sentinel::{SentinelClient, SentinelClientBuilder, SentinelServerType},
 };
 use tokio::time::timeout;
 
-use super::RedisConfig;
+use super::{
+    RedisConfig,
+    cluster::{ClusterClients, ClusterConnections},
+    is_about_one_key,
+};
 use crate::ConfigError;
 
 /// The connect timeout. It must leave time for the load within a `hard_timeout` of 10 s.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
-
-/// The connect timeout per cluster node, short enough to try a second node.
-const NODE_CONNECT_TIME_MAX: Duration = Duration::from_secs(2);
-
-/// The maximum retries of a cluster command after a redirect, a broken connection or a missing primary. They take about
-/// 2 s in total.
-const CLUSTER_RETRIES_MAX: u32 = 8;
-
-/// The maximum backoff between cluster retries, in milliseconds.
-const CLUSTER_BACKOFF_MAX_MS: u64 = 500;
 
 /// The default Sentinel port.
 const SENTINEL_PORT: u16 = 26379;
@@ -39,7 +31,7 @@ pub(super) enum RedisServers {
     Standalone(Box<Client>),
     Sentinels(Box<SentinelClient>),
     Cluster {
-        client: Box<ClusterClient>,
+        client: Box<ClusterClients>,
         /// The nodes listed in the URL, with their certificates.
         seeds: Vec<ConnectionInfo>,
     },
@@ -49,14 +41,25 @@ pub(super) enum RedisServers {
 #[derive(Clone)]
 pub(super) enum RedisConnection {
     Single(MultiplexedConnection),
-    Cluster(ClusterConnection),
+    Cluster(ClusterConnections),
 }
 
 impl RedisConnection {
-    pub(super) async fn query<T: FromRedisValue>(&mut self, command: &Cmd) -> Result<T, RedisError> {
+    pub(super) const fn is_cluster(&self) -> bool {
+        matches!(self, Self::Cluster(_))
+    }
+
+    pub(super) async fn read<T: FromRedisValue>(self, command: &Cmd) -> Result<T, RedisError> {
         match self {
-            Self::Single(connection) => command.query_async(connection).await,
-            Self::Cluster(connection) => command.query_async(connection).await,
+            Self::Single(mut connection) => command.query_async(&mut connection).await,
+            Self::Cluster(mut connections) => command.query_async(&mut connections.reads).await,
+        }
+    }
+
+    pub(super) async fn write(self, command: &Cmd) -> Result<(), RedisError> {
+        match self {
+            Self::Single(mut connection) => command.exec_async(&mut connection).await,
+            Self::Cluster(connections) => connections.write(command).await,
         }
     }
 }
@@ -94,15 +97,8 @@ impl RedisServers {
             }
             None if config.is_cluster => {
                 let seeds = servers.iter().map(|seed| Ok(client_of(seed.clone())?.get_connection_info().clone()));
-                let seeds = seeds.collect::<Result<_, ConfigError>>()?;
-                let mut builder = ClusterClientBuilder::new(servers)
-                    .connection_timeout(NODE_CONNECT_TIME_MAX)
-                    .retries(CLUSTER_RETRIES_MAX)
-                    .max_retry_wait(CLUSTER_BACKOFF_MAX_MS);
-                if let Some(certificates) = certificates {
-                    builder = builder.certs(certificates);
-                }
-                let cluster = builder.build();
+                let seeds = seeds.collect::<Result<Vec<_>, ConfigError>>()?;
+                let cluster = ClusterClients::new(&seeds, certificates.as_ref());
                 let cluster = cluster.map_err(|_| fail("must have a host and a port for each cluster node"))?;
                 Ok(Self::Cluster { client: Box::new(cluster), seeds })
             }
@@ -125,12 +121,25 @@ impl RedisServers {
                 Self::Sentinels(client) => {
                     client.get_async_connection_with_config(&config).await.map(RedisConnection::Single)
                 }
-                Self::Cluster { client, .. } => client.get_async_connection().await.map(RedisConnection::Cluster),
+                Self::Cluster { client, .. } => client.connect().await.map(RedisConnection::Cluster),
             }
         };
-        let timed_out = |_| Err(RedisError::from((ErrorKind::Io, "no connection within 5 s")));
-        timeout(CONNECT_TIME_MAX, connecting).await.unwrap_or_else(timed_out)
+        in_time(connecting).await
     }
+
+    /// Connects, and fails unless the server answers a GET of `key`.
+    pub(super) async fn connect_and_read(&mut self, key: &str) -> Result<RedisConnection, RedisError> {
+        let connection = self.connect().await?;
+        match in_time(connection.clone().read::<()>(redis::cmd("GET").arg(key))).await {
+            Err(error) if !is_about_one_key(&error) => Err(error),
+            _ => Ok(connection),
+        }
+    }
+}
+
+async fn in_time<T>(step: impl Future<Output = Result<T, RedisError>>) -> Result<T, RedisError> {
+    let timed_out = |_| Err(RedisError::from((ErrorKind::Io, "no connection within 5 s")));
+    timeout(CONNECT_TIME_MAX, step).await.unwrap_or_else(timed_out)
 }
 
 /// Lists the servers of a URL, without its credentials.

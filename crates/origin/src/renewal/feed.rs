@@ -14,16 +14,13 @@ use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream};
 use larder_core::{
     LoadError,
     changes::{ChangeFeed, Changed, Changes, SILENCE_MAX},
+    internal::{FeedServer, MOVE_TIME_MAX},
 };
 use larder_net::CONNECTION_AGE_MAX;
 use tokio::time::{Sleep, sleep};
 
 /// How long the old subscription to the same server stays. It has delivered all earlier changes by then, or failed.
 const SAME_SERVER_OVERLAP: Duration = SILENCE_MAX.saturating_mul(2);
-
-/// How long the subscription to a former server stays. Other nodes see the new address up to a record's TTL later, and
-/// then have to renew their connections.
-const FORMER_SERVER_OVERLAP: Duration = CONNECTION_AGE_MAX.saturating_mul(3);
 
 /// A server that reports its changes.
 pub trait FeedSource: Send + Sync + 'static {
@@ -47,6 +44,10 @@ pub(crate) struct FeedPlace {
 }
 
 impl FeedPlace {
+    fn server_id(&self) -> Option<&str> {
+        self.server_ids.first().map(String::as_str)
+    }
+
     fn is_other_server_than(&self, other: &Self) -> bool {
         if self.server_ids.is_empty() || other.server_ids.is_empty() {
             return self.address != other.address;
@@ -60,16 +61,22 @@ pub struct RenewedFeed(pub Arc<dyn FeedSource>);
 
 impl ChangeFeed for RenewedFeed {
     fn listen(&self) -> BoxFuture<'_, Result<Changes, LoadError>> {
+        Box::pin(async { Ok(self.listen_at_server().await?.0) })
+    }
+
+    fn listen_at_server(&self) -> BoxFuture<'_, Result<(Changes, FeedServer), LoadError>> {
         listen_to(self.0.clone()).boxed()
     }
 }
 
-pub(crate) async fn listen_to(source: Arc<dyn FeedSource>) -> Result<Changes, LoadError> {
+pub(crate) async fn listen_to(source: Arc<dyn FeedSource>) -> Result<(Changes, FeedServer), LoadError> {
     let FeedSubscription { changes, place } = source.subscribe().await?;
-    let Some(place) = place else { return Ok(changes) };
+    let server = FeedServer::default();
+    let Some(place) = place else { return Ok((changes, server)) };
+    server.set(place.server_id());
     let phase = RenewalPhase::Steady(find_successor(source.clone(), place.clone()).boxed());
-    let feed = MovingFeed { source, changes, place, phase };
-    Ok(stream::unfold(feed, |mut feed| async move { Some((feed.next().await?, feed)) }).boxed())
+    let feed = MovingFeed { source, changes, place, phase, server: server.clone() };
+    Ok((stream::unfold(feed, |mut feed| async move { Some((feed.next().await?, feed)) }).boxed(), server))
 }
 
 struct MovingFeed {
@@ -78,6 +85,8 @@ struct MovingFeed {
     changes: Changes,
     place: FeedPlace,
     phase: RenewalPhase,
+    /// It changes only when an overlap ends, so that a listener that starts before then learns of the move.
+    server: FeedServer,
 }
 
 enum RenewalPhase {
@@ -120,7 +129,7 @@ impl MovingFeed {
         if is_new_server {
             tracing::info!(address = place.address, "an origin has moved to another server, so its group is reloaded");
         }
-        let end = Box::pin(sleep(if is_new_server { FORMER_SERVER_OVERLAP } else { SAME_SERVER_OVERLAP }));
+        let end = Box::pin(sleep(if is_new_server { MOVE_TIME_MAX } else { SAME_SERVER_OVERLAP }));
         let previous = std::mem::replace(&mut self.changes, successor);
         self.phase = RenewalPhase::Overlap { previous, end, is_new_server };
         self.place = place;
@@ -128,6 +137,7 @@ impl MovingFeed {
     }
 
     fn end_overlap(&mut self) {
+        self.server.set(self.place.server_id());
         self.phase = RenewalPhase::Steady(find_successor(self.source.clone(), self.place.clone()).boxed());
     }
 }
@@ -196,7 +206,7 @@ mod tests {
     async fn listening_at(address: &str, server: &str) -> (Arc<FakeSource>, Changes) {
         let source = Arc::new(FakeSource::default());
         source.point_to(address, server);
-        (source.clone(), listen_to(source).await.unwrap())
+        (source.clone(), listen_to(source).await.unwrap().0)
     }
 
     /// Returns what the feed reports within `time` and a moment.
@@ -236,7 +246,7 @@ mod tests {
     async fn subscription_to_an_unknown_server_is_always_replaced() {
         let source = Arc::new(FakeSource::default());
         *source.target.lock() = Some(FeedPlace { address: "a".into(), server_ids: Vec::new() });
-        let mut changes = listen_to(source.clone()).await.unwrap();
+        let mut changes = listen_to(source.clone()).await.unwrap().0;
         let first = source.subscribers.lock()[0].1.clone();
         assert_eq!(reported_in(CONNECTION_AGE_MAX + SAME_SERVER_OVERLAP, &mut changes).await, []);
         assert!(first.is_closed());

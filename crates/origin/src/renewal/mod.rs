@@ -1,6 +1,6 @@
 //! Replaces the connections to a database every minute, so that they follow a change in DNS or in a load balancer.
 //!
-//! The old connections are closed only once a new one is open. They therefore outlast a failure of DNS, and a server
+//! The old connections are closed only once a new one has worked. They therefore outlast a failure of DNS, and a server
 //! that accepts no more connections.
 
 pub(crate) mod feed;
@@ -14,9 +14,12 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// Connections older than this were idle when their renewal was due. They may lead to a server that was retired long
-/// ago, so requests wait for the renewal.
-const OVERDUE_AGE: Duration = CONNECTION_AGE_MAX.saturating_mul(2);
+/// A request starts the renewal at this age, so that a busy origin's requests never wait for it.
+const DUE_AGE: Duration = CONNECTION_AGE_MAX.saturating_sub(Duration::from_secs(5));
+
+/// Connections older than this were idle when their renewal was due. A load on them could cache a row of the former
+/// server after the invalidation for its move, so requests wait for the renewal.
+const OVERDUE_AGE: Duration = CONNECTION_AGE_MAX;
 
 /// How long that wait takes at most. After it, requests use the old connections, because DNS may be down.
 const OVERDUE_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -34,12 +37,14 @@ struct Renewal {
     was_overdue: bool,
 }
 
-impl RenewalTimer {
-    pub(crate) fn new() -> Self {
+impl Default for RenewalTimer {
+    fn default() -> Self {
         let latest = Renewal { started_at: Instant::now(), was_overdue: false };
         Self { latest: Mutex::new(latest), running: Arc::default() }
     }
+}
 
+impl RenewalTimer {
     /// Runs `renew` in a task if that is due, and waits for it if it is overdue.
     pub(crate) async fn renew_if_due<F: Future<Output = ()> + Send + 'static>(&self, renew: impl FnOnce() -> F) {
         let Renewal { started_at, was_overdue } = self.start_if_due(renew);
@@ -52,7 +57,7 @@ impl RenewalTimer {
     fn start_if_due<F: Future<Output = ()> + Send + 'static>(&self, renew: impl FnOnce() -> F) -> Renewal {
         let mut latest = self.latest.lock();
         let age = latest.started_at.elapsed();
-        if age >= CONNECTION_AGE_MAX
+        if age >= DUE_AGE
             && let Ok(running) = self.running.clone().try_write_owned()
         {
             *latest = Renewal { started_at: Instant::now(), was_overdue: age >= OVERDUE_AGE };
@@ -75,13 +80,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_an_overdue_renewal_delays_requests() {
         let (quick, slow) = (OVERDUE_WAIT_MAX / 2, 5 * OVERDUE_WAIT_MAX);
-        let cases = [
-            (CONNECTION_AGE_MAX, slow, Duration::ZERO),
-            (OVERDUE_AGE, quick, quick),
-            (OVERDUE_AGE, slow, OVERDUE_WAIT_MAX),
-        ];
+        let cases =
+            [(DUE_AGE, slow, Duration::ZERO), (OVERDUE_AGE, quick, quick), (OVERDUE_AGE, slow, OVERDUE_WAIT_MAX)];
         for (age, renewal_time, delay) in cases {
-            let timer = RenewalTimer::new();
+            let timer = RenewalTimer::default();
             sleep(age).await;
             let start = Instant::now();
             timer.renew_if_due(|| sleep(renewal_time)).await;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use larder_core::{Error, Key, Loaded, UpdateError, Value, internal::KeySpelling};
 
 #[cfg(feature = "postgres")]
-pub(crate) use self::shape::{inserted_table, is_call};
+pub(crate) use self::shape::{compared_column, inserted_table, is_call};
 pub(crate) use self::{
     rows::{BatchRows, KeyRows, Reads},
     shape::{KeyUse, Unchanged, WriteShape},

@@ -98,6 +98,25 @@ pub(crate) fn inserted_table(select: &str, upsert: &str) -> Option<String> {
     tokenize(select).iter().any(is_same_table).then_some(table)
 }
 
+/// Returns the table and the column with which a statement compares its key, if that is all it does with it and it
+/// uses no other table.
+#[cfg(feature = "postgres")]
+pub(crate) fn compared_column(sql: &str) -> Option<(String, String)> {
+    // The words are in lower case, which a quoted name need not be.
+    let has_quoted_capital = sql.split('"').skip(1).step_by(2).any(|name| name.contains(char::is_uppercase));
+    if has_quoted_capital || KeyUse::of(sql) != (KeyUse::Compared { collation: None }) {
+        return None;
+    }
+    let words = tokenize(sql);
+    let table = match as_strs(&words)[..] {
+        ["delete", "from", table, ref rest @ ..] | ["update", table, ref rest @ ..] => {
+            (!rest.iter().any(|word| ["select", "from", "using"].contains(word))).then_some(table)
+        }
+        ref select => selected_table(select),
+    };
+    Some((table?.to_owned(), super::find_key_column(sql)?.to_lowercase()))
+}
+
 /// Returns whether a column's type could turn `written` into `stored`.
 fn may_be_equal(written: &[u8], stored: &[u8]) -> bool {
     let number = |bytes| str::from_utf8(bytes).ok()?.trim().parse().ok().map(f64::to_bits);
@@ -151,6 +170,8 @@ pub(crate) enum KeyUse {
     Compared {
         collation: Option<String>,
     },
+    /// It only compares the result of `lower` or `upper` of the key, so the case of the key makes no difference.
+    Folded,
     /// It converts the key or the column, so that several keys may match one row.
     Converted,
     /// It uses the key once, in some other way.
@@ -178,9 +199,13 @@ impl KeyUse {
         let text = select.to_ascii_lowercase();
         let is_converted = CONVERTING_CASTS.iter().any(|cast| text.contains(cast))
             || words.windows(3).any(|words| matches!(words, ["$1", "as", "int" | "integer" | "real" | "numeric"]));
+        let is_folded = words.windows(5).any(|words| {
+            matches!(words, ["=", "lower" | "upper", "(", "$1", ")"] | ["lower" | "upper", "(", "$1", ")", "="])
+        });
         let mut clause = words.iter().skip_while(|word| **word != "where");
         match comparison.filter(|_| is_once) {
             _ if is_converted => Self::Converted,
+            _ if is_folded && is_once => Self::Folded,
             Some(["collate", name, ..]) => Self::Compared { collation: Some((*name).to_owned()) },
             Some(rest) if rest.first().is_none_or(|next| *next == ")" || is_word(next)) => {
                 Self::Compared { collation: None }
@@ -272,7 +297,10 @@ mod tests {
         for (condition, expected) in [
             ("u.id == ? AND lower(state) = 'on'", KeyUse::Compared { collation: None }),
             ("$1 = id COLLATE NOCASE", KeyUse::Compared { collation: Some("nocase".into()) }),
-            ("lower(id) = lower($1)", KeyUse::Converted),
+            ("lower(id) = lower($1)", KeyUse::Folded),
+            ("upper($1) = id", KeyUse::Folded),
+            ("lower(id) = lower($1) OR name = $1", KeyUse::Converted),
+            ("lower(id) = lower(trim($1))", KeyUse::Converted),
             ("id = $1::text::date", KeyUse::Converted),
             ("id = $1 || 'é'", KeyUse::Once),
             ("id = $1 OR name = $1", KeyUse::Repeatedly),

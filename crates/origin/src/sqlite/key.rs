@@ -56,6 +56,8 @@ pub(super) struct KeyComparison {
     /// Whether the column's affinity turns text such as `007` into a number.
     is_numeric: bool,
     collation: KeyCollation,
+    /// Why several spellings may match one row by a rule that is not known.
+    pub(super) unknown_rule: Option<&'static str>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -78,7 +80,7 @@ impl KeyComparison {
             (Err(reason), _) => reason,
         };
         warn_of_unknown_spellings(select, reason);
-        Ok(Self::default())
+        Ok(Self { unknown_rule: Some(reason), ..Self::default() })
     }
 
     /// Returns the rule of one statement, or why it is unknown.
@@ -105,9 +107,12 @@ impl KeyComparison {
         affinities.dedup();
         collations.dedup();
         Ok(match key_use {
-            KeyUse::Compared { .. } if affinities.len() <= 1 && collations.len() <= 1 => {
-                Ok(Self { is_numeric: affinities == [true], collation: collations.pop().unwrap_or_default() })
-            }
+            KeyUse::Compared { .. } if affinities.len() <= 1 && collations.len() <= 1 => Ok(Self {
+                is_numeric: affinities == [true],
+                collation: collations.pop().unwrap_or_default(),
+                unknown_rule: None,
+            }),
+            KeyUse::Folded => Ok(Self { collation: KeyCollation::NoCase, ..Self::default() }),
             KeyUse::Converted => Err("the statement converts the key or its column"),
             _ if is_exact => Ok(Self::default()),
             _ => Err("the statement does more than compare the key with one column"),

@@ -173,12 +173,12 @@ impl SqliteConfig {
 ///
 /// Text and blobs are returned unchanged, and numbers as by `CAST(… AS TEXT)`. NULL or no row means not found.
 ///
-/// The file must exist. Up to 8 loads run concurrently, each with its own thread and read-only connection. Dropping a
+/// The file must exist. In WAL mode up to 8 loads run concurrently, and otherwise one for each file. Dropping a
 /// load interrupts its query. Loads wait up to 5 s for a writer's lock. Requires a tokio runtime.
 ///
-/// Rows may change at any time. If the file is replaced by a rename or a symlink change, the next request opens the new
-/// file. In WAL mode, stop other users of the database before the rename, and delete the old `-wal` and `-shm` files
-/// after it. Requests fail with an explanation until they are deleted.
+/// Rows may change at any time. If the file is replaced by a copy, a rename or a symlink change, the next request
+/// opens the new file. In WAL mode, stop other users of the database first. If the old `-wal` file is not empty after a
+/// rename, requests fail with an explanation until you delete it and the `-shm` file.
 ///
 /// With `upsert` or `delete` set, it also works as a [`Store`](larder_core::Store) (see
 /// [`takes_writes`](Self::takes_writes)). Writes run one transaction at a time on an additional connection. A dropped
@@ -327,6 +327,10 @@ impl Loader for SqliteOrigin {
 
     fn key_spelling(&self, key: &Key) -> KeySpelling {
         self.key_comparison.spelling(key)
+    }
+
+    fn unknown_spellings(&self) -> Option<&'static str> {
+        self.key_comparison.unknown_rule
     }
 
     fn batch_len_max(&self) -> usize {

@@ -1,4 +1,7 @@
 //! A pool of read-only SQLite connections. Each query runs on a blocking thread.
+//!
+//! Outside WAL mode, all readers of a process share one lock on the file. If their queries overlapped, they would never
+//! release it, and no other process could commit. So they take turns, also across origins.
 
 use std::{
     sync::{
@@ -10,9 +13,10 @@ use std::{
 
 use larder_core::{Error, Excerpt};
 use rusqlite::{Connection, ErrorCode, OpenFlags, limits::Limit};
+use tokio::sync::Mutex;
 
 use super::file::SqliteFile;
-use crate::{blocking::BlockingPool, too_large};
+use crate::{blocking::BlockingPool, shared::SharedByKey, too_large};
 
 /// The maximum number of read connections. Reads scale with cores, and each connection uses up to 2 MiB of page cache.
 const CONNECTIONS_MAX: usize = 8;
@@ -28,10 +32,16 @@ pub(super) const INSTRUCTIONS_PER_CANCEL_CHECK: i32 = 10_000;
 /// must fit intermediate values and a batch's keys even if the group's value limit is small.
 const LENGTH_LIMIT_MIN: usize = 16 * 1024 * 1024;
 
+/// The turn to read each file that is not in WAL mode, by its resolved path.
+static READ_TURNS: SharedByKey<Option<String>, Mutex<()>> = SharedByKey::new();
+
 /// A bounded pool of read-only connections, opened on demand.
 pub(super) struct SqliteReadPool {
     pub(super) database: SqliteFile,
     threads: BlockingPool,
+    /// The journal mode as of the latest query.
+    is_wal: Arc<AtomicBool>,
+    turn: Arc<Mutex<()>>,
 }
 
 impl SqliteReadPool {
@@ -40,7 +50,9 @@ impl SqliteReadPool {
         let database = SqliteFile::open_first(database, OpenFlags::SQLITE_OPEN_READ_ONLY, LOCK_TIME_MAX)?;
         // SQLite opens files lazily. Read the header now to detect an invalid file.
         database.run_blocking(|connection| connection.pragma_query_value(None, "schema_version", |_| Ok(())))??;
-        Ok(Self { database, threads: BlockingPool::new(CONNECTIONS_MAX) })
+        let is_wal = Arc::new(database.run_blocking(|connection| is_wal(connection))??.into());
+        let turn = READ_TURNS.get(database.run_blocking(|connection| connection.path().map(str::to_owned))?);
+        Ok(Self { database, threads: BlockingPool::new(CONNECTIONS_MAX), is_wal, turn })
     }
 
     /// Runs `work` on another thread. When the future is dropped its queries are interrupted.
@@ -52,8 +64,11 @@ impl SqliteReadPool {
         let cancelled = Arc::new(AtomicBool::new(false));
         let _guard = InterruptGuard(Arc::clone(&cancelled));
         let database = self.database.clone();
+        let mode = Arc::clone(&self.is_wal);
+        let turn = if mode.load(Relaxed) { None } else { Some(Arc::clone(&self.turn).lock_owned().await) };
         let done = self.threads.run(move || {
-            let mut opened = database.take_or_open()?;
+            let _turn = turn;
+            let (_in_use, mut opened) = database.take_or_open()?;
             let connection = &mut opened.connection;
             let length_max = value_len_max.max(LENGTH_LIMIT_MIN);
             connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, i32::try_from(length_max).unwrap_or(i32::MAX))?;
@@ -62,12 +77,17 @@ impl SqliteReadPool {
             let result = work(connection);
             // Discard the connection after any error.
             if result.is_ok() {
+                mode.store(is_wal(connection)?, Relaxed);
                 database.put_back(opened);
             }
             result
         });
         done.await?.map_err(|failed: QueryError| failed.to_load_error(value_len_max))
     }
+}
+
+fn is_wal(connection: &Connection) -> rusqlite::Result<bool> {
+    connection.pragma_query_value(None, "journal_mode", |row| Ok(row.get_ref(0)? == "wal".into()))
 }
 
 /// Sets a cancellation flag when dropped, which interrupts the running query.

@@ -74,7 +74,7 @@ impl SqliteWriter {
             let database = self.database.clone();
             let (work, cancelled) = (Arc::clone(&work), Arc::clone(&cancelled));
             let attempt = self.threads.run(move || {
-                let mut opened = database.take_or_open().map_err(classify_error)?;
+                let (_in_use, mut opened) = database.take_or_open().map_err(classify_error)?;
                 let connection = &mut opened.connection;
                 // See `SqliteReadPool::run`.
                 let flag = Arc::clone(&cancelled);

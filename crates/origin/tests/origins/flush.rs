@@ -490,3 +490,30 @@ async fn premature_write_is_retried_for_five_minutes_and_blocks_no_other() {
         assert_eq!((counts(), fixture.flush.pending()), (expected, 0));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn origin_that_is_down_gets_one_probe_at_a_time_and_the_keys_take_turns() {
+    let harness = FlusherHarness::new(1, 8);
+    harness.origin.set_behavior(Behavior::Failing);
+    (0..50).for_each(|number| harness.record(&format!("k{number}"), 1));
+    sleep(5 * DELAY).await;
+    harness.origin.requests.lock().clear();
+    harness.origin.in_flight_max.store(0, SeqCst);
+    sleep(100 * DELAY).await;
+    assert_eq!(harness.origin.in_flight_max.load(SeqCst), 1);
+    assert!(harness.origin.batch_sizes().len() <= 100);
+    assert!((0..50).all(|number| !harness.origin.versions(&format!("k{number}")).is_empty()));
+    harness.origin.set_behavior(Behavior::Healthy);
+    harness.wait_until_flushed().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_that_always_fail_do_not_hold_a_new_write_back() {
+    let harness = FlusherHarness::new(1, 8);
+    harness.origin.set_behavior(Behavior::FailingBatch);
+    (0..50).for_each(|number| harness.record(&format!("poison{number}"), 1));
+    sleep(10 * DELAY).await;
+    harness.record("healthy", 1);
+    sleep(4 * DELAY).await;
+    assert_eq!(harness.flush.stats().flushed, 1);
+}

@@ -4,6 +4,7 @@
 
 mod behind;
 mod behind_contract;
+mod client_contract;
 mod definitions;
 mod directory;
 mod files;

@@ -478,8 +478,8 @@ async fn gzip_is_decoded_and_other_compression_is_an_error() {
 /// S3 returns 503 Slow Down when the request rate is too high.
 #[tokio::test]
 async fn throttled_request_is_retried() {
-    let slow = "503 Slow Down";
-    for (busy_len, is_found) in [(2, true), (usize::MAX, false)] {
+    let busy = "503 Slow Down";
+    for (slow, busy_len, is_found) in [(busy, 2, true), ("500 Internal Error", 2, true), (busy, usize::MAX, false)] {
         let seen = Mutex::new(0);
         let server = Server::start(move |_| {
             let mut seen = seen.lock().unwrap();
@@ -549,4 +549,21 @@ async fn denied_object_concerns_one_key_or_counts_as_missing() {
     assert_eq!((error.is_about_one_key(), error.reason()), (true, Some("AccessDenied")));
     let lenient = ObjectOrigin::open(config(&server, SECRET).not_found_statuses([403])).unwrap();
     assert_eq!(load(&lenient, "k").await.unwrap(), Loaded::nothing());
+}
+
+#[tokio::test]
+async fn failed_write_is_sent_once_and_an_invalid_name_is_refused() {
+    for (head, put_status, code, is_refused) in [
+        ("404 Not Found", "500 Internal Error", "InternalError", false),
+        ("400 Bad Request", "400 Bad Request", "XMinioInvalidObjectName", true),
+    ] {
+        let server = Server::start(move |request| match request.method() {
+            "HEAD" => MockResponse::new(head, ""),
+            _ => error_response(put_status, code),
+        })
+        .await;
+        let origin = ObjectOrigin::open(config(&server, SECRET)).unwrap();
+        let error = origin.update(put(&key("k"), "v", 1)).await.unwrap_err();
+        assert_eq!((matches!(error, UpdateError::Refused(_)), server.requests().len()), (is_refused, 2), "{error}");
+    }
 }

@@ -191,3 +191,35 @@ async fn writes_behind_from_before_the_first_connection_keep_their_order_and_rea
     flush(&nodes).await;
     assert_all_read(&nodes, &UUIDS, Some("second")).await;
 }
+
+#[tokio::test]
+async fn sqlite_key_that_the_statements_fold_has_one_entry() {
+    let database = Database::new("CREATE TABLE t (k TEXT PRIMARY KEY, v TEXT)");
+    let config = SqliteConfig::new(&database.url, folded(SELECT)).upsert(UPSERT).delete(folded(DELETE));
+    let nodes = start(None, || SqliteOrigin::open(config.clone()).unwrap()).await;
+    assert_spellings_agree(&nodes, &ADAS, "Ada", |sql| database.writer.execute_batch(sql).unwrap()).await;
+    let unlike = SqliteOrigin::open(config.delete(DELETE)).unwrap();
+    assert!(unlike.unknown_spellings().is_some() && nodes[0].group.unknown_spellings().is_none());
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn postgres_key_that_the_statements_or_the_collation_fold_has_one_entry() {
+    let server = PostgresServer::start();
+    let admin = server.admin();
+    admin.run("CREATE COLLATION loose (provider = icu, locale = 'und-u-ks-level2', deterministic = false)");
+    for (column, [select, delete]) in
+        [("text", [SELECT, DELETE].map(folded)), ("text COLLATE loose", [SELECT, DELETE].map(String::from))]
+    {
+        admin.run(&format!("DROP TABLE IF EXISTS t; CREATE TABLE t (k {column} PRIMARY KEY, v text)"));
+        let config = PostgresConfig::new(server.url(), select).upsert(UPSERT).delete(delete);
+        let nodes = start(None, || PostgresOrigin::new(config.clone()).unwrap()).await;
+        assert_spellings_agree(&nodes, &ADAS, "Ada", |sql| admin.run(sql)).await;
+    }
+}
+
+const ADAS: [&str; 3] = ["ada", "ADA", "Ada"];
+
+fn folded(statement: &str) -> String {
+    statement.replace("k = $1", "lower(k) = lower($1)")
+}

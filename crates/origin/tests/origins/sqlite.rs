@@ -380,6 +380,23 @@ async fn replaced_database_is_not_opened_with_the_old_wal() {
     assert_eq!(load(&origin, "k").await.unwrap(), Loaded::value("newer"));
 }
 
+#[tokio::test]
+async fn new_wal_of_a_replaced_database_is_accepted_by_every_origin() {
+    let database = Database::new(&format!("PRAGMA journal_mode = WAL; {CREATE_WRITTEN}"));
+    let open = || SqliteOrigin::open(SqliteConfig::new(&database.url, SELECT_WRITTEN).upsert(UPSERT)).unwrap();
+    let (first, second) = (open(), open());
+    first.update(put(&key("k"), "old", 1)).await.unwrap();
+    assert_eq!(load(&second, "k").await.unwrap(), Loaded::value("old"));
+    database.writer.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)").unwrap();
+    drop(database.writer);
+    let other = Database::new(&format!("PRAGMA journal_mode = WAL; {CREATE_WRITTEN}"));
+    drop(other.writer);
+    std::fs::rename(&other.url, &database.url).unwrap();
+    assert_eq!(load(&first, "k").await.unwrap(), Loaded::nothing());
+    first.update(put(&key("k"), "new", 2)).await.unwrap();
+    assert_eq!(load(&second, "k").await.unwrap(), Loaded::value("new"));
+}
+
 /// One bad row must not make the whole database look unhealthy.
 #[tokio::test]
 async fn row_error_affects_one_key_and_table_error_affects_all() {

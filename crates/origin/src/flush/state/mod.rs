@@ -9,6 +9,8 @@
 //! Splitting would double the requests to an origin that is down. So *while no request succeeds*, only one batch is
 //! bisected at a time, and the others are retried whole.
 
+mod probe;
+
 use std::{
     collections::{BTreeMap, HashMap},
     sync::Arc,
@@ -25,8 +27,7 @@ use tokio::time::Instant;
 /// The upper bound of the first retry delay.
 pub const RETRY_MIN: Duration = Duration::from_millis(100);
 
-/// The maximum retry delay. Every key is retried within this time after the origin recovers. During an outage, each key
-/// is tried about twice per period.
+/// The maximum retry delay. Every key is retried within this time after the origin recovers.
 pub const RETRY_MAX: Duration = Duration::from_secs(30);
 
 /// The write delay is divided into this many windows. Keys that become due in one window are flushed together at its

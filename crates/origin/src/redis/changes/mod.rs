@@ -19,6 +19,7 @@ use futures_util::{
 use larder_core::{
     LoadError,
     changes::{ChangeFeed, Changed, Changes},
+    internal::FeedServer,
 };
 use tokio::{task::JoinSet, time::sleep};
 
@@ -84,6 +85,10 @@ impl std::fmt::Debug for RedisChanges {
 
 impl ChangeFeed for RedisChanges {
     fn listen(&self) -> BoxFuture<'_, Result<Changes, LoadError>> {
+        Box::pin(async { Ok(self.listen_at_server().await?.0) })
+    }
+
+    fn listen_at_server(&self) -> BoxFuture<'_, Result<(Changes, FeedServer), LoadError>> {
         listen_to(Arc::new(self.clone())).boxed()
     }
 }

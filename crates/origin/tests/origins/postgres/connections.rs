@@ -113,3 +113,33 @@ async fn loads_and_the_feed_follow_a_move_but_keep_their_connections_while_no_ne
     poll_until(Duration::from_secs(30), "the end of the old sessions", async || sessions() == 0).await;
     assert_eq!(admin.run_with("SELECT FROM pg_stat_database WHERE sessions_abandoned > $1", vec![Box::new(0_i64)]), 0);
 }
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn self_signed_certificate_of_the_manual_is_accepted_if_it_is_trusted_and_has_the_name() {
+    let generate = || {
+        let mut params = rcgen::CertificateParams::default();
+        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        params.distinguished_name.push(rcgen::DnType::CommonName, "db.internal");
+        let key = rcgen::KeyPair::generate().unwrap();
+        (params.self_signed(&key).unwrap().pem(), key.serialize_pem())
+    };
+    let ((own, key), (other, _)) = (generate(), generate());
+    let files = [("server.crt", &*own), ("server.key", &key)];
+    let (server, dir) = (PostgresServer::start_with_tcp(&["ssl=on"], &files), tempfile::tempdir().unwrap());
+    server.admin().run(&format!("{TABLE}; ALTER USER larder PASSWORD 'jam'"));
+    for (trusted, host, mode, is_accepted) in [
+        (&own, "db.internal", "verify-full", true),
+        (&own, "other.internal", "verify-ca", true),
+        (&own, "other.internal", "verify-full", false),
+        (&other, "db.internal", "verify-ca", false),
+    ] {
+        let (file, address) = (dir.path().join("root.crt"), server.address());
+        std::fs::write(&file, trusted).unwrap();
+        let (ip, port) = (address.ip(), address.port());
+        let url =
+            format!("host={host} hostaddr={ip} port={port} user=larder password=jam dbname=postgres sslmode={mode}");
+        let loaded = load(&PostgresOrigin::new(PostgresConfig::new(url, SELECT).ca_file(file)).unwrap(), "42").await;
+        assert_eq!(loaded.is_ok(), is_accepted, "{host} {mode}: {loaded:?}");
+    }
+}

@@ -76,6 +76,11 @@ async fn cluster_keys_are_routed_to_their_nodes() {
     for name in &names {
         assert_eq!(load(&origin, name).await.unwrap(), Loaded::value(name.clone()));
     }
+    crate::let_connections_idle().await;
+    for name in &names {
+        load(&origin, name).await.unwrap();
+        origin.update(put(&key(name), "again", 2)).await.unwrap();
+    }
 }
 
 #[tokio::test]
@@ -149,4 +154,36 @@ async fn tls_sends_the_client_certificate_and_trusts_only_the_given_ca() {
     assert_eq!(setting(config().cert_file(&client.cert_file)), "key_file");
     assert_eq!(setting(config().key_file(&client.key_file)), "cert_file");
     assert_eq!(setting(RedisConfig::new("redis://h").ca_file(&server.cert_file)), "ca_file");
+}
+
+#[tokio::test]
+#[ignore = "needs redis"]
+async fn cluster_serves_the_other_nodes_keys_while_its_only_seed_is_down() {
+    let [seed, other] = start_cluster(["0 8000", "8001 16383"].map(Some)).await;
+    other.exec("CONFIG SET cluster-require-full-coverage no");
+    let permissions = "on >jam ~* +get +pttl +set +del +ping +asking +cluster|slots";
+    [&seed, &other].iter().for_each(|node| node.exec(&format!("ACL SETUSER app {permissions}")));
+    let origin = RedisOrigin::new(RedisConfig::new(format!("redis://app:jam@{}", seed.address())).cluster()).unwrap();
+    // `a` is in slot 15495, and `b` in slot 3300.
+    origin.update(put(&key("a"), "v", 1)).await.unwrap();
+    drop(seed);
+    load(&origin, "b").await.unwrap_err();
+    origin.update(put(&key("a"), "w", 2)).await.unwrap();
+    assert_eq!(load(&origin, "a").await.unwrap(), Loaded::value("w"));
+}
+
+#[tokio::test]
+#[ignore = "needs redis"]
+async fn write_follows_a_slot_during_and_after_its_migration() {
+    let nodes = start_cluster([Some("0 16383"), None]).await;
+    let [from, to] = &nodes;
+    let origin = RedisOrigin::new(RedisConfig::new(format!("redis://:{SECRET}@{}", from.address())).cluster()).unwrap();
+    let [from_id, to_id] = [from, to].map(|node| node.run::<String>(&[b"CLUSTER", b"MYID"]));
+    to.exec(&format!("CLUSTER SETSLOT 3300 IMPORTING {from_id}"));
+    from.exec(&format!("CLUSTER SETSLOT 3300 MIGRATING {to_id}"));
+    origin.update(put(&key("b"), "asked", 1)).await.unwrap();
+    assert_eq!(load(&origin, "b").await.unwrap(), Loaded::value("asked"));
+    [to, from].iter().for_each(|node| node.exec(&format!("CLUSTER SETSLOT 3300 NODE {to_id}")));
+    origin.update(put(&key("b"), "moved", 2)).await.unwrap();
+    assert_eq!(to.run::<String>(&[b"GET", b"b"]), "moved");
 }

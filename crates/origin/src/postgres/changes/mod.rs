@@ -3,6 +3,8 @@
 //! The feed uses a dedicated connection and pings it regularly, because a dead connection looks the same as a table
 //! that never changes.
 
+mod notification;
+
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
@@ -17,6 +19,7 @@ use futures_util::{
 use larder_core::{
     Error, Excerpt, LoadError, LogLimit,
     changes::{ChangeFeed, Changed, Changes, SILENCE_MAX},
+    internal::FeedServer,
 };
 use tokio::{
     sync::mpsc,
@@ -24,8 +27,8 @@ use tokio::{
 };
 use tokio_postgres::{AsyncMessage, Client, Config, Notification};
 
+use self::notification::Notified;
 use super::{
-    notification::{self, Notified},
     pool::{ConnectError, connect_error},
     pooler::{is_direct_connection, query_text},
     role::ServerRole,
@@ -145,6 +148,10 @@ impl std::fmt::Debug for PostgresChanges {
 
 impl ChangeFeed for PostgresChanges {
     fn listen(&self) -> BoxFuture<'_, Result<Changes, LoadError>> {
+        Box::pin(async { Ok(self.listen_at_server().await?.0) })
+    }
+
+    fn listen_at_server(&self) -> BoxFuture<'_, Result<(Changes, FeedServer), LoadError>> {
         listen_to(Arc::new(self.clone())).boxed()
     }
 }

@@ -1,0 +1,93 @@
+//! Finds out which spellings of a key an origin's statements take for the same.
+
+use tokio_postgres::{Client, Error, types::Type};
+
+use super::{
+    column_type::ColumnType,
+    key_type::KeyType,
+    pool::PooledConnection,
+    pooler::query_text,
+    statement::{PreparedWrite, SqlStatements},
+};
+use crate::sql::{KeyUse, compared_column, find_key_column};
+
+/// In a Turkish database, `I` and `i` are different letters.
+const FOLDS_AS_ASCII: &str = "lower('I') = 'i' AND upper('i') = 'I'";
+
+/// Finds the collation of a table's column, unless it is the database's default, which is always deterministic.
+const COLUMN_COLLATION: &str = "SELECT format('%s.%I', collnamespace::regnamespace, collname)
+    FROM pg_attribute JOIN pg_collation ON pg_collation.oid = attcollation
+    WHERE attrelid = to_regclass(replace(format('%I', $1), '.', '\".\"')) AND attname = $2 AND collname <> 'default'";
+
+/// Returns the type that decides the spellings of keys. Writes get the canonical spelling, so they must take it as that
+/// type too. Only a put of a `citext` keeps its spelling.
+///
+/// A `citext` or `char(n)` reaches a statement as it is spelled, so a second use of it could tell spellings apart.
+/// Text whose case makes no difference to any statement is spelled as a `citext` is.
+pub(super) async fn spelled_as(
+    client: &Client,
+    sql: &SqlStatements,
+    key_type: KeyType,
+    upsert: Option<&PreparedWrite>,
+    delete: Option<&PreparedWrite>,
+) -> Result<KeyType, Error> {
+    if key_type == KeyType::Column(ColumnType::Text) && ignores_case(client, sql).await? {
+        return Ok(KeyType::Citext);
+    }
+    let is_once = |sql: &str| matches!(KeyUse::of(sql), KeyUse::Compared { .. } | KeyUse::Once);
+    let is_used_once = is_once(&sql.select) && sql.delete.as_deref().is_none_or(is_once);
+    let mut writes = upsert.filter(|_| key_type != KeyType::Citext).into_iter().chain(delete);
+    let has_other_type = writes.any(|write| write.key_type != key_type);
+    let holds = match key_type {
+        _ if has_other_type && key_type.has_spellings() => false,
+        KeyType::Citext => is_used_once && is_true(client, FOLDS_AS_ASCII).await?,
+        KeyType::Padded => is_used_once,
+        _ => true,
+    };
+    Ok(if holds { key_type } else { KeyType::Column(ColumnType::Text) })
+}
+
+/// Returns whether `select` and `delete` do the same for all keys that differ only in the case of ASCII letters.
+async fn ignores_case(client: &Client, sql: &SqlStatements) -> Result<bool, Error> {
+    let statements = || sql.delete.iter().chain([&sql.select]);
+    if statements().all(|sql| KeyUse::of(sql) == KeyUse::Folded) {
+        return is_true(client, FOLDS_AS_ASCII).await;
+    }
+    let compared = compared_column(&sql.select);
+    let Some((table, column)) = compared.as_ref().filter(|_| statements().all(|sql| compared_column(sql) == compared))
+    else {
+        return Ok(false);
+    };
+    let rows = client.query_typed(COLUMN_COLLATION, &[(table, Type::TEXT), (column, Type::TEXT)]).await?;
+    let Some(row) = rows.first() else { return Ok(false) };
+    let letters = String::from_iter('a'..='z');
+    let collation: &str = row.try_get(0)?;
+    is_true(client, &format!("'{letters}' = '{}' COLLATE {collation}", letters.to_ascii_uppercase())).await
+}
+
+async fn is_true(client: &Client, condition: &str) -> Result<bool, Error> {
+    Ok(query_text(client, &format!("SELECT {condition}")).await?.as_deref() == Some("t"))
+}
+
+/// Returns why the key column has spellings that are not mapped to a canonical one, if it has.
+pub(super) async fn find_unknown_spellings(connection: &PooledConnection, select: &str) -> Option<&'static str> {
+    const LOOSE_COLUMNS: &str = "SELECT FROM pg_attribute JOIN pg_collation ON pg_collation.oid = attcollation
+        JOIN pg_class ON pg_class.oid = attrelid
+        WHERE NOT collisdeterministic AND lower(attname) = lower($1) AND strpos(lower($2), lower(relname)) > 0";
+    let prepared = connection.prepared();
+    match prepared.select.key_type {
+        _ if prepared.spelled_as == KeyType::Citext => None,
+        _ if KeyUse::of(select) == KeyUse::Folded => Some("delete or the locale does not fold the key as select does"),
+        key_type if key_type != prepared.spelled_as => {
+            Some("the rule of the key's type may not hold in select, upsert or delete")
+        }
+        KeyType::Column(ColumnType::Jsonb) => Some("jsonb ignores spaces and the order of members"),
+        _ => {
+            let column = find_key_column(select)?;
+            // This fails before PostgreSQL 12, which has no such collations.
+            let found =
+                connection.client().query_typed(LOOSE_COLUMNS, &[(&column, Type::TEXT), (&select, Type::TEXT)]).await;
+            found.is_ok_and(|rows| !rows.is_empty()).then_some("the column has a nondeterministic collation")
+        }
+    }
+}
