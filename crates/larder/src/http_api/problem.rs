@@ -129,6 +129,8 @@ pub struct Problem {
     /// The length of the value that a requested range lies outside of.
     unsatisfied_len: Option<usize>,
     refusal: Option<Refusal>,
+    /// Whether the origin has refused a write, as opposed to failing.
+    is_refused: bool,
 }
 
 impl Problem {
@@ -136,7 +138,15 @@ impl Problem {
     pub fn new(kind: impl Into<ProblemKind>, detail: impl Into<Cow<'static, str>>) -> Self {
         let kind = kind.into();
         let allow = (kind == ErrorKind::ReadOnly.into()).then_some(READ_ONLY_ALLOW);
-        Self { kind, detail: detail.into(), retry_after: None, allow, unsatisfied_len: None, refusal: None }
+        Self {
+            kind,
+            detail: detail.into(),
+            retry_after: None,
+            allow,
+            unsatisfied_len: None,
+            refusal: None,
+            is_refused: false,
+        }
     }
 
     /// Creates a 400 for a malformed request.
@@ -175,7 +185,12 @@ impl Problem {
 impl From<&Error> for Problem {
     fn from(error: &Error) -> Self {
         let problem = Self::new(error.kind(), error.message().to_owned());
-        Self { retry_after: error.retry_after(), refusal: Refusal::of(error), ..problem }
+        Self {
+            retry_after: error.retry_after(),
+            refusal: Refusal::of(error),
+            is_refused: error.is_refused(),
+            ..problem
+        }
     }
 }
 
@@ -195,6 +210,8 @@ struct ProblemBody<'a> {
     /// A link to the help page. It is a separate field because `type` is a fixed slug, not a URI reference to resolve
     /// against the request path.
     help: HelpLink,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    refused: bool,
 }
 
 /// A problem slug that serializes as the path of its help page.
@@ -225,8 +242,14 @@ impl Problem {
             Some(_) => (StatusCode::RANGE_NOT_SATISFIABLE, "The range lies outside the value."),
             None => self.kind.status_and_title(),
         };
-        let problem_body =
-            ProblemBody { r#type, title, status: status.as_u16(), detail: &self.detail, help: HelpLink(r#type) };
+        let problem_body = ProblemBody {
+            r#type,
+            title,
+            status: status.as_u16(),
+            detail: &self.detail,
+            help: HelpLink(r#type),
+            refused: self.is_refused,
+        };
         // Serializing strings and a number cannot fail.
         let body = serde_json::to_vec(&problem_body).unwrap_or_default();
         let mut response = Response::new(body.into());

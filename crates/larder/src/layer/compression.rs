@@ -124,10 +124,13 @@ impl CacheLayer {
             || (self.policy.compresses && is_plain && may_change(headers) && loses_nothing)
     }
 
+    /// A strong entity tag names the compressed bytes. The plain ones would need a weak tag, which fails every
+    /// `If-Match`, so only the application can serve them.
     fn may_decompress(&self, response: &HeaderMap) -> bool {
+        let has_strong_tag = response.get(header::ETAG).is_some_and(|etag| !etag.as_bytes().starts_with(b"W/"));
         let mut encodings = list(response, &header::CONTENT_ENCODING);
         let is_gzip = encodings.next().is_some_and(|it| it.eq_ignore_ascii_case(b"gzip")) && encodings.next().is_none();
-        self.policy.compresses && is_gzip && is_text(response) && may_change(response)
+        self.policy.compresses && is_gzip && !has_strong_tag && is_text(response) && may_change(response)
     }
 
     /// Returns the plain length of a body, unless it is no valid gzip or would be too large for a page.

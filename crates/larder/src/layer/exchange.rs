@@ -20,6 +20,7 @@ use super::{
     partial,
     reply::{self, with_status},
     rules::RequestRules,
+    site::redirect::IgnoredParameters,
     site::{PageRule, RuleChoice},
     target,
     waiting::{FillWait, REACH_TIME_MAX},
@@ -70,7 +71,7 @@ where
 pub async fn respond<S, In, Out>(
     cache: Arc<CacheLayer>,
     choice: RuleChoice,
-    request: Parts,
+    mut request: Parts,
     body: In,
     service: S,
 ) -> Result<Response<CacheBody<Out>>, S::Error>
@@ -82,6 +83,13 @@ where
     if !choice.may_use_cache {
         return Box::pin(pass(cache, choice, request, ServiceCall(service, body))).await;
     }
+    let ignored = request.extensions.remove::<IgnoredParameters>().map(Box::new);
+    let with_ignored = move |mut response| {
+        if let Some(ignored) = ignored {
+            ignored.add_to(&mut response);
+        }
+        response
+    };
     let key = cache.key(&request, target::path_and_query(target::uri(&request)));
     let rules = RequestRules::new(&cache, choice, &request);
     let rule = cache.site.rule(choice);
@@ -110,12 +118,12 @@ where
             if stored.coding == BodyCoding::Compressible && cache.sends_gzip(&request.headers) {
                 Box::pin(compress_entry(&cache, &mut stored, writer, &request, rule)).await;
             }
-            Ok(reply::hit(&cache, stored, &request, now_ms).await)
+            Ok(with_ignored(reply::hit(&cache, stored, &request, now_ms).await))
         }
         found => {
             let waited = waiting_since.map_or(Duration::ZERO, |since| since.elapsed());
             let request = PageRequest { cache, key, request, rules };
-            Box::pin(request.miss_in_time(found, ServiceCall(service, body), waited)).await
+            Box::pin(request.miss_in_time(found, ServiceCall(service, body), waited)).await.map(with_ignored)
         }
     }
 }

@@ -9,7 +9,7 @@ use larder_redis::{RedisConfig, RedisServer, internal::AnnouncedAddress};
 use tokio::{net::TcpListener, time::Instant};
 
 use super::bind;
-use crate::{commands::Failure, config::Settings, http::HttpLimits, memory};
+use crate::{commands::Failure, config::Settings, descriptors::ClientListener, http::HttpLimits, memory};
 
 /// The listeners of `[redis]`, of which there is at least one.
 pub(super) struct RedisPorts {
@@ -37,10 +37,11 @@ impl RedisPorts {
     where
         F: Future<Output = Instant>,
     {
-        let standalone = self.standalone.map(|listener| server.serve(listener, security.clone(), shutdown()));
-        let cluster = self
-            .cluster
-            .map(|(listener, address)| server.serve_cluster_clients(listener, address, security, shutdown()));
+        let standalone =
+            self.standalone.map(|listener| server.serve(ClientListener::redis(listener), security.clone(), shutdown()));
+        let cluster = self.cluster.map(|(listener, address)| {
+            server.serve_cluster_clients(ClientListener::redis(listener), address, security, shutdown())
+        });
         let (standalone, cluster) = tokio::join!(OptionFuture::from(standalone), OptionFuture::from(cluster));
         standalone.unwrap_or(0) + cluster.unwrap_or(0)
     }

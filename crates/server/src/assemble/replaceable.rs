@@ -116,6 +116,10 @@ impl Loader for Replaceable<dyn Loader> {
         self.get().key_spelling(key)
     }
 
+    fn unknown_spellings(&self) -> Option<&'static str> {
+        self.get().unknown_spellings()
+    }
+
     fn learn_key_spellings(&self) -> BoxFuture<'_, ()> {
         Box::pin(async { self.get().learn_key_spellings().await })
     }

@@ -11,6 +11,7 @@ use tokio::{
 };
 
 use super::{ClientSockets, Daemon, NodeFiles, ports::CloseSignal};
+use crate::descriptors::ClientListener;
 use crate::http::{self, HttpLimits, Operations};
 
 impl Daemon {
@@ -46,7 +47,13 @@ impl Daemon {
         let readiness = api.clone();
         node.peer_service().serve_clients(node.core().clone(), self.locks, move || readiness.is_ready());
         let port = (security.clone(), if self.addresses.peers.is_none() { Port::HttpWithNodes } else { Port::Http });
-        let clients = http::serve_secured(listener, port, move |at| api.clients_at(at), limits(), ports.close.wait());
+        let clients = http::serve_secured(
+            ClientListener::http(listener),
+            port,
+            move |at| api.clients_at(at),
+            limits(),
+            ports.close.wait(),
+        );
         let clients = async { tokio::join!(clients, redis, proxy) }.inspect(|_| ports.idle.notify_one());
 
         let lifecycle = async {

@@ -190,7 +190,7 @@ section! {
         upsert_many: Option<String> = formats::UPSERT, Optional("`upsert` is run for each value");
         /// The statement that deletes the key `$1`. Using `$3` (the version) enables fencing.
         delete: Option<String> = formats::DELETE, Optional("no values are deleted");
-        /// The maximum number of connections per node.
+        /// The maximum number of connections per node. Groups with the same `url` share a pool of the largest size.
         connections: usize = IntegerRange { min: 1_usize, max: 1_000 }, Default("10");
         /// The notification channel that reports changed rows, exactly as passed to `pg_notify`. The reported keys are
         /// invalidated on every node immediately. See [the trigger](../origins/sql.md#following-changes).
@@ -243,7 +243,7 @@ section! {
 }
 
 section! {
-    /// Redis or Valkey. Uses strings, and the user needs the permissions `~PREFIX* +get +pttl +set +del`.
+    /// Redis or Valkey. Uses strings, and the user needs the permissions `~PREFIX* +get +pttl +set +del +ping`.
     /// Does not support fencing.
     pub(crate) struct RedisOriginConfig {
         /// The server's URL; `rediss://` enables TLS. With `cluster` or `sentinel` it may list several hosts, as in

@@ -38,6 +38,11 @@ impl ProxyClient {
         }
     }
 
+    /// Returns whether the client says that it has ended TLS, and the application won't be told.
+    pub(super) fn is_distrusted_about_tls(&self, request: &HeaderMap) -> bool {
+        !self.is_trusted && self.scheme == "http" && request.get(&X_FORWARDED_PROTO).is_some_and(|it| it == "https")
+    }
+
     /// Rewrites the request for the next hop and returns its host, or else the status and the text of a refusal.
     pub(super) fn prepare<B>(
         &self,

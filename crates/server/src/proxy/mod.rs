@@ -63,6 +63,7 @@ use self::{
 };
 use crate::{
     config::ProxyConfig,
+    descriptors::ClientListener,
     http::{Api, HttpLimits, Request, Responder, access_log::url_without_secrets, serve_http1, serve_http2},
 };
 
@@ -122,6 +123,7 @@ impl ProxyPort {
             // Without a node by then, the proxy serves all the same.
             drop(timeout(QUEUE_TIME, is_attached).await);
             let shutdown = closed.map(|deadline| deadline.unwrap_or_else(|_| Instant::now()));
+            let listener = ClientListener::http(listener);
             let (connections, deadline) = accept_until(listener, served.limits.accepted_max(), shutdown, |accepted| {
                 let is_full = accepted.already_open >= served.limits.connections_max;
                 served.clone().serve_connection(accepted.io, is_full, accepted.draining)
@@ -368,6 +370,7 @@ impl ProxyConnection {
             let cause = format!("the application got one from {}, because proxy.purge_from is empty", address.ip());
             proxy.upstream.counters().count_purge(PurgeResult::PassedOn, cause);
         }
+        let distrusted_balancer = client.is_distrusted_about_tls(request.headers()).then(|| address.ip());
         let host = match client.prepare(&mut request) {
             Ok(host) => host,
             Err((status, reason)) => {
@@ -377,6 +380,7 @@ impl ProxyConnection {
             }
         };
         let mut visit = PageVisit::begin(proxy, &request, host);
+        visit.distrusted_balancer = distrusted_balancer;
         let (mut request, body) = request.map(boxed).into_parts();
         let choice = settings.options.rules.apply_to_request(&mut request, &body);
         let upstream_host = settings.options.rules.upstream_host(choice);

@@ -1,6 +1,6 @@
 //! [`ProxyCounters`]: what the metrics, the log and the problem list say about the proxy.
 
-use std::{sync::Arc, time::Duration};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use http::{HeaderMap, StatusCode, header};
 use larder::internal::{MissReason, ProxyStats, key_api_counts};
@@ -86,6 +86,7 @@ pub(crate) struct ProxyCounters {
     purges: [Counter; PURGE_RESULTS.len()],
     purge_failures: FailureLog,
     forbidden_purges: FailureLog,
+    redirect_loops: FailureLog,
     pub(super) buffers: Arc<BodyBuffers>,
 }
 
@@ -160,6 +161,7 @@ impl ProxyCounters {
             purges: Default::default(),
             purge_failures: FailureLog::default(),
             forbidden_purges: FailureLog::default(),
+            redirect_loops: FailureLog::default(),
             buffers,
         }
     }
@@ -221,6 +223,16 @@ impl ProxyCounters {
         let [_ok, _deferred, failures @ ..] = self.purges.each_ref().map(Counter::sum);
         let cause = self.purge_failures.within(period).unwrap_or_else(|| self.forbidden_purges.latest());
         (failures.iter().sum(), cause)
+    }
+
+    pub(super) fn count_redirect_loop(&self, balancer: IpAddr) {
+        let cause = format!("{balancer} has sent X-Forwarded-Proto: https, but is not in proxy.trusted_proxies");
+        self.redirect_loops.add("a page redirects to itself", cause);
+    }
+
+    /// Returns why a page has redirected to itself, if one has within `period`.
+    pub(crate) fn redirect_loop(&self, period: Duration) -> Option<String> {
+        self.redirect_loops.within(period).map(|cause| cause.text)
     }
 
     /// Returns why a temporary file has failed, if one has lately.

@@ -1,8 +1,8 @@
 //! [`PageVisit`] follows one request until its response begins, and records it for the metrics and the console.
 
-use std::time::Duration;
+use std::{net::IpAddr, time::Duration};
 
-use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header, uri::PathAndQuery};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, header, uri::PathAndQuery};
 use larder::internal::{MissCause, MissReason, page_name};
 use larder_core::{Excerpt, stats::GetOutcome};
 use tokio::time::Instant;
@@ -25,6 +25,8 @@ pub(super) struct PageVisit<'a> {
     host: Option<HeaderValue>,
     /// Only a proxy that accepts purges needs these.
     pub(super) hosts: Option<RequestHosts<'a>>,
+    /// The sender, if it has ended TLS but is not in `trusted_proxies`.
+    pub(super) distrusted_balancer: Option<IpAddr>,
     is_answered: bool,
 }
 
@@ -37,6 +39,7 @@ impl<'a> PageVisit<'a> {
             target: request.uri().path_and_query().cloned(),
             host,
             hosts: None,
+            distrusted_balancer: None,
             is_answered: false,
         }
     }
@@ -51,7 +54,19 @@ impl<'a> PageVisit<'a> {
         {
             hosts.mark_visited();
         }
+        if let Some(balancer) = self.distrusted_balancer.filter(|_| self.is_sent_to_https(response)) {
+            self.proxy.upstream.counters().count_redirect_loop(balancer);
+        }
         self.record(outcome, response.status(), cause.as_ref());
+    }
+
+    /// Returns whether the response redirects to the same path over HTTPS.
+    fn is_sent_to_https<B>(&self, response: &Response<B>) -> bool {
+        let location = response.headers().get(header::LOCATION).filter(|_| response.status().is_redirection());
+        location.and_then(|location| Uri::try_from(location.as_bytes()).ok()).is_some_and(|location| {
+            location.scheme_str() == Some("https")
+                && Some(location.path()) == self.target.as_ref().map(PathAndQuery::path)
+        })
     }
 
     #[inline]

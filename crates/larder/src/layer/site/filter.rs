@@ -8,7 +8,11 @@ use std::borrow::Cow;
 use http::{HeaderMap, HeaderName, HeaderValue, Uri, header, request::Parts};
 use percent_encoding::percent_decode_str;
 
-use super::{languages, patterns::NamePatterns};
+use super::{
+    languages,
+    patterns::NamePatterns,
+    redirect::{IgnoredParameters, name_of},
+};
 use crate::layer::target;
 
 /// What is removed from a request that the cache may answer.
@@ -39,6 +43,12 @@ impl RequestFilter {
         if self.ignore_query.is_empty() {
             return;
         }
+        let parameters = request.uri.query().unwrap_or_default().split('&');
+        let ignored = Vec::from_iter(parameters.filter(|it| !it.is_empty() && self.ignores(it)).map(str::to_owned));
+        if !ignored.is_empty() {
+            let ignored = IgnoredParameters::new(request, ignored);
+            request.extensions.insert(ignored);
+        }
         self.remove_ignored_parameters(&mut request.uri);
         #[cfg(feature = "axum")]
         if let Some(axum::extract::OriginalUri(uri)) = request.extensions.get_mut() {
@@ -46,12 +56,13 @@ impl RequestFilter {
         }
     }
 
+    fn ignores(&self, parameter: &str) -> bool {
+        self.ignore_query.matches(&Cow::from(percent_decode_str(name_of(parameter))))
+    }
+
     /// Returns a path and query without the ignored parameters. The others keep their order and spelling.
     pub(in crate::layer) fn plain_target<'a>(&self, path_and_query: &'a str) -> Cow<'a, str> {
-        let is_ignored = |parameter: &str| {
-            let name = parameter.split_once('=').map_or(parameter, |(name, _)| name);
-            self.ignore_query.matches(&Cow::from(percent_decode_str(name)))
-        };
+        let is_ignored = |parameter: &str| self.ignores(parameter);
         match path_and_query.split_once('?') {
             Some((path, query)) if query.split('&').any(is_ignored) => {
                 let kept = Vec::from_iter(query.split('&').filter(|it| !it.is_empty() && !is_ignored(it)));

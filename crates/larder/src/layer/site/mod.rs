@@ -12,6 +12,7 @@ pub(super) mod filter;
 mod languages;
 mod paths;
 pub(super) mod patterns;
+pub(super) mod redirect;
 mod set_cookie;
 pub(super) mod stamp;
 

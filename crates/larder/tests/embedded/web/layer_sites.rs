@@ -100,7 +100,7 @@ async fn page_that_varies_only_by_encoding_has_one_entry_for_all_clients() {
     for (first, plain_tag) in [(format!("{GZIP}\n{OWN_GZIP}"), "W/\"v\""), ("x-vary: Accept-Encoding".into(), "\"v\"")]
     {
         let apps = three_proxies().await;
-        apps[0].send(&format!("{TEXT}\n{first}")).await;
+        apps[0].send(&format!("{}\n{first}", TEXT.replace("\"v\"", plain_tag))).await;
         for app in &apps {
             assert_eq!(gzipped_run(&app.send(&format!("GET /a\n{GZIP}")).await), 1);
             let plain = app.send("GET /a").await;
@@ -115,13 +115,15 @@ async fn page_that_varies_only_by_encoding_has_one_entry_for_all_clients() {
 
 #[tokio::test(start_paused = true)]
 async fn page_that_may_not_be_decompressed_keeps_a_variant_for_each_encoding() {
-    for rest in [
-        format!("{OWN_GZIP}\nx-cache-control: no-transform"),
-        format!("{OWN_GZIP}\nx-repr-digest: a"),
-        OWN_GZIP.replace("encoding: gzip", "encoding: br"),
-        OWN_GZIP.replace("x-gzip: 1", "x-gzip: 20000"),
+    let weak = TEXT.replace("\"v\"", "W/\"v\"");
+    for (text, rest) in [
+        (TEXT, OWN_GZIP.to_owned()),
+        (&weak, format!("{OWN_GZIP}\nx-cache-control: no-transform")),
+        (&weak, format!("{OWN_GZIP}\nx-repr-digest: a")),
+        (&weak, OWN_GZIP.replace("encoding: gzip", "encoding: br")),
+        (&weak, OWN_GZIP.replace("x-gzip: 1", "x-gzip: 20000")),
     ] {
-        let (apps, compressed) = (three_proxies().await, format!("{TEXT}\n{GZIP}\n{rest}"));
+        let (apps, compressed) = (three_proxies().await, format!("{text}\n{GZIP}\n{rest}"));
         apps[0].send(&compressed).await;
         sleep(SECOND).await;
         apps[1].expect(&[(TEXT, 2)]).await;

@@ -35,7 +35,7 @@ const QUIET_TIME: Duration = Duration::from_secs(5);
 const UNASKED_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// How long a purge that has failed is listed. Its pages stay old, even if later purges succeed.
-const PURGE_NOTICE_TIME: Duration = Duration::from_secs(600);
+const PROXY_NOTICE_TIME: Duration = Duration::from_secs(600);
 
 /// How long evictions are listed after the last one, as in the alert.
 const EVICTION_NOTICE_TIME: Duration = Duration::from_secs(300);
@@ -100,6 +100,7 @@ impl NodeChecks {
         check.upstream(daemon);
         check.purges(daemon);
         check.buffer_files(daemon);
+        check.redirect_loop(daemon);
         check.fences(daemon);
         check.etcd_quota(daemon);
         let mut other_letters = console.journal.as_ref().map_or(0, |journal| journal.stats().held.dead_letters);
@@ -180,6 +181,12 @@ impl NodeCheck<'_> {
         }
     }
 
+    fn redirect_loop(&mut self, daemon: &DaemonParts) {
+        if let Some(cause) = daemon.proxy.as_ref().and_then(|proxy| proxy.redirect_loop(PROXY_NOTICE_TIME)) {
+            self.found(FindingKind::RedirectLoop.of_node(), 1, Some(cause));
+        }
+    }
+
     fn fences(&mut self, daemon: &DaemonParts) {
         let Some(rollback) = daemon.fence_rollbacks.as_ref().and_then(|latest| *latest.borrow()) else { return };
         if rollback.noticed_at.elapsed() < CRASH_NOTICE_TIME {
@@ -195,13 +202,13 @@ impl NodeCheck<'_> {
     }
 
     fn purges(&mut self, daemon: &DaemonParts) {
-        let Some((failures, latest)) = daemon.proxy.as_ref().map(|it| it.failed_purges(PURGE_NOTICE_TIME)) else {
+        let Some((failures, latest)) = daemon.proxy.as_ref().map(|it| it.failed_purges(PROXY_NOTICE_TIME)) else {
             return;
         };
         let topic = FindingKind::Purges.of_node();
         let mut run = self.last.runs.remove(&topic).unwrap_or_default();
         run.add_new(failures);
-        if let count @ 1.. = run.end_after(PURGE_NOTICE_TIME) {
+        if let count @ 1.. = run.end_after(PROXY_NOTICE_TIME) {
             let detail = latest.describe(|subject| show(subject.as_bytes(), daemon.masks_keys));
             self.found(topic.clone(), count, Some(detail));
         }
@@ -333,6 +340,9 @@ impl NodeCheck<'_> {
             let calls = [&group.stats().origin_load, &group.stats().origin_load_many, &group.stats().origin_write];
             let successes = calls.iter().map(|calls| calls.results.of(RequestResult::Ok).sum()).sum();
             self.failures(FindingKind::Origin.of_group(group), failures, Some(successes));
+        }
+        if let Some(reason) = group.unknown_spellings() {
+            self.found(FindingKind::Spellings.of_group(group), 1, Some(reason.to_owned()));
         }
         if let Some(error) = group.feed_failure() {
             self.found(FindingKind::ChangeFeed.of_group(group), 1, Some(error));

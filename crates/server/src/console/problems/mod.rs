@@ -47,6 +47,8 @@ pub(super) enum FindingKind {
     Flush,
     DeadLetters,
     Copies,
+    Spellings,
+    RedirectLoop,
     Purges,
     BufferFiles,
     Unsupported,
@@ -65,7 +67,7 @@ impl FindingKind {
     /// Each kind with its label in the metrics and its alert. A doubtful setting is no reason for an alert, nor is
     /// a wait that ends by itself. A purge fails because of a setting, and an invalidation waits for a member that has its
     /// own alert. etcd has its own alert for its quota.
-    const KNOWN: [(Self, &str, &str); 30] = [
+    const KNOWN: [(Self, &str, &str); 32] = [
         (Self::Clock, "clock", ""),
         (Self::EtcdQuota, "etcd_quota", ""),
         (Self::Recovery, "recovery", "LarderRecoveryWaiting"),
@@ -90,6 +92,8 @@ impl FindingKind {
         (Self::DeadLetters, "dead_letters", "LarderDeadLetters"),
         (Self::Copies, "copies", "LarderCopiesMissing"),
         (Self::Sharding, "sharding", ""),
+        (Self::Spellings, "spellings", ""),
+        (Self::RedirectLoop, "redirect_loop", ""),
         (Self::Purges, "purges", ""),
         (Self::BufferFiles, "buffer_files", ""),
         (Self::Unsupported, "unsupported", ""),
@@ -108,6 +112,12 @@ impl FindingKind {
         }
         if self == Self::BufferFiles {
             return format!("{MANUAL}/reference/proxy.md#slow-clients");
+        }
+        if self == Self::Spellings {
+            return format!("{MANUAL}/origins/sql.md#keys-and-their-spellings");
+        }
+        if self == Self::RedirectLoop {
+            return format!("{MANUAL}/proxy.md#a-load-balancer");
         }
         if self == Self::Purges {
             return format!("{MANUAL}/reference/proxy.md#purge-requests");
@@ -210,6 +220,12 @@ impl FindingKind {
             Self::BufferFiles => {
                 "Slow clients can occupy the application. Set TMPDIR to a writable directory with room, or set `proxy.buffer_files = 0`."
             }
+            Self::Spellings => {
+                "A write invalidates only its own spelling. Have your clients use one spelling, or compare the key directly with a column in `select` and `delete`."
+            }
+            Self::RedirectLoop => {
+                "If the sender is your load balancer, list it in `proxy.trusted_proxies`, so that the application learns that visitors use HTTPS. This notice ends 10 minutes after the last one."
+            }
             Self::Purges => {
                 "Visitors may get old pages: purge them with `larder invalidate`. If the sender is your application, list it in `proxy.purge_from`, and have it send URLs, directories or tags for the host that visitors use. This notice ends 10 minutes after the last one."
             }
@@ -309,6 +325,8 @@ impl Finding {
                 format!("Redis clients have sent {} that ran key by key", counted("transaction"))
             }
             FindingKind::Invalidations => format!("The group {name} has {}", counted("undelivered invalidation")),
+            FindingKind::Spellings => format!("Several spellings of a key may match one row in {name}"),
+            FindingKind::RedirectLoop => "Pages redirect to themselves, because of `proxy.trusted_proxies`".to_owned(),
             FindingKind::Purges => format!("The proxy could not carry out {}", counted("purge")),
             FindingKind::BufferFiles => "The proxy can't write its temporary files".to_owned(),
             FindingKind::Reload => "The last reload of the configuration failed".to_owned(),

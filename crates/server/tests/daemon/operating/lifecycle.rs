@@ -326,3 +326,19 @@ async fn crowd_that_connects_to_a_stalled_node_with_few_descriptors_is_served() 
         assert_eq!(response.unwrap().status, 404);
     }
 }
+
+#[tokio::test]
+async fn idle_clients_leave_descriptors_to_the_node_and_further_ones_are_refused() {
+    let mut limited = command_for("sh".as_ref());
+    limited.args(["-c", "ulimit -n 128 && exec \"$@\"", "sh"]).arg(binary());
+    let daemon = Daemon::serve(&mut limited, &format!("{FREE_PORTS}[groups.g]"), &[]).ready().await;
+    let mut connections = Vec::new();
+    for _ in 0..128 {
+        connections.push(tokio::net::TcpStream::connect(daemon.client_address).await.unwrap());
+    }
+    let mut reply = String::new();
+    let refusal = tokio::io::AsyncReadExt::read_to_string(&mut connections[127], &mut reply);
+    within(Duration::from_secs(5), "the refusal", refusal).await.unwrap();
+    assert!(reply.starts_with("HTTP/1.1 503"), "{reply}");
+    assert_eq!(daemon.get_admin("/healthz").await.status, 200);
+}

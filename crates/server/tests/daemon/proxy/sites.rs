@@ -129,3 +129,22 @@ async fn purge_without_effect_is_a_problem_that_reveals_no_secret() {
         assert!(!problem.to_string().contains("secret"), "{problem}");
     }
 }
+
+#[tokio::test]
+async fn redirect_keeps_each_visitors_own_ignored_parameters() {
+    let site = Site::start().await;
+    let node = start_proxy(site.address, "ignore_query = ['utm_*']").await;
+    let redirect = [FRESH, ("status", "301"), ("reply-location", "/a/")];
+    for (query, is_cached) in [("?utm_id=1", false), ("?utm_id=2", true), ("", true)] {
+        let response = get(&node, &format!("/a{query}"), &redirect).await;
+        assert_eq!((response.header("location"), is_hit(&response)), (&*format!("/a/{query}"), is_cached));
+    }
+}
+
+#[tokio::test]
+async fn page_that_redirects_to_itself_behind_an_untrusted_balancer_is_a_problem() {
+    let site = Site::start().await;
+    let node = start_proxy(site.address, "").await;
+    get(&node, "/a", &[("x-forwarded-proto", "https"), ("status", "301"), ("reply-location", "https://shop/a")]).await;
+    assert_says(&named(&node, "redirect_loop").await, "detail", "proxy.trusted_proxies");
+}

@@ -52,7 +52,9 @@ async fn write_through_updates_the_origin_before_acknowledging(transport: Transp
         assert_eq!(cluster[0].send(get_key(&key)).await.status, 404);
     }
     // The origin rejects this key because it is not a valid file name.
-    assert_eq!(cluster[0].send(put_key("a/../b", "v")).await.problem(), (502, "origin-failed".to_owned()));
+    let refused = cluster[0].send(put_key("a/../b", "v")).await;
+    assert_eq!(refused.problem(), (502, "origin-failed".to_owned()));
+    assert_eq!(refused.json()["refused"], true);
 }
 
 async fn invalidation_clears_all_nodes_and_leaves_the_origin_unchanged(transport: TransportKind) {
