@@ -2,8 +2,16 @@
 //!
 //! Nobody can tell which key delays a batch. So once half of the time is over, the keys are also loaded one by one, and
 //! each gets the value that arrives first. Those loads start few at a time, because the whole origin may be slow.
+//! If no key at all has loaded when the batch's time is up, it is, and the others fail as they would have alone.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use futures_util::{
     FutureExt, StreamExt,
@@ -18,7 +26,7 @@ use tokio::{
 
 use super::gather::LoadResult;
 use crate::{
-    Key,
+    Error, Key,
     group::origin_calls::OriginCalls,
     message::TIMEOUT_MAX,
     origin::LoadPermit,
@@ -47,11 +55,18 @@ pub(super) struct RunningBatch<'a> {
     results: Mutex<Vec<Option<oneshot::Sender<LoadResult>>>>,
     /// Limits the separate loads.
     window: Semaphore,
+    has_loaded_any: AtomicBool,
 }
 
 impl<'a> RunningBatch<'a> {
     pub(super) fn new(origin: &'a Arc<OriginCalls>) -> Self {
-        Self { origin, keys: Vec::new(), results: Mutex::default(), window: Semaphore::new(SEPARATE_LOADS_MIN) }
+        Self {
+            origin,
+            keys: Vec::new(),
+            results: Mutex::default(),
+            window: Semaphore::new(SEPARATE_LOADS_MIN),
+            has_loaded_any: AtomicBool::default(),
+        }
     }
 
     pub(super) fn add(&mut self, key: Key, result: oneshot::Sender<LoadResult>) {
@@ -82,7 +97,7 @@ impl<'a> RunningBatch<'a> {
                 unanswered.map(|at| self.load_separately(at, patience / SLOW_LOAD_DIVISOR, request.clone())).collect();
             tokio::select! {
                 biased;
-                () = self.wait_until_answered_by(request.clone()) => {}
+                () = self.wait_until_answered_by(request.clone(), began + hard_timeout) => {}
                 () = loads.collect() => {}
             }
         };
@@ -90,11 +105,16 @@ impl<'a> RunningBatch<'a> {
         join(request.clone(), separate_loads).await;
     }
 
-    async fn wait_until_answered_by(&self, request: impl Future<Output = ()>) {
+    async fn wait_until_answered_by(&self, request: impl Future<Output = ()>, deadline: Instant) {
         request.await;
-        if !(0..self.keys.len()).all(|place| self.is_answered(place)) {
-            pending::<()>().await;
+        if (0..self.keys.len()).all(|place| self.is_answered(place)) {
+            return;
         }
+        if Instant::now() >= deadline && !self.has_loaded_any.load(Relaxed) {
+            (0..self.keys.len()).for_each(|place| self.deliver(place, Err(Error::timed_out("the origin was asked"))));
+        }
+        // The separate loads that are running go on, so that the circuit breaker learns how they end.
+        pending::<()>().await;
     }
 
     async fn load_separately(&self, place: usize, slow_time: Duration, request: impl Future<Output = ()>) {
@@ -123,6 +143,7 @@ impl<'a> RunningBatch<'a> {
     }
 
     fn deliver(&self, place: usize, loaded: LoadResult) {
+        self.has_loaded_any.fetch_or(loaded.is_ok(), Relaxed);
         let result = self.results.lock()[place].take();
         let _is_awaited = result.map(|result| result.send(loaded));
     }

@@ -107,7 +107,7 @@ async fn keys_that_have_loaded_do_not_wait_for_the_rest_of_their_batch() {
     let keys: Vec<String> = (0..100).map(name).collect();
     let origin = BatchFailingLoader { latency: TIMEOUT / 40, ..BatchFailingLoader::default() };
     let (failed, _) = failed_keys_and_request_count(origin, &keys).await;
-    assert!((6..=35).contains(&failed.len()), "{failed:?}");
+    assert_eq!(failed, [19, 39, 59, 79, 99].map(name));
 }
 
 #[tokio::test(start_paused = true)]
