@@ -92,6 +92,7 @@ impl KeyPrecision {
 }
 
 /// Returns whether the user may not read the catalog (class 42), or a compatible server lacks a part of it (0A).
-fn is_catalog_unreadable(error: &Error) -> bool {
-    error.code().is_some_and(|state| ["42", "0A"].iter().any(|class| state.code().starts_with(class)))
+/// An earlier lookup may have found that out, and aborted the transaction (25P02).
+pub(super) fn is_catalog_unreadable(error: &Error) -> bool {
+    error.code().is_some_and(|state| ["42", "0A", "25P02"].iter().any(|class| state.code().starts_with(class)))
 }

@@ -31,11 +31,11 @@ pub(super) enum Purpose {
 #[derive(Default)]
 pub(super) struct Quota {
     next_id: AtomicU64,
-    ledger: Mutex<Ledger>,
+    ledger: Mutex<Allocation>,
 }
 
 #[derive(Default)]
-struct Ledger {
+struct Allocation {
     accounts: BTreeMap<u64, Account>,
     writes: usize,
     /// In the order of arrival. An origin never has more waiters than its own limit.
@@ -77,7 +77,7 @@ impl Quota {
     }
 
     /// Changes the ledger, and serves the waiters that it then has room for.
-    fn update(&self, change: impl FnOnce(&mut Ledger)) {
+    fn update(&self, change: impl FnOnce(&mut Allocation)) {
         let mut ledger = self.ledger.lock();
         change(&mut ledger);
         let served = Vec::from_iter(std::iter::from_fn(|| ledger.serve_next()));
@@ -89,7 +89,7 @@ impl Quota {
     }
 }
 
-impl Ledger {
+impl Allocation {
     fn serve_next(&mut self) -> Option<Waiter> {
         let used_by = |waiter: &Waiter| self.accounts.get(&waiter.share.id).map_or(0, |account| account.used);
         let ready =

@@ -12,7 +12,7 @@ use tokio_postgres::{
 
 use super::{
     column_type::{BindParameter, ColumnType},
-    key_precision::KeyPrecision,
+    key_precision::{KeyPrecision, is_catalog_unreadable},
     key_type::KeyType,
     lock_wait,
     procedure::is_stale_inside,
@@ -243,14 +243,15 @@ impl PreparedStatements {
         let delete = PreparedWrite::new(client, sql, WriteSignature::Key, use_names);
         let ((select, select_many), (mut upsert, mut upsert_many), delete) =
             try_join3(selects, upserts, delete).await?;
-        let spelled_as = spelled_as(client, sql, select.key_type, upsert.as_ref(), delete.as_ref())
-            .await
-            .map_err(PrepareError::Failed)?;
         let lock_timeout = match (&upsert, &delete) {
             (None, None) => Duration::MAX,
             _ => lock_wait::configured_timeout(client).await.map_err(PrepareError::Failed)?,
         };
-        // This comes last, because a refused lookup aborts the transaction that a pooler needs.
+        // These come last, because a refused lookup aborts the transaction that a pooler needs.
+        let spelled_as = match spelled_as(client, sql, select.key_type, upsert.as_ref(), delete.as_ref()).await {
+            Err(error) if is_catalog_unreadable(&error) => KeyType::Column(ColumnType::Text),
+            spelled_as => spelled_as.map_err(PrepareError::Failed)?,
+        };
         if let Some(upsert_sql) = &sql.upsert
             && select.key_type.may_have_precision()
         {
