@@ -284,7 +284,7 @@ async fn a_redirect_is_not_followed() {
 }
 
 #[tokio::test]
-async fn retry_after_is_reported_for_429_and_503() {
+async fn retry_after_is_reported_for_every_failing_status() {
     let server = Server::start(|received| {
         let date = "Date: Sun, 06 Nov 1994 08:49:37 GMT\r\nRetry-After: Sun, 06 Nov 1994 08:50:07 GMT";
         MockResponse::new(
@@ -308,7 +308,7 @@ async fn retry_after_is_reported_for_429_and_503() {
         ("date", Some(30)),
         ("past", None),
         ("odd", None),
-        ("broken", None),
+        ("broken", Some(7)),
         ("silent", None),
     ] {
         let error = load(&origin, name).await.unwrap_err().downcast::<Error>().unwrap();

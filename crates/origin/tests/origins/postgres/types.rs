@@ -145,9 +145,11 @@ async fn spellings_without_a_known_rule_are_reported() {
     for (condition, warnings) in [
         ("id = $1", 0),
         ("name = $1", 0),
-        ("lower(name) = lower($1)", 1),
-        ("mail = $1", 1),
-        ("city = $1", 1),
+        ("lower(name) = lower($1)", 0),
+        ("mail = $1", 0),
+        ("city = $1", 0),
+        ("city = $1 OR name = $1", 1),
+        ("trim(name) = $1", 1),
         ("at = $1::text::time", 1),
         ("length(name) = $1::numeric(4)", 1),
     ] {

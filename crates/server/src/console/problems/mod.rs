@@ -442,6 +442,8 @@ mod tests {
                                 | FindingKind::Purges
                                 | FindingKind::BufferFiles
                                 | FindingKind::Sharding
+                                | FindingKind::Spellings
+                                | FindingKind::RedirectLoop
                                 | FindingKind::Unsupported
                                 | FindingKind::SplitTransactions
                         ),
