@@ -85,6 +85,14 @@ impl Answer {
         }
     }
 
+    /// Marks a value as stale even if its ttl has not ended.
+    pub(super) fn into_stale(self) -> Self {
+        match self.outcome {
+            Outcome::Stale { .. } => self,
+            _ => Self { outcome: Outcome::Stale { by: Duration::ZERO }, ttl_left: Some(Duration::ZERO), ..self },
+        }
+    }
+
     #[inline]
     pub(super) fn from_flight(fetched: FetchedValue, collapsed: bool, now: impl FnOnce() -> Moment) -> Self {
         let FetchedValue { value, version, load_start, fresh_until, source, stored, is_owner_hit, .. } = fetched;

@@ -79,7 +79,7 @@
 //! | `KeyScanner` | `scan.rs` | scans of all keys |
 //! | `EditPath` | `edit/` | edits, with the editors in `editor/` |
 //! | `FlushPath` | `flush.rs` | the steps before and after a write-behind flush |
-//! | `FeedState` | `feed/` | the origin's change feed |
+//! | `FeedState` | `feed/` | the origin's change feed, and whether a followed query is current |
 //! | `TicketCalls`, `FillPath` | `ticket_calls.rs`, `fill/` | loads by callers, in a group without an origin |
 //! | `Substitutes` | `unreadable.rs` | loads in place of values that this release can't decode |
 
@@ -94,7 +94,7 @@ pub(crate) mod edit;
 pub(crate) mod editor;
 mod errors;
 mod events;
-mod feed;
+pub(crate) mod feed;
 mod fetch;
 mod fill;
 mod fingerprint;

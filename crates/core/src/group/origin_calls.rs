@@ -17,7 +17,7 @@ use crate::{
     flight::WaitError,
     message::{EntryPage, PeerWrite, SaltedSource, WriteOp},
     origin::{BreakerVerdict, CallPermit, LoadContext, LoadPermit, Origin, OriginCall, OriginLimits, OriginValue},
-    ports::{loader::KeySpelling, origin_store::Applied},
+    ports::{loader::KeySpelling, origin_store::Applied, query_feed::QueryFeed},
     stats::OriginStats,
     store::TagList,
     support::CRC_64,
@@ -62,6 +62,11 @@ impl OriginCalls {
     /// Returns a hash of the loader's [definition](crate::Loader::definition).
     pub(super) fn definition_id(&self) -> Option<u64> {
         Some(CRC_64.checksum(self.get()?.loader().definition()?.as_bytes()))
+    }
+
+    /// Callers don't keep the feed, because the daemon exchanges an origin whose secrets change.
+    pub(super) fn query_feed(&self) -> Option<Arc<dyn QueryFeed>> {
+        self.get()?.loader().query_feed()
     }
 
     /// Returns the loader's [source](crate::Loader::source_id) for a peer to compare with its own.

@@ -98,7 +98,8 @@ impl GroupParts {
         let writes_through = origin.as_ref().is_some_and(Origin::is_writable);
 
         // Each part holds only parts that were created before it, so there are no reference cycles.
-        let cache = Arc::new(LocalCache::new(host, name, config, origin.is_some(), replicas.is_some(), seeds));
+        let loader = origin.as_ref().map(Origin::loader);
+        let cache = Arc::new(LocalCache::new(host, name, config, loader, replicas.is_some(), seeds));
         let origin = Arc::new(OriginCalls::new(host, &cache, origin));
         let journal = Arc::new(GroupJournal::new(host, &cache, replicas));
         let marks = Arc::new(GroupMarks::new(host, &cache));

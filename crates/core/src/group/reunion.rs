@@ -216,7 +216,7 @@ impl Reunion {
         let store = self.cache.store();
         let is_current = |(hit, _): &RankedEntry| {
             // The peer could not read this node's clock (T1), so its marks count against later loads too.
-            let is_marked = store.is_invalidated(hit.clone().into_value().as_ref(), split.since.reading());
+            let is_marked = store.is_invalidated(hit.key(), hit.clone().into_value().as_ref(), split.since.reading());
             let was_reloaded = store.peek(hit.key(), self.cache.now()).is_some();
             !is_marked && !was_reloaded && !changes.keys.contains(hit.key())
         };

@@ -100,8 +100,12 @@ pub(crate) fn marks(group: Arc<str>, marks: Vec<(Mark, HybridTime)>, page: u16, 
     call!(ControlCall::Marks { group, marks, page, since }, Marks(page) => page)
 }
 
-pub(crate) fn feed(group: Arc<str>) -> Call<FeedStatus> {
-    call!(ControlCall::Feed { group }, Feed(status) => status)
+pub(crate) fn feed(group: Arc<str>, query: Option<u64>) -> Call<FeedStatus> {
+    call!(ControlCall::Feed { group, query, syncs: false }, Feed(status) => status)
+}
+
+pub(crate) fn sync_feed(group: Arc<str>, query: u64) -> Call<FeedStatus> {
+    call!(ControlCall::Feed { group, query: Some(query), syncs: true }, Feed(status) => status)
 }
 
 // Locks, and the other requests of clients.

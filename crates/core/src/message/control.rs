@@ -148,6 +148,10 @@ pub enum ControlCall {
     Feed {
         /// The group's name.
         group: Arc<str>,
+        /// Identifies the query that the sender's group follows, if any (T8).
+        query: Option<u64>,
+        /// Whether a listener should first apply all earlier commits.
+        syncs: bool,
     },
     /// Asks for the IDs of the journals that the receiver knows (B6).
     Journals,
@@ -303,6 +307,10 @@ pub struct FeedStatus {
     pub lag: Option<Duration>,
     /// Identifies the server that the node listens to, or the former one until the origin's move is complete.
     pub server: Option<u64>,
+    /// Identifies the query that the node's group follows. If the asker's is another, the other fields are unset.
+    pub query: Option<u64>,
+    /// Set by a listener to that query. The asker has received the invalidations of all commits older than this (T8).
+    pub confirmed: Option<Duration>,
 }
 
 /// The latest announcement of one node.

@@ -151,6 +151,9 @@ impl Node {
         if config.keeps_copies && !cluster.can_broadcast_marks() {
             return Err(Error::new(ErrorKind::Invalid, "2 copies need the gRPC peer transport and the ring of slots"));
         }
+        if loader.as_ref().is_some_and(|loader| loader.query_feed().is_some()) && !cluster.can_broadcast_marks() {
+            return Err(Error::new(ErrorKind::Invalid, "follow needs the gRPC peer transport and the ring of slots"));
+        }
         if config.rejects_when_full && loader.is_some() {
             return Err(Error::new(
                 ErrorKind::Invalid,

@@ -262,7 +262,10 @@ impl PeerService for NodePeerService {
                     ControlReply::Replicas { slots: covered.unwrap_or_default() }
                 }
                 ControlCall::Roll(entries) => ControlReply::Roll(node.handle_roll(entries)?),
-                ControlCall::Feed { group } => ControlReply::Feed(node.group_for_peer(&group)?.paths().feed.status()),
+                ControlCall::Feed { group, query, syncs } => {
+                    let group = node.group_for_peer(&group)?;
+                    ControlReply::Feed(Box::pin(group.paths().feed.answer(&from, query, syncs)).await?)
+                }
                 ControlCall::Journals => ControlReply::Journals(node.replication()?.report_journal_ids().await?),
                 ControlCall::LockSlots => {
                     ControlReply::LockSlots(node.0.locks.slots_with_possible_locks(&from, incarnation))

@@ -51,6 +51,12 @@ pub trait ChangeFeed: Send + Sync + 'static {
     fn listen_at_server(&self) -> BoxFuture<'_, Result<(Changes, FeedServer), LoadError>> {
         Box::pin(async { Ok((self.listen().await?, FeedServer::default())) })
     }
+
+    /// Returns why a working subscription seems to miss changes.
+    #[doc(hidden)]
+    fn blind_spot(&self) -> Option<String> {
+        None
+    }
 }
 
 /// How long after an origin's move some node may still load from the former server. Each sees the new address up to a
@@ -67,6 +73,10 @@ impl FeedServer {
     /// Sets the server by its own identifier, if it has revealed one.
     pub fn set(&self, id: Option<&str>) {
         *self.0.lock() = id.map(|id| CRC_64.checksum(id.as_bytes()));
+    }
+
+    pub(crate) fn with_hash(hash: u64) -> Self {
+        Self(Arc::new(Mutex::new(Some(hash))))
     }
 
     /// Returns a hash of that identifier.

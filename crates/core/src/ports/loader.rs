@@ -1,11 +1,12 @@
 //! The [`Loader`] trait, which reads values from an origin.
 
-use std::{future::ready, slice, time::Duration};
+use std::{future::ready, slice, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use crate::{Key, LoadError, Value};
+use super::query_feed::QueryFeed;
+use crate::{Key, LoadError, Value, store::KeyTags};
 
 /// A request to load one key from an origin.
 #[derive(Clone, Debug)]
@@ -185,6 +186,18 @@ pub trait Loader: Send + Sync + 'static {
     /// Returns why the origin may match several spellings of a key by a rule that the loader does not know, if it may.
     #[doc(hidden)]
     fn unknown_spellings(&self) -> Option<&'static str> {
+        None
+    }
+
+    /// Returns the tags that follow from a key. The loader's values must then have no others.
+    #[doc(hidden)]
+    fn key_tags(&self) -> Option<Arc<dyn KeyTags>> {
+        None
+    }
+
+    /// Returns the feed that the group must follow in order to serve from the cache, if any.
+    #[doc(hidden)]
+    fn query_feed(&self) -> Option<Arc<dyn QueryFeed>> {
         None
     }
 

@@ -5,11 +5,14 @@
 //! the entries later.
 //!
 //! An entry with few tags is checked against their marks on every hit. An entry with many tags is checked again only
-//! after the mark of some tag has risen.
+//! after the mark of some tag has risen. Tags that [follow from the key](KeyTags) take no memory.
 
-use std::sync::{
-    OnceLock,
-    atomic::{AtomicU32, AtomicU64, Ordering},
+use std::{
+    panic::RefUnwindSafe,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU32, AtomicU64, Ordering},
+    },
 };
 
 use parking_lot::RwLock;
@@ -30,6 +33,12 @@ pub enum Mark {
     Tag(Tag),
 }
 
+/// Gives every entry tags that follow from its key, also a "not found" and a value that was put.
+pub trait KeyTags: Send + Sync + RefUnwindSafe + 'static {
+    /// Returns whether `is_match` accepts the name of one of the key's tags.
+    fn any(&self, key: &[u8], is_match: &dyn Fn(&[u8]) -> bool) -> bool;
+}
+
 /// How many names of one tag number keep marks of their own. Beyond that, the oldest mark applies to the whole number.
 /// That makes room for about 400,000 tags, in at most 8 MiB.
 pub(crate) const NAMES_PER_NUMBER_MAX: usize = 128;
@@ -42,16 +51,30 @@ pub(super) struct StoreMarks {
     buckets: OnceLock<Box<[MarkBucket]>>,
     /// How often the mark of a tag has risen. It wraps around.
     raises: AtomicU32,
-    /// The highest mark of any tag, if [tags invalidate "not found"](MemoryStore::with_tags_covering_not_found).
-    not_found: Option<AtomicU64>,
+    /// The highest mark of any tag.
+    latest_of_tags: AtomicU64,
+    implied: ImpliedTags,
+}
+
+/// The tags that apply to an entry although it does not carry them.
+#[derive(Default)]
+pub(crate) enum ImpliedTags {
+    #[default]
+    None,
+    /// Every tag applies to a "not found", because its invalidation may announce that the origin now has the key.
+    AllIfNotFound,
+    OfKey(Arc<dyn KeyTags>),
 }
 
 impl MemoryStore {
-    /// Makes the invalidation of any tag apply to every "not found". Such an entry has no tags, and the invalidation may
-    /// announce that the origin now has the key.
-    pub(crate) fn with_tags_covering_not_found(mut self) -> Self {
-        self.marks.not_found = Some(AtomicU64::default());
+    pub(crate) fn with_implied_tags(mut self, implied: ImpliedTags) -> Self {
+        self.marks.implied = implied;
         self
+    }
+
+    /// Returns whether tags follow from keys, so that those of a load are known before it completes.
+    pub(crate) fn has_key_tags(&self) -> bool {
+        matches!(self.marks.implied, ImpliedTags::OfKey(_))
     }
 }
 
@@ -134,9 +157,7 @@ impl StoreMarks {
         let before = match mark {
             Mark::All => HybridTime::from_bits(self.all.fetch_max(to.to_bits(), Ordering::AcqRel)),
             Mark::Tag(tag) => {
-                if let Some(not_found) = &self.not_found {
-                    not_found.fetch_max(to.to_bits(), Ordering::AcqRel);
-                }
+                self.latest_of_tags.fetch_max(to.to_bits(), Ordering::AcqRel);
                 let buckets = self.buckets.get_or_init(|| (0..TAG_COUNT).map(|_| MarkBucket::default()).collect());
                 buckets[usize::from(tag.number())].raise(tag, to, &self.raises)
             }
@@ -173,19 +194,24 @@ impl StoreMarks {
         if all != 0 && entry.load_start().to_bits() <= all {
             return true;
         }
-        if entry.is_untagged_value() {
+        if entry.is_untagged_value() && !matches!(self.implied, ImpliedTags::OfKey(_)) {
             return false;
         }
         entry.tags().is_some_and(|tags| self.has_invalidated_tag(entry, tags))
-            || (!entry.has_value() && self.covers_not_found(entry.load_start()))
+            || self.has_invalidated_implied_tag(entry.key(), entry.has_value(), entry.load_start())
     }
 
-    /// Returns whether the mark of a tag invalidates a "not found" whose load started at `load_start`.
-    #[cold]
-    pub(super) fn covers_not_found(&self, load_start: HybridTime) -> bool {
-        let Some(mark) = &self.not_found else { return false };
-        let mark = HybridTime::from_bits(mark.load(Ordering::Acquire));
-        mark != HybridTime::default() && load_start <= mark
+    #[inline(never)]
+    pub(super) fn has_invalidated_implied_tag(&self, key: &[u8], has_value: bool, load_start: HybridTime) -> bool {
+        let latest = HybridTime::from_bits(self.latest_of_tags.load(Ordering::Acquire));
+        if latest == HybridTime::default() || latest < load_start {
+            return false;
+        }
+        match &self.implied {
+            ImpliedTags::None => false,
+            ImpliedTags::AllIfNotFound => !has_value,
+            ImpliedTags::OfKey(tags) => tags.any(key, &|name| self.is_invalidated_by_tag(&[Tag::of(name)], load_start)),
+        }
     }
 
     /// Like [`is_invalidated`](Self::is_invalidated), for a value that is no longer stored.

@@ -84,9 +84,9 @@ pub use handoff::Hottest;
 use hash::{KeyHash, KeyHasher};
 pub use item::{ConditionalInsert, Hit, Inserted, Meta, Tier};
 pub(crate) use items::ItemTree;
-pub use marks::Mark;
-pub(crate) use marks::NAMES_PER_NUMBER_MAX;
 use marks::StoreMarks;
+pub(crate) use marks::{ImpliedTags, NAMES_PER_NUMBER_MAX};
+pub use marks::{KeyTags, Mark};
 use readers::Readers;
 use removal::SweepPosition;
 pub(crate) use removal::{PurgeCount, SweepTally};
@@ -400,9 +400,9 @@ impl MemoryStore {
     }
 
     /// Returns whether a mark invalidates a value that is not stored here, and whose load started at `load_start`.
-    pub(crate) fn is_invalidated(&self, value: Option<&Value>, load_start: HybridTime) -> bool {
+    pub(crate) fn is_invalidated(&self, key: &[u8], value: Option<&Value>, load_start: HybridTime) -> bool {
         self.marks.covers(value.map(Value::tag_list), load_start)
-            || (value.is_none() && self.marks.covers_not_found(load_start))
+            || self.marks.has_invalidated_implied_tag(key, value.is_some(), load_start)
     }
 
     /// Returns the time up to which the entries selected by `mark` are invalidated, or zero if they never were.

@@ -80,7 +80,7 @@ pub(super) fn sample_calls() -> [ControlCall; 47] {
         ControlCall::Roll(
             [None, Some(MemberState::Serving)].map(|state| RollEntry { name: "a".into(), number: 7, state }).into(),
         ),
-        ControlCall::Feed { group: "g".into() },
+        ControlCall::Feed { group: "g".into(), query: Some(8), syncs: true },
         ControlCall::Journals,
         ControlCall::LockSlots,
         backup(BackupOp::Begin { label, slots: sample_slots(), start: CopyStart::Elsewhere }),

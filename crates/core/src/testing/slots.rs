@@ -373,7 +373,13 @@ pub async fn slot_replies_arrive_unchanged(fixture: &impl TransportFixture) {
         ),
         (
             &feed,
-            ControlReply::Feed(FeedStatus { is_candidate: true, lag: Some(Duration::from_secs(5)), server: Some(7) }),
+            ControlReply::Feed(FeedStatus {
+                is_candidate: true,
+                lag: Some(Duration::from_secs(5)),
+                server: Some(7),
+                query: Some(8),
+                confirmed: Some(Duration::from_secs(1)),
+            }),
         ),
         (&journals, ControlReply::Journals(ids)),
         (&adopt_invalidations, ControlReply::Confirmed),

@@ -200,7 +200,12 @@ impl LoadCompleter {
             origin.log.load_outlasted_ttl(now.since(start.moment), ttl);
         }
         let (value, ttl) = config.apply_expiry(value, ttl);
-        let expires_at = ttl.map_or(Moment::NEVER, |ttl| start.moment + ttl);
+        let expires_at = match ttl {
+            // Nobody may be hearing of the value's changes, so it can only cover an outage (T8).
+            _ if self.cache.is_bypassed() => start.moment,
+            Some(ttl) => start.moment + ttl,
+            None => Moment::NEVER,
+        };
         let start = if self.origin.is_writable() { self.limit_for_late_writes(slot, start) } else { start };
         let (tier, fresh_until, keep_until) = if role == LoadRole::Owner {
             (Tier::Main, expires_at.min(start.valid_until), expires_at + config.retention_past_ttl(value.as_ref()))
@@ -208,9 +213,10 @@ impl LoadCompleter {
             (Tier::StandIn, expires_at, expires_at.min(start.moment + config.hot_lease))
         };
         let keep_until = keep_until.min(start.valid_until);
-        // A value's tags show whether an invalidation during the load applies to it. "Not found" has no tags, so any
-        // invalidation may apply.
-        let can_check_marks = value.is_some() || start.mark_epoch == self.marks.epoch();
+        // A value's tags show whether an invalidation during the load applies to it. "Not found" has only those of its
+        // key, and without them any invalidation may apply.
+        let can_check_marks =
+            value.is_some() || self.cache.store().has_key_tags() || start.mark_epoch == self.marks.epoch();
         let keep = attached
             && can_check_marks
             && (role == LoadRole::Owner || role == LoadRole::StandIn && now < keep_until)
@@ -238,7 +244,7 @@ impl LoadCompleter {
             load_start: start.timestamp,
             fresh_until,
             source: role.source(),
-            stored: stored && now < keep_until && outlasted_ttl.is_none(),
+            stored: stored && now < keep_until && outlasted_ttl.is_none() && !self.cache.is_bypassed(),
         })
     }
 

@@ -226,6 +226,7 @@ impl GroupAdmission {
         let hit = self.cache.store().peek(key.as_bytes(), now)?;
         let renewed = replaces.is_none_or(|replaces| hit.meta().load_start > replaces);
         let can_serve = hit.meta().tier == tier
+            && !self.cache.is_bypassed()
             && (role != LoadRole::Owner || self.can_serve(key.as_bytes(), &hit.meta(), || self.cache.now()));
         (can_serve && now < hit.meta().fresh_until && renewed).then(|| {
             FlightResult::Fetched(FetchedValue {

@@ -3,6 +3,7 @@
 //! All parts of a group share it. It does not know which node may serve a key, and calls no peer or origin.
 
 mod batched_gets;
+mod following;
 mod jitter;
 mod joint_commits;
 mod private_keys;
@@ -24,8 +25,8 @@ use tokio::time::Instant;
 
 pub(crate) use self::sharding::{KeyLayout, plain_name_of};
 use self::{
-    batched_gets::BatchedGets, jitter::Jitter, joint_commits::JointCommits, private_keys::PrivateKeys,
-    settings::LiveConfig, sharding::Sharding, tickets::TicketTable,
+    batched_gets::BatchedGets, following::FollowLease, jitter::Jitter, joint_commits::JointCommits,
+    private_keys::PrivateKeys, settings::LiveConfig, sharding::Sharding, tickets::TicketTable,
 };
 pub(super) use self::{
     batched_gets::KeyReservation,
@@ -40,14 +41,14 @@ use super::{
     host::GroupHost,
 };
 use crate::{
-    Error, Key, Moment, Version, View,
+    Error, Key, Loader, Moment, Version, View,
     cluster::Cluster,
     flight::Flights,
     message::{PeerEntry, PeerGet, PeerMeta, ReceiverRole},
     ownership::PurgeExemptions,
     placement::{Slot, SlotSet},
     stats::{GroupStats, LoadErrorKind, Source},
-    store::{EvictionRank, Hit, MemoryStore, StoreConfig, Tier},
+    store::{EvictionRank, Hit, ImpliedTags, MemoryStore, StoreConfig, Tier},
     support::{Rule, is_enabled},
     types::HybridTime,
 };
@@ -62,6 +63,7 @@ pub(crate) struct LocalCache {
     /// Whether a lost value can be made again, by the origin or by the handler behind a caching layer.
     is_reproducible: AtomicBool,
     writes_behind: bool,
+    follow_lease: FollowLease,
     settings: LiveConfig,
     store: MemoryStore,
     /// Flights to the origin, shared by all callers that miss the same key on this node.
@@ -84,7 +86,7 @@ impl LocalCache {
         host: &GroupHost,
         name: Arc<str>,
         config: GroupConfig,
-        has_origin: bool,
+        loader: Option<&dyn Loader>,
         writes_behind: bool,
         (hash_seed, jitter_seed): (u64, u64),
     ) -> Self {
@@ -92,10 +94,11 @@ impl LocalCache {
         let store = MemoryStore::new(StoreConfig { capacity_bytes, policy, shards: None, hash_seed });
         // Without evictions, the hit ratio does not depend on the capacity.
         let mut store = if config.rejects_when_full { store.evicting_last(true) } else { store.simulating() };
-        if has_origin {
+        if let Some(loader) = loader {
             store.remember_expired();
-            store = store.with_tags_covering_not_found();
+            store = store.with_implied_tags(loader.key_tags().map_or(ImpliedTags::AllIfNotFound, ImpliedTags::OfKey));
         }
+        let has_origin = loader.is_some();
         Self {
             cluster: host.cluster.clone(),
             sharding: Sharding::new(&name, &config),
@@ -105,6 +108,7 @@ impl LocalCache {
             has_origin,
             is_reproducible: AtomicBool::new(has_origin),
             writes_behind,
+            follow_lease: FollowLease::new(loader.is_some_and(|loader| loader.query_feed().is_some())),
             settings: LiveConfig::new(config),
             store,
             loads: Flights::superseding_if(FlightResult::supersedes),
@@ -167,6 +171,16 @@ impl LocalCache {
     #[inline]
     pub(super) fn writes_behind(&self) -> bool {
         self.writes_behind
+    }
+
+    pub(super) fn follow_lease(&self) -> &FollowLease {
+        &self.follow_lease
+    }
+
+    /// Returns whether the group's query is not followed at present, so that its entries may only cover an outage (T8).
+    #[inline]
+    pub(super) fn is_bypassed(&self) -> bool {
+        !self.follow_lease.is_valid(|| self.now())
     }
 
     #[inline]
@@ -316,6 +330,16 @@ impl LocalCache {
 
     pub(super) fn detach_where(&self, filter: impl Fn(&Key) -> bool + Copy) {
         self.loads.detach_all(filter);
+        self.detach_others_than_loads(filter);
+    }
+
+    /// Like [`detach`](Self::detach), except that the running loads may still cache their values.
+    pub(crate) fn seal(&self, slots: &SlotSet) {
+        self.loads.seal_all();
+        self.detach_others_than_loads(|key| slots.contains(self.slot_of(key)));
+    }
+
+    fn detach_others_than_loads(&self, filter: impl Fn(&Key) -> bool + Copy) {
         // A hot copy that is still in flight must not replace an entry that this node stores as the owner.
         self.batched_gets.detach_all();
         self.remote_gets.detach_all(filter);

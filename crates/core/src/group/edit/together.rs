@@ -272,7 +272,8 @@ impl<'p> JointEdit<'p, '_> {
     fn has_lapsed(&self, read: &ReadKey) -> bool {
         let is_absent = self.path.writes.holds_now(&read.key, Condition::IfAbsent);
         let Some(stored) = read.stored else { return false };
-        is_absent && !self.path.cache.store().is_invalidated(read.value.as_ref(), stored.load_start)
+        is_absent
+            && !self.path.cache.store().is_invalidated(read.key.as_bytes(), read.value.as_ref(), stored.load_start)
     }
 
     /// Checks the writes, and revokes the hot copies of their keys.

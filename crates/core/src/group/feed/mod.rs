@@ -10,22 +10,41 @@
 //!
 //! A peer that listens to another server shows that the origin has moved. The new listener then invalidates the group at
 //! once, and again when no node loads from the former server any more.
+//!
+//! The listeners to a [query's feed](crate::ports::query_feed) are chosen in the same way, among the nodes that have the
+//! same query. They also confirm to each node that it is current (`confirmations.rs`), which a node needs in order to
+//! serve from its cache (`query.rs`).
 
+mod confirmations;
+mod query;
+mod report;
 mod state;
+mod sync;
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
-use futures_util::{StreamExt, future::join_all};
+use futures_util::{StreamExt, TryStreamExt, future::join_all, stream::BoxStream};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
+pub use self::report::{FeedCounters, FollowingReport};
 pub(super) use self::state::FeedState;
-use self::state::{BEAT_INTERVAL, FeedPhase, FollowerState, REJOIN_TIME};
+use self::{
+    query::FollowedQuery,
+    state::{BEAT_INTERVAL, FeedPhase, FollowerState, REJOIN_TIME},
+};
 use crate::{
     LoadError,
     message::FeedStatus,
     placement::Slot,
-    ports::change_feed::{ChangeFeed, Changed, MOVE_TIME_MAX},
-    support::{Rule, is_enabled, spawn_blocking},
+    ports::{
+        change_feed::{ChangeFeed, Changed, MOVE_TIME_MAX},
+        query_feed::FeedEvent,
+    },
+    support::{Rule, is_enabled},
 };
 
 /// How many nodes listen. One may fail without a gap.
@@ -44,9 +63,14 @@ const RECONNECT_TIME: Duration = Duration::from_secs(1);
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
+enum Feed<'a> {
+    Changes(Arc<dyn ChangeFeed>),
+    Query(&'a FollowedQuery),
+}
+
 struct FeedFollower<'a> {
     shared: &'a FeedState,
-    feed: Arc<dyn ChangeFeed>,
+    feed: Feed<'a>,
     state: Arc<FollowerState>,
     /// Whether the group follows another feed already. Peers report only on that one, so this node always listens.
     is_further: bool,
@@ -55,8 +79,8 @@ struct FeedFollower<'a> {
 impl FeedState {
     pub(super) async fn follow(&self, feed: Arc<dyn ChangeFeed>) -> Infallible {
         let state = Arc::default();
-        let is_further = !self.register(&state);
-        FeedFollower { shared: self, feed, state, is_further }.follow().await
+        let is_further = self.query.is_some() || !self.register(&state);
+        FeedFollower { shared: self, feed: Feed::Changes(feed), state, is_further }.follow().await
     }
 }
 
@@ -87,7 +111,11 @@ impl FeedFollower<'_> {
     /// Returns whether [`LISTENERS`] of the peers that rank before this node have a status that `counts`.
     async fn is_outranked_by(&self, counts: fn(FeedStatus) -> bool) -> bool {
         let cluster = &self.shared.cluster;
-        let rank = |name: &Arc<str>| (Slot::of(self.shared.cache.name(), name.as_bytes()), name.clone());
+        let subject = match &self.feed {
+            Feed::Changes(_) => self.shared.cache.name(),
+            Feed::Query(query) => &query.database,
+        };
+        let rank = |name: &Arc<str>| (Slot::of(subject, name.as_bytes()), name.clone());
         let mut ahead: Vec<_> = cluster
             .view()
             .peers()
@@ -109,25 +137,76 @@ impl FeedFollower<'_> {
         false
     }
 
-    /// Follows the feed until it fails or other nodes have taken over.
-    async fn listen(&self) -> Result<(), LoadError> {
-        let Ok(listening) = timeout(SUBSCRIBE_TIMEOUT, self.feed.listen_at_server()).await else {
+    async fn wait_until_outranked(&self) {
+        while !self.is_outranked_by(|peer| peer.is_candidate).await {
+            sleep(BEAT_INTERVAL).await;
+        }
+    }
+
+    async fn subscribe(&self) -> Result<BoxStream<'static, Result<FeedEvent, LoadError>>, LoadError> {
+        let feed = match &self.feed {
+            Feed::Changes(feed) => feed,
+            Feed::Query(query) => return query.subscribe(&self.state).await,
+        };
+        let Ok(listening) = timeout(SUBSCRIBE_TIMEOUT, feed.listen_at_server()).await else {
             return Err(format!("the origin did not answer within {SUBSCRIBE_TIMEOUT:?}").into());
         };
-        let ((mut changes, server), since) = (listening?, Instant::now());
+        let (changes, server) = listening?;
         *self.state.server.lock() = server;
+        Ok(changes.map_ok(|changed| FeedEvent::Changes { count: 1, scopes: vec![changed] }).boxed())
+    }
+
+    fn apply(&self, event: FeedEvent) {
+        let FeedState { invalidations, counters, .. } = self.shared;
+        match (event, &self.feed) {
+            (FeedEvent::Changes { count, scopes }, feed) => {
+                counters.count(count, &scopes);
+                match feed {
+                    Feed::Changes(_) => scopes.into_iter().for_each(|changed| invalidations.queue_change(changed)),
+                    Feed::Query(_) => invalidations.queue_changes_as_marks(&scopes),
+                }
+            }
+            (FeedEvent::Current(as_of), Feed::Query(query)) if *self.state.phase.lock() == FeedPhase::Current => {
+                query.confirmations.add(as_of);
+            }
+            (FeedEvent::Current(_), _) => {}
+        }
+    }
+
+    fn invalidate_group(&self) {
+        self.apply(FeedEvent::Changes { count: 0, scopes: vec![Changed::Everything] });
+    }
+
+    /// Follows the feed until it fails or other nodes have taken over.
+    async fn listen(&self) -> Result<(), LoadError> {
+        // After an outage, all nodes try at once, and each would hold one of the database's few slots while it waits.
+        let is_query = matches!(self.feed, Feed::Query(_));
+        let subscribed = tokio::select! {
+            biased;
+            subscribed = self.subscribe() => Some(subscribed),
+            () = self.wait_until_outranked(), if is_query => None,
+        };
+        self.state.is_subscribing.store(false, Relaxed);
+        let Some(mut events) = subscribed.transpose()? else { return Ok(()) };
+        let since = Instant::now();
         tracing::info!(group = %self.shared.cache.name(), "this node now follows the origin's change feed for the cluster");
         *self.state.phase.lock() = FeedPhase::Unvouched;
         self.state.beats.lock().clear();
         let replaced = async {
-            let has_moved = !self.is_further && self.learn_of_move().await;
+            let has_moved = !self.is_further && matches!(self.feed, Feed::Changes(_)) && self.learn_of_move().await;
             if self.is_further || has_moved || !self.is_vouched_for(since).await {
-                self.shared.invalidations.queue_change(Changed::Everything);
+                self.invalidate_group();
             }
             *self.state.phase.lock() = FeedPhase::Current;
+            if let Feed::Query(query) = self.feed {
+                query.hasten();
+            }
             while !self.is_outranked_by(|peer| peer.is_candidate && peer.lag.is_some()).await {
                 if since.elapsed() >= MOVE_TIME_MAX && self.state.former_server.lock().take().is_some() {
-                    self.shared.invalidations.queue_change(Changed::Everything);
+                    self.invalidate_group();
+                }
+                if let Feed::Changes(feed) = &self.feed {
+                    *self.state.blind_spot.lock() = feed.blind_spot();
                 }
                 sleep(POLL_INTERVAL).await;
             }
@@ -139,9 +218,7 @@ impl FeedFollower<'_> {
             tokio::select! {
                 biased;
                 () = &mut replaced => return Ok(()),
-                changed = changes.next() => {
-                    self.shared.invalidations.queue_change(changed.ok_or("the origin has closed the connection")??);
-                }
+                event = events.next() => self.apply(event.ok_or("the origin has closed the connection")??),
                 // Only once all changes that have arrived are queued.
                 _ = beats.tick() => self.state.beat(),
             }
@@ -158,14 +235,6 @@ impl FeedFollower<'_> {
         former.is_some()
     }
 
-    /// Returns whether that has succeeded.
-    async fn drop_own_entries(&self) -> bool {
-        let cache = self.shared.cache.clone();
-        tracing::info!(group = %cache.name(), "dropping this node's entries, because it can't reach the feed's listeners");
-        cache.detach_all_flights();
-        spawn_blocking(move || cache.drop_slots(&Slot::all().collect())).await.is_ok()
-    }
-
     /// Waits until a peer has invalidated all changes before `since`. Returns `false` if none is going to.
     async fn is_vouched_for(&self, since: Instant) -> bool {
         // A round can miss the moment in which one peer takes over from another.
@@ -175,11 +244,13 @@ impl FeedFollower<'_> {
         loop {
             let listened = since.elapsed();
             let round = self.shared.ask_peers().await;
-            let lag = round.statuses.iter().filter_map(|peer| peer.lag).min();
+            let own_server = self.state.server.lock().get();
+            let is_witness = |peer: &&FeedStatus| matches!(self.feed, Feed::Changes(_)) || peer.server == own_server;
+            let lag = round.statuses.iter().filter(is_witness).filter_map(|peer| peer.lag).min();
             let may_lack_listener =
                 lag.is_none() && round.lacks_members && self.shared.cache.has_origin() && is_enabled(Rule::T3Alone);
             if may_lack_listener && !has_dropped_entries {
-                if !self.drop_own_entries().await {
+                if !self.shared.drop_own_entries("it can't reach the feed's listeners").await {
                     return false;
                 }
                 has_dropped_entries = true;

@@ -13,18 +13,22 @@ use futures_util::StreamExt;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
+use super::{FeedCounters, query::FollowedQuery};
 use crate::{
+    Error,
     cluster::{
         CallFailure::{Gone, Refused, Unanswered},
         Cluster,
     },
     group::{cache::LocalCache, invalidation::InvalidationPath, parts::GroupParts},
     message::{FeedStatus, call},
+    placement::Slot,
     ports::change_feed::{FeedServer, SILENCE_MAX},
+    support::spawn_blocking,
 };
 
 /// How long a peer has to answer. A silent one counts as not listening.
-const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often a listener notes that it is running.
 pub(super) const BEAT_INTERVAL: Duration = Duration::from_millis(250);
@@ -47,6 +51,8 @@ pub(super) struct FeedRound {
 #[derive(Default)]
 pub(super) struct FollowerState {
     pub(super) phase: Mutex<FeedPhase>,
+    /// Whether the node is waiting for a subscription to a query's feed, which may take long.
+    pub(super) is_subscribing: AtomicBool,
     /// Why the last subscription failed.
     pub(super) error: Mutex<String>,
     /// The last beats of the present subscription. Counting them leaves out any time for which the process was paused.
@@ -54,6 +60,8 @@ pub(super) struct FollowerState {
     pub(super) server: Mutex<FeedServer>,
     /// The server of an earlier listener, if the origin has moved since and some node may still load from there.
     pub(super) former_server: Mutex<Option<u64>>,
+    /// The feed's latest [blind spot](crate::changes::ChangeFeed::blind_spot).
+    pub(super) blind_spot: Mutex<Option<String>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
@@ -89,6 +97,9 @@ pub(crate) struct FeedState {
     pub(super) cluster: Arc<Cluster>,
     pub(super) cache: Arc<LocalCache>,
     pub(super) invalidations: Arc<InvalidationPath>,
+    pub(in crate::group) counters: FeedCounters,
+    /// Set if the group follows its origin's query.
+    pub(super) query: Option<FollowedQuery>,
     follower: Mutex<Weak<FollowerState>>,
     is_leaving: AtomicBool,
 }
@@ -99,12 +110,14 @@ impl FeedState {
             cluster: parts.cluster.clone(),
             cache: parts.cache.clone(),
             invalidations: invalidations.clone(),
+            counters: FeedCounters::default(),
+            query: FollowedQuery::of(parts, &invalidations.courier),
             follower: Mutex::default(),
             is_leaving: AtomicBool::default(),
         }
     }
 
-    fn follower(&self) -> Option<Arc<FollowerState>> {
+    pub(super) fn follower(&self) -> Option<Arc<FollowerState>> {
         self.follower.lock().upgrade()
     }
 
@@ -117,14 +130,42 @@ impl FeedState {
         Some(follower.error.lock().clone())
     }
 
-    pub(crate) fn status(&self) -> FeedStatus {
-        let Some(follower) = self.follower() else { return FeedStatus::default() };
+    pub(crate) fn blind_spot(&self) -> Option<String> {
+        self.follower().filter(|follower| *follower.phase.lock() == FeedPhase::Current)?.blind_spot.lock().clone()
+    }
+
+    pub(super) fn query_id(&self) -> Option<u64> {
+        self.query.as_ref().map(|query| query.id)
+    }
+
+    /// Answers a peer whose group follows `query`. A listener to one feed is of no use to a node with another.
+    pub(crate) async fn answer(&self, asker: &str, query: Option<u64>, syncs: bool) -> Result<FeedStatus, Error> {
+        if query != self.query_id() {
+            return Ok(FeedStatus { query: self.query_id(), ..FeedStatus::default() });
+        }
+        if syncs { self.apply_earlier_commits(asker).await } else { Ok(self.status_for(asker)) }
+    }
+
+    pub(super) fn status_for(&self, asker: &str) -> FeedStatus {
+        let query = self.query_id();
+        let Some(follower) = self.follower() else { return FeedStatus { query, ..FeedStatus::default() } };
         let phase = *follower.phase.lock();
         let server = follower.former_server.lock().or_else(|| follower.server.lock().get());
+        let is_current = phase == FeedPhase::Current;
+        let confirmations = self.query.as_ref().map(|query| &query.confirmations);
+        let lag = || match confirmations {
+            Some(confirmations) => confirmations.age_for(None).unwrap_or(Duration::MAX),
+            None => follower.lag(&self.invalidations),
+        };
+        // Invalidations go only to the members.
+        let is_member = asker == &**self.cluster.name() || self.cluster.view().lists(asker);
         FeedStatus {
-            is_candidate: phase != FeedPhase::Failed && !self.is_leaving.load(Relaxed),
-            lag: (phase == FeedPhase::Current).then(|| follower.lag(&self.invalidations)),
-            server: server.filter(|_| phase == FeedPhase::Current),
+            is_candidate: (phase != FeedPhase::Failed || follower.is_subscribing.load(Relaxed))
+                && !self.is_leaving.load(Relaxed),
+            lag: is_current.then(lag),
+            server: server.filter(|_| is_current),
+            query,
+            confirmed: confirmations.filter(|_| is_current && is_member).and_then(|it| it.age_for(Some(asker))),
         }
     }
 
@@ -140,7 +181,7 @@ impl FeedState {
 
     pub(in crate::group) async fn hand_over(&self) {
         self.is_leaving.store(true, Relaxed);
-        while self.status().lag.is_some() {
+        while self.status_for(self.cluster.name()).lag.is_some() {
             let successors: Vec<_> =
                 self.ask_peers().await.statuses.into_iter().filter(|peer| peer.is_candidate).collect();
             if successors.is_empty() || successors.iter().any(|peer| peer.lag.is_some()) {
@@ -153,12 +194,12 @@ impl FeedState {
     pub(super) async fn ask_peers(&self) -> FeedRound {
         let mut round =
             FeedRound { statuses: Vec::new(), lacks_members: self.cluster.misses_member(), is_in_touch: false };
-        let call = call::feed(self.cache.name().clone());
+        let call = call::feed(self.cache.name().clone(), self.query_id());
         let mut replies = self.cluster.ask_all(self.cluster.view().peer_names(), call, CALL_TIMEOUT);
         while let Some((_, reply)) = replies.next().await {
             match reply {
-                Ok(status) => round.statuses.push(status),
-                Err(Refused(_)) => {}
+                Ok(status) if status.query == self.query_id() => round.statuses.push(status),
+                Ok(_) | Err(Refused(_)) => {}
                 Err(Gone(_)) => continue,
                 Err(Unanswered(_)) => {
                     round.lacks_members = true;
@@ -173,7 +214,16 @@ impl FeedState {
     }
 
     pub(super) async fn peer_status(&self, peer: Arc<str>) -> FeedStatus {
-        let call = call::feed(self.cache.name().clone());
-        self.cluster.ask(&peer, call, CALL_TIMEOUT).await.unwrap_or_default()
+        let call = call::feed(self.cache.name().clone(), self.query_id());
+        let status = self.cluster.ask(&peer, call, CALL_TIMEOUT).await.ok();
+        status.filter(|status| status.query == self.query_id()).unwrap_or_default()
+    }
+
+    /// Returns whether that has succeeded.
+    pub(super) async fn drop_own_entries(&self, reason: &str) -> bool {
+        let cache = self.cache.clone();
+        tracing::info!(group = %cache.name(), "dropping this node's entries, because {reason}");
+        cache.detach_all_flights();
+        spawn_blocking(move || cache.drop_slots(&Slot::all().collect())).await.is_ok()
     }
 }

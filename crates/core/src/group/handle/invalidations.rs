@@ -68,6 +68,6 @@ impl Group {
     /// Returns whether the group or a tag of `value` was invalidated at or after a [`clock_reading`] of any member.
     #[must_use]
     pub fn is_invalidated_since(&self, value: &Value, reading: u64) -> bool {
-        self.0.parts.cache.store().is_invalidated(Some(value), HybridTime::from_bits(reading))
+        self.0.parts.cache.store().is_invalidated(b"", Some(value), HybridTime::from_bits(reading))
     }
 }

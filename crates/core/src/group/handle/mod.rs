@@ -61,6 +61,7 @@ pub(super) struct GroupInner {
 
 impl Drop for GroupInner {
     fn drop(&mut self) {
+        self.paths.feed.close();
         self.paths.invalidations.courier.close();
         self.parts.moves.close();
     }
@@ -74,7 +75,7 @@ pub(crate) struct GroupPaths {
     pub(crate) server: Arc<GetServer>,
     pub(crate) edits: Arc<EditPath>,
     pub(crate) flushes: Arc<FlushPath>,
-    pub(crate) feed: FeedState,
+    pub(crate) feed: Arc<FeedState>,
     pub(crate) scanner: KeyScanner,
     pub(crate) ticket_calls: Arc<TicketCalls>,
     substitutes: Arc<Substitutes>,
@@ -92,7 +93,7 @@ impl GroupPaths {
             server: Arc::new(GetServer::new(parts, &reads)),
             edits: Arc::new(EditPath::new(parts, &reads, &writes, &host.editors)),
             flushes: Arc::new(FlushPath::new(parts, &invalidations)),
-            feed: FeedState::new(parts, &invalidations),
+            feed: Arc::new(FeedState::new(parts, &invalidations)),
             scanner: KeyScanner::new(parts),
             substitutes: Arc::new(Substitutes::new(parts, &reads, &ticket_calls)),
             fills: (!parts.cache.has_origin()).then(|| Arc::new(FillPath::new(parts, &reads, &writes, &ticket_calls))),
@@ -118,6 +119,7 @@ impl Group {
     ) -> Self {
         let parts = GroupParts::new(host, name, config, loader, writes);
         let paths = GroupPaths::new(host, &parts);
+        paths.feed.start();
         Self(Arc::new(GroupInner { parts, paths }))
     }
 
@@ -285,6 +287,7 @@ impl Group {
 
     /// Frees the entries and the flusher, although requests may still hold the group.
     pub(crate) fn release_resources(&self) {
+        self.0.paths.feed.close();
         self.invalidation_courier().close();
         self.0.parts.cache.detach_all_flights();
         self.moves().close();

@@ -5,6 +5,7 @@ use crate::{
     group::{
         copies::{CopySlots, CopyStats, GroupCopies},
         events::GroupEvents,
+        feed::{FeedCounters, FollowingReport},
         insight::{FailedRequests, HotKey, MissRatioCurve},
         journal::RecordStats,
     },
@@ -108,6 +109,24 @@ impl Group {
 
 #[doc(hidden)]
 impl Group {
+    /// Returns `None` unless the group follows its origin's query.
+    #[must_use]
+    pub fn following(&self) -> Option<FollowingReport> {
+        self.0.paths.feed.following()
+    }
+
+    /// Returns why the feed that this node listens to seems to miss changes.
+    #[must_use]
+    pub fn feed_blind_spot(&self) -> Option<String> {
+        self.0.paths.feed.blind_spot()
+    }
+
+    /// Returns `None` unless the group has a feed.
+    #[must_use]
+    pub fn feed_counters(&self) -> Option<&FeedCounters> {
+        self.is_feed_connected().map(|_| &self.0.paths.feed.counters)
+    }
+
     /// Counts a read that shares the get of another.
     pub fn count_read(&self, key: &[u8], is_hit: bool) {
         self.0.parts.counters.count_read(key, is_hit);

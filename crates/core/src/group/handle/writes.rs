@@ -186,6 +186,18 @@ impl Group {
         self.0.paths.feed.follow(feed).await
     }
 
+    /// Waits until every commit of the origin from before this call has been applied on all nodes, so that later gets
+    /// see it. The origin must follow its query, as PostgreSQL's does with `follow`.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) for another origin, and
+    /// [`ErrorKind::NoAuthority`](crate::ErrorKind::NoAuthority) if the group is not followed at present, or is not
+    /// current within `timeout`.
+    pub async fn sync(&self, timeout: Duration) -> Result<(), Error> {
+        self.0.parts.cluster.runtime().run(|| self.0.paths.feed.sync(timeout)).await
+    }
+
     /// Makes another node listen in place of this one, and waits until the group no longer depends on this one to
     /// vouch.
     #[doc(hidden)]

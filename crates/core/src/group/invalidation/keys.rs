@@ -131,7 +131,7 @@ impl KeyInvalidator {
         if version.reading() > cutoff.time {
             let note = |reading| cutoff.allow_for_clock(reading, &self.cluster);
             // The owner has just answered, and another member that is down must not hold up this key.
-            let _have_all_answered = self.marks.read_clocks(&self.cluster.view(), deadline, note).await;
+            let _unheard = self.marks.read_clocks(&self.cluster.view(), deadline, note).await;
         }
         if version.reading() > cutoff.time {
             return Ok(InvalidationOutcome::Overtaken);

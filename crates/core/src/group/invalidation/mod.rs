@@ -26,7 +26,7 @@ use super::{
     admission::GroupAdmission,
     cache::LocalCache,
     insight::RequestCounters,
-    marks::{GroupMarks, marks_for_tags},
+    marks::{GroupMarks, MARKS_AT_ONCE_MAX, marks_for_tags},
     parts::GroupParts,
     read::ReadPath,
     write::WritePath,
@@ -37,7 +37,7 @@ use crate::{
     message::{InvalidationTarget, TIMEOUT_MAX},
     ownership::SlotGate,
     ports::change_feed::Changed,
-    store::Mark,
+    store::{Mark, Tag},
 };
 
 /// The maximum number of keys in one [`Group::invalidate_many`](crate::Group::invalidate_many).
@@ -155,6 +155,18 @@ impl InvalidationPath {
             return self.counters.failed.writes.add_request(&backlog_full_error());
         }
         self.courier.queue(self.courier.accept(target));
+    }
+
+    /// Like [`queue_change`](Self::queue_change), for a group whose keys are tags too. Unlike keys, tags share messages.
+    pub(super) fn queue_changes_as_marks(&self, changes: &[Changed]) {
+        let to_mark = |changed: &Changed| match changed {
+            Changed::Key(key) => Mark::Tag(Tag::of(key.as_bytes())),
+            Changed::Tag(name) => Mark::Tag(Tag::of(name)),
+            Changed::Everything => Mark::All,
+        };
+        for changes in changes.chunks(MARKS_AT_ONCE_MAX) {
+            self.courier.queue(self.courier.accept(InvalidationTarget::Marks(changes.iter().map(to_mark).collect())));
+        }
     }
 
     fn accept(&self, target: InvalidationTarget) -> Result<AwaitedInvalidation<'_>, Error> {
@@ -292,7 +304,7 @@ impl InvalidationPath {
             // backup may have a value with a later timestamp than this node has seen.
             let until = deadline.min(Instant::now() + CLOCKS_WAIT_MAX);
             let note = |reading| invalidation.cutoff.allow_for_clock(reading, &self.cluster);
-            let _have_all_answered = self.marks.read_clocks(&self.cluster.view(), until, note).await;
+            let _unheard = self.marks.read_clocks(&self.cluster.view(), until, note).await;
         }
         Err(member_down_error(&owner))
     }

@@ -83,11 +83,13 @@ impl GroupMarks {
 
     /// Makes one attempt to invalidate the tags or the group that `marks` stand for on every member, including this
     /// node. The members that respond apply it even if others don't, so that a dead one keeps no stale values alive.
+    /// They are added to `reached`.
     pub(super) async fn try_invalidate(
         &self,
         marks: &[Mark],
         cutoff: &mut Cutoff,
         is_repeat: bool,
+        reached: &mut BTreeSet<Arc<str>>,
         deadline: Instant,
     ) -> Result<(), Error> {
         if !self.cluster.can_broadcast_marks() {
@@ -99,12 +101,14 @@ impl GroupMarks {
         let started_at = self.cache.now();
         // Reserve half the time for raising the marks, in case a member does not respond.
         let clock_deadline = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
-        let clocks = self.settle_cutoff(&view, cutoff, is_repeat, clock_deadline).await;
+        let mut unheard = self.settle_cutoff(&view, cutoff, is_repeat, clock_deadline).await;
         let to = cutoff.time;
         self.raise_locally(marks.iter().map(|mark| (*mark, to)));
         let call = call::raise(self.cache.peer_name().clone(), marks.to_vec(), to);
-        self.broadcast(&view, deadline, call, |()| true).await?;
-        clocks?;
+        unheard.extend(self.broadcast(&view, deadline, call, |()| true).await);
+        reached.extend(view.peer_names().into_iter().filter(|peer| !unheard.contains(peer)));
+        reached.insert(self.cluster.name().clone());
+        check_all_heard(&unheard)?;
         // Unlike a load, this exchange ensures that a scan that starts later sees the raised marks.
         if self.is_frozen.fetch_or(false, Ordering::AcqRel) {
             let message = "the node has stopped and saved the values: invalidate them again after its restart";
@@ -122,7 +126,7 @@ impl GroupMarks {
         self.is_frozen.load(Ordering::Acquire)
     }
 
-    /// Moves `cutoff` past the start of every load before the invalidation. Fails if a member's clock is still unknown.
+    /// Moves `cutoff` past the start of every load before the invalidation. Returns the members whose clocks are unknown.
     ///
     /// The present time is always late enough, but also removes newer values. A repeat uses it only if those can be
     /// loaded again, and only once per view, or it would keep emptying the cache while a member is down.
@@ -132,10 +136,10 @@ impl GroupMarks {
         cutoff: &mut Cutoff,
         is_repeat: bool,
         deadline: Instant,
-    ) -> Result<(), Error> {
+    ) -> Vec<Arc<str>> {
         let is_reproducible = self.cache.is_reproducible();
         if cutoff.agreed_under.is_some_and(|number| number == view.number() || !is_reproducible) {
-            return Ok(());
+            return Vec::new();
         }
         let note = |reading| {
             if is_repeat {
@@ -144,21 +148,25 @@ impl GroupMarks {
                 cutoff.time = cutoff.time.max(reading);
             }
         };
-        self.read_clocks(view, deadline, note).await?;
+        let unheard = self.read_clocks(view, deadline, note).await;
+        if !unheard.is_empty() {
+            return unheard;
+        }
         if is_reproducible || !is_repeat {
             cutoff.time = self.cluster.next_version().reading();
         }
         cutoff.agreed_under = Some(view.number());
-        Ok(())
+        Vec::new()
     }
 
-    /// Passes the time of each peer to `note` as it arrives, after this node's clock has advanced past it.
+    /// Passes the time of each peer to `note` as it arrives, after this node's clock has advanced past it. Returns
+    /// the peers that have not answered.
     pub(super) async fn read_clocks(
         &self,
         view: &View,
         deadline: Instant,
         mut note: impl FnMut(HybridTime),
-    ) -> Result<(), Error> {
+    ) -> Vec<Arc<str>> {
         let observe = |reading| self.cluster.identity().observe(reading).map(|()| note(reading)).is_ok();
         self.broadcast(view, deadline, call::clock(), observe).await
     }
@@ -208,21 +216,21 @@ impl GroupMarks {
         Err(Error::new(ErrorKind::Indeterminate, format!("removed node {removed:?} may still serve its keys")))
     }
 
-    /// Sends a call to every peer in `view`. Fails if a peer does not reply or `accept` rejects its reply.
+    /// Sends a call to every peer in `view`. Returns those that do not reply, or whose reply `accept` rejects.
     async fn broadcast<R: Clone>(
         &self,
         view: &View,
         deadline: Instant,
         call: Call<R>,
         mut accept: impl FnMut(R) -> bool,
-    ) -> Result<(), Error> {
+    ) -> Vec<Arc<str>> {
         // In a large cluster some calls start late, and have only the time that is left.
         let call = &call;
         let mut replies = fan_out(view.peer_names(), |member| async move {
             let reply = self.cluster.ask(&member, call.clone(), CALL_TIMEOUT.min(deadline - Instant::now())).await;
             (member, reply)
         });
-        let mut unheard = None;
+        let mut unheard = Vec::new();
         while let Some((member, reply)) = replies.next().await {
             let is_confirmed = match reply {
                 Ok(reply) => accept(reply),
@@ -231,10 +239,10 @@ impl GroupMarks {
                 Err(Refused(_) | Gone(_) | Unanswered(_)) => false,
             };
             if !is_confirmed {
-                unheard = Some(member);
+                unheard.push(member);
             }
         }
-        unheard.map_or(Ok(()), |member| Err(unconfirmed_by(&member)))
+        unheard
     }
 
     /// Raises local marks to times that this node's clock must have passed. Loads in flight continue, but a get that
@@ -246,7 +254,7 @@ impl GroupMarks {
     /// 3. No caller joins a peer request that was already sent (G2), and a later request sees the peer's raised marks.
     ///
     /// A sealed load's value is still cached if it lacks the tag. "Not found" has no tags to check, so it is not
-    /// cached.
+    /// cached. If tags follow from keys, only the loads that they cover are closed.
     fn raise_locally(&self, mut marks: impl Iterator<Item = (Mark, HybridTime)> + Clone) {
         let _raising = self.raising.lock();
         // A repeat must not disturb the loads and fills that have started since.
@@ -258,7 +266,11 @@ impl GroupMarks {
             // A mark that is higher already covers the same entries.
             let _is_higher = self.cache.store().raise_mark(mark, to);
         }
-        self.cache.loads().seal_all();
+        let store = self.cache.store();
+        match marks.clone().map(|(_, to)| to).min().filter(|_| store.has_key_tags()) {
+            Some(earliest) => self.cache.loads().detach_all(|key| store.is_invalidated(key.as_bytes(), None, earliest)),
+            None => self.cache.loads().seal_all(),
+        }
         self.cache.substitutes().seal_all();
         if marks.any(|(mark, _)| mark == Mark::All) {
             // No open ticket can be redeemed any more, so do not let its waiters wait for that.
@@ -356,6 +368,10 @@ impl GroupMarks {
     pub(crate) fn finish_sync(&self) {
         self.is_synced.store(true, Ordering::Release);
     }
+}
+
+fn check_all_heard(unheard: &[Arc<str>]) -> Result<(), Error> {
+    unheard.last().map_or(Ok(()), |member| Err(unconfirmed_by(member)))
 }
 
 fn unconfirmed_by(member: &str) -> Error {

@@ -279,7 +279,11 @@ impl GroupMoves {
     /// Returns whether an invalidation that reached this node before it reached the sender applies to `entry`. It may
     /// be acknowledged while the entry is in transit, and later callers may join the flight that waits for it (T1).
     pub(super) fn is_invalidated_here(&self, entry: &PeerEntry, as_of: Moment) -> bool {
-        self.cache.store().is_invalidated(entry.value.as_ref(), self.load_start_of(&entry.meta, as_of))
+        self.cache.store().is_invalidated(
+            entry.key.as_bytes(),
+            entry.value.as_ref(),
+            self.load_start_of(&entry.meta, as_of),
+        )
     }
 
     /// Stores an entry whose ttl counts from `as_of`, unless a newer version exists. Called under the key's lock in the

@@ -265,6 +265,7 @@ impl ReadPath {
         let settings = self.cache.settings();
         let time = || if now == Moment::default() { self.cache.now() } else { now };
         match hit.tier() {
+            _ if self.cache.is_bypassed() => return None,
             Tier::Main if self.admission.admit_hit(key, &hit.meta(), purges, time) => {}
             // Safe to serve: the owner revokes hot copies before it acknowledges a write, and the store drops them when
             // their lease ends.
@@ -290,13 +291,15 @@ impl ReadPath {
         let (now, purges) = (self.cache.now(), self.cache.store().purge_count());
         let hit = self.cache.store().peek(key, now)?;
         let config = self.cache.config();
+        let is_bypassed = self.cache.is_bypassed();
         // A value that may be served during a refresh gets here only if a handoff has brought it since the miss.
         let is_revalidating =
             self.cache.has_origin() && now >= hit.meta().fresh_until && config.can_serve_while_revalidating(&hit, now);
         let allowed = hit.meta().tier == Tier::Main
             && self.admission.admit_hit(key, &hit.meta(), purges, || self.cache.now())
-            && (config.can_serve_on_error(&hit, now) || is_revalidating);
-        allowed.then(|| Answer::from_store(hit, now))
+            && (config.can_serve_on_error(&hit, now) || is_revalidating && !is_bypassed);
+        let answer = allowed.then(|| Answer::from_store(hit, now))?;
+        Some(if is_bypassed { answer.into_stale() } else { answer })
     }
 
     /// Answers from the local store if it holds every value that exists in `slot`. Returns `None` if the key may have

@@ -1280,7 +1280,14 @@ pub struct RollEntry {
 }
 /// Asks what the receiver does about its origin's change feed (T3).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AskFeed {}
+pub struct AskFeed {
+    /// A hash of the definition of the sender's origin, if its group follows that query (T8).
+    #[prost(fixed64, optional, tag = "1")]
+    pub query: ::core::option::Option<u64>,
+    /// Whether a listener should first apply all commits from before this request. It fails the request if it can't.
+    #[prost(bool, tag = "2")]
+    pub syncs: bool,
+}
 /// A node's part in following a change feed.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Feed {
@@ -1293,6 +1300,12 @@ pub struct Feed {
     /// A hash of the identity of the origin's server. While the origin moves, it is that of the former server.
     #[prost(fixed64, optional, tag = "3")]
     pub server: ::core::option::Option<u64>,
+    /// Like `AskFeed.query`. If the two differ, the other fields are unset.
+    #[prost(fixed64, optional, tag = "4")]
+    pub query: ::core::option::Option<u64>,
+    /// Set by a listener to that query. The asker has the invalidations of all commits older than this many milliseconds.
+    #[prost(uint64, optional, tag = "5")]
+    pub confirmed_ms: ::core::option::Option<u64>,
 }
 /// Asks for the ID of the receiver's journal (B6).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

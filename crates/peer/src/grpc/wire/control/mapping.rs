@@ -55,7 +55,7 @@ macro_rules! message {
 /// ```text
 /// Held { slots } <=> Held { slots: Slots };      // The row maps the message's fields.
 /// Claim(claim) <=> Claim(claim);                 // The message has a `Format` of its own.
-/// Feed { group } <=> AskFeed {}, header.group;   // `header.group()?` supplies a value that the message lacks.
+/// Scan { group } <=> Scan {}, header.group;      // `header.group()?` supplies a value that the message lacks.
 /// ```
 macro_rules! oneof {
     (

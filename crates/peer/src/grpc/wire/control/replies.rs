@@ -64,10 +64,12 @@ oneof! {
         Revoked {} <=> Revoked {};
         Clock { reading } <=> Clock { reading: HybridTime };
         Raised {} <=> Raised {};
-        Feed(FeedStatus { is_candidate, lag, server }) <=> Feed {
+        Feed(FeedStatus { is_candidate, lag, server, query, confirmed }) <=> Feed {
             is_candidate: bool,
             lag as lag_ms: Option<MillisCeil>,
             server: Option<u64>,
+            query: Option<u64>,
+            confirmed as confirmed_ms: Option<MillisCeil>,
         };
 
         // Locks and fill tickets.

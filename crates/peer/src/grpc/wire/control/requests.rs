@@ -28,7 +28,7 @@ pub(super) fn encode(call: &ControlCall) -> ControlRequest {
     let (group, key) = match call {
         ControlCall::Raise { group, .. }
         | ControlCall::Marks { group, .. }
-        | ControlCall::Feed { group }
+        | ControlCall::Feed { group, .. }
         | ControlCall::AdoptInvalidations { group, .. }
         | ControlCall::Absence { group, .. }
         | ControlCall::Backup { group, .. }
@@ -85,7 +85,7 @@ oneof! {
         DropHotCopies { view } <=> DropHotCopies { view: u64 };
         Clock {} <=> AskClock {};
         AdoptInvalidations { group, pending } <=> AdoptInvalidations { pending: PendingList }, header.group;
-        Feed { group } <=> AskFeed {}, header.group;
+        Feed { group, query, syncs } <=> AskFeed { query: Option<u64>, syncs: bool }, header.group;
 
         // Locks.
         Lock(LockCall::Acquire { name, token, ttl, wait })
