@@ -297,7 +297,7 @@ impl Reconciler {
     }
 
     /// Blocks requests until `members` have said which slots they served (W5). Fetches that are already running may
-    /// return stale values, so no new caller may join them.
+    /// return stale values, so no new caller may join them. Their values are kept or dropped with their slots' entries.
     pub(crate) fn block_until_reconciled(&self, members: Vec<Arc<str>>, is_starting: bool, now: Moment) {
         if members.is_empty() {
             return;
@@ -305,7 +305,7 @@ impl Reconciler {
         self.ownership.claims().start_reconciliation(members, is_starting, now);
         let held = self.ownership.unclaimed();
         for group in &self.groups.all() {
-            group.cache().detach(&held);
+            group.cache().seal(&held);
         }
     }
 
