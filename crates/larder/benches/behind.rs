@@ -186,7 +186,7 @@ fn flush(runtime: &Runtime) {
     );
     flush_to(runtime, "SQLite", Sqlite::start);
     if is_available("postgres") {
-        flush_to(runtime, "PostgreSQL", || with_table(PostgresServer::start_synced()));
+        flush_to(runtime, "PostgreSQL", || with_table(PostgresServer::start_synced(&[])));
         flush_to(runtime, "PostgreSQL in memory", || with_table(PostgresServer::start()));
     }
 }

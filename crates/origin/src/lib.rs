@@ -74,7 +74,7 @@ pub use http::{HttpConfig, HttpOrigin};
 #[cfg(feature = "object")]
 pub use object::{ObjectConfig, ObjectOrigin};
 #[cfg(feature = "postgres")]
-pub use postgres::{PostgresChanges, PostgresConfig, PostgresOrigin};
+pub use postgres::{Explanation, PostgresChanges, PostgresConfig, PostgresOrigin};
 #[cfg(feature = "redis")]
 pub use redis::{RedisChanges, RedisConfig, RedisOrigin};
 #[cfg(any(feature = "postgres", feature = "sqlite"))]

@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc, Weak,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -71,6 +71,7 @@ pub(super) struct RawConnection {
     pub(super) is_session: AtomicBool,
     /// The statements of the origins that have used it, by the IDs of their shares.
     pub(super) prepared: Mutex<HashMap<u64, Arc<PreparedStatements>>>,
+    pub(super) session_id: AtomicU64,
     /// The server's address, needed for cancel requests.
     address: Config,
     /// The role for which the server was chosen.
@@ -147,6 +148,7 @@ impl RawConnection {
             client,
             is_session: AtomicBool::new(false),
             prepared: Mutex::default(),
+            session_id: AtomicU64::default(),
             address,
             role,
             driver,

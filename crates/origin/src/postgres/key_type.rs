@@ -10,7 +10,7 @@ use larder_core::{Key, internal::KeySpelling};
 use tokio_postgres::types::{Format, IsNull, Kind, ToSql, Type};
 
 use super::column_type::{BindParameter, ColumnType};
-use crate::sql::spelling_of;
+use crate::sql::KeyPattern;
 
 /// The supported types of keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -78,7 +78,7 @@ impl KeyType {
     }
 
     /// Returns the spelling under which a valid key is cached.
-    fn canonical(self, key: &[u8]) -> Option<Cow<'_, [u8]>> {
+    pub(super) fn canonical(self, key: &[u8]) -> Option<Cow<'_, [u8]>> {
         match self {
             Self::Citext => Some(key.to_ascii_lowercase().into()),
             Self::Padded => Some(key[..=key.iter().rposition(|byte| *byte != b' ')?].into()),
@@ -87,20 +87,13 @@ impl KeyType {
         }
     }
 
-    pub(super) fn spelling(self, key: &Key) -> KeySpelling {
-        spelling_of(key, self.canonical(key.as_bytes()).as_deref(), self == Self::Citext)
-    }
-
     /// Returns what can be said about a key of any type.
-    pub(super) fn guess_spelling(key: &Key) -> KeySpelling {
+    pub(super) fn guess_spelling(pattern: &KeyPattern, key: &Key) -> KeySpelling {
         // UUIDs fold their case as citext does.
         let types =
             [Self::Citext, Self::Padded, Self::Date, Self::Timestamp, Self::Timestamptz, Self::Numeric, Self::Inet];
-        let candidates = types.into_iter().filter_map(|key_type| match key_type.spelling(key) {
-            KeySpelling::Alias { canonical, .. } => Some(canonical),
-            KeySpelling::Canonical | KeySpelling::Unknown(_) => None,
-        });
-        let candidates: Vec<Key> = candidates.collect();
+        let respell = |key_type: Self| pattern.respell(key, |_, part| key_type.canonical(part).map(Cow::into_owned));
+        let candidates: Vec<Key> = types.into_iter().filter_map(respell).collect();
         if candidates.is_empty() { KeySpelling::Canonical } else { KeySpelling::Unknown(candidates) }
     }
 

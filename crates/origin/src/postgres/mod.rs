@@ -3,7 +3,9 @@
 mod cancel;
 pub(crate) mod changes;
 mod column_type;
+mod config;
 mod connections;
+mod follow;
 mod key_precision;
 mod key_type;
 mod lock_wait;
@@ -20,226 +22,48 @@ mod statement;
 mod store;
 mod tls;
 mod url;
+mod watch;
 
-use std::{path::PathBuf, sync::OnceLock};
+use std::{
+    borrow::Cow,
+    pin::pin,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, try_join_all};
-use larder_core::{Error, Key, LoadError, LoadRequest, Loaded, Loader, internal::KeySpelling};
-use tokio_postgres::{Row, error::DbError};
+use futures_util::{
+    TryStreamExt,
+    future::{BoxFuture, try_join_all},
+};
+use larder_core::{
+    Error, Key, LoadError, LoadRequest, Loaded, Loader,
+    internal::{KeySpelling, KeyTags, QueryFeed},
+};
+use tokio_postgres::{
+    Row,
+    error::{DbError, SqlState},
+};
 
-pub use changes::PostgresChanges;
-
+pub use self::{changes::PostgresChanges, config::PostgresConfig, follow::Explanation};
 use self::{
     column_type::ColumnValue,
     connections::SharedConnections,
+    follow::QueryFollower,
     key_type::KeyType,
     lock_wait::WriteTurns,
     pool::{ConnectError, PooledConnection, PostgresPool},
     quota::Purpose,
     servers::PostgresServers,
-    spelling::find_unknown_spellings,
+    spelling::{compared_parts, find_unknown_spellings},
     statement::{PreparedSelect, SqlStatements, is_stale_statement},
     tls::PostgresTls,
-    url::PostgresUrl,
 };
 use crate::{
     ConfigError, SqlFormat,
-    sql::{BatchRows, KeyRows, KeyUse, define_reads, no_upsert_error, warn_of_unknown_spellings},
+    sql::{BatchRows, KeyPattern, KeyRows, KeyUse, Reads, RowCollector, define_reads, warn_of_unknown_spellings},
+    too_large,
 };
-
-/// The default pool size. Databases perform better with few connections, and ten nodes with ten each fit PostgreSQL's
-/// default limit.
-const CONNECTIONS_MAX: usize = 10;
-
-/// The default batch size, chosen for the same reasons as in [`SqliteConfig`](crate::SqliteConfig).
-const BATCH_LEN_MAX: usize = 100;
-
-/// The connection settings and SQL statements of a [`PostgresOrigin`].
-///
-/// # Examples
-///
-/// ```
-/// use larder_origin::{PostgresConfig, PostgresOrigin};
-///
-/// let url = "postgres://larder:secret@db.internal/users";
-/// let config = PostgresConfig::new(url, "SELECT body FROM users WHERE id = $1")
-///     .select_many("SELECT id, body FROM users WHERE id = ANY($1)")
-///     .upsert(
-///         "INSERT INTO users (id, body, version) VALUES ($1, $2, $3) ON CONFLICT (id) DO UPDATE
-///          SET body = excluded.body, version = excluded.version WHERE excluded.version >= users.version",
-///     )
-///     .delete("DELETE FROM users WHERE id = $1 AND version <= $3");
-/// let origin = PostgresOrigin::new(config)?;
-/// # Ok::<(), larder_origin::ConfigError>(())
-/// ```
-#[derive(Clone)]
-pub struct PostgresConfig {
-    url: String,
-    ca_file: Option<PathBuf>,
-    sql: SqlStatements,
-    batch_len_max: usize,
-    connections_max: usize,
-    reads_back: bool,
-}
-
-impl PostgresConfig {
-    /// Creates a configuration. `url` is a libpq connection string, such as
-    /// `postgres://user:password@host:port/database?…` or `host=/run/postgresql dbname=users`.
-    ///
-    /// `sslmode=require` and `verify-full` always use TLS, `disable` never does, and `prefer` does if the server
-    /// supports it. The server's certificate and host name are always verified, except that `verify-ca` skips the name.
-    /// The default is `disable` for Unix sockets and loopback addresses, and `prefer` otherwise.
-    /// `channel_binding=require` binds authentication to the certificate.
-    ///
-    /// With several hosts or addresses, only the primary is used, unless `target_session_attrs` says otherwise. If the
-    /// URL has one name, and all its addresses answer as standbys, those are used.
-    ///
-    /// Transaction poolers such as PgBouncer are detected, and no prepared statements are left on them.
-    ///
-    /// `select` takes the key as `$1` and returns the value as its only column. If it finds several rows, the load
-    /// fails.
-    ///
-    /// Keys and values may be text, `bytea`, JSON, integers in canonical form, or hyphenated UUIDs in either case. Keys
-    /// may also be dates and timestamps in ISO 8601, decimal numbers, IP addresses or an enum's labels. A key that is
-    /// invalid for the type of `$1` is not found: for example `x` or `042` for an integer, or invalid UTF-8 for text.
-    pub fn new(url: impl Into<String>, select: impl Into<Box<str>>) -> Self {
-        Self {
-            url: url.into(),
-            ca_file: None,
-            sql: SqlStatements {
-                select: select.into(),
-                select_many: None,
-                upsert: None,
-                delete: None,
-                upsert_many: None,
-                format: SqlFormat::Value,
-            },
-            batch_len_max: BATCH_LEN_MAX,
-            connections_max: CONNECTIONS_MAX,
-            reads_back: true,
-        }
-    }
-
-    /// Trusts the certificates in this PEM file, instead of the system's or those of the URL's `sslrootcert`.
-    #[must_use]
-    pub fn ca_file(mut self, path: impl Into<PathBuf>) -> Self {
-        self.ca_file = Some(path.into());
-        self
-    }
-
-    /// Sets the statement for batch loads. It takes an array of keys as `$1` and returns key and value columns, in any
-    /// row order.
-    ///
-    /// Keys missing from the result are looked up with `select`, because the database may return a key in a different
-    /// form. For example, a `char(n)` column pads `42` with spaces.
-    #[must_use]
-    pub fn select_many(mut self, statement: impl Into<Box<str>>) -> Self {
-        self.sql.select_many = Some(statement.into());
-        self
-    }
-
-    /// Sets the statement that writes a value. It takes the key as `$1`, the value as `$2` and optionally the version
-    /// as `$3`.
-    ///
-    /// The version is a string of 24 hexadecimal digits that sorts in version order. A statement that uses it *fences*:
-    /// it must not overwrite a newer version, and changing no rows counts as a conflict. Compare with `>=` so that
-    /// writes can be retried, as in the [`PostgresConfig`] example.
-    #[must_use]
-    pub fn upsert(mut self, statement: impl Into<Box<str>>) -> Self {
-        self.sql.upsert = Some(statement.into());
-        self
-    }
-
-    /// Sets the statement that deletes a value. It takes the key as `$1` and optionally the version as `$3`. A fenced
-    /// delete that changes no rows is a conflict only if `select` still finds a value.
-    ///
-    /// Deleting a row loses its version, so a delayed older write could restore the value. To prevent that, keep the
-    /// row: `UPDATE users SET body = NULL, version = $3 WHERE id = $1 AND version <= $3`.
-    #[must_use]
-    pub fn delete(mut self, statement: impl Into<Box<str>>) -> Self {
-        self.sql.delete = Some(statement.into());
-        self
-    }
-
-    /// Sets the statement for batch writes. Like [`upsert`](Self::upsert), but its parameters are parallel arrays:
-    ///
-    /// ```sql
-    /// INSERT INTO users (id, body, version) SELECT * FROM unnest($1::text[], $2::text[], $3::text[]) ON CONFLICT (id) DO UPDATE
-    /// SET body = excluded.body, version = excluded.version WHERE excluded.version >= users.version
-    /// ```
-    ///
-    /// If any write is refused or conflicts, the batch is rolled back and split up, so that the other writes still
-    /// succeed. A procedure that commits by itself could not be rolled back, so its batches are written with `upsert`.
-    #[must_use]
-    pub fn upsert_many(mut self, statement: impl Into<Box<str>>) -> Self {
-        self.sql.upsert_many = Some(statement.into());
-        self
-    }
-
-    /// Sets how a row becomes a value. By default, its only column is the value.
-    #[must_use]
-    pub const fn format(mut self, format: SqlFormat) -> Self {
-        self.sql.format = format;
-        self
-    }
-
-    /// Sets whether a write-through put caches what `select` returns afterwards, instead of the bytes that were put.
-    /// Defaults to `true`.
-    #[must_use]
-    pub const fn read_back(mut self, is_on: bool) -> Self {
-        self.reads_back = is_on;
-        self
-    }
-
-    /// Sets the maximum batch size for `select_many` and `upsert_many`. Defaults to 100; must be at least 1.
-    #[must_use]
-    pub const fn batch_len_max(mut self, len: usize) -> Self {
-        self.batch_len_max = len;
-        self
-    }
-
-    /// Sets the maximum number of connections. Defaults to 10; must be at least 1. Requests wait when all are in use.
-    /// Writes leave a quarter of them to loads.
-    ///
-    /// The origins of a process that have the same `url` and `ca_file` share one pool, whose size is the largest of
-    /// their limits. Up to half of it is held back for those that use no connection at the moment.
-    #[must_use]
-    pub const fn connections_max(mut self, connections: usize) -> Self {
-        self.connections_max = connections;
-        self
-    }
-
-    /// Validates the settings without accessing files or the network.
-    ///
-    /// # Errors
-    ///
-    /// Fails if `url`, `upsert_many`, `batch_len_max` or `connections_max` is invalid.
-    pub fn check(&self) -> Result<(), ConfigError> {
-        self.parse_url().map(drop)
-    }
-
-    /// Validates the settings and parses the URL.
-    fn parse_url(&self) -> Result<PostgresUrl, ConfigError> {
-        if self.batch_len_max == 0 {
-            return Err(ConfigError::new("batch_len_max", "must be at least 1"));
-        }
-        if self.connections_max == 0 {
-            return Err(ConfigError::new("connections_max", "must be at least 1"));
-        }
-        if self.sql.upsert.is_none() && self.sql.upsert_many.is_some() {
-            return Err(no_upsert_error());
-        }
-        PostgresUrl::parse(&self.url)
-    }
-}
-
-/// Omits the URL, which may contain secrets.
-impl std::fmt::Debug for PostgresConfig {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("PostgresConfig").field("sql", &self.sql).finish_non_exhaustive()
-    }
-}
 
 /// An origin that loads values from PostgreSQL with configurable SQL statements.
 ///
@@ -281,6 +105,8 @@ pub struct PostgresOrigin {
     pool: PostgresPool,
     write_turns: WriteTurns,
     sql: SqlStatements,
+    pattern: Arc<KeyPattern>,
+    follower: Option<Arc<QueryFollower>>,
     batch_len_max: usize,
     reads_back: bool,
     address: Box<str>,
@@ -294,23 +120,31 @@ impl PostgresOrigin {
     ///
     /// # Errors
     ///
-    /// Fails if `url`, `ca_file`, `upsert_many`, `batch_len_max` or `connections_max` is invalid.
+    /// Fails as [`PostgresConfig::check`] does, or if `ca_file` is invalid.
     pub fn new(config: PostgresConfig) -> Result<Self, ConfigError> {
-        let target = config.parse_url()?;
+        let (target, pattern) = config.parse()?;
         let tls = PostgresTls::new(&target.security, config.ca_file.as_deref())?;
         let shared = SharedConnections::of(&target, config.ca_file.as_deref());
-        let PostgresConfig { sql, batch_len_max, connections_max, reads_back, .. } = config;
-        let login = target.hosts.first();
+        let (sql, login) = (&config.sql, target.hosts.first());
         let definition = define_reads("postgres", &sql.select, sql.select_many.as_deref(), sql.format)
             .with("database", login.and_then(|login| login.get_dbname()))
             .with("user", login.and_then(|login| login.get_user()))
-            .with("options", login.and_then(|login| login.get_options()));
+            .with("options", login.and_then(|login| login.get_options()))
+            .with("key", &config.key)
+            .with("follow", config.follows.then_some(true));
+        let (source, address) = (servers::identify(&target), servers::describe(&target));
+        let servers = PostgresServers::new(target, tls);
+        let pool = PostgresPool::new(shared, servers, sql.clone(), pattern.clone(), config.connections_max);
+        let follower = config.follows.then(|| QueryFollower::new(&config, &pool)).transpose()?.map(Arc::new);
+        let PostgresConfig { sql, batch_len_max, connections_max, reads_back, .. } = config;
         Ok(Self {
             definition: definition.into_text(),
-            source: servers::identify(&target),
+            source,
             reads_back,
-            address: servers::describe(&target),
-            pool: PostgresPool::new(shared, PostgresServers::new(target, tls), sql.clone(), connections_max),
+            address,
+            pool,
+            pattern,
+            follower,
             write_turns: WriteTurns::new(connections_max),
             sql,
             batch_len_max,
@@ -325,34 +159,73 @@ impl PostgresOrigin {
     /// # Errors
     ///
     /// Fails if the server rejects the login in `url`, or if `select`, `select_many`, `upsert`, `delete` or
-    /// `upsert_many` is invalid.
+    /// `upsert_many` is invalid. With `follow`, it also fails if `select` can't be followed, or `url` leads to a standby.
     pub async fn check(&self) -> Result<bool, ConfigError> {
-        if KeyUse::of(&self.sql.select) == KeyUse::Converted {
+        let selects = compared_parts(&self.sql.select, &self.pattern);
+        if selects.iter().any(|(_, select)| KeyUse::of(select) == KeyUse::Converted) {
             self.report_unknown_spellings("the statement converts the key or its column");
         }
         match self.pool.acquire_verified().await {
             Ok(connection) => {
-                if let Some(reason) = find_unknown_spellings(&connection, &self.sql.select).await {
-                    self.report_unknown_spellings(reason);
+                for (place, select) in &selects {
+                    if let Some(reason) = find_unknown_spellings(&connection, *place, select).await {
+                        self.report_unknown_spellings(reason);
+                    }
                 }
                 connection.release();
             }
             Err(ConnectError::Unavailable(_) | ConnectError::NotReady(_)) => return Ok(false),
             Err(ConnectError::Misconfigured(error)) => return Err(error),
         }
+        if let Some(follower) = &self.follower {
+            follower.check_settings().await?;
+        }
         Ok(true)
     }
 
+    /// Asks the database how `select` would be followed, and what an administrator must set up. This changes nothing.
+    ///
+    /// # Errors
+    ///
+    /// Fails without [`follow`](PostgresConfig::follow), if `select` can't be followed, or if the server can't be reached.
+    pub async fn explain(&self) -> Result<Explanation, LoadError> {
+        self.follower.as_ref().ok_or("the origin does not follow its query: set follow")?.explain().await
+    }
+
     fn report_unknown_spellings(&self, reason: &'static str) {
-        if self.unknown_spellings.set(reason).is_ok() {
+        // A change of a followed row invalidates all spellings of its key.
+        if self.follower.is_none() && self.unknown_spellings.set(reason).is_ok() {
             warn_of_unknown_spellings(&self.sql.select, reason);
         }
+    }
+
+    /// Returns a connection that has run a query, and what is needed to turn the query's rows into results.
+    async fn finish_load(&self, connection: PooledConnection, error: Option<&tokio_postgres::Error>) -> LoadEnd<'_> {
+        let reads = self.sql.reads(connection.prepared().select.is_json);
+        let is_cacheable = match &self.follower {
+            Some(follower) if error.is_none() => follower.hears_of_changes_at(&connection).await,
+            _ => true,
+        };
+        connection.release_after(error);
+        LoadEnd { reads, is_cacheable }
     }
 
     /// Returns true if `upsert` or `delete` is set. Otherwise all writes are refused.
     #[must_use]
     pub const fn takes_writes(&self) -> bool {
         self.sql.upsert.is_some() || self.sql.delete.is_some()
+    }
+}
+
+struct LoadEnd<'sql> {
+    reads: Reads<'sql>,
+    is_cacheable: bool,
+}
+
+impl LoadEnd<'_> {
+    fn result(&self, rows: KeyRows, request: &LoadRequest) -> Result<Loaded, LoadError> {
+        let loaded = rows.into_loaded(self.reads, request.value_len_max)?;
+        Ok(if self.is_cacheable { loaded } else { loaded.with_ttl(Duration::ZERO) })
     }
 }
 
@@ -367,16 +240,20 @@ impl Loader for PostgresOrigin {
         Box::pin(async move {
             let mut connection = self.pool.acquire(Purpose::Load).await.map_err(Error::from)?;
             refresh_types_for_keys(&mut connection, &[&request.key]).await?;
-            let mut found = select_one(&connection, &request.key).await;
+            let mut found = select_one(&connection, &request.key, request.value_len_max).await;
             if let Err(error) = &found
                 && is_stale_statement(error)
                 && connection.reprepare(Some(error)).await
             {
-                found = select_one(&connection, &request.key).await;
+                found = select_one(&connection, &request.key, request.value_len_max).await;
             }
-            connection.release_after(found.as_ref().err());
-            let rows = found.map_err(|error| load_error(&error))?;
-            Ok(rows.into_loaded(self.sql.reads(), request.value_len_max)?)
+            let len = found.as_ref().ok().and_then(|rows| rows.first.as_ref()).map_or(0, Bytes::len);
+            if self.sql.format == SqlFormat::Rows && len > request.value_len_max {
+                // Dropping the connection cancels the rest of the list.
+                return Err(too_large(request.value_len_max).into());
+            }
+            let end = self.finish_load(connection, found.as_ref().err()).await;
+            end.result(found.map_err(|error| load_error(&error))?, &request)
         })
     }
 
@@ -393,12 +270,24 @@ impl Loader for PostgresOrigin {
     }
 
     fn key_spelling(&self, key: &Key) -> KeySpelling {
-        let Some(key_type) = self.pool.key_type() else { return KeyType::guess_spelling(key) };
+        let Some(types) = self.pool.key_types() else { return KeyType::guess_spelling(&self.pattern, key) };
         let has_other_case = |char: char| !char.is_ascii() && (char.is_lowercase() || char.is_uppercase());
-        if key_type == KeyType::Citext && str::from_utf8(key.as_bytes()).is_ok_and(|key| key.contains(has_other_case)) {
-            self.report_unknown_spellings("the database also ignores the case of letters outside ASCII");
-        }
-        key_type.spelling(key)
+        let canonical = self.pattern.respell(key, |place, part| {
+            if types[place] == KeyType::Citext && str::from_utf8(part).is_ok_and(|part| part.contains(has_other_case)) {
+                self.report_unknown_spellings("the database also ignores the case of letters outside ASCII");
+            }
+            types[place].canonical(part).map(Cow::into_owned)
+        });
+        let is_stored = types[0] == KeyType::Citext;
+        canonical.map_or(KeySpelling::Canonical, |canonical| KeySpelling::Alias { canonical, is_stored })
+    }
+
+    fn key_tags(&self) -> Option<Arc<dyn KeyTags>> {
+        (self.follower.is_some() || !self.pattern.is_plain()).then(|| self.pattern.clone() as _)
+    }
+
+    fn query_feed(&self) -> Option<Arc<dyn QueryFeed>> {
+        self.follower.clone().map(|follower| follower as _)
     }
 
     fn unknown_spellings(&self) -> Option<&'static str> {
@@ -428,9 +317,9 @@ impl Loader for PostgresOrigin {
             {
                 found = select_all(&connection, &keys).await;
             }
-            connection.release_after(found.as_ref().err());
+            let end = self.finish_load(connection, found.as_ref().err()).await;
             let results = requests.iter().zip(found.map_err(|error| load_error(&error))?);
-            Ok(results.map(|(request, rows)| Ok(rows.into_loaded(self.sql.reads(), request.value_len_max)?)).collect())
+            Ok(results.map(|(request, rows)| end.result(rows, request)).collect())
         })
     }
 }
@@ -445,7 +334,8 @@ fn is_unknown_label(error: &tokio_postgres::Error) -> bool {
 /// Prepares the statements again if a key doesn't fit its column. This is the only way to notice that an `int` was
 /// widened to `bigint`.
 async fn refresh_types_for_keys(connection: &mut PooledConnection, keys: &[&Key]) -> Result<(), Error> {
-    if !keys.iter().all(|key| connection.prepared().select.key_type.can_hold(key.as_bytes())) {
+    let mut parts = keys.iter().filter_map(|key| connection.pattern().split(key.as_bytes()));
+    if !parts.all(|parts| connection.prepared().select.can_take(&parts)) {
         // If this fails, the keys that don't fit are still treated as not found.
         let _reprepared = connection.reprepare(None).await;
     }
@@ -455,18 +345,30 @@ async fn refresh_types_for_keys(connection: &mut PooledConnection, keys: &[&Key]
     Ok(())
 }
 
-/// Runs `select` for `key`.
-async fn select_one(connection: &PooledConnection, key: &Key) -> QueryResult<KeyRows> {
+/// Runs `select` for `key`. Reads no further rows once the value is longer than `len_max`.
+async fn select_one(connection: &PooledConnection, key: &Key, len_max: usize) -> QueryResult<KeyRows> {
     let select = &connection.prepared().select;
-    if !select.key_type.can_hold(key.as_bytes()) {
+    let Some(parts) = connection.pattern().split(key.as_bytes()).filter(|parts| select.can_take(parts)) else {
         return Ok(KeyRows::default());
-    }
-    let rows = match select.run(connection.client(), key.as_bytes()).await {
-        Err(error) if is_unknown_label(&error) => return Ok(KeyRows::default()),
-        rows => rows?,
     };
-    let first = rows.first().map_or(Ok(None), |row| copy_column(row, 0))?;
-    Ok(KeyRows::selected(first, rows.len() > 1))
+    let collect = async {
+        let mut found = RowCollector::new(select.format, len_max);
+        let mut rows = pin!(select.run(connection.client(), &parts).await?);
+        while let Some(row) = rows.try_next().await?
+            && found.add(copy_column(&row, 0)?)
+        {}
+        Ok(found.finish())
+    };
+    match collect.await {
+        Err(error) if is_unknown_label(&error) || is_negative_count(&error) => Ok(KeyRows::default()),
+        found => found,
+    }
+}
+
+/// Returns whether a part of the key has made a `LIMIT` or an `OFFSET` negative.
+fn is_negative_count(error: &tokio_postgres::Error) -> bool {
+    let states = [SqlState::INVALID_ROW_COUNT_IN_LIMIT_CLAUSE, SqlState::INVALID_ROW_COUNT_IN_RESULT_OFFSET_CLAUSE];
+    error.code().is_some_and(|state| states.contains(state))
 }
 
 /// Copies a column out of the connection's larger read buffer.
@@ -486,7 +388,7 @@ async fn select_all(connection: &PooledConnection, keys: &[&Key]) -> QueryResult
     // Look up the keys that the batch missed, pipelining the queries.
     let missing = keys.iter().zip(&mut found).filter(|(_, found)| found.is_none());
     let lookups = missing.map(async |(key, found)| {
-        *found = Some(select_one(connection, key).await?);
+        *found = Some(select_one(connection, key, usize::MAX).await?);
         Ok::<_, tokio_postgres::Error>(())
     });
     try_join_all(lookups).await?;
@@ -499,7 +401,7 @@ async fn select_batch(
     select_many: &PreparedSelect,
     keys: &[&Key],
 ) -> QueryResult<Vec<Option<KeyRows>>> {
-    let key_type = select_many.key_type;
+    let key_type = select_many.key_types[0];
     let parsed: Vec<_> = keys.iter().map(|key| key_type.parse(key.as_bytes())).collect();
     let mut found = BatchRows::new(parsed.iter().flatten().map(|key| &**key));
     let requested = found.keys();

@@ -3,7 +3,7 @@
 use std::{
     sync::{
         Arc, Weak,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -24,7 +24,7 @@ use super::{
     sqlstate,
     statement::{PrepareError, PreparedStatements, SqlStatements, is_read_only},
 };
-use crate::{ConfigError, root_cause};
+use crate::{ConfigError, root_cause, sql::KeyPattern};
 
 /// A connection idle for longer than this is pinged before use, because a write sent on a dead connection has an
 /// unknown outcome.
@@ -46,9 +46,10 @@ pub(super) struct PostgresPoolState {
     share: Arc<Share>,
     servers: PostgresServers,
     sql: SqlStatements,
-    /// The type that decides the spellings of keys, as of the latest prepared statements.
-    key_type: Mutex<Option<KeyType>>,
-    /// Held while a request connects to learn that type. It has the earliest time of the next attempt.
+    pattern: Arc<KeyPattern>,
+    /// The types that decide the spellings of keys, as of the latest prepared statements.
+    key_types: Mutex<Option<Arc<[KeyType]>>>,
+    /// Held while a request connects to learn those types. It has the earliest time of the next attempt.
     learning: tokio::sync::Mutex<Option<Instant>>,
 }
 
@@ -73,6 +74,7 @@ impl PostgresPool {
         shared: Arc<SharedConnections>,
         servers: PostgresServers,
         sql: SqlStatements,
+        pattern: Arc<KeyPattern>,
         connections_max: usize,
     ) -> Self {
         let state = Arc::new(PostgresPoolState {
@@ -80,7 +82,8 @@ impl PostgresPool {
             shared,
             servers,
             sql,
-            key_type: Mutex::default(),
+            pattern,
+            key_types: Mutex::default(),
             learning: tokio::sync::Mutex::default(),
         });
         let mut users = state.shared.users.lock();
@@ -90,16 +93,20 @@ impl PostgresPool {
         Self(state)
     }
 
-    /// Returns the type that decides the spellings of keys, unless the server has never been reached.
-    pub(super) fn key_type(&self) -> Option<KeyType> {
-        *self.0.key_type.lock()
+    /// Returns the types that decide the spellings of keys, unless the server has never been reached.
+    pub(super) fn key_types(&self) -> Option<Arc<[KeyType]>> {
+        self.0.key_types.lock().clone()
     }
 
-    /// Connects if the [type of the keys](Self::key_type) is unknown.
+    pub(super) fn pattern(&self) -> &KeyPattern {
+        &self.0.pattern
+    }
+
+    /// Connects if the [types of the keys](Self::key_types) are unknown.
     pub(super) async fn learn_key_type(&self) {
         let mut next_attempt = self.0.learning.lock().await;
         let started = Instant::now();
-        if self.key_type().is_some() || next_attempt.is_some_and(|next| started < next) {
+        if self.key_types().is_some() || next_attempt.is_some_and(|next| started < next) {
             return;
         }
         match timeout(LEARN_TIME_MAX, self.acquire(Purpose::Load)).await {
@@ -209,17 +216,17 @@ impl PostgresPoolState {
     async fn prepare(&self, raw: Arc<RawConnection>) -> Result<PreparedConnection, ConnectError> {
         let are_names_unreliable = &self.shared.are_names_unreliable;
         if raw.is_session.load(Ordering::Relaxed) && !are_names_unreliable.load(Ordering::Relaxed) {
-            match PreparedStatements::in_session(&raw.client, &self.sql).await {
+            match PreparedStatements::in_session(&raw.client, &self.sql, &self.pattern).await {
                 Err(PrepareError::NameConflict) => are_names_unreliable.store(true, Ordering::Relaxed),
                 prepared => return Ok(self.adopt(raw, prepared?)),
             }
         }
-        let prepared = PreparedStatements::in_transaction(&raw.client, &self.sql).await?;
+        let prepared = PreparedStatements::in_transaction(&raw.client, &self.sql, &self.pattern).await?;
         Ok(self.adopt(raw, prepared))
     }
 
     fn adopt(&self, raw: Arc<RawConnection>, prepared: PreparedStatements) -> PreparedConnection {
-        *self.key_type.lock() = Some(prepared.spelled_as);
+        *self.key_types.lock() = Some(prepared.spelled_as.clone());
         let prepared = Arc::new(prepared);
         raw.prepared.lock().insert(self.share.id, Arc::clone(&prepared));
         PreparedConnection { raw, prepared }
@@ -288,6 +295,17 @@ impl From<ConnectError> for Error {
     }
 }
 
+impl ConnectError {
+    /// Describes the error for an operator, who may also see what the server has said.
+    pub(super) fn describe(self) -> String {
+        if let Self::Misconfigured(error) = self {
+            return error.to_string();
+        }
+        let error = Error::from(self);
+        error.reason().map_or_else(|| error.to_string(), |reason| format!("{error} ({reason})"))
+    }
+}
+
 impl From<ConnectError> for UpdateError {
     fn from(error: ConnectError) -> Self {
         Self::Unreached(Error::from(error).into())
@@ -312,6 +330,15 @@ impl PooledConnection {
 
     pub(super) fn prepared(&self) -> &PreparedStatements {
         &self.connection.prepared
+    }
+
+    pub(super) fn pattern(&self) -> &KeyPattern {
+        self.pool.pattern()
+    }
+
+    /// Holds the ID of the connection's server and settings once a load has asked for it, and zero before.
+    pub(super) fn session_id(&self) -> &AtomicU64 {
+        &self.connection.raw.session_id
     }
 
     /// Prepares the statements again and returns true on success. Call this after a [stale statement

@@ -9,7 +9,7 @@ use super::{
     pooler::query_text,
     statement::{PreparedWrite, SqlStatements},
 };
-use crate::sql::{KeyUse, compared_column, find_key_column};
+use crate::sql::{KeyPattern, KeyUse, compared_column, counts_rows, find_key_column, focus_on_part};
 
 /// In a Turkish database, `I` and `i` are different letters.
 const FOLDS_AS_ASCII: &str = "lower('I') = 'i' AND upper('i') = 'I'";
@@ -18,6 +18,15 @@ const FOLDS_AS_ASCII: &str = "lower('I') = 'i' AND upper('i') = 'I'";
 const COLUMN_COLLATION: &str = "SELECT format('%s.%I', collnamespace::regnamespace, collname)
     FROM pg_attribute JOIN pg_collation ON pg_collation.oid = attcollation
     WHERE attrelid = to_regclass(replace(format('%I', $1), '.', '\".\"')) AND attname = $2 AND collname <> 'default'";
+
+/// Returns the place of each part of a key that is not a number of rows, with `select` as it reads for that part alone.
+pub(super) fn compared_parts(select: &str, pattern: &KeyPattern) -> Vec<(usize, String)> {
+    if pattern.is_plain() {
+        return vec![(0, select.to_owned())];
+    }
+    let parts = (0..pattern.len()).map(|place| (place, focus_on_part(select, place)));
+    parts.filter(|(_, select)| !counts_rows(select)).collect()
+}
 
 /// Returns the type that decides the spellings of keys. Writes get the canonical spelling, so they must take it as that
 /// type too. Only a put of a `citext` keeps its spelling.
@@ -69,16 +78,21 @@ async fn is_true(client: &Client, condition: &str) -> Result<bool, Error> {
     Ok(query_text(client, &format!("SELECT {condition}")).await?.as_deref() == Some("t"))
 }
 
-/// Returns why the key column has spellings that are not mapped to a canonical one, if it has.
-pub(super) async fn find_unknown_spellings(connection: &PooledConnection, select: &str) -> Option<&'static str> {
+/// Returns why the part at `place` has spellings that are not mapped to a canonical one, if it has.
+pub(super) async fn find_unknown_spellings(
+    connection: &PooledConnection,
+    place: usize,
+    select: &str,
+) -> Option<&'static str> {
     const LOOSE_COLUMNS: &str = "SELECT FROM pg_attribute JOIN pg_collation ON pg_collation.oid = attcollation
         JOIN pg_class ON pg_class.oid = attrelid
         WHERE NOT collisdeterministic AND lower(attname) = lower($1) AND strpos(lower($2), lower(relname)) > 0";
     let prepared = connection.prepared();
-    match prepared.select.key_type {
-        _ if prepared.spelled_as == KeyType::Citext => None,
+    let spelled_as = prepared.spelled_as[place];
+    match prepared.select.key_types[place] {
+        _ if spelled_as == KeyType::Citext => None,
         _ if KeyUse::of(select) == KeyUse::Folded => Some("delete or the locale does not fold the key as select does"),
-        key_type if key_type != prepared.spelled_as => {
+        key_type if key_type != spelled_as => {
             Some("the rule of the key's type may not hold in select, upsert or delete")
         }
         KeyType::Column(ColumnType::Jsonb) => Some("jsonb ignores spaces and the order of members"),

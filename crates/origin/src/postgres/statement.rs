@@ -1,11 +1,18 @@
 //! Prepares and validates the configured statements on a connection.
 
-use std::{future::pending, sync::atomic::AtomicBool, time::Duration};
+use std::{
+    future::pending,
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 
-use futures_util::future::{join_all, try_join3};
+use futures_util::{
+    TryStreamExt,
+    future::{join_all, try_join3},
+};
 use larder_core::{Excerpt, Version};
 use tokio_postgres::{
-    Client, Column, Error, Row, Statement,
+    Client, Column, Error, Row, RowStream, Statement,
     error::{Severity, SqlState},
     types::{Kind, ToSql, Type},
 };
@@ -17,11 +24,11 @@ use super::{
     lock_wait,
     procedure::is_stale_inside,
     row::{self, RowKey},
-    spelling::spelled_as,
+    spelling::{compared_parts, spelled_as},
 };
 use crate::{
     ConfigError, SqlFormat,
-    sql::{Reads, WriteShape, has_extra_key_column, is_call},
+    sql::{KeyParts, KeyPattern, Reads, WriteShape, has_extra_key_column, is_call, parameters_error},
 };
 
 /// The SQL text of the configured statements.
@@ -52,8 +59,9 @@ pub(super) struct PreparedStatements {
     pub(super) upsert: Option<PreparedWrite>,
     pub(super) delete: Option<PreparedWrite>,
     pub(super) upsert_many: Option<PreparedWrite>,
-    /// The type that decides the spellings of keys. It is plain text if the rule of their real type may not hold.
-    pub(super) spelled_as: KeyType,
+    /// The type that decides the spellings of each part of a key. It is plain text if the rule of the real type may not
+    /// hold.
+    pub(super) spelled_as: Arc<[KeyType]>,
     /// How long the session lets a write wait for a lock.
     pub(super) lock_timeout: Duration,
 }
@@ -61,7 +69,11 @@ pub(super) struct PreparedStatements {
 /// A prepared statement that loads values.
 pub(super) struct PreparedSelect {
     statement: StatementHandle,
-    pub(super) key_type: KeyType,
+    /// One for each part of a key.
+    pub(super) key_types: Vec<KeyType>,
+    pub(super) format: SqlFormat,
+    /// Whether the values are JSON.
+    pub(super) is_json: bool,
     /// Set for `select_many` in the row format.
     pub(super) row_key: Option<RowKey>,
 }
@@ -121,10 +133,10 @@ impl StatementHandle {
         }
     }
 
-    async fn query(&self, client: &Client, parameter: &(dyn ToSql + Sync)) -> Result<Vec<Row>, Error> {
+    async fn query(&self, client: &Client, parameters: &[&(dyn ToSql + Sync)]) -> Result<RowStream, Error> {
         match self {
-            Self::Named(statement) => client.query(statement, &[parameter]).await,
-            Self::Unnamed { sql, types } => client.query_typed(sql, &zip_with_types(&[parameter], types)).await,
+            Self::Named(statement) => client.query_raw(statement, parameters.to_vec()).await,
+            Self::Unnamed { sql, types } => client.query_typed_raw(sql, zip_with_types(parameters, types)).await,
         }
     }
 
@@ -194,13 +206,8 @@ fn unspecified_type() -> Type {
 }
 
 impl SqlStatements {
-    pub(super) fn reads(&self) -> Reads<'_> {
-        Reads {
-            database: "PostgreSQL",
-            select: &self.select,
-            select_many: self.select_many.as_deref(),
-            format: self.format,
-        }
+    pub(super) fn reads(&self, is_json: bool) -> Reads<'_> {
+        Reads { database: "PostgreSQL", select: &self.select, select_many: self.select_many.as_deref(), is_json }
     }
 
     /// Returns true if a write statement calls a procedure.
@@ -217,12 +224,18 @@ impl SqlStatements {
 
 impl PreparedStatements {
     /// Prepares and validates all statements. Takes only a few round trips unless they use custom types.
-    async fn new(client: &Client, sql: &SqlStatements, use_names: bool) -> Result<Self, PrepareError> {
+    async fn new(
+        client: &Client,
+        sql: &SqlStatements,
+        pattern: &KeyPattern,
+        use_names: bool,
+    ) -> Result<Self, PrepareError> {
         let selects = async {
-            let select = PreparedSelect::new(client, "select", &sql.select, sql.format, use_names).await?;
+            let select =
+                PreparedSelect::new(client, "select", &sql.select, sql.format, pattern.len(), use_names).await?;
             let many = match &sql.select_many {
                 Some(many) => {
-                    let prepared = PreparedSelect::new(client, "select_many", many, sql.format, use_names).await?;
+                    let prepared = PreparedSelect::new(client, "select_many", many, sql.format, 1, use_names).await?;
                     Some(PreparedSelect { row_key: find_row_key(client, sql, many).await?, ..prepared })
                 }
                 None => None,
@@ -248,32 +261,44 @@ impl PreparedStatements {
             _ => lock_wait::configured_timeout(client).await.map_err(PrepareError::Failed)?,
         };
         // These come last, because a refused lookup aborts the transaction that a pooler needs.
-        let spelled_as = match spelled_as(client, sql, select.key_type, upsert.as_ref(), delete.as_ref()).await {
-            Err(error) if is_catalog_unreadable(&error) => KeyType::Column(ColumnType::Text),
-            spelled_as => spelled_as.map_err(PrepareError::Failed)?,
-        };
+        let mut types = select.key_types.clone();
+        for (place, select) in compared_parts(&sql.select, pattern) {
+            let sql = SqlStatements { select: select.into(), ..sql.clone() };
+            types[place] = match spelled_as(client, &sql, types[place], upsert.as_ref(), delete.as_ref()).await {
+                Err(error) if is_catalog_unreadable(&error) => KeyType::Column(ColumnType::Text),
+                spelled_as => spelled_as.map_err(PrepareError::Failed)?,
+            };
+        }
         if let Some(upsert_sql) = &sql.upsert
-            && select.key_type.may_have_precision()
+            && select.key_types[0].may_have_precision()
         {
             let precision = KeyPrecision::find(client, &sql.select, upsert_sql).await.map_err(PrepareError::Failed)?;
             for write in upsert.iter_mut().chain(&mut upsert_many) {
                 write.key_precision = precision;
             }
         }
-        Ok(Self { select, select_many, upsert, delete, upsert_many, spelled_as, lock_timeout })
+        Ok(Self { select, select_many, upsert, delete, upsert_many, spelled_as: types.into(), lock_timeout })
     }
 
     /// Prepares named statements on a direct connection.
-    pub(super) async fn in_session(client: &Client, sql: &SqlStatements) -> Result<Self, PrepareError> {
-        Self::new(client, sql, true).await
+    pub(super) async fn in_session(
+        client: &Client,
+        sql: &SqlStatements,
+        pattern: &KeyPattern,
+    ) -> Result<Self, PrepareError> {
+        Self::new(client, sql, pattern, true).await
     }
 
     /// Validates the statements through a pooler and learns their parameter types. Uses a single transaction to stay in
     /// one session, and leaves no named statements behind.
-    pub(super) async fn in_transaction(client: &Client, sql: &SqlStatements) -> Result<Self, PrepareError> {
+    pub(super) async fn in_transaction(
+        client: &Client,
+        sql: &SqlStatements,
+        pattern: &KeyPattern,
+    ) -> Result<Self, PrepareError> {
         for skip_count in NAMES_TO_SKIP {
             client.batch_execute("BEGIN").await.map_err(PrepareError::Failed)?;
-            let prepared = Self::new(client, sql, false).await;
+            let prepared = Self::new(client, sql, pattern, false).await;
             if !matches!(prepared, Err(PrepareError::NameConflict)) {
                 let end = if prepared.is_ok() { "COMMIT" } else { "ROLLBACK" };
                 client.batch_execute(end).await.map_err(PrepareError::Failed)?;
@@ -325,16 +350,22 @@ fn check_type(setting: &'static str, label: &str, sql_type: &Type, is_array: boo
     invalid_statement(setting, format!("{label} has unsupported type {}: cast it to {expected}", sql_type.name()))
 }
 
-/// Like [`check_type`], for the key.
-fn check_key_type(setting: &'static str, sql_type: &Type, is_array: bool) -> Result<KeyType, PrepareError> {
+/// Like [`check_type`], for the part of a key that is the parameter `number`.
+fn check_key_type(
+    setting: &'static str,
+    number: usize,
+    sql_type: &Type,
+    is_array: bool,
+) -> Result<KeyType, PrepareError> {
     let name = sql_type.name();
     match element_type(sql_type, is_array) {
         None => invalid_statement(setting, format!("its $1 has unsupported type {name}: cast it to an array of text")),
         Some(element) => KeyType::from_type(element).map_or_else(
             || {
                 let (array, element) = (if is_array { "[]" } else { "" }, element.name());
-                let message =
-                    format!("its $1 has unsupported type {name}: write it as $1::text{array}::{element}{array}");
+                let message = format!(
+                    "its ${number} has unsupported type {name}: write it as ${number}::text{array}::{element}{array}"
+                );
                 invalid_statement(setting, message)
             },
             Ok,
@@ -370,12 +401,13 @@ impl PreparedSelect {
     async fn new(
         client: &Client,
         setting: &'static str,
-        sql: &str,
+        written: &str,
         format: SqlFormat,
+        parts: usize,
         use_names: bool,
     ) -> Result<Self, PrepareError> {
-        let (is_many, is_row) = (setting == "select_many", format == SqlFormat::Row);
-        let mut sql = if is_row { row::as_json(sql) } else { sql.to_owned() };
+        let (is_many, is_row) = (setting == "select_many", format != SqlFormat::Value);
+        let mut sql = if is_row { row::as_json(written) } else { written.to_owned() };
         let mut statement = prepare(client, setting, &sql, &[]).await?;
         if is_many
             && let [key, _] = statement.columns()
@@ -384,38 +416,49 @@ impl PreparedSelect {
             sql = row::with_key_as_text(&sql);
             statement = prepare(client, setting, &sql, &[]).await?;
         }
-        let [key_type] = statement.params() else {
-            return invalid_statement(setting, format!("must take one parameter, $1: {sql:?}"));
-        };
-        let key_type = check_key_type(setting, key_type, is_many)?;
+        if statement.params().len() != parts {
+            return Err(PrepareError::Invalid(parameters_error(setting, written, parts)));
+        }
+        let key_types = (1..).zip(statement.params()).map(|(number, it)| check_key_type(setting, number, it, is_many));
+        let key_types = key_types.collect::<Result<_, _>>()?;
         let expected = if is_many { "the key and the value" } else { "the value" };
         if !is_row && statement.columns().len() != if is_many { 2 } else { 1 } {
             let message =
                 format!("returns {} columns, but should return only {expected}: {sql:?}", statement.columns().len());
             return invalid_statement(setting, message);
         }
+        let mut is_json = false;
         for column in statement.columns() {
-            check_type(setting, &format!("its column {}", column.name()), column.type_(), false)?;
+            let column_type = check_type(setting, &format!("its column {}", column.name()), column.type_(), false)?;
+            is_json = matches!(column_type, ColumnType::Json | ColumnType::Jsonb);
         }
-        Ok(Self { statement: StatementHandle::new(&sql, statement, use_names), key_type, row_key: None })
+        let statement = StatementHandle::new(&sql, statement, use_names);
+        Ok(Self { statement, key_types, format, is_json, row_key: None })
+    }
+
+    /// Returns whether each part of a key is valid for its parameter.
+    pub(super) fn can_take(&self, parts: &KeyParts<'_>) -> bool {
+        self.key_types.iter().zip(parts).all(|(key_type, part)| key_type.can_hold(part))
     }
 
     /// Runs the statement for one key.
-    pub(super) async fn run(&self, client: &Client, key: &[u8]) -> Result<Vec<Row>, Error> {
-        self.statement.query(client, &*self.key_type.bind(key)).await
+    pub(super) async fn run(&self, client: &Client, parts: &KeyParts<'_>) -> Result<RowStream, Error> {
+        let bound = Vec::from_iter(self.key_types.iter().zip(parts).map(|(key_type, part)| key_type.bind(part)));
+        let parameters = Vec::from_iter(bound.iter().map(|parameter| &**parameter as _));
+        self.statement.query(client, &parameters).await
     }
 
     /// Returns whether row security hides the key's row from updates. A query that locks its rows is subject to the
     /// policies for `UPDATE`, and this lock is the weakest. `sql` is the statement's text.
     pub(super) async fn is_hidden_from_updates(&self, client: &Client, sql: &str, key: &[u8]) -> Result<bool, Error> {
         let sql = format!("SELECT FROM ({}\n) AS larder_row FOR KEY SHARE NOWAIT", row::unterminated(sql));
-        let key = self.key_type.bind(key);
+        let key = self.key_types[0].bind(key);
         Ok(client.query_typed(&sql, &zip_with_types(&[&*key], self.statement.types())).await?.is_empty())
     }
 
     /// Runs the statement with an array of keys.
     pub(super) async fn run_many(&self, client: &Client, keys: &[&[u8]]) -> Result<Vec<Row>, Error> {
-        self.statement.query(client, &*self.key_type.bind_array(keys)).await
+        self.statement.query(client, &[&*self.key_types[0].bind_array(keys)]).await?.try_collect().await
     }
 }
 
@@ -456,7 +499,7 @@ impl PreparedWrite {
             return invalid_statement(setting, format!("returns columns, and should return none: {sql:?}"));
         }
         let are_arrays = signature == WriteSignature::Arrays;
-        let key_type = check_key_type(setting, key_type, are_arrays)?;
+        let key_type = check_key_type(setting, 1, key_type, are_arrays)?;
         let value_type = check_type(setting, "its $2", value_type, are_arrays)?;
         let version = version.map(|version| check_type(setting, "its $3", version, are_arrays)).transpose()?;
         if version.is_some_and(|version| version != ColumnType::Text) {

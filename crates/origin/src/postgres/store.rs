@@ -318,7 +318,7 @@ async fn judge_unchanged(
     update: &Update,
 ) -> PostgresWriteOutcome {
     let is_put = update.change != Change::Delete;
-    let stored = match select_one(connection, &update.key).await.map(|rows| rows.first) {
+    let stored = match select_one(connection, &update.key, usize::MAX).await.map(|rows| rows.first) {
         // The delete's goal is met, even if another writer has met it.
         Ok(None) if !is_put => return PostgresWriteOutcome::Done,
         Ok(Some(stored)) => stored,

@@ -26,6 +26,11 @@ const SAME_SERVER_OVERLAP: Duration = SILENCE_MAX.saturating_mul(2);
 pub trait FeedSource: Send + Sync + 'static {
     /// Subscribes over new connections, with the guarantees of [`ChangeFeed::listen`].
     fn subscribe(&self) -> BoxFuture<'_, Result<FeedSubscription, LoadError>>;
+
+    /// Returns why a working subscription seems to miss changes.
+    fn blind_spot(&self) -> Option<String> {
+        None
+    }
 }
 
 /// The changes that one subscription reports.
@@ -66,6 +71,10 @@ impl ChangeFeed for RenewedFeed {
 
     fn listen_at_server(&self) -> BoxFuture<'_, Result<(Changes, FeedServer), LoadError>> {
         listen_to(self.0.clone()).boxed()
+    }
+
+    fn blind_spot(&self) -> Option<String> {
+        self.0.blind_spot()
     }
 }
 

@@ -1,18 +1,26 @@
 //! What the SQLite and PostgreSQL origins share.
 
+mod key_pattern;
+mod parameters;
 mod rows;
 mod shape;
 
-use bytes::Bytes;
-use larder_core::{Error, Key, Loaded, UpdateError, Value, internal::KeySpelling};
+use larder_core::{Error, UpdateError};
 
-#[cfg(feature = "postgres")]
-pub(crate) use self::shape::{compared_column, inserted_table, is_call};
+#[cfg(feature = "sqlite")]
+pub(crate) use self::parameters::{is_cast_to_integer, is_compared_with_expression};
 pub(crate) use self::{
-    rows::{BatchRows, KeyRows, Reads},
+    key_pattern::{KeyParts, KeyPattern},
+    parameters::{counts_rows, focus_on_part},
+    rows::{BatchRows, KeyRows, Reads, RowCollector},
     shape::{KeyUse, Unchanged, WriteShape},
 };
-use crate::{ConfigError, definition::Definition, too_large};
+#[cfg(feature = "postgres")]
+pub(crate) use self::{
+    parameters::replace_parameters,
+    shape::{compared_column, inserted_table, is_call},
+};
+use crate::{ConfigError, definition::Definition};
 
 /// How an SQL origin turns the row that `select` returns into a value.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -26,6 +34,9 @@ pub enum SqlFormat {
     /// The first column of `select_many` must be the key. It is either the first column of `select` too, or an extra
     /// one before those.
     Row,
+    /// The value is a JSON array with such an object for each row, in the query's order. It may be empty. The origin
+    /// is then read-only, and has no `select_many`.
+    Rows,
 }
 
 /// Returns the part of an origin's definition that comes from its statements.
@@ -33,19 +44,34 @@ pub(crate) fn define_reads(kind: &str, select: &str, select_many: Option<&str>, 
     let format = match format {
         SqlFormat::Value => "value",
         SqlFormat::Row => "row",
+        SqlFormat::Rows => "rows",
     };
     Definition::of(kind).with("select", [select]).with("select_many", select_many).with("format", [format])
 }
 
-impl SqlFormat {
-    pub(crate) fn to_loaded(self, bytes: Option<Bytes>, len_max: usize) -> Result<Loaded, Error> {
-        match (bytes, self) {
-            (None, _) => Ok(Loaded::nothing()),
-            (Some(bytes), _) if bytes.len() > len_max => Err(too_large(len_max)),
-            (Some(bytes), Self::Value) => Ok(Loaded::value(bytes)),
-            (Some(bytes), Self::Row) => Ok(Loaded::value(Value::new(bytes).with_content_type("application/json"))),
-        }
-    }
+/// Fails if an origin whose keys have parts, or whose values are lists, has one of the `other` statements. Those take
+/// the key as `$1`, and use the next parameters for other things.
+pub(crate) fn check_other_statements(
+    pattern: &KeyPattern,
+    format: SqlFormat,
+    other: [(&'static str, bool); 3],
+) -> Result<(), ConfigError> {
+    let Some((setting, _)) = other.into_iter().find(|(_, is_set)| *is_set) else { return Ok(()) };
+    let cause = match format {
+        SqlFormat::Rows => "format = \"rows\"",
+        _ if !pattern.is_plain() => "a key that has parts",
+        _ => return Ok(()),
+    };
+    Err(ConfigError::new(setting, format!("can't be used with {cause}, which allows only select: remove it")))
+}
+
+/// Says which parameters a statement must take for keys with `len` parts.
+pub(crate) fn parameters_error(setting: &'static str, sql: &str, len: usize) -> ConfigError {
+    let expected = match len {
+        1 => "one parameter, $1, unless key names several parts".to_owned(),
+        _ => format!("the parameters $1 to ${len}, one for each part of key"),
+    };
+    ConfigError::new(setting, format!("must take {expected}: {sql:?}"))
 }
 
 /// Given the column names of both statements in the row format, returns whether `select_many` has an extra one. Without
@@ -84,14 +110,6 @@ pub(crate) fn no_row_error(database: &str) -> UpdateError {
 pub(crate) fn skipped_error(database: &str, causes: &str) -> UpdateError {
     let message = format!("the {database} origin skipped the change, although the key has a row: check {causes}");
     UpdateError::Refused(Error::origin(message).withdrawing_key().into())
-}
-
-/// Describes `key`, given its canonical spelling, if it has one.
-pub(crate) fn spelling_of(key: &Key, canonical: Option<&[u8]>, is_stored: bool) -> KeySpelling {
-    match canonical.filter(|canonical| *canonical != key.as_bytes()).map(Key::copy_from) {
-        Some(Ok(canonical)) => KeySpelling::Alias { canonical, is_stored },
-        Some(Err(_)) | None => KeySpelling::Canonical,
-    }
 }
 
 pub(crate) fn warn_of_unknown_spellings(statement: &str, reason: &str) {

@@ -1,19 +1,20 @@
-//! Counts the rows that a statement finds for a key.
+//! Turns the rows that a statement finds for a key into its value.
 //!
-//! A key has one value. Which of several rows comes first depends on the query's plan, so serving it could show one
+//! Unless that is a list, a key has one row. Which of several rows comes first depends on the query's plan, so serving it could show one
 //! user's row to another. The load fails instead.
 
 use std::collections::{HashMap, HashSet};
 
 use bytes::Bytes;
-use larder_core::{Error, Loaded};
+use larder_core::{Error, Loaded, Value};
 
 use super::SqlFormat;
+use crate::too_large;
 
 /// What a statement has found for one key.
 #[derive(Clone, Default)]
 pub(crate) struct KeyRows {
-    /// The first row's value. `None` stands for NULL or no row.
+    /// The first row's value, or the list of all rows. `None` stands for NULL or no row.
     pub(crate) first: Option<Bytes>,
     /// The statement that has found a further row, if any.
     surplus_in: Option<ReadStatement>,
@@ -31,21 +32,60 @@ pub(crate) struct Reads<'sql> {
     pub(crate) database: &'static str,
     pub(crate) select: &'sql str,
     pub(crate) select_many: Option<&'sql str>,
-    pub(crate) format: SqlFormat,
+    pub(crate) is_json: bool,
+}
+
+/// Gathers the rows of `select`.
+pub(crate) enum RowCollector {
+    Single(Option<KeyRows>),
+    List { json: Vec<u8>, len_max: usize },
+}
+
+impl RowCollector {
+    pub(crate) fn new(format: SqlFormat, len_max: usize) -> Self {
+        if format == SqlFormat::Rows { Self::List { json: Vec::new(), len_max } } else { Self::Single(None) }
+    }
+
+    /// Returns `false` if further rows can't change the result of the load.
+    pub(crate) fn add(&mut self, row: Option<Bytes>) -> bool {
+        match self {
+            Self::Single(rows @ None) => *rows = Some(KeyRows { first: row, surplus_in: None }),
+            Self::Single(Some(rows)) => {
+                rows.surplus_in = Some(ReadStatement::Select);
+                return false;
+            }
+            Self::List { json, len_max } => {
+                json.push(if json.is_empty() { b'[' } else { b',' });
+                json.extend_from_slice(&row.unwrap_or_default());
+                return json.len() < *len_max;
+            }
+        }
+        true
+    }
+
+    pub(crate) fn finish(self) -> KeyRows {
+        match self {
+            Self::Single(rows) => rows.unwrap_or_default(),
+            Self::List { mut json, .. } => {
+                json.extend_from_slice(if json.is_empty() { b"[]" } else { b"]" });
+                KeyRows { first: Some(json.into_boxed_slice().into()), surplus_in: None }
+            }
+        }
+    }
 }
 
 impl KeyRows {
-    /// Describes a result of `select`.
-    pub(crate) fn selected(first: Option<Bytes>, has_more: bool) -> Self {
-        Self { first, surplus_in: has_more.then_some(ReadStatement::Select) }
-    }
-
     /// Returns the result of the key's load. Clients see an error's message, so only the log gets the statement's text.
     pub(crate) fn into_loaded(self, reads: Reads<'_>, len_max: usize) -> Result<Loaded, Error> {
-        let (setting, sql) = match self.surplus_in {
-            None => return reads.format.to_loaded(self.first, len_max),
-            Some(ReadStatement::Select) => ("select", reads.select),
-            Some(ReadStatement::SelectMany) => ("select_many", reads.select_many.unwrap_or_default()),
+        let (setting, sql) = match (self.surplus_in, self.first) {
+            (None, None) => return Ok(Loaded::nothing()),
+            (None, Some(bytes)) if bytes.len() > len_max => return Err(too_large(len_max)),
+            (None, Some(bytes)) if reads.is_json => {
+                return Ok(Loaded::value(Value::new(bytes).with_content_type("application/json")));
+            }
+            (None, Some(bytes)) => return Ok(Loaded::value(bytes)),
+            (Some(ReadStatement::Select), _) => ("select", reads.select),
+            (Some(ReadStatement::SelectMany), _) => ("select_many", reads.select_many.unwrap_or_default()),
         };
         let database = reads.database;
         let message =

@@ -217,13 +217,13 @@ impl KeyUse {
     }
 }
 
-fn as_strs(words: &[String]) -> Vec<&str> {
+pub(super) fn as_strs(words: &[String]) -> Vec<&str> {
     words.iter().map(String::as_str).collect()
 }
 
 /// Splits a statement into words in lower case, string constants and signs. Leaves out comments, plain casts, casts of
 /// the key, the quotes of names, and the tables before columns other than `excluded`. Parameters are spelled as `$1`.
-fn tokenize(sql: &str) -> Vec<String> {
+pub(super) fn tokenize(sql: &str) -> Vec<String> {
     let (mut words, mut rest) = (Vec::<String>::new(), sql.trim_start());
     while let Some(first) = rest.chars().next() {
         let through = |end: &str| rest[1..].find(end).map_or(rest.len(), |at| 1 + at + end.len());

@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use larder_core::{Key, internal::KeySpelling};
 use parking_lot::Mutex;
 use rusqlite::{
     Connection, OptionalExtension,
@@ -11,15 +10,16 @@ use rusqlite::{
     types::ValueRef,
 };
 
-use crate::sql::{KeyUse, find_key_column, spelling_of, warn_of_unknown_spellings};
+use crate::sql::{KeyUse, find_key_column, warn_of_unknown_spellings};
 
 /// Below this, every whole number is exact as a float, and so has only one canonical spelling.
 const EXACT_FLOAT_MAX: f64 = 1e15;
 
 /// The type of the column that keys are compared with.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) enum KeyColumn {
     /// Text, or a type that SQLite converts text to, such as integer. Only non-UTF-8 keys are bound as blobs.
+    #[default]
     Text,
     /// Declared as `BLOB`, although rows may still contain text.
     Blob,
@@ -41,9 +41,8 @@ impl KeyColumn {
         Ok(if is_blob { Self::Blob } else { Self::Text })
     }
 
-    /// Returns the representations of `key` to try, in order. New rows use the first.
-    pub(super) fn representations(self, key: &Key) -> impl Iterator<Item = ValueRef<'_>> {
-        let bytes = key.as_bytes();
+    /// Returns the representations of a key to try, in order. New rows use the first.
+    pub(super) fn representations(self, bytes: &[u8]) -> impl Iterator<Item = ValueRef<'_>> {
         let is_text = str::from_utf8(bytes).is_ok();
         let blob = (self == Self::Blob || !is_text).then_some(ValueRef::Blob(bytes));
         blob.into_iter().chain(is_text.then_some(ValueRef::Text(bytes)))
@@ -119,18 +118,25 @@ impl KeyComparison {
         })
     }
 
-    pub(super) fn spelling(self, key: &Key) -> KeySpelling {
+    /// Returns the spelling under which a key is cached, if the column has several.
+    pub(super) fn canonical(self, key: &[u8]) -> Option<Vec<u8>> {
         // Other keys are bound as blobs, and text ends at a NUL.
-        let text = str::from_utf8(key.as_bytes()).ok().filter(|text| !text.contains('\0'));
-        let Some(text) = text else { return KeySpelling::Canonical };
-        if let Some(number) = self.is_numeric.then(|| canonical_number(text)).flatten() {
-            return spelling_of(key, Some(number.as_bytes()), false);
-        }
-        match self.collation {
-            KeyCollation::Binary => KeySpelling::Canonical,
-            KeyCollation::NoCase => spelling_of(key, Some(text.to_ascii_lowercase().as_bytes()), true),
-            KeyCollation::Rtrim => spelling_of(key, Some(text.trim_end_matches(' ').as_bytes()), true),
-        }
+        let text = str::from_utf8(key).ok().filter(|text| !text.contains('\0'))?;
+        let canonical = self.as_number(key).or_else(|| match self.collation {
+            KeyCollation::Binary => None,
+            KeyCollation::NoCase => Some(text.to_ascii_lowercase()),
+            KeyCollation::Rtrim => Some(text.trim_end_matches(' ').to_owned()),
+        });
+        canonical.map(String::into_bytes)
+    }
+
+    /// Returns whether a new row keeps the writer's spelling of its key.
+    pub(super) fn is_stored_as_spelled(self, key: &[u8]) -> bool {
+        self.collation != KeyCollation::Binary && self.as_number(key).is_none()
+    }
+
+    fn as_number(self, key: &[u8]) -> Option<String> {
+        canonical_number(str::from_utf8(key).ok().filter(|_| self.is_numeric)?)
     }
 }
 

@@ -4,6 +4,7 @@ mod file;
 mod key;
 mod read_pool;
 mod row;
+mod select;
 mod statement;
 mod store;
 mod writer;
@@ -11,19 +12,22 @@ mod writer;
 use std::{collections::HashSet, sync::Arc};
 
 use futures_util::future::BoxFuture;
-use larder_core::{Error, Key, LoadError, LoadRequest, Loaded, Loader, internal::KeySpelling};
-use rusqlite::{Connection, types::ToSqlOutput};
+use larder_core::{
+    Error, Key, LoadError, LoadRequest, Loaded, Loader,
+    internal::{KeySpelling, KeyTags},
+};
+use rusqlite::Connection;
 
 use self::{
-    key::{KeyColumn, KeyComparison},
     read_pool::{QueryError, SqliteReadPool, error_message},
     row::{column_bytes, read_value},
+    select::SelectStatement,
     statement::check_reads,
     store::SqliteWriteContext,
 };
 use crate::{
     ConfigError, SqlFormat,
-    sql::{BatchRows, KeyRows, Reads, define_reads},
+    sql::{BatchRows, KeyPattern, check_other_statements, define_reads, focus_on_part, is_compared_with_expression},
 };
 
 /// The default batch size. Larger batches barely reduce the per-key cost, and hold more values in memory at once.
@@ -45,6 +49,7 @@ const BATCH_LEN_MAX: usize = 100;
 #[derive(Clone, Debug)]
 pub struct SqliteConfig {
     url: String,
+    key: Option<String>,
     select: String,
     select_many: Option<String>,
     upsert: Option<String>,
@@ -68,6 +73,7 @@ impl SqliteConfig {
     pub fn new(url: impl Into<String>, select: impl Into<String>) -> Self {
         Self {
             url: url.into(),
+            key: None,
             select: select.into(),
             select_many: None,
             upsert: None,
@@ -77,6 +83,15 @@ impl SqliteConfig {
             format: SqlFormat::Value,
             reads_back: true,
         }
+    }
+
+    /// Sets the form of the keys, such as `{category}:{page}`. `select` takes their parts as `$1`, `$2` and so on, and a
+    /// key of another form is not found. In each part but the last, a backslash must precede a backslash and the
+    /// separator's first character. Such an origin is read-only, and has no `select_many`.
+    #[must_use]
+    pub fn key(mut self, pattern: impl Into<String>) -> Self {
+        self.key = Some(pattern.into());
+        self
     }
 
     /// Sets the statement for batch loads. It takes the keys as a JSON array of strings in `$1` and returns key and
@@ -162,6 +177,34 @@ impl SqliteConfig {
         self
     }
 
+    /// Validates the settings without opening the database.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `key` or `batch_len_max` is invalid, or if `key` or `format` rules out a statement.
+    pub fn check(&self) -> Result<(), ConfigError> {
+        self.parse_key().map(drop)
+    }
+
+    /// Validates the settings and parses the form of the keys.
+    fn parse_key(&self) -> Result<Arc<KeyPattern>, ConfigError> {
+        if self.batch_len_max == 0 {
+            return Err(ConfigError::new("batch_len_max", "must be at least 1"));
+        }
+        let pattern = KeyPattern::parse(self.key.as_deref())?;
+        let other = [("select_many", &self.select_many), ("upsert", &self.upsert), ("delete", &self.delete)];
+        check_other_statements(&pattern, self.format, other.map(|(setting, sql)| (setting, sql.is_some())))?;
+        let is_untyped = |place: &usize| is_compared_with_expression(&focus_on_part(&self.select, *place));
+        if let Some(number) = (0..pattern.len()).filter(|_| self.key.is_some()).find(is_untyped).map(|place| place + 1)
+        {
+            let message = format!(
+                "compares ${number} with no column, so it has no type: write CAST(${number} AS INTEGER), or AS TEXT"
+            );
+            return Err(ConfigError::new("select", message));
+        }
+        Ok(pattern)
+    }
+
     /// Returns the path or URI to pass to SQLite.
     fn database(&self) -> &str {
         let url = self.url.as_str();
@@ -219,7 +262,6 @@ impl SqliteConfig {
 pub struct SqliteOrigin {
     connections: SqliteReadPool,
     select: Arc<SelectStatement>,
-    key_comparison: KeyComparison,
     select_many: Option<Box<str>>,
     batch_len_max: usize,
     writes: Option<SqliteWriteContext>,
@@ -228,61 +270,33 @@ pub struct SqliteOrigin {
     definition: String,
 }
 
-/// The statement that loads one value.
-struct SelectStatement {
-    sql: Box<str>,
-    key_column: KeyColumn,
-    format: SqlFormat,
-    /// Whether the value in a row of `select_many` starts at the second column.
-    has_extra_key_column: bool,
-}
-
-impl SelectStatement {
-    fn reads<'sql>(&'sql self, select_many: Option<&'sql str>) -> Reads<'sql> {
-        Reads { database: "SQLite", select: &self.sql, select_many, format: self.format }
-    }
-}
-
 impl SqliteOrigin {
     /// Opens the database and validates the statements against its schema. This call blocks.
     ///
     /// # Errors
     ///
-    /// Fails if `url`, `select`, `select_many`, `upsert`, `delete`, `upsert_many` or `batch_len_max` is invalid.
+    /// Fails if `url`, `key`, `select`, `select_many`, `upsert`, `delete`, `upsert_many` or `batch_len_max` is invalid.
     pub fn open(config: SqliteConfig) -> Result<Self, ConfigError> {
-        if config.batch_len_max == 0 {
-            return Err(ConfigError::new("batch_len_max", "must be at least 1"));
-        }
+        let pattern = config.parse_key()?;
         let open_error = |error: rusqlite::Error| {
             let message = error_message(&error);
             ConfigError::new("url", format!("{} can't be opened for reading: {message}", config.database()))
         };
         let connections = SqliteReadPool::open(config.database()).map_err(open_error)?;
-        let has_extra_key_column =
-            connections.database.run_blocking(|connection| check_reads(connection, &config)).map_err(open_error)??;
-        let key_column = connections.database.run_blocking(|connection| KeyColumn::detect(connection, &config.select));
-        let key_column = key_column.and_then(|key_column| key_column).map_err(open_error)?;
-        let select = Arc::new(SelectStatement {
-            key_column,
-            sql: config.select.as_str().into(),
-            format: config.format,
-            has_extra_key_column,
+        let select = connections.database.run_blocking(|connection| {
+            let has_extra_key_column = check_reads(connection, &config, pattern.len())?;
+            SelectStatement::new(connection, &config, pattern, has_extra_key_column).map_err(open_error)
         });
+        let select = Arc::new(select.map_err(open_error)??);
         let writes = SqliteWriteContext::open(&config, &select)?;
-        let key_comparison = connections
-            .database
-            .run_blocking(|connection| KeyComparison::detect(connection, &config.select, config.delete.as_deref()));
-        let key_comparison = key_comparison.and_then(|detected| detected).map_err(open_error)?;
         let definition = define_reads("sqlite", &config.select, config.select_many.as_deref(), config.format);
         Ok(Self {
-            definition: definition.with("database", [config.database()]).into_text(),
+            definition: definition.with("database", [config.database()]).with("key", &config.key).into_text(),
             connections,
             reads_back: config.reads_back,
             path: config.database().split('?').next().unwrap_or_default().into(),
             writes,
             select,
-            // The collation of a column does not apply to its blobs.
-            key_comparison: if key_column == KeyColumn::Blob { KeyComparison::default() } else { key_comparison },
             select_many: config.select_many.map(Into::into),
             batch_len_max: config.batch_len_max,
         })
@@ -306,7 +320,7 @@ impl Loader for SqliteOrigin {
         let LoadRequest { key, value_len_max, .. } = request;
         let select = Arc::clone(&self.select);
         Box::pin(async move {
-            let work = move |connection: &Connection| select_one(connection, &select, &key);
+            let work = move |connection: &Connection| select.run(connection, &key, value_len_max);
             let rows = self.connections.run(value_len_max, work).await?;
             Ok(rows.into_loaded(self.select.reads(None), value_len_max)?)
         })
@@ -326,11 +340,16 @@ impl Loader for SqliteOrigin {
     }
 
     fn key_spelling(&self, key: &Key) -> KeySpelling {
-        self.key_comparison.spelling(key)
+        self.select.spelling(key)
     }
 
     fn unknown_spellings(&self) -> Option<&'static str> {
-        self.key_comparison.unknown_rule
+        self.select.unknown_spellings()
+    }
+
+    fn key_tags(&self) -> Option<Arc<dyn KeyTags>> {
+        let pattern = &self.select.pattern;
+        (!pattern.is_plain()).then(|| pattern.clone() as _)
     }
 
     fn batch_len_max(&self) -> usize {
@@ -353,7 +372,7 @@ impl Loader for SqliteOrigin {
                 let resolve = |request: &LoadRequest| {
                     let rows = match found.get(request.key.as_bytes()) {
                         Some(rows) => rows,
-                        None => select_one(connection, &select, &request.key)?,
+                        None => select.run(connection, &request.key, request.value_len_max)?,
                     };
                     Ok(rows.into_loaded(select.reads(select_many.as_deref()), request.value_len_max))
                 };
@@ -364,21 +383,6 @@ impl Loader for SqliteOrigin {
             Ok(results.into_iter().map(|result| result.map_err(LoadError::from)).collect())
         })
     }
-}
-
-/// Runs `select` for `key`.
-fn select_one(connection: &Connection, select: &SelectStatement, key: &Key) -> Result<KeyRows, QueryError> {
-    let failed = |error| QueryError::while_running(connection, &select.sql, error);
-    for bound in select.key_column.representations(key) {
-        let mut statement = connection.prepare_cached(&select.sql)?;
-        let mut rows = statement.query([ToSqlOutput::Borrowed(bound)])?;
-        if let Some(row) = rows.next().map_err(failed)? {
-            let value = read_value(connection, select.format, row, 0)?;
-            let has_more = rows.next().map_err(failed)?.is_some();
-            return Ok(KeyRows::selected(value, has_more));
-        }
-    }
-    Ok(KeyRows::default())
 }
 
 /// Runs `select_many` for the UTF-8 keys and returns the rows found.

@@ -1,17 +1,22 @@
 //! Validates the configured statements when the database is opened, and binds their parameters by name.
 
+use std::collections::BTreeSet;
+
 use rusqlite::{
     Connection, Statement,
     types::{ToSqlOutput, ValueRef},
 };
 
 use super::read_pool::error_message;
-use crate::{ConfigError, SqlFormat, SqliteConfig, sql::has_extra_key_column};
+use crate::{
+    ConfigError, SqlFormat, SqliteConfig,
+    sql::{has_extra_key_column, parameters_error},
+};
 
 /// Checks `select` and `select_many`. Returns whether the latter has a key column that is no part of the value.
-pub(super) fn check_reads(connection: &Connection, config: &SqliteConfig) -> Result<bool, ConfigError> {
-    let is_row = config.format == SqlFormat::Row;
-    let check = |setting, sql, columns| check_read(connection, setting, sql, (!is_row).then_some(columns));
+pub(super) fn check_reads(connection: &Connection, config: &SqliteConfig, parts: usize) -> Result<bool, ConfigError> {
+    let is_row = config.format != SqlFormat::Value;
+    let check = |setting, sql, columns| check_read(connection, setting, sql, parts, (!is_row).then_some(columns));
     let select = check("select", &config.select, &["the value"][..])?;
     let Some(many) = &config.select_many else { return Ok(false) };
     let many = check("select_many", many, &["the key", "the value"][..])?;
@@ -19,11 +24,12 @@ pub(super) fn check_reads(connection: &Connection, config: &SqliteConfig) -> Res
     if is_row { has_extra_key_column(&config.select, &select, &many) } else { Ok(true) }
 }
 
-/// Checks that `sql` is a valid read-only statement that takes only `$1` and returns the expected number of columns.
+/// Checks that `sql` is a valid read-only statement that takes the key's `parts` and returns the expected number of columns.
 fn check_read<'connection>(
     connection: &'connection Connection,
     setting: &'static str,
     sql: &str,
+    parts: usize,
     columns: Option<&[&str]>,
 ) -> Result<Statement<'connection>, ConfigError> {
     let fail = |message: String| Err(ConfigError::new(setting, message));
@@ -31,10 +37,12 @@ fn check_read<'connection>(
     if !statement.readonly() {
         return fail(format!("must only read: {sql:?}"));
     }
-    // With a single parameter, `?`, `?1` and `$1` are equivalent.
-    let is_first = statement.parameter_name(1).is_none_or(|name| name.get(1..) == Some("1"));
-    if statement.parameter_count() != 1 || !is_first {
-        return fail(format!("must take one parameter, $1: {sql:?}"));
+    // A bare `?` has no name, and stands for the next parameter.
+    let number_at =
+        |index| statement.parameter_name(index).map_or(Some(index), |_| parameter_number(&statement, index));
+    let numbers: BTreeSet<_> = (1..=statement.parameter_count()).map(number_at).collect();
+    if !numbers.into_iter().eq((1..=parts).map(Some)) {
+        return Err(parameters_error(setting, sql, parts));
     }
     if let Some(columns) = columns
         && statement.column_count() != columns.len()
@@ -95,8 +103,9 @@ impl WriteStatement {
         if statement.readonly() {
             return fail(format!("must write: {sql:?}"));
         }
-        let numbers: Vec<Option<u8>> =
-            (1..=statement.parameter_count()).map(|index| placeholder_number(&statement, index)).collect();
+        let numbers: Vec<Option<usize>> = (1..=statement.parameter_count())
+            .map(|index| parameter_number(&statement, index).filter(|number| (1..=3).contains(number)))
+            .collect();
         let uses = |number| numbers.contains(&Some(number));
         if numbers.contains(&None) || !uses(1) || uses(2) != takes_value {
             let required = if takes_value { "$1, the key, and $2, the value" } else { "$1, the key" };
@@ -112,7 +121,7 @@ impl WriteStatement {
     pub(super) fn run(&self, connection: &Connection, parameters: &WriteParameters<'_>) -> rusqlite::Result<usize> {
         let mut statement = connection.prepare_cached(&self.sql)?;
         for index in 1..=statement.parameter_count() {
-            let bound = match placeholder_number(&statement, index) {
+            let bound = match parameter_number(&statement, index) {
                 Some(1) => parameters.key,
                 Some(2) => parameters.value,
                 _ => ValueRef::Text(parameters.version.as_bytes()),
@@ -123,9 +132,7 @@ impl WriteStatement {
     }
 }
 
-/// Maps a parameter index to 1, 2 or 3. SQLite treats `$3` as a name, and assigns indices in order of appearance.
-fn placeholder_number(statement: &Statement<'_>, index: usize) -> Option<u8> {
-    let name = statement.parameter_name(index)?;
-    let number = name.get(1..)?.parse().ok()?;
-    (1..=3).contains(&number).then_some(number)
+/// Returns the number in a parameter's name. SQLite treats `$3` as a name, and assigns indices in order of appearance.
+pub(super) fn parameter_number(statement: &Statement<'_>, index: usize) -> Option<usize> {
+    statement.parameter_name(index)?.get(1..)?.parse().ok()
 }

@@ -17,7 +17,6 @@ use super::{
     SelectStatement, SqliteConfig, SqliteOrigin,
     key::KeyColumn,
     read_pool::error_message,
-    select_one,
     statement::{WriteParameters, WriteStatement},
     writer::{SqliteWriter, TransactionError},
 };
@@ -173,7 +172,7 @@ impl SqliteStatements {
         connection: &Connection,
         key: &'key Key,
     ) -> rusqlite::Result<Vec<ValueRef<'key>>> {
-        let mut forms: Vec<_> = self.select.key_column.representations(key).collect();
+        let mut forms: Vec<_> = self.select.key_column().representations(key.as_bytes()).collect();
         if forms.len() > 1 {
             let mut select = connection.prepare_cached(&self.select.sql)?;
             let mut found = Vec::new();
@@ -192,7 +191,7 @@ impl SqliteStatements {
     }
 
     fn stored_value(&self, connection: &Connection, key: &Key) -> rusqlite::Result<Option<Bytes>> {
-        Ok(select_one(connection, &self.select, key).map_err(|failed| failed.error)?.first)
+        Ok(self.select.run(connection, key, usize::MAX).map_err(|failed| failed.error)?.first)
     }
 
     /// Applies a batch. Returns `None` if the updates must be applied separately, for example to find a conflict.
@@ -205,7 +204,7 @@ impl SqliteStatements {
         let mut outcome = vec![SqliteWriteOutcome::Done; updates.len()];
         let (mut keys, mut values, mut versions, mut batched) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         for (index, (outcome, update)) in outcome.iter_mut().zip(updates).enumerate() {
-            match as_json_strings(update).filter(|_| self.select.key_column == KeyColumn::Text) {
+            match as_json_strings(update).filter(|_| self.select.key_column() == KeyColumn::Text) {
                 Some((key, value)) => {
                     batched.push(index);
                     keys.push(key);

@@ -16,6 +16,7 @@ mod logs;
 mod mock_server;
 mod object;
 mod parent_segments;
+mod parts;
 mod postgres;
 mod redis;
 mod spellings;

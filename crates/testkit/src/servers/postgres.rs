@@ -1,7 +1,7 @@
 //! Runs a real PostgreSQL server with its data in a temporary directory.
 
 use std::{
-    fs,
+    env, fs,
     net::SocketAddr,
     os::unix::{
         fs::{PermissionsExt, chown},
@@ -29,6 +29,12 @@ const DEBIAN_DIR: &str = "/usr/lib/postgresql";
 
 /// The users to try if the tests run as root, which PostgreSQL does not allow.
 const USERS: [&str; 2] = ["postgres", "nobody"];
+
+/// The settings with which a server offers logical replication.
+pub const LOGICAL_SETTINGS: [&str; 3] = ["wal_level=logical", "max_wal_senders=10", "max_connections=100"];
+
+/// Names a directory with the programs of another PostgreSQL than Debian's.
+const PROGRAMS_ENV: &str = "LARDER_POSTGRES_BIN";
 
 /// The log message that signals readiness.
 const READY: &str = "database system is ready to accept";
@@ -69,10 +75,22 @@ impl PostgresServer {
         Self::start_with_tcp(&["ssl=on"], &[("server.crt", &cert), ("server.key", &key)])
     }
 
-    /// Starts a disk-backed server with PostgreSQL's default durability settings.
-    pub fn start_synced() -> Self {
+    /// Starts a disk-backed server with PostgreSQL's default durability settings, and these.
+    pub fn start_synced(settings: &[&str]) -> Self {
         let mut server = Self::stopped_in(tempfile::tempdir().unwrap());
-        server.settings = ["fsync=on", "full_page_writes=on", "shared_buffers=128MB"].map(str::to_owned).into();
+        server.settings = ["fsync=on", "full_page_writes=on", "shared_buffers=128MB"]
+            .iter()
+            .chain(settings)
+            .map(|it| (*it).to_owned())
+            .collect();
+        server.restart();
+        server
+    }
+
+    /// Starts a server that offers logical replication on a Unix socket.
+    pub fn start_logical() -> Self {
+        let mut server = Self::stopped();
+        server.settings = LOGICAL_SETTINGS.map(str::to_owned).into();
         server.restart();
         server
     }
@@ -83,7 +101,7 @@ impl PostgresServer {
         let hba_rules = "local all all trust\nlocal replication all trust\nhost all all 127.0.0.0/8 trust\n";
         fs::write(server.data().join("pg_hba.conf"), hba_rules).unwrap();
         server.address = Some(address);
-        server.settings = ["wal_level=replica", "max_wal_senders=10", "wal_keep_size=16MB"].map(str::to_owned).into();
+        server.settings = ["wal_level=logical", "max_wal_senders=10", "wal_keep_size=16MB"].map(str::to_owned).into();
         server.restart();
         server
     }
@@ -257,7 +275,8 @@ impl Admin {
 fn program(name: &str) -> Command {
     let versions = fs::read_dir(DEBIAN_DIR).into_iter().flatten().flatten().map(|entry| entry.path());
     let latest = versions.max_by_key(|path| path.file_name()?.to_str()?.parse::<u32>().ok());
-    let mut command = Command::new(latest.map_or_else(|| name.into(), |folder| folder.join("bin").join(name)));
+    let folder = env::var_os(PROGRAMS_ENV).map(PathBuf::from).or(latest.map(|folder| folder.join("bin")));
+    let mut command = Command::new(folder.unwrap_or_default().join(name));
     command.env("LC_ALL", "C").current_dir("/");
     if let Some((user, group)) = user() {
         command.uid(user).gid(group);
@@ -290,7 +309,8 @@ fn chown_to_server_user(path: &Path) {
 
 /// Returns an empty data directory that all tests copy, because `initdb` takes longer than most tests.
 fn template() -> PathBuf {
-    let template = cache_dir().join("postgres-template");
+    let other = env::var(PROGRAMS_ENV).unwrap_or_default().replace('/', "-");
+    let template = cache_dir().join(format!("postgres-template{other}"));
     if template.exists() {
         return template;
     }

@@ -1,9 +1,10 @@
 //! [`PostgresChanges`]: a feed of external row changes, reported by `NOTIFY`. `notification.rs` parses the payloads.
 //!
 //! The feed uses a dedicated connection and pings it regularly, because a dead connection looks the same as a table
-//! that never changes.
+//! that never changes. With each ping, it also looks for a change of the schema (`schema.rs`).
 
 mod notification;
+mod schema;
 
 use std::{
     path::{Path, PathBuf},
@@ -11,35 +12,34 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{
-    FutureExt, StreamExt,
-    future::{BoxFuture, poll_fn},
-    stream,
-};
+use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream};
 use larder_core::{
     Error, Excerpt, LoadError, LogLimit,
     changes::{ChangeFeed, Changed, Changes, SILENCE_MAX},
     internal::FeedServer,
 };
-use tokio::{
-    sync::mpsc,
-    time::{sleep, timeout},
-};
-use tokio_postgres::{AsyncMessage, Client, Config, Notification};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_postgres::{Client, Config, Notification};
 
-use self::notification::Notified;
+use self::{
+    notification::Notified,
+    schema::{LostTriggers, SchemaGuard},
+};
 use super::{
     pool::{ConnectError, connect_error},
     pooler::{is_direct_connection, query_text},
     role::ServerRole,
-    servers::{CLOSE_TIME_MAX, Opened, PostgresServers, describe_address},
+    servers::{Opened, PostgresServers, describe_address},
     tls::PostgresTls,
     url::PostgresUrl,
+    watch::{FeedConnection, NoticeInbox},
 };
 use crate::{
     ConfigError, PostgresConfig,
     renewal::feed::{FeedPlace, FeedSource, FeedSubscription, listen_to},
     root_cause,
+    sql::KeyPattern,
 };
 
 /// The interval between pings, and the timeout of each.
@@ -60,8 +60,8 @@ const PROBE_TIME_MAX: Duration = Duration::from_secs(1);
 /// Tells one run of a server from all others, and needs no privilege by default.
 const SERVER_QUERY: &str = "SELECT extract(epoch FROM pg_postmaster_start_time())";
 
-/// The maximum number of queued notifications. Beyond this, the server buffers them.
-const QUEUED_NOTIFICATIONS_MAX: usize = 4_096;
+/// How long a tag that no key can have counts as a problem.
+const STRAY_TAG_NOTICE_TIME: Duration = Duration::from_secs(600);
 
 /// The maximum length of a channel name, in bytes. PostgreSQL truncates longer names.
 const CHANNEL_LEN_MAX: usize = 63;
@@ -69,7 +69,8 @@ const CHANNEL_LEN_MAX: usize = 63;
 /// A change feed that listens on a PostgreSQL notification channel.
 ///
 /// An empty payload invalidates the whole group. A JSON object such as `{"keys":["42"],"tags":["team:red"]}`
-/// invalidates those keys and tags. Any other payload is treated as a single key.
+/// invalidates those keys and tags. Any other payload is treated as a single key. A change to the schema that the
+/// configured `select` depends on invalidates the whole group too.
 ///
 /// # Examples
 ///
@@ -91,6 +92,11 @@ pub struct PostgresChanges {
     servers: Arc<PostgresServers>,
     ca_file: Option<PathBuf>,
     channel: String,
+    select: Box<str>,
+    pattern: Arc<KeyPattern>,
+    lost_triggers: LostTriggers,
+    /// The latest tag that no key can have, and when it arrived.
+    stray_tag: Arc<Mutex<Option<(String, Instant)>>>,
 }
 
 impl PostgresChanges {
@@ -103,8 +109,15 @@ impl PostgresChanges {
     pub fn new(config: &PostgresConfig, channel: impl Into<String>) -> Result<Self, ConfigError> {
         let channel = channel.into();
         Self::check(&channel, None)?;
-        let ca_file = config.ca_file.clone();
-        Ok(Self { servers: parse_servers(&config.url, ca_file.as_deref())?, ca_file, channel })
+        Ok(Self {
+            servers: servers_of(config.parse_listen_url()?, config.ca_file.as_deref())?,
+            ca_file: config.ca_file.clone(),
+            channel,
+            select: config.sql.select.clone(),
+            pattern: KeyPattern::parse(config.key.as_deref())?,
+            lost_triggers: LostTriggers::default(),
+            stray_tag: Arc::default(),
+        })
     }
 
     /// Validates a channel name and URL without accessing files or the network.
@@ -125,8 +138,8 @@ impl PostgresChanges {
     ///
     /// Fails if `listen_url` is invalid.
     pub fn at(self, url: &str) -> Result<Self, ConfigError> {
-        let servers = parse_servers(url, self.ca_file.as_deref()).map_err(|error| listen_url_error(&error))?;
-        Ok(Self { servers, ..self })
+        let servers = PostgresUrl::parse(url).and_then(|target| servers_of(target, self.ca_file.as_deref()));
+        Ok(Self { servers: servers.map_err(|error| listen_url_error(&error))?, ..self })
     }
 }
 
@@ -134,8 +147,7 @@ fn listen_url_error(error: &ConfigError) -> ConfigError {
     ConfigError::new("listen_url", error.message())
 }
 
-fn parse_servers(url: &str, ca_file: Option<&Path>) -> Result<Arc<PostgresServers>, ConfigError> {
-    let target = PostgresUrl::parse(url)?;
+fn servers_of(target: PostgresUrl, ca_file: Option<&Path>) -> Result<Arc<PostgresServers>, ConfigError> {
     let tls = PostgresTls::new(&target.security, ca_file)?;
     Ok(Arc::new(PostgresServers::new(target, tls)))
 }
@@ -154,6 +166,10 @@ impl ChangeFeed for PostgresChanges {
     fn listen_at_server(&self) -> BoxFuture<'_, Result<(Changes, FeedServer), LoadError>> {
         listen_to(Arc::new(self.clone())).boxed()
     }
+
+    fn blind_spot(&self) -> Option<String> {
+        FeedSource::blind_spot(self)
+    }
 }
 
 impl FeedSource for PostgresChanges {
@@ -162,70 +178,55 @@ impl FeedSource for PostgresChanges {
             // A standby refuses LISTEN, so a host counts only once it has accepted that.
             let subscribed =
                 self.servers.connect_to_any(|address, role| self.subscribe_at(address, role).boxed()).await;
-            subscribed.map_err(|error| {
-                let error = Error::from(error);
-                error.reason().map_or_else(|| error.to_string(), |reason| format!("{error} ({reason})")).into()
-            })
+            subscribed.map_err(|error| error.describe().into())
         })
+    }
+
+    fn blind_spot(&self) -> Option<String> {
+        if let Some((table, _)) = self.lost_triggers.lock().iter().find(|(_, is_lost)| **is_lost) {
+            return Some(format!("the table {} has lost its trigger: create or enable it again", Excerpt(table)));
+        }
+        let (tag, _) = self.stray_tag.lock().clone().filter(|(_, at)| at.elapsed() < STRAY_TAG_NOTICE_TIME)?;
+        Some(format!(
+            "a notification has named the tag {tag}, which no row has: send keys, or NAME:VALUE for a part of key"
+        ))
     }
 }
 
 impl PostgresChanges {
     async fn subscribe_at(&self, address: Config, role: ServerRole) -> Opened<FeedSubscription> {
         let failed = |error| connect_error(&error);
-        let (client, mut inbox) = self.connect(&address).await.map_err(failed)?;
-        if !role.is_held_by(&client).await.map_err(failed)? {
+        let (connection, mut inbox) = FeedConnection::open(&address, self.servers.tls()).await.map_err(failed)?;
+        let client = &connection.client;
+        if !role.is_held_by(client).await.map_err(failed)? {
             return Ok(None);
         }
-        if !is_direct_connection(&client).await.map_err(failed)?
-            && !self.is_notified(&address, &client, &mut inbox).await.map_err(failed)?
+        if !is_direct_connection(client).await.map_err(failed)?
+            && !self.is_notified(&address, client, &mut inbox).await.map_err(failed)?
         {
             return Err(ConnectError::NotReady(Error::origin(POOLER_ERROR)));
         }
-        let server = match query_text(&client, SERVER_QUERY).await {
+        let server = match query_text(client, SERVER_QUERY).await {
             Err(refusal) if refusal.as_db_error().is_some() => None,
             server => server.map_err(failed)?,
         };
         let place = FeedPlace { address: describe_address(&address), server_ids: Vec::from_iter(server) };
         client.batch_execute(&format!("LISTEN \"{}\"", self.channel.replace('"', "\"\""))).await.map_err(failed)?;
 
-        let (channel, log_limit) = (self.channel.clone(), LogLimit::default());
+        let (feed, log_limit) = (self.clone(), LogLimit::default());
         let notices = stream::unfold(inbox, |mut inbox| async move { Some((inbox.recv().await?, inbox)) });
         let changes = notices.flat_map(move |notice| {
             stream::iter(match notice {
-                Ok(notice) if notice.channel() == channel => {
-                    read_changes(&notice, &log_limit).into_iter().map(Ok).collect()
+                Ok(notice) if notice.channel() == feed.channel => {
+                    feed.read_changes(&notice, &log_limit).into_iter().map(Ok).collect()
                 }
                 Ok(_) => Vec::new(),
                 Err(error) => vec![Err(error.into())],
             })
         });
-        let changes = stream::select(changes, stream::once(ping_until_failure(client, role)).map(Err)).boxed();
+        let guard = SchemaGuard::new(self.select.clone(), self.lost_triggers.clone());
+        let changes = stream::select(changes, watch_server(connection, role, guard)).boxed();
         Ok(Some(FeedSubscription { changes, place: Some(place) }))
-    }
-
-    async fn connect(&self, address: &Config) -> Result<(Client, NoticeInbox), tokio_postgres::Error> {
-        let (client, mut connection) = address.connect(self.servers.tls()).await?;
-        let (sender, inbox) = mpsc::channel(QUEUED_NOTIFICATIONS_MAX);
-        tokio::spawn(async move {
-            let reading = async {
-                let close_reason = loop {
-                    match poll_fn(|context| connection.poll_message(context)).await {
-                        // Sending fails only if the inbox was dropped.
-                        Some(Ok(AsyncMessage::Notification(notice))) => drop(sender.send(Ok(notice)).await),
-                        Some(Ok(_)) => {}
-                        Some(Err(error)) => break root_cause(&error),
-                        None => break "the server has closed the connection".to_owned(),
-                    }
-                };
-                drop(sender.send(Err(close_reason)).await);
-            };
-            tokio::select! {
-                () = reading => {}
-                () = sender.closed().then(|()| sleep(CLOSE_TIME_MAX)) => {}
-            }
-        });
-        Ok((client, inbox))
     }
 
     /// Returns whether `client` hears another connection while it is idle. Behind a pooler, only session mode allows
@@ -237,9 +238,10 @@ impl PostgresChanges {
         inbox: &mut NoticeInbox,
     ) -> Result<bool, tokio_postgres::Error> {
         client.batch_execute(&format!("LISTEN {PROBE_CHANNEL}")).await?;
-        let (other, _its_inbox) = self.connect(address).await?;
+        let (other, _its_inbox) = FeedConnection::open(address, self.servers.tls()).await?;
         let token =
-            query_text(&other, &format!("SELECT now()::text, pg_notify('{PROBE_CHANNEL}', now()::text)")).await?;
+            query_text(&other.client, &format!("SELECT now()::text, pg_notify('{PROBE_CHANNEL}', now()::text)"))
+                .await?;
         let arrival = async {
             while let Some(Ok(notice)) = inbox.recv().await {
                 if Some(notice.payload()) == token.as_deref() {
@@ -252,29 +254,38 @@ impl PostgresChanges {
         client.batch_execute(&format!("UNLISTEN {PROBE_CHANNEL}")).await?;
         Ok(has_arrived)
     }
-}
 
-fn read_changes(notice: &Notification, log_limit: &LogLimit) -> Vec<Changed> {
-    let Notified { changes, is_understood } = notification::parse(notice.payload());
-    if !is_understood && let Some(skipped) = log_limit.admit(()) {
-        let (channel, payload) = (notice.channel(), Excerpt(notice.payload()));
-        tracing::warn!(channel, %payload, skipped, "a notification is not understood: send a key, or an object with keys, tags or all");
-    }
-    changes
-}
-
-/// A connection's notifications, and finally the reason why it closed. Dropping this closes it.
-type NoticeInbox = mpsc::Receiver<Result<Notification, String>>;
-
-/// Pings the server until it stops responding, then returns the error.
-async fn ping_until_failure(client: Client, role: ServerRole) -> LoadError {
-    loop {
-        sleep(PING_INTERVAL).await;
-        match timeout(PING_INTERVAL, role.ping(&client)).await {
-            Ok(Ok(true)) => {}
-            Ok(Ok(false)) => return "the server is no longer the primary".into(),
-            Ok(Err(error)) => return root_cause(&error).into(),
-            Err(_) => return "the server does not answer any more".into(),
+    fn read_changes(&self, notice: &Notification, log_limit: &LogLimit) -> Vec<Changed> {
+        let Notified { changes, is_understood } = notification::parse(notice.payload());
+        if !is_understood && let Some(skipped) = log_limit.admit(()) {
+            let (channel, payload) = (notice.channel(), Excerpt(notice.payload()));
+            tracing::warn!(channel, %payload, skipped, "a notification is not understood: send a key, or an object with keys, tags or all");
         }
+        for change in &changes {
+            if let Changed::Tag(tag) = change
+                && !self.pattern.has_tag(tag)
+            {
+                *self.stray_tag.lock() = Some((Excerpt(String::from_utf8_lossy(tag)).to_string(), Instant::now()));
+            }
+        }
+        changes
     }
+}
+
+/// Pings the server, and reports changes of the schema, until the server stops responding.
+fn watch_server(connection: FeedConnection, role: ServerRole, guard: SchemaGuard) -> Changes {
+    let changes =
+        stream::try_unfold((connection, guard, Duration::ZERO), move |(connection, mut guard, mut pause)| async move {
+            loop {
+                sleep(std::mem::replace(&mut pause, PING_INTERVAL)).await;
+                let check = async { Ok((role.ping(&connection.client).await?, guard.has_changed(&connection).await?)) };
+                let checked = timeout(PING_INTERVAL, check).await.or(Err("the server does not answer any more"))?;
+                match checked.map_err(|error: tokio_postgres::Error| root_cause(&error))? {
+                    (false, _) => return Err("the server is no longer the primary".into()),
+                    (true, true) => return Ok(Some((Changed::Everything, (connection, guard, pause)))),
+                    (true, false) => {}
+                }
+            }
+        });
+    changes.boxed()
 }

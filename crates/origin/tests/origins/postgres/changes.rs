@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use larder_core::changes::{ChangeFeed, Changed, Changes, SILENCE_MAX};
 use larder_origin::{PostgresChanges, PostgresConfig};
-use larder_testkit::servers::postgres::PostgresServer;
+use larder_testkit::{poll::poll_until, servers::postgres::PostgresServer};
 use rustix::process::Signal;
 use tokio::time::{Instant, timeout};
 
@@ -22,7 +22,60 @@ pub(super) async fn next(changes: &mut Changes) -> Result<Changed, String> {
     next.expect("the stream reports an error before it ends").map_err(|error| error.to_string())
 }
 
-/// Uses the trigger from the user guide.
+fn manual_trigger() -> &'static str {
+    let page = include_str!("../../../../../docs/origins/sql.md");
+    let (_, section) = page.split_once("## Following changes").unwrap();
+    section.split("```").nth(1).unwrap().strip_prefix("sql").unwrap()
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn trigger_names_keys_of_any_type_whatever_the_writers_settings() {
+    let server = PostgresServer::start();
+    let admin = server.admin();
+    for (table, key_type, value, expected) in [
+        ("blobs", "bytea", r"repeat('k', 99)::bytea", "k".repeat(99)),
+        ("days", "date", "'2025-03-04'", "2025-03-04".to_owned()),
+        ("texts", "text", r#"'{"all":true}'"#, r#"{"all":true}"#.to_owned()),
+    ] {
+        admin.run(&format!(
+            "RESET ALL; CREATE TABLE {table} (id {key_type}); {}",
+            manual_trigger().replace("users", table)
+        ));
+        let feed =
+            PostgresChanges::new(&PostgresConfig::new(server.url(), SELECT), format!("{table}_changed")).unwrap();
+        let mut changes = feed.listen().await.unwrap();
+        admin.run(&format!(
+            "SET DateStyle = 'SQL, DMY'; SET search_path = ''; INSERT INTO public.{table} VALUES ({value})"
+        ));
+        assert_eq!(next(&mut changes).await, Ok(Changed::Key(key(expected))));
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn swapped_table_invalidates_the_group_and_its_lost_trigger_is_named() {
+    let server = PostgresServer::start();
+    let admin = server.admin();
+    admin.run(&format!("CREATE TABLE users (id int, body text); {}", manual_trigger()));
+    let feed = PostgresChanges::new(&PostgresConfig::new(server.url(), SELECT), "users_changed").unwrap();
+    let mut changes = feed.listen().await.unwrap();
+    let inspected = "SELECT FROM pg_stat_activity WHERE application_name = $1 AND query = 'ROLLBACK'";
+    tokio::select! {
+        change = next(&mut changes) => panic!("{change:?}"),
+        () = poll_until(TIMEOUT, "the first look", async || admin.run_with(inspected, vec![Box::new("larder")]) == 1) => {}
+    }
+    assert_eq!(feed.blind_spot(), None);
+
+    admin.run(r#"NOTIFY users_changed, '{"tags":["team:red"]}'"#);
+    assert_eq!(next(&mut changes).await, Ok(Changed::Tag(b"team:red"[..].into())));
+    assert!(feed.blind_spot().unwrap().contains("team:red"));
+
+    admin.run("ALTER TABLE users RENAME TO former; CREATE TABLE users (LIKE former)");
+    assert_eq!(next(&mut changes).await, Ok(Changed::Everything));
+    assert!(feed.blind_spot().unwrap().contains("users has lost its trigger"));
+}
+
 #[tokio::test]
 #[ignore = "needs postgres"]
 async fn trigger_reports_external_row_changes() {
@@ -33,10 +86,7 @@ async fn trigger_reports_external_row_changes() {
          CREATE TABLE users (id int PRIMARY KEY, body text REFERENCES teams ON DELETE CASCADE) PARTITION BY RANGE (id);
          CREATE TABLE early_users PARTITION OF users DEFAULT",
     );
-    let page = include_str!("../../../../../docs/origins/sql.md");
-    let (_, trigger) = page.split_once("CREATE FUNCTION users_changed").unwrap();
-    let (trigger, _) = trigger.split_once("```").unwrap();
-    admin.run(&format!("CREATE FUNCTION users_changed{trigger}"));
+    admin.run(manual_trigger());
     let feed = PostgresChanges::new(&PostgresConfig::new(server.url(), SELECT), "users_changed").unwrap();
     let mut changes = feed.listen().await.unwrap();
     admin.run("INSERT INTO users VALUES (1, 'a'), (2, 'b')");

@@ -2,6 +2,7 @@
 
 mod changes;
 mod connections;
+mod follow;
 mod locks;
 mod pooled;
 mod procedures;

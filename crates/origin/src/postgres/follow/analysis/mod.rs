@@ -1,0 +1,244 @@
+//! [`Analyser`]: asks the server what a query reads and how it would run, and derives the query's rules from that.
+
+mod purity;
+mod tables;
+
+use std::{sync::Arc, time::Duration};
+
+use larder_core::Excerpt;
+use parking_lot::Mutex;
+use serde_json::Value as Json;
+use tokio::{
+    sync::Semaphore,
+    time::{sleep, timeout},
+};
+use tokio_postgres::{Client, Statement, types::Type};
+
+pub(super) use self::tables::{HAS_SAFE_IDENTITY, MAY_BE_FULL, Table};
+use super::{
+    FollowError,
+    rules::{self, Comparable, Rule},
+    server::{DirectConnection, SERVER_ID, SESSION_HASH, ServerState},
+};
+use crate::{
+    ConfigError,
+    postgres::{
+        pool::PostgresPool,
+        pooler::query_text,
+        quota::Purpose,
+        row::unterminated,
+        servers::PostgresServers,
+        watch::{CatalogWatch, Fingerprint, Fingerprinter, QueryTree},
+    },
+    sql::{KeyPattern, replace_parameters},
+};
+
+/// How long an analysis may usually take, including its connections.
+pub(super) const ANALYSIS_TIME_MAX: Duration = Duration::from_secs(15);
+
+/// Each analysis has a connection of its own, and a migration makes all of a database's queries need one at once.
+const CONCURRENT_ANALYSES_MAX: usize = 2;
+
+const SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Before PostgreSQL 17, a plan also calls the results of subqueries `$0`, `$1` and so on. The key's parts are moved
+/// behind this many unused parameters, so that they can be told from those.
+const UNUSED_PARAMETERS: usize = 100;
+
+/// Makes the plan hold for every key, and show every partition.
+const PLANNER_SETTINGS: &str = "
+    SET LOCAL plan_cache_mode = force_generic_plan; SET LOCAL enable_partition_pruning = off;
+    SET LOCAL constraint_exclusion = off; SET LOCAL max_parallel_workers_per_gather = 0; SET LOCAL jit = off";
+
+const LOAD_SESSION: &str = "
+    pg_is_in_recovery(), current_user::text,
+        replace(current_setting('search_path'), '\"$user\"', quote_ident(current_user))";
+
+/// Whether the publication has every kind of change. A table is checked separately.
+const IS_PUBLICATION_COMPLETE: &str =
+    "SELECT pubinsert AND pubupdate AND pubdelete AND pubtruncate FROM pg_publication WHERE pubname = 'larder'";
+
+/// Limits the analyses of one database.
+pub(super) struct AnalysisTurns(Semaphore);
+
+impl Default for AnalysisTurns {
+    fn default() -> Self {
+        Self(Semaphore::new(CONCURRENT_ANALYSES_MAX))
+    }
+}
+
+pub(super) struct Analyser {
+    turns: Arc<AnalysisTurns>,
+    pub(super) servers: PostgresServers,
+    pool: PostgresPool,
+    select: Box<str>,
+    latest: Mutex<Option<Analysis>>,
+}
+
+/// What is known about a query for as long as the catalog has this fingerprint.
+#[derive(Clone)]
+pub(super) struct Analysis {
+    pub(super) server: ServerState,
+    /// The [ID](super::server::session_id) of the connections on which the query means this.
+    pub(super) session: u64,
+    pub(super) watch: Arc<CatalogWatch>,
+    pub(super) fingerprint: Fingerprint,
+    pub(super) query: Result<Arc<AnalysedQuery>, FollowError>,
+}
+
+pub(super) struct AnalysedQuery {
+    /// The tables that the plan scans.
+    pub(super) tables: Vec<Table>,
+    pub(super) rules: Vec<Rule>,
+    /// `None` if there is no publication.
+    is_publication_complete: Option<bool>,
+}
+
+/// What decides the meaning of the query on the connections that run it.
+struct LoadSession {
+    id: u64,
+    server: u64,
+    user: String,
+    search_path: String,
+}
+
+impl Analyser {
+    pub(super) fn new(
+        servers: PostgresServers,
+        pool: PostgresPool,
+        select: Box<str>,
+        turns: Arc<AnalysisTurns>,
+    ) -> Self {
+        Self { turns, servers, pool, select, latest: Mutex::default() }
+    }
+
+    pub(super) fn pattern(&self) -> &KeyPattern {
+        self.pool.pattern()
+    }
+
+    /// `time_max` does not include the wait for other analyses.
+    pub(super) async fn analyse(&self, time_max: Duration) -> Result<Analysis, FollowError> {
+        let _turn = self.turns.0.acquire().await;
+        let too_slow = |_| FollowError::Unavailable(format!("the query was not analysed within {time_max:?}"));
+        let analysis = timeout(time_max, self.analyse_unless_known()).await.map_err(too_slow)??;
+        *self.latest.lock() = Some(analysis.clone());
+        Ok(analysis)
+    }
+
+    async fn analyse_unless_known(&self) -> Result<Analysis, FollowError> {
+        let session = self.read_load_session().await?;
+        let direct = DirectConnection::open(&self.servers).await?;
+        let (client, server) = (direct.client(), direct.server.clone());
+        if server.id != session.server {
+            let message =
+                "loads reach another database than the feed: check url and listen_url, unless it has just moved";
+            return Err(FollowError::Unavailable(message.to_owned()));
+        }
+        direct.connection.begin_inspection().await?;
+        let fingerprinter = Fingerprinter::with_publication(client).await?;
+        let latest = self.latest.lock().clone().filter(|latest| latest.session == session.id);
+        if let Some(latest) = latest
+            && fingerprinter.take(client, &latest.watch).await? == latest.fingerprint
+        {
+            client.batch_execute("ROLLBACK").await?;
+            return Ok(Analysis { server, ..latest });
+        }
+        client.query_typed("SELECT set_config('search_path', $1, true)", &[(&session.search_path, Type::TEXT)]).await?;
+        let (statement, tree) = direct.connection.read_tree(&self.select).await?;
+        let watch = Arc::new(CatalogWatch::of(client, &tree).await?);
+        let fingerprint = fingerprinter.take(client, &watch).await?;
+        let query = match self.derive(client, &session, (&statement, &tree), &watch).await {
+            Err(error @ FollowError::Unavailable(_)) => return Err(error),
+            query => query.map(Arc::new),
+        };
+        client.batch_execute("ROLLBACK").await?;
+        Ok(Analysis { server, session: session.id, watch, fingerprint, query })
+    }
+
+    /// Returns once the loads have moved to connections with other settings, as after `ALTER ROLE … SET search_path`.
+    pub(super) async fn wait_for_other_session(&self, id: u64) {
+        loop {
+            sleep(SESSION_CHECK_INTERVAL).await;
+            // If loads fail, they report that themselves.
+            if self.read_load_session().await.is_ok_and(|session| session.id != id) {
+                return;
+            }
+        }
+    }
+
+    async fn read_load_session(&self) -> Result<LoadSession, FollowError> {
+        let connection = self.pool.acquire(Purpose::Load).await?;
+        // Behind a pooler, two statements could run in different sessions.
+        let query = format!("SELECT {LOAD_SESSION}, ({SERVER_ID}), ({SESSION_HASH})");
+        let row = connection.client().query_typed_one(&query, &[]).await?;
+        connection.release();
+        if row.try_get(0)? {
+            let message =
+                "leads to a standby, whose rows may be older than the changes that follow reports: use the primary";
+            return Err(ConfigError::new("url", message).into());
+        }
+        let [server, settings] = [row.try_get(3)?, row.try_get(4)?].map(i64::cast_unsigned);
+        Ok(LoadSession { id: server ^ settings, server, user: row.try_get(1)?, search_path: row.try_get(2)? })
+    }
+
+    async fn derive(
+        &self,
+        client: &Client,
+        session: &LoadSession,
+        (statement, tree): (&Statement, &QueryTree),
+        watch: &CatalogWatch,
+    ) -> Result<AnalysedQuery, FollowError> {
+        purity::check(client, tree, &self.select).await?;
+        let mut tables = tables::read(client, tree, watch, &session.user).await?;
+        let plan = self.read_plan(client, statement.params().len()).await?;
+        let parts = Vec::from_iter(statement.params().iter().map(|it| Comparable::of_type(it.oid())));
+        let shapes = Vec::from_iter(tables.iter().map(|table| &table.shape));
+        let rules = rules::derive(&plan, &shapes, &parts, UNUSED_PARAMETERS + 1)
+            .map_err(|node| FollowError::refusal(format!("is run with an unknown {node}"), "use listen instead"))?;
+        tables.retain(|table| rules.iter().any(|rule| rule.table == table.shape.oid));
+        tables.iter().try_for_each(Table::check_identity)?;
+        let is_publication_complete = query_text(client, IS_PUBLICATION_COMPLETE).await?.map(|answer| answer == "t");
+        Ok(AnalysedQuery { tables, rules, is_publication_complete })
+    }
+
+    async fn read_plan(&self, client: &Client, parts: usize) -> Result<Json, FollowError> {
+        let select =
+            replace_parameters(unterminated(&self.select), |number| format!("${}", number + UNUSED_PARAMETERS));
+        let types = ["int"; UNUSED_PARAMETERS].join(",");
+        let arguments = vec!["NULL"; UNUSED_PARAMETERS + parts].join(",");
+        client.batch_execute(PLANNER_SETTINGS).await?;
+        client.execute_typed(&format!("PREPARE larder_query ({types}) AS {select}\n"), &[]).await?;
+        let explain = format!("EXPLAIN (VERBOSE, COSTS OFF, FORMAT JSON) EXECUTE larder_query ({arguments})");
+        let plan = serde_json::from_str::<Json>(&query_text(client, &explain).await?.unwrap_or_default());
+        let mut plan =
+            plan.map_err(|error| FollowError::refusal(format!("has an unreadable plan ({error})"), "simplify it"))?;
+        Ok(plan.pointer_mut("/0/Plan").map(Json::take).unwrap_or_default())
+    }
+}
+
+impl Analysis {
+    /// Returns the query if the server would report all changes to it.
+    pub(super) fn followable(&self) -> Result<Arc<AnalysedQuery>, FollowError> {
+        let query = self.query.clone()?;
+        self.server.check()?;
+        query.check_publication()?;
+        Ok(query)
+    }
+}
+
+impl AnalysedQuery {
+    pub(super) fn check_publication(&self) -> Result<(), FollowError> {
+        const SET_UP: &str = "have an administrator run the statements of `larder explain --sql`";
+        let lacking = |wanted| self.tables.iter().find(|table| table.is_filtered == wanted).map(|it| &it.shape.name);
+        let message = match (self.is_publication_complete, lacking(None), lacking(Some(true))) {
+            (_, Some(table), _) => format!("the table {} is not published: {SET_UP}", Excerpt(table)),
+            (None, ..) => format!("the database has no publication larder: {SET_UP}"),
+            (Some(false), ..) => "the publication larder must publish insert, update, delete and truncate".to_owned(),
+            (_, _, Some(table)) => {
+                format!("the publication larder has only some rows of {}: remove its WHERE", Excerpt(table))
+            }
+            (Some(true), None, None) => return Ok(()),
+        };
+        Err(FollowError::Unavailable(message))
+    }
+}

@@ -1,0 +1,131 @@
+//! [`Plan`]: the nodes of `EXPLAIN (FORMAT JSON)`, and how a row gets from one to another.
+
+use std::iter::successors;
+
+use serde_json::Value as Json;
+
+use super::condition::{Term, equalities};
+
+/// The nodes through which a row passes without affecting the fate of unrelated rows.
+const ROW_WISE: [&str; 11] = [
+    "Append",
+    "Hash",
+    "Hash Join",
+    "Incremental Sort",
+    "Materialize",
+    "Memoize",
+    "Merge Append",
+    "Merge Join",
+    "Nested Loop",
+    "Result",
+    "Sort",
+];
+
+/// The nodes above which a column bears the name of the first branch, whichever branch its value comes from.
+const MIXING: [&str; 4] = ["Append", "Merge Append", "Recursive Union", "SetOp"];
+
+/// The remaining nodes that are known to name every table that they read.
+const OTHER: [&str; 23] = [
+    "Aggregate",
+    "Bitmap Heap Scan",
+    "Bitmap Index Scan",
+    "BitmapAnd",
+    "BitmapOr",
+    "CTE Scan",
+    "Function Scan",
+    "Gather",
+    "Gather Merge",
+    "Group",
+    "Index Only Scan",
+    "Index Scan",
+    "Limit",
+    "ProjectSet",
+    "Seq Scan",
+    "Subquery Scan",
+    "Table Function Scan",
+    "Tid Range Scan",
+    "Tid Scan",
+    "Unique",
+    "Values Scan",
+    "WindowAgg",
+    "WorkTable Scan",
+];
+
+/// The index of a node in its [`Plan`].
+pub(super) type NodeId = usize;
+
+pub(super) struct Plan<'json> {
+    /// Each node with its parent.
+    nodes: Vec<(&'json Json, Option<NodeId>)>,
+}
+
+impl<'json> Plan<'json> {
+    /// Fails with the description of a node that is not known.
+    pub(super) fn new(root: &'json Json) -> Result<Self, String> {
+        let mut plan = Self { nodes: vec![(root, None)] };
+        let mut node = 0;
+        while let Some((json, _)) = plan.nodes.get(node).copied() {
+            let kind = plan.text(node, "Node Type");
+            if !ROW_WISE.iter().chain(&MIXING).chain(&OTHER).any(|known| *known == kind) {
+                return Err(format!("node {kind:?}"));
+            }
+            plan.nodes.extend(json["Plans"].as_array().into_iter().flatten().map(|child| (child, Some(node))));
+            node += 1;
+        }
+        Ok(plan)
+    }
+
+    pub(super) fn nodes_with(&self, field: &str) -> impl Iterator<Item = NodeId> {
+        (0..self.nodes.len()).filter(move |node| self.nodes[*node].0.get(field).is_some())
+    }
+
+    /// Returns the empty text if the node lacks the field.
+    pub(super) fn text(&self, node: NodeId, field: &str) -> &'json str {
+        self.nodes[node].0[field].as_str().unwrap_or_default()
+    }
+
+    /// Returns the equalities in these conditions of a node, each in both directions.
+    pub(super) fn equalities(&self, node: NodeId, conditions: [&str; 3]) -> Vec<[Term; 2]> {
+        let found = conditions.into_iter().flat_map(|field| equalities(self.text(node, field)));
+        found.flat_map(|[left, right]| [[left.clone(), right.clone()], [right, left]]).collect()
+    }
+
+    /// Returns whether `$number` stands for the result of a subquery, as in `InitPlan 1 (returns $0,$1)`.
+    pub(super) fn is_subquery_result(&self, number: usize) -> bool {
+        let names = (0..self.nodes.len()).map(|node| self.text(node, "Subplan Name"));
+        names.flat_map(|name| name.split([' ', ',', ')'])).any(|word| word == format!("${number}"))
+    }
+
+    /// Returns whether a row of the scan `own` reaches the result only through `join`, and only if it has a partner from
+    /// the scan `other`.
+    pub(super) fn needs_partner(&self, own: NodeId, other: NodeId, join: NodeId) -> bool {
+        let path = Vec::from_iter(self.upwards(own).take_while(|node| *node != join));
+        let Some(side) = path.last().copied().filter(|side| self.nodes[*side].1 == Some(join)) else { return false };
+        let discards_unmatched = matches!(
+            (self.text(join, "Join Type"), self.text(side, "Parent Relationship")),
+            ("Inner" | "Semi" | "Right Semi", "Outer" | "Inner")
+                | ("Left" | "Anti", "Inner")
+                | ("Right" | "Right Anti", "Outer")
+        );
+        discards_unmatched
+            && !self.contains(side, other)
+            && path[1..].iter().all(|node| ROW_WISE.contains(&self.text(*node, "Node Type")))
+            && path.iter().all(|node| self.text(*node, "Subplan Name").is_empty())
+    }
+
+    /// Returns whether, in a condition on the scan `own`, the name of the scan `other` can stand for no other branch.
+    pub(super) fn is_named_exactly(&self, own: NodeId, other: NodeId) -> bool {
+        let is_mixed =
+            |branch: &NodeId| self.nodes[*branch].1.is_some_and(|it| MIXING.contains(&self.text(it, "Node Type")));
+        self.upwards(other).filter(is_mixed).all(|branch| self.contains(branch, own))
+    }
+
+    fn contains(&self, ancestor: NodeId, node: NodeId) -> bool {
+        self.upwards(node).any(|it| it == ancestor)
+    }
+
+    /// Returns a node and its ancestors.
+    fn upwards(&self, node: NodeId) -> impl Iterator<Item = NodeId> {
+        successors(Some(node), |node| self.nodes[*node].1)
+    }
+}

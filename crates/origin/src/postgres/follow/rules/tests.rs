@@ -1,0 +1,126 @@
+//! Each test shows a plan that narrows, and the smallest change to it after which narrowing would be wrong.
+
+use serde_json::json;
+
+use super::*;
+
+fn table(oid: u32, name: &str) -> TableShape {
+    let comparable = [("id", Comparable::Integer), ("ref", Comparable::Integer), ("code", Comparable::Text)];
+    TableShape {
+        oid,
+        name: name.to_owned(),
+        path: ["s".to_owned(), name.to_owned()],
+        comparable: comparable.map(|(name, it)| (name.to_owned(), it)).into(),
+        used: BTreeSet::new(),
+        is_readable: name != "hidden",
+    }
+}
+
+fn scan(name: &str, filter: &str) -> Json {
+    json!({ "Node Type": "Seq Scan", "Schema": "s", "Relation Name": name, "Alias": name, "Filter": filter })
+}
+
+fn node<const LEN: usize>(kind: &str, children: [Json; LEN]) -> Json {
+    json!({ "Node Type": kind, "Plans": Vec::from(children) })
+}
+
+fn join(kind: &str, condition: &str, mut outer: Json, mut inner: Json) -> Json {
+    (outer["Parent Relationship"], inner["Parent Relationship"]) = ("Outer".into(), "Inner".into());
+    json!({ "Node Type": "Hash Join", "Join Type": kind, "Hash Cond": condition, "Plans": [outer, inner] })
+}
+
+fn rules(plan: &Json) -> Result<Vec<Rule>, String> {
+    let tables = [table(1, "a"), table(2, "b"), table(3, "c"), table(4, "hidden")];
+    derive(plan, &Vec::from_iter(&tables), &[Some(Comparable::Integer), Some(Comparable::Text), None], 1)
+}
+
+/// Describes the rule of the table `a`.
+fn rule_of_a(plan: &Json) -> String {
+    let rule = rules(plan).unwrap().into_iter().find(|rule| rule.table == 1).unwrap();
+    let bound = rule.bound.iter().map(|(part, column)| format!("{column}=${}", part + 1));
+    let words = Vec::from_iter(bound.chain(rule.lookup.map(|lookup| format!("lookup of {}", lookup.column))));
+    if words.is_empty() { "all".to_owned() } else { words.join(" ") }
+}
+
+const LINKED: &str = "(a.ref = b.id)";
+
+fn bound_b() -> Json {
+    scan("b", "(b.ref = $1)")
+}
+
+#[test]
+fn binding_needs_the_same_comparable_type_on_both_sides() {
+    for (filter, expected) in [
+        ("((a.id = $1) AND ((a.code)::text = $2))", "id=$1 code=$2"),
+        ("((a.id)::text = $2)", "all"),
+        ("((a.id)::text = ($1)::text)", "all"),
+        ("(a.code = $1)", "all"),
+        ("(a.id = $3)", "all"),
+        ("(a.price = $1)", "all"),
+    ] {
+        assert_eq!(rule_of_a(&scan("a", filter)), expected, "{filter}");
+    }
+}
+
+#[test]
+fn result_of_a_subquery_is_no_part_of_the_key() {
+    let mut plan = scan("a", "(a.id = $1)");
+    plan["Plans"] = json!([{ "Node Type": "Result", "Subplan Name": "InitPlan 2 (returns $0,$1)" }]);
+    assert_eq!(rule_of_a(&plan), "all");
+}
+
+#[test]
+fn lookup_needs_a_side_whose_unmatched_rows_are_discarded() {
+    for (kind, as_outer, as_inner) in [
+        ("Inner", true, true),
+        ("Semi", true, true),
+        ("Right Semi", true, true),
+        ("Left", false, true),
+        ("Anti", false, true),
+        ("Right", true, false),
+        ("Right Anti", true, false),
+        ("Full", false, false),
+        ("Sideways", false, false),
+    ] {
+        let plans = [join(kind, LINKED, scan("a", ""), bound_b()), join(kind, LINKED, bound_b(), scan("a", ""))];
+        assert_eq!(plans.map(|plan| rule_of_a(&plan) == "lookup of ref"), [as_outer, as_inner], "{kind}");
+    }
+}
+
+#[test]
+fn lookup_needs_rows_that_reach_the_join_independently() {
+    for (kind, expected) in [("Sort", "lookup of ref"), ("Limit", "all"), ("WindowAgg", "all"), ("Unique", "all")] {
+        assert_eq!(rule_of_a(&join("Inner", LINKED, node(kind, [scan("a", "")]), bound_b())), expected, "{kind}");
+    }
+}
+
+#[test]
+fn name_of_a_first_branch_does_not_stand_for_the_others() {
+    let branches = node("Append", [bound_b(), scan("c", "")]);
+    assert_eq!(rule_of_a(&join("Inner", LINKED, scan("a", ""), branches)), "all");
+    let within_branch = node("Append", [join("Inner", LINKED, scan("a", ""), bound_b()), scan("c", "")]);
+    assert_eq!(rule_of_a(&within_branch), "lookup of ref");
+}
+
+#[test]
+fn lookup_does_not_go_through_a_table_with_hidden_rows() {
+    let hidden = |filter| join("Inner", "(a.ref = hidden.id)", scan("a", ""), scan("hidden", filter));
+    assert_eq!(rule_of_a(&hidden("(hidden.ref = $1)")), "all");
+    assert_eq!(rule_of_a(&hidden("(hidden.id = $1)")), "ref=$1");
+}
+
+#[test]
+fn lookup_continues_with_the_rule_of_its_partner() {
+    let inner = join("Inner", "(b.ref = c.id)", scan("b", "(b.code = $2)"), scan("c", "(c.ref = $1)"));
+    let rules = rules(&join("Inner", LINKED, scan("a", ""), inner)).unwrap();
+    let lookup = rules[0].lookup.as_ref().unwrap();
+    let expected = r#"SELECT DISTINCT t0."id"::text, t1."ref"::text, t0."code"::text FROM ONLY b t0 JOIN ONLY c t1 ON t1."id" = t0."ref" WHERE t0."id" = ANY($1::bigint[])"#;
+    assert_eq!((lookup.sql.as_str(), &lookup.parts[..]), (expected, &[0, 1][..]));
+}
+
+#[test]
+fn unknown_node_or_table_is_refused() {
+    assert_eq!(rules(&node("Limit", [node("Custom Scan", [])])), Err(r#"node "Custom Scan""#.to_owned()));
+    assert!(rules(&scan("z", "")).is_err());
+    assert!(rules(&Json::Null).is_err());
+}

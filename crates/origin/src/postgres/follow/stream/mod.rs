@@ -1,0 +1,162 @@
+//! [`DatabaseFeed`]: one stream of a database's changes, which all followed queries of a process share.
+//!
+//! A server has only a few replication slots, and decodes its whole WAL for each. The slot is temporary, so a node that
+//! has died retains no WAL. In return, no stream can be resumed.
+
+mod affected;
+mod pgoutput;
+mod reader;
+mod subscriber;
+mod visibility;
+mod wire;
+
+use std::{
+    convert::Infallible,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use larder_net::CONNECTION_AGE_MAX;
+use parking_lot::Mutex;
+use tokio::{
+    sync::{Notify, mpsc},
+    time::{sleep, timeout},
+};
+use tokio_postgres::Client;
+
+use self::{
+    reader::StreamReader,
+    subscriber::{Events, Subscriber},
+};
+use super::{
+    FollowError,
+    analysis::{Analyser, Analysis, AnalysisTurns},
+    server::{DirectConnection, check_standbys},
+};
+use crate::{
+    postgres::{servers::PostgresServers, url::PostgresUrl},
+    shared::SharedByKey,
+};
+
+const PING_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A ping may wait behind slow lookups. A group stops serving from its cache sooner than this.
+const PING_TIME_MAX: Duration = Duration::from_secs(8);
+
+static FEEDS: SharedByKey<(PostgresUrl, Option<PathBuf>), DatabaseFeed> = SharedByKey::new();
+
+#[derive(Default)]
+pub(super) struct DatabaseFeed {
+    /// Asks the stream to confirm without delay that it is current.
+    pub(super) hasten: Arc<Notify>,
+    pub(super) analysis_turns: Arc<AnalysisTurns>,
+    /// Leads to the task that runs the stream, until that ends. Each group has at most one subscriber in it.
+    newcomers: Mutex<Option<mpsc::UnboundedSender<Subscriber>>>,
+}
+
+/// The subscribers of a stream, and those that wait to join it.
+struct Audience {
+    subscribers: Vec<Subscriber>,
+    newcomers: mpsc::UnboundedReceiver<Subscriber>,
+    feed: Arc<DatabaseFeed>,
+}
+
+impl DatabaseFeed {
+    pub(super) fn of(target: &PostgresUrl, ca_file: Option<&Path>) -> Arc<Self> {
+        FEEDS.get((target.clone(), ca_file.map(Path::to_owned)))
+    }
+
+    /// Adds a query to the stream, and starts that if none is running.
+    pub(super) fn subscribe(
+        self: &Arc<Self>,
+        analyser: Arc<Analyser>,
+        analysis: Analysis,
+    ) -> Result<Events, FollowError> {
+        let (subscriber, events) = Subscriber::new(analyser.clone(), analysis)?;
+        let mut newcomers = self.newcomers.lock();
+        let first = match &*newcomers {
+            Some(running) => running.send(subscriber).err().map(|unsent| unsent.0),
+            None => Some(subscriber),
+        };
+        if let Some(first) = first {
+            let (sender, receiver) = mpsc::unbounded_channel();
+            *newcomers = Some(sender);
+            let audience = Audience { subscribers: vec![first], newcomers: receiver, feed: self.clone() };
+            tokio::spawn(async move { audience.serve(&analyser.servers).await });
+        }
+        self.hasten.notify_one();
+        Ok(events)
+    }
+}
+
+impl Audience {
+    /// Admits the newcomers, and forgets the subscribers that have left. Returns whether any has joined.
+    fn update(&mut self) -> bool {
+        let len = self.subscribers.len();
+        self.subscribers.extend(std::iter::from_fn(|| self.newcomers.try_recv().ok()));
+        let has_newcomer = self.subscribers.len() > len;
+        self.subscribers.retain(|subscriber| !subscriber.has_ended());
+        has_newcomer
+    }
+
+    async fn wait_until_empty(&mut self) {
+        while !self.subscribers.is_empty() {
+            sleep(PING_INTERVAL / 4).await;
+            self.update();
+        }
+    }
+
+    /// Runs the stream until it fails or has no subscribers.
+    async fn serve(mut self, servers: &PostgresServers) {
+        let error = self.stream(servers).await.err();
+        let error = error.unwrap_or_else(closed_error);
+        self.newcomers.close();
+        while let Some(newcomer) = self.newcomers.recv().await {
+            self.subscribers.push(newcomer);
+        }
+        for subscriber in &mut self.subscribers {
+            subscriber.end(error.clone()).await;
+        }
+    }
+
+    async fn stream(&mut self, servers: &PostgresServers) -> Result<(), FollowError> {
+        let control = DirectConnection::open(servers).await?;
+        control.server.check()?;
+        tokio::select! {
+            ended = async { StreamReader::start(&control, servers.tls(), self).await?.run().await } => ended,
+            Err(error) = keep_pinging(control.client()) => Err(error),
+            error = wait_for_move(servers, control.server.id) => Err(error),
+        }
+    }
+}
+
+/// The stream may be silent for good reasons, so another connection has to show that the server is alive. It also
+/// watches the standbys while the stream is busy with a large transaction.
+async fn keep_pinging(client: &Client) -> Result<Infallible, FollowError> {
+    loop {
+        sleep(PING_INTERVAL).await;
+        let silent = |_| FollowError::Unavailable("the server does not answer any more".to_owned());
+        timeout(PING_TIME_MAX, check_standbys(client)).await.map_err(silent)??;
+    }
+}
+
+/// Returns once the URL leads to another server. Looking needs only an ordinary connection, and no slot.
+async fn wait_for_move(servers: &PostgresServers, server: u64) -> FollowError {
+    loop {
+        sleep(CONNECTION_AGE_MAX).await;
+        match DirectConnection::open(servers).await {
+            Ok(direct) if direct.server.id != server => return moved_error(),
+            Ok(_) => {}
+            Err(error) => tracing::warn!(%error, "a feed can't check whether its database has moved, so it stays"),
+        }
+    }
+}
+
+fn closed_error() -> FollowError {
+    FollowError::Unavailable("the stream has just been closed".to_owned())
+}
+
+pub(super) fn moved_error() -> FollowError {
+    FollowError::Unavailable("the database has moved to another server, or has new settings".to_owned())
+}

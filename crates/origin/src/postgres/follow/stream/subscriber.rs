@@ -1,0 +1,104 @@
+//! [`Subscriber`]: one query's share of a database's stream.
+
+use std::{
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
+
+use larder_core::{LogLimit, changes::Changed, internal::FeedEvent};
+use tokio::sync::mpsc;
+use tokio_postgres::Client;
+
+use super::{affected::Affected, moved_error};
+use crate::{
+    postgres::follow::{
+        FollowError,
+        analysis::{AnalysedQuery, Analyser, Analysis},
+    },
+    root_cause,
+};
+
+/// The stream waits for a subscriber that has this many events unread.
+const QUEUED_EVENTS_MAX: usize = 64;
+
+/// How long the other subscribers wait while a query is analysed again. If that takes longer, it has to subscribe anew.
+const REANALYSIS_TIME_MAX: Duration = Duration::from_millis(1_500);
+
+pub(in crate::postgres::follow) type Events = mpsc::Receiver<Result<FeedEvent, FollowError>>;
+
+pub(super) struct Subscriber {
+    pub(super) analyser: Arc<Analyser>,
+    pub(super) analysis: Analysis,
+    pub(super) query: Arc<AnalysedQuery>,
+    /// What has not been reported yet.
+    pub(super) affected: Affected,
+    /// `None` once the subscription has ended.
+    events: Option<mpsc::Sender<Result<FeedEvent, FollowError>>>,
+}
+
+impl Subscriber {
+    pub(super) fn new(analyser: Arc<Analyser>, analysis: Analysis) -> Result<(Self, Events), FollowError> {
+        let (query, (sender, events)) = (analysis.followable()?, mpsc::channel(QUEUED_EVENTS_MAX));
+        Ok((Self { analyser, analysis, query, affected: Affected::default(), events: Some(sender) }, events))
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        self.events.as_ref().is_none_or(mpsc::Sender::is_closed)
+    }
+
+    /// Returns how many tables the longest lookup searches.
+    pub(super) fn lookup_depth(&self) -> usize {
+        self.query.rules.iter().filter_map(|rule| Some(rule.lookup.as_ref()?.steps.len())).max().unwrap_or(0)
+    }
+
+    pub(super) async fn send(&mut self, event: FeedEvent) {
+        if let Some(events) = &self.events
+            && events.send(Ok(event)).await.is_err()
+        {
+            self.events = None;
+        }
+    }
+
+    pub(super) async fn end(&mut self, error: FollowError) {
+        if let Some(events) = self.events.take() {
+            // Sending fails only if nobody listens any more.
+            let _is_heard = events.send(Err(error)).await;
+        }
+    }
+
+    /// Reports the changes so far, which must be visible.
+    pub(super) async fn report(&mut self, client: &Client) {
+        static WARNINGS: LazyLock<LogLimit> = LazyLock::new(LogLimit::default);
+        let mut affected = std::mem::take(&mut self.affected);
+        if let Err(error) = affected.look_up(&self.query.rules, client).await
+            && let Some(skipped) = WARNINGS.admit(())
+        {
+            let error = root_cause(&error);
+            tracing::warn!(
+                error,
+                skipped,
+                "a lookup has failed, so its group is reloaded: see `larder explain` for indexes"
+            );
+        }
+        let (count, scopes) = (affected.changes, affected.into_scopes(self.analyser.pattern()));
+        if count > 0 || !scopes.is_empty() {
+            self.send(FeedEvent::Changes { count, scopes }).await;
+        }
+    }
+
+    /// Adapts to a changed catalog, or ends the subscription.
+    pub(super) async fn analyse_again(&mut self) {
+        let analysis = self.analyser.analyse(REANALYSIS_TIME_MAX).await;
+        let analysis =
+            analysis.and_then(|it| if it.session == self.analysis.session { Ok(it) } else { Err(moved_error()) });
+        // This also discards the pending lookups, which refer to the former rules.
+        self.affected.add_everything();
+        match analysis.and_then(|analysis| Ok((analysis.followable()?, analysis))) {
+            Ok(followable) => (self.query, self.analysis) = followable,
+            Err(error) => {
+                self.send(FeedEvent::Changes { count: 0, scopes: vec![Changed::Everything] }).await;
+                self.end(error).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,229 @@
+//! [`Replication`]: a client for PostgreSQL's streaming replication protocol, which `tokio_postgres` does not speak.
+
+use std::io::{self, ErrorKind};
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use postgres_protocol::{
+    authentication::{
+        md5_hash,
+        sasl::{ChannelBinding, SCRAM_SHA_256, SCRAM_SHA_256_PLUS, ScramSha256},
+    },
+    message::{backend::Header, frontend},
+};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    net::{TcpStream, UnixStream},
+};
+use tokio_postgres::{
+    Config,
+    config::{self, Host, SslMode, SslNegotiation},
+    tls::{MakeTlsConnect, TlsConnect},
+};
+
+use crate::postgres::{
+    follow::server::{STREAM_NAME, ServerState},
+    tls::PostgresTls,
+};
+
+const DEFAULT_PORT: u16 = 5432;
+
+/// How much is read from the socket at once.
+const READ_LEN: usize = 64 << 10;
+
+trait Socket: AsyncRead + AsyncWrite + Unpin + Send + Sync {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send + Sync> Socket for S {}
+
+pub(super) struct Replication {
+    socket: Box<dyn Socket>,
+    input: BytesMut,
+}
+
+/// What the server sends once it streams.
+pub(super) enum Streamed {
+    /// A message of the output plugin.
+    Data(Bytes),
+    /// The server has sent all changes before `position`.
+    Keepalive { position: u64, wants_reply: bool },
+}
+
+impl Replication {
+    /// Logs in as the connection did that has found `server` at `address`.
+    pub(super) async fn connect(address: &Config, tls: PostgresTls, server: &ServerState) -> io::Result<Self> {
+        let (socket, binding) = secure(open_socket(address).await?, address, tls).await?;
+        let mut this = Self { socket, input: BytesMut::new() };
+        let parameters = [
+            ("user", server.user.as_str()),
+            ("database", server.database.as_str()),
+            ("replication", "database"),
+            ("application_name", STREAM_NAME),
+            ("client_encoding", "UTF8"),
+            // Otherwise a small change to a float could look like none.
+            ("extra_float_digits", "3"),
+        ];
+        this.send(|output| frontend::startup_message(parameters, output)).await?;
+        this.authenticate(address, &server.user, binding).await?;
+        this.skip_to(b'Z').await?;
+        Ok(this)
+    }
+
+    /// Streams the commits from now on. The server first waits for the transactions that have written something.
+    pub(super) async fn start(&mut self, slot: &str) -> io::Result<()> {
+        let create = format!("CREATE_REPLICATION_SLOT {slot} TEMPORARY LOGICAL pgoutput (SNAPSHOT 'nothing')");
+        self.send(|output| frontend::query(&create, output)).await?;
+        self.skip_to(b'Z').await?;
+        let options = "proto_version '1', publication_names 'larder', messages 'true'";
+        self.send(|output| frontend::query(&format!("START_REPLICATION SLOT {slot} LOGICAL 0/0 ({options})"), output))
+            .await?;
+        self.skip_to(b'W').await
+    }
+
+    /// Nothing is lost if this is cancelled.
+    pub(super) async fn next(&mut self) -> io::Result<Streamed> {
+        /// The two positions and the time before the plugin's message.
+        const DATA_HEADER_LEN: usize = 24;
+        let (tag, mut body) = self.receive().await?;
+        match (tag, body.try_get_u8()) {
+            (b'd', Ok(b'w')) if body.len() >= DATA_HEADER_LEN => Ok(Streamed::Data(body.split_off(DATA_HEADER_LEN))),
+            (b'd', Ok(b'k')) => {
+                Ok(Streamed::Keepalive { position: body.try_get_u64()?, wants_reply: body.ends_with(&[1]) })
+            }
+            _ => Err(io::Error::other("the server has ended it")),
+        }
+    }
+
+    /// Lets the server remove the WAL before `position`.
+    pub(super) async fn confirm(&mut self, position: u64) -> io::Result<()> {
+        let mut status = vec![b'r'];
+        // Written, flushed and applied. The server uses the client's time only for its statistics.
+        [position, position, position, 0].into_iter().for_each(|field| status.put_u64(field));
+        status.put_u8(0);
+        self.send(|output| frontend::CopyData::new(&status[..]).map(|data| data.write(output))).await
+    }
+
+    /// Tells the server that the stream ends on purpose, so that it logs no error.
+    pub(super) async fn close(mut self) -> io::Result<()> {
+        let mut output = BytesMut::new();
+        frontend::terminate(&mut output);
+        self.socket.write_all(&output).await?;
+        self.socket.shutdown().await
+    }
+
+    async fn authenticate(&mut self, address: &Config, user: &str, binding: Option<Vec<u8>>) -> io::Result<()> {
+        const ACCEPTED: u32 = 0;
+        const CLEARTEXT: u32 = 3;
+        const MD5: u32 = 5;
+        const SASL: u32 = 10;
+        let password = address.get_password().unwrap_or_default();
+        let needs_binding = address.get_channel_binding() == config::ChannelBinding::Require;
+        let (_, mut request) = self.receive().await?;
+        let reply = match (request.try_get_u32()?, binding) {
+            (SASL, Some(hash)) => {
+                return self.prove(SCRAM_SHA_256_PLUS, password, ChannelBinding::tls_server_end_point(hash)).await;
+            }
+            _ if needs_binding => return Err(io::Error::other("the server did not use channel binding")),
+            (SASL, None) => return self.prove(SCRAM_SHA_256, password, ChannelBinding::unsupported()).await,
+            (ACCEPTED, _) => return Ok(()),
+            (CLEARTEXT, _) => password.to_vec(),
+            (MD5, _) => md5_hash(user.as_bytes(), password, request.try_get_u32()?.to_be_bytes()).into_bytes(),
+            _ => return Err(io::Error::other("the server asks for an unsupported kind of authentication")),
+        };
+        self.send(|output| frontend::password_message(&reply, output)).await
+    }
+
+    /// Runs a SCRAM exchange. Each of the server's messages begins with four bytes that name its step.
+    async fn prove(&mut self, mechanism: &str, password: &[u8], binding: ChannelBinding) -> io::Result<()> {
+        let mut scram = ScramSha256::new(password, binding);
+        self.send(|output| frontend::sasl_initial_response(mechanism, scram.message(), output)).await?;
+        scram.update(self.receive().await?.1.get(4..).unwrap_or_default())?;
+        self.send(|output| frontend::sasl_response(scram.message(), output)).await?;
+        scram.finish(self.receive().await?.1.get(4..).unwrap_or_default())
+    }
+
+    async fn send(&mut self, write: impl FnOnce(&mut BytesMut) -> io::Result<()>) -> io::Result<()> {
+        let mut output = BytesMut::new();
+        write(&mut output)?;
+        self.socket.write_all(&output).await?;
+        self.socket.flush().await
+    }
+
+    async fn skip_to(&mut self, tag: u8) -> io::Result<()> {
+        while self.receive().await?.0 != tag {}
+        Ok(())
+    }
+
+    /// Returns the tag and the body of the next message that is neither a notice nor a changed setting.
+    async fn receive(&mut self) -> io::Result<(u8, Bytes)> {
+        const HEADER_LEN: usize = 5;
+        loop {
+            // The length includes itself, but not the tag.
+            let next =
+                Header::parse(&self.input)?.map(|header| (header.tag(), header.len().cast_unsigned() as usize + 1));
+            if let Some((tag, len)) = next.filter(|(_, len)| *len <= self.input.len()) {
+                let body = self.input.split_to(len).freeze().split_off(HEADER_LEN);
+                match tag {
+                    b'E' => return Err(server_error(&body)),
+                    b'N' | b'S' => continue,
+                    _ => return Ok((tag, body)),
+                }
+            }
+            if self.input.is_empty() && self.input.capacity() > 2 * READ_LEN {
+                // Frees the room that a large row has taken.
+                self.input = BytesMut::new();
+            }
+            self.input.reserve(READ_LEN);
+            if self.socket.read_buf(&mut self.input).await? == 0 {
+                return Err(io::Error::new(ErrorKind::UnexpectedEof, "the server has closed the connection"));
+            }
+        }
+    }
+}
+
+/// Keeps the message and the hint of an error.
+fn server_error(fields: &[u8]) -> io::Error {
+    let field = |tag| fields.split(|byte| *byte == 0).find_map(|field| field.strip_prefix(&[tag]));
+    let texts = Vec::from_iter([b'M', b'H'].into_iter().filter_map(field).map(String::from_utf8_lossy));
+    let kind = if field(b'C') == Some(b"42501") { ErrorKind::PermissionDenied } else { ErrorKind::Other };
+    io::Error::new(kind, texts.join(": "))
+}
+
+async fn open_socket(address: &Config) -> io::Result<Box<dyn Socket>> {
+    let port = address.get_ports().first().copied().unwrap_or(DEFAULT_PORT);
+    let stream = match (address.get_hostaddrs(), address.get_hosts()) {
+        ([ip, ..], _) => TcpStream::connect((*ip, port)).await?,
+        ([], [Host::Tcp(name), ..]) => TcpStream::connect((name.as_str(), port)).await?,
+        ([], [Host::Unix(folder), ..]) => {
+            return Ok(Box::new(UnixStream::connect(folder.join(format!(".s.PGSQL.{port}"))).await?));
+        }
+        ([], []) => return Err(io::Error::other("the URL names no host")),
+    };
+    stream.set_nodelay(true)?;
+    Ok(Box::new(stream))
+}
+
+/// Starts TLS if the address asks for it. Also returns the data for channel binding, if that is used.
+async fn secure(
+    mut socket: Box<dyn Socket>,
+    address: &Config,
+    mut tls: PostgresTls,
+) -> io::Result<(Box<dyn Socket>, Option<Vec<u8>>)> {
+    if address.get_ssl_mode() == SslMode::Disable {
+        return Ok((socket, None));
+    }
+    if address.get_ssl_negotiation() != SslNegotiation::Direct {
+        let mut request = BytesMut::new();
+        frontend::ssl_request(&mut request);
+        socket.write_all(&request).await?;
+        match socket.read_u8().await? {
+            b'S' => {}
+            _ if address.get_ssl_mode() == SslMode::Prefer => return Ok((socket, None)),
+            _ => return Err(io::Error::other("the server does not support TLS")),
+        }
+    }
+    let name = match address.get_hosts() {
+        [Host::Tcp(name), ..] => name.as_str(),
+        _ => "",
+    };
+    let secured = MakeTlsConnect::<Box<dyn Socket>>::make_tls_connect(&mut tls, name)?.connect(socket).await?;
+    Ok((secured.stream, secured.binding))
+}

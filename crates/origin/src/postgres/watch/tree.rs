@@ -1,0 +1,110 @@
+//! [`QueryTree`]: what a query uses, according to the tree that `debug_print_rewritten` prints.
+//!
+//! That tree has the definitions of all views and the policies of row security in it. Unlike a plan, it also names each
+//! function, and the tables that the planner has left out. Its format is internal to PostgreSQL.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The server adds this to the numbers in a set of columns, so that those of system columns are positive too.
+const COLUMN_NUMBER_OFFSET: i32 = 7;
+
+/// A node such as `{VAR :varno 1 :varattno 2}`, without the nodes inside it.
+#[derive(Default, Debug)]
+pub(in crate::postgres) struct TreeNode {
+    pub(in crate::postgres) kind: String,
+    /// The numbers in each field.
+    fields: BTreeMap<String, Vec<u32>>,
+}
+
+impl TreeNode {
+    pub(in crate::postgres) fn number(&self, field: &str) -> Option<u32> {
+        self.fields.get(field)?.first().copied()
+    }
+}
+
+#[derive(Default, Debug)]
+pub(in crate::postgres) struct QueryTree {
+    pub(in crate::postgres) nodes: Vec<TreeNode>,
+}
+
+impl QueryTree {
+    pub(in crate::postgres) fn parse(text: &str) -> Self {
+        let (mut nodes, mut open) = (Vec::new(), Vec::<(TreeNode, String)>::new());
+        let mut tokens = tokenize(text);
+        while let Some(token) = tokens.next() {
+            match (token, open.last_mut()) {
+                ("{", _) => {
+                    let kind = tokens.next().unwrap_or_default().to_owned();
+                    open.push((TreeNode { kind, ..TreeNode::default() }, String::new()));
+                }
+                ("}", _) => nodes.extend(open.pop().map(|(node, _)| node)),
+                (_, Some((_, field))) if token.starts_with(':') => token[1..].clone_into(field),
+                (_, Some((node, field))) => node.fields.entry(field.clone()).or_default().extend(token.parse::<u32>()),
+                (_, None) => {}
+            }
+        }
+        Self { nodes }
+    }
+
+    /// Returns the OIDs of the tables and views.
+    pub(in crate::postgres) fn relations(&self) -> BTreeSet<u32> {
+        self.ids_in(&["relid"])
+    }
+
+    /// Returns the OIDs of the functions, including those behind operators and casts.
+    pub(in crate::postgres) fn functions(&self) -> BTreeSet<u32> {
+        self.ids_in(&["funcid", "opfuncid", "aggfnoid", "winfnoid"])
+    }
+
+    pub(in crate::postgres) fn collations(&self) -> BTreeSet<u32> {
+        self.ids_in(&["inputcollid", "varcollid", "collOid"])
+    }
+
+    /// Returns the numbers of the columns that the query reads from a relation. Zero stands for the whole row, and
+    /// system columns are negative.
+    pub(in crate::postgres) fn columns_of(&self, relation: u32) -> BTreeSet<i32> {
+        let entries = self.nodes.iter().filter(|node| node.number("relid") == Some(relation));
+        let members = entries.filter_map(|node| node.fields.get("selectedCols")).flatten();
+        members.map(|member| member.cast_signed() - COLUMN_NUMBER_OFFSET).collect()
+    }
+
+    fn ids_in(&self, fields: &[&str]) -> BTreeSet<u32> {
+        let ids = self.nodes.iter().flat_map(|node| fields.iter().filter_map(|field| node.number(field)));
+        ids.filter(|id| *id != 0).collect()
+    }
+}
+
+/// Splits at spaces and brackets, unless a backslash makes them part of a name.
+fn tokenize(mut rest: &str) -> impl Iterator<Item = &str> {
+    const BRACKETS: [char; 4] = ['{', '}', '(', ')'];
+    std::iter::from_fn(move || {
+        rest = rest.trim_ascii_start();
+        let mut is_escaped = false;
+        let end = rest.find(|char: char| {
+            let ends = !is_escaped && (char.is_ascii_whitespace() || BRACKETS.contains(&char));
+            is_escaped = !is_escaped && char == '\\';
+            ends
+        });
+        let token;
+        (token, rest) = rest.split_at_checked(end.unwrap_or(rest.len()).max(1))?;
+        Some(token)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fields_belong_to_their_own_node_whatever_the_names_contain() {
+        let tree = QueryTree::parse(
+            r#"({QUERY :rtable ({RANGETBLENTRY :eref {ALIAS :aliasname a\ \}\ :relid\ 9 :colnames ("x\{" "y\\")} :relid
+            16400 :selectedCols (b 8 10)} {RANGETBLENTRY :relid 0}) :perminfos ({RTEPERMISSIONINFO :relid 16400
+            :selectedCols (b 7)}) :quals {OPEXPR :args ({FUNCEXPR :funcid 870}) :opfuncid 67 :inputcollid 100}})"#,
+        );
+        assert_eq!(tree.relations(), [16_400].into());
+        assert_eq!(tree.columns_of(16_400), [0, 1, 3].into());
+        assert_eq!(tree.functions(), [67, 870].into());
+        assert_eq!(tree.collations(), [100].into());
+    }
+}

@@ -1,0 +1,268 @@
+//! [`KeyPattern`]: splits a key such as `7:EUR:0` into the parameters of a statement.
+//!
+//! The pattern also names the tags of a key: `category:7` for each part, one for each pair of parts, and the key itself.
+//! They don't depend on the query's plan, because two nodes may have different plans.
+
+use std::{borrow::Cow, sync::Arc};
+
+use larder_core::{Key, internal::KeyTags};
+
+use crate::ConfigError;
+
+/// Each pair of parts has a tag that a hit must check, so their number is limited.
+const PARTS_MAX: usize = 8;
+
+/// Makes the next byte part of a value, although it is the first of a separator.
+const ESCAPE: u8 = b'\\';
+
+/// The parts of a key, without their escapes.
+pub(crate) type KeyParts<'key> = Vec<Cow<'key, [u8]>>;
+
+/// The form of a group's keys, such as `{category}:{currency}:{page}`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct KeyPattern {
+    prefix: String,
+    parts: Vec<Part>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct Part {
+    name: String,
+    /// The text after the part. Only the last one may have none.
+    suffix: String,
+}
+
+impl KeyPattern {
+    /// Without a pattern, the whole key is the only part.
+    pub(crate) fn parse(pattern: Option<&str>) -> Result<Arc<Self>, ConfigError> {
+        let invalid = |problem: &str| ConfigError::new("key", format!("{problem}, as in \"{{category}}:{{page}}\""));
+        let mut pieces = pattern.unwrap_or("{key}").split('{');
+        let prefix = pieces.next().unwrap_or_default().to_owned();
+        let mut parts = Vec::<Part>::new();
+        for piece in pieces {
+            let (name, suffix) = piece.split_once('}').ok_or_else(|| invalid("must close each brace"))?;
+            if name.is_empty() || !name.chars().all(|char| char.is_alphanumeric() || char == '_') {
+                return Err(invalid("must name each part with letters, digits and underscores"));
+            }
+            if parts.iter().any(|part| part.name == name) {
+                return Err(invalid("must give each part a name of its own"));
+            }
+            if parts.last().is_some_and(|last| last.suffix.bytes().next().is_none_or(|first| first == ESCAPE)) {
+                return Err(invalid("needs a separator other than a backslash between two parts"));
+            }
+            parts.push(Part { name: name.to_owned(), suffix: suffix.to_owned() });
+        }
+        if !(1..=PARTS_MAX).contains(&parts.len()) {
+            return Err(invalid(&format!("must have 1 to {PARTS_MAX} parts in braces")));
+        }
+        if prefix.contains('}') || parts.iter().any(|part| part.suffix.contains('}')) {
+            return Err(invalid("must open each brace"));
+        }
+        Ok(Arc::new(Self { prefix, parts }))
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.parts.len()
+    }
+
+    /// Returns whether the whole key is the only part.
+    pub(crate) fn is_plain(&self) -> bool {
+        self.prefix.is_empty() && matches!(&self.parts[..], [only] if only.suffix.is_empty())
+    }
+
+    /// Returns `None` if the key does not have this form. No two keys have the same parts.
+    pub(crate) fn split<'key>(&self, key: &'key [u8]) -> Option<KeyParts<'key>> {
+        let (last, others) = self.parts.split_last()?;
+        let mut rest = key.strip_prefix(self.prefix.as_bytes())?.strip_suffix(last.suffix.as_bytes())?;
+        let mut values = Vec::with_capacity(self.len());
+        for part in others {
+            values.push(take_value(&mut rest, part.suffix.as_bytes())?);
+        }
+        values.push(rest.into());
+        Some(values)
+    }
+
+    /// The inverse of [`split`](Self::split).
+    pub(crate) fn join(&self, values: &[impl AsRef<[u8]>]) -> Vec<u8> {
+        let mut key = self.prefix.clone().into_bytes();
+        for (place, (part, value)) in self.parts.iter().zip(values).enumerate() {
+            let has_escapes = place + 1 < self.len();
+            for byte in value.as_ref() {
+                if has_escapes && (*byte == ESCAPE || part.suffix.as_bytes().first() == Some(byte)) {
+                    key.push(ESCAPE);
+                }
+                key.push(*byte);
+            }
+            key.extend(part.suffix.bytes());
+        }
+        key
+    }
+
+    /// Returns the key in which each part has its `canonical` spelling, if that is another key.
+    pub(crate) fn respell(&self, key: &Key, canonical: impl Fn(usize, &[u8]) -> Option<Vec<u8>>) -> Option<Key> {
+        let mut values = self.split(key.as_bytes())?;
+        let mut has_changed = false;
+        for (place, value) in values.iter_mut().enumerate() {
+            if let Some(canonical) = canonical(place, value).filter(|canonical| *canonical != **value) {
+                (*value, has_changed) = (canonical.into(), true);
+            }
+        }
+        has_changed.then(|| Key::new(self.join(&values)).ok())?
+    }
+
+    /// Appends a part's name and value to a tag.
+    fn extend_tag(&self, tag: &mut Vec<u8>, place: usize, value: &[u8]) {
+        if !tag.is_empty() {
+            tag.push(b',');
+        }
+        tag.extend(self.parts[place].name.bytes().chain([b':']));
+        tag.extend_from_slice(value);
+    }
+}
+
+#[cfg(feature = "postgres")]
+impl KeyPattern {
+    pub(crate) fn name(&self, place: usize) -> &str {
+        &self.parts[place].name
+    }
+
+    /// Returns whether a key can have this tag.
+    pub(crate) fn has_tag(&self, tag: &[u8]) -> bool {
+        let is_of = |part: &Part| tag.strip_prefix(part.name.as_bytes()).is_some_and(|rest| rest.starts_with(b":"));
+        !self.is_plain() && self.parts.iter().any(is_of)
+    }
+
+    /// Returns a scope that covers all keys with the given parts, or `None` if there can be no such key.
+    pub(crate) fn scope(&self, values: &[Option<impl AsRef<[u8]>>]) -> Option<larder_core::changes::Changed> {
+        use larder_core::changes::Changed;
+
+        let values = Vec::from_iter(values.iter().map(|value| Some(fold_uuid(value.as_ref()?.as_ref().into()))));
+        if let Some(all) = values.iter().map(Option::as_ref).collect::<Option<Vec<_>>>() {
+            return Key::new(self.join(&all)).ok().map(Changed::Key);
+        }
+        let mut tag = Vec::new();
+        let known = values.iter().enumerate().filter_map(|(place, value)| Some((place, value.as_ref()?)));
+        known.take(2).for_each(|(place, value)| self.extend_tag(&mut tag, place, value));
+        Some(if tag.is_empty() { Changed::Everything } else { Changed::Tag(tag.into()) })
+    }
+}
+
+impl KeyTags for KeyPattern {
+    fn any(&self, key: &[u8], is_match: &dyn Fn(&[u8]) -> bool) -> bool {
+        if self.is_plain() {
+            return is_match(&fold_uuid(key.into()));
+        }
+        let Some(values) = self.split(key) else { return false };
+        let values = Vec::from_iter(values.into_iter().map(fold_uuid));
+        let mut tag = self.join(&values);
+        if is_match(&tag) {
+            return true;
+        }
+        let mut has_match_for = |places: &[usize]| {
+            tag.clear();
+            places.iter().for_each(|place| self.extend_tag(&mut tag, *place, &values[*place]));
+            is_match(&tag)
+        };
+        (0..self.len()).any(|first| {
+            has_match_for(&[first]) || (first + 1..self.len()).any(|second| has_match_for(&[first, second]))
+        })
+    }
+}
+
+/// Takes the value before `separator`, and that, from `rest`.
+fn take_value<'key>(rest: &mut &'key [u8], separator: &[u8]) -> Option<Cow<'key, [u8]>> {
+    let is_special = |byte: &u8| *byte == ESCAPE || separator.first() == Some(byte);
+    let mut unescaped = Vec::new();
+    loop {
+        let (plain, tail) = rest.split_at(rest.iter().position(is_special)?);
+        if let [ESCAPE, escaped, tail @ ..] = tail {
+            unescaped.extend(plain.iter().chain([Some(escaped).filter(|byte| is_special(byte))?]));
+            *rest = tail;
+            continue;
+        }
+        *rest = tail.strip_prefix(separator)?;
+        return Some(if unescaped.is_empty() { plain.into() } else { [&unescaped, plain].concat().into() });
+    }
+}
+
+/// Gives both cases of a UUID the same tags. A node may have cached one in capitals, as when its column was still text.
+fn fold_uuid(value: Cow<'_, [u8]>) -> Cow<'_, [u8]> {
+    const UUID_LEN: usize = 36;
+    let has_capitals = value.len() == UUID_LEN && value[8] == b'-' && value.iter().any(u8::is_ascii_uppercase);
+    if has_capitals { value.to_ascii_lowercase().into() } else { value }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pattern(text: &str) -> Arc<KeyPattern> {
+        KeyPattern::parse(Some(text)).unwrap()
+    }
+
+    #[test]
+    fn separator_is_escaped_in_all_parts_but_the_last() {
+        for (form, key, expected) in [
+            ("{a}:{b}", "1:2", Some("1|2")),
+            ("{a}:{b}", r"x\:y\\:p:q\", Some(r"x:y\|p:q\")),
+            ("{a}:{b}", ":", Some("|")),
+            ("shop/{a}--{b}.json", r"shop/\-1--2.json", Some("-1|2")),
+            ("{a}:{b}", "1", None),
+            ("{a}:{b}", r"\1:2", None),
+            ("{a}--{b}", "1-2--3", None),
+            ("shop/{a}", "7", None),
+        ] {
+            let parts = pattern(form).split(key.as_bytes()).map(|parts| parts.join(&b'|'));
+            assert_eq!(parts.as_deref(), expected.map(str::as_bytes), "{key}");
+        }
+    }
+
+    /// Otherwise a change would leave the other spelling stale.
+    #[test]
+    fn fuzz_parts_have_only_one_key() {
+        let pattern = pattern("p{a}:{b}--{c}.");
+        let mut valid = 0;
+        for case in larder_core::testing::fuzz::cases(&[r"p1\::\-\\--:\.", "p:--."], 3_000) {
+            let Some(parts) = pattern.split(&case.bytes) else { continue };
+            assert_eq!(pattern.join(&parts), case.bytes);
+            valid += 1;
+        }
+        assert!(valid > 100, "{valid}");
+    }
+
+    #[test]
+    fn invalid_pattern_is_explained() {
+        for (text, expected) in [
+            ("id", "1 to 8 parts"),
+            ("{a}{b}", "separator"),
+            (r"{a}\{b}", "separator"),
+            ("{a}:{a}", "of its own"),
+            ("{a", "close"),
+            ("{a}}", "open"),
+            ("{ a }", "letters"),
+        ] {
+            let error = KeyPattern::parse(Some(text)).unwrap_err();
+            assert!(error.message().contains(expected), "{text}: {error}");
+        }
+    }
+
+    #[cfg(feature = "postgres")]
+    #[test]
+    fn scope_covers_the_keys_with_its_parts() {
+        use larder_core::changes::Changed;
+
+        let pattern = pattern("{a}:{b}:{c}");
+        let covers = |parts: [Option<&str>; 3], key: &str| match pattern.scope(&parts).unwrap() {
+            Changed::Key(name) => pattern.any(key.as_bytes(), &|tag| tag == name.as_bytes()),
+            Changed::Tag(name) => pattern.any(key.as_bytes(), &|tag| *tag == *name),
+            Changed::Everything => true,
+        };
+        let uuid = "0193a5c8-e000-7000-8010-00000000002a";
+        for known in 0..8 {
+            let parts = [(1, "x:"), (2, uuid), (4, "z")].map(|(bit, value)| (known & bit != 0).then_some(value));
+            assert!(covers(parts, &format!(r"x\::{}:z", uuid.to_uppercase())), "{parts:?}");
+            assert_eq!(covers(parts, &format!("w:{uuid}:z")), parts[0].is_none(), "{parts:?}");
+            assert_eq!(covers(parts, &format!(r"x\::{uuid}:w")), parts[2].is_none(), "{parts:?}");
+        }
+    }
+}

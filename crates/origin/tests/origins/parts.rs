@@ -1,0 +1,77 @@
+//! Tests keys with several parts, and lists of rows, in both SQL origins.
+
+use larder_core::{
+    Error, ErrorKind, Found, LoadRequest, Loader, Value, internal::KeySpelling, testing::loader::request,
+};
+use larder_origin::{PostgresConfig, PostgresOrigin, SqlFormat, SqliteConfig, SqliteOrigin};
+use larder_testkit::servers::postgres::PostgresServer;
+
+use crate::{
+    loads::{key, load},
+    sqlite::Database,
+};
+
+const SCHEMA: &str = "CREATE TABLE jars (id int, shelf int, label text);
+    INSERT INTO jars VALUES (1, 7, 'a:b'), (2, 7, 'a:b'), (3, 7, 'a:b'), (4, 7, 'c'), (5, 8, 'c')";
+const PATTERN: &str = "{shelf}:{label}:{page}";
+const SELECT: &str =
+    "SELECT id FROM jars WHERE lower(label) = lower($2) AND shelf = $1 ORDER BY id DESC LIMIT 2 OFFSET 2 * $3";
+
+fn json(text: &'static str) -> Found {
+    Found::Value(Value::new(text).with_content_type("application/json"))
+}
+
+async fn assert_lists_by_parts(origin: &impl Loader) {
+    for (name, expected) in [
+        (r"7:a\:b:0", json(r#"[{"id":3},{"id":2}]"#)),
+        (r"7:a\:b:1", json(r#"[{"id":1}]"#)),
+        ("9:c:0", json("[]")),
+        ("7:c", Found::Nothing),
+        ("7:a:b:0", Found::Nothing),
+        ("7:c:00", Found::Nothing),
+        ("7:c:x", Found::Nothing),
+        ("7:c:-1", Found::Nothing),
+    ] {
+        assert_eq!(load(origin, name).await.unwrap().found, expected, "{name}");
+    }
+    let KeySpelling::Alias { canonical, .. } = origin.key_spelling(&key(r"7:A\:B:0")) else { panic!("no alias") };
+    assert_eq!(canonical, key(r"7:a\:b:0"));
+    assert!(origin.key_tags().unwrap().any(b"7:c:0", &|tag| tag == b"shelf:7"));
+    let error = origin.load(LoadRequest { value_len_max: 9, ..request(&canonical) }).await.unwrap_err();
+    assert_eq!(error.downcast::<Error>().unwrap().kind(), ErrorKind::TooLarge);
+}
+
+#[tokio::test]
+async fn sqlite_lists_rows_by_several_parts() {
+    let database = Database::new(SCHEMA);
+    let config = SqliteConfig::new(&database.url, SELECT).format(SqlFormat::Rows);
+    assert_lists_by_parts(&SqliteOrigin::open(config.clone().key(PATTERN)).unwrap()).await;
+    let error = SqliteOrigin::open(config.key("{shelf}:{label}")).unwrap_err();
+    assert!(error.message().contains("$1 to $2"), "{error}");
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn postgres_lists_rows_by_several_parts() {
+    let server = PostgresServer::start();
+    server.admin().run(SCHEMA);
+    let config = PostgresConfig::new(server.url(), SELECT).format(SqlFormat::Rows);
+    assert_lists_by_parts(&PostgresOrigin::new(config.clone().key(PATTERN)).unwrap()).await;
+    let error = PostgresOrigin::new(config).unwrap().check().await.unwrap_err();
+    assert!(error.message().contains("unless key names several parts"), "{error}");
+
+    let document = PostgresOrigin::new(PostgresConfig::new(server.url(), "SELECT to_jsonb($1::int)")).unwrap();
+    assert_eq!(load(&document, "7").await.unwrap().found, json("7"));
+}
+
+#[test]
+fn parts_and_lists_allow_only_select() {
+    let (postgres, sqlite) = (PostgresConfig::new("host=db", SELECT), SqliteConfig::new("db", SELECT));
+    for (checked, setting) in [
+        (postgres.clone().key(PATTERN).select_many("$1").check(), "select_many"),
+        (postgres.format(SqlFormat::Rows).upsert("$1").check(), "upsert"),
+        (sqlite.key(PATTERN).delete("$1").check(), "delete"),
+    ] {
+        assert_eq!(checked.unwrap_err().setting(), setting);
+    }
+}

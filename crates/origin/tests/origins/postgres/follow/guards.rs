@@ -1,0 +1,238 @@
+//! Each test forces the order of events in which one guard is needed.
+
+use larder_testkit::loopback::free_address;
+use tokio_postgres::{Client, NoTls};
+
+use super::*;
+use crate::loads::load;
+
+async fn connect(url: &str) -> Client {
+    let (client, connection) = tokio_postgres::connect(url, NoTls).await.unwrap();
+    tokio::spawn(connection);
+    client
+}
+
+async fn wait_for_row(admin: &Admin, from: &str) {
+    poll_until(TIMEOUT, from, async || count(admin, from) > 0).await;
+}
+
+async fn set_standby_names(admin: &Admin, names: &str) {
+    admin.run(&format!("ALTER SYSTEM SET synchronous_standby_names = '{names}'"));
+    admin.run("SELECT pg_reload_conf()");
+    wait_for_row(admin, &format!("current_setting('synchronous_standby_names') names WHERE names = '{names}'")).await;
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn query_whose_result_can_change_by_itself_is_refused() {
+    let (server, admin) = start_with(SHOP);
+    admin.run(
+        "CREATE FUNCTION price(int) RETURNS int STABLE RETURN (SELECT min(cents) FROM prices WHERE product = $1);
+        CREATE FUNCTION add(int, int) RETURNS int STABLE RETURN $1 + price($2);
+        CREATE AGGREGATE total(int) (sfunc = add, stype = int);
+        CREATE VIEW recent AS SELECT id FROM products WHERE now() > '2020-01-01';
+        CREATE VIEW live AS SELECT id FROM products WHERE 'now'::text::date > '2020-01-01';
+        CREATE MATERIALIZED VIEW frozen AS TABLE products; CREATE UNLOGGED TABLE scratch (id int); CREATE SEQUENCE counter",
+    );
+    for (select, cause) in [
+        ("SELECT CURRENT_DATE FROM products", "reads the clock"),
+        ("SELECT id FROM recent", "reads the clock with now()"),
+        ("SELECT 'Today 08:00'::timestamp FROM products", "reads the clock with 'today'"),
+        ("SELECT 'now'::text::date FROM products", "reads the clock with 'now'"),
+        ("SELECT id FROM live", "reads the clock with 'now'"),
+        ("SELECT random() FROM products", "calls random()"),
+        ("SELECT price(id) FROM products", "calls price()"),
+        ("SELECT total(id) FROM products", "calls add()"),
+        ("SELECT xmin FROM products", "system column"),
+        ("SELECT id FROM products TABLESAMPLE SYSTEM (5)", "random sample"),
+        ("SELECT id FROM frozen", "materialized view"),
+        ("SELECT id FROM scratch", "unlogged"),
+        ("SELECT last_value FROM counter, products", "sequence"),
+        ("SELECT relname FROM pg_class, products", "system catalog"),
+    ] {
+        let error = origin(&server.url(), &format!("{select} WHERE id = $1")).check().await.unwrap_err();
+        assert!(error.message().contains(cause), "{select}: {error}");
+    }
+    let harmless = "SELECT id || name, to_char(views, '9'), CURRENT_USER, jsonb_build_object('at', 'now') FROM products WHERE id = $1";
+    assert_eq!(origin(&server.url(), harmless).check().await, Ok(true));
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn changed_definition_invalidates_the_group() {
+    let (server, admin) = start_with(
+        "CREATE TYPE mood AS ENUM ('sad'); CREATE FUNCTION f(int) RETURNS int IMMUTABLE RETURN $1; CREATE SCHEMA larder;
+        CREATE TABLE public.t (id int, v int, mood mood) PARTITION BY LIST (id); CREATE TABLE public.t1 PARTITION OF public.t DEFAULT;
+        CREATE TABLE public.t2 (LIKE public.t); CREATE VIEW public.shown AS SELECT id, f(v), mood FROM public.t;
+        CREATE PUBLICATION larder FOR ALL TABLES",
+    );
+    let mut feed = Feed::of(&origin(&server.url(), "SELECT * FROM shown WHERE id = $1")).await.unwrap();
+    for migration in [
+        "CREATE OR REPLACE FUNCTION public.f(int) RETURNS int IMMUTABLE RETURN 2 * $1",
+        "CREATE OR REPLACE VIEW public.shown AS SELECT id, 1 AS f, mood FROM t",
+        "ALTER TYPE mood RENAME VALUE 'sad' TO 'glad'",
+        "ALTER TABLE t ATTACH PARTITION t2 FOR VALUES IN (2)",
+        "ALTER TABLE t DETACH PARTITION t2",
+        "ALTER TABLE t ALTER v TYPE int USING v * 100",
+        "ALTER VIEW shown RENAME TO former; CREATE VIEW public.shown AS TABLE t2",
+        "CREATE TABLE larder.shown (id int)",
+    ] {
+        admin.run(migration);
+        assert_eq!(feed.sync().await.unwrap(), "all", "{migration}");
+        assert_eq!(feed.sync().await.unwrap(), "", "{migration}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn query_is_not_followed_while_changes_could_be_missed() {
+    let (server, admin) = start_with(SHOP);
+    let origin = origin(&server.url(), LIST);
+    for (change, cause, repair) in [
+        (
+            "ALTER TABLE prices RENAME TO former; CREATE TABLE prices (LIKE former)",
+            "public.prices is not published",
+            "",
+        ),
+        ("ALTER PUBLICATION larder SET (publish = 'insert')", "must publish", "DROP PUBLICATION larder"),
+        ("ALTER PUBLICATION larder SET TABLE prices, products WHERE (id > 1)", "only some rows", ""),
+    ] {
+        let mut feed = Feed::after_set_up(&admin, &origin).await;
+        admin.run(change);
+        for error in [feed.sync().await.unwrap_err(), Feed::of(&origin).await.map(drop).unwrap_err()] {
+            assert!(error.contains(cause), "{change}: {error}");
+        }
+        poll_until(TIMEOUT, "the slot's end", async || count(&admin, "pg_replication_slots") == 0).await;
+        admin.run(repair);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn change_is_reported_only_once_it_is_visible() {
+    let (server, admin) = start_with(SHOP);
+    let mut feed = Feed::after_set_up(&admin, &origin(&server.url(), LIST)).await;
+    set_standby_names(&admin, "absent").await;
+    let writer = connect(&server.url()).await;
+    // The checkpointer makes commits wait, and may read the setting later than this session.
+    let mut write = Box::pin(async {
+        loop {
+            writer.batch_execute("UPDATE products SET views = views + 1 WHERE id = 1").await.unwrap();
+        }
+    });
+    let waiting = "pg_stat_activity WHERE wait_event = 'SyncRep'";
+    tokio::select! { _ = &mut write => {}, () = wait_for_row(&admin, waiting) => {} }
+    let other = connect(&server.url()).await;
+    let delete = tokio::spawn(async move { other.batch_execute("DELETE FROM products WHERE id = 2").await });
+    wait_for_row(&admin, &format!("{waiting} AND query LIKE 'DELETE%'")).await;
+
+    assert!(timeout(Duration::from_millis(500), feed.sync()).await.is_err(), "an invisible commit was confirmed");
+    set_standby_names(&admin, "").await;
+    delete.await.unwrap().unwrap();
+    assert_eq!(feed.sync().await.unwrap(), "category:8");
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn stream_never_becomes_a_synchronous_standby() {
+    let (server, admin) = start_with(SHOP);
+    let origin = origin(&server.url(), LIST);
+    let mut feed = Feed::after_set_up(&admin, &origin).await;
+    set_standby_names(&admin, "*").await;
+    for error in [feed.sync().await.unwrap_err(), Feed::of(&origin).await.map(drop).unwrap_err()] {
+        assert!(error.contains("synchronous_standby_names"), "{error}");
+    }
+    poll_until(TIMEOUT, "the stream's end", async || count(&admin, "pg_stat_replication") == 0).await;
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn stream_ends_if_an_invisible_commit_may_be_waiting_for_it() {
+    let (server, admin) = start_with(SHOP);
+    let mut feed = Feed::after_set_up(&admin, &origin(&server.url(), LIST)).await;
+    set_standby_names(&admin, "absent").await;
+    let writer = connect(&server.url()).await;
+    tokio::spawn(async move { while writer.batch_execute("UPDATE products SET name = name || '!'").await.is_ok() {} });
+    wait_for_row(&admin, "pg_stat_activity WHERE wait_event = 'SyncRep'").await;
+    wait_for_row(&admin, "pg_stat_activity WHERE query = 'SELECT pg_current_snapshot()' OR query LIKE 'SHOW sync%'")
+        .await;
+    set_standby_names(&admin, "*").await;
+    let error = feed.sync().await.unwrap_err();
+    assert!(error.contains("synchronous_standby_names"), "{error}");
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn abandoned_subscription_frees_its_slot_while_a_transaction_is_open() {
+    let (server, admin) = start_with(SHOP);
+    let (origin, writer) = (origin(&server.url(), LIST), server.admin());
+    set_up(&admin, &origin).await;
+    writer.run("BEGIN; DELETE FROM prices");
+    tokio::select! {
+        _ = Feed::of(&origin) => panic!("the slot did not wait for the transaction"),
+        () = wait_for_row(&admin, "pg_replication_slots") => {}
+    }
+    poll_until(TIMEOUT, "the slot's end", async || count(&admin, "pg_stat_replication") == 0).await;
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn value_from_another_search_path_is_not_cached_until_that_is_followed() {
+    let (server, admin) = start_with(&format!("{SHOP}; CREATE SCHEMA v2; CREATE TABLE v2.prices (LIKE prices)"));
+    let origin = origin(&server.url(), LIST);
+    origin.query_feed().unwrap().cache_only_from(Feed::after_set_up(&admin, &origin).await.0.server);
+    admin.run("ALTER ROLE larder SET search_path = v2, public");
+    admin.run("SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE application_name = 'larder'");
+    assert_eq!(origin.check().await, Ok(true));
+    assert_eq!(load(&origin, "7:EUR:0").await.unwrap().ttl, Some(Duration::ZERO));
+    let error = Feed::of(&origin).await.map(drop).unwrap_err();
+    assert!(error.contains("v2.prices is not published"), "{error}");
+}
+
+/// The price's lookup sees the product only in its new category, so the old one must be invalidated by the move.
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn confirmation_waits_for_the_move_that_a_lookup_has_seen() {
+    let (server, admin) = start_with(SHOP);
+    let mut feed = Feed::after_set_up(&admin, &origin(&server.url(), LIST)).await;
+    feed.sync().await.unwrap();
+    // The feed runs on this thread, so it reads none of this before it is asked to confirm.
+    admin.run("UPDATE prices SET cents = 9 WHERE product = 1");
+    admin.run("BEGIN; LOCK products; UPDATE products SET category = 9 WHERE id = 1");
+    let observer = server.admin();
+    let commit_during_lookup = async {
+        wait_for_row(&observer, "pg_locks WHERE NOT granted").await;
+        admin.run("COMMIT");
+    };
+    let (scopes, ()) = tokio::join!(feed.sync(), commit_during_lookup);
+    assert_eq!(scopes.unwrap(), "category:7 category:9 category:9,currency:EUR");
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn failed_lookup_invalidates_the_group() {
+    let (server, admin) = start_with(SHOP);
+    let mut feed = Feed::after_set_up(&admin, &origin(&server.url(), LIST)).await;
+    admin.run("UPDATE prices SET cents = 9");
+    admin.run("BEGIN; LOCK products");
+    assert_eq!(feed.sync().await.unwrap(), "all");
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn values_of_a_standby_or_another_server_are_not_cached() {
+    let primary = PostgresServer::start_primary(free_address());
+    primary.admin().run(SHOP);
+    let standby = primary.start_standby(free_address());
+    let [primary_url, standby_url] =
+        [&primary, &standby].map(|it| format!("{} port={}", it.url(), it.address().port()));
+    let error = PostgresOrigin::new(config(&standby_url, LIST).listen_url(&primary_url)).unwrap().check().await;
+    assert!(error.unwrap_err().message().contains("standby"));
+
+    let origin = origin(&primary_url, LIST);
+    let server = Feed::after_set_up(&primary.admin(), &origin).await.0.server;
+    for (followed, ttl) in [(server, None), (server + 1, Some(Duration::ZERO))] {
+        origin.query_feed().unwrap().cache_only_from(followed);
+        assert_eq!(load(&origin, "7:EUR:0").await.unwrap().ttl, ttl);
+    }
+}
