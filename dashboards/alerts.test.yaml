@@ -142,6 +142,23 @@ tests:
           - labels: 'ALERTS{alertstate="firing",job="larder",alertname="LarderChangeFeedDown",severity="critical",group="g"}'
             value: 1
 
+  - name: a query that is not followed has one alert of its own
+    interval: 1m
+    input_series:
+      - series: 'larder_query_followed{job="larder",instance="a",group="g"}'
+        values: 1 0 1+0x2 0+0x5
+      - series: 'larder_change_feed_connected{job="larder",instance="a",group="g"}'
+        values: 1 0 1+0x2 0+0x5
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 6m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 7m
+        exp_samples:
+          - labels: 'ALERTS{alertstate="firing",job="larder",alertname="LarderQueryNotFollowed",severity="critical",group="g"}'
+            value: 1
+
   - name: retried flushes fire once none succeeds
     interval: 1m
     input_series:

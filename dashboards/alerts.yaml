@@ -88,8 +88,17 @@ groups:
           summary: "{{ $value | humanizePercentage }} of the requests to the upstream of {{ $labels.job }} fail."
           runbook_url: https://github.com/larder-cache/larder/blob/main/docs/operating/runbook.md#larderupstreamerrors
 
+      - alert: LarderQueryNotFollowed
+        expr: min by (job, group) (larder_query_followed) == 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The query of {{ $labels.group }} is not followed, so its database gets every read."
+          runbook_url: https://github.com/larder-cache/larder/blob/main/docs/operating/runbook.md#larderquerynotfollowed
+
       - alert: LarderChangeFeedDown
-        expr: max by (job, group) (larder_change_feed_connected) == 0
+        expr: max by (job, group) (larder_change_feed_connected) == 0 unless on (job, group) larder_query_followed
         for: 2m
         labels:
           severity: critical

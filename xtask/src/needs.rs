@@ -59,7 +59,7 @@ const CONSUL: Prerequisite = Prerequisite {
     used_by: "the tests with real Consul agents",
 };
 
-const REDIS: Prerequisite = Prerequisite {
+pub(crate) const REDIS: Prerequisite = Prerequisite {
     name: "redis",
     probe: "redis-server --version && redis-cli --version",
     debian_packages: &["redis-server"],

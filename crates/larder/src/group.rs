@@ -183,6 +183,16 @@ impl Group {
         self.0.invalidate_all(self.0.default_timeout()).await
     }
 
+    /// Waits until every earlier commit of the origin has been applied on all nodes, so that later gets see it. The
+    /// origin must follow its query, as PostgreSQL's does with `follow`.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] for another origin, and [`ErrorKind::NoAuthority`] while the group is not followed.
+    pub async fn sync(&self) -> Result<(), Error> {
+        self.0.sync(self.0.default_timeout()).await
+    }
+
     /// Subscribes to the loads and removals of the keys that this node owns.
     #[must_use]
     pub fn events(&self) -> GroupEvents {

@@ -84,7 +84,7 @@ fn authorize_token(caller: &Caller, route: ClientRoute<'_>, parts: &Parts) -> Re
             require(Permission::Read, target.group)
         }
         ClientRoute::Owner(target) => require(Permission::Read, target.group),
-        ClientRoute::GetMany(group) => require(Permission::Read, group),
+        ClientRoute::GetMany(group) | ClientRoute::Sync(group) => require(Permission::Read, group),
         ClientRoute::Peer => Ok(caller.require_in(Permission::Read, &groupcache::group_of(parts.uri.path()))?),
         ClientRoute::Put(target) | ClientRoute::Delete(target) | ClientRoute::SetTtl(target) => {
             require(Permission::Write, target.group)

@@ -243,6 +243,10 @@ impl NodeApi {
             ClientRoute::SetTtl(target) => self.prepare_edit(target, parts)?.set_ttl(&self.uploads, body).await,
             ClientRoute::GetMany(group) => self.get_many(group, &parts.headers, body).await,
             ClientRoute::Invalidate(group) => self.invalidate(group, &parts.headers, body).await,
+            ClientRoute::Sync(group) => {
+                self.group(group)?.0.sync(headers::timeout(&parts.headers)?).await?;
+                Ok(no_content(None))
+            }
             ClientRoute::Groups => {
                 let proxy = self.proxy_source.get().map(|source| source());
                 // The port's figures span the groups, and only a token for all groups covers the empty name.

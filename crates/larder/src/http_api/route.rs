@@ -44,6 +44,11 @@ const INVALIDATE: Endpoint = Endpoint {
     methods: "POST",
     description: "Invalidates cached entries on every node without touching the origin: by key with `{\"keys\":[…]}` (or `keys_b64`), at most 1,000, by tag with `{\"tags\":[…]}`, pages of the proxy (`docs/proxy.md`) with `{\"urls\":[…]}` or `{\"prefixes\":[…]}`, at most 1,000 of each, or the whole group with `{\"all\":true}`. 204. URLs and prefixes get a 400 in any other group, and a 400 invalidates nothing.",
 };
+const SYNC: Endpoint = Endpoint {
+    path: "/v1/groups/{group}/sync",
+    methods: "POST",
+    description: "Waits until every earlier commit of the database has been applied on all nodes. 204, 503 while the group is not followed, or 400 without `follow` (`docs/origins/sql.md`).",
+};
 const GROUPS: Endpoint = Endpoint {
     path: "/v1/groups",
     methods: READ_METHODS,
@@ -91,12 +96,13 @@ pub const PROBLEM: Endpoint = Endpoint {
 };
 
 /// The endpoints of the client listener.
-pub const CLIENT_ENDPOINTS: [&Endpoint; 13] = [
+pub const CLIENT_ENDPOINTS: [&Endpoint; 14] = [
     &KEY,
     &INCREMENT,
     &TTL,
     &GET_MANY,
     &INVALIDATE,
+    &SYNC,
     &GROUPS,
     &CLUSTER,
     &OWNER,
@@ -133,6 +139,7 @@ pub(super) enum ClientRoute<'a> {
     SetTtl(KeyPath<'a>),
     GetMany(&'a str),
     Invalidate(&'a str),
+    Sync(&'a str),
     Groups,
     Cluster,
     Owner(KeyPath<'a>),
@@ -201,6 +208,7 @@ pub(super) fn match_client_route<'a>(method: &Method, uri: &'a Uri) -> Result<Cl
         return match rest {
             "get-many" => require_post(method, &GET_MANY).map(|()| ClientRoute::GetMany(group)),
             "invalidate" => require_post(method, &INVALIDATE).map(|()| ClientRoute::Invalidate(group)),
+            "sync" => require_post(method, &SYNC).map(|()| ClientRoute::Sync(group)),
             _ => Err(unknown_path()),
         };
     }

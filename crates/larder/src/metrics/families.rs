@@ -367,17 +367,6 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         },
     },
     MetricFamily {
-        name: "larder_change_feed_connected",
-        kind: MetricType::Gauge,
-        labels: &["group"],
-        help: "1 while this node is subscribed to the origin's change feed. Two nodes should be",
-        read: |sources, samples| {
-            sources.each_group(|name, group| {
-                group.is_feed_connected().map_or(Ok(()), |is_connected| samples.gauge(&[name], is_connected.into()))
-            })
-        },
-    },
-    MetricFamily {
         name: "larder_origin_in_flight",
         kind: MetricType::Gauge,
         labels: &["group"],

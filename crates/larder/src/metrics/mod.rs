@@ -7,6 +7,7 @@ mod behind;
 mod clients;
 mod copies;
 mod families;
+mod feeds;
 mod process;
 mod proxy;
 #[cfg(feature = "metrics")]
@@ -90,6 +91,7 @@ pub(crate) fn families() -> impl Iterator<Item = &'static MetricFamily> {
 fn node_families() -> impl Iterator<Item = &'static MetricFamily> {
     families::FAMILIES
         .iter()
+        .chain(feeds::FAMILIES)
         .chain(behind::FAMILIES)
         .chain(copies::FAMILIES)
         .chain(redis::FAMILIES)

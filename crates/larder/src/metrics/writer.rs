@@ -95,6 +95,12 @@ pub(super) trait SampleSink {
         self.sample("_total", "", SampleValue::Float(seconds))
     }
 
+    /// Takes a gauge measured in seconds.
+    fn age(&mut self, values: &[&str], age: std::time::Duration) -> fmt::Result {
+        self.set_labels(values)?;
+        self.sample("", "", SampleValue::Float(age.as_secs_f64()))
+    }
+
     /// Takes a gauge that holds a Unix timestamp.
     fn timestamp(&mut self, seconds: f64) -> fmt::Result {
         self.sample("", "", SampleValue::Float(seconds))

@@ -8,6 +8,7 @@ mod closed;
 mod ending;
 mod examples;
 mod executors;
+mod followed;
 mod forming;
 mod joining;
 mod late_groups;

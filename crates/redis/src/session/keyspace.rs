@@ -92,6 +92,16 @@ impl Keyspace<'_> {
         Ok(Reply::OK)
     }
 
+    /// Runs `LARDER.SYNC`. Only the groups that the port serves can be named.
+    pub(super) async fn sync(&self, name: &[u8]) -> Result {
+        let config = &self.server.config;
+        let name = config.groups.iter().chain(&config.prefixes).find(|served| served.as_bytes() == name);
+        let name = name.ok_or("ERR no such group: name one of redis.groups or redis.prefixes")?;
+        let group = self.group(name, Permission::Read)?;
+        group.sync(group.default_timeout()).await?;
+        Ok(Reply::OK)
+    }
+
     /// Runs `RENAME`, or `RENAMENX` unless it `may_replace`. It is atomic only if one edit can cover both keys.
     pub(super) async fn rename(&self, request: Args<'_>, may_replace: bool, protocol: Protocol) -> Result {
         let ((source, from), (target, to)) = (self.locate_for_edit(request[1])?, self.locate_for_edit(request[2])?);

@@ -286,7 +286,7 @@ impl<'s> Session<'s> {
 
     /// Runs the open transaction as one edit, or else as one batch.
     async fn exec(&mut self, earlier: &mut Batch<'_>) -> Result<()> {
-        use SessionCommand::{DbSize, FlushAll, FlushDb, Hello, Joint, Keys, Rename, RenameNx, Scan};
+        use SessionCommand::{DbSize, FlushAll, FlushDb, Hello, Joint, Keys, Rename, RenameNx, Scan, Sync};
         earlier.run(&mut self.output).await;
         let (watches, mut parser) = (std::mem::take(&mut self.watches), Parser::default());
         let mut queued = self.transaction.take().unwrap_or_default().into_requests()?;
@@ -312,7 +312,8 @@ impl<'s> Session<'s> {
                 match &COMMANDS[commands::find(request)?].kind {
                     Kind::Key(command) => batch.add(command, &request[1..], self.client.db, self.login.caller()?),
                     Kind::Session(
-                        command @ (Scan | Keys | DbSize | FlushDb | FlushAll | Hello | Rename | RenameNx | Joint(_)),
+                        command @ (Scan | Keys | DbSize | FlushDb | FlushAll | Sync | Hello | Rename | RenameNx
+                        | Joint(_)),
                     ) => self.run_alone(*command, request, &mut batch).await,
                     Kind::Session(command) => self.execute(*command, request, &mut batch).await,
                 }
@@ -410,6 +411,7 @@ impl<'s> Session<'s> {
             Is::Scan => self.keyspace()?.scan(args).await?,
             Is::Keys => self.keyspace()?.keys(args[0]).await?,
             Is::DbSize => self.keyspace()?.size().await?,
+            Is::Sync => self.keyspace()?.sync(args[0]).await?,
             Is::FlushDb | Is::FlushAll => {
                 check_flush_mode(args)?;
                 self.keyspace()?.flush(command == Is::FlushAll).await?

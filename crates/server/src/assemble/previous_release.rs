@@ -16,6 +16,10 @@ use crate::config::{
 pub(super) fn origin_identities(group: &GroupSection) -> Vec<Vec<u8>> {
     let texts = match &group.origin {
         OriginConfig::None => Vec::new(),
+        OriginConfig::Postgres(
+            PostgresOriginConfig { key: Some(_), .. } | PostgresOriginConfig { follow: true, .. },
+        )
+        | OriginConfig::Sqlite(SqliteOriginConfig { key: Some(_), .. }) => Vec::new(),
         // `read_back` had another default.
         OriginConfig::Http(http) => vec![http_text(http, false), http_text(http, true)],
         OriginConfig::Object(object) => vec![object_text(object)],
@@ -83,7 +87,7 @@ fn redis_text(redis: &RedisOriginConfig) -> String {
 }
 
 fn sqlite_text(sqlite: &SqliteOriginConfig) -> String {
-    let SqliteOriginConfig { url, select, select_many, upsert, upsert_many, delete, format, read_back } = sqlite;
+    let SqliteOriginConfig { url, select, select_many, upsert, upsert_many, delete, format, read_back, .. } = sqlite;
     let options = sql_options_text(*format, *read_back);
     let directory = env::current_dir().ok();
     format!(

@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use larder::{
     core::{
         Key, LoadError, LoadRequest, Loaded, Loader, Store, Update, UpdateError, Value,
-        internal::{Applied, KeySpelling},
+        internal::{Applied, KeySpelling, KeyTags, QueryFeed},
     },
     origin::internal::{FeedSource, FeedSubscription},
 };
@@ -124,6 +124,14 @@ impl Loader for Replaceable<dyn Loader> {
         Box::pin(async { self.get().learn_key_spellings().await })
     }
 
+    fn key_tags(&self) -> Option<Arc<dyn KeyTags>> {
+        self.get().key_tags()
+    }
+
+    fn query_feed(&self) -> Option<Arc<dyn QueryFeed>> {
+        self.get().query_feed()
+    }
+
     fn can_read(&self, value: &Value) -> bool {
         self.get().can_read(value)
     }
@@ -163,5 +171,9 @@ impl Store for Replaceable<dyn Store> {
 impl FeedSource for Replaceable<dyn FeedSource> {
     fn subscribe(&self) -> BoxFuture<'_, Result<FeedSubscription, LoadError>> {
         Box::pin(async { self.get().subscribe().await })
+    }
+
+    fn blind_spot(&self) -> Option<String> {
+        self.get().blind_spot()
     }
 }

@@ -11,8 +11,8 @@ use super::{
     parsers::path_parser,
 };
 use crate::commands::{
-    Failure, bench, cert, check, control, dead_letters, demo, get, import, invalidate, journal, lock, owner, rm, serve,
-    set, status, takeover, top,
+    Failure, bench, cert, check, control, dead_letters, demo, explain, get, import, invalidate, journal, lock, owner,
+    rm, serve, set, status, takeover, top,
 };
 
 /// The steps of an upgrade name builds by their commits.
@@ -31,6 +31,8 @@ pub(super) enum CommandLine {
     Demo(demo::DemoArgs),
     /// Validates a configuration and prints every error with its line.
     Check(check::CheckArgs),
+    /// Says what each change to a database invalidates in the groups that follow it, or prints the SQL that sets it up.
+    Explain(explain::ExplainArgs),
     /// Writes a key's value to stdout.
     Get(KeyArgs),
     /// Sets a key's value.
@@ -90,6 +92,7 @@ impl CommandLine {
             }
             Self::Demo(args) => demo::run(&args),
             Self::Check(args) => check::run(&args),
+            Self::Explain(args) => explain::run(&args),
             Self::Get(args) => get::run(&args),
             Self::Set(args) => set::run(args),
             Self::Rm(args) => rm::run(&args),

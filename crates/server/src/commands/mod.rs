@@ -24,6 +24,7 @@ pub(crate) mod control;
 mod credentials;
 pub(crate) mod dead_letters;
 pub(crate) mod demo;
+pub(crate) mod explain;
 pub(crate) mod get;
 pub(crate) mod import;
 pub(crate) mod invalidate;

@@ -40,7 +40,8 @@ const STATUSES: List<IntegerRange<u16>> = List { element: IntegerRange { min: 20
 const HEADER_NAME: CheckedText =
     CheckedText { expected: "the name of a header", is_valid: |name| http::HeaderName::try_from(name).is_ok() };
 
-const FORMAT: Choice<SqlFormat> = Choice(&[Keyword("value", SqlFormat::Value), Keyword("row", SqlFormat::Row)]);
+const FORMAT: Choice<SqlFormat> =
+    Choice(&[Keyword("value", SqlFormat::Value), Keyword("row", SqlFormat::Row), Keyword("rows", SqlFormat::Rows)]);
 
 /// The group that `--origin` configures.
 pub(crate) const DEFAULT_GROUP: &str = "default";
@@ -67,7 +68,7 @@ pub(crate) enum OriginConfig {
 impl OriginConfig {
     /// Returns whether the origin reports its changes.
     pub(crate) fn has_change_feed(&self) -> bool {
-        matches!(self, Self::Postgres(origin) if origin.listen.is_some())
+        matches!(self, Self::Postgres(origin) if origin.follow || origin.listen.is_some())
             || matches!(self, Self::Redis(origin) if origin.listen)
     }
 }
@@ -147,6 +148,9 @@ section! {
         /// The path of the database file, optionally prefixed with `sqlite:`, or an SQLite URI such as
         /// `file:users.db?immutable=1`.
         url: String = DatabaseUrl, Mandatory;
+        /// The form of a key with [several parts](../origins/sql.md#keys-with-several-parts), such as
+        /// `"{category}:{page}"`. The parts are `$1`, `$2` and so on in `select`.
+        key: Option<String> = formats::KEY_PATTERN, Optional("the whole key is `$1`");
         /// The query that loads a value, such as `SELECT body FROM users WHERE id = $1`.
         select: String = formats::SQL, Mandatory;
         /// The query that loads a batch. `$1` is a JSON array of keys, and each row must contain a key exactly as
@@ -162,6 +166,7 @@ section! {
         /// The statement that deletes the key `$1`. Using `$3` (the version) enables fencing.
         delete: Option<String> = formats::DELETE, Optional("no values are deleted");
         /// With `value`, the only column of `select` is the value. With `row`, all its columns are, as a JSON object.
+        /// With `rows`, the value is an array of such objects.
         format: SqlFormat = FORMAT, Default("value");
         /// Whether gets return what `select` finds after a put has reached the database, instead of the bytes that were put.
         read_back: bool = Boolean, Default("true");
@@ -178,6 +183,9 @@ section! {
         /// name; `sslmode=verify-ca` skips the name. Without `sslmode`, TLS is used if the server supports it and is
         /// not local.
         url: Secret = POSTGRES_URL, Mandatory;
+        /// The form of a key with [several parts](../origins/sql.md#keys-with-several-parts), such as
+        /// `"{category}:{page}"`. The parts are `$1`, `$2` and so on in `select`.
+        key: Option<String> = formats::KEY_PATTERN, Optional("the whole key is `$1`");
         /// The query that loads a value, such as `SELECT body FROM users WHERE id = $1`.
         select: String = formats::SQL, Mandatory;
         /// The query that loads a batch. `$1` is an array of keys, and each row must contain a key and its value, as in
@@ -192,14 +200,17 @@ section! {
         delete: Option<String> = formats::DELETE, Optional("no values are deleted");
         /// The maximum number of connections per node. Groups with the same `url` share a pool of the largest size.
         connections: usize = IntegerRange { min: 1_usize, max: 1_000 }, Default("10");
+        /// Whether values [stay current by themselves](../origins/sql.md#following-a-query), through logical replication.
+        follow: bool = Boolean, Default("false");
         /// The notification channel that reports changed rows, exactly as passed to `pg_notify`. The reported keys are
         /// invalidated on every node immediately. See [the trigger](../origins/sql.md#following-changes).
         listen: Option<String> = formats::LABEL, Optional("external changes become visible when the TTL expires");
-        /// A direct connection for `listen`, needed if `url` points to a pooler that does not forward notifications.
+        /// A direct connection for `follow` or `listen`, needed if `url` points to a pooler.
         listen_url: Option<Secret> = POSTGRES_URL, Optional("`url`");
         /// A PEM file with the CA certificates for verifying the server. Overrides `sslrootcert` in `url`.
         ca_file: Option<PathBuf> = FilePath { expected: "the path of a PEM file" }, Optional("the system's trust store");
         /// With `value`, the only column of `select` is the value. With `row`, all its columns are, as a JSON object.
+        /// With `rows`, the value is an array of such objects.
         format: SqlFormat = FORMAT, Default("value");
         /// Whether gets return what `select` finds after a put has reached the database, instead of the bytes that were put.
         read_back: bool = Boolean, Default("true");

@@ -19,12 +19,12 @@ impl OriginConfig {
     pub(super) fn check(&self) -> Result<(), ConfigError> {
         match self {
             // These origins have nothing to validate without opening files.
-            Self::None | Self::Sqlite(_) | Self::Directory(_) => Ok(()),
+            Self::None | Self::Directory(_) => Ok(()),
+            Self::Sqlite(origin) => origin.settings().check(),
             Self::Http(origin) => origin.settings().check(),
             Self::Postgres(origin) => {
                 origin.settings().check()?;
-                let Some(channel) = &origin.listen else { return Ok(()) };
-                PostgresChanges::check(channel, origin.listen_url.as_ref().map(|url| url.reveal()))
+                origin.listen.as_ref().map_or(Ok(()), |channel| PostgresChanges::check(channel, None))
             }
             Self::Object(origin) => origin.settings().check(),
             Self::Redis(origin) => origin.settings().check(),
@@ -63,6 +63,7 @@ impl SqliteOriginConfig {
 
     pub(crate) fn settings(&self) -> SqliteConfig {
         let mut sqlite = SqliteConfig::new(self.database(), &self.select).format(self.format).read_back(self.read_back);
+        sqlite = with_text(sqlite, &self.key, SqliteConfig::key);
         sqlite = with_text(sqlite, &self.select_many, SqliteConfig::select_many);
         sqlite = with_text(sqlite, &self.upsert, SqliteConfig::upsert);
         sqlite = with_text(sqlite, &self.upsert_many, SqliteConfig::upsert_many);
@@ -74,6 +75,10 @@ impl PostgresOriginConfig {
     pub(crate) fn settings(&self) -> PostgresConfig {
         let mut postgres =
             PostgresConfig::new(self.url.reveal(), self.select.as_str()).format(self.format).read_back(self.read_back);
+        if let Some(url) = &self.listen_url {
+            postgres = postgres.listen_url(url.reveal());
+        }
+        postgres = with_text(postgres, &self.key, PostgresConfig::key).follow(self.follow);
         postgres = with_text(postgres, &self.select_many, PostgresConfig::select_many);
         postgres = with_text(postgres, &self.upsert, PostgresConfig::upsert);
         postgres = with_text(postgres, &self.upsert_many, PostgresConfig::upsert_many);
@@ -83,12 +88,7 @@ impl PostgresOriginConfig {
 
     /// Creates the change feed if `listen` is configured.
     pub(crate) fn changes(&self) -> Result<Option<PostgresChanges>, ConfigError> {
-        let Some(channel) = &self.listen else { return Ok(None) };
-        let changes = PostgresChanges::new(&self.settings(), channel.as_str())?;
-        match &self.listen_url {
-            Some(url) => changes.at(url.reveal()).map(Some),
-            None => Ok(Some(changes)),
-        }
+        self.listen.as_ref().map(|channel| PostgresChanges::new(&self.settings(), channel.as_str())).transpose()
     }
 }
 

@@ -12,7 +12,9 @@ use tokio::{task::spawn_blocking, time::timeout};
 use super::{
     Console,
     problems::PROBLEMS_MAX,
-    report::{BehindReport, GroupReport, HOT_KEYS_MAX, LISTED_MAX, NodeReport, Question, RedisReport, encode},
+    report::{
+        BehindReport, FeedReport, GroupReport, HOT_KEYS_MAX, LISTED_MAX, NodeReport, Question, RedisReport, encode,
+    },
     text::{mask, show},
 };
 use crate::{
@@ -198,6 +200,13 @@ fn describe_group(group: &Group, recent: GroupReport) -> GroupReport {
             oldest_ms: stats.oldest_ms.map_or(0, |oldest| now_ms.saturating_sub(oldest)),
             flushed: stats.flushed,
             dead_letters: stats.dead_letters,
+        }),
+        feed: group.following().zip(group.feed_counters()).map(|(following, counters)| FeedReport {
+            is_followed: following.is_followed,
+            listeners: following.is_listener.into(),
+            lag_ms: following.lag.and_then(|lag| lag.as_millis().try_into().ok()),
+            changes: counters.changes.sum(),
+            invalidations: [&counters.keys, &counters.parts, &counters.groups].map(|counter| counter.sum()),
         }),
         ..recent
     }

@@ -14,7 +14,7 @@ use super::{
     gather::{Contact, Gathering, MemberStatus, STEPS_REPEATED},
     problems,
     rankings::{GroupPart, hottest, largest, misses, page_reports, slowest},
-    report::{BehindReport, GroupReport, LISTED_MAX, NodeReport, RedisReport},
+    report::{BehindReport, FeedReport, GroupReport, LISTED_MAX, NodeReport, RedisReport},
     samples::{STEP_MS, STEPS_MAX},
     text::{escape, mask},
     totals::{GroupTotals, latency_json, redis_json, rounded},
@@ -288,6 +288,7 @@ fn group_json(name: &str, parts: &[GroupPart<'_>], redis: &[&RedisReport], is_ma
         "misses": misses(parts, is_masked),
         "curve": merge_curves(parts),
         "write_behind": behind,
+        "feed": parts.iter().filter_map(|(_, group)| group.feed).reduce(FeedReport::merge),
     })
 }
 

@@ -121,6 +121,7 @@ pub(super) struct GroupReport {
     /// The number of gets that `curve` stands for.
     pub(super) curve_gets: f64,
     pub(super) behind: Option<BehindReport>,
+    pub(super) feed: Option<FeedReport>,
     /// Keys, escaped or masked, with the sizes of their values.
     pub(super) largest: Vec<(String, u64)>,
     /// Whether this node's Redis clients can reach the group.
@@ -152,6 +153,30 @@ pub(super) struct BehindReport {
     pub(super) oldest_ms: u64,
     pub(super) flushed: u64,
     pub(super) dead_letters: u64,
+}
+
+/// The state of a group that follows its query.
+#[derive(Serialize, Deserialize, Default, Clone, Copy, Debug)]
+#[serde(default)]
+pub(super) struct FeedReport {
+    pub(super) is_followed: bool,
+    pub(super) listeners: u64,
+    pub(super) lag_ms: Option<u64>,
+    pub(super) changes: u64,
+    /// The invalidations of keys, of parts and of the whole group.
+    pub(super) invalidations: [u64; 3],
+}
+
+impl FeedReport {
+    /// Both listeners count every change, so the cluster's figure is that of the one that has heard of more.
+    pub(super) fn merge(self, other: Self) -> Self {
+        Self {
+            is_followed: self.is_followed && other.is_followed,
+            listeners: self.listeners.saturating_add(other.listeners),
+            lag_ms: self.lag_ms.max(other.lag_ms),
+            ..if other.changes > self.changes { other } else { self }
+        }
+    }
 }
 
 pub(super) fn encode(message: &impl Serialize) -> Result<Bytes, Error> {

@@ -11,6 +11,7 @@ mod console;
 mod copies;
 mod deploy;
 mod etcd_quota;
+mod followed;
 mod fuzz;
 mod gossip;
 mod groupcache_interop;

@@ -128,6 +128,12 @@ impl Cache for CacheService {
         group.invalidate_selection(&keys, &tags, all, call.time_left()).await.map_err(status::from_error)?;
         Ok(Response::new(InvalidateResponse {}))
     }
+
+    async fn sync(&self, request: Request<api::SyncRequest>) -> Result<Response<api::SyncResponse>, Status> {
+        let (call, caller, api::SyncRequest { group }) = split_request(request)?;
+        self.group(&group, &caller, Permission::Read)?.sync(call.time_left()).await.map_err(status::from_error)?;
+        Ok(Response::new(api::SyncResponse {}))
+    }
 }
 
 impl CacheService {

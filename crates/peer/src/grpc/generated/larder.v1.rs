@@ -194,6 +194,16 @@ pub struct InvalidateRequest {
 /// Confirms that the entries are no longer cached on any node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct InvalidateResponse {}
+/// Asks to wait for the earlier commits of a group's database.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SyncRequest {
+    /// The group's name.
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+}
+/// Confirms that those commits have been applied.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SyncResponse {}
 /// Confirms that the key was deleted.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteResponse {}
@@ -384,6 +394,26 @@ pub mod cache_client {
                 .insert(GrpcMethod::new("larder.v1.Cache", "Invalidate"));
             self.inner.unary(req, path, codec).await
         }
+        /// Waits until every earlier commit of a followed database has been applied on all nodes, so that later gets see it.
+        /// Fails with UNAVAILABLE while the group is not followed, and with INVALID_ARGUMENT if its origin lacks `follow`.
+        pub async fn sync(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SyncRequest>,
+        ) -> std::result::Result<tonic::Response<super::SyncResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::grpc::wire::codec::CountedCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/larder.v1.Cache/Sync");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("larder.v1.Cache", "Sync"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -429,6 +459,12 @@ pub mod cache_server {
             tonic::Response<super::InvalidateResponse>,
             tonic::Status,
         >;
+        /// Waits until every earlier commit of a followed database has been applied on all nodes, so that later gets see it.
+        /// Fails with UNAVAILABLE while the group is not followed, and with INVALID_ARGUMENT if its origin lacks `follow`.
+        async fn sync(
+            &self,
+            request: tonic::Request<super::SyncRequest>,
+        ) -> std::result::Result<tonic::Response<super::SyncResponse>, tonic::Status>;
     }
     /// A distributed cache whose keys are organized in groups.
     #[derive(Debug)]
@@ -707,6 +743,49 @@ pub mod cache_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = InvalidateSvc(inner);
+                        let codec = crate::grpc::wire::codec::CountedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/larder.v1.Cache/Sync" => {
+                    #[allow(non_camel_case_types)]
+                    struct SyncSvc<T: Cache>(pub Arc<T>);
+                    impl<T: Cache> tonic::server::UnaryService<super::SyncRequest>
+                    for SyncSvc<T> {
+                        type Response = super::SyncResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SyncRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cache>::sync(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SyncSvc(inner);
                         let codec = crate::grpc::wire::codec::CountedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -260,15 +260,20 @@ impl RuleChecker<'_> {
 
     fn check_change_feeds(&mut self) {
         for (name, group) in &self.config.groups {
-            let (listens, has_url) = match &group.origin {
-                OriginConfig::Postgres(origin) => (origin.listen.is_some(), origin.listen_url.is_some()),
-                OriginConfig::Redis(origin) => (origin.listen, false),
+            let (follows, listens, has_url) = match &group.origin {
+                OriginConfig::Postgres(it) => (it.follow, it.listen.is_some(), it.listen_url.is_some()),
+                OriginConfig::Redis(origin) => (false, origin.listen, false),
                 _ => continue,
             };
-            let key = format!("groups.{name}.origin.listen");
-            if has_url && !listens {
-                self.report(&format!("{key}_url"), "listen_url needs a channel in listen: set that too");
-            } else if listens && self.config.node.transport == PeerProtocol::Http {
+            let key = format!("groups.{name}.origin.{}", if follows { "follow" } else { "listen" });
+            if follows && listens {
+                self.report(&key, "follow replaces listen and its trigger: remove listen");
+            } else if has_url && !follows && !listens {
+                self.report(
+                    &format!("{key}_url"),
+                    "listen_url needs a channel in listen, or follow: set one of them too",
+                );
+            } else if (follows || listens) && self.config.node.transport == PeerProtocol::Http {
                 let message = "nodes that speak HTTP can't invalidate whole groups, as is needed after a lost connection: set node.transport to \"grpc\"";
                 self.report(&key, message);
             }

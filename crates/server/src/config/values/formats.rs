@@ -55,6 +55,9 @@ pub(crate) const LABEL: CheckedText =
 pub(crate) const SQL: CheckedText =
     CheckedText { expected: "an SQL statement in which $1 stands for the key", is_valid: is_sql };
 
+pub(crate) const KEY_PATTERN: CheckedText =
+    CheckedText { expected: "the form of a key, such as \"{category}:{page}\"", is_valid: is_label };
+
 pub(crate) const UPSERT: CheckedText = CheckedText {
     expected: "an SQL statement in which $1 stands for the key, $2 for the value and, if it is there, $3 for the version",
     is_valid: is_upsert,

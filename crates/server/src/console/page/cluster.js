@@ -1,4 +1,4 @@
-// The panels about the whole cluster: problems, totals, members, ownership, write-behind and locks.
+// The panels about the whole cluster: problems, totals, members, ownership, followed queries, write-behind and locks.
 
 import { byId, clock, count, duration, empty, h, latency, percent, plural, show, size, table, term, withCode } from "./dom.js";
 
@@ -25,6 +25,7 @@ export function showCluster(overview, view) {
   showTotals(overview);
   showMembers(overview);
   showOwnership(overview, view);
+  showFeeds(overview);
   showWriteBehind(overview, view);
   showLocks(overview);
 }
@@ -115,6 +116,18 @@ function showOwnership({ members, now_ms: now }, { inspection }) {
     return h(`i.${owner ? colourOf(owner) : "none"}.${tile === marked ? "marked" : ""}`,
       { title: hasMoved ? `${owner}, from ${before}` : owner }, hasMoved && h(`i.${colourOf(before)}`));
   }));
+}
+
+function showFeeds({ groups }) {
+  const rows = groups.filter((group) => group.feed).map(({ name, feed: it }) => ({
+    id: name,
+    cells: [h("b", null, name), it.is_followed ? "followed" : h("span.bad", null, "not followed"), count(it.listeners),
+      it.lag_ms == null ? "–" : duration(it.lag_ms), count(it.changes), ...it.invalidations.map((len) => count(len))],
+  }));
+  const columns = ["Group", "State", "Listeners.number.optional", "Lag at most.number", "Changes.number.optional",
+    "Keys.number.optional", "Parts.number.optional", "Whole group.number"];
+  byId("feeds-panel").hidden = !rows.length;
+  show("feeds", rows.length > 0 && table(columns, rows));
 }
 
 function showWriteBehind({ groups, dead_letters: letters, now_ms: now }, { settling }) {

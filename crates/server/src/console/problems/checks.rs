@@ -70,9 +70,9 @@ pub(in crate::console) struct NodeChecks {
 impl NodeChecks {
     /// Returns the current findings, the gravest first.
     pub(in crate::console) fn findings(&self) -> impl Iterator<Item = &Finding> {
-        use FindingKind::{ChangeFeed, Member, NotReady, Recovery};
+        use FindingKind::{ChangeFeed, Member, NotFollowed, NotReady, Recovery};
         self.findings.values().filter_map(|(found_at, finding)| {
-            let may_settle = matches!(finding.topic.kind, Recovery | Member | NotReady | ChangeFeed);
+            let may_settle = matches!(finding.topic.kind, Recovery | Member | NotReady | NotFollowed | ChangeFeed);
             let delay = match finding.topic.kind {
                 FindingKind::Copies if finding.detail.is_some() => Some(HOLDERLESS_TIME),
                 FindingKind::Copies => Some(COPYING_TIME),
@@ -106,6 +106,7 @@ impl NodeChecks {
         let mut other_letters = console.journal.as_ref().map_or(0, |journal| journal.stats().held.dead_letters);
         for group in node.groups() {
             check.requests(&group);
+            check.feed(&group);
             check.invalidations(&group);
             // The proxy fetches an evicted page again.
             if console.proxy().is_none_or(|proxy| *proxy.group != **group.name()) {
@@ -344,8 +345,16 @@ impl NodeCheck<'_> {
         if let Some(reason) = group.unknown_spellings() {
             self.found(FindingKind::Spellings.of_group(group), 1, Some(reason.to_owned()));
         }
-        if let Some(error) = group.feed_failure() {
+    }
+
+    fn feed(&mut self, group: &Group) {
+        if group.following().is_some_and(|following| !following.is_followed) {
+            self.found(FindingKind::NotFollowed.of_group(group), 1, group.feed_failure());
+        } else if let Some(error) = group.feed_failure() {
             self.found(FindingKind::ChangeFeed.of_group(group), 1, Some(error));
+        }
+        if let Some(cause) = group.feed_blind_spot() {
+            self.found(FindingKind::MissedChanges.of_group(group), 1, Some(cause));
         }
     }
 

@@ -39,7 +39,9 @@ pub(super) enum FindingKind {
     Fences,
     Origin,
     Upstream,
+    NotFollowed,
     ChangeFeed,
+    MissedChanges,
     Invalidations,
     Gets,
     Writes,
@@ -67,7 +69,7 @@ impl FindingKind {
     /// Each kind with its label in the metrics and its alert. A doubtful setting is no reason for an alert, nor is
     /// a wait that ends by itself. A purge fails because of a setting, and an invalidation waits for a member that has its
     /// own alert. etcd has its own alert for its quota.
-    const KNOWN: [(Self, &str, &str); 32] = [
+    const KNOWN: [(Self, &str, &str); 34] = [
         (Self::Clock, "clock", ""),
         (Self::EtcdQuota, "etcd_quota", ""),
         (Self::Recovery, "recovery", "LarderRecoveryWaiting"),
@@ -83,7 +85,9 @@ impl FindingKind {
         (Self::Fences, "fences", ""),
         (Self::Origin, "origin", "LarderOriginErrors"),
         (Self::Upstream, "upstream", "LarderUpstreamErrors"),
+        (Self::NotFollowed, "not_followed", "LarderQueryNotFollowed"),
         (Self::ChangeFeed, "change_feed", "LarderChangeFeedDown"),
+        (Self::MissedChanges, "missed_changes", ""),
         (Self::Invalidations, "invalidations", ""),
         (Self::Gets, "gets", "LarderRequestsFailing"),
         (Self::Writes, "writes", "LarderRequestsFailing"),
@@ -112,6 +116,9 @@ impl FindingKind {
         }
         if self == Self::BufferFiles {
             return format!("{MANUAL}/reference/proxy.md#slow-clients");
+        }
+        if self == Self::MissedChanges {
+            return format!("{MANUAL}/origins/sql.md#following-changes");
         }
         if self == Self::Spellings {
             return format!("{MANUAL}/origins/sql.md#keys-and-their-spellings");
@@ -192,6 +199,12 @@ impl FindingKind {
             }
             Self::Upstream => {
                 "Check the application and `proxy.upstream`. Don't restart nodes or purge: they hold its pages."
+            }
+            Self::NotFollowed => {
+                "Cached values only cover an outage meanwhile. Do what the cause says. If none is given, finish the deploy, or end the database's oldest transaction."
+            }
+            Self::MissedChanges => {
+                "Changed rows stay cached until they expire. Repair the trigger, or use `follow` instead."
             }
             Self::ChangeFeed => {
                 "Check the origin and its permissions. While the feed is down, stale values stay cached until they expire."
@@ -306,6 +319,10 @@ impl Finding {
             FindingKind::Fences => "The lock service has lost data, as when it is restored or replaced".to_owned(),
             FindingKind::Origin => format!("The origin of {name} has failed {}", counted("request")),
             FindingKind::Upstream => format!("The proxy's upstream has failed {}", counted("request")),
+            FindingKind::NotFollowed => {
+                format!("The query of {name} is not followed, so every get asks the database")
+            }
+            FindingKind::MissedChanges => format!("The change feed of {name} seems to miss changes"),
             FindingKind::ChangeFeed => format!("The change feed of {name} is down"),
             FindingKind::Gets => format!("{} of {name} failed", counted("get")),
             FindingKind::Writes if self.is_group_full => {
@@ -443,6 +460,7 @@ mod tests {
                                 | FindingKind::BufferFiles
                                 | FindingKind::Sharding
                                 | FindingKind::Spellings
+                                | FindingKind::MissedChanges
                                 | FindingKind::RedirectLoop
                                 | FindingKind::Unsupported
                                 | FindingKind::SplitTransactions

@@ -416,7 +416,7 @@ async fn each_example_works_with_the_values_of_the_manual() {
     let (server, page) = (ApiServer::start().await, read_from_repository("docs/operating/kubernetes.md"));
     let own_values = String::from_iter(between(&page, "```yaml\n", "```"));
     for (example, parts) in [
-        ("read-through.yaml", ["[groups.users]", "[groups.users.origin]"]),
+        ("read-through.yaml", ["[groups.list]", "[groups.list.origin]"]),
         ("redis.yaml", ["[groups.db1]", "LARDER_REDIS_LISTEN"]),
         ("proxy.yaml", ["[groups.pages]", "LARDER_PROXY_UPSTREAM"]),
     ] {

@@ -39,7 +39,7 @@ fn groups_without_urls(config: &Table) -> Table {
 /// Returns the TOML in the indented block below `config: |`.
 fn config(values: &str) -> Table {
     let (_, rest) = values.split_once("\nconfig: |\n").unwrap();
-    let lines = rest.lines().take_while(|line| line.is_empty() || line.starts_with(' '));
+    let lines = rest.lines().map_while(|line| if line.is_empty() { Some(line) } else { line.strip_prefix("  ") });
     Vec::from_iter(lines).join("\n").parse().unwrap()
 }
 

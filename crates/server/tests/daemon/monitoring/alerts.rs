@@ -30,7 +30,7 @@ use crate::{
 };
 
 #[tokio::test]
-#[ignore = "needs promtool, redis, minutes"]
+#[ignore = "needs promtool, postgres, redis, minutes"]
 async fn each_alert_fires_for_its_fault_alone_and_every_panel_has_data() {
     let began = Instant::now();
     let mut cluster = WatchedCluster::start().await;
@@ -92,9 +92,15 @@ async fn fail_each_group(cluster: &WatchedCluster, workload: &Workload, watch: &
     cluster.scarce_origin.release();
     cluster.sink.set_mode(SinkMode::Failing);
     cluster.redis.pause();
-    watch
-        .expect_firing(cluster, &["LarderChangeFeedDown sessions", "LarderFlushesFailing g", "LarderOriginErrors g"])
-        .await;
+    cluster.postgres.admin().run("ALTER PUBLICATION larder DROP TABLE t");
+    let alerts = [
+        "LarderChangeFeedDown sessions",
+        "LarderFlushesFailing g",
+        "LarderOriginErrors g",
+        "LarderQueryNotFollowed rows",
+    ];
+    watch.expect_firing(cluster, &alerts).await;
+    cluster.postgres.admin().run("ALTER PUBLICATION larder ADD TABLE t");
     cluster.redis.resume();
     cluster.sink.set_mode(SinkMode::Healthy);
     watch.expect_silence(cluster).await;

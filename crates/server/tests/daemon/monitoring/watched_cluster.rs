@@ -5,7 +5,7 @@ use std::{net::SocketAddr, path::Path, sync::Arc};
 use larder_testkit::{
     daemon::larder,
     http::{client::GROUP, origin::Origin},
-    servers::{RedisServer, Server},
+    servers::{RedisServer, Server, postgres::PostgresServer},
 };
 use tempfile::TempDir;
 
@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// The groups, sorted. The first writes behind.
-pub(super) const GROUPS: [&str; 7] = [GROUP, "kept", "pages", "reports", "sessions", "site", "users"];
+pub(super) const GROUPS: [&str; 8] = [GROUP, "kept", "pages", "reports", "rows", "sessions", "site", "users"];
 
 pub(super) struct WatchedCluster {
     pub(super) nodes: Cluster,
@@ -29,6 +29,8 @@ pub(super) struct WatchedCluster {
     pub(super) sink: Arc<Sink>,
     /// The origin of `sessions`, which follows its changes.
     pub(super) redis: RedisServer,
+    /// The origin of `rows`, which follows its query.
+    pub(super) postgres: PostgresServer,
     dir: TempDir,
 }
 
@@ -36,6 +38,8 @@ impl WatchedCluster {
     pub(super) async fn start() -> Self {
         let (origin, scarce_origin, sink) = (Origin::start().await, Origin::start().await, Sink::start().await);
         let (redis, dir) = (RedisServer::start(), tempfile::tempdir().unwrap());
+        let postgres = PostgresServer::start_logical();
+        postgres.admin().run("CREATE TABLE t (k int PRIMARY KEY); CREATE PUBLICATION larder FOR TABLE t");
         let loads_from = |origin: &Origin| format!("origin = {{ kind = 'http', url = '{}{{key}}' }}", origin.url());
         cert(&dir, "ca");
         // The long timeouts keep a hanging origin from also counting as a failing one. `insecure` lets the test's own
@@ -48,8 +52,10 @@ impl WatchedCluster {
              [groups.users]\n{plentiful}\n\
              [groups.reports]\norigin_budget = 3\nhard_timeout = '5m'\n{scarce}\n\
              [groups.sessions.origin]\nkind = 'redis'\nurl = '{redis}'\nlisten = true\n\
+             [groups.rows.origin]\nkind = 'postgres'\nurl = '{postgres}'\nselect = 'SELECT k FROM t WHERE k = $1'\nfollow = true\n\
              {behind}{security}insecure = true\n{token}",
             redis = redis.url(),
+            postgres = postgres.url(),
             upstream = Origin::start().await.url(),
             plentiful = loads_from(&origin),
             scarce = loads_from(&scarce_origin),
@@ -62,7 +68,7 @@ impl WatchedCluster {
         let nodes = nodes.launch(&["--first-start"]).await;
         // A command has no series until it is used.
         RedisClient::connect(&nodes[0]).await.assert_replies(&[("PING", "+PONG"), ("LPUSH a b", "-ERR")]).await;
-        Self { nodes, origin, scarce_origin, sink, redis, dir }
+        Self { nodes, origin, scarce_origin, sink, redis, postgres, dir }
     }
 
     /// Returns the directory of the certificates and the token.

@@ -1,0 +1,142 @@
+//! Three daemons follow a query while a real PostgreSQL is written to.
+
+mod faults;
+
+use std::time::Duration;
+
+use http::Method;
+use larder_testkit::{
+    daemon::{Daemon, config_with_data, run_larder, write_config},
+    http::client::{get_key, put_key, request},
+    poll::poll_until,
+    servers::postgres::{Admin, PostgresServer},
+};
+
+use crate::{
+    cluster::{Cluster, TransportKind},
+    console::problems::{all_gone, assert_says, named},
+    support::redis_client::RedisClient,
+};
+
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// The keys are 1 to this.
+const KEYS: u32 = 60;
+
+const SELECT: &str = "SELECT v FROM t WHERE id = $1";
+
+fn group(url: &str, settings: &str, select: &str) -> String {
+    format!(
+        "[groups.g]\n{settings}\n[groups.g.origin]\nkind = 'postgres'\nurl = '{url}'\nfollow = true\nselect = '{select}'\n"
+    )
+}
+
+fn create_table(admin: &Admin) {
+    admin.run(&format!(
+        "CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t SELECT generate_series(1, {KEYS}), 0"
+    ));
+}
+
+/// Runs what `larder explain --sql` prints.
+async fn set_up(admin: &Admin, config: &str) {
+    let (_dir, path) = write_config(config);
+    let output = run_larder(&["explain", "--config", &path, "--sql"]).await;
+    assert!(output.status.success(), "{output:?}");
+    admin.run(str::from_utf8(&output.stdout).unwrap());
+}
+
+async fn sync(node: &Daemon) -> u16 {
+    node.send(request(Method::POST, "/v1/groups/g/sync", &[], "")).await.status
+}
+
+/// Reads every key through one of `nodes`, and returns how many loads that took.
+async fn assert_all_are(nodes: &[&Daemon], expected: &str) -> u64 {
+    let before = origin_loads(nodes).await;
+    for (key, node) in (1..=KEYS).zip(nodes.iter().cycle()) {
+        let response = node.send(get_key(key.to_string())).await;
+        assert_eq!((response.status, response.text()), (200, expected), "key {key}");
+    }
+    origin_loads(nodes).await - before
+}
+
+async fn origin_loads(nodes: &[&Daemon]) -> u64 {
+    let mut loads = 0;
+    for node in nodes {
+        loads += node.metric(r#"larder_origin_requests_total{group="g",op="load",result="ok"}"#).await;
+    }
+    loads
+}
+
+/// Waits until all `nodes` serve from their caches, and every key is cached with the value `expected`.
+async fn wait_until_cached(nodes: &[&Daemon], expected: &str) {
+    for node in nodes {
+        poll_until(PATIENCE, "sync", async || sync(node).await == 204).await;
+    }
+    poll_until(PATIENCE, "hits", async || assert_all_are(nodes, expected).await == 0).await;
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn group_serves_from_its_cache_only_while_it_is_followed() {
+    let mut server = PostgresServer::start_logical();
+    let admin = server.admin();
+    create_table(&admin);
+    let group = group(&server.url(), "stale_while_revalidate = '1h'\nstale_if_error = '1h'", SELECT);
+    let config = format!(
+        "[redis]\nlisten = '127.0.0.1:0'\ngroups = ['plain']\nprefixes = ['g']\n[groups.plain]\nsharded = true\n{group}"
+    );
+    let cluster = Cluster::start(TransportKind::Grpc, 3, &config).await;
+    let nodes = Vec::from_iter(cluster.iter());
+
+    assert_says(&named(nodes[0], "not_followed").await, "detail", "larder explain --sql");
+    assert_eq!(sync(nodes[0]).await, 503);
+    for value in ["1", "2"] {
+        admin.run(&format!("UPDATE t SET v = {value}"));
+        assert_eq!(assert_all_are(&nodes, value).await, u64::from(KEYS));
+    }
+
+    set_up(&admin, &group).await;
+    wait_until_cached(&nodes, "2").await;
+    all_gone(nodes[0], "the set-up").await;
+    assert_eq!(cluster.metric("larder_change_feed_connected").await, 2);
+    admin.run("UPDATE t SET v = 3 WHERE id = 1");
+    let replies = [("LARDER.SYNC g", "+OK"), ("LARDER.SYNC plain", "-ERR"), ("LARDER.SYNC other", "-ERR")];
+    RedisClient::connect(nodes[1]).await.assert_replies(&replies).await;
+    assert_eq!(nodes[2].send(get_key("1")).await.text(), "3");
+    admin.run("UPDATE t SET v = 2");
+    assert_eq!(sync(nodes[2]).await, 204);
+    assert_eq!(assert_all_are(&nodes, "2").await, 1);
+
+    server.stop();
+    poll_until(PATIENCE, "the end of the leases", async || cluster.metric("larder_query_followed").await == 0).await;
+    let during_outage = nodes[0].send(get_key("2")).await;
+    assert_eq!(during_outage.text(), "2");
+    assert!(during_outage.header("cache-status").contains("stale"), "{during_outage:?}");
+}
+
+#[tokio::test]
+#[ignore = "needs postgres"]
+async fn writes_through_a_followed_group_are_read_back_in_either_state() {
+    let server = PostgresServer::start_logical();
+    let admin = server.admin();
+    create_table(&admin);
+    for (mode, is_published) in [("through", false), ("behind", false), ("through", true), ("behind", true)] {
+        let settings = format!("write = '{mode}'\n{}", if mode == "behind" { "write_delay = '1h'" } else { "" });
+        let statements =
+            "upsert = 'UPDATE t SET v = $2 WHERE id = $1'\nselect_many = 'SELECT * FROM t WHERE id = ANY($1)'";
+        let group = format!("{}{statements}", group(&server.url(), &settings, SELECT));
+        if is_published {
+            set_up(&admin, &group).await;
+        }
+        let data = tempfile::tempdir().unwrap();
+        let node = Daemon::start(&config_with_data(data.path(), &group)).await;
+        poll_until(PATIENCE, "sync", async || !is_published || sync(&node).await == 204).await;
+        assert_eq!(node.send(put_key("1", "7")).await.status, 204);
+        assert_eq!(node.send(get_key("1")).await.text(), "7", "{mode}");
+        admin.run("UPDATE t SET v = 8");
+        assert_eq!(sync(&node).await, if is_published { 204 } else { 503 });
+        // A write that has not been flushed will replace the row.
+        assert_eq!(node.send(get_key("1")).await.text(), if mode == "behind" { "7" } else { "8" }, "{mode}");
+        admin.run("UPDATE t SET v = 0");
+    }
+}
