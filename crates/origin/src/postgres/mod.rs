@@ -47,7 +47,7 @@ use tokio_postgres::{
 
 pub use self::{changes::PostgresChanges, config::PostgresConfig, follow::Explanation};
 use self::{
-    column_type::ColumnValue,
+    column_type::{ColumnType, ColumnValue},
     connections::SharedConnections,
     follow::QueryFollower,
     key_type::KeyType,
@@ -201,13 +201,12 @@ impl PostgresOrigin {
 
     /// Returns a connection that has run a query, and what is needed to turn the query's rows into results.
     async fn finish_load(&self, connection: PooledConnection, error: Option<&tokio_postgres::Error>) -> LoadEnd<'_> {
-        let reads = self.sql.reads(connection.prepared().select.is_json);
         let is_cacheable = match &self.follower {
             Some(follower) if error.is_none() => follower.hears_of_changes_at(&connection).await,
             _ => true,
         };
         connection.release_after(error);
-        LoadEnd { reads, is_cacheable }
+        LoadEnd { reads: self.sql.reads(), is_cacheable }
     }
 
     /// Returns true if `upsert` or `delete` is set. Otherwise all writes are refused.
@@ -352,12 +351,15 @@ async fn select_one(connection: &PooledConnection, key: &Key, len_max: usize) ->
         return Ok(KeyRows::default());
     };
     let collect = async {
-        let mut found = RowCollector::new(select.format, len_max);
+        let (mut found, mut is_json) = (RowCollector::new(select.format, len_max), false);
         let mut rows = pin!(select.run(connection.client(), &parts).await?);
-        while let Some(row) = rows.try_next().await?
-            && found.add(copy_column(&row, 0)?)
-        {}
-        Ok(found.finish())
+        while let Some(row) = rows.try_next().await? {
+            is_json = ends_with_json(&row);
+            if !found.add(copy_column(&row, 0)?) {
+                break;
+            }
+        }
+        Ok(found.finish().of_json_column(is_json))
     };
     match collect.await {
         Err(error) if is_unknown_label(&error) || is_negative_count(&error) => Ok(KeyRows::default()),
@@ -369,6 +371,12 @@ async fn select_one(connection: &PooledConnection, key: &Key, len_max: usize) ->
 fn is_negative_count(error: &tokio_postgres::Error) -> bool {
     let states = [SqlState::INVALID_ROW_COUNT_IN_LIMIT_CLAUSE, SqlState::INVALID_ROW_COUNT_IN_RESULT_OFFSET_CLAUSE];
     error.code().is_some_and(|state| states.contains(state))
+}
+
+/// Looks at the row and not at its statement, because behind a pooler a column's type can change without an error.
+fn ends_with_json(row: &Row) -> bool {
+    let last = row.columns().last().and_then(|column| ColumnType::from_type(column.type_()));
+    matches!(last, Some(ColumnType::Json | ColumnType::Jsonb))
 }
 
 /// Copies a column out of the connection's larger read buffer.
@@ -404,9 +412,10 @@ async fn select_batch(
     let key_type = select_many.key_types[0];
     let parsed: Vec<_> = keys.iter().map(|key| key_type.parse(key.as_bytes())).collect();
     let mut found = BatchRows::new(parsed.iter().flatten().map(|key| &**key));
-    let requested = found.keys();
+    let (requested, mut is_json) = (found.keys(), false);
     if !requested.is_empty() {
         for row in select_many.run_many(connection.client(), &requested).await? {
+            is_json = ends_with_json(&row);
             let first = copy_column(&row, 0)?.unwrap_or_default();
             let keyed = match select_many.row_key {
                 None => Some((first, copy_column(&row, 1)?)),
@@ -418,7 +427,7 @@ async fn select_batch(
             }
         }
     }
-    Ok(parsed.iter().map(|key| found.get(key.as_deref()?)).collect())
+    Ok(parsed.iter().map(|key| Some(found.get(key.as_deref()?)?.of_json_column(is_json))).collect())
 }
 
 /// Returns an error's SQLSTATE as five ASCII characters. A server or a proxy can send any text in its place.

@@ -72,8 +72,6 @@ pub(super) struct PreparedSelect {
     /// One for each part of a key.
     pub(super) key_types: Vec<KeyType>,
     pub(super) format: SqlFormat,
-    /// Whether the values are JSON.
-    pub(super) is_json: bool,
     /// Set for `select_many` in the row format.
     pub(super) row_key: Option<RowKey>,
 }
@@ -206,8 +204,13 @@ fn unspecified_type() -> Type {
 }
 
 impl SqlStatements {
-    pub(super) fn reads(&self, is_json: bool) -> Reads<'_> {
-        Reads { database: "PostgreSQL", select: &self.select, select_many: self.select_many.as_deref(), is_json }
+    pub(super) fn reads(&self) -> Reads<'_> {
+        Reads {
+            database: "PostgreSQL",
+            select: &self.select,
+            select_many: self.select_many.as_deref(),
+            format: self.format,
+        }
     }
 
     /// Returns true if a write statement calls a procedure.
@@ -427,13 +430,11 @@ impl PreparedSelect {
                 format!("returns {} columns, but should return only {expected}: {sql:?}", statement.columns().len());
             return invalid_statement(setting, message);
         }
-        let mut is_json = false;
         for column in statement.columns() {
-            let column_type = check_type(setting, &format!("its column {}", column.name()), column.type_(), false)?;
-            is_json = matches!(column_type, ColumnType::Json | ColumnType::Jsonb);
+            check_type(setting, &format!("its column {}", column.name()), column.type_(), false)?;
         }
         let statement = StatementHandle::new(&sql, statement, use_names);
-        Ok(Self { statement, key_types, format, is_json, row_key: None })
+        Ok(Self { statement, key_types, format, row_key: None })
     }
 
     /// Returns whether each part of a key is valid for its parameter.

@@ -16,6 +16,8 @@ use crate::too_large;
 pub(crate) struct KeyRows {
     /// The first row's value, or the list of all rows. `None` stands for NULL or no row.
     pub(crate) first: Option<Bytes>,
+    /// Whether the value's column has a JSON type.
+    is_json: bool,
     /// The statement that has found a further row, if any.
     surplus_in: Option<ReadStatement>,
 }
@@ -32,7 +34,7 @@ pub(crate) struct Reads<'sql> {
     pub(crate) database: &'static str,
     pub(crate) select: &'sql str,
     pub(crate) select_many: Option<&'sql str>,
-    pub(crate) is_json: bool,
+    pub(crate) format: SqlFormat,
 }
 
 /// Gathers the rows of `select`.
@@ -49,7 +51,7 @@ impl RowCollector {
     /// Returns `false` if further rows can't change the result of the load.
     pub(crate) fn add(&mut self, row: Option<Bytes>) -> bool {
         match self {
-            Self::Single(rows @ None) => *rows = Some(KeyRows { first: row, surplus_in: None }),
+            Self::Single(rows @ None) => *rows = Some(KeyRows { first: row, ..KeyRows::default() }),
             Self::Single(Some(rows)) => {
                 rows.surplus_in = Some(ReadStatement::Select);
                 return false;
@@ -68,19 +70,24 @@ impl RowCollector {
             Self::Single(rows) => rows.unwrap_or_default(),
             Self::List { mut json, .. } => {
                 json.extend_from_slice(if json.is_empty() { b"[]" } else { b"]" });
-                KeyRows { first: Some(json.into_boxed_slice().into()), surplus_in: None }
+                KeyRows { first: Some(json.into_boxed_slice().into()), ..KeyRows::default() }
             }
         }
     }
 }
 
 impl KeyRows {
+    #[cfg(feature = "postgres")]
+    pub(crate) fn of_json_column(self, is_json: bool) -> Self {
+        Self { is_json, ..self }
+    }
+
     /// Returns the result of the key's load. Clients see an error's message, so only the log gets the statement's text.
     pub(crate) fn into_loaded(self, reads: Reads<'_>, len_max: usize) -> Result<Loaded, Error> {
         let (setting, sql) = match (self.surplus_in, self.first) {
             (None, None) => return Ok(Loaded::nothing()),
             (None, Some(bytes)) if bytes.len() > len_max => return Err(too_large(len_max)),
-            (None, Some(bytes)) if reads.is_json => {
+            (None, Some(bytes)) if self.is_json || reads.format != SqlFormat::Value => {
                 return Ok(Loaded::value(Value::new(bytes).with_content_type("application/json")));
             }
             (None, Some(bytes)) => return Ok(Loaded::value(bytes)),
@@ -114,7 +121,7 @@ impl<'keys> BatchRows<'keys> {
 
     pub(crate) fn add(&mut self, key: &[u8], value: Option<Bytes>) {
         match self.found.get_mut(key) {
-            Some(found @ None) => *found = Some(KeyRows { first: value, surplus_in: None }),
+            Some(found @ None) => *found = Some(KeyRows { first: value, ..KeyRows::default() }),
             Some(Some(rows)) if rows.first != value => rows.surplus_in = Some(ReadStatement::SelectMany),
             // A join returns one row twice if two spellings of its key were requested. A row under a key that was not
             // requested has the database's spelling of one that was.

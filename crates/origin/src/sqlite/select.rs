@@ -84,7 +84,7 @@ impl SelectStatement {
     }
 
     pub(super) fn reads<'sql>(&'sql self, select_many: Option<&'sql str>) -> Reads<'sql> {
-        Reads { database: "SQLite", select: &self.sql, select_many, is_json: self.format != SqlFormat::Value }
+        Reads { database: "SQLite", select: &self.sql, select_many, format: self.format }
     }
 
     pub(super) fn spelling(&self, key: &Key) -> KeySpelling {

@@ -40,6 +40,10 @@ fn value(value: &'static str) -> Found {
     Found::Value(value.into())
 }
 
+fn json(value: &'static str) -> Found {
+    Found::Value(larder_core::Value::new(value).with_content_type("application/json"))
+}
+
 /// A test server and an origin connected to it.
 struct PostgresFixture {
     origin: PostgresOrigin,
@@ -302,7 +306,7 @@ async fn keys_and_values_are_text_bytes_json_numbers_and_uuids() {
     for of in ["json", "jsonb"] {
         let select = format!("SELECT ('{{\"of\": ' || to_json($1::text)::text || '}}')::{of}");
         let origin = PostgresOrigin::new(PostgresConfig::new(postgres.server.url(), select)).unwrap();
-        assert_eq!(load(&origin, "a").await.unwrap().found, value(r#"{"of": "a"}"#), "{of}");
+        assert_eq!(load(&origin, "a").await.unwrap().found, json(r#"{"of": "a"}"#), "{of}");
     }
 }
 

@@ -9,7 +9,7 @@ use larder_core::{
 use larder_origin::{PostgresConfig, PostgresOrigin, SqlFormat};
 use larder_testkit::{log::LogCapture, servers::postgres::Admin};
 
-use crate::postgres::{PostgresFixture, key, load, load_many, pooled::PooledServer, value};
+use crate::postgres::{PostgresFixture, json, key, load, load_many, pooled::PooledServer, value};
 
 #[tokio::test]
 #[ignore = "needs postgres"]
@@ -169,45 +169,45 @@ async fn change_types(origin: &PostgresOrigin, admin: &Admin) {
     let alter_type = |column: &str, sql_type: &str, using: &str| {
         admin.run(&format!("ALTER TABLE t ALTER COLUMN {column} TYPE {sql_type} USING {using}"));
     };
-    let assert_loads = async |name: &str, expected: &'static str| {
+    let assert_loads = async |name: &str, expected: Found| {
         for loaded in join_all((0..5).map(|_| load(origin, name))).await {
-            assert_eq!(loaded.unwrap(), Loaded::value(expected), "{name}");
+            assert_eq!(loaded.unwrap(), Loaded { found: expected.clone(), ttl: None }, "{name}");
         }
-        assert_eq!(load_many(origin, &[name, "7"]).await, [value(expected), Found::Nothing], "{name}");
+        assert_eq!(load_many(origin, &[name, "7"]).await, [expected, Found::Nothing], "{name}");
     };
     admin.run("ALTER TABLE t ADD COLUMN age int");
-    assert_loads("42", "Ada").await;
+    assert_loads("42", value("Ada")).await;
     alter_type("v", "bytea", "convert_to(v, 'UTF8')");
-    assert_loads("42", "Ada").await;
+    assert_loads("42", value("Ada")).await;
     origin.update(put(&key("42"), "Bo", 1)).await.unwrap();
     // PostgreSQL would silently convert a `bytea` parameter to the text `\x4379`.
     alter_type("v", "text", "convert_from(v, 'UTF8')");
     origin.update(put(&key("42"), "Cy", 2)).await.unwrap();
-    assert_loads("42", "Cy").await;
+    assert_loads("42", value("Cy")).await;
     alter_type("v", "jsonb", "to_jsonb(v)");
-    assert_loads("42", "\"Cy\"").await;
+    assert_loads("42", json("\"Cy\"")).await;
     origin.update(put(&key("42"), "[1]", 3)).await.unwrap();
-    assert_loads("42", "[1]").await;
+    assert_loads("42", json("[1]")).await;
     // The prepared statement would still parse the value as JSON.
     alter_type("v", "text", "v");
     origin.update(put(&key("42"), "Di", 3)).await.unwrap();
-    assert_loads("42", "Di").await;
+    assert_loads("42", value("Di")).await;
     origin.update(put(&key("42"), "[1]", 3)).await.unwrap();
     // Widen the key column.
     alter_type("k", "bigint", "k");
     admin.run("INSERT INTO t VALUES (3000000000, '[2]')");
-    assert_loads("3000000000", "[2]").await;
+    assert_loads("3000000000", value("[2]")).await;
     origin.update(put(&key("3000000000"), "[3]", 4)).await.unwrap();
-    assert_loads("3000000000", "[3]").await;
+    assert_loads("3000000000", value("[3]")).await;
     alter_type("k", "text", "k");
-    assert_loads("42", "[1]").await;
+    assert_loads("42", value("[1]")).await;
     assert_eq!(load(origin, "042").await.unwrap().found, Found::Nothing);
     admin.run("INSERT INTO t VALUES ('é', '[4]')");
-    assert_loads("é", "[4]").await;
+    assert_loads("é", value("[4]")).await;
     admin.run("DELETE FROM t WHERE k = 'é'");
     alter_type("k", "int", "k::bigint % 1000000000");
     assert_eq!(load(origin, "042").await.unwrap().found, Found::Nothing);
-    assert_loads("42", "[1]").await;
+    assert_loads("42", value("[1]")).await;
 }
 
 fn config(url: String) -> PostgresConfig {

@@ -51,7 +51,7 @@ async fn reflection_lists_the_services_and_describes_them() {
     let file = prost_types::FileDescriptorProto::decode(&described.file_descriptor_proto[0][..]).unwrap();
     assert_eq!(file.name(), "larder/v1/cache.proto");
     let methods: Vec<&str> = file.service[0].method.iter().map(|method| method.name()).collect();
-    assert_eq!(methods, ["Get", "GetMany", "Put", "Delete", "Invalidate"]);
+    assert_eq!(methods, ["Get", "GetMany", "Put", "Delete", "Invalidate", "Sync"]);
     let comments = file.source_code_info.unwrap().location;
     assert!(comments.iter().any(|location| location.leading_comments().contains("Returns the value of a key")));
     assert!(ask_reflection!(server, v1, FileContainingSymbol("nothing")).is_err());

@@ -98,7 +98,7 @@ async fn group_serves_from_its_cache_only_while_it_is_followed() {
     set_up(&admin, &group).await;
     wait_until_cached(&nodes, "2").await;
     all_gone(nodes[0], "the set-up").await;
-    assert_eq!(cluster.metric("larder_change_feed_connected").await, 2);
+    poll_until(PATIENCE, "two listeners", async || cluster.metric("larder_change_feed_connected").await == 2).await;
     admin.run("UPDATE t SET v = 3 WHERE id = 1");
     let replies = [("LARDER.SYNC g", "+OK"), ("LARDER.SYNC plain", "-ERR"), ("LARDER.SYNC other", "-ERR")];
     RedisClient::connect(nodes[1]).await.assert_replies(&replies).await;
