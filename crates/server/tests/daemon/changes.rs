@@ -61,11 +61,8 @@ async fn external_postgres_update_is_visible_promptly() {
         server.url(),
     );
     let cluster = Cluster::start(TransportKind::Grpc, 3, &group).await;
-    // Wait until a node has subscribed to notifications.
-    let listens = "SELECT 1 FROM pg_stat_activity WHERE query = $1";
-    while admin.run_with(listens, vec![Box::new("LISTEN \"users\"")]) == 0 {
-        sleep(Duration::from_millis(10)).await;
-    }
+    let has_listener = async || cluster.metric("larder_change_feed_connected").await > 0;
+    poll_every(Duration::from_millis(10), Duration::from_secs(30), "a listener", has_listener).await;
     assert_fresh(&cluster, |change| admin.run(&format!("UPDATE users SET body = '{change}' WHERE id = 'k'"))).await;
 }
 
