@@ -197,6 +197,11 @@ impl StoreMarks {
         if entry.is_untagged_value() && !matches!(self.implied, ImpliedTags::OfKey(_)) {
             return false;
         }
+        self.is_invalidated_by_any_tag(entry)
+    }
+
+    #[inline(never)]
+    fn is_invalidated_by_any_tag(&self, entry: &Entry) -> bool {
         entry.tags().is_some_and(|tags| self.has_invalidated_tag(entry, tags))
             || self.has_invalidated_implied_tag(entry.key(), entry.has_value(), entry.load_start())
     }

@@ -14,12 +14,6 @@ impl FollowLease {
     }
 
     #[inline]
-    pub(super) fn is_valid(&self, now: impl FnOnce() -> Moment) -> bool {
-        let end = self.end();
-        end == Moment::NEVER || now() < end
-    }
-
-    #[inline]
     pub(in crate::group) fn end(&self) -> Moment {
         Moment::from_nanos(self.0.load(Ordering::Acquire))
     }

@@ -180,7 +180,13 @@ impl LocalCache {
     /// Returns whether the group's query is not followed at present, so that its entries may only cover an outage (T8).
     #[inline]
     pub(super) fn is_bypassed(&self) -> bool {
-        !self.follow_lease.is_valid(|| self.now())
+        self.follow_lease.end() != Moment::NEVER && self.has_lease_ended()
+    }
+
+    /// Keeps the reading of the clock out of the hits of other groups.
+    #[inline(never)]
+    fn has_lease_ended(&self) -> bool {
+        self.now() >= self.follow_lease.end()
     }
 
     #[inline]
