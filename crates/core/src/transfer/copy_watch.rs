@@ -94,9 +94,7 @@ impl CopyWatch {
     pub(crate) async fn demand(&self, first_view: &View) -> CopyDemand {
         let mut groups = self.groups.keeping_copies();
         groups.retain(|group| group.copies().is_some_and(|copies| copies.has_own_slots() || copies.is_needed(&[])));
-        // No peer claims the slots of a node whose membership has not announced the drain.
-        let keeps_slots = self.cluster.view().me().is_some_and(Member::takes_keys);
-        if groups.is_empty() || keeps_slots {
+        if groups.is_empty() {
             return CopyDemand::Unneeded;
         }
         let peers = if self.has_successor() { self.peer_statuses().await } else { Vec::new() };
@@ -105,7 +103,9 @@ impl CopyWatch {
         }
         // Without a quorum, the members only wait to begin their copies (K4).
         let may_have_quorum = self.cluster.has_quorum() || self.leaves_first.load(Relaxed);
-        let is_copying = may_have_quorum && peers.iter().any(|(_, peer)| peer.is_copying);
+        // No peer claims the slots of a node whose drain has yet to be announced.
+        let is_announced = !self.cluster.view().me().is_some_and(Member::takes_keys);
+        let is_copying = may_have_quorum && is_announced && peers.iter().any(|(_, peer)| peer.is_copying);
         if is_copying { CopyDemand::Copying } else { CopyDemand::Stalled }
     }
 

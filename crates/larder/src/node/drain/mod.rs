@@ -16,7 +16,7 @@ use larder_core::{
     internal::StoppingNode, placement::Slot,
 };
 use tokio::{
-    sync::Notify,
+    sync::SetOnce,
     time::{Instant, sleep, sleep_until, timeout_at},
 };
 
@@ -82,7 +82,7 @@ impl Drain<'_> {
     ) -> DrainBudget {
         let (budget, stopping) = (DrainBudget::start(&self), StoppingNode::new(self.node));
         let first_view = self.node.view();
-        let (guard, keeps_slots) = (QuorumGuard::new(self.node, &stopping, self.membership), Notify::new());
+        let (guard, keeps_slots) = (QuorumGuard::new(self.node, &stopping, self.membership), SetOnce::new());
         guard.while_useful(budget.hand_over_by, self.prepare(budget, &guard, &stopping)).await;
 
         // The announcement changes both of these.
@@ -104,7 +104,7 @@ impl Drain<'_> {
             self.node.stop_claiming();
             let has_ended_flushing = self.end_flushing_before_takeover(budget, &guard).await;
             let journal_time = if has_ended_flushing { budget.close_journal } else { budget.flush };
-            let budget = self.wait_for_late_copies(budget, &first_view, &stopping).await;
+            let budget = self.wait_for_late_copies(budget, &guard, &stopping, &keeps_slots, &first_view).await;
             self.deliver_invalidations(budget, &guard).await;
             if !self.keeps_groups_usable {
                 self.node.stop_issuing_tickets();
@@ -170,8 +170,8 @@ impl Drain<'_> {
         }
     }
 
-    /// Announces the drain, and notifies `keeps_slots` if the membership has ignored it.
-    async fn announce(&self, stopping: &StoppingNode<'_>, keeps_slots: &Notify) {
+    /// Announces the drain, and sets `keeps_slots` if the membership has ignored it.
+    async fn announce(&self, stopping: &StoppingNode<'_>, keeps_slots: &SetOnce<()>) {
         if !self.membership.is_fixed() {
             stopping.prepare_to_announce();
         }
@@ -188,7 +188,7 @@ impl Drain<'_> {
         // Tell the peers now instead of in the next round of gossip.
         self.membership.look().await;
         if self.may_keep_slots && self.membership.members().borrow().lists_as_serving(self.node.name()) {
-            keeps_slots.notify_one();
+            let _is_first = keeps_slots.set(());
         }
     }
 
@@ -200,7 +200,7 @@ impl Drain<'_> {
         budget: DrainBudget,
         guard: &QuorumGuard<'_>,
         stopping: &StoppingNode<'_>,
-        keeps_slots: &Notify,
+        keeps_slots: &SetOnce<()>,
         is_new: bool,
     ) {
         if self.membership.is_fixed() {
@@ -226,7 +226,7 @@ impl Drain<'_> {
         tokio::select! {
             biased;
             () = handed_over => {}
-            () = keeps_slots.notified() => {}
+            () = keeps_slots.wait() => {}
             never = self.save_writes_from_late_handoff(budget, stopping) => never,
         }
     }
@@ -315,18 +315,32 @@ impl Drain<'_> {
     /// Stays while peers need this node's copies. Returns a budget that leaves the later steps their time.
     ///
     /// It follows the last flush, so that no write waits for it. It also outlasts a brief loss of the quorum, which
-    /// ends the handoff.
+    /// ends the handoff, and waits for an announcement that such a loss has delayed.
     async fn wait_for_late_copies(
         &self,
         budget: DrainBudget,
-        first_view: &View,
+        guard: &QuorumGuard<'_>,
         stopping: &StoppingNode<'_>,
+        keeps_slots: &SetOnce<()>,
+        first_view: &View,
     ) -> DrainBudget {
         if self.membership.is_fixed() {
             return budget;
         }
         let started_at = Instant::now();
-        stay_for_copies(stopping, first_view, budget.flush_by + self.copy_overtime).await;
+        let stops_unannounced = async {
+            // Members that can't announce their drains would otherwise each take the others for successors.
+            guard.wait_until_cluster_stops().await;
+            if !self.node.view().members().lists_as_serving(self.node.name()) {
+                pending::<()>().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = keeps_slots.wait() => {}
+            () = stay_for_copies(stopping, first_view, budget.flush_by + self.copy_overtime) => {}
+            () = stops_unannounced => {}
+        }
         let overtime = started_at.elapsed().min(self.copy_overtime);
         DrainBudget { flush_by: budget.flush_by + overtime, end: budget.end + overtime, ..budget }
     }

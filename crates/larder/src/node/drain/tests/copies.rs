@@ -164,6 +164,50 @@ async fn wait_for_copies_outlasts_a_view_without_the_other_members() {
     assert_eq!(third.owned_and_held(), (0, VALUES));
 }
 
+/// A registry that takes this long for an announcement.
+struct SlowRegistry(Arc<Listing>, Duration);
+
+impl Membership for SlowRegistry {
+    fn members(&self) -> watch::Receiver<Members> {
+        self.0.members()
+    }
+
+    fn announce(&self, state: MemberState) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            sleep(self.1).await;
+            self.0.announce(state).await
+        })
+    }
+
+    fn leave(&self) -> BoxFuture<'_, ()> {
+        self.0.leave()
+    }
+}
+
+impl Cluster {
+    /// Drains a node whose announcement takes `delay`, and returns how long the drain took.
+    async fn stop_announcing_after(&self, running: Running, delay: Duration) -> Duration {
+        let (start, registry) = (Instant::now(), SlowRegistry(running.listing.clone(), delay));
+        let drain = Drain { timeout: SHORT_TIMEOUT, ..drain(&running.node, &registry) };
+        drain.run(async |_| self.network.kill(running.listing.name), || ()).await;
+        start.elapsed()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn wait_for_copies_outlasts_a_late_announcement() {
+    let (cluster, [owner, heir, third]) = Cluster::with_slow_copies().await;
+    cluster.stop_announcing_after(owner, 2 * SHORT_TIMEOUT).await;
+    assert_eq!([heir.owned_and_held(), third.owned_and_held()], [(VALUES, 0), (0, VALUES)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn whole_cluster_stops_in_time_without_its_registry() {
+    let (cluster, nodes) = Cluster::with_slow_copies().await;
+    let took = join_all(nodes.map(|running| cluster.stop_announcing_after(running, COPY_OVERTIME_MAX))).await;
+    assert!(took.iter().all(|took| *took <= SHORT_TIMEOUT), "{took:?}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn whole_cluster_stops_without_waiting_for_copies() {
     let (cluster, nodes) = Cluster::with_slow_copies().await;
