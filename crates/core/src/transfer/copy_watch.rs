@@ -103,9 +103,7 @@ impl CopyWatch {
         }
         // Without a quorum, the members only wait to begin their copies (K4).
         let may_have_quorum = self.cluster.has_quorum() || self.leaves_first.load(Relaxed);
-        // No peer claims the slots of a node whose drain has yet to be announced.
-        let is_announced = !self.cluster.view().me().is_some_and(Member::takes_keys);
-        let is_copying = may_have_quorum && is_announced && peers.iter().any(|(_, peer)| peer.is_copying);
+        let is_copying = may_have_quorum && peers.iter().any(|(_, peer)| peer.is_copying);
         if is_copying { CopyDemand::Copying } else { CopyDemand::Stalled }
     }
 

@@ -5,11 +5,11 @@ mod quorum_guard;
 #[cfg(test)]
 mod tests;
 
-use std::{future::pending, sync::Arc, time::Duration};
+use std::{future::pending, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::{
     FutureExt,
-    future::{join, join_all},
+    future::{join, join_all, select},
 };
 use larder_core::{
     ErrorKind, Group, Member, MemberState, Membership, Node, View, behind::Records, group::Consistency,
@@ -328,18 +328,17 @@ impl Drain<'_> {
             return budget;
         }
         let started_at = Instant::now();
-        let stops_unannounced = async {
-            // Members that can't announce their drains would otherwise each take the others for successors.
-            guard.wait_until_cluster_stops().await;
+        let stays_unannounced = async {
+            // Members that all fail to announce their drains would each take the others for successors.
+            select(pin!(keeps_slots.wait()), pin!(guard.wait_until_cluster_stops())).await;
             if !self.node.view().members().lists_as_serving(self.node.name()) {
                 pending::<()>().await;
             }
         };
         tokio::select! {
             biased;
-            () = keeps_slots.wait() => {}
             () = stay_for_copies(stopping, first_view, budget.flush_by + self.copy_overtime) => {}
-            () = stops_unannounced => {}
+            () = stays_unannounced => {}
         }
         let overtime = started_at.elapsed().min(self.copy_overtime);
         DrainBudget { flush_by: budget.flush_by + overtime, end: budget.end + overtime, ..budget }
