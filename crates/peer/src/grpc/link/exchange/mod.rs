@@ -12,6 +12,7 @@ mod inline_edits;
 mod partial_requests;
 mod response_budget;
 mod response_buffer;
+mod waiting_frames;
 mod writes;
 
 use std::{
@@ -24,7 +25,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::{Stream, future::BoxFuture};
+use futures_util::{FutureExt, Stream, future::BoxFuture};
 use http::HeaderMap;
 use hyper::body::{Body as HttpBody, Frame as Piece};
 use larder_core::{
@@ -43,6 +44,7 @@ use self::{
     partial_requests::{AnnouncedRequest, PartialRequests},
     response_budget::{ResponseBudget, ResponseReservation, response_len},
     response_buffer::{BufferFull, ResponseBuffer},
+    waiting_frames::{WaitingFrame, WaitingFrames},
 };
 use super::{
     progress::{ReceivedBytes, UploadAcks},
@@ -76,9 +78,7 @@ pub(crate) struct Exchange {
     requester: (Arc<str>, u32),
     frames: Streaming<RawFrame>,
     acks: UploadAcks,
-    /// A frame with an unknown view, its arrival time, and the membership refresh that it waits for. Later frames wait
-    /// behind it.
-    blocked_frame: Option<(Frame, FrameArrival, BoxFuture<'static, ()>)>,
+    waiting_frames: WaitingFrames,
     /// Bytes to send before the next frame: first the handshake, later the tail of the previous frame.
     tail: Bytes,
     group_names: Vec<Arc<str>>,
@@ -131,7 +131,7 @@ impl Exchange {
             requester: (requester.name.as_str().into(), requester.incarnation),
             frames,
             acks: UploadAcks::new(received),
-            blocked_frame: None,
+            waiting_frames: WaitingFrames::default(),
             group_names: Vec::new(),
             tasks: JoinSet::new(),
             task_budget: ResponseBudget::default(),
@@ -146,10 +146,12 @@ impl Exchange {
         }
     }
 
-    /// Handles an incoming frame. If the sender's view is unknown, the frame waits for a membership refresh (W1), but
-    /// its control messages other than lock operations run immediately.
+    /// Handles an incoming frame. If the sender's view is unknown, it and the later frames wait for a membership refresh
+    /// (W1), but their control messages that don't depend on the view run immediately.
     fn receive_frame(&mut self, frame: RawFrame) -> Result<(), Status> {
-        if !self.closing.has_begun()
+        let (is_next, len) = (self.waiting_frames.is_empty(), frame.message.len());
+        if is_next
+            && !self.closing.has_begun()
             && let Some(incoming) = self.decode_gets(&frame.message)?
         {
             self.handle_gets(incoming);
@@ -160,7 +162,8 @@ impl Exchange {
             return Err(protocol_error("a request frame must not contain responses or a second hello"));
         }
         let arrival = FrameArrival::new(frame.responder_time, self.identity.moment());
-        if convert::check_frame(&self.identity, &frame).map_err(|error| protocol_error(error.message()))? {
+        let is_known = convert::check_frame(&self.identity, &frame).map_err(|error| protocol_error(error.message()))?;
+        if is_known && is_next {
             return self.handle_frame(frame, arrival);
         }
         let ignores_view = |request: &Request| request.op.as_ref().is_some_and(control::ignores_view);
@@ -173,7 +176,8 @@ impl Exchange {
             }
         }
         let (identity, view) = (self.identity.clone(), frame.view);
-        self.blocked_frame = Some((frame, arrival, Box::pin(async move { identity.wait_for_view(view).await })));
+        let refresh = (!is_known).then(|| async move { identity.wait_for_view(view).await }.boxed());
+        self.waiting_frames.push(WaitingFrame { frame, arrival, len, refresh });
         Ok(())
     }
 
@@ -455,15 +459,17 @@ impl Exchange {
             if self.has_closed() || number > 0 && self.is_backlogged() {
                 return Ok(ReadProgress::Paused);
             }
-            if let Some((_, _, view_refresh)) = &mut self.blocked_frame {
-                if view_refresh.as_mut().poll(cx).is_pending() {
-                    return Ok(ReadProgress::Paused);
-                }
-                if let Some((frame, arrival, _)) = self.blocked_frame.take() {
-                    self.handle_frame(frame, arrival)?;
-                }
+            if let Some(WaitingFrame { frame, arrival, .. }) = self.waiting_frames.pop_ready(cx) {
+                self.handle_frame(frame, arrival)?;
+                continue;
+            }
+            if self.waiting_frames.is_full() {
+                return Ok(ReadProgress::Paused);
             }
             match Pin::new(&mut self.frames).poll_next(cx) {
+                Poll::Pending | Poll::Ready(None) if !self.waiting_frames.is_empty() => {
+                    return Ok(ReadProgress::Paused);
+                }
                 Poll::Pending => return Ok(ReadProgress::CaughtUp),
                 Poll::Ready(None) => return Ok(ReadProgress::Closed),
                 Poll::Ready(Some(frame)) => self.receive_frame(frame?)?,
