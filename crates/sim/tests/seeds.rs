@@ -35,6 +35,16 @@ fn promises_hold_in_bursts_of_joins_and_drains() {
 }
 
 #[test]
+fn node_that_restarts_alone_leaves_no_loss_unreported() {
+    simulate("--mode single --seed 73311192", 0);
+}
+
+#[test]
+fn read_from_a_previous_owner_does_not_wait_for_its_view() {
+    simulate("--mode rollout --seed 73310627", 0);
+}
+
+#[test]
 fn seed_gives_the_same_log_twice_and_the_same_run_without_a_log() {
     for seed in [0, 2, 9] {
         let run = |options| simulate(&format!("--seed {seed} {options}"), 0);

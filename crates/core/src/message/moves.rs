@@ -81,6 +81,8 @@ pub struct HandedCopy {
     pub slots: SlotSet,
     /// Another member that holds the same copy.
     pub also_on: Option<Arc<str>>,
+    /// Whether the slots started empty, and a member that has not been asked may know that they had values.
+    pub is_unconfirmed: bool,
 }
 
 /// Says when and from whom slots were taken without a release.

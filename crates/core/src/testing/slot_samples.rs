@@ -215,7 +215,8 @@ fn reply_of_source(op: &MoveOp) -> MoveReply {
     match op {
         MoveOp::Fetch(..) | MoveOp::Finish { .. } => MoveReply::Page(sample_page(), Some(7)),
         MoveOp::Locate { .. } => {
-            MoveReply::Handed(vec![HandedCopy { label, slots: sample_slots(), also_on: Some("b".into()) }])
+            let copy = HandedCopy { label, slots: sample_slots(), also_on: Some("b".into()), is_unconfirmed: true };
+            MoveReply::Handed(vec![copy])
         }
         MoveOp::Changes { .. } => MoveReply::Changes(ChangePage {
             takeovers: vec![(

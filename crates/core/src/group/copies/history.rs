@@ -23,6 +23,10 @@ pub(super) struct SlotHistory {
     pub(super) lost: SlotSet,
     /// The slots that have started empty for lack of any label, by the members that did not reply to the search.
     pub(super) unanswered: BTreeMap<Arc<str>, SlotSet>,
+    /// The slots that have started empty while this node knew no other member.
+    started_alone: SlotSet,
+    /// The incarnations of the nodes that have handed over slots which are unanswered. Their values are not lost.
+    pub(super) releasers: Vec<u32>,
     /// The slots whose values were purged without a release, and have not come back from anywhere.
     dropped: SlotSet,
 }
@@ -44,11 +48,30 @@ impl SlotHistory {
         }
     }
 
+    pub(super) fn note_started_alone(&mut self, slots: &SlotSet) {
+        self.started_alone.insert_all(slots);
+    }
+
+    /// Counts the first `peers` that this node has as silent in the searches that it has made alone.
+    pub(super) fn note_peers(&mut self, peers: &[Arc<str>]) {
+        let slots = std::mem::take(&mut self.started_alone);
+        peers.iter().for_each(|peer| self.note_unanswered(peer, &slots));
+    }
+
+    /// Returns the slots that have started empty although a member may know of values.
+    pub(super) fn unconfirmed(&self) -> SlotSet {
+        SlotSet::union_of(self.unanswered.values()).union(&self.started_alone)
+    }
+
     pub(super) fn forget_unanswered(&mut self, slots: &SlotSet) {
+        take_from(&mut self.started_alone, slots);
         self.unanswered.retain(|_, unanswered| {
             take_from(unanswered, slots);
             !unanswered.is_empty()
         });
+        if self.unanswered.is_empty() {
+            self.releasers.clear();
+        }
     }
 
     pub(super) fn note_begun(&mut self, slots: &SlotSet, term: Version) {

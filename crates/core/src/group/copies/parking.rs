@@ -119,7 +119,8 @@ impl GroupCopies {
             .map_err(|_| unreachable_error("the slots' last writes are still running: try again"))?;
         let slots = slots.intersection(&self.0.history.lock().parked);
         self.0.backup.start_moving(&slots);
-        Ok(self.0.backup.parked_copies(&slots))
+        let unconfirmed = self.0.history.lock().unconfirmed();
+        Ok(self.0.backup.parked_copies(&slots, &unconfirmed))
     }
 
     /// Returns whether another node may still need values from this one. The `settled` members have said that they

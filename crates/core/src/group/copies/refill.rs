@@ -10,7 +10,9 @@ use super::{
     CopyParts,
     backup::run_in_background,
     ledger::{CopyStage, HeldCopy},
-    restore::{CopyWait, RETURN_WAIT, UsableCopy, find_copies, find_substitutes, is_served_elsewhere},
+    restore::{
+        CopyWait, RETURN_WAIT, UsableCopy, find_copies, find_substitutes, inherit_questions, is_served_elsewhere,
+    },
 };
 use crate::{
     Excerpt, Key, Version,
@@ -91,7 +93,10 @@ async fn receive(parts: Arc<CopyParts>, id: ArrivalId, term: Version, releaser: 
                 return;
             }
             ReleaserReply::Copies(copies) => {
-                for HandedCopy { label, slots, also_on } in copies {
+                for copy in copies.iter().filter(|copy| copy.is_unconfirmed) {
+                    inherit_questions(&parts, &releaser, copy);
+                }
+                for HandedCopy { label, slots, also_on, .. } in copies {
                     // The releaser's values may have to change stores first, so it comes last.
                     let holders = also_on.into_iter().chain([releaser.clone()]).collect();
                     parts.start_fill(id, &slots, CopySource { label, holders }, Purpose::Handoff);

@@ -1982,6 +1982,9 @@ pub struct HandedCopy {
     /// Another member that holds the same copy.
     #[prost(string, optional, tag = "3")]
     pub also_on: ::core::option::Option<::prost::alloc::string::String>,
+    /// Whether the slots started empty, and a member that has not been asked may know that they had values (K10).
+    #[prost(bool, tag = "4")]
+    pub is_unconfirmed: bool,
 }
 /// Tells a member that the sender holds no copy of the group and accepts none, so its departure loses nothing (H3). The
 /// response is an empty `CopyReceipt`.

@@ -402,7 +402,7 @@ impl LocalBackup {
     }
 
     /// Returns the copies of `slots` that this node has parked.
-    pub(super) fn parked_copies(&self, slots: &SlotSet) -> Vec<HandedCopy> {
+    pub(super) fn parked_copies(&self, slots: &SlotSet, unconfirmed: &SlotSet) -> Vec<HandedCopy> {
         let state = self.state.lock();
         let own = state.ledger.held.iter().filter(|copy| copy.owner == self.own_run());
         let parked = own.filter(|copy| !copy.is_partial && copy.stage != CopyStage::MovingToOwnStore);
@@ -410,6 +410,7 @@ impl LocalBackup {
             label: copy.label,
             slots: copy.slots.intersection(slots),
             also_on: copy.also_on.clone(),
+            is_unconfirmed: copy.slots.intersection(slots).difference(unconfirmed).is_empty(),
         };
         parked.map(describe).filter(|copy| !copy.slots.is_empty()).collect()
     }

@@ -17,7 +17,7 @@ mod witness;
 
 pub(super) use self::{
     absences::MemberAbsences,
-    late_reply::collect_late_reply,
+    late_reply::{collect_late_reply, inherit_questions},
     replies::UsableCopy,
     search::{find_copies, find_substitutes, is_served_elsewhere},
     trust::{CopyTrust, MEMBERS_OUTSIDE_ZONE_MIN, is_cut_off, known_incarnation},

@@ -112,6 +112,10 @@ impl MemberReplies {
         self.replies.len()
     }
 
+    pub(super) fn asked_nobody(&self) -> bool {
+        self.asked_count == 1
+    }
+
     /// Returns whether a node that has not replied could have a copy, or be a witness for one.
     pub(super) fn may_lack_nodes(&self) -> bool {
         // The quorum limits the number of nodes, even if some have been replaced under other names.

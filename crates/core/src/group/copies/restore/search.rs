@@ -57,6 +57,9 @@ pub(in crate::group::copies) async fn find_copies(
             for member in unheard_members(parts, &replies) {
                 parts.history.lock().note_unanswered(&member, &unknown);
             }
+            if replies.asked_nobody() {
+                parts.history.lock().note_started_alone(&unknown);
+            }
             return had_values;
         }
         wait.back_off().await;

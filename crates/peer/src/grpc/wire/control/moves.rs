@@ -79,6 +79,7 @@ message! {
         label: Label,
         slots: SlotNumbers,
         also_on: Option<Text>,
+        is_unconfirmed: bool,
     }
 }
 

@@ -90,7 +90,7 @@ fn moves() -> Vec<(ControlCall, ControlReply)> {
     let entry = |value| PeerEntry { key: key(), value, meta: meta(), stale_for: ms(0), rank: None };
     let entries = [Some(value().with_validator("\"e\"")), Some("plain".into()), None].map(entry).into();
     let page = EntryPage { entries, omitted: vec![key()], ..EntryPage::default() };
-    let handed = HandedCopy { label, slots: slots(1), also_on: Some("c".into()) };
+    let handed = HandedCopy { label, slots: slots(1), also_on: Some("c".into()), is_unconfirmed: false };
     let cases = [
         (MoveOp::Locate { term, slots: slots(1) }, MoveReply::Handed(vec![handed])),
         (MoveOp::Fetch(copy, next(3)), MoveReply::Page(page.clone(), Some(6))),
