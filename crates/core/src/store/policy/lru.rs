@@ -8,7 +8,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::EvictionPolicy;
+use super::{EvictionPolicy, EvictionWork};
 use crate::{
     Moment,
     store::{
@@ -100,7 +100,12 @@ impl EvictionPolicy for Lru {
         0
     }
 
-    fn evict<'a>(&mut self, index: PinnedIndex<'a>, _: u64, touched: &mut usize) -> Option<(Locator, EntryRef<'a>)> {
+    fn evict<'a>(
+        &mut self,
+        index: PinnedIndex<'a>,
+        _: u64,
+        work: &mut EvictionWork,
+    ) -> Option<(Locator, EntryRef<'a>)> {
         let queued = self.chunks.oldest(&self.queue);
         let (locator, entry) = match self.arrivals.first() {
             Some(&(tick, locator)) if queued.is_none_or(|(_, position)| tick <= self.chunks.stamp(position)) => {
@@ -114,7 +119,7 @@ impl EvictionPolicy for Lru {
                 (locator, index.find_by(locator, |entry| QueuePosition::from_entry(entry) == position)?)
             }
         };
-        *touched += 1 + self.forget(&entry, index);
+        work.touched += 1 + self.forget(&entry, index);
         Some((locator, entry))
     }
 

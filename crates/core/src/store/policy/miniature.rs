@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use self::MiniatureQueueId::{Active, Inactive, Main, Small};
 use super::{
-    CANDIDATES_MAX,
+    EvictionWork,
     ghosts::{EvictedFrom, Ghost},
     history::EvictionHistory,
     puts::{DEACTIVATIONS_MAX, Turnover},
@@ -172,32 +172,33 @@ impl Miniature {
 
     /// Evicts until `bytes` more bytes fit, and returns whether that was necessary.
     fn make_room(&mut self, bytes: u64, evicted: &mut impl FnMut(u32)) -> bool {
-        let mut touched = 0;
+        let mut work = EvictionWork::default();
         while self.queues[0].bytes + self.queues[1].bytes + self.put_bytes() + bytes > self.limit {
             if let Some((number, oldest)) = self.oldest(Inactive).or_else(|| self.oldest(Active))
                 && self.turnover.has_passed(oldest.stamp, self.loaded_items())
             {
                 self.remove_resident(number);
-                touched += 1;
-                if oldest.heat > 0 && touched < CANDIDATES_MAX {
-                    touched += self.activate(number, oldest);
+                work.touched += 1;
+                if oldest.heat > 0 && work.try_spare() {
+                    work.touched += self.activate(number, oldest);
                 } else {
+                    work.touched += self.balance(work.moves_left());
                     evicted(number);
                 }
                 continue;
             }
             let first = if self.is_small_queue_over_target() { Small } else { Main };
             let Some((number, oldest)) = self.pop(first).or_else(|| self.pop(Small)) else { break };
-            touched += 1;
+            work.touched += 1;
             if oldest.queue == Main {
                 self.history.note_oldest(oldest.heat > 0);
             }
-            let may_stay = touched < CANDIDATES_MAX && self.policy != Policy::Lru;
+            let may_stay = self.policy != Policy::Lru;
             match oldest.queue {
-                Small if may_stay && u32::from(oldest.heat) >= READS_TO_PROMOTE => {
+                Small if may_stay && u32::from(oldest.heat) >= READS_TO_PROMOTE && work.try_spare() => {
                     self.push(number, Resident { heat: 0, queue: Main, ..oldest });
                 }
-                Main if may_stay && oldest.heat > 0 => {
+                Main if may_stay && oldest.heat > 0 && work.try_spare() => {
                     self.push(number, Resident { heat: oldest.heat - 1, ..oldest });
                     self.turnover.count_reinsertion(self.put_bytes(), self.limit);
                 }
@@ -209,14 +210,18 @@ impl Miniature {
                 }
             }
         }
-        touched > 0
+        work.touched > 0
     }
 
     /// Appends a put value to the active queue, and returns how many others that made inactive.
     fn activate(&mut self, number: u32, resident: Resident) -> usize {
         self.push(number, Resident { heat: 0, stamp: self.turnover.now, queue: Active, ..resident });
+        self.balance(DEACTIVATIONS_MAX)
+    }
+
+    fn balance(&mut self, moved_max: usize) -> usize {
         let mut moved = 0;
-        while moved < DEACTIVATIONS_MAX
+        while moved < moved_max
             && self.queues[Inactive as usize].bytes < self.queues[Active as usize].bytes
             && let Some((number, oldest)) = self.pop(Active)
         {

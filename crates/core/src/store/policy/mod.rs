@@ -15,6 +15,7 @@ use super::{
     entry::{Entry, EntryRef},
     hash::{KeyHasher, Locator},
     index::PinnedIndex,
+    shard::TOUCHED_MAX,
 };
 
 /// Chooses which entries a shard evicts.
@@ -40,9 +41,13 @@ pub(super) trait EvictionPolicy {
 
     /// Chooses a victim and stops tracking it, or returns `None` if the shard is empty.
     ///
-    /// Adds the number of entries examined to `touched`, and must stop searching once that reaches [`CANDIDATES_MAX`].
-    fn evict<'a>(&mut self, index: PinnedIndex<'a>, limit: u64, touched: &mut usize)
-    -> Option<(Locator, EntryRef<'a>)>;
+    /// Counts the entries that it examines in `work`, and must stop searching once that may spare no more.
+    fn evict<'a>(
+        &mut self,
+        index: PinnedIndex<'a>,
+        limit: u64,
+        work: &mut EvictionWork,
+    ) -> Option<(Locator, EntryRef<'a>)>;
 
     /// Returns how popular the entry is, from 0 (least) to [`HEAT_MAX`](super::entry::HEAT_MAX).
     fn heat(&self, entry: &Entry) -> u32;
@@ -90,5 +95,26 @@ impl ShardPolicy {
     }
 }
 
-/// Maximum number of eviction candidates examined per lock acquisition.
-pub(super) const CANDIDATES_MAX: usize = super::shard::TOUCHED_MAX / 2;
+/// Maximum number of eviction candidates spared per lock acquisition.
+pub(super) const CANDIDATES_MAX: usize = TOUCHED_MAX / 2;
+
+/// What making room has taken so far, under one acquisition of the lock.
+#[derive(Default)]
+pub(super) struct EvictionWork {
+    pub(super) touched: usize,
+    /// Victims don't count here, or a large value would evict those in use once it has evicted enough idle ones.
+    spared: usize,
+}
+
+impl EvictionWork {
+    /// Counts a candidate that is in use, and returns whether it may stay.
+    const fn try_spare(&mut self) -> bool {
+        self.spared += 1;
+        self.spared < CANDIDATES_MAX
+    }
+
+    /// Returns how many more entries may move between queues before the lock should be yielded.
+    const fn moves_left(&self) -> usize {
+        TOUCHED_MAX.saturating_sub(self.touched)
+    }
+}

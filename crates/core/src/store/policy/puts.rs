@@ -11,7 +11,7 @@
 //! An overwritten value starts again like a new one. That move takes as long as the rest of the write, so a value that
 //! is still far from its eviction keeps its place instead, and counts as read.
 
-use super::CANDIDATES_MAX;
+use super::EvictionWork;
 use crate::store::{
     EvictionRank,
     entry::{Entry, EntryRef, HEAT_MAX},
@@ -25,7 +25,7 @@ const ACTIVE_FLAG: u32 = 1 << QueuePosition::BITS;
 const REACTIVATED_FLAG: u32 = ACTIVE_FLAG << 1;
 const PUT_FLAG: u32 = 1 << 30;
 
-/// How many entries become inactive at a time. With more than one, the inactive queue catches up when it is too short.
+/// How many entries become inactive for a put. With more than one, the inactive queue catches up when it is too short.
 pub(super) const DEACTIVATIONS_MAX: usize = 2;
 
 /// A value is *recent* while the newer ones take less than this part of the capacity.
@@ -121,7 +121,7 @@ impl PutQueues {
     ) -> usize {
         self.push(chunks, locator, entry, ACTIVE_FLAG, self.turnover.now);
         // A handoff may send all active entries first. If they became inactive, they would go before the older ones.
-        if std::mem::take(&mut self.is_receiving) { 0 } else { self.balance(chunks, index) }
+        if std::mem::take(&mut self.is_receiving) { 0 } else { self.balance(chunks, index, DEACTIVATIONS_MAX) }
     }
 
     #[inline]
@@ -149,9 +149,9 @@ impl PutQueues {
     }
 
     /// Makes the oldest active entries inactive if their queue is the larger one. Returns how many moved.
-    fn balance(&mut self, chunks: &mut ChunkPool, index: PinnedIndex<'_>) -> usize {
+    fn balance(&mut self, chunks: &mut ChunkPool, index: PinnedIndex<'_>, moved_max: usize) -> usize {
         let mut moved = 0;
-        while moved < DEACTIVATIONS_MAX
+        while moved < moved_max
             && self.bytes[0] < self.bytes[1]
             && let Some((locator, entry)) = chunks.oldest_entry(&self.queues[1], index)
         {
@@ -185,16 +185,16 @@ impl PutQueues {
         chunks: &mut ChunkPool,
         mut oldest: (Locator, EntryRef<'a>),
         index: PinnedIndex<'a>,
-        touched: &mut usize,
+        work: &mut EvictionWork,
     ) -> Option<(Locator, EntryRef<'a>)> {
-        *touched += 1;
+        work.touched += 1;
         if oldest.1.heat() > 0 {
-            if *touched < CANDIDATES_MAX {
+            if work.try_spare() {
                 let (locator, entry) = oldest;
                 self.forget(chunks, &entry, index);
                 entry.set_heat(0);
                 self.push(chunks, locator, &entry, ACTIVE_FLAG | REACTIVATED_FLAG, self.turnover.now);
-                *touched += self.balance(chunks, index);
+                work.touched += self.balance(chunks, index, DEACTIVATIONS_MAX.min(work.moves_left()));
                 return None;
             }
             // The search must end here. The oldest active entry is the better victim if it is not in use.
@@ -202,6 +202,11 @@ impl PutQueues {
             oldest = chunks.oldest_entry(&self.queues[1], index).filter(|(_, it)| is_unused(it)).unwrap_or(oldest);
         }
         self.forget(chunks, &oldest.1, index);
+        // A large value replaces many small ones. If the inactive queue drained, no value would be in it for long
+        // enough to be read again.
+        if !self.is_receiving {
+            work.touched += self.balance(chunks, index, work.moves_left());
+        }
         chunks.prefetch_oldest(&self.queues[0], index);
         Some(oldest)
     }

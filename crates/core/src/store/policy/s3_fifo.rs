@@ -20,7 +20,7 @@
 //! Values that can't be loaded again are kept apart, in [`PutQueues`]. S3-FIFO manages the room that they leave.
 
 use super::{
-    CANDIDATES_MAX, EvictionPolicy,
+    EvictionPolicy, EvictionWork,
     ghosts::{EvictedFrom, Ghost},
     history::EvictionHistory,
     puts::{PutQueues, is_put},
@@ -215,28 +215,27 @@ impl EvictionPolicy for S3Fifo {
         &mut self,
         index: PinnedIndex<'a>,
         limit: u64,
-        touched: &mut usize,
+        work: &mut EvictionWork,
     ) -> Option<(Locator, EntryRef<'a>)> {
         loop {
             if self.puts.bytes() > 0
                 && let Some(oldest) = self.puts.candidate(&mut self.chunks, index, self.items)
             {
-                match self.puts.evict_or_reactivate(&mut self.chunks, oldest, index, touched) {
+                match self.puts.evict_or_reactivate(&mut self.chunks, oldest, index, work) {
                     None => continue,
                     victim => return victim,
                 }
             }
             let main = !self.is_small_queue_over_target(limit);
             let (locator, entry) = self.oldest(main, index).or_else(|| self.oldest(!main, index))?;
-            *touched += 1;
+            work.touched += 1;
             let heat = entry.heat();
             if is_in_main(&entry) {
                 self.history.note_oldest(heat > 0);
             }
-            let may_stay = *touched < CANDIDATES_MAX;
-            if may_stay && !is_in_main(&entry) && heat >= READS_TO_PROMOTE {
+            if !is_in_main(&entry) && heat >= READS_TO_PROMOTE && work.try_spare() {
                 self.promote(locator, &entry, index, 0);
-            } else if may_stay && is_in_main(&entry) && heat > 0 {
+            } else if is_in_main(&entry) && heat > 0 && work.try_spare() {
                 self.reinsert(locator, &entry, index, heat);
                 self.puts.turnover.count_reinsertion(self.puts.bytes(), limit);
             } else {

@@ -14,7 +14,7 @@ use super::{
     entry::{self, Entry},
     hash::{KeyHash, KeyHasher, Locator},
     index::{self, IndexWriter, OwnedBuckets, PinnedIndex, ShardIndex, TableRebuild},
-    policy::{CANDIDATES_MAX, ShardPolicy},
+    policy::{CANDIDATES_MAX, EvictionWork, ShardPolicy},
     queue,
     readers::{Readers, ShardReadGuard},
     removal::SweepAlarm,
@@ -257,23 +257,23 @@ impl LockedShard<'_> {
 
     /// Evicts until `bytes` more bytes fit or the shard is empty. Returns false if it stopped early at the work limit.
     pub(super) fn make_room(&mut self, bytes: u64) -> bool {
-        let mut touched = 0;
-        let done = self.evict(bytes, &mut touched, TOUCHED_MAX);
-        self.record_entries_touched(touched);
+        let mut work = EvictionWork::default();
+        let done = self.evict(bytes, &mut work, TOUCHED_MAX);
+        self.record_entries_touched(work.touched);
         done
     }
 
-    fn evict(&mut self, bytes: u64, touched: &mut usize, touched_max: usize) -> bool {
+    fn evict(&mut self, bytes: u64, work: &mut EvictionWork, touched_max: usize) -> bool {
         while !self.state.fits(bytes) {
-            if *touched >= touched_max {
+            if work.touched >= touched_max {
                 return false;
             }
             let StoreShardState { eviction, writer, limit, .. } = &mut *self.state;
-            let victim = eviction.policy().evict(self.index.pin_locked(writer), *limit, touched);
+            let victim = eviction.policy().evict(self.index.pin_locked(writer), *limit, work);
             let Some((locator, victim)) = victim.map(|(locator, entry)| (locator, entry.id())) else { break };
-            let may_rebuild = *touched < TOUCHED_MAX;
+            let may_rebuild = work.touched < TOUCHED_MAX;
             let removed = writer.remove_by(self.index, locator, may_rebuild, |other| other.id() == victim);
-            *touched += self.finish_removal(removed, Some(EvictionReason::Capacity));
+            work.touched += self.finish_removal(removed, Some(EvictionReason::Capacity));
         }
         true
     }
@@ -286,28 +286,28 @@ impl LockedShard<'_> {
         if cost > self.state.limit {
             return false;
         }
-        let mut touched = 1;
+        let mut work = EvictionWork::default();
         let mut position = None;
         if let Some((old_position, old_cost)) = self.position_and_cost(locator, entry.key()) {
             // A replacement usually has the same size and needs no eviction.
             let extra_bytes = cost.saturating_sub(old_cost);
             position = Some(old_position);
             if !self.state.fits(extra_bytes) {
-                self.evict(extra_bytes, &mut touched, usize::MAX);
+                self.evict(extra_bytes, &mut work, usize::MAX);
                 // The old entry may have been evicted.
                 position = self.position_and_cost(locator, entry.key()).map(|(position, _)| position);
             }
         }
         match position {
-            Some(position) => touched += self.replace(locator, position, entry),
+            Some(position) => work.touched += self.replace(locator, position, entry),
             None => {
                 let fits = !has_evicted && self.state.fits(cost);
-                self.evict(cost, &mut touched, usize::MAX);
+                self.evict(cost, &mut work, usize::MAX);
                 let Some(moved) = self.add(locator, &entry, fits) else { return false };
-                touched += moved;
+                work.touched += moved;
             }
         }
-        self.count_insert(tier, cost, touched);
+        self.count_insert(tier, cost, 1 + work.touched);
         true
     }
 

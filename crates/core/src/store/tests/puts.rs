@@ -43,6 +43,27 @@ fn unread_puts_outlast_older_values_however_often_those_were_read() {
 }
 
 #[test]
+#[cfg_attr(miri, ignore = "too slow")]
+fn larger_values_evict_idle_ones_before_those_that_are_read() {
+    const SMALL: u64 = 20_000;
+    let cases = [Provenance::Put, Provenance::Loaded].map(|old| [2_000, 7_000, 60_000].map(|len| (old, len)));
+    for (provenance, len) in cases.into_iter().flatten() {
+        let store = store(SMALL * cost(100), Policy::S3Fifo);
+        let read_sessions = || (0..SMALL).step_by(20).map(|number| read(&store, number..number + 1)).sum::<u64>();
+        write(&store, 0..SMALL * 9 / 10, provenance);
+        let (sessions, mut numbers) = (read_sessions(), SMALL..);
+        for _ in 0..30 {
+            assert_eq!(read_sessions(), sessions, "{provenance:?}, {len}");
+            for number in numbers.by_ref().take((SMALL * cost(100) / 20 / cost(len)) as usize) {
+                let inserted = store.write(&key(number), &value(len).unwrap(), provenance, &meta(), at(0));
+                assert_eq!(inserted, Inserted::Stored);
+            }
+        }
+        assert!(store.stats().touched_max <= TOUCHED_BOUND as u64);
+    }
+}
+
+#[test]
 fn overwriting_a_key_makes_it_a_new_put() {
     for old in [Provenance::Put, Provenance::Loaded] {
         let store = full_store(old, 0);
