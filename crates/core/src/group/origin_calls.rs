@@ -55,10 +55,6 @@ impl OriginCalls {
         self.cache.config().hard_timeout
     }
 
-    pub(super) fn has_waited_for_cache(&self) -> bool {
-        self.get().is_some_and(Origin::has_waited_for_cache)
-    }
-
     /// Returns a hash of the loader's [definition](crate::Loader::definition).
     pub(super) fn definition_id(&self) -> Option<u64> {
         Some(CRC_64.checksum(self.get()?.loader().definition()?.as_bytes()))
@@ -260,7 +256,7 @@ impl OriginCalls {
     /// Returns the cached value of `key` if it has a validator, so that the origin can reply "unchanged".
     fn value_to_revalidate(&self, key: &Key) -> Option<Value> {
         let hit = self.cache.store().peek(key.as_bytes(), self.cache.now())?;
-        hit.into_value().filter(|value| value.validator().is_some())
+        hit.has_validator().then(|| hit.into_value())?
     }
 
     #[inline]

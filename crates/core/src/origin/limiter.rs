@@ -4,7 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::{
-    sync::oneshot::{self, Receiver, Sender},
+    sync::{
+        Notify,
+        oneshot::{self, Receiver, Sender},
+    },
     time::{Instant, timeout_at},
 };
 
@@ -14,8 +17,16 @@ use crate::{Error, ErrorKind};
 /// The retry hint for a rejected request, long enough for a brief overload to pass.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
+/// With this many requests the origin is busy. One can then run while the response to the other is on its way.
+const BUSY_REQUESTS_MIN: usize = 2;
+
 #[derive(Clone)]
-pub(super) struct OriginLimiter(Arc<Mutex<OriginQueue<PermitWaiter>>>);
+pub(super) struct OriginLimiter(Arc<LimiterState>);
+
+struct LimiterState {
+    queue: Mutex<OriginQueue<PermitWaiter>>,
+    released: Notify,
+}
 
 /// The channel that delivers a queued request's permit, and the kind of request.
 type PermitWaiter = (Sender<OriginPermit>, PermitKind);
@@ -39,17 +50,33 @@ struct PendingPermit<'limit> {
 
 impl OriginLimiter {
     pub(super) fn new(size: usize) -> Self {
-        Self(Arc::new(Mutex::new(OriginQueue::new(size))))
+        Self(Arc::new(LimiterState { queue: Mutex::new(OriginQueue::new(size)), released: Notify::new() }))
     }
 
     pub(super) fn resize(&self, to: usize) {
         let now = Instant::now();
-        let decisions = self.0.lock().resize(to, now);
+        let decisions = self.0.queue.lock().resize(to, now);
         self.notify(decisions, now);
     }
 
     pub(super) fn in_flight(&self) -> usize {
-        self.0.lock().in_use()
+        self.0.queue.lock().in_use()
+    }
+
+    pub(super) fn is_busy(&self) -> bool {
+        let queue = self.0.queue.lock();
+        queue.in_use() >= BUSY_REQUESTS_MIN.min(queue.size()).max(1)
+    }
+
+    /// Only one task may wait at a time.
+    pub(super) async fn wait_while_busy(&self) {
+        while self.is_busy() {
+            self.0.released.notified().await;
+        }
+    }
+
+    pub(super) fn load_latency(&self) -> Duration {
+        self.0.queue.lock().load_latency()
     }
 
     /// Waits for a permit.
@@ -60,7 +87,7 @@ impl OriginLimiter {
     pub(super) async fn acquire(&self, kind: PermitKind) -> Result<OriginPermit, Error> {
         let now = Instant::now();
         let mut waiting = {
-            let mut queue = self.0.lock();
+            let mut queue = self.0.queue.lock();
             if queue.try_acquire(kind) {
                 return Ok(self.permit(kind, now));
             }
@@ -122,14 +149,15 @@ impl Drop for OriginPermit {
     fn drop(&mut self) {
         let now = Instant::now();
         let latency = self.is_used.then(|| now - self.acquired_at);
-        let decisions = self.limiter.0.lock().release(self.kind, latency, now);
+        let decisions = self.limiter.0.queue.lock().release(self.kind, latency, now);
         self.limiter.notify(decisions, now);
+        self.limiter.0.released.notify_one();
     }
 }
 
 impl Drop for PendingPermit<'_> {
     fn drop(&mut self) {
-        self.limiter.0.lock().cancel(self.id);
+        self.limiter.0.queue.lock().cancel(self.id);
     }
 }
 

@@ -274,6 +274,20 @@ impl Origin {
         self.has_waited_for_cache.load(Ordering::Relaxed)
     }
 
+    /// Returns whether a further load had better share its call with others.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.limiter.is_busy()
+    }
+
+    pub(crate) async fn wait_while_busy(&self) {
+        self.limiter.wait_while_busy().await;
+    }
+
+    /// Returns the mean time of a load, once the origin has answered any.
+    pub(crate) fn load_latency(&self) -> Option<Duration> {
+        (self.breaker.response_count() > 0).then(|| self.limiter.load_latency())
+    }
+
     pub(crate) fn in_flight(&self) -> usize {
         self.limiter.in_flight()
     }

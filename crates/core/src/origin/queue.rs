@@ -219,6 +219,14 @@ impl<W> OriginQueue<W> {
         self.reset_if_drained();
     }
 
+    pub(super) const fn size(&self) -> usize {
+        self.size
+    }
+
+    pub(super) const fn load_latency(&self) -> Duration {
+        self.load_latency
+    }
+
     /// Releases a permit. `latency` is the duration of the request, if it was measured.
     pub(super) fn release(&mut self, kind: PermitKind, latency: Option<Duration>, now: Instant) -> PermitDecisions<W> {
         self.in_use -= 1;

@@ -2,7 +2,10 @@
 //!
 //! Each load takes its own steps (`load.rs`) until it needs the origin. Those that get there together pass the circuit
 //! breaker and wait for one origin permit together. Each then gets a [`BatchPlace`], which it uses as it would use a
-//! permit of its own. The misses of one request meet at once, and other loads within a few milliseconds.
+//! permit of its own. The misses of one request meet at once, and refreshes within a few milliseconds.
+//!
+//! Other misses gather as the writes of a group commit do: only while the origin is busy with earlier calls, and only
+//! until one of those ends. So a lone miss never waits, and batches grow with the load.
 
 use std::{collections::HashSet, mem, sync::Arc, time::Duration};
 
@@ -11,11 +14,11 @@ use parking_lot::Mutex;
 use tokio::{
     sync::{mpsc, oneshot},
     task::unconstrained,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 use tracing::{Instrument, Span};
 
-use super::slow_batch::{RunningBatch, patience_of};
+use super::slow_batch::{BatchOf, RunningBatch, patience_of};
 use crate::{
     Error, Key,
     flight::WaitError,
@@ -25,7 +28,10 @@ use crate::{
     trace::SpanHandle,
 };
 
-/// How long a load waits for the next one.
+/// How long a miss waits for a busy origin. The timer rounds this up to its next millisecond.
+const BUSY_WAIT_MAX: Duration = Duration::from_micros(100);
+
+/// How long a refresh waits for the next one.
 const GATHER_TIME: Duration = Duration::from_millis(1);
 
 /// How often that wait starts again because more loads have come.
@@ -35,9 +41,8 @@ pub(super) type LoadResult = Result<OriginValue, Error>;
 
 /// Whether a load waits for others.
 pub(super) enum Gathering {
-    Never,
-    /// Only if it follows another at once, so that a lone miss is not delayed.
-    InBursts,
+    /// Only if the origin is busy with other loads.
+    WhileBusy,
     Always,
     /// With the other misses of its request. If it has to wait for something else first, it joins later loads.
     InRequest(mpsc::UnboundedSender<WaitingLoad>),
@@ -45,15 +50,26 @@ pub(super) enum Gathering {
 
 pub(super) struct LoadGatherer {
     origin: Arc<OriginCalls>,
-    state: Mutex<GatherState>,
+    misses: OpenRound,
+    refreshes: OpenRound,
 }
 
+/// Leads to the task that gathers, and closes when that has finished or its runtime has ended. Each load in it was a
+/// flight a moment ago, so the flight tables limit their number.
 #[derive(Default)]
-struct GatherState {
-    /// Leads to the task that gathers, and closes when that has finished or its runtime has ended. Each load in it was
-    /// a flight within the last rounds, so the flight tables limit their number.
-    waiting: Option<mpsc::UnboundedSender<WaitingLoad>>,
-    last_awaited_at: Option<Instant>,
+struct OpenRound(Mutex<Option<mpsc::UnboundedSender<WaitingLoad>>>);
+
+impl OpenRound {
+    /// Adds `load` to the round. If none is open, starts one and returns its loads, for a task to gather.
+    fn join(&self, load: WaitingLoad) -> Option<mpsc::UnboundedReceiver<WaitingLoad>> {
+        let mut round = self.0.lock();
+        let first = match &*round {
+            Some(round) => round.send(load).err()?.0,
+            None => load,
+        };
+        let (sender, loads) = mpsc::unbounded_channel();
+        round.insert(sender).send(first).ok().map(|()| loads)
+    }
 }
 
 pub(super) struct WaitingLoad {
@@ -80,22 +96,17 @@ impl BatchPlace {
 
 impl LoadGatherer {
     pub(super) fn new(origin: Arc<OriginCalls>) -> Self {
-        Self { origin, state: Mutex::default() }
+        Self { origin, misses: OpenRound::default(), refreshes: OpenRound::default() }
     }
 
     /// Returns whether a load is to be gathered.
     ///
-    /// A burst is not if the loader uses the cache, because the loader of a batch could then wait for one of its own keys.
+    /// A miss is not if the loader uses the cache, because the loader of a batch could then wait for one of its own keys.
     pub(super) fn accepts(&self, gathering: &Gathering) -> bool {
         match gathering {
-            Gathering::Never => false,
             _ if self.origin.batch_len_max() == 1 => false,
             Gathering::Always | Gathering::InRequest(_) => true,
-            Gathering::InBursts => {
-                let now = Instant::now();
-                let previous = self.state.lock().last_awaited_at.replace(now);
-                previous.is_some_and(|previous| now <= previous + GATHER_TIME) && !self.origin.has_waited_for_cache()
-            }
+            Gathering::WhileBusy => self.origin.get().is_some_and(|it| it.is_busy() && !it.has_waited_for_cache()),
         }
     }
 
@@ -114,7 +125,7 @@ impl LoadGatherer {
                     tokio::spawn(load.in_current_span());
                 }
             }
-            this.spawn_batches(waiting).await;
+            this.spawn_batches(waiting, BatchOf::OneCaller).await;
         };
         // A load that only yields to other tasks would miss the batch.
         tokio::spawn(unconstrained(request).in_current_span());
@@ -137,28 +148,33 @@ impl LoadGatherer {
             place,
         };
         match gathering {
-            Gathering::InRequest(request) => request.send(load).unwrap_or_else(|late| self.enqueue(late.0)),
-            Gathering::Never | Gathering::InBursts | Gathering::Always => self.enqueue(load),
+            Gathering::InRequest(request) => request.send(load).unwrap_or_else(|late| self.enqueue_refresh(late.0)),
+            Gathering::Always => self.enqueue_refresh(load),
+            Gathering::WhileBusy => self.enqueue_miss(load),
         }
         arrival.await.unwrap_or_else(|_| Err(lost_error()))
     }
 
-    fn enqueue(self: &Arc<Self>, load: WaitingLoad) {
-        let waiting = &mut self.state.lock().waiting;
-        let refused = match waiting {
-            Some(waiting) => waiting.send(load).err().map(|refusal| refusal.0),
-            None => Some(load),
-        };
-        if let Some(first) = refused {
-            let (sender, loads) = mpsc::unbounded_channel();
-            if sender.send(first).is_ok() {
-                tokio::spawn(self.clone().gather(loads));
-            }
-            *waiting = Some(sender);
+    fn enqueue_miss(self: &Arc<Self>, load: WaitingLoad) {
+        if let Some(loads) = self.misses.join(load) {
+            tokio::spawn(self.clone().gather_misses(loads));
         }
     }
 
-    async fn gather(self: Arc<Self>, waiting: mpsc::UnboundedReceiver<WaitingLoad>) {
+    async fn gather_misses(self: Arc<Self>, waiting: mpsc::UnboundedReceiver<WaitingLoad>) {
+        if let Some(origin) = self.origin.get() {
+            let _has_room = timeout(BUSY_WAIT_MAX, origin.wait_while_busy()).await;
+        }
+        self.spawn_batches(waiting, BatchOf::SeveralCallers).await;
+    }
+
+    fn enqueue_refresh(self: &Arc<Self>, load: WaitingLoad) {
+        if let Some(loads) = self.refreshes.join(load) {
+            tokio::spawn(self.clone().gather_refreshes(loads));
+        }
+    }
+
+    async fn gather_refreshes(self: Arc<Self>, waiting: mpsc::UnboundedReceiver<WaitingLoad>) {
         for _ in 0..GATHER_ROUNDS_MAX {
             let len_before = waiting.len();
             sleep(GATHER_TIME).await;
@@ -166,30 +182,30 @@ impl LoadGatherer {
                 break;
             }
         }
-        self.spawn_batches(waiting).await;
+        self.spawn_batches(waiting, BatchOf::OneCaller).await;
     }
 
-    async fn spawn_batches(self: &Arc<Self>, mut waiting: mpsc::UnboundedReceiver<WaitingLoad>) {
+    async fn spawn_batches(self: &Arc<Self>, mut waiting: mpsc::UnboundedReceiver<WaitingLoad>, of: BatchOf) {
         waiting.close();
         let mut loads = Vec::new();
         while waiting.recv_many(&mut loads, usize::MAX).await > 0 {}
         // A key has a second flight if a write has detached its first, and a loader expects each key once.
         let mut keys = HashSet::with_capacity(loads.len());
         for repeated in loads.extract_if(.., |load| !keys.insert(load.key.clone())) {
-            self.spawn_batch(vec![repeated]);
+            self.spawn_batch(vec![repeated], of);
         }
         while !loads.is_empty() {
             let rest = loads.split_off(loads.len().min(self.origin.batch_len_max()));
-            self.spawn_batch(mem::replace(&mut loads, rest));
+            self.spawn_batch(mem::replace(&mut loads, rest), of);
         }
     }
 
-    fn spawn_batch(self: &Arc<Self>, batch: Vec<WaitingLoad>) {
+    fn spawn_batch(self: &Arc<Self>, batch: Vec<WaitingLoad>, of: BatchOf) {
         let span = batch[0].span.clone();
-        tokio::spawn(self.clone().run_batch(batch).instrument(span));
+        tokio::spawn(self.clone().run_batch(batch, of).instrument(span));
     }
 
-    async fn run_batch(self: Arc<Self>, batch: Vec<WaitingLoad>) {
+    async fn run_batch(self: Arc<Self>, batch: Vec<WaitingLoad>, of: BatchOf) {
         let (mut batch, verdict) = self.pass_breaker(batch);
         let Some(last_deadline) = batch.iter().map(|load| load.deadline).max() else { return };
         let permit = tokio::select! {
@@ -208,7 +224,7 @@ impl LoadGatherer {
                 offered.push((load.key, used));
             }
         }
-        let mut running = RunningBatch::new(&self.origin);
+        let mut running = RunningBatch::new(&self.origin, of);
         for (key, used) in offered {
             if let Ok(result) = used.await {
                 running.add(key, result);

@@ -54,9 +54,7 @@ impl ReadPath {
             if role == LoadRole::Owner {
                 self.curve.count_owner_miss(key);
             }
-            let may_be_one_of_many = role == LoadRole::StandIn || attempt == Attempt::Repeated;
-            let gathering = if may_be_one_of_many { Gathering::InBursts } else { Gathering::Never };
-            self.spawn_load(PendingLoad::new(leader, key.clone(), slot), role, gathering);
+            self.spawn_load(PendingLoad::new(leader, key.clone(), slot), role, Gathering::WhileBusy);
         }
         Ok(joined)
     }
@@ -80,7 +78,7 @@ impl ReadPath {
             self.curve.count_owner_miss(&load.key);
         }
         if loads.len() < 2 || self.origin.batch_len_max() == 1 {
-            return loads.into_iter().for_each(|load| self.spawn_load(load, LoadRole::Owner, Gathering::Never));
+            return loads.into_iter().for_each(|load| self.spawn_load(load, LoadRole::Owner, Gathering::WhileBusy));
         }
         let this = self.clone();
         self.gatherer.spawn_request(loads, move |load, gathering| this.clone().load(load, LoadRole::Owner, gathering));

@@ -3,6 +3,9 @@
 //! Nobody can tell which key delays a batch. So once half of the time is over, the keys are also loaded one by one, and
 //! each gets the value that arrives first. Those loads start few at a time, because the whole origin may be slow.
 //! If no key at all has loaded when the batch's time is up, it is, and the others fail as they would have alone.
+//!
+//! Callers that have each asked for one key would not have waited for another's. So their batch counts as slow as soon
+//! as it has taken much longer than the origin's usual call.
 
 use std::{
     pin::pin,
@@ -21,7 +24,7 @@ use futures_util::{
 use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, oneshot},
-    time::{Instant, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use super::gather::LoadResult;
@@ -29,7 +32,7 @@ use crate::{
     Error, Key,
     group::origin_calls::OriginCalls,
     message::TIMEOUT_MAX,
-    origin::LoadPermit,
+    origin::{LoadPermit, Origin},
     trace::{SpanHandle, within},
 };
 
@@ -48,8 +51,20 @@ pub(super) fn patience_of(queued_at: Instant, deadline: Instant) -> Duration {
 /// A separate load counts as slow after this part of the batch's patience.
 const SLOW_LOAD_DIVISOR: u32 = 8;
 
+/// A batch of several callers is slow after this many times the origin's mean latency.
+const SLOW_BATCH_LATENCIES: u32 = 8;
+
+/// Whose keys a batch has.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum BatchOf {
+    /// Those of one request, or those that the group refreshes.
+    OneCaller,
+    SeveralCallers,
+}
+
 pub(super) struct RunningBatch<'a> {
     origin: &'a Arc<OriginCalls>,
+    of: BatchOf,
     keys: Vec<Key>,
     /// Where each key's result goes, until it has one.
     results: Mutex<Vec<Option<oneshot::Sender<LoadResult>>>>,
@@ -59,9 +74,10 @@ pub(super) struct RunningBatch<'a> {
 }
 
 impl<'a> RunningBatch<'a> {
-    pub(super) fn new(origin: &'a Arc<OriginCalls>) -> Self {
+    pub(super) fn new(origin: &'a Arc<OriginCalls>, of: BatchOf) -> Self {
         Self {
             origin,
+            of,
             keys: Vec::new(),
             results: Mutex::default(),
             window: Semaphore::new(SEPARATE_LOADS_MIN),
@@ -89,8 +105,14 @@ impl<'a> RunningBatch<'a> {
         if self.keys.len() < 2 {
             return request.await;
         }
-        let patience = patience.min(hard_timeout / 2);
-        let _is_over = timeout(patience, request.clone()).await;
+        let mut patience = patience.min(hard_timeout / 2);
+        tokio::select! {
+            biased;
+            _is_over = timeout(patience, request.clone()) => {}
+            () = self.wait_until_unusually_slow(began), if self.of == BatchOf::SeveralCallers => {
+                patience = began.elapsed();
+            }
+        }
         let separate_loads = async {
             let unanswered = (0..self.keys.len()).filter(|place| !self.is_answered(*place));
             let loads: FuturesUnordered<_> =
@@ -103,6 +125,16 @@ impl<'a> RunningBatch<'a> {
         };
         // The request holds its permit until the origin has answered.
         join(request.clone(), separate_loads).await;
+    }
+
+    async fn wait_until_unusually_slow(&self, began: Instant) {
+        loop {
+            sleep(PATIENCE_MIN).await;
+            let usual = self.origin.get().and_then(Origin::load_latency);
+            if usual.is_some_and(|usual| began.elapsed() >= usual * SLOW_BATCH_LATENCIES) {
+                return;
+            }
+        }
     }
 
     async fn wait_until_answered_by(&self, request: impl Future<Output = ()>, deadline: Instant) {

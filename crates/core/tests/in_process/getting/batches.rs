@@ -1,6 +1,7 @@
 //! Tests of `get_many` with keys of other nodes, whose requests have no flights.
 
-use larder_core::{group::GET_MANY_VALUES_LEN_MAX, internal::Gathered};
+use futures_util::future::BoxFuture;
+use larder_core::{LoadError, LoadRequest, Loaded, group::GET_MANY_VALUES_LEN_MAX, internal::Gathered};
 use tokio::{task::JoinHandle, time::Instant};
 
 use super::leases::{cluster_without_origin, is_hot, make_hot};
@@ -143,4 +144,53 @@ async fn lone_load_of_a_stand_in_waits_for_no_others() {
         start.elapsed()
     };
     assert_eq!(elapsed(500).await, elapsed(1).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn misses_of_different_callers_share_a_request_while_the_origin_is_busy() {
+    let cluster = Cluster::with_origin(1, &GroupConfig::default(), FakeOrigin::new(100));
+    cluster.origin.close_gate();
+    let start = Instant::now();
+    let gets = Vec::from_iter((0..202).map(|number| cluster.spawn_get(0, &format!("k{number}"))));
+    cluster.origin.wait_for_requests(4).await;
+    assert!(start.elapsed() <= Duration::from_millis(1), "{:?}", start.elapsed());
+    cluster.origin.let_through(4);
+    for (number, get) in gets.into_iter().enumerate() {
+        assert_eq!(text(&get.await.unwrap().unwrap()), format!("k{number}=0"));
+    }
+    assert_eq!(cluster.origin.requests(), 4);
+}
+
+/// Takes 10 ms for any number of keys, and two seconds if one of them is `slow`.
+struct SlowRow;
+
+impl Loader for SlowRow {
+    fn load(&self, request: LoadRequest) -> BoxFuture<'_, Result<Loaded, LoadError>> {
+        Box::pin(async move { self.load_many(vec![request]).await?.remove(0) })
+    }
+
+    fn batch_len_max(&self) -> usize {
+        100
+    }
+
+    fn load_many(
+        &self,
+        requests: Vec<LoadRequest>,
+    ) -> BoxFuture<'_, Result<Vec<Result<Loaded, LoadError>>, LoadError>> {
+        Box::pin(async move {
+            let is_slow = requests.iter().any(|request| request.key.as_bytes() == b"slow");
+            tokio::time::sleep(Duration::from_millis(if is_slow { 2_000 } else { 10 })).await;
+            Ok(requests.iter().map(|_| Ok(Loaded::value("v"))).collect())
+        })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_row_does_not_hold_up_the_callers_that_share_its_request() {
+    let cluster = Cluster::with_loader(1, &GroupConfig::default(), Arc::new(SlowRow));
+    let spawn_gets = |prefix: &str| Vec::from_iter((0..20).map(|it| cluster.spawn_get(0, &format!("{prefix}{it}"))));
+    let (start, before, slow, after) = (Instant::now(), spawn_gets("a"), cluster.spawn_get(0, "slow"), spawn_gets("b"));
+    assert_all_return(before.into_iter().chain(after), "v").await;
+    assert!(start.elapsed() < Duration::from_millis(200), "{:?}", start.elapsed());
+    assert_all_return([slow], "v").await;
 }
