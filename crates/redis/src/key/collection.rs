@@ -44,6 +44,10 @@ impl CollectionKind {
         (self == Self::Hash && new.is_some()) || old != new
     }
 
+    pub(super) fn items_per_member(self) -> usize {
+        if self == Self::SortedSet { 2 } else { 1 }
+    }
+
     const fn content_type(self) -> &'static str {
         match self {
             Self::Hash => "application/vnd.larder.hash",
@@ -75,8 +79,6 @@ pub(super) struct Collection {
     was_small: bool,
     /// Whether this has become a tree since it was opened.
     is_converted: bool,
-    /// The members that the latest scan has listed, each after its place in the scan's order.
-    pub(super) scanned: Vec<(u64, Bytes)>,
     form: CollectionForm,
 }
 
@@ -94,14 +96,20 @@ impl Collection {
                 kind,
                 was_small: false,
                 is_converted: false,
-                scanned: Vec::new(),
                 form: CollectionForm::Tree { tree: tree.clone(), is_changed: false },
             });
         }
         let bytes = draft.value().map(Value::to_bytes).unwrap_or_default();
         let was_small = bytes.len() < TREE_LEN_MIN;
         let flat = FlatCollection::open(kind, bytes, draft.version(), kept)?;
-        Some(Self { kind, was_small, is_converted: false, scanned: Vec::new(), form: CollectionForm::Flat(flat) })
+        Some(Self { kind, was_small, is_converted: false, form: CollectionForm::Flat(flat) })
+    }
+
+    pub(super) fn tree(&self) -> Option<&ItemTree> {
+        match &self.form {
+            CollectionForm::Flat(_) => None,
+            CollectionForm::Tree { tree, .. } => Some(tree),
+        }
     }
 
     pub(super) fn encoded_len(&self) -> usize {
@@ -186,10 +194,6 @@ impl Collection {
             CollectionForm::Flat(flat) => flat.items().into_iter(),
             CollectionForm::Tree { tree, .. } => self.items_in(0..tree.count()).into_iter(),
         }
-    }
-
-    pub(super) fn names(&self) -> Vec<Bytes> {
-        self.items().map(|(name, _)| name).collect()
     }
 
     /// Returns the rank of the first item whose name is not `is_before`.

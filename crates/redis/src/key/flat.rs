@@ -20,8 +20,8 @@ use super::collection::CollectionKind;
 /// A hash with up to this many fields keeps them in the order of their insertion, as in Redis. A larger one is sorted.
 const ORDERED_FIELDS_MAX: usize = 512;
 
-/// Redis keeps that order only for fields and values of up to 64 bytes, which make a shorter hash than this.
-const ORDERED_LEN_MAX: usize = 128 << 10;
+/// Redis keeps that order only if no field or value is longer than this.
+const ORDERED_ITEM_LEN_MAX: usize = 64;
 
 /// From this length on, changing a tree is cheaper than copying and indexing the buffer.
 pub(super) const TREE_LEN_MIN: usize = 4 << 10;
@@ -46,14 +46,18 @@ pub(super) struct ItemIndex {
     is_sorted: bool,
     /// Whether it has further items, which later ones of the same name hide. Only an HTTP client can store such a value.
     has_duplicates: bool,
+    /// Whether a name or a value has been longer than [`ORDERED_ITEM_LEN_MAX`].
+    has_long_item: bool,
 }
 
 impl ItemIndex {
     /// Returns `None` if the bytes are no collection.
     fn of(bytes: &[u8]) -> Option<Self> {
         let (mut offsets, mut offset, mut last, mut is_sorted) = (SmallVec::new(), 0, None, true);
+        let mut has_long_item = false;
         while offset < bytes.len() {
             let (name, value) = item_at(bytes, offset)?;
+            has_long_item |= name.len().max(value.len()) > ORDERED_ITEM_LEN_MAX;
             offsets.push(u32::try_from(offset).ok()?);
             is_sorted = is_sorted && last < Some(&bytes[name.clone()]);
             (offset, last) = (value.end, Some(&bytes[name]));
@@ -65,7 +69,7 @@ impl ItemIndex {
             offsets.dedup_by_key(|offset| name_at(bytes, *offset));
         }
         offsets.shrink_to_fit();
-        Some(Self { has_duplicates: offsets.len() < stored_count, offsets, is_sorted })
+        Some(Self { has_duplicates: offsets.len() < stored_count, offsets, is_sorted, has_long_item })
     }
 
     fn memory_len(&self) -> usize {
@@ -209,6 +213,7 @@ impl FlatCollection {
         let new_end = self.replace_bytes(replaced, name, value) as u32;
 
         let index = Arc::make_mut(&mut self.index);
+        index.has_long_item |= value.is_some_and(|value| name.len().max(value.len()) > ORDERED_ITEM_LEN_MAX);
         for offset in &mut index.offsets {
             *offset = if *offset < old_end { *offset } else { *offset - old_end + new_end };
         }
@@ -279,11 +284,7 @@ impl FlatCollection {
     }
 
     pub(super) fn is_worth_a_tree(&self) -> bool {
-        if self.keeps_order() {
-            self.bytes.len() >= ORDERED_LEN_MAX
-        } else {
-            self.stored_len >= TREE_LEN_MIN || self.bytes.len() >= SPLICED_LEN_MAX
-        }
+        !self.keeps_order() && (self.stored_len >= TREE_LEN_MIN || self.bytes.len() >= SPLICED_LEN_MAX)
     }
 
     pub(super) fn to_tree(&self) -> Option<ItemTree> {
@@ -295,7 +296,7 @@ impl FlatCollection {
     }
 
     fn keeps_order(&self) -> bool {
-        self.kind == CollectionKind::Hash && self.len() <= ORDERED_FIELDS_MAX
+        self.kind == CollectionKind::Hash && self.len() <= ORDERED_FIELDS_MAX && !self.index.has_long_item
     }
 }
 

@@ -2,9 +2,10 @@
 
 use super::{
     Target,
-    collection::{Collection, CollectionKind::Hash},
-    members::{random_ranks, scan},
+    collection::CollectionKind::Hash,
+    members::random_ranks,
     numbers::{add, add_floats, float},
+    scan::scan,
 };
 use crate::wire::{Args, Reply, ReplyError, Result, integer};
 
@@ -54,7 +55,7 @@ pub(crate) fn hstrlen(key: &mut Target<'_>, args: Args<'_>) -> Result {
 }
 
 pub(crate) fn hscan(key: &mut Target<'_>, args: Args<'_>) -> Result {
-    scan(key, Hash, args, Collection::names, |hash, field| hash.get(&field).map(|value| [field, value]))
+    scan(key, (Hash, |field| Some(field)), args, |hash, field| hash.get(&field).map(|value| [field, value]))
 }
 
 pub(crate) fn hrandfield(key: &mut Target<'_>, args: Args<'_>) -> Result {

@@ -11,6 +11,7 @@ pub(crate) mod hashes;
 mod joint;
 mod members;
 mod numbers;
+mod scan;
 pub(crate) mod sets;
 mod several;
 pub(crate) mod sorted_sets;
@@ -29,6 +30,7 @@ use self::{
     clock::CommandClock,
     collection::{Collection, CollectionKind, CollectionModels},
     flat::KeptIndexes,
+    scan::ScanOrders,
 };
 pub(crate) use self::{
     joint::JointCommand,
@@ -53,6 +55,7 @@ const ENTRY_OVERHEAD_LEN: usize = 80;
 /// What the commands share that run on one node, for its own clients and for those of its peers.
 pub(crate) struct KeyContext {
     indexes: KeptIndexes,
+    scan_orders: ScanOrders,
     models: CollectionModels,
     pub(crate) clock: CommandClock,
     pub(crate) channels: Arc<Channels>,
@@ -66,6 +69,7 @@ impl KeyContext {
     pub(crate) fn new(node: &Node) -> Self {
         Self {
             indexes: KeptIndexes::default(),
+            scan_orders: ScanOrders::default(),
             models: CollectionModels::default(),
             clock: CommandClock::new(node.identity().clone()),
             channels: Arc::default(),

@@ -6,7 +6,8 @@ use indexmap::IndexSet;
 use super::{
     Target,
     collection::{Collection, CollectionKind::Set},
-    members::{pop_count, random_ranks, scan},
+    members::{pop_count, random_ranks},
+    scan::scan,
 };
 use crate::wire::{Args, MemberSet, Reply, Result};
 
@@ -98,7 +99,7 @@ pub(crate) fn scard(key: &mut Target<'_>, _: Args<'_>) -> Result {
 }
 
 pub(crate) fn sscan(key: &mut Target<'_>, args: Args<'_>) -> Result {
-    scan(key, Set, args, Collection::names, |set, member| set.get(&member).map(|_| [member]))
+    scan(key, (Set, |member| Some(member)), args, |_, member| Some([member]))
 }
 
 pub(crate) fn srandmember(key: &mut Target<'_>, args: Args<'_>) -> Result {

@@ -15,8 +15,9 @@ use smallvec::SmallVec;
 use super::{
     Target,
     collection::{Collection, CollectionKind::SortedSet},
-    members::{pop_count, random_ranks, scan},
+    members::{pop_count, random_ranks},
     numbers::float,
+    scan::scan,
 };
 use crate::wire::{Args, Reply, ReplyError, Result, format_float, integer, lower};
 
@@ -219,9 +220,7 @@ pub(crate) fn zpop(key: &mut Target<'_>, args: Args<'_>, is_reversed: bool) -> R
 }
 
 pub(crate) fn zscan(key: &mut Target<'_>, args: Args<'_>) -> Result {
-    let names_in =
-        |set: &Collection| members_in(set, 0..set.len() / 2, false, 0, usize::MAX).map(|(member, _)| member).collect();
-    scan(key, SortedSet, args, names_in, |set, member| {
+    scan(key, (SortedSet, |name| name.strip_prefix(b"m")), args, |set, member| {
         score_of(set, &member).map(|score| [member, format_float(score, None).into()])
     })
 }

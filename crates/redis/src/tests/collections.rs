@@ -147,3 +147,36 @@ async fn a_script_lists_a_collection_once_per_scan_and_sees_its_own_changes() {
     let sums = client.ask(&format!("EVAL \"{sum} {change} return {{continued, sum('0')}}\" 1 h")).await;
     assert_eq!(sums, "[739 1739]");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_new_ttl_of_a_large_value_or_a_field_of_a_middling_hash_travels_alone_and_survives_a_crash() {
+    let cluster = Cluster::unsharded().await;
+    let (owner, other) = cluster.owner_and_other();
+    let mut client = cluster.connect(owner);
+    client.ask(&format!("HSET h {}; HSET h f0 new", numbered(&format!("f# {}", "x".repeat(100)), 300, " "))).await;
+    client.ask("SETRANGE large 999999 x; HSET h f1 new").await;
+    let sent_before = cluster.network.paged_len();
+    assert_eq!(client.ask("EXPIRE large 500; HSET h f2 new").await, "1; 0");
+    assert_eq!(client.ask("EXPIRE large 900; EXPIRE h 900").await, "1; 1");
+    assert!(cluster.network.paged_len() - sent_before < 1_000);
+    cluster.crash(owner);
+    let reply = cluster.connect(other).ask("STRLEN large; GETRANGE large -1 -1; HGET h f2; TTL large").await;
+    let (values, ttl) = reply.rsplit_once("; ").unwrap();
+    assert!(values == "1000000; x; new" && (800..=900).contains(&ttl.parse().unwrap()), "{reply}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_scan_that_its_client_has_left_shows_later_scans_no_outdated_members() {
+    let cluster = Cluster::new().await;
+    let mut client = cluster.connect(0);
+    client.ask(&format!("SADD s {}", numbered("old#", 2_000, " "))).await;
+    for change in ["SADD s flat", "SADD s tree", "SREM s flat", "DEL s"] {
+        client.ask(&format!("SSCAN s 0; {change}; SADD s {}", numbered("new#", 600, " "))).await;
+        let members = |reply: String| {
+            std::collections::BTreeSet::from_iter(
+                reply.split(['[', ']', ' ']).map(str::to_owned).filter(|it| it != "0"),
+            )
+        };
+        assert_eq!(members(client.ask("SSCAN s 0 COUNT 9999").await), members(client.ask("SMEMBERS s").await));
+    }
+}
