@@ -16,7 +16,14 @@ mod failures;
 mod get_with;
 mod ticket;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    mem,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -44,6 +51,9 @@ use crate::{
     origin::{OriginCall, as_request},
     trace::SpanHandle,
 };
+
+/// After this many misses in a row, as among a crawler's URLs, a caller asks for the ticket first, which saves the get.
+const MISSES_EXPECTED_AFTER: u64 = 8;
 
 /// The result of [`Group::get_or_ticket`](crate::Group::get_or_ticket).
 #[derive(Debug)]
@@ -99,6 +109,8 @@ pub(super) struct FillPath {
     requests: Flights<Result<Option<TicketOffer>, Error>>,
     closures: ClosureLoads,
     failures: LoadFailures,
+    /// How many of the latest keys that were not on this node have got tickets.
+    missed_in_a_row: AtomicU64,
 }
 
 impl FillPath {
@@ -119,6 +131,7 @@ impl FillPath {
             requests: Flights::new(),
             closures: ClosureLoads::new(&parts.cache),
             failures: LoadFailures::default(),
+            missed_in_a_row: AtomicU64::new(0),
         }
     }
 
@@ -181,13 +194,18 @@ impl FillPath {
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
         let (mut reroutes, mut passes, mut has_waited) = (0, 0, false);
         let mut failure_watch = None;
+        let mut expects_miss = self.missed_in_a_row.load(Relaxed) >= MISSES_EXPECTED_AFTER
+            && self.cluster.check_not_isolated().and(self.cache.check_sharding()).is_ok();
         loop {
             let answer = match self.reads.lookup_local(key.as_bytes()) {
                 Some(answer) => answer,
+                // The owner refuses a ticket for a key that it has, and the next round gets that.
+                None if mem::take(&mut expects_miss) => self.cache.not_found_answer(),
                 None => self.reads.fetch_with_reroute(key.as_bytes(), None, deadline).await?,
             };
             let is_rejected = request.rejects(&answer);
             if self.ends_fill_wait(&answer, has_waited) && !is_rejected {
+                self.missed_in_a_row.store(0, Relaxed);
                 return Ok(WaitEnd::Got(Fill::Found(answer)));
             }
             if passes > passes_max {
@@ -221,7 +239,10 @@ impl FillPath {
             };
             match reply {
                 Ok(Ok(Some(offer))) => match offer.lock().take_if(|ticket| ticket.fill_time() == fill_time) {
-                    Some(ticket) => return Ok(WaitEnd::Got(Fill::Ticket(ticket))),
+                    Some(ticket) => {
+                        self.missed_in_a_row.fetch_add(1, Relaxed);
+                        return Ok(WaitEnd::Got(Fill::Ticket(ticket)));
+                    }
                     // The holder may report "not found" before this caller's next request arrives.
                     None => (passes, has_waited) = (passes.saturating_add(1), true),
                 },
