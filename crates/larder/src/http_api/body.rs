@@ -16,7 +16,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::problem::Problem;
+use super::{encoded_values::EncodedValues, problem::Problem};
 
 /// The memory budget for all large request bodies, including partly received ones. Further uploads wait, up to their
 /// deadlines. It fits 32 values of the default `max_value`. Without it, each of ten thousand connections could hold
@@ -44,6 +44,8 @@ impl<B: HttpBody<Data = Bytes, Error: Send> + Send + Unpin + 'static> RequestBod
 pub enum Body {
     /// In-memory bytes, written to the socket without copying.
     Whole(Full<Bytes>),
+    /// The values of a `get-many`.
+    Encoded(Box<EncodedValues>),
     /// A groupcache response to a peer.
     Peer(groupcache::Body),
     /// A lock grant, with a guard that releases the lock if the body never reaches the connection.
@@ -76,6 +78,7 @@ impl HttpBody for Body {
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         match self.get_mut() {
             Self::Whole(body) => Pin::new(body).poll_frame(cx),
+            Self::Encoded(body) => Poll::Ready(body.next().map(|chunk| Ok(Frame::data(chunk)))),
             Self::Peer(body) => Pin::new(body).poll_frame(cx),
             Self::Granted(granted) => {
                 let (body, delivery) = &mut **granted;
@@ -91,6 +94,7 @@ impl HttpBody for Body {
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Whole(body) => body.is_end_stream(),
+            Self::Encoded(body) => body.len() == 0,
             Self::Peer(body) => body.is_end_stream(),
             Self::Granted(granted) => granted.0.is_end_stream(),
         }
@@ -99,6 +103,7 @@ impl HttpBody for Body {
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Whole(body) => body.size_hint(),
+            Self::Encoded(body) => SizeHint::with_exact(body.len() as u64),
             Self::Peer(body) => body.size_hint(),
             Self::Granted(granted) => granted.0.size_hint(),
         }

@@ -64,17 +64,20 @@ impl DownloadBudget {
         if bytes.len() <= SMALL_LEN_MAX { Ok(bytes) } else { self.hold_large(bytes, room) }
     }
 
-    fn hold_large(self: &Arc<Self>, bytes: Bytes, mut room: Option<Room>) -> Result<Bytes, NoRoom> {
+    fn hold_large(self: &Arc<Self>, bytes: Bytes, room: Option<Room>) -> Result<Bytes, NoRoom> {
         match self.buffers().entry(bytes.as_ptr().addr()) {
             Entry::Occupied(mut sent) => sent.get_mut().readers += 1,
             Entry::Vacant(vacant) => {
-                self.grow(&mut room, bytes.len())?;
-                // The room may rest on an estimate, so give back what is left over.
-                let room = room.and_then(|mut room| room.split(room.num_permits().min(bytes.len())));
-                vacant.insert(SentBuffer { readers: 1, _room: room });
+                vacant.insert(SentBuffer { readers: 1, _room: self.fit(room, bytes.len())? });
             }
         }
         Ok(Bytes::from_owner(Download { bytes, budget: self.clone() }))
+    }
+
+    /// Returns the room for a response of `len` bytes. `room` may rest on an estimate, and what is left over is freed.
+    pub(super) fn fit(&self, mut room: Option<Room>, len: usize) -> Result<Option<Room>, NoRoom> {
+        self.grow(&mut room, len)?;
+        Ok(room.and_then(|mut room| room.split(room.num_permits().min(len))))
     }
 
     /// Enlarges `room` for a response of `len` bytes, without waiting.

@@ -11,6 +11,7 @@ mod body;
 mod client_eof;
 mod content;
 mod downloads;
+mod encoded_values;
 pub mod encoding;
 mod endpoints;
 mod exposition;

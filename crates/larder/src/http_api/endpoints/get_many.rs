@@ -1,16 +1,17 @@
 //! The `get-many` endpoint, which reads several keys in one request.
 
-use std::{collections::HashSet, hash::Hash, sync::Arc};
+use std::{collections::HashSet, hash::Hash, mem, sync::Arc};
 
-use base64::{Engine, display::Base64Display, engine::general_purpose::STANDARD};
-use bytes::Bytes;
-use larder_core::{Answer, Error, Group, Value, internal::Gathered};
-use serde::{Deserialize, Serialize, Serializer, ser::SerializeMap};
+use base64::{Engine, engine::general_purpose::STANDARD};
+use larder_core::{Answer, Error, Group, internal::Gathered};
+use serde::Deserialize;
 use tokio::time::Instant;
 
 use crate::http_api::{
     api::time_remaining,
+    body::Body,
     downloads::{DownloadBudget, NoRoom},
+    encoded_values::EncodedValues,
     json,
     problem::Problem,
 };
@@ -47,22 +48,19 @@ impl GetManyRequest {
         group: &Group,
         downloads: &Arc<DownloadBudget>,
         deadline: Instant,
-    ) -> Result<Bytes, Problem> {
+    ) -> Result<Body, Problem> {
         let keys = self.keys()?;
         let keys_len: usize = self.keys.iter().chain(&self.keys_b64).map(|key| key.len() + KEY_OVERHEAD_LEN).sum();
         let response_len = |values_len: usize| FIELDS_LEN + keys_len + values_len.div_ceil(3) * 4;
         let mut room = None;
         loop {
-            let mut expected_len = response_len(0);
-            let reserve = |values_len| {
-                expected_len = response_len(values_len);
-                downloads.grow(&mut room, expected_len).is_ok()
-            };
+            let reserve = |values_len| downloads.grow(&mut room, response_len(values_len)).is_ok();
             let lack = match group.gather_answers(&keys, time_remaining(deadline), RESPONSE_FULL, reserve).await? {
                 Gathered::NoRoom { values_len } => NoRoom::for_response(response_len(values_len)),
                 Gathered::Answers(answers) => {
-                    match downloads.hold(self.encode_response(&answers, expected_len).into(), room.take()) {
-                        Ok(body) => return Ok(body),
+                    let body = self.encode_response(answers);
+                    match downloads.fit(room.take(), body.len()) {
+                        Ok(room) => return Ok(Body::Encoded(Box::new(body.holding(room)))),
                         Err(lack) => lack,
                     }
                 }
@@ -83,15 +81,39 @@ impl GetManyRequest {
         texts.chain(encoded).collect()
     }
 
-    /// Serializes the results into the response body.
-    fn encode_response(&self, answers: &[Result<Answer, Error>], expected_len: usize) -> Vec<u8> {
-        let (texts, encoded) = answers.split_at(self.keys.len().min(answers.len()));
-        let texts = GroupedResults::new(&self.keys, texts);
-        let encoded = (!self.keys_b64.is_empty()).then(|| GroupedResults::new(&self.keys_b64, encoded));
-        let mut body = Vec::with_capacity(expected_len);
-        // Serialization cannot fail, because the response contains only strings.
-        serde_json::to_writer(&mut body, &GetManyResponse { texts, encoded }).map(|()| body).unwrap_or_default()
+    fn encode_response(&self, answers: Vec<Result<Answer, Error>>) -> EncodedValues {
+        let (mut body, mut answers) = (EncodedValues::default(), answers.into_iter());
+        body.push_text("{");
+        encode_results(&mut body, "", self.keys.iter().zip(answers.by_ref()));
+        if !self.keys_b64.is_empty() {
+            body.push_text(",");
+            encode_results(&mut body, "_b64", self.keys_b64.iter().zip(answers));
+        }
+        body.push_text("}");
+        body
     }
+}
+
+/// Adds the fields for the found, the missing and the failed keys. Their names end with `suffix`.
+fn encode_results<'a>(
+    body: &mut EncodedValues,
+    suffix: &str,
+    answers: impl Iterator<Item = (&'a String, Result<Answer, Error>)>,
+) {
+    let (mut missing, mut errors, mut separator) = (Vec::new(), serde_json::Map::new(), "");
+    body.push_text(format_args!(r#""values{suffix}":{{"#));
+    for (key, answer) in answers {
+        match answer {
+            Ok(Answer { value: Some(value), .. }) => {
+                body.push_text(mem::replace(&mut separator, ","));
+                body.push_field(key, value);
+            }
+            Ok(_) => missing.push(key.as_str()),
+            Err(error) => drop(errors.insert(key.clone(), error.message().into())),
+        }
+    }
+    let (missing, errors) = (serde_json::Value::from(missing), serde_json::Value::from(errors));
+    body.push_text(format_args!(r#"}},"missing{suffix}":{missing},"errors{suffix}":{errors}"#));
 }
 
 /// Removes duplicate keys, since each can appear only once in the response.
@@ -100,83 +122,9 @@ fn deduplicate<K: Clone + Eq + Hash>(keys: Vec<K>) -> Vec<K> {
     keys.into_iter().filter(|key| seen.insert(key.clone())).collect()
 }
 
-/// Results grouped into found, missing and failed keys.
-#[derive(Default)]
-struct GroupedResults<'a> {
-    values: Vec<(&'a str, &'a Value)>,
-    missing: Vec<&'a str>,
-    errors: Vec<(&'a str, &'a str)>,
-}
-
-impl<'a> GroupedResults<'a> {
-    fn new(keys: &'a [String], answers: &'a [Result<Answer, Error>]) -> Self {
-        let mut grouped = Self::default();
-        for (key, answer) in keys.iter().zip(answers) {
-            match answer {
-                Ok(Answer { value: Some(value), .. }) => grouped.values.push((key, value)),
-                Ok(_) => grouped.missing.push(key),
-                Err(error) => grouped.errors.push((key, error.message())),
-            }
-        }
-        grouped
-    }
-}
-
-struct GetManyResponse<'a> {
-    texts: GroupedResults<'a>,
-    /// Present only if the request used `keys_b64`.
-    encoded: Option<GroupedResults<'a>>,
-}
-
-impl Serialize for GetManyResponse<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Self { texts, encoded } = self;
-        let mut map = serializer.serialize_map(None)?;
-        map.serialize_entry("values", &AsMap(&texts.values, encode))?;
-        map.serialize_entry("missing", &texts.missing)?;
-        map.serialize_entry("errors", &AsMap(&texts.errors, verbatim))?;
-        if let Some(encoded) = encoded {
-            map.serialize_entry("values_b64", &AsMap(&encoded.values, encode))?;
-            map.serialize_entry("missing_b64", &encoded.missing)?;
-            map.serialize_entry("errors_b64", &AsMap(&encoded.errors, verbatim))?;
-        }
-        map.end()
-    }
-}
-
-/// Serializes key-value pairs as a map, formatting each value with `F`.
-struct AsMap<'a, V, F>(&'a [(&'a str, V)], F);
-
-impl<'a, V, D: std::fmt::Display, F: Fn(&'a V) -> D> Serialize for AsMap<'a, V, F> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = serializer.serialize_map(Some(self.0.len()))?;
-        for (key, value) in self.0 {
-            map.serialize_entry(key, &AsString(self.1(value)))?;
-        }
-        map.end()
-    }
-}
-
-/// Serializes a `Display` value as a string without an intermediate buffer.
-struct AsString<D>(D);
-
-impl<D: std::fmt::Display> Serialize for AsString<D> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(&self.0)
-    }
-}
-
-fn verbatim<'a>(text: &'a &str) -> &'a str {
-    text
-}
-
-fn encode<'a>(value: &'a &Value) -> Base64Display<'a, 'static, base64::engine::GeneralPurpose> {
-    Base64Display::new(value, &STANDARD)
-}
-
 #[cfg(test)]
 mod tests {
-    use larder_core::{Outcome, store::Tier, version::HybridTime};
+    use larder_core::{Outcome, Value, store::Tier, version::HybridTime};
     use serde_json::json;
 
     use super::*;
@@ -192,6 +140,10 @@ mod tests {
         })
     }
 
+    fn text_of(request: &GetManyRequest, answers: Vec<Result<Answer, Error>>) -> Vec<u8> {
+        request.encode_response(answers).flatten().collect()
+    }
+
     #[test]
     fn keys_are_grouped_by_outcome() {
         let request =
@@ -199,7 +151,7 @@ mod tests {
         assert_eq!(request.keys().unwrap(), [&b"a"[..], b"b", "ü".as_bytes(), b"\xff", b"\0", b"\x01"]);
         let failed = || Err(Error::origin("down"));
         let answers = [found(Some("va")), found(None), failed(), found(Some("")), found(None), failed()];
-        let response: serde_json::Value = serde_json::from_slice(&request.encode_response(&answers, 0)).unwrap();
+        let response: serde_json::Value = serde_json::from_slice(&text_of(&request, answers.into())).unwrap();
         let expected = json!({
             "values": { "a": "dmE=" }, "missing": ["b"], "errors": { "ü": "down" },
             "values_b64": { "/w==": "" }, "missing_b64": ["AA=="], "errors_b64": { "AQ==": "down" },
@@ -209,7 +161,7 @@ mod tests {
 
     #[test]
     fn base64_fields_are_omitted_unless_requested() {
-        let response = GetManyRequest::parse(br#"{"keys":["a"]}"#).unwrap().encode_response(&[found(None)], 0);
+        let response = text_of(&GetManyRequest::parse(br#"{"keys":["a"]}"#).unwrap(), vec![found(None)]);
         assert_eq!(response, br#"{"values":{},"missing":["a"],"errors":{}}"#);
     }
 
