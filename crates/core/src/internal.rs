@@ -39,6 +39,7 @@ pub use crate::{
         KeyTags,
         handoff::EvictionRank,
         items::{ItemTree, item_at, put_item},
+        section::Section,
     },
     support::{Halves, NodeRuntime, crc_32, crc_64},
     transfer::copy_watch::CopyDemand,

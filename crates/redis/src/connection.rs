@@ -29,6 +29,9 @@ const BATCH_LEN_MAX: usize = 256;
 const READ_LEN_MIN: usize = 8 << 10;
 const READ_LEN_MAX: usize = 256 << 10;
 
+/// The room for a whole word is reserved once this part of it has arrived, so that a mere length reserves nothing.
+const WORD_RESERVED_AFTER_PARTS: usize = 16;
+
 /// With this part of the node's limit in unread replies, a connection's commands wait. It goes on reading them, because
 /// many clients send a whole pipeline before they read.
 const UNREAD_PARTS: usize = 4;
@@ -251,7 +254,10 @@ impl<'s, Io: AsyncRead + AsyncWrite + Unpin> Connection<'s, Io> {
             // A client may read its last replies only after it has sent its whole pipeline.
             self.input.clear();
         }
-        self.input.reserve(READ_LEN_MIN);
+        // Doubling the buffer to the end of a long word would copy most of it, and keep the freed pages for a while.
+        let missing = self.parser.awaited_len().saturating_sub(self.input.len());
+        let is_under_way = missing / WORD_RESERVED_AFTER_PARTS <= self.input.len();
+        self.input.reserve(READ_LEN_MIN + if is_under_way { missing } else { 0 });
         let mut room = (&mut self.input).limit(READ_LEN_MAX);
         self.has_input_ended = ready!(pin!(self.io.read_buf(&mut room)).poll(context))? == 0;
         self.has_input_grown |= self.input.len() >= READ_LEN_MIN;

@@ -5,13 +5,10 @@
 
 use std::borrow::Cow;
 
-use larder_core::KEY_LEN_MAX;
+use larder_core::{KEY_LEN_MAX, internal::Section};
 use ring::digest::{SHA256, digest};
 
 use crate::{RedisConfig, wire::Result};
-
-/// How the prefixes of the further databases begin.
-pub(crate) const SHARED_MARK: &[u8] = b"~db~";
 
 /// The number of a connection's database after a failed `SELECT`.
 pub(crate) const NO_DATABASE: usize = usize::MAX;
@@ -56,7 +53,7 @@ impl Database {
     /// Returns whether a key of the group belongs to this database.
     pub(crate) fn has(&self, key: &[u8]) -> bool {
         if self.prefix.is_empty() {
-            !self.is_shared || !key.starts_with(SHARED_MARK)
+            !self.is_shared || !key.starts_with(Section::MARK)
         } else {
             key.starts_with(&self.prefix)
         }
@@ -67,7 +64,7 @@ impl Databases {
     pub(crate) fn new(RedisConfig { groups, prefixes, databases, .. }: &RedisConfig) -> Self {
         let database = |db: usize| {
             let prefix =
-                if db < groups.len() { Vec::new() } else { [SHARED_MARK, format!("{db}:").as_bytes()].concat() };
+                if db < groups.len() { Vec::new() } else { [Section::MARK, format!("{db}:").as_bytes()].concat() };
             let is_shared = *databases > groups.len() && db + 1 >= groups.len();
             Some(Database { group: groups.get(db).or(groups.last())?.clone(), prefix, is_shared })
         };

@@ -6,16 +6,21 @@
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// The allocator's options. The variable `_RJEM_MALLOC_CONF` overrides them.
+/// The allocator's options. The variable `MALLOC_CONF` overrides them.
 ///
 /// Each thread allocates from its own arena, and an arena reuses only the pages that were freed in it. Large values
 /// therefore share one arena, or memory use would grow with the number of workers. They also get no extra page each,
 /// which the store would not count. A background thread returns freed pages to the system even if the node is idle.
+///
+/// jemalloc ignores a threshold below four pages, and a build for Arm has pages of 64 KiB.
 #[cfg(all(feature = "jemalloc", target_os = "linux", target_env = "gnu"))]
 #[expect(unsafe_code, reason = "jemalloc looks for a pointer to a C string under this name")]
-#[unsafe(export_name = "_rjem_malloc_conf")]
-static ALLOCATOR_OPTIONS: &[u8; 95] =
-    b"oversize_threshold:65536,cache_oblivious:false,background_thread:true,max_background_threads:1\0";
+#[unsafe(export_name = "malloc_conf")]
+static ALLOCATOR_OPTIONS: &[u8; 97] = if cfg!(target_arch = "aarch64") {
+    b"oversize_threshold:0x40000,cache_oblivious:false,background_thread:true,max_background_threads:1\0"
+} else {
+    b"oversize_threshold:0x10000,cache_oblivious:false,background_thread:true,max_background_threads:1\0"
+};
 
 fn main() -> std::process::ExitCode {
     larder_server::cli::main()

@@ -64,6 +64,9 @@ pub struct GroupConfig {
     pub capacity_bytes: u64,
     /// The eviction policy.
     pub policy: Policy,
+    /// Whether the group compresses its values once it is almost full. That takes the feature `compress`, and a group
+    /// that keeps no second copies and does not reject writes.
+    pub compress: bool,
     /// How long a value is fresh, counted from the start of its load. With `None`, a value that was loaded, filled or
     /// put into a group with an origin gets five minutes, and any other value stays until it is evicted or invalidated.
     pub ttl: Option<Duration>,
@@ -124,6 +127,7 @@ impl Default for GroupConfig {
         Self {
             capacity_bytes: 256 << 20,
             policy: Policy::default(),
+            compress: true,
             ttl: None,
             never_expires: false,
             ttl_jitter: 0.1,
@@ -218,6 +222,7 @@ impl GroupConfig {
     pub(super) fn check_change(&self, new: &Self) -> Result<(), Error> {
         let fixed = [
             ("policy", self.policy == new.policy),
+            ("compress", self.compress == new.compress),
             ("hard_timeout", self.hard_timeout == new.hard_timeout),
             ("hot_lease", self.hot_lease == new.hot_lease),
             ("consistency", self.consistency == new.consistency),

@@ -1,6 +1,6 @@
 //! The owner's side of fill tickets: issues them, makes other callers wait, and stores what the holder loaded.
 
-use std::{future::pending, iter, pin::pin, sync::Arc, time::Duration};
+use std::{future::pending, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::future::select;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -19,7 +19,7 @@ use crate::{
     message::{TIMEOUT_MAX, WriteOp},
     placement::Slot,
     stats::Source,
-    store::{Hit, Inserted, Mark, Meta, Tier},
+    store::{Hit, Inserted, Meta, Tier},
     types::Refusal,
 };
 
@@ -90,7 +90,7 @@ impl TicketIssuer {
             pulled.map_err(|_| Error::timed_out("the key was read"))??;
             // Under the key's lock, a concurrent put is either seen here or closes the new ticket.
             let issued = self.cache.loads().with_key_locked(key, || {
-                let is_known = |hit: Hit| hit.bytes().is_some() || self.cache.trusts_not_found(has_waited);
+                let is_known = |hit: Hit| hit.has_value() || self.cache.trusts_not_found(has_waited);
                 let now = self.cache.now();
                 (!self.cache.fresh_entry(key).is_some_and(is_known)).then(|| tickets.issue(key, now, || create(now)))
             });
@@ -164,8 +164,8 @@ impl TicketIssuer {
         ttl: Option<Duration>,
     ) -> Result<(), Error> {
         // The previous owner's value may have arrived since the ticket was issued.
-        if self.cache.fresh_entry(key).is_some_and(|hit| hit.bytes().is_some())
-            || self.was_invalidated_since(ticket, value)
+        if self.cache.fresh_entry(key).is_some_and(|hit| hit.has_value())
+            || self.was_invalidated_since(ticket, key, value)
         {
             return Err(version_mismatch_error());
         }
@@ -187,12 +187,13 @@ impl TicketIssuer {
         Ok(())
     }
 
-    /// Returns whether the group, or a tag of `value`, was invalidated since the ticket was issued. "Not found" has no
-    /// tags, so any invalidation may apply to it.
-    fn was_invalidated_since(&self, ticket: &OpenTicket, value: Option<&Value>) -> bool {
-        let Some(tags) = value.map(Value::tag_list) else { return ticket.mark_epoch != self.marks.epoch() };
-        let mut marks = iter::once(Mark::All).chain(tags.iter().copied().map(Mark::Tag));
-        marks.any(|mark| ticket.version.reading() <= self.cache.store().mark(mark))
+    /// Returns whether the group, the key's section or a tag of `value` was invalidated since the ticket was issued.
+    /// "Not found" has no tags, so any invalidation may apply to it.
+    fn was_invalidated_since(&self, ticket: &OpenTicket, key: &Key, value: Option<&Value>) -> bool {
+        match value {
+            Some(_) => self.cache.store().is_invalidated(key.as_bytes(), value, ticket.version.reading()),
+            None => ticket.mark_epoch != self.marks.epoch(),
+        }
     }
 
     /// Describes the key's ticket, for the model checker.

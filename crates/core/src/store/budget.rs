@@ -65,7 +65,7 @@ impl CapacityBudget {
         CapacityReservation { budget: self, bytes: 0, _guard: self.reservation_lock.lock() }
     }
 
-    #[cfg(test)]
+    /// Returns the bytes that are not assigned to any shard.
     pub(super) fn pool(&self) -> u64 {
         self.pool.load(Ordering::Relaxed)
     }

@@ -197,7 +197,8 @@ impl MemoryStore {
         self.shard(hash).prefetch_bucket(hash.locator());
         // Prefetch the old entry, if any, while the new one is built.
         self.shard(hash).pin(&self.readers.enter(self.shard_index(hash))).prefetch_entries(hash.locator());
-        let entry = Entry::new(key, value, meta)?;
+        let compressed = self.compression.as_ref().and_then(|it| it.prepare_insert(self, key, value?, meta));
+        let entry = compressed.or_else(|| Entry::new(key, value, meta))?;
         let cost = entry.cost();
         if cost > self.budget.capacity() {
             return None;

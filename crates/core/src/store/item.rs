@@ -1,6 +1,6 @@
 //! The store's public entry types: [`Meta`], [`Hit`] and the outcomes of an insert.
 
-use super::Entry;
+use super::{Entry, ItemTree};
 use crate::{Moment, Reuse, Value, Version, placement::Slot, types::HybridTime};
 
 /// Why a node caches an entry. All tiers share one capacity. Statistics count `StandIn` entries as `Hot`.
@@ -89,7 +89,31 @@ impl Hit {
     #[inline]
     #[must_use]
     pub fn bytes(&self) -> Option<&[u8]> {
-        self.0.has_value().then(|| self.0.value())
+        debug_assert!(self.0.saved_len() == 0, "only a group's store compresses, and its hits are read as values");
+        self.0.has_value().then(|| self.0.holder().value())
+    }
+
+    /// Returns false for a cached "not found".
+    pub(crate) fn has_value(&self) -> bool {
+        self.0.has_value()
+    }
+
+    /// Returns the length of the value without decompressing it, or `None` for a cached "not found".
+    #[doc(hidden)]
+    #[must_use]
+    pub fn value_len(&self) -> Option<usize> {
+        let tree_len = self.0.value_metadata().and_then(|metadata| metadata.tree()).map_or(0, ItemTree::encoded_len);
+        self.has_value().then(|| self.0.holder().value().len() + self.0.saved_len() + tree_len)
+    }
+
+    /// Returns the bytes of the key, the value and its tags, in the form in which they are stored.
+    pub(crate) fn stored_len(&self) -> usize {
+        let value_len = self.value_len().unwrap_or(0) - self.0.saved_len();
+        self.key().len() + value_len + self.0.tags().map_or(0, size_of_val)
+    }
+
+    pub(crate) fn has_validator(&self) -> bool {
+        self.0.value_metadata().is_some_and(|metadata| metadata.has_validator())
     }
 
     /// Returns the origin's caching directives other than the TTL.

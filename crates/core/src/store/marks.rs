@@ -20,6 +20,7 @@ use parking_lot::RwLock;
 use super::{
     MemoryStore,
     entry::Entry,
+    section::Section,
     value::tag::{TAG_COUNT, Tag},
 };
 use crate::types::HybridTime;
@@ -47,6 +48,10 @@ pub(crate) const NAMES_PER_NUMBER_MAX: usize = 128;
 #[derive(Default)]
 pub(super) struct StoreMarks {
     all: AtomicU64,
+    /// One for each section. They are apart from the tags' marks, which a full bucket applies to all of its names.
+    sections: OnceLock<Box<[AtomicU64]>>,
+    /// The highest mark of the whole store or of any section. Later entries need look at neither.
+    latest_of_untagged: AtomicU64,
     /// One for each tag number. Allocated when the first tag is invalidated.
     buckets: OnceLock<Box<[MarkBucket]>>,
     /// How often the mark of a tag has risen. It wraps around.
@@ -154,8 +159,16 @@ impl StoreMarks {
     /// Advances the invalidation time of a tag or of the store to `to`. If it is already that late, returns it as an
     /// error.
     pub(super) fn raise(&self, mark: Mark, to: HybridTime) -> Result<(), HybridTime> {
+        let raise_untagged = |mark: &AtomicU64| {
+            self.latest_of_untagged.fetch_max(to.to_bits(), Ordering::AcqRel);
+            HybridTime::from_bits(mark.fetch_max(to.to_bits(), Ordering::AcqRel))
+        };
         let before = match mark {
-            Mark::All => HybridTime::from_bits(self.all.fetch_max(to.to_bits(), Ordering::AcqRel)),
+            Mark::All => raise_untagged(&self.all),
+            Mark::Tag(tag) if Section::of_tag(tag).is_some() => {
+                let sections = self.sections.get_or_init(|| (0..TAG_COUNT).map(|_| AtomicU64::new(0)).collect());
+                raise_untagged(&sections[usize::from(tag.number())])
+            }
             Mark::Tag(tag) => {
                 self.latest_of_tags.fetch_max(to.to_bits(), Ordering::AcqRel);
                 let buckets = self.buckets.get_or_init(|| (0..TAG_COUNT).map(|_| MarkBucket::default()).collect());
@@ -168,36 +181,62 @@ impl StoreMarks {
     pub(super) fn get(&self, mark: Mark) -> HybridTime {
         match mark {
             Mark::All => HybridTime::from_bits(self.all.load(Ordering::Acquire)),
-            Mark::Tag(tag) => self.bucket(tag).map(|bucket| bucket.get(tag)).unwrap_or_default(),
+            Mark::Tag(tag) => match Section::of_tag(tag) {
+                Some(section) => self.section_mark(section),
+                None => self.bucket(tag).map(|bucket| bucket.get(tag)).unwrap_or_default(),
+            },
         }
+    }
+
+    fn section_mark(&self, section: Section) -> HybridTime {
+        HybridTime::from_bits(self.sections.get().map_or(0, |marks| marks[section.index()].load(Ordering::Acquire)))
+    }
+
+    pub(super) fn has_invalidated_section(&self, key: &[u8], load_start: HybridTime) -> bool {
+        let mark = self.sections.get().and_then(|_| Section::of_key(key)).map(|section| self.section_mark(section));
+        mark.is_some_and(|mark| mark != HybridTime::default() && load_start <= mark)
     }
 
     /// Returns whether raising `mark` to `to` would change nothing.
     pub(super) fn contains(&self, mark: Mark, to: HybridTime) -> bool {
         match mark {
-            Mark::All => to <= self.get(mark),
-            Mark::Tag(tag) => self.bucket(tag).is_some_and(|bucket| to <= bucket.marks.read().get(tag)),
+            Mark::Tag(tag) if Section::of_tag(tag).is_none() => {
+                self.bucket(tag).is_some_and(|bucket| to <= bucket.marks.read().get(tag))
+            }
+            Mark::All | Mark::Tag(_) => to <= self.get(mark),
         }
     }
 
-    /// Returns the raised marks of all names that `number`, a tag without a fingerprint, stands for.
+    /// Returns the raised marks of the section and of all names that `number`, a tag without a fingerprint, stands for.
     pub(super) fn list(&self, number: Tag) -> Vec<(Mark, HybridTime)> {
+        let section = Section::new(number.number().into()).map(|it| (Mark::Tag(it.tag()), self.section_mark(it)));
+        let mut marks = self.list_names(number);
+        marks.extend(section.filter(|(_, to)| *to != HybridTime::default()));
+        marks
+    }
+
+    fn list_names(&self, number: Tag) -> Vec<(Mark, HybridTime)> {
         let Some(marks) = self.bucket(number).map(|bucket| bucket.marks.read()) else { return Vec::new() };
         let floor = (marks.floor != HybridTime::default()).then_some((Mark::Tag(number), marks.floor));
         marks.named.iter().map(|(bits, to)| (Mark::Tag(number.with_fingerprint(*bits)), *to)).chain(floor).collect()
     }
 
-    /// Returns true if the whole store, or one of the entry's tags, was invalidated since the entry's load started.
+    /// Returns true if the whole store, or the entry's section or one of its tags, was invalidated since its load started.
     #[inline]
     pub(super) fn is_invalidated(&self, entry: &Entry) -> bool {
-        let all = self.all.load(Ordering::Acquire);
-        if all != 0 && entry.load_start().to_bits() <= all {
+        let latest = self.latest_of_untagged.load(Ordering::Acquire);
+        if latest != 0 && entry.load_start().to_bits() <= latest && self.is_invalidated_without_tags(entry) {
             return true;
         }
         if entry.is_untagged_value() && !matches!(self.implied, ImpliedTags::OfKey(_)) {
             return false;
         }
         self.is_invalidated_by_any_tag(entry)
+    }
+
+    #[inline(never)]
+    fn is_invalidated_without_tags(&self, entry: &Entry) -> bool {
+        self.covers(None, entry.load_start()) || self.has_invalidated_section(entry.key(), entry.load_start())
     }
 
     #[inline(never)]
@@ -293,6 +332,19 @@ mod tests {
         let entries = [new, old].map(|meta| Entry::new(b"k", Some(&value), &meta).unwrap());
         assert_eq!(entries.each_ref().map(|entry| marks.is_invalidated(entry)), [false, true]);
         assert!(entries[0].cost() > 1_000 * size_of::<Tag>() as u64);
+    }
+
+    #[test]
+    fn section_is_invalidated_by_its_own_mark_and_not_by_a_full_bucket() {
+        let (marks, meta, section) = (StoreMarks::default(), meta_until(9), Section::new(5).unwrap());
+        let number = Tag::new(5).unwrap();
+        marks.raise(Mark::Tag(Section::new(6).unwrap().tag()), meta.load_start).unwrap();
+        marks.raise(Mark::Tag(number), meta.load_start).unwrap();
+        let entry = Entry::new(b"~db~5:a", Some(&"v".into()), &meta).unwrap();
+        assert!(!marks.is_invalidated(&entry) && !marks.contains(Mark::Tag(section.tag()), meta.load_start));
+        marks.raise(Mark::Tag(section.tag()), meta.load_start).unwrap();
+        assert!(marks.is_invalidated(&entry));
+        assert!(marks.list(number).contains(&(Mark::Tag(section.tag()), meta.load_start)));
     }
 
     #[test]

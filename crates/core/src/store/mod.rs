@@ -40,6 +40,7 @@
 
 mod batch;
 mod budget;
+mod compression;
 mod entry;
 pub(crate) mod handoff;
 mod hash;
@@ -54,6 +55,7 @@ mod queue;
 mod readers;
 mod removal;
 mod scan;
+pub(crate) mod section;
 mod shard;
 mod simulation;
 mod stats;
@@ -77,6 +79,7 @@ use self::value::Value;
 pub use self::value::tag::{TAG_COUNT, TAGS_MAX, Tag, TagList, Tags};
 use crate::{Moment, Version, types::HybridTime};
 use budget::CapacityBudget;
+use compression::Compression;
 pub(crate) use entry::Entry;
 pub(crate) use entry::HEAT_MAX;
 pub(crate) use handoff::EvictionRank;
@@ -149,6 +152,7 @@ pub struct MemoryStore {
     budget: CapacityBudget,
     marks: StoreMarks,
     simulation: CapacitySimulation,
+    compression: Option<Box<Compression>>,
     /// True if the policy reorders entries on every read, so that readers must lock the shard.
     reads_need_lock: bool,
     /// Whether a shard takes even the little room that the others keep before it evicts.
@@ -186,6 +190,7 @@ impl MemoryStore {
             marks: StoreMarks::default(),
             purges: AtomicUsize::new(0),
             simulation: CapacitySimulation::new(policy, capacity_bytes),
+            compression: None,
             reads_need_lock: policy == Policy::Lru,
             evicts_last: false,
             sweep_position: Mutex::default(),
@@ -211,7 +216,7 @@ impl MemoryStore {
         let hash = self.hasher.hash(hit.key());
         let mut shard = self.lock_for(hash);
         let is_replaced = shard.pinned_index().find(hash.locator(), hit.key()).is_some();
-        if let Some(expired) = shard.expired().filter(|_| hit.bytes().is_some() && !is_replaced) {
+        if let Some(expired) = shard.expired().filter(|_| hit.has_value() && !is_replaced) {
             expired.remember(hit.entry());
         }
     }
@@ -227,7 +232,8 @@ impl MemoryStore {
     /// Like [`last_version`](Self::last_version), but only if the entry had these bytes.
     pub(crate) fn version_of(&self, key: &[u8], bytes: Option<&[u8]>, now: Moment) -> Option<Version> {
         if let Some(hit) = self.peek(key, now) {
-            return (hit.meta().tier == Tier::Main && hit.bytes() == bytes).then(|| hit.meta().version);
+            let Meta { tier, version, .. } = hit.meta();
+            return (tier == Tier::Main && hit.into_value().as_deref() == bytes).then_some(version);
         }
         let expired = self.expired_value(key)?;
         (expired.digest == self.hasher.hash(bytes?)).then_some(expired.version)
@@ -402,6 +408,7 @@ impl MemoryStore {
     /// Returns whether a mark invalidates a value that is not stored here, and whose load started at `load_start`.
     pub(crate) fn is_invalidated(&self, key: &[u8], value: Option<&Value>, load_start: HybridTime) -> bool {
         self.marks.covers(value.map(Value::tag_list), load_start)
+            || self.marks.has_invalidated_section(key, load_start)
             || self.marks.has_invalidated_implied_tag(key, value.is_some(), load_start)
     }
 

@@ -13,6 +13,10 @@ use super::{
 /// Locators per chunk, chosen so that a chunk is 512 bytes.
 const CHUNK_LEN: usize = 124;
 
+/// Chunks are allocated a page at a time. They are never freed, so a single one would keep the allocator from returning
+/// the page that it shares with entries of its size.
+const CHUNKS_PER_PAGE: usize = 8;
+
 /// Adjacent chunks are merged when together they hold at most this many entries. A merge must update every moved entry,
 /// so the limit is below a full chunk to make merges rarer.
 pub(super) const MERGED_LEN_MAX: usize = CHUNK_LEN * 3 / 4;
@@ -83,14 +87,35 @@ impl QueueChunk {
         Self { locators: [HOLE; CHUNK_LEN], newer: NIL, older: NIL, first: 0, end: 0, live_count: 0, sequence: 0 };
 }
 
+/// One item for each chunk ID. With inline items, growing the `Vec` would double memory use.
+struct ChunkPages<T>(Vec<Box<[T; CHUNKS_PER_PAGE]>>);
+
+impl<T> Default for ChunkPages<T> {
+    fn default() -> Self {
+        Self(Vec::new())
+    }
+}
+
+impl<T> ChunkPages<T> {
+    fn len(&self) -> usize {
+        self.0.len() * CHUNKS_PER_PAGE
+    }
+
+    fn get(&self, id: u32) -> Option<&T> {
+        Some(&self.0.get(id as usize / CHUNKS_PER_PAGE)?[id as usize % CHUNKS_PER_PAGE])
+    }
+
+    fn at_mut(&mut self, id: u32) -> &mut T {
+        &mut self.0[id as usize / CHUNKS_PER_PAGE][id as usize % CHUNKS_PER_PAGE]
+    }
+}
+
 /// Storage for all eviction queues of a shard.
 #[derive(Default)]
 pub(super) struct ChunkPool {
-    #[expect(clippy::vec_box, reason = "with inline chunks, growing the Vec would double memory use")]
-    chunks: Vec<Box<QueueChunk>>,
+    chunks: ChunkPages<QueueChunk>,
     /// A number for each position of each chunk, which moves with the entry. Allocated as the policy sets them.
-    #[expect(clippy::vec_box, reason = "as for the chunks")]
-    stamps: Vec<Box<[u32; CHUNK_LEN]>>,
+    stamps: ChunkPages<[u32; CHUNK_LEN]>,
     free: Vec<u32>,
     last_sequence: u32,
 }
@@ -107,7 +132,7 @@ impl EvictionQueue {
 
 impl ChunkPool {
     fn chunk(&mut self, id: u32) -> &mut QueueChunk {
-        &mut self.chunks[id as usize]
+        self.chunks.at_mut(id)
     }
 
     /// Appends an entry to `queue` and stores its position in the entry.
@@ -127,19 +152,21 @@ impl ChunkPool {
     #[inline]
     pub(super) fn set_stamp(&mut self, position: QueuePosition, stamp: u32) {
         while self.stamps.len() <= position.chunk() as usize {
-            self.stamps.push(Box::new([0; CHUNK_LEN]));
+            self.stamps.0.push(Box::new([[0; CHUNK_LEN]; CHUNKS_PER_PAGE]));
         }
-        self.stamps[position.chunk() as usize][position.offset()] = stamp;
+        self.stamps.at_mut(position.chunk())[position.offset()] = stamp;
     }
 
     pub(super) fn stamp(&self, position: QueuePosition) -> u32 {
-        self.stamps[position.chunk() as usize][position.offset()]
+        self.stamps.get(position.chunk()).map_or(0, |stamps| stamps[position.offset()])
     }
 
     fn append_chunk(&mut self, queue: &mut EvictionQueue) {
         let id = self.free.pop().unwrap_or_else(|| {
-            self.chunks.push(Box::new(QueueChunk::EMPTY));
-            (self.chunks.len() - 1) as u32
+            let first = self.chunks.len() as u32;
+            self.chunks.0.push(Box::new([QueueChunk::EMPTY; CHUNKS_PER_PAGE]));
+            self.free.extend((first + 1..self.chunks.len() as u32).rev());
+            first
         });
         assert!(id < 1 << (QueuePosition::BITS - 7), "a shard holds at most 65 million entries");
         let older = queue.newest;
@@ -195,7 +222,7 @@ impl ChunkPool {
     /// Prefetches what the next two calls of [`oldest_entry`](Self::oldest_entry) will read. Nobody has used those
     /// entries for long, so they are rarely in the CPU's cache.
     pub(super) fn prefetch_oldest(&self, queue: &EvictionQueue, index: PinnedIndex<'_>) {
-        let Some(chunk) = self.chunks.get(queue.oldest as usize) else { return };
+        let Some(chunk) = self.chunks.get(queue.oldest) else { return };
         let mut live = chunk.locators[chunk.first.into()..].iter().filter(|locator| **locator != HOLE);
         live.next().into_iter().for_each(|locator| index.prefetch_entries(Locator(*locator)));
         live.next().into_iter().for_each(|locator| index.prefetch_bucket(Locator(*locator)));
@@ -205,7 +232,7 @@ impl ChunkPool {
     pub(super) fn age(&self, entry: &Entry) -> (usize, usize) {
         let sequence = self
             .chunks
-            .get(QueuePosition::from_entry(entry).chunk() as usize)
+            .get(QueuePosition::from_entry(entry).chunk())
             .map_or(self.last_sequence, |chunk| chunk.sequence);
         (self.last_sequence.wrapping_sub(sequence) as usize, self.chunks.len() - self.free.len())
     }

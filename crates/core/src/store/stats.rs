@@ -13,6 +13,8 @@ pub struct StoreStats {
     pub main: TierStats,
     /// Statistics for entries whose keys another node owns.
     pub hot: TierStats,
+    /// How many more bytes the values would take without compression.
+    pub saved_bytes: u64,
     /// The largest number of entries touched so far while a shard was locked, or in one step of a lock-free walk.
     pub touched_max: u64,
 }
@@ -101,6 +103,7 @@ impl AddAssign for StoreStats {
         self.capacity_bytes += other.capacity_bytes;
         self.main += other.main;
         self.hot += other.hot;
+        self.saved_bytes += other.saved_bytes;
         self.touched_max = self.touched_max.max(other.touched_max);
     }
 }

@@ -27,6 +27,7 @@ use super::{
     endpoints::{
         edit::HttpEdit,
         fill::{self, PresentedTicket},
+        get_at_owner::OwnerGets,
         get_many::{self, GetManyRequest},
         get_response, invalidate,
         locks::LockApi,
@@ -35,7 +36,7 @@ use super::{
         write::HttpWrite,
     },
     exposition::Exporter,
-    json::{json, json_bytes},
+    json::{json, json_bytes, json_response},
     problem::{self, Problem},
     request_headers::{self, Precondition},
     route::{self, ClientRoute, KeyPath, MonitoringRoute},
@@ -54,6 +55,7 @@ pub struct NodeApi {
     groups: ServedGroups,
     uploads: UploadLimiter,
     downloads: Arc<DownloadBudget>,
+    owner_gets: OwnerGets,
     peers: Arc<dyn PeerService>,
     locks: LockApi,
     security: Security,
@@ -97,6 +99,7 @@ impl NodeApi {
         let locks = LockApi { locks, draining: draining.clone() };
         let (groups, uploads, exporter) = (ServedGroups::default(), UploadLimiter::default(), Exporter::default());
         Self {
+            owner_gets: OwnerGets::new(&node),
             node,
             draining,
             groups,
@@ -305,8 +308,17 @@ impl NodeApi {
         let key = route::key(&group, target, &parts.uri)?;
         let timeout = headers::timeout(request)?;
         let (start, mut left, mut room) = (Instant::now(), timeout, None);
+        let wants_ticket = fill::wants_ticket(&group, parts);
+        let may_need_part = !wants_ticket && OwnerGets::applies_to(parts);
+        if may_need_part {
+            if let Some(response) = Box::pin(self.owner_gets.respond((&group, &key), parts, max_age, left)).await {
+                group.stats().get_durations.of(GetOutcome::Miss).observe(start.elapsed());
+                return Ok(response);
+            }
+            left = time_remaining(start + timeout);
+        }
         loop {
-            let answer = if fill::wants_ticket(&group, parts) {
+            let answer = if wants_ticket {
                 match Box::pin(fill::get_or_ticket(&group, &key, request, left)).await? {
                     Fill::Ticket(ticket) => return fill::ticket_response(ticket),
                     Fill::Found(answer) => answer,
@@ -316,6 +328,9 @@ impl NodeApi {
                 group.stats().get_durations.of(GetOutcome::of(&answer)).observe(start.elapsed());
                 answer?
             };
+            if may_need_part {
+                self.owner_gets.note_len(&group, &key, answer.value.as_ref().map_or(0, Value::len));
+            }
             let hold = |bytes| self.downloads.hold(bytes, room);
             let clock = self.node.identity().cluster_clock();
             let lack = match get_response::response(answer, (&parts.method, request), max_age, clock, hold) {
@@ -337,7 +352,7 @@ impl NodeApi {
         let deadline = Instant::now() + headers::timeout(request)?;
         self.uploads
             .read(body, BodyLimit::Fixed(get_many::REQUEST_LEN_MAX), deadline, async |body| {
-                GetManyRequest::parse(&body)?.answer(&group, &self.downloads, deadline).await.map(json_bytes)
+                GetManyRequest::parse(&body)?.answer(&group, &self.downloads, deadline).await.map(json_response)
             })
             .await
     }

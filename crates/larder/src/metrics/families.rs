@@ -280,6 +280,15 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         },
     },
     MetricFamily {
+        name: "larder_cache_saved_bytes",
+        kind: MetricType::Gauge,
+        labels: &["group"],
+        help: "How many more bytes the group's values would take without compression",
+        read: |sources, samples| {
+            sources.each_group(|name, group| samples.gauge(&[name], group.store_stats().saved_bytes))
+        },
+    },
+    MetricFamily {
         name: "larder_cache_items",
         kind: MetricType::Gauge,
         labels: &["group", "tier"],

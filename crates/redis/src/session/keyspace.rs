@@ -7,7 +7,7 @@ use indexmap::IndexSet;
 use larder_core::{
     Error, ErrorKind, Group, Key,
     group::{GET_MANY_MAX, INVALIDATE_MANY_MAX, TIMEOUT_MAX},
-    internal::ScanReach,
+    internal::{ScanReach, Section},
     peer::Condition,
 };
 use larder_peer::security::{Caller, Permission};
@@ -19,7 +19,8 @@ use tokio::{
 use super::atomic::{AtomicCommands, have_one_owner};
 use crate::{
     cluster::PortMode,
-    database::{Database, EMPTY_KEY, SHARED_MARK, storable},
+    commands::Command,
+    database::{Database, EMPTY_KEY, storable},
     glob::{Glob, ScanArgs},
     key::type_name,
     script::KeptScript,
@@ -35,6 +36,9 @@ const KEYS_PAGE_LEN: usize = 10_000;
 
 /// The pause before a flush scans again. A scan without any owner fails at once.
 const SCAN_RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// A longer value is checked against `max_value` before anything copies it.
+pub(super) const HUGE_WORD_LEN: usize = 8 << 20;
 
 pub(super) struct Keyspace<'a> {
     pub(super) server: &'a Shared,
@@ -87,7 +91,7 @@ impl Keyspace<'_> {
         let names = config.groups.iter().chain(&config.prefixes).filter(|name| is_all || **name == database.group);
         let groups = names.map(|name| self.group(name, Permission::Write)).collect::<Result<Vec<_>>>()?;
         // The groups are flushed together, so that one that fails does not keep the others' values.
-        let flushes = Vec::from_iter(groups.iter().map(|group| flush_group(group, database, is_all)));
+        let flushes = Vec::from_iter(groups.iter().map(|group| flush_group(group, (self.db, database), is_all)));
         join_all(flushes).await.into_iter().collect::<Result<()>>()?;
         Ok(Reply::OK)
     }
@@ -129,6 +133,24 @@ impl Keyspace<'_> {
             Ok(_) => {}
         }
         Ok(if may_replace { Reply::OK } else { Reply::Integer(1) })
+    }
+
+    /// Fails if a write has a huge word that is too large for the groups of all its keys.
+    pub(super) fn check_value_lens(&self, command: &Command, request: Args<'_>) -> Result<()> {
+        let len = request.iter().map(|word| word.len()).max().unwrap_or(0);
+        if len <= HUGE_WORD_LEN || !command.kind.writes() {
+            return Ok(());
+        }
+        let mut len_max = 0;
+        for name in command.keys(&request[1..])? {
+            let group = self.group(self.server.databases.locate(self.db, name)?.0, Permission::Write)?;
+            len_max = len_max.max(group.config().value_len_max);
+        }
+        if len > len_max {
+            let message = format!("the value has {len} bytes, and the group's max_value is {len_max}");
+            return Err(Error::new(ErrorKind::TooLarge, message).into());
+        }
+        Ok(())
     }
 
     /// Returns the group of a name, if one edit can cover any of its keys.
@@ -237,15 +259,20 @@ async fn count_of_guests(group: &Group, reach: ScanReach, database: &Database) -
     if !database.is_shared || !database.prefix.is_empty() {
         return Ok(0);
     }
-    wait_for_owners(group, || group.count_keys_with_prefix(reach, SHARED_MARK)).await
+    wait_for_owners(group, || group.count_keys_with_prefix(reach, Section::MARK)).await
 }
 
-async fn flush_group(group: &Group, database: &Database, is_all: bool) -> Result<()> {
+async fn flush_group(group: &Group, (db, database): (usize, &Database), is_all: bool) -> Result<()> {
     let flush_all = || async { group.invalidate_all(group.default_timeout()).await.map_err(ReplyError::from) };
     if is_all || !database.is_shared {
         return flush_all().await;
     }
     // Even if the group's other databases are empty now, one may get its first key during the flush.
+    if let Some(section) = Section::new(if database.prefix.is_empty() { 0 } else { db })
+        && group.invalidate_section(section, group.default_timeout()).await?
+    {
+        return Ok(());
+    }
     let deleted = delete_keys(group, ScanReach::Cluster, database).await;
     // The node can't repeat a scan in the background, but with an origin it does no harm to drop too much.
     if deleted.is_err() && group.has_origin() { flush_all().await } else { deleted }

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use self::{
     atomic::{AtomicCommands, Watches},
     client::Client,
-    keyspace::Keyspace,
+    keyspace::{HUGE_WORD_LEN, Keyspace},
     transaction::Transaction,
 };
 pub(crate) use self::{login::Login, splits::SplitTransactions};
@@ -51,6 +51,13 @@ pub(crate) struct Session<'s> {
     redirects: Option<Box<Redirects>>,
     /// The commands that are running, as indexes into [`COMMANDS`].
     running: Vec<usize>,
+}
+
+#[derive(Clone, Copy)]
+struct RequestForm {
+    /// Whether the request is outside a pipeline.
+    is_alone: bool,
+    may_be_huge: bool,
 }
 
 impl Drop for Session<'_> {
@@ -105,8 +112,9 @@ impl<'s> Session<'s> {
         if let Some(redirects) = &mut self.redirects {
             redirects.begin_batch(self.server);
         }
+        let form = RequestForm { is_alone, may_be_huge: requests.len > HUGE_WORD_LEN };
         for request in requests.iter() {
-            if let Err(error) = self.accept(request, is_alone, &mut batch).await {
+            if let Err(error) = self.accept(request, form, &mut batch).await {
                 self.has_quit |= is_failed_scan(request);
                 self.fail(request, error, &mut batch);
             }
@@ -172,7 +180,7 @@ impl<'s> Session<'s> {
     }
 
     /// Checks a request, and adds it to the open transaction or to `batch`.
-    async fn accept<'a>(&mut self, request: Args<'a>, is_alone: bool, batch: &mut Batch<'a>) -> Result<()> {
+    async fn accept<'a>(&mut self, request: Args<'a>, form: RequestForm, batch: &mut Batch<'a>) -> Result<()> {
         use SessionCommand::{Auth, Discard, Exec, Hello, Multi, Publish, Quit, Reset, Subscribe, Unsubscribe, Watch};
         let abort = |transaction: &mut Option<Transaction>| transaction.iter_mut().for_each(Transaction::abort);
         let found = commands::find(request);
@@ -189,13 +197,17 @@ impl<'s> Session<'s> {
         if self.only_listens() {
             subscriptions::check_allowed_while_listening(&COMMANDS[index])?;
         }
-        if let Some(misrouted) = self.check_route(&COMMANDS[index], request, is_alone)
+        if let Some(misrouted) = self.check_route(&COMMANDS[index], request, form.is_alone)
             && let Some(redirects) = &mut self.redirects
             && let Some(moved) = Box::pin(redirects.redirect(self.server, misrouted)).await
         {
             abort(&mut self.transaction);
             batch.add_reply(moved);
             return Ok(());
+        }
+        if form.may_be_huge {
+            let checked = self.keyspace().and_then(|keyspace| keyspace.check_value_lens(&COMMANDS[index], request));
+            checked.inspect_err(|_| abort(&mut self.transaction))?;
         }
         let kind = &COMMANDS[index].kind;
         let is_script = self.transaction.is_none() && is_script_of_one_key(kind, request);

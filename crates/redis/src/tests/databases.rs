@@ -66,3 +66,32 @@ async fn long_keys_stay_apart_and_a_scan_names_them_in_a_form_that_works() {
         assert_eq!(client.ask(&format!("DEL {}; EXISTS {one}", listed.trim_matches(['[', ']']))).await, "2; 0");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn flush_of_a_shared_database_cancels_only_its_own_tickets_and_not_founds() {
+    use larder_core::group::Fill;
+
+    let (cluster, time) = (Cluster::new().await, Duration::from_secs(5));
+    let group = cluster.servers[0].0.node.group("db1").unwrap();
+    let ticket = async |key: &str| match group.get_or_ticket(key, time, time).await.unwrap() {
+        Fill::Ticket(ticket) => Some(ticket),
+        Fill::Found(_) => None,
+    };
+    let tickets = [ticket("~db~5:a").await, ticket("~db~50:a").await, ticket("a").await].map(Option::unwrap);
+    assert!(ticket("~db~5:none").await.unwrap().not_found().await.unwrap());
+    assert_eq!(cluster.connect(1).ask("SELECT 5; FLUSHDB; SET b 1; GET b").await, "OK; OK; OK; 1");
+    for (ticket, is_open) in tickets.into_iter().zip([false, true, true]) {
+        assert_eq!(ticket.fill("old".into(), None).await.unwrap(), is_open);
+    }
+    assert!(ticket("~db~5:none").await.is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn huge_value_is_refused_before_it_is_queued_or_encoded() {
+    let cluster = Cluster::new().await;
+    let (mut client, len) = (cluster.connect(0), 9 << 20);
+    client.ask("MULTI").await;
+    client.send(&format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${len}\r\n{}\r\n", "x".repeat(len))).await;
+    assert!(client.reply().await.starts_with("-ERR too-large"));
+    client.assert_fails("EXEC", "EXECABORT").await;
+}

@@ -46,12 +46,16 @@ pub(crate) struct Parser {
     position: usize,
     /// How many words the current request still lacks.
     words_left: usize,
+    /// Where the word that has not arrived in full will end.
+    awaited_end: usize,
 }
 
 /// Complete requests, each with at least one word.
 pub(crate) struct Requests<'a> {
     words: Vec<&'a [u8]>,
     requests: &'a [Range<usize>],
+    /// The bytes that they take.
+    pub(crate) len: usize,
 }
 
 impl Requests<'_> {
@@ -99,12 +103,18 @@ impl Parser {
         self.words.len() * (size_of::<Range<usize>>() + size_of::<&[u8]>())
     }
 
+    /// Returns how long the input has to be for the current word to be complete, if that is known.
+    pub(crate) fn awaited_len(&self) -> usize {
+        self.awaited_end
+    }
+
     pub(crate) fn complete_len(&self) -> usize {
         self.complete_len
     }
 
     pub(crate) fn requests<'a>(&'a self, input: &'a [u8]) -> Requests<'a> {
-        Requests { words: self.words.iter().map(|word| &input[word.clone()]).collect(), requests: &self.requests }
+        let words = self.words.iter().map(|word| &input[word.clone()]).collect();
+        Requests { words, requests: &self.requests, len: self.complete_len }
     }
 
     /// Starts over, after the caller has removed the complete requests from its buffer.
@@ -112,7 +122,7 @@ impl Parser {
         self.words.clear();
         self.words.shrink_to(1_024);
         self.requests.clear();
-        (self.complete_len, self.position, self.words_left) = (0, 0, 0);
+        (self.complete_len, self.position, self.words_left, self.awaited_end) = (0, 0, 0, 0);
     }
 
     fn parse_count(&mut self, input: &[u8]) -> Result<Option<usize>, ProtocolError> {
@@ -127,7 +137,10 @@ impl Parser {
         let len_max = REQUEST_LEN_MAX.saturating_sub(self.position - self.complete_len);
         let Some((len, start)) = length(input, self.position, len_max, "invalid bulk length")? else { return Ok(None) };
         let end = start + len;
-        let Some(line_end) = input.get(end..end + 2) else { return Ok(None) };
+        let Some(line_end) = input.get(end..end + 2) else {
+            self.awaited_end = end + 2;
+            return Ok(None);
+        };
         if line_end != b"\r\n" {
             return Err(ProtocolError::Malformed("invalid bulk length"));
         }

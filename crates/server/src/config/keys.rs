@@ -283,6 +283,9 @@ section! {
         /// The eviction policy. `"s3-fifo"` drops unread values early, unless they were put into a group without an
         /// origin.
         policy: Policy = Choice(&[Keyword("s3-fifo", Policy::S3Fifo), Keyword("lru", Policy::Lru)]), Default("s3-fifo");
+        /// Whether the group [compresses its values](../operating/sizing.md#compression) once it is almost full. A group
+        /// with `copies = 2` or `when_full = "reject"` never does.
+        compress: bool = Boolean, Default("true");
         /// How long a value is fresh, counted from when its load began. With `"never"`, values stay until they are
         /// evicted or invalidated.
         ttl: Option<Ttl> = TtlRange(from_1ms_to(YEAR)), Optional("`\"5m\"`, but never for a value that is put into a group without an origin"), live;
@@ -358,6 +361,7 @@ impl GroupSection {
         GroupConfig {
             capacity_bytes: self.capacity,
             policy: self.policy,
+            compress: self.compress,
             ttl: self.ttl.and_then(Ttl::duration),
             never_expires: self.ttl == Some(Ttl::Never),
             ttl_jitter: self.ttl_jitter,

@@ -176,7 +176,7 @@ impl Console {
             "age_ms": node.identity().cluster_clock().wall_ms().saturating_sub(meta.load_start.wall_ms()),
             "ttl_ms": (meta.fresh_until != Moment::NEVER).then(|| millis(meta.fresh_until.since(now))),
             "is_stale": meta.fresh_until <= now,
-            "len": hit.bytes().map(<[u8]>::len),
+            "len": hit.value_len(),
         })
     }
 }
@@ -191,6 +191,7 @@ fn describe_group(group: &Group, recent: GroupReport) -> GroupReport {
         // The group's own store shrinks to leave room for the copies.
         bytes: store.bytes() + copies.as_ref().map_or(0, |copies| copies.held_bytes),
         capacity: group.config().capacity_bytes,
+        saved_bytes: store.saved_bytes,
         holders: group.is_unsharded().then_some(if copies.is_some() { 2 } else { 1 }),
         curve: curve.points.iter().map(|point| (point.capacity_bytes, (point.hit_ratio * 1e4).round() / 1e4)).collect(),
         curve_gets: curve.gets,

@@ -108,6 +108,8 @@ pub(super) struct GroupReport {
     pub(super) items: u64,
     pub(super) bytes: u64,
     pub(super) capacity: u64,
+    /// How many more bytes the values would take without compression.
+    pub(super) saved_bytes: u64,
     /// If the group is not sharded, the number of members whose capacity it can use.
     pub(super) holders: Option<usize>,
     /// For hits, misses and origin loads, the last minute's count in each latency bucket, without trailing zeros.

@@ -21,8 +21,8 @@ pub(super) struct GroupTotals<'a> {
     get_error_rate: f64,
     /// Other failed requests per second, which are in no other rate.
     other_error_rate: f64,
-    /// Items, bytes and capacity.
-    sizes: [u64; 3],
+    /// Items, bytes, capacity and the bytes that compression saves.
+    sizes: [u64; 4],
     /// For each unsharded group, how many members have been added.
     holders: HashMap<&'a str, usize>,
     /// The buckets of hits, misses, origin loads and Redis commands.
@@ -50,7 +50,7 @@ impl<'a> GroupTotals<'a> {
                 capacity = 0;
             }
         }
-        add(&mut self.sizes, &[group.items, group.bytes, capacity]);
+        add(&mut self.sizes, &[group.items, group.bytes, capacity, group.saved_bytes]);
         self.latency.iter_mut().zip(&group.latency).for_each(|(sums, counts)| add(sums, counts));
     }
 
@@ -75,7 +75,7 @@ impl<'a> GroupTotals<'a> {
 
     pub(super) fn to_json(&self) -> Value {
         let [gets, hits, loads] = self.rates;
-        let [items, bytes, capacity] = self.sizes;
+        let [items, bytes, capacity, saved_bytes] = self.sizes;
         let errors = self.get_error_rate + self.other_error_rate;
         // A get that is rejected early fails without being counted among the gets.
         let requests = self.requests_per_second().max(errors);
@@ -94,6 +94,7 @@ impl<'a> GroupTotals<'a> {
             "items": items,
             "bytes": bytes,
             "capacity_bytes": capacity,
+            "saved_bytes": saved_bytes,
         })
     }
 }

@@ -49,20 +49,19 @@ async fn flag_gives_a_cluster_sixteen_separate_databases() {
     assert_eq!(cluster[2].send(get("/v1/groups/default/keys/k")).await.text(), "zero");
 }
 
-/// Invalidating the whole group would also remove a key that another database gets at that moment.
 #[tokio::test]
-async fn flushdb_deletes_key_by_key_in_a_large_database_that_shares_its_group() {
+async fn flushdb_takes_one_invalidation_in_a_large_database_that_shares_its_group() {
     const BATCHES: u64 = 101;
     const BATCH_LEN: u64 = 1000;
     let node = Daemon::start_with_flags(FREE_PORTS, &REDIS_FLAG).await;
     let mut client = RedisClient::connect(&node).await;
-    client.assert_replies(&[("SELECT 1", "+OK")]).await;
+    client.assert_replies(&[("SELECT 2", "+OK"), ("SET k v", "+OK"), ("SELECT 1", "+OK")]).await;
     for batch in 0..BATCHES {
         let pairs = Vec::from_iter((0..BATCH_LEN).map(|index| format!("{batch}:{index} v")));
         client.assert_replies(&[(&format!("MSET {}", pairs.join(" ")), "+OK")]).await;
     }
-    client.assert_replies(&[("FLUSHDB", "+OK"), ("DBSIZE", ":0")]).await;
-    assert_eq!(node.metric("larder_invalidations_total").await, BATCHES * BATCH_LEN);
+    client.assert_replies(&[("FLUSHDB", "+OK"), ("DBSIZE", ":0"), ("SELECT 2", "+OK"), ("GET k", "v")]).await;
+    assert_eq!(node.metric("larder_invalidations_total").await, 1);
 }
 
 #[tokio::test]

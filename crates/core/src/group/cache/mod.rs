@@ -48,7 +48,7 @@ use crate::{
     ownership::PurgeExemptions,
     placement::{Slot, SlotSet},
     stats::{GroupStats, LoadErrorKind, Source},
-    store::{EvictionRank, Hit, ImpliedTags, MemoryStore, StoreConfig, Tier},
+    store::{EvictionRank, Hit, ImpliedTags, MemoryStore, Provenance, StoreConfig, Tier},
     support::{Rule, is_enabled},
     types::HybridTime,
 };
@@ -99,6 +99,10 @@ impl LocalCache {
             store = store.with_implied_tags(loader.key_tags().map_or(ImpliedTags::AllIfNotFound, ImpliedTags::OfKey));
         }
         let has_origin = loader.is_some();
+        // Copies and rejections promise room for another node's values, and this node's dictionary may not suit them.
+        if config.compress && !config.keeps_copies && !config.rejects_when_full {
+            store = store.compressing(if has_origin { Provenance::Loaded } else { Provenance::Put });
+        }
         Self {
             cluster: host.cluster.clone(),
             sharding: Sharding::new(&name, &config),

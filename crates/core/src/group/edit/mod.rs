@@ -126,8 +126,13 @@ impl EditPath {
             return self.serve_batch(batch, protocol).await;
         }
         self.cache.stats().server_requests.of(protocol).add(1);
+        let editor = self.editors.get(&call.editor);
+        let lookup = || self.reads.get_now(call.key.as_bytes());
+        if let Some(results) = editor.as_ref().ok().and_then(|editor| editor.read_cached(&call.steps, &lookup)) {
+            return Ok(results);
+        }
         self.check_editable()?;
-        let editor = self.editors.get(&call.editor)?;
+        let editor = editor?;
         self.edit_as_owner(&*editor, call, EDIT_RESULTS_LEN_MAX).await
     }
 

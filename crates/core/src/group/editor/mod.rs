@@ -20,7 +20,7 @@ use tokio::{
 use self::built_in::{Increment, SetTtl};
 pub(super) use self::draft::KeptMeta;
 pub use self::draft::{Draft, KeyUses};
-use crate::{Error, ErrorKind, Excerpt, Key, placement::Slot, types::Refusal};
+use crate::{Answer, Error, ErrorKind, Excerpt, Key, placement::Slot, types::Refusal};
 
 /// How many editors run at once on a node. A ping or a claim waits behind at most this many slow ones.
 const RUNNING_MAX: usize = 16;
@@ -97,6 +97,12 @@ pub trait Editor: Send + Sync + 'static {
     ///
     /// An error discards all drafts and goes to the caller.
     fn apply(&self, steps: &[u8], drafts: &mut [Draft]) -> Result<Bytes, Error>;
+
+    /// Answers `steps` from what `lookup` finds in this node's memory, in a group of any kind. An editor that returns
+    /// results here is never applied.
+    fn read_cached(&self, _steps: &[u8], _lookup: &dyn Fn() -> Option<Answer>) -> Option<Bytes> {
+        None
+    }
 
     /// As [`apply`](Self::apply), for the scope [`EditScope::Keys`] on the owner of a whole group. The editor may open
     /// further keys, each only once, and appends their drafts in that order.

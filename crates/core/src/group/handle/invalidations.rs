@@ -10,9 +10,10 @@ use crate::{
     Error, Value,
     group::{
         MARKS_AT_ONCE_MAX,
-        invalidation::{BacklogStats, check_invalidated_keys},
+        invalidation::{BacklogStats, check_invalidated_keys, previous_release::has_peer_without_sections},
     },
     message::PendingInvalidation,
+    store::{Mark, section::Section},
     types::HybridTime,
 };
 
@@ -33,6 +34,16 @@ impl Group {
         let tags = join_all(tags.chunks(MARKS_AT_ONCE_MAX).map(|tags| self.invalidate_tags(tags, timeout)));
         let (whole_group, tags, keys) = join3(whole_group, tags, self.invalidate_many(keys, timeout)).await;
         keys.and(whole_group).and(tags.into_iter().collect())
+    }
+
+    /// Invalidates the keys of `section`, and cancels their fill tickets. Returns `false` if it has done nothing, because
+    /// the transport or a member can only delete keys one by one.
+    pub async fn invalidate_section(&self, section: Section, timeout: Duration) -> Result<bool, Error> {
+        let (cluster, cache) = (&self.0.parts.cluster, self.cache());
+        if !cluster.can_broadcast_marks() || cluster.runtime().run(|| has_peer_without_sections(cluster, cache)).await {
+            return Ok(false);
+        }
+        self.0.paths.invalidations.invalidate_marks(vec![Mark::Tag(section.tag())], timeout).await.map(|()| true)
     }
 
     /// Describes the invalidations that this node has not delivered yet.

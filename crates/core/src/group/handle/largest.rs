@@ -22,16 +22,16 @@ impl LargestEntries {
     /// Scans a little further, and returns the largest of the entries seen so far that still exist, the largest first.
     pub fn advance(&mut self, group: &Group) -> Vec<(Key, Value)> {
         let cache = group.cache();
-        let with_value = |key: Key| cache.fresh_entry(&key)?.into_value().map(|value| (key, value));
-        let mut largest = Vec::from_iter(self.keys.drain(..).filter_map(with_value));
+        let with_entry = |key: Key| cache.fresh_entry(&key).map(|hit| (key, hit));
+        let mut largest = Vec::from_iter(self.keys.drain(..).filter_map(with_entry));
         let mut examined = 0;
         while examined < EXAMINED_MAX {
             let mut keys = Vec::new();
             let (count, next) =
                 cache.store().scan(self.position, cache.now(), |_, key| keys.extend(Key::copy_from(key)));
             keys.retain(|key| largest.iter().all(|(listed, _)| listed != key));
-            largest.extend(keys.into_iter().filter_map(with_value));
-            largest.sort_by_key(|(_, value)| Reverse(value.len()));
+            largest.extend(keys.into_iter().filter_map(with_entry));
+            largest.sort_by_key(|(_, hit)| Reverse(hit.value_len()));
             largest.truncate(LISTED_MAX);
             examined += count;
             self.position = next.unwrap_or(0);
@@ -40,6 +40,6 @@ impl LargestEntries {
             }
         }
         self.keys.extend(largest.iter().map(|(key, _)| key.clone()));
-        largest
+        largest.into_iter().filter_map(|(key, hit)| Some((key, hit.into_value()?))).collect()
     }
 }

@@ -9,7 +9,7 @@
 mod backlog;
 mod courier;
 mod keys;
-mod previous_release;
+pub(super) mod previous_release;
 
 use std::{future::pending, sync::Arc, time::Duration};
 

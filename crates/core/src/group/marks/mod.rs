@@ -38,7 +38,7 @@ use crate::{
     },
     message::{Call, ControlReply, MARKS_MAX, MarksPage, call},
     ownership::Authority,
-    store::{Mark, NAMES_PER_NUMBER_MAX, TAG_COUNT, Tag},
+    store::{Mark, NAMES_PER_NUMBER_MAX, TAG_COUNT, Tag, section::Section},
     types::{HybridTime, Refusal},
 };
 
@@ -255,7 +255,7 @@ impl GroupMarks {
     ///
     /// A sealed load's value is still cached if it lacks the tag. "Not found" has no tags to check, so it is not
     /// cached. If tags follow from keys, only the loads that they cover are closed.
-    fn raise_locally(&self, mut marks: impl Iterator<Item = (Mark, HybridTime)> + Clone) {
+    fn raise_locally(&self, marks: impl Iterator<Item = (Mark, HybridTime)> + Clone) {
         let _raising = self.raising.lock();
         // A repeat must not disturb the loads and fills that have started since.
         if marks.clone().all(|(mark, to)| self.cache.store().has_mark(mark, to)) {
@@ -272,9 +272,15 @@ impl GroupMarks {
             None => self.cache.loads().seal_all(),
         }
         self.cache.substitutes().seal_all();
-        if marks.any(|(mark, _)| mark == Mark::All) {
-            // No open ticket can be redeemed any more, so do not let its waiters wait for that.
-            self.cache.close_tickets(|_| true);
+        // These tickets can't be redeemed any more, so do not let their waiters wait for that.
+        for (mark, _) in marks {
+            match mark {
+                Mark::All => self.cache.close_tickets(|_| true),
+                Mark::Tag(tag) if Section::of_tag(tag).is_some() => {
+                    self.cache.close_tickets(|key| Section::of_key(key.as_bytes()) == Section::of_tag(tag));
+                }
+                Mark::Tag(_) => {}
+            }
         }
         self.cache.stats().invalidations.add(1);
     }
@@ -291,7 +297,8 @@ impl GroupMarks {
     fn mark_page(&self, first: u16, since: HybridTime) -> (Vec<(Mark, HybridTime)>, Option<u16>) {
         let mut page = Vec::from_iter(self.raised_mark(Mark::All));
         for number in (first..TAG_COUNT).filter_map(Tag::new) {
-            if page.len() + NAMES_PER_NUMBER_MAX > MARKS_MAX {
+            // Each number may also have the mark of a section.
+            if page.len() + NAMES_PER_NUMBER_MAX + 1 > MARKS_MAX {
                 return (page, Some(number.number()));
             }
             page.extend(self.cache.store().marks_under(number).into_iter().filter(|(_, to)| *to >= since));

@@ -22,7 +22,7 @@ use super::{
     page::{PAGE_EXAMINED_MAX, PAGE_TIMEOUT, PageWriter},
 };
 use crate::{
-    Error, Excerpt, Key, Value, Version,
+    Error, Excerpt, Key, Version,
     cluster::{CallFailure::Refused, CallResult},
     message::{EntryPage, PageRequest, call},
     ownership::HANDOFF_TIME,
@@ -149,7 +149,7 @@ impl Offer {
 /// What the node does for a release.
 impl GroupMoves {
     /// Lists the entries of the `slots` that this node has released under `term`, as far as they fit into `len_left`
-    /// bytes. If the slots are still arriving here, that waits until they have.
+    /// stored bytes. If the slots are still arriving here, that waits until they have.
     pub(crate) async fn offer(&self, term: Version, slots: &SlotSet, len_left: &mut usize) {
         if is_enabled(Rule::H1Wait) {
             self.wait_until_received(slots).await;
@@ -158,7 +158,7 @@ impl GroupMoves {
         let mut partial = slots.intersection(&self.contents.arriving_slots());
         let (mut entries, mut omitted_count) = (Vec::new(), 0);
         for entry in self.list_entries(slots).await {
-            let (slot, len) = (entry.0.meta().slot, len_of(&entry.0));
+            let (slot, len) = (entry.0.meta().slot, entry.0.stored_len());
             if len <= *len_left {
                 *len_left -= len;
                 entries.push((slot, Some(entry)));
@@ -381,9 +381,4 @@ impl GroupMoves {
         }
         Ok(self.cache.peek_main(key).filter(|_| is_released()))
     }
-}
-
-/// Returns the bytes of the key, the value and its tags.
-fn len_of(hit: &Hit) -> usize {
-    hit.key().len() + hit.clone().into_value().as_ref().map_or(0, Value::len_with_tags)
 }

@@ -3,27 +3,34 @@
 //! A patch has the form of a collection. The value of a removed item is empty, and that of any other is the byte 1
 //! followed by the item's new value.
 
-use std::{cmp::Reverse, ptr, sync::Arc};
+use std::{cmp::Reverse, iter, ptr, sync::Arc};
 
 use super::{ItemTree, TreeNode, item_at, items_of, put_item};
 
 const IS_SET: u8 = 1;
 
 impl ItemTree {
+    /// Returns the names of the items that differ from those of `old`, each with its new value unless it was removed.
+    /// That takes time in proportion to the changes if one tree is a version of the other.
+    pub fn changes_from<'a>(&'a self, old: &'a Self) -> impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> {
+        let [mut old, mut new] = unshared_leaves([old, self]).map(|it| it.into_iter().flat_map(items_of).peekable());
+        let pairs = iter::from_fn(move || {
+            let name = [old.peek(), new.peek()].into_iter().flatten().map(|(name, _)| *name).min()?;
+            Some((name, old.next_if(|item| item.0 == name), new.next_if(|item| item.0 == name)))
+        });
+        pairs.filter(|(_, before, after)| before != after).map(|(name, _, after)| (name, after.map(|(_, value)| value)))
+    }
+
     /// Returns the patch from `old` to this tree, unless it is longer than `len_max`.
     pub(crate) fn patch_from(&self, old: &Self, len_max: usize) -> Option<Vec<u8>> {
-        let [mut old, mut new] = unshared_leaves([old, self]).map(|it| it.into_iter().flat_map(items_of).peekable());
         let mut patch = Vec::new();
-        while patch.len() <= len_max {
-            let next_name = [old.peek(), new.peek()].into_iter().flatten().map(|(name, _)| *name).min();
-            let Some(name) = next_name else { return Some(patch) };
-            match (old.next_if(|item| item.0 == name), new.next_if(|item| item.0 == name)) {
-                (before, after) if before == after => {}
-                (_, Some((_, value))) => put_item(&mut patch, name, &[&[IS_SET], value].concat()),
-                (_, None) => put_item(&mut patch, name, &[]),
+        for (name, value) in self.changes_from(old) {
+            put_item(&mut patch, name, &value.map(|value| [&[IS_SET], value].concat()).unwrap_or_default());
+            if patch.len() > len_max {
+                return None;
             }
         }
-        None
+        Some(patch)
     }
 
     /// Returns `None` if the patch is malformed.

@@ -87,6 +87,13 @@ impl ShardPolicy {
         }
     }
 
+    /// Records that an entry now costs `bytes` less.
+    pub(super) fn note_shrunk(&mut self, entry: &Entry, bytes: u64) {
+        if let Self::S3Fifo(s3_fifo) = self {
+            s3_fifo.note_shrunk(entry, bytes);
+        }
+    }
+
     pub(super) fn rank(&self, entry: &Entry) -> EvictionRank {
         match self {
             Self::Lru(lru) => lru.rank(entry),

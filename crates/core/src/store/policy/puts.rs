@@ -141,6 +141,10 @@ impl PutQueues {
         *bytes = *bytes + new.cost() - old.cost();
     }
 
+    pub(super) fn note_shrunk(&mut self, entry: &Entry, bytes: u64) {
+        self.bytes[usize::from(is_active(entry))] -= bytes;
+    }
+
     /// Stops tracking an entry, and returns how many others moved.
     pub(super) fn forget(&mut self, chunks: &mut ChunkPool, entry: &Entry, index: PinnedIndex<'_>) -> usize {
         let queue = usize::from(is_active(entry));

@@ -74,6 +74,16 @@ impl S3Fifo {
         }
     }
 
+    pub(super) fn note_shrunk(&mut self, entry: &Entry, bytes: u64) {
+        if is_put(entry) {
+            self.puts.note_shrunk(entry, bytes);
+        } else if is_in_main(entry) {
+            self.main_bytes -= bytes;
+        } else {
+            self.small_bytes -= bytes;
+        }
+    }
+
     fn push_small(&mut self, locator: Locator, entry: &Entry) {
         entry.set_policy_bits(0);
         self.chunks.push(&mut self.small, locator, entry);

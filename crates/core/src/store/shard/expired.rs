@@ -48,14 +48,15 @@ impl ExpiredVersions {
     }
 
     pub(in crate::store) fn remember(&mut self, entry: &Entry) {
-        if entry.value().len() > VALUE_LEN_MAX {
+        let plain = entry.clone().for_reader();
+        if plain.value().len() > VALUE_LEN_MAX {
             return;
         }
         if self.newer.len() == self.generation_len {
             self.older = mem::take(&mut self.newer);
         }
         let value =
-            ExpiredValue { version: entry.version(), digest: self.hasher.hash(entry.value()), slot: entry.slot() };
+            ExpiredValue { version: entry.version(), digest: self.hasher.hash(plain.value()), slot: entry.slot() };
         self.newer.insert(self.hasher.hash(entry.key()), value);
     }
 

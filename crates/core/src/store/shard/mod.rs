@@ -282,7 +282,7 @@ impl LockedShard<'_> {
     ///
     /// If `cost` is [`BULKY_ENTRY_BYTES`] or more, the caller should make room first, and say so in `has_evicted`.
     pub(super) fn insert(&mut self, locator: Locator, entry: Entry, cost: u64, has_evicted: bool) -> bool {
-        let tier = entry.tier();
+        let (tier, saved_len) = (entry.tier(), entry.saved_len());
         if cost > self.state.limit {
             return false;
         }
@@ -307,20 +307,36 @@ impl LockedShard<'_> {
                 work.touched += moved;
             }
         }
-        self.count_insert(tier, cost, 1 + work.touched);
+        self.count_insert(tier, (cost, saved_len), 1 + work.touched);
         true
     }
 
     /// Replaces the entry that the caller has found at `position` under this lock. The new one must need no eviction.
     #[inline]
     pub(super) fn overwrite(&mut self, locator: Locator, position: TablePosition, entry: Entry, cost: u64) {
-        let tier = entry.tier();
+        let (tier, saved_len) = (entry.tier(), entry.saved_len());
         let moved = self.replace(locator, position, entry);
-        self.count_insert(tier, cost, 1 + moved);
+        self.count_insert(tier, (cost, saved_len), 1 + moved);
+    }
+
+    /// Puts `compressed` in the place of `plain`, if that is still there. This is neither a use nor a write.
+    pub(super) fn substitute(&mut self, locator: Locator, plain: &Entry, compressed: Entry) {
+        let (tier, cost, saved_len) = (compressed.tier(), compressed.cost(), compressed.saved_len());
+        let found = self.pinned_index().find_at(locator, |entry| entry.id() == plain.id());
+        let Some(position) = found.map(|(position, _)| position).filter(|_| cost < plain.cost()) else { return };
+        compressed.set_policy_bits(plain.policy_bits());
+        compressed.init_heat(plain.heat());
+        self.state.eviction.note_shrunk(plain, plain.cost() - cost);
+        if let Some(old) = self.state.writer.swap(self.index, locator, position, compressed) {
+            self.retire_entry(old, None);
+        }
+        self.count_insert(tier, (cost, saved_len), 1);
+        self.budget.rebalance(self);
     }
 
     #[inline]
-    fn count_insert(&mut self, tier: Tier, cost: u64, touched: usize) {
+    fn count_insert(&mut self, tier: Tier, (cost, saved_len): (u64, usize), touched: usize) {
+        self.state.stats.saved_bytes += saved_len as u64;
         let tier = &mut self.state.stats[tier];
         tier.bytes += cost;
         tier.items += 1;
@@ -372,8 +388,11 @@ impl LockedShard<'_> {
     /// entries touched, or `None` if it was not present.
     fn unlink(&mut self, locator: Locator, entry: &Entry, reason: Option<EvictionReason>) -> Option<usize> {
         let StoreShardState { eviction, writer, .. } = &mut *self.state;
-        let removed = writer.remove_by(self.index, locator, true, |other| other.id() == entry.id())?;
-        let moved = eviction.policy().forget(entry, self.index.pin_locked(writer));
+        // The entry may have been compressed since the caller found it.
+        let is_substitute =
+            |other: &Entry| other.saved_len() > 0 && other.key() == entry.key() && other.meta() == entry.meta();
+        let removed = writer.remove_by(self.index, locator, true, |it| it.id() == entry.id() || is_substitute(it))?;
+        let moved = eviction.policy().forget(&removed.0, self.index.pin_locked(writer));
         let rebuilt = self.finish_removal(Some(removed), reason);
         self.budget.rebalance(self);
         Some(1 + moved + rebuilt)
@@ -415,6 +434,7 @@ impl LockedShard<'_> {
 
     fn retire_entry(&mut self, entry: Entry, reason: Option<EvictionReason>) {
         let cost = entry.cost();
+        self.state.stats.saved_bytes -= entry.saved_len() as u64;
         let tier = &mut self.state.stats[entry.tier()];
         tier.bytes -= cost;
         tier.items -= 1;

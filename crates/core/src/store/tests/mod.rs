@@ -1,6 +1,8 @@
 //! Unit tests for the store. `reference.rs` also checks it against a naive model.
 
 mod capacity;
+#[cfg(all(feature = "compress", not(miri)))]
+mod compression;
 mod index;
 mod puts;
 mod reference;
@@ -91,6 +93,22 @@ fn oversized_value_removes_only_its_own_keys_entry() {
         assert_eq!(store.stats().items(), 18);
         assert_eq!(store.stats().main.evictions.capacity, 0);
     }
+}
+
+#[test]
+fn large_value_with_a_new_ttl_is_not_copied_and_still_counts() {
+    let store = store(1 << 20, Policy::S3Fifo);
+    let _ = store.insert(b"k", Some(Value::from(vec![7; 100_000]).with_content_type("a/b")), meta());
+    let (first, bytes) = (store.get(b"k", at(0)).unwrap().into_value().unwrap(), store.stats().bytes());
+    for until in [10, 20] {
+        let value = store.get(b"k", at(0)).unwrap().into_value();
+        assert_eq!(store.insert(b"k", value, meta_until(until)), Inserted::Stored);
+        let hit = store.get(b"k", at(0)).unwrap();
+        assert_eq!((hit.meta(), hit.bytes().unwrap().as_ptr()), (meta_until(until), first.as_ptr()));
+        assert_eq!(hit.into_value().unwrap(), first);
+        assert!((bytes..bytes + 100).contains(&store.stats().bytes()));
+    }
+    assert_eq!((store.sweep(at(20), usize::MAX), store.stats().bytes()), (1, 0));
 }
 
 #[test]

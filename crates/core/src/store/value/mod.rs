@@ -81,6 +81,15 @@ impl ValueMetadata {
         if self.tree().is_some() { Arc::new(Self::clone(self)) } else { self.clone() }
     }
 
+    /// Returns whether the value is a collection, such as a Redis hash.
+    pub(super) fn is_collection(&self) -> bool {
+        self.content_type.as_ref().is_some_and(|media_type| media_type.starts_with("application/vnd.larder."))
+    }
+
+    pub(super) fn has_validator(&self) -> bool {
+        self.validator.is_some()
+    }
+
     pub(crate) fn tags(&self) -> &[Tag] {
         &self.tags
     }
@@ -111,6 +120,14 @@ impl Value {
     #[inline]
     pub(crate) fn from_entry(entry: Entry) -> Self {
         Self(ValueRepr::Entry(if entry.has_bytes() { entry } else { entry.for_reader() }))
+    }
+
+    /// Returns the entry with which the value shares its bytes and its metadata.
+    pub(super) fn entry(&self) -> Option<&Entry> {
+        match &self.0 {
+            ValueRepr::Bytes { .. } => None,
+            ValueRepr::Entry(entry) => Some(entry),
+        }
     }
 
     pub(super) fn of_metadata(metadata: Arc<ValueMetadata>) -> Self {

@@ -1,6 +1,9 @@
 //! [`Tag`], [`Tags`] and [`TagList`]: labels for invalidating related entries together.
 
-use crate::support::{CRC_64, crc_32};
+use crate::{
+    store::section::SECTION_FINGERPRINT,
+    support::{CRC_64, crc_32},
+};
 
 /// Number of distinct [tag numbers](Tag::number).
 pub const TAG_COUNT: u16 = 4_096;
@@ -38,7 +41,7 @@ impl Tag {
         let number = (crc_32(name) % u32::from(TAG_COUNT)) as u16;
         // CRCs are linear, so similar names would collide in whole series without the multiplication.
         let mixed = CRC_64.checksum(name).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        Self { number, fingerprint: (mixed >> 33) as u32 | HAS_FINGERPRINT }
+        Self { number, fingerprint: ((mixed >> 33) as u32 | HAS_FINGERPRINT).min(SECTION_FINGERPRINT - 1) }
     }
 
     /// Returns the tag with this number, or `None` if it is out of range.

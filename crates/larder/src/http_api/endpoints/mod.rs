@@ -2,6 +2,7 @@
 
 pub(super) mod edit;
 pub(super) mod fill;
+pub(super) mod get_at_owner;
 pub(super) mod get_many;
 pub(super) mod get_response;
 pub(super) mod invalidate;

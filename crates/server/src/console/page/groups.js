@@ -61,6 +61,7 @@ function showGroupTotals(totals) {
   show("group-totals", totals && [
     term("Entries", count(totals.items)),
     term("Memory", `${size(totals.bytes)} of ${size(totals.capacity_bytes)}`),
+    ...(totals.saved_bytes > 0 ? [term("Compression", `${(1 + totals.saved_bytes / totals.bytes).toFixed(1)}×`)] : []),
     term("Writes/s", count(totals.writes_per_second)),
     term("Evictions/s", count(totals.evictions_per_second)),
     term("Errors", percent(totals.error_ratio)),

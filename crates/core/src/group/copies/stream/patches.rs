@@ -1,8 +1,8 @@
-//! Sends only what has changed in a large collection (K9).
+//! Sends only what has changed in a large collection, or that a large value has only a new ttl (K9).
 //!
 //! A patch travels as an entry whose bytes are the version that it applies to, followed by the changes.
 
-use std::{collections::HashMap, time::Duration};
+use std::{collections::HashMap, ptr, time::Duration};
 
 use bytes::{Buf, BufMut};
 use tokio::time::Instant;
@@ -102,10 +102,15 @@ fn make_patch(base: &PeerEntry, entry: &PeerEntry) -> Option<PeerEntry> {
     let mut patch = Vec::new();
     patch.put_u64(base.meta.version.reading().to_bits());
     patch.put_u32(base.meta.version.incarnation());
-    if entry.meta.version != base.meta.version {
+    if entry.meta.version != base.meta.version && !shares_bytes(base.value.as_ref()?, value) {
         patch.extend(value.tree()?.patch_from(&tree_of(base.value.as_ref()?)?, value.len() / 2)?);
     }
     Some(PeerEntry { value: Some(value.with_bytes(patch.into())), ..entry.clone() })
+}
+
+/// An entry with a new ttl borrows the bytes of the one that it replaces.
+fn shares_bytes(old: &Value, new: &Value) -> bool {
+    new.tree().is_none() && ptr::eq(old.plain_bytes(), new.plain_bytes()) && old.metadata() == new.metadata()
 }
 
 /// A collection that has come from another node is flat until its first change.
@@ -123,6 +128,8 @@ pub(in crate::group::copies) fn apply_patch(patch: &PeerEntry, held: Hit) -> Opt
     if held.meta().version != base {
         return None;
     }
-    let patched = tree_of(&held.into_value()?)?.patched(changes)?;
-    Some(PeerEntry { value: Some(value.with_tree(patched)), ..patch.clone() })
+    let held = held.into_value()?;
+    let is_unchanged = changes.is_empty() && held.metadata() == value.metadata();
+    let patched = if is_unchanged { held } else { value.with_tree(tree_of(&held)?.patched(changes)?) };
+    Some(PeerEntry { value: Some(patched), ..patch.clone() })
 }

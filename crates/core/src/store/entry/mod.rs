@@ -7,7 +7,7 @@
 //! a `keep_until` other than `fresh_until`, and a `load_start` far from the version's timestamp.
 //!
 //! ```text
-//! header (40) | Arc<ValueMetadata>? (8) | keep_until? (8) | load_start? (8) | key | value
+//! header (40) | Arc<ValueMetadata>? (8) | keep_until? (8) | load_start? (8) | key | value | Indirection? (16)
 //! ```
 
 #![allow(
@@ -15,6 +15,8 @@
     reason = "header, optional words and bytes in one allocation: triomphe's ThinArc takes 16 bytes more, which puts an \
               entry of 20 + 100 bytes into the next size class, 32 bytes up"
 )]
+
+mod indirection;
 
 use std::{
     alloc::{Layout, alloc, dealloc, handle_alloc_error},
@@ -29,6 +31,7 @@ use std::{
     },
 };
 
+use self::indirection::{BORROWED_LEN_MIN, Indirection};
 use super::{
     ItemTree, Meta, Tier,
     value::{
@@ -71,6 +74,9 @@ const SLOT_MASK: u16 = SLOT_COUNT - 1;
 const HOT: u16 = 1 << 15;
 const STAND_IN: u16 = 1 << 14;
 
+/// Set in `value_len` if the allocation ends with an [`Indirection`].
+const IS_INDIRECT: u32 = 1 << 31;
+
 /// Size of one optional field in bytes.
 const WORD: usize = 8;
 
@@ -92,7 +98,7 @@ pub(super) struct EntryHeader {
 
 const _: () = {
     assert!(size_of::<EntryHeader>() == 40 && align_of::<EntryHeader>() <= WORD);
-    assert!(size_of::<Arc<ValueMetadata>>() <= WORD);
+    assert!(size_of::<Arc<ValueMetadata>>() <= WORD && align_of::<Indirection>() <= WORD);
     assert!(KEY_LEN_MAX <= KEY_LEN_MASK as usize && SLOT_COUNT.is_power_of_two() && SLOT_MASK & (HOT | STAND_IN) == 0);
 };
 
@@ -127,8 +133,22 @@ impl EntryHeader {
         words * WORD
     }
 
+    const fn is_indirect(&self) -> bool {
+        self.value_len & IS_INDIRECT != 0
+    }
+
+    const fn value_len(&self) -> usize {
+        (self.value_len & !IS_INDIRECT) as usize
+    }
+
     const fn len(&self) -> usize {
-        size_of::<Self>() + self.offset(0) + self.key_len() + self.value_len as usize
+        let len = size_of::<Self>() + self.offset(0) + self.key_len() + self.value_len();
+        if self.is_indirect() { len.next_multiple_of(WORD) + size_of::<Indirection>() } else { len }
+    }
+
+    /// Returns where the [`Indirection`] begins, if there is one, counted from the start of the header.
+    const fn indirection_offset(&self) -> usize {
+        self.len() - size_of::<Indirection>()
     }
 
     /// Returns the allocation's layout, or `None` if it exceeds the address space.
@@ -170,7 +190,7 @@ impl Deref for EntryRef<'_> {
     }
 }
 
-// SAFETY: The allocation is immutable after `new` except for its atomics, and the `Arc` in it is `Send` and `Sync`.
+// SAFETY: The allocation is immutable after `new` except for its atomics, and its fields are `Send` and `Sync`.
 unsafe impl Send for Entry {}
 // SAFETY: Same as for `Send`.
 unsafe impl Sync for Entry {}
@@ -178,8 +198,26 @@ unsafe impl Sync for Entry {}
 impl Entry {
     /// Allocates an entry, or returns `None` if the key or value is too long.
     pub(super) fn new(key: &[u8], value: Option<&Value>, meta: &Meta) -> Option<Self> {
-        let (bytes, value_metadata) = (value.map_or(&[][..], Value::plain_bytes), value.and_then(Value::metadata));
-        let value_len = u32::try_from(bytes.len()).ok()?;
+        let bytes = value.map(Value::plain_bytes);
+        if bytes.is_some_and(|bytes| bytes.len() >= BORROWED_LEN_MIN)
+            && let Some(lender) = value.and_then(Value::entry)
+        {
+            return Self::borrowing(key, lender, meta);
+        }
+        Self::allocate(key, bytes, value.and_then(Value::metadata), None, meta)
+    }
+
+    /// Without `value`, the entry caches "not found".
+    #[inline(always)]
+    fn allocate(
+        key: &[u8],
+        value: Option<&[u8]>,
+        value_metadata: Option<&Arc<ValueMetadata>>,
+        indirection: Option<Indirection>,
+        meta: &Meta,
+    ) -> Option<Self> {
+        let bytes = value.unwrap_or_default();
+        let value_len = i32::try_from(bytes.len()).ok()?.cast_unsigned();
         if key.len() > KEY_LEN_MAX {
             return None;
         }
@@ -198,7 +236,7 @@ impl Entry {
             fresh_until: meta.fresh_until.as_nanos(),
             incarnation: meta.version.incarnation(),
             load_start_delta: AtomicU32::new(load_start_delta.unwrap_or_default()),
-            value_len,
+            value_len: if indirection.is_some() { value_len | IS_INDIRECT } else { value_len },
             slot: meta.slot.number()
                 | match meta.tier {
                     Tier::Main => 0,
@@ -215,7 +253,7 @@ impl Entry {
         let layout = header.layout()?;
         // SAFETY: The layout includes the header, so its size is nonzero. All writes are in bounds because
         // `EntryHeader::len` sums the same fields, and `EntryHeader::offset` keeps them disjoint. They are aligned
-        // because every field before the key is a whole number of words.
+        // because every field before the key is a whole number of words, and the indirection follows padding.
         unsafe {
             let Some(at) = NonNull::new(alloc(layout).cast::<EntryHeader>()) else { handle_alloc_error(layout) };
             let parts = at.as_ptr().add(1).cast::<u8>();
@@ -231,17 +269,12 @@ impl Entry {
             let start = parts.add(header.offset(0));
             ptr::copy_nonoverlapping(key.as_ptr(), start, key.len());
             ptr::copy_nonoverlapping(bytes.as_ptr(), start.add(key.len()), bytes.len());
+            if let Some(indirection) = indirection {
+                at.byte_add(header.indirection_offset()).cast::<Indirection>().write(indirection);
+            }
             at.write(header);
             Some(Self(at))
         }
-    }
-
-    /// Returns an entry whose value a reader may keep. For a tree that is a new one, which owns the encoded bytes.
-    #[cold]
-    #[inline(never)]
-    pub(super) fn for_reader(self) -> Self {
-        let metadata = self.value_metadata().filter(|metadata| metadata.tree().is_some()).cloned();
-        metadata.and_then(|it| Self::new(&[], Some(&Value::of_metadata(it)), &self.meta())).unwrap_or(self)
     }
 
     pub(super) const fn into_raw(self) -> NonNull<EntryHeader> {
@@ -271,6 +304,13 @@ impl Entry {
         // SAFETY: If the flag is set, `new` initialized the field and it is immutable. Every caller passes the matching
         // `T`.
         header.has(flag).then(|| unsafe { &*self.payload_ptr().add(header.offset(flag)).cast::<T>() })
+    }
+
+    #[inline]
+    fn indirection(&self) -> Option<&Indirection> {
+        let header = self.header();
+        // SAFETY: If the flag is set, `allocate` initialized the field and it is immutable.
+        header.is_indirect().then(|| unsafe { self.0.byte_add(header.indirection_offset()).cast().as_ref() })
     }
 
     #[inline]
@@ -325,19 +365,21 @@ impl Entry {
         !self.header().has(HAS_TAGS | NO_VALUE)
     }
 
+    /// Returns whether the entry has bytes, and they are the value's own.
     #[inline]
     pub(super) fn has_bytes(&self) -> bool {
-        self.header().value_len > 0
+        self.header().value_len.cast_signed() > 0
     }
 
-    /// Returns the value's bytes, which are empty for a cached "not found" and for an [`ItemTree`].
+    /// Returns the bytes that follow the key. They are empty for a cached "not found" and for an [`ItemTree`], and are
+    /// the value only in an entry [for a reader](Self::for_reader).
     #[inline]
     pub(crate) fn value(&self) -> &[u8] {
         let header = self.header();
         // SAFETY: `new` initialized `value_len` bytes after the key, and they are immutable.
         unsafe {
             let start = self.payload_ptr().add(header.offset(0) + header.key_len());
-            slice::from_raw_parts(start, header.value_len as usize)
+            slice::from_raw_parts(start, header.value_len())
         }
     }
 
@@ -452,15 +494,29 @@ impl Entry {
     pub(crate) fn cost_max(key: &[u8], value: &Value) -> u64 {
         let header_len = size_of::<EntryHeader>() + OPTIONAL_PARTS.count_ones() as usize * WORD;
         let outside = value.overhead() + value.tree().map_or(0, ItemTree::memory_len);
-        size_class(header_len + key.len() + value.plain_bytes().len()) + ENTRY_BOOKKEEPING_BYTES + outside as u64
+        let bytes = value.plain_bytes();
+        let allocations = match value.entry().filter(|_| bytes.len() >= BORROWED_LEN_MIN) {
+            Some(lender) => size_class(header_len + key.len() + WORD + size_of::<Indirection>()) + lender.size(),
+            None => size_class(header_len + key.len() + bytes.len()),
+        };
+        allocations + ENTRY_BOOKKEEPING_BYTES + outside as u64
+    }
+
+    /// Returns the memory that the entry's own allocation takes.
+    #[inline]
+    fn size(&self) -> u64 {
+        size_class(self.header().len())
     }
 
     /// Returns the entry's memory cost in bytes, including index and queue overhead.
     #[inline]
     pub(super) fn cost(&self) -> u64 {
+        if let Some(indirection) = self.indirection() {
+            return self.indirect_cost(indirection);
+        }
         let with_tree = |it: &Arc<ValueMetadata>| it.cost() + it.tree().map_or(0, ItemTree::memory_len);
         let value_metadata = self.value_metadata().map_or(0, with_tree);
-        size_class(self.header().len()) + ENTRY_BOOKKEEPING_BYTES + value_metadata as u64
+        self.size() + ENTRY_BOOKKEEPING_BYTES + value_metadata as u64
     }
 
     #[inline]
@@ -527,8 +583,11 @@ impl Entry {
         let header = self.header();
         let Some(layout) = header.layout() else { return };
         // SAFETY: This was the last reference. The layout depends only on immutable fields, so it matches the one used
-        // in `new`. If the flag is set, the `Arc` is initialized and is dropped only here.
+        // in `new`. If their flags are set, the `Arc` and the indirection are initialized, and are dropped only here.
         unsafe {
+            if header.is_indirect() {
+                self.0.byte_add(header.indirection_offset()).cast::<Indirection>().drop_in_place();
+            }
             if header.has(HAS_VALUE_METADATA) {
                 ptr::drop_in_place(self.0.as_ptr().add(1).cast::<Arc<ValueMetadata>>());
             }
@@ -548,8 +607,8 @@ pub(super) const fn size_class(len: usize) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::tests::meta_until, *};
-    use crate::store::value::tag::Tag;
+    use super::*;
+    use crate::store::{tests::meta_until, value::tag::Tag};
 
     #[test]
     fn sizes_round_up_to_allocator_size_classes() {
