@@ -177,7 +177,7 @@ mod tests {
     use http::Request;
     use http_body_util::Empty;
     use larder_core::{
-        GroupConfig, Locks, SystemClock, Value,
+        GroupConfig, Locks, Value,
         lock::ClusterLocks,
         peer::Condition,
         stats::Protocol,
@@ -208,7 +208,7 @@ mod tests {
             let node = Node::new(node_config(name, network.clone()), members(&["a", "b"])).unwrap();
             node.open_group("g", GroupConfig { hot_lease: Duration::ZERO, ..GroupConfig::default() }, None).unwrap();
             network.add(name, node.service(Protocol::Grpc));
-            let locks = Locks::new(ClusterLocks::new(node.clone(), || 0), SystemClock);
+            let locks = Locks::new(ClusterLocks::new(node.clone(), || Ok(0)), crate::clock::SystemClock);
             NodeApi::new(node.clone(), locks, watch::channel(false).1, Security::default())
         });
         apis.sort_by_key(|api| api.node().group("g").unwrap().is_remote(b"k"));
