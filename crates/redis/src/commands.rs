@@ -93,6 +93,11 @@ pub(crate) static COMMANDS: &[Command] = &[
     on_session("flushdb", AtLeast(0), SessionCommand::FlushDb),
     on_session("flushall", AtLeast(0), SessionCommand::FlushAll),
     on_session("larder.sync", Exactly(1), SessionCommand::Sync),
+    on_session("larder.fetch", Exactly(2), SessionCommand::Fill(FillCommand::Fetch)),
+    on_session("larder.fill", AtLeast(3), SessionCommand::Fill(FillCommand::Store)),
+    on_session("larder.notfound", Exactly(2), SessionCommand::Fill(FillCommand::NotFound)),
+    on_session("larder.abandon", Exactly(2), SessionCommand::Fill(FillCommand::Abandon)),
+    on_session("larder.invalidate", AtLeast(2), SessionCommand::Invalidate),
     on_session("ping", AtLeast(0), SessionCommand::Ping),
     on_session("echo", Exactly(1), SessionCommand::Echo),
     on_session("time", Exactly(0), SessionCommand::Time),
@@ -268,7 +273,8 @@ impl Kind {
         match self {
             Self::Key(command) => command.access.writes(),
             Self::Session(command) => {
-                matches!(command, SessionCommand::Rename | SessionCommand::RenameNx | SessionCommand::Joint(_))
+                use SessionCommand::{Fill, Invalidate, Joint, Rename, RenameNx};
+                matches!(command, Rename | RenameNx | Joint(_) | Fill(_) | Invalidate)
             }
         }
     }
@@ -299,6 +305,8 @@ pub(crate) enum SessionCommand {
     FlushDb,
     FlushAll,
     Sync,
+    Fill(FillCommand),
+    Invalidate,
     Ping,
     Echo,
     Time,
@@ -325,6 +333,15 @@ pub(crate) enum SessionCommand {
     Subscribe(ChannelKind),
     Unsubscribe(ChannelKind),
     PubSub,
+}
+
+/// The commands that get a fill ticket, or use one.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum FillCommand {
+    Fetch,
+    Store,
+    NotFound,
+    Abandon,
 }
 
 /// Returns whether a command removes keys or members, with a result that does not depend on the order of such commands.
@@ -363,13 +380,14 @@ const fn first_place(name: &[u8]) -> usize {
 impl Command {
     /// Returns the names of the keys among `args`, whose number has been checked.
     pub(crate) fn keys<'a>(&self, args: Args<'a>) -> Result<SmallVec<[&'a [u8]; 2]>> {
-        use SessionCommand::{Eval, EvalSha, Joint, Memory, Rename, RenameNx, Watch};
+        use SessionCommand::{Eval, EvalSha, Fill, Joint, Memory, Rename, RenameNx, Watch};
         Ok(match &self.kind {
             // A wrong number of arguments is reported when the command runs.
             Kind::Key(command) => command.split(args).into_iter().flatten().map(|args| args[0]).collect(),
             Kind::Session(Rename | RenameNx | Watch) => args.into(),
             Kind::Session(Joint(joint)) => joint.keys(self.name, args)?.into(),
             Kind::Session(Eval | EvalSha) => script::split_args(args)?.0.into(),
+            Kind::Session(Fill(_)) => args[..1].into(),
             Kind::Session(Memory) => args.get(1..2).unwrap_or_default().into(),
             Kind::Session(_) => SmallVec::new(),
         })

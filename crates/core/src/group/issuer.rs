@@ -32,6 +32,9 @@ pub const FILL_TIME_MAX: Duration = TIMEOUT_MAX;
 /// How long "not found" is kept at least, so that the ticket's waiters on other nodes can still get it.
 const NOT_FOUND_TTL_MIN: Duration = Duration::from_millis(250);
 
+/// Even a request that waits for no holder has this long to learn whether the key's previous owner has a value.
+const ISSUE_TIME_MIN: Duration = Duration::from_secs(1);
+
 /// How often the owner checks on the node of a ticket's holder, while another caller waits.
 const HOLDER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -62,16 +65,17 @@ impl TicketIssuer {
     }
 
     /// Issues a ticket for a missing key, after waiting for any other holder (F1). Returns `None` if the key is cached
-    /// or `deadline` has passed.
+    /// or `wait` is over.
     pub(super) async fn issue(
         &self,
         key: &Key,
         slot: Slot,
         requester: Option<NodeRun>,
         fill_time: Duration,
-        deadline: Instant,
+        wait: Duration,
     ) -> Result<Option<Version>, Error> {
         let (tickets, mut has_waited) = (self.cache.tickets(), false);
+        let (waits_until, deadline) = (Instant::now() + wait, Instant::now() + wait.max(ISSUE_TIME_MIN));
         let create = |now: Moment| {
             let (mark_epoch, id, version) =
                 (self.marks.epoch(), self.cluster.next_version(), self.cluster.next_version());
@@ -102,10 +106,10 @@ impl TicketIssuer {
                     return Ok(Some(id));
                 }
                 Some(Issue::Held(ticket, closed)) => {
-                    let until = deadline.min(Instant::now() + ticket.expires_at.since(self.cache.now()));
+                    let until = waits_until.min(Instant::now() + ticket.expires_at.since(self.cache.now()));
                     // Look again after either the end of the ticket or the timeout.
                     drop(timeout_at(until, select(closed, pin!(self.close_once_orphaned(key, ticket)))).await);
-                    if deadline <= Instant::now() {
+                    if waits_until <= Instant::now() {
                         return Ok(None);
                     }
                     has_waited = true;

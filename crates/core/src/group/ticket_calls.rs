@@ -114,7 +114,7 @@ impl TicketCalls {
                 if self.cache.has_origin() {
                     return Err(needless_ticket_error());
                 }
-                self.issuer.issue(key, slot, from, fill_time, Instant::now() + wait.min(TIMEOUT_MAX)).await
+                self.issuer.issue(key, slot, from, fill_time, wait.min(TIMEOUT_MAX)).await
             }
             TicketOp::Reject(version) => Box::pin(self.serve_rejection(key, version)).await,
             TicketOp::Abandon(id) if self.cache.open_ticket(key, id).is_some() => {

@@ -8,6 +8,7 @@
 //! keep their order too, and only consecutive steps of a key share an edit.
 
 mod budget;
+mod calls;
 mod owners;
 mod write;
 
@@ -28,6 +29,7 @@ use tokio::task::yield_now;
 
 pub(crate) use self::budget::Budget;
 use self::{
+    calls::PendingCall,
     owners::{write_all, write_in_order},
     write::StepRunner,
 };
@@ -61,6 +63,8 @@ pub(crate) struct Batch<'a> {
     scripts_run: usize,
     groups: Vec<Group>,
     steps: Vec<Step<'a>>,
+    /// They run before the steps.
+    calls: Vec<PendingCall<'a>>,
     commands: Vec<PendingReply>,
 }
 
@@ -99,6 +103,7 @@ impl<'a> Batch<'a> {
             scripts_run: 0,
             groups: Vec::new(),
             steps: Vec::with_capacity(capacity),
+            calls: Vec::new(),
             commands: Vec::with_capacity(capacity),
         }
     }
@@ -166,6 +171,9 @@ impl<'a> Batch<'a> {
     /// Runs the commands, appends their replies to `output`, and leaves the batch empty. A batch of scripts has to be
     /// through [`run_scripts`](Self::run_scripts).
     pub(crate) async fn run(&mut self, output: &mut Output) {
+        if !self.calls.is_empty() {
+            Box::pin(self.run_calls()).await;
+        }
         if !self.is_of_scripts && !self.steps.is_empty() {
             self.run_steps(output.protocol).await;
         }

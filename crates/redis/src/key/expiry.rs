@@ -15,7 +15,7 @@ pub(crate) enum Unit {
 }
 
 impl Unit {
-    pub(super) fn of_option(option: &[u8]) -> Option<Self> {
+    pub(crate) fn of_option(option: &[u8]) -> Option<Self> {
         match option {
             b"ex" => Some(Self::Ex),
             b"px" => Some(Self::Px),
@@ -43,7 +43,7 @@ impl Unit {
     }
 
     /// Parses a time that has to be positive.
-    pub(super) fn parse_ttl(self, time: &[u8], wall_ms: i64, command: &str) -> Result<Duration> {
+    pub(crate) fn parse_ttl(self, time: &[u8], wall_ms: i64, command: &str) -> Result<Duration> {
         let time = integer(time)?;
         self.ttl(time, wall_ms).filter(|_| time > 0).ok_or_else(|| invalid_time(command))
     }

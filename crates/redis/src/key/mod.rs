@@ -197,10 +197,7 @@ impl<'a> Target<'a> {
     }
 
     fn string(&self) -> Result<Option<&Value>> {
-        match self.draft.value() {
-            Some(value) if CollectionKind::of(value).is_some() => Err(WRONG_TYPE.into()),
-            value => Ok(value),
-        }
+        check_string(self.draft.value())
     }
 
     fn put(&mut self, bytes: &[u8]) -> Result<()> {
@@ -242,6 +239,15 @@ pub(crate) fn del(key: &mut Target<'_>, _: Args<'_>) -> Result {
 
 pub(crate) fn type_of(key: &mut Target<'_>, _: Args<'_>) -> Result {
     Ok(Reply::Status(key.draft.value().map_or("none", type_name).into()))
+}
+
+/// Fails if `value` is a collection.
+#[inline]
+pub(crate) fn check_string(value: Option<&Value>) -> Result<Option<&Value>> {
+    match value {
+        Some(value) if CollectionKind::of(value).is_some() => Err(WRONG_TYPE.into()),
+        value => Ok(value),
+    }
 }
 
 pub(crate) fn type_name(value: &Value) -> &'static str {

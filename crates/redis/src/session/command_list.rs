@@ -38,7 +38,7 @@ fn keys_of(request: Args<'_>) -> Result {
 fn describe(command: &Command) -> Reply {
     use JointCommand::{MSetNx, SMove, StoreSet, StoreSortedSet};
     use SessionCommand::{
-        Eval, EvalSha, FlushAll, FlushDb, Joint, Memory, Publish, Rename, RenameNx, Subscribe, Unsubscribe, Watch,
+        Eval, EvalSha, Fill, FlushAll, FlushDb, Joint, Memory, Publish, Rename, RenameNx, Subscribe, Unsubscribe, Watch,
     };
     // Redis counts the name, and marks a minimum by a negative number.
     let arity = match command.arity {
@@ -52,7 +52,7 @@ fn describe(command: &Command) -> Reply {
             Keys::List | Keys::Sum | Keys::Sets(_) => [1, -1, 1],
             Keys::Pairs => [1, -1, 2],
         },
-        Kind::Session(Joint(StoreSortedSet(_))) => [1, 1, 1],
+        Kind::Session(Joint(StoreSortedSet(_)) | Fill(_)) => [1, 1, 1],
         Kind::Session(Rename | RenameNx | Joint(SMove)) => [1, 2, 1],
         Kind::Session(Watch | Joint(StoreSet(_))) => [1, -1, 1],
         Kind::Session(Joint(MSetNx)) => [1, -1, 2],

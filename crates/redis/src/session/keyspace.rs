@@ -248,7 +248,7 @@ impl Keyspace<'_> {
         Err(Error::new(ErrorKind::OwnerUnreachable, message).into())
     }
 
-    fn group(&self, name: &str, permission: Permission) -> Result<Group> {
+    pub(super) fn group(&self, name: &str, permission: Permission) -> Result<Group> {
         self.caller.require_in(permission, name.as_bytes())?;
         Ok(self.server.node.group(name)?)
     }

@@ -3,6 +3,7 @@
 mod atomic;
 mod client;
 mod command_list;
+mod fills;
 mod info;
 mod keyspace;
 mod login;
@@ -181,7 +182,9 @@ impl<'s> Session<'s> {
 
     /// Checks a request, and adds it to the open transaction or to `batch`.
     async fn accept<'a>(&mut self, request: Args<'a>, form: RequestForm, batch: &mut Batch<'a>) -> Result<()> {
-        use SessionCommand::{Auth, Discard, Exec, Hello, Multi, Publish, Quit, Reset, Subscribe, Unsubscribe, Watch};
+        use SessionCommand::{
+            Auth, Discard, Exec, Fill, Hello, Invalidate, Multi, Publish, Quit, Reset, Subscribe, Unsubscribe, Watch,
+        };
         let abort = |transaction: &mut Option<Transaction>| transaction.iter_mut().for_each(Transaction::abort);
         let found = commands::find(request);
         let is_open = matches!(
@@ -223,7 +226,13 @@ impl<'s> Session<'s> {
         match (kind, &mut self.transaction) {
             (Kind::Session(command), None) if is_script => Box::pin(self.execute(*command, request, batch)).await,
             (Kind::Key(command), None) => batch.add(command, &request[1..], self.client.db, self.login.caller()?),
-            (Kind::Session(command @ Publish(_)), None) => Box::pin(self.execute(*command, request, batch)).await,
+            (Kind::Session(command @ (Publish(_) | Fill(_))), None) => {
+                Box::pin(self.execute(*command, request, batch)).await
+            }
+            (Kind::Session(Fill(_) | Invalidate), Some(transaction)) => {
+                transaction.abort();
+                Err(ReplyError::unsupported("a transaction can't have fills or invalidations"))
+            }
             (Kind::Session(Subscribe(_) | Unsubscribe(_)), Some(transaction)) => {
                 transaction.abort();
                 Err(ReplyError::unsupported("a transaction can't change subscriptions"))
@@ -244,8 +253,10 @@ impl<'s> Session<'s> {
 
     #[inline]
     fn check_route(&mut self, command: &Command, request: Args<'_>, is_alone: bool) -> Option<Misrouted> {
-        // `WATCH` begins a transaction, which must not run without it.
-        let redirects = self.redirects.as_mut().filter(|_| command.name != "watch")?;
+        // `WATCH` begins a transaction, which must not run without it. ioredis sends the commands that it doesn't know
+        // to any node, and would reload its table for each redirection.
+        let is_forwarded = || matches!(command.kind, Kind::Session(SessionCommand::Watch | SessionCommand::Fill(_)));
+        let redirects = self.redirects.as_mut().filter(|_| !is_forwarded())?;
         let is_alone = is_alone && self.transaction.is_none() && self.watches.is_empty();
         redirects.check(self.server, is_alone, || command.keys(&request[1..]).ok()?.first().copied())
     }
@@ -385,7 +396,7 @@ impl<'s> Session<'s> {
     }
 
     /// Runs a command, or adds it to `batch`. That is empty unless the command is in a transaction, is behind
-    /// other scripts, or publishes.
+    /// other scripts, publishes or belongs to a fill.
     async fn execute<'a>(&mut self, command: SessionCommand, request: Args<'a>, batch: &mut Batch<'a>) -> Result<()> {
         use SessionCommand as Is;
         let args = &request[1..];
@@ -424,6 +435,8 @@ impl<'s> Session<'s> {
             Is::Keys => self.keyspace()?.keys(args[0]).await?,
             Is::DbSize => self.keyspace()?.size().await?,
             Is::Sync => self.keyspace()?.sync(args[0]).await?,
+            Is::Fill(command) => return self.add_fill(command, args, batch).await,
+            Is::Invalidate => self.keyspace()?.invalidate(args).await?,
             Is::FlushDb | Is::FlushAll => {
                 check_flush_mode(args)?;
                 self.keyspace()?.flush(command == Is::FlushAll).await?

@@ -7,6 +7,7 @@ mod collections;
 mod connections;
 mod cut_off;
 mod databases;
+mod fills;
 mod full;
 mod monitoring;
 mod one_owner;

@@ -94,11 +94,12 @@ impl LocalCache {
         let store = MemoryStore::new(StoreConfig { capacity_bytes, policy, shards: None, hash_seed });
         // Without evictions, the hit ratio does not depend on the capacity.
         let mut store = if config.rejects_when_full { store.evicting_last(true) } else { store.simulating() };
-        if let Some(loader) = loader {
-            store.remember_expired();
-            store = store.with_implied_tags(loader.key_tags().map_or(ImpliedTags::AllIfNotFound, ImpliedTags::OfKey));
-        }
+        let key_tags = loader.and_then(Loader::key_tags);
+        store = store.with_implied_tags(key_tags.map_or(ImpliedTags::AllIfNotFound, ImpliedTags::OfKey));
         let has_origin = loader.is_some();
+        if has_origin {
+            store.remember_expired();
+        }
         // Copies and rejections promise room for another node's values, and this node's dictionary may not suit them.
         if config.compress && !config.keeps_copies && !config.rejects_when_full {
             store = store.compressing(if has_origin { Provenance::Loaded } else { Provenance::Put });

@@ -14,6 +14,7 @@
 
 mod failures;
 mod get_with;
+mod poll;
 mod ticket;
 
 use std::{

@@ -146,6 +146,12 @@ impl Group {
         self.0.paths.fills()?.get_or_ticket(key.as_ref(), fill_time, timeout).await
     }
 
+    /// Like [`get_or_ticket`](Self::get_or_ticket), but returns `None` instead of waiting for another holder.
+    #[doc(hidden)]
+    pub async fn poll_fill(&self, key: &[u8], fill_time: Duration, timeout: Duration) -> Result<Option<Fill>, Error> {
+        self.0.paths.fills()?.poll_fill(key, fill_time, timeout).await
+    }
+
     /// Gives up the ticket with this [ID](crate::group::FillTicket::into_id), so that the next waiter loads at once.
     /// Does nothing if the ticket is no longer open.
     ///

@@ -36,6 +36,9 @@ async fn token_limits_redis_commands_to_its_permissions_and_groups() {
         ("read", "SET k v; DEL k; INCR k; EXPIRE k 0; GETDEL k; EVAL redis.call('DEL',KEYS[1]) 1 k; FLUSHDB"),
         ("write", "GET k; GETSET k v; SET k v GET; GETDEL k; KEYS *; EVAL return(redis.call('GET',KEYS[1])) 1 k"),
         ("limited", "GET k; MGET k; EXISTS k; SET k v; DBSIZE; FLUSHDB; FLUSHALL; SCAN 0"),
+        ("read", "LARDER.FETCH k 1; LARDER.ABANDON k 0; LARDER.INVALIDATE KEY k; LARDER.INVALIDATE TAG t"),
+        ("write", "LARDER.FETCH k 1"),
+        ("limited", "LARDER.FETCH k 1; LARDER.FILL k 0 v; LARDER.INVALIDATE KEY private:k; LARDER.INVALIDATE TAG t"),
     ] {
         let steps = Vec::from_iter(refused.split("; ").map(|command| (command, "-NOPERM")));
         connect_as(&node, name).await.assert_replies(&steps).await;
@@ -43,6 +46,7 @@ async fn token_limits_redis_commands_to_its_permissions_and_groups() {
     let mut limited = connect_as(&node, "limited").await;
     limited.assert_replies(&[("SELECT 1", "+OK"), ("SET k v", "+OK"), ("MGET k private:k", "-NOPERM")]).await;
     limited.assert_replies(&[("DEL private:k", "-NOPERM"), ("FLUSHALL", "-NOPERM"), ("FLUSHDB", "+OK")]).await;
+    limited.assert_replies(&[("LARDER.FETCH private:k 1", "-NOPERM"), ("LARDER.INVALIDATE TAG t", "+OK")]).await;
     assert_eq!(connect_as(&node, "read").await.call("MGET k private:k").await, "1 2");
 }
 
