@@ -51,6 +51,7 @@ To repeat one step of `test`
   needs     install the real servers that tests run against
   tidy      layering, leftovers, sizes and links
   deps      the dependencies' licences, sources, versions and number
+  clients   lint, type-check and test the libraries for Python and Node.js
   api       [--update]: compare the public API with its baseline, or record compatible changes
   count     [--update] [--long] [REQUEST…]: compare instructions per request with their baseline, or rewrite it
 
@@ -129,6 +130,9 @@ fn main() -> ExitCode {
         ["deploy", "debian"] => Steps::new().step("debian", dist::check::debian).finish(),
         ["deploy", "chart"] => Steps::new().step("chart", dist::check::chart).finish(),
         ["deploy", "sizing"] => Steps::new().step("sizing", dist::check::sizing).finish(),
+        ["clients"] => {
+            Steps::new().step("clients", || clients::libraries::check(&needs::SkipList::from_env())).finish()
+        }
         ["features"] => Steps::new().step("features", features::check_each_alone).finish(),
         ["api"] => Steps::new().step("public API", api::check).finish(),
         ["api", "--update"] => Steps::new().step("public API", api::update).finish(),
@@ -182,6 +186,7 @@ fn test(level: Level) -> ExitCode {
         .step("dependencies", check_dependencies)
         .step("packages", package::check_contents)
         .step("tests", || suite::run_tests(level, &skipped))
+        .step("clients", || clients::libraries::check(&skipped))
         .step("clippy", check_clippy)
         .step("docs and API", api::check)
         .step("doc tests", run_doc_tests)

@@ -179,6 +179,14 @@ const PYTHON_CLIENTS: Prerequisite = Prerequisite {
     used_by: "the tests of TLS and tokens with Python's clients, with grpcio from PyPI in target/needs/python-clients",
 };
 
+pub(crate) const CLIENT_TOOLS: Prerequisite = Prerequisite {
+    name: "client-tools",
+    probe: "python3 -c 'import ensurepip, tomllib' && npm --version",
+    debian_packages: &["python3-venv", "npm"],
+    older_release: None,
+    used_by: "the checks of the libraries for Python and Node.js, with their tools from PyPI and npm",
+};
+
 const CHROMIUM: Prerequisite = Prerequisite {
     name: "chromium",
     probe: "chromium --version",
@@ -252,6 +260,7 @@ const PREREQUISITES: &[Prerequisite] = &[
     PYTHON,
     NODE,
     PYTHON_CLIENTS,
+    CLIENT_TOOLS,
     CHROMIUM,
     OTLP,
     RESOLVER,

@@ -1,5 +1,7 @@
 //! `suites` and `compare redis`: run third-party programs against the daemon's client ports.
 
+pub(crate) mod libraries;
+
 use std::{env, ffi::OsString, fs, path::PathBuf, process::Command};
 
 use crate::{

@@ -7,13 +7,19 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 const CHART: &str = "deploy/helm/larder/Chart.yaml";
 
-/// Each file, with the start of the line that must end in the version.
-const PLACES: [(&str, &str); 3] = [(CHART, "version: "), (CHART, "appVersion: "), ("CHANGELOG.md", "## ")];
+/// Each file, with a line that it must have once the version has replaced the `{}`.
+const PLACES: [(&str, &str); 5] = [
+    (CHART, "version: {}"),
+    (CHART, "appVersion: {}"),
+    ("CHANGELOG.md", "## {}"),
+    ("clients/python/pyproject.toml", r#"version = "{}""#),
+    ("clients/node/package.json", r#"  "version": "{}","#),
+];
 
 pub(super) fn check_versions(workspace: &Workspace) -> Vec<Violation> {
-    let outdated = PLACES.iter().filter_map(|(path, start)| {
+    let outdated = PLACES.iter().filter_map(|(path, line)| {
         let file = workspace.files.iter().find(|file| file.path == *path)?;
-        let line = format!("{start}{VERSION}");
+        let line = line.replace("{}", VERSION);
         let has_line = file.text.lines().any(|other| other == line);
         (!has_line).then(|| Violation::new(*path, format!("lacks the line `{line}`")))
     });

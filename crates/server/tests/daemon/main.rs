@@ -5,6 +5,7 @@
 mod ageing;
 mod behind;
 mod changes;
+mod client_libraries;
 mod cluster;
 mod commands;
 mod console;
