@@ -103,6 +103,7 @@
 //! | serve peers on your own port | [`Node::peer_service`] | |
 //! | write to the origin through the cache | [`write_through`](GroupOfBuilder::write_through) | |
 //! | choose an encoding, or skip decoding | [`encoding`], [`keep_decoded`](GroupOfBuilder::keep_decoded) | `postcard` |
+//! | keep more values in a full group, with zstd | nothing else | `compress` |
 //! | cache bytes, and see versions and ages | [`Node::group`], [`untyped`] | |
 //! | use a ready-made loader | `larder::origin` | `origin-http`, `origin-postgres` and others |
 //! | watch the cache | [`Node::metrics_text`], [`GroupOf::events`] | |
