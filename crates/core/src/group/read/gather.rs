@@ -2,7 +2,7 @@
 //!
 //! Each load takes its own steps (`load.rs`) until it needs the origin. Those that get there together pass the circuit
 //! breaker and wait for one origin permit together. Each then gets a [`BatchPlace`], which it uses as it would use a
-//! permit of its own. The misses of one request meet at once, and refreshes within a few milliseconds.
+//! permit of its own. The misses of one request meet at once, and refreshes and bursts within a few milliseconds.
 //!
 //! Other misses gather as the writes of a group commit do: only while the origin is busy with earlier calls, and only
 //! until one of those ends. So a lone miss never waits, and batches grow with the load.
@@ -43,6 +43,8 @@ pub(super) type LoadResult = Result<OriginValue, Error>;
 pub(super) enum Gathering {
     /// Only if the origin is busy with other loads.
     WhileBusy,
+    /// Only if it follows another at once. This is for loads that come in thousands, as when an owner has failed.
+    InBursts,
     Always,
     /// With the other misses of its request. If it has to wait for something else first, it joins later loads.
     InRequest(mpsc::UnboundedSender<WaitingLoad>),
@@ -52,6 +54,7 @@ pub(super) struct LoadGatherer {
     origin: Arc<OriginCalls>,
     misses: OpenRound,
     refreshes: OpenRound,
+    last_burst_load_at: Mutex<Option<Instant>>,
 }
 
 /// Leads to the task that gathers, and closes when that has finished or its runtime has ended. Each load in it was a
@@ -96,7 +99,12 @@ impl BatchPlace {
 
 impl LoadGatherer {
     pub(super) fn new(origin: Arc<OriginCalls>) -> Self {
-        Self { origin, misses: OpenRound::default(), refreshes: OpenRound::default() }
+        Self {
+            origin,
+            misses: OpenRound::default(),
+            refreshes: OpenRound::default(),
+            last_burst_load_at: Mutex::default(),
+        }
     }
 
     /// Returns whether a load is to be gathered.
@@ -107,6 +115,12 @@ impl LoadGatherer {
             _ if self.origin.batch_len_max() == 1 => false,
             Gathering::Always | Gathering::InRequest(_) => true,
             Gathering::WhileBusy => self.origin.get().is_some_and(|it| it.is_busy() && !it.has_waited_for_cache()),
+            Gathering::InBursts => {
+                let now = Instant::now();
+                let is_burst =
+                    self.last_burst_load_at.lock().replace(now).is_some_and(|last| now <= last + GATHER_TIME);
+                is_burst && self.origin.get().is_some_and(|it| !it.has_waited_for_cache())
+            }
         }
     }
 
@@ -149,7 +163,7 @@ impl LoadGatherer {
         };
         match gathering {
             Gathering::InRequest(request) => request.send(load).unwrap_or_else(|late| self.enqueue_refresh(late.0)),
-            Gathering::Always => self.enqueue_refresh(load),
+            Gathering::Always | Gathering::InBursts => self.enqueue_refresh(load),
             Gathering::WhileBusy => self.enqueue_miss(load),
         }
         arrival.await.unwrap_or_else(|_| Err(lost_error()))

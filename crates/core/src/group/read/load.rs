@@ -54,7 +54,9 @@ impl ReadPath {
             if role == LoadRole::Owner {
                 self.curve.count_owner_miss(key);
             }
-            self.spawn_load(PendingLoad::new(leader, key.clone(), slot), role, Gathering::WhileBusy);
+            let may_be_one_of_many = role == LoadRole::StandIn || attempt == Attempt::Repeated;
+            let gathering = if may_be_one_of_many { Gathering::InBursts } else { Gathering::WhileBusy };
+            self.spawn_load(PendingLoad::new(leader, key.clone(), slot), role, gathering);
         }
         Ok(joined)
     }

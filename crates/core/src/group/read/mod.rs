@@ -113,7 +113,7 @@ impl ReadPath {
         }
     }
 
-    /// Gets a key whose value the caller could not decode.
+    /// Gets a key whose value the caller could not decode. That happens to many keys at once, so their loads gather.
     pub(super) async fn get_again(self: &Arc<Self>, key: &[u8], deadline: Instant) -> Result<Answer, Error> {
         if let Some(answer) = self.get_now(key) {
             return Ok(answer);
@@ -129,8 +129,8 @@ impl ReadPath {
 
     /// Loads a key for this node's callers alone, and caches nothing.
     pub(super) async fn load_uncached(&self, key: &Key, deadline: Instant) -> Result<OriginValue, Error> {
-        if self.gatherer.accepts(&Gathering::WhileBusy) {
-            let place = self.gatherer.wait_for_place(key, deadline, &Gathering::WhileBusy).await?;
+        if self.gatherer.accepts(&Gathering::InBursts) {
+            let place = self.gatherer.wait_for_place(key, deadline, &Gathering::InBursts).await?;
             return place.load().await.map_err(Error::without_origin_backoff);
         }
         self.origin.read_uncached(key, deadline).await
