@@ -198,10 +198,11 @@ impl FillPath {
         let mut expects_miss = self.missed_in_a_row.load(Relaxed) >= MISSES_EXPECTED_AFTER
             && self.cluster.check_not_isolated().and(self.cache.check_sharding()).is_ok();
         loop {
+            let skips_get = mem::take(&mut expects_miss);
             let answer = match self.reads.lookup_local(key.as_bytes()) {
                 Some(answer) => answer,
                 // The owner refuses a ticket for a key that it has, and the next round gets that.
-                None if mem::take(&mut expects_miss) => self.cache.not_found_answer(),
+                None if skips_get => self.cache.not_found_answer(),
                 None => self.reads.fetch_with_reroute(key.as_bytes(), None, deadline).await?,
             };
             let is_rejected = request.rejects(&answer);
@@ -248,6 +249,8 @@ impl FillPath {
                     None => (passes, has_waited) = (passes.saturating_add(1), true),
                 },
                 Ok(Ok(None)) => has_waited = true,
+                // An owner that issues no tickets, as in a drain, may still have the value.
+                Ok(Err(_)) if skips_get => self.missed_in_a_row.store(0, Relaxed),
                 Ok(Err(error)) if is_owner_changing(&error) && reroutes < ROUTE_TRIES_MAX => {
                     self.reads.back_off_before_reroute(reroutes, deadline).await?;
                     reroutes += 1;

@@ -508,3 +508,16 @@ async fn fill_revokes_the_hot_copies_of_a_value_that_its_owner_has_evicted() {
     assert!(ticket(&cluster, owner, "k").await.fill("new".into(), None).await.unwrap());
     cluster.assert_read(0..3, "k", "new").await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn caller_that_expects_a_miss_gets_the_value_of_an_owner_that_issues_no_tickets() {
+    let cluster = start(&GroupConfig::default()).await;
+    let [owner, other, _] = roles(&cluster, "k");
+    cluster.put(owner, "k", "v").await.unwrap();
+    for number in 0..20 {
+        drop(ticket(&cluster, other, &format!("new{number}")).await);
+    }
+    cluster.nodes[owner].stop_issuing_tickets();
+    let fill = cluster.groups[other].get_or_ticket("k", FILL_TIME, TIMEOUT).await.unwrap();
+    assert!(matches!(&fill, Fill::Found(answer) if text(answer) == "v"), "{fill:?}");
+}
