@@ -168,3 +168,9 @@ test("a cluster client fills and invalidates many keys", async () => {
     await cache.invalidate({ keys });
   }
 });
+
+test("a refused token throws through a cluster client", async () => {
+  const { hostname: host, port } = CLUSTER_URL;
+  clients.push(new Cluster([{ host, port }], { redisOptions: { password: "wrong" } }).on("error", () => {}));
+  await assert.rejects(new Cache(clients.at(-1)).getOrLoad("k", noLoad), /WRONGPASS/);
+});

@@ -36,7 +36,8 @@ const REMOTE_WAIT = 2;
 const LOCAL_WAIT = 4;
 
 /** The replies that describe the state of the cluster, and no mistake of the caller. */
-const RETRYABLE = /^(ERR (timed-out|indeterminate|overloaded|owner-unreachable|no-authority|draining):|CLUSTERDOWN )/;
+const RETRYABLE =
+  /^(ERR (timed-out|indeterminate|overloaded|owner-unreachable|no-authority|draining):|ERR max number of|CLUSTERDOWN )/;
 
 /** The replies to a value for which Larder has no room. */
 const NO_ROOM = /^(ERR too-large:|OOM )/;
@@ -55,6 +56,8 @@ class Cache {
   #keyPrefix;
   /** @type {Map<string, Flight>} */
   #flights = new Map();
+  /** @type {Error | undefined} */
+  #refusal;
 
   /**
    * @param {RedisClient} redis
@@ -68,6 +71,12 @@ class Cache {
     this.#timeoutMs = checkTimeout(timeout);
     // ioredis adds the prefix only to commands that it knows.
     this.#keyPrefix = redis.options.keyPrefix ?? "";
+    // A cluster client with a wrong token keeps its commands queued, and tells only its listeners.
+    if (redis.isCluster) {
+      /** @type {import("node:events").EventEmitter} */ (redis)
+        .on("node error", (error) => (this.#refusal = isRetryable(error) ? this.#refusal : error))
+        .on("ready", () => (this.#refusal = undefined));
+    }
   }
 
   /**
@@ -227,7 +236,7 @@ class Cache {
     sent
       .then((late) => isTicket(late) && this.#redis.callBuffer("LARDER.ABANDON", words[0], late[1]))
       .catch((error) => this.#logger.warn(`larder-cache: an overdue ${command} has failed: ${error}`));
-    throw new Error(`Larder did not answer ${command} within ${Math.round(waitMs)} ms`);
+    throw this.#refusal ?? new Error(`Larder did not answer ${command} within ${Math.round(waitMs)} ms`);
   }
 
   /**

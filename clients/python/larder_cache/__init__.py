@@ -5,6 +5,7 @@ Those of `Cache` block instead of suspending, so they need no event loop.
 """
 
 import asyncio
+import inspect
 import json
 import logging
 import math
@@ -157,7 +158,7 @@ class _Client(ABC):
         asked_at = started_at = time.monotonic()
         while asked_at < started_at + _REMOTE_WAIT * timeout:
             try:
-                reply = await self._send("LARDER.FETCH", key, b"%d" % (timeout * 1000), **{NEVER_DECODE: True})
+                reply = await self._request("LARDER.FETCH", key, b"%d" % (timeout * 1000), **{NEVER_DECODE: True})
             except Exception as error:
                 if not _is_retryable(error):
                     raise
@@ -194,6 +195,20 @@ class _Client(ABC):
             is_stored = await self._return_ticket("LARDER.FILL", key, ticket, data, *options)
         return _Loaded(data, sent_at if is_stored else issued_at)
 
+    async def _request(self, *words: _Word, **options: Any) -> Any:
+        """Sends a command. A full connection pool says nothing about Larder, so this waits for a connection."""
+        waited = 0.0
+        while True:
+            try:
+                return await self._send(*words, **options)
+            except exceptions.ConnectionError as error:
+                is_full = isinstance(error, exceptions.MaxConnectionsError) or str(error) == "Too many connections"
+                if not is_full or waited >= self._timeout:
+                    raise
+            pause = _pause(waited)
+            await self._sleep(pause)
+            waited += pause
+
     async def _load(self, load: Callable[[], Any]) -> bytes | None:
         value = await self._call(load)
         return None if value is None else self._codec.dumps(value)
@@ -201,7 +216,7 @@ class _Client(ABC):
     async def _return_ticket(self, command: str, key: str | bytes, *words: _Word) -> bool:
         """Returns whether Larder has stored the result. The caller has its own either way."""
         try:
-            return bool(await self._send(command, key, *words) == 1)
+            return bool(await self._request(command, key, *words) == 1)
         except Exception as error:
             is_full = isinstance(error, exceptions.OutOfMemoryError) or "too-large:" in str(error)
             if not (is_full or _is_retryable(error)):
@@ -348,23 +363,26 @@ def _run(coroutine: Coroutine[Any, Any, _T]) -> _T:
 
 def _with_socket_timeout(client: Any) -> Any:
     """Returns a client like `client` that does not wait for ever, as redis-py before 8 does by default."""
+    default = inspect.signature(redis.Redis).parameters["socket_timeout"].default
+    if client.get_connection_kwargs().get("socket_timeout", default) is not None:
+        return client
     pool: Any = getattr(client, "connection_pool", None)
     if type(pool) not in (redis.ConnectionPool, redis.asyncio.ConnectionPool):
-        return client
-    if pool.connection_class(**pool.connection_kwargs).socket_timeout is not None:
-        return client
+        raise ValueError("this client would wait for ever for a frozen node: create it with socket_timeout=5")
     settings = pool.connection_kwargs | {"socket_timeout": _SOCKET_TIMEOUT, "max_connections": pool.max_connections}
     return type(client)(connection_pool=type(pool)(connection_class=pool.connection_class, **settings))
 
 
 def _is_retryable(error: Exception) -> bool:
+    # A cluster client that reaches no node wraps the last error.
+    if isinstance(error, exceptions.RedisClusterException) and isinstance(error.__cause__, Exception):
+        return _is_retryable(error.__cause__)
     if isinstance(error, exceptions.AuthenticationError | exceptions.AuthorizationError):
         return False
     if isinstance(error, exceptions.ResponseError) and _RETRYABLE.match(str(error)):
         return True
     lost = exceptions.ConnectionError | exceptions.TimeoutError | exceptions.ClusterError
-    # A cluster client that reaches no node wraps the last error.
-    return isinstance(error, lost) or isinstance(error.__cause__, lost)
+    return isinstance(error, lost | exceptions.SlotNotCoveredError)
 
 
 def _pause(waited: float) -> float:

@@ -245,3 +245,27 @@ def test_tasks_share_a_load_and_survive_the_cancellation_of_its_caller(key: str)
             assert await client.get(key) is None
 
     asyncio.run(run())
+
+
+def test_full_connection_pool_causes_no_load(key: str) -> None:
+    keys = [f"{key}:{number}" for number in range(50)]
+
+    async def load() -> int:
+        return 1
+
+    async def run() -> None:
+        async with redis.asyncio.Redis.from_url(URLS[0], max_connections=5) as client:
+            cache = AsyncCache(client)
+            for loader in (load, no_load):
+                assert await asyncio.gather(*(cache.get_or_load(name, loader) for name in keys)) == [1] * 50
+
+    asyncio.run(run())
+
+
+def test_refused_token_raises_through_a_cluster_client(key: str) -> None:
+    async def run() -> None:
+        client = redis.asyncio.RedisCluster.from_url(f"redis://:wrong@{CLUSTER_URL.split('@')[1]}")
+        with pytest.raises(redis.exceptions.RedisClusterException):
+            await AsyncCache(client).get_or_load(key, no_load)
+
+    asyncio.run(run())
