@@ -7,7 +7,7 @@ use larder_testkit::http::client::{Connection, RequestError, get};
 use parking_lot::Mutex;
 use tokio::{sync::Semaphore, task::JoinSet, time::timeout};
 
-use crate::{clock::wait_until, origin, process::BenchResult};
+use crate::{clock::wait_until, origin::Pages, process::BenchResult};
 
 /// Further gets wait, so that a stall does not exhaust the file descriptors.
 const IN_FLIGHT_MAX: usize = 256;
@@ -28,18 +28,18 @@ pub(crate) struct Clients {
     in_flight: Semaphore,
     random: Mutex<Rng>,
     path: fn(&str) -> String,
-    value_len: usize,
+    pages: Pages,
 }
 
 impl Clients {
-    pub(crate) fn new(nodes: Vec<SocketAddr>, path: fn(&str) -> String, value_len: usize) -> Arc<Self> {
+    pub(crate) fn new(nodes: Vec<SocketAddr>, path: fn(&str) -> String, pages: Pages) -> Arc<Self> {
         Arc::new(Self {
             nodes: Mutex::new(Arc::new(nodes)),
             idle: Mutex::default(),
             in_flight: Semaphore::new(IN_FLIGHT_MAX),
             random: Mutex::new(Rng::with_seed(SEED)),
             path,
-            value_len,
+            pages,
         })
     }
 
@@ -75,7 +75,7 @@ impl Clients {
             _ => Connection::open(node).await?,
         };
         let response = connection.send(get(&(self.path)(key))).await?;
-        if response.status != 200 || response.body != origin::value(key, self.value_len) {
+        if response.status != 200 || response.body != self.pages.body(key) {
             return Err(format!(
                 "unexpected response {} {:.200}",
                 response.status,

@@ -18,7 +18,7 @@ use tokio::{
 use crate::{
     clients::Clients,
     cluster::{self, Cluster, ClusterKind, DAEMON, NodeSize},
-    origin::{self, Origin},
+    origin::{Origin, Pages},
     process::{BenchResult, cpu_during, descendants, memory_mib},
     web_server::{Scratch, WebServer},
 };
@@ -90,7 +90,7 @@ pub(crate) fn run(options: &HopOptions) -> BenchResult<Option<HopReport>> {
     }
     let runtime = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let _entered = runtime.enter();
-    let origin = Origin::start(&runtime, Duration::ZERO, VALUE_LEN)?;
+    let origin = Origin::start(&runtime, Duration::ZERO, Pages::of_dots(VALUE_LEN))?;
     let keys = (0..KEYS.get()).map(|number| format!("key{number}")).collect();
     let bench = Bench { options, runtime: &runtime, origin, keys };
     let rounds = bench.rounds()?;
@@ -111,7 +111,7 @@ impl Bench<'_> {
         let owners = self.keys.iter().zip(cluster.owners(&self.keys));
         let owned: Vec<String> =
             owners.filter(|(_, owner)| *owner == cluster::name(1)).map(|(key, _)| key.clone()).collect();
-        let nginx = WebServer::nginx_returning(&origin::value(&self.keys[0], VALUE_LEN))?;
+        let nginx = WebServer::nginx_returning(&Pages::of_dots(VALUE_LEN).body(&self.keys[0]))?;
         self.check_values(nginx.address, &self.keys[..1])?;
         let workers = descendants(nginx.process.id())?;
         let round = |_| -> BenchResult<Round> {
@@ -146,7 +146,9 @@ impl Bench<'_> {
     }
 
     fn check_values(&self, server: SocketAddr, keys: &[String]) -> BenchResult<()> {
-        Ok(self.runtime.block_on(Clients::new(vec![server], |key| key_path(key), VALUE_LEN).get_all(keys))?)
+        Ok(self
+            .runtime
+            .block_on(Clients::new(vec![server], |key| key_path(key), Pages::of_dots(VALUE_LEN)).get_all(keys))?)
     }
 
     fn turn(&self, cluster: &Cluster<'_>, keys: &[String]) -> BenchResult<Turn> {

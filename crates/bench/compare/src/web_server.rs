@@ -53,7 +53,7 @@ impl WebServer {
     /// An nginx that caches `capacity_bytes` of files, each of `file_bytes`.
     ///
     /// nginx enforces `max_size` only about every ten seconds, which hardly limits a short run. A full `keys_zone`
-    /// evicts at once, but is later trimmed by an eighth. The zone therefore has room for 8/7 of the capacity.
+    /// evicts at once, so the zone has room for just the capacity. nginx later trims it by an eighth.
     /// `tuning` holds further directives for the `http` block.
     pub(crate) fn nginx_cache(
         origin: SocketAddr,
@@ -61,7 +61,7 @@ impl WebServer {
         file_bytes: u64,
         tuning: &str,
     ) -> BenchResult<Self> {
-        let entries = capacity_bytes / file_bytes * 8 / 7;
+        let entries = capacity_bytes / file_bytes;
         let zone_bytes = (entries * ZONE_ENTRY_BYTES).next_multiple_of(PAGE_BYTES) + ZONE_OVERHEAD_BYTES;
         let http = format!(
             "proxy_cache_path cache keys_zone=all:{zone_bytes} max_size={capacity_bytes} inactive=1h use_temp_path=off;
@@ -78,12 +78,19 @@ impl WebServer {
         Self::nginx(&http, PROXY_PASS)
     }
 
-    /// A Varnish with its built-in VCL, which coalesces requests.
+    /// A Varnish with its built-in VCL, which coalesces requests. It also stores HTML gzipped.
     pub(crate) fn varnish(origin: SocketAddr, capacity_bytes: u64) -> BenchResult<Self> {
         let address = free_address();
         let directory = Scratch::create(&env::temp_dir(), "varnish", address)?;
         let mut command = system_program("varnishd");
-        command.args(["-F", "-a", &address.to_string(), "-T", "127.0.0.1:0", "-b", &origin.to_string()]);
+        let vcl = format!(
+            r#"vcl 4.1; backend origin {{ .host = "{origin}"; }}
+            sub vcl_backend_response {{ set beresp.do_gzip = beresp.http.Content-Type == "text/html"; }}"#
+        );
+        fs::write(directory.0.join("default.vcl"), vcl)?;
+        command
+            .args(["-F", "-a", &address.to_string(), "-T", "127.0.0.1:0", "-f"])
+            .arg(directory.0.join("default.vcl"));
         command.args(["-s", &format!("malloc,{capacity_bytes}"), "-t", "3600", "-p", "timeout_idle=75"]);
         command.arg("-n").arg(directory.0.join("work"));
         Self::start(command, address, Signal::TERM, directory)

@@ -4,11 +4,11 @@ use std::{net::SocketAddr, process, sync::Arc};
 
 use tokio::runtime::Runtime;
 
-use super::{NGINX_FILE_BYTES, NODES, ProxiesOptions, VALUE_LEN};
+use super::{NGINX_FILE_BYTES, NODES, ProxiesOptions};
 use crate::{
     clients::Clients,
     cluster::{Cluster, ClusterKind, NodeSize},
-    origin::{Origin, page_path},
+    origin::{Origin, Pages, page_path},
     process::{BenchResult, descendants, descendants_cpu_seconds, memory_mib},
     web_server::WebServer,
 };
@@ -60,10 +60,10 @@ impl<'a> Fleet<'a> {
         }
     }
 
-    pub(super) fn clients(&self) -> Arc<Clients> {
+    pub(super) fn clients(&self, pages: Pages) -> Arc<Clients> {
         match self {
-            Self::Peers(cluster) => Clients::new(self.entrances(), cluster.path(), VALUE_LEN),
-            Self::Proxies { .. } => Clients::new(self.entrances(), page_path, VALUE_LEN),
+            Self::Peers(cluster) => Clients::new(self.entrances(), cluster.path(), pages),
+            Self::Proxies { .. } => Clients::new(self.entrances(), page_path, pages),
         }
     }
 

@@ -16,7 +16,7 @@ use crate::{
     clients::Clients,
     cluster::{Cluster, ClusterKind, NodeSize},
     hop::{spread, wrk},
-    origin::{Origin, page_path},
+    origin::{Origin, Pages, page_path},
     process::{BenchResult, cpu_during, descendants},
     web_server::WebServer,
 };
@@ -48,7 +48,7 @@ pub(crate) fn run(options: &ProxiesOptions, names: &[&str]) -> BenchResult<Vec<H
 fn measure(options: &ProxiesOptions, names: &[&str], page_len: usize) -> BenchResult<HitCosts> {
     eprintln!("hits of {page_len} bytes");
     let runtime = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    let origin = Origin::start(&runtime, Duration::ZERO, page_len)?;
+    let origin = Origin::start(&runtime, Duration::ZERO, Pages::of_dots(page_len))?;
     let _entered = runtime.enter();
     let one_worker = NodeSize::OneWorker { capacity_bytes: CAPACITY_BYTES };
     let mut clusters = Vec::new();
@@ -85,7 +85,7 @@ fn measure(options: &ProxiesOptions, names: &[&str], page_len: usize) -> BenchRe
 
     let keys: Vec<String> = (0..PAGES.get()).map(|number| format!("page{number}")).collect();
     for (_, address, _) in &servers {
-        runtime.block_on(Clients::new(vec![*address], page_path, page_len).get_all(&keys))?;
+        runtime.block_on(Clients::new(vec![*address], page_path, Pages::of_dots(page_len)).get_all(&keys))?;
     }
     let loads = origin.loads();
     let mut rounds = vec![Vec::new(); options.rounds.into()];

@@ -9,7 +9,9 @@
 //! - All nodes have the same capacity, but count it differently: Larder includes its bookkeeping, nginx counts whole
 //!   pages, Varnish omits part of its overhead per object, and groupcache counts only keys and values. Values are large
 //!   enough to make these differences small, and the memory in use is reported.
-//! - nginx's files are in memory, and may exceed the capacity by a seventh. They survive a restart, and then don't
+//! - The pages are HTML. Larder stores them gzipped by default, and Varnish is told to. Both pay for decompressing each
+//!   response, because the clients don't accept gzip. nginx and groupcache can only store what the origin sends.
+//! - nginx's files are in memory. They survive a restart, and then don't
 //!   count toward the limit until they are requested, or until nginx indexes them a minute later. Larder hands its
 //!   entries to the other nodes, as far as they have room. Varnish and groupcache lose theirs. nginx and Varnish need
 //!   no restart to change a configuration.
@@ -50,7 +52,7 @@ use self::{
 use crate::{
     clients::Clients,
     cluster::{ClusterKind, DAEMON},
-    origin::Origin,
+    origin::{Origin, Pages},
     picture,
     process::{BenchResult, descendants_cpu_seconds},
     trace,
@@ -138,9 +140,10 @@ fn measure(
     // This thread manages the nodes, while the clients and the origin run on a worker thread.
     let runtime = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let _entered = runtime.enter();
-    let origin = Origin::start(&runtime, ORIGIN_DELAY, VALUE_LEN)?;
+    let pages = Pages::of_html(VALUE_LEN)?;
+    let origin = Origin::start(&runtime, ORIGIN_DELAY, pages.clone())?;
     let mut fleet = Fleet::start(system, options, &runtime, &origin)?;
-    let (keys, clients) = (Arc::clone(keys), fleet.clients());
+    let (keys, clients) = (Arc::clone(keys), fleet.clients(pages));
     let replay = Arc::new(Replay { keys, clients, origin, per_second, seconds, is_restarting: AtomicBool::new(false) });
     let mut rows: Vec<ProxiesRow> = Vec::new();
     for phase in PHASES {

@@ -4,8 +4,11 @@
 //! the rate, so the tables also give the servers' CPU time.
 
 mod clusters;
+mod cold_start;
 mod crash;
+mod density;
 mod restart;
+mod samples;
 
 use std::{any::Any, fs, net::SocketAddr, process::Command, time::Duration};
 
@@ -117,8 +120,12 @@ impl MeasuredServer {
         Self { address, pids, _running: Box::new(nodes) }
     }
 
-    fn turn(&self, (command, pipeline, requests): (&[&str], usize, u32)) -> Sample {
-        let options = format!("--csv -p {} -r {KEYS} -P {pipeline} -n {requests} -c {CLIENTS}", self.address.port());
+    fn turn(&self, load: (&[&str], usize, u32)) -> Sample {
+        self.turn_over(KEYS, load)
+    }
+
+    fn turn_over(&self, keys: usize, (command, pipeline, requests): (&[&str], usize, u32)) -> Sample {
+        let options = format!("--csv -p {} -r {keys} -P {pipeline} -n {requests} -c {CLIENTS}", self.address.port());
         let words = command.iter().map(|word| word.replace('#', "__rand_int__").replace('@', &"x".repeat(VALUE_LEN)));
         let cpu_before = self.cpu_time();
         let csv = run(Command::new("redis-benchmark").args(options.split(' ')).args(words));
