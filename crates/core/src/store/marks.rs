@@ -350,7 +350,7 @@ mod tests {
     #[test]
     fn full_bucket_applies_its_oldest_marks_to_every_name() {
         let (marks, number, time) = (StoreMarks::default(), Tag::new(7).unwrap(), HybridTime::from_bits);
-        let name = |index: u64| number.with_fingerprint(u32::MAX - index as u32);
+        let name = |index: u64| number.with_fingerprint(u32::MAX - 1 - index as u32);
         (1..=1_000).for_each(|index| marks.raise(Mark::Tag(name(index)), time(index)).unwrap());
         assert_eq!(marks.list(number).len(), NAMES_PER_NUMBER_MAX);
         assert!((1..=1_000).all(|index| marks.covers(Some(&[name(index)]), time(index))));

@@ -23,7 +23,12 @@ impl MemoryStore {
     ///
     /// Position 0 is the start, and so is a position of another store. `visit` must not call the store.
     pub(crate) fn scan(&self, position: u32, now: Moment, mut visit: impl FnMut(Slot, &[u8])) -> (u32, Option<u32>) {
-        self.scan_entries(position, now, |_, entry| visit(entry.slot(), entry.key()))
+        self.scan_entries(position, now, true, |_, entry| visit(entry.slot(), entry.key()))
+    }
+
+    /// Like [`scan`](Self::scan), for the keys that are cached as "not found".
+    pub(crate) fn scan_not_found(&self, position: u32, now: Moment, mut visit: impl FnMut(&[u8])) -> Option<u32> {
+        self.scan_entries(position, now, false, |_, entry| visit(entry.key())).1
     }
 
     /// Like [`scan`](Self::scan), for the values that the policy keeps longer because of a recent use.
@@ -33,7 +38,7 @@ impl MemoryStore {
         now: Moment,
         mut visit: impl FnMut(Slot, &[u8]),
     ) -> (u32, Option<u32>) {
-        self.scan_entries(position, now, |shard, entry| {
+        self.scan_entries(position, now, true, |shard, entry| {
             if shard.was_read(entry) {
                 visit(entry.slot(), entry.key());
             }
@@ -44,6 +49,7 @@ impl MemoryStore {
         &self,
         position: u32,
         now: Moment,
+        has_value: bool,
         mut visit: impl FnMut(&LockedShard<'_>, &Entry),
     ) -> (u32, Option<u32>) {
         let seed = self.hasher.hash(b"seed").locator().0 % (1 << SEED_BITS);
@@ -58,7 +64,7 @@ impl MemoryStore {
             let (touched, next) = shard.pinned_index().walk(IndexCursor(hash as u32), touched_max, |entry| {
                 examined += 1;
                 let is_fresh = now < entry.fresh_until() && self.removal_reason(&entry, now).is_none();
-                if is_fresh && entry.has_value() && entry.tier() == Tier::Main {
+                if is_fresh && entry.has_value() == has_value && entry.tier() == Tier::Main {
                     visit(&shard, &entry);
                 }
             });

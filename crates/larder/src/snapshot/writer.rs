@@ -39,6 +39,9 @@ pub(super) fn write_snapshot(
             header.finish_block(&mut block);
             (&file).write_all(&block)?;
         }
+        // Compressed values take several times their memory here, and must not cost other groups the time or the space.
+        let mut groups = Vec::from_iter(groups);
+        groups.sort_by_cached_key(|group| group.store_stats().saved_bytes > 0);
         groups.iter().try_for_each(|group| write_group(&file, header, group, is_unconfirmed, until))?;
         (&file).write_all(&END_MARK)?;
         file.sync_all()

@@ -15,7 +15,10 @@ use larder_core::{
 };
 use larder_peer::security::Permission;
 
-use super::{Session, keyspace::Keyspace};
+use super::{
+    Session,
+    keyspace::{Keyspace, check_value_len},
+};
 use crate::{
     batch::Batch,
     commands::FillCommand,
@@ -43,7 +46,7 @@ impl Session<'_> {
             return Err("ERR a group with an origin issues no tickets".into());
         }
         let tag_prefix = keyspace.tag_prefix(target.group.name())?;
-        let stored = (command == FillCommand::Store).then(|| parse_value(&args[2..], tag_prefix, target.server));
+        let stored = (command == FillCommand::Store).then(|| parse_value(&args[2..], tag_prefix, &target));
         if !batch.may_add_call(name) {
             batch.run(&mut self.output).await;
         }
@@ -70,17 +73,17 @@ type LoadedValue = (Value, Option<Duration>);
 impl FillTarget<'_> {
     async fn fetch(self, fill_time: Duration) -> Result {
         let Self { server, group, key } = self;
-        let answer = match group.get_now(&key).filter(|answer| answer.value.is_some()) {
-            Some(answer) => answer,
-            None if group.has_origin() => Box::pin(group.get(&key, group.default_timeout())).await?,
-            None => match Box::pin(group.poll_fill(&key, fill_time, group.default_timeout())).await? {
-                Some(Fill::Found(answer)) => answer,
-                Some(Fill::Ticket(ticket)) => {
-                    server.context.misses.add(1);
-                    return Ok(Reply::Array(vec![Reply::bulk("ticket"), Reply::bulk(ticket.into_id().to_string())]));
-                }
-                None => return Ok(Reply::Array(vec![Reply::bulk("wait")])),
-            },
+        let fill = match group.has_origin() {
+            true => Some(Fill::Found(Box::pin(group.get(&key, group.default_timeout())).await?)),
+            false => group.poll_fill(&key, fill_time, group.default_timeout()).await?,
+        };
+        let answer = match fill {
+            Some(Fill::Found(answer)) => answer,
+            Some(Fill::Ticket(ticket)) => {
+                server.context.misses.add(1);
+                return Ok(Reply::Array(vec![Reply::bulk("ticket"), Reply::bulk(ticket.into_id().to_string())]));
+            }
+            None => return Ok(Reply::Array(vec![Reply::bulk("wait")])),
         };
         check_string(answer.value.as_ref())?;
         if answer.value.is_some() { &server.context.hits } else { &server.context.misses }.add(1);
@@ -182,7 +185,12 @@ fn tag_name(prefix: &[u8], tag: &[u8]) -> Result<Vec<u8>> {
 }
 
 /// Parses `value [EX seconds | PX milliseconds] [TAG tag ...]`.
-fn parse_value(args: Args<'_>, tag_prefix: &[u8], server: &Shared) -> Result<LoadedValue> {
+fn parse_value(
+    args: Args<'_>,
+    tag_prefix: &[u8],
+    FillTarget { server, group, .. }: &FillTarget<'_>,
+) -> Result<LoadedValue> {
+    check_value_len(args[0].len(), group.config().value_len_max)?;
     let (mut ttl, mut tags) = (None, Vec::new());
     for pair in args[1..].chunks(2) {
         let (option, word) = (lower(pair[0]), *pair.get(1).ok_or(ReplyError::SYNTAX)?);

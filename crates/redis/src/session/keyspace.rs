@@ -138,7 +138,8 @@ impl Keyspace<'_> {
     /// Fails if a write has a huge word that is too large for the groups of all its keys.
     pub(super) fn check_value_lens(&self, command: &Command, request: Args<'_>) -> Result<()> {
         let len = request.iter().map(|word| word.len()).max().unwrap_or(0);
-        if len <= HUGE_WORD_LEN || !command.kind.writes() {
+        // A fill checks its own value, because it has to give its ticket back.
+        if len <= HUGE_WORD_LEN || !command.kind.writes() || command.name == "larder.fill" {
             return Ok(());
         }
         let mut len_max = 0;
@@ -146,11 +147,7 @@ impl Keyspace<'_> {
             let group = self.group(self.server.databases.locate(self.db, name)?.0, Permission::Write)?;
             len_max = len_max.max(group.config().value_len_max);
         }
-        if len > len_max {
-            let message = format!("the value has {len} bytes, and the group's max_value is {len_max}");
-            return Err(Error::new(ErrorKind::TooLarge, message).into());
-        }
-        Ok(())
+        check_value_len(len, len_max)
     }
 
     /// Returns the group of a name, if one edit can cover any of its keys.
@@ -254,6 +251,14 @@ impl Keyspace<'_> {
     }
 }
 
+pub(super) fn check_value_len(len: usize, len_max: usize) -> Result<()> {
+    if len > len_max {
+        let message = format!("the value has {len} bytes, and the group's max_value is {len_max}");
+        return Err(Error::new(ErrorKind::TooLarge, message).into());
+    }
+    Ok(())
+}
+
 /// Counts the keys that other databases keep in the group of `database`, if that is the group's own.
 async fn count_of_guests(group: &Group, reach: ScanReach, database: &Database) -> Result<u64> {
     if !database.is_shared || !database.prefix.is_empty() {
@@ -297,10 +302,12 @@ where
 /// Deletes the keys of a database one by one, for a flush that must leave other keys of its group.
 async fn delete_keys(group: &Group, reach: ScanReach, database: &Database) -> Result<()> {
     let (mut cursor, start, timeout) = (0, Instant::now(), group.default_timeout());
+    let mut not_found = group.cancel_fills(|key| database.has(key)).await;
     while start.elapsed() < TIMEOUT_MAX {
         let mut page =
             wait_for_owners(group, || group.scan_within(reach, cursor, &database.prefix, KEYS_PAGE_LEN)).await?;
         page.keys.retain(|key| database.has(key.as_bytes()));
+        page.keys.append(&mut not_found);
         for keys in page.keys.chunks(INVALIDATE_MANY_MAX) {
             // The node repeats only these keys, and not those that the scan has yet to find.
             let unfinished = |error: Error| Error::new(error.kind(), "some keys may be left: send the command again");

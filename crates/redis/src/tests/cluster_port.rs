@@ -14,7 +14,7 @@ const FIRST_PORT: usize = 7_000;
 
 impl Cluster {
     /// Database 0 has Redis's slots and two copies, and the ports of the nodes in `open` are announced.
-    async fn with_cluster_ports(open: &[usize]) -> Self {
+    pub(super) async fn with_cluster_ports(open: &[usize]) -> Self {
         let settings = GroupConfig { has_redis_slots: true, keeps_copies: true, ..GroupConfig::default() };
         let cluster = Self::start(Duration::from_millis(1), RedisConfig::default().buffered_bytes_max, &settings).await;
         open.iter().for_each(|node| cluster.announce(*node));

@@ -137,3 +137,26 @@ async fn malformed_fill_commands_say_what_is_wrong() {
     assert_eq!(client.ask("EXISTS h; MULTI").await, "1; OK");
     client.assert_fails("LARDER.FETCH k 1", "transaction").await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn flush_on_the_cluster_port_cancels_tickets_and_forgets_not_found() {
+    let cluster = Cluster::with_cluster_ports(&[0, 1, 2]).await;
+    let mut clients = [0, 1, 2].map(|node| cluster.connect_to(node, PortMode::Cluster, std::future::pending()));
+    let (open, used) = (ticket_for(&mut clients[0], "a").await, ticket_for(&mut clients[0], "b").await);
+    assert_eq!(clients[0].ask(&format!("LARDER.NOTFOUND b {used}")).await, "1");
+    for client in &mut clients {
+        assert_eq!(client.ask("FLUSHDB").await, "OK");
+    }
+    assert_eq!(clients[0].ask(&format!("LARDER.FILL a {open} old")).await, "0");
+    ticket_for(&mut clients[0], "b").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn huge_value_gives_its_ticket_back() {
+    let mut client = Cluster::new().await.connect(0);
+    let (ticket, value) = (ticket_for(&mut client, "k").await, "x".repeat(9 << 20));
+    let words = ["LARDER.FILL", "k", &ticket, &value].map(|word| format!("${}\r\n{word}\r\n", word.len()));
+    client.send(&format!("*4\r\n{}", words.concat())).await;
+    assert!(client.reply().await.starts_with("-ERR too-large"));
+    ticket_for(&mut client, "k").await;
+}

@@ -27,6 +27,7 @@ impl EditPath {
     pub(in crate::group) async fn read_at_owner(&self, call: EditCall) -> Option<Bytes> {
         let route = self.admission.locate_owner(self.cache.slot_of(&call.key), call.key.as_bytes());
         let KeyRoute::Remote(owner) = route else { return None };
+        self.cluster.check_not_isolated().and(self.cache.check_sharding()).ok()?;
         self.send_once(&owner, call).await.ok()
     }
 

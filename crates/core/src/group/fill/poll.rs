@@ -21,8 +21,16 @@ impl FillPath {
         timeout: Duration,
     ) -> Result<Option<Fill>, Error> {
         check_fill_time(fill_time)?;
-        let (owned_key, deadline) = (Key::copy_from(key)?, Instant::now() + timeout.min(TIMEOUT_MAX));
-        let fill = self.cluster.runtime().run(|| self.ask_once(&owned_key, fill_time, deadline)).await;
+        let fill = match self.reads.lookup_local(key).filter(|answer| self.ends_fill_wait(answer, false)) {
+            Some(answer) => {
+                self.spans.trace_hit(key, &answer);
+                Ok(Some(Fill::Found(answer)))
+            }
+            None => {
+                let (key, deadline) = (Key::copy_from(key)?, Instant::now() + timeout.min(TIMEOUT_MAX));
+                Box::pin(self.cluster.runtime().run(|| self.ask_once(&key, fill_time, deadline))).await
+            }
+        };
         match &fill {
             Ok(Some(Fill::Found(answer))) => self.counters.count_answer(key, answer),
             Ok(Some(Fill::Ticket(_))) => self.counters.count_miss(key, None),

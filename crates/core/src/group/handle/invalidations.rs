@@ -10,7 +10,7 @@ use crate::{
     Error, Value,
     group::{
         MARKS_AT_ONCE_MAX,
-        invalidation::{BacklogStats, check_invalidated_keys, previous_release::has_peer_without_sections},
+        invalidation::{BacklogStats, check_invalidated_keys, previous_release::may_peer_lack_sections},
     },
     message::PendingInvalidation,
     store::{Mark, section::Section},
@@ -37,10 +37,10 @@ impl Group {
     }
 
     /// Invalidates the keys of `section`, and cancels their fill tickets. Returns `false` if it has done nothing, because
-    /// the transport or a member can only delete keys one by one.
+    /// the transport, or perhaps a member, can only delete keys one by one.
     pub async fn invalidate_section(&self, section: Section, timeout: Duration) -> Result<bool, Error> {
         let (cluster, cache) = (&self.0.parts.cluster, self.cache());
-        if !cluster.can_broadcast_marks() || cluster.runtime().run(|| has_peer_without_sections(cluster, cache)).await {
+        if !cluster.can_broadcast_marks() || cluster.runtime().run(|| may_peer_lack_sections(cluster, cache)).await {
             return Ok(false);
         }
         self.0.paths.invalidations.invalidate_marks(vec![Mark::Tag(section.tag())], timeout).await.map(|()| true)

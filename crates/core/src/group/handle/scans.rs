@@ -46,6 +46,19 @@ impl Group {
         self.0.paths.scanner.scan(reach, cursor, prefix, count, self.default_timeout()).await
     }
 
+    /// Deals with what a flush would miss if it only deleted the keys of a scan. It cancels this node's fill tickets for
+    /// the keys that match `filter`, and returns those keys that this node has cached as "not found".
+    pub async fn cancel_fills(&self, filter: impl Fn(&[u8]) -> bool) -> Vec<Key> {
+        let (cache, mut not_found, mut next) = (self.cache(), Vec::new(), Some(0));
+        cache.close_tickets(|key| filter(key.as_bytes()));
+        while let Some(position) = next {
+            let visit = |key: &[u8]| not_found.extend(Key::copy_from(key).ok().filter(|_| filter(key)));
+            next = cache.store().scan_not_found(position, cache.now(), visit);
+            tokio::task::coop::consume_budget().await;
+        }
+        not_found
+    }
+
     /// Returns the values that this node owns, in no order. A large store takes too long for a worker thread.
     pub fn owned_values(&self) -> impl Iterator<Item = Value> {
         let cache = self.cache();

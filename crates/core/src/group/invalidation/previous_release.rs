@@ -7,19 +7,20 @@ use futures_util::StreamExt;
 use tokio::time::Instant;
 
 use crate::{
+    cluster::CallFailure,
     cluster::Cluster,
     group::cache::LocalCache,
     message::{InvalidationTarget, PendingInvalidation, call},
 };
 
-/// How long a peer may take to show its release. One that is silent gets the invalidation repeated.
+/// How long a peer may take to show its release.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns whether a peer of that release has answered. It would confirm a section's mark, but keep the values.
-pub(in crate::group) async fn has_peer_without_sections(cluster: &Cluster, cache: &LocalCache) -> bool {
+/// Returns true unless all peers show that they are newer. An old one would confirm a section's mark, but keep the values.
+pub(in crate::group) async fn may_peer_lack_sections(cluster: &Cluster, cache: &LocalCache) -> bool {
     let probe = call::adopt_invalidations(cache.peer_name().clone(), Vec::new());
     let replies = cluster.ask_all(cluster.view().peer_names(), probe, PROBE_TIMEOUT);
-    replies.any(|(_, reply)| ready(reply.is_err_and(|failure| failure.is_unknown_call()))).await
+    replies.any(|(_, reply)| ready(reply.is_err_and(|failure| !matches!(failure, CallFailure::Refused(_))))).await
 }
 
 /// Returns whether `peer` has accepted the invalidations.

@@ -209,7 +209,7 @@ mod tests {
             node.open_group("g", GroupConfig { hot_lease: Duration::ZERO, ..GroupConfig::default() }, None).unwrap();
             network.add(name, node.service(Protocol::Grpc));
             let locks = Locks::new(ClusterLocks::new(node.clone(), || Ok(0)), crate::clock::SystemClock);
-            NodeApi::new(node.clone(), locks, watch::channel(false).1, Security::default())
+            NodeApi::new(node, locks, watch::channel(false).1, Security::default())
         });
         apis.sort_by_key(|api| api.node().group("g").unwrap().is_remote(b"k"));
         let (other, group) = (&apis[1], apis[1].node().group("g").unwrap());
