@@ -111,8 +111,9 @@ class Cache {
   }
 
   /** @param {Invalidation} invalidation */
-  async invalidate({ keys, tags }) {
-    if (!keys && !tags) throw new TypeError("invalidate takes an object with keys or tags");
+  async invalidate(invalidation) {
+    const { keys, tags } = { ...invalidation };
+    if (!keys && !tags) throw new TypeError('invalidate takes an object, such as { keys: ["a"], tags: ["b"] }');
     const names = asList(keys, "keys").map((key) => this.#name(key));
     const tagWords = asList(tags, "tags").map((tag) => ["TAG", tag]);
     // A load without a ticket can't learn of the invalidation, so later callers must not share it.
@@ -236,7 +237,7 @@ class Cache {
     sent
       .then((late) => isTicket(late) && this.#redis.callBuffer("LARDER.ABANDON", words[0], late[1]))
       .catch((error) => this.#logger.warn(`larder-cache: an overdue ${command} has failed: ${error}`));
-    throw this.#refusal ?? new Error(`Larder did not answer ${command} within ${Math.round(waitMs)} ms`);
+    throw this.#refusal ?? new Error(`Larder did not answer ${command} in time`);
   }
 
   /**
@@ -257,7 +258,8 @@ class Cache {
  */
 function within(limitMs, promise) {
   return new Promise((resolve, reject) => {
-    const timer = setTimeout(resolve, Math.ceil(limitMs));
+    // The connection keeps the process alive, and a timer that does not is cheaper.
+    const timer = setTimeout(resolve, Math.ceil(limitMs)).unref();
     promise.then(
       (value) => {
         clearTimeout(timer);

@@ -22,7 +22,10 @@ from typing import Any, Protocol, TypeVar
 
 import redis
 import redis.asyncio
+import redis.asyncio.retry
+import redis.retry
 from redis import exceptions
+from redis.backoff import NoBackoff
 from redis.client import NEVER_DECODE
 
 __all__ = ["AsyncCache", "Cache", "Codec"]
@@ -162,7 +165,7 @@ class _Client(ABC):
             except Exception as error:
                 if not _is_retryable(error):
                     raise
-                _log.warning("loading %r without caching it, because Larder is unavailable: %r", key, error)
+                _log.warning("loading %r without caching it, because Larder is unavailable: %s", key, error)
                 return _Loaded(await self._load(load), math.inf)
             if not isinstance(reply, list):
                 return _Loaded(reply, asked_at)
@@ -221,7 +224,7 @@ class _Client(ABC):
             is_full = isinstance(error, exceptions.OutOfMemoryError) or "too-large:" in str(error)
             if not (is_full or _is_retryable(error)):
                 raise
-            _log.warning("%s failed, so %r is not cached: %r", command, key, error)
+            _log.warning("%s failed, so %r is not cached: %s", command, key, error)
             return False
 
     async def _invalidate(self, keys: Iterable[str | bytes], tags: Iterable[str]) -> None:
@@ -258,7 +261,7 @@ class Cache(_Client):
     ) -> None:
         if isinstance(client, redis.asyncio.Redis | redis.asyncio.RedisCluster):
             raise TypeError("a client from redis.asyncio needs AsyncCache")
-        super().__init__(_with_socket_timeout(client), codec, timeout)
+        super().__init__(_with_limits(client, redis.retry.Retry), codec, timeout)
 
     def get_or_load(
         self,
@@ -315,7 +318,7 @@ class AsyncCache(_Client):
     ) -> None:
         if isinstance(client, redis.Redis | redis.RedisCluster):
             raise TypeError("AsyncCache needs a client from redis.asyncio")
-        super().__init__(_with_socket_timeout(client), codec, timeout)
+        super().__init__(_with_limits(client, redis.asyncio.retry.Retry), codec, timeout)
 
     async def get_or_load(
         self,
@@ -361,16 +364,24 @@ def _run(coroutine: Coroutine[Any, Any, _T]) -> _T:
     raise RuntimeError("a blocking call has suspended")
 
 
-def _with_socket_timeout(client: Any) -> Any:
-    """Returns a client like `client` that does not wait for ever, as redis-py before 8 does by default."""
-    default = inspect.signature(redis.Redis).parameters["socket_timeout"].default
-    if client.get_connection_kwargs().get("socket_timeout", default) is not None:
-        return client
+def _with_limits(client: Any, retry: Any) -> Any:
+    """Returns a client like `client` that gives up on a frozen node in time.
+
+    By default, redis-py waits for ever before version 8, and since then tries eleven times.
+    """
+    settings = client.get_connection_kwargs()
+    timeout = settings.get("socket_timeout", inspect.signature(redis.Redis).parameters["socket_timeout"].default)
     pool: Any = getattr(client, "connection_pool", None)
     if type(pool) not in (redis.ConnectionPool, redis.asyncio.ConnectionPool):
-        raise ValueError("this client would wait for ever for a frozen node: create it with socket_timeout=5")
-    settings = pool.connection_kwargs | {"socket_timeout": _SOCKET_TIMEOUT, "max_connections": pool.max_connections}
-    return type(client)(connection_pool=type(pool)(connection_class=pool.connection_class, **settings))
+        if timeout is None:
+            raise ValueError("this client would wait for ever for a frozen node: create it with socket_timeout=5")
+        return client
+    if timeout is not None and settings.get("retry") is None:
+        return client
+    # The one retry replaces a pooled connection that a restart has closed.
+    limits = {"socket_timeout": timeout or _SOCKET_TIMEOUT, "retry": retry(NoBackoff(), 1)}
+    own = type(pool)(connection_class=pool.connection_class, max_connections=pool.max_connections, **settings | limits)
+    return type(client)(connection_pool=own)
 
 
 def _is_retryable(error: Exception) -> bool:

@@ -216,11 +216,15 @@ def test_cluster_client_and_many_keys(key: str) -> None:
         cache.invalidate(keys=keys)
 
 
-def test_client_without_a_socket_timeout_gets_one(key: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_frozen_node_is_tried_twice_at_most(key: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(larder_cache, "_SOCKET_TIMEOUT", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        client = redis.Redis.from_url(f"redis://127.0.0.1:{silent.getsockname()[1]}", socket_timeout=None)
+        client = redis.Redis("127.0.0.1", silent.getsockname()[1], socket_timeout=None)
         assert Cache(client).get_or_load(key, lambda: 1) == 1
+        silent.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            for _ in range(3):
+                silent.accept()[0].close()
 
 
 def test_tasks_share_a_load_and_survive_the_cancellation_of_its_caller(key: str) -> None:
