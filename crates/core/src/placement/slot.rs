@@ -10,6 +10,11 @@ use std::{fmt, ops::Range};
 
 use crate::support::CRC_16;
 
+const CRC_BLOCK_LEN: usize = 16;
+
+/// Up to this length, a group's name and a key are copied together for their checksum.
+const JOINED_LEN_MAX: usize = 4 * CRC_BLOCK_LEN;
+
 /// The number of slots, the same as in Redis Cluster.
 pub const SLOT_COUNT: u16 = 16_384;
 
@@ -37,8 +42,17 @@ impl Slot {
             [b'[', .., b']'] => [b"", b"", key],
             group => [group, b":", key],
         };
-        let mut digest = CRC_16.digest();
+        let (mut digest, len) = (CRC_16.digest(), text.iter().map(|part| part.len()).sum::<usize>());
         match hash_tag(text) {
+            // The checksum takes whole blocks much faster than single bytes, and leading zeros don't change it.
+            None if len <= JOINED_LEN_MAX => {
+                let (mut joined, mut at) = ([0; JOINED_LEN_MAX], JOINED_LEN_MAX - len);
+                for part in text {
+                    joined[at..][..part.len()].copy_from_slice(part);
+                    at += part.len();
+                }
+                digest.update(&joined[JOINED_LEN_MAX - len.next_multiple_of(CRC_BLOCK_LEN)..]);
+            }
             None => text.into_iter().for_each(|part| digest.update(part)),
             Some(tag) => {
                 let mut part_start = 0;
@@ -96,6 +110,13 @@ mod tests {
     fn keyslot(text: &str) -> u16 {
         let (group, key) = text.split_once(':').expect("a colon");
         Slot::of(group, key.as_bytes()).number()
+    }
+
+    #[test]
+    fn slot_is_the_checksum_of_the_whole_text_at_any_length() {
+        for key in (0..=100).map(|len| Vec::from_iter(0..len)) {
+            assert_eq!(Slot::of("g", &key).number(), CRC_16.checksum(&[b"g:", &key[..]].concat()) % SLOT_COUNT);
+        }
     }
 
     #[test]
