@@ -12,14 +12,19 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 /// therefore share one arena, or memory use would grow with the number of workers. They also get no extra page each,
 /// which the store would not count. A background thread returns freed pages to the system even if the node is idle.
 ///
+/// Threads keep no cache for the sizes that both plain and compressed values have. It would give each compressed value
+/// the place of a plain one that was just freed, and a third of the memory would stay in pages that are mostly empty.
+///
 /// jemalloc ignores a threshold below four pages, and a build for Arm has pages of 64 KiB.
 #[cfg(all(feature = "jemalloc", target_os = "linux", target_env = "gnu"))]
 #[expect(unsafe_code, reason = "jemalloc looks for a pointer to a C string under this name")]
 #[unsafe(export_name = "malloc_conf")]
-static ALLOCATOR_OPTIONS: &[u8; 97] = if cfg!(target_arch = "aarch64") {
-    b"oversize_threshold:0x40000,cache_oblivious:false,background_thread:true,max_background_threads:1\0"
+static ALLOCATOR_OPTIONS: &[u8; 127] = if cfg!(target_arch = "aarch64") {
+    b"oversize_threshold:0x40000,cache_oblivious:false,background_thread:true,max_background_threads:1,\
+      tcache_ncached_max:320-1024:0\0"
 } else {
-    b"oversize_threshold:0x10000,cache_oblivious:false,background_thread:true,max_background_threads:1\0"
+    b"oversize_threshold:0x10000,cache_oblivious:false,background_thread:true,max_background_threads:1,\
+      tcache_ncached_max:320-1024:0\0"
 };
 
 fn main() -> std::process::ExitCode {

@@ -30,11 +30,18 @@ pub(super) fn train(samples: &[&[u8]]) -> Option<(Encoder, Decoder)> {
     let sampled_len: usize = samples.iter().map(|sample| sample.len()).sum();
     let len_max = DICTIONARY_LEN_MAX.min(sampled_len / SAMPLED_PER_DICTIONARY_BYTE);
     // Training fails if the samples have too little in common. Long values compress without a dictionary too.
-    let mut dictionary = zstd::dict::from_samples(samples, len_max).unwrap_or_default();
+    let dictionary = has_repetition(samples).then(|| zstd::dict::from_samples(samples, len_max).ok());
+    let mut dictionary = dictionary.flatten().unwrap_or_default();
     if let Some(id) = dictionary.get_mut(DICTIONARY_ID) {
         id.fill(0);
     }
     Some((Encoder(CDict::try_create(&dictionary, LEVEL)?), Decoder(DDict::try_create(&dictionary)?)))
+}
+
+/// Returns whether the first samples compress when they are joined. If not, training would waste its time and 10 MiB.
+fn has_repetition(samples: &[&[u8]]) -> bool {
+    let joined = Vec::from_iter(samples.iter().copied().flatten().copied().take(DICTIONARY_LEN_MAX));
+    zstd::bulk::compress(&joined, 1).is_ok_and(|compressed| compressed.len() < joined.len() - joined.len() / 10)
 }
 
 impl Encoder {
