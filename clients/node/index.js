@@ -237,7 +237,8 @@ class Cache {
     sent
       .then((late) => isTicket(late) && this.#redis.callBuffer("LARDER.ABANDON", words[0], late[1]))
       .catch((error) => this.#logger.warn(`larder-cache: an overdue ${command} has failed: ${error}`));
-    throw this.#refusal ?? new Error(`Larder did not answer ${command} in time`);
+    if (this.#refusal && this.#redis.status !== "ready") throw this.#refusal;
+    throw new Error(`Larder did not answer ${command} in time`);
   }
 
   /**
@@ -259,7 +260,7 @@ class Cache {
 function within(limitMs, promise) {
   return new Promise((resolve, reject) => {
     // The connection keeps the process alive, and a timer that does not is cheaper.
-    const timer = setTimeout(resolve, Math.ceil(limitMs)).unref();
+    const timer = setTimeout(() => resolve(undefined), Math.ceil(limitMs)).unref();
     promise.then(
       (value) => {
         clearTimeout(timer);
