@@ -255,6 +255,10 @@ impl LocalEdit for OwnEdit<'_, '_, '_> {
         self.runner.budget.check_memory().is_ok()
     }
 
+    fn is_brief(&self) -> bool {
+        matches!(&self.steps[..], [step] if matches!(step.command.name, "incr" | "decr" | "incrby" | "decrby"))
+    }
+
     fn put_condition(&self) -> Option<Condition> {
         put_condition(self.steps)
     }

@@ -43,6 +43,11 @@ pub trait LocalEdit {
         true
     }
 
+    /// Returns true if the edit takes less time than a reading of the clock and a lock, which it is then spared.
+    fn is_brief(&self) -> bool {
+        false
+    }
+
     /// Returns a condition if the edit is a put, which does not depend on the key's value. It then gets an empty draft,
     /// so the old value is not looked up and does not count as read. It is skipped if the condition does not hold.
     fn put_condition(&self) -> Option<Condition> {
@@ -148,7 +153,9 @@ impl EditPath {
             };
             let is_last = order == EditOrder::AsGiven && !matches!(outcome, EditOutcome::Done(()));
             outcomes.push(outcome);
-            now = self.editors.yield_if_slow(now).await;
+            if !edit.is_brief() {
+                now = self.editors.yield_if_slow(now).await;
+            }
             if is_last || now >= last_start {
                 break;
             }
@@ -205,7 +212,7 @@ impl EditPath {
         let admitted = self.writes.admit_in_place(edit.key()).ok_or(EditOutcome::Skipped)?;
         let key = Key::copy_from(edit.key()).map_err(|_| EditOutcome::Skipped)?;
         // The commit checks for queued writes again. This check saves running the editor twice.
-        if self.cache.loads().has_writers(&key) {
+        if !edit.is_brief() && self.cache.loads().has_writers(&key) {
             return Err(EditOutcome::Skipped);
         }
         let begun = self.writes.begin_write(admitted.slot());
