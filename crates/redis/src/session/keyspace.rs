@@ -273,14 +273,17 @@ async fn flush_group(group: &Group, (db, database): (usize, &Database), is_all: 
         return flush_all().await;
     }
     // Even if the group's other databases are empty now, one may get its first key during the flush.
-    if let Some(section) = Section::new(if database.prefix.is_empty() { 0 } else { db })
-        && group.invalidate_section(section, group.default_timeout()).await?
-    {
-        return Ok(());
+    let section = Section::new(if database.prefix.is_empty() { 0 } else { db });
+    if section.is_none() || !group.has_sections_everywhere().await {
+        match delete_keys(group, ScanReach::Cluster, database).await {
+            // The node can't repeat a scan in the background, but with an origin it does no harm to drop too much.
+            Err(_) if group.has_origin() => return flush_all().await,
+            deleted => deleted?,
+        }
     }
-    let deleted = delete_keys(group, ScanReach::Cluster, database).await;
-    // The node can't repeat a scan in the background, but with an origin it does no harm to drop too much.
-    if deleted.is_err() && group.has_origin() { flush_all().await } else { deleted }
+    // After a scan, this still cancels the fills of the other nodes.
+    let Some(section) = section else { return Ok(()) };
+    Ok(group.invalidate_section(section, group.default_timeout()).await?)
 }
 
 /// Repeats a scan while an owner is unreachable, for as long as an invalidation would be repeated.

@@ -160,3 +160,20 @@ async fn huge_value_gives_its_ticket_back() {
     assert!(client.reply().await.starts_with("-ERR too-large"));
     ticket_for(&mut client, "k").await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn flush_cancels_tickets_although_a_node_was_silent_at_first() {
+    let cluster = Cluster::new().await;
+    let (mut holder, mut flusher, mut fills) = (cluster.connect(1), cluster.connect(0), Vec::new());
+    holder.ask("SELECT 5").await;
+    for key in 0..20 {
+        fills.push(format!("LARDER.FILL {key} {} old", ticket_for(&mut holder, &key.to_string()).await));
+    }
+    cluster.network.hold("n2");
+    let resume = async {
+        sleep(Duration::from_millis(1_500)).await;
+        cluster.network.release("n2");
+    };
+    assert_eq!(tokio::join!(flusher.ask("SELECT 5; FLUSHDB"), resume).0, "OK; OK");
+    assert_eq!(holder.ask(&fills.join("; ")).await, ["0"; 20].join("; "));
+}

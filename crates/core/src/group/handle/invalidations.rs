@@ -36,14 +36,19 @@ impl Group {
         keys.and(whole_group).and(tags.into_iter().collect())
     }
 
-    /// Invalidates the keys of `section`, and cancels their fill tickets. Returns `false` if it has done nothing, because
-    /// the transport, or perhaps a member, can only delete keys one by one.
-    pub async fn invalidate_section(&self, section: Section, timeout: Duration) -> Result<bool, Error> {
+    /// Returns false if the transport, or perhaps a member, can't invalidate a section.
+    pub async fn has_sections_everywhere(&self) -> bool {
         let (cluster, cache) = (&self.0.parts.cluster, self.cache());
-        if !cluster.can_broadcast_marks() || cluster.runtime().run(|| may_peer_lack_sections(cluster, cache)).await {
-            return Ok(false);
+        cluster.can_broadcast_marks() && !cluster.runtime().run(|| may_peer_lack_sections(cluster, cache)).await
+    }
+
+    /// Invalidates the keys of `section` and cancels their fill tickets, on the nodes that
+    /// [have sections](Self::has_sections_everywhere).
+    pub async fn invalidate_section(&self, section: Section, timeout: Duration) -> Result<(), Error> {
+        if !self.0.parts.cluster.can_broadcast_marks() {
+            return Ok(());
         }
-        self.0.paths.invalidations.invalidate_marks(vec![Mark::Tag(section.tag())], timeout).await.map(|()| true)
+        self.0.paths.invalidations.invalidate_marks(vec![Mark::Tag(section.tag())], timeout).await
     }
 
     /// Describes the invalidations that this node has not delivered yet.

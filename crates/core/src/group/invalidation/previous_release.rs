@@ -7,8 +7,7 @@ use futures_util::StreamExt;
 use tokio::time::Instant;
 
 use crate::{
-    cluster::CallFailure,
-    cluster::Cluster,
+    cluster::{CallFailure, Cluster},
     group::cache::LocalCache,
     message::{InvalidationTarget, PendingInvalidation, call},
 };
