@@ -66,8 +66,8 @@ pub(crate) fn stale_hit(count: usize) -> usize {
 
 /// Measures a miss with an instant origin and a full store, so that each load evicts an entry.
 pub(crate) fn miss(count: usize) -> usize {
-    let setup =
-        NodeFixture::standalone(GroupConfig { capacity_bytes: count as u64 * ENTRY_COST, ..GroupConfig::default() });
+    let config = GroupConfig { capacity_bytes: count as u64 * ENTRY_COST, compress: false, ..GroupConfig::default() };
+    let setup = NodeFixture::standalone(config);
     let cached = keys(0, count * 2);
     setup.fill(&cached);
     let requested = keys(cached.len(), REQUESTS);

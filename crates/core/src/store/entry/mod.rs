@@ -17,6 +17,7 @@
 )]
 
 mod indirection;
+mod size_class;
 
 use std::{
     alloc::{Layout, alloc, dealloc, handle_alloc_error},
@@ -32,6 +33,7 @@ use std::{
 };
 
 use self::indirection::{BORROWED_LEN_MIN, Indirection};
+pub(super) use self::size_class::size_class;
 use super::{
     ItemTree, Meta, Tier,
     value::{
@@ -596,27 +598,10 @@ impl Entry {
     }
 }
 
-/// Rounds `len` up to a jemalloc size class (four per doubling). Other allocators use about the same or less.
-pub(super) const fn size_class(len: usize) -> u64 {
-    let len = len as u64;
-    if len <= 128 {
-        return len.next_multiple_of(16);
-    }
-    len.next_multiple_of(1 << ((len - 1).ilog2() - 2))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::store::{tests::meta_until, value::tag::Tag};
-
-    #[test]
-    fn sizes_round_up_to_allocator_size_classes() {
-        let classes = [(1, 16), (16, 16), (113, 128), (129, 160), (160, 160), (161, 192), (257, 320), (4_097, 5_120)];
-        for (len, class) in classes {
-            assert_eq!(size_class(len), class, "{len}");
-        }
-    }
 
     #[test]
     fn tags_and_metadata_round_trip() {

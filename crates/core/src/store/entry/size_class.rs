@@ -1,0 +1,23 @@
+//! How much memory an allocation really takes.
+
+/// Rounds `len` up to a jemalloc size class (four per doubling). Other allocators use about the same or less.
+pub(in crate::store) const fn size_class(len: usize) -> u64 {
+    let len = len as u64;
+    if len <= 128 {
+        return len.next_multiple_of(16);
+    }
+    len.next_multiple_of(1 << ((len - 1).ilog2() - 2))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_round_up_to_allocator_size_classes() {
+        let classes = [(1, 16), (16, 16), (113, 128), (129, 160), (160, 160), (161, 192), (257, 320), (4_097, 5_120)];
+        for (len, class) in classes {
+            assert_eq!(size_class(len), class, "{len}");
+        }
+    }
+}
