@@ -75,7 +75,7 @@ To measure
   bench     [NAME]: list the benchmarks, or run one
   compare   all [--traces DIR] [--charts DIR]: measure what BENCHMARKS.md shows
             store|memory|latency|hit-ratio|typed|peer|churn|proxies|hop|workers [--help]: one comparison
-            redis [--binary FILE]: the Redis port vs. the redis-server, valkey-server and nutcracker on PATH
+            redis [--binary FILE]: the Redis port vs. the redis-server, valkey-server, memcached and nutcracker on PATH
 
 Before a release
   release-check  [COMMAND…]: run all long checks, or the named ones, unless they have passed at this commit

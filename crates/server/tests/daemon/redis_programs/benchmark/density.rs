@@ -157,7 +157,8 @@ fn overfill(address: SocketAddr, dialect: Dialect, samples: &Samples) {
         }
         stream.get_mut().write_all(&batch).unwrap();
         for reply in (&mut stream).lines().take(keys.len()).map(Result::unwrap) {
-            assert!(reply == "+OK" || reply == "STORED", "{reply}");
+            // memcached refuses a value if it finds nothing to evict among those of a similar size.
+            assert!(["+OK", "STORED", "SERVER_ERROR out of memory storing object"].contains(&&*reply), "{reply}");
         }
     }
 }
