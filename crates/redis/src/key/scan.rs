@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use super::{
     Target,
     collection::{Collection, CollectionKind},
+    sorted_sets::members_by_score,
 };
 use crate::{
     glob::ScanArgs,
@@ -53,7 +54,10 @@ pub(super) fn scan<const WORDS: usize>(
     let (orders, version) = (&key.context.scan_orders, key.draft.version());
     let collection = key.collection(kind)?;
     let (page, next, work) = if collection.len() / kind.items_per_member() <= ONE_PAGE_MAX {
-        let mut members = members_of(collection, member_of);
+        let mut members = match kind {
+            CollectionKind::SortedSet => members_by_score(collection),
+            _ => members_of(collection, member_of),
+        };
         members.retain(|member| cursor <= crc_32(member).into());
         (members, 0, collection.encoded_len())
     } else {

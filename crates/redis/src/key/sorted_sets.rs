@@ -219,6 +219,10 @@ pub(crate) fn zpop(key: &mut Target<'_>, args: Args<'_>, is_reversed: bool) -> R
     Ok(if count.is_some() { Reply::Pairs(words) } else { Reply::Array(words) })
 }
 
+pub(super) fn members_by_score(set: &Collection) -> Vec<Bytes> {
+    members_in(set, 0..set.len() / 2, false, 0, usize::MAX).map(|(member, _)| member).collect()
+}
+
 pub(crate) fn zscan(key: &mut Target<'_>, args: Args<'_>) -> Result {
     scan(key, (SortedSet, |name| name.strip_prefix(b"m")), args, |set, member| {
         score_of(set, &member).map(|score| [member, format_float(score, None).into()])
