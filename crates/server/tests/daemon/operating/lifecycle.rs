@@ -336,9 +336,15 @@ async fn idle_clients_leave_descriptors_to_the_node_and_further_ones_are_refused
     for _ in 0..128 {
         connections.push(tokio::net::TcpStream::connect(daemon.client_address).await.unwrap());
     }
-    let mut reply = String::new();
-    let refusal = tokio::io::AsyncReadExt::read_to_string(&mut connections[127], &mut reply);
-    within(Duration::from_secs(5), "the refusal", refusal).await.unwrap();
+    // Any one client may get the descriptor of a readiness probe that closes late.
+    let replies = connections[120..].iter_mut().map(|connection| {
+        Box::pin(async {
+            let mut reply = String::new();
+            tokio::io::AsyncReadExt::read_to_string(connection, &mut reply).await.unwrap();
+            reply
+        })
+    });
+    let (reply, ..) = within(Duration::from_secs(5), "the refusal", futures_util::future::select_all(replies)).await;
     assert!(reply.starts_with("HTTP/1.1 503"), "{reply}");
     assert_eq!(daemon.get_admin("/healthz").await.status, 200);
 }
