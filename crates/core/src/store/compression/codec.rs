@@ -13,6 +13,9 @@ const DICTIONARY_LEN_MAX: usize = 64 << 10;
 /// zstd needs about this many bytes of samples for each byte of a dictionary.
 const SAMPLED_PER_DICTIONARY_BYTE: usize = 8;
 
+/// No dictionary can save a size class on a value that compresses to this length without one.
+const NEGLIGIBLE_LEN: usize = 24;
+
 /// Where a trained dictionary has its ID. Unless that is zero, every value repeats it.
 const DICTIONARY_ID: std::ops::Range<usize> = 4..8;
 
@@ -30,7 +33,7 @@ pub(super) fn train(samples: &[&[u8]]) -> Option<(Encoder, Decoder)> {
     let sampled_len: usize = samples.iter().map(|sample| sample.len()).sum();
     let len_max = DICTIONARY_LEN_MAX.min(sampled_len / SAMPLED_PER_DICTIONARY_BYTE);
     // Training fails if the samples have too little in common. Long values compress without a dictionary too.
-    let dictionary = has_repetition(samples).then(|| zstd::dict::from_samples(samples, len_max).ok());
+    let dictionary = is_worth_training(samples).then(|| zstd::dict::from_samples(samples, len_max).ok());
     let mut dictionary = dictionary.flatten().unwrap_or_default();
     if let Some(id) = dictionary.get_mut(DICTIONARY_ID) {
         id.fill(0);
@@ -38,10 +41,13 @@ pub(super) fn train(samples: &[&[u8]]) -> Option<(Encoder, Decoder)> {
     Some((Encoder(CDict::try_create(&dictionary, LEVEL)?), Decoder(DDict::try_create(&dictionary)?)))
 }
 
-/// Returns whether the first samples compress when they are joined. If not, training would waste its time and 10 MiB.
-fn has_repetition(samples: &[&[u8]]) -> bool {
+/// Training takes 10 MiB. It is wasted on samples that don't compress even when they are joined, and on those that
+/// leave next to nothing even alone.
+fn is_worth_training(samples: &[&[u8]]) -> bool {
+    let compressed_len = |bytes: &[u8]| zstd::bulk::compress(bytes, 1).map_or(bytes.len(), |it| it.len());
     let joined = Vec::from_iter(samples.iter().copied().flatten().copied().take(DICTIONARY_LEN_MAX));
-    zstd::bulk::compress(&joined, 1).is_ok_and(|compressed| compressed.len() < joined.len() - joined.len() / 10)
+    compressed_len(&joined) < joined.len() - joined.len() / 10
+        && samples.iter().any(|sample| compressed_len(sample) > NEGLIGIBLE_LEN)
 }
 
 impl Encoder {

@@ -20,7 +20,7 @@ use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 
 pub(super) use self::trainer::Dictionary;
-use self::trainer::{Compressor, SAMPLE_LEN_MAX, Trainer};
+use self::trainer::{Compressor, Trainer, TrainingSample};
 use super::{
     Entry, MemoryStore, Meta, Provenance, Tier, Value, entry::COST_MIN, index::IndexCursor, shard::TOUCHED_MAX,
 };
@@ -146,7 +146,7 @@ impl Compression {
     }
 
     /// Returns some of the values whose loads have started at or after `since`. Their order is that of their hashes.
-    fn sample(&self, store: &MemoryStore, since: HybridTime) -> Vec<Value> {
+    fn sample(&self, store: &MemoryStore, since: HybridTime) -> Vec<TrainingSample> {
         let (mut walk, mut examined) = (StoreWalk::default(), 0);
         let (mut samples, mut sampled_len) = (Vec::new(), 0);
         while examined < EXAMINED_MAX
@@ -159,8 +159,9 @@ impl Compression {
                 }
                 let (meta, value) = (entry.meta(), Value::from_entry(entry));
                 if self.accepts(&value, &meta) {
-                    sampled_len += value.len().min(SAMPLE_LEN_MAX);
-                    samples.push(value);
+                    let sample = TrainingSample::of(&value);
+                    sampled_len += sample.start.len();
+                    samples.push(sample);
                 }
             }
         }

@@ -12,7 +12,7 @@ use crate::{
 const SAMPLES_MIN: usize = 32;
 
 /// Only the start of a long value is sampled, because the rest finds its matches within the value.
-pub(super) const SAMPLE_LEN_MAX: usize = 4 << 10;
+const SAMPLE_LEN_MAX: usize = 4 << 10;
 
 /// One sample in this many is kept out of the training, to measure its result.
 const SAMPLES_PER_TEST: usize = 4;
@@ -51,11 +51,11 @@ pub(super) struct Compressor {
 }
 
 impl Compressor {
-    fn train(samples: &[&Value]) -> Option<Self> {
-        let (encoder, decoder) = codec::train(&Vec::from_iter(samples.iter().map(|value| start_of(value))))?;
-        let count = |metadata| samples.iter().filter(|value| value.metadata() == metadata).count();
+    fn train(samples: &[&TrainingSample]) -> Option<Self> {
+        let (encoder, decoder) = codec::train(&Vec::from_iter(samples.iter().map(|sample| &sample.start[..])))?;
+        let count = |metadata| samples.iter().filter(|sample| sample.metadata.as_ref() == metadata).count();
         let common_metadata =
-            samples.iter().take(SAMPLES_MIN).map(|value| value.metadata()).max_by_key(|it| count(*it));
+            samples.iter().take(SAMPLES_MIN).map(|sample| sample.metadata.as_ref()).max_by_key(|it| count(*it));
         let dictionary = Dictionary { decoder, common_metadata: common_metadata.flatten().cloned() };
         Some(Self { encoder, dictionary: Arc::new(dictionary) })
     }
@@ -69,15 +69,23 @@ impl Compressor {
         self.encoder.compress(plain, plain.len() - plain.len() / SAVED_PARTS_MIN, read)
     }
 
-    fn ratio_of(&self, samples: &[&Value]) -> f64 {
-        let starts = || samples.iter().map(|value| start_of(value));
+    fn ratio_of(&self, samples: &[&TrainingSample]) -> f64 {
+        let starts = || samples.iter().map(|sample| &sample.start[..]);
         let stored_len: usize = starts().map(|plain| self.compress(plain, <[u8]>::len).unwrap_or(plain.len())).sum();
         starts().map(<[u8]>::len).sum::<usize>() as f64 / stored_len as f64
     }
 }
 
-fn start_of(value: &Value) -> &[u8] {
-    &value[..value.len().min(SAMPLE_LEN_MAX)]
+/// It does not keep its value, because a review's values would take many times the memory of their starts.
+pub(super) struct TrainingSample {
+    pub(super) start: Vec<u8>,
+    metadata: Option<Arc<ValueMetadata>>,
+}
+
+impl TrainingSample {
+    pub(super) fn of(value: &Value) -> Self {
+        Self { start: value[..value.len().min(SAMPLE_LEN_MAX)].to_vec(), metadata: value.metadata().cloned() }
+    }
 }
 
 #[derive(Default)]
@@ -89,14 +97,14 @@ pub(super) struct Trainer {
 
 impl Trainer {
     /// Trains a new dictionary if the `samples` are unlike the earlier ones. Returns the compressor to use, if any.
-    pub(super) fn review(&mut self, samples: &[Value]) -> Option<Arc<Compressor>> {
+    pub(super) fn review(&mut self, samples: &[TrainingSample]) -> Option<Arc<Compressor>> {
         if samples.len() >= SAMPLES_MIN {
             self.follow(samples);
         }
         self.current.as_ref().filter(|(_, ratio)| *ratio >= RATIO_MIN).map(|(compressor, _)| compressor.clone())
     }
 
-    fn follow(&mut self, samples: &[Value]) {
+    fn follow(&mut self, samples: &[TrainingSample]) {
         let tests = Vec::from_iter(samples.iter().step_by(SAMPLES_PER_TEST));
         let mut ratio_to_beat = 0.0;
         if let Some((current, expected)) = &mut self.current {
