@@ -40,6 +40,11 @@ fn node_that_restarts_alone_leaves_no_loss_unreported() {
 }
 
 #[test]
+fn merge_keeps_its_values_if_a_connection_from_before_the_repair_fails() {
+    simulate("--mode strong --seed 58241214", 0);
+}
+
+#[test]
 fn read_from_a_previous_owner_does_not_wait_for_its_view() {
     simulate("--mode rollout --seed 73310627", 0);
 }

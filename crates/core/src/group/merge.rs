@@ -7,7 +7,10 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
-use tokio::{task::yield_now, time::Instant};
+use tokio::{
+    task::yield_now,
+    time::{Instant, timeout_at},
+};
 
 use super::{
     cache::LocalCache,
@@ -22,7 +25,7 @@ use super::{
 };
 use crate::{
     Key, Moment, Version,
-    cluster::{CallFailure, CallResult, Cluster, NodeRun},
+    cluster::{Backoff, CallFailure, CallResult, Cluster, NodeRun},
     message::{ChangePage, CopyLabel, PeerEntry, SourceId, SplitPoint, call},
     ownership::SlotOwnership,
     placement::{Slot, SlotSet, SlotsBy},
@@ -33,7 +36,7 @@ use crate::{
 /// How long values stay set aside if their slots are not released to this node. A claim normally ends within seconds.
 pub(super) const SET_ASIDE_TIME: Duration = Duration::from_secs(60);
 
-/// The time for one request for a page of changed keys, and for all attempts at it. The slots' requests wait meanwhile.
+/// The time for one request for a page of changed keys, and for all attempts at one step. The slots' requests wait.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(1);
 const PAGE_WAIT: Duration = Duration::from_secs(3);
 
@@ -62,6 +65,9 @@ struct SetAside {
     restored: SlotsBy<CopyLabel>,
     until: Moment,
 }
+
+/// The keys that the other node has changed, each with its entry unless it has been removed.
+type ChangedEntries = BTreeMap<Key, Option<PeerEntry>>;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Side {
@@ -258,19 +264,11 @@ impl SplitMerger {
         (mine, own_changes): (&SetAside, &RecordedChanges),
         theirs: &RecordedChanges,
     ) -> SlotSet {
-        // The other side's invalidations of tags and of the whole group are changes too.
-        if slots.is_empty() || !self.marks.exchange_with(from).await {
+        if slots.is_empty() {
             return SlotSet::default();
         }
         let keys: Vec<_> = theirs.keys.iter().filter(|key| slots.contains(self.cache.slot_of(key))).cloned().collect();
-        let mut changed: BTreeMap<Key, Option<PeerEntry>> = keys.iter().map(|key| (key.clone(), None)).collect();
-        let add = |entries: Vec<PeerEntry>, _| {
-            let fresh = entries.into_iter().filter(|entry| entry.value.is_some() && !entry.is_stale());
-            changed.extend(fresh.map(|entry| (entry.key.clone(), Some(entry))));
-        };
-        if self.moves.fetch_keys(from, SourceId::Release(term), keys, add).await.is_err() {
-            return SlotSet::default();
-        }
+        let Some(changed) = self.wait_for_changed_entries(from, term, &keys).await else { return SlotSet::default() };
         let slots =
             store_again(&self.cache, mine.values.iter().cloned(), || self.ownership.slots().held_since(slots, term))
                 .await;
@@ -286,6 +284,34 @@ impl SplitMerger {
         self.copies.iter().for_each(|copies| copies.mark_complete(&slots));
         tracing::info!(group = %self.cache.name(), slots = slots.len(), "merged the values of two sides of a split");
         slots
+    }
+
+    /// Fetches the other node's state of `keys` until that succeeds or has failed for [`PAGE_WAIT`]. A merge follows a
+    /// cut, so a connection that dates from the cut can still fail after others have begun to work.
+    async fn wait_for_changed_entries(&self, from: &str, term: Version, keys: &[Key]) -> Option<ChangedEntries> {
+        let mut backoff = Backoff::default();
+        let mut deadline = None;
+        loop {
+            if let Some(changed) = self.fetch_changed_entries(from, term, keys).await {
+                return Some(changed);
+            }
+            let deadline = *deadline.get_or_insert(Instant::now() + PAGE_WAIT);
+            timeout_at(deadline, backoff.wait(&self.cluster)).await.ok()?;
+        }
+    }
+
+    async fn fetch_changed_entries(&self, from: &str, term: Version, keys: &[Key]) -> Option<ChangedEntries> {
+        // The other side's invalidations of tags and of the whole group are changes too.
+        if !self.marks.exchange_with(from).await {
+            return None;
+        }
+        let mut changed: ChangedEntries = keys.iter().map(|key| (key.clone(), None)).collect();
+        let add = |entries: Vec<PeerEntry>, _| {
+            let fresh = entries.into_iter().filter(|entry| entry.value.is_some() && !entry.is_stale());
+            changed.extend(fresh.map(|entry| (entry.key.clone(), Some(entry))));
+        };
+        self.moves.fetch_keys(from, SourceId::Release(term), keys.to_vec(), add).await.ok()?;
+        Some(changed)
     }
 
     /// Applies the other node's state of a key that it has changed after `split_at`.
