@@ -286,17 +286,21 @@ impl SplitMerger {
         slots
     }
 
-    /// Fetches the other node's state of `keys` until that succeeds or has failed for [`PAGE_WAIT`]. A merge follows a
-    /// cut, so a connection that dates from the cut can still fail after others have begun to work.
+    /// Fetches the other node's state of `keys`, and begins new attempts for up to [`PAGE_WAIT`]. A merge follows a cut, so
+    /// a connection that dates from the cut can still fail after others have begun to work.
     async fn wait_for_changed_entries(&self, from: &str, term: Version, keys: &[Key]) -> Option<ChangedEntries> {
+        let current_run = || self.cluster.view().peer(from).map(|it| self.cluster.runs().incarnation_of(it.member()));
+        let (first_run, deadline) = (current_run(), Instant::now() + PAGE_WAIT);
         let mut backoff = Backoff::default();
-        let mut deadline = None;
         loop {
-            if let Some(changed) = self.fetch_changed_entries(from, term, keys).await {
-                return Some(changed);
+            let changed = self.fetch_changed_entries(from, term, keys).await;
+            // A node that has restarted has none of the keys, which would look as if it had deleted them.
+            if first_run.zip(current_run()).is_some_and(|(first, current)| first != current) {
+                return None;
             }
-            let deadline = *deadline.get_or_insert(Instant::now() + PAGE_WAIT);
-            timeout_at(deadline, backoff.wait(&self.cluster)).await.ok()?;
+            if changed.is_some() || timeout_at(deadline, backoff.wait(&self.cluster)).await.is_err() {
+                return changed;
+            }
         }
     }
 

@@ -290,7 +290,7 @@ impl CopyParts {
         if !self.cluster.needs_quorum() {
             // A node that has replaced this one has ended the copy, and has its values. Reconciliation claims the slots
             // from it (W5). Had they started empty here, the merge would take this side for the complete one (M1).
-            let is_replaced = is_served_elsewhere(self, &self.contents.arriving(id)).await;
+            let Some(is_replaced) = is_served_elsewhere(self, &self.contents.arriving(id)).await else { return true };
             self.contents.set_awaited(id, is_replaced);
             return is_replaced;
         }

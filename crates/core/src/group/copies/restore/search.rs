@@ -90,10 +90,13 @@ pub(in crate::group::copies) async fn find_substitutes(
     if is_hopeless { None } else { Some(usable) }
 }
 
-/// Returns whether another member has the values of any of `slots` in its own store.
-pub(in crate::group::copies) async fn is_served_elsewhere(parts: &CopyParts, slots: &SlotSet) -> bool {
+/// Returns whether another member has the values of any of `slots` in its own store. That is `None` if a member has only
+/// missed this request, and may answer the next one.
+pub(in crate::group::copies) async fn is_served_elsewhere(parts: &CopyParts, slots: &SlotSet) -> Option<bool> {
     let replies = MemberReplies::ask(parts, Version::ZERO, slots).await;
-    replies.found().any(|(name, found)| name != parts.cluster.name() && !found.in_own_store.is_empty())
+    let is_served = replies.found().any(|(name, found)| name != parts.cluster.name() && !found.in_own_store.is_empty());
+    let may_answer = parts.cluster.view().peers().any(|peer| replies.is_silent(peer) && peer.unreached_for().is_none());
+    (is_served || !may_answer).then_some(is_served)
 }
 
 /// Returns the nodes that may be running but have not replied, even if they have been removed meanwhile.
