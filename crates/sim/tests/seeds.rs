@@ -45,6 +45,11 @@ fn merge_keeps_its_values_if_a_connection_from_before_the_repair_fails() {
 }
 
 #[test]
+fn miss_asks_a_previous_owner_that_is_not_listed_again_yet() {
+    simulate("--mode min-members --seed 64471801", 0);
+}
+
+#[test]
 fn read_from_a_previous_owner_does_not_wait_for_its_view() {
     simulate("--mode rollout --seed 73310627", 0);
 }

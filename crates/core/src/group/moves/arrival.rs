@@ -171,8 +171,8 @@ impl GroupMoves {
         is_proven && !(has_origin && self.ownership.is_split(slot))
     }
 
-    /// Like [`pull_from_any`](Self::pull_from_any), but a previous owner that has left the view counts as having no
-    /// entry.
+    /// Like [`pull_from_any`](Self::pull_from_any), but a previous owner that has left the view and does not answer
+    /// counts as having no entry.
     pub(super) async fn pull_from_release(
         &self,
         id: ArrivalId,
@@ -185,10 +185,13 @@ impl GroupMoves {
             return Some(false);
         }
         let is_listed = self.cluster.link_to_previous_owner(&release.from).is_some();
+        // After a cut, a node can release slots before this one lists it again.
+        let is_worth_asking = is_listed || !self.cache.has_origin();
         // With a limit of zero, a miss does not ask. The previous owner's own limit decides what it sends unasked.
-        let has_entry = if is_listed && self.ownership.handoff_len_max() > 0 {
+        let has_entry = if is_worth_asking && self.ownership.handoff_len_max() > 0 {
             let source = ValueSource::Release(release.clone());
-            self.pull_from_any(id, &source, key, deadline.saturating_duration_since(Instant::now())).await?
+            let read = self.pull_from_any(id, &source, key, deadline.saturating_duration_since(Instant::now())).await;
+            if is_listed { read? } else { read.unwrap_or(false) }
         } else {
             false
         };
