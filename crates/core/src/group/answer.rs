@@ -68,16 +68,13 @@ impl Answer {
     // Left to itself, the compiler sometimes calls this, which adds a tenth to the instructions of `get_many`.
     #[inline(always)]
     pub(super) fn from_store(hit: Hit, now: Moment) -> Self {
-        let meta = hit.meta();
-        let outcome = if now < meta.fresh_until {
-            Outcome::Hit(meta.tier)
-        } else {
-            Outcome::Stale { by: now.since(meta.fresh_until) }
-        };
-        let ttl_left = (meta.fresh_until != Moment::NEVER).then(|| meta.fresh_until.since(now));
+        let fresh_until = hit.fresh_until();
+        let outcome =
+            if now < fresh_until { Outcome::Hit(hit.tier()) } else { Outcome::Stale { by: now.since(fresh_until) } };
+        let ttl_left = (fresh_until != Moment::NEVER).then(|| fresh_until.since(now));
         Self {
-            version: Some(meta.version),
-            load_start: meta.load_start,
+            version: Some(hit.version()),
+            load_start: hit.load_start(),
             ttl_left,
             outcome,
             is_owner_hit: false,

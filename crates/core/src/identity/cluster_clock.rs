@@ -75,7 +75,12 @@ impl ClusterClock {
 
     #[inline]
     pub(super) fn next_version(&self) -> Version {
-        let time_ms = self.time_at(self.system.wall_ms());
+        self.next_version_at(self.system.wall_ms())
+    }
+
+    #[inline]
+    pub(super) fn next_version_at(&self, wall_ms: u64) -> Version {
+        let time_ms = self.time_at(wall_ms);
         if self.versions.latest().wall_ms() > time_ms {
             self.creep(time_ms);
         }

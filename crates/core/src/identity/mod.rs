@@ -176,6 +176,12 @@ impl NodeIdentity {
         self.clock.next_version()
     }
 
+    /// Like [`next_version`](Self::next_version), for a caller that has just read the wall clock.
+    #[inline]
+    pub(crate) fn next_version_at(&self, wall_ms: u64) -> Version {
+        self.clock.next_version_at(wall_ms)
+    }
+
     /// Returns the persisted clock limit that keeps versions increasing across restarts (V2).
     #[must_use]
     pub fn reserve(&self) -> &ClockReserve {

@@ -43,16 +43,21 @@ impl Slot {
             group => [group, b":", key],
         };
         let (mut digest, len) = (CRC_16.digest(), text.iter().map(|part| part.len()).sum::<usize>());
-        match hash_tag(text) {
-            // The checksum takes whole blocks much faster than single bytes, and leading zeros don't change it.
-            None if len <= JOINED_LEN_MAX => {
-                let (mut joined, mut at) = ([0; JOINED_LEN_MAX], JOINED_LEN_MAX - len);
-                for part in text {
-                    joined[at..][..part.len()].copy_from_slice(part);
-                    at += part.len();
-                }
-                digest.update(&joined[JOINED_LEN_MAX - len.next_multiple_of(CRC_BLOCK_LEN)..]);
+        // The checksum takes whole blocks much faster than single bytes, and leading zeros don't change it.
+        if len <= JOINED_LEN_MAX {
+            let (mut joined, mut at) = ([0; JOINED_LEN_MAX], JOINED_LEN_MAX - len);
+            for part in text {
+                joined[at..][..part.len()].copy_from_slice(part);
+                at += part.len();
             }
+            // Without an early exit, this becomes a few vector instructions.
+            if !joined.iter().fold(false, |has_brace, byte| has_brace | (*byte == b'{')) {
+                return Self(
+                    CRC_16.checksum(&joined[JOINED_LEN_MAX - len.next_multiple_of(CRC_BLOCK_LEN)..]) % SLOT_COUNT,
+                );
+            }
+        }
+        match hash_tag(text) {
             None => text.into_iter().for_each(|part| digest.update(part)),
             Some(tag) => {
                 let mut part_start = 0;

@@ -61,7 +61,7 @@ impl Hit {
         self.0.key()
     }
 
-    /// This and [`fresh_until`](Self::fresh_until) are cheaper than [`meta`](Self::meta), which reads the optional fields.
+    /// The single fields are cheaper than [`meta`](Self::meta), which reads all optional ones.
     #[inline]
     pub(crate) fn tier(&self) -> Tier {
         self.0.tier()
@@ -70,6 +70,21 @@ impl Hit {
     #[inline]
     pub(crate) fn fresh_until(&self) -> Moment {
         self.0.fresh_until()
+    }
+
+    #[inline]
+    pub(crate) fn slot(&self) -> Slot {
+        self.0.slot()
+    }
+
+    #[inline]
+    pub(crate) fn version(&self) -> Version {
+        self.0.version()
+    }
+
+    #[inline]
+    pub(crate) fn load_start(&self) -> HybridTime {
+        self.0.load_start()
     }
 
     /// Returns the version that a write's condition sees. A stale value, a copy and "not found" count as absent.
@@ -122,7 +137,7 @@ impl Hit {
     }
 
     /// Returns the value without copying it, or `None` for a cached "not found".
-    #[inline]
+    #[inline(always)]
     #[must_use]
     pub fn into_value(self) -> Option<Value> {
         self.0.has_value().then(|| Value::from_entry(self.0))

@@ -11,6 +11,8 @@
 //!
 //! All other validation is left to hyper, which remains the authoritative parser.
 
+use memchr::memchr;
+
 /// How a request's body is delimited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Framing {
@@ -41,7 +43,7 @@ pub(super) fn scan_headers(bytes: &[u8], scanned: usize) -> HeaderScan {
 
 fn scan_lines(bytes: &[u8], scanned: usize) -> Result<HeaderScan, &'static str> {
     let (mut head, mut start) = (HeadSummary::default(), scanned);
-    while let Some(len) = bytes[start..].iter().position(|byte| *byte == b'\n') {
+    while let Some(len) = memchr(b'\n', &bytes[start..]) {
         let [line @ .., b'\r'] = &bytes[start..start + len] else {
             return Err("a line ends without a carriage return");
         };
@@ -50,7 +52,7 @@ fn scan_lines(bytes: &[u8], scanned: usize) -> Result<HeaderScan, &'static str> 
             [] if scanned > 0 => return scan_lines(bytes, 0),
             [] => return Ok(HeaderScan::Complete { len: start + len + 1, framing: head.framing()? }),
             _ if start > 0 => head.add_header(line)?,
-            _ if line.contains(&b'#') => return Err("the target has a fragment"),
+            _ if memchr(b'#', line).is_some() => return Err("the target has a fragment"),
             _ => head.is_http_1_1 = line.ends_with(b" HTTP/1.1"),
         }
         start += len + 1;

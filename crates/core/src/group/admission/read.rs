@@ -17,7 +17,7 @@ use crate::{
     message::Record,
     ownership::SlotPhase,
     placement::Slot,
-    store::{Meta, PurgeCount, Tier},
+    store::{Hit, PurgeCount, Tier},
     types::HybridTime,
 };
 
@@ -92,13 +92,13 @@ impl GroupAdmission {
     pub(in crate::group) fn admit_hit(
         &self,
         key: &[u8],
-        meta: &Meta,
+        hit: &Hit,
         purges: PurgeCount,
         now: impl FnOnce() -> Moment,
     ) -> bool {
-        self.can_serve(key, meta, now)
+        self.can_serve(key, hit, now)
             && self.is_store_readable()
-            && self.is_proven(meta.slot)
+            && self.is_proven(hit.slot())
             && self.cache.store().purge_count() == purges
     }
 
@@ -227,7 +227,7 @@ impl GroupAdmission {
         let renewed = replaces.is_none_or(|replaces| hit.meta().load_start > replaces);
         let can_serve = hit.meta().tier == tier
             && !self.cache.is_bypassed()
-            && (role != LoadRole::Owner || self.can_serve(key.as_bytes(), &hit.meta(), || self.cache.now()));
+            && (role != LoadRole::Owner || self.can_serve(key.as_bytes(), &hit, || self.cache.now()));
         (can_serve && now < hit.meta().fresh_until && renewed).then(|| {
             FlightResult::Fetched(FetchedValue {
                 version: Some(hit.meta().version),
@@ -309,15 +309,15 @@ impl GroupAdmission {
     /// (C2). While the previous owner is late in answering its claim, it serves only entries younger than `hot_lease`
     /// (C4).
     #[inline]
-    fn can_serve(&self, key: &[u8], meta: &Meta, now: impl FnOnce() -> Moment) -> bool {
+    fn can_serve(&self, key: &[u8], hit: &Hit, now: impl FnOnce() -> Moment) -> bool {
         // A paused node may have been removed from the cluster, so it must check with a peer first (A1).
         if !self.cluster.contact().is_confirmed(now) {
             return false;
         }
-        match self.gate.phase(meta.slot, key) {
+        match self.gate.phase(hit.slot(), key) {
             SlotPhase::Active | SlotPhase::GracePeriod => true,
             // The previous owner has not released the slot yet and may still be accepting writes.
-            SlotPhase::ReadOnly => self.cache.age_of(meta.load_start) < self.cache.config().hot_lease,
+            SlotPhase::ReadOnly => self.cache.age_of(hit.load_start()) < self.cache.config().hot_lease,
             SlotPhase::Claiming | SlotPhase::Inactive => false,
         }
     }

@@ -29,6 +29,7 @@ use crate::{
     message::{Condition, PeerWrite, WriteOp},
     placement::Slot,
     support::{Rule, is_enabled},
+    types::Now,
 };
 
 /// The store takes a value up to this size faster than the flight table could let other keys go ahead.
@@ -109,7 +110,7 @@ impl StorePermit {
 /// all of their writes or none.
 pub(in crate::group) struct JointPermit<'a> {
     admission: &'a GroupAdmission,
-    pub(in crate::group) now: Moment,
+    pub(in crate::group) now: Now,
 }
 
 impl JointPermit<'_> {
@@ -337,15 +338,16 @@ impl GroupAdmission {
         &self,
         (key, op): (&Key, &WriteOp),
         AdmittedWrite(slot): AdmittedWrite,
+        read_clocks: impl FnOnce() -> Now,
         is_leased: impl FnOnce(Moment) -> bool,
         apply: impl FnOnce(Version, &StorePermit) -> Result<Version, Error>,
     ) -> Option<Result<Acknowledgement, Error>> {
         let try_apply = || {
-            let now = self.cache.now();
-            if !self.gate.is_active_at(slot, key.as_bytes(), now) {
+            let now = read_clocks();
+            if !self.gate.is_active_at(slot, key.as_bytes(), now.moment) {
                 return Some(Err(Error::not_owner()));
             }
-            if is_leased(now) {
+            if is_leased(now.moment) {
                 return None;
             }
             Some(self.apply_with_proof(slot, now, apply))
@@ -363,9 +365,9 @@ impl GroupAdmission {
         commit: impl FnOnce(&JointPermit<'_>) -> Option<R>,
     ) -> Option<R> {
         self.cache.loads().try_write_all(writes.clone().map(|(key, _)| key), || {
-            let now = self.cache.now();
+            let now = self.cluster.identity().now();
             let is_owner = |(key, AdmittedWrite(slot)): (&Key, AdmittedWrite)| {
-                self.gate.is_active_at(slot, key.as_bytes(), now) && self.is_proven(slot)
+                self.gate.is_active_at(slot, key.as_bytes(), now.moment) && self.is_proven(slot)
             };
             if writes.all(is_owner) { commit(&JointPermit { admission: self, now }) } else { None }
         })?
@@ -386,7 +388,8 @@ impl GroupAdmission {
             if !self.is_still_active(&write.key, held) {
                 return Err(Error::not_owner());
             }
-            self.apply_with_proof(held.slot, self.cache.now(), apply).inspect(|ack| on_success(ack.version()))
+            self.apply_with_proof(held.slot, self.cluster.identity().now(), apply)
+                .inspect(|ack| on_success(ack.version()))
         })
     }
 
@@ -409,7 +412,7 @@ impl GroupAdmission {
             }
             // The writes of an edit have one deadline.
             first_write.map(check_deadline).transpose()?;
-            Ok(commit(&JointPermit { admission: self, now: self.cache.now() }))
+            Ok(commit(&JointPermit { admission: self, now: self.cluster.identity().now() }))
         })
     }
 
@@ -490,10 +493,11 @@ impl GroupAdmission {
     fn apply_with_proof(
         &self,
         slot: Slot,
-        now: Moment,
+        Now { moment: now, wall_ms }: Now,
         apply: impl FnOnce(Version, &StorePermit) -> Result<Version, Error>,
     ) -> Result<Acknowledgement, Error> {
-        let apply = || apply(self.cluster.next_version(), &StorePermit { now }).map(Acknowledgement);
+        let next_version = || self.cluster.identity().next_version_at(wall_ms);
+        let apply = || apply(next_version(), &StorePermit { now }).map(Acknowledgement);
         if !self.cache.is_strong() {
             return apply();
         }

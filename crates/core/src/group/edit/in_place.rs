@@ -25,6 +25,7 @@ use crate::{
     message::{Condition, WriteOp},
     placement::Slot,
     store::Meta,
+    types::Now,
 };
 
 /// The most edits in a batch.
@@ -43,7 +44,8 @@ pub trait LocalEdit {
         true
     }
 
-    /// Returns true if the edit takes less time than a reading of the clock and a lock, which it is then spared.
+    /// Returns true if the edit takes about as long as a reading of the clocks. Consecutive brief edits share one, which
+    /// is right because all of them were requested before it.
     fn is_brief(&self) -> bool {
         false
     }
@@ -145,15 +147,22 @@ impl EditPath {
         let mut outcomes = EditOutcomes::new();
         let mut now = Instant::now();
         let last_start = now + RUN_TIME_MAX;
+        let mut shared_reading: Option<Now> = None;
         outcomes.reserve(edits.len().min(BATCHED_EDITS_MAX));
         for (number, edit) in edits.iter_mut().enumerate().take(BATCHED_EDITS_MAX) {
-            let outcome = match self.run_editor(edit) {
-                Ok(edited) => self.commit_edit(&mut batch, number, edited),
+            let is_brief = edit.is_brief();
+            let read_clocks = || {
+                let reading = shared_reading.filter(|_| is_brief).unwrap_or_else(|| self.cluster.identity().now());
+                *shared_reading.insert(reading)
+            };
+            let outcome = match self.run_editor(edit, is_brief) {
+                Ok(edited) => self.commit_edit(&mut batch, number, edited, read_clocks),
                 Err(outcome) => outcome,
             };
             let is_last = order == EditOrder::AsGiven && !matches!(outcome, EditOutcome::Done(()));
             outcomes.push(outcome);
-            if !edit.is_brief() {
+            if !is_brief {
+                shared_reading = None;
                 now = self.editors.yield_if_slow(now).await;
             }
             if is_last || now >= last_start {
@@ -174,7 +183,7 @@ impl EditPath {
         }
         let mut all = Vec::with_capacity(edits.len());
         for edit in edits {
-            let Ok(edited) = self.run_editor(edit) else { return EditOutcome::Skipped };
+            let Ok(edited) = self.run_editor(edit, false) else { return EditOutcome::Skipped };
             all.push(edited);
         }
         let Some(results) = self.try_commit_all(&all) else { return EditOutcome::Skipped };
@@ -194,7 +203,7 @@ impl EditPath {
         self.admission.try_lock_unqueued(all.iter().map(|edited| (&edited.key, edited.admitted)), |permit| {
             let is_ready = |(write, slot): &(StoreWrite<'_>, Slot)| {
                 let must_wait =
-                    self.hot_copies.is_leased(write.key, *slot, permit.now) || self.moves.may_lack_values(*slot);
+                    self.hot_copies.is_leased(write.key, *slot, permit.now.moment) || self.moves.may_lack_values(*slot);
                 !must_wait && self.writes.can_hold(write) && self.writes.holds_now(write.key, write.condition)
             };
             let may_commit =
@@ -205,14 +214,14 @@ impl EditPath {
 
     /// Runs an edit on its key's current state, without any lock. An error is the outcome of an edit that ends here.
     #[inline(always)]
-    fn run_editor(&self, edit: &mut impl LocalEdit) -> Result<UncommittedEdit<'_>, EditOutcome> {
+    fn run_editor(&self, edit: &mut impl LocalEdit, is_brief: bool) -> Result<UncommittedEdit<'_>, EditOutcome> {
         if !(edit.may_run() && self.editors.has_room()) {
             return Err(EditOutcome::Skipped);
         }
         let admitted = self.writes.admit_in_place(edit.key()).ok_or(EditOutcome::Skipped)?;
         let key = Key::copy_from(edit.key()).map_err(|_| EditOutcome::Skipped)?;
         // The commit checks for queued writes again. This check saves running the editor twice.
-        if !edit.is_brief() && self.cache.loads().has_writers(&key) {
+        if !is_brief && self.cache.loads().has_writers(&key) {
             return Err(EditOutcome::Skipped);
         }
         let begun = self.writes.begin_write(admitted.slot());
@@ -233,6 +242,7 @@ impl EditPath {
         batch: &mut WriteBatch<'a>,
         number: usize,
         edited: UncommittedEdit<'a>,
+        read_clocks: impl FnOnce() -> Now,
     ) -> EditOutcome {
         let Some(write) = edited.to_write() else {
             self.count_uses(&edited.key, edited.uses);
@@ -240,7 +250,8 @@ impl EditPath {
             return EditOutcome::Done(());
         };
         // If the slot has left and returned meanwhile, a newer value may still be on its way here.
-        match self.writes.try_commit(write, edited.admitted, || self.moves.may_lack_values(edited.admitted.slot())) {
+        let must_queue = || self.moves.may_lack_values(edited.admitted.slot());
+        match self.writes.try_commit(write, edited.admitted, read_clocks, must_queue) {
             Some(Err(error)) if is_lost_race(&error) => EditOutcome::Skipped,
             Some(committed) => {
                 self.add_committed(batch, number, edited, committed).map_or_else(EditOutcome::Failed, EditOutcome::Done)

@@ -266,7 +266,7 @@ impl ReadPath {
         let time = || if now == Moment::default() { self.cache.now() } else { now };
         match hit.tier() {
             _ if self.cache.is_bypassed() => return None,
-            Tier::Main if self.admission.admit_hit(key, &hit.meta(), purges, time) => {}
+            Tier::Main if self.admission.admit_hit(key, &hit, purges, time) => {}
             // Safe to serve: the owner revokes hot copies before it acknowledges a write, and the store drops them when
             // their lease ends.
             Tier::Hot if self.responses.hot_copies.may_serve(&hit.meta()) => return Some(Answer::from_store(hit, now)),
@@ -296,7 +296,7 @@ impl ReadPath {
         let is_revalidating =
             self.cache.has_origin() && now >= hit.meta().fresh_until && config.can_serve_while_revalidating(&hit, now);
         let allowed = hit.meta().tier == Tier::Main
-            && self.admission.admit_hit(key, &hit.meta(), purges, || self.cache.now())
+            && self.admission.admit_hit(key, &hit, purges, || self.cache.now())
             && (config.can_serve_on_error(&hit, now) || is_revalidating && !is_bypassed);
         let answer = allowed.then(|| Answer::from_store(hit, now))?;
         Some(if is_bypassed { answer.into_stale() } else { answer })

@@ -93,7 +93,7 @@ impl ReadPath {
         // With an origin, the requester is a peek or another loader, and neither wants a stale value.
         let is_usable = now < hit.meta().fresh_until && !self.cache.is_bypassed()
             || !self.cache.has_origin() && self.cache.config().can_serve_on_error(&hit, now);
-        (is_usable && self.admission.admit_hit(key, &hit.meta(), purges, || self.cache.now()))
+        (is_usable && self.admission.admit_hit(key, &hit, purges, || self.cache.now()))
             .then(|| Answer::from_store(hit, now))
     }
 }

@@ -14,6 +14,7 @@ use crate::{
     origin::Origin,
     placement::Slot,
     store::{Inserted, Meta, Provenance, Tier},
+    types::Now,
 };
 
 /// What a put, a delete or an edit does to the store.
@@ -40,6 +41,7 @@ impl WritePath {
         &self,
         write: StoreWrite<'_>,
         admitted: AdmittedWrite,
+        read_clocks: impl FnOnce() -> Now,
         must_queue: impl FnOnce() -> bool,
     ) -> Option<Result<Acknowledgement, Error>> {
         let slot = admitted.slot();
@@ -51,7 +53,8 @@ impl WritePath {
             self.check_room([write].into_iter())?;
             self.apply_to_store(write, slot, version, permit)
         };
-        self.admission.try_commit_unqueued((write.key, write.op), admitted, |now| is_leased(now) || must_queue(), apply)
+        let must_wait = |now| is_leased(now) || must_queue();
+        self.admission.try_commit_unqueued((write.key, write.op), admitted, read_clocks, must_wait, apply)
     }
 
     /// Commits the writes of one edit, whose conditions the caller has checked. Returns the result of each.

@@ -137,7 +137,7 @@ impl WritePath {
         admitted: AdmittedWrite,
     ) -> Option<Result<Version, Error>> {
         let begun = self.begin_write(admitted.slot());
-        match self.try_commit(StoreWrite::of(write), admitted, || false)? {
+        match self.try_commit(StoreWrite::of(write), admitted, || self.cluster.identity().now(), || false)? {
             Err(error) if error.is_not_owner() || error.kind() == ErrorKind::NoAuthority => None,
             committed => Some(batch.add_only(&write.key, begun, committed)),
         }

@@ -143,6 +143,7 @@ impl EntryHeader {
         (self.value_len & !IS_INDIRECT) as usize
     }
 
+    #[inline(always)]
     const fn len(&self) -> usize {
         let len = size_of::<Self>() + self.offset(0) + self.key_len() + self.value_len();
         if self.is_indirect() { len.next_multiple_of(WORD) + size_of::<Indirection>() } else { len }
@@ -402,6 +403,7 @@ impl Entry {
         self.header().has(HAS_LOAD_START).then_some(&self.header().load_start_delta)
     }
 
+    #[inline]
     pub(super) fn slot(&self) -> Slot {
         // The masked value is always a valid slot number.
         Slot::new(self.header().slot & SLOT_MASK).unwrap_or(const { Slot::new(0).unwrap() })
@@ -428,7 +430,7 @@ impl Entry {
         Moment::from_nanos(explicit.copied().unwrap_or(header.fresh_until))
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn load_start(&self) -> HybridTime {
         let header = self.header();
         let explicit = if header.has(HAS_LOAD_START) { self.optional_field(HAS_LOAD_START) } else { None };
@@ -505,7 +507,7 @@ impl Entry {
     }
 
     /// Returns the memory that the entry's own allocation takes.
-    #[inline]
+    #[inline(always)]
     fn size(&self) -> u64 {
         size_class(self.header().len())
     }
@@ -513,6 +515,15 @@ impl Entry {
     /// Returns the entry's memory cost in bytes, including index and queue overhead.
     #[inline]
     pub(super) fn cost(&self) -> u64 {
+        let header = self.header();
+        if header.is_indirect() || header.has(OPTIONAL_PARTS) {
+            return self.cost_with_optional_parts();
+        }
+        self.size() + ENTRY_BOOKKEEPING_BYTES
+    }
+
+    #[inline(never)]
+    fn cost_with_optional_parts(&self) -> u64 {
         if let Some(indirection) = self.indirection() {
             return self.indirect_cost(indirection);
         }

@@ -1,12 +1,12 @@
 //! How much memory an allocation really takes.
 
 /// Rounds `len` up to a jemalloc size class (four per doubling). Other allocators use about the same or less.
+#[inline]
 pub(in crate::store) const fn size_class(len: usize) -> u64 {
     let len = len as u64;
-    if len <= 128 {
-        return len.next_multiple_of(16);
-    }
-    len.next_multiple_of(1 << ((len - 1).ilog2() - 2))
+    let step = if len <= 128 { 16 } else { 1 << ((len - 1).ilog2() - 2) };
+    // `next_multiple_of` would divide.
+    (len + step - 1) & !(step - 1)
 }
 
 #[cfg(test)]

@@ -60,8 +60,12 @@ pub(crate) fn response(
         response.headers_mut().insert(CACHE_STATUS, status);
         return Ok(response);
     };
+    // One pass over the names is cheaper than a lookup of each, and few requests have any of them.
+    let is_selector = |name| matches!(name, &header::IF_MATCH | &header::IF_NONE_MATCH | &header::RANGE);
+    let has_selector = request.keys().any(is_selector);
+    let has = |name| has_selector && request.contains_key(name);
     // A 404 takes precedence over conditions, and If-Match over If-None-Match (RFC 9110, section 13.2).
-    if request.contains_key(header::IF_MATCH)
+    if has(header::IF_MATCH)
         && let Err(problem) = request_headers::check_match(request, version)
     {
         return Ok(problem.into());
@@ -81,7 +85,7 @@ pub(crate) fn response(
     if !value.header_lines().is_empty() {
         append_kept_headers(outgoing, &value);
     }
-    if request.contains_key(header::IF_NONE_MATCH) && request_headers::is_not_modified(request, version) {
+    if has(header::IF_NONE_MATCH) && request_headers::is_not_modified(request, version) {
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         return Ok(response);
     }
@@ -96,7 +100,7 @@ pub(crate) fn response(
     }
     let is_get = method == Method::GET;
     if is_get
-        && request.contains_key(header::RANGE)
+        && has(header::RANGE)
         && let Some(part) =
             range::requested(request, bytes.len(), |tag| version.is_some() && headers::parse_etag(tag) == version)
     {
