@@ -129,8 +129,13 @@ impl<'a> Batch<'a> {
         }
         let is_for_owner = command.access == Access::Part && steps.len() == 1 && self.reads_at_owners;
         for args in steps {
-            let step = self.step(command, args[0], args, db, caller).inspect_err(|_| self.steps.truncate(start))?;
-            self.steps.push(Step { is_for_owner, ..step });
+            match self.add_step(command, args[0], args, db, caller) {
+                Ok(step) => step.is_for_owner = is_for_owner,
+                Err(error) => {
+                    self.steps.truncate(start);
+                    return Err(error);
+                }
+            }
         }
         self.commands.push(PendingReply::Steps(command.keys, start..self.steps.len()));
         Ok(())
@@ -138,12 +143,12 @@ impl<'a> Batch<'a> {
 
     /// Adds an `EVAL` or `EVALSHA` that has one key.
     pub(crate) fn add_script(&mut self, source: Bytes, args: Args<'a>, db: usize, caller: &Caller) -> Result<()> {
-        let mut step = Step { script: Some(source), ..self.step(&SCRIPT, args[2], args, db, caller)? };
-        if self.groups[step.group].has_one_owner() {
-            step.command = &OPEN_SCRIPT;
+        let index = self.steps.len();
+        self.add_step(&SCRIPT, args[2], args, db, caller)?.script = Some(source);
+        if self.groups[self.steps[index].group].has_one_owner() {
+            self.steps[index].command = &OPEN_SCRIPT;
         }
-        self.commands.push(PendingReply::Steps(Keys::One, self.steps.len()..self.steps.len() + 1));
-        self.steps.push(step);
+        self.commands.push(PendingReply::Steps(Keys::One, index..index + 1));
         Ok(())
     }
 
@@ -290,51 +295,43 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Finds the group of the key `name`, and checks that the command may run there.
+    /// Finds the group of the key `name`, and adds a step if the command may run there.
     #[inline]
-    fn step(
+    fn add_step(
         &mut self,
         command: &'static KeyCommand,
         name: &'a [u8],
         args: Args<'a>,
         db: usize,
         caller: &Caller,
-    ) -> Result<Step<'a>> {
-        let (group_name, key) = self.server.databases.locate(db, name)?;
-        let mut step = Step {
-            group: self.groups.len(),
-            key,
-            command,
-            args,
-            script: None,
-            is_for_owner: false,
-            put: None,
-            reply: Reply::Null,
-        };
-        if step.writes() {
+    ) -> Result<&mut Step<'a>> {
+        let (group_name, mut key) = self.server.databases.locate(db, name)?;
+        if command.access.writes() {
             caller.require_in(Permission::Write, group_name.as_bytes())?;
         }
-        let options = step.set_options()?;
+        let options = set_options(command, args)?;
         let is_put = command.with_origin == WithOrigin::Put && !(options.xx || options.get || options.keep_ttl);
-        step.put = is_put.then_some(if options.nx { Condition::IfAbsent } else { Condition::Always });
+        let put = is_put.then_some(if options.nx { Condition::IfAbsent } else { Condition::Always });
         if command.access != Access::Write || options.get {
             caller.require_in(Permission::Read, group_name.as_bytes())?;
         }
-        match self.groups.iter().position(|group| **group.name() == *group_name) {
-            Some(index) => step.group = index,
-            None => self.groups.push(self.server.node.group(group_name)?),
+        let group = self.groups.iter().position(|group| **group.name() == *group_name).unwrap_or(self.groups.len());
+        if group == self.groups.len() {
+            self.groups.push(self.server.node.group(group_name)?);
         }
-        if let Err(error) = Key::check(&step.key) {
+        if let Err(error) = Key::check(&key) {
             // An origin would be asked for another key.
-            if self.groups[step.group].has_origin() {
+            if self.groups[group].has_origin() {
                 return Err(error.into());
             }
-            step.key = storable(step.key);
+            key = storable(key);
         }
-        if command.with_origin == WithOrigin::Refuse && self.groups[step.group].has_origin() {
+        if command.with_origin == WithOrigin::Refuse && self.groups[group].has_origin() {
             return Err(origin_error(&command.name.to_uppercase(), group_name));
         }
-        Ok(step)
+        let index = self.steps.len();
+        self.steps.push(Step { group, key, command, args, script: None, is_for_owner: false, put, reply: Reply::Null });
+        Ok(&mut self.steps[index])
     }
 }
 
@@ -343,6 +340,7 @@ impl PendingReply {
     fn into_reply(self, steps: &mut [Step<'_>]) -> Reply {
         match self {
             Self::Ready(reply) => reply,
+            Self::Steps(Keys::One, range) => mem::take(&mut steps[range.start].reply),
             Self::Steps(keys, range) => {
                 keys.combine(steps[range].iter_mut().map(|step| mem::take(&mut step.reply))).into()
             }
@@ -359,14 +357,14 @@ impl<'a> Step<'a> {
     fn head(&self) -> [&[u8]; 2] {
         [self.command.name.as_bytes(), self.script.as_deref().unwrap_or(self.args[0])]
     }
+}
 
-    /// Returns the options of a `SET`, or those that another command implies.
-    fn set_options(&self) -> Result<Options<'a>> {
-        match self.command.name {
-            "set" => Options::parse(&self.args[2..]),
-            "setnx" => Options::parse(&[b"nx"]),
-            _ => Ok(Options::default()),
-        }
+/// Returns the options of a `SET`, or those that another command implies.
+fn set_options<'a>(command: &KeyCommand, args: Args<'a>) -> Result<Options<'a>> {
+    match command.name {
+        "set" => Options::parse(&args[2..]),
+        "setnx" => Options::parse(&[b"nx"]),
+        _ => Ok(Options::default()),
     }
 }
 

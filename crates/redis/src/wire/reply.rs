@@ -20,6 +20,8 @@ pub(crate) enum Protocol {
     Resp3 = 3,
 }
 
+// With a tag of one byte, each move copies unaligned words, and the CPU waits for the stores that they straddle.
+#[repr(u64)]
 #[derive(Default)]
 pub(crate) enum Reply {
     #[default]

@@ -77,6 +77,7 @@ pub(super) struct InvalidationPath {
     admission: Arc<GroupAdmission>,
     marks: Arc<GroupMarks>,
     counters: Arc<RequestCounters>,
+    writes: Arc<WritePath>,
     pub(super) courier: Arc<InvalidationCourier>,
 }
 
@@ -106,6 +107,7 @@ impl InvalidationPath {
             admission: parts.admission.clone(),
             marks: parts.marks.clone(),
             counters: parts.counters.clone(),
+            writes: writes.clone(),
             courier: Arc::new(InvalidationCourier::new(parts, KeyInvalidator::new(parts, reads, writes))),
         }
     }
@@ -126,9 +128,15 @@ impl InvalidationPath {
     pub(super) async fn invalidate_keys<K: AsRef<[u8]>>(&self, keys: &[K], timeout: Duration) -> Result<(), Error> {
         check_invalidated_keys(keys)?;
         // All keys are accepted at once, so that neither an error nor a cancellation leaves one out.
-        let mut deliveries = Vec::with_capacity(keys.len());
+        let mut deliveries = Vec::new();
+        let (now, has_room) = (self.cluster.identity().now(), !self.courier.stats().is_full);
         for key in keys {
-            let awaited = self.accept(InvalidationTarget::Key(Key::copy_from(key.as_ref())?));
+            let key = Key::copy_from(key.as_ref())?;
+            // Such an invalidation can't fail or be cancelled, so it needs no place in the backlog and no timers.
+            if has_room && self.writes.invalidate_at_once(&key, now) {
+                continue;
+            }
+            let awaited = self.accept(InvalidationTarget::Key(key));
             deliveries.push(self.deliver(awaited, KeyRemoval::PLAIN, timeout));
         }
         join_all(deliveries).await.into_iter().try_for_each(|result| result.map(drop))

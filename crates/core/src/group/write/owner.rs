@@ -15,12 +15,13 @@ use tracing::Instrument;
 
 use super::{StoreWrite, WriteBatch, WritePath, commit::is_met};
 use crate::{
-    Change, Error, ErrorKind, Update, UpdateError, Version,
+    Change, Error, ErrorKind, Key, Update, UpdateError, Version,
     group::{
         admission::{
             Acknowledgement, AdmittedWrite, CommitPermit, LockedWrite, OnSuccess, StorePermit, unproven_write_error,
         },
         alias,
+        editor::KeptMeta,
         errors::version_mismatch_error,
         fingerprint::WriteFingerprint,
         limits::DEADLINE_GRACE,
@@ -32,6 +33,7 @@ use crate::{
     stats::WriteResult,
     store::Meta,
     trace::{SpanHandle, within},
+    types::Now,
 };
 
 /// The result of writing a change to the origin.
@@ -141,6 +143,21 @@ impl WritePath {
             Err(error) if error.is_not_owner() || error.kind() == ErrorKind::NoAuthority => None,
             committed => Some(batch.add_only(&write.key, begun, committed)),
         }
+    }
+
+    /// Invalidates `key` if this node owns it and has nothing to wait for. Returns false if that has had no effect.
+    pub(in crate::group) fn invalidate_at_once(&self, key: &Key, now: Now) -> bool {
+        // A copy has to confirm the removal, and a proof can expire during it.
+        if self.copies.is_some() || self.cache.is_strong() || self.spans.is_tracing() || self.origin.may_be_alias(key) {
+            return false;
+        }
+        let Some(admitted) = self.admission.admit_write_now(key.as_bytes(), self.cache.slot_of(key)) else {
+            return false;
+        };
+        let op = &WriteOp::Invalidate { ends_guard: false };
+        let write = StoreWrite { key, op, condition: Condition::Always, kept: KeptMeta::default() };
+        let committed = self.try_commit(write, admitted, || now, || false).filter(Result::is_ok);
+        committed.is_some_and(|ack| self.new_batch().add_only(key, self.begin_write(admitted.slot()), ack).is_ok())
     }
 
     #[inline]

@@ -81,6 +81,31 @@ async fn last_of_many_tags_invalidates_an_entry_and_its_hot_copy() {
     assert!(!has_value(&cluster, requester, "k").await);
 }
 
+/// The owner of a key takes a shortcut unless it has to wait.
+#[tokio::test(start_paused = true)]
+async fn invalidation_of_many_keys_on_their_owner_covers_entries_hot_copies_and_running_loads() {
+    let cluster = cluster_with_joiner(3, true, &GroupConfig::default()).await;
+    sleep(LEASE).await;
+    let (owner, requester) = (cluster.owner("k"), cluster.third_node("k"));
+    cluster.origin.close_gate();
+    let early = cluster.spawn_get(owner, "k");
+    cluster.origin.wait_for_requests(1).await;
+    cluster.origin.change("k");
+    cluster.groups[owner].invalidate_many(&["k"], TIMEOUT).await.unwrap();
+    cluster.origin.let_through(4);
+    assert_eq!(text(&early.await.unwrap().unwrap()), "k=0");
+    assert_eq!(text(&cluster.get(owner, "k").await.unwrap()), "k=1");
+
+    cluster.origin.change("k");
+    cluster.groups[owner].invalidate_many(&["k"], TIMEOUT).await.unwrap();
+    assert_eq!(text(&cluster.get(owner, "k").await.unwrap()), "k=2");
+
+    make_hot(&cluster, "k", &[requester]).await;
+    cluster.origin.change("k");
+    cluster.groups[owner].invalidate_many(&["k"], TIMEOUT).await.unwrap();
+    assert_eq!(text(&cluster.get(requester, "k").await.unwrap()), "k=3");
+}
+
 /// The load may have read its value before the invalidation.
 #[tokio::test(start_paused = true)]
 async fn in_flight_load_is_neither_cached_nor_joined_after_invalidation() {
