@@ -267,8 +267,9 @@ impl SplitMerger {
         if slots.is_empty() {
             return SlotSet::default();
         }
-        let keys: Vec<_> = theirs.keys.iter().filter(|key| slots.contains(self.cache.slot_of(key))).cloned().collect();
-        let Some(changed) = self.wait_for_changed_entries(from, term, &keys).await else { return SlotSet::default() };
+        let Some(changed) = self.wait_for_changed_entries(from, term, slots, theirs).await else {
+            return SlotSet::default();
+        };
         let slots =
             store_again(&self.cache, mine.values.iter().cloned(), || self.ownership.slots().held_since(slots, term))
                 .await;
@@ -286,22 +287,33 @@ impl SplitMerger {
         slots
     }
 
-    /// Fetches the other node's state of `keys`, and begins new attempts for up to [`PAGE_WAIT`]. A merge follows a cut, so
-    /// a connection that dates from the cut can still fail after others have begun to work.
-    async fn wait_for_changed_entries(&self, from: &str, term: Version, keys: &[Key]) -> Option<ChangedEntries> {
-        let current_run = || self.cluster.view().peer(from).map(|it| self.cluster.runs().incarnation_of(it.member()));
-        let (first_run, deadline) = (current_run(), Instant::now() + PAGE_WAIT);
+    /// Fetches the keys that the other node has changed in `slots`, and begins new attempts for up to [`PAGE_WAIT`]. A
+    /// merge follows a cut, so a connection that dates from the cut can still fail after others have begun to work.
+    async fn wait_for_changed_entries(
+        &self,
+        from: &str,
+        term: Version,
+        slots: &SlotSet,
+        theirs: &RecordedChanges,
+    ) -> Option<ChangedEntries> {
+        let keys: Vec<_> = theirs.keys.iter().filter(|key| slots.contains(self.cache.slot_of(key))).cloned().collect();
+        let deadline = Instant::now() + PAGE_WAIT;
         let mut backoff = Backoff::default();
-        loop {
-            let changed = self.fetch_changed_entries(from, term, keys).await;
-            // A node that has restarted has none of the keys, which would look as if it had deleted them.
-            if first_run.zip(current_run()).is_some_and(|(first, current)| first != current) {
-                return None;
+        let changed = loop {
+            match self.fetch_changed_entries(from, term, &keys).await {
+                Some(changed) => break changed,
+                None => timeout_at(deadline, backoff.wait(&self.cluster)).await.ok()?,
             }
-            if changed.is_some() || timeout_at(deadline, backoff.wait(&self.cluster)).await.is_err() {
-                return changed;
-            }
+        };
+        // A node that has restarted has none of the keys, as if it had deleted them. But it also lacks the record.
+        let missing = changed.iter().filter(|(_, entry)| entry.is_none());
+        let doubtful: SlotSet = missing.map(|(key, _)| self.cache.slot_of(key)).collect();
+        if doubtful.is_empty() {
+            return Some(changed);
         }
+        let latest = ask_for_changes(&self.cluster, &self.moves, from, &doubtful).await.ok()?.changes;
+        let has_same_record = doubtful.iter().all(|slot| split_time(&latest, slot) == split_time(theirs, slot));
+        has_same_record.then_some(changed)
     }
 
     async fn fetch_changed_entries(&self, from: &str, term: Version, keys: &[Key]) -> Option<ChangedEntries> {

@@ -55,7 +55,7 @@ impl GroupMoves {
             return;
         }
         begun.assign(&slots, Some(term));
-        let release = Release { from: from.clone(), term };
+        let release = self.release_of(from, term);
         let source = ValueSource::Release(release.clone());
         let id = self.contents.restart_arrival(&slots, source, |key| self.cache.slot_of(key));
         let this = self.clone();
@@ -63,6 +63,10 @@ impl GroupMoves {
             this.fetch_release(id, &release).await;
             this.contents.end_arrival(id, |key| this.cache.slot_of(key));
         });
+    }
+
+    fn release_of(&self, from: &Arc<str>, term: Version) -> Release {
+        Release { from: from.clone(), term, was_listed: self.cluster.link_to_previous_owner(from).is_some() }
     }
 
     /// Catches up on the releases that this node has received just before the group was opened.
@@ -84,7 +88,7 @@ impl GroupMoves {
         term: Version,
     ) -> (ArrivalId, ReleaseEnd) {
         let slots = self.contents.arriving(id);
-        let release = Release { from: from.clone(), term };
+        let release = self.release_of(from, term);
         let id = self.contents.set_source(id, &slots, ValueSource::Release(release.clone()));
         self.begun_releases.lock().assign(&slots, Some(term));
         (id, self.fetch_release(id, &release).await)
@@ -151,7 +155,7 @@ impl GroupMoves {
     }
 
     /// Lets the previous owner drop its entries of `slots`, and leave if it is draining.
-    fn report_end(&self, Release { from, term }: Release, slots: SlotSet) {
+    fn report_end(&self, Release { from, term, .. }: Release, slots: SlotSet) {
         let cluster = self.cluster.clone();
         let finish = call::finish_move(self.peer_name(), term, slots);
         let deadline = Instant::now() + CLAIMER_SILENCE_MAX;
@@ -171,7 +175,7 @@ impl GroupMoves {
         is_proven && !(has_origin && self.ownership.is_split(slot))
     }
 
-    /// Like [`pull_from_any`](Self::pull_from_any), but a previous owner that has left the view and does not answer
+    /// Like [`pull_from_any`](Self::pull_from_any), but a previous owner that has left the view since its release
     /// counts as having no entry.
     pub(super) async fn pull_from_release(
         &self,
@@ -184,14 +188,11 @@ impl GroupMoves {
         if !self.accepts_release(slot) {
             return Some(false);
         }
-        let is_listed = self.cluster.link_to_previous_owner(&release.from).is_some();
-        // After a cut, a node can release slots before this one lists it again.
-        let is_worth_asking = is_listed || !self.cache.has_origin();
+        let has_left = release.was_listed && self.cluster.link_to_previous_owner(&release.from).is_none();
         // With a limit of zero, a miss does not ask. The previous owner's own limit decides what it sends unasked.
-        let has_entry = if is_worth_asking && self.ownership.handoff_len_max() > 0 {
+        let has_entry = if !has_left && self.ownership.handoff_len_max() > 0 {
             let source = ValueSource::Release(release.clone());
-            let read = self.pull_from_any(id, &source, key, deadline.saturating_duration_since(Instant::now())).await;
-            if is_listed { read? } else { read.unwrap_or(false) }
+            self.pull_from_any(id, &source, key, deadline.saturating_duration_since(Instant::now())).await?
         } else {
             false
         };

@@ -49,6 +49,8 @@ pub(in crate::group) enum ValueSource {
 pub(in crate::group) struct Release {
     pub(in crate::group) from: Arc<str>,
     pub(in crate::group) term: Version,
+    /// After a cut, a node can release slots before this one lists it again.
+    pub(in crate::group) was_listed: bool,
 }
 
 /// A current copy.

@@ -342,7 +342,11 @@ mod tests {
         let node = Node::new(node_config("a", FakeNetwork::with_claims()), members(&["a", "b"])).unwrap();
         let group = node.open_group("g", GroupConfig::default(), None).unwrap();
         let (moves, slot) = (group.moves(), Slot::of("g", b"{tag}"));
-        let source = contents::ValueSource::Release(contents::Release { from: "b".into(), term: Version::ZERO });
+        let source = contents::ValueSource::Release(contents::Release {
+            from: "b".into(),
+            term: Version::ZERO,
+            was_listed: true,
+        });
         let id = moves.contents.restart_arrival(&SlotSet::from_iter([slot]), source, |_| slot);
         moves.contents.set_awaited(id, true);
         for number in 0..contents::WRITTEN_KEYS_MAX {
