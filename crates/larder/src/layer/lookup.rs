@@ -1,5 +1,7 @@
 //! Follows a request from its URI's key to its entry.
 
+use std::pin::pin;
+
 use http::{HeaderName, request::Parts};
 use larder_core::{Answer, Error, ErrorKind, group::Fill};
 
@@ -106,7 +108,8 @@ impl CacheLayer {
     ) -> Result<EntryLookup, Error> {
         let may_fill = wait != FillWait::Never;
         for _ in 0..READS_MAX {
-            let read = self.watched(key, wait, self.read(key, rule, may_fill)).await?;
+            // Pinned in place, because passing the future by value would store it twice.
+            let read = self.watched(key, wait, pin!(self.read(key, rule, may_fill))).await?;
             // A request that has waited too long runs the handler, and stores nothing.
             let (content, right) = read.unwrap_or((KeyContent::Nothing, WriteRight::None));
             let mut missing = path.missing(&rule.actions.vary);

@@ -43,6 +43,7 @@ use std::{
 
 use bytes::Bytes;
 use bytesize::ByteSize;
+use futures_util::FutureExt;
 use http::{HeaderName, Request, Response};
 use http_body::Body;
 use larder_core::{Error, ErrorKind, group::FILL_TIME_MAX, internal::in_current_trace};
@@ -338,10 +339,10 @@ impl CacheLayer {
         result.inspect_err(|error| self.warn(error, "the response cache failed, so the request goes past it")).ok()
     }
 
-    /// Runs cache operations within the layer's time limit.
-    async fn in_time<T>(&self, operations: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    /// Runs cache operations within the layer's time limit. An `async fn` would store their future twice.
+    fn in_time<T>(&self, operations: impl Future<Output = Result<T, Error>>) -> impl Future<Output = Result<T, Error>> {
         let timed_out = |_| Error::new(ErrorKind::TimedOut, "the cache did not answer within the layer's timeout");
-        tokio::time::timeout(self.timeout, operations).await.map_err(timed_out)?
+        tokio::time::timeout(self.timeout, operations).map(move |result| result.map_err(timed_out)?)
     }
 
     fn warn(&self, error: &Error, message: &str) {

@@ -25,8 +25,8 @@ const BATCHED_KEYS_MAX: usize = 256;
 /// The size up to which the steps of a key share a request with other keys. Beyond that, sharing saves little.
 const BATCHED_LEN_MAX: usize = 8 << 10;
 
-/// The size up to which a put is stored so quickly that a whole batch of them need not watch the time.
-const BRIEF_PUT_LEN_MAX: usize = 512;
+/// The size up to which a simple write runs so quickly that a whole batch of them need not watch the time.
+const BRIEF_LEN_MAX: usize = 512;
 
 /// About how many bytes RESP adds to a word.
 const WORD_OVERHEAD_LEN: usize = 8;
@@ -260,10 +260,9 @@ impl LocalEdit for OwnEdit<'_, '_, '_> {
 
     fn is_brief(&self) -> bool {
         let [step] = &self.steps[..] else { return false };
-        match step.put {
-            Some(_) => request_len(self.steps) <= BRIEF_PUT_LEN_MAX,
-            None => matches!(step.command.name, "incr" | "decr" | "incrby" | "decrby"),
-        }
+        let costs_what_it_sends = step.put.is_some()
+            || matches!(step.command.name, "incr" | "decr" | "incrby" | "decrby" | "hset" | "hincrby");
+        costs_what_it_sends && request_len(self.steps) <= BRIEF_LEN_MAX
     }
 
     fn put_condition(&self) -> Option<Condition> {

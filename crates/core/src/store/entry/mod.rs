@@ -16,8 +16,8 @@
               entry of 20 + 100 bytes into the next size class, 32 bytes up"
 )]
 
+mod cost;
 mod indirection;
-mod size_class;
 
 use std::{
     alloc::{Layout, alloc, dealloc, handle_alloc_error},
@@ -32,10 +32,10 @@ use std::{
     },
 };
 
+pub(super) use self::cost::size_class;
 use self::indirection::{BORROWED_LEN_MIN, Indirection};
-pub(super) use self::size_class::size_class;
 use super::{
-    ItemTree, Meta, Tier,
+    Meta, Tier,
     value::{
         ValueMetadata,
         tag::{TAGS_MAX, Tag},
@@ -145,7 +145,10 @@ impl EntryHeader {
 
     #[inline(always)]
     const fn len(&self) -> usize {
-        let len = size_of::<Self>() + self.offset(0) + self.key_len() + self.value_len();
+        let words = self.has(HAS_VALUE_METADATA) as usize
+            + self.has(HAS_KEEP_UNTIL) as usize
+            + self.has(HAS_LOAD_START) as usize;
+        let len = size_of::<Self>() + words * WORD + self.key_len() + self.value_len();
         if self.is_indirect() { len.next_multiple_of(WORD) + size_of::<Indirection>() } else { len }
     }
 
@@ -374,7 +377,7 @@ impl Entry {
         self.header().value_len.cast_signed() > 0
     }
 
-    /// Returns the bytes that follow the key. They are empty for a cached "not found" and for an [`ItemTree`], and are
+    /// Returns the bytes that follow the key. They are empty for a cached "not found" and for an [`ItemTree`](super::ItemTree), and are
     /// the value only in an entry [for a reader](Self::for_reader).
     #[inline]
     pub(crate) fn value(&self) -> &[u8] {
@@ -492,44 +495,6 @@ impl Entry {
             let set = |refs: u32| Some(refs & !HEAT_MASK | heat);
             let _ = self.header().refs.fetch_update(Ordering::Relaxed, Ordering::Relaxed, set);
         }
-    }
-
-    /// Returns the most that an entry of this key and value can [cost](Self::cost).
-    pub(crate) fn cost_max(key: &[u8], value: &Value) -> u64 {
-        let header_len = size_of::<EntryHeader>() + OPTIONAL_PARTS.count_ones() as usize * WORD;
-        let outside = value.overhead() + value.tree().map_or(0, ItemTree::memory_len);
-        let bytes = value.plain_bytes();
-        let allocations = match value.entry().filter(|_| bytes.len() >= BORROWED_LEN_MIN) {
-            Some(lender) => size_class(header_len + key.len() + WORD + size_of::<Indirection>()) + lender.size(),
-            None => size_class(header_len + key.len() + bytes.len()),
-        };
-        allocations + ENTRY_BOOKKEEPING_BYTES + outside as u64
-    }
-
-    /// Returns the memory that the entry's own allocation takes.
-    #[inline(always)]
-    fn size(&self) -> u64 {
-        size_class(self.header().len())
-    }
-
-    /// Returns the entry's memory cost in bytes, including index and queue overhead.
-    #[inline]
-    pub(super) fn cost(&self) -> u64 {
-        let header = self.header();
-        if header.is_indirect() || header.has(OPTIONAL_PARTS) {
-            return self.cost_with_optional_parts();
-        }
-        self.size() + ENTRY_BOOKKEEPING_BYTES
-    }
-
-    #[inline(never)]
-    fn cost_with_optional_parts(&self) -> u64 {
-        if let Some(indirection) = self.indirection() {
-            return self.indirect_cost(indirection);
-        }
-        let with_tree = |it: &Arc<ValueMetadata>| it.cost() + it.tree().map_or(0, ItemTree::memory_len);
-        let value_metadata = self.value_metadata().map_or(0, with_tree);
-        self.size() + ENTRY_BOOKKEEPING_BYTES + value_metadata as u64
     }
 
     #[inline]
