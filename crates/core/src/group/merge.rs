@@ -296,15 +296,35 @@ impl SplitMerger {
         slots: &SlotSet,
         theirs: &RecordedChanges,
     ) -> Option<ChangedEntries> {
-        let keys: Vec<_> = theirs.keys.iter().filter(|key| slots.contains(self.cache.slot_of(key))).cloned().collect();
         let deadline = Instant::now() + PAGE_WAIT;
         let mut backoff = Backoff::default();
-        let changed = loop {
-            match self.fetch_changed_entries(from, term, &keys).await {
-                Some(changed) => break changed,
+        loop {
+            match self.fetch_changed_entries(from, term, slots, theirs).await {
+                Some(changed) => return Some(changed),
                 None => timeout_at(deadline, backoff.wait(&self.cluster)).await.ok()?,
             }
+        }
+    }
+
+    async fn fetch_changed_entries(
+        &self,
+        from: &str,
+        term: Version,
+        slots: &SlotSet,
+        theirs: &RecordedChanges,
+    ) -> Option<ChangedEntries> {
+        // The other side's invalidations of tags and of the whole group are changes too.
+        if !self.marks.exchange_with(from).await {
+            return None;
+        }
+        let keys: Vec<_> = theirs.keys.iter().filter(|key| slots.contains(self.cache.slot_of(key))).cloned().collect();
+        let mut changed: ChangedEntries = keys.iter().map(|key| (key.clone(), None)).collect();
+        let add = |entries: Vec<PeerEntry>, _| {
+            let fresh = entries.into_iter().filter(|entry| entry.value.is_some() && !entry.is_stale());
+            changed.extend(fresh.map(|entry| (entry.key.clone(), Some(entry))));
         };
+        self.moves.fetch_keys(from, SourceId::Release(term), keys, add).await.ok()?;
+
         // A node that has restarted has none of the keys, as if it had deleted them. But it also lacks the record.
         let missing = changed.iter().filter(|(_, entry)| entry.is_none());
         let doubtful: SlotSet = missing.map(|(key, _)| self.cache.slot_of(key)).collect();
@@ -314,20 +334,6 @@ impl SplitMerger {
         let latest = ask_for_changes(&self.cluster, &self.moves, from, &doubtful).await.ok()?.changes;
         let has_same_record = doubtful.iter().all(|slot| split_time(&latest, slot) == split_time(theirs, slot));
         has_same_record.then_some(changed)
-    }
-
-    async fn fetch_changed_entries(&self, from: &str, term: Version, keys: &[Key]) -> Option<ChangedEntries> {
-        // The other side's invalidations of tags and of the whole group are changes too.
-        if !self.marks.exchange_with(from).await {
-            return None;
-        }
-        let mut changed: ChangedEntries = keys.iter().map(|key| (key.clone(), None)).collect();
-        let add = |entries: Vec<PeerEntry>, _| {
-            let fresh = entries.into_iter().filter(|entry| entry.value.is_some() && !entry.is_stale());
-            changed.extend(fresh.map(|entry| (entry.key.clone(), Some(entry))));
-        };
-        self.moves.fetch_keys(from, SourceId::Release(term), keys.to_vec(), add).await.ok()?;
-        Some(changed)
     }
 
     /// Applies the other node's state of a key that it has changed after `split_at`.

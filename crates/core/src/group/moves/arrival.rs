@@ -175,7 +175,7 @@ impl GroupMoves {
         is_proven && !(has_origin && self.ownership.is_split(slot))
     }
 
-    /// Like [`pull_from_any`](Self::pull_from_any), but a previous owner that has left the view since its release
+    /// Like [`pull_from_any`](Self::pull_from_any), but a previous owner that has left the view and does not answer
     /// counts as having no entry.
     pub(super) async fn pull_from_release(
         &self,
@@ -188,11 +188,15 @@ impl GroupMoves {
         if !self.accepts_release(slot) {
             return Some(false);
         }
-        let has_left = release.was_listed && self.cluster.link_to_previous_owner(&release.from).is_none();
+        let is_listed = self.cluster.link_to_previous_owner(&release.from).is_some();
         // With a limit of zero, a miss does not ask. The previous owner's own limit decides what it sends unasked.
-        let has_entry = if !has_left && self.ownership.handoff_len_max() > 0 {
+        let has_entry = if (is_listed || !self.cache.has_origin()) && self.ownership.handoff_len_max() > 0 {
             let source = ValueSource::Release(release.clone());
-            self.pull_from_any(id, &source, key, deadline.saturating_duration_since(Instant::now())).await?
+            match self.pull_from_any(id, &source, key, deadline.saturating_duration_since(Instant::now())).await {
+                Some(has_entry) => has_entry,
+                None if is_listed || self.may_be_listed_soon(release) => return None,
+                None => false,
+            }
         } else {
             false
         };
@@ -200,6 +204,10 @@ impl GroupMoves {
             self.keep_missing(key, slot)?;
         }
         Some(has_entry)
+    }
+
+    fn may_be_listed_soon(&self, release: &Release) -> bool {
+        !release.was_listed && self.cluster.link_to(&release.from).is_some_and(|link| !link.refuses_connections())
     }
 
     /// Keeps a key that is about to be reported as missing from appearing later. The previous owner may only be paused,
