@@ -86,26 +86,12 @@ Before a release
   deploy    [debian|chart|sizing]: test the Debian package, the Helm chart and the manual's formulas for memory
 ";
 
-/// The old names of merged commands, each with its new one. Scripts may still use them, but the help leaves them out.
-const ALIASES: [(&[&str], &[&str]); 7] = [
-    (&["bench", "group"], &["compare", "store"]),
-    (&["bench", "writes"], &["compare", "peer"]),
-    (&["bench", "http"], &["compare", "hop"]),
-    (&["openapi"], &["suites", "openapi"]),
-    (&["outages"], &["torture", "outages"]),
-    (&["redis-benchmark"], &["compare", "redis"]),
-    (&["redis-suites"], &["suites", "redis"]),
-];
-
 /// Set for the README's commands to prevent recursion, because one of them is `cargo xtask test`.
 const RUNNING_ENV: &str = "LARDER_XTASK_RUNNING";
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = env::args().skip(1).collect();
-    let mut arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    if let Some((old, new)) = ALIASES.iter().find(|(old, _)| arguments.starts_with(old)) {
-        arguments = [new, &arguments[old.len()..]].concat();
-    }
+    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match arguments.as_slice() {
         ["test"] => test(Level::Ordinary),
         ["test", "--full"] => test(Level::Full),
