@@ -101,7 +101,8 @@ impl Exceptions<'_> {
         early.find(lacks_copy).map(|crash| crash.period)
     }
 
-    /// Returns when failures may cost the key its value. "The new owner reports cases 2 to 4".
+    /// Returns when failures may cost the key its value. "The new owner reports a loss from the failure of one, two or
+    /// most nodes".
     pub(in crate::verdict) fn reported_losses(&self, key: &KeyHistory) -> Vec<Period> {
         [self.unprotected_failures(key), self.double_failures(key), self.lost_quorums(key), self.last_stops()].concat()
     }
