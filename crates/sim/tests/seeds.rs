@@ -50,6 +50,11 @@ fn miss_asks_a_previous_owner_that_is_not_listed_again_yet() {
 }
 
 #[test]
+fn repeated_invalidation_covers_a_fill_that_began_in_the_same_millisecond() {
+    simulate("--mode strong --seed 82650026", 0);
+}
+
+#[test]
 fn read_from_a_previous_owner_does_not_wait_for_its_view() {
     simulate("--mode rollout --seed 73310627", 0);
 }

@@ -84,10 +84,10 @@ impl Cutoff {
             self.time = reading;
             return;
         }
-        let at_first_attempt = if estimate < self.time {
-            // Timestamps that were ahead have only crept since (V2), so the estimate is too early. The member may have
-            // heard from the fast clock later than this node did.
-            self.with_lead.min(reading)
+        let at_first_attempt = if estimate <= self.time {
+            // The estimate is too early by the reply's transit. And timestamps that were ahead have only crept since
+            // (V2), while the member may have heard from the fast clock later than this node did.
+            HybridTime::before(self.with_lead.wall_ms() + 1, Duration::ZERO).min(reading)
         } else {
             estimate
         };
