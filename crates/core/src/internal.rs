@@ -41,7 +41,7 @@ pub use crate::{
         items::{ItemTree, item_at, put_item},
         section::Section,
     },
-    support::{Halves, NodeRuntime, crc_32, crc_64},
+    support::{Escaped, Halves, NodeRuntime, crc_32, crc_64, disrupts_line, is_visible},
     transfer::copy_watch::CopyDemand,
     types::{Refusal, to_update_error},
 };

@@ -10,6 +10,7 @@ use std::{
 };
 
 use clap::ValueEnum;
+use larder_core::internal::disrupts_line;
 use tracing::field::Field;
 use tracing_subscriber::{EnvFilter, field::MakeExt, filter::LevelFilter, fmt, fmt::format};
 
@@ -61,7 +62,7 @@ fn write_field(out: &mut format::Writer<'_>, field: &Field, value: &dyn std::fmt
         write!(out, "{field}=")?;
     }
     let mut write =
-        |ch: char| if ch.is_control() { write!(out, "{}", ch.escape_default()) } else { out.write_char(ch) };
+        |ch: char| if disrupts_line(ch) { write!(out, "{}", ch.escape_default()) } else { out.write_char(ch) };
     format!("{value:?}").chars().try_for_each(&mut write)
 }
 

@@ -2,13 +2,15 @@
 
 use std::fmt::{self, Write};
 
+use super::{Escaped, disrupts_line};
+
 /// The most characters that an excerpt shows. Enough for a server's error message with its causes.
 const CHARS_MAX: usize = 1_024;
 
 /// Displays untrusted text on one line and at a limited length.
 ///
-/// Control characters are escaped, so the text can neither forge a log line nor send commands to a terminal. Text
-/// beyond 1,024 characters is replaced by `…`.
+/// Control characters and changes of direction are escaped, so the text can neither forge a log line nor send commands
+/// to a terminal. Text beyond 1,024 characters is replaced by `…`.
 ///
 /// ```
 /// use larder_core::Excerpt;
@@ -24,7 +26,7 @@ impl<T: fmt::Display> fmt::Display for Excerpt<T> {
         let text = self.0.to_string();
         let mut chars = text.chars();
         for ch in chars.by_ref().take(CHARS_MAX) {
-            if ch.is_control() { write!(f, "{}", ch.escape_default()) } else { f.write_char(ch) }?;
+            if disrupts_line(ch) { write!(f, "{}", ch.escape_default()) } else { f.write_char(ch) }?;
         }
         if chars.next().is_some() { f.write_char('…') } else { Ok(()) }
     }
@@ -40,10 +42,6 @@ pub(crate) struct QuotedKey<'a>(pub(crate) &'a [u8]);
 impl fmt::Display for QuotedKey<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (shown, rest) = self.0.split_at(self.0.len().min(KEY_BYTES_MAX));
-        f.write_char('"')?;
-        for chunk in shown.utf8_chunks() {
-            write!(f, "{}{}", chunk.valid().escape_debug(), chunk.invalid().escape_ascii())?;
-        }
-        f.write_str(if rest.is_empty() { "\"" } else { "\"…" })
+        write!(f, "\"{}\"{}", Escaped(shown), if rest.is_empty() { "" } else { "…" })
     }
 }

@@ -3,6 +3,7 @@
 mod bisection;
 mod checksum;
 mod entropy;
+mod escape;
 mod excerpt;
 mod log_limit;
 mod rules;
@@ -15,6 +16,7 @@ pub(crate) use self::rules::without_rule;
 pub use self::{
     bisection::Halves,
     checksum::{crc_32, crc_64},
+    escape::{Escaped, disrupts_line, is_visible},
     excerpt::Excerpt,
     log_limit::LogLimit,
     runtime::NodeRuntime,

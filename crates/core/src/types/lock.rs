@@ -5,6 +5,7 @@ use std::{fmt, sync::Arc, time::Duration};
 use bytes::Bytes;
 
 use super::error::{Error, ErrorKind};
+use crate::support::Escaped;
 
 /// The maximum length of a lock name in bytes. Equal to the key limit, so that any key can name a lock.
 pub const LOCK_NAME_LEN_MAX: usize = 1024;
@@ -58,7 +59,7 @@ impl LockName {
 
 impl fmt::Debug for LockName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "\"{}\"", self.0.escape_ascii())
+        write!(f, "\"{}\"", Escaped(&self.0))
     }
 }
 

@@ -298,7 +298,7 @@ impl<K: GroupKey, V: 'static> GroupOf<K, V> {
         if !self.shared.parses_keys || parse_exact::<K>(key).is_some() {
             return Ok(());
         }
-        let (text, name) = (Excerpt(key.escape_ascii()), std::any::type_name::<K>());
+        let (text, name) = (Excerpt(larder_core::internal::Escaped(key)), std::any::type_name::<K>());
         let message = format!("the key \"{text}\" does not parse back: make Display and FromStr of {name} agree");
         Err(Error::new(ErrorKind::Invalid, message))
     }

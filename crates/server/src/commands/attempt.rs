@@ -3,7 +3,7 @@
 //! A node's advice is written for HTTP clients. It is replaced here when a command, flag or group setting is more
 //! helpful.
 
-use larder_core::Key;
+use larder_core::{Key, internal::Escaped};
 use serde_json::Value;
 
 use super::{Failure, NodeUrl, client::get_json, print_error};
@@ -63,10 +63,7 @@ impl CommandAttempt {
 
 /// Formats `GROUP/KEY` for a terminal, escaping the key because it may contain any bytes.
 pub(super) fn key_name(group: &str, key: &Key) -> String {
-    match str::from_utf8(key.as_bytes()) {
-        Ok(text) => format!("{group}/{}", text.escape_debug()),
-        Err(_) => format!("{group}/{}", key.as_bytes().escape_ascii()),
-    }
+    format!("{group}/{}", Escaped(key.as_bytes()))
 }
 
 /// Prints a hint for the first key that looks like a path or a pattern. Any bytes make a valid key, and nodes don't

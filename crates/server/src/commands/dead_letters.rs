@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use clap::Subcommand;
 use http::Method;
-use larder_core::Excerpt;
+use larder_core::{Excerpt, internal::Escaped};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
@@ -232,7 +232,7 @@ fn format_letter(letter: &Value) -> String {
         Some(len) => format!("put of {len} bytes"),
         None => "delete".to_owned(),
     };
-    let key = letter["key"].as_str().map(|key| key.escape_debug().to_string());
+    let key = letter["key"].as_str().map(|key| Escaped(key.as_bytes()).to_string());
     let key = key.unwrap_or_else(|| format!("base64:{}", text("key_b64")));
     format!(
         "{}  {}/{key}  version {}  {change}  written {}  given up {}: {}",

@@ -4,7 +4,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use clap::{ArgGroup, Args};
 use http::Method;
 use larder::internal::UNKNOWN_HOST_HEADER;
-use larder_core::Key;
+use larder_core::{Key, internal::Escaped};
 use serde_json::json;
 
 use super::{
@@ -57,7 +57,7 @@ pub(crate) fn run(args: &InvalidateArgs) -> Result<(), Failure> {
     let subject = match (&keys[..], &tags[..]) {
         _ if *all => format!("the group {group}"),
         ([key], []) => key_name(group, key),
-        ([], [tag]) => format!("the tag {tag:?} of {group}"),
+        ([], [tag]) => format!("the tag \"{}\" of {group}", Escaped(tag.as_bytes())),
         _ => format!("the selection from {group}"),
     };
     let keys: Vec<String> = keys.iter().map(|key| STANDARD.encode(key.as_bytes())).collect();
@@ -73,10 +73,12 @@ pub(crate) fn run(args: &InvalidateArgs) -> Result<(), Failure> {
     }
     hint_at_mistaken_key(group, &args.keys);
     if let Some(tag) = tags.iter().find(|tag| tag.contains([' ', ',', '*'])) {
-        print_error(&format!("hint: the tag {tag:?} was taken literally: for several tags, repeat --tag"));
+        let tag = Escaped(tag.as_bytes());
+        print_error(&format!("hint: the tag \"{tag}\" was taken literally: for several tags, repeat --tag"));
     }
     if let Some(url) = urls.iter().find(|url| url.contains('*') || url.ends_with('$')) {
-        print_error(&format!("hint: the URL {url:?} was taken literally: for a directory, use --prefix"));
+        let url = Escaped(url.as_bytes());
+        print_error(&format!("hint: the URL \"{url}\" was taken literally: for a directory, use --prefix"));
     }
     Ok(())
 }

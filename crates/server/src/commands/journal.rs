@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use clap::{Args, Subcommand};
 use larder::origin::journal::{self, DeadLetter, Holder, JournalError, JournalItem, Record, Report};
-use larder_core::{Change, Key};
+use larder_core::{Change, Key, internal::Escaped};
 use serde_json::{Value, json};
 
 use super::{Failure, format_timestamp, print};
@@ -137,7 +137,7 @@ fn format_record(record: &Record) -> String {
         Holder::Owner => "as owner".to_owned(),
         Holder::CopyFor(node) => format!("as copy for {node}"),
     };
-    let (group, key) = (&id.place.group, id.place.key.as_bytes().escape_ascii());
+    let (group, key) = (&id.place.group, Escaped(id.place.key.as_bytes()));
     format!("{group}/{key}  version {}  {change}  held {holder}  written {}", id.version, format_timestamp(*written_ms))
 }
 

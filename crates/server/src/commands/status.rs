@@ -2,7 +2,7 @@
 
 use clap::Args;
 use comfy_table::{CellAlignment, Table, presets};
-use larder_core::Excerpt;
+use larder_core::{Excerpt, internal::Escaped};
 use serde_json::{Value, json};
 
 use super::{
@@ -128,7 +128,7 @@ fn locks_table(locks: &Value) -> Option<Table> {
     for lock in locks {
         // Escape the name, since it may contain terminal control characters.
         let name = match &lock["name"] {
-            Value::String(name) => name.escape_debug().to_string(),
+            Value::String(name) => Escaped(name.as_bytes()).to_string(),
             _ => format!("{} (Base64)", text(&lock["name_b64"])),
         };
         let rest = ["node", "fence", "ttl_left_ms", "waiters"].map(|column| text(&lock[column]));

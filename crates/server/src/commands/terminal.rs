@@ -3,6 +3,8 @@
 
 use std::io::{self, IsTerminal, Write};
 
+use larder_core::internal::disrupts_line;
+
 use super::Failure;
 
 /// Writes to stdout: [`escaped`] for a terminal, and the exact bytes otherwise. Ignores a closed pipe, since a reader
@@ -34,8 +36,7 @@ pub(crate) fn escaped(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         for ch in chunk.valid().chars() {
-            let reorders = matches!(ch, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-            if reorders || ch.is_control() && !matches!(ch, '\n' | '\t') {
+            if disrupts_line(ch) && !matches!(ch, '\n' | '\t') {
                 text.extend(ch.escape_default());
             } else {
                 text.push(ch);

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use data_encoding::HEXLOWER;
+use larder_core::internal::is_visible;
 use ring::digest::{SHA256, digest};
 
 /// The bytes of a digest that a mask shows. They tell a few thousand keys apart.
@@ -22,8 +23,7 @@ pub(crate) fn escape(bytes: &[u8]) -> String {
         for ch in chunk.valid().chars() {
             match ch {
                 '\\' => text.push_str("\\\\"),
-                '"' | '\'' => text.push(ch),
-                _ if ch.escape_debug().len() == 1 => text.push(ch),
+                _ if is_visible(ch) => text.push(ch),
                 _ => push_bytes(&mut text, ch.encode_utf8(&mut [0; 4]).as_bytes()),
             }
         }
@@ -50,6 +50,7 @@ mod tests {
         assert_eq!(escape("user:\"é\" 日本".as_bytes()), "user:\"é\" 日本");
         assert_eq!(escape(b"\x1b[2J\n\xff"), r"\x1b[2J\x0a\xff");
         assert_eq!(escape("a\u{202e}b\u{9b}".as_bytes()), r"a\xe2\x80\xaeb\xc2\x9b");
+        assert_eq!(escape("नमस्ते สวัสดี".as_bytes()), "नमस्ते สวัสดี");
         assert_ne!(escape(br"\xff"), escape(b"\xff"));
     }
 }
