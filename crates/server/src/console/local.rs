@@ -4,7 +4,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use larder::{internal::is_page_key, origin::journal::DeadLetter, untyped::Change};
-use larder_core::{Error, Excerpt, Group, Moment, lock::HeldLock, store::Tier};
+use larder_core::{
+    Error, Excerpt, Group, Moment,
+    lock::HeldLock,
+    store::{Hit, Tier},
+};
 use larder_redis::RedisStats;
 use serde_json::{Value, json};
 use tokio::{task::spawn_blocking, time::timeout};
@@ -43,7 +47,7 @@ impl Console {
         let letters = DeadLetterApi { node: self.node(), journal: self.journal.as_ref() };
         match question {
             Question::State { history_after } => encode(&self.describe_node(*history_after).await),
-            Question::Entry { group, key } => encode(&self.describe_entry(group, key)),
+            Question::Entry { group, key, with_backup } => encode(&self.describe_entries(group, key, *with_backup)),
             Question::Pages { group, url } => encode(&self.find_own_pages(group, url.clone()).await?),
             Question::DeadLetter { id, is_retry } => encode(&letters.settle(*id, *is_retry).await?),
             Question::DeadLetters { after, len_max } => encode(&letters.page(*after, *len_max).await?),
@@ -161,17 +165,30 @@ impl Console {
         locks
     }
 
-    /// Describes this node's entry for a key. The value is left out, because `admin` does not imply `read`.
-    fn describe_entry(&self, group: &str, key: &[u8]) -> Value {
-        let node = self.node();
-        let Some(hit) = node.group(group).ok().and_then(|group| group.inspect(key)) else { return Value::Null };
-        let (meta, now) = (hit.meta(), node.clock().now());
-        json!({
-            "tier": match meta.tier {
+    /// Replies to [`Question::Entry`]. A node can have both a hot copy and the second copy of one key.
+    fn describe_entries(&self, group: &str, key: &[u8], with_backup: bool) -> Value {
+        let Ok(group) = self.node().group(group) else { return Value::Null };
+        let own = group.inspect(key).map(|hit| {
+            let tier = match hit.meta().tier {
                 Tier::Main => "main",
                 Tier::Hot => "hot",
                 Tier::StandIn => "stand_in",
-            },
+            };
+            self.describe_entry(&hit, tier)
+        });
+        if !with_backup {
+            return own.into();
+        }
+        let backup = group.inspect_backup(key).map(|hit| self.describe_entry(&hit, "backup"));
+        own.into_iter().chain(backup).collect()
+    }
+
+    /// The value is left out, because `admin` does not imply `read`.
+    fn describe_entry(&self, hit: &Hit, tier: &str) -> Value {
+        let node = self.node();
+        let (meta, now) = (hit.meta(), node.clock().now());
+        json!({
+            "tier": tier,
             "version": meta.version.to_string(),
             "age_ms": node.identity().cluster_clock().wall_ms().saturating_sub(meta.load_start.wall_ms()),
             "ttl_ms": (meta.fresh_until != Moment::NEVER).then(|| millis(meta.fresh_until.since(now))),

@@ -33,8 +33,14 @@ const REASONS_MAX: usize = 64;
 pub(super) enum Question {
     /// Asks for a [`NodeReport`] with the history after the given step.
     State { history_after: u64 },
-    /// Asks for a description of the node's entry for a key, or null.
-    Entry { group: String, key: Vec<u8> },
+    /// Asks for a description of the node's entry for a key, or null. With `with_backup`, the reply is a list of that
+    /// and of the second copy that the node holds. Older nodes neither send nor read this field.
+    Entry {
+        group: String,
+        key: Vec<u8>,
+        #[serde(default)]
+        with_backup: bool,
+    },
     /// Asks for the node's `FoundPages` for a URL.
     Pages { group: String, url: String },
     /// Asks the node to retry or drop one of its dead letters. The reply is a `LetterOutcome`.

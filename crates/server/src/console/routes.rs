@@ -31,6 +31,9 @@ const HOT_KEYS_DEFAULT: usize = 20;
 /// How long the key inspector waits for the members.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// A member has at most its own entry for a key, and the second copy.
+const ENTRIES_PER_MEMBER_MAX: usize = 2;
+
 /// How long a member may take to settle a dead letter: the time for its write, and a little for the reply.
 const SETTLE_TIMEOUT: Duration = TIMEOUT_DEFAULT.saturating_add(Duration::from_secs(2));
 
@@ -124,18 +127,23 @@ impl Console {
         let (node, view) = (self.node().clone(), self.node().view());
         node.group(&group)?;
         let _turn = self.inspect_turns.acquire().await.map_err(overloaded)?;
-        let question = Question::Entry { group: group.clone(), key: key.clone() };
+        let question = Question::Entry { group: group.clone(), key: key.clone(), with_backup: true };
+        let now_ms = node.clock().wall_ms();
         let deadline = Instant::now() + INSPECT_TIMEOUT;
         let asks = view.members().iter().map(|member| self.ask::<Value>(&member.name, &question, deadline));
         let (mut copies, mut missing) = (Vec::new(), Vec::new());
         for (member, reply) in view.members().iter().zip(join_all(asks).await) {
-            match reply {
-                Ok(Value::Object(mut copy)) => {
-                    copy.insert("node".to_owned(), json!(*member.name));
-                    copies.push(copy);
+            let entries = match reply {
+                Ok(Value::Array(entries)) => entries,
+                Ok(entry) => vec![entry],
+                Err(_) => {
+                    missing.push(&*member.name);
+                    continue;
                 }
-                Ok(_) => {}
-                Err(_) => missing.push(&*member.name),
+            };
+            for mut copy in entries.into_iter().filter(Value::is_object).take(ENTRIES_PER_MEMBER_MAX) {
+                copy["node"] = json!(*member.name);
+                copies.push(copy);
             }
         }
         let page = match (self.proxy_of(&group), str::from_utf8(&key)) {
@@ -147,6 +155,7 @@ impl Console {
         let place = self.off_workers(move || node.place(&group, &key)).await?;
         Ok(json(&json!({
             "key": shown,
+            "now_ms": now_ms,
             "slot": view.has_slots().then(|| place.slot.number()),
             "owner": place.owner.as_deref(),
             "stand_in": place.stand_in.as_deref(),

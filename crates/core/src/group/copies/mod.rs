@@ -63,7 +63,7 @@ use crate::{
     ownership::{SlotGate, SlotOwnership},
     placement::{Slot, SlotSet},
     stats::Counter,
-    store::{EvictionReason, SweepTally},
+    store::{EvictionReason, Hit, SweepTally},
     types::Refusal,
 };
 
@@ -233,6 +233,10 @@ impl GroupCopies {
 
     pub(super) fn is_backup_full(&self, slot: Slot) -> bool {
         self.0.outbox.is_backup_full(slot)
+    }
+
+    pub(super) fn peek_held(&self, key: &[u8]) -> Option<Hit> {
+        self.0.backup.stores.copies.peek(key, self.0.cache.now())
     }
 
     pub(super) fn held_bytes(&self) -> u64 {

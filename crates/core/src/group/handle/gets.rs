@@ -89,6 +89,13 @@ impl Group {
         self.0.parts.cache.store().peek(key, self.0.parts.cache.now())
     }
 
+    /// Like [`inspect`](Self::inspect), for the second copy that this node holds as the backup of the key's owner.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn inspect_backup(&self, key: &[u8]) -> Option<Hit> {
+        self.copies()?.peek_held(key)
+    }
+
     /// Serves a batch of peer requests and returns the replies in order. Misses on keys that this node owns are loaded
     /// in batches if the loader supports it.
     ///
