@@ -123,6 +123,13 @@ impl EtcdLocks {
         self.etcd.fences.rollback.subscribe()
     }
 
+    /// Follows why the last periodic read of etcd failed, if it did.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn read_failure(&self) -> watch::Receiver<Option<String>> {
+        self.etcd.fences.read_failure.subscribe()
+    }
+
     /// Changes to the user of `config`, and reads its TLS files again.
     ///
     /// # Errors
@@ -267,6 +274,10 @@ impl OffsetStore for EtcdLockDriver {
         let put = PutRequest { key: self.offset_key.clone(), value: offset.to_string().into_bytes(), lease: 0 };
         let request = TxnRequest { compare, success: vec![op(Request::RequestPut(put))], failure: Vec::new() };
         self.client.txn(request).await.map(drop)
+    }
+
+    fn describe(status: &Status) -> String {
+        format!("locks can't be read from etcd: {}", status.message())
     }
 
     fn unavailable(cause: &str) -> Status {

@@ -68,6 +68,9 @@ pub(super) trait OffsetStore: Send + Sync + 'static {
     fn replace_offset(&self, stored_at: u64, offset: u64) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
     fn unavailable(cause: &str) -> Self::Error;
+
+    /// Describes a failed read for the list of problems.
+    fn describe(error: &Self::Error) -> String;
 }
 
 /// What one node remembers of its backend's fences.
@@ -76,6 +79,8 @@ pub(super) struct RisingFences {
     highest: Mutex<u64>,
     contact: Mutex<BackendContact>,
     pub(super) rollback: watch::Sender<Option<FenceRollback>>,
+    /// Why the last periodic read failed, if it did.
+    pub(super) read_failure: watch::Sender<Option<String>>,
 }
 
 impl RisingFences {
@@ -143,10 +148,11 @@ pub(super) fn parse_offset<S: OffsetStore>(value: &[u8]) -> Result<u64, S::Error
     offset.ok_or_else(|| S::unavailable("the key fence-offset must hold a whole number below 2^53"))
 }
 
-async fn poll_offset(store: Arc<impl OffsetStore>) {
+async fn poll_offset<S: OffsetStore>(store: Arc<S>) {
     loop {
-        // Acquisitions report the backend's errors.
-        let has_responded = current_offset(&*store, 0).await.is_ok();
+        let failure = current_offset(&*store, 0).await.err().map(|error| S::describe(&error));
+        let has_responded = failure.is_none();
+        store.fences().read_failure.send_replace(failure);
         sleep(if has_responded { POLL_INTERVAL } else { BACKOFF_MAX }).await;
     }
 }
@@ -216,6 +222,10 @@ mod tests {
 
         fn unavailable(cause: &str) -> String {
             cause.to_owned()
+        }
+
+        fn describe(error: &String) -> String {
+            error.clone()
         }
     }
 

@@ -68,6 +68,8 @@ pub(super) struct RegistrantState<R> {
     pub(super) registration_missing: Notify,
     /// Counts the reads that differed from the previous read.
     changes: watch::Sender<u64>,
+    /// Why the last periodic read failed, if it did.
+    read_failure: Mutex<Option<RegistryError>>,
     seed: AtomicU64,
 }
 
@@ -111,6 +113,7 @@ impl<R: Registry> Registrant<R> {
             entry: Mutex::default(),
             registration_missing: Notify::new(),
             changes: watch::Sender::default(),
+            read_failure: Mutex::default(),
             seed: AtomicU64::new(seed),
         });
         let mut tasks = JoinSet::new();
@@ -142,6 +145,11 @@ impl<R: Registry> Membership for Registrant<R> {
 
     fn failure_timeout(&self) -> Duration {
         self.shared.lease_ttl
+    }
+
+    fn registry_failure(&self) -> Option<String> {
+        let failure = self.shared.read_failure.lock().clone()?;
+        Some(format!("the member list can't be read from {}: {failure}", self.shared.registry_name))
     }
 
     fn look(&self) -> BoxFuture<'_, ()> {
@@ -188,7 +196,9 @@ impl<R: Registry> RegistrantState<R> {
         let mut refused = None;
         loop {
             let requested_at = self.clock.now();
-            let delay = match self.ensure_members_read_after(requested_at).await {
+            let read = self.ensure_members_read_after(requested_at).await;
+            *self.read_failure.lock() = read.clone().err();
+            let delay = match read {
                 Ok(()) => {
                     if is_unavailable {
                         tracing::info!("{} is available again", self.registry_name);

@@ -41,6 +41,13 @@ impl Node {
         self.0.membership.get()?.upgrade()?.clock_problem()
     }
 
+    /// Returns why the last read of the member list from etcd or Consul failed, if it did.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn registry_failure(&self) -> Option<String> {
+        self.0.membership.get()?.upgrade()?.registry_failure()
+    }
+
     /// Lets this member of a static list tell the others which slots they have kept while they were down (N4). `saved`
     /// are the [`tenures`](Self::tenures) at the end of its last run. Call this before the node follows its list.
     pub fn record_tenures(&self, saved: Option<TenureLog>) {

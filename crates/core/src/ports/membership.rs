@@ -101,6 +101,12 @@ pub trait Membership: Send + Sync + 'static {
         None
     }
 
+    /// Returns why the last read of this source's registry failed, if it did, for the list of problems.
+    #[doc(hidden)]
+    fn registry_failure(&self) -> Option<String> {
+        None
+    }
+
     /// Merges a peer's roll and returns this node's, if the members announce themselves over the link (W6).
     #[doc(hidden)]
     fn exchange_roll(&self, _entries: Vec<RollEntry>) -> Option<Vec<RollEntry>> {
@@ -143,6 +149,10 @@ impl<M: Membership + ?Sized> Membership for Arc<M> {
 
     fn clock_problem(&self) -> Option<String> {
         (**self).clock_problem()
+    }
+
+    fn registry_failure(&self) -> Option<String> {
+        (**self).registry_failure()
     }
 
     fn exchange_roll(&self, entries: Vec<RollEntry>) -> Option<Vec<RollEntry>> {

@@ -40,6 +40,7 @@ pub(crate) struct ClusterClients {
     /// The keys, if discovery is gossip.
     pub(crate) gossip_keys: Option<GossipKeys>,
     pub(super) fence_rollbacks: Option<watch::Receiver<Option<FenceRollback>>>,
+    pub(super) lock_failure: Option<watch::Receiver<Option<String>>>,
 }
 
 impl ClusterClients {
@@ -51,6 +52,7 @@ impl ClusterClients {
             list: None,
             gossip_keys: None,
             fence_rollbacks: None,
+            lock_failure: None,
         }
     }
 
@@ -162,6 +164,7 @@ impl ClusterClients {
             LockBackendKind::Etcd => {
                 let locks = EtcdLocks::new(etcd_config(cluster), clock, seed)?;
                 self.fence_rollbacks = Some(locks.rollbacks());
+                self.lock_failure = Some(locks.read_failure());
                 Some(self.add::<EtcdLocks>(locks, |it, new| it.set_credentials(etcd_config(new))))
             }
             LockBackendKind::Consul => {
@@ -169,6 +172,7 @@ impl ClusterClients {
                 let scope = consul_scope(cluster);
                 let locks = ConsulLocks::in_scope(consul_config(cluster), scope, session_ttl_min, clock, seed)?;
                 self.fence_rollbacks = Some(locks.rollbacks());
+                self.lock_failure = Some(locks.read_failure());
                 Some(self.add::<ConsulLocks>(locks, |it, new| it.set_credentials(&consul_config(new))))
             }
             LockBackendKind::Redis => {

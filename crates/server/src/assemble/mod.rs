@@ -224,6 +224,7 @@ impl Daemon {
         api.set_certificate_source(certificates.clone());
 
         let fence_rollbacks = clients.fence_rollbacks.take();
+        let lock_failure = clients.lock_failure.take();
         let etcd_quota = clients.etcd_quota(&running.cluster)?;
         let proxy = sockets.proxy.as_ref().map(|port| port.counters());
         let parts = LiveParts {
@@ -238,6 +239,7 @@ impl Daemon {
         let console = DaemonParts {
             external_locks: (config.cluster.locks != LockBackendKind::Cluster).then(|| locks.clone()),
             fence_rollbacks,
+            lock_failure,
             etcd_quota,
             certificates,
             masks_keys: config.console.mask_keys,

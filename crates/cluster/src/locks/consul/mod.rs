@@ -164,6 +164,13 @@ impl ConsulLocks {
         self.consul.fences.rollback.subscribe()
     }
 
+    /// Follows why the last periodic read of Consul failed, if it did.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn read_failure(&self) -> watch::Receiver<Option<String>> {
+        self.consul.fences.read_failure.subscribe()
+    }
+
     /// Changes to the token of `config`, and reads its TLS files again.
     ///
     /// # Errors

@@ -37,4 +37,8 @@ impl OffsetStore for ConsulLockDriver {
     fn unavailable(cause: &str) -> RegistryError {
         RegistryError::Unavailable(cause.to_owned())
     }
+
+    fn describe(error: &RegistryError) -> String {
+        format!("locks can't be read from Consul: {error}")
+    }
 }

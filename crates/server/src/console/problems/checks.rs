@@ -70,9 +70,10 @@ pub(in crate::console) struct NodeChecks {
 impl NodeChecks {
     /// Returns the current findings, the gravest first.
     pub(in crate::console) fn findings(&self) -> impl Iterator<Item = &Finding> {
-        use FindingKind::{ChangeFeed, Member, NotFollowed, NotReady, Recovery};
+        use FindingKind::{ChangeFeed, Member, NotFollowed, NotReady, Recovery, Registry};
         self.findings.values().filter_map(|(found_at, finding)| {
-            let may_settle = matches!(finding.topic.kind, Recovery | Member | NotReady | NotFollowed | ChangeFeed);
+            let may_settle =
+                matches!(finding.topic.kind, Registry | Recovery | Member | NotReady | NotFollowed | ChangeFeed);
             let delay = match finding.topic.kind {
                 FindingKind::Copies if finding.detail.is_some() => Some(HOLDERLESS_TIME),
                 FindingKind::Copies => Some(COPYING_TIME),
@@ -102,6 +103,7 @@ impl NodeChecks {
         check.buffer_files(daemon);
         check.redirect_loop(daemon);
         check.fences(daemon);
+        check.registry(console, daemon);
         check.etcd_quota(daemon);
         let mut other_letters = console.journal.as_ref().map_or(0, |journal| journal.stats().held.dead_letters);
         for group in node.groups() {
@@ -193,6 +195,15 @@ impl NodeCheck<'_> {
         if rollback.noticed_at.elapsed() < CRASH_NOTICE_TIME {
             let detail = format!("fences had reached {}", rollback.from);
             self.found(FindingKind::Fences.of_node(), 1, Some(detail));
+        }
+    }
+
+    /// The membership and the lock service each read etcd or Consul every second, even on an idle node.
+    fn registry(&mut self, console: &Console, daemon: &DaemonParts) {
+        let of_locks = daemon.lock_failure.as_ref().and_then(|latest| latest.borrow().clone());
+        let failures = Vec::from_iter(console.node().registry_failure().into_iter().chain(of_locks));
+        if !failures.is_empty() {
+            self.found(FindingKind::Registry.of_node(), 1, Some(failures.join("; ")));
         }
     }
 

@@ -24,6 +24,7 @@ const MANUAL: &str = concat!(env!("CARGO_PKG_REPOSITORY"), "/blob/main/docs");
 #[serde(rename_all = "snake_case")]
 pub(super) enum FindingKind {
     Clock,
+    Registry,
     EtcdQuota,
     Recovery,
     Excluded,
@@ -68,9 +69,10 @@ pub(super) enum FindingKind {
 impl FindingKind {
     /// Each kind with its label in the metrics and its alert. A doubtful setting is no reason for an alert, nor is
     /// a wait that ends by itself. A purge fails because of a setting, and an invalidation waits for a member that has its
-    /// own alert. etcd has its own alert for its quota.
-    const KNOWN: [(Self, &str, &str); 34] = [
+    /// own alert. etcd and Consul have their own alerts.
+    const KNOWN: [(Self, &str, &str); 35] = [
         (Self::Clock, "clock", ""),
+        (Self::Registry, "registry", ""),
         (Self::EtcdQuota, "etcd_quota", ""),
         (Self::Recovery, "recovery", "LarderRecoveryWaiting"),
         (Self::Excluded, "excluded", "LarderNodeNotReady"),
@@ -141,6 +143,9 @@ impl FindingKind {
         if self == Self::Clock {
             return format!("{MANUAL}/reference/failures.md#a-clock-is-wrong");
         }
+        if self == Self::Registry {
+            return format!("{MANUAL}/operating/registries.md#registry-outages");
+        }
         if self == Self::EtcdQuota {
             return format!("{MANUAL}/operating/registries.md#etcds-quota");
         }
@@ -185,6 +190,9 @@ impl FindingKind {
             }
             Self::Clock => {
                 "Synchronize all clocks with NTP. Once they agree, the nodes recover without a restart. This notice ends 10 minutes after a clock was set back."
+            }
+            Self::Registry => {
+                "Check the service, the network and the nodes' credentials. Strong groups and locks that rely on it fail meanwhile. Don't restart nodes: they can't join without their registry."
             }
             Self::EtcdQuota => {
                 "Start etcd with `--auto-compaction-retention=1h`. Then compact it, defragment it and disarm its alarm. Don't restart nodes until then: they can't join again."
@@ -296,6 +304,7 @@ impl Finding {
         match kind {
             FindingKind::Recovery => format!("Write-behind can't serve {} until other members answer", counted("slot")),
             FindingKind::Clock => "A node's clock is wrong, or was until recently".to_owned(),
+            FindingKind::Registry => "etcd or Consul is unavailable".to_owned(),
             FindingKind::EtcdQuota => "etcd has reached its quota, so it accepts no new locks or members".to_owned(),
             FindingKind::Member => format!("The member {name} can't be reached"),
             FindingKind::Excluded => format!("The member {name} has lost its keys, because connections with it fail"),
@@ -451,6 +460,7 @@ mod tests {
                             kind,
                             FindingKind::Locks
                                 | FindingKind::Clock
+                                | FindingKind::Registry
                                 | FindingKind::EtcdQuota
                                 | FindingKind::Fences
                                 | FindingKind::AwaitedSlots
