@@ -23,7 +23,7 @@ const toneOf = (state) => ({ serving: "good", unreachable: "bad", left: "bad", "
 export function showCluster(overview, view) {
   showProblems(overview);
   showTotals(overview);
-  showMembers(overview);
+  showMembers(overview, view);
   showOwnership(overview, view);
   showFeeds(overview);
   showWriteBehind(overview, view);
@@ -32,7 +32,7 @@ export function showCluster(overview, view) {
 
 function showProblems({ problems = [], members, now_ms: now }) {
   show("problems", problems.map(({ kind, group, member, summary, nodes, since_ms: since, detail, action, runbook }) =>
-    h("li", { "data-id": `${kind} ${group ?? member}` },
+    h("li", { "data-id": JSON.stringify([kind, group, member]) },
       h("p", null, h("b.state.bad", null, summary), h("span.soft", null, `on ${nodes.join(", ")}, for ${duration(now - since)}`)),
       detail && h("p.key.soft", null, detail),
       h("p", null, withCode(action), " ", h("a", { href: runbook, target: "_blank", rel: "noreferrer" }, "Runbook")))));
@@ -58,12 +58,12 @@ function showTotals({ totals }) {
     figure("Memory", size(totals.bytes), `of ${size(totals.capacity_bytes)}`));
 }
 
-function showMembers({ members, changes }) {
+function showMembers({ members, changes, now_ms: now }, { isOutdated }) {
   const rows = members.map(({ name, state, departure, detail, address, zone, share, version, uptime_s: uptime, totals }) => ({
     id: name,
     cells: [
       h("span.name", { title: [address, zone, version && `version ${version}`].filter(Boolean).join(", ") }, memberLabel(name)),
-      h(`span.state.${toneOf(state)}`, { title: detail }, departure ?? state),
+      isOutdated ? h("span.state.soft", null, "unknown") : h(`span.state.${toneOf(state)}`, { title: detail }, departure ?? state),
       percent(share),
       count(totals?.gets_per_second),
       percent(totals?.hit_ratio),
@@ -75,10 +75,11 @@ function showMembers({ members, changes }) {
   }));
   const columns = ["Node", "State", "Share.number.optional", "Gets/s.number", "Hits.number", "Loads/s.number.optional",
     "p99.number", "Memory.number.optional", "Up.number.optional"];
-  const explained = members.find(({ detail }) => detail);
+  const explained = !isOutdated && members.find(({ detail }) => detail);
   show("members", table(columns, rows), explained && h("p.soft", null, `${explained.name}: ${explained.detail}`));
   const listed = members.filter(({ state }) => state !== "left");
-  show("members-note", `${listed.filter(({ state }) => state === "serving").length} of ${listed.length} serving`);
+  const serving = listed.filter(({ state }) => state === "serving");
+  show("members-note", isOutdated ? `no report since ${clock(now)}` : `${serving.length} of ${listed.length} serving`);
   show("changes", changes.slice(0, 6).map(({ at_ms: at, member, what }) =>
     h("li", { "data-id": `${at} ${member} ${what}` }, `${clock(at)} `, h("b", null, `${member} ${what}`))));
 }

@@ -32,13 +32,15 @@ function patchChildren(parent, wanted) {
   const ids = new Set(wanted.map(idOf));
   const known = new Map();
   for (const old of [...parent.childNodes].filter(idOf)) {
-    if (ids.has(idOf(old))) known.set(idOf(old), old);
+    if (ids.has(idOf(old)) && !known.has(idOf(old))) known.set(idOf(old), old);
     else old.remove();
   }
   const focused = document.activeElement;
   wanted.forEach((node, index) => {
     const there = parent.childNodes[index] ?? null;
     const old = idOf(node) ? known.get(idOf(node)) : there?.nodeName === node.nodeName && !idOf(there) && there;
+    // If two rows share an ID after all, the second gets a new element instead of overwriting the first.
+    known.delete(idOf(node));
     if (old !== there) parent.insertBefore(old || node, there);
     if (old) patch(old, node);
   });

@@ -3,7 +3,7 @@
 import { axis, fractionAt, histogram, lineChart, roundTicks } from "./charts.js";
 import { memberLabel } from "./cluster.js";
 import { byId, clock, count, duration, empty, h, latency, percent, show, size, table, term } from "./dom.js";
-import { describePage, showMisses } from "./requests.js";
+import { describePage, showMisses, timeToLive } from "./requests.js";
 
 /** The spans of the time axis in minutes, each with the distance between its labels. A young cluster gets a short one. */
 const SPANS = [[2, 1], [5, 1], [15, 5]];
@@ -12,7 +12,7 @@ const SPANS = [[2, 1], [5, 1], [15, 5]];
 const LABEL_ROOM = 80;
 const KEY_HINT = "Enter a key or pick a hot one, to see its owner and its copies. This never calls the origin.";
 const PAGE_HINT = "Enter a URL or pick a page, to see its variants and tags. This never calls the application.";
-const TIERS = { main: "owner's", hot: "hot copy", stand_in: "stand-in's" };
+const TIERS = { main: "owner's", hot: "hot copy", stand_in: "stand-in's", backup: "second copy" };
 
 /** For each group, the gets, hits and origin loads of each step. */
 const history = { groups: new Map(), stepMs: 1, last: 0 };
@@ -49,7 +49,7 @@ export function showGroups(overview, view) {
   showKeys("largest", group?.largest ?? [], { field: "len", format: size, colour: "c2" }, overview.is_masked);
   showLatency(group, overview.latency_bounds_seconds);
   showCurve(group?.curve ?? []);
-  showInspection(view.inspection, group?.holds_pages ? PAGE_HINT : KEY_HINT);
+  showInspection(view.inspection, overview.now_ms, group?.holds_pages ? PAGE_HINT : KEY_HINT);
 }
 
 function activity({ gets_per_second: gets, writes_per_second: writes, hit_ratio: ratio }) {
@@ -156,24 +156,28 @@ function showCurve(curve) {
   }));
 }
 
-function showInspection(inspection, hint) {
+function showInspection(inspection, now, hint) {
   if (!inspection) return show("inspection", empty(hint));
   if (inspection.error) return show("inspection", h("p.bad", null, inspection.error));
-  if (inspection.page && !inspection.copies?.length) return show("inspection", describePage(inspection.page));
+  // The result is a snapshot, on a page whose other panels are live.
+  const heading = h("p", null, h("b.key", null, inspection.key), h("span.soft", null, ` as of ${clock(inspection.now_ms)}`));
+  const elapsed = now - inspection.now_ms;
+  if (inspection.page && !inspection.copies?.length) return show("inspection", heading, describePage(inspection.page, elapsed));
   const { slot, owner, stand_in: standIn, copies, missing } = inspection;
   const version = (copies.find(({ node }) => node === owner) ?? copies[0])?.version;
   const rows = copies.map((copy) => ({
-    id: copy.node,
+    id: `${copy.node} ${copy.tier}`,
     cells: [
       memberLabel(copy.node),
       h(`span.${copy.version === version ? "" : "warn"}`, { title: `version ${copy.version}` },
         copy.version === version ? TIERS[copy.tier] ?? copy.tier : "other version"),
       copy.len == null ? "not found" : size(copy.len),
       duration(copy.age_ms),
-      copy.is_stale ? "stale" : copy.ttl_ms == null ? "none" : duration(copy.ttl_ms),
+      timeToLive(copy, elapsed),
     ],
   }));
   show("inspection",
+    heading,
     h("dl", null, term("Owner", memberLabel(owner)), term("Stand-in", memberLabel(standIn)), term("Slot", slot ?? "–"),
       version && term("Version", h("span.key", null, version), "version")),
     rows.length ? table(["Node", "Copy", "Size.number", "Age.number", "TTL.number"], rows) : empty("No node has this key cached."),

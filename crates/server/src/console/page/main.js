@@ -14,8 +14,13 @@ const BUSIER_FACTOR = 2;
 
 const main = document.querySelector("main");
 let overview = null;
-/** What the viewer has chosen. `pointer` is an offset into the history charts, and `settling` holds the dead letters whose action is pending. */
-const view = { group: new URLSearchParams(location.search).get("group"), pointer: null, inspection: null, settling: new Set() };
+/**
+ * What the viewer has chosen. `pointer` is an offset into the history charts, and `settling` holds the dead letters whose
+ * action is pending. `isOutdated` means that the node has stopped answering since it sent `overview`.
+ */
+const view = {
+  group: new URLSearchParams(location.search).get("group"), pointer: null, inspection: null, settling: new Set(), isOutdated: false,
+};
 let isGroupPicked = view.group !== null;
 let isPaused = false;
 /** Continues `follow` after a pause or a sign-in. */
@@ -41,8 +46,8 @@ function followBusiestGroup() {
 
 function showConnection(tone, text) {
   show("connection", h(`span.state.${tone}`, null, text));
-  main.classList.toggle("outdated", tone === "bad");
-  byId("alerts").hidden = tone === "bad";
+  main.classList.toggle("outdated", view.isOutdated);
+  byId("alerts").hidden = view.isOutdated;
 }
 
 async function follow() {
@@ -57,13 +62,16 @@ async function follow() {
       if (error.status === 401 || error.status === 403) {
         await signIn(token.get() && (error.status === 401 ? "The node does not know this token." : error.message));
       } else {
+        view.isOutdated = true;
         showConnection("bad", "No connection, retrying");
+        render();
         await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
       }
       continue;
     }
     if (isPaused) continue;
     ({ id: lastId, data: overview } = event);
+    view.isOutdated = false;
     if ("owners" in overview) updateOwners(overview);
     updateHistory(overview);
     main.hidden = false;
@@ -171,6 +179,8 @@ byId("theme").addEventListener("click", toggleTheme);
 byId("groups").addEventListener("change", ({ target }) => selectGroup(target.value));
 // Picking the group that is already shown fires no change.
 byId("groups").addEventListener("click", ({ target }) => (isGroupPicked ||= target.matches("input")));
+// The first click of a double click can remove its row or scroll the page, so the second may hit another button.
+main.addEventListener("click", (event) => event.detail > 1 && event.stopPropagation(), { capture: true });
 main.addEventListener("click", ({ target }) => {
   const key = target.closest("[data-key]")?.dataset.key;
   if (key === undefined) return;

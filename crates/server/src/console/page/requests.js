@@ -40,12 +40,19 @@ export function showRequests({ groups, slow: lists, redis, now_ms: now }, view) 
   ]);
 }
 
+/** Describes the TTL of an entry that was inspected `elapsed` milliseconds ago. */
+export function timeToLive({ ttl_ms: ttl, is_stale: isStale }, elapsed) {
+  if (isStale) return "stale";
+  if (ttl == null) return "none";
+  return ttl > elapsed ? duration(ttl) : h("span.warn", null, "expired since");
+}
+
 /** Returns the inspector's content for a page. */
-export function describePage({ variants, incomplete }) {
+export function describePage({ variants, incomplete }, elapsed) {
   const distinct = (field) => [...new Set(variants.flatMap((variant) => variant[field]))].filter(Boolean);
   const listed = (name, field) => distinct(field).length > 0 && term(name, h("span.key", null, distinct(field).join(", ")), "version");
-  const rows = variants.map(({ node, status, scheme, language, encoding, len, age_ms: age, ttl_ms: ttl, is_stale: isStale }) => ({
-    cells: [[status, scheme, language, encoding].filter(Boolean).join(" "), memberLabel(node), size(len), duration(age), isStale ? "stale" : duration(ttl)],
+  const rows = variants.map(({ node, status, scheme, language, encoding, len, age_ms: age, ...lifetime }) => ({
+    cells: [[status, scheme, language, encoding].filter(Boolean).join(" "), memberLabel(node), size(len), duration(age), timeToLive(lifetime, elapsed)],
   }));
   return [
     h("dl", null, listed("Page", "url"), listed("Varies by", "vary"), listed("Tags", "tags")),

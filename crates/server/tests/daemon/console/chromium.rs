@@ -111,6 +111,30 @@ impl Chromium {
         }
     }
 
+    /// Clicks the first element that matches `selector`. A `count` of 2 is the second click of a double click.
+    pub(super) async fn click(&mut self, selector: &str, count: u8) {
+        let element = format!("document.querySelector({selector:?})");
+        self.evaluate(format!("{element}.scrollIntoView({{ block: 'center' }})")).await;
+        let area = self.evaluate(format!("{element}.getBoundingClientRect().toJSON()")).await;
+        let middle = |from: &str, to: &str| f64::midpoint(area[from].as_f64().unwrap(), area[to].as_f64().unwrap());
+        let (x, y) = (middle("left", "right"), middle("top", "bottom"));
+        for kind in ["mousePressed", "mouseReleased"] {
+            let event = json!({ "type": kind, "x": x, "y": y, "button": "left", "clickCount": count });
+            self.call("Input.dispatchMouseEvent", event).await;
+        }
+    }
+
+    pub(super) async fn set_width(&mut self, width: u32) {
+        let screen = json!({ "width": width, "height": 800, "deviceScaleFactor": 1, "mobile": false });
+        self.call("Emulation.setDeviceMetricsOverride", screen).await;
+    }
+
+    /// Returns whether the content of an element is wider than the element.
+    pub(super) async fn is_clipped(&mut self, selector: &str) -> bool {
+        let element = format!("document.querySelector({selector:?})");
+        self.evaluate(format!("{element}.scrollWidth > {element}.clientWidth")).await == true
+    }
+
     /// Focuses an element, types `text` and presses Enter, as a user without a mouse would.
     pub(super) async fn enter(&mut self, selector: &str, text: &str) {
         self.evaluate(format!("document.querySelector({selector:?}).focus()")).await;

@@ -3,8 +3,10 @@
 mod chromium;
 mod crashes;
 mod figures;
+mod keys;
 mod page;
 pub(crate) mod problems;
+mod registries;
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path, time::Duration};
 
@@ -82,7 +84,7 @@ fn behind_group(dir: &Path) -> String {
     format!("[groups.orders]\nwrite = 'behind'\n[groups.orders.origin]\nkind = 'directory'\npath = {origin:?}\n")
 }
 
-/// Creates a journal whose dead letter 1 puts `42` under `key` in the group `orders`.
+/// Adds a dead letter that puts `42` under `key` in the group `orders`. The first of a journal has the ID 1.
 async fn create_dead_letter(data_dir: &Path, key: &str) {
     let journal = open_journal_in(data_dir).await;
     let version = Version::new(HybridTime::from_bits(1_750_000_000_000 << 16), 7);

@@ -1,5 +1,7 @@
 //! The console's page in a real browser.
 
+use larder_testkit::certificates::Authority;
+
 use super::{chromium::Chromium, *};
 use crate::gossip::{self, wait_for_members};
 
@@ -93,4 +95,88 @@ async fn page_turns_from_an_idle_group_to_a_busy_one() {
         browser.texts("#groups :checked + b").await == [GROUP]
     })
     .await;
+}
+
+#[tokio::test]
+#[ignore = "needs chromium, an idle machine"]
+async fn double_click_settles_one_dead_letter() {
+    let dir = tempfile::tempdir().unwrap();
+    let data_dir = dir.path().join("data");
+    for key in ["one", "two", "three"] {
+        create_dead_letter(&data_dir, key).await;
+    }
+    let node = Daemon::start(&format!("{FREE_PORTS}data_dir = {data_dir:?}\n{}", behind_group(dir.path()))).await;
+    let mut browser = Chromium::start().await;
+    browser.open(&format!("http://{}/", node.admin_address)).await;
+    browser.wait_for("#dead-letters .key", |keys| keys.len() == 3).await;
+    // From now on, only the clicks change the rows.
+    browser.enter("#pause", "").await;
+
+    browser.click("[data-action=retry]", 1).await;
+    browser.wait_for("#dead-letters .key", |keys| keys == ["orders/two", "orders/three"]).await;
+    for button in ["[data-action=retry]", "[data-action=drop]"] {
+        browser.click(button, 2).await;
+        assert_eq!(browser.texts("#dead-letters button:enabled").await.len(), 4, "{button}");
+    }
+    browser.click("tr:last-child [data-action=retry]", 1).await;
+    browser.wait_for("#letter-result", |texts| texts == ["Retried orders/three."]).await;
+    let letters = node.get_admin("/v1/dead-letters").await.json();
+    assert_eq!(letters["dead_letters"].as_array().unwrap().iter().map(|it| &it["key"]).collect::<Vec<_>>(), ["two"]);
+}
+
+#[tokio::test]
+#[ignore = "needs chromium, an idle machine"]
+async fn each_node_has_its_own_row_for_a_due_origin_certificate() {
+    let authority = Authority::new();
+    let [cert, key] = authority.issue("client", &["larder"], 7_200);
+    let group = format!(
+        "[groups.g.origin]\nkind = 'http'\nurl = 'https://127.0.0.1:1/{{key}}'\nca_file = {:?}\n\
+         cert_file = {cert:?}\nkey_file = {key:?}",
+        authority.ca()
+    );
+    let cluster = Cluster::start(TransportKind::Grpc, 3, &group).await;
+    let mut browser = Chromium::start().await;
+    browser.open(&format!("http://{}/", cluster[0].admin_address)).await;
+    browser.wait_for("#problems b", |texts| texts == ["The certificate for the origin of g needs renewal"; 3]).await;
+    // Rows are confused only when the page updates them, which a change of the theme makes it do.
+    for _ in 0..3 {
+        browser.enter("#theme", "").await;
+        let places = browser.texts("#problems b + span").await;
+        assert_eq!(Vec::from_iter(places.iter().filter_map(|it| it.split(',').next())), ["on a", "on b", "on c"]);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs chromium, an idle machine"]
+async fn narrow_page_says_that_its_node_has_gone_and_not_that_it_serves() {
+    let (mut node, mut browser) = (Daemon::start(&config_with_tokens()).await, Chromium::start().await);
+    browser.set_width(390).await;
+    browser.open(&format!("http://{}/", node.admin_address)).await;
+    browser.wait_for("#token", |fields| fields.len() == 1).await;
+    browser.enter("#token", LIMITED).await;
+    browser.wait_for("#members-note", |texts| texts == ["1 of 1 serving"]).await;
+
+    node.kill();
+    browser.wait_for("#connection", |texts| texts == ["No connection, retrying"]).await;
+    assert!(!browser.is_clipped("#connection").await && !browser.is_clipped("html").await);
+    assert_eq!(browser.texts("#members .state, #alerts").await, ["unknown"]);
+    assert!(browser.texts("#members-note").await[0].starts_with("no report since "));
+    // A pause does not make the old report current again.
+    browser.enter("#pause", "").await;
+    assert_eq!(browser.texts("#members .state, #alerts").await, ["unknown"]);
+}
+
+#[tokio::test]
+#[ignore = "needs chromium, an idle machine"]
+async fn inspection_names_its_key_and_time_and_shows_when_the_entry_has_expired() {
+    let node = Daemon::start(&format!("{FREE_PORTS}[groups.{GROUP}]\nttl = '3s'")).await;
+    let mut browser = Chromium::start().await;
+    browser.open(&format!("http://{}/", node.admin_address)).await;
+    browser.wait_for("#groups b", |groups| groups == [GROUP]).await;
+    assert_eq!(node.send(put_key("नमस्ते", "v")).await.status, 204);
+    browser.enter("#key", "नमस्ते").await;
+    browser.wait_for("#inspection td:last-child", |ttls| ttls.len() == 1).await;
+    let headings = browser.texts("#inspection > p").await;
+    assert!(headings.iter().any(|heading| heading.starts_with("नमस्ते as of ")), "{headings:?}");
+    browser.wait_for("#inspection td:last-child", |ttls| ttls == ["expired since"]).await;
 }
