@@ -40,7 +40,8 @@ const INSPECT: Endpoint = Endpoint {
     path: "/v1/inspect",
     methods: READ_METHODS,
     description: "With `?group=GROUP&key=KEY`: the key's `slot`, `owner` and `stand_in`, and its `copies` on all members, each with \
-            `node`, `tier`, `version`, `age_ms`, `ttl_ms`, `is_stale` and `len`. Loads nothing and returns no value. In the proxy's \
+            `node`, `tier`, `version`, `age_ms`, `ttl_ms`, `is_stale` and `len`. A second copy has the `tier` `backup`, and \
+            `now_ms` is the time of the inspection. Loads nothing and returns no value. In the proxy's \
             group, the key may be a URL, and `page` lists its `variants` and the members whose search was `incomplete`.",
 };
 
