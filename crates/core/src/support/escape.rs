@@ -32,7 +32,7 @@ pub fn is_visible(ch: char) -> bool {
     }
 }
 
-/// Displays a key or a name. Quotes, backslashes, invisible characters and invalid UTF-8 are escaped as in Rust.
+/// Displays a key or a name. Double quotes, backslashes, invisible characters and invalid UTF-8 are escaped as in Rust.
 #[derive(Clone, Copy, Debug)]
 pub struct Escaped<'a>(pub &'a [u8]);
 
@@ -40,7 +40,7 @@ impl fmt::Display for Escaped<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for chunk in self.0.utf8_chunks() {
             for ch in chunk.valid().chars() {
-                if ch.is_ascii() {
+                if ch.is_ascii() && ch != '\'' {
                     write!(f, "{}", ch.escape_debug())?;
                 } else if is_visible(ch) {
                     f.write_char(ch)?;
@@ -61,7 +61,7 @@ mod tests {
 
     #[test]
     fn combining_marks_are_text() {
-        for word in ["नमस्ते", "สวัสดี", "নমস্কার", "வணக்கம்", "e\u{301}"]
+        for word in ["नमस्ते", "สวัสดี", "নমস্কার", "வணக்கம்", "e\u{301}", "l'e\u{301}te\u{301}"]
         {
             assert_eq!(Escaped(word.as_bytes()).to_string(), word);
             assert_eq!(format!("{:?}", LockName::new(word).unwrap()), format!("\"{word}\""));
