@@ -253,16 +253,17 @@ impl PageRequest {
             {
                 turns += 1;
                 let wait = if has_fallback && self.rules.is_anonymous() { FillWait::Brief } else { self.rules.wait };
-                match writer.wait_for_turn(&self.cache, wait).await {
+                match Box::pin(writer.wait_for_turn(&self.cache, wait)).await {
                     Turn::Mine => {}
                     // This wait is too short to show that the handler has failed.
                     Turn::TimedOut if wait == FillWait::Personal => {}
                     Turn::Over => {
-                        found = self.cache.lookup(self.key, &self.request, self.rule(), self.rules.wait).await;
+                        let lookup = self.cache.lookup(self.key, &self.request, self.rule(), self.rules.wait);
+                        found = Box::pin(lookup).await;
                         continue;
                     }
                     Turn::Failed | Turn::TimedOut => {
-                        if let Some(response) = self.instead_of_error().await {
+                        if let Some(response) = Box::pin(self.instead_of_error()).await {
                             return Ok(response);
                         }
                     }
@@ -320,7 +321,7 @@ impl PageRequest {
     /// Returns the stale page once the handler is overdue. Never returns if the page is gone by then.
     async fn stale_once_overdue<B: Body<Data = Bytes>>(&self) -> Response<CacheBody<B>> {
         self.cache.wait_until_overdue().await;
-        match self.instead_of_error().await {
+        match Box::pin(self.instead_of_error()).await {
             Some(response) => response,
             None => pending().await,
         }

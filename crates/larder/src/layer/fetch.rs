@@ -75,7 +75,8 @@ impl PageRequest {
             sent.extensions.insert(resumed);
         }
         let called = CallTime { wall_ms: self.cache.now_ms(), reading: self.cache.group.clock_reading() };
-        let mut result = self.watch_call(handler.call(sent), writer.as_mut(), stored.as_ref()).await;
+        // Each miss moves this future, so the call is pinned in place, and the rarer paths are boxed.
+        let mut result = self.watch_call(pin!(handler.call(sent)), writer.as_mut(), stored.as_ref()).await;
         if let Ok(response) = &mut result {
             self.cache.site.drop_set_cookie(self.rules.choice, response, self.cache.now_ms());
         }
@@ -86,7 +87,7 @@ impl PageRequest {
             Ok(response) if !self.is_failure(&response, called, has_usable_page) => response,
             failure => {
                 self.give_up(writer, on_failure).await;
-                if has_usable_page && let Some(response) = self.instead_of_error().await {
+                if has_usable_page && let Some(response) = Box::pin(self.instead_of_error()).await {
                     return Ok(response);
                 }
                 return Ok(self.forwarded(failure?, forward, reason.or_refusal(MissReason::UpstreamError)));
@@ -101,9 +102,9 @@ impl PageRequest {
         let is_confirmed = has_replaced_conditions && response.status() == StatusCode::NOT_MODIFIED;
         if let Some(confirmed) = stored.filter(|_| is_confirmed) {
             let not_modified = mem::take(response.headers_mut());
-            let page = self.renew(writer, confirmed, not_modified, called).await;
+            let page = Box::pin(self.renew(writer, confirmed, not_modified, called)).await;
             let suffix = page.status_suffix();
-            let reply = self.reply_with(page.response).await;
+            let reply = Box::pin(self.reply_with(page.response)).await;
             return Ok(self.forwarded(reply, format_args!("{forward}; fwd-status=304{suffix}"), reason));
         }
 
@@ -124,7 +125,7 @@ impl PageRequest {
         if let Ok(Some(page)) = result {
             suffix = page.status_suffix();
             if self.cache.policy.is_proxy {
-                let reply = self.reply_with(page.response).await;
+                let reply = Box::pin(self.reply_with(page.response)).await;
                 return Ok(self.forwarded(reply, format_args!("{forward}{suffix}"), reason));
             }
             // The handler's own client keeps the response's extensions.
@@ -174,7 +175,7 @@ impl PageRequest {
         if window.is_zero() {
             return call.await;
         }
-        let (result, ()) = join(call, writer.announce_overdue(&self.cache, window)).await;
+        let (result, ()) = join(call, Box::pin(writer.announce_overdue(&self.cache, window))).await;
         result
     }
 

@@ -4,7 +4,7 @@ use std::{mem, sync::Arc};
 
 use futures_util::future::join_all;
 use http::{HeaderValue, Response, Uri, header, request::Parts};
-use larder_core::internal::FAILOVER_WAIT_DEFAULT;
+use larder_core::{group::INVALIDATE_MANY_MAX, internal::FAILOVER_WAIT_DEFAULT};
 use tokio::sync::oneshot;
 
 use super::{CacheLayer, entry::EntryKey, site::RuleChoice, target};
@@ -56,7 +56,8 @@ impl PendingInvalidation {
         self.cache.spawn(async move {
             // The response waits for this, and the node goes on in the background if the owner stays away for longer.
             let timeout = cache.timeout.min(FAILOVER_WAIT_DEFAULT);
-            let results = join_all(keys.iter().map(|key| cache.group.invalidate(key, timeout))).await;
+            let invalidate = |keys| cache.group.invalidate_many(keys, timeout);
+            let results = join_all(keys.chunks(INVALIDATE_MANY_MAX).map(invalidate)).await;
             for result in results {
                 if let Err(error) = result {
                     cache.warn(&error, "an invalidation is not confirmed, so a cached response may be stale");
