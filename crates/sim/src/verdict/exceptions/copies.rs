@@ -260,12 +260,8 @@ impl Exceptions<'_> {
     /// "So many nodes stop or restart that no quorum keeps running, and their consent logs don't rule out a takeover."
     /// One alone never costs a value.
     fn lost_quorums(&self, key: &KeyHistory) -> Vec<Period> {
-        // A node that returns without its consent log counts for as long as it is down, however early it has stopped.
-        let loses_log = |fault| matches!(fault, Fault::Crash { keeps_disk: false, .. });
-        let stops_several = |it: &Period| {
-            self.stops_in(&(it.start.saturating_sub(FILL_TIME)..until_recovered(it).end)) > 1
-                || self.periods_of(loses_log).filter(|crash| overlap(crash, it)).count() > 1
-        };
+        let stops_several =
+            |it: &Period| self.stops_in(&(it.start.saturating_sub(FILL_TIME)..until_recovered(it).end)) > 1;
         let starts = self.starts_during_lapses(key);
         let restarts =
             starts.iter().filter(|it| (1..self.world.plan.min_members).contains(&self.running_throughout(it)));
