@@ -55,6 +55,12 @@ fn repeated_invalidation_covers_a_fill_that_began_in_the_same_millisecond() {
 }
 
 #[test]
+fn static_members_keep_their_copies_although_no_quorum_has_kept_running() {
+    simulate("--mode min-members --seed 15380077", 0);
+    simulate("--mode min-members --seed 29471281", 0);
+}
+
+#[test]
 fn read_from_a_previous_owner_does_not_wait_for_its_view() {
     simulate("--mode rollout --seed 73310627", 0);
 }

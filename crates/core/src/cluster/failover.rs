@@ -57,14 +57,18 @@ impl Failover {
         self.has_fixed_members.store(are_fixed, Ordering::Relaxed);
     }
 
+    pub(crate) fn has_fixed_members(&self) -> bool {
+        self.has_fixed_members.load(Ordering::Relaxed)
+    }
+
     /// Returns whether `peer` is *down*: its port refuses connections, and no failover will replace it.
     pub(crate) fn is_down(&self, peer: &Peer) -> bool {
-        self.has_fixed_members.load(Ordering::Relaxed) && peer.refuses_connections()
+        self.has_fixed_members() && peer.refuses_connections()
     }
 
     /// Completes if `peer` is found [down](Self::is_down), and otherwise never.
     pub(crate) async fn wait_until_down(&self, peer: &Peer, deadline: Instant) {
-        let status = self.has_fixed_members.load(Ordering::Relaxed).then(|| peer.link_status());
+        let status = self.has_fixed_members().then(|| peer.link_status());
         let Some(mut status) = status.flatten() else { return pending().await };
         loop {
             if self.is_down(peer) {

@@ -52,17 +52,15 @@ pub(super) fn due_news(parts: &CopyParts, planner: &mut CopyPlanner, now: Instan
     due
 }
 
-/// Older copies end only once the slots have arrived, because this node fills its store from them (H1).
+/// Older copies end only once the slots have arrived, because this node fills its store from them (H1). A write
+/// before then counts this node towards the label's quorum, so the label is recorded all the same.
 fn record_here(parts: &CopyParts, stream: &mut CopyStream) {
-    if stream.announcement.stage() == LabelStage::Arriving {
-        if !parts.has_all(stream) {
-            return;
-        }
+    if stream.announcement.stage() == LabelStage::Arriving && parts.has_all(stream) {
         let is_empty = parts.cache.store().stats().main.items == 0;
         stream.announcement.advance_to(if is_empty { LabelStage::Empty } else { LabelStage::InUse });
     }
     let me = parts.cluster.name();
-    if !stream.announcement.has_told(me) {
+    if stream.announcement.is_due() && !stream.announcement.has_told(me) {
         stream.announcement.note_told(me);
         parts.backup.with_ledger(|ledger| ledger.accept(&stream.announced_label()));
     }

@@ -5,6 +5,7 @@ mod expiry;
 mod full;
 mod moves;
 mod splits;
+mod static_list;
 mod witnesses;
 
 use larder_core::{

@@ -1,13 +1,12 @@
 //! Explores every order in which one slot's labels can be begun, recorded and forgotten, and checks that no quorum of
 //! witnesses ever confirms an outdated copy (K2 to K4).
 //!
-//! The model has as many nodes as the quorum allows. Any of them can hold a copy, so it does not say which one does. A
-//! restart stands for a replacement too. Cuts and pauses need no events, because any step can be put off for ever, and a
-//! search can hear from any set of nodes.
+//! Any node can hold a copy, so the model does not say which one does. A restart stands for a replacement too. Cuts and
+//! pauses need no events, because any step can be put off for ever, and a search can hear from any set of nodes.
 
 use std::collections::BTreeSet;
 
-use super::witness::{has_quorum_of_witnesses, nodes_max};
+use super::witness::{has_witness_in_every_quorum, nodes_max};
 
 /// The copy under test has the first label, and the owner or its successors begin the others.
 const LABEL_MAX: u8 = 3;
@@ -49,6 +48,7 @@ struct ModelState {
 }
 
 struct Model {
+    nodes: usize,
     min_members: usize,
     flaw: Option<Flaw>,
 }
@@ -56,7 +56,7 @@ struct Model {
 impl Model {
     /// Returns whether the copy is ever restored while it is current, and whether it is while it is outdated.
     fn explore(&self) -> (bool, bool) {
-        let nodes = vec![ModelNode::default(); nodes_max(self.min_members)];
+        let nodes = vec![ModelNode::default(); self.nodes];
         let mut open = vec![ModelState { nodes, newest_label: 1, is_outdated: false, is_taken_over: false }];
         let mut seen = BTreeSet::new();
         let mut restores_current = false;
@@ -81,7 +81,8 @@ impl Model {
         let replies = || state.nodes.iter().filter_map(|node| node.reply);
         let latest_at = 1;
         let witnesses_since = replies().map(|(_, is_young)| if is_young { 2 } else { 0 });
-        replies().all(|(label, _)| label <= 1) && has_quorum_of_witnesses(witnesses_since, &latest_at, self.min_members)
+        let is_witnessed = has_witness_in_every_quorum(witnesses_since, &latest_at, self.min_members, self.nodes);
+        replies().all(|(label, _)| label <= 1) && is_witnessed
     }
 
     fn successors(&self, state: &ModelState) -> Vec<ModelState> {
@@ -130,19 +131,27 @@ impl Model {
 
 #[test]
 fn quorum_of_witnesses_confirms_a_current_copy_and_never_an_outdated_one() {
-    assert_eq!(Model { min_members: 2, flaw: None }.explore(), (true, false));
+    assert_eq!(Model { nodes: nodes_max(2), min_members: 2, flaw: None }.explore(), (true, false));
+}
+
+#[test]
+fn fewer_witnesses_suffice_among_fewer_nodes() {
+    assert_eq!(Model { nodes: 2, min_members: 2, flaw: None }.explore(), (true, false));
+    assert_eq!(Model { nodes: 3, min_members: 3, flaw: None }.explore(), (true, false));
 }
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "run by `cargo xtask explore`, in an optimized build")]
-fn witnesses_among_five_nodes_never_confirm_an_outdated_copy() {
-    assert_eq!(Model { min_members: 3, flaw: None }.explore(), (true, false));
+fn witnesses_among_four_or_five_nodes_never_confirm_an_outdated_copy() {
+    for nodes in [4, nodes_max(3)] {
+        assert_eq!(Model { nodes, min_members: 3, flaw: None }.explore(), (true, false), "{nodes} nodes");
+    }
 }
 
 #[test]
 fn each_part_of_the_rule_is_needed() {
     for flaw in [Flaw::SmallQuorum, Flaw::RestartedWitness, Flaw::NoFence] {
-        let (_, restores_outdated) = Model { min_members: 2, flaw: Some(flaw) }.explore();
+        let (_, restores_outdated) = Model { nodes: nodes_max(2), min_members: 2, flaw: Some(flaw) }.explore();
         assert!(restores_outdated, "{flaw:?}");
     }
 }

@@ -1,15 +1,20 @@
 //! [`MemberReplies`]: what the members know of some slots' copies, and which of those are provably current (K2, K3).
 
-use std::{collections::BTreeMap, future::ready, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    future::ready,
+    sync::Arc,
+    time::Duration,
+};
 
 use futures_util::StreamExt;
 
 use super::{
     trust::known_incarnation,
-    witness::{has_quorum_of_witnesses, nodes_max},
+    witness::{has_witness_in_every_quorum, nodes_max},
 };
 use crate::{
-    Moment, Peer, Version,
+    Moment, Peer, Version, View,
     cluster::{
         CallFailure::{Gone, Refused, Unanswered},
         NodeRun,
@@ -62,6 +67,9 @@ pub(super) struct MemberReplies {
     /// How many nodes were asked, including this one.
     asked_count: usize,
     min_members: usize,
+    own_incarnation: u32,
+    /// Whether the members come from a static list that all of them share, so that only this node has owned its slots.
+    is_list_shared: bool,
 }
 
 enum SearchReply {
@@ -95,7 +103,19 @@ impl MemberReplies {
         let answers = cluster.ask_all(peers, find, FIND_TIMEOUT).map(answer);
         let mut replies: BTreeMap<_, _> = answers.filter_map(ready).collect().await;
         replies.insert(cluster.name().clone(), own);
-        Self { replies, members, asked_at, asked_count, min_members: cluster.min_members() }
+        let (min_members, own_incarnation) = (cluster.min_members(), cluster.identity().incarnation());
+        let mut this =
+            Self { replies, members, asked_at, asked_count, min_members, own_incarnation, is_list_shared: false };
+        this.is_list_shared = cluster.failover.has_fixed_members() && this.do_lists_agree(&cluster.view());
+        this
+    }
+
+    /// Returns whether each member that may be running has replied, and lists the same members as this node.
+    fn do_lists_agree(&self, view: &View) -> bool {
+        let names = |runs: &[NodeRun]| BTreeSet::from_iter(runs.iter().map(|(name, _)| name.clone()));
+        let own_list = names(&self.members);
+        let has_silent_member = view.peers().any(|peer| self.is_silent(peer));
+        !has_silent_member && self.found().all(|(_, found)| names(&found.members) == own_list)
     }
 
     /// Makes it seem that no member has heard of the chosen labels.
@@ -232,11 +252,23 @@ impl MemberReplies {
         let Some(latest_ago) = copy.latest_ago else { return false };
         // Time in transit makes the copy seem older and the witnesses younger, which errs on the safe side.
         let latest_at = nanos_before(self.asked_at, latest_ago);
-        let witnesses_since = self.replies.values().filter_map(|reply| match reply {
-            SearchReply::Found { found, received_at } => Some(nanos_before(*received_at, found.witness_for?)),
+        let witnesses_since = self.witnesses().map(|(_, since)| since);
+        let nodes = if self.is_list_shared { self.asked_count } else { nodes_max(self.min_members) };
+        // A slot's only owner is part of each quorum that records one of its labels.
+        let is_only_owner = self.is_list_shared && copy.label.id.incarnation() == self.own_incarnation;
+        let is_own_testimony = |(incarnation, since)| incarnation == self.own_incarnation && since < latest_at;
+        has_witness_in_every_quorum(witnesses_since, &latest_at, self.min_members, nodes)
+            || (is_only_owner && self.witnesses().any(is_own_testimony))
+    }
+
+    /// Returns the incarnation of each witness, and since when it has been one.
+    fn witnesses(&self) -> impl Iterator<Item = (u32, i128)> {
+        self.replies.values().filter_map(|reply| match reply {
+            SearchReply::Found { found, received_at } => {
+                Some((found.incarnation, nanos_before(*received_at, found.witness_for?)))
+            }
             SearchReply::KeepsNoCopies => None,
-        });
-        has_quorum_of_witnesses(witnesses_since, &latest_at, self.min_members)
+        })
     }
 
     /// Returns whether every run that could know a later copy has replied, but for the one that the backup has named.

@@ -34,13 +34,16 @@ impl LabelWitness {
     }
 }
 
-/// Returns whether a quorum has been witnessing since before a copy was last known to be the latest, at `latest_at`.
-pub(super) fn has_quorum_of_witnesses<T: Ord>(
+/// Returns whether every quorum among `nodes` includes one that has been witnessing since before a copy was last known to
+/// be the latest, at `latest_at`.
+pub(super) fn has_witness_in_every_quorum<T: Ord>(
     witnesses_since: impl Iterator<Item = T>,
     latest_at: &T,
     min_members: usize,
+    nodes: usize,
 ) -> bool {
-    min_members > 1 && witnesses_since.filter(|since| since < latest_at).count() >= min_members
+    let witnesses = witnesses_since.filter(|since| since < latest_at).count();
+    min_members > 1 && witnesses > nodes.saturating_sub(min_members)
 }
 
 /// Returns the most nodes of which `min_members` is a majority.

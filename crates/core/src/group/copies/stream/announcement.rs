@@ -80,9 +80,13 @@ impl Announcement {
         }
     }
 
+    /// Returns whether the label has to be recorded by now.
+    pub(in crate::group::copies) fn is_due(&self) -> bool {
+        self.has_writes || self.stage != LabelStage::Arriving
+    }
+
     pub(super) fn needs_recorder(&self, member: &str) -> bool {
-        let is_due = self.has_writes || self.stage != LabelStage::Arriving;
-        is_due && !self.is_recorded() && !self.recorders.contains(member)
+        self.is_due() && !self.is_recorded() && !self.recorders.contains(member)
     }
 
     /// Counts a member towards the quorum. If that completes it, the waiting writes of the `accepted` slots are confirmed,
