@@ -124,6 +124,7 @@ pub(crate) struct Cluster {
     min_members: usize,
     witness: QuorumWitness,
     in_touch_at: Mutex<Option<Moment>>,
+    replaced_at: Mutex<Option<Moment>>,
     /// Whether this node has tried for a while to get a quorum. Until then, requests wait for one.
     is_isolated: AtomicBool,
     has_announced_drain: AtomicBool,
@@ -173,6 +174,7 @@ impl Cluster {
             min_members,
             witness: QuorumWitness::new(now),
             in_touch_at: Mutex::default(),
+            replaced_at: Mutex::default(),
             is_isolated: AtomicBool::new(false),
             has_announced_drain: AtomicBool::default(),
             has_stopped_claiming: AtomicBool::default(),

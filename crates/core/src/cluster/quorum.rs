@@ -97,6 +97,15 @@ impl Cluster {
         *self.in_touch_at.lock() = Some(at);
     }
 
+    /// Returns when a peer last told this node that another had taken over some of its slots (Q3).
+    pub(crate) fn replaced_at(&self) -> Option<Moment> {
+        *self.replaced_at.lock()
+    }
+
+    pub(crate) fn note_replaced(&self) {
+        *self.replaced_at.lock() = Some(self.now());
+    }
+
     pub(crate) fn witness(&self) -> &QuorumWitness {
         &self.witness
     }

@@ -92,6 +92,9 @@ impl Quorum {
             if is_confirmed {
                 if has_lapsed() {
                     cluster.contact().count_doubt();
+                    if !round.slots_taken().is_disjoint(&ownership.unclaimed()) {
+                        cluster.note_replaced();
+                    }
                     self.forfeit(round.slots_at_risk()).await;
                 }
                 if cluster.confirm_quorum(sent) {
@@ -332,7 +335,12 @@ impl<S: Stream<Item = (Arc<str>, Testimony)> + Unpin> VouchRound<S> {
         if self.count(|coverage| coverage != Coverage::Partial) < self.needed {
             return Slot::all().collect();
         }
-        self.replies.iter().fold(SlotSet::default(), |all, (_, testimony)| all.union(&testimony.consented))
+        self.slots_taken()
+    }
+
+    /// Returns the slots for whose takeover a peer is known to have consented.
+    fn slots_taken(&self) -> SlotSet {
+        SlotSet::union_of(self.replies.iter().map(|(_, testimony)| &testimony.consented))
     }
 }
 

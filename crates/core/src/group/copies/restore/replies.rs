@@ -68,8 +68,10 @@ pub(super) struct MemberReplies {
     asked_count: usize,
     min_members: usize,
     own_incarnation: u32,
-    /// Whether the members come from a static list that all of them share, so that only this node has owned its slots.
+    /// Whether the members come from a static list that all of them share.
     is_list_shared: bool,
+    /// When this node last learned that another had owned its slots.
+    replaced_at: Option<Moment>,
 }
 
 enum SearchReply {
@@ -103,19 +105,26 @@ impl MemberReplies {
         let answers = cluster.ask_all(peers, find, FIND_TIMEOUT).map(answer);
         let mut replies: BTreeMap<_, _> = answers.filter_map(ready).collect().await;
         replies.insert(cluster.name().clone(), own);
-        let (min_members, own_incarnation) = (cluster.min_members(), cluster.identity().incarnation());
-        let mut this =
-            Self { replies, members, asked_at, asked_count, min_members, own_incarnation, is_list_shared: false };
+        let mut this = Self {
+            replies,
+            members,
+            asked_at,
+            asked_count,
+            min_members: cluster.min_members(),
+            own_incarnation: cluster.identity().incarnation(),
+            is_list_shared: false,
+            replaced_at: cluster.replaced_at(),
+        };
         this.is_list_shared = cluster.failover.has_fixed_members() && this.do_lists_agree(&cluster.view());
         this
     }
 
-    /// Returns whether each member that may be running has replied, and lists the same members as this node.
+    /// Returns whether each member that may be running has replied, and none knows of other members than this node.
     fn do_lists_agree(&self, view: &View) -> bool {
         let names = |runs: &[NodeRun]| BTreeSet::from_iter(runs.iter().map(|(name, _)| name.clone()));
         let own_list = names(&self.members);
         let has_silent_member = view.peers().any(|peer| self.is_silent(peer));
-        !has_silent_member && self.found().all(|(_, found)| names(&found.members) == own_list)
+        !has_silent_member && self.found().all(|(_, found)| found.misses_no_member && names(&found.members) == own_list)
     }
 
     /// Makes it seem that no member has heard of the chosen labels.
@@ -253,9 +262,12 @@ impl MemberReplies {
         // Time in transit makes the copy seem older and the witnesses younger, which errs on the safe side.
         let latest_at = nanos_before(self.asked_at, latest_ago);
         let witnesses_since = self.witnesses().map(|(_, since)| since);
-        let nodes = if self.is_list_shared { self.asked_count } else { nodes_max(self.min_members) };
+        let is_static = self.is_list_shared && self.replaced_at.is_none_or(|at| i128::from(at.as_nanos()) < latest_at);
+        let nodes_max = nodes_max(self.min_members);
+        // A dead member may still be listed beside its replacement.
+        let nodes = if is_static { self.asked_count.min(nodes_max) } else { nodes_max };
         // A slot's only owner is part of each quorum that records one of its labels.
-        let is_only_owner = self.is_list_shared && copy.label.id.incarnation() == self.own_incarnation;
+        let is_only_owner = is_static && copy.label.id.incarnation() == self.own_incarnation;
         let is_own_testimony = |(incarnation, since)| incarnation == self.own_incarnation && since < latest_at;
         has_witness_in_every_quorum(witnesses_since, &latest_at, self.min_members, nodes)
             || (is_only_owner && self.witnesses().any(is_own_testimony))
