@@ -178,7 +178,8 @@ impl ClusterClients {
             LockBackendKind::Redis => {
                 let [ca, cert, key] = [&cluster.redis_ca, &cluster.redis_cert, &cluster.redis_key].map(Clone::clone);
                 let config = LocksConfig::new(cluster.redis.reveal());
-                let locks = RedisLocks::with_tls(config, TlsFiles { ca, cert, key }, clock, seed)?;
+                let mut locks = RedisLocks::with_tls(config, TlsFiles { ca, cert, key }, clock, seed)?;
+                self.lock_failure = Some(locks.watch_server());
                 Some(self.add::<RedisLocks>(locks, |it, new| it.set_credentials(&LocksConfig::new(new.redis.reveal()))))
             }
         })

@@ -91,7 +91,7 @@ pub(crate) struct DaemonParts {
     pub(crate) external_locks: Option<Locks>,
     /// The latest loss of data in etcd or Consul, if that service manages the locks.
     pub(crate) fence_rollbacks: Option<watch::Receiver<Option<FenceRollback>>>,
-    /// Why the last read of that service failed, if it did.
+    /// Why the last periodic request to the external lock service failed, if it did.
     pub(crate) lock_failure: Option<watch::Receiver<Option<String>>>,
     pub(crate) etcd_quota: Option<Arc<EtcdQuotaWatch>>,
     pub(crate) certificates: Arc<OtherCertificates>,

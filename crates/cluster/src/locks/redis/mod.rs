@@ -18,10 +18,10 @@
 //! ("Redlock") would not change that: see Martin Kleppmann, "How to do distributed locking" (2016).
 
 mod connector;
+mod notifier;
 mod scripts;
 
 use std::{
-    collections::HashMap,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -48,6 +48,7 @@ use tokio::{
 
 use self::{
     connector::RedisConnector,
+    notifier::ReleaseNotifier,
     scripts::{ACQUIRE, CANCEL, RELEASE, RENEW},
 };
 use super::{
@@ -68,7 +69,8 @@ const QUEUE_ENTRY_TTL: Duration = Duration::from_secs(6);
 /// How many times a waiter renews its queue entry per TTL.
 const QUEUE_RENEWALS_PER_TTL: u32 = 3;
 
-/// How often to ping an idle subscription. While it is broken, waiters notice releases only when their timers fire.
+/// How often to ping an idle connection. While a subscription is broken, waiters notice releases only when their timers
+/// fire.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long to wait before subscribing again after a permission error. Waiters poll in the meantime.
@@ -147,7 +149,7 @@ impl std::fmt::Debug for RedisConfig {
 pub struct RedisLocks {
     redis: Arc<RedisLockDriver>,
     acquisitions: Acquisitions,
-    _tasks: JoinSet<()>,
+    tasks: JoinSet<()>,
 }
 
 impl RedisLocks {
@@ -183,7 +185,21 @@ impl RedisLocks {
         });
         let mut tasks = JoinSet::new();
         tasks.spawn(redis.clone().listen());
-        Ok(Self { redis, acquisitions: Acquisitions::new(ACQUISITIONS_MAX), _tasks: tasks })
+        Ok(Self { redis, acquisitions: Acquisitions::new(ACQUISITIONS_MAX), tasks })
+    }
+
+    /// Pings Redis from now on, and follows why the last ping failed, if it did.
+    #[doc(hidden)]
+    pub fn watch_server(&mut self) -> watch::Receiver<Option<String>> {
+        let (redis, (failure, latest)) = (self.redis.clone(), watch::channel(None));
+        self.tasks.spawn(async move {
+            loop {
+                let pong = redis.query::<()>(&redis::cmd("PING")).await;
+                failure.send_replace(pong.err().map(|error| error.message().to_owned()));
+                sleep(PING_INTERVAL).await;
+            }
+        });
+        latest
     }
 }
 
@@ -430,82 +446,6 @@ impl RedisLockDriver {
 
     fn channel(&self) -> String {
         format!("{}freed", self.prefix)
-    }
-}
-
-/// Wakes local waiters when a lock is released. Holds one channel per lock that has waiters.
-#[derive(Default)]
-struct ReleaseNotifier {
-    channels: Mutex<HashMap<Vec<u8>, ReleaseChannel>>,
-    /// Whether there are waiters, or have been any since the last check.
-    has_waiters: watch::Sender<bool>,
-}
-
-#[derive(Default)]
-struct ReleaseChannel {
-    waiters: usize,
-    sender: watch::Sender<()>,
-}
-
-impl ReleaseNotifier {
-    fn register(&self, name: &LockName) -> ReleaseListener<'_> {
-        let name = name.as_bytes().to_vec();
-        let mut channels = self.channels.lock();
-        let channel = channels.entry(name.clone()).or_default();
-        channel.waiters += 1;
-        let releases = channel.sender.subscribe();
-        self.has_waiters.send_replace(true);
-        ReleaseListener { notifier: self, name, releases }
-    }
-
-    /// Waits until at least one task is waiting for a lock.
-    async fn wait_for_waiters(&self) {
-        let mut has_waiters = self.has_waiters.subscribe();
-        {
-            let channels = self.channels.lock();
-            self.has_waiters.send_replace(!channels.is_empty());
-        }
-        // Cannot fail, because `self` owns the sender.
-        let _result = has_waiters.wait_for(|has_waiters| *has_waiters).await;
-    }
-
-    fn notify(&self, name: &[u8]) {
-        if let Some(channel) = self.channels.lock().get(name) {
-            channel.sender.send_replace(());
-        }
-    }
-
-    fn notify_all(&self) {
-        for channel in self.channels.lock().values() {
-            channel.sender.send_replace(());
-        }
-    }
-}
-
-/// One waiter's registration for release notifications. Unregisters when dropped.
-struct ReleaseListener<'a> {
-    notifier: &'a ReleaseNotifier,
-    name: Vec<u8>,
-    releases: watch::Receiver<()>,
-}
-
-impl ReleaseListener<'_> {
-    /// Waits for a notification. Returns immediately if one arrived since the last call.
-    async fn notified(&mut self) {
-        // Cannot fail: the sender stays in the table while this listener exists.
-        let _result = self.releases.changed().await;
-    }
-}
-
-impl Drop for ReleaseListener<'_> {
-    fn drop(&mut self) {
-        let mut channels = self.notifier.channels.lock();
-        if let Some(channel) = channels.get_mut(&self.name) {
-            channel.waiters -= 1;
-            if channel.waiters == 0 {
-                channels.remove(&self.name);
-            }
-        }
     }
 }
 

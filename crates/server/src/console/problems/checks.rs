@@ -198,7 +198,7 @@ impl NodeCheck<'_> {
         }
     }
 
-    /// The membership and the lock service each read etcd or Consul every second, even on an idle node.
+    /// The membership and the lock service each ask their server regularly, even on an idle node.
     fn registry(&mut self, console: &Console, daemon: &DaemonParts) {
         let of_locks = daemon.lock_failure.as_ref().and_then(|latest| latest.borrow().clone());
         let failures = Vec::from_iter(console.node().registry_failure().into_iter().chain(of_locks));

@@ -304,7 +304,7 @@ impl Finding {
         match kind {
             FindingKind::Recovery => format!("Write-behind can't serve {} until other members answer", counted("slot")),
             FindingKind::Clock => "A node's clock is wrong, or was until recently".to_owned(),
-            FindingKind::Registry => "etcd or Consul is unavailable".to_owned(),
+            FindingKind::Registry => "The registry or the lock service is unavailable".to_owned(),
             FindingKind::EtcdQuota => "etcd has reached its quota, so it accepts no new locks or members".to_owned(),
             FindingKind::Member => format!("The member {name} can't be reached"),
             FindingKind::Excluded => format!("The member {name} has lost its keys, because connections with it fail"),

@@ -1,6 +1,7 @@
-//! An etcd or Consul that is down is a problem, whether it holds the member list or only the locks.
+//! An etcd or Consul that is down is a problem, whether it holds the member list or only the locks. So is a
+//! Redis that holds the locks.
 
-use larder_testkit::servers::{ConsulServer, EtcdServer};
+use larder_testkit::servers::{ConsulServer, EtcdServer, RedisServer, Server};
 
 use super::{
     problems::{assert_says, named},
@@ -24,4 +25,15 @@ async fn outage_is_a_problem_until_it_ends(mut registry: impl Registry) {
     for node in [&member, &locker] {
         wait_until("the end of the problem", async || node.metric(METRIC).await == 0).await;
     }
+}
+
+#[tokio::test]
+#[ignore = "needs redis"]
+async fn outage_of_the_redis_for_locks_is_a_problem_until_it_ends() {
+    let mut redis = RedisServer::start();
+    let node = start("a", &format!("locks = \"redis\"\nredis = \"{}\"", redis.url()), "").await;
+    redis.kill();
+    assert_says(&named(&node, "registry").await, "detail", "Redis can't grant locks");
+    redis.restart();
+    wait_until("the end of the problem", async || node.metric(METRIC).await == 0).await;
 }
