@@ -357,7 +357,10 @@ impl RedisLockDriver {
         let (number, mut connection) = self.connection().await?;
         let result = command.query_async(&mut connection).await;
         result.inspect_err(|error: &RedisError| {
-            if error.is_timeout() || error.is_io_error() || error.is_unrecoverable_error() || is_replica(error) {
+            let is_broken = error.is_timeout() || error.is_io_error() || error.is_unrecoverable_error();
+            // Only a new connection uses the credentials that a reload has brought.
+            let is_refused = error.code() == Some("NOAUTH") || is_permission_denied(error);
+            if is_broken || is_refused || is_replica(error) {
                 self.discard_connection(number);
             }
         })

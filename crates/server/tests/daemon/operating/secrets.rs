@@ -138,3 +138,15 @@ async fn password_of_redis_locks_follows_its_file() {
     let url = |password: &str| redis.url().replace("//", &format!("//:{password}@"));
     assert_locks_work_after_rotation("locks = 'redis'", "redis", [&url("monday"), &url("tuesday")]).await;
 }
+
+#[tokio::test]
+#[ignore = "needs redis"]
+async fn redis_locks_leave_a_refused_connection_when_they_get_a_user() {
+    for refusal in ["CONFIG SET requirepass other", "ACL SETUSER default -@all"] {
+        let redis = RedisServer::start();
+        redis.exec("ACL SETUSER larder on >tuesday ~* &* +@all");
+        redis.exec(refusal);
+        let with_user = redis.url().replace("//", "//larder:tuesday@");
+        assert_locks_work_after_rotation("locks = 'redis'", "redis", [&redis.url(), &with_user]).await;
+    }
+}
