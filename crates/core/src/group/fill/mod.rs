@@ -300,7 +300,14 @@ impl FillPath {
     /// Describes this node's requests for the key's ticket, for the model checker.
     #[cfg(test)]
     pub(super) fn state_key(&self, key: &Key) -> String {
-        format!("{:?}{:?}", self.requests.state_key(key), self.closures.flights.state_key(key))
+        let missed = self.missed_in_a_row.load(Relaxed).min(MISSES_EXPECTED_AFTER);
+        format!("{:?}{:?}{missed}", self.requests.state_key(key), self.closures.flights.state_key(key))
+    }
+
+    /// Sets whether the next caller asks for its ticket without a get, for the model checker.
+    #[cfg(test)]
+    pub(super) fn expect_misses(&self, are_expected: bool) {
+        self.missed_in_a_row.store(if are_expected { MISSES_EXPECTED_AFTER } else { 0 }, Relaxed);
     }
 }
 

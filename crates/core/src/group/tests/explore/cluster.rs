@@ -171,6 +171,9 @@ impl WriteSimCluster {
         if scenario.is_cached || scenario.is_leased {
             self.get(0).await.expect("loaded");
         }
+        for fills in self.groups.iter().filter_map(|group| group.paths().fills().ok()) {
+            fills.expect_misses(scenario.expects_misses);
+        }
         self.make_hot(0);
         if scenario.is_leased {
             self.get(1).await.expect("leased");

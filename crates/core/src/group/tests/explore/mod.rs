@@ -73,6 +73,8 @@ struct WriteScenario {
     is_cached: bool,
     /// Whether the other node starts with a hot copy.
     is_leased: bool,
+    /// Whether the nodes start after a run of misses, so that they ask for a ticket without a get.
+    expects_misses: bool,
     /// How many times the key changes owner. The nodes learn of each change independently.
     view_changes: usize,
     /// Whether the entry is handed off. Otherwise it stays at the previous owner, like one beyond the limit.
@@ -109,6 +111,7 @@ const BASELINE: WriteScenario = WriteScenario {
     is_first_op_started: false,
     is_cached: true,
     is_leased: false,
+    expects_misses: false,
     view_changes: 0,
     hands_off: true,
     restarts: &[],
@@ -418,7 +421,10 @@ fn no_node_serves_a_value_older_than_an_acknowledged_write() {
 #[cfg_attr(debug_assertions, ignore = "run by `cargo xtask explore`, in an optimized build")]
 fn no_fill_stores_a_value_older_than_an_acknowledged_write() {
     for scenario in [FILLS, FILL_AND_MARK, LATE_FILL, LOSSY_FILL, MOVED_FILL] {
-        explore_and_report(scenario).unwrap_or_else(|violation| panic!("{violation}"));
+        for expects_misses in [false, true] {
+            let explored = explore_and_report(WriteScenario { expects_misses, ..scenario });
+            explored.unwrap_or_else(|violation| panic!("expects_misses = {expects_misses}: {violation}"));
+        }
     }
 }
 
