@@ -15,6 +15,8 @@ use crate::{cluster::Cluster, copies::wait_for_copies};
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
 const KEY_LEN: usize = 20;
+/// The values are cut from this many random bytes, far more than a dictionary holds.
+const NOISE_LEN: usize = 64 * MIB;
 const REBUILD_TIME_MAX: Duration = Duration::from_secs(120);
 
 #[tokio::test]
@@ -76,14 +78,18 @@ async fn total(cluster: &Cluster, nodes: &[usize], metric: &str) -> u64 {
     join_all(nodes.iter().map(|index| cluster[*index].metric(metric))).await.into_iter().sum()
 }
 
-/// Puts `count` keys, and reads some of them back.
+/// Puts `count` keys, and reads some of them back. The values don't compress, which is the formulas' worst case.
 async fn put_keys(node: &Daemon, count: usize, value_len: usize, connections: usize) {
-    let value = Bytes::from(vec![b'x'; value_len]);
+    let mut noise = vec![0; NOISE_LEN + value_len];
+    fastrand::Rng::with_seed(1).fill(&mut noise);
+    let noise = Bytes::from(noise);
     join_all((0..connections).map(async |first| {
         let mut connection = Connection::open(node.client_address).await.unwrap();
         for number in (first..count).step_by(connections) {
             let key = format!("{number:0KEY_LEN$}");
-            assert_eq!(connection.send(put_key(&key, value.clone())).await.unwrap().status, 204);
+            let start = number * value_len % NOISE_LEN;
+            let value = noise.slice(start..start + value_len);
+            assert_eq!(connection.send(put_key(&key, value)).await.unwrap().status, 204);
             if number.is_multiple_of(7) {
                 connection.send(get_key(&key)).await.unwrap();
             }
