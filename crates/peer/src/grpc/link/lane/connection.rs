@@ -5,12 +5,10 @@ use std::{
     time::Duration,
 };
 
-use bytes::BytesMut;
 use larder_core::internal::LinkStatus;
-use prost::Message;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::{FrameStream, Lane, inbox::LanePhase, pending::LinkFailure};
+use super::{Lane, frame_stream::FrameStream, inbox::LanePhase, pending::LinkFailure};
 use crate::grpc::{
     limits,
     link::{
@@ -18,7 +16,6 @@ use crate::grpc::{
         transit::READING_INTERVAL,
     },
     shared_task::{SharedExecutor, SharedTask},
-    wire::convert,
 };
 
 /// How a connection ended.
@@ -76,14 +73,7 @@ impl Lane {
         executor: SharedExecutor,
         on_accept: impl FnOnce(),
     ) -> Result<PeerConnection, DialError> {
-        let generation = {
-            let mut table = self.table.lock();
-            table.generation += 1;
-            table.generation
-        };
-        let hello = convert::hello_frame(&self.identity).encode_to_vec().into();
-        let (lane, task, buffer) = (self.clone(), executor.clone(), BytesMut::new());
-        let outgoing = FrameStream { lane, task, generation, hello: Some(hello), buffer, was_idle: false };
+        let outgoing = FrameStream::new(self.clone(), executor.clone());
         let mut connection =
             dial(&self.member.address, &self.uri, &self.security, executor, outgoing, self.received.clone(), on_accept)
                 .await?;

@@ -1,8 +1,8 @@
 //! One connection to a peer, with its pending requests and its background task.
 //!
-//! Callers push gets into the [`Inbox`]. HTTP/2 polls [`FrameStream`], which batches the queued requests into a frame.
-//! The lane's task connects, drives HTTP/2, dispatches responses, expires requests and detects an unresponsive peer. A get needs no
-//! task, timer or channel of its own.
+//! Callers push gets into the [`Inbox`]. HTTP/2 polls the stream in `frame_stream.rs`, which batches the queued
+//! requests into a frame. The lane's task connects, drives HTTP/2, dispatches responses, expires requests and detects an
+//! unresponsive peer. A get needs no task, timer or channel of its own.
 //!
 //! The inbox has a separate lock because the table stays locked while a frame is built, which takes one of the
 //! requester's locks for each get. **Lock order: table, then inbox. Never complete or drop a request under either
@@ -10,6 +10,8 @@
 
 mod connection;
 pub(super) mod frame_builder;
+mod frame_stream;
+mod frame_wait;
 mod inbox;
 pub(super) mod pending;
 mod request_table;
@@ -17,16 +19,12 @@ mod request_table;
 use std::{
     collections::hash_map::DefaultHasher,
     hash::{Hash, Hasher},
-    pin::Pin,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
-    task::{Context, Poll, Waker},
 };
 
-use bytes::{Bytes, BytesMut};
-use futures_util::Stream;
 use http::Uri;
 use larder_core::{Member, NodeIdentity, clock::Now, internal::LinkStatus, peer::Requester, stats::Sizes};
 use parking_lot::{Mutex, MutexGuard};
@@ -45,8 +43,7 @@ use super::{progress::ReceivedBytes, transit::ResponderClock};
 use crate::{
     grpc::{
         limits,
-        proto::{Answer, Chunk, Frame},
-        shared_task::{SharedExecutor, wake_after_sockets},
+        proto::{Answer, Frame},
         wire::{chunks, codec::RawFrame, convert, fast_path::ResponseFrame},
     },
     security::Security,
@@ -422,113 +419,4 @@ async fn run(mut guard: LaneTaskGuard) {
     }
     // The lane's state is already updated, and a new task may be running, so disarm the guard.
     guard.has_ended = true;
-}
-
-/// The stream of encoded request frames that HTTP/2 polls for one connection.
-struct FrameStream {
-    lane: Arc<Lane>,
-    task: SharedExecutor,
-    generation: u64,
-    hello: Option<Bytes>,
-    /// The encoding buffer, reused across frames.
-    buffer: BytesMut,
-    /// Whether the last poll found nothing to send.
-    was_idle: bool,
-}
-
-/// The contents of a frame other than requests.
-#[derive(Default)]
-struct FrameExtras {
-    chunk: Option<Chunk>,
-    cancelled: Vec<u64>,
-}
-
-impl FrameStream {
-    /// Collects the contents of the next frame: requests, one chunk and the IDs of cancelled chunked writes. Returns
-    /// `None` if the connection has ended.
-    fn fill_frame(
-        &mut self,
-        requests: &mut FrameBuilder,
-        abandoned: &mut Vec<PendingRequest>,
-        now: Now,
-        waker: &Waker,
-    ) -> Option<FrameExtras> {
-        let lane = &*self.lane;
-
-        let mut table = lane.table.lock();
-        loop {
-            let inbox = lane.inbox.lock();
-            let is_up = matches!(inbox.phase, LanePhase::Up);
-            table.drain_inbox(inbox);
-            // Each get takes one of its requester's locks, which is slow, so let other threads use the table between
-            // batches.
-            while is_up && table.generation == self.generation && table.send_batch(requests, abandoned, now) {
-                MutexGuard::bump(&mut table);
-            }
-            if table.generation != self.generation {
-                return None;
-            }
-            let LaneTable { chunks, pending, .. } = &mut *table;
-            let mut cancelled = Vec::new();
-            let chunk = chunks.next_chunk(|id| pending.is_pending(id), &mut cancelled);
-            if chunk.is_some() || !requests.is_empty() || !cancelled.is_empty() {
-                return Some(FrameExtras { chunk, cancelled });
-            }
-            let mut inbox = lane.inbox.lock();
-            // Sleep only if neither a new get nor the peer's handshake arrived in the meantime.
-            if !matches!(inbox.phase, LanePhase::Up) || is_up && inbox.gets.is_empty() {
-                inbox.send_waker = Some(waker.clone());
-                return Some(FrameExtras::default());
-            }
-        }
-    }
-}
-
-impl Stream for FrameStream {
-    type Item = Bytes;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
-        if let Some(hello) = self.hello.take() {
-            return Poll::Ready(Some(hello));
-        }
-        if self.was_idle {
-            // HTTP/2 polls its body for reasons of its own too. A request would have taken the waker.
-            match &self.lane.inbox.lock().send_waker {
-                Some(waker) if waker.will_wake(cx.waker()) => return Poll::Pending,
-                Some(_) | None => {}
-            }
-            // Tokio runs a woken task right after its waker, so the frame would hold that one request. Go to the back of
-            // the run queue once, and let the callers that are ready add theirs. A busy lane also waits for those whose
-            // requests are still in a socket.
-            self.was_idle = false;
-            if self.lane.load() > 1 {
-                wake_after_sockets(cx);
-            } else {
-                self.task.yield_to_other_tasks(cx);
-            }
-            return Poll::Pending;
-        }
-        let (mut requests, mut abandoned) = (FrameBuilder::new(std::mem::take(&mut self.buffer)), Vec::new());
-        // Read the clock before any request is sent, because leases and deadlines count from this time.
-        let now = self.lane.identity.now();
-        let extras = self.fill_frame(&mut requests, &mut abandoned, now, cx.waker());
-        self.lane.drop_abandoned(abandoned);
-        let Some(FrameExtras { chunk, cancelled }) = extras else { return Poll::Ready(None) };
-        if requests.is_empty() && chunk.is_none() && cancelled.is_empty() {
-            self.buffer = requests.into_buffer();
-            self.was_idle = true;
-            return Poll::Pending;
-        }
-        let mut frame = convert::empty_frame(&self.lane.identity);
-        frame.chunks.extend(chunk);
-        frame.cancelled = cancelled;
-        frame.responder_time = self.lane.responder_clock.at(now.moment);
-        if !requests.is_empty() {
-            self.lane.reports.batch_sizes.observe(requests.count());
-        }
-        let mut message = requests.into_message(frame);
-        let written = message.split().freeze();
-        self.buffer = message;
-        Poll::Ready(Some(written))
-    }
 }
