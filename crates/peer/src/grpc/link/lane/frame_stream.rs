@@ -44,7 +44,7 @@ struct FrameExtras {
 }
 
 impl FrameStream {
-    /// Creates the stream of a new connection, which begins with the hello. That of the lane's last connection ends.
+    /// Creates the stream of a new connection, which begins with the hello. Ends the previous connection's stream.
     pub(super) fn new(lane: Arc<Lane>, task: SharedExecutor) -> Self {
         let generation = {
             let mut table = lane.table.lock();
@@ -112,7 +112,7 @@ impl Stream for FrameStream {
             // the run queue once, and let the callers that are ready add theirs. A busy lane also waits for those whose
             // requests are still in a socket.
             self.was_idle = false;
-            self.wait = Some(FrameWait::begin(Instant::now()));
+            self.wait = Some(FrameWait::begin(self.lane.load(), Instant::now()));
             if self.lane.load() > 1 {
                 wake_after_sockets(cx);
             } else {
