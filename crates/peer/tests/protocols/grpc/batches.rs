@@ -1,5 +1,7 @@
 //! Tests of request batching and response dispatch.
 
+use std::time::Duration;
+
 use futures_util::future::join_all;
 use larder_core::testing::peer::{found, get_request};
 use larder_peer::grpc::{
@@ -75,4 +77,27 @@ async fn callers_that_are_ready_together_share_the_frame_of_an_idle_lane() {
             break assert_eq!(gets, READY);
         }
     }
+}
+
+#[tokio::test]
+async fn requests_that_arrive_one_by_one_share_a_frame_while_the_worker_is_busy() {
+    const ARRIVALS: usize = 8;
+    let mut peer = RawNode::start().await;
+    let link = link(peer.address);
+    let ask = || {
+        let link = link.clone();
+        tokio::spawn(async move { link.get(get_request("key")).await });
+    };
+    // This request stays pending, because a lane with a single one does not wait.
+    ask();
+    let mut raw = peer.greet().await;
+    raw.requests(1).await;
+    tokio::time::pause();
+    for _ in 0..ARRIVALS {
+        ask();
+        // To the lane, this looks like a task that has run for so long.
+        tokio::time::advance(Duration::from_micros(50)).await;
+    }
+    tokio::time::resume();
+    assert_eq!(raw.frame().await.requests.len(), ARRIVALS);
 }
