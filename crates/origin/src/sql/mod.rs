@@ -9,16 +9,17 @@ use larder_core::{Error, UpdateError};
 
 #[cfg(feature = "sqlite")]
 pub(crate) use self::parameters::{is_cast_to_integer, is_compared_with_expression};
+#[cfg(feature = "postgres")]
 pub(crate) use self::{
-    key_pattern::{KeyParts, KeyPattern},
+    key_pattern::KeyParts,
+    parameters::replace_parameters,
+    shape::{compared_column, inserted_table, is_call},
+};
+pub(crate) use self::{
+    key_pattern::KeyPattern,
     parameters::{counts_rows, focus_on_part},
     rows::{BatchRows, KeyRows, Reads, RowCollector},
     shape::{KeyUse, Unchanged, WriteShape},
-};
-#[cfg(feature = "postgres")]
-pub(crate) use self::{
-    parameters::replace_parameters,
-    shape::{compared_column, inserted_table, is_call},
 };
 use crate::{ConfigError, definition::Definition};
 
