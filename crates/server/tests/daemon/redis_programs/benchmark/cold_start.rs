@@ -1,14 +1,13 @@
 //! Compares what PostgreSQL spends on a storm of misses with and without `select_many`.
 
-use std::process::Command;
+use std::{collections::HashMap, fs, process::Command, time::Duration};
 
 use larder_testkit::{
     daemon::{Daemon, FREE_PORTS},
     servers::postgres::{PostgresServer, psql},
 };
-use rustix::process::Pid;
 
-use super::{FLAGS, MeasuredServer, ROUNDS, median};
+use super::{FLAGS, ROUNDS, TICK, cpu_ticks, median};
 use crate::{monitoring::run, support::redis_client::RedisClient};
 
 const ROWS: usize = 200_000;
@@ -42,16 +41,15 @@ async fn cold_node_loads_rows_for_many_callers() {
             let mut round = Vec::new();
             for group in GROUPS {
                 RedisClient::connect(&node).await.assert_replies(&[("FLUSHALL", "+OK")]).await;
-                let database = MeasuredServer { address, pids: backends(&url), _running: Box::new(()) };
                 let counts = async || {
                     (node.metric("larder_origin_requests_total").await, node.metric("larder_loads_total").await)
                 };
-                let (before, cpu_before) = (counts().await, database.cpu_time());
+                let (before, backends_before) = (counts().await, Backends::read(&url));
                 let gets = GETS.min(callers * 5_000);
                 let options =
                     format!("-q -p {} -r {ROWS} -n {gets} -c {callers} GET {group}:__rand_int__", address.port());
                 run(Command::new("redis-benchmark").args(options.split(' ')));
-                let (after, cpu) = (counts().await, database.cpu_time() - cpu_before);
+                let (after, cpu) = (counts().await, Backends::read(&url).cpu_since(&backends_before));
                 let rows = (after.1 - before.1) as f64;
                 round.push(((after.0 - before.0) as f64 / rows, cpu.as_secs_f64() * 1e6 / rows));
             }
@@ -64,11 +62,23 @@ async fn cold_node_loads_rows_for_many_callers() {
     }
 }
 
-/// Returns the processes that have run the node's statements.
-fn backends(url: &str) -> Vec<Pid> {
-    let pids = psql(
-        url,
-        "SELECT pid FROM pg_stat_activity WHERE query LIKE 'SELECT %body FROM items%' AND pid <> pg_backend_pid()",
-    );
-    pids.unwrap().lines().map(|pid| Pid::from_raw(pid.parse().unwrap()).unwrap()).collect()
+/// The CPU ticks of the processes that have run the node's statements, by their ID.
+struct Backends(HashMap<String, u32>);
+
+impl Backends {
+    fn read(url: &str) -> Self {
+        let query =
+            "SELECT pid FROM pg_stat_activity WHERE query LIKE 'SELECT %body FROM items%' AND pid <> pg_backend_pid()";
+        let read_ticks = |pid: &str| {
+            // The node closes idle connections, so a process may have ended.
+            let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+            Some((pid.to_owned(), cpu_ticks(&stat).expect(&stat)))
+        };
+        Self(psql(url, query).unwrap().lines().filter_map(read_ticks).collect())
+    }
+
+    /// Returns the CPU time since `before`, including that of the processes that have started in the meantime.
+    fn cpu_since(&self, before: &Self) -> Duration {
+        TICK * self.0.iter().map(|(pid, ticks)| ticks - before.0.get(pid).unwrap_or(&0)).sum::<u32>()
+    }
 }

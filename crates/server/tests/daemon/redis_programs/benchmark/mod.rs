@@ -138,10 +138,7 @@ impl MeasuredServer {
 
     /// Returns the user and system time of all processes.
     fn cpu_time(&self) -> Duration {
-        TICK * self.sum_over("stat", |text| {
-            let fields = text.rsplit_once(") ")?.1.split(' ');
-            fields.skip(11).take(2).map(|ticks| ticks.parse::<u32>().ok()).sum()
-        })
+        TICK * self.sum_over("stat", cpu_ticks)
     }
 
     fn resident_kib(&self) -> u32 {
@@ -152,6 +149,12 @@ impl MeasuredServer {
         let paths = self.pids.iter().map(|pid| format!("/proc/{}/{file}", pid.as_raw_nonzero()));
         paths.map(|path| parse(&fs::read_to_string(&path).unwrap()).expect(&path)).sum()
     }
+}
+
+/// Parses a process's `stat` file.
+fn cpu_ticks(stat: &str) -> Option<u32> {
+    let fields = stat.rsplit_once(") ")?.1.split(' ');
+    fields.skip(11).take(2).map(|ticks| ticks.parse::<u32>().ok()).sum()
 }
 
 /// Starts Valkey, Redis and one node.
