@@ -1,6 +1,6 @@
 # The daemon's image. Build it from the repository's root: docker build -f deploy/Dockerfile -t larder .
 
-FROM rust:1.95-bookworm AS build
+FROM rust:1.100-bookworm AS build
 WORKDIR /src
 COPY . .
 # For a build without the .git directory: the commit that larder_build_info reports.

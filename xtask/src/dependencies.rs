@@ -1,5 +1,4 @@
-//! Checks third-party dependencies: allowed licences and sources, one version of each, a single TLS library, and the
-//! compiler versions that users need.
+//! Checks third-party dependencies: allowed licences and sources, one version of each, and a single TLS library.
 //!
 //! cargo resolves the graph and the `spdx` crate evaluates licences, so this module holds only the policy. cargo-deny
 //! could enforce it too, but takes minutes to compile.
@@ -33,15 +32,24 @@ const REGISTRY: &str = "registry+https://github.com/rust-lang/crates.io-index";
 
 /// Packages that may be linked in more than one version, and why.
 const ALLOWED_DUPLICATES: &[(&str, &str)] = &[
-    ("base64", "object_store takes version 0.23, tonic and tokio-postgres version 0.22"),
+    ("base64", "tonic takes version 0.22, all others version 0.23"),
     ("crypto-common", "crc-fast of object_store takes version 0.1 through digest, tokio-postgres version 0.2"),
     ("digest", "crc-fast of object_store takes version 0.10, tokio-postgres version 0.11"),
     ("fallible-iterator", "tokio-postgres takes version 0.2, rusqlite version 0.3"),
     ("getrandom", "ring takes version 0.2, tempfile version 0.4"),
     ("itertools", "object_store takes version 0.15, chitchat and ratatui version 0.14"),
     ("lru", "chitchat takes version 0.17, ratatui version 0.18"),
+    ("lock_api", OLDER_LOCKS),
+    ("parking_lot", OLDER_LOCKS),
+    ("parking_lot_core", OLDER_LOCKS),
+    ("smallvec", "we take version 2, hyper and others version 1"),
+    ("zstd", OLDER_ZSTD),
+    ("zstd-safe", OLDER_ZSTD),
     ("io-lifetimes", "cap-std 4 takes version 3 itself, and version 2 through fs-set-times"),
 ];
+
+const OLDER_LOCKS: &str = "we take parking_lot 0.13, tokio-postgres, mlua and others version 0.12";
+const OLDER_ZSTD: &str = "we take zstd 0.14, chitchat version 0.13; both link the same C library";
 
 /// Packages that must not be built, and why.
 const BANNED: &[(&str, &str)] = &[
@@ -55,16 +63,10 @@ const BANNED: &[(&str, &str)] = &[
 
 const TLS: &str = "all TLS must use rustls with the ring provider";
 
-/// The crates that users build directly. Their default builds include every other published crate.
-const PRODUCTS: [&str; 2] = ["larder", "larder-server"];
-
 pub(crate) fn check(workspace: &Workspace) -> TaskResult {
     let (graph, linked, library) = (&workspace.graph, linked_packages()?, default_build("larder")?);
-    let mut violations =
+    let violations =
         [check_licences(graph), check_sources(graph), check_duplicates(&linked), check_banned(graph)].concat();
-    for product in graph.members().filter(|member| PRODUCTS.contains(&member.name.as_str())) {
-        violations.extend(check_rust_versions(graph, product, &default_build(&product.name)?));
-    }
     if violations.is_empty() {
         let (all, linked, library) = (graph.packages.len(), count(&linked), count(&library));
         println!("{all} packages, {linked} of them linked, {library} in the default build of larder.");
@@ -75,26 +77,6 @@ pub(crate) fn check(workspace: &Workspace) -> TaskResult {
 
 fn count(packages: &PackageVersions) -> usize {
     packages.values().flatten().count()
-}
-
-/// Reports the packages in `build` that need a newer compiler than `product` promises. Clippy's `incompatible_msrv`
-/// does the same for our use of the standard library.
-fn check_rust_versions(graph: &DependencyGraph, product: &Package, build: &PackageVersions) -> Vec<String> {
-    let Some(promised) = &product.rust_version else {
-        return vec![format!("{} names no rust-version.", product.name)];
-    };
-    let violation = |package: &Package| {
-        let needed = package.rust_version.as_ref().filter(|needed| version_parts(needed) > version_parts(promised))?;
-        let Package { name, version, .. } = package;
-        Some(format!("{name} {version} needs Rust {needed}, but the rust-version of {} is {promised}.", product.name))
-    };
-    graph.packages.iter().filter(|package| package.is_in(build)).filter_map(violation).collect()
-}
-
-/// Splits a `rust-version` into its numbers. Cargo has validated it, and an omitted number means zero.
-fn version_parts(version: &str) -> [u32; 3] {
-    let mut parts = version.split('.').flat_map(str::parse);
-    [(); 3].map(|()| parts.next().unwrap_or(0))
 }
 
 fn check_licences(graph: &DependencyGraph) -> Vec<String> {
@@ -206,22 +188,6 @@ mod tests {
         let (name, _) = ALLOWED_DUPLICATES[0];
         assert!(is_reported(name, &["v1.0.0"]));
         assert!(!is_reported(name, &["v1.0.0", "v2.0.0"]));
-    }
-
-    #[test]
-    fn built_dependency_that_needs_a_newer_compiler_is_rejected() {
-        let product = Package { rust_version: Some("1.88".into()), ..package("larder", "0.1.0") };
-        let violations = |needed: &str, built: &str| {
-            let other = Package { rust_version: Some(needed.into()), ..package("other", "1.0.0") };
-            check_rust_versions(&graph(other), &product, &[("other".into(), [built.into()].into())].into())
-        };
-        assert_eq!(
-            violations("1.100", "v1.0.0"),
-            ["other 1.0.0 needs Rust 1.100, but the rust-version of larder is 1.88."]
-        );
-        assert!(violations("1.88.0", "v1.0.0").is_empty());
-        assert!(violations("1.9", "v1.0.0").is_empty());
-        assert!(violations("1.100", "v2.0.0").is_empty());
     }
 
     #[test]

@@ -46,7 +46,6 @@ pub(crate) struct Package {
     pub(crate) authors: Vec<String>,
     pub(crate) manifest_path: PathBuf,
     pub(crate) source: Option<String>,
-    pub(crate) rust_version: Option<String>,
     /// The registries that may receive the package. `None` allows all of them.
     pub(crate) publish: Option<Vec<String>>,
     pub(crate) features: BTreeMap<String, Vec<String>>,

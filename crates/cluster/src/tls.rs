@@ -107,7 +107,7 @@ mod tests {
     #[test]
     fn client_certificate_is_reloaded_for_each_connection() {
         let authority = Authority::new();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(larder_net::keys::crypto_provider());
         let [server_cert, server_key] = authority.issue_for("localhost");
         let trusted = Arc::new(Roots::File(&authority.ca()).load().unwrap());
         let verifier = rustls::server::WebPkiClientVerifier::builder_with_provider(trusted, provider.clone());

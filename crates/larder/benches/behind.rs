@@ -10,7 +10,6 @@
 mod support;
 
 use std::{
-    convert::Infallible,
     path::Path,
     sync::Arc,
     time::{Duration, Instant},
@@ -330,7 +329,7 @@ impl Bench {
             .nodes
             .iter()
             .map(|node| {
-                let empty_loader = loader_fn(|_| async { Ok::<Option<Value>, Infallible>(None) });
+                let empty_loader = loader_fn(|_| async { Ok::<Option<Value>, !>(None) });
                 node.group(GROUP, empty_loader)
                     .config(config.clone())
                     .write_behind(store(), write_delay)

@@ -5,10 +5,7 @@
 
 #![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "a benchmark")]
 
-use std::{
-    convert::Infallible,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use http::{HeaderMap, HeaderValue, header};
 use http_body_util::BodyExt;
@@ -47,7 +44,7 @@ async fn main() {
         }
     };
     let open = |number| {
-        let loader = loader_fn(|key: Key| async move { Ok::<_, Infallible>(Some(key.to_bytes())) });
+        let loader = loader_fn(|key: Key| async move { Ok::<_, !>(Some(key.to_bytes())) });
         node.group(format!("customer-profiles-{number}"), loader).open().unwrap()
     };
     let groups: Vec<_> = (0..GROUPS).map(open).collect();

@@ -3,10 +3,7 @@
 //!
 //! `cargo run -p larder --features gossip --example cluster`
 
-use std::{
-    convert::Infallible,
-    sync::atomic::{AtomicU32, Ordering},
-};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use larder::{
     Node,
@@ -16,7 +13,7 @@ use tokio::task::JoinSet;
 
 static LOADS: AtomicU32 = AtomicU32::new(0);
 
-async fn load(key: Key) -> Result<Option<String>, Infallible> {
+async fn load(key: Key) -> Result<Option<String>, !> {
     LOADS.fetch_add(1, Ordering::Relaxed);
     Ok(Some(format!("the value of {}", key.as_bytes().escape_ascii())))
 }

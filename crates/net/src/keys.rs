@@ -1,7 +1,8 @@
-//! Adds the public key to the EC private keys that Java writes. RFC 5915 makes it optional, but ring requires it.
+//! The cryptography behind all TLS connections, which is ring's, and the private keys that it accepts.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use rustls::{
+    crypto::CryptoProvider,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
     server::ParsedCertificate,
 };
@@ -19,8 +20,17 @@ const PUBLIC_KEY: u8 = 0xa1;
 /// The bytes of a private key on P-256 and on P-384.
 const SCALAR_LENS: [usize; 2] = [32, 48];
 
+/// Returns the algorithms for TLS.
+#[must_use]
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, but aws-lc would add a large C build")]
+pub fn crypto_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 /// Returns `key` with the public half from the first certificate of `chain`, or `None` if it is not an EC key that
 /// lacks one. All three are PEM. ring rejects the result unless the halves belong together.
+///
+/// Java writes such keys. RFC 5915 makes the public half optional, but ring requires it.
 #[must_use]
 pub fn with_public_half(key: &[u8], chain: &[u8]) -> Option<Vec<u8>> {
     let (key, leaf) = (PrivateKeyDer::from_pem_slice(key).ok()?, CertificateDer::from_pem_slice(chain).ok()?);

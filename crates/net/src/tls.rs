@@ -13,7 +13,6 @@ use parking_lot::Mutex;
 use rustls::{
     ClientConfig, RootCertStore, ServerConfig, SignatureScheme,
     client::{ResolvesClientCert, Resumption},
-    crypto::ring::default_provider,
     pki_types::{
         CertificateDer, PrivateKeyDer,
         pem::{self, PemObject},
@@ -25,7 +24,7 @@ use tokio::time::Instant;
 
 use crate::{
     CREDENTIALS_LEN_MAX, check_file_len,
-    keys::{KEY_KINDS, with_public_half},
+    keys::{KEY_KINDS, crypto_provider, with_public_half},
     read_file,
     verifier::ServerVerifier,
 };
@@ -83,7 +82,7 @@ pub enum PemFile {
 /// Builds a client's configuration. Fails if a file or the system's trust store is unusable.
 pub fn client_config(roots: Roots<'_>, identity: Option<Identity<'_>>) -> Result<ClientConfig, TlsError> {
     let roots = Arc::new(roots.load()?);
-    let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+    let builder = ClientConfig::builder_with_provider(Arc::new(crypto_provider()))
         .with_safe_default_protocol_versions()
         .map_err(setup_error)?
         .with_root_certificates(roots.clone());
@@ -118,7 +117,7 @@ fn setup_error(error: impl Display) -> TlsError {
 pub fn server_config(cert: &Path, key: &Path) -> Result<ServerConfig, TlsError> {
     let last = Mutex::new(Arc::new(load_certified_key(cert, key)?));
     let files = ReloadingCertificate { cert: cert.to_owned(), key: key.to_owned(), last };
-    Ok(ServerConfig::builder_with_provider(Arc::new(default_provider()))
+    Ok(ServerConfig::builder_with_provider(Arc::new(crypto_provider()))
         .with_safe_default_protocol_versions()
         .map_err(setup_error)?
         .with_no_client_auth()
@@ -177,7 +176,7 @@ pub fn load_certified_key(cert: &Path, key: &Path) -> Result<CertifiedKey, TlsEr
     let completed = with_public_half(&key_pem, &chain_pem);
     let private = PrivateKeyDer::from_pem_slice(completed.as_ref().unwrap_or(&key_pem));
     let private = private.map_err(|error| PemFile::Key.parse_error(key, &error))?;
-    CertifiedKey::from_der(chain, private, &default_provider()).map_err(|error| {
+    CertifiedKey::from_der(chain, private, &crypto_provider()).map_err(|error| {
         let error = match error {
             rustls::Error::General(_) if completed.is_none() => format!("use {KEY_KINDS}"),
             rustls::Error::General(_) | rustls::Error::InconsistentKeys(_) => {

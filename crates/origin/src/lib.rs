@@ -60,8 +60,6 @@ mod sql;
 #[cfg(feature = "sqlite")]
 pub mod sqlite;
 #[cfg(feature = "journal")]
-// The journal needs 1.90 for redb, so its storage may use the file locks of 1.89.
-#[clippy::msrv = "1.90"]
 pub mod storage;
 #[cfg(any(feature = "http", feature = "postgres"))]
 mod tls;

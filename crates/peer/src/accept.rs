@@ -6,7 +6,6 @@
 
 use std::{
     collections::HashMap,
-    convert::Infallible,
     io,
     net::SocketAddr,
     ops::RangeInclusive,
@@ -152,7 +151,7 @@ pub struct AcceptedConnection<Io> {
 ///
 /// Each connection has its own channel, so polling the signal on every request takes no shared lock.
 #[derive(Debug)]
-pub struct DrainSignal(oneshot::Receiver<Infallible>);
+pub struct DrainSignal(oneshot::Receiver<!>);
 
 impl Future for DrainSignal {
     type Output = ();
@@ -169,7 +168,7 @@ impl Future for DrainSignal {
 pub struct OpenConnections {
     tasks: JoinSet<()>,
     /// Dropping a sender completes the [`DrainSignal`] of its connection.
-    drain_senders: HashMap<task::Id, oneshot::Sender<Infallible>>,
+    drain_senders: HashMap<task::Id, oneshot::Sender<!>>,
 }
 
 impl OpenConnections {

@@ -379,7 +379,7 @@ const fn first_place(name: &[u8]) -> usize {
 
 impl Command {
     /// Returns the names of the keys among `args`, whose number has been checked.
-    pub(crate) fn keys<'a>(&self, args: Args<'a>) -> Result<SmallVec<[&'a [u8]; 2]>> {
+    pub(crate) fn keys<'a>(&self, args: Args<'a>) -> Result<SmallVec<&'a [u8], 2>> {
         use SessionCommand::{Eval, EvalSha, Fill, Joint, Memory, Rename, RenameNx, Watch};
         Ok(match &self.kind {
             // A wrong number of arguments is reported when the command runs.

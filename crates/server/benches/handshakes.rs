@@ -135,7 +135,9 @@ impl TlsNode {
         let config = FREE_PORTS.to_owned() + str::from_utf8(&commands.map(output).concat()).unwrap();
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(dir.join("ca.pem")).unwrap()).unwrap();
-        let tls = Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
+        let provider = Arc::new(larder_net::keys::crypto_provider());
+        let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
+        let tls = Arc::new(builder.with_root_certificates(roots).with_no_client_auth());
         let token = fs::read_to_string(dir.join("web.token")).unwrap().trim().to_owned();
         let daemon = Daemon::serve(&mut larder(), &config, &["--log", "error"]).listening();
         let daemon = tokio::runtime::Runtime::new().unwrap().block_on(daemon);

@@ -26,12 +26,12 @@ const HTTP_SUITE: [&str; 2] = ["http-cache-tests@0.4.5", "node-fetch@2.7.0"];
 /// nodes with the driver, and that of users makes both possible without root.
 const NAMESPACES: [&str; 5] = ["--map-root-user", "--net", "--pid", "--fork", "--kill-child"];
 
-/// Succeeds if Python is new enough for Django, and Node.js for Keyv.
+/// Succeeds if Python is new enough for Django, and Node.js is the version that the client requires.
 const RUNTIMES_PROBE: &str = "python3 -c 'import sys; sys.exit(sys.version_info < (3, 12))' && node -e \
-    'const [major, minor] = process.versions.node.split(`.`); process.exit(+((major - 22 || minor - 19) < 0))'";
+    'process.exit(+(parseInt(process.versions.node) < 26))'";
 
 /// The packages in conda-forge that stand in for older runtimes.
-const RUNTIMES: [&str; 2] = ["python=3.13", "nodejs=24"];
+const RUNTIMES: [&str; 2] = ["python=3.13", "nodejs=26"];
 
 /// Lets schemathesis compare a daemon with its `/openapi.json`.
 pub(crate) fn openapi() -> TaskResult {
@@ -59,7 +59,7 @@ fn path_with_current_runtimes() -> TaskResult<OsString> {
     let bin = prefix.join("bin");
     if !["python3", "node"].iter().all(|program| bin.join(program).exists()) {
         needs::install_from_conda_forge(&prefix, &RUNTIMES).map_err(|error| {
-            format!("Put at least Python 3.12 and Node.js 22.19 on PATH, or install micromamba. {error}")
+            format!("Put at least Python 3.12 and Node.js 26 on PATH, or install micromamba. {error}")
         })?;
     }
     Ok(env::join_paths([bin].into_iter().chain(env::split_paths(&path)))?)

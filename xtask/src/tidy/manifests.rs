@@ -1,6 +1,4 @@
 //! Checks that each member's manifest inherits the workspace settings.
-//!
-//! A member may name its own `rust-version`, which `cargo xtask deps` checks.
 
 use super::Violation;
 use crate::workspace::Workspace;
@@ -10,6 +8,7 @@ const INHERITED: &[(&str, &str)] = &[
     ("[lints]", "workspace = true"),
     ("[package]", "license.workspace = true"),
     ("[package]", "edition.workspace = true"),
+    ("[package]", "rust-version.workspace = true"),
 ];
 
 pub(super) fn check_inherited_settings(workspace: &Workspace) -> Vec<Violation> {
@@ -36,11 +35,11 @@ mod tests {
     #[test]
     fn a_member_with_lints_or_a_licence_of_its_own_is_refused() {
         let violations = |text: &str| check_inherited_settings(&with_file("crates/a/Cargo.toml", text)).len();
-        let package = "[package]\nlicense.workspace = true\nedition.workspace = true\n";
+        let package = "[package]\nlicense.workspace = true\nedition.workspace = true\nrust-version.workspace = true\n";
         assert_eq!(violations(&format!("{package}\n[lints]\nworkspace = true\n")), 0);
         assert_eq!(violations(package), 1);
         assert_eq!(violations(&format!("{package}\n[lints]\n[dependencies]\nworkspace = true\n")), 1);
         assert_eq!(violations("[package]\n[workspace]\n"), 0);
-        assert_eq!(violations("[package]\nlicense = \"MIT\"\n\n[lints]\nworkspace = true\n"), 2);
+        assert_eq!(violations("[package]\nlicense = \"MIT\"\n\n[lints]\nworkspace = true\n"), 3);
     }
 }

@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    convert::Infallible,
     net::SocketAddr,
     sync::Arc,
     time::Duration,
@@ -140,7 +139,7 @@ async fn serve(listener: TcpListener, state: Arc<Mutex<FakeConsulState>>) {
 async fn handle_request(
     state: Arc<Mutex<FakeConsulState>>,
     request: Request<Incoming>,
-) -> Result<Response<Full<Bytes>>, Infallible> {
+) -> Result<Response<Full<Bytes>>, !> {
     let path = percent_decode_str(request.uri().path()).decode_utf8_lossy().into_owned();
     let query = request.uri().query().unwrap_or_default().to_owned();
     let body = request.into_body().collect().await.map(|body| body.to_bytes()).unwrap_or_default();

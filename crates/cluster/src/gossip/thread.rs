@@ -8,7 +8,6 @@
 //! the thread a watchdog pulse. Without the pulse, the thread blocks too, and peers declare the node dead.
 
 use std::{
-    convert::Infallible,
     io,
     sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError, TrySendError, sync_channel},
     thread,
@@ -35,7 +34,7 @@ const PULSES_PER_TIMEOUT: u32 = 10;
 /// A handle to the gossip thread. The thread and its tasks stop when the handle or the workers' runtime is dropped.
 pub(super) struct GossipThread {
     runtime: Handle,
-    _shutdown: Sender<Infallible>,
+    _shutdown: Sender<!>,
     /// Closes once the thread has dropped its runtime, and with it the socket.
     running: watch::Receiver<()>,
 }
@@ -99,7 +98,7 @@ impl Drop for AbortOnDrop {
 
 /// Runs until shutdown or until the workers' runtime is dropped. Blocks the whole thread while the workers send no
 /// pulse.
-async fn run_watchdog(pulse: Receiver<()>, hung_after: Duration, mut shutdown_rx: oneshot::Receiver<Infallible>) {
+async fn run_watchdog(pulse: Receiver<()>, hung_after: Duration, mut shutdown_rx: oneshot::Receiver<!>) {
     let (step, mut last) = (hung_after / PULSES_PER_TIMEOUT, Instant::now());
     loop {
         match pulse.try_recv() {

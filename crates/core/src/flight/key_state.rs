@@ -61,7 +61,7 @@ struct WriterEntry<W> {
 /// The flights and writers of one key. `F` is the caller's handle for a flight, and `W` its handle for a queued writer.
 pub(super) struct KeyState<F, W = ()> {
     /// Most keys have a single flight, which is stored inline.
-    entries: SmallVec<[FlightEntry<F>; 1]>,
+    entries: SmallVec<FlightEntry<F>, 1>,
     /// The writer at the front holds the write lock. Boxed because most keys have no writers.
     #[expect(
         clippy::box_collection,
@@ -98,7 +98,7 @@ impl<F: Clone, W> KeyState<F, W> {
             return None;
         }
         let is_first = writers.is_empty();
-        writers.push_back(WriterEntry { id, notifier: Some(notifier).filter(|_| !is_first), is_committing: false });
+        writers.push_back(WriterEntry { id, notifier: (!is_first).then_some(notifier), is_committing: false });
         Some(is_first)
     }
 
@@ -117,7 +117,7 @@ impl<F: Clone, W> KeyState<F, W> {
 
     /// Removes a finished or cancelled writer. Returns the next writer to notify and, if no writers remain, the queued
     /// flights that may start.
-    pub(super) fn remove_writer(&mut self, id: FlightId, epoch: SealEpoch) -> (Option<W>, SmallVec<[F; 1]>) {
+    pub(super) fn remove_writer(&mut self, id: FlightId, epoch: SealEpoch) -> (Option<W>, SmallVec<F, 1>) {
         let Some(writers) = &mut self.writers else { return (None, SmallVec::new()) };
         writers.retain(|writer| writer.id != id);
         let next = writers.front_mut().and_then(|writer| writer.notifier.take());

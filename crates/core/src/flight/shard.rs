@@ -23,7 +23,7 @@ pub(super) struct FlightShardState<T> {
     pub(super) next_id: u64,
     pub(super) flight_count: usize,
     /// The hashes of the busy keys, usually one per thread at most.
-    busy: SmallVec<[u64; 2]>,
+    busy: SmallVec<u64, 2>,
     /// How many threads wait until no key is busy.
     waiting_for_all: usize,
 }

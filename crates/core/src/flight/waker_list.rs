@@ -9,7 +9,7 @@ use tokio::time::Instant;
 /// A slab of wakers that stores the common case of one waiter inline.
 #[derive(Default)]
 pub(super) struct WakerList {
-    entries: SmallVec<[WakerEntry; 1]>,
+    entries: SmallVec<WakerEntry, 1>,
     /// The head of the free list.
     free: Option<u32>,
 }

@@ -12,7 +12,6 @@
 
 use std::{
     collections::BTreeMap,
-    convert::Infallible,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -61,7 +60,7 @@ pub enum OriginWrites {
 pub(super) type PrepareGroup<'a> = Option<&'a dyn Fn(&Group)>;
 
 /// Keeps freeing the expired entries of the node's groups.
-pub async fn sweep_expired(node: Node) -> Infallible {
+pub async fn sweep_expired(node: Node) -> ! {
     sweep_groups(|| node.groups()).await
 }
 

@@ -16,7 +16,6 @@
 //! live node is served within milliseconds.
 
 use std::{
-    convert::Infallible,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -320,7 +319,7 @@ impl Authority {
     }
 
     /// Refreshes the membership whenever a request needs a proof.
-    pub(crate) async fn refresh_proofs_on_demand(&self, membership: &dyn Membership) -> Infallible {
+    pub(crate) async fn refresh_proofs_on_demand(&self, membership: &dyn Membership) -> ! {
         loop {
             self.refresh_requested.notified().await;
             // A timeout is harmless, because proofs also arrive periodically.

@@ -62,7 +62,7 @@ pub(super) struct ReplicaTracker {
 #[derive(Default)]
 struct ReplicaLocations {
     /// The members that have or may have replicas, by slot.
-    replica_nodes: HashMap<Slot, SmallVec<[Arc<str>; 2]>>,
+    replica_nodes: HashMap<Slot, SmallVec<Arc<str>, 2>>,
     /// The slots whose replica nodes have all records between them. The replica of a single write adds a node too.
     transferred: SlotSet,
     /// The slots being transferred to a member in full. A slot is removed if it recovers more records during the
@@ -272,7 +272,7 @@ impl ReplicaTracker {
     }
 
     /// Returns the members that have or may have replicas of `slot`.
-    pub(super) fn replica_nodes(&self, slot: Slot) -> SmallVec<[Arc<str>; 2]> {
+    pub(super) fn replica_nodes(&self, slot: Slot) -> SmallVec<Arc<str>, 2> {
         self.replicas.lock().replica_nodes.get(&slot).cloned().unwrap_or_default()
     }
 

@@ -282,7 +282,7 @@ impl Replicator {
                 (name, indexes, is_stored)
             }
         });
-        let mut stored_by: Vec<SmallVec<[Arc<str>; 2]>> = vec![SmallVec::new(); marks.len()];
+        let mut stored_by: Vec<SmallVec<Arc<str>, 2>> = vec![SmallVec::new(); marks.len()];
         while let Some((name, indexes, is_stored)) = replies.next().await {
             if !is_stored {
                 self.mark_suspect(&name);
@@ -293,7 +293,7 @@ impl Replicator {
         self.tracker.coverage.note_flush_mark_nodes(
             marks.iter().zip(&stored_by).map(|(mark, stored_by)| (mark.place.slot, &stored_by[..])),
         );
-        let if_unreplicated = |(mark, stored_by): (&Mark, SmallVec<_>)| stored_by.is_empty().then(|| mark.clone());
+        let if_unreplicated = |(mark, stored_by): (&Mark, SmallVec<_, _>)| stored_by.is_empty().then(|| mark.clone());
         let unreplicated: Vec<Mark> = marks.iter().zip(stored_by).filter_map(if_unreplicated).collect();
         let Some(first) = unreplicated.first() else { return Ok(()) };
         for name in self.replica_candidates(&view, first.place.slot).into_iter().take(REPLICATE_ATTEMPTS_MAX) {

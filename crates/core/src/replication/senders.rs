@@ -23,7 +23,7 @@ const SENDERS_MAX: usize = 8;
 #[derive(Default)]
 pub(super) struct ReplicaSenders(Mutex<HashMap<Arc<str>, SendersBySlot>>);
 
-type SendersBySlot = HashMap<Slot, SmallVec<[Arc<str>; 1]>>;
+type SendersBySlot = HashMap<Slot, SmallVec<Arc<str>, 1>>;
 
 impl ReplicaSenders {
     /// Notes that `from` has sent a replica. Call this before it is stored.

@@ -73,7 +73,7 @@ impl CapacityBudget {
     /// Takes up to `bytes` from the pool and returns the amount taken.
     fn take_from_pool(&self, bytes: u64) -> u64 {
         let subtract = |pool: u64| (pool > 0).then(|| pool - pool.min(bytes));
-        let pool = self.pool.fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract);
+        let pool = self.pool.try_update(Ordering::Relaxed, Ordering::Relaxed, subtract);
         pool.unwrap_or_else(|pool| pool).min(bytes)
     }
 }

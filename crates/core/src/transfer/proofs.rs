@@ -1,7 +1,7 @@
 //! [`ProofFollower`] feeds the registry's proofs to [`Authority`], and drops the state that a gap between two proofs
 //! has made stale (A2).
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use futures_util::StreamExt;
 use tokio::sync::watch;
@@ -110,7 +110,7 @@ impl ProofFollower {
 
     /// After each proof, tries to find out whether a peer served this node's slots during the last gap. Drops stale
     /// entries if so.
-    async fn resolve_proof_gaps(&self) -> Infallible {
+    async fn resolve_proof_gaps(&self) -> ! {
         let mut proofs = self.authority.proofs();
         loop {
             // Cannot fail, because the node owns the sender.

@@ -177,7 +177,7 @@ impl HybridClock {
     pub fn next(&self, wall_ms: u64) -> Version {
         let wall = wall_ms << 16;
         let step = |last: u64| Some(wall.max(last + 1));
-        let last = match self.last.fetch_update(Ordering::AcqRel, Ordering::Acquire, step) {
+        let last = match self.last.try_update(Ordering::AcqRel, Ordering::Acquire, step) {
             Ok(last) | Err(last) => last,
         };
         Version::new(HybridTime(wall.max(last + 1)), self.incarnation)

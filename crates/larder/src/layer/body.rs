@@ -209,7 +209,7 @@ impl BufferSpace {
     /// Adds `len` bytes to the share. Returns `false` if there is no room.
     pub fn grow(&mut self, len: usize) -> bool {
         let add = |total: usize| Some(total + len).filter(|total| *total <= self.total_max);
-        let has_room = self.total.fetch_update(Relaxed, Relaxed, add).is_ok();
+        let has_room = self.total.try_update(Relaxed, Relaxed, add).is_ok();
         if has_room {
             self.len += len;
         }

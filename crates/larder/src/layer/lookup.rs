@@ -36,7 +36,6 @@ impl EntryLookup {
 }
 
 /// What a request finds at one key.
-#[expect(clippy::large_enum_variant, reason = "a hit should not allocate")]
 enum KeyContent {
     Entry(LayerEntry),
     /// The key is missing, or its entry is unreadable, purged or retired.

@@ -132,7 +132,7 @@ pub fn forwarded_hosts(request: &Parts) -> Vec<&[u8]> {
 /// these headers unless it trusts their sender.
 fn forwarded_origin(request: &HeaderMap) -> Vec<u8> {
     // The kind of a part is its position in `URL_PARTS`. The parameters of `Forwarded` come last.
-    let mut parts = SmallVec::<[(usize, &[u8]); 4]>::new();
+    let mut parts = SmallVec::<(usize, &[u8]), 4>::new();
     let mut has_forwarded = false;
     for (name, value) in request {
         if matches!(name, &header::FORWARDED) {

@@ -126,14 +126,16 @@ pub struct Postcard;
 impl<V: Serialize + DeserializeOwned> Encoding<V> for Postcard {
     fn encode(&self, value: &V) -> Result<Value, LoadError> {
         check(value, Format::Positional)?;
-        Ok(Value::new(postcard::to_stdvec(value)?))
+        Ok(Value::new(postcard::to_vec(value)?))
     }
 
     fn decode(&self, value: &Value) -> Result<V, LoadError> {
+        use postcard::DeserializerError::{UnsupportedDeserAny, UnsupportedDeserIdent, UnsupportedDeserIgnoredAny};
+
         match postcard::take_from_bytes(value) {
             Ok((value, [])) => Ok(value),
             Ok((_, rest)) => Err(format!("{} bytes are left over", rest.len()).into()),
-            Err(postcard::Error::WontImplement) => {
+            Err(UnsupportedDeserAny | UnsupportedDeserIdent | UnsupportedDeserIgnoredAny) => {
                 Err("postcard can't read enums with `tag` or `untagged`, nor values of any type: use JSON".into())
             }
             Err(error) => Err(error.into()),

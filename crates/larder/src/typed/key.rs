@@ -81,13 +81,13 @@ impl AsKey<String> for &str {
 
 /// The bytes of a key while it is written. Most keys fit without an allocation. Use [`push`](Self::push) or [`write!`].
 #[derive(Default, Debug)]
-pub struct KeyBuffer(SmallVec<[u8; 64]>);
+pub struct KeyBuffer(SmallVec<u8, 64>);
 
 impl KeyBuffer {
     /// Appends bytes to the key.
     #[inline]
     pub fn push(&mut self, bytes: &[u8]) {
-        self.0.extend_from_slice(bytes);
+        self.0.extend_from_slice_copy(bytes);
     }
 
     #[inline]

@@ -1,6 +1,5 @@
 use std::{
     collections::HashMap,
-    convert::Infallible,
     sync::atomic::{AtomicUsize, Ordering},
 };
 
@@ -32,7 +31,7 @@ fn open_users(node: &Node) -> (GroupOf<i64, User>, Arc<Mutex<Vec<i64>>>) {
     let log = loads.clone();
     let find = move |id: i64| {
         log.lock().push(id);
-        async move { Ok::<_, Infallible>((id != 0).then(|| user(id, if id % 2 == 0 { "blue" } else { "red" }))) }
+        async move { Ok::<_, !>((id != 0).then(|| user(id, if id % 2 == 0 { "blue" } else { "red" }))) }
     };
     let users = node.typed_group("users").tags(|user: &User| [format!("team:{}", user.team)]).load(find);
     (users.open().unwrap(), loads)
@@ -75,7 +74,7 @@ async fn tags_come_from_loaded_put_and_filled_values() {
     assert_eq!(*loads.lock(), [1, 4]);
 
     let drafts = node.typed_group::<i64, User>("drafts").tags(|user| [user.team.clone()]).open().unwrap();
-    drafts.get_with(1, async || Ok::<_, Infallible>(Some(user(1, "red")))).await.unwrap();
+    drafts.get_with(1, async || Ok::<_, !>(Some(user(1, "red")))).await.unwrap();
     assert_eq!(drafts.get(1).await.unwrap(), Some(user(1, "red")));
     drafts.invalidate_tags(["red"]).await.unwrap();
     assert_eq!(drafts.get(1).await.unwrap(), None);
@@ -96,7 +95,7 @@ async fn value_with_too_many_tags_is_rejected_instead_of_losing_some() {
 async fn loaded_value_with_too_many_tags_is_the_origins_failure() {
     let node = start().await;
     let counts = node.typed_group::<u16, u16>("counts").tags(|count| (0..*count).map(|n| n.to_string()));
-    let counts = counts.load(async |count| Ok::<_, Infallible>(Some(count))).open().unwrap();
+    let counts = counts.load(async |count| Ok::<_, !>(Some(count))).open().unwrap();
     let error = counts.get(1_025).await.unwrap_err();
     assert!(error.is_origin() && error.is_about_one_key(), "{error:?}");
     assert_eq!(counts.put(1, &1_025).await.unwrap_err().kind(), ErrorKind::Invalid);
@@ -137,7 +136,7 @@ async fn bytes_of_another_type_are_an_error_that_names_the_cure() {
 async fn writer_gets_typed_changes_and_its_errors_keep_their_meaning() {
     let (node, rows) = (start().await, Arc::new(Mutex::new(HashMap::new())));
     let (read, written) = (rows.clone(), rows.clone());
-    let load = move |id| std::future::ready(Ok::<_, Infallible>(read.lock().get(&id).cloned()));
+    let load = move |id| std::future::ready(Ok::<_, !>(read.lock().get(&id).cloned()));
     let write = move |id: i64, user: Option<User>| {
         let result: Result<Option<User>, LoadError> = match user {
             Some(user) if user.team == "closed" => Err(UpdateError::refused("the team is closed").into()),
@@ -170,10 +169,10 @@ async fn writer_never_gets_the_default_of_a_field_that_is_not_serialized() {
     let node = start().await;
     let logins = node
         .typed_group::<u32, Login>("logins")
-        .load(move |_| std::future::ready(Ok::<_, Infallible>(Some(login()))))
+        .load(move |_| std::future::ready(Ok::<_, !>(Some(login()))))
         .write_through_with(written.clone(), async |written, _, login: Option<Login>| {
             written.lock().push(login.map(|login| login.hash));
-            Ok::<_, Infallible>(())
+            Ok::<_, !>(())
         })
         .open()
         .unwrap();

@@ -56,7 +56,7 @@ async fn get_with_waits_for_the_owner_to_open_its_group() {
     let b = gossiping("b", Some(&a)).start().await.unwrap();
     wait_until_formed(&[&a, &b]).await;
     let key = keys_of(&b, "filled").remove(0);
-    let (filled, at_b) = tokio::join!(at_a.get_with(&key, async || Ok::<_, Infallible>(Some("once"))), async {
+    let (filled, at_b) = tokio::join!(at_a.get_with(&key, async || Ok::<_, !>(Some("once"))), async {
         wait_until(|| b.core().has_requests_waiting_for_groups()).await;
         b.plain_group("filled").open().unwrap()
     });
@@ -80,9 +80,8 @@ async fn assert_write_guards_reach_the_owner(moves_on: bool) {
     let (writes, may_finish) = (watch::Sender::new(0), watch::Sender::new(false));
     let open = |node: &Node| {
         let (is_written, may_finish, writes) = (may_finish.subscribe(), may_finish.subscribe(), writes.clone());
-        let loader = loader_fn(move |_| {
-            std::future::ready(Ok::<_, Infallible>(Some(if *is_written.borrow() { "new" } else { "old" })))
-        });
+        let loader =
+            loader_fn(move |_| std::future::ready(Ok::<_, !>(Some(if *is_written.borrow() { "new" } else { "old" }))));
         let store = store_fn(move |_| {
             writes.send_modify(|writes| *writes += 1);
             let mut may_finish = may_finish.clone();

@@ -23,7 +23,6 @@ mod warm_restart;
 mod web;
 
 use std::{
-    convert::Infallible,
     net::SocketAddr,
     sync::{
         Arc,
@@ -116,7 +115,7 @@ impl CountingOrigin {
             async move {
                 // A load must take a while, or a second owner would find its value by handoff.
                 sleep(Duration::from_millis(300)).await;
-                Ok::<_, Infallible>(Some(key.to_bytes()))
+                Ok::<_, !>(Some(key.to_bytes()))
             }
         });
         node.group("loaded", loader).open().unwrap()

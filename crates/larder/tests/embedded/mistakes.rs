@@ -139,7 +139,7 @@ async fn quorum_is_required_only_where_a_partition_could_lose_something() {
     let journal = Behind::open(dir.path(), JournalConfig::default(), SystemClock).await.unwrap();
     let builder = named().listen(ANY_PORT).gossip(ANY_PORT, NO_SEEDS).journal(journal.clone());
     let node = builder.first_start().start().await.unwrap();
-    let loaded = |name: &str| node.group(name, loader_fn(async |key: Key| Ok::<_, Infallible>(Some(key.to_bytes()))));
+    let loaded = |name: &str| node.group(name, loader_fn(async |key: Key| Ok::<_, !>(Some(key.to_bytes()))));
     let store = || store_fn(async |_| Ok(()));
     loaded("through").write_through(store()).open().unwrap();
     let group = loaded("read").open().unwrap();

@@ -172,7 +172,7 @@ impl Service {
     }
 
     /// Changes rows, by a put or behind the cache, and checks every get against the last acknowledged change.
-    async fn use_group(&self, group: &str) -> Infallible {
+    async fn use_group(&self, group: &str) -> ! {
         let (mut acknowledged, mut rng) = (HashMap::new(), fastrand::Rng::with_seed(1));
         loop {
             self.steps.update(|steps| steps + 1);

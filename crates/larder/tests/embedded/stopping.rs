@@ -78,7 +78,7 @@ async fn shutdown_flushes_writes_and_does_not_wait_for_a_hung_origin() {
                 Ok(())
             }
         });
-        let loader = loader_fn(async |_| Ok::<Option<String>, Infallible>(None));
+        let loader = loader_fn(async |_| Ok::<Option<String>, !>(None));
         let group = node.group("rows", loader).write_behind(store, 10 * TEST_TIMEOUT).open().unwrap();
         put_all(&group).await;
         in_time(node.shutdown()).await;
@@ -152,7 +152,7 @@ async fn node_starts_no_flush_after_it_has_closed_its_port() {
             flushed.fetch_add(1, Ordering::Relaxed);
             async { Ok(()) }
         });
-        let loader = loader_fn(async |_| Ok::<Option<String>, Infallible>(None));
+        let loader = loader_fn(async |_| Ok::<Option<String>, !>(None));
         let group = node.group("rows", loader).write_behind(store, 10 * TEST_TIMEOUT).open().unwrap();
         (node, group, dir)
     };
@@ -282,7 +282,7 @@ async fn waiter_for_a_ticket_does_not_hold_up_the_owners_shutdown() {
         }
         b.shutdown().await;
     };
-    let waiter = drafts.get_with(key.clone(), async || Ok::<_, Infallible>(Some(7)));
+    let waiter = drafts.get_with(key.clone(), async || Ok::<_, !>(Some(7)));
     assert_eq!(in_time(async { tokio::join!(waiter, stop) }).await.0.unwrap(), Some(7));
     assert_eq!((log.count("not all requests of peers"), log.count("get_with does not cache what it loads")), (0, 1));
     // Without an answer the waiter would go on too, but only once the owner has cut its connection.

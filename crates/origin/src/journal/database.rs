@@ -23,7 +23,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use redb::{Builder, ReadableDatabase, StorageBackend};
+use redb::{BackendError, Builder, CompactionMode, ReadableDatabase, StorageBackend};
 
 use super::{JournalError, reserve, tables};
 use crate::storage::StorageFile;
@@ -119,6 +119,13 @@ impl RedbBackend {
         }
     }
 
+    fn sync(&self) -> io::Result<()> {
+        self.check_writable()?;
+        // A failed sync is fatal, even on a full disk: the kernel drops the unwritten pages, so the file's contents are
+        // unknown.
+        self.file.sync().inspect_err(|error| self.faults.record_failure("syncing", error))
+    }
+
     /// Records a failed write. A full disk is not fatal: redb never overwrites committed pages, so synced data is
     /// intact.
     fn track_write_result(&self, operation: &str, result: io::Result<()>) -> io::Result<()> {
@@ -158,36 +165,30 @@ pub(super) fn is_full(error: &io::Error) -> bool {
 }
 
 impl StorageBackend for RedbBackend {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.file.len()?.saturating_sub(HEADER_LEN))
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.file.read(HEADER_LEN + offset, out).inspect_err(|error| self.faults.record_failure("reading", error))
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        let read = self.file.read(HEADER_LEN + offset, out);
+        Ok(read.inspect_err(|error| self.faults.record_failure("reading", error))?)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.check_writable()?;
         // On a copy-on-write file system, even resizing needs free space.
-        self.track_write_result(
-            "changing its length",
-            self.write_with_reserve(0, |file| file.set_len(HEADER_LEN + len)),
-        )
+        let resized = self.write_with_reserve(0, |file| file.set_len(HEADER_LEN + len));
+        Ok(self.track_write_result("changing its length", resized)?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
-        self.check_writable()?;
-        // A failed sync is fatal, even on a full disk: the kernel drops the unwritten pages, so the file's contents are
-        // unknown.
-        self.file.sync().inspect_err(|error| self.faults.record_failure("syncing", error))
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Ok(self.sync()?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.check_writable()?;
-        self.track_write_result(
-            "writing",
-            self.write_with_reserve(data.len(), |file| file.write(HEADER_LEN + offset, data)),
-        )
+        let written = self.write_with_reserve(data.len(), |file| file.write(HEADER_LEN + offset, data));
+        Ok(self.track_write_result("writing", written)?)
     }
 }
 
@@ -245,7 +246,7 @@ impl JournalDatabase {
     /// Moves the live data to the start of the file and truncates the rest.
     pub(super) fn compact(&mut self) -> Result<(), redb::Error> {
         self.faults().allow_reserve(true);
-        let compacted = catch_unwind(AssertUnwindSafe(|| self.redb.compact()));
+        let compacted = catch_unwind(AssertUnwindSafe(|| self.redb.compact(CompactionMode::Balanced)));
         self.faults().allow_reserve(false);
         match compacted {
             Ok(compacted) => Ok(compacted.map(drop)?),
@@ -266,7 +267,7 @@ impl JournalDatabase {
         if self.format.load(Ordering::Relaxed) != format {
             self.backend.check_writable()?;
             self.backend.track_write_result("writing", self.file().write(0, &encode_header(format)))?;
-            self.backend.sync_data()?;
+            self.backend.sync()?;
             self.format.store(format, Ordering::Relaxed);
         }
         Ok(())

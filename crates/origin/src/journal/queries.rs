@@ -59,7 +59,8 @@ impl Journal {
     /// Same as [`dead_letters`](Self::dead_letters).
     pub async fn dead_letter(&self, id: u64) -> Result<Option<DeadLetter>, JournalError> {
         self.read(move |snapshot| {
-            let stored = snapshot.table(tables::DEAD_LETTERS)?.get(id).map_err(|error| snapshot.read_error(error))?;
+            let letters = snapshot.table(tables::DEAD_LETTERS)?;
+            let stored = letters.get(id).map_err(|error| snapshot.read_error(error))?;
             let decode = |stored: &[u8]| record::decode_dead_letter(id, stored);
             stored
                 .map(|stored| snapshot.check_decoded(&format_args!("dead letter {id}"), decode(stored.value())))
@@ -302,13 +303,13 @@ impl JournalSnapshot {
         let end = table_keys::prefix_end(prefix);
         let start = after.filter(|after| *after >= prefix).map_or(Included(prefix), Excluded);
         let range = (start, end.as_deref().map_or(Unbounded, Excluded));
-        ReadableTable::range::<&[u8]>(table, range).map_err(|error| self.read_error(error))
+        table.range(range).map_err(|error| self.read_error(error))
     }
 
     /// Returns the total size of the records with table keys in `from..=to`.
     pub(super) fn records_len(&self, from: &[u8], to: &[u8]) -> Result<u64, JournalError> {
         let records = self.table(tables::RECORDS)?;
-        let found = ReadableTable::range::<&[u8]>(&records, from..=to).map_err(|error| self.read_error(error))?;
+        let found = records.range(from..=to).map_err(|error| self.read_error(error))?;
         let len = |entry: Result<_, redb::StorageError>| {
             let (_, bytes): (_, redb::AccessGuard<'_, &[u8]>) = entry.map_err(|error| self.read_error(error))?;
             Ok(bytes.value().len() as u64)

@@ -3,7 +3,7 @@
 //! Prepared statements belong to a session, and a pooler may run each query in a different session. The statement's
 //! name may be unknown there, or may refer to another client's statement and return the wrong rows.
 
-use std::{convert::Infallible, future::Ready, future::ready};
+use std::{future::Ready, future::ready};
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_postgres::{Client, Error, SimpleQueryMessage, tls::TlsConnect};
@@ -44,8 +44,8 @@ struct PassthroughTls;
 
 impl<S: AsyncRead + AsyncWrite + Unpin> TlsConnect<S> for PassthroughTls {
     type Stream = PostgresTlsStream<S>;
-    type Error = Infallible;
-    type Future = Ready<Result<PostgresTlsStream<S>, Infallible>>;
+    type Error = !;
+    type Future = Ready<Result<PostgresTlsStream<S>, !>>;
 
     fn connect(self, stream: S) -> Self::Future {
         ready(Ok(PostgresTlsStream { stream, binding: None }))

@@ -115,7 +115,7 @@ impl KeyPattern {
         if !tag.is_empty() {
             tag.push(b',');
         }
-        tag.extend(self.parts[place].name.bytes().chain([b':']));
+        tag.extend(self.parts[place].name.bytes().chain(*b":"));
         tag.extend_from_slice(value);
     }
 }

@@ -3,10 +3,7 @@
 use std::sync::Arc;
 
 use larder_core::{Key, internal::KeySpelling};
-use rusqlite::{
-    Connection,
-    types::{ToSqlOutput, ValueRef},
-};
+use rusqlite::{Connection, types::ValueRef};
 
 use super::{
     key::{KeyColumn, KeyComparison},
@@ -110,7 +107,7 @@ impl SelectStatement {
         for parameters in attempts {
             for index in 1..=statement.parameter_count() {
                 let place = parameter_number(&statement, index).unwrap_or(index) - 1;
-                statement.raw_bind_parameter(index, ToSqlOutput::Borrowed(parameters[place]))?;
+                statement.raw_bind_parameter(index, parameters[place])?;
             }
             let (mut rows, mut has_rows) = (statement.raw_query(), false);
             while let Some(row) = rows.next().map_err(failed)? {

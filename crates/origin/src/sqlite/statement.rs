@@ -2,10 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use rusqlite::{
-    Connection, Statement,
-    types::{ToSqlOutput, ValueRef},
-};
+use rusqlite::{Connection, Statement, types::ValueRef};
 
 use super::read_pool::error_message;
 use crate::{
@@ -126,7 +123,7 @@ impl WriteStatement {
                 Some(2) => parameters.value,
                 _ => ValueRef::Text(parameters.version.as_bytes()),
             };
-            statement.raw_bind_parameter(index, ToSqlOutput::Borrowed(bound))?;
+            statement.raw_bind_parameter(index, bound)?;
         }
         statement.raw_execute()
     }

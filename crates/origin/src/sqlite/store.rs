@@ -8,10 +8,7 @@ use larder_core::{
     Change, Key, Store, Update, UpdateError,
     internal::{Applied, Halves},
 };
-use rusqlite::{
-    Connection, ErrorCode, ffi,
-    types::{ToSqlOutput, ValueRef},
-};
+use rusqlite::{Connection, ErrorCode, ffi, types::ValueRef};
 
 use super::{
     SelectStatement, SqliteConfig, SqliteOrigin,
@@ -177,7 +174,7 @@ impl SqliteStatements {
             let mut select = connection.prepare_cached(&self.select.sql)?;
             let mut found = Vec::new();
             for form in &forms {
-                if select.exists([ToSqlOutput::Borrowed(*form)])? {
+                if select.exists([*form])? {
                     found.push(*form);
                 }
             }

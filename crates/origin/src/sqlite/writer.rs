@@ -153,7 +153,7 @@ fn classify_error(error: rusqlite::Error) -> TransactionError {
         Some(ErrorCode::SchemaChanged) => TransactionError::Schema(error_message(&error)),
         _ => {
             let depends_on_other_rows =
-                error.sqlite_error().is_some_and(|error| OTHER_ROWS_CODES.contains(&error.extended_code));
+                error.sqlite_error().is_some_and(|error| OTHER_ROWS_CODES.contains(&error.extended_code.get()));
             TransactionError::Rejected { detail, reason: error_message(&error), depends_on_other_rows }
         }
     }

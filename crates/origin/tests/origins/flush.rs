@@ -169,7 +169,7 @@ impl Ledger for MemoryLedger {
     fn settle(&self, group: Arc<str>, settlements: Vec<Settlement>) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
             self.settle_calls.fetch_add(1, SeqCst);
-            if self.failures_left.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
+            if self.failures_left.try_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
                 return Err(Error::new(ErrorKind::Overloaded, "not now"));
             }
             let mut records = self.records.lock();

@@ -1,7 +1,6 @@
 //! [`PeerEndpoint`]: the responding side of the peer protocol, for a listener of its own or a program's server.
 
 use std::{
-    convert::Infallible,
     future::poll_fn,
     io,
     sync::Arc,
@@ -148,7 +147,7 @@ impl PeerEndpoint {
         *self.0.callers.borrow() == Callers::Peer
     }
 
-    fn respond<B>(&self, request: Request<B>) -> BoxFuture<'static, Result<Response<Body>, Infallible>>
+    fn respond<B>(&self, request: Request<B>) -> BoxFuture<'static, Result<Response<Body>, !>>
     where
         B: hyper::body::Body<Data = Bytes> + Send + 'static,
         B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
@@ -191,10 +190,10 @@ where
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
     type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+    type Error = !;
+    type Future = BoxFuture<'static, Result<Response<Body>, !>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 
@@ -209,8 +208,8 @@ where
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
     type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+    type Error = !;
+    type Future = BoxFuture<'static, Result<Response<Body>, !>>;
 
     fn call(&self, request: Request<B>) -> Self::Future {
         self.respond(request)

@@ -3,7 +3,6 @@
 //! A connection may carry a peer's exchange, client calls, or both. Requests are routed by path.
 
 use std::{
-    convert::Infallible,
     pin::pin,
     sync::{
         Arc, OnceLock,
@@ -205,7 +204,7 @@ impl ConnectionRouter {
         Self { security, remote, exchanges, clients, streams, permit: Arc::default() }
     }
 
-    async fn handle(self, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
+    async fn handle(self, request: Request<Incoming>) -> Result<Response<Body>, !> {
         if request.uri().path() == EXCHANGE_PATH {
             // A refused exchange ends like any other, which closes the connection.
             let stream = self.streams.open_exchange();

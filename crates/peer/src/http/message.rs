@@ -1,7 +1,6 @@
 //! The `groupcachepb.GetResponse` message, and a response body that sends it without copying the value.
 
 use std::{
-    convert::Infallible,
     pin::Pin,
     task::{Context, Poll},
 };
@@ -64,9 +63,9 @@ impl Body {
 
 impl hyper::body::Body for Body {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = !;
 
-    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, !>>> {
         let next = self.pieces.iter_mut().find(|piece| !piece.is_empty());
         Poll::Ready(next.map(|piece| Ok(Frame::data(std::mem::take(piece)))))
     }

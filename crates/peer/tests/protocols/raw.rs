@@ -1,6 +1,6 @@
 //! A raw endpoint of the `Exchange` stream, which lets tests send arbitrary bytes and inspect the replies.
 
-use std::{convert::Infallible, net::SocketAddr, sync::Arc};
+use std::{net::SocketAddr, sync::Arc};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::{Stream, stream};
@@ -298,7 +298,7 @@ where
 
 type FrameSender = mpsc::UnboundedSender<body::Frame<Bytes>>;
 
-type FrameStream = std::pin::Pin<Box<dyn Stream<Item = Result<body::Frame<Bytes>, Infallible>> + Send>>;
+type FrameStream = std::pin::Pin<Box<dyn Stream<Item = Result<body::Frame<Bytes>, !>> + Send>>;
 
 /// Creates a channel whose receiving end is an HTTP/2 body stream.
 fn frame_channel() -> (FrameSender, FrameStream) {

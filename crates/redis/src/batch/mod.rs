@@ -90,7 +90,7 @@ enum PendingReply {
 }
 
 /// The steps of one key, in order.
-type KeySteps<'s, 'a> = SmallVec<[&'s mut Step<'a>; 1]>;
+type KeySteps<'s, 'a> = SmallVec<&'s mut Step<'a>, 1>;
 
 impl<'a> Batch<'a> {
     pub(crate) fn new(server: &'a Shared, budget: &'a Budget<'a>, capacity: usize) -> Self {
@@ -165,7 +165,7 @@ impl<'a> Batch<'a> {
             _ => false,
         };
         let rest = &mut self.steps[self.scripts_run..];
-        let mut scripts = Vec::from_iter(rest.iter_mut().map(|step| KeySteps::from_buf([step])));
+        let mut scripts = Vec::from_iter(rest.iter_mut().map(|step| KeySteps::from([step])));
         let count = write_in_order(&mut runner, &mut scripts, must_run_again).await;
         drop(scripts);
         self.scripts_run += count;
@@ -223,7 +223,7 @@ impl<'a> Batch<'a> {
             self.prefetch();
             let (groups, budget, wall_ms) = (&self.groups[..], self.budget, self.server.wall_ms());
             let runner = StepRunner { groups, budget, context: &self.server.context, protocol, wall_ms };
-            let mut writes = Vec::from_iter(self.steps.iter_mut().map(|step| KeySteps::from_buf([step])));
+            let mut writes = Vec::from_iter(self.steps.iter_mut().map(|step| KeySteps::from([step])));
             runner.write_all_here(&mut writes).await
         } else {
             EditOutcome::Skipped
@@ -246,7 +246,7 @@ impl<'a> Batch<'a> {
     #[inline]
     fn prefetch(&self) {
         for steps in self.steps[..self.steps.len().min(PREFETCHED_MAX)].chunk_by(|a, b| a.group == b.group) {
-            self.groups[steps[0].group].prefetch(&steps.iter().map(|step| &*step.key).collect::<SmallVec<[_; 16]>>());
+            self.groups[steps[0].group].prefetch(&steps.iter().map(|step| &*step.key).collect::<SmallVec<_, 16>>());
         }
     }
 
@@ -260,7 +260,7 @@ impl<'a> Batch<'a> {
         }
         let steps = &mut self.steps[hits..];
         // Where one node has all keys, clients rely on the order between keys, as they do with one Redis.
-        let is_ordered: SmallVec<[_; 4]> = groups.iter().map(|it| !self.is_transaction && it.has_one_owner()).collect();
+        let is_ordered: SmallVec<_, 4> = groups.iter().map(|it| !self.is_transaction && it.has_one_owner()).collect();
         if !steps.iter().any(|step| is_ordered[step.group] && step.writes()) {
             return run_by_key(&runner, steps.iter_mut().collect()).await;
         }
@@ -391,7 +391,7 @@ fn add_in_order<'s, 'a>(ordered: &mut Vec<KeySteps<'s, 'a>>, step: &'s mut Step<
         Some(last) if may_share && last[0].writes() && (last[0].group, &last[0].key) == (step.group, &step.key) => {
             last.push(step);
         }
-        _ => ordered.push(KeySteps::from_buf([step])),
+        _ => ordered.push(KeySteps::from([step])),
     }
 }
 

@@ -21,7 +21,7 @@ struct Share<'s, 'a> {
 
 /// Runs independent writes. No key waits for another owner than its own.
 pub(super) async fn write_all(runner: &StepRunner<'_>, writes: Vec<KeySteps<'_, '_>>) {
-    let (mut shares, count) = (SmallVec::<[Share<'_, '_>; 3]>::new(), writes.len());
+    let (mut shares, count) = (SmallVec::<Share<'_, '_>, 3>::new(), writes.len());
     for (index, steps) in writes.into_iter().enumerate() {
         let (group, owner) = (steps[0].group, runner.batch_owner(&steps, EditOrder::Any));
         match shares.iter_mut().find(|share| share.group == group && share.owner == owner) {

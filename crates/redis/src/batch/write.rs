@@ -74,10 +74,10 @@ impl StepRunner<'_> {
         order: EditOrder,
     ) -> (usize, Vec<usize>) {
         let outcomes = match owner {
-            _ if self.budget.check().is_err() => EditOutcomes::from_elem(EditOutcome::Skipped, 1),
+            _ if self.budget.check().is_err() => EditOutcomes::from([EditOutcome::Skipped]),
             BatchOwner::ThisNode => self.write_here(writes, order).await,
             // The owner makes a batch of a single write too, and need not send it back if it has to wait.
-            BatchOwner::Peer(_) if writes.len() == 1 => EditOutcomes::from_elem(EditOutcome::Skipped, 1),
+            BatchOwner::Peer(_) if writes.len() == 1 => EditOutcomes::from([EditOutcome::Skipped]),
             BatchOwner::Peer(peer) => Box::pin(self.write_at_peer(peer, writes, order)).await,
         };
         let (count, mut alone) = (outcomes.len(), Vec::new());
@@ -93,7 +93,7 @@ impl StepRunner<'_> {
 
     async fn write_here(&self, writes: &mut [KeySteps<'_, '_>], order: EditOrder) -> EditOutcomes {
         let group = &self.groups[writes[0][0].group];
-        let mut edits = SmallVec::<[_; 16]>::new();
+        let mut edits = SmallVec::<_, 16>::new();
         for steps in writes.iter_mut().take(BATCHED_KEYS_MAX) {
             edits.push(OwnEdit { runner: self, steps });
         }
@@ -103,7 +103,7 @@ impl StepRunner<'_> {
     /// Runs writes of one group in one step, if this node has all of that group and they need not wait.
     pub(super) async fn write_all_here(&self, writes: &mut [KeySteps<'_, '_>]) -> EditOutcome {
         let group = &self.groups[writes[0][0].group];
-        let mut edits = SmallVec::<[_; 16]>::new();
+        let mut edits = SmallVec::<_, 16>::new();
         for steps in writes {
             edits.push(OwnEdit { runner: self, steps });
         }
@@ -275,7 +275,7 @@ impl LocalEdit for OwnEdit<'_, '_, '_> {
             let result = match &step.script {
                 Some(source) => {
                     let words = [&source[..]].into_iter().chain(step.args[1..].iter().copied());
-                    target.apply(step.command, &SmallVec::<[_; 8]>::from_iter(words))
+                    target.apply(step.command, &SmallVec::<_, 8>::from_iter(words))
                 }
                 None => target.apply(step.command, step.args),
             };

@@ -41,7 +41,7 @@ const KEPT_INDEXES_LEN_MAX: usize = 16 << 20;
 /// Where the items of a value begin, in the order of their names.
 #[derive(Clone, Default)]
 pub(super) struct ItemIndex {
-    offsets: SmallVec<[u32; 32]>,
+    offsets: SmallVec<u32, 32>,
     /// Whether the value has its items in that order.
     is_sorted: bool,
     /// Whether it has further items, which later ones of the same name hide. Only an HTTP client can store such a value.
@@ -76,8 +76,8 @@ impl ItemIndex {
         size_of_val(&*self.offsets) + size_of::<Self>() + 100
     }
 
-    fn offsets_as_stored(&self) -> SmallVec<[u32; 32]> {
-        let mut offsets = SmallVec::from_slice(&self.offsets);
+    fn offsets_as_stored(&self) -> SmallVec<u32, 32> {
+        let mut offsets = self.offsets.clone();
         offsets.sort_unstable();
         offsets
     }

@@ -66,7 +66,7 @@ impl<'a> NamedTargets<'_, 'a> {
         match &command.kind {
             Kind::Key(command) => {
                 let steps = command.split(args)?.map(|args| Ok((self.index_of(args[0])?, args)));
-                let steps = steps.collect::<Result<SmallVec<[_; 2]>>>()?;
+                let steps = steps.collect::<Result<SmallVec<_, 2>>>()?;
                 if matches!(command.keys, Keys::Pairs) {
                     steps.iter().try_for_each(|(_, args)| self.first().check_len(args[1].len()))?;
                 }

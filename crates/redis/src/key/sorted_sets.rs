@@ -24,7 +24,7 @@ use crate::wire::{Args, Reply, ReplyError, Result, format_float, integer, lower}
 const SCORE_LEN: usize = 8;
 
 /// The name of an item. A member as long as a UUID needs no allocation.
-type ItemName = SmallVec<[u8; 48]>;
+type ItemName = SmallVec<u8, 48>;
 
 /// What the two ends of a range are.
 #[derive(Clone, Copy, PartialEq)]
@@ -113,7 +113,7 @@ pub(crate) fn zadd(key: &mut Target<'_>, args: Args<'_>) -> Result {
     if incr && pairs.len() > 1 {
         return Err("ERR INCR option supports a single increment-element pair".into());
     }
-    let scores = pairs.iter().map(|[score, _]| float(score)).collect::<Result<SmallVec<[_; 4]>>>()?;
+    let scores = pairs.iter().map(|[score, _]| float(score)).collect::<Result<SmallVec<_, 4>>>()?;
     let (mut count, mut last) = (0, None);
     for ([_, member], score) in pairs.iter().zip(scores) {
         let old = score_of(key.collection(SortedSet)?, member);
@@ -282,15 +282,15 @@ pub(super) fn items_of(member: &[u8], score: f64) -> [[Box<[u8]>; 2]; 2] {
 }
 
 fn member_name(member: &[u8]) -> ItemName {
-    let mut name = ItemName::from_slice(b"m");
-    name.extend_from_slice(member);
+    let mut name = ItemName::from(b"m");
+    name.extend_from_slice_copy(member);
     name
 }
 
 fn rank_name(score: f64, member: &[u8]) -> ItemName {
-    let mut name = ItemName::from_slice(b"s");
-    name.extend_from_slice(&encode(score));
-    name.extend_from_slice(member);
+    let mut name = ItemName::from(b"s");
+    name.extend_from_slice_copy(&encode(score));
+    name.extend_from_slice_copy(member);
     name
 }
 

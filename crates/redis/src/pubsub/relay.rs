@@ -6,7 +6,6 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    convert::Infallible,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -217,7 +216,7 @@ impl Relay {
     }
 
     /// Sends bulletins while a port drains, because a stopping node refuses the calls that ask for them.
-    pub(crate) async fn keep_in_touch(self: &Arc<Self>, group: &Group) -> Infallible {
+    pub(crate) async fn keep_in_touch(self: &Arc<Self>, group: &Group) -> ! {
         loop {
             sleep(POLL_INTERVAL).await;
             self.exchange_bulletins(group);

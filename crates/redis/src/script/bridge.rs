@@ -279,7 +279,7 @@ impl CallState {
             let frame = StackFrame { state, index_max: ffi::LUA_MINSTACK };
             // SAFETY: The arguments stay on the stack. `run` has lent the handler, and its pointer is out of the cell.
             unsafe {
-                let words: SmallVec<[_; 8]> =
+                let words: SmallVec<_, 8> =
                     (1..ffi::lua_gettop(state) + 1).map(|index| frame.value_at(index)).collect();
                 handler.cast::<CallHandler<'_>>().as_mut()(&words, on_error)
             }

@@ -45,7 +45,7 @@ pub(super) fn with_request<T>(values: &[BorrowedValue<'_>], run: impl FnOnce(&[&
     if values.is_empty() {
         return Err("ERR Please specify at least one argument for this redis lib call".into());
     }
-    let mut words = SmallVec::<[Cow<'_, [u8]>; 8]>::new();
+    let mut words = SmallVec::<Cow<'_, [u8]>, 8>::new();
     for value in values {
         words.push(match *value {
             BorrowedValue::String(text) => text.into(),
@@ -57,7 +57,7 @@ pub(super) fn with_request<T>(values: &[BorrowedValue<'_>], run: impl FnOnce(&[&
     if words.iter().map(|word| word.len()).fold(0, usize::saturating_add) > MEMORY_MAX {
         return Err(mlua::Error::external(Limit::Memory).into());
     }
-    Ok(run(&words.iter().map(AsRef::as_ref).collect::<SmallVec<[_; 8]>>()))
+    Ok(run(&words.iter().map(AsRef::as_ref).collect::<SmallVec<_, 8>>()))
 }
 
 fn number_text(number: f64) -> String {

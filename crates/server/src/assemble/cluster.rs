@@ -1,6 +1,6 @@
 //! Translates `[cluster]` into builder calls, and keeps the credentials of its registry and lock service current.
 
-use std::{any::Any, convert::Infallible, net::SocketAddr, sync::Arc};
+use std::{any::Any, net::SocketAddr, sync::Arc};
 
 use larder::{
     ErrorKind, NodeBuilder,
@@ -63,7 +63,7 @@ impl ClusterClients {
     }
 
     /// Keeps the credentials current while a starting node waits for its registry.
-    pub(super) async fn follow_secrets(&mut self, cluster: &mut ClusterSection) -> Infallible {
+    pub(super) async fn follow_secrets(&mut self, cluster: &mut ClusterSection) -> ! {
         loop {
             sleep(SECRETS_INTERVAL).await;
             self.refresh_secrets(cluster);

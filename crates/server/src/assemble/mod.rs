@@ -1,6 +1,6 @@
 //! Builds a daemon from a configuration. This is the only module that chooses the concrete components.
 
-use std::{convert::Infallible, future::pending, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{future::pending, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use larder::{
     core::{Loader, Locks},
@@ -187,7 +187,7 @@ fn open_proxy(config: &Settings) -> Result<Option<Box<ProxyPort>>, Failure> {
 }
 
 /// Sets `flag` once `event` has completed.
-async fn set_on(event: impl Future<Output = ()>, flag: watch::Sender<bool>) -> Infallible {
+async fn set_on(event: impl Future<Output = ()>, flag: watch::Sender<bool>) -> ! {
     event.await;
     flag.send_replace(true);
     pending().await

@@ -1,6 +1,6 @@
 //! Runs an assembled daemon: serves its ports until the node's shutdown closes them, and then closes its files.
 
-use std::{convert::Infallible, future::pending, time::Duration};
+use std::{future::pending, time::Duration};
 
 use futures_util::{FutureExt, future::OptionFuture};
 use larder::{Node, internal::DrainBudget, origin::behind::Behind, peer::security::Port};
@@ -87,7 +87,7 @@ impl Daemon {
 }
 
 /// Lets the node answer its peers and take keys.
-async fn serve(node: &Node) -> Infallible {
+async fn serve(node: &Node) -> ! {
     if let Err(error) = node.ready().await {
         tracing::warn!(%error, "the node has not become ready");
     }

@@ -1,7 +1,6 @@
 //! Answers probes and clients while a starting node waits for its registry, its origins or its peers.
 
 use std::{
-    convert::Infallible,
     future::{pending, ready},
     time::Duration,
 };
@@ -33,7 +32,7 @@ const PROBE_QUEUE_TIME: Duration = Duration::from_millis(500);
 /// meanwhile. Answers everything else with 503.
 ///
 /// Dropping the future frees the listeners at once. The connections that it has accepted still get their answers.
-pub(super) async fn answer_http(listeners: &Listeners, security: Security) -> Infallible {
+pub(super) async fn answer_http(listeners: &Listeners, security: Security) -> ! {
     let limits = HttpLimits::default();
     tokio::select! {
         never = accept_after(PROBE_QUEUE_TIME, &listeners.admin, &security, &limits) => never,
@@ -41,7 +40,7 @@ pub(super) async fn answer_http(listeners: &Listeners, security: Security) -> In
     }
 }
 
-async fn accept_after(delay: Duration, listener: &TcpListener, security: &Security, limits: &HttpLimits) -> Infallible {
+async fn accept_after(delay: Duration, listener: &TcpListener, security: &Security, limits: &HttpLimits) -> ! {
     sleep(delay).await;
     // Dropping the loop aborts its own tasks, whereas a detached one only gets the signal to drain.
     let serve = |accepted| {

@@ -57,7 +57,6 @@ fn explain_address_flag(mut error: clap::Error) -> clap::Error {
 }
 
 /// Parses the process's arguments and runs the command.
-#[must_use]
 pub fn main() -> ExitCode {
     let command = CommandLine::try_parse().unwrap_or_else(|error| hide_credentials(explain_address_flag(error)).exit());
     command.run().unwrap_or_else(|failure| failure.report())

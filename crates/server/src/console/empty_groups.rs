@@ -5,7 +5,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    convert::Infallible,
     future::pending,
     sync::{Arc, Weak},
     time::Duration,
@@ -114,7 +113,7 @@ impl OwnEmptyGroups {
 }
 
 /// Keeps the peers informed until the console is dropped.
-pub(super) async fn tell_peers(console: Weak<Console>) -> Infallible {
+pub(super) async fn tell_peers(console: Weak<Console>) -> ! {
     let mut own = OwnEmptyGroups::default();
     let mut calls = FuturesUnordered::new();
     let mut ticks = interval(CHECK_INTERVAL);
@@ -127,7 +126,7 @@ pub(super) async fn tell_peers(console: Weak<Console>) -> Infallible {
                 }
             }
             _ = ticks.tick() => {
-                let Some(console) = console.upgrade() else { return pending().await };
+                let Some(console) = console.upgrade() else { pending().await };
                 own.check(console.node());
                 for peer in own.take_untold(console.node()) {
                     calls.push(tell(console.clone(), peer, own.notice.clone()));

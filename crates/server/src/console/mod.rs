@@ -23,7 +23,6 @@ mod totals;
 mod variants;
 
 use std::{
-    convert::Infallible,
     future::pending,
     sync::{Arc, OnceLock, Weak},
     time::Duration,
@@ -130,7 +129,7 @@ impl Console {
 
     /// Returns a future that records this node's history until the console is dropped, and tells the peers which
     /// groups are empty.
-    pub(crate) fn record(self: &Arc<Self>, parts: DaemonParts) -> impl Future<Output = Infallible> + use<> {
+    pub(crate) fn record(self: &Arc<Self>, parts: DaemonParts) -> impl Future<Output = !> + use<> {
         self.daemon.get_or_init(|| parts);
         let console = Arc::downgrade(self);
         let telling = empty_groups::tell_peers(console.clone());

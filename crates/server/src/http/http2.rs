@@ -4,7 +4,6 @@
 //! `guarded_socket.rs`.
 
 use std::{
-    convert::Infallible,
     pin::{Pin, pin},
     sync::{
         Arc,
@@ -67,7 +66,7 @@ pub(crate) async fn serve_http2<R: Responder>(
                 head.headers.entry(header::CONTENT_LENGTH).or_insert(len.into());
             }
             let body = WatchedBody { body: (!is_head).then_some(body), active: request_guard.0.clone(), waiting: None };
-            Ok::<_, Infallible>(http::Response::from_parts(head, body))
+            Ok::<_, !>(http::Response::from_parts(head, body))
         }
     });
     let mut connection = pin!(

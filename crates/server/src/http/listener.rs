@@ -4,7 +4,6 @@
 //! ([`GuardedSocket`]) and responds with 503 when there are too many connections. It knows nothing about paths or groups.
 
 use std::{
-    convert::Infallible,
     error::Error,
     pin::pin,
     sync::atomic::{AtomicBool, Ordering::Relaxed},
@@ -240,7 +239,7 @@ pub(crate) async fn serve_http1<R: Responder>(
                 progress.switch_protocols(hyper::upgrade::on(&mut response));
             }
             drop(busy);
-            Ok::<_, Infallible>(response)
+            Ok::<_, !>(response)
         }
     });
     let outcome = {

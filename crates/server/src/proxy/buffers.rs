@@ -5,7 +5,6 @@
 
 use std::{
     collections::HashMap,
-    convert::Infallible,
     env,
     io::{self, Write},
     iter,
@@ -111,7 +110,7 @@ impl BodyBuffers {
         self.files_len_max / FILE_SHARES
     }
 
-    pub(super) async fn watch_directory(&self) -> Infallible {
+    pub(super) async fn watch_directory(&self) -> ! {
         let probe = async || spawn_blocking(|| tempfile::tempfile()?.write_all(&[0])).await?;
         loop {
             if self.files_len_max > 0

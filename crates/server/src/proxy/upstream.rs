@@ -1,7 +1,6 @@
 //! [`Upstream`] sends a request to the application, and turns a failure into a 502 or a 504.
 
 use std::{
-    convert::Infallible,
     pin::pin,
     sync::Arc,
     task::{Context, Poll},
@@ -137,10 +136,10 @@ impl Upstream {
 
 impl Service<ProxyRequest> for Upstream {
     type Response = Response<ProxyBody>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+    type Error = !;
+    type Future = BoxFuture<'static, Result<Self::Response, !>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

@@ -5,7 +5,7 @@
 
 mod parts;
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -105,7 +105,7 @@ impl Reload {
     }
 
     /// Keeps the secrets and certificates of origins, registries and tracing in step with their files.
-    pub(crate) async fn follow_secrets(self) -> Infallible {
+    pub(crate) async fn follow_secrets(self) -> ! {
         loop {
             sleep(SECRETS_INTERVAL).await;
             let running = self.running.clone();

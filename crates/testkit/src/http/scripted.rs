@@ -1,9 +1,6 @@
 //! A server for HTTP/1.1 and gRPC whose responses a test scripts.
 
-use std::{
-    convert::Infallible,
-    sync::{Arc, mpsc},
-};
+use std::sync::{Arc, mpsc};
 
 use bytes::Bytes;
 use futures_util::stream;
@@ -21,7 +18,7 @@ use tokio::{net::TcpListener, task::JoinSet};
 pub struct ScriptedServer {
     pub url: String,
     _task: JoinSet<()>,
-    _clock_guard: mpsc::Sender<Infallible>,
+    _clock_guard: mpsc::Sender<!>,
 }
 
 impl ScriptedServer {
@@ -50,7 +47,7 @@ impl ScriptedServer {
                     Version::HTTP_2 => (StatusCode::OK, grpc_frames(status, &bytes)),
                     _ => (status, vec![Frame::data(bytes.into())]),
                 };
-                let body = StreamBody::new(stream::iter(frames.into_iter().map(Ok::<_, Infallible>)));
+                let body = StreamBody::new(stream::iter(frames.into_iter().map(Ok::<_, !>)));
                 Response::builder().status(status).body(body)
             }
         });

@@ -1,7 +1,5 @@
 //! Serves HTTP/1.1 from a function.
 
-use std::convert::Infallible;
-
 use bytes::Bytes;
 use http::{Request, Response, StatusCode};
 use http_body_util::Full;
@@ -14,7 +12,7 @@ pub async fn serve<A, Fut, B>(listener: TcpListener, answer: A)
 where
     A: Fn(Request<Incoming>) -> Fut + Clone + Send + 'static,
     Fut: Future<Output = Response<B>> + Send + 'static,
-    B: hyper::body::Body<Data = Bytes, Error = Infallible> + Send + 'static,
+    B: hyper::body::Body<Data = Bytes, Error = !> + Send + 'static,
 {
     let mut connections = JoinSet::new();
     loop {
@@ -23,7 +21,7 @@ where
         let answer = answer.clone();
         let service = service_fn(move |request| {
             let answer = answer(request);
-            async { Ok::<_, Infallible>(answer.await) }
+            async { Ok::<_, !>(answer.await) }
         });
         connections.spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
     }

@@ -8,8 +8,8 @@ use serde_json::Value;
 
 use super::listing::{ALIAS, IMPLEMENTS, Listing, replace_paths};
 
-/// The version of rustdoc's JSON that Rust 1.95 writes. Raise it together with xtask's `rust-version` and `public-api`.
-const FORMAT_VERSION: u64 = 57;
+/// The version of rustdoc's JSON that Rust 1.100 writes. Raise it together with `rust-version` and `public-api`.
+const FORMAT_VERSION: u64 = 61;
 
 /// Traits that stable code can't name.
 const UNSTABLE_TRAITS: [&str; 4] = ["Freeze", "StructuralPartialEq", "TrivialClone", "UnsafeUnpin"];

@@ -1,7 +1,7 @@
 //! Benchmarks the Larder library end to end. In a view of two members, the server node owns and has preloaded every
 //! key, and the client node requests them.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use hyper::{Request, body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
@@ -50,7 +50,7 @@ pub(crate) async fn serve(protocol: Protocol, has_tls: bool, hot_lease: Duration
     let security = if has_tls { tls::create(&address)? } else { Security::default() };
     let node = start("serving", &address, protocol, security.clone()).await?;
     let loader = loader_fn(move |key: Key| async move {
-        Ok::<_, Infallible>(keys::index(key.as_bytes()).map(|index| keys::value(index, dataset.value_len)))
+        Ok::<_, !>(keys::index(key.as_bytes()).map(|index| keys::value(index, dataset.value_len)))
     });
     let config = GroupConfig { capacity_bytes: CAPACITY.as_u64(), hot_lease, ..GroupConfig::default() };
     let group = node.group(GROUP, loader).config(config).open()?;
@@ -138,7 +138,7 @@ async fn serve_http(listener: TcpListener, node: larder::core::Node) {
             let peers = peers.clone();
             async move {
                 let response = groupcache::serve(&*peers, &SystemClock, request.uri().path(), request.headers());
-                Ok::<_, Infallible>(response.await)
+                Ok::<_, !>(response.await)
             }
         });
         tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), response));

@@ -62,7 +62,7 @@ impl Drop for UnconfirmedWrite<'_> {
 
 /// Writes of one group, each with a note of type `T` for the caller.
 pub(in crate::group) struct CopyBatch<'a, T> {
-    writes: SmallVec<[CommittedWrite<'a, T>; 1]>,
+    writes: SmallVec<CommittedWrite<'a, T>, 1>,
 }
 
 struct CommittedWrite<'a, T> {

@@ -86,7 +86,7 @@ pub(super) struct CopyReplies {
 #[derive(Default)]
 struct CollectedReplies {
     /// Each with the index of its write.
-    replies: SmallVec<[(usize, CopyReply); 1]>,
+    replies: SmallVec<(usize, CopyReply), 1>,
     awaited: usize,
 }
 

@@ -167,9 +167,9 @@ impl EditPath {
             Ok(reply) => parse_reply(&reply, count),
             // An owner sends an error only before it has run a part.
             Err(PeerError::Remote(_) | PeerError::Unreachable { sent: false, .. }) => {
-                EditOutcomes::from_elem(EditOutcome::Skipped, count)
+                iter::repeat_n(EditOutcome::Skipped, count).collect()
             }
-            Err(error) => EditOutcomes::from_elem(EditOutcome::Failed(into_write_error(error)), count),
+            Err(error) => iter::repeat_n(EditOutcome::Failed(into_write_error(error)), count).collect(),
         };
         if order == EditOrder::AsGiven
             && let Some(last) = outcomes.iter().position(|outcome| matches!(outcome, EditOutcome::Skipped))
@@ -218,11 +218,11 @@ impl EditPath {
     pub(super) async fn serve_batch(&self, batch: BatchCall<'_>, protocol: Protocol) -> Result<Bytes, Error> {
         let editor = self.editors.get(&batch.editor)?;
         // Each part has two fields. Taking one more leaves a remainder if the batch is too long.
-        let fields: SmallVec<[_; 32]> = fields(&batch.parts).take(2 * BATCHED_EDITS_MAX + 1).collect();
+        let fields: SmallVec<_, 32> = fields(&batch.parts).take(2 * BATCHED_EDITS_MAX + 1).collect();
         let (parts, []) = fields.as_chunks::<2>() else {
             return Err(Error::new(ErrorKind::Invalid, "the batch of edits is malformed or too long"));
         };
-        self.cache.store().prefetch(&parts.iter().map(|[key, _]| *key).collect::<SmallVec<[_; 16]>>());
+        self.cache.store().prefetch(&parts.iter().map(|[key, _]| *key).collect::<SmallVec<_, 16>>());
         let overhead_len = parts.len() * (FIELD_HEADER_LEN + 1) + FIELD_HEADER_LEN + REASON_LEN_MAX;
         let editor = &*editor;
         let room = &AtomicUsize::new(EDIT_RESULTS_LEN_MAX - overhead_len);
@@ -295,12 +295,12 @@ fn encode_reply(edits: &[EncodedEdit<'_>], outcomes: &[EditOutcome]) -> Bytes {
 
 fn parse_reply(reply: &Bytes, count: usize) -> EditOutcomes<Bytes> {
     // A reason may follow the parts. Taking one more field shows whether the reply is too long.
-    let fields: SmallVec<[_; 16]> = fields(reply).take(count + 2).collect();
+    let fields: SmallVec<_, 16> = fields(reply).take(count + 2).collect();
     let mismatch = || into_write_error(PeerError::interrupted("the response does not match the request"));
     let (parts, reason) = match fields.split_at_checked(count) {
         Some((parts, [])) => (parts, None),
         Some((parts, [reason])) => (parts, Some(Error::new(ErrorKind::Indeterminate, String::from_utf8_lossy(reason)))),
-        Some(_) | None => return EditOutcomes::from_elem(EditOutcome::Failed(mismatch()), count),
+        Some(_) | None => return iter::repeat_n(EditOutcome::Failed(mismatch()), count).collect(),
     };
     let outcome = |field: &&[u8]| match field {
         [] => EditOutcome::Skipped,

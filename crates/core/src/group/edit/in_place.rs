@@ -76,7 +76,7 @@ pub enum EditOutcome<R = ()> {
 }
 
 /// The outcomes of the first edits of a list. The others have not run, and belong into another batch.
-pub type EditOutcomes<R = ()> = SmallVec<[EditOutcome<R>; 1]>;
+pub type EditOutcomes<R = ()> = SmallVec<EditOutcome<R>, 1>;
 
 /// Whether an edit of a batch may overtake an earlier one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -22,7 +22,6 @@ mod state;
 mod sync;
 
 use std::{
-    convert::Infallible,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -77,7 +76,7 @@ struct FeedFollower<'a> {
 }
 
 impl FeedState {
-    pub(super) async fn follow(&self, feed: Arc<dyn ChangeFeed>) -> Infallible {
+    pub(super) async fn follow(&self, feed: Arc<dyn ChangeFeed>) -> ! {
         let state = Arc::default();
         let is_further = self.query.is_some() || !self.register(&state);
         FeedFollower { shared: self, feed: Feed::Changes(feed), state, is_further }.follow().await
@@ -85,7 +84,7 @@ impl FeedState {
 }
 
 impl FeedFollower<'_> {
-    async fn follow(&self) -> Infallible {
+    async fn follow(&self) -> ! {
         let mut backoff = BACKOFF_MIN;
         loop {
             while self.is_outranked_by(|peer| peer.is_candidate).await {

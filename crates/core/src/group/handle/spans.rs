@@ -6,7 +6,6 @@ use super::Group;
 use crate::trace::{AttributeValue, OpenSpan, SpanHandle, SpanKind, TraceHeaders};
 
 /// Keeps `work` within the running task's span or trace when another task runs it.
-#[must_use]
 pub fn in_current_trace<T: Send + 'static>(work: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
     match (SpanHandle::current(), TraceHeaders::current()) {
         (Some(span), _) => span.around(work),

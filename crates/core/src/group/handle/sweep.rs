@@ -3,7 +3,7 @@
 //! Each round examines a few entries of every group. That is all while little expires. But keys that live for a second
 //! can expire at any rate, so a round goes on for as long as it frees much.
 
-use std::{convert::Infallible, time::Duration};
+use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -27,7 +27,7 @@ const STEP_PAUSE: Duration = Duration::from_millis(1);
 const KEPT_PER_FREED_MAX: u64 = 10;
 
 /// Sweeps the groups that `open_groups` returns, for ever.
-pub(crate) async fn sweep_groups(open_groups: impl Fn() -> Vec<Group>) -> Infallible {
+pub(crate) async fn sweep_groups(open_groups: impl Fn() -> Vec<Group>) -> ! {
     loop {
         let round_end = Instant::now() + ROUND_INTERVAL;
         let mut sweeps: Vec<GroupSweep> = open_groups().into_iter().map(GroupSweep::start).collect();

@@ -1,6 +1,6 @@
 //! The methods of [`Group`] that change or invalidate values.
 
-use std::{any::Any, convert::Infallible, sync::Arc, time::Duration};
+use std::{any::Any, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -182,7 +182,7 @@ impl Group {
     ///
     /// Call this on every node, and keep it running until the node has shut down. Two nodes listen. After a period
     /// without a listener the whole group is invalidated, which requires the gRPC transport.
-    pub async fn follow_feed(self, feed: Arc<dyn ChangeFeed>) -> Infallible {
+    pub async fn follow_feed(self, feed: Arc<dyn ChangeFeed>) -> ! {
         self.0.paths.feed.follow(feed).await
     }
 

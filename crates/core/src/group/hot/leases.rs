@@ -39,7 +39,7 @@ const LESSEES_MAX: usize = 8;
 #[derive(Clone, Debug)]
 pub(in crate::group) struct KeyLease {
     /// The peers that hold a copy, or `None` if there are too many to track.
-    pub(in crate::group) lessees: Option<SmallVec<[Arc<str>; 2]>>,
+    pub(in crate::group) lessees: Option<SmallVec<Arc<str>, 2>>,
     /// When the last copy expires.
     pub(in crate::group) expires_at: Moment,
     /// How many members had left the cluster when the lease was first granted. If more have left since, one of them may

@@ -54,7 +54,7 @@ impl WritePath {
     }
 
     fn take_room(&self, KnownRoom(room): &KnownRoom, needed: u64) -> Result<(), Error> {
-        if room.fetch_update(Relaxed, Relaxed, |room| room.checked_sub(needed)).is_ok() {
+        if room.try_update(Relaxed, Relaxed, |room| room.checked_sub(needed)).is_ok() {
             return Ok(());
         }
         let capacity = self.cache.config().capacity_bytes;

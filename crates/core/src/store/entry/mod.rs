@@ -493,7 +493,7 @@ impl Entry {
     pub(super) fn set_heat(&self, heat: u32) {
         if self.heat() != heat {
             let set = |refs: u32| Some(refs & !HEAT_MASK | heat);
-            let _ = self.header().refs.fetch_update(Ordering::Relaxed, Ordering::Relaxed, set);
+            let _ = self.header().refs.try_update(Ordering::Relaxed, Ordering::Relaxed, set);
         }
     }
 

@@ -8,7 +8,6 @@ mod verdict;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    convert::Infallible,
     future::pending,
     sync::Arc,
     time::Duration,
@@ -139,10 +138,10 @@ impl Exclusions {
     }
 
     /// Keeps excluding and readmitting the members of `membership`.
-    pub(crate) async fn keep(&self, membership: &dyn Membership) -> Infallible {
+    pub(crate) async fn keep(&self, membership: &dyn Membership) -> ! {
         let cluster = &self.node.cluster;
         if !cluster.needs_quorum() || membership.is_fixed() {
-            return pending().await;
+            pending::<!>().await;
         }
         let lists = membership.members();
         let mut lacked_quorum_at = Instant::now();

@@ -240,8 +240,8 @@ async fn ticket_ends_with_its_holders_node_whether_or_not_that_is_removed() {
 async fn waiter_times_out_at_its_own_deadline() {
     let cluster = start(&GroupConfig::default()).await;
     let (_ticket, started) = (ticket(&cluster, 0, "k").await, Instant::now());
-    for index in 0..3 {
-        let error = cluster.groups[index].get_or_ticket("k", FILL_TIME, LOAD_TIME).await.unwrap_err();
+    for group in &cluster.groups[..3] {
+        let error = group.get_or_ticket("k", FILL_TIME, LOAD_TIME).await.unwrap_err();
         assert!(error.kind() == ErrorKind::TimedOut && error.message().contains("another caller"), "{error}");
     }
     assert!(started.elapsed() < 3 * LOAD_TIME + Duration::from_millis(20), "{:?}", started.elapsed());

@@ -3,7 +3,6 @@
 mod members;
 
 use std::{
-    convert::Infallible,
     fs,
     os::unix::fs::PermissionsExt,
     path::PathBuf,
@@ -100,7 +99,7 @@ fn open(group: GroupBuilder<'_>) -> Group {
 /// Returns a group whose origin has `value` under every key.
 fn loaded<'a>(node: &'a Node, value: impl Into<Value>) -> GroupBuilder<'a> {
     let value = value.into();
-    node.group("loaded", loader_fn(move |_| std::future::ready(Ok::<_, Infallible>(Some(value.clone())))))
+    node.group("loaded", loader_fn(move |_| std::future::ready(Ok::<_, !>(Some(value.clone())))))
 }
 
 async fn fill(group: &Group, count: usize) {

@@ -1,7 +1,6 @@
 //! The layer in two axum servers whose nodes form a cluster.
 
 use std::{
-    convert::Infallible,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
@@ -106,7 +105,7 @@ async fn private_responses_are_neither_shared_nor_computed_one_after_another() {
 
 #[tokio::test]
 async fn endless_stream_reaches_each_client_at_once() {
-    let events = || stream::iter([Ok::<_, Infallible>("event\n")]).chain(stream::pending());
+    let events = || stream::iter([Ok::<_, !>("event\n")]).chain(stream::pending());
     let (servers, _nodes) =
         two_servers(get(async move || Body::from_stream(events())), &Arc::new(Semaphore::new(0))).await;
     let mut open = Vec::new();

@@ -1,6 +1,6 @@
 //! Revalidation, stale responses, ranges, encodings and purges, with paused time.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use axum::{Router, body::Body, extract::Request, http::HeaderMap, routing::get};
 use futures_util::{StreamExt, future::join_all, stream};
@@ -290,7 +290,7 @@ async fn stream_is_cached_on_request_without_holding_back_its_client() {
     let handler = get(async |request: HeaderMap| {
         let pieces = stream::iter(["a", "b"]).then(async |piece| {
             sleep(SECOND).await;
-            Ok::<_, Infallible>(piece)
+            Ok::<_, !>(piece)
         });
         ([("content-type", request["type"].clone())], Body::from_stream(pieces))
     });

@@ -360,7 +360,7 @@ async fn hit_does_not_wait_until_the_inner_service_is_ready() {
 
     impl Service<Request> for Once {
         type Response = Response;
-        type Error = std::convert::Infallible;
+        type Error = !;
         type Future = std::future::Ready<Result<Response, Self::Error>>;
 
         fn poll_ready(&mut self, _: &mut std::task::Context<'_>) -> std::task::Poll<Result<(), Self::Error>> {

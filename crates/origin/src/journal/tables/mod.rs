@@ -343,7 +343,7 @@ impl<'a> Tables<'a> {
         mut found: impl FnMut(RecordId, Vec<u8>, u64, T),
     ) -> Result<(), ApplyError> {
         let (first, last) = (table_keys::key(place), table_keys::record(&place.clone().at(version)));
-        for entry in self.records.range::<&[u8]>(&first[..]..=&last[..])? {
+        for entry in self.records.range(&first[..]..=&last[..])? {
             let (table_key, bytes) = entry?;
             let (table_key, bytes) = (table_key.value(), bytes.value());
             let entry_version = FieldReader(&table_key[first.len()..])

@@ -8,7 +8,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use larder_core::version::HybridTime;
-use redb::ReadTransaction;
+use redb::{ReadTransaction, ReadableTable};
 
 use super::{ApplyError, META, Tables};
 use crate::journal::{

@@ -9,7 +9,7 @@ mod inbox;
 mod primaries;
 mod tracker;
 
-use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::{
     FutureExt, StreamExt,
@@ -132,7 +132,7 @@ struct Subscription {
 
 impl Subscription {
     /// Follows failovers and new primaries until a server can't be tracked.
-    async fn follow(&mut self, mut known: Primaries) -> Result<Infallible, LoadError> {
+    async fn follow(&mut self, mut known: Primaries) -> Result<!, LoadError> {
         let mut index = 0;
         loop {
             sleep(DISCOVERY_INTERVAL).await;

@@ -1,6 +1,6 @@
 //! [`KeyTracker`]: a connection over which one server reports changed keys.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use larder_core::{
     Key, LoadError,
@@ -52,7 +52,7 @@ impl KeyTracker {
                 PushKind::Disconnection => receiver.fail(format!("the Redis origin {address} closed the connection")),
                 _ => {}
             }
-            Ok::<(), Infallible>(())
+            Ok::<(), !>(())
         });
         let mut connection = connect(server, config).await?;
         let mut command = redis::cmd("CLIENT");

@@ -11,7 +11,7 @@ use crate::loads;
 async fn tls_server() -> (Server, SelfSigned) {
     let generated = SelfSigned::new(&["127.0.0.1"]);
     let key = rustls::pki_types::PrivatePkcs8KeyDer::from(generated.key_der.clone());
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(larder_net::keys::crypto_provider());
     let tls = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()
@@ -64,7 +64,7 @@ async fn client_certificate_is_sent_when_requested() {
     let generated = SelfSigned::new(&["127.0.0.1"]);
     let mut trusted = rustls::RootCertStore::empty();
     trusted.add(generated.cert_der.clone().into()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(larder_net::keys::crypto_provider());
     let verifier = rustls::server::WebPkiClientVerifier::builder_with_provider(Arc::new(trusted), provider.clone());
     let key = rustls::pki_types::PrivatePkcs8KeyDer::from(generated.key_der.clone());
     let tls = rustls::ServerConfig::builder_with_provider(provider)

@@ -35,7 +35,7 @@ async fn child() {
 }
 
 async fn append_forever(journal: Journal, round: u64, caller: u64) {
-    for number in (round * 1_000_000).. {
+    for number in round * 1_000_000..u64::MAX {
         let key = format!("k{caller}");
         journal.append(record(&key, number)).await.unwrap();
         report(&format!("appended {caller} {number}"));

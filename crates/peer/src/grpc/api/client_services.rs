@@ -1,11 +1,8 @@
 //! Routes client calls to their services and applies connection and message limits.
 
-use std::{
-    convert::Infallible,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering},
 };
 
 use futures_util::future::BoxFuture;
@@ -167,7 +164,7 @@ impl PutLimit {
 
 fn box_service<S>(server: S) -> (&'static str, BoxedService)
 where
-    S: NamedService + Service<Request<LimitedRequestBody>, Response = Response<Body>, Error = Infallible>,
+    S: NamedService + Service<Request<LimitedRequestBody>, Response = Response<Body>, Error = !>,
     S: Clone + Send + Sync + 'static,
     S::Future: Send + 'static,
 {

@@ -4,7 +4,7 @@
 //! serve (C4). If two nodes disagree about certificates, neither can tell which one is misconfigured, so the responses
 //! of the other members decide whether the starting node waits.
 
-use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
+use std::{future::pending, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use http::Uri;
@@ -120,7 +120,7 @@ impl GrpcTransport {
     /// [refusing members](Self::find_refusing_members), so that other starting nodes learn whether it trusts them.
     /// It also reloads the certificate files when they change, since that may end the wait.
     #[doc(hidden)]
-    pub async fn answer_while_waiting(&self, listener: Option<&TcpListener>) -> Infallible {
+    pub async fn answer_while_waiting(&self, listener: Option<&TcpListener>) -> ! {
         sleep(QUEUE_TIME).await;
         tokio::select! {
             never = self.answer_handshakes(listener) => never,
@@ -128,10 +128,10 @@ impl GrpcTransport {
         }
     }
 
-    async fn answer_handshakes(&self, listener: Option<&TcpListener>) -> Infallible {
+    async fn answer_handshakes(&self, listener: Option<&TcpListener>) -> ! {
         // A peer that changes over could not tell a closed plain connection from a strict member's refusal.
-        let Some(listener) = listener.filter(|_| self.security.insists_on_tls()) else { return pending().await };
-        let answering = accept_until(listener, HANDSHAKES_MAX, pending::<Infallible>(), |accepted| {
+        let Some(listener) = listener.filter(|_| self.security.insists_on_tls()) else { pending().await };
+        let answering = accept_until(listener, HANDSHAKES_MAX, pending::<!>(), |accepted| {
             let security = self.security.clone();
             async move {
                 let Some((mut socket, _)) = security.accept(accepted.io, Port::Grpc).await else { return };
@@ -145,11 +145,11 @@ impl GrpcTransport {
 }
 
 #[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "there are no files"))]
-async fn watch_files(security: &Security) -> Infallible {
-    #[cfg(feature = "tls")]
-    return security.clone().watch_files().await;
-    #[cfg(not(feature = "tls"))]
-    pending().await
+async fn watch_files(security: &Security) -> ! {
+    cfg_select! {
+        feature = "tls" => security.clone().watch_files().await,
+        _ => pending().await,
+    }
 }
 
 /// A member whose wait ends aborts its open handshakes. It serves the next connection.

@@ -4,7 +4,6 @@
 //! switching a symbolic link as Kubernetes does. A reload affects only new connections.
 
 use std::{
-    convert::Infallible,
     fmt::Display,
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
@@ -145,7 +144,7 @@ impl Certificates {
         Ok(())
     }
 
-    pub(super) async fn watch(self: Arc<Self>) -> Infallible {
+    pub(super) async fn watch(self: Arc<Self>) -> ! {
         let (mut previous, mut last_error, mut warnings) = (None, None, ExpiryWarnings::default());
         loop {
             warnings.log_if_due(&self.files.cert, self.current().lifetime);
@@ -203,7 +202,7 @@ impl LoadedCertificates {
             ));
         }
 
-        let mut provider = rustls::crypto::ring::default_provider();
+        let mut provider = larder_net::keys::crypto_provider();
         // Of the ciphers that every client has, this is the fastest.
         provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
         let (provider, roots) = (Arc::new(provider), Arc::new(roots));

@@ -5,7 +5,6 @@
 //! `refusals` counts, logs and slows down failed attempts.
 
 use std::{
-    convert::Infallible,
     io,
     sync::{Arc, OnceLock, Weak, atomic::Ordering},
     time::Duration,
@@ -131,7 +130,7 @@ impl Security {
     }
 
     /// Reloads the certificate files whenever they change, and warns before the certificate expires.
-    pub async fn watch_files(self) -> Infallible {
+    pub async fn watch_files(self) -> ! {
         match self.certificates() {
             Some(certificates) => certificates.clone().watch().await,
             None => std::future::pending().await,

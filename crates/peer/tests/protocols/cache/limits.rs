@@ -1,6 +1,6 @@
 //! Tests of the limits on client calls and connections.
 
-use std::{convert::Infallible, time::Duration};
+use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::{Stream, StreamExt, future::join_all, stream};
@@ -32,7 +32,7 @@ fn raw_call(
     timeout: &str,
     body: impl Stream<Item = Bytes> + Send + 'static,
 ) -> Request<Body> {
-    let body = StreamBody::new(body.map(|bytes| Ok::<_, Infallible>(Frame::data(bytes))));
+    let body = StreamBody::new(body.map(|bytes| Ok::<_, !>(Frame::data(bytes))));
     Request::post(format!("http://{}/{method}", server.address))
         .header("content-type", "application/grpc")
         .header("te", "trailers")

@@ -1,6 +1,6 @@
 //! Runs the transport contract suite over HTTP, against a server that parses writes as the client API specifies them.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Response, StatusCode, header, request::Parts};
@@ -70,10 +70,7 @@ impl RunningNode for HttpNode {
 
 type Body = Either<groupcache::Body, Full<Bytes>>;
 
-async fn handle_request(
-    service: Arc<dyn PeerService>,
-    request: Request<Incoming>,
-) -> Result<Response<Body>, Infallible> {
+async fn handle_request(service: Arc<dyn PeerService>, request: Request<Incoming>) -> Result<Response<Body>, !> {
     let (head, body) = request.into_parts();
     if head.uri.path().starts_with(groupcache::PREFIX) {
         let response = groupcache::serve(&*service, &FrozenClock(0), head.uri.path(), &head.headers).await;

@@ -23,7 +23,7 @@ where
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
-        for number in 0.. {
+        for number in 0..usize::MAX {
             let (stream, _) = listener.accept().await.unwrap();
             tokio::spawn(talk(stream, number));
         }

@@ -140,7 +140,7 @@ impl SourceReader {
             }
             if kind == CollectionType::SortedSet {
                 // `ZADD` takes the score first.
-                page.chunks_exact_mut(2).for_each(<[_]>::reverse);
+                page.as_chunks_mut::<2>().0.iter_mut().for_each(|pair| pair.reverse());
             }
             if !page.is_empty() {
                 pages.push(page);

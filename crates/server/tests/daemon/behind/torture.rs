@@ -242,7 +242,7 @@ impl BehindTorture {
                 poll_until(FLUSH_TIME_MAX, "converging with the origin", async || {
                     let response = node.send(get_key(&*key)).await;
                     let is_served = response.status < 500;
-                    is_served && Some(response.text()).filter(|_| response.status == 200) == sink.row(&key).as_deref()
+                    is_served && (response.status == 200).then(|| response.text()) == sink.row(&key).as_deref()
                 })
                 .await;
             }

@@ -75,7 +75,9 @@ impl Client {
     fn trusting(authorities: &[&Path]) -> Self {
         let mut roots = RootCertStore::empty();
         authorities.iter().for_each(|path| roots.add(CertificateDer::from_pem_file(path).unwrap()).unwrap());
-        Self(Some(Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth()).into()))
+        let provider = Arc::new(larder_net::keys::crypto_provider());
+        let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
+        Self(Some(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()).into()))
     }
 
     async fn connect(&self, address: SocketAddr) -> Result<Connection, RequestError> {

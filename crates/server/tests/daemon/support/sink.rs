@@ -2,7 +2,6 @@
 
 use std::{
     collections::HashMap,
-    convert::Infallible,
     net::SocketAddr,
     sync::{
         Arc,
@@ -140,7 +139,7 @@ impl Sink {
                 let sink = serving.clone();
                 let service = service_fn(move |request| {
                     let sink = sink.clone();
-                    async move { Ok::<_, Infallible>(sink.respond(request).await) }
+                    async move { Ok::<_, !>(sink.respond(request).await) }
                 });
                 serving.open_connections.send_modify(|open_connections| *open_connections += 1);
                 let (connection, open_connections) =

@@ -211,7 +211,7 @@ impl LocalBackup {
     }
 
     fn prefetch(&self, page: &EntryPage) {
-        let keys: SmallVec<[_; 16]> = page.entries.iter().map(|entry| entry.key.as_bytes()).collect();
+        let keys: SmallVec<_, 16> = page.entries.iter().map(|entry| entry.key.as_bytes()).collect();
         self.stores.copies.prefetch(&keys);
     }
 

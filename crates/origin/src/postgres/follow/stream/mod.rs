@@ -11,7 +11,6 @@ mod visibility;
 mod wire;
 
 use std::{
-    convert::Infallible,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -133,7 +132,7 @@ impl Audience {
 
 /// The stream may be silent for good reasons, so another connection has to show that the server is alive. It also
 /// watches the standbys while the stream is busy with a large transaction.
-async fn keep_pinging(client: &Client) -> Result<Infallible, FollowError> {
+async fn keep_pinging(client: &Client) -> Result<!, FollowError> {
     loop {
         sleep(PING_INTERVAL).await;
         let silent = |_| FollowError::Unavailable("the server does not answer any more".to_owned());

@@ -182,7 +182,7 @@ impl Replication {
 /// Keeps the message and the hint of an error.
 fn server_error(fields: &[u8]) -> io::Error {
     let field = |tag| fields.split(|byte| *byte == 0).find_map(|field| field.strip_prefix(&[tag]));
-    let texts = Vec::from_iter([b'M', b'H'].into_iter().filter_map(field).map(String::from_utf8_lossy));
+    let texts = Vec::from_iter(b"MH".iter().copied().filter_map(field).map(String::from_utf8_lossy));
     let kind = if field(b'C') == Some(b"42501") { ErrorKind::PermissionDenied } else { ErrorKind::Other };
     io::Error::new(kind, texts.join(": "))
 }
